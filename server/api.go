@@ -3,11 +3,13 @@ package server
 import (
 	"log/slog"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/quota"
 	"github.com/kvd-io/kvd/server/internal/sweeper"
 )
 
@@ -71,18 +73,28 @@ func (n *Node) openServices() {
 		Manifest: n.members.Manifest(), BootID: n.bootID,
 		MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes, WriterTTL: n.cfg.WriterTTL,
 		UploadTTL: n.cfg.ChunkGrace,
-		Replicas:  n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
+		CheckQuota: func(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
+			return n.quotas.Check(ns, size, replaced)
+		},
+		Replicas: n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.cache.Attach(cache.Backend{
 		NodeID: n.members.NodeID(), Cluster: n.members.Manifest(), Shards: n.kv, ShardMap: n.shardMap,
 		Arena: n.arena, Disk: n.diskCache,
 	})
+	n.quotas = quota.New(quota.Config{
+		NodeID: n.members.NodeID(), Shards: int(n.members.Manifest().GetShards()),
+		Namespaces: n.namespaces, Arena: n.arena, Replicas: n.replicas.All, Remove: n.kv.Remove,
+		Members: n.topology.Members, Dial: n.peers.ConnTo, CacheUsage: n.cache.FillUsage,
+		Life: n.life, Clock: n.cfg.Clock,
+	})
+	n.metrics.registry.MustRegister(n.quotas)
 	n.sweeper = sweeper.New(sweeper.RaftCluster{
 		Self: n.members.NodeID(), Replicas: n.replicas, KV: n.kv, Shards: n.shardMap, Dial: n.peers.ConnTo,
 		Life: n.life, Clock: n.cfg.Clock,
 	}, n.cfg.Clock, n.cfg.ChunkGrace)
-	n.api.Attach(grpcapi.Backend{KV: n.kv, Host: n.host, Arena: n.arena})
+	n.api.Attach(grpcapi.Backend{KV: n.kv, Host: n.host, Arena: n.arena, Quotas: n.quotas})
 }
 
 // ShedLoad frees the memory held by client writes that have not been admitted yet, and briefly

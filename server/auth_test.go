@@ -180,13 +180,17 @@ var allowedCallers = map[string][]string{
 
 	kvdv1.Access_OpenSession_FullMethodName: append([]string{whoWrites}, readers...),
 	// These methods use a session opened by whoReads.
-	kvdv1.Access_Connect_FullMethodName: {whoReads},
-	kvdv1.Access_Regions_FullMethodName: {whoReads},
-	kvdv1.Access_Routes_FullMethodName:  {whoReads},
+	kvdv1.Access_Connect_FullMethodName:     {whoReads},
+	kvdv1.Access_Regions_FullMethodName:     {whoReads},
+	kvdv1.Access_ReportReads_FullMethodName: {whoReads},
+	kvdv1.Access_Routes_FullMethodName:      {whoReads},
 
 	kvdv1.Cluster_Status_FullMethodName:          known,
 	kvdv1.Cluster_ListNamespaces_FullMethodName:  append([]string{whoForwards}, known...),
 	kvdv1.Cluster_CreateNamespace_FullMethodName: append([]string{whoForwards}, operators...),
+	kvdv1.Cluster_Usage_FullMethodName:           append([]string{whoForwards}, known...),
+	kvdv1.Cluster_UpdateNamespace_FullMethodName: append([]string{whoForwards}, operators...),
+	kvdv1.Cluster_DropNamespace_FullMethodName:   append([]string{whoForwards}, operators...),
 	kvdv1.Cluster_TransferLeader_FullMethodName:  append([]string{whoForwards}, operators...),
 	kvdv1.Cluster_CreateToken_FullMethodName:     append([]string{whoForwards}, operators...),
 	kvdv1.Cluster_ListTokens_FullMethodName:      append([]string{whoForwards}, operators...),
@@ -407,6 +411,8 @@ func callMethod(
 		_, err = access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: id, Transport: "tcp", Offer: k})
 	case kvdv1.Access_Regions_FullMethodName:
 		_, err = access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: id, Transport: "tcp"})
+	case kvdv1.Access_ReportReads_FullMethodName:
+		_, err = access.ReportReads(ctx, &kvdv1.ReportReadsRequest{SessionId: id})
 	case kvdv1.Access_Routes_FullMethodName:
 		_, err = access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: id})
 	case kvdv1.Cluster_Status_FullMethodName:
@@ -433,6 +439,12 @@ func callMethod(
 		_, err = cluster.ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
 	case kvdv1.Cluster_CreateNamespace_FullMethodName:
 		_, err = cluster.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: "a"})
+	case kvdv1.Cluster_Usage_FullMethodName:
+		_, err = cluster.Usage(ctx, &kvdv1.UsageRequest{})
+	case kvdv1.Cluster_UpdateNamespace_FullMethodName:
+		_, err = cluster.UpdateNamespace(ctx, &kvdv1.UpdateNamespaceRequest{NamespaceId: 1})
+	case kvdv1.Cluster_DropNamespace_FullMethodName:
+		_, err = cluster.DropNamespace(ctx, &kvdv1.DropNamespaceRequest{})
 	case kvdv1.Cluster_TransferLeader_FullMethodName:
 		_, err = cluster.TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: 99, ToNode: 1})
 	case kvdv1.Cluster_CreateToken_FullMethodName:

@@ -7,6 +7,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/kv"
+	"github.com/kvd-io/kvd/server/internal/quota"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -53,6 +54,16 @@ func (n *Node) runSweeper(ctx context.Context) {
 	every(ctx, n.cfg.Clock, min(n.cfg.ChunkGrace/4, maxSweepInterval), func() {
 		if err := n.sweeper.Sweep(ctx); err != nil && ctx.Err() == nil {
 			n.log.Info("failed to collect unused chunks; will retry", "err", err)
+		}
+	})
+}
+
+// runQuotas enforces storage quotas and removes what is left of dropped namespaces.
+func (n *Node) runQuotas(ctx context.Context) {
+	every(ctx, n.cfg.Clock, quota.Interval, func() {
+		n.sessions.CloseDropped(n.namespaces.Dropped)
+		if err := n.quotas.Reconcile(ctx); err != nil && ctx.Err() == nil {
+			n.log.Info("failed to delete evicted or dropped keys; will retry", "err", err)
 		}
 	})
 }

@@ -38,6 +38,7 @@ func TestMetrics(t *testing.T) {
 	require.Positive(t, counted(t, n, "kvd_rpc_total", ""))
 	c.stop()
 	require.NotContains(t, names(), "kvd_shard_is_leader")
+	require.NotContains(t, names(), "kvd_namespace_stored_bytes")
 }
 
 const metricsReference = `<!-- Generated from the metric definitions by "make generate". Do not edit. -->

@@ -25,6 +25,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
+	"github.com/kvd-io/kvd/server/internal/quota"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/snapshot"
@@ -81,6 +82,7 @@ type Node struct {
 	api      *grpcapi.Server
 	kv       *kv.Service
 	sweeper  *sweeper.Sweeper
+	quotas   *quota.Manager
 	sessions *session.Manager
 	export   *session.Exporter
 	topology *session.Topology
@@ -244,6 +246,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(func(ctx context.Context) { session.WatchStaleMappings(ctx, n.members.Self(), n.cfg.Clock, n.log) })
 	n.life.Go(n.runExpiry)
 	n.life.Go(n.runSweeper)
+	n.life.Go(n.runQuotas)
 	n.life.Go(n.runCollector)
 	n.life.Go(n.runCleaner)
 	n.life.Go(n.integrity.Run)

@@ -384,8 +384,10 @@ func (b *backupRun) page(ctx context.Context, e *admin.Export, page []*kvdv1.Bac
 		if err != nil {
 			return err
 		}
-		if b.setNamespaces(c); !b.known[it.GetNamespaceId()] {
-			return fmt.Errorf("key %q belongs to unknown namespace ID %d", it.GetKey(), it.GetNamespaceId())
+		b.setNamespaces(c)
+		dropped := func(ns *kvdv1.NamespaceInfo) bool { return !b.known[ns.GetId()] }
+		if !b.known[it.GetNamespaceId()] || slices.ContainsFunc(b.cluster.GetNamespaces(), dropped) {
+			return errors.New("a namespace was dropped during the backup; run the backup again")
 		}
 		if err := b.w.Namespaces(c); err != nil {
 			return err

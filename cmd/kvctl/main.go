@@ -97,7 +97,7 @@ func exitCode(err error) int {
 		return exitDenied
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		return exitUnknown
-	case errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrReadOnly):
+	case errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrQuotaExceeded):
 		return exitExhausted
 	case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrIncompatible), errors.Is(err, context.DeadlineExceeded):
 		return exitUnavailable

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -53,7 +54,7 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 				if err != nil {
 					return fmt.Errorf("create namespace %q: %w", spec.Name, err)
 				}
-				return s.printNamespaces(cmd, []admin.Namespace{ns})
+				return s.printNamespaces(cmd, []admin.Namespace{ns}, nil)
 			})
 		},
 	}
@@ -108,7 +109,7 @@ the namespace was created with --evict.`,
 				if err != nil {
 					return err
 				}
-				return s.printNamespaces(cmd, []admin.Namespace{ns})
+				return s.printNamespaces(cmd, []admin.Namespace{ns}, nil)
 			})
 		},
 	}
@@ -197,8 +198,11 @@ func (s *settings) printRotated(cmd *cobra.Command, nodes []admin.RotateResult) 
 
 func newNamespaceLs(s *settings) *cobra.Command {
 	return &cobra.Command{
-		Use:     "ls",
-		Short:   "List namespaces",
+		Use:   "ls",
+		Short: "List namespaces with their usage and hit ratios",
+		Long: `Sizes are totals for the cluster. STORED counts each key and value once, regardless of
+replication; for a namespace with an origin it is the size of the disk tier. READ FROM divides the
+bytes read since the nodes started by where they were found.`,
 		Example: `  kvctl namespace ls -o json`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -207,50 +211,113 @@ func newNamespaceLs(s *settings) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return s.printNamespaces(cmd, all)
+				usage, missing, err := a.Usage(ctx)
+				if err != nil {
+					return err
+				}
+				if len(missing) > 0 {
+					fmt.Fprintf(cmd.ErrOrStderr(), "warning: usage is incomplete: no response from %s\n", shortList(missing))
+				}
+				return s.printNamespaces(cmd, all, usage)
 			})
 		},
 	}
 }
 
-func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace) error {
+type namespaceJSON struct {
+	ID           uint32     `json:"id"`
+	Name         string     `json:"name"`
+	Origin       string     `json:"origin,omitempty"`
+	Immutable    bool       `json:"immutable"`
+	OneSided     bool       `json:"one_sided"`
+	DefaultTTL   string     `json:"default_ttl,omitempty"`
+	MemoryQuota  uint64     `json:"memory_quota_bytes,omitempty"`
+	StorageQuota uint64     `json:"storage_quota_bytes,omitempty"`
+	Evict        bool       `json:"evict"`
+	RequireTLS   bool       `json:"require_tls"`
+	PlainReads   bool       `json:"plaintext_reads"`
+	Usage        *usageJSON `json:"usage,omitempty"`
+}
+
+type usageJSON struct {
+	Keys           uint64 `json:"keys"`
+	StoredBytes    uint64 `json:"stored_bytes"`
+	MemoryBytes    uint64 `json:"memory_bytes"`
+	DiskTierBytes  uint64 `json:"disk_tier_bytes"`
+	ReadFromMemory uint64 `json:"memory_read_bytes"`
+	ReadFromDisk   uint64 `json:"disk_read_bytes"`
+	ReadFromOrigin uint64 `json:"origin_read_bytes"`
+}
+
+// printNamespaces prints settings and, unless it is nil, usage.
+func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, usage map[uint32]admin.Usage) error {
 	if s.output == "json" {
-		type row struct {
-			ID         uint32 `json:"id"`
-			Name       string `json:"name"`
-			Immutable  bool   `json:"immutable"`
-			OneSided   bool   `json:"one_sided"`
-			DefaultTTL string `json:"default_ttl,omitempty"`
-			QuotaBytes uint64 `json:"quota_bytes,omitempty"`
-			RequireTLS bool   `json:"require_tls"`
-			PlainReads bool   `json:"plaintext_reads"`
-		}
-		rows := []row{}
+		rows := []namespaceJSON{}
 		for _, n := range all {
-			rows = append(rows, row{n.ID, n.Name, n.Immutable, n.OneSided, ttlText(n.DefaultTTL), n.MemoryQuota, n.RequireTLS, n.PlaintextReads})
+			row := namespaceJSON{
+				ID: n.ID, Name: n.Name, Origin: n.Origin, Immutable: n.Immutable, OneSided: n.OneSided,
+				DefaultTTL: ttlText(n.DefaultTTL), MemoryQuota: n.MemoryQuota, StorageQuota: n.StorageQuota,
+				Evict: n.Evict, RequireTLS: n.RequireTLS, PlainReads: n.PlaintextReads,
+			}
+			if u, ok := usage[n.ID]; ok {
+				row.Usage = (*usageJSON)(&u)
+			}
+			rows = append(rows, row)
 		}
 		return printJSON(cmd.OutOrStdout(), rows)
 	}
-	t := newTable(cmd.OutOrStdout(), "name", "id", "immutable", "one-sided", "default TTL", "quota", "TLS")
+	header := []any{"name", "settings", "keys", "stored", "memory", "read from"}
+	if usage == nil {
+		header = header[:2]
+	}
+	t := newTable(cmd.OutOrStdout(), header...)
 	for _, n := range all {
-		quota := ""
-		if n.MemoryQuota > 0 {
-			quota = humanize.IBytes(n.MemoryQuota)
+		u := usage[n.ID]
+		if n.Origin != "" {
+			u.StoredBytes = u.DiskTierBytes
 		}
-		t.AppendRow([]any{n.Name, n.ID, n.Immutable, n.OneSided, ttlText(n.DefaultTTL), quota, tlsText(n)})
+		t.AppendRow([]any{
+			n.Name, settingsText(n), humanize.Comma(int64(u.Keys)),
+			humanize.IBytes(u.StoredBytes), humanize.IBytes(u.MemoryBytes), hitsText(u),
+		}[:len(header)])
 	}
 	t.Render()
 	return nil
 }
 
-func tlsText(n admin.Namespace) string {
-	switch {
-	case n.RequireTLS && n.PlaintextReads:
-		return "required except for READs"
-	case n.RequireTLS:
-		return "required"
+// settingsText lists a namespace's kind and its non-default settings, one per line.
+func settingsText(n admin.Namespace) string {
+	var lines []string
+	add := func(set bool, text string) {
+		if set {
+			lines = append(lines, text)
+		}
 	}
-	return ""
+	add(n.Origin == "", "replicated")
+	add(n.Origin != "", "cache of "+n.Origin)
+	add(n.Immutable, "immutable")
+	add(!n.OneSided, "two-sided only")
+	add(n.DefaultTTL > 0, "default TTL "+ttlText(n.DefaultTTL))
+	add(n.MemoryQuota > 0, "memory quota "+humanize.IBytes(n.MemoryQuota)+" per node")
+	add(n.StorageQuota > 0, "storage quota "+humanize.IBytes(n.StorageQuota))
+	add(n.Evict, "evicts cold keys")
+	add(n.RequireTLS, "TLS required")
+	add(n.PlaintextReads, "plaintext READs allowed")
+	return strings.Join(lines, "\n")
+}
+
+func hitsText(u admin.Usage) string {
+	var parts []string
+	total := float64(u.ReadFromMemory + u.ReadFromDisk + u.ReadFromOrigin)
+	add := func(tier string, bytes uint64) {
+		if bytes > 0 {
+			parts = append(parts, fmt.Sprintf("%s %.0f%%", tier, 100*float64(bytes)/total))
+		}
+	}
+	add("memory", u.ReadFromMemory)
+	add("disk", u.ReadFromDisk)
+	add("origin", u.ReadFromOrigin)
+	return strings.Join(parts, ", ")
 }
 
 func ttlText(d time.Duration) string {

@@ -654,8 +654,9 @@ func (r *Runner) tiny(ctx context.Context, e Event, n *env.Node, f *history.Faul
 	var evicted, away uint64
 	var last error
 	for began := time.Now(); r.shouldContinue(began, e.For, evicted+away > 0) && ctx.Err() == nil; {
-		// Filler data evicts the workload's keys. Concurrent faults may fail the write.
-		_, last = r.bulk(uint32(1+rng.IntN(r.Shards)), 1<<20, 32<<10)
+		// Filler data evicts the workload's keys. Its values are small enough for followers to
+		// keep in memory. Concurrent faults may fail the write.
+		_, last = r.bulk(uint32(1+rng.IntN(r.Shards)), 1<<20, 7<<10)
 		if st, err := r.Ctl.Status(); err == nil {
 			evicted = max(evicted, st.Evictions[n.Member()])
 			now := uint64(0)

@@ -105,6 +105,11 @@ func TestKvctlJSON(t *testing.T) {
 	decode(t, c.kvctl(t, "-o", "json", "namespace", "ls"), &listed)
 	require.Contains(t, listed, created[0])
 	c.kvctl(t, "namespace", "create", "json-made").failed(t, 4, "already exists")
+	c.kvctl(t, "namespace", "set", "json-made", "--storage-quota", "5").failed(t, 2, "quota")
+	require.Contains(t, c.kvctl(t, "namespace", "set", "json-made", "--storage-quota", "5GiB").stdout, "5.0 GiB")
+	c.kvctl(t, "namespace", "drop", "json-made").failed(t, 2, "--yes")
+	require.Zero(t, c.kvctl(t, "namespace", "drop", "json-made", "--yes").code)
+	c.kvctl(t, "namespace", "drop", "json-made", "--yes").failed(t, 3, "json-made")
 }
 
 func decode(t testing.TB, r result, v any) {

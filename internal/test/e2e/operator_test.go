@@ -232,7 +232,7 @@ func TestExplain(t *testing.T) {
 
 	// Exceed the namespace's memory quota so that the first keys are evicted.
 	a := c.admin(t)
-	_, err := a.CreateNamespace(context.Background(), admin.NamespaceSpec{Name: "explain-small", MemoryQuota: 6 << 20})
+	_, err := a.CreateNamespace(context.Background(), admin.NamespaceSpec{Name: "explain-small", MemoryQuota: 2 << 20})
 	require.NoError(t, err)
 	small := c.dial(t, func(cfg *client.Config) { cfg.Namespace = "explain-small" })
 	for i := range 200 {
@@ -244,7 +244,9 @@ func TestExplain(t *testing.T) {
 	for i := range 5 {
 		for _, r := range explain("-n", "explain-small", "--transport", "grpc", fmt.Sprintf("k%03d", i)).Replicas {
 			require.True(t, r.Stored)
-			if !r.Leader && !r.Resident { // The get reloaded the key into the leader's memory.
+			if !r.Leader {
+				require.False(t, r.Resident)
+			} else if !r.Resident {
 				gone[r.Reason]++
 				require.Contains(t, r.Detail, "bytes")
 			}

@@ -23,7 +23,7 @@ var layers = map[string][]string{
 	"server": {
 		"rpcerr", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
 		"repair", "salvage",
-		"snapshot", "replica", "integrity", "session", "kv", "cache", "sweeper", "controller", "grpcapi",
+		"snapshot", "replica", "integrity", "session", "kv", "cache", "sweeper", "quota", "controller", "grpcapi",
 	},
 	"client": {"conn", "loccache", "writer", "upload"},
 }

@@ -2,6 +2,7 @@ package cache
 
 import (
 	"context"
+	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
@@ -66,6 +67,8 @@ type namespaceMetrics struct {
 	originBytes, originErrors prometheus.Counter
 	originLatency             prometheus.Histogram
 	warmDone, warmTotal       prometheus.Gauge
+	// served mirrors readBytes, but starts at zero if a namespace's name is reused.
+	served [len(tierLabels)]atomic.Uint64
 }
 
 func (m *metrics) forNamespace(name string) *namespaceMetrics {
@@ -85,6 +88,21 @@ func (m *metrics) forNamespace(name string) *namespaceMetrics {
 func (n *namespaceMetrics) countRead(tier kvdv1.Tier, bytes int) {
 	n.reads[tier].Inc()
 	n.readBytes[tier].Add(float64(bytes))
+	n.served[tier].Add(uint64(bytes))
+}
+
+// FillUsage sets the fields of u that describe a cache namespace's disk tier and misses. Unlike the
+// arena's count, these misses do not include warm-ups.
+func (s *Service) FillUsage(u *kvdv1.NamespaceUsage) {
+	if s.backend.Disk != nil {
+		u.DiskTierBytes = uint64(s.backend.Disk.Namespaces()[uint64(u.GetNamespaceId())].Bytes)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if st := s.mu.stores[u.GetNamespaceId()]; st != nil {
+		u.OriginBytes = st.counts.served[kvdv1.Tier_TIER_ORIGIN].Load()
+		u.MissBytes = st.counts.served[kvdv1.Tier_TIER_DISK].Load() + u.OriginBytes
+	}
 }
 
 // ReportWarm implements kvdv1.CacheServer.

@@ -148,6 +148,10 @@ func (b *backupService) OpenExport(
 	if req.GetShard() == 0 {
 		return b.exportCluster(ctx)
 	}
+	if r := b.cfg.Replicas.Get(req.GetShard()); r != nil && b.backend.Quotas.Purging(r) {
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 500*time.Millisecond,
+			"shard %d is still deleting the keys of a dropped namespace; retry later", r.Number)
+	}
 	snap, err := b.backend.KV.Snapshot(ctx, auth.FromContext(ctx), req.GetShard())
 	if err != nil {
 		return nil, err

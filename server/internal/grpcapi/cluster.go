@@ -85,6 +85,20 @@ func (s clusterService) ListNamespaces(
 	return &kvdv1.ListNamespacesResponse{Namespaces: visible}, nil
 }
 
+// Usage covers the namespaces in which the caller has any right.
+func (s clusterService) Usage(ctx context.Context, req *kvdv1.UsageRequest) (*kvdv1.UsageResponse, error) {
+	if n := len(req.GetExcludeShards()); n > int(s.cfg.Members.Manifest().GetShards()) {
+		return nil, rpcerr.Invalid("request excludes %d shards, more than the cluster has", n)
+	}
+	resp := &kvdv1.UsageResponse{}
+	for _, ns := range s.cfg.Meta.Namespaces.List() {
+		if auth.FromContext(ctx).Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName()) {
+			resp.Namespaces = append(resp.Namespaces, s.backend.Quotas.Usage(ns, req.GetExcludeShards()))
+		}
+	}
+	return resp, nil
+}
+
 // RevokeToken returns once this node has closed the token's sessions. Other nodes close theirs when
 // they apply the change.
 func (s clusterService) RevokeToken(

@@ -42,6 +42,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
+	"github.com/kvd-io/kvd/server/internal/quota"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/snapshot"
@@ -95,9 +96,10 @@ type Config struct {
 
 // Backend holds the components that exist only once the node's storage is open.
 type Backend struct {
-	KV    *kv.Service
-	Host  *raft.Host
-	Arena *arena.Arena
+	KV     *kv.Service
+	Host   *raft.Host
+	Arena  *arena.Arena
+	Quotas *quota.Manager
 }
 
 // Server is a node's gRPC server.

@@ -48,12 +48,18 @@ func (s *Service) expireBatch(ctx context.Context, r *replica.Replica) (more boo
 	if len(op.Keys) == 0 && len(op.Writers) == 0 {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, expireTimeout)
-	defer cancel()
-	cmd := &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Expire{Expire: op}}
-	if _, _, err := proposal.Submit(ctx, s.cfg.Life, r.Number, r.Raft, cmd); err != nil {
+	if err := s.Remove(ctx, r, op); err != nil {
 		s.cfg.Logger.Info("failed to delete expired keys; will retry", "shard", r.Number, "err", err)
 		return false
 	}
 	return len(op.Keys) == expireBatchSize
+}
+
+// Remove commits op on behalf of the node. It ignores the free disk limit, because it frees space.
+func (s *Service) Remove(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error {
+	ctx, cancel := context.WithTimeout(ctx, expireTimeout)
+	defer cancel()
+	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Expire{Expire: op}}
+	_, _, err := proposal.Submit(ctx, s.cfg.Life, r.Number, r.Raft, cmd)
+	return err
 }

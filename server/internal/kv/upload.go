@@ -107,6 +107,13 @@ func (s *Service) PutChunk(
 	if err := cmp.Or(s.checkUploadID(req.GetId()), s.checkValue(req.GetData())); err != nil {
 		return nil, err
 	}
+	// An upload counts toward the quota only once it is committed, but one that cannot fit is
+	// stopped early. The earlier chunks are at least as large as this one.
+	if ns.GetStorageQuotaBytes() > 0 {
+		if err := s.cfg.CheckQuota(ns, (req.GetIndex()+1)*int64(len(req.GetData())), 0); err != nil {
+			return nil, err
+		}
+	}
 	key := layout.ChunkKey(layout.ValueID(req.GetId()), req.GetIndex())
 	op := &kvdv1.PutOp{NamespaceId: ns.GetId(), Key: key, Value: req.GetData(), Immutable: true}
 	return s.write(ctx, key, &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Put{Put: op}})

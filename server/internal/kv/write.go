@@ -32,7 +32,7 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 	if pre := req.GetPrecondition(); pre.GetIfAbsent() && pre.GetIfVersion() != 0 {
 		return nil, rpcerr.Invalid("a put can be conditional on absence or on a version, but not on both")
 	}
-	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkContents(req)); err != nil {
+	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkContents(req), s.checkQuota(ns, req)); err != nil {
 		return nil, err
 	}
 	now := s.nowMs()
@@ -90,6 +90,24 @@ func (s *Service) OpenWriter(
 		return nil, err
 	}
 	return &kvdv1.OpenWriterResponse{WriterId: index, TtlMs: uint64(s.cfg.WriterTTL.Milliseconds())}, nil
+}
+
+// checkQuota applies the storage quota to a put. Only the leader does so, because it knows the size
+// of the value being replaced. Other replicas reject the proposal.
+func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) error {
+	if ns.GetStorageQuotaBytes() == 0 {
+		return nil
+	}
+	r := s.cfg.Replicas.Get(s.ShardOf(req.GetKey()))
+	if r == nil || r.ServedTerm() == 0 {
+		return nil
+	}
+	size := int64(len(req.GetValue()))
+	if req.GetManifest() {
+		m, _ := layout.DecodeManifest(req.GetValue()) // validated by checkContents
+		size = m.Size
+	}
+	return s.cfg.CheckQuota(ns, int64(len(req.GetKey()))+size, r.UsageOf(ns.GetId(), req.GetKey()))
 }
 
 func checkWriter(w *kvdv1.WriterStamp) error {

@@ -55,7 +55,7 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
 				"namespace %s exists with different settings than in the backup; restore into an empty cluster",
 				ns.GetName())
-		case have != nil:
+		case have != nil && (have.GetId() != defaultNamespaceID || hasLimits(have) || !hasLimits(ns)):
 			continue
 		}
 		if err := c.validateNamespace(ns); err != nil {
@@ -87,9 +87,18 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 	return &kvdv1.ImportClusterResponse{Namespaces: c.Namespaces.List()}, nil
 }
 
-// sameNamespace compares names and settings. It ignores IDs, which an import reassigns.
+// withoutLimits returns a copy of ns without the settings that UpdateNamespace can change.
+func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
+	ns = proto.CloneOf(ns)
+	ns.DefaultTtlMs, ns.MemoryQuotaBytes, ns.StorageQuotaBytes = 0, 0, 0
+	return ns
+}
+
+func hasLimits(ns *kvdv1.NamespaceInfo) bool { return !proto.Equal(ns, withoutLimits(ns)) }
+
+// sameNamespace compares names and fixed settings. It ignores IDs, which an import reassigns.
 func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
-	a, b = proto.Clone(a).(*kvdv1.NamespaceInfo), proto.Clone(b).(*kvdv1.NamespaceInfo)
+	a, b = withoutLimits(a), withoutLimits(b)
 	a.Id, b.Id = 0, 0
 	return proto.Equal(a, b)
 }
@@ -139,6 +148,12 @@ func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) e
 	if err == nil && !sameNamespace(r.Info, ns) {
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
 			"namespace %s was created concurrently with different settings", ns.GetName())
+	}
+	if err == nil && r.Info.GetId() == defaultNamespaceID { // it exists in every cluster, without limits
+		_, err = c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Update: &kvdv1.UpdateNamespaceRequest{
+			NamespaceId: defaultNamespaceID, DefaultTtlMs: &ns.DefaultTtlMs,
+			MemoryQuotaBytes: &ns.MemoryQuotaBytes, StorageQuotaBytes: &ns.StorageQuotaBytes,
+		}})
 	}
 	return err
 }

@@ -69,8 +69,8 @@ func validateLimits(ns *kvdv1.NamespaceInfo) error {
 		}
 	}
 	switch {
-	case ns.GetOrigin() != "" && (ns.GetEvict() || ns.GetImmutable()):
-		return rpcerr.Invalid("namespace %s: --evict and --immutable apply only to namespaces without an origin",
+	case ns.GetOrigin() != "" && (ns.GetEvict() || ns.GetImmutable() || ns.GetDefaultTtlMs() > 0):
+		return rpcerr.Invalid("namespace %s: --evict, --immutable and --default-ttl cannot be used with an origin",
 			ns.GetName())
 	case ns.GetEvict() && ns.GetStorageQuotaBytes() == 0:
 		return rpcerr.Invalid("namespace %s: --evict requires a storage quota", ns.GetName())

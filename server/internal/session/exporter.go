@@ -268,6 +268,12 @@ func (e *Exporter) domain(namespace uint32, transport string) (*domain, error) {
 	return d, nil
 }
 
+func (e *Exporter) domainKeys() []domainKey {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return slices.Collect(maps.Keys(e.mu.domains))
+}
+
 // retire stops handing out d. The caller must then close it.
 func (e *Exporter) retire(d *domain) {
 	e.mu.Lock()

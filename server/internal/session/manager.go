@@ -71,6 +71,19 @@ func (m *Manager) EvictAll(reason string) {
 	m.sessions.evict(reason, func(*session) bool { return true })
 }
 
+// CloseDropped ends the sessions and closes the protection domains of dropped namespaces.
+func (m *Manager) CloseDropped(dropped func(namespace uint32) bool) {
+	m.sessions.evict("the namespace was dropped", func(s *session) bool { return dropped(s.namespace.GetId()) })
+	for _, key := range m.cfg.Exporter.domainKeys() {
+		if !dropped(key.namespace) {
+			continue
+		}
+		if err := m.cfg.Exporter.RotateKeys(key.namespace); err != nil {
+			m.cfg.Logger.Warn("failed to revoke access to a dropped namespace", "err", err)
+		}
+	}
+}
+
 // AwaitOwner blocks until all sessions and connections of a token are closed, or ctx is done.
 func (m *Manager) AwaitOwner(ctx context.Context, tokenID string) error {
 	return m.sessions.awaitOwner(ctx, tokenID)

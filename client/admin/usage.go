@@ -1,0 +1,64 @@
+package admin
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+)
+
+// Usage describes a namespace's use of the whole cluster.
+type Usage struct {
+	// Keys and StoredBytes count keys and values once, regardless of replication. For a cache
+	// namespace they describe the origin objects that have been read or listed.
+	Keys, StoredBytes uint64
+	MemoryBytes       uint64
+	DiskTierBytes     uint64 // cache namespaces only
+	// Bytes read by clients since each node started, by where they were found.
+	ReadFromMemory, ReadFromDisk, ReadFromOrigin uint64
+}
+
+// Usage returns the usage of each namespace by ID. It omits the shares of the nodes that did not
+// respond and returns their addresses.
+func (a *Client) Usage(ctx context.Context) (usage map[uint32]Usage, missing []string, err error) {
+	ctx, cancel := a.withDeadline(ctx)
+	defer cancel()
+	nodes, err := a.Status(ctx)
+	if err != nil {
+		return nil, nil, fmt.Errorf("get usage: %w", err)
+	}
+	responses := make([]*kvdv1.UsageResponse, len(nodes))
+	var wg sync.WaitGroup
+	for i, n := range nodes {
+		if n.Err != nil {
+			continue
+		}
+		wg.Go(func() {
+			nodes[i].Err = a.call(ctx, n.Address, func(ctx context.Context, r *conn.Remote) (err error) {
+				responses[i], err = r.Cluster.Usage(ctx, &kvdv1.UsageRequest{})
+				return conn.FromRPC(r.Addr, err)
+			})
+		})
+	}
+	wg.Wait()
+	usage = map[uint32]Usage{}
+	for i, n := range nodes {
+		if n.Err != nil {
+			missing = append(missing, n.Address)
+		}
+		for _, share := range responses[i].GetNamespaces() {
+			u := usage[share.GetNamespaceId()]
+			u.Keys += share.GetKeys()
+			u.StoredBytes += share.GetStoredBytes()
+			u.MemoryBytes += share.GetMemoryBytes()
+			u.DiskTierBytes += share.GetDiskTierBytes()
+			u.ReadFromMemory += share.GetHitBytes()
+			u.ReadFromDisk += share.GetMissBytes() - share.GetOriginBytes()
+			u.ReadFromOrigin += share.GetOriginBytes()
+			usage[share.GetNamespaceId()] = u
+		}
+	}
+	return usage, missing, nil
+}

@@ -1,0 +1,183 @@
+// Package quota tracks how much each namespace stores, enforces storage quotas and deletes the data
+// of dropped namespaces.
+//
+// A node's view of the usage is current for the shards that it replicates, and up to one Interval
+// old for the others. Quotas are checked before a write is proposed, so concurrent writes can exceed
+// them. Keys are deleted only by log entries that name their versions, so all replicas agree and a
+// newer write is never removed.
+package quota
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/arena"
+)
+
+// Interval is how often Reconcile should be called.
+const Interval = time.Second
+
+// Config configures a Manager. All fields are required.
+type Config struct {
+	NodeID     uint64
+	Shards     int // number of data shards in the cluster
+	Namespaces *meta.Namespaces
+	Arena      *arena.Arena
+	Replicas   func() []*replica.Replica
+	// Remove commits op in a shard that this node leads.
+	Remove func(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error
+	// Members lists the cluster's nodes, and Dial connects to one.
+	Members func() ([]*kvdv1.Member, uint64)
+	Dial    func(raft.NodeID) (grpc.ClientConnInterface, error)
+	// CacheUsage fills in the usage of a cache namespace's disk tier and origin.
+	CacheUsage func(*kvdv1.NamespaceUsage)
+	Life       *lifecycle.State
+	Clock      clock.Clock
+}
+
+// Manager is safe for concurrent use, except that calls to Reconcile must not overlap.
+type Manager struct {
+	cfg     Config
+	view    atomic.Pointer[view]
+	cursors map[cursorKey][]byte // the last key examined for deletion
+}
+
+// view holds the sources of the cluster's usage as of the last Reconcile.
+type view struct {
+	local  []*replica.Replica
+	remote map[uint32]int64 // bytes in all other shards, by namespace
+}
+
+// New returns a Manager.
+func New(cfg Config) *Manager {
+	m := &Manager{cfg: cfg, cursors: map[cursorKey][]byte{}}
+	m.view.Store(&view{local: cfg.Replicas()})
+	return m
+}
+
+// limit returns the quota that this package enforces, or 0. The quota of a cache namespace applies
+// to its disk tier instead.
+func limit(ns *kvdv1.NamespaceInfo) int64 {
+	if ns.GetOrigin() != "" {
+		return 0
+	}
+	return int64(min(ns.GetStorageQuotaBytes(), 1<<60))
+}
+
+func storedBytes(replicas []*replica.Replica, namespace uint32) (bytes int64) {
+	for _, r := range replicas {
+		bytes += r.Usage(namespace).Bytes
+	}
+	return bytes
+}
+
+func (m *Manager) clusterBytes(namespace uint32) int64 {
+	v := m.view.Load()
+	return storedBytes(v.local, namespace) + v.remote[namespace]
+}
+
+func (m *Manager) leading() []*replica.Replica {
+	return slices.DeleteFunc(m.cfg.Replicas(), func(r *replica.Replica) bool { return r.ServedTerm() == 0 })
+}
+
+// Check returns a status error unless the namespace has room for a key and value of the given size
+// in place of replaced bytes.
+func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
+	quota := limit(ns)
+	if quota == 0 || size <= replaced {
+		return nil
+	}
+	used := m.clusterBytes(ns.GetId())
+	switch {
+	case size > quota || !ns.GetEvict() && used+size-replaced > quota:
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
+			"namespace %s uses %s of its %s storage quota and has no room for %s; "+
+				"delete keys or run kvctl namespace set %[1]s --storage-quota SIZE", ns.GetName(),
+			humanize.IBytes(uint64(used)), humanize.IBytes(uint64(quota)), humanize.IBytes(uint64(size)))
+	case used > quota+quota/4:
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval/4,
+			"namespace %s is evicting keys to meet its storage quota; retry later", ns.GetName())
+	}
+	return nil
+}
+
+// Usage returns this node's share of a namespace's usage, without the keys of the excluded shards.
+func (m *Manager) Usage(ns *kvdv1.NamespaceInfo, exclude []uint32) *kvdv1.NamespaceUsage {
+	st := m.cfg.Arena.OpenNamespace(ns.GetId()).Stats()
+	u := &kvdv1.NamespaceUsage{
+		NamespaceId: ns.GetId(), MemoryBytes: st.UsedBytes, HitBytes: st.HitBytes, MissBytes: st.MissBytes,
+	}
+	for _, r := range m.leading() {
+		if !slices.Contains(exclude, r.Number) {
+			stored := r.Usage(ns.GetId())
+			u.Keys += uint64(stored.Keys)
+			u.StoredBytes += uint64(stored.Bytes)
+		}
+	}
+	if ns.GetOrigin() != "" {
+		m.cfg.CacheUsage(u)
+	}
+	return u
+}
+
+// Reconcile refreshes the usage, evicts keys from namespaces that exceed their quotas, and deletes
+// the data of dropped namespaces. A later call continues any unfinished work.
+func (m *Manager) Reconcile(ctx context.Context) (err error) {
+	limited := slices.DeleteFunc(m.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return limit(ns) == 0 })
+	v := &view{local: m.cfg.Replicas()}
+	if len(limited) > 0 && len(v.local) < m.cfg.Shards {
+		v.remote = m.pollPeers(ctx, v.local)
+	}
+	m.view.Store(v)
+	for _, ns := range limited {
+		if ns.GetEvict() {
+			err = errors.Join(err, m.evict(ctx, ns))
+		}
+	}
+	return errors.Join(err, m.purge(ctx))
+}
+
+// pollPeers returns the bytes by namespace in the shards that have no local replica. A shard without
+// a reachable leader counts as empty, so an outage never causes rejections or evictions.
+func (m *Manager) pollPeers(ctx context.Context, local []*replica.Replica) map[uint32]int64 {
+	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1"), Interval)
+	defer cancel()
+	req := &kvdv1.UsageRequest{}
+	for _, r := range local {
+		req.ExcludeShards = append(req.ExcludeShards, r.Number)
+	}
+	members, _ := m.cfg.Members()
+	responses := make([]*kvdv1.UsageResponse, len(members))
+	var wg sync.WaitGroup
+	for i, member := range members {
+		if member.GetNodeId() == m.cfg.NodeID {
+			continue
+		}
+		if conn, err := m.cfg.Dial(raft.NodeID(member.GetNodeId())); err == nil {
+			wg.Go(func() { responses[i], _ = kvdv1.NewClusterClient(conn).Usage(ctx, req) })
+		}
+	}
+	wg.Wait()
+	bytes := map[uint32]int64{}
+	for _, resp := range responses {
+		for _, u := range resp.GetNamespaces() {
+			bytes[u.GetNamespaceId()] += int64(u.GetStoredBytes())
+		}
+	}
+	return bytes
+}
