@@ -1,0 +1,148 @@
+package origin
+
+import (
+	"context"
+	"io/fs"
+	"iter"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+)
+
+// tree returns an origin with files that contain their own keys.
+func tree(t *testing.T, keys ...string) (*Origin, string) {
+	dir := filepath.Join(t.TempDir(), "origin")
+	for _, key := range keys {
+		name := filepath.Join(dir, key)
+		require.NoError(t, os.MkdirAll(filepath.Dir(name), 0o700))
+		require.NoError(t, os.WriteFile(name, []byte(key), 0o600))
+	}
+	d, err := OpenDir(dir)
+	require.NoError(t, err)
+	return New("test", d), dir
+}
+
+func list(t *testing.T, o *Origin, prefix, after string) []string {
+	keys := []string{}
+	for obj, err := range o.List(t.Context(), prefix, after) {
+		require.NoError(t, err)
+		require.NoError(t, o.ReadAt(t.Context(), obj, make([]byte, obj.Size), 0))
+		keys = append(keys, obj.Key)
+	}
+	return keys
+}
+
+func TestCheckKey(t *testing.T) {
+	for _, key := range []string{"a", "a/b.c", ".a", "a..b/ü +%2e", `a\b`} {
+		require.NoError(t, CheckKey(key))
+	}
+	for _, key := range []string{"", ".", "..", "/a", "a/", "a//b", "a/./b", "a/../b", `..\a`, "a\x00", "\xff"} {
+		require.ErrorIs(t, CheckKey(key), ErrInvalidKey, "%q", key)
+	}
+}
+
+func TestDirList(t *testing.T) {
+	keys := []string{"a-/x", "a.txt", "a/b/c", "a/b0", "a/c", "a0", "b"}
+	o, _ := tree(t, keys...)
+	for _, prefix := range []string{"", "a", "a/", "a/b", "a/b/c", "b/", "none/"} {
+		for _, after := range append([]string{"", "a", "a/", "a/b"}, keys...) {
+			want := slices.DeleteFunc(slices.Clone(keys), func(k string) bool { return k <= after || !strings.HasPrefix(k, prefix) })
+			require.Equal(t, want, list(t, o, prefix, after), "prefix %q, after %q", prefix, after)
+		}
+	}
+}
+
+func TestDirConfinement(t *testing.T) {
+	o, dir := tree(t, "d/file", "../secret")
+	for name, target := range map[string]string{
+		"link": "d/file", "alias": "d", "d/cycle": "..", "loop": "loop", "dangling": "none",
+		"escape": "../secret", "up": "..", "absolute": filepath.Join(dir, "../secret"),
+	} {
+		require.NoError(t, os.Symlink(target, filepath.Join(dir, name)))
+	}
+	require.NoError(t, unix.Mkfifo(filepath.Join(dir, "fifo"), 0o600))
+	require.Equal(t, []string{"alias/file", "d/file", "link"}, list(t, o, "", ""))
+	require.Empty(t, list(t, o, "up/", ""))
+	for want, keys := range map[error][]string{
+		ErrInvalidKey: {"../secret", "escape", "up/secret", "absolute", "loop"},
+		ErrNotFound:   {"fifo", "d", "dangling", "d/file/x"},
+	} {
+		for _, key := range keys {
+			_, err := o.Stat(t.Context(), key)
+			require.ErrorIs(t, err, want, key)
+			require.Error(t, o.ReadAt(t.Context(), Object{Key: key, Size: 1}, make([]byte, 1), 0))
+		}
+	}
+}
+
+func TestDirVersions(t *testing.T) {
+	o, dir := tree(t, "old", "new")
+	obj, err := o.Stat(t.Context(), "old")
+	require.NoError(t, err)
+	p := make([]byte, 2)
+	require.NoError(t, o.ReadAt(t.Context(), obj, p, 1))
+	require.Equal(t, "ld", string(p))
+	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 2), fs.ErrInvalid)
+
+	require.NoError(t, os.Chtimes(dir+"/new", obj.ModTime, obj.ModTime))
+	require.NoError(t, os.Rename(dir+"/new", dir+"/old"))
+	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrChanged)
+	require.NoError(t, os.Remove(dir+"/old"))
+	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrChanged)
+
+	// A missing directory must not look like an empty one, or a refresh would drop the dataset.
+	require.NoError(t, os.Remove(dir))
+	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrMisconfigured)
+	for _, err = range o.List(t.Context(), "", "") {
+	}
+	require.ErrorIs(t, err, ErrMisconfigured)
+}
+
+// flaky fails the next stats, and each listing after its first object.
+type flaky struct {
+	Driver
+	failures int
+}
+
+func (f *flaky) Stat(ctx context.Context, key string) (Object, error) {
+	if f.failures--; f.failures >= 0 {
+		return Object{}, ErrUnavailable
+	}
+	return f.Driver.Stat(ctx, key)
+}
+
+func (f *flaky) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
+	return func(yield func(Object, error) bool) {
+		f.Driver.List(ctx, prefix, after)(func(obj Object, err error) bool {
+			return yield(obj, err) && yield(Object{}, ErrUnavailable)
+		})
+	}
+}
+
+func TestRetry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		keys := strings.Split("abcdefghijk", "")
+		o, _ := tree(t, keys...)
+		f := &flaky{Driver: o.driver}
+		o.driver = f
+		stat := func(failures int, timeout time.Duration) error {
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
+			defer cancel()
+			f.failures = failures
+			_, err := o.Stat(ctx, "a")
+			return err
+		}
+		require.NoError(t, stat(maxRetries, time.Hour))
+		require.ErrorIs(t, stat(maxRetries+1, time.Hour), ErrUnavailable)
+		require.Equal(t, Stats{Requests: 2*maxRetries + 2, Retries: 2 * maxRetries, Errors: 1}, o.Stats())
+		require.ErrorIs(t, stat(1, time.Millisecond), context.DeadlineExceeded)
+		require.Equal(t, keys, list(t, o, "", ""))
+	})
+}
