@@ -65,13 +65,12 @@ const (
 // A readRequest reads a control record, and optionally an object, from one node. The session owns
 // it from submit until it is done.
 type readRequest struct {
-	g       *getState
-	s       *session
-	slot    uint32
-	voter   uint8 // the node's bit in the route's quorum, or zero if it is not a voter
-	leader  bool
-	late    bool // the response is overdue, so another voter is tried as well
-	noWatch bool // part of a GetMany, whose goroutine cannot watch a batch
+	g      *getState
+	s      *session
+	slot   uint32
+	voter  uint8 // the node's bit in the route's quorum, or zero if it is not a voter
+	leader bool
+	late   bool // the response is overdue, so another voter is tried as well
 
 	// The object to read, if dst is not empty.
 	at  layout.Place
@@ -97,7 +96,7 @@ func (s *session) submit(req *readRequest) {
 		s.readNow(req)
 		return
 	}
-	s.c.scheduler.add(&s.queue, req, req)
+	s.c.scheduler.add(&s.queue, req)
 }
 
 // readNow executes a request on a synchronous connection, where reading a record costs less than
@@ -143,18 +142,17 @@ func (s *session) readFailed(err error) {
 	}
 }
 
-// add enqueues requests and posts any batches that are ready. prefer is the calling goroutine's
-// request, if that goroutine can watch a batch.
-func (bs *batchScheduler) add(q *readQueue, prefer *readRequest, requests ...*readRequest) {
+// add enqueues the calling goroutine's request and posts any batches that are ready.
+func (bs *batchScheduler) add(q *readQueue, req *readRequest) {
 	bs.mu.Lock()
 	if len(q.waiting) == 0 {
 		bs.mu.queues = append(bs.mu.queues, q)
 	}
-	q.waiting = append(q.waiting, requests...)
-	bs.mu.requests += len(requests)
+	q.waiting = append(q.waiting, req)
+	bs.mu.requests++
 	ready := bs.startLocked()
 	bs.mu.Unlock()
-	postAll(ready, prefer)
+	postAll(ready, req)
 }
 
 func postAll(ready *readBatch, prefer *readRequest) {
@@ -254,15 +252,20 @@ type readBatch struct {
 	s        *session
 	chain    rdma.Batch
 	requests []*readRequest
-	slots    []uint32
-	spans    []span
-	raw      []byte    // concatenated records of all spans
+	records  recordSet
 	bytes    int       // total bytes requested
 	posted   time.Time // taken before posting, so all data is read after this time
 
 	// Guarded by the scheduler's mutex.
 	late bool
 	next *readBatch // links batches that are ready to post
+}
+
+// A recordSet is a set of control records to read from one node.
+type recordSet struct {
+	slots []uint32
+	spans []span // set by plan
+	raw   []byte // concatenated records of all spans
 }
 
 // A span is one READ of consecutive control records, stored at raw[at:].
@@ -276,7 +279,7 @@ func (b *readBatch) post(prefer *readRequest) {
 	c := b.s.c
 	b.chain.Reset()
 	b.chain.Reads = b.chain.Reads[:0]
-	b.slots = b.slots[:0]
+	b.records.slots = b.records.slots[:0]
 	for _, req := range b.requests {
 		if len(req.dst) > 0 {
 			b.chain.Reads = append(b.chain.Reads, rdma.Read{
@@ -284,30 +287,24 @@ func (b *readBatch) post(prefer *readRequest) {
 			})
 		}
 		if req.leader {
-			b.slots = append(b.slots, req.slot)
+			b.records.add(req.slot)
 		}
 	}
 	c.count.objectReads.Add(uint64(len(b.chain.Reads)))
-	c.count.confirmations.Add(distinct(b.slots))
+	c.count.confirmations.Add(distinct(b.records.slots))
 	for _, req := range b.requests {
 		if !req.leader {
-			b.slots = append(b.slots, req.slot)
+			b.records.add(req.slot)
 		}
 	}
-	b.planSpans()
-	for _, p := range b.spans {
-		b.chain.Reads = append(b.chain.Reads, rdma.Read{
-			Region: rdma.ControlRegion, Offset: uint64(p.first) * layout.RecordSize,
-			Dst: b.raw[p.at:][:p.count*layout.RecordSize],
-		})
+	size := b.records.plan()
+	b.records.raw = slices.Grow(b.records.raw[:0], size)[:size]
+	for _, p := range b.records.spans {
+		b.chain.Reads = append(b.chain.Reads, b.records.read(p))
 	}
-	c.count.recordReads.Add(uint64(len(b.spans)))
+	c.count.recordReads.Add(uint64(len(b.records.spans)))
 	b.bytes = readBytes(b.chain.Reads)
 	b.s.conn.Post(&b.chain)
-	if b.s.sync && b.chain.Completed() {
-		b.finish()
-		return
-	}
 	b.assignWatcher(prefer)
 }
 
@@ -322,14 +319,15 @@ func distinct(slots []uint32) (n uint64) {
 	return n
 }
 
-// planSpans merges the requested slots into spans.
-func (b *readBatch) planSpans() {
-	slices.Sort(b.slots)
-	b.spans = b.spans[:0]
-	total := 0
-	for _, slot := range b.slots {
-		if n := len(b.spans); n > 0 {
-			last := &b.spans[n-1]
+func (rs *recordSet) add(slot uint32) { rs.slots = append(rs.slots, slot) }
+
+// plan merges the slots into spans and returns the size that raw must have.
+func (rs *recordSet) plan() (total int) {
+	slices.Sort(rs.slots)
+	rs.spans = rs.spans[:0]
+	for _, slot := range rs.slots {
+		if n := len(rs.spans); n > 0 {
+			last := &rs.spans[n-1]
 			if end := last.first + last.count; slot < end+mergeGap {
 				if slot >= end {
 					total += int(slot-end+1) * layout.RecordSize
@@ -338,13 +336,28 @@ func (b *readBatch) planSpans() {
 				continue
 			}
 		}
-		b.spans = append(b.spans, span{first: slot, count: 1, at: total})
+		rs.spans = append(rs.spans, span{first: slot, count: 1, at: total})
 		total += layout.RecordSize
 	}
-	if cap(b.raw) < total {
-		b.raw = make([]byte, total)
+	return total
+}
+
+func (rs *recordSet) read(p span) rdma.Read {
+	return rdma.Read{
+		Region: rdma.ControlRegion, Offset: uint64(p.first) * layout.RecordSize,
+		Dst: rs.raw[p.at:][:p.count*layout.RecordSize],
 	}
-	b.raw = b.raw[:total]
+}
+
+// record returns the control record that was read for slot.
+func (rs *recordSet) record(slot uint32) layout.Record {
+	i, exact := slices.BinarySearchFunc(rs.spans, slot, func(p span, slot uint32) int { return int(p.first) - int(slot) })
+	if !exact {
+		i--
+	}
+	p := rs.spans[i]
+	rec, _ := layout.DecodeRecord(rs.raw[p.at+int(slot-p.first)*layout.RecordSize:])
+	return rec
 }
 
 // assignWatcher chooses the goroutine that waits for the batch. The first choice is the get that
@@ -363,9 +376,6 @@ func (b *readBatch) assignWatcher(prefer *readRequest) {
 }
 
 func (b *readBatch) tryWatcher(req *readRequest) bool {
-	if req.noWatch {
-		return false
-	}
 	return req.state.CompareAndSwap(requestWaiting, requestWatched)
 }
 
@@ -403,7 +413,7 @@ func (b *readBatch) finish() {
 		b.requests[i] = nil
 		req.err = err
 		if err == nil {
-			req.rec = b.record(req.slot)
+			req.rec = b.records.record(req.slot)
 			b.observe(req, posted)
 		}
 		// Wake the request's get, unless it is the batch's watcher (requestWatched). That get is
@@ -420,17 +430,6 @@ func (b *readBatch) finish() {
 		runtime.Gosched()
 	}
 	bs.batchDone(b, n)
-}
-
-// record returns the control record that the batch read for slot.
-func (b *readBatch) record(slot uint32) layout.Record {
-	i, exact := slices.BinarySearchFunc(b.spans, slot, func(p span, slot uint32) int { return int(p.first) - int(slot) })
-	if !exact {
-		i--
-	}
-	p := b.spans[i]
-	rec, _ := layout.DecodeRecord(b.raw[p.at+int(slot-p.first)*layout.RecordSize:])
-	return rec
 }
 
 // observe updates the replica's known state if the record has the expected identity.

@@ -242,22 +242,29 @@ func (r *readCall) deliver(data []byte, version uint64, expiry int64) (Value, er
 	if r.buf == nil {
 		return r.copyOut(data, version, expiry), nil
 	}
-	v := Value{Version: version, Expires: expires(expiry)}
-	switch {
-	case len(data) > r.buf.size:
-		return Value{}, &TooSmallError{Size: len(data), Cap: r.buf.size}
-	case r.g.sink.contains(data):
-		v.Data = data[:len(data):len(data)]
-		r.c.count.bufferDirect.Add(1)
-		return v, nil
-	case r.g.sink != nil:
-		v.Data = r.buf.mem[valueOffset:][:len(data):len(data)]
-	default:
-		v.Data = make([]byte, len(data))
+	data, err := r.buf.store(data, r.g.sink != nil)
+	if err != nil {
+		return Value{}, err
 	}
-	copy(v.Data, data)
-	r.c.count.bufferCopied.Add(1)
-	return v, nil
+	return Value{Data: data, Version: version, Expires: expires(expiry)}, nil
+}
+
+// store returns data in the buffer, or in new memory if the buffer is not usable.
+func (b *Buffer) store(data []byte, usable bool) (dst []byte, err error) {
+	switch {
+	case len(data) > b.size:
+		return nil, &TooSmallError{Size: len(data), Cap: b.size}
+	case !usable:
+		dst = make([]byte, len(data))
+	case b.contains(data):
+		b.c.count.bufferDirect.Add(1)
+		return data[:len(data):len(data)], nil
+	default:
+		dst = b.mem[valueOffset:][:len(data):len(data)]
+	}
+	copy(dst, data)
+	b.c.count.bufferCopied.Add(1)
+	return dst, nil
 }
 
 // GetManyInto is like [Client.GetMany] but reads keys[i] into bufs[i], as [Buffer.GetInto] does. A

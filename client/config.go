@@ -132,8 +132,8 @@ type Config struct {
 	// Lower values reduce tail latency at the cost of more READs. The default is 1 ms.
 	HedgeMin time.Duration
 
-	// CacheEntries is the capacity of the location cache, at about 64 bytes per entry. The default
-	// is 1<<18, and a negative value disables the cache.
+	// CacheEntries is the capacity of the location cache, at about 64 bytes per entry. Memory is
+	// allocated as the cache fills. The default is 1<<22, and a negative value disables the cache.
 	CacheEntries int
 
 	// Dialer, if set, opens the network connections for gRPC.
@@ -179,7 +179,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.RetryMax, 200*time.Millisecond)
 	setDefault(&c.StallTimeout, 3*time.Second)
 	setDefault(&c.HedgeMin, time.Millisecond)
-	setDefault(&c.CacheEntries, 1<<18)
+	setDefault(&c.CacheEntries, 1<<22)
 	if c.Jitter == nil {
 		c.Jitter = func(uint64) float64 { return rand.Float64() }
 	}

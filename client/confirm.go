@@ -110,16 +110,21 @@ func (req *readRequest) check(rt *route, gen uint64) reason {
 		return readError(req.err)
 	case !req.s.identifies(&req.rec, req.g.sh.id):
 		return reasonIdentity
-	case req.rec.Term > req.expectedTerm(rt):
-		return reasonTerm
-	case !req.leader:
-		return reasonNone
-	case req.rec.ServedTerm != req.expectedTerm(rt):
-		return reasonTerm
-	case req.rec.ConfigID != rt.configID && !chaos.Broken(chaos.ConfigIgnored):
-		return reasonConfig
-	case req.rec.LayoutGen != gen && !chaos.Broken(chaos.LayoutGenIgnored):
+	}
+	why := rt.check(&req.rec, req.expectedTerm(rt), req.leader)
+	if why == reasonNone && req.leader && req.rec.LayoutGen != gen && !chaos.Broken(chaos.LayoutGenIgnored) {
 		return reasonLayout
+	}
+	return why
+}
+
+// check validates the record of the route's leader or of another voter for the given term.
+func (rt *route) check(rec *layout.Record, term uint64, leader bool) reason {
+	switch {
+	case rec.Term > term, leader && rec.ServedTerm != term:
+		return reasonTerm
+	case leader && rec.ConfigID != rt.configID && !chaos.Broken(chaos.ConfigIgnored):
+		return reasonConfig
 	}
 	return reasonNone
 }
@@ -138,7 +143,11 @@ func (req *readRequest) expectedTerm(rt *route) uint64 {
 // quorum. It reports whether it submitted any.
 func (g *getState) requestVoters(rt *route, expected uint8) (submitted bool) {
 	for !rt.quorum.reached(expected) {
-		bit, s, slot := g.bestVoter(rt)
+		var tried uint8
+		for i := range g.n {
+			tried |= g.requests[i].voter
+		}
+		bit, s, slot := g.c.bestVoter(g.sh.id, rt, tried)
 		if bit == 0 {
 			return submitted
 		}
@@ -166,21 +175,17 @@ func (c *Client) confirmable(rt *route) bool {
 }
 
 // bestVoter returns the nearest voter that has not been tried. bit is zero if there is none.
-func (g *getState) bestVoter(rt *route) (bit uint8, best *session, slot uint32) {
-	var tried uint8
-	for i := range g.n {
-		tried |= g.requests[i].voter
-	}
+func (c *Client) bestVoter(shard uint32, rt *route, tried uint8) (bit uint8, best *session, slot uint32) {
 	for i, id := range rt.voters {
 		b := uint8(1) << i
 		if b == rt.self || tried&b != 0 {
 			continue
 		}
-		s := g.c.sessionOf(id)
+		s := c.sessionOf(id)
 		if s == nil || s.stalled.Load() > 0 {
 			continue
 		}
-		if at, ok := s.slotOn(g.sh.id); ok && (best == nil || s.distance() < best.distance()) {
+		if at, ok := s.slotOn(shard); ok && (best == nil || s.distance() < best.distance()) {
 			bit, best, slot = b, s, at
 		}
 	}

@@ -3,6 +3,8 @@ package client
 import (
 	"context"
 	"fmt"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -10,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -132,4 +135,75 @@ func testGetManyPacked(t *testing.T, edit func(*Config)) {
 	}
 	require.ErrorIs(t, results[3].Err, ErrTooSmall)
 	require.ErrorIs(t, results[4].Err, ErrNotFound)
+}
+
+// Large values are read straight into the region, and still need no more than their total size.
+func TestGetManyPackedDirect(t *testing.T) {
+	for name, net := range map[string]netOptions{"synchronous": {sync: true}, "asynchronous": {}} {
+		runVirtual(t, name, func(t *testing.T) {
+			f := start(t, fakeOptions{}, net, nil)
+			keys, values := [][]byte{[]byte("a"), []byte("b"), []byte("c")}, make([]string, 3)
+			put := func(i, size int) {
+				values[i] = strings.Repeat(string(keys[i]), size)
+				f.put(string(keys[i]), values[i])
+			}
+			check := func() {
+				region := make([]byte, len(strings.Join(values, "")))
+				for i, r := range f.c.GetManyPacked(t.Context(), keys, region) {
+					require.NoError(t, r.Err)
+					require.True(t, values[i] == string(region[r.Offset:][:len(r.Value.Data)]))
+				}
+			}
+			put(0, minDirectRead+1)
+			put(1, 5)
+			put(2, 3*minDirectRead)
+			check()
+			require.EqualValues(t, 3, f.during(check).ObjectReads)
+			put(2, 2*minDirectRead) // outdates the cached size
+			require.Empty(t, f.during(check).Fallbacks)
+			require.ErrorIs(t, f.c.GetManyPacked(t.Context(), keys, make([]byte, 5))[2].Err, ErrTooSmall)
+			f.locked(func() { f.objectAt(1, "a")[minDirectRead/2] ^= 1 })
+			require.NotEmpty(t, f.during(check).Fallbacks)
+		})
+	}
+}
+
+// A READ into the caller's region must not outlive the call.
+func TestGetManyPackedStalled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var stalled atomic.Pointer[rdma.Batch]
+		f := start(t, fakeOptions{}, netOptions{run: func(_ *fakeNode, b *rdma.Batch, exec func() error, done func(error)) {
+			if readBytes(b.Reads) < 2*minDirectRead || !stalled.CompareAndSwap(nil, b) {
+				go done(exec())
+			}
+		}}, nil)
+		f.put(theKey, strings.Repeat("x", minDirectRead))
+		f.want(t, theKey, strings.Repeat("x", minDirectRead))
+		began := time.Now()
+		results := f.c.GetManyPacked(ctxFor(t, time.Second), [][]byte{[]byte(theKey), []byte(theKey)}, make([]byte, 2*minDirectRead))
+		require.ErrorIs(t, results[0].Err, context.DeadlineExceeded)
+		require.True(t, stalled.Load().Completed())
+		require.LessOrEqual(t, time.Since(began), time.Second+attemptTimeout)
+	})
+}
+
+func TestGetManyPrefersNearestReplica(t *testing.T) {
+	for consistency, immutable := range map[Consistency]bool{Stale: false, Linearizable: true} {
+		runVirtual(t, consistency.String(), func(t *testing.T) {
+			f := start(t, fakeOptions{immutable: immutable}, netOptions{sync: true}, nil)
+			f.put("old", "1")
+			f.partition(2)
+			f.put("new", "2")
+			f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(2)}})
+			get := func(key string) error {
+				return f.c.GetMany(t.Context(), [][]byte{[]byte(key)}, WithConsistency(consistency))[0].Err
+			}
+			require.Zero(t, f.during(func() { require.NoError(t, get("old")) }).Confirmations)
+			if immutable {
+				require.NoError(t, get("new"), "a miss must be checked with the leader")
+			} else {
+				require.ErrorIs(t, get("new"), ErrNotFound)
+			}
+		})
+	}
 }

@@ -88,7 +88,7 @@ func (g *getState) unref() {
 
 func (req *readRequest) reset() {
 	req.s, req.dst, req.batch, req.err = nil, nil, nil, nil
-	req.voter, req.leader, req.late, req.noWatch = 0, false, false, false
+	req.voter, req.leader, req.late = 0, false, false
 	req.state.Store(requestIdle)
 }
 

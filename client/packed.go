@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"slices"
 	"sync"
 )
 
@@ -9,38 +10,73 @@ import (
 // a shared mapping. Each Value.Data aliases region at Result.Offset. Values are packed without
 // padding in the order of their arrival, so the sum of their sizes is enough space.
 //
-// A value that does not fit in the remaining space fails with a [*TooSmallError]. Only validated
-// bytes are copied to region, and nothing is written to it after the call returns.
+// A value that does not fit in the remaining space fails with a [*TooSmallError]. Bytes of region
+// that belong to no result are undefined. Large values are read straight into region, and nothing
+// is written to it after the call returns; if a node hangs, ensuring that can take 250 ms beyond the
+// end of ctx.
 func (c *Client) GetManyPacked(ctx context.Context, keys [][]byte, region []byte, opts ...ReadOption) []Result {
-	return c.getMany(ctx, keys, nil, &packer{region: region}, opts)
+	pack := &packer{region: region}
+	if len(keys) == 1 { // a single get takes fewer round trips
+		return []Result{pack.get(ctx, c, keys[0], slices.Clip(region), opts)}
+	}
+	return c.getMany(ctx, keys, nil, pack, opts)
 }
 
-// packer allocates consecutive parts of a region. It is safe for concurrent use.
+// packer allocates consecutive parts of a region. It is safe for concurrent use. A nil packer
+// allocates from the heap.
 type packer struct {
 	region []byte
 
-	mu   sync.Mutex
-	used int
+	mu       sync.Mutex
+	used     int
+	canceled map[int][]int // offsets by size; a retried read usually needs the same size again
+}
+
+// reserve returns a result whose Value.Data has the given size.
+func (p *packer) reserve(size int) Result {
+	if p == nil {
+		return Result{Value: Value{Data: make([]byte, size)}}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	offset := p.used
+	if offsets := p.canceled[size]; len(offsets) > 0 {
+		offset, p.canceled[size] = offsets[0], offsets[1:]
+	} else if free := len(p.region) - offset; size > free {
+		return Result{Err: &TooSmallError{Size: size, Cap: free}}
+	} else {
+		p.used += size
+	}
+	return Result{Value: Value{Data: p.region[offset:][:size:size]}, Offset: offset}
+}
+
+// cancel clears r and takes back its reservation, if it has one.
+func (p *packer) cancel(r *Result) {
+	if size := len(r.Value.Data); p != nil && size > 0 {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		if p.canceled == nil {
+			p.canceled = map[int][]int{}
+		}
+		p.canceled[size] = append(p.canceled[size], r.Offset)
+	}
+	*r = Result{}
 }
 
 // fill reserves size bytes and calls read to store a value in them.
 func (p *packer) fill(size int, read func(dst []byte) (Value, error)) Result {
-	p.mu.Lock()
-	offset := p.used
-	if free := len(p.region) - offset; size > free {
-		p.mu.Unlock()
-		return Result{Err: &TooSmallError{Size: size, Cap: free}}
+	r := p.reserve(size)
+	if r.Err == nil {
+		r.Value, r.Err = read(r.Value.Data)
 	}
-	p.used += size
-	p.mu.Unlock()
-	v, err := read(p.region[offset:][:size:size])
-	return Result{Value: v, Offset: offset, Err: err}
+	return r
 }
 
-// get reads one key into the region.
-func (p *packer) get(ctx context.Context, c *Client, key []byte, opts []ReadOption) Result {
-	v, large, err := c.lookup(ctx, key, opts)
-	if err != nil {
+// get reads one key into the region, by way of scratch if the value fits there.
+func (p *packer) get(ctx context.Context, c *Client, key, scratch []byte, opts []ReadOption) Result {
+	v, err := c.getStored(ctx, key, scratch, nil, false, opts)
+	large, ok := err.(*chunked)
+	if err != nil && !ok {
 		return Result{Err: err}
 	}
 	if large != nil {

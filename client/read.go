@@ -586,16 +586,21 @@ func (j objectStatus) reason() reason {
 	}
 }
 
-// validate decodes and checks an object. Every one-sided read path goes through it. If version is
-// nonzero, the object must have that version.
+// validate decodes and checks an object.
 func (r *readCall) validate(b []byte, at layout.Place, version uint64) objectStatus {
 	o, v := layout.DecodeObject(b, r.c.cluster().seed, at)
 	if v != layout.Valid {
 		return torn
 	}
 	r.object = o
+	return r.c.objectStatus(&r.object, r.key, version)
+}
+
+// objectStatus checks an object that has passed its checksum. Single and batched reads both go
+// through it. If version is nonzero, the object must have that version.
+func (c *Client) objectStatus(o *layout.Object, key []byte, version uint64) objectStatus {
 	switch {
-	case string(o.Key) != string(r.key):
+	case string(o.Key) != string(key):
 		return otherKey
 	case o.State == layout.StateNone || o.State == layout.StatePending:
 		return pending
@@ -604,7 +609,7 @@ func (r *readCall) validate(b []byte, at layout.Place, version uint64) objectSta
 	case version != 0 && o.Version != version:
 		return moved
 	}
-	if o.Expiry != 0 && o.Expiry <= r.c.cfg.Clock.Now().UnixMilli() {
+	if o.Expiry != 0 && o.Expiry <= c.cfg.Clock.Now().UnixMilli() {
 		return expired
 	}
 	return live

@@ -379,7 +379,7 @@ func TestReadValidation(t *testing.T) {
 		opt  netOptions
 	}{{"sync", netOptions{sync: true}}, {"async", netOptions{}}, {"query", netOptions{query: true}}} {
 		for _, c := range scenarios() {
-			runVirtual(t, net.name+"/"+c.name, func(t *testing.T) {
+			setUp := func(t *testing.T) *fixture {
 				f := start(t, fakeOptions{nodes: c.nodes}, net.opt, nil)
 				if c.prepare != nil {
 					c.prepare(f)
@@ -392,6 +392,19 @@ func TestReadValidation(t *testing.T) {
 				if c.change != nil {
 					c.change(f)
 				}
+				return f
+			}
+			runVirtual(t, net.name+"/"+c.name+"/batched", func(t *testing.T) {
+				f := setUp(t)
+				stats := f.during(func() {
+					r := f.c.GetMany(ctxFor(t, time.Minute), [][]byte{[]byte(theKey)})[0]
+					require.ErrorIs(t, r.Err, c.err)
+					require.Equal(t, c.value, string(r.Value.Data))
+				})
+				require.Equal(t, c.grpc != reasonNone, len(stats.Fallbacks) > 0)
+			})
+			runVirtual(t, net.name+"/"+c.name, func(t *testing.T) {
+				f := setUp(t)
 				stats := f.during(func() {
 					got, err := f.get(t, theKey)
 					if c.err != nil {
@@ -449,6 +462,7 @@ func TestRecordReadAfterObject(t *testing.T) {
 		f.want(t, theKey, "1")
 		f.want(t, theKey, "1")
 		f.wantAbsent(t, "missing")
+		require.NoError(t, f.c.GetMany(t.Context(), [][]byte{[]byte(theKey)})[0].Err)
 		f.net.mu.Lock()
 		defer f.net.mu.Unlock()
 		var region []int // data READs on the leader not yet followed by a record
@@ -469,7 +483,7 @@ func TestRecordReadAfterObject(t *testing.T) {
 			}
 			region = nil
 		}
-		require.Equal(t, 2, objects)
+		require.Equal(t, 3, objects)
 		require.Empty(t, region, "data READs not followed by a record READ")
 	})
 }

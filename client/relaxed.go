@@ -68,21 +68,22 @@ func (r *readCall) nearest() []*session {
 }
 
 // minApplied returns the index that a replica must have applied to serve this read.
-func (r *readCall) minApplied() uint64 {
-	sh := r.g.sh
-	if r.consistency == Session {
+func (r *readCall) minApplied() uint64 { return r.c.minApplied(r.g.sh, r.consistency, r.lag) }
+
+func (c *Client) minApplied(sh *shard, consistency Consistency, lag lagBound) uint64 {
+	if consistency == Session {
 		return sh.index.Load()
 	}
-	if !r.lag.set {
+	if !lag.set {
 		return 0
 	}
 	newest := sh.index.Load()
-	for _, n := range *r.c.nodes.Load() {
+	for _, n := range *c.nodes.Load() {
 		if s := n.sess.Load(); s != nil {
 			newest = max(newest, s.replicas[sh.id].applied.Load())
 		}
 	}
-	return newest - min(newest, r.lag.entries)
+	return newest - min(newest, lag.entries)
 }
 
 // caughtUp reports whether the node behind s is recent enough to serve this read, that is, known to

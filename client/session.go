@@ -52,6 +52,7 @@ type session struct {
 	chunkTable atomic.Pointer[kvdv1.IndexTable] // index of cached chunks; nil if unknown
 
 	queue   readQueue
+	chains  sync.Pool    // of *readChain
 	latency atomic.Int64 // moving average of batch latency, in nanoseconds
 	slow    atomic.Bool  // a READ was late and none has completed since
 	stalled atomic.Int32 // number of stalled batches; see drainAbandonedBatch

@@ -8,7 +8,7 @@ import (
 )
 
 // Version identifies the memory format. Increment it on any change to the format.
-const Version = 2
+const Version = 3
 
 const (
 	RecordSize     = 64 // bytes of a control record

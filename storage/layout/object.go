@@ -108,13 +108,15 @@ func PeekHeader(b []byte) (h HeaderInfo, ok bool) {
 }
 
 // objectSum computes the checksum of an object's address and all its fields except the state.
-func objectSum(seed uint64, at Place, sizes, version, expiry uint64, keyValue []byte) uint64 {
+// The key and the value are hashed separately so that they can be read into different buffers.
+func objectSum(seed uint64, at Place, sizes, version, expiry uint64, key, value []byte) uint64 {
 	h := mix(seed, uint64(at.Region))
 	h = mix(h, at.Offset)
 	h = mix(h, sizes)
 	h = mix(h, version)
 	h = mix(h, expiry)
-	return mix(h, xxh3.Hash(keyValue))
+	h = mix(h, xxh3.Hash(key))
+	return mix(h, xxh3.Hash(value))
 }
 
 // EncodeObject writes o to dst in StatePending and returns its size. dst must be 8-byte aligned and
@@ -133,7 +135,7 @@ func EncodeObject(dst []byte, seed uint64, at Place, o Object) int {
 	binary.LittleEndian.PutUint64(dst[8:], o.Version)
 	binary.LittleEndian.PutUint64(dst[16:], uint64(o.Expiry))
 	binary.LittleEndian.PutUint64(dst[24:], sizes)
-	sum := objectSum(seed, at, sizes, o.Version, uint64(o.Expiry), body)
+	sum := objectSum(seed, at, sizes, o.Version, uint64(o.Expiry), body[:len(o.Key)], body[len(o.Key):])
 	atomic.StoreUint64(word, hostOrder(StateWord(StatePending, sum)))
 	return size
 }
@@ -175,14 +177,23 @@ func DecodeObject(b []byte, seed uint64, at Place) (Object, Verdict) {
 	if h.Size() > len(b) {
 		return Object{}, Short
 	}
-	word := binary.LittleEndian.Uint64(b)
-	body := b[HeaderSize:h.Size()]
-	sum := objectSum(seed, at, binary.LittleEndian.Uint64(b[24:]), h.Version, uint64(h.Expiry), body)
-	if StateWord(0, sum) != WithState(word, 0) && !chaos.Broken(chaos.ChecksumIgnored) {
+	split := HeaderSize + h.KeyLen
+	head, value := b[:split:split], b[split:h.Size():h.Size()]
+	if !VerifyObject(head, value, seed, at) {
 		return Object{}, Torn
 	}
-	return Object{
-		State: h.State, Flags: h.Flags, Version: h.Version, Expiry: h.Expiry,
-		Key: body[:h.KeyLen:h.KeyLen], Value: body[h.KeyLen:len(body):len(body)],
-	}, Valid
+	return h.Object(head[HeaderSize:], value), Valid
+}
+
+// VerifyObject reports whether head, which holds a header and a key, and value form an intact object
+// that was written at the given address. They may come from separate READs.
+func VerifyObject(head, value []byte, seed uint64, at Place) bool {
+	le := binary.LittleEndian
+	sum := objectSum(seed, at, le.Uint64(head[24:]), le.Uint64(head[8:]), le.Uint64(head[16:]), head[HeaderSize:], value)
+	return StateWord(0, sum) == WithState(le.Uint64(head), 0) || chaos.Broken(chaos.ChecksumIgnored)
+}
+
+// Object returns the object that consists of h, key and value.
+func (h HeaderInfo) Object(key, value []byte) Object {
+	return Object{State: h.State, Flags: h.Flags, Version: h.Version, Expiry: h.Expiry, Key: key, Value: value}
 }

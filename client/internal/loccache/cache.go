@@ -19,7 +19,10 @@ type Location struct {
 
 const (
 	cacheShards = 64
-	cacheWays   = 4
+	cacheWays   = 8
+	// A shard with fewer entries than this grows whenever a set is full. A larger one grows only
+	// once it is half full, which trades a few misses for memory.
+	smallShard = 4096
 )
 
 // entry contains no pointers, so the garbage collector does not scan the cache.
@@ -34,12 +37,13 @@ type entry struct {
 	used    bool // CLOCK reference bit
 }
 
-// Cache is a set-associative cache with CLOCK eviction. It is safe for concurrent use.
+// Cache is a set-associative cache with CLOCK eviction that grows on demand up to its capacity. It
+// is safe for concurrent use.
 //
 // Entries are keyed by key hash and epoch, a nonzero number that identifies one boot of one node.
 // Epochs are never reused, so a node restart invalidates all of that node's entries at once.
 type Cache struct {
-	setsPerShard uint64 // a power of two, or zero if the cache is disabled
+	setsPerShard uint64 // the maximum: a power of two, or zero if the cache is disabled
 	shards       [cacheShards]cacheShard
 }
 
@@ -47,6 +51,7 @@ type cacheShard struct {
 	mu struct {
 		sync.Mutex
 		entries []entry // allocated on first insertion
+		count   int     // of entries that are not empty
 		hand    uint8
 	}
 	_ [64]byte // prevents false sharing
@@ -66,36 +71,50 @@ func New(entries int) *Cache {
 	return c
 }
 
-// set returns the shard and starting index of a key's set. Mixing in the epoch keeps a key's
+// mix returns the number that selects a key's shard and set. Mixing in the epoch keeps a key's
 // replicas from competing for one set.
-func (c *Cache) set(h layout.KeyHash, epoch uint32) (*cacheShard, int) {
-	x := (h.Hi ^ uint64(epoch)*0x9e3779b97f4a7c15) * 0xff51afd7ed558ccd
-	x ^= x >> 32
-	return &c.shards[x%cacheShards], int(x/cacheShards&(c.setsPerShard-1)) * cacheWays
+func mix(hi uint64, epoch uint32) uint64 {
+	x := (hi ^ uint64(epoch)*0x9e3779b97f4a7c15) * 0xff51afd7ed558ccd
+	return x ^ x>>32
+}
+
+func (c *Cache) lock(h layout.KeyHash, epoch uint32) *cacheShard {
+	s := &c.shards[mix(h.Hi, epoch)%cacheShards]
+	s.mu.Lock()
+	return s
+}
+
+func (s *cacheShard) setLocked(hi uint64, epoch uint32) []entry {
+	sets := uint64(len(s.mu.entries) / cacheWays)
+	if sets == 0 {
+		return nil
+	}
+	return s.mu.entries[(mix(hi, epoch)/cacheShards&(sets-1))*cacheWays:][:cacheWays]
+}
+
+// find returns the entry of set with the given key, or nil. The zero key finds an empty entry.
+func find(set []entry, h layout.KeyHash, epoch uint32) *entry {
+	for i := range set {
+		if e := &set[i]; e.hi == h.Hi && e.lo == h.Lo && e.epoch == epoch {
+			return e
+		}
+	}
+	return nil
 }
 
 // Get returns the key's cached location.
 func (c *Cache) Get(h layout.KeyHash, epoch uint32) (Location, bool) {
-	if c.setsPerShard == 0 {
-		return Location{}, false
-	}
-	s, first := c.set(h, epoch)
-	s.mu.Lock()
+	s := c.lock(h, epoch)
 	defer s.mu.Unlock()
-	if s.mu.entries == nil {
+	e := find(s.setLocked(h.Hi, epoch), h, epoch)
+	if e == nil {
 		return Location{}, false
 	}
-	for i := range cacheWays {
-		e := &s.mu.entries[first+i]
-		if e.epoch == epoch && e.hi == h.Hi && e.lo == h.Lo {
-			e.used = true
-			return Location{
-				Place: layout.Place{Region: e.region, Offset: e.offset}, Length: e.length,
-				Version: e.version, Gen: e.gen,
-			}, true
-		}
-	}
-	return Location{}, false
+	e.used = true
+	return Location{
+		Place: layout.Place{Region: e.region, Offset: e.offset}, Length: e.length,
+		Version: e.version, Gen: e.gen,
+	}, true
 }
 
 // Put stores l unless a newer location is cached, which happens when responses arrive out of order.
@@ -103,14 +122,12 @@ func (c *Cache) Put(h layout.KeyHash, epoch uint32, l Location) {
 	if c.setsPerShard == 0 {
 		return
 	}
-	s, first := c.set(h, epoch)
-	s.mu.Lock()
+	s := c.lock(h, epoch)
 	defer s.mu.Unlock()
-	if s.mu.entries == nil {
-		s.mu.entries = make([]entry, c.setsPerShard*cacheWays)
-	}
-	e := s.victimLocked(h, epoch, first)
-	if e.epoch == epoch && e.hi == h.Hi && e.lo == h.Lo && (e.gen > l.Gen || e.gen == l.Gen && e.version > l.Version) {
+	e := find(s.setLocked(h.Hi, epoch), h, epoch)
+	if e == nil {
+		e = s.allocLocked(h.Hi, epoch, int(c.setsPerShard)*cacheWays)
+	} else if e.gen > l.Gen || e.gen == l.Gen && e.version > l.Version {
 		return
 	}
 	*e = entry{
@@ -119,20 +136,16 @@ func (c *Cache) Put(h layout.KeyHash, epoch uint32, l Location) {
 	}
 }
 
-func (s *cacheShard) victimLocked(h layout.KeyHash, epoch uint32, first int) *entry {
-	set := s.mu.entries[first : first+cacheWays]
-	var empty *entry
-	for i := range set {
-		e := &set[i]
-		if e.epoch == epoch && e.hi == h.Hi && e.lo == h.Lo {
-			return e
-		}
-		if e.epoch == 0 && empty == nil {
-			empty = e
-		}
+// allocLocked returns an entry for a new key. It may grow the shard to limit entries, or evict.
+func (s *cacheShard) allocLocked(hi uint64, epoch uint32, limit int) *entry {
+	set := s.setLocked(hi, epoch)
+	if e := find(set, layout.KeyHash{}, 0); e != nil {
+		s.mu.count++
+		return e
 	}
-	if empty != nil {
-		return empty
+	if n := len(s.mu.entries); n < limit && (n < smallShard || s.mu.count > n/2) {
+		s.growLocked()
+		return s.allocLocked(hi, epoch, limit)
 	}
 	for {
 		e := &set[s.mu.hand%cacheWays]
@@ -144,22 +157,23 @@ func (s *cacheShard) victimLocked(h layout.KeyHash, epoch uint32, first int) *en
 	}
 }
 
+// growLocked splits each set in two, so every entry finds room.
+func (s *cacheShard) growLocked() {
+	old := s.mu.entries
+	s.mu.entries = make([]entry, max(2*len(old), cacheWays))
+	for _, e := range old {
+		if e.epoch != 0 {
+			*find(s.setLocked(e.hi, e.epoch), layout.KeyHash{}, 0) = e
+		}
+	}
+}
+
 // Remove deletes the key's entry if it still has the version and generation of l.
 func (c *Cache) Remove(h layout.KeyHash, epoch uint32, l Location) {
-	if c.setsPerShard == 0 {
-		return
-	}
-	s, first := c.set(h, epoch)
-	s.mu.Lock()
+	s := c.lock(h, epoch)
 	defer s.mu.Unlock()
-	if s.mu.entries == nil {
-		return
-	}
-	for i := range cacheWays {
-		e := &s.mu.entries[first+i]
-		if e.epoch == epoch && e.hi == h.Hi && e.lo == h.Lo && e.version == l.Version && e.gen == l.Gen {
-			*e = entry{}
-			return
-		}
+	if e := find(s.setLocked(h.Hi, epoch), h, epoch); e != nil && e.version == l.Version && e.gen == l.Gen {
+		*e = entry{}
+		s.mu.count--
 	}
 }

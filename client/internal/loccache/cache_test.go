@@ -60,14 +60,9 @@ func TestCacheAgainstMap(t *testing.T) {
 		c.Put(h, 1, l)
 		model[h] = l
 	}
-	type set struct {
-		shard *cacheShard
-		first int
-	}
-	kept, keys := 0, map[set]int{}
+	kept, keys := 0, map[uint64]int{}
 	for h, want := range model {
-		shard, first := c.set(h, 1)
-		keys[set{shard, first}]++
+		keys[mix(h.Hi, 1)%(cacheShards*c.setsPerShard)]++
 		if got, ok := c.Get(h, 1); ok {
 			kept++
 			require.Equal(t, want, got)
@@ -78,6 +73,21 @@ func TestCacheAgainstMap(t *testing.T) {
 		available += min(n, cacheWays)
 	}
 	require.Equal(t, available, kept, "a set must not evict until it is full")
-	// At half capacity, four-way sets retain 96% of uniformly distributed keys.
-	require.Greater(t, kept, len(model)*90/100)
+	// At half capacity, eight-way sets retain 99% of uniformly distributed keys.
+	require.Greater(t, kept, len(model)*95/100)
+}
+
+func TestCacheSize(t *testing.T) {
+	const keys = 300_000
+	for capacity, limit := range map[int]int{1 << 12: 1 << 12, 1 << 26: 4 * keys} {
+		c, size := New(capacity), 0
+		for i := range uint64(keys) {
+			c.Put(layout.KeyHash{Hi: i}, 1, Location{})
+		}
+		for i := range c.shards {
+			size += len(c.shards[i].mu.entries)
+		}
+		require.LessOrEqual(t, size, limit)
+		require.GreaterOrEqual(t, size, min(capacity, keys))
+	}
 }

@@ -1,0 +1,485 @@
+package client
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/kvd-io/kvd/client/internal/loccache"
+	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A round makes one attempt to read a set of keys. Each step posts one chain per node:
+//
+//  1. The buckets of keys whose locations are not cached, once per level of the bucket chains.
+//  2. The headers of large objects, which give the exact size of their destinations.
+//  3. Small objects and large values, followed by the control records.
+//
+// The protocol is that of a single get: routes are chosen before the first READ, and a node's
+// records are read after its buckets and objects. All keys of a shard share its records.
+type round struct {
+	*multiGet
+	items  []roundItem
+	shards []roundShard // never reallocated during a round
+	byID   []*roundShard
+	nodes  []*roundNode
+	voters []roundVoter
+}
+
+var rounds = sync.Pool{New: func() any { return &round{shards: make([]roundShard, 0, maxRoundKeys)} }}
+
+type roundNode struct {
+	*readChain
+	records recordSet
+	gets    uint64
+}
+
+// roundShard holds the replica that a round reads a shard's keys from.
+type roundShard struct {
+	*shard
+	node   *roundNode // nil if the keys cannot be batched
+	slot   uint32
+	info   *replicaInfo
+	rt     *route // nil if the read needs no quorum
+	voters []roundVoter
+	need   uint64 // the index that the replica must have applied
+
+	// Set from the control records.
+	valid        bool
+	gen, applied uint64
+}
+
+type roundVoter struct {
+	node *roundNode
+	slot uint32
+	bit  uint8
+}
+
+type itemState uint8
+
+const (
+	itemFailed   itemState = iota // must be read individually
+	itemWalking                   // bucket is the next one to read
+	itemAbsent                    // not in the index
+	itemLocated                   // at and size are set
+	itemSized                     // raw holds the header and key; the value goes to the result
+	itemVerified                  // as itemSized, and the value has passed its checksum
+)
+
+type roundItem struct {
+	index int // into keys and results
+	sh    *roundShard
+	hash  layout.KeyHash
+	state itemState
+
+	bucket     uint32
+	incomplete bool // the buckets so far cannot prove absence
+
+	at      layout.Place
+	size    int
+	gen     uint64
+	version uint64 // from the location cache, or zero
+	raw     []byte // the result of the latest READ
+	sink    *Buffer
+}
+
+// runRound reads the keys with the given indexes, of which there are at most maxRoundKeys.
+func (m *multiGet) runRound(indexes []int) {
+	r := rounds.Get().(*round)
+	defer r.release()
+	r.multiGet = m
+	if n := len(m.c.cluster().shard); len(r.byID) < n {
+		r.byID = make([]*roundShard, n)
+	}
+	for _, i := range indexes {
+		r.add(i)
+	}
+	r.readBuckets()
+	r.readHeaders()
+	r.readObjects()
+	r.confirm()
+	var confirmed uint64
+	for i := range r.items {
+		it := &r.items[i]
+		if r.complete(it) {
+			if it.sh.node.gets++; it.sh.rt != nil {
+				confirmed++
+			}
+		} else {
+			r.giveUp(it)
+		}
+		if it.sink != nil {
+			it.sink.end()
+		}
+	}
+	m.c.count.confirmed.Add(confirmed)
+}
+
+func (r *round) release() {
+	for _, n := range r.nodes {
+		r.c.count.gets[r.consistency][n.s.via].Add(n.gets)
+		n.release()
+	}
+	for i := range r.shards {
+		r.byID[r.shards[i].id] = nil
+	}
+	*r = round{items: emptied(r.items), shards: emptied(r.shards), byID: r.byID, nodes: emptied(r.nodes), voters: emptied(r.voters)}
+	rounds.Put(r)
+}
+
+func emptied[T any](s []T) []T {
+	clear(s)
+	return s[:0]
+}
+
+func (r *round) node(s *session) *roundNode {
+	if i := slices.IndexFunc(r.nodes, func(n *roundNode) bool { return n.s == s }); i >= 0 {
+		return r.nodes[i]
+	}
+	n := &roundNode{readChain: s.newChain(), records: recordSet{slots: make([]uint32, 0, min(len(r.keys), len(r.byID)))}}
+	r.nodes = append(r.nodes, n)
+	return n
+}
+
+// exchange runs the pending READs on all nodes concurrently.
+func (r *round) exchange() {
+	for _, n := range r.nodes {
+		n.post()
+	}
+	for _, n := range r.nodes {
+		n.wait(r.ctx, 0)
+	}
+}
+
+// add adds a key to the round, with its cached location if there is one.
+func (r *round) add(index int) {
+	hash, shard := r.c.cluster().hashKey(r.keys[index])
+	sh := r.byID[shard.id]
+	if sh == nil {
+		r.shards = append(r.shards, roundShard{shard: shard, need: r.c.minApplied(shard, r.consistency, r.lag)})
+		sh = &r.shards[len(r.shards)-1]
+		if r.byID[shard.id] = sh; !r.anyReplica || !r.useNearest(sh) {
+			r.useLeader(sh)
+		}
+	}
+	if sh.node == nil {
+		r.left = append(r.left, index)
+		return
+	}
+	r.items = append(r.items, roundItem{index: index, sh: sh, hash: hash})
+	it, s := &r.items[len(r.items)-1], sh.node.s
+	if r.bufs != nil && r.bufs[index] != nil {
+		if usable, _ := r.bufs[index].begin(); !usable {
+			return // the individual get reports any error
+		}
+		it.sink = r.bufs[index]
+	}
+	// Over shared memory the node's index is as fast as the cache, and costs the client no memory.
+	if !s.sync {
+		loc, ok := r.c.cache.Get(hash, s.epoch)
+		if ok && loc.Gen >= sh.info.tableGen && s.bytesAt(loc.Place.Region, loc.Place.Offset) >= uint64(loc.Length) {
+			r.c.count.cacheHits.Add(1)
+			it.state, it.at, it.size, it.gen, it.version = itemLocated, loc.Place, int(loc.Length), loc.Gen, loc.Version
+			return
+		}
+		r.c.count.cacheMisses.Add(1)
+	}
+	if t := &sh.info.table; t.ID != 0 {
+		it.state, it.gen, it.bucket = itemWalking, sh.info.tableGen, hash.HomeBucket(t.Buckets)
+	}
+}
+
+// useReplica selects the replica behind s if it is readable and known to be recent enough.
+func (r *round) useReplica(sh *roundShard, s *session) bool {
+	p := &s.replicas[sh.id]
+	slot, ok := s.slotOn(sh.id)
+	if !ok || s.stalled.Load() > 0 || p.applied.Load() < sh.need {
+		return false
+	}
+	sh.node, sh.slot, sh.info = r.node(s), slot, p.info.Load()
+	sh.node.records.add(slot)
+	return true
+}
+
+func (r *round) useNearest(sh *roundShard) bool {
+	near := r.c.nearest(sh.shard, r.now)
+	return len(near) > 0 && !near[0].slow.Load() && r.useReplica(sh, near[0])
+}
+
+// useLeader selects the leader and enough other voters to confirm it.
+func (r *round) useLeader(sh *roundShard) {
+	rt := sh.route.Load()
+	if rt == nil || rt.leader.ended.Load() || len(rt.voters) == 0 || !r.useReplica(sh, rt.leader) {
+		return // an individual get refreshes the route
+	}
+	first := len(r.voters)
+	for asked := rt.self; !rt.quorum.reached(asked); {
+		bit, s, slot := r.c.bestVoter(sh.id, rt, asked)
+		if bit == 0 {
+			break
+		}
+		n := r.node(s)
+		n.records.add(slot)
+		r.voters, asked = append(r.voters, roundVoter{n, slot, bit}), asked|bit
+	}
+	sh.rt, sh.voters = rt, r.voters[first:]
+}
+
+// readBuckets walks the bucket chains of all keys in lockstep.
+func (r *round) readBuckets() {
+	for range maxWalk {
+		var reads uint64
+		for i := range r.items {
+			it := &r.items[i]
+			if it.state != itemWalking {
+				continue
+			}
+			n, t := it.sh.node, &it.sh.info.table
+			at := layout.Place{Region: t.Place.Region, Offset: t.Offset(it.bucket)}
+			if n.readable(r.ctx, at) < layout.BucketSize {
+				it.state = itemFailed
+				continue
+			}
+			it.raw = n.add(at, layout.BucketSize)
+			reads++
+		}
+		if reads == 0 {
+			return
+		}
+		r.c.count.bucketReads.Add(reads)
+		r.exchange()
+		for i := range r.items {
+			if it := &r.items[i]; it.state == itemWalking {
+				it.state = it.followBucket(r.ctx)
+			}
+		}
+	}
+}
+
+func (it *roundItem) followBucket(ctx context.Context) itemState {
+	n, t := it.sh.node, &it.sh.info.table
+	if n.failed {
+		return itemFailed
+	}
+	f := chainWalk{incomplete: it.incomplete}
+	f.add(layout.DecodeBucket(it.raw, t.ID, it.bucket), *t, it.hash.Fingerprint())
+	switch slot := f.candidates[0]; {
+	case f.torn:
+	case f.n > 0:
+		it.at = slot.Place()
+		if it.size = int(min(uint64(layout.ClassSize(slot.Class())), n.readable(ctx, it.at))); it.size >= layout.HeaderSize {
+			return itemLocated
+		}
+	case !f.ended:
+		it.bucket, it.incomplete = f.next, f.incomplete
+		return itemWalking
+	case f.absence() == reasonNone:
+		return itemAbsent
+	}
+	return itemFailed
+}
+
+// split reports whether the item's header and value are read separately. A Buffer has room for both.
+func (it *roundItem) split() bool {
+	return it.state == itemLocated && it.size >= minDirectRead && it.sink == nil
+}
+
+// readHeaders reserves the destinations of large values.
+func (r *round) readHeaders() {
+	for i := range r.items {
+		if it := &r.items[i]; it.split() {
+			it.raw = it.sh.node.add(it.at, layout.ObjectSize(len(r.keys[it.index]), 0))
+		}
+	}
+	r.exchange()
+	for i := range r.items {
+		it := &r.items[i]
+		if !it.split() || it.sh.node.failed {
+			continue
+		}
+		// The header is unverified until the value arrives. If it is not plainly the expected one,
+		// or the value does not fit, the whole object is read and validated like a small one.
+		h, _ := layout.PeekHeader(it.raw)
+		if h.State != layout.StateLive || h.Flags&layout.FlagManifest != 0 || h.ValueLen < 0 ||
+			h.ValueLen > it.size-len(it.raw) || string(it.raw[layout.HeaderSize:]) != string(r.keys[it.index]) {
+			continue
+		}
+		if res := r.pack.reserve(h.ValueLen); res.Err == nil {
+			it.state, r.results[it.index] = itemSized, res
+		}
+	}
+}
+
+// readObjects queues the object READs, which confirm then posts.
+func (r *round) readObjects() {
+	var reads uint64
+	scratch := 0
+	for i := range r.items {
+		it := &r.items[i]
+		switch n := it.sh.node; {
+		case it.state == itemSized:
+			value := r.results[it.index].Value.Data
+			n.addInto(layout.Place{Region: it.at.Region, Offset: it.at.Offset + uint64(len(it.raw))}, value, r.pack != nil)
+			if n.s.sync { // verify the value while it is in the CPU's cache
+				if n.post(); n.wait(r.ctx, 0) {
+					r.verify(it)
+				}
+			}
+		case it.state != itemLocated:
+			continue
+		case it.sink != nil && it.sink.object(len(r.keys[it.index]), it.size) != nil:
+			it.raw = it.sink.object(len(r.keys[it.index]), it.size)
+			n.addInto(it.at, it.raw, true)
+		case scratch < maxRoundBytes:
+			it.raw, scratch = n.add(it.at, it.size), scratch+it.size
+		default:
+			it.state = itemFailed
+			continue
+		}
+		reads++
+	}
+	r.c.count.objectReads.Add(reads)
+}
+
+func (r *round) verify(it *roundItem) {
+	if layout.VerifyObject(it.raw, r.results[it.index].Value.Data, r.c.cluster().seed, it.at) {
+		it.state = itemVerified
+	}
+}
+
+// confirm reads the control records and determines which shards' reads are valid.
+func (r *round) confirm() {
+	for _, n := range r.nodes {
+		n.records.raw = n.alloc(n.records.plan())
+		for _, p := range n.records.spans {
+			read := n.records.read(p)
+			n.addInto(layout.Place{Offset: read.Offset}, read.Dst, false) // in the control region
+		}
+		r.c.count.recordReads.Add(uint64(len(n.records.spans)))
+	}
+	r.exchange()
+	var confirmations uint64
+	for i := range r.shards {
+		sh := &r.shards[i]
+		var rec layout.Record
+		if sh.node == nil || !sh.node.record(sh.id, sh.slot, &rec) {
+			continue
+		}
+		if sh.gen, sh.applied = rec.LayoutGen, rec.Applied; sh.gen != sh.info.tableGen {
+			r.c.refreshTableAsync(sh.shard, sh.node.s)
+		}
+		if sh.rt == nil {
+			sh.valid = rec.Applied >= max(sh.need, 1) // a new, empty replica has applied index 0
+		} else {
+			sh.valid = sh.rt.check(&rec, sh.rt.term, true) == reasonNone && sh.quorumAgrees()
+			confirmations++
+		}
+	}
+	r.c.count.confirmations.Add(confirmations)
+}
+
+func (sh *roundShard) quorumAgrees() bool {
+	agreed := sh.rt.self
+	for _, v := range sh.voters {
+		var rec layout.Record
+		if v.node.record(sh.id, v.slot, &rec) && sh.rt.check(&rec, sh.rt.term, false) == reasonNone {
+			agreed |= v.bit
+		}
+	}
+	return sh.rt.quorum.reached(agreed) || chaos.Broken(chaos.NoConfirmation)
+}
+
+// record decodes a slot into rec and reports whether it describes the node's replica of the shard.
+func (n *roundNode) record(shard, slot uint32, rec *layout.Record) bool {
+	if n.failed {
+		return false
+	}
+	if *rec = n.records.record(slot); !n.s.identifies(rec, shard) || rec.Term == layout.RetiredTerm {
+		return false
+	}
+	n.s.replicas[shard].observe(rec, 0)
+	return true
+}
+
+// complete stores the item's result and reports whether there is one.
+func (r *round) complete(it *roundItem) bool {
+	if !it.sh.valid || it.gen != it.sh.gen && !chaos.Broken(chaos.LayoutGenIgnored) {
+		return false
+	}
+	if it.state == itemSized {
+		r.verify(it)
+	}
+	// A linearizable read without a quorum can return only an immutable value.
+	onlyImmutable := it.sh.rt == nil && r.consistency == Linearizable
+	var o layout.Object
+	switch it.state {
+	case itemAbsent:
+		return !onlyImmutable && r.notFound(it)
+	case itemVerified:
+		h, _ := layout.PeekHeader(it.raw)
+		o = h.Object(it.raw[layout.HeaderSize:], r.results[it.index].Value.Data)
+	case itemLocated:
+		var v layout.Verdict
+		if o, v = layout.DecodeObject(it.raw, r.c.cluster().seed, it.at); v != layout.Valid {
+			return false
+		}
+	default:
+		return false
+	}
+	status := r.c.objectStatus(&o, r.keys[it.index], it.version)
+	if status == expired && it.sh.rt != nil {
+		return r.notFound(it)
+	}
+	if status != live || onlyImmutable && o.Flags&layout.FlagImmutable == 0 {
+		return false
+	}
+	r.accept(it, &o)
+	return true
+}
+
+// notFound raises the session index so that later reads cannot return a deleted value.
+func (r *round) notFound(it *roundItem) bool {
+	storeMax(&it.sh.index, it.sh.applied)
+	r.pack.cancel(&r.results[it.index])
+	r.results[it.index].Err = ErrNotFound
+	return true
+}
+
+// accept makes a validated object the item's result.
+func (r *round) accept(it *roundItem, o *layout.Object) {
+	s, res := it.sh.node.s, &r.results[it.index]
+	s.reads.add(it.hash.Tag(it.sh.id), len(o.Value))
+	storeMax(&it.sh.index, o.Version)
+	if it.version == 0 && !s.sync {
+		r.c.cache.Put(it.hash, s.epoch, loccache.Location{
+			Place: it.at, Length: uint32(layout.ObjectSize(len(o.Key), len(o.Value))), Version: o.Version, Gen: it.gen,
+		})
+	}
+	switch {
+	case o.Flags&layout.FlagManifest != 0:
+		res.Err = foundManifest(r.keys[it.index], o.Value, o.Version, o.Expiry)
+	case it.sink != nil:
+		res.Value.Data, res.Err = it.sink.store(o.Value, true)
+	case it.state == itemLocated:
+		*res = r.pack.reserve(len(o.Value))
+		copy(res.Value.Data, o.Value)
+	}
+	if res.Err == nil {
+		res.Value.Version, res.Value.Expires = o.Version, expires(o.Expiry)
+	}
+}
+
+// giveUp passes an item on. Another round can help if the cached location was outdated or the
+// replica was not the leader.
+func (r *round) giveUp(it *roundItem) {
+	r.pack.cancel(&r.results[it.index])
+	if it.sh.valid && it.version != 0 {
+		r.c.cache.Remove(it.hash, it.sh.node.s.epoch, loccache.Location{Version: it.version, Gen: it.gen})
+	}
+	if it.sh.valid && (it.version != 0 || it.sh.rt == nil) {
+		r.again = append(r.again, it.index)
+	} else {
+		r.left = append(r.left, it.index)
+	}
+}
