@@ -128,8 +128,6 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 	return ctx.Err()
 }
 
-func (o *loadBench) target(b ...bound) { o.report.Bounds = append(o.report.Bounds, b...) }
-
 // loadCluster is a running cluster with a client.
 type loadCluster struct {
 	*devcluster.Cluster

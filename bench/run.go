@@ -73,6 +73,8 @@ type benchRun struct {
 	report *runReport
 }
 
+func (r *benchRun) target(b ...bound) { r.report.Bounds = append(r.report.Bounds, b...) }
+
 // run calls body with a temporary directory and prints the report. It returns an error if a target
 // was missed.
 func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body func(ctx context.Context, r *benchRun) error) (err error) {

@@ -75,7 +75,7 @@ var allowed = map[string][]string{
 	"internal/test":       {"..."},
 
 	"cmd":    {"..."},
-	"bench":  {"api/...", "client/...", "rdma/...", "internal/devcluster", "internal/ports"},
+	"bench":  {"api/...", "client/...", "rdma/...", "internal/devcluster", "internal/ports", "internal/test/seaweed"},
 	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/ports", "internal/test/corrupt", "internal/test/faults"},
 	"model":  nil,
 }
@@ -99,8 +99,8 @@ func checkImport(file, to string) error {
 		}
 		return nil
 	}
-	if to == "storage/origin/cloud" && !matches(from, "cmd/kvd", "bench") {
-		return fmt.Errorf("%s: only the server binary and the benchmarks may link the cloud SDKs", file)
+	if to == "storage/origin/cloud" && from != "cmd/kvd" {
+		return fmt.Errorf("%s: only the server binary may link the cloud SDKs", file)
 	}
 	if matches(to, utilities...) {
 		return nil

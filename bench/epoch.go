@@ -1,0 +1,276 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/ports"
+)
+
+const (
+	epochNamespace = "dataset"
+	epochShards    = 128 // kvd's default
+	smallFiles     = 20_000
+)
+
+// epochBench measures cache namespaces under the access patterns of training jobs.
+type epochBench struct {
+	nodeFlags
+	scenarios             []string
+	size                  byteSize
+	keys, readers, rounds int
+
+	*benchRun
+	rng         *rand.Rand
+	root        string   // the origin directory
+	residentTCP float64  // samples per second, once the resident scenario has run
+	cleanups    []func() // run when the current scenario ends
+}
+
+func newEpoch() *cobra.Command {
+	o := &epochBench{size: 2 << 30}
+	var names []string
+	long := "Runs these scenarios on three local nodes. Samples have 55-165 KiB unless stated otherwise.\n\n"
+	for _, s := range epochScenarios {
+		names, long = append(names, s.name), long+fmt.Sprintf("  %-9s %s\n", s.name, s.summary)
+	}
+	cmd := &cobra.Command{
+		Use:     "epoch",
+		Short:   "Measure training epochs against local files, Valkey and S3",
+		Long:    long + "\nvalkey-server and weed (SeaweedFS) are taken from PATH or installed from conda-forge.",
+		Example: "  go run ./bench epoch --scenarios resident,overflow --size 512MiB",
+		Args:    cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			for _, name := range o.scenarios {
+				if !slices.Contains(names, name) {
+					return fmt.Errorf("--scenarios %q: want any of %s", name, strings.Join(names, ", "))
+				}
+			}
+			if o.size < 16*mib || o.keys < smallFiles || o.readers < 1 || o.rounds < 1 {
+				return fmt.Errorf("want at least --size 16MiB, --keys %d, --readers 1 and --rounds 1", smallFiles)
+			}
+			if err := o.check(); err != nil {
+				return err
+			}
+			return o.run(cmd, map[string]string{"size": o.size.String(), "readers": fmt.Sprint(o.readers)}, o.measure)
+		},
+	}
+	fs := cmd.Flags()
+	fs.StringSliceVar(&o.scenarios, "scenarios", names, "scenarios to run")
+	fs.Var(&o.size, "size", "size of the dataset; the large and cold scenarios use a quarter of it")
+	fs.IntVar(&o.keys, "keys", 2_000_000, "number of keys in the scale scenario")
+	fs.IntVar(&o.readers, "readers", 8, "number of reader processes")
+	fs.IntVar(&o.rounds, "rounds", 5, "number of epochs per comparison, after one to warm up; the median is reported")
+	o.define(cmd)
+	return cmd
+}
+
+func (o *epochBench) measure(ctx context.Context, r *benchRun) (err error) {
+	o.benchRun, o.rng, o.root = r, rand.New(rand.NewPCG(o.seed, 0)), filepath.Join(r.dir, "origin")
+	r.report.Columns = []string{"measurement", "samples", "samples/s", "MiB/s", "one-sided chunks per sample"}
+	if o.binary, err = kvdBinary(ctx, o.binary, r.dir); err != nil {
+		return err
+	}
+	for _, s := range epochScenarios {
+		if !slices.Contains(o.scenarios, s.name) || ctx.Err() != nil {
+			continue
+		}
+		o.logf("running %s", s.name)
+		if err := s.run(o, ctx); err != nil { // keep the results of the other scenarios
+			r.report.Failures = append(r.report.Failures, fmt.Sprintf("%s: %v", s.name, err))
+			o.target(atMost(s.name+": failures", 1, 0, "errors"))
+		}
+		for _, cleanup := range slices.Backward(o.cleanups) {
+			cleanup()
+		}
+		o.cleanups = nil
+	}
+	return ctx.Err()
+}
+
+func (o *epochBench) cleanup(f func()) { o.cleanups = append(o.cleanups, f) }
+
+func (o *epochBench) tempDir() (string, error) {
+	dir, err := os.MkdirTemp(o.benchRun.dir, "")
+	if err == nil && !o.keep {
+		o.cleanup(func() { _ = os.RemoveAll(dir) })
+	}
+	return dir, err
+}
+
+func (o *epochBench) record(name string, r epochResult) {
+	o.logf("%s: %.2f s", name, r.took.Seconds())
+	o.report.row(name, r.samples, int(r.rate()), int(float64(r.bytes)/mib/r.took.Seconds()), r.hitPercent()/100)
+}
+
+func (o *epochBench) dataset(name string, total byteSize, minSize, maxSize int) *dataset {
+	return (&dataset{Name: name, Files: int(total) * 2 / (minSize + maxSize), MinSize: minSize, MaxSize: maxSize, Seed: o.seed}).init()
+}
+
+// epochCluster is a cluster with one namespace for a dataset.
+type epochCluster struct {
+	*devcluster.Cluster
+	sdk  *client.Client
+	data *dataset
+}
+
+// startCluster starts nodes that cache the given origin URL, or replicate if it is empty.
+func (o *epochBench) startCluster(ctx context.Context, d *dataset, origin string, args ...string) (*epochCluster, error) {
+	dir, err := o.tempDir()
+	if err != nil {
+		return nil, err
+	}
+	c, spec := &epochCluster{data: d}, admin.NamespaceSpec{Name: epochNamespace}
+	if origin != "" {
+		spec.Origin, args = "bench", append(args, "--origin=bench="+origin)
+	}
+	if c.Cluster, err = o.start(ctx, dir, kvdNodes, epochShards, args...); err != nil {
+		return nil, err
+	}
+	o.cleanup(func() { _ = c.Kill() })
+	if err := touchShards(ctx, c.Cluster, epochShards); err != nil {
+		return nil, err
+	}
+	a, err := admin.Dial(client.Config{Endpoints: c.Endpoints()})
+	if err != nil {
+		return nil, err
+	}
+	defer a.Close()
+	if _, err := a.CreateNamespace(ctx, spec); err != nil {
+		return nil, err
+	}
+	if c.sdk, err = client.Dial(ctx, client.Config{Endpoints: c.Endpoints(), Namespace: epochNamespace}); err == nil {
+		o.cleanup(func() { _ = c.sdk.Close() })
+	}
+	return c, err
+}
+
+// cacheFiles writes the dataset to the origin directory and starts a cold cluster in front of it.
+func (o *epochBench) cacheFiles(ctx context.Context, d *dataset, args ...string) (*epochCluster, error) {
+	if err := d.write(o.root); err != nil {
+		return nil, err
+	}
+	syscall.Sync() // keep writeback out of the measurements
+	return o.startCluster(ctx, d, "file://"+o.root, args...)
+}
+
+// readers returns a configuration for the dataset, whose batches hold about 3.5 MiB or 256 samples.
+func (d *dataset) readers(source, method string, addresses ...string) readerConfig {
+	batch := min(max(32*maxSampleBytes/d.MaxSize, 2), 256)
+	return readerConfig{Source: source, Method: method, Addresses: addresses, Namespace: epochNamespace, Batch: batch, Data: d}
+}
+
+func (c *epochCluster) readers(transport, method string) readerConfig {
+	return c.data.readers(transport, method, c.Endpoints()...)
+}
+
+// findServer makes a program available on PATH, installing it from conda-forge if necessary.
+func findServer(ctx context.Context, program, condaPackage string) error {
+	if _, err := exec.LookPath(program); err == nil {
+		return nil
+	}
+	cmd := exec.CommandContext(ctx, "internal/tools/conda-bin.sh", program, condaPackage)
+	cmd.Stderr = os.Stderr
+	path, err := cmd.Output()
+	if err != nil {
+		return fmt.Errorf("install %s: %w; add it to PATH or run in the repository root", program, err)
+	}
+	return os.Setenv("PATH", os.Getenv("PATH")+":"+filepath.Dir(string(path)))
+}
+
+// startValkey returns the address of a server that holds the dataset in memory only.
+func (o *epochBench) startValkey(ctx context.Context, d *dataset) (string, error) {
+	port, err := ports.Take("127.0.0.1", 1)
+	if err = errors.Join(err, findServer(ctx, "valkey-server", "valkey-server")); err != nil {
+		return "", err
+	}
+	p, err := startProcess(o.benchRun.dir, "valkey", "valkey-server", "--bind", "127.0.0.1", "--port", strconv.Itoa(port[0]), "--save", "")
+	if err != nil {
+		return "", err
+	}
+	o.cleanup(func() { _ = p.stop() })
+	o.report.Settings["valkey"] = versionOf("valkey-server", "--version")
+	c := redis.NewClient(&redis.Options{Addr: loopback(port[0])})
+	defer c.Close()
+	if err := waitReady(ctx, "valkey", []*process{p}, func(ctx context.Context) error { return c.Ping(ctx).Err() }); err != nil {
+		return "", err
+	}
+	return loopback(port[0]), d.each(func(key string, data []byte) error { return c.Set(ctx, key, data, 0).Err() })
+}
+
+// shuffled returns a function that generates the sample orders of successive measurements over n
+// keys. Passes over tiny samples are repeated or cut to a length that can be timed.
+func (o *epochBench) shuffled(d *dataset, n int) func() []int {
+	length := n
+	if d.MaxSize < minSampleBytes {
+		length = 10 * smallFiles
+	}
+	var order []int
+	return func() (next []int) {
+		for len(order) < length {
+			order = append(order, o.rng.Perm(n)...)
+		}
+		next, order = order[:length], order[length:]
+		return next
+	}
+}
+
+// compare measures the sources in turn, round after round, and returns their median samples per second.
+func (o *epochBench) compare(ctx context.Context, name string, readers, keys int, sources ...readerConfig) ([]float64, error) {
+	pools, results := make([]readerPool, len(sources)), make([][]epochResult, len(sources))
+	for i, source := range sources {
+		pools[i].readerConfig = source
+		defer pools[i].stop()
+		if err := pools[i].start(ctx, readers); err != nil {
+			return nil, err
+		}
+	}
+	next := o.shuffled(sources[0].Data, keys)
+	for range 1 + o.rounds {
+		order := next()
+		for i := range pools {
+			r, err := pools[i].read(order)
+			if err != nil {
+				return nil, err
+			}
+			results[i] = append(results[i], r)
+		}
+	}
+	var rates []float64
+	for i, source := range sources {
+		rounds := results[i][1:]
+		slices.SortFunc(rounds, func(a, b epochResult) int { return cmp.Compare(a.took, b.took) })
+		o.record(strings.TrimSpace(name+": "+source.Source+" "+source.Method), rounds[len(rounds)/2])
+		rates = append(rates, rounds[len(rounds)/2].rate())
+	}
+	return rates, nil
+}
+
+// passes reads each order with the same readers and returns the result of the last.
+func (o *epochBench) passes(ctx context.Context, name string, readers int, source readerConfig, orders ...[]int) (r epochResult, err error) {
+	pool := readerPool{readerConfig: source}
+	defer pool.stop()
+	err = pool.start(ctx, readers)
+	for i := 0; i < len(orders) && err == nil; i++ {
+		if r, err = pool.read(orders[i]); err == nil {
+			o.record(fmt.Sprintf("%s: %s, pass %d", name, source.Source, i+1), r)
+		}
+	}
+	return r, err
+}

@@ -1,0 +1,267 @@
+package main
+
+import (
+	"context"
+	"encoding/gob"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// A reader is a process that stands for a data loader's worker. Whatever the source, it reads a batch
+// into memory that it reuses and then verifies every byte. It receives a readerConfig and then lists
+// of samples on standard input, and answers each list with its count of one-sided chunk reads.
+type readerConfig struct {
+	Source    string   // files, valkey, s3, or a kvd transport
+	Method    string   // if not the source's default: GetPinned or GetInto for kvd, MGET for Valkey
+	Addresses []string // a directory, a URL or servers
+	Namespace string
+	Batch     int
+	Data      *dataset
+}
+
+type reader struct {
+	readerConfig
+	sdk    *client.Client
+	valkey *redis.Client
+	listed map[string]client.Item
+
+	region       []byte
+	keys, values [][]byte // of the current batch
+}
+
+func newEpochReader() *cobra.Command {
+	return &cobra.Command{Use: "epoch-reader", Hidden: true, RunE: func(cmd *cobra.Command, _ []string) error {
+		return runReader(cmd.Context(), gob.NewDecoder(os.Stdin), gob.NewEncoder(os.Stdout))
+	}}
+}
+
+func runReader(ctx context.Context, in *gob.Decoder, out *gob.Encoder) error {
+	var r reader
+	if err := in.Decode(&r.readerConfig); err != nil {
+		return err
+	}
+	r.Data.init()
+	r.region = make([]byte, r.Batch*r.Data.MaxSize+len("\r\n"))
+	r.keys, r.values = make([][]byte, r.Batch), make([][]byte, r.Batch)
+	read, err := r.connect(ctx)
+	for err == nil {
+		var samples []int
+		if in.Decode(&samples) != nil {
+			return nil // the benchmark is done with this reader
+		}
+		before := r.oneSided()
+		if err = r.readAll(ctx, samples, read); err == nil {
+			err = out.Encode(r.oneSided() - before)
+		}
+	}
+	return err
+}
+
+func (r *reader) oneSided() uint64 {
+	if r.sdk == nil {
+		return 0
+	}
+	return r.sdk.Stats().Chunks.OneSided
+}
+
+func (r *reader) readAll(ctx context.Context, samples []int, read func(context.Context) error) error {
+	for batch := range slices.Chunk(samples, r.Batch) {
+		r.keys = r.keys[:len(batch)]
+		free := r.region
+		for n, i := range batch {
+			size := r.Data.size(i)
+			r.keys[n], r.values[n], free = r.Data.appendKey(r.keys[n][:0], i), free[:size], free[size:]
+		}
+		err := read(ctx)
+		for n := 0; n < len(batch) && err == nil; n++ {
+			err = r.Data.verify(batch[n], r.values[n])
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// connect returns a function that reads r.keys and either fills or replaces r.values.
+func (r *reader) connect(ctx context.Context) (read func(context.Context) error, err error) {
+	switch r.Source {
+	case "files", "s3":
+		return r.readStreams, nil
+	case "valkey":
+		if r.valkey = redis.NewClient(&redis.Options{Addr: r.Addresses[0]}); r.Method == "MGET" {
+			return r.readMGET, nil
+		}
+		return r.readPipeline, nil
+	}
+	r.sdk, err = client.Dial(ctx, client.Config{Endpoints: r.Addresses, Namespace: r.Namespace, Transport: r.Source})
+	if err == nil && r.Method == "GetPinned" {
+		r.listed = map[string]client.Item{}
+		for item, err := range r.sdk.List(ctx, []byte(r.Data.Name+"/"), client.KeysOnly()) {
+			if err != nil {
+				return nil, err
+			}
+			r.listed[string(item.Key)] = item
+		}
+	}
+	return r.readKVD, err
+}
+
+func (r *reader) readKVD(ctx context.Context) error {
+	var results []client.Result
+	switch r.Method {
+	case "GetInto":
+		for n, key := range r.keys {
+			v, err := r.sdk.GetInto(ctx, key, r.values[n])
+			if r.values[n] = v.Data; err != nil {
+				return err
+			}
+		}
+	case "GetPinned":
+		items := make([]client.Item, len(r.keys))
+		for n, key := range r.keys {
+			items[n] = r.listed[string(key)]
+		}
+		results = r.sdk.GetPinned(ctx, items, r.region)
+	default:
+		results = r.sdk.GetManyPacked(ctx, r.keys, r.region)
+	}
+	for n := range results {
+		if r.values[n] = results[n].Value.Data; results[n].Err != nil {
+			return results[n].Err
+		}
+	}
+	return nil
+}
+
+func (r *reader) readStreams(context.Context) error {
+	for n, key := range r.keys {
+		stream, err := r.open(r.Addresses[0] + string(key))
+		if err != nil {
+			return err
+		}
+		_, err = io.ReadFull(stream, r.values[n])
+		if err = errors.Join(err, stream.Close()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *reader) open(name string) (io.ReadCloser, error) {
+	if r.Source == "files" {
+		// os.Open would make five more system calls in an attempt to use the network poller.
+		fd, err := syscall.Open(name, syscall.O_RDONLY, 0)
+		return os.NewFile(uintptr(fd), name), err
+	}
+	resp, err := http.Get(name)
+	if err != nil {
+		return nil, err
+	}
+	return resp.Body, nil
+}
+
+func (r *reader) readPipeline(ctx context.Context) error {
+	pipe := r.valkey.Pipeline()
+	for n, key := range r.keys {
+		// With room for the trailing CRLF, which the next value overwrites, go-redis needs fewer reads.
+		pipe.GetToBuffer(ctx, string(key), r.values[n][:len(r.values[n])+len("\r\n")])
+	}
+	_, err := pipe.Exec(ctx)
+	return err
+}
+
+func (r *reader) readMGET(ctx context.Context) error {
+	keys := make([]string, len(r.keys))
+	for n, key := range r.keys {
+		keys[n] = string(key)
+	}
+	values, err := r.valkey.MGet(ctx, keys...).Result()
+	for n, v := range values {
+		s, _ := v.(string)
+		r.values[n] = append(r.values[n][:0], s...)
+	}
+	return err
+}
+
+// readerPool is a set of reader processes with the same configuration.
+type readerPool struct {
+	readerConfig
+	procs []*exec.Cmd
+	in    []*gob.Encoder
+	out   []*gob.Decoder
+}
+
+// start starts n readers and waits until they are connected. Call stop even if it fails.
+func (p *readerPool) start(ctx context.Context, n int) error {
+	self, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	for i := range n {
+		cmd := exec.CommandContext(ctx, self, "epoch-reader")
+		cmd.Stderr = os.Stderr
+		in, inErr := cmd.StdinPipe()
+		out, outErr := cmd.StdoutPipe()
+		if err := errors.Join(inErr, outErr, cmd.Start()); err != nil {
+			return err
+		}
+		p.procs, p.in, p.out = append(p.procs, cmd), append(p.in, gob.NewEncoder(in)), append(p.out, gob.NewDecoder(out))
+		if err := p.in[i].Encode(p.readerConfig); err != nil {
+			return err
+		}
+	}
+	_, err = p.read(nil)
+	return err
+}
+
+func (p *readerPool) stop() {
+	for _, cmd := range p.procs {
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait()
+	}
+}
+
+// epochResult describes one pass over a list of samples.
+type epochResult struct {
+	samples, bytes int
+	oneSided       uint64
+	took           time.Duration
+}
+
+func (r epochResult) rate() float64 { return float64(r.samples) / r.took.Seconds() }
+
+// hitPercent is meaningful only for samples that consist of one chunk.
+func (r epochResult) hitPercent() float64 { return 100 * float64(r.oneSided) / float64(r.samples) }
+
+// read gives each reader a consecutive share of samples and waits for all of them.
+func (p *readerPool) read(samples []int) (epochResult, error) {
+	r := epochResult{samples: len(samples), bytes: p.Data.totalSize(samples)}
+	start := time.Now()
+	for i, in := range p.in {
+		if err := in.Encode(samples[i*len(samples)/len(p.in) : (i+1)*len(samples)/len(p.in)]); err != nil {
+			return r, fmt.Errorf("%s reader failed: %w", p.Source, err)
+		}
+	}
+	for _, out := range p.out {
+		var oneSided uint64
+		if err := out.Decode(&oneSided); err != nil {
+			return r, fmt.Errorf("%s reader failed: %w", p.Source, err)
+		}
+		r.oneSided += oneSided
+	}
+	r.took = time.Since(start)
+	return r, nil
+}

@@ -1,0 +1,235 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/seaweed"
+)
+
+var epochScenarios = []struct {
+	name, summary string
+	run           func(*epochBench, context.Context) error
+}{
+	{"resident", "warm from a directory, against cp; then epochs, against files and Valkey", (*epochBench).resident},
+	{"small", "the same with 1 KiB samples", func(o *epochBench, ctx context.Context) error {
+		_, err := o.measureResident(ctx, o.small("small"))
+		return err
+	}},
+	{"large", "the same with 3 MiB samples", func(o *epochBench, ctx context.Context) error {
+		_, err := o.measureResident(ctx, o.dataset("large", o.size/4, 3*mib, 3*mib))
+		return err
+	}},
+	{"overflow", "three epochs over four times the cluster's arenas", (*epochBench).overflow},
+	{"zipf", "skewed reads over four times the arenas, against simulated LRU", (*epochBench).zipf},
+	{"cold", "16 readers of the same uncached S3 objects; direct reads from S3", (*epochBench).cold},
+	{"scale", "1 KiB samples at --keys, against 20,000 keys", (*epochBench).scale},
+	{"batch", "replicated 1 KiB values, against single gets and Valkey's MGET", (*epochBench).batch},
+}
+
+func (o *epochBench) images() *dataset {
+	return o.dataset("images", o.size, minSampleBytes, maxSampleBytes)
+}
+
+func (o *epochBench) small(name string) *dataset {
+	return o.dataset(name, smallFiles<<10, 1<<10, 1<<10)
+}
+
+func (o *epochBench) warm(ctx context.Context, c *epochCluster) (epochResult, error) {
+	start := time.Now()
+	p, err := c.sdk.Warm(ctx, []byte(c.data.Name+"/"), client.WarmOptions{})
+	r := epochResult{samples: int(p.Objects), bytes: int(p.Bytes), took: time.Since(start)}
+	o.record(c.data.Name+": warm", r)
+	syscall.Sync()
+	r.took = time.Since(start)
+	o.record(c.data.Name+": warm + sync", r)
+	return r, err
+}
+
+// residentRates are in samples per second.
+type residentRates struct{ warm, cp, shm, files, tcp, valkey float64 }
+
+func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residentRates, err error) {
+	c, err := o.cacheFiles(ctx, d)
+	if err != nil {
+		return r, err
+	}
+	dir, err := o.tempDir()
+	if err != nil {
+		return r, err
+	}
+	start := time.Now()
+	if out, err := exec.CommandContext(ctx, "cp", "-r", "--reflink=never", filepath.Join(o.root, d.Name), dir).CombinedOutput(); err != nil {
+		return r, fmt.Errorf("cp: %w: %s", err, out)
+	}
+	syscall.Sync()
+	copied := epochResult{took: time.Since(start), samples: d.Files, bytes: d.totalSize(o.rng.Perm(d.Files))}
+	o.record(d.Name+": cp -r + sync", copied)
+	warmed, err := o.warm(ctx, c)
+	if err = errors.Join(err, os.RemoveAll(dir)); err != nil {
+		return r, err
+	}
+	valkey, err := o.startValkey(ctx, d)
+	if err != nil {
+		return r, err
+	}
+	rates, err := o.compare(ctx, d.Name, o.readers, d.Files, c.readers("shm", ""), d.readers("files", "", o.root+"/"),
+		c.readers("tcp", ""), d.readers("valkey", "", valkey), c.readers("shm", "GetPinned"), c.readers("tcp", "GetPinned"))
+	if err != nil {
+		return r, err
+	}
+	return residentRates{warmed.rate(), copied.rate(), rates[0], rates[1], rates[2], rates[3]}, nil
+}
+
+func (o *epochBench) resident(ctx context.Context) error {
+	r, err := o.measureResident(ctx, o.images())
+	if err == nil {
+		o.residentTCP = r.tcp
+		o.target(atLeast("warm + sync", r.warm/r.cp, 0.5, "of cp -r + sync"),
+			atLeast("resident epoch over shm", r.shm/r.files, 1, "of the page cache"),
+			atLeast("resident epoch over TCP", r.tcp/r.valkey, 1.3, "of Valkey"))
+	}
+	return err
+}
+
+// undersized starts a warmed cluster whose arenas add up to a quarter of the dataset.
+func (o *epochBench) undersized(ctx context.Context) (*epochCluster, error) {
+	c, err := o.cacheFiles(ctx, o.images(), fmt.Sprintf("--arena=%d", o.size/4/kvdNodes))
+	if err == nil {
+		_, err = c.sdk.Warm(ctx, []byte(c.data.Name+"/"), client.WarmOptions{})
+		syscall.Sync()
+	}
+	return c, err
+}
+
+func (o *epochBench) overflow(ctx context.Context) error {
+	c, err := o.undersized(ctx)
+	if err != nil {
+		return err
+	}
+	next := o.shuffled(c.data, c.data.Files)
+	r, err := o.passes(ctx, "overflow", o.readers, c.readers("tcp", ""), next(), next(), next())
+	if err != nil {
+		return err
+	}
+	o.target(atLeast("overflow: one-sided hits in epoch 3", r.hitPercent(), 20, "%"))
+	if o.residentTCP > 0 {
+		o.target(atLeast("overflow: rate of epoch 3", r.rate()/o.residentTCP, 0.5, "of resident over TCP"))
+	}
+	return nil
+}
+
+func (o *epochBench) zipf(ctx context.Context) error {
+	c, err := o.undersized(ctx)
+	if err != nil {
+		return err
+	}
+	trace, warmup := zipfTrace(o.rng, c.data.Files, 8*c.data.Files), 6*c.data.Files
+	r, err := o.passes(ctx, "zipf", o.readers, c.readers("shm", ""), trace[:warmup], trace[warmup:])
+	if err == nil {
+		o.target(atLeast("zipf: one-sided hits", r.hitPercent()-lruHitPercent(c.data, trace, warmup, int(o.size/4)), 0, "points above LRU"))
+	}
+	return err
+}
+
+func (o *epochBench) cold(ctx context.Context) error {
+	const readers = 16
+	dir, err := o.tempDir()
+	if err = errors.Join(err, findServer(ctx, "weed", "seaweedfs")); err != nil {
+		return err
+	}
+	s3, err := seaweed.Start(ctx, dir)
+	if err != nil {
+		return err
+	}
+	o.cleanup(s3.Stop)
+	d := o.dataset("cold", o.size/4, minSampleBytes, maxSampleBytes)
+	if err := d.each(func(key string, data []byte) error { return s3.Put(ctx, key, data) }); err != nil {
+		return err
+	}
+	order := o.rng.Perm(d.Files)
+	direct, err := o.passes(ctx, "direct", o.readers, d.readers("s3", "", s3.URL("")), order)
+	if err != nil {
+		return err
+	}
+	var served atomic.Int64
+	proxy := s3.Proxy(func(resp *http.Response) error {
+		if resp.Request.Method == http.MethodGet {
+			served.Add(resp.ContentLength)
+		}
+		return nil
+	})
+	o.cleanup(proxy.Close)
+	c, err := o.startCluster(ctx, d, "s3://"+seaweed.Bucket+"?anonymous=true&endpoint="+proxy.URL)
+	if err != nil {
+		return err
+	}
+	if _, err = o.passes(ctx, "cold", readers, c.readers("shm", ""), slices.Repeat(order, readers)); err == nil {
+		o.target(atMost("cold: bytes sent by the origin", float64(served.Load())/float64(direct.bytes), 1.05, "of the dataset"))
+	}
+	return err
+}
+
+func (o *epochBench) scale(ctx context.Context) error {
+	c, err := o.cacheFiles(ctx, o.small("scale"))
+	if err != nil {
+		return err
+	}
+	measure := func(keys int) ([]float64, error) {
+		if _, err := o.warm(ctx, c); err != nil {
+			return nil, err
+		}
+		return o.compare(ctx, fmt.Sprint(keys, " keys"), o.readers, keys, c.readers("shm", ""), c.readers("tcp", ""))
+	}
+	few, err := measure(smallFiles)
+	// Links to the directory save creating millions of files. kvd stores every key separately.
+	for i := 1; i*smallFiles < o.keys && err == nil; i++ {
+		err = os.Symlink("0", filepath.Join(o.root, c.data.Name, fmt.Sprint(i)))
+	}
+	if err != nil {
+		return err
+	}
+	many, err := measure(o.keys)
+	if err == nil {
+		o.target(atMost("scale: time per sample over shm", few[0]/many[0], 2, "of 20,000 keys"),
+			atMost("scale: time per sample over TCP", few[1]/many[1], 2, "of 20,000 keys"))
+	}
+	return err
+}
+
+func (o *epochBench) batch(ctx context.Context) error {
+	d := o.small("batch")
+	c, err := o.startCluster(ctx, d, "")
+	if err != nil {
+		return err
+	}
+	var entries []client.Entry
+	_ = d.each(func(key string, data []byte) error {
+		entries = append(entries, client.Entry{Key: []byte(key), Value: slices.Clone(data)})
+		return nil
+	})
+	valkey, err := o.startValkey(ctx, d)
+	if err = errors.Join(err, firstWriteError(c.sdk.PutMany(ctx, entries))); err != nil {
+		return err
+	}
+	shm, err := o.compare(ctx, "batch, 1 reader", 1, d.Files, c.readers("shm", ""), c.readers("shm", "GetInto"))
+	if err != nil {
+		return err
+	}
+	tcp, err := o.compare(ctx, "batch, 16 readers", 16, d.Files, c.readers("tcp", ""), d.readers("valkey", "MGET", valkey))
+	if err == nil {
+		o.target(atLeast("batch of 256 over shm", shm[0]/shm[1], 1, "of a GetInto loop"),
+			atLeast("batch of 256 over TCP", tcp[0]/tcp[1], 1, "of Valkey's MGET"))
+	}
+	return err
+}
