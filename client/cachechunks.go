@@ -27,6 +27,7 @@ type chunkRead struct {
 	hash   layout.KeyHash
 	bucket uint32       // next bucket of the one-sided lookup
 	place  layout.Place // result of that lookup
+	raw    []byte       // result of the latest READ
 
 	owner *node
 	tier  kvdv1.Tier // unspecified until the read succeeds

@@ -3,10 +3,8 @@ package client
 import (
 	"context"
 	"slices"
-	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -19,33 +17,23 @@ const syncReadBytes = 64 << 10
 //
 // Locations are not cached. An epoch reads each sample once, and a bucket READ costs the same for
 // any number of keys.
-type residentReader struct {
-	s      *session
-	batch  rdma.Batch
-	buf    []byte
-	failed bool // the batch may still be in flight
-}
-
-var residentReaders = sync.Pool{New: func() any { return new(residentReader) }}
+type residentReader struct{ *readChain }
 
 // readResident completes the reads whose chunks it finds in the given chunk index.
 func (s *session) readResident(ctx context.Context, table *kvdv1.IndexTable, reads []*chunkRead) {
 	if table.GetBuckets() == 0 {
 		return
 	}
-	rr := residentReaders.Get().(*residentReader)
-	rr.s = s
+	rr := residentReader{s.newChain()}
+	defer rr.release()
 	for found := rr.locate(ctx, decodeTable(table), reads); len(found) > 0 && !rr.failed; {
 		found = found[rr.read(ctx, found):]
-	}
-	if rr.s = nil; !rr.failed {
-		residentReaders.Put(rr)
 	}
 }
 
 // locate walks the bucket chains of all reads together and returns those that have a candidate.
-func (rr *residentReader) locate(ctx context.Context, t layout.Table, reads []*chunkRead) []*chunkRead {
-	if !rr.readable(ctx, t.Place, t.Size()) {
+func (rr residentReader) locate(ctx context.Context, t layout.Table, reads []*chunkRead) []*chunkRead {
+	if rr.readable(ctx, t.Place) < t.Size() {
 		return nil
 	}
 	found, walking := make([]*chunkRead, 0, len(reads)), slices.Clone(reads)
@@ -53,21 +41,20 @@ func (rr *residentReader) locate(ctx context.Context, t layout.Table, reads []*c
 		r.bucket = r.hash.HomeBucket(t.Buckets)
 	}
 	for depth := 0; len(walking) > 0 && depth < maxWalk; depth++ {
-		rr.begin(len(walking) * layout.BucketSize)
 		for _, r := range walking {
-			rr.add(layout.Place{Region: t.Place.Region, Offset: t.Offset(r.bucket)}, layout.BucketSize)
+			r.raw = rr.add(layout.Place{Region: t.Place.Region, Offset: t.Offset(r.bucket)}, layout.BucketSize)
 		}
 		rr.s.c.count.bucketReads.Add(uint64(len(walking)))
-		if !rr.post(ctx) {
+		if !rr.run(ctx) {
 			return nil
 		}
 		next := walking[:0]
-		for i, r := range walking {
+		for _, r := range walking {
 			var f chainWalk
-			f.add(layout.DecodeBucket(rr.batch.Reads[i].Dst, t.ID, r.bucket), t, r.hash.Fingerprint())
+			f.add(layout.DecodeBucket(r.raw, t.ID, r.bucket), t, r.hash.Fingerprint())
 			switch r.place = f.candidates[0].Place(); {
 			case f.torn: // possibly the reused memory of an outdated table
-			case f.n > 0 && rr.readable(ctx, r.place, uint64(r.objectSize())):
+			case f.n > 0 && rr.readable(ctx, r.place) >= uint64(r.objectSize()):
 				found = append(found, r)
 			case !f.ended:
 				r.bucket, next = f.next, append(next, r)
@@ -80,66 +67,48 @@ func (rr *residentReader) locate(ctx context.Context, t layout.Table, reads []*c
 
 func (r *chunkRead) objectSize() int { return layout.ObjectSize(len(r.key), r.size()) }
 
+// direct reports whether the chunk is read straight into dst. Its checksum covers all of it, so that
+// is not possible for a part.
+func (r *chunkRead) direct() bool { return len(r.dst) >= minDirectRead && len(r.dst) == r.size() }
+
 // read reads and validates the objects of the first n reads.
-func (rr *residentReader) read(ctx context.Context, reads []*chunkRead) (n int) {
-	s, size := rr.s, 0
-	for ; n < len(reads) && (!s.sync || size < syncReadBytes); n++ {
-		size += reads[n].objectSize() + layout.Unit
-	}
-	rr.begin(size)
-	for _, r := range reads[:n] {
-		rr.add(r.place, r.objectSize())
+func (rr residentReader) read(ctx context.Context, reads []*chunkRead) (n int) {
+	const headSize = layout.HeaderSize + len(layout.CacheKey{})
+	s := rr.s
+	for rr.scratch = rr.scratch[:0]; n < len(reads) && (!s.sync || rr.bytes < syncReadBytes); n++ {
+		if r := reads[n]; r.direct() {
+			r.raw = rr.add(r.place, headSize)
+			rr.addInto(layout.Place{Region: r.place.Region, Offset: r.place.Offset + uint64(headSize)}, r.dst, true)
+		} else {
+			r.raw = rr.add(r.place, r.objectSize())
+		}
 	}
 	s.c.count.objectReads.Add(uint64(n))
-	if !rr.post(ctx) {
+	if !rr.run(ctx) {
 		return n
 	}
-	for i, r := range reads[:n] {
-		o, verdict := layout.DecodeObject(rr.batch.Reads[i].Dst, s.c.cluster().seed, r.place)
-		if verdict == layout.Valid && o.State == layout.StateLive &&
-			string(o.Key) == string(r.key[:]) && len(o.Value) == r.size() {
-			copy(r.dst, o.Value[r.skip:])
-			r.tier, r.err = kvdv1.Tier_TIER_MEMORY, nil
-			s.c.count.chunks.oneSided.Add(1)
-			s.reads.add(r.hash.Tag(layout.LocalShard), len(o.Value))
+	for _, r := range reads[:n] {
+		head, value := r.raw[:headSize], r.raw[headSize:]
+		if r.direct() {
+			value = r.dst
 		}
+		if h, _ := layout.PeekHeader(head); h.State != layout.StateLive || string(head[layout.HeaderSize:]) != string(r.key[:]) ||
+			!layout.VerifyObject(head, value, s.c.cluster().seed, r.place) {
+			continue
+		}
+		if !r.direct() {
+			copy(r.dst, value[r.skip:])
+		}
+		r.tier, r.err = kvdv1.Tier_TIER_MEMORY, nil
+		s.c.count.chunks.oneSided.Add(1)
+		s.reads.add(r.hash.Tag(layout.LocalShard), len(value))
 	}
 	return n
 }
 
-// readable reports whether the session can read the given bytes, after loading their region if it is
-// unknown.
-func (rr *residentReader) readable(ctx context.Context, at layout.Place, size uint64) bool {
-	s := rr.s
-	if s.bytesAt(at.Region, 0) == 0 && !s.regionUnavailable(at.Region) {
-		s.c.loadRegion(ctx, s, at.Region)
-	}
-	return s.bytesAt(at.Region, at.Offset) >= size
-}
-
-// begin starts a batch of READs that need size bytes, including alignment.
-func (rr *residentReader) begin(size int) {
-	rr.batch.Reset()
-	rr.batch.Reads, rr.buf = rr.batch.Reads[:0], slices.Grow(rr.buf[:0], size)
-}
-
-func (rr *residentReader) add(at layout.Place, size int) {
-	start := (len(rr.buf) + layout.Unit - 1) &^ (layout.Unit - 1)
-	rr.buf = rr.buf[:start+size]
-	rr.batch.Reads = append(rr.batch.Reads, rdma.Read{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: rr.buf[start:]})
-}
-
-// post executes the batch and reports whether it succeeded.
-func (rr *residentReader) post(ctx context.Context) bool {
-	s, size := rr.s, len(rr.buf)
-	s.conn.Post(&rr.batch)
+// run executes the pending READs and reports whether they succeeded.
+func (rr residentReader) run(ctx context.Context) bool {
+	rr.post()
 	// Allow for the other batches of the same call, which may be ahead on the connection.
-	if !rr.batch.Wait(ctx, timeoutFor(size+layout.MaxFetchBytes)) {
-		rr.failed = true
-		s.c.tasks.Go(func() { s.drainAbandonedBatch(&rr.batch, size) })
-	} else if err := rr.batch.Err(); err != nil {
-		rr.failed = true
-		s.readFailed(err)
-	}
-	return !rr.failed
+	return rr.wait(ctx, layout.MaxFetchBytes)
 }

@@ -170,8 +170,11 @@ func (r *round) add(index int) {
 	r.items = append(r.items, roundItem{index: index, sh: sh, hash: hash})
 	it, s := &r.items[len(r.items)-1], sh.node.s
 	if r.bufs != nil && r.bufs[index] != nil {
-		if usable, _ := r.bufs[index].begin(); !usable {
-			return // the individual get reports any error
+		if usable, err := r.bufs[index].begin(); err != nil {
+			r.items, r.results[index].Err = r.items[:len(r.items)-1], err
+			return
+		} else if !usable {
+			return // an individual get uses other memory
 		}
 		it.sink = r.bufs[index]
 	}
