@@ -33,7 +33,7 @@ func (b *bucket) openGCS(ctx context.Context, name string, query url.Values) err
 		if err != nil {
 			return errNoCredentials
 		}
-		httpClient.Transport = &oauth2.Transport{Base: b.transport, Source: gcsCredentials{creds.TokenSource}}
+		httpClient.Transport = &oauth2.Transport{Base: httpClient.Transport, Source: gcsCredentials{creds.TokenSource}}
 	}
 	b.provider = gcsProvider{}
 	if b.blob, err = gcsblob.OpenBucket(ctx, &gcp.HTTPClient{Client: *httpClient}, name, nil); err != nil {
