@@ -1,7 +1,7 @@
 version: "2"
 
 run:
-  build-tags: [e2e, rdmaguest, spin]
+  build-tags: [e2e, rdmaguest, s3, spin]
 
 formatters:
   enable: [gofmt]

@@ -95,6 +95,11 @@ e2e: build ## test real processes: crashes, restarts, upgrades, bad input
 e2e-smoke: build ## run the fast subset of e2e
 	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/e2e
 
+.PHONY: test-s3
+test-s3: build ## test cache namespaces against SeaweedFS, installing it from conda-forge if needed
+	@weed=$$(internal/tools/conda-bin.sh weed seaweedfs) && PATH="$$PATH:$${weed%/*}" \
+		$(GOTEST) -tags e2e,s3 -count=1 -run '^TestS3' $(TEST_FLAGS) ./internal/test/e2e
+
 chaos: ## inject disk faults and check that deliberately broken variants are caught
 	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
 	@$(GOTEST) -tags chaos -count=1 $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
