@@ -56,19 +56,10 @@ func (b *bucket) httpClient(t *http.Transport) *http.Client {
 	t.MaxIdleConns, t.MaxIdleConnsPerHost = maxIdleConns, maxIdleConns
 	t.DisableCompression = true
 	b.transport = t
-	return &http.Client{Transport: noRedirects{t}}
-}
-
-// noRedirects removes the targets of redirects. Client.CheckRedirect is not enough, because it has
-// no effect on reads by the GCS client.
-type noRedirects struct{ base http.RoundTripper }
-
-func (t noRedirects) RoundTrip(req *http.Request) (*http.Response, error) {
-	resp, err := t.base.RoundTrip(req)
-	if err == nil {
-		resp.Header.Del("Location")
+	return &http.Client{
+		Transport:     t,
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
-	return resp, err
 }
 
 func (b *bucket) Close() error {

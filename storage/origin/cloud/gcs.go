@@ -13,6 +13,7 @@ import (
 	"gocloud.dev/gcp"
 	"golang.org/x/oauth2"
 	"google.golang.org/api/googleapi"
+	"google.golang.org/api/option"
 
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -33,10 +34,12 @@ func (b *bucket) openGCS(ctx context.Context, name string, query url.Values) err
 		if err != nil {
 			return errNoCredentials
 		}
-		httpClient.Transport = &oauth2.Transport{Base: httpClient.Transport, Source: gcsCredentials{creds.TokenSource}}
+		httpClient.Transport = &oauth2.Transport{Base: b.transport, Source: gcsCredentials{creds.TokenSource}}
 	}
 	b.provider = gcsProvider{}
-	if b.blob, err = gcsblob.OpenBucket(ctx, &gcp.HTTPClient{Client: *httpClient}, name, nil); err != nil {
+	// Without this option, gcsblob uses http.DefaultClient for an emulator.
+	opts := &gcsblob.Options{ClientOptions: []option.ClientOption{option.WithHTTPClient(httpClient)}}
+	if b.blob, err = gcsblob.OpenBucket(ctx, &gcp.HTTPClient{Client: *httpClient}, name, opts); err != nil {
 		return err
 	}
 	var client *storage.Client
