@@ -154,6 +154,14 @@ func (r *round) exchange() {
 
 // add adds a key to the round, with its cached location if there is one.
 func (r *round) add(index int) {
+	var sink *Buffer
+	if r.bufs != nil && r.bufs[index] != nil {
+		sink = r.bufs[index]
+		if usable, _ := sink.begin(); !usable {
+			r.left = append(r.left, index) // an individual get fails or uses other memory
+			return
+		}
+	}
 	hash, shard := r.c.cluster().hashKey(r.keys[index])
 	sh := r.byID[shard.id]
 	if sh == nil {
@@ -163,21 +171,11 @@ func (r *round) add(index int) {
 			r.useLeader(sh)
 		}
 	}
+	r.items = append(r.items, roundItem{index: index, sh: sh, hash: hash, sink: sink})
 	if sh.node == nil {
-		r.left = append(r.left, index)
 		return
 	}
-	r.items = append(r.items, roundItem{index: index, sh: sh, hash: hash})
 	it, s := &r.items[len(r.items)-1], sh.node.s
-	if r.bufs != nil && r.bufs[index] != nil {
-		if usable, err := r.bufs[index].begin(); err != nil {
-			r.items, r.results[index].Err = r.items[:len(r.items)-1], err
-			return
-		} else if !usable {
-			return // an individual get uses other memory
-		}
-		it.sink = r.bufs[index]
-	}
 	// Over shared memory the node's index is as fast as the cache, and costs the client no memory.
 	if !s.sync {
 		loc, ok := r.c.cache.Get(hash, s.epoch)
