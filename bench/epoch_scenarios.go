@@ -104,7 +104,7 @@ func (o *epochBench) resident(ctx context.Context) error {
 
 // undersized starts a warmed cluster whose arenas add up to a quarter of the dataset.
 func (o *epochBench) undersized(ctx context.Context) (*epochCluster, error) {
-	c, err := o.cacheFiles(ctx, o.images(), fmt.Sprintf("--arena=%d", o.size/4/kvdNodes))
+	c, err := o.cacheFiles(ctx, o.images(), fmt.Sprintf("--arena-size=%d", o.size/4/kvdNodes))
 	if err == nil {
 		_, err = c.sdk.Warm(ctx, []byte(c.data.Name+"/"), client.WarmOptions{})
 		syscall.Sync()
