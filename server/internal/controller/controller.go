@@ -72,12 +72,15 @@ type Controller struct {
 	rebalances  atomic.Int64         // Rebalance requests that the scheduler has not completed
 	problems    []string             // as last logged; owned by the scheduler
 	wake        chan struct{}        // wakes the reconciler
+	reschedule  chan struct{}        // wakes the scheduler
 	stateChange chan struct{}        // semaphore that serializes Drain and Decommission
 }
 
 // New returns a Controller. Only Wake and GetReplicaStats may be called before Open.
 func New(cfg Config) *Controller {
-	return &Controller{cfg: cfg, wake: make(chan struct{}, 1), stateChange: make(chan struct{}, 1)}
+	return &Controller{
+		cfg: cfg, wake: make(chan struct{}, 1), reschedule: make(chan struct{}, 1), stateChange: make(chan struct{}, 1),
+	}
 }
 
 // Open supplies the dependencies that exist only once storage is open. It must be called before the
@@ -92,11 +95,13 @@ func (c *Controller) Start() {
 	c.cfg.Life.Go(c.runReconciler)
 }
 
-// Wake notifies the reconciler that the registry has changed. It does not block.
+// Wake notifies both loops that the registry has changed. It does not block.
 func (c *Controller) Wake() {
-	select {
-	case c.wake <- struct{}{}:
-	default:
+	for _, loop := range []chan struct{}{c.wake, c.reschedule} {
+		select {
+		case loop <- struct{}{}:
+		default:
+		}
 	}
 }
 

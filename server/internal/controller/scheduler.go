@@ -27,6 +27,7 @@ func (c *Controller) runScheduler(ctx context.Context) {
 	for {
 		select {
 		case <-timer.C():
+		case <-c.reschedule:
 		case <-ctx.Done():
 			return
 		}
