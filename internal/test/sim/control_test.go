@@ -36,7 +36,7 @@ var focusOf = map[chaos.Variant]string{
 	chaos.EmptyReplicaVotes: "recreate replica",
 	chaos.ExpiryUnfenced:    "expiry",
 	chaos.FrozenMapping:     "hidden restart",
-	chaos.LayoutGenIgnored:  "catch up",
+	chaos.LayoutGenIgnored:  "growth",
 	chaos.NoConfirmation:    "fast election",
 	chaos.RouteWithObject:   "hidden election",
 	chaos.ServedEarly:       "fast election",

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"fmt"
 	"slices"
 
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -24,10 +25,7 @@ var focuses = map[string]focus{
 	"expiry":           {func(p *params) { p.ttl = true }, (*sim).overwriteDuringExpiry},
 	"hidden restart":   {func(p *params) { p.mapped = true }, func(s *sim, _ *node) { s.hiddenRestart() }},
 	"eviction":         {(*params).shrinkArena, func(s *sim, _ *node) { s.evictDuringRead() }},
-	"catch up": {nil, func(s *sim, leader *node) {
-		s.lagFollower(s.nodes[leader.id%len(s.nodes)])
-		s.catchUp(s.laggard)
-	}},
+	"growth":           {nil, (*sim).hiddenGrowth},
 }
 
 func withMoves(p *params) { p.nodes, p.moves = 4, true }
@@ -47,6 +45,28 @@ func (s *sim) focusRun(f focus) {
 		s.slowTime = false
 		s.repair()
 		s.randomSteps(300)
+	}
+}
+
+// hiddenGrowth replaces the index of the leader n without notifying clients, which then read a key
+// that only the new index contains.
+func (s *sim) hiddenGrowth(n *node) {
+	s.fresh++
+	key := fmt.Sprintf("fresh-%d", s.fresh)
+	read := func() {
+		for a := range s.idleInTurn() {
+			s.call(a, &history.Op{Kind: history.Get, Key: key})
+			s.finish(a)
+		}
+	}
+	read() // caches the old index
+	s.clientsBlocked, s.scripted = true, true
+	defer func() { s.clientsBlocked, s.scripted = false, false }()
+	s.grow(n)
+	s.settle()
+	s.drain()
+	if s.write(n, key, 64) {
+		read()
 	}
 }
 
