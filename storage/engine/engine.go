@@ -180,7 +180,7 @@ func Open(cfg Config) (_ *Engine, err error) {
 	if e.marks, err = openWatermarks(e.cfg.FS, e.cfg.Dir); err != nil {
 		return nil, err
 	}
-	e.fs = &storeFS{FS: e.healthFS(), background: &e.background}
+	e.fs = &storeFS{FS: e.healthFS(), background: &e.background, failure: e.failure}
 	fs := e.fs
 	defer func() {
 		if err != nil {

@@ -101,7 +101,10 @@ func TestOpenOnFullDisk(t *testing.T) {
 	writes := kindOf("", errorfs.OpCreate, errorfs.OpFileWrite, errorfs.OpFileWriteAt, errorfs.OpFileSync, errorfs.OpFileSyncData)
 	for n := int64(1); ; n++ {
 		var ops atomic.Int64
-		f := &faults{match: func(op errorfs.Op) bool { return writes(op) && ops.Add(1) == n }}
+		f := &faults{match: func(op errorfs.Op) bool {
+			// Pebble deliberately panics if it cannot sync a store's directory.
+			return writes(op) && op.Path != "data/log" && op.Path != "data/state" && ops.Add(1) == n
+		}}
 		f.on.Store(true)
 		crashed := mem.CrashClone(vfs.CrashCloneCfg{})
 		e, err := Open(testConfig(inject(crashed, f)))
