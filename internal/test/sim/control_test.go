@@ -31,16 +31,17 @@ var rareVariants = []string{"overwrite-reversed", "snapshot-unannounced"}
 
 // focusOf names the scenario for each variant that random faults rarely expose.
 var focusOf = map[chaos.Variant]string{
-	chaos.BucketSumIgnored:  "eviction",
-	chaos.ConfigIgnored:     "stale quorum",
-	chaos.EmptyReplicaVotes: "recreate replica",
-	chaos.ExpiryUnfenced:    "expiry",
-	chaos.FrozenMapping:     "hidden restart",
-	chaos.LayoutGenIgnored:  "growth",
-	chaos.NoConfirmation:    "fast election",
-	chaos.RouteWithObject:   "hidden election",
-	chaos.ServedEarly:       "fast election",
-	chaos.TermAfterMessage:  "fast election",
+	chaos.BucketSumIgnored:    "eviction",
+	chaos.ConfigIgnored:       "stale quorum",
+	chaos.EmptyReplicaVotes:   "recreate replica",
+	chaos.ExpiryUnfenced:      "expiry",
+	chaos.FrozenMapping:       "hidden restart",
+	chaos.LayoutGenIgnored:    "growth",
+	chaos.NoConfirmation:      "fast election",
+	chaos.OldTermAcknowledged: "isolated write",
+	chaos.RouteWithObject:     "hidden election",
+	chaos.ServedEarly:         "fast election",
+	chaos.TermAfterMessage:    "fast election",
 }
 
 func selectedVariants(t *testing.T) []chaos.Variant {

@@ -25,6 +25,7 @@ var focuses = map[string]focus{
 	"expiry":           {func(p *params) { p.ttl = true }, (*sim).overwriteDuringExpiry},
 	"hidden restart":   {func(p *params) { p.mapped = true }, func(s *sim, _ *node) { s.hiddenRestart() }},
 	"eviction":         {(*params).shrinkArena, func(s *sim, _ *node) { s.evictDuringRead() }},
+	"isolated write":   {nil, (*sim).isolatedWrite},
 	"growth":           {nil, (*sim).hiddenGrowth},
 }
 
@@ -45,6 +46,19 @@ func (s *sim) focusRun(f focus) {
 		s.slowTime = false
 		s.repair()
 		s.randomSteps(300)
+	}
+}
+
+// isolatedWrite sends a write to the leader n while it is partitioned, so that the entry is still
+// uncommitted when n steps down, and then reads the key.
+func (s *sim) isolatedWrite(n *node) {
+	a, key := s.clients[0], s.keys[0]
+	s.isolate(n)
+	s.call(a, &history.Op{Kind: history.Put, Key: key})
+	s.tickUntil(10*electionTicks, func() bool { return s.leader(1, n) != nil })
+	s.healNetwork()
+	if s.tickUntil(healBound, a.idle) {
+		s.call(a, &history.Op{Kind: history.Get, Key: key})
 	}
 }
 
