@@ -13,7 +13,13 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	// pebble.Open leaks these goroutines if one of its last writes fails.
+	const pebble = "github.com/cockroachdb/pebble/v2"
+	goleak.VerifyTestMain(m,
+		goleak.IgnoreAnyFunction(pebble+".(*ConcurrencyLimitScheduler).periodicGranter"),
+		goleak.IgnoreAnyFunction(pebble+"/record.(*LogWriter).flushLoop"))
+}
 
 func newRand(t *testing.T) *rand.Rand {
 	return rand.New(rand.NewSource(int64(testutil.Seed(t))))
