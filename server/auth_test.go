@@ -211,6 +211,11 @@ var allowedCallers = map[string][]string{
 	kvdv1.Operator_Shards_FullMethodName:  operators,
 	kvdv1.Operator_Explain_FullMethodName: readers,
 
+	kvdv1.Integrity_Scrub_FullMethodName:      operators,
+	kvdv1.Integrity_Checkpoint_FullMethodName: operators,
+	kvdv1.Integrity_Hash_FullMethodName:       operators,
+	kvdv1.Integrity_Halt_FullMethodName:       append([]string{whoForwards}, operators...),
+
 	kvdv1.Gossip_Contact_FullMethodName:  {whoNode, whoForwards},
 	kvdv1.Gossip_Liveness_FullMethodName: operators,
 
@@ -463,6 +468,14 @@ func callMethod(
 		_, err = kvdv1.NewOperatorClient(conn).Shards(ctx, &kvdv1.ShardsRequest{})
 	case kvdv1.Operator_Explain_FullMethodName:
 		_, err = kvdv1.NewOperatorClient(conn).Explain(ctx, &kvdv1.ExplainRequest{NamespaceId: namespace, Key: k})
+	case kvdv1.Integrity_Scrub_FullMethodName:
+		_, err = kvdv1.NewIntegrityClient(conn).Scrub(ctx, &kvdv1.ScrubRequest{})
+	case kvdv1.Integrity_Checkpoint_FullMethodName:
+		_, err = kvdv1.NewIntegrityClient(conn).Checkpoint(ctx, &kvdv1.CheckpointRequest{})
+	case kvdv1.Integrity_Hash_FullMethodName:
+		_, err = kvdv1.NewIntegrityClient(conn).Hash(ctx, &kvdv1.HashRequest{})
+	case kvdv1.Integrity_Halt_FullMethodName:
+		_, err = kvdv1.NewIntegrityClient(conn).Halt(ctx, &kvdv1.HaltRequest{})
 	case kvdv1.Gossip_Contact_FullMethodName:
 		_, err = kvdv1.NewGossipClient(conn).Contact(ctx, &kvdv1.ContactRequest{})
 	case kvdv1.Gossip_Liveness_FullMethodName:

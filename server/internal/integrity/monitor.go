@@ -20,6 +20,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -27,6 +28,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -152,8 +154,8 @@ func (m *Monitor) replaceable(ctx context.Context) bool {
 		st := g.Status()
 		return st.Halted != nil || !hasQuorum(st.Conf.GetVoters()) || !hasQuorum(st.Conf.GetVotersOutgoing())
 	}
-	meta, _ := m.cfg.Replicas.Group(0)
-	return !needed(meta) && !slices.ContainsFunc(m.cfg.Replicas.All(), func(r *replica.Replica) bool { return needed(r.Raft) })
+	metaGroup, _ := m.cfg.Replicas.Group(0)
+	return !needed(metaGroup) && !slices.ContainsFunc(m.cfg.Replicas.All(), func(r *replica.Replica) bool { return needed(r.Raft) })
 }
 
 // ReportDivergence halts a group in which Raft found conflicting histories, on this node and on all
@@ -185,6 +187,7 @@ func (m *Monitor) sendHalt(ctx context.Context, req *kvdv1.HaltRequest) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, haltTimeout)
 	defer cancel()
+	ctx = metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1") // authorizes a peer to call Halt
 	_, err = kvdv1.NewIntegrityClient(conn).Halt(ctx, req, grpc.WaitForReady(true))
 	return err
 }
