@@ -19,6 +19,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -207,6 +208,7 @@ func TestCacheReadThrough(t *testing.T) {
 	require.ErrorIs(t, c.sdk.GetManyPacked(c.ctx, keys, region)[0].Err, client.ErrTooSmall)
 	require.Equal(t, randomValue(100), region)
 	require.EqualValues(t, big+100, c.origin.Stats().BytesRead)
+	eventually(t, "all memory is released", func() bool { return c.nodes[0].limiter.InUse().Bytes == 0 })
 }
 
 func TestCacheConcurrentMisses(t *testing.T) {
@@ -367,6 +369,44 @@ func TestCacheListRefreshEvict(t *testing.T) {
 		require.Equal(t, "t/added t/changed t/same", c.names("t/"))
 		c.failOrigin(nil)
 		require.Equal(t, "t/added t/changed t/same v/x", c.names(""))
+	})
+}
+
+// With these long keys, a listing takes several batches, and each batch several pages of a shard.
+func TestCacheLargeListing(t *testing.T) {
+	testutil.Slow(t)
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		const files = 6000
+		key := func(i int) string { return fmt.Sprintf("%s%04d", strings.Repeat(strings.Repeat("d", 199)+"/", 4), i) }
+		for i := range files {
+			c.write(key(i), 0)
+		}
+		listed := 0
+		c.onOrigin(func(string) error {
+			if listed++; listed == files {
+				return origin.ErrDenied
+			}
+			return nil
+		})
+		_, err := c.sdk.Refresh(c.ctx, nil)
+		require.ErrorIs(t, err, client.ErrOriginDenied)
+		require.Equal(t, files, len(c.list("")), "an interrupted listing is not recorded")
+		require.Equal(t, 1, len(c.list("", client.Delimiter([]byte("/")))))
+
+		for i := 0; i < files; i += 10 {
+			require.NoError(t, os.Rename(filepath.Join(c.dir, key(i)), filepath.Join(c.dir, key(i)+"x")))
+		}
+		changes, err := c.sdk.Refresh(c.ctx, nil)
+		require.NoError(t, err)
+		require.Equal(t, client.CacheChanges{Listed: files, Added: files / 10, Removed: files / 10}, changes)
+		changes, err = c.sdk.Evict(c.ctx, nil)
+		require.NoError(t, err)
+		require.EqualValues(t, files, changes.Removed)
+
+		listed = 0
+		c.write("last", 1)
+		require.Equal(t, 2, len(c.list("", client.Delimiter([]byte("/")))))
+		require.Less(t, listed, files/10, "browsing skips over directories")
 	})
 }
 
