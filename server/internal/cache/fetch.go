@@ -38,8 +38,8 @@ func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer)
 	if err != nil {
 		return err
 	}
-	defer release()
 	if mode == kvdv1.FetchRequest_MODE_WARM || mode == kvdv1.FetchRequest_MODE_LOCATE {
+		defer release()
 		return stream.Send(st.serveAll(stream, mode, chunks))
 	}
 	buf := buffers.Get(size)
@@ -47,7 +47,9 @@ func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer)
 	for _, c := range chunks {
 		c.data, rest = rest[:c.size], rest[c.size:]
 	}
-	if err := stream.Send(st.serveAll(stream, mode, chunks)); err != nil {
+	err = stream.Send(st.serveAll(stream, mode, chunks))
+	release() // the stream charges for the data while it is queued
+	if err != nil {
 		data.Free()
 		return err
 	}

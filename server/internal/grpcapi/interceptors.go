@@ -236,9 +236,10 @@ func (s *Server) interceptStream(
 	if err != nil {
 		return err
 	}
-	if r.audience == anyone {
-		ss = publicStream{ss, s}
-	} else {
+	if r.audience == anyone || r.unaryLike {
+		ss = chargedStream{ss, s, r, p}
+	}
+	if r.audience != anyone {
 		release, err := s.cfg.Limiter.Acquire(p.Account(), admission.Cost{Streams: 1})
 		if err != nil {
 			return err
@@ -247,7 +248,10 @@ func (s *Server) interceptStream(
 	}
 	ctx, stop := s.cfg.Auth.Watch(auth.NewContext(ss.Context(), p), p)
 	defer stop()
-	err = handler(srv, &serverStream{ServerStream: ss, ctx: ctx, rule: r})
+	stream := &serverStream{ServerStream: ss, ctx: ctx, rule: r}
+	if err = handler(srv, stream); r.audited {
+		s.audit(ctx, p, info.FullMethod, stream.request, err)
+	}
 	if tokenRevoked(ctx) {
 		return meta.ErrTokenRevoked
 	}
@@ -261,8 +265,9 @@ func tokenRevoked(ctx context.Context) bool {
 // serverStream carries the principal and delivers no message after its token became invalid.
 type serverStream struct {
 	grpc.ServerStream
-	ctx  context.Context
-	rule rule
+	ctx     context.Context
+	rule    rule
+	request any // the last message received, if the rule is audited
 }
 
 func (s *serverStream) Context() context.Context { return s.ctx }
@@ -273,6 +278,9 @@ func (s *serverStream) RecvMsg(m any) error {
 	}
 	if tokenRevoked(s.ctx) {
 		return meta.ErrTokenRevoked
+	}
+	if s.rule.audited {
+		s.request = m
 	}
 	return requestReceived(s.ctx, s.rule, m)
 }

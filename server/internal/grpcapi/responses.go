@@ -33,15 +33,17 @@ func (s *Server) queueResponse(ctx context.Context, r rule, p auth.Principal, re
 	return append(encoded, c.responses.add(ctx, release)), nil
 }
 
-// publicStream applies queueResponse to a stream that needs no credentials. Other streams are
-// limited only by flow control, because their clients may legitimately pause.
-type publicStream struct {
+// chargedStream applies queueResponse to a stream that needs no credentials or is unaryLike. Other
+// streams are limited only by flow control, because their clients may legitimately pause.
+type chargedStream struct {
 	grpc.ServerStream
-	srv *Server
+	srv       *Server
+	rule      rule
+	principal auth.Principal
 }
 
-func (s publicStream) SendMsg(m any) error {
-	encoded, err := s.srv.queueResponse(s.Context(), rule{audience: anyone}, auth.Principal{}, m)
+func (s chargedStream) SendMsg(m any) error {
+	encoded, err := s.srv.queueResponse(s.Context(), s.rule, s.principal, m)
 	if err != nil {
 		return err
 	}

@@ -25,6 +25,8 @@ type rule struct {
 	forwardable bool
 	// audited marks an administrative action, which is logged with its principal.
 	audited bool
+	// unaryLike marks a stream that carries only heartbeats and one result.
+	unaryLike bool
 	// duringStartup serves the method before the node is ready.
 	duringStartup bool
 	// selfAdmitting means that the handler applies admission control, since it knows the cost.
@@ -51,10 +53,10 @@ var rules = map[string]rule{
 	kvdv1.Uploads_Hold_FullMethodName:         {audience: operators},
 	kvdv1.Uploads_FindReleased_FullMethodName: {audience: peers},
 
-	kvdv1.Cache_Resolve_FullMethodName:    {audience: clients},
-	kvdv1.Cache_Fetch_FullMethodName:      {audience: clients},
-	kvdv1.Cache_Sync_FullMethodName:       {audience: clients},
-	kvdv1.Cache_Browse_FullMethodName:     {audience: clients},
+	kvdv1.Cache_Resolve_FullMethodName:    {audience: clients, unaryLike: true},
+	kvdv1.Cache_Fetch_FullMethodName:      {audience: clients, unaryLike: true},
+	kvdv1.Cache_Sync_FullMethodName:       {audience: clients, audited: true},
+	kvdv1.Cache_Browse_FullMethodName:     {audience: clients, unaryLike: true},
 	kvdv1.Cache_ReportWarm_FullMethodName: {audience: clients},
 	kvdv1.Cache_SyncShard_FullMethodName:  {audience: peers},
 	kvdv1.Cache_DropChunks_FullMethodName: {audience: peers},
