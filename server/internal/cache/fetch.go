@@ -2,8 +2,6 @@ package cache
 
 import (
 	"context"
-	"math/bits"
-	"sync"
 
 	"google.golang.org/grpc/mem"
 
@@ -42,8 +40,8 @@ func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer)
 		defer release()
 		return stream.Send(st.serveAll(stream, mode, chunks))
 	}
-	buf := buffers.Get(size)
-	data, rest := mem.NewBuffer(buf, &buffers), *buf
+	buf := protoalias.Buffers.Get(size)
+	data, rest := mem.NewBuffer(buf, protoalias.Buffers), *buf
 	for _, c := range chunks {
 		c.data, rest = rest[:c.size], rest[c.size:]
 	}
@@ -110,8 +108,8 @@ func (st *store) serve(ctx context.Context, mode kvdv1.FetchRequest_Mode, c *chu
 		c.tier = st.locate(c)
 	case kvdv1.FetchRequest_MODE_WARM:
 		if c.tier = st.locate(c); c.tier == kvdv1.Tier_TIER_ORIGIN {
-			buf := buffers.Get(c.size)
-			defer buffers.Put(buf)
+			buf := protoalias.Buffers.Get(c.size)
+			defer protoalias.Buffers.Put(buf)
 			c.data = *buf
 			err = st.read(ctx, c)
 			c.data = nil
@@ -146,21 +144,3 @@ func (s *Service) DropChunks(_ context.Context, req *kvdv1.DropChunksRequest) (*
 	}
 	return &kvdv1.CacheAck{}, nil
 }
-
-// bufferPool is a mem.BufferPool with one size per power of two. Unlike gRPC's pool, it does not zero
-// its buffers.
-type bufferPool [bits.UintSize]sync.Pool
-
-var buffers bufferPool
-
-func (p *bufferPool) Get(n int) *[]byte {
-	class := bits.Len(uint(max(n, 1) - 1))
-	b, ok := p[class].Get().(*[]byte)
-	if !ok {
-		b = new(make([]byte, 1<<class))
-	}
-	*b = (*b)[:n]
-	return b
-}
-
-func (p *bufferPool) Put(b *[]byte) { p[bits.Len(uint(cap(*b)-1))].Put(b) }

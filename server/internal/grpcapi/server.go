@@ -157,6 +157,8 @@ func (s *Server) Serve(l net.Listener) {
 		grpc.StreamInterceptor(s.interceptStream),
 		grpc.MaxRecvMsgSize(peer.MaxMessageBytes),
 		grpc.MaxSendMsgSize(peer.MaxMessageBytes),
+		// Send chunks with few system calls. A connection holds the buffer only while it writes.
+		grpc.WriteBufferSize(256<<10),
 		grpc.MaxHeaderListSize(maxHeaderBytes),
 		grpc.MaxConcurrentStreams(maxStreams),
 		grpc.ConnectionTimeout(handshakeTimeout),
