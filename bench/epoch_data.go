@@ -43,7 +43,7 @@ func (d *dataset) appendKey(b []byte, i int) []byte {
 func (d *dataset) key(i int) string { return string(d.appendKey(nil, i)) }
 
 func (d *dataset) body(i int) []byte {
-	x := rand.NewPCG(d.Seed, uint64(i%d.Files)).Uint64()
+	x := (d.Seed + uint64(i%d.Files)) * 0x9e3779b97f4a7c15 // Fibonacci hashing
 	return d.pool[x%poolOffsets:][:d.MinSize+int(x>>33)%(d.MaxSize-d.MinSize+1)-sampleHeader]
 }
 
