@@ -12,6 +12,9 @@ const (
 	// directSize is the threshold for bypassing the receive buffer. If at least this many payload
 	// bytes remain, they are read from the socket directly into Dst.
 	directSize = 8 << 10
+	// lookahead limits a buffered read that precedes a large payload. It covers the frame headers
+	// and a short READ.
+	lookahead = 256
 )
 
 // receiver parses the response stream. It is owned by the holder of the reader role and keeps its
@@ -19,7 +22,8 @@ const (
 // the head of the queue.
 type receiver struct {
 	c    *conn
-	buf  []byte // buf[r:w] holds received bytes that are not yet parsed
+	vec  *vectorIO // nil with TLS
+	buf  []byte    // buf[r:w] holds received bytes that are not yet parsed
 	r, w int
 
 	queue []entry // queue[head:] awaits responses; the sender may hold later entries
@@ -37,12 +41,15 @@ type receiver struct {
 }
 
 func (r *receiver) init(c *conn) {
-	r.c = c
+	r.c, r.vec = c, newVectorIO(c.nc)
 	r.buf = make([]byte, receiveSize)
 }
 
 // fill calls read once, parses the data and appends fully received batches to r.finished.
 func (r *receiver) fill(read func([]byte) (int, error)) error {
+	if r.vec != nil && r.r == r.w && r.expectsLarge() {
+		return r.fillDirect()
+	}
 	if len(r.dst) >= directSize {
 		n, err := read(r.dst)
 		if perr := r.advance(n); perr != nil {
@@ -60,6 +67,31 @@ func (r *receiver) fill(read func([]byte) (int, error)) error {
 		return perr
 	}
 	return err
+}
+
+// expectsLarge reports whether the current READ or the one after it is large.
+func (r *receiver) expectsLarge() bool {
+	e := r.front()
+	if e == nil || e.query {
+		return false
+	}
+	reads := e.w.b.Reads[e.from+r.index : e.from+e.count]
+	return len(reads[0].Dst) >= minDirect || len(reads) > 1 && len(reads[1].Dst) >= minDirect
+}
+
+// fillDirect reads the rest of the current segment into its destination, and so little beyond it that
+// the next large payload bypasses the buffer too.
+func (r *receiver) fillDirect() error {
+	n, err := r.vec.read(r.dst, r.buf[:lookahead])
+	direct := min(n, len(r.dst))
+	r.r, r.w = 0, n-direct
+	if direct > 0 {
+		err = r.advance(direct)
+	}
+	if err != nil {
+		return err
+	}
+	return r.parse()
 }
 
 // parse consumes all complete headers and any available payload.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"runtime"
 	"slices"
 
 	"github.com/kvd-io/kvd/rdma"
@@ -19,6 +20,8 @@ const (
 	// minSegment is the least free space worth splitting a READ for. With less, the READ waits for
 	// the next buffer.
 	minSegment = 16 << 10
+	// Segments of minDirect to maxDirect bytes are written to the socket from exposed memory.
+	minDirect, maxDirect = 48 << 10, 256 << 10
 )
 
 // session executes one connection's requests on one goroutine, with bounded buffers. A client that
@@ -26,11 +29,12 @@ const (
 type session struct {
 	ep  *endpoint
 	nc  net.Conn
+	vec *vectorIO // nil if all responses are copied, as with TLS
 	mem layout.Memory
 
 	in   []byte // in[r:w] holds received requests that are not yet executed
 	r, w int
-	out  []byte // unsent responses; at most outputSize plus one query response
+	out  []byte // unsent responses; at most outputSize plus one query response or segment
 
 	// req is the current frame and aliases in. size is 0 between frames.
 	req  request
@@ -38,11 +42,16 @@ type session struct {
 	next int    // index of the current READ
 	done uint64 // bytes of that READ copied so far
 
+	sent int // bytes written by this call of execute; bounded because it holds locks
+
 	reads, queries uint64 // counts not yet added to the target's statistics
 }
 
 func newSession(ep *endpoint, nc net.Conn) *session {
 	s := &session{ep: ep, nc: nc, in: make([]byte, inputSize)}
+	if runtime.GOARCH == "amd64" { // elsewhere, later READs could be reordered before the kernel's loads
+		s.vec = newVectorIO(nc)
+	}
 	s.mem = func(id uint32, offset, length uint64) []byte {
 		// Lookups load 8-byte words atomically, so reject unaligned offsets.
 		if offset%8 != 0 {
@@ -126,6 +135,7 @@ func (s *session) execute() (more bool, err error) {
 	}
 	ep.d.memory.RLock()
 	defer ep.d.memory.RUnlock()
+	s.sent = 0
 	for {
 		if s.size == 0 {
 			s.req, s.size, err = parseRequest(s.in[s.r:s.w])
@@ -168,11 +178,16 @@ func (s *session) serveReads() bool {
 		}
 		for {
 			left, space := length-s.done, uint64(max(0, outputSize-len(s.out)))
-			if left > space && space < minSegment {
+			if left > space && space < minSegment || s.sent >= maxDirect {
 				return false
 			}
 			n := min(left, space)
-			s.segment(src[s.done:s.done+n], n == left, needsChecksum(id))
+			if s.vec != nil && left >= minDirect && !needsChecksum(id) {
+				n = min(left, maxDirect)
+				s.sendSegment(src[s.done:s.done+n], n == left)
+			} else {
+				s.segment(src[s.done:s.done+n], n == left, needsChecksum(id))
+			}
 			if n == left {
 				break
 			}
@@ -183,6 +198,25 @@ func (s *session) serveReads() bool {
 		s.reads++
 	}
 	return true
+}
+
+// sendSegment sends the pending output and a data frame without copying src first. It never blocks:
+// what the socket does not accept is copied to the output, so src is fully read before the next READ.
+func (s *session) sendSegment(src []byte, last bool) {
+	h := response{kind: kindData, index: uint16(s.next), seq: s.req.seq, length: uint32(len(src))}
+	if last {
+		h.code = codeLast
+	}
+	s.out = append(s.out, make([]byte, responseHeaderSize)...)
+	h.put(s.out[len(s.out)-responseHeaderSize:])
+	n := s.vec.tryWrite(s.out, src)
+	s.sent += n
+	s.ep.d.t.bytes.Add(uint64(n))
+
+	fromOut := min(n, len(s.out))
+	at, rest := copy(s.out, s.out[fromOut:]), src[n-fromOut:]
+	s.out = slices.Grow(s.out[:at], len(rest))[:at+len(rest)]
+	rdma.CopyExposed(s.out[at:], rest)
 }
 
 // segment appends a data frame. It copies src instead of passing it to the kernel, because the

@@ -1,0 +1,78 @@
+package tcp
+
+import (
+	"io"
+	"net"
+	"syscall"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+)
+
+// vectorIO transfers two buffers with one system call, so that a large payload and the frame headers
+// next to it need not be contiguous. It is not safe for concurrent use.
+type vectorIO struct {
+	raw  syscall.RawConn
+	call func(fd uintptr) bool // v.attempt, bound once to avoid allocations
+
+	trap  uintptr
+	iov   [2]unix.Iovec
+	n     uintptr
+	errno unix.Errno
+}
+
+// newVectorIO returns nil unless nc is a plain socket.
+func newVectorIO(nc net.Conn) *vectorIO {
+	sock, ok := nc.(*net.TCPConn)
+	if !ok {
+		return nil
+	}
+	raw, err := sock.SyscallConn()
+	if err != nil {
+		return nil
+	}
+	v := &vectorIO{raw: raw}
+	v.call = v.attempt
+	return v
+}
+
+// read fills a and then b, waiting until some data is available.
+func (v *vectorIO) read(a, b []byte) (int, error) {
+	v.prepare(unix.SYS_READV, a, b)
+	defer clear(v.iov[:])
+	switch err := v.raw.Read(v.call); {
+	case err != nil:
+		return 0, err
+	case v.errno != 0:
+		return 0, v.errno
+	case v.n == 0:
+		return 0, io.EOF
+	}
+	return int(v.n), nil
+}
+
+// tryWrite sends as much of a and then b as the socket accepts without waiting. It leaves errors for
+// the next ordinary write to report.
+func (v *vectorIO) tryWrite(a, b []byte) int {
+	v.prepare(unix.SYS_WRITEV, a, b)
+	defer clear(v.iov[:])
+	if v.raw.Write(v.call) != nil || v.errno != 0 {
+		return 0
+	}
+	return int(v.n)
+}
+
+func (v *vectorIO) prepare(trap uintptr, a, b []byte) {
+	v.trap, v.iov[0].Base, v.iov[1].Base = trap, unsafe.SliceData(a), unsafe.SliceData(b)
+	v.iov[0].SetLen(len(a))
+	v.iov[1].SetLen(len(b))
+}
+
+// attempt uses RawSyscall because the socket is non-blocking. A large copy takes long enough that
+// the scheduler would otherwise consider the thread blocked and wake another.
+func (v *vectorIO) attempt(fd uintptr) (done bool) {
+	for v.errno = unix.EINTR; v.errno == unix.EINTR; {
+		v.n, _, v.errno = unix.RawSyscall(v.trap, fd, uintptr(unsafe.Pointer(&v.iov)), uintptr(len(v.iov)))
+	}
+	return v.errno != unix.EAGAIN || v.trap == unix.SYS_WRITEV
+}

@@ -1,0 +1,17 @@
+//go:build !linux
+
+package tcp
+
+import (
+	"errors"
+	"net"
+)
+
+// vectorIO is implemented only on Linux.
+type vectorIO struct{}
+
+func newVectorIO(net.Conn) *vectorIO { return nil }
+
+func (*vectorIO) read(_, _ []byte) (int, error) { return 0, errors.ErrUnsupported }
+
+func (*vectorIO) tryWrite(_, _ []byte) int { return 0 }
