@@ -69,6 +69,13 @@ func (r *receiver) fill(read func([]byte) (int, error)) error {
 	return err
 }
 
+func (r *receiver) read(p []byte) (int, error) {
+	if r.vec != nil {
+		return r.vec.read(p, nil)
+	}
+	return r.c.nc.Read(p)
+}
+
 // expectsLarge reports whether the current READ or the one after it is large.
 func (r *receiver) expectsLarge() bool {
 	e := r.front()

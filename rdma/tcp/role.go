@@ -242,7 +242,7 @@ func (c *conn) takeGrant(w *work) bool {
 // burst reads the socket once and completes the finished batches. The caller must hold the reader
 // role; own is its batch.
 func (c *conn) burst(own *work) error {
-	err := c.recv.fill(c.nc.Read)
+	err := c.recv.fill(c.recv.read)
 	c.role.bursts.Add(1)
 	if len(c.recv.finished) > 0 {
 		c.deliver(own)
@@ -380,7 +380,7 @@ func (c *conn) takeIfFree() bool {
 func (c *conn) holdInBackground() {
 	_ = c.nc.SetReadDeadline(time.Time{})
 	for {
-		err := c.recv.fill(c.nc.Read)
+		err := c.recv.fill(c.recv.read)
 		c.role.bursts.Add(1)
 		woken := 0
 		if len(c.recv.finished) > 0 {

@@ -187,7 +187,7 @@ func (s *sender) try(buf []byte) (int, error) {
 
 func (s *sender) tryWrite(fd uintptr) bool {
 	for s.tryN < len(s.tryBuf) {
-		n, err := syscall.Write(int(fd), s.tryBuf[s.tryN:])
+		n, err := writeNonblocking(fd, s.tryBuf[s.tryN:])
 		switch err {
 		case nil:
 			s.tryN += n

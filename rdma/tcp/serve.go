@@ -29,7 +29,7 @@ const (
 type session struct {
 	ep  *endpoint
 	nc  net.Conn
-	vec *vectorIO // nil if all responses are copied, as with TLS
+	vec *vectorIO // nil with TLS
 	mem layout.Memory
 
 	in   []byte // in[r:w] holds received requests that are not yet executed
@@ -48,10 +48,7 @@ type session struct {
 }
 
 func newSession(ep *endpoint, nc net.Conn) *session {
-	s := &session{ep: ep, nc: nc, in: make([]byte, inputSize)}
-	if runtime.GOARCH == "amd64" { // elsewhere, later READs could be reordered before the kernel's loads
-		s.vec = newVectorIO(nc)
-	}
+	s := &session{ep: ep, nc: nc, vec: newVectorIO(nc), in: make([]byte, inputSize)}
 	s.mem = func(id uint32, offset, length uint64) []byte {
 		// Lookups load 8-byte words atomically, so reject unaligned offsets.
 		if offset%8 != 0 {
@@ -66,7 +63,7 @@ func newSession(ep *endpoint, nc net.Conn) *session {
 // send s.out followed by a bye frame.
 func (s *session) run() error {
 	for {
-		n, err := s.nc.Read(s.in[s.w:])
+		n, err := s.read(s.in[s.w:])
 		s.w += n
 		for more := n > 0; more; {
 			var execErr error
@@ -88,6 +85,23 @@ func (s *session) run() error {
 		}
 		s.compact()
 	}
+}
+
+func (s *session) read(p []byte) (int, error) {
+	if s.vec != nil {
+		return s.vec.read(p, nil)
+	}
+	return s.nc.Read(p)
+}
+
+func (s *session) write(p []byte) (n int, err error) {
+	if s.vec != nil {
+		if n = s.vec.tryWrite(p, nil); n == len(p) {
+			return n, nil
+		}
+	}
+	rest, err := s.nc.Write(p[n:])
+	return n + rest, err
 }
 
 // compact ensures that the input buffer has space for a full frame.
@@ -116,7 +130,7 @@ func (s *session) flush() error {
 	if len(s.out) == 0 {
 		return nil
 	}
-	n, err := s.nc.Write(s.out)
+	n, err := s.write(s.out)
 	s.ep.d.t.bytes.Add(uint64(n))
 	if cap(s.out) > 4*outputSize {
 		s.out = nil // release an oversized buffer
@@ -182,7 +196,8 @@ func (s *session) serveReads() bool {
 				return false
 			}
 			n := min(left, space)
-			if s.vec != nil && left >= minDirect && !needsChecksum(id) {
+			// On other CPUs, later READs could be reordered before the kernel's loads.
+			if runtime.GOARCH == "amd64" && s.vec != nil && left >= minDirect && !needsChecksum(id) {
 				n = min(left, maxDirect)
 				s.sendSegment(src[s.done:s.done+n], n == left)
 			} else {

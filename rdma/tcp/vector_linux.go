@@ -68,8 +68,17 @@ func (v *vectorIO) prepare(trap uintptr, a, b []byte) {
 	v.iov[1].SetLen(len(b))
 }
 
-// attempt uses RawSyscall because the socket is non-blocking. A large copy takes long enough that
-// the scheduler would otherwise consider the thread blocked and wake another.
+// writeNonblocking is syscall.Write for a non-blocking socket. See attempt.
+func writeNonblocking(fd uintptr, p []byte) (int, error) {
+	n, _, errno := unix.RawSyscall(unix.SYS_WRITE, fd, uintptr(unsafe.Pointer(unsafe.SliceData(p))), uintptr(len(p)))
+	if errno != 0 {
+		return 0, errno
+	}
+	return int(n), nil
+}
+
+// attempt uses RawSyscall, which is safe because the socket is non-blocking. An ordinary system call
+// wakes the runtime's monitor thread after every idle period, that is, once per round trip.
 func (v *vectorIO) attempt(fd uintptr) (done bool) {
 	for v.errno = unix.EINTR; v.errno == unix.EINTR; {
 		v.n, _, v.errno = unix.RawSyscall(v.trap, fd, uintptr(unsafe.Pointer(&v.iov)), uintptr(len(v.iov)))

@@ -5,7 +5,10 @@ package tcp
 import (
 	"errors"
 	"net"
+	"syscall"
 )
+
+func writeNonblocking(fd uintptr, p []byte) (int, error) { return syscall.Write(int(fd), p) }
 
 // vectorIO is implemented only on Linux.
 type vectorIO struct{}
