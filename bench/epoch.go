@@ -46,7 +46,7 @@ type epochBench struct {
 func newEpoch() *cobra.Command {
 	o := &epochBench{size: 2 << 30}
 	var names []string
-	long := "Runs these scenarios on three local nodes. Samples have 55-165 KiB unless stated otherwise.\n\n"
+	long := "Runs these scenarios on three local nodes. Unless stated otherwise, samples have 55-165 KiB\nand are read in batches of 32.\n\n"
 	for _, s := range epochScenarios {
 		names, long = append(names, s.name), long+fmt.Sprintf("  %-9s %s\n", s.name, s.summary)
 	}
@@ -76,7 +76,7 @@ func newEpoch() *cobra.Command {
 	fs.Var(&o.size, "size", "size of the dataset; the large and cold scenarios use a quarter of it")
 	fs.IntVar(&o.keys, "keys", 2_000_000, "number of keys in the scale scenario")
 	fs.IntVar(&o.readers, "readers", 8, "number of reader processes")
-	fs.IntVar(&o.rounds, "rounds", 5, "number of epochs per comparison, after one to warm up; the median is reported")
+	fs.IntVar(&o.rounds, "rounds", 3, "number of epochs per comparison, after one to warm up; the median is reported")
 	o.define(cmd)
 	return cmd
 }
