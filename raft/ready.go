@@ -44,6 +44,8 @@ func (g *Group) guard(f func() error) (err error) {
 		case nil:
 		case corePanic:
 			err = fmt.Errorf("raft: group %d: panic: %w", g.id, r)
+		case logReadError:
+			err = fmt.Errorf("raft: group %d: read log: %w", g.id, r.error)
 		case error:
 			err = fmt.Errorf("raft: group %d: panic: %w\n%s", g.id, r, debug.Stack())
 		default:

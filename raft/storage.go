@@ -68,8 +68,14 @@ func (s *coreStorage) Entries(lo, hi, maxBytes uint64) ([]*raftpb.Entry, error) 
 	if err == nil {
 		err = fmt.Errorf("raft: log of group %d has no entry %d, want [%d, %d]", s.group, lo, first, last)
 	}
-	return nil, err
+	return nil, logReadError{err}
 }
+
+// logReadError marks a failed read of the log. The core panics with it, but it is a storage fault
+// rather than a bug, so Group.guard reports it without a stack trace.
+type logReadError struct{ error }
+
+func (e logReadError) Unwrap() error { return e.error }
 
 // Term implements etcdraft.Storage.
 func (s *coreStorage) Term(i uint64) (uint64, error) {
@@ -89,8 +95,9 @@ func (s *coreStorage) Term(i uint64) (uint64, error) {
 		if first, _ := s.bounds(); i < first {
 			return 0, etcdraft.ErrCompacted
 		}
+		return 0, logReadError{err}
 	}
-	return term, err
+	return term, nil
 }
 
 // LastIndex implements etcdraft.Storage.
