@@ -187,7 +187,8 @@ func (n *Node) listen(ctx context.Context) error {
 	l, err := n.cfg.Listen("tcp", n.cfg.ListenAddr)
 	switch {
 	case errors.Is(err, unix.EADDRINUSE):
-		return fmt.Errorf("listen on %s: %w; is another node running there? Each uses four consecutive ports", n.cfg.ListenAddr, err)
+		return fmt.Errorf("listen on %s: %w; is another node running there? Each uses four consecutive ports; "+
+			"choose others with --listen", n.cfg.ListenAddr, err)
 	case errors.Is(err, unix.EADDRNOTAVAIL):
 		return fmt.Errorf("listen on %s: %w; use an address of this host", n.cfg.ListenAddr, err)
 	case err != nil:

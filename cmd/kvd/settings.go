@@ -20,6 +20,11 @@ import (
 
 const envPrefix = "KVD_"
 
+// clientVariables configure kvctl and the SDKs, which often share a node's environment.
+var clientVariables = []string{
+	"KVD_ENDPOINTS", "KVD_TOKEN", "KVD_TOKEN_FILE", "KVD_TLS", "KVD_CA", "KVD_CERT", "KVD_KEY", "KVD_SERVER_NAME",
+}
+
 func envName(flag string) string {
 	return envPrefix + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 }
@@ -32,7 +37,7 @@ func loadSettings(fs *pflag.FlagSet, file string, environ []string) (unknown []s
 	fs.Visit(func(f *pflag.Flag) { given[f.Name] = true })
 	for _, kv := range environ {
 		name, value, _ := strings.Cut(kv, "=")
-		if !strings.HasPrefix(name, envPrefix) || name == envName("config") || name == envName("endpoints") {
+		if !strings.HasPrefix(name, envPrefix) || name == envName("config") || slices.Contains(clientVariables, name) {
 			continue // unrelated, handled by the caller, or meant for kvctl
 		}
 		f := fs.Lookup(strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(name, envPrefix)), "_", "-"))

@@ -57,7 +57,7 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	lc := net.ListenConfig{KeepAliveConfig: p.keepAlive(), KeepAlive: keepAliveOff(p)}
 	ln, err := lc.Listen(context.Background(), "tcp", p.ListenAddr)
 	if err != nil {
-		return nil, fmt.Errorf("tcp: listen on %q: %w", p.ListenAddr, err)
+		return nil, fmt.Errorf("tcp: listen on %q: %w; set ListenAddr (--tcp-listen) to a free local address", p.ListenAddr, err)
 	}
 	addrs, err := advertised(p.AdvertiseAddr, ln.Addr())
 	if err != nil {

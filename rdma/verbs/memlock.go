@@ -73,7 +73,7 @@ func statusField(status, name string, base int) int64 {
 	return 0
 }
 
-const memlockRemedy = "raise it with ulimit -l or systemd's LimitMEMLOCK=, or in Kubernetes with the container runtime's limit or the IPC_LOCK capability"
+const memlockRemedy = "raise it with ulimit -l or systemd's LimitMEMLOCK=, in Kubernetes on the container runtime's unit (IPC_LOCK helps only root)"
 
 // registrationError explains a failure to register need bytes, including the relevant limits and
 // how to raise them.

@@ -1,0 +1,53 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"net"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/ports"
+)
+
+// TestSecurityGuide runs every shell block of the guide in one shell. Only the ports and the size of
+// the node differ, through the environment.
+func TestSecurityGuide(t *testing.T) {
+	guide, err := os.ReadFile(filepath.Join(moduleRoot, "docs/guides/security.md"))
+	require.NoError(t, err)
+	script := "trap 'kill $!; wait' EXIT\n"
+	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllSubmatch(guide, -1) {
+		script += string(block[1])
+	}
+	script = strings.ReplaceAll(script, "# denied", "&& exit 1; test $? = 6")
+	addrs, err := ports.TakeAddrs("127.0.0.1", 1)
+	require.NoError(t, err)
+	dir := tempDir(t)
+	r := command{bin: "env", args: []string{"-C", dir, "bash", "-exc", script}, env: []string{
+		"PATH=" + filepath.Dir(kvdBin) + ":" + os.Getenv("PATH"), "KVD_LISTEN=" + addrs[0], "KVD_ENDPOINTS=" + addrs[0],
+		"KVD_TCP_LISTEN=127.0.0.1:0", "KVD_GOSSIP_LISTEN=off", "KVD_HTTP_LISTEN=off", "KVD_SHARDS=2",
+	}}.run(t)
+	log, _ := os.ReadFile(filepath.Join(dir, "kvd.log"))
+	require.Zero(t, r.code, "%s\n%s", r.text(), log)
+	require.Equal(t, 2, strings.Count(r.stdout, "hello"))
+	require.Regexp(t, `action=CreateToken principal=root .*result=OK .*trainer`, r.stdout)
+	require.Regexp(t, `action=CreateNamespace principal=trainer .*result=PermissionDenied`, r.stdout)
+}
+
+// The error for a port in use names the flag that selects another.
+func TestPortInUseNamesFlag(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	defer func() { _ = l.Close() }()
+	for _, flag := range []string{"--listen", "--tcp-listen", "--gossip-listen", "--http-listen"} {
+		command{bin: kvdBin, args: []string{
+			"start", "--data-dir", tempDir(t), "--listen=127.0.0.1:0", "--tcp-listen=127.0.0.1:0",
+			"--gossip-listen=off", "--http-listen=off", flag, l.Addr().String(),
+		}}.run(t).startFailed(t, 2, flag, l.Addr().String())
+	}
+}
