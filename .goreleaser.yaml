@@ -1,0 +1,56 @@
+# Used by `make release`, which sets the environment variables.
+version: 2
+project_name: kvd
+dist: artifacts/release
+
+snapshot:
+  version_template: "{{ .Env.RELEASE_VERSION }}"
+
+builds:
+  - &build
+    id: kvd
+    binary: kvd
+    main: ./cmd/kvd
+    targets: [linux_amd64_v1] # RDMA support needs cgo, so there is no cross-compilation
+    flags: [-trimpath, -buildvcs=false]
+    ldflags: ["-s -w -X main.version={{ .Version }} -X main.commit={{ .Env.COMMIT }}"]
+    hooks:
+      post: internal/tools/release-hook.sh "{{ .Path }}" artifacts/completions
+  - <<: *build
+    id: kvctl
+    binary: kvctl
+    main: ./cmd/kvctl
+
+archives:
+  - wrap_in_directory: true
+    files:
+      - LICENSE
+      - README.md
+      - CHANGELOG.md
+      - { src: artifacts/completions, dst: completions }
+      - { src: deploy/systemd, dst: systemd }
+
+nfpms:
+  - formats: [deb]
+    description: Replicated key-value store and dataset cache with one-sided RDMA reads
+    homepage: https://github.com/kvd-io/kvd
+    maintainer: The kvd authors
+    license: Apache-2.0
+    section: database
+    dependencies: [libc6, passwd]
+    # kvd loads the RDMA libraries at run time and works without them.
+    recommends: [libibverbs1, librdmacm1, ibverbs-providers, ca-certificates]
+    contents:
+      - { src: deploy/systemd/kvd.service, dst: /usr/lib/systemd/system/kvd.service }
+      - { src: deploy/systemd/kvd.yaml, dst: /etc/kvd/kvd.yaml, type: config|noreplace }
+      - { src: artifacts/completions/bash/*, dst: /usr/share/bash-completion/completions/ }
+      - { src: artifacts/completions/zsh/*, dst: /usr/share/zsh/vendor-completions/ }
+      - { src: artifacts/completions/fish/*, dst: /usr/share/fish/vendor_completions.d/ }
+      - { src: LICENSE, dst: /usr/share/doc/kvd/copyright }
+      - { src: CHANGELOG.md, dst: /usr/share/doc/kvd/CHANGELOG.md }
+    scripts:
+      postinstall: deploy/debian/postinst
+      preremove: deploy/debian/prerm
+
+checksum:
+  name_template: SHA256SUMS

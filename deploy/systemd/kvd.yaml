@@ -1,0 +1,19 @@
+# Every flag of `kvd start --help` is a setting here. Without changes, this file runs a single node
+# that accepts only local clients.
+data-dir: /var/lib/kvd
+shm-dir: /run/kvd
+
+# To form a cluster, set these before the first start. Only advertise differs between nodes.
+#listen: ":7400"
+#advertise: kvd1
+#join: [kvd1, kvd2, kvd3]
+#bootstrap-expect: 3
+
+# A directory from `kvctl cert node`, owned by the user kvd. It enables TLS and tokens.
+#credentials: /etc/kvd/credentials
+
+#memory: 64GiB
+#origin: ["datasets=s3://my-bucket"]
+
+# Users on this host that may read over shared memory.
+#shm-uids: [1000]
