@@ -1,7 +1,7 @@
 version: "2"
 
 run:
-  build-tags: [e2e, rdmaguest, s3, spin]
+  build-tags: [deploy, e2e, rdmaguest, s3, spin]
 
 formatters:
   enable: [gofmt]

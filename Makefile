@@ -190,3 +190,20 @@ bench-life: ## check latency bounds during failover, rolling restart and join
 	$(GO) run ./bench failover --kills 50 --clients 64 $(BENCH_ARGS)
 	$(GO) run ./bench rolling --clients 64 $(BENCH_ARGS)
 	$(GO) run ./bench join --bytes 2GiB --clients 64 $(BENCH_ARGS)
+
+# A Debian version must start with a digit, which a commit hash may not.
+RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION))
+IMAGE  ?= kvd:$(VERSION)
+DOCKER ?= docker
+
+.PHONY: release image test-deploy
+release: ## build an archive, a .deb and checksums in artifacts/release (needs the verbs headers)
+	@GO='$(GO)' rdma/verbs/ibv/probe.sh
+	@goreleaser=$$(internal/tools/conda-bin.sh goreleaser goreleaser=2) && \
+		RELEASE_VERSION=$(RELEASE_VERSION) COMMIT=$(COMMIT) "$$goreleaser" release --snapshot --clean
+
+image: ## build the container image and tag it IMAGE
+	$(DOCKER) build -f deploy/Dockerfile --build-arg VERSION=$(VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE) .
+
+test-deploy: release ## run the package, image, chart and examples in containers (needs Debian and root)
+	@$(GOTEST) -tags deploy -count=1 -exec $(CURDIR)/internal/test/deploy/run.sh $(TEST_FLAGS) ./internal/test/deploy

@@ -1,0 +1,44 @@
+# Three nodes on one host, without authentication. See docs/guides/deployment.md.
+name: kvd
+
+x-node: &node
+  build: { context: .., dockerfile: deploy/Dockerfile }
+  restart: unless-stopped
+  read_only: true
+  cap_drop: [ALL]
+  mem_limit: 2g
+  stop_grace_period: 30s
+  environment:
+    KVD_JOIN: kvd1,kvd2,kvd3
+    KVD_BOOTSTRAP_EXPECT: "3"
+    # Containers that run as one of these users and mount shm:/run/kvd read over shared memory.
+    KVD_SHM_UIDS: 7400,1000
+    # KVD_ORIGIN: datasets=s3://my-bucket
+  healthcheck:
+    test: [CMD, kvctl, cluster, health]
+    interval: 10s
+    start_period: 1m
+  # For RDMA, the containers also need a network that can reach the device.
+  # devices: [/dev/infiniband]
+  # ulimits: { memlock: -1 }
+
+services:
+  kvd1:
+    <<: *node
+    command: [start, --advertise=kvd1]
+    volumes: ["data1:/var/lib/kvd", "shm:/run/kvd"]
+    ports: ["127.0.0.1:7400:7400", "127.0.0.1:7403:7403"]
+  kvd2:
+    <<: *node
+    command: [start, --advertise=kvd2]
+    volumes: ["data2:/var/lib/kvd", "shm:/run/kvd"]
+  kvd3:
+    <<: *node
+    command: [start, --advertise=kvd3]
+    volumes: ["data3:/var/lib/kvd", "shm:/run/kvd"]
+
+volumes:
+  data1:
+  data2:
+  data3:
+  shm:

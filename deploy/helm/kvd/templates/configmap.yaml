@@ -1,0 +1,7 @@
+# The environment of clients, for use with envFrom.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "kvd.metadata" . | nindent 2 }}
+data:
+  KVD_ENDPOINTS: {{ include "kvd.seeds" . }}

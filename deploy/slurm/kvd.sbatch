@@ -1,0 +1,62 @@
+#!/bin/bash
+# Runs a command on every node of a job, with a private kvd cluster that caches a dataset:
+#
+#   sbatch --nodes 4 kvd.sbatch s3://my-bucket/imagenet python train.py
+#
+# The command finds the cluster through its environment and the dataset in the namespace "dataset".
+# kvd and kvctl must be on PATH, and all nodes must share the working directory.
+#
+#SBATCH --job-name=kvd
+#SBATCH --ntasks-per-node=1
+#SBATCH --exclusive
+set -euo pipefail
+
+if [ $# -lt 2 ]; then
+	echo "usage: sbatch kvd.sbatch ORIGIN_URL COMMAND..." >&2
+	exit 2
+fi
+origin=$1
+shift
+
+# kvd would otherwise size itself for the memory of the whole job.
+memory=${CACHE_MEMORY:-16GiB}
+# Use a local disk: it holds the part of the dataset that does not fit in memory.
+scratch=${CACHE_DIR:-/tmp}/kvd-$SLURM_JOB_ID
+
+mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
+seeds=("${hosts[@]:0:3}")
+endpoints=$(IFS=, && echo "${seeds[*]/%/:7400}")
+
+# Other users can reach the nodes, so each job gets its own CA and token.
+certs=$(mktemp -d "$PWD/.kvd-$SLURM_JOB_ID.XXXXXX")
+trap 'rm -rf "$certs"' EXIT
+kvctl cert node --dir "$certs" "${hosts[@]}" >/dev/null
+
+# --overlap shares the CPUs with the command. --propagate=NONE keeps the login node's memlock limit
+# from replacing that of the compute nodes.
+on_each_node=(srun --overlap --gres=none --propagate=NONE --ntasks="${#hosts[@]}" --ntasks-per-node=1)
+"${on_each_node[@]}" mkdir -m 700 "$scratch"
+"${on_each_node[@]}" --output='kvd-%j-%N.log' sh -c 'exec kvd start --advertise "$SLURMD_NODENAME" "$@"' sh \
+	--listen :7400 --join "$endpoints" --bootstrap-expect "${#seeds[@]}" --credentials "$certs/node" \
+	--data-dir "$scratch/data" --shm-dir "$scratch/shm" --memory "$memory" --origin "dataset=$origin" &
+cluster=$!
+
+cleanup() {
+	rm -rf "$certs"
+	kill "$cluster" 2>/dev/null || true
+	wait "$cluster" || true
+	"${on_each_node[@]}" rm -rf "$scratch"
+}
+trap cleanup EXIT
+
+export KVD_ENDPOINTS=$endpoints KVD_CA=$certs/ca.crt KVD_TOKEN_FILE=$certs/root.token
+until kvctl namespace ls >/dev/null 2>&1; do
+	if ! kill -0 "$cluster" 2>/dev/null || ((SECONDS > 300)); then
+		echo "kvd failed to start; see kvd-$SLURM_JOB_ID-*.log" >&2
+		exit 1
+	fi
+	sleep 1
+done
+kvctl namespace create dataset --origin dataset
+
+srun --overlap --propagate=NONE "$@"

@@ -1,0 +1,116 @@
+//go:build deploy
+
+package deploy
+
+import (
+	"crypto/rand"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+const chart = repo + "/deploy/helm/kvd"
+
+func TestChartRejectsBadValues(t *testing.T) {
+	const valid = "--set=image=kvd,insecure=true"
+	run(t, "helm", "lint", "--strict", chart, "-f", "testdata/values.yaml", "--set=podMonitor.enabled=true,podMonitor.labels.a=b")
+	for values, setting := range map[string]string{
+		"image=":               "image",
+		"insecure=false":       "credentialsSecret",
+		"credentialsSecret=x":  "insecure",
+		"replicas=0":           "replicas",
+		"replicas=2":           "replicas",
+		"replicaCount=5":       "replicaCount",
+		"memory=256Mi":         "memory",
+		"memory=8m":            "memory",
+		"storage.size=100Mi":   "storage.size",
+		"rdma.resource=hca":    "resource",
+		"shm.uids={65534}":     "shm.uids",
+		"shm.hostPath=/run/a":  "shm.uids",
+		"origins.a=bucket":     "origins",
+		"origins.a=file:///a":  "extraVolumes",
+		"extraArgs={--join=a}": "extraArgs",
+
+		"hostNetwork=true,antiAffinity=preferred":                   "antiAffinity",
+		"shm.uids={1},shm.hostPath=/run/" + strings.Repeat("a", 80): "shm.hostPath",
+	} {
+		_, err := try("helm", "template", "kvd", chart, valid, "--set", values)
+		assert.ErrorContains(t, err, setting, values)
+	}
+}
+
+func TestChartOnKubernetes(t *testing.T) {
+	startControlPlane(t)
+	t.Run("restricted pod security", func(t *testing.T) {
+		run(t, "kubectl", "create", "namespace", "strict")
+		run(t, "kubectl", "label", "namespace", "strict", "pod-security.kubernetes.io/enforce=restricted")
+		run(t, "helm", "install", "-n", "strict", "one", chart, "--set=image=kvd,insecure=true,replicas=1,antiAffinity=preferred")
+		get[pod](t, "-n", "strict", "pod", "one-0")
+	})
+	t.Run("RDMA and scaling", func(t *testing.T) {
+		run(t, "helm", "install", "big", chart, "-f", "testdata/rdma-values.yaml")
+		run(t, "helm", "upgrade", "big", chart, "--reuse-values", "--set=replicas=5")
+		first, added := get[pod](t, "pod", "big-0").Spec.Containers[0], get[pod](t, "pod", "big-4").Spec.Containers[0]
+		require.Equal(t, first, added, "scaling must not restart the existing pods")
+		require.Equal(t, "1", added.Resources.Limits["rdma/hca"])
+		require.Subset(t, added.Args, []string{"--require-rdma", "--shm-uids=7400,1000680000"})
+	})
+	t.Run("pods", testPods)
+}
+
+// testPods follows the deployment guide and runs the resulting pods.
+func testPods(t *testing.T) {
+	k, certs, sample := kubelet{newNetwork(t), t.TempDir()}, t.TempDir(), rand.Text()
+	writeFile(t, k.root+"/datasets/sample", sample)
+	run(t, "kvctl", "cert", "node", "*.kvd.default.svc.cluster.local", "localhost", "127.0.0.1", "--dir", certs)
+	run(t, "kubectl", "create", "secret", "generic", "kvd-credentials", "--from-file", certs+"/node")
+	run(t, "helm", "install", "kvd", chart, "-f", "testdata/values.yaml")
+	spec := get[pod](t, "pod", "kvd-0").Spec.Containers[0]
+	start := func(i int) *container { return k.startPod(get[pod](t, "pod", fmt.Sprint("kvd-", i))) }
+
+	nodes := []*container{start(0)}
+	spec.LivenessProbe.await(t, nodes[0])
+	require.False(t, spec.ReadinessProbe.passes(nodes[0]), "a node that waits for its peers is not ready")
+	nodes = append(nodes, start(1), start(2))
+	for _, n := range nodes {
+		spec.ReadinessProbe.await(t, n)
+	}
+	require.Contains(t, run(t, nodes[0].sh("kvd version")...), "built in (libibverbs")
+	run(t, nodes[0].sh("kvctl namespace create imagenet --origin datasets; kvctl put durable "+sample)...)
+	token := run(t, nodes[0].sh("kvctl token create trainer --grant imagenet:read")...)
+
+	run(t, "kubectl", "create", "secret", "generic", "kvd-trainer",
+		"--from-file", certs+"/ca.crt", "--from-literal", "trainer.token="+token)
+	run(t, "kubectl", "apply", "-f", repo+"/deploy/helm/training-pod.yaml")
+	trainer := get[pod](t, "pod", "trainer")
+	require.NoError(t, k.startPod(trainer).process.Wait())
+	trainer.Spec.Containers[0].Command = []string{"sleep", "infinity"}
+	allowed := k.startPod(trainer)
+	trainer.Spec.SecurityContext.RunAsUser++
+	requireRead(t, allowed, "-n imagenet sample", sample, "shm")
+	requireRead(t, k.startPod(trainer), "-n imagenet sample", sample, "tcp")
+
+	// In this rolling update, every pod gets a new address and the first one also loses its volume.
+	for i := len(nodes) - 1; i >= 0; i-- {
+		nodes[i].stop(t)
+		if i == 0 {
+			require.NoError(t, os.RemoveAll(k.root+"/data-kvd-0"))
+		}
+		nodes[i] = start(i)
+		spec.ReadinessProbe.await(t, nodes[i])
+	}
+	await(t, nodes[0].sh("kvctl cluster health")...)
+	require.Equal(t, sample, run(t, nodes[0].sh("kvctl get durable")...))
+	requireRead(t, allowed, "-n imagenet sample", sample, "shm")
+}
+
+// requireRead checks that kvctl get in c returns want and chooses the given transport.
+func requireRead(t *testing.T, c *container, args, want, transport string) {
+	t.Helper()
+	require.Equal(t, want, await(t, c.sh("kvctl get "+args)...))
+	await(t, c.sh("kvctl get -v "+args+" 2>&1 | grep 'served via "+transport+"'")...)
+}

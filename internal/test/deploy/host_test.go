@@ -1,0 +1,85 @@
+//go:build deploy
+
+package deploy
+
+import (
+	"crypto/rand"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// rootCapabilities are what systemd and Slurm need to run services and jobs as other users.
+var rootCapabilities = strings.Fields(`CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_KILL CAP_SETGID CAP_SETPCAP
+	CAP_SETUID CAP_SYS_ADMIN CAP_SYS_CHROOT`)
+
+func TestWorkflow(t *testing.T) { run(t, "actionlint", repo+"/.github/workflows/ci.yml") }
+
+func TestArchive(t *testing.T) {
+	t.Chdir(repo + "/artifacts/release")
+	require.Len(t, strings.Split(run(t, "sha256sum", "--check", "SHA256SUMS"), "\n"), 2)
+	dir := t.TempDir()
+	run(t, "sh", "-c", `tar -xf *.tar.gz --strip-components=1 -C "$0"`, dir)
+	require.Contains(t, run(t, dir+"/kvd", "version"), "verbs built in")
+	for _, file := range []string{"kvctl", "LICENSE", "completions/zsh/_kvctl", "systemd/kvd.service"} {
+		require.FileExists(t, filepath.Join(dir, file))
+	}
+}
+
+func TestPackageUnderSystemd(t *testing.T) {
+	host := newNetwork(t).start(container{
+		image: "host", dnsName: "kvd1", entrypoint: []string{"/lib/systemd/systemd", "--unit=sysinit.target"},
+		env: []string{"container=runc"}, capabilities: rootCapabilities,
+		mounts: []mount{kernelFS("tmpfs", "/run", "mode=755")},
+	})
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Log(try(host.sh("journalctl -n 20")...))
+		}
+	})
+	sh := func(script string) string { return run(t, host.sh(script)...) }
+	await(t, host.sh("systemctl is-active sysinit.target")...)
+	require.Empty(t, sh("systemd-analyze verify kvd.service 2>&1"))
+	require.Equal(t, "infinity", sh("systemctl show -P LimitMEMLOCK kvd"))
+	sh("bash -n /usr/share/bash-completion/completions/kvctl")
+
+	// systemctl returns only once kvd has reported that it is ready.
+	sh(`echo "shm-uids: [1000]" >>/etc/kvd/kvd.yaml; systemctl enable --now kvd; kvctl put greeting hello`)
+	sh("systemctl kill --kill-whom=main --signal=KILL kvd")
+	require.Equal(t, "hello", await(t, host.sh("setpriv --reuid=trainer kvctl --transport shm get greeting")...))
+
+	pid := sh("systemctl show -P MainPID kvd")
+	sh("dpkg -i /opt/kvd.deb; grep -q ^shm-uids /etc/kvd/kvd.yaml")
+	require.Equal(t, pid, sh("systemctl show -P MainPID kvd"), "an upgrade must not restart the node")
+
+	sh(`echo "memory: 1" >>/etc/kvd/kvd.yaml; ! systemctl restart kvd`)
+	require.Equal(t, "failed", sh("systemctl show -P SubState kvd"), "a bad setting must not cause a restart loop")
+	require.NotEmpty(t, sh("dpkg --purge kvd >/dev/null; ls /var/lib/kvd"), "removal must keep the data")
+}
+
+func TestSlurm(t *testing.T) {
+	net, home, sample := newNetwork(t), t.TempDir(), rand.Text()
+	writeFile(t, home+"/dataset/sample", sample)
+	run(t, "cp", repo+"/deploy/slurm/kvd.sbatch", "testdata/slurm.conf", home)
+	run(t, "chown", "-R", "1000", home)
+	var hosts []*container
+	for _, name := range []string{"gpu1", "gpu2", "gpu3"} {
+		hosts = append(hosts, net.start(container{
+			image: "host", dnsName: name, entrypoint: []string{"sh", "-c", "slurmd -D & wait"},
+			env: []string{"SLURM_CONF=/home/slurm.conf"}, capabilities: rootCapabilities,
+			mounts: []mount{bind(home, "/home", false)},
+		}))
+	}
+	background(t, hosts[0].sh("slurmctld -D")...)
+	await(t, hosts[0].sh(`test "$(sinfo -h -r -t idle -o %D)" = 3`)...)
+
+	_, err := try(hosts[0].sh(`cd /home; CACHE_MEMORY=1GiB setpriv --reuid=1000 --regid=1000 --clear-groups \
+		sbatch --wait --nodes 3 --output job.log kvd.sbatch file:///home/dataset kvctl -n dataset get sample`)...)
+	require.NoError(t, err, run(t, "sh", "-c", `tail "$0"/*.log || true`, home))
+	require.Equal(t, 3, strings.Count(run(t, "cat", home+"/job.log"), sample))
+	for _, h := range hosts {
+		require.Empty(t, run(t, h.sh("find /home /tmp -type d -name '*kvd-*'")...), "the job must clean up")
+	}
+}

@@ -1,0 +1,6 @@
+# A Debian machine with systemd, Slurm and the kvd package.
+FROM localhost/base
+RUN apt-get update && apt-get install -y --no-install-recommends systemd slurmctld slurmd slurm-client \
+    && useradd --uid 1000 trainer
+COPY *.deb /opt/kvd.deb
+RUN dpkg -i /opt/kvd.deb
