@@ -205,6 +205,9 @@ func (o *epochBench) scale(ctx context.Context) error {
 	for i := 1; i*smallFiles < o.keys && err == nil; i++ {
 		err = os.Symlink("0", filepath.Join(o.root, c.data.Name, fmt.Sprint(i)))
 	}
+	if err == nil {
+		_, err = c.sdk.Evict(ctx, []byte(c.data.Name+"/")) // forgets the recorded listing
+	}
 	if err != nil {
 		return err
 	}
