@@ -2,8 +2,8 @@ package main
 
 import (
 	"crypto/tls"
-	"fmt"
 	"io"
+	"log/slog"
 	"os"
 
 	"github.com/spf13/pflag"
@@ -22,7 +22,8 @@ type credentials struct {
 	token      string // from KVD_TOKEN
 	plainToken bool
 
-	loaded *tls.Config // set by load
+	loaded   *tls.Config  // set by load
+	warnings *slog.Logger // set by load
 }
 
 func (c *credentials) addFlags(fs *pflag.FlagSet) {
@@ -40,12 +41,13 @@ func (c *credentials) addFlags(fs *pflag.FlagSet) {
 
 // load reads the TLS files and warns about insecure file modes. A token file overrides KVD_TOKEN.
 func (c *credentials) load(warn io.Writer) error {
+	c.warnings = newWarningLogger(warn)
 	if c.tokenFile != "" {
 		c.token = ""
 	}
 	for _, file := range []string{c.tokenFile, c.files.Key} {
 		if why := client.SecretFileWarning(file); file != "" && why != "" {
-			_, _ = fmt.Fprintln(warn, "kvctl: warning:", why)
+			c.warnings.Warn(why)
 		}
 	}
 	if !c.tls && c.files == (client.TLSFiles{}) {

@@ -240,7 +240,7 @@ func (s *settings) check(warn io.Writer) error {
 func (s *settings) config() client.Config {
 	cfg := client.Config{
 		Endpoints: s.endpoints, Namespace: s.namespace, ClusterID: s.clusterID, Transport: s.transport, RequireRDMA: s.rdma,
-		DialTimeout: s.timeout, CallTimeout: s.timeout, ConnectTimeout: s.connectTimeout,
+		DialTimeout: s.timeout, CallTimeout: s.timeout, ConnectTimeout: s.connectTimeout, Logger: s.warnings,
 	}
 	s.apply(&cfg)
 	if s.verbose {

@@ -50,7 +50,7 @@ func rdmaConfig(t testing.TB) devcluster.Config {
 	return devcluster.Config{
 		Hosts: rxeAddrs(t)[:3],
 		// A long tick avoids spurious elections on emulated CPUs.
-		Args: []string{"--transports", "verbs,tcp", "--tick", "200ms", "--require-rdma",
+		Args: []string{"--transports", "verbs,tcp", "--tick", "200ms", "--require-rdma", "--pprof",
 			// Exclude the guest's iWARP device so that nodes cannot fail over to it.
 			"--rdma-devices", guestEnv(t, "KVD_GUEST_RXE")},
 	}
