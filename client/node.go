@@ -118,7 +118,6 @@ func (n *node) publish(s, before *session) {
 	n.mu.err = nil
 	n.mu.Unlock()
 	n.countFallbacks(s, before)
-	n.logTransport(s)
 	n.sess.Store(s)
 	s.published.Store(true)
 	if s.conn != nil {
@@ -132,6 +131,7 @@ func (n *node) publish(s, before *session) {
 		n.c.applyMembers(s.stream.opened.GetMembers(), s.stream.opened.GetMembersVersion())
 		n.c.applyPendingMembers(s.stream)
 	}
+	n.logTransport(s)
 	n.c.changed.Notify()
 }
 
@@ -275,7 +275,7 @@ func (n *node) retire(s *session) {
 func (n *node) logTransport(s *session) {
 	via := n.c.transportNames[s.via]
 	choice, level := via, slog.LevelInfo
-	if s.conn == nil && s.why != reasonForced {
+	if s.why == reasonNoTransport {
 		level = slog.LevelWarn
 	}
 	for _, p := range s.skipped {
@@ -294,8 +294,29 @@ func (n *node) logTransport(s *session) {
 	if known {
 		level = slog.LevelDebug
 	}
-	n.c.cfg.Logger.Log(context.Background(), level, "node is read over "+via,
-		slog.Uint64("node", n.id), slog.String("address", s.remote.Addr), slog.String("reason", s.note))
+	log := func(level slog.Level) {
+		n.c.cfg.Logger.Log(context.Background(), level, "node is read over "+via,
+			slog.Uint64("node", n.id), slog.String("address", s.remote.Addr), slog.String("reason", s.note))
+	}
+	if level != slog.LevelWarn || s.conn != nil || !n.c.tasks.Go(func() { log(n.c.grpcOnlyLevel()) }) {
+		log(level)
+	}
+}
+
+// grpcOnlyLevel returns the log level for a node that has no one-sided transport. If the client
+// turns out to need a relay, that is the cause and the pool has already warned about it, so
+// grpcOnlyLevel waits for the first attempt to reach each node.
+func (c *Client) grpcOnlyLevel() slog.Level {
+	for _, n := range c.sortedNodes() {
+		select {
+		case <-n.tried:
+		case <-c.ctx.Done():
+		}
+	}
+	if c.pool.Relaying() {
+		return slog.LevelInfo
+	}
+	return slog.LevelWarn
 }
 
 // open opens a session at the node's address or, failing that, at an unused endpoint. Clients may

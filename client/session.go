@@ -253,6 +253,9 @@ func (s *session) connect(ctx context.Context, limit int) {
 	case !s.stream.opened.GetOneSided():
 		s.why, s.note = reasonTwoSided, "the namespace disables one-sided reads"
 		return
+	case s.remote.Relayed():
+		s.why, s.note = reasonNoTransport, "the node is reachable only through another node"
+		return
 	}
 	s.why = reasonNoTransport
 	for i, t := range s.c.transports[:limit] {

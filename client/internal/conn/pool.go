@@ -59,7 +59,8 @@ type Remote struct {
 	Gossip    kvdv1.GossipClient
 	Integrity kvdv1.IntegrityClient
 
-	cc grpc.ClientConnInterface
+	cc    grpc.ClientConnInterface
+	reach reachability
 }
 
 // Pool holds one lazily opened connection per address. It is safe for concurrent use.
@@ -68,6 +69,7 @@ type Pool struct {
 	bearer     *bearer                // nil if no token is configured
 	clusterID  atomic.Pointer[string] // nil until Bind
 	mismatches sync.Map               // addresses already logged by LogMismatch
+	relaying   atomic.Bool
 	probes     syncutil.Group
 
 	mu struct {
@@ -130,6 +132,7 @@ func (p *Pool) options() []grpc.DialOption {
 	}
 	opts := []grpc.DialOption{
 		grpc.WithTransportCredentials(creds),
+		grpc.WithContextDialer(p.dial),
 		grpc.WithUserAgent("kvd-go"),
 		// Only the caller knows which requests are safe to retry.
 		grpc.WithDisableRetry(),
@@ -151,9 +154,6 @@ func (p *Pool) options() []grpc.DialOption {
 			MinConnectTimeout: p.cfg.ConnectTimeout,
 		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageBytes), grpc.MaxCallSendMsgSize(maxMessageBytes)),
-	}
-	if p.cfg.Dialer != nil {
-		opts = append(opts, grpc.WithContextDialer(p.cfg.Dialer))
 	}
 	if p.bearer != nil {
 		opts = append(opts, grpc.WithPerRPCCredentials(p.bearer))

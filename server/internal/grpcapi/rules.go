@@ -110,6 +110,8 @@ var rules = map[string]rule{
 	kvdv1.Peer_Configuration_FullMethodName:    {audience: peers, duringStartup: true},
 	kvdv1.Peer_Join_FullMethodName:             {audience: joiners, duringStartup: true, audited: true},
 
+	kvdv1.Relay_Tunnel_FullMethodName: {audience: clients},
+
 	healthpb.Health_Check_FullMethodName: {audience: anyone, duringStartup: true},
 	healthpb.Health_Watch_FullMethodName: {audience: anyone, duringStartup: true},
 	healthpb.Health_List_FullMethodName:  {audience: anyone, duringStartup: true},

@@ -175,6 +175,7 @@ func (s *Server) Serve(l net.Listener) {
 	)
 	s.register(rejectingRegistrar{s})
 	kvdv1.RegisterBackupServer(rejectingRegistrar{s}, newBackupService(s))
+	kvdv1.RegisterRelayServer(rejectingRegistrar{s}, newRelayService(s))
 	healthpb.RegisterHealthServer(s.grpc, s.cfg.Life.Health())
 	reflection.Register(s.grpc)
 	s.cfg.Auth.WarnIfExposed(s.cfg.Logger, l.Addr())

@@ -3,6 +3,7 @@ package peer
 import (
 	"context"
 	"fmt"
+	"net"
 	"time"
 
 	"google.golang.org/grpc"
@@ -82,6 +83,14 @@ func (t *Transport) NewConn(addr string, extra ...grpc.DialOption) (*grpc.Client
 		return nil, fmt.Errorf("connect to peer at %q: %w", addr, err)
 	}
 	return c, nil
+}
+
+// DialTCP opens a plain connection to addr that carries none of this node's credentials.
+func (t *Transport) DialTCP(ctx context.Context, addr string) (net.Conn, error) {
+	if t.cfg.Dial != nil {
+		return t.cfg.Dial(ctx, addr)
+	}
+	return new(net.Dialer).DialContext(ctx, "tcp", addr)
 }
 
 // ConnTo returns a connection to the current address of a member.

@@ -1,0 +1,122 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+)
+
+// portForward is a client's network in which only one forwarded port reaches the cluster.
+type portForward struct {
+	target   string
+	drop     bool        // other connections hang instead of being refused
+	open     atomic.Bool // other connections succeed
+	warnings atomic.Int32
+}
+
+func (f *portForward) config() client.Config {
+	const endpoint = "localhost:1"
+	return client.Config{
+		Endpoints: []string{endpoint},
+		Logger:    slog.New(slog.NewTextHandler(f, &slog.HandlerOptions{Level: slog.LevelWarn})),
+		Dialer: func(ctx context.Context, addr string) (net.Conn, error) {
+			switch {
+			case addr == endpoint:
+				return testDial(ctx, f.target)
+			case f.open.Load():
+				return testDial(ctx, addr)
+			case f.drop:
+				<-ctx.Done()
+				return nil, ctx.Err()
+			}
+			return nil, syscall.ECONNREFUSED
+		},
+	}
+}
+
+func (f *portForward) Write(line []byte) (int, error) {
+	f.warnings.Add(1)
+	return len(line), nil
+}
+
+func TestRelay(t *testing.T) {
+	for name, drop := range map[string]bool{"refused": false, "dropped": true} {
+		t.Run(name, func(t *testing.T) {
+			// With five nodes, the reachable one has no replica of some shards.
+			withLargeValues(t, 5, func(t *testing.T, ctx context.Context, c *largeFixture) {
+				forward := &portForward{target: c.nodes[4].Address(), drop: drop}
+				c.cfg = forward.config()
+				sdk := c.dial()
+				exerciseClient(t, sdk)
+				require.EqualValues(t, 1, forward.warnings.Load())
+
+				operator, err := admin.Dial(c.cfg)
+				require.NoError(t, err)
+				defer func() { _ = operator.Close() }()
+				nodes, err := operator.Status(ctx)
+				require.NoError(t, err)
+				require.Len(t, nodes, 5)
+				for _, n := range nodes {
+					require.NoError(t, n.Err)
+				}
+
+				// Once the network allows it, the client replaces each tunnel with a connection.
+				forward.open.Store(true)
+				<-time.After(10 * time.Second)
+				for _, p := range sdk.Stats().Peers {
+					require.True(t, p.Connected)
+					require.Equal(t, p.Address != c.cfg.Endpoints[0], p.Sessions > 1, "node %d", p.NodeID)
+				}
+				exerciseClient(t, sdk)
+			})
+		})
+	}
+}
+
+// exerciseClient writes, reads, lists and deletes inline and chunked values.
+func exerciseClient(t *testing.T, sdk *client.Client) {
+	ctx := t.Context()
+	var keys [][]byte
+	for i := range 8 {
+		keys = append(keys, fmt.Append(nil, "key", i))
+		_, err := sdk.Put(ctx, keys[i], randomValue(1+i*testChunkSize/2))
+		require.NoError(t, err)
+	}
+	for i, r := range sdk.GetMany(ctx, keys) {
+		require.NoError(t, r.Err)
+		require.Equal(t, randomValue(1+i*testChunkSize/2), r.Value.Data)
+	}
+	for item, err := range sdk.List(ctx, nil) {
+		require.NoError(t, err)
+		_, err = sdk.Delete(ctx, item.Key)
+		require.NoError(t, err)
+	}
+	for _, key := range keys {
+		_, err := sdk.Get(ctx, key)
+		require.ErrorIs(t, err, client.ErrNotFound)
+	}
+}
+
+func TestRelayRejectsNonMembers(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c, other := startAlone(t, 1), startAlone(t, 1)
+		stream, err := kvdv1.NewRelayClient(c.conns[0]).Tunnel(t.Context())
+		require.NoError(t, err)
+		require.NoError(t, stream.Send(&kvdv1.TunnelRequest{Address: other.nodes[0].Address()}))
+		_, err = stream.Recv()
+		require.Equal(t, codes.InvalidArgument, status.Code(err))
+	})
+}
