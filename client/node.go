@@ -120,6 +120,7 @@ func (n *node) publish(s, before *session) {
 	n.countFallbacks(s, before)
 	n.sess.Store(s)
 	s.published.Store(true)
+	n.c.tasks.Go(s.announce)
 	if s.conn != nil {
 		n.c.tasks.Go(s.runReports)
 	}

@@ -12,7 +12,8 @@ import (
 )
 
 const (
-	// reportInterval is the longest time that a read goes unreported.
+	// reportInterval is the longest time that a read goes unreported, unless the node asks for fewer
+	// reports.
 	reportInterval = time.Second
 	// A node that is short of memory gets a report as soon as reportBatch reads are pending, but
 	// at most once per minReportInterval.
@@ -73,6 +74,7 @@ func (l *readLog) drain() ([]uint64, *kvdv1.ClientUsage) {
 // none.
 func (s *session) runReports() {
 	batched := s.reads.batched // nil while the node has spare memory
+	interval := reportInterval
 	for {
 		select {
 		case <-s.reads.started:
@@ -86,12 +88,17 @@ func (s *session) runReports() {
 		}
 		select {
 		case <-batched:
-		case <-time.After(reportInterval - minReportInterval):
+		case <-time.After(interval - minReportInterval):
 		case <-s.c.ctx.Done():
 			return
 		}
 		batched = nil
-		if resp := s.report(reportInterval); resp != nil && !resp.GetSpareMemory() {
+		resp := s.report(interval)
+		if resp == nil {
+			continue
+		}
+		interval = max(reportInterval, time.Duration(resp.GetIntervalMs())*time.Millisecond)
+		if !resp.GetSpareMemory() {
 			batched = s.reads.batched
 		}
 	}
@@ -103,8 +110,33 @@ func (s *session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 	ctx, cancel := context.WithTimeout(s.c.ctx, timeout)
 	defer cancel()
 	keys, usage := s.reads.drain()
+	usage.Transport = s.c.transportNames[s.via]
+	if usage.Fallback = s.fallback(); usage.Fallback != "" {
+		usage.FallbackDetail = s.note
+	}
 	resp, _ := s.remote.Access.ReportReads(ctx, &kvdv1.ReportReadsRequest{SessionId: s.id, Hits: keys, Usage: usage})
 	return resp
+}
+
+// announce tells the node the session's transport even if there are no one-sided reads to report.
+// It waits so that it follows the last report of a replaced session.
+func (s *session) announce() {
+	if syncutil.Sleep(s.c.ctx, 2*reportInterval) && !s.ended.Load() {
+		s.report(s.c.cfg.DialTimeout)
+	}
+}
+
+// fallback returns a code for why s does not use a faster transport, or "" if none was expected.
+func (s *session) fallback() string {
+	if s.remote.Relayed() {
+		return "relayed"
+	}
+	for _, p := range s.skipped {
+		if p.why.fallback() || s.conn == nil && s.c.cfg.Transport != TransportAuto {
+			return p.why.String()
+		}
+	}
+	return ""
 }
 
 // flushReports sends all pending reads, so that those of short-lived processes are not lost.

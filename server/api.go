@@ -59,7 +59,7 @@ func (n *Node) openAuth() (err error) {
 		},
 		Limiter: n.limiter, Members: n.members, Registrar: n.registrar, Gossip: n.gossip, Meta: n.metaClient,
 		Replicas: n.replicas, Snapshots: n.snapshots, Controller: n.controller, Disk: n.disk, Integrity: n.integrity,
-		Sessions: n.sessions, Topology: n.topology, Exporter: n.export, Cache: n.cache,
+		Sessions: n.sessions, Topology: n.topology, Exporter: n.export, Cache: n.cache, Activity: &n.metrics.activity,
 		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
 		Version:           n.cfg.Version, MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,

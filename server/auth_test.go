@@ -185,7 +185,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Access_ReportReads_FullMethodName: {whoReads},
 	kvdv1.Access_Routes_FullMethodName:      {whoReads},
 
-	kvdv1.Cluster_Status_FullMethodName:          known,
+	kvdv1.Cluster_Status_FullMethodName:          append([]string{whoForwards}, known...),
 	kvdv1.Cluster_ListNamespaces_FullMethodName:  append([]string{whoForwards}, known...),
 	kvdv1.Cluster_CreateNamespace_FullMethodName: append([]string{whoForwards}, operators...),
 	kvdv1.Cluster_Usage_FullMethodName:           append([]string{whoForwards}, known...),
@@ -208,7 +208,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Backup_Import_FullMethodName:        operators,
 	kvdv1.Backup_ImportCluster_FullMethodName: operators,
 
-	kvdv1.Operator_Shards_FullMethodName:  operators,
+	kvdv1.Operator_Shards_FullMethodName:  append([]string{whoForwards}, operators...),
 	kvdv1.Operator_Explain_FullMethodName: readers,
 
 	kvdv1.Integrity_Scrub_FullMethodName:      operators,
@@ -217,7 +217,10 @@ var allowedCallers = map[string][]string{
 	kvdv1.Integrity_Halt_FullMethodName:       append([]string{whoForwards}, operators...),
 
 	kvdv1.Gossip_Contact_FullMethodName:  {whoNode, whoForwards},
-	kvdv1.Gossip_Liveness_FullMethodName: operators,
+	kvdv1.Gossip_Liveness_FullMethodName: append([]string{whoForwards}, operators...),
+
+	kvdv1.Monitor_Activity_FullMethodName: append([]string{whoForwards}, operators...),
+	kvdv1.Relay_Tunnel_FullMethodName:     known,
 
 	kvdv1.Peer_Hello_FullMethodName:            {whoNode, whoForwards},
 	kvdv1.Peer_Raft_FullMethodName:             {whoNode, whoForwards},
@@ -505,7 +508,9 @@ func callMethod(
 		if err = serr; err == nil {
 			_, err = st.Recv()
 		}
-	default: // reflection
+	case kvdv1.Monitor_Activity_FullMethodName:
+		_, err = kvdv1.NewMonitorClient(conn).Activity(ctx, &kvdv1.ActivityRequest{})
+	default: // reflection and tunnels
 		st, serr := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
 		if err = serr; err == nil {
 			_ = st.SendMsg(&healthpb.HealthCheckRequest{Service: "x"})

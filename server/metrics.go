@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/activity"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/replica"
@@ -25,6 +26,7 @@ const maxScrapes = 4
 type metrics struct {
 	registry  *prometheus.Registry
 	handler   http.Handler
+	activity  activity.Recorder
 	logSync   prometheus.Histogram
 	elections prometheus.Counter
 }
@@ -53,6 +55,7 @@ func (m *metrics) onSync(took time.Duration) { m.logSync.Observe(took.Seconds())
 func (n *Node) MetricsHandler() http.Handler { return n.metrics.handler }
 
 var (
+	shardsDesc        = statsDesc("kvd_shards", "Data shards in the whole cluster.")
 	shardTermDesc     = statsDesc("kvd_shard_term", "Raft term of the local replica.", "shard")
 	shardIsLeaderDesc = statsDesc("kvd_shard_is_leader",
 		"1 if this node is the shard's leader, otherwise 0.", "shard")
@@ -78,8 +81,13 @@ var (
 	arenaFailuresDesc  = statsDesc("kvd_arena_allocation_failures_total",
 		"Values stored only on disk because they did not fit in the arena.")
 
+	certificateExpiryDesc = statsDesc("kvd_certificate_expiry_timestamp_seconds",
+		"Unix time at which the node's TLS certificate expires. Absent without TLS.")
+
 	readOnlyDesc = statsDesc("kvd_read_only",
 		"1 if the node rejects writes because disk space is low, otherwise 0.")
+	diskAvailableDesc = statsDesc("kvd_disk_available_bytes",
+		"Free disk space beyond the reserve that --min-free-disk implies.")
 	logBytesDesc   = statsDesc("kvd_log_bytes", "Size of the Raft log on disk.")
 	stateBytesDesc = statsDesc("kvd_state_bytes", "Size of the applied state on disk.")
 	valueBytesDesc = statsDesc("kvd_value_log_bytes",
@@ -101,18 +109,20 @@ func statsDesc(name, help string, labels ...string) *prometheus.Desc {
 type statsCollector struct {
 	life       *lifecycle.State
 	replicas   func() []*replica.Replica
+	shards     uint32
 	host       *raft.Host
 	arena      *arena.Arena
 	arenaLimit uint64
 	engine     *engine.Engine
 	disk       *datadir.DiskMonitor
+	tls        *TLS // nil without TLS
 }
 
 // registerStats registers a statsCollector. Storage and the Raft host must be open.
 func (n *Node) registerStats() {
 	n.metrics.registry.MustRegister(&statsCollector{
-		life: n.life, replicas: n.replicas.All, host: n.host,
-		arena: n.arena, arenaLimit: n.cfg.ArenaBytes, engine: n.engine, disk: n.disk,
+		life: n.life, replicas: n.replicas.All, host: n.host, shards: n.members.Manifest().GetShards(),
+		arena: n.arena, arenaLimit: n.cfg.ArenaBytes, engine: n.engine, disk: n.disk, tls: n.creds.TLS,
 	})
 }
 
@@ -136,6 +146,7 @@ func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
 	counter := func(d *prometheus.Desc, v uint64) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(v))
 	}
+	gauge(shardsDesc, float64(c.shards))
 	for _, r := range c.replicas() {
 		shard, st := strconv.FormatUint(uint64(r.Number), 10), r.Raft.Status()
 		gauge(shardTermDesc, float64(st.Term), shard)
@@ -145,6 +156,10 @@ func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
 		if m, err := r.Store.Meta(); err == nil {
 			gauge(shardKeysDesc, float64(m.Keys), shard)
 		}
+	}
+
+	if c.tls != nil {
+		gauge(certificateExpiryDesc, float64(c.tls.Expiry().Unix()))
 	}
 
 	h := c.host.Stats()
@@ -163,6 +178,7 @@ func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
 
 	e := c.engine.Metrics()
 	gauge(readOnlyDesc, boolToFloat(c.disk.ReadOnlyReason() != ""))
+	gauge(diskAvailableDesc, float64(c.disk.Available()))
 	gauge(logBytesDesc, float64(e.LogBytes))
 	gauge(stateBytesDesc, float64(e.StateBytes))
 	gauge(valueBytesDesc, float64(e.ValueBytes))

@@ -55,8 +55,9 @@ func (f *portForward) Write(line []byte) (int, error) {
 func TestRelay(t *testing.T) {
 	for name, drop := range map[string]bool{"refused": false, "dropped": true} {
 		t.Run(name, func(t *testing.T) {
-			// With five nodes, the reachable one has no replica of some shards.
-			withLargeValues(t, 5, func(t *testing.T, ctx context.Context, c *largeFixture) {
+			virtual(t, func(t *testing.T) {
+				// With five nodes, the reachable one has no replica of some shards.
+				c := largeFixture{testCluster: startCluster(t, 5, 3, func(cfg *Config) { cfg.MaxValueBytes = testChunkSize })}
 				forward := &portForward{target: c.nodes[4].Address(), drop: drop}
 				c.cfg = forward.config()
 				sdk := c.dial()
@@ -66,7 +67,7 @@ func TestRelay(t *testing.T) {
 				operator, err := admin.Dial(c.cfg)
 				require.NoError(t, err)
 				defer func() { _ = operator.Close() }()
-				nodes, err := operator.Status(ctx)
+				nodes, err := operator.Status(t.Context())
 				require.NoError(t, err)
 				require.Len(t, nodes, 5)
 				for _, n := range nodes {

@@ -1,5 +1,41 @@
 package server
 
+import (
+	"context"
+	"net/http"
+
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
+)
+
 // CheckReady returns nil if the node serves requests, and otherwise the reason. It agrees with the
 // gRPC health service and does not depend on other nodes.
 func (n *Node) CheckReady() error { return n.life.CheckHealth() }
+
+// Authenticate verifies the credentials of an HTTP request. It reports whether the caller is an
+// operator and returns the namespaces in which it has any right. They come from this node's replica
+// of the meta group, so that the status page works without a quorum.
+func (n *Node) Authenticate(r *http.Request) (operator bool, visible []*kvdv1.NamespaceInfo, err error) {
+	p, err := n.api.Authenticator().HTTPClient(r)
+	if err != nil {
+		return false, nil, err
+	}
+	for _, ns := range n.namespaces.List() {
+		if p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName()) {
+			visible = append(visible, ns)
+		}
+	}
+	return p.IsOperator(), visible, nil
+}
+
+// Connect returns a connection for querying the member at addr with this node's credentials. It does
+// not need to be closed.
+func (n *Node) Connect(addr string) (grpc.ClientConnInterface, error) { return n.api.Connect(addr) }
+
+// RecordActivity starts keeping the history that the status page of any node shows for this one. It
+// must be called at most once, before Stop.
+func (n *Node) RecordActivity() {
+	n.life.Go(func(ctx context.Context) { n.metrics.activity.Run(ctx, n.metrics.registry) })
+}

@@ -198,7 +198,7 @@ The cluster is up. In another terminal, try:
   %[1]s get greeting
   %[1]s status
 
-Metrics: %[3]s
+Status page: %[3]s
 Press Ctrl-C to stop.
-`, kvctl, endpoints, c.Node(1).Metrics, cacheHints)
+`, kvctl, endpoints, c.Node(1).StatusPage(), cacheHints)
 }

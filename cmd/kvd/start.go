@@ -258,6 +258,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if httpServer != nil {
 		httpServer.SetNode(node)
 	}
+	node.RecordActivity()
 	memory.WatchHeap(ctx, heapLimit, node.ShedLoad)
 	return awaitDiskSpace(ctx, s.serve(ctx, node, log), cfg.DataDir, log)
 }

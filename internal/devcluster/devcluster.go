@@ -245,6 +245,9 @@ func (n *Node) Start(extra ...string) error {
 	return nil
 }
 
+// StatusPage returns the URL of the node's status page, with a trailing slash.
+func (n *Node) StatusPage() string { return strings.TrimSuffix(n.Metrics, "metrics") }
+
 // PeakMemory returns the peak resident set size of the running process in bytes.
 func (n *Node) PeakMemory() (uint64, error) {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.PID()))

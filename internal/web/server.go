@@ -10,10 +10,15 @@ import (
 	"net"
 	"net/http"
 	"net/http/pprof"
-	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/connlimit"
 )
 
 // Limits on the resources that unauthenticated callers can hold.
@@ -27,7 +32,11 @@ const (
 
 // Node is the part of server.Node that a Server uses.
 type Node interface {
+	Address() string
+	ClusterID() string
 	CheckReady() error
+	Authenticate(*http.Request) (operator bool, visible []*kvdv1.NamespaceInfo, err error)
+	Connect(addr string) (grpc.ClientConnInterface, error)
 	MetricsHandler() http.Handler
 }
 
@@ -38,27 +47,24 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Server is an HTTP server for one node. It outlives the node at both ends, so that probes and
-// profiles work during a slow startup or shutdown.
+// Server is an HTTP server for one node. It outlives the node at both ends, so that probes
+// work during a slow startup or shutdown.
 type Server struct {
-	http *http.Server
-	node atomic.Pointer[Node] // nil until SetNode
-
-	mu struct {
-		sync.Mutex
-		conns []net.Conn // least recently active first
-	}
+	http      *http.Server
+	node      atomic.Pointer[Node] // nil until SetNode
+	snapshots snapshotCache
 }
 
 // Serve accepts connections on l in the background and takes ownership of l.
 func Serve(l net.Listener, cfg Config) *Server {
 	s := &Server{}
 	s.http = &http.Server{
-		Handler: s.routes(cfg.Pprof), ConnState: s.limitConns, MaxHeaderBytes: maxHeaderBytes,
+		Handler: s.routes(cfg.Pprof), MaxHeaderBytes: maxHeaderBytes,
 		ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
 		// Anyone can cause these messages, for example with a failed TLS handshake.
 		ErrorLog: slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelDebug),
 	}
+	l = connlimit.Listen(l, maxConns)
 	if cfg.TLS != nil {
 		l = tls.NewListener(l, cfg.TLS)
 	}
@@ -83,10 +89,12 @@ func (s *Server) routes(profiles bool) http.Handler {
 	mux.HandleFunc("GET /metrics", s.withNode(func(w http.ResponseWriter, r *http.Request, n Node) {
 		n.MetricsHandler().ServeHTTP(w, r)
 	}))
+	mux.HandleFunc("GET /api/status", s.withNode(s.serveStatus))
+	mux.HandleFunc("GET /", serveStatic)
 	if profiles {
-		mux.HandleFunc("GET /debug/pprof/", pprof.Index)
-		mux.HandleFunc("GET /debug/pprof/profile", pprof.Profile)
-		mux.HandleFunc("GET /debug/pprof/trace", pprof.Trace)
+		mux.HandleFunc("GET /debug/pprof/", s.forOperators(pprof.Index))
+		mux.HandleFunc("GET /debug/pprof/profile", s.forOperators(pprof.Profile))
+		mux.HandleFunc("GET /debug/pprof/trace", s.forOperators(pprof.Trace))
 	}
 	return mux
 }
@@ -103,29 +111,35 @@ func (s *Server) withNode(f func(http.ResponseWriter, *http.Request, Node)) http
 	}
 }
 
+func (s *Server) forOperators(next http.HandlerFunc) http.HandlerFunc {
+	return s.withNode(func(w http.ResponseWriter, r *http.Request, n Node) {
+		switch operator, _, err := n.Authenticate(r); {
+		case err != nil:
+			writeAuthError(w, err)
+		case !operator:
+			http.Error(w, "an operator token is required", http.StatusForbidden)
+		default:
+			next(w, r)
+		}
+	})
+}
+
+func writeAuthError(w http.ResponseWriter, err error) {
+	code := http.StatusServiceUnavailable
+	switch status.Code(err) {
+	case codes.Unauthenticated:
+		w.Header().Set("WWW-Authenticate", "Bearer")
+		code = http.StatusUnauthorized
+	case codes.PermissionDenied:
+		code = http.StatusForbidden
+	}
+	http.Error(w, status.Convert(err).Message(), code)
+}
+
 func serveReady(w http.ResponseWriter, _ *http.Request, n Node) {
 	if err := n.CheckReady(); err != nil {
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		return
 	}
 	fmt.Fprintln(w, "ok")
-}
-
-// limitConns closes the least recently active connection when there are more than maxConns.
-// Rejecting new connections instead would let idle ones block the liveness probe, and the node's
-// supervisor would then kill it.
-func (s *Server) limitConns(c net.Conn, state http.ConnState) {
-	if t, ok := c.(*tls.Conn); ok {
-		c = t.NetConn() // closing a TLS connection can block
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.mu.conns = slices.DeleteFunc(s.mu.conns, func(o net.Conn) bool { return o == c })
-	if state != http.StateClosed {
-		s.mu.conns = append(s.mu.conns, c)
-	}
-	if len(s.mu.conns) > maxConns {
-		_ = s.mu.conns[0].Close()
-		s.mu.conns = slices.Delete(s.mu.conns, 0, 1)
-	}
 }

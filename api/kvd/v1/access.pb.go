@@ -1289,8 +1289,10 @@ func (x *ClientUsage) GetFallbackDetail() string {
 
 type ReportReadsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether the node has spare memory. It then evicts nothing, so one report per second suffices.
-	SpareMemory   bool `protobuf:"varint,1,opt,name=spare_memory,json=spareMemory,proto3" json:"spare_memory,omitempty"`
+	// Whether the node has spare memory. It then evicts nothing, so one report per interval suffices.
+	SpareMemory bool `protobuf:"varint,1,opt,name=spare_memory,json=spareMemory,proto3" json:"spare_memory,omitempty"`
+	// How long the client may wait before its next report. It grows with the number of clients.
+	IntervalMs    uint32 `protobuf:"varint,2,opt,name=interval_ms,json=intervalMs,proto3" json:"interval_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1330,6 +1332,13 @@ func (x *ReportReadsResponse) GetSpareMemory() bool {
 		return x.SpareMemory
 	}
 	return false
+}
+
+func (x *ReportReadsResponse) GetIntervalMs() uint32 {
+	if x != nil {
+		return x.IntervalMs
+	}
+	return 0
 }
 
 // NamespaceInfo describes a namespace.
@@ -1578,9 +1587,11 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"read_bytes\x18\x02 \x01(\x04R\treadBytes\x12\x1c\n" +
 	"\ttransport\x18\x03 \x01(\tR\ttransport\x12\x1a\n" +
 	"\bfallback\x18\x04 \x01(\tR\bfallback\x12'\n" +
-	"\x0ffallback_detail\x18\x05 \x01(\tR\x0efallbackDetail\"8\n" +
+	"\x0ffallback_detail\x18\x05 \x01(\tR\x0efallbackDetail\"Y\n" +
 	"\x13ReportReadsResponse\x12!\n" +
-	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\"\xb0\x03\n" +
+	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
+	"\vinterval_ms\x18\x02 \x01(\rR\n" +
+	"intervalMs\"\xb0\x03\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +

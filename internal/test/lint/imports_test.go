@@ -21,6 +21,7 @@ const modulePrefix = "github.com/kvd-io/kvd/"
 // import only those before it, and never the parent package that wires them together.
 var layers = map[string][]string{
 	"server": {
+		"activity",
 		"rpcerr", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
 		"repair", "salvage",
 		"snapshot", "replica", "integrity", "session", "kv", "cache", "sweeper", "quota", "controller", "grpcapi",

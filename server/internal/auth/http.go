@@ -1,6 +1,15 @@
 package auth
 
-import "crypto/tls"
+import (
+	"crypto/tls"
+	"net"
+	"net/http"
+	"net/netip"
+
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/metadata"
+	grpcpeer "google.golang.org/grpc/peer"
+)
 
 // HTTPConfig is like ServerConfig, but for the HTTP listener. It never requires a client
 // certificate, because liveness probes cannot present one.
@@ -17,4 +26,21 @@ func (t *TLS) HTTPConfig() *tls.Config {
 			return cfg, nil
 		},
 	}
+}
+
+// HTTPClient is like Client for an HTTP request. A token is sufficient, since browsers rarely have a
+// client certificate. If certificates are the only authentication, the caller must present one.
+func (a *Authenticator) HTTPClient(r *http.Request) (Principal, error) {
+	t := a.Credentials.TLS
+	if a.Config.Mode != ModeTokens && t != nil && t.serverConfig().ClientAuth == tls.RequireAndVerifyClientCert &&
+		(r.TLS == nil || len(r.TLS.VerifiedChains) == 0) {
+		return Principal{}, denied("a client certificate is required")
+	}
+	from, _ := netip.ParseAddrPort(r.RemoteAddr) // an invalid address counts as another host
+	p := &grpcpeer.Peer{Addr: net.TCPAddrFromAddrPort(from)}
+	if r.TLS != nil {
+		p.AuthInfo = credentials.TLSInfo{State: *r.TLS}
+	}
+	ctx := metadata.NewIncomingContext(r.Context(), metadata.MD{AuthorizationKey: r.Header.Values("Authorization")})
+	return a.Client(grpcpeer.NewContext(ctx, p))
 }

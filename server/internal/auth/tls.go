@@ -231,6 +231,9 @@ func (t *TLS) serverConfig() *tls.Config {
 	return cfg
 }
 
+// Expiry returns when the node's current certificate expires.
+func (t *TLS) Expiry() time.Time { return t.material().leaf.NotAfter }
+
 // peerConfig returns the configuration for dialing other nodes.
 func (t *TLS) peerConfig() *tls.Config {
 	m := t.material()

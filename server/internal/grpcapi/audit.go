@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
@@ -23,6 +24,9 @@ const maxAuditChars = 1024
 
 // audit logs an administrative request of an authenticated caller, with its outcome.
 func (s *Server) audit(ctx context.Context, p auth.Principal, method string, req any, err error) {
+	if r, ok := req.(*kvdv1.RebalanceRequest); ok && r.GetDryRun() {
+		return // changes nothing, and every health check sends one
+	}
 	principal := "anonymous"
 	switch {
 	case p.Token != nil:

@@ -67,7 +67,7 @@ var rules = map[string]rule{
 	kvdv1.Access_ReportReads_FullMethodName: {audience: clients},
 	kvdv1.Access_Routes_FullMethodName:      {audience: clients},
 
-	kvdv1.Cluster_Status_FullMethodName:          {audience: clients, duringStartup: true},
+	kvdv1.Cluster_Status_FullMethodName:          {audience: clients, forwardable: true, duringStartup: true},
 	kvdv1.Cluster_RotateKeys_FullMethodName:      {audience: clients, audited: true},
 	kvdv1.Cluster_ListNamespaces_FullMethodName:  {audience: clients, forwardable: true},
 	kvdv1.Cluster_CreateNamespace_FullMethodName: {audience: operators, forwardable: true, audited: true},
@@ -89,7 +89,7 @@ var rules = map[string]rule{
 	kvdv1.Backup_ReadExport_FullMethodName:    {audience: operators, selfAdmitting: true},
 	kvdv1.Backup_Import_FullMethodName:        {audience: operators, selfAdmitting: true},
 
-	kvdv1.Operator_Shards_FullMethodName:  {audience: operators},
+	kvdv1.Operator_Shards_FullMethodName:  {audience: operators, forwardable: true},
 	kvdv1.Operator_Explain_FullMethodName: {audience: clients, selfAdmitting: true},
 
 	kvdv1.Integrity_Scrub_FullMethodName:      {audience: operators},
@@ -98,7 +98,7 @@ var rules = map[string]rule{
 	kvdv1.Integrity_Halt_FullMethodName:       {audience: operators, forwardable: true, audited: true},
 
 	kvdv1.Gossip_Contact_FullMethodName:  {audience: peers, duringStartup: true},
-	kvdv1.Gossip_Liveness_FullMethodName: {audience: operators, duringStartup: true},
+	kvdv1.Gossip_Liveness_FullMethodName: {audience: operators, forwardable: true, duringStartup: true},
 
 	kvdv1.Peer_Hello_FullMethodName:            {audience: peers, duringStartup: true},
 	kvdv1.Peer_Raft_FullMethodName:             {audience: peers, duringStartup: true},
@@ -110,7 +110,8 @@ var rules = map[string]rule{
 	kvdv1.Peer_Configuration_FullMethodName:    {audience: peers, duringStartup: true},
 	kvdv1.Peer_Join_FullMethodName:             {audience: joiners, duringStartup: true, audited: true},
 
-	kvdv1.Relay_Tunnel_FullMethodName: {audience: clients},
+	kvdv1.Monitor_Activity_FullMethodName: {audience: operators, forwardable: true},
+	kvdv1.Relay_Tunnel_FullMethodName:     {audience: clients},
 
 	healthpb.Health_Check_FullMethodName: {audience: anyone, duringStartup: true},
 	healthpb.Health_Watch_FullMethodName: {audience: anyone, duringStartup: true},

@@ -32,6 +32,7 @@ import (
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/activity"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
@@ -66,6 +67,7 @@ type Config struct {
 	Auth    *auth.Authenticator
 	Limiter *admission.Limiter
 
+	Activity   *activity.Recorder
 	Members    *membership.Manager
 	Registrar  *membership.Registrar
 	Gossip     *membership.Gossip
@@ -195,6 +197,7 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterClusterServer(r, clusterService{Server: s})
 	kvdv1.RegisterOperatorServer(r, operatorService{Server: s})
 	kvdv1.RegisterIntegrityServer(r, s.cfg.Integrity)
+	kvdv1.RegisterMonitorServer(r, monitorService{Server: s})
 	kvdv1.RegisterPeerServer(r, peerService{Server: s})
 	kvdv1.RegisterGossipServer(r, gossipService{Server: s})
 }

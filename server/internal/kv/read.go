@@ -34,7 +34,8 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 		return nil, err
 	}
 	defer release()
-	if _, err := s.checkKey(ctx, p, meta.RightRead, req); err != nil {
+	ns, err := s.checkKey(ctx, p, meta.RightRead, req)
+	if err != nil {
 		return nil, err
 	}
 	r, err := s.replica(s.ShardOf(req.GetKey()))
@@ -69,6 +70,7 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	if v.Flags&layout.FlagManifest != 0 {
 		resp.Value, resp.Manifest = nil, v.Data
 	}
+	s.getBytes.WithLabelValues(ns.GetName()).Add(float64(len(resp.Value)))
 	if loc, ok := r.Readmit(req.GetNamespaceId(), req.GetKey(), v); ok {
 		resp.Location = s.location(loc)
 	}

@@ -84,6 +84,8 @@ type Service struct {
 	cfg       Config
 	gets      *prometheus.CounterVec
 	fallbacks *fallbackCounts
+	getBytes  *prometheus.CounterVec
+	putBytes  *prometheus.CounterVec
 }
 
 // New returns a Service.
@@ -92,9 +94,15 @@ func New(cfg Config) *Service {
 		cfg: cfg,
 		gets: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_gets_total",
-			Help: "Gets served by this node's CPU. One-sided gets are counted only by clients.",
+			Help: "Gets served by this node's CPU. One-sided gets are not included.",
 		}, []string{"transport", "consistency"}),
 		fallbacks: newFallbackCounts(cfg.Metrics),
+		getBytes: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_get_bytes_total", Help: "Bytes of replicated values read over gRPC.",
+		}, []string{"namespace"}),
+		putBytes: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_put_bytes_total", Help: "Bytes of values that clients wrote through this node.",
+		}, []string{"namespace"}),
 	}
 }
 

@@ -116,7 +116,7 @@ func (s *Service) PutChunk(
 	}
 	key := layout.ChunkKey(layout.ValueID(req.GetId()), req.GetIndex())
 	op := &kvdv1.PutOp{NamespaceId: ns.GetId(), Key: key, Value: req.GetData(), Immutable: true}
-	return s.write(ctx, key, &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Put{Put: op}})
+	return s.put(ctx, ns, op, s.nowMs())
 }
 
 // checkUploadID rejects an ID that names no shard, since its chunks could never be collected.

@@ -43,7 +43,18 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
 		op.ExpiresUnixMs = now + int64(min(ttl, maxTTLMs))
 	}
-	return s.write(ctx, req.GetKey(), &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Put{Put: op}})
+	return s.put(ctx, ns, op, now)
+}
+
+func (s *Service) put(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp, nowMs int64,
+) (*kvdv1.WriteResponse, error) {
+	size := len(op.GetValue())
+	resp, err := s.write(ctx, op.GetKey(), &kvdv1.Command{LeaderUnixMs: nowMs, Op: &kvdv1.Command_Put{Put: op}})
+	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		s.putBytes.WithLabelValues(ns.GetName()).Add(float64(size))
+	}
+	return resp, err
 }
 
 // Delete removes a key. A missing key or failed precondition is reported as an outcome.

@@ -58,10 +58,13 @@ type Manager struct {
 
 	cfg      Config
 	sessions *sessionTable
+	usage    usageMetrics
 }
 
 // NewManager returns a Manager without sessions.
-func NewManager(cfg Config) *Manager { return &Manager{cfg: cfg, sessions: newSessionTable()} }
+func NewManager(cfg Config) *Manager {
+	return &Manager{cfg: cfg, sessions: newSessionTable(), usage: newUsageMetrics()}
+}
 
 // Count returns the number of sessions, including those that are still closing.
 func (m *Manager) Count() int { return m.sessions.count() }
@@ -296,7 +299,8 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	if len(req.GetHits()) > maxHitsPerRequest {
 		return nil, rpcerr.Invalid("report names %d keys; the limit is %d", len(req.GetHits()), maxHitsPerRequest)
 	}
-	resp := &kvdv1.ReportReadsResponse{SpareMemory: true}
+	m.recordUsage(s, req.GetUsage())
+	resp := &kvdv1.ReportReadsResponse{SpareMemory: true, IntervalMs: uint32(m.reportInterval().Milliseconds())}
 	if s.canRead && m.cfg.OnReads != nil {
 		resp.SpareMemory = m.cfg.OnReads(s.namespace.GetId(), req.GetHits(), req.GetUsage().GetReadBytes())
 	}

@@ -58,9 +58,11 @@ func (m registrationMetrics) observe(transport string, elapsed time.Duration, er
 func (m *Manager) Describe(ch chan<- *prometheus.Desc) {
 	m.cfg.Exporter.metrics.latency.Describe(ch)
 	m.cfg.Exporter.metrics.failures.Describe(ch)
+	m.usage.reads.Describe(ch)
+	m.usage.bytes.Describe(ch)
 	for _, d := range []*prometheus.Desc{
 		sessionsDesc, connectionsDesc, readsDesc, queriesDesc, sentBytesDesc,
-		regionsDesc, evictionsDesc, queuePairsDesc,
+		regionsDesc, evictionsDesc, queuePairsDesc, clientsDesc,
 	} {
 		ch <- d
 	}
@@ -79,6 +81,7 @@ func (m *Manager) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(v), labels...)
 	}
 	gauge(sessionsDesc, m.Count())
+	m.collectUsage(ch)
 	e := m.cfg.Exporter
 	e.metrics.latency.Collect(ch)
 	e.metrics.failures.Collect(ch)

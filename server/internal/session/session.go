@@ -34,6 +34,7 @@ type session struct {
 		endpoints   map[rdma.Endpoint]struct{}
 		connections int // endpoints plus handshakes in progress
 		closed      bool
+		usage       usage
 	}
 }
 
@@ -151,6 +152,7 @@ func (t *sessionTable) open(client string, p auth.Principal, ns *kvdv1.Namespace
 		canRead: p.Allows(meta.RightRead, ns.GetName()),
 		evicted: make(chan struct{}),
 	}
+	s.mu.usage.windowStart = time.Now()
 	s.mu.endpoints = map[rdma.Endpoint]struct{}{}
 	t.mu.Lock()
 	defer t.mu.Unlock()

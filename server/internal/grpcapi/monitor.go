@@ -1,0 +1,93 @@
+package grpcapi
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/activity"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// monitorService implements kvdv1.MonitorServer.
+type monitorService struct {
+	kvdv1.UnimplementedMonitorServer
+	*Server
+}
+
+func (s monitorService) Activity(context.Context, *kvdv1.ActivityRequest) (*kvdv1.ActivityResponse, error) {
+	return &kvdv1.ActivityResponse{
+		IntervalMs: uint32(activity.Interval.Milliseconds()),
+		Series:     s.cfg.Activity.Series(), Clients: s.cfg.Sessions.Clients(),
+	}, nil
+}
+
+// Connect returns a connection to the member at addr for unary, forwardable RPCs, which run with
+// this node's rights. Calls to this node bypass the network, because a single node may have no peer
+// credentials.
+func (s *Server) Connect(addr string) (grpc.ClientConnInterface, error) {
+	if addr == s.cfg.Members.Address() {
+		c := localConn{server: s, methods: map[string]localMethod{}}
+		s.RegisterAs(c, auth.Principal{Peer: true})
+		return c, nil
+	}
+	cc, err := s.cfg.Members.Transport().Conn(addr)
+	return forwardingConn{cc}, err
+}
+
+// forwardingConn marks requests as forwarded. It also hides the shared connection's Close method.
+type forwardingConn struct{ grpc.ClientConnInterface }
+
+func (c forwardingConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
+	ctx = metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1")
+	return c.ClientConnInterface.Invoke(ctx, method, req, resp, opts...)
+}
+
+// localConn calls the handlers of a Server directly.
+type localConn struct {
+	server  *Server
+	methods map[string]localMethod // by full name
+}
+
+type localMethod struct {
+	service any
+	handler grpc.MethodHandler
+}
+
+func (c localConn) RegisterService(desc *grpc.ServiceDesc, service any) {
+	for _, m := range desc.Methods {
+		c.methods["/"+desc.ServiceName+"/"+m.MethodName] = localMethod{service, m.Handler}
+	}
+}
+
+func (c localConn) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
+	m, ok := c.methods[method]
+	if !ok || !rules[method].forwardable {
+		return errors.ErrUnsupported
+	}
+	if !c.server.cfg.Life.Requests.Enter() {
+		return rpcerr.ErrShuttingDown
+	}
+	defer c.server.cfg.Life.Requests.Leave()
+	out, err := m.handler(m.service, ctx, func(in any) error {
+		proto.Merge(in.(proto.Message), req.(proto.Message))
+		return nil
+	}, nil)
+	if err == nil {
+		proto.Merge(resp.(proto.Message), out.(proto.Message))
+	}
+	return err
+}
+
+func (localConn) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
+	return nil, errors.ErrUnsupported
+}
+
+// Authenticator returns the Authenticator that the Server applies to requests.
+func (s *Server) Authenticator() *auth.Authenticator { return s.cfg.Auth }

@@ -1,0 +1,154 @@
+package session
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+const (
+	// rateWindow is the minimum time over which a client's rates are averaged.
+	rateWindow = 3 * time.Second
+	// maxReportInterval keeps reports frequent enough for the status page.
+	maxReportInterval = 10 * time.Second
+	// targetReportRate is the number of periodic reports per second that a node wants to receive.
+	targetReportRate = 200
+	// maxListedClients is the number of sessions per namespace that Clients returns.
+	maxListedClients = 50
+	maxDetailBytes   = 512
+)
+
+// fallbackCodes are the known values of ClientUsage.fallback. Clients are not trusted to choose
+// metric labels, which would let them create any number of series.
+var fallbackCodes = []string{
+	"none", "relayed", "not_served", "another_host", "plaintext", "unsupported", "denied", "exhausted", "revoked",
+	"connection_lost", "stalled", "handshake", "timeout", "failed",
+}
+
+func knownOrOther(label string, known []string) string {
+	if slices.Contains(known, label) {
+		return label
+	}
+	return "other"
+}
+
+// usage is what a client has reported about its session.
+type usage struct {
+	transport, fallback, detail string // transport is empty until the first report
+
+	windowStart        time.Time
+	reads, bytes       float64 // in the current window
+	readRate, byteRate float64 // in the previous window
+}
+
+// advance ends the current window if it is long enough.
+func (u *usage) advance(now time.Time) {
+	if elapsed := now.Sub(u.windowStart); elapsed >= rateWindow {
+		u.readRate, u.byteRate = u.reads/elapsed.Seconds(), u.bytes/elapsed.Seconds()
+		u.windowStart, u.reads, u.bytes = now, 0, 0
+	}
+}
+
+type usageMetrics struct{ reads, bytes *prometheus.CounterVec }
+
+func newUsageMetrics() usageMetrics {
+	labels := []string{"namespace", "transport"}
+	return usageMetrics{
+		reads: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_one_sided_reads_total",
+			Help: "Values and chunks read one-sidedly from this node, as reported by clients.",
+		}, labels),
+		bytes: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_one_sided_read_bytes_total",
+			Help: "Bytes read one-sidedly from this node, as reported by clients.",
+		}, labels),
+	}
+}
+
+var clientsDesc = prometheus.NewDesc("kvd_clients",
+	"Clients of this node by transport and by their reason for not using a faster one, or none.",
+	[]string{"namespace", "transport", "fallback"}, nil)
+
+// reportInterval returns how often each client should report, so that thousands of readers do not
+// keep the node's CPU busy with reports.
+func (m *Manager) reportInterval() time.Duration {
+	return min(time.Duration(m.Count())*time.Second/targetReportRate, maxReportInterval)
+}
+
+// recordUsage adds a client's report to its session and to the metrics.
+func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
+	transport := knownOrOther(r.GetTransport(), append(m.transportsFor(s), "grpc"))
+	reads, bytes, detail := float64(r.GetReads()), float64(r.GetReadBytes()), r.GetFallbackDetail()
+	if reads > 0 {
+		m.usage.reads.WithLabelValues(s.namespace.GetName(), transport).Add(reads)
+		m.usage.bytes.WithLabelValues(s.namespace.GetName(), transport).Add(bytes)
+	}
+	if len(detail) > maxDetailBytes {
+		detail = strings.ToValidUTF8(detail[:maxDetailBytes], "") + "..."
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	u := &s.mu.usage
+	u.transport, u.fallback, u.detail = transport, knownOrOther(cmp.Or(r.GetFallback(), "none"), fallbackCodes), detail
+	u.reads += reads
+	u.bytes += bytes
+	u.advance(time.Now())
+}
+
+// usages yields the sessions that have sent a report.
+func (t *sessionTable) usages(yield func(*session, usage) bool) {
+	t.mu.Lock()
+	all := slices.Collect(maps.Values(t.mu.byID))
+	t.mu.Unlock()
+	now := time.Now()
+	for _, s := range all {
+		s.mu.Lock()
+		// Reports normally end a window. An idle client sends none, so its rates must expire here.
+		if now.Sub(s.mu.usage.windowStart) > rateWindow+maxReportInterval {
+			s.mu.usage.advance(now)
+		}
+		u := s.mu.usage
+		s.mu.Unlock()
+		if u.transport != "" && !yield(s, u) {
+			return
+		}
+	}
+}
+
+func (m *Manager) collectUsage(ch chan<- prometheus.Metric) {
+	m.usage.reads.Collect(ch)
+	m.usage.bytes.Collect(ch)
+	counts := map[[3]string]float64{}
+	for s, u := range m.sessions.usages {
+		counts[[3]string{s.namespace.GetName(), u.transport, u.fallback}]++
+	}
+	for labels, n := range counts {
+		ch <- prometheus.MustNewConstMetric(clientsDesc, prometheus.GaugeValue, n, labels[:]...)
+	}
+}
+
+// Clients describes up to maxListedClients sessions of each namespace. It prefers those that fell
+// back and then goes by name, so that all nodes tend to list the same clients.
+func (m *Manager) Clients() []*kvdv1.ClientActivity {
+	var all []*kvdv1.ClientActivity
+	for s, u := range m.sessions.usages {
+		all = append(all, &kvdv1.ClientActivity{
+			Name: s.client, Namespace: s.namespace.GetName(), Transport: u.transport, FallbackReason: u.detail,
+			ReadsPerSecond: u.readRate, BytesPerSecond: u.byteRate,
+		})
+	}
+	slices.SortFunc(all, func(a, b *kvdv1.ClientActivity) int {
+		return cmp.Or(cmp.Compare(b.FallbackReason, a.FallbackReason), cmp.Compare(a.Name, b.Name))
+	})
+	listed := map[string]int{}
+	return slices.DeleteFunc(all, func(c *kvdv1.ClientActivity) bool {
+		listed[c.Namespace]++
+		return listed[c.Namespace] > maxListedClients
+	})
+}
