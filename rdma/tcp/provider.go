@@ -33,7 +33,7 @@ type Provider struct {
 	ClientTLS *tls.Config
 
 	// MaxConnections limits a target's pending and established connections. Beyond it, Accept
-	// returns ErrExhausted. The default is 4096.
+	// returns ErrExhausted. The default is 16384.
 	MaxConnections int
 	// MaxReadBytes limits the size of one READ. It must be below 4 GiB and defaults to 16 MiB.
 	MaxReadBytes int64
@@ -60,7 +60,7 @@ func (p Provider) Name() string { return "tcp" }
 
 func (p Provider) withDefaults() Provider {
 	setDefault(&p.ListenAddr, "127.0.0.1:0")
-	setDefault(&p.MaxConnections, 4096)
+	setDefault(&p.MaxConnections, 16384)
 	setDefault(&p.MaxReadBytes, 16<<20)
 	setDefault(&p.MaxInFlight, 16384)
 	setDefault(&p.AcceptTimeout, 10*time.Second)
