@@ -73,7 +73,7 @@ func newCommand() *cobra.Command {
 	fs.StringVar(&f.opt.transport, "transport", "auto", "kvd read transport: auto, shm, tcp or grpc")
 	fs.StringVar(&f.opt.consistency, "consistency", "linearizable", "kvd read consistency: linearizable, session or stale")
 	fs.StringVar(&f.opt.kvdBinary, "kvd-bin", "", "path to the kvd binary (default: build from source)")
-	cmd.AddCommand(newLoad(), newEpoch(), newEpochReader(), newFailover(), newRolling(), newJoin(), newIdle(), newRestart(), newFloorNode())
+	cmd.AddCommand(newLoad(), newEpoch(), newEpochReader(), newFailover(), newRolling(), newJoin(), newIdle(), newScale(), newScaleReader(), newRestart(), newFloorNode())
 	return cmd
 }
 
