@@ -11,6 +11,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/rdma"
@@ -215,6 +216,20 @@ func (c Config) Validate() error {
 	}
 	return configError(cmp.Or(c.validateNode(), c.validateLimits(),
 		c.Auth.Validate(c.TLS, max(c.BootstrapExpect, len(c.Join))), arenaConfig.Validate()))
+}
+
+// checkFixed rejects settings that contradict those fixed at bootstrap. c must not have its defaults
+// applied, because an unset field matches any cluster.
+func (c Config) checkFixed(m *kvdv1.Manifest) error {
+	check := func(flag string, want, have uint32) error {
+		if want == 0 || want == have {
+			return nil
+		}
+		return fmt.Errorf("--%s is %d, but the cluster was created with %d; remove the setting, "+
+			"or restore a backup into a new cluster to change it", flag, want, have)
+	}
+	return configError(cmp.Or(check("shards", c.Shards, m.GetShards()),
+		check("replication", c.Replication, max(m.GetReplication(), m.GetTargetReplication()))))
 }
 
 // configError wraps a non-nil error in ErrConfig.

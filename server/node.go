@@ -104,7 +104,8 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 
 func start(ctx context.Context, cfg Config) (*Node, error) {
 	n := newNode(cfg.withDefaults(), membership.RandomID(), nil)
-	for _, step := range []func(context.Context) error{n.load, n.enterCluster, n.open, n.serve} {
+	checkFixed := func(context.Context) error { return cfg.checkFixed(n.members.Manifest()) }
+	for _, step := range []func(context.Context) error{n.load, n.enterCluster, checkFixed, n.open, n.serve} {
 		if err := step(ctx); err != nil {
 			if next := n.markIfDamaged(err); next != nil {
 				err = fmt.Errorf("%w; %w", err, next)
@@ -138,11 +139,6 @@ func (n *Node) load(ctx context.Context) (err error) {
 	}
 	if err := n.members.LoadBoots(n.cfg.FS, n.cfg.DataDir); err != nil {
 		return err
-	}
-	// Warn only if the configured shard count is not the default.
-	if m := n.members.Manifest(); m != nil && m.GetShards() != n.cfg.Shards && n.cfg.Shards != defaultShards {
-		n.log.Warn("ignoring --shards: the shard count is fixed at bootstrap",
-			"shards", m.GetShards(), "configured", n.cfg.Shards)
 	}
 	if err := n.replicas.CheckFormat(); err != nil {
 		return err

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
+	"net"
 	"net/netip"
 	"os"
 	"slices"
@@ -224,6 +225,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		return err
 	}
 	defer closeOrigins(cfg.Origins)
+	clearFixedDefaults(&cfg, fs)
 	stopChaos, err := s.chaos.setup(&cfg)
 	if err != nil {
 		return err
@@ -325,6 +327,17 @@ func changed(fs *pflag.FlagSet, prefixes ...string) (found bool) {
 	return found
 }
 
+// clearFixedDefaults unsets the defaults of the settings that are fixed at bootstrap, so that only
+// an explicit value can contradict an existing cluster.
+func clearFixedDefaults(cfg *server.Config, fs *pflag.FlagSet) {
+	if !fs.Changed("shards") {
+		cfg.Shards = 0
+	}
+	if !fs.Changed("replication") {
+		cfg.Replication = 0
+	}
+}
+
 // readDomains records whether the zone or rack was explicitly set to the empty string.
 func (s *startSettings) readDomains(fs *pflag.FlagSet) {
 	s.NoZone, s.NoRack = changed(fs, "zone") && s.Zone == "", changed(fs, "rack") && s.Rack == ""
@@ -424,10 +437,12 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 // port can have several addresses (GIDs), and the one that matches this IP address is the most
 // likely to be reachable.
 func (s *startSettings) ownAddress() netip.Addr {
+	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
+	defer cancel()
 	for _, address := range []string{s.AdvertiseAddr, s.ListenAddr} {
-		host := hostOf(address)
-		if addr, err := netip.ParseAddr(host); err == nil && !addr.IsUnspecified() {
-			return addr.Unmap()
+		addrs, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", hostOf(address))
+		if len(addrs) > 0 && !addrs[0].Unmap().IsUnspecified() {
+			return addrs[0].Unmap()
 		}
 	}
 	return netip.Addr{}

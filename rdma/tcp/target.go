@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -95,7 +96,7 @@ func advertised(want string, listening net.Addr) ([]string, error) {
 		} else if err == nil {
 			want = h
 		}
-		return []string{net.JoinHostPort(want, port)}, nil
+		return []string{net.JoinHostPort(strings.Trim(want, "[]"), port)}, nil
 	}
 	if ip := net.ParseIP(host); ip == nil || !ip.IsUnspecified() {
 		return []string{listening.String()}, nil
