@@ -25,6 +25,8 @@ func TestSecurityGuide(t *testing.T) {
 		script += string(block[1])
 	}
 	script = strings.ReplaceAll(script, "# denied", "&& exit 1; test $? = 6")
+	// Unlike a reader, the shell would reach the next command before the node listens.
+	script = strings.ReplaceAll(script, " &\n", " &\nuntil (: </dev/tcp/${KVD_LISTEN/://}); do kill -0 $!; sleep 0.1; done\n")
 	addrs, err := ports.TakeAddrs("127.0.0.1", 1)
 	require.NoError(t, err)
 	dir := tempDir(t)
