@@ -389,6 +389,11 @@ func (b *Batch) Commit() error {
 		return err
 	}
 	b.g.state.set(b.meta)
+	if b.added != nil {
+		// Large entries are rarely read once they are applied. Left in the cache, they would use up
+		// its budget, and other groups would have to read their unapplied entries from disk.
+		e.logGroup(b.g.id).uncacheThrough(b.meta.Applied)
+	}
 	for _, n := range b.added {
 		e.gc.unflushed.Add(n)
 	}

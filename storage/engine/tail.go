@@ -80,6 +80,13 @@ func (t *tail) cutTo(index uint64) {
 	}
 }
 
+// uncacheThrough removes the entries up to index from the group's cache.
+func (g *logGroup) uncacheThrough(index uint64) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.mu.tail.cutTo(index)
+}
+
 func (t *tail) dropFront(n int) {
 	for i := range n {
 		t.account(-entrySize(t.entries[i]))
