@@ -120,6 +120,9 @@ func (w *Writer) sealLocked() {
 		return
 	}
 	w.syncLocked()
+	// Leaders serve new values from the arena, and followers do not read them. Without this, a bulk
+	// load would fill the page cache of every replica's host with unused data.
+	dropPageCache(w.file)
 	w.err = cmp.Or(w.err, w.file.Close())
 	w.file, w.size, w.started = nil, 0, 0
 	w.l.mu.Lock()
