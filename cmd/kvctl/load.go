@@ -12,8 +12,10 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/spf13/cobra"
+	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/client"
 )
@@ -56,6 +58,9 @@ loaded is reported and leaves its key unchanged. Requires read and write permiss
 type loader struct {
 	*job
 	prefix string
+	// stored holds the key hashes of the archive members that were loaded. A hard link to any other
+	// name must fail, or it would copy whatever that key held before.
+	stored sync.Map
 }
 
 func (l *loader) loadDir(dir string) error {
@@ -179,13 +184,13 @@ func (l *loader) loadMember(h *tar.Header, r io.Reader) error {
 		l.record(h.Name, 0, errNotRegular)
 	case h.Size > maxTaskBytes: // too large to buffer, but its chunks are written in parallel
 		l.await(key)
-		l.record(key, h.Size, l.store(key, r, h.Size))
+		l.record(key, h.Size, l.storeMember(key, r, h.Size))
 	default:
 		data := make([]byte, h.Size)
 		if _, err := io.ReadFull(r, data); err != nil {
 			return err
 		}
-		return l.start(key, h.Size, func() error { return l.store(key, bytes.NewReader(data), h.Size) })
+		return l.start(key, h.Size, func() error { return l.storeMember(key, bytes.NewReader(data), h.Size) })
 	}
 	return nil
 }
@@ -199,12 +204,25 @@ func isSafePath(name string) bool {
 func (l *loader) copyValue(key, target string) (size int64, err error) {
 	l.await(key)
 	l.await(target)
+	if _, ok := l.stored.Load(xxh3.HashString(target)); !ok {
+		return 0, fmt.Errorf("hard link to %q, which was not loaded from the archive", target)
+	}
 	r, err := l.client.Open(l.ctx, []byte(target))
 	if err != nil {
 		return 0, fmt.Errorf("hard link to %q: %w", target, err)
 	}
 	defer func() { _ = r.Close() }()
-	return r.Size(), l.store(key, r, r.Size())
+	return r.Size(), l.storeMember(key, r, r.Size())
+}
+
+// storeMember is like store, and records whether hard links may refer to key.
+func (l *loader) storeMember(key string, r io.Reader, size int64) error {
+	l.stored.Delete(xxh3.HashString(key))
+	err := l.store(key, r, size)
+	if err == nil || errors.Is(err, errUnchanged) {
+		l.stored.Store(xxh3.HashString(key), nil)
+	}
+	return err
 }
 
 // store makes the size bytes of r the value of key, or returns errUnchanged if they already are.

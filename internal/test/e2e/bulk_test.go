@@ -225,3 +225,9 @@ func TestBulkFullDisk(t *testing.T) {
 	c.job(t, 0, nil, "dump", "big", dst)
 	requireTree(t, dst, files)
 }
+
+func TestBulkHardLinkNeedsTargetInArchive(t *testing.T) {
+	c := sharedNodes(t)
+	require.Equal(t, jobCounts{Done: 1}, c.job(t, 0, makeTar(t, "a", "old"), "load", "-", "--prefix", "links/"))
+	require.Equal(t, jobCounts{Failed: 1}, c.job(t, 1, makeTar(t, "b", "=a"), "load", "-", "--prefix", "links/"))
+}
