@@ -122,8 +122,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "Raft", func() {
 		fs.Var(newBytes(&s.snapshotRate, 32<<20), snapshotRateFlag,
 			"snapshot bytes per second in each direction; 0 is unlimited")
-		fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick and heartbeat interval")
-		fs.IntVar(&s.ElectionTicks, "election-ticks", 10, "election timeout in ticks")
+		fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick interval")
+		fs.IntVar(&s.ElectionTicks, "election-ticks", 10, "election timeout in ticks; heartbeats are sent five times per timeout")
 		fs.IntVar(&s.QuiesceTicks, "quiesce-ticks", 0,
 			"idle ticks before a shard stops sending heartbeats; negative disables (default: --election-ticks)")
 	})
