@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -26,7 +27,9 @@ const (
 	maxBatchBytes = 32 << 10
 
 	messagesField = 3 // RaftBatch.messages
+	groupField = 1 // GroupMessage.group
 	messageField  = 2 // GroupMessage.message
+	quiesceField = 3 // GroupMessage.quiesce
 )
 
 // link is the send queue for one node.
@@ -64,9 +67,27 @@ func (l *link) setHeartbeat(hb raft.NodeHeartbeat) {
 // encode returns an encoded RaftBatch that holds only m. Concatenating encoded batches merges them.
 // The result shares the data of large entries, which is immutable.
 func encode(m raft.GroupMessage) mem.BufferSlice {
-	gm := &kvdv1.GroupMessage{Group: uint64(m.Group), Quiesce: m.Quiesce}
 	message := mustMarshal(m.Message)
-	return protoalias.AppendField(nil, messagesField, protoalias.AppendField(mustMarshal(gm), messageField, message))
+	if len(message) == 0 {
+		message = mem.BufferSlice{mem.SliceBuffer(nil)}
+	}
+	size := uint64(message.Len())
+	// The envelope is encoded by hand because most messages are so small that it would otherwise
+	// cost more than the message itself.
+	var scratch [32]byte
+	inner := appendHeader(scratch[:0], groupField, protowire.VarintType, uint64(m.Group))
+	inner = appendHeader(inner, quiesceField, protowire.VarintType, m.Quiesce)
+	inner = appendHeader(inner, messageField, protowire.BytesType, size)
+	first := message[0].ReadOnlyData() // never shared data, which follows a field header
+	b := make([]byte, 0, 8+len(inner)+len(first))
+	b = appendHeader(b, messagesField, protowire.BytesType, uint64(len(inner))+size)
+	message[0] = mem.SliceBuffer(append(append(b, inner...), first...))
+	return message
+}
+
+// appendHeader appends a field's tag, followed by its value or length.
+func appendHeader(b []byte, field protowire.Number, t protowire.Type, v uint64) []byte {
+	return protowire.AppendVarint(protowire.AppendTag(b, field, t), v)
 }
 
 func mustMarshal(m proto.Message) mem.BufferSlice {
