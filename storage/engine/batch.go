@@ -353,7 +353,6 @@ func (b *Batch) SetMeta(m Meta) error {
 	if err := b.usable(); err != nil {
 		return err
 	}
-	m = m.clone()
 	m.Keys, m.Bytes = b.meta.Keys, b.meta.Bytes
 	b.meta, b.metaSet = m, true
 	return nil

@@ -16,7 +16,7 @@ type Meta struct {
 	Applied     uint64
 	AppliedTerm uint64
 	ConfigID    uint64
-	Conf        *raftpb.ConfState // never nil once written
+	Conf        *raftpb.ConfState // shared and immutable; never nil once written
 	Keys        uint64            // number of keys; maintained by Batch
 	Bytes       uint64            // total size of keys and values; maintained by Batch
 }
@@ -70,7 +70,7 @@ type Group struct {
 	state *groupState
 }
 
-// Meta returns a copy of the group's metadata, which is zero if the group was never written.
+// Meta returns the group's metadata, which is zero if the group was never written.
 func (g *Group) Meta() (Meta, error) {
 	if err := g.e.usable(); err != nil {
 		return Meta{}, err
@@ -79,7 +79,7 @@ func (g *Group) Meta() (Meta, error) {
 	known := g.state.mu.meta
 	g.state.mu.Unlock()
 	if known != nil {
-		return known.clone(), nil
+		return *known, nil
 	}
 	m, err := readMeta(g.e.state, g.id)
 	if err != nil {
@@ -91,7 +91,7 @@ func (g *Group) Meta() (Meta, error) {
 	if g.state.mu.meta == nil {
 		g.state.mu.meta = &m
 	}
-	return g.state.mu.meta.clone(), nil
+	return *g.state.mu.meta, nil
 }
 
 func readMeta(r pebble.Reader, group uint64) (m Meta, err error) {

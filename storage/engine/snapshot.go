@@ -60,7 +60,7 @@ type Snapshot struct {
 }
 
 // Meta returns a copy of the group's metadata as of the snapshot.
-func (s *Snapshot) Meta() Meta { return s.meta.clone() }
+func (s *Snapshot) Meta() Meta { return s.meta }
 
 // Items calls f for every raw pair in order, with the group prefix removed from the key. Checksums
 // are verified and values are always inline. The slices are valid only until f returns.

@@ -168,7 +168,7 @@ func (s *Staging) Meta() Meta {
 	if !s.finished {
 		return Meta{}
 	}
-	return s.meta.clone()
+	return *s.meta
 }
 
 // Install atomically and durably replaces the group's state and returns the new Meta. The group
@@ -194,7 +194,7 @@ func (s *Staging) Install() (Meta, error) {
 	if err := s.e.ingest(s.tables, pebble.KeyRange{Start: lower, End: upper}); err != nil {
 		return Meta{}, err
 	}
-	g.set(s.meta.clone())
+	g.set(*s.meta)
 	s.refs = nil
 	s.e.values.Release(old)
 	return *s.meta, s.Abort()

@@ -109,13 +109,6 @@ func decodeMeta(key, b []byte) (Meta, error) {
 	return m, nil
 }
 
-func (m Meta) clone() Meta {
-	if m.Conf != nil {
-		m.Conf = proto.Clone(m.Conf).(*raftpb.ConfState)
-	}
-	return m
-}
-
 // decodeEntry verifies b and checks that the entry's index matches its key. The result does not
 // alias b.
 func decodeEntry(key, b []byte) (*raftpb.Entry, error) {
