@@ -26,7 +26,7 @@ const (
 	minSampleBytes, maxSampleBytes = 55 << 10, 165 << 10
 )
 
-var loadScenarios = []string{"samples", "large", "reclaim", "read", "memory"}
+var loadScenarios = []string{"samples", "floor", "large", "reclaim", "read", "memory"}
 
 // loadBench measures the bulk data path against the limits of the machine.
 type loadBench struct {
@@ -50,6 +50,7 @@ func newLoad() *cobra.Command {
 		Long: `Runs these scenarios on three local nodes with incompressible data:
 
   samples  write 55-165 KiB values in shuffled order; compare with the disk limit
+  floor    send the samples over gRPC to three files, without kvd
   large    stream one value in and out; compare with the disk limit
   reclaim  delete what samples and large wrote; measure the disk space left in use
   read     read a resident value over shared memory; compare with copy + xxh3
@@ -90,8 +91,8 @@ func (o *loadBench) validate() error {
 	if min(o.samples, o.large, o.read, o.memory) < mib {
 		return errors.New("--samples, --large, --read and --memory must be at least 1MiB")
 	}
-	if o.selected("reclaim") && !o.selected("large") {
-		o.scenarios = append(slices.Clone(o.scenarios), "samples") // there must be something to delete
+	if o.selected("floor") || o.selected("reclaim") && !o.selected("large") {
+		o.scenarios = append(slices.Clone(o.scenarios), "samples") // these build on its results
 	}
 	return o.check()
 }
@@ -108,8 +109,12 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 	if o.selected("samples") || o.selected("large") {
 		o.withCluster(ctx, "default", o.nodeFlags, o.measureWrites)
 	}
+	if o.selected("floor") {
+		if err := o.measureFloor(ctx); err != nil {
+			return err
+		}
+	}
 	if o.selected("read") {
-		// Each node holds a replica of every chunk.
 		o.withCluster(ctx, "read", o.nodeFlags, o.measureRead, fmt.Sprintf("--memory=%d", 2*o.read+1<<30))
 	}
 	if o.selected("memory") {

@@ -44,7 +44,7 @@ type phaseUsage struct {
 func (o *loadBench) writePhase(c *loadCluster, name string, size byteSize, f func() error) (u phaseUsage, err error) {
 	if o.limit[size] == 0 {
 		o.logf("measuring the disk limit for %v", &size)
-		if o.limit[size], err = diskLimit(o.benchRun.dir, o.data, size); err != nil {
+		if o.limit[size], err = diskLimit(o.benchRun.dir, func(w io.Writer) error { return o.data.writeTo(w, size) }); err != nil {
 			return u, err
 		}
 	}
@@ -102,9 +102,22 @@ func settledWrites(pids []int, last uint64) (uint64, error) {
 	}
 }
 
-// diskLimit returns the time that one writer per node needs to append and sync size bytes each.
-func diskLimit(dir string, data randomData, size byteSize) (time.Duration, error) {
-	const syncEvery = 16 * mib
+// syncingFile syncs a file after every 16 MiB.
+type syncingFile struct {
+	f        *os.File
+	unsynced int
+}
+
+func (s *syncingFile) Write(p []byte) (int, error) {
+	n, err := s.f.Write(p)
+	if s.unsynced += n; err == nil && s.unsynced >= 16*mib {
+		s.unsynced, err = 0, s.f.Sync()
+	}
+	return n, err
+}
+
+// diskLimit returns the time needed to fill and sync one file per node concurrently.
+func diskLimit(dir string, fill func(io.Writer) error) (time.Duration, error) {
 	dir = filepath.Join(dir, "disk-limit")
 	if err := errors.Join(os.Mkdir(dir, 0o700), syncDisk(dir)); err != nil {
 		return 0, err
@@ -118,10 +131,7 @@ func diskLimit(dir string, data randomData, size byteSize) (time.Duration, error
 			if err != nil {
 				return err
 			}
-			for done := byteSize(0); done < size && err == nil; done += syncEvery {
-				err = errors.Join(data.writeTo(f, min(size-done, syncEvery)), f.Sync())
-			}
-			return errors.Join(err, f.Close())
+			return errors.Join(fill(&syncingFile{f: f}), f.Sync(), f.Close())
 		})
 	}
 	err := g.Wait()

@@ -195,7 +195,7 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 		// Every active group sends its own heartbeats. At one per tick, they outnumber the appends of
 		// a bulk load.
 		HeartbeatTicks: max(n.cfg.ElectionTicks/5, 1),
-		TickInterval: n.cfg.TickInterval, ElectionTicks: n.cfg.ElectionTicks, QuiesceTicks: max(n.cfg.QuiesceTicks, 0),
+		TickInterval:   n.cfg.TickInterval, ElectionTicks: n.cfg.ElectionTicks, QuiesceTicks: max(n.cfg.QuiesceTicks, 0),
 		MaxBacklogBytes: backlog, MaxInflightBytes: perGroup, MaxApplyingBytes: perGroup / 2,
 		MaxMessageBytes: min(perGroup, 1<<20),
 		CommitDelay:     commitDelay, AppendDelay: appendDelay,

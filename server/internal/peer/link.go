@@ -27,9 +27,9 @@ const (
 	maxBatchBytes = 32 << 10
 
 	messagesField = 3 // RaftBatch.messages
-	groupField = 1 // GroupMessage.group
+	groupField    = 1 // GroupMessage.group
 	messageField  = 2 // GroupMessage.message
-	quiesceField = 3 // GroupMessage.quiesce
+	quiesceField  = 3 // GroupMessage.quiesce
 )
 
 // link is the send queue for one node.

@@ -1,0 +1,68 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net"
+	"runtime"
+	"runtime/debug"
+
+	"github.com/zeebo/xxh3"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/kvd-io/kvd/internal/protoalias"
+)
+
+// measureFloor measures the work that any store must do to replicate the samples over gRPC: each
+// replica receives, hashes and writes every byte once. There is no Raft, index or in-memory copy.
+func (o *loadBench) measureFloor(ctx context.Context) error {
+	defer debug.SetGCPercent(debug.SetGCPercent(400)) // as in kvd
+	took, err := diskLimit(o.benchRun.dir, func(w io.Writer) error { return o.sendSamples(ctx, w) })
+	if err != nil {
+		return fmt.Errorf("floor: %w", err)
+	}
+	o.report.Notes = append(o.report.Notes, fmt.Sprintf("floor: gRPC, checksum and disk alone reach %.0f MiB/s, %.2f of the disk limit",
+		float64(o.samples)/mib/took.Seconds(), o.limit[o.samples].Seconds()/took.Seconds()))
+	return nil
+}
+
+// sendSamples passes the samples to w through a gRPC stream on the loopback interface.
+func (o *loadBench) sendSamples(ctx context.Context, w io.Writer) error {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		return err
+	}
+	send := func(_ any, s grpc.ServerStream) (err error) {
+		const size = (minSampleBytes + maxSampleBytes) / 2
+		rng := rand.New(rand.NewPCG(o.seed, 0))
+		for left := int(o.samples); left > 0 && err == nil; left -= size {
+			err = s.SendMsg(wrapperspb.Bytes(o.data.slice(rng, min(left, size))))
+		}
+		return err
+	}
+	srv := grpc.NewServer(grpc.UnknownServiceHandler(send), grpc.ForceServerCodecV2(protoalias.Codec), grpc.WriteBufferSize(256<<10))
+	defer srv.Stop()
+	go func() { _ = srv.Serve(l) }() // the stream reports a failure
+
+	cc, err := floorDial(l.Addr().String())
+	if err != nil {
+		return err
+	}
+	defer cc.Close()
+	s, err := cc.NewStream(ctx, &floorStream, floorMethod, grpc.ForceCodecV2(protoalias.Codec))
+	for err == nil {
+		var sample wrapperspb.BytesValue
+		if err = s.RecvMsg(&sample); err == nil {
+			runtime.KeepAlive(xxh3.Hash(sample.GetValue()))
+			_, err = w.Write(sample.GetValue())
+		}
+	}
+	if errors.Is(err, io.EOF) {
+		return nil
+	}
+	return err
+}
