@@ -39,7 +39,7 @@ type history struct {
 // Run samples the metrics until ctx is done. Samples are taken at multiples of Interval, so those of
 // different nodes line up.
 func (r *Recorder) Run(ctx context.Context, metrics prometheus.Gatherer) {
-	last := time.Now().Add(-Interval)
+	last := time.Now().Truncate(Interval)
 	for syncutil.Sleep(ctx, time.Until(time.Now().Truncate(Interval).Add(Interval))) {
 		families, _ := metrics.Gather() // on error, the result is partial but valid
 		now := time.Now()
