@@ -49,6 +49,40 @@ class TestFileSystem(Fixtures):
             raise ZeroDivisionError
         assert fs.cat(fs_path) == b"committed"
 
+    @pytest.mark.parametrize(
+        ("source", "target", "options", "want"),
+        [
+            ("d/a", "b", {}, ["b", "d/s/b"]),
+            ("d/a", "d/a", {}, ["d/a", "d/s/b"]),
+            ("d/a", "d/", {}, ["d/a", "d/s/b"]),
+            ("d/*", "e/", {}, ["d/s/b", "e/a"]),
+            ("d", "e", {"recursive": True}, ["e/a", "e/s/b"]),
+            ("d", "d/old", {"recursive": True}, ["d/old/a", "d/old/s/b"]),
+            ("d/*", "e/", {"recursive": True, "maxdepth": 1}, ["d/s/b", "e/a"]),
+        ],
+    )
+    def test_move(self, fs, fs_path, source, target, options, want):
+        fs.pipe({f"{fs_path}/d/a": b"a", f"{fs_path}/d/s/b": b"b"})
+        fs.mv(f"kvd://{fs_path}/{source}", f"{fs_path}/{target}", **options)
+        assert fs.find(fs_path) == [f"{fs_path}/{name}" for name in want]
+
+    def test_move_in_failed_transaction(self, fs, fs_path):
+        fs.pipe(f"{fs_path}/a", b"a")
+        with pytest.raises(IsADirectoryError), fs.transaction:
+            fs.mv(f"{fs_path}/a", f"{fs_path}/b")
+            fs.mv(fs_path, f"{fs_path}-new")
+        assert fs.cat(f"{fs_path}/b") == b"a"
+
+    @pytest.mark.parametrize("codec", ["gzip", "bz2", "zip"])
+    @pytest.mark.parametrize(("mode", "value"), [("b", b"value"), ("t", "value")])
+    def test_compression(self, fs, fs_path, codec, mode, value):
+        with fs.open(fs_path, "w" + mode, compression=codec) as file:
+            file.write(value)
+        with pytest.raises(ZeroDivisionError), fs.open(fs_path, "wb", compression="gzip"):
+            raise ZeroDivisionError
+        with fs.open(fs_path, "r" + mode, compression=codec) as file:
+            assert file.read() == value
+
     @pytest.mark.parametrize("path", ["default/missing", "missing/key"])
     def test_missing(self, fs, path):
         for call in fs.open, fs.info, fs.ls, fs.cat_file, fs.rm:

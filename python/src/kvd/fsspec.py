@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from fsspec import AbstractFileSystem
+from fsspec.compression import compr
+from fsspec.core import get_compression
 
 from ._client import Client
 from ._errors import ConflictError, InvalidError, NotFoundError, UnknownNamespaceError
@@ -114,6 +116,20 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 found[name] = _directory(name)
         return dict(sorted(found.items())) if detail else sorted(found)
 
+    def open(
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: Any = None,
+        compression: str | None = None,
+        **options: Any,
+    ) -> Any:
+        codec = get_compression(self._strip_protocol(path), compression)
+        if codec and mode in ("wb", "xb", "ab"):
+            return _CompressedFile(super().open(path, mode, **options), codec)
+        return super().open(path, mode, block_size, cache_options, codec, **options)
+
     def _open(
         self, path: str, mode: str = "rb", autocommit: bool = True, **_: Any
     ) -> Reader | Writer:
@@ -145,10 +161,30 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         with self.open(path, "xb" if mode == "create" else "wb") as file:
             file.write(value)
 
-    def cp_file(self, path1: str, path2: str, **_: Any) -> None:
-        if not self.isdir(path1):
-            with self.open(path1) as source, self.open(path2, "wb") as target:
-                shutil.copyfileobj(source, target, _COPY_BLOCK)
+    def cp_file(
+        self, path1: str, path2: str, *, _moved: dict[str, str] | None = None, **_: Any
+    ) -> None:
+        if self.isdir(path1):
+            return
+        # A transaction cannot undo the deletions of a move, so it must not undo the copies.
+        autocommit = _moved is not None or not self._intrans
+        with self.open(path1) as source, self.open(path2, "wb", autocommit=autocommit) as target:
+            shutil.copyfileobj(source, target, _COPY_BLOCK)
+        if _moved is not None:
+            _moved[self._strip_protocol(path1)] = self._strip_protocol(path2)
+
+    def mv(
+        self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any
+    ) -> None:
+        """Copy files and delete the originals."""
+        # The base class deletes whatever matches path1 afterward, which can include the copies.
+        if path1 == path2:
+            return
+        moved: dict[str, str] = {}
+        self.copy(path1, path2, recursive, maxdepth, on_error="raise", _moved=moved)
+        if not moved and not recursive and isinstance(path1, str):
+            raise IsADirectoryError(errno.EISDIR, "moving a directory needs recursive=True", path1)
+        self._delete(sorted(moved.keys() - moved.values()))
 
     def rm_file(self, path: str) -> None:
         with self._resolve(path) as (client, key):
@@ -161,6 +197,9 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         paths = self.expand_path(path, recursive=recursive, maxdepth=maxdepth)
         if len(paths) == 1 and not recursive:
             return self.rm_file(paths[0])
+        self._delete(paths)
+
+    def _delete(self, paths: list[str]) -> None:
         parts = (name.partition("/") for name in paths)
         for namespace, group in itertools.groupby(parts, lambda part: part[0]):
             with self._resolve(namespace) as (client, _):
@@ -189,6 +228,38 @@ class _File(Writer):
 
     def discard(self) -> None:
         self.abort()
+
+
+class _CompressedFile(io.BufferedIOBase):
+    """A compressor that commits its file when it is closed. Most codecs leave the file open."""
+
+    def __init__(self, file: _File, codec: str) -> None:
+        self._file, self._stream = file, compr[codec](file, mode="w")
+
+    def writable(self) -> bool:
+        return True
+
+    def tell(self) -> int:
+        return int(self._stream.tell())
+
+    def write(self, data: Any, /) -> int:
+        return int(self._stream.write(data))
+
+    def close(self) -> None:
+        super().close()
+        with self._file:
+            self._stream.close()
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is None:
+            self.close()
+        else:
+            self._file.abort()
+            with contextlib.suppress(Exception):  # the codec cannot write its trailer
+                self.close()
+
+    def __del__(self) -> None:
+        pass  # the base class would commit incomplete data
 
 
 def _append(client: Client, key: str, autocommit: bool) -> _File:
