@@ -194,3 +194,10 @@ def test_closed(client):
     client.close()
     with pytest.raises(kvd.InvalidError):
         client.get("k")
+
+
+def test_arrays_of_pointers_are_rejected(client, key):
+    client.put(key, np.zeros(2, [("O", "i4")]))
+    for dtype in object, [("id", "i8"), ("name", object)]:
+        with pytest.raises(TypeError):
+            client.put(key, np.zeros(2, dtype))

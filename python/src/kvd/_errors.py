@@ -22,7 +22,10 @@ class ConflictError(Error):
 
 
 class ChangedError(Error):
-    """The version being read was replaced or deleted. Open or list the key again."""
+    """The version being read was replaced or deleted.
+
+    Open the key again. For a dataset in a cache namespace, run `kvctl refresh` and create it again.
+    """
 
 
 class UnavailableError(Error, ConnectionError):

@@ -32,7 +32,7 @@ class Info:
     size: int
     """The length of the value in bytes."""
     version: int
-    """Increases with each write to the key."""
+    """Increases with each write to the key. Listings of a cache namespace may report 0."""
     expires: datetime | None
     is_prefix: bool
     """Whether `key` is a common prefix in a listing with a delimiter."""
@@ -92,7 +92,7 @@ def encode_value(value: Buffer) -> memoryview:
         view = memoryview(value)
     except TypeError:
         raise TypeError(f"value must be a bytes-like object, not {type(value).__name__}") from None
-    if view.format == "O":
+    if "O" in "".join(view.format.split(":")[::2]):  # colons enclose field names
         raise TypeError("value must not be an array of Python objects")
     return view.cast("B") if view.c_contiguous and view.nbytes else memoryview(view.tobytes())
 

@@ -65,7 +65,11 @@ class _Samples(Generic[T]):
         data = view if self._views else view.tobytes()
         if self._transform is None:
             return cast(T, data)
-        return self._transform(decode_key(pinned_key(record)), data)
+        key = decode_key(pinned_key(record))
+        try:
+            return self._transform(key, data)
+        except StopIteration as error:  # it would silently end the batch
+            raise RuntimeError(f"transform raised StopIteration for key {key!r}") from error
 
 
 class Dataset(torch.utils.data.Dataset[T]):

@@ -118,3 +118,10 @@ def test_agent_killed_in_mid_epoch(client, key, data):
 def test_worker_errors_keep_their_type(client):
     with pytest.raises(kvd.NotFoundError):
         list(DataLoader(kvd.torch.Dataset(client, ["missing"]), num_workers=1))
+
+
+@pytest.mark.parametrize("kind", [kvd.torch.Dataset, kvd.torch.IterableDataset])
+def test_stop_iteration_in_transform_is_an_error(client, key, data, kind):
+    dataset = kind(client, key, lambda *_: next(iter(())))
+    with pytest.raises(RuntimeError, match=key):
+        list(DataLoader(dataset, 8, collate_fn=list))
