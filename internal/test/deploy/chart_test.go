@@ -41,6 +41,10 @@ func TestChartRejectsBadValues(t *testing.T) {
 		_, err := try("helm", "template", "kvd", chart, valid, "--set", values)
 		assert.ErrorContains(t, err, setting, values)
 	}
+	for _, name := range []string{"my.kvd", "1kvd", strings.Repeat("a", 53)} {
+		_, err := try("helm", "template", name, chart, valid)
+		assert.ErrorContains(t, err, "release name", name)
+	}
 }
 
 func TestChartOnKubernetes(t *testing.T) {

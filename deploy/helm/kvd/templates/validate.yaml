@@ -1,6 +1,10 @@
 {{- /* Rejects values that match the schema but cannot work. This file renders nothing. */}}
 {{- with .Values }}
 
+{{- /* The name is used for the service and, with an 11-character suffix, in a pod label. */}}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $.Release.Name) }}
+  {{- fail "the release name must start with a letter and have at most 52 letters, digits and hyphens" }}
+{{- end }}
 {{- if not .image }}
   {{- fail "image is required: build deploy/Dockerfile, push it, and pass --set image=REGISTRY/kvd:TAG" }}
 {{- end }}
