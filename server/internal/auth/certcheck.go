@@ -40,7 +40,8 @@ func (m *tlsMaterial) checkHost(host string) error {
 		names = append(names, ip.String())
 	}
 	return fmt.Errorf("%w: it covers [%s] but not the advertised host %s; "+
-		"change --advertise or add the host with kvctl cert node --renew", errUnusableCert, strings.Join(names, ", "), host)
+		"change --advertise or run kvctl cert node --renew with all hosts",
+		errUnusableCert, strings.Join(names, ", "), host)
 }
 
 // checkChain rejects a certificate that the peer CA does not vouch for.

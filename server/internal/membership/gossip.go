@@ -75,12 +75,12 @@ func (g *Gossip) Prepare(ctx context.Context, peerSecret string) error {
 	g.peerSecret = peerSecret
 	tcp, err := net.Listen("tcp", g.cfg.Listen)
 	if err != nil {
-		return fmt.Errorf("--gossip-listen: %w", err)
+		return fmt.Errorf("--gossip-listen: %w; use a free port on an address of this host", err)
 	}
 	defer func() { _ = tcp.Close() }()
 	udp, err := net.ListenPacket("udp", g.cfg.Listen)
 	if err != nil {
-		return fmt.Errorf("--gossip-listen: %w", err)
+		return fmt.Errorf("--gossip-listen: %w; use a free port on an address of this host", err)
 	}
 	defer func() { _ = udp.Close() }()
 	bound := tcp.Addr().(*net.TCPAddr)
