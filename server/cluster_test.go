@@ -432,7 +432,7 @@ func TestThreeNodes(t *testing.T) {
 			_, err := c.put(fmt.Sprintf("key-%d", i), string(big[:i*5000]), nil)
 			require.NoError(t, err)
 		}
-		// Every replica publishes the same version.
+		// Every replica that keeps a value in memory publishes the same version.
 		for i := range 50 {
 			key := []byte(fmt.Sprintf("key-%d", i))
 			g, err := c.get(string(key))
@@ -445,8 +445,10 @@ func TestThreeNodes(t *testing.T) {
 				require.NoError(t, sh.WaitApplied(ctx, g.GetApplied()))
 				cancel()
 				loc, resident := sh.Space(1).Lookup(key)
-				require.True(t, resident)
-				require.Equal(t, g.GetVersion(), loc.Version)
+				require.Equal(t, sh.KeepsInMemory(len(g.GetValue())), resident)
+				if resident {
+					require.Equal(t, g.GetVersion(), loc.Version)
+				}
 				require.GreaterOrEqual(t, sh.Record.Load().Applied, g.GetApplied()) // an election adds an entry
 			}
 		}

@@ -202,7 +202,7 @@ func TestJoinRequiresPeerCredentials(t *testing.T) {
 			valid   Config
 			invalid []Config
 		}{
-			{cert(nodeCA, "127.0.0.1"), []Config{cert(otherCA, "127.0.0.1"), cert(nodeCA, "client.example"), {}}},
+			{cert(nodeCA, "127.0.0.1"), []Config{cert(otherCA, "127.0.0.1"), {}}},
 			{secret(peerSecret), []Config{secret(peerSecret + "x"), {}}},
 		} {
 			c := newTestCluster(t, testConfigs(t, 1, 1))
@@ -214,6 +214,8 @@ func TestJoinRequiresPeerCredentials(t *testing.T) {
 			for _, with := range tc.invalid {
 				require.ErrorIs(t, start(c.grow(c.nodes[0].Address()), with), ErrRefused)
 			}
+			// A certificate for another host is rejected before the node contacts the cluster.
+			require.ErrorIs(t, start(c.grow(c.nodes[0].Address()), cert(nodeCA, "client.example")), ErrConfig)
 			require.NoError(t, start(c.grow(c.nodes[0].Address()), tc.valid))
 			require.Len(t, c.nodes[0].registry.Nodes(), 2, "rejected nodes get no ID")
 		}

@@ -70,6 +70,8 @@ func startLagging(t *testing.T, mib int, change ...func(*Config)) *laggingCluste
 	c.stopNode(c.follower)
 	_, err = c.leaderKV().Delete(t.Context(), &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("deleted")})
 	require.NoError(t, err)
+	_, err = c.put("small", "value", nil)
+	require.NoError(t, err)
 	random, value := rand.NewChaCha8([32]byte{1}), make([]byte, 64<<10)
 	for i := range 16 * mib {
 		_, _ = random.Read(value)
@@ -140,9 +142,9 @@ func TestSnapshotCatchUp(t *testing.T) {
 		r := c.replica(c.follower)
 		_, resident := r.Space(1).Lookup([]byte("deleted"))
 		require.False(t, resident)
-		for i := range 16 {
-			requireResident(t, r, fmt.Sprint("key-", i))
-		}
+		requireResident(t, r, "small")
+		_, resident = r.Space(1).Lookup([]byte("key-0"))
+		require.False(t, resident, "a follower keeps no bulk values in memory")
 		require.NotNil(t, c.nodes[c.follower].topology.Route(1, 1).GetLocal().GetTable())
 
 		// An empty replica drops a snapshot that predates the leader's term, so a newly elected
