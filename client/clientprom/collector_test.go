@@ -24,6 +24,7 @@ func TestCollector(t *testing.T) {
 				Retries: map[string]uint64{"torn": 13, "slow": 14}, Fallbacks: map[string]uint64{"no_transport": 15},
 				TransportFallbacks: []client.TransportFallback{{Transport: "verbs", Reason: "revoked", Count: 21}},
 				Writes:             16, WriteRetries: 17, UnknownOutcomes: 18, TopologyUpdates: 23,
+				Chunks: client.ChunkStats{OneSided: 24, Memory: 25, Disk: 26, Origin: 27},
 				Peers: []client.PeerStats{
 					{NodeID: 1, Address: "a:1", Transport: "shm", Reason: "any text", Connected: true, Sessions: 19, Connections: 22},
 					{NodeID: 2, Address: "b:2", Transport: "grpc", Sessions: 20},
@@ -50,6 +51,7 @@ func TestCollector(t *testing.T) {
 			"confirmations_total": 8, "confirmed_total": 9, "cache_hits_total": 10, "cache_misses_total": 11, "hedges_total": 12,
 			"retries_total torn": 13, "retries_total slow": 14, "fallbacks_total no_transport": 15, "transport_fallbacks_total revoked verbs": 21,
 			"writes_total": 16, "write_retries_total": 17, "unknown_outcomes_total": 18, "topology_updates_total": 23,
+			"chunk_reads_total one_sided": 24, "chunk_reads_total memory": 25, "chunk_reads_total disk": 26, "chunk_reads_total origin": 27,
 			"peer_connected 1": 1, "peer_connected 2": 0, "peer_connected 3": 0,
 			"peer_sessions_total 1": 19, "peer_sessions_total 2": 20, "peer_sessions_total 3": 0,
 			"peer_connections_total 1": 22, "peer_connections_total 2": 0, "peer_connections_total 3": 0,

@@ -74,7 +74,8 @@ func TestEveryDurationHasLimits(t *testing.T) {
 		seen++
 		d, err := time.ParseDuration(f.DefValue)
 		require.NoError(t, err)
-		require.True(t, d >= limits.min && d <= limits.max || strings.HasPrefix(f.Name, cliflags.RDMAPrefix) && d == 0, f.Name)
+		optional := strings.HasPrefix(f.Name, cliflags.RDMAPrefix) || f.Name == "bootstrap-timeout"
+		require.True(t, d >= limits.min && d <= limits.max || optional && d == 0, f.Name)
 	})
 	require.Len(t, durationLimits, seen)
 }
