@@ -82,6 +82,9 @@ func (c *certSettings) issue(cmd *cobra.Command, name string, hosts []string) er
 	case statErr == nil && !c.renew:
 		return usagef("%s already exists; choose another name, or pass --renew to replace it", out)
 	}
+	if _, err := os.Stat(filepath.Join(out, pki.RootTokenFile)); err == nil && len(hosts) == 0 {
+		return usagef("%s holds a node's credentials; choose another name for the client", out)
+	}
 	files := map[string][]byte{} // by path
 	ca, err := c.loadCA(files, len(hosts) > 0 && !c.renew)
 	if err != nil {

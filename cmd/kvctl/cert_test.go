@@ -33,6 +33,7 @@ func TestCert(t *testing.T) {
 	roots.AppendCertsFromPEM(read("ca.crt"))
 	require.Equal(t, exitUsage, exitCode(run("node other.example")))
 	require.NoError(t, run("node *.kvd.example ::1 --renew"))
+	require.Equal(t, exitUsage, exitCode(run("client node --renew")))
 	require.NoError(t, run("client a.kvd.example"))
 	require.Equal(t, token, read("node/root.token"))
 	require.NoFileExists(t, "certs/a.kvd.example/root.token")
