@@ -96,7 +96,10 @@ func TestFullDiskRejectsReplica(t *testing.T) {
 // Pending moves to a node low on disk must not block the draining of another node.
 func TestFullDiskDoesNotBlockDrain(t *testing.T) {
 	virtual(t, func(t *testing.T) {
-		c := startAlone(t, 8)
+		c := newTestCluster(t, testConfigs(t, 1, 8))
+		c.cfgs[0].Replication = 1 // so that one node with free space can take all shards
+		require.NoError(t, c.start(0))
+		c.metaLeader()
 		_, err := c.put("key", "value", nil)
 		require.NoError(t, err)
 		full := c.grow(c.nodes[0].Address())
