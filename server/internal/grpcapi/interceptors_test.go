@@ -31,6 +31,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -67,8 +68,8 @@ func newFixture(t *testing.T, mode auth.Mode) *fixture {
 		},
 		Limiter:  admission.NewLimiter(admission.DefaultLimits),
 		Members:  membership.New(membership.Config{Life: life, Clock: clock.System, Logger: log}),
-		Sessions: &session.Manager{},
-		Life:     life, Clock: clock.System, Logger: log, Metrics: f.metrics,
+		Sessions: &session.Manager{}, Cache: &cache.Service{}, Integrity: kvdv1.UnimplementedIntegrityServer{},
+		Life: life, Clock: clock.System, Logger: log, Metrics: f.metrics,
 	})
 	f.unauthenticated = connlimit.NewSet(fixtureSlots)
 	f.Serve(l)
