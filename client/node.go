@@ -42,6 +42,8 @@ const (
 	// reopenDenied is the minimum delay after an authentication failure, which persists until the
 	// token is replaced.
 	reopenDenied = 2 * time.Second
+	// maxOpenDoublings limits how often the timeout for opening a session is doubled.
+	maxOpenDoublings = 3
 	// transportLogInterval rate-limits log messages about the same transport choice.
 	transportLogInterval = 10 * time.Minute
 )
@@ -69,11 +71,17 @@ func (n *node) remote() (*conn.Remote, error) { return n.c.pool.Get(n.addr()) }
 func (n *node) run(lifetime context.Context, first *session) {
 	defer n.markTried() // in case the node is removed before the first attempt
 	pause := n.c.cfg.newBackoff(n.id, reopenMin, reopenMax, 0.5)
+	timeouts := 0
 	for s := first; lifetime.Err() == nil; s = nil {
 		var err error
 		if s == nil {
-			if s, err = n.open(lifetime); err == nil {
+			// When many clients start at once, attempts that time out only add to the load.
+			timeout, began := n.c.rpcTimeout(min(timeouts, maxOpenDoublings)), time.Now()
+			if s, err = n.open(lifetime, timeout); err == nil {
+				timeouts = 0
 				n.publish(s, nil)
+			} else if time.Since(began) >= timeout {
+				timeouts++
 			}
 		}
 		n.markTried()
@@ -322,9 +330,9 @@ func (c *Client) grpcOnlyLevel() slog.Level {
 
 // open opens a session at the node's address or, failing that, at an unused endpoint. Clients may
 // reach a node at a different address than its peers do.
-func (n *node) open(lifetime context.Context) (*session, error) {
+func (n *node) open(lifetime context.Context, timeout time.Duration) (*session, error) {
 	addr := n.addr()
-	s, err := n.c.openSession(lifetime, lifetime, addr, n.id, n.c.cfg.ConnectTimeout)
+	s, err := n.c.openSession(lifetime, lifetime, addr, n.id, timeout)
 	if err == nil {
 		return s, nil
 	}
