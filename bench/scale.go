@@ -31,8 +31,8 @@ func scaleKey(i int) []byte { return fmt.Appendf(nil, "%04d", i) }
 // scale measures what many client processes cost a cluster. docs/guides/sizing.md is based on it.
 type scale struct {
 	nodeFlags
-	nodes, shards, clients int
-	reader                 scaleReader
+	nodes, shards, clients, wave int
+	reader                       scaleReader
 }
 
 func newScale() *cobra.Command {
@@ -40,8 +40,8 @@ func newScale() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "scale",
 		Short: "Measure the memory, connections and CPU that many client processes need",
-		Long: `Starts a local cluster with a warm cache namespace and lets all client processes connect at the
-same moment. Measures the nodes without clients, with idle clients, and while each client reads
+		Long: `Starts a local cluster with a warm cache namespace and connects the client processes in
+waves. Measures the nodes without clients, with idle clients, and while each client reads
 110 KiB samples. The defaults need about 16 GiB of memory.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return o.run(cmd) },
@@ -50,6 +50,7 @@ same moment. Measures the nodes without clients, with idle clients, and while ea
 	fs.IntVar(&o.nodes, "nodes", 16, "number of nodes")
 	fs.IntVar(&o.shards, "shards", 128, "number of shards")
 	fs.IntVar(&o.clients, "clients", 1000, "number of client processes")
+	fs.IntVar(&o.wave, "wave", 8, "number of clients that connect at the same moment")
 	fs.StringVar(&o.reader.Transport, "transport", "tcp", "read transport: shm, verbs or tcp")
 	fs.DurationVar(&o.reader.Interval, "interval", 2*time.Second, "time between a client's reads")
 	fs.DurationVar(&o.reader.Duration, "duration", 10*time.Second, "duration of each measurement")
@@ -58,15 +59,15 @@ same moment. Measures the nodes without clients, with idle clients, and while ea
 }
 
 func (o *scale) run(cmd *cobra.Command) error {
-	if min(o.nodes, o.shards, o.clients) < 1 || min(o.reader.Interval, o.reader.Duration) <= 0 {
-		return errors.New("--nodes, --shards, --clients, --interval and --duration must be positive")
+	if min(o.nodes, o.shards, o.clients, o.wave) < 1 || min(o.reader.Interval, o.reader.Duration) <= 0 {
+		return errors.New("--nodes, --shards, --clients, --wave, --interval and --duration must be positive")
 	}
 	if err := o.check(); err != nil {
 		return err
 	}
 	settings := map[string]string{
 		"nodes": fmt.Sprint(o.nodes), "shards": fmt.Sprint(o.shards), "clients": fmt.Sprint(o.clients),
-		"transport": o.reader.Transport, "read interval": o.reader.Interval.String(),
+		"wave": fmt.Sprint(o.wave), "transport": o.reader.Transport, "read interval": o.reader.Interval.String(),
 	}
 	return o.nodeFlags.run(cmd, settings, func(ctx context.Context, r *benchRun) (err error) {
 		origin := filepath.Join(r.dir, "origin")
@@ -127,7 +128,7 @@ func (o *scale) measure(ctx context.Context, r *benchRun, c *devcluster.Cluster)
 	}{
 		{"starting processes", func() error { return readers.start(ctx, o.clients, o.reader) }},
 		{"no clients", wait},
-		{"connecting", func() error { return readers.step(&dialed, &connected) }},
+		{"connecting", func() error { return readers.connect(o.wave, &dialed, &connected) }},
 		{"idle clients", wait},
 		{"reading", func() error { return readers.step(&read) }},
 	} {
@@ -135,7 +136,9 @@ func (o *scale) measure(ctx context.Context, r *benchRun, c *devcluster.Cluster)
 		if err := r.report.scalePhase(ctx, phase.name, c, &readers, phase.run); err != nil {
 			return fmt.Errorf("%s: %w", phase.name, err)
 		}
+		r.logf("%d clients, %d connected: %.4v", len(readers), len(connected.Millis), r.report.Rows[len(r.report.Rows)-1][1:])
 	}
+	r.report.Bounds = append(r.report.Bounds, atLeast("connected", float64(len(connected.Millis)), float64(o.clients), "clients"))
 	r.report.scaleStep("dials", dialed)
 	r.report.scaleStep("connections to all nodes", connected)
 	r.report.scaleStep("reads", read)

@@ -20,7 +20,7 @@ import (
 // The client processes of the scale benchmark advance in lockstep. Each waits for a byte on standard
 // input, runs its next step and prints the results as JSON.
 
-// connectAllTimeout is how long a client may take to connect to every node.
+// connectAllTimeout is how long the clients may take to connect to every node.
 const connectAllTimeout = 90 * time.Second
 
 type scaleReader struct {
@@ -59,7 +59,8 @@ func (g *readerGroup) start(ctx context.Context, n int, cfg scaleReader) error {
 		return err
 	}
 	for range n {
-		cmd := exec.CommandContext(ctx, "/proc/self/exe", "scale-reader", string(arg))
+		// Real nodes do not compete with a thousand processes for their CPUs.
+		cmd := exec.CommandContext(ctx, "nice", "-n", "19", fmt.Sprintf("/proc/%d/exe", os.Getpid()), "scale-reader", string(arg))
 		cmd.Stderr = os.Stderr
 		in, err := cmd.StdinPipe()
 		if err != nil {
@@ -94,6 +95,34 @@ func (g *readerGroup) step(totals ...*stepResult) error {
 		}
 	}
 	return nil
+}
+
+// connect connects the clients in waves. If the machine runs out of time or memory, it drops the
+// remaining ones so that the others can still be measured.
+func (g *readerGroup) connect(size int, dialed, connected *stepResult) error {
+	start, done := time.Now(), 0
+	for wave := range slices.Chunk(*g, size) {
+		if time.Since(start) > connectAllTimeout || lowOnMemory() {
+			break
+		}
+		if err := wave.step(dialed, connected); err != nil {
+			return err
+		}
+		done += len(wave)
+	}
+	rest := (*g)[done:]
+	rest.kill()
+	*g = (*g)[:done]
+	return nil
+}
+
+func lowOnMemory() bool {
+	const reserveKiB = 3 << 20
+	info, _ := os.ReadFile("/proc/meminfo")
+	_, field, _ := bytes.Cut(info, []byte("MemAvailable:"))
+	var kib int
+	_, err := fmt.Sscan(string(field), &kib)
+	return err == nil && kib < reserveKiB
 }
 
 func (g *readerGroup) pids() (pids []int) {
@@ -160,13 +189,13 @@ func (cfg scaleReader) run(ctx context.Context) {
 func (cfg scaleReader) awaitNodes(ctx context.Context, c *client.Client) error {
 	ctx, cancel := context.WithTimeout(ctx, connectAllTimeout)
 	defer cancel()
-	for {
+	for start := time.Now(); ; {
 		peers := c.Stats().Peers
 		i := slices.IndexFunc(peers, func(p client.PeerStats) bool { return !p.Connected || p.Transport != cfg.Transport })
 		if i < 0 {
 			return nil
 		}
-		if err := sleepFor(ctx, time.Second); err != nil {
+		if err := sleepFor(ctx, 10*time.Millisecond+time.Since(start)/8); err != nil {
 			return fmt.Errorf("connect to node %d: %s: %w", peers[i].NodeID, peers[i].Reason, err)
 		}
 	}
