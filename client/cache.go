@@ -141,7 +141,8 @@ func (c *Client) readObjects(ctx context.Context, results []Result, bufs []*Buff
 	c.fetchChunks(ctx, kvdv1.FetchRequest_MODE_READ, reads)
 	for i := range reads {
 		if r := &reads[i]; r.err != nil {
-			results[r.item] = Result{Err: r.err}
+			pack.cancel(&results[r.item]) // a retry needs the space
+			results[r.item].Err = r.err
 		}
 	}
 }
