@@ -1,6 +1,7 @@
 """The stores that bench.py compares. Creating one starts its server and loads the data."""
 
 import functools
+import json
 import os
 import socket
 import subprocess
@@ -139,12 +140,15 @@ class S3(Store):
     start_method = "spawn"  # s3fs does not survive a fork
 
     def __init__(self, env):
-        host = unused_host()
+        host, credentials = unused_host(), {"accessKey": "bench", "secretKey": "bench"}
+        user = {"name": "bench", "credentials": [credentials], "actions": ["Admin"]}
+        (env.directory / "s3.json").write_text(json.dumps({"identities": [user]}))
         env.serve(
             conda_program("weed", "seaweedfs"),
-            f"server -s3 -dir=. -ip={host} -ip.bind={host} -volume.max=32",
+            f"server -s3 -dir=. -ip={host} -ip.bind={host} -volume.max=32 -s3.config=s3.json "
+            "-master.peers=none -master.telemetry=false",
         )
-        self.fs = s3fs.S3FileSystem(anon=True, endpoint_url=f"http://{host}:8333")
+        self.fs = s3fs.S3FileSystem(key="bench", secret="bench", endpoint_url=f"http://{host}:8333")
         eventually(lambda: self.fs.call_s3("create_bucket", Bucket="bench"), ignore=Exception)
         self.fs.pipe({f"bench/{key}": value for key, value in env.data.items()}, batch_size=16)
 
