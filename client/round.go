@@ -2,12 +2,20 @@ package client
 
 import (
 	"context"
+	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/kvd-io/kvd/client/internal/loccache"
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A round adds a goroutine for every bytesPerCopier that it copies from shared memory.
+const (
+	bytesPerCopier = 2 << 20
+	maxCopiers     = 4
 )
 
 // A round makes one attempt to read a set of keys. Each step posts one chain per node:
@@ -315,18 +323,14 @@ func (r *round) readHeaders() {
 // readObjects queues the object READs, which confirm then posts.
 func (r *round) readObjects() {
 	var reads uint64
-	scratch := 0
+	scratch, local := 0, 0
 	for i := range r.items {
 		it := &r.items[i]
 		switch n := it.sh.node; {
+		case it.state == itemSized && n.s.sync:
+			local += it.size
 		case it.state == itemSized:
-			value := r.results[it.index].Value.Data
-			n.addInto(layout.Place{Region: it.at.Region, Offset: it.at.Offset + uint64(len(it.raw))}, value, r.pack != nil)
-			if n.s.sync { // verify the value while it is in the CPU's cache
-				if n.post(); n.wait(r.ctx, 0) {
-					r.verify(it)
-				}
-			}
+			r.addValue(it, n.readChain)
 		case it.state != itemLocated:
 			continue
 		case it.sink != nil && it.sink.object(len(r.keys[it.index]), it.size) != nil:
@@ -341,6 +345,41 @@ func (r *round) readObjects() {
 		reads++
 	}
 	r.c.count.objectReads.Add(reads)
+	if local > 0 {
+		r.copyValues(min(1+local/bytesPerCopier, maxCopiers, runtime.GOMAXPROCS(0)))
+	}
+}
+
+func (r *round) addValue(it *roundItem, chain *readChain) {
+	at := layout.Place{Region: it.at.Region, Offset: it.at.Offset + uint64(len(it.raw))}
+	chain.addInto(at, r.results[it.index].Value.Data, r.pack != nil)
+}
+
+// copyValues reads the large values of synchronous connections, and verifies each while it is in the
+// CPU's cache. It uses several goroutines, because one core cannot saturate the memory bus.
+func (r *round) copyValues(copiers int) {
+	var next atomic.Int32
+	work := func() {
+		for i := int(next.Add(1)); i <= len(r.items); i = int(next.Add(1)) {
+			it := &r.items[i-1]
+			if it.state != itemSized || !it.sh.node.s.sync {
+				continue
+			}
+			chain := it.sh.node.s.newChain()
+			r.addValue(it, chain)
+			it.state = itemFailed
+			if chain.post(); chain.wait(r.ctx, 0) {
+				r.verify(it)
+			}
+			chain.release()
+		}
+	}
+	var wg sync.WaitGroup
+	for range copiers - 1 {
+		wg.Go(work)
+	}
+	work()
+	wg.Wait()
 }
 
 func (r *round) verify(it *roundItem) {
