@@ -16,6 +16,7 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"runtime"
 	"syscall"
 
 	"github.com/kvd-io/kvd/internal/agent"
@@ -87,6 +88,9 @@ func serve(name string) error {
 	listener.SetUnlinkOnClose(true)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+	// A connection that blocks in a system call keeps its scheduler slot until the runtime notices.
+	// Spare slots keep that from stalling the others on a small machine.
+	runtime.GOMAXPROCS(max(8, runtime.GOMAXPROCS(0)))
 	agent.Serve(ctx, listener)
 	return nil
 }

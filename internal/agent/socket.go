@@ -15,7 +15,7 @@ import (
 
 // spinTime is how long Read polls before it blocks. Waking a blocked thread takes several times as
 // long as a get from shared memory.
-const spinTime = 30 * time.Microsecond
+const spinTime = 60 * time.Microsecond
 
 // socket is a connection that uses blocking system calls. Go's network poller would wake a thread
 // for each request even while Read is polling.

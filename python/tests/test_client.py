@@ -101,6 +101,18 @@ def test_batch_larger_than_buffer(client, key, monkeypatch):
         assert list(map(bytes, read(data))) == list(data.values())
 
 
+def test_large_batch_is_one_sided(client, key):
+    data = {f"{key}/{i}": os.urandom(100_000) for i in range(64)}
+    client.put_many(data)
+
+    def read_over_shm():
+        before = client.stats().gets.get("shm", 0)
+        assert client.get_many(data) == list(data.values())
+        return client.stats().gets.get("shm", 0) - before == len(data)
+
+    eventually(read_over_shm)
+
+
 def test_list(client, key, monkeypatch):
     monkeypatch.setattr("kvd._client._LIST_PAGE", 2)
     client.put_many((key.encode() + name, name) for name in [b"a", b"b/1", b"b/2", b"c", b"\xfe"])

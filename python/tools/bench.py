@@ -115,8 +115,8 @@ def report(rates, names):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--stores", nargs="+", choices=stores.ALL, default=list(stores.ALL))
-    parser.add_argument("--samples", type=int, default=4096, help="number of values of each size")
-    parser.add_argument("--seconds", type=float, default=0.5, help="minimum duration of a round")
+    parser.add_argument("--samples", type=int, default=2048, help="number of values of each size")
+    parser.add_argument("--seconds", type=float, default=0.4, help="minimum duration of a round")
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     if args.samples < 256 or args.rounds < 1 or args.seconds <= 0:

@@ -152,6 +152,9 @@ class S3(Store):
         eventually(lambda: self.fs.call_s3("create_bucket", Bucket="bench"), ignore=Exception)
         self.fs.pipe({f"bench/{key}": value for key, value in env.data.items()}, batch_size=16)
 
+    def dataset(self, keys, transform, views):
+        return Dataset(self, keys[:256], transform)  # full epochs would dominate the run time
+
     def get(self, key):
         return self.fs.cat_file(f"bench/{key}")
 

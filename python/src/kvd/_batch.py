@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import itertools
-import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 from ._buffer import SharedBuffer
-from ._connection import COPY_SLOT, MAX_KEYS, Connection, Op, Pool
+from ._connection import COPY_SLOT, MAX_KEYS, SPAN, Connection, Op, Pool
 from ._errors import AgentError, NotFoundError, from_failure
 from ._files import Reader
 
@@ -19,7 +18,6 @@ RAISE: Any = object()
 """The `default` that makes a missing key an error."""
 
 MAX_BUFFER = 256 << 20
-_SPAN = struct.Struct("QQ")
 
 
 def batched(
@@ -54,7 +52,7 @@ class Fetcher:
 
     def fetch(self, keys: list[bytes]) -> list[Any]:
         values, failures = self._pool.run(self._exchange, keys)
-        return self._resolve(keys, values, failures) if failures else values
+        return self.resolve(keys, values, failures) if failures else values
 
     def fetch_all(self, keys: Iterable[bytes]) -> list[Any]:
         """Like `fetch`, for more keys than one request can hold."""
@@ -90,7 +88,7 @@ class Fetcher:
             return self.fetch(keys)
         finally:
             self._pool.release(connection)
-        return self._resolve(keys, values, failures) if failures else values
+        return self.resolve(keys, values, failures) if failures else values
 
     def _exchange(self, connection: Connection, keys: list[bytes]) -> tuple[list[Any], Any]:
         return self._receive(connection, *self._request(connection, keys))
@@ -104,14 +102,14 @@ class Fetcher:
         self, connection: Connection, slot: int, buffer: SharedBuffer
     ) -> tuple[list[Any], Any]:
         body, trailer = connection.receive()
-        spans = _SPAN.iter_unpack(body)
+        spans = SPAN.iter_unpack(body)
         memory = buffer.lease() if self._views and slot != COPY_SLOT else buffer.memory
         values: list[Any] = [memory[start:end] for start, end in spans]
         if self._views and slot == COPY_SLOT:
             values = [memoryview(bytearray(value)) for value in values]
         return values, trailer.get("failures")
 
-    def _resolve(self, keys: list[bytes], values: list[Any], failures: list[Any]) -> list[Any]:
+    def resolve(self, keys: list[bytes], values: list[Any], failures: list[Any]) -> list[Any]:
         """Replace the placeholders for failed keys in `values`, or raise the first error."""
         space = sum(map(len, values))
         overflow: dict[int, int] = {}  # value size by index

@@ -152,7 +152,11 @@ class Client:
         Raises:
             NotFoundError: The key does not exist and no `default` is given.
         """
-        return Fetcher(self._pool, self._level(consistency), default).fetch([encode_key(key)])[0]
+        pool, key, level = self._pool, encode_key(key), self._level(consistency)
+        value, failures = pool.run(Connection.get, key, level, pool.buffer_size)
+        if failures:
+            return Fetcher(pool, level, default).resolve([key], [value], failures)[0]
+        return value
 
     @overload
     def get_many(

@@ -35,8 +35,10 @@ COPY_SLOT = 3
 
 _ATTEMPTS = 3
 _MAX_IDLE = 32
-_SPIN_SECONDS = 40e-6
+_SPIN_SECONDS = 60e-6
 _HEADER = struct.Struct("II")
+SPAN = struct.Struct("QQ")
+_ONE_KEY = struct.Struct("BBHIII")
 _NO_SIGPIPE = int(socket.MSG_NOSIGNAL)
 _LOG_LEVELS = {"WARN": logging.WARNING, "ERROR": logging.ERROR}
 
@@ -90,6 +92,14 @@ class Connection:
         self.send(op, fields, args, level, slot)
         return self.receive()
 
+    def get(self, key: bytes, level: int, buffer_size: int) -> tuple[bytes, Any]:
+        """Return one value and the failures, without the overhead of a batch."""
+        slot, buffer = self.buffer(buffer_size)
+        self._write(_ONE_KEY.pack(Op.GET, level, slot, 2, 0, len(key)) + key)
+        body, trailer = self.receive()
+        start, end = SPAN.unpack(body)
+        return buffer.memory[start:end], trailer.get("failures")
+
     def mutate(self, op: int, fields: Fields = (), args: object = None) -> Response:
         """Like `call`, for a request that must not be repeated once it has been sent."""
         self.send(op, fields, args)
@@ -104,9 +114,12 @@ class Connection:
         fields = (b"" if args is None else json.dumps(args).encode(), *fields)
         count = len(fields)
         header = struct.pack(f"BBHI{count}I", op, level, slot, count, *map(len, fields))
+        self._write(b"".join((header, *fields)))
+
+    def _write(self, request: bytes) -> None:
         self.ready = False
         try:
-            self._socket.sendall(b"".join((header, *fields)), _NO_SIGPIPE)
+            self._socket.sendall(request, _NO_SIGPIPE)
         except ConnectionError as error:
             raise AgentError("the agent exited") from error
 

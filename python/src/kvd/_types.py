@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import operator
 import struct
 from collections.abc import Iterable, Iterator
@@ -9,6 +10,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any, Literal
 
+from ._connection import MAX_KEYS
 from ._errors import InvalidError
 
 if TYPE_CHECKING:
@@ -80,9 +82,12 @@ def decode_key(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 
 
-def encode_keys(keys: Iterable[Key]) -> Iterator[bytes]:
+def encode_keys(keys: Iterable[Key]) -> Iterable[bytes]:
     if isinstance(keys, str | bytes):
         raise TypeError("keys must be an iterable of keys, not a single key")
+    if isinstance(keys, list) and len(keys) <= MAX_KEYS:
+        with contextlib.suppress(TypeError, UnicodeError):
+            return list(map(str.encode, keys))  # avoids a Python call per key
     return map(encode_key, keys)
 
 
