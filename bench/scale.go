@@ -42,7 +42,7 @@ func newScale() *cobra.Command {
 		Short: "Measure the memory, connections and CPU that many client processes need",
 		Long: `Starts a local cluster with a warm cache namespace and connects the client processes in
 waves. Measures the nodes without clients, with idle clients, and while each client reads
-110 KiB samples. The defaults need about 16 GiB of memory.`,
+110 KiB samples. The defaults need about 12 GiB of memory and more than two cores.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return o.run(cmd) },
 	}
