@@ -21,7 +21,7 @@ import (
 // input, runs its next step and prints the results as JSON.
 
 // connectAllTimeout is how long the clients may take to connect to every node.
-const connectAllTimeout = 90 * time.Second
+const connectAllTimeout = 5 * time.Minute
 
 type scaleReader struct {
 	Endpoints          []string
