@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync/atomic"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -145,6 +146,7 @@ func (n *node) crash(keep bool) {
 		c.fabric.Kill(n.host())
 	}
 	b.cancel()
+	synctest.Wait() // canceled calls may still use the arena, which Close unmaps
 	if err := b.core.Close(); err != nil {
 		n.s.trace("closing node %d: %v", n.id, err)
 	}
