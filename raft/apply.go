@@ -299,7 +299,9 @@ func (g *Group) installSnapshot(w *logWork) {
 	}
 	if err != nil {
 		g.h.fail(g, fmt.Errorf("raft: group %d: install the snapshot at index %d: %w", g.id, meta.GetIndex(), err))
-		if g.removed.Load() { // the error is not fatal, and RemoveGroup must be unblocked
+		// The error is not fatal for a group that is being removed. Return w to the log writer,
+		// which RemoveGroup is waiting for.
+		if g.removed.Load() {
 			w.aborted = true
 			g.h.writer.queue(w)
 			g.h.writer.wakeUp(false)

@@ -8,9 +8,9 @@ import (
 	"go.etcd.io/raft/v3/tracker"
 )
 
-// smallAppendBytes is the size up to which appends and proposals are accepted despite a full
-// backlog, so that bulk data cannot hold up new leaders or configuration changes. The per-group
-// limits still apply to them.
+// smallAppendBytes is the size of the largest append or proposal that is accepted when the backlog
+// is full. The exception keeps bulk data from delaying a new leader's first entry or a
+// configuration change. The per-group limits still apply.
 const smallAppendBytes = 4 << 10
 
 // backlog counts the bytes of the entries that all groups have queued for processing, writing or

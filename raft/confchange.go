@@ -99,8 +99,9 @@ func (g *Group) leaveJointLocked() {
 	}
 }
 
-// noteJoinedLocked records the nodes added by the change at index. Their initial state includes
-// that change, so an acknowledgment below index must come from an earlier replica on the same node.
+// noteJoinedLocked records the nodes added by the change at index. A new replica starts from a
+// snapshot that includes the change. An acknowledgment of a lower index must therefore come from a
+// replica that the node has since deleted.
 func (g *Group) noteJoinedLocked(index uint64, next *config) {
 	if g.mu.core.leadTerm == 0 {
 		return

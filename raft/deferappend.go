@@ -161,8 +161,8 @@ func (g *Group) deferAppendLocked(m *raftpb.Message) bool {
 	g.h.commits.drop(to, g.id) // m carries the commit index, so no notification is needed
 	switch old := s.appends[to]; {
 	case old == nil || !continues(old, m):
-		// If m does not continue the deferred append, the core is resending from another index, so
-		// m replaces it.
+		// If m does not start where the deferred append ends, etcd/raft is resending from another
+		// index. In that case m replaces the deferred append.
 		if s.appends == nil {
 			s.appends = make(map[NodeID]*raftpb.Message)
 		}

@@ -37,9 +37,9 @@ type Group struct {
 	config   atomic.Pointer[config]
 	progress atomic.Pointer[[]FollowerProgress]
 
-	// quiesced is 0 while the group is awake. Otherwise it is 1 plus the value that liveness.boots
-	// had when the group last checked its peers. A higher liveness.boots then means that a peer has
-	// restarted since. The group quiesces and wakes under mu.
+	// quiesced is 0 while the group is awake. While the group is quiesced, it is 1 plus the number
+	// of peer starts (liveness.boots) seen when the group last checked its peers. Comparing that
+	// number with the current one reveals a peer's restart. The group quiesces and wakes under mu.
 	quiesced atomic.Uint64
 
 	trimIndex    atomic.Uint64 // see TrimLog
@@ -83,7 +83,7 @@ type coreState struct {
 	// These fields are for throttledStorage.
 	inReady       bool   // the core is building a Ready
 	heartbeatFrom uint64 // sender of the heartbeat response being stepped, or 0
-	loaded        int64  // part of backlog.loaded that no pass has taken over yet
+	loaded        int64  // bytes read from the log for followers; moved to pass.loaded
 }
 
 // role holds the leadership fields that must be read atomically.

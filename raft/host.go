@@ -232,9 +232,9 @@ func (h *Host) Step(msgs []GroupMessage) {
 			}
 		}
 		if g.enqueue(gm) && g != last {
-			// Try to acquire a group's turn (the right to process it) only after enqueuing its last
-			// message. Otherwise the goroutine that holds the turn could release it between two
-			// messages and miss the second.
+			// Schedule a group only after enqueuing all of its consecutive messages. Otherwise
+			// another goroutine could finish processing the group between two messages and miss the
+			// second.
 			if last != nil {
 				p.add(last)
 			}
@@ -304,7 +304,7 @@ func (h *Host) tick() {
 			if g.quiesced.Load() != 0 {
 				if !stepDown && !out.affect(g) {
 					if out.ticks%truncateEveryTicks == 0 {
-						g.considerTruncation() // a flush may have made more of the log obsolete
+						g.considerTruncation() // a flush of the state may allow further truncation
 					}
 					continue
 				}

@@ -120,8 +120,8 @@ type outages struct {
 }
 
 // affect reports whether the quiesced group g depends on a node that timed out or restarted. A
-// follower depends on its leader, and a leader on all followers. Unrelated restarts are marked as
-// seen so that they are not checked again.
+// follower depends on its leader, and a leader on all followers. If g is unaffected, affect updates
+// g.quiesced so that the same restarts are not checked again.
 func (o *outages) affect(g *Group) bool {
 	seen := g.quiesced.Load() - 1
 	if len(o.silent) == 0 && seen == o.boots {

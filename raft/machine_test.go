@@ -26,7 +26,7 @@ type machine struct {
 	mu      sync.Mutex
 	live    machineState
 	durable machineState
-	// The published control record.
+	// These fields stand in for the control record that clients read.
 	term, serving, configID uint64
 }
 

@@ -219,8 +219,8 @@ func (n *manualNode) checkSend(gm GroupMessage) {
 			n.m.violationf("node %d group %d sends %s but its disk ends at %d in term %d", n.id, gm.Group, describe(m), d.last(), d.hard.GetTerm())
 		}
 	case raftpb.MsgVoteResp:
-		// The vote need not be on disk if the same write stored a later term, because that also
-		// prevents a second vote in the message's term.
+		// A vote must be durable before it is sent, unless a later term is durable. A later term
+		// also prevents the node from voting twice in the message's term.
 		later := d.hard.GetTerm() > m.GetTerm()
 		if !m.GetReject() && !later && (d.hard.GetTerm() != m.GetTerm() || d.hard.GetVote() != m.GetTo()) {
 			n.m.violationf("node %d group %d sends %s but its disk has term %d vote %d", n.id, gm.Group, describe(m), d.hard.GetTerm(), d.hard.GetVote())

@@ -46,28 +46,29 @@ func (t *turn) release() bool {
 // turns until the messages are sent, which preserves each group's message order.
 type pass struct {
 	h      *Host
-	groups []*Group // groups whose turns this pass holds
+	groups []*Group // groups that this pass has the exclusive right to process
 	out    outbox
 	snaps  []GroupMessage
 	events []func()
-	loaded int64 // part of backlog.loaded to release once out is sent
+	loaded int64 // bytes to subtract from backlog.loaded once out is sent
 
 	wakeWriter bool
 	applies    []*Group // groups to schedule on the appliers
-	// urgent marks latency-critical messages, on which commit notifications are not piggybacked.
+	// urgent is set if the messages are latency-critical. Commit notifications are then not
+	// piggybacked on them.
 	urgent bool
 }
 
 func (h *Host) newPass() *pass { return &pass{h: h} }
 
-// add includes g in the pass if its turn can be acquired.
+// add includes g in the pass, unless another goroutine is already processing g.
 func (p *pass) add(g *Group) {
 	if g.turn.acquire() {
 		p.groups = append(p.groups, g)
 	}
 }
 
-// takeOver adds a group whose turn the caller already has.
+// takeOver adds a group for which the caller has already acquired g.turn.
 func (p *pass) takeOver(g *Group) { p.groups = append(p.groups, g) }
 
 // roundsPerPass limits how long a caller processes work queued by other goroutines before it hands
@@ -87,7 +88,7 @@ func (p *pass) run() {
 			}
 			if round >= roundsPerPass {
 				p.h.count.handoffs.Add(1)
-				p.h.ready.push(g) // the worker inherits the turn
+				p.h.ready.push(g) // g.turn stays held, and the worker releases it
 				continue
 			}
 			more = append(more, g)

@@ -86,7 +86,7 @@ func TestStepDrainsInbox(t *testing.T) {
 	beat := func(to uint64) GroupMessage {
 		return GroupMessage{Group: 0, Message: &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(1)), To: new(to), Term: new(g.Status().Term)}}
 	}
-	require.True(t, g.turn.acquire()) // simulate another goroutine holding the turn
+	require.True(t, g.turn.acquire()) // simulate another goroutine processing the group
 	between = func() {
 		p := n.host.newPass()
 		p.takeOver(g)

@@ -30,7 +30,7 @@ type quiesceState struct {
 	boots  uint64 // liveness.boots, read before checking that the followers are live
 	agreed []NodeID
 
-	received quiesceMark // follower only: the mark on the leader's last message
+	received quiesceMark // follower only: the leader's latest offer to quiesce
 }
 
 type quiesceMark struct{ from, index uint64 }
@@ -158,14 +158,14 @@ func (g *Group) quiesceIfAgreedLocked() {
 		all = all && found
 	})
 	if all {
-		g.publishProgressLocked() // ticks, which normally publish it, stop now
+		g.publishProgressLocked() // no further tick will publish the followers' progress
 		g.quiesced.Store(q.boots + 1)
 	}
 }
 
-// markLocked returns the value of GroupMessage.Quiesce for the outgoing message m. A follower that
-// accepts the leader's offer also quiesces here rather than on receipt, because coreState is up to
-// date only once the Ready with its response has been handled.
+// markLocked returns the value of GroupMessage.Quiesce for the outgoing message m. If m is a
+// follower's response that accepts the leader's offer, markLocked also quiesces the follower. It
+// cannot do so when the offer arrives, because coreState is not yet up to date then.
 func (g *Group) markLocked(m *raftpb.Message) uint64 {
 	q := &g.mu.quiesce
 	switch {

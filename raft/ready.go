@@ -184,7 +184,9 @@ func (g *Group) tickLocked() {
 		g.leaveJointLocked()
 	}
 	if c.ticks%truncateEveryTicks == 0 && (c.leadTerm == 0 || c.ticks-c.leadSince > uint64(g.h.cfg.ElectionTicks)) {
-		g.considerTruncation() // a new leader first waits to learn its followers' progress
+		// A new leader skips this for one election timeout, while it learns which entries its
+		// followers need.
+		g.considerTruncation()
 	}
 }
 

@@ -98,7 +98,7 @@ func runSim(t *testing.T, seed uint64) uint64 {
 		c.MaxMessageBytes = 150
 		c.MaxInflightBytes = 600
 		if seed%2 == 0 {
-			c.CommitDelay = 1 // any positive value works: a step sends deferred messages
+			c.CommitDelay = 1 // any positive value works, because the simulator fires the timer
 		}
 		if seed%4 < 2 {
 			c.AppendDelay = 1

@@ -24,8 +24,8 @@ type coreStorage struct {
 		last                     uint64
 		// applied is the state machine's progress, used as snapshot metadata.
 		applied AppliedState
-		// resetting is set from a snapshot's installation until the bounds are reset. During that
-		// time the log store may already be empty.
+		// resetting is set between installing a snapshot and updating the log bounds above. During
+		// that time the log store may already be empty.
 		resetting bool
 	}
 }

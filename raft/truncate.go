@@ -132,7 +132,8 @@ func (g *Group) ReleaseLog(to NodeID, delivered bool) {
 	delete(g.pins.mu.at, to)
 }
 
-// positions returns the indexes after which the followers need the log, and removes obsolete pins.
+// positions returns, for each follower that is active or has a KeepLog call in effect, the index
+// after which it needs the log. It also removes the pins that are no longer needed.
 func (n *logPins) positions(followers []FollowerProgress) (all []uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

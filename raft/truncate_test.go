@@ -108,7 +108,7 @@ func TestKeepLogEnds(t *testing.T) {
 	require.EqualValues(t, 60, cut(behind), "the latest pin replaces the earlier one")
 	g.ReleaseLog(2, false)
 	require.EqualValues(t, 90, cut(behind))
-	g.ReleaseLog(2, true) // no effect without a pin
+	g.ReleaseLog(2, true) // no effect without an earlier KeepLog
 	require.Empty(t, g.pins.mu.at)
 
 	g.KeepLog(2, 60)

@@ -156,7 +156,9 @@ func (g *Group) checkAppendRespLocked(m *raftpb.Message) error {
 	err := fmt.Errorf("node %d acknowledges entry %d in term %d, but the log of node %d ends at %d",
 		m.GetFrom(), m.GetIndex(), m.GetTerm(), g.h.cfg.NodeID, c.last)
 	if c.leadTerm == 0 {
-		return err // a former leader may have crashed before it synced the entries that it sent
+		// This is not proof of divergence: this node may have sent the entries as leader and
+		// crashed before it synced them.
+		return err
 	}
 	return fmt.Errorf("%w: %w", ErrDiverged, err)
 }

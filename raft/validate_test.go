@@ -176,7 +176,7 @@ func TestAckFromPreviousReplicaIsIgnored(t *testing.T) {
 	w := m.nodes[1].proposeConf(0, change(t, "l4"))
 	for len(w.done) == 0 {
 		for i := 0; i < len(m.net); {
-			if p := m.net[i]; p.from == 4 { // must not overtake the delayed messages
+			if p := m.net[i]; p.from == 4 { // hold back node 4's messages to keep them in order
 				i++
 			} else {
 				m.deliver(i)

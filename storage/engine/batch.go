@@ -389,8 +389,8 @@ func (b *Batch) Commit() error {
 	}
 	b.g.state.set(b.meta)
 	if b.added != nil {
-		// Large entries are rarely read once they are applied. Left in the cache, they would use up
-		// its budget, and other groups would have to read their unapplied entries from disk.
+		// Evict the applied entries from the log cache. Large entries are rarely read again, and
+		// they would take cache space that other groups need for their unapplied entries.
 		e.logGroup(b.g.id).uncacheThrough(b.meta.Applied)
 	}
 	for _, n := range b.added {

@@ -312,7 +312,9 @@ func (e *Engine) swapPointer(m relocation) (swapped bool, err error) {
 // space would never get that space back.
 func (e *Engine) shrinkStores(ctx context.Context, o CollectOptions) error {
 	if e.gc.logsTruncated.Swap(false) {
-		var retained uint64 // upper bound: the log store holds no entry above MinPayloadBytes
+		// retained is an upper bound on the log store's live bytes. Entries larger than
+		// MinPayloadBytes are in the value log and do not count.
+		var retained uint64
 		for _, g := range e.logGroups() {
 			g.mu.RLock()
 			retained += (g.mu.Last - g.mu.Truncated) * uint64(e.cfg.MinPayloadBytes)

@@ -215,8 +215,8 @@ func Open(cfg Config) (_ *Engine, err error) {
 	if e.state, err = openStore(statePath, e.stateOptions(fs)); err != nil {
 		return nil, err
 	}
-	// A salvaged engine is only read, so it can do without reference counts.
 	e.marks.opened.Store(true)
+	// In salvage mode the engine is only read, so it does not need reference counts.
 	if err := e.recoverRefs(); err != nil && !e.cfg.Salvage {
 		return nil, fmt.Errorf("open %s: %w", e.cfg.Dir, err)
 	}
@@ -236,7 +236,7 @@ func (e *Engine) Close() error {
 		err = errors.Join(sealErr, e.flushStore(e.state, "state"), e.flushStore(e.log, "log"))
 	}
 	if err = errors.Join(err, e.closeStores()); err == nil && e.failed.Load() == nil {
-		err = e.marks.forget(isWAL) // damage to obsolete segments is harmless
+		err = e.marks.forget(isWAL) // the WAL is obsolete now, so the next Open need not verify it
 	}
 	return errors.Join(err, e.marks.Close())
 }

@@ -30,7 +30,8 @@ const (
 	storeFormat = pebble.FormatValueSeparation
 )
 
-// formatText repeats its line, so that a flipped bit is not mistaken for another version.
+// formatText is the content of the format file. The version appears twice, so that a flipped bit is
+// detected instead of being read as another version.
 var formatText = strings.Repeat(fmt.Sprintf("kvd-engine %d\n", formatVersion), 2)
 
 // checkStoreFormat rejects a store with a newer format, which Pebble would report as corrupt.

@@ -17,8 +17,8 @@ import (
 const (
 	// logMemTableBytes also determines the approximate size of a WAL segment.
 	logMemTableBytes = 16 << 20
-	// A segment can slightly exceed its memtable. Pebble uses the same 10% margin for
-	// preallocation.
+	// A WAL segment can be slightly larger than its memtable, so add 10%, as Pebble does when it
+	// preallocates one.
 	walSegmentBytes    = logMemTableBytes + logMemTableBytes/10
 	logCacheBytes      = 8 << 20
 	stateMemTableBytes = 64 << 20
@@ -213,7 +213,8 @@ func (l *storeLogger) Fatalf(format string, args ...any) {
 	err := fmt.Errorf("engine: %s store: %s", l.store, fmt.Sprintf(format, args...))
 	for _, arg := range args {
 		if cause, ok := arg.(error); ok && vfs.IsNoSpaceError(cause) {
-			err = fmt.Errorf("engine: %s store: %w", l.store, cause) // callers wait for space
+			// Wrap the cause so that callers can recognize a full disk.
+			err = fmt.Errorf("engine: %s store: %w", l.store, cause)
 		}
 	}
 	l.e.fail(err)

@@ -45,7 +45,9 @@ func (f *storeFS) Unwrap() vfs.FS { return f.FS }
 
 func (f *storeFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if err := f.failure(); err != nil && f.PathBase(f.PathDir(name)) == walDir {
-		return nil, err // the last segment may be torn, so it must remain the last
+		// Create no WAL segment after a failure. The current one may be incomplete, which Pebble
+		// tolerates only in the last segment.
+		return nil, err
 	}
 	if strings.HasSuffix(name, ".sst") {
 		if last := f.background.last.Load(); last != nil {

@@ -30,7 +30,7 @@ const (
 // A watermark states that a prefix of an append-only file has been synced. It is created only after
 // the sync has returned, so no crash can make it false: a file that contradicts it is corrupt.
 type watermark struct {
-	id     uint64 // random per file, so that a stored value cannot pass for a watermark
+	id     uint64 // random per file, so that user data cannot imitate a watermark
 	length uint64
 	hash   uint64 // XXH3 of the prefix
 	name   string // relative to the engine's directory; empty in an unused slot
@@ -56,7 +56,8 @@ func decodeWatermark(b []byte) watermark {
 	return watermark{le.Uint64(b[8:]), le.Uint64(b[16:]), le.Uint64(b[24:]), string(name)}
 }
 
-// latest returns the higher of m and the last watermark embedded in data, the content of m's file.
+// latest searches data, the content of m's file, for an embedded watermark that covers more bytes
+// than m. It returns the last such watermark, or m if there is none.
 func (m watermark) latest(data []byte) watermark {
 	id := binary.LittleEndian.AppendUint64(nil, m.id)
 	for i := bytes.LastIndex(data, id); i >= sumLen; i = bytes.LastIndex(data[:i], id) {
@@ -119,8 +120,8 @@ func (w *watermarkFS) snapshot() []watermark {
 	return slices.Clone(w.slots)
 }
 
-// verify returns ErrCorrupt if a file contradicts its watermark. It may run during writes unless
-// embedded is set, which makes it also use the watermarks that are embedded in the files.
+// verify returns ErrCorrupt if a file does not match its watermark. If embedded is set, verify also
+// uses the watermarks stored inside the files and must not run concurrently with writes.
 func (w *watermarkFS) verify(embedded bool) error {
 	for slot, m := range w.snapshot() {
 		if m.name == "" {
@@ -260,7 +261,8 @@ func (f *trackedFile) synced(err error) error {
 	}
 	first, wal := f.mark.length == 0, isWAL(f.path)
 	if first {
-		// A watermark also states that the file exists.
+		// Make the file's directory entry durable first. Otherwise a crash could leave a watermark
+		// without its file, which would look like corruption.
 		if err := fsutil.SyncDir(f.w.FS, f.w.PathDir(f.path)); err != nil {
 			return err
 		}
@@ -269,6 +271,7 @@ func (f *trackedFile) synced(err error) error {
 	if wal {
 		f.w.wal.Store(new(f.mark))
 	}
-	// A segment's first watermark is synced, because its ID is needed to find the embedded ones.
+	// Sync every MANIFEST watermark, but only the first of a WAL segment. Recovery needs the ID in
+	// that one to find the watermarks embedded in the segment.
 	return f.w.store(f.mark, first || !wal)
 }

@@ -53,7 +53,8 @@ func TestWALDamageAfterCrash(t *testing.T) {
 			crashed := mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: unsyncedKept, RNG: rand.New(rand.NewPCG(0, 0))})
 			editLast(t, crashed, "data/log/wal", ".log", func(b []byte) { b[bytes.Index(b, text(i))] ^= 1 })
 			cfg := testConfig(crashed)
-			// Only the last commit before a power failure is indistinguishable from a torn write.
+			// Open must detect the damage, except in the last commit before a power failure, where
+			// it looks like a torn write.
 			if i < last || unsyncedKept > 0 {
 				for range 2 { // a failed Open must not destroy the evidence
 					_, err := Open(cfg)

@@ -12,10 +12,11 @@ import (
 )
 
 const (
-	// maxSkipped is how many keys under a common prefix are read before the listing is restarted
-	// after that prefix. A restart costs a request to the origin.
+	// maxSkipped is how many keys with the same common prefix (subdirectory) Browse reads and
+	// discards. It then starts a new listing after that prefix, which costs a request to the
+	// origin.
 	maxSkipped = 256
-	// browseBytes estimates the memory of one page.
+	// browseBytes estimates the memory needed for one page of Browse results.
 	browseBytes = 1 << 20
 )
 
@@ -43,8 +44,8 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 	return stream.Send(&kvdv1.BrowseResponse{Done: true, Page: page})
 }
 
-// browse appends the items after page.LastKey until the page is full, the listing ends or it should
-// be restarted.
+// browse appends the items after page.LastKey until the page is full or the listing ends. It also
+// returns early when it has skipped maxSkipped keys, so that the caller can start a new listing.
 func (st *store) browse(ctx context.Context, req *kvdv1.ListRequest, page *kvdv1.ListResponse) (restart bool, err error) {
 	prefix, delimiter, skipped := string(req.GetPrefix()), string(req.GetDelimiter()), 0
 	limit := min(cmp.Or(int(req.GetLimit()), layout.MaxCacheBatch), layout.MaxCacheBatch)

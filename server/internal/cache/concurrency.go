@@ -36,8 +36,8 @@ func withHeartbeats[T any](stream grpc.ServerStreamingServer[T], heartbeat func(
 	timer = nil
 }
 
-// parallel calls f for each item on up to limit goroutines, including the caller's. Each goroutine
-// starts the next, so items that do not block are finished before many have started.
+// parallel calls f for each item on up to limit goroutines, including the caller's. The goroutines
+// start one after another while items remain, so few are started if f is fast.
 func parallel[T any](items []T, limit int, f func(T)) {
 	var next atomic.Int64
 	var wg sync.WaitGroup
@@ -54,8 +54,9 @@ func parallel[T any](items []T, limit int, f func(T)) {
 	wg.Wait()
 }
 
-// flights deduplicates concurrent work. Unlike with package singleflight, a caller can lead several
-// keys at once, and its cancellation does not fail the callers that wait for it.
+// flights deduplicates concurrent work on the same key. It differs from package singleflight in two
+// ways: one caller can do the work for several keys at once, and canceling that caller does not
+// fail the callers that wait for it.
 type flights[K comparable] struct {
 	mu     sync.Mutex
 	active map[K]*flight
@@ -68,8 +69,8 @@ type flight struct {
 	err     error
 }
 
-// join returns the key's flight. If there is none, it starts one and returns nil; the caller must
-// then do the work and call finish.
+// join returns the work in progress for the key. If there is none, it registers the caller and
+// returns nil; the caller must then do the work and call finish.
 func (g *flights[K]) join(key K) *flight {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -46,7 +46,7 @@ func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer)
 		c.data, rest = rest[:c.size], rest[c.size:]
 	}
 	err = stream.Send(st.serveAll(stream, mode, chunks))
-	release() // the stream charges for the data while it is queued
+	release() // the stream makes its own memory reservation for queued data
 	if err != nil {
 		data.Free()
 		return err
@@ -56,7 +56,8 @@ func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer)
 }
 
 // parseChunks validates a request and returns its chunks and the memory needed to read them. It
-// derives each manifest again, so a client cannot have one object's bytes cached under another's ID.
+// recomputes the ID in each manifest, so that a client cannot make the node cache one object's
+// bytes under another object's ID.
 func (s *Service) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size int, err error) {
 	for _, r := range req.GetChunks() {
 		m, err := layout.DecodeManifest(r.GetManifest())

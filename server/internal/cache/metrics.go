@@ -67,7 +67,8 @@ type namespaceMetrics struct {
 	originBytes, originErrors prometheus.Counter
 	originLatency             prometheus.Histogram
 	warmDone, warmTotal       prometheus.Gauge
-	// served mirrors readBytes, but starts at zero if a namespace's name is reused.
+	// served counts the same bytes as the readBytes metric. Unlike the metric, it restarts from
+	// zero if the namespace is dropped and created again.
 	served [len(tierLabels)]atomic.Uint64
 }
 
@@ -91,8 +92,8 @@ func (n *namespaceMetrics) countRead(tier kvdv1.Tier, bytes int) {
 	n.served[tier].Add(uint64(bytes))
 }
 
-// FillUsage sets the fields of u that describe a cache namespace's disk tier and misses. Unlike the
-// arena's count, these misses do not include warm-ups.
+// FillUsage sets a cache namespace's disk tier size, origin bytes and miss bytes in u. The last two
+// count only data sent to clients, so they exclude warm-ups.
 func (s *Service) FillUsage(u *kvdv1.NamespaceUsage) {
 	if s.backend.Disk != nil {
 		u.DiskTierBytes = uint64(s.backend.Disk.Namespaces()[uint64(u.GetNamespaceId())].Bytes)

@@ -16,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// quorumTimeout bounds one read or proposal in a shard. Requests may have no deadline of their own,
-// and heartbeats keep their clients waiting.
+// quorumTimeout bounds one read or proposal in a shard. Without it, a request that has no deadline
+// could wait forever, because the stream's heartbeats keep the client from timing out.
 const quorumTimeout = 10 * time.Second
 
 // lookup is the state of one key of a Resolve request.
@@ -64,7 +64,7 @@ func (s *Service) Resolve(req *kvdv1.ResolveRequest, stream kvdv1.Cache_ResolveS
 	return stream.Send(resp)
 }
 
-// resolveShard completes the lookups of one shard. A key takes another round if a concurrent request
+// resolveShard completes the lookups of one shard. A key is looked up again if a concurrent request
 // filled or invalidated it.
 func (s *Service) resolveShard(ctx context.Context, st *store, shard uint32, pending []*lookup) {
 	for len(pending) > 0 {
@@ -97,8 +97,8 @@ func (s *Service) resolveShard(ctx context.Context, st *store, shard uint32, pen
 	}
 }
 
-// readManifests completes the lookups that do not need the origin, and returns the generation for
-// filling the others.
+// readManifests completes the lookups that the shard can answer without the origin. It returns the
+// shard's applied index before the read, which the caller passes to fill as the generation.
 func (s *Service) readManifests(ctx context.Context, namespace, shard uint32, lookups []*lookup) (uint64, error) {
 	return s.readShard(ctx, shard, func(sh *fsm.Shard) error {
 		for _, l := range lookups {
@@ -120,7 +120,8 @@ func (s *Service) readManifests(ctx context.Context, namespace, shard uint32, lo
 	})
 }
 
-// fill stats the objects and commits the differences from their manifests in one log entry.
+// fill looks up the objects in the origin. It then adds, updates or removes their manifests in one
+// log entry.
 func (s *Service) fill(ctx context.Context, st *store, shard uint32, generation uint64, lookups []*lookup) {
 	parallel(lookups, maxOriginRequests, func(l *lookup) {
 		switch o, err := st.stat(ctx, l.Key); {
@@ -157,7 +158,8 @@ func commonPrefix(entries []*kvdv1.CacheOp_Entry) []byte {
 	return prefix
 }
 
-// readShard is like Shards.ReadShard and also returns the generation from before the read.
+// readShard is like Shards.ReadShard but also returns the generation, which is the shard's applied
+// index before the read.
 func (s *Service) readShard(ctx context.Context, shard uint32, read func(*fsm.Shard) error) (generation uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
 	defer cancel()

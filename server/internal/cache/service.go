@@ -67,7 +67,7 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// Backend holds what exists only once the node's storage is open.
+// Backend holds the dependencies that become available once the node has opened its storage.
 type Backend struct {
 	NodeID   uint64
 	Cluster  *kvdv1.Manifest
@@ -188,8 +188,8 @@ func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
 	s.backend.Disk.SetQuota(uint64(ns.GetId()), int64((ns.GetStorageQuotaBytes()+nodes-1)/nodes))
 }
 
-// manifest returns the manifest of an object that was observed in the given generation. Its ID is a
-// cryptographic hash, because clients choose the inputs of a fetch.
+// manifest builds the manifest of an origin object. Its ID is a cryptographic hash, so that a
+// client cannot craft a request whose ID collides with another object's.
 func (s *Service) manifest(namespace uint32, o origin.Object, generation uint64) layout.Manifest {
 	b := make([]byte, 0, 256)
 	for _, n := range []uint64{uint64(namespace), generation, uint64(o.Size), layout.ChunkSize} {

@@ -81,7 +81,8 @@ func (s *Service) readPage(ctx context.Context, req *kvdv1.SyncShardRequest, aft
 	return p, err
 }
 
-// mergeShard commits the differences between the request's objects and the manifests in its range.
+// mergeShard updates the shard's manifests in the request's key range to match the request's
+// objects.
 func (s *Service) mergeShard(ctx context.Context, req *kvdv1.SyncShardRequest, resp *kvdv1.SyncShardResponse) error {
 	for after, objects := req.GetAfter(), req.GetObjects(); ; {
 		p, err := s.readPage(ctx, req, after)
@@ -107,7 +108,8 @@ func (s *Service) diff(
 	req *kvdv1.SyncShardRequest, p page, objects []*kvdv1.SyncShardRequest_Object, resp *kvdv1.SyncShardResponse,
 ) (entries []*kvdv1.CacheOp_Entry) {
 	add := func(key, manifest []byte, count *int64) {
-		// Listing a parent prefix must not change a dataset that is already listed.
+		// Only a refresh may change keys under a prefix that is already listed. Otherwise, listing
+		// a parent prefix could change a dataset that is in use.
 		if req.GetSync().GetMode() == kvdv1.SyncRequest_MODE_REFRESH || !p.listings.Covers(key) {
 			entries = append(entries, &kvdv1.CacheOp_Entry{Key: key, Manifest: manifest})
 			*count++
@@ -150,8 +152,9 @@ func (s *Service) commit(
 	return false, nil
 }
 
-// evictPage removes one page of manifests. Each page is an invalidation of its own, because a
-// concurrent listing may have skipped these manifests as unchanged.
+// evictPage removes one page of manifests. Every page invalidates the prefix again, which restarts
+// any concurrent listing. Such a listing may have skipped these manifests because they already
+// existed, and would otherwise complete without them.
 func (s *Service) evictPage(ctx context.Context, req *kvdv1.SyncShardRequest, resp *kvdv1.SyncShardResponse) error {
 	p, err := s.readPage(ctx, req, req.GetAfter())
 	if err != nil {
@@ -170,8 +173,9 @@ func (s *Service) evictPage(ctx context.Context, req *kvdv1.SyncShardRequest, re
 	return err
 }
 
-// dropEverywhere sends req to all nodes, since any of them may have owned a chunk. Chunks that it
-// misses are no longer named by any manifest, and newer data eventually displaces them.
+// dropEverywhere asks all nodes to drop the chunks in req, since any node may have cached one. A
+// failure is harmless: no manifest refers to the remaining chunks, and newer data eventually evicts
+// them.
 func (s *Service) dropEverywhere(ctx context.Context, req *kvdv1.DropChunksRequest) {
 	ctx, cancel := context.WithTimeout(ctx, dropTimeout)
 	defer cancel()

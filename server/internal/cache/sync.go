@@ -80,8 +80,8 @@ func (j *syncJob) progress() *kvdv1.SyncResponse {
 	}
 }
 
-// runExclusive waits for other jobs on the prefix, so that the ranks of a training job, which all
-// start at once, cause one listing of the origin.
+// runExclusive runs the job once no other job is running on the same prefix. Concurrent list jobs
+// share one result, so the origin is listed only once when many training processes start together.
 func (j *syncJob) runExclusive(ctx context.Context) error {
 	prefix, list := string(j.req.GetPrefix()), j.req.GetMode() == kvdv1.SyncRequest_MODE_LIST
 	for f := j.st.listings.join(prefix); f != nil; f = j.st.listings.join(prefix) {
@@ -117,15 +117,16 @@ func (j *syncJob) run(ctx context.Context) error {
 	default:
 		return rpcerr.Invalid("unknown sync mode %d", j.req.GetMode())
 	}
-	// A restart does not invalidate again, or two refreshes could restart each other forever.
+	// Start over if a concurrent refresh or eviction invalidated the prefix. The retry must not
+	// invalidate the prefix itself, or two refreshes could restart each other forever.
 	for errors.Is(err, errInvalidated) {
 		err = j.list(ctx, kvdv1.SyncShardRequest_STEP_BEGIN)
 	}
 	return err
 }
 
-// list obtains each shard's generation with the first step, and then merges the origin's listing
-// into the shards. It lists the next batch while it commits the previous one.
+// list sends the step first to every shard to learn its generation (applied index), and then merges
+// the origin's listing into the shards. It lists the next batch while it commits the previous one.
 func (j *syncJob) list(ctx context.Context, first kvdv1.SyncShardRequest_Step) error {
 	err := j.eachShard(ctx, func(ctx context.Context, sh *shardState) error {
 		resp, err := j.step(ctx, sh, &kvdv1.SyncShardRequest{Step: first})

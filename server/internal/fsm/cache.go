@@ -26,9 +26,11 @@ const maxInvalidations = 32
 
 // CacheResult is the result of a CacheOp.
 type CacheResult struct {
-	// Stale means that the fill had no effect, because its prefix was invalidated.
+	// Stale means that no manifests were stored, because their prefix was refreshed or evicted
+	// after CacheOp.Generation.
 	Stale bool
-	// Skipped counts the entries whose key has a manifest that is newer than the generation.
+	// Skipped counts the entries that were ignored because their key's manifest was written after
+	// CacheOp.Generation.
 	Skipped int
 }
 
@@ -63,8 +65,9 @@ func (s *Shard) applyCache(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (r 
 	return r, err
 }
 
-// fenceFill reports whether op is a fill that began before an overlapping invalidation. Any other op
-// is recorded as an invalidation.
+// fenceFill keeps a slow fill (an op that stores manifests) from undoing a later refresh or
+// eviction. For a fill, it reports whether an overlapping prefix was invalidated after
+// op.Generation. For any other op, it records the invalidation of op's prefix.
 func fenceFill(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (stale bool, err error) {
 	key, prefix := namespacedKey(op.GetNamespaceId(), nil), op.GetPrefix()
 	value, _, err := b.GetAux(auxInvalidations, key)
@@ -93,8 +96,9 @@ func fenceFill(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (stale bool, er
 	return false, b.PutAux(auxInvalidations, key, value)
 }
 
-// Listings maps prefixes to whether the shard has a manifest for each of its objects under them. A
-// longer prefix overrides a shorter one, so part of a listed prefix can be evicted.
+// Listings records which prefixes are listed. A prefix is listed if the shard has a manifest for
+// every origin object under it that hashes to the shard. A longer prefix overrides a shorter one,
+// so part of a listed prefix can be evicted.
 type Listings map[string]bool
 
 // Covers reports whether key is under a listed prefix.
@@ -107,7 +111,7 @@ func (l Listings) Covers(key []byte) bool {
 	return false
 }
 
-// Complete reports whether every key with the prefix is covered.
+// Complete reports whether Covers is true for every key with the prefix.
 func (l Listings) Complete(prefix []byte) bool {
 	for p, listed := range l {
 		if !listed && strings.HasPrefix(p, string(prefix)) {
@@ -117,12 +121,12 @@ func (l Listings) Complete(prefix []byte) bool {
 	return l.Covers(prefix)
 }
 
-// Listings returns the entries that apply to keys with the prefix.
+// Listings returns the listing state of the prefix, of its parents and of the prefixes under it.
 func (s *Shard) Listings(namespace uint32, prefix []byte) (Listings, error) {
 	return loadListings(s.Store, namespace, prefix)
 }
 
-// KnownAbsent reports whether key has no manifest although it is under a listed prefix.
+// KnownAbsent reports whether a complete listing of the origin has shown that key does not exist.
 func (s *Shard) KnownAbsent(namespace uint32, key []byte) (bool, error) {
 	s.applyMu.Lock() // both reads must see the same state
 	defer s.applyMu.Unlock()
@@ -162,7 +166,8 @@ func loadListings(r auxScanner, namespace uint32, prefix []byte) (l Listings, er
 	return l, err
 }
 
-// markListed sets the state of all keys with the prefix.
+// markListed records whether the prefix is listed, replacing the records of longer prefixes under
+// it.
 func markListed(b *engine.Batch, namespace uint32, prefix []byte, listed bool) error {
 	key := namespacedKey(namespace, prefix)
 	err := b.ScanAux(auxListing, key, nil, func(key, _ []byte) (bool, error) { return true, b.DeleteAux(auxListing, key) })

@@ -36,7 +36,8 @@ func (m *StateMachine) checkpointLocked(b *engine.Batch, e raft.Entry) error {
 // The caller must close it. It returns nil if the checkpoint was taken, superseded or expired, or if
 // the replica skipped the entry by installing a snapshot.
 func (m *StateMachine) TakeCheckpoint(index uint64) *engine.Snapshot {
-	m.applyMu.Lock() // the index is published before the checkpoint is stored
+	// Wait for a running Apply, which advances the applied index before it stores the checkpoint.
+	m.applyMu.Lock()
 	defer m.applyMu.Unlock()
 	if c := m.checkpoint.Load(); c != nil && c.Meta().Applied == index && m.checkpoint.CompareAndSwap(c, nil) {
 		return c.Snapshot

@@ -41,8 +41,8 @@ func (s *Shard) Readmit(namespace uint32, key []byte, v Value) (loc arena.Locati
 	return s.openSpace(namespace).Admit(it)
 }
 
-// KeepsInMemory reports whether this replica puts a value of the given size in the arena. Followers
-// only mark bulk values as non-resident. A new leader loads them as they are read.
+// KeepsInMemory reports whether this replica puts a value of the given size in the arena. Only the
+// leader keeps values of layout.BulkSize or more there. A new leader loads them as they are read.
 func (s *Shard) KeepsInMemory(size int) bool { return size < layout.BulkSize || s.ServedTerm() != 0 }
 
 // stripe returns the position of key in lastWrite.

@@ -79,7 +79,8 @@ func TestLoadSkipsBulkValues(t *testing.T) {
 	}
 }
 
-// The arena reports an evicted key as incomplete, never as absent, and Readmit restores it.
+// For an evicted key, an arena lookup reports that the index is incomplete rather than that the key
+// is absent. Readmit restores the key.
 func TestNonResidentKeys(t *testing.T) {
 	const keys = 200
 	r := overfilled(t, keys, 0)

@@ -145,7 +145,8 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 		return loads[namespace]
 	}
 	var usage usageTable
-	// A replica is not the leader while it loads, so it keeps no bulk values.
+	// Only the leader keeps values of layout.BulkSize or more in memory, and a replica is never the
+	// leader while it loads.
 	skip := func(namespace uint32, key []byte, size int) bool {
 		if size < layout.BulkSize {
 			return false

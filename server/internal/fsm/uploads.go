@@ -17,7 +17,7 @@ import (
 const (
 	auxUpload = 'u' // ID -> UploadRecord
 	auxChunk  = 'c' // ID | namespace | index -> size of key and value
-	auxHold   = 'h' // empty key -> UploadRecord with the deadline of a backup's hold
+	auxHold   = 'h' // empty key -> UploadRecord; chunks are kept for a backup until its deadline
 
 	idLen       = len(layout.ValueID{})
 	chunkRefLen = idLen + 4 + 8
@@ -146,7 +146,9 @@ func (s *Shard) applyPut(b *engine.Batch, index uint64, now int64, op *kvdv1.Put
 	if err != nil {
 		return r, err
 	}
-	if r.Version != index { // a conflict, or an immutable key that already has these contents
+	// The manifest was not stored if its condition failed, or if an immutable key already has these
+	// contents. Discard the upload in that case.
+	if r.Version != index {
 		return r, b.DeleteAux(auxUpload, m.ID[:])
 	}
 	rec.Version, rec.DeadlineUnixMs = index, 0
@@ -176,10 +178,11 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 	return x.Size == y.Size && x.Digest == y.Digest
 }
 
-// uploadDue reports whether an upload's record is ready for its next step. A record without a
-// deadline belongs to a stored value. Its grace period starts once the key no longer has that
-// version, whether it was overwritten, deleted or removed on expiry. A record with a deadline is
-// deleted after that time, although a backup's hold delays this for committed uploads.
+// uploadDue reports whether advanceUpload should act on an upload's record.
+//
+// A record without a deadline belongs to a stored value. It is due, and its grace period starts,
+// once that value has been overwritten, deleted or removed on expiry. A record with a deadline is
+// due for deletion after that time. A running backup postpones the deletion of committed uploads.
 func uploadDue(r stateReader, rec *kvdv1.UploadRecord, now int64) (bool, error) {
 	switch {
 	case rec.DeadlineUnixMs == 0:

@@ -21,7 +21,7 @@ type usageTable struct {
 	byNamespace map[uint32]Usage
 }
 
-// add counts (+1) or uncounts (-1) a key with a value of the given size.
+// add adds a key with a value of the given size to the usage (+1) or subtracts it (-1).
 func (t *usageTable) add(namespace uint32, key []byte, size, sign int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

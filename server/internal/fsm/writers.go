@@ -24,7 +24,7 @@ var defaultWriterLimits = writerLimits{writers: 16384, results: 1024}
 type writers struct {
 	limits writerLimits
 	mu     struct {
-		sync.Mutex // idle runs concurrently with apply
+		sync.Mutex // needed because the idle method runs while entries are applied
 		byID       map[uint64]*writer
 	}
 }
@@ -162,7 +162,7 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 	}
 	below := max(wr.ackedBelow, min(s.GetAckedBelow(), s.GetSequence()))
 	for len(wr.results) > w.limits.results {
-		// Over the limit, treat the oldest result as acknowledged.
+		// The writer has too many results. Discard the oldest as if it had been acknowledged.
 		oldest := s.GetSequence()
 		for seq := range wr.results {
 			oldest = min(oldest, seq)

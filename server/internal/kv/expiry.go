@@ -19,8 +19,9 @@ const (
 
 // Expire deletes expired keys and idle writers from the shards that this node leads.
 //
-// Shards take turns, one batch at a time. Expire starts no new round after ExpiryInterval, so that
-// a sustained backlog on one shard cannot keep the next call from checking all the others.
+// Shards take turns, one batch at a time. Expire starts no new round once it has run for
+// ExpiryInterval. Otherwise a sustained backlog on one shard would delay the next call, and with it
+// expiry on the other shards.
 func (s *Service) Expire(ctx context.Context) {
 	deadline := s.cfg.Clock.Now().Add(ExpiryInterval)
 	for pending := s.cfg.Replicas.All(); len(pending) > 0; {

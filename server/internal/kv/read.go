@@ -108,7 +108,8 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 	if err != nil {
 		return nil, err
 	}
-	// Check before and after reading the page, since a listing or an eviction may be in progress.
+	// Check that the prefix is fully listed both before and after reading the page, because a
+	// concurrent listing or eviction can change the answer.
 	unlisted := isUnlisted(r, ns, req.GetPrefix())
 	resp, err := s.listPage(r.Store, req, engine.ListOptions{
 		Prefix: req.GetPrefix(), StartAfter: req.GetStartAfter(), KeysOnly: req.GetKeysOnly(),
@@ -132,7 +133,8 @@ func isUnlisted(r *replica.Replica, ns *kvdv1.NamespaceInfo, prefix []byte) bool
 		return false
 	}
 	listings, err := r.Listings(ns.GetId(), prefix)
-	return err != nil || !listings.Complete(prefix) // the resulting Sync reports the error
+	// On error, report the prefix as unlisted. The client then calls Sync, which returns the error.
+	return err != nil || !listings.Complete(prefix)
 }
 
 // readBarrier waits until the engine may be read with consistency c. Unknown values of c mean
@@ -188,8 +190,8 @@ func validateRead(r *replica.Replica, term uint64) error {
 	return nil
 }
 
-// readError converts an error from reading the engine. Corruption is permanent only if there is no
-// other replica: otherwise this node is about to stop, and a retry will reach a healthy one.
+// readError converts an error from reading the engine to a status error. If the shard has other
+// voters, the error is retryable: a corrupt node stops itself, so the retry reaches a healthy one.
 func readError(r *replica.Replica, err error) error {
 	if len(r.Raft.Status().Conf.GetVoters()) > 1 {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "shard %d: %v", r.Number, err)

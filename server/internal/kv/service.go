@@ -65,8 +65,8 @@ type Config struct {
 	WriterTTL time.Duration
 	// UploadTTL is how long an upload stays open without being renewed.
 	UploadTTL time.Duration
-	// CheckQuota returns an error unless a namespace that has a storage quota has room for size
-	// bytes in place of replaced bytes.
+	// CheckQuota returns an error if storing size bytes, while freeing replaced bytes, would exceed
+	// the namespace's storage quota.
 	CheckQuota func(ns *kvdv1.NamespaceInfo, size, replaced int64) error
 
 	Replicas   Replicas

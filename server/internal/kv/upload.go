@@ -107,8 +107,8 @@ func (s *Service) PutChunk(
 	if err := cmp.Or(s.checkUploadID(req.GetId()), s.checkValue(req.GetData())); err != nil {
 		return nil, err
 	}
-	// An upload counts toward the quota only once it is committed, but one that cannot fit is
-	// stopped early. The earlier chunks are at least as large as this one.
+	// Reject an upload that will exceed the quota now rather than when it is committed. Earlier
+	// chunks are at least as large as this one, which gives a lower bound on the upload's size.
 	if ns.GetStorageQuotaBytes() > 0 {
 		if err := s.cfg.CheckQuota(ns, (req.GetIndex()+1)*int64(len(req.GetData())), 0); err != nil {
 			return nil, err

@@ -22,8 +22,9 @@ const (
 	// minLinkBytes is the minimum size of one peer's send queue, however many peers share
 	// Config.QueueBytes.
 	minLinkBytes = 2 << 20
-	// maxBatchBytes is the size at which a batch takes no further messages. It is small so that a large
-	// message makes up most of its batch, which saves a copy in Receive.
+	// maxBatchBytes is the size at which a batch takes no further messages. Receive copies any
+	// message that is a small part of its batch, so a low limit keeps large messages from being
+	// copied.
 	maxBatchBytes = 32 << 10
 
 	messagesField = 3 // RaftBatch.messages
@@ -78,7 +79,8 @@ func encode(m raft.GroupMessage) mem.BufferSlice {
 	inner := appendHeader(scratch[:0], groupField, protowire.VarintType, uint64(m.Group))
 	inner = appendHeader(inner, quiesceField, protowire.VarintType, m.Quiesce)
 	inner = appendHeader(inner, messageField, protowire.BytesType, size)
-	first := message[0].ReadOnlyData() // never shared data, which follows a field header
+	// Copying the first buffer is cheap, because large entry data is always in a later one.
+	first := message[0].ReadOnlyData()
 	b := make([]byte, 0, 8+len(inner)+len(first))
 	b = appendHeader(b, messagesField, protowire.BytesType, uint64(len(inner))+size)
 	message[0] = mem.SliceBuffer(append(append(b, inner...), first...))
