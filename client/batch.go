@@ -132,9 +132,9 @@ func (s *session) readNow(req *readRequest) {
 	req.g.unref()
 }
 
-// readFailed ends the session if err means that its connection is unusable. That includes
-// ErrAccess, which means that the node has released a region: a new session learns the current
-// regions and tables, and ignores cached locations elsewhere.
+// readFailed ends the session if err means that its connection is unusable. It also does so for
+// ErrAccess, which means that the node has released a memory region. The next session fetches the
+// current regions and ignores cached locations outside them.
 func (s *session) readFailed(err error) {
 	if errors.Is(err, rdma.ErrConnLost) || errors.Is(err, rdma.ErrRevoked) || errors.Is(err, rdma.ErrClosed) ||
 		errors.Is(err, rdma.ErrAccess) {
@@ -360,8 +360,8 @@ func (rs *recordSet) record(slot uint32) layout.Record {
 	return rec
 }
 
-// assignWatcher chooses the goroutine that waits for the batch. The first choice is the get that
-// owns the request prefer, then any other waiting get, then a background goroutine.
+// assignWatcher chooses the goroutine that waits for the batch. It tries the get that submitted the
+// preferred request, then any other waiting get, then a background goroutine.
 func (b *readBatch) assignWatcher(prefer *readRequest) {
 	if prefer != nil && prefer.s == b.s && b.tryWatcher(prefer) {
 		return
@@ -432,7 +432,8 @@ func (b *readBatch) finish() {
 	bs.batchDone(b, n)
 }
 
-// observe updates the replica's known state if the record has the expected identity.
+// observe updates what the session knows about a replica, provided that the control record belongs
+// to the expected shard, node and boot.
 func (b *readBatch) observe(req *readRequest, posted int64) {
 	if id := req.g.sh.id; b.s.identifies(&req.rec, id) {
 		b.s.replicas[id].observe(&req.rec, posted)
@@ -440,7 +441,8 @@ func (b *readBatch) observe(req *readRequest, posted int64) {
 }
 
 // stallAfter is how long an abandoned batch may remain in flight before its connection counts as
-// stalled. It is below attemptTimeout so that the flag is set by the time a get retries.
+// stalled. It is below attemptTimeout so that the session is marked stalled by the time a get
+// retries.
 const stallAfter = attemptTimeout * 4 / 5
 
 var errStalled = fmt.Errorf("connection stalled: %w", ErrUnavailable)

@@ -23,7 +23,7 @@ var errUnresolved = errors.New("manifest is not resolved")
 // Origin returns the name of the origin that the namespace caches, or "" if it is replicated.
 //
 // Reads in a cache namespace may wait for the origin. Only the context's deadline limits that wait;
-// Config.CallTimeout applies while no node responds.
+// Config.CallTimeout applies only while no node responds.
 func (c *Client) Origin() string { return c.cluster().origin }
 
 // GetPinned reads the versions that [Client.List] returned, without looking up their keys again. It
@@ -63,7 +63,7 @@ func (c *Client) GetPinned(ctx context.Context, items []Item, region []byte) []R
 func (c *Client) getManyCached(ctx context.Context, keys [][]byte, bufs []*Buffer, pack *packer, opts []ReadOption) []Result {
 	results := c.getManifests(ctx, keys, opts)
 	c.readObjects(ctx, results, bufs, pack)
-	var changed []int // individual gets pick up the new versions
+	var changed []int // objects that changed during the read; they are reread one by one
 	for i := range results {
 		if errors.Is(results[i].Err, ErrChanged) {
 			changed = append(changed, i)
@@ -73,11 +73,13 @@ func (c *Client) getManyCached(ctx context.Context, keys [][]byte, bufs []*Buffe
 	return results
 }
 
-// getManifests returns a result for each key whose Err is a *chunked if the object exists.
+// getManifests looks up the manifest of each key. If the object exists, its manifest is returned as
+// a *chunked in Result.Err.
 func (c *Client) getManifests(ctx context.Context, keys [][]byte, opts []ReadOption) []Result {
 	results, left := c.getBatched(ctx, keys, nil, nil, opts)
 	if len(left) > 0 {
-		// Individual reads follow bucket chains and refresh outdated index addresses.
+		// Retry the remaining keys one by one. Unlike a batch, a single read can refresh an
+		// outdated index address.
 		ctx, cancel := c.withDeadline(ctx)
 		defer cancel()
 		var g errgroup.Group
@@ -141,7 +143,7 @@ func (c *Client) readObjects(ctx context.Context, results []Result, bufs []*Buff
 	c.fetchChunks(ctx, kvdv1.FetchRequest_MODE_READ, reads)
 	for i := range reads {
 		if r := &reads[i]; r.err != nil {
-			pack.cancel(&results[r.item]) // a retry needs the space
+			pack.cancel(&results[r.item]) // free the reserved space for a retry
 			results[r.item].Err = r.err
 		}
 	}
@@ -158,8 +160,8 @@ func (c *Client) readCachedRange(ctx context.Context, v *chunked, p []byte, off 
 	c.fetchChunks(ctx, kvdv1.FetchRequest_MODE_READ, reads)
 	for _, r := range reads {
 		if errors.Is(r.err, ErrChanged) {
-			// This version cannot be read any more. Have its manifest replaced, so that the next
-			// lookup finds one that can.
+			// The origin no longer has this version. Ask the leader to replace the manifest, so
+			// that the next lookup finds the current version.
 			_ = c.resolveKey(ctx, v.key, v.version)
 		}
 		if r.err != nil {

@@ -38,8 +38,8 @@ func (r *chunkRead) size() int { return r.v.m.ChunkLen(r.index) }
 
 func (r *chunkRead) succeeded() bool { return r.tier != kvdv1.Tier_TIER_UNSPECIFIED }
 
-// fetchChunks sets the tier or the error of each read. If an owner fails, its chunks are requested
-// from their next owners.
+// fetchChunks executes the reads and sets the tier or the error of each. A chunk is requested from
+// its owner, the node chosen by ownerOf. If that node fails, the next best node is tried.
 func (c *Client) fetchChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []chunkRead) {
 	pending := make([]*chunkRead, len(reads))
 	for i := range reads {
@@ -68,7 +68,8 @@ type chunkBatch struct {
 	bytes int
 }
 
-// fetchFromOwners makes one attempt at each read, as if the node except were down.
+// fetchFromOwners sends each read to its chunk's owner once. If except is not nil, that node is
+// excluded when choosing owners.
 func (c *Client) fetchFromOwners(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead, except *node) {
 	nodes := c.owners(ctx)
 	var batches []*chunkBatch
@@ -95,7 +96,8 @@ func (c *Client) fetchFromOwners(ctx context.Context, mode kvdv1.FetchRequest_Mo
 	_ = g.Wait() // errors are reported per read
 }
 
-// fetchBatch reads the resident chunks one-sidedly and requests the others. It modifies the slice.
+// fetchBatch reads the chunks that are in the owner's memory with one-sided READs, and requests the
+// others over gRPC. It modifies reads.
 func (c *Client) fetchBatch(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead) {
 	n := reads[0].owner
 	if mode != kvdv1.FetchRequest_MODE_READ || n == nil {
@@ -110,7 +112,7 @@ func (c *Client) fetchBatch(ctx context.Context, mode kvdv1.FetchRequest_Mode, r
 			if reads = slices.DeleteFunc(reads, (*chunkRead).succeeded); len(reads) == 0 {
 				return
 			}
-			if first { // the misses may be due to an outdated table
+			if first { // let the node check that the client's index table is current
 				tableID = new(table.GetTableId())
 			}
 		}
@@ -118,16 +120,16 @@ func (c *Client) fetchBatch(ctx context.Context, mode kvdv1.FetchRequest_Mode, r
 			break
 		}
 	}
-	// If the owner has just joined or returned, the previous owner may still have what the origin
-	// can no longer supply.
+	// The origin could not supply some chunks. If their owner has only just joined or restarted,
+	// the previous owner may still have them cached, so ask that node.
 	reads = slices.DeleteFunc(reads, func(r *chunkRead) bool { return !errors.Is(r.err, ErrOrigin) && !errors.Is(r.err, ErrChanged) })
 	if len(reads) > 0 {
 		c.fetchFromOwners(ctx, kvdv1.FetchRequest_MODE_READ_CACHED, reads, n)
 	}
 }
 
-// requestChunks sends one Fetch request. It returns false if the node only replaced an outdated
-// table.
+// requestChunks sends one Fetch request. If tableID is outdated, the node returns the address of
+// its current chunk index instead of data. requestChunks then records it and returns false.
 func (c *Client) requestChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead, tableID *uint64) bool {
 	req := &kvdv1.FetchRequest{NamespaceId: c.cluster().namespace, Mode: mode, TableId: tableID}
 	var parts []conn.Part
@@ -155,7 +157,7 @@ func (c *Client) requestChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode
 			if r.tier, r.err = resp.GetTiers()[i], nil; r.dst != nil {
 				c.count.chunks.add(r.tier)
 			}
-		case mode == kvdv1.FetchRequest_MODE_READ_CACHED: // keep the owner's error
+		case mode == kvdv1.FetchRequest_MODE_READ_CACHED: // keep the first attempt's error
 		case err != nil:
 			r.err = err
 		default:

@@ -14,8 +14,8 @@ import (
 // ownerPenalty is how long a node's chunks are requested from other nodes after it has failed.
 const ownerPenalty = 5 * time.Second
 
-// owners returns the nodes that may own chunks. Clients that disagree about them cause duplicate
-// fetches, never wrong results.
+// owners returns the nodes that may own chunks. If clients disagree about this set, a chunk may be
+// fetched from the origin twice, but results remain correct.
 func (c *Client) owners(ctx context.Context) []*node {
 	all := c.sortedNodes()
 	live := slices.DeleteFunc(slices.Clone(all), func(n *node) bool {
@@ -33,7 +33,8 @@ func (c *Client) owners(ctx context.Context) []*node {
 	return live
 }
 
-// ownerOf returns the node with the highest weight for a key, apart from except, or nil.
+// ownerOf chooses a key's owner by rendezvous hashing, skipping except. It returns nil if there is
+// no candidate.
 func ownerOf(nodes []*node, h layout.KeyHash, except *node) (owner *node) {
 	var best uint64
 	for _, n := range nodes {
@@ -53,8 +54,8 @@ func (n *node) callCache(ctx context.Context, f func(*conn.CacheCall) error) err
 	if err != nil {
 		return err
 	}
-	// Tolerate silence for longer than other RPCs do, because giving up on a busy node makes
-	// another one fetch its chunks from the origin.
+	// Wait longer for a response than other RPCs do. Giving up on a node that is merely busy would
+	// make another node fetch the same chunks from the origin.
 	switch err = conn.Idempotent(r.CallCache(ctx, 2*n.c.cfg.ConnectTimeout, f)); {
 	case err == nil:
 		n.markResponsive()
@@ -96,13 +97,13 @@ func (c *Client) nodeFailed(err error) bool {
 type cacheRetry struct {
 	c        *Client
 	attempts int
-	pending  int // items that the last attempt left
+	pending  int // items still unfinished after the last attempt
 	backoff  *conn.Backoff
 	failing  time.Time // start of the current run of failures
 }
 
-// wait backs off after a failure, or returns the call's final error. Without a deadline, a call
-// ends once it has made no progress for CallTimeout, unless that is due to backpressure.
+// wait backs off after a failure, or returns the call's final error. If ctx has no deadline, the
+// call fails after CallTimeout without progress. An overload response restarts that timeout.
 func (r *cacheRetry) wait(ctx context.Context, op string, pending int, last error) error {
 	if r.attempts++; r.backoff == nil {
 		r.backoff = r.c.newBackoff(0)

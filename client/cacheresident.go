@@ -12,11 +12,10 @@ import (
 // CPU's cache when it is validated.
 const syncReadBytes = 64 << 10
 
-// residentReader reads chunks from a node's memory. A chunk is immutable and its object holds its
-// full key, so the read needs no control record: an outdated address only causes a miss.
+// residentReader reads chunks from a node's memory. Chunks are immutable and are stored with their
+// full keys, so an outdated address can only cause a miss, and no control record is needed.
 //
-// Locations are not cached. An epoch reads each sample once, and a bucket READ costs the same for
-// any number of keys.
+// Chunk locations are not cached, because a training epoch reads each sample only once.
 type residentReader struct{ *readChain }
 
 // readResident completes the reads whose chunks it finds in the given chunk index.
@@ -31,7 +30,8 @@ func (s *session) readResident(ctx context.Context, table *kvdv1.IndexTable, rea
 	}
 }
 
-// locate walks the bucket chains of all reads together and returns those that have a candidate.
+// locate looks up all the chunks in the index together, and returns the reads for which it found a
+// slot with a matching fingerprint.
 func (rr residentReader) locate(ctx context.Context, t layout.Table, reads []*chunkRead) []*chunkRead {
 	if rr.readable(ctx, t.Place) < t.Size() {
 		return nil
@@ -53,7 +53,7 @@ func (rr residentReader) locate(ctx context.Context, t layout.Table, reads []*ch
 			var f chainWalk
 			f.add(layout.DecodeBucket(r.raw, t.ID, r.bucket), t, r.hash.Fingerprint())
 			switch r.place = f.candidates[0].Place(); {
-			case f.torn: // possibly the reused memory of an outdated table
+			case f.torn: // treat as a miss; the table may be outdated and its memory reused
 			case f.n > 0 && rr.readable(ctx, r.place) >= uint64(r.objectSize()):
 				found = append(found, r)
 			case !f.ended:
@@ -67,11 +67,11 @@ func (rr residentReader) locate(ctx context.Context, t layout.Table, reads []*ch
 
 func (r *chunkRead) objectSize() int { return layout.ObjectSize(len(r.key), r.size()) }
 
-// direct reports whether the chunk is read straight into dst. Its checksum covers all of it, so that
-// is not possible for a part.
+// direct reports whether the chunk is read straight into dst. That requires dst to hold the whole
+// chunk, because the checksum cannot be verified otherwise.
 func (r *chunkRead) direct() bool { return len(r.dst) >= minDirectRead && len(r.dst) == r.size() }
 
-// read reads and validates the objects of the first n reads.
+// read reads and validates as many of the chunks as fit in one batch, and returns their number.
 func (rr residentReader) read(ctx context.Context, reads []*chunkRead) (n int) {
 	const headSize = layout.HeaderSize + len(layout.CacheKey{})
 	s := rr.s
@@ -109,6 +109,6 @@ func (rr residentReader) read(ctx context.Context, reads []*chunkRead) (n int) {
 // run executes the pending READs and reports whether they succeeded.
 func (rr residentReader) run(ctx context.Context) bool {
 	rr.post()
-	// Allow for the other batches of the same call, which may be ahead on the connection.
+	// Extend the timeout, because other batches of the same call may be queued ahead of this one.
 	return rr.wait(ctx, layout.MaxFetchBytes)
 }

@@ -18,7 +18,7 @@ type readChain struct {
 	s       *session
 	batch   rdma.Batch
 	scratch []byte
-	bytes   int  // requested by the batch
+	bytes   int  // total size of the batch's READs
 	direct  bool // a READ of the batch writes to the caller's memory
 	failed  bool // the batch failed or is still in flight; further READs are ignored
 }
@@ -43,7 +43,7 @@ func (ch *readChain) release() {
 func (ch *readChain) alloc(n int) []byte {
 	start := (len(ch.scratch) + layout.Unit - 1) &^ (layout.Unit - 1)
 	if start+n > cap(ch.scratch) {
-		// Earlier READs keep the old memory.
+		// Allocate a new buffer. READs that were already added still point into the old one.
 		start, ch.scratch = 0, make([]byte, max(n, 2*cap(ch.scratch), 4<<10))
 	}
 	ch.scratch = ch.scratch[:start+n]
@@ -57,7 +57,8 @@ func (ch *readChain) add(at layout.Place, n int) []byte {
 	return dst
 }
 
-// addInto appends a READ into dst. If direct is set, dst is not written after wait returns.
+// addInto appends a READ into dst. Set direct if dst is the caller's memory; wait then does not
+// return while the READ could still write to dst.
 func (ch *readChain) addInto(at layout.Place, dst []byte, direct bool) {
 	if !ch.failed && len(dst) > 0 {
 		ch.batch.Reads = append(ch.batch.Reads, rdma.Read{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dst})
@@ -118,8 +119,9 @@ func (s *session) forceCompletion(ctx context.Context, b *rdma.Batch) {
 	}
 }
 
-// readable returns the number of bytes from at to the end of its region, which it loads if it is
-// unknown. The chain fails if the node does not answer, so that the other keys do not wait as well.
+// readable returns the number of bytes between at and the end of its region, first fetching the
+// region from the node if it is unknown. If the node does not answer, the whole chain fails, so
+// that its other keys do not each wait for a timeout.
 func (ch *readChain) readable(ctx context.Context, at layout.Place) uint64 {
 	s := ch.s
 	unknown := func() bool { return s.bytesAt(at.Region, 0) == 0 && !s.regionUnavailable(at.Region) }

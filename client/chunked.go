@@ -49,8 +49,8 @@ func (c *Client) lookup(ctx context.Context, key []byte, opts []ReadOption) (Val
 	return v, nil, err
 }
 
-// lookupAgain repeats the lookup of a key after a chunk of its value old was found missing. It
-// reads from the leader, because a stale replica could keep returning the old manifest.
+// lookupAgain looks up a key again because a chunk of the version in old is missing. It reads from
+// the leader, because a stale replica could keep returning the old manifest.
 func (c *Client) lookupAgain(ctx context.Context, old *chunked) (Value, *chunked, error) {
 	v, large, err := c.lookup(ctx, old.key, []ReadOption{WithConsistency(Linearizable)})
 	if large != nil && large.version == old.version {
@@ -64,7 +64,7 @@ func (c *Client) lookupAgain(ctx context.Context, old *chunked) (Value, *chunked
 }
 
 // getChunked reads a whole value into dst or buf. It starts over if the value is replaced and
-// collected during the read.
+// garbage-collected during the read.
 func (c *Client) getChunked(ctx context.Context, large *chunked, dst []byte, buf *Buffer) (v Value, err error) {
 	if mem, err := buf.reserve(); err != nil {
 		return Value{}, err
@@ -96,7 +96,8 @@ func (c *Client) getChunked(ctx context.Context, large *chunked, dst []byte, buf
 	}
 }
 
-// reserve is like begin but returns the memory for a value, or nil if b is nil or not usable.
+// reserve calls begin and returns the part of the buffer that holds the value. It returns nil if b
+// is nil or not usable.
 func (b *Buffer) reserve() ([]byte, error) {
 	if b == nil {
 		return nil, nil
@@ -187,8 +188,8 @@ func (c *Client) borrow(ctx context.Context, key []byte, consistency Consistency
 	if ctx.Err() != nil {
 		return chunk{}, c.abortError(ctx, "get", "reading chunks", nil)
 	}
-	// The maximum lag bound excludes no replica. It is set for its side effect: a read with a lag
-	// bound tries the leader first if it falls back to gRPC.
+	// A read with a lag bound tries the leader first if it falls back to gRPC. Set the largest
+	// possible bound to get that behavior without excluding any replica.
 	r := readCall{c: c, ctx: ctx, key: key, consistency: consistency, lag: lagBound{math.MaxUint64, true}, borrow: true}
 	r.g = c.acquire(key)
 	v, err := r.get()
@@ -200,9 +201,8 @@ func (c *Client) borrow(ctx context.Context, key []byte, consistency Consistency
 		return chunk{}, err
 	}
 	if r.g.n > 0 {
-		// The read used the read queues, so it may still be responsible for finishing a batch that
-		// other gets wait for. Copy the data so that r.g, and with it that batch, can be released
-		// now.
+		// This read shared a batch with other gets, which may be blocked until r.g is released.
+		// Copy the data out of r.g so that it can be released now.
 		defer r.g.release()
 		return chunk{data: bytes.Clone(v.Data)}, nil
 	}

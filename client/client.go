@@ -31,8 +31,8 @@ type Client struct {
 	cancel    context.CancelFunc
 	nodes     atomic.Pointer[map[uint64]*node] // copy-on-write
 	changed   syncutil.Notifier                // notified when a session or route changes
-	epochs    atomic.Uint32                    // last nodeBoot.epoch assigned
-	serials   atomic.Uint32                    // last session.serial assigned
+	epochs    atomic.Uint32                    // the last value assigned to a nodeBoot.epoch
+	serials   atomic.Uint32                    // the last value assigned to a session.serial
 	info      atomic.Pointer[cluster]          // set by the first session
 	scheduler batchScheduler
 	inflight  singleflight.Group // deduplicates concurrent metadata requests

@@ -123,7 +123,8 @@ type Config struct {
 	// CallTimeout bounds calls whose context has no deadline. The default is 5 s.
 	CallTimeout time.Duration
 	// RetryMin and RetryMax bound the exponential backoff between attempts. The defaults are 2 ms
-	// and 200 ms. A put above 256 KiB backs off from an overloaded node for 1 to 8 times RetryMax.
+	// and 200 ms. If a node is overloaded, a put larger than 256 KiB waits longer: between RetryMax
+	// and 8*RetryMax.
 	RetryMin, RetryMax time.Duration
 	// StallTimeout is how long a READ may be outstanding before its connection is replaced. Gets
 	// avoid the stalled connection in the meantime. The default is 3 s.

@@ -58,7 +58,7 @@ func TestDialFailures(t *testing.T) {
 		}
 	}
 	hangUp := raw(func(c net.Conn) {
-		time.Sleep(time.Millisecond) // let the client send its preface
+		time.Sleep(time.Millisecond) // let the client send its HTTP/2 preface
 		_ = c.Close()
 	})
 	const timeout = 5 * time.Second
@@ -113,7 +113,7 @@ func TestDialTriesEndpointsInTurn(t *testing.T) {
 	})
 }
 
-// hookedNet calls before when the first connection is prepared.
+// hookedNet runs a hook when the first connection is prepared.
 type hookedNet struct {
 	*fakeNet
 	once   sync.Once

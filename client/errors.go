@@ -32,8 +32,8 @@ var (
 	// ErrChanged means that the version being read was replaced or deleted and is no longer
 	// available. Open the key again to read its current value.
 	ErrChanged = conn.ErrChanged
-	// ErrOrigin means that a node could not use a cache namespace's origin. Unless the error is one
-	// of the next two, the origin is misconfigured.
+	// ErrOrigin means that a node could not use a cache namespace's origin. Unless the error also
+	// matches ErrOriginDenied or ErrOriginUnavailable, the origin is misconfigured.
 	ErrOrigin = conn.ErrOrigin
 	// ErrOriginDenied means that the origin rejected the node's credentials. It wraps ErrOrigin.
 	ErrOriginDenied = conn.ErrOriginDenied

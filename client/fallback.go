@@ -17,7 +17,8 @@ import (
 // sufficiently up-to-date replica. why is recorded as the fallback reason.
 func (r *readCall) overGRPC(why reason) (Value, error) {
 	if r.c.Origin() != "" && r.consistency == Linearizable {
-		// One RPC can read many manifests and create the missing ones, so leave this to the caller.
+		// Let the caller fetch the manifest with a Resolve RPC, which handles many keys at once and
+		// creates missing manifests.
 		r.c.count.fallbacks[why].Add(1)
 		r.c.count.gets[r.consistency][viaGRPC].Add(1)
 		return Value{}, errUnresolved
@@ -119,9 +120,9 @@ func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc rpcFunc) error {
 	}
 }
 
-// replicaNodes returns the replicas to try, in order. Reads that need a minimum index start at the
-// leader. So do reads of non-resident keys, because only the leader loads bulk values into memory.
-// Others are spread by key.
+// replicaNodes returns the replicas to try, in order. A read starts at the leader if it needs a
+// minimum applied index. It also does if the key was not in memory, because only the leader loads
+// large values into memory. Other reads are spread over the replicas by key.
 func (r *readCall) replicaNodes() []*node {
 	return r.c.replicaNodes(r.g.sh, r.g.hash.Lo, r.consistency == Session || r.lag.set || r.why == reasonIncomplete)
 }

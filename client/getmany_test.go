@@ -137,7 +137,7 @@ func testGetManyPacked(t *testing.T, edit func(*Config)) {
 	require.ErrorIs(t, results[4].Err, ErrNotFound)
 }
 
-// Large values are read straight into the region, and still need no more than their total size.
+// Large values are read straight into the region, which need not be larger than their total size.
 func TestGetManyPackedDirect(t *testing.T) {
 	for name, net := range map[string]netOptions{"synchronous": {sync: true}, "asynchronous": {}} {
 		runVirtual(t, name, func(t *testing.T) {
@@ -159,7 +159,7 @@ func TestGetManyPackedDirect(t *testing.T) {
 			put(2, 3*minDirectRead)
 			check()
 			require.EqualValues(t, 3, f.during(check).ObjectReads)
-			put(2, 2*minDirectRead) // outdates the cached size
+			put(2, 2*minDirectRead) // the size in the location cache is now wrong
 			require.Empty(t, f.during(check).Fallbacks)
 			require.ErrorIs(t, f.c.GetManyPacked(t.Context(), keys, make([]byte, 5))[2].Err, ErrTooSmall)
 			f.locked(func() { f.objectAt(1, "a")[minDirectRead/2] ^= 1 })

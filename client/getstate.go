@@ -28,16 +28,16 @@ type getState struct {
 
 	direct rdma.Batch // for unconfirmed READs and queries, which bypass the read queue
 	reads  [1]rdma.Read
-	bytes  int  // bytes requested by direct
-	posted bool // direct was abandoned while in flight
-	toSink bool // the READ in direct writes to the caller's Buffer
+	bytes  int  // total size of the READs in the direct batch
+	posted bool // the direct batch was abandoned while in flight
+	toSink bool // the direct batch writes to the caller's Buffer
 	bucket [layout.BucketSize]byte
 	record [layout.RecordSize]byte
 	query  []byte
 	buf    []byte // holds the object if sink is not used
 
-	// sink is the caller's Buffer, if this attempt uses one. It moves to lent if the attempt is
-	// abandoned while a READ may still write to it.
+	// sink is the caller's Buffer, if this attempt uses one. If the attempt is abandoned while a
+	// READ may still write to the Buffer, the pointer is moved from sink to lent.
 	sink, lent *Buffer
 }
 

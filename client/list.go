@@ -20,7 +20,8 @@ const (
 	defaultPageSize = 256
 	// maxListCalls limits concurrent requests for the shards' first pages.
 	maxListCalls = 16
-	// minRecordedLimit is the lowest Limit for which List records an origin's listing.
+	// minRecordedLimit is the smallest Limit for which List stores the origin's listing in the
+	// cluster. Shorter listings are read directly from the origin.
 	minRecordedLimit = 1000
 )
 
@@ -34,9 +35,9 @@ const (
 // MiB at a time, as the iteration reaches them.
 //
 // In a cache namespace, the first List of a prefix lists the origin and records the result, which
-// all clients then see until [Client.Refresh] or [Client.Evict]. That can take long, so until it has
-// happened, a List with a [Delimiter] or a [Limit] below 1000 only browses the origin. Such items
-// have no version or Pin.
+// all clients then see until [Client.Refresh] or [Client.Evict]. Recording can be slow, so a List
+// with a [Delimiter] or a [Limit] below 1000 does not start it. If no listing is recorded yet, such
+// a List queries the origin directly, and its items have no version or Pin.
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
 	consistency, read := kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, WithConsistency(Linearizable)
@@ -68,8 +69,8 @@ func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) it
 	}
 }
 
-// errUnlisted means that no listing of the origin is recorded for a prefix. It reaches the caller only
-// if there was one when the iteration began.
+// errUnlisted means that the cluster has not recorded the origin's listing of a prefix. Callers of
+// List see it only if the listing is evicted during the iteration.
 var errUnlisted = fmt.Errorf("list: %w: the prefix was evicted; list it again", ErrChanged)
 
 // originPages is like firstPages for a prefix whose listing is not recorded yet.
@@ -101,7 +102,7 @@ type merger struct {
 	last  []byte // the last key returned
 }
 
-// next returns up to n items, and fewer once their values exceed maxRoundBytes.
+// next returns up to n items. It stops early once their values total maxRoundBytes.
 func (m *merger) next(ctx context.Context, n int) (items []Item, err error) {
 	for size := int64(0); len(m.pages) > 0 && len(items) < n && size < maxRoundBytes; {
 		p := m.pages[0]
@@ -213,7 +214,7 @@ func (c *Client) firstPages(
 // pager reads one shard's keys page by page.
 type pager struct {
 	c     *Client
-	sh    *shard // nil to browse the origin
+	sh    *shard // nil if the pages come directly from the origin
 	req   *kvdv1.ListRequest
 	items []Item // fetched but not yet yielded
 	more  bool

@@ -23,7 +23,7 @@ type node struct {
 	sess         atomic.Pointer[session] // nil while disconnected
 	unresponsive atomic.Bool             // recent calls timed out
 	silentSince  atomic.Int64            // start of the current run of timeouts, or zero
-	avoidUntil   atomic.Int64            // the node owns no cached chunks until then
+	avoidUntil   atomic.Int64            // until this time, chunks are requested from other nodes
 	mu           struct {
 		sync.Mutex
 		addr        string // last working or advertised address
@@ -75,7 +75,8 @@ func (n *node) run(lifetime context.Context, first *session) {
 	for s := first; lifetime.Err() == nil; s = nil {
 		var err error
 		if s == nil {
-			// When many clients start at once, attempts that time out only add to the load.
+			// Double the timeout each time it expires. When many clients start at once, the node is
+			// slow, and giving up early would only add to its load.
 			timeout, began := n.c.rpcTimeout(min(timeouts, maxOpenDoublings)), time.Now()
 			if s, err = n.open(lifetime, timeout); err == nil {
 				timeouts = 0
@@ -312,8 +313,8 @@ func (n *node) logTransport(s *session) {
 	}
 }
 
-// grpcOnlyLevel returns the log level for a node that has no one-sided transport. If the client
-// turns out to need a relay, that is the cause and the pool has already warned about it, so
+// grpcOnlyLevel returns the level at which to log that a node has no one-sided transport. That is a
+// warning unless the client uses a relay, which the pool has already warned about. To find out,
 // grpcOnlyLevel waits for the first attempt to reach each node.
 func (c *Client) grpcOnlyLevel() slog.Level {
 	for _, n := range c.sortedNodes() {

@@ -42,7 +42,7 @@ type WriteOption struct {
 	ifVersion uint64
 	ttl       time.Duration
 	noWriter  bool
-	bulk      bool // the write waits for Client.bulk
+	bulk      bool // the write is subject to congestion control (Client.bulk)
 }
 
 // IfAbsent makes a put fail with [ErrConflict] if the key exists.

@@ -6,14 +6,14 @@ import (
 	"sync"
 )
 
-// GetManyPacked is like [Client.GetMany] but stores all values in region, such as a pinned tensor or
-// a shared mapping. Each Value.Data aliases region at Result.Offset. Values are packed without
+// GetManyPacked is like [Client.GetMany] but stores all values in region, such as a pinned tensor
+// or a shared mapping. Each Value.Data aliases region at Result.Offset. Values are packed without
 // padding in the order of their arrival, so the sum of their sizes is enough space.
 //
 // A value that does not fit in the remaining space fails with a [*TooSmallError]. Bytes of region
 // that belong to no result are undefined. Large values are read straight into region, and nothing
-// is written to it after the call returns; if a node hangs, ensuring that can take 250 ms beyond the
-// end of ctx.
+// is written to it after the call returns; to guarantee this when a node hangs, the call may return
+// up to 250 ms after ctx is done.
 func (c *Client) GetManyPacked(ctx context.Context, keys [][]byte, region []byte, opts ...ReadOption) []Result {
 	pack := &packer{region: region}
 	if len(keys) == 1 { // a single get takes fewer round trips
@@ -27,9 +27,11 @@ func (c *Client) GetManyPacked(ctx context.Context, keys [][]byte, region []byte
 type packer struct {
 	region []byte
 
-	mu       sync.Mutex
-	used     int
-	canceled map[int][]int // offsets by size; a retried read usually needs the same size again
+	mu   sync.Mutex
+	used int
+	// canceled holds the offsets of canceled reservations by size. A retried read usually needs the
+	// same size again.
+	canceled map[int][]int
 }
 
 // reserve returns a result whose Value.Data has the given size.
@@ -72,7 +74,7 @@ func (p *packer) fill(size int, read func(dst []byte) (Value, error)) Result {
 	return r
 }
 
-// get reads one key into the region, by way of scratch if the value fits there.
+// get reads one key and stores its value in the region. It uses scratch as a temporary buffer.
 func (p *packer) get(ctx context.Context, c *Client, key, scratch []byte, opts []ReadOption) Result {
 	v, err := c.getStored(ctx, key, scratch, nil, false, opts)
 	large, ok := err.(*chunked)

@@ -103,8 +103,8 @@ const (
 	// limit revokes connections that it has accepted. If connecting were enough to reset the
 	// backoff, clients would reconnect to such a node constantly.
 	stableAfter = 30 * time.Second
-	// retryOnlyPath is the maximum backoff when a working transport has failed and no other
-	// one-sided transport is available, so that reads return from gRPC quickly.
+	// retryOnlyPath caps the backoff when a node's only one-sided transport fails after having
+	// worked. Reads use gRPC in the meantime, so the cap is low.
 	retryOnlyPath = time.Second
 )
 

@@ -10,7 +10,7 @@ import (
 
 const (
 	defaultPrefetchBytes = 64 << 20
-	// prefetchDepth is the number of batches that share the budget.
+	// prefetchDepth is the number of batches among which Prefetch divides its memory budget.
 	prefetchDepth = 4
 	// firstPrefetchKeys is the size of a batch until the size of the values is known.
 	firstPrefetchKeys = 4
@@ -60,7 +60,7 @@ type prefetcher struct {
 	batchKeys  int
 
 	ring     [prefetchDepth]prefetchBatch
-	filling  int    // the batch that collects keys; the one after it is the oldest
+	filling  int    // index of the batch being filled; the next in the ring is the oldest
 	oversize []byte // holds a value that exceeds regionSize
 }
 
@@ -97,7 +97,8 @@ func (p *prefetcher) advance(yield func([]byte, Result) bool) bool {
 		}
 	}
 	if n := len(b.keys); n > 0 {
-		// Leave a quarter of the region for variation in size, and distrust a small sample.
+		// Size the next batch to fill three quarters of its region, since value sizes vary. Grow at
+		// most eightfold, because an average over few values is unreliable.
 		p.batchKeys = max(1, min(p.regionSize/4*3/(total/n+1), 8*n, maxRoundKeys))
 	}
 	b.keys = b.keys[:0]

@@ -27,7 +27,8 @@ func TestPrefetch(t *testing.T) {
 				f.put(key, values[key])
 			}
 		}
-		// The budgets make all, some and none of the values overflow their batches.
+		// Depending on the budget, all, some or none of the values are too large for their batch's
+		// memory.
 		for _, budget := range []int{1, 2 << 10, 8 << 10, 1 << 20} {
 			for _, n := range []int{0, 1, firstPrefetchKeys, len(keys)} {
 				got := [][]byte{}

@@ -44,7 +44,7 @@ type readCall struct {
 	key         []byte
 	dst         []byte
 	buf         *Buffer // used instead of dst if not nil
-	borrow      bool    // return data that aliases g instead of copying it
+	borrow      bool    // return data that aliases the getState's buffer, not a copy
 	consistency Consistency
 	lag         lagBound
 

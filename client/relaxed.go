@@ -51,8 +51,9 @@ func (r *readCall) relaxed() (v Value, err error, ok bool) {
 	return Value{}, nil, false
 }
 
-// nearest returns the replicas to read from, nearest first. If the key is known to have a bulk
-// value, it omits those before the leader, since followers do not keep such values in memory.
+// nearest returns the replicas to read from, nearest first. If the value is known to have at least
+// layout.BulkSize bytes, the list starts at the leader, since followers do not keep such values in
+// memory.
 func (r *readCall) nearest() []*session {
 	replicas, rt := r.c.nearest(r.g.sh, r.c.cfg.Clock.Now()), r.g.sh.route.Load()
 	if rt == nil {

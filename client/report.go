@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// reportInterval is the longest time that a read goes unreported, unless the node asks for fewer
-	// reports.
+	// reportInterval is the longest that the client waits before reporting a one-sided read to the
+	// node. The node may ask for a longer interval.
 	reportInterval = time.Second
 	// A node that is short of memory gets a report as soon as reportBatch reads are pending, but
 	// at most once per minReportInterval.
@@ -31,7 +31,8 @@ const (
 type readLog struct {
 	reads, bytes atomic.Uint64
 	keys         [maxReportedKeys]atomic.Uint64
-	// started and batched are signaled when 1 and reportBatch reads are pending.
+	// started is signaled at the first pending read, and batched when reportBatch reads are
+	// pending.
 	started, batched chan struct{}
 }
 
@@ -73,7 +74,7 @@ func (l *readLog) drain() ([]uint64, *kvdv1.ClientUsage) {
 // runReports reports the session's reads until its connection closes. It is idle while there are
 // none.
 func (s *session) runReports() {
-	batched := s.reads.batched // nil while the node has spare memory
+	batched := s.reads.batched // set to nil below while the node has spare memory
 	interval := reportInterval
 	for {
 		select {
@@ -118,15 +119,16 @@ func (s *session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 	return resp
 }
 
-// announce tells the node the session's transport even if there are no one-sided reads to report.
-// It waits so that it follows the last report of a replaced session.
+// announce tells the node which transport the session uses, even if there are no reads to report.
+// It sleeps first so that a late report from the previous session cannot overwrite this one.
 func (s *session) announce() {
 	if syncutil.Sleep(s.c.ctx, 2*reportInterval) && !s.ended.Load() {
 		s.report(s.c.cfg.DialTimeout)
 	}
 }
 
-// fallback returns a code for why s does not use a faster transport, or "" if none was expected.
+// fallback returns the reason why s does not use a faster transport, or "" if no faster transport
+// was an option.
 func (s *session) fallback() string {
 	if s.remote.Relayed() {
 		return "relayed"

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A round adds a goroutine for every bytesPerCopier that it copies from shared memory.
+// A round copies from shared memory with one goroutine per bytesPerCopier bytes.
 const (
 	bytesPerCopier = 2 << 20
 	maxCopiers     = 4
@@ -68,15 +68,15 @@ type itemState uint8
 
 const (
 	itemFailed   itemState = iota // must be read individually
-	itemWalking                   // bucket is the next one to read
+	itemWalking                   // the index lookup continues at roundItem.bucket
 	itemAbsent                    // not in the index
-	itemLocated                   // at and size are set
-	itemSized                     // raw holds the header and key; the value goes to the result
+	itemLocated                   // roundItem.at and roundItem.size are set
+	itemSized                     // the header is read and space for the value is reserved
 	itemVerified                  // as itemSized, and the value has passed its checksum
 )
 
 type roundItem struct {
-	index int // into keys and results
+	index int // position in keys and results
 	sh    *roundShard
 	hash  layout.KeyHash
 	state itemState
@@ -184,7 +184,7 @@ func (r *round) add(index int) {
 		return
 	}
 	it, s := &r.items[len(r.items)-1], sh.node.s
-	// Over shared memory the node's index is as fast as the cache, and costs the client no memory.
+	// Skip the location cache for shared memory, where reading the node's index is just as fast.
 	if !s.sync {
 		loc, ok := r.c.cache.Get(hash, s.epoch)
 		if ok && loc.Gen >= sh.info.tableGen && s.bytesAt(loc.Place.Region, loc.Place.Offset) >= uint64(loc.Length) {
@@ -289,7 +289,8 @@ func (it *roundItem) followBucket(ctx context.Context) itemState {
 	return itemFailed
 }
 
-// split reports whether the item's header and value are read separately. A Buffer has room for both.
+// split reports whether the item's header and value need separate READs. They do not if the
+// destination is a Buffer, which has room for the header in front of the value.
 func (it *roundItem) split() bool {
 	return it.state == itemLocated && it.size >= minDirectRead && it.sink == nil
 }
@@ -307,8 +308,8 @@ func (r *round) readHeaders() {
 		if !it.split() || it.sh.node.failed {
 			continue
 		}
-		// The header is unverified until the value arrives. If it is not plainly the expected one,
-		// or the value does not fit, the whole object is read and validated like a small one.
+		// The checksum cannot be verified until the value arrives. If anything in the header is
+		// unexpected, or the value does not fit, fall back to reading the whole object at once.
 		h, _ := layout.PeekHeader(it.raw)
 		if h.State != layout.StateLive || h.Flags&layout.FlagManifest != 0 || h.ValueLen < 0 ||
 			h.ValueLen > it.size-len(it.raw) || string(it.raw[layout.HeaderSize:]) != string(r.keys[it.index]) {
@@ -510,8 +511,9 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 	}
 }
 
-// giveUp passes an item on. Another round can help if the cached location was outdated or the
-// replica was not the leader.
+// giveUp schedules a retry of an item that this round could not read. The item joins another round
+// if its cached location was outdated or the replica was not the leader. Otherwise it is read
+// individually.
 func (r *round) giveUp(it *roundItem) {
 	r.pack.cancel(&r.results[it.index])
 	if it.sh.valid && it.version != 0 {

@@ -33,7 +33,7 @@ type session struct {
 	remote *conn.Remote
 	stream *stream
 
-	conn  rdma.Conn    // nil if the node is read over gRPC; see why
+	conn  rdma.Conn    // nil if the node is read over gRPC; see session.why
 	query rdma.Querier // nil if conn does not support server-side lookups
 	sync  bool         // caches conn.Synchronous()
 	via   int          // index into Client.transportNames
@@ -88,8 +88,8 @@ type replicaInfo struct {
 	outgoing []uint64
 }
 
-// observe records a control record fetched by a request that started at posted. If posted is zero,
-// seenAt does not advance.
+// observe records the contents of a control record. posted is the start time of the request that
+// fetched it. If posted is zero, seenAt does not advance.
 func (p *replica) observe(rec *layout.Record, posted int64) {
 	storeMax(&p.gen, rec.LayoutGen)
 	storeMax(&p.applied, rec.Applied)
@@ -371,7 +371,7 @@ func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 	}
 	for _, r := range resp.GetRegions() {
 		if r.GetId() > layout.MaxRegion {
-			continue // not addressable by the index
+			continue // index slots cannot refer to this region ID
 		}
 		if err := s.conn.AddRegion(rdma.RegionID(r.GetId()), r.GetLength(), r.GetAttr()); err != nil {
 			return fmt.Errorf("node at %s: region %d: %w", s.remote.Addr, r.GetId(), err)

@@ -39,12 +39,12 @@ type Stats struct {
 }
 
 // ChunkStats counts the chunks read in a cache namespace, by source. An object of up to 1020 KiB is
-// one chunk. Stats.Gets counts only the lookups of manifests there.
+// one chunk. In such a namespace, Stats.Gets counts only manifest lookups.
 type ChunkStats struct {
 	OneSided uint64 // from a node's memory
 	Memory   uint64 // from a node's memory over gRPC
 	Disk     uint64
-	Origin   uint64 // including reads that shared another client's fetch
+	Origin   uint64 // from the origin, including reads that shared another client's fetch
 }
 
 // GetCount is the number of gets served with one consistency over one transport.

@@ -111,7 +111,7 @@ func (c *Client) applyMembers(members []*kvdv1.Member, version uint64) {
 		c.removeNonMembers(members)
 	case m.version != 0:
 		// This list may be outdated, so do not let it restore removed nodes. Node IDs only
-		// increase, so an unknown ID up to m.newest must belong to one.
+		// increase, so an unknown ID up to m.newest must belong to a removed node.
 		members = slices.DeleteFunc(slices.Clone(members), func(x *kvdv1.Member) bool {
 			return x.GetNodeId() <= m.newest && (*c.nodes.Load())[x.GetNodeId()] == nil
 		})

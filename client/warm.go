@@ -115,7 +115,7 @@ type warmer struct {
 	mu       sync.Mutex
 	progress WarmProgress
 	firstErr error
-	paidAt   time.Time // when the rate limit will have covered the bytes fetched so far
+	paidAt   time.Time // when the rate limit allows the next fetch
 	reported time.Time
 }
 
@@ -144,7 +144,7 @@ func (w *warmer) eachGroup(ctx context.Context, mode kvdv1.FetchRequest_Mode, f 
 	nodes := len(w.c.owners(ctx))
 	maxBytes := int64(nodes) * warmGroupBytes
 	if rate := w.opts.BytesPerSecond; rate > 0 && mode == kvdv1.FetchRequest_MODE_WARM {
-		maxBytes = min(maxBytes, rate/(4*warmGroups)) // bursts of a quarter of a second
+		maxBytes = min(maxBytes, rate/(4*warmGroups)) // keep a quarter second's worth in flight
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(warmGroups)
@@ -226,7 +226,7 @@ func (w *warmer) located(_ context.Context, reads []chunkRead) error {
 	return nil
 }
 
-// report ignores failures, which affect only metrics.
+// report publishes the warm-up's progress. It ignores failures, which affect only metrics.
 func (w *warmer) report(ctx context.Context, p WarmProgress) {
 	_ = ownerOf(w.c.owners(ctx), layout.KeyHash{}, nil).callCache(ctx, func(call *conn.CacheCall) error {
 		return call.ReportWarm(&kvdv1.WarmReport{

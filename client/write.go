@@ -174,7 +174,8 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *node, err error) {
 	call := leaderCall{c: w.c, sh: w.sh, op: w.op}
 	if w.large {
-		// A node buffers a value before it can reject it, so early retries add to an overload.
+		// Use a longer timeout and backoff for large values. A node must receive the whole value
+		// before it can reject it, so early retries would make an overload worse.
 		call.timeouts = 1
 		call.overload = w.c.cfg.newBackoff(uint64(w.sh.id), w.c.cfg.RetryMax, 8*w.c.cfg.RetryMax, 0.5)
 	}

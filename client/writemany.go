@@ -51,7 +51,8 @@ func (c *Client) writeMany(ctx context.Context, entries []Entry, write func(Entr
 	var (
 		results = make([]WriteResult, len(entries))
 		window  = semaphore.NewWeighted(maxBatchBytes)
-		latest  sync.Map // by key, a channel that is closed when its last write has finished
+		// latest maps each key to a channel that is closed when the key's last write has finished.
+		latest sync.Map
 		// down holds the errors of shards that timed out. Their remaining writes fail immediately
 		// instead of waiting for a full CallTimeout each.
 		down sync.Map

@@ -24,7 +24,7 @@ type Writer struct {
 	opt WriteOption
 
 	inline []byte         // the value so far, until it exceeds the inline limit
-	upload *upload.Upload // set from then on
+	upload *upload.Upload // nil until the value exceeds the inline limit
 	info   Info
 	err    error // set once the Writer is finished
 }

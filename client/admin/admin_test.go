@@ -282,7 +282,8 @@ func TestClusterMismatch(t *testing.T) {
 	})
 }
 
-// An endpoint that responds too late for discovery still cannot be modified.
+// An endpoint of another cluster may respond too late for discovery to notice the mismatch.
+// Requests to it must still have no effect.
 func TestLateClusterMismatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mine, other := serve(t, "c", &fakeNode{}), serve(t, "other", &fakeNode{statusDelay: time.Second})

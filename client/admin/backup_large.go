@@ -18,9 +18,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// holdInterval is how often an Export renews its hold, which keeps the cluster from deleting the
-// chunks of replaced values. It is much shorter than the time after which the server discards a
-// hold or an idle export.
+// holdInterval is how often an Export renews its hold: a request that the cluster keep the chunks
+// of values that are replaced during the export. The interval is much shorter than the time after
+// which the server discards a hold or an idle export.
 const holdInterval = 30 * time.Second
 
 func shardOf(c *kvdv1.BackupCluster, key []byte) uint32 {
@@ -39,8 +39,8 @@ func (e *Export) startHold(ctx context.Context) {
 	}()
 }
 
-// hold renews the hold and the export. It returns false if the Client is closed. Other failures are
-// ignored, because Chunk and Next detect any resulting loss.
+// hold keeps the export and the chunks of its large values from expiring. It returns false if the
+// Client is closed. Other failures are ignored, because Chunk and Next detect any resulting loss.
 func (e *Export) hold(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, pageTimeout)
 	defer cancel()
@@ -53,7 +53,8 @@ func (e *Export) hold(ctx context.Context) bool {
 		_, err := r.Uploads.Hold(ctx, &kvdv1.HoldUploadsRequest{Shard: shard})
 		return conn.FromRPC(r.Addr, err)
 	})
-	// No page is read while a large value is copied, so read an empty one to keep the export open.
+	// The node discards idle exports, and the caller reads no pages while it copies a large value.
+	// Request an empty page to keep the export open.
 	_, _ = r.Backup.ReadExport(ctx, &kvdv1.ReadExportRequest{
 		ExportId: e.id, AfterNamespace: math.MaxUint32, AfterKey: []byte{0},
 	})
@@ -62,7 +63,7 @@ func (e *Export) hold(ctx context.Context) bool {
 
 // Chunk returns one chunk of an exported item that has a manifest. c must describe the exporting
 // cluster. Chunk may be called concurrently with Next. It returns [ErrExportLost] if the chunk has
-// been collected.
+// been garbage-collected.
 func (e *Export) Chunk(ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.BackupItem, index int64) ([]byte, error) {
 	m, err := layout.DecodeManifest(it.GetValue())
 	if err != nil {
@@ -95,7 +96,8 @@ func (m *Importer) ImportLarge(
 	}, int(m.cluster.GetMaxValueBytes()))
 	switch {
 	case errors.As(err, new(*upload.ConflictError)):
-		// Import compares the existing value with the length and digest in the original manifest.
+		// The key exists, so skip the upload. The call to Import below checks whether the existing
+		// value has the length and digest in the item's manifest.
 	case err != nil:
 		return nil, err
 	default:

@@ -88,7 +88,8 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 }
 
 // matchExistingNamespace returns the existing namespace if it matches spec, on the assumption that
-// an earlier attempt created it and lost the response. Otherwise it returns exists.
+// an earlier attempt created it and lost the response. Otherwise it returns the original error,
+// exists.
 func (a *Client) matchExistingNamespace(ctx context.Context, spec NamespaceSpec, exists error) (Namespace, error) {
 	all, err := a.Namespaces(ctx)
 	if err != nil {

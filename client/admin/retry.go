@@ -265,7 +265,7 @@ func (a *Client) callAndDiagnose(ctx context.Context, addr string, shard uint32,
 		statusCtx, cancel := context.WithCancel(ctx)
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			end, _ := ctx.Deadline() // always set by call
+			end, _ := ctx.Deadline() // callWithTimeout always sets one
 			late := time.NewTimer(time.Until(end) / 2)
 			defer late.Stop()
 			select {

@@ -20,8 +20,8 @@ type Usage struct {
 	ReadFromMemory, ReadFromDisk, ReadFromOrigin uint64
 }
 
-// Usage returns the usage of each namespace by ID. It omits the shares of the nodes that did not
-// respond and returns their addresses.
+// Usage returns the usage of each namespace by ID. Nodes that did not respond are left out of the
+// totals, and their addresses are returned.
 func (a *Client) Usage(ctx context.Context) (usage map[uint32]Usage, missing []string, err error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()

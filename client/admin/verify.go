@@ -37,11 +37,12 @@ type Verification struct {
 	Findings []Finding `json:"findings"`
 }
 
-// Verify checks the stored checksums on every node and compares the voters of every shard at one log
-// index. It reads all data twice while the cluster keeps serving, and only ctx limits its duration.
+// Verify checks the stored checksums on every node and compares the voters of every shard at one
+// log index. It reads all data twice while the cluster keeps serving, and only ctx limits its
+// duration.
 //
-// A node that finds corruption is rebuilt from its peers. Verify halts each replica that differs from
-// another one, unless a majority of the voters agrees with it.
+// A node that finds corruption is rebuilt from its peers. If a shard's replicas differ, Verify
+// halts those that are not part of an agreeing majority.
 func (a *Client) Verify(ctx context.Context) (Verification, error) {
 	report, err := a.Report(ctx)
 	if err != nil {
@@ -60,7 +61,8 @@ func (a *Client) Verify(ctx context.Context) (Verification, error) {
 	v.scrub(ctx)
 	for shard := uint32(0); shard <= shards && len(v.nodes) > 0 && ctx.Err() == nil; shard++ {
 		if err := v.compare(ctx, shard); err != nil {
-			// Each further shard without a quorum would add another timeout.
+			// Stop here. Other shards probably lack a quorum too, and each would wait for a
+			// timeout.
 			v.add(FindingUnverified, 0, &shard, fmt.Sprintf("%v; later shards were not compared", err))
 			break
 		}
@@ -73,7 +75,7 @@ func (a *Client) Verify(ctx context.Context) (Verification, error) {
 type verifier struct {
 	a       *Client
 	cluster string
-	nodes   map[uint64]*conn.Remote // nodes without a finding of their own
+	nodes   map[uint64]*conn.Remote // nodes to verify: reachable and not known to be corrupt
 	halted  []uint32                // shards that already had a diverged replica
 
 	mu       sync.Mutex
@@ -86,7 +88,8 @@ func (v *verifier) add(kind FindingKind, node uint64, shard *uint32, detail stri
 	v.findings = append(v.findings, Finding{kind, node, shard, detail})
 }
 
-// addNode records the problems that a node already knows of, and selects it for verification.
+// addNode records the problems in a node's report. If the node is a reachable member with no known
+// damage, addNode also adds it to v.nodes.
 func (v *verifier) addNode(n NodeReport) {
 	r, err := v.a.pool.Get(n.Address)
 	switch err = cmp.Or(n.Err, n.ReplicasErr, err); {
@@ -157,7 +160,8 @@ func (v *verifier) compare(ctx context.Context, shard uint32) error {
 	return nil
 }
 
-// hashes groups a shard's voters by the hash of their checkpoint.
+// hashes asks each voter for the hash of the shard's state at the given checkpoint, and returns the
+// node IDs grouped by hash.
 func (v *verifier) hashes(ctx context.Context, shard uint32, at *kvdv1.CheckpointResponse) map[uint64][]uint64 {
 	byHash := map[uint64][]uint64{}
 	var wg sync.WaitGroup

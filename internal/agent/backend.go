@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// settings configures an SDK client. It includes the credentials, and the agent takes none from its
-// own environment, so a connection can never use those of another.
+// settings configures an SDK client, including its credentials. The agent reads no credentials from
+// its own environment, so one connection can never use another's.
 type settings struct {
 	Endpoints           string        `json:"endpoints"`
 	Namespace           string        `json:"namespace"`
@@ -127,7 +127,7 @@ func (set *backendSet) release(b *backend) {
 	set.mu.Unlock()
 	b.cancel()
 	if <-b.ready; b.client != nil {
-		_ = b.client.Close() // no connection is left to report to
+		_ = b.client.Close() // there is no caller left to report an error to
 	}
 }
 

@@ -88,7 +88,7 @@ func (c *conn) handle() error {
 	c.resp.reset()
 	c.resp.Error = newFailure(handlers[c.req.op](c))
 	if err := c.ctx.Err(); err != nil {
-		return err // a client that is still connected retries with the next agent
+		return err // a client that is still running retries on a new agent
 	}
 	if c.backend != nil {
 		c.resp.Logs = c.backend.logs.drain()
@@ -111,7 +111,7 @@ func (c *conn) close() {
 	}
 }
 
-// hello connects to the cluster and returns the ID of the session.
+// hello connects to the cluster and responds with the backend's ID.
 func (c *conn) hello() (err error) {
 	var args struct {
 		Settings      settings

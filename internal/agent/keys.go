@@ -29,7 +29,7 @@ func (c *conn) getPinned() error {
 		items[i] = client.Item{Pin: field[2:end], Key: field[end:]}
 	}
 	if c.backend.client.Origin() == "" {
-		return c.get() // there are no pins, and GetPinned would ignore the consistency
+		return c.get() // only cache namespaces have pins, and GetPinned takes no consistency
 	}
 	c.resp.appendReads(c.backend.client.GetPinned(c.ctx, items, c.buffers[c.req.slot].mem))
 	return nil

@@ -150,8 +150,8 @@ type failure struct {
 	Class   string `json:"class"`
 	Message string `json:"message"`
 	Index   int    `json:"index"`
-	Version uint64 `json:"version"` // of the value that caused a conflict
-	Size    int    `json:"size"`    // of the value that did not fit
+	Version uint64 `json:"version"` // current version of the key, after a conflict
+	Size    int    `json:"size"`    // size of a value that did not fit
 }
 
 // exceptions maps SDK errors to the classes in python/src/kvd/_errors.py. The first match applies.

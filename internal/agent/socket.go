@@ -57,7 +57,7 @@ func (s *socket) Read(p []byte) (int, error) {
 		n, _, err := unix.Recvfrom(s.fd, p, flags)
 		switch {
 		case err == unix.EAGAIN:
-			// The peer may be waiting for this CPU.
+			// Yield the CPU, which the Python process may need in order to send the request.
 			_, _, _ = unix.RawSyscall(unix.SYS_SCHED_YIELD, 0, 0, 0)
 		case err == unix.EINTR:
 		case err != nil:

@@ -43,7 +43,7 @@ func conformanceFactory(tb testing.TB, settings Provider) rdmatest.Factory {
 	}
 }
 
-// hold stalls the requests of all connections until release is called.
+// hold stalls the requests of all connections until the returned function is called.
 func hold(in *initiator) (release func()) {
 	in.mu.Lock()
 	defer in.mu.Unlock()

@@ -86,8 +86,8 @@ func (r *receiver) expectsLarge() bool {
 	return len(reads[0].Dst) >= minDirect || len(reads) > 1 && len(reads[1].Dst) >= minDirect
 }
 
-// fillDirect reads the rest of the current segment into its destination, and so little beyond it that
-// the next large payload bypasses the buffer too.
+// fillDirect reads the rest of the current segment straight into its destination. It buffers at
+// most lookahead further bytes, so that the next large payload can bypass the buffer too.
 func (r *receiver) fillDirect() error {
 	n, err := r.vec.read(r.dst, r.buf[:lookahead])
 	direct := min(n, len(r.dst))

@@ -139,7 +139,7 @@ func (s *sender) take() []byte {
 	return s.takeLocked()
 }
 
-// next is like take, but also encrypts the data if the connection uses TLS.
+// next returns the queued bytes to write, encrypted if the connection uses TLS.
 func (s *sender) next() ([]byte, error) {
 	buf := s.take()
 	if buf == nil || s.tls == nil {

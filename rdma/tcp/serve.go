@@ -17,10 +17,11 @@ const (
 	inputSize = 32 << 10
 	// outputSize is the response buffer size, large enough for 64 concurrent READs of 1 KiB.
 	outputSize = 128 << 10
-	// minSegment is the least free space worth splitting a READ for. With less, the READ waits for
-	// the next buffer.
+	// minSegment is the smallest piece into which a READ is split. If the output buffer has less
+	// free space, the READ waits until the buffer is flushed.
 	minSegment = 16 << 10
-	// Segments of minDirect to maxDirect bytes are written to the socket from exposed memory.
+	// Segments of minDirect to maxDirect bytes are written to the socket straight from exposed
+	// memory, without a copy.
 	minDirect, maxDirect = 48 << 10, 256 << 10
 )
 
@@ -42,7 +43,7 @@ type session struct {
 	next int    // index of the current READ
 	done uint64 // bytes of that READ copied so far
 
-	sent int // bytes written by this call of execute; bounded because it holds locks
+	sent int // bytes written by the current execute call; limits how long it holds locks
 
 	reads, queries uint64 // counts not yet added to the target's statistics
 }
@@ -196,7 +197,8 @@ func (s *session) serveReads() bool {
 				return false
 			}
 			n := min(left, space)
-			// On other CPUs, later READs could be reordered before the kernel's loads.
+			// Zero-copy sends are limited to amd64. With weaker memory ordering, a later READ could
+			// load its data before the kernel has loaded this one's.
 			if runtime.GOARCH == "amd64" && s.vec != nil && left >= minDirect && !needsChecksum(id) {
 				n = min(left, maxDirect)
 				s.sendSegment(src[s.done:s.done+n], n == left)

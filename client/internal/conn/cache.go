@@ -99,14 +99,15 @@ func (c *CacheCall) ReportWarm(req *kvdv1.WarmReport) error {
 	return err
 }
 
-// Part is the destination of one chunk: of its Size bytes, those from Skip on are copied to Dst.
+// Part is the destination of one chunk of Size bytes. Dst receives the bytes starting at offset
+// Skip.
 type Part struct {
 	Size, Skip int
 	Dst        []byte
 }
 
-// Fetch returns one tier per chunk, or none if the request's table is outdated. In the modes that
-// return data, parts must describe every chunk.
+// Fetch requests chunks. The response names the tier that served each one, and has no tiers if
+// req.TableId is outdated. In the modes that return data, parts must describe every chunk.
 func (c *CacheCall) Fetch(req *kvdv1.FetchRequest, parts []Part) (*kvdv1.FetchResponse, error) {
 	stream, err := c.client.Fetch(c.ctx, req, scatterOption)
 	if err != nil {

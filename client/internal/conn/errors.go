@@ -106,7 +106,7 @@ func Idempotent(err error) error {
 	return err
 }
 
-// NotSent returns err marked as unambiguous, for a request that never left the client.
+// NotSent marks err as having had no effect, for a request that never left the client.
 func NotSent(err error) error {
 	var e *Error
 	if !errors.As(err, &e) || !e.Ambiguous {

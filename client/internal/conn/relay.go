@@ -20,7 +20,8 @@ import (
 // below gRPC, so every RPC works unchanged and TLS stays end to end.
 
 const (
-	// relayDelay is the head start of a direct connection. A firewall may drop it without an error.
+	// relayDelay is how long a direct connection is tried before a tunnel is tried as well. Waiting
+	// for an error is not enough, because a firewall may drop packets silently.
 	relayDelay = 300 * time.Millisecond
 	// relayRetry rate-limits attempts to open a tunnel to a node that is down.
 	relayRetry = 3 * time.Second
@@ -144,7 +145,7 @@ func (p *Pool) openTunnel(ctx context.Context, via, r *Remote) net.Conn {
 		func() { p.awaitDirect(life, r) },
 	} {
 		go func() {
-			defer end() // the tunnel ends with the first of its tasks
+			defer end() // close the tunnel as soon as any of its goroutines exits
 			task()
 		}()
 	}

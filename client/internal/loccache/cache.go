@@ -43,7 +43,7 @@ type entry struct {
 // Entries are keyed by key hash and epoch, a nonzero number that identifies one boot of one node.
 // Epochs are never reused, so a node restart invalidates all of that node's entries at once.
 type Cache struct {
-	setsPerShard uint64 // the maximum: a power of two, or zero if the cache is disabled
+	setsPerShard uint64 // upper limit; a power of two, or zero if the cache is disabled
 	shards       [cacheShards]cacheShard
 }
 
@@ -51,7 +51,7 @@ type cacheShard struct {
 	mu struct {
 		sync.Mutex
 		entries []entry // allocated on first insertion
-		count   int     // of entries that are not empty
+		count   int     // number of entries in use
 		hand    uint8
 	}
 	_ [64]byte // prevents false sharing
@@ -136,7 +136,8 @@ func (c *Cache) Put(h layout.KeyHash, epoch uint32, l Location) {
 	}
 }
 
-// allocLocked returns an entry for a new key. It may grow the shard to limit entries, or evict.
+// allocLocked returns an entry for a new key. If the key's set is full, it either evicts an entry
+// or grows the shard, which never exceeds limit entries.
 func (s *cacheShard) allocLocked(hi uint64, epoch uint32, limit int) *entry {
 	set := s.setLocked(hi, epoch)
 	if e := find(set, layout.KeyHash{}, 0); e != nil {

@@ -125,7 +125,7 @@ type stream struct {
 		// queue holds unsent frames in order.
 		queue []*streamCall
 		// sending is set while a goroutine has the exclusive right to send. Invariant: if the queue
-		// is not empty, either sending is set or sent is full.
+		// is not empty, either sending is set or maxStreamWrites frames are in flight.
 		sending   bool
 		responded bool  // at least one result was received
 		err       error // set when the stream ends

@@ -10,7 +10,8 @@ const (
 	minWindowBytes     = 2 << 20
 	initialWindowBytes = 4 << 20
 	maxWindowBytes     = 32 << 20
-	// targetLatency is well below the default timeouts of an attempt and of a Raft election.
+	// targetLatency is the write latency that a Window aims for. It is well below the default
+	// timeouts of a write attempt and of a Raft election.
 	targetLatency = 400 * time.Millisecond
 )
 
@@ -19,7 +20,7 @@ const (
 // queued, and their retries slow it down further. A Window is safe for concurrent use.
 type Window struct {
 	turn  chan struct{} // held by the write at the head of the queue
-	freed chan struct{} // wakes that write
+	freed chan struct{} // wakes the write at the head of the queue
 
 	mu          sync.Mutex
 	used, limit int
