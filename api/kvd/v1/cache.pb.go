@@ -133,7 +133,7 @@ type SyncRequest_Mode int32
 
 const (
 	SyncRequest_MODE_UNSPECIFIED SyncRequest_Mode = 0
-	SyncRequest_MODE_LIST        SyncRequest_Mode = 1 // Record the origin's listing where none is recorded.
+	SyncRequest_MODE_LIST        SyncRequest_Mode = 1 // List the origin, except for prefixes that are already listed.
 	SyncRequest_MODE_REFRESH     SyncRequest_Mode = 2 // Replace the recorded listing.
 	SyncRequest_MODE_EVICT       SyncRequest_Mode = 3 // Remove the listing, manifests and chunks.
 )
@@ -185,8 +185,8 @@ type SyncShardRequest_Step int32
 
 const (
 	SyncShardRequest_STEP_UNSPECIFIED SyncShardRequest_Step = 0
-	SyncShardRequest_STEP_BEGIN       SyncShardRequest_Step = 1 // Read the generation.
-	SyncShardRequest_STEP_INVALIDATE  SyncShardRequest_Step = 2 // Start a new generation.
+	SyncShardRequest_STEP_BEGIN       SyncShardRequest_Step = 1 // Return the shard's generation; see CacheOp.generation.
+	SyncShardRequest_STEP_INVALIDATE  SyncShardRequest_Step = 2 // Like STEP_BEGIN, but make earlier listings of the prefix fail.
 	SyncShardRequest_STEP_MERGE       SyncShardRequest_Step = 3 // Make a range of manifests match the objects.
 	SyncShardRequest_STEP_EVICT       SyncShardRequest_Step = 4 // Remove one page of manifests, and their chunks.
 )
@@ -242,7 +242,7 @@ const (
 	CacheOp_ACTION_UNSPECIFIED CacheOp_Action = 0
 	// Apply the entries, unless the prefix was invalidated after the generation.
 	CacheOp_ACTION_FILL CacheOp_Action = 1
-	// Make the fills that overlap the prefix and have an earlier generation fail.
+	// Reject any later ACTION_FILL for this prefix that read the origin before this entry.
 	CacheOp_ACTION_INVALIDATE CacheOp_Action = 2
 	// Invalidate the prefix, mark it as not listed and apply the entries.
 	CacheOp_ACTION_EVICT CacheOp_Action = 3
@@ -1260,7 +1260,7 @@ func (x *Invalidations) GetEntries() []*Invalidations_Entry {
 type ResolveRequest_Key struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// If the manifest still has this version, the node compares it with the origin.
+	// A manifest version known to be outdated. If it is still stored, the node checks the origin.
 	StaleVersion  uint64 `protobuf:"varint,2,opt,name=stale_version,json=staleVersion,proto3" json:"stale_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

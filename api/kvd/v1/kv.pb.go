@@ -1126,7 +1126,7 @@ type ListResponse struct {
 	Applied uint64                 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`
 	// The start_after for the next page. It need not be one of the items.
 	LastKey []byte `protobuf:"bytes,4,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
-	// In a cache namespace, the prefix needs a Cache.Sync, so the page may lack objects.
+	// Set if the page may lack origin objects, because Cache.Sync has not listed the prefix yet.
 	Unlisted      bool `protobuf:"varint,5,opt,name=unlisted,proto3" json:"unlisted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -61,7 +61,7 @@ type ActivityResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	IntervalMs    uint32                 `protobuf:"varint,1,opt,name=interval_ms,json=intervalMs,proto3" json:"interval_ms,omitempty"` // Time between the values of a series.
 	Series        []*Series              `protobuf:"bytes,2,rep,name=series,proto3" json:"series,omitempty"`
-	Clients       []*ClientActivity      `protobuf:"bytes,3,rep,name=clients,proto3" json:"clients,omitempty"` // A bounded subset that prefers clients that fell back.
+	Clients       []*ClientActivity      `protobuf:"bytes,3,rep,name=clients,proto3" json:"clients,omitempty"` // A limited number; clients on a fallback transport first.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -1102,7 +1102,7 @@ type JoinRequest struct {
 	Node          *NodeRecord            `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                     // The node ID and state are unset.
 	BootId        uint64                 `protobuf:"fixed64,2,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"` // Used to verify that the advertised address reaches the caller.
 	GossipEnabled bool                   `protobuf:"varint,3,opt,name=gossip_enabled,json=gossipEnabled,proto3" json:"gossip_enabled,omitempty"`
-	// The identity under which the node ran before it set its data aside, as far as it is known.
+	// The node's former identity, if it is rejoining because its data was damaged. May be partial.
 	Previous      *Identity `protobuf:"bytes,5,opt,name=previous,proto3" json:"previous,omitempty"`
 	Damage        string    `protobuf:"bytes,6,opt,name=damage,proto3" json:"damage,omitempty"` // Why the node set its data aside.
 	unknownFields protoimpl.UnknownFields

@@ -445,7 +445,7 @@ type UploadRecord struct {
 	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Owner       string                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"`      // The writer's token ID.
 	Version     uint64                 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"` // The version of the committed manifest; zero while the upload is open.
-	// When the record may be deleted. Zero from the commit until the manifest is found to be gone.
+	// When the record may be deleted. Zero while the committed value is in use.
 	DeadlineUnixMs int64 `protobuf:"varint,5,opt,name=deadline_unix_ms,json=deadlineUnixMs,proto3" json:"deadline_unix_ms,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
