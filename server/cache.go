@@ -19,7 +19,8 @@ func (n *Node) openDiskCache() error {
 	}
 	dir := filepath.Join(n.cfg.DataDir, "cache")
 	if n.cfg.DiskCacheDir != "" {
-		// The data directory's lock does not cover this one, so give each node its own part of it.
+		// Several nodes may share DiskCacheDir, which is not locked, so each uses its own
+		// subdirectory.
 		dir = filepath.Join(n.cfg.DiskCacheDir, fmt.Sprintf("%s-%d", n.ClusterID(), n.members.NodeID()))
 	}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -31,7 +32,8 @@ func (n *Node) openDiskCache() error {
 	}
 	n.diskCache, err = diskcache.Open(diskcache.Config{
 		Dir: dir, Capacity: int64(min(cmp.Or(n.cfg.DiskCacheBytes, volume.TotalBytes/2), math.MaxInt64)),
-		// Cached data must give way well before replicated writes are rejected.
+		// Evict cached chunks well before the disk is so full that the node rejects replicated
+		// writes.
 		MinFree:    4 * int64(n.cfg.MinFreeDisk),
 		MaxEntries: int(n.cfg.Memory.DiskCacheIndex() / diskcache.MemoryPerEntry), Logger: n.log,
 	})

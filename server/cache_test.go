@@ -214,7 +214,8 @@ func TestCacheReadThrough(t *testing.T) {
 func TestCacheConcurrentMisses(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(30)
-		// This is slower than any of the client's timeouts, so only heartbeats keep it waiting.
+		// Make the origin slower than all of the client's timeouts. The reads succeed only if the
+		// node's heartbeats keep the client waiting.
 		c.onOrigin(func(string) error { time.Sleep(6 * time.Second); return nil })
 		var wg sync.WaitGroup
 		for range 8 {
@@ -453,7 +454,7 @@ func TestCacheWarm(t *testing.T) {
 		require.Len(t, c.list("train/"), 100)
 		require.Equal(t, client.ChunkStats{Disk: 100}, c.epoch(c.sdk, keys...))
 
-		// Without its disk tier, the node fetches again.
+		// If its disk tier is lost, the node fetches the objects from the origin again.
 		c.failOrigin(nil)
 		c.stopNode(0)
 		files, err := filepath.Glob(filepath.Join(c.cfgs[0].DataDir, "cache", "*"))

@@ -449,7 +449,8 @@ func TestThreeNodes(t *testing.T) {
 				if resident {
 					require.Equal(t, g.GetVersion(), loc.Version)
 				}
-				require.GreaterOrEqual(t, sh.Record.Load().Applied, g.GetApplied()) // an election adds an entry
+				// The applied index may be higher, because an election adds an entry.
+				require.GreaterOrEqual(t, sh.Record.Load().Applied, g.GetApplied())
 			}
 		}
 	})

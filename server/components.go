@@ -192,8 +192,8 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 	n.host, err = raft.NewHost(raft.Config{
 		NodeID: raft.NodeID(n.members.NodeID()), Log: replica.NewLogStore(n.engine), Transport: transport,
 		Seed: seed, Clock: n.cfg.Clock, Logger: n.log,
-		// Every active group sends its own heartbeats. At one per tick, they outnumber the appends of
-		// a bulk load.
+		// Send five heartbeats per election timeout. Every active group sends its own, so at one
+		// per tick they would outnumber the appends of a bulk load.
 		HeartbeatTicks: max(n.cfg.ElectionTicks/5, 1),
 		TickInterval:   n.cfg.TickInterval, ElectionTicks: n.cfg.ElectionTicks, QuiesceTicks: max(n.cfg.QuiesceTicks, 0),
 		MaxBacklogBytes: backlog, MaxInflightBytes: perGroup, MaxApplyingBytes: perGroup / 2,

@@ -23,7 +23,7 @@ const (
 )
 
 func withGossip(c *Config) {
-	// Avoid 127.0.0.1, where a free port may belong to a node that is about to restart.
+	// Avoid 127.0.0.1, where gossip could take the port of a stopped node that is about to restart.
 	c.Gossip = GossipConfig{Listen: fmt.Sprintf("127.0.1.%d:0", founderID(c)), Timing: gossip.Loopback()}
 	c.Zone, c.Version = "zone", "test"
 }

@@ -82,7 +82,8 @@ func (c damageFixture) verify() map[uint64]admin.FindingKind {
 
 // copyData copies a node's directory. For a running node, the result is what a crash would leave.
 func (c damageFixture) copyData(i int) string {
-	<-time.After(time.Second + time.Microsecond) // wake up while no other goroutine runs
+	// The extra microsecond avoids the nodes' timers, so no node writes during the copy.
+	<-time.After(time.Second + time.Microsecond)
 	dir := c.t.TempDir()
 	require.NoError(c.t, os.CopyFS(dir, os.DirFS(c.cfgs[i].DataDir)))
 	return dir
@@ -144,7 +145,8 @@ func TestRolledBackNodeDoesNotVote(t *testing.T) {
 		c.write("x", "new")
 		c.stop()
 
-		// A copy that starts alone is refused as soon as it meets a peer.
+		// A node can start alone on an outdated copy of its directory. It detects the rollback as
+		// soon as it reaches a peer.
 		c.cfgs[2].DataDir = old
 		c.cfgs[2].DataDir = c.copyData(2)
 		c.mustStart(2)
@@ -159,7 +161,8 @@ func TestRolledBackNodeDoesNotVote(t *testing.T) {
 	})
 }
 
-// No peer can recognize a copy that was taken during the node's latest run.
+// Peers cannot detect a rollback to a copy that was taken during the node's latest run. The
+// replicas then diverge, which must halt the shard.
 func TestUnnoticedRollbackHaltsShard(t *testing.T) {
 	withDamage(t, func(t *testing.T, c damageFixture) {
 		c.stopNode(1)
@@ -171,7 +174,7 @@ func TestUnnoticedRollbackHaltsShard(t *testing.T) {
 		c.stop()
 		c.cfgs[2].DataDir = old
 		c.mustStart(1, 2)
-		for range 3 { // overtake any term that node 1 reached while it stopped
+		for range 3 { // force elections until the term exceeds that of the stopped node 1
 			i := c.leaderOf(1)
 			c.stopNode(i)
 			c.mustStart(i)
@@ -185,7 +188,8 @@ func TestUnnoticedRollbackHaltsShard(t *testing.T) {
 func TestCorruptLeaderIsRebuilt(t *testing.T) {
 	for pattern, size := range map[string]int{"state/*.sst": 5000, "values/*.vlog": 100_000} {
 		withDamage(t, func(t *testing.T, c damageFixture) {
-			// The first value keeps the second out of the block that holds the shard's metadata.
+			// Write "a" as padding, so that the value to be damaged is not in the same table block
+			// as the shard's metadata.
 			value := randomValue(size)
 			c.write("a", string(randomValue(5001)))
 			c.write("b", string(value))

@@ -402,8 +402,8 @@ func TestMembersReportLastSeen(t *testing.T) {
 	})
 }
 
-// A copy of a node loses its readers as soon as a peer reports the original, and is refused as
-// outdated once the original stops.
+// A node that runs on a copied data directory revokes its clients' read access as soon as a peer
+// reports the original. Once the original stops, the copy is refused as outdated.
 func TestDuplicateNodeRevokesReads(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()

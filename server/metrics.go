@@ -87,7 +87,7 @@ var (
 	readOnlyDesc = statsDesc("kvd_read_only",
 		"1 if the node rejects writes because disk space is low, otherwise 0.")
 	diskAvailableDesc = statsDesc("kvd_disk_available_bytes",
-		"Free disk space beyond the reserve that --min-free-disk implies.")
+		"Free disk space available for new replicas, after the reserve derived from --min-free-disk.")
 	logBytesDesc   = statsDesc("kvd_log_bytes", "Size of the Raft log on disk.")
 	stateBytesDesc = statsDesc("kvd_state_bytes", "Size of the applied state on disk.")
 	valueBytesDesc = statsDesc("kvd_value_log_bytes",

@@ -70,7 +70,7 @@ func TestStorageQuotaRejectsWrites(t *testing.T) {
 		time.Sleep(2 * quota.Interval)
 		u := usageOf(t, a, id)
 		require.Equal(t, []uint64{11, 11*4 + 20*twentieth}, []uint64{u.Keys, u.StoredBytes})
-		// The chunks of the rejected upload are still in memory too.
+		// The bound is loose because the chunks of the rejected upload are still in memory.
 		require.Less(t, u.MemoryBytes, 3*u.StoredBytes, "followers must not keep copies")
 		for i := range 10 {
 			require.ErrorIs(t, c.putNumbered(20+i, twentieth), client.ErrQuotaExceeded)

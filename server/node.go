@@ -183,7 +183,7 @@ func (n *Node) listen(ctx context.Context) error {
 	l, err := n.cfg.Listen("tcp", n.cfg.ListenAddr)
 	switch {
 	case errors.Is(err, unix.EADDRINUSE):
-		return fmt.Errorf("listen on %s: %w; is another node running there? Each uses four consecutive ports; "+
+		return fmt.Errorf("listen on %s: %w; is another node running there? A node uses four consecutive ports; "+
 			"choose others with --listen", n.cfg.ListenAddr, err)
 	case errors.Is(err, unix.EADDRNOTAVAIL):
 		return fmt.Errorf("listen on %s: %w; use an address of this host", n.cfg.ListenAddr, err)
@@ -345,7 +345,9 @@ func (n *Node) release() error {
 		errs = append(errs, n.engine.Close())
 	}
 	if n.dir != nil {
-		if exportErr == nil { // otherwise memory may still be readable, and the next start must fence
+		// If the transports failed to close, memory may still be readable. The shutdown then counts
+		// as unclean, so that the next start waits for this process to exit.
+		if exportErr == nil {
 			errs = append(errs, n.dir.MarkClean())
 		}
 		errs = append(errs, n.dir.Close())

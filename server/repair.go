@@ -38,7 +38,8 @@ func (n *Node) markIfDamaged(cause error) error {
 	return ErrRestart
 }
 
-// join obtains an identity. A node that has set its data aside reports the damage meanwhile.
+// join joins or creates a cluster, which gives the node its identity. If the node has quarantined
+// damaged data, it reports that damage until it has joined.
 func (n *Node) join(ctx context.Context) error {
 	var previous *datadir.Quarantine
 	if all := n.dir.Quarantined(); len(all) > 0 {

@@ -322,7 +322,7 @@ func (b *backupRun) shard(ctx context.Context, shard uint32) error {
 			return fmt.Errorf("cannot restart the export of shard %d when writing to standard output; retry or write to a file: %w", shard, err)
 		}
 		b.w.Rollback(mark)
-		b.known = known // later namespace records were truncated too
+		b.known = known // forget the namespaces whose records were just truncated
 		b.progress.note("restarting export of shard %d: %v", shard, err)
 	}
 }

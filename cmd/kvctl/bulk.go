@@ -92,8 +92,9 @@ func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) er
 	})
 }
 
-// start runs task in the background, after any earlier task for key. It blocks while the window is
-// full, and fails only if the job has stopped. It must not be called concurrently.
+// start runs task in the background, after any earlier task for key. It blocks while the running
+// tasks use up windowBytes, and fails only if the job has stopped. It must not be called
+// concurrently.
 func (j *job) start(key string, size int64, task func() error) error {
 	j.await(key)
 	cost := min(max(size, minTaskBytes), maxTaskBytes)

@@ -58,7 +58,7 @@ atomic, and keys written meanwhile may remain.`,
 		},
 	}
 	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "delete only if the key has this version")
-	cmd.Flags().StringVar(&prefix, "prefix", "", "delete all keys that start with this")
+	cmd.Flags().StringVar(&prefix, "prefix", "", "delete all keys with this prefix")
 	cmd.Flags().BoolVar(&all, "all", false, "delete all keys in the namespace")
 	return cmd
 }

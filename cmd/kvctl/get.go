@@ -79,7 +79,7 @@ func openCurrent(ctx context.Context, c *client.Client, key []byte, opts ...clie
 	return nil, err
 }
 
-// hasDigest is false for origin objects.
+// hasDigest reports whether the value has a digest to verify. Objects from an origin have none.
 func hasDigest(info client.Info) bool { return info.Digest != [16]byte{} }
 
 // maxJSONValue limits the size of a value that is encoded in memory for -o json.

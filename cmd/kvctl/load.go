@@ -264,9 +264,9 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 	return errDigest
 }
 
-// unlessEqual returns errUnchanged if r has the same contents as old, and otherwise a reader for
-// all of r's contents. r may be a pipe that cannot be rewound, so that reader takes the prefix that
-// matched from old.
+// unlessEqual compares r with the stored value old and returns errUnchanged if they are equal.
+// Otherwise it returns a reader for all of r's contents. Because r may be a pipe that cannot be
+// rewound, that reader gets the bytes that already matched from old.
 func unlessEqual(r io.Reader, old *client.Reader, blockSize int) (io.Reader, error) {
 	block, stored := make([]byte, blockSize), make([]byte, blockSize)
 	for matched := int64(0); ; {

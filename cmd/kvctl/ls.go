@@ -71,7 +71,7 @@ may or may not appear.`,
 	}
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys (default: all)")
 	cmd.Flags().StringVar(&after, "start-after", "", "list only keys after this one")
-	cmd.Flags().StringVarP(&delimiter, "delimiter", "d", "", "group keys by their part up to this string, like directories")
+	cmd.Flags().StringVarP(&delimiter, "delimiter", "d", "", "group keys into directories at this separator, such as /")
 	addConsistencyFlag(cmd, &consistency)
 	return cmd
 }

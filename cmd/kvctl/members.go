@@ -165,7 +165,7 @@ func newMembers(s *settings) *cobra.Command {
   LIVE       whether the node is connected; a hung node stays connected for about 20s
   LAST SEEN  time since the node's last message, normally under a second
   META ROLE  voter or learner in the meta group
-  PROTOCOL   peer protocol version; features are enabled once all nodes support them
+  PROTOCOL   newest peer protocol version that the node supports
   GOSSIP     advisory state: alive, suspect, dead, left, unknown or off`,
 		Example: `  kvctl members
   kvctl members --all -o json`,

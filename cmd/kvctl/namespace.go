@@ -201,8 +201,8 @@ func newNamespaceLs(s *settings) *cobra.Command {
 		Use:   "ls",
 		Short: "List namespaces with their usage and hit ratios",
 		Long: `Sizes are totals for the cluster. STORED counts each key and value once, regardless of
-replication; for a namespace with an origin it is the size of the disk tier. READ FROM divides the
-bytes read since the nodes started by where they were found.`,
+replication; for a namespace with an origin it is the size of the disk tier. READ FROM breaks down
+the bytes read since the nodes started by where they were found.`,
 		Example: `  kvctl namespace ls -o json`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {

@@ -39,6 +39,7 @@ func TestRebalanceSummary(t *testing.T) {
 		n.plan, n.members = x.plan, x.members
 		out, _, err := n.run(t, nil, "rebalance", "--dry-run")
 		require.NoError(t, err)
-		require.Equal(t, strings.TrimSuffix(want, " "), string(out)) // the space keeps map keys distinct
+		// A trailing space in want only distinguishes cases that have the same output.
+		require.Equal(t, strings.TrimSuffix(want, " "), string(out))
 	}
 }

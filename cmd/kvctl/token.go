@@ -41,7 +41,7 @@ func newTokenCreate(s *settings) *cobra.Command {
 		Short: "Create a token",
 		Long: `Create a token and print it. It cannot be displayed again.
 
-The permissions are read, write and admin, which includes both and allows key rotation. The
+The permissions are read, write and admin. Admin includes the others and allows rotate-keys. The
 namespace * matches all namespaces. A token with *:admin is an operator token and has full access.`,
 		Example: `  kvctl token create trainer --grant imagenet:read --expires 30d
   kvctl token create loader --grant imagenet:read,write --grant scratch:admin --file loader.token

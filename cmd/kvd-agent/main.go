@@ -50,7 +50,7 @@ func start(socket string) error {
 	}
 	name := filepath.Base(socket)
 
-	// All workers of a job may get here at once.
+	// Lock the directory, because all workers of a training job may try to start an agent at once.
 	dir, err := os.Open(".")
 	if err != nil {
 		return err
@@ -88,8 +88,9 @@ func serve(name string) error {
 	listener.SetUnlinkOnClose(true)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	// A connection that blocks in a system call keeps its scheduler slot until the runtime notices.
-	// Spare slots keep that from stalling the others on a small machine.
+	// A goroutine that blocks in a system call occupies one of the GOMAXPROCS slots until the
+	// runtime notices. Raise the number of slots, so that this does not stall other connections on
+	// a machine with few cores.
 	runtime.GOMAXPROCS(max(8, runtime.GOMAXPROCS(0)))
 	agent.Serve(ctx, listener)
 	return nil

@@ -36,7 +36,7 @@ type epochStats struct {
 type dataset struct {
 	client *client.Client
 	items  []client.Item
-	sums   map[string]uint64 // of the files, by key
+	sums   map[string]uint64 // checksum of each file, by key
 	region []byte
 }
 

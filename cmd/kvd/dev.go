@@ -147,7 +147,8 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	return nil
 }
 
-// passOrigins validates the origins and adds them to the nodes' arguments. The demo's tree is one too.
+// passOrigins validates the origins and adds them to the nodes' arguments. With --once, it also
+// adds the demo's directory tree as an origin.
 func (s *devSettings) passOrigins(ctx context.Context, tree string) error {
 	if s.once {
 		dir, err := filepath.Abs(tree)

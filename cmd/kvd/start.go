@@ -73,9 +73,9 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.StringSliceVar(&s.Join, "join", nil,
 			"nodes of the cluster, as HOST[:PORT],...; a DNS name may have several addresses (default: run alone)")
 		fs.IntVar(&s.BootstrapExpect, "bootstrap-expect", 0,
-			"number of nodes in --join; they create the cluster if all are empty (default: only join)")
+			"create a cluster once this many nodes in --join are up and none has data (default: only join an existing cluster)")
 		fs.DurationVar(&s.BootstrapTimeout, "bootstrap-timeout", 0,
-			"how long an empty node waits to join or create a cluster (default: no limit)")
+			"how long a node without data waits to join or create a cluster (default: no limit)")
 		fs.Uint32Var(&s.Shards, "shards", 128, "number of shards; fixed at bootstrap")
 		fs.Uint32Var(&s.Replication, "replication", 3, "replicas per shard; must be odd; fixed at bootstrap")
 		fs.StringVar(&s.Gossip.Listen, "gossip-listen", "",
@@ -220,7 +220,8 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if err != nil {
 		return err
 	}
-	// This rejects URLs with credentials, so it must precede logging the configuration.
+	// Open the origins before logging the configuration, so that a URL with credentials is rejected
+	// instead of logged.
 	if cfg.Origins, err = openOrigins(ctx, s.origins); err != nil {
 		return err
 	}

@@ -9,8 +9,9 @@ import (
 const (
 	// victimSamples is the number of objects among which the least recently used is evicted.
 	victimSamples = 8
-	// smallObject is the block size in bytes up to which objects, such as manifests, take
-	// precedence over those that have a slab to themselves. One large object makes room for dozens.
+	// smallObject is the largest block size, in bytes, for which an allocation may evict a large
+	// object of another size class (see splitLocked). That makes room for dozens of small objects,
+	// such as manifests.
 	smallObject = 1 << 10
 	// widerClasses is how many larger size classes a large object may borrow a block from. This
 	// wastes at most 25% and is cheaper than draining slabs.
@@ -58,7 +59,8 @@ func (n *Namespace) allocLocked(req request) (block, bool) {
 			if req.miss && !n.admitsLocked(req, victim) || !n.evictLocked(victim) {
 				return block{}, false
 			}
-			// If evicted keys come back, their long gaps make the policy more conservative.
+			// Track the evicted key. If it is read again, its long idle time raises the threshold
+			// at which objects count as cold, so fewer are evicted.
 			n.mu.history.gaps.observe(victim.slab.hashes[victim.i], victim.slab.accessed[victim.i], false)
 			return n.allocBlockLocked(p.class)
 		}
@@ -97,12 +99,13 @@ func (n *Namespace) victimLocked(p *pool) (victim block, ok bool) {
 	return victim, ok
 }
 
-// splitLocked frees a run of at least the given length at once, by evicting an object that has a
-// slab to itself. It leaves such objects at least half of the memory.
+// splitLocked frees at least the given number of consecutive pages for immediate use, by evicting a
+// large object that occupies a whole slab. It does nothing unless such objects hold more than half
+// of the namespace's memory.
 //
-// The reuse delay keeps a cached address from pointing into the middle of another value. The only
-// address that clients know in such a slab is its start, so the first page remains a slab and the
-// others need no delay.
+// Freed pages normally wait for the reuse delay, so that an address cached by a client cannot point
+// into the middle of a new value. Clients know only the start of this slab, so it is enough to keep
+// a block starting there: the first page remains a slab, and the others are freed.
 func (n *Namespace) splitLocked(pages int) bool {
 	var largest *pool
 	total := 0

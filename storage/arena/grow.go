@@ -36,7 +36,8 @@ func (n *Namespace) regionSize(pages int) uint64 {
 	if total > 0 {
 		size = min(max((total/16+hugePage/2)/hugePage*hugePage, cfg.MinRegionBytes), cfg.MaxRegionBytes)
 	}
-	// The end of a region wastes up to one object, so larger objects get larger regions.
+	// Up to one object's worth of space goes unused at the end of a region. Use larger regions for
+	// larger objects to keep that fraction small.
 	size = max(size, need, min(64*need, cfg.LimitBytes/8, 8*hugePage, cfg.MaxRegionBytes)/hugePage*hugePage)
 	available := remaining(cfg.LimitBytes, n.a.registered.Load())
 	if quota := n.quota.Load(); quota > 0 {

@@ -2,9 +2,9 @@ package arena
 
 import "github.com/kvd-io/kvd/storage/layout"
 
-// OpenLocal returns the index of the namespace's objects that belong to no shard, creating it if
-// needed. Its items must have layout.FlagLocal, and a key must always have the same value. Readers
-// then need no control record, so its record is not published.
+// OpenLocal returns the index of the chunks that this node caches for the namespace, creating it if
+// needed. Its items must have layout.FlagLocal. A key's value must never change, which lets clients
+// read it without checking a control record.
 func (n *Namespace) OpenLocal() *Shard {
 	n.mu.Lock()
 	defer n.mu.Unlock()

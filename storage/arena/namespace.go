@@ -36,9 +36,10 @@ type Namespace struct {
 		history       *history // nil unless memory has run out recently
 		demand        demand
 		nextRebalance time.Time
-		idleTicks     int    // calls to Tick since the last access
-		spareTicks    int    // calls to Tick since memory last ran out
-		tablesWaiting bool   // free pages are reserved for the tables in leaving regions
+		idleTicks     int // calls to Tick since the last access
+		spareTicks    int // calls to Tick since memory last ran out
+		// Free pages are reserved for moving tables out of regions being released.
+		tablesWaiting bool
 		draws         uint64 // state of randomLocked
 
 		freed      uint64 // incremented whenever pages become available

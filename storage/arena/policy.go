@@ -5,12 +5,14 @@ import "math/bits"
 // The admission policy measures time on Arena.accesses, which counts reads and writes. DESIGN.md
 // explains the rules that use these constants.
 const (
-	// coldGaps is the idle time, in mean reuse gaps, after which an object is cold. In shuffled
-	// epochs no object is idle for more than two. The third allows for late reports and for error
-	// in the estimate.
+	// coldGaps sets when an object is cold (unlikely to be read again): after it has been idle for
+	// this many times the mean gap between reads of a key. If a dataset is read in shuffled epochs,
+	// no object is idle for more than two mean gaps. The third allows for late read reports and
+	// estimation error.
 	coldGaps = 3
-	// frequencyLead is how many more recent reads a missed key needs to displace an object that is
-	// not cold. In shuffled epochs, read counts differ by at most two.
+	// frequencyLead is how many more recent reads a missed key must have than the object it would
+	// evict, unless that object is cold. It is above two because, in shuffled epochs, the read
+	// counts of equally popular keys differ by up to two.
 	frequencyLead = 3
 	// maxIdle is the idle time after which any object is cold.
 	maxIdle = 1 << 30
@@ -32,8 +34,8 @@ type history struct {
 	counts sketch
 }
 
-// coldAfter returns the idle time after which an object is worth less than a typical missed key.
-// known is false until some key has been accessed twice.
+// coldAfter returns the idle time after which an object is cold, meaning that any missed key may
+// replace it. known is false until some key has been accessed twice.
 func (h *history) coldAfter() (idle uint32, known bool) {
 	if h == nil || h.gaps.samples == 0 {
 		return maxIdle, false
@@ -43,8 +45,8 @@ func (h *history) coldAfter() (idle uint32, known bool) {
 
 // gapEstimator estimates the mean time between a miss and the previous access to the same key.
 //
-// It follows a sample of the keys. A slot keeps its key until between 1 and 2^15 other keys have
-// hashed to it, depending on the slot, so that a small table observes both short and long gaps.
+// It tracks a sample of the keys in a small hash table. A slot's key is replaced after a number of
+// collisions that varies by slot, from 1 to 2^15, so the table observes both short and long gaps.
 type gapEstimator struct {
 	slots   [gapSlots]gapSlot
 	mean    float64
@@ -56,7 +58,8 @@ type gapSlot struct {
 	remaining     uint32 // collisions until the key is replaced
 }
 
-// observe records an access to a key that may not stay in memory.
+// observe records an access to a key. If the access is a miss and the key is being tracked, the
+// time since its previous access is added to the mean.
 func (g *gapEstimator) observe(key, now uint32, miss bool) {
 	s := &g.slots[key%gapSlots]
 	switch {

@@ -253,7 +253,7 @@ func TestReleaseMovesTables(t *testing.T) {
 	w := filled(t, 500)
 	before := w.route(0)
 	require.Positive(t, candidate{owner: w.n, region: w.shards[0].table.region}.release(w.clock.Now(), 0))
-	w.epochs(5) // the misses compete with the table for free pages
+	w.epochs(5) // missed keys must not take the free pages that the table is moving to
 	require.NotContains(t, w.n.Regions(), regionID(before.table.Place.Region))
 	require.Greater(t, w.route(0).gen, before.gen)
 	g := &reader{r: w.fixture, rng: w.rng, pause: func() {}}

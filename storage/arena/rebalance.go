@@ -10,15 +10,16 @@ import (
 )
 
 const (
-	// inactiveTicks is the number of ticks after which all objects of an unused namespace are cold,
-	// and after which a namespace with enough memory discards its history.
+	// inactiveTicks is how many ticks a namespace must go unused before all its objects count as
+	// cold. A namespace also discards its access history after this many ticks without a memory
+	// shortage.
 	inactiveTicks = 300
 	// handoverDelay is how long a namespace may not grow after it releases a region, so that
 	// another can claim the memory.
 	handoverDelay = 2 * time.Second
 	// regionSamples is the number of pages examined to estimate how much of a region is in use.
 	regionSamples = 64
-	// A slab or region is cold if at most one in warmShare samples is warm.
+	// A slab or region is cold if at most 1/warmShare of its sampled blocks were used recently.
 	warmShare = 4
 )
 
@@ -28,7 +29,7 @@ type demand struct {
 	blocks  [layout.MaxClass + 1]uint32 // allocations by size class
 	run     int                         // pages of the largest object
 	since   uint32                      // Arena.accesses at the first allocation
-	missed  bool                        // some of them were reads
+	missed  bool                        // at least one allocation was for a read miss
 	blocked bool                        // a read found no cold object in its size class
 }
 
@@ -70,7 +71,8 @@ func (n *Namespace) rebalance(now time.Time, all []*Namespace) {
 	if !reread {
 		cold = maxIdle
 	}
-	// A key is counted once per reuse gap, so only part of a long period's demand is distinct.
+	// d.bytes counts a key again each time it is missed. If the demand was collected over a long
+	// period, scale it down to estimate the size of the distinct keys.
 	distinct := min(1, float64(cold)/2/float64(n.a.accesses.Load()-d.since))
 	want := min(uint64(float64(d.bytes)*distinct), n.a.cfg.LimitBytes/4)
 	want = max(want, uint64(d.run)<<pageShift)
@@ -90,8 +92,9 @@ func (n *Namespace) rebalance(now time.Time, all []*Namespace) {
 // never move between namespaces directly, because clients keep access to a region for as long as
 // it exists.
 //
-// Cold regions are always taken. If n's misses are repeated reads, so are warm regions of larger
-// namespaces, which moves competing namespaces toward equal shares.
+// Cold regions can always be taken. If n misses keys that it has read before (reread), it also
+// takes recently used regions from larger namespaces, so competing namespaces approach equal
+// shares.
 func (n *Namespace) takeRegions(now time.Time, all []*Namespace, want uint64, cold uint32, reread bool) (got uint64) {
 	size, limit := n.registered.Load(), n.a.cfg.LimitBytes
 	if quota := n.quota.Load(); quota > 0 {
@@ -139,13 +142,14 @@ func (n *Namespace) enforceQuota(now time.Time) {
 type candidate struct {
 	owner  *Namespace
 	region *region
-	warm   int // out of regionSamples
+	warm   int // number of the regionSamples sampled pages that were used recently
 }
 
 func colderFirst(a, b candidate) int { return cmp.Compare(a.warm, b.warm) }
 
-// candidates rates the namespace's regions, newest first. An object is warm unless it has been idle
-// for longer than both cold and the namespace's own threshold.
+// candidates returns the namespace's regions, newest first, with an estimate of how much of each is
+// warm (recently used). An object is warm unless it has been idle for longer than both cold and the
+// namespace's own threshold.
 func (n *Namespace) candidates(cold uint32) (all []candidate) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -167,8 +171,8 @@ func (n *Namespace) candidates(cold uint32) (all []candidate) {
 	return all
 }
 
-// sampleWarmLocked reports whether a random block of s holds a warm object. s is any value of
-// region.owner.
+// sampleWarmLocked reports whether a random block of s holds an object that has been idle for no
+// longer than cold. s may be nil or one of the sentinels of region.owner.
 func (n *Namespace) sampleWarmLocked(s *slab, cold uint32) bool {
 	if s == nil || s.used == 0 || n.mu.idleTicks > inactiveTicks {
 		return false
@@ -195,7 +199,8 @@ func (c candidate) release(now time.Time, floor uint64) uint64 {
 	if left < max(floor, 2*tables) {
 		return 0
 	}
-	// Making room for tables and retiring their old pages each take one reuse delay.
+	// Allow several reuse delays: one passes before there is room for the region's tables
+	// elsewhere, and another before their old pages are free.
 	c.region.releaseBy = now.Add(4 * (n.a.cfg.ReuseDelay + handoverDelay))
 	return uint64(len(c.region.bytes))
 }
@@ -206,7 +211,9 @@ func (n *Namespace) drainColdLocked(want int, d *demand, cold uint32) uint64 {
 	periods := float64(cold) / float64(n.a.accesses.Load()-d.since+1)
 	slabs, pages := n.chooseRunsLocked(want, d.run, func(s *slab) bool {
 		if float64(d.blocks[s.class])*periods > float64(n.mu.pools[s.class].blocks)/2 {
-			return false // the class will replace its cold objects itself, without a reuse delay
+			// This class has enough demand to replace its own cold objects, which needs no reuse
+			// delay.
+			return false
 		}
 		warm := 0
 		for range victimSamples {
@@ -234,7 +241,8 @@ func (n *Namespace) chooseRunsLocked(want, run int, eligible func(*slab) bool) (
 	return slabs, pages
 }
 
-// evacuateLocked drains the slabs of leaving regions and moves their tables elsewhere.
+// evacuateLocked empties the regions that are being released. It evicts their objects and moves
+// their index tables elsewhere.
 func (n *Namespace) evacuateLocked(now time.Time) {
 	leaving := false
 	for _, r := range n.mu.regions {
@@ -255,8 +263,8 @@ func (n *Namespace) evacuateLocked(now time.Time) {
 	n.mu.tablesWaiting = leaving && !n.moveTablesLocked()
 }
 
-// moveTablesLocked moves the tables in leaving regions. If some do not fit, it starts making room
-// and returns false.
+// moveTablesLocked moves index tables out of the regions that are being released. If some do not
+// fit elsewhere, it starts making room and returns false.
 func (n *Namespace) moveTablesLocked() bool {
 	total, longest := 0, 0
 	for _, id := range slices.Sorted(maps.Keys(n.mu.shards)) {

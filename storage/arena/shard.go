@@ -63,7 +63,7 @@ func (s *Shard) put(it Item, miss bool) (loc Location, resident bool) {
 	if miss {
 		s.n.mu.stats.MissBytes += uint64(len(it.Value))
 		if b, ok := s.findLocked(h, it.Key); ok && b.header().Version == it.Version {
-			return s.locationLocked(b), true // admitted for a concurrent read
+			return s.locationLocked(b), true // a concurrent read has already admitted the item
 		}
 	}
 	b, ok := s.insertLocked(&s.table, h, it, miss)
@@ -84,7 +84,7 @@ func (s *Shard) Skip(key []byte) {
 		return
 	}
 	if s.table == nil {
-		s.makeTableLocked(&s.table) // otherwise clients would keep asking for its address
+		s.makeTableLocked(&s.table) // without a table, clients keep requesting its address
 	}
 	s.nonResidentLocked(s.table, h, key)
 }

@@ -5,10 +5,11 @@
 // Instead, every read verifies a checksum that covers the chunk's ID and data, so whatever a crash
 // or a bad disk leaves behind is at worst a miss. Opening a cache reads only the index files.
 //
-// Eviction removes the least recently used segment. Unlike LRU over chunks, this does not thrash on
-// shuffled epochs over a dataset that does not fit: a segment from an earlier epoch holds many
-// chunks and is hit throughout the current one, whereas a new segment is not read until the next.
-// New segments are therefore evicted first, and the resident set stays in place until it goes idle.
+// Eviction removes the least recently used segment. This suits training jobs, which read a dataset
+// once per epoch in random order. If the dataset does not fit, LRU over single chunks would evict
+// most of them before their next read. A segment holds many chunks, so one from an earlier epoch is
+// read throughout the current epoch, whereas a new one is not read until the next. New segments are
+// therefore evicted first, and a stable part of the dataset stays cached.
 package diskcache
 
 import (
@@ -50,13 +51,13 @@ type Config struct {
 
 // Usage describes the chunks of a namespace.
 type Usage struct {
-	Bytes   int64 // of chunk data
+	Bytes   int64 // total size of the chunks
 	Entries int
 }
 
 // Stats holds the current size and the cumulative counters of a Cache.
 type Stats struct {
-	Bytes   int64 // on disk, including deleted chunks in segments that are still in use
+	Bytes   int64 // disk space used, including deleted chunks that are not reclaimed yet
 	Entries int
 
 	Hits, Misses uint64
@@ -88,8 +89,8 @@ type Cache struct {
 	nextSegment uint32
 	closed      bool
 
-	// Changing these fields requires both locks, and reading them either. mu is never held during
-	// I/O, so reads do not wait for writes.
+	// Writing these fields requires both writeMu and mu; reading them requires either one. mu is
+	// never held during I/O, so reads do not wait for writes.
 	mu         sync.RWMutex
 	index      map[uint64]position // by entry.key
 	segments   map[uint32]*segment
@@ -127,7 +128,7 @@ func Open(cfg Config) (*Cache, error) {
 			owners[number] = ns
 		}
 	}
-	// Recency is not stored, so the order of creation stands in for it.
+	// Access times are not stored on disk, so treat newer segments as more recently used.
 	for _, number := range slices.Sorted(maps.Keys(owners)) {
 		c.nextSegment = number + 1
 		if err := c.loadSegment(c.namespace(owners[number]), number); err != nil {
@@ -219,7 +220,9 @@ func (c *Cache) Get(ns uint64, id, dst []byte) bool {
 		}
 		c.writeMu.Lock()
 		defer c.writeMu.Unlock()
-		if c.deleteEntry(s, slot) { // otherwise the read raced with an eviction
+		// If the entry is already gone, the read failed because of a concurrent eviction or
+		// deletion, not corruption.
+		if c.deleteEntry(s, slot) {
 			c.corruptions.Add(1)
 			c.log.Warn("discarded a damaged chunk of the disk tier", "file", s.data.Name(),
 				"offset", e.offset, "err", cmp.Or(err, errors.New("checksum mismatch")))

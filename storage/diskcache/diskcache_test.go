@@ -117,7 +117,8 @@ func TestQuotaSparesOtherNamespaces(t *testing.T) {
 func TestFullDisk(t *testing.T) {
 	c := open(t, Config{Capacity: 1 << 20, MinFree: 1 << 20})
 	fill(t, c, 1, 10)
-	require.NoError(t, c.namespaces[1].active.index.Close()) // fails the second half of a write
+	// Make the next Put fail after it has written its data, when it writes the index.
+	require.NoError(t, c.namespaces[1].active.index.Close())
 	require.Error(t, c.Put(1, id(10), chunk(1, 10)))
 	require.Equal(t, 10, count(t, c, 1, 11))
 	fill(t, c, 1, 20)
@@ -161,7 +162,8 @@ func TestDamage(t *testing.T) {
 	}
 }
 
-// With half of a dataset fitting, LRU over chunks would hit 15% of the time.
+// Shuffled epochs must not thrash a cache that holds half of the dataset. LRU over single chunks
+// would reach a hit ratio of only 15%.
 func TestShuffledEpochs(t *testing.T) {
 	const fits = 1600
 	c, rng := open(t, Config{Capacity: fits * recordSize}), rand.New(rand.NewPCG(testutil.Seed(t), 0))

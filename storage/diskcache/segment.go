@@ -27,7 +27,7 @@ const (
 // key unreachable.
 type entry struct {
 	key      uint64 // one half of the ID's 128-bit hash
-	checksum uint64 // the hash of the data, XORed with the other half
+	checksum uint64 // the data's hash, XORed with the other half of the ID's hash
 	offset   uint32
 	length   uint32
 }
@@ -39,7 +39,7 @@ type segment struct {
 	data, index *os.File
 	lastUsed    atomic.Uint64 // the value of Cache.clock at the last read or write
 
-	// Guarded like Cache.index.
+	// The remaining fields follow the same locking rules as Cache.index.
 	entries  []entry // mirrors the index file
 	live     int     // entries that are not deleted
 	dataSize int64

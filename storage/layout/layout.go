@@ -21,8 +21,8 @@ const (
 	// MaxObjectSize is the maximum size in bytes of an object, including its header and key.
 	MaxObjectSize = 16 << 20
 
-	// BulkSize is the value size in bytes from which only a shard's leader keeps a value in memory,
-	// so that the capacity for such values adds up across nodes.
+	// BulkSize is the size in bytes from which a value is kept in memory only by its shard's
+	// leader. Without copies on followers, the cluster's memory holds more distinct values.
 	BulkSize = 8 << 10
 
 	// Unit is the granularity in bytes of the offset in a slot.

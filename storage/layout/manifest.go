@@ -22,7 +22,7 @@ const (
 	manifestFormat = 1
 	cachedFormat   = 2
 	manifestSize   = 45
-	cachedSize     = 37 // without the origin version
+	cachedSize     = 37 // size of an origin object's manifest, excluding its version string
 	// maxValueSize keeps offset arithmetic from overflowing.
 	maxValueSize = 1 << 60
 )
@@ -42,7 +42,7 @@ type Manifest struct {
 	Size      int64 // length of the value in bytes
 	ChunkSize int   // length of every chunk but the last
 	ID        ValueID
-	Digest    [16]byte // of the whole value; zero for an origin object
+	Digest    [16]byte // hash of the whole value; zero for an origin object
 
 	// These fields are set only for an origin object.
 	Generation    uint64 // the shard's applied index before the origin was contacted

@@ -223,8 +223,8 @@ func (w *walker) children(ctx context.Context, f *os.File, dir string) ([]Object
 			return nil, err
 		}
 		key := dir + name
-		// '0' follows '/', so key+"0" is an upper bound of key and everything below it. Only root
-		// can read the lost+found directory of a volume.
+		// Skip entries outside the requested range. '0' follows '/' in ASCII, so key+"0" sorts
+		// after every path below key. Also skip lost+found, which only root can read.
 		if !strings.HasPrefix(key, w.prefix) || key+"0" <= w.after || key == "lost+found" {
 			continue
 		}

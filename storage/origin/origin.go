@@ -68,7 +68,7 @@ type Stats struct {
 	Requests  uint64 // attempts, including retries; a listing counts once per attempt
 	Retries   uint64
 	Errors    uint64 // operations that failed with ErrDenied, ErrMisconfigured or ErrUnavailable
-	BytesRead uint64 // by successful reads
+	BytesRead uint64 // bytes returned by successful reads
 }
 
 // Origin is a named, read-only store. It is safe for concurrent use.
@@ -149,7 +149,7 @@ func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Objec
 			start := last
 			for obj, err := range o.driver.List(ctx, prefix, start) {
 				if errors.Is(err, ErrUnavailable) && last != start {
-					return nil // progress renews the retry budget
+					return nil // the listing advanced, so continue it with a new set of retries
 				} else if err != nil {
 					return err
 				}

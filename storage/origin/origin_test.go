@@ -105,7 +105,8 @@ func TestDirVersions(t *testing.T) {
 	require.ErrorIs(t, err, ErrMisconfigured)
 }
 
-// flaky fails the next stats, and each listing after its first object.
+// flaky is a Driver that fails a given number of Stat calls, and fails every listing after its
+// first object.
 type flaky struct {
 	Driver
 	failures int

@@ -120,8 +120,9 @@ func (w *Writer) sealLocked() {
 		return
 	}
 	w.syncLocked()
-	// Leaders serve new values from the arena, and followers do not read them. Without this, a bulk
-	// load would fill the page cache of every replica's host with unused data.
+	// Drop the segment from the page cache, which a bulk load would otherwise fill. The data is
+	// rarely read from disk: leaders serve new values from the arena, and followers do not read
+	// them.
 	dropPageCache(w.file)
 	w.err = cmp.Or(w.err, w.file.Close())
 	w.file, w.size, w.started = nil, 0, 0

@@ -21,8 +21,8 @@ const (
 	requestOverhead = 1 << 10
 	retryDelay      = 50 * time.Millisecond
 
-	// For shedPeriod after a call to Shed, requests larger than shedMinBytes are checked against
-	// the byte limit divided by shedDivisor.
+	// After a call to Shed, large requests (above shedMinBytes) may use only 1/shedDivisor of the
+	// byte limit. This lasts for shedPeriod.
 	shedMinBytes = 4 << 10
 	shedDivisor  = 16
 	shedPeriod   = 250 * time.Millisecond
@@ -85,7 +85,7 @@ type Limiter struct {
 
 	shedAt   time.Time // time of the last Shed
 	overload context.Context
-	shed     context.CancelFunc // cancels overload
+	shed     context.CancelFunc // cancels the context that Overload returns
 }
 
 // NewLimiter returns a Limiter with the given limits.

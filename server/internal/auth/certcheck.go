@@ -69,7 +69,8 @@ func (t *TLS) SetAddress(addr string) error {
 	m := t.mu.current
 	host, _, _ := net.SplitHostPort(addr)
 	if m.peers == nil {
-		// The node has no peers, and its clients can be configured to expect another name.
+		// Without a peer CA, only clients verify the certificate. They can be configured to expect
+		// another name, so a mismatch is only a warning.
 		if err := m.checkHost(host); err != nil {
 			t.log.Warn("clients must set --server-name to verify this node", "err", err)
 		}

@@ -141,7 +141,7 @@ func TestTLS(t *testing.T) {
 		require.Equal(t, codes.Unauthenticated, status.Code(err), "%v", err)
 		require.NoError(t, plain.Close())
 	}
-	// So does a client that keeps the connection open without sending an RPC.
+	// A plaintext client that connects without sending an RPC also receives that error.
 	t.Run("idle plaintext client", func(t *testing.T) {
 		testutil.Slow(t)
 		idle, err := net.Dial("tcp", addr)

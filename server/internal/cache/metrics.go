@@ -30,7 +30,7 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	return &metrics{
 		reads: counter("kvd_cache_reads_total",
 			"Chunks sent to clients, by tier: memory, disk or origin. One-sided reads are not included.", "tier"),
-		readBytes:    counter("kvd_cache_read_bytes_total", "Bytes of the chunks in kvd_cache_reads_total.", "tier"),
+		readBytes:    counter("kvd_cache_read_bytes_total", "Total size of the chunks counted by kvd_cache_reads_total.", "tier"),
 		originBytes:  counter("kvd_origin_read_bytes_total", "Bytes read from the origin, including by warm-ups."),
 		originErrors: counter("kvd_origin_errors_total", "Origin requests that failed after all retries."),
 		originLatency: f.NewHistogram(prometheus.HistogramOpts{

@@ -214,7 +214,7 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uin
 	total := len(keep) + len(promote)
 	switch {
 	case total == 0 && len(spare) > 0:
-		keep, spare = spare, nil // no healthy node can take over
+		keep, spare = spare, nil // keep the current voters, since no healthy node can replace them
 	case total%2 == 0 && len(spare) > 0 && (len(promote) == 0 || total == 2):
 		keep, spare = append(keep, spare[0]), spare[1:]
 	case total%2 == 0 && len(promote) > 0:

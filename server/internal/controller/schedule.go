@@ -70,7 +70,8 @@ func (v *view) schedule(balance bool) decision {
 func (v *view) plan(balance bool) placement.Result {
 	budget := MaxMoves
 	for _, s := range v.movingShards() {
-		if s.leader != 0 { // a leaderless shard may never finish its move and must not block others
+		// A move of a leaderless shard may never finish, so it does not count toward MaxMoves.
+		if s.leader != 0 {
 			budget--
 		}
 	}
@@ -147,8 +148,8 @@ func majority(voters []uint64, ok func(uint64) bool) bool {
 	return n > len(voters)/2
 }
 
-// cancelStalledMoves replaces move targets that are full or unreachable with current voters.
-// Otherwise such moves would use up the budget indefinitely.
+// cancelStalledMoves cancels moves to nodes that are full or unreachable, keeping the current
+// voters instead. Such moves would otherwise count toward MaxMoves indefinitely.
 func (v *view) cancelStalledMoves() (moves []move) {
 	for _, s := range v.shards {
 		if s.reported == nil {

@@ -143,7 +143,8 @@ func decodeIdentity(b []byte) (*Identity, error) {
 
 // checkEmpty rejects a directory that has stores but no identity, because their owner is unknown.
 func (d *Dir) checkEmpty() error {
-	// Only stores that kvd certainly wrote count as damaged, because those are set aside.
+	// The SYNCED file proves that kvd wrote the stores. Return ErrDamaged only in that case,
+	// because it makes the node move the files into quarantine.
 	if _, err := os.Stat(filepath.Join(d.path, "SYNCED")); err == nil {
 		return fmt.Errorf("%w: %s has stores but no %s", ErrDamaged, d.path, IdentityFile)
 	}

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// quarantineDir has one subdirectory for each time that the node set its data aside.
+	// quarantineDir holds damaged data, in one subdirectory for each time that damage was found.
 	quarantineDir = "damaged"
 	// pendingDir exists from the detection of damage until all files have been moved into it.
 	pendingDir     = quarantineDir + "/pending"
@@ -29,8 +29,8 @@ var NodeFiles = []string{
 	"FORMAT", "SYNCED", "log", "state", "values", "staging",
 }
 
-// Quarantine describes data that a node has set aside. The identity fields are zero if the
-// identity itself was lost.
+// Quarantine describes damaged data that a node has moved into a subdirectory (see SetAside). The
+// identity fields are zero if the identity file was lost.
 type Quarantine struct {
 	Path        string   `json:"-"` // has the layout of a data directory
 	Reason      string   `json:"reason"`
@@ -121,7 +121,8 @@ func (q Quarantine) Size() (total uint64) {
 	return total
 }
 
-// Delete removes the data. The description goes last, so that an interrupted call can be repeated.
+// Delete removes the data. It removes the file that describes the data last, so that an interrupted
+// call can be repeated.
 func (q Quarantine) Delete() error {
 	for _, name := range NodeFiles {
 		if err := os.RemoveAll(filepath.Join(q.Path, name)); err != nil {

@@ -25,7 +25,7 @@ const maxAuditChars = 1024
 // audit logs an administrative request of an authenticated caller, with its outcome.
 func (s *Server) audit(ctx context.Context, p auth.Principal, method string, req any, err error) {
 	if r, ok := req.(*kvdv1.RebalanceRequest); ok && r.GetDryRun() {
-		return // changes nothing, and every health check sends one
+		return // a dry run changes nothing, and every health check sends one
 	}
 	principal := "anonymous"
 	switch {

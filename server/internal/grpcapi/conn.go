@@ -24,8 +24,8 @@ const (
 	// a TLS handshake and one full TLS record, and the rate covers periodic health checks.
 	unauthenticatedBurstBytes     = 32 << 10
 	unauthenticatedBytesPerSecond = 4 << 10
-	// unauthenticatedReadBytes keeps read-ahead from using up the burst before gRPC has parsed the
-	// headers that authenticate the connection.
+	// unauthenticatedReadBytes limits one read from an unauthenticated connection. A larger read
+	// could use up unauthenticatedBurstBytes before gRPC has parsed the headers with the token.
 	unauthenticatedReadBytes = 1 << 10
 	// rejectionGrace lets a client receive its authentication error before it is disconnected.
 	rejectionGrace = 250 * time.Millisecond
@@ -39,7 +39,7 @@ type conn struct {
 	responses responseQueue
 
 	unauthenticated *connlimit.Set
-	releaseSlot     func()        // removes the connection from unauthenticated
+	releaseSlot     func()        // removes the connection from Server.unauthenticated
 	budget          *rate.Limiter // bytes that may be read until trusted is set
 	trusted         atomic.Bool
 
@@ -68,7 +68,7 @@ func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.A
 	if err != nil {
 		_ = c.Close()
 	} else if cc.srv.cfg.Auth.Config.Mode != auth.ModeTokens {
-		c.trust() // the handshake is the only authentication
+		c.trust() // without tokens, no authentication follows the handshake
 	}
 	return secured, info, err
 }

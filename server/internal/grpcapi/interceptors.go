@@ -68,7 +68,8 @@ func (s *Server) identify(ctx context.Context, r rule) (auth.Principal, error) {
 	return auth.Principal{}, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "cannot authorize the request: this method has no access rule defined on the server")
 }
 
-// arrivedKey is the context key of a func() that lifts the limits on an arriving request.
+// arrivedKey is the context key of a func() to call once the whole request has arrived. It lifts
+// the limits that checkHeaders set.
 type arrivedKey struct{}
 
 // checkHeaders runs before gRPC buffers a request. It rejects invalid credentials, limits how long

@@ -116,9 +116,9 @@ type endMarker struct {
 func (m *endMarker) Ref() { m.refs.Add(1) }
 
 func (m *endMarker) Free() {
-	// If an RPC is canceled just before its response is queued, gRPC discards the response without
-	// dropping the last reference. The first Free happens after queuing but before the RPC ends
-	// normally, so it can detect that case.
+	// gRPC leaks a reference if the RPC is canceled just before its response is queued, so the
+	// count would never reach zero. Detect that case in the first call to Free: the RPC cannot have
+	// ended normally by then, so a context error means that it was canceled.
 	canceled := !m.freedOnce.Swap(true) && m.rpc.Err() != nil
 	if m.refs.Add(-1) == 0 || canceled {
 		m.queue.mu.Lock()

@@ -31,7 +31,8 @@ type rule struct {
 	duringStartup bool
 	// selfAdmitting means that the handler applies admission control, since it knows the cost.
 	selfAdmitting bool
-	// sheddable marks a unary method with large requests, which ShedLoad cancels while they arrive.
+	// sheddable marks a unary method with large requests. ShedLoad cancels such requests if they
+	// have not fully arrived.
 	sheddable bool
 	// requestBytes is the expected size of a unary request. It is reserved while the request arrives,
 	// so that an overloaded node rejects it without buffering it.

@@ -168,7 +168,7 @@ var errStreamEnded = errors.New("write stream has ended")
 
 // execute performs one write like the equivalent unary RPC and sends its result.
 func (w *writeStream) execute(frame *kvdv1.WriteFrame) {
-	id := frame.GetId() // lets the value be collected while the result waits to be sent
+	id := frame.GetId() // copy the ID so that frame can be garbage collected before Send
 	ctx := w.stream.Context()
 	if ms := frame.GetTimeoutMs(); ms > 0 {
 		var cancel context.CancelFunc

@@ -141,7 +141,8 @@ func (m *Monitor) Run(ctx context.Context) {
 }
 
 // replaceable reports whether every local group has a quorum of other, undamaged nodes. A node
-// announces its damage before it asks, so two damaged nodes never count on each other.
+// marks itself as damaged before it queries its peers, so two damaged nodes cannot each count the
+// other toward a quorum.
 func (m *Monitor) replaceable(ctx context.Context) bool {
 	peers := m.cfg.Members.HelloAll(ctx)
 	unusable := func(id uint64) bool {

@@ -21,7 +21,8 @@ const (
 //
 // A node records each start before it takes part in Raft, and a peer records that start before it
 // accepts the node's messages. A directory that lacks a start that a peer has seen was therefore
-// rolled back. A count alone would not suffice, because the copy catches up by restarting.
+// rolled back. Starts are identified by boot ID, because an old copy could reach the same number of
+// starts by restarting.
 type bootLog struct {
 	own atomic.Pointer[kvdv1.BootHistory] // immutable; replaced under mu
 
@@ -90,7 +91,8 @@ func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) error {
 	if history.GetCount() > b.peers[id].GetCount() {
 		b.peers[id] = &kvdv1.BootHistory{Count: history.GetCount(), BootIds: []uint64{from.GetBootId()}}
 		if err := b.save(); err != nil {
-			// Rejecting the peer would turn a full disk into a partition.
+			// Accept the peer anyway. Otherwise a full disk would cut this node off from every peer
+			// that restarts.
 			m.log.Warn("failed to record the start of a peer", "peer", id, "err", err)
 		}
 	}
@@ -101,13 +103,13 @@ func rolledBackStatus(id uint64) error {
 	return wrongCluster("node %d runs on an outdated copy of its data directory", id)
 }
 
-// checkNotRolledBack returns datadir.ErrDamaged if a member has seen a start that this node's
-// directory lacks. If the process of that start is still connected, this one is a duplicate instead
-// and must not replace it.
+// checkNotRolledBack returns datadir.ErrDamaged if a member remembers a start of this node that the
+// data directory has no record of. It returns nil if another process with this node's identity is
+// connected to the member. This process is then a duplicate and must not trigger a repair.
 func (m *Manager) checkNotRolledBack(resp *kvdv1.HelloResponse) error {
 	if len(resp.GetOtherBoots()) > 0 || !rolledBack(m.boots.own.Load(), resp.GetLastBoot()) {
 		return nil
 	}
-	return fmt.Errorf("%w: %s was rolled back: it has no record of start %d, which node %d has seen",
+	return fmt.Errorf("%w: %s was rolled back: it has no record of this node's start number %d, which node %d has seen",
 		datadir.ErrDamaged, m.dir.Path(), resp.GetLastBoot().GetCount(), resp.GetSelf().GetNodeId())
 }

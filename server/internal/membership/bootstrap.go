@@ -47,8 +47,8 @@ func (m *Manager) bootstrap(seeds []*kvdv1.Candidate) error {
 	return m.createCluster(nodes, coordinator.GetIncarnation())
 }
 
-// selectFounders returns the distinct seeds in order. If self is not a seed, it is included only if
-// it is needed to reach the expected number.
+// selectFounders returns the nodes that will form the new cluster: the seeds, in order and without
+// duplicates. If self is not a seed, it is added only if there are fewer than expect seeds.
 func selectFounders(self *kvdv1.Candidate, seeds []*kvdv1.Candidate, expect int) ([]*kvdv1.Candidate, error) {
 	var founders []*kvdv1.Candidate
 	incarnations := map[string]uint64{} // by advertised address
@@ -66,7 +66,7 @@ func selectFounders(self *kvdv1.Candidate, seeds []*kvdv1.Candidate, expect int)
 		}
 	}
 	if len(founders) < expect {
-		return nil, fmt.Errorf("found %d of the %d nodes of --bootstrap-expect; --join must name all of them",
+		return nil, fmt.Errorf("found %d of the %d nodes that --bootstrap-expect requires; --join must name all of them",
 			len(founders), expect)
 	}
 	return founders, nil

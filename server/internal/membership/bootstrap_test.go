@@ -59,7 +59,9 @@ func TestBootstrap(t *testing.T) {
 			n.addr, n.config.Join = fmt.Sprintf("[fd00::%d]:7400", i+1), []string{"kvd.test"}
 			n.config.Lookup = func(context.Context, string) (ips []string, _ error) {
 				for j := range min(3, int(time.Since(start)/time.Second)) {
-					last := (i+j)%3 + 1 // every node sees another order, and none listens on IPv4
+					// Each node gets the addresses in a different order. Only the IPv6 addresses
+					// have listeners.
+					last := (i+j)%3 + 1
 					ips = append(ips, fmt.Sprint("10.0.0.", last), fmt.Sprint("fd00::", last))
 				}
 				return ips, nil

@@ -61,7 +61,8 @@ func NewGossip(m *Manager, cfg GossipConfig) *Gossip {
 
 func (g *Gossip) enabled() bool { return g.cfg.Listen != "" }
 
-// key also depends on the peer secret, so that rotating the secret rotates the key.
+// key derives the gossip encryption key. It includes the peer secret, so that changing the secret
+// also changes the key.
 func (g *Gossip) key() gossip.Key {
 	return gossip.DeriveKey([]byte(g.members.Manifest().GetGossipSecret()+g.peerSecret), g.members.ClusterID())
 }

@@ -56,12 +56,12 @@ func (m *Manager) Join(ctx context.Context, g *Gossip, previous *datadir.Quarant
 	return m.dir.Remove(joinFile)
 }
 
-// shorten makes s fit into a node record.
+// shorten truncates s to the maximum length of a string in a node record.
 func shorten(s string) string { return strings.ToValidUTF8(s[:min(len(s), meta.MaxNodeText)], "") }
 
 func (m *Manager) joinThrough(ctx context.Context, names []string, req *kvdv1.JoinRequest) error {
 	if len(names) == 0 {
-		return refused("the data in %s was set aside and no other node is known; set --join", m.dir.Path())
+		return refused("the damaged data in %s was set aside and no other node is known to rebuild it from; set --join", m.dir.Path())
 	}
 	ctx, cancel := m.withStartupTimeout(ctx)
 	defer cancel()

@@ -82,7 +82,7 @@ type Manager struct {
 	view        atomic.Pointer[view]
 	subscribers []func()
 
-	reported sync.Map // node ID to the address from its Hello request, until the registry changes it
+	reported sync.Map // node ID to the address that the node reported in a Hello request
 	gossiped sync.Map // node ID to the address it advertises through gossip
 	outbound sync.Map // node ID to *outboundState
 	inbound  *inboundStreams

@@ -71,14 +71,15 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 	case manifest == nil && m.candidate.Load() != nil:
 		return &kvdv1.JoinResponse{Candidate: m.candidate.Load()}, nil
 	case manifest == nil:
-		return nil, retryJoin("that node is starting, is being repaired or has no --bootstrap-expect")
+		return nil, retryJoin("the contacted node has no cluster yet: it is starting, is being repaired or has no --bootstrap-expect")
 	case founder != 0:
 		return m.joinResponse(founder), nil
 	case previous != "" && previous != manifest.GetClusterId() && previous != manifest.GetRecoveredFrom():
-		return nil, retryJoin("that node belongs to cluster %s, not %s", manifest.GetClusterId(), previous)
+		return nil, retryJoin("the contacted node belongs to cluster %s, not %s", manifest.GetClusterId(), previous)
 	case len(m.cfg.Join) == 0 && len(m.Peers()) == 0:
-		// If this node later lost its disk, its command line would create a second cluster.
-		return nil, retryJoin("that node runs alone; restart it with the same --join as the other nodes")
+		// A node that was started without --join accepts no members. If it later lost its disk, it
+		// would restart as a new single-node cluster instead of rejoining them.
+		return nil, retryJoin("the contacted node runs alone; restart it with the same --join as the other nodes")
 	case !m.cfg.Life.Ready():
 		return nil, rpcerr.ErrStarting
 	}
@@ -125,8 +126,9 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 	return r.members.joinResponse(node.GetNodeId()), nil
 }
 
-// replace decommissions old if the joining node is its successor. A mistake loses no data, because
-// a decommissioning node keeps its replicas and votes until they have moved.
+// replace decommissions old if the joining node has its address or names it as its previous
+// identity. A wrong match loses no data, because a decommissioning node keeps its replicas and
+// votes until they have moved.
 func (r *Registrar) replace(ctx context.Context, req *kvdv1.JoinRequest, old *kvdv1.NodeRecord, by uint64) error {
 	id := old.GetNodeId()
 	succeeds := old.GetAddress() == req.GetNode().GetAddress() || r.members.IsMember(req.GetPrevious(), id)

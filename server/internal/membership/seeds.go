@@ -86,9 +86,9 @@ type group struct {
 
 func (s seed) group() group { return group{s.authority, strings.HasPrefix(s.address, "[")} }
 
-// unreached returns the errors of the seeds that may hide another node. errs[i] belongs to
-// seeds[i]. A name may resolve to both IP versions although its nodes listen on only one, so it is
-// enough if all addresses of one version responded.
+// unreached combines the errors of the seeds that did not respond; errs[i] belongs to seeds[i]. A
+// name may resolve to both IPv4 and IPv6 addresses although its nodes listen on only one kind, so
+// errors for one kind are ignored if all addresses of the other responded.
 func unreached(seeds []seed, errs []error) (err error) {
 	failures := map[group]error{}
 	for i, s := range seeds {

@@ -79,7 +79,7 @@ func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusi
 	var rollback error
 	for _, p := range m.Peers() {
 		if p.Address == m.address {
-			continue // this node has taken over the address
+			continue // this node now listens at that peer's former address
 		}
 		resp, err := m.hello(ctx, p)
 		conclusive = conclusive && !timedOut(err)

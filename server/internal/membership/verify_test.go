@@ -38,9 +38,9 @@ func TestRestart(t *testing.T) {
 		nodes[2].stop()
 		foreign.addr = nodes[2].addr
 		e.start(foreign)
-		e.start(nodes[1]) // node 1 recognizes it
+		e.start(nodes[1]) // node 2 starts, because node 1 confirms its identity
 		nodes[0].stop()
-		e.start(nodes[1]) // node 1 may return
+		e.start(nodes[1]) // node 2 also starts while node 1 is down
 	})
 	run(t, "other node at a peer's address", func(t *testing.T, e *env) {
 		first := e.startCluster(1)[0]

@@ -115,8 +115,8 @@ func (m *Manager) Peers() (peers []Peer) {
 	return peers
 }
 
-// Redundant reports whether the cluster keeps enough replicas to rebuild a node. Without an
-// identity, it judges by the configuration.
+// Redundant reports whether the cluster keeps enough replicas to rebuild a node. A node that has no
+// identity yet infers this from its own configuration.
 func (m *Manager) Redundant() bool {
 	const minReplicas = 3
 	manifest := m.Manifest()
@@ -152,8 +152,9 @@ func (m *Manager) Hosts() (hosts []string) {
 	return hosts
 }
 
-// AddressOf returns the address that a node reported directly unless that is unreachable, or else
-// its registered address. A node whose successor has taken over its address has none.
+// AddressOf returns a node's address. It prefers the address from the node's Hello request, unless
+// connecting to it fails, and otherwise uses the registry. It returns false if the address is
+// unknown or now belongs to the node's replacement.
 func (m *Manager) AddressOf(id uint64) (string, bool) {
 	if id == m.NodeID() {
 		return m.address, true
@@ -178,8 +179,8 @@ func (m *Manager) resolve(to raft.NodeID) (string, bool) {
 }
 
 // noteAddress remembers the address that a member reports for itself. This reconnects a cluster in
-// which so many addresses changed at once that the meta group has no quorum to register them. A
-// possible duplicate cannot redirect traffic away from the connected process.
+// which so many addresses changed at once that the meta group has no quorum to register them. The
+// report is ignored if another process is connected under the same node ID.
 func (m *Manager) noteAddress(from *kvdv1.Identity, r *kvdv1.NodeRecord) {
 	id := from.GetNodeId()
 	if r == nil || id == m.NodeID() || !m.IsMember(from, id) || validateRecord(r) != nil || m.HasOtherBoot(from) {

@@ -42,7 +42,8 @@ func TestView(t *testing.T) {
 			got, _ := first.AddressOf(2)
 			require.Equal(t, addr, got)
 			require.True(t, n.Connected(1))
-			n.config.Join = nil // without seeds, the node does not report moving back
+			// Without seeds, the node does not report its return to the old address.
+			n.config.Join = nil
 		}
 		n.transport.Forget(first.addr) // the next stream is verified at the registered address
 		time.Sleep(time.Second)

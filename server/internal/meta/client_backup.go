@@ -149,7 +149,9 @@ func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) e
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
 			"namespace %s was created concurrently with different settings", ns.GetName())
 	}
-	if err == nil && r.Info.GetId() == defaultNamespaceID { // it exists in every cluster, without limits
+	// Every cluster already has the default namespace, so its limits must be restored with an
+	// update.
+	if err == nil && r.Info.GetId() == defaultNamespaceID {
 		_, err = c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Update: &kvdv1.UpdateNamespaceRequest{
 			NamespaceId: defaultNamespaceID, DefaultTtlMs: &ns.DefaultTtlMs,
 			MemoryQuotaBytes: &ns.MemoryQuotaBytes, StorageQuotaBytes: &ns.StorageQuotaBytes,

@@ -37,7 +37,7 @@ type candidate struct {
 	key     *kvdv1.ExpireOp_Key
 	bytes   int64
 	rank    uint64  // see arena.Shard.Rank
-	written float64 // position in the shard's log, from 0 to 1, which is comparable across shards
+	written float64 // when the key was written, from 0 (start of the shard's log) to 1 (end)
 }
 
 // evict deletes cold keys if the namespace exceeds its quota. Each node reduces the shards that it

@@ -92,7 +92,8 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 		return true
 	case owner.GetState() == meta.Removed: // all of its replicas have been rebuilt
 	case leaders == c.Shards && c.Available() < q.Size():
-	// The rebuild needs the space, and a leader has every acknowledged write of its shard.
+	// Delete the data early, because the rebuild needs its space. That is safe: every shard has a
+	// leader, and a leader has all acknowledged writes.
 	default:
 		return false
 	}

@@ -57,7 +57,8 @@ func (c catalog) encode() []byte {
 func decodeCatalog(path string, b []byte) (catalog, error) {
 	var j catalogJSON
 	err := json.Unmarshal(b, &j)
-	// If the checksum is valid for the current format, any other format number is damage.
+	// If the checksum matches once the current format number is substituted, the stored number is
+	// corrupt. Do not report that as an unsupported format.
 	current := catalogJSON{Format: catalogFormat, Replicas: j.Replicas}
 	if err := datadir.CheckFormat(path, b, catalogFormat); err != nil && j.Sum != current.checksum() {
 		return nil, err

@@ -314,9 +314,9 @@ func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
 	if r := m.Get(shard); r != nil {
 		switch st := r.Raft.Status(); {
 		case st.Applied == 0 && st.LastIndex == 0 && r.createdAt == configID:
-			// An earlier attempt of this request already created the replica. The configuration ID
-			// must match: with an older empty replica, the node may have been a member in the
-			// meantime, and an outdated snapshot for it may still be in flight.
+			// An earlier attempt of this request already created the replica. An empty replica from
+			// another configuration cannot be reused, because an outdated snapshot for it may still
+			// be in flight.
 			return nil
 		case st.Term > term || st.ConfigID > configID:
 			return rpcerr.Invalid("shard %d: stale request from term %d, configuration %d; replica is at term %d, configuration %d",

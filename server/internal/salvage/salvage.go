@@ -25,7 +25,7 @@ import (
 
 // Report lists the shards by outcome. Shard 0 is the meta group.
 type Report struct {
-	ClusterID string   // of the new cluster; empty for a dry run
+	ClusterID string   // ID of the new cluster; empty for a dry run
 	Notes     []string // one line for each directory and each problem
 
 	Complete  []uint32 // every acknowledged write is present
@@ -103,7 +103,8 @@ func newestFirst(a, b *replica) int {
 	return cmp.Or(cmp.Compare(b.lastTerm, a.lastTerm), cmp.Compare(b.last, a.last))
 }
 
-// inEveryQuorum reports whether each majority of voters includes a replica with an intact log.
+// inEveryQuorum reports whether each majority of voters includes a surviving replica with an intact
+// log. If so, every acknowledged write is in one of the replicas.
 func inEveryQuorum(replicas []*replica, voters []uint64) bool {
 	missing := slices.DeleteFunc(slices.Clone(voters), func(id uint64) bool {
 		return slices.ContainsFunc(replicas, func(r *replica) bool { return r.id.NodeID == id && !r.damaged })

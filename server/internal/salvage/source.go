@@ -36,7 +36,7 @@ type sources struct {
 
 func (s *sources) close() {
 	for _, f := range slices.Backward(s.cleanup) {
-		_ = f() // only scratch copies were written
+		_ = f() // errors do not matter, because only scratch copies were modified
 	}
 }
 
@@ -133,7 +133,7 @@ type replica struct {
 	group          uint64
 	meta           engine.Meta
 	last, lastTerm uint64
-	reconfiguring  bool // the voters in meta may not be the ones that acknowledged the last writes
+	reconfiguring  bool // the voters may have changed since meta was written
 	corrupt        bool // part of the state is unreadable
 }
 

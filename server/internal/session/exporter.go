@@ -152,7 +152,8 @@ func (e *Exporter) Preflight() error {
 	cfg := e.cfg
 	cfg.Logger = slog.New(slog.DiscardHandler) // Open logs the same messages
 	trial := NewExporter(cfg)
-	// Nodes that start together may share a socket directory, so each uses a random ID.
+	// The node has no ID yet. Use a random one, so that nodes that share a socket directory do not
+	// collide.
 	return errors.Join(trial.Open(cfg.BootID>>52), trial.Close())
 }
 

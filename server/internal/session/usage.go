@@ -72,7 +72,7 @@ func newUsageMetrics() usageMetrics {
 }
 
 var clientsDesc = prometheus.NewDesc("kvd_clients",
-	"Clients of this node by transport and by their reason for not using a faster one, or none.",
+	"Clients of this node, by transport and by the reason, if any, for not using a faster transport.",
 	[]string{"namespace", "transport", "fallback"}, nil)
 
 // reportInterval returns how often each client should report, so that thousands of readers do not
@@ -133,8 +133,9 @@ func (m *Manager) collectUsage(ch chan<- prometheus.Metric) {
 	}
 }
 
-// Clients describes up to maxListedClients sessions of each namespace. It prefers those that fell
-// back and then goes by name, so that all nodes tend to list the same clients.
+// Clients describes up to maxListedClients sessions of each namespace. It selects clients that use
+// a fallback transport first and orders the rest by name, so that all nodes tend to list the same
+// clients.
 func (m *Manager) Clients() []*kvdv1.ClientActivity {
 	var all []*kvdv1.ClientActivity
 	for s, u := range m.sessions.usages {

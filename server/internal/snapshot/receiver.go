@@ -308,9 +308,9 @@ func (r *Receiver) shrinks(sm *fsm.StateMachine, m *raftpb.Message) bool {
 	return n > 0 && err == nil && size < current.Bytes && r.cfg.Disk.CanBorrow(size)
 }
 
-// checkDisk returns an error if disk space is too low to continue a transfer from pos. The error is
-// resumable only if there is progress to preserve, so that the sender does not pin its iterator
-// needlessly. The meta group is exempt: it is small and carries token revocations.
+// checkDisk returns an error if disk space is too low to continue a transfer from pos. The error
+// tells the sender to keep its snapshot open for resuming only if some items have been received.
+// The meta group is exempt: it is small and carries token revocations.
 func (r *Receiver) checkDisk(sm *fsm.StateMachine, pos position, shrinks bool) error {
 	full := r.cfg.Disk.FullReason()
 	if full == "" || sm.ID == 0 || shrinks && r.cfg.Disk.CanBorrow(0) {
@@ -476,7 +476,7 @@ func (r *Receiver) sweep() {
 	limit, order := maxRetained, func(a, b *incoming) int { return a.idleSince.Compare(b.idleSince) }
 	switch {
 	case r.cfg.Disk.ReadOnlyReason() != "":
-		limit = 0 // client writes need the space
+		limit = 0 // discard all partial snapshots to free space for client writes
 	case r.cfg.Disk.FullReason() != "":
 		// Several partial snapshots could each wait forever for the disk space that the others use.
 		// Keep only the one with the most items.

@@ -187,7 +187,8 @@ func (b *bucket) classify(err error) error {
 	}
 	cause := "the response was truncated or malformed"
 	if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
-		cause = "the response stalled" // Origin detects cancellation by the caller
+		// If the caller canceled the request, origin.Origin reports that instead.
+		cause = "the response stalled"
 	} else if urlErr, ok := errors.AsType[*url.Error](err); ok {
 		cause = urlErr.Err.Error()
 	}

@@ -66,7 +66,8 @@ func reject(status int, code string) http.HandlerFunc {
 	}
 }
 
-// serve announces bytes 2 to 5 of a version and sends body.
+// serve returns a handler whose headers describe bytes 2 to 5 of the given object version,
+// regardless of the body that it sends.
 func serve(version, body string) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("ETag", `"`+version+`"`)

@@ -44,7 +44,7 @@ func (b *bucket) openGCS(ctx context.Context, name string, query url.Values) err
 	}
 	var client *storage.Client
 	if b.blob.As(&client) {
-		client.SetRetry(storage.WithPolicy(storage.RetryNever)) // Origin retries
+		client.SetRetry(storage.WithPolicy(storage.RetryNever)) // origin.Origin does the retrying
 	}
 	return nil
 }
@@ -85,7 +85,8 @@ func (gcsProvider) requireVersion(request asFunc, version string) error {
 	}
 	var handle **storage.ObjectHandle
 	if request(&handle) {
-		// Sizes and ranges refer to the stored bytes, so turn off decompressive transcoding.
+		// Keep GCS from decompressing gzip-encoded objects, because sizes and ranges refer to the
+		// stored bytes.
 		*handle = (*handle).If(storage.Conditions{GenerationMatch: generation}).ReadCompressed(true)
 	}
 	return nil

@@ -46,7 +46,7 @@ func (b *bucket) openS3(ctx context.Context, name string, query url.Values) erro
 		o.UsePathStyle = pathStyle && o.BaseEndpoint != nil
 		o.Region = cmp.Or(o.Region, "us-east-1")
 		o.HTTPClient = b.httpClient(base.GetTransport())
-		o.Retryer = aws.NopRetryer{} // Origin retries
+		o.Retryer = aws.NopRetryer{} // origin.Origin does the retrying
 		o.ResponseChecksumValidation = aws.ResponseChecksumValidationWhenRequired
 		if o.Credentials != nil && !aws.IsCredentialsProvider(o.Credentials, aws.AnonymousCredentials{}) {
 			o.Credentials = s3Credentials{o.Credentials}
