@@ -177,14 +177,14 @@ bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./internal/test/e2e
 
 .PHONY: bench bench-smoke bench-life
-bench: ## compare with memcached, etcd and Redis (see bench/README.md)
-	$(GO) run ./bench --op get --clients 64 --size 1024 --transport tcp --systems kvd,memcached,redis,etcd $(BENCH_ARGS)
-	$(GO) run ./bench --op put --clients 1 --size 1024 --systems kvd,etcd,redis $(BENCH_ARGS)
-	$(GO) run ./bench --op get --clients 1 --size 1024 --transport shm --systems kvd,memcached,redis $(BENCH_ARGS)
+bench: ## compare with memcached, etcd and Valkey (see bench/README.md)
+	$(GO) run ./bench ops $(BENCH_ARGS)
 
-bench-smoke: ## run each comparison for one second
-	$(GO) run ./bench --op get --clients 4 --keys 500 --seconds 1 --warmup 0.2 --rounds 1 $(BENCH_ARGS)
-	$(GO) run ./bench --op put --clients 4 --keys 500 --seconds 1 --warmup 0.2 --rounds 1 $(BENCH_ARGS)
+BENCH_SMOKE = $(GO) run ./bench --kvd-bin bin/kvd --processes 2 --keys 500 --seconds 0.5 --rounds 1
+
+bench-smoke: build ## check that every benchmarked system can be started, written and read
+	$(BENCH_SMOKE) --op ycsb-a --clients 2
+	$(BENCH_SMOKE) --op get-many --systems kvd,valkey
 
 bench-life: ## check latency bounds during failover, rolling restart and join
 	$(GO) run ./bench failover --kills 50 --clients 64 $(BENCH_ARGS)

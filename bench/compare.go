@@ -4,124 +4,234 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"slices"
 	"time"
 
 	"github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// subject is a system under test, with its connections and measurements.
-type subject struct {
-	system
-	conns   []conn
-	samples []sample
-	cpu     []time.Duration // server CPU time per sample; nil if unavailable
+// A comparison is a set of workloads that are measured in turn, and the ratios to report.
+type comparison struct {
+	name      string
+	workloads []workload
+	ratios    []ratioSpec
 }
 
-// compare starts and preloads all systems, measures each once per round, and stops them. The order
-// alternates between rounds so that drift in machine speed affects all systems equally.
-func compare(ctx context.Context, systems []system, w workload, rounds int, dir string, logf func(string)) (out []*subject, err error) {
-	defer func() {
-		for _, s := range out {
-			err = errors.Join(err, s.stop())
-		}
-	}()
-	for _, sys := range systems {
-		s := &subject{system: sys}
-		out = append(out, s)
-		logf("starting " + sys.name())
-		if err := s.open(ctx, w, dir); err != nil {
-			return out, fmt.Errorf("%s: %w", sys.name(), err)
-		}
-	}
-	for _, s := range out {
-		logf(fmt.Sprintf("%s: putting %d keys", s.name(), len(w.keys)))
-		if err := preload(ctx, w, s.conns); err != nil {
-			return out, fmt.Errorf("%s: %w", s.name(), err)
-		}
-	}
-	for r := range rounds {
-		for _, s := range order(out, r) {
-			if err := s.measureOnce(ctx, w); err != nil {
-				return out, fmt.Errorf("%s: %w", s.name(), err)
-			}
-			last := s.samples[len(s.samples)-1]
-			logf(fmt.Sprintf("round %d of %d: %-9s %8.0f ops/s", r+1, rounds, s.name(), last.perSecond()))
-		}
-	}
-	return out, nil
+// ratioSpec compares the throughput of one workload with the fastest of some others.
+type ratioSpec struct {
+	name, unit string
+	subject    int // index into comparison.workloads
+	baselines  []int
+	required   float64 // zero if there is no target
 }
 
-// order returns the measurement order for round r, reversed in odd rounds.
-func order(all []*subject, r int) []*subject {
-	if r%2 == 0 {
-		return all
-	}
-	back := slices.Clone(all)
-	slices.Reverse(back)
-	return back
+// testbed starts each system when it is first needed and reuses it for later comparisons.
+type testbed struct {
+	*benchRun
+	flags       *nodeFlags
+	rounds      int
+	deployments map[string]*deployment
+	loaded      map[string]bool // systems and namespaces that hold the keys
 }
 
-func (s *subject) open(ctx context.Context, w workload, dir string) error {
-	if err := s.start(ctx, dir, w); err != nil {
-		return err
+// run records a failed comparison and continues with the next.
+func (t *testbed) run(ctx context.Context, comparisons []comparison) error {
+	t.deployments, t.loaded = map[string]*deployment{}, map[string]bool{}
+	t.report.Columns = []string{
+		"workload", "processes × callers", "keys/s", "p50 µs", "p99 µs", "p99.9 µs", "server CPU µs/key", "client CPU µs/key",
 	}
-	for range w.clients {
-		c, err := s.conn()
+	for _, c := range comparisons {
+		if ctx.Err() == nil {
+			t.logf("running %s", c.name)
+			t.recordFailure(c.name, t.compare(ctx, c))
+		}
+	}
+	for _, d := range t.deployments {
+		d.stop()
+	}
+	return ctx.Err()
+}
+
+// deploy returns the servers for w, which hold all of its keys.
+func (t *testbed) deploy(ctx context.Context, w workload) (*deployment, error) {
+	if t.report.Machine.Filesystem == "tmpfs" && w.Op.writeShare() > 0 {
+		return nil, errTmpfs
+	}
+	d := t.deployments[w.System]
+	if d == nil {
+		d = &deployment{dir: filepath.Join(t.dir, w.System), flags: t.flags}
+		if err := systems[w.System].start(ctx, d); err != nil {
+			d.stop()
+			return nil, err
+		}
+		t.deployments[w.System], t.report.Settings[w.System] = d, d.description
+	}
+	keyspace := w.System
+	if w.Consistency == immutableNamespace {
+		keyspace += "/" + immutableNamespace
+	}
+	if t.loaded[keyspace] || w.System == "floor" {
+		return d, nil
+	}
+	w.Op, w.Processes, w.Clients = opPreload, 1, 64
+	loader := subject{workload: w, servers: d}
+	defer loader.clients.stop()
+	err := loader.connect(ctx)
+	t.loaded[keyspace] = err == nil
+	return d, err
+}
+
+func (t *testbed) compare(ctx context.Context, c comparison) (err error) {
+	subjects := make([]*subject, len(c.workloads))
+	for i, w := range c.workloads {
+		s := &subject{workload: w}
+		subjects[i] = s
+		defer s.clients.stop()
+		if s.servers, err = t.deploy(ctx, w); err == nil {
+			err = s.connect(ctx)
+		}
 		if err != nil {
-			return err
+			return fmt.Errorf("%s: %w", w, err)
 		}
-		s.conns = append(s.conns, c)
+	}
+	for _, i := range schedule(len(subjects), t.rounds) {
+		t.awaitIdle()
+		if err := subjects[i].measure(); err != nil {
+			return fmt.Errorf("%s: %w", subjects[i].workload, err)
+		}
+	}
+	for _, s := range subjects {
+		s.report(t.report)
+	}
+	for _, spec := range c.ratios {
+		t.target(spec.evaluate(subjects))
 	}
 	return nil
 }
 
-func (s *subject) measureOnce(ctx context.Context, w workload) error {
-	before, okBefore := cpuTime(s.pids())
-	smp, err := measure(ctx, w, s.conns)
+// schedule returns the order in which to measure n workloads. It reverses every other round, so that
+// drift in machine speed affects all workloads equally.
+func schedule(n, rounds int) (order []int) {
+	for r := range rounds {
+		for i := range n {
+			order = append(order, i)
+		}
+		if r%2 == 1 {
+			slices.Reverse(order[r*n:])
+		}
+	}
+	return order
+}
+
+// awaitIdle waits briefly for background work such as compaction, which would otherwise slow down
+// the next system.
+func (t *testbed) awaitIdle() {
+	const interval, attempts = 100 * time.Millisecond, 10
+	var pids []int
+	for _, d := range t.deployments {
+		pids = append(pids, d.pids()...)
+	}
+	for range attempts {
+		before, _ := cpuTime(pids)
+		time.Sleep(interval)
+		if after, _ := cpuTime(pids); after-before <= interval/5 {
+			return
+		}
+	}
+}
+
+// subject is a workload with its processes and measurements.
+type subject struct {
+	workload
+	servers              *deployment
+	clients              clientGroup
+	samples              []sample // one per round
+	serverCPU, clientCPU time.Duration
+}
+
+func (s *subject) connect(ctx context.Context) error {
+	s.Addresses = s.servers.addresses
+	if err := s.clients.spawn(ctx, s.Processes, "load-client", s.workload); err != nil {
+		return err
+	}
+	_, err := callClients[sample](s.clients, func(int) any { return round{} })
+	return err
+}
+
+func (s *subject) measure() error {
+	serverBefore, _ := cpuTime(s.servers.pids())
+	clientBefore, _ := cpuTime(s.clients.pids())
+	begin := time.Now()
+	samples, err := callClients[sample](s.clients, func(i int) any {
+		return round{Begin: begin, Seed: s.Seed + uint64(len(s.samples)*s.Processes+i)}
+	})
 	if err != nil {
 		return err
 	}
-	after, okAfter := cpuTime(s.pids())
-	if smp.ops == 0 {
-		return fmt.Errorf("no operation succeeded; the first error: %w", smp.firstErr)
+	serverAfter, ok := cpuTime(s.servers.pids())
+	if !ok {
+		return errors.New("a server exited; use --keep to see its log")
 	}
-	s.samples = append(s.samples, smp)
-	if okBefore && okAfter {
-		s.cpu = append(s.cpu, after-before)
-	}
+	clientAfter, _ := cpuTime(s.clients.pids())
+	s.serverCPU += serverAfter - serverBefore
+	s.clientCPU += clientAfter - clientBefore
+	s.samples = append(s.samples, merge(samples))
 	return nil
 }
 
-// latency returns the merged histogram of all rounds.
-func (s *subject) latency() *hdrhistogram.Histogram {
-	h := newHistogram()
-	for _, smp := range s.samples {
-		h.Merge(smp.latency)
+// report adds a row with the median throughput and the latencies of all rounds.
+func (s *subject) report(r *runReport) {
+	var rates []float64
+	for _, x := range s.samples {
+		rates = append(rates, x.perSecond())
 	}
-	return h
+	all := merge(s.samples)
+	h := hdrhistogram.Import(all.Latency)
+	perKey := func(d time.Duration) float64 { return float64(d.Microseconds()) / float64(all.AllKeys) }
+	r.row(s.String(), fmt.Sprintf("%d × %d", s.Processes, s.Clients), int(median(rates)),
+		percentileMicros(h, 50), percentileMicros(h, 99), percentileMicros(h, 99.9), perKey(s.serverCPU), perKey(s.clientCPU))
+	if all.Note != "" {
+		r.Notes = append(r.Notes, s.String()+": "+all.Note)
+	}
 }
 
-// ratio summarizes the per-round ratios of a system to the baseline. Both systems are measured back
-// to back in each round, so slow changes in machine speed cancel out.
-type ratio struct {
-	Median float64 `json:"median"`
-	Min    float64 `json:"min"`
-	Max    float64 `json:"max"`
-}
-
-// pairedRatio summarizes f(a[i])/f(b[i]) over the rounds. It returns nil if there are none.
-func pairedRatio(a, b []sample, f func(sample) float64) *ratio {
-	var rs []float64
-	for i := range min(len(a), len(b)) {
-		if base := f(b[i]); base > 0 {
-			rs = append(rs, f(a[i])/base)
+// evaluate divides throughputs round by round, so that slow changes in machine speed cancel out.
+func (spec ratioSpec) evaluate(subjects []*subject) bound {
+	var lowest *ratio
+	for _, baseline := range spec.baselines {
+		var ratios []float64
+		for i, s := range subjects[spec.subject].samples {
+			ratios = append(ratios, s.perSecond()/subjects[baseline].samples[i].perSecond())
+		}
+		if r := ratioOf(ratios); lowest == nil || r.Median < lowest.Median {
+			lowest = r
 		}
 	}
-	if len(rs) == 0 {
-		return nil
+	b := measured(spec.name, lowest.Median, spec.unit)
+	if spec.required > 0 {
+		b = atLeast(spec.name, lowest.Median, spec.required, spec.unit)
 	}
-	return &ratio{Median: median(rs), Min: slices.Min(rs), Max: slices.Max(rs)}
+	b.Range = []float64{lowest.Min, lowest.Max}
+	return b
+}
+
+// ratio summarizes repeated measurements of a ratio.
+type ratio struct{ Median, Min, Max float64 }
+
+// String formats r as "1.23 (1.20 to 1.31)".
+func (r *ratio) String() string {
+	if r == nil {
+		return "1"
+	}
+	decimals := 2
+	switch {
+	case r.Median < 0.1:
+		decimals = 4
+	case r.Median >= 10:
+		decimals = 1
+	}
+	return fmt.Sprintf("%.*f (%.*f to %.*f)", decimals, r.Median, decimals, r.Min, decimals, r.Max)
 }
 
 // median returns the median of xs, or 0 if xs is empty. It does not modify xs.

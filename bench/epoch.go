@@ -3,14 +3,11 @@ package main
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"syscall"
 
@@ -20,12 +17,10 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
-	"github.com/kvd-io/kvd/internal/ports"
 )
 
 const (
 	epochNamespace = "dataset"
-	epochShards    = 128 // kvd's default
 	smallFiles     = 20_000
 )
 
@@ -57,10 +52,8 @@ func newEpoch() *cobra.Command {
 		Example: "  go run ./bench epoch --scenarios resident,overflow --size 512MiB",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			for _, name := range o.scenarios {
-				if !slices.Contains(names, name) {
-					return fmt.Errorf("--scenarios %q: want any of %s", name, strings.Join(names, ", "))
-				}
+			if err := checkScenarios(o.scenarios, names); err != nil {
+				return err
 			}
 			if o.size < 16*mib || o.keys < smallFiles || o.readers < 1 || o.rounds < 1 {
 				return fmt.Errorf("want at least --size 16MiB, --keys %d, --readers 1 and --rounds 1", smallFiles)
@@ -92,10 +85,7 @@ func (o *epochBench) measure(ctx context.Context, r *benchRun) (err error) {
 			continue
 		}
 		o.logf("running %s", s.name)
-		if err := s.run(o, ctx); err != nil { // keep the results of the other scenarios
-			r.report.Failures = append(r.report.Failures, fmt.Sprintf("%s: %v", s.name, err))
-			o.target(atMost(s.name+": failures", 1, 0, "errors"))
-		}
+		o.recordFailure(s.name, s.run(o, ctx))
 		for _, cleanup := range slices.Backward(o.cleanups) {
 			cleanup()
 		}
@@ -130,29 +120,22 @@ type epochCluster struct {
 	data *dataset
 }
 
-// startCluster starts nodes that cache the given origin URL, or replicate if it is empty.
+// startCluster starts nodes that cache the given origin URL.
 func (o *epochBench) startCluster(ctx context.Context, d *dataset, origin string, args ...string) (*epochCluster, error) {
 	dir, err := o.tempDir()
 	if err != nil {
 		return nil, err
 	}
-	c, spec := &epochCluster{data: d}, admin.NamespaceSpec{Name: epochNamespace}
-	if origin != "" {
-		spec.Origin, args = "bench", append(args, "--origin=bench="+origin)
-	}
-	if c.Cluster, err = o.start(ctx, dir, kvdNodes, epochShards, args...); err != nil {
+	c, spec := &epochCluster{data: d}, admin.NamespaceSpec{Name: epochNamespace, Origin: "bench"}
+	args = append(args, "--origin=bench="+origin)
+	if c.Cluster, err = o.start(ctx, dir, kvdNodes, kvdShards, args...); err != nil {
 		return nil, err
 	}
 	o.cleanup(func() { _ = c.Kill() })
-	if err := touchShards(ctx, c.Cluster, epochShards); err != nil {
+	if err := touchShards(ctx, c.Cluster, kvdShards); err != nil {
 		return nil, err
 	}
-	a, err := admin.Dial(client.Config{Endpoints: c.Endpoints()})
-	if err != nil {
-		return nil, err
-	}
-	defer a.Close()
-	if _, err := a.CreateNamespace(ctx, spec); err != nil {
+	if err := createNamespace(ctx, c.Endpoints(), spec); err != nil {
 		return nil, err
 	}
 	if c.sdk, err = client.Dial(ctx, client.Config{Endpoints: c.Endpoints(), Namespace: epochNamespace}); err == nil {
@@ -182,36 +165,24 @@ func (c *epochCluster) readers(transport, method string) readerConfig {
 
 // findServer makes a program available on PATH, installing it from conda-forge if necessary.
 func findServer(ctx context.Context, program, condaPackage string) error {
-	if _, err := exec.LookPath(program); err == nil {
-		return nil
-	}
-	cmd := exec.CommandContext(ctx, "internal/tools/conda-bin.sh", program, condaPackage)
-	cmd.Stderr = os.Stderr
-	path, err := cmd.Output()
+	path, err := installServer(ctx, "conda-bin.sh", program, condaPackage)
 	if err != nil {
-		return fmt.Errorf("install %s: %w; add it to PATH or run in the repository root", program, err)
+		return err
 	}
-	return os.Setenv("PATH", os.Getenv("PATH")+":"+filepath.Dir(string(path)))
+	return os.Setenv("PATH", os.Getenv("PATH")+":"+filepath.Dir(path))
 }
 
 // startValkey returns the address of a server that holds the dataset in memory only.
 func (o *epochBench) startValkey(ctx context.Context, d *dataset) (string, error) {
-	port, err := ports.Take("127.0.0.1", 1)
-	if err = errors.Join(err, findServer(ctx, "valkey-server", "valkey-server")); err != nil {
+	server := &deployment{dir: o.benchRun.dir}
+	o.cleanup(server.stop)
+	if err := startValkey(ctx, server); err != nil {
 		return "", err
 	}
-	p, err := startProcess(o.benchRun.dir, "valkey", "valkey-server", "--bind", "127.0.0.1", "--port", strconv.Itoa(port[0]), "--save", "")
-	if err != nil {
-		return "", err
-	}
-	o.cleanup(func() { _ = p.stop() })
-	o.report.Settings["valkey"] = versionOf("valkey-server", "--version")
-	c := redis.NewClient(&redis.Options{Addr: loopback(port[0])})
+	o.report.Settings["valkey"] = server.description
+	c := redis.NewClient(&redis.Options{Addr: server.addresses[0]})
 	defer c.Close()
-	if err := waitReady(ctx, "valkey", []*process{p}, func(ctx context.Context) error { return c.Ping(ctx).Err() }); err != nil {
-		return "", err
-	}
-	return loopback(port[0]), d.each(func(key string, data []byte) error { return c.Set(ctx, key, data, 0).Err() })
+	return server.addresses[0], d.each(func(key string, data []byte) error { return c.Set(ctx, key, data, 0).Err() })
 }
 
 // shuffled returns a function that generates the sample orders of successive measurements over n

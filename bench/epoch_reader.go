@@ -8,13 +8,11 @@ import (
 	"io"
 	"net/http"
 	"os"
-	"os/exec"
 	"slices"
 	"syscall"
 	"time"
 
 	"github.com/redis/go-redis/v9"
-	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
 )
@@ -24,7 +22,7 @@ import (
 // of samples on standard input, and answers each list with its count of one-sided chunk reads.
 type readerConfig struct {
 	Source    string   // files, valkey, s3, or a kvd transport
-	Method    string   // if not the source's default: GetPinned or GetInto for kvd, MGET for Valkey
+	Method    string   // GetPinned, or empty for the source's default
 	Addresses []string // a directory, a URL or servers
 	Namespace string
 	Batch     int
@@ -41,32 +39,23 @@ type reader struct {
 	keys, values [][]byte // of the current batch
 }
 
-func newEpochReader() *cobra.Command {
-	return &cobra.Command{Use: "epoch-reader", Hidden: true, RunE: func(cmd *cobra.Command, _ []string) error {
-		return runReader(cmd.Context(), gob.NewDecoder(os.Stdin), gob.NewEncoder(os.Stdout))
-	}}
-}
-
 func runReader(ctx context.Context, in *gob.Decoder, out *gob.Encoder) error {
 	var r reader
 	if err := in.Decode(&r.readerConfig); err != nil {
 		return err
 	}
 	r.Data.init()
-	r.region = make([]byte, r.Batch*r.Data.MaxSize+len("\r\n"))
+	r.region = make([]byte, r.Batch*r.Data.MaxSize+valkeyTrailer)
 	r.keys, r.values = make([][]byte, r.Batch), make([][]byte, r.Batch)
 	read, err := r.connect(ctx)
-	for err == nil {
-		var samples []int
-		if in.Decode(&samples) != nil {
-			return nil // the benchmark is done with this reader
-		}
-		before := r.oneSided()
-		if err = r.readAll(ctx, samples, read); err == nil {
-			err = out.Encode(r.oneSided() - before)
-		}
+	if err != nil {
+		return err
 	}
-	return err
+	return serveRequests(in, out, func(samples []int) (uint64, error) {
+		before := r.oneSided()
+		err := r.readAll(ctx, samples, read)
+		return r.oneSided() - before, err
+	})
 }
 
 func (r *reader) oneSided() uint64 {
@@ -101,9 +90,7 @@ func (r *reader) connect(ctx context.Context) (read func(context.Context) error,
 	case "files", "s3":
 		return r.readStreams, nil
 	case "valkey":
-		if r.valkey = redis.NewClient(&redis.Options{Addr: r.Addresses[0]}); r.Method == "MGET" {
-			return r.readMGET, nil
-		}
+		r.valkey = redis.NewClient(&redis.Options{Addr: r.Addresses[0]})
 		return r.readPipeline, nil
 	}
 	r.sdk, err = client.Dial(ctx, client.Config{Endpoints: r.Addresses, Namespace: r.Namespace, Transport: r.Source})
@@ -122,13 +109,6 @@ func (r *reader) connect(ctx context.Context) (read func(context.Context) error,
 func (r *reader) readKVD(ctx context.Context) error {
 	var results []client.Result
 	switch r.Method {
-	case "GetInto":
-		for n, key := range r.keys {
-			v, err := r.sdk.GetInto(ctx, key, r.values[n])
-			if r.values[n] = v.Data; err != nil {
-				return err
-			}
-		}
 	case "GetPinned":
 		items := make([]client.Item, len(r.keys))
 		for n, key := range r.keys {
@@ -177,61 +157,25 @@ func (r *reader) readPipeline(ctx context.Context) error {
 	pipe := r.valkey.Pipeline()
 	for n, key := range r.keys {
 		// With room for the trailing CRLF, which the next value overwrites, go-redis needs fewer reads.
-		pipe.GetToBuffer(ctx, string(key), r.values[n][:len(r.values[n])+len("\r\n")])
+		pipe.GetToBuffer(ctx, string(key), r.values[n][:len(r.values[n])+valkeyTrailer])
 	}
 	_, err := pipe.Exec(ctx)
-	return err
-}
-
-func (r *reader) readMGET(ctx context.Context) error {
-	keys := make([]string, len(r.keys))
-	for n, key := range r.keys {
-		keys[n] = string(key)
-	}
-	values, err := r.valkey.MGet(ctx, keys...).Result()
-	for n, v := range values {
-		s, _ := v.(string)
-		r.values[n] = append(r.values[n][:0], s...)
-	}
 	return err
 }
 
 // readerPool is a set of reader processes with the same configuration.
 type readerPool struct {
 	readerConfig
-	procs []*exec.Cmd
-	in    []*gob.Encoder
-	out   []*gob.Decoder
+	clientGroup
 }
 
 // start starts n readers and waits until they are connected. Call stop even if it fails.
 func (p *readerPool) start(ctx context.Context, n int) error {
-	self, err := os.Executable()
-	if err != nil {
+	if err := p.spawn(ctx, n, "epoch-reader", p.readerConfig); err != nil {
 		return err
 	}
-	for i := range n {
-		cmd := exec.CommandContext(ctx, self, "epoch-reader")
-		cmd.Stderr = os.Stderr
-		in, inErr := cmd.StdinPipe()
-		out, outErr := cmd.StdoutPipe()
-		if err := errors.Join(inErr, outErr, cmd.Start()); err != nil {
-			return err
-		}
-		p.procs, p.in, p.out = append(p.procs, cmd), append(p.in, gob.NewEncoder(in)), append(p.out, gob.NewDecoder(out))
-		if err := p.in[i].Encode(p.readerConfig); err != nil {
-			return err
-		}
-	}
-	_, err = p.read(nil)
+	_, err := p.read(nil)
 	return err
-}
-
-func (p *readerPool) stop() {
-	for _, cmd := range p.procs {
-		_ = cmd.Process.Kill()
-		_ = cmd.Wait()
-	}
 }
 
 // epochResult describes one pass over a list of samples.
@@ -249,19 +193,14 @@ func (r epochResult) hitPercent() float64 { return 100 * float64(r.oneSided) / f
 // read gives each reader a consecutive share of samples and waits for all of them.
 func (p *readerPool) read(samples []int) (epochResult, error) {
 	r := epochResult{samples: len(samples), bytes: p.Data.totalSize(samples)}
-	start := time.Now()
-	for i, in := range p.in {
-		if err := in.Encode(samples[i*len(samples)/len(p.in) : (i+1)*len(samples)/len(p.in)]); err != nil {
-			return r, fmt.Errorf("%s reader failed: %w", p.Source, err)
-		}
-	}
-	for _, out := range p.out {
-		var oneSided uint64
-		if err := out.Decode(&oneSided); err != nil {
-			return r, fmt.Errorf("%s reader failed: %w", p.Source, err)
-		}
-		r.oneSided += oneSided
+	start, n := time.Now(), len(p.clientGroup)
+	counts, err := callClients[uint64](p.clientGroup, func(i int) any { return samples[i*len(samples)/n : (i+1)*len(samples)/n] })
+	if err != nil {
+		return r, fmt.Errorf("%s: %w", p.Source, err)
 	}
 	r.took = time.Since(start)
+	for _, count := range counts {
+		r.oneSided += count
+	}
 	return r, nil
 }

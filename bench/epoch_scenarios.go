@@ -34,7 +34,6 @@ var epochScenarios = []struct {
 	{"zipf", "skewed reads over four times the arenas, against simulated LRU", (*epochBench).zipf},
 	{"cold", "16 readers of the same uncached S3 objects; direct reads from S3", (*epochBench).cold},
 	{"scale", "1 KiB samples at --keys, against 20,000 keys", (*epochBench).scale},
-	{"batch", "replicated 1 KiB values, against single gets and Valkey's MGET", (*epochBench).batch},
 }
 
 func (o *epochBench) images() *dataset {
@@ -215,33 +214,6 @@ func (o *epochBench) scale(ctx context.Context) error {
 	if err == nil {
 		o.target(atMost("scale: time per sample over shm", few[0]/many[0], 2, "of 20,000 keys"),
 			atMost("scale: time per sample over TCP", few[1]/many[1], 2, "of 20,000 keys"))
-	}
-	return err
-}
-
-func (o *epochBench) batch(ctx context.Context) error {
-	d := o.small("batch")
-	c, err := o.startCluster(ctx, d, "")
-	if err != nil {
-		return err
-	}
-	var entries []client.Entry
-	_ = d.each(func(key string, data []byte) error {
-		entries = append(entries, client.Entry{Key: []byte(key), Value: slices.Clone(data)})
-		return nil
-	})
-	valkey, err := o.startValkey(ctx, d)
-	if err = errors.Join(err, firstWriteError(c.sdk.PutMany(ctx, entries))); err != nil {
-		return err
-	}
-	shm, err := o.compare(ctx, "batch, 1 reader", 1, d.Files, c.readers("shm", ""), c.readers("shm", "GetInto"))
-	if err != nil {
-		return err
-	}
-	tcp, err := o.compare(ctx, "batch, 16 readers", 16, d.Files, c.readers("tcp", ""), d.readers("valkey", "MGET", valkey))
-	if err == nil {
-		o.target(atLeast("batch of 256 over shm", shm[0]/shm[1], 1, "of a GetInto loop"),
-			atLeast("batch of 256 over TCP", tcp[0]/tcp[1], 1, "of Valkey's MGET"))
 	}
 	return err
 }

@@ -4,9 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net"
-	"os"
 	"path/filepath"
-	"runtime"
 	"strings"
 	"time"
 
@@ -15,22 +13,16 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// etcdSystem is a three-member etcd cluster, the baseline for durable, replicated puts. The client
-// connects only to the leader to avoid a forwarding hop.
-type etcdSystem struct {
-	binary string
-	procs  []*process
-	client *clientv3.Client
-}
-
 const etcdMembers = 3
 
-func (s *etcdSystem) name() string { return "etcd" }
-
-func (s *etcdSystem) start(ctx context.Context, dir string, _ workload) (err error) {
-	if s.binary, err = findBinary("etcd", "etcd-server"); err != nil {
+// startEtcd starts the baseline for durable, replicated puts. Clients connect only to the leader to
+// avoid a forwarding hop.
+func startEtcd(ctx context.Context, d *deployment) error {
+	binary, err := installServer(ctx, "etcd-bin.sh")
+	if err != nil {
 		return err
 	}
+	d.description = fmt.Sprintf("%s, %d members", versionOf(binary, "--version"), etcdMembers)
 	freePorts, err := ports.Take("127.0.0.1", 2*etcdMembers)
 	if err != nil {
 		return err
@@ -40,18 +32,13 @@ func (s *etcdSystem) start(ctx context.Context, dir string, _ workload) (err err
 	for i, p := range peerPorts {
 		members = append(members, fmt.Sprintf("m%d=http://%s", i+1, loopback(p)))
 	}
-	if runtime.GOARCH != "amd64" { // Debian's etcd requires an opt-in on other architectures
-		if err := os.Setenv("ETCD_UNSUPPORTED_ARCH", runtime.GOARCH); err != nil {
-			return err
-		}
-	}
 	var endpoints []string
 	for i := range etcdMembers {
 		name := fmt.Sprintf("m%d", i+1)
 		client, peer := "http://"+loopback(clientPorts[i]), "http://"+loopback(peerPorts[i])
 		endpoints = append(endpoints, client)
-		p, err := startProcess(filepath.Join(dir, "etcd"), "etcd-"+name, s.binary,
-			"--name", name, "--data-dir", filepath.Join(dir, "etcd", name),
+		err := d.launch("etcd-"+name, binary,
+			"--name", name, "--data-dir", filepath.Join(d.dir, name),
 			"--listen-client-urls", client, "--advertise-client-urls", client,
 			"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
 			"--initial-cluster", strings.Join(members, ","), "--initial-cluster-state", "new",
@@ -59,17 +46,12 @@ func (s *etcdSystem) start(ctx context.Context, dir string, _ workload) (err err
 		if err != nil {
 			return err
 		}
-		s.procs = append(s.procs, p)
 	}
-	var leader string
-	if err := waitReady(ctx, s.name(), s.procs, func(ctx context.Context) error {
-		leader, err = etcdLeader(ctx, endpoints)
+	return waitReady(ctx, "etcd", d.procs, func(ctx context.Context) error {
+		leader, err := etcdLeader(ctx, endpoints)
+		d.addresses = []string{leader}
 		return err
-	}); err != nil {
-		return err
-	}
-	s.client, err = clientv3.New(clientv3.Config{Endpoints: []string{leader}, DialTimeout: 5 * time.Second})
-	return err
+	})
 }
 
 // etcdLeader returns the leader's endpoint. It first checks that all members are listening, because
@@ -103,32 +85,14 @@ func etcdLeader(ctx context.Context, endpoints []string) (string, error) {
 	return "", fmt.Errorf("no leader among %s", strings.Join(endpoints, ", "))
 }
 
-func (s *etcdSystem) conn() (conn, error) { return etcdConn{s.client}, nil }
-
-func (s *etcdSystem) describe() description {
-	return description{
-		Version: versionOf(s.binary, "--version"),
-		Settings: map[string]string{
-			"processes": "3, replicated by Raft",
-			"durable":   "yes: log synced on a quorum",
-			"reads":     "linearizable (the default)",
-			"client":    "etcd clientv3, connected to the leader, one HTTP/2 connection",
-		},
-	}
-}
-
-func (s *etcdSystem) pids() []int { return pidsOf(s.procs) }
-
-func (s *etcdSystem) stop() error {
-	if s.client != nil {
-		_ = s.client.Close()
-	}
-	return stopAll(s.procs)
+func dialEtcd(_ context.Context, w workload) (conn, error) {
+	c, err := clientv3.New(clientv3.Config{Endpoints: w.Addresses, DialTimeout: readyTimeout})
+	return etcdConn{c}, err
 }
 
 type etcdConn struct{ client *clientv3.Client }
 
-func (c etcdConn) get(ctx context.Context, k key) ([]byte, error) {
+func (c etcdConn) get(ctx context.Context, k key, _ []byte) ([]byte, error) {
 	resp, err := c.client.Get(ctx, k.text)
 	if err != nil {
 		return nil, err

@@ -18,13 +18,6 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// floorSystem measures the lower bound on put latency on this machine. It does only the unavoidable
-// work: two gRPC hops and a log sync in each of two processes.
-type floorSystem struct {
-	procs []*process
-	conns []*grpc.ClientConn
-}
-
 const (
 	floorNodes     = 2 // a quorum of three replicas
 	floorLogBytes  = 64 << 20
@@ -36,12 +29,10 @@ const (
 
 var floorStream = grpc.StreamDesc{StreamName: "Put", ServerStreams: true, ClientStreams: true}
 
-func (s *floorSystem) name() string { return "floor" }
-
-func (s *floorSystem) start(ctx context.Context, dir string, w workload) error {
-	if w.op != opPut || w.clients != 1 {
-		return errors.New("floor requires --op put --clients 1")
-	}
+// startFloor starts a lower bound on put latency. It does only the unavoidable work: two gRPC hops
+// and a log sync in each of two processes.
+func startFloor(ctx context.Context, d *deployment) error {
+	d.description = "two gRPC hops and two parallel log syncs"
 	self, err := os.Executable()
 	if err != nil {
 		return err
@@ -50,53 +41,42 @@ func (s *floorSystem) start(ctx context.Context, dir string, w workload) error {
 	if err != nil {
 		return err
 	}
-	dir = filepath.Join(dir, "floor")
 	follower := ""
 	for i, port := range freePorts { // the last process is the leader
 		name := fmt.Sprintf("floor-%d", i)
-		p, err := startProcess(dir, name, self, floorNodeEntry, "--listen", loopback(port), "--log", filepath.Join(dir, name+".data"), "--follower", follower)
+		err := d.launch(name, self, floorNodeEntry, "--listen", loopback(port), "--log", filepath.Join(d.dir, name+".data"), "--follower", follower)
 		if err != nil {
 			return err
 		}
-		s.procs = append(s.procs, p)
 		follower = loopback(port)
 		conn, err := floorDial(follower)
 		if err != nil {
 			return err
 		}
-		s.conns = append(s.conns, conn)
-		if err := waitReady(ctx, name, s.procs, func(ctx context.Context) error {
+		defer conn.Close()
+		if err := waitReady(ctx, name, d.procs, func(ctx context.Context) error {
 			c, err := openFloor(ctx, conn)
 			if err != nil {
 				return err
 			}
-			return errors.Join(c.put(ctx, key{}, make([]byte, w.size)), c.s.CloseSend())
+			return errors.Join(c.put(ctx, key{}, nil), c.s.CloseSend())
 		}); err != nil {
 			return err
 		}
 	}
+	d.addresses = []string{follower}
 	return nil
 }
 
-func (s *floorSystem) conn() (conn, error) {
-	return openFloor(context.Background(), s.conns[len(s.conns)-1])
-}
-
-func (s *floorSystem) describe() description {
-	return description{Version: "lower bound", Settings: map[string]string{
-		"processes": fmt.Sprintf("%d (a quorum)", floorNodes),
-		"durable":   "parallel fdatasync of two preallocated logs",
-		"client":    "one gRPC stream",
-	}}
-}
-
-func (s *floorSystem) pids() []int { return pidsOf(s.procs) }
-
-func (s *floorSystem) stop() error {
-	for _, c := range s.conns {
-		_ = c.Close()
+func dialFloor(ctx context.Context, w workload) (conn, error) {
+	if w.Op != opPut || w.Clients != 1 {
+		return nil, errors.New("floor requires --op put --clients 1")
 	}
-	return stopAll(s.procs)
+	cc, err := floorDial(w.Addresses[0])
+	if err != nil {
+		return nil, err
+	}
+	return openFloor(ctx, cc)
 }
 
 func floorDial(addr string) (*grpc.ClientConn, error) {
@@ -117,7 +97,7 @@ func openFloor(ctx context.Context, cc *grpc.ClientConn) (*floorConn, error) {
 	return &floorConn{s: s}, nil
 }
 
-func (c *floorConn) get(context.Context, key) ([]byte, error) {
+func (c *floorConn) get(context.Context, key, []byte) ([]byte, error) {
 	return nil, errors.New("floor does not support gets")
 }
 

@@ -42,7 +42,7 @@ func TestFloorWritesBothLogs(t *testing.T) {
 		require.NoError(t, err)
 		require.True(t, bytes.Contains(data, value), path)
 	}
-	_, err = c.get(ctx, key{})
+	_, err = c.get(ctx, key{}, nil)
 	require.Error(t, err)
 	cancel()
 	for range floorNodes {
@@ -50,5 +50,6 @@ func TestFloorWritesBothLogs(t *testing.T) {
 	}
 	require.NoError(t, conn.Close())
 
-	require.ErrorContains(t, (&floorSystem{}).start(t.Context(), dir, workload{op: opGet, clients: 1}), "--op put")
+	_, err = dialFloor(t.Context(), workload{Op: opGet, Clients: 1})
+	require.ErrorContains(t, err, "--op put")
 }

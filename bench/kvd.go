@@ -3,62 +3,45 @@ package main
 import (
 	"context"
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
-	"sort"
-	"strconv"
-	"strings"
+	"slices"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// kvdSystem is a cluster of three kvd processes, read and written through the SDK.
-type kvdSystem struct {
-	opt     options
-	binary  string
-	cluster *devcluster.Cluster
-	client  *client.Client
-	before  client.Stats // counters at the start of the measurements
-	size    int
-	op      operation
-}
-
 const (
-	kvdNodes  = 3
-	kvdShards = 8
+	kvdNodes           = 3
+	kvdShards          = 128 // kvd's default
+	immutableNamespace = "immutable"
 )
 
-func (s *kvdSystem) name() string { return "kvd" }
+func startKVD(ctx context.Context, d *deployment) (err error) {
+	f := *d.flags
+	if f.binary, err = kvdBinary(ctx, f.binary, d.dir); err != nil {
+		return err
+	}
+	if d.cluster, err = f.start(ctx, d.dir, kvdNodes, kvdShards); err != nil {
+		return err
+	}
+	d.addresses = d.cluster.Endpoints()
+	d.description = fmt.Sprintf("%s, %d nodes, %d shards", versionOf(f.binary, "version"), kvdNodes, kvdShards)
+	if err := touchShards(ctx, d.cluster, kvdShards); err != nil {
+		return err
+	}
+	return createNamespace(ctx, d.addresses, admin.NamespaceSpec{Name: immutableNamespace, Immutable: true})
+}
 
-func (s *kvdSystem) start(ctx context.Context, dir string, w workload) (err error) {
-	s.size, s.op = w.size, w.op
-	consistency, err := client.ParseConsistency(s.opt.consistency)
+func createNamespace(ctx context.Context, endpoints []string, spec admin.NamespaceSpec) error {
+	a, err := admin.Dial(client.Config{Endpoints: endpoints})
 	if err != nil {
 		return err
 	}
-	dir = filepath.Join(dir, "kvd")
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return err
-	}
-	if s.binary, err = kvdBinary(ctx, s.opt.kvdBinary, dir); err != nil {
-		return err
-	}
-	startCtx, cancel := context.WithTimeout(ctx, readyTimeout)
-	defer cancel()
-	s.cluster, err = devcluster.Start(startCtx, devcluster.Config{
-		Binary: s.binary, Dir: dir, Nodes: kvdNodes, Shards: kvdShards, Args: []string{"--log-level", "warn"},
-	})
-	if err != nil {
-		return err
-	}
-	s.client, err = client.Dial(startCtx, client.Config{Endpoints: s.cluster.Endpoints(), Transport: s.opt.transport, Consistency: consistency})
-	if err != nil {
-		return err
-	}
-	return waitReady(ctx, s.name(), nil, func(ctx context.Context) error { return kvdReady(ctx, s.client) })
+	defer a.Close()
+	_, err = a.CreateNamespace(ctx, spec)
+	return err
 }
 
 // kvdReady checks that every node responds and that a write succeeds.
@@ -96,34 +79,6 @@ func kvdBinary(ctx context.Context, given, dir string) (string, error) {
 	return out, nil
 }
 
-func (s *kvdSystem) conn() (conn, error) {
-	s.before = s.client.Stats()
-	return kvdConn{s.client, make([]byte, s.size)}, nil
-}
-
-func (s *kvdSystem) describe() description {
-	d := description{
-		Version: versionOf(s.binary, "version"),
-		Settings: map[string]string{
-			"shards":    strconv.Itoa(kvdShards),
-			"processes": "3, replicated by Raft",
-			"durable":   "yes: log synced on a quorum",
-			"client":    "the SDK, one Client for all workers",
-		},
-	}
-	if s.op == opGet {
-		consistency, _ := client.ParseConsistency(s.opt.consistency) // validated in start
-		if consistency == client.DefaultConsistency {
-			consistency = client.Linearizable
-		}
-		d.Settings["reads"] = consistency.String()
-		d.Settings["transport"] = s.opt.transport
-	}
-	return d
-}
-
-func (s *kvdSystem) pids() []int { return clusterPIDs(s.cluster) }
-
 func clusterPIDs(c *devcluster.Cluster) (out []int) {
 	for _, n := range c.Nodes() {
 		out = append(out, n.PID())
@@ -131,53 +86,88 @@ func clusterPIDs(c *devcluster.Cluster) (out []int) {
 	return out
 }
 
-// notes reports which transports served the gets, to expose any fallback to gRPC.
-func (s *kvdSystem) notes() []string {
-	if s.client == nil || s.op != opGet {
-		return nil
-	}
-	st := s.client.Stats().Sub(s.before)
-	gets := st.TotalGets()
-	if gets == 0 {
-		return nil
-	}
-	per := func(n uint64) float64 { return float64(n) / float64(gets) }
-	lines := []string{fmt.Sprintf("kvd: per get %.2f object READs, %.2f bucket READs, %.2f record READs, %.2f queries, %.2f confirmations",
-		per(st.ObjectReads), per(st.BucketReads), per(st.RecordReads), per(st.Queries), per(st.Confirmations))}
-	var via []string
-	for _, g := range st.Gets {
-		via = append(via, fmt.Sprintf("%d %s over %s", g.Count, g.Consistency, g.Transport))
-	}
-	for reason, n := range st.Fallbacks {
-		via = append(via, fmt.Sprintf("%d fell back to gRPC: %s", n, reason))
-	}
-	sort.Strings(via)
-	return append(lines, "kvd: gets served: "+strings.Join(via, ", "))
-}
-
-func (s *kvdSystem) stop() error {
-	if s.client != nil {
-		_ = s.client.Close()
-	}
-	if s.cluster == nil {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), 2*stopTimeout)
-	defer cancel()
-	return s.cluster.Stop(ctx)
-}
-
 type kvdConn struct {
 	client *client.Client
-	buf    []byte
+	before client.Stats // counters at the start of the measurements
 }
 
-func (c kvdConn) get(ctx context.Context, k key) ([]byte, error) {
-	v, err := c.client.GetInto(ctx, k.bytes, c.buf)
+func dialKVD(ctx context.Context, w workload) (_ conn, err error) {
+	cfg := client.Config{Endpoints: w.Addresses, Transport: w.Transport}
+	if w.Consistency == immutableNamespace {
+		cfg.Namespace = immutableNamespace
+	} else if cfg.Consistency, err = client.ParseConsistency(w.Consistency); err != nil {
+		return nil, err
+	}
+	if w.Uncached {
+		cfg.CacheEntries = -1
+	}
+	c, err := client.Dial(ctx, cfg)
+	if err != nil {
+		return nil, err
+	}
+	// Fill the location cache. Otherwise the result would depend on the duration of the run.
+	if w.Op.writeShare() < 1 && !w.Uncached {
+		for chunk := range slices.Chunk(makeKeys(w.Keys, w.Seed), 256) {
+			var keys [][]byte
+			for _, k := range chunk {
+				keys = append(keys, k.bytes)
+			}
+			c.GetMany(ctx, keys)
+		}
+	}
+	return &kvdConn{c, c.Stats()}, nil
+}
+
+func (c *kvdConn) get(ctx context.Context, k key, buf []byte) ([]byte, error) {
+	v, err := c.client.GetInto(ctx, k.bytes, buf)
 	return v.Data, err
 }
 
-func (c kvdConn) put(ctx context.Context, k key, value []byte) error {
+func (c *kvdConn) put(ctx context.Context, k key, value []byte) error {
 	_, err := c.client.Put(ctx, k.bytes, value)
 	return err
+}
+
+func (c *kvdConn) batch(ctx context.Context, op operation, b *batch) error {
+	var results []client.Result
+	switch op {
+	case opPutMany:
+		entries := make([]client.Entry, len(b.keys))
+		for i, k := range b.keys {
+			entries[i] = client.Entry{Key: k, Value: b.values[i]}
+		}
+		return firstWriteError(c.client.PutMany(ctx, entries))
+	case opGetLoop:
+		for i, k := range b.keys {
+			v, err := c.client.GetInto(ctx, k, b.values[i])
+			if b.values[i] = v.Data; err != nil {
+				return err
+			}
+		}
+	case opGetMany:
+		results = c.client.GetMany(ctx, b.keys)
+	case opGetPacked:
+		results = c.client.GetManyPacked(ctx, b.keys, b.region)
+	}
+	for i := range results {
+		if b.values[i] = results[i].Value.Data; results[i].Err != nil {
+			return results[i].Err
+		}
+	}
+	return nil
+}
+
+// note describes how the gets were served, to expose any fallback to gRPC.
+func (c *kvdConn) note() string {
+	st := c.client.Stats().Sub(c.before)
+	if st.TotalGets() == 0 {
+		return ""
+	}
+	per := func(n uint64) float64 { return float64(n) / float64(st.TotalGets()) }
+	note := fmt.Sprintf("per get %.2f object, %.2f bucket and %.2f record READs, %.2f queries",
+		per(st.ObjectReads), per(st.BucketReads), per(st.RecordReads), per(st.Queries))
+	for _, g := range st.Gets {
+		note += fmt.Sprintf(", %.1f%% over %s", 100*per(g.Count), g.Transport)
+	}
+	return note
 }

@@ -9,7 +9,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -64,7 +63,10 @@ The disk limit is three writers that append the same bytes and sync every 16 MiB
 			if err := o.validate(); err != nil {
 				return err
 			}
-			return o.run(cmd, map[string]string{"shards": fmt.Sprint(o.shards), "chunk-grace": o.grace.String()}, o.measure)
+			return o.run(cmd, map[string]string{
+				"shards": fmt.Sprint(o.shards), "chunk-grace": o.grace.String(),
+				"samples": o.samples.String(), "large": o.large.String(), "read": o.read.String(), "memory": o.memory.String(),
+			}, o.measure)
 		},
 	}
 	fs := cmd.Flags()
@@ -75,7 +77,7 @@ The disk limit is three writers that append the same bytes and sync every 16 MiB
 	fs.Var(&o.memory, "memory", "budget per node in the memory scenario")
 	fs.StringVar(&o.cgroup, "cgroup", "", "enforce --memory with a cgroup per node under this directory (default: only check peak RSS)")
 	fs.DurationVar(&o.grace, "chunk-grace", 15*time.Second, "grace period of deleted values; shorter than kvd's default to save time")
-	fs.IntVar(&o.shards, "shards", 128, "number of shards")
+	fs.IntVar(&o.shards, "shards", kvdShards, "number of shards")
 	o.define(cmd)
 	return cmd
 }
@@ -83,10 +85,8 @@ The disk limit is three writers that append the same bytes and sync every 16 MiB
 func (o *loadBench) selected(scenario string) bool { return slices.Contains(o.scenarios, scenario) }
 
 func (o *loadBench) validate() error {
-	for _, name := range o.scenarios {
-		if !slices.Contains(loadScenarios, name) {
-			return fmt.Errorf("--scenarios %q: want any of %s", name, strings.Join(loadScenarios, ", "))
-		}
+	if err := checkScenarios(o.scenarios, loadScenarios); err != nil {
+		return err
 	}
 	if min(o.samples, o.large, o.read, o.memory) < mib {
 		return errors.New("--samples, --large, --read and --memory must be at least 1MiB")
@@ -99,7 +99,7 @@ func (o *loadBench) validate() error {
 
 func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 	if r.report.Machine.Filesystem == "tmpfs" {
-		return errors.New("--dir is on tmpfs, where syncs do nothing; use a directory on a disk")
+		return errTmpfs
 	}
 	o.benchRun, o.data = r, makeValue(8*mib, o.seed)
 	r.report.Columns = []string{"phase", "MiB", "MiB/s", "limit MiB/s", "disk B/B", "node CPU s", "client CPU s", "client heap MiB", "peak RSS per node MiB"}
@@ -110,9 +110,7 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 		o.withCluster(ctx, "default", o.nodeFlags, o.measureWrites)
 	}
 	if o.selected("floor") {
-		if err := o.measureFloor(ctx); err != nil {
-			return err
-		}
+		o.recordFailure("floor", o.measureFloor(ctx))
 	}
 	if o.selected("read") {
 		o.withCluster(ctx, "read", o.nodeFlags, o.measureRead, fmt.Sprintf("--memory=%d", 2*o.read+1<<30))
@@ -162,11 +160,7 @@ func (o *loadBench) withCluster(ctx context.Context, name string, f nodeFlags, b
 		}
 		err = errors.Join(err, c.Kill())
 	}
-	if err != nil {
-		o.logf("failed: %v", err)
-		o.report.Failures = append(o.report.Failures, fmt.Sprintf("%s cluster: %v", name, err))
-		o.target(atMost(name+" cluster: failures", 1, 0, "errors"))
-	}
+	o.recordFailure(name+" cluster", err)
 }
 
 // connect waits until every shard accepts writes and dials the cluster.

@@ -1,12 +1,14 @@
 package main
 
 import (
-	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
+	"encoding/gob"
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -16,32 +18,74 @@ import (
 type operation string
 
 const (
-	opGet operation = "get"
-	opPut operation = "put"
+	opGet       operation = "get"
+	opPut       operation = "put"
+	opGetMany   operation = "get-many"   // a batch into new memory: GetMany or MGET
+	opGetPacked operation = "get-packed" // a batch into reused memory: GetManyPacked or a pipeline
+	opGetLoop   operation = "get-loop"   // a batch of single gets into reused memory
+	opPutMany   operation = "put-many"
+	opYCSBA     operation = "ycsb-a"
+	opYCSBB     operation = "ycsb-b"
+	opYCSBC     operation = "ycsb-c"
+	opPreload   operation = "preload" // put every key once, before any measurement
 )
 
-// Latencies are recorded in nanoseconds with three significant digits, up to one minute.
+var (
+	batchOps   = []operation{opGetMany, opGetPacked, opGetLoop, opPutMany}
+	ycsbOps    = []operation{opYCSBA, opYCSBB, opYCSBC} // these draw keys from a Zipf distribution
+	operations = slices.Concat([]operation{opGet, opPut}, batchOps, ycsbOps)
+)
+
+// writeShare returns the fraction of calls that write.
+func (op operation) writeShare() float64 {
+	return map[operation]float64{opPut: 1, opPutMany: 1, opPreload: 1, opYCSBA: 0.5, opYCSBB: 0.05}[op]
+}
+
+// Latencies are recorded in nanoseconds with two significant digits, up to one minute. A third digit
+// would make the histograms of many workers costly enough to affect a short round.
 const (
 	maxLatency = time.Minute
-	digits     = 3
+	digits     = 2
 )
 
-// maxErrors is the number of errors after which a worker stops, so that it does not spin on a dead
-// server.
-const maxErrors = 100
+// minValueBytes is the space needed for the stamps, which are used to verify responses.
+const minValueBytes = 16
 
-// minValueBytes is the space needed for the key index, which is used to verify responses.
-const minValueBytes = 8
+// valuePoolBytes is large enough that a store cannot compress a block of values.
+const valuePoolBytes = 4 << 20
 
-// workload describes the load applied to every system.
+// workload describes the load on one system. It is the configuration of a client process.
 type workload struct {
-	op      operation
-	clients int // workers, each with one operation in flight
-	size    int // value size in bytes
-	keys    []key
-	seed    uint64
-	warmup  time.Duration // unrecorded load before each measurement
-	measure time.Duration
+	System    string
+	Addresses []string
+	Op        operation
+	Processes int
+	Clients   int // workers per process, each with one call in flight
+	Batch     int // keys per call of a batch operation
+	Size      int // value size in bytes
+	Keys      int
+	Seed      uint64
+	Warmup    time.Duration // unrecorded load before each measurement
+	Duration  time.Duration
+
+	// These apply only to kvd.
+	Transport   string
+	Consistency string // a consistency level, or immutableNamespace
+	Uncached    bool   // disables the location cache
+}
+
+func (w workload) String() string {
+	s := fmt.Sprintf("%s %s", w.System, w.Op)
+	if slices.Contains(batchOps, w.Op) {
+		s += fmt.Sprint(" of ", w.Batch)
+	}
+	if w.System == "kvd" && w.Op.writeShare() < 1 {
+		s += ", " + w.Transport + ", " + w.Consistency
+	}
+	if w.Uncached {
+		s += ", no location cache"
+	}
+	return s
 }
 
 // makeKeys deterministically generates n distinct 20-byte keys.
@@ -65,147 +109,229 @@ func makeValue(size int, seed uint64) []byte {
 	return value
 }
 
-func stamp(value []byte, k key) { binary.LittleEndian.PutUint64(value, k.index) }
+// stamp writes k's index at both ends of value.
+func stamp(value []byte, k key) {
+	binary.LittleEndian.PutUint64(value, k.index)
+	binary.LittleEndian.PutUint64(value[len(value)-8:], ^k.index)
+}
 
-// checkValue verifies that got is k's value. To keep overhead low, it compares only the length, the
-// key index and the last bytes.
-func checkValue(got, want []byte, k key) error {
-	switch {
-	case len(got) != len(want):
-		return fmt.Errorf("key %s: got %d bytes, want %d", k.text, len(got), len(want))
-	case binary.LittleEndian.Uint64(got) != k.index:
-		return fmt.Errorf("key %s: got the value of key number %d, want %d", k.text, binary.LittleEndian.Uint64(got), k.index)
-	case len(got) >= 2*minValueBytes && !bytes.Equal(got[len(got)-minValueBytes:], want[len(want)-minValueBytes:]):
-		return fmt.Errorf("key %s: the last %d bytes of its value differ", k.text, minValueBytes)
+// checkValue verifies that got is k's value. To keep overhead low, it checks only the length and
+// the stamps.
+func checkValue(got []byte, size int, k key) error {
+	if len(got) != size || binary.LittleEndian.Uint64(got) != k.index || binary.LittleEndian.Uint64(got[size-8:]) != ^k.index {
+		return fmt.Errorf("get %s: incorrect value of %d bytes", k.text, len(got))
 	}
 	return nil
 }
 
-// sample is one measurement of one system.
+// sample is the result of one round for a worker, a process or a whole workload.
 type sample struct {
-	ops      uint64 // successful operations
-	errors   uint64 // includes the warm-up
-	firstErr error
-	elapsed  time.Duration // from the end of the warm-up to the last response
-	latency  *hdrhistogram.Histogram
+	Keys    float64                // keys read or written
+	AllKeys int                    // includes the warm-up
+	Elapsed time.Duration          // from the end of the warm-up to the last response
+	Latency *hdrhistogram.Snapshot // per call
+	Note    string
 }
 
-func (s sample) perSecond() float64 {
-	if s.elapsed <= 0 {
-		return 0
+func (s sample) perSecond() float64 { return s.Keys / s.Elapsed.Seconds() }
+
+// merge combines concurrent samples. It keeps the last note.
+func merge(samples []sample) (all sample) {
+	latency := newHistogram()
+	for _, s := range samples {
+		all.Keys += s.Keys
+		all.AllKeys += s.AllKeys
+		all.Elapsed, all.Note = max(all.Elapsed, s.Elapsed), s.Note
+		latency.Merge(hdrhistogram.Import(s.Latency))
 	}
-	return float64(s.ops) / s.elapsed.Seconds()
+	all.Latency = latency.Export()
+	return all
 }
 
 func newHistogram() *hdrhistogram.Histogram {
 	return hdrhistogram.New(1, maxLatency.Nanoseconds(), digits)
 }
 
-// preload puts every key once, so that gets find them and puts overwrite.
-func preload(ctx context.Context, w workload, conns []conn) error {
-	errs := make([]error, len(conns))
-	var wg sync.WaitGroup
-	for i, c := range conns {
-		wg.Go(func() {
-			value := makeValue(w.size, w.seed)
-			for n := i; n < len(w.keys); n += len(conns) {
-				stamp(value, w.keys[n])
-				if err := c.put(ctx, w.keys[n], value); err != nil {
-					errs[i] = fmt.Errorf("putting key %s: %w", w.keys[n].text, err)
-					return
-				}
-			}
-		})
-	}
-	wg.Wait()
-	return errors.Join(errs...)
+// round asks a client process for one sample. The zero value only waits until it is connected.
+type round struct {
+	Begin time.Time // the same for all processes, so that their measurements overlap
+	Seed  uint64
 }
 
-// measure runs a closed loop: each worker sends a request as soon as its previous one completes. A
-// stalled worker sends nothing, so tail latencies are underestimated (coordinated omission). Failed
-// operations are counted in the sample; an error means that ctx ended.
-func measure(ctx context.Context, w workload, conns []conn) (sample, error) {
-	workers := make([]worker, len(conns))
-	begin := time.Now()
-	var wg sync.WaitGroup
-	for i, c := range conns {
-		workers[i] = worker{
-			w:     w,
-			conn:  c,
-			rng:   rand.New(rand.NewPCG(w.seed, uint64(i)+1)),
-			value: makeValue(w.size, w.seed),
-			hist:  newHistogram(),
-		}
-		wg.Go(func() { workers[i].run(ctx, begin) })
+func runLoadClient(ctx context.Context, in *gob.Decoder, out *gob.Encoder) error {
+	var w workload
+	if err := in.Decode(&w); err != nil {
+		return err
 	}
-	wg.Wait()
-	return merge(workers, w.warmup), ctx.Err()
-}
-
-type worker struct {
-	w     workload
-	conn  conn
-	rng   *rand.Rand
-	value []byte // value to write, or expected value
-	hist  *hdrhistogram.Histogram
-
-	ops, errs uint64
-	firstErr  error
-	last      time.Duration // completion of the last recorded operation, relative to begin
-}
-
-// run issues operations until the measurement ends. The end time of one operation is the start time
-// of the next, so each latency includes about 20 ns of loop overhead.
-func (wk *worker) run(ctx context.Context, begin time.Time) {
-	from, to := wk.w.warmup, wk.w.warmup+wk.w.measure
-	start := time.Since(begin)
-	// Record at least one operation: on a busy machine a worker can miss the whole window.
-	for start < to || wk.ops+wk.errs == 0 {
-		err := wk.one(ctx)
-		end := time.Since(begin)
-		switch {
-		case err != nil:
-			wk.errs++
-			if wk.firstErr == nil {
-				wk.firstErr = err
-			}
-			if wk.errs >= maxErrors || ctx.Err() != nil {
-				return
-			}
-		case start >= from:
-			// Count operations that finish after the window, or the slowest ones would be dropped.
-			wk.ops++
-			wk.last = end
-			_ = wk.hist.RecordValue(min(int64(end-start), maxLatency.Nanoseconds()))
-		}
-		start = end
-	}
-}
-
-func (wk *worker) one(ctx context.Context) error {
-	k := wk.w.keys[wk.rng.IntN(len(wk.w.keys))]
-	if wk.w.op == opPut {
-		stamp(wk.value, k)
-		return wk.conn.put(ctx, k, wk.value)
-	}
-	got, err := wk.conn.get(ctx, k)
+	c, err := systems[w.System].dial(ctx, w)
 	if err != nil {
 		return err
 	}
-	return checkValue(got, wk.value, k)
+	g := newGenerator(w, c)
+	return serveRequests(in, out, func(r round) (s sample, err error) {
+		if w.Op == opPreload {
+			return s, g.preload(ctx)
+		}
+		if r.Begin.IsZero() {
+			return s, nil
+		}
+		if s, err = g.measure(ctx, r); err != nil {
+			return s, fmt.Errorf("%s: %w", w, err)
+		}
+		if c, ok := c.(*kvdConn); ok {
+			s.Note = c.note()
+		}
+		return s, nil
+	})
 }
 
-// merge combines the workers' results.
-func merge(workers []worker, warmup time.Duration) sample {
-	s := sample{latency: newHistogram()}
-	for _, wk := range workers {
-		s.ops += wk.ops
-		s.errors += wk.errs
-		if s.firstErr == nil {
-			s.firstErr = wk.firstErr
-		}
-		s.elapsed = max(s.elapsed, wk.last-warmup)
-		s.latency.Merge(wk.hist)
+// generator runs the workers of one process.
+type generator struct {
+	workload
+	conn       conn
+	keys       []key
+	skewed     []int // if set, key indexes are drawn from it
+	writeShare float64
+	pool       []byte // random bytes from which values are copied
+}
+
+func newGenerator(w workload, c conn) *generator {
+	g := &generator{workload: w, conn: c, keys: makeKeys(w.Keys, w.Seed), writeShare: w.Op.writeShare()}
+	if slices.Contains(ycsbOps, w.Op) { // all processes have the same popular keys
+		g.skewed = zipfTrace(rand.New(rand.NewPCG(w.Seed, 0)), w.Keys, 32*w.Keys)
 	}
-	return s
+	if g.writeShare > 0 {
+		g.pool = makeValue(valuePoolBytes+w.Size, w.Seed)
+	}
+	if !slices.Contains(batchOps, w.Op) {
+		g.Batch = 1
+	}
+	return g
+}
+
+// fill stores k's value in buf and returns it.
+func (g *generator) fill(buf []byte, k key) []byte {
+	buf = buf[:g.Size]
+	copy(buf, g.pool[int(k.index)*g.Size%valuePoolBytes:])
+	stamp(buf, k)
+	return buf
+}
+
+// eachWorker calls f concurrently for every worker and returns the first error.
+func (g *generator) eachWorker(f func(i int) error) error {
+	errs := make([]error, g.Clients)
+	var wg sync.WaitGroup
+	for i := range errs {
+		wg.Go(func() { errs[i] = f(i) })
+	}
+	wg.Wait()
+	return cmp.Or(errs...)
+}
+
+// preload puts every key once, so that gets find them and puts overwrite.
+func (g *generator) preload(ctx context.Context) error {
+	return g.eachWorker(func(i int) (err error) {
+		buf := make([]byte, g.Size)
+		for ; i < len(g.keys) && err == nil; i += g.Clients {
+			err = g.conn.put(ctx, g.keys[i], g.fill(buf, g.keys[i]))
+		}
+		return err
+	})
+}
+
+// measure runs a closed loop: each worker sends a request as soon as its previous one completes. A
+// stalled worker sends nothing, so tail latencies are underestimated (coordinated omission).
+func (g *generator) measure(ctx context.Context, r round) (sample, error) {
+	now := time.Now()
+	begin := now.Add(r.Begin.Sub(now)) // adds a monotonic clock reading
+	samples, latencies := make([]sample, g.Clients), make([]*hdrhistogram.Histogram, g.Clients)
+	err := g.eachWorker(func(i int) (err error) {
+		newCall := g.singleCall
+		if slices.Contains(batchOps, g.Op) {
+			newCall = g.batchCall
+		}
+		latencies[i] = newHistogram()
+		samples[i], err = g.repeat(newCall(ctx, rand.New(rand.NewPCG(r.Seed, uint64(i)))), begin, latencies[i])
+		return err
+	})
+	for i, h := range latencies {
+		samples[i].Latency = h.Export()
+	}
+	return merge(samples), err
+}
+
+// repeat makes calls until the round ends. The end time of one call is the start time of the next,
+// so each latency includes the loop's overhead.
+func (g *generator) repeat(call func() error, begin time.Time, latency *hdrhistogram.Histogram) (s sample, err error) {
+	// Record at least one call: on a busy machine a worker can miss the whole window.
+	for start := time.Since(begin); start < g.Warmup+g.Duration || s.Keys == 0; {
+		if err := call(); err != nil {
+			return s, err
+		}
+		end := time.Since(begin)
+		s.AllKeys += g.Batch
+		// Calls that end after the window count, or the slowest ones would be dropped. A call that
+		// started during the warm-up counts in proportion.
+		if end > g.Warmup {
+			keys := float64(g.Batch)
+			if start < g.Warmup {
+				keys *= float64(end-g.Warmup) / float64(end-start)
+			}
+			s.Keys += keys
+			s.Elapsed = end - g.Warmup
+			_ = latency.RecordValue(int64(min(end-start, maxLatency)))
+		}
+		start = end
+	}
+	return s, nil
+}
+
+// singleCall returns a function that writes, or reads and verifies, one random key.
+func (g *generator) singleCall(ctx context.Context, rng *rand.Rand) func() error {
+	buf := make([]byte, g.Size+valkeyTrailer)
+	return func() error {
+		var k key
+		if g.skewed != nil {
+			k = g.keys[g.skewed[rng.IntN(len(g.skewed))]]
+		} else {
+			k = g.keys[rng.IntN(len(g.keys))]
+		}
+		if g.writeShare > 0 && rng.Float64() < g.writeShare {
+			return g.conn.put(ctx, k, g.fill(buf, k))
+		}
+		got, err := g.conn.get(ctx, k, buf)
+		if err != nil {
+			return err
+		}
+		return checkValue(got, g.Size, k)
+	}
+}
+
+// batchCall returns a function that writes, or reads and verifies, a batch of distinct random keys.
+func (g *generator) batchCall(ctx context.Context, rng *rand.Rand) func() error {
+	c, ok := g.conn.(batchConn)
+	if !ok {
+		return func() error { return errors.ErrUnsupported }
+	}
+	order := rng.Perm(len(g.keys))
+	b := &batch{
+		keys: make([][]byte, g.Batch), texts: make([]string, g.Batch), values: make([][]byte, g.Batch),
+		region: make([]byte, g.Batch*g.Size+valkeyTrailer),
+	}
+	return func() error {
+		for i := range g.Batch {
+			j := i + rng.IntN(len(order)-i) // a partial Fisher-Yates shuffle
+			order[i], order[j] = order[j], order[i]
+			k := g.keys[order[i]]
+			b.keys[i], b.texts[i], b.values[i] = k.bytes, k.text, b.region[i*g.Size:][:g.Size]
+			if g.Op == opPutMany {
+				g.fill(b.values[i], k)
+			}
+		}
+		err := c.batch(ctx, g.Op, b)
+		for i := 0; i < g.Batch && err == nil; i++ {
+			err = checkValue(b.values[i], g.Size, g.keys[order[i]])
+		}
+		return err
+	}
 }

@@ -4,9 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"os/signal"
-	"strings"
+	"slices"
 	"syscall"
 	"time"
 
@@ -22,28 +23,17 @@ func main() {
 	}
 }
 
-type flags struct {
-	systems string
-	op      string
-	clients int
-	size    int
-	keys    int
-	seconds float64
-	warmup  float64
-	rounds  int
-	seed    uint64
-	output  string
-	dir     string
-	opt     options
-}
-
 func newCommand() *cobra.Command {
-	var f flags
+	var f compareFlags
+	var names []string
 	cmd := &cobra.Command{
 		Use:   "bench",
 		Short: "Benchmark kvd against other stores, or during failures and membership changes",
-		Example: `  # get throughput over TCP, compared with memcached
-  go run ./bench --systems kvd,memcached --op get --clients 64 --transport tcp
+		Example: `  # the standard comparisons of small operations
+  go run ./bench ops
+
+  # get throughput over TCP, compared with memcached
+  go run ./bench --systems kvd,memcached --op get --processes 16 --transport tcp
 
   # latency of one durable, replicated put
   go run ./bench --systems kvd,etcd --op put --clients 1 --size 1024
@@ -55,100 +45,96 @@ func newCommand() *cobra.Command {
 		Args:          cobra.NoArgs,
 		SilenceUsage:  true,
 		SilenceErrors: true,
-		RunE:          func(cmd *cobra.Command, _ []string) error { return f.run(cmd) },
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, err := customComparison(f.w, names)
+			if err != nil {
+				return err
+			}
+			return f.run(cmd, c)
+		},
 	}
 	fs := cmd.Flags()
-	fs.SortFlags = false
-	fs.StringVar(&f.systems, "systems", "kvd,memcached,etcd,redis", "systems to measure, in order: kvd, memcached, etcd, redis, floor (lower bound on put latency)")
-	fs.StringVar(&f.op, "op", "get", "operation: get or put")
-	fs.IntVar(&f.clients, "clients", 16, "number of concurrent workers")
-	fs.IntVar(&f.size, "size", 1024, "value size in bytes")
-	fs.IntVar(&f.keys, "keys", 10000, "number of keys, drawn uniformly")
-	fs.Float64Var(&f.seconds, "seconds", 5, "duration of each measurement in seconds")
-	fs.Float64Var(&f.warmup, "warmup", 1, "seconds of load before each measurement")
-	fs.IntVar(&f.rounds, "rounds", 3, "number of measurements per system")
-	fs.Uint64Var(&f.seed, "seed", 1, "random seed for keys, values and operation order")
-	fs.StringVarP(&f.output, "output", "o", "table", "output format: table or json")
-	fs.StringVar(&f.dir, "dir", "/var/tmp", "parent directory for temporary data; must not be on tmpfs for puts")
-	fs.StringVar(&f.opt.transport, "transport", "auto", "kvd read transport: auto, shm, tcp or grpc")
-	fs.StringVar(&f.opt.consistency, "consistency", "linearizable", "kvd read consistency: linearizable, session or stale")
-	fs.StringVar(&f.opt.kvdBinary, "kvd-bin", "", "path to the kvd binary (default: build from source)")
-	cmd.AddCommand(newLoad(), newEpoch(), newEpochReader(), newFailover(), newRolling(), newJoin(), newIdle(), newScale(), newScaleReader(), newRestart(), newFloorNode())
+	fs.StringSliceVar(&names, "systems", []string{"kvd", "memcached", "etcd", "valkey"},
+		"systems to measure; the first is compared with the others, and floor is a lower bound on put latency")
+	fs.StringVar((*string)(&f.w.Op), "op", "get", fmt.Sprint("operation, one of ", operations))
+	fs.IntVar(&f.w.Processes, "processes", 1, "number of client processes")
+	fs.IntVar(&f.w.Clients, "clients", 1, "number of concurrent callers in each process")
+	fs.IntVar(&f.w.Batch, "batch", 256, "keys per call of a batch operation")
+	fs.StringVar(&f.w.Transport, "transport", "auto", "kvd read transport: auto, shm, tcp or grpc")
+	fs.StringVar(&f.w.Consistency, "consistency", "linearizable", "kvd reads: linearizable, session, stale, or immutable for an immutable namespace")
+	f.define(cmd)
+	cmd.AddCommand(newOps(), newLoad(), newEpoch(), newFailover(), newRolling(), newJoin(), newIdle(), newScale(), newRestart(),
+		newFloorNode(), newClientCommand("load-client", runLoadClient), newClientCommand("epoch-reader", runReader),
+		newClientCommand("scale-reader", runScaleReader))
 	return cmd
 }
 
-// workload validates the flags and returns the workload they describe.
-func (f flags) workload() (workload, error) {
-	w := workload{
-		op: operation(f.op), clients: f.clients, size: f.size, seed: f.seed,
-		warmup:  time.Duration(f.warmup * float64(time.Second)),
-		measure: time.Duration(f.seconds * float64(time.Second)),
+// customComparison applies w to each of the named systems.
+func customComparison(w workload, names []string) (comparison, error) {
+	c := comparison{name: string(w.Op)}
+	switch {
+	case !slices.Contains(operations, w.Op):
+		return c, fmt.Errorf("--op %q: want one of %v", w.Op, operations)
+	case min(w.Processes, w.Clients, w.Batch) < 1:
+		return c, errors.New("--processes, --clients and --batch must be positive")
 	}
-	var errs []error
-	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
-	if w.op != opGet && w.op != opPut {
-		bad("--op %q: want get or put", f.op)
+	for i, name := range names {
+		if _, ok := systems[name]; !ok {
+			return c, fmt.Errorf("--systems %q: want any of %v", name, slices.Sorted(maps.Keys(systems)))
+		}
+		w.System = name
+		c.workloads = append(c.workloads, w)
+		if i > 0 {
+			c.ratios = append(c.ratios, ratioSpec{name: names[0], unit: "of " + name, baselines: []int{i}})
+		}
 	}
-	if f.clients < 1 {
-		bad("--clients %d: want at least 1", f.clients)
-	}
-	if f.size < minValueBytes {
-		bad("--size %d: must be at least %d bytes so that responses can be verified", f.size, minValueBytes)
-	}
-	if f.keys < 1 {
-		bad("--keys %d: want at least 1", f.keys)
-	}
-	if w.measure <= 0 || w.warmup < 0 {
-		bad("--seconds %g must be positive and --warmup %g must not be negative", f.seconds, f.warmup)
-	}
-	if f.rounds < 1 {
-		bad("--rounds %d: want at least 1", f.rounds)
-	}
-	if f.output != "table" && f.output != "json" {
-		bad("--output %q: want table or json", f.output)
-	}
-	if len(errs) > 0 {
-		return workload{}, errors.Join(errs...)
-	}
-	w.keys = makeKeys(f.keys, f.seed)
-	return w, nil
+	return c, nil
 }
 
-func (f flags) run(cmd *cobra.Command) error {
-	w, err := f.workload()
-	if err != nil {
+// compareFlags holds the flags shared by custom and standard comparisons.
+type compareFlags struct {
+	nodeFlags
+	w               workload
+	seconds, warmup float64
+	rounds          int
+}
+
+func (f *compareFlags) define(cmd *cobra.Command) {
+	fs := cmd.Flags()
+	fs.IntVar(&f.w.Size, "size", 1024, "value size in bytes")
+	fs.IntVar(&f.w.Keys, "keys", 10000, "number of keys")
+	fs.Float64Var(&f.seconds, "seconds", 3, "duration of each measurement in seconds")
+	fs.Float64Var(&f.warmup, "warmup", 0.3, "seconds of load before each measurement")
+	fs.IntVar(&f.rounds, "rounds", 3, "number of measurements per workload")
+	f.nodeFlags.define(cmd)
+}
+
+// run applies the flags to the comparisons and measures them.
+func (f *compareFlags) run(cmd *cobra.Command, comparisons ...comparison) error {
+	switch {
+	case f.w.Size < minValueBytes:
+		return fmt.Errorf("--size %d: must be at least %d bytes so that responses can be verified", f.w.Size, minValueBytes)
+	case f.w.Keys < 1 || f.rounds < 1 || f.seconds <= 0 || f.warmup < 0:
+		return errors.New("--keys, --rounds and --seconds must be positive, and --warmup must not be negative")
+	}
+	if err := f.check(); err != nil {
 		return err
 	}
-	systems, err := makeSystems(f.systems, f.opt)
-	if err != nil {
-		return err
+	for _, c := range comparisons {
+		for i := range c.workloads {
+			w := &c.workloads[i]
+			w.Size, w.Keys, w.Seed = f.w.Size, f.w.Keys, f.seed
+			w.Warmup, w.Duration = time.Duration(f.warmup*float64(time.Second)), time.Duration(f.seconds*float64(time.Second))
+			if slices.Contains(batchOps, w.Op) && w.Batch > w.Keys {
+				return fmt.Errorf("--keys %d: want at least the batch size, %d", w.Keys, w.Batch)
+			}
+		}
 	}
-	dir, err := os.MkdirTemp(f.dir, "kvd-bench-")
-	if err != nil {
-		return err
+	settings := map[string]string{
+		"data":   fmt.Sprintf("%d values of %d bytes", f.w.Keys, f.w.Size),
+		"rounds": fmt.Sprintf("%d of %g s, each after %g s of warm-up", f.rounds, f.seconds, f.warmup),
 	}
-	defer os.RemoveAll(dir)
-	m := describeMachine(dir)
-	_ = sourceCommit()
-	if m.Filesystem == "tmpfs" && w.op == opPut {
-		return fmt.Errorf("--dir %s is on tmpfs, where syncs do nothing; use a directory on a disk to measure puts", f.dir)
-	}
-	logf := func(line string) { fmt.Fprintln(cmd.ErrOrStderr(), line) }
-	subjects, err := compare(cmd.Context(), systems, w, f.rounds, dir, logf)
-	if err != nil {
-		return err
-	}
-	r := makeReport(subjects, w, f.rounds)
-	r.Machine = m
-	write := r.writeTable
-	if f.output == "json" {
-		write = r.writeJSON
-	}
-	if err := write(cmd.OutOrStdout()); err != nil {
-		return err
-	}
-	if failed := r.failedSystems(); len(failed) > 0 {
-		return fmt.Errorf("results are invalid because operations failed: %s", strings.Join(failed, "; "))
-	}
-	return nil
+	return f.nodeFlags.run(cmd, settings, func(ctx context.Context, r *benchRun) error {
+		return (&testbed{benchRun: r, flags: &f.nodeFlags, rounds: f.rounds}).run(ctx, comparisons)
+	})
 }

@@ -2,14 +2,12 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
-	"syscall"
 	"time"
 )
 
@@ -28,17 +26,16 @@ type process struct {
 	err  error // result of Wait; valid once done is closed
 }
 
-// findBinary searches PATH and the standard system directories.
-func findBinary(name, debianPackage string) (string, error) {
-	if p, err := exec.LookPath(name); err == nil {
-		return p, nil
+// installServer runs a script of internal/tools that installs a program if necessary and prints its
+// path.
+func installServer(ctx context.Context, script string, args ...string) (string, error) {
+	cmd := exec.CommandContext(ctx, filepath.Join("internal/tools", script), args...)
+	cmd.Stderr = os.Stderr
+	path, err := cmd.Output()
+	if err != nil {
+		return "", fmt.Errorf("run %s: %w; bench must run in the repository root", script, err)
 	}
-	for _, dir := range []string{"/usr/bin", "/usr/sbin", "/usr/local/bin"} {
-		if p, err := exec.LookPath(filepath.Join(dir, name)); err == nil {
-			return p, nil
-		}
-	}
-	return "", fmt.Errorf("%s not found: install it (Debian: apt-get install %s) or remove it from --systems", name, debianPackage)
+	return strings.TrimSpace(string(path)), nil
 }
 
 // startProcess starts a server whose output goes to a file in dir.
@@ -66,14 +63,6 @@ func startProcess(dir, name, path string, args ...string) (*process, error) {
 
 func (p *process) pid() int { return p.cmd.Process.Pid }
 
-func pidsOf(ps []*process) []int {
-	var out []int
-	for _, p := range ps {
-		out = append(out, p.pid())
-	}
-	return out
-}
-
 // exitError returns an error with the process's exit status and last log lines.
 func (p *process) exitError() error {
 	text, err := os.ReadFile(p.log)
@@ -89,25 +78,9 @@ func tail(text string, n int) string {
 	return strings.Join(all[max(0, len(all)-n):], "\n")
 }
 
-// stop sends SIGTERM, then SIGKILL after stopTimeout.
-func (p *process) stop() error {
-	_ = p.cmd.Process.Signal(syscall.SIGTERM) // fails only if the process has exited
-	select {
-	case <-p.done:
-		return nil
-	case <-time.After(stopTimeout):
-	}
-	_ = p.cmd.Process.Kill()
+func (p *process) stop() {
+	_ = p.cmd.Process.Kill() // fails only if the process has exited
 	<-p.done
-	return fmt.Errorf("%s (pid %d) did not stop within %v and was killed", p.name, p.pid(), stopTimeout)
-}
-
-func stopAll(ps []*process) error {
-	var errs []error
-	for _, p := range ps {
-		errs = append(errs, p.stop())
-	}
-	return errors.Join(errs...)
 }
 
 // waitReady polls until probe succeeds, a process exits or readyTimeout elapses.

@@ -180,14 +180,13 @@ func (o *restart) restart(ctx context.Context, c *devcluster.Cluster, how syscal
 		return r, err
 	}
 	defer func() { _ = cl.Close() }()
-	want, k := makeValue(o.size, o.seed), keys[len(keys)/2]
-	stamp(want, k)
+	k := keys[len(keys)/2]
 	err = waitReady(ctx, "kvd", nil, func(ctx context.Context) error {
 		v, err := cl.Get(ctx, k.bytes)
 		if err != nil {
 			return err
 		}
-		return checkValue(v.Data, want, k)
+		return checkValue(v.Data, o.size, k)
 	})
 	if err != nil {
 		return r, err

@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// nodeFlags holds the flags shared by the subcommands that run only kvd.
+// nodeFlags holds the flags shared by all benchmarks.
 type nodeFlags struct {
 	args     []string
 	logLevel string
@@ -75,6 +75,17 @@ type benchRun struct {
 
 func (r *benchRun) target(b ...bound) { r.report.Bounds = append(r.report.Bounds, b...) }
 
+// recordFailure reports a non-nil err as a missed target, so that the other results are not lost.
+func (r *benchRun) recordFailure(name string, err error) {
+	if err != nil {
+		r.logf("%s failed: %v", name, err)
+		r.report.Failures = append(r.report.Failures, fmt.Sprintf("%s: %v", name, err))
+		r.target(atMost(name+": failures", 1, 0, "errors"))
+	}
+}
+
+var errTmpfs = errors.New("--dir is on tmpfs, where syncs do nothing; use a directory on a disk")
+
 // run calls body with a temporary directory and prints the report. It returns an error if a target
 // was missed.
 func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body func(ctx context.Context, r *benchRun) error) (err error) {
@@ -120,14 +131,21 @@ type bound struct {
 	Seen float64 `json:"seen"`
 	Unit string  `json:"unit"`
 	Met  bool    `json:"met"`
+	// Range holds the lowest and highest value of the rounds, if known.
+	Range []float64 `json:"range,omitempty"`
+}
+
+// measured returns a result that has no target.
+func measured(name string, seen float64, unit string) bound {
+	return bound{Name: name, Seen: seen, Unit: unit, Met: true}
 }
 
 func atMost(name string, seen, limit float64, unit string) bound {
-	return bound{name, fmt.Sprintf("<= %g", limit), seen, unit, seen <= limit}
+	return bound{name, fmt.Sprintf("<= %g", limit), seen, unit, seen <= limit, nil}
 }
 
 func atLeast(name string, seen, limit float64, unit string) bound {
-	return bound{name, fmt.Sprintf(">= %g", limit), seen, unit, seen >= limit}
+	return bound{name, fmt.Sprintf(">= %g", limit), seen, unit, seen >= limit, nil}
 }
 
 // runReport is the result of a subcommand. JSON fields may be added but must keep their meaning.
@@ -174,7 +192,9 @@ func (r *runReport) write(w io.Writer, output string) error {
 	for _, row := range r.Rows {
 		cells := table.Row{}
 		for _, c := range row {
-			if f, ok := c.(float64); ok {
+			if f, ok := c.(float64); ok && f >= 1000 {
+				c = fmt.Sprintf("%.0f", f)
+			} else if ok {
 				c = fmt.Sprintf("%.4g", f)
 			}
 			cells = append(cells, c)
@@ -184,7 +204,14 @@ func (r *runReport) write(w io.Writer, output string) error {
 	b.WriteString(t.Render() + "\n")
 	t = newRunTable(table.Row{"target", "measured", "unit", "want", "met"})
 	for _, x := range r.Bounds {
-		t.AppendRow(table.Row{x.Name, fmt.Sprintf("%.4g", x.Seen), x.Unit, x.Want, map[bool]string{true: "yes", false: "NO"}[x.Met]})
+		seen, met := fmt.Sprintf("%.4g", x.Seen), ""
+		if x.Range != nil {
+			seen = (&ratio{x.Seen, x.Range[0], x.Range[1]}).String()
+		}
+		if x.Want != "" {
+			met = map[bool]string{true: "yes", false: "NO"}[x.Met]
+		}
+		t.AppendRow(table.Row{x.Name, seen, x.Unit, x.Want, met})
 	}
 	b.WriteString(t.Render() + "\n")
 	for _, n := range append(slices.Clone(r.Notes), r.Failures...) {
@@ -230,4 +257,13 @@ func (b *byteSize) Set(s string) error {
 	}
 	*b = byteSize(n)
 	return nil
+}
+
+func joinSettings(settings map[string]string) string {
+	var parts []string
+	for k, v := range settings {
+		parts = append(parts, k+": "+v)
+	}
+	slices.Sort(parts)
+	return strings.Join(parts, "; ")
 }

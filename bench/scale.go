@@ -48,7 +48,7 @@ waves. Measures the nodes without clients, with idle clients, and while each cli
 	}
 	fs := cmd.Flags()
 	fs.IntVar(&o.nodes, "nodes", 16, "number of nodes")
-	fs.IntVar(&o.shards, "shards", 128, "number of shards")
+	fs.IntVar(&o.shards, "shards", kvdShards, "number of shards")
 	fs.IntVar(&o.clients, "clients", 1000, "number of client processes")
 	fs.IntVar(&o.wave, "wave", 8, "number of clients that connect at the same moment")
 	fs.StringVar(&o.reader.Transport, "transport", "tcp", "read transport: shm, verbs or tcp")
@@ -99,12 +99,7 @@ func writeScaleDataset(dir string) error {
 // warm creates the cache namespace and loads the dataset into memory.
 func (o *scale) warm(ctx context.Context) error {
 	cfg := client.Config{Endpoints: o.reader.Endpoints, Namespace: scaleNamespace}
-	a, err := admin.Dial(cfg)
-	if err != nil {
-		return err
-	}
-	defer a.Close()
-	_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: scaleNamespace, Origin: "local"})
+	err := createNamespace(ctx, cfg.Endpoints, admin.NamespaceSpec{Name: scaleNamespace, Origin: "local"})
 	if err != nil && !errors.Is(err, client.ErrAlreadyExists) {
 		return err
 	}
@@ -118,19 +113,19 @@ func (o *scale) warm(ctx context.Context) error {
 }
 
 func (o *scale) measure(ctx context.Context, r *benchRun, c *devcluster.Cluster) error {
-	var readers readerGroup
-	defer readers.kill()
+	var readers clientGroup
+	defer readers.stop()
 	var dialed, connected, read stepResult
 	wait := func() error { return sleepFor(ctx, o.reader.Duration) }
 	for _, phase := range []struct {
 		name string
 		run  func() error
 	}{
-		{"starting processes", func() error { return readers.start(ctx, o.clients, o.reader) }},
+		{"starting processes", func() error { return o.reader.start(ctx, &readers, o.clients) }},
 		{"no clients", wait},
-		{"connecting", func() error { return readers.connect(o.wave, &dialed, &connected) }},
+		{"connecting", func() error { return connectInWaves(&readers, o.wave, &dialed, &connected) }},
 		{"idle clients", wait},
-		{"reading", func() error { return readers.step(&read) }},
+		{"reading", func() error { return stepRead.run(readers, &read) }},
 	} {
 		r.logf("%s", phase.name)
 		if err := r.report.scalePhase(ctx, phase.name, c, &readers, phase.run); err != nil {
@@ -147,7 +142,7 @@ func (o *scale) measure(ctx context.Context, r *benchRun, c *devcluster.Cluster)
 
 // scalePhase runs f and adds a row with the mean usage of a node and of a client.
 func (r *runReport) scalePhase(
-	ctx context.Context, name string, c *devcluster.Cluster, readers *readerGroup, f func() error,
+	ctx context.Context, name string, c *devcluster.Cluster, readers *clientGroup, f func() error,
 ) error {
 	before, err := readNodes(ctx, c)
 	if err != nil {

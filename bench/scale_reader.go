@@ -3,22 +3,24 @@ package main
 import (
 	"bytes"
 	"context"
-	"encoding/json"
+	"encoding/gob"
 	"fmt"
-	"io"
 	"math/rand/v2"
 	"os"
-	"os/exec"
 	"slices"
 	"time"
-
-	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
 )
 
-// The client processes of the scale benchmark advance in lockstep. Each waits for a byte on standard
-// input, runs its next step and prints the results as JSON.
+// scaleStep is a request to the client processes of the scale benchmark, which advance in lockstep.
+type scaleStep int
+
+const (
+	stepStart scaleStep = iota
+	stepConnect
+	stepRead
+)
 
 // connectAllTimeout is how long the clients may take to connect to every node.
 const connectAllTimeout = 5 * time.Minute
@@ -44,74 +46,41 @@ func (r stepResult) add(start time.Time, err error) stepResult {
 	return r
 }
 
-type readerProcess struct {
-	cmd *exec.Cmd
-	in  io.Writer
-	out *json.Decoder
-}
-
-type readerGroup []readerProcess
-
 // start starts n processes and waits until they are running.
-func (g *readerGroup) start(ctx context.Context, n int, cfg scaleReader) error {
-	arg, err := json.Marshal(cfg)
-	if err != nil {
+func (cfg scaleReader) start(ctx context.Context, g *clientGroup, n int) error {
+	// Real nodes do not compete with a thousand processes for their CPUs.
+	if err := g.spawn(ctx, n, "scale-reader", cfg, "nice", "-n", "19"); err != nil {
 		return err
 	}
-	for range n {
-		// Real nodes do not compete with a thousand processes for their CPUs.
-		cmd := exec.CommandContext(ctx, "nice", "-n", "19", fmt.Sprintf("/proc/%d/exe", os.Getpid()), "scale-reader", string(arg))
-		cmd.Stderr = os.Stderr
-		in, err := cmd.StdinPipe()
-		if err != nil {
-			return err
-		}
-		out, err := cmd.StdoutPipe()
-		if err != nil {
-			return err
-		}
-		if err := cmd.Start(); err != nil {
-			return err
-		}
-		*g = append(*g, readerProcess{cmd, in, json.NewDecoder(out)})
-	}
-	return g.step(&stepResult{})
+	return stepStart.run(*g)
 }
 
-// step starts the next step in all processes and merges the results that each prints into totals.
-func (g *readerGroup) step(totals ...*stepResult) error {
-	for _, p := range *g {
-		if _, err := p.in.Write([]byte{'\n'}); err != nil {
-			return fmt.Errorf("signal client process: %w", err)
+// run performs the step in all processes and merges their results into totals.
+func (s scaleStep) run(g clientGroup, totals ...*stepResult) error {
+	responses, err := callClients[[]stepResult](g, func(int) any { return s })
+	for _, results := range responses {
+		for i, r := range results {
+			totals[i].Millis, totals[i].Errors = append(totals[i].Millis, r.Millis...), append(totals[i].Errors, r.Errors...)
 		}
 	}
-	for _, total := range totals {
-		for _, p := range *g {
-			var r stepResult
-			if err := p.out.Decode(&r); err != nil {
-				return fmt.Errorf("read result of client process: %w", err)
-			}
-			total.Millis, total.Errors = append(total.Millis, r.Millis...), append(total.Errors, r.Errors...)
-		}
-	}
-	return nil
+	return err
 }
 
-// connect connects the clients in waves. If the machine runs out of time or memory, it drops the
+// connectInWaves connects the clients. If the machine runs out of time or memory, it drops the
 // remaining ones so that the others can still be measured.
-func (g *readerGroup) connect(size int, dialed, connected *stepResult) error {
+func connectInWaves(g *clientGroup, size int, dialed, connected *stepResult) error {
 	start, done := time.Now(), 0
 	for wave := range slices.Chunk(*g, size) {
 		if time.Since(start) > connectAllTimeout || lowOnMemory() {
 			break
 		}
-		if err := wave.step(dialed, connected); err != nil {
+		if err := stepConnect.run(wave, dialed, connected); err != nil {
 			return err
 		}
 		done += len(wave)
 	}
 	rest := (*g)[done:]
-	rest.kill()
+	rest.stop()
 	*g = (*g)[:done]
 	return nil
 }
@@ -125,64 +94,29 @@ func lowOnMemory() bool {
 	return err == nil && kib < reserveKiB
 }
 
-func (g *readerGroup) pids() (pids []int) {
-	for _, p := range *g {
-		pids = append(pids, p.cmd.Process.Pid)
+func runScaleReader(ctx context.Context, in *gob.Decoder, out *gob.Encoder) error {
+	var cfg scaleReader
+	if err := in.Decode(&cfg); err != nil {
+		return err
 	}
-	return pids
-}
-
-func (g *readerGroup) kill() {
-	for _, p := range *g {
-		_ = p.cmd.Process.Kill()
-	}
-	for _, p := range *g {
-		_ = p.cmd.Wait()
-	}
-}
-
-func newScaleReader() *cobra.Command {
-	return &cobra.Command{
-		Use: "scale-reader CONFIG", Hidden: true, Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			var cfg scaleReader
-			if err := json.Unmarshal([]byte(args[0]), &cfg); err != nil {
-				return err
+	var c *client.Client
+	return serveRequests(in, out, func(step scaleStep) (_ []stepResult, err error) {
+		switch {
+		case step == stepConnect:
+			start := time.Now()
+			c, err = client.Dial(ctx, client.Config{
+				Endpoints: cfg.Endpoints, Namespace: scaleNamespace, Transport: cfg.Transport, CacheEntries: 4 * scaleSamples,
+			})
+			dialed := stepResult{}.add(start, err)
+			if err == nil {
+				err = cfg.awaitNodes(ctx, c)
 			}
-			cfg.run(cmd.Context())
-			return nil
-		},
-	}
-}
-
-func (cfg scaleReader) run(ctx context.Context) {
-	report := func(r stepResult) { _ = json.NewEncoder(os.Stdout).Encode(r) }
-	awaitStep := func() {
-		if _, err := os.Stdin.Read(make([]byte, 1)); err != nil {
-			os.Exit(1) // the benchmark has exited
+			return []stepResult{dialed, stepResult{}.add(start, err)}, nil
+		case step == stepRead && c != nil:
+			return []stepResult{cfg.read(ctx, c)}, nil
 		}
-	}
-	awaitStep()
-	report(stepResult{})
-
-	awaitStep()
-	start := time.Now()
-	c, err := client.Dial(ctx, client.Config{
-		Endpoints: cfg.Endpoints, Namespace: scaleNamespace, Transport: cfg.Transport, CacheEntries: 4 * scaleSamples,
+		return nil, nil
 	})
-	report(stepResult{}.add(start, err))
-	if err == nil {
-		err = cfg.awaitNodes(ctx, c)
-	}
-	report(stepResult{}.add(start, err))
-
-	awaitStep()
-	var reads stepResult
-	if c != nil {
-		reads = cfg.read(ctx, c)
-	}
-	report(reads)
-	awaitStep() // keeps the sessions open for the last measurement
 }
 
 // awaitNodes waits until c has a one-sided connection to every node.

@@ -2,9 +2,8 @@ package main
 
 import (
 	"context"
-	"fmt"
-	"sort"
-	"strings"
+
+	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
 // key holds a key as both string and bytes, to avoid conversions in the measured loop.
@@ -14,74 +13,79 @@ type key struct {
 	bytes []byte
 }
 
-// conn is one worker's handle on a system. Handles may share a network connection, depending on the
-// client library.
+// conn is a client of a system. All workers of a process share one.
 type conn interface {
-	// get returns a value that is valid until the next call.
-	get(ctx context.Context, k key) ([]byte, error)
+	// get returns a value, which it stores in buf if the client library can.
+	get(ctx context.Context, k key, buf []byte) ([]byte, error)
 	// put stores value and does not retain it.
 	put(ctx context.Context, k key, value []byte) error
 }
 
-// system is a store under test. start launches it on loopback with data under dir and waits until
-// it is ready. stop may be called after a failed start.
-type system interface {
-	name() string
-	start(ctx context.Context, dir string, w workload) error
-	conn() (conn, error)
-	// describe must be called after start.
-	describe() description
-	// pids returns the server process IDs.
-	pids() []int
-	stop() error
+// batchConn is implemented by the clients of systems that have batch operations.
+type batchConn interface {
+	// batch performs op. A read fills or replaces the elements of b.values.
+	batch(ctx context.Context, op operation, b *batch) error
 }
 
-// description identifies a system in the report.
-type description struct {
-	Version string `json:"version"`
-	// Settings lists the configuration that affects the results.
-	Settings map[string]string `json:"settings"`
+// batch holds the arguments of a batch operation.
+type batch struct {
+	keys   [][]byte
+	texts  []string // the same keys
+	values [][]byte // consecutive slices of region
+	region []byte
 }
 
-// annotator is implemented by systems that add notes to the report.
-type annotator interface{ notes() []string }
-
-// options holds the kvd-specific settings.
-type options struct {
-	transport   string
-	consistency string
-	kvdBinary   string // empty to build from source
+// system is a store under test.
+type system struct {
+	// start launches the servers on loopback, records them in d and waits until they are ready.
+	start func(ctx context.Context, d *deployment) error
+	// dial is called once in each client process.
+	dial func(ctx context.Context, w workload) (conn, error)
 }
 
-// factories maps system names to constructors.
-var factories = map[string]func(options) system{
-	"kvd":       func(o options) system { return &kvdSystem{opt: o} },
-	"memcached": func(options) system { return &memcachedSystem{} },
-	"redis":     func(options) system { return &redisSystem{} },
-	"etcd":      func(options) system { return &etcdSystem{} },
-	"floor":     func(options) system { return &floorSystem{} },
+var systems = map[string]system{
+	"kvd":       {startKVD, dialKVD},
+	"memcached": {startMemcached, dialMemcached},
+	"valkey":    {startDurableValkey, dialValkey},
+	"etcd":      {startEtcd, dialEtcd},
+	"floor":     {startFloor, dialFloor},
 }
 
-// makeSystems parses a list such as "kvd,memcached".
-func makeSystems(list string, o options) ([]system, error) {
-	var out []system
-	seen := map[string]bool{}
-	for _, name := range strings.Split(list, ",") {
-		name = strings.TrimSpace(name)
-		mk, ok := factories[name]
-		if !ok {
-			var known []string
-			for n := range factories {
-				known = append(known, n)
-			}
-			sort.Strings(known)
-			return nil, fmt.Errorf("unknown system %q: must be one of %s", name, strings.Join(known, ", "))
-		}
-		if seen[name] {
-			return nil, fmt.Errorf("system %q is listed twice", name)
-		}
-		seen[name] = true
-		out = append(out, mk(o))
+// deployment is the set of servers of one system.
+type deployment struct {
+	dir   string
+	flags *nodeFlags
+
+	addresses   []string
+	description string // version and settings
+	procs       []*process
+	cluster     *devcluster.Cluster // replaces procs for kvd
+}
+
+func (d *deployment) launch(name, path string, args ...string) error {
+	p, err := startProcess(d.dir, name, path, args...)
+	if err == nil {
+		d.procs = append(d.procs, p)
 	}
-	return out, nil
+	return err
+}
+
+func (d *deployment) pids() (pids []int) {
+	if d.cluster != nil {
+		return clusterPIDs(d.cluster)
+	}
+	for _, p := range d.procs {
+		pids = append(pids, p.pid())
+	}
+	return pids
+}
+
+// stop kills the servers. It may be called after a failed start.
+func (d *deployment) stop() {
+	if d.cluster != nil {
+		_ = d.cluster.Kill()
+	}
+	for _, p := range d.procs {
+		p.stop()
+	}
 }
