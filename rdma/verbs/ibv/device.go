@@ -7,7 +7,6 @@ import (
 	"strconv"
 	"strings"
 	"sync/atomic"
-	"time"
 )
 
 // Transport is a device's RDMA protocol.
@@ -33,7 +32,7 @@ func (t Transport) String() string {
 
 // DeviceInfo describes a device that the library lists.
 type DeviceInfo struct {
-	Name      string // mlx5_0, rxe0
+	Name      string // for example, mlx5_0 or rxe0
 	NodeType  string // "channel adapter", "RNIC", ...
 	Transport Transport
 	GUID      uint64
@@ -291,7 +290,3 @@ func (c *Context) NextAsyncEvent() (AsyncEvent, error) {
 	}
 	return ev, callError(errno, "ibv_get_async_event", "%s", c.name)
 }
-
-// SetAsyncDeadline sets the deadline for current and future calls to NextAsyncEvent. Zero means no
-// deadline.
-func (c *Context) SetAsyncDeadline(t time.Time) error { return c.async.setDeadline(t) }
