@@ -1,6 +1,6 @@
 # Build from the repository root: docker build -f deploy/Dockerfile -t kvd .
 ARG BASE=docker.io/library/debian:bookworm-slim
-# A stage or image that has kvd and kvctl in /src/bin.
+# BINARIES names the build stage or image that provides kvd and kvctl in /src/bin.
 ARG BINARIES=build
 
 FROM docker.io/library/golang:1.26-bookworm AS build
@@ -26,7 +26,7 @@ LABEL org.opencontainers.image.source=https://github.com/kvd-io/kvd org.opencont
 # Kubernetes can enforce runAsNonRoot only for a numeric user.
 USER 7400:7400
 ENV KVD_DATA_DIR=/var/lib/kvd/data KVD_SHM_DIR=/run/kvd KVD_LISTEN=:7400
-# gRPC, TCP reads, gossip and HTTP.
+# The ports for gRPC, TCP reads, gossip and HTTP.
 EXPOSE 7400 7401 7402 7402/udp 7403
 ENTRYPOINT ["kvd"]
 CMD ["start"]

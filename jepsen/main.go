@@ -137,7 +137,7 @@ func newCommand() *cobra.Command {
 	fs := cmd.Flags()
 	fs.SortFlags = false
 	fs.StringVar(&f.workload, "workload", "register", "workloads to run in sequence: a subset of "+strings.Join(workload.Names(), ",")+", or all")
-	fs.StringVar(&f.nemesis, "nemesis", "all", "faults to inject: all, none, process, disk, network, membership, or a subset of "+strings.Join(nemesis.Kinds(), ","))
+	fs.StringVar(&f.nemesis, "nemesis", "all", "faults to inject: all, none, process, disk, network, membership, damage, or a subset of "+strings.Join(nemesis.Kinds(), ","))
 	fs.DurationVar(&f.length, "time", 60*time.Second, "duration of the run for each workload and transport")
 	fs.DurationVar(&f.untilSeen, "until-seen", 0, "extend the run up to this total duration until every kind of fault has been observed")
 	fs.Float64Var(&f.tempo, "tempo", 1, "speed-up factor for fault durations and the pauses between faults")
@@ -145,7 +145,7 @@ func newCommand() *cobra.Command {
 	fs.Uint64Var(&f.seed, "seed", 1, "random seed for faults and operations")
 	fs.IntVar(&f.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
 	fs.IntVar(&f.replication, "replication", 0, "replicas per shard: 1, 3 or 5 (default: the number of nodes, at most 5)")
-	fs.IntVar(&f.shards, "shards", 0, "number of shards (default: 32; 8 with membership faults; 4 for the list and set workloads)")
+	fs.IntVar(&f.shards, "shards", 0, "number of shards (default: 32; 8 with membership or damage faults; 4 for the list and set workloads)")
 	fs.IntVar(&f.concurrency, "concurrency", 12, "number of logical client processes, each with one operation in flight")
 	fs.Float64Var(&f.rate, "rate", 400, "total operations per second (0 for no limit)")
 	fs.IntVar(&f.keys, "keys", 16, "number of active keys (the set, list and lock workloads use about a quarter as many)")

@@ -561,7 +561,8 @@ func (r *run) execute(ctx context.Context) *history.End {
 	return end
 }
 
-// goal stops a run once its minimum duration has elapsed and every fault kind has been seen.
+// goal stops a run once its minimum duration has elapsed and every fault kind has had an observable
+// effect.
 type goal struct {
 	mu     sync.Mutex
 	unseen map[string]bool

@@ -72,7 +72,7 @@
 
 /* On disk. */
 byte diskTerm[N] = 1;
-byte diskVote[N];		/* candidate + 1, in diskTerm; 0: none */
+byte diskVote[N];		/* ID + 1 of the candidate voted for in diskTerm, or 0 */
 byte log[N * LEN];
 byte last[N] = 1;		/* entries in log */
 byte commit[N] = 1;
@@ -98,7 +98,7 @@ byte votes[(TERMS + 1) * N];	/* granted votes, by term and candidate */
 byte sent[(TERMS + 1) * LEN];	/* the log that the leader of a term sends */
 byte sentLast[TERMS + 1];
 byte sentCommit[TERMS + 1];
-byte leaderOf[TERMS + 1];	/* replica + 1 while it leads the term */
+byte leaderOf[TERMS + 1];	/* ID + 1 of the term's leader while it leads, or 0 */
 byte acked[(TERMS + 1) * N];	/* last durable index acknowledged to the leader */
 #define VOTESFOR(t, i) votes[(t) * N + (i)]
 #define SENT(t, k) sent[(t) * LEN + (k)]
@@ -108,12 +108,12 @@ byte acked[(TERMS + 1) * N];	/* last durable index acknowledged to the leader */
 /* ---- writers ---- */
 
 byte writes;			/* proposed so far */
-byte proposer[WRITES + 1];	/* replica + 1 while the write awaits its response */
+byte proposer[WRITES + 1];	/* ID + 1 of the replica that owes the write a response */
 byte proposedAt[WRITES + 1];
 
 /* ---- routes cached by clients ---- */
 
-byte route[TERMS + 1];		/* replica + 1 that was seen serving the term, and has not crashed since */
+byte route[TERMS + 1];		/* ID + 1 of the replica seen serving the term; 0 once it crashes */
 #ifdef CONFIG_NOT_CHECKED
 byte routeConfig[TERMS + 1];
 #endif
@@ -146,11 +146,11 @@ byte getSeen;			/* voters that confirmed the term */
 
 #ifdef FROZEN
 /* The record of a dead process, still readable through a stale mapping. */
-byte frozen;			/* replica + 1 */
+byte frozen;			/* ID + 1 of that replica, or 0 */
 byte frozenTerm;
 #endif
 
-hidden byte k, n, s, e;		/* used within one step */
+hidden byte k, n, s, e;		/* scratch variables, valid within one step */
 
 inline endGet() {
 	get = IDLE; getTerm = 0; getConfig = 0; getFloor = 0; getIndex = 0; getKind = 0; getSeen = 0

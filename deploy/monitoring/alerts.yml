@@ -114,7 +114,7 @@ groups:
 
       - alert: KvdFileLimit
         expr: |
-          # A node rejects new connections at 75%.
+          # A node rejects new connections at 75% of its file limit, so warn earlier.
           process_open_fds / process_max_fds > 0.6 and kvd_shards
         for: 5m
         labels: {severity: warning}

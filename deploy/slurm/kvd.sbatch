@@ -18,7 +18,7 @@ fi
 origin=$1
 shift
 
-# kvd would otherwise size itself for the memory of the whole job.
+# Set a memory budget, or kvd would size itself to the memory limit of the whole job.
 memory=${CACHE_MEMORY:-16GiB}
 # Use a local disk: it holds the part of the dataset that does not fit in memory.
 scratch=${CACHE_DIR:-/tmp}/kvd-$SLURM_JOB_ID

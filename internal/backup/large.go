@@ -71,8 +71,9 @@ func (x *Reader) beginLarge(it *kvdv1.BackupItem) (err error) {
 	return x.items([]*kvdv1.BackupItem{it}, true)
 }
 
-// CopyContents writes the value of the most recent Record.Large to w. The value is known to be
-// intact only if it returns nil. Next verifies and skips contents that were not copied.
+// CopyContents writes the value of the most recent Record.Large to w. The bytes written are
+// verified only once CopyContents returns nil. If it is not called, Next verifies and skips the
+// value.
 func (x *Reader) CopyContents(w io.Writer) error {
 	for x.large != nil && x.large.remaining > 0 {
 		k, raw, err := x.payload()

@@ -19,7 +19,7 @@ type Writer struct {
 	encoder *zstd.Encoder
 	state   Mark
 	open    *kvdv1.BackupShard // the shard that is being written
-	got     counts             // totals written for the open shard
+	got     counts             // keys and bytes written to the open shard
 }
 
 type counts struct {
@@ -35,7 +35,7 @@ type Mark struct {
 	number uint32
 	hash   xxh3.Hasher
 	total  counts
-	names  int // namespaces written so far
+	names  int // number of namespaces written so far
 }
 
 // NewWriter writes the preamble to w. Each record is later written in a single Write call.

@@ -8,7 +8,7 @@ const (
 	// NoConfirmation trusts the leader's control record without confirming its term with a quorum.
 	NoConfirmation Variant = iota
 	// RouteWithObject takes the leader's term from the control record read after the object,
-	// instead of from an exchange that completed earlier.
+	// instead of from a route that was known before the read began.
 	RouteWithObject
 	// TermAfterMessage publishes a new term on the next tick, after sending that term's messages.
 	TermAfterMessage
@@ -21,7 +21,7 @@ const (
 	FrozenMapping
 	// ForgetTerm discards a replica's term and vote on restart.
 	ForgetTerm
-	// SnapshotUnannounced installs a snapshot's index table without changing layout_gen.
+	// SnapshotUnannounced installs a snapshot's index table without changing the layout generation.
 	SnapshotUnannounced
 	// RetryTwice applies a retried write a second time.
 	RetryTwice
@@ -37,7 +37,7 @@ const (
 	OverwriteReversed
 	// EvictUnmarked evicts an object without marking the object or its bucket.
 	EvictUnmarked
-	// LayoutGenIgnored keeps using cached locations after layout_gen changes.
+	// LayoutGenIgnored keeps using cached locations after the layout generation changes.
 	LayoutGenIgnored
 	// BucketSumIgnored skips checksum validation of index buckets.
 	BucketSumIgnored

@@ -38,7 +38,7 @@ func DefineRDMA(fs *pflag.FlagSet, p *verbs.Provider) {
 	number(&p.Retry, "retry", "retransmission count, 1 to 7; some devices treat 7 as unlimited (default 6)")
 	number(&p.MinRNRTimer, "min-rnr-timer", "receiver-not-ready timer code, 1 to 31 (default 12: 0.64 ms)")
 	number(&p.CMPort, "cm-port", "TCP listen port for iWARP connections (default: any free port)")
-	number(&p.MaxQueuePairs, "max-queue-pairs", "maximum queue pairs per device; the longest idle one is closed when exceeded (default 1024)")
+	number(&p.MaxQueuePairs, "max-queue-pairs", "maximum queue pairs per device; the longest idle one is closed at the limit (default 1024)")
 	number(&p.QueueDepth, "queue-depth", "maximum posted READs per queue pair (default 256)")
 	number(&p.MaxInFlight, "max-in-flight", "maximum in-flight batches per connection (default 16384)")
 	v((*size)(&p.BounceBytes), "bounce-size", "bounce buffer per queue pair for READs into unregistered memory (default 512KiB)")

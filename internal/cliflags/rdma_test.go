@@ -33,7 +33,7 @@ func TestEverySettingHasAFlag(t *testing.T) {
 		SpinTime: 50 * time.Microsecond, ReadTimeout: 2 * time.Second, AcceptTimeout: 3 * time.Second, RescanInterval: 4 * time.Second,
 	}
 	require.Equal(t, want, p)
-	// kvd derives PreferAddress from its advertised address.
+	// PreferAddress has no flag, because kvd derives it from its advertised address.
 	without := map[string]bool{"PreferAddress": true}
 	v := reflect.ValueOf(p)
 	for i := range v.NumField() {

@@ -18,7 +18,7 @@ type Set struct {
 
 	mu       sync.Mutex
 	entries  list.List          // of *entry, oldest first
-	bySource map[string]*source // has no source without entries
+	bySource map[string]*source // a source is deleted with its last entry
 }
 
 type source struct {
@@ -35,8 +35,8 @@ type entry struct {
 func NewSet(limit int) *Set { return &Set{limit: limit, bySource: map[string]*source{}} }
 
 // Add adds a connection from the named source, such as a host or a user. If the set is full, it
-// closes and removes an older entry. A connection may be added several times, to account for its
-// requests. The caller must call remove, which is idempotent and does not close conn.
+// closes and removes an older entry. To count requests as well, add the connection again for each
+// one. The caller must call remove, which is idempotent and does not close conn.
 func (s *Set) Add(from string, conn io.Closer) (remove func()) {
 	s.mu.Lock()
 	src := s.bySource[from]

@@ -25,7 +25,7 @@ func TestSetEvictsFromBusiestSource(t *testing.T) {
 			removes[i]()
 		})))
 	}
-	require.Equal(t, []int{1, 2, 3, 0}, closed, "a is evicted only when all sources are equal")
+	require.Equal(t, []int{1, 2, 3, 0}, closed, "source a must be evicted only when no other source has more connections")
 	for _, remove := range removes {
 		remove()
 	}

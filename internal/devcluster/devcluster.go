@@ -35,8 +35,9 @@ type Config struct {
 	// Hosts lists one local IP address per node, in ID order. The default is loopback. Distinct
 	// addresses on an RDMA device give each node its own GID.
 	Hosts []string
-	// Memory is each node's memory budget in bytes. By default, the nodes and the calling process get
-	// equal shares, unless Args sets the arena size.
+	// Memory is each node's memory budget in bytes. By default, the available memory is split
+	// evenly among the nodes and the calling process. That default is not applied if Args sets the
+	// arena size.
 	Memory uint64
 	// Args are added to every node's command line.
 	Args []string

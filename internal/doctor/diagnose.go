@@ -150,8 +150,8 @@ func deviceNames(h Host, v verbs.Report) []string {
 	return names
 }
 
-// builtWithVerbs reports whether the binary has verbs support. A binary without it never loads a
-// library, and reports v.Build as the problem with each one.
+// builtWithVerbs reports whether the binary has verbs support. Without it, no library is found and
+// each library's Problem equals v.Build.
 func builtWithVerbs(v verbs.Report) bool {
 	for _, l := range v.Libraries {
 		if l.Found || l.Problem != v.Build {
@@ -350,7 +350,7 @@ func (out *findings) speed(area string, n Node, chosen int) {
 	for _, p := range n.Paths[chosen+1:] {
 		if p.Usable && p.Transport != "grpc" && p.P50NS*3 < selected.P50NS*2 {
 			out.add(Notice, area, "measure again on an idle host, or use --transport "+p.Transport+" (software RDMA is no faster than tcp)",
-				"median READ latency over %s is %s, but over %s only %s", selected.Transport, time.Duration(selected.P50NS), p.Transport, time.Duration(p.P50NS))
+				"median READ latency over %s is %s, but %s is faster at %s", selected.Transport, time.Duration(selected.P50NS), p.Transport, time.Duration(p.P50NS))
 			return
 		}
 	}

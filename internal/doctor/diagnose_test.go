@@ -294,7 +294,7 @@ func TestDiagnoseCluster(t *testing.T) {
 		},
 		"slower than the fallback": {
 			change: func(_ *Cluster, n *Node) { n.Paths[1].P50NS = 90_000 },
-			want:   []want{{Notice, "node 2", "verbs is 90µs, but over tcp only 40µs", "--transport tcp"}},
+			want:   []want{{Notice, "node 2", "verbs is 90µs, but tcp is faster at 40µs", "--transport tcp"}},
 		},
 		"slightly slower than the fallback": {change: func(_ *Cluster, n *Node) { n.Paths[1].P50NS = 50_000 }},
 		"token in the clear":                {change: func(c *Cluster, _ *Node) { c.Token = true }, want: []want{{Problem, "cluster", "token", "TLS"}}},

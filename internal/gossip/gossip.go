@@ -370,8 +370,8 @@ func (t *table) alone() bool {
 	return true
 }
 
-// rejoinTargets returns one random dead or suspect peer. If a stale address of this node is
-// circulating, it also returns all live peers.
+// rejoinTargets returns one random dead or suspect peer. If peers are still gossiping an old
+// address of this node, it also returns all live peers.
 func (t *table) rejoinTargets() (targets []string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -58,7 +58,7 @@ func (c *checker) drainBlocker(node uint64) (reason, remedy string) {
 			if len(stay)+free >= int(replication) {
 				continue
 			}
-			what = fmt.Sprintf("replication is %d with only %s", replication, count(uint64(len(stay)+free), "eligible node"))
+			what = fmt.Sprintf("cannot place %d replicas on only %s", replication, count(uint64(len(stay)+free), "eligible node"))
 		}
 		blocked[what] = append(blocked[what], shard)
 		noTarget = noTarget || spareVoters(r, c.reachable()) >= 0

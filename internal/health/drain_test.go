@@ -21,7 +21,7 @@ func TestDrainBlocker(t *testing.T) {
 	}{
 		{"target available", func(s *fixture) { s.join(4) }, nil, ""},
 		{"no target", func(*fixture) {}, []string{
-			"shards 1-4: replication is 3 with only 2 eligible nodes; add a node (kvd start --join), or undo the drain (kvctl drain 3 --undo)",
+			"shards 1-4: cannot place 3 replicas on only 2 eligible nodes; add a node (kvd start --join), or undo the drain (kvctl drain 3 --undo)",
 		}, "wait"},
 		{"target unreachable", func(s *fixture) { s.join(4); s.kill(4) }, []string{"2 eligible nodes (node 4 is unreachable); start node 4, add a node"}, ""},
 		{"target disk full", func(s *fixture) { s.join(4); fillDisk(s, 4) }, []string{"(node 4 is low on disk space); free disk space on node 4, add"}, ""},
@@ -48,7 +48,7 @@ func TestDrainBlocker(t *testing.T) {
 				}
 			}
 			s.kill(2)
-		}, []string{"shards 1, 2: replication is 3 with only 2 eligible nodes (node 2 is unreachable); start node 2"}, "shards 1-4"},
+		}, []string{"shards 1, 2: cannot place 3 replicas on only 2 eligible nodes (node 2 is unreachable); start node 2"}, "shards 1-4"},
 		{"replication factor 1", func(s *fixture) {
 			for i := range s.Nodes {
 				s.Nodes[i].Status.Replication = 1

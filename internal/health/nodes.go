@@ -47,7 +47,7 @@ func (c *checker) checkNodes() {
 		case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 		case r.GetReplacedBy() != 0:
 			c.add(Degraded, NodeRebuilding, []uint64{r.GetNodeId()}, fmt.Sprintf(
-				"node %d is being rebuilt as node %d (%s), with %s left; keep the other nodes running until it finishes",
+				"node %d is being rebuilt as node %d (%s), with %s left to copy; keep the other nodes running until it finishes",
 				r.GetNodeId(), r.GetReplacedBy(), r.GetDamage(), count(uint64(m.GetReplicas()), "replica")))
 		case c.nodes[r.GetNodeId()] == nil:
 			c.report.Nodes++

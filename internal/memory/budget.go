@@ -25,14 +25,15 @@ type Budget struct {
 	Total uint64
 	// Arena is the registered memory for one-sided reads.
 	Arena uint64
-	// Engine is the peak size of the memtables and block caches of both stores.
+	// Engine is the peak size of the memtables and block caches of the log and state stores.
 	Engine uint64
 	// Heap is the memory managed by the Go runtime.
 	Heap uint64
 	// Reserve covers the executable, page tables, socket buffers and a minimal page cache.
 	Reserve uint64
 
-	// MemTable and BlockCache are the state store's settings that result in Engine.
+	// MemTable and BlockCache are the state store's memtable and block cache sizes. Engine is
+	// computed from them.
 	MemTable, BlockCache uint64
 }
 
@@ -96,7 +97,8 @@ func Plan(s Settings, defaultTotal uint64) (Budget, error) {
 }
 
 // engineBytes returns the peak memory of the stores as storage/engine configures them. A store
-// normally has three memtables. Up to two more displace cached blocks while flushes lag.
+// normally has three memtables. When flushes fall behind it can have two more, whose memory comes
+// out of the block cache.
 func engineBytes(memTable, blockCache uint64) uint64 {
 	store := func(memTable, cache uint64) uint64 { return 3*memTable + max(cache, 2*memTable) }
 	return store(memTable, blockCache) + store(min(memTable/2, 16*mib), 8*mib)

@@ -8,7 +8,8 @@ import (
 	"runtime/metrics"
 )
 
-// gcPercent is the default GOGC. Collections can be rare because the memory limit caps the heap.
+// gcPercent is the default GOGC. It can be high because the runtime's memory limit also triggers
+// collections.
 const gcPercent = 400
 
 // LimitHeap configures this process's allocators and returns the Go runtime's memory limit in bytes.
@@ -32,7 +33,8 @@ func (b Budget) LimitHeap() uint64 {
 // limit, until ctx is done. The runtime's limit is soft: only the application can free those
 // objects. onPressure must not block.
 func WatchHeap(ctx context.Context, limit uint64, onPressure func()) {
-	// The cleanup of an unreachable object runs after the next collection, so no polling is needed.
+	// Attach a cleanup to an unreachable object. It runs after the next garbage collection, so no
+	// polling is needed.
 	runtime.AddCleanup(new(*byte), func(struct{}) {
 		if ctx.Err() != nil {
 			return

@@ -70,7 +70,7 @@ func (s *state) improveSpread() {
 	}
 }
 
-// since describes how a improves on an earlier spread.
+// since describes, for Move.Reason, how the receiver improves on an earlier spread.
 func (a spread) since(was spread) string {
 	for _, d := range [...]struct {
 		now, was int
@@ -91,8 +91,8 @@ func count(n int, thing string) string {
 	return fmt.Sprintf("%d %ss", n, thing)
 }
 
-// byteImbalance returns how many more bytes a holds than b, per unit of weight, and whether that
-// exceeds both ToleranceBytes and the given fraction of their mean.
+// byteImbalance returns how many more bytes node a holds than node b, per unit of weight. It also
+// reports whether the difference exceeds both ToleranceBytes and the given fraction of their mean.
 func byteImbalance(a, b *node, fraction float64) (more float64, far bool) {
 	n, m := a.bytes/a.weight, b.bytes/b.weight
 	return n - m, n-m > max(fraction*(n+m)/2, ToleranceBytes)
@@ -132,9 +132,10 @@ func (s *state) bestMove() (best swap) {
 	return best
 }
 
-// exchange trades a large replica for a small one, since nodes with equal replica counts can still
-// differ in bytes. Two moves are expensive, so the imbalance must exceed three times Tolerance and
-// be at least halved. The limits must allow both moves, because one alone can worsen the balance.
+// exchange swaps a large replica on one node with a small one on another, since nodes with equal
+// replica counts can still differ in bytes. A swap costs two moves, so it is planned only if the
+// imbalance exceeds three times Tolerance and the swap at least halves it. The limits must allow
+// both moves, because one alone can worsen the balance.
 func (s *state) exchange() bool {
 	l := s.limits
 	if l.Moves > 0 && len(s.moves)+2 > l.Moves {
@@ -152,7 +153,7 @@ func (s *state) exchange() bool {
 			for _, x := range s.movable(a, b) {
 				for _, y := range small {
 					if y.size >= x.size {
-						break // sorted by size
+						break // the remaining shards are at least as large
 					}
 					d := x.size - y.size
 					cost := s.cost(na, 0, -d) - s.cost(na, 0, 0) + s.cost(nb, 0, d) - s.cost(nb, 0, 0)

@@ -22,7 +22,8 @@ type node struct {
 type shard struct {
 	Shard
 	active, draining, learners []int
-	// staying lists the voters on nodes in a leaders-only drain.
+	// staying lists the voters on nodes that are draining only their leadership, not their
+	// replicas.
 	staying []int
 	// dead holds node IDs rather than indexes, because the nodes may be unknown.
 	dead   []uint64

@@ -41,7 +41,7 @@ func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 	return Unmarshal(join(data), m)
 }
 
-// join is like Materialize but does not zero the new buffer first.
+// join is like mem.BufferSlice.Materialize but does not zero the new buffer first.
 func join(s mem.BufferSlice) []byte { return bytes.Join(Parts(s), nil) }
 
 // Parts returns the contents of the buffers without copying them.

@@ -31,7 +31,7 @@ func Marshal(m proto.Message) (out mem.BufferSlice, err error) {
 	return out, err
 }
 
-// isLarge reports whether v, or any element of it, is worth aliasing.
+// isLarge reports whether v, or any element of it, is large enough to reference instead of copy.
 func isLarge(fd protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 	if fd.Kind() == protoreflect.BytesKind {
 		return len(v.Bytes()) >= minBytes

@@ -14,8 +14,8 @@ import (
 const (
 	// nodeTimeout is how long the page waits for each node.
 	nodeTimeout = 2 * time.Second
-	// maxSnapshotAge is how long viewers share a snapshot, which bounds the load that they can put
-	// on the cluster.
+	// maxSnapshotAge is how long a snapshot is cached. Caching bounds the load that viewers of the
+	// status page can put on the cluster.
 	maxSnapshotAge = 1500 * time.Millisecond
 )
 

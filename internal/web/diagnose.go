@@ -11,7 +11,8 @@ import (
 	"github.com/kvd-io/kvd/internal/health"
 )
 
-// A finding is part of the answer to "is my job being fed, and if not, why?".
+// A finding is one message at the top of the status page. It says whether clients are getting their
+// data and, if not, why.
 type finding struct {
 	Level   health.Verdict `json:"level"`
 	Code    string         `json:"code"`
@@ -23,8 +24,8 @@ func newFinding(level health.Verdict, code, title string, details ...string) fin
 	return finding{level, code, title, details}
 }
 
-// These are the shares of read bytes above which a slow path explains a namespace's throughput. An
-// origin is so much slower than memory that a small share dominates the time spent waiting.
+// A slow source is reported as the bottleneck if it serves more than this share of a namespace's
+// read bytes. An origin is so much slower than memory that even a small share dominates.
 const (
 	originShare = 0.05
 	slowShare   = 0.5
@@ -46,7 +47,9 @@ func diagnose(v *view) []finding {
 			all = append(all, diagnoseFallbacks(ns, v.Clients))
 		}
 	}
-	if v.Health.Verdict == health.Unavailable { // rates lag, and the job may already be stalled
+	// Drop the healthy findings. They are based on recent rates, and the job may have stalled
+	// since.
+	if v.Health.Verdict == health.Unavailable {
 		all = slices.DeleteFunc(all, func(f finding) bool { return f.Level == health.Healthy })
 	}
 	if len(all) == 0 {
@@ -82,7 +85,8 @@ func diagnoseCluster(r health.Report) []finding {
 	return []finding{f}
 }
 
-// diagnoseReads names the slowest path that matters for a namespace.
+// diagnoseReads describes a namespace's traffic by the slowest source that serves a significant
+// share of its reads.
 func diagnoseReads(ns *namespaceView) finding {
 	name, total := "Namespace "+ns.Name, ns.readRate()
 	rate := humanize.IBytes(uint64(total)) + "/s"
@@ -102,7 +106,7 @@ func diagnoseReads(ns *namespaceView) finding {
 	case ns.Rates[flowOrigin] > originShare*total:
 		return newFinding(health.Degraded, "origin_bound", name+" is waiting for its origin, at "+rate,
 			share(flowOrigin)+" come from origin "+ns.Origin+". This is normal in the first epoch, and warming "+
-				"the cache avoids it. If it lasts, the dataset does not fit: add disk space or nodes.")
+				"the cache avoids it. If it persists, the dataset does not fit in the cache: add disk space or nodes.")
 	case ns.Rates[flowDisk] > slowShare*total:
 		return newFinding(health.Healthy, "disk_bound", name+" is being fed from disk at "+rate,
 			share(flowDisk)+" come from the disk tier. To read faster, raise --memory or add nodes.")

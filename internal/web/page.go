@@ -13,8 +13,8 @@ import (
 //go:embed static
 var static embed.FS
 
-// contentPolicy blocks inline scripts and all other hosts. It is a second defense against markup in
-// the names that clients choose.
+// contentPolicy blocks inline scripts and all other hosts. It is a second line of defense against
+// HTML injected through client names.
 const contentPolicy = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
 // serveStatic needs no authentication because the files contain no cluster data.

@@ -47,8 +47,8 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Server is an HTTP server for one node. It outlives the node at both ends, so that probes
-// work during a slow startup or shutdown.
+// Server is an HTTP server for one node. It starts before the node and stops after it, so that
+// probes work during a slow startup or shutdown.
 type Server struct {
 	http      *http.Server
 	node      atomic.Pointer[Node] // nil until SetNode

@@ -33,7 +33,7 @@ const (
 	flowWritten  flow = "written"
 )
 
-// readFlows add up to the bytes that clients receive.
+// readFlows lists the flows that together make up all bytes read by clients.
 var readFlows = []flow{flowOneSided, flowRPC, flowDisk, flowOrigin}
 
 // flowOf returns the flow whose bytes s counts, or "".
@@ -83,7 +83,7 @@ type namespaceView struct {
 	WarmDone     float64            `json:"warmDone"`
 	WarmTotal    float64            `json:"warmTotal"`
 	Clients      int                `json:"clients"`
-	Fallbacks    int                `json:"fallbacks"` // clients that fell back
+	Fallbacks    int                `json:"fallbacks"` // clients using a fallback transport
 }
 
 func newNamespaceView(info *kvdv1.NamespaceInfo, nodes []*kvdv1.ActivityResponse) *namespaceView {
@@ -206,7 +206,7 @@ type clientView struct {
 	Name       string   `json:"name"`
 	Namespace  string   `json:"namespace"`
 	Transports []string `json:"transports"`
-	Fallback   string   `json:"fallback"` // the reason given to one of the nodes
+	Fallback   string   `json:"fallback"` // why the client uses a slower transport, if it does
 	Reads      float64  `json:"reads"`
 	ReadRate   float64  `json:"readRate"`
 }
@@ -253,7 +253,8 @@ func newView(s *snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *vie
 	slices.SortFunc(v.Namespaces, func(a, b *namespaceView) int {
 		return cmp.Or(cmp.Compare(b.Clients, a.Clients), cmp.Compare(a.Name, b.Name))
 	})
-	slices.SortStableFunc(v.Clients, func(a, b *clientView) int { // those that fell back come first
+	// Sort clients that fell back to a slower transport first.
+	slices.SortStableFunc(v.Clients, func(a, b *clientView) int {
 		return cmp.Or(cmp.Compare(b.Fallback, a.Fallback), cmp.Compare(a.Name, b.Name))
 	})
 	v.Findings = diagnose(v)

@@ -244,9 +244,9 @@ func (r *Report) Line(h *history.History) string {
 	var why []string
 	switch r.Verdict {
 	case Violation:
-		why = append(why, fmt.Sprintf("%d findings, the first: %v", len(r.Findings), r.Findings[0]))
+		why = append(why, fmt.Sprintf("%d findings; the first is: %v", len(r.Findings), r.Findings[0]))
 	case Undecided:
-		why = append(why, fmt.Sprintf("%d keys not decided in time", len(r.Undecided)))
+		why = append(why, fmt.Sprintf("the check timed out on %d keys", len(r.Undecided)))
 	case Broken:
 		why = r.Problems
 	}

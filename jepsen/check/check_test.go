@@ -458,7 +458,7 @@ func TestTimeoutIsUndecided(t *testing.T) {
 	r := Analyze(&s.h, Options{Timeout: 20 * time.Millisecond})
 	require.Equal(t, Undecided, r.Verdict)
 	require.Equal(t, []string{"k"}, r.Undecided)
-	require.Contains(t, r.Line(&s.h), "not decided")
+	require.Contains(t, r.Line(&s.h), "timed out")
 }
 
 // TestBroken checks that a run is invalid if it was truncated, made no progress or had a crash.

@@ -25,7 +25,7 @@ type key struct {
 	strong, weak []*history.Op
 	// versions holds the writes with a known version, sorted by version.
 	versions []write
-	// openDels holds the indeterminate deletes, whose versions cannot be observed.
+	// openDels holds the deletes whose outcome is unknown. No read can reveal their versions.
 	openDels []*history.Op
 	valueOf  map[uint64]uint64 // value by version
 }
@@ -187,8 +187,8 @@ func (x *index) reachedBy(shard uint32, index uint64) int64 {
 	return list[i].at
 }
 
-// resolve infers the versions of indeterminate writes from the reads that observed them, and sorts
-// the writes by version.
+// resolve infers the versions of writes with an unknown outcome from the reads that observed them,
+// and sorts the writes by version.
 func (x *index) resolve() {
 	for _, name := range x.names {
 		k := x.keys[name]

@@ -20,7 +20,8 @@ type state struct {
 	lost    [lostKinds]uint16 // lost writes linearized so far, by kind; see input.turn
 }
 
-// is reports whether the current value may have version v, and returns the state with that version.
+// is reports whether the key's current value could have version v. It also returns the state with
+// the version set to v.
 func (s state) is(v uint64) (state, bool) {
 	if s.value == 0 || v == 0 {
 		return s, false

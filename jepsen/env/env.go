@@ -42,7 +42,7 @@ type Config struct {
 	NodeArgs map[uint64][]string
 }
 
-// Host is a network namespace or an alias for loopback.
+// Host is a simulated machine: a network namespace or, without namespaces, the loopback interface.
 type Host struct {
 	Name string
 	Addr string

@@ -14,7 +14,8 @@ import (
 	"syscall"
 )
 
-// Node is a slot for one kvd process. It persists across restarts and replacements.
+// Node is a position (slot) in the cluster that one kvd process fills at a time. It outlives
+// restarts and replacements of that process.
 type Node struct {
 	ID      uint64 // slot number, from 1; see Member for the cluster's node ID
 	Host    *Host

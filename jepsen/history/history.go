@@ -104,8 +104,8 @@ type Fault struct {
 	Seen        bool     `json:"seen"`                  // the fault's effect was observed
 	Interrupted bool     `json:"interrupted,omitempty"` // the run ended before the effect was observed
 	Detail      string   `json:"detail,omitempty"`
-	// Gets counts, by transport, the gets served for a stopped leader's shards before a new leader
-	// could be elected.
+	// Gets counts, by transport, the gets that were served for a paused leader's shards before a
+	// new leader could be elected.
 	Gets map[string]uint64 `json:"gets,omitempty"`
 }
 

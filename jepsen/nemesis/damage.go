@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	// exposure is how long the damaged and the lagging node run without the others. It spans
-	// several election timeouts.
+	// exposure is how long the damaged node and the lagging node run while all others are down. It
+	// spans several election timeouts.
 	exposure = 2500 * time.Millisecond
 
 	damagedLog = "data is damaged"
@@ -26,8 +26,9 @@ const (
 // damage tampers with one node while another lags behind, and then runs only those two. If they
 // formed a quorum, they could lose the writes that the lagging node missed.
 //
-// Other faults pause until all nodes run again, because a partition could hide a restart from the
-// lagging node and so make a rollback undetectable. They resume during the rebuild.
+// Other faults are suspended until all nodes are running again. A rollback is detected only by a
+// peer that saw a later start of the node, and a partition could keep the lagging node from seeing
+// that start.
 func (r *Runner) damage(ctx context.Context, e Event, f *history.Fault) error {
 	if err := r.activateAll(ctx, f); err != nil {
 		return err
@@ -76,8 +77,8 @@ func (r *Runner) expose(ctx context.Context, e Event, n, lagging *env.Node, f *h
 	if f.Seen = e.Kind == Wipe || n.Logged(damagedLog, from); f.Seen {
 		return nil
 	}
-	// The damage is harmless or has not been read yet. Remove it, so that it cannot surface while
-	// the next fault damages a second node.
+	// The damage is harmless or has not been read yet. Wipe the node, so that the damage cannot
+	// surface while the next fault damages a second node.
 	f.Detail += "not detected, so the node was wiped; "
 	return errors.Join(killNodes(n), os.RemoveAll(n.DataDir))
 }
@@ -116,7 +117,7 @@ func (r *Runner) reuseAddress(ctx context.Context, n, lagging *env.Node, f *hist
 	return errors.Join(err, killNodes(n), os.RemoveAll(spareDir(n)))
 }
 
-// awaitRebuild waits until the cluster has replaced the damaged node, without helping it.
+// awaitRebuild waits until the cluster has replaced the damaged node automatically.
 func (r *Runner) awaitRebuild(ctx context.Context, f *history.Fault) error {
 	n := r.damaged
 	if n == nil {

@@ -25,7 +25,8 @@ type Runner struct {
 	Record func(history.Fault)
 	Logf   func(format string, args ...any)
 	Shards int
-	// InlineLimit, if set, caps filler values so that they are not split across shards.
+	// InlineLimit, if set, caps the size of filler values. Larger values would be split into chunks
+	// that land on other shards.
 	InlineLimit int
 	// Gets, if set, returns the number of completed gets by transport.
 	Gets func() map[string]uint64
@@ -33,7 +34,8 @@ type Runner struct {
 	fills uint64 // makes filler keys unique; used only by the process lane
 	// quiet, while set, keeps new process and network faults from starting. See await.
 	quiet atomic.Bool
-	// exclusive is held for reading during process and network faults. See damage.
+	// exclusive is read-locked by process and network faults. Runner.damage write-locks it to
+	// suspend them.
 	exclusive sync.RWMutex
 	damaged   *env.Node // the node whose rebuild is pending, if any; used only by the members lane
 	net       network   // overrides Env's network in tests
@@ -132,7 +134,7 @@ func (r *Runner) until(ctx context.Context, seen func() bool) {
 }
 
 // shouldContinue reports whether a fault should go on. It lasts for its minimum duration and then
-// until it is seen or times out.
+// until its effect is observed or the wait times out.
 func (r *Runner) shouldContinue(began time.Time, least time.Duration, seen bool) bool {
 	took := time.Since(began)
 	return took < least || !seen && took < least+cmp.Or(r.timeout, effectTimeout)
@@ -352,8 +354,8 @@ func (r *Runner) killAll(ctx context.Context, e Event, f *history.Fault) error {
 	return errors.Join(errs...)
 }
 
-// uncontested is how long after a leader is paused its shards are certain to have no new leader. It
-// is below the minimum election timeout of ten ticks.
+// uncontested is the time after pausing a leader during which no new leader can have been elected.
+// It is below the minimum election timeout of ten ticks.
 const uncontested = 350 * time.Millisecond
 
 // stop suspends a node and reads from the shards it leads. If the node supports one-sided reads,

@@ -50,7 +50,7 @@ func TestQuiet(t *testing.T) {
 		require.Error(t, ctx.Err(), "holdBack returned while quiet was set")
 		_, err := r.await(t.Context(), 0, "nothing", func() error { return errors.New("not yet") })
 		require.ErrorContains(t, err, "not yet")
-		require.False(t, r.quiet.Load(), "await must clear quiet")
+		require.False(t, r.quiet.Load(), "Runner.await must let other faults resume")
 		calls := 0
 		_, err = r.await(t.Context(), moveTimeout, "something", func() error {
 			if calls++; calls < 3 {

@@ -146,7 +146,7 @@ var span = map[string][2]time.Duration{
 	ClientLeader: {2 * time.Second, 5 * time.Second}, Flap: {2 * time.Second, 5 * time.Second},
 	Churn: {time.Second, 4 * time.Second}, Moves: {4 * time.Second, 8 * time.Second},
 	Compaction: {2 * time.Second, 4 * time.Second},
-	// These durations are how long another node falls behind first.
+	// For damage faults, the duration is how long a second node lags before the damage is done.
 	BitFlip: lagSpan, Truncate: lagSpan, Rollback: lagSpan, Wipe: lagSpan, AddressReuse: lagSpan,
 	// These durations are the downtime per node.
 	RollingRestart: {100 * time.Millisecond, 1500 * time.Millisecond}, Upgrade: {100 * time.Millisecond, 1500 * time.Millisecond}, Drain: {100 * time.Millisecond, 500 * time.Millisecond},

@@ -404,7 +404,7 @@ func get(ctx context.Context, c store, op *history.Op) error {
 		return err
 	}
 	v, err := c.Get(ctx, []byte(op.Key), o)
-	if errors.Is(err, client.ErrCorrupt) { // the injected faults never damage data, so this is a kvd bug
+	if errors.Is(err, client.ErrCorrupt) { // record corruption so that the checker reports it
 		op.Corruption = err.Error()
 		return nil
 	}

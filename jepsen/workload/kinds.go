@@ -198,9 +198,9 @@ func (w *Workload) register(p *Process) *history.Op {
 
 var onceMix = []choice{{25, history.Get}, {15, history.Put}, {40, history.Swap}, {8, history.Add}, {5, history.Del}, {7, history.Drop}}
 
-// once generates the workload that checks that a retried write is applied only once. It issues
-// mostly conditional writes. If one is applied twice, it appears with two versions or conflicts
-// with itself.
+// once generates an operation of the "once" workload, which checks that a retried write is
+// applied only once. It issues mostly conditional writes. If one is applied twice, it appears with
+// two versions or conflicts with itself.
 func (w *Workload) once(p *Process) *history.Op { return w.on(p, choose(p.Rng, onceMix)) }
 
 var weakMix = []choice{{68, history.Get}, {18, history.Put}, {5, history.Swap}, {3, history.Add}, {6, history.Del}}
@@ -299,7 +299,7 @@ func (w *Workload) observeLock(p *Process, op *history.Op) {
 	case op.Kind == history.Get && op.Outcome == history.OK && op.Got == p.token:
 		p.version, p.checkHolder = op.Version, false
 	case op.Kind == history.Get && op.Outcome == history.Fail:
-		// Keep the current state.
+		// A failed get says nothing about who holds the lock.
 	case op.Outcome == history.Unknown:
 		p.version, p.checkHolder = 0, true
 	case op.Kind == history.Drop && op.Outcome == history.Fail:

@@ -14,8 +14,8 @@ type Settings struct {
 	Keys             int // number of active keys
 	Processes        int // number of processes
 	MinSize, MaxSize int // value size in bytes
-	// A key is retired after this many total or indeterminate operations, because the cost of
-	// checking grows steeply with both.
+	// A key is retired after OpsPerKey operations, or after UnknownsPerKey with an unknown outcome.
+	// The cost of checking its history grows steeply with both.
 	OpsPerKey, UnknownsPerKey int
 }
 
@@ -24,7 +24,7 @@ type Key struct {
 	Name    string
 	ops     int
 	unknown int
-	made    int // set elements created
+	made    int // number of set elements created
 	// version is the newest version observed.
 	version uint64
 }

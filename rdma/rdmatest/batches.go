@@ -95,7 +95,7 @@ func testBacklog(t *testing.T, f Factory) {
 	for _, b := range batches {
 		await(t, b)
 		if b.Err() != nil {
-			t.Fatalf("batch of the backlog: %v", b.Err())
+			t.Fatalf("a queued batch failed: %v", b.Err())
 		}
 		mustMatch(t, b.Reads[0].Dst[:4096], 7, b.Reads[0].Offset)
 	}

@@ -135,7 +135,7 @@ func testAnswerFromClosedTarget(t *testing.T, f Factory) {
 		defer cancel()
 		conn, err := s.prepare().Connect(ctx, answer)
 		if err == nil {
-			t.Error("answer from a closed target: connected")
+			t.Error("Connect succeeded although the target was closed")
 			_ = conn.Close()
 		} else if !isAny(err, append(handshakeErrors, rdma.ErrConnLost)) {
 			t.Errorf("answer from a closed target: got %q", err)

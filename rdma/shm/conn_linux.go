@@ -269,7 +269,8 @@ func (c *conn) dropMapping(m drop) error {
 // publish rebuilds the table from c.regions. It returns false if the connection has ended.
 func (c *conn) publish(count func(old *table) uint64) bool {
 	old := c.table.Load()
-	// fail may store nil at any time; it must not be overwritten.
+	// Use compare-and-swap, because conn.fail may concurrently set the table to nil, and it must
+	// then stay nil.
 	if old == nil || !c.table.CompareAndSwap(old, old.with(c.regions, count(old))) {
 		return false
 	}

@@ -33,7 +33,7 @@ type robustList struct {
 
 // death holds the shared memory word through which clients detect that this process has exited.
 type death struct {
-	memory  *rdma.Memory // death page
+	memory  *rdma.Memory // the page that contains the word
 	process uint64
 	tid     uint32
 }

@@ -177,7 +177,8 @@ func (t *target) acceptLoop() {
 }
 
 func (t *target) beginHandshake(c *net.UnixConn) bool {
-	// Other users connect only to be told why they are refused, and must not crowd out allowed ones.
+	// Apply a lower limit to users that are not allowed to connect. They are accepted only to be
+	// told why they are refused, and must not crowd out allowed users.
 	limit := maxHandshakes
 	if uid, err := peerUID(c); err != nil || !t.uids.has(uid) {
 		limit /= 4

@@ -29,7 +29,7 @@ type conn struct {
 	stalled  bool // waiting for an unreachable target
 
 	execute, deliver, timeout event
-	ended                     event // reports a killed target if Config.Mapped is set
+	ended                     event // tells the client of a killed target; see Config.Mapped
 }
 
 // remoteRegion is a region added by AddRegion.

@@ -31,7 +31,7 @@ type conn struct {
 		err     error // set before done is closed
 		chosen  bool  // conn.alive has been initialized
 		closing bool
-		left    int // rails not yet torn down
+		left    int // number of rails not yet torn down
 	}
 }
 

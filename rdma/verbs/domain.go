@@ -19,8 +19,8 @@ type domain struct {
 	t    *target
 	name string
 
-	// pds holds the protection domain on each device. Changing it requires the write lock of
-	// target.topo, except in Close, which holds life instead.
+	// pds holds the protection domain on each device. To change it, write-lock target.topo. Close
+	// is the exception: it write-locks domain.life instead.
 	pds map[*nic]*ibv.PD
 
 	// life keeps the domain open during Register, Deregister and Accept, which take the read lock.
@@ -39,8 +39,8 @@ var (
 	_ rdma.AttrSource = (*domain)(nil)
 )
 
-// region is registered memory. mrs is modified with target.topo write-locked, or by the call that
-// set busy.
+// region is registered memory. Its mrs field may be modified only with target.topo write-locked, or
+// by the call that set its busy flag.
 type region struct {
 	id    rdma.RegionID
 	bytes []byte

@@ -229,7 +229,7 @@ func TestQueuePairEviction(t *testing.T) {
 	p := newPair(t, server, rxe(), 64<<10)
 	first, _ := p.connect()
 	second, _ := p.connect()
-	// Mark first as recently used.
+	// Mark the first connection as recently used.
 	require.NoError(t, first.all[0].send(msgUsed, 0))
 	r := second.all[0]
 	tn := func() *targetNIC {

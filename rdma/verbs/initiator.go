@@ -17,9 +17,9 @@ import (
 
 // initiator implements rdma.Initiator.
 type initiator struct {
-	p       Provider // with defaults
+	p       Provider // settings with defaults applied
 	log     *slog.Logger
-	timeout time.Duration // for Connect
+	timeout time.Duration // time limit for Connect
 	devices *deviceManager
 	ids     atomic.Uint64
 	closing sync.Once

@@ -73,7 +73,7 @@ func statusField(status, name string, base int) int64 {
 	return 0
 }
 
-const memlockRemedy = "raise it with ulimit -l or systemd's LimitMEMLOCK=, in Kubernetes on the container runtime's unit (IPC_LOCK helps only root)"
+const memlockRemedy = "raise it with ulimit -l or systemd's LimitMEMLOCK= (in Kubernetes, set it on the container runtime's unit; IPC_LOCK works only for containers that run as root)"
 
 // registrationError explains a failure to register need bytes, including the relevant limits and
 // how to raise them.

@@ -91,8 +91,8 @@ type deviceManager struct {
 	age       int               // rescans since the last full scan
 }
 
-// fullScanEvery is the number of rescans between checks of whether an unused device has become
-// usable.
+// fullScanEvery is how often, counted in rescans, unused devices are checked to see whether they
+// have become usable.
 const fullScanEvery = 10
 
 // newDeviceManager opens all usable devices. It returns ErrUnsupported if there are none.

@@ -28,7 +28,7 @@ type work struct {
 	link    *work // next entry in a workList
 
 	claimed atomic.Bool // a goroutine is in conn.wait for this batch
-	timer   *time.Timer // owned by that goroutine
+	timer   *time.Timer // owned by the goroutine that set claimed
 }
 
 func (w *work) posted() bool { return w.next == len(w.b.Reads) }

@@ -37,7 +37,7 @@ type rail struct {
 	dying     chan struct{} // closed when the rail has failed
 	gone      chan struct{} // closed when teardown is complete
 	failed    sync.Once
-	lost      atomic.Pointer[error] // set by hangUp
+	lost      atomic.Pointer[error] // why the peer disconnected; set by hangUp
 	connected atomic.Bool
 	helloOnce sync.Once
 	byeOnce   sync.Once

@@ -13,7 +13,7 @@ import (
 
 // target implements rdma.Target.
 type target struct {
-	p       Provider // with defaults
+	p       Provider // settings with defaults applied
 	cfg     rdma.TargetConfig
 	log     *slog.Logger
 	devices *deviceManager

@@ -2,7 +2,7 @@
 image: ""
 imagePullSecrets: []
 
-# One node, or at least three. Decommission nodes before lowering this.
+# The number of nodes: 1, or at least 3. Decommission nodes before lowering this.
 replicas: 3
 # Memory request and limit of each node, in Mi, Gi or Ti. kvd sizes itself to fit.
 memory: 8Gi
@@ -39,7 +39,7 @@ shm:
   # Training pods mount this host directory at the same path. Default: /run/kvd/NAMESPACE/NAME.
   hostPath: ""
 
-# For the Prometheus Operator. The labels must match its podMonitorSelector.
+# A PodMonitor for the Prometheus Operator. The labels must match its podMonitorSelector.
 podMonitor:
   enabled: false
   labels: {}

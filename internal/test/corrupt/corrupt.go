@@ -28,8 +28,9 @@ func FlipBit(content []byte, offset int) []byte {
 // Truncate removes the end of the file.
 func Truncate(content []byte, offset int) []byte { return content[:offset] }
 
-// File edits a random file of dir that matches pattern, at a random offset before any preallocated
-// zeros. It returns the location, or "" if no such file has content.
+// File applies edit to a random file in dir that matches pattern. The offset is random too, but
+// excludes trailing zeros, which are usually preallocated space. File returns the file name and
+// offset, or "" if no matching file has content.
 func File(dir, pattern string, edit Edit, rng *rand.Rand) (string, error) {
 	files, err := filepath.Glob(filepath.Join(dir, pattern))
 	for _, i := range rng.Perm(len(files)) {

@@ -55,7 +55,7 @@ func await(t *testing.T, args ...string) string {
 			return out
 		}
 	}
-	return run(t, args...) // reports the error
+	return run(t, args...) // run once more to fail the test with the error
 }
 
 func decode[T any](t *testing.T, text string) (v T) {
@@ -98,8 +98,8 @@ func newNetwork(t *testing.T) *network {
 
 var lastHost = 1 // the bridge has the first address
 
-// attach creates a network namespace and points name at it. The namespace is named after its
-// address, which is new on every call, like that of a recreated pod.
+// attach creates a network namespace with a new IP address, as a recreated pod would get, and makes
+// name resolve to that address. The address also serves as the namespace's name.
 func (n *network) attach(name string) (ip string) {
 	lastHost++
 	ip = fmt.Sprintf("10.74.0.%d", lastHost)
@@ -136,7 +136,7 @@ func kernelFS(fstype, destination string, options ...string) mount {
 	return mount{destination, fstype, fstype, options}
 }
 
-// container describes a container and, once started, refers to it.
+// container holds a container's configuration and, once it is started, its runtime state.
 type container struct {
 	image, dnsName string
 	user           string   // UID:GID; the default is the image's

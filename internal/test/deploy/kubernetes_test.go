@@ -45,7 +45,7 @@ func get[T any](t *testing.T, args ...string) T {
 	return decode[T](t, await(t, append([]string{"kubectl", "get", "-o", "json"}, args...)...))
 }
 
-// pod holds the fields of a Kubernetes pod that kubelet implements.
+// pod holds the fields of a Kubernetes pod that the test's fake kubelet supports.
 type pod struct {
 	Metadata struct{ Name string }
 	Spec     struct {

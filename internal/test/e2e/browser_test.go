@@ -141,7 +141,7 @@ func (b *browser) await(selector, want string) {
 		if text := b.text(selector); text != "" && strings.Contains(text, want) {
 			return nil
 		}
-		<-time.After(200 * time.Millisecond) // each check costs a layout
+		<-time.After(200 * time.Millisecond) // poll slowly: each check forces a page layout
 		return fmt.Errorf("the page shows:\n%s", b.text("body"))
 	})
 }

@@ -70,7 +70,8 @@ func requireTree(t *testing.T, dir string, want map[string]string) {
 	require.Equal(t, len(want), found)
 }
 
-// makeTar returns an archive of name and contents pairs. The contents "=x" make a hard link to x.
+// makeTar builds a tar archive from alternating file names and contents. Contents of the form "=x"
+// create a hard link to x.
 func makeTar(t *testing.T, pairs ...string) []byte {
 	var b bytes.Buffer
 	w := tar.NewWriter(&b)
@@ -169,8 +170,8 @@ func TestBulkDumpStaysInDirectory(t *testing.T) {
 	requireTree(t, outer, map[string]string{"victim": "intact", "dst/dir/file": "intact", "dst/link": "new"})
 }
 
-// TestBulkStalledPut checks that a put that is interrupted or killed midway leaves the old value, and
-// that one that outlasts --timeout succeeds.
+// TestBulkStalledPut checks that a put that is interrupted or killed midway leaves the old value in
+// place. It also checks that a slow put succeeds even if it takes longer than --timeout.
 func TestBulkStalledPut(t *testing.T) {
 	testutil.Slow(t)
 	const timeout = 3 * time.Second

@@ -49,7 +49,7 @@ func newCachedDir(t *testing.T, cfg devcluster.Config) *cachedDir {
 	return c
 }
 
-// epoch verifies all files and returns where their chunks came from.
+// epoch reads and verifies every file once, and returns the chunk counts by source.
 func (c *cachedDir) epoch(t *testing.T, cl *client.Client) client.ChunkStats {
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
@@ -61,7 +61,8 @@ func (c *cachedDir) epoch(t *testing.T, cl *client.Client) client.ChunkStats {
 	return cl.Stats().Sub(before).Chunks
 }
 
-// readOneSided returns a client that has read an epoch one-sidedly over the given transport.
+// readOneSided returns a client that has read all files with one-sided READs over the given
+// transport.
 func (c *cachedDir) readOneSided(t *testing.T, transport func(*client.Config)) *client.Client {
 	cl := c.dial(t, func(cfg *client.Config) { transport(cfg); cfg.Namespace = "data" })
 	await(t, "every chunk is read one-sidedly", func() error {
@@ -74,7 +75,8 @@ func (c *cachedDir) readOneSided(t *testing.T, transport func(*client.Config)) *
 	return cl
 }
 
-// killOwner checks that losing a node fails no read and refetches only a part of the data.
+// killOwner kills a node and checks that all reads still succeed, with only some of the chunks
+// fetched from the origin again.
 func (c *cachedDir) killOwner(t *testing.T, cl *client.Client) {
 	require.NoError(t, c.Node(1).Kill())
 	require.Less(t, c.epoch(t, cl).Origin, uint64(cachedChunks*3/4))

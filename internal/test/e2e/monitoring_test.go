@@ -34,7 +34,8 @@ func TestMonitoringAlerts(t *testing.T) {
 	}
 }
 
-// An alert on a misspelled metric passes its unit test and never fires.
+// Every metric that the monitoring files use must exist. An alert on a misspelled metric could pass
+// its unit test and yet never fire.
 func TestMonitoringMetricNames(t *testing.T) {
 	reference := readFile(t, moduleRoot+"/docs/reference/metrics.md")
 	for _, file := range []string{monitoringDir + "alerts.yml", monitoringDir + "dashboard.json", moduleRoot + "/internal/web/view.go"} {

@@ -60,7 +60,7 @@ func TestRelayWithTLSAndTokens(t *testing.T) {
 			cfg.TLS, cfg.TokenFile, cfg.Transport = s.ca.trust(), token, transport
 		})
 	}
-	// This client can read node 1 one-sidedly, but not a quorum.
+	// This client can read the memory of node 1 only, which is not enough to confirm a leader.
 	cl := dial("auto")
 	checkValues(t, cl, fill(t, cl, "relayed", 60, 100))
 	readLarge(t, dial("grpc"), "grpc", writeLarge(t, cl))

@@ -164,7 +164,7 @@ func TestRDMAReadCounts(t *testing.T) {
 	served := c.readsServed(t)
 	d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
 	require.Equal(t, n, getsVia(d, "verbs"))
-	require.Equal(t, n, d.ObjectReads, "one READ of the object")
+	require.Equal(t, n, d.ObjectReads, "each get must read the object once")
 	require.Equal(t, 2*n, d.RecordReads, "each get reads the control records of the leader and one follower")
 	require.Zero(t, d.BucketReads+d.Queries)
 

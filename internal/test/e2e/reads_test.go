@@ -32,7 +32,7 @@ func TestReadCounts(t *testing.T) {
 			warmUp(t, cl, values)
 			d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
 			require.Equal(t, n, getsVia(d, name))
-			require.Equal(t, n, d.ObjectReads, "one READ of the object")
+			require.Equal(t, n, d.ObjectReads, "each get must read the object once")
 			require.Equal(t, 2*n, d.RecordReads, "each get reads the control records of the leader and one follower")
 			require.Equal(t, n, d.Confirmations)
 			require.Zero(t, d.BucketReads+d.Queries)

@@ -39,7 +39,7 @@ func newDamageRun(t *testing.T) *damageRun {
 	return &damageRun{cluster: c, t: t, client: c.dial(t, nil), values: map[string]string{}}
 }
 
-// write stores values in both the tables and the value log.
+// write stores both small values, which go to Pebble, and large ones, which go to the value log.
 func (r *damageRun) write() {
 	maps.Copy(r.values, fill(r.t, r.client, fmt.Sprint(len(r.values)), 30, 300))
 	maps.Copy(r.values, fill(r.t, r.client, fmt.Sprint(len(r.values)), 2, 10_000))
@@ -51,13 +51,14 @@ func (r *damageRun) stop(id uint64) {
 	require.NoError(r.t, r.Node(id).Stop(ctx))
 }
 
-// round damages a node that has writes which a second node missed, and at first starts only those
-// two. damage receives the directory and an older copy of it. round reports whether the node found
+// round damages node id while it holds writes that a second node has missed. It restarts those two
+// nodes before the third, so that undetected damage could lose the writes. The damage callback
+// receives the data directory and an older copy of it. round reports whether the node detected the
 // damage.
 func (r *damageRun) round(id uint64, damage func(dir, older string)) (detected bool) {
 	t, n, lagging, intact := r.t, r.Node(id), id%3+1, (id+1)%3+1
 	r.write()
-	r.stop(id) // a clean shutdown writes tables
+	r.stop(id) // a clean shutdown flushes the memtables to SSTables
 	older := copyOf(t, n.DataDir)
 	r.restart(t, id)
 	r.awaitHealth(t, health.Healthy, shards)
@@ -81,7 +82,7 @@ func (r *damageRun) round(id uint64, damage func(dir, older string)) (detected b
 		return nil
 	})
 	r.restart(t, intact)
-	// Verification reads every file, so no damage is left for the next round.
+	// kvctl cluster verify reads every file, so no undetected damage is left for the next round.
 	await(t, "the cluster is healthy and verified", func() error {
 		if left, _ := os.ReadDir(filepath.Join(n.DataDir, "damaged")); len(left) > 0 {
 			return errors.New("the damaged data has not been deleted")

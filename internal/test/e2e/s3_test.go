@@ -35,7 +35,7 @@ type s3Fixture struct {
 	*cluster
 	s3     *seaweed.Server
 	fault  atomic.Pointer[func(*http.Response)]
-	served atomic.Int64 // bytes of objects
+	served atomic.Int64 // object bytes that the proxy has served
 }
 
 func newS3Fixture(t *testing.T) *s3Fixture {
@@ -167,7 +167,7 @@ func (f *s3Fixture) testBadRequests(t *testing.T) {
 	}
 }
 
-// s3Error replaces a response with an error that echoes a credential, as Amazon S3's do.
+// s3Error replaces a response with an error that echoes a credential, as Amazon S3 errors can.
 func s3Error(status int, code string) func(*http.Response) {
 	return func(resp *http.Response) {
 		_ = resp.Body.Close()
@@ -194,7 +194,7 @@ func halfBody(stall bool) func(*http.Response) {
 func (f *s3Fixture) testFaults(t *testing.T) {
 	for name, tc := range map[string]struct {
 		fault     func(*http.Response)
-		responses int64 // the number to damage, starting with that to the stat
+		responses int64 // how many responses to damage; the first is for the stat
 		want      error
 	}{
 		"expired":           {s3Error(400, "ExpiredToken"), 100, client.ErrOriginDenied},

@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// TestSecurityGuide runs every shell block of the guide in one shell. Only the ports and the size of
-// the node differ, through the environment.
+// TestSecurityGuide runs every shell block of docs/guides/security.md in one shell. Environment
+// variables override only the node's ports and size.
 func TestSecurityGuide(t *testing.T) {
 	guide, err := os.ReadFile(filepath.Join(moduleRoot, "docs/guides/security.md"))
 	require.NoError(t, err)
@@ -25,7 +25,7 @@ func TestSecurityGuide(t *testing.T) {
 		script += string(block[1])
 	}
 	script = strings.ReplaceAll(script, "# denied", "&& exit 1; test $? = 6")
-	// Unlike a reader, the shell would reach the next command before the node listens.
+	// Wait for a node started in the background to listen, as a person typing the commands would.
 	script = strings.ReplaceAll(script, " &\n", " &\nuntil (: </dev/tcp/${KVD_LISTEN/://}); do kill -0 $!; sleep 0.1; done\n")
 	addrs, err := ports.TakeAddrs("127.0.0.1", 1)
 	require.NoError(t, err)
@@ -41,7 +41,7 @@ func TestSecurityGuide(t *testing.T) {
 	require.Regexp(t, `action=CreateNamespace principal=trainer .*result=PermissionDenied`, r.stdout)
 }
 
-// The error for a port in use names the flag that selects another.
+// If a port is in use, the error names the flag that changes the port.
 func TestPortInUseNamesFlag(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)

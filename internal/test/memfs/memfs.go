@@ -13,7 +13,7 @@ import (
 // CrashClone requests the write lock in between.
 type FS struct {
 	*vfs.MemFS
-	cloneMu sync.RWMutex // excludes CrashClone during those operations
+	cloneMu sync.RWMutex // keeps CrashClone from running during Link, Lock and ReuseForWrite
 }
 
 // New returns an empty file system.

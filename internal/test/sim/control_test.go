@@ -29,7 +29,7 @@ const checkTimeout = 5 * time.Second
 // them with jepsen --control.
 var rareVariants = []string{"overwrite-reversed", "snapshot-unannounced"}
 
-// focusOf names the scenario for each variant that random faults rarely expose.
+// focusOf maps each deliberate bug that random faults rarely expose to a scenario that does.
 var focusOf = map[chaos.Variant]string{
 	chaos.BucketSumIgnored:    "eviction",
 	chaos.ConfigIgnored:       "stale quorum",

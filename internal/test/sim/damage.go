@@ -40,12 +40,14 @@ type Damage struct {
 	File string // type of the damaged file, or empty if the whole directory is affected
 	// Detected is the error with which the node was taken out of service, or nil.
 	Detected error
-	// Undetectable is set for the cases that docs/guides/integrity.md lists as such.
+	// Undetectable is set if kvd is not expected to detect the damage; see
+	// docs/guides/integrity.md.
 	Undetectable bool
 }
 
-// damageRun replaces the fault phase. It damages one of the only two copies of some acknowledged
-// writes, and then gives the damaged node the chance to form a quorum with the node that lacks them.
+// damageRun runs instead of the random faults. It commits writes while one of three replicas is
+// down, then damages one of the two replicas that have them and stops the other. If the damaged
+// node then forms a quorum with the lagging one, acknowledged writes may be lost.
 func (s *sim) damageRun() {
 	d := &Damage{Kind: damageKinds[s.seed%uint64(len(damageKinds))]}
 	s.res.Damage = d
@@ -56,7 +58,7 @@ func (s *sim) damageRun() {
 	s.writeAll()
 	victim.crash(true)
 	old := image(victim.mem, true)
-	s.restart(victim) // also turns its WAL into a table
+	s.restart(victim) // the restart also flushes its WAL to an SSTable
 	s.writeAll()
 	if err := victim.boot.core.Flush(); err != nil {
 		s.violation("node %d: flush: %v", victim.id, err)
@@ -82,7 +84,7 @@ func (s *sim) damageRun() {
 		}
 	}
 	if d.Detected != nil {
-		if victim.boot != nil { // it belongs to another cluster
+		if victim.boot != nil { // a node of another cluster is running at its address
 			victim.crash(true)
 			s.net = slices.DeleteFunc(s.net, func(p *packet) bool { return p.from == victim.id && p.to < directHost })
 			s.healNetwork()
@@ -96,7 +98,8 @@ func (s *sim) damageRun() {
 	}
 }
 
-// damage applies the run's damage to a running node and restarts it if necessary.
+// damage applies the kind of damage chosen for this run to n, and restarts n if necessary. old is
+// the disk image to restore for a rollback.
 func (s *sim) damage(n *node, old *memfs.FS) {
 	d, wal, powerFailed := s.res.Damage, n.boot.disk.lastWAL(), false
 	if d.Kind != liveBitFlip {
@@ -122,8 +125,8 @@ func (s *sim) damage(n *node, old *memfs.FS) {
 	}
 }
 
-// damageFile flips a bit in a random file or truncates it, and returns the position. All types of
-// file are equally likely, except for the active WAL segment, which is the hardest case.
+// damageFile flips a bit in a random file or truncates it, and returns the position. It favors the
+// active WAL segment, where damage is hardest to detect.
 func (s *sim) damageFile(mem *memfs.FS, wal walExtent) (name string, at int) {
 	d, byType := s.res.Damage, map[string][]string{}
 	listFiles(mem, "data", byType)
@@ -134,7 +137,7 @@ func (s *sim) damageFile(mem *memfs.FS, wal walExtent) (name string, at int) {
 	d.File = fileType(name)
 	b := must(fsutil.ReadFile(mem, name))
 	if at = s.rnd.IntN(len(b)); name == wal.name {
-		at %= wal.synced // a recycled segment ends in old data
+		at %= wal.synced // skip the leftover data at the end of a recycled segment
 	}
 	var err error
 	if d.Kind == truncation {

@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-// A focus replaces the fault phase by repetitions of one scenario on a healthy cluster. Most seeds
-// then reach an interleaving that ordinary runs reach only once in hundreds.
+// A focus is one scenario that runs repeatedly on a healthy cluster instead of the random faults.
+// Most seeds then reach an interleaving that only one in hundreds reaches otherwise.
 type focus struct {
 	tune     func(*params) // adjusts the parameters of a plain three-node run; may be nil
 	scenario func(s *sim, leader *node)
@@ -109,7 +109,7 @@ func (p *params) shrinkArena() {
 	p.arenaBytes, p.sizes, p.keys = 96<<10, []int{64, 3000, 9000, 20000}, 12
 }
 
-// specialize replaces the random parameters if the run has a fixed script.
+// specialize replaces the random parameters with fixed ones if opt.Damage or opt.Focus is set.
 func (p *params) specialize(opt Options) {
 	if !opt.Damage && opt.Focus == "" {
 		return

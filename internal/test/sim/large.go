@@ -5,11 +5,12 @@ import "time"
 const (
 	// largeChunkSize splits the values of Options.Large into up to three chunks.
 	largeChunkSize = 8200
-	// largeGrace is shorter than an operation, so that collection races with readers and writers.
+	// largeGrace is how long unreferenced chunks are kept. It is shorter than an operation, so that
+	// garbage collection races with readers and writers.
 	largeGrace = 41 * time.Millisecond
 )
 
-// sweep starts collecting chunks on a random node, unless it is already doing so.
+// sweep starts garbage-collecting chunks on a random node, unless it is already doing so.
 func (s *sim) sweep() {
 	n, ok := pick(s, s.live())
 	if !ok || n.boot.sweeping.Swap(true) {

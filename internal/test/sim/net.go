@@ -35,8 +35,8 @@ type packet struct {
 	text     string    // summary of a Raft message; a sort key
 	stream   *call     // if set, the stream's packets arrive in seq order
 	seq      int
-	read     bool   // serialized per node; see isRead
-	place    bool   // serialized per node; see node.move
+	read     bool   // a node handles one such packet at a time; see isRead
+	place    bool   // may create a replica, so one at a time; see node.move
 	local    bool   // unaffected by partitions
 	arrive   func() // called on delivery
 	lose     func() // called on loss; may be nil
@@ -175,7 +175,9 @@ func (w wire) Invoke(ctx context.Context, method string, args, reply any, _ ...g
 		return status.FromContextError(err).Err()
 	}
 	if method == kvdv1.Access_ReportReads_FullMethodName {
-		return nil // sent by timers that fire simultaneously, so delivery would not be deterministic
+		// Drop read reports. They are sent by timers that fire simultaneously, so their order would
+		// not be deterministic.
+		return nil
 	}
 	c := w.newCall(ctx, method)
 	defer c.done.Store(true)

@@ -40,7 +40,7 @@ type node struct {
 	frozen bool
 	// damaged is true once Options.Damage has hit the node.
 	damaged bool
-	// foreign is set if a node of this other cluster has taken over the address.
+	// foreign is the manifest of another cluster, if one of its nodes has taken over the address.
 	foreign *kvdv1.Manifest
 }
 

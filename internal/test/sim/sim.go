@@ -35,10 +35,10 @@ type Options struct {
 	Steps int
 	// Trace, if set, receives a line for each event.
 	Trace io.Writer
-	// ValueLog stores most values in a value log with tiny segments and collects it under power
-	// failures. Otherwise all values are stored inline.
+	// ValueLog stores most values in a value log with tiny segments and injects power failures
+	// during its garbage collection. Otherwise all values are stored inline.
 	ValueLog bool
-	// Large splits most values into chunks and collects them aggressively.
+	// Large splits most values into chunks and garbage-collects them aggressively.
 	Large bool
 	// Damage damages one node's data instead of injecting other faults. See Result.Damage.
 	Damage bool
@@ -508,7 +508,9 @@ func (s *sim) idleInTurn() iter.Seq[*actor] {
 // so that they see partially written data.
 func (s *sim) onStore(b *boot, inRecord bool) {
 	if inRecord {
-		s.applying.Store(false) // stop calling linger: publishing wakes handlers that need the node's locks
+		// Keep linger from stalling the node from here on. Publishing the control record wakes RPC
+		// handlers, which would block on the locks that the node holds.
+		s.applying.Store(false)
 	}
 	// Only the simulator's goroutine may advance READs. While a replica is being created or
 	// removed, onStore may be called from another goroutine.
@@ -537,7 +539,7 @@ func (s *sim) onStore(b *boot, inRecord bool) {
 func (s *sim) linger(b *boot) {
 	s.trace("node %d is slow between two stores", b.n.id)
 	s.count("lingered")
-	// Let clients process the completions delivered during earlier stores.
+	// Let clients process the READs that completed during the node's earlier memory writes.
 	synctest.Wait()
 	for range s.rnd.IntN(60) {
 		a := s.clients[s.rnd.IntN(len(s.clients))]

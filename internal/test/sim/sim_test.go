@@ -233,7 +233,7 @@ func TestNoProgressWhilePaused(t *testing.T) {
 	require.Zero(t, r.Healed)
 }
 
-// TestFocus runs each focused scenario on the correct code.
+// TestFocus checks that each scenario in focuses passes when no deliberate bug is enabled.
 func TestFocus(t *testing.T) {
 	testutil.Slow(t)
 	for name := range focuses {

@@ -116,7 +116,7 @@ function renderTiles(namespaces) {
 function selectNamespaces(namespaces) {
   const menu = $("#namespace");
   const names = ["", ...namespaces.map((ns) => ns.name).sort()];
-  // Replacing the options would close an open menu.
+  // Replace the options only if they changed, because doing so closes an open menu.
   if (JSON.stringify(names) !== JSON.stringify([...menu.options].map((o) => o.value))) {
     menu.replaceChildren(...names.map((name) => new Option(name || "All namespaces", name, false, name === menu.value)));
   }

@@ -212,7 +212,7 @@ func physStateName(s uint8) string {
 	return fmt.Sprintf("state %d", s)
 }
 
-// GID is a global id, in network byte order.
+// GID is a global identifier: the 128-bit address of an RDMA port, in network byte order.
 type GID [16]byte
 
 // IsZero reports whether g is the invalid all-zero GID.

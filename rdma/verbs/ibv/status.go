@@ -21,7 +21,7 @@ type LibraryStatus struct {
 
 // Library is one shared library.
 type Library struct {
-	Name    string // libibverbs.so.1
+	Name    string // for example, libibverbs.so.1
 	Found   bool
 	Path    string // file that was loaded
 	Version string // parsed from the file name; "" if unknown

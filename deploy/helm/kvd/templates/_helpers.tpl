@@ -16,7 +16,8 @@ labels:
 {{ .Release.Name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* The addresses of the first three pods. Listing all would restart every pod on scaling. */}}
+{{/* The addresses of the first three pods. A full list would change when the cluster is scaled,
+which would restart every pod. */}}
 {{- define "kvd.seeds" -}}
 {{- range $i := until (min 3 .Values.replicas | int) -}}
 {{ if $i }},{{ end }}{{ $.Release.Name }}-{{ $i }}.{{ include "kvd.domain" $ }}:7400

@@ -1,4 +1,4 @@
-# The environment of clients, for use with envFrom.
+# Environment variables for client pods, which load them with envFrom.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -3,7 +3,7 @@ kind: PodDisruptionBudget
 metadata:
   {{- include "kvd.metadata" . | nindent 2 }}
 spec:
-  # In a cluster of any size, two nodes may hold the majority of a shard's replicas.
+  # Evict one pod at a time: any two nodes may hold the majority of a shard's replicas.
   maxUnavailable: 1
   selector:
     matchLabels:

@@ -14,7 +14,7 @@ spec:
       {{- include "kvd.selector" . | nindent 6 }}
   podMetricsEndpoints:
     - port: http
-      # Keep kvd's own namespace label.
+      # Keep the Kubernetes namespace from overwriting kvd's namespace label.
       honorLabels: true
       {{- with .Values.credentialsSecret }}
       scheme: https

@@ -7,7 +7,7 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.replicas }}
-  # No pod becomes ready without the others. Updates still replace one pod at a time.
+  # Start all pods at once, since none becomes ready alone. Updates still replace one at a time.
   podManagementPolicy: Parallel
   # Give an updated node time to catch up before the next one stops.
   minReadySeconds: 30
