@@ -176,9 +176,27 @@ python-rdma: guest ## read from Python over Soft-RoCE (needs Debian's python3)
 bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./internal/test/e2e
 
-.PHONY: bench bench-smoke bench-life
-bench: ## compare with memcached, etcd and Valkey (see bench/README.md)
-	$(GO) run ./bench ops $(BENCH_ARGS)
+# bench ignores the status of each section, so that a missed target or a failure does not lose the
+# other results. report.py fails if the results are incomplete.
+BENCH_SECTIONS ?= ops load epoch python
+BENCH_TIMEOUT  ?= 30m
+BENCH_RUN       = timeout --foreground --signal INT $(BENCH_TIMEOUT)
+BENCH_GO        = $(BENCH_RUN) bin/bench $1 --kvd-bin bin/kvd -o json $2 >docs/performance/$1.json
+bench_ops       = $(call BENCH_GO,ops,$(OPS_ARGS))
+bench_load      = $(call BENCH_GO,load,$(LOAD_ARGS))
+bench_epoch     = $(call BENCH_GO,epoch,$(EPOCH_ARGS))
+bench_python    = $(BENCH_RUN) $(VENV)/python python/tools/bench.py --json docs/performance/python.json $(PYTHON_ARGS)
+
+.PHONY: bench bench-report bench-smoke bench-life
+bench: python-env-bench ## run the benchmarks and regenerate docs/performance.md (see bench/README.md)
+	$(GO) build -buildvcs=false -o bin/ ./bench
+	mkdir -p docs/performance && rm -f $(BENCH_SECTIONS:%=docs/performance/%.json)
+	-$(foreach section,$(BENCH_SECTIONS),$(bench_$(section));)
+	$(VENV)/python python/tools/report.py
+
+bench-report: | $(VENV)/uv ## regenerate docs/performance.md from the saved results
+	cd python && $(VENV)/uv pip install --python $(VENV)/python --group report
+	$(VENV)/python python/tools/report.py
 
 BENCH_SMOKE = $(GO) run ./bench --kvd-bin bin/kvd --processes 2 --keys 500 --seconds 0.5 --rounds 1
 

@@ -192,7 +192,7 @@ func (s *subject) report(r *runReport) {
 	r.row(s.String(), fmt.Sprintf("%d × %d", s.Processes, s.Clients), int(median(rates)),
 		percentileMicros(h, 50), percentileMicros(h, 99), percentileMicros(h, 99.9), perKey(s.serverCPU), perKey(s.clientCPU))
 	if all.Note != "" {
-		r.Notes = append(r.Notes, s.String()+": "+all.Note)
+		r.Notes = append(r.Notes, fmt.Sprintf("%s, %d × %d: %s", s, s.Processes, s.Clients, all.Note))
 	}
 }
 
@@ -221,9 +221,6 @@ type ratio struct{ Median, Min, Max float64 }
 
 // String formats r as "1.23 (1.20 to 1.31)".
 func (r *ratio) String() string {
-	if r == nil {
-		return "1"
-	}
 	decimals := 2
 	switch {
 	case r.Median < 0.1:

@@ -1,8 +1,11 @@
 package main
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
+	"math"
 	"os/exec"
 	"testing"
 	"time"
@@ -44,6 +47,21 @@ func TestFailedComparisonKeepsOtherResults(t *testing.T) {
 	require.Contains(t, r.report.Failures[0], "bad: fake get-loop")
 	require.Len(t, r.report.Rows, 1)
 	require.Equal(t, []any{"fake get", "2 × 4"}, r.report.Rows[0][:2])
+}
+
+func TestFailedRunPrintsPartialResults(t *testing.T) {
+	var out bytes.Buffer
+	cmd, f := newCommand(), nodeFlags{dir: t.TempDir(), output: "json"}
+	cmd.SetOut(&out)
+	require.Error(t, f.run(cmd, nil, func(_ context.Context, r *benchRun) error {
+		r.report.row(1, math.NaN())
+		r.target(measured("ratio", math.Inf(1), ""))
+		return context.Canceled
+	}))
+	var r runReport
+	require.NoError(t, json.Unmarshal(out.Bytes(), &r))
+	require.Equal(t, [][]any{{1.0, ""}}, r.Rows)
+	require.Equal(t, []string{"ratio: the result is +Inf", "bench: context canceled"}, r.Failures)
 }
 
 func TestFlagsAreChecked(t *testing.T) {

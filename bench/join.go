@@ -110,11 +110,11 @@ func (l *scenario) join(ctx context.Context, amount uint64, valueSize int, basel
 	if err := l.step(ctx, "after", func(ctx context.Context) error { return sleepFor(ctx, baseline/2) }); err != nil {
 		return err
 	}
-	l.report.Bounds = append(l.report.Bounds,
+	l.target(
 		atMost("replica imbalance", spreadBy[0], maxImbalance, "of the mean"),
 		atMost("byte imbalance", spreadBy[1], maxImbalance, "of the mean"))
 	for kind := range accesses {
-		l.report.Bounds = append(l.report.Bounds, atMost(kind.String()+" p99 vs baseline", during[kind]/before[kind], maxP99Ratio, "ratio"))
+		l.target(atMost(kind.String()+" p99 vs baseline", during[kind]/before[kind], maxP99Ratio, "ratio"))
 	}
 	return nil
 }

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"math/rand/v2"
 	"net"
@@ -23,10 +22,9 @@ func (o *loadBench) measureFloor(ctx context.Context) error {
 	defer debug.SetGCPercent(debug.SetGCPercent(400)) // as in kvd
 	took, err := diskLimit(o.benchRun.dir, func(w io.Writer) error { return o.sendSamples(ctx, w) })
 	if err != nil {
-		return fmt.Errorf("floor: %w", err)
+		return err
 	}
-	o.report.Notes = append(o.report.Notes, fmt.Sprintf("floor: gRPC, checksum and disk alone reach %.0f MiB/s, %.2f of the disk limit",
-		float64(o.samples)/mib/took.Seconds(), o.limit[o.samples].Seconds()/took.Seconds()))
+	o.target(measured("floor: samples over gRPC to three files", o.limit[o.samples].Seconds()/took.Seconds(), "of the disk limit"))
 	return nil
 }
 

@@ -90,14 +90,14 @@ func filesystemOf(mountinfo []byte, path string) string {
 }
 
 // sourceCommit returns the commit of the working tree. It is cached because the tree may change
-// during a run.
+// during a run. Changes to documents do not count, because make bench writes its results there.
 var sourceCommit = sync.OnceValue(func() string {
 	out, err := exec.Command("git", "rev-parse", "--short=12", "HEAD").Output()
 	if err != nil {
 		return "unknown"
 	}
 	commit := strings.TrimSpace(string(out))
-	if changes, err := exec.Command("git", "status", "--porcelain", "--untracked-files=no").Output(); err != nil || len(changes) > 0 {
+	if changes, err := exec.Command("git", "status", "--porcelain", "--untracked-files=no", ":!docs", ":!README.md").Output(); err != nil || len(changes) > 0 {
 		commit += "+dirty"
 	}
 	return commit

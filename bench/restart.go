@@ -95,7 +95,7 @@ func (o *restart) run(cmd *cobra.Command, arena byteSize) error {
 				slowest = max(slowest, x.serving, x.got)
 			}
 		}
-		r.report.Bounds = append(r.report.Bounds, atMost("time to first get", slowest.Seconds(), startWithin.Seconds(), "s"))
+		r.target(atMost("time to first get", slowest.Seconds(), startWithin.Seconds(), "s"))
 		return nil
 	})
 }

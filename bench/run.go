@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -73,7 +74,15 @@ type benchRun struct {
 	report *runReport
 }
 
-func (r *benchRun) target(b ...bound) { r.report.Bounds = append(r.report.Bounds, b...) }
+func (r *benchRun) target(bounds ...bound) {
+	for _, b := range bounds {
+		if finite(b.Seen) {
+			r.report.Bounds = append(r.report.Bounds, b)
+		} else {
+			r.recordFailure(b.Name, fmt.Errorf("the result is %g", b.Seen))
+		}
+	}
+}
 
 // recordFailure reports a non-nil err as a missed target, so that the other results are not lost.
 func (r *benchRun) recordFailure(name string, err error) {
@@ -86,8 +95,8 @@ func (r *benchRun) recordFailure(name string, err error) {
 
 var errTmpfs = errors.New("--dir is on tmpfs, where syncs do nothing; use a directory on a disk")
 
-// run calls body with a temporary directory and prints the report. It returns an error if a target
-// was missed.
+// run calls body with a temporary directory and prints the report. It returns an error if body
+// failed or a target was missed.
 func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body func(ctx context.Context, r *benchRun) error) (err error) {
 	dir, err := os.MkdirTemp(f.dir, "kvd-bench-")
 	if err != nil {
@@ -111,9 +120,7 @@ func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body fun
 			err = errors.Join(err, os.RemoveAll(dir))
 		}
 	}()
-	if err := body(cmd.Context(), r); err != nil {
-		return err
-	}
+	r.recordFailure(cmd.Name(), body(cmd.Context(), r))
 	r.report.LoadAfter, r.report.Seconds = loadAverage(), time.Since(began).Seconds()
 	if err := r.report.write(cmd.OutOrStdout(), f.output); err != nil {
 		return err
@@ -124,7 +131,8 @@ func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body fun
 	return nil
 }
 
-// bound is a performance target and its measured value.
+// bound is a performance target and its measured value. It is charted as a throughput ratio if
+// Unit is "of BASELINE" and Want is not an upper limit. The name of a floor starts with "floor: ".
 type bound struct {
 	Name string  `json:"name"`
 	Want string  `json:"want"`
@@ -148,7 +156,7 @@ func atLeast(name string, seen, limit float64, unit string) bound {
 	return bound{name, fmt.Sprintf(">= %g", limit), seen, unit, seen >= limit, nil}
 }
 
-// runReport is the result of a subcommand. JSON fields may be added but must keep their meaning.
+// runReport is the result of a subcommand. python/tools/report.py renders its JSON encoding.
 type runReport struct {
 	Time       time.Time         `json:"time"`
 	Run        string            `json:"run"`
@@ -165,7 +173,17 @@ type runReport struct {
 	Notes      []string          `json:"notes"`
 }
 
-func (r *runReport) row(cells ...any) { r.Rows = append(r.Rows, cells) }
+func (r *runReport) row(cells ...any) {
+	for i, c := range cells {
+		if f, ok := c.(float64); ok && !finite(f) {
+			cells[i] = ""
+		}
+	}
+	r.Rows = append(r.Rows, cells)
+}
+
+// finite reports whether JSON can represent f. A failed measurement may have divided by zero.
+func finite(f float64) bool { return !math.IsNaN(f) && !math.IsInf(f, 0) }
 
 func (r *runReport) missed() (out []string) {
 	for _, b := range r.Bounds {

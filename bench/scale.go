@@ -133,7 +133,7 @@ func (o *scale) measure(ctx context.Context, r *benchRun, c *devcluster.Cluster)
 		}
 		r.logf("%d clients, %d connected: %.4v", len(readers), len(connected.Millis), r.report.Rows[len(r.report.Rows)-1][1:])
 	}
-	r.report.Bounds = append(r.report.Bounds, atLeast("connected", float64(len(connected.Millis)), float64(o.clients), "clients"))
+	r.target(atLeast("connected", float64(len(connected.Millis)), float64(o.clients), "clients"))
 	r.report.scaleStep("dials", dialed)
 	r.report.scaleStep("connections to all nodes", connected)
 	r.report.scaleStep("reads", read)

@@ -159,7 +159,7 @@ func (l *scenario) verify(ctx context.Context) error {
 	l.report.Notes = append(l.report.Notes, sdkNote(l.sdks))
 	counts, wrong, first := l.load.failures()
 	l.report.Failures = append(l.report.Failures, append(first, lost...)...)
-	l.report.Bounds = append(l.report.Bounds,
+	l.target(
 		atMost("failed reads", float64(counts[read]), 0, "reads"),
 		atMost("failed writes", float64(counts[written]), 0, "writes"),
 		atMost("incorrect responses", float64(wrong), 0, "reads"),

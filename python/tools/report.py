@@ -1,0 +1,180 @@
+"""Renders the benchmark results in docs/performance/*.json.
+
+It writes a chart next to each result and replaces the marked regions of docs/performance.md and
+README.md. The output depends only on the results, whose format is runReport in bench/run.go.
+"""
+
+import json
+import re
+import sys
+from pathlib import Path
+
+import matplotlib
+from matplotlib.figure import Figure
+from matplotlib.ticker import LogLocator, NullLocator
+
+ROOT = Path(__file__).resolve().parents[2]
+RESULTS = ROOT / "docs/performance"
+SECTIONS = {"ops": "Small operations", "load": "Bulk data", "epoch": "Epochs", "python": "Python"}
+HEADLINES = [  # section, result name, label in the README
+    ("ops", "shm GetInto, 1 caller", "1 KiB get, shared memory"),
+    ("ops", "TCP get, linearizable, 16 processes", "1 KiB linearizable get, TCP, 16 processes"),
+    ("ops", "TCP GetMany of 256, 16 processes", "The same in batches of 256"),
+    ("ops", "durable put, 1 caller", "Durable put, 1 caller"),
+    ("ops", "durable put, 256 callers", "Durable put, 256 callers"),
+    ("load", "samples: write rate", "Replicated bulk load"),
+    ("epoch", "resident epoch over shm", "Epoch of 110 KiB samples, shared memory"),
+    ("epoch", "resident epoch over TCP", "The same over TCP"),
+    ("python", "DataLoader epoch, shm", "PyTorch epoch, shared memory"),
+]
+FASTER, SLOWER, FLOOR = "kvd is faster", "kvd is slower", "floor, without kvd"
+COLORS = {FASTER: "#2b7bba", SLOWER: "#e08214", FLOOR: "#aaaaaa"}
+TIMES = "\N{MULTIPLICATION SIGN}"
+
+
+def load(section):
+    try:
+        return json.loads((RESULTS / f"{section}.json").read_text())
+    except (FileNotFoundError, json.JSONDecodeError) as error:
+        print(f"no results for {section}: {error}", file=sys.stderr)
+        return {}
+
+
+def is_speed_ratio(bound):
+    return bound["unit"].startswith("of ") and not bound["want"].startswith("<=")
+
+
+def speed_ratios(report):
+    return list(filter(is_speed_ratio, report.get("bounds") or []))
+
+
+def category(bound):
+    if bound["name"].startswith("floor: "):
+        return FLOOR
+    return FASTER if bound["seen"] >= 1 else SLOWER
+
+
+def cell(value):
+    if isinstance(value, list):
+        return ", ".join(map(cell, value))
+    if isinstance(value, int | float):
+        return f"{value:,.0f}" if abs(value) >= 100 else f"{round(value, 2):.3g}"
+    return value or ""
+
+
+def result(bound):
+    if bound["unit"].startswith("of "):
+        return f"{cell(bound['seen'])}{TIMES} {bound['unit'].removeprefix('of ')}"
+    return f"{cell(bound['seen'])} {bound['unit']}".replace(" %", "%")
+
+
+def requirement(bound):
+    text = bound["want"].replace(">=", "≥").replace("<=", "≤")
+    return text if bound["met"] else f"{text}, **missed**"
+
+
+def table(columns, rows):
+    lines = [columns, ["---"] * len(columns), *rows]
+    return "\n".join(f"| {' | '.join(map(cell, line))} |" for line in lines)
+
+
+def bullets(lines):
+    return "\n".join(f"- {' '.join(line.split())}" for line in lines)
+
+
+def chart(bounds):
+    """Return a bar chart whose bars start at 1, on a logarithmic scale."""
+    figure = Figure(figsize=(10, 1.2 + 0.29 * len(bounds)), layout="constrained")
+    axes = figure.subplots()
+    axes.set_xscale("log")
+    legend, extent = {}, [0.5, 2]
+    for y, bound in enumerate(bounds):
+        kind = category(bound)
+        legend[kind] = axes.barh(y, bound["seen"] - 1, left=1, height=0.6, color=COLORS[kind])
+        extent.append(bound["seen"])
+        if spread := bound.get("range"):
+            legend["range of rounds"] = axes.hlines(y, *spread, color="black", linewidth=1)
+            extent += spread
+        if bound["want"]:
+            required = float(bound["want"].removeprefix(">="))
+            (legend["required"],) = axes.plot(required, y, "kD", markersize=5, mfc="white")
+            extent.append(required)
+    axes.axvline(1, color="black", linewidth=0.8, zorder=1)
+    axes.set(xlim=(min(extent) / 1.2, max(extent) * 1.2), ylim=(len(bounds) - 0.5, -0.5))
+    axes.set(xlabel="Throughput relative to the baseline", axisbelow=True)
+    axes.set_yticks(range(len(bounds)), [bound["name"] for bound in bounds])
+    axes.secondary_yaxis("right").set_ticks(range(len(bounds)), list(map(result, bounds)))
+    axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+    axes.xaxis.set_minor_locator(NullLocator())
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.grid(color="#eeeeee")
+    labels = sorted(legend)
+    handles = [legend[label] for label in labels]
+    figure.legend(handles, labels, loc="outside upper center", ncols=len(labels), frameon=False)
+    return figure
+
+
+def render_section(section, report):
+    """Write the section's chart and yield its paragraphs."""
+    image = RESULTS / f"{section}.svg"
+    image.unlink(missing_ok=True)
+    if not report:
+        yield "**This benchmark produced no results.**"
+        return
+    if ratios := speed_ratios(report):
+        chart(ratios).savefig(image, metadata={"Date": None})
+        yield f"![{SECTIONS[section]}: throughput ratios](performance/{image.name})"
+    yield bullets(f"**Failed:** {failure}" for failure in report["failures"])
+    yield "Settings: " + "; ".join(f"{k} `{v}`" for k, v in report["settings"].items()) + "."
+    yield "<details><summary>All measurements</summary>"
+    rows = [(b["name"], result(b), requirement(b)) for b in report["bounds"] or []]
+    yield table(["Measurement", "Result", "Required"], rows)
+    if report["rows"]:
+        yield table(report["columns"], report["rows"])
+    yield bullets(report["notes"])
+    yield "</details>"
+
+
+def render_runs(reports):
+    """Describe the machine and commit, or several if the sections come from different runs."""
+    text = "Measured on {0:.10} at commit `{1}`: {cpu}, {cores} cores, {os}, {filesystem}, {go}."
+    runs = [r for r in reports.values() if "machine" in r]
+    return "\n".join(sorted({text.format(r["time"], r["commit"], **r["machine"]) for r in runs}))
+
+
+def render_losses(reports):
+    rows = [
+        (SECTIONS[section], bound["name"], result(bound), requirement(bound))
+        for section, report in reports.items()
+        for bound in report.get("bounds") or []
+        if not bound["met"] or (is_speed_ratio(bound) and category(bound) == SLOWER)
+    ]
+    return table(["Section", "Measurement", "Result", "Required"], rows)
+
+
+def render_headlines(reports):
+    rows = []
+    for section, name, label in HEADLINES:
+        results = (result(b) for b in speed_ratios(reports[section]) if b["name"] == name)
+        rows.append((label, next(results, "not measured")))
+    return table(["Operation", "Throughput"], rows)
+
+
+def replace_regions(path, regions):
+    pattern = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+    path.write_text(pattern.sub(lambda m: f"{m[1]}{regions[m[2]]}\n\n{m[3]}", path.read_text()))
+
+
+def main():
+    matplotlib.rcParams.update({"font.size": 9, "svg.hashsalt": "kvd"})  # the salt fixes SVG IDs
+    reports = {section: load(section) for section in SECTIONS}
+    regions = {s: "\n\n".join(filter(None, render_section(s, r))) for s, r in reports.items()}
+    regions |= {"runs": render_runs(reports), "losses": render_losses(reports)}
+    replace_regions(ROOT / "docs/performance.md", regions)
+    replace_regions(ROOT / "README.md", {"headlines": render_headlines(reports)})
+    if failed := [section for section, r in reports.items() if not r or r["failures"]]:
+        sys.exit(f"the report is incomplete because benchmarks failed: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()
