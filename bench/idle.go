@@ -55,9 +55,6 @@ func (o *idle) run(cmd *cobra.Command) error {
 	if o.nodes < 1 || o.shards < 1 || o.rest < 0 || o.seconds <= 0 {
 		return fmt.Errorf("--nodes %d, --shards %d, --rest %g, --seconds %g: want positive values (--rest may be 0)", o.nodes, o.shards, o.rest, o.seconds)
 	}
-	if err := o.check(); err != nil {
-		return err
-	}
 	settings := map[string]string{"nodes": fmt.Sprint(o.nodes), "shards": fmt.Sprint(o.shards), "measured for": fmt.Sprintf("%g s", o.seconds)}
 	return o.nodeFlags.run(cmd, settings, func(ctx context.Context, r *benchRun) (err error) {
 		c, err := o.start(ctx, r.dir, o.nodes, o.shards)

@@ -3,6 +3,8 @@ package main
 import (
 	"bytes"
 	"context"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -23,11 +25,13 @@ kvd_raft_messages_total 1.5e+06
 	require.ErrorContains(t, err, `line "kvd_raft_groups many"`)
 }
 
-func TestParseWritten(t *testing.T) {
-	n, err := parseWritten("rchar: 5\nread_bytes: 4096\nwrite_bytes: 8192\ncancelled_write_bytes: 1\n")
+func TestProcField(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "io")
+	require.NoError(t, os.WriteFile(path, []byte("cancelled_write_bytes: 1\nwrite_bytes: 8192\n"), 0o600))
+	n, err := procField(path, "write_bytes")
 	require.NoError(t, err)
 	require.EqualValues(t, 8192, n)
-	_, err = parseWritten("rchar: 5\n")
+	_, err = procField(path, "rchar")
 	require.Error(t, err)
 }
 

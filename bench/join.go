@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"math"
 	"os"
-	"strconv"
-	"strings"
 	"sync"
 	"time"
 
@@ -150,26 +148,13 @@ func (l *scenario) settle(ctx context.Context) error {
 // bytesWritten returns the total bytes that the processes have written to storage. See proc(5).
 func bytesWritten(pids []int) (all uint64, err error) {
 	for _, pid := range pids {
-		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", pid))
+		n, err := procField(fmt.Sprintf("/proc/%d/io", pid), "write_bytes")
 		if err != nil {
 			return 0, err
-		}
-		n, err := parseWritten(string(text))
-		if err != nil {
-			return 0, fmt.Errorf("/proc/%d/io: %w", pid, err)
 		}
 		all += n
 	}
 	return all, nil
-}
-
-func parseWritten(text string) (uint64, error) {
-	for line := range strings.Lines(text) {
-		if n, ok := strings.CutPrefix(line, "write_bytes: "); ok {
-			return strconv.ParseUint(strings.TrimSpace(n), 10, 64)
-		}
-	}
-	return 0, errors.New("write_bytes field not found")
 }
 
 // syncDisk syncs the file system that contains dir.

@@ -94,7 +94,7 @@ func (o *loadBench) validate() error {
 	if o.selected("floor") || o.selected("reclaim") && !o.selected("large") {
 		o.scenarios = append(slices.Clone(o.scenarios), "samples") // these build on its results
 	}
-	return o.check()
+	return nil
 }
 
 func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {

@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"runtime"
 	"runtime/metrics"
-	"strings"
 	"syscall"
 	"time"
 
@@ -171,14 +170,8 @@ func watchHeap() (stop func() float64) {
 
 // peakRSS returns the high-water mark of a process's resident memory in MiB.
 func peakRSS(pid int) (int, error) {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
-	if err != nil {
-		return 0, err
-	}
-	_, rest, _ := strings.Cut(string(status), "VmHWM:")
-	var kib int
-	_, err = fmt.Sscan(rest, &kib)
-	return kib >> 10, err
+	kib, err := procField(fmt.Sprintf("/proc/%d/status", pid), "VmHWM")
+	return int(kib >> 10), err
 }
 
 // diskUsage returns the MiB allocated to all data directories. Files may vanish during the walk.

@@ -117,9 +117,6 @@ func (f *compareFlags) run(cmd *cobra.Command, comparisons ...comparison) error 
 	case f.w.Keys < 1 || f.rounds < 1 || f.seconds <= 0 || f.warmup < 0:
 		return errors.New("--keys, --rounds and --seconds must be positive, and --warmup must not be negative")
 	}
-	if err := f.check(); err != nil {
-		return err
-	}
 	for _, c := range comparisons {
 		for i := range c.workloads {
 			w := &c.workloads[i]

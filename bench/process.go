@@ -119,6 +119,19 @@ func versionOf(path string, args ...string) string {
 	return first
 }
 
+// procField returns the number in the line "name: number" of a file in /proc. See proc(5).
+func procField(path, name string) (n uint64, err error) {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return 0, err
+	}
+	_, rest, _ := strings.Cut("\n"+string(text), "\n"+name+":")
+	if _, err := fmt.Sscan(rest, &n); err != nil {
+		return 0, fmt.Errorf("read %s from %s: %w", name, path, err)
+	}
+	return n, nil
+}
+
 // userHZ is the unit of CPU times in /proc, the same on all Linux systems.
 const userHZ = 100
 

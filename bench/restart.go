@@ -39,7 +39,7 @@ func newRestart() *cobra.Command {
 	}
 	fs := cmd.Flags()
 	fs.IntVar(&o.nodes, "nodes", 1, "number of nodes")
-	fs.IntVar(&o.shards, "shards", 128, "number of shards")
+	fs.IntVar(&o.shards, "shards", kvdShards, "number of shards")
 	fs.IntVar(&o.keys, "keys", 5_000_000, "number of keys")
 	fs.IntVar(&o.size, "size", 100, "value size in bytes")
 	fs.IntVar(&o.clients, "clients", 512, "concurrent puts during the preload")
@@ -63,9 +63,6 @@ func (o *restart) run(cmd *cobra.Command, arena byteSize) error {
 	if o.nodes < 1 || o.shards < 1 || o.keys < 1 || o.clients < 1 || o.rounds < 1 || o.size < minValueBytes {
 		return fmt.Errorf("--nodes %d, --shards %d, --keys %d, --clients %d, --rounds %d, --size %d: want positive values and a --size of at least %d",
 			o.nodes, o.shards, o.keys, o.clients, o.rounds, o.size, minValueBytes)
-	}
-	if err := o.check(); err != nil {
-		return err
 	}
 	settings := map[string]string{
 		"nodes": fmt.Sprint(o.nodes), "shards": fmt.Sprint(o.shards), "keys": fmt.Sprint(o.keys), "value bytes": fmt.Sprint(o.size), "arena-size": arena.String(),

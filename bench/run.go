@@ -44,13 +44,6 @@ func (f *nodeFlags) define(cmd *cobra.Command) {
 	fs.StringVarP(&f.output, "output", "o", "table", "output format: table or json")
 }
 
-func (f *nodeFlags) check() error {
-	if f.output != "table" && f.output != "json" {
-		return fmt.Errorf("--output %q: want table or json", f.output)
-	}
-	return nil
-}
-
 // start starts a cluster under dir. Arguments from --node-arg override those in own.
 func (f *nodeFlags) start(ctx context.Context, dir string, nodes, shards int, own ...string) (*devcluster.Cluster, error) {
 	dir = filepath.Join(dir, "kvd")
@@ -98,6 +91,9 @@ var errTmpfs = errors.New("--dir is on tmpfs, where syncs do nothing; use a dire
 // run calls body with a temporary directory and prints the report. It returns an error if body
 // failed or a target was missed.
 func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body func(ctx context.Context, r *benchRun) error) (err error) {
+	if f.output != "table" && f.output != "json" {
+		return fmt.Errorf("--output %q: want table or json", f.output)
+	}
 	dir, err := os.MkdirTemp(f.dir, "kvd-bench-")
 	if err != nil {
 		return err

@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -61,9 +60,6 @@ waves. Measures the nodes without clients, with idle clients, and while each cli
 func (o *scale) run(cmd *cobra.Command) error {
 	if min(o.nodes, o.shards, o.clients, o.wave) < 1 || min(o.reader.Interval, o.reader.Duration) <= 0 {
 		return errors.New("--nodes, --shards, --clients, --wave, --interval and --duration must be positive")
-	}
-	if err := o.check(); err != nil {
-		return err
 	}
 	settings := map[string]string{
 		"nodes": fmt.Sprint(o.nodes), "shards": fmt.Sprint(o.shards), "clients": fmt.Sprint(o.clients),
@@ -197,11 +193,8 @@ func (r *runReport) timeStatusPage(n *devcluster.Node) error {
 // the arena.
 func meanPrivateMiB(pids []int) (mean float64) {
 	for _, pid := range pids {
-		status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid)) // an exit is reported elsewhere
-		_, field, _ := strings.Cut(string(status), "RssAnon:")
-		var kib float64
-		_, _ = fmt.Sscan(field, &kib)
-		mean += kib / 1024 / float64(len(pids))
+		kib, _ := procField(fmt.Sprintf("/proc/%d/status", pid), "RssAnon") // an exit is reported elsewhere
+		mean += float64(kib) / 1024 / float64(len(pids))
 	}
 	return mean
 }

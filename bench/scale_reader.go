@@ -6,7 +6,6 @@ import (
 	"encoding/gob"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"slices"
 	"time"
 
@@ -87,10 +86,7 @@ func connectInWaves(g *clientGroup, size int, dialed, connected *stepResult) err
 
 func lowOnMemory() bool {
 	const reserveKiB = 3 << 20
-	info, _ := os.ReadFile("/proc/meminfo")
-	_, field, _ := bytes.Cut(info, []byte("MemAvailable:"))
-	var kib int
-	_, err := fmt.Sscan(string(field), &kib)
+	kib, err := procField("/proc/meminfo", "MemAvailable")
 	return err == nil && kib < reserveKiB
 }
 

@@ -64,7 +64,7 @@ func (f *scenarioFlags) check() error {
 	if f.size < minTrackedBytes {
 		bad("--size %d: must be at least %d bytes so that responses can be verified", f.size, minTrackedBytes)
 	}
-	return errors.Join(append(errs, f.nodeFlags.check())...)
+	return errors.Join(errs...)
 }
 
 func (f *scenarioFlags) rateText() string {
