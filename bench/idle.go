@@ -107,12 +107,11 @@ func touchShards(ctx context.Context, c *devcluster.Cluster, shards int) error {
 	if err := waitReady(ctx, "kvd", nil, func(ctx context.Context) error { return kvdReady(ctx, cl) }); err != nil {
 		return err
 	}
-	for i := range 4 * shards {
-		if _, err := cl.Put(ctx, fmt.Appendf(nil, "idle-%d", i), []byte("value")); err != nil {
-			return err
-		}
+	entries := make([]client.Entry, 4*shards)
+	for i := range entries {
+		entries[i] = client.Entry{Key: fmt.Appendf(nil, "idle-%d", i), Value: []byte("value")}
 	}
-	return nil
+	return firstWriteError(cl.PutMany(ctx, entries))
 }
 
 const (
