@@ -177,7 +177,7 @@ func (o *loadBench) measureWrites(ctx context.Context, c *loadCluster) error {
 		if err != nil {
 			return err
 		}
-		o.target(atLeast("samples: write rate", u.share, 0.5, "of the disk limit"),
+		o.target(atLeast("write samples", u.share, 0.5, "of the disk limit"),
 			atMost("samples: disk writes, all nodes", u.amplification, 4.5, "bytes per byte"))
 	}
 	if o.selected("large") {
@@ -189,7 +189,7 @@ func (o *loadBench) measureWrites(ctx context.Context, c *loadCluster) error {
 		if err != nil {
 			return err
 		}
-		o.target(atLeast("large: write rate", w.share, 0.6, "of the disk limit"),
+		o.target(atLeast("write one large value", w.share, 0.6, "of the disk limit"),
 			atMost("large: client heap while streaming", max(w.heap, r.heap), 256, "MiB"))
 	}
 	if o.selected("reclaim") {
@@ -302,7 +302,7 @@ func (o *loadBench) measureRead(ctx context.Context, c *loadCluster) error {
 		}
 		shares = append(shares, u.share)
 	}
-	o.target(atLeast("read: rate", percentile(shares, 50), 0.5, "of copy + xxh3"))
+	o.target(atLeast("read one resident value, shm", percentile(shares, 50), 0.5, "of copy + xxh3"))
 	info, err := c.sdk.Stat(ctx, largeKey)
 	if err == nil && info.Digest != xxh3.Hash128(dst).Bytes() {
 		err = errors.New("the resident value has the wrong contents")

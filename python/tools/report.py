@@ -22,7 +22,7 @@ HEADLINES = [  # section, result name, label in the README
     ("ops", "TCP GetMany of 256, 16 processes", "The same in batches of 256"),
     ("ops", "durable put, 1 caller", "Durable put, 1 caller"),
     ("ops", "durable put, 256 callers", "Durable put, 256 callers"),
-    ("load", "samples: write rate", "Replicated bulk load"),
+    ("load", "write samples", "Replicated bulk load"),
     ("epoch", "resident epoch over shm", "Epoch of 110 KiB samples, shared memory"),
     ("epoch", "resident epoch over TCP", "The same over TCP"),
     ("python", "DataLoader epoch, shm", "PyTorch epoch, shared memory"),
