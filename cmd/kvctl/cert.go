@@ -2,11 +2,14 @@ package main
 
 import (
 	"cmp"
+	"crypto/x509"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -39,11 +42,22 @@ and a root token in --dir. Keep ca.key private: it is needed only to issue certi
 		Use:   "node HOST...",
 		Short: "Create the credentials of one or more nodes",
 		Long: `Create a directory for kvd start --credentials. List every DNS name and IP address that appears
-in --advertise, --join or a client's endpoints.`,
+in --advertise, --join or a client's endpoints.
+
+--renew keeps the certificate's hosts and adds any that are listed. To remove a host, delete the
+certificate's subdirectory and create it again.`,
 		Example: `  kvctl cert node kvd1 kvd2 kvd3
   kvctl cert node '*.kvd.example.com'
-  kvctl cert node 10.0.0.4 --name kvd4`,
+  kvctl cert node 10.0.0.4 --name kvd4
+  kvctl cert node --renew`,
 		RunE: func(cmd *cobra.Command, hosts []string) error {
+			if c.renew {
+				current, err := certHosts(filepath.Join(c.dir, name, pki.CertFile))
+				if err != nil {
+					return usagef("read the certificate to renew: %w; check --dir and --name", err)
+				}
+				hosts = slices.Compact(slices.Sorted(slices.Values(append(current, hosts...))))
+			}
 			if len(hosts) == 0 {
 				return usagef("expected at least one HOST")
 			}
@@ -66,6 +80,30 @@ in --advertise, --join or a client's endpoints.`,
 		cmd.AddCommand(sub)
 	}
 	return cmd
+}
+
+// certHosts returns the DNS names and IP addresses of the node certificate at path.
+func certHosts(path string) ([]string, error) {
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return nil, err
+	}
+	block, _ := pem.Decode(data)
+	if block == nil {
+		return nil, fmt.Errorf("%s is not in PEM format", path)
+	}
+	cert, err := x509.ParseCertificate(block.Bytes)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	hosts := cert.DNSNames
+	for _, ip := range cert.IPAddresses {
+		hosts = append(hosts, ip.String())
+	}
+	if len(hosts) == 0 {
+		return nil, fmt.Errorf("%s is a client certificate", path)
+	}
+	return hosts, nil
 }
 
 // issue writes a node's credentials, or a client's if hosts is empty. Invalid input writes nothing.

@@ -33,8 +33,10 @@ func TestCert(t *testing.T) {
 	roots.AppendCertsFromPEM(read("ca.crt"))
 	require.Equal(t, exitUsage, exitCode(run("node other.example")))
 	require.NoError(t, run("node *.kvd.example ::1 --renew"))
+	require.NoError(t, run("node --renew"))
 	require.Equal(t, exitUsage, exitCode(run("client node --renew")))
 	require.NoError(t, run("client a.kvd.example"))
+	require.Equal(t, exitUsage, exitCode(run("node a --name a.kvd.example --renew")))
 	require.Equal(t, token, read("node/root.token"))
 	require.NoFileExists(t, "certs/a.kvd.example/root.token")
 
@@ -44,6 +46,7 @@ func TestCert(t *testing.T) {
 		_, err = pair.Leaf.Verify(x509.VerifyOptions{Roots: roots, DNSName: host, KeyUsages: []x509.ExtKeyUsage{usage}})
 		return err
 	}
+	require.NoError(t, verify("node", "old.example", x509.ExtKeyUsageServerAuth), "renewal must keep all hosts")
 	require.NoError(t, verify("node", "a.kvd.example", x509.ExtKeyUsageServerAuth))
 	require.NoError(t, verify("node", "::1", x509.ExtKeyUsageClientAuth))
 	require.NoError(t, verify("a.kvd.example", "", x509.ExtKeyUsageClientAuth))

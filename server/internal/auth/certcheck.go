@@ -40,7 +40,7 @@ func (m *tlsMaterial) checkHost(host string) error {
 		names = append(names, ip.String())
 	}
 	return fmt.Errorf("%w: it covers [%s] but not the advertised host %s; "+
-		"change --advertise or run kvctl cert node --renew with all hosts",
+		"change --advertise or add the host with kvctl cert node --renew HOST",
 		errUnusableCert, strings.Join(names, ", "), host)
 }
 
