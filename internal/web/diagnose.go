@@ -3,6 +3,7 @@ package web
 import (
 	"cmp"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/dustin/go-humanize"
@@ -89,7 +90,7 @@ func diagnoseCluster(r health.Report) []finding {
 // share of its reads.
 func diagnoseReads(ns *namespaceView) finding {
 	name, total := "Namespace "+ns.Name, ns.readRate()
-	rate := humanize.IBytes(uint64(total)) + "/s"
+	rate := formatRate(total)
 	share := func(f flow) string { return fmt.Sprintf("%.0f%% of the bytes", 100*ns.Rates[f]/total) }
 	switch {
 	case ns.OriginErrors > 0:
@@ -97,7 +98,7 @@ func diagnoseReads(ns *namespaceView) finding {
 			"Objects that are not cached may be unreadable. Run kvctl get on one to see the origin's error.")
 	case ns.Rates[flowWritten] > total:
 		return newFinding(health.Healthy, "writing",
-			name+" is being written at "+humanize.IBytes(uint64(ns.Rates[flowWritten]))+"/s")
+			name+" is being written at "+formatRate(ns.Rates[flowWritten]))
 	case ns.WarmDone < ns.WarmTotal && total == 0:
 		return newFinding(health.Info, "warming", name+" is warming up")
 	case total == 0:
@@ -117,6 +118,11 @@ func diagnoseReads(ns *namespaceView) finding {
 	}
 	return newFinding(health.Healthy, "fed", name+" is being fed at "+rate,
 		share(flowOneSided)+" are one-sided reads from memory.")
+}
+
+// formatRate rounds up, so that a namespace with any traffic is never shown at 0 B/s.
+func formatRate(bytesPerSecond float64) string {
+	return humanize.IBytes(uint64(math.Ceil(bytesPerSecond))) + "/s"
 }
 
 func diagnoseFallbacks(ns *namespaceView, clients []*clientView) finding {

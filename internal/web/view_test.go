@@ -75,3 +75,9 @@ func TestDiagnose(t *testing.T) {
 		require.Equal(t, "cluster", diagnose(v)[0].Code)
 	}
 }
+
+func TestDiagnoseRoundsRatesUp(t *testing.T) {
+	for _, f := range []flow{flowOneSided, flowWritten} {
+		require.Contains(t, diagnoseReads(&namespaceView{Rates: map[flow]float64{f: 0.4}}).Title, "at 1 B/s")
+	}
+}
