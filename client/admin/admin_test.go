@@ -235,6 +235,18 @@ func TestStatusMemberAddressReused(t *testing.T) {
 	})
 }
 
+func TestStatusListsEachNodeWithoutID(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		joining := func(advertised string) *fakeNode {
+			return &fakeNode{status: &kvdv1.StatusResponse{Address: advertised}}
+		}
+		n := serve(t, "c", &fakeNode{}, joining("a:1"), joining("b:1"), joining("b:1"))
+		nodes, err := dial(t, client.Config{Endpoints: []string{n.addr}}).Status(t.Context())
+		require.NoError(t, err)
+		require.Len(t, nodes, 3)
+	})
+}
+
 func TestUnavailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := dial(t, client.Config{Endpoints: []string{deadAddr}})

@@ -120,7 +120,11 @@ func (a *Client) mergeStatus(byAddr map[string]NodeStatus) ([]NodeStatus, error)
 	var failures []error
 	for _, addr := range a.addresses() {
 		s, ok := byAddr[addr]
-		if ok && s.Err == nil && !responded[s.NodeID] {
+		sameNode := func(o NodeStatus) bool {
+			// Nodes that have not joined all have ID 0 and differ only in their advertised address.
+			return o.NodeID == s.NodeID && (s.NodeID != 0 || o.Status.GetAddress() == s.Status.GetAddress())
+		}
+		if ok && s.Err == nil && !slices.ContainsFunc(list, sameNode) {
 			responded[s.NodeID] = true
 			list = append(list, s)
 		}
