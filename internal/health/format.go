@@ -77,7 +77,3 @@ func formatDuration(d time.Duration) string {
 	}
 	return d.Round(100 * time.Millisecond).String()
 }
-
-func clockTime(unixMs int64) string {
-	return time.UnixMilli(unixMs).UTC().Format(time.RFC3339)
-}

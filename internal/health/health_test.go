@@ -54,7 +54,7 @@ func (s *fixture) progress(shard uint32, node uint64) *kvdv1.ReplicaProgress {
 // kill makes a node unreachable from both the observer and its peers.
 func (s *fixture) kill(id uint64) {
 	n := s.node(id)
-	*n = admin.NodeReport{NodeID: id, Address: n.Address, Err: fmt.Errorf("node at %s cannot be reached: connection refused", n.Address)}
+	*n = admin.NodeReport{NodeID: id, Address: n.Address, Err: fmt.Errorf("node at %s cannot be reached: dial tcp %[1]s: connect: connection refused", n.Address)}
 	if id <= uint64(len(s.Members)) {
 		s.member(id).Live = false
 	}
@@ -184,7 +184,7 @@ func TestCheck(t *testing.T) {
 			s.kill(3)
 			s.lead(1, 3, 1, 2, 3)
 		}, Degraded, []want{
-			{Degraded, NodeUnreachable, []uint64{3}, nil, []string{"node 3 at 10.0.0.3:7400 is unreachable (cannot be reached: connection refused)", "also disconnected", "node 1 reports: dead for 35s, last seen at 2023-11-14T23:12:30Z", "start it"}},
+			{Degraded, NodeUnreachable, []uint64{3}, nil, []string{"node 3 at 10.0.0.3:7400 is unreachable (connection refused); gossip status: dead for 35s; start it"}},
 			{Degraded, QuorumAtRisk, []uint64{3}, []uint32{0, 1, 3, 4}, []string{"(node 1) has lost contact with node 3 (voters 1-3)"}},
 			{Degraded, QuorumAtRisk, []uint64{3}, []uint32{2}, []string{"shard 2: ", "node 2"}},
 		}},
@@ -267,6 +267,10 @@ func TestCheck(t *testing.T) {
 			}
 			s.Placement = []string{"replication 5 requires 5 active nodes: add nodes"}
 		}, Degraded, []want{{Degraded, UnderReplicated, nil, nil, []string{"3 of the configured 5", "--join"}}, {Info, Placement, nil, nil, []string{"add nodes"}}}},
+		{"no placement advice during a join", func(s *fixture) {
+			s.member(3).Node.State = kvdv1.NodeState_NODE_STATE_JOINING
+			s.Placement = []string{"add nodes"}
+		}, Healthy, []want{{Info, NodeJoining, []uint64{3}, nil, nil}}},
 		{"meta group under-replicated", func(s *fixture) { s.leading(0).Voters = []uint64{1, 2} }, Degraded,
 			[]want{{Degraded, UnderReplicated, nil, []uint32{0}, nil}}},
 		{"node being rebuilt", func(s *fixture) {
@@ -395,7 +399,7 @@ func TestCheck(t *testing.T) {
 			s.lead(1, 3, 1, 2, 3)
 			s.member(3).Live, s.member(3).LastSeenAgoMs = true, new(uint64(4_400))
 		}, Degraded, []want{
-			{Degraded, NodeUnreachable, []uint64{3}, nil, []string{"last message 4.4s ago"}},
+			{Degraded, NodeUnreachable, []uint64{3}, nil, []string{"last seen by the cluster 4.4s ago"}},
 			{Degraded, QuorumAtRisk, []uint64{3}, []uint32{0, 1, 3, 4}, nil}, {Degraded, QuorumAtRisk, []uint64{3}, []uint32{2}, nil},
 		}},
 		{"gossip suspects a reachable node", func(s *fixture) { s.node(1).Gossip = gossip(2, kvdv1.LivenessState_LIVENESS_STATE_SUSPECT) }, Healthy,

@@ -32,7 +32,7 @@ func (c *checker) checkNodes() {
 		switch {
 		case n.NodeID == 0 && n.Err != nil && c.report.Reachable > 0:
 			c.add(Info, EndpointUnknown, nil, fmt.Sprintf(
-				"endpoint %s is unreachable (%v) and matches no known node; correct --endpoints", n.Address, n.Err))
+				"endpoint %s is unreachable (%s) and matches no known node; correct --endpoints", n.Address, shortError(n)))
 			continue
 		case n.Err != nil:
 			c.checkUnreachable(n)
@@ -86,7 +86,7 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 	}
 }
 
-// overdue reports whether m has been draining for longer than the limit.
+// overdue reports whether m has been joining or draining for longer than the limit.
 func (c *checker) overdue(m *kvdv1.MemberStatus) bool {
 	r := m.GetNode()
 	if r.GetSinceUnixMs() == 0 || r.GetLeadersOnly() && m.GetLeaders() == 0 {
@@ -95,22 +95,19 @@ func (c *checker) overdue(m *kvdv1.MemberStatus) bool {
 	return c.cluster.At.Sub(time.UnixMilli(r.GetSinceUnixMs())) > c.limits.MoveTime
 }
 
-// peerView describes how the rest of the cluster sees a node that the observer cannot reach.
-func (c *checker) peerView(node uint64, m *kvdv1.MemberStatus) (text string) {
-	switch {
-	case m == nil:
-	case m.GetLive():
-		text = "; it is still connected to the meta group leader"
-		if m.LastSeenAgoMs != nil {
-			text += ", last message " + formatDuration(time.Duration(m.GetLastSeenAgoMs())*time.Millisecond) + " ago"
+// peerView describes how the rest of the cluster sees a node that the observer cannot reach. It
+// helps to tell a failed node from a network problem at the observer.
+func (c *checker) peerView(node uint64, m *kvdv1.MemberStatus) string {
+	if m.GetLive() {
+		if m.LastSeenAgoMs == nil {
+			return ", but still connected to the cluster"
 		}
-	default:
-		text = "; it is also disconnected from the meta group leader"
+		return ", last seen by the cluster " + formatDuration(time.Duration(m.GetLastSeenAgoMs())*time.Millisecond) + " ago"
 	}
 	if h, ok := c.hints[node]; ok && h.Observer != node {
-		text += fmt.Sprintf("; gossip on node %d reports: %s", h.Observer, c.formatHint(h))
+		return "; gossip status: " + c.formatHint(h)
 	}
-	return text
+	return ""
 }
 
 func (c *checker) formatHint(h Hint) string {
@@ -118,16 +115,17 @@ func (c *checker) formatHint(h Hint) string {
 	if !h.Since.IsZero() {
 		text += " for " + formatDuration(c.cluster.At.Sub(h.Since))
 	}
-	if !h.LastSeen.IsZero() {
-		text += ", last seen at " + clockTime(h.LastSeen.UnixMilli())
-	}
 	return text
 }
 
-// shortError returns the node's error without the address prefix, which the caller already prints.
+// shortError returns the cause of the node's error without the address, which the caller prints.
 func shortError(n admin.NodeReport) string {
-	text := strings.TrimPrefix(n.Err.Error(), "node at "+n.Address)
-	return strings.TrimSpace(strings.TrimPrefix(strings.TrimSpace(text), ":"))
+	text := n.Err.Error()
+	if _, cause, ok := strings.Cut(text, ": connect: "); ok {
+		return cause
+	}
+	text = strings.TrimPrefix(text, "node at "+n.Address)
+	return strings.TrimLeft(strings.TrimPrefix(text, " cannot be reached"), ": ")
 }
 
 // checkReachable checks a node that responded to the status request.
@@ -291,6 +289,12 @@ func (c *checker) checkMembers() {
 	if c.cluster.MembersErr != nil {
 		c.add(Degraded, MembersUnknown, nil, fmt.Sprintf(
 			"failed to list members (%v); check that a majority of the meta group's voters are running and connected", c.cluster.MembersErr))
+	}
+	// Placement ignores a node until it has joined, so it would ask for a node that is already there.
+	for _, m := range c.cluster.Members {
+		if m.GetNode().GetState() == kvdv1.NodeState_NODE_STATE_JOINING && !c.overdue(m) {
+			return
+		}
 	}
 	for _, p := range c.cluster.Placement {
 		c.add(Info, Placement, nil, p)

@@ -101,7 +101,7 @@ func TestClusterHealth(t *testing.T) {
 	unreachable := reasonOf(t, r, health.NodeUnreachable)
 	require.Equal(t, []uint64{3}, unreachable.Nodes)
 	require.Contains(t, unreachable.Text, fmt.Sprintf("node 3 at %s", c.Node(3).Address))
-	require.Contains(t, unreachable.Text, "gossip on node ")
+	require.Regexp(t, "gossip status: |last seen by the cluster", unreachable.Text)
 	atRisk := reasonOf(t, r, health.QuorumAtRisk)
 	require.Equal(t, []uint64{3}, atRisk.Nodes)
 	require.Equal(t, []int{3, 2, shards}, []int{r.Nodes, r.Reachable, r.Shards})
