@@ -52,6 +52,9 @@ priorityClassName: ""
 podAnnotations: {}
 clusterDomain: cluster.local
 
+# Run the pods without kvd, to work on their volumes. See docs/guides/recovery.md.
+maintenance: false
+
 # More flags for `kvd start`, such as --shards=256.
 extraArgs: []
 extraEnv: []

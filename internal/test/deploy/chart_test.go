@@ -47,6 +47,13 @@ func TestChartRejectsBadValues(t *testing.T) {
 	}
 }
 
+func TestChartMaintenance(t *testing.T) {
+	out := run(t, "helm", "template", "kvd", chart, "--set=image=kvd,insecure=true,maintenance=true")
+	require.Contains(t, out, "command: [sleep, infinity]")
+	require.NotContains(t, out, "args:")
+	require.NotContains(t, out, "livenessProbe", "a failing probe would interrupt the recovery")
+}
+
 func TestChartOnKubernetes(t *testing.T) {
 	startControlPlane(t)
 	t.Run("restricted pod security", func(t *testing.T) {

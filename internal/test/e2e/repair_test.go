@@ -151,7 +151,7 @@ func TestRecoveryRunbook(t *testing.T) {
 	guide, err := os.ReadFile(filepath.Join(moduleRoot, "docs/guides/recovery.md"))
 	require.NoError(t, err)
 	blocks := regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(string(guide), -1)
-	require.Len(t, blocks, 3)
+	require.Len(t, blocks, 4)
 	r := newDamageRun(t)
 	run := func(block int) result {
 		return command{
@@ -168,11 +168,12 @@ func TestRecoveryRunbook(t *testing.T) {
 	require.NoError(t, errors.Join(r.Kill(), os.RemoveAll(r.Node(1).DataDir), os.RemoveAll(r.Node(3).DataDir)))
 
 	require.Contains(t, succeeded(t, run(0)).stdout, "1-4")
-	t.Log(succeeded(t, run(1)).stdout)
+	succeeded(t, run(1))
+	t.Log(succeeded(t, run(2)).stdout)
 	r.restartAll(t)
 	awaitVoters(t, r.cluster, 3)
 	await(t, "the cluster is healthy", func() error {
-		if out := run(2); out.code != 0 {
+		if out := run(3); out.code != 0 {
 			return errors.New(out.text())
 		}
 		return nil

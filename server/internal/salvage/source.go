@@ -83,7 +83,7 @@ func (s *sources) add(path string, report *Report) error {
 	report.note("%s: node %d of cluster %s", path, id.NodeID, cluster)
 	scratch, err := os.MkdirTemp("", "kvd-recover-")
 	if err != nil {
-		return err
+		return fmt.Errorf("create a scratch directory: %w; set TMPDIR to a writable directory", err)
 	}
 	s.cleanup = append(s.cleanup, func() error { return os.RemoveAll(scratch) })
 	if err := shadow(path, scratch); err != nil {

@@ -70,6 +70,9 @@ spec:
       containers:
         - name: kvd
           image: {{ quote .Values.image }}
+          {{- if .Values.maintenance }}
+          command: [sleep, infinity]
+          {{- else }}
           args:
             - start
             - --data-dir=/var/lib/kvd/data
@@ -94,6 +97,7 @@ spec:
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
+          {{- end }}
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
@@ -116,11 +120,13 @@ spec:
             - { name: gossip-tcp, containerPort: 7402 }
             - { name: gossip-udp, containerPort: 7402, protocol: UDP }
             - { name: http, containerPort: 7403 }
+          {{- if not .Values.maintenance }}
           # /healthz succeeds while the node starts, so it needs no startup probe.
           livenessProbe:
             httpGet: { path: /healthz, port: 7403, scheme: {{ $scheme }} }
             timeoutSeconds: 5
             failureThreshold: 6
+          {{- end }}
           readinessProbe:
             httpGet: { path: /readyz, port: 7403, scheme: {{ $scheme }} }
             timeoutSeconds: 5
