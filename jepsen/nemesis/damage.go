@@ -61,6 +61,9 @@ func (r *Runner) expose(ctx context.Context, e Event, n, lagging *env.Node, f *h
 		if _, err := r.awaitCatchUp(ctx, n); err != nil {
 			return err
 		}
+		// The rollback is detectable only if the lagging node has recorded this start, and n can
+		// catch up from the other nodes before it connects to that one.
+		pause(ctx, exposure)
 	}
 	if err := killNodes(lagging); err != nil || !pause(ctx, e.For) {
 		return err

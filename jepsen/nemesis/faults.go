@@ -181,6 +181,7 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 	if !NeedsSpare(e.Kind) {
 		r.exclusive.RLock()
 		defer r.exclusive.RUnlock()
+		f.Start = worker.Now() // exclude the wait for a damage fault
 	}
 	id := e.Node
 	if !r.Env.Node(id).InUse() { // the spare has not joined yet
@@ -653,26 +654,19 @@ func (r *Runner) tiny(ctx context.Context, e Event, n *env.Node, f *history.Faul
 	if err := n.Start(tinyArena...); err != nil {
 		return err
 	}
-	var evicted, away uint64
+	var evicted uint64
 	var last error
-	for began := time.Now(); r.shouldContinue(began, e.For, evicted+away > 0) && ctx.Err() == nil; {
+	for began := time.Now(); r.shouldContinue(began, e.For, evicted > 0) && ctx.Err() == nil; {
 		// Filler data evicts the workload's keys. Its values are small enough for followers to
 		// keep in memory. Concurrent faults may fail the write.
 		_, last = r.bulk(uint32(1+rng.IntN(r.Shards)), 1<<20, 7<<10)
 		if st, err := r.Ctl.Status(); err == nil {
 			evicted = max(evicted, st.Evictions[n.Member()])
-			now := uint64(0)
-			for _, rep := range st.Replicas {
-				if rep.Node == n.Member() {
-					now += rep.NonResident
-				}
-			}
-			away = max(away, now)
 		}
 		pause(ctx, 100*time.Millisecond)
 	}
-	f.Seen = evicted+away > 0
-	f.Detail += fmt.Sprintf("%d evictions, %d keys not in memory", evicted, away)
+	f.Seen = evicted > 0
+	f.Detail += fmt.Sprintf("%d evictions", evicted)
 	if last != nil && !f.Seen {
 		f.Detail += fmt.Sprintf(" (%v)", last)
 	}

@@ -75,14 +75,13 @@ type Fill struct {
 
 // Replica is a node's view of its replica of a shard.
 type Replica struct {
-	Node        uint64
-	Shard       uint32
-	Leader      uint64
-	Voters      []uint64
-	ServedTerm  uint64
-	Applied     uint64
-	First       uint64 // index of the log's first entry
-	NonResident uint64 // keys not resident in the arena
+	Node       uint64
+	Shard      uint32
+	Leader     uint64
+	Voters     []uint64
+	ServedTerm uint64
+	Applied    uint64
+	First      uint64 // index of the log's first entry
 }
 
 // Status combines the status of all reachable nodes.

@@ -217,7 +217,7 @@ func (s *server) status(ctx context.Context) (*Status, error) {
 		for _, sh := range n.Status.GetShards() {
 			st.Replicas = append(st.Replicas, Replica{
 				Node: n.NodeID, Shard: sh.GetShard(), Leader: sh.GetLeaderNode(), Voters: sh.GetVoters(),
-				ServedTerm: sh.GetServedTerm(), Applied: sh.GetApplied(), First: sh.GetFirstIndex(), NonResident: sh.GetKeys() - min(sh.GetKeys(), sh.GetResidentKeys()),
+				ServedTerm: sh.GetServedTerm(), Applied: sh.GetApplied(), First: sh.GetFirstIndex(),
 			})
 		}
 	}
