@@ -30,7 +30,8 @@ NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./internal/cliflags ./intern
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
 RDMA_PKGS   ?= ./rdma/verbs/... ./internal/doctor ./internal/test/e2e
 FUZZ_TIME   ?= 3s
-JEPSEN_TIME ?= 160s
+# The duration of each of 24 runs. With setup and checking, they take one hour.
+JEPSEN_TIME ?= 140s
 
 # jepsen-smoke injects only faults that take effect within seconds. A test checks that this seed
 # schedules all of them.

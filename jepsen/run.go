@@ -128,13 +128,6 @@ func (r *run) prepare(ctx context.Context) error {
 	} else {
 		namespaces = true
 	}
-	if f.programs == nil {
-		p, err := f.build(ctx, r.data, f.broken != "")
-		if err != nil {
-			return err
-		}
-		f.programs = &p
-	}
 	if err := f.checkUpgradeFrom(ctx, *f.programs); err != nil {
 		return err
 	}

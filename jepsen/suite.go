@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"slices"
 	"sort"
 	"strings"
@@ -63,6 +64,17 @@ func defaultShards(workload string, kinds []string) int {
 
 // suite runs each selected workload over each selected transport.
 func (f *flags) suite(cmd *cobra.Command) error {
+	// Build once, so that all runs test the same code.
+	dir, err := os.MkdirTemp("", fmt.Sprintf("kvdj%d-", os.Getpid()))
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	programs, err := f.build(cmd.Context(), dir, false)
+	if err != nil {
+		return err
+	}
+	f.programs = &programs
 	return f.runAll(cmd.Context(), cmd.OutOrStdout(), func(one *flags) (*outcome, error) { return one.once(cmd) })
 }
 
