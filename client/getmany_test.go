@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -168,6 +169,35 @@ func TestGetManyPackedDirect(t *testing.T) {
 	}
 }
 
+// The space reserved for a value is not lost if the value is resized before it is read.
+func TestGetManyPackedResized(t *testing.T) {
+	for _, change := range []int{-1, 1} {
+		runVirtual(t, fmt.Sprint(change), func(t *testing.T) {
+			values := []string{strings.Repeat("a", minDirectRead+change), strings.Repeat("b", minDirectRead)}
+			var f *fixture
+			resize := sync.OnceFunc(func() {
+				f.locked(func() { f.objectAt(1, "a")[minDirectRead/2] ^= 1 }) // the block is reused
+				f.put("a", values[0])
+			})
+			f = start(t, fakeOptions{}, netOptions{run: func(_ *fakeNode, b *rdma.Batch, exec func() error, done func(error)) {
+				if readBytes(b.Reads) >= minDirectRead {
+					resize()
+				}
+				done(exec())
+			}}, nil)
+			f.put("a", strings.Repeat("x", minDirectRead))
+			f.put("b", values[1])
+			f.wantAbsent(t, "c") // loads the route
+			region := make([]byte, 2*minDirectRead+change)
+			for i, r := range f.c.GetManyPacked(t.Context(), [][]byte{[]byte("a"), []byte("b")}, region) {
+				require.NoError(t, r.Err)
+				require.True(t, values[i] == string(r.Value.Data))
+				require.Same(t, &region[r.Offset], &r.Value.Data[0])
+			}
+		})
+	}
+}
+
 // A READ into the caller's region must not outlive the call.
 func TestGetManyPackedStalled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -179,6 +209,11 @@ func TestGetManyPackedStalled(t *testing.T) {
 		}}, nil)
 		f.put(theKey, strings.Repeat("x", minDirectRead))
 		f.want(t, theKey, strings.Repeat("x", minDirectRead))
+		f.locked(func() {
+			for _, n := range f.nodes {
+				n.hung = true // reconnecting must not delay the call
+			}
+		})
 		began := time.Now()
 		results := f.c.GetManyPacked(ctxFor(t, time.Second), [][]byte{[]byte(theKey), []byte(theKey)}, make([]byte, 2*minDirectRead))
 		require.ErrorIs(t, results[0].Err, context.DeadlineExceeded)

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 )
@@ -12,14 +13,27 @@ import (
 //
 // A value that does not fit in the remaining space fails with a [*TooSmallError]. Bytes of region
 // that belong to no result are undefined. Large values are read straight into region, and nothing
-// is written to it after the call returns; to guarantee this when a node hangs, the call may return
-// up to 250 ms after ctx is done.
+// is written to it after the call returns; ensuring that can take 250 ms beyond the end of ctx for
+// each node that hangs.
 func (c *Client) GetManyPacked(ctx context.Context, keys [][]byte, region []byte, opts ...ReadOption) []Result {
 	pack := &packer{region: region}
 	if len(keys) == 1 { // a single get takes fewer round trips
 		return []Result{pack.get(ctx, c, keys[0], slices.Clip(region), opts)}
 	}
-	return c.getMany(ctx, keys, nil, pack, opts)
+	results := c.getMany(ctx, keys, nil, pack, opts)
+	// A value that is resized or deleted during the call leaves a gap, which another may need.
+	free := len(region)
+	for i := range results {
+		free -= len(results[i].Value.Data)
+	}
+	for i := range results {
+		if e, ok := errors.AsType[*TooSmallError](results[i].Err); ok && e.Size <= free {
+			pack.compact(results)
+			results[i] = pack.get(ctx, c, keys[i], nil, opts)
+			free -= len(results[i].Value.Data)
+		}
+	}
+	return results
 }
 
 // packer allocates consecutive parts of a region. It is safe for concurrent use. A nil packer
@@ -57,12 +71,33 @@ func (p *packer) cancel(r *Result) {
 	if size := len(r.Value.Data); p != nil && size > 0 {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		if p.canceled == nil {
-			p.canceled = map[int][]int{}
+		switch {
+		case r.Offset+size == p.used:
+			p.used = r.Offset
+		case p.canceled == nil:
+			p.canceled = map[int][]int{size: {r.Offset}}
+		default:
+			p.canceled[size] = append(p.canceled[size], r.Offset)
 		}
-		p.canceled[size] = append(p.canceled[size], r.Offset)
 	}
 	*r = Result{}
+}
+
+// compact moves the values to the start of the region and frees the rest. No read may be in flight.
+func (p *packer) compact(results []Result) {
+	var stored []*Result
+	for i := range results {
+		if len(results[i].Value.Data) > 0 {
+			stored = append(stored, &results[i])
+		}
+	}
+	slices.SortFunc(stored, func(a, b *Result) int { return a.Offset - b.Offset })
+	p.used, p.canceled = 0, nil
+	for _, r := range stored {
+		to := p.reserve(len(r.Value.Data))
+		copy(to.Value.Data, r.Value.Data)
+		r.Value.Data, r.Offset = to.Value.Data, to.Offset
+	}
 }
 
 // fill reserves size bytes and calls read to store a value in them.
@@ -88,6 +123,8 @@ func (p *packer) get(ctx context.Context, c *Client, key, scratch []byte, opts [
 			return r
 		}
 		v = r.Value // the key was overwritten with a larger value, so reserve space again
+		r.Value.Data = p.region[r.Offset:][:size]
+		p.cancel(&r)
 	}
 	return p.fill(len(v.Data), func(dst []byte) (Value, error) {
 		v.Data = dst[:copy(dst, v.Data)]
