@@ -203,7 +203,8 @@ func (n *node) await(lifetime context.Context, s *session) (next *session, err e
 		case err = <-s.stream.ended:
 			err = conn.FromRPC(s.remote.Addr, err)
 		case <-connDone:
-			next, err = n.replace(lifetime, s, s.conn.Err())
+			s.fail(s.conn.Err()) // keeps the cause if the session has already failed
+			connDone = nil
 		case <-s.broken:
 			next, err = n.replace(lifetime, s, *s.fault.Load())
 		case <-retry:
@@ -223,16 +224,18 @@ func (n *node) await(lifetime context.Context, s *session) (next *session, err e
 // replace reconnects over the same stream after a connection failure. It returns err if the stream
 // is unusable too.
 func (n *node) replace(lifetime context.Context, s *session, err error) (*session, error) {
-	s.end()
 	if s.conn == nil || conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || lifetime.Err() != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(lifetime, n.c.cfg.ConnectTimeout)
 	defer cancel()
-	before := s.boot.failed(s.via-1, classifyPath(err), err.Error())
 	next := n.c.newSession(s.remote, s.stream)
+	// A READ of a released region ends the session although the transport is healthy. The error does
+	// not always show that cause, because verbs reports a lost connection.
+	if why := classifyPath(err); why != pathLost || !s.hasReleasedRegion(ctx) {
+		next.undo = []pathUndo{{s.via - 1, s.boot.failed(s.via-1, why, err.Error())}}
+	}
 	if next.prepare(ctx, len(n.c.transports)) != nil {
-		s.boot.restore(s.via-1, before)
 		next.close()
 		return nil, err
 	}

@@ -191,6 +191,21 @@ func TestRevokedConnection(t *testing.T) {
 	})
 }
 
+// A failed READ counts against the transport only if the node has not released a region.
+func TestReleasedRegionKeepsTransport(t *testing.T) {
+	for _, err := range []error{rdma.ErrAccess, rdma.ErrConnLost} {
+		runVirtual(t, err.Error(), func(t *testing.T) {
+			f := startTwoPaths(t, nil, nil)
+			f.locked(func() { f.nodes[0].hidden = true })
+			for _, want := range []string{"fake", "other"} {
+				f.c.sessionOf(1).readFailed(err)
+				synctest.Wait()
+				require.Equal(t, want, f.c.transportNames[f.c.sessionOf(1).via])
+			}
+		})
+	}
+}
+
 // Transport backoff grows up to a limit and resets only after a stable connection.
 func TestPathBackoff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -393,6 +393,18 @@ func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 	return nil
 }
 
+// hasReleasedRegion reports whether the session knows a region that the node no longer lists.
+func (s *session) hasReleasedRegion(ctx context.Context) bool {
+	lengths := slices.Clone(*s.regions.Load())
+	resp, err := s.remote.Access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: s.id, Transport: s.c.transportNames[s.via]})
+	for _, r := range resp.GetRegions() {
+		if int(r.GetId()) < len(lengths) {
+			lengths[r.GetId()] = 0
+		}
+	}
+	return err == nil && slices.ContainsFunc(lengths, func(n uint64) bool { return n > 0 })
+}
+
 // regionRetryInterval rate-limits requests for a region that the node did not return.
 const regionRetryInterval = 200 * time.Millisecond
 
