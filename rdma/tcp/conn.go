@@ -72,7 +72,7 @@ func newConn(in *initiator, nc net.Conn, sock *net.TCPConn, raw syscall.RawConn,
 	c.regions.Store(&map[rdma.RegionID]uint64{})
 	c.send.init(c, raw)
 	c.recv.init(c)
-	c.role.init()
+	c.role.kicked = make(chan struct{}, 1)
 	c.waitFunc = c.wait
 	c.helpers.Go(c.readInBackground)
 	c.helpers.Go(c.writeInBackground)
@@ -231,7 +231,6 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 		return
 	}
 	// The batch may complete at any time now, so b and w must not be accessed.
-	c.role.onPost()
 	morePostsExpected := c.send.morePostsExpected()
 	if flusher {
 		if morePostsExpected {

@@ -289,7 +289,7 @@ func testSlowClient(t *testing.T, p Provider) {
 
 // holdRole takes the reader role of a connection and reads nothing until release.
 func holdRole(c *conn) (release func()) {
-	for !c.takeIfFree() {
+	for !c.takeIfIdle() {
 		runtime.Gosched()
 	}
 	return c.releaseRole

@@ -6,52 +6,32 @@ import (
 	"fmt"
 	"os"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/rdma"
 )
 
 const (
-	// tick is the background reader's polling interval while batches are in flight. It bounds how
-	// long responses go unread and how far a reading caller can overrun its timeout.
-	tick = time.Millisecond
-	// idleTick is the idle time after which the background reader takes over to detect disconnects.
-	idleTick = 20 * time.Millisecond
+	// pollInterval is how often a caller that is blocked on the socket checks its context.
+	pollInterval = 20 * time.Millisecond
+	// minReadWait is the shortest read deadline.
+	minReadWait = time.Millisecond
+	// idleInterval is how long the reader role must go unused before the background reader takes it.
+	idleInterval = 20 * time.Millisecond
 )
 
 // role grants one goroutine the right to read the socket: either a caller waiting for its response
 // or the background reader. The holder owns the receiver and completes all batches.
-//
-// Invariant: if batches are in flight and the role is free, timer fires within about one tick.
 type role struct {
 	mu struct {
 		sync.Mutex
-		held       bool
-		background bool // the role is being handed to the background reader
-		takes      uint64
-		first      *work // waiters, in order of arrival
-		last       *work
+		held  bool
+		used  bool  // released since the background reader last checked
+		first *work // waiters, in order of arrival
+		last  *work
 	}
-	bursts atomic.Uint64 // number of socket reads, used to detect progress
-	kicked chan struct{}
-
-	// timer wakes the background reader. If it is set to idleTick, Post resets it to tick.
-	timer *time.Timer
-	lazy  atomic.Bool // timer is set to idleTick
-}
-
-func (ro *role) init() {
-	ro.kicked = make(chan struct{}, 1)
-	ro.timer = time.NewTimer(idleTick)
-	ro.lazy.Store(true)
-}
-
-// onPost switches the timer from idleTick to tick after a batch is queued.
-func (ro *role) onPost() {
-	if ro.lazy.Load() && ro.lazy.CompareAndSwap(true, false) {
-		ro.timer.Reset(tick)
-	}
+	kicked   chan struct{}
+	deadline time.Time // the socket's read deadline; owned by the holder
 }
 
 func (ro *role) linkLocked(w *work) {
@@ -96,9 +76,9 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 		return
 	}
 	defer w.claimed.Store(false)
-	var deadline time.Time
+	now, deadline := time.Now(), time.Time{}
 	if limit > 0 {
-		deadline = time.Now().Add(limit)
+		deadline = now.Add(limit)
 	}
 	ro := &c.role
 	ro.mu.Lock()
@@ -109,57 +89,49 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	reading := !ro.mu.held
 	if reading {
 		ro.mu.held = true
-		ro.mu.takes++
 	} else {
 		ro.linkLocked(w)
 	}
 	ro.mu.Unlock()
-	for {
-		if reading && !c.readFor(w) {
-			return
-		}
-		if reading = c.sleep(ctx, w, deadline); !reading {
-			return
-		}
+	if reading {
+		c.readFor(ctx, w, now, deadline)
+	} else if c.sleep(ctx, w, deadline) {
+		c.readFor(ctx, w, time.Now(), deadline)
 	}
 }
 
-// readFor reads until w completes, then releases the role and returns false. If interrupted, it
-// hands the role to the background reader, queues w as a waiter and returns true.
-func (c *conn) readFor(w *work) bool {
-	for !w.b.Completed() {
-		err := c.burst(w)
-		switch {
-		case err == nil:
-		case errors.Is(err, os.ErrDeadlineExceeded):
-			// The background reader set an expired deadline to interrupt this read. Clearing the
-			// deadline is the job of the goroutine that holds the reader role.
-			_ = c.nc.SetReadDeadline(time.Time{})
-			if c.yieldToBackground(w) {
-				return true
-			}
-		default:
+// readFor reads until w completes, ctx is done or a nonzero deadline passes, and then releases the
+// role. It reads once more after the deadline, because the response may have arrived while this
+// process was not scheduled.
+func (c *conn) readFor(ctx context.Context, w *work, now, deadline time.Time) {
+	for ; ; now = time.Now() {
+		wait := pollInterval
+		if !deadline.IsZero() {
+			wait = min(wait, deadline.Sub(now))
+		}
+		c.limitRead(now, max(wait, minReadWait))
+		if _, err := c.burst(w); err != nil && !errors.Is(err, os.ErrDeadlineExceeded) {
 			c.finish(err)
-			return false
+			return
+		}
+		if w.b.Completed() || wait <= 0 || ctx.Err() != nil {
+			c.releaseRole()
+			return
 		}
 	}
-	c.releaseRole()
-	return false
 }
 
-// yieldToBackground hands the role to the background reader and queues w as a waiter. It does
-// nothing and returns false if w is complete.
-func (c *conn) yieldToBackground(w *work) bool {
-	ro := &c.role
-	ro.mu.Lock()
-	defer ro.mu.Unlock()
-	if w.b.Completed() {
-		return false
+// limitRead makes the next socket read time out after d/2 to d. The tolerance lets consecutive
+// reads share one timer update.
+func (c *conn) limitRead(now time.Time, d time.Duration) {
+	if left := c.role.deadline.Sub(now); left < d/2 || left > d {
+		c.setReadDeadline(now.Add(d))
 	}
-	ro.linkLocked(w)
-	ro.mu.background = true
-	c.kick()
-	return true
+}
+
+func (c *conn) setReadDeadline(t time.Time) {
+	c.role.deadline = t
+	_ = c.nc.SetReadDeadline(t) // fails only if the socket is closed, which the read reports
 }
 
 // releaseRole hands the role to the first waiter, or frees it if there is none.
@@ -167,21 +139,16 @@ func (c *conn) releaseRole() {
 	ro := &c.role
 	ro.mu.Lock()
 	next := ro.mu.first
-	switch {
-	case c.mustEnd.Load():
-		ro.mu.background = true
-		next = nil
-		c.kick()
-	case next != nil:
+	ro.mu.held, ro.mu.used = next != nil, true
+	if next != nil {
 		ro.unlinkLocked(next)
 		next.granted = true
-		ro.mu.takes++
-	default:
-		ro.mu.held = false
 	}
 	ro.mu.Unlock()
 	if next != nil {
 		next.wake <- struct{}{}
+	} else if c.mustEnd.Load() {
+		c.kick()
 	}
 }
 
@@ -241,13 +208,12 @@ func (c *conn) takeGrant(w *work) bool {
 
 // burst reads the socket once and completes the finished batches. The caller must hold the reader
 // role; own is its batch.
-func (c *conn) burst(own *work) error {
-	err := c.recv.fill(c.recv.read)
-	c.role.bursts.Add(1)
+func (c *conn) burst(own *work) (woken int, err error) {
+	err = c.recv.fill(c.recv.read)
 	if len(c.recv.finished) > 0 {
-		c.deliver(own)
+		woken = c.deliver(own)
 	}
-	return err
+	return woken, err
 }
 
 // deliver completes the finished batches and returns the number of waiters it woke.
@@ -290,110 +256,46 @@ func (c *conn) complete(w *work, wake bool) {
 	}
 }
 
-// readInBackground takes the reader role when no caller will: for batches without a waiter, after a
-// caller is interrupted, and on idle or closing connections.
+// readInBackground takes the reader role when no caller does. It completes batches that have no
+// waiter and detects the end of an idle connection.
 func (c *conn) readInBackground() {
-	ro := &c.role
-	var seen struct{ takes, bursts uint64 }
+	timer := time.NewTimer(idleInterval)
+	defer timer.Stop()
 	for {
 		select {
 		case <-c.done:
-			ro.timer.Stop()
 			return
-		case <-ro.kicked:
-			if !c.takeIfNeeded() {
-				continue
-			}
-		case <-ro.timer.C:
-			takes, held := ro.observe()
-			moved := seen.takes != takes || seen.bursts != ro.bursts.Load()
-			seen.takes, seen.bursts = takes, ro.bursts.Load()
-			if !moved && held && c.outstanding.Load() > 0 {
-				// A caller has been blocked in Read for a full tick. Interrupt it so that it can
-				// observe its context and timeout.
-				_ = c.nc.SetReadDeadline(time.Unix(1, 0))
-			}
-			if moved || !c.takeIfFree() {
-				c.rearm()
-				continue
-			}
+		case <-c.role.kicked:
+		case <-timer.C:
 		}
-		c.holdInBackground()
-		c.rearm()
+		if c.takeIfIdle() {
+			c.holdInBackground()
+		}
+		timer.Reset(idleInterval)
 	}
 }
 
-func (ro *role) observe() (takes uint64, held bool) {
-	ro.mu.Lock()
-	defer ro.mu.Unlock()
-	return ro.mu.takes, ro.mu.held
-}
-
-// rearm resets the timer to tick if batches are in flight and to idleTick otherwise.
-func (c *conn) rearm() {
-	ro := &c.role
-	if c.outstanding.Load() > 0 {
-		ro.lazy.Store(false)
-		ro.timer.Reset(tick)
-		return
-	}
-	ro.timer.Reset(idleTick)
-	ro.lazy.Store(true)
-	// A Post that ran just before lazy was set did not shorten the timer, so do that here.
-	if c.outstanding.Load() > 0 {
-		ro.onPost()
-	}
-}
-
-// takeIfNeeded acquires the role if it was handed to the background reader, or if it is free and
-// the connection is closing.
-func (c *conn) takeIfNeeded() bool {
+// takeIfIdle acquires a free role if the connection is closing or the role has not been used since
+// the previous call.
+func (c *conn) takeIfIdle() bool {
 	ro := &c.role
 	ro.mu.Lock()
 	defer ro.mu.Unlock()
-	switch {
-	case ro.mu.background:
-		ro.mu.background = false
-		return true
-	case ro.mu.held || !c.mustEnd.Load():
-		return false
-	}
-	ro.mu.held = true
-	ro.mu.takes++
-	return true
-}
-
-func (c *conn) takeIfFree() bool {
-	ro := &c.role
-	ro.mu.Lock()
-	defer ro.mu.Unlock()
-	if ro.mu.held {
-		return false
-	}
-	ro.mu.held = true
-	ro.mu.takes++
-	return true
+	take := !ro.mu.held && (!ro.mu.used || c.mustEnd.Load())
+	ro.mu.held, ro.mu.used = ro.mu.held || take, false
+	return take
 }
 
 // holdInBackground reads the socket on the background goroutine. After it completes a batch that a
 // caller is waiting for, it releases the reader role so that callers read for themselves again.
 func (c *conn) holdInBackground() {
-	_ = c.nc.SetReadDeadline(time.Time{})
+	c.setReadDeadline(time.Time{})
 	for {
-		err := c.recv.fill(c.recv.read)
-		c.role.bursts.Add(1)
-		woken := 0
-		if len(c.recv.finished) > 0 {
-			woken = c.deliver(nil)
-		}
-		switch {
-		case errors.Is(err, os.ErrDeadlineExceeded):
-			_ = c.nc.SetReadDeadline(time.Time{})
+		switch woken, err := c.burst(nil); {
 		case err != nil:
 			c.finish(err)
 			return
-		}
-		if woken > 0 {
+		case woken > 0:
 			c.releaseRole()
 			return
 		}

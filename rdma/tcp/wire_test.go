@@ -108,8 +108,6 @@ func pendingConn(chains ...[]int) (*conn, []*rdma.Batch) {
 	c := &conn{}
 	c.send.init(c, nil)
 	c.recv.init(c)
-	c.role.init()
-	c.role.timer.Stop()
 	var batches []*rdma.Batch
 	for _, lengths := range chains {
 		b := newBatch()
