@@ -158,6 +158,24 @@ func (r *readCall) attemptCached(s *session, p *replica, gen uint64) (verdict, b
 
 // attemptUnconfirmed looks the key up in the replica's index.
 func (r *readCall) attemptUnconfirmed(s *session, p *replica, info *replicaInfo, need uint64) verdict {
+	// A server-side lookup saves a round trip. It costs extra copies, so chunks do not use it.
+	if s.query != nil && !r.borrow {
+		r.g.postQuery(s, info.table)
+		switch a, why := r.g.awaitQuery(r.ctx, s); {
+		case why == reasonTooLong:
+		case why != reasonNone:
+			return r.fail(why)
+		case a.Kind == layout.AnswerAbsent:
+			return r.absentAt(s, info.tableGen, need)
+		case a.Kind == layout.AnswerIncomplete:
+			return r.fail(reasonIncomplete)
+		case !r.trusted(p) || p.gen.Load() != info.tableGen:
+			return r.fail(reasonLayout)
+		case a.Kind == layout.AnswerFound && r.validate(a.Object, a.Place, 0) == live:
+			r.cacheObject(s, a.Place, info.tableGen)
+			return present
+		}
+	}
 	for f := (chainWalk{}); ; {
 		if why := r.walk(s, info.table, &f); why != reasonNone {
 			return r.fail(why)

@@ -305,3 +305,24 @@ func TestHungReplicaOverGRPC(t *testing.T) {
 		require.Less(t, time.Since(began), 10*200*time.Millisecond)
 	})
 }
+
+// The first unconfirmed read of a key takes one round trip if the server can run lookups.
+func TestUnconfirmedQuery(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{immutable: true}, netOptions{query: true}, nil)
+		large := string(make([]byte, defaultQueryResponse))
+		f.put(theKey, "1")
+		f.put("large", large)
+		s := f.during(func() { f.want(t, theKey, "1") })
+		require.EqualValues(t, 1, s.Queries)
+		require.Zero(t, s.BucketReads+s.ObjectReads+s.RecordReads)
+		s = f.during(func() {
+			f.want(t, theKey, "1")
+			f.want(t, "large", large)
+			f.wantAbsent(t, "missing", WithConsistency(Stale))
+		})
+		require.EqualValues(t, 1, s.CacheHits)
+		require.Zero(t, s.Confirmations)
+		require.EqualValues(t, 1, f.during(func() { f.wantAbsent(t, "missing") }).Confirmations)
+	})
+}
