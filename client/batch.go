@@ -90,12 +90,12 @@ type readRequest struct {
 // submit executes the request immediately on a synchronous connection and queues it otherwise.
 func (s *session) submit(req *readRequest) {
 	req.s = s
-	req.g.refs.Add(1)
-	req.state.Store(requestWaiting)
 	if s.sync {
 		s.readNow(req)
 		return
 	}
+	req.g.refs.Add(1)
+	req.state.Store(requestWaiting)
 	s.c.scheduler.add(&s.queue, req)
 }
 
@@ -121,7 +121,7 @@ func (s *session) readNow(req *readRequest) {
 		b.Wait(context.Background(), 0) // happens only while the connection is closing
 	}
 	if req.err = b.Err(); req.err == nil {
-		req.rec, _ = layout.DecodeRecord(req.raw[:])
+		req.rec.Decode(&req.raw)
 		if s.slow.Load() {
 			s.slow.Store(false)
 		}
@@ -129,7 +129,6 @@ func (s *session) readNow(req *readRequest) {
 		s.readFailed(req.err)
 	}
 	req.state.Store(requestDone)
-	req.g.unref()
 }
 
 // readFailed ends the session if err means that its connection is unusable. It also does so for

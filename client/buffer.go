@@ -237,18 +237,6 @@ func (e *TooSmallError) Error() string {
 // Is reports whether target is [ErrTooSmall].
 func (e *TooSmallError) Is(target error) bool { return target == ErrTooSmall }
 
-// deliver returns validated data in memory that the caller owns, copying it if necessary.
-func (r *readCall) deliver(data []byte, version uint64, expiry int64) (Value, error) {
-	if r.buf == nil {
-		return r.copyOut(data, version, expiry), nil
-	}
-	data, err := r.buf.store(data, r.g.sink != nil)
-	if err != nil {
-		return Value{}, err
-	}
-	return Value{Data: data, Version: version, Expires: expires(expiry)}, nil
-}
-
 // store returns data in the buffer, or in new memory if the buffer is not usable.
 func (b *Buffer) store(data []byte, usable bool) (dst []byte, err error) {
 	switch {

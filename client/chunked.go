@@ -192,7 +192,7 @@ func (c *Client) borrow(ctx context.Context, key []byte, consistency Consistency
 	// possible bound to get that behavior without excluding any replica.
 	r := readCall{c: c, ctx: ctx, key: key, consistency: consistency, lag: lagBound{math.MaxUint64, true}, borrow: true}
 	r.g = c.acquire(key)
-	v, err := r.get()
+	err := r.get()
 	if r.stop != nil {
 		r.stop()
 	}
@@ -204,7 +204,7 @@ func (c *Client) borrow(ctx context.Context, key []byte, consistency Consistency
 		// This read shared a batch with other gets, which may be blocked until r.g is released.
 		// Copy the data out of r.g so that it can be released now.
 		defer r.g.release()
-		return chunk{data: bytes.Clone(v.Data)}, nil
+		return chunk{data: bytes.Clone(r.value.Data)}, nil
 	}
-	return chunk{v.Data, r.g}, nil
+	return chunk{r.value.Data, r.g}, nil
 }

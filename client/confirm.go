@@ -27,7 +27,8 @@ func (r *readCall) confirm(rt *route, gen uint64) reason {
 	g := r.g
 	var deadline time.Time // zero until a request is slow
 	for {
-		t := g.tally(rt, gen)
+		var t tally
+		g.tally(&t, rt, gen)
 		switch {
 		case t.leaderFailure != reasonNone:
 			return t.leaderFailure
@@ -75,9 +76,9 @@ type tally struct {
 	voterFailure  reason // the reason to report if no quorum is reached
 }
 
-// tally reports which voters have confirmed the route so far and which are still pending.
-func (g *getState) tally(rt *route, gen uint64) tally {
-	t := tally{voterFailure: reasonVoters}
+// tally records in t which voters have confirmed the route so far and which are still pending.
+func (g *getState) tally(t *tally, rt *route, gen uint64) {
+	t.voterFailure = reasonVoters
 	for i := range g.n {
 		req := &g.requests[i]
 		if req.state.Load() != requestDone {
@@ -95,12 +96,11 @@ func (g *getState) tally(rt *route, gen uint64) tally {
 			t.expected |= req.voter
 		case req.leader:
 			t.leaderFailure = why
-			return t
+			return
 		case why == reasonTerm:
 			t.voterFailure = reasonTerm
 		}
 	}
-	return t
 }
 
 // check validates the request's control record against the route.
@@ -186,7 +186,9 @@ func (c *Client) bestVoter(shard uint32, rt *route, tried uint8) (bit uint8, bes
 			continue
 		}
 		if at, ok := s.slotOn(shard); ok && (best == nil || s.distance() < best.distance()) {
-			bit, best, slot = b, s, at
+			if bit, best, slot = b, s, at; s.sync {
+				break // nothing is nearer than shared memory
+			}
 		}
 	}
 	return bit, best, slot

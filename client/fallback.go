@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -15,13 +14,13 @@ import (
 
 // overGRPC performs the read as an RPC to the leader or, for weaker consistency, to any
 // sufficiently up-to-date replica. why is recorded as the fallback reason.
-func (r *readCall) overGRPC(why reason) (Value, error) {
+func (r *readCall) overGRPC(why reason) error {
 	if r.c.Origin() != "" && r.consistency == Linearizable {
 		// Let the caller fetch the manifest with a Resolve RPC, which handles many keys at once and
 		// creates missing manifests.
 		r.c.count.fallbacks[why].Add(1)
 		r.c.count.gets[r.consistency][viaGRPC].Add(1)
-		return Value{}, errUnresolved
+		return errUnresolved
 	}
 	r.ensureDeadline()
 	r.why = why
@@ -44,36 +43,26 @@ func (r *readCall) overGRPC(why reason) (Value, error) {
 		err = r.callReplicas(req, rpc)
 	}
 	if err != nil {
-		return Value{}, err
+		return err
 	}
 	r.refreshStaleRoute(from)
 	r.c.count.fallbacks[why].Add(1)
 	r.c.count.gets[r.consistency][viaGRPC].Add(1)
 	if !resp.GetFound() {
 		storeMax(&sh.index, resp.GetApplied())
-		return Value{}, ErrNotFound
+		return ErrNotFound
 	}
 	storeMax(&sh.index, resp.GetVersion())
 	r.c.cacheLocation(sh, r.g.hash, from, resp.GetLocation(), resp.GetVersion())
-	data := resp.GetValue()
-	v := Value{Data: data, Version: resp.GetVersion(), Expires: expires(resp.GetExpiresUnixMs())}
-	switch {
-	case r.buf != nil:
-		if v, err = r.deliver(data, resp.GetVersion(), resp.GetExpiresUnixMs()); err != nil {
-			return Value{}, err
-		}
-	case r.dst != nil && cap(r.dst) >= len(data):
-		v = r.copyOut(data, resp.GetVersion(), resp.GetExpiresUnixMs())
-	case data == nil:
-		v.Data = []byte{}
-	}
-	if v.Expires != (time.Time{}) && !v.Expires.After(r.c.cfg.Clock.Now()) {
-		return Value{}, ErrNotFound
+	data, expiry := resp.GetValue(), resp.GetExpiresUnixMs()
+	if expiry != 0 && expiry <= r.c.cfg.Clock.Now().UnixMilli() {
+		return ErrNotFound
 	}
 	if m := resp.GetManifest(); len(m) > 0 {
-		return Value{}, foundManifest(r.key, m, v.Version, resp.GetExpiresUnixMs())
+		return foundManifest(r.key, m, resp.GetVersion(), expiry)
 	}
-	return v, nil
+	r.borrow = r.buf == nil && cap(r.dst) < len(data) // the caller can keep the response's memory
+	return r.deliver(data, resp.GetVersion(), expiry)
 }
 
 // refreshStaleRoute refreshes the route in the background unless the response shows that it is

@@ -230,8 +230,8 @@ func (n *node) replace(lifetime context.Context, s *session, err error) (*sessio
 	ctx, cancel := context.WithTimeout(lifetime, n.c.cfg.ConnectTimeout)
 	defer cancel()
 	next := n.c.newSession(s.remote, s.stream)
-	// A READ of a released region ends the session although the transport is healthy. The error does
-	// not always show that cause, because verbs reports a lost connection.
+	// A READ of a released region ends the session although the transport is healthy. The error
+	// does not always show that cause, because verbs reports a lost connection.
 	if why := classifyPath(err); why != pathLost || !s.hasReleasedRegion(ctx) {
 		next.undo = []pathUndo{{s.via - 1, s.boot.failed(s.via-1, why, err.Error())}}
 	}

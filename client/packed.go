@@ -13,8 +13,8 @@ import (
 //
 // A value that does not fit in the remaining space fails with a [*TooSmallError]. Bytes of region
 // that belong to no result are undefined. Large values are read straight into region, and nothing
-// is written to it after the call returns; ensuring that can take 250 ms beyond the end of ctx for
-// each node that hangs.
+// is written to it after the call returns; to guarantee this, each node that hangs may delay the
+// call by up to 250 ms after ctx is done.
 func (c *Client) GetManyPacked(ctx context.Context, keys [][]byte, region []byte, opts ...ReadOption) []Result {
 	pack := &packer{region: region}
 	if len(keys) == 1 { // a single get takes fewer round trips

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -44,10 +45,11 @@ type readCall struct {
 	key         []byte
 	dst         []byte
 	buf         *Buffer // used instead of dst if not nil
-	borrow      bool    // return data that aliases the getState's buffer, not a copy
+	borrow      bool    // return data that aliases g or a gRPC response instead of copying it
 	consistency Consistency
 	lag         lagBound
 
+	value  Value         // the result; returning it through every call would cost a copy each time
 	object layout.Object // the last object that passed its checksum
 	why    reason        // why the last attempt failed
 	last   error         // last gRPC error, for error messages
@@ -129,12 +131,12 @@ func (c *Client) readKey(
 	if usable {
 		r.g.sink = buf
 	}
-	v, err := r.get()
+	err = r.get()
 	r.g.release()
 	if r.stop != nil {
 		r.stop()
 	}
-	return v, err
+	return r.value, err
 }
 
 // lagBound is the limit set by WithMaxLag.
@@ -175,15 +177,16 @@ func (c *Client) keyLimit() int {
 	return layout.MaxKeySize
 }
 
-func (r *readCall) get() (Value, error) {
+// get performs the read and sets r.value if it succeeds.
+func (r *readCall) get() error {
 	switch k := r.c.cluster(); {
 	case r.c.cfg.Transport == TransportGRPC:
 		return r.overGRPC(reasonForced)
 	case !k.oneSided:
 		return r.overGRPC(reasonTwoSided)
 	case k.immutable && r.consistency == Linearizable:
-		if v, err, ok := r.immutable(); ok {
-			return v, err
+		if ok, err := r.immutable(); ok {
+			return err
 		}
 	}
 	return r.oneSided()
@@ -192,12 +195,12 @@ func (r *readCall) get() (Value, error) {
 // oneSided retries confirmed reads from the leader until one succeeds, the read falls back to gRPC
 // or the call times out. Session and Stale reads first try the replicas on each iteration, since
 // they do not need a leader.
-func (r *readCall) oneSided() (Value, error) {
+func (r *readCall) oneSided() error {
 	sh := r.g.sh
 	for {
 		if r.consistency != Linearizable {
-			if v, err, ok := r.relaxed(); ok {
-				return v, err
+			if ok, err := r.relaxed(); ok {
+				return err
 			}
 		}
 		rt := sh.route.Load()
@@ -212,7 +215,7 @@ func (r *readCall) oneSided() (Value, error) {
 				return r.accept(rt.leader)
 			case absent:
 				r.countGet(rt.leader)
-				return Value{}, ErrNotFound
+				return ErrNotFound
 			}
 		}
 		if r.why.final() {
@@ -220,7 +223,7 @@ func (r *readCall) oneSided() (Value, error) {
 		}
 		r.c.count.retries[r.why].Add(1)
 		if err := r.checkDone(); err != nil {
-			return Value{}, err
+			return err
 		}
 		if !r.prepareRetry(rt) {
 			return r.overGRPC(r.why)
@@ -519,30 +522,33 @@ func (r *readCall) confirmedAbsent(rt *route) verdict {
 }
 
 // accept returns the validated object to the caller and raises the session index.
-func (r *readCall) accept(s *session) (Value, error) {
+func (r *readCall) accept(s *session) error {
 	r.countGet(s)
 	s.reads.add(r.g.hash.Tag(r.g.sh.id), len(r.object.Value))
 	storeMax(&r.g.sh.index, r.object.Version)
-	switch o := &r.object; {
-	case o.Flags&layout.FlagManifest != 0:
-		return Value{}, foundManifest(r.key, o.Value, o.Version, o.Expiry)
-	case r.borrow:
-		return Value{Data: o.Value}, nil
+	if o := &r.object; o.Flags&layout.FlagManifest != 0 {
+		return foundManifest(r.key, o.Value, o.Version, o.Expiry)
 	}
 	return r.deliver(r.object.Value, r.object.Version, r.object.Expiry)
 }
 
 func (r *readCall) countGet(s *session) { r.c.count.gets[r.consistency][s.via].Add(1) }
 
-// copyOut copies the value to the caller's memory.
-func (r *readCall) copyOut(data []byte, version uint64, expiry int64) Value {
-	v := Value{Version: version, Expires: expires(expiry)}
-	if cap(r.dst) < len(data) || r.dst == nil {
-		r.dst = make([]byte, len(data))
+// deliver sets r.value, copying data to the caller's memory if necessary.
+func (r *readCall) deliver(data []byte, version uint64, expiry int64) (err error) {
+	switch {
+	case r.borrow:
+	case r.buf != nil:
+		if data, err = r.buf.store(data, r.g.sink != nil); err != nil {
+			return err
+		}
+	case r.dst == nil || cap(r.dst) < len(data):
+		data = slices.Clip(append([]byte{}, data...))
+	default:
+		data = append(r.dst[:0], data...)
 	}
-	v.Data = r.dst[:len(data)]
-	copy(v.Data, data)
-	return v
+	r.value.Data, r.value.Version, r.value.Expires = data, version, expires(expiry)
+	return nil
 }
 
 // expires converts Unix milliseconds to a time, mapping zero to the zero time.
@@ -588,11 +594,9 @@ func (j objectStatus) reason() reason {
 
 // validate decodes and checks an object.
 func (r *readCall) validate(b []byte, at layout.Place, version uint64) objectStatus {
-	o, v := layout.DecodeObject(b, r.c.cluster().seed, at)
-	if v != layout.Valid {
+	if r.object.Decode(b, r.c.cluster().seed, at) != layout.Valid {
 		return torn
 	}
-	r.object = o
 	return r.c.objectStatus(&r.object, r.key, version)
 }
 

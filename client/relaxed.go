@@ -18,7 +18,7 @@ const addressTTL = 2 * time.Second
 //
 // The replica's applied index must be observed before the object READ is posted. That guarantees
 // that the object is at least as new as the index.
-func (r *readCall) relaxed() (v Value, err error, ok bool) {
+func (r *readCall) relaxed() (ok bool, err error) {
 	replicas := r.nearest()
 	need := r.minApplied()
 	for _, slow := range [2]bool{false, true} { // try slow replicas last
@@ -35,20 +35,19 @@ func (r *readCall) relaxed() (v Value, err error, ok bool) {
 			}
 			switch result {
 			case present:
-				v, err := r.accept(s)
-				return v, err, true
+				return true, r.accept(s)
 			case absent:
 				r.countGet(s)
-				return Value{}, ErrNotFound, true
+				return true, ErrNotFound
 			}
 			r.c.count.retries[r.why].Add(1)
 			r.g = r.g.nextAttempt()
 			if err := r.checkDone(); err != nil {
-				return Value{}, err, true
+				return true, err
 			}
 		}
 	}
-	return Value{}, nil, false
+	return false, nil
 }
 
 // nearest returns the replicas to read from, nearest first. If the value is known to have at least
@@ -271,17 +270,16 @@ func (r *readCall) readRecord(s *session) reason {
 
 // immutable reads a key in an immutable namespace from the nearest replica. Values there never
 // change, so a hit needs no confirmation. ok is true only for a hit.
-func (r *readCall) immutable() (v Value, err error, ok bool) {
+func (r *readCall) immutable() (ok bool, err error) {
 	for _, s := range r.nearest() {
 		if s.ended.Load() || s.slow.Load() || s.stalled.Load() > 0 {
 			continue
 		}
 		if r.attemptAt(s, 0) == present && r.object.Flags&layout.FlagImmutable != 0 {
-			v, err := r.accept(s)
-			return v, err, true
+			return true, r.accept(s)
 		}
 		r.g = r.g.nextAttempt()
 		break // fall back to a confirmed read
 	}
-	return Value{}, nil, false
+	return false, nil
 }

@@ -461,8 +461,7 @@ func (r *round) complete(it *roundItem) bool {
 		h, _ := layout.PeekHeader(it.raw)
 		o = h.Object(it.raw[layout.HeaderSize:], r.results[it.index].Value.Data)
 	case itemLocated:
-		var v layout.Verdict
-		if o, v = layout.DecodeObject(it.raw, r.c.cluster().seed, it.at); v != layout.Valid {
+		if o.Decode(it.raw, r.c.cluster().seed, it.at) != layout.Valid {
 			return false
 		}
 	default:

@@ -85,9 +85,9 @@ type HeaderInfo struct {
 func (h HeaderInfo) Size() int { return HeaderSize + h.KeyLen + h.ValueLen }
 
 // plausible reports whether the key and value lengths are within their limits.
-func (h HeaderInfo) plausible() bool {
+func (h *HeaderInfo) plausible() bool {
 	return h.KeyLen > 0 && h.KeyLen <= MaxKeySize &&
-		h.ValueLen >= 0 && h.ValueLen <= MaxObjectSize && h.Size() <= MaxObjectSize
+		h.ValueLen >= 0 && h.ValueLen <= MaxObjectSize && ObjectSize(h.KeyLen, h.ValueLen) <= MaxObjectSize
 }
 
 // PeekHeader decodes the header without verifying it, so readers should use it only to decide how
@@ -96,15 +96,16 @@ func PeekHeader(b []byte) (h HeaderInfo, ok bool) {
 	if len(b) < HeaderSize {
 		return HeaderInfo{}, false
 	}
+	h.decode(b)
+	return h, true
+}
+
+func (h *HeaderInfo) decode(b []byte) {
 	w := binary.LittleEndian.Uint64(b[24:])
-	return HeaderInfo{
-		State:    State(b[0]),
-		Flags:    uint8(w),
-		KeyLen:   int(uint16(w >> 16)),
-		ValueLen: int(uint32(w >> 32)),
-		Version:  binary.LittleEndian.Uint64(b[8:]),
-		Expiry:   int64(binary.LittleEndian.Uint64(b[16:])),
-	}, true
+	h.State, h.Flags = State(b[0]), uint8(w)
+	h.KeyLen, h.ValueLen = int(uint16(w>>16)), int(uint32(w>>32))
+	h.Version = binary.LittleEndian.Uint64(b[8:])
+	h.Expiry = int64(binary.LittleEndian.Uint64(b[16:]))
 }
 
 // objectSum computes the checksum of an object's address and all its fields except the state.
@@ -166,23 +167,32 @@ const (
 
 // DecodeObject decodes and validates the object at the start of b, which was read from the given
 // address. The result aliases b and is set only if the verdict is Valid.
-func DecodeObject(b []byte, seed uint64, at Place) (Object, Verdict) {
-	h, ok := PeekHeader(b)
-	if !ok {
-		return Object{}, Short
+func DecodeObject(b []byte, seed uint64, at Place) (o Object, v Verdict) {
+	v = o.Decode(b, seed, at)
+	return o, v
+}
+
+// Decode is like DecodeObject but avoids copying the result. It changes o only if the verdict is
+// Valid.
+func (o *Object) Decode(b []byte, seed uint64, at Place) Verdict {
+	if len(b) < HeaderSize {
+		return Short
 	}
-	if !h.plausible() {
-		return Object{}, Torn
+	var h HeaderInfo
+	if h.decode(b); !h.plausible() {
+		return Torn
 	}
-	if h.Size() > len(b) {
-		return Object{}, Short
+	split, size := HeaderSize+h.KeyLen, ObjectSize(h.KeyLen, h.ValueLen)
+	if size > len(b) {
+		return Short
 	}
-	split := HeaderSize + h.KeyLen
-	head, value := b[:split:split], b[split:h.Size():h.Size()]
+	head, value := b[:split:split], b[split:size:size]
 	if !VerifyObject(head, value, seed, at) {
-		return Object{}, Torn
+		return Torn
 	}
-	return h.Object(head[HeaderSize:], value), Valid
+	o.State, o.Flags, o.Version, o.Expiry = h.State, h.Flags, h.Version, h.Expiry
+	o.Key, o.Value = head[HeaderSize:], value
+	return Valid
 }
 
 // VerifyObject reports whether head, which holds a header and a key, and value form an intact object

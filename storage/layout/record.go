@@ -29,20 +29,22 @@ type Record struct {
 
 // DecodeRecord decodes the first RecordSize bytes of b. ok is false if b is shorter.
 func DecodeRecord(b []byte) (r Record, ok bool) {
-	if len(b) < RecordSize {
-		return Record{}, false
+	if ok = len(b) >= RecordSize; ok {
+		r.Decode((*[RecordSize]byte)(b))
 	}
-	_ = b[RecordSize-1]
-	return Record{
-		Term:       binary.LittleEndian.Uint64(b[8*WordTerm:]),
-		ServedTerm: binary.LittleEndian.Uint64(b[8*WordServedTerm:]),
-		ConfigID:   binary.LittleEndian.Uint64(b[8*WordConfigID:]),
-		Applied:    binary.LittleEndian.Uint64(b[8*WordApplied:]),
-		LayoutGen:  binary.LittleEndian.Uint64(b[8*WordLayoutGen:]),
-		Shard:      binary.LittleEndian.Uint64(b[8*WordShard:]),
-		Replica:    binary.LittleEndian.Uint64(b[8*WordReplica:]),
-		BootID:     binary.LittleEndian.Uint64(b[8*WordBootID:]),
-	}, true
+	return r, ok
+}
+
+// Decode is like DecodeRecord but avoids copying the result.
+func (r *Record) Decode(b *[RecordSize]byte) {
+	r.Term = binary.LittleEndian.Uint64(b[8*WordTerm:])
+	r.ServedTerm = binary.LittleEndian.Uint64(b[8*WordServedTerm:])
+	r.ConfigID = binary.LittleEndian.Uint64(b[8*WordConfigID:])
+	r.Applied = binary.LittleEndian.Uint64(b[8*WordApplied:])
+	r.LayoutGen = binary.LittleEndian.Uint64(b[8*WordLayoutGen:])
+	r.Shard = binary.LittleEndian.Uint64(b[8*WordShard:])
+	r.Replica = binary.LittleEndian.Uint64(b[8*WordReplica:])
+	r.BootID = binary.LittleEndian.Uint64(b[8*WordBootID:])
 }
 
 // AppendRecord appends the encoded record to dst.

@@ -92,10 +92,20 @@ func (s *cacheShard) setLocked(hi uint64, epoch uint32) []entry {
 	return s.mu.entries[(mix(hi, epoch)/cacheShards&(sets-1))*cacheWays:][:cacheWays]
 }
 
-// find returns the entry of set with the given key, or nil. The zero key finds an empty entry.
+// find returns the entry of set with the given key, or nil. A set spans several cache lines, so both
+// find and findEmpty start at a position that depends on the key.
 func find(set []entry, h layout.KeyHash, epoch uint32) *entry {
-	for i := range set {
-		if e := &set[i]; e.hi == h.Hi && e.lo == h.Lo && e.epoch == epoch {
+	for i := range uint64(len(set)) {
+		if e := &set[(h.Hi+i)%cacheWays]; e.hi == h.Hi && e.lo == h.Lo && e.epoch == epoch {
+			return e
+		}
+	}
+	return nil
+}
+
+func findEmpty(set []entry, hi uint64) *entry {
+	for i := range uint64(len(set)) {
+		if e := &set[(hi+i)%cacheWays]; e.epoch == 0 {
 			return e
 		}
 	}
@@ -140,7 +150,7 @@ func (c *Cache) Put(h layout.KeyHash, epoch uint32, l Location) {
 // or grows the shard, which never exceeds limit entries.
 func (s *cacheShard) allocLocked(hi uint64, epoch uint32, limit int) *entry {
 	set := s.setLocked(hi, epoch)
-	if e := find(set, layout.KeyHash{}, 0); e != nil {
+	if e := findEmpty(set, hi); e != nil {
 		s.mu.count++
 		return e
 	}
@@ -164,7 +174,7 @@ func (s *cacheShard) growLocked() {
 	s.mu.entries = make([]entry, max(2*len(old), cacheWays))
 	for _, e := range old {
 		if e.epoch != 0 {
-			*find(s.setLocked(e.hi, e.epoch), layout.KeyHash{}, 0) = e
+			*findEmpty(s.setLocked(e.hi, e.epoch), e.hi) = e
 		}
 	}
 }
