@@ -192,7 +192,6 @@ def test_unfinished_writes_change_nothing(client, key):
         (kvd.InvalidError, lambda c: kvd.Client("localhost:7400")),
         (kvd.InvalidError, lambda c: kvd.Client(transport="udp")),
         (kvd.UnavailableError, lambda c: kvd.Client(endpoints="127.0.0.1:1")),
-        (kvd.UnknownNamespaceError, lambda c: kvd.Client("missing")),
         (kvd.WrongClusterError, lambda c: kvd.Client(cluster_id="0" * 32)),
     ],
 )
@@ -200,6 +199,12 @@ def test_bad_arguments(client, error, call):
     with pytest.raises(error):
         call(client)
     assert client.get("k", None) is None
+
+
+def test_unknown_namespace_is_reported_once():
+    with pytest.raises(kvd.UnknownNamespaceError) as error:
+        kvd.Client("missing")
+    assert str(error.value).count("missing") == 1
 
 
 def test_closed(client):

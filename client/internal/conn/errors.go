@@ -3,7 +3,6 @@ package conn
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
@@ -44,6 +43,8 @@ type Error struct {
 	// Misconfigured is set if the connection failed in a way that load cannot explain: it was
 	// refused, the host name does not exist or TLS negotiation failed.
 	Misconfigured bool
+
+	reported string // the node's own message, without its address
 }
 
 func (e *Error) Error() string { return e.Message }
@@ -118,7 +119,8 @@ func NotSent(err error) error {
 }
 
 // Join combines the errors from several nodes. Unlike errors.Join, the result has a single-line
-// message and matches only the most informative class.
+// message and matches only the most informative class. If several nodes report the same
+// error, only the first is named.
 func Join(errs []error) *Error {
 	joined := &Error{Class: ErrUnavailable}
 	for _, class := range []error{
@@ -130,9 +132,14 @@ func Join(errs []error) *Error {
 		}
 	}
 	var messages []string
+	seen := map[string]bool{}
 	for _, err := range errs {
-		if !slices.Contains(messages, err.Error()) {
-			messages = append(messages, err.Error())
+		cause := err.Error()
+		if e, ok := errors.AsType[*Error](err); ok && e.reported != "" {
+			cause = e.reported
+		}
+		if !seen[cause] {
+			seen[cause], messages = true, append(messages, err.Error())
 		}
 	}
 	joined.Message = strings.Join(messages, "; ")

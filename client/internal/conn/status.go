@@ -68,7 +68,7 @@ func FromDetail(addr string, detail *kvdv1.ErrorDetail, message string) error {
 	}
 	return &Error{
 		Class: class, Detail: detail, Message: fmt.Sprintf("node at %s: %s", addr, message),
-		Ambiguous: errors.Is(class, ErrOutcomeUnknown),
+		Ambiguous: errors.Is(class, ErrOutcomeUnknown), reported: message,
 	}
 }
 

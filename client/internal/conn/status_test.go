@@ -71,4 +71,7 @@ func TestJoin(t *testing.T) {
 	require.ErrorIs(t, err, ErrDenied)
 	require.NotErrorIs(t, err, ErrUnavailable)
 	require.EqualError(t, err, "a; b")
+
+	err = Join([]error{FromDetail("x", nil, "a"), FromDetail("y", nil, "a"), FromDetail("z", nil, "b")})
+	require.EqualError(t, err, "node at x: a; node at z: b")
 }
