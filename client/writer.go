@@ -39,6 +39,10 @@ func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*
 	if err == nil {
 		err = c.checkKey(key)
 	}
+	if err == nil && c.Origin() != "" { // the nodes would report this only once data is sent
+		err = fmt.Errorf("%w: namespace %s is a read-only cache of origin %s; write to the origin or to a replicated namespace",
+			ErrInvalid, c.cfg.Namespace, c.Origin())
+	}
 	if err != nil {
 		return nil, fmt.Errorf("put: %w", err)
 	}
