@@ -3,6 +3,8 @@
 package agent
 
 import (
+	"errors"
+	"fmt"
 	"io"
 
 	"github.com/kvd-io/kvd/client"
@@ -45,6 +47,9 @@ func (c *conn) read() error {
 		_, err = io.ReadFull(c.reader, mem[:args.Size])
 	}
 	c.readEnd = args.Offset + args.Size
+	if errors.Is(err, client.ErrChanged) {
+		return fmt.Errorf("%w; open the key again", err)
+	}
 	return err
 }
 

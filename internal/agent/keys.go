@@ -4,6 +4,8 @@ package agent
 
 import (
 	"encoding/binary"
+	"errors"
+	"fmt"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -31,7 +33,14 @@ func (c *conn) getPinned() error {
 	if c.backend.client.Origin() == "" {
 		return c.get() // only cache namespaces have pins, and GetPinned takes no consistency
 	}
-	c.resp.appendReads(c.backend.client.GetPinned(c.ctx, items, c.buffers[c.req.slot].mem))
+	results := c.backend.client.GetPinned(c.ctx, items, c.buffers[c.req.slot].mem)
+	for i := range results {
+		if err := results[i].Err; errors.Is(err, client.ErrChanged) {
+			results[i].Err = fmt.Errorf("%w; run kvctl -n %s refresh PREFIX, then create the dataset again",
+				err, c.backend.settings.Namespace)
+		}
+	}
+	c.resp.appendReads(results)
 	return nil
 }
 

@@ -40,6 +40,15 @@ class TestFileSystem(Fixtures):
         assert pickle.loads(pickle.dumps(fs)).read_text(fs_path) == "one\ntwo\n"
         assert fs.cat_file(fs_path, -4, -1) == b"two"
 
+    def test_change_detection(self, fs, fs_path):
+        fs.pipe(fs_path, b"old")
+        with pytest.raises(NotImplementedError, match="ukey"):
+            fs.modified(fs_path)
+        before = fs.ukey(fs_path)
+        assert fs.ukey(fs_path) == before
+        fs.pipe(fs_path, b"new")
+        assert fs.ukey(fs_path) != before
+
     def test_transaction(self, fs, fs_path):
         with fs.transaction:
             fs.pipe(fs_path, b"committed")
@@ -85,7 +94,7 @@ class TestFileSystem(Fixtures):
 
     @pytest.mark.parametrize("path", ["default/missing", "missing/key"])
     def test_missing(self, fs, path):
-        for call in fs.open, fs.info, fs.ls, fs.cat_file, fs.rm:
+        for call in fs.open, fs.info, fs.ls, fs.cat_file, fs.rm, fs.modified:
             with pytest.raises(FileNotFoundError):
                 call(path)
 

@@ -9,7 +9,7 @@ import itertools
 import os
 import shutil
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NoReturn
 
 from fsspec import AbstractFileSystem
 from fsspec.compression import compr
@@ -69,6 +69,15 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 if not any(client.list(key + "/", limit=1)):
                     raise
         return _directory(self._strip_protocol(path))
+
+    def modified(self, path: str) -> NoReturn:
+        # Versions of different keys are not comparable. A time derived from them would make a job
+        # that resumes from its newest checkpoint choose the wrong one.
+        self.info(path)
+        raise NotImplementedError(
+            f"cannot get the modification time of {path!r}: kvd does not record it; "
+            "use ukey() to detect changes, and order checkpoints by name"
+        )
 
     # The base class answers False after any error, so a job that cannot reach the cluster would
     # conclude that it has no checkpoint.

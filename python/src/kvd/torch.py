@@ -6,11 +6,13 @@ import array
 import hashlib
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from multiprocessing.reduction import ForkingPickler
 from typing import Any, Generic, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 import torch.utils.data
+from torch.utils.data._utils.collate import default_collate_fn_map
 
 from ._batch import PinnedFetcher, batched, pack_pinned, pinned_key
 from ._client import Client
@@ -21,6 +23,11 @@ from ._types import Info, Key, decode_key, encode_key, require_positive
 __all__ = ["DataLoader", "Dataset", "IterableDataset"]
 
 T = TypeVar("T")
+
+# Convert views in samples to bytes. PyTorch would otherwise collate a view as a sequence of
+# integers, and wait forever for a batch that a worker failed to pickle.
+default_collate_fn_map.setdefault(memoryview, lambda views, **_: list(map(bytes, views)))
+ForkingPickler.register(memoryview, lambda view: (bytes, (view.tobytes(),)))
 
 
 class _Samples(Generic[T]):

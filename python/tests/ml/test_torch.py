@@ -55,8 +55,15 @@ def test_dataset_reads_the_listed_versions(cache, origin, key, monkeypatch):
     for file in files:
         file.write_bytes(b"new")
     assert dataset[0] == old
-    with pytest.raises(kvd.ChangedError):
+    with pytest.raises(kvd.ChangedError, match="kvctl -n cache refresh"):
         dataset[1]
+
+
+@pytest.mark.parametrize("collate", [None, list])
+def test_workers_return_views_as_bytes(client, key, data, collate):
+    dataset = kvd.torch.Dataset(client, key, views=True)
+    loader = DataLoader(dataset, 8, num_workers=1, collate_fn=collate)
+    assert list(itertools.chain.from_iterable(loader)) == list(data.values())
 
 
 def test_tensors_keep_their_views_alive(client, key, data):
