@@ -8,12 +8,16 @@ kvd-* use a replicated namespace, and those named cache-* a cache namespace.
 import argparse
 import contextlib
 import itertools
+import json
+import multiprocessing
 import os
+import platform
 import random
 import statistics
 import tempfile
 import time
 import warnings
+from importlib import metadata
 from pathlib import Path
 
 from torch.utils.data import DataLoader
@@ -23,15 +27,31 @@ import stores
 SMALL, LARGE = 1 << 10, 110 << 10
 SINGLE, BATCH, VIEWS = "1 KiB get", "256 x 1 KiB", "64 x 110 KiB"
 EPOCH, EPOCH_VIEWS = "epoch", "epoch, views"
-RATIOS = [
-    (SINGLE, "shm", "valkey"),
-    (BATCH, "shm", "valkey"),
-    (VIEWS, "shm", "valkey"),
-    (EPOCH, "tcp", "valkey"),
-    (EPOCH_VIEWS, "tcp", "valkey"),
-    (EPOCH, "shm", "files"),
-    (EPOCH_VIEWS, "shm", "files"),
+COLUMNS = SINGLE, BATCH, VIEWS, EPOCH, EPOCH_VIEWS
+PEERS = {
+    "valkey": "Valkey",
+    "files": "the page cache",
+    "lmdb": "LMDB",
+    "s3fs": "s3fs",
+    "mooncake": "Mooncake Store",
+}
+RATIOS = [  # name, workload, store, peer, target
+    ("1 KiB get, shm", SINGLE, "kvd-shm", "valkey", 2),
+    ("256 x 1 KiB, shm", BATCH, "kvd-shm", "valkey", 1.5),
+    ("64 x 110 KiB as views, shm", VIEWS, "kvd-shm", "valkey", 4),
+    ("floor: 64 x 110 KiB, one thread copying", VIEWS, "memcpy", "valkey", None),
+    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "valkey", 0.9),
+    ("DataLoader epoch with views, TCP", EPOCH_VIEWS, "kvd-tcp", "valkey", None),
+    ("DataLoader epoch, shm", EPOCH, "kvd-shm", "files", 0.9),
+    ("floor: DataLoader epoch, copies only", EPOCH, "memcpy", "files", None),
+    ("DataLoader epoch with views, shm", EPOCH_VIEWS, "kvd-shm", "files", None),
+    ("DataLoader epoch, cache namespace, TCP", EPOCH, "cache-tcp", "valkey", None),
+    ("DataLoader epoch, cache namespace, shm", EPOCH, "cache-shm", "files", None),
+    ("DataLoader epoch, shm", EPOCH, "kvd-shm", "lmdb", None),
+    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "mooncake", None),
+    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "s3fs", None),
 ]
+PACKAGES = "torch", "redis", "hiredis", "lmdb", "s3fs", "mooncake-transfer-engine-non-cuda"
 
 
 def generate(prefix, count, size):
@@ -72,6 +92,7 @@ def epochs(store, keys, views):
 
 
 def workloads(store, small, large):
+    small, large = store.subset(small), store.subset(large)
     for data in small, large:  # verify every byte, which also warms the caches
         for keys in batches(data, 64):
             if list(map(bytes, store.get_views(keys))) != [data[key] for key in keys]:
@@ -100,42 +121,81 @@ def measure(steps, args):
     return {case: statistics.median(rates[case] for rates in rounds) for case in steps}
 
 
-def report(rates, names):
-    columns = SINGLE, BATCH, VIEWS, EPOCH, EPOCH_VIEWS
-    print(f"\n{'values/s':10}", *(f"{column:>13}" for column in columns))
-    for name in names:
-        print(f"{name:10}", *(f"{rates[name, c]:13,.0f}" for c in columns if (name, c) in rates))
+def ratios(rates):
+    for name, workload, store, peer, target in RATIOS:
+        baseline = rates.get((peer, EPOCH if workload == EPOCH_VIEWS else workload))
+        if baseline and (store, workload) in rates:
+            seen = rates[store, workload] / baseline
+            want, met = (f">= {target}", seen >= target) if target else ("", True)
+            yield {
+                "name": name,
+                "seen": seen,
+                "unit": f"of {PEERS[peer]}",
+                "want": want,
+                "met": met,
+            }
+
+
+def make_report(rates, args, versions):
+    """Return the results in the JSON format of the Go benchmarks in bench/."""
+    settings = {name: str(getattr(args, name)) for name in ("samples", "seconds", "rounds")}
+    packages = {name: metadata.version(name) for name in PACKAGES}
+    rounded = {case: round(rate) for case, rate in rates.items()}
+    return {
+        "settings": {**settings, "python": platform.python_version(), **versions, **packages},
+        "columns": ["store", *COLUMNS],
+        "rows": [[store, *(rounded.get((store, c)) for c in COLUMNS)] for store in args.stores],
+        "bounds": list(ratios(rates)),
+        "notes": [
+            "Rates are values per second. An epoch reads 110 KiB samples with 4 workers.",
+            "kvd-* is a replicated namespace and cache-* a cache namespace.",
+            f"s3fs reads only {stores.S3.limit} values of each size, from SeaweedFS.",
+        ],
+        "failures": [],
+    }
+
+
+def print_report(report):
+    print(f"\n{'values/s':10}", *(f"{column:>13}" for column in COLUMNS))
+    for store, *rates in report["rows"]:
+        print(f"{store:10}", *(f"{rate:13,}" for rate in rates if rate is not None))
     print()
-    for kind, (workload, transport, peer) in itertools.product(["kvd", "cache"], RATIOS):
-        if (name := f"{kind}-{transport}") in names and peer in names:
-            baseline = rates[peer, EPOCH if workload == EPOCH_VIEWS else workload]
-            print(f"{workload:13} {name:9} / {peer:7}{rates[name, workload] / baseline:6.2f}x")
+    for bound in report["bounds"]:
+        line = "{name:40} {seen:6.2f} {unit:18} {want}".format(**bound)
+        print(line.rstrip() if bound["met"] else f"{line} MISSED")
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--stores", nargs="+", choices=stores.ALL, default=list(stores.ALL))
     parser.add_argument("--samples", type=int, default=2048, help="number of values of each size")
-    parser.add_argument("--seconds", type=float, default=0.4, help="minimum duration of a round")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=0.15, help="minimum duration of a round")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
     args = parser.parse_args()
     if args.samples < 256 or args.rounds < 1 or args.seconds <= 0:
         parser.error("--samples must be at least 256, and --rounds and --seconds must be positive")
     warnings.filterwarnings("ignore", "This DataLoader will create")
+    multiprocessing.set_forkserver_preload(["torch", "s3fs", "redis"])
 
     small, large = generate("s", args.samples, SMALL), generate("l", args.samples, LARGE)
     with (
         tempfile.TemporaryDirectory(prefix="kvd-bench-") as directory,
-        contextlib.ExitStack() as stack,
+        contextlib.ExitStack() as servers,
+        contextlib.ExitStack() as workers,
     ):
-        environment, steps = stores.Environment(stack, Path(directory), small | large), {}
-        stack.callback(steps.clear)  # stops the workers
+        environment, steps = stores.Environment(servers, Path(directory), small, large), {}
+        # Workers must stop first, because a Mooncake client cannot exit without its master.
+        workers.callback(steps.clear)
         for name in args.stores:
             print(f"loading {name}", flush=True)
             store = stores.ALL[name](environment)
             steps |= {(name, workload): step for workload, step in workloads(store, small, large)}
         os.sync()
-        report(measure(steps, args), args.stores)
+        report = make_report(measure(steps, args), args, environment.versions)
+    print_report(report)
+    if args.json:
+        args.json.write_text(json.dumps(report, indent=2) + "\n")
 
 
 if __name__ == "__main__":

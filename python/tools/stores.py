@@ -1,7 +1,9 @@
 """The stores that bench.py compares. Creating one starts its server and loads the data."""
 
 import functools
+import itertools
 import json
+import mmap
 import os
 import socket
 import subprocess
@@ -17,9 +19,11 @@ from cluster import BIN, dev_cluster, eventually, free_port, running, unused_hos
 
 
 class Environment:
-    def __init__(self, stack, directory, data):
-        self.stack, self.directory, self.data = stack, directory, data
-        self.size = sum(map(len, data.values()))
+    def __init__(self, stack, directory, small, large):
+        self.stack, self.directory = stack, directory
+        self.small, self.large, self.data = small, large, small | large
+        self.size = sum(map(len, self.data.values()))
+        self.versions = {}
 
     def serve(self, program, arguments):
         options = {"cwd": self.directory, "stdout": subprocess.DEVNULL, "stderr": subprocess.STDOUT}
@@ -56,6 +60,10 @@ def conda_program(program, package):
 
 class Store:
     start_method = "fork"
+    limit = None  # the number of values of each size, if the store does not hold them all
+
+    def subset(self, data):
+        return dict(itertools.islice(data.items(), self.limit))
 
     def get_many(self, keys):
         return list(map(self.get, keys))
@@ -104,6 +112,7 @@ class Valkey(Store):
         client = redis.Redis("127.0.0.1", port)
         eventually(client.ping, ignore=redis.ConnectionError)
         client.config_set("save", "")
+        env.versions["valkey"] = client.info()["valkey_version"]
         for key, value in env.data.items():
             client.set(key, value)
         self.get, self.get_many = client.get, client.mget
@@ -119,6 +128,37 @@ class Files(Store):
 
     def get_samples(self, keys):
         return map(self.get, keys)  # one at a time, as in a typical dataset
+
+
+class Memory(Store):
+    """The floor for shm: copies values from one shared mapping to a batch buffer.
+
+    It makes the same copies as kvd, in one thread, but has no agent, index or checksums.
+    """
+
+    def __init__(self, env):
+        memory, self.values = mmap.mmap(-1, env.size), {}
+        for key, value in env.data.items():
+            self.values[key] = memoryview(memory)[memory.tell() :][: len(value)]
+            memory.write(value)
+        self.buffer = memoryview(mmap.mmap(-1, env.size, mmap.MAP_PRIVATE))
+
+    def get(self, key):
+        return self.get_many([key])[0]
+
+    def get_many(self, keys):
+        return list(self.get_samples(keys))
+
+    def get_samples(self, keys):
+        return map(bytes, self.get_views(keys))
+
+    def get_views(self, keys):
+        views, end = [], 0
+        for value in map(self.values.get, keys):
+            view = self.buffer[end : (end := end + len(value))]
+            view[:] = value
+            views.append(view)
+        return views
 
 
 class Lmdb(Store):
@@ -137,7 +177,8 @@ class Lmdb(Store):
 
 
 class S3(Store):
-    start_method = "spawn"  # s3fs does not survive a fork
+    start_method = "forkserver"  # s3fs does not survive a fork
+    limit = 256  # more would dominate the run time
 
     def __init__(self, env):
         host, credentials = unused_host(), {"accessKey": "bench", "secretKey": "bench"}
@@ -150,10 +191,8 @@ class S3(Store):
         )
         self.fs = s3fs.S3FileSystem(key="bench", secret="bench", endpoint_url=f"http://{host}:8333")
         eventually(lambda: self.fs.call_s3("create_bucket", Bucket="bench"), ignore=Exception)
-        self.fs.pipe({f"bench/{key}": value for key, value in env.data.items()}, batch_size=16)
-
-    def dataset(self, keys, transform, views):
-        return Dataset(self, keys[:256], transform)  # full epochs would dominate the run time
+        data = self.subset(env.small) | self.subset(env.large)
+        self.fs.pipe({f"bench/{key}": value for key, value in data.items()}, batch_size=16)
 
     def get(self, key):
         return self.fs.cat_file(f"bench/{key}")
@@ -165,7 +204,7 @@ class S3(Store):
 class Mooncake(Store):
     """Mooncake Store over TCP. A separate process holds the data, so no read is a local copy."""
 
-    start_method = "spawn"
+    start_method = "forkserver"
 
     def __init__(self, env):
         self.master = f"127.0.0.1:{(port := free_port())}"
@@ -214,6 +253,7 @@ ALL = {
     "cache-tcp": functools.partial(Kvd, transport="tcp", cache=True),
     "valkey": Valkey,
     "files": Files,
+    "memcpy": Memory,
     "lmdb": Lmdb,
     "s3fs": S3,
     "mooncake": Mooncake,
