@@ -47,6 +47,7 @@ RATIOS = [  # name, workload, store, peer, target
     ("DataLoader epoch with views, shm", EPOCH_VIEWS, "kvd-shm", "files", None),
     ("DataLoader epoch, cache namespace, TCP", EPOCH, "cache-tcp", "valkey", None),
     ("DataLoader epoch, cache namespace, shm", EPOCH, "cache-shm", "files", None),
+    ("1 KiB get, shm", SINGLE, "kvd-shm", "files", None),
     ("DataLoader epoch, shm", EPOCH, "kvd-shm", "lmdb", None),
     ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "mooncake", None),
     ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "s3fs", None),
@@ -139,10 +140,11 @@ def ratios(rates):
 def make_report(rates, args, versions):
     """Return the results in the JSON format of the Go benchmarks in bench/."""
     settings = {name: str(getattr(args, name)) for name in ("samples", "seconds", "rounds")}
+    settings |= {"shards": str(stores.SHARDS), "python": platform.python_version()}
     packages = {name: metadata.version(name) for name in PACKAGES}
     rounded = {case: round(rate) for case, rate in rates.items()}
     return {
-        "settings": {**settings, "python": platform.python_version(), **versions, **packages},
+        "settings": settings | versions | packages,
         "columns": ["store", *COLUMNS],
         "rows": [[store, *(rounded.get((store, c)) for c in COLUMNS)] for store in args.stores],
         "bounds": list(ratios(rates)),

@@ -17,6 +17,8 @@ import kvd
 import kvd.torch
 from cluster import BIN, dev_cluster, eventually, free_port, running, unused_host
 
+SHARDS = 128  # the default of a real cluster; kvd dev uses fewer
+
 
 class Environment:
     def __init__(self, stack, directory, small, large):
@@ -39,7 +41,8 @@ class Environment:
 
     @functools.cached_property
     def cluster(self):
-        return self.stack.enter_context(dev_cluster(f"--origin=files=file://{self.files}"))
+        flags = f"--shards={SHARDS}", f"--origin=files=file://{self.files}"
+        return self.stack.enter_context(dev_cluster(*flags))
 
     @functools.cached_property
     def replicated(self):
@@ -207,6 +210,7 @@ class Mooncake(Store):
     start_method = "forkserver"
 
     def __init__(self, env):
+        os.environ.update(GLOG_minloglevel="2", MC_LOG_LEVEL="ERROR")  # read on import
         self.master = f"127.0.0.1:{(port := free_port())}"
         programs = resources.files("mooncake")
         env.serve(
@@ -228,7 +232,6 @@ class Mooncake(Store):
 
     @functools.cached_property
     def client(self):
-        os.environ.update(GLOG_minloglevel="2", MC_LOG_LEVEL="ERROR")
         from mooncake.store import MooncakeDistributedStore
 
         client = MooncakeDistributedStore()
