@@ -52,10 +52,8 @@ func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) 
 		}
 		return err
 	}
-	guard := uint64(os.Getpagesize())
-	if huge {
-		guard = hugePageSize // the guard size also determines the alignment
-	}
+	// The guard size is also the alignment, which lets regular pages be merged into huge ones later.
+	const guard = hugePageSize
 	// Reserve the whole range first so that no other mapping can take the guard pages.
 	whole := uintptr(size + 3*guard)
 	base, err := unix.MmapPtr(-1, 0, nil, whole, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)

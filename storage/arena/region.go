@@ -20,6 +20,8 @@ type region struct {
 	longest int
 	owner   []*slab // per page: a slab, a sentinel, or nil if free
 
+	populated map[int]bool // by offset, the ranges that claimUnpopulated has returned
+
 	// releaseBy is set while the region is being emptied for release, and nothing is allocated in
 	// it. The attempt is abandoned after that time.
 	releaseBy time.Time
@@ -37,6 +39,7 @@ var (
 func newRegion(id uint32, mem *rdma.Memory, size uint64) *region {
 	pages := int(size >> pageShift)
 	c := &region{id: id, mem: mem, bytes: mem.Bytes()[:size], free: make([]uint64, (pages+63)/64), owner: make([]*slab, pages)}
+	c.populated = map[int]bool{}
 	c.freeRun(0, pages)
 	return c
 }
@@ -45,6 +48,18 @@ func (c *region) pages() int { return len(c.owner) }
 
 func (c *region) span(page, pages int) []byte {
 	return c.bytes[page<<pageShift:][: pages<<pageShift : pages<<pageShift]
+}
+
+// claimUnpopulated returns the huge-page ranges that overlap b and that no earlier call returned.
+func (c *region) claimUnpopulated(b block) (ranges [][]byte) {
+	start := int(b.offset())
+	for at := start / hugePage * hugePage; at < start+b.slab.size; at += hugePage {
+		if !c.populated[at] {
+			c.populated[at] = true
+			ranges = append(ranges, c.bytes[at:min(at+hugePage, len(c.bytes))])
+		}
+	}
+	return ranges
 }
 
 // allocRun allocates the first run of n free pages to owner.

@@ -147,16 +147,16 @@ func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, miss bool) (b
 	return b, true
 }
 
-// encodeLocked writes a pending object, releasing the lock if it is large. The block is not indexed
-// yet, so it cannot be evicted.
+// encodeLocked writes a pending object. For a large object or a cached chunk, it releases the lock
+// and populates the memory first; that would add too much latency to small puts. The block is not
+// indexed yet, so it cannot be evicted.
 func (n *Namespace) encodeLocked(b block, it Item) {
-	if layout.ObjectSize(len(it.Key), len(it.Value)) > lockedCopy {
-		s, first := b.slab, !b.slab.populated
-		s.populated = true
+	if layout.ObjectSize(len(it.Key), len(it.Value)) > lockedCopy || it.Flags&layout.FlagLocal != 0 {
+		ranges := b.slab.region.claimUnpopulated(b)
 		n.mu.Unlock()
 		defer n.mu.Lock()
-		if first {
-			populate(s.region.span(s.page, s.pages))
+		for _, r := range ranges {
+			populate(r)
 		}
 	}
 	layout.EncodeObject(b.bytes(), n.a.cfg.HashSeed, b.place(), layout.Object{

@@ -29,10 +29,9 @@ type slab struct {
 	hint     int      // all words of inUse before this index are full
 	hashes   []uint32 // high 32 bits of KeyHash.Hi, to rehash without reading objects
 
-	index     int  // position in pool.slabs
-	partial   int  // position in pool.partial, or -1
-	populated bool // the kernel has been asked to map the pages
-	draining  bool // being reclaimed; do not allocate from it
+	index    int  // position in pool.slabs
+	partial  int  // position in pool.partial, or -1
+	draining bool // being reclaimed; do not allocate from it
 }
 
 // block identifies one block of a slab.
