@@ -89,6 +89,8 @@ func (r *reader) connect(ctx context.Context) (read func(context.Context) error,
 	switch r.Source {
 	case "files", "s3":
 		return r.readStreams, nil
+	case floorSource:
+		return r.connectFloor()
 	case "valkey":
 		r.valkey = redis.NewClient(&redis.Options{Addr: r.Addresses[0]})
 		return r.readPipeline, nil

@@ -82,17 +82,15 @@ func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residen
 	if err != nil {
 		return r, err
 	}
+	floor, err := o.startFloor(d)
+	if err != nil {
+		return r, err
+	}
 	sources := []readerConfig{
 		c.readers("shm", ""), d.readers("files", "", o.root+"/"), c.readers("tcp", ""), d.readers("valkey", "", valkey),
-		c.readers("shm", "GetPinned"), c.readers("tcp", "GetPinned"),
+		c.readers("shm", "GetPinned"), c.readers("tcp", "GetPinned"), d.readers(floorSource, "", floor),
 	}
 	rates, err := o.compare(ctx, d.Name, o.readers, d.Files, sources...)
-	if err == nil && d.MaxSize == maxSampleBytes { // show how much of the cost is per batch
-		for i := range sources {
-			sources[i].Batch = 256
-		}
-		_, err = o.compare(ctx, d.Name+", batches of 256", o.readers, d.Files, sources...)
-	}
 	if err != nil {
 		return r, err
 	}
