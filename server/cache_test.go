@@ -244,7 +244,11 @@ func TestCacheConfinesRequestsToOrigin(t *testing.T) {
 			require.ErrorIs(t, c.getErr(key), client.ErrInvalid, key)
 		}
 		require.ErrorIs(t, c.getErr("a"), client.ErrNotFound)
-		require.Equal(t, "a/b", c.names(""))
+		_, err = c.sdk.Warm(c.ctx, nil, client.WarmOptions{})
+		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorContains(t, err, `origin files: list "link"`)
+		require.Equal(t, "a/b link", c.names("", client.Limit(10)))
+		require.Equal(t, "a/b", c.names("a/"))
 	})
 }
 
@@ -408,6 +412,33 @@ func TestCacheLargeListing(t *testing.T) {
 		c.write("last", 1)
 		require.Equal(t, 2, len(c.list("", client.Delimiter([]byte("/")))))
 		require.Less(t, listed, files/10, "browsing skips over directories")
+	})
+}
+
+// descendingDriver lists empty objects in descending order. Their keys are long, so that
+// few of them fill a batch.
+type descendingDriver struct {
+	origin.Driver
+	objects int
+}
+
+func (d descendingDriver) List(context.Context, string, string) iter.Seq2[origin.Object, error] {
+	return func(yield func(origin.Object, error) bool) {
+		for i := d.objects; i > 0 && yield(origin.Object{Key: fmt.Sprintf("%01000d", i), Version: "1"}, nil); i-- {
+		}
+	}
+}
+
+func TestCacheUnorderedListing(t *testing.T) {
+	testutil.Slow(t)
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		const objects = 4000
+		c.driver.Driver = descendingDriver{c.driver.Driver, objects}
+		for range 2 { // the second listing is merged with existing manifests
+			_, err := c.sdk.Refresh(c.ctx, nil)
+			require.NoError(t, err)
+			require.Equal(t, objects, len(c.list("")))
+		}
 	})
 }
 

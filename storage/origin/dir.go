@@ -25,7 +25,7 @@ import (
 type dirDriver struct{ path string }
 
 // OpenDir returns a driver for the regular files under a directory, which need not exist yet. It
-// follows only relative symbolic links that stay inside the directory.
+// follows only symbolic links that stay inside the directory.
 //
 // A file's version is derived from its inode number, size, mtime and ctime. Change detection is
 // therefore only as good as the file system's timestamps and, on NFS, its attribute cache.
@@ -41,7 +41,7 @@ func (dirDriver) Close() error { return nil }
 
 func (d dirDriver) openRoot() (*os.Root, error) {
 	root, err := os.OpenRoot(d.path)
-	if err = classifyFileError(err); unreachable(err) {
+	if err = classifyFileError(err); errors.Is(err, ErrNotFound) || errors.Is(err, ErrInvalidKey) {
 		err = fmt.Errorf("%w: %s is not a directory; mount it on every node", ErrMisconfigured, d.path)
 	}
 	return root, err
@@ -78,18 +78,38 @@ func (d dirDriver) ReadAt(_ context.Context, obj Object, p []byte, off int64) er
 	return checkVersion(f, obj) // a writer may have modified the file in place during the read
 }
 
-// openFile does not block if name has been replaced by a FIFO.
-func openFile(root *os.Root, name string) (*os.File, error) {
-	f, err := root.OpenFile(name, os.O_RDONLY|unix.O_NONBLOCK|unix.O_NOCTTY, 0)
-	return f, classifyFileError(err)
+// follow calls op, a method of root. os.Root rejects all absolute symbolic links, so after such an
+// error follow resolves the links itself and tries again. Because the second call also goes through
+// root, it cannot escape even if a link changes in between.
+func follow[T any](root *os.Root, name string, op func(string) (T, error)) (T, error) {
+	v, err := op(name)
+	if errors.Is(classifyFileError(err), errEscapes) {
+		base, baseErr := filepath.EvalSymlinks(root.Name())
+		target, targetErr := filepath.EvalSymlinks(filepath.Join(base, name))
+		if rel, relErr := filepath.Rel(base, target); errors.Join(baseErr, targetErr, relErr) == nil {
+			v, err = op(rel)
+		}
+	}
+	return v, classifyFileError(err)
 }
 
-var errNotRegular = fmt.Errorf("%w: not a regular file", ErrNotFound)
+// openFile does not block if name has been replaced by a FIFO.
+func openFile(root *os.Root, name string) (*os.File, error) {
+	return follow(root, name, func(name string) (*os.File, error) {
+		return root.OpenFile(name, os.O_RDONLY|unix.O_NONBLOCK|unix.O_NOCTTY, 0)
+	})
+}
+
+var (
+	errNotRegular = fmt.Errorf("%w: not a regular file", ErrNotFound)
+	errEscapes    = fmt.Errorf("%w: a symbolic link does not lead to a file inside the origin; "+
+		"remove it, or define an origin that also contains its target", ErrInvalidKey)
+)
 
 func statPath(root *os.Root, key string) (Object, error) {
 	// Check the type first, because opening a device can have side effects.
-	if info, err := root.Stat(key); err != nil {
-		return Object{}, classifyFileError(err)
+	if info, err := follow(root, key, root.Stat); err != nil {
+		return Object{}, err
 	} else if !info.Mode().IsRegular() {
 		return Object{}, errNotRegular
 	}
@@ -142,7 +162,7 @@ func classifyFileError(err error) error {
 	errno, ok := errors.AsType[unix.Errno](err)
 	switch {
 	case !ok: // os.Root reports an escape with an unexported error
-		return fmt.Errorf("%w: a symbolic link is absolute or leads outside the origin", ErrInvalidKey)
+		return errEscapes
 	case errno == unix.ENOENT, errno == unix.ENOTDIR:
 		return ErrNotFound
 	case errno == unix.ELOOP, errno == unix.ENAMETOOLONG:
@@ -151,11 +171,6 @@ func classifyFileError(err error) error {
 		return fmt.Errorf("%w: grant read access to the user that runs kvd", ErrDenied)
 	}
 	return fmt.Errorf("%w: %w", ErrUnavailable, errno)
-}
-
-// unreachable reports whether err means that a path names nothing inside the origin.
-func unreachable(err error) bool {
-	return errors.Is(err, ErrNotFound) || errors.Is(err, ErrInvalidKey)
 }
 
 func (d dirDriver) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
@@ -167,7 +182,7 @@ func (d dirDriver) List(ctx context.Context, prefix, after string) iter.Seq2[Obj
 			dir, _ := path.Split(prefix)
 			err = w.walk(ctx, dir, nil)
 		}
-		if err != nil && !errors.Is(err, fs.SkipAll) && !unreachable(err) {
+		if err != nil && !errors.Is(err, fs.SkipAll) && !errors.Is(err, ErrNotFound) {
 			yield(Object{}, err)
 		}
 	}
@@ -201,7 +216,7 @@ func (w *walker) walk(ctx context.Context, dir string, ancestors []fs.FileInfo) 
 	}
 	for _, child := range children {
 		if strings.HasSuffix(child.Key, "/") {
-			if err := w.walk(ctx, child.Key, append(ancestors, info)); err != nil && !unreachable(err) {
+			if err := w.walk(ctx, child.Key, append(ancestors, info)); err != nil && !errors.Is(err, ErrNotFound) {
 				return err
 			}
 		} else if child.Key > w.after && !w.yield(child, nil) {
@@ -230,7 +245,9 @@ func (w *walker) children(ctx context.Context, f *os.File, dir string) ([]Object
 		}
 		if child, err := w.stat(f, name, key); err == nil {
 			children = append(children, child)
-		} else if !unreachable(err) {
+		} else if errors.Is(err, ErrInvalidKey) {
+			children = append(children, Object{Key: key, Err: err})
+		} else if !errors.Is(err, ErrNotFound) {
 			return nil, fmt.Errorf("file %q: %w", key, err)
 		}
 	}
@@ -248,7 +265,7 @@ func (w *walker) stat(dir *os.File, name, key string) (Object, error) {
 	case unix.S_IFDIR:
 		return Object{Key: key + "/"}, nil
 	case unix.S_IFLNK:
-		if info, err := w.root.Stat(key); err == nil && info.IsDir() {
+		if info, err := follow(w.root, key, w.root.Stat); err == nil && info.IsDir() {
 			return Object{Key: key + "/"}, nil
 		}
 		return statPath(w.root, key)

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // Errors from an Origin wrap one of these or the context's error. Their messages name the origin
@@ -52,6 +53,8 @@ type Object struct {
 	Size    int64  // in bytes
 	Version string // opaque; changes whenever the content does
 	ModTime time.Time
+	// Err is set only in listings, for an entry that cannot be read. It wraps ErrInvalidKey.
+	Err error
 }
 
 // A Driver makes a single attempt at each operation of [Origin]. It receives only valid keys and
@@ -103,6 +106,9 @@ func CheckKey(key string) error {
 		return fmt.Errorf(`%w: use a relative UTF-8 path without control characters `+
 			`and without empty, "." or ".." elements`, ErrInvalidKey)
 	}
+	if len(key) > layout.MaxKeySize {
+		return fmt.Errorf("%w: use a path of at most %d bytes", ErrInvalidKey, layout.MaxKeySize)
+	}
 	// Some S3 servers treat a backslash as a separator.
 	if strings.Contains(key, `\`) {
 		return CheckKey(strings.ReplaceAll(key, `\`, "/"))
@@ -140,8 +146,8 @@ func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) er
 }
 
 // List yields the objects whose keys start with prefix and sort after the key after, in byte order.
-// It skips objects whose keys are not canonical, such as directory markers. An error ends the
-// sequence.
+// Among the objects with invalid keys, it skips those that are empty or directory markers, and sets
+// Err for the others. An error ends the sequence.
 func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
 		last, done := after, false
@@ -154,14 +160,22 @@ func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Objec
 					return err
 				}
 				last = obj.Key
-				if CheckKey(obj.Key) == nil && !yield(obj, nil) {
+				if obj.Err == nil {
+					if obj.Err = CheckKey(obj.Key); obj.Err != nil && (obj.Size == 0 || strings.HasSuffix(obj.Key, "/")) {
+						continue
+					}
+				}
+				if obj.Err = o.wrap("list", obj.Key, obj.Err); !yield(obj, nil) {
 					break
 				}
 			}
 			done = true
 			return nil
 		}
-		err := CheckKey(prefix + "x") // a prefix is valid if it can be completed to a valid key
+		err := CheckKey(prefix)
+		if err != nil {
+			err = CheckKey(prefix + "x") // a prefix is valid if it can be completed to a valid key
+		}
 		for err == nil && !done {
 			err = o.retry(ctx, attempt)
 		}

@@ -29,11 +29,17 @@ func tree(t *testing.T, keys ...string) (*Origin, string) {
 	return New("test", d), dir
 }
 
+// list prefixes the keys of unreadable entries with "!".
 func list(t *testing.T, o *Origin, prefix, after string) []string {
 	keys := []string{}
 	for obj, err := range o.List(t.Context(), prefix, after) {
 		require.NoError(t, err)
-		require.NoError(t, o.ReadAt(t.Context(), obj, make([]byte, obj.Size), 0))
+		if obj.Err != nil {
+			require.ErrorIs(t, obj.Err, ErrInvalidKey)
+			obj.Key = "!" + obj.Key
+		} else {
+			require.NoError(t, o.ReadAt(t.Context(), obj, make([]byte, obj.Size), 0))
+		}
 		keys = append(keys, obj.Key)
 	}
 	return keys
@@ -43,7 +49,7 @@ func TestCheckKey(t *testing.T) {
 	for _, key := range []string{"a", "a/b.c", ".a", "a..b/ü +%2e", `a\b`} {
 		require.NoError(t, CheckKey(key))
 	}
-	for _, key := range []string{"", ".", "..", "/a", "a/", "a//b", "a/./b", "a/../b", `..\a`, "a\x00", "\xff"} {
+	for _, key := range []string{"", ".", "..", "/a", "a/", "a//b", "a/./b", "a/../b", `..\a`, "a\x00", "\xff", strings.Repeat("a", 1<<16)} {
 		require.ErrorIs(t, CheckKey(key), ErrInvalidKey, "%q", key)
 	}
 }
@@ -60,16 +66,22 @@ func TestDirList(t *testing.T) {
 }
 
 func TestDirConfinement(t *testing.T) {
-	o, dir := tree(t, "d/file", "../secret")
+	o, dir := tree(t, "d/file", "../secret", "tab\t")
 	for name, target := range map[string]string{
 		"link": "d/file", "alias": "d", "d/cycle": "..", "loop": "loop", "dangling": "none",
 		"escape": "../secret", "up": "..", "absolute": filepath.Join(dir, "../secret"),
+		"inside": filepath.Join(dir, "d/file"), "inside-dir": filepath.Join(dir, "d"),
 	} {
 		require.NoError(t, os.Symlink(target, filepath.Join(dir, name)))
 	}
 	require.NoError(t, unix.Mkfifo(filepath.Join(dir, "fifo"), 0o600))
-	require.Equal(t, []string{"alias/file", "d/file", "link"}, list(t, o, "", ""))
-	require.Empty(t, list(t, o, "up/", ""))
+	require.Equal(t, []string{
+		"!absolute", "alias/file", "d/file", "!escape", "inside", "inside-dir/file", "link", "!loop", "!tab\t", "!up",
+	}, list(t, o, "", ""))
+	var err error
+	for _, err = range o.List(t.Context(), "up/", "") {
+	}
+	require.ErrorIs(t, err, ErrInvalidKey)
 	for want, keys := range map[error][]string{
 		ErrInvalidKey: {"../secret", "escape", "up/secret", "absolute", "loop"},
 		ErrNotFound:   {"fifo", "d", "dangling", "d/file/x"},

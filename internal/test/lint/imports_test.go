@@ -50,7 +50,7 @@ var allowed = map[string][]string{
 	"storage/vlog":   {},
 
 	"storage/diskcache": nil,
-	"storage/origin":    {"storage/origin"},
+	"storage/origin":    {"storage/layout", "storage/origin"},
 
 	"raft": {"api/..."},
 	"server": {

@@ -1,6 +1,7 @@
 package cache
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -140,23 +141,24 @@ func (j *syncJob) list(ctx context.Context, first kvdv1.SyncShardRequest_Step) e
 	j.listed.Store(0)
 	commits, ctx := errgroup.WithContext(ctx)
 	commits.SetLimit(1)
-	b := j.newBatch(nil)
+	b, highest := j.newBatch(nil), ""
 	for o, err := range j.st.source.List(ctx, string(j.req.GetPrefix()), "") {
-		if err != nil {
+		// Skipping an unreadable entry would make a job train on part of its dataset without notice.
+		if err = cmp.Or(err, o.Err); err != nil {
 			err = j.st.noteFailure(ctx, err)
 			return cmp.Or(commits.Wait(), err)
 		}
 		key := []byte(o.Key)
-		if len(key) > layout.MaxKeySize {
-			continue
-		}
+		// Some S3-compatible stores list "a/b" before "a.txt". The batches' ranges must not overlap
+		// even then, or one batch would delete the manifests of another.
+		highest = max(highest, o.Key)
 		j.listed.Add(1)
 		objects := &b.objects[j.s.backend.Shards.ShardOf(key)-1]
 		*objects = append(*objects, &kvdv1.SyncShardRequest_Object{Key: key, Size: o.Size, Version: []byte(o.Version)})
 		if b.bytes += len(key) + len(o.Version) + objectOverhead; b.bytes >= syncBatchBytes {
-			full := b
-			commits.Go(func() error { return j.merge(ctx, full, key) })
-			b = j.newBatch(key)
+			full, through := b, []byte(highest)
+			commits.Go(func() error { return j.merge(ctx, full, through) })
+			b = j.newBatch(through)
 		}
 	}
 	commits.Go(func() error { return j.merge(ctx, b, nil) })
@@ -177,6 +179,7 @@ func (j *syncJob) newBatch(after []byte) *batch {
 // merge commits a batch that ends at the given key, or at the end of the listing if that is nil.
 func (j *syncJob) merge(ctx context.Context, b *batch, through []byte) error {
 	return j.eachShard(ctx, func(ctx context.Context, sh *shardState) error {
+		slices.SortFunc(b.objects[sh.number-1], func(x, y *kvdv1.SyncShardRequest_Object) int { return bytes.Compare(x.Key, y.Key) })
 		_, err := j.step(ctx, sh, &kvdv1.SyncShardRequest{
 			Step: kvdv1.SyncShardRequest_STEP_MERGE, Generation: sh.generation,
 			Objects: b.objects[sh.number-1], After: b.after, Through: through,
