@@ -56,13 +56,21 @@ func (d dirDriver) Stat(_ context.Context, key string) (Object, error) {
 	return statPath(root, key)
 }
 
-func (d dirDriver) ReadAt(_ context.Context, obj Object, p []byte, off int64) error {
+// open falls back to os.Root after any failure, so that errors are the same on all systems.
+func (d dirDriver) open(key string) (*os.File, error) {
+	if fd, err := openBeneath(d.path, key); err == nil {
+		return os.NewFile(uintptr(fd), key), nil
+	}
 	root, err := d.openRoot()
 	if err != nil {
-		return err
+		return nil, err
 	}
 	defer root.Close()
-	f, err := openFile(root, obj.Key)
+	return openFile(root, key)
+}
+
+func (d dirDriver) ReadAt(_ context.Context, obj Object, p []byte, off int64) error {
+	f, err := d.open(obj.Key)
 	if err != nil {
 		return err
 	}
@@ -93,10 +101,12 @@ func follow[T any](root *os.Root, name string, op func(string) (T, error)) (T, e
 	return v, classifyFileError(err)
 }
 
-// openFile does not block if name has been replaced by a FIFO.
+// openFlags keep an open from blocking if the file has been replaced by a FIFO.
+const openFlags = unix.O_RDONLY | unix.O_NONBLOCK | unix.O_NOCTTY
+
 func openFile(root *os.Root, name string) (*os.File, error) {
 	return follow(root, name, func(name string) (*os.File, error) {
-		return root.OpenFile(name, os.O_RDONLY|unix.O_NONBLOCK|unix.O_NOCTTY, 0)
+		return root.OpenFile(name, openFlags, 0)
 	})
 }
 

@@ -89,7 +89,8 @@ func TestDirConfinement(t *testing.T) {
 		for _, key := range keys {
 			_, err := o.Stat(t.Context(), key)
 			require.ErrorIs(t, err, want, key)
-			require.Error(t, o.ReadAt(t.Context(), Object{Key: key, Size: 1}, make([]byte, 1), 0))
+			err = o.ReadAt(t.Context(), Object{Key: key, Size: 1}, make([]byte, 1), 0)
+			require.ErrorIs(t, err, map[error]error{ErrInvalidKey: ErrInvalidKey, ErrNotFound: ErrChanged}[want], key)
 		}
 	}
 }

@@ -42,6 +42,14 @@ func (s *Shard) applyCache(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (r 
 	if r.Stale, err = fenceFill(b, index, op); err != nil || r.Stale {
 		return r, err
 	}
+	keys := make([][]byte, len(op.GetEntries()))
+	for i, e := range op.GetEntries() {
+		keys[i] = e.GetKey()
+	}
+	// The first listing of a prefix adds consecutive keys.
+	if err := b.ExpectAbsent(op.GetNamespaceId(), keys); err != nil {
+		return r, err
+	}
 	for _, e := range op.GetEntries() {
 		old, _, stored, err := b.Stat(op.GetNamespaceId(), e.GetKey())
 		switch err = cmp.Or(err, s.checkKey(e.GetKey())); {

@@ -40,6 +40,16 @@ func TestCacheFillIsFenced(t *testing.T) {
 	require.Zero(t, r.cacheOp(fill, "a/", r.shard.AppliedIndex(), "a/x"))
 }
 
+func TestLargeFillKeepsNewerManifest(t *testing.T) {
+	keys := strings.Split("abcdefghijklmnopqrstuvwxyz", "")
+	for _, newer := range []string{"a", "m", "z"} {
+		r := newFixture(t, defaultWriterLimits, 4<<20)
+		old := r.shard.AppliedIndex()
+		r.cacheOp(kvdv1.CacheOp_ACTION_FILL, "", old, newer)
+		require.Equal(t, CacheResult{Skipped: 1}, r.cacheOp(kvdv1.CacheOp_ACTION_FILL, "", old, keys...), newer)
+	}
+}
+
 // TestListings compares the recorded prefixes with a model that has one flag per key.
 func TestListings(t *testing.T) {
 	r, rng := newFixture(t, defaultWriterLimits, 4<<20), rand.New(rand.NewPCG(1, 2))
