@@ -58,7 +58,9 @@ func newEpoch() *cobra.Command {
 			if o.size < 16*mib || o.keys < smallFiles || o.readers < 1 || o.rounds < 1 {
 				return fmt.Errorf("want at least --size 16MiB, --keys %d, --readers 1 and --rounds 1", smallFiles)
 			}
-			return o.run(cmd, map[string]string{"size": o.size.String(), "readers": fmt.Sprint(o.readers)}, o.measure)
+			return o.run(cmd, map[string]string{
+				"size": o.size.String(), "readers": fmt.Sprint(o.readers), "keys": fmt.Sprint(o.keys), "rounds": fmt.Sprint(o.rounds),
+			}, o.measure)
 		},
 	}
 	fs := cmd.Flags()

@@ -6,6 +6,7 @@ import (
 	"context"
 	"io"
 	"net"
+	"slices"
 
 	"github.com/zeebo/xxh3"
 )
@@ -14,32 +15,47 @@ import (
 // keys, which one server answers with one vectored write of the unframed values.
 const floorSource = "bare TCP"
 
-// startFloor serves the dataset from this process's memory and returns the address.
-func (o *epochBench) startFloor(d *dataset) (string, error) {
+// startFloor serves the dataset from this process and returns the address. With fromFiles, it
+// reads each value from the origin directory, as a disk tier would, instead of from memory.
+func (o *epochBench) startFloor(d *dataset, fromFiles bool) (string, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return "", err
 	}
 	o.cleanup(func() { _ = l.Close() })
-	values := map[string][]byte{}
+	values := map[string][]byte{} // with fromFiles, only the lengths are used
 	err = d.each(func(key string, data []byte) error {
-		values[key] = bytes.Clone(data)
+		if !fromFiles {
+			data = bytes.Clone(data)
+		}
+		values[key] = data
 		return nil
 	})
 	go func() {
 		for c, err := l.Accept(); err == nil; c, err = l.Accept() {
-			go serveValues(c, values)
+			go o.serveValues(c, values, fromFiles)
 		}
 	}()
 	return l.Addr().String(), err
 }
 
-func serveValues(c net.Conn, values map[string][]byte) {
+func (o *epochBench) serveValues(c net.Conn, values map[string][]byte, fromFiles bool) {
 	defer c.Close()
-	for lines := bufio.NewScanner(c); lines.Scan(); {
+	var buf []byte
+	for lines := bufio.NewScanner(c); lines.Scan(); buf = buf[:0] {
 		var response net.Buffers
-		for key := range bytes.FieldsSeq(lines.Bytes()) {
-			response = append(response, values[string(key)])
+		keys := bytes.Fields(lines.Bytes())
+		for _, key := range keys {
+			v := values[string(key)]
+			if at := len(buf); fromFiles {
+				buf = slices.Grow(buf, len(v))[:at+len(v)]
+				v = buf[at:]
+			}
+			response = append(response, v)
+		}
+		files := reader{readerConfig: readerConfig{Source: "files", Addresses: []string{o.root + "/"}}, keys: keys, values: response}
+		if fromFiles && files.readStreams(context.Background()) != nil {
+			return
 		}
 		if _, err := response.WriteTo(c); err != nil {
 			return

@@ -23,12 +23,10 @@ var epochScenarios = []struct {
 }{
 	{"resident", "warm from a directory, against cp; then epochs, against files and Valkey", (*epochBench).resident},
 	{"small", "the same with 1 KiB samples", func(o *epochBench, ctx context.Context) error {
-		_, err := o.measureResident(ctx, o.small("small"))
-		return err
+		return o.otherSize(ctx, "1 KiB", o.small("small"))
 	}},
 	{"large", "the same with 3 MiB samples", func(o *epochBench, ctx context.Context) error {
-		_, err := o.measureResident(ctx, o.dataset("large", o.size/4, 3*mib, 3*mib))
-		return err
+		return o.otherSize(ctx, "3 MiB", o.dataset("large", o.size/4, 3*mib, 3*mib))
 	}},
 	{"overflow", "three epochs over four times the cluster's arenas", (*epochBench).overflow},
 	{"zipf", "skewed reads over four times the arenas, against simulated LRU", (*epochBench).zipf},
@@ -56,7 +54,7 @@ func (o *epochBench) warm(ctx context.Context, c *epochCluster) (epochResult, er
 }
 
 // residentRates are in samples per second.
-type residentRates struct{ warm, cp, shm, files, tcp, valkey float64 }
+type residentRates struct{ warm, cp, shm, files, tcp, valkey, pinnedTCP, floor float64 }
 
 func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residentRates, err error) {
 	c, err := o.cacheFiles(ctx, d)
@@ -82,7 +80,7 @@ func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residen
 	if err != nil {
 		return r, err
 	}
-	floor, err := o.startFloor(d)
+	floor, err := o.startFloor(d, false)
 	if err != nil {
 		return r, err
 	}
@@ -94,7 +92,7 @@ func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residen
 	if err != nil {
 		return r, err
 	}
-	return residentRates{warmed.rate(), copied.rate(), rates[0], rates[1], rates[2], rates[3]}, nil
+	return residentRates{warmed.rate(), copied.rate(), rates[0], rates[1], rates[2], rates[3], rates[5], rates[6]}, nil
 }
 
 func (o *epochBench) resident(ctx context.Context) error {
@@ -103,7 +101,19 @@ func (o *epochBench) resident(ctx context.Context) error {
 		o.residentTCP = r.tcp
 		o.target(atLeast("warm + sync", r.warm/r.cp, 0.5, "of cp -r + sync"),
 			atLeast("resident epoch over shm", r.shm/r.files, 1, "of the page cache"),
-			atLeast("resident epoch over TCP", r.tcp/r.valkey, 1.3, "of Valkey"))
+			atLeast("resident epoch over TCP", r.tcp/r.valkey, 1.3, "of Valkey"),
+			measured("resident epoch over TCP with GetPinned", r.pinnedTCP/r.valkey, "of Valkey"),
+			measured("floor: epoch over bare TCP", r.floor/r.valkey, "of Valkey"))
+	}
+	return err
+}
+
+// otherSize reports resident epochs for a sample size that has no target.
+func (o *epochBench) otherSize(ctx context.Context, size string, d *dataset) error {
+	r, err := o.measureResident(ctx, d)
+	if err == nil {
+		o.target(measured("epoch of "+size+" samples over shm", r.shm/r.files, "of the page cache"),
+			measured("epoch of "+size+" samples over TCP", r.tcp/r.valkey, "of Valkey"))
 	}
 	return err
 }
@@ -129,10 +139,18 @@ func (o *epochBench) overflow(ctx context.Context) error {
 		return err
 	}
 	o.target(atLeast("overflow: one-sided hits in epoch 3", r.hitPercent(), 20, "%"))
-	if o.residentTCP > 0 {
-		o.target(atLeast("overflow: rate of epoch 3", r.rate()/o.residentTCP, 0.5, "of resident over TCP"))
+	if o.residentTCP == 0 {
+		return nil
 	}
-	return nil
+	o.target(atLeast("overflow: rate of epoch 3", r.rate()/o.residentTCP, 0.5, "of resident over TCP"))
+	floor, err := o.startFloor(c.data, true)
+	if err != nil {
+		return err
+	}
+	if r, err = o.passes(ctx, "overflow", o.readers, c.data.readers(floorSource, "", floor), next(), next()); err == nil {
+		o.target(measured("floor: files over bare TCP", r.rate()/o.residentTCP, "of resident over TCP"))
+	}
+	return err
 }
 
 func (o *epochBench) zipf(ctx context.Context) error {
