@@ -55,7 +55,11 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 			if !local {
 				ctx, cancel := context.WithTimeout(cmd.Context(), s.timeout)
 				defer cancel()
-				report.AddCluster(ctx, s.config(), devices, reads, req)
+				cfg := s.config()
+				if !s.verbose {
+					cfg.Logger = nil // the report explains every transport fallback
+				}
+				report.AddCluster(ctx, cfg, devices, reads, req)
 			}
 			if s.output == "json" {
 				if err := printJSON(cmd.OutOrStdout(), report); err != nil {
