@@ -83,6 +83,12 @@ func (p *pair) connect() (*conn, rdma.Endpoint) {
 	p.t.Helper()
 	c, ep, err := p.dial()
 	require.NoError(p.t, err)
+	// Soft-iWARP replies to a connect request before it attaches the socket to the queue pair
+	// (siw_accept), so a READ sent in between can stall. The target accepts inside withQP, so this
+	// call waits until it has finished.
+	for _, r := range ep.(*endpoint).rails() {
+		_ = r.withQP(func(*ibv.QP) error { return nil })
+	}
 	return c, ep
 }
 
