@@ -165,7 +165,7 @@ func TestKvctlBadInput(t *testing.T) {
 		{"bad version", nil, []string{"put", "x", "y", "--if-version", "z"}, 2, "if-version"},
 		{"both conditions", nil, []string{"put", "x", "y", "--if-version", "1", "--if-absent"}, 2, "--if-absent and --if-version"},
 		{"bad endpoint", nil, []string{"--endpoints", "nonsense", "get", "x"}, 2, "host:port"},
-		{"namespace without a command", nil, []string{"namespace"}, 2, "create, ls or rotate-keys"},
+		{"namespace without a command", nil, []string{"namespace"}, 2, "expected a command"},
 		{"conflict by version", nil, []string{"put", "absent", "y", "--if-version", "7"}, 4, "conflict"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
