@@ -231,7 +231,7 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 	*n.metaClient = meta.Client{
 		Group: n.host.Group(0), Machine: n.meta, Namespaces: n.namespaces, Tokens: n.tokens,
 		CheckOrigin: n.cache.CheckOrigin,
-		Dial:        n.peers.MemberConn, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
+		Dial:        n.peers.ConnTo, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
 	}
 	n.snapshots.Open(n.engine)
 	return n.integrity.Open(n.engine)

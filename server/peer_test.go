@@ -131,7 +131,7 @@ func TestForeignNodeAtMemberAddress(t *testing.T) {
 		}
 
 		// The foreign node rejects requests that are forwarded to node 3.
-		conn, err := leader.peers.MemberConn(3)
+		conn, err := leader.peers.ConnTo(3)
 		require.NoError(t, err)
 		_, err = kvdv1.NewClusterClient(conn).CreateNamespace(testContext(t),
 			&kvdv1.CreateNamespaceRequest{Name: "ours"})

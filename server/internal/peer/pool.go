@@ -93,8 +93,9 @@ func (t *Transport) DialTCP(ctx context.Context, addr string) (net.Conn, error) 
 	return new(net.Dialer).DialContext(ctx, "tcp", addr)
 }
 
-// ConnTo returns a connection to the current address of a member.
-func (t *Transport) ConnTo(id raft.NodeID) (grpc.ClientConnInterface, error) {
+// uncheckedConn returns a connection to the current address of a member. Any node may be listening
+// there; see ConnTo.
+func (t *Transport) uncheckedConn(id raft.NodeID) (grpc.ClientConnInterface, error) {
 	if t.cfg.DialNode != nil {
 		return t.cfg.DialNode(id)
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
-// recipientKey is the metadata key that names the node a forwarded request is intended for.
+// recipientKey is the metadata key that names the node that an RPC is intended for.
 const recipientKey = "kvd-to"
 
 func recipient(cluster string, id, incarnation uint64) string {
@@ -29,10 +29,16 @@ func (c memberConn) Invoke(ctx context.Context, method string, args, reply any, 
 	return c.ClientConnInterface.Invoke(ctx, method, args, reply, opts...)
 }
 
-// MemberConn returns a connection whose unary RPCs only the given member accepts. Use it to forward
-// client requests, which, unlike those of the Peer service, have no field for the recipient.
-func (t *Transport) MemberConn(id raft.NodeID) (grpc.ClientConnInterface, error) {
-	c, err := t.ConnTo(id)
+func (c memberConn) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	ctx = metadata.AppendToOutgoingContext(ctx, recipientKey, c.to)
+	return c.ClientConnInterface.NewStream(ctx, desc, method, opts...)
+}
+
+// ConnTo returns a connection whose RPCs only the given member accepts.
+func (t *Transport) ConnTo(id raft.NodeID) (grpc.ClientConnInterface, error) {
+	c, err := t.uncheckedConn(id)
 	if err != nil {
 		return nil, err
 	}

@@ -4,7 +4,7 @@
 // bounded queue and are dropped when it is full or the stream breaks, because Raft retransmits.
 //
 // An address does not identify a node: while a member is down, another node, possibly of another
-// cluster, may listen at its address. Streams and forwarded requests therefore name their intended
+// cluster, may listen at its address. Every RPC to a member therefore names its intended
 // recipient, which checks that name before it acts.
 package peer
 
@@ -45,7 +45,7 @@ type Config struct {
 	Credentials func() []grpc.DialOption
 	// Dial, if set, replaces the TCP dialer.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
-	// DialNode, if set, replaces ConnTo. The simulator uses it to bypass gRPC's transport.
+	// DialNode, if set, connects to members. The simulator uses it to bypass gRPC's transport.
 	DialNode func(raft.NodeID) (grpc.ClientConnInterface, error)
 
 	// QueueBytes is divided equally among the send queues of all peers. The default is 128 MiB.
@@ -132,7 +132,7 @@ func (t *Transport) ReportUp(id raft.NodeID) {
 		notify(l.retry)
 	}
 	t.mu.Unlock()
-	if c, err := t.ConnTo(id); err == nil {
+	if c, err := t.uncheckedConn(id); err == nil {
 		// Only a failed connection backs off, and resetting one that is still connecting causes a
 		// data race in gRPC v1.85.
 		if c, ok := c.(*grpc.ClientConn); ok && c.GetState() == connectivity.TransientFailure {

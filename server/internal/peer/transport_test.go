@@ -87,12 +87,12 @@ func TestReportUpResetsBackoff(t *testing.T) {
 	})
 }
 
-func TestMemberConn(t *testing.T) {
+func TestConnTo(t *testing.T) {
 	network := &memnet.Network{}
 	startReceiver(t, network)
 	tr := newTransport(t, network)
 	hello := func(to raft.NodeID) error {
-		conn, err := tr.MemberConn(to)
+		conn, err := tr.ConnTo(to)
 		require.NoError(t, err)
 		_, err = kvdv1.NewPeerClient(conn).Hello(t.Context(), &kvdv1.HelloRequest{})
 		return err
