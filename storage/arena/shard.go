@@ -147,12 +147,11 @@ func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, miss bool) (b
 	return b, true
 }
 
-// encodeLocked writes a pending object. For a large object or a cached chunk, it releases the lock
-// and populates the memory first; that would add too much latency to small puts. The block is not
-// indexed yet, so it cannot be evicted.
+// encodeLocked writes a pending object. It releases the lock if the object is large or its memory
+// must be populated first. The block is not indexed yet, so it cannot be evicted.
 func (n *Namespace) encodeLocked(b block, it Item) {
-	if layout.ObjectSize(len(it.Key), len(it.Value)) > lockedCopy || it.Flags&layout.FlagLocal != 0 {
-		ranges := b.slab.region.claimUnpopulated(b)
+	ranges := b.slab.region.claimUnpopulated(b)
+	if len(ranges) > 0 || layout.ObjectSize(len(it.Key), len(it.Value)) > lockedCopy {
 		n.mu.Unlock()
 		defer n.mu.Lock()
 		for _, r := range ranges {
