@@ -9,6 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
@@ -52,6 +53,9 @@ func (st *store) browse(ctx context.Context, req *kvdv1.ListRequest, page *kvdv1
 	for o, err := range st.source.List(ctx, prefix, string(page.LastKey)) {
 		if err != nil {
 			return false, st.noteFailure(ctx, err)
+		}
+		if origin.CheckKey(o.Key) != nil {
+			continue // callers may use keys as local paths
 		}
 		if o.Key <= string(page.LastKey) {
 			if skipped++; skipped == maxSkipped {
