@@ -46,8 +46,14 @@ func (e *Engine) logOptions(fs *walFS) *pebble.Options {
 	// Absorb bursts during a flush without stalling writes. Pebble also keeps this many WAL files,
 	// plus one, for recycling.
 	o.MemTableStopWritesThreshold = 4
-	// Compactions only drop truncated entries, and reads are rare, so level 0 may grow.
-	o.L0CompactionThreshold = 8
+	// Compactions only drop truncated entries, and reads are rare, so level 0 may grow. Every
+	// table spans all groups, so each compaction rewrites most of the retained log.
+	o.L0CompactionThreshold = 32
+	o.LBaseMaxBytes = 1 << 30
+	for i := range o.Levels {
+		o.Levels[i].BlockSize = 32 << 10
+		o.Levels[i].Compression = func() *block.CompressionProfile { return block.NoCompression }
+	}
 	o.L0CompactionFileThreshold = 1000
 	o.L0StopWritesThreshold = 1000
 	o.CacheSize = logCacheBytes + reservedMemTables*int64(o.MemTableSize)
