@@ -207,6 +207,18 @@ func (s *Shard) Lookup(key []byte) (loc Location, ok bool) {
 	return s.locationLocked(b), true
 }
 
+// Header returns the attributes of a resident key.
+func (s *Shard) Header(key []byte) (head layout.HeaderInfo, ok bool) {
+	h := s.hash(key)
+	s.n.mu.Lock()
+	defer s.n.mu.Unlock()
+	b, ok := s.findLocked(h, key)
+	if !ok {
+		return head, false
+	}
+	return b.header(), true
+}
+
 func (s *Shard) findLocked(h layout.KeyHash, key []byte) (block, bool) {
 	if s.table == nil || s.hidden {
 		return block{}, false

@@ -4,36 +4,48 @@ import (
 	"bytes"
 	"errors"
 	"slices"
-
-	"github.com/cockroachdb/pebble/v2"
+	"sync"
 
 	"github.com/kvd-io/kvd/storage/vlog"
 )
 
 // Batch is an atomic set of changes to one group. Its read methods see its own writes. It is not
 // safe for concurrent use.
-//
-// It uses a plain Pebble batch plus a map, because an indexed batch would pay for key ordering that
-// is rarely needed.
 type Batch struct {
 	g    *Group
-	b    *pebble.Batch
 	meta Meta
 	err  error // error from NewBatch, returned by later calls
 
-	// known caches the raw keys that the batch read or wrote, which saves a second lookup in a
-	// read-modify-write.
-	known     map[string]knownValue
-	scratch   []byte
-	auxWrites int // number of auxiliary writes
-	metaSet   bool
-	done      bool
+	*batchMemory // nil unless the batch holds the group's write lock
+
+	changed bool
+	done    bool
 
 	source   source
 	added    vlog.Refs // payloads of written values; released unless the batch commits
 	dropped  vlog.Refs // payloads of replaced values; released if it commits
 	needSync bool      // the batch appended to the value log
 	deleted  bool      // the batch deleted an inline value
+}
+
+// batchMemory is pooled, so that successive batches of different groups find it in the CPU cache.
+type batchMemory struct {
+	// known caches the raw keys that the batch read or wrote, which saves a second lookup in a
+	// read-modify-write.
+	known   map[string]knownValue
+	records []byte // backs knownValue.raw
+	scratch []byte
+}
+
+var batchMemories = sync.Pool{New: func() any { return &batchMemory{known: make(map[string]knownValue)} }}
+
+// allocate returns n uninitialized bytes that are valid until the batch ends.
+func (m *batchMemory) allocate(n int) []byte {
+	if len(m.records)+n > cap(m.records) {
+		m.records = make([]byte, 0, max(n, bufferBytes))
+	}
+	m.records = m.records[:len(m.records)+n]
+	return slices.Clip(m.records[len(m.records)-n:])
 }
 
 // source is the log entry being applied.
@@ -45,15 +57,16 @@ type source struct {
 // knownValue is the batch's view of one raw key.
 type knownValue struct {
 	exists bool
-	// raw is the encoded value inside the Pebble batch, or nil if the batch did not write it.
+	// raw is the encoded value, or nil if the batch did not write one.
 	raw     []byte
 	written bool
+	isNew   bool        // the key did not exist before the batch; see CreateAux
 	value   storedValue // without Data; unused for auxiliary keys
 }
 
 // NewBatch starts a batch, which blocks other changes to the group until Commit or Discard.
 func (g *Group) NewBatch() *Batch {
-	b := &Batch{g: g, known: make(map[string]knownValue)}
+	b := &Batch{g: g}
 	if b.err = g.e.writable(); b.err != nil {
 		return b
 	}
@@ -62,7 +75,7 @@ func (g *Group) NewBatch() *Batch {
 		g.state.writeMu.Unlock()
 		return b
 	}
-	b.b = g.e.state.NewBatch()
+	b.batchMemory = batchMemories.Get().(*batchMemory)
 	return b
 }
 
@@ -101,7 +114,7 @@ func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 	}
 	// This read needs no vlog.Hold. The batch has the group's write lock, so the value cannot be
 	// replaced and its segment cannot be deleted.
-	s, found, err := b.g.e.getValue(raw, true)
+	s, found, err := b.g.getValue(raw, true)
 	if err != nil {
 		return Value{}, false, err
 	}
@@ -118,10 +131,18 @@ func (b *Batch) Stat(namespace uint32, key []byte) (v Value, size int, ok bool, 
 	}
 	raw := b.kvKey(namespace, key)
 	k, err := b.lookup(raw)
-	if err == nil {
-		b.known[string(raw)] = k
-	}
 	return k.value.Value, k.value.size, k.exists, err
+}
+
+// Assume tells the batch what Stat would return for an existing key, which saves the lookup.
+func (b *Batch) Assume(namespace uint32, key []byte, v Value, size int) {
+	if b.usable() != nil || size >= b.g.e.cfg.MinPayloadBytes { // replacing a payload needs its pointer
+		return
+	}
+	raw := b.kvKey(namespace, key)
+	if _, ok := b.known[string(raw)]; !ok {
+		b.known[string(raw)] = knownValue{exists: true, value: storedValue{Value: v, size: size}}
+	}
 }
 
 // lookup describes the current value at a raw key without reading its data.
@@ -129,8 +150,12 @@ func (b *Batch) lookup(raw []byte) (knownValue, error) {
 	if k, ok := b.known[string(raw)]; ok {
 		return k, nil
 	}
-	s, found, err := b.g.e.getValue(raw, false)
-	return knownValue{exists: found, value: s}, err
+	s, found, err := b.g.getValue(raw, false)
+	k := knownValue{exists: found, value: s}
+	if err == nil {
+		b.known[string(raw)] = k
+	}
+	return k, err
 }
 
 // ExpectAbsent is a hint that the batch will access the keys and that the group probably has nothing
@@ -181,15 +206,13 @@ func (b *Batch) sharePayload(data []byte) (vlog.Pointer, error) {
 	return p, b.g.e.values.Retain(vlog.Refs{p.Segment: int64(p.Length)})
 }
 
-// write adds v's record to the Pebble batch and returns it, along with its pointer if it has one.
-func (b *Batch) write(raw []byte, v Value) (record []byte, p vlog.Pointer, err error) {
+// encode returns v's record, along with its pointer if it has one.
+func (b *Batch) encode(raw []byte, v Value) (record []byte, p vlog.Pointer, err error) {
 	e := b.g.e
 	if len(v.Data) < e.cfg.MinPayloadBytes {
-		op := b.b.SetDeferred(len(raw), encodedValueLen(v))
-		copy(op.Key, raw)
-		record = op.Value
+		record = b.allocate(encodedValueLen(v))
 		encodeValue(record, raw, v)
-		return record, p, storeError("state", op.Finish())
+		return record, p, nil
 	}
 	if p, err = b.sharePayload(v.Data); err == nil && p.IsZero() {
 		p, err = e.appender.Append(v.Data)
@@ -199,8 +222,7 @@ func (b *Batch) write(raw []byte, v Value) (record []byte, p vlog.Pointer, err e
 		return nil, p, e.checkAppend(err)
 	}
 	b.added.Add(p)
-	record = valueRecord(raw, v, p)
-	return record, p, storeError("state", b.b.Set(raw, record, nil))
+	return valueRecord(raw, v, p), p, nil
 }
 
 // Put stores a copy of key and v and updates Meta.Keys and Meta.Bytes. It looks up the old value
@@ -214,11 +236,12 @@ func (b *Batch) Put(namespace uint32, key []byte, v Value) error {
 	if err != nil {
 		return err
 	}
-	record, p, err := b.write(raw, v)
+	record, p, err := b.encode(raw, v)
 	if err != nil {
 		return err
 	}
 	b.uncount(key, old)
+	b.changed = true
 	b.meta.Keys++
 	b.meta.Bytes += uint64(len(key) + len(v.Data))
 	s := storedValue{decodeHeader(record), len(v.Data), p}
@@ -238,12 +261,9 @@ func (b *Batch) Delete(namespace uint32, key []byte) error {
 	}
 	if old.exists {
 		b.deleted = b.deleted || old.value.ptr.IsZero()
-		if err := b.b.Delete(raw, nil); err != nil {
-			return storeError("state", err)
-		}
+		b.uncount(key, old)
+		b.known[string(raw)], b.changed = knownValue{written: true}, true
 	}
-	b.uncount(key, old)
-	b.known[string(raw)] = knownValue{written: true}
 	return nil
 }
 
@@ -267,33 +287,41 @@ func (b *Batch) GetAux(kind byte, key []byte) ([]byte, bool, error) {
 		}
 		return append([]byte{}, k.raw[sumLen:]...), true, nil
 	}
-	return b.g.e.getAux(b.scratch)
+	return b.g.getAux(b.scratch)
 }
 
 // PutAux stores a copy of an auxiliary key and value.
 func (b *Batch) PutAux(kind byte, key, value []byte) error {
-	if err := b.usable(); err != nil {
-		return err
-	}
-	b.scratch = appendAuxKey(b.scratch[:0], b.g.id, kind, key)
-	op := b.b.SetDeferred(len(b.scratch), sumLen+len(value))
-	copy(op.Key, b.scratch)
-	copy(op.Value[sumLen:], value)
-	seal(b.scratch, op.Value)
-	b.auxWrites++
-	b.known[string(b.scratch)] = knownValue{exists: true, written: true, raw: op.Value}
-	return storeError("state", op.Finish())
+	return b.writeAux(kind, key, value, knownValue{exists: true})
+}
+
+// CreateAux is like PutAux for a key that must not exist. If the key is deleted soon afterwards,
+// neither write reaches Pebble.
+func (b *Batch) CreateAux(kind byte, key, value []byte) error {
+	return b.writeAux(kind, key, value, knownValue{exists: true, isNew: true})
 }
 
 // DeleteAux removes an auxiliary key, if it exists.
 func (b *Batch) DeleteAux(kind byte, key []byte) error {
+	return b.writeAux(kind, key, nil, knownValue{})
+}
+
+func (b *Batch) writeAux(kind byte, key, value []byte, k knownValue) error {
 	if err := b.usable(); err != nil {
 		return err
 	}
 	b.scratch = appendAuxKey(b.scratch[:0], b.g.id, kind, key)
-	b.auxWrites++
-	b.known[string(b.scratch)] = knownValue{written: true}
-	return storeError("state", b.b.Delete(b.scratch, nil))
+	if k.exists {
+		k.raw = b.allocate(sumLen + len(value))
+		copy(k.raw[sumLen:], value)
+		seal(b.scratch, k.raw)
+	}
+	if old, ok := b.known[string(b.scratch)]; ok {
+		k.isNew = old.isNew
+	}
+	k.written, b.changed = true, true
+	b.known[string(b.scratch)] = k
+	return nil
 }
 
 // ScanAux is like Group.ScanAux but sees the batch's own writes. f may write to the batch; the scan
@@ -302,7 +330,7 @@ func (b *Batch) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 	if err := b.usable(); err != nil {
 		return err
 	}
-	if b.auxWrites == 0 {
+	if !b.changed {
 		return b.g.ScanAux(kind, prefix, start, f)
 	}
 	lower, upper := b.g.auxBounds(kind, prefix, start)
@@ -324,7 +352,7 @@ func (b *Batch) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 		}
 		return true, nil
 	}
-	err := b.g.e.iterate(b.g.e.state, lower, upper, func(raw, value []byte) (bool, error) {
+	err := b.g.iterate(lower, upper, func(raw, value []byte) (bool, error) {
 		if more, err := ownBefore(raw); err != nil || !more {
 			return false, err
 		}
@@ -375,7 +403,7 @@ func (b *Batch) SetMeta(m Meta) error {
 		return err
 	}
 	m.Keys, m.Bytes = b.meta.Keys, b.meta.Bytes
-	b.meta, b.metaSet = m, true
+	b.meta, b.changed = m, true
 	return nil
 }
 
@@ -388,16 +416,8 @@ func (b *Batch) Commit() error {
 	if err := b.g.e.writable(); err != nil {
 		return err
 	}
-	if b.b.Empty() && !b.metaSet {
+	if !b.changed {
 		return nil
-	}
-	key := appendGroup(nil, b.g.id, stateMeta)
-	value, err := encodeMeta(key, b.meta)
-	if err != nil {
-		return err
-	}
-	if err := b.b.Set(key, value, nil); err != nil {
-		return storeError("state", err)
 	}
 	e := b.g.e
 	if b.needSync {
@@ -405,10 +425,11 @@ func (b *Batch) Commit() error {
 			return err
 		}
 	}
-	if err := e.commit(b.b, pebble.NoSync); err != nil {
-		return err
+	if full := b.g.buffer(b); full || b.added != nil || b.dropped != nil {
+		if err := b.g.drain(); err != nil {
+			return err
+		}
 	}
-	b.g.state.set(b.meta)
 	if b.added != nil {
 		// Evict the applied entries from the log cache. Large entries are rarely read again, and
 		// they would take cache space that other groups need for their unapplied entries.
@@ -428,10 +449,13 @@ func (b *Batch) Commit() error {
 // Discard drops an uncommitted batch.
 func (b *Batch) Discard() {
 	b.done = true
-	b.known = nil
-	if b.b != nil {
-		_ = b.b.Close() // frees memory only
-		b.b = nil
+	if m := b.batchMemory; m != nil {
+		b.batchMemory = nil
+		if len(m.known) <= maxPooledKeys {
+			clear(m.known)
+			m.records = m.records[:0]
+			batchMemories.Put(m)
+		}
 		b.g.e.values.Release(b.added)
 		b.g.state.writeMu.Unlock()
 	}

@@ -15,7 +15,7 @@ func (e *Engine) Check() error {
 	if err := e.usable(); err != nil {
 		return err
 	}
-	return errors.Join(e.checkState(), e.checkLog())
+	return errors.Join(e.drain(), e.checkState(), e.checkLog())
 }
 
 func (e *Engine) checkState() error {

@@ -66,6 +66,10 @@ func (e *Engine) Collect(ctx context.Context, o CollectOptions) error {
 	if err := e.writable(); err != nil {
 		return err
 	}
+	// Draining lets the logs of idle groups be truncated after Pebble's next flush.
+	if err := e.drain(); err != nil {
+		return err
+	}
 	// Purge first, because compaction needs free space.
 	if err := e.purge(); err != nil {
 		return err
@@ -292,10 +296,10 @@ func (e *Engine) relocate(ctx context.Context, sources map[uint64]bool) error {
 
 // swapPointer redirects a record to the copy of its value, unless the key has changed meanwhile.
 func (e *Engine) swapPointer(m relocation) (swapped bool, err error) {
-	g := e.groupState(binary.BigEndian.Uint64(m.key))
-	g.writeMu.Lock()
-	defer g.writeMu.Unlock()
-	s, _, err := e.getValue(m.key, false)
+	g := e.Group(binary.BigEndian.Uint64(m.key))
+	g.state.writeMu.Lock()
+	defer g.state.writeMu.Unlock()
+	s, _, err := g.getValue(m.key, false)
 	if err != nil || s.ptr != m.from {
 		return false, err
 	}

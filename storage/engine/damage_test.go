@@ -44,7 +44,7 @@ func writeSample(t *testing.T, dir string) (*logModel, *stateModel) {
 		}
 	}
 	// Simulate a crash that leaves the last entries only in the WAL.
-	require.NoError(t, e.flushStore(e.state, "state"))
+	require.NoError(t, e.flushState())
 	crashed := filepath.Join(t.TempDir(), "crashed")
 	copyLive(t, dir, crashed)
 	require.NoError(t, e.Close())

@@ -233,7 +233,7 @@ func (e *Engine) Close() error {
 	var err error
 	if e.failed.Load() == nil {
 		// The log store is already durable, but flush it too so that the next Open needs no WAL.
-		err = errors.Join(sealErr, e.flushStore(e.state, "state"), e.flushStore(e.log, "log"))
+		err = errors.Join(sealErr, e.flushState(), e.flushStore(e.log, "log"))
 	}
 	if err = errors.Join(err, e.closeStores()); err == nil && e.failed.Load() == nil {
 		err = e.marks.forget(isWAL) // the WAL is obsolete now, so the next Open need not verify it

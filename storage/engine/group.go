@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"encoding/binary"
 	"errors"
+	"io"
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -29,14 +30,19 @@ type Value struct {
 	Flags   uint8
 }
 
-// groupState caches a group's committed Meta.
+// groupState holds a group's committed Meta and its write buffer.
 type groupState struct {
 	// writeMu is held by an open Batch and by everything else that changes the group's state.
 	writeMu sync.Mutex
 
+	// drainMu is held, in addition to mu, to change the buffer. A drain that waits for Pebble holds
+	// only drainMu, so it does not block point reads.
+	drainMu sync.Mutex
+
 	mu struct {
 		sync.Mutex
-		meta *Meta // nil until loaded
+		meta   *Meta        // nil until loaded
+		buffer *writeBuffer // nil if everything has been drained
 	}
 }
 
@@ -76,11 +82,11 @@ func (g *Group) Meta() (Meta, error) {
 		return Meta{}, err
 	}
 	g.state.mu.Lock()
-	known := g.state.mu.meta
-	g.state.mu.Unlock()
-	if known != nil {
+	if known := g.state.mu.meta; known != nil {
+		defer g.state.mu.Unlock()
 		return *known, nil
 	}
+	g.state.mu.Unlock()
 	m, err := readMeta(g.e.state, g.id)
 	if err != nil {
 		return Meta{}, err
@@ -146,7 +152,7 @@ func (g *Group) Get(namespace uint32, key []byte) (v Value, ok bool, err error) 
 		return Value{}, false, err
 	}
 	defer g.e.values.Hold().Release()
-	s, ok, err := g.e.getValue(appendKVKey(make([]byte, 0, kvPrefixLen+64), g.id, namespace, key), true)
+	s, ok, err := g.getValue(appendKVKey(make([]byte, 0, kvPrefixLen+64), g.id, namespace, key), true)
 	return s.Value, ok, err
 }
 
@@ -155,13 +161,26 @@ func (g *Group) Stat(namespace uint32, key []byte) (v Value, size int, ok bool, 
 	if err := g.e.usable(); err != nil {
 		return Value{}, 0, false, err
 	}
-	s, ok, err := g.e.getValue(appendKVKey(nil, g.id, namespace, key), false)
+	s, ok, err := g.getValue(appendKVKey(nil, g.id, namespace, key), false)
 	return s.Value, s.size, ok, err
 }
 
+// get is like pebble.DB.Get but sees the write buffer.
+func (g *Group) get(raw []byte) ([]byte, io.Closer, error) {
+	switch b, ok := g.buffered(raw); {
+	case !ok:
+		return g.e.state.Get(raw)
+	case b == nil:
+		return nil, nil, pebble.ErrNotFound
+	default:
+		return b, io.NopCloser(nil), nil
+	}
+}
+
 // getValue looks up a raw key. Data is a copy if withData is set, and nil otherwise.
-func (e *Engine) getValue(raw []byte, withData bool) (s storedValue, ok bool, err error) {
-	b, closer, err := e.state.Get(raw)
+func (g *Group) getValue(raw []byte, withData bool) (s storedValue, ok bool, err error) {
+	e := g.e
+	b, closer, err := g.get(raw)
 	if errors.Is(err, pebble.ErrNotFound) {
 		return storedValue{}, false, nil
 	}
@@ -183,11 +202,11 @@ func (g *Group) GetAux(kind byte, key []byte) (value []byte, ok bool, err error)
 	if err := g.e.usable(); err != nil {
 		return nil, false, err
 	}
-	return g.e.getAux(appendAuxKey(nil, g.id, kind, key))
+	return g.getAux(appendAuxKey(nil, g.id, kind, key))
 }
 
-func (e *Engine) getAux(raw []byte) (value []byte, ok bool, err error) {
-	b, closer, err := e.state.Get(raw)
+func (g *Group) getAux(raw []byte) (value []byte, ok bool, err error) {
+	b, closer, err := g.get(raw)
 	if errors.Is(err, pebble.ErrNotFound) {
 		return nil, false, nil
 	}
@@ -241,7 +260,7 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 	}
 	defer g.e.values.Hold().Release()
 	size := 0
-	err = g.e.iterate(g.e.state, lower, upper, func(raw, b []byte) (bool, error) {
+	err = g.iterate(lower, upper, func(raw, b []byte) (bool, error) {
 		s, err := decodeStored(raw, b)
 		if err != nil {
 			return false, err
@@ -288,7 +307,7 @@ func (g *Group) ScanExcept(
 	defer g.e.values.Hold().Release()
 	var buf []byte
 	lower, upper := appendGroup(nil, g.id, stateKV), appendGroup(nil, g.id, stateKV+1)
-	return g.e.iterate(g.e.state, lower, upper, func(raw, b []byte) (bool, error) {
+	return g.iterate(lower, upper, func(raw, b []byte) (bool, error) {
 		p := valuePointer(raw, b)
 		if !p.IsZero() && skip(binary.BigEndian.Uint32(raw[groupLen+1:]), raw[kvPrefixLen:], int(p.Length)) {
 			return true, nil
@@ -308,7 +327,7 @@ func (g *Group) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 		return err
 	}
 	lower, upper := g.auxBounds(kind, prefix, start)
-	return g.e.iterate(g.e.state, lower, upper, func(raw, b []byte) (bool, error) {
+	return g.iterate(lower, upper, func(raw, b []byte) (bool, error) {
 		p, err := unseal(raw, b)
 		if err != nil {
 			return false, corrupt(describeKey(raw), err)

@@ -6,7 +6,7 @@ func (e *Engine) Flush() error {
 		return err
 	}
 	e.gc.unflushed.Store(0)
-	return e.flushStore(e.state, "state")
+	return e.flushState()
 }
 
 // Metrics describes the engine's disk use and health.

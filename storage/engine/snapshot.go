@@ -16,6 +16,9 @@ func (g *Group) OpenSnapshot() (_ *Snapshot, err error) {
 	if err := g.e.usable(); err != nil {
 		return nil, err
 	}
+	if err := g.drain(); err != nil {
+		return nil, err
+	}
 	hold := g.e.values.Hold()
 	defer func() {
 		if err != nil {

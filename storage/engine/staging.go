@@ -183,12 +183,15 @@ func (s *Staging) Install() (Meta, error) {
 	}
 	// Flush first. Otherwise the ingestion would flush overlapping memtables while blocking all
 	// commits.
-	if err := s.e.flushStore(s.e.state, "state"); err != nil {
+	if err := s.e.flushState(); err != nil {
 		return Meta{}, err
 	}
 	g := s.e.groupState(s.group)
 	g.writeMu.Lock()
 	defer g.writeMu.Unlock()
+	if err := s.e.Group(s.group).drain(); err != nil {
+		return Meta{}, err
+	}
 	old := s.e.groupRefs(s.group)
 	lower, upper := groupBounds(s.group)
 	if err := s.e.ingest(s.tables, pebble.KeyRange{Start: lower, End: upper}); err != nil {
@@ -221,6 +224,9 @@ func (g *Group) Destroy() error {
 	}
 	g.state.writeMu.Lock()
 	defer g.state.writeMu.Unlock()
+	if err := g.drain(); err != nil {
+		return err
+	}
 	old := g.e.groupRefs(g.id)
 	lower, upper := groupBounds(g.id)
 	b := g.e.state.NewBatch()
@@ -232,7 +238,7 @@ func (g *Group) Destroy() error {
 	}
 	g.e.values.Release(old)
 	// Without a WAL, only a flush makes the deletion durable.
-	if err := g.e.flushStore(g.e.state, "state"); err != nil {
+	if err := g.e.flushState(); err != nil {
 		return err
 	}
 	g.state.set(Meta{})

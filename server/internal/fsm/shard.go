@@ -272,6 +272,13 @@ func conflicts(p *kvdv1.Precondition, old engine.Value, live bool) bool {
 }
 
 func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
+	// A resident object is the key's current value, and is much cheaper to find than the engine's
+	// record. The deliberate bug EngineAhead breaks the former, but must affect only readers.
+	if sp := s.Space(op.GetNamespaceId()); sp != nil && !chaos.Broken(chaos.EngineAhead) {
+		if h, ok := sp.Header(op.GetKey()); ok {
+			b.Assume(op.GetNamespaceId(), op.GetKey(), engine.Value{Version: h.Version, Expiry: h.Expiry, Flags: h.Flags}, h.ValueLen)
+		}
+	}
 	old, stored, live, err := currentValue(b, op.GetNamespaceId(), op.GetKey(), now)
 	if err != nil {
 		return WriteResult{}, err

@@ -50,7 +50,7 @@ func newWriters(l writerLimits) *writers {
 func writerKey(id uint64) []byte { return binary.BigEndian.AppendUint64(nil, id) }
 
 func resultKey(id, sequence uint64) []byte {
-	return binary.BigEndian.AppendUint64(writerKey(id), sequence)
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(make([]byte, 0, 16), id), sequence)
 }
 
 func (w *writers) load(g *engine.Group) error {
@@ -143,7 +143,7 @@ func (w *writers) oldestLocked() uint64 {
 }
 
 func (w *writers) save(b *engine.Batch, id uint64, wr *writer) error {
-	v := binary.BigEndian.AppendUint64(nil, uint64(wr.lastUse))
+	v := binary.BigEndian.AppendUint64(make([]byte, 0, 16+maxOwner), uint64(wr.lastUse))
 	v = binary.BigEndian.AppendUint64(v, wr.ackedBelow)
 	return b.PutAux(auxWriter, writerKey(id), append(v, wr.owner...))
 }
@@ -155,8 +155,8 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 	id, wr := s.GetWriterId(), w.mu.byID[s.GetWriterId()]
 	r.Resident = false // the location may be stale by the time of a retry
 	wr.results[s.GetSequence()] = r
-	v := binary.BigEndian.AppendUint32(nil, uint32(r.Outcome))
-	if err := b.PutAux(auxResult, resultKey(id, s.GetSequence()),
+	v := binary.BigEndian.AppendUint32(make([]byte, 0, 12), uint32(r.Outcome))
+	if err := b.CreateAux(auxResult, resultKey(id, s.GetSequence()),
 		binary.BigEndian.AppendUint64(v, r.Version)); err != nil {
 		return err
 	}
@@ -172,8 +172,10 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 			return err
 		}
 	}
-	if err := w.dropBelowLocked(b, id, wr, below); err != nil {
-		return err
+	if below > wr.ackedBelow {
+		if err := w.dropBelowLocked(b, id, wr, below); err != nil {
+			return err
+		}
 	}
 	wr.ackedBelow, wr.lastUse = below, max(wr.lastUse, now)
 	return w.save(b, id, wr)
