@@ -2,7 +2,6 @@ package raft
 
 import (
 	"fmt"
-	"runtime"
 	"sync"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -74,7 +73,6 @@ func (q *applyQueue) empty() bool {
 
 func (h *Host) applyLoop() {
 	for h.applyStep(true) {
-		runtime.Gosched() // let the proposers that were just woken run first
 	}
 }
 

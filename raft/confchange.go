@@ -76,12 +76,12 @@ func afterConfChange(conf *raftpb.ConfState, cc *raftpb.ConfChangeV2) (*raftpb.C
 
 // proposeConfLocked validates a configuration change and proposes it. The core's own validation
 // still applies.
-func (g *Group) proposeConfLocked(w *proposal) {
+func (g *Group) proposeConfLocked(w *Proposal) {
 	if _, err := afterConfChange(g.config.Load().conf, w.conf); err != nil {
 		w.complete(outcome{err: fmt.Errorf("raft: group %d: %w: %w", g.id, ErrConfChangeRefused, err)})
 		return
 	}
-	_ = g.stepProposalsLocked([]*proposal{w})
+	_ = g.stepProposalsLocked([]*Proposal{w})
 }
 
 // autoLeaves reports whether c is a joint configuration that the leader should leave automatically.

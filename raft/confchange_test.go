@@ -40,6 +40,20 @@ func TestAfterConfChange(t *testing.T) {
 	require.Error(t, checkConfState(&raftpb.ConfState{Voters: []uint64{1}, Learners: []uint64{1}}))
 }
 
+// The log write of a configuration change includes the commit index of the previous change.
+func TestConfChangePersistsCommit(t *testing.T) {
+	m := newManual(t, 3, 1, nil)
+	m.elect(1, 0)
+	n := m.nodes[1]
+	n.proposeConf(0, change(t, "r3"))
+	m.runTo(2, 3)
+	n.proposeConf(0, change(t, "r2"))
+	n.write()
+	stored, err := n.log.Open(0)
+	require.NoError(t, err)
+	require.Equal(t, stored.Last-1, stored.Hard.GetCommit())
+}
+
 // Every replica skips an invalid configuration change that reached the log.
 func TestInvalidConfChangeIsSkipped(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
@@ -48,7 +62,7 @@ func TestInvalidConfChangeIsSkipped(t *testing.T) {
 	n.group(0).inbox.addOp(func(g *Group) {
 		w, err := g.newConfProposal(change(t, "r1 r2 r3"))
 		require.NoError(t, err)
-		_ = g.stepProposalsLocked([]*proposal{w})
+		_ = g.stepProposalsLocked([]*Proposal{w})
 	})
 	n.group(0).kick()
 	m.settle()

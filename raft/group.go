@@ -2,7 +2,6 @@ package raft
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -53,7 +52,7 @@ type Group struct {
 	mu struct {
 		sync.Mutex
 		core      coreState
-		waiters   map[uint64]*proposal // in-flight proposals by ID
+		waiters   map[uint64]*Proposal // in-flight proposals by ID
 		reads     readers
 		transfers []*transfer
 		deferred  deferredAppends
@@ -125,7 +124,7 @@ func openGroup(h *Host, gc GroupConfig) (*Group, error) {
 	g := &Group{h: h, id: gc.ID, sm: gc.StateMachine}
 	g.storage = newCoreStorage(g.id, h.cfg.Log, ls, st)
 	g.written.hard, g.written.truncated = ls.Hard, ls.Truncated
-	g.mu.waiters = make(map[uint64]*proposal)
+	g.mu.waiters = make(map[uint64]*Proposal)
 	g.mu.lastSeen = make(map[NodeID]uint64)
 	g.mu.joined = make(map[NodeID]uint64)
 	g.mu.core.term = ls.Hard.GetTerm()
@@ -190,25 +189,16 @@ func (g *Group) ProposeConfChange(ctx context.Context, cc *raftpb.ConfChangeV2) 
 	return g.propose(ctx, w).err
 }
 
-func (g *Group) propose(ctx context.Context, w *proposal) outcome {
-	if !g.h.backlog.admits(w.entry) || !g.inbox.addProposal(w, g.h.cfg.MaxUncommittedBytes) {
-		g.h.count.overloaded.Add(1)
-		return outcome{err: ErrOverloaded}
-	}
+func (g *Group) propose(ctx context.Context, w *Proposal) outcome {
+	w.enqueue()
 	g.kick()
-	var r outcome
 	select {
-	case r = <-w.done:
+	case r := <-w.done:
+		return r
 	case <-ctx.Done():
-		r = g.abandon(w, ctx.Err())
+		w.Abandon(ctx.Err())
+		return <-w.done
 	}
-	switch {
-	case errors.Is(r.err, ErrOutcomeUnknown):
-		g.h.count.unknown.Add(1)
-	case errors.Is(r.err, ErrOverloaded):
-		g.h.count.overloaded.Add(1)
-	}
-	return r
 }
 
 // ReadIndex confirms leadership with a quorum and waits until this replica has applied everything

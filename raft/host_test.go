@@ -161,7 +161,8 @@ func TestAbandonedBeforeProposed(t *testing.T) {
 	g := m.nodes[1].group(0)
 	w := g.newProposal([]byte("x"))
 	require.True(t, g.inbox.addProposal(w, 1<<20))
-	o := g.abandon(w, context.Canceled)
+	w.Abandon(context.Canceled)
+	o := <-w.done
 	require.ErrorIs(t, o.err, context.Canceled)
 	require.NotErrorIs(t, o.err, ErrOutcomeUnknown)
 	g.kick()
@@ -195,6 +196,25 @@ func TestProposalRequiresMatchingTerm(t *testing.T) {
 	require.Empty(t, w.done)
 }
 
+// The proposals of a batch share one Send per follower and complete independently.
+func TestBatch(t *testing.T) {
+	m := newManual(t, 3, 3, nil)
+	m.elect(1, 0)
+	m.elect(1, 1)
+	m.elect(2, 2)
+	n := m.nodes[1]
+	var b Batch
+	got := map[int]error{}
+	for i, g := range []GroupID{0, 1, 2, 0} {
+		b.Add(n.group(g), func(_ any, _ uint64, err error) { got[i] = err }, []byte("x"))
+	}
+	sends := n.host.count.sendCalls.Load()
+	b.Submit()
+	require.Equal(t, sends+2, n.host.count.sendCalls.Load())
+	m.settle()
+	require.Equal(t, map[int]error{0: nil, 1: nil, 2: ErrNotLeader, 3: nil}, got)
+}
+
 func TestOverload(t *testing.T) {
 	m := newManual(t, 3, 1, func(c *Config) { c.MaxUncommittedBytes = 100; c.MaxMessageBytes = 100 })
 	m.elect(1, 0)
@@ -205,7 +225,7 @@ func TestOverload(t *testing.T) {
 	require.NoError(t, (<-a.done).err)
 	// If a batch exceeds the size limit, the leader still accepts the proposals that fit.
 	g := n.group(0)
-	ws := []*proposal{n.propose(0, "01234567890123456789")}
+	ws := []*Proposal{n.propose(0, "01234567890123456789")}
 	for range 3 {
 		w := g.newProposal([]byte("01234567890123456789"))
 		require.True(t, g.inbox.addProposal(w, 1<<20))
@@ -307,7 +327,7 @@ func TestFatal(t *testing.T) {
 			}
 			require.Equal(t, 1, calls)
 			require.ErrorContains(t, n.fatalErr, "boom")
-			for _, w := range []*proposal{w, other} {
+			for _, w := range []*Proposal{w, other} {
 				if o := <-w.done; o.err != nil {
 					require.ErrorIs(t, o.err, ErrOutcomeUnknown)
 				}

@@ -28,7 +28,7 @@ type work struct {
 	unreachable []NodeID       // peers reported unreachable, without duplicates
 	transfers   []*transfer
 	reads       []*read
-	proposals   []*proposal
+	proposals   []*Proposal
 }
 
 // maxTicks limits a group's pending ticks. After a stall, a burst of ticks would trigger an
@@ -115,7 +115,7 @@ func (b *inbox) addRead(r *read) {
 }
 
 // addProposal enqueues w. It returns false if the queued proposals would exceed limit bytes.
-func (b *inbox) addProposal(w *proposal, limit uint64) bool {
+func (b *inbox) addProposal(w *Proposal, limit uint64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	size := uint64(len(w.entry.GetData()))

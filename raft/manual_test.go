@@ -309,7 +309,7 @@ func (m *manualCluster) tick(id NodeID) {
 }
 
 // propose submits a proposal without waiting for its result.
-func (n *manualNode) propose(g GroupID, data string) *proposal {
+func (n *manualNode) propose(g GroupID, data string) *Proposal {
 	gr := n.group(g)
 	w := gr.newProposal([]byte(data))
 	if !gr.inbox.addProposal(w, n.host.cfg.MaxUncommittedBytes) {
@@ -319,7 +319,7 @@ func (n *manualNode) propose(g GroupID, data string) *proposal {
 	return w
 }
 
-func (n *manualNode) proposeConf(g GroupID, cc *raftpb.ConfChangeV2) *proposal {
+func (n *manualNode) proposeConf(g GroupID, cc *raftpb.ConfChangeV2) *Proposal {
 	gr := n.group(g)
 	w, err := gr.newConfProposal(cc)
 	require.NoError(n.m.t, err)

@@ -490,7 +490,7 @@ func TestBusyGroupsTick(t *testing.T) {
 		w := n.propose(0, "x")
 		for n.write() {
 		}
-		n.group(0).abandon(w, context.Canceled)
+		w.Abandon(context.Canceled)
 		for range 20 {
 			m.tick(1)
 		}

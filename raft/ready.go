@@ -192,11 +192,11 @@ func (g *Group) tickLocked() {
 
 // proposeLocked appends all proposals in one message, so that each follower gets
 // one append for them.
-func (g *Group) proposeLocked(all []*proposal) {
+func (g *Group) proposeLocked(all []*Proposal) {
 	batch := all[:0]
 	to := g.pendingTransfereeLocked()
 	for _, w := range all {
-		if w.abandoned {
+		if w.completed { // abandoned
 			continue
 		}
 		if g.mu.core.leadTerm == 0 {
@@ -221,13 +221,13 @@ func (g *Group) proposeLocked(all []*proposal) {
 	}
 	// The batch exceeds the uncommitted size limit. Propose individually to admit as many as fit.
 	for _, w := range batch {
-		_ = g.stepProposalsLocked([]*proposal{w})
+		_ = g.stepProposalsLocked([]*Proposal{w})
 	}
 }
 
 // stepProposalsLocked proposes ws in one message. If the core drops it, a single proposal is
 // failed, while several are left for the caller to retry.
-func (g *Group) stepProposalsLocked(ws []*proposal) error {
+func (g *Group) stepProposalsLocked(ws []*Proposal) error {
 	m := &raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(uint64(g.h.cfg.NodeID))}
 	m.Entries = make([]*raftpb.Entry, len(ws))
 	for i, w := range ws {

@@ -14,7 +14,7 @@ import (
 // wrote, sent and applied.
 func TestScripts(t *testing.T) {
 	datadriven.Walk(t, "testdata/scripts", func(t *testing.T, path string) {
-		s := &script{t: t, proposals: map[string]*proposal{}, reads: map[string]*read{}, transfers: map[string]*transfer{}}
+		s := &script{t: t, proposals: map[string]*Proposal{}, reads: map[string]*read{}, transfers: map[string]*transfer{}}
 		datadriven.RunTest(t, path, s.run)
 		if s.m != nil {
 			require.Empty(t, s.m.violations)
@@ -25,7 +25,7 @@ func TestScripts(t *testing.T) {
 type script struct {
 	t         *testing.T
 	m         *manualCluster
-	proposals map[string]*proposal
+	proposals map[string]*Proposal
 	reads     map[string]*read
 	transfers map[string]*transfer
 }

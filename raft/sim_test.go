@@ -69,7 +69,7 @@ type simProposal struct {
 	node NodeID
 	g    GroupID
 	data string
-	w    *proposal
+	w    *Proposal
 }
 
 type simRead struct {

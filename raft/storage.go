@@ -22,6 +22,8 @@ type coreStorage struct {
 		// (truncated, last] can be read from the log store.
 		truncated, truncatedTerm uint64
 		last                     uint64
+		// The entries in [lastTermFrom, last] have lastTerm, unless that is 0.
+		lastTermFrom, lastTerm uint64
 		// applied is the state machine's progress, used as snapshot metadata.
 		applied AppliedState
 		// resetting is set between installing a snapshot and updating the log bounds above. During
@@ -81,6 +83,7 @@ func (e logReadError) Unwrap() error { return e.error }
 func (s *coreStorage) Term(i uint64) (uint64, error) {
 	s.mu.Lock()
 	truncated, truncatedTerm, last := s.mu.truncated, s.mu.truncatedTerm, s.mu.last
+	lastTermFrom, lastTerm := s.mu.lastTermFrom, s.mu.lastTerm
 	s.mu.Unlock()
 	switch {
 	case i < truncated:
@@ -89,6 +92,8 @@ func (s *coreStorage) Term(i uint64) (uint64, error) {
 		return truncatedTerm, nil
 	case i > last:
 		return 0, etcdraft.ErrUnavailable
+	case lastTerm != 0 && i >= lastTermFrom:
+		return lastTerm, nil
 	}
 	term, err := s.log.Term(s.group, i)
 	if err != nil {
@@ -153,10 +158,13 @@ func (s *coreStorage) setAppliedState(st AppliedState) {
 }
 
 // appended records that the durable log now ends at last.
-func (s *coreStorage) appended(last uint64) {
+func (s *coreStorage) appended(last *raftpb.Entry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.mu.last = last
+	s.mu.last = last.GetIndex()
+	if last.GetTerm() != s.mu.lastTerm {
+		s.mu.lastTermFrom, s.mu.lastTerm = last.GetIndex(), last.GetTerm()
+	}
 }
 
 // truncate advances the lower bound. It must be called before the entries are deleted, so that
@@ -173,7 +181,7 @@ func (s *coreStorage) reset(index, term uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.truncated, s.mu.truncatedTerm, s.mu.last = index, term, index
-	s.mu.resetting = false
+	s.mu.resetting, s.mu.lastTerm = false, 0
 }
 
 // installed records an installed snapshot. It must be called before the log is reset.

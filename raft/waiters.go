@@ -3,6 +3,7 @@ package raft
 import (
 	"bytes"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -36,30 +37,36 @@ func header(b []byte) (id uint64, node NodeID, ok bool) {
 	return binary.BigEndian.Uint64(b), NodeID(binary.BigEndian.Uint64(b[8:])), true
 }
 
-// proposal is a request that waits for its entry to be applied.
-type proposal struct {
+// Proposal is a request that waits for its entry to be applied.
+type Proposal struct {
+	g     *Group
 	id    uint64
 	entry *raftpb.Entry // owned by the core once proposed
 	conf  *raftpb.ConfChangeV2
-	done  chan outcome // buffered; receives one value
+	// The outcome goes to notify if it is set, and otherwise to done, which is buffered.
+	notify func(result any, index uint64, err error)
+	done   chan outcome
 
 	// Guarded by the group's lock.
 	term      uint64 // term of the proposal, or 0 until it is proposed
-	abandoned bool   // the caller stopped waiting
 	completed bool
 }
 
-func (g *Group) newProposal(data ...[]byte) *proposal {
-	w := &proposal{id: g.h.ids.Add(1), done: make(chan outcome, 1)}
+func (g *Group) newProposal(data ...[]byte) *Proposal {
+	return g.initProposal(&Proposal{done: make(chan outcome, 1)}, data)
+}
+
+func (g *Group) initProposal(w *Proposal, data [][]byte) *Proposal {
+	w.g, w.id = g, g.h.ids.Add(1)
 	var header [headerBytes]byte
 	putHeader(header[:], w.id, g.h.cfg.NodeID)
-	b := bytes.Join(append([][]byte{header[:]}, data...), nil)
+	b := bytes.Join(append(append(make([][]byte, 0, 4), header[:]), data...), nil)
 	w.entry = &raftpb.Entry{Type: raftpb.EntryNormal.Enum(), Data: b}
 	return w
 }
 
-func (g *Group) newConfProposal(cc *raftpb.ConfChangeV2) (*proposal, error) {
-	w := &proposal{id: g.h.ids.Add(1), done: make(chan outcome, 1)}
+func (g *Group) newConfProposal(cc *raftpb.ConfChangeV2) (*Proposal, error) {
+	w := &Proposal{g: g, id: g.h.ids.Add(1), done: make(chan outcome, 1)}
 	w.conf = proto.Clone(cc).(*raftpb.ConfChangeV2)
 	w.conf.Context = make([]byte, headerBytes)
 	putHeader(w.conf.Context, w.id, g.h.cfg.NodeID)
@@ -71,26 +78,40 @@ func (g *Group) newConfProposal(cc *raftpb.ConfChangeV2) (*proposal, error) {
 	return w, nil
 }
 
-func (w *proposal) complete(o outcome) {
-	if !w.completed {
-		w.completed = true
+// enqueue adds w to its group's inbox, or fails it if the group is overloaded.
+func (w *Proposal) enqueue() {
+	if h := w.g.h; !h.backlog.admits(w.entry) || !w.g.inbox.addProposal(w, h.cfg.MaxUncommittedBytes) {
+		w.complete(outcome{err: ErrOverloaded})
+	}
+}
+
+func (w *Proposal) complete(o outcome) {
+	switch {
+	case w.completed:
+		return
+	case errors.Is(o.err, ErrOutcomeUnknown):
+		w.g.h.count.unknown.Add(1)
+	case errors.Is(o.err, ErrOverloaded):
+		w.g.h.count.overloaded.Add(1)
+	}
+	w.completed = true
+	if w.notify != nil {
+		w.notify(o.value, o.index, o.err)
+	} else {
 		w.done <- o
 	}
 }
 
-// abandon is called when the caller of w stops waiting.
-func (g *Group) abandon(w *proposal, cause error) outcome {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if w.completed {
-		return <-w.done
+// Abandon fails a submitted proposal with cause, unless it has completed. The error also matches
+// ErrOutcomeUnknown if the entry may still be applied.
+func (w *Proposal) Abandon(cause error) {
+	w.g.mu.Lock()
+	defer w.g.mu.Unlock()
+	if w.term != 0 { // otherwise proposeLocked will skip it
+		delete(w.g.mu.waiters, w.id)
+		cause = fmt.Errorf("%w: %w", ErrOutcomeUnknown, cause)
 	}
-	w.abandoned = true
-	if w.term == 0 {
-		return outcome{err: cause} // proposeLocked will skip it
-	}
-	delete(g.mu.waiters, w.id)
-	return outcome{err: fmt.Errorf("%w: %w", ErrOutcomeUnknown, cause)}
+	w.complete(outcome{err: cause})
 }
 
 // resolveLocked completes the proposal identified by hdr. If the entry's term differs from the

@@ -36,8 +36,8 @@ type logWriter struct {
 	// The remaining fields are owned by the writer goroutine.
 
 	spare []*logWork // the previous queue slice, kept for reuse
-	// lazy holds hard states in which only the commit index changed. They are written with the next
-	// batch or tick. Losing one is safe because the leader resends the commit index.
+	// lazy holds hard states in which only the commit index changed. They are written on the next
+	// tick. Losing one is safe because the leader resends the commit index.
 	lazy map[*Group]*raftpb.HardState
 }
 
@@ -138,8 +138,8 @@ func (w *logWriter) step() bool {
 	w.mu.works = w.spare[:0]
 	w.mu.Unlock()
 	w.spare = nil
-	lazyDue := w.lazyDue.Swap(false) && len(w.lazy) > 0
-	if w.h.failed() || len(works) == 0 && !lazyDue {
+	lazyDue := w.lazyDue.Swap(false)
+	if w.h.failed() || len(works) == 0 && (!lazyDue || len(w.lazy) == 0) {
 		return false
 	}
 	// Filling the batch counts as part of the write, because Append may already block on the disk.
@@ -172,7 +172,7 @@ func (w *logWriter) fill(b *pendingBatch, works []*logWork, lazyDue bool) (*Grou
 			return work.g, err
 		}
 	}
-	if len(w.lazy) > 0 && (b.batch != nil || lazyDue) {
+	if len(w.lazy) > 0 && lazyDue {
 		for _, g := range slices.SortedFunc(maps.Keys(w.lazy), byID) {
 			if err := b.open().SetHardState(g.id, w.lazy[g]); err != nil {
 				return g, groupError(g, "write hard state", err)
@@ -271,19 +271,21 @@ func (w *logWriter) write(b *pendingBatch, work *logWork) error {
 			return groupError(g, "append", err)
 		}
 	}
-	if work.hard == nil {
+	voted := false
+	if work.hard != nil {
+		voted = !sameVote(work.hard, s.hard)
+		s.hard, w.lazy[g] = work.hard, work.hard
+	}
+	// A configuration change must not be durable without the commit index of the previous one.
+	if !voted && !work.installed && !slices.ContainsFunc(work.entries, isConfChange) || w.lazy[g] == nil {
 		return nil
 	}
-	voted := !sameVote(work.hard, s.hard)
-	s.hard = work.hard
-	if !voted && !work.installed && len(work.entries) == 0 {
-		w.lazy[g] = work.hard
-		return nil
-	}
-	b.sync = b.sync || voted
+	b.sync = true
 	delete(w.lazy, g)
-	return groupError(g, "write hard state", b.open().SetHardState(g.id, work.hard))
+	return groupError(g, "write hard state", b.open().SetHardState(g.id, s.hard))
 }
+
+func isConfChange(e *raftpb.Entry) bool { return e.GetType() != raftpb.EntryNormal }
 
 func (w *logWriter) writeTruncate(b *pendingBatch, work *logWork) error {
 	g := work.g
@@ -360,7 +362,7 @@ func (w *logWriter) deliver(done []*logWork) {
 			g.logSize.reset()
 		}
 		if n := len(work.entries); n > 0 {
-			g.storage.appended(work.entries[n-1].GetIndex())
+			g.storage.appended(work.entries[n-1])
 			g.logSize.add(work.entries)
 		}
 		for _, m := range work.responses {
