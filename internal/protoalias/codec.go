@@ -33,6 +33,9 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 }
 
 func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
+	if f, ok := v.(FieldFunc); ok {
+		return f.split(Parts(data))
+	}
 	m, ok := v.(proto.Message)
 	if !ok || data.Len() <= minCodecBytes {
 		return c.CodecV2.Unmarshal(data, v)

@@ -69,3 +69,9 @@ func AppendField(out mem.BufferSlice, number protowire.Number, value mem.BufferS
 	header := protowire.AppendVarint(protowire.AppendTag(nil, number, protowire.BytesType), uint64(value.Len()))
 	return append(append(out, mem.SliceBuffer(header)), value...)
 }
+
+// AppendMessage appends a copy of m to b as the given field.
+func AppendMessage(b []byte, number protowire.Number, m proto.Message) ([]byte, error) {
+	b = protowire.AppendVarint(protowire.AppendTag(b, number, protowire.BytesType), uint64(proto.Size(m)))
+	return proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(b, m)
+}

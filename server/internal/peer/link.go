@@ -2,14 +2,11 @@ package peer
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc/mem"
-	"google.golang.org/protobuf/encoding/protowire"
-	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/protoalias"
@@ -22,15 +19,8 @@ const (
 	// minLinkBytes is the minimum size of one peer's send queue, however many peers share
 	// Config.QueueBytes.
 	minLinkBytes = 2 << 20
-	// maxBatchBytes is the size at which a batch takes no further messages. Receive copies any
-	// message that is a small part of its batch, so a low limit keeps large messages from being
-	// copied.
-	maxBatchBytes = 32 << 10
-
-	messagesField = 3 // RaftBatch.messages
-	groupField    = 1 // GroupMessage.group
-	messageField  = 2 // GroupMessage.message
-	quiesceField  = 3 // GroupMessage.quiesce
+	// maxBatchBytes is the size at which a batch takes no further messages.
+	maxBatchBytes = 128 << 10
 )
 
 // link is the send queue for one node.
@@ -65,41 +55,6 @@ func (l *link) setHeartbeat(hb raft.NodeHeartbeat) {
 	notify(l.wake)
 }
 
-// encode returns an encoded RaftBatch that holds only m. Concatenating encoded batches merges them.
-// The result shares the data of large entries, which is immutable.
-func encode(m raft.GroupMessage) mem.BufferSlice {
-	message := mustMarshal(m.Message)
-	if len(message) == 0 {
-		message = mem.BufferSlice{mem.SliceBuffer(nil)}
-	}
-	size := uint64(message.Len())
-	// The envelope is encoded by hand because most messages are so small that it would otherwise
-	// cost more than the message itself.
-	var scratch [32]byte
-	inner := appendHeader(scratch[:0], groupField, protowire.VarintType, uint64(m.Group))
-	inner = appendHeader(inner, quiesceField, protowire.VarintType, m.Quiesce)
-	inner = appendHeader(inner, messageField, protowire.BytesType, size)
-	// Copying the first buffer is cheap, because large entry data is always in a later one.
-	first := message[0].ReadOnlyData()
-	b := make([]byte, 0, 8+len(inner)+len(first))
-	b = appendHeader(b, messagesField, protowire.BytesType, uint64(len(inner))+size)
-	message[0] = mem.SliceBuffer(append(append(b, inner...), first...))
-	return message
-}
-
-// appendHeader appends a field's tag, followed by its value or length.
-func appendHeader(b []byte, field protowire.Number, t protowire.Type, v uint64) []byte {
-	return protowire.AppendVarint(protowire.AppendTag(b, field, t), v)
-}
-
-func mustMarshal(m proto.Message) mem.BufferSlice {
-	b, err := protoalias.Marshal(m)
-	if err != nil {
-		panic(fmt.Sprintf("peer: encode raft message: %v", err))
-	}
-	return b
-}
-
 // enqueue appends msgs to the queue and returns the number that it dropped. Messages with entries
 // are dropped once the queue holds limit bytes. Others may fill it to twice that, so that bulk data
 // cannot displace heartbeats, votes and acknowledgments.
@@ -107,13 +62,15 @@ func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	l.mu.Lock()
 	queued := l.mu.bytes
 	l.mu.Unlock()
-	encoded := make([]mem.BufferSlice, 0, len(msgs))
+	encoded := make([]mem.BufferSlice, 0, 4)
 	size := 0
-	for _, m := range msgs {
-		if n := queued + size; n >= 2*limit || n >= limit && len(m.Message.GetEntries()) > 0 {
+	for len(msgs) > 0 {
+		if n := queued + size; n >= 2*limit || n >= limit && len(msgs[0].Message.GetEntries()) > 0 {
+			msgs, dropped = msgs[1:], dropped+1
 			continue
 		}
-		b := encode(m)
+		b, n := encode(msgs, min(maxBatchBytes, limit-queued-size))
+		msgs = msgs[n:]
 		size += b.Len()
 		encoded = append(encoded, b)
 	}
@@ -122,7 +79,7 @@ func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	l.mu.bytes += size
 	l.mu.Unlock()
 	notify(l.wake)
-	return len(msgs) - len(encoded)
+	return dropped
 }
 
 // take removes an encoded RaftBatch from the queue. It returns nil if there is nothing to send.
@@ -139,7 +96,7 @@ func (l *link) take() mem.BufferSlice {
 	}
 	batch := slices.Concat(l.mu.queue[:n]...)
 	if l.mu.heartbeat != nil {
-		batch = append(batch, mustMarshal(&kvdv1.RaftBatch{Heartbeat: l.mu.heartbeat})...)
+		batch = append(batch, must(protoalias.Marshal(&kvdv1.RaftBatch{Heartbeat: l.mu.heartbeat}))...)
 	}
 	l.mu.heartbeat = nil
 	clear(l.mu.queue[:n]) // the array would otherwise keep sent messages alive

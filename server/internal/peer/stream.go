@@ -1,7 +1,6 @@
 package peer
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -97,9 +97,26 @@ type Handler interface {
 
 // Receive passes the messages of an incoming stream to h until the stream ends, and calls onBatch
 // for every batch. The caller must have read the first batch and verified the sender's identity.
+// The server must use protoalias.Codec.
 func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()) error {
+	var (
+		encoded [][]byte
+		hb      *kvdv1.NodeHeartbeat
+	)
+	split := protoalias.FieldFunc(func(number protowire.Number, b []byte) error {
+		switch number {
+		case messagesField:
+			encoded = append(encoded, b)
+		case heartbeatField:
+			hb = &kvdv1.NodeHeartbeat{}
+			return proto.Unmarshal(b, hb)
+		}
+		return nil
+	})
 	for {
-		batch, err := s.Recv()
+		clear(encoded)
+		encoded, hb = encoded[:0], nil
+		err := s.RecvMsg(split)
 		if errors.Is(err, io.EOF) {
 			return s.SendAndClose(&kvdv1.RaftAck{})
 		}
@@ -107,23 +124,17 @@ func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()
 			return err
 		}
 		onBatch()
-		if hb := batch.GetHeartbeat(); hb != nil {
+		if hb != nil {
 			h.Heartbeat(raft.NodeID(from), raft.NodeHeartbeat{Boot: hb.GetBoot()})
 		}
-		msgs := make([]raft.GroupMessage, 0, len(batch.GetMessages()))
-		batchBytes := proto.Size(batch)
-		for _, gm := range batch.GetMessages() {
-			// Decoded entries alias the batch's buffer and stay in the log cache. Copy a small
-			// message so that it does not keep the whole buffer in memory.
-			data := gm.GetMessage()
-			if len(data) < batchBytes/2 {
-				data = bytes.Clone(data)
-			}
-			m := &raftpb.Message{}
-			if err := protoalias.Unmarshal(data, m); err != nil {
+		msgs := make([]raft.GroupMessage, 0, len(encoded))
+		for _, b := range encoded {
+			gm, err := decode(b)
+			if err != nil {
 				return status.Errorf(codes.InvalidArgument,
-					"failed to decode message for group %d from node %d: %v", gm.GetGroup(), from, err)
+					"failed to decode message for group %d from node %d: %v", gm.Group, from, err)
 			}
+			m := gm.Message
 			if m.GetFrom() != from || m.GetTo() != to {
 				return status.Errorf(codes.InvalidArgument,
 					"stream from node %d carried a message from node %d to node %d", from, m.GetFrom(), m.GetTo())
@@ -131,8 +142,7 @@ func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()
 			if m.GetType() == raftpb.MessageType_MsgSnap {
 				return status.Errorf(codes.InvalidArgument, "node %d sent a snapshot in the message stream", from)
 			}
-			msgs = append(msgs,
-				raft.GroupMessage{Group: raft.GroupID(gm.GetGroup()), Message: m, Quiesce: gm.GetQuiesce()})
+			msgs = append(msgs, gm)
 		}
 		if len(msgs) > 0 {
 			h.Step(msgs)

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -51,7 +52,7 @@ type receiver struct {
 func startReceiver(t *testing.T, network *memnet.Network) *receiver {
 	l, err := network.Listen("tcp", testAddr)
 	require.NoError(t, err)
-	r, srv := &receiver{messages: make(chan []raft.GroupMessage, 1)}, grpc.NewServer()
+	r, srv := &receiver{messages: make(chan []raft.GroupMessage, 1)}, grpc.NewServer(grpc.ForceServerCodecV2(protoalias.Codec))
 	kvdv1.RegisterPeerServer(srv, r)
 	go func() { _ = srv.Serve(l) }()
 	t.Cleanup(srv.Stop)

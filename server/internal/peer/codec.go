@@ -1,0 +1,148 @@
+package peer
+
+import (
+	"fmt"
+	"slices"
+
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/raft"
+)
+
+// Every put causes at least four Raft messages. The generic protobuf code would allocate each of their
+// optional integers separately and copy the entries at every level of nesting, so this file handles
+// the common fields of a RaftBatch itself.
+
+const (
+	messagesField  = 3 // RaftBatch.messages
+	heartbeatField = 4 // RaftBatch.heartbeat
+	groupField     = 1 // GroupMessage.group
+	messageField   = 2 // GroupMessage.message
+	quiesceField   = 3 // GroupMessage.quiesce
+	entriesField   = 7 // raftpb.Message.entries
+	dataField      = 4 // raftpb.Entry.Data
+
+	// envelopeBytes is an upper bound on the output of appendEnvelope.
+	envelopeBytes = 40
+	// minSharedBytes is the size from which the data of an entry is not copied for sending.
+	minSharedBytes = 4 << 10
+)
+
+// encode returns an encoded RaftBatch that holds the first n messages, where n is at least 1. It adds
+// no message once the batch has limit bytes. Concatenating encoded batches merges them. The result
+// shares the data of large entries, which is immutable.
+func encode(msgs []raft.GroupMessage, limit int) (batch mem.BufferSlice, n int) {
+	large := func(e *raftpb.Entry) bool { return len(e.GetData()) >= minSharedBytes }
+	sizes, total := make([]int, 0, 64), 0
+	for ; n < len(msgs) && total < max(limit, 1) && !slices.ContainsFunc(msgs[n].Message.GetEntries(), large); n++ {
+		sizes = append(sizes, proto.Size(msgs[n].Message))
+		total += envelopeBytes + sizes[n]
+	}
+	if n == 0 {
+		message := must(protoalias.Marshal(msgs[0].Message))
+		return append(mem.BufferSlice{mem.SliceBuffer(appendEnvelope(nil, msgs[0], message.Len()))}, message...), 1
+	}
+	buf := protoalias.Buffers.Get(total)
+	*buf = (*buf)[:0]
+	for i, m := range msgs[:n] {
+		*buf = must(proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(appendEnvelope(*buf, m, sizes[i]), m.Message))
+	}
+	return mem.BufferSlice{mem.NewBuffer(buf, protoalias.Buffers)}, n
+}
+
+// appendEnvelope appends the bytes of a RaftBatch that precede m.Message, which has the given size.
+func appendEnvelope(b []byte, m raft.GroupMessage, size int) []byte {
+	inner := appendHeader(make([]byte, 0, envelopeBytes), groupField, protowire.VarintType, uint64(m.Group))
+	inner = appendHeader(inner, quiesceField, protowire.VarintType, m.Quiesce)
+	inner = appendHeader(inner, messageField, protowire.BytesType, uint64(size))
+	return append(appendHeader(b, messagesField, protowire.BytesType, uint64(len(inner)+size)), inner...)
+}
+
+// appendHeader appends a field's tag, followed by its value or length.
+func appendHeader(b []byte, field protowire.Number, t protowire.Type, v uint64) []byte {
+	return protowire.AppendVarint(protowire.AppendTag(b, field, t), v)
+}
+
+func must[T any](encoded T, err error) T {
+	if err != nil {
+		panic(fmt.Sprintf("peer: encode raft message: %v", err))
+	}
+	return encoded
+}
+
+// decode decodes a GroupMessage. The data of its entries aliases b.
+func decode(b []byte) (raft.GroupMessage, error) {
+	var ints [quiesceField + 1]uint64
+	var message []byte
+	_, err := scan(b, ints[:], messageField, func(b []byte) error { message = b; return nil })
+	gm := raft.GroupMessage{Group: raft.GroupID(ints[groupField]), Quiesce: ints[quiesceField]}
+	if err == nil {
+		gm.Message, err = decodeMessage(message)
+	}
+	return gm, err
+}
+
+func decodeMessage(b []byte) (*raftpb.Message, error) {
+	m := new(struct {
+		raftpb.Message
+		typ  raftpb.MessageType
+		ints [9]uint64
+	})
+	other, err := scan(b, m.ints[:], entriesField, func(b []byte) error {
+		e, err := decodeEntry(b)
+		m.Entries = append(m.Entries, e)
+		return err
+	})
+	if other {
+		return &m.Message, proto.Unmarshal(b, &m.Message)
+	}
+	v := &m.ints
+	m.typ = raftpb.MessageType(v[1])
+	m.Type, m.To, m.From, m.Term, m.LogTerm, m.Index, m.Commit = &m.typ, &v[2], &v[3], &v[4], &v[5], &v[6], &v[8]
+	return &m.Message, err
+}
+
+func decodeEntry(b []byte) (*raftpb.Entry, error) {
+	e := new(struct {
+		raftpb.Entry
+		typ  raftpb.EntryType
+		ints [4]uint64
+	})
+	other, err := scan(b, e.ints[:], dataField, func(b []byte) error { e.Data = b; return nil })
+	if other {
+		return &e.Entry, proto.Unmarshal(b, &e.Entry)
+	}
+	e.typ = raftpb.EntryType(e.ints[1])
+	e.Type, e.Term, e.Index = &e.typ, &e.ints[2], &e.ints[3]
+	return &e.Entry, err
+}
+
+// scan stores the integer fields of an encoded message in ints, by field number, and calls f for each
+// value of bytesField. It reports whether the message has any other field.
+func scan(b []byte, ints []uint64, bytesField protowire.Number, f func([]byte) error) (other bool, err error) {
+	for len(b) > 0 && err == nil {
+		number, typ, n := protowire.ConsumeTag(b)
+		if n < 0 {
+			return false, protowire.ParseError(n)
+		}
+		switch b = b[n:]; {
+		case typ == protowire.VarintType && int(number) < len(ints):
+			ints[number], n = protowire.ConsumeVarint(b)
+		case typ == protowire.BytesType && number == bytesField:
+			var value []byte
+			value, n = protowire.ConsumeBytes(b)
+			err = f(slices.Clip(value))
+		default:
+			other, n = true, protowire.ConsumeFieldValue(number, typ, b)
+		}
+		if n < 0 {
+			return false, protowire.ParseError(n)
+		}
+		b = b[n:]
+	}
+	return other, err
+}
