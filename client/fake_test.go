@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/writetest"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -51,8 +52,8 @@ type fakeCluster struct {
 	// onPut intercepts puts. If it returns (nil, nil), the put is applied normally.
 	onPut    func(n *fakeNode, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error)
 	afterPut func(n *fakeNode, req *kvdv1.PutRequest) error
-	onStream func(n *fakeNode, stream kvdv1.KV_WriteServer) error // replaces serveWrites
-	streams  int                                                  // write streams opened
+	onStream func(n *fakeNode, stream *writetest.Server) error // replaces serveWrites
+	streams  int                                               // write streams opened
 	gets     int
 	fallback string // fallback reason of the last Get
 	routes   int    // Routes calls received
@@ -586,7 +587,8 @@ func (n *fakeNode) getWeak(s uint32, req *kvdv1.GetRequest) (*kvdv1.GetResponse,
 }
 
 // Write runs onStream if it is set, and serveWrites otherwise.
-func (n *fakeNode) Write(stream kvdv1.KV_WriteServer) error {
+func (n *fakeNode) Write(s kvdv1.KV_WriteServer) error {
+	stream := &writetest.Server{KV_WriteServer: s}
 	n.c.mu.Lock()
 	n.c.streams++
 	f := n.c.onStream
@@ -598,14 +600,14 @@ func (n *fakeNode) Write(stream kvdv1.KV_WriteServer) error {
 }
 
 // serveWrites accepts the stream and serves its frames concurrently.
-func (n *fakeNode) serveWrites(stream kvdv1.KV_WriteServer) error {
+func (n *fakeNode) serveWrites(stream *writetest.Server) error {
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}
 	return n.serveFrames(stream)
 }
 
-func (n *fakeNode) serveFrames(stream kvdv1.KV_WriteServer) error {
+func (n *fakeNode) serveFrames(stream *writetest.Server) error {
 	var writes sync.WaitGroup
 	defer writes.Wait()
 	var sending sync.Mutex

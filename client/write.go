@@ -40,8 +40,7 @@ func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption
 	return w.info.Version, err
 }
 
-// put writes an inline value or commits the manifest of an upload.
-func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o WriteOption) (uint64, error) {
+func (c *Client) newPut(key, value []byte, manifest bool, o WriteOption) *writeCall {
 	req := &kvdv1.PutRequest{
 		NamespaceId: c.cluster().namespace, Key: key, Value: value, Manifest: manifest,
 		Precondition: o.precondition(), TtlMs: uint64((o.ttl + time.Millisecond - 1) / time.Millisecond),
@@ -49,6 +48,12 @@ func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o Wr
 	w := c.newWrite("put", key, o)
 	w.frame.Op, w.stamp = &kvdv1.WriteFrame_Put{Put: req}, &req.Writer
 	w.large = len(value) > largeValueBytes
+	return w
+}
+
+// put writes an inline value or commits the manifest of an upload.
+func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o WriteOption) (uint64, error) {
+	w := c.newPut(key, value, manifest, o)
 	if manifest || !o.bulk && !w.large {
 		return w.run(ctx)
 	}
@@ -146,7 +151,7 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 	ctx, cancel := w.c.withDeadline(ctx)
 	defer cancel()
 	for {
-		if !w.opt.noWriter {
+		if !w.opt.noWriter && w.ticket.WriterID == 0 {
 			if w.ticket, err = w.c.nextTicket(ctx, w.sh, w.op); err != nil {
 				return 0, w.finalError(err)
 			}
@@ -164,6 +169,7 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 				w.ambiguous = true
 				return 0, w.finalError(fmt.Errorf("%s: writer registration expired", w.op))
 			}
+			w.ticket = writer.Ticket{}
 			continue
 		}
 		return w.outcome(resp, from)

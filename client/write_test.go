@@ -16,6 +16,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/writer"
+	"github.com/kvd-io/kvd/internal/test/writetest"
 )
 
 func (f *fixture) onPutDo(do func(n *fakeNode, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error)) {
@@ -281,14 +282,14 @@ func TestWriterRegistrationDeadline(t *testing.T) {
 }
 
 // script makes serve handle every write stream.
-func (f *fixture) script(serve func(n *fakeNode, stream kvdv1.KV_WriteServer) error) {
+func (f *fixture) script(serve func(n *fakeNode, stream *writetest.Server) error) {
 	f.locked(func() { f.onStream = serve })
 }
 
 // first makes serve handle only the next write stream.
-func (f *fixture) first(serve func(n *fakeNode, stream kvdv1.KV_WriteServer) error) {
+func (f *fixture) first(serve func(n *fakeNode, stream *writetest.Server) error) {
 	served := false
-	f.script(func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
+	f.script(func(n *fakeNode, stream *writetest.Server) error {
 		n.c.mu.Lock()
 		again := served
 		served = true
@@ -316,7 +317,7 @@ func TestWriteResultsOutOfOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		const n = 5
-		f.script(func(node *fakeNode, stream kvdv1.KV_WriteServer) error {
+		f.script(func(node *fakeNode, stream *writetest.Server) error {
 			var frames []*kvdv1.WriteFrame
 			for range n {
 				frame, err := stream.Recv()
@@ -383,7 +384,7 @@ func TestBrokenStream(t *testing.T) {
 	} {
 		runVirtual(t, c.name, func(t *testing.T) {
 			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-			serve := func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
+			serve := func(n *fakeNode, stream *writetest.Server) error {
 				if c.refuse {
 					// Wait for the frame so that the client counts it as sent.
 					_, _ = stream.Recv()
@@ -464,7 +465,7 @@ func TestCloseWhileWaiting(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		read := make(chan struct{})
-		f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
+		f.script(func(_ *fakeNode, stream *writetest.Server) error {
 			if _, err := stream.Recv(); err != nil {
 				return err
 			}
@@ -490,7 +491,7 @@ func TestCloseWhileWaiting(t *testing.T) {
 func TestWritersOnBreakingStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{shards: 2}, netOptions{sync: true}, nil)
-		f.script(func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
+		f.script(func(n *fakeNode, stream *writetest.Server) error {
 			if err := stream.SendHeader(nil); err != nil {
 				return err
 			}
@@ -566,7 +567,7 @@ func (f *fixture) resetWriteStreams() {
 func TestWriteTimeoutIsAmbiguous(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
+		f.script(func(_ *fakeNode, stream *writetest.Server) error {
 			<-stream.Context().Done()
 			return stream.Context().Err()
 		})

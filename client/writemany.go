@@ -1,19 +1,31 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"sync"
 
 	"golang.org/x/sync/semaphore"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/writer"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // A batch keeps at most this many writes and value bytes in flight. That is enough for the nodes to
 // share each log sync among many writes.
 const (
-	maxBatchWrites = 256
+	maxBatchWrites = 1024
 	maxBatchBytes  = 32 << 20
+)
+
+// Small puts to one shard are sent together as a run, which the leader replicates in one append.
+const (
+	maxRunWrites     = 32
+	maxRunValueBytes = 8 << 10
 )
 
 // Entry is a key and the value to store under it.
@@ -35,7 +47,17 @@ type WriteResult struct {
 // If ctx has no deadline, Config.CallTimeout applies to each write.
 func (c *Client) PutMany(ctx context.Context, entries []Entry, opts ...WriteOption) []WriteResult {
 	opts = append([]WriteOption{{bulk: true}}, opts...)
-	return c.writeMany(ctx, entries, func(e Entry) (uint64, error) { return c.Put(ctx, e.Key, e.Value, opts...) })
+	o, err := mergeWriteOptions(opts)
+	small := func(e Entry) bool {
+		return err == nil && !o.noWriter && len(e.Value) <= min(maxRunValueBytes, c.inlineLimit()) && c.checkKey(e.Key) == nil
+	}
+	return c.writeMany(ctx, entries, small, func(r *writeRun, results []WriteResult) {
+		if i := r.indexes[0]; len(r.indexes) == 1 {
+			results[i].Version, results[i].Err = c.Put(ctx, entries[i].Key, entries[i].Value, opts...)
+			return
+		}
+		_ = c.bulk.Do(ctx, r.bytes, func() error { return c.putRun(ctx, r, entries, o, results) })
+	})
 }
 
 // DeleteMany is like [Client.PutMany], but each key is removed as by [Client.Delete].
@@ -44,46 +66,133 @@ func (c *Client) DeleteMany(ctx context.Context, keys [][]byte, opts ...WriteOpt
 	for i, key := range keys {
 		entries[i].Key = key
 	}
-	return c.writeMany(ctx, entries, func(e Entry) (uint64, error) { return c.Delete(ctx, e.Key, opts...) })
+	return c.writeMany(ctx, entries, func(Entry) bool { return false }, func(r *writeRun, results []WriteResult) {
+		i := r.indexes[0]
+		results[i].Version, results[i].Err = c.Delete(ctx, keys[i], opts...)
+	})
 }
 
-func (c *Client) writeMany(ctx context.Context, entries []Entry, write func(Entry) (uint64, error)) []WriteResult {
+// writeRun is a set of entries with distinct keys in one shard. One goroutine writes them.
+type writeRun struct {
+	sh      *shard
+	indexes []int     // positions in the batch
+	bytes   int       // total size of the values
+	after   *writeRun // an earlier run that writes the same key, if any
+	done    sync.WaitGroup
+}
+
+// planRuns divides the entries into runs. An entry gets its own run if it is not small or repeats a
+// key.
+func (c *Client) planRuns(entries []Entry, small func(Entry) bool) (runs []*writeRun) {
+	open := map[*shard]*writeRun{}
+	latest := make(map[layout.KeyHash]*writeRun, len(entries))
+	for i, e := range entries {
+		hash, sh := c.cluster().hashKey(e.Key)
+		r, after := open[sh], latest[hash]
+		if alone := after != nil || !small(e); alone || r == nil || len(r.indexes) == maxRunWrites {
+			r = &writeRun{sh: sh, after: after}
+			runs = append(runs, r)
+			if !alone {
+				open[sh] = r
+			}
+		}
+		r.indexes, r.bytes, latest[hash] = append(r.indexes, i), r.bytes+len(e.Value), r
+	}
+	return runs
+}
+
+// writeMany calls write concurrently for each run. write must set the results of the run's entries.
+func (c *Client) writeMany(
+	ctx context.Context, entries []Entry, small func(Entry) bool, write func(*writeRun, []WriteResult),
+) []WriteResult {
 	var (
 		results = make([]WriteResult, len(entries))
 		window  = semaphore.NewWeighted(maxBatchBytes)
-		// latest maps each key to a channel that is closed when the key's last write has finished.
-		latest sync.Map
 		// down holds the errors of shards that timed out. Their remaining writes fail immediately
 		// instead of waiting for a full CallTimeout each.
 		down sync.Map
 		wg   sync.WaitGroup
 	)
-	for i, e := range entries {
-		cost := int64(min(max(len(e.Value), maxBatchBytes/maxBatchWrites), maxBatchBytes/2))
+	for _, r := range c.planRuns(entries, small) {
+		cost := int64(min(max(r.bytes, len(r.indexes)*(maxBatchBytes/maxBatchWrites)), maxBatchBytes/2))
 		if window.Acquire(ctx, cost) != nil {
-			results[i].Err = c.abortError(ctx, "write", "not started", nil)
+			failWrites(results, r.indexes, c.abortError(ctx, "write", "not started", nil))
 			continue
 		}
-		done := make(chan struct{})
-		previous, duplicate := latest.Swap(string(e.Key), done)
+		r.done.Add(1)
 		wg.Go(func() {
 			defer window.Release(cost)
-			defer latest.CompareAndDelete(string(e.Key), done)
-			defer close(done)
-			if duplicate {
-				<-previous.(chan struct{})
+			defer r.done.Done()
+			if r.after != nil {
+				r.after.done.Wait()
 			}
-			r, shard := &results[i], c.ShardOf(e.Key)
-			if cause, ok := down.Load(shard); ok {
-				r.Err = fmt.Errorf("%w: not sent because another write to shard %d failed: %v", ErrUnavailable, shard, cause)
+			if cause, ok := down.Load(r.sh); ok {
+				failWrites(results, r.indexes,
+					fmt.Errorf("%w: not sent because another write to shard %d failed: %v", ErrUnavailable, r.sh.id, cause))
 				return
 			}
-			r.Version, r.Err = write(e)
-			if errors.Is(r.Err, context.DeadlineExceeded) || errors.Is(r.Err, ErrOutcomeUnknown) {
-				down.Store(shard, r.Err)
+			write(r, results)
+			for _, i := range r.indexes {
+				if err := results[i].Err; errors.Is(err, context.DeadlineExceeded) || errors.Is(err, ErrOutcomeUnknown) {
+					down.Store(r.sh, err)
+				}
 			}
 		})
 	}
 	wg.Wait()
 	return results
+}
+
+func failWrites(results []WriteResult, indexes []int, err error) {
+	for _, i := range indexes {
+		results[i].Err = err
+	}
+}
+
+// putRun makes the first attempt at all puts of a run together, and returns that attempt's first
+// error. The puts without an outcome are retried individually with the same tickets.
+func (c *Client) putRun(ctx context.Context, r *writeRun, entries []Entry, o WriteOption, results []WriteResult) (err error) {
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	calls := make([]*writeCall, 0, len(r.indexes))
+	for j, i := range r.indexes {
+		w := c.newPut(entries[i].Key, entries[i].Value, false, o)
+		if w.ticket, err = c.nextTicket(ctx, r.sh, w.op); err != nil {
+			failWrites(results, r.indexes[j:], err)
+			break
+		}
+		calls = append(calls, w)
+	}
+	attempt := func(ctx context.Context, n *node, remote *conn.Remote) (first error) {
+		pending := make([]writer.Pending, len(calls))
+		for j, w := range calls {
+			*w.stamp, w.sent = r.sh.writer.Stamp(w.ticket), 1
+			pending[j] = c.writes.Start(ctx, remote, &w.frame)
+		}
+		for j, w := range calls {
+			if resp, err := pending[j].Wait(ctx); err != nil {
+				w.ambiguous, first = conn.MayHaveApplied(err), cmp.Or(first, err)
+			} else if resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED {
+				r.sh.writer.Release(w.ticket)
+				result := &results[r.indexes[j]]
+				result.Version, result.Err = w.outcome(resp, n)
+				calls[j] = nil
+			}
+		}
+		return first
+	}
+	if err = cmp.Or(err, ctx.Err(), c.ctx.Err()); err == nil {
+		err = (&leaderCall{c: c, sh: r.sh}).try(ctx, attempt)
+	}
+	if conn.Overloaded(err) {
+		c.pauseFor(ctx, conn.RetryAfter(err))
+	}
+	var retries sync.WaitGroup
+	for j, w := range calls {
+		if result := &results[r.indexes[j]]; w != nil {
+			retries.Go(func() { result.Version, result.Err = w.run(ctx) })
+		}
+	}
+	retries.Wait()
+	return err
 }

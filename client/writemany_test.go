@@ -48,6 +48,22 @@ func TestWriteMany(t *testing.T) {
 		cancel()
 		require.ErrorIs(t, f.c.PutMany(ctx, numberedEntries(1, 1))[0].Err, context.Canceled)
 	})
+	runVirtual(t, "a run whose results are lost is applied once", func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		var puts atomic.Int32
+		f.locked(func() {
+			f.afterPut = func(*fakeNode, *kvdv1.PutRequest) error {
+				if puts.Add(1) > 3 {
+					return nil
+				}
+				return failWith(codes.Unknown, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN})
+			}
+		})
+		for _, r := range f.c.PutMany(t.Context(), numberedEntries(20, 20), IfAbsent()) {
+			require.NoError(t, r.Err, "a retry must not conflict with the first attempt")
+		}
+		require.EqualValues(t, 3, f.c.Stats().WriteRetries)
+	})
 	runVirtual(t, "an unavailable shard times out once", func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = time.Second })
 		for _, n := range f.nodes {

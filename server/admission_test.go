@@ -14,6 +14,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/internal/test/writetest"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 )
@@ -49,7 +50,7 @@ func TestOverload(t *testing.T) {
 	require.NoError(t, err, "another token must still be admitted")
 
 	// A streamed write counts like a unary request.
-	w, err := g.kv(0).Write(as(ctx, hog))
+	w, err := writetest.Open(g.kv(0).Write(as(ctx, hog)))
 	require.NoError(t, err)
 	require.NoError(t, w.Send(&kvdv1.WriteFrame{
 		Id: 1, Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: id, Key: []byte("k")}},
@@ -64,12 +65,12 @@ func TestOverload(t *testing.T) {
 	for range 3 {
 		sctx, cancel := context.WithCancel(as(ctx, hog))
 		opened = append(opened, cancel)
-		s, err := g.kv(0).Write(sctx)
+		s, err := writetest.Open(g.kv(0).Write(sctx))
 		require.NoError(t, err)
 		_, err = s.Header()
 		require.NoError(t, err)
 	}
-	s, err := g.kv(0).Write(as(ctx, hog))
+	s, err := writetest.Open(g.kv(0).Write(as(ctx, hog)))
 	require.NoError(t, err)
 	_, err = s.Recv()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED)
@@ -116,7 +117,7 @@ func TestSlowClientIsolation(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, pages.SendMsg(&kvdv1.ListRequest{NamespaceId: 1, Shard: 1}))
 	require.NoError(t, pages.CloseSend())
-	writes, err := kvdv1.NewKVClient(slow).Write(sctx)
+	writes, err := writetest.Open(kvdv1.NewKVClient(slow).Write(sctx))
 	require.NoError(t, err)
 	var stuck atomic.Uint64 // frames sent
 	ended := make(chan struct{})

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/writetest"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -394,7 +395,7 @@ func callMethod(
 	case kvdv1.KV_Delete_FullMethodName:
 		_, err = kv.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: namespace, Key: []byte("absent")})
 	case kvdv1.KV_Write_FullMethodName:
-		w, werr := kv.Write(ctx)
+		w, werr := writetest.Open(kv.Write(ctx))
 		if werr != nil {
 			return werr
 		}

@@ -12,6 +12,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/internal/test/writetest"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -73,10 +74,10 @@ func TestTokenInvalidation(t *testing.T) {
 				return o
 			}
 			var mine, others []opened
-			var streams []kvdv1.KV_WriteClient
+			var streams []*writetest.Client
 			for i := range g.nodes {
 				mine, others = append(mine, open(i, token)), append(others, open(i, other))
-				w, err := g.kv(i).Write(as(testContext(t), token))
+				w, err := writetest.Open(g.kv(i).Write(as(testContext(t), token)))
 				require.NoError(t, err)
 				_, err = w.Header()
 				require.NoError(t, err)
@@ -228,7 +229,7 @@ func TestWriteStreamAuthorization(t *testing.T) {
 	t.Parallel()
 	g := startAuthCluster(t, 1, 1)
 	a, b := g.namespace("a"), g.namespace("b")
-	w, err := g.kv(0).Write(as(testContext(t), g.token(0, "a:write", "b:read")))
+	w, err := writetest.Open(g.kv(0).Write(as(testContext(t), g.token(0, "a:write", "b:read"))))
 	require.NoError(t, err)
 	for id, ns := range map[uint64]uint32{1: a, 2: b, 3: 1, 4: 77} {
 		require.NoError(t, w.Send(&kvdv1.WriteFrame{

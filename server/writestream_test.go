@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/writetest"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -24,14 +25,14 @@ import (
 // writesClient is the client side of a write stream.
 type writesClient struct {
 	t      testing.TB
-	stream kvdv1.KV_WriteClient
+	stream *writetest.Client
 	cancel context.CancelFunc
 }
 
 func (c *testCluster) openWrites(i int) *writesClient {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	c.t.Cleanup(cancel)
-	s, err := c.kv(i).Write(ctx)
+	s, err := writetest.Open(c.kv(i).Write(ctx))
 	require.NoError(c.t, err)
 	return &writesClient{c.t, s, cancel}
 }
@@ -92,7 +93,7 @@ func (c *testCluster) stall(node int, shard uint32) (resume func()) {
 func streamGoroutines(t testing.TB) int {
 	var b bytes.Buffer
 	require.NoError(t, pprof.Lookup("goroutine").WriteTo(&b, 2))
-	return bytes.Count(b.Bytes(), []byte(".(*writeStream).work(")) + bytes.Count(b.Bytes(), []byte(".kvService.Write("))
+	return bytes.Count(b.Bytes(), []byte(".(*writeStream).receive(")) + bytes.Count(b.Bytes(), []byte(".kvService.Write("))
 }
 
 // Streamed and unary writes return the same outcomes, codes, reasons and messages.
@@ -228,6 +229,13 @@ func TestWriteStreamMalformed(t *testing.T) {
 	_, err = w.drain()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 
+	for frames, want := range map[int]codes.Code{0: codes.Unimplemented, grpcapi.MaxStreamWrites + 1: codes.Internal} {
+		w = c.openWrites(0)
+		require.NoError(t, w.stream.Send(make([]*kvdv1.WriteFrame, frames)...))
+		_, err = w.drain()
+		require.Equal(t, want, status.Code(err), "message with %d frames", frames)
+	}
+
 	w = c.openWrites(0)
 	w.send(1, putOf("a", "5"))
 	require.NoError(t, w.stream.CloseSend())
@@ -279,8 +287,6 @@ func TestWriteStreamLimits(t *testing.T) {
 	}
 	w.send(7001, putOf(keys[2], "w"))
 	requireApplied(t, w.recv())
-	eventually(t, "the burst's goroutines to end",
-		func() bool { return streamGoroutines(t) <= grpcapi.MaxIdleWriters+2 })
 
 	// A client that disconnects with writes in flight leaks no goroutines.
 	resume = c.stall(0, 1)
@@ -349,13 +355,13 @@ func TestWriteStreamSlowClient(t *testing.T) {
 		}
 	}()
 	eventually(t, "results", func() bool { return rpcCount(t, c.nodes[0], codes.InvalidArgument.String()) > 100 })
-	require.LessOrEqual(t, streamGoroutines(t), grpcapi.MaxStreamWrites+grpcapi.MaxIdleWriters+2)
+	require.LessOrEqual(t, c.nodes[0].life.Requests.InFlight(), grpcapi.MaxStreamWrites)
 	c.stopNode(0)
 	require.True(t, errors.Is(<-sent, io.EOF))
 }
 
-func openWriteStream(t testing.TB, c *testCluster, node int) kvdv1.KV_WriteClient {
-	s, err := c.kv(node).Write(testContext(t))
+func openWriteStream(t testing.TB, c *testCluster, node int) *writetest.Client {
+	s, err := writetest.Open(c.kv(node).Write(testContext(t)))
 	require.NoError(t, err)
 	_, err = s.Header()
 	require.NoError(t, err)

@@ -246,7 +246,7 @@ func (x ErrorDetail_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ErrorDetail_Reason.Descriptor instead.
 func (ErrorDetail_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16, 0}
 }
 
 type GetRequest struct {
@@ -773,6 +773,96 @@ func (x *DeleteRequest) GetWriter() *WriterStamp {
 	return nil
 }
 
+// WriteFrames carries 1 to 1,024 writes, which succeed or fail independently.
+type WriteFrames struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Frames        []*WriteFrame          `protobuf:"bytes,1,rep,name=frames,proto3" json:"frames,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WriteFrames) Reset() {
+	*x = WriteFrames{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WriteFrames) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WriteFrames) ProtoMessage() {}
+
+func (x *WriteFrames) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WriteFrames.ProtoReflect.Descriptor instead.
+func (*WriteFrames) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *WriteFrames) GetFrames() []*WriteFrame {
+	if x != nil {
+		return x.Frames
+	}
+	return nil
+}
+
+// WriteResults carries the results that were ready at the same time.
+type WriteResults struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Results       []*WriteResult         `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WriteResults) Reset() {
+	*x = WriteResults{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WriteResults) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WriteResults) ProtoMessage() {}
+
+func (x *WriteResults) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WriteResults.ProtoReflect.Descriptor instead.
+func (*WriteResults) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *WriteResults) GetResults() []*WriteResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
 // WriteFrame is one write on a stream.
 type WriteFrame struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -789,7 +879,7 @@ type WriteFrame struct {
 
 func (x *WriteFrame) Reset() {
 	*x = WriteFrame{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -801,7 +891,7 @@ func (x *WriteFrame) String() string {
 func (*WriteFrame) ProtoMessage() {}
 
 func (x *WriteFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -814,7 +904,7 @@ func (x *WriteFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrame.ProtoReflect.Descriptor instead.
 func (*WriteFrame) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *WriteFrame) GetId() uint64 {
@@ -887,7 +977,7 @@ type WriteResult struct {
 
 func (x *WriteResult) Reset() {
 	*x = WriteResult{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -899,7 +989,7 @@ func (x *WriteResult) String() string {
 func (*WriteResult) ProtoMessage() {}
 
 func (x *WriteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -912,7 +1002,7 @@ func (x *WriteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResult.ProtoReflect.Descriptor instead.
 func (*WriteResult) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *WriteResult) GetId() uint64 {
@@ -962,7 +1052,7 @@ type WriteResponse struct {
 
 func (x *WriteResponse) Reset() {
 	*x = WriteResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -974,7 +1064,7 @@ func (x *WriteResponse) String() string {
 func (*WriteResponse) ProtoMessage() {}
 
 func (x *WriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -987,7 +1077,7 @@ func (x *WriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResponse.ProtoReflect.Descriptor instead.
 func (*WriteResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *WriteResponse) GetOutcome() WriteOutcome {
@@ -1035,7 +1125,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1047,7 +1137,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1060,7 +1150,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListRequest) GetNamespaceId() uint32 {
@@ -1134,7 +1224,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1146,7 +1236,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1159,7 +1249,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListResponse) GetItems() []*ListResponse_Item {
@@ -1206,7 +1296,7 @@ type OpenWriterRequest struct {
 
 func (x *OpenWriterRequest) Reset() {
 	*x = OpenWriterRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1218,7 +1308,7 @@ func (x *OpenWriterRequest) String() string {
 func (*OpenWriterRequest) ProtoMessage() {}
 
 func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1231,7 +1321,7 @@ func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterRequest.ProtoReflect.Descriptor instead.
 func (*OpenWriterRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *OpenWriterRequest) GetShard() uint32 {
@@ -1251,7 +1341,7 @@ type OpenWriterResponse struct {
 
 func (x *OpenWriterResponse) Reset() {
 	*x = OpenWriterResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1263,7 +1353,7 @@ func (x *OpenWriterResponse) String() string {
 func (*OpenWriterResponse) ProtoMessage() {}
 
 func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1276,7 +1366,7 @@ func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterResponse.ProtoReflect.Descriptor instead.
 func (*OpenWriterResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *OpenWriterResponse) GetWriterId() uint64 {
@@ -1306,7 +1396,7 @@ type ErrorDetail struct {
 
 func (x *ErrorDetail) Reset() {
 	*x = ErrorDetail{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1318,7 +1408,7 @@ func (x *ErrorDetail) String() string {
 func (*ErrorDetail) ProtoMessage() {}
 
 func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1331,7 +1421,7 @@ func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErrorDetail.ProtoReflect.Descriptor instead.
 func (*ErrorDetail) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ErrorDetail) GetReason() ErrorDetail_Reason {
@@ -1370,7 +1460,7 @@ type ListResponse_Item struct {
 
 func (x *ListResponse_Item) Reset() {
 	*x = ListResponse_Item{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1382,7 +1472,7 @@ func (x *ListResponse_Item) String() string {
 func (*ListResponse_Item) ProtoMessage() {}
 
 func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1395,7 +1485,7 @@ func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse_Item.ProtoReflect.Descriptor instead.
 func (*ListResponse_Item) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13, 0}
 }
 
 func (x *ListResponse_Item) GetKey() []byte {
@@ -1497,7 +1587,11 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
 	"\fprecondition\x18\x03 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12+\n" +
-	"\x06writer\x18\x04 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\"\x9a\x01\n" +
+	"\x06writer\x18\x04 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\"9\n" +
+	"\vWriteFrames\x12*\n" +
+	"\x06frames\x18\x01 \x03(\v2\x12.kvd.v1.WriteFrameR\x06frames\"=\n" +
+	"\fWriteResults\x12-\n" +
+	"\aresults\x18\x01 \x03(\v2\x13.kvd.v1.WriteResultR\aresults\"\x9a\x01\n" +
 	"\n" +
 	"WriteFrame\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
@@ -1590,12 +1684,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x16WRITE_OUTCOME_CONFLICT\x10\x02\x12\x1b\n" +
 	"\x17WRITE_OUTCOME_NOT_FOUND\x10\x03\x12 \n" +
 	"\x1cWRITE_OUTCOME_WRITER_EXPIRED\x10\x04\x12\x1f\n" +
-	"\x1bWRITE_OUTCOME_UPLOAD_CLOSED\x10\x1e2\xcc\x02\n" +
+	"\x1bWRITE_OUTCOME_UPLOAD_CLOSED\x10\x1e2\xce\x02\n" +
 	"\x02KV\x12.\n" +
 	"\x03Get\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x120\n" +
 	"\x03Put\x12\x12.kvd.v1.PutRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +
-	"\x06Delete\x12\x15.kvd.v1.DeleteRequest\x1a\x15.kvd.v1.WriteResponse\x124\n" +
-	"\x05Write\x12\x12.kvd.v1.WriteFrame\x1a\x13.kvd.v1.WriteResult(\x010\x01\x121\n" +
+	"\x06Delete\x12\x15.kvd.v1.DeleteRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +
+	"\x05Write\x12\x13.kvd.v1.WriteFrames\x1a\x14.kvd.v1.WriteResults(\x010\x01\x121\n" +
 	"\x04List\x12\x13.kvd.v1.ListRequest\x1a\x14.kvd.v1.ListResponse\x12C\n" +
 	"\n" +
 	"OpenWriter\x12\x19.kvd.v1.OpenWriterRequest\x1a\x1a.kvd.v1.OpenWriterResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
@@ -1613,7 +1707,7 @@ func file_kvd_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_kvd_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),           // 0: kvd.v1.Consistency
 	(WriteOutcome)(0),          // 1: kvd.v1.WriteOutcome
@@ -1625,15 +1719,17 @@ var file_kvd_v1_kv_proto_goTypes = []any{
 	(*WriterStamp)(nil),        // 7: kvd.v1.WriterStamp
 	(*PutRequest)(nil),         // 8: kvd.v1.PutRequest
 	(*DeleteRequest)(nil),      // 9: kvd.v1.DeleteRequest
-	(*WriteFrame)(nil),         // 10: kvd.v1.WriteFrame
-	(*WriteResult)(nil),        // 11: kvd.v1.WriteResult
-	(*WriteResponse)(nil),      // 12: kvd.v1.WriteResponse
-	(*ListRequest)(nil),        // 13: kvd.v1.ListRequest
-	(*ListResponse)(nil),       // 14: kvd.v1.ListResponse
-	(*OpenWriterRequest)(nil),  // 15: kvd.v1.OpenWriterRequest
-	(*OpenWriterResponse)(nil), // 16: kvd.v1.OpenWriterResponse
-	(*ErrorDetail)(nil),        // 17: kvd.v1.ErrorDetail
-	(*ListResponse_Item)(nil),  // 18: kvd.v1.ListResponse.Item
+	(*WriteFrames)(nil),        // 10: kvd.v1.WriteFrames
+	(*WriteResults)(nil),       // 11: kvd.v1.WriteResults
+	(*WriteFrame)(nil),         // 12: kvd.v1.WriteFrame
+	(*WriteResult)(nil),        // 13: kvd.v1.WriteResult
+	(*WriteResponse)(nil),      // 14: kvd.v1.WriteResponse
+	(*ListRequest)(nil),        // 15: kvd.v1.ListRequest
+	(*ListResponse)(nil),       // 16: kvd.v1.ListResponse
+	(*OpenWriterRequest)(nil),  // 17: kvd.v1.OpenWriterRequest
+	(*OpenWriterResponse)(nil), // 18: kvd.v1.OpenWriterResponse
+	(*ErrorDetail)(nil),        // 19: kvd.v1.ErrorDetail
+	(*ListResponse_Item)(nil),  // 20: kvd.v1.ListResponse.Item
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
@@ -1642,32 +1738,34 @@ var file_kvd_v1_kv_proto_depIdxs = []int32{
 	7,  // 3: kvd.v1.PutRequest.writer:type_name -> kvd.v1.WriterStamp
 	6,  // 4: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
 	7,  // 5: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
-	8,  // 6: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
-	9,  // 7: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
-	12, // 8: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
-	17, // 9: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
-	1,  // 10: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
-	5,  // 11: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
-	0,  // 12: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
-	18, // 13: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
-	2,  // 14: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
-	3,  // 15: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	8,  // 16: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	9,  // 17: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	10, // 18: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrame
-	13, // 19: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
-	15, // 20: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
-	4,  // 21: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	12, // 22: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
-	12, // 23: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
-	11, // 24: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResult
-	14, // 25: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
-	16, // 26: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
-	21, // [21:27] is the sub-list for method output_type
-	15, // [15:21] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	12, // 6: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
+	13, // 7: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
+	8,  // 8: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
+	9,  // 9: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
+	14, // 10: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
+	19, // 11: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
+	1,  // 12: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
+	5,  // 13: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
+	0,  // 14: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
+	20, // 15: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
+	2,  // 16: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
+	3,  // 17: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	8,  // 18: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	9,  // 19: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	10, // 20: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
+	15, // 21: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
+	17, // 22: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
+	4,  // 23: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	14, // 24: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
+	14, // 25: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
+	11, // 26: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
+	16, // 27: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
+	18, // 28: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
+	23, // [23:29] is the sub-list for method output_type
+	17, // [17:23] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_kv_proto_init() }
@@ -1675,7 +1773,7 @@ func file_kvd_v1_kv_proto_init() {
 	if File_kvd_v1_kv_proto != nil {
 		return
 	}
-	file_kvd_v1_kv_proto_msgTypes[7].OneofWrappers = []any{
+	file_kvd_v1_kv_proto_msgTypes[9].OneofWrappers = []any{
 		(*WriteFrame_Put)(nil),
 		(*WriteFrame_Delete)(nil),
 	}
@@ -1685,7 +1783,7 @@ func file_kvd_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_kv_proto_rawDesc), len(file_kvd_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   16,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

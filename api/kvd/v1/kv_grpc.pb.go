@@ -41,7 +41,7 @@ type KVClient interface {
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	// Write multiplexes puts and deletes over one stream, at less than half the cost of unary calls.
 	// Results may arrive in any order.
-	Write(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WriteFrame, WriteResult], error)
+	Write(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WriteFrames, WriteResults], error)
 	// List returns one page of a shard's keys in key order.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
 	// OpenWriter registers a writer with a shard so that retried writes are deduplicated. The writer
@@ -87,18 +87,18 @@ func (c *kVClient) Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.C
 	return out, nil
 }
 
-func (c *kVClient) Write(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WriteFrame, WriteResult], error) {
+func (c *kVClient) Write(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WriteFrames, WriteResults], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &KV_ServiceDesc.Streams[0], KV_Write_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[WriteFrame, WriteResult]{ClientStream: stream}
+	x := &grpc.GenericClientStream[WriteFrames, WriteResults]{ClientStream: stream}
 	return x, nil
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type KV_WriteClient = grpc.BidiStreamingClient[WriteFrame, WriteResult]
+type KV_WriteClient = grpc.BidiStreamingClient[WriteFrames, WriteResults]
 
 func (c *kVClient) List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -134,7 +134,7 @@ type KVServer interface {
 	Delete(context.Context, *DeleteRequest) (*WriteResponse, error)
 	// Write multiplexes puts and deletes over one stream, at less than half the cost of unary calls.
 	// Results may arrive in any order.
-	Write(grpc.BidiStreamingServer[WriteFrame, WriteResult]) error
+	Write(grpc.BidiStreamingServer[WriteFrames, WriteResults]) error
 	// List returns one page of a shard's keys in key order.
 	List(context.Context, *ListRequest) (*ListResponse, error)
 	// OpenWriter registers a writer with a shard so that retried writes are deduplicated. The writer
@@ -159,7 +159,7 @@ func (UnimplementedKVServer) Put(context.Context, *PutRequest) (*WriteResponse, 
 func (UnimplementedKVServer) Delete(context.Context, *DeleteRequest) (*WriteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delete not implemented")
 }
-func (UnimplementedKVServer) Write(grpc.BidiStreamingServer[WriteFrame, WriteResult]) error {
+func (UnimplementedKVServer) Write(grpc.BidiStreamingServer[WriteFrames, WriteResults]) error {
 	return status.Error(codes.Unimplemented, "method Write not implemented")
 }
 func (UnimplementedKVServer) List(context.Context, *ListRequest) (*ListResponse, error) {
@@ -244,11 +244,11 @@ func _KV_Delete_Handler(srv interface{}, ctx context.Context, dec func(interface
 }
 
 func _KV_Write_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(KVServer).Write(&grpc.GenericServerStream[WriteFrame, WriteResult]{ServerStream: stream})
+	return srv.(KVServer).Write(&grpc.GenericServerStream[WriteFrames, WriteResults]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type KV_WriteServer = grpc.BidiStreamingServer[WriteFrame, WriteResult]
+type KV_WriteServer = grpc.BidiStreamingServer[WriteFrames, WriteResults]
 
 func _KV_List_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListRequest)

@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"io"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -26,8 +28,11 @@ const (
 	// instead of sending them directly. A send blocks once gRPC has buffered 64 KiB for the stream,
 	// and a blocked caller could not react to its context.
 	maxDirectBytes = 60 << 10
+	// maxMessageBytes is the size at which a message takes no further frames.
+	maxMessageBytes = 128 << 10
 	// frameOverhead is an upper bound on a frame's size excluding its key and value.
 	frameOverhead = 128
+	framesField   = 1 // WriteFrames.frames
 
 	writeReopenMin = 5 * time.Millisecond
 	writeReopenMax = 200 * time.Millisecond
@@ -62,11 +67,20 @@ func NewStreams(ctx context.Context, tasks *syncutil.Group, jitter func(id uint6
 // Write sends one write to r and waits for its result. It does not retry and does not retain frame.
 // After an error, conn.MayHaveApplied reports whether the write may have taken effect.
 func (w *Streams) Write(ctx context.Context, r *conn.Remote, frame *kvdv1.WriteFrame) (*kvdv1.WriteResponse, error) {
-	s, err := w.open(r)
-	if err != nil {
-		return nil, err
-	}
-	return s.do(ctx, frame)
+	return w.start(ctx, r, frame, true).Wait(ctx)
+}
+
+// Start is like Write but does not wait, so that the caller's next frames can share a message with
+// this one.
+func (w *Streams) Start(ctx context.Context, r *conn.Remote, frame *kvdv1.WriteFrame) Pending {
+	return w.start(ctx, r, frame, false)
+}
+
+// Pending is a write that has been started. Wait must be called exactly once.
+type Pending struct {
+	s    *stream
+	call *streamCall
+	err  error // set if the write was not sent
 }
 
 // open returns the stream to r, starting one if necessary. During backoff it returns the error that
@@ -120,8 +134,9 @@ type stream struct {
 		lastID uint64
 		// sent holds the frames awaiting a result. Abandoned frames remain because they still count
 		// against the server's limit.
-		sent  map[uint64]sentWrite
-		bytes int // total size of the frames in sent
+		sent    map[uint64]sentWrite
+		bytes   int // total size of the frames in sent
+		waiting int // frames in sent whose callers are still waiting
 		// queue holds unsent frames in order.
 		queue []*streamCall
 		// sending is set while a goroutine has the exclusive right to send. Invariant: if the queue
@@ -142,7 +157,7 @@ type sentWrite struct {
 type streamCall struct {
 	id      uint64
 	size    int
-	encoded *grpc.PreparedMsg // set if the frame was queued
+	encoded mem.Buffer        // a WriteFrames with this frame; set if it was queued
 	done    chan streamResult // capacity 1
 }
 
@@ -164,34 +179,47 @@ func (s *stream) run() {
 	s.rpc, s.stop = rpc, stop
 	close(s.opened)
 	for {
-		result, err := rpc.Recv()
+		m, err := rpc.Recv()
 		if err != nil {
 			header, _ := rpc.Header() // nil if the server never accepted the stream
 			s.end(err, header == nil)
 			return
 		}
-		s.deliver(result)
+		s.deliver(m.GetResults())
 	}
 }
 
-// do sends the frame and waits for its result.
-func (s *stream) do(ctx context.Context, frame *kvdv1.WriteFrame) (*kvdv1.WriteResponse, error) {
+// start sends or queues the frame. alone means that the caller has no further frames.
+func (w *Streams) start(ctx context.Context, r *conn.Remote, frame *kvdv1.WriteFrame, alone bool) Pending {
+	s, err := w.open(r)
+	if err != nil {
+		return Pending{err: err}
+	}
 	select {
 	case <-s.opened:
 	default:
 		select {
 		case <-s.opened:
 		case <-ctx.Done():
-			return nil, conn.NotSent(conn.FromRPC(s.r.Addr, status.FromContextError(ctx.Err()).Err()))
+			return Pending{err: conn.NotSent(conn.FromRPC(s.r.Addr, status.FromContextError(ctx.Err()).Err()))}
 		}
 	}
 	call := s.owner.calls.Get().(*streamCall)
 	call.size = len(frame.GetPut().GetKey()) + len(frame.GetPut().GetValue()) + len(frame.GetDelete().GetKey()) + frameOverhead
 	frame.TimeoutMs = timeoutMs(ctx)
-	if err := s.send(call, frame); err != nil {
+	if err := s.send(call, frame, alone); err != nil {
 		s.owner.calls.Put(call)
-		return nil, err
+		return Pending{err: err}
 	}
+	return Pending{s: s, call: call}
+}
+
+// Wait returns what Streams.Write would have returned.
+func (p Pending) Wait(ctx context.Context) (*kvdv1.WriteResponse, error) {
+	if p.err != nil {
+		return nil, p.err
+	}
+	s, call := p.s, p.call
 	var a streamResult
 	select {
 	case a = <-call.done:
@@ -236,9 +264,9 @@ func (s *stream) response(r *kvdv1.WriteResult) (*kvdv1.WriteResponse, error) {
 	return nil, conn.FromRPC(s.r.Addr, st.Err())
 }
 
-// send sends the frame, or queues it if sending could block. If it returns nil, a result will be
-// delivered to call.done.
-func (s *stream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
+// send sends the frame, or queues it if sending could block or concurrent writes could share its
+// message. If it returns nil, a result will be delivered to call.done.
+func (s *stream) send(call *streamCall, frame *kvdv1.WriteFrame, alone bool) error {
 	s.mu.Lock()
 	if s.mu.err != nil {
 		defer s.mu.Unlock()
@@ -246,11 +274,12 @@ func (s *stream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
 	}
 	s.mu.lastID++
 	call.id, frame.Id = s.mu.lastID, s.mu.lastID
-	if !s.mu.sending && len(s.mu.queue) == 0 && s.hasCapacityLocked() && s.mu.bytes+call.size <= maxDirectBytes {
+	alone = alone && len(s.mu.queue)+s.mu.waiting == 0
+	if alone && !s.mu.sending && s.hasCapacityLocked() && s.mu.bytes+call.size <= maxDirectBytes {
 		s.mu.sending = true
 		s.sentLocked(call)
 		s.mu.Unlock()
-		s.sendOne(frame)
+		s.sendOne(&kvdv1.WriteFrames{Frames: []*kvdv1.WriteFrame{frame}})
 		s.mu.Lock()
 		s.mu.sending = false
 		s.kickLocked()
@@ -259,10 +288,12 @@ func (s *stream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
 	}
 	s.mu.Unlock()
 	// Encode now, because the caller may reuse the key and value before the frame is sent.
-	call.encoded = new(grpc.PreparedMsg)
-	if err := call.encoded.Encode(s.rpc, frame); err != nil {
+	buf := protoalias.Buffers.Get(call.size)
+	var err error
+	if *buf, err = protoalias.AppendMessage((*buf)[:0], framesField, frame); err != nil {
 		return conn.NotSent(conn.FromRPC(s.r.Addr, err))
 	}
+	call.encoded = mem.NewBuffer(buf, protoalias.Buffers)
 	s.mu.Lock()
 	if s.mu.err != nil {
 		defer s.mu.Unlock()
@@ -279,6 +310,7 @@ func (s *stream) hasCapacityLocked() bool { return len(s.mu.sent) < maxStreamWri
 func (s *stream) sentLocked(call *streamCall) {
 	s.mu.sent[call.id] = sentWrite{call, call.size}
 	s.mu.bytes += call.size
+	s.mu.waiting++
 }
 
 // sendOne sends a message. The caller must have set sending. Errors end the stream and are reported
@@ -299,33 +331,41 @@ func (s *stream) kickLocked() {
 // drain sends queued frames and then clears sending. It may block on flow control.
 func (s *stream) drain() {
 	for {
+		runtime.Gosched() // let runnable callers add their frames to this message
 		s.mu.Lock()
 		if len(s.mu.queue) == 0 || !s.hasCapacityLocked() {
 			s.mu.sending = false
 			s.mu.Unlock()
 			return
 		}
-		call := s.mu.queue[0]
-		s.mu.queue = slices.Delete(s.mu.queue, 0, 1)
-		s.sentLocked(call)
-		encoded := call.encoded // call may be reused once the lock is released
+		// Concatenating encoded messages merges them.
+		message := make(mem.BufferSlice, 0, len(s.mu.queue))
+		for size := 0; len(message) < len(s.mu.queue) && size < maxMessageBytes && s.hasCapacityLocked(); {
+			call := s.mu.queue[len(message)]
+			s.sentLocked(call)
+			message, size = append(message, call.encoded), size+call.size
+		}
+		s.mu.queue = slices.Delete(s.mu.queue, 0, len(message))
 		s.mu.Unlock()
-		s.sendOne(encoded)
+		s.sendOne(message)
 	}
 }
 
-// deliver passes a result to its caller, if the caller is still waiting.
-func (s *stream) deliver(r *kvdv1.WriteResult) {
+// deliver passes results to the callers that are still waiting.
+func (s *stream) deliver(results []*kvdv1.WriteResult) {
 	s.mu.Lock()
-	w := s.mu.sent[r.GetId()]
-	delete(s.mu.sent, r.GetId())
-	s.mu.bytes -= w.size
+	defer s.mu.Unlock()
+	for _, r := range results {
+		w := s.mu.sent[r.GetId()]
+		delete(s.mu.sent, r.GetId())
+		s.mu.bytes -= w.size
+		if w.call != nil {
+			s.mu.waiting--
+			w.call.done <- streamResult{result: r}
+		}
+	}
 	s.mu.responded = true
 	s.kickLocked()
-	s.mu.Unlock()
-	if w.call != nil {
-		w.call.done <- streamResult{result: r}
-	}
 }
 
 // abandon stops waiting for a call. If its result has already arrived, abandon returns that
@@ -335,6 +375,7 @@ func (s *stream) abandon(call *streamCall, cause error) streamResult {
 	s.mu.Lock()
 	if w, ok := s.mu.sent[call.id]; ok {
 		w.call = nil
+		s.mu.waiting--
 		s.mu.sent[call.id] = w
 		s.mu.Unlock()
 		return streamResult{err: err}

@@ -16,16 +16,19 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/memnet"
+	"github.com/kvd-io/kvd/internal/test/writetest"
 )
 
-type handler func(kvdv1.KV_WriteServer) error
+type handler func(*writetest.Server) error
 
 type fakeKV struct {
 	kvdv1.UnimplementedKVServer
 	write handler
 }
 
-func (f fakeKV) Write(s kvdv1.KV_WriteServer) error { return f.write(s) }
+func (f fakeKV) Write(s kvdv1.KV_WriteServer) error {
+	return f.write(&writetest.Server{KV_WriteServer: s})
+}
 
 type fixture struct {
 	*Streams
@@ -83,7 +86,7 @@ func TestConnectionRefused(t *testing.T) {
 func TestInFlightLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		frames, release := make(chan *kvdv1.WriteFrame, 2*maxStreamWrites), make(chan struct{})
-		f := start(t, func(s kvdv1.KV_WriteServer) error {
+		f := start(t, func(s *writetest.Server) error {
 			go func() {
 				defer close(frames)
 				for frame, err := s.Recv(); err == nil; frame, err = s.Recv() {
@@ -131,7 +134,7 @@ func TestInFlightLimit(t *testing.T) {
 // Flow control must not block a caller beyond its deadline.
 func TestServerDoesNotRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := start(t, func(s kvdv1.KV_WriteServer) error {
+		f := start(t, func(s *writetest.Server) error {
 			<-s.Context().Done()
 			return nil
 		})
@@ -150,7 +153,7 @@ func TestServerDoesNotRead(t *testing.T) {
 func TestReopenBackoff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var streams atomic.Int64
-		f := start(t, func(kvdv1.KV_WriteServer) error {
+		f := start(t, func(*writetest.Server) error {
 			streams.Add(1)
 			return status.Error(codes.Unavailable, "injected failure")
 		})

@@ -42,7 +42,7 @@ func (w *writeStream) Context() context.Context   { return w.ctx }
 // SendMsg sends one frame as a unary RPC. It may access the actor without locking: an actor has
 // only one write in flight, so the SDK sends it directly on the actor's goroutine.
 func (w *writeStream) SendMsg(m any) error {
-	frame := proto.Clone(m.(proto.Message)).(*kvdv1.WriteFrame)
+	frame := proto.Clone(m.(proto.Message)).(*kvdv1.WriteFrames).GetFrames()[0]
 	// Derive the context from the operation's, because the frame's timeout is rounded up. The
 	// simulator needs the exact deadline to fail the RPC just before it; see deadlineMargin.
 	ctx, cancel := context.WithTimeout(w.conn.actor.opCtx, time.Duration(frame.GetTimeoutMs())*time.Millisecond)
@@ -77,7 +77,7 @@ func (w *writeStream) execute(ctx context.Context, frame *kvdv1.WriteFrame) *kvd
 func (w *writeStream) RecvMsg(m any) error {
 	select {
 	case result := <-w.results:
-		proto.Merge(m.(proto.Message), result)
+		m.(*kvdv1.WriteResults).Results = []*kvdv1.WriteResult{result}
 		return nil
 	case <-w.ctx.Done():
 		return status.FromContextError(w.ctx.Err()).Err()

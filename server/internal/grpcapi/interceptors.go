@@ -212,8 +212,7 @@ func (s *Server) interceptUnary(
 	})
 }
 
-// track runs one unary request or streamed write, records its metrics and makes shutdown wait for
-// it.
+// track runs one unary request, records its metrics and makes shutdown wait for it.
 func track[Resp any](ctx context.Context, s *Server, method string, f func() (Resp, error)) (resp Resp, err error) {
 	if !s.cfg.Life.Requests.Enter() {
 		return resp, rpcerr.ErrShuttingDown
@@ -221,10 +220,15 @@ func track[Resp any](ctx context.Context, s *Server, method string, f func() (Re
 	defer s.cfg.Life.Requests.Leave()
 	start := time.Now()
 	resp, err = f()
+	s.record(ctx, method, start, err)
+	return resp, err
+}
+
+// record updates the metrics for a finished unary request or streamed write.
+func (s *Server) record(ctx context.Context, method string, start time.Time, err error) {
 	s.requests.WithLabelValues(method, status.Code(err).String()).Inc()
 	s.latency.WithLabelValues(method).Observe(time.Since(start).Seconds())
 	s.recordAuthFailure(ctx, method, err)
-	return resp, err
 }
 
 // interceptStream also ends a stream when the token that opened it is revoked or expires.

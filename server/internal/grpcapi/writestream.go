@@ -1,17 +1,21 @@
 package grpcapi
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
+	"runtime"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
@@ -20,29 +24,42 @@ const (
 	// MaxStreamWrites limits the writes in flight on one stream. A write is in flight until its
 	// result is being sent.
 	MaxStreamWrites = 1024
-	// MaxIdleWriters limits the goroutines of one stream that wait for the next burst of writes.
-	MaxIdleWriters = 32
+
+	framesField = 1 // WriteFrames.frames
 )
 
-// writeStream serves one client's stream of writes. Its goroutines take turns receiving: the one
-// that receives a frame passes the turn on and executes the write itself. This avoids a handoff on
-// the write's path and reuses stacks that have already grown.
+// writeStream serves one client's stream of writes. One goroutine proposes the puts of each message
+// as a batch, and the handler's goroutine sends the results that have accumulated.
 type writeStream struct {
 	srv    *Server
 	stream kvdv1.KV_WriteServer
-	turn   chan struct{} // holds one token; the goroutine that takes it receives the next frame
-	idle   atomic.Int32  // goroutines waiting for the turn
-	sendMu sync.Mutex    // gRPC allows only one sender at a time
+	ctx    context.Context
 
-	ending  chan struct{} // closed when the stream stops accepting writes
-	drained chan struct{} // closed once ending is closed and no write is in flight
-
+	// No Raft method may be called under mu, because Raft calls complete under its own lock.
 	mu struct {
 		sync.Mutex
-		open  map[uint64]struct{} // IDs of the writes in flight
-		ended bool
-		err   error // the stream's status, set when it ends
+		open    map[uint64]*streamedWrite // the writes in flight, by ID
+		results []*kvdv1.WriteResult      // not yet sent
+		ended   bool                      // the stream accepts no more writes
+		err     error                     // the stream's status, set when it ends
+
+		// timer calls expire at expiry, which is no later than any proposal's deadline.
+		timer  *time.Timer
+		expiry time.Time // zero if the timer is not running
 	}
+	sendable sync.Cond // signaled when a result is added or the stream ends
+	taken    sync.Cond // signaled when the results are taken for sending
+}
+
+// streamedWrite is a write in flight.
+type streamedWrite struct {
+	result   kvdv1.WriteResult
+	start    time.Time
+	deadline time.Time // zero if there is none
+
+	// Guarded by writeStream.mu.
+	proposal *raft.Proposal // set from its submission until the write is done
+	done     bool
 }
 
 // Write serves a stream of writes. On shutdown or under memory pressure, the stream ends with
@@ -54,175 +71,247 @@ func (s kvService) Write(stream kvdv1.KV_WriteServer) error {
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}
-	w := &writeStream{
-		srv: s.Server, stream: stream, turn: make(chan struct{}, 1),
-		ending: make(chan struct{}), drained: make(chan struct{}),
-	}
-	w.mu.open = map[uint64]struct{}{}
-	w.passTurn()
-	select {
-	case <-w.ending:
-	case <-stream.Context().Done():
-		w.end(context.Cause(stream.Context())) // the client left or its token became invalid
-	case <-s.cfg.Life.Stopping(): // returning unblocks the goroutine in Recv
-		w.end(rpcerr.ErrShuttingDown)
-	case <-overload.Done():
-		w.end(rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 250*time.Millisecond,
-			"node is low on memory; retry later"))
-	}
-	<-w.drained
-	w.sendMu.Lock() // wait for the last result to be sent
-	defer w.sendMu.Unlock()
-	return w.mu.err
-}
-
-// work receives and executes writes until the stream ends or enough other goroutines are idle.
-func (w *writeStream) work() {
-	for w.takeTurn() {
-		frame, err := w.receive()
-		if errors.Is(err, io.EOF) { // the client is done sending and awaits its results
-			w.end(nil)
-			return
+	w := &writeStream{srv: s.Server, stream: stream, ctx: stream.Context()}
+	w.mu.open = map[uint64]*streamedWrite{}
+	w.sendable.L, w.taken.L = &w.mu, &w.mu
+	w.mu.timer = time.AfterFunc(time.Hour, w.expire)
+	defer w.mu.timer.Stop()
+	defer context.AfterFunc(w.ctx, w.expire)()
+	s.cfg.Life.Go(func(context.Context) { w.end(w.receive()) })
+	s.cfg.Life.Go(func(context.Context) {
+		select {
+		case <-w.ctx.Done():
+			w.end(context.Cause(w.ctx)) // the client left or its token became invalid
+		case <-s.cfg.Life.Stopping():
+			w.end(rpcerr.ErrShuttingDown)
+		case <-overload.Done():
+			w.end(rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 250*time.Millisecond,
+				"node is low on memory; retry later"))
 		}
-		if err != nil {
-			w.end(err)
-			return
-		}
-		w.passTurn()
-		w.execute(frame)
-	}
-}
-
-// takeTurn waits for the turn to receive. It returns false if the goroutine should exit.
-func (w *writeStream) takeTurn() bool {
-	select {
-	case <-w.turn:
-		return true
-	default:
-	}
-	defer w.idle.Add(-1)
-	if w.idle.Add(1) > MaxIdleWriters {
-		return false
-	}
-	select {
-	case <-w.turn:
-		return true
-	case <-w.ending:
-		return false
-	}
-}
-
-// passTurn releases the turn and ensures that a goroutine will take it.
-func (w *writeStream) passTurn() {
-	w.turn <- struct{}{}
-	// An idle goroutine is certain to take the turn, so start a new one only if there is none.
-	if w.idle.Load() == 0 {
-		w.srv.cfg.Life.Go(func(context.Context) { w.work() })
-	}
-}
-
-// receive returns the next write to execute.
-func (w *writeStream) receive() (*kvdv1.WriteFrame, error) {
+	})
 	for {
-		frame, err := w.stream.Recv()
-		if err != nil {
-			return nil, err
+		results, err := w.takeResults()
+		if len(results) == 0 {
+			return err // returning unblocks receive
 		}
-		admitted, err := w.admit(frame.GetId())
-		if err != nil || admitted {
-			return frame, err
-		}
-		// Send the rejection before receiving another frame. If the client is not reading results,
-		// Send blocks, and the node stops reading the client's writes.
-		err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 20*time.Millisecond,
-			"stream has reached its limit of %d writes in flight; wait for results", MaxStreamWrites)
-		w.srv.requests.WithLabelValues(kvdv1.KV_Write_FullMethodName, codes.ResourceExhausted.String()).Inc()
-		w.sendMu.Lock()
-		_ = w.stream.Send(writeResultOf(frame.GetId(), nil, err))
-		w.sendMu.Unlock()
+		_ = stream.Send(&kvdv1.WriteResults{Results: results}) // receive also detects a broken stream
 	}
 }
 
-// admit registers a write, or returns false if the stream is full. An invalid ID is an error that
-// ends the stream, because the client could not match a result to it.
-func (w *writeStream) admit(id uint64) (bool, error) {
+// receive starts writes until the client is done sending or an error ends the stream.
+func (w *writeStream) receive() error {
+	var frames []*kvdv1.WriteFrame
+	decode := protoalias.FieldFunc(func(number protowire.Number, b []byte) error {
+		if number != framesField {
+			return nil
+		}
+		if len(frames) == MaxStreamWrites {
+			return errors.New("too many writes in one message")
+		}
+		frames = append(frames, &kvdv1.WriteFrame{})
+		return protoalias.Unmarshal(b, frames[len(frames)-1])
+	})
+	for {
+		switch err := w.stream.RecvMsg(decode); {
+		case errors.Is(err, io.EOF):
+			return nil
+		case err != nil:
+			return err
+		case len(frames) == 0:
+			return status.Error(codes.Unimplemented, "message contains no write in a known format; upgrade the client")
+		}
+		if err := w.startAll(frames); err != nil {
+			return err
+		}
+		clear(frames)
+		frames = frames[:0]
+		// Stop reading from a client that does not read its results.
+		w.mu.Lock()
+		for len(w.mu.results) >= MaxStreamWrites {
+			w.taken.Wait()
+		}
+		w.mu.Unlock()
+	}
+}
+
+// startAll starts the writes of one message.
+func (w *writeStream) startAll(frames []*kvdv1.WriteFrame) (err error) {
+	var batch raft.Batch
+	writes, proposals := make([]*streamedWrite, len(frames)), make([]*raft.Proposal, len(frames))
+	now, p := time.Now(), auth.FromContext(w.ctx)
+	for i, frame := range frames {
+		sw := &streamedWrite{start: now}
+		writes[i], sw.result.Id = sw, frame.GetId()
+		if ms := frame.GetTimeoutMs(); ms > 0 {
+			sw.deadline = now.Add(time.Duration(ms) * time.Millisecond)
+		}
+		var full bool
+		if full, err = w.register(sw); err != nil {
+			break
+		} else if full {
+			w.complete(sw, nil, errStreamFull)
+		} else {
+			proposals[i] = w.start(sw, p, frame, &batch)
+		}
+	}
+	batch.Submit()
+	w.mu.Lock()
+	for i, proposal := range proposals {
+		if sw := writes[i]; proposal != nil && !sw.done {
+			sw.proposal = proposal
+			w.expireAtLocked(sw.deadline)
+		}
+	}
+	w.mu.Unlock()
+	if w.ctx.Err() != nil {
+		w.expire() // the call on cancellation may have missed these proposals
+	}
+	return err
+}
+
+// register adds a write to the stream and reports whether it exceeds the stream's limit. An invalid
+// ID is an error that ends the stream, because the client could not match a result to it.
+func (w *writeStream) register(sw *streamedWrite) (full bool, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	_, used := w.mu.open[id]
+	id := sw.result.GetId()
 	switch {
 	case w.mu.ended:
 		return false, errStreamEnded
 	case id == 0:
 		return false, rpcerr.Invalid("write ID must not be zero")
-	case used:
+	case w.mu.open[id] != nil:
 		return false, rpcerr.Invalid("write ID %d is already in flight on this stream", id)
-	case len(w.mu.open) >= MaxStreamWrites:
-		return false, nil
 	}
-	w.mu.open[id] = struct{}{}
-	return true, nil
+	w.mu.open[id] = sw
+	return len(w.mu.open) > MaxStreamWrites, nil
 }
 
-// errStreamEnded never reaches a client, because the stream already has its status.
-var errStreamEnded = errors.New("write stream has ended")
+var (
+	// errStreamEnded never reaches a client, because the stream already has its status.
+	errStreamEnded = errors.New("write stream has ended")
+	errStreamFull  = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 20*time.Millisecond,
+		"stream has reached its limit of %d writes in flight; wait for results", MaxStreamWrites)
+)
 
-// execute performs one write like the equivalent unary RPC and sends its result.
-func (w *writeStream) execute(frame *kvdv1.WriteFrame) {
-	id := frame.GetId() // copy the ID so that frame can be garbage collected before Send
-	ctx := w.stream.Context()
-	if ms := frame.GetTimeoutMs(); ms > 0 {
+// start starts a write like the equivalent unary RPC. It returns the proposal that it added to
+// batch, if any.
+func (w *writeStream) start(sw *streamedWrite, p auth.Principal, frame *kvdv1.WriteFrame, batch *raft.Batch) *raft.Proposal {
+	life := w.srv.cfg.Life
+	if !life.Requests.Enter() {
+		w.complete(sw, nil, rpcerr.ErrShuttingDown)
+		return nil
+	}
+	done := func(resp *kvdv1.WriteResponse, err error) {
+		w.complete(sw, resp, err)
+		life.Requests.Leave()
+	}
+	// Deletes, and the puts for which StartPut may block, get their own goroutine.
+	put := frame.GetPut()
+	if ns := w.srv.cfg.Meta.Namespaces.ByID(put.GetNamespaceId()); ns == nil || ns.GetStorageQuotaBytes() != 0 {
+		life.Go(func(context.Context) { done(w.execute(p, frame, sw.deadline)) })
+		return nil
+	}
+	proposal, err := w.srv.backend.KV.StartPut(w.ctx, p, put, batch, done)
+	if err != nil {
+		done(nil, err)
+	}
+	return proposal
+}
+
+// execute performs one write and waits for it.
+func (w *writeStream) execute(p auth.Principal, frame *kvdv1.WriteFrame, deadline time.Time) (*kvdv1.WriteResponse, error) {
+	ctx := w.ctx
+	if !deadline.IsZero() {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, time.Duration(ms)*time.Millisecond)
+		ctx, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
 	}
-	resp, err := track(ctx, w.srv, kvdv1.KV_Write_FullMethodName, func() (*kvdv1.WriteResponse, error) {
-		switch op := frame.GetOp().(type) {
-		case *kvdv1.WriteFrame_Put:
-			return w.srv.backend.KV.Put(ctx, auth.FromContext(ctx), op.Put)
-		case *kvdv1.WriteFrame_Delete:
-			return w.srv.backend.KV.Delete(ctx, auth.FromContext(ctx), op.Delete)
-		}
-		return nil, rpcerr.Invalid("write frame contains neither a put nor a delete")
-	})
-	w.sendMu.Lock()
-	defer w.sendMu.Unlock()
-	// Release the ID first, because the client may reuse it as soon as it sees the result.
-	w.complete(id)
-	_ = w.stream.Send(writeResultOf(id, resp, err)) // Recv also reports a broken stream
-}
-
-// writeResultOf converts the return values of a unary write to a stream result.
-func writeResultOf(id uint64, resp *kvdv1.WriteResponse, err error) *kvdv1.WriteResult {
-	if err == nil {
-		return &kvdv1.WriteResult{Id: id, Response: resp}
+	switch op := frame.GetOp().(type) {
+	case *kvdv1.WriteFrame_Put:
+		return w.srv.backend.KV.Put(ctx, p, op.Put)
+	case *kvdv1.WriteFrame_Delete:
+		return w.srv.backend.KV.Delete(ctx, p, op.Delete)
 	}
-	st := status.Convert(err)
-	return &kvdv1.WriteResult{Id: id, Code: uint32(st.Code()), Message: st.Message(), Detail: rpcerr.DetailOf(err)}
+	return nil, rpcerr.Invalid("write frame contains neither a put nor a delete")
 }
 
-func (w *writeStream) complete(id uint64) {
+// complete queues the result of a write. It does not block.
+func (w *writeStream) complete(sw *streamedWrite, resp *kvdv1.WriteResponse, err error) {
+	w.srv.record(w.ctx, kvdv1.KV_Write_FullMethodName, sw.start, err)
+	r := &sw.result
+	if r.Response = resp; err != nil {
+		st := status.Convert(err)
+		r.Code, r.Message, r.Detail = uint32(st.Code()), st.Message(), rpcerr.DetailOf(err)
+	}
+	w.mu.Lock()
+	sw.proposal, sw.done = nil, true
+	w.mu.results = append(w.mu.results, r)
+	w.mu.Unlock()
+	w.sendable.Signal()
+}
+
+// takeResults waits for results and releases their IDs, which the client may reuse as soon as it sees
+// them. Once the stream has ended and no write is in flight, it returns only the stream's status.
+func (w *writeStream) takeResults() ([]*kvdv1.WriteResult, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	delete(w.mu.open, id)
-	w.drainedLocked()
+	for len(w.mu.results) == 0 {
+		if w.mu.ended && len(w.mu.open) == 0 {
+			return nil, w.mu.err
+		}
+		w.sendable.Wait()
+	}
+	if len(w.mu.results) < len(w.mu.open) {
+		// Let the writes that committed together complete, so that they share a message.
+		w.mu.Unlock()
+		runtime.Gosched()
+		w.mu.Lock()
+	}
+	results := w.mu.results
+	w.mu.results = nil
+	for _, r := range results {
+		delete(w.mu.open, r.GetId())
+	}
+	w.taken.Signal()
+	return results, nil
+}
+
+// expireAtLocked makes sure that expire runs no later than deadline, unless that is zero.
+func (w *writeStream) expireAtLocked(deadline time.Time) {
+	if !deadline.IsZero() && (w.mu.expiry.IsZero() || deadline.Before(w.mu.expiry)) {
+		w.mu.expiry = deadline
+		w.mu.timer.Reset(time.Until(deadline))
+	}
+}
+
+// expire abandons the proposals that are past their deadline, or all if the stream was canceled.
+func (w *writeStream) expire() {
+	var expired []*raft.Proposal
+	now, canceled := time.Now(), w.ctx.Err()
+	w.mu.Lock()
+	w.mu.expiry = time.Time{}
+	for _, sw := range w.mu.open {
+		switch {
+		case sw.proposal == nil:
+		case canceled != nil || !sw.deadline.IsZero() && !now.Before(sw.deadline):
+			expired = append(expired, sw.proposal)
+		default:
+			w.expireAtLocked(sw.deadline)
+		}
+	}
+	w.mu.Unlock()
+	for _, p := range expired {
+		p.Abandon(cmp.Or(canceled, context.DeadlineExceeded))
+	}
 }
 
 // end stops accepting writes. The first caller's err becomes the stream's status.
 func (w *writeStream) end(err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.mu.ended {
-		return
-	}
-	w.mu.ended, w.mu.err = true, err
-	close(w.ending)
-	w.drainedLocked()
-}
-
-// drainedLocked closes drained after the last write of an ended stream. It must be called exactly
-// once per state change.
-func (w *writeStream) drainedLocked() {
-	if w.mu.ended && len(w.mu.open) == 0 {
-		close(w.drained)
+	if !w.mu.ended {
+		w.mu.ended, w.mu.err = true, err
+		w.sendable.Signal()
 	}
 }

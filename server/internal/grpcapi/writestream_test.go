@@ -12,36 +12,39 @@ import (
 
 // The writes in flight on a stream are bounded and have distinct IDs.
 func TestWriteStreamAdmits(t *testing.T) {
-	w := &writeStream{ending: make(chan struct{}), drained: make(chan struct{})}
-	w.mu.open = map[uint64]struct{}{}
+	w := &writeStream{}
+	w.mu.open = map[uint64]*streamedWrite{}
+	register := func(id uint64) (bool, error) { return w.register(&streamedWrite{result: kvdv1.WriteResult{Id: id}}) }
 	admit := func(id uint64) bool {
-		ok, err := w.admit(id)
+		full, err := register(id)
 		require.NoError(t, err)
-		return ok
+		return !full
+	}
+	complete := func(id uint64) {
+		w.mu.results = append(w.mu.results, &w.mu.open[id].result)
+		results, _ := w.takeResults()
+		require.Len(t, results, 1)
 	}
 	require.True(t, admit(1))
 	for _, id := range []uint64{0, 1} {
-		_, err := w.admit(id)
+		_, err := register(id)
 		require.Equal(t, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, rpcerr.ReasonOf(err))
 	}
 	for i := range uint64(MaxStreamWrites - 1) {
 		require.True(t, admit(i+2))
 	}
 	require.False(t, admit(1<<40))
-	w.complete(1)
+	complete(1 << 40)
+	complete(1)
 	require.True(t, admit(1), "a completed write must free its ID and its slot")
 	w.end(nil)
 	w.end(io.ErrUnexpectedEOF)
-	_, err := w.admit(1 << 40)
+	_, err := register(1 << 40)
 	require.ErrorIs(t, err, errStreamEnded)
 	for i := range uint64(MaxStreamWrites) {
-		select {
-		case <-w.drained:
-			t.Fatal("stream drained with writes in flight")
-		default:
-		}
-		w.complete(i + 1)
+		complete(i + 1)
 	}
-	<-w.drained
-	require.NoError(t, w.mu.err, "the first call to end must set the status")
+	results, err := w.takeResults()
+	require.Empty(t, results)
+	require.NoError(t, err, "the first call to end must set the status")
 }

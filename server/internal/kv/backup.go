@@ -92,7 +92,7 @@ func (s *Service) importKey(ctx context.Context, op *kvdv1.PutOp, counts *kvdv1.
 		atomic.AddUint64(&counts.Expired, 1)
 		return nil
 	}
-	w, err := s.write(ctx, op.GetKey(), &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Put{Put: op}})
+	w, err := s.write(ctx, op.GetKey(), putCommand(op, s.nowMs()))
 	if err != nil {
 		return err
 	}

@@ -7,6 +7,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/meta"
@@ -25,17 +26,61 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 		return nil, err
 	}
 	defer release()
-	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	now := s.nowMs()
+	ns, op, err := s.checkPut(ctx, p, req, now)
 	if err != nil {
 		return nil, err
 	}
-	if pre := req.GetPrecondition(); pre.GetIfAbsent() && pre.GetIfVersion() != 0 {
-		return nil, rpcerr.Invalid("a put can be conditional on absence or on a version, but not on both")
-	}
-	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkContents(req), s.checkQuota(ns, req)); err != nil {
+	return s.put(ctx, ns, op, now)
+}
+
+// StartPut is like Put but adds the write to b instead of waiting for it. Unless it returns an error,
+// done receives the outcome; see raft.Batch.Add. StartPut blocks only if the namespace is unknown to
+// this node or has a storage quota.
+func (s *Service) StartPut(
+	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, b *raft.Batch, done func(*kvdv1.WriteResponse, error),
+) (_ *raft.Proposal, err error) {
+	size, now := len(req.GetValue()), s.nowMs()
+	release, err := s.admit(p, len(req.GetKey())+size)
+	if err != nil {
 		return nil, err
 	}
-	now := s.nowMs()
+	defer func() {
+		if err != nil {
+			release()
+		}
+	}()
+	ns, op, err := s.checkPut(ctx, p, req, now)
+	if err != nil {
+		return nil, err
+	}
+	shard, cmd := s.ShardOf(op.GetKey()), putCommand(op, now)
+	g, err := s.writableGroup(shard, cmd)
+	if err != nil {
+		return nil, err
+	}
+	return proposal.Add(b, s.cfg.Life, shard, g, cmd, func(result any, index uint64, err error) {
+		release()
+		resp, err := s.writeResponse(shard, result, index, err)
+		s.countPut(ns, size, resp)
+		done(resp, err)
+	})
+}
+
+// checkPut authorizes and validates a put and returns its namespace and operation.
+func (s *Service) checkPut(
+	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, now int64,
+) (*kvdv1.NamespaceInfo, *kvdv1.PutOp, error) {
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
+		return nil, nil, err
+	}
+	if pre := req.GetPrecondition(); pre.GetIfAbsent() && pre.GetIfVersion() != 0 {
+		return nil, nil, rpcerr.Invalid("a put can be conditional on absence or on a version, but not on both")
+	}
+	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkContents(req), s.checkQuota(ns, req)); err != nil {
+		return nil, nil, err
+	}
 	op := &kvdv1.PutOp{
 		NamespaceId: ns.GetId(), Key: req.GetKey(), Value: req.GetValue(), Manifest: req.GetManifest(),
 		Precondition: req.GetPrecondition(), Writer: req.GetWriter(), Immutable: ns.GetImmutable(), Owner: p.ID(),
@@ -43,18 +88,30 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
 		op.ExpiresUnixMs = now + int64(min(ttl, maxTTLMs))
 	}
-	return s.put(ctx, ns, op, now)
+	return ns, op, nil
+}
+
+func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
+	cmd := &kvdv1.Command{LeaderUnixMs: nowMs, Op: &kvdv1.Command_Put{Put: op}}
+	if op.GetManifest() || layout.IsChunkKey(op.GetKey()) {
+		cmd.Format = fsm.UploadFormat
+	}
+	return cmd
 }
 
 func (s *Service) put(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp, nowMs int64,
 ) (*kvdv1.WriteResponse, error) {
 	size := len(op.GetValue())
-	resp, err := s.write(ctx, op.GetKey(), &kvdv1.Command{LeaderUnixMs: nowMs, Op: &kvdv1.Command_Put{Put: op}})
+	resp, err := s.write(ctx, op.GetKey(), putCommand(op, nowMs))
+	s.countPut(ns, size, resp)
+	return resp, err
+}
+
+func (s *Service) countPut(ns *kvdv1.NamespaceInfo, size int, resp *kvdv1.WriteResponse) {
 	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 		s.putBytes.WithLabelValues(ns.GetName()).Add(float64(size))
 	}
-	return resp, err
 }
 
 // Delete removes a key. A missing key or failed precondition is reported as an outcome.
@@ -138,14 +195,16 @@ func (s *Service) checkValue(value []byte) error {
 }
 
 func (s *Service) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (*kvdv1.WriteResponse, error) {
-	if cmd.GetPut().GetManifest() || layout.IsChunkKey(key) {
-		cmd.Format = fsm.UploadFormat
-	}
 	return s.writeShard(ctx, s.ShardOf(key), cmd)
 }
 
 func (s *Service) writeShard(ctx context.Context, shard uint32, cmd *kvdv1.Command) (*kvdv1.WriteResponse, error) {
 	result, index, err := s.propose(ctx, shard, cmd)
+	return s.writeResponse(shard, result, index, err)
+}
+
+// writeResponse converts the outcome of a proposed write.
+func (s *Service) writeResponse(shard uint32, result any, index uint64, err error) (*kvdv1.WriteResponse, error) {
 	if err != nil {
 		return nil, err
 	}
@@ -166,9 +225,18 @@ func (s *Service) writeShard(ctx context.Context, shard uint32, cmd *kvdv1.Comma
 
 // propose submits a client's command if there is enough disk space.
 func (s *Service) propose(ctx context.Context, shard uint32, cmd *kvdv1.Command) (result any, index uint64, err error) {
-	r, err := s.replica(shard)
+	g, err := s.writableGroup(shard, cmd)
 	if err != nil {
 		return nil, 0, err
+	}
+	return proposal.Submit(ctx, s.cfg.Life, shard, g, cmd)
+}
+
+// writableGroup returns a shard's Raft group if there is enough disk space for cmd.
+func (s *Service) writableGroup(shard uint32, cmd *kvdv1.Command) (*raft.Group, error) {
+	r, err := s.replica(shard)
+	if err != nil {
+		return nil, err
 	}
 	// When disk space is low, reject only puts. Deletes free space, so they and the writer
 	// registrations that they need are accepted until space is critically low.
@@ -176,8 +244,8 @@ func (s *Service) propose(ctx context.Context, shard uint32, cmd *kvdv1.Command)
 		// Only a leader reports its full disk. On a follower, Submit redirects the client to the
 		// leader, which may have space.
 		if reason := s.cfg.Disk.ReadOnlyReason(); reason != "" && r.Raft.Status().Leading {
-			return nil, 0, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_READ_ONLY, time.Second, "%s", reason)
+			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_READ_ONLY, time.Second, "%s", reason)
 		}
 	}
-	return proposal.Submit(ctx, s.cfg.Life, shard, r.Raft, cmd)
+	return r.Raft, nil
 }

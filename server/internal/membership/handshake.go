@@ -14,10 +14,10 @@ import (
 // docs/guides/upgrades.md.
 const (
 	// Protocol is the newest version of peer messages and log entries that this build supports.
-	Protocol = 5
+	Protocol = 6
 	// minProtocol is the oldest version that this build accepts from a peer. Nodes use every
 	// feature of Protocol unconditionally, so the two must be raised together.
-	minProtocol = 5
+	minProtocol = 6
 )
 
 // checkProtocol returns an error if either node is too old for the other.

@@ -29,15 +29,40 @@ type Group interface {
 func Submit(
 	ctx context.Context, life *lifecycle.State, shard uint32, g Group, cmd *kvdv1.Command,
 ) (result any, index uint64, err error) {
+	data, err := begin(life, shard, cmd)
+	if err != nil {
+		return nil, 0, err
+	}
+	defer life.Proposals.Leave()
+	result, index, err = g.Propose(ctx, data...)
+	return result, index, rpcerr.FromRaft(err, shard, g)
+}
+
+// Add is like Submit but adds the proposal to b. Unless it returns an error, done receives the
+// outcome; see raft.Batch.Add.
+func Add(
+	b *raft.Batch, life *lifecycle.State, shard uint32, g *raft.Group, cmd *kvdv1.Command,
+	done func(result any, index uint64, err error),
+) (*raft.Proposal, error) {
+	data, err := begin(life, shard, cmd)
+	if err != nil {
+		return nil, err
+	}
+	return b.Add(g, func(result any, index uint64, err error) {
+		life.Proposals.Leave()
+		done(result, index, rpcerr.FromRaft(err, shard, g))
+	}, data...), nil
+}
+
+// begin encodes cmd and enters the gate.
+func begin(life *lifecycle.State, shard uint32, cmd *kvdv1.Command) ([][]byte, error) {
 	data, err := protoalias.Marshal(cmd)
 	if err != nil {
 		panic(fmt.Sprintf("proposal: encode command: %v", err))
 	}
 	if !life.Proposals.Enter() {
-		return nil, 0, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 20*time.Millisecond,
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 20*time.Millisecond,
 			"shard %d: node is transferring leadership before shutdown; retry later", shard)
 	}
-	defer life.Proposals.Leave()
-	result, index, err = g.Propose(ctx, protoalias.Parts(data)...)
-	return result, index, rpcerr.FromRaft(err, shard, g)
+	return protoalias.Parts(data), nil
 }
