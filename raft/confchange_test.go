@@ -46,7 +46,7 @@ func TestConfChangePersistsCommit(t *testing.T) {
 	m.elect(1, 0)
 	n := m.nodes[1]
 	n.proposeConf(0, change(t, "r3"))
-	m.runTo(2, 3)
+	m.settle()
 	n.proposeConf(0, change(t, "r2"))
 	n.write()
 	stored, err := n.log.Open(0)

@@ -68,10 +68,6 @@ type Config struct {
 	// CommitDelay is how long a new commit index may wait to be piggybacked on another message.
 	// Reads from followers can lag by this much. Zero sends it immediately.
 	CommitDelay time.Duration
-	// AppendDelay is how long an otherwise idle leader may defer appends to followers that the
-	// quorum does not need. If a needed follower fails, one write is delayed by up to this much.
-	// Zero sends to all followers immediately.
-	AppendDelay time.Duration
 
 	// Workers is the number of goroutines that take over busy groups from callers. The default is
 	// 2.

@@ -90,9 +90,7 @@ func (g *Group) deferCommitLocked(m *raftpb.Message) bool {
 		g.h.commits.drop(NodeID(m.GetTo()), g.id)
 		return false
 	}
-	if !g.addCommitLocked(m) {
-		g.h.commits.put(g.id, m)
-	}
+	g.h.commits.put(g.id, m)
 	return true
 }
 

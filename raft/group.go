@@ -55,7 +55,6 @@ type Group struct {
 		waiters   map[uint64]*Proposal // in-flight proposals by ID
 		reads     readers
 		transfers []*transfer
-		deferred  deferredAppends
 		quiesce   quiesceState
 		lastSeen  map[NodeID]uint64 // leader only: tick of each peer's last message
 		joined    map[NodeID]uint64 // leader only: index that added each peer in this term

@@ -27,7 +27,6 @@ type Host struct {
 	// truncates holds the groups whose logs may need truncation.
 	truncates runQueue
 	commits   commitNotifier
-	deferrer  appendDeferrer
 	live      liveness
 	boot      uint64 // sent in NodeHeartbeat.Boot
 	done      chan struct{}
@@ -67,7 +66,6 @@ func NewHost(cfg Config) (*Host, error) {
 	h.applies.init()
 	h.truncates.init()
 	h.commits.init()
-	h.deferrer.init()
 	return h, nil
 }
 
@@ -93,7 +91,6 @@ func (h *Host) start() bool {
 	h.wg.Go(h.tickLoop)
 	h.wg.Go(h.truncateLoop)
 	h.wg.Go(func() { h.delayLoop(h.commits.wake, h.cfg.CommitDelay, h.flushCommits) })
-	h.wg.Go(func() { h.delayLoop(h.deferrer.wake, h.cfg.AppendDelay, h.flushAppends) })
 	for range h.cfg.Workers {
 		h.wg.Go(h.workLoop)
 	}

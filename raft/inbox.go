@@ -23,7 +23,6 @@ type work struct {
 	messages    []GroupMessage // received from peers
 	ticks       int
 	wake        bool           // wake the group if it is quiesced
-	flush       bool           // send the deferred appends
 	ops         []func(*Group) // run under the group's lock
 	unreachable []NodeID       // peers reported unreachable, without duplicates
 	transfers   []*transfer
@@ -75,12 +74,6 @@ func (b *inbox) addTick() {
 func (b *inbox) addWake() {
 	b.mu.Lock()
 	b.mu.wake = true
-	b.mu.Unlock()
-}
-
-func (b *inbox) addFlush() {
-	b.mu.Lock()
-	b.mu.flush = true
 	b.mu.Unlock()
 }
 

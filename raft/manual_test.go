@@ -360,3 +360,5 @@ func (m *manualCluster) elect(id NodeID, g GroupID) {
 	m.settle()
 	require.True(m.t, m.nodes[id].group(g).Status().Leading, "node %d leads group %d", id, g)
 }
+
+func (m *manualCluster) applied(id NodeID) uint64 { return m.nodes[id].group(0).Status().Applied }

@@ -67,12 +67,6 @@ func (g *Group) stepAllLocked(p *pass, in work) error {
 			return err
 		}
 	}
-	if in.flush {
-		g.mu.deferred.listed = false
-	}
-	if in.flush || len(in.unreachable) > 0 || len(in.transfers) > 0 {
-		g.flushDeferredLocked(p)
-	}
 	for range in.ticks {
 		g.tickLocked()
 	}
@@ -128,7 +122,6 @@ func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 	if c := &g.mu.core; c.leadTerm != 0 && m.GetTerm() == c.leadTerm {
 		g.mu.lastSeen[NodeID(m.GetFrom())] = c.ticks
 	}
-	g.endSampleLocked(m)
 	if m.GetType() == raftpb.MsgHeartbeatResp {
 		g.mu.core.heartbeatFrom = m.GetFrom()
 	}
@@ -332,7 +325,6 @@ func (g *Group) changeLeadTermLocked(leadTerm uint64) {
 		g.mu.reads.fail(ErrNotLeader)
 		g.progress.Store(nil)
 		g.h.commits.dropGroup(g.id)
-		g.mu.deferred.clear()
 	}
 	c.leadTerm, c.leadSince = leadTerm, c.ticks
 	clear(g.mu.lastSeen)
@@ -365,7 +357,6 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 		c.last = rd.Entries[n-1].GetIndex()
 	}
 	var voteRequests []*raftpb.Message
-	deferrable := g.deferrableLocked(rd)
 	for _, m := range rd.Messages {
 		switch m.GetTo() {
 		case etcdraft.LocalAppendThread:
@@ -380,15 +371,11 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 			gm, to := GroupMessage{Group: g.id, Message: m, Quiesce: g.markLocked(m)}, NodeID(m.GetTo())
 			switch {
 			case m.GetType() == raftpb.MsgSnap:
-				delete(g.mu.deferred.appends, to)
 				p.snaps = append(p.snaps, gm)
 			case m.GetType() == raftpb.MsgVote:
 				voteRequests = append(voteRequests, m)
-			case slices.Contains(deferrable, to) && len(m.GetEntries()) > 0 && g.deferAppendLocked(m):
 			case g.deferCommitLocked(m):
 			default:
-				g.sendDeferredLocked(p, to)
-				g.startSampleLocked(m)
 				p.out.add(to, gm)
 			}
 		}

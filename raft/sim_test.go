@@ -100,9 +100,6 @@ func runSim(t *testing.T, seed uint64) uint64 {
 		if seed%2 == 0 {
 			c.CommitDelay = 1 // any positive value works, because the simulator fires the timer
 		}
-		if seed%4 < 2 {
-			c.AppendDelay = 1
-		}
 		if seed%5 > 0 {
 			c.QuiesceTicks = int(seed % 3)
 		}

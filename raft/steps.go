@@ -23,8 +23,5 @@ func (s Steps) Work() bool { return s.h.workStep(false) }
 // Truncate truncates one group's log if it exceeds the retention limits.
 func (s Steps) Truncate() bool { return s.h.truncateStep(false) }
 
-// SendDeferred sends the deferred appends and commit notifications.
-func (s Steps) SendDeferred() bool {
-	held := s.h.flushAppends()
-	return s.h.flushCommits() || held
-}
+// SendDeferred sends the deferred commit notifications.
+func (s Steps) SendDeferred() bool { return s.h.flushCommits() }

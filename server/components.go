@@ -27,9 +27,6 @@ import (
 const (
 	// commitDelay is how long a commit notification may wait to be piggybacked on another message.
 	commitDelay = 5 * time.Millisecond
-	// appendDelay is how long appends may be deferred for a follower that the quorum does not need.
-	// It is added to a write's latency if a follower in the quorum fails.
-	appendDelay = 2 * time.Millisecond
 )
 
 // messageSender is the part of raft.Transport that does not involve snapshots.
@@ -197,8 +194,8 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 		HeartbeatTicks: max(n.cfg.ElectionTicks/5, 1),
 		TickInterval:   n.cfg.TickInterval, ElectionTicks: n.cfg.ElectionTicks, QuiesceTicks: max(n.cfg.QuiesceTicks, 0),
 		MaxBacklogBytes: backlog, MaxInflightBytes: perGroup, MaxApplyingBytes: perGroup / 2,
-		MaxMessageBytes: min(perGroup, 1<<20),
-		CommitDelay:     commitDelay, AppendDelay: appendDelay,
+		MaxMessageBytes:  min(perGroup, 1<<20),
+		CommitDelay:      commitDelay,
 		LogRetainEntries: n.cfg.LogRetainEntries, LogRetainBytes: n.cfg.LogRetainBytes,
 		DiskLow: func() bool { return n.disk.ReadOnlyReason() != "" },
 		Hooks: raft.Hooks{
