@@ -22,6 +22,10 @@ const (
 	maxBatchBytes  = 32 << 20
 )
 
+// maxShardWrites limits a batch's writes in flight to one shard. It is well below the 1,024 results
+// that a shard retains per writer, so that they do not displace the result of a write being retried.
+const maxShardWrites = 256
+
 // Small puts to one shard are sent together as a run, which the leader replicates in one append.
 const (
 	maxRunWrites     = 32
@@ -108,6 +112,7 @@ func (c *Client) writeMany(
 	var (
 		results = make([]WriteResult, len(entries))
 		window  = semaphore.NewWeighted(maxBatchBytes)
+		shards  = map[*shard]*semaphore.Weighted{}
 		// down holds the errors of shards that timed out. Their remaining writes fail immediately
 		// instead of waiting for a full CallTimeout each.
 		down sync.Map
@@ -115,12 +120,17 @@ func (c *Client) writeMany(
 	)
 	for _, r := range c.planRuns(entries, small) {
 		cost := int64(min(max(r.bytes, len(r.indexes)*(maxBatchBytes/maxBatchWrites)), maxBatchBytes/2))
-		if window.Acquire(ctx, cost) != nil {
+		if shards[r.sh] == nil {
+			shards[r.sh] = semaphore.NewWeighted(maxShardWrites)
+		}
+		shardWindow, writes := shards[r.sh], int64(len(r.indexes))
+		if shardWindow.Acquire(ctx, writes) != nil || window.Acquire(ctx, cost) != nil {
 			failWrites(results, r.indexes, c.abortError(ctx, "write", "not started", nil))
 			continue
 		}
 		r.done.Add(1)
 		wg.Go(func() {
+			defer shardWindow.Release(writes)
 			defer window.Release(cost)
 			defer r.done.Done()
 			if r.after != nil {
