@@ -93,7 +93,9 @@ def epochs(store, keys, views):
 
 
 def workloads(store, small, large):
-    small, large = store.subset(small), store.subset(large)
+    if isinstance(store, stores.S3):
+        yield EPOCH, epochs(store, store.keys, views=False)
+        return
     for data in small, large:  # verify every byte, which also warms the caches
         for keys in batches(data, 64):
             if list(map(bytes, store.get_views(keys))) != [data[key] for key in keys]:
@@ -151,7 +153,7 @@ def make_report(rates, args, versions):
         "notes": [
             "Rates are values per second. An epoch reads 110 KiB samples with 4 workers.",
             "kvd-* is a replicated namespace and cache-* a cache namespace.",
-            f"s3fs reads only {stores.S3.limit} values of each size, from SeaweedFS.",
+            f"s3fs reads only {stores.S3.samples} samples per epoch, from SeaweedFS.",
         ],
         "failures": [],
     }
@@ -160,7 +162,7 @@ def make_report(rates, args, versions):
 def print_report(report):
     print(f"\n{'values/s':10}", *(f"{column:>13}" for column in COLUMNS))
     for store, *rates in report["rows"]:
-        print(f"{store:10}", *(f"{rate:13,}" for rate in rates if rate is not None))
+        print(f"{store:10}", *(" " * 13 if rate is None else f"{rate:13,}" for rate in rates))
     print()
     for bound in report["bounds"]:
         line = "{name:40} {seen:6.2f} {unit:18} {want}".format(**bound)
@@ -171,7 +173,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--stores", nargs="+", choices=stores.ALL, default=list(stores.ALL))
     parser.add_argument("--samples", type=int, default=2048, help="number of values of each size")
-    parser.add_argument("--seconds", type=float, default=0.15, help="minimum duration of a round")
+    parser.add_argument("--seconds", type=float, default=0.1, help="minimum duration of a round")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
     args = parser.parse_args()
@@ -189,15 +191,18 @@ def main():
         environment, steps = stores.Environment(servers, Path(directory), small, large), {}
         # Workers must stop first, because a Mooncake client cannot exit without its master.
         workers.callback(steps.clear)
+        if "s3fs" in args.stores:
+            environment.start_s3()  # it starts slowly, so load the other stores meanwhile
         for name in args.stores:
             print(f"loading {name}", flush=True)
             store = stores.ALL[name](environment)
             steps |= {(name, workload): step for workload, step in workloads(store, small, large)}
         os.sync()
+        print("measuring", flush=True)
         report = make_report(measure(steps, args), args, environment.versions)
-    print_report(report)
-    if args.json:
-        args.json.write_text(json.dumps(report, indent=2) + "\n")
+        print_report(report)
+        if args.json:
+            args.json.write_text(json.dumps(report, indent=2) + "\n")
 
 
 if __name__ == "__main__":

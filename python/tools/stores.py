@@ -1,7 +1,6 @@
 """The stores that bench.py compares. Creating one starts its server and loads the data."""
 
 import functools
-import itertools
 import json
 import mmap
 import os
@@ -23,7 +22,7 @@ SHARDS = 128  # the default of a real cluster; kvd dev uses fewer
 class Environment:
     def __init__(self, stack, directory, small, large):
         self.stack, self.directory = stack, directory
-        self.small, self.large, self.data = small, large, small | large
+        self.large, self.data = large, small | large
         self.size = sum(map(len, self.data.values()))
         self.versions = {}
 
@@ -55,6 +54,21 @@ class Environment:
         self.cluster.kvctl("namespace", "create", "cache", "--origin=files")
         return "cache"
 
+    def start_s3(self):
+        host, credentials = unused_host(), {"accessKey": "bench", "secretKey": "bench"}
+        user = {"name": "bench", "credentials": [credentials], "actions": ["Admin"]}
+        (self.directory / "s3.json").write_text(json.dumps({"identities": [user]}))
+        self.serve(
+            conda_program("weed", "seaweedfs"),
+            f"server -s3 -dir=. -ip={host} -ip.bind={host} -volume.max=32 -s3.config=s3.json "
+            "-master.peers=none -master.telemetry=false",
+        )
+        self.s3_host = host
+
+
+def await_port(host, port):
+    eventually(lambda: socket.create_connection((host, port)), ignore=OSError).close()
+
 
 def conda_program(program, package):
     script = BIN.parent / "internal/tools/conda-bin.sh"
@@ -63,10 +77,6 @@ def conda_program(program, package):
 
 class Store:
     start_method = "fork"
-    limit = None  # the number of values of each size, if the store does not hold them all
-
-    def subset(self, data):
-        return dict(itertools.islice(data.items(), self.limit))
 
     def get_many(self, keys):
         return list(map(self.get, keys))
@@ -180,25 +190,18 @@ class Lmdb(Store):
 
 
 class S3(Store):
+    """s3fs on SeaweedFS. It runs only a short epoch, because more would dominate the run time."""
+
     start_method = "forkserver"  # s3fs does not survive a fork
-    limit = 256  # more would dominate the run time
+    samples = 256
 
     def __init__(self, env):
-        host, credentials = unused_host(), {"accessKey": "bench", "secretKey": "bench"}
-        user = {"name": "bench", "credentials": [credentials], "actions": ["Admin"]}
-        (env.directory / "s3.json").write_text(json.dumps({"identities": [user]}))
-        env.serve(
-            conda_program("weed", "seaweedfs"),
-            f"server -s3 -dir=. -ip={host} -ip.bind={host} -volume.max=32 -s3.config=s3.json "
-            "-master.peers=none -master.telemetry=false",
-        )
-        self.fs = s3fs.S3FileSystem(key="bench", secret="bench", endpoint_url=f"http://{host}:8333")
+        self.keys = list(env.large)[: self.samples]
+        await_port(env.s3_host, 8333)  # s3fs would retry with a long backoff
+        url = f"http://{env.s3_host}:8333"
+        self.fs = s3fs.S3FileSystem(key="bench", secret="bench", endpoint_url=url)
         eventually(lambda: self.fs.call_s3("create_bucket", Bucket="bench"), ignore=Exception)
-        data = self.subset(env.small) | self.subset(env.large)
-        self.fs.pipe({f"bench/{key}": value for key, value in data.items()}, batch_size=16)
-
-    def get(self, key):
-        return self.fs.cat_file(f"bench/{key}")
+        self.fs.pipe({f"bench/{key}": env.large[key] for key in self.keys}, batch_size=16)
 
     def get_many(self, keys):
         return self.fs.cat_ranges([f"bench/{key}" for key in keys], None, None)
@@ -217,7 +220,7 @@ class Mooncake(Store):
             programs / "mooncake_master",
             f"--rpc_address=127.0.0.1 --rpc_port={port} --metrics_port={free_port()}",
         )
-        eventually(lambda: socket.create_connection(("127.0.0.1", port)), ignore=OSError).close()
+        await_port("127.0.0.1", port)
         env.serve(
             programs / "mooncake_client",
             f"--host=127.0.0.1 --port={free_port()} --master_server_address={self.master} "
