@@ -19,8 +19,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 )
 
-// A token that exhausts its share leaves capacity for others, and its requests succeed again once
-// the load drops.
+// A token that exhausts its share of the admission limits leaves capacity for other tokens, and its
+// requests succeed again once the load drops.
 func TestOverload(t *testing.T) {
 	t.Parallel()
 	g := startAuthCluster(t, 1, 1)
@@ -60,7 +60,7 @@ func TestOverload(t *testing.T) {
 	require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, r.GetDetail().GetReason())
 	require.Positive(t, r.GetDetail().GetRetryAfterMs())
 
-	// One token may open four of the eight streams.
+	// One token may open half of the node's limit of eight streams.
 	var opened []context.CancelFunc
 	for range 3 {
 		sctx, cancel := context.WithCancel(as(ctx, hog))

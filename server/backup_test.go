@@ -190,7 +190,7 @@ func TestImport(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "before", string(g.GetValue()))
 
-		// One invalid item rejects the whole request.
+		// A single invalid item causes the whole request to be rejected.
 		for _, tc := range []struct {
 			item   *kvdv1.BackupItem
 			reason kvdv1.ErrorDetail_Reason

@@ -131,7 +131,8 @@ func (c *cacheFixture) onOrigin(hook func(op string) error) { c.driver.hook.Stor
 
 func (c *cacheFixture) failOrigin(err error) { c.onOrigin(func(string) error { return err }) }
 
-// epoch checks that the keys have their latest contents, and returns where the chunks came from.
+// epoch reads the keys and checks that they have their latest contents. It returns how many chunks
+// came from each cache tier.
 func (c *cacheFixture) epoch(cl *client.Client, keys ...[]byte) client.ChunkStats {
 	c.t.Helper()
 	before := cl.Stats()
@@ -377,7 +378,8 @@ func TestCacheListRefreshEvict(t *testing.T) {
 	})
 }
 
-// With these long keys, a listing takes several batches, and each batch several pages of a shard.
+// The keys are so long that the origin's listing is committed in several batches, and each batch
+// spans several pages of a shard's manifests.
 func TestCacheLargeListing(t *testing.T) {
 	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
@@ -456,7 +458,7 @@ func TestCacheOriginErrors(t *testing.T) {
 		}
 		require.EqualValues(t, 6, counted(t, c.nodes[0], "kvd_origin_errors_total", "data"))
 
-		// A reader that gives up must not fail another one that shares its fetch.
+		// When two readers share one fetch from the origin, canceling one must not fail the other.
 		c.onOrigin(func(string) error { c.failOrigin(nil); time.Sleep(time.Second); return origin.ErrUnavailable })
 		ctx, cancel := context.WithTimeout(c.ctx, time.Second/2)
 		defer cancel()

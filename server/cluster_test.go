@@ -31,7 +31,8 @@ import (
 type testCluster struct {
 	t    testing.TB
 	cfgs []Config
-	// Only the test's goroutine writes nodes and conns. Other goroutines must hold mu to read them.
+	// Only the test's goroutine modifies the nodes and conns fields. Other goroutines must hold mu
+	// to read them.
 	mu    sync.RWMutex
 	nodes []*Node
 	conns []*grpc.ClientConn
@@ -44,7 +45,8 @@ func testLogger(t testing.TB) *slog.Logger {
 	return slog.New(slog.DiscardHandler)
 }
 
-// testTick is the Raft tick of test clusters. In real time it tolerates pauses of 800 ms.
+// testTick returns the Raft tick interval of test clusters. With it, a test that runs in real time
+// can stall for 800 ms without causing an election.
 func testTick() time.Duration { return 80 * time.Millisecond }
 
 // testConfig returns the settings that all test nodes share, for the node at index i.
@@ -376,7 +378,7 @@ func (c *testCluster) replicasOf(number uint32) []uint64 {
 	return nil
 }
 
-// spread reports whether no shard is being moved and the voters of each satisfy want.
+// spread reports whether no shard is being moved and want(voters) is true for every shard.
 func (c *testCluster) spread(shards uint32, want func(voters []uint64) bool) bool {
 	for number := uint32(1); number <= shards; number++ {
 		if at := c.replicasOf(number); at == nil || !want(at) {

@@ -25,7 +25,8 @@ import (
 )
 
 const (
-	// commitDelay is how long a commit notification may wait to be piggybacked on another message.
+	// commitDelay is how long a leader may delay sending a new commit index, in order to piggyback
+	// it on another message.
 	commitDelay = 5 * time.Millisecond
 )
 
@@ -168,9 +169,9 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 	return nil
 }
 
-// groupShare returns one group's share of the Raft backlog limit in bytes, or 0 if there is no
-// limit. The limit must be divided because, after a restart, all groups load entries from their
-// logs at the same time.
+// groupShare divides the node's memory budget for pending Raft entries among its groups. It returns
+// the bytes per group, or 0 if there is no limit. Each group needs its own limit because, after a
+// restart, all groups load entries from their logs at the same time.
 func groupShare(backlog uint64, shards uint32) uint64 {
 	if backlog == 0 {
 		return 0
@@ -189,8 +190,8 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 	n.host, err = raft.NewHost(raft.Config{
 		NodeID: raft.NodeID(n.members.NodeID()), Log: replica.NewLogStore(n.engine), Transport: transport,
 		Seed: seed, Clock: n.cfg.Clock, Logger: n.log,
-		// Send five heartbeats per election timeout. Every active group sends its own, so at one
-		// per tick they would outnumber the appends of a bulk load.
+		// Send five heartbeats per election timeout. Every active group sends its own heartbeats,
+		// so one heartbeat per tick would outnumber the appends of a bulk load.
 		HeartbeatTicks: max(n.cfg.ElectionTicks/5, 1),
 		TickInterval:   n.cfg.TickInterval, ElectionTicks: n.cfg.ElectionTicks, QuiesceTicks: max(n.cfg.QuiesceTicks, 0),
 		MaxBacklogBytes: backlog, MaxInflightBytes: perGroup, MaxApplyingBytes: perGroup / 2,

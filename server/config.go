@@ -65,7 +65,8 @@ type Config struct {
 	AdvertiseAddr string
 
 	// Join lists nodes of the cluster as HOST or HOST:PORT, and may include this one. A name may
-	// resolve to several nodes. If Join and DataDir are both empty, the node runs alone.
+	// resolve to several nodes. If Join is empty and the data directory is new, the node runs
+	// alone.
 	Join []string
 	// BootstrapExpect lets the nodes in Join create a cluster once there are at least this many and
 	// all of them report an empty data directory. If it is zero, the node only joins.
@@ -80,9 +81,10 @@ type Config struct {
 	// Shards and Replication are fixed at bootstrap. The defaults are 128 and 3.
 	Shards, Replication uint32
 	// Zone, Rack and Host are the node's failure domains, from largest to smallest. The replicas of
-	// a shard are spread across them. An empty field keeps its registered value.
+	// a shard are spread across them. An empty field keeps the value that the cluster has recorded
+	// for this node.
 	Zone, Rack, Host string
-	// NoZone and NoRack clear the registered zone and rack.
+	// NoZone and NoRack clear the zone and rack that the cluster has recorded for this node.
 	NoZone, NoRack bool
 	// ReplaceAfter is how long a node may be unreachable before its replicas are recreated on other
 	// nodes. The default is 10 minutes.
@@ -92,7 +94,7 @@ type Config struct {
 	DisableBalancing bool
 
 	// Memory sizes the node's caches and queues. If it is zero, each has an independent default.
-	// Limiting the Go heap is left to the owner of the process; see Node.ShedLoad.
+	// Limiting the Go heap is left to the program that embeds the node; see Node.ShedLoad.
 	Memory MemoryBudget
 	// ArenaBytes limits the node's registered memory. The default is Memory.Arena, or else 1 GiB.
 	ArenaBytes uint64
@@ -132,21 +134,23 @@ type Config struct {
 	// ElectionTicks is the minimum election timeout. The actual timeout is random, up to twice as
 	// long. The default is 10.
 	ElectionTicks int
-	// QuiesceTicks is how long a group must be idle before node heartbeats replace its own. The
-	// default is ElectionTicks. A negative value disables quiescence.
+	// QuiesceTicks is how long a group must be idle before it stops sending Raft heartbeats and
+	// relies on the node-level heartbeats that all groups share. The default is ElectionTicks. A
+	// negative value disables quiescence.
 	QuiesceTicks int
 	// LogRetainEntries and LogRetainBytes limit the applied log that each shard keeps. A follower
-	// that falls further behind needs a snapshot, except that for a responsive follower the log may
-	// grow to the size of the shard. LogRetainEntries defaults to 16384. LogRetainBytes defaults to
-	// 512 MiB divided by Shards, but at least 4 MiB.
+	// that falls further behind needs a snapshot. As long as that follower responds, however, the
+	// log may exceed these limits and grow to the size of the shard. LogRetainEntries defaults to
+	// 16384. LogRetainBytes defaults to 512 MiB divided by Shards, but at least 4 MiB.
 	LogRetainEntries, LogRetainBytes uint64
 	// SnapshotRate limits the node's snapshot traffic in each direction, in bytes per second. The
 	// default is 32 MiB. A negative value removes the limit.
 	SnapshotRate int64
 
-	// Providers expose the node's memory, in the order in which clients should prefer them.
+	// Providers are the read transports that expose the node's memory, in the order in which
+	// clients should prefer them.
 	Providers []rdma.Provider
-	// HostID is equal for processes that can share memory.
+	// HostID identifies the host. Processes with the same HostID can share memory.
 	HostID string
 	// TransportsByDefault indicates that the user did not choose Providers, so an unavailable
 	// provider causes no warning.

@@ -63,7 +63,7 @@ func (c *testCluster) leaderCount(i int) (n int) {
 	return n
 }
 
-// rounds waits for n more scheduling rounds.
+// rounds waits until the replica scheduler has run n more times.
 func (c *testCluster) rounds(n int) {
 	c.t.Helper()
 	for range n {
@@ -397,7 +397,8 @@ func TestTransferLeader(t *testing.T) {
 	})
 }
 
-// requireMetaCommits creates a namespace through the node at index i.
+// requireMetaCommits checks that the meta group can commit, by creating a namespace through the
+// node at index i.
 func (c *testCluster) requireMetaCommits(i int) {
 	c.t.Helper()
 	_, err := c.cluster(i).CreateNamespace(testContext(c.t), &kvdv1.CreateNamespaceRequest{Name: "probe"})

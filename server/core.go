@@ -27,7 +27,8 @@ type CoreConfig struct {
 
 	NodeID   uint64
 	Manifest *kvdv1.Manifest
-	// Reopened indicates that this state has been opened before, so empty stores mean data loss.
+	// Reopened indicates that the node has run on this storage before, so a missing Raft log or
+	// applied state means that data was lost.
 	Reopened bool
 	BootID   uint64
 	// Seed seeds proposal IDs. It must differ from that of every earlier boot.
@@ -90,7 +91,7 @@ func (c *Core) Register(r grpc.ServiceRegistrar) {
 	c.n.api.RegisterAs(r, auth.Principal{Peer: true, Secure: true})
 }
 
-// Admit performs the checks with which this node accepts a Raft stream from another.
+// Admit runs the checks that this node applies before it accepts a Raft stream from the given node.
 func (c *Core) Admit(from *Core) error {
 	id := from.n.members.Self()
 	if err := c.n.members.CheckPeer(id, c.n.members.Self().GetIncarnation()); err != nil {

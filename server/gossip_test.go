@@ -94,7 +94,8 @@ func TestGossipLiveness(t *testing.T) {
 	c.awaitAllAlive()
 }
 
-// A node without gossip and the leader that admits it both warn, but only if other nodes gossip.
+// When a node without gossip joins a cluster that uses gossip, both it and the leader that admits
+// it log a warning. There is no warning if no node uses gossip.
 func TestGossipDisabled(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()

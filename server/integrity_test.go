@@ -56,7 +56,8 @@ func (c damageFixture) admin() *admin.Client {
 	return a
 }
 
-// awaitHealth waits for a verdict and, unless code is empty, a reason with that code.
+// awaitHealth waits until the health report has the given verdict. If code is not empty, the report
+// must also contain a reason with that code.
 func (c damageFixture) awaitHealth(verdict health.Verdict, code health.Code) {
 	c.t.Helper()
 	a := c.admin()
@@ -69,7 +70,7 @@ func (c damageFixture) awaitHealth(verdict health.Verdict, code health.Code) {
 	})
 }
 
-// verify returns the kinds of findings by node.
+// verify runs the cluster's integrity check and returns the kind of problem found on each node.
 func (c damageFixture) verify() map[uint64]admin.FindingKind {
 	v, err := c.admin().Verify(c.t.Context())
 	require.NoError(c.t, err)
@@ -82,14 +83,15 @@ func (c damageFixture) verify() map[uint64]admin.FindingKind {
 
 // copyData copies a node's directory. For a running node, the result is what a crash would leave.
 func (c damageFixture) copyData(i int) string {
-	// The extra microsecond avoids the nodes' timers, so no node writes during the copy.
+	// Wait an extra microsecond so that none of the nodes' timers fires at the same virtual time.
+	// No node then writes during the copy.
 	<-time.After(time.Second + time.Microsecond)
 	dir := c.t.TempDir()
 	require.NoError(c.t, os.CopyFS(dir, os.DirFS(c.cfgs[i].DataDir)))
 	return dir
 }
 
-// flip damages text in those of a node's files that match the pattern.
+// flip corrupts the given text in the files of node i that match the pattern.
 func (c damageFixture) flip(i int, pattern string, text []byte) {
 	paths, err := filepath.Glob(filepath.Join(c.cfgs[i].DataDir, pattern))
 	require.NoError(c.t, err)
@@ -105,7 +107,8 @@ func (c damageFixture) flip(i int, pattern string, text []byte) {
 	require.True(c.t, found)
 }
 
-// requireNoQuorumThenRepair starts the lagging node 2 and the damaged node 3, and later node 1.
+// requireNoQuorumThenRepair checks that the lagging node 2 and the damaged node 3 cannot form a
+// quorum, and that the cluster repairs itself once node 1 starts.
 func (c damageFixture) requireNoQuorumThenRepair() {
 	c.mustStart(1)
 	started := make(chan error, 1)

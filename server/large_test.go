@@ -56,7 +56,7 @@ func (c *largeFixture) dial() *client.Client {
 	return cl
 }
 
-// randomValue returns bytes that are determined by size.
+// randomValue returns pseudorandom bytes. The same size always yields the same bytes.
 func randomValue(size int) []byte {
 	b := make([]byte, size)
 	_, _ = rand.NewChaCha8([32]byte{byte(size), byte(size >> 8)}).Read(b)
@@ -79,7 +79,8 @@ func (c *largeFixture) requireValue(size int) {
 	require.Equal(c.t, randomValue(size), v.Data)
 }
 
-// requireStored waits out the grace period and counts the first node's keys, including chunks.
+// requireStored waits until unused chunks have been collected, and then checks the number of keys
+// on the first node, including chunks.
 func (c *largeFixture) requireStored(want int) {
 	c.t.Helper()
 	time.Sleep(3 * testGrace)
@@ -243,7 +244,7 @@ func TestLargeValueExportHold(t *testing.T) {
 		require.EqualValues(t, 1, e.Shard.GetKeys())
 		_, err = c.sdk.Delete(ctx, c.key)
 		require.NoError(t, err)
-		time.Sleep(4 * time.Minute) // longer than one hold
+		time.Sleep(4 * time.Minute) // longer than one HoldUploads call keeps the chunks
 
 		items, err := e.Next(ctx)
 		require.NoError(t, err)

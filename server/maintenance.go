@@ -63,12 +63,13 @@ func (n *Node) runQuotas(ctx context.Context) {
 	every(ctx, n.cfg.Clock, quota.Interval, func() {
 		n.sessions.CloseDropped(n.namespaces.Dropped)
 		if err := n.quotas.Reconcile(ctx); err != nil && ctx.Err() == nil {
-			n.log.Info("failed to delete evicted or dropped keys; will retry", "err", err)
+			n.log.Info("failed to delete keys over a storage quota or in a dropped namespace; will retry", "err", err)
 		}
 	})
 }
 
-// runCollector reclaims disk space. It has its own goroutine because a round can take seconds.
+// runCollector reclaims disk space. It has its own goroutine because garbage collection can take
+// seconds.
 func (n *Node) runCollector(ctx context.Context) {
 	every(ctx, n.cfg.Clock, maintenanceInterval, func() {
 		if err := n.collect(ctx); err != nil && ctx.Err() == nil {

@@ -234,7 +234,7 @@ func TestAddressChange(t *testing.T) {
 			require.Equal(t, addr, got)
 			c.leadMeta(0)
 			c.replicateNamespace(0, fmt.Sprint("moved-", i))
-			c.cfgs[1].Join, c.cfgs[1].BootstrapExpect = nil, 0 // the move back needs no seed
+			c.cfgs[1].Join, c.cfgs[1].BootstrapExpect = nil, 0 // returning to the old address needs no --join
 		}
 	})
 }

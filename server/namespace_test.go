@@ -140,8 +140,8 @@ func TestDropNamespace(t *testing.T) {
 	})
 }
 
-// A client that has cached locations in released regions returns to one-sided reads, and the node
-// learns of those reads.
+// After the node releases memory regions, a client with cached locations in them resumes one-sided
+// reads and reports those reads to the node.
 func TestReadsAfterRegionsAreReleased(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()

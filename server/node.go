@@ -120,7 +120,7 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 }
 
 // load reads the credentials, locks and fences the data directory, and checks all file formats. No
-// device is opened and no store is modified before it succeeds.
+// device is opened and no stored data is modified before it succeeds.
 func (n *Node) load(ctx context.Context) (err error) {
 	if err := n.openAuth(); err != nil {
 		return err
@@ -146,8 +146,8 @@ func (n *Node) load(ctx context.Context) (err error) {
 	return engine.CheckFormat(n.cfg.FS, n.cfg.DataDir)
 }
 
-// enterCluster establishes the node's identity. It tries all addresses and devices first, so that a
-// misconfigured node never becomes a member.
+// enterCluster establishes the node's identity. It first checks that all listen addresses and
+// devices are usable, so that a misconfigured node never becomes a member.
 func (n *Node) enterCluster(ctx context.Context) error {
 	if err := n.listen(ctx); err != nil {
 		return configError(err)
@@ -268,7 +268,7 @@ func (n *Node) ClusterID() string { return n.members.ClusterID() }
 // nil.
 func (n *Node) Stop(ctx context.Context) (err error) {
 	n.stopOnce.Do(func() {
-		// A damaged node must stop voting at once, so it does not drain.
+		// A damaged node must stop voting at once, so it skips the graceful shutdown steps.
 		if err = n.markIfDamaged(n.life.Err()); err == nil {
 			n.drain(ctx)
 		} else {
@@ -285,8 +285,8 @@ func (n *Node) drain(ctx context.Context) {
 	defer leaving.Wait()
 	leaving.Go(func() { n.gossip.Leave(ctx) })
 
-	// A proposal in flight during a leadership transfer has an unknown outcome, so finish them
-	// first.
+	// A proposal in flight during a leadership transfer has an unknown outcome, so wait for all
+	// proposals before transferring.
 	electionTimeout := time.Duration(n.cfg.ElectionTicks) * n.cfg.TickInterval
 	proposalCtx, cancel := context.WithTimeout(ctx, electionTimeout)
 	defer cancel()
@@ -312,14 +312,15 @@ func (n *Node) drain(ctx context.Context) {
 func (n *Node) release() error {
 	var errs []error
 	n.life.Set(lifecycle.Starting)
-	// Retire the control records first, so that this node confirms no more one-sided reads.
+	// Invalidate the control records first, so that clients can no longer count this node toward
+	// the quorum for a one-sided read.
 	for _, sh := range n.replicas.All() {
 		sh.Record.Retire()
 	}
 	n.life.Cancel()
 	errs = append(errs, n.gossip.Close())
 	n.peers.StopStreams()
-	// Close the host before waiting for RPC handlers. If the host has failed, a handler in
+	// Close the Raft host before waiting for RPC handlers. If the host has failed, a handler in
 	// RemoveGroup would otherwise block forever.
 	if n.host != nil {
 		errs = append(errs, n.host.Close())

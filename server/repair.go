@@ -19,14 +19,16 @@ func IsDamage(err error) bool { return repair.IsDamage(err) }
 // RecoveryReport describes what Recover found.
 type RecoveryReport = salvage.Report
 
-// Recover builds the first node of a new cluster in the empty directory into, from the data
-// directories of stopped nodes. It does not change their data. If into is "", it only reports.
+// Recover builds the first node of a new cluster from the data directories of stopped nodes,
+// without changing their data. The destination directory, named by "into", must be empty. If no
+// destination is given, Recover only reports what it would do.
 func Recover(ctx context.Context, dirs []string, into string) (*RecoveryReport, error) {
 	return salvage.Run(ctx, dirs, into)
 }
 
-// markIfDamaged returns ErrRestart if cause is damage that the next start will repair, another error
-// if it is damage that cannot be repaired, and nil otherwise.
+// markIfDamaged marks the data directory for repair if the given error indicates damaged data. It
+// returns ErrRestart if the next start will repair the node, another error if repair is impossible,
+// and nil if there is no damage.
 func (n *Node) markIfDamaged(cause error) error {
 	if !repair.IsDamage(cause) {
 		return nil

@@ -113,7 +113,8 @@ func TestRecoverFromDataSetAside(t *testing.T) {
 	})
 }
 
-// One of two unreplicated nodes survives, with a corrupt value.
+// In a two-node cluster without replication, only one node survives, and one of its values is
+// corrupt.
 func TestRecoverWithoutReplicas(t *testing.T) {
 	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {

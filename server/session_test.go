@@ -404,7 +404,8 @@ func TestSessionMemberEvents(t *testing.T) {
 	})
 }
 
-// withNIC is like served, but adds a simulated NIC, which serves reads without involving the node.
+// withNIC starts a node as the served function does, but adds a simulated NIC, which serves reads
+// without involving the node.
 func withNIC(t testing.TB) (*testCluster, *simnic.Fabric, []rdma.Provider) {
 	f, err := simnic.New(simnic.Config{})
 	require.NoError(t, err)

@@ -58,13 +58,13 @@ type peaks struct {
 	DiskBytes  uint64 // size of the data directory
 }
 
-// watchPeaks samples resource usage until end is called.
+// watchPeaks samples resource usage until the returned function is called.
 func watchPeaks(dir string) (end func() peaks) {
 	var p peaks
 	stop, done := make(chan struct{}), make(chan struct{})
 	runtime.GC()
 	debug.FreeOSMemory() // a second collection frees finalized objects
-	// Reset VmHWM.
+	// Reset the kernel's record of this process's peak resident memory (VmHWM).
 	_ = os.WriteFile("/proc/self/clear_refs", []byte("5"), 0)
 	p.RSSBefore = residentBytes("VmRSS:")
 	go func() {
@@ -296,6 +296,6 @@ func TestSnapshotSize(t *testing.T) {
 	const slack = 16 << 20 // collection timing varies
 	require.Less(t, sender.HeapBytes, smallSender.HeapBytes+slack, "the sender's heap grows with the shard")
 	require.Less(t, receiver.HeapBytes, smallReceiver.HeapBytes+slack, "the receiver's heap grows with the shard")
-	// The allowance includes preallocated log segments.
+	// The limit on disk usage leaves room for preallocated log segments.
 	require.Less(t, receiver.DiskBytes, uint64(*snapshotBytes+*snapshotBytes/20+sizeOldBytes+96<<20))
 }

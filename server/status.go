@@ -34,8 +34,8 @@ func (n *Node) Authenticate(r *http.Request) (operator bool, visible []*kvdv1.Na
 // not need to be closed.
 func (n *Node) Connect(addr string) (grpc.ClientConnInterface, error) { return n.api.Connect(addr) }
 
-// RecordActivity starts keeping the history that the status page of any node shows for this one. It
-// must be called at most once, before Stop.
+// RecordActivity starts sampling this node's metrics, so that status pages can show their recent
+// history. It must be called at most once, before Stop.
 func (n *Node) RecordActivity() {
 	n.life.Go(func(ctx context.Context) { n.metrics.activity.Run(ctx, n.metrics.registry) })
 }

@@ -32,7 +32,7 @@ func startWeb(t *testing.T, pprof bool) testWeb {
 	return testWeb{s, t, addr}
 }
 
-// get requires the given status code and returns the body.
+// get requests the path, checks that the response has the given status code and returns the body.
 func (w testWeb) get(path string, code int) []byte {
 	w.t.Helper()
 	browser := http.Client{Transport: &http.Transport{

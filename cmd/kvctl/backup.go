@@ -29,7 +29,8 @@ const (
 	stepTimeout = time.Minute
 	// minReportedWait suppresses messages about short waits, such as a routine leader change.
 	minReportedWait = time.Second
-	// maxExportAttempts limits how often a shard's export is started when nodes fail.
+	// maxExportAttempts limits the attempts to export one shard. An export starts over when the
+	// node that serves it fails.
 	maxExportAttempts = 5
 )
 
@@ -60,7 +61,8 @@ For this command, --timeout limits the time without progress and defaults to 1m.
 }
 
 // withSteps calls f with an admin client whose timeout applies to each request rather than to the
-// whole command. f must use the context named first for its first request.
+// whole command. f receives two contexts. It must send its first request with the one named
+// "first", whose deadline includes the time spent connecting.
 func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Context, a *admin.Client) error) error {
 	cfg := s.config()
 	if !cmd.Flags().Changed("timeout") {
@@ -105,7 +107,8 @@ func (t *waitReporter) report(w admin.WaitInfo) {
 	if w.Shard == 0 {
 		group = "the meta group"
 	}
-	// Progress output is written in whole lines or redrawn, so interleaving with it is harmless.
+	// This message needs no coordination with the progress display, which either prints whole lines
+	// or redraws itself.
 	if errors.Is(w.Err, client.ErrReadOnly) {
 		_, _ = fmt.Fprintf(t.out, "%s: waiting for disk space on the leader of %s (%s; %v of %v elapsed): %v\n", t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
 		return
@@ -153,7 +156,7 @@ type backupFile struct {
 	w     io.Writer
 	size  int64 // bytes written
 	f     *os.File
-	final string // the name after completion; empty for standard output
+	final string // file name once the backup is complete; empty for standard output
 	pipe  *bufio.Writer
 }
 
@@ -172,7 +175,7 @@ func newBackupFile(cmd *cobra.Command, file string, overwrite bool) (*backupFile
 		return &backupFile{w: pipe, pipe: pipe}, nil
 	}
 	if file == "" {
-		return nil, usagef("FILE is empty: specify a file name, or - for standard output")
+		return nil, usagef("the FILE argument is empty: specify a file name, or - for standard output")
 	}
 	if info, err := os.Stat(file); err == nil && !info.Mode().IsRegular() {
 		return nil, usagef("%s is not a regular file: specify a file name, or - for standard output", file)
@@ -306,7 +309,7 @@ func (b *backupRun) estimateBytes(ctx context.Context) (total uint64) {
 	return total
 }
 
-// shard writes one shard, starting over if the exporting node fails.
+// shard exports one shard into the backup, starting over if the exporting node fails.
 func (b *backupRun) shard(ctx context.Context, shard uint32) error {
 	mark, known := b.w.Mark(), b.known // setNamespaces replaces the map, so no copy is needed
 	for try := 1; ; try++ {

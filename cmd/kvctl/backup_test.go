@@ -48,8 +48,8 @@ func TestBackupExportLost(t *testing.T) {
 	require.Empty(t, left, "a failed backup must leave no files")
 }
 
-// A namespace created during the backup is written again if restarting a shard's export truncates
-// its record.
+// Restarting a shard's export truncates the backup file. If that removes the definition of a
+// namespace created during the backup, the definition is written again.
 func TestBackupRestartKeepsNewNamespace(t *testing.T) {
 	n := newFakeNode(t)
 	n.addNamespace, n.failExports = true, 1

@@ -17,8 +17,9 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// The running tasks of a job share a budget of windowBytes. A task counts as its size, but at least
-// minTaskBytes and at most maxTaskBytes, so the budget fits between 4 and 128 tasks.
+// These constants limit how many tasks of a bulk command run at once. Each running task reserves
+// its value's size, clamped to [minTaskBytes, maxTaskBytes], from a budget of windowBytes. The
+// limit is therefore between 4 and 128 tasks.
 const (
 	windowBytes  = 32 << 20
 	minTaskBytes = 256 << 10
@@ -64,8 +65,8 @@ type job struct {
 	firstErr error
 }
 
-// runJob calls produce, waits for the tasks that it started and prints a summary, even after an
-// error. verb is in the past tense.
+// runJob runs a bulk command. It calls the produce function to start the tasks, waits for them and
+// prints a summary, even after an error. The summary begins with the given verb, such as "loaded".
 func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) error) error {
 	return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 		j := &job{client: c, progress: newProgress(cmd.ErrOrStderr(), cmd.Name()), window: semaphore.NewWeighted(windowBytes)}
@@ -132,7 +133,7 @@ func (j *job) record(name string, size int64, err error) {
 	case errors.As(err, new(skipError)):
 		j.counts.Skipped++
 		j.progress.warn(fmt.Errorf("%q: %w", name, err))
-	case j.ctx.Err() == nil: // later errors are consequences of stopping
+	case j.ctx.Err() == nil: // ignore the errors caused by canceling the job
 		j.counts.Failed++
 		err = fmt.Errorf("%q: %w", name, err)
 		j.firstErr = cmp.Or(j.firstErr, err)

@@ -13,7 +13,8 @@ import (
 	"github.com/kvd-io/kvd/internal/cliflags"
 )
 
-// onPrefix makes cmd call run with a client of a cache namespace and its PREFIX argument.
+// onPrefix sets up cmd as a command that operates on a PREFIX argument in a cache namespace. The
+// run callback receives a client for that namespace and the prefix.
 func (s *settings) onPrefix(
 	cmd *cobra.Command, run func(context.Context, *cobra.Command, *client.Client, []byte) error,
 ) *cobra.Command {
@@ -32,7 +33,8 @@ func (s *settings) onPrefix(
 	return cmd
 }
 
-// printResult prints v with -o json and a formatted line otherwise.
+// printResult prints v as JSON if -o json is set. Otherwise it prints a line built from format and
+// args.
 func (s *settings) printResult(cmd *cobra.Command, v any, format string, args ...any) error {
 	if s.output == "json" {
 		return printJSON(cmd.OutOrStdout(), v)

@@ -148,7 +148,8 @@ func (c *certSettings) issue(cmd *cobra.Command, name string, hosts []string) er
 	return c.report(cmd, out, time.Now().Add(lifetime), len(hosts) > 0)
 }
 
-// loadCA reads the CA. If there is none and create is set, it adds a new one to files.
+// loadCA reads the CA from --dir. If there is none and create is true, it generates a CA and adds
+// it to the files map, which the caller writes to disk.
 func (c *certSettings) loadCA(files map[string][]byte, create bool) (pki.KeyPair, error) {
 	certPath, keyPath := filepath.Join(c.dir, pki.CAFile), filepath.Join(c.dir, caKeyFile)
 	cert, certErr := os.ReadFile(certPath)
@@ -164,7 +165,8 @@ func (c *certSettings) loadCA(files map[string][]byte, create bool) (pki.KeyPair
 	return pki.KeyPair{Cert: cert, Key: key}, nil
 }
 
-// loadRootToken reads the root token. If there is none, it adds a new one to files.
+// loadRootToken reads the root token from --dir. If there is none, it generates a token and adds it
+// to the files map, which the caller writes to disk.
 func (c *certSettings) loadRootToken(files map[string][]byte) ([]byte, error) {
 	path := filepath.Join(c.dir, pki.RootTokenFile)
 	token, err := os.ReadFile(path)

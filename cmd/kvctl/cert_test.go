@@ -59,7 +59,7 @@ func TestCert(t *testing.T) {
 		require.EqualValues(t, 0o600, info.Mode(), secret)
 	}
 
-	// A CA whose key is kept offline must not be replaced.
+	// A missing ca.key, which the operator may keep offline, must not cause a new CA to be created.
 	require.NoError(t, os.Remove("certs/ca.key"))
 	require.Equal(t, exitUsage, exitCode(run("node b --name b")))
 }

@@ -44,7 +44,7 @@ atomic, and keys written meanwhile may remain.`,
 			var opts []client.WriteOption
 			if cmd.Flags().Changed("if-version") {
 				if ifVersion == 0 {
-					return usagef("--if-version 0: cannot delete an absent key")
+					return usagef("--if-version 0: version 0 means that the key is absent, so there is nothing to delete")
 				}
 				opts = append(opts, client.IfVersion(ifVersion))
 			}

@@ -155,8 +155,8 @@ func (d *drainRun) check() error {
 	return nil
 }
 
-// find returns the node's record. As a side effect, the client discovers the other members, which
-// it needs if its only endpoint is the node being removed.
+// find returns the membership record of the node being drained. As a side effect, the client
+// discovers the other members, which it needs if its only endpoint is the node being removed.
 func (d *drainRun) find(ctx context.Context, a *admin.Client) (*kvdv1.NodeRecord, error) {
 	return findNode(ctx, a, d.node)
 }
@@ -196,8 +196,9 @@ func (d *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *adm
 				if bar == nil {
 					bar = progressbar.NewOptions(total+1, progressbar.OptionSetWriter(out), progressbar.OptionClearOnFinish())
 				}
-				// The bar disappears when it is full. It has one extra step so that it stays
-				// visible while an otherwise empty node still has a role in the meta group.
+				// The progress bar disappears when it is full. Give it one extra step, so that it
+				// stays visible while the node has no shards left but still has a role in the meta
+				// group.
 				bar.Describe(fmt.Sprintf("node %d still has %s%s", d.node, left, problem))
 				_ = bar.Set(total - goal) // rendering errors are not fatal
 			} else if time.Since(lastPrint) >= progressInterval {
@@ -233,7 +234,8 @@ func (d *drainRun) notSafe(why string) error {
 	return fmt.Errorf("%w: node %d leads no shards, but %w to stop: %s", client.ErrUnavailable, d.node, errNotSafe, why)
 }
 
-// poll returns what the node still holds and any known reason for the delay.
+// poll returns the replicas and roles that the node still holds and, if known, why the drain is
+// delayed.
 func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, problem string, err error) {
 	call, cancel := context.WithTimeout(ctx, d.s.timeout)
 	defer cancel()
@@ -249,8 +251,8 @@ func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, p
 	}
 	if quorumRisk := quorumWithout(list, d.node); quorumRisk != "" && d.finalState == 0 {
 		if d.leadersOnly && left.count() == 0 {
-			// The meta group needs this node for a quorum. A leaders-only drain never moves the
-			// node's vote, so fail now instead of waiting.
+			// The meta group needs this node for a quorum. A leaders-only drain leaves the node a
+			// voter, so fail now instead of waiting.
 			return remaining{}, "", d.notSafe(quorumRisk)
 		}
 		if !d.leadersOnly {
@@ -258,8 +260,9 @@ func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, p
 			problem = ": " + quorumRisk
 		}
 	}
-	// Stopping the meta group leader would block metadata changes until the next election. A
-	// decommission skips this check because it waits for the node's removal.
+	// Stopping the meta group leader would block metadata changes until the next election. A drain
+	// therefore waits for that leadership to move. A decommission skips this check because it waits
+	// for the node's removal.
 	if left.count() == 0 && d.finalState == 0 {
 		if left.metaLeader, err = d.leadsMeta(call, a); err != nil {
 			return remaining{}, "", err
@@ -350,7 +353,7 @@ func (r remaining) count() int {
 	return n
 }
 
-// goal returns the count and unit by which progress is measured.
+// goal returns the amount of work left and its unit (leaders or replicas), for progress reporting.
 func (r remaining) goal(leadersOnly bool) (n int, noun string) {
 	if leadersOnly {
 		return r.leaders, "leader"
@@ -398,11 +401,11 @@ func (d *drainRun) leadsMeta(ctx context.Context, a *admin.Client) (bool, error)
 }
 
 // unresponsiveMs is the time without messages after which a connected node no longer counts toward
-// a quorum. A false positive only delays a drain.
+// a quorum. Mistaking a healthy node for an unresponsive one only delays a drain.
 const unresponsiveMs = 5000
 
-// quorumWithout explains why the meta group would lose quorum if node and all draining nodes
-// stopped. It returns "" if the quorum would hold.
+// quorumWithout explains why the meta group would lose quorum if the given node and all draining
+// nodes stopped. It returns "" if the quorum would hold.
 func quorumWithout(list []*kvdv1.MemberStatus, node uint64) string {
 	voters, left := 0, 0
 	for _, m := range list {

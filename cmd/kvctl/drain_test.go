@@ -113,7 +113,8 @@ func TestDrainAwaitsMetaQuorum(t *testing.T) {
 	require.ErrorContains(t, err, "meta group")
 	require.Equal(t, exitUnavailable, exitCode(err))
 
-	// A leaders-only drain keeps the node's vote, so it fails instead of waiting.
+	// A leaders-only drain leaves the node a meta group voter. Waiting would not make the node safe
+	// to stop, so the drain fails at once.
 	l.leadersOnly, l.wait = true, time.Minute
 	err = l.awaitEmpty(context.Background(), &cobra.Command{}, a)
 	require.ErrorIs(t, err, client.ErrUnavailable)

@@ -54,7 +54,8 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 	}
 }
 
-// dumper writes values to files. root keeps symbolic links from leading out of the directory.
+// dumper writes values to files. It opens them through an os.Root, so that symbolic links cannot
+// lead out of the destination directory.
 type dumper struct {
 	*job
 	root *os.Root
@@ -82,7 +83,8 @@ func (d *dumper) dump(key []byte, name string) error {
 	if err := d.root.MkdirAll(path.Dir(name), 0o777); err != nil {
 		return err
 	}
-	// The name includes the digest, so only a download of the same contents is ever resumed.
+	// The partial file's name includes the value's digest, so an interrupted download is resumed
+	// only if the value is unchanged.
 	partial := path.Join(path.Dir(name), fmt.Sprintf(".kvctl-%016x-%x.partial", xxh3.HashString(name), r.Info().Digest))
 	if err = d.download(partial, r, 0); errors.Is(err, errDigest) {
 		err = d.download(partial, r, os.O_TRUNC) // a crash may have damaged the partial file
@@ -111,7 +113,8 @@ func (d *dumper) matches(name string, want client.Info) bool {
 	return err == nil && hash.Sum128().Bytes() == want.Digest
 }
 
-// download appends the part of r that the file lacks, and verifies the whole.
+// download copies the value from r to the named file, resuming after any bytes already in the file.
+// It verifies the digest of the complete file.
 func (d *dumper) download(name string, r *client.Reader, flag int) (err error) {
 	if !hasDigest(r.Info()) {
 		flag = os.O_TRUNC // the partial file could be from another version

@@ -118,7 +118,7 @@ func describeGet(st client.Stats) string {
 	for reason := range st.Fallbacks {
 		parts = append(parts, "fell back to gRPC: "+reason)
 	}
-	parts = append(parts, fmt.Sprintf("%s, %s, %s, %s", plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "bucket READ"), plural(uint64(st.RecordReads), "record READ"), plural(uint64(st.Queries), "query")))
+	parts = append(parts, fmt.Sprintf("%s, %s, %s, %s", plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "index bucket READ"), plural(uint64(st.RecordReads), "control record READ"), plural(uint64(st.Queries), "server-side lookup")))
 	return strings.Join(parts, ", ")
 }
 
@@ -179,7 +179,7 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 		}
 		_, _ = fmt.Fprintf(out, "  transport: %s: %s\n", r.Transport, r.TransportReason)
 		for _, p := range r.Skipped {
-			_, _ = fmt.Fprintf(out, "             skipped %s\n", p)
+			_, _ = fmt.Fprintf(out, "             skipped transport %s\n", p)
 		}
 		_, _ = fmt.Fprintf(out, "  location:  %s\n", map[bool]string{true: "cached", false: "not cached"}[r.Cached])
 	}
@@ -194,7 +194,7 @@ func printResidency(out io.Writer, origin string, r *client.Residency) {
 			_, _ = fmt.Fprintf(out, "  node %d owns %s: %d in memory, %d on disk, %d only in the origin\n",
 				o.NodeID, plural(uint64(o.Memory+o.Disk+o.Origin), "chunk"), o.Memory, o.Disk, o.Origin)
 		}
-		_, _ = fmt.Fprintln(out, "\nThe rest describes the object's manifest, which is replicated.")
+		_, _ = fmt.Fprintln(out, "\nThe following lines describe the object's manifest, which is replicated.")
 	case origin != "":
 		_, _ = fmt.Fprintf(out, "origin: %s has no such object; %s\n", origin, refreshHint)
 	}

@@ -62,8 +62,8 @@ same process's writes, and a stale read may return any committed value.`,
 	return cmd
 }
 
-// openCurrent is like Client.Open, but opens the key again if its version turns out to be gone before
-// anything has been read, as happens when an origin object was replaced.
+// openCurrent is like Client.Open, but also fetches the first chunk. If the opened version no
+// longer exists, for example because the object was replaced in the origin, it opens the key again.
 func openCurrent(ctx context.Context, c *client.Client, key []byte, opts ...client.ReadOption) (*client.Reader, error) {
 	r, err := c.Open(ctx, key, opts...)
 	if err != nil {
@@ -110,8 +110,8 @@ func (s *settings) writeValue(cmd *cobra.Command, key string, r *client.Reader, 
 
 var errDigest = fmt.Errorf("%w: the contents do not match their digest", client.ErrCorrupt)
 
-// copyVerified copies the rest of r to w and checks the value's digest. hash must cover the bytes
-// before r's position.
+// copyVerified copies the rest of r to w and checks the value's digest. The caller must already
+// have written the bytes before r's position to the hasher.
 func copyVerified(w io.Writer, r *client.Reader, hash *xxh3.Hasher) error {
 	if _, err := r.WriteTo(io.MultiWriter(w, hash)); err != nil {
 		return err
@@ -138,8 +138,8 @@ func parseConsistency(name string) (client.Consistency, error) {
 func explainRead(w io.Writer, st client.Stats) {
 	for _, g := range st.Gets {
 		fmt.Fprintf(w, "served via %s (%s): %s, %s, %s, %s, %s\n",
-			g.Transport, g.Consistency, plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "bucket READ"), plural(uint64(st.RecordReads), "record READ"),
-			plural(uint64(st.Queries), "query"), plural(uint64(st.Confirmations), "confirmation"))
+			g.Transport, g.Consistency, plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "index bucket READ"), plural(uint64(st.RecordReads), "control record READ"),
+			plural(uint64(st.Queries), "server-side lookup"), plural(uint64(st.Confirmations), "leadership check"))
 	}
 	if n := st.Chunks; n != (client.ChunkStats{}) {
 		fmt.Fprintf(w, "chunks: %d from memory (%d one-sided), %d from disk, %d from the origin\n",
@@ -175,7 +175,7 @@ func checkFile(path string) error {
 func writeFile(path string, write func(io.Writer) error) (err error) {
 	tmp, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*")
 	if err != nil {
-		return fmt.Errorf("--file: %w", err)
+		return fmt.Errorf("write output file: %w", err)
 	}
 	defer func() {
 		if err != nil {
@@ -187,10 +187,10 @@ func writeFile(path string, write func(io.Writer) error) (err error) {
 		err = tmp.Chmod(0o644)
 	}
 	if err = errors.Join(err, tmp.Close()); err != nil {
-		return fmt.Errorf("--file: %w", err)
+		return fmt.Errorf("write output file: %w", err)
 	}
 	if err = os.Rename(tmp.Name(), path); err != nil {
-		return fmt.Errorf("--file: %w", err)
+		return fmt.Errorf("write output file: %w", err)
 	}
 	return nil
 }

@@ -54,12 +54,13 @@ loaded is reported and leaves its key unchanged. Requires read and write permiss
 	return cmd
 }
 
-// loader stores files as keys.
+// loader stores each file as a value whose key is derived from the file's path.
 type loader struct {
 	*job
 	prefix string
-	// stored holds the key hashes of the archive members that were loaded. A hard link to any other
-	// name must fail, or it would copy whatever that key held before.
+	// stored holds the key hashes of the archive members that were loaded. A hard link is loaded by
+	// copying its target's value, so the target must be in this set. Otherwise the link would get a
+	// value that did not come from the archive.
 	stored sync.Map
 }
 
@@ -92,8 +93,8 @@ func (l *loader) loadDir(dir string) error {
 	return nil
 }
 
-// walk visits the regular files at or below name, following symbolic links. parents holds the
-// directories that lead to name.
+// walk visits the regular files at or below name, following symbolic links. The parents slice holds
+// the ancestor directories and is used to detect link loops.
 func (l *loader) walk(dir, name string, parents []fs.FileInfo, visit func(name string, size int64)) {
 	info, err := os.Stat(dir + "/" + name)
 	switch {
@@ -122,8 +123,9 @@ var (
 	errUnsafePath = errors.New(`path is empty, is absolute or contains ".."`)
 )
 
-// untilTrailer turns the end of the input into an error. Package tar would otherwise accept an
-// archive that was cut off between two files.
+// untilTrailer is a reader that reports EOF as a truncated archive, because a complete archive ends
+// with a trailer before EOF is reached. Package tar would otherwise accept an archive that was cut
+// off between two files.
 type untilTrailer struct{ io.Reader }
 
 func (r untilTrailer) Read(p []byte) (int, error) {
@@ -200,7 +202,8 @@ func isSafePath(name string) bool {
 	return !path.IsAbs(name) && path.Clean(name) != "." && !slices.Contains(strings.Split(name, "/"), "..")
 }
 
-// copyValue loads a hard link, whose contents appeared earlier in the archive as target.
+// copyValue loads a hard link by copying the value of its target, a file that appeared earlier in
+// the archive.
 func (l *loader) copyValue(key, target string) (size int64, err error) {
 	l.await(key)
 	l.await(target)
@@ -209,7 +212,7 @@ func (l *loader) copyValue(key, target string) (size int64, err error) {
 	}
 	r, err := l.client.Open(l.ctx, []byte(target))
 	if err != nil {
-		return 0, fmt.Errorf("hard link to %q: %w", target, err)
+		return 0, fmt.Errorf("copy hard link target %q: %w", target, err)
 	}
 	defer func() { _ = r.Close() }()
 	return r.Size(), l.storeMember(key, r, r.Size())
@@ -225,7 +228,8 @@ func (l *loader) storeMember(key string, r io.Reader, size int64) error {
 	return err
 }
 
-// store makes the size bytes of r the value of key, or returns errUnchanged if they already are.
+// store writes the contents of r, which has the given size, as the value of key. It returns
+// errUnchanged if the key already has that value.
 func (l *loader) store(key string, r io.Reader, size int64) error {
 	buf := make([]byte, min(size+1, minTaskBytes))
 	switch old, err := l.client.Open(l.ctx, []byte(key)); {
@@ -255,7 +259,7 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 	}
 	switch stored, err := l.client.Stat(l.ctx, []byte(key)); {
 	case err != nil:
-		return fmt.Errorf("verify: %w", err)
+		return fmt.Errorf("verify stored value: %w", err)
 	case stored.Digest == w.Info().Digest:
 		return nil
 	case stored.Version != w.Info().Version:
@@ -266,7 +270,8 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 
 // unlessEqual compares r with the stored value old and returns errUnchanged if they are equal.
 // Otherwise it returns a reader for all of r's contents. Because r may be a pipe that cannot be
-// rewound, that reader gets the bytes that already matched from old.
+// rewound, the returned reader takes the prefix that already matched from the stored value and the
+// rest from r.
 func unlessEqual(r io.Reader, old *client.Reader, blockSize int) (io.Reader, error) {
 	block, stored := make([]byte, blockSize), make([]byte, blockSize)
 	for matched := int64(0); ; {

@@ -57,8 +57,8 @@ func main() {
 	}
 }
 
-// execute runs root. It also fails if output could not be written, so that scripts do not mistake
-// truncated output for success.
+// execute runs the root command. It also fails if output could not be written, so that scripts do
+// not mistake truncated output for success.
 func execute(ctx context.Context, root *cobra.Command) error {
 	out := &errWriter{Writer: root.OutOrStdout()}
 	root.SetOut(out)

@@ -45,7 +45,7 @@ type memberRow struct {
 type gossipRow struct {
 	State    string `json:"state"` // alive, suspect, dead, left, unknown or off
 	Since    string `json:"since,omitempty"`
-	LastSeen string `json:"last_seen,omitempty"` // time of the last response to the observer
+	LastSeen string `json:"last_seen,omitempty"` // when the node last responded to Observer
 	Observer uint64 `json:"observer"`            // the reporting node
 }
 

@@ -77,7 +77,7 @@ func addLimitFlags(cmd *cobra.Command, spec *admin.NamespaceSpec) {
 		"limit on the data stored in the whole cluster, before replication (0: no limit)")
 }
 
-// ifChanged returns value if the flag was given, and nil otherwise.
+// ifChanged returns the value pointer if the flag was set on the command line, and nil otherwise.
 func ifChanged[T any](cmd *cobra.Command, flag string, value *T) *T {
 	if cmd.Flags().Changed(flag) {
 		return value
@@ -249,7 +249,8 @@ type usageJSON struct {
 	ReadFromOrigin uint64 `json:"origin_read_bytes"`
 }
 
-// printNamespaces prints settings and, unless it is nil, usage.
+// printNamespaces prints each namespace's settings. If usage is not nil, it also prints the usage
+// statistics.
 func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, usage map[uint32]admin.Usage) error {
 	if s.output == "json" {
 		rows := []namespaceJSON{}

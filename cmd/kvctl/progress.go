@@ -31,7 +31,8 @@ func newProgress(out io.Writer, title string) *progress {
 	return &progress{out: out, title: title, start: time.Now(), lastPrint: time.Now(), tty: isTerminal(out)}
 }
 
-// newValueProgress returns the progress of one value's transfer. A small value gets no bar.
+// newValueProgress returns a progress reporter for the transfer of one value. It shows no progress
+// bar for a small value.
 func newValueProgress(out io.Writer, title string, size int64) *progress {
 	p := newProgress(out, title)
 	if size >= 16<<20 {

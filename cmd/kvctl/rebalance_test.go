@@ -39,7 +39,8 @@ func TestRebalanceSummary(t *testing.T) {
 		n.plan, n.members = x.plan, x.members
 		out, _, err := n.run(t, nil, "rebalance", "--dry-run")
 		require.NoError(t, err)
-		// A trailing space in want only distinguishes cases that have the same output.
+		// The expected outputs are map keys, so a trailing space is used to keep duplicates
+		// distinct.
 		require.Equal(t, strings.TrimSuffix(want, " "), string(out))
 	}
 }

@@ -68,7 +68,7 @@ type restoreRun struct {
 	parallel       int
 
 	in       *bufio.Reader
-	source   *contextReader  // the reader that in buffers
+	source   *contextReader  // the unbuffered reader behind the field "in"
 	file     *os.File        // nil if the input is not seekable
 	summary  *backup.Summary // nil until the input is verified
 	progress *progress
@@ -141,7 +141,7 @@ func (r *restoreRun) open(cmd *cobra.Command, name string) error {
 		return nil
 	}
 	if name == "" {
-		return usagef("FILE is empty: specify a backup file, or - for standard input")
+		return usagef("the FILE argument is empty: specify a backup file, or - for standard input")
 	}
 	f, err := os.Open(name)
 	if err != nil {
@@ -226,7 +226,7 @@ func shortList(names []string) string {
 	return strings.Join(names, ", ")
 }
 
-// run reads records sequentially and imports them concurrently.
+// run reads the backup's records sequentially and imports them concurrently.
 func (r *restoreRun) run(ctx context.Context) error {
 	x, err := backup.NewReader(r.in)
 	if err != nil {
@@ -293,7 +293,7 @@ func (r *restoreRun) importRecord(ctx, pctx context.Context, puts *errgroup.Grou
 		r.current = rec.Begin
 	case rec.End != nil:
 		r.done, r.current = append(r.done, rec.End), nil
-		r.progress.note("shard %d of the backup", rec.End.GetShard())
+		r.progress.note("read shard %d of the backup", rec.End.GetShard())
 	case rec.Items != nil:
 		for _, it := range rec.Items {
 			it.NamespaceId = r.ids[r.names[it.GetNamespaceId()]]

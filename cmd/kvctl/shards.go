@@ -115,7 +115,8 @@ func shardRows(nodes []admin.NodeShards) []shardRow {
 		for _, id := range slices.Compact(members) {
 			r := replicaRow{Node: id, State: "unreachable"}
 			for _, o := range best.GetFollowers() {
-				// A voter with match index 0 has unknown progress, so report no lag for it.
+				// A match index of 0 means that the leader does not know the voter's progress, so
+				// leave its lag unknown.
 				if o.GetNodeId() == id && (o.GetMatch() > 0 || o.GetLearner()) {
 					r.Lag = new(behind(best.GetApplied(), o.GetMatch()))
 				}

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 )
 
-// When reports disagree, the leader with the highest term takes precedence.
+// When several nodes claim to lead a shard, the report with the highest term is used.
 func TestShardRows(t *testing.T) {
 	voters := []uint64{1, 2, 3}
 	of := func(r *kvdv1.ShardReplica) []*kvdv1.ShardReplica {

@@ -72,7 +72,8 @@ namespace * matches all namespaces. A token with *:admin is an operator token an
 	return cmd
 }
 
-// createToken opens the output file first, because a token that cannot be saved is lost.
+// createToken creates a token and prints or saves it. It opens the output file first, because the
+// token cannot be retrieved again if saving it fails.
 func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file string) (err error) {
 	out := cmd.OutOrStdout()
 	if file != "" {

@@ -33,7 +33,8 @@ func TestTransferCodes(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, map[uint32]uint64{1: 3}, n.transfers)
 
-	// The member list only refines the error, so failing to fetch it leaves the error unchanged.
+	// kvctl fetches the member list only to explain a failed transfer. If the list is unavailable,
+	// the transfer's own error is returned.
 	n.leaderless = true
 	_, _, err = n.run(t, nil, "transfer", "1", "99", "--timeout", "2s")
 	require.ErrorIs(t, err, client.ErrConflict)

@@ -38,13 +38,14 @@ func main() {
 	}
 }
 
-// start binds the socket and passes it to a background process, unless an agent already has it.
+// start binds the socket and passes it to a background process, unless an agent is already
+// listening on it.
 func start(socket string) error {
 	self, err := os.Executable()
 	if err != nil {
 		return err
 	}
-	// Socket addresses are limited to 107 bytes, so use a relative one.
+	// Unix socket paths are limited to 107 bytes, so change directory and use a relative path.
 	if err := os.Chdir(filepath.Dir(socket)); err != nil {
 		return err
 	}

@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// deriveAddresses gives each listener that has no address one of the ports after --listen, and
-// clears the addresses of the optional listeners that are turned off.
+// deriveAddresses fills in the listener addresses that were not set, using the ports that follow
+// the --listen port. It clears the addresses of optional listeners that are turned off.
 func (s *startSettings) deriveAddresses() error {
 	host, portText, splitErr := net.SplitHostPort(s.ListenAddr)
 	port, err := strconv.ParseUint(portText, 10, 16)

@@ -8,7 +8,8 @@ import (
 )
 
 func TestDeriveAddresses(t *testing.T) {
-	// The results are the tcp, gossip and HTTP addresses and the host advertised for tcp.
+	// Each case expects, in order: the TCP transport address, the gossip address, the HTTP address
+	// and the host advertised for the TCP transport.
 	for args, want := range map[string][]string{
 		"":                                   {"127.0.0.1:7401", "127.0.0.1:7402", "127.0.0.1:7403", ""},
 		"--listen [::1]:0":                   {"[::1]:0", "[::1]:0", "[::1]:0", ""},

@@ -21,7 +21,8 @@ type chaosSettings struct {
 
 func (s *chaosSettings) define(fs *pflag.FlagSet) {
 	fs.StringVar(&s.socket, "chaos-socket", "", "Unix socket that accepts disk and clock fault injection commands")
-	// Package chaos reads the variable itself. The flag exists so that the value is logged.
+	// Package chaos reads this setting directly from the environment. The flag exists only so that
+	// the value is logged.
 	fs.StringVar(&s.broken, "chaos-break", "", "deliberate bugs to enable (can only be set through "+chaos.EnvBreak+")")
 }
 

@@ -11,7 +11,8 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-// applyCredentials expands --credentials into the TLS and token flags that are still unset.
+// applyCredentials points each unset TLS and token flag at the matching file in the --credentials
+// directory.
 func applyCredentials(fs *pflag.FlagSet) error {
 	dir, _ := fs.GetString("credentials")
 	if dir == "" {

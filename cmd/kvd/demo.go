@@ -69,7 +69,7 @@ func (d *demo) run(ctx context.Context) error {
 	return nil
 }
 
-// scan lists the regular files of the tree.
+// scan lists the regular files in the demo's input directory.
 func (d *demo) scan(context.Context) error {
 	err := filepath.WalkDir(d.tree, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || !e.Type().IsRegular() {
@@ -83,10 +83,10 @@ func (d *demo) scan(context.Context) error {
 		return nil
 	})
 	if err != nil {
-		return usageError{fmt.Errorf("tree %s: %w", d.tree, err)}
+		return usageError{fmt.Errorf("list files in %s: %w", d.tree, err)}
 	}
 	if len(d.files) == 0 {
-		return usageError{fmt.Errorf("tree %s has no files", d.tree)}
+		return usageError{fmt.Errorf("input directory %s has no files", d.tree)}
 	}
 	d.report.tree, d.report.files = d.tree, len(d.files)
 	return nil
@@ -181,7 +181,8 @@ func (d *demo) readBack(ctx context.Context) error {
 	return err
 }
 
-// makeLeaderOfHalf transfers leadership until the victim leads at least half of the shards.
+// makeLeaderOfHalf transfers leadership until the node that the demo will kill leads at least half
+// of the shards.
 func (d *demo) makeLeaderOfHalf(ctx context.Context) (*devcluster.Node, error) {
 	want := (d.settings.shards + 1) / 2
 	deadline := time.Now().Add(20 * time.Second)
@@ -207,7 +208,7 @@ func (d *demo) makeLeaderOfHalf(ctx context.Context) (*devcluster.Node, error) {
 	}
 }
 
-// leaders partitions the shards by whether node leads them.
+// leaders returns the shards that the given node leads and those that it does not.
 func (d *demo) leaders(ctx context.Context, node uint64) (led, others []uint32, err error) {
 	nodes, err := d.admin.Status(ctx)
 	if err != nil {
@@ -228,8 +229,8 @@ func (d *demo) leaders(ctx context.Context, node uint64) (led, others []uint32, 
 	return led, others, nil
 }
 
-// measureFailover records, for each shard that the victim led, the time from the kill to the first
-// successful linearizable get.
+// measureFailover records, for each shard that the killed node led, the time from the kill to the
+// first successful linearizable get.
 func (d *demo) measureFailover(ctx context.Context, victim *devcluster.Node, start time.Time) error {
 	keys := map[uint32]string{}
 	for _, f := range d.files {
@@ -255,8 +256,8 @@ func (d *demo) measureFailover(ctx context.Context, victim *devcluster.Node, sta
 	return errors.Join(errs...)
 }
 
-// measureWarmGets restarts the victim, stores 1 KiB values in a mutable and an immutable namespace,
-// and measures sequential gets with a warm location cache.
+// measureWarmGets restarts the killed node, stores 1 KiB values in a mutable and an immutable
+// namespace, and measures sequential gets with a warm location cache.
 func (d *demo) measureWarmGets(ctx context.Context) error {
 	if victim := d.cluster.Node(victimID); !victim.Running() {
 		if err := victim.Start(); err != nil {
@@ -294,10 +295,11 @@ func (d *demo) measureWarmGets(ctx context.Context) error {
 	return err
 }
 
-// comparisonGets is the number of gets in the session and immutable measurements.
+// comparisonGets is the number of gets used to measure session-consistency reads and reads from an
+// immutable namespace.
 const comparisonGets = 200_000
 
-// warmSet holds the keys and 1 KiB values for the warm measurements.
+// warmSet holds the keys and 1 KiB values used to measure gets with a warm location cache.
 type warmSet struct{ keys, values [][]byte }
 
 func newWarmSet(n int) *warmSet {

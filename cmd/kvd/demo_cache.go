@@ -19,12 +19,13 @@ import (
 )
 
 const (
-	// demoOrigin names both the origin that serves the tree and the namespace that caches it.
+	// demoOrigin names both the origin that serves the demo's input directory and the namespace
+	// that caches it.
 	demoOrigin     = "demo-tree"
 	demoBatchFiles = 256
 )
 
-// epochStats summarizes one pass over the cached tree.
+// epochStats summarizes one epoch, which reads every input file once through the cache namespace.
 type epochStats struct {
 	name    string
 	bytes   int
@@ -32,7 +33,7 @@ type epochStats struct {
 	chunks  client.ChunkStats
 }
 
-// dataset is the tree as a training job sees it through a cache namespace.
+// dataset reads the demo's input files through a cache namespace, as a training job would.
 type dataset struct {
 	client *client.Client
 	items  []client.Item
@@ -77,7 +78,8 @@ func (d *demo) runEpochs(ctx context.Context) error {
 	return nil
 }
 
-// epoch verifies every file in a new random order. It calls halfway, if set, in the middle.
+// epoch reads and verifies every file in a new random order. If the halfway callback is not nil, it
+// is called after half of the files.
 func (s *dataset) epoch(ctx context.Context, name string, halfway func() error) (epochStats, error) {
 	rand.Shuffle(len(s.items), func(i, j int) { s.items[i], s.items[j] = s.items[j], s.items[i] })
 	batches := slices.Collect(slices.Chunk(s.items, demoBatchFiles))

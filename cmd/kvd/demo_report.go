@@ -93,7 +93,7 @@ func (r *report) print(out io.Writer) {
 	row("gets by transport", func(g getStats) any { return g.via })
 	row("gets", func(g getStats) any { return humanize.Comma(int64(g.count)) })
 	row("READs per get", func(g getStats) any { return ratio(g.reads, g.count) })
-	row("confirmations per get", func(g getStats) any { return ratio(g.confirmations, g.count) })
+	row("leadership checks per get", func(g getStats) any { return ratio(g.confirmations, g.count) })
 	row("fallbacks to gRPC", func(g getStats) any { return humanize.Comma(int64(g.fallbacks)) })
 	row("p50", func(g getStats) any { return g.p50 })
 	row("p99", func(g getStats) any { return g.p99 })
@@ -105,7 +105,7 @@ func (r *report) print(out io.Writer) {
 		fmt.Fprintf(out, "node %d uses %s: %s\n", p.NodeID, p.Transport, p.Reason)
 	}
 	if len(r.failover) > 0 {
-		fmt.Fprintln(out, "the tree column includes retries during failover")
+		fmt.Fprintln(out, "the \"tree\" column includes retries during failover")
 		sorted := slices.Sorted(slices.Values(r.failover))
 		fmt.Fprintf(out, "failover: killed node %d, leader of shards %v; linearizable gets resumed after %v (median), %v (max)\n",
 			r.victim, r.victimShards, sorted[len(sorted)/2].Round(time.Millisecond), sorted[len(sorted)-1].Round(time.Millisecond))

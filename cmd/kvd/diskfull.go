@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// resumeBytes is enough free space to reopen storage.
+	// resumeBytes is the free disk space at which a node that stopped on a full disk restarts.
 	resumeBytes      = 64 << 20
 	diskPollInterval = 2 * time.Second
 )

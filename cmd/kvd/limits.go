@@ -34,7 +34,8 @@ const (
 	year = 365 * 24 * time.Hour
 )
 
-// validateDurations checks flags against durationLimits. It leaves zeros to rejectZeros.
+// validateDurations checks flags against durationLimits. It skips zero values, which rejectZeros
+// reports.
 func validateDurations(fs *pflag.FlagSet) (err error) {
 	fs.Visit(func(f *pflag.Flag) {
 		limits, ok := durationLimits[f.Name]

@@ -50,8 +50,8 @@ func main() {
 // errRestart asks main to run the same command again.
 var errRestart = errors.New("restart requested")
 
-// restart replaces the process image, so that repair needs no supervisor and no state of the
-// failed node survives. It returns only on failure.
+// restart re-executes kvd in the same process, so that a node can repair itself without a
+// supervisor and no in-memory state survives the failure. It returns only if the exec fails.
 func restart() error {
 	self, err := os.Executable()
 	if err == nil {

@@ -17,7 +17,8 @@ const originUsage = "source for cache namespaces, as NAME=URL with an s3://BUCKE
 
 var originName = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$`)
 
-// openOrigins opens the values of --origin. Errors do not quote a value, which could hold a secret.
+// openOrigins opens the origins defined by --origin. Its errors omit the flag's value, because a
+// URL could contain a secret.
 func openOrigins(ctx context.Context, specs []string) (origins []*origin.Origin, err error) {
 	for _, spec := range specs {
 		var o *origin.Origin

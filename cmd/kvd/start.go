@@ -247,7 +247,8 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	}
 	node, err := server.Start(ctx, cfg)
 	if ctx.Err() == nil && slices.Contains(s.transports, "verbs") {
-		// Inspect devices only after Start, which locks the data directory before opening any.
+		// Inspect the RDMA devices only after Start, because the data directory must be locked
+		// before any device is opened (see datadir.Dir.Fence).
 		report := doctor.Inspect(version, s.verbs, doctor.Requirements{RequireRDMA: cfg.RequireRDMA, ArenaBytes: budget.Arena, HugePages: cfg.HugePages})
 		report.Log(log)
 	}
@@ -328,8 +329,9 @@ func changed(fs *pflag.FlagSet, prefixes ...string) (found bool) {
 	return found
 }
 
-// clearFixedDefaults unsets the defaults of the settings that are fixed at bootstrap, so that only
-// an explicit value can contradict an existing cluster.
+// clearFixedDefaults zeroes the shard count and replication factor unless the user set them. Both
+// are fixed at bootstrap, and a flag's default must not be rejected for differing from the value of
+// an existing cluster.
 func clearFixedDefaults(cfg *server.Config, fs *pflag.FlagSet) {
 	if !fs.Changed("shards") {
 		cfg.Shards = 0
@@ -395,7 +397,7 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	return cfg, nil
 }
 
-// providers returns the configured transports. secure is nil if TLS is disabled.
+// providers returns the configured transports. The TLS argument is nil if TLS is disabled.
 func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 	var out []rdma.Provider
 	for _, name := range s.transports {

@@ -76,7 +76,8 @@ func (r *Recorder) record(families []*dto.MetricFamily, elapsed time.Duration) {
 	r.series = next
 }
 
-// prepend returns a new slice of at most maxSamples values, without trailing zeros.
+// prepend returns a new slice with the newest sample followed by the older ones. It keeps at most
+// maxSamples values and drops trailing zeros.
 func prepend(newest float32, older []float32) []float32 {
 	values := append([]float32{newest}, older[:min(len(older), maxSamples-1)]...)
 	for len(values) > 0 && values[len(values)-1] == 0 {

@@ -51,8 +51,9 @@ func (c Cost) minus(x Cost) Cost {
 
 func (c Cost) div(n int64) Cost { return Cost{c.Requests / n, c.Bytes / n, c.Streams / n} }
 
-// exceeded names the limit that adding cost to used would exceed, or returns "". A request larger
-// than the byte limit is admitted if it is alone, because it could never succeed otherwise.
+// exceeded returns the name of a limit that used+cost would exceed, or "" if there is none. A
+// request larger than the byte limit is admitted when no other bytes are in use, because it could
+// never succeed otherwise.
 func exceeded(used, cost, limits Cost) string {
 	switch sum := used.plus(cost); {
 	case cost.Requests > 0 && sum.Requests > limits.Requests:
@@ -95,8 +96,8 @@ func NewLimiter(limits Cost) *Limiter {
 	return l
 }
 
-// Acquire charges cost to a, or fails with REASON_EXHAUSTED. It never waits. On success, the caller
-// must call release exactly once.
+// Acquire charges the cost to the account, or fails with REASON_EXHAUSTED. It never waits. On
+// success, the caller must call release exactly once.
 func (l *Limiter) Acquire(a Account, cost Cost) (release func(), err error) {
 	if a.Exempt {
 		return func() {}, nil

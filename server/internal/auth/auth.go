@@ -117,8 +117,8 @@ func (a *Authenticator) Client(ctx context.Context) (Principal, error) {
 	return Principal{Token: token, Secure: conn.tls != nil}, err
 }
 
-// ClientOrForwarder is like Client, but also accepts a peer that forwards a request after
-// authorizing it.
+// ClientOrForwarder is like Client, but also accepts another node that is forwarding a client
+// request which it has already authorized.
 func (a *Authenticator) ClientOrForwarder(ctx context.Context) (Principal, error) {
 	if a.Config.Mode == ModeTokens && header(ctx, AuthorizationKey) == "" && meta.IsForwarded(ctx) {
 		return a.Peer(ctx)
@@ -138,7 +138,7 @@ func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {
 	if id != meta.RootTokenID && !a.Life.Ready() {
 		return nil, rpcerr.ErrStarting
 	}
-	// Neither the error nor its timing may reveal whether the ID exists.
+	// Neither the error nor its timing may reveal whether the token ID exists.
 	token := cmp.Or(a.Tokens.Find(id), decoyToken)
 	if !token.HasSecret(secret) || !a.Tokens.Valid(token, a.Clock.Now()) {
 		return nil, errInvalidToken

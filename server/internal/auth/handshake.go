@@ -98,8 +98,8 @@ func rejectPlaintext(conn net.Conn) {
 	if _, err := conn.Write(frame(settings, 0, 0, nil)); err != nil {
 		return
 	}
-	// If no RPC arrives in time, stream is 1. The GOAWAY frame then reports the client's first RPC
-	// as processed, so that gRPC returns the error instead of silently retrying.
+	// If no RPC arrives in time, awaitStream returns stream ID 1. The GOAWAY frame then reports the
+	// client's first RPC as processed, so that gRPC returns the error instead of silently retrying.
 	stream, called := awaitStream(conn)
 	var b []byte
 	if called {
@@ -115,8 +115,8 @@ func rejectPlaintext(conn net.Conn) {
 	_, _ = conn.Write(append(b, frame(goAway, 0, 0, append(why, tlsRequired...))...))
 }
 
-// awaitStream reads HTTP/2 frames until the client opens a stream. It returns 1, false if it does
-// not.
+// awaitStream reads HTTP/2 frames until the client opens a stream. It returns the stream's ID and
+// true, or (1, false) if the client opens none.
 func awaitStream(conn io.Reader) (stream uint32, called bool) {
 	const headers, preface, most = 1, 24, 64
 	if _, err := io.CopyN(io.Discard, conn, preface); err != nil {

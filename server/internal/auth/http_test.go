@@ -43,7 +43,8 @@ func TestHTTPClientToken(t *testing.T) {
 	}
 }
 
-// The HTTP listener admits callers without a certificate, which must not bypass mutual TLS.
+// The HTTP listener completes the TLS handshake without a client certificate. This must not give
+// such callers access to a node that requires mutual TLS.
 func TestHTTPClientCertificate(t *testing.T) {
 	files := tlsFiles(t, testutil.NewCA(t, "ca"), t.TempDir(), "node")
 	files.ClientCAFile = files.PeerCAFile

@@ -245,7 +245,8 @@ func (t *TLS) peerConfig() *tls.Config {
 }
 
 // verifyPeer checks that a connection's certificate belongs to a node of this cluster. The peer CA
-// may sign other certificates too, so the certificate must also be valid for one of hosts.
+// may sign other certificates too, so the certificate must also be valid for one of the given
+// hosts.
 func (t *TLS) verifyPeer(state tls.ConnectionState, hosts []string) error {
 	m := t.material()
 	if m.peers == nil {

@@ -153,7 +153,7 @@ func TestTLS(t *testing.T) {
 		require.NoError(t, idle.Close())
 	})
 
-	// Only HTTP/2 clients receive the message.
+	// Only HTTP/2 clients receive the error that says TLS is required.
 	for _, sent := range []string{
 		"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\x00\x00\x00\x00\x00\x00",
 		"PRI", "GET / HTTP/1.1\r\n\r\n",

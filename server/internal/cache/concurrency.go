@@ -12,8 +12,9 @@ import (
 
 const heartbeatInterval = 250 * time.Millisecond
 
-// withHeartbeats calls work and meanwhile sends the result of heartbeat at regular intervals. A nil
-// heartbeat sends empty messages. work must not use the stream.
+// withHeartbeats runs the work function and, until it returns, periodically sends a heartbeat
+// message on the stream. The heartbeat function builds each message; if it is nil, the messages are
+// empty. The work function must not use the stream.
 func withHeartbeats[T any](stream grpc.ServerStreamingServer[T], heartbeat func() *T, work func()) {
 	if heartbeat == nil {
 		heartbeat = func() *T { return new(T) }
@@ -85,8 +86,8 @@ func (g *flights[K]) join(key K) *flight {
 	return nil
 }
 
-// finish passes a copy of data, or err, to the waiters. If the work failed because ctx ended, they
-// receive neither and must try again.
+// finish ends the work on key and gives the waiting callers a copy of data, or err. If the work
+// failed because ctx was done, they get no result and must retry.
 func (g *flights[K]) finish(ctx context.Context, key K, data []byte, err error) {
 	g.mu.Lock()
 	f := g.active[key]

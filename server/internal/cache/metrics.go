@@ -92,8 +92,9 @@ func (n *namespaceMetrics) countRead(tier kvdv1.Tier, bytes int) {
 	n.served[tier].Add(uint64(bytes))
 }
 
-// FillUsage sets a cache namespace's disk tier size, origin bytes and miss bytes in u. The last two
-// count only data sent to clients, so they exclude warm-ups.
+// FillUsage sets three fields of u for a cache namespace: the size of its disk tier, the bytes
+// served from the origin and the bytes that were not found in memory. The last two count only data
+// sent to clients, so they exclude warm-ups.
 func (s *Service) FillUsage(u *kvdv1.NamespaceUsage) {
 	if s.backend.Disk != nil {
 		u.DiskTierBytes = uint64(s.backend.Disk.Namespaces()[uint64(u.GetNamespaceId())].Bytes)

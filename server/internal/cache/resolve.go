@@ -65,7 +65,7 @@ func (s *Service) Resolve(req *kvdv1.ResolveRequest, stream kvdv1.Cache_ResolveS
 }
 
 // resolveShard completes the lookups of one shard. A key is looked up again if a concurrent request
-// filled or invalidated it.
+// stored or invalidated its manifest.
 func (s *Service) resolveShard(ctx context.Context, st *store, shard uint32, pending []*lookup) {
 	for len(pending) > 0 {
 		generation, err := s.readManifests(ctx, st.namespace, shard, pending)
@@ -98,7 +98,8 @@ func (s *Service) resolveShard(ctx context.Context, st *store, shard uint32, pen
 }
 
 // readManifests completes the lookups that the shard can answer without the origin. It returns the
-// shard's applied index before the read, which the caller passes to fill as the generation.
+// shard's applied index before the read, which the fill method needs to detect concurrent
+// invalidations.
 func (s *Service) readManifests(ctx context.Context, namespace, shard uint32, lookups []*lookup) (uint64, error) {
 	return s.readShard(ctx, shard, func(sh *fsm.Shard) error {
 		for _, l := range lookups {

@@ -91,7 +91,7 @@ type Service struct {
 	}
 }
 
-// source is an origin with a limit on the requests in flight.
+// source wraps an origin and limits the number of concurrent requests to it.
 type source struct {
 	*origin.Origin
 	slots *semaphore.Weighted
@@ -108,7 +108,7 @@ func New(cfg Config) *Service {
 	return s
 }
 
-// Attach supplies the backend.
+// Attach supplies the dependencies that exist only once the node has opened its storage.
 func (s *Service) Attach(b Backend) {
 	s.backend = b
 	registerDiskMetrics(s.cfg.Metrics, b.Disk)
@@ -122,7 +122,7 @@ func (s *Service) CheckOrigin(name string) error {
 	return rpcerr.Invalid("origin %q is not defined on node %d; start every node with --origin %[1]s=URL", name, s.backend.NodeID)
 }
 
-// open authorizes the caller and returns the store of a cache namespace.
+// open authorizes the caller and returns this node's chunk store for a cache namespace.
 func (s *Service) open(ctx context.Context, want meta.Right, namespace uint32) (*store, error) {
 	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Namespaces, want, namespace)
 	if err != nil {
@@ -149,7 +149,7 @@ func (s *Service) open(ctx context.Context, want meta.Right, namespace uint32) (
 	return st, nil
 }
 
-// admit applies admission control to a batch of items that holds the given number of bytes.
+// admit applies admission control to a batch request with the given item count and size in bytes.
 func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), err error) {
 	if items > layout.MaxCacheBatch {
 		return nil, rpcerr.Invalid("request has %d items; the limit is %d", items, layout.MaxCacheBatch)

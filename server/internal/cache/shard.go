@@ -102,14 +102,15 @@ func (s *Service) mergeShard(ctx context.Context, req *kvdv1.SyncShardRequest, r
 	}
 }
 
-// diff returns the entries that make a page match the objects in its range, and counts them in resp.
-// An unchanged object keeps its manifest and therefore its cached chunks.
+// diff compares a page of stored manifests with the origin objects in the same key range. It
+// returns the changes that bring the manifests up to date, and counts them in resp. An unchanged
+// object keeps its manifest and therefore its cached chunks.
 func (s *Service) diff(
 	req *kvdv1.SyncShardRequest, p page, objects []*kvdv1.SyncShardRequest_Object, resp *kvdv1.SyncShardResponse,
 ) (entries []*kvdv1.CacheOp_Entry) {
 	add := func(key, manifest []byte, count *int64) {
-		// Only a refresh may change keys under a prefix that is already listed. Otherwise, listing
-		// a parent prefix could change a dataset that is in use.
+		// Only a refresh may change keys under a prefix whose listing is already cached. Otherwise,
+		// listing a parent prefix could change a dataset that is in use.
 		if req.GetSync().GetMode() == kvdv1.SyncRequest_MODE_REFRESH || !p.listings.Covers(key) {
 			entries = append(entries, &kvdv1.CacheOp_Entry{Key: key, Manifest: manifest})
 			*count++
@@ -136,8 +137,8 @@ func (s *Service) diff(
 	return entries
 }
 
-// commit proposes the entries in log entries of bounded size. If complete is set, the last one marks
-// the prefix as listed.
+// commit proposes the manifest changes, split into Raft log entries of bounded size. If complete is
+// true, the last log entry also records that the prefix has been fully listed.
 func (s *Service) commit(
 	ctx context.Context, req *kvdv1.SyncShardRequest, entries []*kvdv1.CacheOp_Entry, complete bool,
 ) (stale bool, err error) {

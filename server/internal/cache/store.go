@@ -20,7 +20,7 @@ type store struct {
 	source    *source
 	disk      *diskcache.Cache
 	memory    *arena.Shard
-	memoryMu  sync.Mutex // serializes writes to memory
+	memoryMu  sync.Mutex // serializes writes to the arena
 	counts    *namespaceMetrics
 	log       *slog.Logger
 
@@ -29,7 +29,7 @@ type store struct {
 	listings flights[string] // by prefix
 }
 
-// chunk is one item of a fetch.
+// chunk holds the state of one chunk requested by a Fetch call.
 type chunk struct {
 	key    layout.CacheKey
 	object origin.Object
@@ -115,7 +115,7 @@ func (st *store) stat(ctx context.Context, key []byte) (origin.Object, error) {
 	return o, st.noteFailure(ctx, err)
 }
 
-// noteFailure returns err after counting and logging it if the origin is at fault.
+// noteFailure counts and logs err if the origin caused it. It always returns err.
 func (st *store) noteFailure(ctx context.Context, err error) error {
 	if ctx.Err() == nil &&
 		(errors.Is(err, origin.ErrUnavailable) || errors.Is(err, origin.ErrDenied) || errors.Is(err, origin.ErrMisconfigured)) {

@@ -20,18 +20,19 @@ import (
 )
 
 const (
-	// syncBatchBytes is the approximate memory of the objects that are committed together. It is
-	// large because each batch costs a log entry in every shard.
+	// syncBatchBytes is the approximate size of the listing entries that are committed as one
+	// batch. It is large because each batch costs a log entry in every shard.
 	syncBatchBytes = 4 << 20
 	objectOverhead = 96
 	// syncConcurrency is the number of shards that are updated at once.
 	syncConcurrency = 64
-	// stepTimeout bounds one step in a shard, including the search for its leader.
+	// stepTimeout bounds one SyncShard request, including the search for the shard's leader.
 	stepTimeout    = 30 * time.Second
 	stepRetryDelay = 50 * time.Millisecond
 )
 
-// errInvalidated restarts a listing that overlaps a later refresh or eviction.
+// errInvalidated means that a refresh or eviction affected the prefix while it was being listed, so
+// the listing must start over.
 var errInvalidated = errors.New("prefix was invalidated")
 
 // syncJob coordinates one Sync request. It keeps no durable state: every step is idempotent, so the
@@ -126,8 +127,9 @@ func (j *syncJob) run(ctx context.Context) error {
 	return err
 }
 
-// list sends the step first to every shard to learn its generation (applied index), and then merges
-// the origin's listing into the shards. It lists the next batch while it commits the previous one.
+// list merges the origin's listing into the shards. It begins by sending the given step to every
+// shard, to learn the shard's generation (applied index). It then fetches each batch from the
+// origin while it commits the previous one.
 func (j *syncJob) list(ctx context.Context, first kvdv1.SyncShardRequest_Step) error {
 	err := j.eachShard(ctx, func(ctx context.Context, sh *shardState) error {
 		resp, err := j.step(ctx, sh, &kvdv1.SyncShardRequest{Step: first})
@@ -176,7 +178,8 @@ func (j *syncJob) newBatch(after []byte) *batch {
 	return &batch{after: after, objects: make([][]*kvdv1.SyncShardRequest_Object, len(j.shards))}
 }
 
-// merge commits a batch that ends at the given key, or at the end of the listing if that is nil.
+// merge commits a batch of listed objects to the shards. The batch's key range ends at the given
+// key, or is unbounded if the key is nil.
 func (j *syncJob) merge(ctx context.Context, b *batch, through []byte) error {
 	return j.eachShard(ctx, func(ctx context.Context, sh *shardState) error {
 		slices.SortFunc(b.objects[sh.number-1], func(x, y *kvdv1.SyncShardRequest_Object) int { return bytes.Compare(x.Key, y.Key) })

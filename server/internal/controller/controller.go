@@ -42,7 +42,8 @@ type Members interface {
 
 // Config configures a Controller.
 type Config struct {
-	// ReplaceAfter is how long a node may be unreachable before its replicas and vote are replaced.
+	// ReplaceAfter is how long a node may be unreachable before other nodes take over its replicas
+	// and its role as a meta group voter.
 	ReplaceAfter time.Duration
 	// DisableBalancing limits the scheduler to repairs and drains until Rebalance is called.
 	DisableBalancing bool
@@ -70,7 +71,7 @@ type Controller struct {
 
 	lastPoll    atomic.Pointer[poll] // nil unless this node leads the meta group
 	rebalances  atomic.Int64         // Rebalance requests that the scheduler has not completed
-	problems    []string             // as last logged; owned by the scheduler
+	problems    []string             // placement problems last logged; used only by the scheduler
 	wake        chan struct{}        // wakes the reconciler
 	reschedule  chan struct{}        // wakes the scheduler
 	stateChange chan struct{}        // semaphore that serializes Drain and Decommission
@@ -95,7 +96,8 @@ func (c *Controller) Start() {
 	c.cfg.Life.Go(c.runReconciler)
 }
 
-// Wake notifies both loops that the registry has changed. It does not block.
+// Wake notifies the scheduler and the reconciler that the node registry has changed. It does not
+// block.
 func (c *Controller) Wake() {
 	for _, loop := range []chan struct{}{c.wake, c.reschedule} {
 		select {
@@ -122,7 +124,8 @@ func (c *Controller) shards() []*shard {
 	return shards
 }
 
-// view combines a poll with the current state of the meta group.
+// view builds the scheduler's input from the polled replica statistics and the current state of the
+// meta group.
 func (c *Controller) view(p *poll) *view {
 	shards := c.shards()
 	addReports(shards, p)

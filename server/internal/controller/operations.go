@@ -215,7 +215,8 @@ func validateTransfer(st raft.Status, to uint64, state kvdv1.NodeState) error {
 	return nil
 }
 
-// progress returns the leader's record of a follower, or the zero value if it has none.
+// progress returns a follower's replication progress, or the zero value if the leader does not
+// track that follower.
 func progress(st raft.Status, id uint64) raft.FollowerProgress {
 	for _, f := range st.Followers {
 		if uint64(f.Node) == id {

@@ -41,7 +41,8 @@ func (c *Controller) runReconciler(ctx context.Context) {
 	}
 }
 
-// reconcileOnce takes one step and reports whether another may follow.
+// reconcileOnce makes at most one change to the meta group's membership and reports whether more
+// changes may be needed.
 func (c *Controller) reconcileOnce(ctx context.Context) (more bool, err error) {
 	if c.nextMetaChange(c.metaStatus()).none() {
 		return false, nil
@@ -63,8 +64,8 @@ func (c *Controller) reconcileOnce(ctx context.Context) (more bool, err error) {
 		}
 		return true, err
 	case slices.Contains(leaving, c.cfg.Members.NodeID()):
-		// The leader does not demote itself. It transfers leadership to a remaining voter, and
-		// promotes one first if there is none.
+		// The leader does not demote itself. It transfers leadership to a node that will remain a
+		// voter. If there is no such node, it first promotes a learner.
 		if to := successor(st, func(id uint64) bool { return !slices.Contains(leaving, id) }); to != 0 {
 			return false, c.host.Group(0).TransferLeader(ctx, to)
 		}
@@ -92,8 +93,9 @@ func (c *Controller) nextMetaChange(st raft.Status) metaChange {
 	})
 }
 
-// shedMetaLeadership transfers the meta group's leadership to an active node, if there is one, when
-// this node is being drained or decommissioned. Stopping it then causes no election.
+// shedMetaLeadership moves the meta group's leadership away if this node is being drained or
+// decommissioned, so that stopping the node causes no election. It does nothing if no active node
+// can take over.
 func (c *Controller) shedMetaLeadership(ctx context.Context) error {
 	st, state := c.metaStatus(), c.registry.Find(c.cfg.Members.NodeID()).GetState()
 	if !st.Leading || state != meta.Draining && state != meta.Decommissioning {
@@ -120,8 +122,8 @@ func successor(st raft.Status, eligible func(uint64) bool) raft.NodeID {
 	return replica.BestFollower(st)
 }
 
-// metaChange is one reconciliation step: addLearner, activate, or a combination of promote, demote
-// and remove that is applied as one joint configuration change.
+// metaChange is one change to the meta group's membership. It either adds a learner, activates a
+// joining node, or promotes, demotes and removes nodes in one joint configuration change.
 type metaChange struct {
 	addLearner              uint64
 	activate                uint64 // a joining node that has caught up

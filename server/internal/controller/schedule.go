@@ -137,7 +137,7 @@ func (v *view) placementInput() placement.Cluster {
 	return c
 }
 
-// majority reports whether more than half of voters satisfy ok.
+// majority reports whether ok returns true for more than half of the voters.
 func majority(voters []uint64, ok func(uint64) bool) bool {
 	n := 0
 	for _, id := range voters {
@@ -182,8 +182,9 @@ func (v *view) stalled(s *shard, target uint64) bool {
 	return v.downFor(target) > replica.LearnerTimeout || v.lost(target)
 }
 
-// urgentTransfers takes the leadership of moving shards away from nodes that should not lead. A
-// move can take hours, and a leader with a full disk would reject writes for that long.
+// urgentTransfers returns the leadership transfers that cannot wait until a shard's replica move
+// has finished. A move can take hours, and a leader with a full disk would reject writes for that
+// long.
 func (v *view) urgentTransfers() (transfers []placement.Transfer) {
 	for _, s := range v.movingShards() {
 		urgent := v.shedsLeadersOnly(s.leader) || v.shortOfSpace(s.leader)
@@ -199,8 +200,8 @@ func (v *view) urgentTransfers() (transfers []placement.Transfer) {
 }
 
 // removable returns the decommissioning nodes that hold no replica and do not vote in metaConf.
-// Removal is final, so every shard's leader must have responded: other replicas may not know that a
-// replica was moved back to the node.
+// Removal is final, so every shard's leader must have responded to the latest poll. A follower's
+// report is not enough, because it may not know that a replica was moved back to the node.
 func (v *view) removable(metaConf *raftpb.ConfState) (ids []uint64) {
 	for _, r := range v.nodes {
 		id := r.GetNodeId()

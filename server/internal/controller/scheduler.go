@@ -15,7 +15,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
-// The interval between scheduling rounds while changes are in flight, and otherwise.
+// The scheduler runs at the shorter interval while changes are in flight, and at the longer one
+// when the cluster is idle.
 const (
 	busyInterval = 300 * time.Millisecond
 	idleInterval = 2 * time.Second
@@ -58,7 +59,8 @@ func (c *Controller) LastRound() time.Time {
 	return time.Time{}
 }
 
-// scheduleOnce runs one round and reports whether changes are in flight.
+// scheduleOnce polls the nodes, starts any necessary replica moves and leadership transfers, and
+// reports whether changes are in flight.
 func (c *Controller) scheduleOnce(ctx context.Context) (busy bool, err error) {
 	requests := c.rebalances.Load()
 	balance := !c.cfg.DisableBalancing || requests > 0
@@ -119,7 +121,8 @@ func (c *Controller) finishDecommission(ctx context.Context, v *view) error {
 	return nil
 }
 
-// transferLeaders ignores errors, because the next round plans a failed transfer again.
+// transferLeaders requests the given leadership transfers. It ignores errors, because the
+// scheduler's next run plans a failed transfer again.
 func (c *Controller) transferLeaders(ctx context.Context, transfers []placement.Transfer) {
 	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1"), meta.Timeout)
 	defer cancel()

@@ -42,7 +42,8 @@ func newPoll(prev *poll, now time.Time, stats map[uint64]*kvdv1.GetReplicaStatsR
 
 func (p *poll) responded(node uint64) bool { return p.stats[node] != nil }
 
-// downFor returns how long a node has not responded. A new leader starts counting from zero.
+// downFor returns how long a node has been failing to answer the scheduler's polls. The time
+// restarts from zero when the meta group's leader changes.
 func (p *poll) downFor(node uint64) time.Duration {
 	return p.at.Sub(cmp.Or(p.lastSeen[node], p.first))
 }
@@ -114,7 +115,7 @@ type view struct {
 	replaceAfter time.Duration
 }
 
-// addReports merges the replica reports of a poll into shards.
+// addReports updates each shard with what its replicas reported in p.
 func addReports(shards []*shard, p *poll) {
 	for node, stats := range p.stats {
 		for _, r := range stats.GetReplicas() {

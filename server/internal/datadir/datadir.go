@@ -1,5 +1,5 @@
-// Package datadir manages a node's data directory: the exclusive lock, fencing of the previous
-// owner, the identity file and free disk space.
+// Package datadir manages a node's data directory: the exclusive lock, fencing of the process that
+// last used it, the identity file and free disk space.
 //
 // A node takes the lock before it opens anything that can serve its memory and releases it last, so
 // two processes never serve the same directory. Files are replaced atomically. A file with an

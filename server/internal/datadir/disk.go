@@ -26,7 +26,7 @@ type DiskMonitor struct {
 	path    string
 	minFree uint64
 
-	refreshMu sync.Mutex             // keeps an older measurement from replacing a newer one
+	refreshMu sync.Mutex             // prevents an older measurement from replacing a newer one
 	readOnly  atomic.Pointer[string] // the reason, or nil while writes are accepted
 	critical  atomic.Bool
 	low       atomic.Bool

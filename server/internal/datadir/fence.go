@@ -21,14 +21,15 @@ const (
 	exitTimeout = 30 * time.Second
 )
 
-// Fence waits until the previous owner of the directory can no longer serve reads, and then records
-// this process as the owner. It must be called before any RDMA device is opened.
+// Fence waits until the process that last used the directory can no longer serve reads, and then
+// records this process as the owner. It must be called before any RDMA device is opened.
 //
 // A killed process may lose its lock while the kernel is still tearing down its queue pairs. A READ
 // on one of them would return a control record that no longer reflects the node's votes. Taking the
 // lock before opening devices makes the kernel close the devices first; in the opposite order,
 // Soft-RoCE serves READs for up to 20 ms after the lock is free. To allow for slower devices, Fence
-// also waits after an unclean shutdown until the old process has exited and delay has passed.
+// also waits after an unclean shutdown until the old process has exited and the given delay has
+// passed.
 func (d *Dir) Fence(ctx context.Context, delay time.Duration, log *slog.Logger) error {
 	var previous process
 	// A corrupt file still proves an unclean shutdown, by an unknown process.
@@ -40,7 +41,7 @@ func (d *Dir) Fence(ctx context.Context, delay time.Duration, log *slog.Logger) 
 	if unclean && previous != self {
 		deadline := time.Now().Add(delay)
 		log = log.With("pid", previous.PID, "host", previous.Hostname, "directory", d.path)
-		log.Warn("previous process did not shut down cleanly; waiting until its memory is unreadable",
+		log.Warn("previous process did not shut down cleanly; waiting until clients can no longer read its memory",
 			"delay", max(delay, 0))
 		if previous.visibleTo(self) {
 			if err := d.awaitExit(ctx, previous, log); err != nil {
@@ -106,8 +107,8 @@ func currentProcess() process {
 	return process{HostID: shm.HostID(), Hostname: hostname, PID: os.Getpid(), Start: start}
 }
 
-// visibleTo reports whether p shares its kernel and PID namespace with other. Mount namespaces may
-// differ, because a service manager can create one for each start.
+// visibleTo reports whether the two processes share a kernel and a PID namespace. Mount namespaces
+// may differ, because a service manager can create one for each start.
 func (p process) visibleTo(other process) bool {
 	a, b := strings.Split(p.HostID, "/"), strings.Split(other.HostID, "/")
 	return len(a) == 3 && len(b) == 3 && a[0] == b[0] && a[2] == b[2]

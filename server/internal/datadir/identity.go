@@ -17,7 +17,7 @@ const (
 	IdentityFile   = "cluster.json"
 	identityFormat = 4
 
-	// ManifestFormat is the manifest format that this version supports.
+	// ManifestFormat is the cluster manifest format that this version supports.
 	ManifestFormat = 1
 	// MaxShards is the maximum number of shards in a cluster.
 	MaxShards = 4095
@@ -30,8 +30,8 @@ const (
 type Identity struct {
 	Manifest *kvdv1.Manifest `json:"-"`
 	NodeID   uint64          `json:"node_id"`
-	// Joined is the incarnation of a node that joined after bootstrap. It is zero for the initial
-	// nodes, whose incarnations are in the manifest.
+	// Joined is the incarnation (random data directory ID) of a node that joined after bootstrap.
+	// It is zero for the initial nodes, whose incarnations are in the cluster manifest.
 	Joined uint64 `json:"joined,omitempty,string"`
 	// Opened is set once every initial replica has a durable Raft hard state. From then on, a
 	// missing hard state means that the log was lost.
@@ -141,12 +141,13 @@ func decodeIdentity(b []byte) (*Identity, error) {
 	return &j.Identity, protojson.Unmarshal(j.RawManifest, j.Manifest)
 }
 
-// checkEmpty rejects a directory that has stores but no identity, because their owner is unknown.
+// checkEmpty is called for a directory without an identity file. It fails if the directory contains
+// a Raft log or applied state, because there is no way to tell which node that data belongs to.
 func (d *Dir) checkEmpty() error {
-	// The SYNCED file proves that kvd wrote the stores. Return ErrDamaged only in that case,
-	// because it makes the node move the files into quarantine.
+	// ErrDamaged makes the node move its files into quarantine, so return it only if they are
+	// certainly kvd's. The presence of the SYNCED file proves that.
 	if _, err := os.Stat(filepath.Join(d.path, "SYNCED")); err == nil {
-		return fmt.Errorf("%w: %s has stores but no %s", ErrDamaged, d.path, IdentityFile)
+		return fmt.Errorf("%w: %s has Raft log or state data but no %s", ErrDamaged, d.path, IdentityFile)
 	}
 	for _, name := range []string{"log", "state"} {
 		if _, err := os.Stat(filepath.Join(d.path, name)); err == nil {

@@ -22,8 +22,9 @@ const (
 	quarantineFile = "damage.json"
 )
 
-// NodeFiles lists everything that belongs to one identity. Other files are never moved or deleted,
-// because operators keep certificates and mount points in the data directory.
+// NodeFiles lists the files and subdirectories that hold a node's identity and data. Other files
+// are never moved or deleted, because operators keep certificates and mount points in the data
+// directory.
 var NodeFiles = []string{
 	IdentityFile, "joining", "nodes.json", "replicas.json", "boots.json", "diverged.json",
 	"FORMAT", "SYNCED", "log", "state", "values", "staging",
@@ -40,8 +41,8 @@ type Quarantine struct {
 	Peers       []string `json:"peers"` // last known addresses of the other nodes
 }
 
-// MarkDamaged durably records that the data must not be used again. The stores may still be open;
-// the next SetAside moves them.
+// MarkDamaged durably records that the data must not be used again. It moves no files, because the
+// storage engine may still be open. The next call to SetAside moves them.
 func (d *Dir) MarkDamaged(q Quarantine) error {
 	if err := os.MkdirAll(filepath.Join(d.path, pendingDir), 0o700); err != nil {
 		return invalid(err)
@@ -78,7 +79,7 @@ func (d *Dir) SetAside() error {
 	return d.sync(quarantineDir)
 }
 
-// Quarantined returns the data that has been set aside, oldest first.
+// Quarantined returns the copies of damaged data that SetAside has created, oldest first.
 func (d *Dir) Quarantined() (all []Quarantine) {
 	names, _ := fs.Glob(os.DirFS(d.path), quarantineDir+"/[0-9]*") // the pattern is valid
 	for _, name := range names {
@@ -92,8 +93,8 @@ func (d *Dir) Quarantined() (all []Quarantine) {
 	return all
 }
 
-// Copies returns path and its subdirectories with data that was set aside. It does not need the
-// directory's lock.
+// Copies returns the data directory path and those of its subdirectories that hold quarantined
+// data. It does not need the directory's lock.
 func Copies(path string) []string {
 	copies := []string{path}
 	for _, q := range (&Dir{path: path}).Quarantined() {
@@ -121,8 +122,8 @@ func (q Quarantine) Size() (total uint64) {
 	return total
 }
 
-// Delete removes the data. It removes the file that describes the data last, so that an interrupted
-// call can be repeated.
+// Delete removes the quarantined data. It removes the file that describes the data last, so that an
+// interrupted call can be repeated.
 func (q Quarantine) Delete() error {
 	for _, name := range NodeFiles {
 		if err := os.RemoveAll(filepath.Join(q.Path, name)); err != nil {

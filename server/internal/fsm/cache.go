@@ -94,7 +94,8 @@ func fenceFill(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (stale bool, er
 	}
 	log.Entries = slices.DeleteFunc(log.Entries, func(e *entry) bool { return bytes.HasPrefix(e.Prefix, prefix) })
 	if log.Entries = append(log.Entries, &entry{Prefix: prefix, Index: index}); len(log.Entries) > maxInvalidations {
-		// Widen the oldest remaining entry to all keys, so that it covers the discarded one.
+		// Discard the oldest invalidation. To keep rejecting the writes that it would have
+		// rejected, make the next one apply to all keys.
 		log.Entries = log.Entries[1:]
 		log.Entries[0].Prefix = nil
 	}
@@ -109,7 +110,7 @@ func fenceFill(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (stale bool, er
 // so part of a listed prefix can be evicted.
 type Listings map[string]bool
 
-// Covers reports whether key is under a listed prefix.
+// Covers reports whether key is under a prefix whose origin listing is cached.
 func (l Listings) Covers(key []byte) bool {
 	for n := len(key); n >= 0 && len(l) > 0; n-- {
 		if listed, ok := l[string(key[:n])]; ok {
@@ -129,7 +130,8 @@ func (l Listings) Complete(prefix []byte) bool {
 	return l.Covers(prefix)
 }
 
-// Listings returns the listing state of the prefix, of its parents and of the prefixes under it.
+// Listings returns which origin listings are cached for the given prefix, for its parents and for
+// the prefixes under it.
 func (s *Shard) Listings(namespace uint32, prefix []byte) (Listings, error) {
 	return loadListings(s.Store, namespace, prefix)
 }
@@ -174,8 +176,8 @@ func loadListings(r auxScanner, namespace uint32, prefix []byte) (l Listings, er
 	return l, err
 }
 
-// markListed records whether the prefix is listed, replacing the records of longer prefixes under
-// it.
+// markListed records whether the origin's listing of the prefix is cached. This replaces what was
+// recorded for longer prefixes under it.
 func markListed(b *engine.Batch, namespace uint32, prefix []byte, listed bool) error {
 	key := namespacedKey(namespace, prefix)
 	err := b.ScanAux(auxListing, key, nil, func(key, _ []byte) (bool, error) { return true, b.DeleteAux(auxListing, key) })

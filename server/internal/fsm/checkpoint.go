@@ -7,10 +7,12 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// checkpointTTL limits how long an unclaimed checkpoint pins memory and disk space.
+// checkpointTTL limits how long a checkpoint pins memory and disk space if TakeCheckpoint is never
+// called.
 const checkpointTTL = 30 * time.Second
 
-// A checkpoint is the state as of a CheckpointOp entry.
+// A checkpoint is a snapshot of a group's state at a CheckpointOp log entry. It lets replicas be
+// compared at the same index.
 type checkpoint struct {
 	*engine.Snapshot
 	expires time.Time
@@ -33,8 +35,8 @@ func (m *StateMachine) checkpointLocked(b *engine.Batch, e raft.Entry) error {
 }
 
 // TakeCheckpoint returns the state as of the CheckpointOp at index, which must have been applied.
-// The caller must close it. It returns nil if the checkpoint was taken, superseded or expired, or if
-// the replica skipped the entry by installing a snapshot.
+// The caller must close it. It returns nil if the checkpoint was already returned, was replaced by
+// a newer one or has expired, or if the replica skipped the entry by installing a snapshot.
 func (m *StateMachine) TakeCheckpoint(index uint64) *engine.Snapshot {
 	// Wait for a running Apply, which advances the applied index before it stores the checkpoint.
 	m.applyMu.Lock()

@@ -45,5 +45,5 @@ func (s *Shard) Readmit(namespace uint32, key []byte, v Value) (loc arena.Locati
 // leader keeps values of layout.BulkSize or more there. A new leader loads them as they are read.
 func (s *Shard) KeepsInMemory(size int) bool { return size < layout.BulkSize || s.ServedTerm() != 0 }
 
-// stripe returns the position of key in lastWrite.
+// stripe returns the index of the element of lastWrite that key hashes to.
 func (s *Shard) stripe(key []byte) uint64 { return xxh3.Hash(key) % uint64(len(s.lastWrite)) }

@@ -59,7 +59,8 @@ func TestOnlyLeaderKeepsBulkValues(t *testing.T) {
 	require.Equal(t, usage, r.shard.Usage(1))
 }
 
-// Startup does not read bulk values. Their keys must not appear absent to one-sided readers.
+// Startup does not read values of layout.BulkSize or more into memory. Their keys must not appear
+// absent to one-sided readers.
 func TestLoadSkipsBulkValues(t *testing.T) {
 	const keys = 100
 	r := newFixture(t, smallLimits, tinyArena)
@@ -121,7 +122,8 @@ func TestNonResidentKeys(t *testing.T) {
 	_, resident, err := r.read([]byte("never"))
 	require.NoError(t, err)
 	require.False(t, resident)
-	// The same holds after loading a state that is larger than the arena.
+	// Keys are also left out of the arena, without appearing absent, when a restart loads more data
+	// than fits.
 	require.NoError(t, r.eng.Flush())
 	r.crash()
 	check()
@@ -162,7 +164,8 @@ func TestRemoveNonResidentKeys(t *testing.T) {
 	}))
 }
 
-// Readmitting values concurrently with writes never publishes a stale version.
+// Copying evicted values back into the arena concurrently with writes never publishes a stale
+// version.
 func TestReadmitConcurrentWithWrites(t *testing.T) {
 	const keys = 100
 	r := overfilled(t, keys, 0)
@@ -213,7 +216,7 @@ func TestReadmitConcurrentWithWrites(t *testing.T) {
 	}
 }
 
-// read reads and readmits a key, as a gRPC get does.
+// read gets a key from the engine and copies it back into the arena, as a gRPC get does.
 func (r *fixture) read(key []byte) (loc arena.Location, resident bool, err error) {
 	v, ok, err := r.shard.Get(1, key)
 	if ok {

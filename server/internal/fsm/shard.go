@@ -234,7 +234,8 @@ type stamped interface {
 	GetOwner() string
 }
 
-// once calls write unless op is a retry, in which case it returns the original result.
+// once deduplicates a write. If op is a retry, it returns the original result. Otherwise it calls
+// the write function.
 func (s *Shard) once(b *engine.Batch, now int64, op stamped, write func() (WriteResult, error)) (any, error) {
 	w := op.GetWriter()
 	if w.GetWriterId() == 0 {
@@ -250,9 +251,9 @@ func (s *Shard) once(b *engine.Batch, now int64, op stamped, write func() (Write
 	return r, s.writers.record(b, w, now, r)
 }
 
-// currentValue returns the attributes of key, without its data. A stored value is live unless it
-// has expired at now. Because now comes from the log entry, all replicas agree even before the
-// value is removed.
+// currentValue returns the metadata of key's value, without its data. The value is live if it has
+// not expired by the given time. That time comes from the log entry, so all replicas agree even
+// before an expired value is removed.
 func currentValue(
 	b *engine.Batch, namespace uint32, key []byte, now int64,
 ) (old engine.Value, stored, live bool, err error) {
@@ -423,8 +424,9 @@ func dropExpiry(b *engine.Batch, namespace uint32, key []byte, expiry int64) err
 	return b.DeleteAux(auxExpiry, expiryKey(expiry, namespace, key))
 }
 
-// Expired returns an operation that removes up to limit keys that have expired at now and up to
-// limit writers that have been idle since idleSince. Both times are Unix milliseconds.
+// Expired returns an operation that removes expired keys and idle writers, at most limit of each.
+// It selects the keys that have expired by the time "now" and the writers unused since idleSince.
+// Both times are Unix milliseconds.
 func (s *Shard) Expired(now, idleSince int64, limit int) (*kvdv1.ExpireOp, error) {
 	op := &kvdv1.ExpireOp{Writers: s.writers.idle(idleSince, limit), WritersIdleSinceUnixMs: idleSince}
 	err := s.Store.ScanAux(auxExpiry, nil, nil, func(key, value []byte) (bool, error) {
@@ -442,7 +444,7 @@ func (s *Shard) Expired(now, idleSince int64, limit int) (*kvdv1.ExpireOp, error
 	return op, err
 }
 
-// NumWriters returns the number of open writers.
+// NumWriters returns the number of client writers for which the shard keeps deduplication state.
 func (s *Shard) NumWriters() int {
 	s.writers.mu.Lock()
 	defer s.writers.mu.Unlock()

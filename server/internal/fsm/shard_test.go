@@ -399,7 +399,7 @@ func runModel(t *testing.T, seed uint64, entries int) {
 			require.NoError(t, r.eng.Flush())
 		case 1:
 			r.crash()
-			// Replay from at or before the recovered index.
+			// Replay the log, starting no later than the applied index that survived the crash.
 			replay(r, s.IntN(int(r.shard.AppliedIndex())))
 			r.requireModel(s)
 		}

@@ -36,7 +36,7 @@ type StateMachine struct {
 	// engine commit, so applied <= maxVisible always holds.
 	maxVisible atomic.Uint64
 
-	checkpoint atomic.Pointer[checkpoint] // the latest one, until it is taken or expires
+	checkpoint atomic.Pointer[checkpoint] // nil after TakeCheckpoint or expiry
 
 	mu struct {
 		sync.Mutex
@@ -226,17 +226,20 @@ func (m *StateMachine) publishApplied(index uint64) {
 	m.mu.Unlock()
 }
 
-// AppliedIndex returns an index that all subsequent reads of Store reflect.
+// AppliedIndex returns a log index such that later reads of Store see all entries up to it.
 func (m *StateMachine) AppliedIndex() uint64 { return m.applied.Load() }
 
-// MaxVisibleIndex returns an index that covers everything an earlier read of Store observed.
-// AppliedIndex may be lower, because it advances only after the engine commits.
+// MaxVisibleIndex returns an upper bound on the log index of any write that an earlier read of
+// Store could have seen. AppliedIndex may be lower, because it advances only after the engine
+// commits.
 func (m *StateMachine) MaxVisibleIndex() uint64 { return m.maxVisible.Load() }
 
-// ServedTerm returns the term in which this replica serves as leader, or 0. It requires a Record.
+// ServedTerm returns the term in which this replica serves as leader, or 0. It must not be called
+// for the meta group, which has no control record.
 func (m *StateMachine) ServedTerm() uint64 { return m.Record.Load().ServedTerm }
 
-// WaitApplied blocks until reads of Store reflect index, or until ctx is done.
+// WaitApplied blocks until reads of Store see all entries up to the given index, or until ctx is
+// done.
 func (m *StateMachine) WaitApplied(ctx context.Context, index uint64) error {
 	if m.applied.Load() >= index {
 		return nil

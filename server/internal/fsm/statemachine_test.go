@@ -45,7 +45,8 @@ func (w orderChecker) Load(meta engine.Meta) error {
 	return w.Shard.Load(meta)
 }
 
-// An entry reaches the arena before the control record, the engine and the proposer.
+// An entry's effect appears in the arena before the control record advances, the engine commits or
+// the proposer gets its result.
 func TestApplyOrder(t *testing.T) {
 	r := newFixture(t, smallLimits, 16<<20)
 	r.shard.StateMachine.applier = orderChecker{r.shard, r}

@@ -43,7 +43,7 @@ func decodeUpload(value []byte) (*kvdv1.UploadRecord, error) {
 	return rec, nil
 }
 
-// loadUpload returns nil if the record does not exist.
+// loadUpload reads the stored state of an upload. It returns nil if there is none.
 func loadUpload(r stateReader, kind byte, id []byte) (*kvdv1.UploadRecord, error) {
 	value, ok, err := r.GetAux(kind, id)
 	if err != nil || !ok {
@@ -60,10 +60,10 @@ func saveUpload(b *engine.Batch, kind byte, id []byte, rec *kvdv1.UploadRecord) 
 	return b.PutAux(kind, id, value)
 }
 
-// checkUploadItem validates an upload, hold or chunk record in a snapshot.
+// checkUploadItem validates a snapshot item of kind auxUpload, auxHold or auxChunk.
 func checkUploadItem(it engine.Item) error {
 	if it.Aux == auxUpload && len(it.Key) != idLen || it.Aux == auxChunk && len(it.Key) != chunkRefLen {
-		return fmt.Errorf("%w: record %q has a key of %d bytes", engine.ErrCorrupt, it.Aux, len(it.Key))
+		return fmt.Errorf("%w: upload record of kind %q has a key of %d bytes", engine.ErrCorrupt, it.Aux, len(it.Key))
 	}
 	if it.Aux == auxChunk {
 		return nil
@@ -72,15 +72,16 @@ func checkUploadItem(it engine.Item) error {
 	return err
 }
 
-// uploadTarget identifies the key that an upload will be stored under and the owner that may commit
-// it.
+// uploadTarget identifies the key that an upload will be stored under and the ID of the token that
+// may commit it.
 type uploadTarget interface {
 	GetNamespaceId() uint32
 	GetKey() []byte
 	GetOwner() string
 }
 
-// openUpload returns the record of an upload that is open and bound to t, or nil.
+// openUpload returns the state of an upload if it is still open and was started with t's key and
+// token. Otherwise it returns nil.
 func openUpload(b *engine.Batch, id []byte, t uploadTarget) (*kvdv1.UploadRecord, error) {
 	rec, err := loadUpload(b, auxUpload, id)
 	if rec == nil || rec.Version != 0 ||
@@ -218,7 +219,9 @@ func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepO
 	return nil
 }
 
-// advanceUpload starts a record's grace period or deletes the record, if that is still due.
+// advanceUpload takes the next step in garbage collecting an upload: it starts the grace period or,
+// once that has passed, deletes the upload record. It does nothing unless uploadDue still reports
+// true.
 func advanceUpload(b *engine.Batch, id []byte, now, graceMs int64) error {
 	rec, err := loadUpload(b, auxUpload, id)
 	if rec == nil {
@@ -241,8 +244,9 @@ func (s *Shard) HasUpload(id []byte) (bool, error) {
 	return ok, err
 }
 
-// DueUploads examines up to limit upload records from start and returns the IDs for SweepOp.Due.
-// next is the start of the following page, or nil after the last one.
+// DueUploads returns the IDs of uploads that are ready for their next garbage collection step (see
+// uploadDue). It examines one page of at most limit uploads, beginning at the ID start. It also
+// returns the ID at which the next page begins, or nil after the last page.
 func (s *Shard) DueUploads(now int64, start []byte, limit int) (ids [][]byte, next []byte, err error) {
 	err = s.Store.ScanAux(auxUpload, nil, start, func(id, value []byte) (bool, error) {
 		if limit--; limit < 0 {
@@ -278,8 +282,8 @@ func (s *Shard) ChunkUploads(start []byte, limit int) (ids [][]byte, next []byte
 	return ids, next, err
 }
 
-// ExportMeta returns a snapshot's metadata with chunks and cache namespaces excluded from the counts,
-// and whether the snapshot may contain manifests.
+// ExportMeta returns a snapshot's metadata for a backup. The key and byte counts exclude chunks and
+// cache namespaces. hasUploads reports whether the snapshot may contain manifests of large values.
 func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasUploads bool, err error) {
 	m = snap.Meta()
 	err = errors.Join(uncountCached(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {

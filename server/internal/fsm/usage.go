@@ -7,21 +7,24 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Usage describes what a shard stores for one namespace. A large value counts in full in the shard
-// of its manifest, so deleting it reduces the usage before its chunks are collected.
+// Usage describes what a shard stores for one namespace. The whole size of a large value is charged
+// to the shard that stores its manifest, so deleting the value reduces the usage before its chunks
+// are collected.
 type Usage struct {
 	Keys   int64
 	Bytes  int64 // size of the keys and values
 	Chunks int64 // not included in Keys and Bytes
 }
 
-// usageTable is derived from the stored keys and rebuilt by Load.
+// usageTable holds a shard's usage by namespace. It is derived from the stored keys and rebuilt by
+// Load.
 type usageTable struct {
 	mu          sync.Mutex
 	byNamespace map[uint32]Usage
 }
 
-// add adds a key with a value of the given size to the usage (+1) or subtracts it (-1).
+// add updates the usage for one key whose value has the given size. The sign is +1 if the key is
+// being stored and -1 if it is being removed.
 func (t *usageTable) add(namespace uint32, key []byte, size, sign int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -33,8 +33,9 @@ type writer struct {
 	lastUse    int64 // leader's timestamp of the latest entry, in Unix milliseconds
 	ackedBelow uint64
 	results    map[uint64]WriteResult
-	// owner is the ID of the token that opened the writer, if any. Writer IDs are guessable;
-	// without this check, one client could make another's next write look like a duplicate.
+	// owner is the ID of the token that opened the writer, if any. Writer IDs are guessable; if
+	// other tokens could use the writer, one client could make another's next write look like a
+	// duplicate.
 	owner string
 }
 
@@ -104,9 +105,10 @@ func checkWriterRecord(it engine.Item) error {
 	return nil
 }
 
-// lookup returns a result and true if the write must not be applied. A retry gets its original
-// result. If the writer is unknown or has another owner, or the result has been discarded, a
-// duplicate cannot be ruled out and the outcome is WRITER_EXPIRED.
+// lookup checks whether a write is a duplicate. If the write must not be applied, it returns the
+// result to report and true. A retry gets its original result. The outcome is WRITER_EXPIRED if a
+// duplicate cannot be ruled out: the writer is unknown, belongs to another token, or no longer has
+// the result.
 func (w *writers) lookup(s *kvdv1.WriterStamp, owner string) (WriteResult, bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -23,7 +23,8 @@ const (
 	MaxExports = 16
 	// ExportIdleTimeout is how long an unused export stays open.
 	ExportIdleTimeout = 2 * time.Minute
-	// A page ends once it holds exportPageBytes of keys and values or exportPageItems items.
+	// A page of a backup export ends once it holds exportPageBytes of keys and values or
+	// exportPageItems items.
 	exportPageBytes = 1 << 20
 	exportPageItems = 1 << 14
 )
@@ -71,7 +72,8 @@ func (b *backupService) sweep(ctx context.Context) {
 	b.drop(true, func(uint64, *export) bool { return true })
 }
 
-// drop closes the exports selected by f. If last is set, no new exports are accepted afterward.
+// drop closes the exports selected by f. If the last argument is true, no new exports are accepted
+// afterward.
 func (b *backupService) drop(last bool, f func(id uint64, x *export) bool) {
 	var dropped []*export
 	b.mu.Lock()
@@ -126,7 +128,7 @@ func (b *backupService) add(snap *engine.Snapshot, owner string) (uint64, error)
 	return id, nil
 }
 
-// get returns an export to the caller that opened it.
+// get returns the export with the given ID, provided that c is the caller that opened it.
 func (b *backupService) get(id uint64, c auth.Principal) (*export, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

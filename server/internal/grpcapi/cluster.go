@@ -85,7 +85,7 @@ func (s clusterService) ListNamespaces(
 	return &kvdv1.ListNamespacesResponse{Namespaces: visible}, nil
 }
 
-// Usage covers the namespaces in which the caller has any right.
+// Usage returns usage statistics for the namespaces in which the caller has any right.
 func (s clusterService) Usage(ctx context.Context, req *kvdv1.UsageRequest) (*kvdv1.UsageResponse, error) {
 	if n := len(req.GetExcludeShards()); n > int(s.cfg.Members.Manifest().GetShards()) {
 		return nil, rpcerr.Invalid("request excludes %d shards, more than the cluster has", n)

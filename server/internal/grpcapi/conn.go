@@ -20,8 +20,9 @@ const (
 	// maxUnauthenticated limits the connections, requests and queued responses of all
 	// unauthenticated callers together.
 	maxUnauthenticated = 1 << 10
-	// A connection may send this much until one of its requests is authenticated. The burst covers
-	// a TLS handshake and one full TLS record, and the rate covers periodic health checks.
+	// These constants limit how much data a connection may send until one of its requests is
+	// authenticated. The burst covers a TLS handshake and one full TLS record, and the rate covers
+	// periodic health checks.
 	unauthenticatedBurstBytes     = 32 << 10
 	unauthenticatedBytesPerSecond = 4 << 10
 	// unauthenticatedReadBytes limits one read from an unauthenticated connection. A larger read
@@ -87,8 +88,8 @@ func connOf(ctx context.Context) *conn {
 	return p.LocalAddr.(connAddr).conn
 }
 
-// acquireSlot counts one item towards maxUnauthenticated. Until release is called, the connection
-// may be evicted to make room for others.
+// acquireSlot counts one connection, request or queued response towards maxUnauthenticated. Until
+// release is called, the connection may be evicted to make room for others.
 func (c *conn) acquireSlot() (release func()) {
 	return c.unauthenticated.Add(connlimit.Host(c), evictor{c})
 }

@@ -50,7 +50,8 @@ func (f *fixture) newStalledClient(t *testing.T) *stalledClient {
 	return c
 }
 
-// start begins a request of the given size, which is complete only if size is zero.
+// start begins a request that announces a body of the given size but never sends it. The request is
+// therefore complete only if the size is zero.
 func (c *stalledClient) start(method string, size uint32) (stream uint32) {
 	c.headers.Reset()
 	for _, h := range [][2]string{

@@ -30,8 +30,9 @@ const (
 	maxUnauthenticatedBytes = 4 << 10
 )
 
-// authenticate identifies the caller and rejects requests that are bound to another cluster. The
-// mismatch takes precedence, since the other cluster's credentials would not be valid here either.
+// authenticate identifies the caller and rejects requests that name another cluster's ID. A wrong
+// cluster ID is reported in preference to invalid credentials, because it explains why they are
+// invalid.
 func (s *Server) authenticate(ctx context.Context, r rule) (auth.Principal, error) {
 	p, err := s.identify(ctx, r)
 	for _, want := range metadata.ValueFromIncomingContext(ctx, kvdv1.ClusterIDHeader) {
@@ -51,8 +52,8 @@ func (s *Server) authenticate(ctx context.Context, r rule) (auth.Principal, erro
 	return p, err
 }
 
-// identify determines the caller from the connection and the headers. A joiner can be
-// authenticated only with its request, so it gets the zero Principal here.
+// identify determines the caller from the connection and the headers. A joining node can be
+// authenticated only with the address in its request body, so it gets the zero Principal here.
 func (s *Server) identify(ctx context.Context, r rule) (auth.Principal, error) {
 	switch r.audience {
 	case anyone, joiners:
@@ -73,7 +74,8 @@ func (s *Server) identify(ctx context.Context, r rule) (auth.Principal, error) {
 type arrivedKey struct{}
 
 // checkHeaders runs before gRPC buffers a request. It rejects invalid credentials, limits how long
-// any other unauthenticated request may take to arrive, and limits the memory of large requests.
+// a request that is still unauthenticated may take to arrive, and limits the memory of large
+// requests.
 func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Context, error) {
 	r, known := rules[info.FullMethodName]
 	p, err := s.authenticate(ctx, r)
@@ -116,8 +118,9 @@ func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Cont
 // rejectedKey is the context key of the error with which checkHeaders rejected an RPC.
 type rejectedKey struct{}
 
-// rejectingRegistrar fails a rejected unary RPC without waiting for its request, which may be larger
-// than an unauthenticated connection is allowed to send.
+// rejectingRegistrar wraps the unary handlers so that an RPC rejected by checkHeaders fails without
+// waiting for its request body. The body may be larger than an unauthenticated connection is
+// allowed to send.
 type rejectingRegistrar struct{ *Server }
 
 func (r rejectingRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
@@ -147,7 +150,8 @@ func onArrival(ctx context.Context, f func()) context.Context {
 	})
 }
 
-// requestReceived lifts the limits set by checkHeaders and checks a public request's size.
+// requestReceived lifts the limits set by checkHeaders. If the method needs no credentials, it also
+// checks the request's size.
 func requestReceived(ctx context.Context, r rule, req any) error {
 	if arrived, ok := ctx.Value(arrivedKey{}).(func()); ok {
 		arrived()
@@ -160,7 +164,8 @@ func requestReceived(ctx context.Context, r rule, req any) error {
 	return nil
 }
 
-// applyRule returns the caller of an RPC if it may proceed. req is nil for a stream.
+// applyRule enforces a method's access rule and returns the authenticated caller. req is nil for a
+// streaming RPC.
 func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal, error) {
 	p, err := s.authenticate(ctx, r)
 	switch {
@@ -231,7 +236,8 @@ func (s *Server) record(ctx context.Context, method string, start time.Time, err
 	s.recordAuthFailure(ctx, method, err)
 }
 
-// interceptStream also ends a stream when the token that opened it is revoked or expires.
+// interceptStream is the interceptor for streaming RPCs. It enforces the method's access rule, and
+// ends a stream when the token that opened it is revoked or expires.
 func (s *Server) interceptStream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) (err error) {
@@ -267,7 +273,8 @@ func tokenRevoked(ctx context.Context) bool {
 	return ctx.Err() != nil && errors.Is(context.Cause(ctx), meta.ErrTokenRevoked)
 }
 
-// serverStream carries the principal and delivers no message after its token became invalid.
+// serverStream is a stream whose context carries the authenticated caller. It delivers no more
+// messages once the caller's token is revoked or has expired.
 type serverStream struct {
 	grpc.ServerStream
 	ctx     context.Context

@@ -42,7 +42,8 @@ func (s *Server) describeReplicas(shards []uint32) (out []*kvdv1.ShardReplica) {
 	return out
 }
 
-// describeReplica returns nil if the node has no replica of the shard.
+// describeReplica returns the status of the local replica of a shard. It returns nil if the node
+// has no replica of the shard.
 func (s *Server) describeReplica(shard uint32) *kvdv1.ShardReplica {
 	g, m := s.cfg.Replicas.Group(raft.GroupID(shard))
 	if g == nil {

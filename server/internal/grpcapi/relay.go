@@ -29,7 +29,8 @@ func newRelayService(s *Server) relayService {
 	return relayService{Server: s, tunnels: admission.NewLimiter(admission.Cost{Streams: maxTunnels})}
 }
 
-// Tunnel connects only to members, so that the node cannot be used as a proxy to other services.
+// Tunnel relays a client's TCP connection to another node. It connects only to cluster members, so
+// that the node cannot be used as a proxy to other services.
 func (s relayService) Tunnel(stream kvdv1.Relay_TunnelServer) error {
 	ctx := stream.Context()
 	release, err := s.tunnels.Acquire(auth.FromContext(ctx).Account(), admission.Cost{Streams: 1})

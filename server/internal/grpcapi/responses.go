@@ -33,8 +33,9 @@ func (s *Server) queueResponse(ctx context.Context, r rule, p auth.Principal, re
 	return append(encoded, c.responses.add(ctx, release)), nil
 }
 
-// chargedStream applies queueResponse to a stream that needs no credentials or is unaryLike. Other
-// streams are limited only by flow control, because their clients may legitimately pause.
+// chargedStream counts a stream's unsent responses toward admission control (see queueResponse). It
+// is used for streams that need no credentials or whose rule is unaryLike. Other streams are
+// limited only by flow control, because their clients may legitimately pause.
 type chargedStream struct {
 	grpc.ServerStream
 	srv       *Server
@@ -60,8 +61,8 @@ type responseQueue struct {
 	closed bool
 }
 
-// add returns a buffer to append to a response. release is called once gRPC has freed that buffer
-// or the queue is closed.
+// add starts tracking a response and returns an empty marker buffer to append to it. The release
+// function is called once gRPC has freed that buffer or the queue is closed.
 func (q *responseQueue) add(rpc context.Context, release func()) mem.Buffer {
 	m := &endMarker{queue: q, rpc: rpc}
 	m.Ref()

@@ -21,13 +21,14 @@ const (
 // rule describes how the interceptors treat a method.
 type rule struct {
 	audience audience
-	// forwardable also accepts a peer that forwards a request it has authorized.
+	// forwardable means that another node may call the method on behalf of a client that it has
+	// already authorized.
 	forwardable bool
 	// audited marks an administrative action, which is logged with its principal.
 	audited bool
 	// unaryLike marks a stream that carries only heartbeats and one result.
 	unaryLike bool
-	// duringStartup serves the method before the node is ready.
+	// duringStartup means that the method is served even before the node is ready.
 	duringStartup bool
 	// selfAdmitting means that the handler applies admission control, since it knows the cost.
 	selfAdmitting bool

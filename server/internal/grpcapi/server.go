@@ -85,7 +85,8 @@ type Config struct {
 	// StreamWindowBytes limits the unread data of a stream. The default is peer.WindowBytes.
 	StreamWindowBytes int32
 
-	// These settings are only reported, by Status and in backups.
+	// The Server does not act on these settings. It only includes them in Status responses and in
+	// backups.
 	Version       string
 	MaxValueBytes int
 	ArenaBytes    uint64
@@ -159,7 +160,8 @@ func (s *Server) Serve(l net.Listener) {
 		grpc.StreamInterceptor(s.interceptStream),
 		grpc.MaxRecvMsgSize(peer.MaxMessageBytes),
 		grpc.MaxSendMsgSize(peer.MaxMessageBytes),
-		// Send chunks with few system calls. A connection holds the buffer only while it writes.
+		// A large write buffer lets value chunks be sent with few system calls. A connection holds
+		// the buffer only while it writes.
 		grpc.WriteBufferSize(256<<10),
 		grpc.MaxHeaderListSize(maxHeaderBytes),
 		grpc.MaxConcurrentStreams(maxStreams),

@@ -188,7 +188,7 @@ func (m *Monitor) sendHalt(ctx context.Context, req *kvdv1.HaltRequest) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, haltTimeout)
 	defer cancel()
-	ctx = metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1") // authorizes a peer to call Halt
+	ctx = metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1") // Halt accepts a peer only with this header
 	_, err = kvdv1.NewIntegrityClient(conn).Halt(ctx, req, grpc.WaitForReady(true))
 	return err
 }
@@ -219,8 +219,8 @@ func (m *Monitor) stopReplica(shard uint32, reason string) bool {
 	return true
 }
 
-// ForgetRemoved must be called when a replica is removed, so that a later replica of the same shard
-// is not halted.
+// ForgetRemoved clears the divergence marks of replicas that no longer exist. It must be called
+// when a replica is removed, so that a later replica of the same shard is not halted.
 func (m *Monitor) ForgetRemoved() {
 	m.mu.Lock()
 	defer m.mu.Unlock()

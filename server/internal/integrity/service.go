@@ -73,7 +73,7 @@ func (m *Monitor) Halt(_ context.Context, req *kvdv1.HaltRequest) (*kvdv1.HaltRe
 			"cannot halt a replica of another node: this is node %d of cluster %s", self.GetNodeId(), self.GetClusterId())
 	}
 	if n := len(req.GetReason()); n == 0 || n > maxReasonBytes {
-		return nil, rpcerr.Invalid("reason has %d bytes, want 1 to %d", n, maxReasonBytes)
+		return nil, rpcerr.Invalid("reason for halting the replica has %d bytes, want 1 to %d", n, maxReasonBytes)
 	}
 	if err := m.halt(req.GetShard(), req.GetReason()); err != nil {
 		return nil, rpcerr.FromEngine(err)

@@ -23,7 +23,8 @@ const (
 	importConcurrency = 128
 )
 
-// Snapshot returns a linearizable snapshot of a shard to an operator. The caller must close it.
+// Snapshot returns a linearizable snapshot of a shard. p must be an operator. The caller must close
+// the snapshot.
 func (s *Service) Snapshot(ctx context.Context, p auth.Principal, shard uint32) (*engine.Snapshot, error) {
 	if err := p.RequireOperator(); err != nil {
 		return nil, err
@@ -46,8 +47,8 @@ func (s *Service) Snapshot(ctx context.Context, p auth.Principal, shard uint32) 
 	return snap, nil
 }
 
-// Import restores keys from a backup for an operator. It validates all items first and writes only
-// absent keys, so a request that failed partway can be repeated.
+// Import restores keys from a backup. p must be an operator. Import validates all items first and
+// writes only absent keys, so a request that failed partway can be repeated.
 func (s *Service) Import(
 	ctx context.Context, p auth.Principal, req *kvdv1.ImportRequest,
 ) (*kvdv1.ImportResponse, error) {

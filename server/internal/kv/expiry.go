@@ -56,7 +56,8 @@ func (s *Service) expireBatch(ctx context.Context, r *replica.Replica) (more boo
 	return len(op.Keys) == expireBatchSize
 }
 
-// Remove commits op on behalf of the node. It ignores the free disk limit, because it frees space.
+// Remove commits a deletion that the node itself initiated, such as expiry or eviction. It proceeds
+// even when disk space is low, because deleting frees space.
 func (s *Service) Remove(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error {
 	ctx, cancel := context.WithTimeout(ctx, expireTimeout)
 	defer cancel()

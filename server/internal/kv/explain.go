@@ -86,7 +86,8 @@ func (s *Service) Explain(
 	return resp, nil
 }
 
-// whyNotResident infers the reason from counters, because the arena keeps no record of absent keys.
+// whyNotResident explains why a key is not in memory. It infers the reason from the arena's
+// counters, because the arena keeps no record of absent keys.
 func (s *Service) whyNotResident(r *replica.Replica, ns *kvdv1.NamespaceInfo, size int) (why, detail string) {
 	limit := s.cfg.ArenaBytes
 	if q := ns.GetMemoryQuotaBytes(); q > 0 {

@@ -9,8 +9,9 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
-// ReadShard calls read with a shard that this node leads. If it returns nil, what read saw is
-// linearizable. read may return only engine errors. The caller is responsible for authorization.
+// ReadShard runs the read callback on a shard that this node leads. If ReadShard returns nil, the
+// callback's reads were linearizable. The callback may return only storage engine errors. The
+// caller is responsible for authorization.
 func (s *Service) ReadShard(ctx context.Context, shard uint32, read func(*fsm.Shard) error) error {
 	r, err := s.replica(shard)
 	if err != nil {

@@ -11,7 +11,8 @@ import (
 )
 
 const (
-	// Clients choose the fallback reasons, so their number and length must be bounded.
+	// Fallback reasons come from clients and become metric labels, so their number and length must
+	// be bounded.
 	maxFallbackReasons = 64
 	maxFallbackLength  = 32
 	otherFallback      = "other"
@@ -34,7 +35,8 @@ func newFallbackCounts(reg prometheus.Registerer) *fallbackCounts {
 	return &fallbackCounts{vec: vec, byReason: map[string]prometheus.Counter{otherFallback: other}}
 }
 
-// add counts one get unless reason is empty. Malformed and excess reasons count as "other".
+// add counts one get unless reason is empty. Malformed reasons, and new ones beyond
+// maxFallbackReasons, count as "other".
 func (f *fallbackCounts) add(reason string) {
 	if reason == "" {
 		return

@@ -178,8 +178,9 @@ func awaitIndex(ctx context.Context, r *replica.Replica, index uint64) error {
 	return nil
 }
 
-// validateRead must succeed between reading the engine and returning the result. See rule 3 in the
-// package comment.
+// validateRead checks that the replica has not been removed and, for a linearizable read, still
+// leads in the given term. Call it after reading the engine and before returning the result. See
+// rule 3 in the package comment.
 func validateRead(r *replica.Replica, term uint64) error {
 	if r.Retired() { // the read may have seen a partially deleted replica
 		return rpcerr.NoReplica(r.Number)
@@ -194,7 +195,7 @@ func validateRead(r *replica.Replica, term uint64) error {
 // voters, the error is retryable: a corrupt node stops itself, so the retry reaches a healthy one.
 func readError(r *replica.Replica, err error) error {
 	if len(r.Raft.Status().Conf.GetVoters()) > 1 {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "shard %d: %v", r.Number, err)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "read shard %d: %v", r.Number, err)
 	}
 	return rpcerr.FromEngine(err)
 }

@@ -65,8 +65,8 @@ type Config struct {
 	WriterTTL time.Duration
 	// UploadTTL is how long an upload stays open without being renewed.
 	UploadTTL time.Duration
-	// CheckQuota returns an error if storing size bytes, while freeing replaced bytes, would exceed
-	// the namespace's storage quota.
+	// CheckQuota returns an error if a write would exceed the namespace's storage quota. Its
+	// arguments are the sizes in bytes of the new data and of the data that the write replaces.
 	CheckQuota func(ns *kvdv1.NamespaceInfo, size, replaced int64) error
 
 	Replicas   Replicas
@@ -111,7 +111,8 @@ func (s *Service) ShardOf(key []byte) uint32 {
 	return layout.HashKey(s.cfg.Manifest.GetHashSeed(), key).Shard(s.cfg.Manifest.GetShards())
 }
 
-// admit starts a request that holds payloadBytes. On success, the caller must call release.
+// admit applies admission control to a request with a payload of the given size. On success, the
+// caller must call the release function.
 func (s *Service) admit(p auth.Principal, payloadBytes int) (release func(), err error) {
 	if !s.cfg.Life.Ready() {
 		return nil, rpcerr.ErrStarting

@@ -174,7 +174,8 @@ func TestValidateRead(t *testing.T) {
 	require.Equal(t, kvdv1.ErrorDetail_REASON_NO_REPLICA, rpcerr.ReasonOf(validateRead(r, 0)))
 }
 
-// A backlog on one shard delays neither the other shards nor the next call.
+// A backlog of expired keys on one shard delays neither the other shards nor the next call to
+// Expire.
 func TestExpireIsFair(t *testing.T) {
 	f := newFixture(t)
 	f.fill(1, 4*expireBatchSize, time.Minute)
@@ -201,7 +202,8 @@ func (c hookContext) Done() <-chan struct{} {
 	return c.Context.Done()
 }
 
-// A linearizable read fails if the served term changes while the read is in flight.
+// A linearizable read fails if the term in which the replica serves as leader changes while the
+// read is in flight.
 func TestReadsRecheckTerm(t *testing.T) {
 	f, key := newFixture(t), []byte("key")
 	r := f.cfg.Replicas.Get(f.ShardOf(key))

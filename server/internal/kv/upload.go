@@ -119,7 +119,8 @@ func (s *Service) PutChunk(
 	return s.put(ctx, ns, op, s.nowMs())
 }
 
-// checkUploadID rejects an ID that names no shard, since its chunks could never be collected.
+// checkUploadID rejects an upload ID that does not contain a valid shard number. The chunks of such
+// an upload could never be garbage collected.
 func (s *Service) checkUploadID(id []byte) error {
 	if len(id) == len(layout.ValueID{}) {
 		if shard := layout.ValueID(id).Shard(); shard >= 1 && shard <= s.cfg.Manifest.GetShards() {
@@ -147,8 +148,8 @@ func (s *Service) checkContents(req valueRequest) error {
 	return nil
 }
 
-// FindReleased returns those of the given uploads whose records no longer exist. It is for other
-// nodes and performs no authorization.
+// FindReleased returns those of the given uploads that the shard no longer tracks, which means that
+// their chunks can be deleted. Only nodes call it, so it performs no authorization.
 func (s *Service) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1.UploadSet, error) {
 	r, err := s.replica(req.GetShard())
 	if err != nil {
@@ -157,9 +158,9 @@ func (s *Service) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv
 	if r.ServedTerm() == 0 {
 		return nil, rpcerr.NotLeader(r.Number, r.Raft)
 	}
-	// Check first without a read barrier, which would wake an idle shard. A stale result that finds
-	// all records only delays the deletion of chunks. A missing record causes a deletion, so it
-	// must be confirmed after a barrier.
+	// Look up the uploads without a read barrier first, because a barrier would wake an idle shard.
+	// If a stale read finds an upload that is gone, its chunks are merely deleted later. If it
+	// misses one that exists, live chunks would be deleted, so confirm that result after a barrier.
 	missing, err := missingUploads(r, req)
 	if err != nil || len(missing.Ids) == 0 {
 		return missing, err
@@ -186,7 +187,8 @@ func missingUploads(r *replica.Replica, set *kvdv1.UploadSet) (*kvdv1.UploadSet,
 	return missing, nil
 }
 
-// listItem converts a listed key. A large value is reported with its manifest and its full size.
+// listItem converts an engine listing entry to its API form. A large value is reported with its
+// manifest and its full size.
 func listItem(it engine.ListItem) *kvdv1.ListResponse_Item {
 	v := it.Value
 	item := &kvdv1.ListResponse_Item{

@@ -43,7 +43,7 @@ type State struct {
 	fatal    chan error
 	failure  atomic.Pointer[error]
 
-	mu         sync.Mutex // orders changes to phase and conflicted with their health updates
+	mu         sync.Mutex // keeps the gRPC health status in step with the phase and conflicted fields
 	phase      atomic.Int32
 	conflicted atomic.Bool
 	draining   atomic.Bool
@@ -151,7 +151,8 @@ func (s *State) Cancel() { s.cancel() }
 // Wait waits for the background goroutines to return.
 func (s *State) Wait() { s.tasks.Wait() }
 
-// Fail reports an unrecoverable error. It is dropped if an earlier one is still pending.
+// Fail reports an unrecoverable error. The error is not delivered if an earlier one is still
+// waiting on the Fatal channel.
 func (s *State) Fail(err error) {
 	s.failure.CompareAndSwap(nil, &err)
 	select {

@@ -25,8 +25,8 @@ func (m *Manager) Advertise(ctx context.Context, advertise, listen string, bound
 	m.SetAddress(net.JoinHostPort(host, port))
 }
 
-// localIP returns the address from which this host reaches the seeds, or else the first address
-// that other hosts could reach.
+// localIP returns the address from which this host reaches the nodes in --join. If there is no
+// route to them, it returns the first address that other hosts could reach.
 func (m *Manager) localIP(ctx context.Context) string {
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()

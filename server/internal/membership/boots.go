@@ -36,8 +36,9 @@ type bootsJSON struct {
 	Peers map[uint64]*kvdv1.BootHistory `json:"peers"`
 }
 
-// rolledBack reports whether history lacks the latest start in seen. It returns false if that start
-// is too old to tell.
+// rolledBack compares a node's own boot history with the history that a peer has seen. It reports
+// whether the node lacks the latest boot that the peer knows of. It returns false if that boot is
+// older than the node's retained history.
 func rolledBack(history, seen *kvdv1.BootHistory) bool {
 	if len(seen.GetBootIds()) == 0 {
 		return false
@@ -55,7 +56,8 @@ func (b *bootLog) lastSeen(node uint64) *kvdv1.BootHistory {
 	return b.peers[node]
 }
 
-// LoadBoots reads the record of starts from the data directory dir. It writes nothing.
+// LoadBoots reads the boot histories of this node and its peers from the data directory dir. It
+// writes nothing.
 func (m *Manager) LoadBoots(fs vfs.FS, dir string) error {
 	b, path := &m.boots, fs.PathJoin(dir, bootsFile)
 	b.mu.Lock()
@@ -68,7 +70,8 @@ func (m *Manager) LoadBoots(fs vfs.FS, dir string) error {
 	return err
 }
 
-// RecordBoot durably records this start. It must be called before the node opens a Raft stream.
+// RecordBoot durably adds this process's boot ID to the node's boot history. It must be called
+// before the node opens a Raft stream.
 func (m *Manager) RecordBoot() error {
 	b := &m.boots
 	b.mu.Lock()
@@ -79,8 +82,8 @@ func (m *Manager) RecordBoot() error {
 	return b.save()
 }
 
-// RecordPeerBoot records the start of a peer that has passed CheckPeer and is not a duplicate. It
-// returns a status error if the peer was rolled back.
+// RecordPeerBoot records the boot ID of a peer that has passed CheckPeer and is not a duplicate. It
+// returns a status error if the peer's data directory was rolled back to an older copy.
 func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) error {
 	b, id, history := &m.boots, from.GetNodeId(), from.GetBoots()
 	b.mu.Lock()
@@ -93,7 +96,7 @@ func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) error {
 		if err := b.save(); err != nil {
 			// Accept the peer anyway. Otherwise a full disk would cut this node off from every peer
 			// that restarts.
-			m.log.Warn("failed to record the start of a peer", "peer", id, "err", err)
+			m.log.Warn("failed to save a peer's boot ID", "peer", id, "err", err)
 		}
 	}
 	return nil

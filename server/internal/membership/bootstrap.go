@@ -13,15 +13,17 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
-// nominate publishes this node as a candidate that supports the given coordinator.
+// nominate makes this node a candidate for founding a new cluster, and records which node it wants
+// to create that cluster (the coordinator).
 func (m *Manager) nominate(self *kvdv1.NodeRecord, coordinator uint64) {
 	settings := fmt.Sprintf("--bootstrap-expect %d --shards %d --replication %d (protocol %d)",
 		m.cfg.BootstrapExpect, m.cfg.Shards, m.cfg.Replication, minProtocol)
 	m.candidate.Store(&kvdv1.Candidate{Node: self, Settings: settings, Coordinator: coordinator})
 }
 
-// bootstrap creates the cluster if all seeds have nominated this node. Otherwise it updates this
-// node's nomination and returns what it is waiting for. seeds holds the response of every seed.
+// bootstrap creates the cluster if all seeds (the nodes in --join) have chosen this node as the
+// coordinator. Otherwise it updates this node's own choice and returns an error that says what it
+// is waiting for. The argument must hold a response from every seed.
 func (m *Manager) bootstrap(seeds []*kvdv1.Candidate) error {
 	self := m.candidate.Load()
 	founders, err := selectFounders(self, seeds, m.cfg.BootstrapExpect)
@@ -48,7 +50,8 @@ func (m *Manager) bootstrap(seeds []*kvdv1.Candidate) error {
 }
 
 // selectFounders returns the nodes that will form the new cluster: the seeds, in order and without
-// duplicates. If self is not a seed, it is added only if there are fewer than expect seeds.
+// duplicates. If this node is not a seed, it is added only if there are fewer seeds than
+// --bootstrap-expect.
 func selectFounders(self *kvdv1.Candidate, seeds []*kvdv1.Candidate, expect int) ([]*kvdv1.Candidate, error) {
 	var founders []*kvdv1.Candidate
 	incarnations := map[string]uint64{} // by advertised address
@@ -72,8 +75,8 @@ func selectFounders(self *kvdv1.Candidate, seeds []*kvdv1.Candidate, expect int)
 	return founders, nil
 }
 
-// createCluster stores the manifest of a new cluster. It takes ownership of nodes, which must
-// include this node's incarnation.
+// createCluster stores the manifest of a new cluster. It takes ownership of the nodes slice, which
+// must include this node, identified by the given incarnation.
 func (m *Manager) createCluster(nodes []*kvdv1.NodeRecord, incarnation uint64) error {
 	manifest := NewManifest(m.cfg, nodes)
 	if err := m.saveIdentity(&datadir.Identity{Manifest: manifest, NodeID: founderID(manifest, incarnation)}); err != nil {
@@ -98,8 +101,9 @@ func founderID(manifest *kvdv1.Manifest, incarnation uint64) uint64 {
 	return 0
 }
 
-// NewManifest returns the manifest of a new cluster and takes ownership of nodes. If there are too
-// few of them, the replication factor starts lower and grows as nodes join.
+// NewManifest returns the manifest of a new cluster and takes ownership of the nodes slice. If
+// there are fewer nodes than the configured replication factor, the factor starts lower and grows
+// as nodes join.
 func NewManifest(cfg Config, nodes []*kvdv1.NodeRecord) *kvdv1.Manifest {
 	for i, r := range nodes {
 		r.NodeId, r.State = uint64(i+1), meta.Active

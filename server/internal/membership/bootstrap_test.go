@@ -29,7 +29,7 @@ func (e *env) startAfter(nodes []*node, delay func(i int) time.Duration) {
 	}
 }
 
-// requireNoCluster requires that all nodes give up without an identity.
+// requireNoCluster requires that every node fails to start and is assigned no identity.
 func (e *env) requireNoCluster(nodes ...*node) {
 	errs := make(chan error, len(nodes))
 	for _, n := range nodes {

@@ -156,8 +156,8 @@ func (n *node) start() error {
 	return nil
 }
 
-// requireRefused asserts that start fails with an ErrRefused that contains all of mentions, and
-// that it leaves the identity file unchanged.
+// requireRefused asserts that starting the node fails with an ErrRefused that contains all the
+// given strings, and that it leaves the identity file unchanged.
 func (n *node) requireRefused(mentions ...string) {
 	t, file := n.env.t, filepath.Join(n.path, datadir.IdentityFile)
 	t.Helper()
@@ -179,7 +179,8 @@ func (n *node) writeIdentity(id *datadir.Identity) {
 	require.NoError(n.env.t, errors.Join(dir.SaveIdentity(id), dir.Close()))
 }
 
-// editRecord changes a record in the node's view, as a committed registry entry would.
+// editRecord changes a member's entry in the node's copy of the registry, as a committed registry
+// entry would.
 func (n *node) editRecord(id uint64, edit func(*kvdv1.NodeRecord)) {
 	nodes, index := n.Nodes()
 	nodes = slices.Clone(nodes)

@@ -161,8 +161,8 @@ func (g *Gossip) nextGeneration() (state gossipState, err error) {
 	return state, g.members.dir.WriteJSON(gossipFile, state)
 }
 
-// joinPeers retries quickly at startup, when all nodes may be starting. Afterwards the agent
-// retries on its own schedule.
+// joinPeers connects to the other nodes' gossip agents. It retries quickly, because all nodes may
+// be starting together. After it returns, the gossip agent retries on its own schedule.
 func (g *Gossip) joinPeers(ctx context.Context, seeds func(context.Context) []string) {
 	for delay := 250 * time.Millisecond; delay < 10*time.Second; delay *= 2 {
 		joined, err := g.agent.Load().Join(ctx, seeds(ctx)...)
@@ -212,7 +212,8 @@ func (g *Gossip) peerAddresses(ctx context.Context) []string {
 	return slices.DeleteFunc(addrs, func(addr string) bool { return addr == "" })
 }
 
-// admit rejects a gossip member that contradicts the registry.
+// admit rejects a gossip member that the node registry lists as removed or with a different
+// incarnation.
 func (g *Gossip) admit(member gossip.Meta) error {
 	switch r := g.members.Node(member.NodeID); {
 	case r == nil: // the node may have just joined

@@ -33,7 +33,8 @@ func checkProtocol(a, b *kvdv1.Identity) error {
 	return nil
 }
 
-// IsMember reports whether claimed is the registered identity of node id in this cluster.
+// IsMember reports whether the claimed identity matches the one registered for the given node ID in
+// this cluster.
 func (m *Manager) IsMember(claimed *kvdv1.Identity, id uint64) bool {
 	r := m.Node(id)
 	return r != nil && claimed.GetClusterId() == m.ClusterID() && claimed.GetNodeId() == id &&
@@ -100,8 +101,8 @@ func (m *Manager) probe(ctx context.Context, addr string) (resp *kvdv1.HelloResp
 	return resp, err
 }
 
-// hello probes a peer and installs its copy of the registry. If a different node responds, hello
-// returns both the response and an error.
+// hello sends Hello to a peer and adopts the peer's copy of the node registry if that is newer. If
+// a different node responds, hello returns both the response and an error.
 func (m *Manager) hello(ctx context.Context, p Peer) (*kvdv1.HelloResponse, error) {
 	resp, err := m.probe(ctx, p.Address)
 	switch got := resp.GetSelf().GetNodeId(); {

@@ -26,8 +26,8 @@ const (
 // Join gives a node with an empty directory its identity, by joining a cluster or by taking part in
 // creating one. The Peer service must already be running.
 //
-// previous describes the data that the node has set aside, if any. Such a node never creates a
-// cluster.
+// If the node has quarantined damaged data, the "previous" argument describes that data. Such a
+// node never creates a cluster.
 func (m *Manager) Join(ctx context.Context, g *Gossip, previous *datadir.Quarantine) error {
 	incarnation, err := m.joinIncarnation()
 	if err != nil {
@@ -72,7 +72,8 @@ func (m *Manager) joinThrough(ctx context.Context, names []string, req *kvdv1.Jo
 	return refused("gave up joining through %s: %w", strings.Join(names, ","), err)
 }
 
-// tryJoin asks each seed once. It returns ErrRefused if retrying cannot help.
+// tryJoin sends the join request once to each seed node. It returns ErrRefused if retrying cannot
+// help.
 func (m *Manager) tryJoin(ctx context.Context, names []string, req *kvdv1.JoinRequest) error {
 	seeds, resolveErr := m.resolveSeeds(ctx, names)
 	var candidates []*kvdv1.Candidate
@@ -152,7 +153,7 @@ func (m *Manager) completeJoin(resp *kvdv1.JoinResponse, incarnation uint64) err
 		return err
 	}
 	m.view.Store(v)
-	// The identity is written last, because it commits the join.
+	// Write the identity file last, because its presence marks the join as complete.
 	if err := m.saveIdentity(id); err != nil {
 		return err
 	}

@@ -163,8 +163,9 @@ func (m *Manager) Self() *kvdv1.Identity {
 	return self
 }
 
-// record returns the registry record that the node should have. A failure domain that is not
-// configured keeps its registered value, so that a forgotten flag does not move replicas.
+// record returns the registry record that describes this node's current configuration. A failure
+// domain that is not configured keeps its registered value, so that a forgotten flag does not move
+// replicas.
 func (m *Manager) record() *kvdv1.NodeRecord {
 	self := m.Self()
 	registered := m.Node(self.GetNodeId())
@@ -236,9 +237,9 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	return ctx.Err() == nil
 }
 
-// retry calls f until it succeeds, returns ErrRefused, or ctx ends. In the last case it returns the
-// last error that ctx did not cause. Failures are logged as msg every ten seconds, or sooner if the
-// error changes.
+// retry calls f until it succeeds, returns ErrRefused, or ctx is done. If ctx is done, retry
+// returns f's most recent error other than the cancellation itself. Failures are logged with msg
+// every ten seconds, or sooner if the error changes.
 func retry(ctx context.Context, log *slog.Logger, msg string, f func() error) error {
 	var last error
 	var logged string

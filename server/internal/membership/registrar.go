@@ -57,7 +57,8 @@ func (r *Registrar) Join(ctx context.Context, req *kvdv1.JoinRequest) (resp *kvd
 	return resp, err
 }
 
-// answerJoin handles the requests that need no quorum. It returns nil, nil for the others.
+// answerJoin handles the join requests that this node can answer without the meta group's leader.
+// It returns (nil, nil) if the request must go to the leader.
 func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
 	node, manifest, previous := req.GetNode(), m.Manifest(), req.GetPrevious().GetClusterId()
 	if err := validateRecord(node); err != nil {
@@ -126,9 +127,9 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 	return r.members.joinResponse(node.GetNodeId()), nil
 }
 
-// replace decommissions old if the joining node has its address or names it as its previous
-// identity. A wrong match loses no data, because a decommissioning node keeps its replicas and
-// votes until they have moved.
+// replace decommissions an existing member if the joining node has that member's address or names
+// that member as its previous identity. A wrong match loses no data, because a decommissioning node
+// keeps its replicas and votes until they have moved.
 func (r *Registrar) replace(ctx context.Context, req *kvdv1.JoinRequest, old *kvdv1.NodeRecord, by uint64) error {
 	id := old.GetNodeId()
 	succeeds := old.GetAddress() == req.GetNode().GetAddress() || r.members.IsMember(req.GetPrevious(), id)
@@ -193,7 +194,7 @@ func (r *Registrar) checkConflict(ctx context.Context, req *kvdv1.JoinRequest, e
 }
 
 // retryJoin returns an error that the joining node retries. It avoids codes.Unavailable, which
-// AtLeader would treat as a leader change.
+// meta.Client.AtLeader would treat as a leader change.
 func retryJoin(format string, args ...any) error {
 	return status.Errorf(codes.FailedPrecondition, format, args...)
 }
@@ -289,8 +290,8 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 }
 
 // AwaitRegistered waits until the local replica of the registry lists this node. After a join, that
-// takes a snapshot from the meta group's leader. Run must be running, in case the node has moved
-// since it was assigned its ID.
+// takes a snapshot from the meta group's leader. Registrar.Run must already have been started, in
+// case the node's address has changed since it was assigned its ID.
 func (r *Registrar) AwaitRegistered(ctx context.Context, local *meta.Registry) error {
 	m := r.members
 	ctx, cancel := m.withStartupTimeout(ctx)

@@ -38,7 +38,8 @@ type seed struct {
 	authority string // the configured name, which the node's certificate must match
 }
 
-// resolveSeeds resolves HOST[:PORT] names. It may return both seeds and an error for the other names.
+// resolveSeeds resolves HOST[:PORT] names. If only some names resolve, it returns their addresses
+// together with an error for the rest.
 func (m *Manager) resolveSeeds(ctx context.Context, names []string) (seeds []seed, errs error) {
 	for _, name := range names {
 		host, port, err := SplitJoinAddress(name)

@@ -32,8 +32,8 @@ func (m *Manager) ConnectPeers() {
 }
 
 // ServeStream checks the handshake of an inbound Raft stream and delivers its messages to h. It
-// returns when the stream fails, when another process proves to be the sender, or at shutdown. h is
-// not used before the node is hosting.
+// returns when the stream fails, when another process is verified as the rightful holder of the
+// sender's node ID, or at shutdown. h is not used before the node reaches the Hosting phase.
 func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) error {
 	handshake, err := s.Recv()
 	if err != nil {
@@ -106,7 +106,8 @@ func DuplicateStatus(id uint64) error {
 		"node %d is already running: its data directory was copied, or the other process must be stopped first", id)
 }
 
-// HasOtherBoot reports whether a process other than from is connected under the same node ID.
+// HasOtherBoot reports whether a process with the given identity's node ID but a different boot ID
+// is connected.
 func (m *Manager) HasOtherBoot(from *kvdv1.Identity) bool {
 	return len(m.inbound.otherBoots(from.GetNodeId(), from.GetBootId())) > 0
 }
@@ -120,7 +121,7 @@ func (m *Manager) SinceLastSeen(id uint64) (time.Duration, bool) { return m.inbo
 
 // outboundState tracks why one peer has been rejecting this node's streams.
 type outboundState struct {
-	duplicateSince time.Time // start of the current run of rejections as a duplicate
+	duplicateSince time.Time // when the peer began rejecting this node as a duplicate
 	refreshedAt    time.Time // last time a rejection triggered HelloAll
 }
 
@@ -131,8 +132,8 @@ func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.T
 	v, _ := m.outbound.LoadOrStore(id, &outboundState{})
 	state, reason := v.(*outboundState), rpcerr.ReasonOf(err)
 	if reason == kvdv1.ErrorDetail_REASON_WRONG_CLUSTER && time.Since(state.refreshedAt) > 5*time.Second {
-		// The peer does not recognize this node, which may have been removed from the cluster
-		// during a partition, or rolled back. Ask the peers to find out.
+		// The peer does not recognize this node. Either this node was removed from the cluster
+		// during a partition, or its data directory was rolled back. Ask the peers to find out.
 		state.refreshedAt = time.Now()
 		if err := m.checkNotRolledBack(m.HelloAll(ctx)[id]); err != nil {
 			m.cfg.Life.Fail(err)
@@ -188,7 +189,7 @@ type inboundStreams struct {
 
 type inboundStream struct {
 	bootID   uint64
-	evicted  chan struct{} // closed when another process proves to be the node
+	evicted  chan struct{} // closed when another process takes over the sender's node ID
 	lastSeen atomic.Pointer[time.Time]
 }
 
@@ -198,8 +199,9 @@ func newInboundStreams(now func() time.Time) *inboundStreams {
 	return &inboundStreams{now: now, open: map[uint64][]*inboundStream{}, lastSeen: map[uint64]time.Time{}}
 }
 
-// add registers a stream. If the node has streams with another boot ID, add evicts them if the new
-// sender is verified, and returns nil otherwise.
+// add registers a stream from a node. If another process (boot ID) already has streams under that
+// node ID, the outcome depends on whether the new sender is verified. If it is, the old streams are
+// evicted. Otherwise add returns nil.
 func (in *inboundStreams) add(node, bootID uint64, verified bool) *inboundStream {
 	in.mu.Lock()
 	defer in.mu.Unlock()

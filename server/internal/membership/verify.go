@@ -72,8 +72,8 @@ func (m *Manager) logConfigChanges() {
 }
 
 // checkWithPeers queries every peer once and returns an error if one disputes this node's identity.
-// If another process has the same identity, evidence says where it was seen. The absence of
-// evidence is conclusive only if no request timed out.
+// If another process has the same identity, the returned string says where it was seen. The boolean
+// is false if a request timed out, in which case a duplicate may have been missed.
 func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusive bool, err error) {
 	evidence, conclusive = m.probeOwnAddress(ctx)
 	var rollback error
@@ -110,8 +110,8 @@ func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusi
 	return evidence, conclusive, nil
 }
 
-// checkRegistration checks this node against a member's copy of the registry. A copy that predates
-// this node is not an error.
+// checkRegistration checks this node against a member's copy of the registry. It is not an error if
+// that copy dates from before this node joined.
 func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) error {
 	self := m.Self()
 	if err := checkProtocol(self, resp.GetSelf()); err != nil {

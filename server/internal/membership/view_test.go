@@ -42,7 +42,8 @@ func TestView(t *testing.T) {
 			got, _ := first.AddressOf(2)
 			require.Equal(t, addr, got)
 			require.True(t, n.Connected(1))
-			// Without seeds, the node does not report its return to the old address.
+			// Clear the join addresses, so that the node does not tell its peers that it is back at
+			// its old address.
 			n.config.Join = nil
 		}
 		n.transport.Forget(first.addr) // the next stream is verified at the registered address

@@ -85,9 +85,9 @@ func Propose[R any](ctx context.Context, c *Client, cmd *kvdv1.Command, unknownM
 	return r, err
 }
 
-// AtLeader calls local if this node is the leader, and otherwise remote with a connection to the
-// leader. It retries Unavailable errors for up to Timeout. Both functions must use the context
-// passed to them.
+// AtLeader runs an operation on the meta group's leader. If this node is the leader, it calls the
+// "local" function. Otherwise it calls the "remote" function with a connection to the leader. It
+// retries Unavailable errors for up to Timeout. Both functions must use the context passed to them.
 func (c *Client) AtLeader(
 	ctx context.Context, local func(context.Context) error,
 	remote func(context.Context, grpc.ClientConnInterface) error,
@@ -122,7 +122,8 @@ func (c *Client) AtLeader(
 	}
 }
 
-// Serve handles a unary RPC on the leader: it calls local, or forwards req to the given method.
+// Serve handles a unary RPC that must run on the meta group's leader. If this node is the leader,
+// it calls the local handler. Otherwise it forwards req to the given method on the leader.
 func Serve[Req, Resp any](
 	ctx context.Context, c *Client, method string, req *Req, local func(context.Context, *Req) (*Resp, error),
 ) (resp *Resp, err error) {
@@ -139,7 +140,8 @@ func Serve[Req, Resp any](
 	return resp, nil
 }
 
-// Await waits for up to Timeout until the local replica's state satisfies done.
+// Await waits for up to Timeout until the done function returns true. It checks again whenever the
+// local replica of the meta group applies an entry.
 func (c *Client) Await(ctx context.Context, done func() bool) error {
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()

@@ -22,7 +22,8 @@ const (
 	// maxNamespaces is a soft limit. It is checked before proposing, so concurrent requests may
 	// exceed it.
 	maxNamespaces = 1024
-	// minQuotaBytes rejects quotas that are unusable and most likely lack a unit.
+	// minQuotaBytes is the smallest quota allowed. A smaller one is unusable and probably means
+	// that the user forgot the unit.
 	minQuotaBytes = 1 << 20
 )
 

@@ -25,7 +25,7 @@ const (
 // Registry holds a record for every node that has ever been a member. Records are never deleted, so
 // node IDs are never reused.
 type Registry struct {
-	// onChange receives all records as of a log index. It must not block.
+	// onChange receives all node records as of a log index. It must not block.
 	onChange func(index uint64, Nodes []*kvdv1.NodeRecord)
 	nodes    atomic.Pointer[[]*kvdv1.NodeRecord]
 }
@@ -74,7 +74,7 @@ func FindNode(nodes []*kvdv1.NodeRecord, id uint64) *kvdv1.NodeRecord {
 	return nodes[i]
 }
 
-// set replaces all records, which must be sorted by node ID.
+// set replaces all node records, which must be sorted by node ID.
 func (r *Registry) set(index uint64, nodes []*kvdv1.NodeRecord) {
 	r.nodes.Store(&nodes)
 	if len(nodes) > 0 {
@@ -104,7 +104,8 @@ type NodeResult struct {
 	Rejected string // why the operation was rejected; empty on success
 }
 
-// apply is idempotent, so an operation with an unknown outcome can be retried.
+// apply applies a change to the node registry. It is idempotent, so an operation with an unknown
+// outcome can be retried.
 func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.NodeOp) (NodeResult, error) {
 	nodes := slices.Clone(r.Nodes())
 	var changed *kvdv1.NodeRecord
@@ -184,7 +185,8 @@ var Transitions = map[kvdv1.NodeState][]kvdv1.NodeState{
 	Decommissioning: {Removed},
 }
 
-// CheckTransition returns why m cannot be applied to the record, or "" if it can.
+// CheckTransition returns why the state change m is invalid for the given node, or "" if it is
+// valid.
 func CheckTransition(have *kvdv1.NodeRecord, m *kvdv1.NodeStateChange) string {
 	switch {
 	case have == nil:

@@ -83,7 +83,8 @@ func decodeShardRecord(key, value []byte) (*kvdv1.ShardRecord, error) {
 	return r, nil
 }
 
-// apply ignores unknown shards, empty placements and reports older than the recorded one.
+// apply updates the shard map with op's placements and configuration reports. It ignores unknown
+// shards, empty placements and reports older than the recorded one.
 func (s *ShardMap) apply(b *engine.Batch, op *kvdv1.ShardOp) error {
 	next := maps.Clone(*s.known.Load())
 	changed := map[uint32]bool{}

@@ -46,7 +46,8 @@ func Bootstrap(b *engine.Batch, m *kvdv1.Manifest) error {
 	return putRecord(b, auxNamespace, uint32Key(ns.GetId()), ns)
 }
 
-// ResetMembers replaces the registry and the shard map in b with those of the new cluster m.
+// ResetMembers replaces the registry and the shard map in b with those of the new cluster that the
+// manifest describes.
 func ResetMembers(b *engine.Batch, m *kvdv1.Manifest) (err error) {
 	for _, kind := range []byte{auxNode, auxShard} {
 		err = errors.Join(err, b.ScanAux(kind, nil, nil, func(key, _ []byte) (bool, error) {

@@ -148,7 +148,7 @@ type watch struct{ end context.CancelCauseFunc }
 var ErrTokenRevoked = rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED,
 	"token was revoked or has expired; request a new one from the cluster operator")
 
-// NewTokens returns a set that contains only root, which may be nil.
+// NewTokens returns a set that contains only the root token, which may be nil.
 func NewTokens(root *Token) *Tokens {
 	t := &Tokens{root: root}
 	t.known.Store(&map[string]*Token{})
@@ -169,7 +169,8 @@ func (t *Tokens) Valid(x *Token, now time.Time) bool {
 	return t.Find(x.ID()) == x && !x.Expired(now.UnixMilli())
 }
 
-// Watch calls end when x becomes invalid, possibly before returning. The caller must call forget to
+// Watch arranges for the end function to be called when token x is revoked or expires. If x is
+// already invalid, that happens before Watch returns. The caller must call the returned function to
 // release the watch.
 func (t *Tokens) Watch(x *Token, end context.CancelCauseFunc, now time.Time) (forget func()) {
 	w := &watch{end}
@@ -207,7 +208,8 @@ func (t *Tokens) CancelInvalid(now time.Time) {
 	}
 }
 
-// set replaces all replicated tokens. Unchanged tokens keep their pointer, which Valid compares.
+// set replaces all replicated tokens. It reuses the *Token of each unchanged token, because Valid
+// detects revocation by comparing pointers.
 func (t *Tokens) set(recs []*kvdv1.TokenRecord) {
 	old, next := *t.known.Load(), map[string]*Token{}
 	for _, rec := range recs {
@@ -274,7 +276,8 @@ type TokenResult struct {
 	Unknown bool             // revoke: the token does not exist
 }
 
-// apply applies op at the leader's time now, and ends the watches of the tokens it deletes.
+// apply applies a token change, using the leader's timestamp from the log entry as the current
+// time. It cancels the streams and sessions of any token that it deletes.
 func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenResult, err error) {
 	recs := t.Records()
 	drop := func(id string) error {

@@ -56,8 +56,8 @@ func (l *link) setHeartbeat(hb raft.NodeHeartbeat) {
 }
 
 // enqueue appends msgs to the queue and returns the number that it dropped. Messages with entries
-// are dropped once the queue holds limit bytes. Others may fill it to twice that, so that bulk data
-// cannot displace heartbeats, votes and acknowledgments.
+// are dropped once the queue reaches the given limit in bytes. Other messages may fill it to twice
+// the limit, so that bulk data cannot displace heartbeats, votes and acknowledgments.
 func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	l.mu.Lock()
 	queued := l.mu.bytes

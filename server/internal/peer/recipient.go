@@ -46,7 +46,8 @@ func (t *Transport) ConnTo(id raft.NodeID) (grpc.ClientConnInterface, error) {
 	return memberConn{c, recipient(t.cfg.Self().GetClusterId(), uint64(id), incarnation)}, nil
 }
 
-// CheckRecipient returns a retryable error if the incoming RPC names a recipient other than self.
+// CheckRecipient returns a retryable error if the incoming RPC names a recipient other than this
+// node.
 func CheckRecipient(ctx context.Context, self *kvdv1.Identity) error {
 	for _, to := range metadata.ValueFromIncomingContext(ctx, recipientKey) {
 		if me := recipient(self.GetClusterId(), self.GetNodeId(), self.GetIncarnation()); to != me {

@@ -88,7 +88,8 @@ func New(cfg Config) *Transport {
 	return t
 }
 
-// link returns the link to a node, starting it if necessary. It may return nil after Close.
+// link returns the send queue for a node, and starts its sending goroutine if necessary. It may
+// return nil after Close.
 func (t *Transport) link(id raft.NodeID) *link {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -101,8 +102,8 @@ func (t *Transport) link(id raft.NodeID) *link {
 	return t.mu.links[id]
 }
 
-// Connect opens the stream to a node even if there is nothing to send. The node learns the boot ID
-// of this process from it, which it needs to detect duplicate nodes.
+// Connect opens the stream to a node even if there is nothing to send. The stream's handshake
+// carries this process's boot ID, which the other node needs to detect duplicate nodes.
 func (t *Transport) Connect(id raft.NodeID) { t.link(id) }
 
 // Send queues messages for a node, or drops them if its queue is full.

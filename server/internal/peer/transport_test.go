@@ -43,7 +43,7 @@ func newTransport(t *testing.T, network *memnet.Network) *Transport {
 	return tr
 }
 
-// receiver plays node 2.
+// receiver is a fake Peer server that acts as node 2.
 type receiver struct {
 	kvdv1.UnimplementedPeerServer
 	messages chan []raft.GroupMessage

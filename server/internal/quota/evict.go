@@ -16,12 +16,14 @@ import (
 )
 
 const (
-	// roundKeys and roundBytes limit the keys that one round examines across all shards.
+	// roundKeys and roundBytes limit the number and total size of the keys that one round of
+	// eviction examines across all shards.
 	roundKeys  = 1 << 15
 	roundBytes = 8 << 20
-	// pageBytes limits the keys of one shard, and with that the size of a log entry.
+	// pageBytes limits the total size of the keys sampled from one shard, and therefore the size of
+	// the log entry that deletes them.
 	pageBytes = 256 << 10
-	// A round evicts at most one in evictShare of the keys that it examines.
+	// Each round of eviction deletes at most 1/evictShare of the keys that it examines.
 	evictShare = 8
 	// Eviction frees an extra 1/headroomShare of the quota, so that it does not run constantly.
 	headroomShare = 20
@@ -50,7 +52,8 @@ func (m *Manager) evict(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	}
 	excess := min(used-target, storedBytes(leading, id)-target/int64(m.cfg.Shards)*int64(len(leading)))
 	for start := m.cfg.Clock.Now(); excess > 0 && m.cfg.Clock.Now().Sub(start) < Interval; {
-		// Chunks are left to the sweeper, which collects them once their manifest is gone.
+		// Do not evict the chunks of large values. The sweeper deletes them once their manifest has
+		// been evicted.
 		keys, err := m.sample(leading, id, []byte(layout.ChunkPrefix))
 		if len(keys) == 0 {
 			return err
@@ -107,7 +110,7 @@ func (m *Manager) Purging(r *replica.Replica) bool {
 }
 
 // sample returns the next page of each replica's keys. Successive calls cycle through all keys that
-// sort before end, or through all keys if end is nil.
+// sort before the given end key, or through all keys if it is nil.
 func (m *Manager) sample(replicas []*replica.Replica, namespace uint32, end []byte) ([]candidate, error) {
 	var keys []candidate
 	for _, r := range replicas {

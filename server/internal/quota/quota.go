@@ -57,7 +57,8 @@ type Manager struct {
 	cursors map[cursorKey][]byte // the last key examined for deletion
 }
 
-// view holds the sources of the cluster's usage as of the last Reconcile.
+// view holds what is needed to compute cluster-wide usage: the local replicas, and the usage of all
+// other shards as of the last Reconcile.
 type view struct {
 	local  []*replica.Replica
 	remote map[uint32]int64 // bytes in all other shards, by namespace
@@ -95,8 +96,8 @@ func (m *Manager) leading() []*replica.Replica {
 	return slices.DeleteFunc(m.cfg.Replicas(), func(r *replica.Replica) bool { return r.ServedTerm() == 0 })
 }
 
-// Check returns a status error unless the namespace has room for a key and value of the given size
-// in place of replaced bytes.
+// Check returns a status error if a write would exceed the namespace's storage quota. Its arguments
+// are the sizes in bytes of the new key and value and of the data that they replace.
 func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 	quota := limit(ns)
 	if quota == 0 || size <= replaced {

@@ -32,8 +32,8 @@ func IsDamage(err error) bool {
 	return errors.Is(err, datadir.ErrDamaged) || errors.Is(err, engine.ErrCorrupt) || errors.Is(err, raft.ErrLogLost)
 }
 
-// Mark records that the data in dir must be set aside because of cause. It fails and changes
-// nothing if the cluster has no other copy to rebuild the node from.
+// Mark records that the data in dir is damaged, and why, so that the next start quarantines it. It
+// fails and changes nothing if the cluster has no other copy to rebuild the node from.
 func Mark(dir *datadir.Dir, members *membership.Manager, cause error) error {
 	if !members.Redundant() {
 		return fmt.Errorf("%w: no other node has a copy; salvage it with kvd recover or restore a backup", datadir.ErrInvalid)
@@ -48,7 +48,7 @@ func Mark(dir *datadir.Dir, members *membership.Manager, cause error) error {
 	return dir.MarkDamaged(q)
 }
 
-// Cleaner deletes data that was set aside once the cluster no longer needs it.
+// Cleaner deletes quarantined (damaged) data once the cluster no longer needs it.
 type Cleaner struct {
 	Self   *kvdv1.Identity
 	Shards uint32
@@ -60,7 +60,8 @@ type Cleaner struct {
 	Logger    *slog.Logger
 }
 
-// Run returns when all data that belongs to this cluster is deleted or ctx ends.
+// Run deletes each quarantined copy of this cluster's data as soon as that is safe. It returns when
+// none is left or ctx is done.
 func (c Cleaner) Run(ctx context.Context, all []datadir.Quarantine) {
 	ticker := c.Clock.NewTicker(cleanInterval)
 	defer ticker.Stop()

@@ -20,19 +20,19 @@ const (
 	catalogFormat = 1
 )
 
-// state is the state of a replica in the catalog. A replica is listed before its stores are created
-// and stays listed until they are durably deleted.
+// state is the state of a replica in the catalog. A replica is listed before its Raft log and
+// applied state are created and stays listed until they are durably deleted.
 type state string
 
 const (
 	stateAbsent   state = ""         // not listed
-	stateCreating state = "creating" // stores may be incomplete; has not participated in Raft
+	stateCreating state = "creating" // data may be incomplete; has not participated in Raft
 	stateOpen     state = "open"     // participates in Raft
-	stateRemoving state = "removing" // stores may be incomplete; no longer participates
+	stateRemoving state = "removing" // data may be incomplete; no longer participates
 )
 
-// catalog lists a node's replicas by shard. It is first written when they diverge from the
-// cluster's initial placement.
+// catalog lists a node's replicas by shard. The catalog file is not written until the set of
+// replicas differs from the cluster's initial placement.
 type catalog map[uint32]state
 
 type catalogJSON struct {

@@ -49,7 +49,7 @@ func TestDecodeCatalog(t *testing.T) {
 	require.ErrorContains(t, err, "format 2", "the format must be checked before the contents")
 }
 
-// Open rejects a catalog that does not match the stores, without modifying either.
+// Open rejects a catalog that does not match the replicas on disk, without modifying either.
 func TestOpenWithBadCatalog(t *testing.T) {
 	f := newFixture(t)
 	require.NoError(t, f.create(2, 1, 1))

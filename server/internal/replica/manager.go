@@ -42,7 +42,7 @@ type Disk interface {
 
 // Config configures a Manager.
 type Config struct {
-	// FS and Dir locate the catalog.
+	// FS and Dir locate the catalog, the file that lists this node's replicas.
 	FS  vfs.FS
 	Dir string
 	// OnChange is called when a replica is added or removed, or when its leadership or
@@ -216,7 +216,7 @@ func (m *Manager) openLocked(shard uint32, createdAt uint64) error {
 	return nil
 }
 
-// publishLocked makes Get return r, which may be nil.
+// publishLocked sets the replica that Get returns for the shard. A nil r removes it.
 func (m *Manager) publishLocked(shard uint32, r *Replica) {
 	next := maps.Clone(*m.replicas.Load())
 	if r == nil {
@@ -228,7 +228,8 @@ func (m *Manager) publishLocked(shard uint32, r *Replica) {
 	m.cfg.OnChange()
 }
 
-// createLocked creates an empty replica for a leader with the given term and configuration.
+// createLocked creates an empty replica at the request of the shard's leader, whose term and
+// configuration ID are given.
 func (m *Manager) createLocked(shard uint32, term, configID uint64) error {
 	if err := m.setStateLocked(shard, stateCreating); err != nil {
 		return err

@@ -6,8 +6,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// moveStep is the next action in moving a shard. At most one field is set, except that promote and
-// remove form a single joint configuration change.
+// moveStep is the next action in moving a shard. At most one field is set, except that the promote
+// and remove fields together form a single joint configuration change.
 type moveStep struct {
 	addLearner    uint64
 	removeLearner uint64

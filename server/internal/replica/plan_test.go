@@ -27,7 +27,7 @@ func applyMove(conf *raftpb.ConfState, leader *uint64, s moveStep) {
 }
 
 // A move converges from any configuration, despite elections and placement changes, and never has
-// fewer voters than both its source and its target.
+// fewer voters than the smaller of its initial and target configurations.
 func TestPlanMoveConverges(t *testing.T) {
 	for seed := range uint64(500) {
 		rnd := rand.New(rand.NewPCG(seed, 7))

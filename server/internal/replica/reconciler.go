@@ -56,7 +56,7 @@ func NewReconciler(m *Manager, placement Placement, peers Peers) *Reconciler {
 	return &Reconciler{m: m, placement: placement, peers: peers, wake: make(chan struct{}, 1)}
 }
 
-// Wake triggers a reconciliation pass. It does not block.
+// Wake makes Run check all shards for pending moves and removals. It does not block.
 func (c *Reconciler) Wake() {
 	select {
 	case c.wake <- struct{}{}:

@@ -79,9 +79,9 @@ func (m *Manager) writeState(group uint64, first engine.Meta) error {
 	return b.Commit()
 }
 
-// createStores writes the stores of an empty replica for the leader of the given term. Starting in
-// that term makes the replica reject a deposed leader, whose snapshot might lack entries that this
-// node's previous replica acknowledged.
+// createStores initializes the Raft log and applied state of an empty replica, in the requesting
+// leader's term. Starting in that term makes the replica reject a deposed leader, whose snapshot
+// might lack entries that this node's previous replica acknowledged.
 func (m *Manager) createStores(shard uint32, term uint64) error {
 	if err := m.writeState(uint64(shard), engine.Meta{Conf: &raftpb.ConfState{}}); err != nil {
 		return err
@@ -103,7 +103,8 @@ func (m *Manager) destroyLocked(shard uint32) error {
 	return m.setStateLocked(shard, stateAbsent)
 }
 
-// resetLog durably deletes a group's entries. It keeps the term and vote unless minTerm is newer.
+// resetLog durably deletes a group's entries. If the stored term is below minTerm, it raises the
+// term and clears the vote. Otherwise it keeps both.
 func (m *Manager) resetLog(group, minTerm uint64) error {
 	log, err := m.env.Engine.OpenLog(group)
 	if err != nil {

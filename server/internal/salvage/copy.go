@@ -18,7 +18,8 @@ import (
 // nodeID is the ID of the new cluster's only node.
 const nodeID = 1
 
-// writeGroup copies r, which is nil for a lost group, and makes the new node its only voter.
+// writeGroup copies replica r into the new engine and makes the new node the group's only voter. If
+// r is nil because no replica survived, the group starts empty.
 func writeGroup(to *engine.Engine, group uint64, r *replica, manifest *kvdv1.Manifest) (err error) {
 	switch {
 	case r == nil:
@@ -63,8 +64,8 @@ func (r *replica) copyState(to *engine.Engine) error {
 	return err
 }
 
-// copyReadable copies a corrupt state. It omits each damaged value in the value log, and the keys
-// from the first damaged table block on.
+// copyReadable copies what can still be read of a corrupt replica's applied state. It skips damaged
+// values in the value log, and stops at the first damaged table block.
 func (r *replica) copyReadable(to *engine.Group) error {
 	from := r.engine.Group(r.group)
 	commit := func(b *engine.Batch, err error) error {
@@ -90,7 +91,7 @@ func (r *replica) copyReadable(to *engine.Group) error {
 	return cmp.Or(slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, engine.ErrCorrupt) })...)
 }
 
-// copyLog copies the entries that the state does not include yet and marks them as committed.
+// copyLog copies the log entries that have not been applied yet and marks them as committed.
 func (r *replica) copyLog(to *engine.Engine) error {
 	commit := func(b *engine.LogBatch, err error) error {
 		if err != nil {

@@ -38,8 +38,9 @@ func (r *Report) note(format string, args ...any) {
 	r.Notes = append(r.Notes, fmt.Sprintf(format, args...))
 }
 
-// Run salvages dirs into the directory into, which must be empty or absent. If into is "", it only
-// reads and reports.
+// Run builds a new data directory from the surviving directories in dirs. The destination, named by
+// "into", must be empty or absent. If no destination is given, Run only reports what it would
+// recover.
 func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error) {
 	entries, _ := os.ReadDir(into)
 	if slices.ContainsFunc(entries, func(e os.DirEntry) bool { return e.Name() != "lost+found" }) {
@@ -98,7 +99,8 @@ func choose(group uint32, replicas []*replica, report *Report) *replica {
 	return replicas[0]
 }
 
-// newestFirst orders logs by Raft's election restriction.
+// newestFirst orders replicas by how up to date their logs are, as a Raft election does: by last
+// term, then by last index.
 func newestFirst(a, b *replica) int {
 	return cmp.Or(cmp.Compare(b.lastTerm, a.lastTerm), cmp.Compare(b.last, a.last))
 }
@@ -112,7 +114,8 @@ func inEveryQuorum(replicas []*replica, voters []uint64) bool {
 	return len(missing) <= len(voters)/2
 }
 
-// successor returns the manifest of a one-node cluster that maps keys to the same shards as old.
+// successor returns the manifest of a one-node cluster that maps keys to the same shards as the old
+// cluster.
 func successor(old *kvdv1.Manifest) *kvdv1.Manifest {
 	cfg := membership.Config{
 		Shards: old.GetShards(), Replication: max(old.GetReplication(), old.GetTargetReplication()), Clock: clock.System,
@@ -123,7 +126,8 @@ func successor(old *kvdv1.Manifest) *kvdv1.Manifest {
 	return m
 }
 
-// write creates the new data directory. The identity goes last, so an incomplete one cannot start.
+// write creates the new data directory. It writes the identity file last, so that no node can start
+// on an incomplete directory.
 func write(ctx context.Context, path string, manifest *kvdv1.Manifest, chosen []*replica) error {
 	dir, err := datadir.Open(path)
 	if err != nil {
@@ -136,7 +140,7 @@ func write(ctx context.Context, path string, manifest *kvdv1.Manifest, chosen []
 	}
 	for group, r := range chosen {
 		if err := cmp.Or(writeGroup(e, uint64(group), r, manifest), ctx.Err()); err != nil {
-			return errors.Join(fmt.Errorf("shard %d: %w", group, err), e.Close())
+			return errors.Join(fmt.Errorf("copy shard %d: %w", group, err), e.Close())
 		}
 	}
 	if err := e.Close(); err != nil {

@@ -20,7 +20,7 @@ import (
 // batchBytes bounds the data that is held in memory while copying.
 const batchBytes = 16 << 20
 
-// source is the data of one node.
+// source is one surviving data directory, opened for recovery.
 type source struct {
 	path    string
 	id      *datadir.Identity
@@ -40,13 +40,15 @@ func (s *sources) close() {
 	}
 }
 
-// open locks dirs and opens all usable data in them, including data that was set aside.
+// open locks dirs and opens all usable data in them, including damaged data that a node has
+// quarantined.
 func (s *sources) open(dirs []string, report *Report) error {
 	for _, path := range dirs {
 		if _, err := os.ReadDir(path); err != nil {
 			return fmt.Errorf("%w: %w", datadir.ErrInvalid, err)
 		}
-		// Ignore other errors, because a failing disk is often mounted read-only.
+		// Fail only if another process holds the lock. Ignore other errors, because a failing disk
+		// is often mounted read-only.
 		if dir, err := datadir.Open(path); errors.Is(err, datadir.ErrLocked) {
 			return err
 		} else if err == nil {
@@ -69,7 +71,7 @@ func (s *sources) open(dirs []string, report *Report) error {
 
 var errNoData = errors.New("it contains no data")
 
-// add opens a scratch copy of path, because opening the stores modifies them.
+// add opens a scratch copy of path, because opening the storage engine modifies its files.
 func (s *sources) add(path string, report *Report) error {
 	id, err := datadir.ReadIdentity(path)
 	if id == nil {
@@ -127,7 +129,7 @@ func shadow(from, to string) error {
 	return err
 }
 
-// replica is one node's copy of a group: its state, followed by the log entries up to last.
+// replica is one node's copy of a group: its applied state and the log entries that follow it.
 type replica struct {
 	*source
 	group          uint64
@@ -180,7 +182,7 @@ func (r *replica) load() (err error) {
 	return nil
 }
 
-// items calls f for every pair of the state and verifies the checksums.
+// items calls f for every key-value pair in the replica's applied state and verifies the checksums.
 func (r *replica) items(f func(key, value []byte) error) error {
 	snapshot, err := r.engine.Group(r.group).OpenSnapshot()
 	if err != nil {

@@ -19,8 +19,9 @@ type domain struct {
 	key         domainKey
 	target      *target
 
-	// initial holds the registrations that open must complete. That includes regions removed in the
-	// meantime, because remove waits for their registrations.
+	// initial holds the registrations of the regions that existed when the domain was created. The
+	// open method must complete all of them, even for regions removed since, because the remove
+	// method waits for that.
 	initial   map[rdma.RegionID]*registration
 	opened    chan struct{} // closed when open returns
 	openErr   error         // the result of open; valid once opened is closed
@@ -97,7 +98,8 @@ func (d *domain) open() error {
 	return d.openErr
 }
 
-// add registers a region, in the background if the target pins memory.
+// add registers a memory region. If the transport pins memory, which is slow, the registration runs
+// in the background.
 func (d *domain) add(id rdma.RegionID, m *rdma.Memory) error {
 	<-d.opened
 	d.mu.Lock()
@@ -165,8 +167,8 @@ func (d *domain) registerAsync(id rdma.RegionID, r *registration) {
 	d.exporter.spawn(func() { d.registerThrottled(id, r) }, func() { close(r.done) })
 }
 
-// registerThrottled waits for a free slot and then calls register. It returns false if the wait was
-// interrupted or the registration failed.
+// registerThrottled waits until fewer than maxRegistrations are in progress and then calls
+// register. It returns false if the wait was interrupted or the registration failed.
 func (d *domain) registerThrottled(id rdma.RegionID, r *registration) bool {
 	select {
 	case d.target.slots <- struct{}{}:
@@ -299,8 +301,8 @@ func (d *domain) isClosed() bool {
 	return d.mu.closed
 }
 
-// close closes the domain's connections and deregisters its regions. The domain must be retired.
-// Concurrent callers all block until it is closed.
+// close closes the domain's connections and deregisters its regions. The caller must first take the
+// domain out of use (see Exporter.retire). Concurrent callers all block until it is closed.
 func (d *domain) close() error {
 	d.closeOnce.Do(func() {
 		d.mu.Lock()

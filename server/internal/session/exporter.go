@@ -67,8 +67,8 @@ type target struct {
 	slots chan struct{}
 }
 
-// maxRegistrations limits concurrent registrations per target. Pinning pages is CPU-bound, so a
-// higher limit would only slow down the rest of the node.
+// maxRegistrations limits concurrent memory registrations per transport. Pinning pages is
+// CPU-bound, so a higher limit would only slow down the rest of the node.
 const maxRegistrations = 4
 
 func newTarget(name string, t rdma.Target) *target {
@@ -118,7 +118,7 @@ func (e *Exporter) Open(nodeID uint64) error {
 }
 
 // checkRDMA checks that the arena can be pinned and, if RDMA is required, that an RDMA transport is
-// open. unsupported holds the errors of the skipped transports.
+// open. Its argument holds the errors of the transports that this host does not support.
 func (e *Exporter) checkRDMA(unsupported []error) error {
 	cfg, hasRDMA := &e.cfg, false
 	for _, t := range e.targets {
@@ -221,8 +221,8 @@ func (e *Exporter) RemoveRegion(namespace uint32, id rdma.RegionID) {
 	}
 }
 
-// domainsLocked returns the namespace's domains, including retired ones. A domain created later
-// starts from e.mu.regions, so it misses no change.
+// domainsLocked returns the namespace's domains, including those that are closing. A domain created
+// later starts from e.mu.regions, so it misses no change.
 func (e *Exporter) domainsLocked(namespace uint32) []*domain {
 	var all []*domain
 	for key, d := range e.mu.domains {
@@ -275,7 +275,8 @@ func (e *Exporter) domainKeys() []domainKey {
 	return slices.Collect(maps.Keys(e.mu.domains))
 }
 
-// retire stops handing out d. The caller must then close it.
+// retire takes protection domain d out of use, so that no new connection gets it. The caller must
+// then close it.
 func (e *Exporter) retire(d *domain) {
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -372,7 +372,8 @@ type changingDomain struct {
 
 func (d changingDomain) Attr(id rdma.RegionID) ([]byte, error) { return d.attr(id) }
 
-// Dynamic region attributes are fetched on every request, and unreadable regions are omitted.
+// If a transport's region descriptors can change, they are fetched again on every request.
+// Unreadable regions are omitted.
 func TestDynamicAttrs(t *testing.T) {
 	e, f, _ := newFakeExporter(t)
 	d, err := e.domain(1, "fake")

@@ -39,8 +39,9 @@ type Config struct {
 	HostID        string
 	MaxValueBytes int
 
-	// OnReads, if set, receives the layout.KeyTag values and the total size of reported reads. It
-	// returns whether the namespace has spare memory.
+	// OnReads, if set, is called when a client reports its one-sided reads. It receives the keys'
+	// layout.KeyTag values and the total bytes read. It returns whether the namespace has spare
+	// memory.
 	OnReads func(namespace uint32, keys []uint64, bytes uint64) (spare bool)
 
 	Members    Membership
@@ -69,7 +70,8 @@ func NewManager(cfg Config) *Manager {
 // Count returns the number of sessions, including those that are still closing.
 func (m *Manager) Count() int { return m.sessions.count() }
 
-// EvictAll ends all sessions and sends reason to their clients. It does not wait for them to close.
+// EvictAll ends all sessions and sends the given reason to their clients. It does not wait for them
+// to close.
 func (m *Manager) EvictAll(reason string) {
 	m.sessions.evict(reason, func(*session) bool { return true })
 }
@@ -198,7 +200,7 @@ func (m *Manager) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv
 	answer, ep, err := m.cfg.Exporter.accept(ctx, d, s, req.GetOffer())
 	if err != nil {
 		s.unreserve()
-		return nil, transportError("transport "+req.GetTransport(), err)
+		return nil, transportError("connect over transport "+req.GetTransport(), err)
 	}
 	if !s.add(ep) {
 		_ = ep.Close()
@@ -234,7 +236,7 @@ func (m *Manager) sessionDomain(ctx context.Context, id []byte, transport string
 	}
 	d, err := m.cfg.Exporter.domain(s.namespace.GetId(), transport)
 	if err != nil {
-		return nil, nil, transportError("transport "+transport, err)
+		return nil, nil, transportError("expose memory over transport "+transport, err)
 	}
 	return s, d, nil
 }
@@ -307,9 +309,9 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	return resp, nil
 }
 
-// serve blocks until the session ends. If subscribed is set, it streams the topology changes after
-// sequence number sent. It returns the node's reason for ending the session, or "" if the stream
-// ended first.
+// serve blocks until the session ends. If the client has subscribed to topology changes, it streams
+// those after the given sequence number. It returns the node's reason for ending the session, or ""
+// if the stream ended first.
 func (m *Manager) serve(s *session, subscribed bool, sent uint64, stream kvdv1.Access_OpenSessionServer) string {
 	ended := stream.Context().Done()
 	if subscribed {

@@ -212,7 +212,7 @@ func (t *sessionTable) evict(reason string, match func(*session) bool) (n int) {
 	return n
 }
 
-// awaitOwner blocks until the owner has no sessions or ctx is done.
+// awaitOwner blocks until the token with the given ID has no sessions or ctx is done.
 func (t *sessionTable) awaitOwner(ctx context.Context, owner string) error {
 	for {
 		t.mu.Lock()

@@ -134,7 +134,7 @@ func (t *Topology) poll() (changed bool) {
 	for number, m := range current {
 		prev, known := t.mu.routes[number]
 		if m.leader == 0 {
-			m.leader = prev.leader // losing a leader is not reported; only a new one is useful
+			m.leader = prev.leader // notify clients only once there is a new leader
 		}
 		if m.seq = prev.seq; !known || m != prev {
 			m.seq, changed = next, true
@@ -160,8 +160,8 @@ func (t *Topology) poll() (changed bool) {
 	return changed
 }
 
-// since returns the changes after sequence number sent, the current sequence number, and a channel
-// that is closed on the next change.
+// since returns the topology changes after the given sequence number. It also returns the current
+// sequence number and a channel that is closed on the next change.
 func (t *Topology) since(sent uint64) (shards []uint32, members bool, current uint64, more <-chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -181,7 +181,7 @@ func (t *Topology) since(sent uint64) (shards []uint32, members bool, current ui
 	return shards, t.mu.membersSeq > sent, t.mu.seq, t.mu.changed
 }
 
-// eventSince is like since, but returns the changes as an event, or nil if there are none.
+// eventSince is like Topology.since, but returns the changes as an event, or nil if there are none.
 func (t *Topology) eventSince(
 	sent uint64, namespace uint32,
 ) (event *kvdv1.Topology, current uint64, more <-chan struct{}) {

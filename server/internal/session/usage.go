@@ -15,9 +15,11 @@ import (
 const (
 	// rateWindow is the minimum time over which a client's rates are averaged.
 	rateWindow = 3 * time.Second
-	// maxReportInterval keeps reports frequent enough for the status page.
+	// maxReportInterval is the longest interval between a client's usage reports. It keeps the
+	// status page current.
 	maxReportInterval = 10 * time.Second
-	// targetReportRate is the number of periodic reports per second that a node wants to receive.
+	// targetReportRate is the number of client usage reports per second that a node wants to
+	// receive.
 	targetReportRate = 200
 	// maxListedClients is the number of sessions per namespace that Clients returns.
 	maxListedClients = 50
@@ -47,7 +49,8 @@ type usage struct {
 	readRate, byteRate float64 // in the previous window
 }
 
-// advance ends the current window if it is long enough.
+// advance recomputes the client's read rates and starts a new averaging window, if the current one
+// has lasted at least rateWindow.
 func (u *usage) advance(now time.Time) {
 	if elapsed := now.Sub(u.windowStart); elapsed >= rateWindow {
 		u.readRate, u.byteRate = u.reads/elapsed.Seconds(), u.bytes/elapsed.Seconds()
@@ -101,7 +104,7 @@ func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
 	u.advance(time.Now())
 }
 
-// usages yields the sessions that have sent a report.
+// usages yields the sessions that have sent a usage report.
 func (t *sessionTable) usages(yield func(*session, usage) bool) {
 	t.mu.Lock()
 	all := slices.Collect(maps.Values(t.mu.byID))
@@ -109,7 +112,8 @@ func (t *sessionTable) usages(yield func(*session, usage) bool) {
 	now := time.Now()
 	for _, s := range all {
 		s.mu.Lock()
-		// Reports normally end a window. An idle client sends none, so its rates must expire here.
+		// Rates are normally recomputed when a usage report arrives. An idle client sends no
+		// reports, so its old rates must expire here.
 		if now.Sub(s.mu.usage.windowStart) > rateWindow+maxReportInterval {
 			s.mu.usage.advance(now)
 		}

@@ -156,8 +156,9 @@ func (r *Receiver) SnapshotProgress(
 	return &kvdv1.SnapshotProgressResponse{Items: pos.Items, LastKey: pos.Key, Sum: pos.Sum}, nil
 }
 
-// progress returns the retained position of a transfer and renews its TTL. It first ends the
-// transfer's previous stream, because the sender may detect a broken connection before this node.
+// progress returns how much of an interrupted transfer has been received, and extends the time for
+// which that data is kept. It first ends the transfer's previous stream, because the sender may
+// detect a broken connection before this node.
 func (r *Receiver) progress(ctx context.Context, sm *fsm.StateMachine, id transferID) position {
 	r.mu.Lock()
 	s := r.mu.streams[sm]
@@ -308,9 +309,9 @@ func (r *Receiver) shrinks(sm *fsm.StateMachine, m *raftpb.Message) bool {
 	return n > 0 && err == nil && size < current.Bytes && r.cfg.Disk.CanBorrow(size)
 }
 
-// checkDisk returns an error if disk space is too low to continue a transfer from pos. The error
-// tells the sender to keep its snapshot open for resuming only if some items have been received.
-// The meta group is exempt: it is small and carries token revocations.
+// checkDisk returns an error if disk space is too low to continue a transfer from pos. If some
+// items have already been received, the error tells the sender to keep its snapshot open so that it
+// can resume. The meta group is exempt: it is small and carries token revocations.
 func (r *Receiver) checkDisk(sm *fsm.StateMachine, pos position, shrinks bool) error {
 	full := r.cfg.Disk.FullReason()
 	if full == "" || sm.ID == 0 || shrinks && r.cfg.Disk.CanBorrow(0) {
@@ -323,7 +324,8 @@ func (r *Receiver) checkDisk(sm *fsm.StateMachine, pos position, shrinks bool) e
 	return rpcerr.RetryAfter(reason, retryDelay, "cannot receive snapshot of shard %d: %s", sm.ID, full)
 }
 
-// openIncoming returns the retained snapshot that h resumes, or replaces it with an empty one.
+// openIncoming returns the partial snapshot to receive into. If header h resumes a transfer, that
+// is the saved one. Otherwise any saved one is replaced with an empty snapshot.
 func (r *Receiver) openIncoming(
 	sm *fsm.StateMachine, id transferID, index uint64, h *kvdv1.SnapshotHeader,
 ) (*incoming, error) {
@@ -353,8 +355,9 @@ func (r *Receiver) openIncoming(
 	return &incoming{ID: id, Index: index, sm: sm, staging: staging}, nil
 }
 
-// receiveItems adds the stream's items to in, up to the trailer. If it fails with interrupted set,
-// the items received so far are valid.
+// receiveItems adds the stream's items to the partial snapshot until the trailer arrives. On error,
+// the boolean result reports whether the transfer was merely interrupted, in which case the items
+// received so far are valid.
 func (r *Receiver) receiveItems(rpc kvdv1.Peer_SnapshotServer, s *stream, in *incoming) (interrupted bool, err error) {
 	results := r.readChunks(rpc, s.done)
 	for {
@@ -471,7 +474,8 @@ func (r *Receiver) retain(in *incoming) {
 	r.sweep()
 }
 
-// sweep discards the partial snapshots that are obsolete, and the oldest beyond the limit.
+// sweep discards the partial snapshots that are obsolete. If too many remain, it also discards the
+// oldest.
 func (r *Receiver) sweep() {
 	limit, order := maxRetained, func(a, b *incoming) int { return a.idleSince.Compare(b.idleSince) }
 	switch {

@@ -34,7 +34,8 @@ type script struct {
 	ack  *kvdv1.SnapshotAck
 }
 
-// script returns a valid stream of group 1 that resumes after skip items.
+// script returns a valid snapshot stream for group 1. It omits the given number of initial items,
+// as a resumed transfer does.
 func (n *testNode) script(skip int) *script {
 	o, err := n.open(2, 1)
 	require.NoError(n.t, err)
@@ -88,7 +89,7 @@ func (n *testNode) retainedItems(id uint64) int {
 	return int(resp.GetItems())
 }
 
-// receivePartial leaves n with the first 15 items of src.
+// receivePartial sends n the first 15 items of src's snapshot and then interrupts the transfer.
 func (n *testNode) receivePartial(src *testNode) {
 	require.Equal(n.t, codes.Unavailable, status.Code(n.Snapshot(src.script(0).cutAfter(15))))
 	require.Equal(n.t, 15, n.retainedItems(7))

@@ -27,8 +27,9 @@ import (
 )
 
 const (
-	// markBytes is the distance between the positions that a sender remembers. It bounds how much
-	// must be reread to verify a receiver's position.
+	// markBytes is the interval at which a sender saves its position and running checksum in a
+	// snapshot. To verify a receiver's resume position, the sender rereads the data from the
+	// preceding saved position.
 	markBytes = 16 << 20
 	// outgoingTTL is how long an interrupted transfer waits for Raft to retry.
 	outgoingTTL = time.Minute
@@ -142,7 +143,8 @@ func resumable(err error) bool {
 	return false
 }
 
-// open returns the retained snapshot for a follower if it is still usable, or else a new one.
+// open returns the snapshot to send to a follower. It reuses the snapshot of an interrupted
+// transfer if that is still usable, and otherwise takes a new one.
 func (s *Sender) open(to raft.NodeID, g raft.GroupID) (*outgoing, error) {
 	group, sm := s.cfg.Lookup(g)
 	if sm == nil {
@@ -188,7 +190,8 @@ func (s *Sender) close() {
 	s.trim(0)
 }
 
-// trim releases the retained transfers that are obsolete, and the oldest beyond limit.
+// trim releases the interrupted transfers that are obsolete. If more than the given limit remain,
+// it also releases the oldest.
 func (s *Sender) trim(limit int) {
 	now := s.cfg.Clock.Now()
 	s.mu.Lock()
@@ -288,7 +291,8 @@ func (s *Sender) header(o *outgoing, m *raftpb.Message, from position) (*kvdv1.S
 	}, nil
 }
 
-// resumePosition returns the receiver's position if it matches o, or else the start.
+// resumePosition asks the receiver how much of snapshot o it already has and returns that position.
+// If the receiver's data does not match o, it returns the start of the snapshot.
 func (s *Sender) resumePosition(ctx context.Context, client kvdv1.PeerClient, o *outgoing) (position, error) {
 	if o.interrupted.IsZero() {
 		return position{}, nil
@@ -309,7 +313,8 @@ func (s *Sender) resumePosition(ctx context.Context, client kvdv1.PeerClient, o 
 	return position{}, nil
 }
 
-// chunks passes the items after from to send in chunks, followed by the trailer.
+// chunks reads the snapshot's items after the given position, groups them into chunks and calls the
+// send function for each. It sends the trailer last.
 func (o *outgoing) chunks(from position, send func(*kvdv1.SnapshotChunk) error) error {
 	pos := from.clone()
 	var items []*kvdv1.SnapshotItem
@@ -340,13 +345,15 @@ func (o *outgoing) chunks(from position, send func(*kvdv1.SnapshotChunk) error) 
 	return send(&kvdv1.SnapshotChunk{Trailer: &kvdv1.SnapshotTrailer{Items: pos.Items, Sum: pos.Sum}})
 }
 
-// mark remembers pos, replacing any later marks left by a previous stream.
+// mark saves pos as a starting point for verifying a resume position. It discards any later
+// positions that a previous stream saved.
 func (o *outgoing) mark(pos position) {
 	o.marks = slices.DeleteFunc(o.marks, func(m position) bool { return m.Items >= pos.Items })
 	o.marks = append(o.marks, pos.clone())
 }
 
-// hasPrefix reports whether want is a position in o, rereading from the nearest preceding mark.
+// hasPrefix reports whether the given position, including its checksum, matches a prefix of
+// snapshot o. It rereads the items from the nearest saved position before it.
 func (o *outgoing) hasPrefix(want position) (bool, error) {
 	var pos position
 	for _, m := range o.marks {

@@ -45,7 +45,7 @@ type testNode struct {
 	logPins  atomic.Int64
 	received counter
 	capacity atomic.Int64 // the disk is full once this many bytes have been received
-	spare    uint64       // bytes that can be borrowed from a full disk
+	spare    uint64       // bytes that CanBorrow allows even if the disk is full
 	readOnly string
 }
 

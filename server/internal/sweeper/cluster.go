@@ -41,7 +41,8 @@ func (c RaftCluster) Leading() map[uint32]Shard {
 	return shards
 }
 
-// Propose implements Cluster. It ignores the free disk limit, because sweeping frees space.
+// Propose implements Cluster. It proceeds even when disk space is low, because sweeping frees
+// space.
 func (c RaftCluster) Propose(ctx context.Context, shard uint32, op *kvdv1.SweepOp) error {
 	r := c.Replicas.Get(shard)
 	if r == nil {

@@ -20,8 +20,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// pageSize is the number of uploads that one pass examines in each shard. It bounds the size of a
-// log entry and the cost of sweeping a cluster that has no garbage.
+// pageSize is the number of uploads that the Sweeper examines at a time in each shard. It bounds
+// the size of a log entry and the cost of sweeping a cluster that has no garbage.
 const pageSize = 256
 
 // Shard is the part of fsm.Shard that the Sweeper reads.
@@ -35,7 +35,8 @@ type Cluster interface {
 	// Leading returns the shards that this node leads, by number.
 	Leading() map[uint32]Shard
 	Propose(ctx context.Context, shard uint32, op *kvdv1.SweepOp) error
-	// FindReleased returns the uploads that have no record, according to a linearizable read.
+	// FindReleased returns the uploads that their shard no longer tracks, according to a
+	// linearizable read.
 	FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (*kvdv1.UploadSet, error)
 }
 
@@ -45,10 +46,11 @@ type Sweeper struct {
 	clock   clock.Clock
 	grace   time.Duration
 
-	nextRecord, nextChunk map[uint32][]byte // where the next pass starts, by shard
+	nextRecord, nextChunk map[uint32][]byte // where the next page starts, by shard
 }
 
-// New returns a Sweeper that keeps the chunks of a replaced value for at least grace.
+// New returns a Sweeper that keeps the chunks of a replaced value for at least the given grace
+// period.
 func New(cluster Cluster, c clock.Clock, grace time.Duration) *Sweeper {
 	return &Sweeper{
 		cluster: cluster, clock: c, grace: grace,
@@ -56,8 +58,9 @@ func New(cluster Cluster, c clock.Clock, grace time.Duration) *Sweeper {
 	}
 }
 
-// Sweep examines the next page of every shard, and continues for as long as it finds garbage and
-// more pages remain. A failure in one shard does not stop the others.
+// Sweep deletes unused chunks. It examines the next page of uploads in every shard that this node
+// leads, and continues for as long as it finds garbage and more pages remain. A failure in one
+// shard does not stop the others.
 func (s *Sweeper) Sweep(ctx context.Context) error {
 	for {
 		shards := s.cluster.Leading()
@@ -83,7 +86,7 @@ func (s *Sweeper) sweepRecords(ctx context.Context, shards map[uint32]Shard) (mo
 
 func (s *Sweeper) sweepChunks(ctx context.Context, shards map[uint32]Shard) (more bool, first error) {
 	holders := map[layout.ValueID][]uint32{} // the local shards that have chunks of each upload
-	queries := map[uint32][][]byte{}         // uploads by the shard of their record
+	queries := map[uint32][][]byte{}         // upload IDs, by the shard that tracks them
 	for _, n := range slices.Sorted(maps.Keys(shards)) {
 		ids, next, err := shards[n].ChunkUploads(s.nextChunk[n], pageSize)
 		s.nextChunk[n], first = next, cmp.Or(first, err)
