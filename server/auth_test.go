@@ -52,7 +52,7 @@ func hashToken(t testing.TB, token string) (id string, sum []byte) {
 	return id, s[:]
 }
 
-// as returns a context whose RPCs carry token.
+// The function "as" returns a context that authenticates RPCs with the given token.
 func as(ctx context.Context, token string) context.Context {
 	if token == "" {
 		return ctx
@@ -511,7 +511,7 @@ func callMethod(
 		}
 	case kvdv1.Monitor_Activity_FullMethodName:
 		_, err = kvdv1.NewMonitorClient(conn).Activity(ctx, &kvdv1.ActivityRequest{})
-	default: // reflection and tunnels
+	default: // the gRPC reflection and Tunnel streams
 		st, serr := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
 		if err = serr; err == nil {
 			_ = st.SendMsg(&healthpb.HealthCheckRequest{Service: "x"})

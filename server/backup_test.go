@@ -74,8 +74,8 @@ func (c *testCluster) readExport(i int, id uint64) (items []*kvdv1.BackupItem, p
 	}
 }
 
-// An export contains exactly the writes acknowledged before it was opened. Only the leader can open
-// one.
+// A backup export contains exactly the writes acknowledged before it was opened. Only the leader
+// can open one.
 func TestExport(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 1)
@@ -123,7 +123,8 @@ func TestExport(t *testing.T) {
 	})
 }
 
-// A node limits its open exports and closes them when they are idle or it stops.
+// A node limits the number of open backup exports. It closes them when they are idle and when it
+// stops.
 func TestExportsAreBounded(t *testing.T) {
 	t.Parallel()
 	now := clock.NewManual(time.Now())

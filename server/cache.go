@@ -19,16 +19,16 @@ func (n *Node) openDiskCache() error {
 	}
 	dir := filepath.Join(n.cfg.DataDir, "cache")
 	if n.cfg.DiskCacheDir != "" {
-		// Several nodes may share DiskCacheDir, which is not locked, so each uses its own
+		// DiskCacheDir is not locked and may be shared by several nodes, so each node uses its own
 		// subdirectory.
 		dir = filepath.Join(n.cfg.DiskCacheDir, fmt.Sprintf("%s-%d", n.ClusterID(), n.members.NodeID()))
 	}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return configError(fmt.Errorf("create disk tier: %w; check --disk-cache-dir", err))
+		return configError(fmt.Errorf("create the disk cache directory: %w; check --disk-cache-dir", err))
 	}
 	volume, err := vfs.Default.GetDiskUsage(dir)
 	if err != nil {
-		return fmt.Errorf("check size of disk tier volume: %w", err)
+		return fmt.Errorf("check the size of the disk cache's volume: %w", err)
 	}
 	n.diskCache, err = diskcache.Open(diskcache.Config{
 		Dir: dir, Capacity: int64(min(cmp.Or(n.cfg.DiskCacheBytes, volume.TotalBytes/2), math.MaxInt64)),

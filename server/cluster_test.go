@@ -396,7 +396,7 @@ func testContext(t testing.TB) context.Context {
 
 var eventually = testutil.Eventually
 
-// within is like eventually with an explicit timeout.
+// within polls f until it returns true, like the eventually helper, but with timeout d.
 func within(t testing.TB, d time.Duration, what string, f func() bool) {
 	t.Helper()
 	require.Eventually(t, f, d, 20*time.Millisecond, what)
@@ -462,7 +462,8 @@ func joinOp(incarnation uint64, addr string) *kvdv1.NodeOp {
 	return &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Join{Join: &kvdv1.NodeRecord{Incarnation: incarnation, Address: addr}}}
 }
 
-// counted sums a counter or gauge. A non-empty label selects series by their first label value.
+// counted returns the sum of all series of the named counter or gauge. If the label argument is not
+// empty, only the series whose first label has that value are included.
 func counted(t testing.TB, n *Node, name, label string) (sum float64) {
 	families, err := n.metrics.registry.Gather()
 	require.NoError(t, err)

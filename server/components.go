@@ -36,8 +36,8 @@ type messageSender interface {
 	SendHeartbeat(raft.NodeID, raft.NodeHeartbeat)
 }
 
-// newNode constructs the components that need neither I/O nor an identity. Only the simulator sets
-// dialNode.
+// newNode constructs the components that need neither I/O nor the node's identity in the cluster.
+// Only the simulator sets dialNode.
 func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) *Node {
 	limits := admission.DefaultLimits
 	limits.Bytes = cmp.Or(int64(cfg.Memory.Requests()), limits.Bytes)
@@ -205,7 +205,7 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 				n.topology.Notify()
 			},
 			OnDiverged: n.integrity.ReportDivergence,
-			OnFatal:    func(g raft.GroupID, err error) { n.life.Fail(fmt.Errorf("group %d: %w", g, err)) },
+			OnFatal:    func(g raft.GroupID, err error) { n.life.Fail(fmt.Errorf("raft group %d failed: %w", g, err)) },
 		},
 	})
 	if err != nil {

@@ -69,7 +69,8 @@ type Config struct {
 	// alone.
 	Join []string
 	// BootstrapExpect lets the nodes in Join create a cluster once there are at least this many and
-	// all of them report an empty data directory. If it is zero, the node only joins.
+	// all of them report an empty data directory. If it is zero, the node can only join an existing
+	// cluster.
 	BootstrapExpect int
 	// BootstrapTimeout bounds each wait while bootstrapping or joining. By default there is no limit.
 	BootstrapTimeout time.Duration
@@ -114,15 +115,15 @@ type Config struct {
 	// MinFreeDisk is the free disk space, in bytes, below which writes are rejected. They resume at
 	// 1.5 times that amount. The default is 256 MiB.
 	MinFreeDisk uint64
-	// WriterTTL is how long the deduplication state of an idle writer is kept. The default is 1
-	// hour.
+	// WriterTTL is how long the state that deduplicates a client's retried writes is kept after
+	// that client stops writing. The default is 1 hour.
 	WriterTTL time.Duration
 	// ChunkGrace is how long the chunks of a replaced value or of an abandoned upload are kept. The
 	// default is 1 minute.
 	ChunkGrace time.Duration
 
-	// Origins are the stores that cache namespaces may read. All nodes must have the same ones. The
-	// caller closes them after Stop.
+	// Origins are the object stores and directories that cache namespaces may read. All nodes must
+	// have the same ones. The caller closes them after Stop.
 	Origins []*origin.Origin
 	// DiskCacheDir holds the disk tier of cache namespaces. By default it is inside DataDir.
 	DiskCacheDir string

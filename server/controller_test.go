@@ -72,8 +72,8 @@ func (c *testCluster) rounds(n int) {
 	}
 }
 
-// putBulk stores "value" under "key", plus mib MiB of filler data. With withSlowSnapshots, each MiB
-// takes 16 seconds to move.
+// putBulk stores "value" under "key", plus the given number of MiB of filler data. With
+// withSlowSnapshots, each MiB takes 16 seconds to move.
 func (c *testCluster) putBulk(mib int) {
 	c.t.Helper()
 	for i := range 2 * mib {
@@ -514,7 +514,8 @@ func TestNodeIsUnsafeToStopDuringPeerCatchUp(t *testing.T) {
 		adm, err := admin.Dial(client.Config{Endpoints: []string{c.nodes[leader].Address()}, Dialer: testDial})
 		require.NoError(t, err)
 		defer func() { require.NoError(t, adm.Close()) }()
-		// Like kvctl drain, check right after the leadership transfer.
+		// Check whether the node is safe to stop right after the leadership transfer, as kvctl
+		// drain does.
 		eventually(t, "leadership is transferred", func() bool {
 			_, err := c.nodes[leader].controller.TransferLeader(testContext(t),
 				&kvdv1.TransferLeaderRequest{Shard: 1, ToNode: uint64(second + 1)})

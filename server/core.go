@@ -31,7 +31,8 @@ type CoreConfig struct {
 	// applied state means that data was lost.
 	Reopened bool
 	BootID   uint64
-	// Seed seeds proposal IDs. It must differ from that of every earlier boot.
+	// Seed is the random seed for Raft proposal IDs. It must be different each time the node
+	// starts.
 	Seed uint64
 
 	// Send takes ownership of outgoing Raft messages. It must not call back into the Core.
@@ -141,10 +142,11 @@ func (c *Core) Collect(ctx context.Context) (relocated, reclaimed uint64, err er
 // Tick frees arena memory whose reuse delay has passed.
 func (c *Core) Tick() { c.n.arena.Tick() }
 
-// Expire removes expired keys and idle writers from the shards that this node leads.
+// Expire removes expired keys and the deduplication state of idle clients from the shards that this
+// node leads.
 func (c *Core) Expire(ctx context.Context) { c.n.kv.Expire(ctx) }
 
-// Sweep collects unused chunks from the shards that this node leads. Calls must not overlap.
+// Sweep deletes unused chunks from the shards that this node leads. Calls must not overlap.
 func (c *Core) Sweep(ctx context.Context) error { return c.n.sweeper.Sweep(ctx) }
 
 // Place proposes placement changes to the meta group, which this node must lead.
@@ -163,8 +165,8 @@ func (c *Core) Configuration(shard uint32) *kvdv1.ShardReport {
 	return sh.Report()
 }
 
-// Move runs one reconciler step for a shard: it advances a move or removes an obsolete replica.
-// Calls for the same shard must not overlap.
+// Move runs one reconciler step for a shard: it advances a replica move or removes an obsolete
+// replica. Calls for the same shard must not overlap.
 func (c *Core) Move(ctx context.Context, shard uint32) error {
 	sh := c.n.replicas.Get(shard)
 	if sh == nil {

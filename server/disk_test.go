@@ -42,7 +42,7 @@ func (r *fakeDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	return vfs.DiskUsage{AvailBytes: left, TotalBytes: 1 << 40}, nil
 }
 
-// fillDisk makes the simulated disk of n full until restore is called.
+// fillDisk makes the simulated disk of n full until the returned function is called.
 func fillDisk(t *testing.T, n *Node) (restore func()) {
 	setFree := func(bytes uint64) {
 		n.cfg.FS.(*fakeDisk).free.Store(bytes)
@@ -163,7 +163,7 @@ func TestFullDiskShedsLeadership(t *testing.T) {
 	})
 }
 
-// Deletes free space, so they are accepted down to half of MinFreeDisk.
+// Deletes free space, so they are accepted until free space falls to half of MinFreeDisk.
 func TestFullDiskAllowsDeletes(t *testing.T) {
 	t.Parallel()
 	var disk *fakeDisk

@@ -28,7 +28,7 @@ func withGossip(c *Config) {
 	c.Zone, c.Version = "zone", "test"
 }
 
-// liveness returns the gossip state of node id as seen from node index i.
+// liveness returns the gossip state of the node with the given ID, as seen by the node at index i.
 func (c *testCluster) liveness(i int, id uint64) *kvdv1.NodeLiveness {
 	resp, err := kvdv1.NewGossipClient(c.conns[i]).Liveness(testContext(c.t), &kvdv1.LivenessRequest{})
 	require.NoError(c.t, err)

@@ -56,8 +56,8 @@ func (c damageFixture) admin() *admin.Client {
 	return a
 }
 
-// awaitHealth waits until the health report has the given verdict. If code is not empty, the report
-// must also contain a reason with that code.
+// awaitHealth waits until the health report has the given verdict. If the code argument is not
+// empty, the report must also contain a reason with that code.
 func (c damageFixture) awaitHealth(verdict health.Verdict, code health.Code) {
 	c.t.Helper()
 	a := c.admin()

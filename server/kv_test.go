@@ -102,7 +102,7 @@ func TestReasons(t *testing.T) {
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
 		})
 		step("read only", func() {
-			for _, n := range c.nodes { // on all nodes, or leadership would move
+			for _, n := range c.nodes { // fill every disk, or leadership would move to a node with space
 				defer fillDisk(t, n)()
 			}
 			_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
@@ -240,7 +240,7 @@ func TestExpiryAndPages(t *testing.T) {
 	require.Len(t, l.GetItems(), 6)
 	require.Empty(t, l.GetItems()[0].GetValue())
 
-	// Idle writers expire too.
+	// The deduplication state of an idle writer expires too.
 	o, err := kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 1})
 	require.NoError(t, err)
 	s := n.shard(1)
@@ -278,7 +278,7 @@ func TestLargeValues(t *testing.T) {
 	t.Parallel()
 	nodes := 3
 	if raceEnabled {
-		nodes = 1 // replicating it takes seconds under the race detector
+		nodes = 1 // replicating the largest value takes seconds under the race detector
 	}
 	c := startCluster(t, nodes, 1,
 		func(cfg *Config) { cfg.MaxValueBytes, cfg.TickInterval = MaxValueLimit, 100*time.Millisecond })
@@ -305,7 +305,8 @@ const (
 	gone     = kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED
 )
 
-// Only a successful get counts as a fallback, because a rejected one is retried elsewhere.
+// Only a successful get counts as a fallback to gRPC in the metrics, because a rejected one is
+// retried elsewhere.
 func TestFallbackGets(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1, 1)

@@ -158,7 +158,7 @@ func TestLargeValueCollection(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrChanged)
 		c.requireValue(9000)
 		time.Sleep(time.Second)
-		c.requireStored(0) // expired
+		c.requireStored(0) // the value has expired, so its chunks are deleted
 	})
 }
 
@@ -178,7 +178,7 @@ func TestLargeValueFailedWrites(t *testing.T) {
 
 		c.write(3000)
 		c.requireStored(5 + 3)
-		require.NoError(t, c.sdk.Close()) // the writer dies
+		require.NoError(t, c.sdk.Close()) // simulate a client that dies during its upload
 		c.sdk = c.dial()
 
 		full := c.write(3500)

@@ -49,11 +49,11 @@ func (n *Node) runExpiry(ctx context.Context) {
 	})
 }
 
-// runSweeper collects the chunks of abandoned uploads and replaced values.
+// runSweeper periodically deletes the chunks of abandoned uploads and replaced values.
 func (n *Node) runSweeper(ctx context.Context) {
 	every(ctx, n.cfg.Clock, min(n.cfg.ChunkGrace/4, maxSweepInterval), func() {
 		if err := n.sweeper.Sweep(ctx); err != nil && ctx.Err() == nil {
-			n.log.Info("failed to collect unused chunks; will retry", "err", err)
+			n.log.Info("failed to garbage collect unused chunks; will retry", "err", err)
 		}
 	})
 }
@@ -95,7 +95,7 @@ func (n *Node) checkDisk() {
 	case err != nil:
 		n.log.Error("failed to check free disk space", "err", err)
 	case changed && reason != "":
-		n.log.Error("rejecting writes", "reason", reason)
+		n.log.Error("rejecting writes because disk space is low", "reason", reason)
 	case changed:
 		n.log.Info("disk space recovered; accepting writes")
 	}

@@ -113,7 +113,7 @@ func TestJoinSingleNodeCluster(t *testing.T) {
 		c := startAlone(t, 4)
 		c.requireWritable()
 		for i := range 3 {
-			c.mustStart(c.grow(c.nodes[i].Address())) // any member can be the seed
+			c.mustStart(c.grow(c.nodes[i].Address())) // a node can join through any member
 		}
 		eventually(t, "all nodes are active", func() bool { return c.nodes[3].registry.Eligible() == 4 })
 		c.awaitMetaVoters(3)

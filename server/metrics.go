@@ -105,7 +105,8 @@ func statsDesc(name, help string, labels ...string) *prometheus.Desc {
 	return d
 }
 
-// statsCollector exports the statistics of Raft and storage, which do not depend on Prometheus.
+// statsCollector exports the statistics of the Raft and storage packages as metrics, so that those
+// packages need not import Prometheus.
 type statsCollector struct {
 	life       *lifecycle.State
 	replicas   func() []*replica.Replica
@@ -135,7 +136,8 @@ func (c *statsCollector) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector. It reports nothing once the node has stopped.
 func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
-	// Shutdown waits for requests in flight before it closes storage.
+	// Register this scrape as a request in flight, so that shutdown does not close storage while
+	// the scrape reads it.
 	if !c.life.Ready() || !c.life.Requests.Enter() {
 		return
 	}

@@ -19,7 +19,7 @@ import (
 
 const (
 	testQuota = 1 << 20
-	// Twenty keys with values of this size fit in testQuota.
+	// twentieth is a value size in bytes such that twenty keys fit in testQuota.
 	twentieth = 51 << 10
 )
 
@@ -58,7 +58,8 @@ func withQuotas(t *testing.T, nodes int, f func(*testing.T, context.Context, *la
 	})
 }
 
-// With five nodes, leaders depend on their peers for the usage of some shards.
+// With five nodes, no node has a replica of every shard, so a leader must ask its peers for the
+// storage usage of the other shards.
 func TestStorageQuotaRejectsWrites(t *testing.T) {
 	withQuotas(t, 5, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		a, id := c.useNamespace(admin.NamespaceSpec{Name: "a", StorageQuota: testQuota})

@@ -230,7 +230,7 @@ func (n *Node) serve(ctx context.Context) error {
 		return err
 	}
 	if n.members.Identity().Joined == 0 {
-		n.life.Set(lifecycle.Ready) // an initial node already has the meta group's state
+		n.life.Set(lifecycle.Ready) // a founding member already has the meta group's state
 	}
 	n.host.Start()
 	n.members.ConnectPeers()
@@ -293,7 +293,7 @@ func (n *Node) drain(ctx context.Context) {
 	select {
 	case <-n.life.Proposals.Close():
 	case <-proposalCtx.Done():
-		n.log.Warn("timed out waiting for writes in flight")
+		n.log.Warn("timed out waiting for writes in flight to finish before shutdown")
 	}
 	transferCtx, cancel := context.WithTimeout(ctx, 2*electionTimeout)
 	defer cancel()
@@ -302,7 +302,7 @@ func (n *Node) drain(ctx context.Context) {
 	select {
 	case <-n.life.Requests.Close():
 	case <-ctx.Done():
-		n.log.Warn("timed out waiting for requests in flight")
+		n.log.Warn("timed out waiting for requests in flight to finish before shutdown")
 	}
 	n.life.StopStreams()
 	n.api.Drain(ctx)

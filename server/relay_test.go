@@ -74,7 +74,8 @@ func TestRelay(t *testing.T) {
 					require.NoError(t, n.Err)
 				}
 
-				// Once the network allows it, the client replaces each tunnel with a connection.
+				// Once the network allows it, the client replaces each tunnel with a direct
+				// connection.
 				forward.open.Store(true)
 				<-time.After(10 * time.Second)
 				for _, p := range sdk.Stats().Peers {

@@ -337,7 +337,8 @@ func (s *clientSession) awaitTopology(f func(*kvdv1.Topology) bool) *kvdv1.Topol
 	}
 }
 
-// Every node announces a new leader, and only the leader's control record has a served term.
+// Every node announces a new leader to its sessions, and only the leader's control record has a
+// nonzero ServedTerm.
 func TestSessionLeaderEvents(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 2)
@@ -373,7 +374,8 @@ func TestSessionLeaderEvents(t *testing.T) {
 	})
 }
 
-// Sessions receive new members, with increasing versions, and the resulting replica moves.
+// Sessions are notified of new cluster members and of the resulting replica moves. The version of
+// the member list increases with each change.
 func TestSessionMemberEvents(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 2)
@@ -455,7 +457,7 @@ func TestSessionRevokesNICReads(t *testing.T) {
 	_, err = read(conn, 0, 0, layout.RecordSize)
 	require.ErrorIs(t, err, rdma.ErrRevoked, "access must be revoked before RotateKeys returns")
 	fails(other, "revocation of the namespace's other connections")
-	// The session can reconnect, but the old keys do not work on the new connection.
+	// The session can reconnect, but the old memory access keys do not work on the new connection.
 	in, err := nic.NewInitiator(rdma.InitiatorConfig{})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, in.Close()) }()
@@ -478,7 +480,7 @@ func TestSessionRevokesNICReads(t *testing.T) {
 	fails(conn, "revocation after the node stops")
 }
 
-// Reads never return stale versions while all nodes rotate their keys continuously.
+// Reads never return stale versions while all nodes rotate their memory access keys continuously.
 func TestSessionKeyRotationUnderLoad(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -669,7 +671,8 @@ func footprintOf(t testing.TB, n *Node) footprint {
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	f := footprint{goroutines: runtime.NumGoroutine(), files: openFiles(t), heap: m.HeapAlloc}
-	// Every domain registers the control table, so a leaked domain also raises this count.
+	// Every protection domain registers the table of control records, so a leaked domain also
+	// raises the number of regions.
 	f.regions = counted(t, n, "kvd_transport_regions", "")
 	maps, err := os.ReadFile("/proc/self/maps")
 	require.NoError(t, err)

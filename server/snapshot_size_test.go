@@ -293,7 +293,7 @@ func TestSnapshotSize(t *testing.T) {
 	}
 	smallSender, smallReceiver := moveShard(t, *snapshotBytes/4)
 	sender, receiver := moveShard(t, *snapshotBytes)
-	const slack = 16 << 20 // collection timing varies
+	const slack = 16 << 20 // allows for variation in the timing of garbage collection
 	require.Less(t, sender.HeapBytes, smallSender.HeapBytes+slack, "the sender's heap grows with the shard")
 	require.Less(t, receiver.HeapBytes, smallReceiver.HeapBytes+slack, "the receiver's heap grows with the shard")
 	// The limit on disk usage leaves room for preallocated log segments.

@@ -48,8 +48,8 @@ func (c *cutConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// startLagging starts a laggingCluster whose shard holds mib MiB. The key "deleted" exists only on
-// the follower.
+// startLagging starts a laggingCluster whose shard holds the given number of MiB. The key "deleted"
+// exists only on the follower.
 func startLagging(t *testing.T, mib int, change ...func(*Config)) *laggingCluster {
 	c := &laggingCluster{}
 	c.testCluster = startCluster(t, 3, 1, append(change, func(cfg *Config) {
@@ -84,7 +84,7 @@ func startLagging(t *testing.T, mib int, change ...func(*Config)) *laggingCluste
 
 func (c *laggingCluster) replica(node int) *replica.Replica { return c.nodes[node].replicas.Get(1) }
 
-// truncateLog writes until the leader's log starts after index.
+// truncateLog writes keys until the leader has truncated its Raft log past the given index.
 func (c *laggingCluster) truncateLog(index uint64) {
 	require.NoError(c.t, c.nodes[c.lead].engine.Flush())
 	eventually(c.t, "the leader truncates its log", func() bool {

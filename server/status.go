@@ -15,8 +15,8 @@ import (
 func (n *Node) CheckReady() error { return n.life.CheckHealth() }
 
 // Authenticate verifies the credentials of an HTTP request. It reports whether the caller is an
-// operator and returns the namespaces in which it has any right. They come from this node's replica
-// of the meta group, so that the status page works without a quorum.
+// operator and returns the namespaces in which it has any permission. The namespaces come from this
+// node's replica of the meta group, so that the status page works without a quorum.
 func (n *Node) Authenticate(r *http.Request) (operator bool, visible []*kvdv1.NamespaceInfo, err error) {
 	p, err := n.api.Authenticator().HTTPClient(r)
 	if err != nil {

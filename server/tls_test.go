@@ -190,7 +190,7 @@ func TestNamespaceRequiresTLS(t *testing.T) {
 		}
 	}
 
-	// A node without TLS can still receive such a namespace through replication.
+	// A node without TLS can still receive a namespace that requires TLS through replication.
 	n := plain.nodes[0]
 	plain.leaderOf(1)
 	cmd := &kvdv1.Command{

@@ -245,7 +245,8 @@ func TestWriteStreamAuthorization(t *testing.T) {
 	require.ErrorIs(t, err, io.EOF)
 }
 
-// Key rotation closes the sessions and connections of that namespace only.
+// Rotating a namespace's memory access keys closes the sessions and connections of that namespace
+// only.
 func TestRotateKeysEndsSessions(t *testing.T) {
 	t.Parallel()
 	c, _ := served(t)
@@ -279,7 +280,8 @@ func TestRotateKeysEndsSessions(t *testing.T) {
 // Nodes accept requests forwarded by peers, but reject a Raft stream that lacks the peer secret.
 func TestPeerSecret(t *testing.T) {
 	virtual(t, func(t *testing.T) {
-		// In-memory connections do not count as loopback.
+		// Allow tokens without TLS explicitly, because in-memory connections do not count as
+		// loopback.
 		g := startAuthCluster(t, 3, 1, func(c *Config) { c.Auth.AllowPlaintext = true })
 		for i := range g.nodes { // two nodes forward the request to the leader
 			_, err := g.cluster(i).CreateNamespace(as(testContext(t), g.root),

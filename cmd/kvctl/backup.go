@@ -107,13 +107,13 @@ func (t *waitReporter) report(w admin.WaitInfo) {
 	if w.Shard == 0 {
 		group = "the meta group"
 	}
-	// This message needs no coordination with the progress display, which either prints whole lines
-	// or redraws itself.
+	// The message below can be printed without synchronizing with the progress display, because
+	// that display either prints whole lines or redraws itself.
 	if errors.Is(w.Err, client.ErrReadOnly) {
-		_, _ = fmt.Fprintf(t.out, "%s: waiting for disk space on the leader of %s (%s; %v of %v elapsed): %v\n", t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
+		_, _ = fmt.Fprintf(t.out, "%s: waiting for disk space on the leader of %s (operation: %s; %v of the %v timeout elapsed): %v\n", t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
 		return
 	}
-	_, _ = fmt.Fprintf(t.out, "%s: waiting for the leader of %s (%s; %v of %v elapsed): %v\n", t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
+	_, _ = fmt.Fprintf(t.out, "%s: waiting for the leader of %s (operation: %s; %v of the %v timeout elapsed): %v\n", t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
 }
 
 func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error {
@@ -131,7 +131,7 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 	if err != nil && cmd.Context().Err() != nil {
 		err = fmt.Errorf("%w: the backup written to standard output is incomplete", errInterrupted)
 		if out.f != nil {
-			err = fmt.Errorf("%w: %s was not written; removed %s", errInterrupted, file, out.f.Name())
+			err = fmt.Errorf("%w: %s was not written; removed the partial file %s", errInterrupted, file, out.f.Name())
 		}
 	}
 	if err = out.finish(err); err != nil {
@@ -325,7 +325,7 @@ func (b *backupRun) shard(ctx context.Context, shard uint32) error {
 			return fmt.Errorf("cannot restart the export of shard %d when writing to standard output; retry or write to a file: %w", shard, err)
 		}
 		b.w.Rollback(mark)
-		b.known = known // forget the namespaces whose records were just truncated
+		b.known = known // forget the namespaces that were just truncated from the backup file
 		b.progress.note("restarting export of shard %d: %v", shard, err)
 	}
 }
@@ -371,7 +371,7 @@ func (b *backupRun) tryShard(ctx context.Context, shard uint32) error {
 		return err
 	}
 	b.shards = append(b.shards, e.Shard)
-	b.progress.note("shard %d of %d: %s at index %d", shard, b.cluster.GetShards(), plural(e.Shard.GetKeys(), "key"), e.Shard.GetIndex())
+	b.progress.note("exported shard %d of %d: %s at log index %d", shard, b.cluster.GetShards(), plural(e.Shard.GetKeys(), "key"), e.Shard.GetIndex())
 	return nil
 }
 

@@ -29,12 +29,14 @@ const (
 // errUnchanged is the result of a task whose destination was already up to date.
 var errUnchanged = errors.New("unchanged")
 
-// skipError is the result of a task that has no data to transfer, such as a socket.
+// skipError is returned by a task of a bulk command that skips its input because there is no data
+// to transfer, for example because the file is a socket.
 type skipError string
 
 func (e skipError) Error() string { return "skipped: " + string(e) }
 
-// fatalErrors stop a job, because they would affect the remaining tasks too.
+// fatalErrors are the errors that stop a whole bulk command instead of failing one key, because
+// they would affect the remaining keys too.
 var fatalErrors = []error{
 	client.ErrUnavailable, client.ErrOutcomeUnknown, client.ErrExhausted, client.ErrDenied,
 	client.ErrUnknownNamespace, client.ErrWrongCluster, syscall.ENOSPC, syscall.EDQUOT, syscall.EROFS,
@@ -43,7 +45,7 @@ var fatalErrors = []error{
 // jobCounts is the summary of a job.
 type jobCounts struct {
 	Done      int     `json:"done"`
-	Bytes     uint64  `json:"bytes"` // total size of the values in Done
+	Bytes     uint64  `json:"bytes"` // total size of the values counted by Done
 	Unchanged int     `json:"unchanged"`
 	Skipped   int     `json:"skipped"`
 	Failed    int     `json:"failed"`
@@ -58,7 +60,7 @@ type job struct {
 	progress *progress
 	window   *semaphore.Weighted
 	tasks    sync.WaitGroup
-	running  sync.Map // by key, a channel that is closed when its task has finished
+	running  sync.Map // maps a key to a channel that is closed when its task finishes
 
 	mu       sync.Mutex
 	counts   jobCounts
@@ -93,9 +95,9 @@ func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) er
 	})
 }
 
-// start runs task in the background, after any earlier task for key. It blocks while the running
-// tasks use up windowBytes, and fails only if the job has stopped. It must not be called
-// concurrently.
+// start runs the task function in the background, after any earlier task for the same key. It
+// blocks until the running tasks leave enough of the windowBytes budget, and fails only if the job
+// has stopped. It must not be called concurrently.
 func (j *job) start(key string, size int64, task func() error) error {
 	j.await(key)
 	cost := min(max(size, minTaskBytes), maxTaskBytes)
@@ -113,14 +115,14 @@ func (j *job) start(key string, size int64, task func() error) error {
 	return nil
 }
 
-// await waits for the task of key, if one is running.
+// await waits until the task that is processing the given key, if any, has finished.
 func (j *job) await(key string) {
 	if done, ok := j.running.Load(key); ok {
 		<-done.(chan struct{})
 	}
 }
 
-// record counts the result of one task and prints it if it needs attention.
+// record counts the result of one task, and prints a warning if the task was skipped or failed.
 func (j *job) record(name string, size int64, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -145,8 +147,8 @@ func (j *job) record(name string, size int64, err error) {
 	}
 }
 
-// forEachKey calls f for every key with the prefix. It lists the keys twice, first to compute the
-// total for the ETA, so that memory use does not grow with their number.
+// forEachKey calls f for every key with the prefix. It lists the keys twice: once to compute the
+// total for the ETA, and once to call f. This avoids holding all keys in memory.
 func (j *job) forEachKey(prefix string, f func(client.Item) error) error {
 	items := j.client.List(j.ctx, []byte(prefix), client.KeysOnly())
 	var total uint64

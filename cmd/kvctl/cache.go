@@ -52,13 +52,13 @@ func newWarm(s *settings) *cobra.Command {
 read without the origin. Cached objects are skipped, so run the command again to resume it.
 
 The origin is listed only once; run kvctl refresh first to include later changes. The command
-exits with code 8 if the objects do not all fit.`,
+exits with code 8 if the objects do not all fit in the cache.`,
 		Example: `  kvctl -n imagenet warm train/
   kvctl -n imagenet warm --rate 200MiB`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		return s.warm(ctx, cmd, c, prefix, int64(min(rate, math.MaxInt64)))
 	})
-	cmd.Flags().Var((*cliflags.Bytes)(&rate), "rate", "bytes per second that the cluster reads from the origin (default: unlimited)")
+	cmd.Flags().Var((*cliflags.Bytes)(&rate), "rate", "maximum bytes per second that the whole cluster reads from the origin (default: unlimited)")
 	return cmd
 }
 
@@ -80,9 +80,9 @@ func (s *settings) warm(ctx context.Context, cmd *cobra.Command, c *client.Clien
 	size := func(n int64) string { return humanize.IBytes(uint64(n)) }
 	switch {
 	case err != nil && p.Bytes > 0:
-		return fmt.Errorf("warm stopped at %s of %s (run it again to resume): %w", size(p.Bytes), size(p.TotalBytes), err)
+		return fmt.Errorf("warming the cache stopped at %s of %s (run it again to resume): %w", size(p.Bytes), size(p.TotalBytes), err)
 	case err != nil:
-		return fmt.Errorf("warm: %w", err)
+		return fmt.Errorf("warm the cache: %w", err)
 	case p.TotalObjects == 0:
 		return fmt.Errorf("warm: %w: origin %s has no objects with prefix %q; %s", client.ErrNotFound, c.Origin(), prefix, refreshHint)
 	case p.MissingBytes > 0:
@@ -98,7 +98,7 @@ const refreshHint = "if the origin has changed since it was listed, run kvctl re
 func newRefresh(s *settings) *cobra.Command {
 	return s.onPrefix(&cobra.Command{
 		Use:   "refresh [PREFIX]",
-		Short: "Pick up changes in the origin",
+		Short: "Update the cache to reflect changes in the origin",
 		Long: `List the origin under PREFIX again, so that readers see added, replaced and deleted objects.
 Unchanged objects stay cached, and no data is fetched. Requires write permission.`,
 		Example: `  kvctl -n imagenet refresh train/`,

@@ -74,7 +74,7 @@ certificate's subdirectory and create it again.`,
 		RunE:    func(cmd *cobra.Command, args []string) error { return c.issue(cmd, args[0], nil) },
 	}
 	for _, sub := range []*cobra.Command{node, client} {
-		sub.Flags().StringVar(&c.dir, "dir", "certs", "directory of the CA; each certificate gets a subdirectory")
+		sub.Flags().StringVar(&c.dir, "dir", "certs", "directory that holds the CA; each certificate is written to a subdirectory of it")
 		sub.Flags().StringVar(&c.expires, "expires", "365d", "certificate lifetime, such as 12h or 30d")
 		sub.Flags().BoolVar(&c.renew, "renew", false, "replace an existing certificate")
 		cmd.AddCommand(sub)
@@ -116,14 +116,14 @@ func (c *certSettings) issue(cmd *cobra.Command, name string, hosts []string) er
 	case lifetime == 0:
 		return usagef("--expires must not be empty")
 	case name != filepath.Base(name) || name == "." || !filepath.IsLocal(name):
-		return usagef("invalid name %q: must be usable as a directory name", name)
+		return usagef("invalid certificate name %q: must be usable as a directory name", name)
 	case statErr == nil && !c.renew:
 		return usagef("%s already exists; choose another name, or pass --renew to replace it", out)
 	}
 	if _, err := os.Stat(filepath.Join(out, pki.RootTokenFile)); err == nil && len(hosts) == 0 {
 		return usagef("%s holds a node's credentials; choose another name for the client", out)
 	}
-	files := map[string][]byte{} // by path
+	files := map[string][]byte{} // contents of the files to write, by path
 	ca, err := c.loadCA(files, len(hosts) > 0 && !c.renew)
 	if err != nil {
 		return err

@@ -71,7 +71,7 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 	}
 	d.define(cmd)
 	cmd.Flags().BoolVar(&d.leadersOnly, "leaders-only", false, "move leaders but keep replicas")
-	cmd.Flags().BoolVar(&undo, "undo", false, "return the node to service")
+	cmd.Flags().BoolVar(&undo, "undo", false, "cancel the drain, so that the node is assigned leaders and replicas again")
 	return cmd
 }
 
@@ -214,7 +214,7 @@ func (d *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *adm
 			if bar != nil {
 				_ = bar.Clear()
 			}
-			fmt.Fprintf(out, "node %d: failed to check progress: %v\n", d.node, err)
+			fmt.Fprintf(out, "node %d: failed to check the progress of the drain: %v\n", d.node, err)
 		}
 		select {
 		case <-time.After(300 * time.Millisecond):
@@ -268,7 +268,7 @@ func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, p
 			return remaining{}, "", err
 		}
 		if left.metaLeader {
-			problem = ": waiting for a leadership transfer; if this persists, run kvctl transfer 0 NODE"
+			problem = ": waiting for the leadership of the meta group (shard 0) to move; if this persists, run kvctl transfer 0 NODE"
 		}
 	}
 	if left.count() == 0 && d.leadersOnly {
@@ -293,14 +293,15 @@ func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, p
 	return left, problem, nil
 }
 
-// confirm prompts for confirmation unless yes is set. It fails if standard input is not a terminal.
+// confirm prompts for confirmation unless the yes parameter (the --yes flag) is true. It fails if
+// standard input is not a terminal.
 func confirm(cmd *cobra.Command, yes bool, question string) error {
 	if yes {
 		return nil
 	}
 	in := cmd.InOrStdin()
 	if !isTerminal(in) {
-		return usagef("cannot prompt without a terminal; pass --yes to %s", question)
+		return usagef("cannot ask for confirmation without a terminal; pass --yes to %s", question)
 	}
 	fmt.Fprintf(cmd.ErrOrStderr(), "%s? [y/N] ", question)
 	line, err := bufio.NewReader(&contextReader{ctx: cmd.Context(), r: in}).ReadString('\n')
@@ -380,7 +381,7 @@ func (r remaining) String() string {
 		parts = append(parts, "cluster membership")
 	}
 	if r.needed > 0 {
-		parts = append(parts, "a vote needed by "+plural(r.needed, "shard"))
+		parts = append(parts, "a vote needed for the quorum of "+plural(r.needed, "shard"))
 	}
 	if last := len(parts) - 1; last > 0 {
 		return strings.Join(parts[:last], ", ") + " and " + parts[last]

@@ -254,7 +254,7 @@ func TestRemainingString(t *testing.T) {
 		"1 replica and leadership of 1 shard": {replicas: 1, leaders: 1},
 		"2 replicas":                          {replicas: 2},
 		"leadership of 2 shards":              {leaders: 2},
-		"a vote needed by 1 shard":            {needed: 1},
+		"a vote needed for the quorum of 1 shard":                                            {needed: 1},
 		"leadership of 1 shard and leadership of the meta group":                             {leaders: 1, metaLeader: true},
 		"3 replicas, leadership of 1 shard, a vote in the meta group and cluster membership": {replicas: 3, leaders: 1, metaVote: true, member: true},
 	} {
@@ -343,7 +343,7 @@ func TestDrainAwaitsSnapshot(t *testing.T) {
 	drain := []string{"drain", "1", "--leaders-only", "--yes", "--wait", "1ms"}
 	_, _, err := nodes[0].run(t, nil, drain...)
 	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.ErrorContains(t, err, "a vote needed by 1 shard: other voters of shard 1")
+	require.ErrorContains(t, err, "a vote needed for the quorum of 1 shard: other voters of shard 1")
 	nodes[1].mu.Lock()
 	lead.Followers[1].Snapshot = false
 	nodes[1].mu.Unlock()

@@ -19,7 +19,7 @@ func newDump(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "dump PREFIX DIR",
 		Short: "Write the values under a prefix to files",
-		Long: `Write each value to a file in DIR, in parallel. The file name is the key without the part of
+		Long: `Write each value to a file in DIR, in parallel. The file name is the key, minus the part of
 PREFIX up to its last slash. A file is replaced atomically once its digest has been verified.
 Files that already match are kept, so a second run resumes the first.
 
@@ -66,7 +66,7 @@ func (d *dumper) dump(key []byte, name string) error {
 		return errUnsafePath
 	}
 	if clean := path.Clean(name); clean != name {
-		return fmt.Errorf("path is not canonical and could collide with %q", clean)
+		return fmt.Errorf("the key is not a canonical path, so its file could collide with %q", clean)
 	}
 	r, err := d.client.Open(d.ctx, key)
 	if errors.Is(err, client.ErrNotFound) {
@@ -87,7 +87,7 @@ func (d *dumper) dump(key []byte, name string) error {
 	// only if the value is unchanged.
 	partial := path.Join(path.Dir(name), fmt.Sprintf(".kvctl-%016x-%x.partial", xxh3.HashString(name), r.Info().Digest))
 	if err = d.download(partial, r, 0); errors.Is(err, errDigest) {
-		err = d.download(partial, r, os.O_TRUNC) // a crash may have damaged the partial file
+		err = d.download(partial, r, os.O_TRUNC) // start over: a crash may have damaged the partial file
 	}
 	if err == nil {
 		err = d.root.Rename(partial, name)
@@ -117,7 +117,7 @@ func (d *dumper) matches(name string, want client.Info) bool {
 // It verifies the digest of the complete file.
 func (d *dumper) download(name string, r *client.Reader, flag int) (err error) {
 	if !hasDigest(r.Info()) {
-		flag = os.O_TRUNC // the partial file could be from another version
+		flag = os.O_TRUNC // start over: the partial file could hold another version of the value
 	}
 	f, err := d.root.OpenFile(name, os.O_RDWR|os.O_CREATE|flag, 0o666)
 	if err != nil {

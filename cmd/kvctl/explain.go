@@ -21,7 +21,7 @@ func newExplain(s *settings) *cobra.Command {
 		Short: "Show where a key is stored and how it is read",
 		Long: `Get a key, then show its shard, its version and memory location on each replica, and the
 transport chosen for each node. Keys that are not in memory are read over gRPC. Nodes do not
-record per key whether it was evicted or never admitted. Requires read permission.
+record per key whether it was evicted from memory or never loaded. Requires read permission.
 
 In a cache namespace, also show which nodes own the object's chunks and whether a read would be
 served from memory, disk or the origin. No data is fetched.`,
@@ -148,7 +148,7 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 	if j.Leader != 0 {
 		leader = "node " + strconv.FormatUint(j.Leader, 10)
 	}
-	_, _ = fmt.Fprintf(out, "key %s in namespace %s: shard %d, leader %s, term %d, voters %s, configuration %d\n", printableKey(key), j.Namespace, j.Shard, leader, j.Term, ids(j.Voters), j.ConfigID)
+	_, _ = fmt.Fprintf(out, "key %s in namespace %s: shard %d, leader %s, term %d, voters %s, Raft configuration ID %d\n", printableKey(key), j.Namespace, j.Shard, leader, j.Term, ids(j.Voters), j.ConfigID)
 	printResidency(out, j.Origin, j.Chunks)
 	_, _ = fmt.Fprintf(out, "get: %s\n", j.Get)
 	for _, r := range j.Replicas {
@@ -181,7 +181,7 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 		for _, p := range r.Skipped {
 			_, _ = fmt.Fprintf(out, "             skipped transport %s\n", p)
 		}
-		_, _ = fmt.Fprintf(out, "  location:  %s\n", map[bool]string{true: "cached", false: "not cached"}[r.Cached])
+		_, _ = fmt.Fprintf(out, "  location in this client:  %s\n", map[bool]string{true: "cached", false: "not cached"}[r.Cached])
 	}
 	return nil
 }

@@ -85,7 +85,7 @@ func hasDigest(info client.Info) bool { return info.Digest != [16]byte{} }
 // maxJSONValue limits the size of a value that is encoded in memory for -o json.
 const maxJSONValue = 64 << 20
 
-// writeValue streams r to file or, if file is empty, to standard output.
+// writeValue streams r to the named file, or to standard output if the file name is empty.
 func (s *settings) writeValue(cmd *cobra.Command, key string, r *client.Reader, file string) error {
 	p := newValueProgress(cmd.ErrOrStderr(), "get", r.Size())
 	write := func(w io.Writer) error {
@@ -108,7 +108,7 @@ func (s *settings) writeValue(cmd *cobra.Command, key string, r *client.Reader, 
 	return printJSON(cmd.OutOrStdout(), valueJSON(key, v))
 }
 
-var errDigest = fmt.Errorf("%w: the contents do not match their digest", client.ErrCorrupt)
+var errDigest = fmt.Errorf("%w: the value does not match its stored digest", client.ErrCorrupt)
 
 // copyVerified copies the rest of r to w and checks the value's digest. The caller must already
 // have written the bytes before r's position to the hasher.
@@ -137,12 +137,12 @@ func parseConsistency(name string) (client.Consistency, error) {
 
 func explainRead(w io.Writer, st client.Stats) {
 	for _, g := range st.Gets {
-		fmt.Fprintf(w, "served via %s (%s): %s, %s, %s, %s, %s\n",
+		fmt.Fprintf(w, "served via %s (%s), using %s, %s, %s, %s, %s\n",
 			g.Transport, g.Consistency, plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "index bucket READ"), plural(uint64(st.RecordReads), "control record READ"),
 			plural(uint64(st.Queries), "server-side lookup"), plural(uint64(st.Confirmations), "leadership check"))
 	}
 	if n := st.Chunks; n != (client.ChunkStats{}) {
-		fmt.Fprintf(w, "chunks: %d from memory (%d one-sided), %d from disk, %d from the origin\n",
+		fmt.Fprintf(w, "chunks: %d from memory (%d of them by one-sided READs), %d from disk, %d from the origin\n",
 			n.OneSided+n.Memory, n.OneSided, n.Disk, n.Origin)
 	}
 	for reason, n := range st.Fallbacks {

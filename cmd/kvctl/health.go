@@ -74,7 +74,7 @@ See docs/reference/health.md for the reason codes.`,
 	}
 	fs := cmd.Flags()
 	fs.SortFlags = false
-	fs.Uint64Var(&limits.LagEntries, "max-lag", health.DefaultLimits.LagEntries, "maximum number of log entries that a voter may lag behind its leader")
+	fs.Uint64Var(&limits.LagEntries, "max-lag", health.DefaultLimits.LagEntries, "number of log entries that a voter may lag behind its leader before the cluster counts as degraded")
 	fs.DurationVar(&limits.MoveTime, "move-limit", health.DefaultLimits.MoveTime, "how long a replica move, join, drain or upgrade may take before it counts as degraded")
 	return cmd
 }

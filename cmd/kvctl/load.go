@@ -50,7 +50,7 @@ loaded is reported and leaves its key unchanged. Requires read and write permiss
 			})
 		},
 	}
-	cmd.Flags().StringVar(&prefix, "prefix", "", "prepend this to every key, such as train/")
+	cmd.Flags().StringVar(&prefix, "prefix", "", "prefix to add to every key, such as train/")
 	return cmd
 }
 
@@ -93,8 +93,8 @@ func (l *loader) loadDir(dir string) error {
 	return nil
 }
 
-// walk visits the regular files at or below name, following symbolic links. The parents slice holds
-// the ancestor directories and is used to detect link loops.
+// walk visits the regular files at or below the path given by name, following symbolic links. The
+// parents slice holds the ancestor directories and is used to detect link loops.
 func (l *loader) walk(dir, name string, parents []fs.FileInfo, visit func(name string, size int64)) {
 	info, err := os.Stat(dir + "/" + name)
 	switch {
@@ -166,7 +166,7 @@ func (l *loader) loadArchive(archive *tar.Reader) error {
 			return err
 		}
 		if err := l.loadMember(h, archive); err != nil {
-			return fmt.Errorf("%q: %w", h.Name, err)
+			return fmt.Errorf("load archive member %q: %w", h.Name, err)
 		}
 	}
 	return l.ctx.Err()
@@ -184,7 +184,7 @@ func (l *loader) loadMember(h *tar.Header, r io.Reader) error {
 		l.record(key, size, err)
 	case h.Typeflag != tar.TypeReg && h.Typeflag != tar.TypeGNUSparse:
 		l.record(h.Name, 0, errNotRegular)
-	case h.Size > maxTaskBytes: // too large to buffer, but its chunks are written in parallel
+	case h.Size > maxTaskBytes: // too large to buffer for a background task, so stream it now
 		l.await(key)
 		l.record(key, h.Size, l.storeMember(key, r, h.Size))
 	default:
@@ -197,7 +197,7 @@ func (l *loader) loadMember(h *tar.Header, r io.Reader) error {
 	return nil
 }
 
-// isSafePath reports whether name refers to something below the directory it is relative to.
+// isSafePath reports whether name is a relative path that cannot escape its base directory.
 func isSafePath(name string) bool {
 	return !path.IsAbs(name) && path.Clean(name) != "." && !slices.Contains(strings.Split(name, "/"), "..")
 }
@@ -218,7 +218,8 @@ func (l *loader) copyValue(key, target string) (size int64, err error) {
 	return r.Size(), l.storeMember(key, r, r.Size())
 }
 
-// storeMember is like store, and records whether hard links may refer to key.
+// storeMember stores a member of a tar archive by calling l.store. It also records whether later
+// hard links in the archive may refer to the key.
 func (l *loader) storeMember(key string, r io.Reader, size int64) error {
 	l.stored.Delete(xxh3.HashString(key))
 	err := l.store(key, r, size)
@@ -263,15 +264,15 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 	case stored.Digest == w.Info().Digest:
 		return nil
 	case stored.Version != w.Info().Version:
-		return fmt.Errorf("%w: another writer replaced the value", client.ErrConflict)
+		return fmt.Errorf("%w: another writer replaced the value before it could be verified", client.ErrConflict)
 	}
 	return errDigest
 }
 
-// unlessEqual compares r with the stored value old and returns errUnchanged if they are equal.
-// Otherwise it returns a reader for all of r's contents. Because r may be a pipe that cannot be
-// rewound, the returned reader takes the prefix that already matched from the stored value and the
-// rest from r.
+// unlessEqual compares r with the currently stored value, which is read from old, and returns
+// errUnchanged if they are equal. Otherwise it returns a reader for all of r's contents. Because r
+// may be a pipe that cannot be rewound, the returned reader takes the prefix that already matched
+// from the stored value and the rest from r.
 func unlessEqual(r io.Reader, old *client.Reader, blockSize int) (io.Reader, error) {
 	block, stored := make([]byte, blockSize), make([]byte, blockSize)
 	for matched := int64(0); ; {
@@ -279,7 +280,8 @@ func unlessEqual(r io.Reader, old *client.Reader, blockSize int) (io.Reader, err
 		if err != nil && !errors.Is(err, io.EOF) {
 			return nil, err
 		}
-		// A value that cannot be read counts as different, so that loading repairs it.
+		// A stored value that cannot be read counts as different from the file, so that the load
+		// overwrites and thereby repairs it.
 		m, _ := io.ReadFull(old, stored[:n])
 		if !bytes.Equal(block[:n], stored[:m]) || err != nil && matched+int64(n) != old.Size() {
 			return io.MultiReader(io.NewSectionReader(old, 0, matched), bytes.NewReader(block[:n]), r), nil

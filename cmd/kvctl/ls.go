@@ -69,7 +69,7 @@ may or may not appear.`,
 			})
 		},
 	}
-	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys (default: all)")
+	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys to list (default: all)")
 	cmd.Flags().StringVar(&after, "start-after", "", "list only keys after this one")
 	cmd.Flags().StringVarP(&delimiter, "delimiter", "d", "", "group keys into directories at this separator, such as /")
 	addConsistencyFlag(cmd, &consistency)
@@ -123,7 +123,7 @@ type listJSON struct {
 	Version   uint64 `json:"version"`
 	Expires   string `json:"expires,omitempty"`
 	IsPrefix  bool   `json:"is_prefix,omitempty"`
-	Digest    string `json:"digest,omitempty"` // set only by stat
+	Digest    string `json:"digest,omitempty"` // set only by kvctl stat
 }
 
 func itemJSON(it client.Item) listJSON {

@@ -175,7 +175,7 @@ Exit codes:
 	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
-	fs.DurationVar(&s.timeout, "timeout", 10*time.Second, "timeout for the command, or for each request of a transfer or listing")
+	fs.DurationVar(&s.timeout, "timeout", 10*time.Second, "timeout for the whole command; when transferring data or listing keys, for each request")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	cliflags.Group(fs, "Security", func() { s.addFlags(fs) })

@@ -71,7 +71,8 @@ func addGossip(ctx context.Context, a *admin.Client, rows []memberRow) bool {
 			rows[i].Gossip = &gossipRow{State: h.StateName(), Since: timeOrNone(h.Since), LastSeen: timeOrNone(h.LastSeen), Observer: h.Observer}
 		}
 		if l := responses[r.Node]; l != nil && !l.GetEnabled() && len(views) > 0 {
-			// Other nodes' views are meaningless for a node that has gossip disabled.
+			// This node has gossip disabled, so ignore the gossip state that other nodes report for
+			// it.
 			rows[i].Gossip = &gossipRow{State: "off", Observer: r.Node}
 		}
 	}

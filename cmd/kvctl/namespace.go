@@ -60,19 +60,19 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 	}
 	cmd.Flags().BoolVar(&spec.Immutable, "immutable", false, "forbid overwriting existing keys")
 	cmd.Flags().BoolVar(&spec.TwoSidedOnly, "two-sided-only", false, "disable one-sided READs and serve all reads over gRPC")
-	cmd.Flags().StringVar(&spec.Origin, "origin", "", "cache the origin with this `name`, as defined by kvd start --origin")
-	cmd.Flags().BoolVar(&spec.Evict, "evict", false, "delete cold keys at the storage quota instead of rejecting writes")
+	cmd.Flags().StringVar(&spec.Origin, "origin", "", "make the namespace a cache of the origin with this `name`, as defined by kvd start --origin")
+	cmd.Flags().BoolVar(&spec.Evict, "evict", false, "when the storage quota is reached, delete cold keys instead of rejecting writes")
 	addLimitFlags(cmd, &spec)
-	cmd.Flags().BoolVar(&spec.RequireTLS, "require-tls", false, "reject unencrypted requests and network READs (verbs, or tcp without TLS)")
-	cmd.Flags().BoolVar(&spec.PlaintextReads, "plaintext-reads", false, "exempt one-sided READs from --require-tls")
+	cmd.Flags().BoolVar(&spec.RequireTLS, "require-tls", false, "reject requests without TLS, and disable unencrypted READs over the network (the verbs transport, or tcp without TLS)")
+	cmd.Flags().BoolVar(&spec.PlaintextReads, "plaintext-reads", false, "allow unencrypted one-sided READs despite --require-tls")
 	return cmd
 }
 
-// addLimitFlags adds the flags that create and set share.
+// addLimitFlags adds the quota and TTL flags that "namespace create" and "namespace set" share.
 func addLimitFlags(cmd *cobra.Command, spec *admin.NamespaceSpec) {
 	f := cmd.Flags()
 	f.DurationVar(&spec.DefaultTTL, "default-ttl", 0, "default time to live of values (0: no expiration)")
-	f.Var((*cliflags.Bytes)(&spec.MemoryQuota), "memory-quota", "memory limit on each node (0: no limit)")
+	f.Var((*cliflags.Bytes)(&spec.MemoryQuota), "memory-quota", "maximum memory that the namespace may use on each node (0: no limit)")
 	f.Var((*cliflags.Bytes)(&spec.StorageQuota), "storage-quota",
 		"limit on the data stored in the whole cluster, before replication (0: no limit)")
 }
@@ -102,7 +102,7 @@ the namespace was created with --evict.`,
 				StorageQuota: ifChanged(cmd, "storage-quota", &spec.StorageQuota),
 			}
 			if update == (admin.NamespaceUpdate{}) {
-				return usagef("expected --memory-quota, --storage-quota or --default-ttl")
+				return usagef("nothing to change: expected --memory-quota, --storage-quota or --default-ttl")
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				ns, err := a.UpdateNamespace(ctx, args[0], update)
@@ -216,7 +216,7 @@ the bytes read since the nodes started by where they were found.`,
 					return err
 				}
 				if len(missing) > 0 {
-					fmt.Fprintf(cmd.ErrOrStderr(), "warning: usage is incomplete: no response from %s\n", shortList(missing))
+					fmt.Fprintf(cmd.ErrOrStderr(), "warning: the usage figures are incomplete: no response from %s\n", shortList(missing))
 				}
 				return s.printNamespaces(cmd, all, usage)
 			})

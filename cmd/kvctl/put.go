@@ -112,7 +112,7 @@ func openInput(cmd *cobra.Command, name string) (input, error) {
 	return input{f, info.Size(), info.IsDir()}, nil
 }
 
-// openValue opens the value that the arguments of put specify.
+// openValue opens the source of the value for "kvctl put": an argument, standard input or a file.
 func openValue(cmd *cobra.Command, args []string, file string) (input, error) {
 	if file == "" && args[1] != "-" {
 		return input{ReadCloser: io.NopCloser(strings.NewReader(args[1]))}, nil

@@ -56,8 +56,8 @@ func unfinishedDrains(ctx context.Context, a *admin.Client) (left []string, err 
 	return left, err
 }
 
-// printPlan prints the planned moves. If nothing is moving, it prints the unfinished drains, which
-// the caller passes as "left".
+// printPlan prints the planned moves. If nothing is moving, it prints the left parameter, which
+// describes the unfinished drains.
 func (s *settings) printPlan(cmd *cobra.Command, r *kvdv1.RebalanceResponse, left []string) error {
 	type move struct {
 		Shard  uint32 `json:"shard"`

@@ -12,7 +12,8 @@ import (
 
 func TestReference(t *testing.T) {
 	const path = "../../docs/reference/kvctl.md"
-	// Some flag defaults come from the environment.
+	// Clear the KVD_ environment variables, because they would change the flag defaults in the
+	// generated reference.
 	for _, kv := range os.Environ() {
 		if name, _, _ := strings.Cut(kv, "="); strings.HasPrefix(name, "KVD_") && name != "KVD_UPDATE_DOCS" {
 			t.Setenv(name, "")

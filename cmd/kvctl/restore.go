@@ -293,7 +293,7 @@ func (r *restoreRun) importRecord(ctx, pctx context.Context, puts *errgroup.Grou
 		r.current = rec.Begin
 	case rec.End != nil:
 		r.done, r.current = append(r.done, rec.End), nil
-		r.progress.note("read shard %d of the backup", rec.End.GetShard())
+		r.progress.note("finished reading shard %d of the backup", rec.End.GetShard())
 	case rec.Items != nil:
 		for _, it := range rec.Items {
 			it.NamespaceId = r.ids[r.names[it.GetNamespaceId()]]
@@ -308,7 +308,8 @@ func (r *restoreRun) importRecord(ctx, pctx context.Context, puts *errgroup.Grou
 	return nil
 }
 
-// createNamespaces creates the namespaces in ID order, so that they keep their IDs.
+// createNamespaces creates the backup's namespaces in ID order, so that the target cluster assigns
+// them the same IDs that they have in the backup.
 func (r *restoreRun) createNamespaces(ctx context.Context, namespaces []*kvdv1.NamespaceInfo) (err error) {
 	namespaces = slices.Clone(namespaces)
 	slices.SortFunc(namespaces, func(a, b *kvdv1.NamespaceInfo) int { return int(int64(a.GetId()) - int64(b.GetId())) })
@@ -319,7 +320,7 @@ func (r *restoreRun) createNamespaces(ctx context.Context, namespaces []*kvdv1.N
 	for _, ns := range namespaces {
 		r.names[ns.GetId()] = ns.GetName()
 		if r.ids[ns.GetName()] == 0 {
-			return fmt.Errorf("namespace %s was not created", ns.GetName())
+			return fmt.Errorf("the cluster did not create namespace %s, which the backup contains", ns.GetName())
 		}
 	}
 	return nil
@@ -375,7 +376,7 @@ func (r *restoreRun) count(got *kvdv1.ImportResponse, bytes uint64) {
 	r.sum.Expired += got.GetExpired()
 }
 
-// partialError adds to err how far the restore got and how to proceed.
+// partialError wraps err with a description of how far the restore got and how to proceed.
 func (r *restoreRun) partialError(err error) error {
 	if r.names == nil {
 		return fmt.Errorf("%w; nothing was restored", err)
@@ -394,7 +395,7 @@ func (r *restoreRun) partialError(err error) error {
 	if n := r.sum.GetIdentical() + r.sum.GetConflicting(); n > 0 {
 		counts += fmt.Sprintf(" (%d already present)", n)
 	}
-	return fmt.Errorf("%w; the cluster is partially restored: %s read, %s; %s", err, where, counts, advice)
+	return fmt.Errorf("%w; the cluster is partially restored: %s read from the backup, %s; %s", err, where, counts, advice)
 }
 
 func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, elapsed time.Duration) error {

@@ -61,7 +61,8 @@ func TestRestoreIntoFullDisks(t *testing.T) {
 	require.NotContains(t, string(stderr), "waiting for the leader")
 }
 
-// An invalid preamble is rejected before any node is contacted, even on standard input.
+// A backup with an invalid preamble is rejected before any node is contacted, even on standard
+// input.
 func TestRestoreInvalidPreamble(t *testing.T) {
 	for name, in := range map[string]string{"text": "hello, this is not a backup", "nothing": "", "short": "\x89KVDBAK\n", "newer": "\x89KVDBAK\n\xff\xff\x00\x00"} {
 		root := newRoot()

@@ -176,7 +176,7 @@ func (s *settings) printShardRows(cmd *cobra.Command, nodes []admin.NodeShards, 
 		}
 		voters := ids(r.Voters)
 		if len(r.Outgoing) > 0 {
-			voters += " (joint with " + ids(r.Outgoing) + ")"
+			voters += " (joint consensus with outgoing voters " + ids(r.Outgoing) + ")"
 		}
 		var lags []string
 		for _, x := range r.Replicas {

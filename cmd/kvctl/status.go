@@ -42,7 +42,7 @@ belong to different clusters or do not match --cluster-id.`,
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&shards, "shards", false, "also show every replica")
+	cmd.Flags().BoolVar(&shards, "shards", false, "also show the status of every shard replica")
 	return cmd
 }
 

@@ -241,7 +241,7 @@ it applies the change. A partitioned node does so after it reconnects.`,
 				if s.output == "json" {
 					return printJSON(cmd.OutOrStdout(), map[string]string{"revoked": args[0]})
 				}
-				_, err := fmt.Fprintf(cmd.OutOrStdout(), "revoked %s\n", args[0])
+				_, err := fmt.Fprintf(cmd.OutOrStdout(), "revoked token %s\n", args[0])
 				return err
 			})
 		},

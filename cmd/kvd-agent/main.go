@@ -58,7 +58,7 @@ func start(socket string) error {
 	}
 	defer func() { _ = dir.Close() }()
 	if err := syscall.Flock(int(dir.Fd()), syscall.LOCK_EX); err != nil {
-		return fmt.Errorf("lock %s: %w", filepath.Dir(socket), err)
+		return fmt.Errorf("lock socket directory %s: %w", filepath.Dir(socket), err)
 	}
 	if c, err := net.Dial("unix", name); err == nil {
 		return c.Close()
@@ -78,7 +78,8 @@ func start(socket string) error {
 	return cmd.Start()
 }
 
-// serve runs the agent on the listener inherited from start.
+// serve runs the agent in the background process, on the listener that it inherits from "kvd-agent
+// start".
 func serve(name string) error {
 	file := os.NewFile(3, name)
 	l, err := net.FileListener(file)

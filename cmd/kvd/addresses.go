@@ -21,7 +21,7 @@ func (s *startSettings) deriveAddresses() error {
 		s.tcpAdvertise = cmp.Or(s.tcpAdvertise, hostOf(s.AdvertiseAddr))
 	}
 	for _, addr := range []*string{&s.tcpListen, &s.Gossip.Listen, &s.httpListen} {
-		if port != 0 { // otherwise the kernel chooses all ports
+		if port != 0 { // with port 0, the kernel chooses every listener's port
 			port++
 		}
 		switch {

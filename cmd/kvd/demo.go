@@ -64,7 +64,7 @@ func (d *demo) run(ctx context.Context) error {
 	d.report.print(d.out)
 	printEpochs(d.out, d.tree, d.report.epochs)
 	if d.report.mismatches > 0 {
-		return fmt.Errorf("checksum mismatch in %d of %d files", d.report.mismatches, len(d.files))
+		return fmt.Errorf("checksum mismatch in %d of %d files read back from the cluster", d.report.mismatches, len(d.files))
 	}
 	return nil
 }
@@ -110,7 +110,7 @@ func (d *demo) each(ctx context.Context, title string, f func(ctx context.Contex
 					return
 				}
 				if err := f(ctx, i); err != nil {
-					cancel(fmt.Errorf("%s: %s: %w", title, d.files[i].key, err))
+					cancel(fmt.Errorf("demo step '%s' failed on file %s: %w", title, d.files[i].key, err))
 					return
 				}
 				p.add(1)
@@ -165,7 +165,7 @@ func (d *demo) readBack(ctx context.Context) error {
 		}
 		if sha256.Sum256(v.Data) != d.files[i].sum {
 			mismatches.Add(1)
-			fmt.Fprintf(d.errOut, "%s: checksum mismatch\n", d.files[i].key)
+			fmt.Fprintf(d.errOut, "%s: checksum mismatch between the value read back and the original file\n", d.files[i].key)
 		}
 		return nil
 	})
@@ -334,7 +334,7 @@ func (w *warmSet) measure(ctx context.Context, c *client.Client, n int, opts ...
 	get := func(i int) error {
 		v, err := c.GetInto(ctx, w.keys[i], buf, opts...)
 		if err == nil && !bytes.Equal(v.Data, w.values[i]) {
-			err = errors.New("value mismatch")
+			err = errors.New("the value read differs from the value written")
 		}
 		if err != nil {
 			return fmt.Errorf("get %s: %w", w.keys[i], err)

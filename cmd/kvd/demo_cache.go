@@ -41,7 +41,8 @@ type dataset struct {
 	region []byte
 }
 
-// runEpochs reads the tree through a cache namespace and kills a node during the third epoch.
+// runEpochs reads the demo's input files three times through a cache namespace and kills a node
+// during the third epoch.
 func (d *demo) runEpochs(ctx context.Context) error {
 	if _, err := d.admin.CreateNamespace(ctx, admin.NamespaceSpec{Name: demoOrigin, Origin: demoOrigin}); err != nil {
 		return err
@@ -68,10 +69,10 @@ func (d *demo) runEpochs(ctx context.Context) error {
 		name    string
 		halfway func() error
 	}{{"cold", nil}, {"warm", nil}, {"node killed halfway", d.cluster.Node(victimID).Kill}} {
-		fmt.Fprintf(d.errOut, "epoch: %s\n", e.name)
+		fmt.Fprintf(d.errOut, "reading all files through the cache (%s)\n", e.name)
 		stats, err := set.epoch(ctx, e.name, e.halfway)
 		if err != nil {
-			return fmt.Errorf("epoch (%s): %w", e.name, err)
+			return fmt.Errorf("read all files through the cache (%s): %w", e.name, err)
 		}
 		d.report.epochs = append(d.report.epochs, stats)
 	}
@@ -97,9 +98,9 @@ func (s *dataset) epoch(ctx context.Context, name string, halfway func() error) 
 		s.region, e.bytes = slices.Grow(s.region, size), e.bytes+size
 		for i, r := range s.client.GetPinned(ctx, batch, s.region[:size]) {
 			if key := batch[i].Key; r.Err != nil {
-				return e, fmt.Errorf("%s: %w", key, r.Err)
+				return e, fmt.Errorf("get %s: %w", key, r.Err)
 			} else if xxh3.Hash(r.Value.Data) != s.sums[string(key)] {
-				return e, fmt.Errorf("%s: checksum mismatch", key)
+				return e, fmt.Errorf("get %s: checksum mismatch between the cached object and the original file", key)
 			}
 		}
 	}

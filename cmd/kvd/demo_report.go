@@ -98,8 +98,8 @@ func (r *report) print(out io.Writer) {
 	row("p50", func(g getStats) any { return g.p50 })
 	row("p99", func(g getStats) any { return g.p99 })
 	t.Render()
-	fmt.Fprintf(out, "tree: %s, concurrent linearizable gets\nother columns: sequential gets with cached locations (warm 1 KiB is linearizable)\n", r.tree)
-	fmt.Fprintf(out, "server CPU, all nodes: %.3f s during %s warm gets (%v), %.3f s when idle for the same time\n",
+	fmt.Fprintf(out, "\"tree\" column: concurrent linearizable gets of the files in %s\nother columns: sequential gets of keys whose memory locations the client has cached (\"warm 1 KiB\" is linearizable)\n", r.tree)
+	fmt.Fprintf(out, "CPU time used by all nodes: %.3f s during %s warm gets (which took %v), compared with %.3f s when idle for the same time\n",
 		r.cpuGets, humanize.Comma(int64(r.warmGets.count)), r.cpuPeriod.Round(time.Millisecond), r.cpuIdle)
 	for _, p := range r.peers {
 		fmt.Fprintf(out, "node %d uses %s: %s\n", p.NodeID, p.Transport, p.Reason)

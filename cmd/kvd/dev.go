@@ -74,10 +74,10 @@ differs.`,
 	fs.BoolVar(&s.keep, "keep", false, "keep the temporary directory on exit")
 	cliflags.Group(fs, "Demo", func() {
 		fs.BoolVar(&s.once, "once", false, "run the demo and exit")
-		fs.StringVar(&s.tree, "tree", "", "directory to load (default: $GOROOT/src)")
-		fs.IntVar(&s.values, "values", 10_000, "number of 1 KiB values for the latency measurement")
-		fs.IntVar(&s.gets, "gets", 1_000_000, "number of gets in the latency measurement")
-		fs.IntVar(&s.callers, "callers", 8, "number of goroutines that load and verify the tree")
+		fs.StringVar(&s.tree, "tree", "", "directory whose files the --once demo stores and verifies (default: $GOROOT/src)")
+		fs.IntVar(&s.values, "values", 10_000, "number of 1 KiB values that the --once demo stores to measure get latency")
+		fs.IntVar(&s.gets, "gets", 1_000_000, "number of gets that the --once demo issues to measure latency")
+		fs.IntVar(&s.callers, "callers", 8, "number of goroutines that store and verify the files of --tree")
 		fs.StringVar(&s.transport, "transport", "auto", "read transport: auto, shm, verbs or tcp")
 	})
 	return cmd
@@ -88,7 +88,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		return usageError{fmt.Errorf("--nodes %d: must be 1, 3, 5 or 7", s.nodes)}
 	}
 	if s.once && s.nodes < 3 {
-		return usageError{fmt.Errorf("--nodes %d: --once kills a node and requires at least 3", s.nodes)}
+		return usageError{fmt.Errorf("--nodes %d: --once kills a node and requires at least 3 nodes", s.nodes)}
 	}
 	if s.values < 1 || s.gets < 1 || s.callers < 1 {
 		return usageError{errors.New("--values, --gets and --callers must be positive")}
@@ -109,7 +109,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 			defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 		}
 	} else if err := os.MkdirAll(dir, 0o700); err != nil {
-		return usageError{fmt.Errorf("--dir: %w", err)}
+		return usageError{fmt.Errorf("--dir: create the data directory: %w", err)}
 	}
 	tree := s.tree
 	if s.once && tree == "" {

@@ -19,8 +19,9 @@ const (
 	diskPollInterval = 2 * time.Second
 )
 
-// awaitDiskSpace handles the error that stopped a node. If the disk of dir was full, it waits for
-// space and returns errRestart, or nil if ctx ends first. Other errors are returned unchanged.
+// awaitDiskSpace handles the error that stopped a node. If the error means that the disk holding
+// dir is full, it waits for free space and then returns errRestart. It returns nil if ctx ends
+// during the wait. Other errors are returned unchanged.
 //
 // The node restarts instead of retrying the write, because the kernel may have dropped the pages of
 // a failed sync. Everything that the node acknowledged is intact.

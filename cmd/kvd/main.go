@@ -57,7 +57,7 @@ func restart() error {
 	if err == nil {
 		err = syscall.Exec(self, os.Args, os.Environ())
 	}
-	return fmt.Errorf("failed to restart for repair: %w; start the node again", err)
+	return fmt.Errorf("failed to restart the process to repair its data: %w; start the node again", err)
 }
 
 // usageError marks an error caused by invalid user input.

@@ -20,7 +20,8 @@ import (
 
 const envPrefix = "KVD_"
 
-// clientVariables configure kvctl and the SDKs, which often share a node's environment.
+// clientVariables lists the environment variables that configure kvctl and the SDKs. They are often
+// set in a node's environment too, so kvd does not report them as unknown.
 var clientVariables = []string{
 	"KVD_ENDPOINTS", "KVD_TOKEN", "KVD_TOKEN_FILE", "KVD_TLS", "KVD_CA", "KVD_CERT", "KVD_KEY", "KVD_SERVER_NAME",
 }
@@ -73,10 +74,10 @@ func loadFile(fs *pflag.FlagSet, given map[string]bool, file string, content []b
 	if err := dec.Decode(&doc); errors.Is(err, io.EOF) {
 		return nil
 	} else if err != nil {
-		return usageError{fmt.Errorf("%s: %w", file, err)}
+		return usageError{fmt.Errorf("parse configuration file %s: %w", file, err)}
 	}
 	if err := dec.Decode(&yaml.Node{}); !errors.Is(err, io.EOF) {
-		return usageError{fmt.Errorf("%s: contains more than one document", file)}
+		return usageError{fmt.Errorf("%s: the configuration file contains more than one document", file)}
 	}
 	top := doc.Content[0]
 	if top.Kind == yaml.ScalarNode && top.Tag == "!!null" {
@@ -152,7 +153,8 @@ func scalar(n *yaml.Node) (string, error) {
 	return "", errors.New("expected a scalar or a list")
 }
 
-// suggestion returns a hint if a setting matches name apart from punctuation and case.
+// suggestion returns a "did you mean" hint if the given name differs from a known setting only in
+// punctuation and case.
 func suggestion(fs *pflag.FlagSet, name string) string {
 	plain := func(s string) string {
 		return strings.NewReplacer("-", "", "_", "", ".", "").Replace(strings.ToLower(s))

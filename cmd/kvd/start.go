@@ -83,8 +83,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	})
 	cliflags.Group(fs, "Placement", func() {
 		fs.StringVar(&s.Zone, "zone", "",
-			"zone of this node; replicas are spread across zones, racks and hosts (default: the recorded zone; \"\" clears it)")
-		fs.StringVar(&s.Rack, "rack", "", "rack of this node (default: the recorded rack; \"\" clears it)")
+			"zone of this node; replicas are spread across zones, racks and hosts (default: the zone that the node last had; \"\" clears it)")
+		fs.StringVar(&s.Rack, "rack", "", "rack of this node (default: the rack that the node last had; \"\" clears it)")
 		fs.StringVar(&s.Host, "host", "", "physical host of this node (default: the hostname)")
 		fs.DurationVar(&s.ReplaceAfter, "replace-after", 10*time.Minute,
 			"how long a node may be unreachable before its replicas are rebuilt elsewhere")
@@ -99,9 +99,9 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.Var(newBytes(&s.MaxRegionBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
 		fs.BoolVar(&s.HugePages, "huge-pages", false, "use huge pages if available")
 		fs.DurationVar(&s.MemoryReuseDelay, "memory-reuse-delay", 10*time.Second,
-			"delay before freed memory is repurposed; must exceed the longest client READ")
+			"how long freed memory stays unused before it is repurposed; must exceed the duration of the slowest client READ")
 		fs.DurationVar(&s.FenceDelay, "fence-delay", 250*time.Millisecond,
-			"startup delay after a crash, while the old process's memory may still answer READs")
+			"how long to delay startup after a crash, so that clients can no longer read the crashed process's memory")
 	})
 	cliflags.Group(fs, "Storage", func() {
 		fs.Var(newBytes(&s.sizes.BlockCache, 0), "block-cache-size",
@@ -110,22 +110,22 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"size above which a value is split into chunks; must be the same on all nodes")
 		fs.DurationVar(&s.ChunkGrace, "chunk-grace", time.Minute,
 			"how long to keep the chunks of a replaced value or an abandoned upload")
-		fs.DurationVar(&s.WriterTTL, "writer-ttl", time.Hour, "how long to keep an idle writer's deduplication state")
+		fs.DurationVar(&s.WriterTTL, "writer-ttl", time.Hour, "how long to keep the state that deduplicates a client's retried writes after that client stops writing")
 		fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk",
 			"reject writes when free disk space falls below this size")
 	})
 	cliflags.Group(fs, "Cache", func() {
 		fs.StringSliceVar(&s.origins, "origin", nil, originUsage+"; must be the same on all nodes")
-		fs.Var(newBytes(&s.DiskCacheBytes, 0), "disk-cache", "maximum size of the disk tier (default: half of its volume)")
-		fs.StringVar(&s.DiskCacheDir, "disk-cache-dir", "", "directory for the disk tier (default: inside --data-dir)")
+		fs.Var(newBytes(&s.DiskCacheBytes, 0), "disk-cache", "maximum size of the on-disk cache of origin objects (default: half of its volume)")
+		fs.StringVar(&s.DiskCacheDir, "disk-cache-dir", "", "directory for the on-disk cache of origin objects (default: inside --data-dir)")
 	})
 	cliflags.Group(fs, "Raft", func() {
 		fs.Var(newBytes(&s.snapshotRate, 32<<20), snapshotRateFlag,
-			"snapshot bytes per second in each direction; 0 is unlimited")
+			"limit in bytes per second on sending Raft snapshots, and separately on receiving them; 0 is unlimited")
 		fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick interval")
 		fs.IntVar(&s.ElectionTicks, "election-ticks", 10, "election timeout in ticks; heartbeats are sent five times per timeout")
 		fs.IntVar(&s.QuiesceTicks, "quiesce-ticks", 0,
-			"idle ticks before a shard stops sending heartbeats; negative disables (default: --election-ticks)")
+			"number of idle ticks before a shard stops sending heartbeats; if negative, it never stops (default: --election-ticks)")
 	})
 	cliflags.Group(fs, "Transport", func() {
 		fs.StringSliceVar(&s.transports, "transports", defaultTransports,
@@ -142,7 +142,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	})
 	cliflags.Group(fs, "Security", func() {
 		fs.String("credentials", "",
-			"directory from kvctl cert node; enables TLS and tokens by setting defaults for the flags below")
+			"directory created by kvctl cert node; enables TLS and token authentication by setting defaults for the --tls-* and --auth* flags")
 		fs.StringVar(&s.TLS.CertFile, "tls-cert", "", "PEM certificate presented to clients and peers; enables TLS")
 		fs.StringVar(&s.TLS.KeyFile, "tls-key", "", "PEM private key for --tls-cert")
 		fs.StringVar(&s.TLS.ClientCAFile, "tls-client-ca", "", "PEM CA bundle for verifying client certificates")
@@ -237,7 +237,8 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	heapLimit := budget.LimitHeap()
 	log.Info("memory budget", "total", humanize.IBytes(budget.Total), "arena", humanize.IBytes(budget.Arena),
 		"engine", humanize.IBytes(budget.Engine), "heap", humanize.IBytes(heapLimit))
-	// Listen first, so that a bad address fails before the node joins the cluster.
+	// Start the HTTP server before the node, so that a bad --http-listen address is detected before
+	// the node joins the cluster.
 	httpServer, err := s.serveHTTP(cfg)
 	if err != nil {
 		return err
@@ -346,7 +347,7 @@ func (s *startSettings) readDomains(fs *pflag.FlagSet) {
 	s.NoZone, s.NoRack = changed(fs, "zone") && s.Zone == "", changed(fs, "rack") && s.Rack == ""
 }
 
-// snapshotRateFlag is exempt from rejectZeros because 0 means unlimited.
+// snapshotRateFlag names a flag for which rejectZeros accepts 0, because 0 means unlimited.
 const snapshotRateFlag = "snapshot-rate"
 
 // rejectZeros rejects flags explicitly set to 0, which server.Config would silently replace with
@@ -380,7 +381,7 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 		cfg.SnapshotRate = -1 // unlimited; 0 would select the default
 	}
 	if cfg.Host == "" {
-		cfg.Host, _ = os.Hostname() // on error, the node has no host failure domain
+		cfg.Host, _ = os.Hostname() // on error, Host stays empty, which is valid
 	}
 	secure, err := server.LoadTLS(cfg.TLS, log)
 	if err != nil {

@@ -22,7 +22,8 @@ const (
 	maxSamples = int(10 * time.Minute / Interval)
 )
 
-// nodeMetrics are recorded in addition to all counters and gauges that have a namespace label.
+// nodeMetrics names the node-wide metrics that are recorded. All counters and gauges that have a
+// namespace label are recorded too.
 var nodeMetrics = []string{"process_cpu_seconds_total", "kvd_sessions"}
 
 // Recorder samples metrics. The zero value is ready to use, and it is safe for concurrent use.

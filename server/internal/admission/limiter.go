@@ -73,7 +73,8 @@ type Account struct {
 	// Operator allows the caller to exceed the limits slightly, so that an overloaded node can
 	// still be administered.
 	Operator bool
-	// Exempt is set for peers. They bound their own traffic, which must get through under overload.
+	// Exempt disables the limits. It is set for other nodes, which bound their own traffic and
+	// whose requests must get through even when this node is overloaded.
 	Exempt bool
 }
 
@@ -125,8 +126,8 @@ func (l *Limiter) Acquire(a Account, cost Cost) (release func(), err error) {
 	return l.chargeLocked(a.TokenID, cost), nil
 }
 
-// Charge is like Acquire for resources that are already in use. It may exceed the limits, in which
-// case later calls to Acquire fail.
+// Charge is like Acquire, but never fails, because it accounts for resources that are already in
+// use. If it takes the usage over the limits, later calls to Acquire fail.
 func (l *Limiter) Charge(a Account, cost Cost) (release func()) {
 	if a.Exempt {
 		return func() {}
@@ -165,8 +166,8 @@ func (l *Limiter) Shed() {
 	l.overload, l.shed = context.WithCancel(context.Background())
 }
 
-// Overload returns a context that the next Shed cancels. Callers then discard the requests that
-// they have buffered but not yet charged to the limiter.
+// Overload returns a context that is canceled by the next call to Shed. When it is canceled,
+// callers discard the requests that they have buffered but not yet charged to the limiter.
 func (l *Limiter) Overload() context.Context {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -186,13 +186,13 @@ func (a *Authenticator) verifyPeer(conn connection, proof string, hosts []string
 	case own.PeerProof == "":
 		return errors.New("neither --tls-peer-ca nor --auth-peer-secret-file is set on this node")
 	case subtle.ConstantTimeCompare([]byte(proof), []byte(own.PeerProof)) != 1:
-		return errors.New("the caller's secret does not match --auth-peer-secret-file")
+		return errors.New("the caller's peer secret does not match --auth-peer-secret-file")
 	}
 	return nil
 }
 
 // Watch returns a context that is canceled with cause meta.ErrTokenRevoked when p's token is
-// revoked or expires. The caller must call stop.
+// revoked or expires. The caller must call the returned stop function.
 func (a *Authenticator) Watch(ctx context.Context, p Principal) (_ context.Context, stop func()) {
 	if p.Token == nil {
 		return context.WithCancel(ctx)
@@ -236,7 +236,8 @@ func connectionOf(ctx context.Context) (c connection) {
 	return c
 }
 
-// header returns the value of a metadata key, or "" unless there is exactly one.
+// header returns the value of a key in the request's gRPC metadata. It returns "" if the key has no
+// value or several.
 func header(ctx context.Context, key string) string {
 	if v := metadata.ValueFromIncomingContext(ctx, key); len(v) == 1 {
 		return v[0]

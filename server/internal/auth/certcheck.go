@@ -30,7 +30,8 @@ func (m *tlsMaterial) checkLeaf() error {
 	return nil
 }
 
-// checkHost rejects a certificate that does not cover host. An empty host is not checked.
+// checkHost rejects a certificate that is not valid for the given host name or IP address. It does
+// nothing if that argument is empty.
 func (m *tlsMaterial) checkHost(host string) error {
 	if host == "" || m.leaf.VerifyHostname(host) == nil {
 		return nil
@@ -72,7 +73,7 @@ func (t *TLS) SetAddress(addr string) error {
 		// Without a peer CA, only clients verify the certificate. They can be configured to expect
 		// another name, so a mismatch is only a warning.
 		if err := m.checkHost(host); err != nil {
-			t.log.Warn("clients must set --server-name to verify this node", "err", err)
+			t.log.Warn("the certificate does not cover the advertised host; clients must set --server-name to verify this node", "err", err)
 		}
 		return nil
 	}

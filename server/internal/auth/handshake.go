@@ -13,7 +13,8 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// creds adapts TLS to gRPC, for both incoming and outgoing connections.
+// creds implements gRPC's transport credentials on top of this package's TLS type, for both
+// incoming and outgoing connections.
 type creds struct {
 	credentials.TransportCredentials
 	tls *TLS
@@ -33,12 +34,12 @@ func (c *creds) ClientHandshake(
 // ServerHandshake implements credentials.TransportCredentials.
 func (c *creds) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	var conn *tls.Conn
-	peeked, err := peek(raw) // gRPC has set the connection's deadline
+	peeked, err := peek(raw) // cannot block forever: gRPC has set the connection's deadline
 	switch {
 	case err != nil:
 	case string(peeked.first) == plainHTTP2:
 		rejectPlaintext(peeked)
-		err = errors.New("client sent plaintext HTTP/2")
+		err = errors.New("client sent plaintext HTTP/2 to a port that requires TLS")
 	default:
 		conn = tls.Server(peeked, c.tls.serverConfig())
 		if err = conn.Handshake(); err == nil && conn.ConnectionState().NegotiatedProtocol == "" {

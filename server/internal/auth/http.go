@@ -18,7 +18,8 @@ func (t *TLS) HTTPConfig() *tls.Config {
 		MinVersion: tls.VersionTLS12,
 		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
 			cfg := t.serverConfig()
-			// Without HTTP/2, the connection limit also limits concurrent requests.
+			// Disable HTTP/2, so that each connection carries one request at a time and the limit
+			// on connections also limits concurrent requests.
 			cfg.NextProtos = []string{"http/1.1"}
 			if cfg.ClientAuth == tls.RequireAndVerifyClientCert {
 				cfg.ClientAuth = tls.VerifyClientCertIfGiven
@@ -28,8 +29,9 @@ func (t *TLS) HTTPConfig() *tls.Config {
 	}
 }
 
-// HTTPClient is like Client for an HTTP request. A token is sufficient, since browsers rarely have a
-// client certificate. If certificates are the only authentication, the caller must present one.
+// HTTPClient authenticates the sender of an HTTP request, as the Client method does for gRPC. A
+// token is sufficient, since browsers rarely have a client certificate. If certificates are the
+// only authentication, the caller must present one.
 func (a *Authenticator) HTTPClient(r *http.Request) (Principal, error) {
 	t := a.Credentials.TLS
 	if a.Config.Mode != ModeTokens && t != nil && t.serverConfig().ClientAuth == tls.RequireAndVerifyClientCert &&

@@ -36,8 +36,8 @@ func FromContext(ctx context.Context) Principal {
 	return p
 }
 
-// ID returns the token's ID, which identifies the owner of sessions, writers and exports. It is
-// empty if there is no token.
+// ID returns the ID of the caller's token, or "" if there is no token. Sessions, write
+// deduplication state and backup exports record this ID to identify the caller that they belong to.
 func (p Principal) ID() string {
 	if p.Token == nil {
 		return ""
@@ -80,7 +80,8 @@ func (p Principal) Require(want meta.Right, namespace string) error {
 // RequireOperator is like IsOperator, but fails with REASON_DENIED.
 func (p Principal) RequireOperator() error { return p.Require(meta.RightAdmin, meta.AnyNamespace) }
 
-// RequireAnywhere fails with REASON_DENIED unless p has the right in at least one namespace.
+// RequireAnywhere fails with REASON_DENIED unless p has the wanted access right in at least one
+// namespace.
 func (p Principal) RequireAnywhere(want meta.Right) error {
 	if p.Peer || p.Unrestricted || p.Token != nil && p.Token.AllowsAnywhere(want) {
 		return nil

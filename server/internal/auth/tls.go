@@ -51,7 +51,7 @@ func (c TLSConfig) validate(nodes int) error {
 	case c.ClientCerts != "" && c.ClientCAFile == "":
 		return fmt.Errorf("--tls-client-certs=%s requires --tls-client-ca", c.ClientCerts)
 	case nodes > 1 && c.PeerCAFile == "":
-		return fmt.Errorf("TLS on a cluster of %d nodes requires --tls-peer-ca, a CA that signs only nodes", nodes)
+		return fmt.Errorf("TLS on a cluster of %d nodes requires --tls-peer-ca, a CA that signs only node certificates", nodes)
 	}
 	return nil
 }
@@ -65,7 +65,8 @@ type tlsMaterial struct {
 	all     *x509.CertPool // union of clients and peers; nil if both are nil
 }
 
-// load parses and checks the files. Unless host is empty, the certificate must cover it.
+// load parses and checks the TLS files. If the host argument is not empty, the certificate must be
+// valid for that host.
 func (c TLSConfig) load(host string) (*tlsMaterial, error) {
 	m := &tlsMaterial{}
 	var err error
@@ -127,7 +128,7 @@ type TLS struct {
 		sync.Mutex
 		seen    []fileState
 		current *tlsMaterial
-		host    string // see SetAddress
+		host    string // advertised host, which reloaded certificates must cover; see SetAddress
 	}
 }
 
@@ -140,7 +141,7 @@ func LoadTLS(cfg TLSConfig, log *slog.Logger) (*TLS, error) {
 	t.mu.seen = t.states()
 	var err error
 	if t.mu.current, err = cfg.load(""); err != nil {
-		return nil, fmt.Errorf("TLS: %w", err)
+		return nil, fmt.Errorf("load TLS files: %w", err)
 	}
 	t.mu.current.warnIfExpiring(log, cfg.CertFile)
 	warnIfReadable(log, cfg.KeyFile)
@@ -269,5 +270,5 @@ func (t *TLS) verifyPeer(state tls.ConnectionState, hosts []string) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("the certificate of %q is not valid for the host of any node (%v)", leaf.Subject.String(), hosts)
+	return fmt.Errorf("the certificate of %q is not valid for the host of any cluster member (%v)", leaf.Subject.String(), hosts)
 }

@@ -37,8 +37,9 @@ func withHeartbeats[T any](stream grpc.ServerStreamingServer[T], heartbeat func(
 	timer = nil
 }
 
-// parallel calls f for each item on up to limit goroutines, including the caller's. The goroutines
-// start one after another while items remain, so few are started if f is fast.
+// parallel calls f for each item concurrently. The limit parameter is the maximum number of
+// goroutines, including the caller's. The goroutines start one after another while items remain, so
+// few are started if f is fast.
 func parallel[T any](items []T, limit int, f func(T)) {
 	var next atomic.Int64
 	var wg sync.WaitGroup
@@ -86,8 +87,9 @@ func (g *flights[K]) join(key K) *flight {
 	return nil
 }
 
-// finish ends the work on key and gives the waiting callers a copy of data, or err. If the work
-// failed because ctx was done, they get no result and must retry.
+// finish ends the work on the key and passes the outcome, which is err or a copy of the data, to
+// the waiting callers. If the work failed because ctx was done, those callers get no outcome and
+// must retry.
 func (g *flights[K]) finish(ctx context.Context, key K, data []byte, err error) {
 	g.mu.Lock()
 	f := g.active[key]

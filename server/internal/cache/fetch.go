@@ -64,10 +64,10 @@ func (s *Service) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size in
 		o := origin.Object{Key: string(r.GetKey()), Size: m.Size, Version: m.OriginVersion}
 		c := &chunk{key: layout.MakeCacheKey(m.ID, r.GetIndex()), object: o, offset: r.GetIndex() * int64(m.ChunkSize)}
 		if err != nil || !m.Cached() || r.GetIndex() < 0 || r.GetIndex() >= m.Chunks() {
-			return nil, 0, rpcerr.Invalid("invalid manifest or chunk index for key %.256q", o.Key)
+			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid manifest or chunk index", o.Key)
 		}
 		if m != s.manifest(req.GetNamespaceId(), o, m.Generation) {
-			c.err = rpcerr.Invalid("manifest does not belong to key %.256q in this namespace; list it again", o.Key)
+			c.err = rpcerr.Invalid("the object manifest in the request does not belong to key %.256q in this namespace; list the key again to get its manifest", o.Key)
 		}
 		if c.size = m.ChunkLen(r.GetIndex()); req.GetMode() != kvdv1.FetchRequest_MODE_LOCATE {
 			size += c.size
@@ -75,7 +75,7 @@ func (s *Service) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size in
 		chunks = append(chunks, c)
 	}
 	if size > layout.MaxFetchBytes {
-		return nil, 0, rpcerr.Invalid("request for %d bytes exceeds the limit of %d", size, layout.MaxFetchBytes)
+		return nil, 0, rpcerr.Invalid("chunk fetch request for %d bytes exceeds the limit of %d", size, layout.MaxFetchBytes)
 	}
 	return chunks, size, nil
 }

@@ -12,8 +12,8 @@
 //  3. Every origin read is conditional on the manifest's origin version. Only complete chunks are
 //     cached.
 //  4. A manifest is stored only if its key was not invalidated after its generation, which is the
-//     shard's applied index from before the origin was contacted. Otherwise a slow fill could undo
-//     a refresh or an eviction.
+//     shard's applied index from before the origin was contacted. Otherwise a slow lookup could
+//     undo a refresh or an eviction.
 //  5. Fetching a chunk does not consult the shard, so a manifest from a listing pins its version.
 package cache
 
@@ -45,7 +45,7 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// maxOriginRequests limits a node's reads and stats in flight to each origin.
+// maxOriginRequests limits the read and stat requests that a node has in flight to each origin.
 const maxOriginRequests = 128
 
 // Shards provides access to the shards that this node leads. kv.Service implements it.
@@ -152,7 +152,7 @@ func (s *Service) open(ctx context.Context, want meta.Right, namespace uint32) (
 // admit applies admission control to a batch request with the given item count and size in bytes.
 func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), err error) {
 	if items > layout.MaxCacheBatch {
-		return nil, rpcerr.Invalid("request has %d items; the limit is %d", items, layout.MaxCacheBatch)
+		return nil, rpcerr.Invalid("cache request has %d items; the limit is %d", items, layout.MaxCacheBatch)
 	}
 	return s.cfg.Limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(bytes))
 }

@@ -39,7 +39,7 @@ func (s *Service) SyncShard(ctx context.Context, req *kvdv1.SyncShardRequest) (r
 	case kvdv1.SyncShardRequest_STEP_EVICT:
 		err = s.evictPage(ctx, req, resp)
 	default:
-		err = rpcerr.Invalid("unknown sync step %d", req.GetStep())
+		err = rpcerr.Invalid("SyncShard request has unknown step %d", req.GetStep())
 	}
 	if err != nil {
 		return nil, err
@@ -57,7 +57,7 @@ func newOp(req *kvdv1.SyncShardRequest, action kvdv1.CacheOp_Action) *kvdv1.Cach
 // page holds consecutive manifests of a shard.
 type page struct {
 	items      []engine.ListItem
-	next       []byte // the last key, if more follow
+	next       []byte // the page's last key; set only if another page follows
 	listings   fsm.Listings
 	generation uint64
 }
@@ -137,8 +137,9 @@ func (s *Service) diff(
 	return entries
 }
 
-// commit proposes the manifest changes, split into Raft log entries of bounded size. If complete is
-// true, the last log entry also records that the prefix has been fully listed.
+// commit proposes the manifest changes, split into Raft log entries of bounded size. If the
+// complete parameter is true, the last log entry also records that the prefix has been fully
+// listed.
 func (s *Service) commit(
 	ctx context.Context, req *kvdv1.SyncShardRequest, entries []*kvdv1.CacheOp_Entry, complete bool,
 ) (stale bool, err error) {
@@ -153,9 +154,9 @@ func (s *Service) commit(
 	return false, nil
 }
 
-// evictPage removes one page of manifests. Every page invalidates the prefix again, which restarts
-// any concurrent listing. Such a listing may have skipped these manifests because they already
-// existed, and would otherwise complete without them.
+// evictPage removes one page of manifests. It invalidates the prefix for every page, not only the
+// first, in order to restart any concurrent listing of the origin. Such a listing does not write
+// manifests that already exist, so it could otherwise be marked complete although these are gone.
 func (s *Service) evictPage(ctx context.Context, req *kvdv1.SyncShardRequest, resp *kvdv1.SyncShardResponse) error {
 	p, err := s.readPage(ctx, req, req.GetAfter())
 	if err != nil {
@@ -190,7 +191,7 @@ func (s *Service) dropEverywhere(ctx context.Context, req *kvdv1.DropChunksReque
 			_, err = kvdv1.NewCacheClient(cc).DropChunks(ctx, req)
 		}
 		if err != nil {
-			s.cfg.Logger.Info("failed to drop evicted chunks", "node", m.GetNodeId(), "err", err)
+			s.cfg.Logger.Info("failed to make a node drop its cached chunks of evicted objects", "node", m.GetNodeId(), "err", err)
 		}
 	})
 }

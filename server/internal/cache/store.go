@@ -25,8 +25,8 @@ type store struct {
 	log       *slog.Logger
 
 	loads    flights[layout.CacheKey]
-	fills    flights[string] // by object key
-	listings flights[string] // by prefix
+	fills    flights[string] // origin lookups in progress, by object key
+	listings flights[string] // Sync jobs in progress, by prefix
 }
 
 // chunk holds the state of one chunk requested by a Fetch call.
@@ -100,7 +100,7 @@ func (st *store) load(ctx context.Context, c *chunk) error {
 	st.counts.originLatency.Observe(time.Since(start).Seconds())
 	st.counts.originBytes.Add(float64(c.size))
 	if err := st.disk.Put(uint64(st.namespace), c.key[:], c.data); err != nil {
-		st.log.Warn("failed to write to the disk tier", "err", err)
+		st.log.Warn("failed to write a chunk to the disk cache", "err", err)
 	}
 	st.admit(c)
 	return nil
@@ -140,7 +140,8 @@ func (st *store) dropFromMemory(key layout.CacheKey) {
 	st.memory.Delete(key[:], layout.StateDeleted)
 }
 
-// table returns the location of the chunk index, or nil if there is none yet.
+// table returns the location in the arena of the hash table that indexes the namespace's chunks, or
+// nil if there is no table yet.
 func (st *store) table() *kvdv1.IndexTable {
 	t, _, ok := st.memory.Table()
 	if !ok {

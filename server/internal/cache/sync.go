@@ -33,7 +33,7 @@ const (
 
 // errInvalidated means that a refresh or eviction affected the prefix while it was being listed, so
 // the listing must start over.
-var errInvalidated = errors.New("prefix was invalidated")
+var errInvalidated = errors.New("the prefix was refreshed or evicted while it was being listed")
 
 // syncJob coordinates one Sync request. It keeps no durable state: every step is idempotent, so the
 // client repeats an interrupted job on any node.
@@ -64,7 +64,7 @@ func (s *Service) Sync(req *kvdv1.SyncRequest, stream kvdv1.Cache_SyncServer) er
 		return err
 	}
 	if n := len(req.GetPrefix()); n > layout.MaxKeySize {
-		return rpcerr.Invalid("prefix of %d bytes exceeds the limit of %d", n, layout.MaxKeySize)
+		return rpcerr.Invalid("key prefix of %d bytes exceeds the limit of %d", n, layout.MaxKeySize)
 	}
 	j := &syncJob{s: s, st: st, req: req}
 	withHeartbeats(stream, j.progress, func() { err = j.runExclusive(ctx) })
@@ -92,7 +92,7 @@ func (j *syncJob) runExclusive(ctx context.Context) error {
 		}
 	}
 	err := j.run(ctx)
-	var listed []byte // non-nil tells the waiters that the listing is recorded
+	var listed []byte // set to non-nil to tell waiting jobs that the listing has been stored
 	if list {
 		listed = []byte{}
 	}
@@ -117,7 +117,7 @@ func (j *syncJob) run(ctx context.Context) error {
 	case kvdv1.SyncRequest_MODE_EVICT:
 		return j.eachShard(ctx, j.evict)
 	default:
-		return rpcerr.Invalid("unknown sync mode %d", j.req.GetMode())
+		return rpcerr.Invalid("cache Sync request has unknown mode %d", j.req.GetMode())
 	}
 	// Start over if a concurrent refresh or eviction invalidated the prefix. The retry must not
 	// invalidate the prefix itself, or two refreshes could restart each other forever.
@@ -186,7 +186,8 @@ func (j *syncJob) merge(ctx context.Context, b *batch, through []byte) error {
 		_, err := j.step(ctx, sh, &kvdv1.SyncShardRequest{
 			Step: kvdv1.SyncShardRequest_STEP_MERGE, Generation: sh.generation,
 			Objects: b.objects[sh.number-1], After: b.after, Through: through,
-			// An empty listing is not recorded, because the dataset may not be uploaded yet.
+			// Do not mark an empty listing as complete, because the dataset may not have been
+			// uploaded to the origin yet.
 			Complete: through == nil && j.listed.Load() > 0,
 		})
 		return err
@@ -213,7 +214,8 @@ func (j *syncJob) eachShard(ctx context.Context, f func(context.Context, *shardS
 	return g.Wait()
 }
 
-// step runs req on the shard's leader and counts its changes.
+// step sends req to the shard's leader and adds the numbers of added, changed and removed objects
+// to the job's totals.
 func (j *syncJob) step(ctx context.Context, sh *shardState, req *kvdv1.SyncShardRequest) (*kvdv1.SyncShardResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()

@@ -183,7 +183,7 @@ func (c *Controller) TransferLeader(
 		}
 		if c.fetchStats(ctx, target).GetReadOnly() && c.cfg.Disk.ReadOnlyReason() == "" {
 			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
-				"shard %d: node %d is out of disk space or shutting down; choose another", st.ID, to)
+				"shard %d: node %d is out of disk space or shutting down; choose another node as the new leader", st.ID, to)
 		}
 	}
 	if err := g.TransferLeader(ctx, raft.NodeID(to)); err != nil {
@@ -192,8 +192,8 @@ func (c *Controller) TransferLeader(
 	return &kvdv1.TransferLeaderResponse{}, nil
 }
 
-// validateTransfer rejects a transfer that cannot succeed or that the scheduler would revert. st is
-// the leader's status, and state is the target's state in the registry.
+// validateTransfer rejects a leadership transfer that cannot succeed or that the scheduler would
+// revert. st is the leader's status, and state is the target's state in the registry.
 func validateTransfer(st raft.Status, to uint64, state kvdv1.NodeState) error {
 	const retryDelay = 200 * time.Millisecond
 	switch f, voters := progress(st, to), st.Conf.GetVoters(); {
@@ -203,13 +203,13 @@ func validateTransfer(st raft.Status, to uint64, state kvdv1.NodeState) error {
 		return rpcerr.Invalid("shard %d: node %d is not one of the voters %v", st.ID, to, voters)
 	case !f.Active:
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, retryDelay,
-			"shard %d: node %d is not responding; check that it is running or choose another of %v", st.ID, to, voters)
+			"shard %d: node %d is not responding; check that it is running or choose another of the voters %v", st.ID, to, voters)
 	case f.Snapshot:
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, retryDelay,
-			"shard %d: node %d is still receiving a snapshot; wait or choose another of %v", st.ID, to, voters)
+			"shard %d: node %d is still receiving a snapshot; wait or choose another of the voters %v", st.ID, to, voters)
 	case state != meta.Active:
 		return rpcerr.Invalid(
-			"shard %d: node %d is %s and cannot keep leadership; choose another or run kvctl drain %d --undo",
+			"shard %d: node %d is %s and cannot keep leadership; choose another node or run kvctl drain %d --undo",
 			st.ID, to, meta.StateName(state), to)
 	}
 	return nil

@@ -35,7 +35,7 @@ func (c *Controller) runReconciler(ctx context.Context) {
 		for _, err := range []error{err, c.shedMetaLeadership(ctx)} {
 			expected := errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrConfChangeRefused)
 			if err != nil && !expected && ctx.Err() == nil {
-				c.cfg.Logger.Info("failed to reconcile the meta group; will retry", "err", err)
+				c.cfg.Logger.Info("failed to reconcile the meta group's membership; will retry", "err", err)
 			}
 		}
 	}

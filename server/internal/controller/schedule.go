@@ -17,9 +17,9 @@ const MaxMoves = 4
 // limits bounds the moves and leadership transfers in flight.
 var limits = placement.Limits{Moves: MaxMoves, MovesPerNode: 3, Transfers: 4}
 
-// decision is the outcome of one scheduling round.
+// decision holds the actions that one run of the scheduler has chosen.
 type decision struct {
-	reports   []*kvdv1.ShardReport // configurations to record in the shard map
+	reports   []*kvdv1.ShardReport // observed Raft configurations to record in the shard map
 	moves     []move
 	transfers []placement.Transfer
 	problems  []string
@@ -34,7 +34,8 @@ type move struct {
 
 func (d decision) empty() bool { return len(d.reports)+len(d.moves)+len(d.transfers) == 0 }
 
-// schedule decides what to do next. If balance is false, it only repairs and drains.
+// schedule decides which replicas and leaders to move next. If the balance parameter is false, it
+// plans only repairs and drains, and no moves to even out load.
 func (v *view) schedule(balance bool) decision {
 	plan := v.plan(balance)
 	d := decision{moves: v.cancelStalledMoves(), problems: plan.Problems}
@@ -45,7 +46,7 @@ func (v *view) schedule(balance bool) decision {
 	}
 	for _, m := range plan.Moves {
 		if slices.ContainsFunc(d.moves, func(canceled move) bool { return canceled.shard == m.Shard }) {
-			continue // this move is based on a placement that was just canceled
+			continue // the move was planned on top of an earlier move that was just canceled
 		}
 		nodes := slices.DeleteFunc(slices.Clone(v.shards[m.Shard-1].target()), func(id uint64) bool {
 			return id == m.Remove || id == m.Add
@@ -56,7 +57,8 @@ func (v *view) schedule(balance bool) decision {
 		slices.Sort(nodes)
 		d.moves = append(d.moves, move{m.Shard, nodes, m.Reason})
 	}
-	// The leader of a moving shard transfers leadership itself when the move requires it.
+	// Drop the planned leadership transfers of shards whose replicas are moving. The leader of such
+	// a shard transfers leadership itself when the move requires it.
 	d.transfers = slices.DeleteFunc(plan.Transfers, func(t placement.Transfer) bool {
 		return v.shards[t.Shard-1].moving()
 	})
@@ -137,7 +139,7 @@ func (v *view) placementInput() placement.Cluster {
 	return c
 }
 
-// majority reports whether ok returns true for more than half of the voters.
+// majority reports whether the predicate ok returns true for more than half of the voters.
 func majority(voters []uint64, ok func(uint64) bool) bool {
 	n := 0
 	for _, id := range voters {
@@ -165,7 +167,7 @@ func (v *view) cancelStalledMoves() (moves []move) {
 			}
 		}
 		slices.Sort(nodes)
-		moves = append(moves, move{s.number, nodes, "previous target is full or unreachable"})
+		moves = append(moves, move{s.number, nodes, "the node chosen earlier for this replica is full or unreachable"})
 	}
 	return moves
 }

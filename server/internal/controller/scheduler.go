@@ -36,7 +36,7 @@ func (c *Controller) runScheduler(ctx context.Context) {
 		if c.metaStatus().Leading {
 			busy, err := c.scheduleOnce(ctx)
 			if err != nil && ctx.Err() == nil {
-				c.cfg.Logger.Debug("scheduling round failed", "err", err)
+				c.cfg.Logger.Debug("failed to schedule replica and leader moves", "err", err)
 			}
 			if !busy {
 				interval = idleInterval
@@ -50,8 +50,7 @@ func (c *Controller) runScheduler(ctx context.Context) {
 	}
 }
 
-// LastRound returns the time of the latest scheduling round, or zero if this node is not the
-// leader.
+// LastRound returns when the scheduler last ran, or zero if this node does not lead the meta group.
 func (c *Controller) LastRound() time.Time {
 	if p := c.lastPoll.Load(); p != nil {
 		return p.at
@@ -75,8 +74,8 @@ func (c *Controller) scheduleOnce(ctx context.Context) (busy bool, err error) {
 			c.cfg.Logger.Warn("cannot satisfy replica placement", "problem", problem)
 		}
 	}
-	// If there is nothing to do, return before the read barrier, which would wake a quiesced meta
-	// group in every round.
+	// If there is nothing to do, return before the read barrier, which would otherwise wake the
+	// idle (quiesced) meta group each time the scheduler runs.
 	if d.empty() && len(v.removable(c.metaStatus().Conf)) == 0 {
 		if busy = len(v.movingShards()) > 0; !busy {
 			c.rebalances.Add(-requests)

@@ -13,7 +13,8 @@ import (
 
 const (
 	statsTimeout = time.Second
-	// Free space of unlimitedBytes or more means that the file system does not report it.
+	// A free space figure of unlimitedBytes or more means that the node's file system does not
+	// report its free space.
 	unlimitedBytes = 1 << 60
 )
 

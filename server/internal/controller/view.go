@@ -71,7 +71,7 @@ func (p *poll) shortOfSpace(node uint64) bool {
 // shard combines the meta group's record of a shard with the reports of its replicas.
 type shard struct {
 	number       uint32
-	desired      []uint64           // nil if no move was ever scheduled
+	desired      []uint64           // nodes that should hold the replicas; nil if no move was ever scheduled
 	recorded     *kvdv1.ShardReport // configuration in the shard map
 	reported     *kvdv1.ShardReport // newest configuration in the poll; nil if no replica responded
 	leader       uint64             // 0 if unknown
@@ -79,8 +79,9 @@ type shard struct {
 	replicaBytes map[uint64]uint64  // by node
 }
 
-// config returns the newest known configuration. The replicas that responded may all be new or
-// lagging, in which case the shard map is more recent.
+// config returns the shard's newest known Raft configuration. That is usually the one reported by
+// its replicas. If all replicas that responded are new or lagging, it is the one recorded in the
+// meta group's shard map.
 func (s *shard) config() *kvdv1.ShardReport {
 	if s.reported.GetConfigId() > s.recorded.GetConfigId() {
 		return s.reported

@@ -111,9 +111,9 @@ func (d *Dir) Remove(name string) error {
 	return invalid(fsutil.SyncDir(vfs.Default, d.path))
 }
 
-// CheckFormat returns ErrInvalid if the JSON document b, read from path, declares a format other
-// than supported. It decodes only the format field, because other versions may change the rest.
-// Detecting corruption, including a missing format field, is left to the caller.
+// CheckFormat returns ErrInvalid if the JSON document b, read from path, declares a format version
+// other than the supported one. It decodes only the format field, because other versions may change
+// the rest. Detecting corruption, including a missing format field, is left to the caller.
 func CheckFormat(path string, b []byte, supported int) error {
 	var header struct {
 		Format int `json:"format"`

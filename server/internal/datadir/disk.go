@@ -10,8 +10,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// maxDeleteReserve caps the free space below which deletes are rejected. It is enough to write
-// deletes to the Raft log and flush them.
+// maxDeleteReserve is the amount of free disk space above which deletes are always accepted. It is
+// enough to write deletes to the Raft log and flush them.
 const maxDeleteReserve = 32 << 20
 
 // DiskMonitor tracks free disk space so that a node can shed load before the disk fills up. Its
@@ -56,7 +56,7 @@ func (d *DiskMonitor) Refresh() (changed bool, err error) {
 	if d.Critical() {
 		remedy = "free disk space"
 	}
-	reason := fmt.Sprintf("the disk of %s has %d MiB left, writes need %d MiB; %s to resume writes",
+	reason := fmt.Sprintf("the disk of %s has %d MiB left, but writes need %d MiB; %s to resume writes",
 		d.path, free>>20, d.resumeThreshold()>>20, remedy)
 	d.readOnly.Store(&reason)
 	return !wasReadOnly, nil
@@ -86,7 +86,7 @@ func (d *DiskMonitor) FullReason() string {
 	case free > d.resumeThreshold():
 		return ""
 	}
-	return fmt.Sprintf("the disk of %s has %d MiB left, a new replica needs more than %d MiB; free disk space",
+	return fmt.Sprintf("the disk of %s has %d MiB left, but a new replica needs more than %d MiB; free disk space",
 		d.path, free>>20, d.resumeThreshold()>>20)
 }
 

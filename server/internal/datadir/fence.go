@@ -22,7 +22,8 @@ const (
 )
 
 // Fence waits until the process that last used the directory can no longer serve reads, and then
-// records this process as the owner. It must be called before any RDMA device is opened.
+// records this process as the directory's owner. It must be called before any RDMA device is
+// opened.
 //
 // A killed process may lose its lock while the kernel is still tearing down its queue pairs. A READ
 // on one of them would return a control record that no longer reflects the node's votes. Taking the
@@ -32,7 +33,8 @@ const (
 // passed.
 func (d *Dir) Fence(ctx context.Context, delay time.Duration, log *slog.Logger) error {
 	var previous process
-	// A corrupt file still proves an unclean shutdown, by an unknown process.
+	// A clean shutdown removes ownerFile. Even a corrupt file therefore proves an unclean shutdown,
+	// although it does not identify the process.
 	unclean, err := d.ReadJSON(ownerFile, &previous)
 	if err != nil && !unclean {
 		return err
@@ -48,7 +50,7 @@ func (d *Dir) Fence(ctx context.Context, delay time.Duration, log *slog.Logger) 
 				return err
 			}
 		} else if previous.Hostname != self.Hostname {
-			log.Warn("previous process ran on another host; make sure that it has stopped")
+			log.Warn("the process that last used this data directory ran on another host; make sure that it has stopped")
 		}
 		if err := previous.wait(ctx, time.Until(deadline)); err != nil {
 			return err

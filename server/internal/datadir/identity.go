@@ -55,26 +55,26 @@ func (id *Identity) Validate() error {
 	initial, target := m.GetReplication(), m.GetTargetReplication()
 	switch {
 	case m.GetFormat() != ManifestFormat:
-		return fmt.Errorf("manifest has format %d, but this kvd supports format %d", m.GetFormat(), ManifestFormat)
+		return fmt.Errorf("cluster manifest has format %d, but this kvd supports format %d", m.GetFormat(), ManifestFormat)
 	case len(m.GetClusterId()) != 32:
 		return fmt.Errorf("cluster ID %q must have 32 digits", m.GetClusterId())
 	case m.GetShards() == 0 || m.GetShards() > MaxShards:
 		return fmt.Errorf("shard count %d must be between 1 and %d", m.GetShards(), MaxShards)
 	case initial%2 == 0 || int(initial) > min(MaxReplication, len(m.GetNodes())):
-		return fmt.Errorf("replication factor %d is invalid for %d nodes", initial, len(m.GetNodes()))
+		return fmt.Errorf("replication factor %d is invalid for %d nodes: it must be 1, 3, 5 or 7 and not exceed the number of nodes", initial, len(m.GetNodes()))
 	case target != 0 && (target%2 == 0 || target > MaxReplication || target <= initial):
-		return fmt.Errorf("target replication factor %d must be odd, above %d and at most %d",
+		return fmt.Errorf("target replication factor %d must be odd, above the initial factor %d and at most %d",
 			target, initial, MaxReplication)
 	}
 	seen := map[uint64]bool{}
 	for _, n := range m.GetNodes() {
 		if n.GetNodeId() == 0 || n.GetIncarnation() == 0 || n.GetAddress() == "" || seen[n.GetNodeId()] {
-			return fmt.Errorf("manifest node %d needs a unique ID, an address and an incarnation", n.GetNodeId())
+			return fmt.Errorf("node %d in the cluster manifest needs a unique ID, an address and an incarnation", n.GetNodeId())
 		}
 		seen[n.GetNodeId()] = true
 	}
 	if id.NodeID == 0 || seen[id.NodeID] == (id.Joined != 0) {
-		return fmt.Errorf("node %d must either be in the manifest or have joined later", id.NodeID)
+		return fmt.Errorf("node %d must be recorded either as a founding member in the cluster manifest or as having joined later, but not both", id.NodeID)
 	}
 	return nil
 }
@@ -87,7 +87,8 @@ type identityJSON struct {
 	Checksum    string          `json:"checksum"`
 }
 
-// checksum covers all other fields. Marshal compacts RawManifest, so whitespace does not matter.
+// checksum returns the checksum of all fields except Checksum. Whitespace in RawManifest does not
+// affect it, because json.Marshal removes that whitespace.
 func (j identityJSON) checksum() string {
 	j.Checksum = ""
 	b, _ := json.Marshal(j)
@@ -112,7 +113,7 @@ func (d *Dir) LoadIdentity() (*Identity, error) {
 		return nil, fmt.Errorf("%w: %s is corrupt: %w", ErrDamaged, path, err)
 	}
 	if err := id.Validate(); err != nil {
-		return nil, fmt.Errorf("%w: %s: %w", ErrInvalid, path, err)
+		return nil, fmt.Errorf("%w: validate identity file %s: %w", ErrInvalid, path, err)
 	}
 	return id, nil
 }
@@ -135,7 +136,7 @@ func decodeIdentity(b []byte) (*Identity, error) {
 		return nil, err
 	}
 	if got := j.checksum(); got != j.Checksum {
-		return nil, fmt.Errorf("checksum is %s, expected %s", got, j.Checksum)
+		return nil, fmt.Errorf("the file's contents have checksum %s, but the checksum stored in the file is %s", got, j.Checksum)
 	}
 	j.Manifest = &kvdv1.Manifest{}
 	return &j.Identity, protojson.Unmarshal(j.RawManifest, j.Manifest)
@@ -145,7 +146,8 @@ func decodeIdentity(b []byte) (*Identity, error) {
 // a Raft log or applied state, because there is no way to tell which node that data belongs to.
 func (d *Dir) checkEmpty() error {
 	// ErrDamaged makes the node move its files into quarantine, so return it only if they are
-	// certainly kvd's. The presence of the SYNCED file proves that.
+	// certainly kvd's. The presence of the SYNCED file, which kvd's storage engine writes, proves
+	// that.
 	if _, err := os.Stat(filepath.Join(d.path, "SYNCED")); err == nil {
 		return fmt.Errorf("%w: %s has Raft log or state data but no %s", ErrDamaged, d.path, IdentityFile)
 	}
@@ -162,7 +164,7 @@ func (d *Dir) checkEmpty() error {
 func (d *Dir) SaveIdentity(id *Identity) error {
 	manifest, err := protojson.Marshal(id.Manifest)
 	if err != nil {
-		return fmt.Errorf("encode manifest: %w", err)
+		return fmt.Errorf("encode cluster manifest: %w", err)
 	}
 	j := identityJSON{Format: identityFormat, Identity: *id, RawManifest: manifest}
 	j.Checksum = j.checksum()

@@ -17,7 +17,8 @@ import (
 const (
 	// quarantineDir holds damaged data, in one subdirectory for each time that damage was found.
 	quarantineDir = "damaged"
-	// pendingDir exists from the detection of damage until all files have been moved into it.
+	// pendingDir is created when damage is detected. It exists until all of the node's files have
+	// been moved into it.
 	pendingDir     = quarantineDir + "/pending"
 	quarantineFile = "damage.json"
 )
@@ -33,7 +34,7 @@ var NodeFiles = []string{
 // Quarantine describes damaged data that a node has moved into a subdirectory (see SetAside). The
 // identity fields are zero if the identity file was lost.
 type Quarantine struct {
-	Path        string   `json:"-"` // has the layout of a data directory
+	Path        string   `json:"-"` // the subdirectory, which is laid out like a data directory
 	Reason      string   `json:"reason"`
 	ClusterID   string   `json:"cluster_id"`
 	NodeID      uint64   `json:"node_id"`
@@ -53,8 +54,9 @@ func (d *Dir) MarkDamaged(q Quarantine) error {
 	return d.WriteJSON(filepath.Join(pendingDir, quarantineFile), q)
 }
 
-// SetAside moves data that was marked as damaged into a subdirectory, leaving the directory empty.
-// It resumes after a crash and does nothing if the data is not marked.
+// SetAside moves data that was marked as damaged into a subdirectory, so that the node starts
+// without data. If a crash interrupts it, the next call finishes the move. It does nothing if the
+// data is not marked.
 func (d *Dir) SetAside() error {
 	pending := filepath.Join(d.path, pendingDir)
 	if _, err := os.Stat(pending); errors.Is(err, fs.ErrNotExist) {

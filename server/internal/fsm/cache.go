@@ -15,7 +15,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Kinds of auxiliary records for cache namespaces.
+// Kinds of auxiliary records (metadata stored beside the shard's keys) for cache namespaces. The
+// comments show each record as key -> value, where | means concatenation.
 const (
 	auxInvalidations = 'I' // namespace -> Invalidations
 	auxListing       = 'L' // namespace | prefix -> one byte if listed, empty if evicted
@@ -84,7 +85,7 @@ func fenceFill(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (stale bool, er
 	}
 	var log kvdv1.Invalidations
 	if err := proto.Unmarshal(value, &log); err != nil {
-		return false, fmt.Errorf("%w: decode invalidations: %w", engine.ErrCorrupt, err)
+		return false, fmt.Errorf("%w: decode the list of invalidated cache prefixes: %w", engine.ErrCorrupt, err)
 	}
 	type entry = kvdv1.Invalidations_Entry
 	if op.GetAction() == kvdv1.CacheOp_ACTION_FILL {
@@ -94,8 +95,8 @@ func fenceFill(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (stale bool, er
 	}
 	log.Entries = slices.DeleteFunc(log.Entries, func(e *entry) bool { return bytes.HasPrefix(e.Prefix, prefix) })
 	if log.Entries = append(log.Entries, &entry{Prefix: prefix, Index: index}); len(log.Entries) > maxInvalidations {
-		// Discard the oldest invalidation. To keep rejecting the writes that it would have
-		// rejected, make the next one apply to all keys.
+		// Discard the oldest invalidation. Widen the second oldest to cover all keys, so that it
+		// rejects every write that the discarded one would have rejected.
 		log.Entries = log.Entries[1:]
 		log.Entries[0].Prefix = nil
 	}
@@ -203,7 +204,7 @@ func IsCached(v engine.Value) bool {
 	return m.Cached()
 }
 
-// uncountCached subtracts the contents of cache namespaces from m.
+// uncountCached subtracts the keys and bytes of cache namespaces from the counts in m.
 func uncountCached(snap *engine.Snapshot, m *engine.Meta) (err error) {
 	for next := new(engine.Position); next != nil && err == nil; {
 		after := next

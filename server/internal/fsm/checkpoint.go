@@ -18,7 +18,8 @@ type checkpoint struct {
 	expires time.Time
 }
 
-// checkpointLocked commits b, which holds the entries before e, and retains the resulting state.
+// checkpointLocked commits b, which holds the writes of the log entries before e, and keeps a
+// snapshot of the resulting state for TakeCheckpoint.
 func (m *StateMachine) checkpointLocked(b *engine.Batch, e raft.Entry) error {
 	meta := m.meta
 	meta.Applied, meta.AppliedTerm = e.Index, e.Term
@@ -34,9 +35,10 @@ func (m *StateMachine) checkpointLocked(b *engine.Batch, e raft.Entry) error {
 	return nil
 }
 
-// TakeCheckpoint returns the state as of the CheckpointOp at index, which must have been applied.
-// The caller must close it. It returns nil if the checkpoint was already returned, was replaced by
-// a newer one or has expired, or if the replica skipped the entry by installing a snapshot.
+// TakeCheckpoint returns the state as of the CheckpointOp at the given log index, which must have
+// been applied. The caller must close it. It returns nil if the checkpoint was already returned,
+// was replaced by a newer one or has expired, or if the replica skipped the entry by installing a
+// snapshot.
 func (m *StateMachine) TakeCheckpoint(index uint64) *engine.Snapshot {
 	// Wait for a running Apply, which advances the applied index before it stores the checkpoint.
 	m.applyMu.Lock()
@@ -47,7 +49,7 @@ func (m *StateMachine) TakeCheckpoint(index uint64) *engine.Snapshot {
 	return nil
 }
 
-// dropCheckpoint releases the checkpoint if it has expired or force is set.
+// dropCheckpoint releases the checkpoint if it has expired or if the force parameter is true.
 func (m *StateMachine) dropCheckpoint(force bool) {
 	if c := m.checkpoint.Load(); c != nil && (force || time.Now().After(c.expires)) && m.checkpoint.CompareAndSwap(c, nil) {
 		_ = c.Close() // nothing was read, so there is no error to report

@@ -86,7 +86,7 @@ func (r *fixture) crash() {
 	r.open()
 }
 
-// command encodes cmd as the entry at index.
+// command encodes cmd as a Raft log entry with the given index.
 func command(t testing.TB, index uint64, cmd *kvdv1.Command) raft.Entry {
 	data, err := proto.Marshal(cmd)
 	require.NoError(t, err)

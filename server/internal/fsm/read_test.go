@@ -122,8 +122,8 @@ func TestNonResidentKeys(t *testing.T) {
 	_, resident, err := r.read([]byte("never"))
 	require.NoError(t, err)
 	require.False(t, resident)
-	// Keys are also left out of the arena, without appearing absent, when a restart loads more data
-	// than fits.
+	// If a restart loads more data than fits in the arena, the keys that are left out must not
+	// appear absent either.
 	require.NoError(t, r.eng.Flush())
 	r.crash()
 	check()

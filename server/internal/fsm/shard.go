@@ -13,11 +13,12 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Kinds of auxiliary records that a shard stores in the engine.
+// Kinds of auxiliary records (metadata stored beside the shard's keys). The comments show each
+// record as key -> value, where | means concatenation.
 const (
-	auxExpiry = 'x' // expiry | namespace | key -> version
-	auxWriter = 'w' // writer -> last use | acknowledged sequence | owner
-	auxResult = 'r' // writer | sequence -> result
+	auxExpiry = 'x' // expiry time | namespace ID | key -> version
+	auxWriter = 'w' // writer ID -> time of last use | acknowledged sequence number | token ID
+	auxResult = 'r' // writer ID | sequence number -> result of that write
 )
 
 // WriteResult is the result of a put or delete. Outcome and Version are the same on all replicas.
@@ -134,7 +135,8 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 			}
 		}
 	}()
-	// Reload every existing namespace, so that one missing from the new state is emptied.
+	// Reload every namespace that is already in the arena, so that a namespace that has no keys in
+	// the new state is emptied.
 	for id, sp := range s.Spaces() {
 		loads[id] = sp.StartLoad()
 	}
@@ -384,7 +386,8 @@ func (s *Shard) expire(b *engine.Batch, index uint64, op *kvdv1.ExpireOp) error 
 		if err != nil {
 			return err
 		}
-		// No checkKey is needed: only stored keys match, and those were validated when written.
+		// The key needs no validation by checkKey: it has an effect only if it matches a stored
+		// key, and stored keys were validated when they were written.
 		same := old.Version == k.GetVersion() || chaos.Broken(chaos.ExpiryUnfenced)
 		if !stored || !same || old.Expiry == 0 && !op.GetEvict() {
 			continue
@@ -408,7 +411,7 @@ func expiryKey(expiry int64, namespace uint32, key []byte) []byte {
 	return append(b, key...)
 }
 
-var errExpiryKey = errors.New("malformed expiry key")
+var errExpiryKey = errors.New("malformed key in the index of expiration times")
 
 func parseExpiryKey(b []byte) (expiry int64, namespace uint32, key []byte, err error) {
 	if len(b) < 13 {
@@ -424,9 +427,10 @@ func dropExpiry(b *engine.Batch, namespace uint32, key []byte, expiry int64) err
 	return b.DeleteAux(auxExpiry, expiryKey(expiry, namespace, key))
 }
 
-// Expired returns an operation that removes expired keys and idle writers, at most limit of each.
-// It selects the keys that have expired by the time "now" and the writers unused since idleSince.
-// Both times are Unix milliseconds.
+// Expired returns an operation that removes expired keys and the deduplication state of idle
+// writers. It selects the keys that have expired by the time "now" and the writers unused since
+// idleSince. Both times are Unix milliseconds. The limit parameter caps the number of keys and,
+// separately, of writers.
 func (s *Shard) Expired(now, idleSince int64, limit int) (*kvdv1.ExpireOp, error) {
 	op := &kvdv1.ExpireOp{Writers: s.writers.idle(idleSince, limit), WritersIdleSinceUnixMs: idleSince}
 	err := s.Store.ScanAux(auxExpiry, nil, nil, func(key, value []byte) (bool, error) {

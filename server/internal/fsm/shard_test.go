@@ -177,7 +177,7 @@ func replicatedPart(r any) any {
 	return r
 }
 
-// generator produces a random log.
+// generator produces a random sequence of Raft log commands.
 type generator struct {
 	*rand.Rand
 	now     int64
@@ -270,7 +270,7 @@ func (s *generator) command() *kvdv1.Command {
 	case x < 88:
 		s.writers = append(s.writers, s.index)
 		if s.IntN(5) == 0 {
-			s.writers = append(s.writers, s.index+1000) // never opened
+			s.writers = append(s.writers, s.index+1000) // a writer ID that was never opened
 		}
 		return openWriterCommand(s.now)
 	}
@@ -497,7 +497,8 @@ func TestInvalidEntriesAndItems(t *testing.T) {
 	require.NoError(t, r.shard.Validate(engine.Item{Aux: auxWriter, Key: make([]byte, 8), Value: make([]byte, 16)}))
 }
 
-// Removing a writer deletes all its records, including those with the largest sequence numbers.
+// Removing a writer deletes all its deduplication records, including those with the largest
+// sequence numbers.
 func TestExpireWriterDeletesRecords(t *testing.T) {
 	r := newFixture(t, smallLimits, 16<<20)
 	id := r.applyOne(openWriterCommand(10)).(uint64)

@@ -17,7 +17,7 @@ import (
 // before a transfer starts, because a snapshot that Raft has accepted cannot be discarded.
 const MaxStaged = 3
 
-var errNotStaged = errors.New("snapshot is not staged")
+var errNotStaged = errors.New("snapshot data has not been received and staged on disk")
 
 type stagedSnapshot struct {
 	token   uint64
@@ -107,8 +107,9 @@ func stagedToken(name []byte) uint64 {
 	return binary.LittleEndian.Uint64(name)
 }
 
-// takeStaged removes and returns the named snapshot, or nil. It deletes older snapshots, because
-// Raft installs them in order.
+// takeStaged removes the named snapshot from those awaiting installation and returns it, or nil if
+// it is not among them. It deletes older snapshots, which will never be used because Raft installs
+// snapshots in order.
 func (m *StateMachine) takeStaged(name []byte) *engine.Staging {
 	token := stagedToken(name)
 	m.mu.Lock()
@@ -139,7 +140,8 @@ func (m *StateMachine) Closed() bool {
 	return m.mu.closed
 }
 
-// ValidateItem returns engine.ErrCorrupt if a raw snapshot item from a peer could not be loaded.
+// ValidateItem returns engine.ErrCorrupt if a raw snapshot item from a peer is invalid, so that
+// loading it later would fail.
 func (m *StateMachine) ValidateItem(key, value []byte) error {
 	if it, ok := engine.DecodeItem(key, value); ok {
 		return m.applier.Validate(it)

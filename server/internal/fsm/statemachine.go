@@ -40,7 +40,7 @@ type StateMachine struct {
 
 	mu struct {
 		sync.Mutex
-		waiters map[chan struct{}]uint64 // closed when applied reaches the index
+		waiters map[chan struct{}]uint64 // each channel is closed once its log index is applied
 		token   uint64
 		staged  []stagedSnapshot // received, not yet installed; oldest first
 		closed  bool
@@ -61,14 +61,16 @@ type Applier interface {
 // entryFormat is the newest command format that this version can apply.
 const entryFormat = UploadFormat
 
-// New returns the state machine of group id. Raft calls Open to load its state from store.
+// New returns the state machine of the Raft group with the given ID. Its state is loaded from the
+// engine later, when Raft calls Open.
 func New(id uint64, store *engine.Group, applier Applier) *StateMachine {
 	m := &StateMachine{ID: id, Store: store, applier: applier}
 	m.mu.waiters = map[chan struct{}]uint64{}
 	return m
 }
 
-// Pause blocks all state changes until resume is called. Tests use it to simulate a slow replica.
+// Pause blocks all state changes until the returned function is called. Tests use it to simulate a
+// slow replica.
 func (m *StateMachine) Pause() (resume func()) {
 	m.applyMu.Lock()
 	return sync.OnceFunc(m.applyMu.Unlock)
@@ -83,7 +85,7 @@ func (m *StateMachine) Open() (raft.AppliedState, error) {
 	return m.reloadLocked()
 }
 
-// reloadLocked loads the state from the engine and publishes it.
+// reloadLocked loads the state from the engine and makes it visible to readers.
 func (m *StateMachine) reloadLocked() (raft.AppliedState, error) {
 	meta, err := m.Store.Meta()
 	if err != nil {
@@ -94,7 +96,7 @@ func (m *StateMachine) reloadLocked() (raft.AppliedState, error) {
 			engine.ErrCorrupt, m.ID)
 	}
 	if err := m.applier.Load(meta); err != nil {
-		return raft.AppliedState{}, fmt.Errorf("load group %d: %w", m.ID, err)
+		return raft.AppliedState{}, fmt.Errorf("load the state of group %d: %w", m.ID, err)
 	}
 	m.meta = meta
 	if m.Record != nil {
@@ -207,7 +209,7 @@ func (m *StateMachine) commitLocked(b *engine.Batch, meta engine.Meta) error {
 	}
 	m.maxVisible.Store(meta.Applied)
 	if err := b.Commit(); err != nil {
-		return fmt.Errorf("commit group %d at index %d: %w", m.ID, meta.Applied, err)
+		return fmt.Errorf("commit the applied state of group %d at index %d: %w", m.ID, meta.Applied, err)
 	}
 	m.meta = meta // the key and byte counts are stale; only the engine maintains them
 	m.publishApplied(meta.Applied)

@@ -13,10 +13,11 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Kinds of auxiliary records for large values.
+// Kinds of auxiliary records (metadata stored beside the shard's keys) for large values. The
+// comments show each record as key -> value, where | means concatenation.
 const (
-	auxUpload = 'u' // ID -> UploadRecord
-	auxChunk  = 'c' // ID | namespace | index -> size of key and value
+	auxUpload = 'u' // upload ID -> UploadRecord
+	auxChunk  = 'c' // upload ID | namespace ID | chunk index -> size of the chunk's key and value
 	auxHold   = 'h' // empty key -> UploadRecord; chunks are kept for a backup until its deadline
 
 	idLen       = len(layout.ValueID{})
@@ -137,7 +138,7 @@ func (s *Shard) applyPut(b *engine.Batch, index uint64, now int64, op *kvdv1.Put
 	}
 	m, err := layout.DecodeManifest(op.GetValue())
 	if err != nil {
-		return WriteResult{}, fmt.Errorf("%w: %w", engine.ErrCorrupt, err)
+		return WriteResult{}, fmt.Errorf("%w: decode the manifest of a chunked value: %w", engine.ErrCorrupt, err)
 	}
 	rec, err := openUpload(b, m.ID[:], op)
 	if rec == nil {
@@ -245,8 +246,9 @@ func (s *Shard) HasUpload(id []byte) (bool, error) {
 }
 
 // DueUploads returns the IDs of uploads that are ready for their next garbage collection step (see
-// uploadDue). It examines one page of at most limit uploads, beginning at the ID start. It also
-// returns the ID at which the next page begins, or nil after the last page.
+// uploadDue). It examines one page of uploads: the start parameter is the page's first ID, and
+// limit is its maximum length. It also returns the ID at which the next page begins, or nil after
+// the last page.
 func (s *Shard) DueUploads(now int64, start []byte, limit int) (ids [][]byte, next []byte, err error) {
 	err = s.Store.ScanAux(auxUpload, nil, start, func(id, value []byte) (bool, error) {
 		if limit--; limit < 0 {
@@ -266,8 +268,8 @@ func (s *Shard) DueUploads(now int64, start []byte, limit int) (ids [][]byte, ne
 	return ids, next, err
 }
 
-// ChunkUploads returns up to limit uploads that have chunks in this shard. It pages like
-// DueUploads.
+// ChunkUploads returns one page of the IDs of uploads that have chunks in this shard. Pagination
+// works as in DueUploads.
 func (s *Shard) ChunkUploads(start []byte, limit int) (ids [][]byte, next []byte, err error) {
 	err = s.Store.ScanAux(auxChunk, nil, start, func(ref, _ []byte) (bool, error) {
 		switch id := ref[:idLen]; {

@@ -13,7 +13,7 @@ import (
 type Usage struct {
 	Keys   int64
 	Bytes  int64 // size of the keys and values
-	Chunks int64 // not included in Keys and Bytes
+	Chunks int64 // number of chunks of large values; Keys and Bytes exclude them
 }
 
 // usageTable holds a shard's usage by namespace. It is derived from the stored keys and rebuilt by

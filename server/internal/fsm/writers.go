@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// writerLimits bounds the deduplication state. The limits affect the results of entries, so they
-// must be the same on all replicas.
+// writerLimits bounds the deduplication state. The limits affect the outcome of applying log
+// entries, so they must be the same on all replicas.
 type writerLimits struct {
 	writers int // per shard
 	results int // unacknowledged results per writer
@@ -24,7 +24,7 @@ var defaultWriterLimits = writerLimits{writers: 16384, results: 1024}
 type writers struct {
 	limits writerLimits
 	mu     struct {
-		sync.Mutex // needed because the idle method runs while entries are applied
+		sync.Mutex // needed because writers.idle runs concurrently with applying log entries
 		byID       map[uint64]*writer
 	}
 }
@@ -58,7 +58,7 @@ func (w *writers) load(g *engine.Group) error {
 	byID := map[uint64]*writer{}
 	err := g.ScanAux(auxWriter, nil, nil, func(key, value []byte) (bool, error) {
 		if len(key) != 8 || len(value) < 16 || len(value) > 16+maxOwner {
-			return false, fmt.Errorf("%w: malformed writer record of %d bytes", engine.ErrCorrupt, len(value))
+			return false, fmt.Errorf("%w: write deduplication state has a malformed writer record of %d bytes", engine.ErrCorrupt, len(value))
 		}
 		byID[binary.BigEndian.Uint64(key)] = &writer{
 			lastUse:    int64(binary.BigEndian.Uint64(value)),
@@ -73,7 +73,7 @@ func (w *writers) load(g *engine.Group) error {
 	}
 	err = g.ScanAux(auxResult, nil, nil, func(key, value []byte) (bool, error) {
 		if len(key) != 16 || len(value) != 12 {
-			return false, fmt.Errorf("%w: malformed writer result of %d bytes", engine.ErrCorrupt, len(value))
+			return false, fmt.Errorf("%w: write deduplication state has a malformed result record of %d bytes", engine.ErrCorrupt, len(value))
 		}
 		if wr := byID[binary.BigEndian.Uint64(key)]; wr != nil {
 			wr.results[binary.BigEndian.Uint64(key[8:])] = WriteResult{
@@ -92,14 +92,15 @@ func (w *writers) load(g *engine.Group) error {
 	return nil
 }
 
-// checkWriterRecord validates the size of a writer or result record in a snapshot.
+// checkWriterRecord validates the size of a write deduplication record (auxWriter or auxResult) in
+// a snapshot.
 func checkWriterRecord(it engine.Item) error {
 	key, value, more := 8, 16, maxOwner
 	if it.Aux == auxResult {
 		key, value, more = 16, 12, 0
 	}
 	if len(it.Key) != key || len(it.Value) < value || len(it.Value) > value+more {
-		return fmt.Errorf("%w: writer record %q has key size %d and value size %d, want %d and %d to %d",
+		return fmt.Errorf("%w: write deduplication record of kind %q has key size %d and value size %d, want key size %d and value size %d to %d",
 			engine.ErrCorrupt, it.Aux, len(it.Key), len(it.Value), key, value, value+more)
 	}
 	return nil
@@ -150,12 +151,13 @@ func (w *writers) save(b *engine.Batch, id uint64, wr *writer) error {
 	return b.PutAux(auxWriter, writerKey(id), append(v, wr.owner...))
 }
 
-// record stores a result and discards those that the writer has acknowledged.
+// record stores the result of a write, so that a retry can return it. It discards the earlier
+// results that the client has acknowledged.
 func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r WriteResult) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	id, wr := s.GetWriterId(), w.mu.byID[s.GetWriterId()]
-	r.Resident = false // the location may be stale by the time of a retry
+	r.Resident = false // omit the arena location, which may be stale by the time of a retry
 	wr.results[s.GetSequence()] = r
 	v := binary.BigEndian.AppendUint32(make([]byte, 0, 12), uint32(r.Outcome))
 	if err := b.CreateAux(auxResult, resultKey(id, s.GetSequence()),
@@ -164,7 +166,8 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 	}
 	below := max(wr.ackedBelow, min(s.GetAckedBelow(), s.GetSequence()))
 	for len(wr.results) > w.limits.results {
-		// The writer has too many results. Discard the oldest as if it had been acknowledged.
+		// The writer has too many unacknowledged write results. Discard the oldest as if it had
+		// been acknowledged.
 		oldest := s.GetSequence()
 		for seq := range wr.results {
 			oldest = min(oldest, seq)
@@ -219,7 +222,8 @@ func (w *writers) removeLocked(b *engine.Batch, id uint64) error {
 	return b.DeleteAux(auxWriter, writerKey(id))
 }
 
-// idle returns up to limit writers that have not been used after the given time.
+// idle returns the IDs of writers that have not been used after the given time. The limit parameter
+// caps their number.
 func (w *writers) idle(since int64, limit int) []uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()

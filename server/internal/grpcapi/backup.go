@@ -18,10 +18,10 @@ import (
 )
 
 const (
-	// MaxExports limits the open exports of a node, because each pins files and memory in the
-	// engine.
+	// MaxExports limits the open backup exports of a node, because each pins files and memory in
+	// the engine.
 	MaxExports = 16
-	// ExportIdleTimeout is how long an unused export stays open.
+	// ExportIdleTimeout is how long an unused backup export stays open.
 	ExportIdleTimeout = 2 * time.Minute
 	// A page of a backup export ends once it holds exportPageBytes of keys and values or
 	// exportPageItems items.
@@ -72,8 +72,8 @@ func (b *backupService) sweep(ctx context.Context) {
 	b.drop(true, func(uint64, *export) bool { return true })
 }
 
-// drop closes the exports selected by f. If the last argument is true, no new exports are accepted
-// afterward.
+// drop closes the backup exports for which f returns true. If the parameter named "last" is true,
+// no new exports are accepted afterward.
 func (b *backupService) drop(last bool, f func(id uint64, x *export) bool) {
 	var dropped []*export
 	b.mu.Lock()
@@ -141,7 +141,7 @@ func (b *backupService) get(id uint64, c auth.Principal) (*export, error) {
 }
 
 var errExportGone = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED,
-	"export does not exist or was closed; open a new one")
+	"backup export does not exist or was closed; open a new one")
 
 // OpenExport implements kvdv1.BackupServer.
 func (b *backupService) OpenExport(

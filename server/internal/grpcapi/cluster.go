@@ -70,7 +70,7 @@ func cpuSeconds() float64 {
 	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano()).Seconds()
 }
 
-// ListNamespaces returns the namespaces in which the caller has any right.
+// ListNamespaces returns the namespaces in which the caller has any permission.
 func (s clusterService) ListNamespaces(
 	ctx context.Context, _ *kvdv1.ListNamespacesRequest,
 ) (*kvdv1.ListNamespacesResponse, error) {
@@ -85,10 +85,10 @@ func (s clusterService) ListNamespaces(
 	return &kvdv1.ListNamespacesResponse{Namespaces: visible}, nil
 }
 
-// Usage returns usage statistics for the namespaces in which the caller has any right.
+// Usage returns usage statistics for the namespaces in which the caller has any permission.
 func (s clusterService) Usage(ctx context.Context, req *kvdv1.UsageRequest) (*kvdv1.UsageResponse, error) {
 	if n := len(req.GetExcludeShards()); n > int(s.cfg.Members.Manifest().GetShards()) {
-		return nil, rpcerr.Invalid("request excludes %d shards, more than the cluster has", n)
+		return nil, rpcerr.Invalid("usage request excludes %d shards, more than the cluster has", n)
 	}
 	resp := &kvdv1.UsageResponse{}
 	for _, ns := range s.cfg.Meta.Namespaces.List() {

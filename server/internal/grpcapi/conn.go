@@ -34,14 +34,15 @@ const (
 
 var errUnauthenticatedData = errors.New("connection sent too much data without authenticating")
 
-// conn is an accepted connection, below TLS. It enforces the limits that gRPC has no option for.
+// conn wraps an accepted network connection, underneath any TLS layer. It enforces the limits that
+// gRPC has no option for.
 type conn struct {
 	net.Conn
 	responses responseQueue
 
 	unauthenticated *connlimit.Set
 	releaseSlot     func()        // removes the connection from Server.unauthenticated
-	budget          *rate.Limiter // bytes that may be read until trusted is set
+	budget          *rate.Limiter // limits the bytes read until the connection is authenticated
 	trusted         atomic.Bool
 
 	closeOnce sync.Once
@@ -74,7 +75,8 @@ func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.A
 	return secured, info, err
 }
 
-// connAddr makes a conn available to interceptors, to which gRPC passes only its addresses.
+// connAddr is a net.Addr that carries its conn. It lets interceptors reach the conn, because gRPC
+// gives them only a connection's addresses.
 type connAddr struct {
 	net.Addr
 	conn *conn
@@ -89,7 +91,7 @@ func connOf(ctx context.Context) *conn {
 }
 
 // acquireSlot counts one connection, request or queued response towards maxUnauthenticated. Until
-// release is called, the connection may be evicted to make room for others.
+// the returned function is called, the connection may be evicted to make room for others.
 func (c *conn) acquireSlot() (release func()) {
 	return c.unauthenticated.Add(connlimit.Host(c), evictor{c})
 }

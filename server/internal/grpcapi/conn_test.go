@@ -25,7 +25,8 @@ import (
 )
 
 // stalledClient is an HTTP/2 client without credentials whose flow control window is zero, so the
-// server cannot send it any response. Write errors are ignored; tests check disconnected instead.
+// server cannot send it any response. Write errors are ignored; tests check whether the client was
+// disconnected instead.
 type stalledClient struct {
 	*http2.Framer
 	conn    net.Conn

@@ -80,9 +80,9 @@ func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Cont
 	r, known := rules[info.FullMethodName]
 	p, err := s.authenticate(ctx, r)
 	if err != nil && known { // gRPC itself rejects unknown methods
-		// If an RPC is rejected here, gRPC keeps its deadline timer in memory until it fires. An
-		// attacker could accumulate such timers, so RPCs with a distant deadline are rejected
-		// later, by rejectingRegistrar or interceptStream.
+		// If an RPC is rejected here, gRPC keeps the RPC's deadline timer in memory until the
+		// deadline passes. An attacker could accumulate such timers, so RPCs with a distant
+		// deadline are rejected later, by rejectingRegistrar or interceptStream.
 		if deadline, ok := ctx.Deadline(); !ok || time.Until(deadline) <= unauthenticatedTimeout {
 			s.recordAuthFailure(ctx, info.FullMethodName, err)
 			return ctx, err
@@ -158,7 +158,7 @@ func requestReceived(ctx context.Context, r rule, req any) error {
 	}
 	if r.audience == anyone {
 		if size := proto.Size(req.(proto.Message)); size > maxUnauthenticatedBytes {
-			return rpcerr.Invalid("request of %d bytes exceeds the limit of %d", size, maxUnauthenticatedBytes)
+			return rpcerr.Invalid("request of %d bytes exceeds the limit of %d for unauthenticated requests", size, maxUnauthenticatedBytes)
 		}
 	}
 	return nil
@@ -279,7 +279,7 @@ type serverStream struct {
 	grpc.ServerStream
 	ctx     context.Context
 	rule    rule
-	request any // the last message received, if the rule is audited
+	request any // the last message received; set only for audited methods
 }
 
 func (s *serverStream) Context() context.Context { return s.ctx }

@@ -115,7 +115,7 @@ func TestRequestsDuringStartup(t *testing.T) {
 	require.NoError(t, f.call(t.Context(), kvdv1.Cluster_Status_FullMethodName))
 }
 
-// Every failure is counted, but a client that guesses tokens cannot flood the log.
+// Every authentication failure is counted, but a client that guesses tokens cannot flood the log.
 func TestAuthFailures(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, auth.ModeTokens)

@@ -15,7 +15,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
-// maxTunnels limits the tunnels through a node. Each holds a socket and a flow control window.
+// maxTunnels limits the client connections that a node relays to other nodes. Each holds a socket
+// and a flow control window.
 const maxTunnels = 512
 
 // relayService implements kvdv1.RelayServer.
@@ -45,11 +46,11 @@ func (s relayService) Tunnel(stream kvdv1.Relay_TunnelServer) error {
 	addr := first.GetAddress()
 	members, _ := s.cfg.Topology.Members()
 	if !slices.ContainsFunc(members, func(m *kvdv1.Member) bool { return m.GetAddress() == addr }) {
-		return rpcerr.Invalid("relay to %.256q: not the address of a member", addr)
+		return rpcerr.Invalid("cannot relay the connection to %.256q: not the address of a member of this cluster", addr)
 	}
 	conn, err := s.cfg.Members.Transport().DialTCP(ctx, addr)
 	if err != nil {
-		return status.Errorf(codes.Unavailable, "relay to %s: %v", addr, err)
+		return status.Errorf(codes.Unavailable, "relay the connection to %s: %v", addr, err)
 	}
 	// gRPC cancels ctx when this method returns, which also ends the goroutine below.
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
@@ -75,6 +76,7 @@ func (s relayService) Tunnel(stream kvdv1.Relay_TunnelServer) error {
 type tunnelWriter struct{ stream kvdv1.Relay_TunnelServer }
 
 func (w tunnelWriter) Write(p []byte) (int, error) {
-	// The server's codec may refer to the message's bytes after Send has returned.
+	// Copy p, because the caller may reuse it while gRPC still refers to the message's bytes after
+	// Send has returned.
 	return len(p), w.stream.Send(&kvdv1.TunnelResponse{Data: bytes.Clone(p)})
 }

@@ -17,9 +17,9 @@ import (
 // stallTimeout is how long a connection may have queued responses without completing any of them.
 const stallTimeout = 30 * time.Second
 
-// queueResponse encodes resp and charges it to the caller until gRPC has sent it. gRPC queues a
-// unary response without waiting for flow control, so a client that stops reading could otherwise
-// accumulate responses without limit.
+// queueResponse encodes resp and counts its size toward the caller's admission limits until gRPC
+// has sent it. gRPC queues a unary response without waiting for flow control, so a client that
+// stops reading could otherwise accumulate responses without limit.
 func (s *Server) queueResponse(ctx context.Context, r rule, p auth.Principal, resp any) (mem.BufferSlice, error) {
 	encoded, err := protoalias.Codec.Marshal(resp)
 	if err != nil || p.Peer {
@@ -56,8 +56,8 @@ type responseQueue struct {
 	onStall func()
 
 	mu     sync.Mutex
-	queued map[*endMarker]func() // the function that releases each response's charge
-	stall  *time.Timer           // runs while queued is not empty
+	queued map[*endMarker]func() // each function releases a response from admission control
+	stall  *time.Timer           // runs while any response is queued; see stallTimeout
 	closed bool
 }
 

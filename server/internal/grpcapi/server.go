@@ -53,7 +53,8 @@ import (
 const (
 	// maxStreams limits the concurrent RPCs on one connection. Further ones wait in the client.
 	maxStreams = 1 << 16
-	// maxHeaderBytes replaces gRPC's default of 16 MiB, which every open stream could hold.
+	// maxHeaderBytes limits the size of a request's headers. With gRPC's default, every open stream
+	// could hold 16 MiB of headers in memory.
 	maxHeaderBytes = 64 << 10
 	// handshakeTimeout keeps a silent connection from delaying shutdown for gRPC's default of two
 	// minutes.
@@ -169,7 +170,8 @@ func (s *Server) Serve(l net.Listener) {
 		// Storage is closed after Stop returns, so no handler may outlive it.
 		grpc.WaitForHandlers(true),
 		grpc.ForceServerCodecV2(protoalias.Codec),
-		// Fixed windows disable bandwidth estimation, whose pings slow down small puts.
+		// Fixed flow control windows disable gRPC's bandwidth estimation, whose pings slow down
+		// small puts.
 		grpc.InitialWindowSize(cmp.Or(s.cfg.StreamWindowBytes, peer.WindowBytes)),
 		grpc.InitialConnWindowSize(peer.WindowBytes),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
@@ -213,8 +215,8 @@ func (s *Server) ShedLoad() {
 	s.cfg.Limiter.Shed()
 }
 
-// Drain stops accepting connections and waits briefly for open streams to end. Some, such as health
-// watches, end only with Stop, which must follow.
+// Drain stops accepting connections and waits briefly for open streams to end. Some streams, such
+// as health watches, never end on their own, so the caller must call Stop afterward.
 func (s *Server) Drain(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, streamGrace)
 	s.cfg.Life.Go(func(context.Context) {

@@ -67,7 +67,8 @@ type streamedWrite struct {
 // result had no effect.
 func (s kvService) Write(stream kvdv1.KV_WriteServer) error {
 	overload := s.cfg.Limiter.Overload()
-	// The header lets the client distinguish a stream that never started from one that broke.
+	// Send the response header right away, so that the client can distinguish a stream that never
+	// started from one that broke later.
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}

@@ -1,8 +1,9 @@
 // Package integrity responds to corruption and divergence that a running node finds, and implements
 // the RPCs that search for them.
 //
-// Corruption stops the node, so that it is rebuilt from its peers. A failed checksum does not make
-// the node forget a vote or an entry, so it is safe to keep running while a quorum depends on it.
+// Corruption stops the node, so that it is rebuilt from its peers. While a quorum depends on the
+// node, however, it keeps running. That is safe because a failed checksum does not make it forget a
+// vote or an entry.
 //
 // Divergence means that replicas have committed different histories. Either may hold the only copy
 // of an acknowledged write, so they are halted and kept until an operator chooses one.
@@ -74,7 +75,7 @@ type Monitor struct {
 	corrupt     chan error // delivers the first corruption to Run
 
 	mu       sync.Mutex
-	diverged map[uint32]string // reasons by shard; the content of divergedFile
+	diverged map[uint32]string // why each shard's replica was halted; stored in divergedFile
 }
 
 // New returns a Monitor. Until Open, only ReportCorruption may be called.
@@ -125,7 +126,8 @@ func (m *Monitor) ReportCorruption(err error) {
 	}
 }
 
-// Run waits for corruption and then fails the node as soon as the cluster can rebuild it.
+// Run waits until corruption is reported. It then stops the node with a fatal error, as soon as the
+// other nodes are able to rebuild it.
 func (m *Monitor) Run(ctx context.Context) {
 	select {
 	case <-ctx.Done():
@@ -193,7 +195,8 @@ func (m *Monitor) sendHalt(ctx context.Context, req *kvdv1.HaltRequest) error {
 	return err
 }
 
-// halt durably stops the local replica of a shard, if there is one.
+// halt stops the local replica of a shard, if there is one, and records this on disk so that the
+// replica stays stopped after a restart.
 func (m *Monitor) halt(shard uint32, reason string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -204,8 +207,8 @@ func (m *Monitor) halt(shard uint32, reason string) error {
 	return datadir.WriteRecord(m.cfg.FS, m.path(), m.diverged)
 }
 
-// stopReplica keeps a replica from voting, leading, and serving or confirming reads. It reports
-// whether the replica exists.
+// stopReplica keeps a replica from voting, leading, serving reads and counting toward a read's
+// quorum check. It reports whether the replica exists.
 func (m *Monitor) stopReplica(shard uint32, reason string) bool {
 	g, _ := m.cfg.Replicas.Group(raft.GroupID(shard))
 	if g == nil {
@@ -215,7 +218,7 @@ func (m *Monitor) stopReplica(shard uint32, reason string) bool {
 		r.Retire()
 	}
 	g.Halt(errors.New(reason))
-	m.cfg.Logger.Error("halted a diverged replica; see docs/guides/integrity.md", "shard", shard, "reason", reason)
+	m.cfg.Logger.Error("halted a diverged replica, whose data differs from the other replicas; see docs/guides/integrity.md", "shard", shard, "reason", reason)
 	return true
 }
 

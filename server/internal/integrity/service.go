@@ -13,7 +13,8 @@ import (
 )
 
 const (
-	// catchUpTimeout is how long Hash waits for the replica to reach the checkpoint.
+	// catchUpTimeout is how long Hash waits for the replica to apply the log entry at which
+	// replicas are compared.
 	catchUpTimeout = 10 * time.Second
 	maxReasonBytes = 1024
 )
@@ -57,7 +58,7 @@ func (m *Monitor) Hash(ctx context.Context, req *kvdv1.HashRequest) (*kvdv1.Hash
 	}
 	if s == nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-			"no checkpoint: the replica is lagging, or another verification is running; retry later")
+			"cannot hash the replica, because it has no checkpoint at the requested log index: the replica is lagging, or another verification is running; retry later")
 	}
 	hash, err := s.Hash(ctx)
 	if err = errors.Join(err, s.Close()); err != nil {

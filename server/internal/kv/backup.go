@@ -111,7 +111,7 @@ func (s *Service) importKey(ctx context.Context, op *kvdv1.PutOp, counts *kvdv1.
 	case err != nil:
 		return rpcerr.FromEngine(err)
 	case !ok && w.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
-		return rpcerr.Invalid("the upload of key %q is no longer open", op.GetKey())
+		return rpcerr.Invalid("cannot import key %q: the upload of its chunks is no longer open", op.GetKey())
 	case ok && fsm.SameContents(v, op) && v.Expiry == op.GetExpiresUnixMs():
 		atomic.AddUint64(&counts.Identical, 1)
 	default:

@@ -17,11 +17,12 @@ const (
 	expireTimeout   = 2 * time.Second
 )
 
-// Expire deletes expired keys and idle writers from the shards that this node leads.
+// Expire deletes expired keys, and the deduplication state of idle writers, from the shards that
+// this node leads.
 //
-// Shards take turns, one batch at a time. Expire starts no new round once it has run for
-// ExpiryInterval. Otherwise a sustained backlog on one shard would delay the next call, and with it
-// expiry on the other shards.
+// It loops over the shards and deletes one batch from each. Once it has run for ExpiryInterval, it
+// does not start another iteration. Otherwise a sustained backlog on one shard would delay the next
+// call, and with it expiry on the other shards.
 func (s *Service) Expire(ctx context.Context) {
 	deadline := s.cfg.Clock.Now().Add(ExpiryInterval)
 	for pending := s.cfg.Replicas.All(); len(pending) > 0; {
@@ -38,7 +39,8 @@ func (s *Service) Expire(ctx context.Context) {
 	}
 }
 
-// expireBatch proposes at most one entry and reports whether more keys may have expired.
+// expireBatch proposes at most one Raft log entry that deletes expired keys. It reports whether
+// more expired keys may remain.
 func (s *Service) expireBatch(ctx context.Context, r *replica.Replica) (more bool) {
 	now := s.nowMs()
 	op, err := r.Expired(now, now-s.cfg.WriterTTL.Milliseconds(), expireBatchSize)

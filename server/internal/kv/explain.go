@@ -25,7 +25,7 @@ const (
 	whyNotLoaded     = "not_loaded"
 	whyOutOfDate     = "out_of_date"
 	absentDetail     = "the key does not exist: it was never written, was deleted, or has expired"
-	readmitHint      = "the next get over gRPC loads it into memory if there is space or colder data"
+	readmitHint      = "the next get over gRPC loads it into memory if there is free space or colder data to evict"
 )
 
 // Explain reports the state of a key on this node and, if it is not in memory, why.

@@ -34,7 +34,7 @@ func (s *Service) ProposeCache(ctx context.Context, shard uint32, op *kvdv1.Cach
 	r, ok := result.(fsm.CacheResult)
 	if !ok {
 		err = cmp.Or(err, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
-			"shard %d: the result of entry %d is unknown", shard, index))
+			"shard %d: the result of the write in log entry %d is unknown", shard, index))
 	}
 	return r, index, err
 }

@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	// Fallback reasons come from clients and become metric labels, so their number and length must
-	// be bounded.
+	// Clients report why a get fell back to gRPC. These reasons become metric labels, so their
+	// number and length must be bounded.
 	maxFallbackReasons = 64
 	maxFallbackLength  = 32
 	otherFallback      = "other"
@@ -35,8 +35,8 @@ func newFallbackCounts(reg prometheus.Registerer) *fallbackCounts {
 	return &fallbackCounts{vec: vec, byReason: map[string]prometheus.Counter{otherFallback: other}}
 }
 
-// add counts one get unless reason is empty. Malformed reasons, and new ones beyond
-// maxFallbackReasons, count as "other".
+// add counts one get under the given reason, and does nothing if the reason is empty. Malformed
+// reasons, and new ones beyond maxFallbackReasons, count as "other".
 func (f *fallbackCounts) add(reason string) {
 	if reason == "" {
 		return

@@ -21,8 +21,9 @@ const (
 	listMaxLimit     = 10_000
 	listMaxBytes     = 4 << 20
 
-	// sessionTimeout bounds how long a session read waits for the replica to catch up. Beyond that,
-	// another replica is the better choice, and waiting would delay shutdown.
+	// sessionTimeout bounds how long a read with session consistency waits for the replica to catch
+	// up. After that, the client is better off trying another replica, and a longer wait would
+	// delay shutdown.
 	sessionTimeout = time.Second
 )
 
@@ -108,8 +109,8 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 	if err != nil {
 		return nil, err
 	}
-	// Check that the prefix is fully listed both before and after reading the page, because a
-	// concurrent listing or eviction can change the answer.
+	// Check that the origin's listing of the prefix is fully cached both before and after reading
+	// the page, because a concurrent listing or eviction can change the answer.
 	unlisted := isUnlisted(r, ns, req.GetPrefix())
 	resp, err := s.listPage(r.Store, req, engine.ListOptions{
 		Prefix: req.GetPrefix(), StartAfter: req.GetStartAfter(), KeysOnly: req.GetKeysOnly(),
@@ -172,7 +173,7 @@ func awaitIndex(ctx context.Context, r *replica.Replica, index uint64) error {
 	defer cancel()
 	if err := r.WaitApplied(ctx, index); err != nil {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-			"shard %d: replica is at index %d but the session requires %d; retry on another node",
+			"shard %d: replica has applied log index %d, but session consistency requires index %d; retry on another node",
 			r.Number, r.AppliedIndex(), index)
 	}
 	return nil

@@ -57,7 +57,8 @@ type Disk interface {
 // Config configures a Service. All fields except Metrics are required.
 type Config struct {
 	Manifest *kvdv1.Manifest
-	// BootID identifies the process whose memory the returned locations refer to.
+	// BootID identifies this run of the node. It tells clients which process's memory the value
+	// locations in responses refer to.
 	BootID        uint64
 	MaxValueBytes int
 	ArenaBytes    uint64

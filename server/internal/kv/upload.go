@@ -18,7 +18,7 @@ import (
 )
 
 // holdTTL is how long one call to HoldUploads keeps the chunks of replaced values. It is longer
-// than the timeout of an idle export.
+// than the timeout of an idle backup export.
 const holdTTL = 3 * time.Minute
 
 // BeginUpload opens an upload that only p can commit, and only to the requested key.
@@ -127,7 +127,7 @@ func (s *Service) checkUploadID(id []byte) error {
 			return nil
 		}
 	}
-	return rpcerr.Invalid("invalid upload ID")
+	return rpcerr.Invalid("invalid upload ID: it has the wrong length or names a shard that does not exist")
 }
 
 type valueRequest interface {
@@ -143,7 +143,7 @@ func (s *Service) checkContents(req valueRequest) error {
 	if m, err := layout.DecodeManifest(req.GetValue()); err != nil {
 		return rpcerr.Invalid("%v", err)
 	} else if m.Cached() {
-		return rpcerr.Invalid("only nodes can create the manifest of an origin object")
+		return rpcerr.Invalid("only cluster nodes, not clients, can create the manifest of an origin object")
 	}
 	return nil
 }

@@ -114,7 +114,8 @@ func (s *Service) countPut(ns *kvdv1.NamespaceInfo, size int, resp *kvdv1.WriteR
 	}
 }
 
-// Delete removes a key. A missing key or failed precondition is reported as an outcome.
+// Delete removes a key. A missing key or failed precondition is reported in the response's outcome,
+// not as an error.
 func (s *Service) Delete(
 	ctx context.Context, p auth.Principal, req *kvdv1.DeleteRequest,
 ) (*kvdv1.WriteResponse, error) {
@@ -161,7 +162,8 @@ func (s *Service) OpenWriter(
 }
 
 // checkQuota applies the storage quota to a put. Only the leader does so, because it knows the size
-// of the value being replaced. Other replicas reject the proposal.
+// of the value being replaced. Other replicas can skip the check, because they reject the put
+// anyway.
 func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) error {
 	if ns.GetStorageQuotaBytes() == 0 {
 		return nil
@@ -214,7 +216,7 @@ func (s *Service) writeResponse(shard uint32, result any, index uint64, err erro
 	}
 	if !ok {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
-			"shard %d: the result of entry %d is unknown because it was applied from a snapshot", shard, index)
+			"shard %d: the result of the write in log entry %d is unknown because this node received it as part of a snapshot", shard, index)
 	}
 	resp := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version, Applied: index}
 	if w.Resident {

@@ -19,15 +19,15 @@ const (
 
 // bootLog detects a data directory that was replaced by an older copy of itself.
 //
-// A node records each start before it takes part in Raft, and a peer records that start before it
-// accepts the node's messages. A directory that lacks a start that a peer has seen was therefore
-// rolled back. Starts are identified by boot ID, because an old copy could reach the same number of
-// starts by restarting.
+// Each time a node starts, it stores a new random boot ID before it takes part in Raft. A peer
+// stores that ID too before it accepts the node's messages. A directory that lacks a boot ID that a
+// peer has seen was therefore rolled back. Counting boots would not be enough, because an old copy
+// could reach the same count by restarting.
 type bootLog struct {
 	own atomic.Pointer[kvdv1.BootHistory] // immutable; replaced under mu
 
 	mu    sync.Mutex
-	peers map[uint64]*kvdv1.BootHistory // the latest start of each node
+	peers map[uint64]*kvdv1.BootHistory // by node ID, the latest boot seen of that node
 	save  func() error                  // nil until LoadBoots
 }
 
@@ -106,13 +106,14 @@ func rolledBackStatus(id uint64) error {
 	return wrongCluster("node %d runs on an outdated copy of its data directory", id)
 }
 
-// checkNotRolledBack returns datadir.ErrDamaged if a member remembers a start of this node that the
-// data directory has no record of. It returns nil if another process with this node's identity is
-// connected to the member. This process is then a duplicate and must not trigger a repair.
+// checkNotRolledBack returns datadir.ErrDamaged if the peer that sent resp has seen a boot of this
+// node that the data directory has no record of. As an exception, it returns nil if another process
+// with this node's identity is connected to that peer, because this process is then a duplicate and
+// must not trigger a repair.
 func (m *Manager) checkNotRolledBack(resp *kvdv1.HelloResponse) error {
 	if len(resp.GetOtherBoots()) > 0 || !rolledBack(m.boots.own.Load(), resp.GetLastBoot()) {
 		return nil
 	}
-	return fmt.Errorf("%w: %s was rolled back: it has no record of this node's start number %d, which node %d has seen",
+	return fmt.Errorf("%w: data directory %s was rolled back to an older copy: it has no record of this node's startup number %d, although node %d saw that startup",
 		datadir.ErrDamaged, m.dir.Path(), resp.GetLastBoot().GetCount(), resp.GetSelf().GetNodeId())
 }

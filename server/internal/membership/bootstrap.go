@@ -41,7 +41,7 @@ func (m *Manager) bootstrap(seeds []*kvdv1.Candidate) error {
 	var nodes []*kvdv1.NodeRecord
 	for _, c := range founders {
 		if c.GetNode() != coordinator && c.GetCoordinator() != coordinator.GetIncarnation() {
-			return fmt.Errorf("the node at %s has not reached the same nodes; use the same --join on every node",
+			return fmt.Errorf("the node at %s has not discovered the same set of nodes as this one; use the same --join on every node",
 				c.GetNode().GetAddress())
 		}
 		nodes = append(nodes, proto.CloneOf(c.GetNode()))
@@ -59,7 +59,7 @@ func selectFounders(self *kvdv1.Candidate, seeds []*kvdv1.Candidate, expect int)
 		addr, incarnation := c.GetNode().GetAddress(), c.GetNode().GetIncarnation()
 		switch seen := incarnations[addr]; {
 		case c.GetSettings() != self.GetSettings():
-			return nil, fmt.Errorf("the node at %s has %s, but this node has %s; use the same settings",
+			return nil, fmt.Errorf("the node at %s was started with %s, but this node with %s; use the same settings",
 				addr, c.GetSettings(), self.GetSettings())
 		case seen != 0 && seen != incarnation:
 			return nil, fmt.Errorf("two nodes advertise %s; correct --listen or --advertise", addr)
@@ -91,7 +91,8 @@ func (m *Manager) createCluster(nodes []*kvdv1.NodeRecord, incarnation uint64) e
 	return nil
 }
 
-// founderID returns the ID of the founding node with the given incarnation, or zero.
+// founderID returns the ID of the founding node with the given incarnation (data directory ID), or
+// zero if there is none.
 func founderID(manifest *kvdv1.Manifest, incarnation uint64) uint64 {
 	for _, r := range manifest.GetNodes() {
 		if r.GetIncarnation() == incarnation {

@@ -191,8 +191,8 @@ func (n *node) editRecord(id uint64, edit func(*kvdv1.NodeRecord)) {
 
 func markRemoved(r *kvdv1.NodeRecord) { r.State = meta.Removed }
 
-// unimplemented adds a level of embedding, so that the methods of Manager take precedence in
-// service.
+// unimplemented nests UnimplementedPeerServer one level deeper. In the service struct, which embeds
+// both this type and Manager, the methods of Manager then take precedence.
 type unimplemented struct{ kvdv1.UnimplementedPeerServer }
 
 type service struct {

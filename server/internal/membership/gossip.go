@@ -41,7 +41,7 @@ type Gossip struct {
 	advertise  string // set by Prepare if the listen address is a wildcard
 	log        *slog.Logger
 
-	self  gossip.Member                 // set before agent is published
+	self  gossip.Member                 // set before the agent field is stored
 	agent atomic.Pointer[gossip.Gossip] // nil until Start, and if gossip is disabled
 }
 
@@ -54,7 +54,7 @@ type gossipState struct {
 	Seen []string `json:"seen"`
 }
 
-// NewGossip returns a Gossip that must be prepared and then started.
+// NewGossip returns a Gossip. The caller must call Prepare and then Start.
 func NewGossip(m *Manager, cfg GossipConfig) *Gossip {
 	return &Gossip{members: m, cfg: cfg, log: logutil.RateLimited(m.log)}
 }
@@ -67,8 +67,8 @@ func (g *Gossip) key() gossip.Key {
 	return gossip.DeriveKey([]byte(g.members.Manifest().GetGossipSecret()+g.peerSecret), g.members.ClusterID())
 }
 
-// Prepare resolves the listen address and checks that it is usable. Unlike Start, it needs no
-// identity, so a misconfigured node fails before it becomes a member.
+// Prepare resolves the listen address and checks that it is usable. Unlike Start, it can run before
+// the node has joined a cluster, so a misconfigured node fails before it becomes a member.
 func (g *Gossip) Prepare(ctx context.Context, peerSecret string) error {
 	if !g.enabled() {
 		return nil
@@ -213,12 +213,12 @@ func (g *Gossip) peerAddresses(ctx context.Context) []string {
 }
 
 // admit rejects a gossip member that the node registry lists as removed or with a different
-// incarnation.
+// incarnation (data directory ID).
 func (g *Gossip) admit(member gossip.Meta) error {
 	switch r := g.members.Node(member.NodeID); {
 	case r == nil: // the node may have just joined
 	case r.GetIncarnation() != member.Incarnation:
-		return fmt.Errorf("node %d has incarnation %016x, but %016x is registered",
+		return fmt.Errorf("node %d has incarnation (data directory ID) %016x, but the cluster has registered %016x for it",
 			member.NodeID, member.Incarnation, r.GetIncarnation())
 	case removed(r):
 		return fmt.Errorf("node %d was removed from the cluster", member.NodeID)

@@ -42,7 +42,7 @@ func (m *Manager) IsMember(claimed *kvdv1.Identity, id uint64) bool {
 }
 
 // CheckPeer returns a status error unless a request comes from a compatible, current member and is
-// addressed to this node's incarnation.
+// addressed to this node's incarnation (data directory ID).
 func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 	self := m.Identity()
 	if self == nil {
@@ -55,7 +55,7 @@ func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 	case r == nil:
 		return wrongCluster("node %d is not a member of cluster %s", id, m.ClusterID())
 	case from.GetIncarnation() != r.GetIncarnation():
-		return wrongCluster("node %d has incarnation %016x, but %016x is registered; its data directory was replaced",
+		return wrongCluster("node %d has incarnation (data directory ID) %016x, but %016x is registered; its data directory was replaced",
 			id, from.GetIncarnation(), r.GetIncarnation())
 	case removed(r):
 		return wrongCluster("%s", retiredMessage(r))
@@ -81,7 +81,7 @@ func (m *Manager) Hello(_ context.Context, req *kvdv1.HelloRequest) (*kvdv1.Hell
 	return resp, nil
 }
 
-// call runs f against the process at addr, for at most helloTimeout.
+// call passes f a client for the node at addr and a context that expires after helloTimeout.
 func (m *Manager) call(ctx context.Context, addr string, f func(context.Context, kvdv1.PeerClient) error) error {
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()
@@ -120,7 +120,7 @@ func (m *Manager) hello(ctx context.Context, p Peer) (*kvdv1.HelloResponse, erro
 }
 
 // HelloAll returns the Hello responses of this node and of all members that respond within a
-// second, by node ID. It also installs the newest copy of the registry among them.
+// second, by node ID. It also adopts the newest copy of the node registry found in the responses.
 func (m *Manager) HelloAll(ctx context.Context) map[uint64]*kvdv1.HelloResponse {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()

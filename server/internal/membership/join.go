@@ -17,9 +17,11 @@ import (
 )
 
 const (
-	// joinFile holds the incarnation of a joining node until its identity is durable.
+	// joinFile holds the incarnation (random data directory ID) of a joining node until its
+	// identity file has been written.
 	joinFile = "joining"
-	// joinTimeout bounds one Join RPC, including forwarding to the leader and the leader's probe.
+	// joinTimeout bounds one Join RPC, including forwarding to the meta group's leader and that
+	// leader's check that the joining node is reachable.
 	joinTimeout = 7 * time.Second
 )
 
@@ -97,13 +99,13 @@ func (m *Manager) tryJoin(ctx context.Context, names []string, req *kvdv1.JoinRe
 	case req.GetPrevious() != nil:
 		return errors.New("no other node has the cluster's data; see kvd recover")
 	case m.cfg.BootstrapExpect == 0:
-		return errors.New("no node in --join has a cluster; set --bootstrap-expect on every node to create one")
+		return errors.New("no node in --join belongs to a cluster; set --bootstrap-expect on every node to create one")
 	}
 	return m.bootstrap(candidates)
 }
 
-// joinIncarnation returns the incarnation to join with. It survives restarts, so an interrupted
-// join gets the same node ID again.
+// joinIncarnation returns the incarnation (random data directory ID) to send in join requests. It
+// survives restarts, so an interrupted join gets the same node ID again.
 func (m *Manager) joinIncarnation() (uint64, error) {
 	var incarnation uint64
 	if _, err := m.dir.ReadJSON(joinFile, &incarnation); err != nil {
@@ -146,7 +148,7 @@ func (m *Manager) completeJoin(resp *kvdv1.JoinResponse, incarnation uint64) err
 		return refused("invalid join response: %w", err)
 	}
 	if meta.FindNode(resp.GetNodes(), id.NodeID).GetIncarnation() != incarnation {
-		return refused("invalid join response: node %d is not listed with incarnation %016x", id.NodeID, incarnation)
+		return refused("invalid join response: node %d is not in the member list with incarnation (data directory ID) %016x", id.NodeID, incarnation)
 	}
 	v := &view{resp.GetNodesIndex(), resp.GetNodes()}
 	if err := m.saveView(v); err != nil {

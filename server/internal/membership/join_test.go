@@ -110,6 +110,6 @@ func TestJoin(t *testing.T) {
 		n.config.Join = []string{foreign.addr, first.addr}
 		e.start(n)
 		first.stop()
-		e.start(n) // an unreachable seed may still be a member
+		e.start(n) // the node starts, because the unreachable seed may belong to its cluster
 	})
 }

@@ -70,7 +70,7 @@ type Config struct {
 type Manager struct {
 	cfg       Config
 	log       *slog.Logger
-	dir       *datadir.Dir // nil after Assume
+	dir       *datadir.Dir // nil in simulations, which call Assume instead of Load
 	address   string
 	transport *peer.Transport
 
@@ -101,7 +101,8 @@ func New(cfg Config) *Manager {
 // Transport returns the connections to the other members. The caller of New must close it.
 func (m *Manager) Transport() *peer.Transport { return m.transport }
 
-// Load reads the identity and the cached registry from dir. It writes nothing.
+// Load reads the node's identity and its cached copy of the node registry from dir. It writes
+// nothing.
 func (m *Manager) Load(dir *datadir.Dir) error {
 	m.dir = dir
 	id, err := dir.LoadIdentity()
@@ -204,7 +205,8 @@ func (m *Manager) saveIdentity(id *datadir.Identity) error {
 	return m.saveIdentityLocked(id)
 }
 
-// saveIdentityLocked makes id durable before it publishes it.
+// saveIdentityLocked writes the identity to disk, and only then makes it visible to other
+// goroutines.
 func (m *Manager) saveIdentityLocked(id *datadir.Identity) error {
 	if err := m.dir.SaveIdentity(id); err != nil {
 		return err

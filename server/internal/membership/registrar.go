@@ -27,7 +27,8 @@ type MetaClient interface {
 	ProposeNode(ctx context.Context, op *kvdv1.NodeOp) (meta.NodeResult, error)
 }
 
-// Registrar writes to the registry. It admits joining nodes and keeps node records up to date.
+// Registrar writes to the node registry in the meta group. It admits joining nodes and keeps node
+// records up to date.
 type Registrar struct {
 	members *Manager
 	gossip  *Gossip
@@ -68,7 +69,7 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 	case node.GetNodeId() != 0:
 		return nil, rpcerr.Invalid("a joining node cannot request ID %d; the cluster assigns IDs", node.GetNodeId())
 	case node.GetIncarnation() == 0:
-		return nil, rpcerr.Invalid("join request has no incarnation")
+		return nil, rpcerr.Invalid("join request has no incarnation (data directory ID)")
 	case manifest == nil && m.candidate.Load() != nil:
 		return &kvdv1.JoinResponse{Candidate: m.candidate.Load()}, nil
 	case manifest == nil:
@@ -80,7 +81,7 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 	case len(m.cfg.Join) == 0 && len(m.Peers()) == 0:
 		// A node that was started without --join accepts no members. If it later lost its disk, it
 		// would restart as a new single-node cluster instead of rejoining them.
-		return nil, retryJoin("the contacted node runs alone; restart it with the same --join as the other nodes")
+		return nil, retryJoin("the contacted node runs alone, as a single-node cluster; restart it with the same --join as the other nodes")
 	case !m.cfg.Life.Ready():
 		return nil, rpcerr.ErrStarting
 	}
@@ -128,8 +129,8 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 }
 
 // replace decommissions an existing member if the joining node has that member's address or names
-// that member as its previous identity. A wrong match loses no data, because a decommissioning node
-// keeps its replicas and votes until they have moved.
+// that member as its previous identity. Matching the wrong member loses no data, because a
+// decommissioning node keeps its replicas and votes until they have moved.
 func (r *Registrar) replace(ctx context.Context, req *kvdv1.JoinRequest, old *kvdv1.NodeRecord, by uint64) error {
 	id := old.GetNodeId()
 	succeeds := old.GetAddress() == req.GetNode().GetAddress() || r.members.IsMember(req.GetPrevious(), id)
@@ -204,7 +205,7 @@ func validateRecord(r *kvdv1.NodeRecord) error {
 		"address": r.GetAddress(), "zone": r.GetZone(), "rack": r.GetRack(), "host": r.GetHost(), "version": r.GetVersion(),
 	} {
 		if len(value) > meta.MaxNodeText {
-			return rpcerr.Invalid("node %s has %d bytes, but the limit is %d", name, len(value), meta.MaxNodeText)
+			return rpcerr.Invalid("the node's %s has %d bytes, but the limit is %d", name, len(value), meta.MaxNodeText)
 		}
 	}
 	if host, port, err := net.SplitHostPort(r.GetAddress()); err != nil || host == "" || port == "" || port == "0" {
@@ -239,7 +240,7 @@ func (r *Registrar) Run(ctx context.Context) {
 	log := logutil.RateLimited(r.members.log)
 	for ctx.Err() == nil {
 		if err := r.announceSelf(ctx); err != nil && ctx.Err() == nil {
-			log.Info("failed to update this node's registry record; will retry", "err", err)
+			log.Info("failed to update this node's entry in the cluster's member list; will retry", "err", err)
 		}
 		r.findMovedPeers(ctx)
 		sleep(ctx, announceInterval)
@@ -267,13 +268,13 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 	if current || have == nil || removed(have) || m.cfg.Life.Conflicted() {
 		return nil
 	}
-	// Send the update through the peers first. A node whose address changed receives no heartbeats,
-	// so it does not know the leader.
+	// First ask the peers to forward this node's updated registry record to the meta group's
+	// leader. A node whose address changed receives no heartbeats, so it does not know the leader.
 	req := &kvdv1.AnnounceRequest{Node: want}
 	for _, p := range m.Peers() {
 		err := m.call(ctx, p.Address, func(ctx context.Context, c kvdv1.PeerClient) error {
 			// Announce needs a quorum in the meta group. Send Hello first, so that the peer learns
-			// the new address even without one. See noteAddress.
+			// the new address even if there is no quorum. See noteAddress.
 			_, _ = c.Hello(ctx, &kvdv1.HelloRequest{From: m.Self(), Record: want})
 			_, err := c.Announce(ctx, req)
 			return err
@@ -282,7 +283,7 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 			return nil
 		}
 	}
-	_ = m.refreshFromSeeds(ctx) // the peers may have moved too
+	_ = m.refreshFromSeeds(ctx) // the peers' addresses may have changed too
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()
 	_, err := r.Announce(ctx, req)
@@ -290,8 +291,8 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 }
 
 // AwaitRegistered waits until the local replica of the registry lists this node. After a join, that
-// takes a snapshot from the meta group's leader. Registrar.Run must already have been started, in
-// case the node's address has changed since it was assigned its ID.
+// requires receiving a snapshot from the meta group's leader. Registrar.Run must already have been
+// started, in case the node's address has changed since it was assigned its ID.
 func (r *Registrar) AwaitRegistered(ctx context.Context, local *meta.Registry) error {
 	m := r.members
 	ctx, cancel := m.withStartupTimeout(ctx)

@@ -79,7 +79,8 @@ func (m *Manager) callSeed(s seed, f func(kvdv1.PeerClient) error) error {
 	return f(kvdv1.NewPeerClient(conn))
 }
 
-// group identifies the seeds that share a name and an IP version.
+// group identifies the seed addresses that were resolved from the same --join name and have the
+// same IP version.
 type group struct {
 	name string
 	ipv6 bool
@@ -111,8 +112,9 @@ func appendError(errs, err error) error {
 	return fmt.Errorf("%w; %w", errs, err)
 }
 
-// refreshFromSeeds exchanges addresses with the seeds, in case every known member has moved or
-// left. It fails only if all seeds other than this node belong to other clusters.
+// refreshFromSeeds exchanges addresses with the seeds (the nodes in --join), in case every known
+// member has changed its address or left. It fails only if all seeds other than this node belong to
+// other clusters.
 func (m *Manager) refreshFromSeeds(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()

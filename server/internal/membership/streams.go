@@ -16,8 +16,9 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
-// ConnectPeers opens a Raft stream to every current and future member. Duplicate detection needs
-// the streams even between nodes that exchange no messages.
+// ConnectPeers opens a Raft stream to every current and future member. Even nodes that exchange no
+// Raft messages need a stream, because the streams reveal when two processes run with the same node
+// ID.
 func (m *Manager) ConnectPeers() {
 	connect := func() {
 		nodes, _ := m.Nodes()
@@ -169,7 +170,7 @@ func (m *Manager) beginConflict(reporter uint64) {
 		for ctx.Err() == nil {
 			if evidence, conclusive, err := m.checkWithPeers(ctx); err == nil && evidence == "" && conclusive {
 				m.cfg.Life.SetConflicted(false)
-				m.log.Info("identity conflict resolved")
+				m.log.Info("identity conflict resolved: no other process is using this node's identity")
 				return
 			}
 			sleep(ctx, retryInterval)
@@ -184,7 +185,7 @@ type inboundStreams struct {
 
 	mu       sync.Mutex
 	open     map[uint64][]*inboundStream
-	lastSeen map[uint64]time.Time // covers closed streams only
+	lastSeen map[uint64]time.Time // by node ID, when the last message arrived on a now closed stream
 }
 
 type inboundStream struct {

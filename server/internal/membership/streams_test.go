@@ -44,7 +44,7 @@ func TestDuplicateStreams(t *testing.T) {
 		requireReason(t, <-nodes[1].openStream(from), kvdv1.ErrorDetail_REASON_DUPLICATE_NODE)
 
 		require.NoError(t, nodes[0].listen())
-		time.Sleep(3 * time.Second) // reconnect backoff
+		time.Sleep(3 * time.Second) // wait out the reconnection backoff
 		require.Empty(t, nodes[1].openStream(nodes[0].Self()))
 		requireReason(t, <-first, kvdv1.ErrorDetail_REASON_DUPLICATE_NODE)
 		requireReason(t, <-second, kvdv1.ErrorDetail_REASON_DUPLICATE_NODE)

@@ -14,7 +14,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
-// duplicatePollInterval is short because the streams of a killed process end within milliseconds.
+// duplicatePollInterval is how often Verify checks whether another process with this node's
+// identity is gone. It is short because the streams of a killed process end within milliseconds.
 const duplicatePollInterval = 25 * time.Millisecond
 
 // Verify checks a starting node's identity with the peers that respond. It blocks only
@@ -54,7 +55,7 @@ func (m *Manager) Verify(ctx context.Context) error {
 	}
 }
 
-// logConfigChanges logs where the configuration differs from the registry.
+// logConfigChanges logs how this node's configuration differs from its record in the node registry.
 func (m *Manager) logConfigChanges() {
 	if len(m.cfg.Join) == 0 && len(m.Peers()) > 0 {
 		m.log.Warn("--join is not set; if this node loses its data directory, it will create a second cluster")
@@ -65,7 +66,7 @@ func (m *Manager) logConfigChanges() {
 			"zone", r.GetZone(), "rack", r.GetRack())
 	}
 	if old != nil && !sameFailureDomains(old, r) {
-		m.log.Warn("failure domains changed; replicas may move",
+		m.log.Warn("this node's failure domains (zone, rack or host) changed; replicas may move",
 			"zone", r.GetZone(), "rack", r.GetRack(), "host", r.GetHost(),
 			"old_zone", old.GetZone(), "old_rack", old.GetRack(), "old_host", old.GetHost())
 	}
@@ -125,7 +126,7 @@ func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) error {
 	case r == nil && resp.GetNodesIndex() < index:
 		return nil
 	case r.GetIncarnation() != self.GetIncarnation():
-		return refused("node %d at %s expects incarnation %016x for node %d, but %s has %016x; "+
+		return refused("node %d at %s expects incarnation (data directory ID) %016x for node %d, but %s has %016x; "+
 			"use the node's original data directory",
 			p.NodeID, p.Address, r.GetIncarnation(), self.GetNodeId(), m.dir.Path(), self.GetIncarnation())
 	}

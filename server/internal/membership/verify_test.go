@@ -84,8 +84,8 @@ func TestRestart(t *testing.T) {
 	})
 }
 
-// clone returns a stopped node with the same identity and a new address. If isolated is set, the
-// clone does not know the original's address.
+// clone returns a stopped node with the same identity and a new address. If the isolated parameter
+// is true, the clone does not know the original's address.
 func (n *node) clone(isolated bool) *node {
 	c, id := n.env.newNode(), *n.Identity()
 	if isolated {

@@ -52,8 +52,8 @@ func (m *Manager) Subscribe(f func()) {
 	m.subscribers = append(m.subscribers, f)
 }
 
-// Update installs a copy of the registry if it is newer than the current one. If it marks this node
-// as removed, the node fails.
+// Update adopts the given copy of the node registry if it is newer than the current one. If the
+// copy marks this node as removed, the node fails.
 func (m *Manager) Update(index uint64, nodes []*kvdv1.NodeRecord) {
 	m.viewMu.Lock()
 	old, oldIndex := m.Nodes()
@@ -87,7 +87,7 @@ func (m *Manager) Update(index uint64, nodes []*kvdv1.NodeRecord) {
 func (m *Manager) CheckNotRemoved() error {
 	switch r := m.Node(m.NodeID()); {
 	case removed(r) && r.GetReplacedBy() != 0, m.succeededAt(r, m.address):
-		return fmt.Errorf("%w: it belongs to node %d, which node %d has replaced",
+		return fmt.Errorf("%w: the directory belongs to node %d, which node %d has replaced",
 			datadir.ErrDamaged, r.GetNodeId(), r.GetReplacedBy())
 	case removed(r):
 		return refused("%s", retiredMessage(r))
@@ -152,9 +152,9 @@ func (m *Manager) Hosts() (hosts []string) {
 	return hosts
 }
 
-// AddressOf returns a node's address. It prefers the address from the node's Hello request, unless
-// connecting to it fails, and otherwise uses the registry. It returns false if the address is
-// unknown or now belongs to the node's replacement.
+// AddressOf returns a node's address. It prefers the address that the node reported in a Hello
+// request. If there is none, or connecting to it fails, it uses the address in the node registry.
+// It returns false if the address is unknown or now belongs to the node's replacement.
 func (m *Manager) AddressOf(id uint64) (string, bool) {
 	if id == m.NodeID() {
 		return m.address, true
@@ -204,7 +204,7 @@ func (m *Manager) saveView(v *view) error {
 	for _, r := range v.nodes {
 		b, err := protojson.Marshal(r)
 		if err != nil {
-			return fmt.Errorf("encode node record: %w", err)
+			return fmt.Errorf("encode an entry of the member list: %w", err)
 		}
 		j.Nodes = append(j.Nodes, b)
 	}
@@ -217,7 +217,7 @@ func (m *Manager) loadView() error {
 		return err
 	}
 	if j.Index == 0 || len(j.Nodes) == 0 {
-		return fmt.Errorf("%s is corrupt: %d nodes at index %d", viewFile, len(j.Nodes), j.Index)
+		return fmt.Errorf("%s is corrupt: it lists %d nodes at log index %d, but neither number may be zero", viewFile, len(j.Nodes), j.Index)
 	}
 	v := &view{index: j.Index}
 	for _, raw := range j.Nodes {

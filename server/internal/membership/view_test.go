@@ -46,7 +46,7 @@ func TestView(t *testing.T) {
 			// its old address.
 			n.config.Join = nil
 		}
-		n.transport.Forget(first.addr) // the next stream is verified at the registered address
+		n.transport.Forget(first.addr) // force a new stream, which the peer verifies at the registered address
 		time.Sleep(time.Second)
 		_, ok := first.reported.Load(uint64(2))
 		require.False(t, ok)

@@ -146,7 +146,8 @@ func (c *Client) Await(ctx context.Context, done func() bool) error {
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
 	for {
-		// Read the index before the state, so that an entry applied in between is not missed.
+		// Read the applied index before calling done, so that an entry applied in between is not
+		// missed.
 		next := c.Machine.AppliedIndex() + 1
 		if done() {
 			return nil

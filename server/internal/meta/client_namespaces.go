@@ -41,7 +41,7 @@ func (c *Client) CreateNamespace(
 	case err != nil:
 		return nil, err
 	}
-	_ = c.awaitNamespace(ctx, ns.GetName()) // the namespace exists even if this node lags
+	_ = c.awaitNamespace(ctx, ns.GetName()) // a timeout is harmless: the creation is committed
 	return resp, nil
 }
 
@@ -113,7 +113,7 @@ func (c *Client) DropNamespace(
 			return &kvdv1.DropNamespaceResponse{}, err
 		})
 	if err == nil {
-		_ = c.Await(ctx, func() bool { return c.Namespaces.ByID(id) == nil }) // dropped even if this node lags
+		_ = c.Await(ctx, func() bool { return c.Namespaces.ByID(id) == nil }) // the drop is committed even if this times out
 	}
 	return resp, err
 }

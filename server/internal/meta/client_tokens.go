@@ -12,8 +12,9 @@ import (
 
 const expireTimeout = 2 * time.Second
 
-// CreateToken creates a token and waits until this node accepts it. The caller generates the ID and
-// the secret and sends only a hash, so the request is idempotent and never contains the secret.
+// CreateToken creates a token and waits until this node has applied the change. The caller
+// generates the ID and the secret and sends only a hash, so the request is idempotent and never
+// contains the secret.
 func (c *Client) CreateToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
 	if err := checkTokenRequest(req); err != nil {
 		return nil, err
@@ -101,7 +102,8 @@ func (c *Client) ListTokens(ctx context.Context, req *kvdv1.ListTokensRequest) (
 		})
 }
 
-// RevokeToken deletes a token and waits until this node rejects it.
+// RevokeToken deletes a token and waits until this node has applied the change, so that it rejects
+// requests with that token.
 func (c *Client) RevokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest) error {
 	if req.GetId() == RootTokenID {
 		return rpcerr.Invalid("the root token cannot be revoked; replace --auth-root-token-file and restart the nodes")
@@ -126,7 +128,8 @@ func (c *Client) revokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest)
 		"no token has ID %q; see kvctl token ls", req.GetId())
 }
 
-// ExpireTokens closes the local streams of expired tokens and, on the leader, deletes the tokens.
+// ExpireTokens closes this node's gRPC streams that were opened with a token that has since
+// expired. On the meta group's leader, it also deletes the expired tokens.
 func (c *Client) ExpireTokens(ctx context.Context) {
 	now := c.Clock.Now()
 	c.Tokens.CancelInvalid(now)

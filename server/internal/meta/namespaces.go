@@ -45,7 +45,7 @@ type namespaceSet struct {
 	lastID uint32 // the highest ID ever issued
 }
 
-// NewNamespaces returns an empty set of namespaces backed by a.
+// NewNamespaces returns an empty set of namespaces whose memory comes from the given arena.
 func NewNamespaces(a *arena.Arena) *Namespaces {
 	n := &Namespaces{arena: a}
 	n.known.Store(&namespaceSet{})

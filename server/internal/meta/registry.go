@@ -169,7 +169,7 @@ func checkUpdate(have, want *kvdv1.NodeRecord) string {
 	case have == nil:
 		return fmt.Sprintf("node %d does not exist", want.GetNodeId())
 	case have.GetIncarnation() != want.GetIncarnation():
-		return fmt.Sprintf("node %d has incarnation %016x, not %016x",
+		return fmt.Sprintf("node %d has incarnation (data directory ID) %016x, not %016x",
 			want.GetNodeId(), have.GetIncarnation(), want.GetIncarnation())
 	case have.GetState() == Removed:
 		return fmt.Sprintf("node %d has left the cluster", want.GetNodeId())
@@ -192,7 +192,7 @@ func CheckTransition(have *kvdv1.NodeRecord, m *kvdv1.NodeStateChange) string {
 	case have == nil:
 		return fmt.Sprintf("node %d does not exist; list the nodes with kvctl members", m.GetNodeId())
 	case !slices.Contains(Transitions[have.GetState()], m.GetTo()):
-		return fmt.Sprintf("node %d cannot change from %s to %s",
+		return fmt.Sprintf("node %d cannot change state from %s to %s",
 			m.GetNodeId(), StateName(have.GetState()), StateName(m.GetTo()))
 	}
 	return ""

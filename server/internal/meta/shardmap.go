@@ -77,7 +77,7 @@ func decodeShardRecord(key, value []byte) (*kvdv1.ShardRecord, error) {
 	}
 	for _, of := range []uint32{r.GetDesired().GetShard(), r.GetReport().GetShard()} {
 		if of != 0 && of != binary.BigEndian.Uint32(key) {
-			return nil, fmt.Errorf("%w: shard record at key %x describes shard %d", engine.ErrCorrupt, key, of)
+			return nil, fmt.Errorf("%w: the shard placement record stored at key %x describes a different shard, %d", engine.ErrCorrupt, key, of)
 		}
 	}
 	return r, nil
@@ -152,8 +152,8 @@ func OddAtMost(n uint32) uint32 {
 	return n
 }
 
-// Settled reports whether a configuration has no change in flight and matches the desired
-// placement, if there is one.
+// Settled reports whether a shard's Raft configuration has no change in flight and matches the
+// desired placement, if there is one.
 func Settled(desired []uint64, at *kvdv1.ShardReport) bool {
 	if len(at.GetVotersOutgoing()) > 0 || len(at.GetLearners()) > 0 {
 		return false

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// Kinds of records in the store.
+// Kinds of records that the meta group keeps in the storage engine, shown as key -> value.
 const (
 	auxNamespace = 'n' // namespace ID -> NamespaceInfo
 	auxLastID    = 'i' // empty key -> NamespaceInfo with the highest ID issued before the latest drop
@@ -116,7 +116,7 @@ func (s State) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (
 }
 
 func errUnsupported(op any) error {
-	return fmt.Errorf("%w: meta group log contains a %T that this version cannot apply", engine.ErrCorrupt, op)
+	return fmt.Errorf("%w: meta group log contains a command of type %T that this version of kvd cannot apply", engine.ErrCorrupt, op)
 }
 
 func uint32Key(id uint32) []byte { return binary.BigEndian.AppendUint32(nil, id) }

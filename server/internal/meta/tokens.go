@@ -26,7 +26,8 @@ const (
 	// RootTokenID is the reserved ID of the root token, which each node reads from a file.
 	RootTokenID = "root"
 	secretBytes = 32
-	// maxTokens is a soft limit, like maxNamespaces.
+	// maxTokens limits the number of tokens in a cluster. It is checked before proposing, so
+	// concurrent requests may exceed it.
 	maxTokens = 4096
 	// maxGrants is the maximum number of grants per token.
 	maxGrants = 256
@@ -169,9 +170,9 @@ func (t *Tokens) Valid(x *Token, now time.Time) bool {
 	return t.Find(x.ID()) == x && !x.Expired(now.UnixMilli())
 }
 
-// Watch arranges for the end function to be called when token x is revoked or expires. If x is
-// already invalid, that happens before Watch returns. The caller must call the returned function to
-// release the watch.
+// Watch arranges for the given cancel function to be called when token x is revoked or expires. If
+// x is already invalid, that happens before Watch returns. The caller must call the returned
+// function to release the watch.
 func (t *Tokens) Watch(x *Token, end context.CancelCauseFunc, now time.Time) (forget func()) {
 	w := &watch{end}
 	t.mu.Lock()
@@ -194,8 +195,9 @@ func (t *Tokens) Watch(x *Token, end context.CancelCauseFunc, now time.Time) (fo
 	}
 }
 
-// CancelInvalid ends the watches of revoked and expired tokens. Expiry uses the local clock,
-// because a partitioned node never receives the log entry that deletes the token.
+// CancelInvalid cancels the streams and sessions (see Watch) of revoked and expired tokens. Expiry
+// uses the local clock, because a partitioned node never receives the log entry that deletes the
+// token.
 func (t *Tokens) CancelInvalid(now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -271,9 +273,9 @@ func decodeToken(key, value []byte) (*kvdv1.TokenRecord, error) {
 
 // TokenResult is the outcome of a TokenOp.
 type TokenResult struct {
-	Info    *kvdv1.TokenInfo // create: the stored token
-	Existed bool             // create: another token has the same name or ID
-	Unknown bool             // revoke: the token does not exist
+	Info    *kvdv1.TokenInfo // after a create, the stored token
+	Existed bool             // a create found another token with the same name or ID
+	Unknown bool             // a revoke found no such token
 }
 
 // apply applies a token change, using the leader's timestamp from the log entry as the current

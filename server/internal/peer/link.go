@@ -31,7 +31,7 @@ type link struct {
 
 	mu struct {
 		sync.Mutex
-		queue     []mem.BufferSlice // results of encode
+		queue     []mem.BufferSlice // messages waiting to be sent, as returned by encode
 		bytes     int
 		heartbeat *kvdv1.NodeHeartbeat // nil if no heartbeat is pending
 	}

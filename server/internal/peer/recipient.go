@@ -52,7 +52,7 @@ func CheckRecipient(ctx context.Context, self *kvdv1.Identity) error {
 	for _, to := range metadata.ValueFromIncomingContext(ctx, recipientKey) {
 		if me := recipient(self.GetClusterId(), self.GetNodeId(), self.GetIncarnation()); to != me {
 			return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-				"request for node %s reached node %s instead (cluster/ID/incarnation)", to, me)
+				"request for node %s reached node %s instead (nodes are shown as cluster ID/node ID/incarnation)", to, me)
 		}
 	}
 	return nil

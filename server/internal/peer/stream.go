@@ -137,10 +137,10 @@ func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()
 			m := gm.Message
 			if m.GetFrom() != from || m.GetTo() != to {
 				return status.Errorf(codes.InvalidArgument,
-					"stream from node %d carried a message from node %d to node %d", from, m.GetFrom(), m.GetTo())
+					"stream from node %d carried a misaddressed Raft message from node %d to node %d", from, m.GetFrom(), m.GetTo())
 			}
 			if m.GetType() == raftpb.MessageType_MsgSnap {
-				return status.Errorf(codes.InvalidArgument, "node %d sent a snapshot in the message stream", from)
+				return status.Errorf(codes.InvalidArgument, "node %d sent a snapshot in the Raft message stream instead of a snapshot stream", from)
 			}
 			msgs = append(msgs, gm)
 		}

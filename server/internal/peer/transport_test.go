@@ -102,7 +102,8 @@ func TestConnTo(t *testing.T) {
 	require.Equal(t, kvdv1.ErrorDetail_REASON_NOT_READY, rpcerr.ReasonOf(hello(3)))
 }
 
-// TestMain sets an unreachable proxy. Go reads the variable only once per process.
+// TestMain configures an unreachable proxy before any test runs, because Go reads the proxy
+// environment variables only once per process.
 func TestMain(m *testing.M) {
 	if err := errors.Join(os.Setenv("HTTPS_PROXY", "http://127.0.0.1:1"), os.Setenv("NO_PROXY", "none")); err != nil {
 		panic(err)

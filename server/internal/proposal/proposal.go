@@ -1,8 +1,8 @@
 // Package proposal submits commands to Raft groups.
 //
 // A proposal in flight during a leadership transfer has an unknown outcome. Every proposal
-// therefore passes through the lifecycle's gate, which shutdown drains before it transfers
-// leadership.
+// therefore registers with lifecycle.State.Proposals, so that shutdown can wait for all of them
+// before it transfers leadership.
 package proposal
 
 import (

@@ -72,8 +72,8 @@ func (m *Manager) evict(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	return nil
 }
 
-// purge frees the memory of dropped namespaces and deletes their keys. It also catches writes that
-// were in flight during the drop.
+// purge frees the memory of dropped namespaces and deletes their keys. That includes keys stored
+// after the drop by writes that were already in flight.
 func (m *Manager) purge(ctx context.Context) (err error) {
 	pending := map[uint32][]*replica.Replica{}
 	for _, r := range m.cfg.Replicas() {

@@ -24,7 +24,8 @@ func (m *Manager) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector.
 func (m *Manager) Collect(ch chan<- prometheus.Metric) {
-	// Shutdown waits for requests in flight before it frees the arena.
+	// Register this scrape as a request in flight, so that shutdown does not free the arena while
+	// the scrape reads it.
 	if !m.cfg.Life.Ready() || !m.cfg.Life.Requests.Enter() {
 		return
 	}

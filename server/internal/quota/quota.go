@@ -71,8 +71,8 @@ func New(cfg Config) *Manager {
 	return m
 }
 
-// limit returns the quota that this package enforces, or 0. The quota of a cache namespace applies
-// to its disk tier instead.
+// limit returns the storage quota that this package enforces for ns, or 0 if there is none. It
+// returns 0 for a cache namespace, whose quota is enforced by the disk cache instead.
 func limit(ns *kvdv1.NamespaceInfo) int64 {
 	if ns.GetOrigin() != "" {
 		return 0

@@ -5,7 +5,7 @@
 // then recreates the replicas like those of any lost node.
 //
 // Data that was set aside may hold the last copy of a write. It is deleted only after every shard
-// has shown that it has a quorum without it.
+// has shown that it has a quorum without that data.
 package repair
 
 import (
@@ -36,7 +36,7 @@ func IsDamage(err error) bool {
 // fails and changes nothing if the cluster has no other copy to rebuild the node from.
 func Mark(dir *datadir.Dir, members *membership.Manager, cause error) error {
 	if !members.Redundant() {
-		return fmt.Errorf("%w: no other node has a copy; salvage it with kvd recover or restore a backup", datadir.ErrInvalid)
+		return fmt.Errorf("%w: no other node has a copy of the damaged data; salvage it with kvd recover or restore a backup", datadir.ErrInvalid)
 	}
 	self := members.Self()
 	q := datadir.Quarantine{
@@ -89,9 +89,9 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 	}
 	switch {
 	case owner == nil:
-		c.Logger.Warn("keeping damaged data of an unknown node; delete it when it is no longer needed", "path", q.Path)
+		c.Logger.Warn("keeping a directory of damaged data that belongs to no known cluster member; delete it when it is no longer needed", "path", q.Path)
 		return true
-	case owner.GetState() == meta.Removed: // all of its replicas have been rebuilt
+	case owner.GetState() == meta.Removed: // the damaged node's replicas have all been rebuilt
 	case leaders == c.Shards && c.Available() < q.Size():
 	// Delete the data early, because the rebuild needs its space. That is safe: every shard has a
 	// leader, and a leader has all acknowledged writes.
@@ -108,7 +108,7 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 
 // owns reports whether q holds the data of node r.
 func (c Cleaner) owns(r *kvdv1.NodeRecord, q datadir.Quarantine) bool {
-	if q.ClusterID == "" { // the identity was lost, so the cluster matched this node by its address
+	if q.ClusterID == "" { // the identity file was lost, so match the node by its address
 		return r.GetReplacedBy() == c.Self.GetNodeId()
 	}
 	return q.ClusterID == c.Self.GetClusterId() && q.Incarnation == r.GetIncarnation()

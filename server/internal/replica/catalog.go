@@ -28,7 +28,7 @@ const (
 	stateAbsent   state = ""         // not listed
 	stateCreating state = "creating" // data may be incomplete; has not participated in Raft
 	stateOpen     state = "open"     // participates in Raft
-	stateRemoving state = "removing" // data may be incomplete; no longer participates
+	stateRemoving state = "removing" // data may be incomplete; no longer participates in Raft
 )
 
 // catalog lists a node's replicas by shard. The catalog file is not written until the set of
@@ -69,7 +69,7 @@ func decodeCatalog(path string, b []byte) (catalog, error) {
 	case j.Sum != j.checksum():
 		return nil, dataLoss("%s is corrupt: checksum mismatch", path)
 	case j.Format < 1 || j.Replicas == nil:
-		return nil, dataLoss("%s is corrupt: missing format or replicas", path)
+		return nil, dataLoss("%s is corrupt: missing format version or replica list", path)
 	}
 	for shard, s := range j.Replicas {
 		if shard == 0 || shard > datadir.MaxShards || s != stateCreating && s != stateOpen && s != stateRemoving {
@@ -155,8 +155,9 @@ func initialCatalog(id *datadir.Identity) catalog {
 	return c
 }
 
-// verifyCatalog checks that c lists every stored replica. A crash cannot violate this, but a lost
-// or outdated catalog can, and the shard would then silently lose a voter.
+// verifyCatalog checks that the catalog lists every replica that is stored on disk. A crash cannot
+// leave a replica unlisted, but a lost or outdated catalog file can. That replica would never be
+// opened, so its shard would silently lose a voter.
 func (m *Manager) verifyCatalog(c catalog) error {
 	shards := m.env.Identity.Manifest.GetShards()
 	for shard := range c {
@@ -170,7 +171,7 @@ func (m *Manager) verifyCatalog(c catalog) error {
 			return err
 		}
 		if stored.Conf != nil && c[shard] == stateAbsent {
-			return dataLoss("%s is missing or outdated: found an unlisted replica of shard %d", m.catalogPath(), shard)
+			return dataLoss("%s is missing or outdated: it does not list the replica of shard %d that is stored on this node", m.catalogPath(), shard)
 		}
 	}
 	return nil

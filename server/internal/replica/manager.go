@@ -97,7 +97,8 @@ func (m *Manager) Open(env Env) error {
 	if err := m.recoverCatalogLocked(); err != nil {
 		return err
 	}
-	// Control records are allocated in shard order, so one RDMA read can fetch adjacent shards.
+	// Control records are allocated in shard order, so one RDMA read can fetch the control records
+	// of adjacent shards.
 	groups := []uint64{0}
 	for _, shard := range slices.Sorted(maps.Keys(m.mu.catalog)) {
 		groups = append(groups, uint64(shard))
@@ -200,7 +201,7 @@ func (m *Manager) openLocked(shard uint32, createdAt uint64) error {
 		return err
 	}
 	if env.Arena.RecordsLeft() == 0 {
-		m.cfg.Logger.Warn("control records exhausted; this node cannot accept new replicas until it is restarted")
+		m.cfg.Logger.Warn("all control records (one is used per replica) are used up; this node cannot accept new replicas until it is restarted")
 	}
 	r := &Replica{opened: m.cfg.Clock.Now(), createdAt: createdAt}
 	r.Shard = fsm.NewShard(fsm.ShardConfig{

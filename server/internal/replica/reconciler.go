@@ -105,7 +105,7 @@ func (c *Reconciler) pending(r *Replica) bool {
 	if st.Leading {
 		return !c.plan(r, st).none()
 	}
-	r.inactiveSince.Clear() // restart the timeouts if this node leads again
+	r.inactiveSince.Clear() // restart the learner timeouts if this node leads again
 	return c.seemsObsolete(r, st)
 }
 
@@ -148,7 +148,7 @@ func (r *Replica) timedOutLearner(st raft.Status, now time.Time) uint64 {
 	return 0
 }
 
-// move executes one step of a move on the shard's leader.
+// move executes one step of a replica move. It runs on the shard's leader.
 func (c *Reconciler) move(ctx context.Context, r *Replica) error {
 	// Confirm leadership before planning, because this node may have been deposed.
 	if _, err := r.Raft.ReadIndex(ctx); err != nil {
@@ -187,7 +187,7 @@ func (c *Reconciler) move(ctx context.Context, r *Replica) error {
 		return err
 	}
 	conf := r.Report()
-	c.m.cfg.Logger.Info("changed shard configuration", "shard", r.Number,
+	c.m.cfg.Logger.Info("changed the Raft membership of a shard", "shard", r.Number,
 		"voters", conf.GetVoters(), "outgoing_voters", conf.GetVotersOutgoing(), "learners", conf.GetLearners())
 	c.Wake()
 	return nil

@@ -8,8 +8,8 @@
 //     accept partially deleted state.
 //  3. A replica is deleted only on the authority of its shard's leader. The meta group's view of a
 //     shard may be stale.
-//  4. A durable catalog lists the replicas. The node refuses to start if the catalog and the stores
-//     disagree, rather than treating a lost replica as a new one.
+//  4. A durable catalog lists the replicas. The node refuses to start if the catalog and the stored
+//     data disagree, rather than treating a lost replica as a new one.
 //
 // See docs/adr/0007-membership.md for the full argument.
 package replica
@@ -29,8 +29,8 @@ type Replica struct {
 	Raft *raft.Group
 
 	opened time.Time
-	// createdAt is the leader's configuration ID when it requested this replica, or 0 after a
-	// restart. Guarded by Manager.mu.
+	// createdAt is the ID of the Raft configuration that the shard's leader had when it asked this
+	// node to create the replica. It is 0 after a restart. Guarded by Manager.mu.
 	createdAt uint64
 	// inactiveSince records when each unresponsive learner was first found inactive.
 	inactiveSince sync.Map // raft.NodeID -> time.Time

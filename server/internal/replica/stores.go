@@ -44,8 +44,8 @@ func (m *Manager) initStores(groups []uint64) error {
 			return err
 		}
 	}
-	// Once an empty replica's state is durable, give it a hard state, so that a missing hard state
-	// always indicates a lost log.
+	// Once an empty replica's applied state is durable, also write its Raft hard state. Every
+	// replica then has a hard state, so a missing one always means that the Raft log was lost.
 	for _, group := range empty {
 		if err := m.resetLog(group, 0); err != nil {
 			return err
@@ -103,8 +103,8 @@ func (m *Manager) destroyLocked(shard uint32) error {
 	return m.setStateLocked(shard, stateAbsent)
 }
 
-// resetLog durably deletes a group's entries. If the stored term is below minTerm, it raises the
-// term and clears the vote. Otherwise it keeps both.
+// resetLog durably deletes a group's Raft log entries. If the stored term is below minTerm, it
+// raises the term and clears the vote. Otherwise it keeps both.
 func (m *Manager) resetLog(group, minTerm uint64) error {
 	log, err := m.env.Engine.OpenLog(group)
 	if err != nil {

@@ -69,7 +69,7 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 	}
 	manifest := successor(old)
 	if err := write(ctx, into, manifest, chosen); err != nil {
-		return nil, fmt.Errorf("write %s: %w; empty it before trying again", into, err)
+		return nil, fmt.Errorf("write the recovered data to %s: %w; empty that directory before trying again", into, err)
 	}
 	report.ClusterID = manifest.GetClusterId()
 	return report, nil
@@ -84,7 +84,7 @@ func choose(group uint32, replicas []*replica, report *Report) *replica {
 	slices.SortStableFunc(replicas, newestFirst)
 	for _, r := range replicas {
 		if err := r.items(func(_, _ []byte) error { return nil }); err != nil {
-			report.note("%s: shard %d: %v", r.path, group, err)
+			report.note("%s: failed to read the data of shard %d: %v", r.path, group, err)
 			r.corrupt = true
 			continue
 		}

@@ -25,7 +25,7 @@ type source struct {
 	path    string
 	id      *datadir.Identity
 	engine  *engine.Engine
-	damaged bool // its logs may lack entries that it acknowledged
+	damaged bool // the Raft logs may lack entries that the node acknowledged
 }
 
 // sources holds the open data directories of one cluster.
@@ -69,7 +69,7 @@ func (s *sources) open(dirs []string, report *Report) error {
 	return nil
 }
 
-var errNoData = errors.New("it contains no data")
+var errNoData = errors.New("the directory contains no data")
 
 // add opens a scratch copy of path, because opening the storage engine modifies its files.
 func (s *sources) add(path string, report *Report) error {
@@ -79,7 +79,7 @@ func (s *sources) add(path string, report *Report) error {
 	}
 	cluster := id.Manifest.GetClusterId()
 	if len(s.all) > 0 && s.all[0].id.Manifest.GetClusterId() != cluster {
-		return fmt.Errorf("%w: it belongs to cluster %s, unlike %s; recover one cluster at a time",
+		return fmt.Errorf("%w: the directory belongs to cluster %s, unlike %s; recover one cluster at a time",
 			datadir.ErrInvalid, cluster, s.all[0].path)
 	}
 	report.note("%s: node %d of cluster %s", path, id.NodeID, cluster)
@@ -106,8 +106,8 @@ func (s *sources) add(path string, report *Report) error {
 	return nil
 }
 
-// shadow copies a data directory. Tables and value log segments are immutable and hold nearly all
-// of the data, so it links to them instead.
+// shadow makes a scratch copy of a data directory. It links to SSTables and value log segments
+// instead of copying them, because they are immutable and hold nearly all of the data.
 func shadow(from, to string) error {
 	from, err := filepath.Abs(from)
 	for _, root := range datadir.NodeFiles {
@@ -144,7 +144,7 @@ func (s *sources) replicas(group uint32, report *Report) (all []*replica) {
 	for _, src := range s.all {
 		r := &replica{source: src, group: uint64(group)}
 		if err := r.load(); err != nil {
-			report.note("%s: shard %d: %v", src.path, group, err)
+			report.note("%s: failed to load the replica of shard %d: %v", src.path, group, err)
 			src.damaged = true
 		}
 		if r.meta.Applied > 0 {
@@ -162,12 +162,13 @@ func (r *replica) load() (err error) {
 	r.last, r.lastTerm, r.reconfiguring = r.meta.Applied, r.meta.AppliedTerm, len(r.meta.Conf.GetVotersOutgoing()) > 0
 	log, err := r.engine.OpenLog(r.group)
 	if log.Hard == nil || log.Hard.GetCommit() > max(log.Last, r.last) {
-		err = cmp.Or(err, errors.New("the log is incomplete"))
+		err = cmp.Or(err, errors.New("the replica's Raft log is incomplete"))
 	}
 	if err != nil || log.Last <= r.last {
 		return err
 	}
-	// If the terms differ, a snapshot has superseded the log.
+	// Compare the term of the last applied entry with the log's term at that index. If they differ,
+	// a snapshot has superseded the log, so ignore the log.
 	if term, err := r.engine.LogTerm(r.group, r.last); err != nil || term != r.lastTerm {
 		return err
 	}

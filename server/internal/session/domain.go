@@ -12,20 +12,21 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// A domain is the protection domain of one namespace on one transport.
+// A domain is an RDMA protection domain. It holds the memory regions of one namespace that clients
+// may read over one transport.
 type domain struct {
-	rdma.Domain // nil until open has created it
+	rdma.Domain // nil until the open method has created it
 	exporter    *Exporter
 	key         domainKey
 	target      *target
 
 	// initial holds the registrations of the regions that existed when the domain was created. The
 	// open method must complete all of them, even for regions removed since, because the remove
-	// method waits for that.
+	// method waits for a region's registration to complete.
 	initial   map[rdma.RegionID]*registration
-	opened    chan struct{} // closed when open returns
-	openErr   error         // the result of open; valid once opened is closed
-	closeDone chan struct{} // closed when close has finished
+	opened    chan struct{} // closed when the open method returns
+	openErr   error         // the open method's result; valid once it has returned
+	closeDone chan struct{} // closed when the close method has finished
 	closeOnce sync.Once
 	closeErr  error
 
@@ -65,8 +66,8 @@ func (d *domain) beginLocked(id rdma.RegionID, m *rdma.Memory) *registration {
 	return r
 }
 
-// open creates the transport's domain and registers the initial regions. If it fails, the caller
-// must close d.
+// open creates the transport's protection domain and registers the initial regions. If it fails,
+// the caller must close d.
 func (d *domain) open() error {
 	defer close(d.opened)
 	initial := d.initial
@@ -80,7 +81,8 @@ func (d *domain) open() error {
 		return err
 	}
 	d.Domain = domain
-	// Every read needs the control table, so register it synchronously.
+	// Every one-sided read needs the region that holds the control records, so register that region
+	// synchronously.
 	if err := d.register(rdma.ControlRegion, initial[rdma.ControlRegion]); err != nil {
 		d.openErr = err
 	}
@@ -194,12 +196,13 @@ func (d *domain) warnOnce(id rdma.RegionID, err error) {
 	d.mu.warned = true
 	d.mu.Unlock()
 	if !suppress {
-		d.exporter.cfg.Logger.Warn("failed to register region; reads use other transports until a retry succeeds",
+		d.exporter.cfg.Logger.Warn("failed to register a memory region with a transport; reads use other transports until a retry succeeds",
 			"namespace", d.key.namespace, "region", uint32(id), "transport", d.target.name, "reason", err)
 	}
 }
 
-// retry repeats the failed registrations in the background, stopping at the first that fails again.
+// retry repeats the failed memory registrations in the background, stopping at the first that fails
+// again.
 func (d *domain) retry() {
 	d.mu.Lock()
 	busy := d.mu.retrying || d.mu.closed
@@ -269,7 +272,8 @@ func (d *domain) regions(ids []uint32) []*kvdv1.Region {
 	}
 	current := found[:0]
 	for _, r := range found {
-		// Attr fails if the region was just removed or no device can serve it.
+		// Attr returns the region's descriptor, which clients need to read it. It fails if the
+		// region was just removed or no device can serve it.
 		if attr, err := source.Attr(rdma.RegionID(r.GetId())); err == nil {
 			current = append(current, &kvdv1.Region{Id: r.GetId(), Length: r.GetLength(), Attr: attr})
 		}

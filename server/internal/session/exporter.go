@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// retryInterval is the time between retries of failed registrations.
+// retryInterval is the time between retries of failed memory registrations.
 const retryInterval = 30 * time.Second
 
 // ExporterConfig configures an Exporter.
@@ -49,9 +49,10 @@ type Exporter struct {
 	mu              struct {
 		sync.Mutex
 		domains map[domainKey]*domain
-		// retired holds domains that are closing and may still have memory registered.
+		// retired holds protection domains that are closing and may still have memory registered.
 		retired map[*domain]struct{}
-		// regions holds the regions of every namespace, whether or not it has a domain.
+		// regions holds the memory regions of every namespace, even of one that has no protection
+		// domain yet.
 		regions map[uint32]map[rdma.RegionID]*rdma.Memory
 		closed  bool
 	}
@@ -60,8 +61,8 @@ type Exporter struct {
 type target struct {
 	name string
 	rdma.Target
-	// pins is set if registration pins memory. Pinning is slow and can fail, so it runs in the
-	// background while clients read the region by other means.
+	// pins is set if the transport pins memory when it registers a region. Pinning is slow and can
+	// fail, so it runs in the background while clients read the region by other means.
 	pins rdma.Pinning
 	// slots is a semaphore for concurrent registrations.
 	slots chan struct{}
@@ -150,7 +151,7 @@ func (e *Exporter) checkRDMA(unsupported []error) error {
 // Preflight checks that Open would succeed, without leaving anything open.
 func (e *Exporter) Preflight() error {
 	cfg := e.cfg
-	cfg.Logger = slog.New(slog.DiscardHandler) // Open logs the same messages
+	cfg.Logger = slog.New(slog.DiscardHandler) // avoid duplicates: the real Open logs the same messages
 	trial := NewExporter(cfg)
 	// The node has no ID yet. Use a random one, so that nodes that share a socket directory do not
 	// collide.
@@ -160,7 +161,7 @@ func (e *Exporter) Preflight() error {
 // SetControl sets the memory of the control table. It must be called before any session connects.
 func (e *Exporter) SetControl(m *rdma.Memory) { e.control = m }
 
-// Run periodically retries failed registrations until ctx is done.
+// Run periodically retries failed memory registrations until ctx is done.
 func (e *Exporter) Run(ctx context.Context) {
 	tick := e.cfg.Clock.NewTicker(retryInterval)
 	defer tick.Stop()
@@ -183,8 +184,8 @@ func (e *Exporter) Transports() []string {
 	return names
 }
 
-// AddRegion registers a new arena region in all domains of its namespace. It does not wait for
-// transports that pin memory. If it fails, the caller must call RemoveRegion.
+// AddRegion registers a new arena region in all protection domains of its namespace. It does not
+// wait for transports that pin memory. If it fails, the caller must call RemoveRegion.
 func (e *Exporter) AddRegion(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
 	if err := m.HugeErr(); err != nil {
 		e.hugePageWarning.Do(func() {
@@ -201,13 +202,14 @@ func (e *Exporter) AddRegion(namespace uint32, id rdma.RegionID, m *rdma.Memory)
 	e.mu.Unlock()
 	for _, d := range domains {
 		if err := d.add(id, m); err != nil {
-			return fmt.Errorf("register region %d of namespace %d with %s: %w", id, namespace, d.target.name, err)
+			return fmt.Errorf("register memory region %d of namespace %d with %s: %w", id, namespace, d.target.name, err)
 		}
 	}
 	return nil
 }
 
-// RemoveRegion deregisters a region from all domains. Its memory may be freed once this returns.
+// RemoveRegion deregisters a memory region from all protection domains. Its memory may be freed
+// once this returns.
 func (e *Exporter) RemoveRegion(namespace uint32, id rdma.RegionID) {
 	e.mu.Lock()
 	delete(e.mu.regions[namespace], id)
@@ -215,14 +217,15 @@ func (e *Exporter) RemoveRegion(namespace uint32, id rdma.RegionID) {
 	e.mu.Unlock()
 	for _, d := range domains {
 		if err := d.remove(id); err != nil {
-			e.cfg.Logger.Error("failed to deregister region",
+			e.cfg.Logger.Error("failed to deregister a memory region from a transport",
 				"namespace", namespace, "region", id, "transport", d.target.name, "err", err)
 		}
 	}
 }
 
-// domainsLocked returns the namespace's domains, including those that are closing. A domain created
-// later starts from e.mu.regions, so it misses no change.
+// domainsLocked returns the namespace's protection domains, including those that are closing. A
+// caller that adds or removes a region needs to update only these, because a domain created later
+// takes its regions from e.mu.regions.
 func (e *Exporter) domainsLocked(namespace uint32) []*domain {
 	var all []*domain
 	for key, d := range e.mu.domains {
@@ -292,9 +295,9 @@ func (e *Exporter) forget(d *domain) {
 	delete(e.mu.retired, d)
 }
 
-// RotateKeys closes the namespace's domains and their connections. Clients that reconnect get new
-// domains with new keys. Once it returns, no read with an old key or connection succeeds, except
-// through an existing shared memory mapping.
+// RotateKeys closes the namespace's protection domains and their connections. Clients that
+// reconnect get new domains with new keys. Once it returns, no read with an old key or connection
+// succeeds, except through an existing shared memory mapping.
 func (e *Exporter) RotateKeys(namespace uint32) error {
 	e.mu.Lock()
 	domains := e.domainsLocked(namespace)
@@ -304,13 +307,13 @@ func (e *Exporter) RotateKeys(namespace uint32) error {
 		<-d.opened
 		e.retire(d)
 		if err := d.close(); err != nil {
-			errs = append(errs, fmt.Errorf("close the %s domain of namespace %d: %w", d.target.name, namespace, err))
+			errs = append(errs, fmt.Errorf("close the %s protection domain of namespace %d: %w", d.target.name, namespace, err))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// retry retries failed registrations in the background.
+// retry retries failed memory registrations in the background.
 func (e *Exporter) retry() {
 	e.mu.Lock()
 	domains := slices.Collect(maps.Values(e.mu.domains))
@@ -320,8 +323,8 @@ func (e *Exporter) retry() {
 	}
 }
 
-// accept answers a connection offer. If a concurrent key rotation closed d, it uses d's
-// replacement.
+// accept answers a client's offer to open a transport connection in protection domain d. If a
+// concurrent key rotation has closed d, it uses the domain that replaced d.
 func (e *Exporter) accept(ctx context.Context, d *domain, s *session, offer []byte) ([]byte, rdma.Endpoint, error) {
 	peer := rdma.Peer{Name: s.client, Session: s.logID()}
 	answer, ep, err := d.Accept(ctx, peer, offer)

@@ -127,7 +127,8 @@ func newFakeExporter(t *testing.T) (*Exporter, *fakeTarget, func(bytes uint64) *
 	return e, f, memory
 }
 
-// A domain contains the control table and tracks the regions of its namespace.
+// A protection domain contains the table of control records and follows changes to the memory
+// regions of its namespace.
 func TestExporter(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	require.NoError(t, e.AddRegion(1, 1, memory(4096)))
@@ -156,7 +157,7 @@ func TestExporter(t *testing.T) {
 	require.Equal(t, []rdma.RegionID{0, 2}, f.registered("namespace-1"))
 	require.NotContains(t, e.mu.regions[1], rdma.RegionID(3))
 
-	// If creating a domain fails, the next request tries again.
+	// If creating a protection domain fails, the next request tries again.
 	f.refuse[1] = rdma.ErrExhausted
 	require.NoError(t, e.AddRegion(4, 1, memory(4096)))
 	_, err = e.domain(4, "fake")
@@ -172,7 +173,8 @@ func TestExporter(t *testing.T) {
 	require.Equal(t, []rdma.RegionID{0, 1}, f.registered("namespace-4"))
 }
 
-// A slow registration blocks only its own domain, and concurrent region changes are not lost.
+// A slow memory registration blocks only its own protection domain, and regions added or removed
+// meanwhile are not missed.
 func TestSlowRegistration(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	one := memory(4096)
@@ -203,7 +205,7 @@ func TestSlowRegistration(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// Removing a region from a domain that has not been opened yet must not deadlock.
+// Removing a region from a protection domain that has not been opened yet must not deadlock.
 func TestRemoveRegionBeforeOpen(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	d := newDomain(e, domainKey{1, "fake"}, e.targets[0], map[rdma.RegionID]*rdma.Memory{
@@ -255,7 +257,8 @@ func TestBackgroundRegistration(t *testing.T) {
 		require.Equal(t, regionCounts{registered: 2, pending: 2*maxRegistrations + 2}, e.regionCounts()["nic"])
 		synctest.Wait()
 		require.Len(t, e.targets[1].slots, maxRegistrations)
-		// Removal waits for a running registration and cancels a queued one.
+		// RemoveRegion waits if the region's registration is running, and cancels it if it is still
+		// queued.
 		var gone sync.WaitGroup
 		gone.Go(func() { e.RemoveRegion(1, 2) })
 		gone.Go(func() { e.RemoveRegion(1, 3) })
@@ -315,8 +318,8 @@ func TestCloseWithQueuedRegistrations(t *testing.T) {
 	})
 }
 
-// Rotation replaces a domain with a new one that has the same regions. A concurrent RemoveRegion
-// waits until the old domain is closed.
+// Key rotation replaces a protection domain with a new one that has the same regions. A concurrent
+// RemoveRegion waits until the old domain is closed.
 func TestRotateKeys(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	require.NoError(t, e.AddRegion(1, 1, memory(4096)))

@@ -104,7 +104,7 @@ func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) 
 	reason := "the access keys of namespace " + ns.GetName() + " were rotated; open a new session"
 	evicted := m.sessions.evict(reason, func(s *session) bool { return s.namespace.GetId() == ns.GetId() })
 	if err := m.cfg.Exporter.RotateKeys(ns.GetId()); err != nil {
-		return nil, transportError("rotate keys of namespace "+ns.GetName(), err)
+		return nil, transportError("rotate the memory access keys of namespace "+ns.GetName(), err)
 	}
 	m.cfg.Logger.Info("rotated memory access keys",
 		"namespace", ns.GetName(), "sessions_closed", evicted, "duration", time.Since(start))
@@ -144,7 +144,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 			"another process is running as node %d; sessions are disabled until the duplicate stops",
 			m.cfg.Members.NodeID())
 	}
-	_, _, sent, _ := m.cfg.Topology.since(0) // later changes are sent as events
+	_, _, sent, _ := m.cfg.Topology.since(0) // only topology changes after this point are sent as events
 	members, version := m.cfg.Topology.Members()
 	opened := &kvdv1.SessionOpened{
 		SessionId: []byte(s.id), ClusterId: manifest.GetClusterId(), NodeId: m.cfg.Members.NodeID(),
@@ -161,7 +161,8 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	if reason == "" {
 		return nil
 	}
-	// This is best effort, since the client also sees the stream end.
+	// Tell the client why the session ended. A failure is harmless, because the client also sees
+	// the stream end.
 	_ = stream.Send(&kvdv1.SessionEvent{
 		Event: &kvdv1.SessionEvent_Closing{Closing: &kvdv1.SessionClosing{Reason: reason}},
 	})
@@ -261,7 +262,7 @@ func (m *Manager) Regions(ctx context.Context, req *kvdv1.RegionsRequest) (*kvdv
 		return nil, err
 	}
 	if len(req.GetRegions()) > maxRegionsPerRequest {
-		return nil, rpcerr.Invalid("request names %d regions; the limit is %d",
+		return nil, rpcerr.Invalid("request names %d memory regions; the limit is %d",
 			len(req.GetRegions()), maxRegionsPerRequest)
 	}
 	return &kvdv1.RegionsResponse{Regions: d.regions(req.GetRegions())}, nil
@@ -277,7 +278,7 @@ func (m *Manager) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.
 	r := &kvdv1.RoutesResponse{Members: members, MembersVersion: version}
 	shards := req.GetShards()
 	if len(shards) > maxRoutesPerRequest {
-		return nil, rpcerr.Invalid("request names %d shards; the limit is %d", len(shards), maxRoutesPerRequest)
+		return nil, rpcerr.Invalid("routing request names %d shards; the limit is %d", len(shards), maxRoutesPerRequest)
 	}
 	if len(shards) == 0 {
 		for i := range m.cfg.Members.Manifest().GetShards() {
@@ -299,7 +300,7 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 		return nil, err
 	}
 	if len(req.GetHits()) > maxHitsPerRequest {
-		return nil, rpcerr.Invalid("report names %d keys; the limit is %d", len(req.GetHits()), maxHitsPerRequest)
+		return nil, rpcerr.Invalid("report of recently read keys names %d keys; the limit is %d", len(req.GetHits()), maxHitsPerRequest)
 	}
 	m.recordUsage(s, req.GetUsage())
 	resp := &kvdv1.ReportReadsResponse{SpareMemory: true, IntervalMs: uint32(m.reportInterval().Milliseconds())}
@@ -315,7 +316,8 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 func (m *Manager) serve(s *session, subscribed bool, sent uint64, stream kvdv1.Access_OpenSessionServer) string {
 	ended := stream.Context().Done()
 	if subscribed {
-		// A client that stops reading blocks Send. That must not delay revoking its access.
+		// Send blocks if the client stops reading. That must not delay revoking the client's access
+		// to memory when the session ends.
 		done := make(chan struct{})
 		defer close(done)
 		m.cfg.Life.Go(func(context.Context) {

@@ -40,10 +40,10 @@ func WatchStaleMappings(ctx context.Context, self *kvdv1.Identity, clk clock.Clo
 			return
 		}
 		if err != nil {
-			log.Warn("failed to check for clients that map memory from a previous boot", "err", err)
+			log.Warn("failed to check for clients that map memory from an earlier run of this node", "err", err)
 		}
 		for _, p := range found.Processes {
-			log.Warn("a process still maps memory from this node's previous boot; restart it or close its kvd client",
+			log.Warn("a process still maps memory from an earlier run of this node; restart that process or close its kvd client",
 				"pid", p.PID, "command", p.Command, "memory", humanize.IBytes(p.Bytes))
 		}
 		if err == nil && len(found.Processes) == 0 {

@@ -24,11 +24,11 @@ func init() {
 	if name := os.Getenv(holderEnv); name != "" {
 		m, err := rdma.AllocMemory(name, 1<<20, rdma.MemoryOptions{Shareable: true})
 		if err != nil {
-			panic("holder: failed to allocate memory") // bug: the test cannot run without it
+			panic("holder: failed to allocate memory") // the test cannot run without this memory
 		}
 		// Map the memory read-only, as a client does.
 		if _, err := unix.Mmap(m.FD(), 0, 1<<20, unix.PROT_READ, unix.MAP_SHARED); err != nil {
-			panic("holder: failed to map memory") // bug: the test cannot run without it
+			panic("holder: failed to map memory") // the test cannot run without this mapping
 		}
 		_, _ = os.Stdout.WriteString("ready\n")
 		_, _ = os.Stdin.Read(make([]byte, 1)) // blocks until the parent closes stdin

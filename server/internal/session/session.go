@@ -21,7 +21,7 @@ type session struct {
 	client    string
 	owner     string // ID of the token that opened the session; empty without authentication
 	namespace *kvdv1.NamespaceInfo
-	canRead   bool // whether the owner has read permission and may access memory
+	canRead   bool // whether the session's token has read permission, which memory access requires
 
 	// evicted is closed when the node ends the session, after evictReason has been set.
 	evicted     chan struct{}
@@ -32,7 +32,7 @@ type session struct {
 	mu struct {
 		sync.Mutex
 		endpoints   map[rdma.Endpoint]struct{}
-		connections int // endpoints plus handshakes in progress
+		connections int // open transport connections plus handshakes in progress
 		closed      bool
 		usage       usage
 	}
@@ -188,7 +188,8 @@ func (t *sessionTable) close(s *session) {
 	t.mu.Unlock()
 }
 
-// get returns an open session. It reports another principal's session as closed.
+// get returns an open session. If the session was opened by a caller other than p, it returns the
+// same error as for a closed session.
 func (t *sessionTable) get(id []byte, p auth.Principal) (*session, error) {
 	t.mu.Lock()
 	s := t.mu.byID[string(id)]

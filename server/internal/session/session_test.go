@@ -26,7 +26,7 @@ func requireReason(t *testing.T, err error, want kvdv1.ErrorDetail_Reason) *kvdv
 	return rpcerr.DetailOf(err)
 }
 
-// blockingEndpoint blocks in Close until release is closed.
+// blockingEndpoint blocks in Close until its release channel is closed.
 type blockingEndpoint struct {
 	closing *sync.WaitGroup
 	release chan struct{}
@@ -137,7 +137,7 @@ func TestPerTokenLimit(t *testing.T) {
 	_, err = table.open("x", testToken("other"), ns)
 	require.NoError(t, err)
 	table.close(some[0])
-	table.close(some[0]) // must not free a second slot
+	table.close(some[0]) // closing a session twice must not free a second session slot
 	_, err = table.open("x", hog, ns)
 	require.NoError(t, err)
 	_, err = table.open("x", hog, ns)

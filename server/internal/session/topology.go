@@ -68,7 +68,8 @@ const (
 	// Raft calls its hooks just before a change becomes visible. The interval also limits the rate
 	// of events.
 	settleInterval = 20 * time.Millisecond
-	// settlePolls is the number of polls after the last change.
+	// settlePolls is how many more times the topology is polled at settleInterval after the last
+	// change.
 	settlePolls = 5
 	// idleInterval is the polling interval for changes that come without a notification, such as an
 	// address learned through gossip.
@@ -231,7 +232,7 @@ func (t *Topology) Route(number, namespace uint32) *kvdv1.Route {
 }
 
 // Members returns the cluster's members and the meta group index at which the list was current. The
-// index is 0 if the list comes from the manifest.
+// index is 0 if the list comes from the cluster's bootstrap manifest.
 func (t *Topology) Members() (ms []*kvdv1.Member, version uint64) {
 	nodes, index := t.members.Nodes()
 	for _, m := range nodes {

@@ -45,8 +45,8 @@ type usage struct {
 	transport, fallback, detail string // transport is empty until the first report
 
 	windowStart        time.Time
-	reads, bytes       float64 // in the current window
-	readRate, byteRate float64 // in the previous window
+	reads, bytes       float64 // totals in the current averaging window
+	readRate, byteRate float64 // per second, in the previous averaging window
 }
 
 // advance recomputes the client's read rates and starts a new averaging window, if the current one
@@ -78,8 +78,8 @@ var clientsDesc = prometheus.NewDesc("kvd_clients",
 	"Clients of this node, by transport and by the reason, if any, for not using a faster transport.",
 	[]string{"namespace", "transport", "fallback"}, nil)
 
-// reportInterval returns how often each client should report, so that thousands of readers do not
-// keep the node's CPU busy with reports.
+// reportInterval returns how often each client should report its usage, so that thousands of
+// readers do not keep the node's CPU busy with reports.
 func (m *Manager) reportInterval() time.Duration {
 	return min(time.Duration(m.Count())*time.Second/targetReportRate, maxReportInterval)
 }

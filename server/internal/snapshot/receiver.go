@@ -26,7 +26,8 @@ import (
 )
 
 const (
-	// checkpointBytes bounds the data that must be sent again if the receiver crashes.
+	// checkpointBytes is how much snapshot data the receiver takes in before it saves its progress.
+	// It bounds the data that must be sent again if the receiver crashes.
 	checkpointBytes = 32 << 20
 	// incomingTTL is how long a partial snapshot is retained. It exceeds outgoingTTL so that the
 	// data is available for as long as the sender may resume.
@@ -43,7 +44,7 @@ func (r rejection) Error() string { return string(r) }
 
 const (
 	errFormat    rejection = "unsupported snapshot format"
-	errNoReplica rejection = "node has no replica of the group"
+	errNoReplica rejection = "node has no replica of the snapshot's Raft group"
 	errOldTerm   rejection = "an empty replica requires a snapshot from the leader's current term"
 	errBusy      rejection = "another snapshot of the group is being received"
 	errStale     rejection = "snapshot is not newer than the replica"
@@ -63,7 +64,7 @@ type Receiver struct {
 	mu struct {
 		sync.Mutex
 		streams  map[*fsm.StateMachine]*stream
-		retained []*incoming // at most one per state machine
+		retained []*incoming // partial snapshots kept for resumption; at most one per state machine
 		closed   bool
 	}
 }
@@ -80,7 +81,7 @@ func newTransferID(from *kvdv1.Identity, snapshot uint64) transferID {
 // stream is a Snapshot RPC in flight.
 type stream struct {
 	id        transferID
-	shrinks   bool // see Receiver.shrinks
+	shrinks   bool // the snapshot is smaller than the replica; see Receiver.shrinks
 	preempted <-chan struct{}
 	preempt   func()
 	done      chan struct{}
@@ -101,7 +102,7 @@ type incoming struct {
 func (in *incoming) checkpoint() error {
 	note, err := json.Marshal(in)
 	if err != nil {
-		return fmt.Errorf("encode snapshot checkpoint: %w", err)
+		return fmt.Errorf("encode the progress of a snapshot transfer: %w", err)
 	}
 	return in.staging.Checkpoint(note)
 }
@@ -117,7 +118,7 @@ func (r *Receiver) Open(e *engine.Engine) {
 			r.discard(in)
 			continue
 		}
-		r.cfg.Logger.Info("recovered partial snapshot", "shard", in.sm.ID, "from", in.ID.Node, "items", in.Pos.Items)
+		r.cfg.Logger.Info("found a partially received snapshot on disk; its transfer can be resumed", "shard", in.sm.ID, "from", in.ID.Node, "items", in.Pos.Items)
 		r.retain(in)
 	}
 }
@@ -158,7 +159,7 @@ func (r *Receiver) SnapshotProgress(
 
 // progress returns how much of an interrupted transfer has been received, and extends the time for
 // which that data is kept. It first ends the transfer's previous stream, because the sender may
-// detect a broken connection before this node.
+// detect a broken connection before this node does.
 func (r *Receiver) progress(ctx context.Context, sm *fsm.StateMachine, id transferID) position {
 	r.mu.Lock()
 	s := r.mu.streams[sm]
@@ -209,7 +210,7 @@ func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 	}
 	md := m.GetSnapshot().GetMetadata()
 	if md.GetTerm() != m.GetTerm() && group.Status().LastIndex == 0 {
-		return errOldTerm // Raft would drop the snapshot after the transfer
+		return errOldTerm // reject it now, because Raft would drop it after the transfer
 	}
 	s, err := r.admit(rpc.Context(), sm, newTransferID(h.GetFrom(), h.GetSnapshotId()), r.shrinks(sm, m))
 	if err != nil {
@@ -300,9 +301,9 @@ func (r *Receiver) endStream(sm *fsm.StateMachine, s *stream) {
 	close(s.done)
 }
 
-// shrinks reports whether the snapshot in m is smaller than the replica and fits next to it. Such a
-// snapshot is accepted even if disk space is low, because a node that has missed deletes has no
-// other way to free their space.
+// shrinks reports whether the snapshot in m is smaller than the replica and fits on the disk
+// alongside it. Such a snapshot is accepted even if disk space is low, because a node that has
+// missed deletes has no other way to free their space.
 func (r *Receiver) shrinks(sm *fsm.StateMachine, m *raftpb.Message) bool {
 	size, n := binary.Uvarint(m.GetSnapshot().GetData())
 	current, err := sm.Store.Meta()
@@ -344,13 +345,13 @@ func (r *Receiver) openIncoming(
 	}
 	r.discard(retained...)
 	if h.GetResumeItems() > 0 {
-		// Aborted makes the sender query the position again.
+		// The Aborted code makes the sender ask again how much of the snapshot this node has.
 		return nil, status.Errorf(codes.Aborted,
 			"cannot resume snapshot of group %d at item %d: no matching partial snapshot", sm.ID, h.GetResumeItems())
 	}
 	staging, err := r.engine.NewStaging(sm.ID)
 	if err != nil {
-		return nil, status.Errorf(codes.Internal, "stage snapshot of group %d: %v", sm.ID, err)
+		return nil, status.Errorf(codes.Internal, "prepare to store the incoming snapshot of group %d: %v", sm.ID, err)
 	}
 	return &incoming{ID: id, Index: index, sm: sm, staging: staging}, nil
 }
@@ -440,10 +441,11 @@ func (in *incoming) add(c *kvdv1.SnapshotChunk) error {
 		return nil
 	}
 	if t.GetItems() != in.Pos.Items || t.GetSum() != in.Pos.Sum {
-		return fmt.Errorf("%w: got %d items with checksum %016x, want %d with %016x",
+		return fmt.Errorf("%w: received %d snapshot items with checksum %016x, want %d with %016x",
 			engine.ErrCorrupt, in.Pos.Items, in.Pos.Sum, t.GetItems(), t.GetSum())
 	}
-	// Checkpoint so that a crash before installation does not lose the transfer.
+	// Save the transfer's progress, so that the snapshot need not be sent again if this node
+	// crashes before installing it.
 	if err := in.checkpoint(); err != nil {
 		return err
 	}

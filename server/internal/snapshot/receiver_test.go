@@ -178,7 +178,7 @@ func TestReceiveResume(t *testing.T) {
 		require.Empty(t, dst.stagings(), name)
 	}
 
-	// Progress survives a restart.
+	// A partially received snapshot survives a restart of the receiver.
 	dst.receivePartial(src)
 	dst.stop()
 	dst.start()
@@ -255,7 +255,7 @@ func TestReceiveDiskFull(t *testing.T) {
 	require.Empty(t, dst.stagings())
 	require.NoError(t, dst.checkDisk(dst.machines[0], position{}, false), "the meta group is exempt")
 
-	// Rejected attempts preserve existing progress.
+	// When the receiver rejects an attempt to resume, it keeps the items that it already has.
 	dst.capacity.Store(1)
 	dst.receivePartial(src)
 	requireBackoff(t, dst.Snapshot(src.script(15)), true)
@@ -274,11 +274,11 @@ func TestFullDiskAcceptsSmallerSnapshot(t *testing.T) {
 	src, dst := newSource(t, 100), newTestNode(t, 2)
 	dst.capacity.Store(0)
 	dst.spare = 5000
-	requireBackoff(t, dst.Snapshot(src.script(0)), false) // larger than the replica
+	requireBackoff(t, dst.Snapshot(src.script(0)), false) // the snapshot is larger than the replica
 
 	dst.write(1, 50, make([]byte, 6000), "deleted")
 	dst.spare = 1000
-	requireBackoff(t, dst.Snapshot(src.script(0)), false) // does not fit
+	requireBackoff(t, dst.Snapshot(src.script(0)), false) // the snapshot does not fit on the disk
 
 	dst.spare = 5000
 	require.NoError(t, dst.receive(src.script(0)))

@@ -36,7 +36,8 @@ const (
 	// maxOutgoingAge is the age beyond which an interrupted transfer is not retained, because its
 	// iterator pins engine files.
 	maxOutgoingAge = time.Hour
-	// maxSenders is the number of concurrent senders per receiver that stallTimeout allows for.
+	// maxSenders is the number of nodes that stallTimeout assumes may be sending snapshots to one
+	// receiver at the same time.
 	maxSenders = 32
 )
 
@@ -63,7 +64,7 @@ type Sender struct {
 
 	mu struct {
 		sync.Mutex
-		retained []*outgoing // oldest first
+		retained []*outgoing // interrupted transfers that may be resumed, oldest first
 	}
 }
 
@@ -75,8 +76,8 @@ type outgoing struct {
 	sm          *fsm.StateMachine
 	snap        *engine.Snapshot
 	opened      time.Time
-	interrupted time.Time  // zero during the first stream
-	marks       []position // ascending, about markBytes apart
+	interrupted time.Time  // when the transfer was last interrupted; zero if never
+	marks       []position // saved positions, ascending and about markBytes apart
 }
 
 // SendSnapshot implements raft.Transport.
@@ -155,9 +156,10 @@ func (s *Sender) open(to raft.NodeID, g raft.GroupID) (*outgoing, error) {
 	retained := extract(&s.mu.retained, func(o *outgoing) bool { return o.to == to && o.sm == sm })
 	s.mu.Unlock()
 	for _, o := range retained { // at most one
-		// The log must continue where the snapshot ends. The snapshot must also cover everything
-		// before the current configuration: the follower may have been removed and added again, and
-		// its new replica must not lack entries that the old one acknowledged.
+		// To reuse the snapshot, the Raft log must still have all entries that follow it. The
+		// snapshot must also cover everything before the current configuration: the follower may
+		// have been removed and added again, and its new replica must not lack entries that the old
+		// one acknowledged.
 		if st := group.Status(); max(st.FirstIndex, st.ConfigID) <= o.snap.Meta().Applied+1 {
 			return o, nil
 		}
@@ -168,7 +170,7 @@ func (s *Sender) open(to raft.NodeID, g raft.GroupID) (*outgoing, error) {
 		return nil, err
 	}
 	if snap.Meta().Applied == 0 {
-		return nil, errors.Join(errors.New("replica is empty"), snap.Close())
+		return nil, errors.Join(errors.New("cannot send a snapshot of an empty replica"), snap.Close())
 	}
 	group.KeepLog(to, snap.Meta().Applied)
 	return &outgoing{id: s.lastID.Add(1), to: to, group: group, sm: sm, snap: snap, opened: s.cfg.Clock.Now()}, nil
@@ -242,7 +244,7 @@ func (s *Sender) stream(ctx context.Context, o *outgoing, m *raftpb.Message) err
 	if err = rpc.Send(&kvdv1.SnapshotChunk{Header: header}); err == nil {
 		err = o.chunks(from, func(c *kvdv1.SnapshotChunk) error {
 			n := payloadBytes(c)
-			stalled.Stop() // local throttling does not count as a stall
+			stalled.Stop() // waiting for this node's rate limit is not a stall of the receiver
 			if err := s.limiter.wait(ctx, n); err != nil {
 				return status.FromContextError(err).Err()
 			}
@@ -308,7 +310,7 @@ func (s *Sender) resumePosition(ctx context.Context, client kvdv1.PeerClient, o 
 	if ok, err := o.hasPrefix(pos); ok || err != nil {
 		return pos, err
 	}
-	s.cfg.Logger.Warn("follower's partial snapshot does not match; restarting transfer",
+	s.cfg.Logger.Warn("follower's partial snapshot does not match the snapshot being sent; restarting transfer",
 		"shard", o.sm.ID, "to", uint64(o.to), "items", pos.Items)
 	return position{}, nil
 }
@@ -318,7 +320,7 @@ func (s *Sender) resumePosition(ctx context.Context, client kvdv1.PeerClient, o 
 func (o *outgoing) chunks(from position, send func(*kvdv1.SnapshotChunk) error) error {
 	pos := from.clone()
 	var items []*kvdv1.SnapshotItem
-	var buffered, unmarked int // bytes
+	var buffered, unmarked int // bytes in the current chunk, and since the last saved position
 	flush := func() error {
 		if unmarked += buffered; unmarked >= markBytes {
 			o.mark(pos)

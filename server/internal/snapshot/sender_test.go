@@ -37,7 +37,7 @@ func connect(t *testing.T, src, dst *testNode) {
 func TestSendResumes(t *testing.T) {
 	src, dst := newSource(t, 64<<10), newTestNode(t, 2)
 	connect(t, src, dst)
-	dst.capacity.Store(1) // full after the first chunk
+	dst.capacity.Store(1) // the disk is full after the first chunk
 	requireBackoff(t, src.send(t.Context(), 2, 1, snapMessage()), true)
 	require.EqualValues(t, 1, src.logPins.Load())
 
@@ -97,7 +97,7 @@ func TestHasPrefix(t *testing.T) {
 	o, err := n.open(2, 1)
 	require.NoError(t, err)
 	defer n.release(o, false)
-	for _, i := range []int{10, 26, 20} { // the last mark comes from a later stream
+	for _, i := range []int{10, 26, 20} { // position 20 simulates a later stream that resumed before 26
 		o.mark(positionAfter(items[:i]))
 	}
 	require.Len(t, o.marks, 2)

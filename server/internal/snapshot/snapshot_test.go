@@ -98,7 +98,7 @@ func (n *testNode) start() {
 	}
 }
 
-// write advances a group to index and stores value under the given keys.
+// write stores the value under each of the given keys and sets the group's applied index.
 func (n *testNode) write(g raft.GroupID, index uint64, value []byte, keys ...string) {
 	b := n.machines[g].Store.NewBatch()
 	for _, key := range keys {
@@ -205,7 +205,7 @@ func TestLimiter(t *testing.T) {
 		for range 32 {
 			require.NoError(t, l.wait(t.Context(), 1<<20))
 		}
-		require.NoError(t, l.wait(t.Context(), 16<<20)) // larger than the burst
+		require.NoError(t, l.wait(t.Context(), 16<<20)) // more than the rate limiter's burst size
 		require.InDelta(t, 47.0/8, time.Since(start).Seconds(), 0.01, "48 MiB minus the initial burst")
 		require.InDelta(t, time.Since(start).Seconds(), waited, 1e-6)
 		ctx, cancel := context.WithCancel(t.Context())

@@ -40,7 +40,8 @@ type Cluster interface {
 	FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (*kvdv1.UploadSet, error)
 }
 
-// Sweeper sweeps the shards that a node leads. It is not safe for concurrent use.
+// Sweeper deletes unused chunks from the shards that a node leads. It is not safe for concurrent
+// use.
 type Sweeper struct {
 	cluster Cluster
 	clock   clock.Clock
