@@ -20,8 +20,8 @@ type binaries struct {
 
 const module = "github.com/kvd-io/kvd/"
 
-// build locates the binaries, or builds them in dir with the chaos tag. A broken variant also needs
-// that tag in the worker, because some variants modify the client.
+// build locates the binaries, or builds them in dir with the chaos tag. When a deliberately broken
+// variant is tested, the worker binary needs that tag too, because some variants modify the client.
 func (f *flags) build(ctx context.Context, dir string, broken bool) (p binaries, err error) {
 	if p.worker, err = os.Executable(); err != nil {
 		return p, err
@@ -56,8 +56,9 @@ func (f *flags) build(ctx context.Context, dir string, broken bool) (p binaries,
 	return p, nil
 }
 
-// checkUpgradeFrom resolves --upgrade-from to the path that /proc will report. Both binaries get
-// the same flags, so they must agree on the chaos tag.
+// checkUpgradeFrom resolves --upgrade-from to the canonical path that /proc/PID/exe will report.
+// The old and new kvd binaries get the same flags, so either both or neither must have the chaos
+// build tag.
 func (f *flags) checkUpgradeFrom(ctx context.Context, p binaries) (err error) {
 	if f.upgradeFrom == "" {
 		return nil
@@ -66,7 +67,7 @@ func (f *flags) checkUpgradeFrom(ctx context.Context, p binaries) (err error) {
 		f.upgradeFrom, err = filepath.Abs(f.upgradeFrom)
 	}
 	if err != nil {
-		return fmt.Errorf("--upgrade-from: %w", err)
+		return fmt.Errorf("resolve --upgrade-from: %w", err)
 	}
 	oldChaos, err := hasChaosTag(ctx, f.upgradeFrom)
 	if err == nil && oldChaos != p.chaos {

@@ -28,7 +28,7 @@ type control struct {
 	pkg, test                    string         // use this unit test instead of a real cluster
 }
 
-// controlLimit is the total time allowed for catching one variant.
+// controlLimit is the total time allowed for catching one deliberately broken variant.
 const controlLimit = 2 * time.Minute
 
 const (
@@ -36,7 +36,8 @@ const (
 	controlHeal = 10 * time.Second // short, because a broken cluster may never recover
 )
 
-// hugeValues overwrites large values at full speed so that their memory is reused quickly.
+// hugeValues configures a run that overwrites large values at full speed, so that their memory is
+// reused quickly.
 func hugeValues(f *flags) { f.shards, f.keys, f.rate, f.minSize, f.maxSize = 1, 2, 0, 1<<20, 1<<20 }
 
 var controls = []control{
@@ -62,7 +63,7 @@ var controls = []control{
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }
 
-// controlResult is the outcome of one control.
+// controlResult is the outcome of one negative control.
 type controlResult struct {
 	by     string
 	took   time.Duration
@@ -70,7 +71,7 @@ type controlResult struct {
 	err    error // set if the variant was not caught
 }
 
-// runControls checks that each selected variant is caught.
+// runControls checks that the tests detect each selected broken variant of kvd.
 func (f *flags) runControls(cmd *cobra.Command) error {
 	chosen, err := chosenControls(f.control)
 	if err != nil {
@@ -104,7 +105,7 @@ func (f *flags) runControls(cmd *cobra.Command) error {
 		}
 		got = got.within(time.Since(began))
 		if got.err != nil {
-			errs = append(errs, fmt.Errorf("control %s: %w", c.variant, got.err))
+			errs = append(errs, fmt.Errorf("negative control %s: %w", c.variant, got.err))
 			got.by = "NOT CAUGHT"
 		}
 		t.AppendRow(table.Row{c.variant, got.by, fmt.Sprintf("%.0f s", got.took.Seconds()), got.repeat})
@@ -155,7 +156,8 @@ func controlNames() []string {
 	return names
 }
 
-// byRun calls once with successive seeds until it finds a violation or runs out of time.
+// byRun tests the broken variant on a real cluster. It calls once(), which performs one run, with
+// successive seeds until a run finds a violation or time runs out.
 func (c control) byRun(f *flags, once func() (*outcome, error)) controlResult {
 	f.workload, f.nemesis, f.transport, f.length, f.shards = c.workload, c.nemesis, c.transport, controlTime, defaultShards(c.workload, nil)
 	if c.set != nil {

@@ -164,7 +164,8 @@ func TestInterrupt(t *testing.T) {
 	require.Empty(t, left)
 }
 
-// TestCutsAreDirectional checks that a cut blocks traffic in one direction only. It requires root.
+// TestCutsAreDirectional checks that Env.Cut blocks traffic in one direction only. It requires
+// root.
 func TestCutsAreDirectional(t *testing.T) {
 	if err := env.CheckNamespaces(); err != nil {
 		t.Skipf("no network namespaces: %v", err)

@@ -262,8 +262,8 @@ func validateHeader(h history.Header) error {
 	return err
 }
 
-// once runs and checks one workload over one transport. It returns both an outcome and an error if
-// the artifacts could not be written.
+// once runs and checks one workload over one transport. If the run finishes but its artifacts
+// cannot be written, it returns both the outcome and an error.
 func (f *flags) once(cmd *cobra.Command) (*outcome, error) {
 	logf := func(format string, args ...any) { fmt.Fprintf(cmd.ErrOrStderr(), format+"\n", args...) }
 	r, err := f.newRun(logf)

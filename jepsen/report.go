@@ -66,8 +66,8 @@ func coverage(h *history.History) func(*check.Report) []string {
 	}
 }
 
-// succeeded counts the operations that wrote or returned data, by consistency and kind, and the
-// total with a definite result.
+// succeeded counts the operations that wrote or returned data, by consistency level and kind. It
+// also returns the total number of operations with a definite result.
 func succeeded(h *history.History) (done map[string]int, completed int) {
 	done = map[string]int{}
 	for _, op := range h.Ops {
@@ -83,7 +83,8 @@ func succeeded(h *history.History) (done map[string]int, completed int) {
 	return done, completed
 }
 
-// neverListed counts the acknowledged set elements with no later successful list.
+// neverListed counts the elements that were added to a set but never verified, because no List of
+// that set succeeded afterward.
 func neverListed(h *history.History) int {
 	last := map[string]int64{} // call time of each set's latest list
 	for _, op := range h.Ops {
@@ -157,7 +158,7 @@ func requiredTransports(h history.Header) []string {
 }
 
 // writeReport writes the artifacts, continuing after errors. The verdict file comes last so that it
-// can mention them.
+// can mention those errors.
 func writeReport(dir, prefix string, r *check.Report, line string) error {
 	err := errors.Join(writeFile(filepath.Join(dir, prefix+"report.json"), func(w io.Writer) error {
 		enc := json.NewEncoder(w)

@@ -44,9 +44,9 @@ func newLogger(w io.Writer) *slog.Logger { return slog.New(slog.NewTextHandler(w
 type run struct {
 	f     *flags
 	logf  func(format string, args ...any)
-	dir   string // artifacts
+	dir   string // directory for the run's artifacts
 	data  string
-	kinds []string // enabled fault kinds; unsupported ones move to skipped
+	kinds []string // enabled fault kinds; unsupported ones are moved to the skipped field
 	lanes nemesis.Lanes
 
 	skipped []string
@@ -332,7 +332,8 @@ func (r *run) readers() map[string][]string {
 	return map[string][]string{"local": {"shm", "auto"}, "remote": {"tcp", "grpc", "tcp"}}
 }
 
-// clientSpecs returns a host's clients. Processes share them unless the workload is Private.
+// clientSpecs returns the configurations of a host's SDK clients. Logical processes share these
+// clients unless Workload.Private is set.
 func (r *run) clientSpecs(host string, transports []string, hosts int) []worker.ClientConfig {
 	const perClient = 3
 	n := (r.f.concurrency + hosts - 1) / hosts
@@ -370,7 +371,7 @@ func (r *run) startCluster(ctx context.Context) error {
 	}
 	err := r.startClients(ctx)
 	if cause := context.Cause(ctx); err != nil && cause != nil && !errors.Is(cause, context.DeadlineExceeded) && !errors.Is(cause, context.Canceled) {
-		return fmt.Errorf("failed to start the cluster: %w", cause) // err is only a consequence of cause
+		return fmt.Errorf("failed to start the cluster: %w", cause) // report why ctx was canceled; err is only a symptom
 	}
 	return err
 }
@@ -518,7 +519,7 @@ func (r *run) execute(ctx context.Context) *history.End {
 	if r.f.workload == "large" {
 		n.InlineLimit = largeInlineLimit
 	}
-	before := r.gets() // exclude the startup probes
+	before := r.gets() // exclude the gets that checked progress at startup
 	var wg sync.WaitGroup
 	wg.Go(func() { n.Run(load, r.lanes) })
 	procs := r.processes()
@@ -619,8 +620,8 @@ func since(before, now map[string]uint64) map[string]uint64 {
 	return out
 }
 
-// collectStats sums the client counters and reports unresponsive workers as crashed. Gets are
-// counted separately to exclude probes.
+// collectStats sums the client counters and reports unresponsive workers as crashed. It leaves out
+// gets, which are counted elsewhere so that the harness's own progress checks are excluded.
 func (r *run) collectStats(end *history.End) {
 	for _, w := range append([]*worker.Worker{r.ctl}, r.workers...) {
 		st, serr := w.Stats()
@@ -668,7 +669,8 @@ func (p *process) loop(ctx context.Context) {
 	next := time.Now()
 	for ctx.Err() == nil {
 		p.do(p.r.load.Next(&p.state), true)
-		// A delayed process skips the operations it missed, to avoid bursts.
+		// A process that falls behind its target rate skips the operations it missed, to avoid
+		// bursts.
 		next = next.Add(time.Duration((0.5 + p.state.Rng.Float64()) * float64(p.pace)))
 		wait := time.Until(next)
 		if wait <= 0 {
@@ -701,7 +703,9 @@ func (p *process) do(op *history.Op, learn bool) *history.Op {
 		p.r.load.Done(&p.state, done)
 	}
 	if done.Outcome == history.Unknown {
-		p.state.ID += p.r.f.concurrency // the write stays pending, and a process ID may have only one pending operation
+		// Continue under a new process ID. A write with an unknown outcome stays pending forever,
+		// and each ID may have only one pending operation.
+		p.state.ID += p.r.f.concurrency
 	}
 	return done
 }

@@ -79,7 +79,7 @@ func (f *flags) suite(cmd *cobra.Command) error {
 }
 
 // runAll executes the runs in sequence with consecutive seeds, continuing after failures, and
-// returns the worst verdict. An interrupted suite is BROKEN at best.
+// returns the worst verdict. An interrupted suite never passes: its verdict is BROKEN or worse.
 func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags) (*outcome, error)) error {
 	kinds, err := nemesis.ParseKinds(f.nemesis)
 	if err != nil {

@@ -131,21 +131,21 @@ byte floor = 1;			/* newest write acknowledged or returned by a get */
 #define IDLE 0
 #define STARTED 1		/* one-sided: started, leader not read yet */
 #define HAVE_FIRST 2		/* one-sided: read the leader's object */
-#define HAVE_BOTH 3		/* one-sided: then read the leader's record */
+#define HAVE_BOTH 3		/* one-sided: then read the leader's control record */
 #define ASKED 4			/* gRPC: the leader received the request */
 #define QUORUM_CONFIRMED 5		/* gRPC: a quorum confirmed the leader */
 #define ENGINE_READ 6		/* gRPC: the leader read its engine */
 byte get;
 byte getTerm;			/* term of the route, which identifies the leader */
 byte getConfig;
-byte getFloor;			/* floor when the get began */
+byte getFloor;			/* value of the floor variable when the get began */
 byte getIndex;			/* log index of the value read */
 byte getKind;			/* identity of the write that was read */
 byte getSeen;			/* voters that confirmed the term */
 #define L (route[getTerm] - 1)
 
 #ifdef FROZEN
-/* The record of a dead process, still readable through a stale mapping. */
+/* The control record of a dead process, still readable through a stale mapping. */
 byte frozen;			/* ID + 1 of that replica, or 0 */
 byte frozenTerm;
 #endif
@@ -529,7 +529,7 @@ inline read(upTo) {
 	getKind = (k > 1 -> KIND(LOG(L, k - 1)) : 0)
 }
 
-/* Prunes a get whose result can neither violate an assertion nor raise floor. */
+/* Prunes a get whose result can neither violate an assertion nor raise the floor variable. */
 inline drop() {
 	if
 	:: getIndex >= getFloor && getIndex <= floor && (getIndex == 1 || KIND(chosen[getIndex - 1]) == getKind) -> endGet()

@@ -45,7 +45,7 @@ func main() {
 }
 
 // runAll runs the checks concurrently and returns the first error or unexpected result. Calls to
-// report are serialized.
+// the report callback are serialized.
 func runAll(ctx context.Context, parallel int, chosen []check, report func(check, result)) error {
 	var first error
 	var mu sync.Mutex

@@ -75,7 +75,7 @@ func run(ctx context.Context, dir string, c check) (result, error) {
 	defer os.RemoveAll(work)
 	text, err := os.ReadFile(filepath.Join(sourceDir(), modelFile))
 	if err != nil {
-		return result{}, fmt.Errorf("model: %w (run from the module root)", err)
+		return result{}, fmt.Errorf("model: read the Promela source: %w (run from the module root)", err)
 	}
 	if err := os.WriteFile(filepath.Join(work, modelFile), text, 0o644); err != nil {
 		return result{}, err

@@ -56,10 +56,10 @@ func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (_ *c
 
 // backend is an SDK client shared by all connections with the same settings.
 type backend struct {
-	id       string // random; identifies the scope of session consistency
+	id       string // random; reveals when a Python client reconnects to a different backend
 	settings settings
 	logs     logQueue
-	log      *slog.Logger // writes to logs
+	log      *slog.Logger // queues its records in the logs field
 	pinWarn  sync.Once
 
 	cancel context.CancelFunc // cancels the dial
@@ -76,8 +76,8 @@ type backendSet struct {
 	backends []*backend
 }
 
-// acquire returns a connected backend, which the caller must release. If the backend is new, name
-// identifies it to the nodes.
+// acquire returns a connected backend, which the caller must release. If the backend is new, the
+// name argument becomes the client name that it reports to the nodes.
 func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*backend, error) {
 	set.mu.Lock()
 	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.settings == s })

@@ -15,11 +15,11 @@ import (
 // buffer is memory shared with one connection. The zero value is an empty buffer.
 type buffer struct {
 	mem        []byte
-	deregister func() error // nil if registration failed
+	deregister func() error // undoes the RDMA registration; nil if registration failed
 }
 
-// alloc replaces the buffer's memory and returns a descriptor for it, which the caller must close.
-// The memory is a memfd, so it does not count against /dev/shm and cannot outlive its users.
+// alloc replaces the buffer's memory and returns a file descriptor for it, which the caller must
+// close. The memory is a memfd, so it does not count against /dev/shm and cannot outlive its users.
 func (b *buffer) alloc(size int, owner *backend) (fd int, err error) {
 	b.free()
 	if fd, err = unix.MemfdCreate("kvd-buffer", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING); err != nil {
@@ -50,7 +50,8 @@ func mapSealed(fd, size int) ([]byte, error) {
 	return unix.Mmap(fd, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 }
 
-// free releases the agent's mapping. Python's mapping keeps its contents.
+// free unmaps the buffer in the agent. The contents remain valid in the Python process, which has
+// its own mapping.
 func (b *buffer) free() {
 	if b.deregister != nil {
 		_ = b.deregister()

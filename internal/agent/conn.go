@@ -19,7 +19,7 @@ import (
 // disconnectInterval bounds how long a request keeps running after its client has disconnected.
 const disconnectInterval = 200 * time.Millisecond
 
-// conn is the state of one connection. Only its goroutine accesses it.
+// conn is the state of one connection. Only the goroutine that serves the connection accesses it.
 type conn struct {
 	ctx      context.Context // canceled when the client disconnects
 	sock     *socket
@@ -27,7 +27,7 @@ type conn struct {
 	req      request
 	resp     response
 
-	backend *backend // set by hello
+	backend *backend // set by the opHello request
 	// sessionLost is set if the Python client has used another backend, for example before the agent
 	// was restarted. This backend does not know what that client has already seen.
 	sessionLost bool
@@ -128,8 +128,8 @@ func (c *conn) hello() (err error) {
 	return nil
 }
 
-// mapBuffer replaces the buffer in the request's slot. The response is preceded by one byte, which
-// carries the buffer's descriptor on success.
+// mapBuffer allocates a new shared buffer in the slot that the request names. It sends one extra
+// byte before the response. On success, the buffer's file descriptor is attached to that byte.
 func (c *conn) mapBuffer() error {
 	var size, fd int
 	err := c.req.decodeArgs(&size)
@@ -145,7 +145,7 @@ func (c *conn) mapBuffer() error {
 	return unix.Close(fd)
 }
 
-// stats returns the fields of kvd.Stats.
+// stats responds with the fields of the Python class kvd.Stats.
 func (c *conn) stats() error {
 	s := c.backend.client.Stats()
 	gets, peers := map[string]uint64{}, []map[string]any{}

@@ -21,7 +21,7 @@ func (c *conn) closeFile() {
 	c.reader, c.writer, c.readEnd = nil, nil, -1
 }
 
-// open opens a key for reading and returns its item.
+// open opens a key for reading and responds with the key's metadata.
 func (c *conn) open() (err error) {
 	c.closeFile()
 	c.reader, err = c.backend.client.Open(c.ctx, c.req.field(0), client.WithConsistency(c.req.consistency))
@@ -63,7 +63,7 @@ func (c *conn) create() error {
 	return err
 }
 
-// write appends one field to the value being written.
+// write appends the data in the request to the value being written.
 func (c *conn) write() error {
 	if c.writer == nil {
 		return errMalformed

@@ -11,15 +11,16 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// get reads the keys in the fields into a buffer. The body holds each value's start and end offset.
+// get reads the values of the requested keys into a shared buffer. The response body holds each
+// value's start and end offset in that buffer.
 func (c *conn) get() error {
 	region, consistency := c.buffers[c.req.slot].mem, client.WithConsistency(c.req.consistency)
 	c.resp.appendReads(c.backend.client.GetManyPacked(c.ctx, c.req.fields, region, consistency))
 	return nil
 }
 
-// getPinned is like get, but each key is preceded by the big-endian 16-bit length of a pin and the
-// pin itself.
+// getPinned is like get but reads the object versions that a listing returned. Each request field
+// holds the length of a client.Item.Pin (16 bits, big-endian), the pin, and then the key.
 func (c *conn) getPinned() error {
 	items := make([]client.Item, len(c.req.fields))
 	for i, field := range c.req.fields {
@@ -31,7 +32,9 @@ func (c *conn) getPinned() error {
 		items[i] = client.Item{Pin: field[2:end], Key: field[end:]}
 	}
 	if c.backend.client.Origin() == "" {
-		return c.get() // only cache namespaces have pins, and GetPinned takes no consistency
+		// Only cache namespaces have pins. Elsewhere use get, which, unlike GetPinned, honors the
+		// requested consistency level.
+		return c.get()
 	}
 	results := c.backend.client.GetPinned(c.ctx, items, c.buffers[c.req.slot].mem)
 	for i := range results {
@@ -64,7 +67,8 @@ func (q *request) writeOptions() ([]client.WriteOption, error) {
 	return opts, err
 }
 
-// put stores alternating keys and values. The body holds the versions.
+// put stores the request's fields, which alternate between keys and values. The response body holds
+// the new versions.
 func (c *conn) put() error {
 	opts, err := c.req.writeOptions()
 	if err != nil {
@@ -78,7 +82,7 @@ func (c *conn) put() error {
 	return nil
 }
 
-// delete removes the keys in the fields. The body holds the versions.
+// delete removes the requested keys. The response body holds one version per key.
 func (c *conn) delete() error {
 	opts, err := c.req.writeOptions()
 	if err == nil {
@@ -94,8 +98,8 @@ func (r *response) appendWrites(results []client.WriteResult) {
 	}
 }
 
-// list returns one page of items. Its fields are the prefix, the key to start after and the
-// delimiter.
+// list returns one page of items. The request's fields are the prefix, the key to start after and
+// the delimiter.
 func (c *conn) list() error {
 	var limit int
 	if err := c.req.decodeArgs(&limit); err != nil {
@@ -113,7 +117,7 @@ func (c *conn) list() error {
 	return nil
 }
 
-// stat returns the item for one key.
+// stat responds with the metadata of one key.
 func (c *conn) stat() error {
 	info, err := c.backend.client.Stat(c.ctx, c.req.field(0), client.WithConsistency(c.req.consistency))
 	if err == nil {
@@ -127,7 +131,7 @@ func (r *response) appendInfo(key []byte, info client.Info) {
 	r.appendItem(client.Item{Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires})
 }
 
-// appendItem encodes a kvd.Info.
+// appendItem appends item to the response in the encoding of the Python class kvd.Info.
 func (r *response) appendItem(item client.Item) {
 	var expiresMS, isPrefix uint64
 	if !item.Expires.IsZero() {

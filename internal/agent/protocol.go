@@ -108,7 +108,8 @@ func (q *request) decodeArgs(into any) error {
 	return nil
 }
 
-// response is a response under construction. Its exported fields form the trailer.
+// response is a response under construction. Its exported fields form the JSON trailer that follows
+// the body.
 type response struct {
 	buf []byte // header and body
 
@@ -178,7 +179,7 @@ var exceptions = []struct {
 	{client.ErrUnavailable, "UnavailableError"},
 }
 
-// newFailure returns nil if err is nil.
+// newFailure converts err to the description of a Python exception. It returns nil if err is nil.
 func newFailure(err error) *failure {
 	if err == nil {
 		return nil

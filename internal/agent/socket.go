@@ -38,7 +38,7 @@ func newSocket(c *net.UnixConn) (*socket, error) {
 	}
 	peer, err := unix.GetsockoptUcred(s.fd, unix.SOL_SOCKET, unix.SO_PEERCRED)
 	if err == nil && int(peer.Uid) != os.Geteuid() {
-		err = fmt.Errorf("peer runs as user %d", peer.Uid)
+		err = fmt.Errorf("connecting process belongs to a different user (UID %d)", peer.Uid)
 	}
 	if err = errors.Join(err, unix.SetNonblock(s.fd, false)); err != nil {
 		s.close()
@@ -71,7 +71,8 @@ func (s *socket) Read(p []byte) (int, error) {
 	}
 }
 
-// send writes all of p. control, if not nil, accompanies its first byte.
+// send writes all of p. The control argument is an optional socket control message, which is sent
+// with the first byte.
 func (s *socket) send(p, control []byte) error {
 	for len(p) > 0 {
 		n, err := unix.SendmsgN(s.fd, p, control, nil, unix.MSG_NOSIGNAL)

@@ -45,8 +45,8 @@ const (
 	headerLen      = 24 // length of a record header
 	checksumOffset = 16
 
-	// maxRecord limits the compressed and uncompressed size of a payload. It exceeds the largest
-	// possible page, which holds one value of the maximum size.
+	// maxRecord limits the compressed and uncompressed size of a payload. It leaves room for the
+	// largest items record, which holds one value of the maximum size.
 	maxRecord = 64 << 20
 
 	flagCompressed = 1

@@ -35,8 +35,8 @@ func (v *verifier) add(data []byte) error {
 	return nil
 }
 
-// Large appends an item that has a manifest, followed by its contents. It calls chunk with
-// consecutive indexes until it has the whole value.
+// Large appends a large (chunked) value: first the item that holds its manifest, then its contents.
+// It gets the contents by calling chunk(0), chunk(1) and so on until the value is complete.
 func (x *Writer) Large(it *kvdv1.BackupItem, chunk func(index int64) ([]byte, error)) error {
 	v, err := newVerifier(it)
 	if err != nil {
@@ -71,9 +71,9 @@ func (x *Reader) beginLarge(it *kvdv1.BackupItem) (err error) {
 	return x.items([]*kvdv1.BackupItem{it}, true)
 }
 
-// CopyContents writes the value of the most recent Record.Large to w. The bytes written are
-// verified only once CopyContents returns nil. If it is not called, Next verifies and skips the
-// value.
+// CopyContents writes the value of the most recent Record.Large to w. The checksum is verified
+// last, so the caller must not trust the bytes unless CopyContents returns nil. If CopyContents is
+// not called, Next verifies and skips the value.
 func (x *Reader) CopyContents(w io.Writer) error {
 	for x.large != nil && x.large.remaining > 0 {
 		k, raw, err := x.payload()

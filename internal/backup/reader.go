@@ -35,7 +35,7 @@ type Reader struct {
 	offset  int64
 
 	names map[uint32]bool
-	// shard is the shard being read, and got counts its items so far.
+	// shard is the shard being read. The got field counts the keys and bytes read from it so far.
 	shard   *kvdv1.BackupShard
 	got     counts
 	last    uint32 // ID of the most recent shard
@@ -295,7 +295,7 @@ func (x *Reader) end(s *kvdv1.BackupShard) error {
 // Summary describes the contents of a backup file.
 type Summary struct {
 	Cluster *kvdv1.BackupCluster
-	// Namespaces includes those created during the backup.
+	// Namespaces lists all namespaces, including those created while the backup was running.
 	Namespaces []*kvdv1.NamespaceInfo
 	Shards     []*kvdv1.BackupShard
 	End        *kvdv1.BackupEnd

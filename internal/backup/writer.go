@@ -12,8 +12,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Writer writes a backup file. Call its methods in record order. After an error, only Rollback may
-// be called.
+// Writer writes a backup file. Call its methods in the order in which their records appear in the
+// file. After an error, only Rollback may be called.
 type Writer struct {
 	w       io.Writer
 	encoder *zstd.Encoder

@@ -7,17 +7,18 @@ type Variant uint8
 const (
 	// NoConfirmation trusts the leader's control record without confirming its term with a quorum.
 	NoConfirmation Variant = iota
-	// RouteWithObject takes the leader's term from the control record read after the object,
-	// instead of from a route that was known before the read began.
+	// RouteWithObject makes the client take the leader's term from the control record that it reads
+	// after the object. A correct client uses the term that it knew before the read began.
 	RouteWithObject
-	// TermAfterMessage publishes a new term on the next tick, after sending that term's messages.
+	// TermAfterMessage delays publishing a new term in the control record until the next tick, so
+	// Raft messages of that term are sent first.
 	TermAfterMessage
 	// ServedEarly lets a new leader serve reads before it has published an entry of its term.
 	ServedEarly
-	// EngineAhead publishes an entry in the arena only when the next one is applied, after the
-	// engine has exposed it and the write has been acknowledged.
+	// EngineAhead delays publishing each write in the arena until the next entry is applied. By
+	// then the write is already readable from the engine and has been acknowledged.
 	EngineAhead
-	// FrozenMapping trusts the shared memory of a dead process.
+	// FrozenMapping makes the client keep reading the shared memory of a node that has died.
 	FrozenMapping
 	// ForgetTerm discards a replica's term and vote on restart.
 	ForgetTerm
@@ -29,13 +30,15 @@ const (
 	ExpiryUnfenced
 	// OldTermAcknowledged acknowledges proposals that are still pending when their term ends.
 	OldTermAcknowledged
-	// ConfigIgnored confirms reads with a quorum of a configuration other than the leader's.
+	// ConfigIgnored lets the client's quorum check use a set of voters that differs from the
+	// leader's current Raft configuration.
 	ConfigIgnored
 	// EmptyReplicaVotes lets a newly created replica vote before it has received any state.
 	EmptyReplicaVotes
 	// OverwriteReversed publishes a new object before invalidating the one it replaces.
 	OverwriteReversed
-	// EvictUnmarked evicts an object without marking the object or its bucket.
+	// EvictUnmarked evicts an object without flagging the eviction in the object or its index
+	// bucket.
 	EvictUnmarked
 	// LayoutGenIgnored keeps using cached locations after the layout generation changes.
 	LayoutGenIgnored

@@ -14,14 +14,14 @@ const (
 	helpWidth       = 100
 )
 
-// Group calls define and lists the flags that it adds to fs under their own heading in the help.
+// Group calls define(), which adds flags to fs. The help lists those flags under the given title.
 func Group(fs *pflag.FlagSet, title string, define func()) {
 	existing := map[*pflag.Flag]bool{}
 	fs.VisitAll(func(f *pflag.Flag) { existing[f] = true })
 	define()
 	fs.VisitAll(func(f *pflag.Flag) {
 		if !existing[f] {
-			_ = fs.SetAnnotation(f.Name, groupAnnotation, []string{title}) // the flag exists
+			_ = fs.SetAnnotation(f.Name, groupAnnotation, []string{title}) // cannot fail, because the flag exists
 		}
 	})
 }

@@ -36,7 +36,7 @@ func NewSet(limit int) *Set { return &Set{limit: limit, bySource: map[string]*so
 
 // Add adds a connection from the named source, such as a host or a user. If the set is full, it
 // closes and removes an older entry. To count requests as well, add the connection again for each
-// one. The caller must call remove, which is idempotent and does not close conn.
+// one. The caller must call the returned function, which is idempotent and does not close conn.
 func (s *Set) Add(from string, conn io.Closer) (remove func()) {
 	s.mu.Lock()
 	src := s.bySource[from]
@@ -52,7 +52,7 @@ func (s *Set) Add(from string, conn io.Closer) (remove func()) {
 	}
 	s.mu.Unlock()
 	if evicted != nil {
-		_ = evicted.Close() // may call remove, so the lock must not be held
+		_ = evicted.Close() // Close may call remove, so the lock must not be held
 	}
 	return func() {
 		s.mu.Lock()
@@ -91,7 +91,7 @@ func (s *Set) Len() int {
 	return s.entries.Len()
 }
 
-// Host returns the remote host of c, for use as its source.
+// Host returns the remote host of c, for use as the source name in Set.Add.
 func Host(c net.Conn) string {
 	host, _, _ := net.SplitHostPort(c.RemoteAddr().String())
 	return host

@@ -122,8 +122,8 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	return c, nil
 }
 
-// Join adds a node and waits until it is serving. The returned ID is correct only if
-// all other nodes were started by c.
+// Join adds a node and waits until it is serving. The node's ID is predicted rather than queried,
+// so it is correct only if all other nodes were started by c.
 func (c *Cluster) Join(ctx context.Context, extra ...string) (*Node, error) {
 	one := c.cfg
 	one.Nodes, one.Hosts = 1, nil
@@ -165,7 +165,7 @@ func freeAddrs(cfg Config) ([]nodeAddrs, error) {
 		}
 		addrs, err := ports.TakeAddrs(host, 4)
 		if err != nil {
-			return nil, fmt.Errorf("devcluster: node %d: %w", i+1, err)
+			return nil, fmt.Errorf("devcluster: allocate ports for node %d: %w", i+1, err)
 		}
 		out[i] = nodeAddrs{grpc: addrs[0], tcp: addrs[1], gossip: addrs[2], metrics: addrs[3]}
 	}
@@ -365,7 +365,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		return errors.Join(fmt.Errorf("devcluster: node %d did not stop: %w", n.ID, ctx.Err()), n.Kill())
 	}
 	if err := n.wait(); err != nil {
-		return fmt.Errorf("devcluster: node %d: %w\n%s", n.ID, err, n.LogTail(10))
+		return fmt.Errorf("devcluster: stop node %d: %w\n%s", n.ID, err, n.LogTail(10))
 	}
 	return nil
 }

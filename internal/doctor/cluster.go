@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// Inspect examines the local host, using devices as the configuration of the verbs transport.
+// Inspect examines the local host. The devices argument configures the verbs transport.
 func Inspect(version string, devices verbs.Provider, req Requirements) Report {
 	r := Report{Version: version, Time: time.Now().UTC(), Host: thisHost().collect(), RDMA: devices.Discover()}
 	r.RDMA.Libraries, r.RDMA.Devices, r.RDMA.Rails = orEmpty(r.RDMA.Libraries), orEmpty(r.RDMA.Devices), orEmpty(r.RDMA.Rails)

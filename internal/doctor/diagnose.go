@@ -340,8 +340,8 @@ func (out *findings) node(h Host, v verbs.Report, n Node, req Requirements) {
 	out.speed(area, n, chosen)
 }
 
-// speed reports a selected transport that is slower than a fallback. The sample is small, so
-// differences under 50% are ignored.
+// speed adds a finding if the transport that the client selected is slower than one of its
+// fallbacks. Few READs are timed, so differences under 50% are ignored.
 func (out *findings) speed(area string, n Node, chosen int) {
 	if chosen < 0 || !n.Paths[chosen].Usable {
 		return

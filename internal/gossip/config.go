@@ -26,11 +26,11 @@ var (
 
 // Config configures gossip for one node. The IDs, Generation, Key and ListenAddr are required.
 type Config struct {
-	ClusterID   string // included in every packet as its label
+	ClusterID   string // sent in every packet as the memberlist label
 	NodeID      uint64
 	Incarnation uint64 // unique within the cluster and constant across restarts
-	// Generation must increase with every restart. It distinguishes an address change from a stale
-	// message.
+	// Generation must increase with every restart. Peers use it to tell this node's new address
+	// from an old one that is still being gossiped.
 	Generation uint64
 	Key        Key
 
@@ -45,8 +45,8 @@ type Config struct {
 	Seeds func(ctx context.Context) []string
 	// Lookup resolves a host name. It defaults to the system resolver.
 	Lookup func(ctx context.Context, host string) ([]string, error)
-	// Admit can reject a peer that has the right key and cluster ID. It must not block or call
-	// methods of Gossip.
+	// Admit is an additional check on peers that have the right key and cluster ID. Returning an
+	// error rejects the peer. It must not block or call methods of Gossip.
 	Admit func(Meta) error
 	// OnEvent receives member changes on a single goroutine. Changes that occur while it runs are
 	// coalesced per node. It must not call Close.

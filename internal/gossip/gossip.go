@@ -91,7 +91,8 @@ func (g *Gossip) Addr() netip.AddrPort { return g.transport.advertise }
 // Members returns all known peers, sorted by ID. Peers that died or left remain until Forget.
 func (g *Gossip) Members() []Member { return g.table.list() }
 
-// Forget removes all incarnations of a node other than except, which may be 0.
+// Forget removes a node from the known peers. If the except argument is nonzero, that incarnation
+// of the node is kept.
 func (g *Gossip) Forget(nodeID, except uint64) { g.table.forget(nodeID, except) }
 
 // Stats holds member counts and cumulative traffic counters.
@@ -161,7 +162,7 @@ func (g *Gossip) enter() bool {
 	return true
 }
 
-// publish sets this node's metadata and reports whether it was broadcast within wait.
+// publish sets this node's metadata and reports whether it was broadcast within the given time.
 func (g *Gossip) publish(m Meta, wait time.Duration) (sent bool) {
 	g.publishMu.Lock()
 	defer g.publishMu.Unlock()
@@ -224,8 +225,8 @@ func (g *Gossip) Close() error {
 }
 
 // Join contacts every address that hostPorts resolve to, except this node's own, and returns the
-// number of peers that responded. If none did, it returns all failures joined. They wrap
-// ErrForeign, ErrUnreachable or ErrConfig.
+// number of peers that responded. If none did, it returns the errors of all attempts, each of which
+// wraps ErrForeign, ErrUnreachable or ErrConfig.
 func (g *Gossip) Join(ctx context.Context, hostPorts ...string) (int, error) {
 	select {
 	case g.joining <- struct{}{}:
@@ -330,8 +331,8 @@ func (g *Gossip) isSelf(a netip.AddrPort) bool {
 }
 
 // rejoin periodically contacts unreachable nodes. Memberlist eventually forgets dead nodes, so a
-// long partition would not otherwise heal. It also updates peers that have a stale address for this
-// node.
+// long partition would not otherwise heal. rejoin also contacts peers that have a stale address for
+// this node.
 func (g *Gossip) rejoin() {
 	for {
 		pause := g.cfg.Timing.RejoinInterval
@@ -388,7 +389,7 @@ func (t *table) rejoinTargets() (targets []string) {
 		targets = append(targets, lost[rand.IntN(len(lost))])
 	}
 	if t.mu.stale && len(live) > 0 {
-		t.mu.stale = false // NotifyConflict sets it again if a peer still gossips the old address
+		t.mu.stale = false // NotifyConflict sets stale again if a peer still gossips the old address
 		targets = append(targets, live...)
 	}
 	return targets

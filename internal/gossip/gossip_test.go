@@ -70,7 +70,7 @@ func start(t *testing.T, cfg Config) *node {
 	return n
 }
 
-// await waits for the first event that satisfies ok and returns it.
+// await waits for the first event that the predicate accepts and returns it.
 func (n *node) await(what string, ok func(Event) bool) Event {
 	n.t.Helper()
 	seen := 0
@@ -332,7 +332,8 @@ func TestForeignCluster(t *testing.T) {
 	requireIsolated(t, ns, outsider)
 }
 
-// A seed address that now belongs to another cluster never merges the two, despite retries.
+// If a seed address now belongs to another cluster, the two clusters never merge, despite repeated
+// join attempts.
 func TestReusedAddress(t *testing.T) {
 	other := config(1)
 	other.ClusterID = clusterB

@@ -81,7 +81,7 @@ type table struct {
 		dirty   []string // names of members with undelivered changes
 		closed  bool
 		meta    Meta // this node's metadata
-		// stale is set when a peer gossips an earlier generation of this node.
+		// stale is set when a peer gossips the address that this node had before a restart.
 		stale bool
 
 		refusedLabel, refusedKey, refusedMember, conflicts uint64
@@ -212,8 +212,9 @@ func (t *table) NotifyLeave(n *memberlist.Node) {
 	}
 }
 
-// NotifyConflict handles a known name that appears at a different address. A newer generation is
-// accepted immediately, although memberlist keeps the old address until it is declared dead.
+// NotifyConflict is called when a known node appears at a different address. If the node has
+// restarted (its generation is newer), the table switches to the new address immediately.
+// Memberlist itself keeps the old address until it declares the node at that address dead.
 func (t *table) NotifyConflict(existing, other *memberlist.Node) {
 	meta, err := t.admit(other)
 	if err != nil {
@@ -381,7 +382,7 @@ func (t *table) next() (name string, m Member, ok bool) {
 	return name, m, true
 }
 
-// report logs a change.
+// report logs a change in a peer's address or liveness.
 func (t *table) report(before, now Member) {
 	log := t.cfg.Logger.With("member", now.NodeID, "gossip_address", now.GossipAddr.String(), "address", now.Address)
 	if e := (Event{before, now}); e.Moved() {

@@ -61,7 +61,7 @@ func decodeMeta(b []byte) (Meta, error) {
 	}
 	var p kvdv1.GossipMeta
 	if err := proto.Unmarshal(b, &p); err != nil {
-		return Meta{}, fmt.Errorf("decode metadata: %w", err)
+		return Meta{}, fmt.Errorf("decode gossip metadata: %w", err)
 	}
 	m := Meta{
 		NodeID: p.GetNodeId(), Incarnation: p.GetIncarnation(), Generation: p.GetGeneration(),

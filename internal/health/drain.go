@@ -9,9 +9,9 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 )
 
-// drainBlocker explains why the drain of node cannot finish and how to fix that, or returns empty
-// strings if nothing blocks it. It mirrors the scheduler, which assigns nothing to nodes that are
-// unreachable, low on disk space or draining.
+// drainBlocker explains why the drain of the given node cannot finish and how to fix that, or
+// returns empty strings if nothing blocks it. It mirrors the scheduler, which assigns nothing to
+// nodes that are unreachable, low on disk space or draining.
 func (c *checker) drainBlocker(node uint64) (reason, remedy string) {
 	replication := uint32(0)
 	for _, n := range c.cluster.Nodes {
@@ -21,8 +21,8 @@ func (c *checker) drainBlocker(node uint64) (reason, remedy string) {
 	if replication == 0 {
 		return "", "" // no node reported the replication factor
 	}
-	// noSource means that too few replicas are reachable. noTarget means that no node can accept
-	// one.
+	// noSource means that too few replicas are reachable to move a shard. noTarget means that no
+	// node can take over a replica or its leadership.
 	blocked, noSource, noTarget := map[string][]uint32{}, false, false
 	for shard, r := range newestReplicas(c.cluster) {
 		voters := union(r.GetVoters(), r.GetVotersOutgoing())
@@ -143,13 +143,14 @@ func (c *checker) reachable() (nodes []uint64) {
 	return nodes
 }
 
-// leads reports whether node considers itself the leader of the shard.
+// leads reports whether the given node considers itself the leader of the shard.
 func (c *checker) leads(node uint64, shard uint32) bool {
 	n := c.nodes[node]
 	return n != nil && slices.ContainsFunc(n.Replicas, func(r *kvdv1.ShardReplica) bool { return r.GetShard() == shard && r.GetLeading() })
 }
 
-// shedsReplicas reports whether the node is giving up its replicas as well as its leaders.
+// shedsReplicas reports whether the node is giving up its replicas, not just its leadership of
+// shards.
 func shedsReplicas(r *kvdv1.NodeRecord) bool {
 	switch r.GetState() {
 	case kvdv1.NodeState_NODE_STATE_DRAINING:
@@ -184,7 +185,7 @@ func (c *checker) allReadOnly() bool {
 	return !slices.ContainsFunc(c.cluster.Nodes, func(n admin.NodeReport) bool { return n.Err == nil && !n.Status.GetReadOnly() })
 }
 
-// ineligibleNodes returns why other nodes cannot take over from node, and the remedies.
+// ineligibleNodes returns why other nodes cannot take over from the given node, and the remedies.
 func (c *checker) ineligibleNodes(node uint64) (causes, remedies []string) {
 	var ids []uint64
 	for id := range c.members {
@@ -225,10 +226,10 @@ func (c *checker) checkDrained(node uint64) {
 	c.add(level, NodeDraining, []uint64{node}, fmt.Sprintf("node %d is drained %s", node, text))
 }
 
-// QuorumWithout returns the groups that would have no quorum if node stopped now. It assumes that
-// nodes in a leaders-only drain stop too, since each may have been declared safe to stop, and that
-// unreachable nodes are down. Groups that would regain a quorum once a pending snapshot is
-// installed are returned in catchingUp instead of lost.
+// QuorumWithout returns the groups that would have no quorum if the given node stopped now. It
+// assumes that nodes in a leaders-only drain stop too, since each may have been declared safe to
+// stop, and that unreachable nodes are down. Groups that would regain a quorum once a pending
+// snapshot is installed are returned in the catchingUp result instead of the lost result.
 func QuorumWithout(s admin.ClusterReport, node uint64) (lost, catchingUp []uint32) {
 	stops := map[uint64]bool{node: true}
 	for _, m := range s.Members {

@@ -78,7 +78,8 @@ type Reason struct {
 type Report struct {
 	Verdict   Verdict `json:"verdict"`
 	ClusterID string  `json:"cluster_id,omitempty"`
-	// Nodes counts the known nodes, excluding removed ones. Reachable and Gossiping count subsets.
+	// Nodes counts the known nodes, excluding removed ones. Reachable and Gossiping count how many
+	// of them responded and how many take part in gossip.
 	Nodes     int `json:"nodes"`
 	Reachable int `json:"nodes_reachable"`
 	Gossiping int `json:"nodes_gossiping"`
@@ -152,7 +153,9 @@ func Check(s admin.ClusterReport, l Limits) Report {
 }
 
 func memberAt(members []*kvdv1.MemberStatus, address string) uint64 {
-	for _, m := range slices.Backward(members) { // a replacement follows the node whose address it took
+	// Search newest first, so that a replacement node is preferred to the node whose address it
+	// took over.
+	for _, m := range slices.Backward(members) {
 		if r := m.GetNode(); r.GetAddress() == address && r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 			return r.GetNodeId()
 		}
@@ -164,8 +167,8 @@ func (c *checker) add(level Verdict, code Code, nodes []uint64, text string, sha
 	c.report.Reasons = append(c.report.Reasons, Reason{Level: level, Code: code, Nodes: nodes, Shards: shards, Text: text})
 }
 
-// addShard records a reason for a shard, merging reasons that differ only in the shard. finish
-// later prefixes the text with the shard list.
+// addShard records a reason for a shard, merging reasons that differ only in the shard.
+// checker.finish later prefixes the text with the shard list.
 func (c *checker) addShard(level Verdict, code Code, shard uint32, nodes []uint64, text string) {
 	key := string(level) + "\x00" + string(code) + "\x00" + text
 	if i, ok := c.merged[key]; ok {
@@ -176,7 +179,8 @@ func (c *checker) addShard(level Verdict, code Code, shard uint32, nodes []uint6
 	c.report.Reasons = append(c.report.Reasons, Reason{Level: level, Code: code, Nodes: nodes, Shards: []uint32{shard}, Text: text})
 }
 
-// finish completes the merged reasons, sets the verdict and sorts the reasons by severity.
+// finish adds the shard lists to the reasons that addShard merged, sets the verdict and sorts the
+// reasons by severity.
 func (c *checker) finish() {
 	r := &c.report
 	r.Verdict = Healthy

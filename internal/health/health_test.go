@@ -51,7 +51,7 @@ func (s *fixture) progress(shard uint32, node uint64) *kvdv1.ReplicaProgress {
 	return others[slices.IndexFunc(others, func(o *kvdv1.ReplicaProgress) bool { return o.GetNodeId() == node })]
 }
 
-// kill makes a node unreachable from both the observer and its peers.
+// kill makes a node unreachable from both the health check and its peers.
 func (s *fixture) kill(id uint64) {
 	n := s.node(id)
 	*n = admin.NodeReport{NodeID: id, Address: n.Address, Err: fmt.Errorf("node at %s cannot be reached: dial tcp %[1]s: connect: connection refused", n.Address)}
@@ -72,7 +72,7 @@ func (s *fixture) kill(id uint64) {
 	}
 }
 
-// lead makes node the leader of shard in a new term.
+// lead makes the given node the shard's leader in a new term.
 func (s *fixture) lead(node uint64, shard uint32, voters ...uint64) {
 	for i := range s.Nodes {
 		for _, r := range s.Nodes[i].Replicas {

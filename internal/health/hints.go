@@ -31,8 +31,9 @@ func (h Hint) StateName() string {
 	return strings.ToLower(strings.TrimPrefix(h.State.String(), "LIVENESS_STATE_"))
 }
 
-// Hints merges views into one hint per node. The observer with the most recent contact wins, and
-// ties go to the later state change. A node's view of itself is used only if there is no other.
+// Hints merges the nodes' gossip views into one hint per node. It uses the view of whichever peer
+// heard from the node most recently or, in a tie, saw its state change last. A node's view of
+// itself is used only if there is no other.
 func Hints(views ...View) map[uint64]Hint {
 	best := map[uint64]Hint{}
 	for _, v := range views {

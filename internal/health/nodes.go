@@ -205,7 +205,8 @@ func (c *checker) gossipIsolation(n admin.NodeReport) string {
 	return "exchanged no gossip with its peers"
 }
 
-// seesByGossip reports whether the observer had gossip contact with node within the grace period.
+// seesByGossip reports whether the observer had gossip contact with the given node within
+// gossipGracePeriod.
 func (c *checker) seesByGossip(observer admin.NodeReport, node uint64) bool {
 	return slices.ContainsFunc(observer.Gossip.GetNodes(), func(l *kvdv1.NodeLiveness) bool {
 		switch l.GetState() {

@@ -60,8 +60,9 @@ func outageImpact(shard uint32) (level Verdict, impact string) {
 	return Unavailable, "only stale reads are possible"
 }
 
-// checkDivergence reports a group's halted replicas. It returns false if they leave no quorum, which
-// makes further reasons for the group misleading.
+// checkDivergence reports the replicas of a group that were halted because their data differs. It
+// returns false if the remaining replicas are not a quorum. The caller then skips the group's other
+// checks, whose results would be misleading.
 func (c *checker) checkDivergence(shard uint32, all []replica) bool {
 	var halted, voters []uint64
 	for _, r := range all {
@@ -204,7 +205,8 @@ func (c *checker) age(best replica) time.Duration {
 	return time.Duration(best.GetConfigAgeMs()) * time.Millisecond
 }
 
-// reportMove records a replica move, which degrades the cluster only if it exceeds the limit.
+// reportMove records a replica move, which degrades the cluster only if it takes longer than
+// Limits.MoveTime.
 func (c *checker) reportMove(shard uint32, best replica, what string) {
 	if c.age(best) > c.limits.MoveTime {
 		c.addShard(Degraded, MoveStuck, shard, nil, fmt.Sprintf("%s has taken more than %s; check that the target nodes are running and have disk space, and see kvctl shards for progress",

@@ -66,8 +66,8 @@ type Settings struct {
 }
 
 // Plan divides s.Total, or defaultTotal if that is zero, among the components. By default, the
-// arena gets whatever remains. If s.Arena is set, it must fit within s.Total; if s.Total is not
-// set, the total is adjusted to match the arena.
+// arena gets whatever remains. If both s.Arena and s.Total are set, the arena must fit within the
+// total. If only s.Arena is set, the total is adjusted to match it.
 func Plan(s Settings, defaultTotal uint64) (Budget, error) {
 	total := cmp.Or(s.Total, defaultTotal)
 	if total < Min {
@@ -92,13 +92,13 @@ func Plan(s Settings, defaultTotal uint64) (Budget, error) {
 			"raise it, or lower --arena-size or --block-cache-size",
 			humanize.IBytes(total), humanize.IBytes(arena), humanize.IBytes(overhead))
 	}
-	b.Arena = cmp.Or(s.Arena, (b.Total-overhead)&^(2*mib-1)) // whole huge pages
+	b.Arena = cmp.Or(s.Arena, (b.Total-overhead)&^(2*mib-1)) // round down to whole huge pages
 	return b, nil
 }
 
-// engineBytes returns the peak memory of the stores as storage/engine configures them. A store
-// normally has three memtables. When flushes fall behind it can have two more, whose memory comes
-// out of the block cache.
+// engineBytes returns the peak memory of the two Pebble stores (log and state) as storage/engine
+// configures them. A store normally has three memtables. When flushes fall behind it can have two
+// more, whose memory comes out of the block cache.
 func engineBytes(memTable, blockCache uint64) uint64 {
 	store := func(memTable, cache uint64) uint64 { return 3*memTable + max(cache, 2*memTable) }
 	return store(memTable, blockCache) + store(min(memTable/2, 16*mib), 8*mib)
@@ -106,7 +106,7 @@ func engineBytes(memTable, blockCache uint64) uint64 {
 
 // Default returns the default budget for each of n processes that share this process's cgroup.
 func Default(n int) uint64 {
-	// Both return 0 if there is no limit or the platform does not report one.
+	// Both calls return 0 if there is no limit or the platform does not report one.
 	cgroup, _ := memlimit.FromCgroup()
 	host, _ := memlimit.FromSystem()
 	return defaultTotal(cgroup, host, uint64(n))

@@ -29,8 +29,8 @@ func (b Budget) LimitHeap() uint64 {
 	return uint64(debug.SetMemoryLimit(-1))
 }
 
-// WatchHeap calls onPressure whenever a garbage collection finds that live objects fill most of
-// limit, until ctx is done. The runtime's limit is soft: only the application can free those
+// WatchHeap calls onPressure whenever a garbage collection finds that live objects fill most of the
+// given limit, until ctx is done. The runtime's limit is soft: only the application can free those
 // objects. onPressure must not block.
 func WatchHeap(ctx context.Context, limit uint64, onPressure func()) {
 	// Attach a cleanup to an unreachable object. It runs after the next garbage collection, so no

@@ -49,8 +49,8 @@ func NewCA() (KeyPair, error) {
 
 var dnsName = regexp.MustCompile(`^(\*\.)?[\w-]+(\.[\w-]+)*$`)
 
-// Issue returns a node certificate for hosts, or a client certificate if there are none. A host is
-// an IP address or a DNS name, optionally with a leading wildcard.
+// Issue returns a node certificate that is valid for the given hosts. Without hosts, it returns a
+// client certificate. A host is an IP address or a DNS name, optionally with a leading wildcard.
 func Issue(ca KeyPair, name string, lifetime time.Duration, hosts ...string) (KeyPair, error) {
 	issuer, err := tls.X509KeyPair(ca.Cert, ca.Key)
 	if err != nil {

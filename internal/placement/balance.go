@@ -22,7 +22,7 @@ type swap struct {
 	cost     float64 // change in the cluster's total cost
 }
 
-// better reports whether a costs less than b. Ties favor moving a follower.
+// better reports whether swap a costs less than swap b. Ties favor moving a follower.
 func (a swap) better(b swap) bool {
 	if a.cost < b.cost-epsilon || a.cost > b.cost+epsilon {
 		return a.cost < b.cost
@@ -38,7 +38,7 @@ func (s *state) improveSpread() {
 			continue
 		}
 		now := s.spreadOf(sh.active, -1, -1)
-		if now.zones == len(sh.active) { // already optimal
+		if now.zones == len(sh.active) { // every replica is already in its own zone
 			continue
 		}
 		best, choice, found := now, swap{}, false
@@ -134,8 +134,8 @@ func (s *state) bestMove() (best swap) {
 
 // exchange swaps a large replica on one node with a small one on another, since nodes with equal
 // replica counts can still differ in bytes. A swap costs two moves, so it is planned only if the
-// imbalance exceeds three times Tolerance and the swap at least halves it. The limits must allow
-// both moves, because one alone can worsen the balance.
+// imbalance exceeds three times Tolerance and the swap at least halves it. The plan's Limits must
+// allow both moves, because one alone can worsen the balance.
 func (s *state) exchange() bool {
 	l := s.limits
 	if l.Moves > 0 && len(s.moves)+2 > l.Moves {
@@ -191,7 +191,8 @@ func (s *state) keepsSpread(sh *shard, from, to int) bool {
 	return s.spreadOf(sh.active, from, to).compare(s.spreadOf(sh.active, -1, -1)) >= 0
 }
 
-// allowed reports whether a balancing move respects the limits, tolerances and spread.
+// allowed reports whether a balancing move stays within the plan's Limits, corrects an imbalance
+// above the tolerance, and does not worsen the shard's spread over failure domains.
 func (s *state) allowed(c swap) bool {
 	a, b := &s.nodes[c.from], &s.nodes[c.to]
 	_, far := byteImbalance(a, b, Tolerance)
@@ -200,8 +201,9 @@ func (s *state) allowed(c swap) bool {
 		s.keepsSpread(c.shard, c.from, c.to)
 }
 
-// tooMany reports whether a's replica count exceeds b's by more than Tolerance and a move would
-// even out the counts. Without the second condition, negligible size differences could cause moves.
+// tooMany reports whether node a's replica count exceeds node b's by more than Tolerance and a move
+// would even out the counts. Without the second condition, negligible size differences could cause
+// moves.
 func tooMany(a, b *node) bool {
 	n, m := float64(a.replicas)/a.weight, float64(b.replicas)/b.weight
 	return n-m > Tolerance*(n+m)/2 && float64(2*b.replicas+1)/b.weight < float64(2*a.replicas-1)/a.weight-epsilon

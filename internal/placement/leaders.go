@@ -38,8 +38,9 @@ func (s *state) transfer(leads leaderCounts, sh *shard, to int, format string, a
 	sh.leader, sh.moving = to, true
 }
 
-// evacuateLeaders moves leadership off draining nodes and outgoing replicas. If a shard has no
-// other active voter, the reconciler transfers leadership to the new replica during the move.
+// evacuateLeaders moves leadership off draining nodes and replicas that are being removed. If a
+// shard has no other active voter, the reconciler transfers leadership to the new replica during
+// the move.
 func (s *state) evacuateLeaders(leads leaderCounts) {
 	leaves := map[uint32]uint64{}
 	for _, m := range s.moves {
@@ -72,8 +73,9 @@ func (s *state) evacuateLeaders(leads leaderCounts) {
 	}
 }
 
-// shiftLeader shifts one leadership to a less loaded node, possibly through intermediate nodes, and
-// reports whether it could. It picks the largest saving, then the shortest path.
+// shiftLeader plans a chain of leadership transfers that leaves one node leading one shard fewer
+// and a less loaded node leading one more. It prefers the largest cost reduction, then the shortest
+// chain. It reports whether it found one.
 func (s *state) shiftLeader(leads leaderCounts) bool {
 	graph := s.transferGraph()
 	var path []step
@@ -107,8 +109,9 @@ type step struct {
 	to    int
 }
 
-// transferGraph returns each node's outgoing edges. An edge uses the lowest-numbered shard that has
-// no move or transfer in this plan.
+// transferGraph returns the leadership transfers that each node could make. If several shards could
+// be transferred between two nodes, it uses the lowest-numbered one that has no move or transfer in
+// this plan.
 func (s *state) transferGraph() [][]step {
 	graph := make([][]step, len(s.nodes))
 	for i := range s.shards {
@@ -125,8 +128,9 @@ func (s *state) transferGraph() [][]step {
 	return graph
 }
 
-// path returns the shortest path to the reachable node where another leader costs least, or nil if
-// no path lowers the cost.
+// path searches the transfer graph, starting at the given node, for the node that can lead one more
+// shard at the lowest cost. It returns the shortest chain of transfers to that node, or nil if no
+// chain lowers the total cost.
 func (s *state) path(leads leaderCounts, graph [][]step, from int) []step {
 	came := make([]step, len(s.nodes)) // the step by which a node was reached
 	prev := make([]int, len(s.nodes))
@@ -194,7 +198,7 @@ func thereAre(n int) string {
 }
 
 // zoneProblem reports when zones are configured but no placement survives the loss of any one zone.
-// places lists the nodes that can hold replicas.
+// The places argument lists the nodes that can hold replicas.
 func (s *state) zoneProblem(places []int) {
 	size := map[string]int{} // nodes per zone
 	for _, n := range places {

@@ -53,9 +53,10 @@ func (s *state) finishLearner(sh *shard, n int) {
 	s.move(Finish, sh, n, drop, 0, "promoting the learner on node %d to replace the voter on node %d", id, s.nodes[drop].ID)
 }
 
-// outgoing picks the replica to remove: the ID of a dead node, or else the index of a draining
-// node, preferring followers. enough means that the shard has a replica to spare; only then may a
-// node in a leaders-only drain lose its replica. It returns (-1, 0) if there is no candidate.
+// outgoing picks the replica of sh to remove. It returns the ID of a dead node if there is one, and
+// otherwise the index of a draining node, preferring followers. It returns (-1, 0) if there is no
+// candidate. Nodes that drain only their leadership are candidates only if the enough argument is
+// true, meaning that the shard has a replica to spare.
 func (s *state) outgoing(sh *shard, enough bool) (remove int, deadID uint64) {
 	if len(sh.dead) > 0 {
 		return -1, sh.dead[0]
@@ -115,7 +116,8 @@ func (s *state) repair() {
 	s.shardProblem(blocked, "%s no destination for a new replica: every active node already has one; add a node")
 }
 
-// replace plans a new replica on node add in place of a dead, draining or missing one.
+// replace plans a new replica in place of a dead, draining or missing one. The add argument is the
+// index of the destination node.
 func (s *state) replace(sh *shard, add int) {
 	remove, deadID := s.outgoing(sh, false)
 	if len(sh.Voters) < s.replication && deadID == 0 {
@@ -133,9 +135,9 @@ func (s *state) replace(sh *shard, add int) {
 	}
 }
 
-// destination picks the node for a new replica by best spread, then lowest cost. It returns -1 if
-// all nodes with the best spread are at their move limit. It also counts the eligible nodes and
-// those rejected for lack of space.
+// destination picks the node for a new replica that gives the best spread over failure domains,
+// breaking ties by lowest cost. It returns -1 if all nodes with the best spread are at their move
+// limit. It also counts the eligible nodes and those rejected for lack of space.
 func (s *state) destination(sh *shard) (add, candidates, noSpace int) {
 	add = -1
 	var best spread

@@ -6,7 +6,8 @@ type spread struct {
 	zonePairs, rackPairs, hostPairs int // pairs of replicas that share a domain
 }
 
-// compare returns a negative number if a is worse than b. The sets must be the same size.
+// compare returns a negative number if spread a is worse than spread b. Both must describe the same
+// number of replicas.
 func (a spread) compare(b spread) int {
 	if d := a.compareDomains(b); d != 0 {
 		return d
@@ -29,8 +30,8 @@ func (a spread) compareDomains(b spread) int {
 	return 0
 }
 
-// spreadOf returns the spread of a set of node indexes after removing without and adding with.
-// Either may be -1 for none.
+// spreadOf returns the spread that a set of node indexes would have after one change. The "without"
+// argument is the node to remove, and "with" is the node to add. Either may be -1 for none.
 func (s *state) spreadOf(set []int, without, with int) spread {
 	var out spread
 	member := func(i int) int { // node index of the ith member, or -1 if excluded

@@ -11,7 +11,7 @@ import (
 type node struct {
 	Node
 	weight           float64
-	zone, rack, host int // cluster-wide unique domain numbers
+	zone, rack, host int // failure domain IDs, unique across the cluster
 	replicas         int
 	bytes            float64
 	peak             float64 // bytes after all additions and before any removal
@@ -217,8 +217,8 @@ func (n *node) hasSpace(bytes float64) bool {
 	return !n.Full && (n.LimitBytes == 0 || n.peak+bytes <= float64(n.LimitBytes))
 }
 
-// move plans a move. add and remove are node indexes, or -1 for none. deadID, if nonzero, is a dead
-// node whose replica is removed.
+// move plans a move. The add and remove arguments are node indexes, or -1 for none. deadID, if
+// nonzero, is a dead node whose replica is removed.
 func (s *state) move(kind Kind, sh *shard, add, remove int, deadID uint64, format string, args ...any) {
 	m := Move{Shard: sh.ID, Kind: kind, Remove: deadID, Reason: fmt.Sprintf(format, args...)}
 	if add >= 0 {

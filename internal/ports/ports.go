@@ -32,7 +32,7 @@ const (
 type allocator struct {
 	mu     sync.Mutex
 	locks  []net.Listener // one listener per reserved block
-	blocks []int          // first port of each block, which serves as its lock
+	blocks []int          // first port of each block; listening on it reserves the block
 	next   int            // index of the next port across all blocks
 	// portRange overrides defaultRange in tests.
 	portRange func() (from, to int)
@@ -130,7 +130,7 @@ func (a *allocator) close() error {
 	return errors.Join(errs...)
 }
 
-// outside returns the larger of the port ranges below low and above high.
+// outside returns the larger of the two port ranges that lie outside [low, high].
 func outside(low, high int) (from, to int) {
 	if low-lowest >= highest-high {
 		return lowest, low - 1

@@ -89,7 +89,7 @@ func TestTakeAcrossProcesses(t *testing.T) {
 			_, _ = os.Stdout.WriteString("port " + strconv.Itoa(p) + "\n")
 		}
 		_, _ = os.Stdout.WriteString("drawn\n")
-		_, _ = os.Stdin.Read(make([]byte, 1)) // Keep the blocks until the parent closes stdin.
+		_, _ = os.Stdin.Read(make([]byte, 1)) // Keep the ports reserved until the parent closes stdin.
 		return
 	}
 	seen := map[string]bool{}

@@ -7,8 +7,8 @@ import (
 	"google.golang.org/grpc/mem"
 )
 
-// Buffers is a pool with one size per power of two. Unlike gRPC's default pool, it does not zero its
-// buffers, so a caller must overwrite all of the bytes that it uses.
+// Buffers is a pool of buffers whose capacities are powers of two. Unlike gRPC's default pool, it
+// does not zero its buffers, so a caller must overwrite all of the bytes that it uses.
 var Buffers mem.BufferPool = new(bufferPool)
 
 type bufferPool [bits.UintSize]sync.Pool

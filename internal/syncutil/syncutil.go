@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// Group tracks goroutines. Unlike a sync.WaitGroup, it allows Go to race with shutdown. The zero
-// value is ready to use.
+// Group tracks goroutines. Unlike a sync.WaitGroup, it allows its Go method to be called
+// concurrently with Close. The zero value is ready to use.
 type Group struct {
 	mu      sync.Mutex
 	closed  bool

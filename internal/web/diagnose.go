@@ -25,14 +25,16 @@ func newFinding(level health.Verdict, code, title string, details ...string) fin
 	return finding{level, code, title, details}
 }
 
-// A slow source is reported as the bottleneck if it serves more than this share of a namespace's
-// read bytes. An origin is so much slower than memory that even a small share dominates.
+// A slow source of data, such as the origin or the disk tier, is reported as the bottleneck if it
+// serves more than this share of a namespace's read bytes. An origin is so much slower than memory
+// that even a small share dominates.
 const (
 	originShare = 0.05
 	slowShare   = 0.5
 )
 
-// maxReasons keeps a large outage from pushing the other findings off the screen.
+// maxReasons limits the health problems shown, so that a large outage does not push the other
+// findings off the screen.
 const maxReasons = 4
 
 var displayOrder = []health.Verdict{health.Unavailable, health.Degraded, health.Healthy, health.Info}

@@ -17,7 +17,8 @@ var static embed.FS
 // HTML injected through client names.
 const contentPolicy = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-// serveStatic needs no authentication because the files contain no cluster data.
+// serveStatic serves the status page's files. It needs no authentication because they contain no
+// cluster data.
 func serveStatic(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Security-Policy", contentPolicy)
 	w.Header().Set("X-Content-Type-Options", "nosniff")
@@ -38,5 +39,5 @@ func (s *Server) serveStatus(w http.ResponseWriter, r *http.Request, n Node) {
 		return
 	}
 	w.Header().Set("Content-Type", "application/json")
-	_ = json.NewEncoder(w).Encode(newView(snap, operator, namespaces)) // fails if the viewer has left
+	_ = json.NewEncoder(w).Encode(newView(snap, operator, namespaces)) // fails only if the browser has disconnected
 }

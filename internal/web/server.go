@@ -61,7 +61,8 @@ func Serve(l net.Listener, cfg Config) *Server {
 	s.http = &http.Server{
 		Handler: s.routes(cfg.Pprof), MaxHeaderBytes: maxHeaderBytes,
 		ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
-		// Anyone can cause these messages, for example with a failed TLS handshake.
+		// Log net/http's errors at debug level, because anyone can cause them, for example with a
+		// failed TLS handshake.
 		ErrorLog: slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelDebug),
 	}
 	l = connlimit.Listen(l, maxConns)

@@ -36,7 +36,7 @@ const (
 // readFlows lists the flows that together make up all bytes read by clients.
 var readFlows = []flow{flowOneSided, flowRPC, flowDisk, flowOrigin}
 
-// flowOf returns the flow whose bytes s counts, or "".
+// flowOf returns the kind of traffic that series s measures, or "" if s is not a traffic counter.
 func flowOf(s *kvdv1.Series) flow {
 	switch s.GetName() {
 	case "kvd_one_sided_read_bytes_total":

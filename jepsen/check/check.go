@@ -32,7 +32,7 @@ const (
 type Report struct {
 	Verdict       Verdict        `json:"verdict"`
 	Findings      []Finding      `json:"findings,omitempty"`
-	Undecided     []string       `json:"undecided,omitempty"` // keys
+	Undecided     []string       `json:"undecided,omitempty"` // keys whose check timed out
 	Problems      []string       `json:"problems,omitempty"`  // reasons why the run is invalid
 	Operations    int            `json:"operations"`          // number of operations checked
 	ByOutcome     map[string]int `json:"byOutcome"`           // keyed by kind and outcome, e.g. "get ok"
@@ -162,9 +162,9 @@ func (x *index) linearizable(timeout time.Duration) []result {
 	return results
 }
 
-// chooseKey selects the key to visualize: one with a finding, else an undecided one, else the
-// busiest. If the finding did not come from Porcupine, all operations are drawn under a model that
-// accepts any order.
+// chooseKey selects the key to visualize. It prefers a key with a violation, then one whose check
+// timed out, then the one with the most operations. If the violation did not come from Porcupine,
+// all operations are drawn under a model that accepts any order.
 func (r *Report) chooseKey(x *index, results []result, timeout time.Duration) {
 	if len(results) == 0 {
 		return

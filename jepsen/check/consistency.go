@@ -58,8 +58,9 @@ func (x *index) checkSession(ops []*history.Op) {
 	}
 }
 
-// checkRead checks a session or stale read. known is the highest log index that the client had
-// observed before the read. checkRead returns the log index that the client observed through it.
+// checkRead checks a session or stale read. The known argument is the highest log index that the
+// client had observed before the read. checkRead returns the log index that the client observed
+// through this read.
 func (x *index) checkRead(op *history.Op, known uint64) uint64 {
 	k := x.keys[op.Key]
 	kind, need := KindSession, known
@@ -88,13 +89,14 @@ func (x *index) checkRead(op *history.Op, known uint64) uint64 {
 			op.ID, op.Client, must.version, need), []*history.Op{must.op, op}})
 	}
 	if kind == KindStale {
-		return 0 // a stale miss does not advance the session
+		return 0 // a stale read that finds no value reveals no log index to the client
 	}
 	return since
 }
 
-// absentSince returns the earliest log index, no lower than need, at which the key may have been
-// absent. It considers only deletes that had started by the given time.
+// absentSince returns the earliest log index at which the key may have been absent. The need
+// argument is a lower bound on that index. Only deletes that had started by the given time are
+// considered.
 func (k *key) absentSince(need uint64, before int64) (uint64, bool) {
 	w := k.at(need)
 	if w == nil || !w.op.Kind.Stores() {

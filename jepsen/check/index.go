@@ -34,7 +34,7 @@ type key struct {
 type index struct {
 	keys     map[string]*key
 	names    []string               // sorted
-	written  map[uint64]*history.Op // by value
+	written  map[uint64]*history.Op // the write that stored each value
 	reached  map[uint32][]watermark // by shard, sorted by log index
 	findings []Finding
 }
@@ -121,8 +121,9 @@ func (x *index) place(op *history.Op) {
 	}
 }
 
-// addList splits a list into one get per key in its range, each spanning the whole call. This is
-// valid because each page is linearizable. An omitted key counts as a read of an absent key.
+// addList models a List call as one get per key in its range, each lasting as long as the whole
+// call. This is valid because each page is linearizable. A key that the result omits counts as a
+// get that found no value.
 func (x *index) addList(op *history.Op) {
 	if op.Outcome != history.OK {
 		return // a partial list is ignored, like a failed read
@@ -177,7 +178,8 @@ func (x *index) buildWatermarks() {
 	}
 }
 
-// reachedBy returns a time by which the shard's log had reached index, or MaxInt64 if unknown.
+// reachedBy returns a time by which the shard's log had reached the given index, or MaxInt64 if
+// unknown.
 func (x *index) reachedBy(shard uint32, index uint64) int64 {
 	list := x.reached[shard]
 	i, _ := slices.BinarySearchFunc(list, index, func(r watermark, v uint64) int { return cmp.Compare(r.index, v) })

@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// LockPrefix marks keys used as locks. Add acquires a lock, and a Drop of the resulting version
-// releases it.
+// LockPrefix marks keys used as locks. history.Add (put if absent) acquires a lock, and
+// history.Drop (conditional delete) of the resulting version releases it.
 const LockPrefix = "lock/"
 
 // holding is an interval during which a process definitely held a lock.

@@ -50,7 +50,7 @@ type input struct {
 	turn uint16
 }
 
-// Kinds of lost writes.
+// Kinds of lost writes. See input.turn for the definition of a lost write.
 const (
 	lostAdd = iota
 	lostPut
@@ -58,7 +58,7 @@ const (
 	lostKinds
 )
 
-// lostKind returns the kind of a lost write, or false if op is not one.
+// lostKind returns the kind of a lost write (see input.turn), or false if op is not one.
 func lostKind(op *history.Op) (int, bool) {
 	if op.Outcome != history.Unknown || op.Version != 0 {
 		return 0, false
@@ -99,7 +99,8 @@ func (in input) observe(s state, v uint64) (state, bool) {
 	return s.is(v)
 }
 
-// mayMatch reports whether an indeterminate write's precondition on version e may hold.
+// mayMatch reports whether the key may be at version e, as required by a conditional write whose
+// outcome is unknown.
 func (in input) mayMatch(s state, e uint64) bool {
 	if known, ok := in.valueOf[e]; ok {
 		return known == s.value && s.value != 0
@@ -220,7 +221,7 @@ func describe(op *history.Op) string {
 }
 
 // operations converts one key's operations to Porcupine's format. Failed operations are omitted,
-// and unobserved indeterminate writes never return.
+// and a write with an unknown outcome that no read observed is modeled as never returning.
 func operations(ops []*history.Op, valueOf map[uint64]uint64) []porcupine.Operation {
 	turns := turnsOf(ops)
 	var out []porcupine.Operation
@@ -237,7 +238,8 @@ func operations(ops []*history.Op, valueOf map[uint64]uint64) []porcupine.Operat
 	return out
 }
 
-// turnsOf numbers the lost writes of each kind in the order in which they were called.
+// turnsOf numbers the lost writes (see input.turn) of each kind in the order in which they were
+// called.
 func turnsOf(ops []*history.Op) map[*history.Op]uint16 {
 	var lost [lostKinds][]*history.Op
 	for _, op := range ops {

@@ -262,8 +262,8 @@ func eachGet(rng *rand.Rand, s *script, f func(get *history.Op) bool) bool {
 	return false
 }
 
-// replaced returns an acknowledged write to get's key and a write that superseded it before get
-// began. Both are nil if there is no such pair.
+// replaced returns two writes to the key that the given get reads: an acknowledged write, and one
+// that superseded it before the get began. Both are nil if there is no such pair.
 func replaced(s *script, get *history.Op) (old, newer *history.Op) {
 	for _, old := range s.h.Ops {
 		if !old.Kind.Stores() || old.Outcome != history.OK || old.Key != get.Key {
@@ -278,7 +278,7 @@ func replaced(s *script, get *history.Op) (old, newer *history.Op) {
 	return nil, nil
 }
 
-// removed reports whether the key may have been deleted between store and get.
+// removed reports whether the key may have been deleted between the two given operations.
 func removed(s *script, store, get *history.Op) bool {
 	for _, op := range s.h.Ops {
 		if (op.Kind == history.Del || op.Kind == history.Drop) && op.Key == get.Key && op.Call <= get.Return && (op.Outcome == history.Unknown || op.Return >= store.Call) {

@@ -60,12 +60,12 @@ type Env struct {
 	Nodes   []*Node
 	hosts   map[string]*Host
 	net     *network // nil on loopback
-	shared  *thread  // starts all processes on loopback
+	shared  *thread  // starts all processes when there are no network namespaces
 	cgroups []*cgroup
 	// NoCgroups is the reason why memory cgroups are unavailable, or nil.
 	NoCgroups error
 
-	cuts map[string]map[Cut]bool // active cuts, keyed by the cause passed to Cut
+	cuts map[string]map[Cut]bool // blocked links, keyed by the cause passed to Env.Cut
 }
 
 // Control is the host of the administrative worker. It is never partitioned.
@@ -233,10 +233,11 @@ func (e *Env) CanCut() bool { return e.net != nil }
 // Starter returns a function that starts a process on host.
 func (e *Env) Starter(host string) func(*exec.Cmd) error { return e.hosts[host].thread.start }
 
-// Cut replaces the cuts registered under cause, leaving those of other causes in place.
+// Cut blocks the given links. The cause argument names the fault: the call replaces the links
+// previously blocked for that fault and leaves those of other faults blocked.
 func (e *Env) Cut(cause string, cuts []Cut) error {
 	if e.net == nil {
-		return errors.New("env: cannot partition loopback")
+		return errors.New("env: cannot partition hosts that share the loopback interface")
 	}
 	e.cuts[cause] = map[Cut]bool{}
 	for _, c := range cuts {
@@ -255,8 +256,8 @@ func (e *Env) Cut(cause string, cuts []Cut) error {
 // only once per second.
 const verifyTimeout = 5 * time.Second
 
-// VerifyCuts probes every pair of hosts not listed in except and checks that exactly the cut
-// directions are blocked.
+// VerifyCuts probes every pair of hosts and checks that traffic is blocked in exactly the
+// directions passed to Cut. Hosts given as arguments are skipped.
 func (e *Env) VerifyCuts(except ...string) error {
 	if e.net == nil {
 		return nil
@@ -293,7 +294,7 @@ func (e *Env) VerifyCuts(except ...string) error {
 	}
 }
 
-// Dropped returns the total number of packets dropped by cuts.
+// Dropped returns the total number of packets dropped by injected partitions.
 func (e *Env) Dropped() (uint64, error) {
 	if e.net == nil {
 		return 0, nil
@@ -364,11 +365,12 @@ func (e *Env) OOM(ctx context.Context, n *Node) (int, error) {
 	return after - before, errors.Join(err, kerr)
 }
 
-// ballastBytes caps the helper's allocation, to protect the machine if the limit has no effect.
+// ballastBytes caps the memory that the Ballast process allocates, to protect the machine if the
+// cgroup limit has no effect.
 func ballastBytes(used, headroom int64) int { return int(used + 4*headroom) }
 
-// Ballast is the helper process of OOM. It joins the cgroup, allocates the given number of bytes
-// and blocks.
+// Ballast is the helper process that Env.OOM starts. It joins the node's cgroup, allocates the
+// given number of bytes and blocks.
 func Ballast(procs string, bytes int64) error {
 	if err := os.WriteFile(procs, []byte(strconv.Itoa(os.Getpid())), 0); err != nil {
 		return err
@@ -386,7 +388,7 @@ func Ballast(procs string, bytes int64) error {
 	select {} // until the parent kills it
 }
 
-// Heal removes all cuts and memory limits, restores links, and resumes or restarts nodes.
+// Heal removes all partitions and memory limits, restores links, and resumes or restarts nodes.
 func (e *Env) Heal() error {
 	var errs []error
 	if e.net != nil {
@@ -431,7 +433,7 @@ func (e *Env) Close() error {
 var resourceName = regexp.MustCompile(`^kvdj(\d+)-[\w-]+$`)
 
 // RemoveLeftovers removes the namespaces, cgroups and data directories of killed runs. Their names
-// contain the owner's PID, so live runs are not affected.
+// contain the PID of the run that created them, so live runs are not affected.
 func RemoveLeftovers(dataDir string) {
 	dead := func(name string) bool {
 		m := resourceName.FindStringSubmatch(name)

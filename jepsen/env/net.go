@@ -17,7 +17,7 @@ import (
 // Cut blocks one direction between two hosts: To drops the packets it receives from From.
 type Cut struct{ From, To string }
 
-// network is a bridge with its hosts and active cuts.
+// network is a bridge with its hosts and the links that are currently blocked.
 type network struct {
 	name  string // prefix of the namespaces
 	sw    *thread
@@ -26,7 +26,7 @@ type network struct {
 
 	mu    sync.Mutex // serializes changes
 	cuts  map[Cut]bool
-	drops uint64 // packets dropped by rules since removed
+	drops uint64 // packets dropped by firewall rules that no longer exist
 }
 
 const (
@@ -47,7 +47,7 @@ func tool(t *thread, stdin string, name string, args ...string) (string, error) 
 		err = func() error { return t.do(cmd.Start) }
 	}
 	if err := err(); err != nil {
-		return "", fmt.Errorf("env: %s: %w", name, err)
+		return "", fmt.Errorf("env: start %s: %w", name, err)
 	}
 	if err := cmd.Wait(); err != nil {
 		return "", fmt.Errorf("env: %s %s: %w: %s", name, strings.Join(args, " "), err, strings.TrimSpace(errOut.String()))
@@ -151,7 +151,7 @@ func hostNames(hosts []*Host) []string {
 
 var counted = regexp.MustCompile(`counter packets (\d+)`)
 
-// set replaces the active cuts.
+// set replaces the set of blocked links.
 func (n *network) set(cuts map[Cut]bool) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -191,7 +191,7 @@ func (n *network) set(cuts map[Cut]bool) error {
 	return nil
 }
 
-// dropped returns the number of packets dropped by h's current rules.
+// dropped returns the number of packets dropped by h's current firewall rules.
 func (n *network) dropped(h *Host) (uint64, error) {
 	cut := false
 	for c := range n.cuts {
@@ -215,7 +215,7 @@ func (n *network) dropped(h *Host) (uint64, error) {
 	return sum, nil
 }
 
-// totalDropped returns the number of packets dropped by current and past rules.
+// totalDropped returns the number of packets dropped by current and past firewall rules.
 func (n *network) totalDropped() (uint64, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -254,7 +254,7 @@ func (h *Host) listen() error {
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("env: probe of host %s: %w", h.Name, err)
+		return fmt.Errorf("env: open the probe socket of host %s: %w", h.Name, err)
 	}
 	h.probeDone = make(chan struct{})
 	go func(conn *net.UDPConn) {
@@ -278,7 +278,7 @@ func (h *Host) listen() error {
 	return nil
 }
 
-// reach sends datagrams between all pairs of hosts over the settle period and returns the
+// reach sends datagrams between all pairs of hosts for the given duration and returns the
 // directions in which at least one arrived.
 func (n *network) reach(settle time.Duration) map[Cut]bool {
 	n.mu.Lock()
@@ -289,7 +289,7 @@ func (n *network) reach(settle time.Duration) map[Cut]bool {
 		h.arrived.nonce, h.arrived.seen = n.nonce, map[Cut]bool{}
 		h.arrived.Unlock()
 	}
-	const rounds = 4 // the first may be lost during ARP resolution
+	const rounds = 4 // the first datagram may be lost during ARP resolution
 	for range rounds {
 		for _, from := range n.hosts {
 			msg := append(binary.LittleEndian.AppendUint64(nil, n.nonce), from.Name...)

@@ -108,7 +108,7 @@ func TestCutCloses(t *testing.T) {
 	require.NoError(t, err)
 	require.Positive(t, dropped)
 
-	// Cuts with different causes are independent.
+	// Links blocked under different cause names are blocked and restored independently.
 	require.NoError(t, e.Cut("b", []Cut{{"n2", "n1"}}))
 	require.NoError(t, e.VerifyCuts())
 	require.False(t, e.Reachable("n1", "n2"))

@@ -25,9 +25,9 @@ type Node struct {
 	Socket  string // fault injection socket; empty without the chaos tag
 
 	bin     string // guarded by mu
-	other   string // guarded by mu; see Switch
+	other   string // the binary that Switch selects next; guarded by mu
 	args    []string
-	join    []string // flags that name the cluster
+	join    []string // flags that select the cluster to join
 	environ []string // extra environment variables
 	cg      *cgroup  // nil if unavailable
 
@@ -39,14 +39,15 @@ type Node struct {
 		done         chan struct{}
 		exitExpected bool     // see ExpectExit
 		member       uint64   // cluster node ID, or 0 if unknown
-		inUse        bool     // false until the spare is started
+		inUse        bool     // false only for a spare node that has not been started
 		leaving      bool     // decommissioning; exits once removed
 		crashes      []string // unexpected exits
 		starts       int
 	}
 }
 
-// Start starts the process, which must not be running. Flags in extra take precedence.
+// Start starts the process, which must not be running. Any extra flags override the node's usual
+// ones.
 func (n *Node) Start(extra ...string) error { return n.start(slices.Concat(n.join, extra)) }
 
 // StartAlone starts a separate single-node cluster at the node's addresses, with its data in dir.
@@ -74,7 +75,7 @@ func (n *Node) start(extra []string) error {
 	if n.cg != nil {
 		if err := n.cg.add(cmd.Process.Pid); err != nil {
 			err = errors.Join(err, cmd.Process.Kill(), cmd.Wait())
-			return fmt.Errorf("env: node %d: %w", n.ID, err)
+			return fmt.Errorf("env: add node %d to its cgroup: %w", n.ID, err)
 		}
 	}
 	done := make(chan struct{})

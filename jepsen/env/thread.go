@@ -16,7 +16,8 @@ type thread struct {
 	done chan struct{}
 }
 
-// newThread starts a thread in the namespace at path netns, or in the current one if empty.
+// newThread starts a thread in the network namespace at the path netns. If netns is empty, the
+// thread stays in the current namespace.
 func newThread(netns string) (*thread, error) {
 	t := &thread{jobs: make(chan func()), done: make(chan struct{})}
 	ready := make(chan error, 1)
@@ -44,7 +45,7 @@ func enter(netns string) error {
 	}
 	fd, err := unix.Open(netns, unix.O_RDONLY|unix.O_CLOEXEC, 0)
 	if err != nil {
-		return fmt.Errorf("env: network namespace %s: %w", netns, err)
+		return fmt.Errorf("env: open network namespace %s: %w", netns, err)
 	}
 	defer func() { _ = unix.Close(fd) }()
 	if err := unix.Setns(fd, unix.CLONE_NEWNET); err != nil {
@@ -60,7 +61,7 @@ func (t *thread) do(f func() error) error {
 	return <-result
 }
 
-// start starts a process that dies with this one.
+// start starts a child process that is killed when the harness exits.
 func (t *thread) start(cmd *exec.Cmd) error {
 	if cmd.SysProcAttr == nil {
 		cmd.SysProcAttr = &syscall.SysProcAttr{}

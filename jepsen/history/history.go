@@ -35,11 +35,12 @@ func (k Kind) Stores() bool { return k == Put || k == Add || k == Swap }
 // Outcome is the result of an operation.
 type Outcome string
 
-// A write is Unknown (indeterminate) unless the client guarantees another outcome.
+// Outcomes of an operation. A write's outcome is Unknown unless the SDK's result proves whether it
+// was applied.
 const (
 	OK       Outcome = "ok"
 	Absent   Outcome = "absent"   // the key did not exist
-	Conflict Outcome = "conflict" // precondition failed; Version is the current one, or 0
+	Conflict Outcome = "conflict" // precondition failed; Op.Version is the key's current version, or 0
 	Fail     Outcome = "fail"     // a failed read, or a write that was definitely not applied
 	Unknown  Outcome = "unknown"  // a write that may be applied at any time after its call
 )
@@ -167,7 +168,7 @@ func (r *Recorder) writeLocked(l line) {
 		_, err = r.mu.w.Write(append(b, '\n'))
 	}
 	if err != nil && r.mu.err == nil {
-		r.mu.err = fmt.Errorf("history: %w", err)
+		r.mu.err = fmt.Errorf("history: write entry: %w", err)
 	}
 }
 
@@ -217,7 +218,7 @@ func Read(from io.Reader) (*History, error) {
 			err = h.add(l, n == 1, ids)
 		}
 		if err != nil {
-			return nil, fmt.Errorf("history: entry %d: %w", n, err)
+			return nil, fmt.Errorf("history: read entry %d: %w", n, err)
 		}
 	}
 }

@@ -33,7 +33,7 @@ func sendCommand(ctx context.Context, n *env.Node, o faults.Config) (faults.Stat
 }
 
 // withFault injects the fault o for the planned duration, or longer if it has had no effect yet.
-// The callback met returns the number of affected operations and a description of the effect.
+// The callback returns the number of affected operations and a description of the effect.
 func (r *Runner) withFault(ctx context.Context, e Event, n *env.Node, f *history.Fault, o faults.Config, met func(before, after faults.State) (uint64, string)) error {
 	before, err := sendCommand(ctx, n, o)
 	if err != nil {
@@ -41,7 +41,7 @@ func (r *Runner) withFault(ctx context.Context, e Event, n *env.Node, f *history
 		return errors.Join(err, rerr)
 	}
 	pause(ctx, e.For)
-	// The command is idempotent and returns the current counters.
+	// Resending the fault command changes nothing and returns the node's current fault counters.
 	r.until(ctx, func() bool {
 		now, err := sendCommand(ctx, n, o)
 		count, _ := met(before, now)
@@ -69,7 +69,7 @@ func clearFaults(ctx context.Context, n *env.Node) (faults.State, error) {
 }
 
 // abortFatalFault clears a fault that may already have made the node exit, and leaves the node
-// running. done is the channel returned by ExpectExit.
+// running. The done argument is the channel returned by ExpectExit.
 func abortFatalFault(ctx context.Context, n *env.Node, done <-chan struct{}) error {
 	_, err := clearFaults(ctx, n)
 	n.CancelExpectedExit()
@@ -205,8 +205,8 @@ func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.
 	return nil
 }
 
-// growBatch is the number of keys written between index size checks. It is about the capacity of
-// the smallest index.
+// growBatch is the number of keys written between checks of the size of the arena's hash index. It
+// is about the capacity of the smallest index.
 const growBatch = 400
 
 // grow writes many small keys to one shard to force repeated index resizes.

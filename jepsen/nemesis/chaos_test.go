@@ -59,8 +59,8 @@ func (o *fakeFaultServer) listen(t *testing.T, socket string) {
 	})
 }
 
-// TestStallIsSeen checks that the command is retried until the node listens, stays in force until a
-// sync stalls, and is then cleared.
+// TestStallIsSeen checks that the command to stall syncs is retried until the node listens, stays
+// in force until a sync stalls, and is then cleared.
 func TestStallIsSeen(t *testing.T) {
 	e := startFakeNodes(t)
 	e.Node(2).Socket = filepath.Join(t.TempDir(), "s")

@@ -32,7 +32,8 @@ func bridge(order []uint64) []env.Cut {
 	return partition(order[:k], order[k:last])
 }
 
-// ring lets each node receive from a different majority: itself and its successors in order.
+// ring arranges the nodes in a circle and lets each receive from a different majority: itself and
+// the nodes that follow it.
 func ring(order []uint64) []env.Cut {
 	n := len(order)
 	var cuts []env.Cut
@@ -60,7 +61,7 @@ func oneWay(node uint64, order []uint64, mode int) []env.Cut {
 	return cuts
 }
 
-// others returns order without node.
+// others returns the given list of node IDs with one node left out.
 func others(node uint64, order []uint64) []uint64 {
 	var out []uint64
 	for _, o := range order {
@@ -71,8 +72,9 @@ func others(node uint64, order []uint64) []uint64 {
 	return out
 }
 
-// fromClients cuts clients off from a node in both directions (mode 0), for requests (1) or for
-// responses (2). The seed selects the first client host or all of them.
+// fromClients cuts clients off from a node. Mode 0 blocks both directions, mode 1 only requests,
+// and mode 2 only responses. The seed decides whether this affects the first client host or all of
+// them.
 func fromClients(node uint64, clients []string, mode int, seed uint64) []env.Cut {
 	if seed%2 == 0 && len(clients) > 1 {
 		clients = clients[:1]

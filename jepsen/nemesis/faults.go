@@ -31,13 +31,13 @@ type Runner struct {
 	// Gets, if set, returns the number of completed gets by transport.
 	Gets func() map[string]uint64
 
-	fills uint64 // makes filler keys unique; used only by the process lane
+	fills uint64 // makes filler keys unique; only process faults use it, one at a time
 	// quiet, while set, keeps new process and network faults from starting. See await.
 	quiet atomic.Bool
 	// exclusive is read-locked by process and network faults. Runner.damage write-locks it to
 	// suspend them.
 	exclusive sync.RWMutex
-	damaged   *env.Node // the node whose rebuild is pending, if any; used only by the members lane
+	damaged   *env.Node // the node awaiting a rebuild, if any; only membership and damage faults use it
 	net       network   // overrides Env's network in tests
 	// timeout, if nonzero, overrides effectTimeout and noQuorum in tests.
 	timeout time.Duration
@@ -105,7 +105,7 @@ func (r *Runner) Run(ctx context.Context, lanes Lanes) {
 const attempts = 3
 
 // injectWithRetry injects a fault, moving to another node if it has no effect. The first target may
-// be empty, leaving, or isolated by another fault.
+// hold no replicas, be leaving the cluster, or be isolated by another fault.
 func (r *Runner) injectWithRetry(ctx context.Context, e Event) history.Fault {
 	before := ""
 	for try := 1; ; try++ {
@@ -127,7 +127,8 @@ func (r *Runner) injectWithRetry(ctx context.Context, e Event) history.Fault {
 	}
 }
 
-// until polls seen until it reports that the fault had an effect, the wait times out or ctx ends.
+// until polls the callback until it reports that the fault had an effect, the wait times out or ctx
+// ends.
 func (r *Runner) until(ctx context.Context, seen func() bool) {
 	for began := time.Now(); !seen() && r.shouldContinue(began, 0, false) && pause(ctx, pollInterval); {
 	}
@@ -280,8 +281,8 @@ func (r *Runner) awaitLeader(ctx context.Context) (uint64, error) {
 	}
 }
 
-// leaders returns each shard's leader. It picks the highest served term, because a deposed leader
-// may still report an older one.
+// leaders returns each shard's leader. A deposed leader may still claim to lead, so the replica
+// that serves the highest term wins.
 func leaders(st *worker.Status) map[uint32]worker.Replica {
 	lead := map[uint32]worker.Replica{}
 	for _, rep := range st.Replicas {
@@ -303,7 +304,7 @@ func (r *Runner) leader() (uint64, error) {
 	for _, rep := range leaders(st) {
 		n := r.Env.ByMember(rep.Node)
 		if n == nil {
-			continue // newly joined; its ID is not recorded yet
+			continue // the node has just joined, and the harness does not know its ID yet
 		}
 		count[n.ID]++
 		if best == 0 || count[n.ID] > count[best] || (count[n.ID] == count[best] && n.ID < best) {
@@ -398,7 +399,7 @@ func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Faul
 	return n.Signal(syscall.SIGCONT)
 }
 
-// leads reports whether member leads any shard.
+// leads reports whether the given member leads any shard.
 func (r *Runner) leads(member uint64) bool {
 	st, err := r.Ctl.Status()
 	if err != nil {
@@ -412,8 +413,8 @@ func (r *Runner) leads(member uint64) bool {
 	return false
 }
 
-// ledBy returns the shards that member leads and whether it serves one-sided reads. It also warms
-// the control client's routes to those shards.
+// ledBy returns the shards that the given member leads and whether it serves one-sided reads. It
+// also makes the administrative client cache its routes to those shards.
 func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readable bool) {
 	st, err := r.Ctl.Status()
 	if err != nil {
@@ -579,9 +580,9 @@ func (r *Runner) awaitStatus(ctx context.Context) (*worker.Status, error) {
 	}
 }
 
-// writeUntilTruncated writes until every live replica has truncated the entry after index. It
-// returns errNoQuorum if writes stop succeeding, since the shard may now depend on the node that is
-// down.
+// writeUntilTruncated writes until every live replica has truncated the log entry that follows the
+// given index. It returns errNoQuorum if writes stop succeeding, since the shard may now depend on
+// the node that is down.
 func (r *Runner) writeUntilTruncated(ctx context.Context, shard uint32, index, away uint64) (wrote int64, err error) {
 	began := time.Now()
 	last := began

@@ -120,7 +120,8 @@ func TestKilledNodeStaysDead(t *testing.T) {
 	require.NotZero(t, e.Node(2).PID(), "the node must be restarted when the run ends")
 }
 
-// TestKillWithoutEffect checks that a kill does not count if the node was down or cannot restart.
+// TestKillWithoutEffect checks that a kill does not count as an observed fault if the node was down
+// or cannot restart.
 func TestKillWithoutEffect(t *testing.T) {
 	bin := filepath.Join(t.TempDir(), "node")
 	e := newFakeNodesAt(t, bin)
@@ -273,7 +274,8 @@ func (s *fakeLeadership) Status() (*worker.Status, error) {
 	return st, nil
 }
 
-// TestTransferIsSeen checks that a transfer counts only if the leader actually changes.
+// TestTransferIsSeen checks that a leadership transfer counts as an observed fault only if the
+// leader actually changes.
 func TestTransferIsSeen(t *testing.T) {
 	e := newFakeNodes(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -344,8 +346,8 @@ func (w *fakeNetwork) Reachable(_, to string) bool { return w.ineffective || !w.
 
 var cutKinds = []string{Halves, Bridge, Ring, OneWay, IsolateLeader, ClientLeader}
 
-// TestCutIsSeen checks that a cut counts only if probes confirm it and it drops packets, and that
-// it is always removed.
+// TestCutIsSeen checks that a partition counts as an observed fault only if probes confirm it and
+// it drops packets. The partition must be removed either way.
 func TestCutIsSeen(t *testing.T) {
 	e := newFakeNodes(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -397,7 +399,8 @@ func TestFlapIsSeen(t *testing.T) {
 	})
 }
 
-// fakeShards simulates four shards on three nodes whose logs begin at index first.
+// fakeShards simulates four shards on three nodes. The field named first is the index at which
+// their logs begin.
 type fakeShards struct {
 	Control
 	mu    sync.Mutex

@@ -38,7 +38,8 @@ func quietAfter(took time.Duration) bool {
 	return disruptPeriod < took && took < disruptPeriod+quietPeriod
 }
 
-// await polls done until it returns nil or times out, and returns the elapsed time.
+// await polls the callback until it returns nil or the timeout expires, and returns the elapsed
+// time.
 func (r *Runner) await(ctx context.Context, timeout time.Duration, what string, done func() error) (time.Duration, error) {
 	defer r.quiet.Store(false)
 	for began := time.Now(); ; {
@@ -54,7 +55,7 @@ func (r *Runner) await(ctx context.Context, timeout time.Duration, what string, 
 	}
 }
 
-// member returns the cluster's record of n.
+// member returns n's entry in the cluster's member list.
 func (r *Runner) member(n *env.Node) (worker.Member, error) {
 	all, err := r.Ctl.Members()
 	if err != nil {
@@ -127,8 +128,8 @@ func startEmpty(n *env.Node) error {
 	return n.StartEmpty()
 }
 
-// activateAll completes unfinished membership changes and joins the spare, so that every node is an
-// active member.
+// activateAll completes unfinished membership changes and adds the spare node to the cluster, so
+// that every node is an active member.
 func (r *Runner) activateAll(ctx context.Context, f *history.Fault) error {
 	if err := r.awaitRebuild(ctx, f); err != nil {
 		return err
@@ -206,8 +207,8 @@ func because(err error) string {
 	return " (" + err.Error() + ")"
 }
 
-// setState repeats a request until the node reaches state, because a failed request may or may not
-// have been applied.
+// setState repeats a request until the node reaches the given state, because a failed request may
+// or may not have been applied.
 func (r *Runner) setState(ctx context.Context, n *env.Node, d worker.Drain, state string) error {
 	d.Node = n.Member()
 	var calls error
@@ -241,7 +242,8 @@ func (r *Runner) pickTarget(ctx context.Context, e Event, joined uint64) *env.No
 	return r.Env.Node(e.Node)
 }
 
-// churn joins the spare if needed and drains another node, which it then reactivates or replaces.
+// churn adds the spare node to the cluster if needed and drains another node, which it then
+// reactivates or replaces.
 func (r *Runner) churn(ctx context.Context, e Event, f *history.Fault) error {
 	f.Nodes, f.Detail = nil, ""
 	var joined uint64
@@ -319,7 +321,8 @@ func (r *Runner) moves(ctx context.Context, e Event, f *history.Fault) error {
 	return errors.Join(errs...)
 }
 
-// countNewVoters updates voters from the leaders' reports and returns the number of additions.
+// countNewVoters updates the voters map from the leaders' reports and returns how many voters were
+// added since the previous call.
 func (r *Runner) countNewVoters(voters map[uint32][]uint64) (n int) {
 	st, err := r.Ctl.Status()
 	if err != nil {

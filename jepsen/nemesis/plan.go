@@ -47,7 +47,7 @@ const (
 )
 
 // Fault kinds by requirement: chaosKinds need the chaos build tag, networkKinds need network
-// namespaces, memberKinds need a spare node, and damageKinds need replicas.
+// namespaces, memberKinds need a spare node, and damageKinds need more than one replica per shard.
 var (
 	processKinds = []string{Kill, KillAll, Stop, Transfer, Snapshot, Compaction, Tiny, OOM, Grow, RollingRestart, Upgrade}
 	chaosKinds   = []string{SlowDisk, StallSync, FailSync, DiskFull, ClockJump}
@@ -177,8 +177,8 @@ var LaneNames = [3]string{"process", "network", "members"}
 var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
 
 // Plan returns the fault schedule for a seed. Faults overlap across lanes but not within one, and a
-// lane uses each of its kinds before repeating any. nodes excludes the spare. All durations are
-// divided by tempo.
+// lane uses each of its kinds before repeating any. The node count excludes the spare node. All
+// durations are divided by tempo.
 func Plan(seed uint64, kinds []string, length time.Duration, nodes int, tempo float64) Lanes {
 	var lanes Lanes
 	if slices.ContainsFunc(kinds, NeedsSpare) {

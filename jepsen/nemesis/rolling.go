@@ -59,7 +59,8 @@ func (r *Runner) upgrade(ctx context.Context, e Event, f *history.Fault) error {
 	return err
 }
 
-// restartEach restarts the nodes in turn. Each must catch up and pass check before the next.
+// restartEach restarts the nodes in turn. Each node must catch up and pass the check callback
+// before the next one is restarted.
 func (r *Runner) restartEach(ctx context.Context, e Event, f *history.Fault, again, check func(*env.Node) error) error {
 	f.Nodes, f.Detail = nil, ""
 	for _, id := range e.Order {
@@ -164,7 +165,7 @@ func (r *Runner) replaceDead(ctx context.Context, e Event, f *history.Fault) err
 	return r.awaitJoin(ctx, n, f)
 }
 
-// killAndReplace kills n, decommissions it and starts a new member in its slot. It claims n
+// killAndReplace kills n, decommissions it and starts a new member in its slot. It holds n.Claim
 // throughout so that no other fault restarts the dead node.
 func (r *Runner) killAndReplace(ctx context.Context, n *env.Node, f *history.Fault) error {
 	defer n.Claim()()

@@ -35,8 +35,8 @@ type Worker struct {
 	}
 }
 
-// Start launches cmd by calling start, which lets the caller choose the network namespace. It takes
-// over cmd's stdin and stdout and returns once all clients are connected.
+// Start launches cmd through the start callback, which lets the caller choose the network
+// namespace. It takes over cmd's stdin and stdout and returns once all clients are connected.
 func Start(ctx context.Context, cfg Config, cmd *exec.Cmd, start func(*exec.Cmd) error) (*Worker, error) {
 	in, err := cmd.StdinPipe()
 	if err != nil {
@@ -47,7 +47,7 @@ func Start(ctx context.Context, cfg Config, cmd *exec.Cmd, start func(*exec.Cmd)
 		return nil, err
 	}
 	if err := start(cmd); err != nil {
-		return nil, fmt.Errorf("worker %s: %w", cfg.Name, err)
+		return nil, fmt.Errorf("start worker %s: %w", cfg.Name, err)
 	}
 	w := &Worker{Name: cfg.Name, cmd: cmd, in: in, enc: gob.NewEncoder(in), done: make(chan struct{})}
 	w.mu.waiting = map[uint64]chan response{}
@@ -55,7 +55,7 @@ func Start(ctx context.Context, cfg Config, cmd *exec.Cmd, start func(*exec.Cmd)
 	w.mu.waiting[0] = ready
 	go w.read(gob.NewDecoder(bufio.NewReader(out)))
 	if err := w.enc.Encode(cfg); err != nil {
-		return nil, errors.Join(fmt.Errorf("worker %s: %w", cfg.Name, err), w.Close())
+		return nil, errors.Join(fmt.Errorf("send the configuration to worker %s: %w", cfg.Name, err), w.Close())
 	}
 	select {
 	case r := <-ready:
@@ -65,7 +65,7 @@ func Start(ctx context.Context, cfg Config, cmd *exec.Cmd, start func(*exec.Cmd)
 		err = errors.New(r.Err)
 	case <-ctx.Done():
 		err = ctx.Err()
-		_ = cmd.Process.Kill() // it would otherwise keep dialing
+		_ = cmd.Process.Kill() // the worker would otherwise keep dialing
 	}
 	return nil, errors.Join(fmt.Errorf("worker %s is not ready: %w", cfg.Name, err), w.Close())
 }
@@ -186,7 +186,7 @@ func (w *Worker) Close() error {
 	defer timer.Stop()
 	<-w.done
 	if err := w.cmd.Wait(); err != nil {
-		return fmt.Errorf("worker %s: %w", w.Name, err)
+		return fmt.Errorf("stop worker %s: %w", w.Name, err)
 	}
 	return nil
 }

@@ -62,7 +62,8 @@ type Transfer struct {
 	To    uint64
 }
 
-// Fill is a request to write unchecked keys to one shard, to grow its log or memory use.
+// Fill is a request to write filler keys to one shard, to grow its log or memory use. These writes
+// are not recorded in the history.
 type Fill struct {
 	Shard       uint32
 	Bytes       int64

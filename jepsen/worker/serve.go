@@ -46,7 +46,7 @@ func Serve(ctx context.Context, in io.Reader, out io.Writer, log *slog.Logger) e
 		case errors.Is(err, io.EOF):
 			return nil
 		case err != nil:
-			return fmt.Errorf("worker: %w", err)
+			return fmt.Errorf("worker: read a request: %w", err)
 		}
 		wg.Go(func() {
 			resp := s.handle(ctx, &req)
@@ -65,7 +65,7 @@ type server struct {
 	log     *slog.Logger
 
 	rmu    sync.Mutex     // guards reader
-	reader *client.Client // created on first use by read
+	reader *client.Client // created by the first call to server.read
 
 	mu  sync.Mutex // guards enc
 	enc *gob.Encoder
@@ -84,7 +84,7 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 	for _, c := range s.cfg.Clients {
 		cl, err := s.dialOne(ctx, c, log)
 		if err != nil {
-			return fmt.Errorf("client %s: %w", c.Name, err)
+			return fmt.Errorf("connect client %s: %w", c.Name, err)
 		}
 		s.clients = append(s.clients, cl)
 	}

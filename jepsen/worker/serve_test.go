@@ -66,8 +66,8 @@ func (s *slowStore) Delete(context.Context, []byte, ...client.WriteOption) (uint
 
 func (s *slowStore) ShardOf([]byte) uint32 { return 1 }
 
-// TestTimesEncloseTheCall checks the recorded interval. One that is too wide hides violations, and
-// one that is too narrow reports false ones.
+// TestTimesEncloseTheCall checks an operation's recorded call and return times. An interval that is
+// too wide hides violations, and one that is too narrow reports false ones.
 func TestTimesEncloseTheCall(t *testing.T) {
 	kinds := []history.Kind{history.Get, history.Many, history.List, history.Put, history.Add, history.Swap, history.Del, history.Drop}
 	for _, kind := range kinds {

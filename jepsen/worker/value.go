@@ -8,8 +8,8 @@ import (
 // MinSize is the minimum value size in bytes.
 const MinSize = 16
 
-// Value returns the contents of value id. Every word depends on the ID and its offset, so any mix
-// of two values is detectable.
+// Value returns the contents of the value with the given ID. Every word depends on the ID and its
+// offset, so any mix of two values is detectable.
 func Value(id uint64, size int) []byte {
 	b := make([]byte, max(size, MinSize))
 	binary.LittleEndian.PutUint64(b, id)
@@ -33,7 +33,7 @@ func fill(b []byte, id uint64) {
 // Identify returns the ID of the value in b and, if it is corrupt, a description of the damage.
 func Identify(b []byte) (id uint64, bad string) {
 	if len(b) < MinSize {
-		return 0, fmt.Sprintf("%d bytes: want at least %d", len(b), MinSize)
+		return 0, fmt.Sprintf("value has only %d bytes: want at least %d", len(b), MinSize)
 	}
 	id = binary.LittleEndian.Uint64(b)
 	if size := binary.LittleEndian.Uint64(b[8:]); size != uint64(len(b)) {

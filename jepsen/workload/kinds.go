@@ -20,7 +20,7 @@ type Process struct {
 	lock        *Key
 	token       uint64 // value that identifies this process as the holder
 	version     uint64 // version of the held lock, or 0
-	checkHolder bool   // read the lock next to find its holder
+	checkHolder bool   // whether the next operation reads the lock to find its holder
 }
 
 // Workload generates operations for a set of processes.
@@ -231,7 +231,8 @@ func (w *Workload) atStale(p *Process, kind history.Kind) *history.Op {
 	return op
 }
 
-// setSize limits the elements per set, since each list counts as a read of all of them.
+// setSize limits the elements per set, since the checker treats each List as a read of every
+// element.
 const setSize = 50
 
 func (w *Workload) set(p *Process) *history.Op {
@@ -274,8 +275,9 @@ func (w *Workload) list(p *Process) *history.Op {
 	return op
 }
 
-// locks acquires a lock, holds it briefly and releases it. It reads the lock after an indeterminate
-// write and sometimes after a conflict.
+// locks returns the next operation of the lock workload, in which a process acquires a lock, holds
+// it briefly and releases it. The process reads the lock after a write with an unknown outcome, and
+// sometimes after a conflict.
 func (w *Workload) locks(p *Process) *history.Op {
 	switch {
 	case p.checkHolder, p.version != 0 && p.Rng.IntN(3) == 0:

@@ -174,8 +174,8 @@ func TestReadOnlyProcesses(t *testing.T) {
 	}
 }
 
-// TestLockHolder checks that a process resolves an indeterminate acquisition by reading the lock,
-// then releases the version it read.
+// TestLockHolder checks that a process that does not know whether it acquired a lock reads the lock
+// to find out, and then releases the version that it read.
 func TestLockHolder(t *testing.T) {
 	w, err := New("lock", settings)
 	require.NoError(t, err)

@@ -119,7 +119,7 @@ func testPods(t *testing.T) {
 	requireRead(t, allowed, "-n imagenet sample", sample, "shm")
 }
 
-// requireRead checks that kvctl get in c returns want and chooses the given transport.
+// requireRead runs kvctl get in container c and checks the value and the transport that it used.
 func requireRead(t *testing.T, c *container, args, want, transport string) {
 	t.Helper()
 	require.Equal(t, want, await(t, c.sh("kvctl get "+args)...))

@@ -99,7 +99,7 @@ func newNetwork(t *testing.T) *network {
 var lastHost = 1 // the bridge has the first address
 
 // attach creates a network namespace with a new IP address, as a recreated pod would get, and makes
-// name resolve to that address. The address also serves as the namespace's name.
+// the given DNS name resolve to that address. The address also serves as the namespace's name.
 func (n *network) attach(name string) (ip string) {
 	lastHost++
 	ip = fmt.Sprintf("10.74.0.%d", lastHost)

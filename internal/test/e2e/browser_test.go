@@ -85,8 +85,8 @@ type devToolsResult struct {
 	Result              struct{ Value any }
 }
 
-// call runs a command. It fails the test if the page has thrown an exception or violated its
-// content security policy, which any request to another host does.
+// call runs a DevTools command. It fails the test if the page has thrown an exception or violated
+// its content security policy. Any request to another host violates that policy.
 func (b *browser) call(method string, params object) devToolsResult {
 	b.t.Helper()
 	b.lastID++
@@ -134,7 +134,7 @@ func (b *browser) text(selector string) string {
 	return text
 }
 
-// await waits until a visible element that matches selector contains want.
+// await waits until a visible element that matches the selector contains the given text.
 func (b *browser) await(selector, want string) {
 	b.t.Helper()
 	await(b.t, fmt.Sprintf("%s shows %q", selector, want), func() error {

@@ -25,7 +25,7 @@ type cachedDir struct {
 	keys, values [][]byte
 }
 
-// The first file has two chunks.
+// There is one more chunk than there are files, because the first file has two chunks.
 const cachedFiles, cachedChunks = 60, 61
 
 func newCachedDir(t *testing.T, cfg devcluster.Config) *cachedDir {
@@ -49,7 +49,8 @@ func newCachedDir(t *testing.T, cfg devcluster.Config) *cachedDir {
 	return c
 }
 
-// epoch reads and verifies every file once, and returns the chunk counts by source.
+// epoch reads and verifies every file once, and returns how many chunks came from each source, such
+// as memory or the origin.
 func (c *cachedDir) epoch(t *testing.T, cl *client.Client) client.ChunkStats {
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
@@ -66,7 +67,8 @@ func (c *cachedDir) epoch(t *testing.T, cl *client.Client) client.ChunkStats {
 func (c *cachedDir) readOneSided(t *testing.T, transport func(*client.Config)) *client.Client {
 	cl := c.dial(t, func(cfg *client.Config) { transport(cfg); cfg.Namespace = "data" })
 	await(t, "every chunk is read one-sidedly", func() error {
-		// Allow for one fingerprint collision, which is served over gRPC.
+		// Allow one chunk to be served over gRPC, which happens if two keys have the same
+		// fingerprint in the hash index.
 		if n := c.epoch(t, cl); n.OneSided < cachedChunks-1 || n.Origin > 0 {
 			return fmt.Errorf("%+v", n)
 		}

@@ -206,7 +206,7 @@ func (c *cluster) awaitServing(t testing.TB, id uint64) {
 	require.NoError(t, c.Node(id).AwaitServing(ctx))
 }
 
-// dial returns a client that is closed when the test ends. If not nil, change edits its
+// dial returns a client that is closed when the test ends. The optional callback edits the client's
 // configuration.
 func (c *cluster) dial(t testing.TB, change func(*client.Config)) *client.Client {
 	t.Helper()
@@ -236,7 +236,7 @@ func (c *cluster) admin(t testing.TB) *admin.Client {
 	return a
 }
 
-// setLeader transfers leadership of every data shard to node.
+// setLeader transfers leadership of every data shard to the given node.
 func (c *cluster) setLeader(t testing.TB, node uint64) {
 	t.Helper()
 	a := c.admin(t)
@@ -385,8 +385,8 @@ func (c command) run(t testing.TB) result {
 	return r
 }
 
-// startFailed asserts that kvd exited with code and that its stderr ends with a single error line
-// that contains all of words.
+// startFailed asserts that kvd exited with the given code and that its stderr ends with a single
+// error line that contains all the given words.
 func (r result) startFailed(t testing.TB, code int, words ...string) {
 	t.Helper()
 	require.Equal(t, code, r.code, "exit code; output:\n%s", r.text())
@@ -421,8 +421,8 @@ func kvctl(t testing.TB, stdin []byte, args ...string) result {
 	return command{bin: kvctlBin, args: args, stdin: stdin}.run(t)
 }
 
-// failed asserts that kvctl exited with code, wrote nothing to stdout, and wrote a single line to
-// stderr that contains all of words.
+// failed asserts that kvctl exited with the given code, wrote nothing to stdout, and wrote a single
+// line to stderr that contains all the given words.
 func (r result) failed(t testing.TB, code int, words ...string) {
 	t.Helper()
 	require.Equal(t, code, r.code, "exit code; output:\n%s", r.text())

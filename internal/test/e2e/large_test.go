@@ -27,7 +27,8 @@ func writeLarge(t *testing.T, cl *client.Client) (digest xxh3.Uint128) {
 	return hash.Sum128()
 }
 
-// readLarge checks the contents and waits until the manifest and all chunks come over transport.
+// readLarge reads and verifies a large value, repeating until its manifest and all its chunks are
+// read over the given transport.
 func readLarge(t *testing.T, cl *client.Client, transport string, digest xxh3.Uint128) {
 	await(t, "every chunk is read over "+transport, func() error {
 		before := getsVia(cl.Stats(), transport)

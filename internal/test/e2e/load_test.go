@@ -152,7 +152,7 @@ func (l *load) errors() []error {
 	return errs
 }
 
-// fill writes n values of size bytes under prefix and returns them by key.
+// fill writes n values of the given size under a key prefix and returns them by key.
 func fill(t testing.TB, c *client.Client, prefix string, n, size int) map[string]string {
 	t.Helper()
 	values := make(map[string]string, n)
@@ -183,7 +183,7 @@ func fill(t testing.TB, c *client.Client, prefix string, n, size int) map[string
 	return values
 }
 
-// valueOf returns size incompressible bytes derived from key.
+// valueOf returns an incompressible value of the given size, derived from key.
 func valueOf(key string, size int) string {
 	b := make([]byte, size)
 	x := uint64(len(key)) + 0x9e3779b97f4a7c15

@@ -74,7 +74,8 @@ func (r *readers) requireNoErrors(t testing.TB) {
 	require.NotZero(t, r.gets.Load())
 }
 
-// awaitVoters waits until every shard has the given number of voters, none of them in without.
+// awaitVoters waits until every shard has the given number of voters, none of them on the excluded
+// nodes.
 func awaitVoters(t testing.TB, c *cluster, voters int, without ...uint64) {
 	t.Helper()
 	a := c.admin(t)

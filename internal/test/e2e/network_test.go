@@ -60,7 +60,8 @@ func TestRelayWithTLSAndTokens(t *testing.T) {
 			cfg.TLS, cfg.TokenFile, cfg.Transport = s.ca.trust(), token, transport
 		})
 	}
-	// This client can read the memory of node 1 only, which is not enough to confirm a leader.
+	// This client can read the memory of node 1 only, so it cannot check the leader's term with a
+	// quorum.
 	cl := dial("auto")
 	checkValues(t, cl, fill(t, cl, "relayed", 60, 100))
 	readLarge(t, dial("grpc"), "grpc", writeLarge(t, cl))

@@ -39,7 +39,7 @@ func raise(a *atomic.Uint64, v uint64) {
 	}
 }
 
-// put writes a value that contains round to key i.
+// put writes key i with a value that encodes the given round number.
 func (model *oracle) put(ctx context.Context, c *client.Client, i, round int) error {
 	v, err := c.Put(ctx, []byte(model.keys[i]), fmt.Appendf(nil, "%s#%d", model.keys[i], round))
 	if err == nil {

@@ -137,8 +137,8 @@ func readRecord(conn rdma.Conn) error {
 	return b.Err()
 }
 
-// fenceProbe holds queue pairs to a process that is about to be killed. Some read until they fail.
-// The others stay idle, so they do not notice the kill.
+// fenceProbe holds queue pairs to a process that is about to be killed. Some of them issue READs
+// until one fails. The others stay idle, so they do not notice the kill.
 type fenceProbe struct {
 	idle []rdma.Conn
 	over chan struct{} // closed when the restarted node is serving
@@ -239,7 +239,7 @@ func queuePairs(t testing.TB, c *cluster) map[uint64]int {
 	return counts
 }
 
-// awaitQueuePairs waits until every node has want queue pairs.
+// awaitQueuePairs waits until every node has the given number of queue pairs.
 func awaitQueuePairs(t testing.TB, c *cluster, want int) {
 	t.Helper()
 	await(t, fmt.Sprintf("each node holds %d queue pairs", want), func() error {

@@ -168,8 +168,8 @@ func TestRDMAReadCounts(t *testing.T) {
 	require.Equal(t, 2*n, d.RecordReads, "each get reads the control records of the leader and one follower")
 	require.Zero(t, d.BucketReads+d.Queries)
 
-	// Concurrent gets share the READs that confirm the leader. How many they share depends on
-	// goroutine scheduling and elections, so take the best of several rounds.
+	// Concurrent gets share the READs that check the leader's term with a quorum. How many they
+	// share depends on goroutine scheduling and elections, so take the best of several rounds.
 	best := 9.0
 	for round := 0; round < 12 && best > 1.3; round++ {
 		d := statsDuring(cl, func() { c.getConcurrently(t, cl, values, 16, 50) })
@@ -192,7 +192,8 @@ func TestRDMAReadCounts(t *testing.T) {
 	require.Equal(t, served, c.readsServed(t), "nodes served READs or lookups in software")
 }
 
-// TestRDMAImmutableReadCounts checks that a cache hit in an immutable namespace costs one READ.
+// TestRDMAImmutableReadCounts checks that a get with a cached location in an immutable namespace
+// costs one READ.
 func TestRDMAImmutableReadCounts(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)

@@ -86,7 +86,8 @@ func TestReadCounts(t *testing.T) {
 	}
 }
 
-// TestSharedConfirmations checks that concurrent gets share leadership confirmations.
+// TestSharedConfirmations checks that concurrent gets share the READs that check the leader's term
+// with a quorum.
 func TestSharedConfirmations(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -97,7 +98,7 @@ func TestSharedConfirmations(t *testing.T) {
 	for k := range values {
 		keys = append(keys, []byte(k))
 	}
-	// How many gets share a confirmation depends on goroutine scheduling and elections, so repeat
+	// How many gets share a quorum check depends on goroutine scheduling and elections, so repeat
 	// the measurement until one round meets the target.
 	await(t, "16 callers share confirmations", func() error {
 		d := statsDuring(cl, func() {
@@ -134,7 +135,8 @@ func TestSharedConfirmations(t *testing.T) {
 	require.LessOrEqual(t, d.Confirmations, uint64(4), "GetMany needs at most one confirmation per shard")
 }
 
-// TestImmutableReadCounts checks that a cache hit in an immutable namespace costs exactly one READ.
+// TestImmutableReadCounts checks that a get with a cached location in an immutable namespace costs
+// exactly one READ.
 func TestImmutableReadCounts(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -229,8 +231,8 @@ func TestMixedTransports(t *testing.T) {
 	}
 }
 
-// TestFollowerKill checks that gets stay one-sided when a follower dies, because the client
-// confirms with the other follower. BenchmarkFollowerKill measures the latency.
+// TestFollowerKill checks that gets stay one-sided when a follower dies, because the client checks
+// the leader's term with the other follower. BenchmarkFollowerKill measures the latency.
 func TestFollowerKill(t *testing.T) {
 	testutil.Slow(t)
 	for _, name := range []string{"shm", "tcp"} {

@@ -194,7 +194,7 @@ func halfBody(stall bool) func(*http.Response) {
 func (f *s3Fixture) testFaults(t *testing.T) {
 	for name, tc := range map[string]struct {
 		fault     func(*http.Response)
-		responses int64 // how many responses to damage; the first is for the stat
+		responses int64 // how many responses to damage; the first one answers the request for the object's metadata
 		want      error
 	}{
 		"expired":           {s3Error(400, "ExpiredToken"), 100, client.ErrOriginDenied},

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// authority is a test CA whose certificate is stored in file.
+// authority is a test CA whose certificate is stored in a file.
 type authority struct {
 	*testutil.CA
 	t    testing.TB
@@ -30,7 +30,7 @@ func newAuthority(t testing.TB, dir, name string) *authority {
 	return a
 }
 
-// issue writes a key and a certificate that is valid for loopback and hosts.
+// issue writes a key and a certificate that is valid for loopback and the given hosts.
 func (a *authority) issue(certFile, keyFile string, hosts ...string) {
 	cert, key := a.Issue("node", time.Now().Add(12*time.Hour), append([]string{"127.0.0.1"}, hosts...)...)
 	testutil.ReplaceFile(a.t, keyFile, key)

@@ -62,8 +62,8 @@ func TestVerboseTransport(t *testing.T) {
 	c.awaitVerboseGet(t, "verbs", "node is read over grpc", "verbs: not served by the node", "served via grpc", "fell back to gRPC 1 time: no_transport")
 }
 
-// awaitVerboseGet repeats kvctl -v get until stderr contains all of words. On a busy machine, a new
-// client can fall back to gRPC before its sessions are open.
+// awaitVerboseGet repeats kvctl -v get until stderr contains all the given words. On a busy
+// machine, a new client can fall back to gRPC before its sessions are open.
 func (c *cluster) awaitVerboseGet(t testing.TB, transport string, words ...string) (r result) {
 	t.Helper()
 	await(t, "a get over "+transport+" reports its transport", func() error {

@@ -164,15 +164,15 @@ func (c *cluster) setMetaLeader(t testing.TB, id uint64) {
 }
 
 // TestUpgrade performs a rolling upgrade from the baseline commit under load. No request may fail.
-// While versions are mixed, each must be able to lead the other, install its snapshots and serve
-// its kvctl.
+// While versions are mixed, nodes of either version must be able to lead, install snapshots from
+// the other version and serve the other version's kvctl.
 func TestUpgrade(t *testing.T) {
 	testutil.Slow(t)
 	old := buildBaseline(t)
 	c := newCluster(t, devcluster.Config{Binary: old.kvd})
 	endpoints := strings.Join(c.Endpoints(), ",")
 	tools := map[string]string{"earlier": old.kvctl, "this": kvctlBin}
-	// Each version of kvctl reads all earlier writes and adds one.
+	// Each version of kvctl reads all earlier writes and writes one more key.
 	written := map[string]string{}
 	useTools := func(step string) {
 		t.Helper()

@@ -56,10 +56,10 @@ func Send(ctx context.Context, socket string, cfg Config) (State, error) {
 	defer func() { _ = conn.Close() }() // closing twice is harmless
 	var st State
 	if err := json.NewEncoder(conn).Encode(cfg); err != nil {
-		return st, fmt.Errorf("faults: %w", err)
+		return st, fmt.Errorf("faults: send request: %w", err)
 	}
 	if err := json.NewDecoder(bufio.NewReader(conn)).Decode(&st); err != nil {
-		return st, fmt.Errorf("faults: %w", err)
+		return st, fmt.Errorf("faults: read response: %w", err)
 	}
 	if st.Err != "" {
 		return st, fmt.Errorf("faults: request rejected: %s", st.Err)

@@ -53,11 +53,11 @@ type Listener struct {
 // Listen accepts fault requests on a Unix socket, replacing any stale socket at path.
 func Listen(path string) (*Listener, error) {
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("faults: %w", err)
+		return nil, fmt.Errorf("faults: remove stale socket: %w", err)
 	}
 	l, err := net.Listen("unix", path)
 	if err != nil {
-		return nil, fmt.Errorf("faults: %w", err)
+		return nil, fmt.Errorf("faults: open control socket: %w", err)
 	}
 	s := &Listener{Disk: NewDisk(vfs.Default), Clock: &Clock{Clock: clock.System}, l: l}
 	s.mu.conns = map[net.Conn]struct{}{}

@@ -41,7 +41,7 @@ var allowed = map[string][]string{
 	"api":            nil,
 	"rdma":           {"rdma", "rdma/wire"},
 	"rdma/rdmatest":  {"rdma", "internal/test/testutil"},
-	"rdma/tcp":       {"rdma", "storage/layout"}, // the target runs index lookups
+	"rdma/tcp":       {"rdma", "storage/layout"}, // the serving side of the TCP transport performs index lookups
 	"rdma/verbs":     {"rdma", "rdma/wire", "rdma/verbs/ibv"},
 	"rdma/verbs/ibv": nil,
 	"storage/layout": nil,
@@ -88,8 +88,8 @@ func matches(pkg string, patterns ...string) bool {
 	})
 }
 
-// checkImport returns an error if file must not import the package to. Both paths are relative to
-// the module root.
+// checkImport returns an error if the given file must not import the given package. Both paths are
+// relative to the module root.
 func checkImport(file, to string) error {
 	from := path.Dir(file)
 	parent, component, isComponent := strings.Cut(from, "/internal/")

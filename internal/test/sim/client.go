@@ -42,7 +42,7 @@ type actor struct {
 	nic     nic                        // NIC state most recently traced
 	ttl     time.Duration              // TTL of the put in flight, or 0
 	expiry  *expiry                    // expiry of the put in flight, or nil
-	tears   bool                       // whether READs may be torn
+	tears   bool                       // whether a READ may observe a partially completed memory write
 	noCache bool                       // whether the location cache is disabled
 	exited  chan struct{}
 	// versions holds the last version that this client observed for each key.
@@ -174,7 +174,8 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 	}
 }
 
-// payload returns size bytes in which every word encodes value, so that torn reads are detected.
+// payload returns a buffer of the given size. Every 8-byte word is derived from the value argument,
+// so that torn reads are detected.
 func payload(value uint64, size int) []byte {
 	b := make([]byte, 0, size+8)
 	for i := uint64(0); len(b) < size; i++ {

@@ -55,7 +55,8 @@ func selectedVariants(t *testing.T) []chaos.Variant {
 	})
 }
 
-// TestControl checks that each broken variant fails on some seed that passes without it.
+// TestControl checks that the simulator detects each deliberate bug: some seed must fail with the
+// bug enabled and pass without it.
 func TestControl(t *testing.T) {
 	for _, v := range selectedVariants(t) {
 		t.Run(v.String(), func(t *testing.T) {

@@ -98,8 +98,8 @@ func (s *sim) damageRun() {
 	}
 }
 
-// damage applies the kind of damage chosen for this run to n, and restarts n if necessary. old is
-// the disk image to restore for a rollback.
+// damage applies the kind of damage chosen for this run to n, and restarts n if necessary. The old
+// argument is the disk image to restore for a rollback.
 func (s *sim) damage(n *node, old *memfs.FS) {
 	d, wal, powerFailed := s.res.Damage, n.boot.disk.lastWAL(), false
 	if d.Kind != liveBitFlip {

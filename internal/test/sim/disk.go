@@ -27,8 +27,9 @@ type disk struct {
 
 func newDisk(mem *memfs.FS, b *boot) *disk { return &disk{FS: mem, mem: mem, boot: b} }
 
-// image returns the disk contents after a crash: the synced data or, with keep, all written data.
-// Partial loss is not simulated because MemFS selects it in map order, which would not replay.
+// image returns the disk contents after a crash. Unsynced data is included only if keep is true.
+// Losing just part of it is not simulated, because MemFS picks that part in map iteration order,
+// which a seed cannot reproduce.
 func image(mem *memfs.FS, keep bool) *memfs.FS {
 	if keep {
 		return mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(0, 0))})

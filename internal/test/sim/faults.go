@@ -293,7 +293,8 @@ func (s *sim) healNetwork() {
 	}
 }
 
-// leader returns a running node, other than except, that believes it leads shard, or nil.
+// leader returns a running node that believes it leads the shard, or nil. It never returns the node
+// passed as "except".
 func (s *sim) leader(shard raft.GroupID, except *node) *node {
 	for _, n := range s.live() {
 		if n == except {
@@ -375,7 +376,7 @@ const (
 	bulkBuckets = 90
 )
 
-// bulkKey returns a new key of shard that hashes to the first bucket.
+// bulkKey returns a new key that hashes to the first index bucket of the given shard.
 func (s *sim) bulkKey(shard uint32) []byte {
 	for {
 		s.bulk++
@@ -510,7 +511,7 @@ func (s *sim) drain() {
 // collectGarbage runs a round of value log collection and sometimes cuts the power during it.
 func (s *sim) collectGarbage(n *node) {
 	b := n.boot
-	s.trace("node %d: collect", n.id)
+	s.trace("node %d: collect value log garbage", n.id)
 	if s.faulty && s.chance(4) {
 		b.disk.failIn(1+s.rnd.IntN(20), s.chance(2))
 		defer b.disk.failIn(0, false)
@@ -521,7 +522,7 @@ func (s *sim) collectGarbage(n *node) {
 	case b.dead.Load():
 		s.count("collection interrupted")
 	case err != nil:
-		s.violation("node %d: collect: %v", n.id, err)
+		s.violation("node %d: collect value log garbage: %v", n.id, err)
 	default:
 		s.res.Counts["bytes relocated"] += int(relocated)
 		s.res.Counts["bytes reclaimed"] += int(reclaimed)

@@ -62,8 +62,8 @@ func (s *sim) isolatedWrite(n *node) {
 	}
 }
 
-// hiddenGrowth replaces the index of the leader n without notifying clients, which then read a key
-// that only the new index contains.
+// hiddenGrowth makes the leader n replace its hash index with a larger one without notifying
+// clients. The clients then read a key that only the new index contains.
 func (s *sim) hiddenGrowth(n *node) {
 	s.fresh++
 	key := fmt.Sprintf("fresh-%d", s.fresh)
@@ -73,7 +73,7 @@ func (s *sim) hiddenGrowth(n *node) {
 			s.finish(a)
 		}
 	}
-	read() // caches the old index
+	read() // makes clients cache the location of the old hash index
 	s.clientsBlocked, s.scripted = true, true
 	defer func() { s.clientsBlocked, s.scripted = false, false }()
 	s.grow(n)

@@ -5,8 +5,8 @@ import "time"
 const (
 	// largeChunkSize splits the values of Options.Large into up to three chunks.
 	largeChunkSize = 8200
-	// largeGrace is how long unreferenced chunks are kept. It is shorter than an operation, so that
-	// garbage collection races with readers and writers.
+	// largeGrace is how long unreferenced chunks are kept. It is shorter than an operation's
+	// timeout, so that garbage collection races with readers and writers.
 	largeGrace = 41 * time.Millisecond
 )
 
@@ -20,6 +20,6 @@ func (s *sim) sweep() {
 	b := n.boot
 	go func() {
 		defer b.sweeping.Store(false)
-		_ = b.core.Sweep(b.ctx) // faults make sweeps fail
+		_ = b.core.Sweep(b.ctx) // errors are expected while faults are injected
 	}()
 }

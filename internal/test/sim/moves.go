@@ -42,7 +42,7 @@ func (s *sim) randomPlacement() (nodes []uint64) {
 	return nodes
 }
 
-// setDesired proposes nodes as the desired placement of shard.
+// setDesired proposes the given nodes as the shard's desired placement.
 func (s *sim) setDesired(shard uint32, nodes []uint64) bool {
 	s.recordFault("move", "shard %d to nodes %v", shard, nodes)
 	s.desired[shard] = nodes
@@ -274,8 +274,8 @@ func (s *sim) makeUnavailable(n *node) {
 	s.settle()
 }
 
-// rejoin undoes makeUnavailable. If alone is not nil, n and alone receive messages only from each
-// other.
+// rejoin undoes makeUnavailable for n. If a second node is given, the two nodes receive messages
+// only from each other.
 func (s *sim) rejoin(n, alone *node) {
 	s.healNetwork()
 	if n.frozen {
@@ -319,8 +319,8 @@ func (s *sim) placeWithout(shard raft.GroupID, away *node) []uint64 {
 	return nil
 }
 
-// driveMove steps a replica move until it completes or one of the original voters gets an empty
-// replica. It returns that node, or nil.
+// driveMove advances a replica move. If one of the original voters gets a new, empty replica, it
+// stops early and returns that node. Otherwise it returns nil.
 func (s *sim) driveMove(shard raft.GroupID, away *node, voters []uint64) *node {
 	for range 300 {
 		if s.placed(uint32(shard)) || len(s.res.Violations) > 0 {

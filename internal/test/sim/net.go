@@ -36,7 +36,7 @@ type packet struct {
 	stream   *call     // if set, the stream's packets arrive in seq order
 	seq      int
 	read     bool   // a node handles one such packet at a time; see isRead
-	place    bool   // may create a replica, so one at a time; see node.move
+	place    bool   // may create a replica; a node handles one such packet at a time (see node.move)
 	local    bool   // unaffected by partitions
 	arrive   func() // called on delivery
 	lose     func() // called on loss; may be nil
@@ -175,8 +175,8 @@ func (w wire) Invoke(ctx context.Context, method string, args, reply any, _ ...g
 		return status.FromContextError(err).Err()
 	}
 	if method == kvdv1.Access_ReportReads_FullMethodName {
-		// Drop read reports. They are sent by timers that fire simultaneously, so their order would
-		// not be deterministic.
+		// Drop the read statistics that clients report. They are sent by timers that fire
+		// simultaneously, so their order would not be deterministic.
 		return nil
 	}
 	c := w.newCall(ctx, method)

@@ -31,7 +31,8 @@ type node struct {
 	mem   *memfs.FS
 	clock *clock.Manual
 	boot  *boot // the current process; nil while the node is down
-	// opened is true once the node has started successfully and initialized its stores.
+	// opened is true once the node has started successfully and initialized its log and state
+	// stores.
 	opened bool
 	tick   time.Time // time of the next Raft tick
 	// applyAfter is the first simulator step at which the node may apply entries again.
@@ -75,8 +76,8 @@ func nodeOf(addr string) (id int) {
 	return id
 }
 
-// provider gives a client's fabric a unique transport name. Each client has its own fabric so that
-// its random choices do not depend on other clients.
+// provider gives a client's simulated RDMA network (fabric) a unique transport name. Each client
+// has its own fabric so that its random choices do not depend on other clients.
 type provider struct {
 	rdma.Provider
 	name string

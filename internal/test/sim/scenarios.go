@@ -23,7 +23,7 @@ func (s *sim) delayApply(n *node) {
 type laggard struct {
 	n       *node
 	shard   raft.GroupID // shard that the node still believes it leads, or 0
-	fresh   string       // key that the node does not have, if shard is 0
+	fresh   string       // a key that the node has never stored; used only if shard is 0
 	release func()       // resumes suspended READs; nil if there are none
 }
 
@@ -57,8 +57,8 @@ func (s *sim) lagFollower(n *node) {
 	s.cutInbound(n)
 }
 
-// readFrom makes each idle client read key with session consistency while it can reach the memory
-// of n only.
+// readFrom makes each idle client read the key from n with session consistency. Meanwhile, the
+// client cannot reach the memory of any other node.
 func (s *sim) readFrom(n *node, key string) {
 	for a := range s.idleInTurn() {
 		for _, o := range s.nodes {
@@ -164,7 +164,7 @@ func (s *sim) catchUp(b *laggard) {
 	if l == nil {
 		return
 	}
-	for range 4 { // more entries than a truncated log retains
+	for range 4 { // write more entries than a truncated log retains
 		if !s.write(l, b.fresh, 64) {
 			break
 		}
@@ -495,7 +495,8 @@ func (s *sim) holdAll(b *laggard) {
 }
 
 const (
-	// directWriter and directHost identify sim.write in the history and on the network.
+	// directWriter and directHost are the process IDs that sim.write uses in the history and on the
+	// simulated network, respectively.
 	directWriter = 900
 	directHost   = 99
 )

@@ -106,7 +106,7 @@ type sim struct {
 	lastCall      int
 	calls         []*call // RPCs with a deadline, in start order
 	cuts          map[[2]int]bool
-	notifications []uint64    // each fabric's notification count when last idle
+	notifications []uint64    // per client, simnic.Fabric.Notifications when the client was last idle
 	inStore       bool        // onStore is running
 	applying      atomic.Bool // a node is applying entries that it has not yet published
 	faulty        bool        // faults are enabled
@@ -397,7 +397,7 @@ func (s *sim) recordResult(a *actor, op *history.Op) {
 type expiry struct {
 	at      time.Time   // earliest time at which the value may appear expired
 	from    int64       // the same instant in logical time; 0 until reached
-	removal *history.Op // the equivalent delete; nil if the put failed or is in flight
+	removal *history.Op // the delete that models the expiry; nil if the put failed or is in flight
 }
 
 // mayExpire models the expiry of the value written by op as a delete with an unknown outcome, which
@@ -447,7 +447,7 @@ func (s *sim) removals() (list []*history.Op) {
 // so mixing them is not linearizable around the expiry. kvd does not promise that it is.
 func (s *sim) usesTTL(key string) bool { return s.opt.ttl && (key[len(key)-1]-'0')%2 == 0 }
 
-// expirer is the process ID of expiries in the history.
+// expirer is the process ID under which TTL expirations are recorded in the history.
 const expirer = 1000
 
 // call starts op on an idle client.
@@ -493,7 +493,7 @@ func (a *actor) idle() bool { return a.dialed.Load() && a.busy == nil }
 func (s *sim) idle() []*actor { return slices.Collect(s.idleInTurn()) }
 
 // idleInTurn yields idle clients. It checks each just before yielding it, because the loop body may
-// start operations on other clients through linger.
+// start operations on other clients through sim.linger.
 func (s *sim) idleInTurn() iter.Seq[*actor] {
 	return func(yield func(*actor) bool) {
 		for _, a := range s.clients {
@@ -504,12 +504,12 @@ func (s *sim) idleInTurn() iter.Seq[*actor] {
 	}
 }
 
-// onStore is called after each memory store that remote readers can observe. It advances some READs
-// so that they see partially written data.
+// onStore is called after each write by a node to memory that clients can read. It advances some
+// READs so that they see partially written data.
 func (s *sim) onStore(b *boot, inRecord bool) {
 	if inRecord {
-		// Keep linger from stalling the node from here on. Publishing the control record wakes RPC
-		// handlers, which would block on the locks that the node holds.
+		// Keep sim.linger from stalling the node from here on. Publishing the control record wakes
+		// RPC handlers, which would block on the locks that the node holds.
 		s.applying.Store(false)
 	}
 	// Only the simulator's goroutine may advance READs. While a replica is being created or
@@ -528,7 +528,7 @@ func (s *sim) onStore(b *boot, inRecord bool) {
 		// Skip a client whose NIC has already delivered a completion. Its goroutines may be
 		// running, and racing with them would make the run nondeterministic.
 		if f := s.clients[i].fabric; f.Notifications() == s.notifications[i] && f.Step() {
-			s.trace("READ of client %d between stores of node %d", s.clients[i].id, b.n.id)
+			s.trace("READ of client %d between two memory writes of node %d", s.clients[i].id, b.n.id)
 			s.count("READ between stores")
 		}
 	}
@@ -537,7 +537,7 @@ func (s *sim) onStore(b *boot, inRecord bool) {
 // linger stalls a node between two writes to its exposed memory while time passes and clients issue
 // READs. No RPC handler runs meanwhile, so none can block on the locks that the node holds.
 func (s *sim) linger(b *boot) {
-	s.trace("node %d is slow between two stores", b.n.id)
+	s.trace("node %d stalls between two memory writes", b.n.id)
 	s.count("lingered")
 	// Let clients process the READs that completed during the node's earlier memory writes.
 	synctest.Wait()
@@ -562,7 +562,7 @@ func (s *sim) linger(b *boot) {
 
 // deliver delivers, drops or duplicates a random packet and reports whether it did.
 func (s *sim) deliver() bool {
-	// Prefer the oldest packets, or few operations would complete.
+	// Prefer the oldest packets. Otherwise, few operations would complete before their timeout.
 	var can []int
 	for i, limit := 0, 1+s.rnd.IntN(8); i < len(s.net) && len(can) < limit; i++ {
 		if s.deliverable(s.net[i]) {
@@ -705,7 +705,7 @@ func (s *sim) ticks() {
 	}
 }
 
-// read advances a random client's fabric by one event and reports whether one was due.
+// read advances a random client's simulated NIC by one event and reports whether one was due.
 func (s *sim) read() bool {
 	a := s.clients[s.rnd.IntN(len(s.clients))]
 	if !a.fabric.Step() {

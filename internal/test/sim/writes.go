@@ -12,7 +12,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// clientWire is a client's connection to a node. It adds the KV.Write stream to wire.
+// clientWire is a client's connection to a node. It extends the wire type with support for the
+// KV.Write stream.
 type clientWire struct {
 	wire
 	actor *actor

@@ -42,7 +42,8 @@ func NewCA(t testing.TB, name string) *CA {
 	return &CA{t, cert, key, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})}
 }
 
-// Issue returns a server and client certificate for hosts, and its key.
+// Issue returns a certificate for the given hosts, and its key. The certificate is valid for both
+// server and client authentication.
 func (a *CA) Issue(name string, until time.Time, hosts ...string) (certPEM, keyPEM []byte) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	require.NoError(a.t, err)
@@ -82,8 +83,8 @@ func (a *CA) pool() *x509.CertPool {
 	return p
 }
 
-// Client returns a configuration that trusts a and, unless ca is nil, presents a certificate from
-// ca.
+// Client returns a client TLS configuration that trusts this CA. If the ca argument is not nil, the
+// client presents a certificate issued by that argument.
 func (a *CA) Client(ca *CA, until time.Time, hosts ...string) *tls.Config {
 	cfg := &tls.Config{RootCAs: a.pool()}
 	if ca != nil {

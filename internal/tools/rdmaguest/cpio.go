@@ -27,7 +27,7 @@ const (
 
 func newArchive(w io.Writer) *archive { return &archive{w: w, names: map[string]bool{}} }
 
-// has reports whether the archive contains the guest path name.
+// has reports whether the archive contains an entry with the given path.
 func (a *archive) has(name string) bool { return a.names[strings.Trim(path.Clean(name), "/")] }
 
 func (a *archive) dir(name string) { a.entry(name, modeDir|0o755, 0, nil, 0, 0) }
@@ -36,7 +36,7 @@ func (a *archive) symlink(name, target string) {
 	a.entry(name, modeSymlink|0o777, int64(len(target)), strings.NewReader(target), 0, 0)
 }
 
-// file adds a regular file with size bytes from r.
+// file adds a regular file of the given size, reading its contents from r.
 func (a *archive) file(name string, perm uint32, size int64, r io.Reader) {
 	a.entry(name, modeFile|perm&0o777, size, r, 0, 0)
 }
@@ -78,7 +78,7 @@ func (a *archive) write(name string, ino int, mode uint32, size int64, r io.Read
 	if size > 0 && a.err == nil {
 		n, err := io.CopyN(a.w, r, size)
 		if err != nil {
-			a.err = fmt.Errorf("%s: copied %d of %d bytes: %w", name, n, size, err)
+			a.err = fmt.Errorf("add %s to the initramfs: copied %d of %d bytes: %w", name, n, size, err)
 			return
 		}
 	}

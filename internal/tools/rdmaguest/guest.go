@@ -136,7 +136,7 @@ func loadModule(file string) error {
 	}
 	defer func() { _ = f.Close() }()
 	if err := unix.FinitModule(int(f.Fd()), "", 0); err != nil && !errors.Is(err, unix.EEXIST) {
-		return fmt.Errorf("load %s: %w", filepath.Base(file), err)
+		return fmt.Errorf("load kernel module %s: %w", filepath.Base(file), err)
 	}
 	return nil
 }

@@ -123,7 +123,7 @@ func loadKernel(dir string) (*kernel, error) {
 	}
 	var k kernel
 	if err := json.Unmarshal(b, &k); err != nil {
-		return nil, fmt.Errorf("%s: %w; remove the directory", filepath.Join(dir, "kernel.json"), err)
+		return nil, fmt.Errorf("parse %s: %w; remove its directory to rebuild the kernel cache", filepath.Join(dir, "kernel.json"), err)
 	}
 	k.Image = filepath.Join(dir, k.Image)
 	for i, m := range k.Modules {
@@ -135,12 +135,13 @@ func loadKernel(dir string) (*kernel, error) {
 	return &k, nil
 }
 
-// buildKernel collects the kernel image and required modules from the unpacked packages into out.
+// buildKernel collects the kernel image and required modules from the unpacked packages into the
+// output directory.
 func buildKernel(ctx context.Context, p kernelPackages, work, out string) error {
 	root := filepath.Join(work, "root")
 	siw, err := buildSIW(ctx, p, work)
 	if err != nil {
-		return fmt.Errorf("building siw: %w", err)
+		return fmt.Errorf("build the soft-iWARP module (siw): %w", err)
 	}
 	modules := filepath.Join(root, "lib/modules", p.release)
 	if _, err := os.Stat(modules); err != nil {

@@ -33,7 +33,8 @@ func isELF(file string) (bool, error) {
 	return err == nil && string(magic[:]) == elf.ELFMAG, err
 }
 
-// elfDeps returns the shared libraries and the dynamic loader, if any, that file requires.
+// elfDeps returns the shared libraries and the dynamic loader, if any, that the given file
+// requires.
 func elfDeps(file string) (libs []string, loader string, err error) {
 	f, err := elf.Open(file)
 	if err != nil {
@@ -59,7 +60,8 @@ func elfDeps(file string) (libs []string, loader string, err error) {
 	return libs, loader, nil
 }
 
-// addWithLibs adds file to the archive as name, along with any shared libraries it requires.
+// addWithLibs adds a host file to the archive under the given name, along with any shared libraries
+// it requires.
 func addWithLibs(a *archive, file, name string) error {
 	if err := addFile(a, file, name); err != nil {
 		return err
@@ -99,7 +101,7 @@ func addLib(a *archive, lib string) error {
 	return fmt.Errorf("library %s not found in %s", lib, strings.Join(libDirs, ", "))
 }
 
-// addFile adds the contents of file as name, following symbolic links.
+// addFile adds a host file to the archive under the given name, following symbolic links.
 func addFile(a *archive, file, name string) error {
 	f, err := os.Open(file)
 	if err != nil {

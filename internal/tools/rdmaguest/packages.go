@@ -118,7 +118,8 @@ type kernelPackages struct {
 
 var kernelName = regexp.MustCompile(`^linux-image-((\d+\.\d+)\S*-amd64)$`)
 
-// resolveKernel finds Debian's current kernel and its headers and sources. show looks up a package.
+// resolveKernel finds Debian's current kernel and its headers and sources. The show function
+// returns a package's metadata.
 func resolveKernel(show func(pkg string) (control, error)) (kernelPackages, error) {
 	k := kernelPackages{deps: map[string]string{}}
 	meta, err := show("linux-image-amd64")

@@ -141,7 +141,7 @@ func (c *guestConfig) addTools(a *archive) error {
 		return fmt.Errorf("busybox --list: %w", err)
 	}
 	for applet := range strings.Lines(string(list)) {
-		// /busybox comes last in PATH so that its ip does not shadow the one from iproute2.
+		// /busybox comes last in PATH so that its ip command does not shadow the one from iproute2.
 		a.symlink("/busybox/"+strings.TrimSpace(applet), "busybox")
 	}
 	a.symlink("/usr/bin/sh", "/busybox/busybox")
