@@ -18,7 +18,7 @@ type comparison struct {
 	ratios    []ratioSpec
 }
 
-// ratioSpec compares the throughput of one workload with the fastest of some others.
+// ratioSpec compares the throughput of one workload with the fastest of its baseline workloads.
 type ratioSpec struct {
 	name, unit string
 	subject    int // index into comparison.workloads
@@ -35,7 +35,7 @@ type testbed struct {
 	loaded      map[string]bool // systems and namespaces that hold the keys
 }
 
-// run records a failed comparison and continues with the next.
+// run executes the comparisons in order. If one fails, run records the failure and continues.
 func (t *testbed) run(ctx context.Context, comparisons []comparison) error {
 	t.deployments, t.loaded = map[string]*deployment{}, map[string]bool{}
 	t.report.Columns = []string{
@@ -53,7 +53,7 @@ func (t *testbed) run(ctx context.Context, comparisons []comparison) error {
 	return ctx.Err()
 }
 
-// deploy returns the servers for w, which hold all of its keys.
+// deploy returns the servers for w, starting them and loading w's keys if necessary.
 func (t *testbed) deploy(ctx context.Context, w workload) (*deployment, error) {
 	if t.report.Machine.Filesystem == "tmpfs" && w.Op.writeShare() > 0 {
 		return nil, errTmpfs
@@ -196,7 +196,8 @@ func (s *subject) report(r *runReport) {
 	}
 }
 
-// evaluate divides throughputs round by round, so that slow changes in machine speed cancel out.
+// evaluate computes the throughput ratio of the subject to its baseline. It does so separately for
+// each round, so that slow changes in machine speed cancel out.
 func (spec ratioSpec) evaluate(subjects []*subject) bound {
 	var lowest *ratio
 	for _, baseline := range spec.baselines {

@@ -61,7 +61,7 @@ func TestFailedRunPrintsPartialResults(t *testing.T) {
 	var r runReport
 	require.NoError(t, json.Unmarshal(out.Bytes(), &r))
 	require.Equal(t, [][]any{{1.0, ""}}, r.Rows)
-	require.Equal(t, []string{"ratio: the result is +Inf", "bench: context canceled"}, r.Failures)
+	require.Equal(t, []string{"ratio: measured value +Inf is not finite", "bench: context canceled"}, r.Failures)
 }
 
 func TestFlagsAreChecked(t *testing.T) {

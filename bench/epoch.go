@@ -56,7 +56,7 @@ func newEpoch() *cobra.Command {
 				return err
 			}
 			if o.size < 16*mib || o.keys < smallFiles || o.readers < 1 || o.rounds < 1 {
-				return fmt.Errorf("want at least --size 16MiB, --keys %d, --readers 1 and --rounds 1", smallFiles)
+				return fmt.Errorf("--size must be at least 16MiB, --keys at least %d, and --readers and --rounds at least 1", smallFiles)
 			}
 			return o.run(cmd, map[string]string{
 				"size": o.size.String(), "readers": fmt.Sprint(o.readers), "keys": fmt.Sprint(o.keys), "rounds": fmt.Sprint(o.rounds),
@@ -68,7 +68,7 @@ func newEpoch() *cobra.Command {
 	fs.Var(&o.size, "size", "size of the dataset; the large and cold scenarios use a quarter of it")
 	fs.IntVar(&o.keys, "keys", 2_000_000, "number of keys in the scale scenario")
 	fs.IntVar(&o.readers, "readers", 8, "number of reader processes")
-	fs.IntVar(&o.rounds, "rounds", 3, "number of epochs per comparison, after one to warm up; the median is reported")
+	fs.IntVar(&o.rounds, "rounds", 3, "number of epochs per comparison, not counting one warm-up epoch; the median is reported")
 	o.define(cmd)
 	return cmd
 }
@@ -152,7 +152,8 @@ func (o *epochBench) cacheFiles(ctx context.Context, d *dataset, args ...string)
 	return o.startCluster(ctx, d, "file://"+o.root, args...)
 }
 
-// readers returns a configuration for the dataset, whose batches hold about 3.5 MiB or 256 samples.
+// readers returns the configuration of processes that read the dataset from the given source. A
+// batch holds about 3.5 MiB, but at most 256 samples.
 func (d *dataset) readers(source, method string, addresses ...string) readerConfig {
 	batch := min(max(32*maxSampleBytes/d.MaxSize, 2), 256)
 	return readerConfig{Source: source, Method: method, Addresses: addresses, Namespace: epochNamespace, Batch: batch, Data: d}
@@ -185,7 +186,8 @@ func (o *epochBench) startValkey(ctx context.Context, d *dataset) (string, error
 }
 
 // shuffled returns a function that generates the sample orders of successive measurements over n
-// keys. Passes over tiny samples are repeated or cut to a length that can be timed.
+// keys. For tiny samples, the order is repeated or truncated so that a measurement has a useful
+// duration.
 func (o *epochBench) shuffled(d *dataset, n int) func() []int {
 	length := n
 	if d.MaxSize < minSampleBytes {
@@ -232,7 +234,8 @@ func (o *epochBench) compare(ctx context.Context, name string, readers, keys int
 	return rates, nil
 }
 
-// passes reads each order with the same readers and returns the result of the last.
+// passes runs one epoch for each sample order, reusing the same reader processes. It returns the
+// result of the last epoch.
 func (o *epochBench) passes(ctx context.Context, name string, readers int, source readerConfig, orders ...[]int) (r epochResult, err error) {
 	pool := readerPool{readerConfig: source}
 	defer pool.stop()

@@ -34,7 +34,8 @@ func (d *dataset) init() *dataset {
 	return d
 }
 
-// appendKey appends the key of sample i. Each repetition of the files has its own directory.
+// appendKey appends the key of sample i. Every group of d.Files consecutive samples has its own
+// directory.
 func (d *dataset) appendKey(b []byte, i int) []byte {
 	b = strconv.AppendInt(append(append(b, d.Name...), '/'), int64(i/d.Files), 10)
 	return append(strconv.AppendInt(append(b, '/'), int64(i%d.Files), 10), ".jpg"...)
@@ -86,7 +87,8 @@ func (d *dataset) write(root string) error {
 	return d.each(func(key string, data []byte) error { return os.WriteFile(filepath.Join(root, key), data, 0o600) })
 }
 
-// zipfTrace draws from n samples with the exponent 0.99, which rand.Zipf does not support.
+// zipfTrace returns sample numbers below n from a Zipf distribution with exponent 0.99. It cannot
+// use rand.Zipf, which requires an exponent above 1.
 func zipfTrace(rng *rand.Rand, n, length int) []int {
 	cdf, sum := make([]float64, n), 0.0
 	for rank := range cdf {
@@ -100,8 +102,8 @@ func zipfTrace(rng *rand.Rand, n, length int) []int {
 	return trace
 }
 
-// lruHitPercent simulates an exact LRU cache of capacity bytes that has no overhead. It does not
-// count the first skip accesses.
+// lruHitPercent returns the hit rate of an ideal LRU cache on the trace. capacity is the cache size
+// in bytes, and skip is the number of initial accesses that are not counted.
 func lruHitPercent(d *dataset, trace []int, skip, capacity int) float64 {
 	order, cached, hits := list.New(), map[int]*list.Element{}, 0
 	for n, i := range trace {

@@ -17,9 +17,10 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// A reader is a process that stands for a data loader's worker. Whatever the source, it reads a batch
-// into memory that it reuses and then verifies every byte. It receives a readerConfig and then lists
-// of samples on standard input, and answers each list with its count of one-sided chunk reads.
+// A reader is a process that simulates a data loader's worker. Whatever the source, it reads a
+// batch into memory that it reuses and then verifies every byte. It receives a readerConfig and
+// then lists of samples on standard input, and answers each list with its count of one-sided chunk
+// reads.
 type readerConfig struct {
 	Source    string   // files, valkey, s3, or a kvd transport
 	Method    string   // GetPinned, or empty for the source's default
@@ -158,7 +159,8 @@ func (r *reader) open(name string) (io.ReadCloser, error) {
 func (r *reader) readPipeline(ctx context.Context) error {
 	pipe := r.valkey.Pipeline()
 	for n, key := range r.keys {
-		// With room for the trailing CRLF, which the next value overwrites, go-redis needs fewer reads.
+		// Leave room for the reply's trailing CRLF, so that go-redis needs fewer socket reads. The
+		// next value overwrites those two bytes.
 		pipe.GetToBuffer(ctx, string(key), r.values[n][:len(r.values[n])+valkeyTrailer])
 	}
 	_, err := pipe.Exec(ctx)
@@ -189,7 +191,8 @@ type epochResult struct {
 
 func (r epochResult) rate() float64 { return float64(r.samples) / r.took.Seconds() }
 
-// hitPercent is meaningful only for samples that consist of one chunk.
+// hitPercent returns the percentage of samples served by one-sided reads. It assumes that each
+// sample consists of one chunk.
 func (r epochResult) hitPercent() float64 { return 100 * float64(r.oneSided) / float64(r.samples) }
 
 // read gives each reader a consecutive share of samples and waits for all of them.

@@ -21,17 +21,17 @@ var epochScenarios = []struct {
 	name, summary string
 	run           func(*epochBench, context.Context) error
 }{
-	{"resident", "warm from a directory, against cp; then epochs, against files and Valkey", (*epochBench).resident},
-	{"small", "the same with 1 KiB samples", func(o *epochBench, ctx context.Context) error {
+	{"resident", "compare cache warming with cp, and in-memory epochs with local files and Valkey", (*epochBench).resident},
+	{"small", "like resident, with 1 KiB samples", func(o *epochBench, ctx context.Context) error {
 		return o.otherSize(ctx, "1 KiB", o.small("small"))
 	}},
-	{"large", "the same with 3 MiB samples", func(o *epochBench, ctx context.Context) error {
+	{"large", "like resident, with 3 MiB samples", func(o *epochBench, ctx context.Context) error {
 		return o.otherSize(ctx, "3 MiB", o.dataset("large", o.size/4, 3*mib, 3*mib))
 	}},
-	{"overflow", "three epochs over four times the cluster's arenas", (*epochBench).overflow},
-	{"zipf", "skewed reads over four times the arenas, against simulated LRU", (*epochBench).zipf},
-	{"cold", "16 readers of the same uncached S3 objects; direct reads from S3", (*epochBench).cold},
-	{"scale", "1 KiB samples at --keys, against 20,000 keys", (*epochBench).scale},
+	{"overflow", "three epochs over a dataset four times the size of the cache memory", (*epochBench).overflow},
+	{"zipf", "skewed reads of a dataset four times the cache memory, compared with simulated LRU", (*epochBench).zipf},
+	{"cold", "16 readers of the same uncached S3 objects, compared with direct reads from S3", (*epochBench).cold},
+	{"scale", "compare a dataset of --keys 1 KiB samples with one of 20,000", (*epochBench).scale},
 }
 
 func (o *epochBench) images() *dataset {
@@ -53,7 +53,7 @@ func (o *epochBench) warm(ctx context.Context, c *epochCluster) (epochResult, er
 	return r, err
 }
 
-// residentRates are in samples per second.
+// residentRates holds the throughputs, in samples per second, for a dataset that fits in memory.
 type residentRates struct{ warm, cp, shm, files, tcp, valkey, pinnedTCP, floor float64 }
 
 func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residentRates, err error) {
@@ -108,7 +108,8 @@ func (o *epochBench) resident(ctx context.Context) error {
 	return err
 }
 
-// otherSize reports resident epochs for a sample size that has no target.
+// otherSize measures in-memory epochs for an additional sample size, which has no performance
+// target.
 func (o *epochBench) otherSize(ctx context.Context, size string, d *dataset) error {
 	r, err := o.measureResident(ctx, d)
 	if err == nil {
@@ -216,12 +217,13 @@ func (o *epochBench) scale(ctx context.Context) error {
 		return o.compare(ctx, fmt.Sprint(keys, " keys"), o.readers, keys, c.readers("shm", ""), c.readers("tcp", ""))
 	}
 	few, err := measure(smallFiles)
-	// Links to the directory save creating millions of files. kvd stores every key separately.
+	// Use symbolic links to one directory to avoid creating millions of files. kvd still caches
+	// every key separately.
 	for i := 1; i*smallFiles < o.keys && err == nil; i++ {
 		err = os.Symlink("0", filepath.Join(o.root, c.data.Name, fmt.Sprint(i)))
 	}
 	if err == nil {
-		_, err = c.sdk.Evict(ctx, []byte(c.data.Name+"/")) // forgets the recorded listing
+		_, err = c.sdk.Evict(ctx, []byte(c.data.Name+"/")) // discard the cached listing
 	}
 	if err != nil {
 		return err

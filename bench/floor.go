@@ -29,8 +29,8 @@ const (
 
 var floorStream = grpc.StreamDesc{StreamName: "Put", ServerStreams: true, ClientStreams: true}
 
-// startFloor starts a lower bound on put latency. It does only the unavoidable work: two gRPC hops
-// and a log sync in each of two processes.
+// startFloor starts a minimal store whose put latency is a lower bound for kvd. The store does only
+// the unavoidable work: two gRPC hops and a log sync in each of two processes.
 func startFloor(ctx context.Context, d *deployment) error {
 	d.description = "two gRPC hops and two parallel log syncs"
 	self, err := os.Executable()
@@ -70,7 +70,7 @@ func startFloor(ctx context.Context, d *deployment) error {
 
 func dialFloor(ctx context.Context, w workload) (conn, error) {
 	if w.Op != opPut || w.Clients != 1 {
-		return nil, errors.New("floor requires --op put --clients 1")
+		return nil, errors.New("--systems floor requires --op put --clients 1")
 	}
 	cc, err := floorDial(w.Addresses[0])
 	if err != nil {
@@ -98,7 +98,7 @@ func openFloor(ctx context.Context, cc *grpc.ClientConn) (*floorConn, error) {
 }
 
 func (c *floorConn) get(context.Context, key, []byte) ([]byte, error) {
-	return nil, errors.New("floor does not support gets")
+	return nil, errors.New("--systems floor does not support gets")
 }
 
 func (c *floorConn) put(_ context.Context, _ key, value []byte) error {

@@ -133,7 +133,7 @@ func readNodes(ctx context.Context, c *devcluster.Cluster) ([]reading, error) {
 	for _, n := range c.Nodes() {
 		m, err := readMetrics(ctx, n.Metrics)
 		if err != nil {
-			return nil, fmt.Errorf("node %d: %w", n.ID, err)
+			return nil, fmt.Errorf("read metrics of node %d: %w", n.ID, err)
 		}
 		out = append(out, reading{metrics: m})
 	}
@@ -176,7 +176,7 @@ func parseMetrics(r io.Reader) (map[string]float64, error) {
 		}
 		v, err := strconv.ParseFloat(line[i+1:], 64)
 		if err != nil {
-			return nil, fmt.Errorf("metrics: line %q: %w", line, err)
+			return nil, fmt.Errorf("parse metrics line %q: %w", line, err)
 		}
 		out[line[:i]] = v
 	}

@@ -200,7 +200,7 @@ func (l *scenario) imbalance(ctx context.Context) (off [2]float64, err error) {
 	var all [2][]float64
 	for _, m := range members {
 		if m.GetNode().GetState() != kvdv1.NodeState_NODE_STATE_ACTIVE {
-			return off, fmt.Errorf("node %d is %v", m.GetNode().GetNodeId(), m.GetNode().GetState())
+			return off, fmt.Errorf("node %d is still in state %v", m.GetNode().GetNodeId(), m.GetNode().GetState())
 		}
 		all[0], all[1] = append(all[0], float64(m.GetReplicas())), append(all[1], float64(m.GetBytes()))
 	}

@@ -73,10 +73,10 @@ The disk limit is three writers that append the same bytes and sync every 16 MiB
 	fs.StringSliceVar(&o.scenarios, "scenarios", loadScenarios, "scenarios to run")
 	fs.Var(&o.samples, "samples", "total size of the samples")
 	fs.Var(&o.large, "large", "size of the large value")
-	fs.Var(&o.read, "read", "size of the resident value")
-	fs.Var(&o.memory, "memory", "budget per node in the memory scenario")
+	fs.Var(&o.read, "read", "size of the in-memory value used to measure read throughput")
+	fs.Var(&o.memory, "memory", "memory budget per node in the memory scenario")
 	fs.StringVar(&o.cgroup, "cgroup", "", "enforce --memory with a cgroup per node under this directory (default: only check peak RSS)")
-	fs.DurationVar(&o.grace, "chunk-grace", 15*time.Second, "grace period of deleted values; shorter than kvd's default to save time")
+	fs.DurationVar(&o.grace, "chunk-grace", 15*time.Second, "how long the chunks of deleted values are kept; shorter than kvd's default to save time")
 	fs.IntVar(&o.shards, "shards", kvdShards, "number of shards")
 	o.define(cmd)
 	return cmd
@@ -92,7 +92,7 @@ func (o *loadBench) validate() error {
 		return errors.New("--samples, --large, --read and --memory must be at least 1MiB")
 	}
 	if o.selected("floor") || o.selected("reclaim") && !o.selected("large") {
-		o.scenarios = append(slices.Clone(o.scenarios), "samples") // these build on its results
+		o.scenarios = append(slices.Clone(o.scenarios), "samples") // the selected scenarios depend on "samples"
 	}
 	return nil
 }
@@ -257,7 +257,7 @@ func (c *loadCluster) streamOut(ctx context.Context, size byteSize) error {
 	return err
 }
 
-// measureReclaim deletes everything and waits until disk usage is negligible or has stopped falling.
+// measureReclaim deletes all keys and waits until disk usage is negligible or has stopped falling.
 func (o *loadBench) measureReclaim(ctx context.Context, c *loadCluster) error {
 	const negligible, patience = 0.05, 30 * time.Second
 	peak, start := c.diskUsage(), time.Now()

@@ -42,7 +42,7 @@ type phaseUsage struct {
 // write the same data. See diskLimit.
 func (o *loadBench) writePhase(c *loadCluster, name string, size byteSize, f func() error) (u phaseUsage, err error) {
 	if o.limit[size] == 0 {
-		o.logf("measuring the disk limit for %v", &size)
+		o.logf("measuring raw disk throughput with a data size of %v", &size)
 		if o.limit[size], err = diskLimit(o.benchRun.dir, func(w io.Writer) error { return o.data.writeTo(w, size) }); err != nil {
 			return u, err
 		}

@@ -48,7 +48,8 @@ const (
 	digits     = 2
 )
 
-// minValueBytes is the space needed for the stamps, which are used to verify responses.
+// minValueBytes is the space needed for the key-specific markers that identify a value when a
+// response is verified.
 const minValueBytes = 16
 
 // valuePoolBytes is large enough that a store cannot compress a block of values.
@@ -116,7 +117,7 @@ func stamp(value []byte, k key) {
 }
 
 // checkValue verifies that got is k's value. To keep overhead low, it checks only the length and
-// the stamps.
+// the key index that stamp wrote at both ends.
 func checkValue(got []byte, size int, k key) error {
 	if len(got) != size || binary.LittleEndian.Uint64(got) != k.index || binary.LittleEndian.Uint64(got[size-8:]) != ^k.index {
 		return fmt.Errorf("get %s: incorrect value of %d bytes", k.text, len(got))
@@ -152,7 +153,8 @@ func newHistogram() *hdrhistogram.Histogram {
 	return hdrhistogram.New(1, maxLatency.Nanoseconds(), digits)
 }
 
-// round asks a client process for one sample. The zero value only waits until it is connected.
+// A round is a request for a client process to take one measurement. A zero round measures nothing;
+// the process answers it as soon as it has connected to the servers.
 type round struct {
 	Begin time.Time // the same for all processes, so that their measurements overlap
 	Seed  uint64
@@ -190,7 +192,7 @@ type generator struct {
 	workload
 	conn       conn
 	keys       []key
-	skewed     []int // if set, key indexes are drawn from it
+	skewed     []int // Zipf-distributed key indexes to draw from; nil for uniform access
 	writeShare float64
 	pool       []byte // random bytes from which values are copied
 }
@@ -270,8 +272,9 @@ func (g *generator) repeat(call func() error, begin time.Time, latency *hdrhisto
 		}
 		end := time.Since(begin)
 		s.AllKeys += g.Batch
-		// Calls that end after the window count, or the slowest ones would be dropped. A call that
-		// started during the warm-up counts in proportion.
+		// Include calls that end after the measurement period, or the slowest calls would be
+		// dropped. For a call that started during the warm-up, count only the fraction after the
+		// warm-up.
 		if end > g.Warmup {
 			keys := float64(g.Batch)
 			if start < g.Warmup {

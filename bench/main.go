@@ -55,13 +55,13 @@ func newCommand() *cobra.Command {
 	}
 	fs := cmd.Flags()
 	fs.StringSliceVar(&names, "systems", []string{"kvd", "memcached", "etcd", "valkey"},
-		"systems to measure; the first is compared with the others, and floor is a lower bound on put latency")
+		"systems to measure; the first is compared with the others (\"floor\" is a minimal server that gives a lower bound on put latency)")
 	fs.StringVar((*string)(&f.w.Op), "op", "get", fmt.Sprint("operation, one of ", operations))
 	fs.IntVar(&f.w.Processes, "processes", 1, "number of client processes")
 	fs.IntVar(&f.w.Clients, "clients", 1, "number of concurrent callers in each process")
 	fs.IntVar(&f.w.Batch, "batch", 256, "keys per call of a batch operation")
 	fs.StringVar(&f.w.Transport, "transport", "auto", "kvd read transport: auto, shm, tcp or grpc")
-	fs.StringVar(&f.w.Consistency, "consistency", "linearizable", "kvd reads: linearizable, session, stale, or immutable for an immutable namespace")
+	fs.StringVar(&f.w.Consistency, "consistency", "linearizable", "consistency level of kvd reads: linearizable, session, stale, or immutable for an immutable namespace")
 	f.define(cmd)
 	cmd.AddCommand(newOps(), newLoad(), newEpoch(), newFailover(), newRolling(), newJoin(), newIdle(), newScale(), newRestart(),
 		newFloorNode(), newClientCommand("load-client", runLoadClient), newClientCommand("epoch-reader", runReader),

@@ -43,11 +43,11 @@ func checkScenarios(selected, known []string) error {
 
 // standardComparisons lists reads first, so that they do not compete with compactions.
 func standardComparisons() []comparison {
-	// callers share one process.
+	// callers returns a workload with n concurrent callers in one process.
 	callers := func(n int, system string, op operation) workload {
 		return workload{System: system, Op: op, Processes: 1, Clients: n, Batch: 256, Transport: "tcp", Consistency: "linearizable"}
 	}
-	// processes have one caller each, like the workers of a data loader.
+	// processes returns a workload with one caller per process, like the workers of a data loader.
 	processes := func(system string, op operation) workload {
 		w := callers(1, system, op)
 		w.Processes = 16

@@ -157,7 +157,7 @@ func parseStat(stat string) (ticks uint64, err error) {
 	i := strings.LastIndexByte(stat, ')')
 	fields := strings.Fields(stat[i+1:])
 	if i < 0 || len(fields) < 13 {
-		return 0, fmt.Errorf("stat %q: too few fields", stat)
+		return 0, fmt.Errorf("parse /proc stat line %q: too few fields", stat)
 	}
 	for _, f := range fields[11:13] {
 		n, err := strconv.ParseUint(f, 10, 64)

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// startWithin is the target startup time of a full node.
+// startWithin is the target startup time of a node that stores many keys.
 const startWithin = 30 * time.Second
 
 // restart measures the startup time of nodes that hold many values.
@@ -29,7 +29,7 @@ func newRestart() *cobra.Command {
 	arena := byteSize(2 << 30)
 	cmd := &cobra.Command{
 		Use:           "restart",
-		Short:         "Measure how long full nodes take to start",
+		Short:         "Measure how long nodes that store many keys take to restart",
 		Long:          "Starts and fills a local cluster. Each round restarts all nodes, once after SIGTERM and once\nafter SIGKILL, and reports the time until they are serving and until a get and a put succeed.",
 		Example:       `  go run ./bench restart --keys 5000000 --size 100 --nodes 1`,
 		Args:          cobra.NoArgs,
@@ -43,7 +43,7 @@ func newRestart() *cobra.Command {
 	fs.IntVar(&o.keys, "keys", 5_000_000, "number of keys")
 	fs.IntVar(&o.size, "size", 100, "value size in bytes")
 	fs.IntVar(&o.clients, "clients", 512, "concurrent puts during the preload")
-	fs.IntVar(&o.rounds, "rounds", 2, "number of restarts per signal")
+	fs.IntVar(&o.rounds, "rounds", 2, "number of restarts after each of SIGTERM and SIGKILL")
 	fs.Var(&arena, "arena-size", "arena size per node; should fit all values")
 	o.define(cmd)
 	return cmd
@@ -78,7 +78,7 @@ func (o *restart) run(cmd *cobra.Command, arena byteSize) error {
 		if err := o.fill(ctx, c, keys, r.logf); err != nil {
 			return err
 		}
-		r.logf("filled in %.1f s", time.Since(began).Seconds())
+		r.logf("loaded all keys in %.1f s", time.Since(began).Seconds())
 		r.report.Columns = []string{"after", "shutdown (s)", "serving (s)", "first get (s)", "first put (s)", "CPU (s)"}
 		slowest := time.Duration(0)
 		for range o.rounds {

@@ -169,7 +169,7 @@ func (l *scenario) balanced(ctx context.Context) error {
 			return err
 		}
 		if len(plan.GetMoves()) > 0 || plan.GetMoving() > 0 || len(plan.GetProblems()) > 0 {
-			return fmt.Errorf("planned moves: %v; in flight: %d; problems: %v", plan.GetMoves(), plan.GetMoving(), plan.GetProblems())
+			return fmt.Errorf("rebalancing is incomplete: planned moves: %v; in flight: %d; problems: %v", plan.GetMoves(), plan.GetMoving(), plan.GetProblems())
 		}
 		_, err = l.leaders(ctx, kvdNodes)
 		return err

@@ -44,7 +44,8 @@ func (f *nodeFlags) define(cmd *cobra.Command) {
 	fs.StringVarP(&f.output, "output", "o", "table", "output format: table or json")
 }
 
-// start starts a cluster under dir. Arguments from --node-arg override those in own.
+// start starts a cluster under dir. The parameter own holds the benchmark's arguments for the
+// nodes, which --node-arg overrides.
 func (f *nodeFlags) start(ctx context.Context, dir string, nodes, shards int, own ...string) (*devcluster.Cluster, error) {
 	dir = filepath.Join(dir, "kvd")
 	if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -72,7 +73,7 @@ func (r *benchRun) target(bounds ...bound) {
 		if finite(b.Seen) {
 			r.report.Bounds = append(r.report.Bounds, b)
 		} else {
-			r.recordFailure(b.Name, fmt.Errorf("the result is %g", b.Seen))
+			r.recordFailure(b.Name, fmt.Errorf("measured value %g is not finite", b.Seen))
 		}
 	}
 }
@@ -127,8 +128,9 @@ func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body fun
 	return nil
 }
 
-// bound is a performance target and its measured value. It is charted as a throughput ratio if
-// Unit is "of BASELINE" and Want is not an upper limit. The name of a floor starts with "floor: ".
+// bound is a performance target and its measured value. It is charted as a throughput ratio if Unit
+// is "of BASELINE" and Want is not an upper limit. A name that starts with "floor: " marks a
+// reference measurement made without kvd.
 type bound struct {
 	Name string  `json:"name"`
 	Want string  `json:"want"`

@@ -47,7 +47,8 @@ func (r stepResult) add(start time.Time, err error) stepResult {
 
 // start starts n processes and waits until they are running.
 func (cfg scaleReader) start(ctx context.Context, g *clientGroup, n int) error {
-	// Real nodes do not compete with a thousand processes for their CPUs.
+	// Run the clients at low priority, because in production they would not compete with the nodes
+	// for CPU.
 	if err := g.spawn(ctx, n, "scale-reader", cfg, "nice", "-n", "19"); err != nil {
 		return err
 	}
@@ -139,7 +140,7 @@ func (cfg scaleReader) read(ctx context.Context, c *client.Client) (r stepResult
 		key, start := scaleKey(rand.N(scaleSamples)), time.Now()
 		v, err := c.GetInto(ctx, key, buf)
 		if err == nil && (len(v.Data) != scaleSampleBytes || !bytes.HasPrefix(v.Data, key) ||
-			!bytes.HasPrefix(v.Data, v.Data[len(key):])) { // a sample repeats its key
+			!bytes.HasPrefix(v.Data, v.Data[len(key):])) { // a value is its key, repeated
 			err = fmt.Errorf("get %s: incorrect value", key)
 		}
 		r = r.add(start, err)

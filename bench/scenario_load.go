@@ -188,7 +188,7 @@ func (l *verifiedLoad) start(ctx context.Context) error {
 	}
 	wg.Wait()
 	if err := errors.Join(errs...); err != nil {
-		return fmt.Errorf("writing each key once: %w", err)
+		return fmt.Errorf("write the initial value of each key: %w", err)
 	}
 	ctx, l.stop = context.WithCancel(ctx)
 	l.latencies() // discard the latencies of the initial writes
@@ -293,7 +293,7 @@ func readAndVerify(ctx context.Context, s store, k *trackedKey, buf []byte) erro
 	least := k.acked.Load()
 	v, err := s.GetInto(ctx, k.name, buf)
 	if errors.Is(err, client.ErrNotFound) {
-		return fmt.Errorf("%w: key %s is absent: want value %d, which was acknowledged, or a later one", errIncorrect, k.name, least)
+		return fmt.Errorf("%w: key %s is absent: want the value of acknowledged write %d or of a later write", errIncorrect, k.name, least)
 	}
 	if err != nil {
 		return err
@@ -303,7 +303,7 @@ func readAndVerify(ctx context.Context, s store, k *trackedKey, buf []byte) erro
 		return fmt.Errorf("%w: key %s returned an unrelated value of %d bytes", errIncorrect, k.name, len(v.Data))
 	}
 	if n := binary.LittleEndian.Uint64(v.Data[8:]); n < least || n > most {
-		return fmt.Errorf("%w: key %s has value %d, want between %d (last acknowledged) and %d (last sent)", errIncorrect, k.name, n, least, most)
+		return fmt.Errorf("%w: key %s has the value of write %d, want between %d (last acknowledged) and %d (last sent)", errIncorrect, k.name, n, least, most)
 	}
 	return nil
 }

@@ -101,7 +101,7 @@ func (l *scenario) balanceLeaders(ctx context.Context, voters int) (by map[uint3
 				if err := l.admin.TransferLeader(ctx, s, to); err != nil {
 					return err
 				}
-				return fmt.Errorf("node %d leads %d shards but node %d leads %d", by[s], led[by[s]], to, led[to])
+				return fmt.Errorf("leaders are unbalanced: node %d leads %d shards but node %d leads %d", by[s], led[by[s]], to, led[to])
 			}
 		}
 		return nil

@@ -40,7 +40,7 @@ func (f *flags) build(ctx context.Context, dir string, broken bool) (p binaries,
 		}
 	}
 	if broken && !p.chaos {
-		return p, fmt.Errorf("%s was built without the chaos tag, which broken variants require", p.kvd)
+		return p, fmt.Errorf("%s was built without the chaos tag, which is required to enable deliberately broken variants", p.kvd)
 	}
 	if broken && !chaos.Enabled {
 		p.worker = filepath.Join(dir, "jepsen")

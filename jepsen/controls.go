@@ -122,7 +122,7 @@ func (f *flags) runControls(cmd *cobra.Command) error {
 func (c controlResult) within(took time.Duration) controlResult {
 	c.took = took
 	if c.err == nil && took > controlLimit {
-		c.err = fmt.Errorf("caught by %s, but only after %.0f s: want at most %.0f s", c.by, took.Seconds(), controlLimit.Seconds())
+		c.err = fmt.Errorf("the injected bug was caught by %s, but only after %.0f s: want at most %.0f s", c.by, took.Seconds(), controlLimit.Seconds())
 	}
 	return c
 }
@@ -188,7 +188,7 @@ func (c control) byTest(ctx context.Context) controlResult {
 	cmd.Env = append(os.Environ(), env)
 	got := controlResult{by: c.pkg + " " + c.test, repeat: env + " " + strings.Join(cmd.Args, " ")}
 	if out, _ := cmd.CombinedOutput(); !strings.Contains(string(out), "--- FAIL: "+c.test) {
-		got.err = fmt.Errorf("%s did not catch the variant:\n%s", c.test, out)
+		got.err = fmt.Errorf("%s did not catch the injected bug:\n%s", c.test, out)
 	}
 	return got
 }
@@ -209,7 +209,7 @@ func (c control) bySim(ctx context.Context) controlResult {
 func (c control) parseSimOutput(got controlResult, out string, err error) controlResult {
 	m := foundSeed.FindStringSubmatch(out)
 	if err != nil || m == nil || m[1] != c.variant {
-		got.err = fmt.Errorf("the simulator did not catch the variant: %w\n%s", cmp.Or(err, errNoSeed), out)
+		got.err = fmt.Errorf("the simulator did not catch the injected bug: %w\n%s", cmp.Or(err, errNoSeed), out)
 		return got
 	}
 	what := strings.TrimPrefix(m[3], "VIOLATION [")

@@ -250,7 +250,8 @@ func (f *flags) analyzeFile(cmd *cobra.Command) error {
 	return errors.Join(o.err(), err) // the verdict determines the exit code
 }
 
-// validateHeader checks the fields on which the coverage requirements depend.
+// validateHeader checks the header fields that determine which operations and transports the run
+// had to exercise.
 func validateHeader(h history.Header) error {
 	if !slices.Contains(workload.Names(), h.Workload) {
 		return fmt.Errorf("workload %q: want one of %s", h.Workload, strings.Join(workload.Names(), ", "))

@@ -112,8 +112,8 @@ func TestVerdictsAndExitCodes(t *testing.T) {
 	require.Equal(t, exitUnknown, verdictError{check.Undecided}.code())
 }
 
-// TestArtifactWriteFailure checks that the verdict is still printed and keeps its exit code, except
-// that a pass becomes an error.
+// TestArtifactWriteFailure checks that the verdict is printed even if the artifacts cannot be
+// written. A failing verdict keeps its exit code, and a passing run exits with an error.
 func TestArtifactWriteFailure(t *testing.T) {
 	for _, missing := range []string{"recheck-verdict.txt", "recheck-report.json", "recheck-timeline.html"} {
 		for want, change := range map[check.Verdict]func(*history.Header, []*history.Op, *history.End){
@@ -164,7 +164,7 @@ func TestAnalyzeDamagedHistories(t *testing.T) {
 		`transport "pigeon"`:  func(h *history.Header, _ []*history.Op, _ *history.End) { h.Settings["transport"] = "pigeon" },
 		`transport ""`:        func(h *history.Header, _ []*history.Op, _ *history.End) { h.Settings = nil },
 		`fault "rain"`:        func(h *history.Header, _ []*history.Op, _ *history.End) { h.Nemesis = "rain" },
-		"before it is called": func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[0].Call = 9 },
+		"is before call time": func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[0].Call = 9 },
 		`outcome "okay"`: func(_ *history.Header, ops []*history.Op, _ *history.End) {
 			ops[1].Consistency, ops[1].Outcome = "stale", "okay"
 		},

@@ -27,7 +27,8 @@ import (
 	"github.com/kvd-io/kvd/jepsen/workload"
 )
 
-// largeInlineLimit is the size in bytes above which the large workload's values become chunks.
+// largeInlineLimit is the size in bytes above which values are split into chunks in the workload
+// named "large".
 const largeInlineLimit = 16 << 10
 
 const (
@@ -201,7 +202,8 @@ func newDir(name string) (string, error) {
 	}
 }
 
-// skip disables the matching fault kinds and records them for the header and the verdict.
+// skip disables the matching fault kinds and records them so that the history header and the
+// verdict list them as skipped.
 func (r *run) skip(which func(kind string) bool) {
 	r.kinds = slices.DeleteFunc(r.kinds, func(k string) bool {
 		if which(k) {
@@ -463,7 +465,7 @@ func checkCaughtUp(st *worker.Status, goal map[uint32]uint64, nodes int) error {
 	}
 	for _, rep := range st.Replicas {
 		if rep.Applied < goal[rep.Shard] {
-			return fmt.Errorf("node %d has applied shard %d up to %d: want %d", rep.Node, rep.Shard, rep.Applied, goal[rep.Shard])
+			return fmt.Errorf("node %d has applied the log of shard %d up to index %d, want %d", rep.Node, rep.Shard, rep.Applied, goal[rep.Shard])
 		}
 	}
 	return nil
@@ -534,7 +536,7 @@ func (r *run) execute(ctx context.Context) *history.End {
 		end.Stopped = true
 		return end
 	}
-	r.logf("healed; waiting for progress")
+	r.logf("removed all faults; waiting for clients and nodes to recover")
 	limit := healTimeout
 	if r.f.broken != "" {
 		limit = controlHeal
@@ -545,7 +547,7 @@ func (r *run) execute(ctx context.Context) *history.End {
 		end.Progress = err.Error()
 	} else {
 		took := time.Since(began)
-		r.logf("all clients and nodes recovered %.1f s after healing", took.Seconds())
+		r.logf("all clients and nodes recovered %.1f s after the faults were removed", took.Seconds())
 		end.Counts["milliseconds from healing to progress"] = uint64(took.Milliseconds())
 		if err := r.finalReads(procs); err != nil {
 			end.Progress = err.Error()
@@ -555,8 +557,8 @@ func (r *run) execute(ctx context.Context) *history.End {
 	return end
 }
 
-// goal stops a run once its minimum duration has elapsed and every fault kind has had an observable
-// effect.
+// A goal stops a run once its minimum duration has elapsed and every fault kind has had an
+// observable effect.
 type goal struct {
 	mu     sync.Mutex
 	unseen map[string]bool
@@ -609,7 +611,8 @@ func (r *run) gets() map[string]uint64 {
 	return sum
 }
 
-// since returns the increase of each counter. It omits counters that a worker crash decreased.
+// since returns the increase of each counter. It omits counters that went down because a worker
+// crashed.
 func since(before, now map[string]uint64) map[string]uint64 {
 	out := map[string]uint64{}
 	for transport, n := range now {

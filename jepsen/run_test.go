@@ -197,7 +197,7 @@ type fakeRun struct {
 	h            *history.History
 	end          *history.End
 	began, ended int64
-	healed       int64         // time of healing
+	healed       int64         // when the faults were removed
 	final        []*history.Op // expected final reads
 }
 
@@ -212,7 +212,7 @@ func runFake(t *testing.T, mode string) fakeRun {
 	stalls := mode == "stuck" || mode == "unreachable" || mode == "behind" || mode == "dies"
 	logf := func(format string, args ...any) {
 		t.Logf(format, args...)
-		if !strings.HasPrefix(format, "healed") {
+		if !strings.HasPrefix(format, "removed all faults") {
 			return
 		}
 		p.healed = worker.Now()
@@ -324,13 +324,13 @@ func TestFinalReadsThatFail(t *testing.T) {
 	}
 }
 
-// TestRunWithoutProgress checks that a run is invalid if, after healing, writes fail or a node is
-// unreachable or lagging.
+// TestRunWithoutProgress checks that a run is invalid if, after the faults are removed, writes fail
+// or a node is unreachable or lagging.
 func TestRunWithoutProgress(t *testing.T) {
 	for mode, message := range map[string]string{
 		"stuck":       "0 of 1 shards",
 		"unreachable": "only nodes [1 2]",
-		"behind":      "node 3 has applied shard 1 up to 8: want 9",
+		"behind":      "node 3 has applied the log of shard 1 up to index 8, want 9",
 	} {
 		p := runFake(t, mode)
 		require.Contains(t, p.end.Progress, message, mode)

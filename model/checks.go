@@ -27,7 +27,7 @@ func variant(name, description string, more ...string) check {
 
 var checks = []check{
 	{name: "as-is", description: "2 terms, 1 write, 1 crash", defs: bounds("TERMS=2 WRITES=1 CRASHES=1")},
-	{name: "requests-early", description: "same bounds; vote requests are sent before the term is durable", defs: bounds("TERMS=2 WRITES=1 CRASHES=1 REQUEST_BEFORE_SYNC")},
+	{name: "requests-early", description: "like as-is; vote requests are sent before the term is durable", defs: bounds("TERMS=2 WRITES=1 CRASHES=1 REQUEST_BEFORE_SYNC")},
 
 	variant("NOT_CONFIRMED", "an object is accepted without a quorum check of the leader's term"),
 	variant("ONE_SHORT", "the quorum check uses one voter fewer than a quorum"),

@@ -40,7 +40,8 @@ func (c *conn) read() error {
 	if err != nil || c.reader == nil || args.Size < 0 || args.Size > int64(len(mem)) {
 		return errMalformed
 	}
-	// Read prefetches and ReadAt does not, so use Read only for sequential access.
+	// The reader's Read method prefetches and its ReadAt method does not, so use Read only for
+	// sequential access.
 	if args.Offset != c.readEnd {
 		_, err = c.reader.ReadAt(mem[:args.Size], args.Offset)
 	} else if _, err = c.reader.Seek(args.Offset, io.SeekStart); err == nil {

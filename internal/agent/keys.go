@@ -32,8 +32,9 @@ func (c *conn) getPinned() error {
 		items[i] = client.Item{Pin: field[2:end], Key: field[end:]}
 	}
 	if c.backend.client.Origin() == "" {
-		// Only cache namespaces have pins. Elsewhere use get, which, unlike GetPinned, honors the
-		// requested consistency level.
+		// Pins, which identify object versions, exist only in cache namespaces. In other
+		// namespaces, fall back to c.get, because GetPinned would ignore the requested consistency
+		// level.
 		return c.get()
 	}
 	results := c.backend.client.GetPinned(c.ctx, items, c.buffers[c.req.slot].mem)

@@ -93,7 +93,7 @@ func readInto(buf []byte, r io.Reader, n int) ([]byte, error) {
 	return buf, err
 }
 
-// field returns the i'th field after the arguments, or nil.
+// field returns the request's i'th field, not counting the JSON arguments, or nil if there is none.
 func (q *request) field(i int) []byte {
 	if i < len(q.fields) {
 		return q.fields[i]

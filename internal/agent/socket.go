@@ -21,7 +21,7 @@ const spinTime = 60 * time.Microsecond
 // for each request even while Read is polling.
 type socket struct {
 	fd   int
-	spin bool // the last request arrived quickly, so the next probably will too
+	spin bool // poll before blocking; set if the last request arrived quickly
 }
 
 // newSocket takes ownership of c. It fails if the peer runs as another user.

@@ -258,13 +258,13 @@ func (x *Reader) begin(s *kvdv1.BackupShard) error {
 
 func (x *Reader) items(items []*kvdv1.BackupItem, large bool) error {
 	if len(items) == 0 {
-		return corruptf("empty items record")
+		return corruptf("key-value record contains no keys")
 	}
 	for _, it := range items {
 		ns, key := it.GetNamespaceId(), it.GetKey()
 		switch {
 		case it.GetManifest() != large:
-			return corruptf("key %q is in the wrong kind of record", key)
+			return corruptf("key %q is in the wrong kind of record for its value (inline or chunked)", key)
 		case !x.names[ns]:
 			return corruptf("key %q has unknown namespace ID %d", key, ns)
 		case len(key) == 0 || len(key) > layout.MaxKeySize:

@@ -13,7 +13,8 @@ const (
 	// TermAfterMessage delays publishing a new term in the control record until the next tick, so
 	// Raft messages of that term are sent first.
 	TermAfterMessage
-	// ServedEarly lets a new leader serve reads before it has published an entry of its term.
+	// ServedEarly lets a new leader serve reads before it has applied an entry of its own term to
+	// the arena.
 	ServedEarly
 	// EngineAhead delays publishing each write in the arena until the next entry is applied. By
 	// then the write is already readable from the engine and has been acknowledged.
@@ -22,7 +23,8 @@ const (
 	FrozenMapping
 	// ForgetTerm discards a replica's term and vote on restart.
 	ForgetTerm
-	// SnapshotUnannounced installs a snapshot's index table without changing the layout generation.
+	// SnapshotUnannounced installs a snapshot's index table without changing the layout generation,
+	// so clients do not notice that their cached locations are invalid.
 	SnapshotUnannounced
 	// RetryTwice applies a retried write a second time.
 	RetryTwice

@@ -83,7 +83,7 @@ func (m *Manual) NewTimer(d time.Duration) Timer { return m.add(d, 0) }
 // NewTicker returns a ticker driven by Advance. It panics if d is not positive.
 func (m *Manual) NewTicker(d time.Duration) Ticker {
 	if d <= 0 {
-		// bug: invalid argument, as in time.NewTicker
+		// bug: the caller passed a non-positive interval, for which time.NewTicker also panics.
 		panic("clock: ticker interval must be positive")
 	}
 	return manualTicker{m.add(d, d)}

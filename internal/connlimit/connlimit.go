@@ -35,8 +35,9 @@ type entry struct {
 func NewSet(limit int) *Set { return &Set{limit: limit, bySource: map[string]*source{}} }
 
 // Add adds a connection from the named source, such as a host or a user. If the set is full, it
-// closes and removes an older entry. To count requests as well, add the connection again for each
-// one. The caller must call the returned function, which is idempotent and does not close conn.
+// closes and removes an older entry. To make requests count toward the limit too, call Add once per
+// request. The caller must call the returned function to remove the entry. That function is
+// idempotent and does not close conn.
 func (s *Set) Add(from string, conn io.Closer) (remove func()) {
 	s.mu.Lock()
 	src := s.bySource[from]

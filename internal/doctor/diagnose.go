@@ -150,8 +150,8 @@ func deviceNames(h Host, v verbs.Report) []string {
 	return names
 }
 
-// builtWithVerbs reports whether the binary has verbs support. Without it, no library is found and
-// each library's Problem equals v.Build.
+// builtWithVerbs reports whether the binary has verbs support. A binary without that support
+// reports every library as not found, with Problem set to v.Build.
 func builtWithVerbs(v verbs.Report) bool {
 	for _, l := range v.Libraries {
 		if l.Found || l.Problem != v.Build {
@@ -186,7 +186,7 @@ func (out *findings) ports(h Host, v verbs.Report) {
 			continue
 		}
 		if n := d.Limits.ReadsServed; n > 0 && n < 4 {
-			out.add(Notice, "device "+d.Name, "none; this is a device limit", "the device serves %d READs at a time per queue pair; full throughput needs 16", n)
+			out.add(Notice, "device "+d.Name, "no action needed; this is a device limit", "the device serves %d READs at a time per queue pair; full throughput needs 16", n)
 		}
 		if isRemoteNUMA(h, d.NUMANode) {
 			out.add(Notice, "device "+d.Name, fmt.Sprintf("bind the process with numactl --cpunodebind=%d --membind=%d", d.NUMANode, d.NUMANode),
@@ -215,7 +215,7 @@ func (out *findings) unused(h Host, d verbs.Device) {
 			message += fmt.Sprintf("; port %d: %s", p.Number, p.Verdict)
 		}
 	}
-	out.add(Notice, "device "+d.Name, "none needed if this is intended", "not used: %s", message)
+	out.add(Notice, "device "+d.Name, "no action needed if this is intended", "not used: %s", message)
 }
 
 // isRemoteNUMA reports whether the NUMA node exists and the process cannot run on its CPUs.
@@ -366,7 +366,8 @@ func remedy(p Path, h Host) string {
 	case p.Reason == "denied":
 		return "check the namespace and the token's permissions"
 	case p.Transport == "shm":
-		// This case precedes "revoked" because shm reports a rejected user with that reason.
+		// Check for a rejected user before the "revoked" case, because the shm transport reports
+		// both with the reason code "revoked".
 		return fmt.Sprintf("add user %d to the node's --shm-uids and make its --shm-dir accessible to this process", h.UID)
 	case p.Reason == "revoked":
 		return "the node revoked the connection; retry and check its log"

@@ -131,7 +131,7 @@ func TestDiagnoseHost(t *testing.T) {
 			change: func(_ *Host, v *verbs.Report) {
 				v.Devices = append(v.Devices, verbs.Device{Name: "mlx5_1", Verdict: "no port can be used", Ports: []verbs.Port{{Number: 1, Verdict: "it is down"}}})
 			},
-			want: []want{{Notice, "device mlx5_1", "no port can be used; port 1: it is down", "none"}},
+			want: []want{{Notice, "device mlx5_1", "no port can be used; port 1: it is down", "no action needed"}},
 		},
 		"iWARP without rdma_cm": {
 			base: roce,

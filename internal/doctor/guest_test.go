@@ -43,7 +43,7 @@ func TestGuestDevices(t *testing.T) {
 	}
 }
 
-// A required device is reported as a problem while its interface is down.
+// A required RDMA device is reported as a problem while its interface is down.
 func TestGuestPortDown(t *testing.T) {
 	netdev := os.Getenv("KVD_GUEST_RXE_NETDEV")
 	require.NotEmpty(t, netdev, "KVD_GUEST_RXE_NETDEV is not set; run this test with make test-rdma")
@@ -67,8 +67,8 @@ func await(t *testing.T, ok func(Report) bool) (r Report) {
 	return r
 }
 
-// An unknown device name and a low memlock limit are problems. iWARP enforces the limit even for
-// root.
+// An unknown device name and a low memlock limit are reported as problems. iWARP enforces the limit
+// even for root.
 func TestGuestProblems(t *testing.T) {
 	r := Inspect("v", verbs.Provider{Devices: []string{"mlx5_0"}}, Requirements{})
 	require.False(t, r.Healthy)

@@ -136,7 +136,7 @@ func (c Config) Validate() error {
 	case c.NodeID == 0 || c.Incarnation == 0 || c.Generation == 0:
 		return bad("node ID %d, incarnation %016x and generation %d must all be nonzero", c.NodeID, c.Incarnation, c.Generation)
 	case c.Key == Key{}:
-		return bad("key must not be all zeros")
+		return bad("encryption key must not be all zeros")
 	case c.Timing.ProbeInterval <= 0 || c.Timing.ProbeTimeout <= 0 || c.Timing.ProbeTimeout > c.Timing.ProbeInterval:
 		return bad("probe interval %v and probe timeout %v must be positive, and the timeout must not exceed the interval", c.Timing.ProbeInterval, c.Timing.ProbeTimeout)
 	case c.Timing.SuspicionMult < 1 || c.Timing.AwarenessMax < 1 || c.Timing.GossipInterval <= 0 || c.Timing.PushPullInterval <= 0 || c.Timing.StreamTimeout <= 0 || c.Timing.RejoinInterval <= 0:

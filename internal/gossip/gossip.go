@@ -88,7 +88,8 @@ func (g *Gossip) listConfig(log slog.Handler) *memberlist.Config {
 // Addr returns the advertised gossip address.
 func (g *Gossip) Addr() netip.AddrPort { return g.transport.advertise }
 
-// Members returns all known peers, sorted by ID. Peers that died or left remain until Forget.
+// Members returns all known peers, sorted by ID. Peers that died or left stay in the list until
+// Forget is called for them.
 func (g *Gossip) Members() []Member { return g.table.list() }
 
 // Forget removes a node from the known peers. If the except argument is nonzero, that incarnation

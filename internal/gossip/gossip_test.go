@@ -387,7 +387,7 @@ func TestNotAdmitted(t *testing.T) {
 	wiped.Incarnation = 77
 	outsider := start(t, wiped)
 	_, err := outsider.Join(context.Background(), ns[0].Addr().String())
-	require.NoError(t, err) // the key is enough to fetch the member list
+	require.NoError(t, err) // the gossip key alone lets the node fetch the member list
 	testutil.Eventually(t, "the rejection to be counted", func() bool { return ns[0].Stats().RefusedMember > 0 })
 	ok := start(t, config(3))
 	ok.join(ns[0])

@@ -8,7 +8,8 @@ import (
 )
 
 // logHandler forwards memberlist's log at debug level and extracts the events that memberlist
-// reports nowhere else. Tests detect changes in the wording of those lines.
+// reports nowhere else. The tests fail if memberlist changes the wording of the lines that it
+// parses.
 type logHandler struct {
 	slog.Handler
 	onEvent func(logEvent, string)

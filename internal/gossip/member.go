@@ -65,7 +65,7 @@ func (e Event) Moved() bool {
 	return e.Before.NodeID != 0 && (e.Before.Address != e.Member.Address || e.Before.GossipAddr != e.Member.GossipAddr)
 }
 
-// maxMembers limits the size of the table. Additional nodes are rejected.
+// maxMembers limits the number of known peers. Additional nodes are rejected.
 const maxMembers = 1024
 
 // table holds the known peers and implements memberlist's delegates. Memberlist holds its lock
@@ -126,8 +126,8 @@ func addrOf(n *memberlist.Node) netip.AddrPort {
 	return netip.AddrPortFrom(a.Unmap(), n.Port)
 }
 
-// NotifyAlive decides whether to admit a peer. Messages about this node always pass, so that
-// memberlist can refute incorrect ones.
+// NotifyAlive decides whether to admit a peer. Messages about this node are always accepted, so
+// that memberlist can refute incorrect ones.
 func (t *table) NotifyAlive(n *memberlist.Node) error {
 	if n.Name == t.self {
 		return nil
@@ -158,7 +158,7 @@ func (t *table) admit(n *memberlist.Node) (Meta, error) {
 		return Meta{}, err
 	}
 	if m.name() != n.Name {
-		return Meta{}, fmt.Errorf("name %s does not match node ID %d and incarnation %016x", n.Name, m.NodeID, m.Incarnation)
+		return Meta{}, fmt.Errorf("member name %s does not match node ID %d and incarnation %016x", n.Name, m.NodeID, m.Incarnation)
 	}
 	return m, t.cfg.Admit(m)
 }

@@ -227,8 +227,8 @@ func (c *checker) checkDrained(node uint64) {
 }
 
 // QuorumWithout returns the groups that would have no quorum if the given node stopped now. It
-// assumes that nodes in a leaders-only drain stop too, since each may have been declared safe to
-// stop, and that unreachable nodes are down. Groups that would regain a quorum once a pending
+// counts unreachable nodes as down. It also counts nodes that are being drained of leaders as down,
+// because an operator may stop them at any time. Groups that would regain a quorum once a pending
 // snapshot is installed are returned in the catchingUp result instead of the lost result.
 func QuorumWithout(s admin.ClusterReport, node uint64) (lost, catchingUp []uint32) {
 	stops := map[uint64]bool{node: true}

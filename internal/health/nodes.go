@@ -140,7 +140,7 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	switch {
 	case st.GetDamage() != "":
 		c.add(Degraded, NodeDamaged, id, fmt.Sprintf(
-			"%s has damaged data (%s); it is rebuilt automatically once the other nodes have a quorum without it; if they cannot, see docs/guides/integrity.md", subject, st.GetDamage()))
+			"%s has damaged data (%s); it is rebuilt automatically once the other nodes have a quorum without it; if they cannot form one, see docs/guides/integrity.md", subject, st.GetDamage()))
 		return
 	case n.ReplicasErr != nil && (n.NodeID == 0 || n.Starting && state == kvdv1.NodeState_NODE_STATE_JOINING):
 		c.add(Info, NodeJoining, id, fmt.Sprintf("%s is running but has not joined yet; check its log if this persists", subject))
@@ -291,7 +291,8 @@ func (c *checker) checkMembers() {
 		c.add(Degraded, MembersUnknown, nil, fmt.Sprintf(
 			"failed to list members (%v); check that a majority of the meta group's voters are running and connected", c.cluster.MembersErr))
 	}
-	// Placement ignores a node until it has joined, so it would ask for a node that is already there.
+	// Skip placement problems while a node is joining. The planner ignores that node, so it would
+	// wrongly advise adding one.
 	for _, m := range c.cluster.Members {
 		if m.GetNode().GetState() == kvdv1.NodeState_NODE_STATE_JOINING && !c.overdue(m) {
 			return

@@ -182,7 +182,7 @@ func (c *checker) checkConfiguration(shard uint32, best replica) {
 const maxMetaVoters = 5
 
 // checkVoters reports a group that tolerates fewer failures than it should. A joint configuration
-// needs a quorum of both voter sets, so the smaller one counts.
+// needs a quorum of both voter sets, so the smaller set determines how many failures it tolerates.
 func (c *checker) checkVoters(shard uint32, best replica, replication uint32) {
 	if shard == 0 {
 		replication = min(replication, maxMetaVoters)

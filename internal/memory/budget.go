@@ -1,4 +1,4 @@
-// Package memory divides a node's memory budget among its components and holds the Go heap to its
+// Package memory divides a node's memory budget among its components and limits the Go heap to its
 // share. See docs/adr/0011-memory-budget.md.
 package memory
 
@@ -25,20 +25,21 @@ type Budget struct {
 	Total uint64
 	// Arena is the registered memory for one-sided reads.
 	Arena uint64
-	// Engine is the peak size of the memtables and block caches of the log and state stores.
+	// Engine is the peak size of the memtables and block caches of the two Pebble databases, which
+	// hold the Raft logs and the applied state.
 	Engine uint64
 	// Heap is the memory managed by the Go runtime.
 	Heap uint64
 	// Reserve covers the executable, page tables, socket buffers and a minimal page cache.
 	Reserve uint64
 
-	// MemTable and BlockCache are the state store's memtable and block cache sizes. Engine is
-	// computed from them.
+	// MemTable and BlockCache are the memtable and block cache sizes of the Pebble database that
+	// holds the applied state. Engine is computed from them.
 	MemTable, BlockCache uint64
 }
 
-// buffers returns the number of heap bytes from which the queue and cache limits below are derived.
-// It is capped because longer queues would only add latency.
+// buffers returns the base size in bytes of which each queue and cache limit below is a fraction.
+// It is the heap budget, capped at 2 GiB because longer queues would only add latency.
 func (b Budget) buffers() uint64 { return min(b.Heap, 2048*mib) }
 
 // Requests limits the total payload bytes of client requests in flight. The node holds up to three
@@ -73,9 +74,9 @@ func Plan(s Settings, defaultTotal uint64) (Budget, error) {
 	if total < Min {
 		return Budget{}, fmt.Errorf("--memory %s must be at least %s", humanize.IBytes(total), humanize.IBytes(Min))
 	}
-	// working is the memory for the engine and the Go heap. Larger budgets spend a smaller fraction
-	// on it, but at least 1/16: the arena allocator needs that much for its metadata if the arena
-	// is full of the smallest objects.
+	// The variable "working" is the memory for the engine and the Go heap. Larger budgets spend a
+	// smaller fraction on it, but at least 1/16: the arena allocator needs that much for its
+	// metadata if the arena is full of the smallest objects.
 	working := min(224*mib+total/10, 2048*mib+total/16)
 	b := Budget{Total: total, Reserve: 64*mib + total/64}
 	b.MemTable = min((working-192*mib)/16/mib, 64) * mib
@@ -89,7 +90,7 @@ func Plan(s Settings, defaultTotal uint64) (Budget, error) {
 	}
 	if arena := cmp.Or(s.Arena, minArena); overhead > b.Total || arena > b.Total-overhead {
 		return Budget{}, fmt.Errorf("--memory %s cannot hold an arena of %s and the %s that the rest of the node needs; "+
-			"raise it, or lower --arena-size or --block-cache-size",
+			"raise --memory, or lower --arena-size or --block-cache-size",
 			humanize.IBytes(total), humanize.IBytes(arena), humanize.IBytes(overhead))
 	}
 	b.Arena = cmp.Or(s.Arena, (b.Total-overhead)&^(2*mib-1)) // round down to whole huge pages

@@ -62,7 +62,7 @@ func Issue(ca KeyPair, name string, lifetime time.Duration, hosts ...string) (Ke
 	}
 	switch {
 	case !issuer.Leaf.IsCA:
-		return KeyPair{}, errors.New("load CA: its certificate may not sign other certificates")
+		return KeyPair{}, errors.New("load CA: its certificate is not permitted to sign other certificates")
 	case cert.NotAfter.After(issuer.Leaf.NotAfter):
 		return KeyPair{}, fmt.Errorf("the CA is valid only until %s; choose a shorter lifetime or create a new CA",
 			issuer.Leaf.NotAfter.Format(time.DateOnly))

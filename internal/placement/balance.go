@@ -10,7 +10,8 @@ import (
 )
 
 // healthy reports whether sh has exactly the target number of voters, all on active nodes, and may
-// still be moved in this plan. Only such shards are moved for spread or balance.
+// still be moved in this plan. Only such shards are moved to spread replicas over failure domains
+// or to balance load.
 func (s *state) healthy(sh *shard) bool {
 	return !sh.taken && len(sh.active) == s.replication && len(sh.Voters) == s.replication
 }
@@ -70,7 +71,8 @@ func (s *state) improveSpread() {
 	}
 }
 
-// since describes, for Move.Reason, how the receiver improves on an earlier spread.
+// since describes how this distribution over failure domains improves on the earlier one given as
+// the argument. The text is used in Move.Reason.
 func (a spread) since(was spread) string {
 	for _, d := range [...]struct {
 		now, was int

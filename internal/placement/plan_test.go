@@ -223,7 +223,7 @@ func TestDead(t *testing.T) {
 	}
 	requireEven(t, c)
 	require.Empty(t, r.Problems)
-	// The node returns empty and receives its share of replicas.
+	// The dead node comes back without data and receives its share of replicas.
 	c = c.state(1, Active)
 	r = settle(t, &c, Limits{Moves: 8})
 	require.InDelta(t, 36, len(r.Moves), 4)
@@ -551,7 +551,7 @@ func TestLeadersOnly(t *testing.T) {
 		require.NotEqual(t, uint64(3), m.Add)
 	}
 	require.NotEmpty(t, r.Moves)
-	// If there is no destination, the problem names only the dead node.
+	// If there is no destination, the reported problem names only the dead node.
 	c = only(evenly(3, 3, 3, mib), 3).state(2, Dead)
 	require.Equal(t, []string{
 		"shards 1, 2, 3 have no destination for a new replica: every active node already has one; add a node",

@@ -55,8 +55,8 @@ func (s *state) finishLearner(sh *shard, n int) {
 
 // outgoing picks the replica of sh to remove. It returns the ID of a dead node if there is one, and
 // otherwise the index of a draining node, preferring followers. It returns (-1, 0) if there is no
-// candidate. Nodes that drain only their leadership are candidates only if the enough argument is
-// true, meaning that the shard has a replica to spare.
+// candidate. The argument "enough" says that the shard has a replica to spare. In that case, nodes
+// with LeadersOnly set are candidates too.
 func (s *state) outgoing(sh *shard, enough bool) (remove int, deadID uint64) {
 	if len(sh.dead) > 0 {
 		return -1, sh.dead[0]

@@ -170,7 +170,8 @@ func (s *state) load(n int, sh *shard, by int) {
 	}
 }
 
-// cost returns the cost of n after adding the given replicas and bytes.
+// cost returns the balancing cost that node n would have with the given additional replicas and
+// bytes. The package documentation defines the cost.
 func (s *state) cost(n *node, replicas int, bytes float64) float64 {
 	r := float64(n.replicas+replicas) / (n.weight * s.meanReplicas)
 	b := 0.0

@@ -63,7 +63,7 @@ func (a *allocator) take(host string, n int) ([]int, error) {
 	defer a.mu.Unlock()
 	out := make([]int, 0, n)
 	var last error
-	// Two full cycles try every port at least once.
+	// This many attempts cycle through all blocks twice, so every port is tried at least once.
 	for range 2*maxBlocks*blockSize + n {
 		if len(out) == n {
 			return out, nil

@@ -27,7 +27,8 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	if !ok || proto.Size(m) <= minCodecBytes {
 		return c.CodecV2.Marshal(v)
 	}
-	// Copy, because gRPC may still be sending after the caller has reused its buffers.
+	// Copy the encoded message, because gRPC may still be sending after the caller has reused its
+	// buffers.
 	encoded, err := Marshal(m)
 	return mem.BufferSlice{mem.SliceBuffer(join(encoded))}, err
 }

@@ -50,8 +50,8 @@ func diagnose(v *view) []finding {
 			all = append(all, diagnoseFallbacks(ns, v.Clients))
 		}
 	}
-	// Drop the healthy findings. They are based on recent rates, and the job may have stalled
-	// since.
+	// While the cluster is unavailable, drop findings that report healthy traffic. They are based
+	// on recent read rates, and the training job may have stalled since those were measured.
 	if v.Health.Verdict == health.Unavailable {
 		all = slices.DeleteFunc(all, func(f finding) bool { return f.Level == health.Healthy })
 	}

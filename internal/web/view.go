@@ -105,7 +105,8 @@ func newNamespaceView(info *kvdv1.NamespaceInfo, nodes []*kvdv1.ActivityResponse
 				ns.add(s)
 			}
 		}
-		// A client has a session with every node, so a sum would count it many times.
+		// Take the maximum over the nodes. A client has a session with every node, so a sum would
+		// count it many times.
 		ns.Clients, ns.Fallbacks = max(ns.Clients, clients), max(ns.Fallbacks, fallbacks)
 	}
 	return ns

@@ -101,7 +101,7 @@ func Analyze(h *history.History, opt Options) *Report {
 	} else {
 		r.Problems = append(r.Problems, h.End.Crashes...)
 		if h.End.Progress != "" {
-			r.Problems = append(r.Problems, "no progress on the healed cluster: "+h.End.Progress)
+			r.Problems = append(r.Problems, "no progress after all faults were removed: "+h.End.Progress)
 		}
 		if h.End.Stopped {
 			r.Problems = append(r.Problems, "stopped by the user")

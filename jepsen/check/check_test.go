@@ -81,7 +81,8 @@ func item(key string, got, version uint64) history.Item {
 	return history.Item{Key: key, Got: got, Version: version, Shard: 1}
 }
 
-// TestVerdicts checks the findings for hand-written histories. A case with none must pass.
+// TestVerdicts checks the findings for hand-written histories. A history with no expected findings
+// must pass.
 func TestVerdicts(t *testing.T) {
 	for _, c := range []struct {
 		name  string

@@ -74,7 +74,8 @@ func lostKind(op *history.Op) (int, bool) {
 	return 0, false
 }
 
-// after returns the state after applying the write with version v, which is 0 if unknown.
+// after returns the key's state after this write is applied. v is the version that the write
+// created, or 0 if that is unknown.
 func (in input) after(s state, v uint64) (state, bool) {
 	value := uint64(0)
 	if in.Kind.Stores() {
@@ -251,7 +252,7 @@ func turnsOf(ops []*history.Op) map[*history.Op]uint16 {
 	for _, ops := range lost {
 		slices.SortStableFunc(ops, func(a, b *history.Op) int { return cmp.Compare(a.Call, b.Call) })
 		for i, op := range ops {
-			turns[op] = uint16(i + 1) // cannot overflow: keys are retired after a few hundred operations
+			turns[op] = uint16(i + 1) // cannot overflow: a key gets only a few hundred operations
 		}
 	}
 	return turns

@@ -23,7 +23,7 @@ import (
 // Config configures an Env.
 type Config struct {
 	Binary     string // path of kvd
-	OldBinary  string // optional older kvd that nodes run until Switch
+	OldBinary  string // optional older kvd that a node runs until Node.Switch is called
 	Self       string // path of this program, for helper processes
 	DataDir    string // must be short: it holds Unix sockets
 	LogDir     string
@@ -34,7 +34,7 @@ type Config struct {
 	Namespaces bool     // use network namespaces; requires root
 	Addrs      []string // one local address per node, instead of loopback or Namespaces
 	// Chaos indicates that Binary has the chaos tag and accepts commands on Node.Socket. Broken is
-	// a comma-separated list of variants to enable.
+	// a comma-separated list of deliberate bugs to enable (see internal/chaos).
 	Chaos  bool
 	Broken string
 	// Args applies to every node and NodeArgs to individual nodes.
@@ -277,9 +277,9 @@ func (e *Env) VerifyCuts(except ...string) error {
 				switch {
 				case from == to || skip[from.Name] || skip[to.Name]:
 				case open[c] && e.net.cuts[c]:
-					wrong = append(wrong, c.From+"->"+c.To+" is open")
+					wrong = append(wrong, c.From+"->"+c.To+" is not blocked")
 				case !open[c] && !e.net.cuts[c]:
-					wrong = append(wrong, c.From+"->"+c.To+" is closed")
+					wrong = append(wrong, c.From+"->"+c.To+" is blocked")
 				}
 			}
 		}
@@ -317,7 +317,7 @@ func (e *Env) Reachable(from, to string) bool {
 
 // OOM makes the kernel's OOM killer kill a node and returns the number of kills counted. It limits
 // the node's cgroup to just above its usage, makes the node the preferred victim, and runs a helper
-// that allocates the rest.
+// process that allocates memory until the limit is exceeded.
 func (e *Env) OOM(ctx context.Context, n *Node) (int, error) {
 	if n.cg == nil {
 		return 0, fmt.Errorf("env: node %d has no memory cgroup: %w", n.ID, e.NoCgroups)

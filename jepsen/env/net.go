@@ -14,7 +14,8 @@ import (
 	"time"
 )
 
-// Cut blocks one direction between two hosts: To drops the packets it receives from From.
+// Cut blocks traffic in one direction: the host named in the To field drops all packets sent by the
+// host named in the From field.
 type Cut struct{ From, To string }
 
 // network is a bridge with its hosts and the links that are currently blocked.

@@ -134,7 +134,7 @@ func TestVerifyCutsDetectsMismatch(t *testing.T) {
 	}
 	require.NoError(t, e.Cut("a", []Cut{{"n1", "n2"}}))
 	nft("n2", "flush chain inet "+tableName+" in\n")
-	require.ErrorContains(t, e.VerifyCuts(), "n1->n2 is open")
+	require.ErrorContains(t, e.VerifyCuts(), "n1->n2 is not blocked")
 	require.NoError(t, e.Cut("a", nil))
 	require.NoError(t, e.VerifyCuts())
 
@@ -144,13 +144,13 @@ func TestVerifyCutsDetectsMismatch(t *testing.T) {
 		err = e.VerifyCuts()
 		return err == nil || !strings.Contains(err.Error(), "n3->c1")
 	}, time.Minute, time.Millisecond)
-	require.ErrorContains(t, err, "c1->n3 is closed")
+	require.ErrorContains(t, err, "c1->n3 is blocked")
 	nft("n3", "flush chain inet "+tableName+" in\n")
 
 	require.NoError(t, e.Link("n3", false))
 	err = e.VerifyCuts()
-	require.ErrorContains(t, err, "n3->n1 is closed")
-	require.ErrorContains(t, err, "n1->n3 is closed")
+	require.ErrorContains(t, err, "n3->n1 is blocked")
+	require.ErrorContains(t, err, "n1->n3 is blocked")
 	require.NoError(t, e.VerifyCuts("n3"))
 	require.NoError(t, e.Link("n3", true))
 	require.NoError(t, e.VerifyCuts())

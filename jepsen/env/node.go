@@ -110,7 +110,7 @@ func (n *Node) Claim() (release func()) {
 }
 
 // Exited returns a channel that is closed when the latest process exits, or nil if none was
-// started. Crashes is updated before the channel is closed.
+// started. An unexpected exit appears in Node.Crashes before the channel is closed.
 func (n *Node) Exited() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -153,7 +153,7 @@ func (n *Node) Leaving() bool {
 }
 
 // StartEmpty wipes the node's data and joins it to the cluster as a new member. The caller must
-// have claimed the node.
+// hold the node's lock; see Claim.
 func (n *Node) StartEmpty() error {
 	if _, err := n.Kill(); err != nil {
 		return err

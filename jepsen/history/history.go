@@ -233,7 +233,7 @@ func (h *History) add(l line, first bool, ids map[uint64]bool) error {
 	}
 	switch {
 	case fields != 1:
-		return fmt.Errorf("has %d of the fields run, op, fault and end, want exactly one", fields)
+		return fmt.Errorf("entry has %d of the fields run, op, fault and end, want exactly one", fields)
 	case (l.Run != nil) != first:
 		return errors.New("the header must appear exactly once, as the first entry")
 	case h.End != nil:
@@ -283,9 +283,9 @@ func (op *Op) validate() error {
 	case op.MaxLag != nil && (op.Consistency != "stale" || *op.MaxLag < 0):
 		return fmt.Errorf("maxLag %d with consistency %q: must be non-negative and requires a stale read", *op.MaxLag, op.Consistency)
 	case op.Return < op.Call:
-		return fmt.Errorf("returns at %d, before it is called at %d", op.Return, op.Call)
+		return fmt.Errorf("return time %d is before call time %d", op.Return, op.Call)
 	case answered && op.Kind != Many && op.Kind != List && (op.Key == "" || op.Shard == 0):
-		return fmt.Errorf("outcome %q for key %q of shard %d: key and shard are required", op.Outcome, op.Key, op.Shard)
+		return fmt.Errorf("outcome %q requires a key and a shard, got key %q of shard %d", op.Outcome, op.Key, op.Shard)
 	case len(op.Items) > 0 && op.Kind != Many && op.Kind != List:
 		return fmt.Errorf("%s with %d items: only valid for many and list", op.Kind, len(op.Items))
 	}

@@ -55,7 +55,7 @@ func TestDamagedFiles(t *testing.T) {
 		`put with consistency "stale"`:        with(`"kind":"get"`, `"consistency":"stale","kind":"put"`),
 		"maxLag -1":                           with(`"kind"`, `"consistency":"stale","maxLag":-1,"kind"`),
 		`maxLag 1 with consistency "session"`: with(`"kind"`, `"consistency":"session","maxLag":1,"kind"`),
-		"returns at 2, before":                with(`"call":1`, `"call":3`),
+		"return time 2 is before":             with(`"call":1`, `"call":3`),
 		`key "k" of shard 0`:                  with(`"shard":1,`, `"consistency":"session",`),
 		`key "" of shard 1`:                   with(`"key":"k",`, ``),
 		"get with 1 items":                    with(`"kind"`, `"items":[{"key":"k","shard":1}],"kind"`),

@@ -44,7 +44,7 @@ func (r *Runner) damage(ctx context.Context, e Event, f *history.Fault) error {
 	if err := r.awaitRebuild(ctx, f); ctx.Err() == nil {
 		return err
 	}
-	return nil // Settle waits for the rebuild
+	return nil // Runner.Settle waits for the node to be rebuilt
 }
 
 func (r *Runner) expose(ctx context.Context, e Event, n, lagging *env.Node, f *history.Fault) error {
@@ -61,8 +61,9 @@ func (r *Runner) expose(ctx context.Context, e Event, n, lagging *env.Node, f *h
 		if _, err := r.awaitCatchUp(ctx, n); err != nil {
 			return err
 		}
-		// The rollback is detectable only if the lagging node has recorded this start, and n can
-		// catch up from the other nodes before it connects to that one.
+		// Give the restarted node n time to connect to the lagging node, which can detect the
+		// rollback only if it has recorded this restart. That n has caught up proves nothing,
+		// because it may have done so from other nodes.
 		pause(ctx, exposure)
 	}
 	if err := killNodes(lagging); err != nil || !pause(ctx, e.For) {

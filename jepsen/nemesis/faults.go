@@ -25,8 +25,8 @@ type Runner struct {
 	Record func(history.Fault)
 	Logf   func(format string, args ...any)
 	Shards int
-	// InlineLimit, if set, caps the size of filler values. Larger values would be split into chunks
-	// that land on other shards.
+	// InlineLimit, if set, caps the size of the values that faults write to fill a shard. Larger
+	// values would be split into chunks that land on other shards.
 	InlineLimit int
 	// Gets, if set, returns the number of completed gets by transport.
 	Gets func() map[string]uint64
@@ -118,11 +118,11 @@ func (r *Runner) injectWithRetry(ctx context.Context, e Event) history.Fault {
 		}
 		f.Interrupted = !f.Seen && ctx.Err() != nil
 		f.Detail = before + f.Detail
-		// Membership faults retry internally.
+		// Membership faults are not retried here, because they have their own retry loops.
 		if f.Seen || f.Interrupted || try == attempts || NeedsSpare(e.Kind) || errors.Is(err, errNoQuorum) {
 			return f
 		}
-		before = fmt.Sprintf("%s; nodes %v, not seen, tried again: ", f.Detail, f.Nodes)
+		before = fmt.Sprintf("%s; nodes %v, had no observed effect and was retried: ", f.Detail, f.Nodes)
 		e = e.nextTarget()
 	}
 }
@@ -513,8 +513,8 @@ const noQuorum = 10 * time.Second
 
 func (r *Runner) quorumTimeout() time.Duration { return cmp.Or(r.timeout, noQuorum) }
 
-// errNoQuorum aborts a fault whose target may be needed for a quorum. The fault is not retried,
-// since that would take another node from the same shard.
+// errNoQuorum aborts a fault when a shard appears to have no quorum without the stopped node. The
+// fault is not retried, since that would stop another replica of the same shard.
 var errNoQuorum = errors.New("nemesis: no quorum")
 
 // snapshot makes a node fall far enough behind to need a snapshot, then kills it during the
@@ -623,7 +623,8 @@ func (r *Runner) compaction(ctx context.Context, e Event, n *env.Node, f *histor
 	defer cancel()
 	wg.Go(func() {
 		for i := 0; pause(ctx, 50*time.Millisecond); i++ {
-			// Overwrite the same keys. Concurrent faults may fail the write.
+			// Overwrite the same keys to create garbage in the value log. Errors are ignored
+			// because concurrent faults can cause them.
 			_, _ = r.Ctl.Fill(worker.Fill{
 				Shard: uint32(1 + i%r.Shards), Bytes: 1 << 20, Size: 512 << 10, Concurrency: 1,
 				Prefix: "bulk/garbage/", IdleTimeout: r.quorumTimeout(),
@@ -658,8 +659,9 @@ func (r *Runner) tiny(ctx context.Context, e Event, n *env.Node, f *history.Faul
 	var evicted uint64
 	var last error
 	for began := time.Now(); r.shouldContinue(began, e.For, evicted > 0) && ctx.Err() == nil; {
-		// Filler data evicts the workload's keys. Its values are small enough for followers to
-		// keep in memory. Concurrent faults may fail the write.
+		// Write filler data to evict the workload's keys from the arena. The filler values are
+		// small, so that followers keep them in memory too. The write may fail because of
+		// concurrent faults.
 		_, last = r.bulk(uint32(1+rng.IntN(r.Shards)), 1<<20, 7<<10)
 		if st, err := r.Ctl.Status(); err == nil {
 			evicted = max(evicted, st.Evictions[n.Member()])
@@ -706,7 +708,7 @@ func (r *Runner) cut(ctx context.Context, e Event, f *history.Fault, cuts []env.
 		return verr != nil || derr != nil || after > before
 	})
 	f.Seen = verr == nil && derr == nil && after > before
-	f.Detail += fmt.Sprintf("%d directions cut and probed; %d packets dropped", len(cuts), after-before)
+	f.Detail += fmt.Sprintf("%d one-way links blocked and verified; %d packets dropped", len(cuts), after-before)
 	return errors.Join(verr, derr, r.network().Cut(laneCause, nil), r.network().VerifyCuts())
 }
 

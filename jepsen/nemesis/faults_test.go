@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
-// newFakeNodes returns an environment whose three nodes only sleep once started.
+// newFakeNodes returns an environment whose three nodes are processes that do nothing but sleep.
 func newFakeNodes(t *testing.T) *env.Env {
 	t.Helper()
 	return newFakeNodesAt(t, filepath.Join(t.TempDir(), "node"))
@@ -162,7 +162,7 @@ func TestRetryOnAnotherNode(t *testing.T) {
 	f := runFault(t.Context(), t, &Runner{Env: e}, Event{Kind: Kill})
 	require.True(t, f.Seen)
 	require.Equal(t, []uint64{3}, f.Nodes, "node 2 was already down")
-	require.Contains(t, f.Detail, "nodes [2], not seen, tried again")
+	require.Contains(t, f.Detail, "nodes [2], had no observed effect and was retried")
 	require.NotEqual(t, third, e.Node(3).PID())
 	for _, pid := range pids(e) {
 		require.NotZero(t, pid)

@@ -64,8 +64,8 @@ func (r *Runner) member(n *env.Node) (worker.Member, error) {
 	return findMember(all, n)
 }
 
-// findMember looks n up by ID, or by address if its ID is unknown. Earlier members at the same
-// address have all been removed.
+// findMember looks n up by ID, or by address if its ID is unknown. The address is unambiguous
+// because any earlier member that used it has been removed.
 func findMember(all []worker.Member, n *env.Node) (worker.Member, error) {
 	for _, m := range all {
 		if id := n.Member(); id != 0 && m.Node == id || id == 0 && m.Address == n.Address && m.State != removed {
@@ -271,7 +271,7 @@ func (r *Runner) churn(ctx context.Context, e Event, f *history.Fault) error {
 	}
 	if err = r.replace(ctx, n, f); err != nil && ctx.Err() != nil {
 		f.Detail += "the run ended before the node was replaced"
-		return nil // Settle completes the replacement
+		return nil // Runner.Settle finishes replacing the node
 	}
 	return err
 }
@@ -288,7 +288,7 @@ func (r *Runner) drain(ctx context.Context, n *env.Node) (time.Duration, error) 
 		}
 		has, _, unused, err := r.replicas(m.Node)
 		if err == nil && (has > 0 || m.Replicas > unused) {
-			err = fmt.Errorf("the cluster lists %d replicas; the node reports %d initialized and %d empty", m.Replicas, has, unused)
+			err = fmt.Errorf("the cluster lists %d replicas; the node reports %d initialized and %d empty replicas", m.Replicas, has, unused)
 		}
 		return err
 	})

@@ -25,7 +25,7 @@ const (
 	DiskFull      = "disk-full"      // limit free space; the node must reject writes
 	ClockJump     = "clock-jump"     // shift the wall clock
 	Halves        = "halves"         // partition the nodes into two groups
-	Ring          = "ring"           // give each node a different majority
+	Ring          = "ring"           // partition so that each node hears a different majority
 	Bridge        = "bridge"         // partition into two groups that share one node
 	OneWay        = "one-way"        // drop a node's incoming or outgoing packets
 	IsolateLeader = "isolate-leader" // partition the leader from its peers only
@@ -118,7 +118,7 @@ type Event struct {
 	At     time.Duration `json:"at"`  // earliest start, relative to the run
 	For    time.Duration `json:"for"` // minimum duration
 	Node   uint64        `json:"node"`
-	Leader bool          `json:"leader"` // target the node leading the most shards, not Node
+	Leader bool          `json:"leader"` // ignore the Node field and target the node leading the most shards
 	Order  []uint64      `json:"order"`  // permutation of all nodes, including the spare
 	Mode   int           `json:"mode"`   // variant of the fault, 0 to 2
 	Seed   uint64        `json:"seed"`   // for random choices during the fault

@@ -49,7 +49,7 @@ func (r *Runner) upgrade(ctx context.Context, e Event, f *history.Fault) error {
 			return fmt.Errorf("nemesis: read executable path of upgraded node: %w", err)
 		}
 		if runs != program {
-			return fmt.Errorf("nemesis: node %d runs %s: want %s", f.Nodes[len(f.Nodes)-1], runs, program)
+			return fmt.Errorf("nemesis: node %d runs binary %s, want %s", f.Nodes[len(f.Nodes)-1], runs, program)
 		}
 		return nil
 	})
@@ -105,7 +105,7 @@ func (r *Runner) awaitCatchUp(ctx context.Context, n *env.Node) (time.Duration, 
 				switch {
 				case rep.Node != member:
 				case rep.Applied < goal[rep.Shard]:
-					err = fmt.Errorf("shard %d is at index %d of %d", rep.Shard, rep.Applied, goal[rep.Shard])
+					err = fmt.Errorf("shard %d has applied log index %d, want %d", rep.Shard, rep.Applied, goal[rep.Shard])
 				default:
 					has++
 				}
@@ -157,7 +157,7 @@ func (r *Runner) replaceDead(ctx context.Context, e Event, f *history.Fault) err
 	if err := r.killAndReplace(ctx, n, f); err != nil {
 		if ctx.Err() != nil {
 			f.Detail += "the run ended before the node was replaced"
-			return nil // Settle completes the replacement
+			return nil // Runner.Settle finishes replacing the node
 		}
 		return err
 	}

@@ -135,7 +135,7 @@ func TestRollingRestartWaits(t *testing.T) {
 	require.False(t, f.Seen)
 	require.Equal(t, []uint64{2}, f.Nodes)
 	require.Contains(t, f.Detail, "node 2 did not catch up")
-	require.Contains(t, f.Detail, "6 of 7")
+	require.Contains(t, f.Detail, "log index 6, want 7")
 	after := pids(e)
 	require.Equal(t, []int{before[0], before[2]}, []int{after[0], after[2]})
 }

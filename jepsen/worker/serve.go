@@ -20,7 +20,8 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// Serve runs a worker until its parent closes the pipe. Logs go to log.
+// Serve runs a worker until its parent closes the pipe. The worker and its clients write to the
+// given logger.
 func Serve(ctx context.Context, in io.Reader, out io.Writer, log *slog.Logger) error {
 	dec := gob.NewDecoder(bufio.NewReader(in))
 	var cfg Config
@@ -147,7 +148,7 @@ func (s *server) handle(ctx context.Context, req *request) response {
 	case req.Stats:
 		r.Stats = s.stats()
 	case req.Transfer != nil:
-		// A partitioned node must not delay other transfers.
+		// Use a short timeout, so that a partitioned node does not delay other transfers.
 		short, cancel := context.WithTimeout(ctx, transferTimeout)
 		err = s.admin.TransferLeader(short, req.Transfer.Shard, req.Transfer.To)
 		cancel()

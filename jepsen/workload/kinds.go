@@ -127,8 +127,8 @@ func (w *Workload) observe(p *Process, op *history.Op) {
 	}
 }
 
-// Final returns each reader's final reads, which detect lost writes. Retired keys are read once and
-// active keys once per reader.
+// Final returns each reader's final reads, which detect lost writes. Every reader reads the keys
+// that are still in use; each of the other keys is read by only one reader.
 func (w *Workload) Final(readers int) [][]*history.Op {
 	ops := make([][]*history.Op, readers)
 	all, active := w.pool.Names()
@@ -166,10 +166,11 @@ func choose(rng *rand.Rand, choices []choice) history.Kind {
 			return c.kind
 		}
 	}
-	panic("workload: the weights do not add up")
+	panic("workload: the weighted random choice selected no operation")
 }
 
-// on returns an operation on an active key. Conditional writes expect the newest observed version.
+// on returns an operation of the given kind on a random active key. A conditional write uses the
+// key's newest observed version as its precondition.
 func (w *Workload) on(p *Process, kind history.Kind) *history.Op {
 	k, version := w.pool.take(p.Rng)
 	p.key = k

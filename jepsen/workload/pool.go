@@ -14,8 +14,8 @@ type Settings struct {
 	Keys             int // number of active keys
 	Processes        int // number of processes
 	MinSize, MaxSize int // value size in bytes
-	// A key is retired after OpsPerKey operations, or after UnknownsPerKey with an unknown outcome.
-	// The cost of checking its history grows steeply with both.
+	// A key is replaced with a new one after OpsPerKey operations, or after UnknownsPerKey
+	// operations with an unknown outcome. The cost of checking its history grows steeply with both.
 	OpsPerKey, UnknownsPerKey int
 }
 

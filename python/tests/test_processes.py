@@ -165,7 +165,7 @@ def test_malformed_requests_do_not_affect_other_clients(client, data):
 
 
 def job(tmp_path, script, *wrapper):
-    """Run `script` with its own agent, whose PID it prints first, and without Go."""
+    """Run `script` with its own agent and without Go. The job first prints the agent's PID."""
     setup = "import kvd, os, sys; c = kvd.Client(); print(c.stats().agent_pid)\n"
     temporary = tmp_path / ("long" * 30)
     temporary.mkdir()

@@ -166,7 +166,7 @@ def replace_regions(path, regions):
 
 
 def main():
-    matplotlib.rcParams.update({"font.size": 9, "svg.hashsalt": "kvd"})  # the salt fixes SVG IDs
+    matplotlib.rcParams.update({"font.size": 9, "svg.hashsalt": "kvd"})  # keeps SVG IDs stable
     reports = {section: load(section) for section in SECTIONS}
     regions = {s: "\n\n".join(filter(None, render_section(s, r))) for s, r in reports.items()}
     regions |= {"runs": render_runs(reports), "losses": render_losses(reports)}

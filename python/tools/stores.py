@@ -144,7 +144,7 @@ class Files(Store):
 
 
 class Memory(Store):
-    """The floor for shm: copies values from one shared mapping to a batch buffer.
+    """The best case for shared memory reads: copies values from a mapping to a batch buffer.
 
     It makes the same copies as kvd, in one thread, but has no agent, index or checksums.
     """

@@ -196,8 +196,8 @@ func checkCorruptRestore(t *testing.T, c *cluster, file string) {
 	require.Equal(t, 1, strings.Count(c.kvctl(t, "-o", "json", "namespace", "ls").stdout, `"name"`))
 }
 
-// checkPartialRestore checks that a restore from a corrupt pipe reports partial progress and can be
-// completed with --continue.
+// checkPartialRestore checks that a restore of a corrupt backup read from a pipe reports partial
+// progress and can be completed with --continue.
 func checkPartialRestore(t *testing.T, file string, names []string, want contents) {
 	t.Helper()
 	whole, err := os.ReadFile(file)

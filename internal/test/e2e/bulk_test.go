@@ -53,7 +53,8 @@ func writeTree(t *testing.T, dir string, files map[string]string) string {
 	return dir
 }
 
-// requireTree asserts that the regular files under dir are exactly want.
+// requireTree asserts that dir contains exactly the expected regular files, given as a map from
+// path to contents.
 func requireTree(t *testing.T, dir string, want map[string]string) {
 	t.Helper()
 	found := 0

@@ -256,8 +256,8 @@ func (c *cluster) setLeader(t testing.TB, node uint64) {
 	})
 }
 
-// leaders returns, for each data shard, the node that serves the highest term. It fails if a shard
-// has no leader.
+// leaders returns, for each data shard, the serving leader with the highest Raft term. It fails if
+// a shard has no leader.
 func leaders(ctx context.Context, a *admin.Client) (map[uint32]uint64, error) {
 	nodes, err := a.Status(ctx)
 	if err != nil {

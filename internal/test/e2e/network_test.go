@@ -67,7 +67,8 @@ func TestRelayWithTLSAndTokens(t *testing.T) {
 	readLarge(t, dial("grpc"), "grpc", writeLarge(t, cl))
 }
 
-// TestAddressFamilies restarts a cluster with each kind of host in all of its address flags.
+// TestAddressFamilies restarts a cluster with each form of host address in all of its address
+// flags.
 func TestAddressFamilies(t *testing.T) {
 	testutil.Slow(t)
 	l, err := net.Listen("tcp", "[::1]:0")

@@ -20,8 +20,8 @@ import (
 )
 
 // TestRDMAAccess checks access control over verbs. Namespaces that require TLS are not exposed by
-// default, key rotation and token revocation destroy queue pairs, and clients beyond the queue pair
-// limit fall back to TCP.
+// default, remote key rotation and token revocation destroy queue pairs, and clients beyond the
+// queue pair limit fall back to TCP.
 func TestRDMAAccess(t *testing.T) {
 	testutil.Slow(t)
 	const budget = 4
@@ -124,7 +124,7 @@ func TestRDMAAccess(t *testing.T) {
 		}
 		awaitVerbs(t)
 		awaitQueuePairs(t, s.cluster, 1)
-		// Old keys must not work on a new queue pair.
+		// RDMA remote keys from before the rotation must not work on a new queue pair.
 		c := session.mustOpen(t, s.Node(1).Address)
 		fresh := c.control()
 		require.NotEqual(t, keys, fresh.GetAttr())

@@ -258,7 +258,7 @@ func awaitQueuePairs(t testing.TB, c *cluster, want int) {
 func readdress(t testing.TB, addr string) {
 	t.Helper()
 	netdev := guestEnv(t, "KVD_GUEST_RXE_NETDEV")
-	// Without this, removing the primary address removes every address in its subnet.
+	// Without this sysctl, removing the primary address removes every address in its subnet.
 	require.NoError(t, os.WriteFile("/proc/sys/net/ipv4/conf/"+netdev+"/promote_secondaries", []byte("1"), 0o644))
 	runTool(t, "/usr/sbin/ip", "addr", "del", addr+"/24", "dev", netdev)
 	runTool(t, "/usr/sbin/ip", "addr", "add", addr+"/24", "dev", netdev)

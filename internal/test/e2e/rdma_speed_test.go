@@ -196,7 +196,8 @@ func TestRDMASpeedGet(t *testing.T) {
 	var cpu time.Duration
 	done := 0
 	const atMost = 1.25
-	// Take the best round. For an unknown reason, every get takes 6 or 12 us longer in some rounds.
+	// Repeat the measurement and keep the best result. For an unknown reason, every get takes 6 or
+	// 12 us longer in some rounds.
 	for round := 0; round < 5 || round < 20 && ours > atMost*three; round++ {
 		var times []time.Duration
 		before := c.cpuTime(t)

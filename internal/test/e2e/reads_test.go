@@ -39,7 +39,7 @@ func TestReadCounts(t *testing.T) {
 			require.Equal(t, n, d.CacheHits)
 		})
 		t.Run(name+" cold", func(t *testing.T) {
-			// Disable the location cache so that every get is cold.
+			// Disable the location cache so that every get must look up its key in the index.
 			cl := c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CacheEntries = name, -1 })
 			checkValues(t, cl, values) // Load the routes.
 			d := steadyStats(t, cl, func() { checkValues(t, cl, values) })

@@ -51,10 +51,10 @@ func (r *damageRun) stop(id uint64) {
 	require.NoError(r.t, r.Node(id).Stop(ctx))
 }
 
-// round damages the given node while it holds writes that a second node has missed. It restarts
-// those two nodes before the third, so that undetected damage could lose the writes. The damage
-// callback receives the data directory and an older copy of it. round reports whether the node
-// detected the damage.
+// round runs one damage experiment. It damages the given node while it holds writes that a second
+// node has missed. It restarts those two nodes before the third, so that undetected damage could
+// lose the writes. The damage callback receives the data directory and an older copy of it. round
+// reports whether the node detected the damage.
 func (r *damageRun) round(id uint64, damage func(dir, older string)) (detected bool) {
 	t, n, lagging, intact := r.t, r.Node(id), id%3+1, (id+1)%3+1
 	r.write()

@@ -16,7 +16,7 @@ import (
 )
 
 // TestSecurityGuide runs every shell block of docs/guides/security.md in one shell. Environment
-// variables override only the node's ports and size.
+// variables override only the node's ports and resource settings.
 func TestSecurityGuide(t *testing.T) {
 	guide, err := os.ReadFile(filepath.Join(moduleRoot, "docs/guides/security.md"))
 	require.NoError(t, err)

@@ -359,7 +359,8 @@ func TestNewerDirectory(t *testing.T) {
 	checkValues(t, c.dial(t, nil), values)
 }
 
-// newerPebble returns a function that marks a store as written by a future version of Pebble.
+// newerPebble returns a function that marks the named Pebble database as written by a future
+// version of Pebble.
 func newerPebble(store string) func(*testing.T, string) {
 	return func(t *testing.T, dir string) {
 		files, err := filepath.Glob(filepath.Join(dir, store, "marker.format-version.*"))

@@ -153,7 +153,8 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 	c.restartAll(t)
 	same("after all were killed")
 	holds("after all were killed")
-	// Once the client acknowledges a result, the shard discards it and reports replays as expired.
+	// Once the client acknowledges a result, the shard discards that result, and a replay of the
+	// write fails as expired.
 	third := w.put(t, "two", stamp(3, 3), &kvdv1.Precondition{IfVersion: second.GetVersion()})
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, third.GetOutcome())
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED, w.put(t, "one", stamp(1, 1), absent).GetOutcome())

@@ -24,7 +24,8 @@ type Config struct {
 	// StallSync blocks syncs. FailSync makes them return EIO.
 	StallSync bool `json:"stall_sync,omitempty"`
 	FailSync  bool `json:"fail_sync,omitempty"`
-	// Full limits the total growth of all files to Left bytes.
+	// Full simulates a nearly full disk: all files together may grow by only Config.Left more
+	// bytes.
 	Full bool  `json:"full,omitempty"`
 	Left int64 `json:"left,omitempty"`
 	// Shift is the offset added to the clock.

@@ -20,7 +20,7 @@ import (
 )
 
 // Clock adds a configurable offset to the system clock. Unlike a real wall clock jump, the offset
-// also affects monotonic readings, which makes it the harsher fault.
+// also affects monotonic readings, so it is a stricter test.
 type Clock struct {
 	clock.Clock
 	shift   atomic.Int64

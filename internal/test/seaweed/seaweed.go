@@ -80,7 +80,7 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 		}
 	}
 	s.Stop()
-	return nil, fmt.Errorf("start SeaweedFS: %v; its log ends with:\n%s", err, log.Bytes()[max(0, log.Len()-2000):])
+	return nil, fmt.Errorf("start SeaweedFS: %v; last log lines:\n%s", err, log.Bytes()[max(0, log.Len()-2000):])
 }
 
 // URL returns the address of an object.

@@ -83,7 +83,7 @@ func violation(t *testing.T, seed uint64, focus string) string {
 	if len(r.Violations) > 0 {
 		return strings.Join(r.Violations, "; ")
 	}
-	// An inconclusive check does not count as catching the variant.
+	// An inconclusive check does not count as detecting the injected bug.
 	if report := check.Analyze(r.History, check.Options{Timeout: checkTimeout}); report.Verdict == check.Violation {
 		return fmt.Sprintf("%s %v %v", report.Verdict, report.Findings, report.Problems)
 	}

@@ -45,9 +45,10 @@ type Damage struct {
 	Undetectable bool
 }
 
-// damageRun runs instead of the random faults. It commits writes while one of three replicas is
-// down, then damages one of the two replicas that have them and stops the other. If the damaged
-// node then forms a quorum with the lagging one, acknowledged writes may be lost.
+// damageRun runs the data corruption scenario, which replaces the random faults. It commits writes
+// while one of three replicas is down, then damages one of the two replicas that have them and
+// stops the other. If the damaged node then forms a quorum with the lagging one, acknowledged
+// writes may be lost.
 func (s *sim) damageRun() {
 	d := &Damage{Kind: damageKinds[s.seed%uint64(len(damageKinds))]}
 	s.res.Damage = d
@@ -194,8 +195,8 @@ func (s *sim) restart(n *node) {
 	}
 }
 
-// rejected handles a failed handshake. A node of another cluster keeps running and remains reachable
-// by clients, whereas a rolled-back node stops.
+// rejected handles a failed handshake. If the rejected node belongs to another cluster, it keeps
+// running and clients can still reach it. If its disk was rolled back, it stops.
 func (s *sim) rejected(from, to *node, err error) {
 	switch {
 	case from.foreign != nil || to.foreign != nil:
@@ -210,7 +211,7 @@ func (s *sim) rejected(from, to *node, err error) {
 	}
 }
 
-// fail handles an error that stops a node. It is a violation unless the error reports injected
+// fail handles an error that stops a node. The simulation fails unless the error reports injected
 // damage.
 func (n *node) fail(err error) {
 	if !n.damaged || !server.IsDamage(err) {

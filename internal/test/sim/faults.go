@@ -14,7 +14,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// faults runs the first phase, in which periods with and without faults alternate at random.
+// faults runs the first phase of the simulation, in which periods with and without faults alternate
+// at random.
 func (s *sim) faults() {
 	s.settle()
 	for i := range s.run.Steps {
@@ -268,7 +269,8 @@ func (s *sim) isolate(n *node) {
 func (s *sim) cut(from, to int) {
 	s.cuts[[2]int{from, to}] = true
 	for _, a := range s.clients {
-		// A READ needs both directions of the link.
+		// Block READs whichever end of the link the client is on, because a READ needs both
+		// directions.
 		switch a.id {
 		case from:
 			s.partition(a, to)
@@ -394,7 +396,7 @@ func (s *sim) repair() {
 	s.healNetwork()
 	for _, n := range s.nodes {
 		if n.damaged && n.boot == nil {
-			continue // its replicas have moved to another node
+			continue // the damaged node's replicas have moved to another node
 		}
 		if n.frozen {
 			s.freeze(n, false)
@@ -411,8 +413,8 @@ func (s *sim) repair() {
 // healPause is the number of ticks that a client waits before retrying a failed operation.
 const healPause = 20
 
-// heal runs the second phase. It removes all faults and requires every client to write and read
-// every key within healBound ticks.
+// heal runs the second phase of the simulation. It removes all faults and requires every client to
+// write and read every key within healBound ticks.
 func (s *sim) heal() {
 	s.faulty, s.slowTime, s.healing = false, false, true
 	s.settle()

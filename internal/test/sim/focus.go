@@ -9,7 +9,8 @@ import (
 )
 
 // A focus is one scenario that runs repeatedly on a healthy cluster instead of the random faults.
-// Most seeds then reach an interleaving that only one in hundreds reaches otherwise.
+// With a focus, most seeds reach an interleaving that random faults produce only once in hundreds
+// of seeds.
 type focus struct {
 	tune     func(*params) // adjusts the parameters of a plain three-node run; may be nil
 	scenario func(s *sim, leader *node)

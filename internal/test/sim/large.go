@@ -3,7 +3,8 @@ package sim
 import "time"
 
 const (
-	// largeChunkSize splits the values of Options.Large into up to three chunks.
+	// largeChunkSize is the chunk size in bytes when Options.Large is set. Values then have up to
+	// three chunks.
 	largeChunkSize = 8200
 	// largeGrace is how long unreferenced chunks are kept. It is shorter than an operation's
 	// timeout, so that garbage collection races with readers and writers.

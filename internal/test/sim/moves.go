@@ -17,7 +17,8 @@ import (
 // moveTimeout bounds a reconciler step or a proposal to the meta group.
 const moveTimeout = 60*time.Millisecond + 419*time.Microsecond
 
-// placement requests a move, reports a shard's configuration or steps a reconciler.
+// placement takes one random step toward moving replicas: it requests a move, reports a shard's
+// Raft configuration to the meta group, or runs a node's reconciler once.
 func (s *sim) placement() {
 	shard := uint32(1 + s.rnd.IntN(s.opt.shards))
 	switch r := s.rnd.IntN(12); {

@@ -35,7 +35,7 @@ type packet struct {
 	text     string    // summary of a Raft message; a sort key
 	stream   *call     // if set, the stream's packets arrive in seq order
 	seq      int
-	read     bool   // a node handles one such packet at a time; see isRead
+	read     bool   // starts a read RPC, of which a node serves one at a time; see isRead
 	place    bool   // may create a replica; a node handles one such packet at a time (see node.move)
 	local    bool   // unaffected by partitions
 	arrive   func() // called on delivery
@@ -205,7 +205,7 @@ func (w wire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, 
 	}
 	if d.ClientStreams && d.ServerStreams {
 		// The only supported bidirectional stream is KV.Write, through clientWire.
-		return nil, status.Errorf(codes.Unimplemented, "sim: %s", method)
+		return nil, status.Errorf(codes.Unimplemented, "sim: method %s is not simulated", method)
 	}
 	c := w.newCall(ctx, method)
 	c.deadline = time.Now().Add(openTimeout)
@@ -381,7 +381,7 @@ func (s *sim) serve(c *call) {
 	}
 	stream := b.service.stream[c.method]
 	if stream == nil {
-		c.fail(status.Errorf(codes.Unimplemented, "sim: %s", c.method))
+		c.fail(status.Errorf(codes.Unimplemented, "sim: method %s is not simulated", c.method))
 		return
 	}
 	go func() {

@@ -39,9 +39,10 @@ type node struct {
 	applyAfter int
 	// frozen is true while the process is paused. Its memory remains readable.
 	frozen bool
-	// damaged is true once Options.Damage has hit the node.
+	// damaged is true once the simulator has damaged the node's data (see Options.Damage).
 	damaged bool
-	// foreign is the manifest of another cluster, if one of its nodes has taken over the address.
+	// foreign is set if a node of another cluster has taken over this node's address. It is that
+	// cluster's manifest.
 	foreign *kvdv1.Manifest
 }
 

@@ -81,8 +81,8 @@ func (s *sim) readFrom(n *node, key string) {
 	}
 }
 
-// evictDuringRead evicts a new value while a client's READ of its bucket is in flight. New keys are
-// used to hit buckets that have had no eviction before.
+// evictDuringRead evicts a new value while a client's READ of its bucket is in flight. It uses new
+// keys in order to reach index buckets in which nothing has been evicted yet.
 func (s *sim) evictDuringRead() {
 	a, ok := pick(s, slices.DeleteFunc(slices.Clone(s.clients), func(a *actor) bool { return !a.tears || !a.dialed.Load() }))
 	if !ok {
@@ -135,7 +135,7 @@ func (s *sim) evictOne(a *actor) bool {
 	defer release()
 	for i := range 4 + s.rnd.IntN(4) {
 		if !s.write(n, others[(i+s.fresh)%len(others)], size) {
-			return false // further writes would also have unknown outcomes
+			return false // stop, because more writes would only add unknown outcomes
 		}
 	}
 	release()
@@ -242,7 +242,8 @@ func (s *sim) staleLeader(n *node) {
 }
 
 // recoverLaggard takes one step toward reconnecting the lagging node and restoring its leadership.
-// Its peers may truncate their logs first, and a READ may stay in flight throughout.
+// At random, it first lets the node's peers truncate their logs, or keeps a client's READ in flight
+// during the whole recovery.
 func (s *sim) recoverLaggard() {
 	b := s.laggard
 	switch l := s.leader(max(b.shard, 1), b.n); {
@@ -345,9 +346,9 @@ func (s *sim) runUntil(until func() bool) bool {
 	return until()
 }
 
-// fastElection elects a new leader for one of n's shards and completes a write while ticks and
-// READs stand still. At random, it either hides both events from n or makes the new leader slow to
-// apply entries.
+// fastElection elects a new leader for one of n's shards and completes a write without delivering
+// Raft ticks or advancing READs. At random, it either hides both events from n or makes the new
+// leader slow to apply entries.
 func (s *sim) fastElection(n *node) {
 	shard := s.ledBy(n)
 	to, _ := pick(s, s.nodes)

@@ -21,8 +21,8 @@ var runtimePatches = []struct{ from, to string }{
 	{"\t\tusleep(delay)\n", "\t\tusleep(20)\n"}, // interval between preemption checks
 }
 
-// TestReplayInAnyOrder checks that runs do not depend on goroutine scheduling. It needs a build tag
-// because it patches the source of a specific Go runtime version.
+// TestReplayInAnyOrder checks that runs do not depend on goroutine scheduling. It is excluded by
+// default with a build tag because it patches the source of a specific Go runtime version.
 func TestReplayInAnyOrder(t *testing.T) {
 	const from, n = 80, 16
 	usual := hashes(t, os.Args[0], from, n)

@@ -31,7 +31,8 @@ import (
 
 // Options configures a run. All other parameters are derived from the seed.
 type Options struct {
-	// Steps is the length of the fault phase. The default is 12000.
+	// Steps is the number of simulator steps during which faults are injected. The default is
+	// 12000.
 	Steps int
 	// Trace, if set, receives a line for each event.
 	Trace io.Writer
@@ -284,8 +285,9 @@ func (s *sim) violation(format string, args ...any) {
 	s.trace("VIOLATION: "+format, args...)
 }
 
-// trace appends a line to the trace. Get handlers also call it, through onStore. They run only
-// while the simulator waits, so the mutex is needed only by the race detector.
+// trace appends a line to the trace. The goroutines that handle Get RPCs also call it, through
+// onStore. They run only while the simulator goroutine is blocked, so the mutex is needed only by
+// the race detector.
 func (s *sim) trace(format string, args ...any) {
 	s.traceMu.Lock()
 	defer s.traceMu.Unlock()
@@ -444,7 +446,8 @@ func (s *sim) removals() (list []*history.Op) {
 
 // usesTTL reports whether values of key may have a TTL. Such keys get only puts and gets. A get
 // checks expiry on the reader's clock, but conditional writes and deletes use their proposal time,
-// so mixing them is not linearizable around the expiry. kvd does not promise that it is.
+// so mixing them is not linearizable around the expiry. kvd does not guarantee linearizability in
+// that case.
 func (s *sim) usesTTL(key string) bool { return s.opt.ttl && (key[len(key)-1]-'0')%2 == 0 }
 
 // expirer is the process ID under which TTL expirations are recorded in the history.
@@ -560,7 +563,7 @@ func (s *sim) linger(b *boot) {
 	}
 }
 
-// deliver delivers, drops or duplicates a random packet and reports whether it did.
+// deliver delivers, drops or duplicates a random packet and reports whether it found one to handle.
 func (s *sim) deliver() bool {
 	// Prefer the oldest packets. Otherwise, few operations would complete before their timeout.
 	var can []int

@@ -83,8 +83,8 @@ func (a *CA) pool() *x509.CertPool {
 	return p
 }
 
-// Client returns a client TLS configuration that trusts this CA. If the ca argument is not nil, the
-// client presents a certificate issued by that argument.
+// Client returns a client TLS configuration that trusts the receiver CA. The ca argument, if not
+// nil, issues the certificate that the client presents.
 func (a *CA) Client(ca *CA, until time.Time, hosts ...string) *tls.Config {
 	cfg := &tls.Config{RootCAs: a.pool()}
 	if ca != nil {

@@ -48,7 +48,8 @@ func main() {
 	}
 }
 
-// runAll builds each package once in the directory bin and runs its fuzz tests in sequence.
+// runAll builds each package's test binary once and runs its fuzz tests in sequence. bin is the
+// output directory for the binaries.
 func runAll(targets []target, bin string, each time.Duration, unguided []string) (passed, failed int) {
 	var b binary
 	for _, t := range targets {

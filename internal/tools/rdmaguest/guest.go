@@ -123,7 +123,7 @@ func (j *job) setUp() (*os.File, error) {
 	}
 	for resource, limit := range map[int]uint64{unix.RLIMIT_MEMLOCK: unix.RLIM_INFINITY, unix.RLIMIT_NOFILE: 65536, unix.RLIMIT_CORE: 0} {
 		if err := unix.Setrlimit(resource, &unix.Rlimit{Cur: limit, Max: limit}); err != nil {
-			return port, fmt.Errorf("setrlimit %d to %d: %w", resource, limit, err)
+			return port, fmt.Errorf("set resource limit %d to %d: %w", resource, limit, err)
 		}
 	}
 	return port, j.network()

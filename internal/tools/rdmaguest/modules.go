@@ -11,8 +11,8 @@ import (
 	"strings"
 )
 
-// wantModules lists the modules that the guest loads. The CRC modules are requested at run time, so
-// dependency resolution would miss them.
+// wantModules lists the modules that the guest loads. The CRC modules are listed explicitly because
+// other modules request them only at run time, so dependency resolution would miss them.
 var wantModules = []string{
 	"virtio_pci", "virtio_console", "crc32_generic", "crc32c_generic", "veth", "dummy",
 	"ib_uverbs", "rdma_ucm", "rdma_rxe", "siw",

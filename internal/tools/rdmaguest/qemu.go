@@ -28,7 +28,8 @@ type guestConfig struct {
 	Copies    []copySpec
 	Kernel    *kernel
 	Append    string // extra kernel command-line arguments
-	// Counted makes the guest's clock count instructions, on one emulated processor.
+	// Counted runs the guest on one emulated CPU and derives its clock from the number of
+	// instructions executed, so that timings do not depend on the host's load.
 	Counted bool
 }
 
@@ -225,7 +226,8 @@ func (c *guestConfig) qemuArgs(initrd, socket, console string) []string {
 		accel, counted = "tcg,thread=single", []string{"-icount", "shift=1,sleep=off,align=off"}
 	}
 	if accel != "kvm" {
-		// These CPU features make memcpy use REP MOVSB, which QEMU emulates one byte at a time.
+		// Disable these CPU features because they make memcpy use REP MOVSB, which QEMU emulates
+		// one byte at a time.
 		cpu += ",-erms,-fsrm"
 	}
 	return append([]string{

@@ -43,7 +43,8 @@ def _connect(sock: socket.socket, directory: Path, name: str) -> None:
 
 
 def _start(path: Path) -> None:
-    # A pipe would never reach its end if another thread forked while it was open.
+    # Capture the output in a file. With a pipe, a child forked by another thread could inherit the
+    # write end, and reading would never reach EOF.
     with tempfile.TemporaryFile() as output:
         command = [str(_EXECUTABLE), "start", str(path)]
         if status := subprocess.call(command, stdin=subprocess.DEVNULL, stdout=output):
@@ -54,10 +55,11 @@ def _start(path: Path) -> None:
 
 
 def _socket_name() -> str:
-    """Return a name that only processes which can share an agent have in common.
+    """Return the agent's socket name, which is equal for processes that can share an agent.
 
-    Workers inherit the process group with every start method. The host and the Linux namespaces
-    matter if the temporary directory is shared, and the executable determines the protocol.
+    The name includes the process group, which data loader workers always inherit. It includes the
+    host and the Linux namespaces in case the temporary directory is shared, and the executable
+    because different builds may use different protocols.
     """
     executable = _EXECUTABLE.stat()
     namespaces = [os.readlink(f"/proc/self/ns/{kind}") for kind in ("pid", "net", "mnt")]

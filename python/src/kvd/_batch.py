@@ -15,7 +15,7 @@ from ._files import Reader
 T = TypeVar("T")
 
 RAISE: Any = object()
-"""The `default` that makes a missing key an error."""
+"""Sentinel for the `default` argument: a missing key raises an error."""
 
 MAX_BUFFER = 256 << 20
 
@@ -23,7 +23,7 @@ MAX_BUFFER = 256 << 20
 def batched(
     items: Iterable[T], count: int, size: Callable[[T], int] | None = None, limit: int = 0
 ) -> Iterator[list[T]]:
-    """Yield lists of up to `count` items. A list also ends once its `size` reaches `limit`."""
+    """Yield lists of up to `count` items, ending one early once its total size reaches `limit`."""
     items = iter(items)
     if size is None:
         yield from iter(lambda: list(itertools.islice(items, count)), [])
@@ -119,7 +119,8 @@ class Fetcher:
                 values[index] = self._default
             elif failure["class"] != "TooSmallError":
                 raise from_failure(failure, self._key(keys[index]))
-            elif failure["size"] > MAX_BUFFER // 8 and self._op == Op.GET:  # files take no pin
+            elif failure["size"] > MAX_BUFFER // 8 and self._op == Op.GET:
+                # Stream large values. Pinned reads cannot, because OPEN takes no version pin.
                 values[index] = self._stream(keys[index])
             else:
                 overflow[index] = failure["size"]

@@ -13,7 +13,8 @@ def _count_fork() -> None:
     _forks += 1
 
 
-# Counting on both sides covers leases that other threads take while the fork is in progress.
+# Increment the fork counter both before and after a fork, so that a buffer that another thread
+# leases during the fork also counts as inherited by the child.
 os.register_at_fork(before=_count_fork, after_in_parent=_count_fork)
 
 
@@ -30,8 +31,9 @@ class SharedBuffer:
     def lease(self) -> memoryview:
         """Return a view that keeps the buffer leased until nothing refers to its memory.
 
-        Slices, NumPy arrays and tensors made from a view all keep its exporter alive, so a weak
-        reference to a new exporter tracks them. Revoking the views instead would be unsafe, because
+        Each lease creates a new object to export the memory. Slices, NumPy arrays and tensors made
+        from the view keep that object alive, so a weak reference to it shows whether any of them
+        still exist. Revoking the views instead would be unsafe, because
         torch.frombuffer keeps using the memory of a released view.
         """
         exporter = self._array_type.from_buffer(self.memory)

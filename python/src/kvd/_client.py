@@ -386,5 +386,5 @@ def _unwrap(result: int | Error) -> int:
 
 
 def _absolute(path: StrPath | None) -> str | None:
-    """Resolve `path` here, because the agent has a different working directory."""
+    """Make `path` absolute, because the agent has a different working directory."""
     return os.path.abspath(path) if path else None

@@ -31,7 +31,7 @@ Response = tuple[bytes, dict[str, Any]]  # body and trailer
 MAX_KEYS = 4096
 """The largest number of keys in one request."""
 COPY_SLOT = 3
-"""The last slot. It is never leased, so reads can proceed however many views are kept."""
+"""The last buffer slot. Callers never get views of it, so it is always available for reads."""
 
 _ATTEMPTS = 3
 _MAX_IDLE = 32
@@ -55,7 +55,7 @@ os.register_at_fork(after_in_child=_close_inherited)
 
 
 class Op:
-    """Operation codes. Looking up an enum member would measurably slow down a get."""
+    """Operation codes. They are plain integers because enum lookups would slow down a get."""
 
     HELLO, MAP, GET, GET_PINNED, PUT, DELETE, LIST, STAT = range(8)
     OPEN, READ, CREATE, WRITE, COMMIT, STATS = range(8, 14)
@@ -237,7 +237,7 @@ class Pool:
                 if not isinstance(error, AgentError) or not attempts:
                     raise
                 _log.info("reconnecting: %s", error)
-                self._idle = []  # they lead to the same agent
+                self._idle = []  # the idle connections use the same failed agent
 
     def release(self, connection: Connection) -> None:
         if connection.ready and not self._closed and len(self._idle) < _MAX_IDLE:

@@ -1,4 +1,4 @@
-"""Exceptions. The agent selects them by name."""
+"""Exception classes. The agent's error responses refer to them by class name."""
 
 from typing import Any
 

@@ -48,7 +48,7 @@ class _RawReader(io.RawIOBase):
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         bases = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self.info.size}
         if whence not in bases or bases[whence] + operator.index(offset) < 0:
-            raise OSError(errno.EINVAL, f"cannot seek to offset {offset} from origin {whence}")
+            raise OSError(errno.EINVAL, f"cannot seek to offset {offset} with whence={whence}")
         self._position = bases[whence] + offset
         return self._position
 
@@ -72,7 +72,7 @@ class _RawReader(io.RawIOBase):
         return size
 
     def _reopen_and_read(self, connection: Connection, target: memoryview) -> int:
-        """Continue on a new connection after a fork, an interrupt or the loss of the agent."""
+        """Reopen the value and read from it after a fork, an interrupt or an agent exit."""
         with contextlib.suppress(NotFoundError):
             if describe(connection, Op.OPEN, self._key, self._level) == self.info:
                 return self._read(connection, target)
@@ -163,7 +163,7 @@ class Writer(io.BufferedIOBase):
             self.abort()
 
     def __del__(self) -> None:
-        # The base class would close the file, which blocks and commits incomplete data.
+        # Do not close the file as the base class would: closing blocks and commits incomplete data.
         if self._connection and self._connection.ready:
             logging.getLogger("kvd").warning("discarding %r: the file was not closed", self.name)
         self.abort()
@@ -180,7 +180,7 @@ class Writer(io.BufferedIOBase):
 
     @contextlib.contextmanager
     def _use_connection(self) -> Iterator[Connection]:
-        """Make errors permanent, so that a value with missing bytes cannot be committed."""
+        """Use the connection and abort on any error, so a partial value cannot be committed."""
         if self._error:
             raise self._error
         if not self._connection or not self._connection.ready:

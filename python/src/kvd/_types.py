@@ -39,7 +39,7 @@ class Info:
     is_prefix: bool
     """Whether `key` is a common prefix in a listing with a delimiter."""
     pin: bytes = field(repr=False)
-    """Opaque. In listings of a cache namespace, it lets datasets read this version directly."""
+    """Opaque data from a cache namespace listing. Lets datasets skip the metadata lookup."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ class Stats:
     chunks: dict[str, int]
     """Reads of up to 1 MiB in a cache namespace, by source: "memory", "disk" or "origin"."""
     fallbacks: dict[str, int]
-    """Gets served over gRPC instead of one-sidedly, by reason."""
+    """Gets served over gRPC instead of by one-sided reads, by reason."""
     retries: dict[str, int]
     """Retried one-sided reads by reason."""
     writes: int

@@ -49,7 +49,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     @contextlib.contextmanager
     def _resolve(self, path: str) -> Iterator[tuple[Client, str]]:
-        """Yield the client and key for `path`, and translate errors to those of files."""
+        """Yield the client and key for `path`, and translate errors to `OSError`."""
         namespace, _, key = self._strip_protocol(path).partition("/")
         if not namespace:
             raise FileNotFoundError(errno.ENOENT, "expected kvd://namespace/key", path)
@@ -71,16 +71,16 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return _directory(self._strip_protocol(path))
 
     def modified(self, path: str) -> NoReturn:
-        # Versions of different keys are not comparable. A time derived from them would make a job
-        # that resumes from its newest checkpoint choose the wrong one.
+        # Do not derive a modification time from the version. Versions of different keys are not
+        # comparable, so a job that resumes from its newest checkpoint could choose the wrong one.
         self.info(path)
         raise NotImplementedError(
             f"cannot get the modification time of {path!r}: kvd does not record it; "
             "use ukey() to detect changes, and order checkpoints by name"
         )
 
-    # The base class answers False after any error, so a job that cannot reach the cluster would
-    # conclude that it has no checkpoint.
+    # These methods are overridden because the base class returns False after any error, so a job
+    # that cannot reach the cluster would conclude that it has no checkpoint.
 
     def exists(self, path: str, **_: Any) -> bool:
         return self._type(path) is not None
@@ -175,7 +175,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> None:
         if self.isdir(path1):
             return
-        # A transaction cannot undo the deletions of a move, so it must not undo the copies.
+        # A move copies files and then deletes the originals. Commit those copies at once, even in a
+        # transaction, because a rollback could not restore the originals.
         autocommit = _moved is not None or not self._intrans
         with self.open(path1) as source, self.open(path2, "wb", autocommit=autocommit) as target:
             shutil.copyfileobj(source, target, _COPY_BLOCK)
@@ -186,7 +187,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any
     ) -> None:
         """Copy files and delete the originals."""
-        # The base class deletes whatever matches path1 afterward, which can include the copies.
+        # Do not use the base class's mv. After copying, it deletes everything that matches path1,
+        # which can include the new copies.
         if path1 == path2:
             return
         moved: dict[str, str] = {}
@@ -272,7 +274,7 @@ class _CompressedFile(io.BufferedIOBase):
 
 
 def _append(client: Client, key: str, autocommit: bool) -> _File:
-    """Return a file that starts with the current value and cannot overwrite a newer one."""
+    """Open a file for appending. Its commit fails if the key has changed in the meantime."""
     try:
         current = client.open(key)
     except NotFoundError:

@@ -157,7 +157,8 @@ class IterableDataset(torch.utils.data.IterableDataset[T]):
         # Positions count the samples of all ranks, so they remain valid with another world size.
         self._position = 0
         # Shared memory makes updates visible to persistent workers. _start is the position at which
-        # the next iteration begins. Workers set _untracked if nothing counts their samples.
+        # the next iteration begins. Workers set _untracked if the loader is not a kvd DataLoader,
+        # in which case the position is unknown.
         shared = torch.zeros(3, dtype=torch.int64).share_memory_()  # type: ignore[no-untyped-call]
         self._epoch, self._start, self._untracked = shared
         self._tracked_by_loader = False
@@ -194,7 +195,8 @@ class IterableDataset(torch.utils.data.IterableDataset[T]):
         if worker is None:
             return self._track(self._read(indices), 1)
         self._untracked.fill_(not self._tracked_by_loader)
-        # A loader takes batches from its workers in turn, which restores the rank's order.
+        # Assign batches to the workers round-robin. The loader collects them in the same order, so
+        # this rank's samples keep their order.
         batch = torch.arange(len(indices)) // self._batch_size
         return self._read(indices[batch % worker.num_workers == worker.id])
 
@@ -235,7 +237,7 @@ class IterableDataset(torch.utils.data.IterableDataset[T]):
 
 
 class DataLoader(torch.utils.data.DataLoader[T]):
-    """A `torch.utils.data.DataLoader` that keeps the position of an `IterableDataset` current.
+    """A `torch.utils.data.DataLoader` that tracks an `IterableDataset`'s position for resuming.
 
     Workers run ahead of the training loop, so only the loader knows which samples were consumed.
     It also makes the batches independent of the number of workers.
@@ -247,7 +249,7 @@ class DataLoader(torch.utils.data.DataLoader[T]):
         if not isinstance(dataset, IterableDataset):
             raise TypeError("expected a kvd.torch.IterableDataset; use PyTorch's loader for others")
         if not kwargs.get("in_order", True):
-            raise InvalidError("the position cannot be tracked with in_order=False")
+            raise InvalidError("the dataset position cannot be tracked with in_order=False")
         super().__init__(dataset, *args, **kwargs)
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
@@ -257,7 +259,7 @@ class DataLoader(torch.utils.data.DataLoader[T]):
         dataset._batch_size, dataset._tracked_by_loader = self.batch_size or 1, True
         try:
             return dataset._track(super().__iter__(), dataset._batch_size)
-        finally:  # the workers now have their copies
+        finally:  # the workers have copied the dataset by now
             dataset._batch_size, dataset._tracked_by_loader = 1, False
 
     def state_dict(self) -> dict[str, Any]:
@@ -271,7 +273,7 @@ def _placement(rank: int | None, world_size: int | None) -> tuple[int, int]:
     if rank is None and world_size is None:
         if dist.is_available() and dist.is_initialized():
             return dist.get_rank(), dist.get_world_size()
-        # torchrun sets these before the process group is initialized.
+        # torchrun sets these environment variables before the process group is initialized.
         rank, world_size = int(os.getenv("RANK", "0")), int(os.getenv("WORLD_SIZE", "1"))
     if rank is None or world_size is None or not 0 <= rank < world_size:
         raise InvalidError(f"expected 0 <= rank < world_size, got {rank} and {world_size}")
