@@ -32,14 +32,14 @@ type readQueue struct {
 	free     []*readBatch
 }
 
-// batchScheduler starts the batches of all queues together under load. A get usually needs
-// responses from two nodes, so independent queues would make it wait longer and produce smaller
-// batches.
+// batchScheduler decides when each node's readQueue posts a batch. Under load, it starts the
+// batches of all queues together. A get usually needs responses from two nodes, so independent
+// queues would make it wait longer and produce smaller batches.
 type batchScheduler struct {
 	mu struct {
 		sync.Mutex
-		batches  int // in flight, excluding late batches
-		requests int // queued or in flight, excluding those in late batches
+		batches  int // batches in flight, excluding overdue ones (see markLate)
+		requests int // requests queued or in flight, excluding those in overdue batches
 		queues   []*readQueue
 	}
 }
@@ -48,12 +48,13 @@ const (
 	// lockstepThreshold is the number of pending requests above which the batchScheduler starts the
 	// batches of all queues together.
 	lockstepThreshold = 8
-	// mergeGap is the longest run of unneeded records that one READ may span. Reading 4 KiB more is
-	// cheaper than posting another READ.
+	// mergeGap is the largest number of unneeded control records that one READ may include between
+	// two needed ones. Reading 4 KiB more is cheaper than posting another READ.
 	mergeGap = 64
 )
 
-// States of a readRequest. Only the request's get and its batch change the state.
+// States of a readRequest. The state is changed only by the get that submitted the request and by
+// the batch that executes it.
 const (
 	requestIdle      uint32 = iota
 	requestWaiting          // queued or in flight
@@ -77,7 +78,9 @@ type readRequest struct {
 	dst []byte
 
 	state atomic.Uint32
-	batch *readBatch // guarded by the scheduler's mutex; the watcher may read it unlocked
+	// batch is guarded by the scheduler's mutex. The goroutine that waits for the batch (its
+	// watcher) may read the field without the mutex.
+	batch *readBatch
 	rec   layout.Record
 	err   error
 
@@ -99,8 +102,8 @@ func (s *session) submit(req *readRequest) {
 	s.c.scheduler.add(&s.queue, req)
 }
 
-// readNow executes a request on a synchronous connection, where reading a record costs less than
-// batching would.
+// readNow executes a request on a synchronous connection, such as shared memory. On such a
+// connection, reading a control record costs less than sharing that READ with other gets would.
 func (s *session) readNow(req *readRequest) {
 	b := &req.syncBatch
 	b.Reset()
@@ -118,7 +121,7 @@ func (s *session) readNow(req *readRequest) {
 	}
 	s.conn.Post(b)
 	if !b.Completed() {
-		b.Wait(context.Background(), 0) // happens only while the connection is closing
+		b.Wait(context.Background(), 0) // needed only while the connection is closing
 	}
 	if req.err = b.Err(); req.err == nil {
 		req.rec.Decode(&req.raw)
@@ -184,7 +187,8 @@ func (bs *batchScheduler) startLocked() (ready *readBatch) {
 	return ready
 }
 
-// takeLocked moves a queue's requests into a batch. It returns nil if all were abandoned.
+// takeLocked moves a queue's requests into a batch. It returns nil if all of the requests were
+// abandoned.
 func (bs *batchScheduler) takeLocked(q *readQueue) *readBatch {
 	var b *readBatch
 	if n := len(q.free); n > 0 {
@@ -263,7 +267,7 @@ type readBatch struct {
 // A recordSet is a set of control records to read from one node.
 type recordSet struct {
 	slots []uint32
-	spans []span // set by plan
+	spans []span // the READs that cover the records; set by recordSet.plan
 	raw   []byte // concatenated records of all spans
 }
 
@@ -273,7 +277,7 @@ type span struct {
 	at           int
 }
 
-// post builds and posts the READ chain and then assigns a watcher.
+// post builds and posts the batch's READs and then chooses the goroutine that waits for them.
 func (b *readBatch) post(prefer *readRequest) {
 	c := b.s.c
 	b.chain.Reset()
@@ -320,7 +324,8 @@ func distinct(slots []uint32) (n uint64) {
 
 func (rs *recordSet) add(slot uint32) { rs.slots = append(rs.slots, slot) }
 
-// plan merges the slots into spans and returns the size that raw must have.
+// plan groups nearby control records into spans, each fetched by one READ. It returns the number of
+// bytes that the raw field must hold.
 func (rs *recordSet) plan() (total int) {
 	slices.Sort(rs.slots)
 	rs.spans = rs.spans[:0]
@@ -378,7 +383,7 @@ func (b *readBatch) tryWatcher(req *readRequest) bool {
 	return req.state.CompareAndSwap(requestWaiting, requestWatched)
 }
 
-// abandon makes a background goroutine the batch's watcher.
+// abandon starts a background goroutine that waits for the batch and finishes it.
 func (b *readBatch) abandon() {
 	if !b.s.c.tasks.Go(b.reap) {
 		b.reap() // the Client is closing, which completes the batch
@@ -391,8 +396,8 @@ func (b *readBatch) reap() {
 	b.finish()
 }
 
-// finish delivers a completed batch's results and starts the next batches. Only the watcher may
-// call it.
+// finish delivers a completed batch's results and starts the next batches. Only the goroutine
+// chosen by assignWatcher may call it.
 func (b *readBatch) finish() {
 	s, err := b.s, b.chain.Err()
 	if err == nil {
@@ -446,7 +451,7 @@ const stallAfter = attemptTimeout * 4 / 5
 
 var errStalled = fmt.Errorf("connection stalled: %w", ErrUnavailable)
 
-// drainAbandonedBatch waits for an n-byte batch that no get is watching. While the batch is
+// drainAbandonedBatch waits for an n-byte batch that no get is waiting for. While the batch is
 // overdue, the session is marked stalled so that gets avoid it. A lost response would block the
 // read queue forever, so after Config.StallTimeout the session is failed; closing its connection
 // then completes the batch.

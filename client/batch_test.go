@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Gets that arrive while a batch is in flight share the next batch's confirmation.
+// Gets that arrive while a batch is in flight share the next batch's quorum check.
 func TestQueuedGetsShareBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{run: delayed(t, 50*time.Microsecond)}, nil)
@@ -145,7 +145,7 @@ func TestConfirmationIsNotReused(t *testing.T) {
 		testutil.Eventually(t, "the first get's batch", func() bool { return h.count() == 1 })
 		f.partition(1)
 		f.locked(func() { f.elect(1, 2, 6) })
-		f.put(theKey, "new") // acknowledged
+		f.put(theKey, "new") // the write is acknowledged here
 
 		second := make(chan string, 1)
 		go func() {
@@ -280,7 +280,7 @@ func TestCanceledGet(t *testing.T) {
 	})
 }
 
-// Nearby slots are merged into one READ, and each record can be located in the result.
+// Nearby control records are merged into one READ, and each record can be located in the result.
 func TestSpans(t *testing.T) {
 	for _, c := range []struct {
 		slots []uint32
@@ -303,7 +303,7 @@ func TestSpans(t *testing.T) {
 	}
 }
 
-// When a connection silently drops READs, gets use other paths and the connection is replaced.
+// When a connection silently drops READs, gets bypass it and the connection is replaced.
 func TestStalledConnection(t *testing.T) {
 	for name, c := range map[string]struct {
 		query bool

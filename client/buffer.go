@@ -34,18 +34,18 @@ const (
 	bufferIdle    uint32 = iota
 	bufferBusy           // in use by a get
 	bufferLent           // an abandoned READ may still write to it
-	bufferDropped        // freed while lent; unmapped when the READ completes
+	bufferDropped        // freed in state bufferLent; unmapped when the READ completes
 	bufferFreed
 )
 
-// valueOffset is the page-aligned offset of the value within a Buffer. It leaves space for a query
-// response header, an object header and the longest key.
+// valueOffset is the page-aligned offset of the value within a Buffer. It leaves space for the
+// header of a server-side lookup response, an object header and the longest key.
 const valueOffset = 8192
 
 var _ [valueOffset - layout.AnswerHeaderSize - layout.HeaderSize - layout.MaxKeySize]struct{}
 
-// maxQueryResponse limits a query response to a size that arrives within attemptTimeout even at
-// minBandwidth.
+// maxQueryResponse limits the response to a server-side lookup to a size that arrives within
+// attemptTimeout even at minBandwidth.
 const maxQueryResponse = 1 << 20
 
 // AllocBuffer allocates a Buffer for values of up to n bytes. The memory is registered with the
@@ -84,8 +84,8 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 }
 
 // RegisterMemory lets an RDMA device write directly to mem, which saves [Client.GetManyPacked] a
-// copy. It does nothing if the Client uses no device. mem must be outside the Go heap and stay mapped
-// until deregister is called, which must not happen during a read into it.
+// copy. It does nothing if the Client uses no device. mem must be outside the Go heap and stay
+// mapped until deregister is called. Do not call deregister while a read into mem is in progress.
 //
 // It returns [ErrExhausted] if the memory cannot be pinned. Reads into mem still work in that case.
 func (c *Client) RegisterMemory(mem []byte) (deregister func() error, err error) {
@@ -161,8 +161,8 @@ var (
 	errBufferFreed = fmt.Errorf("%w: buffer has been freed", ErrInvalid)
 )
 
-// begin reserves the buffer for a get. If usable is true, the caller must later call end or lend.
-// Otherwise the get must use other memory.
+// begin reserves the buffer for a get. If usable is true, the caller must later call b.end or
+// b.lend. Otherwise the get must use other memory.
 func (b *Buffer) begin() (usable bool, err error) {
 	for {
 		switch s := b.state.Load(); s {
@@ -185,7 +185,8 @@ func (b *Buffer) end() { b.state.Store(bufferIdle) }
 // lend reserves the buffer for an abandoned READ until reclaim is called.
 func (b *Buffer) lend() { b.state.Store(bufferLent) }
 
-// reclaim makes a lent buffer usable again, or unmaps it if it has since been freed.
+// reclaim is called once an abandoned READ into the buffer has completed. It makes the buffer
+// usable again, or unmaps it if Free was called in the meantime.
 func (b *Buffer) reclaim() {
 	if b.state.CompareAndSwap(bufferLent, bufferIdle) {
 		return
@@ -196,8 +197,8 @@ func (b *Buffer) reclaim() {
 	}
 }
 
-// object returns the destination for an n-byte object that places its value at valueOffset, or nil
-// if the object does not fit.
+// object returns the part of the buffer to read an n-byte object into, chosen so that the object's
+// value starts at valueOffset. It returns nil if the object does not fit.
 func (b *Buffer) object(keyLen, n int) []byte {
 	from := valueOffset - layout.HeaderSize - keyLen
 	if n > len(b.mem)-from {
@@ -206,7 +207,8 @@ func (b *Buffer) object(keyLen, n int) []byte {
 	return b.mem[from:][:n:n]
 }
 
-// queryResponse returns the destination for a query response that places its value at valueOffset.
+// queryResponse returns the part of the buffer that receives the response to a server-side lookup,
+// chosen so that the value starts at valueOffset.
 func (b *Buffer) queryResponse(keyLen int) []byte {
 	from := valueOffset - layout.AnswerHeaderSize - layout.HeaderSize - keyLen
 	n := min(len(b.mem)-from, maxQueryResponse)

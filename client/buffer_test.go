@@ -83,7 +83,7 @@ func TestBufferNoCopy(t *testing.T) {
 				require.ErrorIs(t, err, ErrNotFound)
 				_, err = b.GetInto(context.Background(), nil)
 				require.ErrorIs(t, err, ErrInvalid)
-				b.wantIn(t, "a key 0", strings.Repeat("a key 0", 50)) // errors release the buffer
+				b.wantIn(t, "a key 0", strings.Repeat("a key 0", 50)) // usable again after errors
 			})
 		}
 	}
@@ -267,7 +267,7 @@ func TestBufferExclusiveUse(t *testing.T) {
 	})
 }
 
-// A lent Buffer becomes usable again when the abandoned READ completes.
+// A Buffer that an abandoned READ may still write to becomes usable again when that READ completes.
 func TestBufferReclaimed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := &holder{}

@@ -26,10 +26,10 @@ var errUnresolved = errors.New("manifest is not resolved")
 // Config.CallTimeout applies only while no node responds.
 func (c *Client) Origin() string { return c.cluster().origin }
 
-// GetPinned reads the versions that [Client.List] returned, without looking up their keys again. It
-// uses each item's Key and Pin, and reports its Version. If a version is neither cached nor in the
-// origin any more, its result is [ErrChanged]. For an item without a Pin, such as any item of a
-// replicated namespace, it reads the key's current value.
+// GetPinned reads the exact object versions that [Client.List] returned, without looking up their
+// keys again. It uses each item's Key and Pin, and reports its Version. If a version is neither
+// cached nor in the origin any more, its result is [ErrChanged]. For an item without a Pin, such as
+// any item of a replicated namespace, it reads the key's current value.
 //
 // The values are stored in region as by [Client.GetManyPacked], or allocated if region is nil.
 func (c *Client) GetPinned(ctx context.Context, items []Item, region []byte) []Result {
@@ -236,7 +236,8 @@ func (c *Client) resolveAt(ctx context.Context, n *node, keys []resolution) {
 	}
 }
 
-// resolved converts one result from the node to a *chunked or an error.
+// resolved converts one result of a Resolve RPC. It returns the manifest as a *chunked, which
+// implements error, or the reason why there is none.
 func (n *node) resolved(sh *shard, key []byte, r *kvdv1.ResolveResponse_Result) error {
 	if e := r.GetError(); e != nil {
 		return conn.Idempotent(conn.FromDetail(n.addr(), e.GetDetail(), e.GetMessage()))

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// chunkBatchBytes limits the chunks that are requested from a node together.
+// chunkBatchBytes limits the total size of the chunks in one request to a node.
 const chunkBatchBytes = layout.MaxFetchBytes / 2
 
 // chunkRead is a request for one chunk of an origin object.
@@ -20,17 +20,17 @@ type chunkRead struct {
 	v     *chunked
 	index int64
 	skip  int    // offset of dst within the chunk
-	dst   []byte // nil if the mode returns no data
-	item  int    // for use by the caller
+	dst   []byte // nil if the fetch mode returns no data
+	item  int    // identifies the object to the caller of fetchChunks
 
 	key    layout.CacheKey
 	hash   layout.KeyHash
 	bucket uint32       // next bucket of the one-sided lookup
-	place  layout.Place // result of that lookup
+	place  layout.Place // chunk's address, as found by the one-sided lookup
 	raw    []byte       // result of the latest READ
 
 	owner *node
-	tier  kvdv1.Tier // unspecified until the read succeeds
+	tier  kvdv1.Tier // where the chunk was found; unspecified until the read succeeds
 	err   error
 }
 
@@ -38,8 +38,9 @@ func (r *chunkRead) size() int { return r.v.m.ChunkLen(r.index) }
 
 func (r *chunkRead) succeeded() bool { return r.tier != kvdv1.Tier_TIER_UNSPECIFIED }
 
-// fetchChunks executes the reads and sets the tier or the error of each. A chunk is requested from
-// its owner, the node chosen by ownerOf. If that node fails, the next best node is tried.
+// fetchChunks executes the reads and records in each one its error or the cache tier that served
+// it. A chunk is requested from its owner, the node chosen by ownerOf. If that node fails, the next
+// best node is tried.
 func (c *Client) fetchChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []chunkRead) {
 	pending := make([]*chunkRead, len(reads))
 	for i := range reads {
@@ -62,14 +63,14 @@ func (c *Client) fetchChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode, 
 	}
 }
 
-// chunkBatch holds reads that have the same owner.
+// chunkBatch holds reads whose chunks are cached by the same node.
 type chunkBatch struct {
 	reads []*chunkRead
 	bytes int
 }
 
-// fetchFromOwners sends each read to its chunk's owner once. If except is not nil, that node is
-// excluded when choosing owners.
+// fetchFromOwners makes one attempt at each read, on the node responsible for caching its chunk.
+// The except parameter, if not nil, is a node that must not be chosen.
 func (c *Client) fetchFromOwners(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead, except *node) {
 	nodes := c.owners(ctx)
 	var batches []*chunkBatch
@@ -96,8 +97,8 @@ func (c *Client) fetchFromOwners(ctx context.Context, mode kvdv1.FetchRequest_Mo
 	_ = g.Wait() // errors are reported per read
 }
 
-// fetchBatch reads the chunks that are in the owner's memory with one-sided READs, and requests the
-// others over gRPC. It modifies reads.
+// fetchBatch uses one-sided READs for the chunks that are in the node's memory, and requests the
+// others over gRPC. It modifies the reads slice.
 func (c *Client) fetchBatch(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead) {
 	n := reads[0].owner
 	if mode != kvdv1.FetchRequest_MODE_READ || n == nil {
@@ -129,7 +130,8 @@ func (c *Client) fetchBatch(ctx context.Context, mode kvdv1.FetchRequest_Mode, r
 }
 
 // requestChunks sends one Fetch request. If tableID is outdated, the node returns the address of
-// its current chunk index instead of data. requestChunks then records it and returns false.
+// its current chunk index instead of data. requestChunks then stores that address and returns
+// false.
 func (c *Client) requestChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead, tableID *uint64) bool {
 	req := &kvdv1.FetchRequest{NamespaceId: c.cluster().namespace, Mode: mode, TableId: tableID}
 	var parts []conn.Part

@@ -11,11 +11,12 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// ownerPenalty is how long a node's chunks are requested from other nodes after it has failed.
+// ownerPenalty is how long a failed node is avoided. Its chunks are requested from other nodes
+// during that time.
 const ownerPenalty = 5 * time.Second
 
-// owners returns the nodes that may own chunks. If clients disagree about this set, a chunk may be
-// fetched from the origin twice, but results remain correct.
+// owners returns the nodes among which cached chunks are distributed. If clients disagree about
+// this set, a chunk may be fetched from the origin twice, but results remain correct.
 func (c *Client) owners(ctx context.Context) []*node {
 	all := c.sortedNodes()
 	live := slices.DeleteFunc(slices.Clone(all), func(n *node) bool {
@@ -33,8 +34,8 @@ func (c *Client) owners(ctx context.Context) []*node {
 	return live
 }
 
-// ownerOf chooses a key's owner by rendezvous hashing, skipping except. It returns nil if there is
-// no candidate.
+// ownerOf uses rendezvous hashing to choose the node that caches the key with hash h. It never
+// chooses the node passed as except, and returns nil if there is no other candidate.
 func ownerOf(nodes []*node, h layout.KeyHash, except *node) (owner *node) {
 	var best uint64
 	for _, n := range nodes {
@@ -67,7 +68,8 @@ func (n *node) callCache(ctx context.Context, f func(*conn.CacheCall) error) err
 	return err
 }
 
-// callOwner retries a request on the owner of name, so that all clients send it to the same node.
+// callOwner sends a cache request, with retries, to the node chosen by hashing name. All clients
+// therefore use the same node for the same name.
 func (c *Client) callOwner(ctx context.Context, op string, name []byte, f func(*conn.CacheCall) error) error {
 	h := layout.HashKey(c.cluster().seed, name)
 	for retry := (cacheRetry{c: c}); ; {
@@ -84,8 +86,8 @@ func (c *Client) callOwner(ctx context.Context, op string, name []byte, f func(*
 	}
 }
 
-// nodeFailed reports whether a cache request should be repeated. Origin errors are final, because the
-// node has already retried them.
+// nodeFailed reports whether a cache request failed because of the node and should be retried.
+// Origin errors are final, because the node has already retried them.
 func (c *Client) nodeFailed(err error) bool {
 	if errors.Is(err, ErrWrongCluster) {
 		return !c.permanent(err)

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A slot can lead to another chunk after a fingerprint collision or the reuse of a block.
+// An index slot can point to the wrong chunk after a fingerprint collision or the reuse of a block.
 func TestReadResidentVerifiesFullKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{nodes: 1}, netOptions{sync: true}, nil)

@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// minDirectRead is the size from which a value is read straight into its destination. For smaller
-// values, a copy is cheaper than a separate READ of the header.
+// minDirectRead is the minimum size at which a value is read straight into its destination. For
+// smaller values, a copy is cheaper than a separate READ of the header.
 const minDirectRead = 16 << 10
 
 // A readChain is an ordered batch of READs that one call posts to one node. Unlike a readBatch, it
@@ -31,7 +31,7 @@ func (s *session) newChain() *readChain {
 	return ch
 }
 
-// release invalidates the slices that add returned.
+// release ends the use of the chain. Slices returned by readChain.add must not be used afterward.
 func (ch *readChain) release() {
 	if !ch.failed {
 		ch.scratch = ch.scratch[:0]
@@ -57,8 +57,8 @@ func (ch *readChain) add(at layout.Place, n int) []byte {
 	return dst
 }
 
-// addInto appends a READ into dst. Set direct if dst is the caller's memory; wait then does not
-// return while the READ could still write to dst.
+// addInto appends a READ into dst. The direct flag must be true if dst is the application's memory,
+// so that readChain.wait does not return while the READ could still write to dst.
 func (ch *readChain) addInto(at layout.Place, dst []byte, direct bool) {
 	if !ch.failed && len(dst) > 0 {
 		ch.batch.Reads = append(ch.batch.Reads, rdma.Read{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dst})
@@ -75,8 +75,8 @@ func (ch *readChain) post() {
 	}
 }
 
-// wait reports whether all READs so far have succeeded. ahead estimates the bytes of other batches
-// that precede this one on the connection.
+// wait waits for the posted batch and reports whether all READs so far have succeeded. The ahead
+// parameter estimates how many bytes of other batches precede this one on the connection.
 func (ch *readChain) wait(ctx context.Context, ahead int) bool {
 	s, b, n, direct := ch.s, &ch.batch, ch.bytes, ch.direct
 	if n == 0 {
@@ -120,9 +120,9 @@ func (s *session) forceCompletion(ctx context.Context, b *rdma.Batch) {
 	}
 }
 
-// readable returns the number of bytes between at and the end of its region, first fetching the
-// region from the node if it is unknown. If the node does not answer, the whole chain fails, so
-// that its other keys do not each wait for a timeout.
+// readable returns the number of bytes from the given address to the end of its region, first
+// fetching the region from the node if it is unknown. If the node does not answer, the whole chain
+// fails, so that its other keys do not each wait for a timeout.
 func (ch *readChain) readable(ctx context.Context, at layout.Place) uint64 {
 	s := ch.s
 	unknown := func() bool { return s.bytesAt(at.Region, 0) == 0 && !s.regionUnavailable(at.Region) }

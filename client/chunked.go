@@ -40,7 +40,8 @@ func foundManifest(key, manifest []byte, version uint64, expiry int64) error {
 	return &chunked{key: key, m: m, version: version, expires: expires(expiry)}
 }
 
-// lookup reads a key's inline value or, if it has a manifest, returns that instead.
+// lookup returns a key's value if it is stored in one piece. If the value is stored as chunks,
+// lookup returns its manifest instead.
 func (c *Client) lookup(ctx context.Context, key []byte, opts []ReadOption) (Value, *chunked, error) {
 	v, err := c.getStored(ctx, key, nil, nil, false, opts)
 	if large, ok := err.(*chunked); ok {
@@ -49,8 +50,8 @@ func (c *Client) lookup(ctx context.Context, key []byte, opts []ReadOption) (Val
 	return v, nil, err
 }
 
-// lookupAgain looks up a key again because a chunk of the version in old is missing. It reads from
-// the leader, because a stale replica could keep returning the old manifest.
+// lookupAgain looks up a key again because a chunk of the previously found version (old) is
+// missing. It reads from the leader, because a stale replica could keep returning the old manifest.
 func (c *Client) lookupAgain(ctx context.Context, old *chunked) (Value, *chunked, error) {
 	v, large, err := c.lookup(ctx, old.key, []ReadOption{WithConsistency(Linearizable)})
 	if large != nil && large.version == old.version {
@@ -96,8 +97,8 @@ func (c *Client) getChunked(ctx context.Context, large *chunked, dst []byte, buf
 	}
 }
 
-// reserve calls begin and returns the part of the buffer that holds the value. It returns nil if b
-// is nil or not usable.
+// reserve marks the buffer as in use (see Buffer.begin) and returns the part that receives the
+// value. It returns nil if b is nil or an abandoned READ may still write to it.
 func (b *Buffer) reserve() ([]byte, error) {
 	if b == nil {
 		return nil, nil
@@ -108,7 +109,8 @@ func (b *Buffer) reserve() ([]byte, error) {
 	return b.mem[valueOffset:][:0:b.size], nil
 }
 
-// sizeDestination returns size bytes of dst, or of new memory if dst is too small.
+// sizeDestination returns a slice of the given size for a value. It reuses dst if that is large
+// enough and allocates otherwise. It fails if buf is set and the value does not fit in it.
 func sizeDestination(dst []byte, buf *Buffer, size int64) ([]byte, error) {
 	switch {
 	case buf != nil && size > int64(buf.size):
@@ -144,10 +146,10 @@ func (c *Client) readRange(ctx context.Context, v *chunked, p []byte, off int64)
 	return g.Wait()
 }
 
-// chunk holds validated bytes of a value. They are valid until release.
+// chunk holds validated bytes of a value. They are valid until chunk.release is called.
 type chunk struct {
 	data  []byte
-	owner *getState // nil if data is not pooled
+	owner *getState // holds the pooled memory behind data; nil if data is not pooled
 }
 
 func (ch chunk) release() {
@@ -183,7 +185,8 @@ func (c *Client) readChunk(ctx context.Context, v *chunked, index int64) (chunk,
 	return ch, err
 }
 
-// borrow reads a chunk and leaves it in the memory that the transport wrote to.
+// borrow reads a chunk without copying it out of the transport's destination buffer. The caller
+// must release the chunk.
 func (c *Client) borrow(ctx context.Context, key []byte, consistency Consistency) (chunk, error) {
 	if ctx.Err() != nil {
 		return chunk{}, c.abortError(ctx, "get", "reading chunks", nil)

@@ -21,7 +21,7 @@ func (f *fixture) putChunked(id byte, value string) {
 	f.put(theKey, string(m.Encode()))
 }
 
-// readFrom directs unconfirmed reads to one node.
+// readFrom directs the reads that need no quorum check to the given node.
 func (f *fixture) readFrom(node uint64) {
 	order := &replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(node)}}
 	f.c.cluster().shard[1].near.Store(order)
@@ -57,7 +57,7 @@ func TestCollectedChunkNeverMixesVersions(t *testing.T) {
 		require.NoError(t, err)
 		defer func() { require.NoError(t, r.Close()) }()
 		f.del(string(layout.ChunkKey(layout.ValueID{1}, 2)))
-		f.partition(3) // keeps the old manifest
+		f.partition(3) // node 3 keeps the old manifest
 		f.readFrom(3)
 
 		f.putChunked(2, "newer")

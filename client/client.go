@@ -51,8 +51,8 @@ type Client struct {
 	tasks syncutil.Group
 }
 
-// cluster holds the parameters that all nodes must agree on. Only the elements of shard are
-// mutable.
+// cluster holds the parameters that all nodes must agree on. Only the elements of the shard slice
+// are mutable.
 type cluster struct {
 	namespace uint32
 	origin    string // empty for a replicated namespace

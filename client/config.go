@@ -129,8 +129,9 @@ type Config struct {
 	// StallTimeout is how long a READ may be outstanding before its connection is replaced. Gets
 	// avoid the stalled connection in the meantime. The default is 3 s.
 	StallTimeout time.Duration
-	// HedgeMin is the minimum wait for a voter's confirmation before also trying another voter.
-	// Lower values reduce tail latency at the cost of more READs. The default is 1 ms.
+	// HedgeMin is the minimum time that a linearizable read waits for one voter's Raft term before
+	// it also asks another voter. Lower values reduce tail latency at the cost of more READs. The
+	// default is 1 ms.
 	HedgeMin time.Duration
 
 	// CacheEntries is the capacity of the location cache, at about 64 bytes per entry. Memory is

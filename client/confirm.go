@@ -7,8 +7,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// begin submits the leader's request: a READ of the object, unless dst is empty, followed by a READ
-// of the leader's control record.
+// begin submits a request to the shard's leader that reads the object and then the leader's control
+// record. If dst is empty, only the control record is read.
 func (g *getState) begin(rt *route, at layout.Place, dst []byte) {
 	g.n = 1
 	req := &g.requests[0]
@@ -17,12 +17,12 @@ func (g *getState) begin(rt *route, at layout.Place, dst []byte) {
 	rt.leader.submit(req)
 }
 
-// confirm waits until the leader and a quorum of voters confirm the route and then returns
-// reasonNone. Otherwise it returns the reason for the failure. gen is the layout generation of the
-// addresses that the attempt used.
+// confirm waits until the control records of the leader and of a quorum of voters show that the
+// route's leader is still current, and then returns reasonNone. Otherwise it returns the reason for
+// the failure. gen is the layout generation of the addresses that the attempt used.
 //
-// Linearizability requires every record to be read after the get began. This holds because each get
-// creates its own requests, and a request never joins a batch that is already posted.
+// Linearizability requires every control record to be read after the get began. This holds because
+// each get creates its own requests, and a request never joins a batch that is already posted.
 func (r *readCall) confirm(rt *route, gen uint64) reason {
 	g := r.g
 	var deadline time.Time // zero until a request is slow
@@ -66,11 +66,11 @@ func (r *readCall) confirm(rt *route, gen uint64) reason {
 	}
 }
 
-// tally summarizes the responses to an attempt's requests.
+// tally summarizes the responses to the control record READs of one read attempt.
 type tally struct {
-	leader        bool   // the leader's record matches the route
-	confirmed     uint8  // bitmask of voters that confirmed, including the leader
-	expected      uint8  // confirmed voters plus pending ones that are not late
+	leader        bool   // the leader's control record matches the route
+	confirmed     uint8  // bitmask of voters that have no newer term, including the leader
+	expected      uint8  // confirmed, plus voters whose response is pending but not overdue
 	outstanding   bool   // at least one request is in flight
 	leaderFailure reason // why the leader's request failed, if it did
 	voterFailure  reason // the reason to report if no quorum is reached
@@ -118,7 +118,8 @@ func (req *readRequest) check(rt *route, gen uint64) reason {
 	return why
 }
 
-// check validates the record of the route's leader or of another voter for the given term.
+// check validates a control record against the given term. The leader flag says whether the record
+// came from the route's leader or from another voter.
 func (rt *route) check(rec *layout.Record, term uint64, leader bool) reason {
 	switch {
 	case rec.Term > term, leader && rec.ServedTerm != term:
@@ -139,8 +140,9 @@ func (req *readRequest) expectedTerm(rt *route) uint64 {
 	return rt.term
 }
 
-// requestVoters submits requests to enough voters, in addition to those in expected, to reach a
-// quorum. It reports whether it submitted any.
+// requestVoters reads the control records of as many more voters as a quorum needs. The expected
+// bitmask holds the voters that are already counted on. It reports whether it submitted any
+// request.
 func (g *getState) requestVoters(rt *route, expected uint8) (submitted bool) {
 	for !rt.quorum.reached(expected) {
 		var tried uint8
@@ -162,8 +164,8 @@ func (g *getState) requestVoters(rt *route, expected uint8) (submitted bool) {
 	return submitted
 }
 
-// confirmable reports whether a quorum of voters could be read one-sided. Voters without a session
-// count, since they may reconnect; voters with a gRPC-only session do not.
+// confirmable reports whether a quorum of voters could be read one-sided. A disconnected voter is
+// considered readable, since it may reconnect. A voter with a gRPC-only session is not.
 func (c *Client) confirmable(rt *route) bool {
 	readable := rt.self
 	for i, id := range rt.voters {
@@ -174,7 +176,8 @@ func (c *Client) confirmable(rt *route) bool {
 	return rt.quorum.reached(readable)
 }
 
-// bestVoter returns the nearest voter that has not been tried. bit is zero if there is none.
+// bestVoter returns the nearest voter that has not been tried. The returned quorum bit is zero if
+// there is no such voter.
 func (c *Client) bestVoter(shard uint32, rt *route, tried uint8) (bit uint8, best *session, slot uint32) {
 	for i, id := range rt.voters {
 		b := uint8(1) << i
@@ -194,8 +197,8 @@ func (c *Client) bestVoter(shard uint32, rt *route, tried uint8) (bit uint8, bes
 	return bit, best, slot
 }
 
-// markLate marks pending requests as late so that confirm tries other voters. A late voter is
-// deprioritized until it responds.
+// markLate marks pending requests as late so that getState.confirm tries other voters. A late voter
+// is deprioritized until it responds.
 func (g *getState) markLate() {
 	for i := range g.n {
 		req := &g.requests[i]

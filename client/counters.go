@@ -13,7 +13,7 @@ const (
 	reasonNone       reason = iota
 	reasonNoRoute           // no leader is known
 	reasonTerm              // the leader stepped down or a voter has a higher term
-	reasonIdentity          // the record belongs to another shard, replica or boot
+	reasonIdentity          // the control record is for another shard, replica or boot
 	reasonConfig            // the Raft configuration changed
 	reasonLayout            // cached addresses were invalidated
 	reasonVoters            // too few voters could be read
@@ -25,14 +25,14 @@ const (
 	reasonTornBucket        // an index bucket failed validation
 	reasonIncomplete        // the key may exist only on disk
 	reasonRegion            // the memory region has not been fetched yet
-	reasonNoRegion          // the node does not currently export the region
+	reasonNoRegion          // the node does not currently expose the memory region
 	reasonNoTable           // the node reported no index for the shard
 	reasonBehind            // the replica's applied index is too low
 	reasonNoTransport
 	reasonTwoSided   // the namespace disables one-sided reads
 	reasonForced     // Config.Transport is grpc
 	reasonQuorumSize // the configuration has more than maxVoters voters
-	reasonTooLong    // the query response did not fit in the buffer
+	reasonTooLong    // the server-side lookup's response did not fit in the buffer
 	reasonCount
 )
 
@@ -101,7 +101,7 @@ func (k *chunkCounters) add(tier kvdv1.Tier) {
 	}
 }
 
-// snapshot returns the current counter values. via maps transport indexes to names.
+// snapshot returns the current counter values. The via slice maps transport indexes to names.
 func (k *counters) snapshot(via []string) Stats {
 	s := Stats{
 		ObjectReads: k.objectReads.Load(), BucketReads: k.bucketReads.Load(),

@@ -26,7 +26,8 @@ const namespaceGrace = 300 * time.Millisecond
 //
 // The Client is bound to Config.ClusterID or, if that is empty, to the cluster that the endpoints
 // report. Nodes of any other cluster reject its requests. Dial returns [ErrWrongCluster] if the
-// endpoints disagree; it waits only briefly for slow ones and logs a mismatch that it finds later.
+// endpoints report different clusters. It waits only briefly for slow endpoints, so a mismatch
+// found after Dial has returned is only logged.
 //
 // Other errors are [ErrInvalid], [ErrUnavailable], [ErrIncompatible], [ErrUnknownNamespace],
 // [ErrDenied] and [ErrNoRDMA].
@@ -84,7 +85,9 @@ func (c *Client) dialFirst(ctx context.Context) error {
 			c.addNode(s.nodeID, s.remote.Addr, s)
 			return nil
 		}
-		if last == nil || ctx.Err() == nil { // a round cut short by ctx would hide the real cause
+		// Keep the previous errors if ctx interrupted this attempt, because they show the real
+		// cause.
+		if last == nil || ctx.Err() == nil {
 			last = conn.Join(failures)
 		}
 		if !slices.ContainsFunc(failures, temporary) || !syncutil.Sleep(ctx, backoff.Next()) {

@@ -105,13 +105,14 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 	return x, nil
 }
 
-// Residency describes where the chunks of an origin object are.
+// Residency describes which nodes and cache tiers hold the chunks of an origin object.
 type Residency struct {
 	OriginVersion string           `json:"origin_version"`
 	Owners        []OwnerResidency `json:"owners"` // sorted by node ID
 }
 
-// OwnerResidency counts the chunks that one node owns, by the tier that would serve them.
+// OwnerResidency counts the chunks assigned to one node, grouped by the tier (memory, disk or
+// origin) that would serve them.
 type OwnerResidency struct {
 	NodeID uint64 `json:"node"`
 	Memory int    `json:"memory"`

@@ -32,7 +32,7 @@ type fakeCluster struct {
 	sockets bool
 	// id is the cluster ID. The default is "fake".
 	id string
-	// held, if set, blocks Status until it is closed.
+	// If the held channel is set, Status RPCs block until it is closed.
 	held   chan struct{}
 	seed   uint64
 	shards uint32
@@ -79,7 +79,7 @@ type fakeNode struct {
 	boot        uint64
 	control     []byte
 	region      []byte
-	next        uint64 // first free byte of region
+	next        uint64 // offset of the first free byte in the data region
 	tables      map[uint32]*fakeTable
 	partitioned bool             // writes and elections do not reach the node
 	hung        bool             // Get and Routes block
@@ -215,7 +215,8 @@ func (n *fakeNode) dead() bool {
 	}
 }
 
-// elect makes node id the leader for term. Partitioned nodes keep their old state.
+// elect makes the given node the leader of shard s in the given term. Partitioned nodes keep their
+// old state.
 func (c *fakeCluster) elect(s uint32, id, term uint64) {
 	c.leader[s], c.term[s] = id, term
 	for _, n := range c.nodes {
@@ -247,7 +248,7 @@ func (n *fakeNode) writeRecord(s uint32, rec layout.Record) {
 	copy(n.control[int(s)*layout.RecordSize:], layout.AppendRecord(nil, rec))
 }
 
-// change edits a node's record of a shard under the lock.
+// change edits a node's control record for a shard under the lock.
 func (c *fakeCluster) change(id uint64, s uint32, f func(r *layout.Record)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -23,8 +23,8 @@ type fakeNet struct {
 	sync bool // Post completes inline
 	// query makes connections rdma.Queriers.
 	query bool
-	// run, if set, schedules each asynchronous batch. It may call exec and then done at any time
-	// and from any goroutine.
+	// run, if set, schedules each asynchronous batch. It may call its exec callback and then its
+	// done callback at any time and from any goroutine.
 	run runner
 
 	mu    sync.Mutex
@@ -195,7 +195,8 @@ func (c *fakeConn) post(b *rdma.Batch, exec func() error) {
 		return
 	}
 	c.f.run(c.n, b, func() error {
-		// If fail has completed the batch, its buffers belong to the client again.
+		// If a connection failure has already completed the batch, its buffers belong to the client
+		// again.
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if !c.out[b] {

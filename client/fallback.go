@@ -84,7 +84,7 @@ func (r *readCall) refreshStaleRoute(from *node) {
 func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc rpcFunc) error {
 	backoff := r.c.newBackoff(r.g.sh.id)
 	for round := 0; ; round++ {
-		// Recompute the required index each round, since concurrent calls may raise it.
+		// Recompute the minimum applied index on each retry, since concurrent calls may raise it.
 		if req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE; r.consistency == Session || r.lag.set {
 			// The server has no lag option, so a read with WithMaxLag is also sent as a Session
 			// read with a minimum applied index.
@@ -110,14 +110,15 @@ func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc rpcFunc) error {
 }
 
 // replicaNodes returns the replicas to try, in order. A read starts at the leader if it needs a
-// minimum applied index. It also does if the key was not in memory, because only the leader loads
-// large values into memory. Other reads are spread over the replicas by key.
+// minimum applied index. It also starts there if the key was not in memory, because only the leader
+// loads large values into memory. Other reads are spread over the replicas by key.
 func (r *readCall) replicaNodes() []*node {
 	return r.c.replicaNodes(r.g.sh, r.g.hash.Lo, r.consistency == Session || r.lag.set || r.why == reasonIncomplete)
 }
 
-// replicaNodes returns the nodes that hold the shard, starting at the leader if leaderFirst is set
-// and at an offset derived from spread otherwise. Unresponsive nodes come last.
+// replicaNodes returns the nodes that hold the shard. If leaderFirst is set, the list starts at the
+// leader. Otherwise the spread parameter selects the first node, which balances load. Unresponsive
+// nodes come last.
 func (c *Client) replicaNodes(sh *shard, spread uint64, leaderFirst bool) []*node {
 	var leader uint64
 	var list []*node

@@ -140,8 +140,8 @@ func TestUnregisteredRegion(t *testing.T) {
 	})
 }
 
-// If only the leader allows one-sided reads, confirmation is impossible. Gets fall back to gRPC
-// without repeatedly refreshing the route.
+// If only the leader allows one-sided reads, a one-sided quorum check is impossible. Gets fall back
+// to gRPC without repeatedly refreshing the route.
 func TestOnlyTheLeaderCanBeRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})

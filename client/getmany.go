@@ -9,7 +9,8 @@ import (
 )
 
 const (
-	// maxRoundKeys and maxRoundBytes limit the keys and the scratch memory of a round.
+	// maxRoundKeys and maxRoundBytes limit the number of keys and the scratch memory in one round,
+	// the group of keys that GetMany reads together.
 	maxRoundKeys  = 256
 	maxRoundBytes = 8 << 20
 	// maxSingleGets limits the concurrency of GetMany's fallback to individual gets.
@@ -17,7 +18,7 @@ const (
 )
 
 // GetMany reads several keys and returns their results in the same order. It batches the READs to
-// each node and shares one confirmation among the keys of a shard.
+// each node and shares one quorum check among the keys of a shard.
 //
 // The result is not a snapshot; the consistency guarantee applies to each key separately. Session
 // and Stale reads, and hits in an immutable namespace, are served by the nearest suitable replica.
@@ -42,7 +43,7 @@ func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, pac
 	return results
 }
 
-// multiGet holds the state of a GetMany across its rounds.
+// multiGet holds the state of one GetMany call, which reads its keys in several batches (rounds).
 type multiGet struct {
 	c           *Client
 	ctx         context.Context
@@ -52,15 +53,15 @@ type multiGet struct {
 	now         time.Time
 	keys        [][]byte
 	bufs        []*Buffer // nil, or one per key
-	pack        *packer   // nil unless the values share a region
+	pack        *packer   // nil unless all values go into one slice, as in GetManyPacked
 	results     []Result
 
-	again []int // indexes of keys that another round may resolve
+	again []int // indexes of keys to retry in another batch
 	left  []int // indexes of keys to read individually
 }
 
-// getBatched reads keys in rounds and returns the indexes of those that must be read individually.
-// It reports a manifest as a *chunked error.
+// getBatched reads keys in batches and returns the indexes of those that must be read individually.
+// For a value stored as chunks, it sets the result's error to a *chunked.
 func (c *Client) getBatched(
 	ctx context.Context, keys [][]byte, bufs []*Buffer, pack *packer, opts []ReadOption,
 ) (results []Result, left []int) {

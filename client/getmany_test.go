@@ -66,13 +66,14 @@ func TestGetMany(t *testing.T) {
 			s := f.during(check)
 			require.EqualValues(t, 300, s.TotalGets())
 			require.Empty(t, s.Fallbacks)
-			// The bound allows for two rounds on three nodes plus keys in overflow buckets.
+			// The bound allows for two batches on each of three nodes, plus keys in overflow
+			// buckets.
 			require.Less(t, s.RecordReads, uint64(60))
 		}
 	})
 }
 
-// GetMany needs one confirmation per shard.
+// GetMany needs one quorum check per shard.
 func TestGetManySharesConfirmations(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{shards: 8}, netOptions{sync: true}, nil)
@@ -138,7 +139,8 @@ func testGetManyPacked(t *testing.T, edit func(*Config)) {
 	require.ErrorIs(t, results[4].Err, ErrNotFound)
 }
 
-// Large values are read straight into the region, which need not be larger than their total size.
+// Large values are read straight into the caller's buffer, which need not be larger than their
+// total size.
 func TestGetManyPackedDirect(t *testing.T) {
 	for name, net := range map[string]netOptions{"synchronous": {sync: true}, "asynchronous": {}} {
 		runVirtual(t, name, func(t *testing.T) {

@@ -26,7 +26,9 @@ type getState struct {
 	requests [maxVoters + 1]readRequest
 	n        int // number of requests in use; the first goes to the leader
 
-	direct rdma.Batch // for unconfirmed READs and queries, which bypass the read queue
+	// direct carries the operations that bypass the read queue: server-side lookups, and READs that
+	// need no quorum check.
+	direct rdma.Batch
 	reads  [1]rdma.Read
 	bytes  int  // total size of the READs in the direct batch
 	posted bool // the direct batch was abandoned while in flight
@@ -34,7 +36,7 @@ type getState struct {
 	bucket [layout.BucketSize]byte
 	record [layout.RecordSize]byte
 	query  []byte
-	buf    []byte // holds the object if sink is not used
+	buf    []byte // holds the object if the caller supplied no usable Buffer
 
 	// sink is the caller's Buffer, if this attempt uses one. If the attempt is abandoned while a
 	// READ may still write to the Buffer, the pointer is moved from sink to lent.
@@ -159,9 +161,9 @@ func (g *getState) signal() {
 	}
 }
 
-// await waits for progress on any request. It returns false if limit expires or ctx is done first.
-// If this get is a batch's watcher, await finishes the batch or, on timeout, hands it to a
-// background goroutine.
+// await waits for progress on any request. It returns false if the time limit expires or ctx is
+// done first. If this get was chosen to wait for a shared readBatch, await also delivers that
+// batch's results or, on timeout, hands the batch to a background goroutine.
 func (g *getState) await(ctx context.Context, limit time.Duration) bool {
 	for i := range g.n {
 		req := &g.requests[i]
@@ -243,7 +245,7 @@ func (g *getState) awaitDirect(ctx context.Context, s *session, limit time.Durat
 	return readError(err)
 }
 
-// readError maps a batch error to a reason.
+// readError maps a batch error to the reason why the read attempt failed.
 func readError(err error) reason {
 	switch {
 	case errors.Is(err, rdma.ErrAccess):

@@ -110,7 +110,7 @@ func (f *fixture) wantAbsent(t testing.TB, key string, opts ...ReadOption) {
 	require.ErrorIs(t, err, ErrNotFound)
 }
 
-// during returns the change in the client's Stats while do runs.
+// during returns the change in the client's Stats while the given function runs.
 func (f *fixture) during(do func()) Stats {
 	before := f.c.Stats()
 	do()
@@ -194,7 +194,7 @@ func (f *fixture) locked(do func()) {
 // partition stops replication to a node. Clients can still read from it.
 func (f *fixture) partition(id uint64) { f.locked(func() { f.nodes[id-1].partitioned = true }) }
 
-// intercept returns server options that run check before every RPC and stream.
+// intercept returns server options that call the given function before every RPC and stream.
 func intercept(check func(context.Context) error) []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {

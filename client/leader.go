@@ -159,8 +159,8 @@ func (n *node) penalty() int {
 	return 0
 }
 
-// leaderNode returns the shard's most likely leader. As tries grows, it also rotates through the
-// other nodes.
+// leaderNode returns the shard's most likely leader. The tries parameter counts earlier attempts;
+// after repeated failures, the other nodes are returned in turn.
 func (c *Client) leaderNode(sh *shard, tries int) *node {
 	nodes := *c.nodes.Load()
 	if n := nodes[sh.hint.Load()]; n != nil && !n.unresponsive.Load() {
@@ -178,7 +178,7 @@ func (c *Client) leaderNode(sh *shard, tries int) *node {
 			if info == nil || info.leader == 0 || c.sessionOf(info.leader) == nil {
 				continue
 			}
-			// n is nil if the node was added after nodes was loaded.
+			// n is nil if the node was added after the nodes map was loaded.
 			if n := nodes[info.leader]; n != nil && !n.unresponsive.Load() {
 				return n
 			}

@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// hangingStream blocks after receiving a frame while hangs is set.
+// hangingStream blocks after receiving a frame while its hangs flag is set.
 type hangingStream struct {
 	grpc.ServerStream
 	hangs *atomic.Bool
@@ -172,7 +172,8 @@ func TestLargeWriteOverSlowLink(t *testing.T) {
 // Keepalives detect a connection that silently drops all data, as after a host loses power.
 func TestBlackholedConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		policy := keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true} // as in kvd
+		// Use the same keepalive policy as the kvd server.
+		policy := keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}
 		options := fakeOptions{server: []grpc.ServerOption{grpc.KeepaliveEnforcementPolicy(policy)}}
 		var reboots atomic.Int64
 		f := start(t, options, netOptions{}, func(cfg *Config) {

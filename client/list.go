@@ -73,7 +73,8 @@ func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) it
 // List see it only if the listing is evicted during the iteration.
 var errUnlisted = fmt.Errorf("list: %w: the prefix was evicted; list it again", ErrChanged)
 
-// originPages is like firstPages for a prefix whose listing is not recorded yet.
+// originPages is like firstPages, but for a prefix whose origin listing is not yet stored in the
+// cluster.
 func (c *Client) originPages(ctx context.Context, prefix []byte, o ListOption) (pageHeap, error) {
 	if len(o.delimiter) > 0 || o.limit > 0 && o.limit < minRecordedLimit {
 		p := &pager{c: c, req: &kvdv1.ListRequest{
@@ -184,7 +185,8 @@ func mergeListOptions(opts []ListOption) ListOption {
 	return o
 }
 
-// firstPages fetches the first page of every shard and returns the non-empty pagers.
+// firstPages fetches the first page of every shard and returns a pager for each shard that has
+// matching keys.
 func (c *Client) firstPages(
 	ctx context.Context, prefix []byte, o ListOption, consistency kvdv1.Consistency,
 ) (pageHeap, error) {

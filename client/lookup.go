@@ -8,12 +8,13 @@ import (
 )
 
 const (
-	// maxCandidates allows for every slot in a bucket matching the fingerprint.
+	// maxCandidates covers the worst case, in which every slot of an index bucket matches the key's
+	// fingerprint.
 	maxCandidates = layout.SlotsPerBucket
 	// maxWalk limits the number of buckets followed in one chain.
 	maxWalk = 256
-	// defaultQueryResponse is the initial buffer size for a query response. Larger objects are read
-	// through the index buckets, which give their size.
+	// defaultQueryResponse is the initial buffer size for the response to a server-side lookup.
+	// Larger objects are read through the index buckets, which give their size.
 	defaultQueryResponse = 16 << 10
 )
 
@@ -39,8 +40,8 @@ func (f *chainWalk) absence() reason {
 	return reasonNone
 }
 
-// walk reads buckets until it finds candidates or reaches the end of the chain. Calling it again
-// resumes the walk.
+// walk reads index buckets until it finds slots that match the key's fingerprint or reaches the end
+// of the bucket chain. Calling it again resumes the walk.
 func (r *readCall) walk(s *session, t layout.Table, f *chainWalk) reason {
 	if f.walked == 0 {
 		f.next = r.g.hash.HomeBucket(t.Buckets)
@@ -64,7 +65,7 @@ func (r *readCall) walk(s *session, t layout.Table, f *chainWalk) reason {
 	return reasonNone
 }
 
-// add collects a bucket's candidates and advances the walk.
+// add collects the bucket's slots that match fingerprint fp and moves on to the next bucket.
 func (f *chainWalk) add(b layout.Bucket, t layout.Table, fp uint16) {
 	f.torn = f.torn || !b.Valid
 	f.incomplete = f.incomplete || b.Valid && !b.Complete()
@@ -109,10 +110,11 @@ func (r *readCall) missingRegion(s *session, region uint32) reason {
 	return reasonRegion
 }
 
-// attemptQuery uses a server-side lookup to find and confirm a key in one round trip. If ok is
-// false, the caller must walk the index instead.
+// attemptQuery uses a server-side lookup to read a key and complete the quorum check in one round
+// trip. If ok is false, the caller must walk the index instead.
 //
-// An rdma.Querier executes operations in order, so the leader's record is read after the lookup.
+// An rdma.Querier executes operations in order, so the leader's control record is read after the
+// lookup.
 func (r *readCall) attemptQuery(rt *route, info *replicaInfo) (v verdict, ok bool) {
 	g, s := r.g, rt.leader
 	g.postQuery(s, info.table)

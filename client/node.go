@@ -54,7 +54,7 @@ func (n *node) addr() string {
 	return n.mu.addr
 }
 
-// live returns the node's usable session, or nil. An ended session stays in n.sess until run
+// live returns the node's usable session, or nil. An ended session stays in n.sess until node.run
 // removes it; ignoring it here keeps routing independent of goroutine scheduling.
 func (n *node) live() *session {
 	if s := n.sess.Load(); s != nil && !s.ended.Load() {
@@ -66,8 +66,8 @@ func (n *node) live() *session {
 // remote returns the node's gRPC connection.
 func (n *node) remote() (*conn.Remote, error) { return n.c.pool.Get(n.addr()) }
 
-// run keeps a session open until lifetime is done. first, if not nil, is an already published
-// session.
+// run keeps a session with the node open until the lifetime context is done. The caller may pass in
+// a session that is already open and in use.
 func (n *node) run(lifetime context.Context, first *session) {
 	defer n.markTried() // in case the node is removed before the first attempt
 	pause := n.c.cfg.newBackoff(n.id, reopenMin, reopenMax, 0.5)
@@ -112,8 +112,8 @@ func (n *node) markTried() {
 	}
 }
 
-// publish makes s available to reads. before, if not nil, is the session that s replaces on the
-// same stream.
+// publish makes s available to reads. If s replaces another session on the same gRPC stream, that
+// session is passed as the second argument.
 func (n *node) publish(s, before *session) {
 	n.mu.Lock()
 	if before == nil {
@@ -160,7 +160,7 @@ func (n *node) countFallbacks(s, before *session) {
 	}
 }
 
-// serve maintains a published session until its stream ends. It replaces failed connections and
+// serve maintains an active session until its gRPC stream ends. It replaces failed connections and
 // periodically tries to return to a preferred transport.
 func (n *node) serve(lifetime context.Context, s *session) error {
 	st := s.stream
@@ -185,8 +185,8 @@ func (n *node) serve(lifetime context.Context, s *session) error {
 	return err
 }
 
-// await blocks until it has a replacement for s on the same stream, or returns the error that ended
-// the stream.
+// await blocks until s is replaced by a session with a new one-sided connection, and returns that
+// session. If the underlying gRPC stream ends first, await returns the error.
 func (n *node) await(lifetime context.Context, s *session) (next *session, err error) {
 	var connDone <-chan struct{}
 	if s.conn != nil {
@@ -221,8 +221,8 @@ func (n *node) await(lifetime context.Context, s *session) (next *session, err e
 	}
 }
 
-// replace reconnects over the same stream after a connection failure. It returns err if the stream
-// is unusable too.
+// replace negotiates a new one-sided connection over the session's gRPC stream after the old one
+// has failed with err. It returns err if the stream is unusable too.
 func (n *node) replace(lifetime context.Context, s *session, err error) (*session, error) {
 	if s.conn == nil || conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || lifetime.Err() != nil {
 		return nil, err
@@ -317,8 +317,8 @@ func (n *node) logTransport(s *session) {
 }
 
 // grpcOnlyLevel returns the level at which to log that a node has no one-sided transport. That is a
-// warning unless the client uses a relay, which the pool has already warned about. To find out,
-// grpcOnlyLevel waits for the first attempt to reach each node.
+// warning unless the client uses a relay, which the pool has already warned about. To learn whether
+// a relay is used, grpcOnlyLevel waits for the first attempt to reach each node.
 func (c *Client) grpcOnlyLevel() slog.Level {
 	for _, n := range c.sortedNodes() {
 		select {
@@ -332,8 +332,8 @@ func (c *Client) grpcOnlyLevel() slog.Level {
 	return slog.LevelWarn
 }
 
-// open opens a session at the node's address or, failing that, at an unused endpoint. Clients may
-// reach a node at a different address than its peers do.
+// open opens a session at the node's address or, failing that, at a configured endpoint that no
+// other session uses. Clients may reach a node at a different address than its peers do.
 func (n *node) open(lifetime context.Context, timeout time.Duration) (*session, error) {
 	addr := n.addr()
 	s, err := n.c.openSession(lifetime, lifetime, addr, n.id, timeout)
@@ -382,8 +382,8 @@ func (c *Client) addMembers(members []*kvdv1.Member) {
 	}
 }
 
-// addNode registers a node and starts maintaining its session. If first is not nil, reads can use
-// it as soon as addNode returns.
+// addNode registers a node and starts maintaining its session. If the caller passes an open
+// session, reads can use it as soon as addNode returns.
 func (c *Client) addNode(id uint64, addr string, first *session) {
 	n := c.newNode(id, addr)
 	if n == nil {

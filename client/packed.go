@@ -7,9 +7,10 @@ import (
 	"sync"
 )
 
-// GetManyPacked is like [Client.GetMany] but stores all values in region, such as a pinned tensor
-// or a shared mapping. Each Value.Data aliases region at Result.Offset. Values are packed without
-// padding in the order of their arrival, so the sum of their sizes is enough space.
+// GetManyPacked is like [Client.GetMany] but stores all values in the caller's slice, region, which
+// may be a pinned tensor or a shared mapping. Each Value.Data aliases region at Result.Offset.
+// Values are packed without padding in the order of their arrival, so the sum of their sizes is
+// enough space.
 //
 // A value that does not fit in the remaining space fails with a [*TooSmallError]. Bytes of region
 // that belong to no result are undefined. Large values are read straight into region, and nothing
@@ -36,8 +37,8 @@ func (c *Client) GetManyPacked(ctx context.Context, keys [][]byte, region []byte
 	return results
 }
 
-// packer allocates consecutive parts of a region. It is safe for concurrent use. A nil packer
-// allocates from the heap.
+// packer allocates consecutive parts of the slice passed to GetManyPacked. It is safe for
+// concurrent use. A nil packer allocates from the heap.
 type packer struct {
 	region []byte
 
@@ -66,7 +67,7 @@ func (p *packer) reserve(size int) Result {
 	return Result{Value: Value{Data: p.region[offset:][:size:size]}, Offset: offset}
 }
 
-// cancel clears r and takes back its reservation, if it has one.
+// cancel clears r and makes any space reserved for its value available again.
 func (p *packer) cancel(r *Result) {
 	if size := len(r.Value.Data); p != nil && size > 0 {
 		p.mu.Lock()

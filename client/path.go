@@ -74,8 +74,9 @@ func classifyPath(err error) pathReason {
 	return pathFailed
 }
 
-// nodeBoot holds the state that lasts until a node restarts. Cached locations belong to the boot
-// rather than to a session because they are valid on every transport.
+// nodeBoot holds the state that lasts until a node restarts. Cached object locations are tied to a
+// nodeBoot rather than to a session, because they stay valid when the client reconnects or changes
+// transports.
 type nodeBoot struct {
 	id    uint64
 	epoch uint32 // identifies the boot in the location cache
@@ -108,7 +109,8 @@ const (
 	retryOnlyPath = time.Second
 )
 
-// bootOf returns the state for a node's boot, discarding that of any other boot.
+// bootOf returns the state for the node's process with the given boot ID. It discards any state
+// kept for a different boot ID of that node.
 func (c *Client) bootOf(node, id uint64) *nodeBoot {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -121,7 +123,8 @@ func (c *Client) bootOf(node, id uint64) *nodeBoot {
 	return b
 }
 
-// blocked returns the path's latest failure while it is backing off, and pathUsable otherwise.
+// blocked returns the latest failure of transport i if its retry backoff has not expired, and
+// pathUsable otherwise.
 func (b *nodeBoot) blocked(i int, now time.Time) (pathReason, string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -132,7 +135,7 @@ func (b *nodeBoot) blocked(i int, now time.Time) (pathReason, string) {
 	return p.why, p.text
 }
 
-// failed records a failure, starts the backoff and returns the path's previous state.
+// failed records a failure of transport i, starts its retry backoff and returns its previous state.
 func (b *nodeBoot) failed(i int, why pathReason, text string) (before path) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -147,8 +150,8 @@ func (b *nodeBoot) failed(i int, why pathReason, text string) (before path) {
 	return before
 }
 
-// restore resets path i to the state that nodeBoot.failed returned. It is used when the node, not
-// the transport, turns out to be at fault.
+// restore resets transport i to the state that nodeBoot.failed returned. It is used when the node,
+// not the transport, turns out to be at fault.
 func (b *nodeBoot) restore(i int, before path) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -12,7 +12,7 @@ const (
 	defaultPrefetchBytes = 64 << 20
 	// prefetchDepth is the number of batches among which Prefetch divides its memory budget.
 	prefetchDepth = 4
-	// firstPrefetchKeys is the size of a batch until the size of the values is known.
+	// firstPrefetchKeys is the number of keys per batch until the size of the values is known.
 	firstPrefetchKeys = 4
 )
 
@@ -20,11 +20,13 @@ const (
 // A key that fails does not end the sequence. Once ctx is done, the sequence yields that error for
 // the next key and ends.
 //
-// The values occupy at most budget bytes, or 64 MiB if budget is not positive. Values larger than a
-// quarter of the budget are the exception: they are read one at a time, when the caller reaches
-// them. The memory is reused, so Value.Data is valid only until the next iteration.
+// The budget parameter limits the memory for values, in bytes. If it is not positive, the limit is
+// 64 MiB. Values larger than a quarter of the budget are the exception: they are read one at a
+// time, when the caller reaches them. The memory is reused, so Value.Data is valid only until the
+// next iteration.
 //
-// keys is consumed on the caller's goroutine, ahead of the results, and may reuse its slices.
+// The keys iterator is consumed on the caller's goroutine, ahead of the results, and may reuse its
+// slices.
 func (c *Client) Prefetch(ctx context.Context, keys iter.Seq[[]byte], budget int, opts ...ReadOption) iter.Seq2[[]byte, Result] {
 	if budget <= 0 {
 		budget = defaultPrefetchBytes
@@ -97,7 +99,7 @@ func (p *prefetcher) advance(yield func([]byte, Result) bool) bool {
 		}
 	}
 	if n := len(b.keys); n > 0 {
-		// Size the next batch to fill three quarters of its region, since value sizes vary. Grow at
+		// Size the next batch to fill three quarters of its buffer, since value sizes vary. Grow at
 		// most eightfold, because an average over few values is unreliable.
 		p.batchKeys = max(1, min(p.regionSize/4*3/(total/n+1), 8*n, maxRoundKeys))
 	}
@@ -105,8 +107,9 @@ func (p *prefetcher) advance(yield func([]byte, Result) bool) bool {
 	return true
 }
 
-// reread reads key i, which did not fit in the batch's region. The caller is done with the earlier
-// values, so the region is refilled from i onward, with as many values as are now known to fit.
+// reread reads key i again because its value did not fit in the batch's buffer. The caller is done
+// with the earlier values, so the buffer is reused for key i and as many of the following keys as
+// are known to fit.
 func (p *prefetcher) reread(b *prefetchBatch, i int) {
 	end, free := i, p.regionSize
 	for ; end < len(b.keys) && b.results[end].size() <= free; end++ {

@@ -2,8 +2,8 @@ package client
 
 import "math/bits"
 
-// maxVoters is the largest configuration that supports confirmed reads, counting both halves of a
-// joint configuration.
+// maxVoters is the largest number of voters for which the client can do a one-sided quorum check.
+// It counts both halves of a joint configuration.
 const maxVoters = 8
 
 // quorum represents a Raft configuration as bitmasks of voters. A joint configuration requires a
@@ -12,7 +12,7 @@ type quorum struct {
 	incoming, outgoing uint8 // outgoing is zero unless the configuration is joint
 }
 
-// reached reports whether the voters in set form a quorum.
+// reached reports whether the voters in the given bitmask form a quorum.
 func (q quorum) reached(set uint8) bool {
 	return majority(set, q.incoming) && (q.outgoing == 0 || majority(set, q.outgoing))
 }

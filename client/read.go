@@ -67,7 +67,7 @@ type readCall struct {
 type verdict uint8
 
 const (
-	failed verdict = iota // see readCall.why
+	failed verdict = iota // the cause is in readCall.why
 	present
 	absent
 )
@@ -88,7 +88,8 @@ func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOptio
 	return c.getInto(ctx, key, dst, nil, false, opts)
 }
 
-// getInto reads into dst or buf. usable is the result of buf.begin.
+// getInto reads a key into dst or buf. The usable flag, which comes from buf.begin, says whether
+// buf may be written to.
 func (c *Client) getInto(
 	ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption,
 ) (Value, error) {
@@ -99,7 +100,8 @@ func (c *Client) getInto(
 	return v, err
 }
 
-// getStored is like getInto but does not follow a manifest, which it returns as a *chunked error.
+// getStored is like getInto but does not read the chunks of a large value. It returns the value's
+// manifest as a *chunked error instead.
 func (c *Client) getStored(
 	ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption,
 ) (Value, error) {
@@ -275,7 +277,8 @@ func (r *readCall) prepareRetry(rt *route) bool {
 	return r.routeRetries <= limit && r.pause()
 }
 
-// retryWithTable refreshes the index table's address unless it is already current.
+// retryWithTable refreshes the address of the leader's index table if it is outdated, and reports
+// whether to retry the read.
 func (r *readCall) retryWithTable(rt *route) bool {
 	if r.why == reasonLayout {
 		r.spins++
@@ -294,7 +297,7 @@ func (r *readCall) retryWithTable(rt *route) bool {
 }
 
 // spin waits for a concurrent write to finish, first by yielding and then by sleeping. It returns
-// false after maxSpins.
+// false after maxSpins calls.
 func (r *readCall) spin() bool {
 	switch {
 	case r.spins > maxSpins:
@@ -370,7 +373,7 @@ func (c *Client) abortError(ctx context.Context, op, why string, last error) err
 	}
 }
 
-// attempt performs one confirmed read from the route's leader.
+// attempt tries once to read the key from the route's leader, with a quorum check.
 func (r *readCall) attempt(rt *route) verdict {
 	g, s, c := r.g, rt.leader, r.c
 	switch {
@@ -407,7 +410,7 @@ func (r *readCall) attempt(rt *route) verdict {
 	return r.attemptCold(rt)
 }
 
-// attemptCold performs a confirmed read of a key whose location is not cached.
+// attemptCold is like readCall.attempt for a key whose location is not cached.
 func (r *readCall) attemptCold(rt *route) verdict {
 	s := rt.leader
 	info := s.replicas[r.g.sh.id].info.Load()
@@ -423,8 +426,8 @@ func (r *readCall) attemptCold(rt *route) verdict {
 	return r.attemptBuckets(rt, info)
 }
 
-// attemptBuckets walks the key's bucket chain. It tries each candidate before reading further,
-// since the first usually matches.
+// attemptBuckets walks the key's bucket chain. It reads the object of each slot with a matching
+// fingerprint before it reads the next bucket, since the first such slot is usually the right one.
 func (r *readCall) attemptBuckets(rt *route, info *replicaInfo) verdict {
 	s := rt.leader
 	for f := (chainWalk{}); ; {
@@ -455,7 +458,8 @@ func (r *readCall) attemptBuckets(rt *route, info *replicaInfo) verdict {
 	}
 }
 
-// attemptSlot reads and confirms a slot's object. ok is false if the slot belongs to another key.
+// attemptSlot reads the object that an index slot points to, with a quorum check. ok is false if
+// the slot belongs to another key.
 func (r *readCall) attemptSlot(rt *route, slot layout.Slot, gen uint64) (v verdict, ok bool) {
 	s, at := rt.leader, slot.Place()
 	buf, why := r.slotBuffer(s, slot)
@@ -512,8 +516,9 @@ func (r *readCall) fail(why reason) verdict {
 	return failed
 }
 
-// confirmedAbsent ends a confirmed attempt that found no value. It raises the session index to the
-// leader's applied index so that later Session reads cannot return a deleted value.
+// confirmedAbsent ends an attempt that passed the quorum check and found no value. It makes later
+// Session reads require at least the leader's applied index, so that they cannot return a deleted
+// value.
 func (r *readCall) confirmedAbsent(rt *route) verdict {
 	if a := &r.g.requests[0]; a.state.Load() == requestDone && a.leader {
 		storeMax(&r.g.sh.index, a.rec.Applied)
@@ -559,8 +564,9 @@ func expires(unixMS int64) time.Time {
 	return time.UnixMilli(unixMS)
 }
 
-// cacheObject caches the validated object's location. It also prefetches the region, since a
-// server-side lookup can return one that this session has not seen.
+// cacheObject caches the validated object's location. It also prefetches the descriptor of the
+// object's memory region, since a server-side lookup can return a region that this session has not
+// seen.
 func (r *readCall) cacheObject(s *session, at layout.Place, gen uint64) {
 	r.c.prefetchRegion(s, at)
 	r.c.cache.Put(r.g.hash, s.epoch, loccache.Location{

@@ -192,7 +192,7 @@ func scenarios() []scenario {
 			change: func(f *fixture) {
 				f.change(2, 1, func(r *layout.Record) { r.Replica = 3 })
 			},
-			value: "old", // the third voter confirms
+			value: "old", // the third voter completes the quorum
 		},
 		{
 			name: "wrong shard in both voter records",
@@ -450,8 +450,8 @@ func TestNoLeader(t *testing.T) {
 	})
 }
 
-// The leader's record is read after the object in the same batch, and after every bucket used to
-// prove absence.
+// The leader's control record is read after the object in the same batch, and after every bucket
+// used to prove absence.
 func TestRecordReadAfterObject(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
@@ -465,7 +465,7 @@ func TestRecordReadAfterObject(t *testing.T) {
 		require.NoError(t, f.c.GetMany(t.Context(), [][]byte{[]byte(theKey)})[0].Err)
 		f.net.mu.Lock()
 		defer f.net.mu.Unlock()
-		var region []int // data READs on the leader not yet followed by a record
+		var region []int // data READs on the leader not yet followed by a control record READ
 		objects := 0
 		for i, r := range f.net.trace {
 			if r.node != 1 {

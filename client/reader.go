@@ -52,14 +52,14 @@ type Reader struct {
 	cancel context.CancelCauseFunc
 	info   Info
 	inline []byte
-	large  *chunked // nil if the value is inline
+	large  *chunked // nil if the value is not stored as chunks
 
 	pos   int64
 	ahead []*chunkFetch // consecutive chunks for sequential reads
-	depth int           // target length of ahead; grows while reads are sequential
+	depth int           // number of chunks to prefetch; grows while reads are sequential
 
 	// recent is the chunk that served the last small ReadAt. Chunks are validated as a whole, so
-	// without it each small read would transfer one.
+	// without this cache every small read would transfer an entire chunk.
 	recent struct {
 		sync.Mutex
 		chunk
@@ -93,7 +93,7 @@ func (r *Reader) Info() Info { return r.info }
 // Size returns the length of the value in bytes.
 func (r *Reader) Size() int64 { return r.info.Size }
 
-// check returns an error unless there is a byte to read at off.
+// check returns an error unless a byte can be read at the given offset.
 func (r *Reader) check(off int64) error {
 	switch {
 	case errors.Is(context.Cause(r.ctx), fs.ErrClosed):
@@ -176,8 +176,8 @@ func (r *Reader) WriteTo(w io.Writer) (int64, error) {
 	}
 }
 
-// peek returns the bytes from the position to the end of its chunk. They are valid until the next
-// call.
+// peek returns the bytes from the current read position to the end of the chunk that contains it.
+// They are valid until the next call.
 func (r *Reader) peek() ([]byte, error) {
 	if err := r.check(r.pos); err != nil {
 		return nil, err

@@ -28,9 +28,9 @@ func (r *readCall) relaxed() (ok bool, err error) {
 			}
 			result := r.attemptAt(s, need)
 			if result == failed && r.why == reasonRegion && r.borrow {
-				// The attempt failed on an unknown memory region, which it has now loaded. That is
-				// common when reading the chunks of a large value, so retry this replica instead of
-				// moving to a more distant one.
+				// The attempt failed because a memory region was unknown, and that region's
+				// descriptor has since been fetched. That is common when reading the chunks of a
+				// large value, so retry this replica instead of moving to a more distant one.
 				result = r.attemptAt(s, need)
 			}
 			switch result {
@@ -95,7 +95,7 @@ func (r *readCall) caughtUp(s *session) bool {
 }
 
 // attemptAt tries once to read from the replica behind s, without confirming leadership with a
-// quorum. It fails unless the replica has applied the log up to index need.
+// quorum. The need parameter is the minimum log index that the replica must have applied.
 func (r *readCall) attemptAt(s *session, need uint64) verdict {
 	p := &s.replicas[r.g.sh.id]
 	if p.applied.Load() < need || !r.trusted(p) {
@@ -139,8 +139,8 @@ func (r *readCall) attemptCached(s *session, p *replica, gen uint64) (verdict, b
 	if why := g.readOne(r.ctx, s, loc.Place, buf, timeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}
-	// Check that the address is still trusted. If this process was paused before the READ, the
-	// server may have reused the memory.
+	// Check again that the cached address has not expired (see addressTTL). If this process was
+	// paused before the READ, the server may have reused the memory.
 	if r.trusted(p) && p.gen.Load() == gen {
 		switch r.validate(buf, loc.Place, loc.Version) {
 		case live:
@@ -155,7 +155,7 @@ func (r *readCall) attemptCached(s *session, p *replica, gen uint64) (verdict, b
 	return failed, false
 }
 
-// attemptUnconfirmed looks the key up in the replica's index.
+// attemptUnconfirmed looks the key up in the replica's index, without a quorum check.
 func (r *readCall) attemptUnconfirmed(s *session, p *replica, info *replicaInfo, need uint64) verdict {
 	// A server-side lookup saves a round trip. It costs extra copies, so chunks do not use it.
 	if s.query != nil && !r.borrow {
@@ -222,12 +222,13 @@ func (r *readCall) attemptSlotUnconfirmed(s *session, p *replica, slot layout.Sl
 	}
 }
 
-// absentAt validates a lookup that found nothing by reading the control record after the buckets.
-// It rechecks the applied index, because the replica may have been recreated empty, and raises the
-// session index so that later reads cannot return a deleted value.
+// absentAt checks that a key which the lookup did not find is really absent, by reading the control
+// record after the buckets. It rechecks the applied index, because the replica may have been
+// recreated empty. It also makes later Session reads require that index, so that they cannot return
+// a deleted value.
 func (r *readCall) absentAt(s *session, gen, need uint64) verdict {
 	if r.consistency == Linearizable {
-		return r.fail(reasonMoved) // absence requires a confirmed read
+		return r.fail(reasonMoved) // proving absence requires a quorum check
 	}
 	if why := r.readRecord(s); why != reasonNone {
 		return r.fail(why)
@@ -243,7 +244,8 @@ func (r *readCall) absentAt(s *session, gen, need uint64) verdict {
 	return absent
 }
 
-// trusted reports whether the replica's layout generation was observed within addressTTL.
+// trusted reports whether cached addresses on the replica may be used, that is, whether its layout
+// generation was observed within addressTTL.
 func (r *readCall) trusted(p *replica) bool {
 	return r.c.steady.Nanos()-p.seenAt.Load() < int64(addressTTL)
 }
@@ -279,7 +281,7 @@ func (r *readCall) immutable() (ok bool, err error) {
 			return true, r.accept(s)
 		}
 		r.g = r.g.nextAttempt()
-		break // fall back to a confirmed read
+		break // fall back to a read with a quorum check
 	}
 	return false, nil
 }

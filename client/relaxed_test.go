@@ -54,7 +54,7 @@ func TestSessionAbsence(t *testing.T) {
 }
 
 // A follower may publish an entry before the leader does. A session that has seen it there must not
-// read older state from the leader, even with confirmation.
+// read older state from the leader, even with a quorum check.
 func TestLeaderBehindSession(t *testing.T) {
 	for name, get := range map[string]func(f *fixture) (string, error){
 		"get":     func(f *fixture) (string, error) { return f.get(t, theKey, WithConsistency(Session)) },
@@ -129,7 +129,7 @@ func TestStaleBound(t *testing.T) {
 	})
 }
 
-// In an immutable namespace, a hit costs one READ and a miss is confirmed.
+// In an immutable namespace, a hit costs one READ and a miss needs a quorum check.
 func TestImmutable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		clk := clock.NewManual(time.Now())
@@ -157,7 +157,7 @@ func TestImmutable(t *testing.T) {
 	})
 }
 
-// An object without the immutable flag is confirmed even in an immutable namespace.
+// An object without the immutable flag needs a quorum check even in an immutable namespace.
 func TestImmutableFlag(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)

@@ -26,13 +26,13 @@ const (
 )
 
 // readLog collects a session's one-sided reads. The node cannot observe them, but needs them to
-// decide what to keep in memory. The log takes no lock, so a read that races with drain may be
-// reported with the key of an earlier read.
+// decide what to keep in memory. The log takes no lock, so a read that races with readLog.drain may
+// be reported with the key of an earlier read.
 type readLog struct {
 	reads, bytes atomic.Uint64
 	keys         [maxReportedKeys]atomic.Uint64
-	// started is signaled at the first pending read, and batched when reportBatch reads are
-	// pending.
+	// The started channel is signaled when the first unreported read is added. The batched channel
+	// is signaled when there are reportBatch of them.
 	started, batched chan struct{}
 }
 
@@ -40,7 +40,7 @@ func newReadLog() *readLog {
 	return &readLog{started: make(chan struct{}, 1), batched: make(chan struct{}, 1)}
 }
 
-// add records a read that found a value of size bytes. It neither blocks nor allocates.
+// add records a read that found a value of the given size. It neither blocks nor allocates.
 func (l *readLog) add(key layout.KeyTag, size int) {
 	l.bytes.Add(uint64(size))
 	n := l.reads.Add(1)
@@ -62,7 +62,7 @@ func trySignal(c chan<- struct{}) {
 	}
 }
 
-// drain returns the pending reads and empties the log.
+// drain returns the unreported reads and empties the log.
 func (l *readLog) drain() ([]uint64, *kvdv1.ClientUsage) {
 	keys := make([]uint64, min(l.reads.Load(), maxReportedKeys))
 	for i := range keys {
@@ -105,8 +105,8 @@ func (s *session) runReports() {
 	}
 }
 
-// report sends the pending reads. It returns nil on failure and does not retry, because a lost
-// report affects only statistics and the choice of what to evict.
+// report tells the node about the reads since the last report. It returns nil on failure and does
+// not retry, because a lost report affects only statistics and the choice of what to evict.
 func (s *session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 	ctx, cancel := context.WithTimeout(s.c.ctx, timeout)
 	defer cancel()
@@ -141,7 +141,8 @@ func (s *session) fallback() string {
 	return ""
 }
 
-// flushReports sends all pending reads, so that those of short-lived processes are not lost.
+// flushReports reports all remaining reads to the nodes, so that the reads of short-lived processes
+// are counted too.
 func (c *Client) flushReports() {
 	var wg sync.WaitGroup
 	for _, s := range c.liveSessions() {

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A round copies from shared memory with one goroutine per bytesPerCopier bytes.
+// GetMany copies values from shared memory with one goroutine per bytesPerCopier bytes.
 const (
 	bytesPerCopier = 2 << 20
 	maxCopiers     = 4
@@ -43,7 +43,7 @@ type roundNode struct {
 	gets    uint64
 }
 
-// roundShard holds the replica that a round reads a shard's keys from.
+// roundShard records which replica serves one shard's keys in a batch of GetMany.
 type roundShard struct {
 	*shard
 	node   *roundNode // nil if the keys cannot be batched
@@ -82,7 +82,7 @@ type roundItem struct {
 	state itemState
 
 	bucket     uint32
-	incomplete bool // the buckets so far cannot prove absence
+	incomplete bool // the buckets read so far may not list all keys
 
 	at      layout.Place
 	size    int
@@ -199,7 +199,8 @@ func (r *round) add(index int) {
 	}
 }
 
-// useReplica selects the replica behind s if it is readable and known to be recent enough.
+// useReplica assigns the shard's keys to the node of session s, provided that its replica is
+// readable and known to be recent enough.
 func (r *round) useReplica(sh *roundShard, s *session) bool {
 	p := &s.replicas[sh.id]
 	slot, ok := s.slotOn(sh.id)
@@ -216,7 +217,7 @@ func (r *round) useNearest(sh *roundShard) bool {
 	return len(near) > 0 && !near[0].slow.Load() && r.useReplica(sh, near[0])
 }
 
-// useLeader selects the leader and enough other voters to confirm it.
+// useLeader selects the leader and enough other voters for the quorum check.
 func (r *round) useLeader(sh *roundShard) {
 	rt := sh.route.Load()
 	if rt == nil || rt.leader.ended.Load() || len(rt.voters) == 0 || !r.useReplica(sh, rt.leader) {
@@ -235,7 +236,7 @@ func (r *round) useLeader(sh *roundShard) {
 	sh.rt, sh.voters = rt, r.voters[first:]
 }
 
-// readBuckets walks the bucket chains of all keys in lockstep.
+// readBuckets looks up all keys in the index together, reading one bucket per key in each step.
 func (r *round) readBuckets() {
 	for range maxWalk {
 		var reads uint64
@@ -295,7 +296,8 @@ func (it *roundItem) split() bool {
 	return it.state == itemLocated && it.size >= minDirectRead && it.sink == nil
 }
 
-// readHeaders reserves the destinations of large values.
+// readHeaders reads the object headers of large values to learn their sizes, and reserves space for
+// the values.
 func (r *round) readHeaders() {
 	for i := range r.items {
 		if it := &r.items[i]; it.split() {
@@ -321,7 +323,7 @@ func (r *round) readHeaders() {
 	}
 }
 
-// readObjects queues the object READs, which confirm then posts.
+// readObjects queues the object READs. They are posted later, by round.confirm.
 func (r *round) readObjects() {
 	var reads uint64
 	scratch, local := 0, 0
@@ -356,8 +358,9 @@ func (r *round) addValue(it *roundItem, chain *readChain) {
 	chain.addInto(at, r.results[it.index].Value.Data, r.pack != nil)
 }
 
-// copyValues reads the large values of synchronous connections, and verifies each while it is in the
-// CPU's cache. It uses several goroutines, because one core cannot saturate the memory bus.
+// copyValues reads the large values that are on synchronous (shared memory) connections, and
+// verifies each while it is in the CPU's cache. It uses several goroutines, because one core cannot
+// saturate the memory bus.
 func (r *round) copyValues(copiers int) {
 	var next atomic.Int32
 	work := func() {
@@ -431,7 +434,8 @@ func (sh *roundShard) quorumAgrees() bool {
 	return sh.rt.quorum.reached(agreed) || chaos.Broken(chaos.NoConfirmation)
 }
 
-// record decodes a slot into rec and reports whether it describes the node's replica of the shard.
+// record decodes the control record in the given slot into rec and reports whether it describes the
+// node's replica of the shard.
 func (n *roundNode) record(shard, slot uint32, rec *layout.Record) bool {
 	if n.failed {
 		return false
@@ -451,7 +455,7 @@ func (r *round) complete(it *roundItem) bool {
 	if it.state == itemSized {
 		r.verify(it)
 	}
-	// A linearizable read without a quorum can return only an immutable value.
+	// Without a quorum check, a linearizable read may return a value only if it is immutable.
 	onlyImmutable := it.sh.rt == nil && r.consistency == Linearizable
 	var o layout.Object
 	switch it.state {
@@ -478,7 +482,8 @@ func (r *round) complete(it *roundItem) bool {
 	return true
 }
 
-// notFound raises the session index so that later reads cannot return a deleted value.
+// notFound handles a key that does not exist. It raises the minimum applied index for Session
+// reads, so that later reads cannot return a deleted value.
 func (r *round) notFound(it *roundItem) bool {
 	storeMax(&it.sh.index, it.sh.applied)
 	r.pack.cancel(&r.results[it.index])
@@ -510,8 +515,8 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 	}
 }
 
-// giveUp schedules a retry of an item that this round could not read. The item joins another round
-// if its cached location was outdated or the replica was not the leader. Otherwise it is read
+// giveUp schedules a retry of a key that this batch could not read. The key joins a later batch if
+// its cached location was outdated or the replica was not the leader. Otherwise it is read
 // individually.
 func (r *round) giveUp(it *roundItem) {
 	r.pack.cancel(&r.results[it.index])

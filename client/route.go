@@ -31,8 +31,8 @@ type shard struct {
 
 // A route identifies a shard's leader and the voters that can confirm it. It is immutable.
 //
-// Invariant: the leader's record was observed with ServedTerm == term before the route was created.
-// The read protocol requires that observation to precede every READ that uses the route.
+// Invariant: the leader's control record was observed with ServedTerm == term before the route was
+// created. The read protocol requires that observation to precede every READ that uses the route.
 type route struct {
 	leader   *session
 	slot     uint32
@@ -76,7 +76,8 @@ func (info *replicaInfo) route(s *session) *route {
 	r := &route{leader: s, slot: info.slot, term: rec.ServedTerm, configID: rec.ConfigID}
 	var ok bool
 	if r.voters, r.quorum, ok = makeQuorum(info.voters, info.outgoing); !ok {
-		// Reads cannot be confirmed, but the route still identifies the leader for RPCs.
+		// A one-sided quorum check is impossible with this configuration, but the route still
+		// identifies the leader for RPCs.
 		r.voters, r.quorum = nil, quorum{}
 		return r
 	}
@@ -86,8 +87,8 @@ func (info *replicaInfo) route(s *session) *route {
 	return r
 }
 
-// reroute updates the routes that still use the replaced session old. Otherwise the next read on
-// each route would have to fail once to discover the change.
+// reroute updates the routes that still use the given session, which has been replaced. Otherwise
+// the next read on each route would have to fail once to discover the change.
 func (c *Client) reroute(old *session) {
 	k := c.cluster()
 	for i := range k.shard {
@@ -100,8 +101,8 @@ func (c *Client) reroute(old *session) {
 	}
 }
 
-// electing reports whether a route is likely to appear soon, because a connected replica either
-// knows no leader or names one that has a session.
+// electing reports whether the shard is likely to have a usable leader soon. That is the case if a
+// connected replica knows no leader, or names a leader that the client is connected to.
 func (c *Client) electing(sh *shard) bool {
 	for _, s := range c.liveSessions() {
 		info := s.replicas[sh.id].info.Load()
@@ -115,8 +116,8 @@ func (c *Client) electing(sh *shard) bool {
 // refreshTimeout bounds one request for routes or regions.
 const refreshTimeout = time.Second
 
-// refreshRoute returns a route that differs from stale, querying the nodes if necessary. It returns
-// nil if there is none.
+// refreshRoute returns a route other than the given stale one, querying the nodes if necessary. It
+// returns nil if there is none.
 func (c *Client) refreshRoute(ctx context.Context, sh *shard, stale *route) *route {
 	if r := sh.route.Load(); r != nil && r != stale && !r.leader.ended.Load() {
 		return r
@@ -156,7 +157,7 @@ func (c *Client) refreshRouteAsync(sh *shard, stale *route) {
 }
 
 // fetchRoute queries all nodes concurrently and stores the resulting route. It returns as soon as
-// it finds one that differs from stale.
+// it finds a route other than the given stale one.
 func (c *Client) fetchRoute(sh *shard, stale *route) *route {
 	sh.refreshedAt.Store(c.steady.Nanos())
 	ctx, cancel := context.WithTimeout(c.ctx, refreshTimeout)
@@ -212,7 +213,7 @@ func (c *Client) refreshTableAsync(sh *shard, s *session) <-chan singleflight.Re
 	})
 }
 
-// loadRegion fetches a region's description and adds it to the session.
+// loadRegion fetches a memory region's descriptor and adds it to the session.
 func (c *Client) loadRegion(ctx context.Context, s *session, region uint32) {
 	select {
 	case <-ctx.Done():
@@ -227,7 +228,8 @@ func (c *Client) loadRegionAsync(s *session, region uint32) <-chan singleflight.
 	})
 }
 
-// prefetchRegion starts loading the region of at, unless it is known or was recently unavailable.
+// prefetchRegion starts fetching the descriptor of the memory region that contains the given
+// address. It does nothing if the region is already known or was recently unavailable.
 func (c *Client) prefetchRegion(s *session, at layout.Place) {
 	if s.bytesAt(at.Region, at.Offset) == 0 && !s.regionUnavailable(at.Region) {
 		c.loadRegionAsync(s, at.Region)
@@ -297,8 +299,8 @@ type replicaOrder struct {
 // replicaOrderTTL is how long a replicaOrder is reused. The order affects only performance.
 const replicaOrderTTL = time.Second
 
-// nearest returns the sessions that can serve unconfirmed reads of the shard, nearest first. The
-// caller must not modify the result.
+// nearest returns the sessions that can serve the shard's reads that need no quorum check, nearest
+// first. The caller must not modify the result.
 func (c *Client) nearest(sh *shard, now time.Time) []*session {
 	if l := sh.near.Load(); l != nil && now.Sub(l.created) < replicaOrderTTL && l.usable() {
 		return l.sessions

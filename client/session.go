@@ -19,9 +19,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A session is one connection to one boot of a node, together with the regions, slots and tables
-// discovered through it. They are discarded together, so state from different boots never mixes.
-// Reconnecting creates a new session, which reuses the gRPC stream if it is still open.
+// A session is one connection to one boot (process lifetime) of a node, together with the memory
+// regions, control record slots and index tables discovered through it. They are discarded
+// together, so state from different boots never mixes. Reconnecting creates a new session, which
+// reuses the gRPC stream if it is still open.
 type session struct {
 	c      *Client
 	boot   *nodeBoot
@@ -41,12 +42,13 @@ type session struct {
 	note  string // human-readable reason for the choice of transport
 	// skipped lists the preferred transports that could not be used.
 	skipped []skippedTransport
-	undo    []pathUndo // path states to restore if the node itself is down
+	undo    []pathUndo // transport health to restore if the node itself is down
 
 	replicas []replica                // indexed by shard ID; element 0 is unused
 	regions  atomic.Pointer[[]uint64] // lengths by region ID; zero if unknown
 	regionMu sync.Mutex               // serializes updates to regions
-	missing  sync.Map                 // region ID to the time the node last omitted it
+	// missing maps a region ID to the last time that the node failed to return its descriptor.
+	missing sync.Map
 
 	reads      *readLog
 	chunkTable atomic.Pointer[kvdv1.IndexTable] // index of cached chunks; nil if unknown
@@ -59,7 +61,7 @@ type session struct {
 
 	published atomic.Bool // set by node.publish
 
-	broken chan struct{} // closed by fail
+	broken chan struct{} // closed by session.fail
 	fault  atomic.Pointer[error]
 	ended  atomic.Bool // new reads must not use the session
 }
@@ -88,8 +90,8 @@ type replicaInfo struct {
 	outgoing []uint64
 }
 
-// observe records the contents of a control record. posted is the start time of the request that
-// fetched it. If posted is zero, seenAt does not advance.
+// observe updates the replica's known state from a control record. The posted parameter is the
+// start time of the request that fetched the record; if it is zero, seenAt does not advance.
 func (p *replica) observe(rec *layout.Record, posted int64) {
 	storeMax(&p.gen, rec.LayoutGen)
 	storeMax(&p.applied, rec.Applied)
@@ -103,7 +105,7 @@ func (p *replica) observe(rec *layout.Record, posted int64) {
 	}
 }
 
-// storeMax atomically raises *to to at least v.
+// storeMax atomically sets *to to v if v is larger.
 func storeMax(to *atomic.Uint64, v uint64) {
 	for {
 		have := to.Load()
@@ -118,7 +120,7 @@ type stream struct {
 	opened *kvdv1.SessionOpened
 	in     grpc.ServerStreamingClient[kvdv1.SessionEvent]
 	ended  chan error // receives the error that ended the stream
-	// pendingMembers holds a membership update until the session is published.
+	// pendingMembers holds a membership update until node.publish makes the session available.
 	pendingMembers atomic.Pointer[kvdv1.Topology]
 	stop           func() // cancels the stream
 }
@@ -130,14 +132,15 @@ type skippedTransport struct {
 	text      string
 }
 
-// pathUndo holds the state of a path before a failed connection attempt.
+// pathUndo holds a transport's health state from before a failed connection attempt.
 type pathUndo struct {
 	transport int
 	before    path
 }
 
-// openSession opens a session at addr and prepares it for reads. ctx and timeout bound the call,
-// and lifetime bounds the session. If want is nonzero, the node must have that ID.
+// openSession opens a session at addr and prepares it for reads. The call is bounded by ctx and
+// timeout; the session lasts until the lifetime context is done. The want parameter, if nonzero, is
+// the ID that the node must have.
 func (c *Client) openSession(
 	ctx, lifetime context.Context, addr string, want uint64, timeout time.Duration,
 ) (*session, error) {
@@ -161,7 +164,7 @@ func (c *Client) openSession(
 	}
 	if err != nil {
 		st.stop()
-		return nil, fmt.Errorf("node at %s: %w", addr, err)
+		return nil, fmt.Errorf("open session with node at %s: %w", addr, err)
 	}
 	s := c.newSession(r, st)
 	st.listen(s)
@@ -374,7 +377,7 @@ func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 			continue // index slots cannot refer to this region ID
 		}
 		if err := s.conn.AddRegion(rdma.RegionID(r.GetId()), r.GetLength(), r.GetAttr()); err != nil {
-			return fmt.Errorf("node at %s: region %d: %w", s.remote.Addr, r.GetId(), err)
+			return fmt.Errorf("add memory region of node at %s: region %d: %w", s.remote.Addr, r.GetId(), err)
 		}
 		for len(lengths) <= int(r.GetId()) {
 			lengths = append(lengths, 0)
@@ -449,8 +452,8 @@ func (s *session) fetchRoutes(ctx context.Context, shards []uint32) error {
 	return nil
 }
 
-// applyRoute records a route and returns false if it is invalid or outdated. began is the request's
-// start time from Client.steady, or zero for a route pushed by the node.
+// applyRoute records a route and returns false if it is invalid or outdated. The began parameter is
+// the request's start time from Client.steady, or zero for a route pushed by the node.
 func (s *session) applyRoute(r *kvdv1.Route, began int64) bool {
 	if r.GetShard() == 0 || int(r.GetShard()) >= len(s.replicas) {
 		return false
@@ -458,7 +461,7 @@ func (s *session) applyRoute(r *kvdv1.Route, began int64) bool {
 	info := decodeRoute(r)
 	p := &s.replicas[r.GetShard()]
 	if info.local && !s.identifies(&info.record, r.GetShard()) {
-		return false // the record is retired or not yet initialized
+		return false // the control record is retired or not yet initialized
 	}
 	// A pushed update can arrive after a newer RPC response.
 	have := p.info.Load()
@@ -514,7 +517,7 @@ func (s *session) recordLatency(took time.Duration) {
 	}
 }
 
-// end marks the session unusable and immediately wakes calls that are backing off.
+// end marks the session unusable and immediately wakes calls that are waiting to retry.
 func (s *session) end() {
 	if !s.ended.Swap(true) && s.published.Load() {
 		s.c.changed.Notify()

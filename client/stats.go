@@ -11,8 +11,8 @@ type Stats struct {
 	RecordReads uint64 // READs of control records; one may cover many shards
 	Queries     uint64
 
-	Confirmations uint64 // leadership confirmations; one can serve several gets
-	Confirmed     uint64 // read attempts that passed confirmation
+	Confirmations uint64 // quorum checks; one can serve several gets
+	Confirmed     uint64 // read attempts that passed the quorum check
 
 	CacheHits   uint64 // location cache hits
 	CacheMisses uint64
@@ -22,7 +22,7 @@ type Stats struct {
 	BufferDirect uint64 // Buffer gets that needed no extra copy
 	BufferCopied uint64 // Buffer gets that needed an extra copy
 
-	Hedges    uint64            // extra confirmation reads caused by a slow voter
+	Hedges    uint64            // extra control record READs caused by a slow voter
 	Retries   map[string]uint64 // retried one-sided attempts, by reason
 	Fallbacks map[string]uint64 // gets served over gRPC, by reason
 
@@ -41,7 +41,7 @@ type Stats struct {
 // ChunkStats counts the chunks read in a cache namespace, by source. An object of up to 1020 KiB is
 // one chunk. In such a namespace, Stats.Gets counts only manifest lookups.
 type ChunkStats struct {
-	OneSided uint64 // from a node's memory
+	OneSided uint64 // from a node's memory with one-sided READs
 	Memory   uint64 // from a node's memory over gRPC
 	Disk     uint64
 	Origin   uint64 // from the origin, including reads that shared another client's fetch

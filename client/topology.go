@@ -49,9 +49,9 @@ func (c *Client) applyTopology(first *session, t *kvdv1.Topology) {
 	if t.GetMembersVersion() == 0 {
 		return
 	}
-	// Apply the member list only after this session is published. Until then, the Client may not
-	// know the session's node, so the list would make it open a second session to that node and
-	// leak this one.
+	// Apply the member list only after node.publish has made this session available. Until then,
+	// the Client may not know the session's node, so the list would make it open a second session
+	// to that node and leak this one.
 	first.stream.pendingMembers.Store(t)
 	if first.published.Load() {
 		c.applyPendingMembers(first.stream)

@@ -64,7 +64,8 @@ func (f *fixture) pushRoute(node uint64) {
 	n.push(&kvdv1.Topology{Routes: []*kvdv1.Route{r}})
 }
 
-// awaitUpdates waits until the client has applied the given number of updates since before.
+// awaitUpdates waits until the client has applied the given number of updates since the given Stats
+// were taken.
 func (f *fixture) awaitUpdates(t testing.TB, before Stats, times uint64) {
 	t.Helper()
 	testutil.Eventually(t, "topology updates", func() bool { return f.c.Stats().Sub(before).TopologyUpdates == times })
@@ -172,7 +173,7 @@ func TestOutdatedPushIgnored(t *testing.T) {
 		f.nodes[1].push(&kvdv1.Topology{Routes: []*kvdv1.Route{older}})
 		f.awaitUpdates(t, before, 3)
 		require.Equal(t, applied, f.c.sessionOf(2).replicas[1].info.Load().record.Applied)
-		// Routes with another node's record or an invalid shard are also ignored.
+		// Routes with another node's control record or an invalid shard are also ignored.
 		f.locked(func() { f.elect(1, 3, 7) })
 		var foreign *kvdv1.Route
 		f.locked(func() { foreign = f.nodes[2].routeLocked(1) })

@@ -25,7 +25,7 @@ type transport struct {
 	mu       struct {
 		sync.Mutex
 		closed    bool
-		initiator rdma.Initiator // nil until start succeeds
+		initiator rdma.Initiator // nil until transport.start succeeds
 		err       error
 		tried     time.Time
 	}

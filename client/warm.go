@@ -16,7 +16,8 @@ import (
 )
 
 const (
-	// A warm-up keeps warmGroups groups of chunks in flight, each with warmGroupBytes per node.
+	// A warm-up keeps up to warmGroups batches of chunks in flight. The size of a batch is
+	// warmGroupBytes times the number of nodes.
 	warmGroups     = 4
 	warmGroupBytes = 8 << 20
 	// warmReportInterval is how often a warm-up publishes its progress in the cluster's metrics.
@@ -88,7 +89,7 @@ type WarmProgress struct {
 // Warm continues past individual objects that cannot be read, and then returns the first error.
 func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (WarmProgress, error) {
 	if opts.BytesPerSecond < 0 {
-		return WarmProgress{}, fmt.Errorf("warm: %w: negative rate", ErrInvalid)
+		return WarmProgress{}, fmt.Errorf("warm: %w: BytesPerSecond must not be negative", ErrInvalid)
 	}
 	if opts.Progress == nil {
 		opts.Progress = func(WarmProgress) {}
@@ -105,8 +106,8 @@ func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (War
 	return w.progress, err
 }
 
-// warmer is the state of one Warm. It iterates over the listing once per pass instead of keeping it in
-// memory.
+// warmer is the state of one Client.Warm call. It lists the prefix again whenever it needs to visit
+// the objects, instead of keeping the listing in memory.
 type warmer struct {
 	c      *Client
 	prefix []byte
@@ -139,7 +140,8 @@ func (w *warmer) count(ctx context.Context) error {
 	return nil
 }
 
-// eachGroup fetches the chunks of all objects in key order and passes each finished group to f.
+// eachGroup fetches the chunks of all objects in key order, in batches, and passes each finished
+// batch to f.
 func (w *warmer) eachGroup(ctx context.Context, mode kvdv1.FetchRequest_Mode, f func(context.Context, []chunkRead) error) error {
 	nodes := len(w.c.owners(ctx))
 	maxBytes := int64(nodes) * warmGroupBytes
@@ -175,8 +177,9 @@ func (w *warmer) eachGroup(ctx context.Context, mode kvdv1.FetchRequest_Mode, f 
 	return g.Wait()
 }
 
-// loaded records a group's progress and then waits for the rate limit. A group that fails entirely
-// ends the warm-up, because the origin is then most likely unusable.
+// loaded adds a finished batch of chunks to the warm-up's progress and then waits for the rate
+// limit. If every chunk in the batch failed, it ends the warm-up, because the origin is most likely
+// unusable.
 func (w *warmer) loaded(ctx context.Context, reads []chunkRead) error {
 	w.mu.Lock()
 	before, p, now := w.progress, &w.progress, time.Now()

@@ -57,7 +57,7 @@ func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o Wr
 	if manifest || !o.bulk && !w.large {
 		return w.run(ctx)
 	}
-	if !o.bulk { // the timeout of a single Put includes its wait for the window
+	if !o.bulk { // a single Put's timeout includes its wait for the congestion window
 		var cancel context.CancelFunc
 		ctx, cancel = c.withDeadline(ctx)
 		defer cancel()
@@ -132,7 +132,7 @@ type writeCall struct {
 	hash      layout.KeyHash
 	opt       WriteOption
 	frame     kvdv1.WriteFrame
-	stamp     **kvdv1.WriterStamp // points into frame
+	stamp     **kvdv1.WriterStamp // points to the frame's field for the writer ID and sequence number
 	sent      int
 	large     bool // the value exceeds largeValueBytes
 	ambiguous bool // an earlier attempt may have been applied
@@ -176,7 +176,7 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 	}
 }
 
-// deliver sends the write with the current ticket until the leader responds.
+// deliver sends the write with its current writer ID and sequence number until the leader responds.
 func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *node, err error) {
 	call := leaderCall{c: w.c, sh: w.sh, op: w.op}
 	if w.large {
@@ -225,7 +225,8 @@ func (w *writeCall) finalError(err error) error {
 	return fmt.Errorf("%s: %w (%v)", w.op, ErrOutcomeUnknown, err)
 }
 
-// outcome converts the response to a result and updates the session index and location cache.
+// outcome converts the response to a result. It also updates the location cache and the minimum
+// applied index for Session reads.
 func (w *writeCall) outcome(resp *kvdv1.WriteResponse, from *node) (uint64, error) {
 	storeMax(&w.sh.index, max(resp.GetApplied(), resp.GetVersion()))
 	switch resp.GetOutcome() {
@@ -246,7 +247,8 @@ func (w *writeCall) outcome(resp *kvdv1.WriteResponse, from *node) (uint64, erro
 	}
 }
 
-// nextTicket returns a ticket for a new write, first registering a writer if necessary.
+// nextTicket returns the writer ID and sequence number for a new write. If the Client has no writer
+// ID in the shard, it registers one first.
 func (c *Client) nextTicket(ctx context.Context, sh *shard, op string) (writer.Ticket, error) {
 	for {
 		if t, ok := sh.writer.Next(); ok {
@@ -274,8 +276,9 @@ func (c *Client) nextTicket(ctx context.Context, sh *shard, op string) (writer.T
 	}
 }
 
-// openWriter registers a writer. All waiting writes share the call, so it has its own deadline.
-// Retrying is harmless because an unused writer expires.
+// openWriter registers a writer ID, which the shard uses to deduplicate retries. All waiting writes
+// share the call, so it has its own deadline. Retrying is harmless because an unused writer ID
+// expires.
 func (c *Client) openWriter(sh *shard, op string) error {
 	ctx, cancel := context.WithTimeout(c.ctx, c.cfg.CallTimeout)
 	defer cancel()

@@ -63,7 +63,8 @@ func TestPutDeleteConditions(t *testing.T) {
 	})
 }
 
-// A write whose response is lost is retried with the same stamp and applied once.
+// A write whose response is lost is retried with the same writer ID and sequence number, and
+// applied once.
 func TestWriteResponseLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)

@@ -23,8 +23,8 @@ type Writer struct {
 	key []byte
 	opt WriteOption
 
-	inline []byte         // the value so far, until it exceeds the inline limit
-	upload *upload.Upload // nil until the value exceeds the inline limit
+	inline []byte         // buffers the value until it is large enough to need chunks
+	upload *upload.Upload // nil until the value is large enough to need chunks
 	info   Info
 	err    error // set once the Writer is finished
 }

@@ -136,8 +136,8 @@ func (a *Client) NewImporter(ctx context.Context) (*Importer, error) {
 // Cluster returns the target cluster's metadata as of NewImporter.
 func (m *Importer) Cluster() *kvdv1.BackupCluster { return m.cluster }
 
-// Keys counts the keys in the target cluster. Unless all is set, it stops after the first non-empty
-// shard.
+// Keys counts the keys in the target cluster. If the all flag is false, it stops after the first
+// non-empty shard.
 func (m *Importer) Keys(ctx context.Context, all bool) (keys uint64, err error) {
 	for shard := uint32(1); shard <= m.cluster.GetShards(); shard++ {
 		e, err := m.a.OpenExport(ctx, shard)

@@ -49,7 +49,7 @@ func (e *Export) hold(ctx context.Context) bool {
 		return false
 	}
 	shard := e.Shard.GetShard()
-	_ = e.a.callLeader(ctx, "hold large values", shard, rpcTimeout, func(ctx context.Context, r *conn.Remote) error {
+	_ = e.a.callLeader(ctx, "keep large values available for export", shard, rpcTimeout, func(ctx context.Context, r *conn.Remote) error {
 		_, err := r.Uploads.Hold(ctx, &kvdv1.HoldUploadsRequest{Shard: shard})
 		return conn.FromRPC(r.Addr, err)
 	})
@@ -82,8 +82,8 @@ func (e *Export) Chunk(ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.Ba
 	return resp.GetValue(), err
 }
 
-// ImportLarge is like Import for one item that has a manifest. Unless the key exists, it calls
-// contents to write the value.
+// ImportLarge is like Import for one value that is stored as chunks. If the key does not exist yet,
+// the contents callback is called to write the value.
 func (m *Importer) ImportLarge(
 	ctx context.Context, it *kvdv1.BackupItem, contents func(io.Writer) error,
 ) (*kvdv1.ImportResponse, error) {

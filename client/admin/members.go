@@ -74,7 +74,8 @@ func (a *Client) Decommission(ctx context.Context, node uint64) error {
 	}))
 }
 
-// Rebalance returns the next planned moves and, unless dryRun is set, starts them.
+// Rebalance returns the next planned replica and leader moves and, unless dryRun is set, starts
+// them.
 func (a *Client) Rebalance(ctx context.Context, dryRun bool) (*kvdv1.RebalanceResponse, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()

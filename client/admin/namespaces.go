@@ -21,15 +21,15 @@ type NamespaceSpec struct {
 	// TwoSidedOnly disables one-sided reads.
 	TwoSidedOnly bool
 	DefaultTTL   time.Duration // zero means no expiry
-	// Origin makes the namespace a read-through cache of the origin that the nodes define under
-	// this name.
+	// Origin, if set, makes the namespace a read-through cache. It names one of the origins
+	// configured on the nodes.
 	Origin string
 	// MemoryQuota limits the namespace's memory on each node, in bytes. Zero means no limit.
 	MemoryQuota uint64
 	// StorageQuota limits the total size of keys and values, in bytes and before replication. With
 	// an Origin, it limits the disk tier. Zero means no limit.
 	StorageQuota uint64
-	// Evict deletes cold keys at the StorageQuota instead of rejecting writes.
+	// Evict deletes rarely used keys when StorageQuota is reached, instead of rejecting writes.
 	Evict bool
 	// RequireTLS rejects plaintext RPCs and, unless PlaintextReads is set, unencrypted one-sided
 	// reads.
@@ -88,8 +88,8 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 }
 
 // matchExistingNamespace returns the existing namespace if it matches spec, on the assumption that
-// an earlier attempt created it and lost the response. Otherwise it returns the original error,
-// exists.
+// an earlier attempt created it and lost the response. Otherwise it returns the "already exists"
+// error passed by the caller.
 func (a *Client) matchExistingNamespace(ctx context.Context, spec NamespaceSpec, exists error) (Namespace, error) {
 	all, err := a.Namespaces(ctx)
 	if err != nil {

@@ -28,8 +28,8 @@ type ClusterReport struct {
 	// MembersErr is set.
 	Members    []*kvdv1.MemberStatus
 	MembersErr error
-	// Placement describes the placement goals that the current nodes cannot meet. It is empty if
-	// the meta group leader did not respond.
+	// Placement describes the replica placement goals that the current nodes cannot meet. It is
+	// empty if the meta group leader did not respond.
 	Placement []string
 }
 
@@ -195,8 +195,8 @@ func fetchLiveness(ctx context.Context, r *conn.Remote) *kvdv1.LivenessResponse 
 	return resp
 }
 
-// refreshReplicas refetches replica state if any node failed to respond, so that the report is not
-// outdated by the time spent waiting. It keeps the earlier state on error.
+// refreshReplicas fetches the replica state again if any node failed to respond, because the state
+// may have changed during the wait for that node. It keeps the earlier state on error.
 func (a *Client) refreshReplicas(ctx context.Context, s *ClusterReport) {
 	if !slices.ContainsFunc(s.Nodes, func(n NodeReport) bool { return n.Err != nil }) {
 		return
@@ -263,7 +263,7 @@ func (a *Client) fetchMembers(ctx context.Context, s *ClusterReport) {
 	}
 	wg.Go(func() {
 		if r, err := a.pool.Get(responded[0].Address); err == nil {
-			// Best effort: MembersErr reports an unavailable leader.
+			// Ignore the error. If the leader is unavailable, MembersErr already reports that.
 			responses[0].plan, _ = r.Cluster.Rebalance(ctx, &kvdv1.RebalanceRequest{DryRun: true})
 		}
 	})
@@ -277,8 +277,8 @@ func (a *Client) fetchMembers(ctx context.Context, s *ClusterReport) {
 	s.MembersErr = fmt.Errorf("list members: %w", responses[0].err)
 }
 
-// Liveness concurrently fetches the gossip view of each node in at, which maps node IDs to
-// addresses. Nodes that do not respond within ConnectTimeout are omitted.
+// Liveness concurrently fetches the gossip view of each node in the given map from node ID to
+// address. Nodes that do not respond within ConnectTimeout are omitted.
 func (a *Client) Liveness(ctx context.Context, at map[uint64]string) map[uint64]*kvdv1.LivenessResponse {
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.ConnectTimeout)
 	defer cancel()

@@ -27,8 +27,8 @@ type WaitInfo struct {
 }
 
 // OnWait registers f to be called before a backup or restore step is retried, and before any other
-// operation is retried for lack of a leader. It must be called before the Client is used. f may be
-// called concurrently and several times per second, and must not block.
+// operation is retried for lack of a leader. OnWait must be called before the Client is used. f may
+// be called concurrently and several times per second, and must not block.
 func (a *Client) OnWait(f func(WaitInfo)) { a.onWait = f }
 
 // callMeta calls callAnyNode for a request served by the meta group leader.
@@ -40,7 +40,9 @@ func (a *Client) callMeta(ctx context.Context, op string, f rpcFunc) error {
 // succeeds, fails permanently or ctx is done. It does not retry an ErrOutcomeUnknown.
 func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, f rpcFunc) error {
 	pause, began := a.cfg.RetryMin, time.Now()
-	last := make(map[string]error) // latest error by address, preferring those not caused by ctx
+	// last holds each address's latest error. An error caused by ctx does not replace an earlier
+	// one.
+	last := make(map[string]error)
 	var hinted string
 	for {
 		var failures []error
@@ -85,8 +87,9 @@ func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, f rpc
 	}
 }
 
-// permanent reports whether an error from addr makes trying other nodes pointless. Reaching another
-// cluster is a configuration error at an endpoint, but only an outage at a member's old address.
+// permanent reports whether an error from addr makes trying other nodes pointless. If a configured
+// endpoint belongs to another cluster, the configuration is wrong and the error is permanent. If
+// another cluster has taken over a member's old address, only that member is unavailable.
 func (a *Client) permanent(addr string, err error) bool {
 	if errors.Is(err, client.ErrWrongCluster) {
 		return slices.Contains(a.cfg.Endpoints, addr)
@@ -137,16 +140,17 @@ func (a *Client) callWithTimeout(ctx context.Context, addr string, limit time.Du
 	attempt, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	err = f(attempt, r)
-	// gRPC can report an expired deadline before ctx does. Callers rely on ctx.Err to keep that
-	// timeout from replacing the more useful error of an earlier attempt.
+	// gRPC can report an expired deadline before ctx does. Wait for ctx to expire too, because
+	// callers use ctx.Err to recognize the timeout and report the more useful error of an earlier
+	// attempt instead.
 	if end, ok := ctx.Deadline(); ok && time.Until(end) <= 0 {
 		<-ctx.Done()
 	}
 	return err
 }
 
-// addressOf returns the address of a node, fetching the member list from via if necessary. It
-// returns "" if the address is unknown.
+// addressOf returns the address of a node, or "" if it is unknown. If necessary, it fetches the
+// member list from the node whose address is passed as via.
 func (a *Client) addressOf(ctx context.Context, id uint64, via string) string {
 	for range 2 {
 		a.mu.Lock()
@@ -163,8 +167,8 @@ func (a *Client) addressOf(ctx context.Context, id uint64, via string) string {
 }
 
 // callLeader retries f on the shard's leader until it succeeds, fails permanently or ctx is done.
-// Each attempt is bounded by limit. f must be idempotent because it is retried even if its outcome
-// is unknown.
+// Each attempt is bounded by the given time limit. f must be idempotent because it is retried even
+// if its outcome is unknown.
 func (a *Client) callLeader(ctx context.Context, op string, shard uint32, limit time.Duration, f rpcFunc) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()

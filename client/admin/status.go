@@ -112,7 +112,7 @@ func (a *Client) mergeStatus(byAddr map[string]NodeStatus) ([]NodeStatus, error)
 	a.mu.Lock()
 	idOf := make(map[string]uint64)
 	for id, addr := range a.mu.members {
-		idOf[addr] = max(idOf[addr], id) // a rebuilt node has the address of its previous ID
+		idOf[addr] = max(idOf[addr], id) // a rebuilt node keeps its address but has a higher ID
 	}
 	a.mu.Unlock()
 	responded := make(map[uint64]bool)

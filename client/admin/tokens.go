@@ -136,7 +136,7 @@ func (a *Client) RevokeToken(ctx context.Context, id string) error {
 		err = conn.FromRPC(r.Addr, err)
 		switch {
 		case errors.Is(err, client.ErrNotFound):
-			if !existed { // otherwise an earlier attempt probably revoked it
+			if !existed { // if it existed, an earlier attempt probably revoked it
 				notFound = err
 			}
 			return nil // the leader's response is final

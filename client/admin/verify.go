@@ -127,7 +127,8 @@ func (v *verifier) scrub(ctx context.Context) {
 	}
 }
 
-// compare compares the voters of a shard. It returns an error if the shard has no working leader.
+// compare checks that all voters of a shard have the same state. It returns an error if the shard
+// has no working leader.
 func (v *verifier) compare(ctx context.Context, shard uint32) error {
 	if slices.Contains(v.halted, shard) {
 		return nil

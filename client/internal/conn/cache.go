@@ -18,7 +18,7 @@ import (
 // minFetchRate, in bytes per second, extends the time allowed for receiving chunks.
 const minFetchRate = 256 << 10
 
-var errMalformed = errors.New("response does not match the request")
+var errMalformed = errors.New("the node's cache response does not match the request")
 
 // CacheCall is one request to a node's Cache service. It may take as long as the node keeps sending
 // heartbeats.
@@ -54,7 +54,7 @@ func receive[T interface{ GetDone() bool }](c *CacheCall, recv func() (T, error)
 	}
 }
 
-// Resolve returns one result per key.
+// Resolve fetches the manifests of the requested keys and returns one result per key.
 func (c *CacheCall) Resolve(req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, error) {
 	stream, err := c.client.Resolve(c.ctx, req)
 	if err != nil {
@@ -67,7 +67,8 @@ func (c *CacheCall) Resolve(req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, 
 	return resp, err
 }
 
-// Sync passes each response to progress, including the final one.
+// Sync calls the Cache.Sync RPC and passes each response, including the final one, to the progress
+// callback.
 func (c *CacheCall) Sync(req *kvdv1.SyncRequest, progress func(*kvdv1.SyncResponse)) error {
 	stream, err := c.client.Sync(c.ctx, req)
 	if err != nil {
@@ -107,7 +108,8 @@ type Part struct {
 }
 
 // Fetch requests chunks. The response names the tier that served each one, and has no tiers if
-// req.TableId is outdated. In the modes that return data, parts must describe every chunk.
+// req.TableId is outdated. If req.Mode returns data, the parts slice must hold a destination for
+// every chunk.
 func (c *CacheCall) Fetch(req *kvdv1.FetchRequest, parts []Part) (*kvdv1.FetchResponse, error) {
 	stream, err := c.client.Fetch(c.ctx, req, scatterOption)
 	if err != nil {

@@ -16,8 +16,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// These bound how long Discover waits for the remaining endpoints after the first response. Within
-// the bounds, it waits twice as long as that response took.
+// These constants bound how long Discover waits for the remaining endpoints after the first
+// response. Within the bounds, it waits twice as long as that response took.
 const (
 	minDiscoverWait = 100 * time.Millisecond
 	maxDiscoverWait = 500 * time.Millisecond
@@ -147,8 +147,9 @@ collect:
 	return nil
 }
 
-// BindUnanimous binds the Pool to the only cluster in clusters, which maps cluster IDs to the
-// endpoints that reported them. It returns ErrWrongCluster if there are several.
+// BindUnanimous binds the Pool to the cluster that all endpoints reported. The clusters argument
+// maps each reported cluster ID to its endpoints. It returns ErrWrongCluster if there are several
+// IDs.
 func (p *Pool) BindUnanimous(clusters map[string][]string) error {
 	ids := slices.Sorted(maps.Keys(clusters))
 	switch len(ids) {

@@ -165,7 +165,8 @@ func (b *bearer) GetRequestMetadata(context.Context, ...string) (map[string]stri
 	return map[string]string{"authorization": "Bearer " + b.current()}, nil
 }
 
-// RequireTransportSecurity returns false because CheckPlaintext enforces this per address.
+// RequireTransportSecurity returns false because CheckPlaintext decides for each address whether
+// TLS is required.
 func (b *bearer) RequireTransportSecurity() bool { return false }
 
 // CheckPlaintext returns an error if connecting to addr would expose the token on the network.

@@ -40,8 +40,8 @@ type Error struct {
 	Message   string
 	Ambiguous bool // the request may have taken effect
 	TimedOut  bool // no response arrived before the deadline
-	// Misconfigured is set if the connection failed in a way that load cannot explain: it was
-	// refused, the host name does not exist or TLS negotiation failed.
+	// Misconfigured is set if the connection failed in a way that an overloaded node cannot
+	// explain: it was refused, the host name does not exist or TLS negotiation failed.
 	Misconfigured bool
 
 	reported string // the node's own message, without its address
@@ -99,7 +99,8 @@ func Permanent(err error) bool {
 	return false
 }
 
-// Idempotent makes an unknown outcome retryable, for requests that are safe to repeat.
+// Idempotent converts an "outcome unknown" error into a retryable one. Use it only for requests
+// that are safe to repeat.
 func Idempotent(err error) error {
 	if ReasonOf(err) == kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN {
 		return fmt.Errorf("%w: %v", ErrUnavailable, err)

@@ -104,7 +104,7 @@ func (p *Pool) dialDirect(ctx context.Context, r *Remote) (c net.Conn, err error
 	return c, err
 }
 
-// relayFor returns a directly connected endpoint through which to try r, or nil.
+// relayFor returns a directly connected endpoint that can relay a connection to r, or nil.
 func (p *Pool) relayFor(r *Remote) *Remote {
 	if at := r.reach.failedAt.Load(); r.reach.direct.Load() || at != nil && time.Since(*at) < relayRetry {
 		return nil
@@ -120,7 +120,8 @@ func (p *Pool) relayFor(r *Remote) *Remote {
 	return nil
 }
 
-// openTunnel returns a connection to r through via, or nil on failure. ctx bounds only the setup.
+// openTunnel returns a connection to r relayed by the endpoint passed as via, or nil on failure.
+// ctx bounds only the setup.
 func (p *Pool) openTunnel(ctx context.Context, via, r *Remote) net.Conn {
 	if ctx.Err() != nil {
 		return nil

@@ -13,7 +13,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// classes maps server reasons to error classes.
+// classes maps the reason codes in a node's error responses to error classes.
 var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE:   ErrOriginUnavailable,
 	kvdv1.ErrorDetail_REASON_ORIGIN_DENIED:        ErrOriginDenied,

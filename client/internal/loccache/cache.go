@@ -20,8 +20,9 @@ type Location struct {
 const (
 	cacheShards = 64
 	cacheWays   = 8
-	// A shard with fewer entries than this grows whenever a set is full. A larger one grows only
-	// once it is half full, which trades a few misses for memory.
+	// smallShard is the entry count below which a cache shard grows whenever one of its sets is
+	// full. A larger cache shard grows only once it is half full, which saves memory at the cost of
+	// a few misses.
 	smallShard = 4096
 )
 
@@ -57,7 +58,7 @@ type cacheShard struct {
 	_ [64]byte // prevents false sharing
 }
 
-// New returns a Cache with at least the given capacity. If entries is not positive, the Cache
+// New returns a Cache with at least the given capacity. If the capacity is not positive, the Cache
 // stores nothing.
 func New(entries int) *Cache {
 	c := &Cache{}
@@ -71,8 +72,8 @@ func New(entries int) *Cache {
 	return c
 }
 
-// mix returns the number that selects a key's shard and set. Mixing in the epoch keeps a key's
-// replicas from competing for one set.
+// mix returns the number that selects a key's cache shard and set. It includes the epoch, so that
+// the locations of one key on different nodes do not compete for the same set.
 func mix(hi uint64, epoch uint32) uint64 {
 	x := (hi ^ uint64(epoch)*0x9e3779b97f4a7c15) * 0xff51afd7ed558ccd
 	return x ^ x>>32
@@ -147,7 +148,7 @@ func (c *Cache) Put(h layout.KeyHash, epoch uint32, l Location) {
 }
 
 // allocLocked returns an entry for a new key. If the key's set is full, it either evicts an entry
-// or grows the shard, which never exceeds limit entries.
+// or grows the cache shard. The limit parameter is the maximum number of entries in that shard.
 func (s *cacheShard) allocLocked(hi uint64, epoch uint32, limit int) *entry {
 	set := s.setLocked(hi, epoch)
 	if e := findEmpty(set, hi); e != nil {
@@ -168,7 +169,7 @@ func (s *cacheShard) allocLocked(hi uint64, epoch uint32, limit int) *entry {
 	}
 }
 
-// growLocked splits each set in two, so every entry finds room.
+// growLocked doubles the cache shard by splitting each set in two, so no entry has to be evicted.
 func (s *cacheShard) growLocked() {
 	old := s.mu.entries
 	s.mu.entries = make([]entry, max(2*len(old), cacheWays))

@@ -55,7 +55,7 @@ type Upload struct {
 
 	manifest layout.Manifest // covers the chunks sent so far
 	hash     *xxh3.Hasher
-	pending  []byte // the chunk being filled, from buffers
+	pending  []byte // the chunk being filled; taken from the buffer pool
 }
 
 // Begin opens an upload whose chunks have at most maxChunk bytes, and renews it in the background.
@@ -103,7 +103,7 @@ func (u *Upload) renew() {
 	}
 }
 
-// Write implements io.Writer. It blocks while the window is full.
+// Write implements io.Writer. It blocks while the maximum number of chunks is in flight.
 func (u *Upload) Write(p []byte) (n int, err error) {
 	for n < len(p) && u.ctx.Err() == nil {
 		if u.pending == nil {

@@ -10,14 +10,15 @@ import (
 )
 
 // Sequencer numbers a client's writes to one shard. The shard keeps the result of each write until
-// it is acknowledged, so a retry is never applied twice. The zero value is ready to use, and it is
-// safe for concurrent use.
+// the client acknowledges that result, so a retry is never applied twice. The zero value is ready
+// to use, and it is safe for concurrent use.
 type Sequencer struct {
 	mu struct {
 		sync.Mutex
 		id   uint64 // writer ID, or zero if unregistered
 		next uint64
-		// open holds the unreleased sequence numbers in ascending order. All are below next.
+		// open holds the sequence numbers of writes that may still be retried, in ascending order.
+		// All are less than the next field.
 		open []uint64
 	}
 }
@@ -65,7 +66,7 @@ func (w *Sequencer) Release(t Ticket) {
 	}
 }
 
-// Expire clears the registration if it still has the given writer ID.
+// Expire forgets the given writer ID, unless another ID has already replaced it.
 func (w *Sequencer) Expire(id uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

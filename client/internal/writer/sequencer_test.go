@@ -6,7 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// AckedBelow never passes a write that may still be retried.
+// The acknowledgment sent to the server (AckedBelow) never covers a write that may still be
+// retried.
 func TestSequencer(t *testing.T) {
 	var w Sequencer
 	w.Register(7)

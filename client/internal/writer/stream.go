@@ -57,7 +57,8 @@ type target struct {
 	err     error     // why the last stream ended
 }
 
-// NewStreams returns a Streams whose goroutines run in tasks until ctx is done.
+// NewStreams returns an empty Streams. It starts its goroutines with tasks.Go, and they stop when
+// ctx is done.
 func NewStreams(ctx context.Context, tasks *syncutil.Group, jitter func(id uint64) float64) *Streams {
 	w := &Streams{ctx: ctx, tasks: tasks, jitter: jitter, targets: map[*conn.Remote]*target{}}
 	w.calls.New = func() any { return &streamCall{done: make(chan streamResult, 1)} }
@@ -107,8 +108,8 @@ func (w *Streams) open(r *conn.Remote) (*stream, error) {
 	return s, nil
 }
 
-// ended records that the stream to r has ended. If it never delivered a result, reopening backs
-// off.
+// ended records that the stream to r has ended. If the stream never delivered a result, the next
+// one is opened only after a backoff.
 func (w *Streams) ended(r *conn.Remote, err error, responded bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -125,7 +126,7 @@ func (w *Streams) ended(r *conn.Remote, err error, responded bool) {
 type stream struct {
 	owner  *Streams
 	r      *conn.Remote
-	opened chan struct{}        // closed once the attempt to open rpc has finished
+	opened chan struct{}        // closed once the gRPC stream has opened or failed to open
 	rpc    kvdv1.KV_WriteClient // nil if opening failed
 	stop   context.CancelFunc
 
@@ -153,7 +154,8 @@ type sentWrite struct {
 	size int
 }
 
-// streamCall is a write awaiting its result. It is pooled, so done must be empty between uses.
+// streamCall is a write awaiting its result. It is pooled, so its done channel must be empty
+// between uses.
 type streamCall struct {
 	id      uint64
 	size    int
@@ -313,11 +315,11 @@ func (s *stream) sentLocked(call *streamCall) {
 	s.mu.waiting++
 }
 
-// sendOne sends a message. The caller must have set sending. Errors end the stream and are reported
-// by run.
+// sendOne sends a message. The caller must have set the sending flag. A send error ends the stream,
+// and stream.run then reports it.
 func (s *stream) sendOne(m any) {
 	if err := s.rpc.SendMsg(m); err != nil && !errors.Is(err, io.EOF) {
-		s.stop() // make sure that run notices a client-side error
+		s.stop() // make sure that stream.run notices a client-side error
 	}
 }
 
@@ -328,7 +330,7 @@ func (s *stream) kickLocked() {
 	}
 }
 
-// drain sends queued frames and then clears sending. It may block on flow control.
+// drain sends queued frames and then clears the sending flag. It may block on flow control.
 func (s *stream) drain() {
 	for {
 		runtime.Gosched() // let runnable callers add their frames to this message
@@ -386,7 +388,7 @@ func (s *stream) abandon(call *streamCall, cause error) streamResult {
 		return streamResult{err: conn.NotSent(err)}
 	}
 	s.mu.Unlock()
-	return <-call.done // deliver or end removed the call and is about to send its result
+	return <-call.done // another goroutine removed the call and is about to send its result
 }
 
 // end fails all pending calls.
@@ -409,7 +411,7 @@ func (s *stream) end(err error, rejected bool) {
 	}
 }
 
-// failureLocked returns the error for a write that was pending when the stream ended. sent
+// failureLocked returns the error for a write that was pending when the stream ended. The sent flag
 // indicates whether its frame had been sent.
 func (s *stream) failureLocked(sent bool) error {
 	err := conn.FromRPC(s.r.Addr, s.mu.err)
@@ -418,6 +420,7 @@ func (s *stream) failureLocked(sent bool) error {
 		// The server rejected the whole stream, so the status applies to every frame.
 	case conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY:
 		// A server that shuts down gracefully first responds to every write that it has started.
+		// This write got no response, so it was not applied.
 	default:
 		// The status concerns the connection or another frame, so this write's outcome is unknown.
 		class := conn.ErrUnavailable

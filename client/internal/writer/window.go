@@ -31,8 +31,9 @@ func NewWindow() *Window {
 	return &Window{turn: make(chan struct{}, 1), freed: make(chan struct{}, 1), limit: initialWindowBytes}
 }
 
-// Do calls write, which sends size bytes, once the window has space or ctx is done. In the latter
-// case write is expected to fail without sending anything.
+// Do waits until the window has space for a write of the given size in bytes, and then calls the
+// write function. If ctx is done first, Do still calls the function, which is expected to fail
+// without sending anything.
 func (w *Window) Do(ctx context.Context, size int, write func() error) error {
 	if !w.acquire(ctx, size) {
 		return write()
