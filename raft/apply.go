@@ -14,14 +14,14 @@ type applyQueue struct {
 	mu struct {
 		sync.Mutex
 		tasks []*applyTask
-		busy  bool // the group is queued for or owned by an applier
+		busy  bool // the group is waiting for or being processed by an apply goroutine
 	}
 }
 
 // applyTask is a run of committed entries, or a snapshot to install.
 type applyTask struct {
 	entries   []*raftpb.Entry
-	responses []*raftpb.Message // stepped into the core after the entries are applied
+	responses []*raftpb.Message // passed to etcd/raft after the entries are applied
 	install   *logWork
 	end       chan struct{} // set on a removed group's final task; closed when it runs
 }
@@ -76,8 +76,8 @@ func (h *Host) applyLoop() {
 	}
 }
 
-// applyStep runs one task of one group. It returns false if the host is closed, or if wait is false
-// and no task is pending.
+// applyStep runs one state machine task of one group. If no task is pending, it blocks if the wait
+// flag is set and returns false otherwise. It also returns false if the host is closed.
 func (h *Host) applyStep(wait bool) bool {
 	g := h.applies.pop(wait, h.done)
 	if g == nil {
@@ -93,7 +93,8 @@ func (h *Host) applyStep(wait bool) bool {
 		return true
 	}
 	if t.install != nil && wait {
-		// Installation can take seconds, so it must not occupy an applier shared with other groups.
+		// Installing a snapshot can take seconds, so it must not occupy an apply goroutine shared
+		// with other groups.
 		h.wg.Go(func() {
 			g.installSnapshot(t.install)
 			g.applyMore()
@@ -165,14 +166,14 @@ func (g *Group) applyRun(b *appliedBatch, from, to int) error {
 		return nil
 	}
 	run := make([]Entry, 0, to-from)
-	at := make([]int, 0, to-from) // the position in b of each entry in run
+	at := make([]int, 0, to-from) // at[i] is the position of run[i] in b
 	for i := from; i < to; i++ {
 		e := b.entries[i]
 		if len(e.GetData()) == 0 {
 			continue // a new leader's no-op or a rejected configuration change
 		}
 		if len(e.GetData()) < headerBytes {
-			return fmt.Errorf("raft: group %d: entry %d has %d bytes, want a header of %d", g.id, e.GetIndex(), len(e.GetData()), headerBytes)
+			return fmt.Errorf("raft: group %d: entry %d has %d bytes, too few for its %d-byte header", g.id, e.GetIndex(), len(e.GetData()), headerBytes)
 		}
 		run = append(run, Entry{Index: e.GetIndex(), Term: e.GetTerm(), Data: e.GetData()[headerBytes:]})
 		at = append(at, i)
@@ -183,7 +184,8 @@ func (g *Group) applyRun(b *appliedBatch, from, to int) error {
 		return fmt.Errorf("raft: group %d: apply entries up to %d: %w", g.id, last.GetIndex(), err)
 	}
 	if len(results) != len(run) {
-		return fmt.Errorf("raft: group %d: apply entries up to %d: %d results for %d entries", g.id, last.GetIndex(), len(results), len(run))
+		return fmt.Errorf("raft: group %d: apply entries up to %d: state machine returned %d "+
+			"results for %d entries", g.id, last.GetIndex(), len(results), len(run))
 	}
 	for i, v := range results {
 		b.values[at[i]] = v
@@ -202,7 +204,7 @@ func (g *Group) applyConf(e *raftpb.Entry) (result any, err error) {
 	}
 	cc, err := decodeConfChange(e)
 	if err != nil {
-		return nil, fmt.Errorf("raft: group %d: entry %d: configuration change: %w", g.id, e.GetIndex(), err)
+		return nil, fmt.Errorf("raft: group %d: entry %d: decode configuration change: %w", g.id, e.GetIndex(), err)
 	}
 	g.sm.BeginConfig(e.GetIndex())
 	conf, refused := afterConfChange(old.Conf, cc)
@@ -219,9 +221,10 @@ func (g *Group) applyConf(e *raftpb.Entry) (result any, err error) {
 	return result, nil
 }
 
-// changeConf applies the change at index to the core and checks that the result equals conf. It
-// does nothing if the core has already accepted a newer snapshot: an old change on top of the
-// snapshot's configuration would give this replica different quorums from its peers.
+// changeConf applies the configuration change at the given log index to etcd/raft and checks that
+// the result equals conf. It does nothing if etcd/raft has already accepted a newer snapshot.
+// Applying an old change on top of the snapshot's configuration would give this replica different
+// quorums from its peers.
 func (g *Group) changeConf(index uint64, cc *raftpb.ConfChangeV2, conf *raftpb.ConfState) error {
 	p := g.h.newPass()
 	defer p.flush()
@@ -235,7 +238,8 @@ func (g *Group) changeConf(index uint64, cc *raftpb.ConfChangeV2, conf *raftpb.C
 	}
 	return g.guard(func() error {
 		if err := g.core.ApplyConfChange(cc).Equivalent(conf); err != nil {
-			return fmt.Errorf("raft: group %d: core and state machine disagree on the configuration after entry %d: %w", g.id, index, err)
+			return fmt.Errorf("raft: group %d: etcd/raft and the state machine disagree on "+
+				"the configuration after entry %d: %w", g.id, index, err)
 		}
 		g.noteJoinedLocked(index, &config{conf: conf})
 		if len(conf.GetVoters()) == 1 && len(conf.GetVotersOutgoing()) == 0 {
@@ -283,8 +287,9 @@ func (g *Group) queueInstall(w *logWork) {
 }
 
 // installSnapshot makes the snapshot's state durable and then asks the log writer to reset the log.
-// If the node crashes in between, reconcile finishes the reset. The core adopted the snapshot's
-// configuration earlier, but the replica can neither lead nor apply until the log writer responds.
+// If the node crashes in between, the reconcile function finishes the reset at startup. etcd/raft
+// has already adopted the snapshot's configuration. That is safe, because the replica can neither
+// lead nor apply until the log writer responds.
 func (g *Group) installSnapshot(w *logWork) {
 	if g.h.failed() {
 		return

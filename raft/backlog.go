@@ -47,12 +47,12 @@ func dataBytes(entries []*raftpb.Entry) (n int64) {
 // loadedShare limits backlog.loaded to 1/loadedShare of the backlog limit.
 const loadedShare = 4
 
-// throttledStorage limits the entries that leaders load for lagging followers. The core loads a
-// full append for every response of such a follower, so a burst of delayed responses would
-// otherwise exhaust memory. Given no entries, the core sends an empty append and retries after a
-// heartbeat.
+// throttledStorage limits the entries that leaders load for lagging followers. etcd/raft loads a
+// full-size append for every response from such a follower, so a burst of delayed responses could
+// exhaust memory. Over the limit, throttledStorage returns no entries; etcd/raft then sends an
+// empty append and retries after a heartbeat.
 //
-// The core calls it under the group's lock.
+// Its methods are called with the group's lock held.
 type throttledStorage struct {
 	*coreStorage
 	g *Group

@@ -99,9 +99,9 @@ func (g *Group) leaveJointLocked() {
 	}
 }
 
-// noteJoinedLocked records the nodes added by the change at index. A new replica starts from a
-// snapshot that includes the change. An acknowledgment of a lower index must therefore come from a
-// replica that the node has since deleted.
+// noteJoinedLocked records the log index at which a configuration change added each new node. A new
+// replica starts from a snapshot that includes the change. If that node acknowledges a lower index,
+// the message must therefore come from an earlier replica that it has since deleted.
 func (g *Group) noteJoinedLocked(index uint64, next *config) {
 	if g.mu.core.leadTerm == 0 {
 		return

@@ -173,7 +173,7 @@ func TestConfChangeBehindSnapshot(t *testing.T) {
 	}
 }
 
-// During a leadership transfer, the core drops its proposal to leave a joint configuration. If the
+// During a leadership transfer, etcd/raft drops its proposal to leave a joint configuration. If the
 // transfer fails, an idle group must still leave it.
 func TestJointIsLeftAfterFailedTransfer(t *testing.T) {
 	m := newManual(t, 3, 1, nil)

@@ -69,8 +69,8 @@ type Config struct {
 	// Reads from followers can lag by this much. Zero sends it immediately.
 	CommitDelay time.Duration
 
-	// Workers is the number of goroutines that take over busy groups from callers. The default is
-	// 2.
+	// Workers is the number of goroutines that process busy groups, so that a caller of Propose or
+	// Step is not kept working on one indefinitely. The default is 2.
 	Workers int
 	// Appliers is the number of groups that can apply entries concurrently. The default is 4.
 	Appliers int

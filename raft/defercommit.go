@@ -94,8 +94,8 @@ func (g *Group) deferCommitLocked(m *raftpb.Message) bool {
 	return true
 }
 
-// onlyDuplicateAcksLocked reports whether the responses only repeat earlier acknowledgments and can
-// therefore be delayed.
+// onlyDuplicateAcksLocked reports whether the given responses only repeat earlier acknowledgments
+// and can therefore be delayed.
 func (g *Group) onlyDuplicateAcksLocked(responses []*raftpb.Message) bool {
 	if g.h.cfg.CommitDelay <= 0 {
 		return len(responses) == 0
@@ -118,8 +118,8 @@ func (g *Group) onlyDuplicateAcksLocked(responses []*raftpb.Message) bool {
 // appendAck identifies a follower's acknowledgment of an append.
 type appendAck struct{ to, term, index uint64 }
 
-// delayLoop calls step once, after delay, for each signal on wake. Messages deferred during the
-// wait are sent by the same call.
+// delayLoop waits for a signal on the wake channel, sleeps for the given delay, calls the step
+// function, and repeats. That one call also sends any messages deferred during the sleep.
 func (h *Host) delayLoop(wake <-chan struct{}, delay time.Duration, step func() bool) {
 	for {
 		select {

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 )
 
-// delayLoop calls step exactly once per signal, after the delay.
+// delayLoop calls its callback exactly once per signal, after the delay.
 func TestDelayLoop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := &Host{cfg: Config{Clock: clock.System}, done: make(chan struct{})}

@@ -38,7 +38,8 @@ type Group struct {
 
 	// quiesced is 0 while the group is awake. While the group is quiesced, it is 1 plus the number
 	// of peer starts (liveness.boots) seen when the group last checked its peers. Comparing that
-	// number with the current one reveals a peer's restart. The group quiesces and wakes under mu.
+	// number with the current one reveals a peer's restart. The group quiesces and wakes only while
+	// mu is held.
 	quiesced atomic.Uint64
 
 	trimIndex    atomic.Uint64 // see TrimLog
@@ -57,13 +58,13 @@ type Group struct {
 		transfers []*transfer
 		quiesce   quiesceState
 		lastSeen  map[NodeID]uint64 // leader only: tick of each peer's last message
-		joined    map[NodeID]uint64 // leader only: index that added each peer in this term
+		joined    map[NodeID]uint64 // leader only: log index at which each new peer joined
 		stopped   error             // non-nil once the group has stopped
 	}
 	core *etcdraft.RawNode // guarded by mu
 }
 
-// coreState mirrors the core's state as of the last Ready.
+// coreState mirrors the state of the etcd/raft RawNode as of the last Ready.
 type coreState struct {
 	term         uint64
 	lead         uint64
@@ -71,15 +72,15 @@ type coreState struct {
 	leadSince    uint64            // tick at which leadTerm last changed
 	serving      uint64            // last value passed to SetServing
 	last         uint64            // last log index, including unstable entries
-	restored     uint64            // index of the last snapshot accepted by the core
-	acceptedSnap bool              // the core accepted the most recent MsgSnap
+	restored     uint64            // index of the last snapshot accepted by etcd/raft
+	acceptedSnap bool              // etcd/raft accepted the most recent MsgSnap
 	readSeq      uint64            // ReadIndex rounds started in this term
 	ticks        uint64            // starts above ElectionTicks to avoid underflow
 	queuedHS     *raftpb.HardState // last hard state queued for the log writer
 	acked        appendAck         // highest acknowledgment queued for the leader
 
 	// These fields are for throttledStorage.
-	inReady       bool   // the core is building a Ready
+	inReady       bool   // etcd/raft is building a Ready
 	heartbeatFrom uint64 // sender of the heartbeat response being stepped, or 0
 	loaded        int64  // bytes read from the log for followers; moved to pass.loaded
 }
@@ -143,7 +144,7 @@ func openGroup(h *Host, gc GroupConfig) (*Group, error) {
 		return err
 	})
 	if err != nil {
-		return nil, fmt.Errorf("raft: group %d: %w", gc.ID, err)
+		return nil, fmt.Errorf("raft: group %d: create RawNode: %w", gc.ID, err)
 	}
 	return g, nil
 }
@@ -164,7 +165,7 @@ func (g *Group) kick() {
 // If the error matches ErrOutcomeUnknown, the proposal may or may not be applied. Any other error
 // (ErrNotLeader, ErrOverloaded, ErrClosed or a context error) means that nothing was proposed.
 //
-// The entry holds a copy of the concatenated data.
+// If data has several slices, they are concatenated into one entry.
 func (g *Group) Propose(ctx context.Context, data ...[]byte) (result any, index uint64, err error) {
 	if err := ctx.Err(); err != nil {
 		return nil, 0, err
@@ -254,7 +255,8 @@ func (g *Group) Step(m *raftpb.Message) {
 	g.kick()
 }
 
-// enqueue adds a message to the inbox. It returns false if the inbox or the backlog is full.
+// enqueue adds a message to the inbox. It returns false if the inbox is full or the host has
+// reached Config.MaxBacklogBytes.
 func (g *Group) enqueue(gm GroupMessage) bool {
 	entries := gm.Message.GetEntries()
 	if !g.h.backlog.admits(entries...) || !g.inbox.addMessage(gm, g.h.cfg.MaxInboxMessages) {

@@ -69,8 +69,8 @@ func NewHost(cfg Config) (*Host, error) {
 	return h, nil
 }
 
-// Start starts the background goroutines. Groups in which this node is the only voter elect it
-// immediately.
+// Start starts the background goroutines. If this node is a group's only voter, it becomes that
+// group's leader immediately.
 func (h *Host) Start() {
 	if !h.start() {
 		return
@@ -244,7 +244,8 @@ func (h *Host) Step(msgs []GroupMessage) {
 	p.run()
 }
 
-// admits reports whether gm has a valid envelope. It logs and counts invalid messages.
+// admits reports whether gm has a valid sender, recipient, type and term. It logs and counts
+// invalid messages.
 func (h *Host) admits(gm GroupMessage) bool {
 	err := checkEnvelope(h.cfg.NodeID, gm)
 	if err != nil {
@@ -301,7 +302,8 @@ func (h *Host) tick() {
 			if g.quiesced.Load() != 0 {
 				if !stepDown && !out.affect(g) {
 					if out.ticks%truncateEveryTicks == 0 {
-						g.considerTruncation() // a flush of the state may allow further truncation
+						// A flush of the applied state may have made more of the log unnecessary.
+						g.considerTruncation()
 					}
 					continue
 				}
@@ -323,8 +325,8 @@ func (h *Host) workLoop() {
 	}
 }
 
-// workStep processes one group that was handed off to the workers. It returns false if the host is
-// closed, or if wait is false and no group is queued.
+// workStep processes one group that was handed off to the workers. If no group is queued, it blocks
+// if the wait flag is set and returns false otherwise. It also returns false if the host is closed.
 func (h *Host) workStep(wait bool) bool {
 	g := h.ready.pop(wait, h.done)
 	if g == nil {
@@ -409,8 +411,8 @@ func (q *runQueue) push(g *Group) {
 	signal(q.wake)
 }
 
-// pop dequeues a group. It returns nil if done is closed, or if wait is false and the queue is
-// empty.
+// pop dequeues a group. If the queue is empty, it blocks if the wait flag is set and returns nil
+// otherwise. It also returns nil once the done channel is closed.
 func (q *runQueue) pop(wait bool, done <-chan struct{}) *Group {
 	for {
 		select {
@@ -455,7 +457,7 @@ func checkEnvelope(self NodeID, gm GroupMessage) error {
 	case m == nil:
 		return errNilMessage
 	case m.GetTo() != uint64(self):
-		return fmt.Errorf("%v from node %d is for node %d, this is node %d", m.GetType(), m.GetFrom(), m.GetTo(), self)
+		return fmt.Errorf("%v from node %d is addressed to node %d, but this is node %d", m.GetType(), m.GetFrom(), m.GetTo(), self)
 	case m.GetFrom() == 0 || m.GetFrom() == uint64(self) || m.GetFrom() >= maxNodeID:
 		return fmt.Errorf("%v has invalid sender %d", m.GetType(), m.GetFrom())
 	case !peerMessage(m.GetType()):
@@ -467,7 +469,7 @@ func checkEnvelope(self NodeID, gm GroupMessage) error {
 }
 
 // peerMessage reports whether replicas send messages of type t to each other. Other types are
-// node-local or belong to forwarding, which is disabled.
+// node-local or forward requests to the leader, which is disabled.
 func peerMessage(t raftpb.MessageType) bool {
 	switch t {
 	case raftpb.MsgApp, raftpb.MsgAppResp, raftpb.MsgVote, raftpb.MsgVoteResp,

@@ -186,7 +186,7 @@ func TestProposalRequiresMatchingTerm(t *testing.T) {
 		o := <-w.done
 		require.ErrorIs(t, o.err, c.err)
 	}
-	// Another node's entry with the same proposal ID must not complete it.
+	// Another node's entry with the same proposal ID must not complete this node's proposal.
 	w := g.newProposal([]byte("x"))
 	w.term = 2
 	g.mu.waiters[w.id] = w
@@ -293,7 +293,7 @@ func TestCloseFailsPendingRequests(t *testing.T) {
 	})
 }
 
-// An error in the log, state machine or core stops the host, calls OnFatal once and fails all
+// An error in the log, state machine or etcd/raft stops the host, calls OnFatal once and fails all
 // pending requests.
 func TestFatal(t *testing.T) {
 	boom := errors.New("boom")
@@ -500,7 +500,7 @@ func TestReportUnreachable(t *testing.T) {
 	require.Len(t, m.nodes[2].sms[0].entries(), 1)
 }
 
-// An unconfirmed read fails when the leader steps down.
+// A ReadIndex call that is still waiting for a quorum fails when the leader steps down.
 func TestReadEndsWithLeadership(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.elect(1, 0)

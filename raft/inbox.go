@@ -83,8 +83,8 @@ func (b *inbox) addOp(f func(*Group)) {
 	b.mu.Unlock()
 }
 
-// addUnreachable records an unreachable peer and returns false if it is already recorded. A
-// disconnected transport reports every failed send.
+// addUnreachable records an unreachable peer and returns false if it is already recorded.
+// Duplicates are common, because a disconnected transport reports every failed send.
 func (b *inbox) addUnreachable(n NodeID) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -47,7 +47,7 @@ type liveness struct {
 	mu struct {
 		sync.Mutex
 		ticks uint64 // host ticks so far
-		boots uint64 // number of peer boots observed so far
+		boots uint64 // number of peer starts and restarts observed so far
 		nodes map[NodeID]peerLiveness
 	}
 }
@@ -83,14 +83,16 @@ func (l *liveness) silence(n NodeID) uint64 {
 	return l.mu.ticks - life.lastSeen
 }
 
-// boots returns the number of peer boots observed. Pass it to bootedSince later to detect restarts.
+// boots returns the number of peer starts and restarts observed. Pass it to bootedSince later to
+// detect restarts.
 func (l *liveness) boots() uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.mu.boots
 }
 
-// tick advances time and returns the nodes that have sent no heartbeat for limit ticks.
+// tick advances time and returns the nodes that have sent no heartbeat for the given number of
+// ticks.
 func (l *liveness) tick(limit uint64) outages {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -104,14 +106,14 @@ func (l *liveness) tick(limit uint64) outages {
 	return o
 }
 
-// bootedSince reports whether n has restarted since boots returned the given count.
+// bootedSince reports whether n has restarted since liveness.boots returned the given count.
 func (l *liveness) bootedSince(n NodeID, boots uint64) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.mu.nodes[n].since > boots
 }
 
-// outages is the liveness of all peers as of one tick.
+// outages records which peers had timed out or restarted as of one tick.
 type outages struct {
 	live   *liveness
 	ticks  uint64

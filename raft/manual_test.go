@@ -65,7 +65,7 @@ func newManual(t testing.TB, nodes, groups int, conf func(*Config)) *manualClust
 }
 
 func newSeededManual(t testing.TB, seed uint64, nodes, groups int, conf func(*Config)) *manualCluster {
-	// The core draws its election timeouts from crypto/rand.
+	// etcd/raft draws its election timeouts from crypto/rand.
 	var key [32]byte
 	binary.LittleEndian.PutUint64(key[:], seed)
 	old := crand.Reader
@@ -125,7 +125,8 @@ func (n *manualNode) start() error {
 	return nil
 }
 
-// crash stops the node and discards its unsynced data, except for the first keep log batches.
+// crash stops the node and discards its unsynced data. The keep parameter is the number of unsynced
+// log batches that survive.
 func (n *manualNode) crash(keep int) {
 	n.host = nil
 	n.log.crash(keep)
@@ -344,7 +345,7 @@ func (n *manualNode) transfer(g GroupID, to NodeID) *transfer {
 	return t
 }
 
-// ticks ticks each node n times and settles after every tick.
+// ticks ticks each node n times and runs the cluster until it is idle after every tick.
 func (m *manualCluster) ticks(n int) {
 	for range n {
 		for _, id := range m.ids() {

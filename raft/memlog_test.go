@@ -58,7 +58,7 @@ func (l *memLog) group(m map[GroupID]*memGroupLog, g GroupID) *memGroupLog {
 	return m[g]
 }
 
-// crash discards all but the first keep unsynced batches.
+// crash discards the unsynced batches, except for the given number of oldest ones.
 func (l *memLog) crash(keep int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -16,7 +16,8 @@ import (
 // Any other mismatch is an error.
 func reconcile(g GroupID, log LogStore, ls LogState, st AppliedState) (LogState, error) {
 	if st.Index < ls.Truncated {
-		return ls, fmt.Errorf("raft: group %d: %w: the state is at index %d but the log begins after %d",
+		return ls, fmt.Errorf("raft: group %d: %w: the applied state is at index %d but the "+
+			"log begins after index %d",
 			g, ErrLogLost, st.Index, ls.Truncated)
 	}
 	if c := ls.Hard.GetCommit(); c > ls.Last && c > st.Index {
@@ -59,7 +60,7 @@ func reconcile(g GroupID, log LogStore, ls LogState, st AppliedState) (LogState,
 	return ls, nil
 }
 
-// needsReset reports whether the state is ahead of the log or diverges from it.
+// needsReset reports whether the applied state is ahead of the log or diverges from it.
 func needsReset(g GroupID, log LogStore, ls LogState, st AppliedState) (bool, error) {
 	if st.Index > ls.Last {
 		return true, nil
@@ -74,8 +75,8 @@ func needsReset(g GroupID, log LogStore, ls LogState, st AppliedState) (bool, er
 			return false, fmt.Errorf("raft: group %d: read term of entry %d: %w", g, st.Index, err)
 		}
 	} else if term != st.Term {
-		return false, fmt.Errorf("raft: group %d: entry %d has term %d in the log and %d in the state: "+
-			"they belong to different replicas", g, st.Index, term, st.Term)
+		return false, fmt.Errorf("raft: group %d: entry %d has term %d in the log and %d in "+
+			"the applied state: the log and the state belong to different replicas", g, st.Index, term, st.Term)
 	}
 	// If the terms differ, the log still holds a deposed leader's uncommitted entries, which the
 	// snapshot has superseded. The log must then be reset although it reaches the snapshot's index.

@@ -13,8 +13,8 @@ const (
 	turnMore // held, and more work has arrived
 )
 
-// acquire takes the turn. If the turn is held, it notifies the holder of more work and returns
-// false.
+// acquire takes the exclusive right to process the group. If another goroutine has it, acquire
+// tells that goroutine that more work has arrived and returns false.
 func (t *turn) acquire() bool {
 	for {
 		switch t.state.Load() {
@@ -32,8 +32,8 @@ func (t *turn) acquire() bool {
 	}
 }
 
-// release frees the turn. If more work has arrived, the caller keeps the turn and release returns
-// false.
+// release gives up the exclusive right to process the group. If more work has arrived in the
+// meantime, the caller keeps that right and release returns false.
 func (t *turn) release() bool {
 	if t.state.CompareAndSwap(turnHeld, turnFree) {
 		return true
@@ -42,15 +42,16 @@ func (t *turn) release() bool {
 	return false
 }
 
-// pass processes a set of groups and batches their messages into one Send per node. It holds their
-// turns until the messages are sent, which preserves each group's message order.
+// A pass processes a set of groups and batches their messages into one Send per node. It keeps
+// other goroutines from processing those groups until the messages are sent, which preserves each
+// group's message order.
 type pass struct {
 	h      *Host
 	groups []*Group // groups that this pass has the exclusive right to process
 	out    outbox
 	snaps  []GroupMessage
 	events []func()
-	loaded int64 // bytes to subtract from backlog.loaded once out is sent
+	loaded int64 // bytes to subtract from backlog.loaded after sending
 
 	wakeWriter bool
 	applies    []*Group // groups to schedule on the appliers
@@ -61,7 +62,7 @@ type pass struct {
 
 func (h *Host) newPass() *pass { return &pass{h: h} }
 
-// add includes g in the pass, unless another goroutine is already processing g.
+// add adds g to the groups that p processes, unless another goroutine is already processing g.
 func (p *pass) add(g *Group) {
 	if g.turn.acquire() {
 		p.groups = append(p.groups, g)

@@ -45,7 +45,7 @@ func TestTurn(t *testing.T) {
 	require.True(t, turn.release())
 }
 
-// A pass makes one Send call per node.
+// When several groups are processed together, their messages share one Send call per node.
 func TestOneSendPerNode(t *testing.T) {
 	m := newManual(t, 3, 5, nil)
 	for _, g := range m.groups {

@@ -80,7 +80,7 @@ func (g *Group) shouldWakeLocked(in *work) bool {
 func (h *Host) isLive(n NodeID) bool { return h.live.silence(n) < uint64(h.cfg.ElectionTicks) }
 
 // wakeLocked resumes a quiesced group. It updates the group's timers as if the group had kept
-// ticking, counting each node heartbeat as a Raft heartbeat.
+// ticking, treating each NodeHeartbeat as one of the group's own Raft heartbeats.
 func (g *Group) wakeLocked() {
 	c := &g.mu.core
 	g.quiesced.Store(0)
@@ -138,7 +138,7 @@ func (g *Group) idleLocked() bool {
 	return idle
 }
 
-// agreedLocked records a follower's agreement to quiesce at index.
+// agreedLocked records a follower's agreement to quiesce at the given log index.
 func (g *Group) agreedLocked(from NodeID, index uint64) {
 	q := &g.mu.quiesce
 	if q.offer == 0 || index != q.offer {

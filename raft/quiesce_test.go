@@ -38,7 +38,7 @@ func idleLeader(m *manualCluster, g GroupID) NodeID {
 	return NodeID(1 + uint64(g)%uint64(len(m.nodes)))
 }
 
-// rounds ticks all nodes together n times and settles after each round.
+// rounds ticks all nodes together n times and runs the cluster until it is idle after each tick.
 func (m *manualCluster) rounds(n int) {
 	for range n {
 		for _, id := range m.ids() {
@@ -105,7 +105,7 @@ func cuts(from, to NodeID) func(packet) bool {
 	return func(p packet) bool { return (from == 0 || p.from == from) && (to == 0 || p.to == to) }
 }
 
-// With all groups quiesced, the only activity is one heartbeat per peer and tick.
+// With all groups quiesced, the only activity is one heartbeat to each peer per tick.
 func TestQuiescedGroupsDoNoWork(t *testing.T) {
 	const nodes, ticks = 3, 1000
 	m := startIdle(t, nodes, nil)
@@ -174,7 +174,8 @@ func TestQuiescedElectWhenNodeDies(t *testing.T) {
 	for _, g := range m.groups {
 		require.False(t, m.nodes[2].group(g).Status().Quiesced && idleLeader(m, g) != 3, "group %d relies on node 1", g)
 	}
-	elected := map[int]int{}                               // number of elections won -> first tick
+	// elected maps a number of elections won to the first tick at which that number was reached.
+	elected := map[int]int{}
 	for tick := election + 1; tick < 12*election; tick++ { // votes may be split a few times
 		m.rounds(1)
 		done := 0

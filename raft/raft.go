@@ -49,18 +49,20 @@ type StateMachine interface {
 	// SetTerm publishes a new term before any message or log write of that term is dispatched.
 	// Terms never decrease.
 	SetTerm(term uint64)
-	// SetServing publishes served_term. It is T once this replica leads term T and has applied an
-	// entry from T. On stepping down, it is reset to 0 before any further message is dispatched.
+	// SetServing publishes the control record's served_term. The value is T once this replica is
+	// the leader of term T and has applied an entry from T. When the replica steps down, the value
+	// is reset to 0 before any further message is dispatched.
 	SetServing(term uint64)
-	// BeginConfig publishes config_id, before the configuration of the entry at
-	// index takes effect in the Raft node.
+	// BeginConfig publishes the log index of a configuration change as the control record's
+	// config_id. It is called before the change takes effect in etcd/raft.
 	BeginConfig(index uint64)
 	// ApplyConfig atomically stores the configuration and the applied index.
 	ApplyConfig(index, term uint64, conf *raftpb.ConfState) error
-	// Apply applies committed entries in order and advances the applied index to through. Empty
-	// entries and configuration changes are omitted. Before returning, Apply must make the entries
-	// visible in the arena and then in the engine. results[i] is returned to the proposer of
-	// entries[i]; an entry that was already applied is skipped and has a nil result.
+	// Apply applies committed entries in order and advances the applied index. The through and
+	// throughTerm parameters are the new applied index and its term. Empty entries and
+	// configuration changes are omitted. Before returning, Apply must make the entries visible in
+	// the arena and then in the engine. results[i] is returned to the proposer of entries[i]; an
+	// entry that was already applied is skipped and has a nil result.
 	//
 	// An error stops the host.
 	Apply(entries []Entry, through, throughTerm uint64) (results []any, err error)
@@ -114,7 +116,8 @@ type LogBatch interface {
 	// Append stores entries, replacing all existing entries from the first new index on.
 	Append(g GroupID, entries []*raftpb.Entry) error
 	SetHardState(g GroupID, hs *raftpb.HardState) error
-	// Truncate removes the entries up to index, whose term is given.
+	// Truncate removes the entries up to and including the given index. The term parameter is the
+	// term of the entry at that index.
 	Truncate(g GroupID, index, term uint64) error
 	// Reset empties the log after a snapshot is installed. The next entry will be at index+1.
 	Reset(g GroupID, index, term uint64) error
@@ -140,7 +143,8 @@ type Transport interface {
 	// queue and reports the loss with Host.ReportUnreachable.
 	Send(to NodeID, msgs []GroupMessage)
 	// SendSnapshot streams the group's state to a follower and then delivers m, with its metadata
-	// updated to match the streamed state. It never blocks and calls done exactly once.
+	// updated to match the streamed state. It never blocks and calls the done callback exactly
+	// once.
 	SendSnapshot(to NodeID, g GroupID, m *raftpb.Message, done func(ok bool))
 	// SendHeartbeat queues hb for the peer's Host.Heartbeat without blocking. It may silently drop
 	// hb, but must not delay it longer than group messages.

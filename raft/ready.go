@@ -13,7 +13,7 @@ import (
 )
 
 // process passes the inbox's contents to etcd/raft and handles the resulting Ready structs. The
-// caller must have the exclusive right to process the group; see turn.
+// caller must have the exclusive right to process the group; see the turn type.
 func (g *Group) process(p *pass) {
 	g.mu.Lock()
 	in := g.inbox.take()
@@ -36,7 +36,7 @@ func (g *Group) process(p *pass) {
 	}
 }
 
-// guard runs f and converts a panic to an error. The core panics on storage errors and invariant
+// guard runs f and converts a panic to an error. etcd/raft panics on storage errors and invariant
 // violations.
 func (g *Group) guard(f func() error) (err error) {
 	defer func() {
@@ -95,7 +95,7 @@ func (g *Group) stepAllLocked(p *pass, in work) error {
 	return nil
 }
 
-// stepMessageLocked validates a peer's message and steps it into the core.
+// stepMessageLocked validates a peer's message and passes it to etcd/raft.
 func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 	m := gm.Message
 	err := g.checkMessageLocked(m)
@@ -142,9 +142,9 @@ func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 	return nil
 }
 
-// settleSnapshotLocked releases the snapshot in m if the core ignored it. The core does not report
-// that directly, so this function handles the pending Readys and checks whether one contained the
-// snapshot.
+// settleSnapshotLocked releases the snapshot in m if etcd/raft ignored it. The library does not
+// report that directly, so this function handles the pending Readys and checks whether one
+// contained the snapshot.
 func (g *Group) settleSnapshotLocked(p *pass, m *raftpb.Message) error {
 	g.mu.core.acceptedSnap = false
 	if err := g.drainLocked(p); err != nil {
@@ -177,8 +177,8 @@ func (g *Group) tickLocked() {
 		g.leaveJointLocked()
 	}
 	if c.ticks%truncateEveryTicks == 0 && (c.leadTerm == 0 || c.ticks-c.leadSince > uint64(g.h.cfg.ElectionTicks)) {
-		// A new leader skips this for one election timeout, while it learns which entries its
-		// followers need.
+		// A new leader skips log truncation for one election timeout, while it learns which entries
+		// its followers need.
 		g.considerTruncation()
 	}
 }
@@ -231,7 +231,7 @@ func (g *Group) stepProposalsLocked(ws []*Proposal) error {
 	case err == nil:
 		for i, w := range ws {
 			if w.conf != nil && m.Entries[i].GetType() != raftpb.EntryConfChangeV2 {
-				// The core rejected the change by replacing it with an empty entry.
+				// etcd/raft rejected the change by replacing it with an empty entry.
 				w.complete(outcome{err: fmt.Errorf("raft: group %d: %w", g.id, ErrConfChangeRefused)})
 				continue
 			}
@@ -244,7 +244,7 @@ func (g *Group) stepProposalsLocked(ws []*Proposal) error {
 	return err
 }
 
-// dropReasonLocked maps the core's generic ErrProposalDropped to a specific error.
+// dropReasonLocked maps etcd/raft's generic ErrProposalDropped to a specific error.
 func (g *Group) dropReasonLocked(err error) error {
 	if !errors.Is(err, etcdraft.ErrProposalDropped) {
 		return fmt.Errorf("raft: group %d: propose: %w", g.id, err)
@@ -341,9 +341,9 @@ func (g *Group) changeLeadTermLocked(leadTerm uint64) {
 	}
 }
 
-// dispatchLocked routes the messages of rd to the log writer, the apply queue and the pass. The
-// local queues are filled under the group's lock to preserve Ready order; the pass wakes their
-// goroutines after sending.
+// dispatchLocked routes each message of rd to the log writer, the apply queue or p's outgoing
+// messages. The two local queues are filled under the group's lock to preserve Ready order. Their
+// goroutines are woken later, after p has sent its messages.
 func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 	c := &g.mu.core
 	if !etcdraft.IsEmptySnap(rd.Snapshot) {
@@ -381,7 +381,7 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 		}
 	}
 	if len(voteRequests) > 0 {
-		panic("raft: vote requests without a hard state write") // bug: both must be in one Ready
+		panic("raft: vote requests without a hard state write") // bug: they must share one Ready
 	}
 	return nil
 }

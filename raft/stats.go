@@ -21,7 +21,7 @@ type Stats struct {
 	Overloaded         uint64 // proposals rejected with ErrOverloaded
 	OutcomeUnknown     uint64
 	ReadIndexes        uint64
-	ReadIndexRounds    uint64 // quorum rounds; concurrent reads share one
+	ReadIndexRounds    uint64 // ReadIndex quorum checks; concurrent reads share one
 	TermChanges        uint64
 	LeaderStarts       uint64 // elections won by local replicas
 	MessagesIn         uint64

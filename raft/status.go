@@ -32,11 +32,13 @@ type Status struct {
 
 // FollowerProgress is the leader's view of another replica.
 type FollowerProgress struct {
-	Node     NodeID
-	Match    uint64 // highest index known to be replicated
-	Next     uint64
-	Learner  bool
-	Active   bool // the replica (its node, if quiesced) responded within an election timeout
+	Node    NodeID
+	Match   uint64 // highest index known to be replicated
+	Next    uint64
+	Learner bool
+	// Active reports whether the replica responded within an election timeout. If the group is
+	// quiesced, heartbeats from the replica's node count as responses.
+	Active   bool
 	Snapshot bool // a snapshot is being sent to the replica
 }
 
@@ -72,7 +74,7 @@ func (g *Group) publishRoleLocked(p *pass) {
 }
 
 // recentlyActiveLocked reports whether n sent this leader a message within an election timeout. A
-// new leader assumes that all followers are active. The core's RecentActive flag is unsuitable
+// new leader assumes that all followers are active. etcd/raft's RecentActive flag is unsuitable
 // because every quorum check clears it.
 func (g *Group) recentlyActiveLocked(n NodeID) bool {
 	c := &g.mu.core

@@ -6,8 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A responsive follower is active at every tick, including quorum checks. An unresponsive one
-// becomes inactive after an election timeout.
+// A responsive follower is active at every tick, including the ticks at which etcd/raft runs
+// CheckQuorum. An unresponsive one becomes inactive after an election timeout.
 func TestActiveFollowers(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.elect(1, 0)

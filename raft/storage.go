@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// coreStorage implements etcdraft.Storage for one group. The core reads it under the group's lock
+// coreStorage implements etcdraft.Storage for one group. etcd/raft reads it under the group's lock
 // while the log writer updates its bounds.
 type coreStorage struct {
 	group GroupID
@@ -41,7 +41,7 @@ func newCoreStorage(g GroupID, log LogStore, ls LogState, st AppliedState) *core
 	return s
 }
 
-// InitialState is called once, when the core starts.
+// InitialState is called once, when the group's RawNode is created.
 func (s *coreStorage) InitialState() (*raftpb.HardState, *raftpb.ConfState, error) {
 	conf := s.appliedState().Conf
 	if conf == nil {
@@ -68,12 +68,12 @@ func (s *coreStorage) Entries(lo, hi, maxBytes uint64) ([]*raftpb.Entry, error) 
 		return nil, etcdraft.ErrCompacted
 	}
 	if err == nil {
-		err = fmt.Errorf("raft: log of group %d has no entry %d, want [%d, %d]", s.group, lo, first, last)
+		err = fmt.Errorf("raft: log of group %d is missing entry %d; it should hold entries [%d, %d]", s.group, lo, first, last)
 	}
 	return nil, logReadError{err}
 }
 
-// logReadError marks a failed read of the log. The core panics with it, but it is a storage fault
+// logReadError marks a failed read of the log. etcd/raft panics with it, but it is a storage fault
 // rather than a bug, so Group.guard reports it without a stack trace.
 type logReadError struct{ error }
 
@@ -117,8 +117,8 @@ func (s *coreStorage) FirstIndex() (uint64, error) {
 	return first, nil
 }
 
-// Snapshot returns metadata for the current applied state. The transport may stream a newer state
-// and updates the metadata accordingly.
+// Snapshot returns metadata for the current applied state. If the transport streams a newer state,
+// it updates the metadata to match.
 func (s *coreStorage) Snapshot() (*raftpb.Snapshot, error) {
 	st := s.appliedState()
 	if st.Index == 0 {
@@ -167,8 +167,8 @@ func (s *coreStorage) appended(last *raftpb.Entry) {
 	}
 }
 
-// truncate advances the lower bound. It must be called before the entries are deleted, so that
-// readers never see a gap.
+// truncate advances the log's first index. It must be called before the entries are deleted, so
+// that readers never see a gap.
 func (s *coreStorage) truncate(index, term uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -68,8 +68,9 @@ func (s *logSize) truncate(index uint64) {
 	s.mu.marks = append([]logMark(nil), s.mu.marks[n:]...)
 }
 
-// keep returns the highest marked index up to which the log can be truncated while retaining at
-// least limit bytes, or 0 if there is none.
+// keep returns the index up to which the log can be truncated so that the remaining entries still
+// total at least the given number of bytes, or 0 if there is no such index. Sizes are tracked per
+// run of entries, so the result is always the last index of a run.
 func (s *logSize) keep(limit uint64) uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -83,7 +84,7 @@ func (s *logSize) keep(limit uint64) uint64 {
 	return 0
 }
 
-// after estimates the size in bytes of the entries after index.
+// after estimates the size in bytes of the entries that follow the given index.
 func (s *logSize) after(index uint64) (sum uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -107,9 +108,9 @@ type logPin struct {
 	sent  bool // the snapshot was delivered but is not yet acknowledged
 }
 
-// KeepLog retains the log after index, as for an active follower, while a snapshot at that index is
-// being sent to a node or can be resumed. It replaces any earlier call for the node and lasts until
-// ReleaseLog.
+// KeepLog retains the log entries after the given index for a node that is receiving a snapshot at
+// that index, or may resume receiving one. The same size limits apply as for an active follower.
+// The call replaces any earlier one for the node and stays in effect until ReleaseLog.
 func (g *Group) KeepLog(to NodeID, index uint64) {
 	g.pins.mu.Lock()
 	defer g.pins.mu.Unlock()
@@ -179,7 +180,7 @@ func (g *Group) considerTruncation() {
 
 // truncationIndex returns the index up to which the log can be truncated. It never exceeds the
 // durable applied index. Entries that a follower needs are kept unless they are larger than the
-// state, in which case a snapshot is cheaper.
+// applied state, in which case a snapshot is cheaper.
 func (g *Group) truncationIndex(durable, first, last, stateBytes uint64) uint64 {
 	cfg := &g.h.cfg
 	cut := g.logSize.keep(cfg.LogRetainBytes)
@@ -211,8 +212,8 @@ func (h *Host) truncateLoop() {
 	}
 }
 
-// truncateStep truncates one queued group's log. It returns false if the host is closed, or if wait
-// is false and no group is queued.
+// truncateStep truncates one queued group's log. If no group is queued, it blocks if the wait flag
+// is set and returns false otherwise. It also returns false if the host is closed.
 func (h *Host) truncateStep(wait bool) bool {
 	g := h.truncates.pop(wait, h.done)
 	if g == nil {
@@ -227,7 +228,7 @@ func (h *Host) truncateStep(wait bool) bool {
 func (g *Group) truncate() {
 	durable, err := g.sm.DurableApplied()
 	if err != nil {
-		g.h.fail(g, fmt.Errorf("raft: group %d: durable applied index: %w", g.id, err))
+		g.h.fail(g, fmt.Errorf("raft: group %d: read durable applied index: %w", g.id, err))
 		return
 	}
 	state, err := g.sm.StateBytes()

@@ -24,8 +24,8 @@ func TestTruncationIndex(t *testing.T) {
 	}
 	for _, c := range []struct {
 		name      string
-		durable   uint64 // defaults to last
-		first     uint64 // defaults to 1
+		durable   uint64 // durable applied index; defaults to the last index
+		first     uint64 // first log index; defaults to 1
 		state     uint64
 		bytes     uint64 // LogRetainBytes in entries, or 0 for no limit
 		followers []FollowerProgress
@@ -186,7 +186,7 @@ func TestLogSize(t *testing.T) {
 	}
 	require.EqualValues(t, 7, s.keep(3*markBytes))
 	require.Zero(t, s.keep(100*markBytes))
-	add(5, 1) // overwrites 5 to 10
+	add(5, 1) // overwrites entries 5 to 10
 	require.EqualValues(t, 2, s.keep(3*markBytes))
 	s.truncate(3)
 	require.Zero(t, s.keep(3*markBytes))

@@ -31,8 +31,8 @@ var (
 	errNeedsReady = errors.New("raft: pending Ready must be handled before validation")
 )
 
-// checkMessageLocked rejects messages that would crash the core or corrupt its state. The envelope
-// must already be validated.
+// checkMessageLocked rejects messages that would crash etcd/raft or corrupt its state. The message
+// must already have passed checkEnvelope.
 func (g *Group) checkMessageLocked(m *raftpb.Message) error {
 	switch m.GetType() {
 	case raftpb.MsgApp:
@@ -75,7 +75,8 @@ func checkAppend(m *raftpb.Message) error {
 		case e.GetIndex() != index+1:
 			return fmt.Errorf("append from node %d: entry %d follows entry %d", m.GetFrom(), e.GetIndex(), index)
 		case e.GetTerm() < term || e.GetTerm() > m.GetTerm():
-			return fmt.Errorf("append from node %d: entry %d has term %d after term %d in a message of term %d",
+			return fmt.Errorf("append from node %d has terms out of order: entry %d has term "+
+				"%d, the previous entry has term %d and the message has term %d",
 				m.GetFrom(), e.GetIndex(), e.GetTerm(), term, m.GetTerm())
 		}
 		index, term = e.GetIndex(), e.GetTerm()
@@ -171,14 +172,15 @@ func (g *Group) checkHeartbeatRespLocked(m *raftpb.Message) error {
 	if len(ctx) != 8 {
 		return fmt.Errorf("heartbeat response from node %d has a context of %d bytes, want 8", m.GetFrom(), len(ctx))
 	}
-	// The context is the number of a ReadIndex round. The core uses it as a slice index, so it
-	// would panic on a round that was never started.
+	// The message's context is the sequence number of a ReadIndex request. etcd/raft uses it as a
+	// slice index, so it would panic on a number that was never issued.
 	var n uint64
 	for i := range ctx {
 		n |= uint64(ctx[i]) << (8 * i)
 	}
 	if n > g.mu.core.readSeq {
-		return fmt.Errorf("heartbeat response from node %d confirms read round %d, but only %d were started in this term", m.GetFrom(), n, g.mu.core.readSeq)
+		return fmt.Errorf("heartbeat response from node %d confirms ReadIndex request %d, but "+
+			"only %d were started in this term", m.GetFrom(), n, g.mu.core.readSeq)
 	}
 	return nil
 }
@@ -211,7 +213,7 @@ func checkSnapshot(m *raftpb.Message) error {
 		return fmt.Errorf("snapshot from node %d has no configuration", m.GetFrom())
 	}
 	if err := checkConfState(meta.GetConfState()); err != nil {
-		return fmt.Errorf("snapshot from node %d: %w", m.GetFrom(), err)
+		return fmt.Errorf("snapshot from node %d has an invalid configuration: %w", m.GetFrom(), err)
 	}
 	return nil
 }

@@ -21,8 +21,9 @@ type outcome struct {
 }
 
 // headerBytes is the size of the header that matches an entry to its proposal: the proposal ID and
-// node ID as big-endian uint64s. It prefixes a normal entry's data and is a configuration change's
-// context. IDs start at a random value so that entries from before a restart match nothing.
+// node ID as big-endian uint64s. In a normal entry, the header precedes the data. In a
+// configuration change, it is stored in the Context field. IDs start at a random value so that
+// entries from before a restart match nothing.
 const headerBytes = 16
 
 func putHeader(b []byte, id uint64, node NodeID) {
@@ -41,7 +42,7 @@ func header(b []byte) (id uint64, node NodeID, ok bool) {
 type Proposal struct {
 	g     *Group
 	id    uint64
-	entry *raftpb.Entry // owned by the core once proposed
+	entry *raftpb.Entry // owned by etcd/raft once proposed
 	conf  *raftpb.ConfChangeV2
 	// The outcome goes to notify if it is set, and otherwise to done, which is buffered.
 	notify func(result any, index uint64, err error)
@@ -172,8 +173,8 @@ type read struct {
 
 func (r *read) complete(o outcome) { r.done <- o }
 
-// readers tracks the reads that wait for quorum confirmation, keyed by round, and the confirmed
-// reads that wait for their index to be applied.
+// readers tracks pending ReadIndex calls in two stages: those waiting for a quorum to confirm
+// leadership, keyed by request ID, and those waiting for their read index to be applied.
 type readers struct {
 	unconfirmed map[uint64][]*read
 	confirmed   []confirmedReads // sorted by index
@@ -200,7 +201,8 @@ func completeReads(rs []*read, o outcome) {
 	}
 }
 
-// release completes the confirmed reads up to the applied index.
+// release completes the reads that have passed the quorum check and whose read index has now been
+// applied.
 func (r *readers) release(applied uint64) {
 	n := 0
 	for n < len(r.confirmed) && r.confirmed[n].index <= applied {
@@ -210,7 +212,7 @@ func (r *readers) release(applied uint64) {
 	r.confirmed = r.confirmed[n:]
 }
 
-// beginReadsLocked starts one ReadIndex round for a batch of reads.
+// beginReadsLocked starts one ReadIndex quorum check that is shared by a batch of reads.
 func (g *Group) beginReadsLocked(reads []*read) {
 	c := &g.mu.core
 	live := reads[:0]
@@ -239,8 +241,8 @@ func (g *Group) beginReadsLocked(reads []*read) {
 	g.core.ReadIndex(binary.BigEndian.AppendUint64(nil, id))
 }
 
-// retryReadsLocked reissues the unconfirmed rounds after the leader becomes the only voter. They
-// would otherwise wait forever for removed peers.
+// retryReadsLocked reissues the pending ReadIndex requests after the leader becomes the only voter.
+// They would otherwise wait forever for removed peers.
 func (g *Group) retryReadsLocked() {
 	if g.mu.core.leadTerm == 0 {
 		return
@@ -250,7 +252,7 @@ func (g *Group) retryReadsLocked() {
 	}
 }
 
-// confirmReadLocked is called when a quorum has confirmed a round.
+// confirmReadLocked is called when a quorum has confirmed leadership for a ReadIndex request.
 func (g *Group) confirmReadLocked(ctx []byte, index uint64) {
 	if len(ctx) != 8 {
 		return
@@ -267,7 +269,7 @@ func (g *Group) confirmReadLocked(ctx []byte, index uint64) {
 // transfer is a pending TransferLeader call.
 type transfer struct {
 	to       NodeID
-	started  bool   // the transfer was passed to the core
+	started  bool   // the transfer was passed to etcd/raft
 	startBy  uint64 // tick at which to start even if proposals are in flight
 	deadline uint64 // tick at which the transfer fails
 	done     chan error
@@ -289,8 +291,8 @@ func (g *Group) queueTransferLocked(t *transfer) {
 	}
 }
 
-// startTransfersLocked passes pending transfers to the core once the in-flight proposals are
-// applied. Starting earlier would fail those with ErrOutcomeUnknown.
+// startTransfersLocked passes pending leadership transfers to etcd/raft once the in-flight
+// proposals are applied. Starting earlier would fail those proposals with ErrOutcomeUnknown.
 func (g *Group) startTransfersLocked() {
 	c := &g.mu.core
 	for _, t := range g.mu.transfers {

@@ -26,7 +26,7 @@ type logWriter struct {
 		works []*logWork
 	}
 	yield atomic.Bool // yield before the next batch; see wakeUp
-	// lazyDue forces the next step to write the hard states that were postponed; see lazy.
+	// lazyDue forces the next batch to include the postponed hard states in logWriter.lazy.
 	lazyDue  atomic.Bool
 	haveLazy atomic.Bool
 	// busySince is the start time of the current write on the steady clock, or 0 when idle.
@@ -46,7 +46,7 @@ type logWork struct {
 	g            *Group
 	entries      []*raftpb.Entry
 	hard         *raftpb.HardState // nil if unchanged
-	snap         *raftpb.Snapshot  // installed before entries and hard are written
+	snap         *raftpb.Snapshot  // installed before the entries and hard state are written
 	installed    bool              // snap has been installed
 	aborted      bool              // installing snap failed during the group's removal
 	truncate     uint64            // if nonzero, only truncate up to this index
@@ -61,7 +61,7 @@ type writtenState struct {
 	truncated  uint64 // last truncated index
 	installing bool
 	ended      bool       // the group was removed; ignore all work
-	aborted    bool       // ignore all work except the end marker
+	aborted    bool       // ignore all work except the final item from RemoveGroup
 	blocked    []*logWork // work blocked by the snapshot installation
 }
 
@@ -97,7 +97,7 @@ func (w *logWriter) nearlyIdle() bool {
 	return len(w.mu.works) <= 1
 }
 
-// onTick flushes the writes that did not wake the writer.
+// onTick flushes the non-urgent writes, which were queued without waking the log writer.
 func (w *logWriter) onTick() {
 	w.mu.Lock()
 	queued := len(w.mu.works) > 0
@@ -165,7 +165,7 @@ func (w *logWriter) step() bool {
 	return true
 }
 
-// fill adds works to b. On error, it also returns the affected group.
+// fill adds the given log operations to b. On error, it also returns the affected group.
 func (w *logWriter) fill(b *pendingBatch, works []*logWork, lazyDue bool) (*Group, error) {
 	for _, work := range works {
 		if err := w.add(b, work); err != nil {
@@ -184,7 +184,7 @@ func (w *logWriter) fill(b *pendingBatch, works []*logWork, lazyDue bool) (*Grou
 	return nil, nil
 }
 
-// pendingBatch accumulates the writes of one step.
+// pendingBatch accumulates the writes of one call to logWriter.step.
 type pendingBatch struct {
 	log     LogStore
 	start   time.Time
@@ -215,7 +215,7 @@ func (w *logWriter) add(b *pendingBatch, work *logWork) error {
 				return w.add(b, later)
 			}
 		}
-		s.aborted = true // RemoveGroup has not queued the end marker yet
+		s.aborted = true // RemoveGroup has not queued its final work item yet
 		return nil
 	case s.aborted && work.end == nil:
 		return nil
@@ -236,8 +236,8 @@ func (w *logWriter) add(b *pendingBatch, work *logWork) error {
 		s.blocked = append(s.blocked, work)
 		return nil
 	case work.snap != nil:
-		// Installation can take seconds, so it runs through the apply queue and blocks only this
-		// group. The work is requeued afterwards.
+		// Installing a snapshot can take seconds, so it runs through the apply queue and blocks
+		// only this group. The work is requeued afterwards.
 		s.installing = true
 		work.g.queueInstall(work)
 		return nil
