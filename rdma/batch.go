@@ -23,8 +23,9 @@ type Batch struct {
 	// err is written before state becomes complete and is only read afterwards.
 	err   error
 	state atomic.Uint32 // open, complete or inline
-	// ready holds at most one wakeup token. Complete sends it after storing state, by which time
-	// the caller may have reposted the batch, so a receiver must always recheck state.
+	// ready holds at most one wakeup token. Complete sends the token after it updates the state
+	// field. By then the caller may have posted the batch again, so a receiver must always recheck
+	// the state.
 	ready chan struct{}
 	wait  WaitFunc                   // set per post; may be nil
 	timer atomic.Pointer[time.Timer] // reused across calls to Wait
@@ -33,7 +34,7 @@ type Batch struct {
 const (
 	open     = 0 // idle or in flight
 	complete = 1
-	inline   = 2 // completed during Post; no token is sent
+	inline   = 2 // completed during Post; no wakeup token is sent
 )
 
 // inlineReady is the closed channel that Ready returns for a batch completed inline.
@@ -85,8 +86,8 @@ func (b *Batch) Complete(err error) {
 	signal(ready)
 }
 
-// CompleteInline replaces Complete for synchronous connections and must be called during Post.
-// There are no waiters yet, so it skips the wakeup, which costs more than a short READ.
+// CompleteInline is used instead of Complete on synchronous connections and must be called during
+// Post. There are no waiters yet, so it skips the wakeup, which costs more than a short READ.
 func (b *Batch) CompleteInline(err error) {
 	if b.state.Load() != open || b.ready == nil {
 		panic("rdma: batch completed twice, or posted without Reset")
@@ -133,7 +134,7 @@ func (b *Batch) Wait(ctx context.Context, limit time.Duration) bool {
 	if b.wait != nil {
 		b.wait(ctx, b, limit)
 		if b.Completed() {
-			signal(b.ready) // b.wait may have consumed another waiter's token
+			signal(b.ready) // b.wait may have consumed another waiter's wakeup token
 			return true
 		}
 	}

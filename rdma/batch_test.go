@@ -74,7 +74,7 @@ func TestBatchWaitTimeout(t *testing.T) {
 func TestBatchManyWaiters(t *testing.T) {
 	for round := range 50 {
 		b := newBatch()
-		if round%2 == 1 { // use a WaitFunc that consumes the token
+		if round%2 == 1 { // use a WaitFunc that consumes the wakeup token
 			b.SetWaiter(func(ctx context.Context, b *Batch, _ time.Duration) {
 				select {
 				case <-b.Ready():
@@ -133,13 +133,13 @@ func TestBatchWaiter(t *testing.T) {
 	})
 }
 
-// A token from the previous completion that arrives after Reset must not end a Wait.
+// A wakeup token from the previous completion that arrives after Reset must not end a Wait.
 func TestBatchStaleToken(t *testing.T) {
 	b := newBatch()
 	b.Complete(nil)
 	ready := b.ready
 	b.Reset()
-	signal(ready) // the late token
+	signal(ready) // the late wakeup token
 	require.False(t, b.Wait(context.Background(), time.Millisecond), "a stale token was treated as a completion")
 	signal(ready)
 	go b.Complete(nil)
@@ -164,7 +164,7 @@ func TestBatchReuse(t *testing.T) {
 		posted <- i
 		switch i % 3 {
 		case 0:
-			// Spin to observe the state before the token is sent.
+			// Busy-wait, so that the batch is seen as complete before its wakeup token is sent.
 			for spins := 0; !b.Completed(); spins++ {
 				if spins > 10_000 {
 					runtime.Gosched()

@@ -74,9 +74,9 @@ var ErrNoMemory = errors.New("rdma: out of memory")
 // maxMemoryName is the kernel's limit on the length of a memfd name, in bytes.
 const maxMemoryName = 249
 
-// AllocMemory maps size bytes, rounded up to whole pages. The name appears in /proc/PID/maps. It
-// returns ErrNoMemory if the allocation fails and ErrUnsupported if the kernel cannot seal
-// shareable memory.
+// AllocMemory maps the given number of bytes, rounded up to whole pages. The name appears in
+// /proc/PID/maps. It returns ErrNoMemory if the allocation fails and ErrUnsupported if the kernel
+// cannot seal shareable memory.
 func AllocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	if size == 0 {
 		return nil, fmt.Errorf("rdma: allocate memory %q: size must be positive", name)

@@ -33,8 +33,8 @@ func allocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	return m, nil
 }
 
-// mapMemory maps size bytes between two guard pages, so that an overrun crashes instead of
-// corrupting a neighboring exposed region.
+// mapMemory maps the given number of bytes between two guard pages, so that an overrun crashes
+// instead of corrupting a neighboring exposed region.
 func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) {
 	refused := func(step string, err error) error {
 		return fmt.Errorf("%w: %s %d bytes for %q: %w", ErrNoMemory, step, size, name, err)

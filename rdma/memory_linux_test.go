@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A peer that holds the descriptor must have no way to modify the memory.
+// A peer that holds the file descriptor must have no way to modify the memory.
 func TestMemorySealed(t *testing.T) {
 	m, err := AllocMemory("kvd-sealed", 8192, MemoryOptions{Shareable: true})
 	require.NoError(t, err)

@@ -62,19 +62,21 @@ type TargetStats struct {
 	Connections int64  // currently open
 	Accepted    uint64 // total connections accepted
 	Reads       uint64 // READs served
-	Queries     uint64 // queries served; see Querier
-	Bytes       uint64 // response bytes for READs and queries
+	Queries     uint64 // server-side lookups served; see Querier
+	Bytes       uint64 // response bytes for READs and server-side lookups
 }
 
 // Domain is a protection domain: a set of regions and the connections allowed to read them.
 type Domain interface {
-	// Register exposes m read-only under an unused id. It returns an opaque region attribute, which
-	// an authorized client passes to Conn.AddRegion. m must not be freed until Deregister returns.
+	// Register exposes m read-only under an unused id. It returns an opaque region descriptor
+	// (attr), which an authorized client passes to Conn.AddRegion. m must not be freed until
+	// Deregister returns.
 	Register(id RegionID, m *Memory) (attr []byte, err error)
 	// Deregister revokes access to a region. READs of the region fail once it returns, except where
 	// the provider documents otherwise, as shm does for existing mappings.
 	Deregister(id RegionID) error
-	// Accept processes a client's offer and returns the answer. ctx applies only to this call.
+	// Accept processes a client's connection request (the offer) and returns the reply (the answer)
+	// that the client passes to Dial.Connect. ctx applies only to this call.
 	Accept(ctx context.Context, peer Peer, offer []byte) (answer []byte, ep Endpoint, err error)
 	// Close revokes the domain's connections and deregisters its regions. It is idempotent.
 	Close() error
@@ -110,8 +112,8 @@ type Dial interface {
 // Conn reads the regions of one Domain. It does not survive a restart of the target. It is safe for
 // concurrent use.
 type Conn interface {
-	// AddRegion enables READs of a region, given its length in bytes and the attribute returned by
-	// Domain.Register. Adding a region twice is a no-op.
+	// AddRegion enables READs of a region, given its length in bytes and the region descriptor
+	// returned by Domain.Register. Adding a region twice is a no-op.
 	AddRegion(id RegionID, length uint64, attr []byte) error
 	// HasRegion reports whether the region has been added.
 	HasRegion(id RegionID) bool
@@ -130,9 +132,9 @@ type Conn interface {
 }
 
 // Querier is implemented by connections whose target serves READs in software and can therefore run
-// a whole lookup in one round trip. Queries are opaque to this package. Queries and READs execute
-// in posting order, so a control record READ posted after a query is at least as recent as the
-// lookup.
+// a whole lookup in one round trip. Such a lookup request is called a query, and is opaque to this
+// package. Queries and READs execute in posting order, so a control record READ posted after a
+// query is at least as recent as the lookup.
 type Querier interface {
 	// PostQuery starts a query and does not retain the query slice. The response is stored in
 	// b.Reads[0].Dst and its length in b.Reads[0].N; Region and Offset are ignored. If the response
@@ -143,12 +145,12 @@ type Querier interface {
 // Allocator is implemented by initiators that need registered destination memory for zero-copy
 // READs.
 type Allocator interface {
-	// AllocSink allocates at least size bytes outside the Go heap, which all current and future
-	// connections of the initiator can write to directly. It returns ErrExhausted if a device or
-	// system limit is reached.
+	// AllocSink allocates at least the given number of bytes outside the Go heap. READs on all
+	// current and future connections of the initiator can write directly to this memory. It returns
+	// ErrExhausted if a device or system limit is reached.
 	AllocSink(size int) (Sink, error)
 	// RegisterSink is like AllocSink but uses mem, which must be outside the Go heap and must not
-	// overlap another sink. Freeing the sink leaves mem mapped.
+	// overlap another Sink. Freeing the Sink leaves mem mapped.
 	RegisterSink(mem []byte) (Sink, error)
 }
 
@@ -176,11 +178,11 @@ type Pinning interface {
 	TryPin(bytes uint64) error
 }
 
-// AttrSource is implemented by domains whose region attributes change when a device is removed or
+// AttrSource is implemented by domains whose region descriptors change when a device is removed or
 // added. Servers must call Attr for each request instead of caching the result of Register.
-// Existing connections either keep working with the old attributes or fail.
+// Existing connections either keep working with the old descriptors or fail.
 type AttrSource interface {
-	// Attr returns the region's current attribute. It returns ErrAccess if the region is not
+	// Attr returns the region's current descriptor. It returns ErrAccess if the region is not
 	// registered and ErrExhausted if no device is available.
 	Attr(id RegionID) ([]byte, error)
 }

@@ -11,13 +11,13 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// held returns a fixture whose READs do not complete until release is called. ok is false if the
-// provider cannot delay READs.
+// held returns a fixture whose READs do not complete until the returned release function is called.
+// ok is false if the provider cannot delay READs.
 func held(t *testing.T, f Factory) (l *fixture, release func(), ok bool) {
 	t.Helper()
 	l = newFixture(t, f, 64<<10)
 	if l.rig.Hold == nil {
-		t.Log("not applicable: Rig.Hold is nil")
+		t.Log("skipping: this provider cannot delay READs (Rig.Hold is nil)")
 		return nil, nil, false
 	}
 	return l, sync.OnceFunc(l.rig.Hold()), true
@@ -75,7 +75,7 @@ func testCompletesWithoutWaiter(t *testing.T, f Factory) {
 	for _, b := range l.post(50) {
 		testutil.Eventually(t, "batch complete", b.Completed)
 		if b.Err() != nil {
-			t.Fatalf("batch: %v", b.Err())
+			t.Fatalf("batch failed: %v", b.Err())
 		}
 		mustMatch(t, b.Reads[0].Dst, 7, b.Reads[0].Offset)
 		mustMatch(t, b.Reads[1].Dst, 7, b.Reads[1].Offset)
@@ -162,7 +162,7 @@ func killUnderLoad(t *testing.T, l *fixture, kill func() error, classes []error)
 		<-warm
 	}
 	if err := kill(); err != nil {
-		t.Errorf("kill: %v", err)
+		t.Errorf("close connection under load: %v", err)
 	}
 	wg.Wait()
 }

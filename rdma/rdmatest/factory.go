@@ -42,8 +42,9 @@ type Factory struct {
 	// Query must be set if and only if the provider's connections implement rdma.Querier.
 	Query *QueryExample
 
-	// ForgeAnswers optionally derives invalid answers from a valid one, for example by changing the
-	// token or boot ID. Connect must reject all of them. They must only refer to the local host.
+	// ForgeAnswers optionally derives invalid handshake answers from a valid one, for example by
+	// changing the token or boot ID. Connect must reject all of them. They must only refer to the
+	// local host.
 	ForgeAnswers func(answer []byte) [][]byte
 }
 
@@ -52,8 +53,9 @@ type Rig struct {
 	Target    rdma.Target
 	Initiator rdma.Initiator
 
-	// Hold delays the completion of subsequent READs until release is called, which happens once.
-	// If Hold is nil, tests that need an outstanding READ do nothing.
+	// Hold delays the completion of subsequent READs until the returned function is called. The
+	// suite calls that function exactly once. If Hold is nil, tests that need an outstanding READ
+	// do nothing.
 	Hold func() (release func())
 }
 

@@ -31,7 +31,8 @@ func newEnv(tb testing.TB, f Factory) *env {
 	return s
 }
 
-// close frees the memory last, after it has been deregistered.
+// close closes the initiator and the target. It frees the memory last, after the target has
+// deregistered it.
 func (s *env) close() {
 	if s.closed {
 		return
@@ -59,7 +60,8 @@ func (s *env) domain(name string) rdma.Domain {
 	return d
 }
 
-// memory allocates at least size bytes and fills them with the pattern for salt.
+// memory allocates at least the given number of bytes and fills them with the test pattern selected
+// by salt.
 func (s *env) memory(salt uint64, size int) *rdma.Memory {
 	s.tb.Helper()
 	m, err := rdma.AllocMemory(fmt.Sprintf("rdmatest-%d", salt), uint64(size), rdma.MemoryOptions{Shareable: true})
@@ -195,7 +197,7 @@ func await(tb testing.TB, b *rdma.Batch) {
 	}
 }
 
-// mustRead performs a READ and compares the data with the pattern for salt.
+// mustRead performs a READ and compares the data with the test pattern selected by salt.
 func (l *link) mustRead(id rdma.RegionID, salt, offset uint64, n int) {
 	l.tb.Helper()
 	got, err := l.read(id, offset, n)
@@ -266,7 +268,7 @@ func awaitDone(tb testing.TB, what string, done <-chan struct{}) {
 	select {
 	case <-done:
 	case <-t.C:
-		tb.Fatalf("%s: Done still open after %v", what, waitTimeout)
+		tb.Fatalf("%s: Done channel is still open after %v", what, waitTimeout)
 	}
 }
 

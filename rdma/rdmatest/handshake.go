@@ -29,8 +29,8 @@ func (s *env) prepare() rdma.Dial {
 	return dial
 }
 
-// mangled returns invalid messages: empty ones, every prefix of good, random bytes, and good with
-// its first byte changed.
+// mangled derives invalid messages from a valid one: empty messages, every prefix of it, random
+// bytes, and a copy with the first byte changed.
 func mangled(t *testing.T, good []byte) [][]byte {
 	rnd := seeded(t)
 	out := [][]byte{nil, {}, []byte("GET / HTTP/1.1\r\n\r\n")}
@@ -65,7 +65,7 @@ func testBadOffers(t *testing.T, f Factory) {
 		within(t, "Accept of a bad offer", func() {
 			_, ep, err := d.Accept(context.Background(), peer(), bad)
 			if err == nil {
-				t.Errorf("Accept of offer %x (good: %x): succeeded", bad, offer)
+				t.Errorf("Accept succeeded with the invalid offer %x (the valid offer is %x)", bad, offer)
 				_ = ep.Close()
 			} else if !isAny(err, handshakeErrors) {
 				t.Errorf("Accept of offer %x: got %q, want one of %v", bad, err, handshakeErrors)
@@ -101,7 +101,7 @@ func testBadAnswers(t *testing.T, f Factory) {
 	l.mustRead(7, 7, 0, 64)
 }
 
-// mustReject checks that Connect rejects answer.
+// mustReject checks that Connect rejects the given handshake answer.
 func (s *env) mustReject(t *testing.T, what string, answer []byte) {
 	t.Helper()
 	dial := s.prepare()
@@ -110,7 +110,7 @@ func (s *env) mustReject(t *testing.T, what string, answer []byte) {
 		defer cancel()
 		conn, err := dial.Connect(ctx, answer)
 		if err == nil {
-			t.Errorf("%s %x: connected", what, answer)
+			t.Errorf("%s %x: Connect succeeded, want an error", what, answer)
 			_ = conn.Close()
 		} else if !isAny(err, handshakeErrors) {
 			t.Errorf("%s %x: got %q, want one of %v", what, answer, err, handshakeErrors)
@@ -138,12 +138,13 @@ func testAnswerFromClosedTarget(t *testing.T, f Factory) {
 			t.Error("Connect succeeded although the target was closed")
 			_ = conn.Close()
 		} else if !isAny(err, append(handshakeErrors, rdma.ErrConnLost)) {
-			t.Errorf("answer from a closed target: got %q", err)
+			t.Errorf("Connect with an answer from a closed target: unexpected error %q", err)
 		}
 	})
 }
 
-// testAnswerReplayed checks that an answer is valid only once, even after its connection ends.
+// testAnswerReplayed checks that a handshake answer is valid only once, even after its connection
+// ends.
 func testAnswerReplayed(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
@@ -164,7 +165,7 @@ func testAnswerReplayed(t *testing.T, f Factory) {
 	s.mustReject(t, "replayed answer", answer)
 	l.mustRead(7, 7, 0, 64)
 	if got := s.rig.Target.Stats().Connections; got > 1 {
-		t.Fatalf("Connections is %d after a refused replay, want 1", got)
+		t.Fatalf("Stats().Connections is %d after a replayed answer was rejected, want 1", got)
 	}
 	l.disconnect()
 	s.noConnections()

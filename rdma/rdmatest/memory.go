@@ -20,8 +20,8 @@ func wordAt(m *rdma.Memory, offset uint64) *uint64 {
 // uniformWord returns a word of eight equal bytes, which makes tearing detectable.
 func uniformWord(k uint64) uint64 { return (k & 0xff) * 0x0101010101010101 }
 
-// writeUntil calls fn repeatedly in the background until stop is called. It yields between calls to
-// avoid starving the provider on a machine with few cores.
+// writeUntil calls fn repeatedly in the background until the returned function is called. It yields
+// between calls to avoid starving the provider on a machine with few cores.
 func writeUntil(fn func(round uint64)) (stop func()) {
 	quit, done := make(chan struct{}), make(chan struct{})
 	go func() {
@@ -146,7 +146,7 @@ func testChainOrder(t *testing.T, f Factory) {
 	b := newBatch(reads...)
 	for range scaled(2000) {
 		if err := l.run(b); err != nil {
-			t.Fatalf("chain: %v", err)
+			t.Fatalf("batch of ordered READs failed: %v", err)
 		}
 		was := uint64(0)
 		for i, r := range b.Reads {

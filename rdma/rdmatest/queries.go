@@ -126,7 +126,7 @@ func testQueryKilled(t *testing.T, f Factory) {
 					return
 				}
 				if !bytes.Equal(pair[1].Reads[0].Dst, a.ex.Want) {
-					t.Error("incorrect response under load")
+					t.Error("query returned an incorrect response under load")
 				}
 			}
 		})

@@ -68,7 +68,7 @@ func testReadRandomChains(t *testing.T, f Factory) {
 		}
 		b := newBatch(reads...)
 		if err := l.run(b); err != nil {
-			t.Fatalf("chain of %d: %v", len(reads), err)
+			t.Fatalf("batch of %d READs failed: %v", len(reads), err)
 		}
 		for i := range b.Reads {
 			mustMatch(t, b.Reads[i].Dst, uint64(b.Reads[i].Region), b.Reads[i].Offset)

@@ -69,11 +69,11 @@ func testReadGarbageAttr(t *testing.T, f Factory) {
 		if err == nil {
 			var got []byte
 			if got, err = l.read(7, 0, 64); err == nil {
-				mustMatch(t, got, 7, 0) // this transport ignores attr
+				mustMatch(t, got, 7, 0) // this transport ignores the region descriptor
 			}
 		}
 		if err != nil {
-			mustFail(t, fmt.Sprintf("attr %x", g), err, rdma.ErrAccess, rdma.ErrHandshake)
+			mustFail(t, fmt.Sprintf("invalid region descriptor %x", g), err, rdma.ErrAccess, rdma.ErrHandshake)
 		}
 		l.disconnect()
 	}
@@ -88,7 +88,7 @@ func (l *link) disconnect() {
 }
 
 // testDomainIsolation checks that a connection cannot read another domain's region, even with a
-// valid attribute.
+// valid region descriptor.
 func testDomainIsolation(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	a, b := s.domain("a"), s.domain("b")
@@ -113,7 +113,7 @@ func testDomainIsolation(t *testing.T, f Factory) {
 		}
 	}
 	if err != nil {
-		mustFail(t, "READ with the attr of another domain", err, f.accessErrors()...)
+		mustFail(t, "READ with the region descriptor of another domain", err, f.accessErrors()...)
 	}
 
 	// The failed attempts do not affect legitimate connections.
@@ -182,7 +182,7 @@ func testRegionsGrowWhileLive(t *testing.T, f Factory) {
 			}
 			l.conn.Post(b)
 			if !b.Wait(context.Background(), waitTimeout) || b.Err() != nil {
-				failed <- fmt.Errorf("complete: %v, error: %w", b.Completed(), b.Err())
+				failed <- fmt.Errorf("READ while regions are added: complete: %v, error: %w", b.Completed(), b.Err())
 				return
 			}
 			b.Reset()
@@ -233,7 +233,7 @@ func testStats(t *testing.T, f Factory) {
 	l := newFixture(t, f, 4096)
 	was := l.rig.Target.Stats()
 	if was.Connections != 1 || was.Accepted != 1 {
-		t.Fatalf("after one connection: %+v, want Connections 1 and Accepted 1", was)
+		t.Fatalf("Stats after one connection = %+v, want Connections 1 and Accepted 1", was)
 	}
 	for range 10 {
 		if err := l.run(newBatch(rdma.Read{Region: 7, Dst: make([]byte, 100)}, rdma.Read{Region: 7, Dst: make([]byte, 28)})); err != nil {
@@ -254,6 +254,6 @@ func testStats(t *testing.T, f Factory) {
 	l.disconnect()
 	l.noConnections()
 	if got := s().Accepted; got != 1 {
-		t.Fatalf("Accepted is %d after the connection ended, want 1", got)
+		t.Fatalf("Stats().Accepted is %d after the connection ended, want 1", got)
 	}
 }

@@ -49,7 +49,7 @@ func testReconnects(t *testing.T, f Factory) {
 	testutil.Eventually(t, "the goroutine count returns to its baseline", func() bool { return runtime.NumGoroutine() <= goroutines })
 	testutil.Eventually(t, "the file descriptor count returns to its baseline", func() bool { return openFiles() <= files })
 	if got, want := l.rig.Target.Stats().Accepted, uint64(rounds+7); got != want {
-		t.Errorf("Accepted is %d, want %d", got, want)
+		t.Errorf("Stats().Accepted is %d, want %d", got, want)
 	}
 }
 
@@ -82,9 +82,9 @@ func testAllocations(t *testing.T, f Factory) {
 			once()
 		}
 		got := testing.AllocsPerRun(500, once)
-		t.Logf("chain of %d: %.1f allocations per Post and Wait", n, got)
+		t.Logf("batch of %d READs: %.1f allocations per Post and Wait", n, got)
 		if got > f.MaxAllocs && !raceEnabled {
-			t.Errorf("chain of %d: %.1f allocations per Post and Wait, want at most %.1f", n, got, f.MaxAllocs)
+			t.Errorf("batch of %d READs: %.1f allocations per Post and Wait, want at most %.1f", n, got, f.MaxAllocs)
 		}
 	}
 }

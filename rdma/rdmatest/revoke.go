@@ -94,7 +94,7 @@ func testConnClose(t *testing.T, f Factory) {
 func (l *link) mustBeClosed() {
 	l.tb.Helper()
 	if !isDone(l.conn.Done()) {
-		l.tb.Fatal("Done is open after Close returned")
+		l.tb.Fatal("Done channel is still open after Close returned")
 	}
 	mustFail(l.tb, "Err after Close", l.conn.Err(), rdma.ErrClosed)
 	for range 3 {

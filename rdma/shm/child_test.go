@@ -187,7 +187,7 @@ func (c *child) send(format string, args ...any) {
 	require.NoError(c.t, err)
 }
 
-// expect reads a line that begins with word and returns the rest of it.
+// expect reads a line that begins with the given word and returns the rest of it.
 func (c *child) expect(word string) string {
 	c.t.Helper()
 	require.True(c.t, c.out.Scan(), "child ended early: %s", &c.err)

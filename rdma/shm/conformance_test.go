@@ -43,7 +43,7 @@ func TestConformance(t *testing.T) {
 	})
 }
 
-// forgeAnswers returns copies of good, each with one field corrupted.
+// forgeAnswers returns copies of a valid handshake answer, each with one field corrupted.
 func forgeAnswers(good []byte) (bad [][]byte) {
 	forge := func(change func(*answer)) {
 		a, err := decodeAnswer(good)

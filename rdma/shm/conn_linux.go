@@ -16,7 +16,7 @@ import (
 var errServerDied = fmt.Errorf("%w: shm: the server process died", rdma.ErrConnLost)
 
 // conn implements rdma.Conn. Only receiveLoop reads the socket and changes the mappings; Post just
-// reads the table.
+// reads the table of mapped regions.
 type conn struct {
 	in      *initiator
 	sock    *net.UnixConn
@@ -36,7 +36,7 @@ type conn struct {
 		sync.Mutex
 		err     error // why the connection ended
 		waiting map[rdma.RegionID]*request
-		changed chan struct{} // closed and replaced whenever the table changes
+		changed chan struct{} // closed and replaced whenever the region table changes
 	}
 }
 
@@ -120,7 +120,8 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 		return err
 	}
 	if a.id != id || a.size != length || a.boot != c.answer.boot {
-		return fmt.Errorf("%w: shm: attribute describes region %d (%d bytes, boot %#x), want region %d (%d bytes, boot %#x); refresh the region table",
+		return fmt.Errorf("%w: shm: region descriptor is for region %d (%d bytes, boot %#x), "+
+			"want region %d (%d bytes, boot %#x); refresh the region table",
 			rdma.ErrAccess, a.id, a.size, a.boot, id, length, c.answer.boot)
 	}
 	w, first, err := c.join(id, length)
@@ -143,8 +144,8 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	}
 }
 
-// join returns the pending request for a region, creating one if needed. first reports whether it
-// was created.
+// join returns the pending request for a region, creating one if needed. The boolean result is true
+// if this call created the request.
 func (c *conn) join(id rdma.RegionID, size uint64) (w *request, first bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -178,7 +179,8 @@ func (c *conn) receiveLoop() {
 	c.in.leave(c)
 }
 
-// closeReason returns the cause recorded in the status pages, falling back to the socket error.
+// closeReason returns why the connection ended. It prefers the cause recorded in the pages shared
+// with the server, and otherwise uses the socket error.
 func (c *conn) closeReason(err error) error {
 	if state := load64(c.page, offWord); state&stateEnded != 0 {
 		return endError(state)
@@ -195,7 +197,7 @@ func (c *conn) handle(msg []byte, fds []int) error {
 	case msgRegion:
 		m, err := decodeRegionReply(msg)
 		if err == nil && m.known != (len(fds) == 1) {
-			err = fmt.Errorf("%w: shm: response for region %d (known=%v) came with %d descriptors", rdma.ErrHandshake, m.id, m.known, len(fds))
+			err = fmt.Errorf("%w: shm: response for region %d (known=%v) came with %d file descriptors", rdma.ErrHandshake, m.id, m.known, len(fds))
 		}
 		if err != nil {
 			closeFDs(fds)
@@ -258,7 +260,7 @@ func (c *conn) addMapping(m regionReply, fds []int) error {
 func (c *conn) dropMapping(m drop) error {
 	mapped, ok := c.regions[m.id]
 	if !ok {
-		return fmt.Errorf("%w: shm: server revoked unmapped region %d", rdma.ErrHandshake, m.id)
+		return fmt.Errorf("%w: shm: server revoked region %d, which this client has not mapped", rdma.ErrHandshake, m.id)
 	}
 	delete(c.regions, m.id)
 	c.publish(func(*table) uint64 { return m.count })
@@ -266,7 +268,8 @@ func (c *conn) dropMapping(m drop) error {
 	return unmapAll(mapped)
 }
 
-// publish rebuilds the table from c.regions. It returns false if the connection has ended.
+// publish rebuilds the table that READs use from c.regions. It returns false if the connection has
+// ended.
 func (c *conn) publish(count func(old *table) uint64) bool {
 	old := c.table.Load()
 	// Use compare-and-swap, because conn.fail may concurrently set the table to nil, and it must

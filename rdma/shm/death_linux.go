@@ -38,8 +38,9 @@ type death struct {
 	tid     uint32
 }
 
-// processDeath creates the death word on first use. All targets share it. Its thread and memory are
-// never released, because the kernel needs them when the process exits.
+// processDeath creates, on first use, the shared memory word that signals this process's exit to
+// clients. All targets share it. Its thread and memory are never released, because the kernel needs
+// them when the process exits.
 var processDeath = sync.OnceValues(newDeath)
 
 func newDeath() (*death, error) {
@@ -60,7 +61,7 @@ func newDeath() (*death, error) {
 
 	var random [8]byte
 	if _, err := rand.Read(random[:]); err != nil {
-		return nil, errors.Join(fmt.Errorf("shm: %w", err), m.Free(), unix.Munmap(links))
+		return nil, errors.Join(fmt.Errorf("shm: generate random process identifier: %w", err), m.Free(), unix.Munmap(links))
 	}
 	d := &death{memory: m, process: binary.LittleEndian.Uint64(random[:])}
 	store64(m.Bytes(), offMagic, deathMagic)

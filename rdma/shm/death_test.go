@@ -134,7 +134,8 @@ func TestDeathWord(t *testing.T) {
 			s := startServer(t)
 			require.Equal(t, s.tid, s.word())
 			c.kill(t, s)
-			// Spin so that the word is checked as soon as possible after the lock is released.
+			// Busy-wait, so that the shared memory word that signals the exit is checked as soon as
+			// possible after the lock is released.
 			deadline := time.Now().Add(waitTimeout)
 			for !s.tryLock() {
 				require.True(t, time.Now().Before(deadline), "the child still holds its lock")
@@ -222,8 +223,8 @@ func TestOneDeathWord(t *testing.T) {
 	b, err := processDeath()
 	require.NoError(t, err)
 	require.Same(t, a, b)
-	// The owner thread must survive the exit of other threads. A goroutine that exits while locked
-	// terminates its thread.
+	// The thread that holds the robust futex must survive the exit of other threads. Make threads
+	// exit by ending goroutines that have called LockOSThread.
 	for range 20 {
 		var wg, together sync.WaitGroup
 		together.Add(16)
@@ -270,11 +271,11 @@ func newMemoryGroup(t *testing.T, limitBytes int) *memoryGroup {
 		if os.Mkdir(dir, 0o755) != nil {
 			continue
 		}
-		if write(dir, v.limit, limit) != nil { // not a memory hierarchy
+		if write(dir, v.limit, limit) != nil { // this cgroup hierarchy has no memory controller
 			_ = os.Remove(dir)
 			continue
 		}
-		_ = write(dir, v.swap, v.noSwap) // absent without swap accounting
+		_ = write(dir, v.swap, v.noSwap) // this file exists only if swap accounting is enabled
 		t.Cleanup(func() { _ = os.Remove(dir) })
 		return &memoryGroup{dir: dir, events: v.events}
 	}

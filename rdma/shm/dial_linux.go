@@ -189,7 +189,7 @@ func (d *dial) handshake(sock *net.UnixConn, a answer) (*conn, error) {
 	switch {
 	case err != nil:
 	case len(fds) != 2:
-		err = fmt.Errorf("%w: shm: welcome with %d descriptors, want 2", rdma.ErrHandshake, len(fds))
+		err = fmt.Errorf("%w: shm: server's welcome message came with %d file descriptors, want 2", rdma.ErrHandshake, len(fds))
 	case subtle.ConstantTimeCompare(w.proof[:], a.proof[:]) != 1:
 		err = fmt.Errorf("%w: shm: the process listening on %s failed authentication", rdma.ErrHandshake, a.path)
 	}

@@ -23,7 +23,7 @@ type fakeServer struct {
 	l    *net.UnixListener
 	a    answer
 	sock *net.UnixConn
-	open int // number of descriptors created by file
+	open int // number of file descriptors created by fakeServer.file
 }
 
 func newFakeServer(t testing.TB) *fakeServer {
@@ -41,7 +41,7 @@ func newFakeServer(t testing.TB) *fakeServer {
 	return f
 }
 
-// greet accepts the client and reads its hello.
+// greet accepts the client and reads its hello message.
 func (f *fakeServer) greet() error {
 	var err error
 	if f.sock, err = f.l.AcceptUnix(); err != nil {
@@ -146,8 +146,8 @@ func TestHostileHandshake(t *testing.T) {
 		{"noise", func(f server) error { return f.send([]byte("HTTP/1.1 400 Bad Request")) }, rdma.ErrHandshake, "not a kvd shm peer"},
 		{"too long", func(f server) error { return f.send(make([]byte, maxMessage+1)) }, rdma.ErrHandshake, "more than 512 bytes"},
 		{"truncated", func(f server) error { return f.send(f.welcome()[:9], f.deathPage(goodSeals), f.connPage(nil)) }, rdma.ErrHandshake, "truncated"},
-		{"no descriptors", func(f server) error { return f.send(f.welcome()) }, rdma.ErrHandshake, "0 descriptors"},
-		{"one descriptor", func(f server) error { return f.send(f.welcome(), f.deathPage(goodSeals)) }, rdma.ErrHandshake, "1 descriptors"},
+		{"no descriptors", func(f server) error { return f.send(f.welcome()) }, rdma.ErrHandshake, "0 file descriptors"},
+		{"one descriptor", func(f server) error { return f.send(f.welcome(), f.deathPage(goodSeals)) }, rdma.ErrHandshake, "1 file descriptors"},
 		{"many descriptors", func(f server) error {
 			d := f.deathPage(goodSeals)
 			return f.send(f.welcome(), d, d, d, d, d, d)
@@ -244,7 +244,7 @@ func TestHostileMessages(t *testing.T) {
 		{"region of another size", func(f *fakeServer) error {
 			return f.send(regionReply{id: id, known: true, size: size * 2}.encode(), f.file(size*2, goodSeals, nil))
 		}, "bytes at the server"},
-		{"drop of an unmapped region", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()) }, "unmapped region"},
+		{"drop of an unmapped region", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()) }, "which this client has not mapped"},
 		{"truncated drop", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()[:4]) }, "truncated"},
 	}
 	for _, c := range cases {

@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// region is registered memory. file duplicates the memory's descriptor so that sending it cannot
-// race with Memory.Free.
+// region is registered memory. Its file field is a duplicate of the memory's file descriptor, so
+// that sending it to a client cannot race with Memory.Free.
 type region struct {
 	file *os.File
 	size uint64
@@ -44,7 +44,7 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	}
 	fd, err := unix.FcntlInt(uintptr(m.FD()), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
-		return nil, fmt.Errorf("%w: shm: duplicate descriptor of memory %q: %w", rdma.ErrExhausted, m.Name(), err)
+		return nil, fmt.Errorf("%w: shm: dup the file descriptor of memory %q: %w", rdma.ErrExhausted, m.Name(), err)
 	}
 	r := &region{file: os.NewFile(uintptr(fd), m.Name()), size: m.Size()}
 	if err := d.add(id, r); err != nil {

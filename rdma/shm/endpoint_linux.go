@@ -11,7 +11,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// endpoint implements rdma.Endpoint. It is pending after Accept and connected after attach.
+// endpoint implements rdma.Endpoint. Accept creates it, and it stays pending until the client
+// connects (see endpoint.attach).
 type endpoint struct {
 	target *target
 	domain *domain
@@ -25,7 +26,7 @@ type endpoint struct {
 	mu struct {
 		sync.Mutex
 		expiry  *time.Timer
-		sock    *net.UnixConn // nil before attach
+		sock    *net.UnixConn // nil until the client connects
 		page    *rdma.Memory  // connection status page; nil unless connected
 		granted map[rdma.RegionID]struct{}
 		revoked uint64 // number of regions revoked; published in the connection page
@@ -58,8 +59,8 @@ func (e *endpoint) expireAfter(d time.Duration) {
 	}
 }
 
-// attach binds the socket that presented the endpoint's token and sends the welcome message. On
-// error, the caller still owns the socket.
+// attach associates the endpoint with the socket on which a client presented its token, and sends
+// the welcome message. On error, the caller still owns the socket.
 func (e *endpoint) attach(c *net.UnixConn) error {
 	page, err := rdma.AllocMemory("kvd-shm-conn", pageSize, rdma.MemoryOptions{Shareable: true})
 	if err != nil {
@@ -111,7 +112,8 @@ func (e *endpoint) serve() (reason uint64, err error) {
 	}
 }
 
-// grant responds to a region request.
+// grant answers a client's request for a region by sending the region's memfd, if the region is
+// registered.
 func (e *endpoint) grant(id rdma.RegionID) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()

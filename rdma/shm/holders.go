@@ -48,8 +48,8 @@ func holderIn(maps []byte, prefix, current string) (h Holder) {
 	}
 }
 
-// rangeSize returns the size of the hexadecimal FROM-TO range that starts line, or 0 if it is
-// malformed.
+// rangeSize returns the size of the hexadecimal FROM-TO range at the start of a /proc/PID/maps
+// line, or 0 if it is malformed.
 func rangeSize(line []byte) uint64 {
 	span, _, _ := strings.Cut(string(line), " ")
 	from, to, _ := strings.Cut(span, "-")

@@ -9,10 +9,10 @@ import (
 	"strings"
 )
 
-// ScanHolders finds other processes that map shareable memory whose name starts with prefix,
-// excluding names that start with current if it is not empty. A node uses it to find clients that
-// still hold memory from before a restart. It reads /proc/*/maps, at 0.1 to 0.2 ms per process, and
-// does not detect descriptors that are open but not mapped.
+// ScanHolders finds other processes that map shareable memory whose name starts with the given
+// prefix. If the second argument is not empty, names that start with it are ignored. A node uses
+// ScanHolders to find clients that still hold memory from before a restart. It reads /proc/*/maps,
+// at 0.1 to 0.2 ms per process, and does not detect descriptors that are open but not mapped.
 func ScanHolders(prefix, current string) (Holders, error) {
 	entries, err := os.ReadDir("/proc")
 	if err != nil {

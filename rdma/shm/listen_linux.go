@@ -27,8 +27,8 @@ type listener struct {
 // lockWait limits the wait for another process that is binding the same path.
 const lockWait = 5 * time.Second
 
-// socketPath chooses the socket path and creates its directory. stale is a glob that matches
-// sockets from the node's earlier runs.
+// socketPath chooses the socket path and creates its directory. It also returns a glob pattern that
+// matches sockets from the node's earlier runs.
 func (p *Provider) socketPath(cfg rdma.TargetConfig, private bool) (path, stale string, err error) {
 	path = p.SocketPath
 	if path == "" {
@@ -106,7 +106,8 @@ func checkOwner(dir string) error {
 	return nil
 }
 
-// listen binds path and removes dead sockets that match the glob stale.
+// listen creates a listening socket at path. It also removes leftover sockets that have no listener
+// and match the glob pattern passed as stale.
 func listen(path, stale string, private bool) (*listener, error) {
 	unlock, err := lockFile(path + ".lock")
 	if err != nil {
@@ -156,7 +157,7 @@ func (l *listener) Close() error {
 	return err
 }
 
-// checkVacant returns an error unless path is missing or is a dead socket.
+// checkVacant returns an error unless path is missing or is a socket that no process listens on.
 func checkVacant(path string) error {
 	info, err := os.Lstat(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -185,7 +186,8 @@ func isListening(path string) bool {
 	return !errors.Is(err, unix.ECONNREFUSED) && !errors.Is(err, unix.ENOENT)
 }
 
-// removeStale removes dead sockets from earlier runs. They are harmless, so errors are ignored.
+// removeStale removes socket files left over from earlier runs. They are harmless, so errors are
+// ignored.
 func removeStale(pattern string) {
 	paths, _ := filepath.Glob(pattern)
 	for _, path := range paths {

@@ -42,7 +42,7 @@ const (
 	stateEnded uint64 = 1 << 63
 )
 
-// Reasons for the end of a connection, in the low bits of the state.
+// Reasons for the end of a connection, in the low bits of the connection page's state word.
 const (
 	endRevoked uint64 = iota + 1
 	endDomain
@@ -77,7 +77,7 @@ func store64(page []byte, off int, v uint64) { atomic.StoreUint64(wordAt(page, o
 
 func deathWord(page []byte) *uint32 { return (*uint32)(unsafe.Pointer(&page[offWord])) }
 
-// checkPages verifies that the status pages belong to the server that issued the answer.
+// checkPages verifies that the status pages belong to the server that issued the handshake answer.
 func checkPages(death, conn []byte, a answer, tid uint32) error {
 	bad := func(what string, got, want uint64) error {
 		return fmt.Errorf("%w: shm: %s is %#x, want %#x: the socket belongs to a different server", rdma.ErrHandshake, what, got, want)
@@ -89,7 +89,7 @@ func checkPages(death, conn []byte, a answer, tid uint32) error {
 		return bad("connection page's magic", got, connMagic)
 	}
 	if got, want := load64(conn, offProcess), load64(death, offProcess); got != want {
-		return bad("connection page's process", got, want)
+		return bad("process identifier in the connection page", got, want)
 	}
 	if got := load64(conn, offNode); got != a.node {
 		return bad("node id", got, a.node)

@@ -9,7 +9,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// errOutdated means that the server revoked a region after the table was built.
+// errOutdated means that the server revoked a region after the client's table of mapped regions was
+// built.
 var errOutdated = errors.New("shm: region table outdated")
 
 // Post implements rdma.Conn. It returns with the batch complete.
@@ -39,7 +40,8 @@ func (c *conn) read(b *rdma.Batch) error {
 		r := &b.Reads[i]
 		m := t.find(r.Region)
 		n := uint64(len(r.Dst))
-		// The comparisons avoid overflow. An unknown region has length zero.
+		// The bounds check is written so that it cannot overflow. It also rejects unknown regions,
+		// which have length zero.
 		if n == 0 || n > uint64(len(m)) || r.Offset > uint64(len(m))-n {
 			s.inside.Add(-1)
 			return c.accessError(r, m)
@@ -69,7 +71,8 @@ func copyOut(dst, src []byte) {
 	rdma.CopyExposed(dst, src)
 }
 
-// unusable returns the error for a batch that failed the status checks.
+// unusable returns the error for a batch whose data is invalid because the server died, closed the
+// connection or revoked a region.
 func (c *conn) unusable(alive bool, state uint64) error {
 	switch {
 	case !alive:
@@ -115,13 +118,15 @@ func (c *conn) awaitTable() error {
 		case <-c.done:
 			return c.Err()
 		case <-limit.C:
-			c.fail(fmt.Errorf("%w: shm: server did not identify the revoked region within %v", rdma.ErrConnLost, c.timeout))
+			c.fail(fmt.Errorf("%w: shm: server signaled a revocation but did not send the ID "+
+				"of the revoked region within %v", rdma.ErrConnLost, c.timeout))
 			return c.Err()
 		}
 	}
 }
 
-// tableCurrent reports whether the table is up to date with the connection page.
+// tableCurrent reports whether the table of mapped regions reflects every revocation that the
+// server has published.
 func (c *conn) tableCurrent() (bool, error) {
 	s := c.readers.enterAny()
 	t := c.table.Load()

@@ -12,8 +12,9 @@ import (
 // Provider configures the shm transport. The zero value is ready to use, and one value may be
 // shared by several targets and initiators.
 type Provider struct {
-	// SocketPath is the absolute path to listen on, at most MaxSocketPath bytes long. A dead socket
-	// is replaced; a live one is an error. The default is a unique name in SocketDir.
+	// SocketPath is the absolute path to listen on, at most MaxSocketPath bytes long. A leftover
+	// socket file is replaced, but it is an error if another process is listening on it. The
+	// default is a unique name in SocketDir.
 	SocketPath string
 	// SocketDir is used when SocketPath is empty. It is created when missing. Clients
 	// in containers must see it under the same path. Default: kvd-UID in

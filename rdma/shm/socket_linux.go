@@ -53,8 +53,8 @@ func sendNow(c *net.UnixConn, msg []byte, fds ...int) error {
 	return errors.Join(err, sendErr)
 }
 
-// receive reads one message into buf, along with descriptors if want is positive. The caller must
-// close the descriptors. None are left open on error.
+// receive reads one message into buf. If the want parameter is positive, it also accepts file
+// descriptors. The caller must close the descriptors. None are left open on error.
 func receive(c *net.UnixConn, buf []byte, want int) (msg []byte, fds []int, err error) {
 	var oob []byte
 	if want > 0 {
@@ -69,9 +69,9 @@ func receive(c *net.UnixConn, buf []byte, want int) (msg []byte, fds []int, err 
 	case n == 0:
 		err = io.EOF
 	case flags&unix.MSG_TRUNC != 0:
-		err = fmt.Errorf("%w: shm: message of more than %d bytes", rdma.ErrHandshake, len(buf))
+		err = fmt.Errorf("%w: shm: received a message of more than %d bytes", rdma.ErrHandshake, len(buf))
 	case flags&unix.MSG_CTRUNC != 0:
-		err = fmt.Errorf("%w: shm: message with more than %d descriptors", rdma.ErrHandshake, len(fds))
+		err = fmt.Errorf("%w: shm: received a message with more than %d file descriptors", rdma.ErrHandshake, len(fds))
 	}
 	if err != nil {
 		closeFDs(fds)
@@ -118,7 +118,7 @@ func mapSealed(fd int, size uint64, what string) ([]byte, error) {
 	}
 	var st unix.Stat_t
 	if err := unix.Fstat(fd, &st); err != nil {
-		return nil, fmt.Errorf("%w: shm: %s: %w", rdma.ErrHandshake, what, err)
+		return nil, fmt.Errorf("%w: shm: stat %s: %w", rdma.ErrHandshake, what, err)
 	}
 	if uint64(st.Size) != size || size == 0 || size > math.MaxInt {
 		return nil, fmt.Errorf("%w: shm: %s has %d bytes, want %d", rdma.ErrHandshake, what, st.Size, size)

@@ -10,7 +10,7 @@ import (
 // table is an immutable snapshot of a connection's mappings. The mapped memory may only be accessed
 // between readers.enter and the matching decrement.
 type table struct {
-	alive *uint32 // death word in shared memory
+	alive *uint32 // shared word that the kernel changes when the server exits
 	tid   uint32  // value of *alive while the server is running
 	state *uint64 // connection state in shared memory
 	count uint64  // value of *state that this table reflects
@@ -41,7 +41,7 @@ func (t *table) serverAlive() bool {
 	return atomic.LoadUint32(t.alive) == t.tid || chaos.Broken(chaos.FrozenMapping)
 }
 
-// with returns a copy of t with the given regions and number of revocations.
+// The with method returns a copy of t with the given regions and number of revocations.
 func (t *table) with(regions map[rdma.RegionID][]byte, count uint64) *table {
 	n := uint32(4)
 	for n < uint32(2*len(regions)) {

@@ -246,7 +246,7 @@ func (t *target) admit(c *net.UnixConn) *endpoint {
 	}
 	if !t.uids.has(uid) {
 		t.log.Warn("shm: connection refused", "uid", uid, "allowed", t.uids.String())
-		refuse(c, refuseUID, fmt.Sprintf("user %d may not connect, allowed: %v", uid, t.uids))
+		refuse(c, refuseUID, fmt.Sprintf("user %d may not connect; the allowed user IDs are %v", uid, t.uids))
 		return nil
 	}
 	var buf [maxMessage]byte

@@ -62,7 +62,7 @@ func TestHostileClients(t *testing.T) {
 	t.Run("silence", func(t *testing.T) {
 		s := newPair(t, &Provider{HandshakeTimeout: 50 * time.Millisecond})
 		c := rawClient(t, s.p.SocketPath)
-		_, err := c.Read(make([]byte, 1)) // until the server's deadline
+		_, err := c.Read(make([]byte, 1)) // blocks until the server's deadline
 		require.ErrorIs(t, err, io.EOF)
 	})
 	t.Run("too long", func(t *testing.T) {
@@ -144,7 +144,7 @@ func TestOtherUser(t *testing.T) {
 	t.Run("others listed", func(t *testing.T) {
 		output := try(t, []uint32{0, 54322})
 		require.Contains(t, output, rdma.ErrRevoked.Error())
-		require.Contains(t, output, "user 54321 may not connect, allowed: 0, 54322")
+		require.Contains(t, output, "user 54321 may not connect; the allowed user IDs are 0, 54322")
 	})
 }
 
@@ -193,11 +193,11 @@ func TestOtherHost(t *testing.T) {
 	require.ErrorIs(t, err, rdma.ErrUnsupported)
 	require.ErrorContains(t, err, "mount its directory into this container")
 	require.ErrorIs(t, dial(func(a *answer) { a.path += "-gone" }), rdma.ErrConnLost)
-	// Namespaces differ, but the directory is shared.
+	// The client and server are in different mount namespaces but share the socket directory.
 	require.NoError(t, dial(func(a *answer) { a.host = otherMounts() }))
 }
 
-// otherMounts is the id of a process on this host in another mount namespace.
+// otherMounts returns the host ID of a process on this host in another mount namespace.
 func otherMounts() string {
 	boot, _, _ := strings.Cut(HostID(), "/")
 	return boot + "/mnt:[1]/pid:[1]"

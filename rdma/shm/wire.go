@@ -87,7 +87,7 @@ func decodeAnswer(b []byte) (a answer, err error) {
 		return a, err
 	}
 	if err := checkSocketPath(a.path); err != nil {
-		return a, fmt.Errorf("%w: answer: %w", rdma.ErrHandshake, err)
+		return a, fmt.Errorf("%w: invalid handshake answer: %w", rdma.ErrHandshake, err)
 	}
 	return a, nil
 }
@@ -102,7 +102,7 @@ func (a attr) encode() []byte {
 }
 
 func decodeAttr(b []byte) (a attr, err error) {
-	r := newReader(b, "region attribute", attrMagic)
+	r := newReader(b, "region descriptor", attrMagic)
 	r.Version(protocolVersion)
 	a.id = rdma.RegionID(r.U32())
 	a.size = r.U64()
@@ -133,7 +133,7 @@ type hello struct{ token token }
 
 type welcome struct {
 	proof [proofSize]byte
-	tid   uint32 // value of the death word while the server is running
+	tid   uint32 // thread ID that the liveness page holds while the server is running
 }
 
 type refusal struct {

@@ -29,7 +29,7 @@ func factory(cfg Config) rdmatest.Factory {
 		},
 		ForgeAnswers: func(good []byte) [][]byte {
 			var forged [][]byte
-			for field := range 3 { // nonce, boot, token
+			for field := range 3 { // corrupt the nonce, boot ID and token in turn
 				b := append([]byte(nil), good...)
 				at := headerLen + 8*field
 				binary.BigEndian.PutUint64(b[at:], binary.BigEndian.Uint64(b[at:])+1)

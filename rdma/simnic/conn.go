@@ -7,7 +7,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// conn is the client end of a connection. All fields except done are guarded by Fabric.mu.
+// conn is the client end of a connection. All fields except the done channel are guarded by
+// Fabric.mu.
 //
 // Batches in queue[:executed] await delivery of their completion, queue[executed] is executing, and
 // the rest have not started.
@@ -23,7 +24,7 @@ type conn struct {
 	keys     map[rdma.RegionID]remoteRegion
 	queue    []request
 	executed int
-	reads    int // number of READs in queue
+	reads    int // number of READs in the queued batches
 	at       progress
 	held     bool // paused by Fabric.Hold
 	stalled  bool // waiting for an unreachable target
@@ -170,7 +171,8 @@ func (c *conn) loseLocked(why string) {
 	c.finishLocked(fmt.Errorf("%w: target %q: %s", rdma.ErrConnLost, c.t.host, why))
 }
 
-// stallLocked waits for the path to heal, or for the timeout.
+// stallLocked suspends the connection's READs until the target is reachable again or Config.Timeout
+// expires.
 func (c *conn) stallLocked() {
 	if c.stalled {
 		return

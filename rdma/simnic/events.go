@@ -12,8 +12,9 @@ import (
 // event is a reusable timer owned by a connection or an endpoint.
 type event struct {
 	at time.Time
-	// Simultaneous events are ordered by owner and then by seq. This keeps random draws independent
-	// of the order in which goroutines post to different connections.
+	// Simultaneous events are ordered by the ID of their connection or endpoint, and then by when
+	// they were scheduled. This keeps random draws independent of the order in which goroutines
+	// post to different connections.
 	owner uint64 // connection or endpoint ID
 	seq   uint64 // scheduling order
 	pos   int    // heap index plus one; 0 if not scheduled
@@ -51,7 +52,7 @@ func (f *Fabric) scheduleLocked(e *event, d time.Duration) {
 	f.mu.seq++
 	e.seq = f.mu.seq
 	heap.Push(&f.mu.events, e)
-	if e.pos == 1 { // e is now the earliest event, so wake serve
+	if e.pos == 1 { // e is now the earliest event, so wake the event loop
 		select {
 		case f.kick <- struct{}{}:
 		default:
@@ -94,7 +95,8 @@ func (f *Fabric) Next() (time.Time, bool) {
 	return f.mu.events[0].at, true
 }
 
-// spinBelow is the delay below which serve spins, because timers can fire a millisecond late.
+// spinBelow is the delay below which the event loop busy-waits, because timers can fire a
+// millisecond late.
 const spinBelow = 30 * time.Microsecond
 
 // serve runs the events as they come due, until Close.

@@ -16,7 +16,7 @@ type progress struct {
 	begun   bool
 	pieces  [maxPieces]piece // pieces of the current READ
 	planned int
-	moved   int // pieces done
+	moved   int // number of pieces copied so far
 }
 
 // piece is a span of a READ, in bytes from its start.
@@ -110,7 +110,7 @@ func (c *conn) tearLocked(r *rdma.Read) {
 	c.at.planned = len(p)
 }
 
-// moveLocked acts as the target's NIC: it checks the key and bounds and copies one piece.
+// moveLocked acts as the target's NIC: it checks the remote key and bounds and copies one piece.
 func (c *conn) moveLocked(r *rdma.Read, p piece) error {
 	key := c.keys[r.Region].key
 	mem := c.t.snapshot[key]
@@ -118,7 +118,7 @@ func (c *conn) moveLocked(r *rdma.Read, p piece) error {
 		mem = reg.mem
 	}
 	if mem == nil {
-		return fmt.Errorf("%w: no such key in the domain (region %d)", rdma.ErrAccess, r.Region)
+		return fmt.Errorf("%w: the remote key of region %d is not registered in the domain", rdma.ErrAccess, r.Region)
 	}
 	size := uint64(len(mem))
 	if n := uint64(len(r.Dst)); n > size || r.Offset > size-n {
@@ -146,7 +146,7 @@ func (c *conn) rejectLocked(refusal error) {
 // executedLocked schedules the current batch's completion and starts the next batch.
 func (c *conn) executedLocked() {
 	if c.t.dead && !chaos.Broken(chaos.FrozenMapping) {
-		c.loseLocked("its process has ended")
+		c.loseLocked("the target process has exited")
 		return
 	}
 	now := c.f.cfg.Clock.Now()

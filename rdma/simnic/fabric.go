@@ -14,7 +14,7 @@ import (
 // Fabric simulates a network and its NICs. It is safe for concurrent use.
 type Fabric struct {
 	cfg    Config
-	kick   chan struct{} // capacity 1; the next event changed
+	kick   chan struct{} // capacity 1; signaled when the earliest event changes
 	quit   chan struct{}
 	served chan struct{}
 	once   sync.Once
@@ -147,8 +147,9 @@ func (f *Fabric) Lose(initiator, target string) {
 	}
 }
 
-// Hold pauses READs at a host's target, without timeouts, until release is called. Holds nest and
-// release is idempotent. Hold does nothing if the host has no target.
+// Hold pauses READs at a host's target, without timeouts, until the returned function is called.
+// That function is idempotent, and calls to Hold can be nested. Hold does nothing if the host has
+// no target.
 func (f *Fabric) Hold(name string) (release func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -67,7 +67,7 @@ func (d *dial) Connect(ctx context.Context, msg []byte) (rdma.Conn, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if d.used {
-		return nil, fmt.Errorf("%w: the dial was used or aborted", rdma.ErrClosed)
+		return nil, fmt.Errorf("%w: Connect or Abort was already called on this Dial", rdma.ErrClosed)
 	}
 	d.used = true
 	if err := ctx.Err(); err != nil {
@@ -85,7 +85,7 @@ func (d *dial) Connect(ctx context.Context, msg []byte) (rdma.Conn, error) {
 	}
 	t := f.mu.targets[a.target]
 	if t == nil || t.boot != a.boot {
-		return nil, fmt.Errorf("%w: boot %#x of target %q is no longer running", rdma.ErrRevoked, a.boot, a.target)
+		return nil, fmt.Errorf("%w: the process with boot ID %#x on target %q is no longer running", rdma.ErrRevoked, a.boot, a.target)
 	}
 	ep := t.pendingLocked(a.token)
 	if ep == nil || a.nonce != d.nonce || ep.nonce != d.nonce {

@@ -54,7 +54,7 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	t.f.mu.Lock()
 	defer t.f.mu.Unlock()
 	if t.closed {
-		return nil, fmt.Errorf("%w: target on %q", rdma.ErrClosed, t.host)
+		return nil, fmt.Errorf("%w: target on %q is closed", rdma.ErrClosed, t.host)
 	}
 	d := &domain{t: t, name: name, regions: make(map[rdma.RegionID]*region), pending: make(map[uint64]*endpoint)}
 	t.domains[d] = t.f.idLocked()
@@ -111,7 +111,7 @@ type domain struct {
 	pending map[uint64]*endpoint // endpoints waiting for their client to connect, by token
 }
 
-// region is a registration. mem is nil after Deregister.
+// region is a registered memory region. Its mem field is nil after Deregister.
 type region struct {
 	d   *domain
 	key uint64

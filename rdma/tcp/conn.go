@@ -15,7 +15,8 @@ import (
 )
 
 // conn implements rdma.Conn. All posting goroutines share the sender (send.go). The receiver
-// (receive.go) is owned by the goroutine that holds the reader role (role.go).
+// (receive.go) is used only by the one goroutine that currently has the right to read the socket
+// (role.go).
 type conn struct {
 	in           *initiator
 	nc           net.Conn     // used for reading; sock, or TLS on top of it
@@ -50,17 +51,17 @@ type conn struct {
 type work struct {
 	c   *conn
 	b   *rdma.Batch
-	err error // first error in any frame; owned by the reader
+	err error // first error in any frame; owned by the goroutine reading the socket
 
 	// claimed is set while a goroutine is in conn.wait for this batch. Additional waiters block on
 	// the batch's own channel.
 	claimed atomic.Bool
 
 	// The rest is guarded by role.mu.
-	waiting    bool // on the role's waiter list
-	granted    bool // woken to become the reader
+	waiting    bool // listed among the waiters in conn.role
+	granted    bool // woken to take over reading the socket
 	next, prev *work
-	wake       chan struct{} // capacity 1; signaled once when another goroutine clears waiting
+	wake       chan struct{} // capacity 1; signaled by the goroutine that clears the waiting flag
 	timer      *time.Timer   // owned by the waiting goroutine
 }
 
@@ -136,8 +137,8 @@ func (c *conn) abandon(cause error) {
 	c.kick()
 }
 
-// finish ends the connection after a read error. The caller holds the reader role and never
-// releases it, so finish runs only once.
+// finish ends the connection after a read error. The caller has the exclusive right to read the
+// socket and never gives it up, so finish runs only once.
 func (c *conn) finish(seen error) {
 	c.end.Lock()
 	err := c.end.cause
@@ -210,7 +211,8 @@ func (c *conn) checkReads(reads []rdma.Read) error {
 	return nil
 }
 
-// start queues a batch and flushes it unless another goroutine is flushing. query is nil for READs.
+// start queues a batch and flushes it unless another goroutine is flushing. The query argument is
+// the request for a server-side lookup, or nil for a batch of READs.
 func (c *conn) start(b *rdma.Batch, query []byte) {
 	w, ok := b.Work.(*work)
 	if !ok {

@@ -24,8 +24,9 @@ type proxy struct {
 	wg sync.WaitGroup
 }
 
-// newProxy forwards one connection to target. up and down may modify each piece of the stream,
-// which starts at offset at, or return false to close the connection.
+// newProxy forwards one connection to the target address. It calls one callback per direction with
+// each piece of the stream and that piece's offset. A callback may modify the piece, or return
+// false to close the connection.
 func newProxy(tb testing.TB, target string, up, down func(at int, piece []byte) bool) *proxy {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(tb, err)
@@ -287,7 +288,8 @@ func testSlowClient(t *testing.T, p Provider) {
 	}
 }
 
-// holdRole takes the reader role of a connection and reads nothing until release.
+// holdRole takes the exclusive right to read the connection's socket, and reads nothing until the
+// returned function is called.
 func holdRole(c *conn) (release func()) {
 	for !c.takeIfIdle() {
 		runtime.Gosched()

@@ -101,8 +101,8 @@ func (d *dial) Offer() []byte { return encodeOffer() }
 // Abort implements rdma.Dial.
 func (d *dial) Abort() { d.used.Store(true) }
 
-// Connect implements rdma.Dial. It tries the next address only if one is unreachable, because a
-// handshake consumes the token.
+// Connect implements rdma.Dial. It moves on to the server's next address only if the current one is
+// unreachable. A failed handshake is not retried, because the token can be used only once.
 func (d *dial) Connect(ctx context.Context, encoded []byte) (rdma.Conn, error) {
 	if d.used.Swap(true) {
 		return nil, fmt.Errorf("%w: tcp: dial was already used or aborted", rdma.ErrClosed)
@@ -180,7 +180,7 @@ func connectTimeout(ctx context.Context, step string, err error) error {
 func (d *dial) handshake(ctx context.Context, nc *net.TCPConn, addr string, a *answer) (*conn, error) {
 	raw, err := nc.SyscallConn()
 	if err != nil {
-		return nil, fmt.Errorf("%w: tcp: %w", rdma.ErrConnLost, err)
+		return nil, fmt.Errorf("%w: tcp: access raw socket: %w", rdma.ErrConnLost, err)
 	}
 	if err := setUserTimeout(raw, d.in.p.DeadPeerTimeout); err != nil {
 		d.in.log.Warn("failed to set TCP_USER_TIMEOUT; dead peers will take longer to detect", "addr", addr, "err", err)

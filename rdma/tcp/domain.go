@@ -29,7 +29,7 @@ type domain struct {
 	}
 }
 
-// Register exposes m as region id.
+// Register exposes m as the region with the given ID.
 func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	d.mu.Lock()
 	closed := d.mu.closed

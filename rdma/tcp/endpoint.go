@@ -20,7 +20,7 @@ type endpoint struct {
 	peer  rdma.Peer
 	token token
 	done  chan struct{}
-	once  sync.Once // makes the end method idempotent
+	once  sync.Once // makes endpoint.end idempotent
 
 	// exec is held while executing requests, but not during I/O. It guarantees that no READ
 	// executes after Close returns.
@@ -71,7 +71,8 @@ func (ep *endpoint) expire() {
 	}
 }
 
-// end releases the endpoint. Only the goroutine that redeemed the token calls it.
+// end releases the endpoint. Only the goroutine that consumed the endpoint's single-use token calls
+// it.
 func (ep *endpoint) end() {
 	ep.once.Do(func() {
 		ep.mu.Lock()
@@ -96,7 +97,8 @@ func (ep *endpoint) serve(nc net.Conn) {
 	ep.mu.Unlock()
 	ep.exec.Lock()
 	if ep.exec.revoked {
-		// Close ran after the token was redeemed, but before there was a socket to interrupt.
+		// Close ran after the client presented its token, but before there was a socket to
+		// interrupt.
 		interrupt(nc)
 	}
 	ep.exec.Unlock()

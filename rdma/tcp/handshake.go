@@ -12,8 +12,8 @@ const tokenSize = 32
 
 type token [tokenSize]byte
 
-// The offer and answer use the control channel; hello and welcome start the TCP connection. Each
-// has its own magic so that a misdirected message is rejected.
+// The offer and answer messages are exchanged over gRPC. The hello and welcome messages start the
+// TCP connection. Each has its own magic number, so that a misdirected message is rejected.
 var (
 	offerMagic   = [4]byte{'k', 't', 'c', 'O'}
 	answerMagic  = [4]byte{'k', 't', 'c', 'A'}
@@ -43,7 +43,7 @@ func encodeOffer() []byte {
 
 func checkOffer(b []byte) error {
 	if len(b) != offerSize || [4]byte(b) != offerMagic {
-		return fmt.Errorf("%w: tcp: malformed offer (%d bytes)", rdma.ErrHandshake, len(b))
+		return fmt.Errorf("%w: tcp: malformed connection request (%d bytes)", rdma.ErrHandshake, len(b))
 	}
 	if v := binary.LittleEndian.Uint16(b[4:]); v != protocolVersion {
 		return fmt.Errorf("%w: tcp: protocol version mismatch: client %d, server %d; upgrade the older side", rdma.ErrHandshake, v, protocolVersion)
@@ -126,8 +126,8 @@ func encodeHello(t token) []byte {
 	return append(b, t[:]...)
 }
 
-// decodeHello parses a hello. If the magic matches, it returns the version even on error, so that
-// the target can report a mismatch.
+// decodeHello parses the client's first message on the socket. If the magic matches, it returns the
+// version even on error, so that the target can report a mismatch.
 func decodeHello(b []byte) (t token, version uint16, err error) {
 	if len(b) == helloSize && b[0] == 0x16 && b[1] == 3 {
 		return token{}, 0, fmt.Errorf("%w: tcp: client uses TLS, but TLS is disabled on this server", rdma.ErrHandshake)
@@ -149,7 +149,7 @@ const (
 	welcomeToken   = 2
 )
 
-// welcome is the target's reply to hello.
+// welcome is the target's reply to the client's hello message.
 type welcome struct {
 	status       uint16
 	nodeID       uint64
@@ -190,8 +190,8 @@ func decodeWelcome(b []byte) (welcome, error) {
 	return w, nil
 }
 
-// A region attribute only guards against mixing up providers or regions. Access control comes from
-// the connection's domain.
+// attrSize is the size of a region descriptor. The descriptor only guards against mixing up
+// providers or regions. Access control comes from the connection's domain.
 const attrSize = 16
 
 var attrMagic = [4]byte{'k', 't', 'c', 'R'}
@@ -205,10 +205,10 @@ func encodeAttr(id rdma.RegionID, length uint64) []byte {
 
 func checkAttr(b []byte, id rdma.RegionID) error {
 	if len(b) != attrSize || [4]byte(b) != attrMagic {
-		return fmt.Errorf("%w: tcp: region %d: malformed attribute (%d bytes)", rdma.ErrAccess, id, len(b))
+		return fmt.Errorf("%w: tcp: region %d: malformed region descriptor (%d bytes)", rdma.ErrAccess, id, len(b))
 	}
 	if got := rdma.RegionID(binary.LittleEndian.Uint32(b[4:])); got != id {
-		return fmt.Errorf("%w: tcp: region %d: attribute belongs to region %d", rdma.ErrAccess, id, got)
+		return fmt.Errorf("%w: tcp: region %d: region descriptor belongs to region %d", rdma.ErrAccess, id, got)
 	}
 	return nil
 }

@@ -12,14 +12,15 @@ const (
 	// directSize is the threshold for bypassing the receive buffer. If at least this many payload
 	// bytes remain, they are read from the socket directly into Dst.
 	directSize = 8 << 10
-	// lookahead limits a buffered read that precedes a large payload. It covers the frame headers
+	// lookahead is the most bytes to read into the receive buffer when a large payload comes next,
+	// so that the payload can go directly to its destination. It is enough for the frame headers
 	// and a short READ.
 	lookahead = 256
 )
 
-// receiver parses the response stream. It is owned by the holder of the reader role and keeps its
-// position when the role is handed off. Responses arrive in request order, so each frame must match
-// the head of the queue.
+// receiver parses the response stream. Only the goroutine that currently reads the socket may use
+// it (see role), and it keeps its position when another goroutine takes over. Responses arrive in
+// request order, so each frame must match the head of the queue.
 type receiver struct {
 	c    *conn
 	vec  *vectorIO // nil with TLS
@@ -30,10 +31,10 @@ type receiver struct {
 	head  int
 
 	index       int    // index of the current READ in its request frame
-	off         int    // bytes of that READ received so far
+	off         int    // bytes of the current READ received so far
 	seg         []byte // part of Dst covered by the current response frame
 	dst         []byte // unfilled remainder of seg
-	checksummed bool   // whether seg must match sum
+	checksummed bool   // whether the segment has a checksum to verify
 	sum         uint32
 	final       bool // the segment completes its READ
 
@@ -45,7 +46,8 @@ func (r *receiver) init(c *conn) {
 	r.buf = make([]byte, receiveSize)
 }
 
-// fill calls read once, parses the data and appends fully received batches to r.finished.
+// fill calls the given read function once, parses the data and appends fully received batches to
+// r.finished.
 func (r *receiver) fill(read func([]byte) (int, error)) error {
 	if r.vec != nil && r.r == r.w && r.expectsLarge() {
 		return r.fillDirect()
@@ -86,8 +88,9 @@ func (r *receiver) expectsLarge() bool {
 	return len(reads[0].Dst) >= minDirect || len(reads) > 1 && len(reads[1].Dst) >= minDirect
 }
 
-// fillDirect reads the rest of the current segment straight into its destination. It buffers at
-// most lookahead further bytes, so that the next large payload can bypass the buffer too.
+// fillDirect reads the rest of the current segment straight into its destination. It buffers only a
+// few of the following bytes (see lookahead), so that the next large payload can bypass the buffer
+// too.
 func (r *receiver) fillDirect() error {
 	n, err := r.vec.read(r.dst, r.buf[:lookahead])
 	direct := min(n, len(r.dst))
@@ -186,7 +189,8 @@ func (r *receiver) begin(h response) error {
 	case h.kind == kindData && !e.query:
 		r.final = h.code == codeLast
 		if h.code&^codeLast != 0 || length > missing || r.final != (length == missing) || length == 0 {
-			return fmt.Errorf("%w: segment of %d bytes (flags %#x) does not match the %d bytes remaining", errProtocol, length, h.code, missing)
+			return fmt.Errorf("%w: response segment of %d bytes (flags %#x) does not match "+
+				"the %d bytes remaining", errProtocol, length, h.code, missing)
 		}
 	case h.kind == kindQueryResult && e.query:
 		r.final = true

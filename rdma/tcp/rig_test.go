@@ -28,7 +28,7 @@ type rig struct {
 	ep     rdma.Endpoint
 }
 
-// newRig registers size random bytes as region 1 and connects.
+// newRig registers random data of the given size as region 1 and connects.
 func newRig(tb testing.TB, p Provider, size uint64) *rig {
 	tb.Helper()
 	r := newUnconnected(tb, p, size)

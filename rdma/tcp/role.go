@@ -69,7 +69,7 @@ func (c *conn) kick() {
 }
 
 // wait implements rdma.WaitFunc. The first waiter reads the socket. Others sleep until their batch
-// completes or they are handed the reader role.
+// completes or it is their turn to read the socket.
 func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	w := b.Work.(*work)
 	if ctx.Err() != nil || !w.claimed.CompareAndSwap(false, true) {
@@ -134,7 +134,7 @@ func (c *conn) setReadDeadline(t time.Time) {
 	_ = c.nc.SetReadDeadline(t) // fails only if the socket is closed, which the read reports
 }
 
-// releaseRole hands the role to the first waiter, or frees it if there is none.
+// releaseRole hands the right to read the socket to the first waiter, or frees it if there is none.
 func (c *conn) releaseRole() {
 	ro := &c.role
 	ro.mu.Lock()
@@ -152,7 +152,8 @@ func (c *conn) releaseRole() {
 	}
 }
 
-// sleep blocks until w completes, is granted the reader role, times out or is canceled.
+// sleep blocks until the batch w completes, the deadline passes, ctx is done, or the caller is
+// granted the right to read the socket. It returns true in the last case.
 func (c *conn) sleep(ctx context.Context, w *work, deadline time.Time) (granted bool) {
 	var timeout <-chan time.Time
 	if !deadline.IsZero() {
@@ -178,8 +179,8 @@ func (c *conn) sleep(ctx context.Context, w *work, deadline time.Time) (granted 
 	return c.takeGrant(w)
 }
 
-// cancelWait removes w from the waiter list. If another goroutine already did, it consumes the
-// wakeup that must follow.
+// cancelWait removes w from the waiter list. If another goroutine has already removed w, that
+// goroutine will also send a wakeup, which cancelWait consumes.
 func (c *conn) cancelWait(w *work) bool {
 	ro := &c.role
 	ro.mu.Lock()
@@ -191,7 +192,8 @@ func (c *conn) cancelWait(w *work) bool {
 	ro.mu.Unlock()
 	<-w.wake
 	if c.takeGrant(w) {
-		// The role was granted concurrently with the cancellation, so pass it on.
+		// This goroutine was given the right to read the socket just as it stopped waiting, so pass
+		// that right on.
 		c.releaseRole()
 	}
 	return false
@@ -287,7 +289,7 @@ func (c *conn) takeIfIdle() bool {
 }
 
 // holdInBackground reads the socket on the background goroutine. After it completes a batch that a
-// caller is waiting for, it releases the reader role so that callers read for themselves again.
+// caller is waiting for, it stops reading, so that callers read for themselves again.
 func (c *conn) holdInBackground() {
 	c.setReadDeadline(time.Time{})
 	for {

@@ -96,8 +96,8 @@ func testReaderTimeoutMidResponse(t *testing.T, p Provider) {
 	require.NoError(t, c.Close())
 }
 
-// Every batch receives the right data while a random mix of waits and timeouts keeps moving the
-// reader role.
+// Every batch receives the right data while a random mix of waits and timeouts keeps changing which
+// goroutine reads the socket.
 func TestRoleUnderPressure(t *testing.T) { inBothModes(t, testRoleUnderPressure) }
 
 func testRoleUnderPressure(t *testing.T, p Provider) {

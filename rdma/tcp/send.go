@@ -47,12 +47,13 @@ type sender struct {
 	// expected counts callers that were woken by the last read and have not posted again.
 	expected atomic.Int32
 
-	// The following fields are owned by the flusher.
+	// The following fields are owned by the goroutine that is currently writing to the socket.
 	spare []byte
 	rest  []byte // unsent bytes handed to the background writer; already encrypted if using TLS
 	kick  chan struct{}
 
-	// These fields replace a closure in try, which would allocate.
+	// These fields pass the arguments and results of the write in sender.try. A closure would
+	// allocate.
 	tryFunc func(fd uintptr) bool
 	tryBuf  []byte
 	tryN    int
@@ -66,8 +67,9 @@ func (s *sender) init(c *conn, raw syscall.RawConn) {
 	s.tryFunc = s.tryWrite
 }
 
-// queue encodes a batch of READs or, if query is not nil, a query. If it returns true, the caller
-// has become the flusher and must call flush.
+// queue encodes a request: a server-side lookup if the query argument is not nil, and a batch of
+// READs otherwise. If it returns true, the caller is now responsible for writing to the socket and
+// must call flush.
 func (s *sender) queue(w *work, query []byte) (flusher bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -99,7 +101,8 @@ func (s *sender) morePostsExpected() bool {
 	return s.expected.Load() > 0 && s.expected.Add(-1) >= 0
 }
 
-// entriesInto swaps the newly queued entries for the receiver's drained slice.
+// entriesInto returns the newly queued requests. The sender keeps the given empty slice for later
+// ones, which avoids an allocation.
 func (s *sender) entriesInto(empty []entry) []entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -118,8 +121,8 @@ func (s *sender) stop(err error) []entry {
 	return rest
 }
 
-// takeLocked swaps the buffers. If nothing is queued, it returns nil and the caller stops being the
-// flusher.
+// takeLocked returns the queued bytes and switches to the spare buffer. If nothing is queued, it
+// returns nil, and the caller is no longer responsible for writing to the socket.
 func (s *sender) takeLocked() []byte {
 	if len(s.mu.buf) == 0 {
 		s.mu.flushing = false
@@ -170,7 +173,7 @@ func (s *sender) flush() {
 			return
 		}
 	}
-	// Make the background writer the flusher.
+	// Let the background writer send the remaining requests.
 	s.rest = nil
 	s.kick <- struct{}{}
 }
@@ -231,7 +234,7 @@ func (c *conn) writeInBackground() {
 			}
 		}
 		if err != nil {
-			s.writeFailed(err) // flushing stays set, which prevents further writes
+			s.writeFailed(err) // the flushing flag stays set, which prevents further writes
 		}
 	}
 }

@@ -37,11 +37,12 @@ type session struct {
 	r, w int
 	out  []byte // unsent responses; at most outputSize plus one query response or segment
 
-	// req is the current frame and aliases in. size is 0 between frames.
+	// req is the current request frame and points into the input buffer. The size field is its
+	// length, or 0 between frames.
 	req  request
 	size int
 	next int    // index of the current READ
-	done uint64 // bytes of that READ copied so far
+	done uint64 // bytes of the current READ copied so far
 
 	sent int // bytes written by the current execute call; limits how long it holds locks
 
@@ -140,7 +141,8 @@ func (s *session) flush() error {
 	return err
 }
 
-// execute processes buffered requests. It returns true if it stopped because the output is full.
+// execute processes buffered requests. It returns true if it stopped because the output buffer is
+// full.
 func (s *session) execute() (more bool, err error) {
 	ep := s.ep
 	ep.exec.Lock()
@@ -177,7 +179,8 @@ func (s *session) execute() (more bool, err error) {
 	}
 }
 
-// serveReads continues the current frame. It returns false if the output is full.
+// serveReads executes the remaining READs of the current request frame. It returns false if the
+// output buffer is full.
 func (s *session) serveReads() bool {
 	for s.next < s.req.count {
 		id, offset, length := s.req.readAt(s.next)
@@ -198,7 +201,7 @@ func (s *session) serveReads() bool {
 			}
 			n := min(left, space)
 			// Zero-copy sends are limited to amd64. With weaker memory ordering, a later READ could
-			// load its data before the kernel has loaded this one's.
+			// load its data before the kernel has loaded the data of this READ.
 			if runtime.GOARCH == "amd64" && s.vec != nil && left >= minDirect && !needsChecksum(id) {
 				n = min(left, maxDirect)
 				s.sendSegment(src[s.done:s.done+n], n == left)

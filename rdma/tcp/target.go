@@ -16,7 +16,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// maxHandshakes limits unauthenticated connections. Additional ones evict older ones.
+// maxHandshakes limits unauthenticated connections. At the limit, each new connection causes an
+// older one to be closed.
 const maxHandshakes = 512
 
 // target implements rdma.Target. All its domains share one listener.
@@ -181,7 +182,7 @@ func (t *target) untrack(nc net.Conn) {
 // handshake validates the client's token within HandshakeTimeout and returns its endpoint.
 func (t *target) handshake(sock *net.TCPConn) (net.Conn, *endpoint, error) {
 	if err := sock.SetDeadline(time.Now().Add(t.p.HandshakeTimeout)); err != nil {
-		return nil, nil, fmt.Errorf("%w: tcp: %w", rdma.ErrHandshake, err)
+		return nil, nil, fmt.Errorf("%w: tcp: set handshake deadline: %w", rdma.ErrHandshake, err)
 	}
 	if raw, err := sock.SyscallConn(); err == nil {
 		if err := setUserTimeout(raw, t.p.DeadPeerTimeout); err != nil {
@@ -209,7 +210,8 @@ func (t *target) handshake(sock *net.TCPConn) (net.Conn, *endpoint, error) {
 	tok, version, err := decodeHello(buf[:])
 	reply := welcome{nodeID: t.node.NodeID, bootID: t.node.BootID, maxReadBytes: uint64(t.p.MaxReadBytes)}
 	if err != nil {
-		// Reply only to kvd clients with a different protocol version.
+		// Send a reply only if the peer is a kvd client with a different protocol version, so that
+		// it can report the mismatch.
 		if version != 0 {
 			reply.status = welcomeVersion
 			_, _ = nc.Write(reply.encode())
@@ -238,7 +240,7 @@ func (t *target) welcome(nc net.Conn, reply welcome) error {
 		return fmt.Errorf("%w: tcp: send handshake response: %w", rdma.ErrHandshake, err)
 	}
 	if err := nc.SetDeadline(time.Time{}); err != nil {
-		return fmt.Errorf("%w: tcp: %w", rdma.ErrHandshake, err)
+		return fmt.Errorf("%w: tcp: clear handshake deadline: %w", rdma.ErrHandshake, err)
 	}
 	return nil
 }

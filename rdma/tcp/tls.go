@@ -21,7 +21,8 @@ import (
 // a connection to another service that uses the same certificate, such as gRPC.
 const alpn = "kvd-read"
 
-// serverTLS applies hardened to cfg and to the configurations it selects per client.
+// serverTLS returns cfg with the restrictions of the hardened function applied. They also apply to
+// any configuration that cfg.GetConfigForClient returns.
 func serverTLS(cfg *tls.Config) *tls.Config {
 	cfg = hardened(cfg)
 	if choose := cfg.GetConfigForClient; choose != nil {
@@ -109,7 +110,7 @@ func currentLeaf(cfg *tls.Config) *x509.Certificate {
 	return leaf
 }
 
-// tlsConn is a TLS connection that handles many records per call. Encryption (seal) is separate
+// tlsConn is a TLS connection that handles many TLS records per call. Encryption (seal) is separate
 // from sending, so one non-blocking write can carry many records. Read returns all buffered
 // records, whereas crypto/tls stops after one. More callers are therefore woken together, and their
 // next requests can share a write.
@@ -136,7 +137,7 @@ type recordBuffer struct {
 	// The following fields are owned by the reader.
 	in     []byte
 	r, w   int // in[r:w] is unread
-	left   int // unread bytes of the current record
+	left   int // unread bytes of the current TLS record
 	noWait bool
 }
 
@@ -152,7 +153,7 @@ func (wouldBlockError) Temporary() bool { return true }
 
 var errWouldBlock net.Error = wouldBlockError{}
 
-// Read returns data from at most one record. If noWait is set, it does not read the socket.
+// Read returns data from at most one TLS record. If noWait is set, it does not read the socket.
 func (r *recordBuffer) Read(b []byte) (int, error) {
 	for r.r == r.w || r.left == 0 && r.w-r.r < recordHeader {
 		if r.noWait {
@@ -182,7 +183,7 @@ func (r *recordBuffer) recordSize() int {
 	return recordHeader + int(binary.BigEndian.Uint16(r.in[r.r+3:]))
 }
 
-// hasRecord reports whether a complete record is buffered.
+// hasRecord reports whether a complete TLS record is buffered.
 func (r *recordBuffer) hasRecord() bool {
 	return r.left == 0 && r.w-r.r >= recordHeader && r.w-r.r >= r.recordSize()
 }

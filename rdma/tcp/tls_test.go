@@ -460,7 +460,7 @@ func TestTLSSeal(t *testing.T) {
 	const size = 128 << 10
 	sealed, err := s.seal(make([]byte, size))
 	require.NoError(t, err)
-	const fullRecord, overhead = 16 << 10, 22 // header 5, type 1, tag 16
+	const fullRecord, overhead = 16 << 10, 22 // overhead: 5-byte header, type byte, 16-byte tag
 	require.Len(t, sealed, size+size/fullRecord*overhead)
 
 	_, err = s.rec.Write([]byte("by the reader")) // simulate a key update reply

@@ -36,7 +36,7 @@ func newVectorIO(nc net.Conn) *vectorIO {
 	return v
 }
 
-// read fills a and then b, waiting until some data is available.
+// read fills the two buffers in order, waiting until some data is available.
 func (v *vectorIO) read(a, b []byte) (int, error) {
 	v.prepare(unix.SYS_READV, a, b)
 	defer clear(v.iov[:])
@@ -51,8 +51,8 @@ func (v *vectorIO) read(a, b []byte) (int, error) {
 	return int(v.n), nil
 }
 
-// tryWrite sends as much of a and then b as the socket accepts without waiting. It leaves errors for
-// the next ordinary write to report.
+// tryWrite sends as much of the two buffers, in order, as the socket accepts without waiting. It
+// leaves errors for the next ordinary write to report.
 func (v *vectorIO) tryWrite(a, b []byte) int {
 	v.prepare(unix.SYS_WRITEV, a, b)
 	defer clear(v.iov[:])
@@ -68,7 +68,8 @@ func (v *vectorIO) prepare(trap uintptr, a, b []byte) {
 	v.iov[1].SetLen(len(b))
 }
 
-// writeNonblocking is syscall.Write for a non-blocking socket. See attempt.
+// writeNonblocking is syscall.Write for a non-blocking socket. It uses RawSyscall; vectorIO.attempt
+// explains why.
 func writeNonblocking(fd uintptr, p []byte) (int, error) {
 	n, _, errno := unix.RawSyscall(unix.SYS_WRITE, fd, uintptr(unsafe.Pointer(unsafe.SliceData(p))), uintptr(len(p)))
 	if errno != 0 {
@@ -77,8 +78,9 @@ func writeNonblocking(fd uintptr, p []byte) (int, error) {
 	return int(n), nil
 }
 
-// attempt uses RawSyscall, which is safe because the socket is non-blocking. An ordinary system call
-// wakes the runtime's monitor thread after every idle period, that is, once per round trip.
+// attempt makes one vectored read or write system call. It uses RawSyscall, which is safe because
+// the socket is non-blocking. An ordinary system call wakes the runtime's monitor thread after
+// every idle period, that is, once per round trip.
 func (v *vectorIO) attempt(fd uintptr) (done bool) {
 	for v.errno = unix.EINTR; v.errno == unix.EINTR; {
 		v.n, _, v.errno = unix.RawSyscall(v.trap, fd, uintptr(unsafe.Pointer(&v.iov)), uintptr(len(v.iov)))

@@ -21,7 +21,8 @@ const (
 
 	// maxFrameReads limits the READs in one frame. A longer batch is split across frames.
 	maxFrameReads = 1024
-	// maxQueryBytes limits a query. It comfortably fits the largest key.
+	// maxQueryBytes limits the size of a server-side lookup request. It comfortably fits the
+	// largest key.
 	maxQueryBytes = 8 << 10
 	// maxBodyBytes is the maximum size of a request, excluding its header.
 	maxBodyBytes = maxFrameReads * descriptorSize
@@ -32,9 +33,9 @@ const (
 // Frame kinds. Request and response values are disjoint so that an echoed stream is rejected.
 const (
 	kindRead        = 0x01 // a chain of READs
-	kindQuery       = 0x02 // a query
+	kindQuery       = 0x02 // a server-side lookup
 	kindData        = 0x81 // bytes of one READ
-	kindQueryResult = 0x82 // the response to a query
+	kindQueryResult = 0x82 // the response to a server-side lookup
 	kindError       = 0x83 // ends a request: the rest of it was not executed
 	kindBye         = 0x84 // the target ends the connection
 )
@@ -56,8 +57,7 @@ var errProtocol = errors.New("tcp: protocol violation")
 // checksum detects accidental corruption of headers and payloads.
 func checksum(b []byte) uint32 { return uint32(xxh3.Hash(b)) }
 
-// request is a decoded request frame. body is borrowed from the buffer it was
-// parsed in.
+// request is a decoded request frame. Its body points into the buffer that it was parsed from.
 type request struct {
 	kind  uint8
 	count int // number of READs; 1 for a query
@@ -78,8 +78,8 @@ func (r *request) query() (query []byte, limit uint64) {
 	return r.body[queryPrefixSize:], uint64(binary.LittleEndian.Uint32(r.body))
 }
 
-// appendReads appends a request frame for reads to dst. The caller must pass at most maxFrameReads
-// READs of at most math.MaxUint32 bytes each.
+// appendReads appends a request frame for the given READs to dst. The caller must pass at most
+// maxFrameReads READs of at most math.MaxUint32 bytes each.
 func appendReads(dst []byte, seq uint32, reads []rdma.Read) []byte {
 	start := len(dst)
 	dst = append(dst, make([]byte, requestHeaderSize)...)
@@ -132,7 +132,7 @@ func parseRequest(b []byte) (r request, size int, err error) {
 	case r.kind == kindRead && (r.count == 0 || r.count > maxFrameReads || length != uint64(r.count)*descriptorSize):
 		err = fmt.Errorf("%w: request has %d READs in %d bytes, want 1 to %d READs encoded in %d bytes each", errProtocol, r.count, length, maxFrameReads, descriptorSize)
 	case r.kind == kindQuery && (r.count != 1 || length < queryPrefixSize || length > queryPrefixSize+maxQueryBytes):
-		err = fmt.Errorf("%w: query of %d bytes: want %d to %d", errProtocol, length, queryPrefixSize, queryPrefixSize+maxQueryBytes)
+		err = fmt.Errorf("%w: lookup request has %d bytes, want %d to %d", errProtocol, length, queryPrefixSize, queryPrefixSize+maxQueryBytes)
 	case r.kind != kindRead && r.kind != kindQuery:
 		err = fmt.Errorf("%w: unknown request kind %#x", errProtocol, r.kind)
 	}
@@ -159,8 +159,8 @@ type response struct {
 	sum    uint32 // payload checksum, or 0 if there is none
 }
 
-// needsChecksum reports whether the transport must checksum data from region. Objects and buckets
-// have their own integrity checks, but control records do not.
+// needsChecksum reports whether the transport must checksum data from the given region. Objects and
+// buckets have their own integrity checks, but control records do not.
 func needsChecksum(region rdma.RegionID) bool { return region == rdma.ControlRegion }
 
 // seal computes the length and checksum of the payload in frame and writes the header.
@@ -198,7 +198,7 @@ func parseResponse(b []byte) (response, error) {
 		sum:    binary.LittleEndian.Uint32(b[12:]),
 	}
 	if (r.kind == kindError || r.kind == kindBye) && r.length != 0 {
-		return response{}, fmt.Errorf("%w: response of kind %#x with %d bytes, want none", errProtocol, r.kind, r.length)
+		return response{}, fmt.Errorf("%w: response of kind %#x has a %d-byte payload, want none", errProtocol, r.kind, r.length)
 	}
 	return r, nil
 }

@@ -124,8 +124,8 @@ func pendingConn(chains ...[]int) (*conn, []*rdma.Batch) {
 	return c, batches
 }
 
-// responseStream encodes the responses to request seq in segments of at most cut bytes. READ i is
-// filled with byte(seq+i+1).
+// responseStream encodes the responses to the request numbered seq. The cut parameter is the
+// maximum segment size in bytes. READ i is filled with byte(seq+i+1).
 func responseStream(seq uint32, lengths []int, cut int) []byte {
 	var out []byte
 	for i, n := range lengths {
@@ -205,7 +205,7 @@ func TestReceiverCorruption(t *testing.T) {
 		require.ErrorIs(t, feed(c, stream, directSize), errProtocol, "byte %d", at)
 		require.False(t, batches[0].Completed())
 	}
-	// Data from other regions must not carry a checksum.
+	// Data from regions other than the control region must not carry a checksum.
 	c, batches := pendingConn([]int{8})
 	batches[0].Reads[0].Region = 1
 	require.ErrorIs(t, feed(c, responseStream(0, []int{8}, 8), 100), errProtocol)

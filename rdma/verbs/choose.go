@@ -45,7 +45,8 @@ const slowFraction = 4
 // maxGIDChoices is the maximum number of candidate GIDs per port.
 const maxGIDChoices = 4
 
-// gidRank returns a GID's preference and a description. Rank 1 is best and 0 is unusable.
+// gidRank returns how suitable a GID (port address) is, and a description. Rank 1 is best and 0 is
+// unusable.
 func gidRank(e ibv.GIDEntry, link ibv.LinkLayer) (rank int, why string) {
 	addr := e.GID.Addr()
 	switch {
@@ -91,7 +92,8 @@ func rankGIDs(gids []ibv.GIDEntry, link ibv.LinkLayer) []ibv.GIDEntry {
 	return out
 }
 
-// byAddress applies GIDAddresses and PreferAddress to ranked RoCE GIDs.
+// byAddress filters and reorders ranked RoCE GIDs according to Provider.GIDAddresses and
+// Provider.PreferAddress.
 func (p Provider) byAddress(ranked []ibv.GIDEntry) []ibv.GIDEntry {
 	out := make([]ibv.GIDEntry, 0, len(ranked))
 	for _, e := range ranked {
@@ -144,7 +146,7 @@ func pkeyIndex(table []uint16, want uint16) (int, bool) {
 // choice is the result of device selection.
 type choice struct {
 	rails    []railSpec
-	devices  []Device // in the same order as the views
+	devices  []Device // in the same order as the input of choose
 	problems []string // settings that cannot be satisfied
 }
 
@@ -258,7 +260,7 @@ func (c *choice) selectPort(p Provider, v deviceView, port portView, out *Port, 
 		refuse(false, "skipped: %s is much slower than the fastest port (%s); configure the device by name to use it", rateText(rate), rateText(best))
 		return
 	case !iwarp && !pkeyFound:
-		refuse(true, "P_Key %#04x is not in its table, which has %s", p.PKey, pkeyList(port.pkeys))
+		refuse(true, "P_Key %#04x is not in the port's partition key table, which has %s", p.PKey, pkeyList(port.pkeys))
 		return
 	}
 	spec := railSpec{device: v.info.Name, port: port.number, present: port.gids, pkeyIndex: max(pkey, 0), speed: rate, grhRequired: port.attr.GRHRequired}

@@ -102,7 +102,7 @@ func TestChoose(t *testing.T) {
 		p       Provider
 		views   []deviceView
 		noCM    bool
-		want    []string // device/port/GID indexes of each rail
+		want    []string // device/port/GID indexes of each selected port
 		problem string   // substring of the startup error, if any
 		verdict string   // substring of the first device's verdict
 	}{
@@ -129,7 +129,7 @@ func TestChoose(t *testing.T) {
 		{name: "no GID", views: []deviceView{roce("mlx5_0", noGID)}},
 		{name: "no GID, named", p: Provider{Devices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0", noGID)}, problem: "no usable GID"},
 		{name: "P_Key", p: Provider{PKey: 0x8001}, views: []deviceView{roce("mlx5_0")}, want: []string{"mlx5_0/1/2,3,1,0"}},
-		{name: "P_Key absent", p: Provider{PKey: 0x8123}, views: []deviceView{roce("mlx5_0")}, problem: "P_Key 0x8123 is not in its table, which has 0xffff, 0x8001, 0x0002"},
+		{name: "P_Key absent", p: Provider{PKey: 0x8123}, views: []deviceView{roce("mlx5_0")}, problem: "P_Key 0x8123 is not in the port's partition key table, which has 0xffff, 0x8001, 0x0002"},
 		{name: "cannot be opened", views: []deviceView{roce("mlx5_0", broken)}, verdict: "cannot be opened: permission denied"},
 		{name: "iWARP", views: []deviceView{roce("siw0", iwarp)}, want: []string{"siw0/1/0,1,2,3"}},
 		{name: "iWARP without rdma_cm", noCM: true, views: []deviceView{roce("siw0", iwarp)}, verdict: "rdma_cm: no cm here"},

@@ -54,8 +54,8 @@ type cmLink struct {
 // cmToken authorizes one connection.
 type cmToken [16]byte
 
-// openCM opens an iWARP device. Queue pairs use our device context rather than rdma_cm's, so one
-// registration of a region serves all connections.
+// openCM opens an iWARP device. Queue pairs use the device context opened by this package rather
+// than the one opened by rdma_cm, so one registration of a region serves all connections.
 func openCM(n *nic, p Provider, log *slog.Logger) error {
 	ch, err := ibv.NewCMChannel()
 	if err != nil {
@@ -190,13 +190,13 @@ func (l *cmLink) addresses() ([]netip.Addr, error) {
 		}
 		id, err := l.ch.NewID()
 		if err != nil {
-			return nil, fmt.Errorf("verbs: %s: %w", l.n.name, err)
+			return nil, fmt.Errorf("verbs: find the IP addresses of %s: %w", l.n.name, err)
 		}
 		if id.Bind(netip.AddrPortFrom(ip, 0)) == nil && id.DeviceName() == l.n.name {
 			addrs = append(addrs, ip)
 		}
 		if err := id.Close(); err != nil {
-			return nil, fmt.Errorf("verbs: %s: %w", l.n.name, err)
+			return nil, fmt.Errorf("verbs: find the IP addresses of %s: %w", l.n.name, err)
 		}
 	}
 	if len(addrs) == 0 {
@@ -265,7 +265,8 @@ func (l *cmLink) nearest(at []netip.AddrPort, peer []netip.Addr) []netip.AddrPor
 	return out
 }
 
-// These constants describe side.extra and the private data of a connect request.
+// These constants describe the iWARP parts of the handshake: the side.extra field and the private
+// data of an rdma_cm connect request.
 const (
 	maxCMOfferAddrs  = 3
 	maxCMAnswerAddrs = 2
@@ -322,7 +323,7 @@ func decodeCMAnswer(b []byte) (a cmAnswer, err error) {
 		}
 	}
 	if r.Err() == nil && len(a.at) == 0 {
-		r.Fail("no address: want at least one")
+		r.Fail("the server listed no addresses, want at least one")
 	}
 	return a, r.End()
 }

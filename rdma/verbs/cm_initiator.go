@@ -20,14 +20,14 @@ type cmRail struct {
 	pd      *ibv.PD
 	mem     *rdma.Memory
 	mr      *ibv.MR
-	recvBuf []byte // receive buffers of recvSlotSize bytes, after the ring
+	recvBuf []byte // control message buffers, recvSlotSize bytes each; follow the bounce buffer
 	id      *ibv.CMID
 }
 
 // recvSlotSize gives each receive buffer its own cache line.
 const recvSlotSize = 64
 
-// cmDial receives the events of a connection.
+// cmDial receives the rdma_cm events of a client's connection.
 type cmDial struct {
 	r      *rail
 	events chan ibv.CMEvent
@@ -59,7 +59,7 @@ func (l *cmLink) createQP(r *rail, c *cmRail) (err error) {
 		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w", rdma.ErrExhausted, l.n.name, l.n.attr.MaxPD, err)
 	}
 	if c.mem, err = rdma.AllocMemory("kvd-iwarp-sink", uint64(ring+recvSlots*recvSlotSize), rdma.MemoryOptions{}); err != nil {
-		return fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err)
+		return fmt.Errorf("%w: verbs: allocate bounce buffer: %w", rdma.ErrExhausted, err)
 	}
 	b := c.mem.Bytes()
 	populate(b)
@@ -74,7 +74,7 @@ func (l *cmLink) createQP(r *rail, c *cmRail) (err error) {
 		return err
 	}
 	if err := qp.ToInit(ibv.InitParams{Port: r.spec.port, Access: ibv.AccessRemoteWrite}); err != nil {
-		return fmt.Errorf("%w: verbs: %w", rdma.ErrUnsupported, err)
+		return fmt.Errorf("%w: verbs: initialize queue pair: %w", rdma.ErrUnsupported, err)
 	}
 	return r.postRecvs()
 }
@@ -122,7 +122,7 @@ func (l *cmLink) connect(ctx context.Context, r *rail, a answerRail) error {
 	for _, at := range ca.at {
 		id, err := l.ch.NewID()
 		if err != nil {
-			return fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err)
+			return fmt.Errorf("%w: verbs: create rdma_cm ID: %w", rdma.ErrExhausted, err)
 		}
 		d := &cmDial{r: r, events: make(chan ibv.CMEvent, 8)}
 		l.own(id, d)
@@ -194,7 +194,7 @@ func (l *cmLink) hasAddress(ip netip.Addr) bool {
 	return false
 }
 
-// await waits for the next event, which must be of type want.
+// await waits for the next rdma_cm event and fails unless it has the given type.
 func (d *cmDial) await(ctx context.Context, want ibv.CMEventType) error {
 	select {
 	case ev := <-d.events:
@@ -203,7 +203,7 @@ func (d *cmDial) await(ctx context.Context, want ibv.CMEventType) error {
 		}
 		err := ev.Err()
 		if err == nil {
-			err = fmt.Errorf("%s, want %s", ev.Type, want)
+			err = fmt.Errorf("got rdma_cm event %s, want %s", ev.Type, want)
 		}
 		if ev.Type == ibv.CMRejected {
 			return fmt.Errorf("%w: server rejected the token (already used, expired or revoked): %w", rdma.ErrHandshake, err)
@@ -235,8 +235,8 @@ func (d *cmDial) event(ev ibv.CMEvent) {
 func (l *cmLink) clientBye(*rail, bye) bool { return false }
 
 // accessError implements connector. Soft-iWARP reports a rejected READ and a dead target with the
-// same status. If other rails remain, accessError returns nil so that the READ is retried on one of
-// them. On the last rail, the error wraps both ErrAccess and ErrConnLost.
+// same status. If the connection has other queue pairs, accessError returns nil so that the READ is
+// retried on one of them. On the last queue pair, the error wraps both ErrAccess and ErrConnLost.
 func (l *cmLink) accessError(r *rail, s ibv.WCStatus) error {
 	if err := remoteAccessError(s); err != nil {
 		return err

@@ -102,7 +102,7 @@ func (l *cmLink) accept(r *servedRail, client side, _ []gidPair) (answerRail, er
 		return nil
 	})
 	if err != nil {
-		return answerRail{}, fmt.Errorf("%w: verbs: %s: %w", rdma.ErrUnsupported, l.n.name, err)
+		return answerRail{}, fmt.Errorf("%w: verbs: initialize queue pair on %s: %w", rdma.ErrUnsupported, l.n.name, err)
 	}
 	return a, nil
 }
@@ -134,7 +134,7 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 	case errors.Is(err, ibv.ErrClosed): // the endpoint closed before taking ownership of the ID
 		l.reject(ev.ID)
 	case err != nil:
-		l.end(r, fmt.Errorf("%w: verbs: %s: %w", rdma.ErrConnLost, l.n.name, err))
+		l.end(r, fmt.Errorf("%w: verbs: accept connection on %s: %w", rdma.ErrConnLost, l.n.name, err))
 	}
 }
 
@@ -149,12 +149,12 @@ func (l *cmLink) reject(id *ibv.CMID) {
 // before the client's first message, so only that message marks the client as connected.
 func (l *cmLink) servedEvent(r *servedRail, ev ibv.CMEvent) {
 	if err := ev.Err(); err != nil {
-		l.end(r, fmt.Errorf("%w: verbs: %s: %w", rdma.ErrConnLost, l.n.name, err))
+		l.end(r, fmt.Errorf("%w: verbs: connection on %s ended: %w", rdma.ErrConnLost, l.n.name, err))
 	}
 }
 
-// end closes a rail asynchronously. Doing so in the event loop could deadlock with a goroutine that
-// holds the rail while waiting for an event.
+// end closes a queue pair asynchronously. Closing it in the event loop could deadlock with a
+// goroutine that holds r's lock while waiting for an event.
 func (l *cmLink) end(r *servedRail, why error) {
 	r.tn.t.work.Go(func() { r.ep.railEnded(r, why) })
 }

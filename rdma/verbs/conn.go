@@ -17,7 +17,7 @@ type conn struct {
 	in   *initiator
 	node uint64
 	boot uint64
-	all  []*rail // fixed once connected
+	all  []*rail // all queue pairs, including failed ones; fixed once connected
 
 	alive       atomic.Pointer[[]*rail]
 	regions     atomic.Pointer[map[rdma.RegionID]*remote] // copy-on-write
@@ -31,13 +31,13 @@ type conn struct {
 		err     error // set before done is closed
 		chosen  bool  // conn.alive has been initialized
 		closing bool
-		left    int // number of rails not yet torn down
+		left    int // number of queue pairs not yet torn down
 	}
 }
 
 var _ rdma.Conn = (*conn)(nil)
 
-// remote is a region of the target.
+// remote holds the address, length and remote keys of one of the server's memory regions.
 type remote struct {
 	addr   uint64
 	length uint64
@@ -58,13 +58,14 @@ func newConn(in *initiator, a answer) *conn {
 	return c
 }
 
-// adopt adds r to the connection. It must be called before any rail is connected.
+// adopt adds a queue pair to the connection. It must be called before any of the connection's queue
+// pairs is connected.
 func (c *conn) adopt(r *rail, a answerRail) {
 	r.index, r.device = len(c.all), a.device
 	c.all = append(c.all, r)
 	r.end.Lock()
 	defer r.end.Unlock()
-	if !r.end.torn { // a rail that is already torn down will never call railGone
+	if !r.end.torn { // a queue pair that is already torn down never calls railGone
 		r.end.c = c
 		c.mu.Lock()
 		c.mu.left++
@@ -95,8 +96,8 @@ func (c *conn) awaitRails(ctx context.Context) (working int, errs []error) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// Filter out the rails that failed during the wait. A failed rail normally removes itself from
-	// c.alive, but that list has not been filled in yet.
+	// Filter out the queue pairs that failed during the wait. A failed queue pair normally removes
+	// itself from c.alive, but that list has not been filled in yet.
 	kept := alive[:0]
 	for _, r := range alive {
 		if !r.isDying() {
@@ -119,7 +120,7 @@ func (c *conn) begin() (rdma.Conn, error) {
 	c.in.mu.conns[c] = struct{}{}
 	c.in.mu.Unlock()
 	select {
-	case <-c.done: // ended before it was registered
+	case <-c.done: // the connection ended before it was registered
 		c.in.forget(c)
 	default:
 	}
@@ -140,7 +141,7 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	}
 	switch {
 	case a.id != id:
-		return fmt.Errorf("%w: verbs: attribute describes region %d, want %d", rdma.ErrAccess, a.id, id)
+		return fmt.Errorf("%w: verbs: region descriptor is for region %d, want %d", rdma.ErrAccess, a.id, id)
 	case length > a.length:
 		return fmt.Errorf("%w: verbs: region %d: length %d exceeds the registered length %d", rdma.ErrAccess, id, length, a.length)
 	case a.boot != c.boot:
@@ -157,7 +158,8 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 		}
 	}
 	if !found {
-		return fmt.Errorf("%w: verbs: region %d has no key for any device of this connection; refresh the region table", rdma.ErrAccess, id)
+		return fmt.Errorf("%w: verbs: region %d has no remote key for any device of this "+
+			"connection; refresh the region table", rdma.ErrAccess, id)
 	}
 	grown := make(map[rdma.RegionID]*remote, len(old)+1)
 	maps.Copy(grown, old)
@@ -246,8 +248,8 @@ func (c *conn) removeRail(r *rail) {
 	}
 }
 
-// railGone retries or fails the batches of a destroyed rail, whose device can no longer write to
-// their buffers. The rail's goroutine calls it once.
+// railGone retries or fails the unfinished batches of a destroyed queue pair. By then the device
+// can no longer write to their buffers. It is called once, by the queue pair's goroutine.
 func (c *conn) railGone(r *rail, left []*work) {
 	cause := c.cause()
 	for _, w := range left {
@@ -262,7 +264,7 @@ func (c *conn) railGone(r *rail, left []*work) {
 		}
 	}
 	if cause == nil && len(left) > 0 {
-		c.in.log.Warn("verbs: queue pair failed; retrying its READs on another", "node", c.node, "device", r.n.name, "port", r.spec.port, "batches", len(left), "err", r.reason())
+		c.in.log.Warn("verbs: queue pair failed; retrying its READs on another queue pair", "node", c.node, "device", r.n.name, "port", r.spec.port, "batches", len(left), "err", r.reason())
 	}
 	c.mu.Lock()
 	c.mu.left--

@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// connector implements connection setup and control messages for one kind of device. Each nic has
-// one.
+// connector implements connection setup and control messages for one kind of device. Each open
+// device has one.
 type connector interface {
 	kind() kind
 
@@ -21,8 +21,8 @@ type connector interface {
 	// serverBye posts a bye message to the client and reports whether it succeeded.
 	// servedRail.byeDone is called on completion.
 	serverBye(r *servedRail, why bye) bool
-	// release frees the resources created by accept. It is called once, with r.mu held, after the
-	// queue pair is closed.
+	// release frees the resources created by the accept method. It is called once, with r.mu held,
+	// after the queue pair is closed.
 	release(r *servedRail)
 
 	// prepare creates the client's queue pair and returns its parameters for the target.
@@ -42,7 +42,8 @@ type connector interface {
 	sendMessage(r *rail, id uint64, imm uint32) error
 	// accessError returns ErrAccess if s means that the target rejected a READ, and nil otherwise.
 	accessError(r *rail, s ibv.WCStatus) error
-	// drop frees the resources created by prepare and connect, after the queue pair is closed.
+	// drop frees the resources created by the prepare and connect methods, after the queue pair is
+	// closed.
 	drop(r *rail)
 }
 
@@ -95,7 +96,8 @@ func (exchange) accept(r *servedRail, client side, candidates []gidPair) (answer
 	return a, nil
 }
 
-// tryGIDPairs returns the first pair for which the state transition succeeds. A failed transition
+// tryGIDPairs calls the move function with each candidate pair of client and server GIDs, and
+// returns the first pair for which that queue pair state transition succeeds. A failed transition
 // leaves the queue pair unchanged.
 func tryGIDPairs(candidates []gidPair, move func(gidPair) error) (gidPair, error) {
 	var last error
@@ -146,14 +148,15 @@ func (exchange) prepare(r *rail, own side) (side, error) {
 
 func (exchange) connect(_ context.Context, r *rail, a answerRail) error {
 	if int(a.clientGID) >= len(r.spec.gids) || len(a.gids) != 1 {
-		return fmt.Errorf("%w: verbs: server selected client GID %d of %d and %d server GIDs, want one valid GID on each side", rdma.ErrHandshake, a.clientGID, len(r.spec.gids), len(a.gids))
+		return fmt.Errorf("%w: verbs: invalid GID selection from the server: client GID index "+
+			"%d (the client offered %d) and %d server GIDs; want one valid GID on each side", rdma.ErrHandshake, a.clientGID, len(r.spec.gids), len(a.gids))
 	}
 	r.gid = r.spec.gids[a.clientGID]
 	if err := r.qp.ToRTR(rtrParams(r.in.p, r.spec, r.n, a.side, a.gids[0], r.gid, a.mtu, 1)); err != nil {
 		return fmt.Errorf("%w: verbs: no route from %s port %d to %s: %w", rdma.ErrUnsupported, r.n.name, r.spec.port, a.gids[0].gid, err)
 	}
 	if err := r.qp.ToRTS(rtsParams(r.in.p, r.psn, int(a.depth))); err != nil {
-		return fmt.Errorf("%w: verbs: %s: %w", rdma.ErrUnsupported, r.n.name, err)
+		return fmt.Errorf("%w: verbs: make queue pair on %s ready to send: %w", rdma.ErrUnsupported, r.n.name, err)
 	}
 	return nil
 }

@@ -162,7 +162,7 @@ func (c choice) err() error {
 	return nil
 }
 
-// inspectDevices queries all devices. Per-device errors are recorded in the views.
+// inspectDevices queries all devices. Per-device errors are recorded in each device's deviceView.
 func inspectDevices() ([]deviceView, error) {
 	infos, err := ibv.Devices()
 	if err != nil {
@@ -214,7 +214,8 @@ func inspectPort(ctx *ibv.Context, n int, info ibv.DeviceInfo) portView {
 	return p
 }
 
-// describe converts a view to its report form, without a selection verdict.
+// describe converts a device's attributes to the Device type used in a Report. It does not record
+// whether the device is selected.
 func describe(v deviceView) Device {
 	a := v.attr
 	d := Device{

@@ -23,8 +23,8 @@ type domain struct {
 	// is the exception: it write-locks domain.life instead.
 	pds map[*nic]*ibv.PD
 
-	// life keeps the domain open during Register, Deregister and Accept, which take the read lock.
-	// Close takes the write lock.
+	// The life lock keeps the domain open during Register, Deregister and Accept, which take the
+	// read lock. Close takes the write lock.
 	life sync.RWMutex
 	mu   struct {
 		sync.Mutex
@@ -162,7 +162,8 @@ func (r *region) release() error {
 	return errors.Join(errs...)
 }
 
-// attrLocked encodes the region's attribute. The caller must hold d.mu and target.topo.
+// attrLocked encodes the region's descriptor for clients. The caller must hold d.mu and
+// target.topo.
 func (d *domain) attrLocked(r *region) []byte {
 	a := attr{id: r.id, boot: d.t.cfg.BootID, addr: uint64(uintptr(unsafe.Pointer(unsafe.SliceData(r.bytes)))), length: uint64(len(r.bytes))}
 	for n, mr := range r.mrs {
@@ -217,7 +218,8 @@ func (d *domain) addDevice(n *nic) error {
 	return errors.Join(errs...)
 }
 
-// parallel calls fn for 0 to n-1. Concurrency is limited because registration is CPU-bound.
+// parallel calls fn concurrently with each index from 0 to n-1. Concurrency is limited because
+// registration is CPU-bound.
 func parallel(n int, fn func(int)) {
 	const workers = 8
 	next := make(chan int)
@@ -412,7 +414,7 @@ func (t *target) TryPin(size uint64) error {
 	for n := range t.topo.nics {
 		pd, err := n.ctx.NewPD()
 		if err != nil {
-			errs = append(errs, fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err))
+			errs = append(errs, fmt.Errorf("%w: verbs: allocate protection domain: %w", rdma.ErrExhausted, err))
 			continue
 		}
 		undo = append(undo, pd.Close)
@@ -442,7 +444,7 @@ var processStart = time.Now()
 // past is an expired deadline, used to interrupt a wait.
 var past = time.Unix(1, 0)
 
-// trialMemory maps size bytes of address space backed by one small file.
+// trialMemory maps an address range of the given size, backed by one small file.
 func trialMemory(size uint64) (b []byte, free func(), err error) {
 	const tile = 64 << 20
 	page := uint64(unix.Getpagesize())

@@ -25,7 +25,7 @@ type endpoint struct {
 		sync.Mutex
 		rails    []*servedRail // immutable once started
 		started  bool          // included in the statistics and eligible for eviction
-		gotHello bool          // the client's hello has arrived
+		gotHello bool          // the client's first message (msgHello) has arrived
 		ending   bool
 		expiry   *time.Timer
 	}
@@ -81,7 +81,7 @@ func (ep *endpoint) expire() {
 	}
 }
 
-// connected records the client's hello and cancels the accept timeout.
+// connected records that the client's first message has arrived and cancels the accept timeout.
 func (ep *endpoint) connected() {
 	ep.mu.Lock()
 	defer ep.mu.Unlock()
@@ -164,7 +164,7 @@ type servedRail struct {
 	pd   *ibv.PD
 	spec railSpec
 	own  side
-	id   uint64 // identifies the rail in work request IDs
+	id   uint64 // identifies the queue pair in work request IDs
 
 	gid      ibv.GIDEntry // local GID in use
 	extra    any          // connector-specific state
@@ -180,7 +180,7 @@ type servedRail struct {
 	}
 }
 
-// open reserves a slot under MaxQueuePairs and creates the queue pair.
+// open creates the queue pair and counts it against MaxQueuePairs.
 func (r *servedRail) open(client side, candidates []gidPair) (answerRail, error) {
 	if err := r.tn.enter(r); err != nil {
 		return answerRail{}, err
@@ -188,7 +188,8 @@ func (r *servedRail) open(client side, candidates []gidPair) (answerRail, error)
 	return r.tn.n.link.accept(r, client, candidates)
 }
 
-// newQP calls create with queues sized for control messages.
+// newQP creates the queue pair with the given function. Its queues are only large enough for
+// control messages.
 func (r *servedRail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -214,7 +215,7 @@ func (r *servedRail) withQP(fn func(*ibv.QP) error) error {
 	return fn(r.mu.qp)
 }
 
-// postRecvs posts the initial receives for control messages.
+// postRecvs posts the initial receive requests for control messages.
 func (r *servedRail) postRecvs(qp *ibv.QP) error {
 	for range recvSlots {
 		if err := qp.PostRecv(idRecv | r.id); err != nil {
@@ -224,12 +225,14 @@ func (r *servedRail) postRecvs(qp *ibv.QP) error {
 	return nil
 }
 
-// repost replaces a consumed receive. A failure surfaces later as a connection error.
+// repost posts a new receive request after a control message has consumed one. A failure surfaces
+// later as a connection error.
 func (r *servedRail) repost() {
 	_ = r.withQP(func(qp *ibv.QP) error { return qp.PostRecv(idRecv | r.id) })
 }
 
-// sendBye posts a bye message. If the client is unreachable, byeSent may stay open.
+// sendBye posts the message that tells the client why the connection is closing. If the client is
+// unreachable, the byeSent channel may never be closed.
 func (r *servedRail) sendBye(why bye) {
 	if r.isClosed() || !r.tn.n.link.serverBye(r, why) {
 		r.byeDone()

@@ -105,8 +105,8 @@ func (p *pair) read(c rdma.Conn, dst []byte, offset uint64) error {
 	return b.Err()
 }
 
-// load runs verified READs from several goroutines. stop ends them and returns the number of
-// successes and any errors.
+// load runs verified READs from several goroutines. The returned function stops them and returns
+// the number of successes and any errors.
 func (p *pair) load(c rdma.Conn, workers int) (stop func() (ok int, errs []error)) {
 	quit := make(chan struct{})
 	var wg sync.WaitGroup
@@ -342,8 +342,8 @@ func TestMemlockPreflight(t *testing.T) {
 	require.NoError(t, pin.TryPin(64<<20), "pinning must succeed with CAP_IPC_LOCK")
 }
 
-// Removing a device ends its connections. When it returns, regions and sinks are registered again
-// with new keys.
+// Removing a device ends its connections. When the device comes back, regions and destination
+// buffers are registered again with new keys.
 func TestDeviceHotplug(t *testing.T) {
 	before := ibv.Live()
 	p := newPair(t, rxe(), rxe(), 1<<20)

@@ -76,7 +76,7 @@ func (in *initiator) nicAdded(n *nic) error {
 	defer in.topo.Unlock()
 	pd, err := n.ctx.NewPD()
 	if err != nil {
-		return fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err)
+		return fmt.Errorf("%w: verbs: allocate protection domain: %w", rdma.ErrExhausted, err)
 	}
 	in.topo.nics[n] = &initiatorNIC{pd: pd}
 	for _, s := range in.allSinks() {
@@ -132,8 +132,8 @@ func (in *initiator) dropRails(chosen func(*rail) bool, why error) {
 	}
 }
 
-// Close implements rdma.Initiator. Concurrent calls wait for the first. Sinks are deregistered but
-// stay mapped until they are freed.
+// Close implements rdma.Initiator. Concurrent calls wait for the first. Destination buffers (sinks)
+// are deregistered but stay mapped until they are freed.
 func (in *initiator) Close() (err error) {
 	in.closing.Do(func() { err = in.close() })
 	return err
@@ -290,11 +290,12 @@ func (d *dial) connect(ctx context.Context, b []byte) (rdma.Conn, error) {
 	used := make([]bool, len(d.rails))
 	for _, ar := range a.rails {
 		if int(ar.clientRail) >= len(d.rails) {
-			return fail(fmt.Errorf("%w: verbs: server selected rail %d, but only %d were offered", rdma.ErrHandshake, ar.clientRail, len(d.rails)))
+			return fail(fmt.Errorf("%w: verbs: server selected the client's queue pair %d, "+
+				"but only %d were offered", rdma.ErrHandshake, ar.clientRail, len(d.rails)))
 		}
 		r := d.rails[ar.clientRail]
 		if r.n.link.kind() != ar.kind {
-			return fail(fmt.Errorf("%w: verbs: server set up rail %d with method %s, want %s", rdma.ErrHandshake, ar.clientRail, ar.kind, r.n.link.kind()))
+			return fail(fmt.Errorf("%w: verbs: server set up queue pair %d with method %s, want %s", rdma.ErrHandshake, ar.clientRail, ar.kind, r.n.link.kind()))
 		}
 		used[ar.clientRail] = true
 		c.adopt(r, ar)
@@ -310,7 +311,7 @@ func (d *dial) connect(ctx context.Context, b []byte) (rdma.Conn, error) {
 			idle = append(idle, r)
 		}
 	}
-	d.drop(fmt.Errorf("%w: verbs: rail not used", rdma.ErrClosed), idle)
+	d.drop(fmt.Errorf("%w: verbs: the server did not select this queue pair", rdma.ErrClosed), idle)
 	alive, errs := c.awaitRails(ctx)
 	if alive == 0 {
 		d.drop(fmt.Errorf("%w: verbs: connect failed", rdma.ErrClosed), c.all)

@@ -55,7 +55,7 @@ func TestIWARPShortReads(t *testing.T) {
 }
 
 // On iWARP, the peer can write to any memory used as a READ destination. To protect the caller's
-// memory, even READs into a registered sink are copied through the bounce ring.
+// memory, even READs into a registered buffer are copied through the bounce ring.
 func TestIWARPSinks(t *testing.T) {
 	p := newPair(t, siw(), siw(), 1<<20)
 	s, err := p.rig.Initiator.(rdma.Allocator).AllocSink(300 << 10)

@@ -44,7 +44,7 @@ func memlock() Memlock {
 	case m.Exempt:
 		m.Verdict = fmt.Sprintf("%s, lifted by CAP_IPC_LOCK (not for iWARP)", sizeText(uint64(m.Soft)))
 	default:
-		m.Verdict = fmt.Sprintf("%s; must cover the arena size times the number of devices; %s", sizeText(uint64(m.Soft)), memlockRemedy)
+		m.Verdict = fmt.Sprintf("%s; the limit must be at least the arena size times the number of devices; %s", sizeText(uint64(m.Soft)), memlockRemedy)
 	}
 	return m
 }
@@ -75,8 +75,8 @@ func statusField(status, name string, base int) int64 {
 
 const memlockRemedy = "raise it with ulimit -l or systemd's LimitMEMLOCK= (in Kubernetes, set it on the container runtime's unit; IPC_LOCK works only for containers that run as root)"
 
-// registrationError explains a failure to register need bytes, including the relevant limits and
-// how to raise them.
+// registrationError explains a failed memory registration, including the relevant limits and how to
+// raise them. The need parameter is the requested size in bytes.
 func registrationError(err error, device string, need uint64, regions int, limits ibv.DeviceAttr) error {
 	if !errors.Is(err, syscall.ENOMEM) && !errors.Is(err, syscall.EAGAIN) && !errors.Is(err, syscall.EPERM) {
 		return fmt.Errorf("%w: verbs: %s: failed to register %s: %w", rdma.ErrExhausted, device, sizeText(need), err)

@@ -19,7 +19,7 @@ type bye uint32
 const (
 	byeRevoked bye = 1 + iota // the target revoked the connection
 	byeEvicted                // the target reached MaxQueuePairs
-	byeRail                   // only this rail is closing, because its port or device is unavailable
+	byeRail                   // only this queue pair closes; its port or device is unavailable
 	byeLeft                   // the client closed
 )
 
@@ -52,7 +52,7 @@ const (
 const (
 	// messageSlots is the number of send queue entries reserved for control messages.
 	messageSlots = 4
-	// recvSlots is the number of posted receives. A peer sends at most a hello, a bye and one
-	// msgUsed every few seconds.
+	// recvSlots is the number of receive requests kept posted. Few are needed, because a peer sends
+	// only one msgHello, one msgBye, and a msgUsed every few seconds.
 	recvSlots = 4
 )

@@ -38,7 +38,7 @@ func TestPairRails(t *testing.T) {
 	for _, c := range []struct {
 		name           string
 		client, server []side
-		want           [][2]int // client, server
+		want           [][2]int // pairs of client and server indexes
 	}{
 		{"one to one", []side{end(kindExchange, eth, v2("::ffff:10.0.0.1"))}, []side{end(kindExchange, eth, v2("::ffff:10.0.0.2"))}, [][2]int{{0, 0}}},
 		{"by subnet",

@@ -22,7 +22,8 @@ import (
 // a new nic.
 type nic struct {
 	name string
-	// instance identifies the nic in region attributes and key slices. It is never reused.
+	// instance identifies this device in region descriptors and in lists of memory keys. A value is
+	// never reused.
 	instance uint32
 	info     ibv.DeviceInfo
 	attr     ibv.DeviceAttr
@@ -61,9 +62,10 @@ func (n *nic) side(spec railSpec, depth int, p Provider) (side, ibv.PortAttr, er
 	return s, port, nil
 }
 
-// nicOwner receives device changes. Calls are serialized.
+// nicOwner is the target or initiator that is notified when devices change. Calls are serialized.
 type nicOwner interface {
-	// nicAdded creates the owner's resources on n. On error, the device is not used.
+	// nicAdded creates the target's or initiator's resources on device n. On error, the device is
+	// not used.
 	nicAdded(n *nic) error
 	// nicRemoved must release all resources on n, which is closed afterwards.
 	nicRemoved(n *nic, why error)
@@ -147,7 +149,8 @@ func (f *deviceManager) requestRescan() {
 	}
 }
 
-// watch rescans periodically and on request. It is the only goroutine that adds or removes devices.
+// watch rescans the devices periodically and on request. It is the only goroutine that adds or
+// removes devices.
 func (f *deviceManager) watch(ctx context.Context) {
 	tick := time.NewTicker(f.p.RescanInterval)
 	defer tick.Stop()

@@ -7,7 +7,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// mapTiles fills size bytes of address space with repeated mappings of one file of tile bytes.
+// mapTiles fills an address range with repeated mappings of one small file. The size parameter is
+// the length of the range and tile is the length of the file, both in bytes.
 func mapTiles(size, tile uint64) (b []byte, free func(), err error) {
 	fd, err := unix.MemfdCreate("kvd-trial", unix.MFD_CLOEXEC)
 	if err != nil {

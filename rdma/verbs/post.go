@@ -16,19 +16,19 @@ import (
 type work struct {
 	c    *conn
 	b    *rdma.Batch
-	rail atomic.Pointer[rail] // rail that currently carries the batch
+	rail atomic.Pointer[rail] // queue pair that currently carries the batch
 
-	// Guarded by the rail's post lock.
+	// Guarded by rail.post of the queue pair that carries the batch.
 	regions []*remote // one per READ
 	bytes   int64
 	next    int // index of the next READ to post
-	offset  int // bytes of that READ already posted
-	pieces  int // number of pieces posted but not yet complete
+	offset  int // bytes of the next READ that are already posted
+	pieces  int // chains of work requests posted but not yet complete
 	err     error
 	link    *work // next entry in a workList
 
 	claimed atomic.Bool // a goroutine is in conn.wait for this batch
-	timer   *time.Timer // owned by the goroutine that set claimed
+	timer   *time.Timer // owned by the goroutine that set the claimed flag
 }
 
 func (w *work) posted() bool { return w.next == len(w.b.Reads) }
@@ -115,7 +115,8 @@ func (c *conn) check(w *work) error {
 	return nil
 }
 
-// reachable reports whether every region in the batch has a key for r.
+// reachable reports whether every region in the batch has a remote key that is valid on queue pair
+// r.
 func (w *work) reachable(r *rail) bool {
 	for _, m := range w.regions {
 		if !m.keys[r.index].valid {
@@ -147,12 +148,13 @@ func (c *conn) route(w *work) {
 			c.complete(w, err)
 			return
 		}
-		runtime.Gosched() // the chosen rail has closed; retry once it has left c.alive
+		runtime.Gosched() // the chosen queue pair has closed; retry once it has left c.alive
 	}
 }
 
-// enqueue posts as much of the batch as fits; completions trigger the rest. It returns false,
-// without taking w, if the rail is closed.
+// enqueue posts as many of the batch's READs as the queue pair has room for. The rest are posted as
+// earlier READs complete. If the queue pair is closed, enqueue returns false and the caller still
+// owns w.
 func (r *rail) enqueue(w *work) bool {
 	r.post.Lock()
 	if r.post.closed {
@@ -238,7 +240,7 @@ func (r *rail) postPieceLocked(w *work) (ok bool, err error) {
 	r.count.reads.Add(uint64(len(wrs)))
 	if _, err := r.qp.Post(wrs); err != nil {
 		// Teardown cleans up any requests that were posted.
-		return false, fmt.Errorf("%w: verbs: %w", rdma.ErrConnLost, err)
+		return false, fmt.Errorf("%w: verbs: post READs: %w", rdma.ErrConnLost, err)
 	}
 	return true, nil
 }
@@ -252,7 +254,8 @@ func (r *rail) direct(dst []byte) (key uint32, ok bool) {
 	return 0, false
 }
 
-// handlePolled processes completions. Like all methods named *Polled, it requires r.poll.
+// handlePolled processes completions. Like all methods named *Polled, it must be called with the
+// r.poll lock held.
 func (r *rail) handlePolled(wcs []ibv.Completion) {
 	done := uint64(0)
 	for i := range wcs {
@@ -276,8 +279,9 @@ func (r *rail) handlePolled(wcs []ibv.Completion) {
 	r.completions.Add(uint64(len(wcs)))
 }
 
-// retirePolled completes the READs with IDs below done. It copies data out of the bounce ring
-// without holding r.post, and only then frees the space.
+// retirePolled completes the READs whose work request IDs are below the given one. It copies their
+// data out of the bounce buffer without holding the r.post lock, and only then frees that buffer
+// space.
 func (r *rail) retirePolled(done uint64) {
 	p := &r.post
 	retired, finished := r.poll.retired[:0], r.poll.finished[:0]
@@ -349,7 +353,7 @@ func (r *rail) failedPolled(wc *ibv.Completion) {
 		r.fail(why)
 		return
 	}
-	// The target rejected a READ, so failing over to another rail would not help.
+	// The target rejected a READ, so failing over to another queue pair would not help.
 	r.post.Lock()
 	for i := r.post.first; i < r.post.last; i++ {
 		at := &r.post.pieces[i%uint64(len(r.post.pieces))]
@@ -376,7 +380,7 @@ func (r *rail) handleMessage(wc *ibv.Completion) {
 	imm := r.n.link.readMessage(r, wc)
 	r.post.Lock()
 	if !r.post.closed {
-		_ = r.n.link.postRecv(r, wc.ID&idNumber) // a failure surfaces later as a rail error
+		_ = r.n.link.postRecv(r, wc.ID&idNumber) // a failure later shows up as a queue pair error
 	}
 	r.post.Unlock()
 	m, value := parseMessage(imm)

@@ -12,10 +12,12 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// rail is the client end of a queue pair. Posting and polling use separate locks: post guards the
-// send queue and poll the completion queue. The lock order is setup, poll, post.
+// rail is the client end of a queue pair. Posting and polling use separate locks: rail.post guards
+// the send queue, and rail.poll guards the completion queue. The lock order is rail.setup,
+// rail.poll, rail.post.
 //
-// The run goroutine waits for completion events and is the only one that destroys resources.
+// The goroutine in rail.run waits for completion events and is the only one that destroys
+// resources.
 type rail struct {
 	in   *initiator
 	n    *nic
@@ -27,14 +29,14 @@ type rail struct {
 	// maxMessage is the port's maximum READ size in bytes.
 	maxMessage int
 	index      int          // position in conn.all
-	device     uint32       // the target's nic.instance
+	device     uint32       // identifies the server's device; see nic.instance
 	gid        ibv.GIDEntry // local GID in use
 	extra      any          // connector-specific state
 	count      *railCounters
 
 	helloSent chan struct{} // closed when msgHello is acknowledged
 	byeSent   chan struct{} // closed when msgBye is acknowledged
-	dying     chan struct{} // closed when the rail has failed
+	dying     chan struct{} // closed when the queue pair has failed
 	gone      chan struct{} // closed when teardown is complete
 	failed    sync.Once
 	lost      atomic.Pointer[error] // why the peer disconnected; set by hangUp
@@ -46,14 +48,14 @@ type rail struct {
 
 	post struct {
 		sync.Mutex
-		closed   bool // the rail accepts no more batches
+		closed   bool // the queue pair accepts no more batches
 		dead     bool // the queue pair is being destroyed
 		depth    uint64
 		nextID   uint64 // ID of the next READ
 		doneID   uint64 // READs with lower IDs are complete; nextID-doneID <= depth
 		wrs      []ibv.ReadWR
-		slots    []slot  // pending copies, indexed by ID modulo depth
-		pieces   []piece // ring buffer of posted chains
+		slots    []slot  // copies to make on completion, indexed by READ ID modulo depth
+		pieces   []piece // ring buffer of the work request chains in flight
 		first    uint64  // first and last are positions in pieces, modulo len(pieces)
 		last     uint64
 		bounce   bounce
@@ -73,7 +75,7 @@ type rail struct {
 	batches     atomic.Int64 // in-flight batches
 	completions atomic.Uint64
 
-	// role wakes one parked waiter to take over polling.
+	// A send on the role channel wakes one sleeping caller to take over polling.
 	role   chan struct{}
 	parked atomic.Int32
 
@@ -81,7 +83,7 @@ type rail struct {
 	timer   *time.Timer
 	ticks   struct { // state of the tick method
 		sync.Mutex
-		seen     uint64 // value of completions at the previous tick
+		seen     uint64 // completion count at the previous tick
 		stalled  time.Time
 		lastUsed time.Time // when msgUsed was last sent
 	}
@@ -103,9 +105,9 @@ type slot struct {
 }
 
 // piece is a run of READs from one batch that were posted to the device together. A batch needs
-// several pieces if it does not fit in the send queue or bounce ring. first and last are the work
-// request IDs of the first and last READ. Only the last generates a completion on success; READs
-// complete in order, so that completion covers the whole piece.
+// several pieces if it does not fit in the send queue or bounce ring. The first and last fields are
+// the work request IDs of the first and last READ. Only the last generates a completion on success;
+// READs complete in order, so that completion covers the whole piece.
 type piece struct {
 	w           *work
 	first, last uint64
@@ -132,7 +134,7 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 		depth = min(depth, n.attr.MaxCQE-messageSlots-recvSlots)
 	}
 	depth = max(depth, 1)
-	if n.link.kind() == kindExchange { // cmLink allocates its own ring
+	if n.link.kind() == kindExchange { // an iWARP connector allocates its own bounce buffer
 		if r.post.bounce, err = in.takeBounce(n); err != nil {
 			return nil, side{}, err
 		}
@@ -151,7 +153,7 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 	// a completion, but after a failure every request does.
 	if r.cq, err = n.ctx.NewCQ(ibv.CQConfig{Depth: depth + messageSlots + recvSlots, Channel: true, Vector: int(in.ids.Add(1))}); err != nil {
 		r.cq = nil
-		return fail(fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err))
+		return fail(fmt.Errorf("%w: verbs: create completion queue: %w", rdma.ErrExhausted, err))
 	}
 	r.post.depth = uint64(depth)
 	r.post.wrs = make([]ibv.ReadWR, 0, max(depth/4, 1))
@@ -169,7 +171,8 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 	return r, own, nil
 }
 
-// newQP calls create with queues sized for READs and control messages.
+// newQP creates the queue pair with the given function. Its queues are sized for both READs and
+// control messages.
 func (r *rail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP, error) {
 	qp, err := create(ibv.QPConfig{SendCQ: r.cq, RecvCQ: r.cq, MaxSendWR: int(r.post.depth) + messageSlots, MaxRecvWR: recvSlots})
 	if err != nil {
@@ -179,7 +182,7 @@ func (r *rail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP, error
 	return qp, nil
 }
 
-// postRecvs posts the initial receives for control messages.
+// postRecvs posts the initial receive requests for control messages.
 func (r *rail) postRecvs() error {
 	for slot := range uint64(recvSlots) {
 		if err := r.n.link.postRecv(r, slot); err != nil {
@@ -189,7 +192,7 @@ func (r *rail) postRecvs() error {
 	return nil
 }
 
-// connect connects the queue pair to the target's and sends msgHello.
+// connect connects the queue pair to the server's queue pair and sends msgHello.
 func (r *rail) connect(ctx context.Context, a answerRail) error {
 	r.setup.Lock()
 	defer r.setup.Unlock()
@@ -212,7 +215,7 @@ func (r *rail) send(m message, value uint32) error {
 	r.post.Lock()
 	defer r.post.Unlock()
 	if r.post.dead || r.qp == nil {
-		return fmt.Errorf("%w: verbs: rail is closed", rdma.ErrClosed)
+		return fmt.Errorf("%w: verbs: queue pair is closed", rdma.ErrClosed)
 	}
 	if r.post.messages >= messageSlots {
 		return fmt.Errorf("%w: verbs: too many control messages in flight (%d)", rdma.ErrExhausted, r.post.messages)
@@ -267,16 +270,16 @@ func (r *rail) arm() {
 	r.armPolled(true)
 }
 
-// armPolled requests an event for the next completion of any kind if full is set, and only for
-// control messages otherwise. It then polls, because completions that arrived before the request
-// raise no event. The caller must hold r.poll.
+// armPolled asks the device for a completion event. If the full flag is set, any completion raises
+// the event; otherwise only a control message does. armPolled then polls once, because completions
+// that arrived before the request raise no event. The caller must hold r.poll.
 func (r *rail) armPolled(full bool) {
 	arm := r.cq.ArmSolicited
 	if full {
 		arm = r.cq.Arm
 	}
 	if err := arm(); err != nil {
-		r.fail(fmt.Errorf("%w: verbs: %w", rdma.ErrConnLost, err))
+		r.fail(fmt.Errorf("%w: verbs: request completion event: %w", rdma.ErrConnLost, err))
 		return
 	}
 	r.drainPolled()
@@ -288,11 +291,12 @@ func (r *rail) drainPolled() {
 	}
 }
 
-// processPolled polls for up to spin, handles the completions and returns their number.
+// processPolled polls the completion queue for at most the given duration, handles the completions
+// and returns their number.
 func (r *rail) processPolled(spin time.Duration) int {
 	n, err := r.cq.Poll(r.poll.wcs, spin)
 	if err != nil {
-		r.fail(fmt.Errorf("%w: verbs: %w", rdma.ErrConnLost, err))
+		r.fail(fmt.Errorf("%w: verbs: poll completion queue: %w", rdma.ErrConnLost, err))
 		return 0
 	}
 	if n > 0 {
@@ -301,7 +305,7 @@ func (r *rail) processPolled(spin time.Duration) int {
 	return n
 }
 
-// run handles completion events until the rail fails, then tears it down.
+// run handles completion events until the queue pair fails, then tears it down.
 func (r *rail) run() {
 	r.poll.Lock()
 	r.armPolled(false)
@@ -322,14 +326,15 @@ func (r *rail) run() {
 	r.teardown()
 }
 
-// hangUp asynchronously fails the rail after a disconnect. Pending completions are handled first,
-// because a bye message gives a more precise reason.
+// hangUp asynchronously shuts down the queue pair after a disconnect. Pending completions are
+// handled first, because a bye message gives a more precise reason.
 func (r *rail) hangUp(why error) {
 	r.lost.CompareAndSwap(nil, &why)
-	_ = r.cq.SetDeadline(past) // wakes run
+	_ = r.cq.SetDeadline(past) // an expired deadline wakes rail.run
 }
 
-// waitFailed fails the rail after WaitEvent returned err, preferring any reason given to hangUp.
+// waitFailed shuts down the queue pair after WaitEvent has returned err. If hangUp recorded a
+// reason, that reason is reported instead of err.
 func (r *rail) waitFailed(err error) {
 	if lost := r.lost.Load(); lost != nil && !r.isDying() {
 		r.poll.Lock()
@@ -338,11 +343,12 @@ func (r *rail) waitFailed(err error) {
 		r.fail(*lost)
 	}
 	if !r.isDying() {
-		r.fail(fmt.Errorf("%w: verbs: %w", rdma.ErrConnLost, err))
+		r.fail(fmt.Errorf("%w: verbs: wait for completion event: %w", rdma.ErrConnLost, err))
 	}
 }
 
-// handRole wakes a parked waiter to poll. It returns false if there is none.
+// handRole wakes one sleeping caller so that it polls the completion queue. It returns false if no
+// caller is waiting.
 func (r *rail) handRole() bool {
 	if r.parked.Load() == 0 {
 		return false
@@ -369,7 +375,8 @@ func (r *rail) reason() error {
 	return r.end.err
 }
 
-// fail starts the rail's teardown, keeping the first reason. Wait on r.gone for it to finish.
+// fail starts destroying the queue pair; r.gone is closed when that is done. If fail is called
+// several times, the first reason is kept.
 func (r *rail) fail(why error) {
 	r.failed.Do(func() {
 		r.end.Lock()
@@ -386,18 +393,18 @@ func (r *rail) fail(why error) {
 		if !errors.Is(why, rdma.ErrClosed) {
 			r.count.failures.Add(1)
 		}
-		_ = r.cq.SetDeadline(past) // wakes run
+		_ = r.cq.SetDeadline(past) // an expired deadline wakes rail.run
 	})
 }
 
-// drainTimeout limits the wait for flushed completions. Safety does not depend on it, because
-// destroying the queue pair stops all writes to buffers.
+// drainTimeout limits the wait for the device to fail a closing queue pair's outstanding READs.
+// Safety does not depend on it, because destroying the queue pair stops all writes to buffers.
 const drainTimeout = 200 * time.Millisecond
 
 // teardown destroys the queue pair and returns its batches to the connection.
 func (r *rail) teardown() {
 	r.timer.Stop()
-	r.setup.Lock() // excludes connect and sendBye
+	r.setup.Lock() // waits for rail.connect and rail.sendBye to finish
 	r.poll.Lock()  // never unlocked, so the destroyed queue cannot be polled
 	r.poll.broken = true
 	r.post.Lock()
@@ -437,14 +444,14 @@ func (r *rail) teardown() {
 	close(r.gone)
 }
 
-// outstandingPolled reports whether any READ with an ID below last is still in flight.
+// outstandingPolled reports whether any READ with an ID below the given one is still in flight.
 func (r *rail) outstandingPolled(last uint64) bool {
 	r.post.Lock()
 	defer r.post.Unlock()
 	return max(r.post.doneID, r.poll.flushed) < last
 }
 
-// collect removes all batches from the rail and returns them in posting order.
+// collect removes all batches from the queue pair and returns them in posting order.
 func (r *rail) collect() []*work {
 	r.post.Lock()
 	defer r.post.Unlock()

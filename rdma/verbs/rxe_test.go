@@ -40,7 +40,7 @@ func newRig(tb testing.TB, server, client Provider) rdmatest.Rig {
 	return rdmatest.Rig{Target: target, Initiator: in, Hold: func() func() { return hold(in.(*initiator)) }}
 }
 
-// hold keeps READs from being posted to the device until release.
+// hold keeps READs from being posted to the device until the returned function is called.
 func hold(in *initiator) (release func()) {
 	in.held.Store(true)
 	return func() {
@@ -64,7 +64,7 @@ func factory(server, client Provider) rdmatest.Factory {
 	}
 }
 
-// forgeAnswers returns copies of good, each with one field corrupted.
+// forgeAnswers returns copies of a valid handshake answer, each with one field corrupted.
 func forgeAnswers(good []byte) (bad [][]byte) {
 	forge := func(change func(*answer)) {
 		a, err := decodeAnswer(good)

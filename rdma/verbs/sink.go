@@ -21,7 +21,7 @@ const minBounceBytes = 64 << 10
 // bounceSlab is the number of bounce rings that are allocated and registered together.
 const bounceSlab = 4
 
-// lkey is an optional local key.
+// lkey is the key with which a local device accesses registered memory. It may be unset.
 type lkey struct {
 	key   uint32
 	valid bool
@@ -59,7 +59,7 @@ func (in *initiator) newSink(name string, size int, huge bool) (*sink, error) {
 	}
 	mem, err := rdma.AllocMemory(name, uint64(size), rdma.MemoryOptions{HugePages: huge})
 	if err != nil {
-		return nil, fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err)
+		return nil, fmt.Errorf("%w: verbs: allocate READ buffer: %w", rdma.ErrExhausted, err)
 	}
 	if err := mem.HugeErr(); err != nil {
 		in.noHuge.Do(func() {
@@ -69,8 +69,8 @@ func (in *initiator) newSink(name string, size int, huge bool) (*sink, error) {
 	return in.registerSink(mem.Bytes(), mem.Free)
 }
 
-// registerSink registers b with every device. It calls unmap if it fails or when the sink is freed.
-// The caller must hold in.topo.
+// registerSink registers b with every device. The unmap function is called if registration fails,
+// or later when the buffer is freed. The caller must hold in.topo.
 func (in *initiator) registerSink(b []byte, unmap func() error) (*sink, error) {
 	s := &sink{in: in, unmap: unmap, bytes: b}
 	s.start = uintptr(unsafe.Pointer(unsafe.SliceData(s.bytes)))
@@ -122,7 +122,7 @@ func (s *sink) setKeyLocked(instance uint32, k lkey) {
 	s.keys.Store(&keys)
 }
 
-// removeDevice deregisters the sink from n, which must have no READs in flight.
+// removeDevice deregisters the buffer from device n, which must have no READs in flight.
 func (s *sink) removeDevice(n *nic) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -208,7 +208,7 @@ func (in *initiator) forgetSink(s *sink) {
 	in.sinks.Store(&sinks)
 }
 
-// sinkOf returns the sink that contains b, or nil.
+// sinkOf returns the registered buffer that contains b, or nil.
 func (in *initiator) sinkOf(b []byte) *sink {
 	sinks := *in.sinks.Load()
 	if len(sinks) == 0 {
@@ -260,14 +260,16 @@ func (b *bounce) take(n uint64) (at uint64, ok bool) {
 	return start % size, true
 }
 
-// bouncePool allocates rings from slabs that live as long as the initiator.
+// bouncePool allocates bounce buffers from larger registered blocks (slabs), which live as long as
+// the initiator.
 type bouncePool struct {
 	sync.Mutex
 	slabs []*sink
 	free  []bounce
 }
 
-// takeBounce returns a ring that is registered on n. The caller holds topo for reading.
+// takeBounce returns a bounce buffer that is registered with device n. The caller must hold a read
+// lock on in.topo.
 func (in *initiator) takeBounce(n *nic) (bounce, error) {
 	in.bounces.Lock()
 	defer in.bounces.Unlock()
@@ -285,7 +287,7 @@ func (in *initiator) takeBounce(n *nic) (bounce, error) {
 	size := (in.p.BounceBytes + 4095) &^ 4095
 	count := bounceSlab
 	s, err := in.newSink("kvd-bounce", size*count, false)
-	if err != nil { // a single ring may still fit within RLIMIT_MEMLOCK
+	if err != nil { // a single bounce buffer may still fit within RLIMIT_MEMLOCK
 		count = 1
 		if s, err = in.newSink("kvd-bounce", size, false); err != nil {
 			return bounce{}, err

@@ -93,8 +93,8 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	return nil, errTargetClosed
 }
 
-// Stats implements rdma.Target. READs bypass the CPU and are not counted. Connections count from
-// Accept, which is when they can first serve READs.
+// Stats implements rdma.Target. READs bypass the CPU and are not counted. A connection is counted
+// as soon as Accept returns, because it can serve READs from then on.
 func (t *target) Stats() rdma.TargetStats {
 	return rdma.TargetStats{Connections: t.connections.Load(), Accepted: t.accepted.Load()}
 }
@@ -225,7 +225,7 @@ func newTargetNIC(t *target, n *nic) (*targetNIC, error) {
 	}
 	cq, err := n.ctx.NewCQ(ibv.CQConfig{Depth: depth, Channel: true})
 	if err != nil {
-		return nil, fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err)
+		return nil, fmt.Errorf("%w: verbs: create completion queue: %w", rdma.ErrExhausted, err)
 	}
 	tn := &targetNIC{t: t, n: n, cq: cq}
 	tn.mu.rails = make(map[uint64]*servedRail)

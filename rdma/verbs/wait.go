@@ -9,11 +9,11 @@ import (
 )
 
 // tick is how long batches may be in flight without any goroutine polling for them. After that, the
-// rail requests completion events from the device instead.
+// queue pair requests completion events from the device instead.
 const tick = time.Millisecond
 
-// slowTick replaces tick while completion events are enabled, since the timer then only has to
-// enforce ReadTimeout.
+// slowTick is the timer interval while completion events are enabled. It can be long, since the
+// timer then only has to enforce ReadTimeout.
 const slowTick = 20 * time.Millisecond
 
 // usedEvery is the interval between msgUsed messages, which drive the target's LRU eviction.
@@ -21,7 +21,7 @@ const usedEvery = 5 * time.Second
 
 // wait implements rdma.WaitFunc. The first waiter busy-polls the completion queue in a single cgo
 // call. Others sleep until their batch completes or they take over polling. After SpinTime without
-// progress, the poller arms the queue and sleeps too.
+// progress, the polling goroutine requests a completion event and sleeps too.
 func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	w := b.Work.(*work)
 	if ctx.Err() != nil || !w.claimed.CompareAndSwap(false, true) {
@@ -63,9 +63,9 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 			timeout = w.alarm(limit - now.Sub(start))
 		}
 		r.parked.Add(1)
-		// Check the poll lock again. If the polling goroutine left just before parked was
-		// incremented, it saw no waiters and woke none, so this goroutine must poll instead of
-		// sleeping.
+		// Check the poll lock again. If the polling goroutine left just before the count of
+		// sleeping waiters was incremented, it saw no waiters and woke none, so this goroutine must
+		// poll instead of sleeping.
 		if left > 0 && r.poll.TryLock() {
 			r.poll.Unlock()
 			r.parked.Add(-1)
@@ -118,7 +118,8 @@ func (r *rail) tick() {
 	if r.batches.Load() == 0 {
 		r.ticks.stalled = time.Time{}
 		r.ticking.Store(false)
-		// A Post that ran just before ticking was cleared did not start the timer, so do that here.
+		// A Post that ran just before r.ticking was cleared did not start the timer, so do that
+		// here.
 		if r.batches.Load() > 0 && r.ticking.CompareAndSwap(false, true) {
 			r.timer.Reset(tick)
 		}

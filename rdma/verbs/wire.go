@@ -19,7 +19,7 @@ const (
 	attrMagic   = "kvdverbs-r"
 
 	nonceSize   = 16
-	maxRails    = 16 // per offer or answer
+	maxRails    = 16 // most device ports in one handshake message
 	maxExtra    = 64 // bytes of connector-specific data
 	maxAttrKeys = 64
 	maxNumber24 = 1<<24 - 1 // largest queue pair or packet sequence number
@@ -53,14 +53,16 @@ type wireGID struct {
 
 // side holds the parameters that a peer needs to connect to a queue pair.
 type side struct {
-	kind  kind
-	link  ibv.LinkLayer
-	qpn   uint32
-	psn   uint32
-	lid   uint16
-	mtu   ibv.MTU
-	depth uint8     // concurrent READs: the client's limit in an offer, the agreed limit in an answer
-	gids  []wireGID // ranked candidates in an offer, the selected GID in an answer
+	kind kind
+	link ibv.LinkLayer
+	qpn  uint32
+	psn  uint32
+	lid  uint16
+	mtu  ibv.MTU
+	// depth is the number of concurrent READs. The client's offer carries its own limit, and the
+	// server's answer carries the agreed one.
+	depth uint8
+	gids  []wireGID // the client sends ranked candidates, the server its selected GID
 	extra []byte    // connector-specific data
 }
 
@@ -72,8 +74,8 @@ type offer struct {
 // answerRail describes the target's queue pair for one of the ports in the client's offer.
 type answerRail struct {
 	clientRail uint8  // index into offer.rails
-	clientGID  uint8  // index into that rail's gids
-	device     uint32 // the target's nic.instance
+	clientGID  uint8  // index into the GIDs offered for that port
+	device     uint32 // identifies the server's device; see nic.instance
 	side
 }
 
@@ -138,7 +140,7 @@ func readSide(r *wire.Reader) (s side) {
 	case s.kind != kindExchange && s.kind != kindCM:
 		r.Fail("unknown connection method (%s), want exchange or rdma_cm", s.kind)
 	case s.qpn > maxNumber24 || s.psn > maxNumber24:
-		r.Fail("queue pair %#x, packet number %#x: want 24 bits", s.qpn, s.psn)
+		r.Fail("queue pair number %#x and packet sequence number %#x must each fit in 24 bits", s.qpn, s.psn)
 	case s.mtu.Bytes() == 0:
 		r.Fail("path MTU code %d: want 1 to 5", s.mtu)
 	case s.depth == 0:
@@ -168,7 +170,7 @@ func decodeOffer(b []byte) (o offer, err error) {
 		o.rails = append(o.rails, readSide(r))
 	}
 	if r.Err() == nil && len(o.rails) == 0 {
-		r.Fail("no rail: want at least one")
+		r.Fail("no queue pair is listed, want at least one")
 	}
 	return o, r.End()
 }
@@ -202,13 +204,13 @@ func decodeAnswer(b []byte) (a answer, err error) {
 		s := answerRail{clientRail: r.U8(), clientGID: r.U8(), device: r.U32()}
 		s.side = readSide(r)
 		if r.Err() == nil && seen[s.clientRail] {
-			r.Fail("duplicate rail %d", s.clientRail)
+			r.Fail("the client's queue pair %d is listed twice", s.clientRail)
 		}
 		seen[s.clientRail] = true
 		a.rails = append(a.rails, s)
 	}
 	if r.Err() == nil && len(a.rails) == 0 {
-		r.Fail("no rail: want at least one")
+		r.Fail("no queue pair is listed, want at least one")
 	}
 	return a, r.End()
 }
@@ -229,7 +231,7 @@ func (a attr) encode() []byte {
 }
 
 func decodeAttr(b []byte) (a attr, err error) {
-	r := newReader(b, "region attribute", attrMagic)
+	r := newReader(b, "region descriptor", attrMagic)
 	r.Version(protocolVersion)
 	a.id = rdma.RegionID(r.U32())
 	a.boot = r.U64()

@@ -38,10 +38,11 @@ type Reader struct {
 	err  error
 }
 
-// NewReader returns a Reader for b, which it does not copy. what names the message in errors.
+// NewReader returns a Reader for b, which it does not copy. The second argument is the name used
+// for the message in errors.
 func NewReader(b []byte, what string) *Reader { return &Reader{what: what, rest: b} }
 
-// Magic consumes the expected prefix. On a mismatch, the error includes hint.
+// Magic consumes the expected prefix. On a mismatch, the error includes the given hint.
 func (r *Reader) Magic(magic, hint string) {
 	all := len(r.rest)
 	if len(r.rest) < len(magic) || !bytes.Equal(r.Take(len(magic)), []byte(magic)) {
@@ -49,7 +50,7 @@ func (r *Reader) Magic(magic, hint string) {
 	}
 }
 
-// Version consumes a protocol version and fails unless it equals known.
+// Version consumes a protocol version and fails unless it equals the given one.
 func (r *Reader) Version(known uint16) {
 	if v := r.U16(); r.err == nil && v != known {
 		r.Fail("protocol version %d, want %d; upgrade the older side", v, known)
@@ -113,7 +114,7 @@ func (r *Reader) U64() uint64 {
 	return 0
 }
 
-// Text reads a length-prefixed string of at most limit bytes.
+// Text reads a length-prefixed string and fails if its length exceeds the given limit.
 func (r *Reader) Text(limit int) string {
 	n := int(r.U16())
 	if n > limit {
@@ -122,7 +123,8 @@ func (r *Reader) Text(limit int) string {
 	return string(r.Take(n))
 }
 
-// Count reads a one-byte element count of at most limit. what names the elements in errors.
+// Count reads a one-byte element count and fails if it exceeds the given limit. The second argument
+// is the name used for the elements in errors.
 func (r *Reader) Count(limit int, what string) int {
 	n := int(r.U8())
 	if n > limit {

@@ -75,7 +75,7 @@ func (e CMEvent) Err() error {
 	return nil
 }
 
-// CMChannel delivers the events of its connection ids.
+// CMChannel delivers the events of the rdma_cm IDs created on it.
 type CMChannel struct {
 	events *eventFD
 	// mu also serializes reading events with destroying IDs, because the library may reuse an ID's
@@ -362,8 +362,8 @@ func (id *CMID) Accept(p CMParams) error {
 	return callError(cCMAccept(id.handle(), &r), "rdma_accept", "")
 }
 
-// Reject rejects a connect request, sending reason as private data. The caller must still close the
-// ID.
+// Reject rejects a connect request, sending the given reason as private data. The caller must still
+// close the ID.
 func (id *CMID) Reject(reason []byte) error {
 	if len(reason) > MaxCMPrivateData {
 		reason = reason[:MaxCMPrivateData]

@@ -191,12 +191,12 @@ type DeviceAttr struct {
 	Ports           int
 
 	MaxQP       int
-	MaxQPWR     int // requests in one queue
+	MaxQPWR     int // maximum work requests in one queue
 	MaxSGE      int
 	MaxCQ       int
-	MaxCQE      int // completions in one queue
+	MaxCQE      int // maximum completions in one queue
 	MaxMR       int
-	MaxMRSize   uint64 // bytes
+	MaxMRSize   uint64 // largest memory region, in bytes
 	MaxPD       int
 	MaxMW       int    // memory windows; 0 if unsupported, regardless of CapFlags
 	PageSizeCap uint64 // bit mask of the page sizes in bytes

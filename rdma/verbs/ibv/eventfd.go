@@ -13,7 +13,7 @@ const (
 	libRDMACM = "librdmacm.so.1"
 )
 
-// errnoT is the result of a shim call. Zero means success.
+// errnoT is the result of a call to the C wrapper functions. Zero means success.
 type errnoT = syscall.Errno
 
 // errnoClosed signals a concurrent Close. The libraries never return it.
@@ -22,13 +22,15 @@ const errnoClosed = syscall.ESHUTDOWN
 // eventFD waits for a library's event descriptor in Go's network poller. It works on a
 // duplicate, because the library closes its own descriptor itself.
 type eventFD struct {
-	f      *os.File
-	rc     syscall.RawConn
-	closed atomic.Bool // lets wait recognize a close, which package os reports with varying errors
+	f  *os.File
+	rc syscall.RawConn
+	// closed tells eventFD.wait that an error was caused by closing the file. Package os reports
+	// that with varying errors.
+	closed atomic.Bool
 }
 
-// wait calls try immediately, and again whenever the descriptor is readable, until it returns true.
-// close waits for a running try.
+// wait calls the given function immediately, and again whenever the file descriptor is readable,
+// until the function returns true. eventFD.close blocks while the function is running.
 func (e *eventFD) wait(try func(uintptr) bool) error {
 	err := e.rc.Read(try)
 	switch {

@@ -21,13 +21,14 @@ func (q *QP) PostInline(id uint64, payload []byte) error {
 	return callError(cPostInline(q.handle(), id, payload), "ibv_post_send", "%s queue pair %d (inline SEND)", q.pd.ctx.name, q.num)
 }
 
-// PostRecvInto posts a receive for up to length bytes at addr in the region identified by lkey.
+// PostRecvInto posts a receive request for the buffer with the given address and length, in the
+// memory region identified by lkey.
 func (q *QP) PostRecvInto(id, addr uint64, length, lkey uint32) error {
 	return callError(cPostRecvInto(q.handle(), id, addr, length, lkey), "ibv_post_recv", "%s queue pair %d", q.pd.ctx.name, q.num)
 }
 
-// PostRecv posts a receive for a message without a payload. The completion carries its immediate
-// data.
+// PostRecv posts a receive request for a message without a payload. The completion carries its
+// immediate data.
 func (q *QP) PostRecv(id uint64) error {
 	return callError(cPostRecv(q.handle(), id), "ibv_post_recv", "%s queue pair %d", q.pd.ctx.name, q.num)
 }

@@ -139,7 +139,7 @@ type CQ struct {
 	ctx      *Context
 	h        atomic.Uintptr
 	channel  uintptr
-	events   *eventFD // nil without channel
+	events   *eventFD // nil unless CQConfig.Channel was set
 	depth    int
 	children atomic.Int64
 	// tryEvent is created once so that WaitEvent does not allocate. It stores its result in
@@ -180,8 +180,8 @@ func (c *Context) NewCQ(cfg CQConfig) (*CQ, error) {
 // Depth returns the queue's actual capacity.
 func (q *CQ) Depth() int { return q.depth }
 
-// Poll reads up to len(out) completions, busy-waiting for at most spin if there are none. It may
-// run concurrently with PostAndPoll.
+// Poll reads up to len(out) completions. If there are none, it busy-waits for at most the given
+// duration. It may run concurrently with PostAndPoll.
 func (q *CQ) Poll(out []Completion, spin time.Duration) (int, error) {
 	if len(out) == 0 {
 		return 0, nil

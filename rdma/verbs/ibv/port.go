@@ -88,7 +88,7 @@ type PortAttr struct {
 	LinkLayer   LinkLayer
 	MaxMTU      MTU
 	ActiveMTU   MTU
-	LID, SMLID  uint16 // InfiniBand; otherwise 0
+	LID, SMLID  uint16 // LIDs of the port and its subnet manager; 0 unless InfiniBand
 	LMC         uint8
 	SMSL        uint8
 	GIDTableLen int
@@ -335,7 +335,8 @@ func parseGIDType(s string, link LinkLayer) GIDType {
 	return GIDTypeUnknown
 }
 
-// PKeys returns a port's partition key table. Zero marks an empty entry and bit 15 full membership.
+// PKeys returns a port's partition key table. An empty entry is zero. Bit 15 of a key is set if the
+// port is a full member of that partition.
 func (c *Context) PKeys(port int) ([]uint16, error) {
 	a, err := c.QueryPort(port)
 	if err != nil {

@@ -95,13 +95,13 @@ type InitParams struct {
 // RTRParams configures the transition from INIT to RTR (ready to receive).
 type RTRParams struct {
 	DestQPN         uint32
-	PSN             uint32 // the peer's first packet number, 24 bits
+	PSN             uint32 // the peer's first packet sequence number, 24 bits
 	PathMTU         MTU
 	MaxDestRdAtomic int // maximum concurrent incoming READs
 	MinRNRTimer     int // encoded receiver-not-ready delay; 12 is 0.64 ms, 0 is 655 ms
 
 	Port        int
-	DLID        uint16 // InfiniBand; 0 on Ethernet
+	DLID        uint16 // the peer's LID on InfiniBand; 0 on Ethernet
 	SL          int
 	SrcPathBits int
 	StaticRate  int
@@ -184,8 +184,8 @@ type rawQPAttr struct {
 	trafficClass uint8
 }
 
-// byteOf range-checks a setting that the library would silently truncate. It keeps the first error
-// in *err.
+// byteOf converts a setting to a byte and checks its range, because the library would silently
+// truncate it. If the value is out of range and *err is nil, byteOf sets *err.
 func byteOf(v int, what string, limit int, err *error) uint8 {
 	if v < 0 || v > limit {
 		if *err == nil {

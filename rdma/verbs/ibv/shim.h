@@ -70,8 +70,8 @@ typedef struct {
 
 typedef struct {
 	int32_t posted; // requests that went onto the queue
-	int32_t n;      // completions, or a negative errno of the poll
-	int32_t err;    // errno of the post
+	int32_t n;      // number of completions, or a negative errno if polling failed
+	int32_t err;    // errno if posting failed
 } kvd_drive;
 
 typedef struct {
@@ -91,7 +91,7 @@ typedef struct {
 	uint8_t addr[16];
 	uint32_t scope;
 	uint16_t port;
-	uint8_t family; // 4, 6, or 0 for none
+	uint8_t family; // IP version: 4, 6, or 0 for no address
 	uint8_t pad;
 } kvd_addr;
 
@@ -121,7 +121,8 @@ int kvd_modify_qp(uintptr_t qp, const kvd_qp_attr *a);
 int kvd_query_qp(uintptr_t qp, kvd_qp_attr *out);
 
 kvd_drive kvd_post_and_poll(uintptr_t qp, uintptr_t cq, const kvd_read *reads, int count, kvd_wc *out, int max, int64_t spin_ns);
-int kvd_poll(uintptr_t cq, kvd_wc *out, int max, int64_t spin_ns); // completions, or a negative errno
+// Returns the number of completions, or a negative errno.
+int kvd_poll(uintptr_t cq, kvd_wc *out, int max, int64_t spin_ns);
 
 int kvd_cm_create_channel(uintptr_t *channel, int *fd);
 void kvd_cm_destroy_channel(uintptr_t channel);

@@ -94,7 +94,7 @@ static inline int kvd_errno(int ret)
 	return ret < 0 ? -ret : ret;
 }
 
-// kvd_failed is errno after a call that returned NULL.
+// kvd_failed returns the errno of a call that returned NULL, or EIO if errno is not set.
 static inline int kvd_failed(void) { return errno > 0 ? errno : EIO; }
 
 #endif
