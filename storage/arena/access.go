@@ -10,7 +10,7 @@ import (
 // touchBatch is the number of reported reads that are processed per lock acquisition.
 const touchBatch = 128
 
-// Touch records a read of a resident key.
+// Touch records a read of a key that is in memory, for the eviction policy.
 func (s *Shard) Touch(key []byte) {
 	h := s.hash(key)
 	s.n.mu.Lock()
@@ -21,9 +21,9 @@ func (s *Shard) Touch(key []byte) {
 	}
 }
 
-// RecordReads records one-sided reads that a client reported. keys holds layout.KeyTag values,
-// which need not be valid, and bytes is the size of the values read. It returns whether the
-// namespace has had enough memory recently.
+// RecordReads records one-sided reads that a client reported. Its arguments are the layout.KeyTag
+// of each key, which need not be valid, and the total size of the values read. It returns whether
+// the namespace has had enough memory recently.
 func (n *Namespace) RecordReads(keys []uint64, bytes uint64) (spare bool) {
 	for batch := range slices.Chunk(keys, touchBatch) {
 		n.mu.Lock()
@@ -62,7 +62,8 @@ func (n *Namespace) touchLocked(b block) {
 	}
 }
 
-// accessLocked advances the access clock and returns its new value.
+// accessLocked increments the arena's access counter, which serves as the eviction policy's clock,
+// and returns its new value.
 func (n *Namespace) accessLocked() uint32 {
 	n.mu.idleTicks = 0
 	return n.a.accesses.Add(1)
@@ -72,8 +73,8 @@ func (n *Namespace) accessLocked() uint32 {
 // The count wraps around, so a long-unused object looks recently used for a short while.
 func (n *Namespace) idleLocked(b block) uint32 { return n.a.accesses.Load() - b.slab.accessed[b.i] }
 
-// Rank orders the keys of a namespace by how likely they are to be read again. Resident keys rank
-// highest, by recency, and the others by their number of recent reads.
+// Rank returns a score for how likely the key is to be read again. Keys in memory score highest and
+// are ordered by their last use. Other keys are ordered by their number of recent reads.
 func (s *Shard) Rank(key []byte) uint64 {
 	h := s.hash(key)
 	s.n.mu.Lock()

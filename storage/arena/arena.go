@@ -25,7 +25,7 @@ type Config struct {
 	LimitBytes     uint64        // limit on the total size of all regions; default 1 GiB
 	MinRegionBytes uint64        // size of a namespace's first region; default 2 MiB
 	MaxRegionBytes uint64        // default and maximum: layout.MaxRegionSize
-	ReuseDelay     time.Duration // wait before retired pages are reused; default 10 s
+	ReuseDelay     time.Duration // wait before freed pages are reused; default 10 s
 	HugePages      bool
 	Name           string // prefix of the memfd names in /proc/PID/maps
 
@@ -35,8 +35,8 @@ type Config struct {
 	// OnRegionRemoved is called before a region is freed, including a rejected one.
 	OnRegionAdded   func(namespace uint32, id rdma.RegionID, m *rdma.Memory) error
 	OnRegionRemoved func(namespace uint32, id rdma.RegionID)
-	// OnStore, if set, is called after each store that readers can observe, so that a simulation
-	// can interleave reads. It must not call into the arena.
+	// OnStore, if set, is called after each memory write that readers can observe, so that a
+	// simulation can interleave reads. It must not call into the arena.
 	OnStore func(inRecord bool)
 
 	Clock  clock.Clock  // default clock.System
@@ -105,7 +105,7 @@ type Arena struct {
 	accesses   atomic.Uint32 // number of reads and writes; the clock of the admission policy
 	tables     atomic.Uint64 // number of table IDs issued
 
-	// hook, if set, is called after each store that readers can observe.
+	// hook, if set, is called after each memory write that readers can observe.
 	hook func(event)
 
 	mu struct {
@@ -167,7 +167,8 @@ func (a *Arena) Namespace(id uint32) *Namespace {
 	return a.mu.namespaces[id]
 }
 
-// namespaces returns all namespaces sorted by ID, which keeps the order of stores deterministic.
+// namespaces returns all namespaces sorted by ID, which keeps the order of memory writes
+// deterministic.
 func (a *Arena) namespaces() []*Namespace {
 	a.mu.Lock()
 	defer a.mu.Unlock()

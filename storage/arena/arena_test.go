@@ -27,8 +27,8 @@ type fixture struct {
 	shards []*Shard // indexed by shard-1
 	recs   []*Record
 
-	// reading is held during each read. As with a NIC, removing a region waits for the current read
-	// and fails later ones.
+	// The reading lock is held during each read. As with a NIC, removing a region waits for the
+	// current read and fails later ones.
 	reading sync.RWMutex
 }
 

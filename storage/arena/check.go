@@ -29,7 +29,7 @@ func (a *Arena) Check() error {
 
 type checker struct {
 	n       *Namespace
-	linked  map[*slab][]uint32 // for each block, the shard that links it
+	linked  map[*slab][]uint32 // for each block, the shard whose index points to it
 	index   map[*region]int    // table pages per region
 	errs    []error
 	objects uint64
@@ -52,7 +52,7 @@ func (c *checker) run() {
 	c.pools()
 	c.pages()
 	if st := c.n.mu.stats; st.Objects != c.objects || st.ObjectBytes != c.bytes {
-		c.failf("counters report %d objects of %d bytes, found %d of %d", st.Objects, st.ObjectBytes, c.objects, c.bytes)
+		c.failf("counters report %d objects of %d bytes, found %d objects of %d bytes", st.Objects, st.ObjectBytes, c.objects, c.bytes)
 	}
 }
 
@@ -90,7 +90,7 @@ func (c *checker) table(s *Shard, t *table) {
 		c.failf("shard %d: %d buckets are reachable, but %d are in use", s.id, len(seen), t.Buckets+t.overflowUsed)
 	}
 	if s.stats.Objects != objects || s.stats.ObjectBytes != bytes {
-		c.failf("shard %d: counters report %d objects of %d bytes, found %d of %d", s.id, s.stats.Objects, s.stats.ObjectBytes, objects, bytes)
+		c.failf("shard %d: counters report %d objects of %d bytes, found %d objects of %d bytes", s.id, s.stats.Objects, s.stats.ObjectBytes, objects, bytes)
 	}
 	c.objects += objects
 	c.bytes += bytes
@@ -114,7 +114,7 @@ func (c *checker) object(s *Shard, t *table, home uint32, slot layout.Slot) uint
 		c.linked[b.slab] = by
 	}
 	if by[b.i] != 0 {
-		c.failf("block at %+v is in slots of shards %d and %d", at, s.id, by[b.i])
+		c.failf("block at %+v is referenced by the indexes of both shards %d and %d", at, s.id, by[b.i])
 	}
 	by[b.i] = s.id
 	o, verdict := layout.DecodeObject(b.bytes(), c.n.a.cfg.HashSeed, at)
@@ -192,7 +192,7 @@ func (c *checker) pages() {
 			isFree := ch.free[page/64]>>(page%64)&1 != 0
 			switch {
 			case isFree != (s == nil):
-				c.failf("region %d page %d: free %v, but owned %v", ch.id, page, isFree, s != nil)
+				c.failf("region %d page %d must be either free or owned, but free=%v and owned=%v", ch.id, page, isFree, s != nil)
 			case isFree:
 				free++
 			case s == tablePages:
@@ -205,11 +205,11 @@ func (c *checker) pages() {
 			c.failf("region %d: counter reports %d free pages, found %d", ch.id, ch.freePages, free)
 		}
 		if tables != c.index[ch] {
-			c.failf("region %d: %d pages marked as tables, tables have %d", ch.id, tables, c.index[ch])
+			c.failf("region %d: %d pages are marked as index table pages, but the tables occupy %d", ch.id, tables, c.index[ch])
 		}
 		held += ch.pages() - free
 	}
 	if held != c.n.mu.heldPages {
-		c.failf("counter reports %d held pages, found %d", c.n.mu.heldPages, held)
+		c.failf("counter reports %d pages waiting for the reuse delay, found %d", c.n.mu.heldPages, held)
 	}
 }

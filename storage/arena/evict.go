@@ -14,7 +14,7 @@ const (
 	// such as manifests.
 	smallObject = 1 << 10
 	// widerClasses is how many larger size classes a large object may borrow a block from. This
-	// wastes at most 25% and is cheaper than draining slabs.
+	// wastes at most 25% and is cheaper than emptying slabs to reassign their pages.
 	widerClasses = 4
 )
 
@@ -72,7 +72,8 @@ func (n *Namespace) allocLocked(req request) (block, bool) {
 	return block{}, false
 }
 
-// admitsLocked reports whether a missed key should replace the victim.
+// admitsLocked reports whether a key that was read but not in memory should replace the given
+// eviction candidate.
 func (n *Namespace) admitsLocked(req request, victim block) bool {
 	h := n.mu.history
 	if cold, _ := h.coldAfter(); n.idleLocked(victim) > cold {
@@ -82,7 +83,7 @@ func (n *Namespace) admitsLocked(req request, victim block) bool {
 	return h.counts.count(req.key) >= h.counts.count(victim.slab.hashes[victim.i])+frequencyLead
 }
 
-// victimLocked returns the least recently used of a sample of the live objects in p, which may be
+// victimLocked samples the live objects in pool p and returns the least recently used one. p may be
 // nil.
 func (n *Namespace) victimLocked(p *pool) (victim block, ok bool) {
 	if p == nil || len(p.slabs) == 0 {
@@ -164,7 +165,8 @@ func (s *Shard) evictSlotLocked(r slotRef) {
 	s.unlinkLocked(s.table, r, layout.StateEvicted, true, successor{})
 }
 
-// evictFromChainLocked frees a slot in a full chain by evicting its least recently used object.
+// evictFromChainLocked frees an index slot in a full bucket chain by evicting its least recently
+// used object.
 func (s *Shard) evictFromChainLocked(t *table, h layout.KeyHash) slotRef {
 	var victim slotRef
 	var longest uint32

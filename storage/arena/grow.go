@@ -57,8 +57,8 @@ func remaining(limit, used uint64) uint64 {
 	return limit - used
 }
 
-// addRegion adds a region, unless another goroutine added one first. seen is the value of
-// n.mu.added when the caller decided to grow.
+// addRegion adds a region, unless another goroutine added one first. The seen parameter is the
+// value of n.mu.added when the caller decided to grow.
 func (n *Namespace) addRegion(seen uint64, pages int) bool {
 	n.growMu.Lock()
 	defer n.growMu.Unlock()
@@ -95,8 +95,8 @@ func (n *Namespace) addRegion(seen uint64, pages int) bool {
 	return true
 }
 
-// reserve charges the next region against the arena's limit and returns its size, or 0. Namespaces
-// may call it concurrently.
+// reserve charges the next region against the arena's limit and returns its size, or 0 if there is
+// no room. Namespaces may call it concurrently.
 func (n *Namespace) reserve(pages int) uint64 {
 	for {
 		used := n.a.registered.Load()
@@ -153,8 +153,8 @@ func (n *Namespace) discard(id rdma.RegionID, mem *rdma.Memory) {
 	}
 }
 
-// releaseRegions frees the regions that are no longer wanted and whose pages are all free, and
-// therefore past the reuse delay.
+// releaseRegions frees the regions that are marked for release and have only free pages. A free
+// page has already waited out the reuse delay, so no reader still needs it.
 func (n *Namespace) releaseRegions(now time.Time) {
 	n.growMu.Lock()
 	defer n.growMu.Unlock()

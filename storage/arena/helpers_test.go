@@ -178,7 +178,8 @@ func (f *keyHistory) begin() (floor uint64, present bool) {
 	return acked >> 1, acked&1 != 0
 }
 
-// check validates a get against the result of begin.
+// check validates a get's result against the bounds that keyHistory.begin returned before the get
+// started.
 func (f *keyHistory) check(o layout.Object, out outcome, floor uint64, was bool, maxLen int) error {
 	switch out {
 	case present:

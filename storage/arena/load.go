@@ -3,11 +3,12 @@ package arena
 import "github.com/kvd-io/kvd/storage/layout"
 
 // Load replaces a shard's contents, at startup or from a snapshot. Its objects stay pending in an
-// unpublished table until Commit and cannot be evicted. Items that do not fit become non-resident.
+// unpublished table until Commit and cannot be evicted. Items that do not fit are recorded as
+// existing only on disk.
 type Load struct {
 	s          *Shard
 	table      *table
-	incomplete bool // a key became non-resident before the table existed
+	incomplete bool // a key was left out of memory before the index table existed
 	done       bool
 }
 
@@ -30,7 +31,7 @@ func (l *Load) Put(it Item) (resident bool) {
 	return false
 }
 
-// Skip records that key exists but is not resident.
+// Skip records that the key exists but its value is not in memory.
 func (l *Load) Skip(key []byte) {
 	l.s.n.mu.Lock()
 	defer l.s.n.mu.Unlock()

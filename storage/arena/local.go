@@ -14,7 +14,8 @@ func (n *Namespace) OpenLocal() *Shard {
 	return n.mu.shards[layout.LocalShard]
 }
 
-// Read copies a resident value to dst. It returns false unless the key has a value of that length.
+// Read copies the key's value to dst. It returns false unless the value is in memory and has
+// exactly len(dst) bytes.
 func (s *Shard) Read(key, dst []byte) bool {
 	h := s.hash(key)
 	s.n.mu.Lock()

@@ -30,7 +30,7 @@ type Namespace struct {
 		added   uint64    // number of regions ever added
 		shards  map[uint32]*Shard
 		pools   [layout.MaxClass + 1]*pool
-		retired []retiredRun // oldest first
+		retired []retiredRun // pages waiting for the reuse delay, oldest first
 		reclaim reclaim
 
 		history       *history // nil unless memory has run out recently
@@ -38,14 +38,15 @@ type Namespace struct {
 		nextRebalance time.Time
 		idleTicks     int // calls to Tick since the last access
 		spareTicks    int // calls to Tick since memory last ran out
-		// Free pages are reserved for moving tables out of regions being released.
+		// tablesWaiting is set while free pages are reserved for index tables that must move out of
+		// regions being released.
 		tablesWaiting bool
 		draws         uint64 // state of randomLocked
 
 		freed      uint64 // incremented whenever pages become available
 		emptyPages int    // pages in empty slabs
 		slabPages  int
-		heldPages  int       // pages in slabs and tables, or retired
+		heldPages  int       // pages in slabs or index tables, or waiting for the reuse delay
 		growAfter  time.Time // no region is added before this time
 		stats      counters
 	}
@@ -186,7 +187,8 @@ func (n *Namespace) allocPagesLocked(pages int, owner *slab) (*region, int, bool
 	}
 }
 
-// freePagesLocked frees pages immediately. They must be unpublished or past the reuse delay.
+// freePagesLocked frees pages immediately. Either clients must never have seen them, or their reuse
+// delay must have passed.
 func (n *Namespace) freePagesLocked(c *region, page, pages int) {
 	c.freeRun(page, pages)
 	n.mu.heldPages -= pages

@@ -7,12 +7,12 @@ import "math/bits"
 const (
 	// coldGaps sets when an object is cold (unlikely to be read again): after it has been idle for
 	// this many times the mean gap between reads of a key. If a dataset is read in shuffled epochs,
-	// no object is idle for more than two mean gaps. The third allows for late read reports and
-	// estimation error.
+	// no object is idle for more than two mean gaps. The third gap is a margin for late read
+	// reports and estimation error.
 	coldGaps = 3
-	// frequencyLead is how many more recent reads a missed key must have than the object it would
-	// evict, unless that object is cold. It is above two because, in shuffled epochs, the read
-	// counts of equally popular keys differ by up to two.
+	// frequencyLead is how many more recent reads a key that is not in memory must have than the
+	// object it would evict, unless that object is cold. It is above two because, in shuffled
+	// epochs, the read counts of equally popular keys differ by up to two.
 	frequencyLead = 3
 	// maxIdle is the idle time after which any object is cold.
 	maxIdle = 1 << 30
@@ -34,8 +34,9 @@ type history struct {
 	counts sketch
 }
 
-// coldAfter returns the idle time after which an object is cold, meaning that any missed key may
-// replace it. known is false until some key has been accessed twice.
+// coldAfter returns the idle time after which an object is cold, meaning that any key that a read
+// did not find in memory may replace it. The second result is false until some key has been
+// accessed twice.
 func (h *history) coldAfter() (idle uint32, known bool) {
 	if h == nil || h.gaps.samples == 0 {
 		return maxIdle, false
@@ -45,8 +46,9 @@ func (h *history) coldAfter() (idle uint32, known bool) {
 
 // gapEstimator estimates the mean time between a miss and the previous access to the same key.
 //
-// It tracks a sample of the keys in a small hash table. A slot's key is replaced after a number of
-// collisions that varies by slot, from 1 to 2^15, so the table observes both short and long gaps.
+// It tracks a sample of the keys in a small hash table. Each slot keeps its key until a certain
+// number of other keys have hashed to it. That number ranges from 1 to 2^15, depending on the slot,
+// so the table observes both short and long gaps.
 type gapEstimator struct {
 	slots   [gapSlots]gapSlot
 	mean    float64
@@ -73,7 +75,7 @@ func (g *gapEstimator) observe(key, now uint32, miss bool) {
 	*s = gapSlot{key: key, accessed: now, remaining: 1<<(key%16) - 1}
 }
 
-// forget frees the slot of a key that was found in memory.
+// forget stops tracking a key that was found in memory.
 func (g *gapEstimator) forget(key uint32) {
 	if s := &g.slots[key%gapSlots]; s.key == key {
 		*s = gapSlot{}
@@ -85,10 +87,11 @@ func (g *gapEstimator) forget(key uint32) {
 // Policy".
 type sketch struct {
 	counters []uint8 // the length is a power of two
-	added    int     // since the last halving
+	added    int     // reads counted since the counters were last halved
 }
 
-// reserve sizes the sketch for the given number of resident objects. Growing it clears it.
+// reserve sizes the sketch for the given number of resident objects. If the sketch has to grow, its
+// counts are lost.
 func (s *sketch) reserve(objects uint64) {
 	want := min(max(objects*countersPerObject, minCounters), maxCounters)
 	if size := 1 << bits.Len64(want-1); size > len(s.counters) {

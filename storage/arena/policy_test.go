@@ -21,7 +21,8 @@ import (
 
 var zeros [layout.ChunkSize]byte
 
-// dataset is a set of items that are read as clients do: misses are admitted at once and hits are reported late.
+// dataset is a set of items that are read the way that clients read them: the arena learns of a
+// miss at once, but of a hit only through a later report.
 type dataset struct {
 	*fixture
 	items   []Item
@@ -30,7 +31,8 @@ type dataset struct {
 	loss    float64 // share of the reports that are lost
 }
 
-// dataset returns items of about total bytes, with values of size ± spread bytes.
+// dataset returns items whose sizes add up to about the given total. Each value has size ± spread
+// bytes.
 func (r *fixture) dataset(name string, total, size, spread int) *dataset {
 	w := &dataset{fixture: r, rng: rand.New(rand.NewPCG(1, 2))}
 	for i := range total / size {
@@ -156,7 +158,8 @@ func (w *dataset) zipf(n int) []int {
 	return order
 }
 
-// lru returns the hit ratio in the second half of order for an exact LRU cache without overhead.
+// lru returns the hit ratio in the second half of the given access sequence for an exact LRU cache
+// without overhead.
 func (w *dataset) lru(order []int, free int) float64 {
 	queue, resident, hits := list.New(), map[int]*list.Element{}, 0
 	for step, i := range order {

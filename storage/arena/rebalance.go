@@ -27,7 +27,7 @@ const (
 type demand struct {
 	bytes   uint64
 	blocks  [layout.MaxClass + 1]uint32 // allocations by size class
-	run     int                         // pages of the largest object
+	run     int                         // consecutive pages needed by the largest object
 	since   uint32                      // Arena.accesses at the first allocation
 	missed  bool                        // at least one allocation was for a read miss
 	blocked bool                        // a read found no cold object in its size class
@@ -54,8 +54,8 @@ func (n *Namespace) recordShortageLocked(req request) {
 }
 
 // rebalance frees cold memory for a namespace that has run out, first in other namespaces and then
-// in its own size classes. The memory becomes available after the reuse delay, and the next round
-// waits for that.
+// in its own size classes. The memory becomes available after the reuse delay, and no further
+// rebalancing happens until then.
 func (n *Namespace) rebalance(now time.Time, all []*Namespace) {
 	n.mu.Lock()
 	d := n.mu.demand
@@ -88,9 +88,9 @@ func (n *Namespace) rebalance(now time.Time, all []*Namespace) {
 	}
 }
 
-// takeRegions makes other namespaces release about want bytes and returns the actual amount. Pages
-// never move between namespaces directly, because clients keep access to a region for as long as
-// it exists.
+// takeRegions makes other namespaces release roughly the requested number of bytes, and returns the
+// actual amount. Pages never move between namespaces directly, because clients keep access to a
+// region for as long as it exists.
 //
 // Cold regions can always be taken. If n misses keys that it has read before (reread), it also
 // takes recently used regions from larger namespaces, so competing namespaces approach equal
@@ -142,14 +142,14 @@ func (n *Namespace) enforceQuota(now time.Time) {
 type candidate struct {
 	owner  *Namespace
 	region *region
-	warm   int // number of the regionSamples sampled pages that were used recently
+	warm   int // sampled pages that were used recently, out of regionSamples
 }
 
 func colderFirst(a, b candidate) int { return cmp.Compare(a.warm, b.warm) }
 
 // candidates returns the namespace's regions, newest first, with an estimate of how much of each is
-// warm (recently used). An object is warm unless it has been idle for longer than both cold and the
-// namespace's own threshold.
+// warm (recently used). An object is warm unless it has been idle for longer than both the given
+// threshold and the namespace's own.
 func (n *Namespace) candidates(cold uint32) (all []candidate) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -172,7 +172,7 @@ func (n *Namespace) candidates(cold uint32) (all []candidate) {
 }
 
 // sampleWarmLocked reports whether a random block of s holds an object that has been idle for no
-// longer than cold. s may be nil or one of the sentinels of region.owner.
+// longer than the given threshold. s may be nil or one of the sentinels of region.owner.
 func (n *Namespace) sampleWarmLocked(s *slab, cold uint32) bool {
 	if s == nil || s.used == 0 || n.mu.idleTicks > inactiveTicks {
 		return false
@@ -181,8 +181,9 @@ func (n *Namespace) sampleWarmLocked(s *slab, cold uint32) bool {
 	return s.holds(b.i) && n.idleLocked(b) <= cold
 }
 
-// release starts releasing the region and returns its size. It returns 0 instead if the owner would
-// be left with less than floor bytes, or with too little for its tables.
+// release starts releasing the region and returns its size. It returns 0 instead if the region's
+// namespace would be left with fewer bytes than the given minimum, or with too few for its index
+// tables.
 func (c candidate) release(now time.Time, floor uint64) uint64 {
 	n := c.owner
 	n.mu.Lock()
@@ -205,14 +206,14 @@ func (c candidate) release(now time.Time, floor uint64) uint64 {
 	return uint64(len(c.region.bytes))
 }
 
-// drainColdLocked starts reclaiming about want pages from cold slabs and returns their size in
-// bytes.
+// drainColdLocked starts reclaiming roughly the requested number of pages from slabs that were not
+// used recently, and returns their size in bytes.
 func (n *Namespace) drainColdLocked(want int, d *demand, cold uint32) uint64 {
 	periods := float64(cold) / float64(n.a.accesses.Load()-d.since+1)
 	slabs, pages := n.chooseRunsLocked(want, d.run, func(s *slab) bool {
 		if float64(d.blocks[s.class])*periods > float64(n.mu.pools[s.class].blocks)/2 {
-			// This class has enough demand to replace its own cold objects, which needs no reuse
-			// delay.
+			// Skip this size class. It has enough new objects to replace its own cold ones, and
+			// reusing a block within a class needs no reuse delay.
 			return false
 		}
 		warm := 0
@@ -230,7 +231,8 @@ func (n *Namespace) drainColdLocked(want int, d *demand, cold uint32) uint64 {
 	return uint64(pages) << pageShift
 }
 
-// chooseRunsLocked repeats chooseRunLocked until it has want pages of slabs.
+// chooseRunsLocked repeats chooseRunLocked until the chosen slabs total the requested number of
+// pages.
 func (n *Namespace) chooseRunsLocked(want, run int, eligible func(*slab) bool) (slabs []*slab, pages int) {
 	budget := min(searchPages+4*want, int(n.registered.Load()>>pageShift)+len(n.mu.regions))
 	for pages < want && budget > 0 {

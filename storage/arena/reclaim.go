@@ -9,7 +9,8 @@ import (
 const (
 	// reclaimBudget bounds the objects that one put evicts to empty slabs.
 	reclaimBudget = 64
-	// A tick evicts up to tickBudget objects per lock acquisition, tickSteps times.
+	// Each Tick acquires the lock up to tickSteps times and evicts up to tickBudget objects each
+	// time.
 	tickBudget = 4096
 	tickSteps  = 64
 	// reclaimTries is how many passes to make before giving up on slabs with objects that cannot be
@@ -19,11 +20,12 @@ const (
 	searchPages = 1 << 16
 )
 
-// reclaim tracks the recovery of a run of pages for another size class or a table. Each put evicts
-// a few objects from the run's slabs, which are retired once empty.
+// reclaim tracks the freeing of consecutive pages for another size class or an index table. Each
+// put evicts a few objects from the slabs in those pages. Once the slabs are empty, the pages wait
+// for the reuse delay.
 type reclaim struct {
 	slabs []*slab // slabs being drained
-	pages int     // length of the run
+	pages int     // number of consecutive pages being reclaimed
 	tries int
 
 	region int // position at which the next search starts
@@ -74,7 +76,8 @@ func (n *Namespace) expectPagesLocked(pages int) {
 
 // chooseRunLocked returns slabs that, together with adjacent free or retired pages, form a run of
 // the given length. The search cycles through all memory, so each class gives up pages in
-// proportion to its size. It uses only eligible slabs and subtracts the pages it scans from budget.
+// proportion to its size. It uses only eligible slabs and subtracts the pages it scans from
+// *budget.
 func (n *Namespace) chooseRunLocked(pages int, budget *int, eligible func(*slab) bool) []*slab {
 	r := &n.mu.reclaim
 	var slabs []*slab
@@ -111,8 +114,9 @@ func (n *Namespace) chooseRunLocked(pages int, budget *int, eligible func(*slab)
 	return nil
 }
 
-// reclaimStepLocked evicts up to budget objects from the draining slabs and retires the slabs once
-// they are all empty. It reports whether the budget ran out.
+// reclaimStepLocked evicts objects from the slabs that are being emptied, and retires the slabs
+// once they are all empty. The budget parameter limits the number of evictions, and the result
+// reports whether that limit was reached.
 func (n *Namespace) reclaimStepLocked(budget int) (more bool) {
 	r := &n.mu.reclaim
 	if len(r.slabs) == 0 {
@@ -150,8 +154,8 @@ func (n *Namespace) reclaimStepLocked(budget int) (more bool) {
 	return false
 }
 
-// retireEmptyLocked retires the empty slabs of all classes but one and returns the number of pages
-// retired.
+// retireEmptyLocked starts the reuse delay for all empty slabs except those of the given size
+// class. It returns the number of pages in them.
 func (n *Namespace) retireEmptyLocked(except layout.Class) int {
 	if n.mu.emptyPages == 0 {
 		return 0
@@ -173,8 +177,8 @@ func (n *Namespace) retireEmptyLocked(except layout.Class) int {
 	return pages
 }
 
-// retireSlabsLocked retires empty slabs. No slot points into them, but clients may have cached such
-// addresses, so it increments layout_gen first.
+// retireSlabsLocked starts the reuse delay for empty slabs. No index slot points into them, but
+// clients may have cached such addresses, so it increments layout_gen first.
 func (n *Namespace) retireSlabsLocked(slabs []*slab) {
 	if len(slabs) == 0 {
 		return

@@ -95,8 +95,8 @@ func TestTickRetiresEmptySlabs(t *testing.T) {
 	require.NoError(t, r.a.Check())
 }
 
-// Touched objects survive eviction. The test fills the arena first, because reclaiming slabs for
-// table growth ignores recency.
+// Recently read objects survive eviction. The test fills the arena first, because reclaiming slabs
+// for table growth ignores recency.
 func TestTouchedObjectsSurvive(t *testing.T) {
 	r := newFixture(t, Config{Shards: 2, LimitBytes: 512 << 10, MinRegionBytes: 64 << 10})
 	for i := range 20000 {
@@ -143,7 +143,8 @@ func TestWorkPerPutIsBounded(t *testing.T) {
 	require.True(t, r.put("big", big, 5000))
 }
 
-// Generations must be incremented in a fixed order for simulations to be deterministic.
+// The shards' layout generations must be incremented in a fixed order for simulations to be
+// deterministic.
 func TestBumpAllOrder(t *testing.T) {
 	r := newFixture(t, Config{Shards: 16, Slots: 32})
 	var order []uint32

@@ -45,7 +45,8 @@ func (a *Arena) NewRecord(shard, replica, term uint64) (*Record, error) {
 	slot := a.control.taken.Add(1) - 1
 	if slot >= a.control.slots {
 		a.control.taken.Store(a.control.slots)
-		return nil, fmt.Errorf("%w: cannot open shard %d replica %d because all %d records are used; restart the node or raise the number of slots",
+		return nil, fmt.Errorf("%w: cannot open shard %d replica %d because all %d control "+
+			"records are used; restart the node or raise the number of slots",
 			ErrNoSlot, shard, replica, a.control.slots)
 	}
 	r := &Record{slot: slot, onStore: a.control.onStore, words: a.control.bytes[slot*layout.RecordSize:][:layout.RecordSize]}
@@ -60,12 +61,13 @@ func (a *Arena) NewRecord(shard, replica, term uint64) (*Record, error) {
 	return r, nil
 }
 
-// RecordsLeft returns the number of records that NewRecord can still allocate.
+// RecordsLeft returns the number of control records that NewRecord can still allocate.
 func (a *Arena) RecordsLeft() int {
 	return int(a.control.slots - min(a.control.taken.Load(), a.control.slots))
 }
 
-// lastGen returns the shard's highest layout_gen in the records before slot, or 0.
+// lastGen returns the shard's highest layout_gen in the control records that precede the given
+// slot, or 0.
 func (c *controlTable) lastGen(shard uint64, slot uint32) (gen uint64) {
 	for before := range slot {
 		words := c.bytes[before*layout.RecordSize:][:layout.RecordSize]
@@ -125,14 +127,15 @@ func (r *Record) SetConfigID(index uint64) { r.store(layout.WordConfigID, index)
 // SetApplied publishes the last log index applied to the arena. A lower index is ignored.
 func (r *Record) SetApplied(index uint64) { r.raise(layout.WordApplied, index) }
 
-// Retire permanently sets term to RetiredTerm and served_term to 0.
+// Retire marks the replica as removed by permanently setting its published term to RetiredTerm and
+// its served_term to 0.
 func (r *Record) Retire() {
 	r.retired.Store(true)
 	r.store(layout.WordTerm, layout.RetiredTerm)
 	r.store(layout.WordServedTerm, 0)
 }
 
-// Load reads the record, word by word.
+// Load reads the control record, word by word.
 func (r *Record) Load() layout.Record {
 	var line [layout.RecordSize]byte
 	layout.CopyWords(line[:], r.words)

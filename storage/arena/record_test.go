@@ -69,7 +69,7 @@ func TestLayoutGenSurvivesReplicaRecreation(t *testing.T) {
 	require.EqualValues(t, 1, other.Load().LayoutGen)
 }
 
-// Records are stored in shareable control memory.
+// Control records are stored in memory that can be shared with other processes.
 func TestControlMemory(t *testing.T) {
 	a, err := New(Config{Shards: 1, BootID: 55})
 	require.NoError(t, err)

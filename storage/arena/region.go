@@ -35,7 +35,8 @@ var (
 	retiredPages = &slab{} // waiting for the reuse delay
 )
 
-// newRegion uses the first size bytes of mem, which may be rounded up to the host's page size.
+// newRegion returns a region of the given size at the start of mem. mem itself may be larger,
+// because it is rounded up to the host's page size.
 func newRegion(id uint32, mem *rdma.Memory, size uint64) *region {
 	pages := int(size >> pageShift)
 	c := &region{id: id, mem: mem, bytes: mem.Bytes()[:size], free: make([]uint64, (pages+63)/64), owner: make([]*slab, pages)}
@@ -111,7 +112,7 @@ func (c *region) mark(page, n int, owner *slab) {
 	c.freePages -= n
 }
 
-// freeRun frees n pages starting at page.
+// freeRun frees n pages starting at the given page number.
 func (c *region) freeRun(page, n int) {
 	for p := page; p < page+n; p++ {
 		c.free[p/64] |= 1 << (p % 64)

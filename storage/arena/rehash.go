@@ -153,9 +153,9 @@ func (b block) homeBucket(seed uint64, buckets uint32) uint32 {
 	return layout.HashKey(seed, b.key()).HomeBucket(buckets)
 }
 
-// rebuildLocked builds a table with the entries of old in the given pages, or returns false if they
-// do not fit. For a large table it freezes the shard and releases the lock; a frozen shard's table
-// and objects cannot change.
+// rebuildLocked builds a new index table in the given pages and copies the old table's entries into
+// it. It returns false if they do not fit. For a large table, it releases the lock while it works,
+// after marking the shard as frozen so that its table and objects cannot change.
 func (s *Shard) rebuildLocked(old *table, c *region, page, pages int, regions []*region) (*table, bool) {
 	id := s.n.a.nextTableID()
 	if old.entries > lockedRehash {
@@ -187,8 +187,9 @@ func (s *Shard) rebuildLocked(old *table, c *region, page, pages int, regions []
 	return grown, true
 }
 
-// inherit copies the incomplete flags from the old table. The keys missing from an incomplete chain
-// are unknown, so it flags every bucket whose hash range overlaps that chain.
+// inherit copies the old table's incomplete flags, which mark bucket chains that have keys only on
+// disk. Those keys are unknown, so inherit flags every new bucket whose hash range overlaps such a
+// chain.
 func (t *table) inherit(old *table) {
 	from, to := uint64(old.Buckets), uint64(t.Buckets)
 	for bucket := range old.Buckets {

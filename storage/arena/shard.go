@@ -23,7 +23,7 @@ type Shard struct {
 	frozen     bool   // the table is in use without the lock; do not evict
 	hidden     bool   // the table is being replaced or dropped; lookups fail
 	dropped    bool
-	incomplete bool   // a key became non-resident before the table existed
+	incomplete bool   // a key was left out of memory before the index table existed
 	noGrow     uint64 // Namespace.mu.freed+1 when the table last failed to grow
 	stats      counters
 }
@@ -46,7 +46,7 @@ type Location struct {
 }
 
 // Put publishes the item, replacing the key's previous value. It never fails: if the item does not
-// fit, the old object is invalidated, the bucket is marked incomplete and resident is false.
+// fit, the old object is invalidated, the bucket is marked incomplete and Put returns false.
 func (s *Shard) Put(it Item) (loc Location, resident bool) { return s.put(it, false) }
 
 // Admit is like Put, for an item that a read did not find in memory. If memory is full, it keeps
@@ -84,7 +84,7 @@ func (s *Shard) Skip(key []byte) {
 		return
 	}
 	if s.table == nil {
-		s.makeTableLocked(&s.table) // without a table, clients keep requesting its address
+		s.makeTableLocked(&s.table) // otherwise clients would keep requesting the table's address
 	}
 	s.nonResidentLocked(s.table, h, key)
 }
@@ -177,11 +177,11 @@ func (s *Shard) nonResidentLocked(t *table, h layout.KeyHash, key []byte) {
 	s.markIncompleteLocked(t, h.HomeBucket(t.Buckets))
 }
 
-// Delete unlinks the key and sets its object's state to reason, which must be StateDeleted or
-// StateExpired. For a non-resident key, the bucket stays incomplete.
+// Delete removes the key from the index and stores the given reason, StateDeleted or StateExpired,
+// as its object's state. If the key is not in memory, its bucket stays marked as incomplete.
 func (s *Shard) Delete(key []byte, reason layout.State) {
 	if reason != layout.StateDeleted && reason != layout.StateExpired {
-		panic(fmt.Sprintf("arena: Delete with state %d: want deleted or expired", reason))
+		panic(fmt.Sprintf("arena: Delete called with state %d, want StateDeleted or StateExpired", reason))
 	}
 	h := s.hash(key)
 	s.n.mu.Lock()
@@ -253,7 +253,7 @@ func (s *Shard) Drop() {
 }
 
 // discardTableLocked unpublishes the table and frees its objects. It releases the lock between
-// batches and keeps the shard frozen and hidden meanwhile.
+// batches of buckets. Until it is done, lookups in the shard fail and nothing is evicted from it.
 func (s *Shard) discardTableLocked() {
 	const batch = 64 // buckets per lock acquisition
 	if s.dropped || !chaos.Broken(chaos.SnapshotUnannounced) {

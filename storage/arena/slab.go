@@ -13,8 +13,8 @@ const (
 )
 
 // slab is a run of pages divided into equal blocks, each holding at most one object. Classes above
-// layout.MaxSlabClass have one block per slab. The only metadata outside registered memory is a
-// bit, an access time and a partial hash per block. The namespace lock guards it.
+// layout.MaxSlabClass have one block per slab. The only metadata outside registered memory is an
+// in-use bit, an access time and a partial hash per block. The namespace lock guards all fields.
 type slab struct {
 	region *region
 	class  layout.Class
@@ -76,8 +76,9 @@ type pool struct {
 	next int // cached result of slabPages, or 0
 }
 
-// slabPages returns the size of the pool's next slab. Slabs grow with the pool, so a class with one
-// object costs about a page, and are sized to waste little space after the last block.
+// slabPages returns the size of the pool's next slab. Larger pools get larger slabs, so a size
+// class with one object costs only about a page. The size is also chosen to waste little space
+// after the last block.
 func (p *pool) slabPages() int {
 	if p.next == 0 {
 		p.next = p.nextSlabPages()

@@ -3,14 +3,15 @@ package arena
 // Stats describes the memory use of a shard, a namespace or the whole arena.
 type Stats struct {
 	RegisteredBytes uint64 // total size of regions; 0 for a shard
-	UsedBytes       uint64 // occupied or retired pages; for a shard, its blocks and table
+	UsedBytes       uint64 // bytes in pages that are not free; for a shard, its blocks and table
 	ObjectBytes     uint64 // size of the blocks that hold objects
 	IndexBytes      uint64 // size of the current tables
 	Objects         uint64
 	Evictions       uint64
 	NonResident     uint64 // puts that did not fit in memory
 	TableGrowths    uint64
-	// Size of the values that reads found and did not find in memory; 0 for a shard.
+	// HitBytes is the total size of the values that reads found in memory, and MissBytes of those
+	// that they did not. Both are 0 for a shard.
 	HitBytes, MissBytes uint64
 }
 

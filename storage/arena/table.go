@@ -151,8 +151,8 @@ func (t *table) next(bucket uint32) (uint32, bool) {
 	return t.Next(chain)
 }
 
-// freeSlot returns an empty slot in the chain of home, extending the chain if necessary and
-// possible.
+// freeSlot returns an empty slot in the chain that starts at the given home bucket, extending the
+// chain if necessary and possible.
 //
 // Overflow buckets are linked while empty and never unlinked, so a reader that misses the link
 // still sees a consistent chain.

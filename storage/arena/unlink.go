@@ -6,7 +6,8 @@ import (
 	"github.com/kvd-io/kvd/internal/chaos"
 )
 
-// successor is the pending object that replaces an unlinked one. The zero value empties the slot.
+// successor is the new, not yet live object that takes over an index slot when the old object is
+// removed. The zero value leaves the slot empty.
 type successor struct {
 	slot  layout.Slot
 	block block

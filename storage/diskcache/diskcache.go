@@ -69,12 +69,13 @@ type Stats struct {
 type namespace struct {
 	id     uint64
 	usage  Usage
-	size   int64    // the sum of its segments' sizes
-	quota  int64    // bounds size unless zero
+	size   int64    // the sum of the namespace's segment sizes
+	quota  int64    // limit on the namespace's size, or zero for no limit
 	active *segment // receives appends; may be nil
 }
 
-// A position names an entry. It has no pointers, so the garbage collector skips the index.
+// A position identifies a chunk's entry within a segment. It has no pointers, so the garbage
+// collector does not have to scan Cache.index.
 type position struct{ segment, slot uint32 }
 
 // Cache stores chunks by namespace and ID. An ID is any byte string, and must never name two
@@ -98,7 +99,7 @@ type Cache struct {
 	size       int64 // the sum of the segments' sizes
 	slots      int   // entries in all segments, including deleted ones
 
-	clock                                             atomic.Uint64 // ticks on every access
+	clock                                             atomic.Uint64 // counts accesses, for LRU eviction
 	hits, misses, evictions, corruptions, writeErrors atomic.Uint64
 }
 
@@ -182,7 +183,8 @@ func hashID(ns uint64, id []byte) (key, salt uint64) {
 	return h.Hi, h.Lo
 }
 
-// find returns a nil segment if key is not stored.
+// find returns the segment, slot and entry of a stored key. The segment is nil if the key is not
+// stored.
 func (c *Cache) find(key uint64) (s *segment, slot int, e entry) {
 	c.mu.RLock()
 	defer c.mu.RUnlock()
@@ -260,7 +262,7 @@ func (c *Cache) Put(ns uint64, id, data []byte) error {
 	return nil
 }
 
-// appendChunk requires writeMu.
+// appendChunk writes a chunk and its index entry to segment s. The caller must hold writeMu.
 func (c *Cache) appendChunk(s *segment, e entry, data []byte) error {
 	e.offset = uint32(s.dataSize)
 	_, err := s.data.WriteAt(data, s.dataSize)
@@ -295,7 +297,8 @@ func (c *Cache) Delete(ns uint64, id []byte) {
 	}
 }
 
-// deleteEntry reports whether the entry still existed. It requires writeMu.
+// deleteEntry deletes a chunk's entry and reports whether it still existed. The caller must hold
+// writeMu.
 func (c *Cache) deleteEntry(s *segment, slot int) bool {
 	if c.closed || s.entries[slot] == (entry{}) {
 		return false

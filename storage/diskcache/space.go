@@ -17,7 +17,7 @@ const (
 	maxSegments        = 4096    // keeps a large cache from using too many file descriptors
 )
 
-// segmentSize returns the size of the segments of a namespace that may use limit bytes.
+// segmentSize returns the size of the segments of a namespace with the given size limit in bytes.
 func segmentSize(limit int64) int64 {
 	return min(max(defaultSegmentSize, limit/maxSegments), limit/minSegments, maxSegmentSize)
 }
@@ -40,7 +40,7 @@ func (c *Cache) Trim() {
 	_ = c.enforceMinFree(0) // Put reports the error
 }
 
-// reserve makes room for size bytes and returns the segment to append them to.
+// reserve makes room for the given number of bytes and returns the segment to append them to.
 func (c *Cache) reserve(ns *namespace, size int64) (*segment, error) {
 	limit := min(c.cfg.Capacity, cmp.Or(ns.quota, c.cfg.Capacity))
 	if size > min(limit, maxSegmentSize) {
@@ -83,7 +83,7 @@ func (c *Cache) enforceMinFree(size int64) error {
 	if err != nil {
 		return fmt.Errorf("check free disk space: %w", err)
 	}
-	// Compute the target once, because some file systems report freed space late.
+	// Compute the target cache size only once, because some file systems report freed space late.
 	target := c.size + free - c.cfg.MinFree - size
 	c.evictWhile(nil, func() bool { return c.size > target })
 	if target < 0 {
@@ -98,7 +98,8 @@ func freeSpace(dir string) (int64, error) {
 	return int64(st.Bavail) * int64(st.Bsize), err
 }
 
-// evictWhile evicts segments of ns, or of any namespace if ns is nil, while over returns true.
+// evictWhile evicts segments of ns, or of any namespace if ns is nil, for as long as the given
+// function returns true.
 func (c *Cache) evictWhile(ns *namespace, over func() bool) {
 	for over() {
 		var victim *segment

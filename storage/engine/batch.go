@@ -22,10 +22,10 @@ type Batch struct {
 	done    bool
 
 	source   source
-	added    vlog.Refs // payloads of written values; released unless the batch commits
-	dropped  vlog.Refs // payloads of replaced values; released if it commits
+	added    vlog.Refs // value log references of new values; released if discarded
+	dropped  vlog.Refs // value log references of replaced values; released on commit
 	needSync bool      // the batch appended to the value log
-	deleted  bool      // the batch deleted an inline value
+	deleted  bool      // the batch deleted a value stored in Pebble, not the value log
 }
 
 // batchMemory is pooled, so that successive batches of different groups find it in the CPU cache.
@@ -185,8 +185,9 @@ func (b *Batch) ExpectAbsent(namespace uint32, keys [][]byte) error {
 // which they occur in data.
 func (b *Batch) SetSource(index, term uint64, data []byte) { b.source = source{index, term, data} }
 
-// sharePayload returns a pointer to where data is stored in the value log as part of the source
-// entry, and adds a reference to it. It returns a zero pointer if there is no such copy.
+// sharePayload looks for the given bytes in the log entry set by SetSource. If that entry's data is
+// in the value log, it returns a pointer to the bytes there and takes a reference on them.
+// Otherwise it returns a zero pointer.
 func (b *Batch) sharePayload(data []byte) (vlog.Pointer, error) {
 	src := &b.source
 	at := bytes.Index(src.rest, data)
@@ -249,7 +250,7 @@ func (b *Batch) Put(namespace uint32, key []byte, v Value) error {
 	return nil
 }
 
-// Delete removes a key, if it exists, and updates the counts like Put.
+// Delete removes a key, if it exists, and updates Meta.Keys and Meta.Bytes.
 func (b *Batch) Delete(namespace uint32, key []byte) error {
 	if err := b.usable(); err != nil {
 		return err
@@ -336,8 +337,8 @@ func (b *Batch) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 	lower, upper := b.g.auxBounds(kind, prefix, start)
 	own := b.ownPairs(lower, upper)
 	stopped := false
-	// ownBefore yields the batch's pairs that sort before raw, or all remaining pairs if raw is
-	// nil.
+	// ownBefore passes to f the pairs written by this batch whose keys sort before the given key,
+	// or all remaining pairs if that key is nil.
 	ownBefore := func(raw []byte) (bool, error) {
 		for len(own) > 0 && (raw == nil || own[0].key < string(raw)) {
 			p := own[0]

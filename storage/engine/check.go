@@ -53,7 +53,7 @@ func (e *Engine) checkState() error {
 	for group, c := range groups {
 		what := fmt.Sprintf("state of group %d", group)
 		if c.meta == nil {
-			return corrupt(what, errors.New("data without a meta record"))
+			return corrupt(what, errors.New("the group has data but no metadata record"))
 		}
 		if c.meta.Keys != c.keys || c.meta.Bytes != c.bytes {
 			return corrupt(what, fmt.Errorf("found %d keys (%d bytes), but the metadata records %d keys (%d bytes)", c.keys, c.bytes, c.meta.Keys, c.meta.Bytes))
@@ -78,7 +78,7 @@ func (e *Engine) checkLog() error {
 			return err
 		}
 		if want, ok := next[group]; ok && entry.GetIndex() != want {
-			return corrupt(what, fmt.Errorf("entry %d where %d was expected", entry.GetIndex(), want))
+			return corrupt(what, fmt.Errorf("found entry %d where entry %d was expected", entry.GetIndex(), want))
 		}
 		next[group] = entry.GetIndex() + 1
 		return nil
@@ -121,10 +121,10 @@ func (e *Engine) checkLogGroup(g *logGroup) error {
 		}
 	}
 	if n := len(g.mu.tail.entries); n > 0 && g.mu.tail.entries[n-1].GetIndex() != st.Last {
-		return corrupt(what, fmt.Errorf("cache ends at %d, log at %d", g.mu.tail.entries[n-1].GetIndex(), st.Last))
+		return corrupt(what, fmt.Errorf("the log cache ends at index %d, but the log ends at index %d", g.mu.tail.entries[n-1].GetIndex(), st.Last))
 	}
 	if bytes != g.mu.tail.bytes {
-		return corrupt(what, fmt.Errorf("cache counts %d bytes, has %d", g.mu.tail.bytes, bytes))
+		return corrupt(what, fmt.Errorf("the log cache reports %d bytes but holds %d", g.mu.tail.bytes, bytes))
 	}
 	return nil
 }

@@ -29,8 +29,8 @@ type checkpoint struct {
 }
 
 // Checkpoint makes the pairs added so far durable, along with an opaque note. With
-// Config.KeepStagings, staging can resume from here after a restart. Each call ends the current
-// table, so frequent calls produce small files.
+// Config.KeepStagings, the snapshot transfer can resume from here after a restart. Each call ends
+// the current SSTable, so frequent calls produce small files.
 func (s *Staging) Checkpoint(note []byte) error {
 	if s.finished || s.done {
 		return errors.New("engine: staging: Checkpoint called after Finish")
@@ -74,7 +74,7 @@ func (s *Staging) metaKey() []byte { return appendGroup(nil, s.group, stateMeta)
 // Unsaved returns the bytes added since the last checkpoint.
 func (s *Staging) Unsaved() int { return s.unsaved }
 
-// Group returns the ID of the group being staged.
+// Group returns the ID of the group whose snapshot is being received.
 func (s *Staging) Group() uint64 { return s.group }
 
 // Note returns the note saved with the last checkpoint.
@@ -88,8 +88,8 @@ func (s *Staging) Last() []byte {
 	return s.last[groupLen:]
 }
 
-// Suspend closes the staging but keeps its files, so that the next Open can recover it up to the
-// last checkpoint.
+// Suspend closes the partially received snapshot but keeps its files, so that the next Open can
+// recover it up to the last checkpoint.
 func (s *Staging) Suspend() error {
 	if s.done {
 		return nil
@@ -108,8 +108,8 @@ func (e *Engine) RecoveredStagings() []*Staging {
 	return kept
 }
 
-// findStagings recovers the stagings left by a previous process. It deletes those that cannot be
-// resumed; the leader will send them again.
+// findStagings recovers the partially received snapshots left by a previous process. It deletes
+// those that cannot be resumed; the leader will send them again.
 func (e *Engine) findStagings() error {
 	root := e.fs.PathJoin(e.cfg.Dir, stagingDir)
 	removed := func(path string) error {
@@ -130,8 +130,8 @@ func (e *Engine) findStagings() error {
 	}
 	for _, name := range names {
 		dir := e.fs.PathJoin(root, name)
-		// The directory's name ends in a sequence number. New stagings must get higher numbers,
-		// even if this one is deleted below.
+		// The directory's name ends in a sequence number. New staging directories must get higher
+		// numbers, even if this one is deleted below.
 		_, after, _ := strings.Cut(name, "-")
 		if n, err := strconv.ParseUint(after, 10, 64); err == nil {
 			e.mu.nextStaging = max(e.mu.nextStaging, n)

@@ -46,8 +46,8 @@ func peerState(t *testing.T, applied uint64) *Group {
 	return g
 }
 
-// receive resumes copying a snapshot into st with periodic checkpoints. If stop is nonzero, it
-// copies only that many pairs.
+// receive resumes copying a snapshot into st with periodic checkpoints. If the stop parameter is
+// nonzero, it copies only that many pairs.
 func receive(t *testing.T, from *Group, st *Staging, every, stop int) {
 	t.Helper()
 	s, err := from.OpenSnapshot()
@@ -119,7 +119,7 @@ func TestCrashWhileReceiving(t *testing.T) {
 	require.NoError(t, e.Close())
 	images := c.stop()
 	require.Less(t, len(images), cap(c.images), "some crash images were dropped")
-	from := map[int]int{} // crash images by resume position
+	from := map[int]int{} // number of simulated crashes for each resume position
 	for _, image := range images {
 		e := open(t, keepingConfig(image))
 		kept := e.RecoveredStagings()

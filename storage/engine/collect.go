@@ -25,7 +25,8 @@ const (
 	// no more than it frees.
 	maxLive        = 0.5
 	maxLiveLowDisk = 0.95
-	// passSegments limits the data copied by one Collect, in segments.
+	// passSegments limits the data that one call to Collect copies, as a multiple of the segment
+	// size.
 	passSegments = 16
 	// flushSegments forces a flush of the state store once this many segments' worth of large
 	// values has been applied. Raft logs can be truncated only after a flush, and Pebble would
@@ -35,8 +36,8 @@ const (
 
 // collector holds the state of garbage collection.
 type collector struct {
-	unflushed     atomic.Int64 // payload bytes applied since the last Flush
-	deleted       atomic.Bool  // inline values were deleted since the last shrinkStores
+	unflushed     atomic.Int64 // bytes of large values applied since the last Flush
+	deleted       atomic.Bool  // values in Pebble were deleted since the last shrinkStores
 	logsTruncated atomic.Bool  // a log was truncated since the last shrinkStores
 	relocated     atomic.Uint64
 	reclaimed     atomic.Uint64
@@ -45,7 +46,7 @@ type collector struct {
 	// stuck holds, by segment, the referenced bytes that compaction could not move because they are
 	// damaged or belong to a staged snapshot. The segment is skipped until that count changes.
 	stuck    vlog.Refs
-	selected map[uint64]bool // segments chosen for compaction in the previous round
+	selected map[uint64]bool // segments that the previous Collect chose for compaction
 }
 
 // CollectOptions configures Engine.Collect.
@@ -85,8 +86,9 @@ func (e *Engine) Collect(ctx context.Context, o CollectOptions) error {
 	return e.shrinkStores(ctx, o)
 }
 
-// purge deletes dead segments. It first makes both stores durable, because a crash would otherwise
-// restore pointers that were deleted, truncated or relocated.
+// purge deletes unreferenced value log segments. It first makes the Raft log and the applied state
+// durable, because a crash would otherwise restore pointers that were deleted, truncated or
+// relocated.
 func (e *Engine) purge() error {
 	freed, err := e.values.Purge(func() error {
 		if err := e.Flush(); err != nil {
@@ -175,7 +177,7 @@ func (e *Engine) victims(lowDisk bool) ([]*segmentUse, error) {
 	}
 	if !lowDisk && (garbage < e.cfg.SegmentBytes/8 || float64(garbage) < garbageTrigger*float64(live)) {
 		// There is too little garbage to start on new segments. Only finish those that an earlier
-		// round selected.
+		// call to Collect selected.
 		victims = slices.DeleteFunc(victims, func(u *segmentUse) bool { return !e.gc.selected[u.Number] })
 	}
 	e.gc.selected = map[uint64]bool{}
@@ -188,7 +190,7 @@ func (e *Engine) victims(lowDisk bool) ([]*segmentUse, error) {
 
 // compact removes the references to mostly unused segments, so that purge can delete them. It first
 // requests truncation of the Raft log entries in a segment. Once those are gone, usually in a later
-// round, it copies the remaining values to a new segment.
+// call to Collect, it copies the remaining values to a new segment.
 func (e *Engine) compact(ctx context.Context, o CollectOptions) error {
 	victims, err := e.victims(o.LowDisk)
 	if err != nil || len(victims) == 0 {
@@ -227,7 +229,8 @@ func (e *Engine) compact(ctx context.Context, o CollectOptions) error {
 	return nil
 }
 
-// truncateLogs makes the applied index given for each group durable and requests truncation.
+// truncateLogs takes an applied index for each group. It makes the applied state durable up to
+// those indexes and then requests that each group's Raft log be truncated there.
 func (e *Engine) truncateLogs(cuts map[uint64]uint64, o CollectOptions) error {
 	for _, group := range slices.Sorted(maps.Keys(cuts)) {
 		durable, err := e.Group(group).DurableApplied()
@@ -242,7 +245,8 @@ func (e *Engine) truncateLogs(cuts map[uint64]uint64, o CollectOptions) error {
 	return nil
 }
 
-// relocation is a value that has been copied but whose record still points to the original.
+// relocation is a value that has been copied to a new segment, but whose key still points to the
+// original.
 type relocation struct {
 	key      []byte
 	from, to vlog.Pointer
@@ -294,7 +298,8 @@ func (e *Engine) relocate(ctx context.Context, sources map[uint64]bool) error {
 	return err
 }
 
-// swapPointer redirects a record to the copy of its value, unless the key has changed meanwhile.
+// swapPointer points a key at the new copy of its value, unless the key has been overwritten or
+// deleted meanwhile.
 func (e *Engine) swapPointer(m relocation) (swapped bool, err error) {
 	g := e.Group(binary.BigEndian.Uint64(m.key))
 	g.state.writeMu.Lock()
@@ -304,7 +309,7 @@ func (e *Engine) swapPointer(m relocation) (swapped bool, err error) {
 		return false, err
 	}
 	b := e.state.NewBatch()
-	defer func() { _ = b.Close() }() // frees memory only
+	defer func() { _ = b.Close() }() // only frees memory, so the error does not matter
 	if err = b.Set(m.key, valueRecord(m.key, s.Value, m.to), nil); err == nil {
 		err = e.commit(b, pebble.NoSync)
 	}
@@ -354,8 +359,8 @@ func (e *Engine) shrinkStores(ctx context.Context, o CollectOptions) error {
 	return e.rewrite(ctx, e.state, stateDir, inline)
 }
 
-// rewrite flushes a store and compacts all of it, if that would halve its size and a second copy of
-// its live bytes fits on the disk.
+// rewrite flushes a Pebble database and compacts all of it, if that would halve its size and a
+// second copy of its live bytes fits on the disk.
 func (e *Engine) rewrite(ctx context.Context, db *pebble.DB, name string, live int64) error {
 	if err := e.flushStore(db, name); err != nil || 2*live >= min(db.Metrics().Total().TablesSize, e.freeBytes()) {
 		return err

@@ -56,7 +56,8 @@ func (r replica) append(index uint64, command string) {
 	commitLog(r.t, r.Engine, func(b *LogBatch) error { return b.Append(1, []*raftpb.Entry{entry(index, 1, command)}) })
 }
 
-// apply applies the log up to index in one batch. Unless share is set, values are written again.
+// apply applies the log up to the given index in one batch. If the share flag is set, values point
+// to their entries' bytes in the value log; otherwise they are written again.
 func (r replica) apply(index uint64, share bool) {
 	entries, err := r.LogEntries(1, r.applied()+1, index+1, 1<<30)
 	require.NoError(r.t, err)
@@ -88,7 +89,7 @@ func (r replica) collectOnce(lowDisk bool) error {
 	}})
 }
 
-// collect runs one round to truncate the log and another to relocate values.
+// collect calls Collect twice: first to truncate the log and then to relocate values.
 func (r replica) collect() {
 	require.NoError(r.t, errors.Join(r.collectOnce(false), r.collectOnce(false)))
 }
@@ -102,7 +103,8 @@ func (r replica) contents() map[string]string {
 	return all
 }
 
-// stage adds the pairs of from that st does not have yet, with a checkpoint after the second.
+// stage copies into st the pairs of the source replica that it does not have yet. It takes a
+// checkpoint after the second pair.
 func (r replica) stage(from replica, st *Staging) {
 	snap, err := from.Group(1).OpenSnapshot()
 	require.NoError(r.t, err)
@@ -218,7 +220,8 @@ func (m *crashModel) receiveSnapshot(r replica) {
 	m.acked.Add(1)
 }
 
-// recover opens an image, replays its log and compares it with the model.
+// recover opens the disk contents left by a simulated crash, replays its log and compares it with
+// the model.
 func (m *crashModel) recover(fs vfs.FS, acked uint64) replica {
 	r := replica{open(m.t, payloadConfig(fs)), m.t}
 	require.NoError(m.t, r.Check())
@@ -312,7 +315,7 @@ func TestPayloadIsWrittenOnce(t *testing.T) {
 	require.Zero(t, r.Metrics().ReclaimedBytes)
 	require.Zero(t, r.logState().Truncated, "a log without garbage is retained")
 
-	// Payloads count toward the flush threshold, the state size and read limits.
+	// Data in the value log counts toward the flush threshold, the state size and read limits.
 	durable, err := r.Group(1).DurableApplied()
 	require.NoError(t, err)
 	require.EqualValues(t, 20, durable)
@@ -444,7 +447,7 @@ func TestDamagedPayload(t *testing.T) {
 	require.ErrorIs(t, err, ErrCorrupt)
 	require.ErrorContains(t, err, path)
 
-	// Stat, listing and deleting do not read the payload.
+	// Stat, listing and deleting do not read the value's data from the value log.
 	_, size, _, err := r.Group(1).Stat(1, []byte("a"))
 	require.NoError(t, err)
 	require.Equal(t, 1000, size)

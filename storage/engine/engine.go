@@ -34,7 +34,7 @@ var (
 
 // Config configures an Engine.
 type Config struct {
-	Dir        string // parent directory of both stores
+	Dir        string // directory for the Raft logs, applied state and value log
 	FS         vfs.FS // default vfs.Default
 	CacheBytes int64  // block cache size of the state store; default 64 MiB
 	Logger     *slog.Logger
@@ -64,8 +64,8 @@ type Config struct {
 	// retries, and DurableApplied does not advance until a flush succeeds. It must not block.
 	OnBackgroundError func(err error)
 
-	// MinPayloadBytes is the size from which entries and values are stored in the value log. The
-	// default is 8 KiB.
+	// MinPayloadBytes is the minimum size at which entries and values are stored in the value log.
+	// The default is 8 KiB.
 	MinPayloadBytes int
 	// SegmentBytes is the approximate size of a value log segment. The default is 64 MiB.
 	SegmentBytes int64
@@ -133,7 +133,8 @@ func (c Config) Validate() error {
 	return nil
 }
 
-// Engine holds the log and state stores. It is safe for concurrent use.
+// Engine stores the Raft logs and the applied state of all groups on a node. It is safe for
+// concurrent use.
 type Engine struct {
 	cfg    Config
 	fs     vfs.FS // cfg.FS with health checks and flush backoff
@@ -144,7 +145,7 @@ type Engine struct {
 	marks  *watermarkFS
 
 	values   *vlog.Log
-	appender *vlog.Writer // for log and state batches
+	appender *vlog.Writer // writes large entries and values to the value log
 	gc       collector
 
 	closed atomic.Bool
@@ -152,7 +153,7 @@ type Engine struct {
 
 	background backgroundErrors
 
-	logCached atomic.Int64 // bytes of all tail caches
+	logCached atomic.Int64 // total bytes of cached log entries in all groups
 
 	mu struct {
 		sync.Mutex
@@ -165,8 +166,8 @@ type Engine struct {
 
 type failure struct{ err error }
 
-// Open opens or creates the stores. It returns ErrCorrupt or ErrFormat if their contents are
-// unusable.
+// Open opens or creates the Raft log and state databases in cfg.Dir. It returns ErrCorrupt or
+// ErrFormat if their contents are unusable.
 func Open(cfg Config) (_ *Engine, err error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -188,7 +189,8 @@ func Open(cfg Config) (_ *Engine, err error) {
 			err = errors.Join(cmp.Or(e.failure(), err), e.closeStores(), e.marks.Close())
 		}
 	}()
-	// Verify before Pebble opens the stores, because it deletes the files that it considers obsolete.
+	// Verify the files before opening the databases, because Pebble deletes the files that it
+	// considers obsolete.
 	if e.cfg.Salvage {
 		err = e.marks.forget(func(string) bool { return true })
 	} else {
@@ -223,8 +225,8 @@ func Open(cfg Config) (_ *Engine, err error) {
 	return e, nil
 }
 
-// Close flushes and closes both stores. All snapshots must be closed first. A failed engine is not
-// flushed.
+// Close flushes and closes the log and state databases. All snapshots must be closed first. A
+// failed engine is not flushed.
 func (e *Engine) Close() error {
 	if e.closed.Swap(true) {
 		return ErrClosed

@@ -21,8 +21,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// faults is an error injector that simulates a full disk. While on is true, the file operations
-// selected by match return ENOSPC.
+// faults is an error injector that simulates a full disk. While it is switched on, the file
+// operations selected by its match function return ENOSPC.
 type faults struct {
 	match func(op errorfs.Op) bool
 	on    atomic.Bool
@@ -229,7 +229,7 @@ type crashPoints struct {
 	every  int64
 	n      atomic.Int64
 	images chan *memfs.FS
-	taking sync.RWMutex // held shared while an image is being taken
+	taking sync.RWMutex // read-locked while the disk's contents are being captured
 }
 
 func (c *crashPoints) MaybeError(op errorfs.Op) error {

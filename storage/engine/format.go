@@ -34,7 +34,8 @@ const (
 // detected instead of being read as another version.
 var formatText = strings.Repeat(fmt.Sprintf("kvd-engine %d\n", formatVersion), 2)
 
-// checkStoreFormat rejects a store with a newer format, which Pebble would report as corrupt.
+// checkStoreFormat rejects a Pebble database with a newer format, which Pebble would report as
+// corrupt.
 func checkStoreFormat(f vfs.FS, dir string) error {
 	text, err := atomicfs.ReadMarker(f, dir, "format-version")
 	if err != nil || text == "" {
@@ -48,7 +49,7 @@ func checkStoreFormat(f vfs.FS, dir string) error {
 }
 
 // prepareDir initializes the directory or checks its format. The format file is written before the
-// stores, so stores without one are rejected.
+// databases are created, so a directory that has databases but no format file is rejected.
 func prepareDir(f vfs.FS, dir string) error {
 	if err := makeDir(f, dir); err != nil {
 		return err
@@ -134,5 +135,5 @@ func pathError(path string, err error) error {
 	case errors.Is(err, os.ErrPermission) || vfs.IsNoSpaceError(err) || isReadOnly(err):
 		return fmt.Errorf("engine: cannot write %s: %w; check write access and free space", path, err)
 	}
-	return fmt.Errorf("engine: %s: %w", path, err)
+	return fmt.Errorf("engine: access %s: %w", path, err)
 }

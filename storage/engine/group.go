@@ -22,7 +22,7 @@ type Meta struct {
 	Bytes       uint64            // total size of keys and values; maintained by Batch
 }
 
-// Value is a stored value with its attributes.
+// Value is a stored value with its metadata.
 type Value struct {
 	Data    []byte
 	Version uint64
@@ -223,7 +223,7 @@ func (g *Group) getAux(raw []byte) (value []byte, ok bool, err error) {
 // ListOptions selects the page that Group.List returns.
 type ListOptions struct {
 	Prefix     []byte
-	StartAfter []byte // exclusive
+	StartAfter []byte // exclusive lower bound
 	Limit      int    // maximum number of items, or 0 for no limit
 	MaxBytes   int    // limit on key and value bytes, or 0; the first item may exceed it
 	KeysOnly   bool
@@ -296,8 +296,8 @@ func (g *Group) Scan(f func(namespace uint32, key []byte, v Value) error) error 
 	return g.ScanExcept(func(uint32, []byte, int) bool { return false }, f)
 }
 
-// ScanExcept is like Scan, but calls skip before it reads a value from the value log and omits the
-// pair if skip returns true.
+// ScanExcept is like Scan, but can omit large values without reading them. Before it reads a value
+// from the value log, it calls the skip function and omits the pair if that returns true.
 func (g *Group) ScanExcept(
 	skip func(namespace uint32, key []byte, size int) bool, f func(namespace uint32, key []byte, v Value) error,
 ) error {
@@ -320,8 +320,8 @@ func (g *Group) ScanExcept(
 	})
 }
 
-// ScanAux calls f, in key order, for the auxiliary keys that have the prefix and are not less than
-// start, until f returns false or an error. The slices are valid only until f returns.
+// ScanAux calls f, in key order, for the auxiliary keys that have the given prefix, beginning at
+// the start key, until f returns false or an error. The slices are valid only until f returns.
 func (g *Group) ScanAux(kind byte, prefix, start []byte, f func(key, value []byte) (bool, error)) error {
 	if err := g.e.usable(); err != nil {
 		return err
@@ -363,7 +363,7 @@ func eachPair(it *pebble.Iterator, f func(key, value []byte) (bool, error)) erro
 	return pairsFrom(it, nil, f)
 }
 
-// pairsFrom calls f for each pair whose key is not less than from.
+// pairsFrom calls f for each pair at or after the given key.
 func pairsFrom(it *pebble.Iterator, from []byte, f func(key, value []byte) (bool, error)) error {
 	for ok := it.SeekGE(from); ok; ok = it.Next() {
 		b, err := it.ValueAndErr()

@@ -5,21 +5,21 @@ import (
 	"fmt"
 )
 
-// Keys in both stores start with the big-endian group ID and a kind byte, so each group occupies
-// one range. Every kind is less than groupEnd, the range's upper bound.
+// Keys in both the log and the state database start with the big-endian group ID and a kind byte,
+// so each group occupies one range. Every kind is less than groupEnd, the range's upper bound.
 const (
 	groupLen = 8
 	groupEnd = 0xff
 
 	// Key kinds in the log store, with their key suffixes and values.
-	logHard  = 0x01 // -> raftpb.HardState
-	logTrunc = 0x02 // -> truncated index, term
-	logEntry = 0x03 // index, big endian -> raftpb.Entry
+	logHard  = 0x01 // no suffix; the value is a raftpb.HardState
+	logTrunc = 0x02 // no suffix; the value is the truncated index and its term
+	logEntry = 0x03 // suffix: big-endian index; the value is a raftpb.Entry
 
 	// Key kinds in the state store.
-	stateMeta = 0x01 // -> Meta
-	stateKV   = 0x02 // namespace, big endian; key -> Value
-	stateAux  = 0x03 // kind; key -> bytes
+	stateMeta = 0x01 // no suffix; the value is a Meta
+	stateKV   = 0x02 // suffix: big-endian namespace, then key; the value is a Value
+	stateAux  = 0x03 // suffix: auxiliary kind, then key; the value is opaque
 
 	kvPrefixLen  = groupLen + 1 + 4
 	auxPrefixLen = groupLen + 1 + 1

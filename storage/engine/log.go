@@ -130,7 +130,7 @@ func (e *Engine) readLogState(group uint64) (st LogState, err error) {
 	key = appendGroup(key[:0], group, logTrunc)
 	err = readRecord(snap, key, func(p []byte) error {
 		if len(p) != 16 {
-			return fmt.Errorf("%d bytes, want 16", len(p))
+			return fmt.Errorf("record has %d bytes, want 16", len(p))
 		}
 		st.Truncated, st.TruncatedTerm = binary.LittleEndian.Uint64(p), binary.LittleEndian.Uint64(p[8:])
 		return nil
@@ -150,7 +150,8 @@ func (e *Engine) readLogState(group uint64) (st LogState, err error) {
 	return st, nil
 }
 
-// logEnds returns the indexes of the first and the last entry on disk, 0 for none.
+// logEnds returns the indexes of the first and the last entry on disk, or zeros if the log is
+// empty.
 func logEnds(r pebble.Reader, group uint64) (first, last uint64, err error) {
 	it, err := r.NewIter(&pebble.IterOptions{
 		LowerBound: appendGroup(nil, group, logEntry),
@@ -175,7 +176,8 @@ type errDecode struct{ err error }
 
 func (e errDecode) Error() string { return e.err.Error() }
 
-// readRecord calls f with the verified record at key, if there is one.
+// readRecord looks up a key and, if it exists, verifies the value's checksum and passes the value
+// to f.
 func readRecord(r pebble.Reader, key []byte, f func(p []byte) error) error {
 	b, closer, err := r.Get(key)
 	if errors.Is(err, pebble.ErrNotFound) {
@@ -236,13 +238,13 @@ func (e *Engine) LogEntries(group, lo, hi, maxBytes uint64) ([]*raftpb.Entry, er
 		}
 		if !g.changedSince(version) {
 			return nil, cmp.Or(e.failure(), corrupt(fmt.Sprintf("log of group %d", group),
-				fmt.Errorf("entry %d is missing in (%d, %d]", lo, truncated, last)))
+				fmt.Errorf("entry %d is missing, although the log should hold entries (%d, %d]", lo, truncated, last)))
 		}
 	}
 }
 
 // changedSince waits for any commit that is deleting entries and reports whether the log has
-// changed since version.
+// changed since it had the given version.
 func (g *logGroup) changedSince(version uint64) bool {
 	g.mu.RLock()
 	removing := g.mu.removing
@@ -293,7 +295,8 @@ func (e *Engine) readEntries(group, lo, hi, maxBytes uint64) (entries []*raftpb.
 	return entries, nil
 }
 
-// loadEntry decodes an inline or pointer record. The result does not alias b.
+// loadEntry decodes a stored log entry, reading its data from the value log if necessary. The
+// result does not alias b.
 func (e *Engine) loadEntry(key, b []byte) (*raftpb.Entry, error) {
 	group := binary.BigEndian.Uint64(key)
 	if p, ok := decodeEntryPayload(key, b); ok {

@@ -23,8 +23,8 @@ type LogBatch struct {
 	e        *Engine
 	b        *pebble.Batch
 	pending  map[uint64]*pendingLog
-	appended vlog.Refs // payloads written by the batch; released unless it commits
-	dropped  vlog.Refs // payloads of removed entries; released if it commits
+	appended vlog.Refs // value log references of new entries; released if discarded
+	dropped  vlog.Refs // value log references of removed entries; released on commit
 	scratch  []byte
 	done     bool
 }
@@ -33,12 +33,12 @@ type LogBatch struct {
 type pendingLog struct {
 	g *logGroup
 	LogState
-	reset   bool            // the cached tail must be cleared
+	reset   bool            // the cache of recent entries must be cleared
 	deletes bool            // the batch deletes entries
-	added   []*raftpb.Entry // contiguous, up to Last
+	added   []*raftpb.Entry // new entries; consecutive and ending at index Last
 
 	unchanged uint64        // entries after this index are overwritten
-	payloads  entryPayloads // of the added entries
+	payloads  entryPayloads // value log locations of the added entries
 }
 
 // NewLogBatch starts a batch. The caller must call Commit or Discard.
@@ -147,7 +147,7 @@ func (b *LogBatch) put(p *pendingLog, e *raftpb.Entry) error {
 	return op.Finish()
 }
 
-// deleteEntries removes [from, to].
+// deleteEntries removes the log entries with indexes in [from, to].
 func (b *LogBatch) deleteEntries(group, from, to uint64) error {
 	if from > to {
 		return nil
@@ -193,7 +193,8 @@ func (b *LogBatch) Truncate(group, index, term uint64) error {
 		return nil
 	}
 	if index > p.Last {
-		return fmt.Errorf("engine: group %d: truncation to %d beyond the last entry %d; use Reset", group, index, p.Last)
+		return fmt.Errorf("engine: group %d: cannot truncate the log to index %d, beyond the "+
+			"last entry %d; use Reset", group, index, p.Last)
 	}
 	if err := b.deleteEntries(group, p.Truncated+1, index); err != nil {
 		return err
@@ -243,7 +244,7 @@ func (b *LogBatch) Commit(sync bool) error {
 		return nil
 	}
 	began := time.Now()
-	// Sync the payloads before committing pointers to them, even if sync is false. An unsynced
+	// Sync the value log before committing pointers into it, even if sync is false. An unsynced
 	// batch can reach the disk at any time, and a crash must not leave a pointer without its data.
 	if b.appended != nil {
 		if err := b.e.checkAppend(b.e.appender.Sync()); err != nil {
@@ -287,8 +288,8 @@ func (p *pendingLog) begin() {
 	p.g.mu.removing = make(chan struct{})
 }
 
-// end unblocks waiting readers and, if the batch committed, updates the cache and adds the payloads
-// of removed entries to dropped.
+// end unblocks the readers that are waiting for the batch. If the batch committed, end also updates
+// the log cache and adds the value log references of the removed entries to *dropped.
 func (p *pendingLog) end(committed bool, dropped *vlog.Refs) {
 	p.g.mu.Lock()
 	defer p.g.mu.Unlock()
@@ -320,13 +321,13 @@ func (b *LogBatch) Discard() {
 	b.e.values.Release(b.appended)
 	b.appended = nil
 	if b.b != nil {
-		_ = b.b.Close() // frees memory only
+		_ = b.b.Close() // only frees memory, so the error does not matter
 		b.b = nil
 	}
 }
 
-// commit is the only path for committing to either store. Pebble may report a failure by logging it
-// and returning nil, or by panicking. Either way the engine fails.
+// commit is the only path for committing a batch to the log or state database. Pebble may report a
+// failure by logging it and returning nil, or by panicking. Either way the engine fails.
 func (e *Engine) commit(b *pebble.Batch, o *pebble.WriteOptions) (err error) {
 	defer func() {
 		if r := recover(); r != nil {

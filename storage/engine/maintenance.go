@@ -17,7 +17,7 @@ type Metrics struct {
 	FreeBytes  uint64 // available space on the file system, or 0 if unknown
 
 	RelocatedBytes uint64 // bytes copied by value log compaction since Open
-	ReclaimedBytes uint64 // size of the segments deleted since Open
+	ReclaimedBytes uint64 // size of the value log segments deleted since Open
 
 	LogCachedBytes   int64  // size of the cached log entries
 	BackgroundErrors uint64 // failed flushes and compactions since Open

@@ -27,8 +27,8 @@ const (
 	reservedMemTables = 3
 	maxCompactions    = 2
 	stagingTableBytes = 64 << 20
-	// stagingBytesPerSync is how often a staged table is synced while it is written. It matches
-	// Pebble's default for its own tables.
+	// stagingBytesPerSync is the number of bytes written between syncs of a received snapshot's
+	// table. It matches Pebble's default for its own tables.
 	stagingBytesPerSync = 512 << 10
 )
 
@@ -59,7 +59,8 @@ func (e *Engine) logOptions(fs *walFS) *pebble.Options {
 	o.CacheSize = logCacheBytes + reservedMemTables*int64(o.MemTableSize)
 	// Commits sync explicitly, and background writeback would compete with them.
 	o.WALBytesPerSync = 0
-	// The Raft host already batches syncs across groups.
+	// Do not delay syncs to combine them, because the Raft host already batches syncs across
+	// groups.
 	o.WALMinSyncInterval = nil
 	o.EnsureDefaults()
 	return o
@@ -77,7 +78,7 @@ func (e *Engine) stateOptions(fs vfs.FS) *pebble.Options {
 	o.L0StopWritesThreshold = 1000
 	o.LBaseMaxBytes = 64 << 20
 	o.CacheSize = e.cfg.CacheBytes + reservedMemTables*int64(o.MemTableSize)
-	// Ten bits per key let 99% of lookups for absent keys skip the block read.
+	// A Bloom filter with ten bits per key lets 99% of lookups for absent keys skip the block read.
 	for i := range o.Levels {
 		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
 		o.Levels[i].FilterType = pebble.TableFilter
@@ -168,7 +169,7 @@ func damaged(where string, err error) error {
 func closeStore(db *pebble.DB) (err error) {
 	defer func() {
 		if r := recover(); r != nil {
-			err = fmt.Errorf("engine: closing: %v", r)
+			err = fmt.Errorf("engine: Pebble panicked during Close: %v", r)
 		}
 	}()
 	return db.Close()
@@ -193,7 +194,7 @@ func (e *Engine) backgroundError(store string, err error) {
 	_ = e.report(storeError(store, err))
 	e.cfg.Logger.Error("engine: flush or compaction failed; retrying", "store", store, "err", err)
 	if e.cfg.OnBackgroundError != nil {
-		e.cfg.OnBackgroundError(fmt.Errorf("engine: %s: %w", store, err))
+		e.cfg.OnBackgroundError(fmt.Errorf("engine: flush or compact the %s store: %w", store, err))
 	}
 }
 

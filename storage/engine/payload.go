@@ -17,7 +17,8 @@ import (
 // entryHeaderLen is the size of an entry's header: the checksum and the term.
 const entryHeaderLen = sumLen + 8
 
-// pointerRecord returns the record that consists of header and p.
+// pointerRecord encodes what Pebble stores for data that is in the value log: the given header,
+// followed by the pointer p.
 func pointerRecord(key, header []byte, p vlog.Pointer) []byte {
 	b := make([]byte, len(header)+vlog.PointerLen)
 	p.Encode(b[copy(b, header):])
@@ -25,7 +26,8 @@ func pointerRecord(key, header []byte, p vlog.Pointer) []byte {
 	return b
 }
 
-// recordPointer returns the pointer in b, or zero if b is not a valid pointer record.
+// recordPointer returns the value log pointer in the stored bytes b, or zero if b does not hold a
+// valid one.
 func recordPointer(key, b []byte, headerLen int) vlog.Pointer {
 	if len(b) != headerLen+vlog.PointerLen || binary.LittleEndian.Uint64(b) != ^checksum(key, b) {
 		return vlog.Pointer{}
@@ -33,10 +35,10 @@ func recordPointer(key, b []byte, headerLen int) vlog.Pointer {
 	return vlog.DecodePointer(b[headerLen:])
 }
 
-// valuePointer is recordPointer for any pair of the state store.
+// valuePointer is like recordPointer, for a key and value read from the state database.
 func valuePointer(raw, b []byte) vlog.Pointer { return recordPointer(raw, b, valueHeaderLen) }
 
-// valueRecord returns the pointer record for a value whose data is at p.
+// valueRecord encodes what Pebble stores for a value whose data is in the value log at p.
 func valueRecord(raw []byte, v Value, p vlog.Pointer) []byte {
 	var header [valueHeaderLen]byte
 	encodeHeader(header[:], v)
@@ -47,10 +49,11 @@ func valueRecord(raw []byte, v Value, p vlog.Pointer) []byte {
 type storedValue struct {
 	Value
 	size int          // length of the data, even if Data is nil
-	ptr  vlog.Pointer // zero for an inline value
+	ptr  vlog.Pointer // location in the value log; zero if the data is stored in Pebble
 }
 
-// decodeStored verifies an inline or pointer record. Data is borrowed from b, or nil for a pointer.
+// decodeStored verifies and decodes a value as stored in Pebble. The result's Data points into b,
+// or is nil if the data is in the value log.
 func decodeStored(raw, b []byte) (storedValue, error) {
 	if len(raw) < kvPrefixLen {
 		return storedValue{}, corrupt(describeKey(raw), errors.New("key too short"))
@@ -87,8 +90,9 @@ func (e *Engine) borrow(buf *[]byte, raw, b []byte) (Value, error) {
 	return v, err
 }
 
-// inline verifies a pair of the state store and returns its value in inline form. The result
-// aliases b or *buf, which is reused between calls.
+// inline verifies a key and value from the state database. It returns the value encoded together
+// with its data, reading that from the value log if necessary. The result aliases b or *buf, which
+// is reused between calls.
 func (e *Engine) inline(buf *[]byte, raw, b []byte) (_ []byte, err error) {
 	p := valuePointer(raw, b)
 	if p.IsZero() {
@@ -126,7 +130,8 @@ type entryPayload struct {
 	ptr         vlog.Pointer
 }
 
-// decodeEntryPayload decodes a pair of the log store if it is a pointer record.
+// decodeEntryPayload decodes a stored log entry whose data is in the value log. It returns false
+// for any other key and value.
 func decodeEntryPayload(key, b []byte) (entryPayload, bool) {
 	p := recordPointer(key, b, entryHeaderLen)
 	if p.IsZero() {
@@ -135,14 +140,15 @@ func decodeEntryPayload(key, b []byte) (entryPayload, bool) {
 	return entryPayload{binary.BigEndian.Uint64(key[groupLen+1:]), binary.LittleEndian.Uint64(b[sumLen:]), p}, true
 }
 
-// entryPayloads is sorted by index.
+// entryPayloads lists the log entries whose data is in the value log, sorted by index.
 type entryPayloads []entryPayload
 
 func (ps entryPayloads) search(index uint64) (int, bool) {
 	return slices.BinarySearchFunc(ps, index, func(p entryPayload, i uint64) int { return cmp.Compare(p.index, i) })
 }
 
-// keep returns the payloads with indexes in (after, through] and adds the others to dropped.
+// keep returns the elements whose log indexes are in the range (after, through]. It adds the value
+// log references of the others to *dropped.
 func (ps entryPayloads) keep(after, through uint64, dropped *vlog.Refs) entryPayloads {
 	for ; len(ps) > 0 && ps[0].index <= after; ps = ps[1:] {
 		dropped.Add(ps[0].ptr)
@@ -153,8 +159,9 @@ func (ps entryPayloads) keep(after, through uint64, dropped *vlog.Refs) entryPay
 	return ps
 }
 
-// recoverRefs restores the value log's reference counts from both stores. A payload is synced
-// before its pointer is stored, so a dangling pointer is always corruption and never a torn write.
+// recoverRefs restores the value log's reference counts by scanning the Raft logs and the applied
+// state. Data is synced before a pointer to it is stored, so a dangling pointer is always
+// corruption and never a torn write.
 func (e *Engine) recoverRefs() error {
 	sizes := map[uint64]int64{}
 	for _, s := range e.values.Segments() {
@@ -185,9 +192,9 @@ func (e *Engine) recoverRefs() error {
 	return e.values.Retain(refs)
 }
 
-// groupRefs returns the references of a group's state, which is about to be deleted. The caller
-// must hold the group's write lock. Damaged state must remain replaceable, so unreadable pointers
-// are omitted; their space is reclaimed after a restart.
+// groupRefs returns the value log references held by a group's state, which is about to be deleted.
+// The caller must hold the group's write lock. Damaged state must remain replaceable, so unreadable
+// pointers are omitted; their space is reclaimed after a restart.
 func (e *Engine) groupRefs(group uint64) (refs vlog.Refs) {
 	if len(e.values.Segments()) == 0 {
 		return nil

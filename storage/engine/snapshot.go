@@ -66,10 +66,11 @@ type Snapshot struct {
 func (s *Snapshot) Meta() Meta { return s.meta }
 
 // Items calls f for every raw pair in order, with the group prefix removed from the key. Checksums
-// are verified and values are always inline. The slices are valid only until f returns.
+// are verified, and each value contains its data, never a value log pointer. The slices are valid
+// only until f returns.
 func (s *Snapshot) Items(f func(key, value []byte) error) error { return s.ItemsAfter(nil, f) }
 
-// ItemsAfter is like Items but starts after key. A nil key starts at the beginning.
+// ItemsAfter is like Items but starts after the given key. A nil key starts at the beginning.
 func (s *Snapshot) ItemsAfter(key []byte, f func(key, value []byte) error) error {
 	if s.it == nil {
 		return errors.New("engine: snapshot used after Close")
@@ -141,7 +142,7 @@ type Item struct {
 }
 
 // DecodeItem decodes a pair from Snapshot.Items so that a receiver can validate it. ok is false for
-// the metadata record and for malformed pairs. The checksum is left to Staging.Add.
+// the metadata record and for malformed pairs. It does not verify the checksum; Staging.Add does.
 func DecodeItem(key, value []byte) (it Item, ok bool) {
 	const kvLen, auxLen = kvPrefixLen - groupLen, auxPrefixLen - groupLen
 	switch {

@@ -32,7 +32,7 @@ type Staging struct {
 	last    []byte // last raw key added, to check the order
 
 	payloads *vlog.Writer
-	refs     vlog.Refs // passed to the state by Install
+	refs     vlog.Refs // value log references; Install transfers them to the group's state
 
 	meta        *Meta
 	keys, bytes uint64
@@ -42,8 +42,8 @@ type Staging struct {
 	note []byte // saved with the last checkpoint
 }
 
-// NewStaging starts staging a snapshot. The caller must call Install, Abort or Suspend. A crash
-// before Install leaves the group's state unchanged.
+// NewStaging starts receiving a snapshot into temporary files. The caller must call Install, Abort
+// or Suspend. A crash before Install leaves the group's state unchanged.
 func (e *Engine) NewStaging(group uint64) (*Staging, error) {
 	if err := e.writable(); err != nil {
 		return nil, err
@@ -108,8 +108,8 @@ func (s *Staging) write(raw, value []byte) error {
 			return pathError(path, err)
 		}
 		s.tables = append(s.tables, path)
-		// Sync incrementally. One large sync at the end would delay the log's syncs, and so client
-		// writes.
+		// Sync incrementally. One large sync at the end would delay the Raft log's syncs, which
+		// client writes wait for.
 		f = vfs.NewSyncingFile(f, vfs.SyncingFileOptions{BytesPerSync: stagingBytesPerSync})
 		// The LSM level (6) only selects the table's compression and filter settings.
 		o := s.e.stateOptions(s.e.fs).MakeWriterOptions(6, s.e.state.TableFormat())
@@ -206,7 +206,7 @@ func (s *Staging) Install() (Meta, error) {
 func (e *Engine) ingest(tables []string, span pebble.KeyRange) (err error) {
 	defer func() {
 		if r := recover(); r != nil {
-			e.fail(fmt.Errorf("engine: ingestion failed: %v", r))
+			e.fail(fmt.Errorf("engine: snapshot ingestion failed: %v", r))
 			err = e.failure()
 		}
 	}()
@@ -216,8 +216,8 @@ func (e *Engine) ingest(tables []string, span pebble.KeyRange) (err error) {
 	return e.failure()
 }
 
-// Destroy durably deletes the group's state, including its Meta. The group must have no open batch,
-// snapshot or staging.
+// Destroy durably deletes the group's state, including its Meta. The group must have no open Batch,
+// Snapshot or Staging.
 func (g *Group) Destroy() error {
 	if err := g.e.writable(); err != nil {
 		return err
@@ -253,7 +253,7 @@ func (s *Staging) Abort() error {
 	s.done = true
 	err := s.closeFiles()
 	s.e.values.Release(s.refs)
-	// Remove the checkpoint first, so that a partly deleted staging is never resumed.
+	// Remove the checkpoint first, so that a partly deleted snapshot is never resumed.
 	if rerr := s.e.fs.Remove(s.e.fs.PathJoin(s.dir, checkpointFile)); rerr != nil && !errors.Is(rerr, fs.ErrNotExist) {
 		err = errors.Join(err, pathError(s.dir, rerr))
 	}

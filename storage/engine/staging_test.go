@@ -12,7 +12,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// Staging syncs incrementally, so that a large final sync cannot delay the log.
+// A received snapshot is synced incrementally, so that a large final sync cannot delay Raft log
+// writes.
 func TestStagingSyncsIncrementally(t *testing.T) {
 	const values, bytes = 40, 256 << 10
 	g := openChecked(t, testConfig(vfs.NewMem())).Group(1)

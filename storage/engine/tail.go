@@ -59,7 +59,7 @@ func (t *tail) account(bytes int64) {
 	t.total.Add(bytes)
 }
 
-// cutFrom removes the entries at and above index.
+// cutFrom removes the entries at and above the given index.
 func (t *tail) cutFrom(index uint64) {
 	n := len(t.entries)
 	for n > 0 && t.entries[n-1].GetIndex() >= index {
@@ -70,7 +70,7 @@ func (t *tail) cutFrom(index uint64) {
 	t.entries = t.entries[:n]
 }
 
-// cutTo removes the entries up to index.
+// cutTo removes the entries up to and including the given index.
 func (t *tail) cutTo(index uint64) {
 	if len(t.entries) == 0 {
 		return
@@ -80,7 +80,8 @@ func (t *tail) cutTo(index uint64) {
 	}
 }
 
-// uncacheThrough removes the entries up to index from the group's cache.
+// uncacheThrough removes the entries up to and including the given index from the group's log
+// cache.
 func (g *logGroup) uncacheThrough(index uint64) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

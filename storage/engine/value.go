@@ -42,7 +42,7 @@ func unseal(key, b []byte) ([]byte, error) {
 
 func encodedValueLen(v Value) int { return valueHeaderLen + len(v.Data) }
 
-// encodeValue fills dst, which has encodedValueLen bytes.
+// encodeValue encodes v into dst, which must have encodedValueLen bytes.
 func encodeValue(dst, key []byte, v Value) {
 	encodeHeader(dst, v)
 	copy(dst[valueHeaderLen:], v.Data)
@@ -63,7 +63,8 @@ func decodeHeader(b []byte) Value {
 	}
 }
 
-// decodeValue verifies an inline record. Data is borrowed from b.
+// decodeValue verifies and decodes a value that is stored together with its data. The result's Data
+// points into b.
 func decodeValue(key, b []byte) (Value, error) {
 	if _, err := unseal(key, b); err != nil {
 		return Value{}, err

@@ -13,14 +13,15 @@ import (
 
 const (
 	preparedPrefix = "prepared-"
-	// Segments are zero-filled in small, paced writes so as not to delay log syncs. One segment
+	// WAL segments are zero-filled in small, paced writes so as not to delay log syncs. One segment
 	// takes about half a second.
 	zeroChunk = 128 << 10
 	zeroPause = 2 * time.Millisecond
 	// maxPrepared limits how many segments a process prefills. After that many, Pebble recycles old
 	// segments instead of creating new ones.
 	maxPrepared = 8
-	// A segment is prefilled only if minFreeSegments times its size is free.
+	// A WAL segment is zero-filled in advance only if the disk has room for minFreeSegments
+	// segments.
 	minFreeSegments = 4
 )
 
@@ -28,7 +29,7 @@ const (
 //
 // First, it zero-fills new segments in the background. Syncing a growing file also writes its
 // metadata, while syncing an overwrite does not. Pebble recycles segments for the same reason, but
-// its first ones are new. Its reader treats zeros as the end of the log.
+// it has none to recycle at first. Its reader treats zeros as the end of the log.
 //
 // Second, it reports write errors to the fail callback and hides them from Pebble, which would
 // panic with locks held. Later writes are discarded; every commit checks Engine.failure, so none is

@@ -81,15 +81,15 @@ type watermarkFS struct {
 	file vfs.File // watermarkFile
 	// wal is the watermark of the last WAL sync.
 	wal atomic.Pointer[watermark]
-	// opened is set once Pebble has opened both stores.
+	// opened is set once Pebble has opened the log and state databases.
 	opened atomic.Bool
 
 	mu    sync.Mutex // not held during I/O
 	slots []watermark
 }
 
-// openWatermarks loads the watermarks of the engine in dir. It ignores damaged slots, because they
-// hold no data.
+// openWatermarks loads the watermarks of the engine in dir. It ignores damaged watermarks, because
+// losing one loses no user data.
 func openWatermarks(f vfs.FS, dir string) (*watermarkFS, error) {
 	w := &watermarkFS{FS: f, dir: dir}
 	w.wal.Store(&watermark{})
@@ -120,8 +120,9 @@ func (w *watermarkFS) snapshot() []watermark {
 	return slices.Clone(w.slots)
 }
 
-// verify returns ErrCorrupt if a file does not match its watermark. If embedded is set, verify also
-// uses the watermarks stored inside the files and must not run concurrently with writes.
+// verify returns ErrCorrupt if a file does not match its watermark. If the embedded flag is set,
+// verify also uses the watermarks stored inside the files and must not run concurrently with
+// writes.
 func (w *watermarkFS) verify(embedded bool) error {
 	for slot, m := range w.snapshot() {
 		if m.name == "" {
@@ -136,7 +137,7 @@ func (w *watermarkFS) verify(embedded bool) error {
 			m = m.latest(data)
 		}
 		switch {
-		case w.snapshot()[slot].id != m.id: // deleted or recycled during the read
+		case w.snapshot()[slot].id != m.id: // the file was deleted or recycled during the read
 		case uint64(len(data)) < m.length:
 			return corrupt(path, fmt.Errorf("%d bytes were synced, but only %d remain", m.length, len(data)))
 		case xxh3.Hash(data[:m.length]) != m.hash:
@@ -146,7 +147,8 @@ func (w *watermarkFS) verify(embedded bool) error {
 	return nil
 }
 
-// store writes m to the slot of its file, which it allocates if necessary.
+// store writes m to the slot in watermarkFile that belongs to the file m describes, allocating a
+// slot if necessary.
 func (w *watermarkFS) store(m watermark, sync bool) error {
 	w.mu.Lock()
 	slot := slices.IndexFunc(w.slots, func(s watermark) bool { return s.name == m.name })
@@ -168,7 +170,7 @@ func (w *watermarkFS) write(slot int, m watermark, sync bool) error {
 	return w.file.SyncData()
 }
 
-// forget durably removes the watermarks of the files whose paths match.
+// forget durably removes the watermarks of the files for which the match function returns true.
 func (w *watermarkFS) forget(match func(path string) bool) error {
 	for slot, m := range w.snapshot() {
 		if m.name == "" || !match(w.PathJoin(w.dir, m.name)) {
@@ -211,7 +213,7 @@ func (w *watermarkFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (v
 	return w.track(to, f), err
 }
 
-// track wraps f if it is a WAL segment or a MANIFEST.
+// track wraps f so that its syncs are recorded, if it is a WAL segment or a MANIFEST.
 func (w *watermarkFS) track(path string, f vfs.File) vfs.File {
 	parent, name := w.PathBase(w.PathDir(path)), w.PathBase(path)
 	switch {
@@ -233,7 +235,7 @@ type trackedFile struct {
 	hash    *xxh3.Hasher
 	written uint64
 	mark    watermark
-	failed  bool // a write or sync failed, so the content beyond mark is unknown
+	failed  bool // a write or sync failed, so the content after the watermark is unknown
 }
 
 func (f *trackedFile) Write(p []byte) (int, error) {

@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// editLast rewrites, in place, the last file in dir whose name contains part.
+// editLast rewrites, in place, the last file in dir whose name contains the given substring.
 func editLast(t *testing.T, fs vfs.FS, dir, part string, edit func([]byte)) {
 	names, err := fs.List(dir)
 	require.NoError(t, err)

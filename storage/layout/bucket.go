@@ -57,8 +57,8 @@ func bucketSum(tableID uint64, number uint32, flags uint8, chain uint32, slots *
 	return uint32(h)
 }
 
-// BucketHeader encodes the first word of a bucket with the given slots. number is the bucket's
-// position in the table, where overflow buckets follow home buckets.
+// BucketHeader encodes the first word of a bucket with the given slots. The number parameter is the
+// bucket's position in the table, where overflow buckets follow home buckets.
 func BucketHeader(tableID uint64, number uint32, flags uint8, chain uint32, slots *[SlotsPerBucket]Slot) uint64 {
 	return uint64(bucketSum(tableID, number, flags, chain, slots)) | uint64(chain&MaxChain)<<32 | uint64(flags)<<56
 }
@@ -84,7 +84,7 @@ func DecodeBucket(b []byte, tableID uint64, number uint32) Bucket {
 type Table struct {
 	ID       uint64 // random identifier, or 0 if there is no table
 	Place    Place
-	Buckets  uint32 // home buckets
+	Buckets  uint32 // number of home buckets, to which keys hash directly
 	Overflow uint32 // overflow buckets, stored after the home buckets
 }
 

@@ -40,13 +40,14 @@ func ClassSize(c Class) int {
 	}
 }
 
-// stepSize returns the size of the zero-based step i above base, with n steps per doubling.
+// stepSize returns the block size of the i-th size class (counting from 0) above the given base
+// size, when there are n classes per doubling.
 func stepSize(i, base, n int) int {
 	start := base << (i / n)
 	return start + start/n*(i%n+1)
 }
 
-// ClassFor returns the smallest class that holds size bytes, or 0 if there is none.
+// ClassFor returns the smallest class that holds the given number of bytes, or 0 if there is none.
 func ClassFor(size int) Class {
 	switch {
 	case size <= 0 || size > MaxObjectSize:

@@ -21,18 +21,19 @@ const (
 	// MaxObjectSize is the maximum size in bytes of an object, including its header and key.
 	MaxObjectSize = 16 << 20
 
-	// BulkSize is the size in bytes from which a value is kept in memory only by its shard's
+	// BulkSize is the minimum size in bytes at which a value is kept in memory only by its shard's
 	// leader. Without copies on followers, the cluster's memory holds more distinct values.
 	BulkSize = 8 << 10
 
-	// Unit is the granularity in bytes of the offset in a slot.
+	// Unit is the granularity in bytes of the offset in an index slot.
 	Unit = 8
-	// MaxRegionSize is the size in bytes of the largest region a slot can address.
+	// MaxRegionSize is the size in bytes of the largest region an index slot can address.
 	MaxRegionSize = (1 << 24) * Unit
 	// MaxRegion is the largest region ID. Data regions start at 1; region 0 is the control table.
 	MaxRegion = 1<<16 - 1
 
-	// RetiredTerm marks the control record of a removed replica, which can never confirm a read.
+	// RetiredTerm marks the control record of a removed replica. It is higher than any real term,
+	// so the replica never counts toward a read's quorum.
 	RetiredTerm = math.MaxUint64
 )
 
@@ -46,7 +47,7 @@ func HashKey(seed uint64, key []byte) KeyHash {
 	return KeyHash{Lo: h.Lo, Hi: h.Hi}
 }
 
-// Shard returns the key's shard number, from 1 to shards.
+// Shard returns the key's shard number, from 1 to the given shard count.
 func (h KeyHash) Shard(shards uint32) uint32 {
 	hi, _ := bits.Mul64(h.Lo, uint64(shards))
 	return uint32(hi) + 1
@@ -58,7 +59,7 @@ func (h KeyHash) HomeBucket(buckets uint32) uint32 {
 	return uint32(hi)
 }
 
-// Fingerprint returns the part of the hash that is stored in a slot.
+// Fingerprint returns the part of the hash that is stored in an index slot.
 func (h KeyHash) Fingerprint() uint16 { return uint16(h.Hi) }
 
 // KeyTag identifies a key in a client's report of its reads. From the high end, it holds the high

@@ -30,7 +30,7 @@ const (
 // ValueID identifies the chunks of one large value. It is never reused for different contents.
 type ValueID [16]byte
 
-// Shard returns the shard that holds the value's upload record.
+// Shard returns the shard that tracks the value's upload.
 func (id ValueID) Shard() uint32 { return binary.BigEndian.Uint32(id[:]) }
 
 // Digest returns the 128-bit XXH3 hash of a value.

@@ -19,8 +19,8 @@ const (
 	StatePending
 	// StateLive marks the key's current value. Storing it is the write's linearization point.
 	StateLive
-	// The remaining states record why an object was unlinked. A reader that used a cached address
-	// must look up the key again.
+	// The remaining states record why an object was removed from the index. A reader that used a
+	// cached address must look up the key again.
 	StateSuperseded
 	StateDeleted
 	StateExpired
@@ -195,8 +195,9 @@ func (o *Object) Decode(b []byte, seed uint64, at Place) Verdict {
 	return Valid
 }
 
-// VerifyObject reports whether head, which holds a header and a key, and value form an intact object
-// that was written at the given address. They may come from separate READs.
+// VerifyObject reports whether two slices form an intact object that was written at the given
+// address. The first holds the header and key, and the second the value. They may come from
+// separate READs.
 func VerifyObject(head, value []byte, seed uint64, at Place) bool {
 	le := binary.LittleEndian
 	sum := objectSum(seed, at, le.Uint64(head[24:]), le.Uint64(head[8:]), le.Uint64(head[16:]), head[HeaderSize:], value)

@@ -6,15 +6,16 @@ import "encoding/binary"
 // replaces a chain of dependent READs with one round trip. The client validates the answer just as
 // it would validate READs.
 
-// AnswerKind is the outcome of a query.
+// AnswerKind is the outcome of a server-side lookup.
 type AnswerKind uint8
 
 const (
-	// AnswerBad means that the query was malformed or out of bounds.
+	// AnswerBad means that the lookup request was malformed or out of bounds.
 	AnswerBad AnswerKind = iota
 	// AnswerFound means that the answer contains the key's live object.
 	AnswerFound
-	// AnswerAbsent means that the chain is complete and does not contain the key.
+	// AnswerAbsent means that the key does not exist: its bucket chain lists all of its keys, and
+	// this one is not among them.
 	AnswerAbsent
 	// AnswerIncomplete means that the key was not found but may exist: a bucket is incomplete, or a
 	// slot with the key's fingerprint points to another key.
@@ -28,14 +29,15 @@ const (
 	// AnswerHeaderSize is the number of bytes before the object in an answer.
 	AnswerHeaderSize = 24
 
-	// maxChainWalk and maxObjectReads limit the cost of a query. The client supplies the table's
-	// address, so it could otherwise store a forged table inside a value and make the server copy
-	// gigabytes.
+	// maxChainWalk and maxObjectReads limit the cost of a server-side lookup. The client supplies
+	// the table's address, so it could otherwise store a forged table inside a value and make the
+	// server copy gigabytes.
 	maxChainWalk   = 64
 	maxObjectReads = 8
 )
 
-// AppendQuery appends a query for key in table t to dst. seed is the cluster's hash seed.
+// AppendQuery appends to dst a request to look up the key in index table t. seed is the cluster's
+// hash seed.
 func AppendQuery(dst []byte, t Table, seed uint64, key []byte) []byte {
 	dst = binary.LittleEndian.AppendUint64(dst, t.ID)
 	dst = binary.LittleEndian.AppendUint64(dst, t.Place.Offset)
@@ -47,7 +49,7 @@ func AppendQuery(dst []byte, t Table, seed uint64, key []byte) []byte {
 	return append(dst, key...)
 }
 
-// Answer is the response to a query.
+// Answer is the response to a server-side lookup.
 type Answer struct {
 	Kind   AnswerKind
 	Place  Place
@@ -77,7 +79,7 @@ func DecodeAnswer(b []byte) Answer {
 // bounds. They may be modified concurrently.
 type Memory func(region uint32, offset, length uint64) []byte
 
-// AnswerQuery runs the query and appends the answer to dst.
+// AnswerQuery executes an encoded lookup request and appends the response to dst.
 func AnswerQuery(mem Memory, query, dst []byte) []byte {
 	start := len(dst)
 	var header [AnswerHeaderSize]byte
@@ -96,7 +98,7 @@ func AnswerQuery(mem Memory, query, dst []byte) []byte {
 	return l.dst
 }
 
-// lookup holds the state of a running query.
+// lookup holds the state of a server-side lookup in progress.
 type lookup struct {
 	mem   Memory
 	table Table
@@ -106,7 +108,7 @@ type lookup struct {
 
 	found    Place
 	objects  int  // number of objects examined
-	complete bool // a miss would prove the key absent
+	complete bool // the buckets read so far list all of their keys
 	busy     bool // a concurrent write was detected
 }
 
@@ -128,7 +130,7 @@ func (l *lookup) parse(query []byte) bool {
 		keyLen > 0 && keyLen <= MaxKeySize && uint64(keyLen) == uint64(len(l.key))
 }
 
-// walk follows the key's chain.
+// walk searches the key's chain of index buckets.
 func (l *lookup) walk() AnswerKind {
 	h := HashKey(l.seed, l.key)
 	number := h.HomeBucket(l.table.Buckets)

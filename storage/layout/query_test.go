@@ -11,7 +11,7 @@ type testRegion struct {
 	table     Table
 	mem       []byte
 	next      uint64 // offset of the next object
-	bytesRead uint64 // total bytes returned by memory
+	bytesRead uint64 // total bytes returned by testRegion.memory
 }
 
 func newTestRegion(buckets, overflow uint32) *testRegion {
@@ -124,7 +124,7 @@ func TestAnswerQueryRefuses(t *testing.T) {
 	}
 }
 
-// The cost of a query is bounded even for a forged table.
+// The cost of a server-side lookup is bounded even for a forged table.
 func TestAnswerQueryIsBounded(t *testing.T) {
 	w := newTestRegion(1, 1)
 	value := make([]byte, 20000)

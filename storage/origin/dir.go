@@ -210,7 +210,7 @@ type walker struct {
 func (w *walker) walk(ctx context.Context, dir string, ancestors []fs.FileInfo) error {
 	f, err := openFile(w.root, dir+".")
 	if err != nil {
-		return fmt.Errorf("directory %q: %w", dir, err)
+		return fmt.Errorf("list directory %q: %w", dir, err)
 	}
 	defer f.Close()
 	info, err := f.Stat()

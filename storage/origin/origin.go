@@ -127,12 +127,13 @@ func (o *Origin) Stat(ctx context.Context, key string) (obj Object, err error) {
 	return obj, o.wrap("stat", key, err)
 }
 
-// ReadAt fills p with the bytes of obj that start at off. The range must lie within obj.Size. It
-// returns [ErrChanged] if obj.Version is no longer current. After an error, p is undefined.
+// ReadAt fills p with the bytes of obj that start at the given offset. The range must lie within
+// obj.Size. It returns [ErrChanged] if obj.Version is no longer current. After an error, p is
+// undefined.
 func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) error {
 	err := CheckKey(obj.Key)
 	if err == nil && (off < 0 || off > obj.Size || int64(len(p)) > obj.Size-off) {
-		err = fmt.Errorf("%d bytes at offset %d exceed the size %d: %w", len(p), off, obj.Size, fs.ErrInvalid)
+		err = fmt.Errorf("%d bytes at offset %d exceed the object's size of %d: %w", len(p), off, obj.Size, fs.ErrInvalid)
 	}
 	if err == nil && len(p) > 0 {
 		err = o.retry(ctx, func() error { return o.driver.ReadAt(ctx, obj, p, off) })
@@ -140,7 +141,7 @@ func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) er
 	if err == nil {
 		o.bytesRead.Add(uint64(len(p)))
 	} else if errors.Is(err, ErrNotFound) {
-		err = fmt.Errorf("%w: it was deleted", ErrChanged)
+		err = fmt.Errorf("%w: the object was deleted", ErrChanged)
 	}
 	return o.wrap("read", obj.Key, err)
 }
@@ -185,7 +186,8 @@ func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Objec
 	}
 }
 
-// retry repeats attempt with jittered exponential backoff while it returns ErrUnavailable.
+// retry calls the given function, and repeats it with jittered exponential backoff for as long as
+// it returns ErrUnavailable.
 func (o *Origin) retry(ctx context.Context, attempt func() error) error {
 	start := time.Now()
 	for n := 0; ctx.Err() == nil; n++ {

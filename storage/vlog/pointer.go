@@ -19,7 +19,8 @@ type Pointer struct {
 // IsZero reports whether p addresses nothing.
 func (p Pointer) IsZero() bool { return p.Segment == 0 }
 
-// Slice returns a pointer to part, which must equal the bytes at offset in p's payload.
+// Slice returns a pointer to a subrange of p's payload. The given bytes must equal the payload's
+// contents at that offset.
 func (p Pointer) Slice(offset int, part []byte) Pointer {
 	return Pointer{p.Segment, p.Offset + uint32(offset), uint32(len(part)), xxh3.Hash(part)}
 }

@@ -48,7 +48,7 @@ type segment struct {
 	size    int64
 	refs    int64  // referenced bytes
 	writing bool   // a Writer has it open
-	diedAt  uint64 // value of deaths when the segment last became unused
+	diedAt  uint64 // value of the deaths counter when the segment last became unused
 }
 
 func (s *segment) dead() bool { return s.refs == 0 && !s.writing }
@@ -91,7 +91,7 @@ func (l *Log) Read(dst []byte, p Pointer) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer func() { _ = f.Close() }() // read-only
+	defer func() { _ = f.Close() }() // the file was only read, so the error does not matter
 	start := len(dst)
 	dst = slices.Grow(dst, int(p.Length))[:start+int(p.Length)]
 	n, err := f.ReadAt(dst[start:], int64(p.Offset))
@@ -124,8 +124,8 @@ func (l *Log) Retain(refs Refs) error {
 	return nil
 }
 
-// Release drops references. The caller must first remove the corresponding pointers from its
-// stores, so that no new reader can find them.
+// Release drops references. The caller must first remove the corresponding pointers from wherever
+// it has stored them, so that no new reader can find them.
 func (l *Log) Release(refs Refs) {
 	if len(refs) == 0 {
 		return
@@ -180,7 +180,7 @@ type Segment struct {
 	Number  uint64
 	Size    int64
 	Refs    int64 // referenced bytes; overlapping pointers are each counted
-	Writing bool  // not sealed yet
+	Writing bool  // a Writer still has the segment open
 }
 
 // Segments returns all segments, oldest first.
@@ -195,9 +195,9 @@ func (l *Log) Segments() []Segment {
 	return all
 }
 
-// Purge deletes the dead segments that no Hold protects and returns their total size. If there are
-// any, it first calls persist, which must make the removal of all released pointers durable. Calls
-// must not overlap.
+// Purge deletes the unreferenced segments that no Hold protects and returns their total size. If
+// there are any, it first calls the persist function, which must make the removal of all released
+// pointers durable. Calls must not overlap.
 func (l *Log) Purge(persist func() error) (freed int64, err error) {
 	dead, hasNewest := l.purgeable()
 	if len(dead) == 0 {

@@ -27,13 +27,14 @@ const (
 // asFunc exposes a provider's own request or response type. See https://gocloud.dev/concepts/as/.
 type asFunc = func(any) bool
 
-// A provider supplies what the portable blob API lacks.
+// A provider implements the S3- or GCS-specific operations that the portable blob API of
+// gocloud.dev lacks.
 type provider interface {
 	// version returns the version in an object's attributes or listing entry, or "".
 	version(response asFunc) string
 	// startAfter makes a listing start at or just after key.
 	startAfter(request asFunc, key string)
-	// requireVersion makes a read conditional.
+	// requireVersion makes a read fail unless the object has the given version.
 	requireVersion(request asFunc, version string) error
 	// served returns the version and the offset of the bytes that a reader delivers.
 	served(reader asFunc) (version string, offset int64)

@@ -53,7 +53,7 @@ func openDriver(ctx context.Context, rawURL string) (origin.Driver, error) {
 	b := &bucket{prefix: strings.Trim(u.Path, "/"), stallTimeout: defaultStallTimeout}
 	if b.prefix != "" {
 		if err := origin.CheckKey(b.prefix); err != nil {
-			return nil, fmt.Errorf("prefix: %w", err)
+			return nil, fmt.Errorf("invalid prefix in the URL: %w", err)
 		}
 		b.prefix += "/"
 	}

@@ -35,7 +35,8 @@ func isolate(t *testing.T) {
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
 }
 
-// forEachProvider runs test with buckets whose requests go to handler.
+// forEachProvider runs the test function for S3 and for GCS, with a bucket whose requests go to the
+// given handler.
 func forEachProvider(t *testing.T, name string, handler http.HandlerFunc, test func(*testing.T, *bucket)) {
 	for _, scheme := range []string{"s3", "gs"} {
 		t.Run(name+"/"+scheme, func(t *testing.T) {

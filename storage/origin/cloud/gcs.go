@@ -28,7 +28,8 @@ func (b *bucket) openGCS(ctx context.Context, name string, query url.Values) err
 	}
 	httpClient := b.httpClient(http.DefaultTransport.(*http.Transport).Clone())
 	if !anonymous {
-		// Token requests ignore the context of the read that triggers them.
+		// Requests for OAuth tokens ignore the context of the read that triggers them, so they need
+		// their own timeout.
 		tokenClient := &http.Client{Timeout: b.stallTimeout}
 		creds, err := gcp.DefaultCredentials(context.WithValue(ctx, oauth2.HTTPClient, tokenClient))
 		if err != nil {
@@ -60,7 +61,7 @@ func (c gcsCredentials) Token() (*oauth2.Token, error) {
 	return token, nil
 }
 
-// gcsProvider uses generations as versions.
+// gcsProvider uses GCS generation numbers as object versions.
 type gcsProvider struct{}
 
 func (gcsProvider) version(response asFunc) string {

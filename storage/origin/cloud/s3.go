@@ -34,7 +34,7 @@ func (b *bucket) openS3(ctx context.Context, name string, query url.Values) erro
 	if err != nil {
 		return err
 	}
-	base, ok := cfg.HTTPClient.(*awshttp.BuildableClient) // carries AWS_CA_BUNDLE
+	base, ok := cfg.HTTPClient.(*awshttp.BuildableClient) // this client has the AWS_CA_BUNDLE roots
 	if !ok {
 		base = awshttp.NewBuildableClient()
 	}
@@ -57,7 +57,7 @@ func (b *bucket) openS3(ctx context.Context, name string, query url.Values) erro
 	return err
 }
 
-// takeBool removes a Boolean parameter from query and returns its value.
+// takeBool removes a Boolean parameter from the URL query and returns its value.
 func takeBool(query url.Values, name string, fallback bool) (bool, error) {
 	if !query.Has(name) {
 		return fallback, nil
