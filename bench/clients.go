@@ -85,7 +85,7 @@ func callClients[Response any](g clientGroup, request func(i int) any) ([]Respon
 	responses := make([]Response, len(g))
 	for i, p := range g {
 		if err := p.out.Decode(&responses[i]); err != nil {
-			return nil, fmt.Errorf("receive from client process: %w; see its error on standard error", err)
+			return nil, fmt.Errorf("receive from client process: %w; see stderr for the cause", err)
 		}
 	}
 	return responses, nil

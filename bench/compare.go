@@ -23,7 +23,7 @@ type ratioSpec struct {
 	name, unit string
 	subject    int // index into comparison.workloads
 	baselines  []int
-	required   float64 // zero if there is no target
+	required   float64 // minimum ratio needed to pass, or zero for none
 }
 
 // testbed starts each system when it is first needed and reuses it for later comparisons.
@@ -32,7 +32,7 @@ type testbed struct {
 	flags       *nodeFlags
 	rounds      int
 	deployments map[string]*deployment
-	loaded      map[string]bool // systems and namespaces that hold the keys
+	loaded      map[string]bool // systems and namespaces that have been preloaded
 }
 
 // run executes the comparisons in order. If one fails, run records the failure and continues.
@@ -110,8 +110,8 @@ func (t *testbed) compare(ctx context.Context, c comparison) (err error) {
 	return nil
 }
 
-// schedule returns the order in which to measure n workloads. It reverses every other round, so that
-// drift in machine speed affects all workloads equally.
+// schedule returns the order in which to measure n workloads. The order is reversed in alternate
+// rounds, so that drift in machine speed affects all workloads equally.
 func schedule(n, rounds int) (order []int) {
 	for r := range rounds {
 		for i := range n {
@@ -141,7 +141,7 @@ func (t *testbed) awaitIdle() {
 	}
 }
 
-// subject is a workload with its processes and measurements.
+// subject holds one workload of a comparison, its client processes and its measurements.
 type subject struct {
 	workload
 	servers              *deployment
@@ -171,7 +171,7 @@ func (s *subject) measure() error {
 	}
 	serverAfter, ok := cpuTime(s.servers.pids())
 	if !ok {
-		return errors.New("a server exited; use --keep to see its log")
+		return errors.New("a server exited during the measurement; rerun with --keep to preserve its log")
 	}
 	clientAfter, _ := cpuTime(s.clients.pids())
 	s.serverCPU += serverAfter - serverBefore

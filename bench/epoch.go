@@ -34,7 +34,7 @@ type epochBench struct {
 	*benchRun
 	rng         *rand.Rand
 	root        string   // the origin directory
-	residentTCP float64  // samples per second, once the resident scenario has run
+	residentTCP float64  // samples per second over TCP, as measured by the "resident" scenario
 	cleanups    []func() // run when the current scenario ends
 }
 
@@ -185,9 +185,8 @@ func (o *epochBench) startValkey(ctx context.Context, d *dataset) (string, error
 	return server.addresses[0], d.each(func(key string, data []byte) error { return c.Set(ctx, key, data, 0).Err() })
 }
 
-// shuffled returns a function that generates the sample orders of successive measurements over n
-// keys. For tiny samples, the order is repeated or truncated so that a measurement has a useful
-// duration.
+// shuffled returns a function that generates a random order of n samples for each measurement. For
+// tiny samples, the order is repeated or truncated so that a measurement has a useful duration.
 func (o *epochBench) shuffled(d *dataset, n int) func() []int {
 	length := n
 	if d.MaxSize < minSampleBytes {

@@ -13,8 +13,8 @@ import (
 	"strconv"
 )
 
-// A dataset is a deterministic set of incompressible samples, which any process can verify. A sample
-// is its number followed by a slice of a random pool.
+// A dataset is a deterministic set of incompressible samples, which any process can verify. Each
+// sample consists of its index followed by bytes from a shared pool of random data.
 type dataset struct {
 	Name             string
 	Files            int // sample i has the contents of sample i % Files

@@ -11,8 +11,8 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
-// floorSource does the least work that a checksummed read over TCP requires. A batch is one line of
-// keys, which one server answers with one vectored write of the unframed values.
+// floorSource names a minimal baseline for checksummed reads over TCP. The client sends a line of
+// keys, and the server replies with the concatenated values in one vectored write.
 const floorSource = "bare TCP"
 
 // startFloor serves the dataset from this process and returns the address. With fromFiles, it
@@ -23,7 +23,7 @@ func (o *epochBench) startFloor(d *dataset, fromFiles bool) (string, error) {
 		return "", err
 	}
 	o.cleanup(func() { _ = l.Close() })
-	values := map[string][]byte{} // with fromFiles, only the lengths are used
+	values := map[string][]byte{} // if fromFiles is set, only the lengths of these values are used
 	err = d.each(func(key string, data []byte) error {
 		if !fromFiles {
 			data = bytes.Clone(data)
@@ -70,7 +70,7 @@ func (r *reader) connectFloor() (read func(context.Context) error, err error) {
 		_, err := c.Write(append(bytes.Join(r.keys, []byte(" ")), '\n'))
 		for n := 0; n < len(r.keys) && err == nil; n++ {
 			_, err = io.ReadFull(in, r.values[n])
-			_ = xxh3.Hash(r.values[n]) // only the cost matters
+			_ = xxh3.Hash(r.values[n]) // simulate the CPU cost of verifying a checksum
 		}
 		return err
 	}, err

@@ -24,7 +24,7 @@ import (
 type readerConfig struct {
 	Source    string   // files, valkey, s3, or a kvd transport
 	Method    string   // GetPinned, or empty for the source's default
-	Addresses []string // a directory, a URL or servers
+	Addresses []string // location of Source: a directory, a URL or server addresses
 	Namespace string
 	Batch     int
 	Data      *dataset
@@ -37,7 +37,7 @@ type reader struct {
 	listed map[string]client.Item
 
 	region       []byte
-	keys, values [][]byte // of the current batch
+	keys, values [][]byte // keys and values of the current batch
 }
 
 func runReader(ctx context.Context, in *gob.Decoder, out *gob.Encoder) error {

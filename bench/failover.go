@@ -9,9 +9,9 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// Failover targets.
+// Pass thresholds of the failover benchmark.
 const (
-	resumeP50          = 2.0 // election timeouts
+	resumeP50          = 2.0 // time for a shard to serve again, in election timeouts
 	resumeP99          = 3.0
 	minOtherThroughput = 0.9 // minimum fraction of baseline throughput
 )

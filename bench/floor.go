@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	floorNodes     = 2 // a quorum of three replicas
+	floorNodes     = 2 // the quorum size of a three-replica group
 	floorLogBytes  = 64 << 20
 	floorHeader    = 64 // approximates kvd's per-entry log overhead
 	floorWindow    = 4 << 20

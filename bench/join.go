@@ -16,10 +16,10 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Scale-out targets.
+// Pass thresholds of the join benchmark.
 const (
 	maxImbalance = 0.1 // relative deviation from the mean, for replicas and bytes
-	maxP99Ratio  = 2.0 // relative to the baseline
+	maxP99Ratio  = 2.0 // p99 latency during the join divided by p99 latency before it
 )
 
 const fillers = 16 // concurrent writers during the preload
@@ -93,7 +93,7 @@ func (l *scenario) join(ctx context.Context, amount uint64, valueSize int, basel
 		}
 		return await(ctx, "replicas and bytes are spread evenly", func(ctx context.Context) (err error) {
 			if spreadBy, err = l.imbalance(ctx); err == nil && (spreadBy[0] > maxImbalance || spreadBy[1] > maxImbalance) {
-				err = fmt.Errorf("maximum deviation from the mean is %.3f for replicas and %.3f for bytes", spreadBy[0], spreadBy[1])
+				err = fmt.Errorf("nodes are unbalanced: the largest relative deviation from the mean is %.3f for replicas and %.3f for bytes", spreadBy[0], spreadBy[1])
 			}
 			if err != nil {
 				return err
@@ -170,7 +170,7 @@ func syncDisk(dir string) error {
 	return nil
 }
 
-// fill writes amount bytes in values of the given size.
+// fill preloads the cluster with the given number of bytes, as values of valueSize bytes each.
 func (l *scenario) fill(ctx context.Context, amount uint64, valueSize int) error {
 	values := amount / uint64(valueSize)
 	errs := make([]error, fillers)

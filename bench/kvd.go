@@ -64,8 +64,8 @@ func kvdReady(ctx context.Context, c *client.Client) error {
 	return err
 }
 
-// kvdBinary returns the given binary. By default it builds one, so that the results match the
-// commit in the report.
+// kvdBinary returns the absolute path of the kvd binary. If no path is given, it builds kvd in dir,
+// so that the results match the commit in the report.
 func kvdBinary(ctx context.Context, given, dir string) (string, error) {
 	if given != "" {
 		return filepath.Abs(given)

@@ -135,7 +135,7 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 type loadCluster struct {
 	*devcluster.Cluster
 	sdk  *client.Client
-	keys [][]byte // everything written so far
+	keys [][]byte // all keys written so far
 }
 
 // withCluster runs body on a new cluster. An error is reported as a missed target, so that the other
@@ -252,7 +252,7 @@ func (c *loadCluster) streamOut(ctx context.Context, size byteSize) error {
 	hash := xxh3.New()
 	n, err := io.Copy(hash, r)
 	if err == nil && (n != int64(size) || hash.Sum128().Bytes() != r.Info().Digest) {
-		err = errors.New("the large value has the wrong contents")
+		err = errors.New("verify large value: data does not match the expected size or digest")
 	}
 	return err
 }
@@ -278,12 +278,13 @@ func (o *loadBench) measureReclaim(ctx context.Context, c *loadCluster) error {
 	return nil
 }
 
-// measureRead reports the median of three rounds, each with its own reference measurement.
+// measureRead compares the time to read a large value with the time to copy and hash it locally. It
+// reports the median of three rounds.
 func (o *loadBench) measureRead(ctx context.Context, c *loadCluster) error {
 	if err := c.streamIn(ctx, o.data, o.read); err != nil {
 		return err
 	}
-	// The first read maps the regions and caches the locations.
+	// Warm up: the first read maps the servers' memory regions and caches the chunk locations.
 	src, err := c.sdk.Get(ctx, largeKey)
 	if err != nil {
 		return err
@@ -305,7 +306,7 @@ func (o *loadBench) measureRead(ctx context.Context, c *loadCluster) error {
 	o.target(atLeast("read one resident value, shm", percentile(shares, 50), 0.5, "of copy + xxh3"))
 	info, err := c.sdk.Stat(ctx, largeKey)
 	if err == nil && info.Digest != xxh3.Hash128(dst).Bytes() {
-		err = errors.New("the resident value has the wrong contents")
+		err = errors.New("verify in-memory read: data does not match the stored digest")
 	}
 	return err
 }

@@ -19,7 +19,7 @@ import (
 // measureFloor measures the work that any store must do to replicate the samples over gRPC: each
 // replica receives, hashes and writes every byte once. There is no Raft, index or in-memory copy.
 func (o *loadBench) measureFloor(ctx context.Context) error {
-	defer debug.SetGCPercent(debug.SetGCPercent(400)) // as in kvd
+	defer debug.SetGCPercent(debug.SetGCPercent(400)) // match the kvd server's GC setting
 	took, err := diskLimit(o.benchRun.dir, func(w io.Writer) error { return o.sendSamples(ctx, w) })
 	if err != nil {
 		return err
@@ -44,7 +44,7 @@ func (o *loadBench) sendSamples(ctx context.Context, w io.Writer) error {
 	}
 	srv := grpc.NewServer(grpc.UnknownServiceHandler(send), grpc.ForceServerCodecV2(protoalias.Codec), grpc.WriteBufferSize(256<<10))
 	defer srv.Stop()
-	go func() { _ = srv.Serve(l) }() // the stream reports a failure
+	go func() { _ = srv.Serve(l) }() // if Serve fails, the client stream below returns an error
 
 	cc, err := floorDial(l.Addr().String())
 	if err != nil {

@@ -32,7 +32,7 @@ func (d randomData) writeTo(w io.Writer, size byteSize) (err error) {
 
 // phaseUsage holds the measurements of one phase.
 type phaseUsage struct {
-	share         float64 // rate relative to the reference
+	share         float64 // throughput as a fraction of a baseline, such as raw disk speed
 	amplification float64 // bytes that all nodes wrote to disk per byte transferred
 	heap          float64 // peak client heap in MiB
 	rss           []int   // peak RSS of each node since it started, in MiB

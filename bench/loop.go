@@ -20,8 +20,8 @@ type operation string
 const (
 	opGet       operation = "get"
 	opPut       operation = "put"
-	opGetMany   operation = "get-many"   // a batch into new memory: GetMany or MGET
-	opGetPacked operation = "get-packed" // a batch into reused memory: GetManyPacked or a pipeline
+	opGetMany   operation = "get-many"   // batch read into new memory: GetMany or MGET
+	opGetPacked operation = "get-packed" // batch read into reused memory: GetManyPacked or a pipeline
 	opGetLoop   operation = "get-loop"   // a batch of single gets into reused memory
 	opPutMany   operation = "put-many"
 	opYCSBA     operation = "ycsb-a"
@@ -52,7 +52,8 @@ const (
 // response is verified.
 const minValueBytes = 16
 
-// valuePoolBytes is large enough that a store cannot compress a block of values.
+// valuePoolBytes is the size of the random pool from which values are copied. It is large enough
+// that a store cannot compress a block of values.
 const valuePoolBytes = 4 << 20
 
 // workload describes the load on one system. It is the configuration of a client process.
@@ -128,7 +129,7 @@ func checkValue(got []byte, size int, k key) error {
 // sample is the result of one round for a worker, a process or a whole workload.
 type sample struct {
 	Keys    float64                // keys read or written
-	AllKeys int                    // includes the warm-up
+	AllKeys int                    // keys read or written, including during the warm-up
 	Elapsed time.Duration          // from the end of the warm-up to the last response
 	Latency *hdrhistogram.Snapshot // per call
 	Note    string
@@ -136,7 +137,7 @@ type sample struct {
 
 func (s sample) perSecond() float64 { return s.Keys / s.Elapsed.Seconds() }
 
-// merge combines concurrent samples. It keeps the last note.
+// merge combines concurrent samples. The result has the Note of the last sample.
 func merge(samples []sample) (all sample) {
 	latency := newHistogram()
 	for _, s := range samples {
@@ -199,7 +200,7 @@ type generator struct {
 
 func newGenerator(w workload, c conn) *generator {
 	g := &generator{workload: w, conn: c, keys: makeKeys(w.Keys, w.Seed), writeShare: w.Op.writeShare()}
-	if slices.Contains(ycsbOps, w.Op) { // all processes have the same popular keys
+	if slices.Contains(ycsbOps, w.Op) { // the shared seed gives all processes the same hot keys
 		g.skewed = zipfTrace(rand.New(rand.NewPCG(w.Seed, 0)), w.Keys, 32*w.Keys)
 	}
 	if g.writeShare > 0 {

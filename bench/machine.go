@@ -74,7 +74,7 @@ func filesystemOf(mountinfo []byte, path string) string {
 	best, found := "", "unknown"
 	sc := bufio.NewScanner(bytes.NewReader(mountinfo))
 	for sc.Scan() {
-		// ID PARENT DEV ROOT MOUNTPOINT OPTIONS [TAGS...] - TYPE SOURCE SUPER
+		// Line format: ID PARENT DEV ROOT MOUNTPOINT OPTIONS [TAGS...] - TYPE SOURCE SUPER
 		before, after, ok := strings.Cut(sc.Text(), " - ")
 		fields, tail := strings.Fields(before), strings.Fields(after)
 		if !ok || len(fields) < 5 || len(tail) < 1 {

@@ -41,7 +41,8 @@ func checkScenarios(selected, known []string) error {
 	return nil
 }
 
-// standardComparisons lists reads first, so that they do not compete with compactions.
+// standardComparisons returns the default workloads. Reads come first, so that compactions caused
+// by the write workloads do not slow them down.
 func standardComparisons() []comparison {
 	// callers returns a workload with n concurrent callers in one process.
 	callers := func(n int, system string, op operation) workload {

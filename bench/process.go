@@ -151,8 +151,8 @@ func cpuTime(pids []int) (total time.Duration, ok bool) {
 	return total, len(pids) > 0
 }
 
-// parseStat adds utime and stime of /proc/PID/stat, see proc(5). The second field,
-// in parentheses, may contain anything.
+// parseStat returns the sum of utime and stime in /proc/PID/stat; see proc(5). The second field,
+// the command name, may itself contain spaces and parentheses.
 func parseStat(stat string) (ticks uint64, err error) {
 	i := strings.LastIndexByte(stat, ')')
 	fields := strings.Fields(stat[i+1:])

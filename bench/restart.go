@@ -56,7 +56,7 @@ type restartTimes struct {
 	serving time.Duration // from start until all nodes are serving
 	got     time.Duration // from start until the first successful get
 	put     time.Duration // from start until the first successful put
-	cpu     time.Duration // total CPU time up to that put
+	cpu     time.Duration // total CPU time until the first successful put
 }
 
 func (o *restart) run(cmd *cobra.Command, arena byteSize) error {

@@ -12,7 +12,8 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 )
 
-// rollingNodes is the smallest cluster in which a node can be drained with three replicas.
+// rollingNodes is the smallest cluster size that keeps three replicas per shard while one node is
+// drained.
 const rollingNodes = 4
 
 func newRolling() *cobra.Command {
@@ -135,7 +136,7 @@ func (l *scenario) drain(ctx context.Context, id uint64) error {
 	err := await(ctx, fmt.Sprintf("node %d is drained", id), func(ctx context.Context) error {
 		m, err := l.member(ctx, id)
 		if err == nil && (m.GetReplicas() > 0 || m.GetLeaders() > 0) {
-			err = fmt.Errorf("node has %d replicas and leads %d shards", m.GetReplicas(), m.GetLeaders())
+			err = fmt.Errorf("drain is incomplete: node still has %d replicas and leads %d shards", m.GetReplicas(), m.GetLeaders())
 		}
 		return err
 	})

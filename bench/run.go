@@ -44,8 +44,8 @@ func (f *nodeFlags) define(cmd *cobra.Command) {
 	fs.StringVarP(&f.output, "output", "o", "table", "output format: table or json")
 }
 
-// start starts a cluster under dir. The parameter own holds the benchmark's arguments for the
-// nodes, which --node-arg overrides.
+// start starts a cluster under dir. The trailing arguments are flags for each node; --node-arg
+// overrides them.
 func (f *nodeFlags) start(ctx context.Context, dir string, nodes, shards int, own ...string) (*devcluster.Cluster, error) {
 	dir = filepath.Join(dir, "kvd")
 	if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -78,7 +78,8 @@ func (r *benchRun) target(bounds ...bound) {
 	}
 }
 
-// recordFailure reports a non-nil err as a missed target, so that the other results are not lost.
+// recordFailure adds err, if it is not nil, to the report as a failed result. The run continues, so
+// the other results are not lost.
 func (r *benchRun) recordFailure(name string, err error) {
 	if err != nil {
 		r.logf("%s failed: %v", name, err)
@@ -141,7 +142,7 @@ type bound struct {
 	Range []float64 `json:"range,omitempty"`
 }
 
-// measured returns a result that has no target.
+// measured returns an informational result, which has no pass threshold.
 func measured(name string, seen float64, unit string) bound {
 	return bound{Name: name, Seen: seen, Unit: unit, Met: true}
 }

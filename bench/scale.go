@@ -18,7 +18,8 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// The dataset is small because the benchmark measures the cost of clients, not of data.
+// The dataset is small because the benchmark measures per-client overhead rather than data
+// throughput.
 const (
 	scaleNamespace   = "dataset"
 	scaleSamples     = 512
@@ -193,7 +194,7 @@ func (r *runReport) timeStatusPage(n *devcluster.Node) error {
 // the arena.
 func meanPrivateMiB(pids []int) (mean float64) {
 	for _, pid := range pids {
-		kib, _ := procField(fmt.Sprintf("/proc/%d/status", pid), "RssAnon") // an exit is reported elsewhere
+		kib, _ := procField(fmt.Sprintf("/proc/%d/status", pid), "RssAnon") // an exited process counts as zero; its exit is reported elsewhere
 		mean += float64(kib) / 1024 / float64(len(pids))
 	}
 	return mean

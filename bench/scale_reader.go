@@ -66,8 +66,8 @@ func (s scaleStep) run(g clientGroup, totals ...*stepResult) error {
 	return err
 }
 
-// connectInWaves connects the clients. If the machine runs out of time or memory, it drops the
-// remaining ones so that the others can still be measured.
+// connectInWaves connects the clients. If connecting takes too long or memory runs low, it drops
+// the remaining clients so that the connected ones can still be measured.
 func connectInWaves(g *clientGroup, size int, dialed, connected *stepResult) error {
 	start, done := time.Now(), 0
 	for wave := range slices.Chunk(*g, size) {

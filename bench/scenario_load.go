@@ -89,7 +89,7 @@ type loadWorker struct {
 	mu struct {
 		sync.Mutex
 		hist *hdrhistogram.Histogram
-		done []tally // indexed by time bucket
+		done []tally // successful operations in each bucketSpan interval
 	}
 }
 

@@ -71,7 +71,7 @@ func (l *scenario) leaders(ctx context.Context, voters int) (map[uint32]*kvdv1.S
 		}
 		for _, o := range r.GetFollowers() {
 			if !o.GetActive() || o.GetSnapshot() || o.GetMatch()+lagAllowed < r.GetLastIndex() {
-				return nil, fmt.Errorf("shard %d: node %d is at log index %d of %d (active: %v, awaiting snapshot: %v)", s, o.GetNodeId(), o.GetMatch(), r.GetLastIndex(), o.GetActive(), o.GetSnapshot())
+				return nil, fmt.Errorf("shard %d: follower on node %d has not caught up: at log index %d of %d (active: %v, awaiting snapshot: %v)", s, o.GetNodeId(), o.GetMatch(), r.GetLastIndex(), o.GetActive(), o.GetSnapshot())
 			}
 		}
 	}

@@ -13,9 +13,9 @@ type key struct {
 	bytes []byte
 }
 
-// conn is a client of a system. All workers of a process share one.
+// conn is a client of a benchmarked store, such as kvd or etcd. All workers of a process share one.
 type conn interface {
-	// get returns a value, which it stores in buf if the client library can.
+	// get returns k's value. It reuses buf if the client library supports that.
 	get(ctx context.Context, k key, buf []byte) ([]byte, error)
 	// put stores value and does not retain it.
 	put(ctx context.Context, k key, value []byte) error
@@ -30,7 +30,7 @@ type batchConn interface {
 // batch holds the arguments of a batch operation.
 type batch struct {
 	keys   [][]byte
-	texts  []string // the same keys
+	texts  []string // the keys as strings
 	values [][]byte // consecutive slices of region
 	region []byte
 }
@@ -59,7 +59,7 @@ type deployment struct {
 	addresses   []string
 	description string // version and settings
 	procs       []*process
-	cluster     *devcluster.Cluster // replaces procs for kvd
+	cluster     *devcluster.Cluster // used instead of procs when the system is kvd
 }
 
 func (d *deployment) launch(name, path string, args ...string) error {

@@ -58,9 +58,9 @@ const (
 const (
 	requestIdle      uint32 = iota
 	requestWaiting          // queued or in flight
-	requestWatched          // in flight; its get must call readBatch.finish
-	requestDone             // rec and err are set
-	requestAbandoned        // no longer needed, but still owned by the queue or batch
+	requestWatched          // in flight; the submitter must wait for the batch and call readBatch.finish
+	requestDone             // completed; the request's rec and err fields are set
+	requestAbandoned        // the get stopped waiting, but a queue or batch still holds the request
 )
 
 // A readRequest reads a control record, and optionally an object, from one node. The session owns
@@ -69,7 +69,7 @@ type readRequest struct {
 	g      *getState
 	s      *session
 	slot   uint32
-	voter  uint8 // the node's bit in the route's quorum, or zero if it is not a voter
+	voter  uint8 // the node's bit in the shard's voter bitmask, or zero for a non-voter
 	leader bool
 	late   bool // the response is overdue, so another voter is tried as well
 
@@ -102,8 +102,8 @@ func (s *session) submit(req *readRequest) {
 	s.c.scheduler.add(&s.queue, req)
 }
 
-// readNow executes a request on a synchronous connection, such as shared memory. On such a
-// connection, reading a control record costs less than sharing that READ with other gets would.
+// readNow executes a request on a synchronous connection, such as shared memory. READs on such a
+// connection are so cheap that batching them across gets would cost more than it saves.
 func (s *session) readNow(req *readRequest) {
 	b := &req.syncBatch
 	b.Reset()
@@ -121,7 +121,7 @@ func (s *session) readNow(req *readRequest) {
 	}
 	s.conn.Post(b)
 	if !b.Completed() {
-		b.Wait(context.Background(), 0) // needed only while the connection is closing
+		b.Wait(context.Background(), 0) // Post is synchronous unless the connection is closing
 	}
 	if req.err = b.Err(); req.err == nil {
 		req.rec.Decode(&req.raw)
@@ -166,7 +166,8 @@ func postAll(ready *readBatch, prefer *readRequest) {
 	}
 }
 
-// startLocked builds a batch for each queue that may start and returns them as a linked list.
+// startLocked builds a batch for each read queue that is ready to post, and returns the batches as
+// a linked list.
 func (bs *batchScheduler) startLocked() (ready *readBatch) {
 	lockstep := bs.mu.requests > lockstepThreshold
 	if lockstep && bs.mu.batches > 0 {
@@ -233,7 +234,8 @@ func (bs *batchScheduler) batchDone(b *readBatch, requests int) {
 	postAll(ready, nil)
 }
 
-// markLate stops other queues from waiting for the batch that contains the request.
+// markLate marks the batch that contains req as overdue, so that the read queues of other nodes
+// stop waiting for it.
 func (bs *batchScheduler) markLate(req *readRequest) {
 	bs.mu.Lock()
 	var ready *readBatch
@@ -257,7 +259,7 @@ type readBatch struct {
 	requests []*readRequest
 	records  recordSet
 	bytes    int       // total bytes requested
-	posted   time.Time // taken before posting, so all data is read after this time
+	posted   time.Time // time just before the batch was posted; all its READs execute later
 
 	// Guarded by the scheduler's mutex.
 	late bool
@@ -386,7 +388,7 @@ func (b *readBatch) tryWatcher(req *readRequest) bool {
 // abandon starts a background goroutine that waits for the batch and finishes it.
 func (b *readBatch) abandon() {
 	if !b.s.c.tasks.Go(b.reap) {
-		b.reap() // the Client is closing, which completes the batch
+		b.reap() // does not block for long: the Client is closing, which aborts the batch
 	}
 }
 
@@ -420,8 +422,8 @@ func (b *readBatch) finish() {
 			req.rec = b.records.record(req.slot)
 			b.observe(req, posted)
 		}
-		// Wake the request's get, unless it is the batch's watcher (requestWatched). That get is
-		// running this code and needs no signal.
+		// Wake the goroutine that is waiting for this request. A request in state requestWatched
+		// belongs to the current goroutine, which needs no signal.
 		if req.state.Swap(requestDone) == requestWaiting {
 			req.g.signal()
 		}

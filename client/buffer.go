@@ -182,7 +182,8 @@ func (b *Buffer) begin() (usable bool, err error) {
 
 func (b *Buffer) end() { b.state.Store(bufferIdle) }
 
-// lend reserves the buffer for an abandoned READ until reclaim is called.
+// lend marks the buffer as unusable until reclaim is called, because an abandoned READ may still
+// write to it.
 func (b *Buffer) lend() { b.state.Store(bufferLent) }
 
 // reclaim is called once an abandoned READ into the buffer has completed. It makes the buffer
@@ -224,8 +225,8 @@ func (b *Buffer) contains(p []byte) bool {
 	return at >= first && at < first+uintptr(len(b.mem))
 }
 
-// TooSmallError reports that a value does not fit in a [Buffer] or region. It
-// matches [ErrTooSmall].
+// TooSmallError reports that a value does not fit in a [Buffer], or in the memory passed to
+// [Client.GetManyPacked]. It matches [ErrTooSmall].
 type TooSmallError struct {
 	Size int // size of the value in bytes
 	Cap  int // available space in bytes
@@ -239,7 +240,8 @@ func (e *TooSmallError) Error() string {
 // Is reports whether target is [ErrTooSmall].
 func (e *TooSmallError) Is(target error) bool { return target == ErrTooSmall }
 
-// store returns data in the buffer, or in new memory if the buffer is not usable.
+// store places data in the buffer, or in new memory if usable is false, and returns the resulting
+// slice.
 func (b *Buffer) store(data []byte, usable bool) (dst []byte, err error) {
 	switch {
 	case len(data) > b.size:

@@ -114,7 +114,8 @@ func TestBufferNoAllocations(t *testing.T) {
 	})
 }
 
-// Values at each size class boundary fit an exact buffer but not one that is a byte smaller.
+// Values at each size class boundary fit in a Buffer of exactly their size, but not in one that is
+// a byte smaller.
 func TestBufferSizes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
@@ -127,7 +128,7 @@ func TestBufferSizes(t *testing.T) {
 					continue
 				}
 				last = n
-				for _, node := range f.nodes { // reuse memory, since each key is deleted before the next
+				for _, node := range f.nodes { // rewind each node's allocator; earlier keys were deleted
 					f.locked(func() { node.next = min(node.next, fakeRegionBytes/2) })
 				}
 				value := strings.Repeat("x", n-1) + "y"
@@ -216,7 +217,8 @@ func TestBufferRealTransports(t *testing.T) {
 	}
 }
 
-// A busy Buffer rejects other gets and Free, and an abandoned READ keeps its memory alive.
+// A busy Buffer rejects other gets and Free, and its memory stays mapped until any abandoned READ
+// completes.
 func TestBufferExclusiveUse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := &holder{}

@@ -17,7 +17,8 @@ import (
 // A read in a cache namespace has two steps, each batched: find the objects' manifests (this file),
 // then read their chunks (cachechunks.go).
 
-// errUnresolved means that a manifest could not be read one-sidedly and needs Client.resolve.
+// errUnresolved means that a manifest could not be fetched with one-sided READs, so the caller must
+// request it with Client.resolve.
 var errUnresolved = errors.New("manifest is not resolved")
 
 // Origin returns the name of the origin that the namespace caches, or "" if it is replicated.
@@ -175,7 +176,7 @@ func (c *Client) readCachedRange(ctx context.Context, v *chunked, p []byte, off 
 type resolution struct {
 	key    []byte
 	stale  uint64 // version of a manifest that no longer matches the origin, or zero
-	result *error // receives a *chunked or an error
+	result *error // receives the manifest, as a *chunked error, or the failure
 }
 
 func (c *Client) resolveKey(ctx context.Context, key []byte, stale uint64) (result error) {

@@ -25,7 +25,7 @@ type chunkRead struct {
 
 	key    layout.CacheKey
 	hash   layout.KeyHash
-	bucket uint32       // next bucket of the one-sided lookup
+	bucket uint32       // next index bucket that the one-sided lookup reads
 	place  layout.Place // chunk's address, as found by the one-sided lookup
 	raw    []byte       // result of the latest READ
 

@@ -20,8 +20,8 @@ const ownerPenalty = 5 * time.Second
 func (c *Client) owners(ctx context.Context) []*node {
 	all := c.sortedNodes()
 	live := slices.DeleteFunc(slices.Clone(all), func(n *node) bool {
-		// Wait for the first connection attempt, or a new Client would fetch everything through
-		// the node that it dialed.
+		// Wait for the first attempt to connect to n. Otherwise a new Client would see only the
+		// node that it dialed as live, and would fetch every chunk from that node.
 		select {
 		case <-n.tried:
 		case <-ctx.Done():
@@ -95,7 +95,7 @@ func (c *Client) nodeFailed(err error) bool {
 	return Retryable(err) && !errors.Is(err, ErrOrigin) && !errors.Is(err, ErrReadOnly)
 }
 
-// cacheRetry paces the attempts of a cache request.
+// cacheRetry holds the backoff state for retrying a cache request.
 type cacheRetry struct {
 	c        *Client
 	attempts int

@@ -18,7 +18,8 @@ const syncReadBytes = 64 << 10
 // Chunk locations are not cached, because a training epoch reads each sample only once.
 type residentReader struct{ *readChain }
 
-// readResident completes the reads whose chunks it finds in the given chunk index.
+// readResident looks up the requested chunks in the node's in-memory index and reads those that it
+// finds with one-sided READs.
 func (s *session) readResident(ctx context.Context, table *kvdv1.IndexTable, reads []*chunkRead) {
 	if table.GetBuckets() == 0 {
 		return
@@ -53,7 +54,7 @@ func (rr residentReader) locate(ctx context.Context, t layout.Table, reads []*ch
 			var f chainWalk
 			f.add(layout.DecodeBucket(r.raw, t.ID, r.bucket), t, r.hash.Fingerprint())
 			switch r.place = f.candidates[0].Place(); {
-			case f.torn: // treat as a miss; the table may be outdated and its memory reused
+			case f.torn: // treat an invalid bucket as a miss; the index may have moved
 			case f.n > 0 && rr.readable(ctx, r.place) >= uint64(r.objectSize()):
 				found = append(found, r)
 			case !f.ended:

@@ -115,7 +115,7 @@ func (s *session) forceCompletion(ctx context.Context, b *rdma.Batch) {
 	}
 	if !b.Wait(ctx, s.c.cfg.StallTimeout) && !b.Wait(context.Background(), attemptTimeout) {
 		s.fail(fmt.Errorf("%w: READ from node %d did not complete", errStalled, s.nodeID))
-		s.close() // node.serve would close it only after trying to reconnect
+		s.close() // cancel the READ now; node.serve would try to reconnect before closing s
 		b.Wait(context.Background(), 0)
 	}
 }

@@ -31,7 +31,8 @@ type chunked struct {
 
 func (*chunked) Error() string { return "value is stored as chunks" }
 
-// foundManifest returns the *chunked for an encoded manifest, or a decoding error.
+// foundManifest decodes a manifest and returns it as a *chunked error, which tells the caller to
+// read the value's chunks. It returns ErrIncompatible if decoding fails.
 func foundManifest(key, manifest []byte, version uint64, expiry int64) error {
 	m, err := layout.DecodeManifest(manifest)
 	if err != nil {
@@ -81,7 +82,7 @@ func (c *Client) getChunked(ctx context.Context, large *chunked, dst []byte, buf
 		if dst, err = sizeDestination(dst, buf, size); err != nil {
 			return Value{}, err
 		}
-		if large == nil { // replaced by an inline value
+		if large == nil { // the key was overwritten with a value that is not chunked
 			v.Data = dst[:copy(dst, v.Data)]
 			return v, nil
 		}

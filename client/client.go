@@ -23,7 +23,7 @@ type Client struct {
 	steady         clock.Steady // monotonic view of cfg.Clock
 	pool           *conn.Pool
 	transports     []*transport
-	transportNames []string // "grpc", followed by the names of transports
+	transportNames []string // "grpc", followed by the name of each entry in the transports field
 	cache          *loccache.Cache
 	count          counters
 
@@ -44,9 +44,9 @@ type Client struct {
 	members   membership // guarded by membersMu
 
 	mu struct {
-		sync.Mutex // also serializes updates to nodes
+		sync.Mutex // also serializes updates to Client.nodes
 		closed     bool
-		boots      map[uint64]*nodeBoot // latest boot by node ID
+		boots      map[uint64]*nodeBoot // each node's latest process incarnation, by node ID
 	}
 	tasks syncutil.Group
 }

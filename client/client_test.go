@@ -26,7 +26,7 @@ func TestClosedClient(t *testing.T) {
 	})
 }
 
-// A get with a finished context fails even if it could be served from shared memory.
+// A get whose context is done fails even if it could be served from shared memory.
 func TestEndedContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)

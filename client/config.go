@@ -93,7 +93,8 @@ type Config struct {
 	// gRPC, never tcp, until the device recovers.
 	RequireRDMA bool
 	// Providers lists the available transports in order of preference. The default is shm, verbs
-	// and tcp. Client.Close closes the initiators created from them.
+	// and tcp. Client.Close closes each rdma.Initiator that the Client created from these
+	// providers.
 	Providers []rdma.Provider
 	// HostID identifies this host. Shared memory is tried for nodes with the same ID. The default
 	// is shm.HostID().

@@ -25,7 +25,7 @@ func (g *getState) begin(rt *route, at layout.Place, dst []byte) {
 // each get creates its own requests, and a request never joins a batch that is already posted.
 func (r *readCall) confirm(rt *route, gen uint64) reason {
 	g := r.g
-	var deadline time.Time // zero until a request is slow
+	var deadline time.Time // set only after a request becomes overdue
 	for {
 		var t tally
 		g.tally(&t, rt, gen)
@@ -68,9 +68,9 @@ func (r *readCall) confirm(rt *route, gen uint64) reason {
 
 // tally summarizes the responses to the control record READs of one read attempt.
 type tally struct {
-	leader        bool   // the leader's control record matches the route
+	leader        bool   // the leader's control record confirms the client's cached route
 	confirmed     uint8  // bitmask of voters that have no newer term, including the leader
-	expected      uint8  // confirmed, plus voters whose response is pending but not overdue
+	expected      uint8  // bitmask of voters that have confirmed, or are pending and not overdue
 	outstanding   bool   // at least one request is in flight
 	leaderFailure reason // why the leader's request failed, if it did
 	voterFailure  reason // the reason to report if no quorum is reached
@@ -140,9 +140,9 @@ func (req *readRequest) expectedTerm(rt *route) uint64 {
 	return rt.term
 }
 
-// requestVoters reads the control records of as many more voters as a quorum needs. The expected
-// bitmask holds the voters that are already counted on. It reports whether it submitted any
-// request.
+// requestVoters requests the control records of enough additional voters to reach a quorum. The
+// expected bitmask holds the voters that have confirmed or whose response is pending. requestVoters
+// reports whether it submitted any request.
 func (g *getState) requestVoters(rt *route, expected uint8) (submitted bool) {
 	for !rt.quorum.reached(expected) {
 		var tried uint8
@@ -176,8 +176,8 @@ func (c *Client) confirmable(rt *route) bool {
 	return rt.quorum.reached(readable)
 }
 
-// bestVoter returns the nearest voter that has not been tried. The returned quorum bit is zero if
-// there is no such voter.
+// bestVoter returns the nearest voter that has not been tried. The first result is the voter's bit
+// in the voter bitmask, or zero if there is no such voter.
 func (c *Client) bestVoter(shard uint32, rt *route, tried uint8) (bit uint8, best *session, slot uint32) {
 	for i, id := range rt.voters {
 		b := uint8(1) << i

@@ -13,18 +13,18 @@ const (
 	reasonNone       reason = iota
 	reasonNoRoute           // no leader is known
 	reasonTerm              // the leader stepped down or a voter has a higher term
-	reasonIdentity          // the control record is for another shard, replica or boot
+	reasonIdentity          // the control record is from another shard, replica or server process
 	reasonConfig            // the Raft configuration changed
 	reasonLayout            // cached addresses were invalidated
 	reasonVoters            // too few voters could be read
 	reasonConn              // the connection was lost
 	reasonSlow              // the node did not respond in time
 	reasonTorn              // the object failed validation
-	reasonPending           // the object is not published yet
+	reasonPending           // the server has not made the object visible to readers yet
 	reasonMoved             // the object is no longer the key's current value
 	reasonTornBucket        // an index bucket failed validation
 	reasonIncomplete        // the key may exist only on disk
-	reasonRegion            // the memory region has not been fetched yet
+	reasonRegion            // the client has not fetched the memory region's descriptor yet
 	reasonNoRegion          // the node does not currently expose the memory region
 	reasonNoTable           // the node reported no index for the shard
 	reasonBehind            // the replica's applied index is too low

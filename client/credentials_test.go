@@ -179,7 +179,7 @@ func TestLoadTLS(t *testing.T) {
 		return pair.Leaf.SerialNumber
 	}
 	first := serial()
-	a.write("client.key", []byte("half a key")) // simulates a partial renewal
+	a.write("client.key", []byte("half a key")) // simulates a partially written key file
 	require.Equal(t, first, serial())
 	a.sign("client", nil)
 	require.NoError(t, os.Chtimes(a.path("client.pem"), time.Time{}, time.Now().Add(time.Minute)))
@@ -291,7 +291,7 @@ func TestTokenFile(t *testing.T) {
 		require.Less(t, w.calls, 60, "denied calls must not be retried indefinitely")
 		w.mu.Unlock()
 
-		write("", 30*time.Minute) // simulates a partial renewal
+		write("", 30*time.Minute) // the token file is briefly empty while it is rewritten
 		write("kvd_2_b", 0)
 		f.ready(t)
 		f.want(t, theKey, "value")
@@ -330,7 +330,8 @@ func TestInvalidCredentials(t *testing.T) {
 
 }
 
-// The plaintext check also applies to discovered members, not only to endpoints.
+// The client refuses to send a token without TLS to discovered members, as it does for configured
+// endpoints.
 func TestPlaintextTokenNotSentToMembers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &tokenChecker{token: "t"}

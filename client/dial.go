@@ -181,7 +181,7 @@ func (c *Client) adoptCluster(o *kvdv1.SessionOpened) error {
 	have := c.info.Load()
 	if have.seed != k.seed || have.shards != k.shards || have.namespace != k.namespace ||
 		have.immutable != k.immutable {
-		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; reconnect", ErrIncompatible)
+		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; close this client and dial again", ErrIncompatible)
 	}
 	return nil
 }

@@ -53,8 +53,8 @@ var (
 	// ErrReadOnly means that the shard's leader rejects writes because its disk is full or failing.
 	// It wraps ErrUnavailable.
 	ErrReadOnly = conn.ErrReadOnly
-	// ErrNoLeader means that an admin request reached a node but no leader served it. It wraps
-	// ErrUnavailable.
+	// ErrNoLeader means that an admin request reached a node but the shard had no responsive
+	// leader. It wraps ErrUnavailable.
 	ErrNoLeader = conn.ErrNoLeader
 	// ErrNoRDMA means that Config.RequireRDMA is set but a node cannot be read through an RDMA
 	// device. It wraps ErrUnavailable.

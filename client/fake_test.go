@@ -86,7 +86,7 @@ type fakeNode struct {
 	refuse      int              // number of handshakes to reject
 	refusal     map[string]error // handshake errors by transport
 	grpcOnly    bool             // serves no one-sided transport
-	hidden      bool             // lists its region only on explicit request, like a new region
+	hidden      bool             // advertises its data region only on request, as if newly added
 	addr        string
 	noPush      bool // sends no topology updates
 	server      *grpc.Server
@@ -186,7 +186,7 @@ func (n *fakeNode) listen(t testing.TB, opts ...grpc.ServerOption) {
 	served := make(chan struct{})
 	go func() {
 		defer close(served)
-		_ = n.server.Serve(l) // ends with Stop
+		_ = n.server.Serve(l) // returns when the server is stopped
 	}()
 	t.Cleanup(func() {
 		n.kill()
@@ -391,7 +391,7 @@ func (c *fakeCluster) shardOf(key string) uint32 {
 	return layout.HashKey(c.seed, []byte(key)).Shard(c.shards)
 }
 
-// put writes directly, as if some other client had.
+// put stores a value directly in the fake cluster, simulating a write by another client.
 func (c *fakeCluster) put(key, value string) uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()

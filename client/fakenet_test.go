@@ -16,12 +16,12 @@ import (
 // runner decides when a batch is executed and when it is complete.
 type runner = func(n *fakeNode, b *rdma.Batch, exec func() error, done func(error))
 
-// fakeNet is a provider whose READs a test can watch, hold and break.
+// fakeNet is an rdma.Provider that lets a test observe, delay and fail READs.
 type fakeNet struct {
 	c    *fakeCluster
 	name string
 	sync bool // Post completes inline
-	// query makes connections rdma.Queriers.
+	// If query is set, connections implement rdma.Querier (server-side lookups).
 	query bool
 	// run, if set, schedules each asynchronous batch. It may call its exec callback and then its
 	// done callback at any time and from any goroutine.

@@ -61,13 +61,13 @@ func (r *readCall) overGRPC(why reason) error {
 	if m := resp.GetManifest(); len(m) > 0 {
 		return foundManifest(r.key, m, resp.GetVersion(), expiry)
 	}
-	r.borrow = r.buf == nil && cap(r.dst) < len(data) // the caller can keep the response's memory
+	r.borrow = r.buf == nil && cap(r.dst) < len(data) // return the response's slice rather than allocate a copy
 	return r.deliver(data, resp.GetVersion(), expiry)
 }
 
-// refreshStaleRoute refreshes the route in the background unless the response shows that it is
-// current. gRPC reads check no control records, so the client could otherwise miss a new leader
-// that supports one-sided reads.
+// refreshStaleRoute refreshes the route in the background after a gRPC read, unless the cached
+// leader served the read linearizably. gRPC reads check no control records, so the client could
+// otherwise miss a new leader that supports one-sided reads.
 func (r *readCall) refreshStaleRoute(from *node) {
 	switch r.why {
 	case reasonForced, reasonTwoSided:
@@ -141,7 +141,7 @@ func (c *Client) replicaNodes(sh *shard, spread uint64, leaderFirst bool) []*nod
 		leader = rt.leader.nodeID
 	}
 	if len(list) == 0 {
-		list = nodes // no replica is connected, so try every node
+		list = nodes // the client has no connection to any replica, so try every node
 	}
 	if len(list) == 0 {
 		return nil

@@ -110,7 +110,8 @@ func TestHungReplicaShortDeadline(t *testing.T) {
 	})
 }
 
-// If a node failed to register a region, gets fall back to gRPC without repeatedly requesting it.
+// If a node failed to register a memory region, gets fall back to gRPC without repeatedly asking
+// the node for that region.
 func TestUnregisteredRegion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var calls atomic.Int64

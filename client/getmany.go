@@ -88,7 +88,7 @@ func (c *Client) getBatched(
 			if ctx.Err() == nil {
 				m.runRound(indexes)
 			} else {
-				m.left = append(m.left, indexes...) // individual gets report the error
+				m.left = append(m.left, indexes...) // getIndividually will report ctx's error
 			}
 		}
 		pending, m.again, m.anyReplica = m.again, nil, false

@@ -171,14 +171,15 @@ func TestGetManyPackedDirect(t *testing.T) {
 	}
 }
 
-// The space reserved for a value is not lost if the value is resized before it is read.
+// GetManyPacked wastes no space in the destination if a value changes size between the index lookup
+// and the READ.
 func TestGetManyPackedResized(t *testing.T) {
 	for _, change := range []int{-1, 1} {
 		runVirtual(t, fmt.Sprint(change), func(t *testing.T) {
 			values := []string{strings.Repeat("a", minDirectRead+change), strings.Repeat("b", minDirectRead)}
 			var f *fixture
 			resize := sync.OnceFunc(func() {
-				f.locked(func() { f.objectAt(1, "a")[minDirectRead/2] ^= 1 }) // the block is reused
+				f.locked(func() { f.objectAt(1, "a")[minDirectRead/2] ^= 1 }) // simulate reuse of the old value's memory
 				f.put("a", values[0])
 			})
 			f = start(t, fakeOptions{}, netOptions{run: func(_ *fakeNode, b *rdma.Batch, exec func() error, done func(error)) {
@@ -189,7 +190,7 @@ func TestGetManyPackedResized(t *testing.T) {
 			}}, nil)
 			f.put("a", strings.Repeat("x", minDirectRead))
 			f.put("b", values[1])
-			f.wantAbsent(t, "c") // loads the route
+			f.wantAbsent(t, "c") // makes the client cache the shard's route
 			region := make([]byte, 2*minDirectRead+change)
 			for i, r := range f.c.GetManyPacked(t.Context(), [][]byte{[]byte("a"), []byte("b")}, region) {
 				require.NoError(t, r.Err)
@@ -200,7 +201,7 @@ func TestGetManyPackedResized(t *testing.T) {
 	}
 }
 
-// A READ into the caller's region must not outlive the call.
+// GetManyPacked must not return while a READ can still write to the caller's memory.
 func TestGetManyPackedStalled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var stalled atomic.Pointer[rdma.Batch]
@@ -213,7 +214,7 @@ func TestGetManyPackedStalled(t *testing.T) {
 		f.want(t, theKey, strings.Repeat("x", minDirectRead))
 		f.locked(func() {
 			for _, n := range f.nodes {
-				n.hung = true // reconnecting must not delay the call
+				n.hung = true // GetManyPacked must return on time even if reconnecting hangs
 			}
 		})
 		began := time.Now()

@@ -17,9 +17,9 @@ type getState struct {
 	c    *Client
 	sh   *shard
 	hash layout.KeyHash
-	key  []byte // the caller's memory; batches must not access it
+	key  []byte // owned by the caller; batches can outlive the call and must not access it
 
-	refs  atomic.Int32 // one each for the call, a submitted request and an abandoned batch
+	refs  atomic.Int32 // references held by the get, each submitted request and any abandoned batch
 	wake  chan struct{}
 	timer *time.Timer
 
@@ -31,8 +31,8 @@ type getState struct {
 	direct rdma.Batch
 	reads  [1]rdma.Read
 	bytes  int  // total size of the READs in the direct batch
-	posted bool // the direct batch was abandoned while in flight
-	toSink bool // the direct batch writes to the caller's Buffer
+	posted bool // the get stopped waiting for g.direct while it was still in flight
+	toSink bool // g.direct writes to the caller's Buffer
 	bucket [layout.BucketSize]byte
 	record [layout.RecordSize]byte
 	query  []byte
@@ -230,7 +230,7 @@ func (g *getState) awaitDirect(ctx context.Context, s *session, limit time.Durat
 			g.unref()
 		}
 		if !g.c.tasks.Go(done) {
-			done() // the Client is closing, which completes the batch
+			done() // does not block for long: the Client is closing, which aborts the batch
 		}
 		return reasonSlow
 	}

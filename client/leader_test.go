@@ -61,7 +61,7 @@ func TestStaleLeaderHint(t *testing.T) {
 		hangs.Store(true)
 		f.partition(2)
 		f.locked(func() { f.nodes[1].hung = true; f.elect(1, 3, 7) })
-		f.want(t, theKey, "1") // finds node 3
+		f.want(t, theKey, "1") // discovers that node 3 is the new leader
 		require.EqualValues(t, 3, f.routedLeader())
 		before := f.c.Stats()
 		f.pushRoute(3)

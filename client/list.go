@@ -34,10 +34,11 @@ const (
 // Pages hold only keys. Unless [KeysOnly] is set, the values are read as by [Client.GetMany], a few
 // MiB at a time, as the iteration reaches them.
 //
-// In a cache namespace, the first List of a prefix lists the origin and records the result, which
-// all clients then see until [Client.Refresh] or [Client.Evict]. Recording can be slow, so a List
-// with a [Delimiter] or a [Limit] below 1000 does not start it. If no listing is recorded yet, such
-// a List queries the origin directly, and its items have no version or Pin.
+// In a cache namespace, the first List of a prefix lists the origin and caches the listing in the
+// cluster. All clients then see that listing until [Client.Refresh] or [Client.Evict]. Caching a
+// listing can be slow, so a List with a [Delimiter] or a [Limit] below 1000 does not cache one. If
+// no listing is cached yet, such a List queries the origin directly, and its items have no version
+// or Pin.
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
 	consistency, read := kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, WithConsistency(Linearizable)
@@ -69,9 +70,9 @@ func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) it
 	}
 }
 
-// errUnlisted means that the cluster has not recorded the origin's listing of a prefix. Callers of
+// errUnlisted means that the cluster has not cached the origin's listing of a prefix. Callers of
 // List see it only if the listing is evicted during the iteration.
-var errUnlisted = fmt.Errorf("list: %w: the prefix was evicted; list it again", ErrChanged)
+var errUnlisted = fmt.Errorf("list: %w: the prefix was evicted from the cache during the listing; restart the listing", ErrChanged)
 
 // originPages is like firstPages, but for a prefix whose origin listing is not yet stored in the
 // cluster.
@@ -92,7 +93,7 @@ func (c *Client) originPages(ctx context.Context, prefix []byte, o ListOption) (
 	}
 	pages, err := c.firstPages(ctx, prefix, o, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE)
 	if errors.Is(err, errUnlisted) && changes.Listed == 0 {
-		return nil, nil // an empty listing is not recorded
+		return nil, nil // the cluster does not cache an empty origin listing
 	}
 	return pages, err
 }

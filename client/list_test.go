@@ -39,7 +39,7 @@ func TestList(t *testing.T) {
 		require.Equal(t, all, list("a/", PageSize(3)))
 		require.Equal(t, all[41:46], list("a/", StartAfter([]byte("a/040")), Limit(5)))
 		require.Empty(t, list("zzz"))
-		// Only the values that are returned are read, however many shards there are.
+		// List reads only the values that it returns, regardless of the number of shards.
 		require.EqualValues(t, 5, f.during(func() { list("a/", Limit(5)) }).TotalGets())
 		require.Zero(t, f.during(func() { list("a/", KeysOnly()) }).TotalGets())
 		for it, err := range f.c.List(ctx, []byte("a/"), KeysOnly()) {

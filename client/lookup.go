@@ -29,7 +29,8 @@ type chainWalk struct {
 	incomplete bool   // a bucket may not list all of its keys
 }
 
-// absence returns reasonNone if the walked chain can prove that a key is absent.
+// absence returns reasonNone if the index buckets read so far are enough to prove that a key is
+// absent, and otherwise the reason why they are not.
 func (f *chainWalk) absence() reason {
 	switch {
 	case f.torn:
@@ -78,7 +79,7 @@ func (f *chainWalk) add(b layout.Bucket, t layout.Table, fp uint16) {
 	}
 	next, more := t.Next(b.Chain)
 	f.next, f.ended = next, !more
-	// A link that points outside the table indicates a torn read.
+	// An overflow bucket link that points outside the index table indicates a torn read.
 	f.torn = f.torn || b.Chain != 0 && !more
 }
 
@@ -97,8 +98,9 @@ func (r *readCall) slotBuffer(s *session, slot layout.Slot) ([]byte, reason) {
 	return r.g.objectBuffer(int(n)), reasonNone
 }
 
-// missingRegion fetches an unknown region and returns the reason for failing the attempt. The
-// region is either new or its ID came from a torn read.
+// missingRegion fetches the descriptor of a memory region that the session does not know, and
+// returns the reason for failing the attempt. The region is either new or its ID came from a torn
+// read.
 func (r *readCall) missingRegion(s *session, region uint32) reason {
 	if !s.regionUnavailable(region) {
 		r.ensureDeadline()

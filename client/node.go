@@ -22,7 +22,7 @@ type node struct {
 	cancel       context.CancelFunc
 	sess         atomic.Pointer[session] // nil while disconnected
 	unresponsive atomic.Bool             // recent calls timed out
-	silentSince  atomic.Int64            // start of the current run of timeouts, or zero
+	silentSince  atomic.Int64            // time of the first of consecutive timeouts, or zero
 	avoidUntil   atomic.Int64            // until this time, chunks are requested from other nodes
 	mu           struct {
 		sync.Mutex
@@ -42,7 +42,7 @@ const (
 	// reopenDenied is the minimum delay after an authentication failure, which persists until the
 	// token is replaced.
 	reopenDenied = 2 * time.Second
-	// maxOpenDoublings limits how often the timeout for opening a session is doubled.
+	// maxOpenDoublings limits how many times the timeout for opening a session is doubled.
 	maxOpenDoublings = 3
 	// transportLogInterval rate-limits log messages about the same transport choice.
 	transportLogInterval = 10 * time.Minute
@@ -145,7 +145,8 @@ func (n *node) publish(s, before *session) {
 	n.c.changed.Notify()
 }
 
-// countFallbacks counts the transport fallbacks of s that the previous session did not have.
+// countFallbacks increments the fallback counter of each transport that session s could not use,
+// unless the previous session skipped that transport for the same reason.
 func (n *node) countFallbacks(s, before *session) {
 	for _, p := range s.skipped {
 		known := before != nil && slices.ContainsFunc(before.skipped, func(o skippedTransport) bool {
@@ -230,8 +231,9 @@ func (n *node) replace(lifetime context.Context, s *session, err error) (*sessio
 	ctx, cancel := context.WithTimeout(lifetime, n.c.cfg.ConnectTimeout)
 	defer cancel()
 	next := n.c.newSession(s.remote, s.stream)
-	// A READ of a released region ends the session although the transport is healthy. The error
-	// does not always show that cause, because verbs reports a lost connection.
+	// A READ of a memory region that the node has deregistered ends the session although the
+	// transport is healthy. The error does not always show that cause, because verbs reports a lost
+	// connection.
 	if why := classifyPath(err); why != pathLost || !s.hasReleasedRegion(ctx) {
 		next.undo = []pathUndo{{s.via - 1, s.boot.failed(s.via-1, why, err.Error())}}
 	}
@@ -284,7 +286,8 @@ func (n *node) retire(s *session) {
 	}
 }
 
-// logTransport logs the session's transport. Repeats are logged at debug level.
+// logTransport logs the session's transport. If the same choice was logged recently, it uses the
+// debug level.
 func (n *node) logTransport(s *session) {
 	via := n.c.transportNames[s.via]
 	choice, level := via, slog.LevelInfo
@@ -422,7 +425,8 @@ func (c *Client) newNode(id uint64, addr string) *node {
 	return n
 }
 
-// updateAddress adopts the node's advertised address unless the current one has a live session.
+// updateAddress switches to the node's advertised address, unless the client has a live session at
+// the current address.
 func (n *node) updateAddress(addr string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

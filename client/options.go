@@ -16,7 +16,7 @@ type Value struct {
 // Result is the outcome for one key of a GetMany.
 type Result struct {
 	Value  Value
-	Offset int // position of Value.Data in the region of a GetManyPacked
+	Offset int // position of Value.Data in the slice passed to GetManyPacked
 	Err    error
 }
 

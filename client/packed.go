@@ -22,7 +22,8 @@ func (c *Client) GetManyPacked(ctx context.Context, keys [][]byte, region []byte
 		return []Result{pack.get(ctx, c, keys[0], slices.Clip(region), opts)}
 	}
 	results := c.getMany(ctx, keys, nil, pack, opts)
-	// A value that is resized or deleted during the call leaves a gap, which another may need.
+	// A value that is resized or deleted during the call leaves a gap in the destination buffer.
+	// Values that did not fit may need that space.
 	free := len(region)
 	for i := range results {
 		free -= len(results[i].Value.Data)
@@ -49,7 +50,8 @@ type packer struct {
 	canceled map[int][]int
 }
 
-// reserve returns a result whose Value.Data has the given size.
+// reserve allocates space for a value of the given size and returns a Result whose Value.Data
+// refers to that space.
 func (p *packer) reserve(size int) Result {
 	if p == nil {
 		return Result{Value: Value{Data: make([]byte, size)}}
@@ -84,7 +86,8 @@ func (p *packer) cancel(r *Result) {
 	*r = Result{}
 }
 
-// compact moves the values to the start of the region and frees the rest. No read may be in flight.
+// compact moves the results' values to the start of the destination buffer, p.region, and makes the
+// remaining space available again. No read may be in flight.
 func (p *packer) compact(results []Result) {
 	var stored []*Result
 	for i := range results {
@@ -110,7 +113,8 @@ func (p *packer) fill(size int, read func(dst []byte) (Value, error)) Result {
 	return r
 }
 
-// get reads one key and stores its value in the region. It uses scratch as a temporary buffer.
+// get reads one key and stores its value in the destination buffer, p.region. It uses scratch as a
+// temporary buffer.
 func (p *packer) get(ctx context.Context, c *Client, key, scratch []byte, opts []ReadOption) Result {
 	v, err := c.getStored(ctx, key, scratch, nil, false, opts)
 	large, ok := err.(*chunked)

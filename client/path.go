@@ -79,7 +79,7 @@ func classifyPath(err error) pathReason {
 // transports.
 type nodeBoot struct {
 	id    uint64
-	epoch uint32 // identifies the boot in the location cache
+	epoch uint32 // tags cached locations, so that a node restart invalidates them
 	cfg   *Config
 	mu    struct {
 		sync.Mutex

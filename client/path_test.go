@@ -85,7 +85,7 @@ func (s Stats) fallbacks(transport string, why pathReason) uint64 {
 	return 0
 }
 
-// The client switches transports when a device disappears and switches back when it returns,
+// The client switches transports when its RDMA device disappears and switches back when it returns,
 // keeping its cached locations.
 func TestDeviceRemovedAndRestored(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -128,7 +128,7 @@ func TestDeviceRemovedAndRestored(t *testing.T) {
 	})
 }
 
-// The client starts using a device that appears after Dial.
+// The client starts using an RDMA device that appears after Dial.
 func TestDeviceAddedAfterDial(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := startTwoPaths(t, func(f *twoPaths) { f.fast.down = fmt.Errorf("%w: no device", rdma.ErrUnsupported) }, nil)
@@ -168,7 +168,7 @@ func TestPathRefused(t *testing.T) {
 	})
 }
 
-// A node that keeps revoking connections is retried with growing backoff.
+// If a node keeps revoking one-sided connections, the client reconnects with increasing backoff.
 func TestRevokedConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := startTwoPaths(t, nil, nil)
@@ -191,7 +191,8 @@ func TestRevokedConnection(t *testing.T) {
 	})
 }
 
-// A failed READ counts against the transport only if the node has not released a region.
+// The client does not mark the transport as failed if a READ failed because the node deregistered a
+// memory region.
 func TestReleasedRegionKeepsTransport(t *testing.T) {
 	for _, err := range []error{rdma.ErrAccess, rdma.ErrConnLost} {
 		runVirtual(t, err.Error(), func(t *testing.T) {
@@ -274,7 +275,7 @@ func TestUnservedTransport(t *testing.T) {
 	})
 }
 
-// An explicitly configured transport counts as a fallback if the node does not serve it.
+// The client counts a fallback if a node does not offer the explicitly configured transport.
 func TestNamedTransport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := startTwoPaths(t, func(f *twoPaths) { f.transports = []string{"other"} }, func(c *Config) { c.Transport = "fake" })
@@ -284,7 +285,7 @@ func TestNamedTransport(t *testing.T) {
 	})
 }
 
-// If the known leader has no session, reads fall back to gRPC promptly.
+// If the client knows the leader but has no session with it, reads fall back to gRPC promptly.
 func TestLeaderWithoutSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := startTwoPaths(t, nil, func(c *Config) { c.RetryMax = time.Hour })
@@ -354,8 +355,8 @@ func TestRequireRDMA(t *testing.T) {
 	})
 }
 
-// While RDMA connections break under load, gets move to tcp and back without failing or returning
-// stale values.
+// While RDMA connections break under load, reads switch to the TCP transport and back without
+// failing or returning stale values.
 func TestLossUnderLoad(t *testing.T) {
 	seed := testutil.Seed(t)
 	fabric, err := simnic.New(simnic.Config{

@@ -73,8 +73,8 @@ type prefetchBatch struct {
 	reading sync.WaitGroup
 }
 
-// advance starts the batch that was being filled, then yields and empties the oldest one. It reports
-// whether the iteration continues.
+// advance starts reading the keys of the newest batch, then yields the results of the oldest batch
+// and resets that batch for reuse. It reports whether the iteration continues.
 func (p *prefetcher) advance(yield func([]byte, Result) bool) bool {
 	if b := &p.ring[p.filling]; len(b.keys) > 0 {
 		if b.region == nil {
@@ -118,7 +118,7 @@ func (p *prefetcher) reread(b *prefetchBatch, i int) {
 	if end > i {
 		copy(b.results[i:], p.c.GetManyPacked(p.ctx, b.keys[i:end], b.region, p.opts...))
 		for j := end; j < len(b.keys); j++ {
-			if r := &b.results[j]; r.Err == nil { // its value may have been overwritten
+			if r := &b.results[j]; r.Err == nil { // reusing the buffer may have overwritten this value
 				*r = Result{Err: &TooSmallError{Size: r.size()}}
 			}
 		}

@@ -15,7 +15,7 @@ type NodeProbe struct {
 	NodeID   uint64
 	Address  string
 	SameHost bool // whether the node could be read through shared memory
-	// Transport is the transport that gets currently use, and Reason explains the choice. If there
+	// Transport is the transport currently used for reads, and Reason explains the choice. If there
 	// is no session with the node, both are empty and Err is set.
 	Transport string
 	Reason    string

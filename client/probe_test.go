@@ -75,7 +75,7 @@ func TestProbeTransports(t *testing.T) {
 	}
 }
 
-// Unusable transports report a reason.
+// ProbeTransports explains why each unusable transport cannot be used.
 func TestProbeTransportsUnusable(t *testing.T) {
 	result := func(e NodeProbe, transport string) ProbeResult {
 		for _, tr := range e.Results {

@@ -7,7 +7,7 @@ import "math/bits"
 const maxVoters = 8
 
 // quorum represents a Raft configuration as bitmasks of voters. A joint configuration requires a
-// majority of both halves. Learners are excluded.
+// majority of both the incoming and the outgoing voters. Learners are excluded.
 type quorum struct {
 	incoming, outgoing uint8 // outgoing is zero unless the configuration is joint
 }

@@ -18,7 +18,8 @@ const (
 	// attemptTimeout bounds the READs of one attempt, so that a hung node delays a get only briefly
 	// before the route is refreshed.
 	attemptTimeout = 250 * time.Millisecond
-	// minBandwidth, in bytes per second, extends timeouts for large objects.
+	// minBandwidth is the transfer rate, in bytes per second, assumed when computing the timeout
+	// for a large object.
 	minBandwidth = 10 << 20
 	// maxSpins limits retries caused by concurrent writes before falling back to gRPC.
 	maxSpins = 24
@@ -26,8 +27,8 @@ const (
 	// higher during an election, when gRPC could not serve the read either.
 	maxRouteRetries         = 4
 	maxRouteRetriesElection = 40
-	// maxRouteRetriesWeak applies to Session and Stale reads, which gRPC can serve without a
-	// leader.
+	// maxRouteRetriesWeak replaces maxRouteRetries for Session and Stale reads, which gRPC can
+	// serve without a leader.
 	maxRouteRetriesWeak = 1
 )
 
@@ -45,7 +46,7 @@ type readCall struct {
 	key         []byte
 	dst         []byte
 	buf         *Buffer // used instead of dst if not nil
-	borrow      bool    // return data that aliases g or a gRPC response instead of copying it
+	borrow      bool    // the result may alias a scratch buffer or a gRPC response
 	consistency Consistency
 	lag         lagBound
 
@@ -80,8 +81,8 @@ func (c *Client) Get(ctx context.Context, key []byte, opts ...ReadOption) (Value
 }
 
 // GetInto is like [Client.Get] but stores the value in dst[:cap(dst)] if it fits, and allocates
-// otherwise. A one-sided read of a cached location into a large enough dst does not allocate. The
-// caller must not access dst during the call.
+// otherwise. A one-sided read does not allocate if the key's location is cached and dst is large
+// enough. The caller must not access dst during the call.
 //
 // To avoid copying the value as well, use a [Buffer].
 func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOption) (Value, error) {
@@ -194,9 +195,9 @@ func (r *readCall) get() error {
 	return r.oneSided()
 }
 
-// oneSided retries confirmed reads from the leader until one succeeds, the read falls back to gRPC
-// or the call times out. Session and Stale reads first try the replicas on each iteration, since
-// they do not need a leader.
+// oneSided retries quorum-checked reads from the leader until one succeeds, the read falls back to
+// gRPC or the call times out. Session and Stale reads first try the replicas on each iteration,
+// since they do not need a leader.
 func (r *readCall) oneSided() error {
 	sh := r.g.sh
 	for {
@@ -494,8 +495,8 @@ type collision struct {
 
 // isCollision reports whether a slot that led to another key is likely a fingerprint collision. The
 // first time, the block may simply have been reused between the bucket and object READs, so the
-// lookup is retried. Seeing the same slot and version again indicates a collision. Even then the
-// chain cannot prove absence; see package layout.
+// lookup is retried. Seeing the same slot and version again indicates a collision. Even then, the
+// lookup must not report the key as absent; see package layout.
 func (r *readCall) isCollision(slot layout.Slot) bool {
 	if layout.HashKey(r.c.cluster().seed, r.object.Key).Fingerprint() != slot.Fingerprint() {
 		return false
@@ -526,7 +527,8 @@ func (r *readCall) confirmedAbsent(rt *route) verdict {
 	return absent
 }
 
-// accept returns the validated object to the caller and raises the session index.
+// accept returns the validated object to the caller and records its version, so that later Session
+// reads do not return older state.
 func (r *readCall) accept(s *session) error {
 	r.countGet(s)
 	s.reads.add(r.g.hash.Tag(r.g.sh.id), len(r.object.Value))
@@ -598,7 +600,7 @@ func (j objectStatus) reason() reason {
 	}
 }
 
-// validate decodes and checks an object.
+// validate decodes b into r.object and checks its checksum, key, state and version.
 func (r *readCall) validate(b []byte, at layout.Place, version uint64) objectStatus {
 	if r.object.Decode(b, r.c.cluster().seed, at) != layout.Valid {
 		return torn

@@ -41,8 +41,8 @@ func TestWarmAndColdCounts(t *testing.T) {
 	})
 }
 
-// When a server-side lookup returns an unknown region, the client loads it and uses the cached
-// location.
+// When a server-side lookup finds an object in a memory region that the client does not know, the
+// client fetches the region's descriptor, so that later gets can use the cached location.
 func TestQueryFindsNewRegion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
@@ -69,7 +69,7 @@ func TestGetIntoNoAllocations(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "some value")
 		f.net.mu.Lock()
-		f.net.trace = make([]fakeRead, 4096) // a full trace keeps the fake transport from allocating
+		f.net.trace = make([]fakeRead, 4096) // the fake transport stops logging READs at this size
 		f.net.mu.Unlock()
 		ctx, cancel := context.WithCancel(context.Background())
 		defer cancel()
@@ -372,7 +372,8 @@ func (n *fakeNode) placeOf(s uint32, key string) layout.Place {
 	return n.bucket(n.tables[s].t, number).Slots[i].Place()
 }
 
-// Each scenario runs on synchronous, asynchronous and query-capable connections.
+// Each scenario runs on connections with synchronous READs, asynchronous READs and server-side
+// lookups.
 func TestReadValidation(t *testing.T) {
 	for _, net := range []struct {
 		name string
@@ -450,8 +451,8 @@ func TestNoLeader(t *testing.T) {
 	})
 }
 
-// The leader's control record is read after the object in the same batch, and after every bucket
-// used to prove absence.
+// The leader's control record must be read after the object, in the same batch of READs. For a
+// missing key, it must be read after all index buckets.
 func TestRecordReadAfterObject(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
@@ -488,7 +489,8 @@ func TestRecordReadAfterObject(t *testing.T) {
 	})
 }
 
-// Lookups follow overflow buckets, and proving absence requires the whole chain.
+// Lookups follow overflow buckets, and report a key as absent only after reading the whole bucket
+// chain.
 func TestBucketChain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
@@ -520,7 +522,7 @@ func TestBucketChain(t *testing.T) {
 	})
 }
 
-// A fingerprint collision neither hides a key nor proves it absent.
+// A get must not report a key as absent because its fingerprint matches another key's index slot.
 func TestFingerprintCollision(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
@@ -601,7 +603,7 @@ func (f *fixture) collidingKey(key string) string {
 	}
 }
 
-// The client rejects arbitrary memory contents and falls back to gRPC.
+// If a node's memory is corrupt, the client rejects what it reads and falls back to gRPC.
 func TestCorruptMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)

@@ -87,7 +87,7 @@ func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Rea
 	return r, nil
 }
 
-// Info describes the version being read.
+// Info returns the metadata of the value being read.
 func (r *Reader) Info() Info { return r.info }
 
 // Size returns the length of the value in bytes.
@@ -230,7 +230,7 @@ func (r *Reader) Seek(offset int64, whence int) (int64, error) {
 	case io.SeekEnd:
 		offset += r.info.Size
 	default:
-		return 0, fmt.Errorf("%w: unknown whence %d", ErrInvalid, whence)
+		return 0, fmt.Errorf("seek: %w: unknown whence value %d", ErrInvalid, whence)
 	}
 	if err := r.check(offset); err != nil && !errors.Is(err, io.EOF) {
 		return 0, err

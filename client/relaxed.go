@@ -126,7 +126,8 @@ func (r *readCall) attemptAt(s *session, need uint64) verdict {
 	return r.attemptUnconfirmed(s, p, info, need)
 }
 
-// attemptCached reads from the cached location. ok is false if it is missing or stale.
+// attemptCached reads the key's object from its cached location. The second result is false if no
+// location is cached or the location is stale.
 func (r *readCall) attemptCached(s *session, p *replica, gen uint64) (verdict, bool) {
 	g := r.g
 	loc, ok := r.c.cache.Get(g.hash, s.epoch)
@@ -157,7 +158,8 @@ func (r *readCall) attemptCached(s *session, p *replica, gen uint64) (verdict, b
 
 // attemptUnconfirmed looks the key up in the replica's index, without a quorum check.
 func (r *readCall) attemptUnconfirmed(s *session, p *replica, info *replicaInfo, need uint64) verdict {
-	// A server-side lookup saves a round trip. It costs extra copies, so chunks do not use it.
+	// A server-side lookup saves a round trip. It costs extra copies, so it is not used to read the
+	// chunks of large values.
 	if s.query != nil && !r.borrow {
 		r.g.postQuery(s, info.table)
 		switch a, why := r.g.awaitQuery(r.ctx, s); {
@@ -271,7 +273,7 @@ func (r *readCall) readRecord(s *session) reason {
 }
 
 // immutable reads a key in an immutable namespace from the nearest replica. Values there never
-// change, so a hit needs no confirmation. ok is true only for a hit.
+// change, so a value that is found needs no quorum check. ok is true only if the key was found.
 func (r *readCall) immutable() (ok bool, err error) {
 	for _, s := range r.nearest() {
 		if s.ended.Load() || s.slow.Load() || s.stalled.Load() > 0 {

@@ -53,8 +53,8 @@ func TestSessionAbsence(t *testing.T) {
 	})
 }
 
-// A follower may publish an entry before the leader does. A session that has seen it there must not
-// read older state from the leader, even with a quorum check.
+// A follower may publish an entry before the leader does. A client that has read the entry from the
+// follower must not read older state from the leader, even with a quorum check.
 func TestLeaderBehindSession(t *testing.T) {
 	for name, get := range map[string]func(f *fixture) (string, error){
 		"get":     func(f *fixture) (string, error) { return f.get(t, theKey, WithConsistency(Session)) },
@@ -200,7 +200,8 @@ func TestNoCommonTransport(t *testing.T) {
 	})
 }
 
-// The first session can serve reads as soon as Dial returns, even if all other nodes are down.
+// The session that Dial opens can serve reads as soon as Dial returns, even if all other nodes are
+// down.
 func TestReadsRightAfterDial(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, immutable := range []bool{false, true} {
@@ -226,7 +227,8 @@ func TestReadsRightAfterDial(t *testing.T) {
 	})
 }
 
-// Session and Stale reads retry the replicas rather than wait for a leader.
+// Session and Stale reads are retried on the replicas instead of waiting for a leader to be
+// elected.
 func TestRelaxedRetriesReplicas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, consistency := range []Consistency{Session, Stale} {
@@ -306,7 +308,8 @@ func TestHungReplicaOverGRPC(t *testing.T) {
 	})
 }
 
-// The first unconfirmed read of a key takes one round trip if the server can run lookups.
+// If the transport supports server-side lookups, a read without a quorum check takes one round trip
+// even when the key's location is not cached.
 func TestUnconfirmedQuery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{immutable: true}, netOptions{query: true}, nil)

@@ -19,7 +19,8 @@ const (
 	// at most once per minReportInterval.
 	reportBatch       = 64
 	minReportInterval = 20 * time.Millisecond
-	// maxReportedKeys limits the keys in one report. Further reads are only counted.
+	// maxReportedKeys limits the keys in one report. Further reads are counted, but their keys are
+	// not reported.
 	maxReportedKeys = 4096
 	// closeReportTimeout bounds how long the final reports can delay Close.
 	closeReportTimeout = 100 * time.Millisecond
@@ -62,7 +63,8 @@ func trySignal(c chan<- struct{}) {
 	}
 }
 
-// drain returns the unreported reads and empties the log.
+// drain returns the key tags and usage counters not yet reported to the node, and resets the
+// readLog.
 func (l *readLog) drain() ([]uint64, *kvdv1.ClientUsage) {
 	keys := make([]uint64, min(l.reads.Load(), maxReportedKeys))
 	for i := range keys {
@@ -71,8 +73,8 @@ func (l *readLog) drain() ([]uint64, *kvdv1.ClientUsage) {
 	return keys, &kvdv1.ClientUsage{Reads: l.reads.Swap(0), ReadBytes: l.bytes.Swap(0)}
 }
 
-// runReports reports the session's reads until its connection closes. It is idle while there are
-// none.
+// runReports tells the node which keys were read one-sidedly, until the session's connection
+// closes. It is idle while there are no reads to report.
 func (s *session) runReports() {
 	batched := s.reads.batched // set to nil below while the node has spare memory
 	interval := reportInterval

@@ -18,14 +18,15 @@ const (
 	maxCopiers     = 4
 )
 
-// A round makes one attempt to read a set of keys. Each step posts one chain per node:
+// A round makes one attempt to read a set of keys. Each step posts one READ chain per node:
 //
 //  1. The buckets of keys whose locations are not cached, once per level of the bucket chains.
 //  2. The headers of large objects, which give the exact size of their destinations.
 //  3. Small objects and large values, followed by the control records.
 //
 // The protocol is that of a single get: routes are chosen before the first READ, and a node's
-// records are read after its buckets and objects. All keys of a shard share its records.
+// control records are read after its buckets and objects. One quorum check covers all keys of a
+// shard.
 type round struct {
 	*multiGet
 	items  []roundItem
@@ -53,7 +54,7 @@ type roundShard struct {
 	voters []roundVoter
 	need   uint64 // the index that the replica must have applied
 
-	// Set from the control records.
+	// round.confirm sets these fields from the control records.
 	valid        bool
 	gen, applied uint64
 }
@@ -72,7 +73,7 @@ const (
 	itemAbsent                    // not in the index
 	itemLocated                   // roundItem.at and roundItem.size are set
 	itemSized                     // the header is read and space for the value is reserved
-	itemVerified                  // as itemSized, and the value has passed its checksum
+	itemVerified                  // the value is in its reserved space and passed its checksum
 )
 
 type roundItem struct {
@@ -166,7 +167,7 @@ func (r *round) add(index int) {
 	if r.bufs != nil && r.bufs[index] != nil {
 		sink = r.bufs[index]
 		if usable, _ := sink.begin(); !usable {
-			r.left = append(r.left, index) // an individual get fails or uses other memory
+			r.left = append(r.left, index) // the Buffer is unusable; read this key individually
 			return
 		}
 	}
@@ -221,7 +222,7 @@ func (r *round) useNearest(sh *roundShard) bool {
 func (r *round) useLeader(sh *roundShard) {
 	rt := sh.route.Load()
 	if rt == nil || rt.leader.ended.Load() || len(rt.voters) == 0 || !r.useReplica(sh, rt.leader) {
-		return // an individual get refreshes the route
+		return // these keys fall back to individual gets, which refresh the route
 	}
 	first := len(r.voters)
 	for asked := rt.self; !rt.quorum.reached(asked); {
@@ -392,13 +393,14 @@ func (r *round) verify(it *roundItem) {
 	}
 }
 
-// confirm reads the control records and determines which shards' reads are valid.
+// confirm reads the replicas' control records to decide, for each shard, whether the values already
+// read may be returned.
 func (r *round) confirm() {
 	for _, n := range r.nodes {
 		n.records.raw = n.alloc(n.records.plan())
 		for _, p := range n.records.spans {
 			read := n.records.read(p)
-			n.addInto(layout.Place{Offset: read.Offset}, read.Dst, false) // in the control region
+			n.addInto(layout.Place{Offset: read.Offset}, read.Dst, false) // region 0 holds control records
 		}
 		r.c.count.recordReads.Add(uint64(len(n.records.spans)))
 	}
@@ -447,7 +449,8 @@ func (n *roundNode) record(shard, slot uint32, rec *layout.Record) bool {
 	return true
 }
 
-// complete stores the item's result and reports whether there is one.
+// complete stores the result for the item's key. It returns false if this round produced no valid
+// result for the key.
 func (r *round) complete(it *roundItem) bool {
 	if !it.sh.valid || it.gen != it.sh.gen && !chaos.Broken(chaos.LayoutGenIgnored) {
 		return false

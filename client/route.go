@@ -29,7 +29,8 @@ type shard struct {
 	writer      writer.Sequencer
 }
 
-// A route identifies a shard's leader and the voters that can confirm it. It is immutable.
+// A route identifies a shard's leader and the voters that can confirm its leadership. A route is
+// immutable.
 //
 // Invariant: the leader's control record was observed with ServedTerm == term before the route was
 // created. The read protocol requires that observation to precede every READ that uses the route.
@@ -40,7 +41,7 @@ type route struct {
 	configID uint64
 	voters   []uint64 // node IDs; voters[i] is bit i in quorum
 	quorum   quorum
-	self     uint8 // the leader's bit, or zero if it is not a voter
+	self     uint8 // the leader's bit in the voter bitmask, or zero if it is not a voter
 }
 
 // same reports whether r and o are equivalent.
@@ -166,7 +167,7 @@ func (c *Client) fetchRoute(sh *shard, stale *route) *route {
 	started := 0
 	for _, s := range sessions {
 		if c.tasks.Go(func() {
-			// On failure the session keeps its previous information.
+			// On failure the session keeps its previously fetched routes.
 			_ = s.fetchRoutes(ctx, []uint32{sh.id})
 			responses <- struct{}{}
 		}) {
@@ -299,8 +300,8 @@ type replicaOrder struct {
 // replicaOrderTTL is how long a replicaOrder is reused. The order affects only performance.
 const replicaOrderTTL = time.Second
 
-// nearest returns the sessions that can serve the shard's reads that need no quorum check, nearest
-// first. The caller must not modify the result.
+// nearest returns the sessions to the shard's replicas, nearest first, for use by reads without a
+// quorum check. The caller must not modify the result.
 func (c *Client) nearest(sh *shard, now time.Time) []*session {
 	if l := sh.near.Load(); l != nil && now.Sub(l.created) < replicaOrderTTL && l.usable() {
 		return l.sessions

@@ -27,7 +27,7 @@ type session struct {
 	c      *Client
 	boot   *nodeBoot
 	epoch  uint32 // copy of boot.epoch
-	serial uint32 // unique in this Client
+	serial uint32 // identifies the session among those of this Client
 	nodeID uint64
 	bootID uint64
 	id     []byte
@@ -176,7 +176,7 @@ func (c *Client) openSession(
 	return s, nil
 }
 
-// newSession returns an unconnected session on st.
+// newSession returns a session that uses the given gRPC stream and has no one-sided connection yet.
 func (c *Client) newSession(r *conn.Remote, st *stream) *session {
 	boot := c.bootOf(st.opened.GetNodeId(), st.opened.GetBootId())
 	s := &session{
@@ -316,8 +316,8 @@ func (s *session) describeChoice() string {
 	}
 }
 
-// handshake connects with transport i and loads the node's regions. It uses at most half of the
-// remaining time so that the next transport can still be tried.
+// handshake connects with transport i and fetches the descriptors of the node's memory regions. It
+// uses at most half of the remaining time so that the next transport can still be tried.
 func (s *session) handshake(ctx context.Context, i int) error {
 	if deadline, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
@@ -396,7 +396,8 @@ func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 	return nil
 }
 
-// hasReleasedRegion reports whether the session knows a region that the node no longer lists.
+// hasReleasedRegion reports whether the node has deregistered a memory region that this session has
+// a descriptor for.
 func (s *session) hasReleasedRegion(ctx context.Context) bool {
 	lengths := slices.Clone(*s.regions.Load())
 	resp, err := s.remote.Access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: s.id, Transport: s.c.transportNames[s.via]})
@@ -408,11 +409,12 @@ func (s *session) hasReleasedRegion(ctx context.Context) bool {
 	return err == nil && slices.ContainsFunc(lengths, func(n uint64) bool { return n > 0 })
 }
 
-// regionRetryInterval rate-limits requests for a region that the node did not return.
+// regionRetryInterval rate-limits requests for a memory region that the node omitted from its last
+// Regions response.
 const regionRetryInterval = 200 * time.Millisecond
 
-// regionUnavailable reports whether the node recently failed to return the region, because its
-// registration is in progress or has failed.
+// regionUnavailable reports whether the node recently omitted the memory region from a Regions
+// response, which happens if the region's registration is in progress or has failed.
 func (s *session) regionUnavailable(region uint32) bool {
 	at, ok := s.missing.Load(region)
 	return ok && s.c.steady.Nanos()-at.(int64) < int64(regionRetryInterval)
@@ -461,9 +463,9 @@ func (s *session) applyRoute(r *kvdv1.Route, began int64) bool {
 	info := decodeRoute(r)
 	p := &s.replicas[r.GetShard()]
 	if info.local && !s.identifies(&info.record, r.GetShard()) {
-		return false // the control record is retired or not yet initialized
+		return false // the replica was removed, or its control record is not yet initialized
 	}
-	// A pushed update can arrive after a newer RPC response.
+	// Ignore a route pushed by the node if a Routes RPC has already returned a newer one.
 	have := p.info.Load()
 	if began == 0 && have != nil && have.local && info.local && info.record.Applied < have.record.Applied {
 		return false
@@ -475,7 +477,8 @@ func (s *session) applyRoute(r *kvdv1.Route, began int64) bool {
 	return true
 }
 
-// identifies reports whether rec belongs to the given shard and to this session's node and boot.
+// identifies reports whether a control record has the given shard ID and this session's node ID and
+// boot ID.
 func (s *session) identifies(rec *layout.Record, shard uint32) bool {
 	return rec.Shard == uint64(shard) && rec.Replica == s.nodeID && rec.BootID == s.bootID
 }

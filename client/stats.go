@@ -19,8 +19,8 @@ type Stats struct {
 
 	Chunks ChunkStats
 
-	BufferDirect uint64 // Buffer gets that needed no extra copy
-	BufferCopied uint64 // Buffer gets that needed an extra copy
+	BufferDirect uint64 // gets that read the value directly into the caller's Buffer
+	BufferCopied uint64 // gets that had to copy the value into the caller's Buffer
 
 	Hedges    uint64            // extra control record READs caused by a slow voter
 	Retries   map[string]uint64 // retried one-sided attempts, by reason
@@ -47,14 +47,14 @@ type ChunkStats struct {
 	Origin   uint64 // from the origin, including reads that shared another client's fetch
 }
 
-// GetCount is the number of gets served with one consistency over one transport.
+// GetCount is the number of gets served at a given consistency level over a given transport.
 type GetCount struct {
 	Consistency Consistency
 	Transport   string // a provider name or "grpc"
 	Count       uint64
 }
 
-// TransportFallback counts the fallbacks from one transport for one reason.
+// TransportFallback counts how often the client could not use a transport for a given reason.
 type TransportFallback struct {
 	Transport string // the transport that could not be used
 	// Reason is one of not_served, unsupported, plaintext, denied, exhausted, revoked,

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client/clientprom"
 )
 
-// Collectors for two clients report each client's own activity.
+// With two clients, each Prometheus collector reports only its own client's activity.
 func TestPrometheusMetrics(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := prometheus.NewPedanticRegistry()

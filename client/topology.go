@@ -85,7 +85,7 @@ func (r *route) newer(o *route) bool {
 	return cmp.Or(cmp.Compare(r.term, o.term), cmp.Compare(r.configID, o.configID)) > 0
 }
 
-// membership tracks the newest member list applied.
+// membership describes the newest cluster member list that the Client has received.
 type membership struct {
 	version uint64 // meta group log index, or zero if unknown
 	newest  uint64 // highest node ID known at that version

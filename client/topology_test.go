@@ -64,8 +64,8 @@ func (f *fixture) pushRoute(node uint64) {
 	n.push(&kvdv1.Topology{Routes: []*kvdv1.Route{r}})
 }
 
-// awaitUpdates waits until the client has applied the given number of updates since the given Stats
-// were taken.
+// awaitUpdates waits until the client has applied the given number of topology updates since the
+// given Stats were taken.
 func (f *fixture) awaitUpdates(t testing.TB, before Stats, times uint64) {
 	t.Helper()
 	testutil.Eventually(t, "topology updates", func() bool { return f.c.Stats().Sub(before).TopologyUpdates == times })
@@ -83,7 +83,8 @@ func (f *fixture) routeCalls() (n int) {
 	return n
 }
 
-// Pushed routes let the client follow a leader change without retries or Routes calls.
+// Route updates that the nodes push let the client follow a leader change without retries or Routes
+// calls.
 func TestPushedRoutes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
@@ -102,7 +103,7 @@ func TestPushedRoutes(t *testing.T) {
 			_, err := f.c.Put(ctxFor(t, time.Minute), []byte(theKey), []byte("3"))
 			require.NoError(t, err)
 			f.want(t, theKey, "3")
-			// Change the configuration within the same term.
+			// Change the Raft configuration within the same term.
 			before = f.c.Stats()
 			f.locked(func() {
 				f.voters = []uint64{2, 3}
@@ -156,7 +157,7 @@ func TestOutdatedPushIgnored(t *testing.T) {
 		f.put(theKey, "1")
 		f.want(t, theKey, "1")
 		var past, older *kvdv1.Route
-		f.locked(func() { past = f.nodes[0].routeLocked(1) }) // node 1 serves term 5
+		f.locked(func() { past = f.nodes[0].routeLocked(1) }) // node 1 is the leader in term 5
 		before := f.c.Stats()
 		f.locked(func() { f.elect(1, 2, 6) })
 		f.locked(func() { older = f.nodes[1].routeLocked(1) })

@@ -25,7 +25,7 @@ const (
 )
 
 // CacheChanges counts the objects that a Refresh or Evict affected. If a node fails during the call,
-// the counts may omit some.
+// the counts may be too low.
 type CacheChanges struct {
 	Listed  int64 `json:"listed"` // found in the origin
 	Added   int64 `json:"added"`
@@ -40,8 +40,8 @@ func (c *Client) Refresh(ctx context.Context, prefix []byte) (CacheChanges, erro
 	return c.syncPrefix(ctx, "refresh", kvdv1.SyncRequest_MODE_REFRESH, prefix, nil)
 }
 
-// Evict removes a prefix of a cache namespace from memory and disk and forgets its listing. It does
-// not contact the origin. It requires write permission.
+// Evict removes the objects under a prefix of a cache namespace from memory and disk, and discards
+// the cached listing of the prefix. It does not contact the origin. It requires write permission.
 func (c *Client) Evict(ctx context.Context, prefix []byte) (CacheChanges, error) {
 	return c.syncPrefix(ctx, "evict", kvdv1.SyncRequest_MODE_EVICT, prefix, nil)
 }
@@ -229,7 +229,7 @@ func (w *warmer) located(_ context.Context, reads []chunkRead) error {
 	return nil
 }
 
-// report publishes the warm-up's progress. It ignores failures, which affect only metrics.
+// report sends the warm-up's progress to one node. It ignores failures, which affect only metrics.
 func (w *warmer) report(ctx context.Context, p WarmProgress) {
 	_ = ownerOf(w.c.owners(ctx), layout.KeyHash{}, nil).callCache(ctx, func(call *conn.CacheCall) error {
 		return call.ReportWarm(&kvdv1.WarmReport{

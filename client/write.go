@@ -51,7 +51,8 @@ func (c *Client) newPut(key, value []byte, manifest bool, o WriteOption) *writeC
 	return w
 }
 
-// put writes an inline value or commits the manifest of an upload.
+// put writes either a small value or, if the manifest parameter is true, the manifest of a large
+// value whose chunks have been uploaded.
 func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o WriteOption) (uint64, error) {
 	w := c.newPut(key, value, manifest, o)
 	if manifest || !o.bulk && !w.large {
@@ -167,7 +168,7 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 				// An earlier attempt may have been applied, and the shard can no longer deduplicate
 				// it.
 				w.ambiguous = true
-				return 0, w.finalError(fmt.Errorf("%s: writer registration expired", w.op))
+				return 0, w.finalError(fmt.Errorf("%s: cannot retry safely because the client's writer ID expired", w.op))
 			}
 			w.ticket = writer.Ticket{}
 			continue
@@ -204,7 +205,7 @@ func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, fro
 		if w.opt.noWriter {
 			return fmt.Errorf("%w (%v)", ErrOutcomeUnknown, err)
 		}
-		// Deduplication makes a retry safe.
+		// A retry is safe, because the shard deduplicates writes by writer ID and sequence number.
 		return fmt.Errorf("%w: %v", ErrUnavailable, err)
 	})
 	return resp, from, err
@@ -277,8 +278,8 @@ func (c *Client) nextTicket(ctx context.Context, sh *shard, op string) (writer.T
 }
 
 // openWriter registers a writer ID, which the shard uses to deduplicate retries. All waiting writes
-// share the call, so it has its own deadline. Retrying is harmless because an unused writer ID
-// expires.
+// share this one RPC, so it does not use any single caller's deadline. Retrying is harmless because
+// an unused writer ID expires.
 func (c *Client) openWriter(sh *shard, op string) error {
 	ctx, cancel := context.WithTimeout(c.ctx, c.cfg.CallTimeout)
 	defer cancel()

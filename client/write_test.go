@@ -96,7 +96,7 @@ func TestWriteOutcomes(t *testing.T) {
 	expired := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED}
 	for _, c := range []struct {
 		name    string
-		respond func(try int) (*kvdv1.WriteResponse, error) // (nil, nil) applies the write
+		respond func(try int) (*kvdv1.WriteResponse, error) // returns nil, nil to apply the write
 		opts    []WriteOption
 		err     error // expected error
 		tries   int   // expected attempts, or zero to skip the check
@@ -252,7 +252,7 @@ func TestConcurrentWritersAndReaders(t *testing.T) {
 	})
 }
 
-// A conflict mentions immutability only if the write had no precondition.
+// A conflict error says that the key is immutable only if the write had no precondition.
 func TestImmutableConflict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
@@ -270,7 +270,8 @@ func TestImmutableConflict(t *testing.T) {
 	})
 }
 
-// Writer registration honors a caller's deadline that is longer than CallTimeout.
+// A write keeps trying to register a writer ID until the caller's deadline, even if that is later
+// than CallTimeout.
 func TestWriterRegistrationDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.CallTimeout = 200 * time.Millisecond })
@@ -282,12 +283,12 @@ func TestWriterRegistrationDeadline(t *testing.T) {
 	})
 }
 
-// script makes serve handle every write stream.
+// script installs the given handler for every write stream.
 func (f *fixture) script(serve func(n *fakeNode, stream *writetest.Server) error) {
 	f.locked(func() { f.onStream = serve })
 }
 
-// first makes serve handle only the next write stream.
+// first installs the given handler for the next write stream only.
 func (f *fixture) first(serve func(n *fakeNode, stream *writetest.Server) error) {
 	served := false
 	f.script(func(n *fakeNode, stream *writetest.Server) error {
@@ -422,7 +423,7 @@ func TestBrokenStream(t *testing.T) {
 			f.locked(func() { require.Equal(t, before+1, f.index[1], "applied once") })
 			require.Equal(t, before+1, v)
 
-			// With NoWriter, an ambiguous write is not retried.
+			// With NoWriter, a write whose outcome is unknown is not retried.
 			f.resetWriteStreams()
 			f.first(serve)
 			_, err = f.c.Put(ctxFor(t, time.Minute), []byte("c"), []byte("1"), NoWriter())

@@ -23,10 +23,12 @@ const (
 )
 
 // maxShardWrites limits a batch's writes in flight to one shard. It is well below the 1,024 results
-// that a shard retains per writer, so that they do not displace the result of a write being retried.
+// that a shard retains per writer, so that newer results cannot evict the one needed to deduplicate
+// a retry.
 const maxShardWrites = 256
 
-// Small puts to one shard are sent together as a run, which the leader replicates in one append.
+// Small puts to one shard are sent together as a writeRun, which the leader replicates in one Raft
+// append.
 const (
 	maxRunWrites     = 32
 	maxRunValueBytes = 8 << 10
@@ -81,12 +83,12 @@ type writeRun struct {
 	sh      *shard
 	indexes []int     // positions in the batch
 	bytes   int       // total size of the values
-	after   *writeRun // an earlier run that writes the same key, if any
+	after   *writeRun // an earlier writeRun that writes one of these keys and must finish first
 	done    sync.WaitGroup
 }
 
-// planRuns divides the entries into runs. An entry gets its own run if it is not small or repeats a
-// key.
+// planRuns divides the entries into writeRuns by shard. An entry gets its own writeRun if the small
+// callback returns false for it, or if an earlier entry has the same key.
 func (c *Client) planRuns(entries []Entry, small func(Entry) bool) (runs []*writeRun) {
 	open := map[*shard]*writeRun{}
 	latest := make(map[layout.KeyHash]*writeRun, len(entries))
@@ -105,7 +107,8 @@ func (c *Client) planRuns(entries []Entry, small func(Entry) bool) (runs []*writ
 	return runs
 }
 
-// writeMany calls write concurrently for each run. write must set the results of the run's entries.
+// writeMany groups the entries into writeRuns and passes them concurrently to the write callback,
+// which must set the result of each entry in its group.
 func (c *Client) writeMany(
 	ctx context.Context, entries []Entry, small func(Entry) bool, write func(*writeRun, []WriteResult),
 ) []WriteResult {
@@ -159,8 +162,8 @@ func failWrites(results []WriteResult, indexes []int, err error) {
 	}
 }
 
-// putRun makes the first attempt at all puts of a run together, and returns that attempt's first
-// error. The puts without an outcome are retried individually with the same tickets.
+// putRun sends all puts of a writeRun together and returns the first error of that attempt. It
+// retries each put that got no result individually, with the same writer ID and sequence number.
 func (c *Client) putRun(ctx context.Context, r *writeRun, entries []Entry, o WriteOption, results []WriteResult) (err error) {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()

@@ -39,7 +39,7 @@ func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*
 	if err == nil {
 		err = c.checkKey(key)
 	}
-	if err == nil && c.Origin() != "" { // the nodes would report this only once data is sent
+	if err == nil && c.Origin() != "" { // fail early; do not wait for a node to reject the data
 		err = fmt.Errorf("%w: namespace %s is a read-only cache of origin %s; write to the origin or to a replicated namespace",
 			ErrInvalid, c.cfg.Namespace, c.Origin())
 	}
@@ -68,7 +68,7 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 	return n, w.abortOn(err)
 }
 
-// begin opens an upload and moves the buffered bytes into it.
+// begin starts a chunked upload and moves the buffered bytes into it.
 func (w *Writer) begin() (err error) {
 	w.upload, err = upload.Begin(w.ctx, w.c.callForUpload, &kvdv1.BeginUploadRequest{
 		NamespaceId: w.c.cluster().namespace, Key: w.key, Precondition: w.opt.precondition(),

@@ -255,7 +255,7 @@ func TestUnavailable(t *testing.T) {
 		_, err = a.Namespaces(t.Context())
 		require.ErrorIs(t, err, client.ErrUnavailable)
 
-		// A node that has not joined any cluster is not a mismatch.
+		// A node that has not joined any cluster does not cause a cluster ID mismatch error.
 		a = dial(t, client.Config{Endpoints: []string{serve(t, "", &fakeNode{}).addr}, ClusterID: "c"})
 		_, err = a.Status(t.Context())
 		require.ErrorIs(t, err, client.ErrUnavailable)

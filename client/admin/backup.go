@@ -17,7 +17,8 @@ import (
 var ErrExportLost = fmt.Errorf("export lost: %w", client.ErrUnavailable)
 
 const (
-	// pageTimeout bounds an RPC that carries a page of data, and rpcTimeout any other backup RPC.
+	// pageTimeout bounds an RPC that carries a page of data. rpcTimeout bounds all other backup
+	// RPCs.
 	pageTimeout = 15 * time.Second
 	rpcTimeout  = 5 * time.Second
 	// defaultReadOnlyTimeout is how long to retry a leader whose disk is full. It is enough time
@@ -133,7 +134,7 @@ func (a *Client) NewImporter(ctx context.Context) (*Importer, error) {
 	return &Importer{a: a, cluster: c}, err
 }
 
-// Cluster returns the target cluster's metadata as of NewImporter.
+// Cluster returns the target cluster's metadata, which NewImporter fetched.
 func (m *Importer) Cluster() *kvdv1.BackupCluster { return m.cluster }
 
 // Keys counts the keys in the target cluster. If the all flag is false, it stops after the first
@@ -179,8 +180,8 @@ func (m *Importer) Split(items []*kvdv1.BackupItem) map[uint32][]*kvdv1.BackupIt
 	return split
 }
 
-// Import writes one group of items from Split without overwriting existing keys. It is safe to
-// retry; keys that were already imported are counted as identical.
+// Import writes one shard's items, as grouped by Split, without overwriting existing keys. It is
+// safe to retry; the response counts already imported keys as identical to the backup.
 func (m *Importer) Import(ctx context.Context, shard uint32, items []*kvdv1.BackupItem) (*kvdv1.ImportResponse, error) {
 	var resp *kvdv1.ImportResponse
 	op := fmt.Sprintf("restore into shard %d", shard)

@@ -76,7 +76,7 @@ func TestReportHungNodes(t *testing.T) {
 	})
 }
 
-// Authorization and cluster mismatches fail the report, but unreachable nodes do not.
+// Report fails on an authorization error or a cluster ID mismatch, but not on unreachable nodes.
 func TestReportErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := startNodes(t, time.Minute, &fakeNode{denied: true}, &fakeNode{denied: true})

@@ -22,7 +22,7 @@ type WaitInfo struct {
 	Op        string        // name of the operation
 	Shard     uint32        // shard whose leader is needed; 0 is the meta group
 	Elapsed   time.Duration // time since the operation started
-	Remaining time.Duration // time until it gives up
+	Remaining time.Duration // time until the client stops retrying
 	Err       error         // error from the latest attempt
 }
 
@@ -209,7 +209,7 @@ func (a *Client) callLeader(ctx context.Context, op string, shard uint32, limit 
 			next = addr // only the leader returns these errors
 		}
 		switch {
-		case ctx.Err() != nil: // an interrupted attempt says nothing about the disk
+		case ctx.Err() != nil: // an interrupted attempt does not show whether the leader is still read-only
 		case !errors.Is(err, client.ErrReadOnly):
 			readOnlySince, readOnlyErr = time.Time{}, nil
 		case readOnlySince.IsZero():

@@ -54,8 +54,8 @@ func TestNoLeaderDiagnosis(t *testing.T) {
 	}
 }
 
-// The final error reports a missing leader first, even if a hung node was tried earlier or the last
-// attempt was cut short.
+// When retries run out, the returned error lists ErrNoLeader first, even if a hung node was tried
+// earlier or the last attempt was cut short.
 func TestNoLeaderFinalError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		missing := &conn.Error{Class: client.ErrNoLeader, Message: "no leader"}
@@ -78,7 +78,8 @@ func TestNoLeaderFinalError(t *testing.T) {
 	})
 }
 
-// A leader with a full disk is retried for readOnlyTimeout rather than until the deadline.
+// If the leader's disk is full, callLeader stops retrying after readOnlyTimeout, before ctx
+// expires.
 func TestCallLeaderDiskFull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		st, err := status.New(codes.ResourceExhausted, "disk full").WithDetails(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY})

@@ -90,7 +90,7 @@ func (a *Client) fetchStatuses(ctx context.Context, addrs []string) []NodeStatus
 	return responses
 }
 
-// fetchStatus fetches a node's status and records the member addresses in it.
+// fetchStatus fetches a node's status and caches the member addresses from the response.
 func (a *Client) fetchStatus(ctx context.Context, addr string) (*kvdv1.StatusResponse, error) {
 	resp, err := a.pool.Status(ctx, addr)
 	if err != nil {

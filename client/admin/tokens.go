@@ -72,7 +72,7 @@ func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, 
 		})
 	}
 	err = a.callMeta(ctx, "create token", func(ctx context.Context, r *conn.Remote) error {
-		// The request is idempotent because it carries the token ID.
+		// The request is idempotent because the client chooses the token ID.
 		resp, err := r.Cluster.CreateToken(ctx, req)
 		if err != nil {
 			return conn.Idempotent(conn.FromRPC(r.Addr, err))
@@ -136,10 +136,10 @@ func (a *Client) RevokeToken(ctx context.Context, id string) error {
 		err = conn.FromRPC(r.Addr, err)
 		switch {
 		case errors.Is(err, client.ErrNotFound):
-			if !existed { // if it existed, an earlier attempt probably revoked it
+			if !existed { // if the token existed, an earlier attempt probably revoked it
 				notFound = err
 			}
-			return nil // the leader's response is final
+			return nil // stop retrying: the leader confirmed that the token does not exist
 		case err != nil && conn.MayHaveApplied(err):
 			return conn.Idempotent(err) // revocation is idempotent
 		}

@@ -27,7 +27,8 @@ import (
 const (
 	// stepTimeout is the default time that a backup or restore may go without progress.
 	stepTimeout = time.Minute
-	// minReportedWait suppresses messages about short waits, such as a routine leader change.
+	// minReportedWait is how long a request must wait before kvctl prints a message about it, so
+	// that a routine leader change prints nothing.
 	minReportedWait = time.Second
 	// maxExportAttempts limits the attempts to export one shard. An export starts over when the
 	// node that serves it fails.

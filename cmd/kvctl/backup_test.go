@@ -19,7 +19,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// A failed shard export is truncated and restarted, unless the output is a pipe.
+// If a shard's export fails, backup discards the shard's partial output and exports it again,
+// unless the output is a pipe.
 func TestBackupExportLost(t *testing.T) {
 	n := newFakeNode(t)
 	file := filepath.Join(t.TempDir(), "b")

@@ -101,12 +101,13 @@ func certHosts(path string) ([]string, error) {
 		hosts = append(hosts, ip.String())
 	}
 	if len(hosts) == 0 {
-		return nil, fmt.Errorf("%s is a client certificate", path)
+		return nil, fmt.Errorf("%s is a client certificate, not a node certificate", path)
 	}
 	return hosts, nil
 }
 
-// issue writes a node's credentials, or a client's if hosts is empty. Invalid input writes nothing.
+// issue writes a node's credentials, or a client's if hosts is empty. It writes no files if an
+// argument is invalid.
 func (c *certSettings) issue(cmd *cobra.Command, name string, hosts []string) error {
 	out := filepath.Join(c.dir, name)
 	lifetime, err := parseDays(c.expires)

@@ -326,7 +326,7 @@ func (s *settings) printNodeState(cmd *cobra.Command, node uint64, state string)
 	return err
 }
 
-// remaining describes what a draining node still holds.
+// remaining describes the replicas and roles that a draining node still has.
 type remaining struct {
 	replicas, leaders int  // shard replicas held and shards led
 	metaVote          bool // the meta group needs the node for a quorum
@@ -335,7 +335,8 @@ type remaining struct {
 	needed            int  // shards that temporarily need the node for a quorum
 }
 
-// remainingOf returns what m still holds, ignoring replicas if leadersOnly is set.
+// remainingOf counts the replicas and leaders that remain on member m, ignoring replicas if
+// leadersOnly is set.
 func remainingOf(m *kvdv1.MemberStatus, leadersOnly bool) remaining {
 	r := remaining{replicas: int(m.GetReplicas()), leaders: int(m.GetLeaders())}
 	if leadersOnly {

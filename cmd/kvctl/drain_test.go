@@ -176,7 +176,8 @@ func TestDecommissionThroughItself(t *testing.T) {
 	require.Contains(t, string(out), "node 2 has been removed")
 }
 
-// A failed progress check is reported, and the wait can be interrupted.
+// If kvctl cannot check a drain's progress, it prints the error and keeps waiting until
+// interrupted.
 func TestDrainProgressUnknown(t *testing.T) {
 	t.Parallel()
 	n := newFakeNode(t)
@@ -237,7 +238,7 @@ func TestDrainWithoutWait(t *testing.T) {
 	}
 }
 
-// When --wait expires, the error lists what the node still holds.
+// When --wait expires, the error lists the replicas and leaders that remain on the node.
 func TestDrainTimeout(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
@@ -264,8 +265,8 @@ func TestRemainingString(t *testing.T) {
 	require.Equal(t, 6, remaining{replicas: 3, leaders: 1, metaVote: true, member: true}.count())
 }
 
-// Drain progress counts replicas, or leaders with --leaders-only. Other roles are listed but not
-// counted.
+// Drain progress counts replicas, or leaders with --leaders-only. The node's roles in the meta
+// group are listed but not counted.
 func TestDrainCountsReplicas(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{voting(1, isDraining), voting(2, isActive), voting(3, isActive)}

@@ -354,7 +354,8 @@ func TestTokenFileMode(t *testing.T) {
 	require.Equal(t, 1, bytes.Count(errOut, []byte("\n")))
 }
 
-// An unresponsive node fails after --connect-timeout, even if --timeout is much longer.
+// Connecting to an unresponsive node fails after --connect-timeout, even if --timeout is much
+// longer.
 func TestConnectTimeout(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections but never responds
 	require.NoError(t, err)

@@ -85,7 +85,7 @@ func TestMembersGossipDisabled(t *testing.T) {
 	require.NotContains(t, string(out), `"gossip"`, "no node has gossip enabled")
 }
 
-// A missing meta group leader is reported as such, both while waiting and in the final error.
+// If the meta group has no leader, kvctl members says so both while waiting and in the final error.
 func TestMembersWithoutLeader(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()

@@ -41,7 +41,8 @@ operator token.`,
 	return cmd
 }
 
-// unfinishedDrains describes what each draining or decommissioning node still holds.
+// unfinishedDrains describes the replicas and leaders that remain on each draining or
+// decommissioning node.
 func unfinishedDrains(ctx context.Context, a *admin.Client) (left []string, err error) {
 	list, err := a.Members(ctx)
 	for _, m := range list {
@@ -56,8 +57,8 @@ func unfinishedDrains(ctx context.Context, a *admin.Client) (left []string, err 
 	return left, err
 }
 
-// printPlan prints the planned moves. If nothing is moving, it prints the left parameter, which
-// describes the unfinished drains.
+// printPlan prints the planned moves. If nothing is moving, it prints the given descriptions of
+// unfinished drains.
 func (s *settings) printPlan(cmd *cobra.Command, r *kvdv1.RebalanceResponse, left []string) error {
 	type move struct {
 		Shard  uint32 `json:"shard"`

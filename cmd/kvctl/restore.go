@@ -326,7 +326,8 @@ func (r *restoreRun) createNamespaces(ctx context.Context, namespaces []*kvdv1.N
 	return nil
 }
 
-// checkTokens detects token conflicts before any key is written.
+// checkTokens fails if a token in the backup has the same ID or name as a different token in the
+// cluster. It runs before any key is written.
 func (r *restoreRun) checkTokens() error {
 	for _, have := range r.importer.Cluster().GetTokens() {
 		for _, t := range r.tokens {

@@ -74,7 +74,7 @@ func start(socket string) error {
 	}
 	cmd := exec.Command(self, "serve", name)
 	cmd.Stderr, cmd.ExtraFiles = os.Stderr, []*os.File{file}
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // Ctrl-C must reach only Python
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // so that Ctrl-C stops Python but not the agent
 	return cmd.Start()
 }
 

@@ -134,7 +134,8 @@ func TestRejectZeros(t *testing.T) {
 	require.NoError(t, rejectZeros(fs))
 }
 
-// An explicitly empty zone or rack differs from an unset one, whatever its source.
+// An explicitly empty zone or rack differs from an unset one, whether it comes from a flag, the
+// environment or the configuration file.
 func TestEmptyDomain(t *testing.T) {
 	for name, x := range map[string]struct {
 		args, env      []string

@@ -15,13 +15,14 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// minFetchRate, in bytes per second, extends the time allowed for receiving chunks.
+// minFetchRate is the transfer rate, in bytes per second, assumed when computing the timeout for
+// receiving chunks.
 const minFetchRate = 256 << 10
 
 var errMalformed = errors.New("the node's cache response does not match the request")
 
-// CacheCall is one request to a node's Cache service. It may take as long as the node keeps sending
-// heartbeats.
+// CacheCall is one request to a node's Cache service. The request does not time out while the node
+// keeps sending heartbeats.
 type CacheCall struct {
 	ctx      context.Context
 	client   kvdv1.CacheClient
@@ -94,7 +95,7 @@ func (c *CacheCall) Browse(req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) 
 	return resp.GetPage(), err
 }
 
-// ReportWarm publishes the progress of a warm-up.
+// ReportWarm sends the progress of a cache warm-up to the node, which exposes it as metrics.
 func (c *CacheCall) ReportWarm(req *kvdv1.WarmReport) error {
 	_, err := c.client.ReportWarm(c.ctx, req)
 	return err

@@ -163,7 +163,7 @@ func (p *Pool) BindUnanimous(clusters map[string][]string) error {
 		addrs := slices.Sorted(slices.Values(clusters[id]))
 		parts = append(parts, fmt.Sprintf("cluster %s at %s", id, strings.Join(addrs, ", ")))
 	}
-	return fmt.Errorf("%w: the endpoints belong to %d clusters (%s); correct them or specify a cluster ID",
+	return fmt.Errorf("%w: the endpoints belong to %d clusters (%s); correct the endpoint list or specify a cluster ID",
 		ErrWrongCluster, len(ids), strings.Join(parts, "; "))
 }
 

@@ -30,8 +30,8 @@ func stampOf(file string) (fileStamp, error) {
 	return fileStamp{info.ModTime(), info.Size()}, nil
 }
 
-// KeyPair reloads a certificate when its files change. If they are invalid, as they may be during
-// renewal, it keeps the last valid certificate.
+// KeyPair reloads a certificate when its files change. If the files are invalid, as they may be
+// during renewal, it keeps the last valid certificate.
 type KeyPair struct {
 	CertFile, KeyFile string
 

@@ -40,8 +40,9 @@ type Error struct {
 	Message   string
 	Ambiguous bool // the request may have taken effect
 	TimedOut  bool // no response arrived before the deadline
-	// Misconfigured is set if the connection failed in a way that an overloaded node cannot
-	// explain: it was refused, the host name does not exist or TLS negotiation failed.
+	// Misconfigured is set if the connection failure suggests a configuration error rather than an
+	// overloaded node: the connection was refused, the host name does not exist or TLS negotiation
+	// failed.
 	Misconfigured bool
 
 	reported string // the node's own message, without its address
@@ -86,7 +87,7 @@ func MayHaveApplied(err error) bool {
 	return errors.As(err, &e) && e.Ambiguous
 }
 
-// Permanent reports whether retrying err, on any node, is pointless.
+// Permanent reports whether a request that failed with err would fail again on any node.
 func Permanent(err error) bool {
 	for _, class := range []error{
 		ErrInvalid, ErrDenied, ErrUnknownNamespace, ErrWrongCluster, ErrIncompatible, ErrCorrupt, ErrAlreadyExists,
@@ -121,7 +122,7 @@ func NotSent(err error) error {
 
 // Join combines the errors from several nodes. Unlike errors.Join, the result has a single-line
 // message and matches only the most informative class. If several nodes report the same
-// error, only the first is named.
+// error, the message names only the first of them.
 func Join(errs []error) *Error {
 	joined := &Error{Class: ErrUnavailable}
 	for _, class := range []error{

@@ -25,7 +25,8 @@ const (
 	relayDelay = 300 * time.Millisecond
 	// relayRetry rate-limits attempts to open a tunnel to a node that is down.
 	relayRetry = 3 * time.Second
-	// directRetry is how often a tunnel checks whether it is still needed.
+	// directRetry is how often a client that reaches a node through a tunnel tries to connect
+	// directly.
 	directRetry = 5 * time.Second
 )
 

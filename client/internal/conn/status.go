@@ -132,7 +132,8 @@ const (
 	connReset                         // the connection broke, possibly after a request was sent
 )
 
-// prefaceMessages identify the errors that gRPC reports while exchanging prefaces.
+// prefaceMessages identify the errors that gRPC reports while exchanging HTTP/2 connection
+// prefaces.
 var prefaceMessages = []string{"server preface", "client preface", "not a settings frame"}
 
 // failedDuringSetup reports whether the connection failed before it could carry a request.
@@ -171,8 +172,9 @@ func ambiguous(st *status.Status) bool {
 		codes.InvalidArgument, codes.OutOfRange, codes.FailedPrecondition:
 		return false
 	case codes.Unavailable:
-		// Only the message shows that nothing was sent. If gRPC changes its wording, the failure is
-		// treated as ambiguous, which is safe.
+		// Only the text of the gRPC error reveals whether the request was never sent. If gRPC
+		// changes its wording, the client assumes that the request may have taken effect, which is
+		// safe.
 		return !failedDuringSetup(st.Message())
 	}
 	return true

@@ -93,8 +93,9 @@ func (s *cacheShard) setLocked(hi uint64, epoch uint32) []entry {
 	return s.mu.entries[(mix(hi, epoch)/cacheShards&(sets-1))*cacheWays:][:cacheWays]
 }
 
-// find returns the entry of set with the given key, or nil. A set spans several cache lines, so both
-// find and findEmpty start at a position that depends on the key.
+// find returns the entry of set with the given key, or nil. Both find and findEmpty start at a
+// position derived from the key, so that a hit usually touches only one of the set's CPU cache
+// lines.
 func find(set []entry, h layout.KeyHash, epoch uint32) *entry {
 	for i := range uint64(len(set)) {
 		if e := &set[(h.Hi+i)%cacheWays]; e.hi == h.Hi && e.lo == h.Lo && e.epoch == epoch {

@@ -21,17 +21,21 @@ import (
 const (
 	// window is the number of chunks in flight.
 	window = 12
-	// abortTimeout is short because an upload that is not aborted expires by itself.
+	// abortTimeout is short because the server discards the upload anyway once its TTL expires.
 	abortTimeout = time.Second
 )
 
-// ErrExpired means that the cluster discarded an upload because it was not renewed in time.
-var ErrExpired = fmt.Errorf("%w: the upload expired; write the value again", conn.ErrUnavailable)
+// ErrExpired means that the cluster discarded an upload because the client did not renew it within
+// its TTL.
+var ErrExpired = fmt.Errorf("%w: the upload expired because the client did not renew it in time; write the value again", conn.ErrUnavailable)
 
-// ConflictError means that the precondition had already failed when the upload began.
+// ConflictError means that the write's IfAbsent or IfVersion precondition had already failed when
+// the upload began.
 type ConflictError struct{ Version, Applied uint64 }
 
-func (e *ConflictError) Error() string { return fmt.Sprintf("the key has version %d", e.Version) }
+func (e *ConflictError) Error() string {
+	return fmt.Sprintf("conflict: the key has version %d", e.Version)
+}
 
 // RPC makes one attempt at a request and returns a classified error.
 type RPC = func(context.Context, *conn.Remote) error
@@ -42,13 +46,13 @@ type Caller func(ctx context.Context, key []byte, rpc RPC) error
 
 var buffers = sync.Pool{New: func() any { return new([layout.ChunkSize]byte) }}
 
-// Upload is an open upload. It is not safe for concurrent use.
+// Upload stores one large value as a sequence of chunks. It is not safe for concurrent use.
 type Upload struct {
 	caller Caller
 	target *kvdv1.UploadRequest
 	ttl    time.Duration
 
-	ctx   context.Context // canceled with the first error
+	ctx   context.Context // canceled when the upload ends; its cause is the first error
 	fail  context.CancelCauseFunc
 	slots chan struct{} // one element per chunk in flight
 	puts  sync.WaitGroup
@@ -58,8 +62,8 @@ type Upload struct {
 	pending  []byte // the chunk being filled; taken from the buffer pool
 }
 
-// Begin opens an upload whose chunks have at most maxChunk bytes, and renews it in the background.
-// The caller must call Close or Abort.
+// Begin opens an upload whose chunks have at most maxChunk bytes, and renews the upload's TTL in
+// the background. The caller must call Close or Abort.
 func Begin(ctx context.Context, caller Caller, req *kvdv1.BeginUploadRequest, maxChunk int) (*Upload, error) {
 	u := &Upload{caller: caller, slots: make(chan struct{}, window), hash: xxh3.New()}
 	resp, err := call(ctx, caller, req.GetKey(), kvdv1.UploadsClient.Begin, req)
@@ -79,8 +83,8 @@ func Begin(ctx context.Context, caller Caller, req *kvdv1.BeginUploadRequest, ma
 	return u, nil
 }
 
-// call invokes a method of the Uploads service. All of them are idempotent, so it also retries
-// unknown outcomes.
+// call invokes a method of the Uploads service. All of its methods are idempotent, so a request is
+// retried even if it may already have taken effect.
 func call[Req, Resp any](
 	ctx context.Context, caller Caller, key []byte,
 	method func(kvdv1.UploadsClient, context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,
@@ -128,7 +132,7 @@ func (u *Upload) err() error {
 	return err
 }
 
-// flush starts storing the pending chunk.
+// flush sends the buffered chunk to the cluster in the background.
 func (u *Upload) flush() {
 	data, index := u.pending, u.manifest.Chunks()
 	u.pending = nil
@@ -166,13 +170,14 @@ func (u *Upload) Finish() (layout.Manifest, error) {
 	return u.manifest, u.err()
 }
 
-// Close stops storing chunks and renewing the upload.
+// Close cancels any chunk writes in flight and stops renewing the upload's TTL.
 func (u *Upload) Close() {
 	u.fail(nil)
 	u.puts.Wait()
 }
 
-// Abort closes the upload and makes a best effort to discard it. It does not undo a commit.
+// Abort closes the upload and asks the server to discard its chunks, ignoring errors. It does not
+// undo a commit.
 func (u *Upload) Abort() {
 	u.Close()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(u.ctx), abortTimeout)

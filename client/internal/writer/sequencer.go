@@ -28,7 +28,8 @@ type Ticket struct {
 	WriterID, Sequence uint64
 }
 
-// Next returns a ticket for a new write. ok is false if no writer is registered.
+// Next returns the writer ID and sequence number for a new write. ok is false if no writer ID is
+// registered.
 func (w *Sequencer) Next() (t Ticket, ok bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -42,8 +43,8 @@ func (w *Sequencer) Next() (t Ticket, ok bool) {
 }
 
 // Stamp returns the deduplication fields to send with one attempt of t's write. They also
-// acknowledge all writes before the oldest unreleased ticket, so that the shard can discard their
-// results.
+// acknowledge all writes before the oldest one that may still be retried, so that the shard can
+// discard their results.
 func (w *Sequencer) Stamp(t Ticket) *kvdv1.WriterStamp {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -54,7 +55,7 @@ func (w *Sequencer) Stamp(t Ticket) *kvdv1.WriterStamp {
 	return s
 }
 
-// Release records that the ticket's write will not be retried.
+// Release records that the write with t's sequence number will not be retried.
 func (w *Sequencer) Release(t Ticket) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

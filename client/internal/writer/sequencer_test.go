@@ -23,7 +23,7 @@ func TestSequencer(t *testing.T) {
 	_, ok := w.Next()
 	require.False(t, ok)
 	w.Register(8)
-	w.Release(c) // belongs to the expired writer
+	w.Release(c) // this ticket was issued under the expired writer ID
 	d, _ := w.Next()
 	require.Equal(t, Ticket{8, 1}, d)
 }

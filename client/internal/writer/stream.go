@@ -22,17 +22,18 @@ import (
 
 const (
 	// maxStreamWrites limits in-flight writes per stream; the rest are queued. It is half the
-	// server's limit because the server releases a write slightly later than the client does.
+	// server's limit because the server counts a write as in flight slightly longer than the client
+	// does.
 	maxStreamWrites = 512
 	// maxDirectBytes is the number of bytes in flight above which callers queue their frames
 	// instead of sending them directly. A send blocks once gRPC has buffered 64 KiB for the stream,
 	// and a blocked caller could not react to its context.
 	maxDirectBytes = 60 << 10
-	// maxMessageBytes is the size at which a message takes no further frames.
+	// maxMessageBytes is the size at which the sender stops adding frames to a gRPC message.
 	maxMessageBytes = 128 << 10
 	// frameOverhead is an upper bound on a frame's size excluding its key and value.
 	frameOverhead = 128
-	framesField   = 1 // WriteFrames.frames
+	framesField   = 1 // protobuf field number of WriteFrames.frames
 
 	writeReopenMin = 5 * time.Millisecond
 	writeReopenMax = 200 * time.Millisecond
@@ -133,8 +134,8 @@ type stream struct {
 	mu struct {
 		sync.Mutex
 		lastID uint64
-		// sent holds the frames awaiting a result. Abandoned frames remain because they still count
-		// against the server's limit.
+		// sent holds the frames awaiting a result. A frame remains even if its caller stops
+		// waiting, because it still counts against the server's limit on in-flight writes.
 		sent    map[uint64]sentWrite
 		bytes   int // total size of the frames in sent
 		waiting int // frames in sent whose callers are still waiting
@@ -159,7 +160,7 @@ type sentWrite struct {
 type streamCall struct {
 	id      uint64
 	size    int
-	encoded mem.Buffer        // a WriteFrames with this frame; set if it was queued
+	encoded mem.Buffer        // the frame encoded as a WriteFrames message; nil unless queued
 	done    chan streamResult // capacity 1
 }
 
@@ -191,7 +192,8 @@ func (s *stream) run() {
 	}
 }
 
-// start sends or queues the frame. alone means that the caller has no further frames.
+// start sends or queues the frame. The caller sets the alone parameter if it has no further frames
+// that could share a gRPC message with this one.
 func (w *Streams) start(ctx context.Context, r *conn.Remote, frame *kvdv1.WriteFrame, alone bool) Pending {
 	s, err := w.open(r)
 	if err != nil {
@@ -216,7 +218,7 @@ func (w *Streams) start(ctx context.Context, r *conn.Remote, frame *kvdv1.WriteF
 	return Pending{s: s, call: call}
 }
 
-// Wait returns what Streams.Write would have returned.
+// Wait blocks until the write completes or ctx is done. Its results are those of Streams.Write.
 func (p Pending) Wait(ctx context.Context) (*kvdv1.WriteResponse, error) {
 	if p.err != nil {
 		return nil, p.err
@@ -340,7 +342,8 @@ func (s *stream) drain() {
 			s.mu.Unlock()
 			return
 		}
-		// Concatenating encoded messages merges them.
+		// Concatenated protobuf encodings decode as one message, so the queued frames need no
+		// re-encoding.
 		message := make(mem.BufferSlice, 0, len(s.mu.queue))
 		for size := 0; len(message) < len(s.mu.queue) && size < maxMessageBytes && s.hasCapacityLocked(); {
 			call := s.mu.queue[len(message)]

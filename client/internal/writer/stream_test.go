@@ -74,7 +74,7 @@ func (f fixture) settled() *stream {
 func TestConnectionRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, nil)
-		for range 3 { // the later writes fail during backoff
+		for range 3 { // the last two writes fail while the client waits to reopen the stream
 			err := f.put(t.Context(), "a", 0)
 			require.ErrorIs(t, err, conn.ErrUnavailable)
 			require.False(t, conn.MayHaveApplied(err))
@@ -115,7 +115,8 @@ func TestInFlightLimit(t *testing.T) {
 			require.True(t, conn.MayHaveApplied(err))
 		}
 
-		// Abandoned writes still count against the limit, so the next one times out unsent.
+		// Writes whose callers gave up still count against the stream's in-flight limit, so the
+		// next write times out before it is sent.
 		err := f.put(t.Context(), "queued", 0)
 		require.ErrorIs(t, err, conn.ErrUnavailable)
 		require.False(t, conn.MayHaveApplied(err))
@@ -161,7 +162,7 @@ func TestReopenBackoff(t *testing.T) {
 			require.ErrorIs(t, f.put(t.Context(), "a", 0), conn.ErrUnavailable)
 			time.Sleep(time.Millisecond)
 		}
-		// Delays double from 5 ms to 200 ms, which allows 10 streams in one second.
+		// The backoff doubles from 5 ms to 200 ms, so the client opens 10 streams in one second.
 		require.EqualValues(t, 10, streams.Load())
 	})
 }
