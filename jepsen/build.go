@@ -14,7 +14,7 @@ import (
 // binaries holds the paths of the programs that a run uses.
 type binaries struct {
 	kvd    string
-	worker string // this program
+	worker string // path of the jepsen binary, which also runs the client workers
 	chaos  bool   // kvd was built with the chaos tag
 }
 

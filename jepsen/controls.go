@@ -18,8 +18,8 @@ import (
 )
 
 // control is a negative control: a deliberately broken variant of kvd (see internal/chaos) and the
-// test that must catch it. Bugs too brief or rare for a real cluster use the simulator or a unit
-// test.
+// test that must catch it. Bugs that are too hard to trigger on a real cluster are tested with the
+// simulator or a unit test.
 type control struct {
 	variant                      string
 	workload, nemesis, transport string
@@ -33,7 +33,7 @@ const controlLimit = 2 * time.Minute
 
 const (
 	controlTime = 20 * time.Second // duration of one run
-	controlHeal = 10 * time.Second // short, because a broken cluster may never recover
+	controlHeal = 10 * time.Second // recovery timeout; short because a broken cluster may never recover
 )
 
 // hugeValues configures a run that overwrites large values at full speed, so that their memory is
@@ -63,12 +63,12 @@ var controls = []control{
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }
 
-// controlResult is the outcome of one negative control.
+// controlResult is the outcome of testing one deliberately broken variant of kvd.
 type controlResult struct {
 	by     string
 	took   time.Duration
 	repeat string
-	err    error // set if the variant was not caught
+	err    error // set if the test did not detect the injected bug in time
 }
 
 // runControls checks that the tests detect each selected broken variant of kvd.
@@ -181,7 +181,7 @@ func (c control) byRun(f *flags, once func() (*outcome, error)) controlResult {
 	}
 }
 
-// byTest checks that the control's unit test fails with the variant enabled.
+// byTest checks that the unit test c.test fails when the deliberate bug c.variant is enabled.
 func (c control) byTest(ctx context.Context) controlResult {
 	env := "KVD_CHAOS_BREAK=" + c.variant
 	cmd := exec.CommandContext(ctx, "go", "test", "-tags", "chaos", "-short", "-count=1", module+c.pkg, "-run", c.test)
@@ -195,7 +195,7 @@ func (c control) byTest(ctx context.Context) controlResult {
 
 var foundSeed = regexp.MustCompile(`(?m)^(\S+): caught by seed (\d+), .*?: (.*)$`)
 
-// bySim runs the simulator until a seed exposes the variant.
+// bySim runs the simulator until a seed exposes the injected bug.
 func (c control) bySim(ctx context.Context) controlResult {
 	args := []string{"test", "-tags", "chaos", "-count=1", module + "internal/test/sim", "-run", "^TestControl$", "-v", "-variant", c.variant}
 	got := controlResult{repeat: "go test -tags chaos ./internal/test/sim -run TestControl -v -variant " + c.variant}

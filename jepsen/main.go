@@ -112,7 +112,7 @@ type flags struct {
 	plan         bool
 	control      string
 
-	broken   string    // broken variant to enable in nodes and clients
+	broken   string    // name of the deliberate bug to enable in nodes and clients
 	programs *binaries // nil until built
 }
 
@@ -139,8 +139,8 @@ func newCommand() *cobra.Command {
 	fs.StringVar(&f.workload, "workload", "register", "workloads to run in sequence: a subset of "+strings.Join(workload.Names(), ",")+", or all")
 	fs.StringVar(&f.nemesis, "nemesis", "all", "faults to inject: all, none, process, disk, network, membership, damage, or a subset of "+strings.Join(nemesis.Kinds(), ","))
 	fs.DurationVar(&f.length, "time", 60*time.Second, "duration of the run for each workload and transport")
-	fs.DurationVar(&f.untilSeen, "until-seen", 0, "extend the run up to this total duration until every kind of fault has been observed")
-	fs.Float64Var(&f.tempo, "tempo", 1, "speed-up factor for fault durations and the pauses between faults")
+	fs.DurationVar(&f.untilSeen, "until-seen", 0, "extend the run up to this total duration until every kind of fault has had an observable effect")
+	fs.Float64Var(&f.tempo, "tempo", 1, "divide fault durations and the pauses between faults by this factor")
 	fs.StringVar(&f.transport, "transport", "mixed", "read transport: shm, tcp, mixed (shm, tcp and grpc together), all (those three in sequence), or verbs (requires an RDMA device)")
 	fs.Uint64Var(&f.seed, "seed", 1, "random seed for faults and operations")
 	fs.IntVar(&f.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
@@ -154,7 +154,7 @@ func newCommand() *cobra.Command {
 	fs.DurationVar(&f.opTimeout, "op-timeout", 3*time.Second, "timeout for each operation")
 	fs.StringVar(&f.arena, "arena-size", "64MiB", "arena size per node; a small arena causes constant eviction")
 	fs.StringVar(&f.network, "net", "auto", "network mode: auto, namespaces (requires root, ip and nft) or loopback (no network faults)")
-	fs.StringSliceVar(&f.addresses, "addresses", nil, "local addresses to use instead of loopback, one per node; for verbs, those of the RDMA device")
+	fs.StringSliceVar(&f.addresses, "addresses", nil, "local addresses to use instead of loopback, one per node; with --transport verbs, use the RDMA device's addresses")
 	fs.StringSliceVar(&f.nodeFlags, "node-flags", nil, "extra flags for every node, such as --tick=200ms; these override the harness's flags")
 	fs.StringVar(&f.kvdBin, "kvd-bin", "", "path to the kvd binary (default: build from source with the chaos tag, for disk and clock faults)")
 	fs.StringVar(&f.upgradeFrom, "upgrade-from", "", "older kvd binary for the upgrade fault; must have the chaos tag if and only if --kvd-bin does")
@@ -254,10 +254,10 @@ func (f *flags) analyzeFile(cmd *cobra.Command) error {
 // had to exercise.
 func validateHeader(h history.Header) error {
 	if !slices.Contains(workload.Names(), h.Workload) {
-		return fmt.Errorf("workload %q: want one of %s", h.Workload, strings.Join(workload.Names(), ", "))
+		return fmt.Errorf("unknown workload %q: want one of %s", h.Workload, strings.Join(workload.Names(), ", "))
 	}
 	if t := h.Settings["transport"]; t != verbs && !slices.Contains(allTransports, t) {
-		return fmt.Errorf("transport %q: want verbs or one of %s", t, strings.Join(allTransports, ", "))
+		return fmt.Errorf("unknown transport %q: want verbs or one of %s", t, strings.Join(allTransports, ", "))
 	}
 	_, err := nemesis.ParseKinds(h.Nemesis)
 	return err

@@ -122,7 +122,7 @@ func TestArtifactWriteFailure(t *testing.T) {
 		} {
 			path := saved(t, change)
 			dir := filepath.Dir(path)
-			require.NoError(t, os.Mkdir(filepath.Join(dir, missing), 0o700)) // fails the write even for root
+			require.NoError(t, os.Mkdir(filepath.Join(dir, missing), 0o700)) // a directory makes the file write fail, even for root
 			line, err := analyze(t, path)
 			require.Contains(t, line, string(want))
 			require.ErrorContains(t, err, missing)
@@ -196,7 +196,8 @@ type panicWriter struct{}
 
 func (panicWriter) Write([]byte) (int, error) { panic("boom") }
 
-// TestPanic checks that a panic becomes an error: Go's exit code 2 would mean UNKNOWN.
+// TestPanic checks that a panic is converted to an error. An unrecovered panic exits with code 2,
+// which is also the exit code for the UNKNOWN verdict.
 func TestPanic(t *testing.T) {
 	for _, args := range [][]string{{"--analyze", saved(t, func(*history.Header, []*history.Op, *history.End) {})}, {"--plan"}} {
 		cmd := newCommand()
@@ -210,8 +211,8 @@ func TestPanic(t *testing.T) {
 	}
 }
 
-// TestGoroutinePanic checks that an unrecovered panic ends the process with a signal, which cannot
-// be mistaken for a verdict.
+// TestGoroutinePanic checks that an unrecovered panic ends the process with a signal, rather than
+// with an exit code that could be mistaken for a verdict.
 func TestGoroutinePanic(t *testing.T) {
 	cmd := exec.Command(os.Args[0])
 	cmd.Dir = t.TempDir() // for a possible core dump
@@ -226,7 +227,7 @@ func TestGoroutinePanic(t *testing.T) {
 func TestFaultsThatWereNotSeen(t *testing.T) {
 	h := &history.History{Header: history.Header{Schedule: []json.RawMessage{[]byte(`{"kind":"kill"}`), []byte(`{"kind":"stop"}`), []byte(`{"kind":"oom"}`)}}}
 	h.Faults = []history.Fault{{Kind: "kill", Seen: true}, {Kind: "kill"}, {Kind: "stop"}, {Kind: "stop"}, {Kind: "oom"}}
-	require.Equal(t, []string{"fault stop was injected 2 times but never observed"}, neverSeen(h))
+	require.Equal(t, []string{"fault stop was injected 2 times but had no observable effect"}, neverSeen(h))
 	h.Faults[2].Interrupted = true
 	require.Empty(t, neverSeen(h), "interrupted faults must not count")
 	h.Faults = []history.Fault{{Kind: "stop", Interrupted: true}}
@@ -321,7 +322,8 @@ func TestFaultsBySize(t *testing.T) {
 	require.Equal(t, 1, (&flags{nodes: 7, replication: 1}).replicas())
 }
 
-// TestGetsDuringStops checks that only one-sided gets during observed stop faults are counted.
+// TestGetsDuringStops checks that duringStops counts only the one-sided gets served while a node
+// was confirmed to be suspended by SIGSTOP.
 func TestGetsDuringStops(t *testing.T) {
 	h := &history.History{Faults: []history.Fault{
 		{Kind: "stop", Seen: true, Gets: map[string]uint64{"shm": 5, "grpc": 100}},

@@ -132,7 +132,7 @@ func neverSeen(h *history.History) []string {
 	for kind := range planned {
 		// Count attempts rather than planned faults: the run may end before all have started.
 		if tried[kind] > 1 && !seen[kind] {
-			out = append(out, fmt.Sprintf("fault %s was injected %d times but never observed", kind, tried[kind]))
+			out = append(out, fmt.Sprintf("fault %s was injected %d times but had no observable effect", kind, tried[kind]))
 		}
 	}
 	if len(asked)+len(planned) > 0 && !slices.ContainsFunc(h.Faults, func(f history.Fault) bool { return f.Seen }) {

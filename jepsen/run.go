@@ -647,7 +647,7 @@ func (r *run) collectStats(end *history.End) {
 	}
 }
 
-// process is one sequential user of a client.
+// process is a logical Jepsen process. It issues one operation at a time through an SDK client.
 type process struct {
 	r      *run
 	client clientRef

@@ -24,7 +24,8 @@ import (
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
-// TestNodeThatDiesAtStart checks that the error includes the node's log and is not a timeout.
+// TestNodeThatDiesAtStart checks that if a node exits during startup, the run fails with that
+// node's log output instead of a timeout.
 func TestNodeThatDiesAtStart(t *testing.T) {
 	dir := t.TempDir()
 	script := func(name, text string) string {
@@ -46,8 +47,8 @@ func TestNodeThatDiesAtStart(t *testing.T) {
 	require.Less(t, time.Since(began), startTimeout)
 }
 
-// TestUntilSeen checks that a run ends only after both its minimum duration and the observation of
-// every fault kind, in either order.
+// TestUntilSeen checks that a run ends only when its minimum duration has elapsed and every fault
+// kind has had an observable effect, whichever happens last.
 func TestUntilSeen(t *testing.T) {
 	seen := func(kind string) func(*goal) {
 		return func(g *goal) { g.record(history.Fault{Kind: kind, Seen: true}) }
@@ -223,7 +224,7 @@ func runFake(t *testing.T, mode string) fakeRun {
 	f := &flags{workload: "register", nemesis: "none", transport: "shm", length: time.Second, seed: 3, nodes: 3, shards: 1,
 		concurrency: 3, rate: 300, keys: 4, minSize: 16, maxSize: 64}
 	if stalls {
-		f.length /= 5 // these modes need no successful operation
+		f.length /= 5 // a short run suffices, because no operation has to succeed
 	}
 	r, err := f.newRun(logf)
 	require.NoError(t, err)

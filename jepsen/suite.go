@@ -109,7 +109,7 @@ func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags)
 	if ctx.Err() != nil && len(rows) < all {
 		errs = append(errs, fmt.Errorf("%w: interrupted after %d of %d runs", verdictError{check.Broken}, len(rows), all))
 	} else if kinds := unseen(rows); len(rows) > 1 && len(kinds) > 0 {
-		errs = append(errs, fmt.Errorf("%w: faults injected but not observed in any run: %s", verdictError{check.Broken}, strings.Join(kinds, ", ")))
+		errs = append(errs, fmt.Errorf("%w: injected faults had no observable effect in any run: %s", verdictError{check.Broken}, strings.Join(kinds, ", ")))
 	}
 	if err := worst(rows); err != nil {
 		errs = append([]error{err}, errs...)
@@ -130,7 +130,7 @@ func worst(rows []*outcome) error {
 	return err
 }
 
-// unseen returns the fault kinds that were injected but not observed in any run.
+// unseen returns the fault kinds that were injected but had no observable effect in any run.
 func unseen(rows []*outcome) []string {
 	seen := map[string]bool{}
 	for _, o := range rows {

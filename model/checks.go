@@ -7,7 +7,8 @@ type check struct {
 	name string
 	// description summarizes the bounds or the injected bug.
 	description string
-	// defs holds the preprocessor definitions that select the bounds and the variant.
+	// defs holds the preprocessor definitions that set the model's size limits and the injected
+	// bug, if any.
 	defs []string
 	// broken is true if the search must find a counterexample.
 	broken bool

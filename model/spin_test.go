@@ -62,8 +62,8 @@ func TestVerify(t *testing.T) {
 	require.Error(t, found.verify(sampled))
 }
 
-// TestVariants checks that the model and the checks name the same variants. A misspelled name would
-// silently select the correct protocol.
+// TestVariants checks that the Promela model and checks.go use the same names for injected bugs.
+// With a misspelled name, Spin would silently check the protocol without the bug.
 func TestVariants(t *testing.T) {
 	text, err := os.ReadFile(modelFile)
 	require.NoError(t, err)

@@ -24,7 +24,7 @@ func Serve(ctx context.Context, l *net.UnixListener) {
 		backends backendSet
 		wg       sync.WaitGroup
 		mu       sync.Mutex
-		open     int // guarded by mu
+		open     int // number of open connections; guarded by mu
 	)
 	defer wg.Wait()
 	stop := func() { _ = l.Close() }

@@ -67,7 +67,7 @@ type backend struct {
 	client *client.Client
 	err    error
 
-	refs int // guarded by backendSet.mu
+	refs int // number of connections using this backend; guarded by backendSet.mu
 }
 
 // backendSet holds the backends in use. The zero value is an empty set.
@@ -76,8 +76,8 @@ type backendSet struct {
 	backends []*backend
 }
 
-// acquire returns a connected backend, which the caller must release. If the backend is new, the
-// name argument becomes the client name that it reports to the nodes.
+// acquire returns a connected backend, which the caller must release. Callers with equal settings
+// share a backend. A new backend identifies itself to the nodes by the given name.
 func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*backend, error) {
 	set.mu.Lock()
 	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.settings == s })
@@ -102,7 +102,8 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 	return b, nil
 }
 
-// startBackend dials in the background, so that the dial can outlive the connection that began it.
+// startBackend connects to the cluster in the background, so that the attempt can continue if the
+// Python client that requested it disconnects.
 func startBackend(s settings, name string) *backend {
 	ctx, cancel := context.WithCancel(context.Background())
 	b := &backend{

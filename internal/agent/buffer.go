@@ -12,7 +12,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// buffer is memory shared with one connection. The zero value is an empty buffer.
+// buffer is memory that the agent shares with the Python client of one connection. The zero value
+// is an empty buffer.
 type buffer struct {
 	mem        []byte
 	deregister func() error // undoes the RDMA registration; nil if registration failed

@@ -29,7 +29,8 @@ type conn struct {
 
 	backend *backend // set by the opHello request
 	// sessionLost is set if the Python client has used another backend, for example before the agent
-	// was restarted. This backend does not know what that client has already seen.
+	// was restarted. The current backend then lacks the versions that the client has seen, which
+	// session consistency depends on.
 	sessionLost bool
 
 	buffers [numSlots]buffer
@@ -88,7 +89,7 @@ func (c *conn) handle() error {
 	c.resp.reset()
 	c.resp.Error = newFailure(handlers[c.req.op](c))
 	if err := c.ctx.Err(); err != nil {
-		return err // a client that is still running retries on a new agent
+		return err // if the agent is shutting down, the Python client retries on a new agent
 	}
 	if c.backend != nil {
 		c.resp.Logs = c.backend.logs.drain()

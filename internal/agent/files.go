@@ -32,7 +32,8 @@ func (c *conn) open() (err error) {
 	return nil
 }
 
-// read copies a range of the open value to the start of a buffer.
+// read copies a byte range of the value that the client has opened to the start of a shared memory
+// buffer.
 func (c *conn) read() error {
 	var args struct{ Offset, Size int64 }
 	err := c.req.decodeArgs(&args)

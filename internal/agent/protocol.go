@@ -47,7 +47,7 @@ type request struct {
 	op          op
 	consistency client.Consistency
 	slot        int
-	args        []byte // JSON
+	args        []byte // the operation's arguments, encoded as JSON
 	fields      [][]byte
 
 	header        [headerSize]byte
@@ -152,7 +152,7 @@ type failure struct {
 	Message string `json:"message"`
 	Index   int    `json:"index"`
 	Version uint64 `json:"version"` // current version of the key, after a conflict
-	Size    int    `json:"size"`    // size of a value that did not fit
+	Size    int    `json:"size"`    // size of a value that was too large for the read buffer
 }
 
 // exceptions maps SDK errors to the classes in python/src/kvd/_errors.py. The first match applies.

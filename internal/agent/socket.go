@@ -17,11 +17,11 @@ import (
 // long as a get from shared memory.
 const spinTime = 60 * time.Microsecond
 
-// socket is a connection that uses blocking system calls. Go's network poller would wake a thread
-// for each request even while Read is polling.
+// socket is a connection that uses blocking system calls. It bypasses Go's network poller, which
+// would needlessly wake a thread for each request while Read is already busy-polling.
 type socket struct {
 	fd   int
-	spin bool // poll before blocking; set if the last request arrived quickly
+	spin bool // whether Read busy-polls before blocking; set if its previous wait was short
 }
 
 // newSocket takes ownership of c. It fails if the peer runs as another user.

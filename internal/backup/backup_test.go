@@ -21,7 +21,7 @@ import (
 type content struct {
 	cluster *kvdv1.BackupCluster
 	shards  []*kvdv1.BackupShard
-	pages   [][][]*kvdv1.BackupItem // by shard
+	pages   [][][]*kvdv1.BackupItem // each shard's batches of items
 }
 
 func randomContent(rng *rand.Rand) content {
@@ -289,7 +289,7 @@ func TestNamespaceCreatedDuringBackup(t *testing.T) {
 	c := &kvdv1.BackupCluster{Shards: 1, Namespaces: []*kvdv1.NamespaceInfo{{Id: 1, Name: "default"}}}
 	require.NoError(t, x.Cluster(c))
 	require.NoError(t, x.BeginShard(&kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: 1}))
-	require.NoError(t, x.Namespaces(c)) // no new namespaces, so no record
+	require.NoError(t, x.Namespaces(c)) // writes nothing, because no namespace was added
 	c.Namespaces = append(c.Namespaces, &kvdv1.NamespaceInfo{Id: 2, Name: "late"})
 	require.NoError(t, x.Namespaces(c))
 	require.NoError(t, x.Items([]*kvdv1.BackupItem{{NamespaceId: 2, Key: []byte("k")}}))

@@ -20,7 +20,7 @@ type Record struct {
 	Cluster    *kvdv1.BackupCluster
 	Begin      *kvdv1.BackupShard
 	Items      []*kvdv1.BackupItem
-	Large      *kvdv1.BackupItem // see Reader.CopyContents
+	Large      *kvdv1.BackupItem // a value stored in chunks; read its data with Reader.CopyContents
 	End        *kvdv1.BackupShard
 	Namespaces []*kvdv1.NamespaceInfo
 	Finish     *kvdv1.BackupEnd
@@ -42,7 +42,7 @@ type Reader struct {
 	total   counts
 	lastNS  uint32
 	lastKey []byte
-	large   *verifier // the most recent large value, if any
+	large   *verifier // verifies the chunks of the last large value read; may be nil
 	done    bool
 }
 
@@ -299,7 +299,7 @@ type Summary struct {
 	Namespaces []*kvdv1.NamespaceInfo
 	Shards     []*kvdv1.BackupShard
 	End        *kvdv1.BackupEnd
-	MaxValue   uint64 // size of the largest inline value in bytes
+	MaxValue   uint64 // size in bytes of the largest value that is not split into chunks
 	FileBytes  int64
 }
 

@@ -65,7 +65,7 @@ func (x *Writer) record(k kind, m proto.Message) error {
 		return fmt.Errorf("encode record: %w", err)
 	}
 	if len(raw) > maxRecord {
-		return fmt.Errorf("record of %d bytes exceeds the limit of %d", len(raw), maxRecord)
+		return fmt.Errorf("write backup: record of %d bytes exceeds the limit of %d", len(raw), maxRecord)
 	}
 	b := make([]byte, headerLen, headerLen+len(raw)/2+64)
 	b[0] = byte(k)
@@ -107,7 +107,8 @@ func (x *Writer) Namespaces(c *kvdv1.BackupCluster) error {
 	return x.record(kindNamespaces, &kvdv1.BackupCluster{Index: c.GetIndex(), Term: c.GetTerm(), Namespaces: c.GetNamespaces()})
 }
 
-// BeginShard starts a shard whose expected totals are given by s.
+// BeginShard starts a shard's section of the file. The argument gives the numbers of keys and bytes
+// that will follow.
 func (x *Writer) BeginShard(s *kvdv1.BackupShard) error {
 	if x.open != nil {
 		panic("backup: BeginShard called before EndShard") // caller bug
@@ -127,7 +128,8 @@ func (x *Writer) Items(items []*kvdv1.BackupItem) error {
 	return x.record(kindItems, &kvdv1.BackupItems{Items: items})
 }
 
-// EndShard ends the open shard. It fails if the totals differ from those passed to BeginShard.
+// EndShard finishes the shard that BeginShard started. It fails if the numbers of keys and bytes
+// written differ from those passed to BeginShard.
 func (x *Writer) EndShard() error {
 	s := x.open
 	if x.got.keys != s.GetKeys() || x.got.bytes != s.GetBytes() {

@@ -14,7 +14,7 @@ import (
 // Enabled reports whether the binary was built with the chaos tag.
 const Enabled = true
 
-// EnvBreak is the environment variable that lists the variants to enable.
+// EnvBreak is the environment variable that lists the deliberate bugs (variants) to enable.
 const EnvBreak = "KVD_CHAOS_BREAK"
 
 // lingerTime is how long Linger sleeps: much longer than a shared memory READ and much shorter than
@@ -40,7 +40,7 @@ var later = struct {
 func init() {
 	list, err := Parse(os.Getenv(EnvBreak))
 	if err != nil {
-		panic(fmt.Sprintf("%s: %v", EnvBreak, err)) // bug: continuing would silently test an unbroken binary
+		panic(fmt.Sprintf("%s: %v", EnvBreak, err)) // bug: invalid variant name; the test would run without its injected bug
 	}
 	for _, v := range list {
 		Break(v)
@@ -89,7 +89,7 @@ func Break(v Variant) (restore func()) {
 // Broken reports whether a variant is enabled.
 func Broken(v Variant) bool { return active.Load()&(1<<v) != 0 }
 
-// Linger sleeps briefly to widen the race window of a broken variant.
+// Linger sleeps briefly so that a deliberately injected race condition is more likely to occur.
 func Linger() { time.Sleep(lingerTime) }
 
 // Later defers f until RunLater is called with the same key.

@@ -28,7 +28,8 @@ const (
 	SnapshotUnannounced
 	// RetryTwice applies a retried write a second time.
 	RetryTwice
-	// ExpiryUnfenced expires a key without checking its version.
+	// ExpiryUnfenced deletes an expired key without checking its version, so it can delete a newer
+	// value.
 	ExpiryUnfenced
 	// OldTermAcknowledged acknowledges proposals that are still pending when their term ends.
 	OldTermAcknowledged

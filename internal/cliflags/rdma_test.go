@@ -44,7 +44,7 @@ func TestEverySettingHasAFlag(t *testing.T) {
 	fs.VisitAll(func(f *pflag.Flag) {
 		require.True(t, strings.HasPrefix(f.Name, RDMAPrefix))
 		require.True(t, f.Changed, "the test does not cover %s", f.Name)
-		// The printed value must be valid input.
+		// Each flag must be able to parse the output of its own String method.
 		require.NoError(t, pflagSet(f.Name, f.Value.String()), f.Name)
 	})
 }

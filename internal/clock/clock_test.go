@@ -155,7 +155,7 @@ func TestManualEqualDeadlines(t *testing.T) {
 		for i := range timers {
 			timers[i] = m.NewTimer(time.Second).(*manualTimer)
 		}
-		timers[3].Reset(time.Second) // moves the timer to the end
+		timers[3].Reset(time.Second) // the reset timer now fires after the others
 		want := append(slices.Delete(slices.Clone(timers), 3, 4), timers[3])
 		m.mu.Lock()
 		got := m.dueLocked(m.mu.now.Add(time.Second))

@@ -15,5 +15,5 @@ func NewSteady(c interface{ Now() time.Time }) Steady { return Steady{c, c.Now()
 // Nanos returns the current timestamp. It is never 0 in practice, so 0 can mean "unset".
 func (s Steady) Nanos() int64 { return s.At(s.clk.Now()) }
 
-// At converts a reading of the same clock to a timestamp.
+// At converts t, which must come from the underlying clock, to a timestamp in Unix nanoseconds.
 func (s Steady) At(t time.Time) int64 { return s.from.UnixNano() + int64(t.Sub(s.from)) }

@@ -122,8 +122,8 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	return c, nil
 }
 
-// Join adds a node and waits until it is serving. The node's ID is predicted rather than queried,
-// so it is correct only if all other nodes were started by c.
+// Join adds a node and waits until it is serving. It assumes that the cluster assigns the next
+// sequential node ID, which is true only if this Cluster started every other member.
 func (c *Cluster) Join(ctx context.Context, extra ...string) (*Node, error) {
 	one := c.cfg
 	one.Nodes, one.Hosts = 1, nil

@@ -15,7 +15,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// These tests run in a guest of internal/tools/rdmaguest, which has rxe0 and siw0.
+// These tests run in the VM that internal/tools/rdmaguest starts. It has a software RoCE device
+// (rxe0) and a software iWARP device (siw0).
 
 func ip(t *testing.T, args ...string) {
 	t.Helper()

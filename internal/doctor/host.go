@@ -254,7 +254,8 @@ func (s sources) numa() []NUMANode {
 	return out
 }
 
-// maxCPU bounds the memory used to parse a malformed CPU list.
+// maxCPU caps the CPU numbers that cpuList accepts, so that a malformed range cannot exhaust
+// memory.
 const maxCPU = 1 << 16
 
 // cpuList parses a list such as "0-3,8,10-11".

@@ -114,7 +114,8 @@ func TestContainer(t *testing.T) {
 	}
 }
 
-// Collection works on an empty file system and on the real host, and never encodes a list as null.
+// Host information can be collected from an empty file system and from the real host. Empty lists
+// are encoded in JSON as [], never as null.
 func TestCollectEmptyHost(t *testing.T) {
 	for _, h := range []Host{fakeSources(fstest.MapFS{}).collect(), thisHost().collect()} {
 		b, err := json.Marshal(h)

@@ -251,7 +251,7 @@ func formatLatency(ns int64) string {
 }
 
 // Log logs a summary and one line per finding. It logs nothing on a host that neither has nor
-// requires an RDMA device, because the transport already reports that.
+// requires an RDMA device, because the verbs transport already reports the missing device.
 func (r *Report) Log(log *slog.Logger) {
 	if r.Healthy && len(r.RDMA.Devices) == 0 && len(r.Host.Devices) == 0 {
 		return

@@ -40,7 +40,7 @@ type Finding struct {
 
 // Requirements describes what the host must support.
 type Requirements struct {
-	// RequireRDMA makes the lack of an RDMA device a problem.
+	// RequireRDMA causes a missing RDMA device to be reported with severity Problem.
 	RequireRDMA bool
 	// ArenaBytes is the arena size of a node on this host, or 0 for a client-only host.
 	ArenaBytes uint64
@@ -51,7 +51,7 @@ type Requirements struct {
 // Host describes the local machine or container.
 type Host struct {
 	Kernel    string `json:"kernel"`
-	ID        string `json:"id"` // shared memory requires matching host IDs
+	ID        string `json:"id"` // host ID; a client can use a node's shared memory only if their IDs match
 	UID       int    `json:"uid"`
 	Container string `json:"container,omitempty"` // detected runtime, such as kubernetes or docker
 	IPCLock   bool   `json:"cap_ipc_lock"`        // CAP_IPC_LOCK bypasses the memlock limit
@@ -73,7 +73,7 @@ type Host struct {
 type DeviceFile struct {
 	Path    string `json:"path"`
 	Mode    string `json:"mode"`
-	Problem string `json:"problem,omitempty"` // why this process cannot use it
+	Problem string `json:"problem,omitempty"` // why this process cannot use the device file
 }
 
 // Module is a kernel module that RDMA may need.

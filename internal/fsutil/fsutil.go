@@ -27,7 +27,7 @@ func WriteFile(fs vfs.FS, path string, data []byte) error {
 		err = fs.Rename(tmp, path)
 	}
 	if err != nil {
-		_ = fs.Remove(tmp) // best effort: the next call overwrites it
+		_ = fs.Remove(tmp) // best effort: the next call overwrites a leftover temporary file
 		return err
 	}
 	return SyncDir(fs, fs.PathDir(path))

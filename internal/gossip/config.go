@@ -28,7 +28,7 @@ var (
 type Config struct {
 	ClusterID   string // sent in every packet as the memberlist label
 	NodeID      uint64
-	Incarnation uint64 // unique within the cluster and constant across restarts
+	Incarnation uint64 // distinguishes nodes with the same NodeID; constant across restarts
 	// Generation must increase with every restart. Peers use it to tell this node's new address
 	// from an old one that is still being gossiped.
 	Generation uint64
@@ -38,7 +38,8 @@ type Config struct {
 	// the address that peers use. It defaults to the bound address.
 	ListenAddr    string
 	AdvertiseAddr string
-	// Meta is the metadata to publish. Its identity fields are taken from the fields above.
+	// Meta is the metadata to publish. Its NodeID, Incarnation and Generation are overwritten with
+	// the values in this Config.
 	Meta Meta
 
 	// Seeds returns HOST:PORT addresses to join. It is called periodically while no peer is alive.

@@ -65,7 +65,8 @@ func Start(cfg Config) (*Gossip, error) {
 	return g, nil
 }
 
-// listConfig adapts memberlist's LAN profile to busy hosts. See DESIGN.md.
+// listConfig returns memberlist's default LAN configuration, adjusted for heavily loaded hosts. See
+// DESIGN.md.
 func (g *Gossip) listConfig(log slog.Handler) *memberlist.Config {
 	t := g.cfg.Timing
 	c := memberlist.DefaultLANConfig()
@@ -103,7 +104,8 @@ type Stats struct {
 	StreamsIn, StreamsOut, StreamsRefused    uint64
 	RefusedLabel, RefusedKey, RefusedMember  uint64
 	Conflicts                                uint64 // times that two processes claimed the same identity
-	// Health is memberlist's local health score. It is 0 unless this node is missing deadlines.
+	// Health is memberlist's local health score. Zero is healthy; the score rises when this node
+	// seems too slow to exchange probes in time.
 	Health int
 }
 
@@ -134,8 +136,8 @@ func (g *Gossip) Stats() Stats {
 	return s
 }
 
-// Update publishes new metadata without waiting for it to propagate. The identity fields of m are
-// ignored. It returns ErrConfig, and has no effect, if m is too large.
+// Update publishes new metadata without waiting for it to propagate. The NodeID, Incarnation and
+// Generation of m are ignored. Update returns ErrConfig, and has no effect, if m is too large.
 func (g *Gossip) Update(m Meta) error {
 	c := g.cfg
 	c.Meta = m
@@ -314,7 +316,8 @@ func (g *Gossip) resolve(ctx context.Context, hostPort string) ([]netip.AddrPort
 	return out, nil
 }
 
-// isSelf reports whether a is an address of this node. A DNS name often resolves to all nodes.
+// isSelf reports whether a is an address of this node. Join needs this check because a seed's DNS
+// name often resolves to every node, including this one.
 func (g *Gossip) isSelf(a netip.AddrPort) bool {
 	listen := netip.MustParseAddrPort(g.cfg.ListenAddr).Addr()
 	if a == g.transport.advertise || a.Port() == uint16(g.transport.GetAutoBindPort()) && a.Addr() == listen {

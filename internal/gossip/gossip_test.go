@@ -162,8 +162,8 @@ func TestKilled(t *testing.T) {
 		require.Equal(t, Dead, n.find(3).State)
 		require.Equal(t, 1, n.Stats().Dead)
 	}
-	// At least one peer must have suspected the node. Suspicion is parsed from memberlist's log, so
-	// this also detects a change in its wording.
+	// At least one peer must have suspected the node. kvd detects the Suspect state by parsing
+	// memberlist's log, so this check also fails if memberlist rewords its messages.
 	suspected := false
 	for _, n := range ns[:2] {
 		n.mu.Lock()
@@ -387,7 +387,7 @@ func TestNotAdmitted(t *testing.T) {
 	wiped.Incarnation = 77
 	outsider := start(t, wiped)
 	_, err := outsider.Join(context.Background(), ns[0].Addr().String())
-	require.NoError(t, err) // the gossip key alone lets the node fetch the member list
+	require.NoError(t, err) // Join succeeds, because fetching the member list needs only the gossip key
 	testutil.Eventually(t, "the rejection to be counted", func() bool { return ns[0].Stats().RefusedMember > 0 })
 	ok := start(t, config(3))
 	ok.join(ns[0])
@@ -414,7 +414,7 @@ func TestUpdate(t *testing.T) {
 	require.Equal(t, "elsewhere", ns[1].find(1).Zone)
 }
 
-// Peers rediscover a restarted node that has no seeds.
+// Peers rediscover a restarted node that was given no seed addresses to join.
 func TestRejoin(t *testing.T) {
 	testutil.Slow(t)
 	ns := []*node{start(t, config(1)), start(t, config(2))}
@@ -531,7 +531,8 @@ func TestIdleStreams(t *testing.T) {
 	}
 }
 
-// Changes are coalesced while OnEvent blocks, and the latest is delivered.
+// While the OnEvent callback blocks, changes to a member are merged into one event that has its
+// latest state.
 func TestSlowListener(t *testing.T) {
 	cfg := config(1)
 	hold, events := make(chan struct{}), make(chan Event, 1000)

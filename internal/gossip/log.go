@@ -35,7 +35,8 @@ var logPatterns = []struct {
 	{logWrongKey, regexp.MustCompile(`memberlist: (?:Decrypt packet failed|failed to receive): .*(?:no installed keys|not encrypted).* from=(\S+)`)},
 }
 
-// Enabled always returns true because any line may contain an event.
+// Enabled always returns true because Handle must scan memberlist's log lines of every level for a
+// logEvent.
 func (h *logHandler) Enabled(context.Context, slog.Level) bool { return true }
 
 // Handle implements slog.Handler.

@@ -141,9 +141,9 @@ func (t *table) NotifyAlive(n *memberlist.Node) error {
 	case have == nil && len(t.mu.members) >= maxMembers:
 		err = fmt.Errorf("member limit of %d reached", maxMembers)
 	case have != nil && m.Generation < have.Generation:
-		return fmt.Errorf("stale message from generation %d, current generation is %d", m.Generation, have.Generation) // expected, so not logged
+		return fmt.Errorf("stale message from generation %d, current generation is %d", m.Generation, have.Generation) // normal after a peer restarts, so not logged
 	case have != nil && m.Leaving && m.Generation == have.Generation && have.State == Dead:
-		t.setStateLocked(n.Name, have, Left) // the leave announcement arrived late
+		t.setStateLocked(n.Name, have, Left) // the peer was declared dead before its leave message arrived
 	}
 	if err != nil {
 		t.mu.refusedMember++

@@ -34,7 +34,7 @@ func TestMetaRoundTrip(t *testing.T) {
 func TestMetaForwardCompatibility(t *testing.T) {
 	b, err := fullMeta().encode()
 	require.NoError(t, err)
-	later := append(b, 0xfa, 0x07, 3, 'n', 'e', 'w') // field 127
+	later := append(b, 0xfa, 0x07, 3, 'n', 'e', 'w') // append a field with the unknown number 127
 	got, err := decodeMeta(later)
 	require.NoError(t, err)
 	require.Equal(t, fullMeta(), got)
@@ -85,7 +85,7 @@ func FuzzDecodeMeta(f *testing.F) {
 		require.NotZero(t, m.NodeID)
 		require.NotZero(t, m.Generation)
 		again, err := m.encode()
-		if err != nil { // encode's size limit is slightly stricter
+		if err != nil { // encode has a slightly lower size limit than decodeMeta
 			require.Greater(t, len(b), maxMeta-64)
 			return
 		}

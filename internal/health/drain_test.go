@@ -16,7 +16,7 @@ func TestDrainBlocker(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		change func(s *fixture)
-		parts  []string // nil if the drain is not blocked
+		parts  []string // substrings of the expected message; nil if the drain is not blocked
 		not    string
 	}{
 		{"target available", func(s *fixture) { s.join(4) }, nil, ""},

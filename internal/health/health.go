@@ -11,14 +11,15 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 )
 
-// Verdict is the health of a cluster or the severity of a reason. The most severe reason determines
-// the cluster's verdict.
+// Verdict is the health of a cluster or the severity of one finding (see Reason). The most severe
+// finding determines the cluster's verdict.
 type Verdict string
 
 // Verdicts in order of increasing severity.
 const (
 	Healthy Verdict = "healthy"
-	// Info marks a reason that leaves the cluster healthy, such as a replica move in progress.
+	// Info is the severity of a finding that does not affect the cluster's health, such as a
+	// replica move in progress.
 	Info Verdict = "info"
 	// Degraded means that all keys are available but the cluster needs attention.
 	Degraded Verdict = "degraded"
@@ -103,7 +104,7 @@ type Limits struct {
 // DefaultLimits holds the default thresholds.
 var DefaultLimits = Limits{LagEntries: 10_000, MoveTime: 10 * time.Minute}
 
-// checker indexes the input and accumulates the report.
+// checker holds the cluster state that Check evaluates and the report that it is building.
 type checker struct {
 	cluster admin.ClusterReport
 	limits  Limits

@@ -141,7 +141,7 @@ func (s *fixture) join(id uint64) *admin.NodeReport {
 	return s.node(id)
 }
 
-// want describes an expected reason.
+// want describes a Reason that the health report must contain.
 type want struct {
 	level    Verdict
 	code     Code

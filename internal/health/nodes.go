@@ -95,8 +95,8 @@ func (c *checker) overdue(m *kvdv1.MemberStatus) bool {
 	return c.cluster.At.Sub(time.UnixMilli(r.GetSinceUnixMs())) > c.limits.MoveTime
 }
 
-// peerView describes how the rest of the cluster sees a node that the observer cannot reach. It
-// helps to tell a failed node from a network problem at the observer.
+// peerView describes how the rest of the cluster sees a node that this host cannot reach. It helps
+// the operator tell a failed node from a local network problem.
 func (c *checker) peerView(node uint64, m *kvdv1.MemberStatus) string {
 	if m.GetLive() {
 		if m.LastSeenAgoMs == nil {
@@ -291,8 +291,8 @@ func (c *checker) checkMembers() {
 		c.add(Degraded, MembersUnknown, nil, fmt.Sprintf(
 			"failed to list members (%v); check that a majority of the meta group's voters are running and connected", c.cluster.MembersErr))
 	}
-	// Skip placement problems while a node is joining. The planner ignores that node, so it would
-	// wrongly advise adding one.
+	// Skip placement problems while a node is joining. The placement planner does not count that
+	// node yet, so it would wrongly advise the operator to add a node.
 	for _, m := range c.cluster.Members {
 		if m.GetNode().GetState() == kvdv1.NodeState_NODE_STATE_JOINING && !c.overdue(m) {
 			return

@@ -60,9 +60,9 @@ func outageImpact(shard uint32) (level Verdict, impact string) {
 	return Unavailable, "only stale reads are possible"
 }
 
-// checkDivergence reports the replicas of a group that were halted because their data differs. It
-// returns false if the remaining replicas are not a quorum. The caller then skips the group's other
-// checks, whose results would be misleading.
+// checkDivergence reports the replicas of a group that were halted because their data differs from
+// that of the other replicas. It returns false if the remaining replicas are not a quorum. The
+// caller then skips the group's other checks, whose results would be misleading.
 func (c *checker) checkDivergence(shard uint32, all []replica) bool {
 	var halted, voters []uint64
 	for _, r := range all {
@@ -216,7 +216,8 @@ func (c *checker) reportMove(shard uint32, best replica, what string) {
 	c.addShard(Info, Moving, shard, nil, fmt.Sprintf("move in progress: %s", what))
 }
 
-// lagging records the shards in which a node is behind and its largest lag.
+// lagging records the shards in which one node's replicas are behind their leaders, and the largest
+// such lag.
 type lagging struct {
 	shards   []uint32
 	snapshot []uint32
@@ -237,7 +238,7 @@ func (c *checker) checkLag(shard uint32, best replica, all []replica, active []u
 			continue
 		}
 		lag := uint64(0)
-		if o.GetMatch() > 0 { // otherwise the leader does not know the voter's progress
+		if o.GetMatch() > 0 { // a match index of 0 means that the voter's progress is unknown
 			lag = minus(best.GetApplied(), o.GetMatch())
 		}
 		for _, r := range all {

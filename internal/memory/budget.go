@@ -38,24 +38,25 @@ type Budget struct {
 	MemTable, BlockCache uint64
 }
 
-// buffers returns the base size in bytes of which each queue and cache limit below is a fraction.
-// It is the heap budget, capped at 2 GiB because longer queues would only add latency.
+// buffers returns the heap budget in bytes, capped at 2 GiB because longer queues would only add
+// latency. The queue and log cache limits below are fractions of this size.
 func (b Budget) buffers() uint64 { return min(b.Heap, 2048*mib) }
 
 // Requests limits the total payload bytes of client requests in flight. The node holds up to three
 // copies of each payload.
 func (b Budget) Requests() uint64 { return b.buffers() / 8 }
 
-// PeerQueues limits the messages queued for all peers together.
+// PeerQueues returns the limit on the total bytes of messages queued for all peers.
 func (b Budget) PeerQueues() uint64 { return b.buffers() / 4 }
 
-// RaftBacklog limits the log entries that wait to be written or applied.
+// RaftBacklog returns the limit on the total bytes of Raft log entries waiting to be written or
+// applied.
 func (b Budget) RaftBacklog() uint64 { return b.buffers() / 4 }
 
 // LogCache limits the cache of recent log entries.
 func (b Budget) LogCache() uint64 { return b.buffers() / 16 }
 
-// DiskCacheIndex limits the index of the disk tier.
+// DiskCacheIndex returns the memory limit in bytes for the index of the on-disk cache.
 func (b Budget) DiskCacheIndex() uint64 { return b.Heap / 4 }
 
 // StreamWindow limits the unread data of one incoming gRPC stream.

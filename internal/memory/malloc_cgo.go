@@ -20,6 +20,7 @@ import "C"
 // engineOnHeap reports whether Pebble allocates from the Go heap instead of with malloc.
 const engineOnHeap = false
 
-// tuneMalloc makes glibc release freed memtables and reuse freed cache blocks. By default, it retains
-// blocks of up to 32 MiB in per-thread pools, and goroutines move between many threads.
+// tuneMalloc makes glibc's malloc return Pebble's freed memtables to the OS and reuse its freed
+// cache blocks. By default, malloc keeps freed blocks of up to 32 MiB in per-thread pools, which
+// wastes memory because goroutines run on many threads.
 func tuneMalloc() { C.tune_malloc() }

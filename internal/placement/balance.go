@@ -66,7 +66,7 @@ func (s *state) improveSpread() {
 		case found && s.mayMove():
 			s.move(Spread, sh, choice.to, choice.from, 0, "%s replaces %s: %s", s.name(choice.to), s.name(choice.from), best.since(now))
 		case best != now:
-			sh.taken = true // deferred to a later plan
+			sh.taken = true // a better spread exists, but the move must wait for a later plan
 		}
 	}
 }
@@ -112,7 +112,8 @@ func (s *state) balance() {
 	}
 }
 
-// bestMove returns the allowed move that lowers the cost most, or the zero swap.
+// bestMove returns the allowed move that most reduces the cluster's balancing cost, or the zero
+// value if there is none.
 func (s *state) bestMove() (best swap) {
 	for i := range s.shards {
 		sh := &s.shards[i]

@@ -37,8 +37,8 @@ type Node struct {
 	// domain. A node with an empty Host is assumed to be alone on its host.
 	Zone, Rack, Host string
 	State            State
-	// LeadersOnly limits a drain to leadership, as before a restart. The node keeps its replicas
-	// but receives no new ones.
+	// LeadersOnly makes a draining node give up only its leadership of shards, for example to
+	// prepare for a restart. The node keeps its replicas but receives no new ones.
 	LeadersOnly bool
 	// Weight is the node's share of the load relative to the other nodes'; 0 means 1.
 	Weight uint32
@@ -66,10 +66,10 @@ type Cluster struct {
 
 // Limits bounds the size of a plan, including moves already in progress. Zero means no limit.
 type Limits struct {
-	Moves int // concurrent replica moves
+	Moves int // maximum number of concurrent replica moves
 	// MovesPerNode limits the moves that have the same live node as source or destination.
 	MovesPerNode int
-	Transfers    int // leadership transfers
+	Transfers    int // maximum number of leadership transfers
 }
 
 // Move changes a shard's replicas. The caller must first add a learner on node Add and promote it,
@@ -125,8 +125,8 @@ func (r Result) Empty() bool { return len(r.Transfers) == 0 && len(r.Moves) == 0
 // replicas are not rebalanced. It prevents constant moves as shard sizes fluctuate.
 const Tolerance = 0.05
 
-// ToleranceBytes is the size difference between two nodes, per unit of weight, that is always too
-// small to justify a move.
+// ToleranceBytes is the threshold for balancing by size. No replica is moved to even out two nodes
+// whose stored bytes, divided by node weight, differ by less than this.
 const ToleranceBytes = 64 << 20
 
 // Plan returns the next steps for c within limits l. It does not modify or retain c. Transfers must

@@ -414,14 +414,15 @@ func TestLeaderGoesLast(t *testing.T) {
 	require.Equal(t, []uint64{3}, c.Shards[0].Voters)
 }
 
-// Leaders are balanced through intermediate nodes when no direct transfer helps.
+// If no single leadership transfer improves the balance, Plan uses a chain of transfers through
+// intermediate nodes.
 func TestLeaders(t *testing.T) {
 	c := Cluster{Replication: 2}
 	for id := uint64(1); id <= 4; id++ {
 		c.Nodes = append(c.Nodes, Node{ID: id, Zone: fmt.Sprint(id)})
 	}
-	// The shards form a chain 1-2, 2-3, 3-4. Each node leads one more shard than the next, so no
-	// single transfer lowers the cost.
+	// Each shard has its replicas on nodes 1 and 2, 2 and 3, or 3 and 4. Each node leads one more
+	// shard than the next, so no single transfer lowers the cost.
 	add := func(n int, voters ...uint64) {
 		for range n {
 			c.Shards = append(c.Shards, Shard{ID: uint32(len(c.Shards) + 1), Voters: voters, Leader: voters[0]})
@@ -439,7 +440,7 @@ func TestLeaders(t *testing.T) {
 	require.Len(t, r, 3, "want one transfer per hop from node 1 to node 4")
 }
 
-// settleLeaders applies transfers only.
+// settleLeaders applies planned leadership transfers until none remain. It ignores replica moves.
 func settleLeaders(t *testing.T, c *Cluster) (all []Transfer) {
 	for range 100 {
 		r := Plan(*c, Limits{Transfers: 1})
@@ -466,7 +467,7 @@ func TestExchange(t *testing.T) {
 	settle(t, &c, Limits{})
 	require.Equal(t, c.held()[1].bytes, c.held()[2].bytes)
 
-	// A small improvement does not justify two moves.
+	// Swapping two replicas takes two moves, so Plan does not swap for a small gain in balance.
 	c = evenly(4, 2, 1, 0)
 	c.Shards[0].Bytes, c.Shards[1].Bytes, c.Shards[2].Bytes, c.Shards[3].Bytes = 100*mib, 99*mib, 100*mib, 60*mib
 	require.Empty(t, Plan(c, Limits{}).Moves)
@@ -528,7 +529,8 @@ func TestByteTolerance(t *testing.T) {
 	}
 }
 
-// A leaders-only drain keeps the node's replicas, reports no problem and does not block repairs.
+// A node that drains only its leadership keeps its replicas. Plan reports no problem for it and
+// still repairs shards.
 func TestLeadersOnly(t *testing.T) {
 	only := func(c Cluster, id uint64) Cluster {
 		c.node(id).State, c.node(id).LeadersOnly = Draining, true
@@ -551,7 +553,8 @@ func TestLeadersOnly(t *testing.T) {
 		require.NotEqual(t, uint64(3), m.Add)
 	}
 	require.NotEmpty(t, r.Moves)
-	// If there is no destination, the reported problem names only the dead node.
+	// If no node can take the dead node's replicas, the reported problem names the dead node but
+	// not the draining one.
 	c = only(evenly(3, 3, 3, mib), 3).state(2, Dead)
 	require.Equal(t, []string{
 		"shards 1, 2, 3 have no destination for a new replica: every active node already has one; add a node",

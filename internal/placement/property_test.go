@@ -9,7 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// domainsOf counts distinct failure domains independently of spreadOf.
+// domainsOf counts the distinct failure domains of the given nodes. It does not call spreadOf,
+// which is under test.
 func (c *Cluster) domainsOf(ids []uint64) (zones, racks, hosts int) {
 	z, r, h := map[string]bool{}, map[[2]string]bool{}, map[[4]string]bool{}
 	for _, id := range ids {
@@ -35,7 +36,7 @@ func (c *Cluster) inState(ids []uint64, states ...State) []uint64 {
 	})
 }
 
-// staying returns the nodes among ids that are in a leaders-only drain.
+// staying returns the nodes among ids that are giving up leadership but keeping their replicas.
 func (c *Cluster) staying(ids []uint64) []uint64 {
 	return slices.DeleteFunc(c.inState(ids, Draining), func(id uint64) bool { return !c.node(id).LeadersOnly })
 }
@@ -280,8 +281,8 @@ func TestOrderDoesNotMatter(t *testing.T) {
 	}
 }
 
-// A move rarely undoes or repeats an earlier one: about one in 20, even in small and badly placed
-// clusters.
+// Only about one replica move in 20 undoes or repeats an earlier move, even in small clusters that
+// start with a poor placement.
 func TestLowChurn(t *testing.T) {
 	again, total := 0, 0
 	for seed := range uint64(clusters(3000)) {

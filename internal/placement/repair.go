@@ -104,7 +104,7 @@ func (s *state) repair() {
 			full = append(full, sh)
 		case candidates == 0:
 			blocked = append(blocked, sh)
-		case add < 0 || !s.mayMove(): // deferred to a later plan
+		case add < 0 || !s.mayMove(): // the move must wait for a later plan
 			sh.taken = true
 		default:
 			s.replace(sh, add)
@@ -124,7 +124,7 @@ func (s *state) replace(sh *shard, add int) {
 		remove = -1 // keep draining voters while the shard is under-replicated
 	}
 	switch {
-	case remove >= 0 && s.busy(remove): // deferred to a later plan
+	case remove >= 0 && s.busy(remove): // the source node is at its move limit; wait for a later plan
 		sh.taken = true
 	case deadID != 0:
 		s.move(Repair, sh, add, -1, deadID, "node %d is dead: recreating its replica on %s", deadID, s.name(add))

@@ -14,7 +14,7 @@ type node struct {
 	zone, rack, host int // failure domain IDs, unique across the cluster
 	replicas         int
 	bytes            float64
-	peak             float64 // bytes after all additions and before any removal
+	peak             float64 // bytes stored if all planned replicas are added before any is removed
 	moves            int     // planned moves that involve this node
 }
 
@@ -25,11 +25,12 @@ type shard struct {
 	// staying lists the voters on nodes that are draining only their leadership, not their
 	// replicas.
 	staying []int
-	// dead holds node IDs rather than indexes, because the nodes may be unknown.
+	// dead lists the voters on dead nodes. It holds node IDs rather than indexes, because those
+	// nodes may be missing from Cluster.Nodes.
 	dead   []uint64
 	size   float64
 	leader int  // node index, or -1 if there is no live leader
-	moving bool // has a move or a transfer in this plan
+	moving bool // whether this plan moves one of the shard's replicas or its leadership
 	taken  bool // excluded from further moves in this plan
 }
 

@@ -24,7 +24,8 @@ const (
 	ephemeralFrom, ephemeralTo = 32768, 65535
 
 	blockSize = 50
-	// maxBlocks limits the blocks reserved by one process. Beyond it, the oldest ports are reused.
+	// maxBlocks is the maximum number of port blocks that a process reserves. Once all their ports
+	// have been handed out, the allocator reuses the oldest ports.
 	maxBlocks = 64
 )
 

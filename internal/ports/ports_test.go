@@ -44,7 +44,8 @@ func TestTakeWrapsAround(t *testing.T) {
 	require.NoError(t, err)
 	busy, err := net.Listen("tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(first[0])))
 	require.NoError(t, err)
-	// Other processes may use some ports, so the cycle length is unknown.
+	// Other processes may use some ports, so the test cannot predict when the allocator starts to
+	// reuse ports.
 	taken := map[int]bool{first[0]: true, first[1]: true}
 	again := 0
 	for len(taken) <= maxBlocks*(blockSize-1) {
@@ -62,7 +63,8 @@ func TestTakeWrapsAround(t *testing.T) {
 	require.Greater(t, len(taken), maxBlocks*blockSize/2)
 }
 
-// If the range is too small for a block, the kernel chooses the ports.
+// If the port range is too small for the allocator to reserve blockSize consecutive ports, the
+// kernel chooses the ports.
 func TestTakeWithoutRange(t *testing.T) {
 	for _, nothing := range [][2]int{{10000, 1023}, {10000, 9999}, {65000, 65040}} {
 		a := allocator{portRange: func() (from, to int) { return nothing[0], nothing[1] }}

@@ -14,7 +14,8 @@ import (
 // fields of a received message share one buffer. A mem.BufferSlice is sent as it is.
 var Codec encoding.CodecV2 = codec{encoding.GetCodecV2(grpcproto.Name)}
 
-// minCodecBytes is the message size above which gRPC's pool uses 1 MiB buffers.
+// minCodecBytes is the message size above which Codec stops delegating to gRPC's codec, whose pool
+// uses 1 MiB buffers for larger messages.
 const minCodecBytes = 32 << 10
 
 type codec struct{ encoding.CodecV2 }

@@ -9,9 +9,10 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// FieldFunc may be passed to Codec in place of a message. It is called with each bytes or message
-// field in order, and owns value. This suits batches: an element that is retained does not keep the
-// others in memory, and the receiver can limit their number before decoding them.
+// FieldFunc may be passed to Codec in place of a message. Codec calls it with a separate copy of
+// each bytes or message field, in order. When decoding a batch, the function can thus retain one
+// element without keeping the rest in memory, and can limit the number of elements before decoding
+// them.
 type FieldFunc func(number protowire.Number, value []byte) error
 
 // split calls f for the fields of the message that consists of the given parts.

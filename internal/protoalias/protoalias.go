@@ -7,7 +7,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// minBytes is the size below which copying a field is cheaper than reflection.
+// minBytes is the minimum size of a field that is aliased instead of copied. Aliasing uses
+// reflection, which costs more than copying a smaller field.
 const minBytes = 4 << 10
 
 // maxDepth is the deepest message nesting that this package decodes itself. Deeper messages go to

@@ -36,7 +36,7 @@ func TestLargeFieldsAreAliased(t *testing.T) {
 	require.Equal(t, minBytes, cap(m.Entries[2].Data))
 }
 
-// Both the sender and gRPC reuse their buffers after the codec returns.
+// Codec must copy its input, because both the sender and gRPC reuse their buffers after it returns.
 func TestCodecCopies(t *testing.T) {
 	for _, size := range []int{1, minCodecBytes + 1} {
 		want := bytes.Repeat([]byte("x"), size)

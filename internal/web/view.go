@@ -10,7 +10,8 @@ import (
 	"github.com/kvd-io/kvd/internal/health"
 )
 
-// A view is the part of a snapshot that one viewer may see. Sizes are in bytes and rates per second.
+// A view is the part of the cluster status that one user of the status page is authorized to see.
+// Sizes are in bytes and rates per second.
 type view struct {
 	UnixMs     int64            `json:"unixMs"`
 	IntervalMs uint32           `json:"intervalMs"`
@@ -202,7 +203,7 @@ func newNodeView(r admin.NodeReport, activity *kvdv1.ActivityResponse) nodeView 
 	return n
 }
 
-// clientView combines a client's sessions with all nodes.
+// clientView describes one client, aggregated over its sessions on all nodes.
 type clientView struct {
 	Name       string   `json:"name"`
 	Namespace  string   `json:"namespace"`

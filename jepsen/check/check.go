@@ -36,7 +36,7 @@ type Report struct {
 	Problems      []string       `json:"problems,omitempty"`  // reasons why the run is invalid
 	Operations    int            `json:"operations"`          // number of operations checked
 	ByOutcome     map[string]int `json:"byOutcome"`           // keyed by kind and outcome, e.g. "get ok"
-	ByConsistency map[string]int `json:"byConsistency"`       // completed reads
+	ByConsistency map[string]int `json:"byConsistency"`       // number of completed reads per consistency level
 	Keys          int            `json:"keys"`
 	Slowest       time.Duration  `json:"slowestKey"` // longest time spent checking one key
 	timeline      []porcupine.Operation
@@ -195,7 +195,7 @@ func (r *Report) chooseKey(x *index, results []result, timeout time.Duration) {
 	_, r.info = porcupine.CheckOperationsVerbose(r.model, r.timeline, timeout)
 }
 
-// Visualize writes an HTML timeline of the most relevant key, annotated with the faults.
+// Visualize writes an HTML timeline of the key selected by chooseKey, annotated with the faults.
 func (r *Report) Visualize(w io.Writer) error {
 	if len(r.timeline) == 0 {
 		_, err := io.WriteString(w, "<p>The history has no operations.</p>\n")
@@ -239,7 +239,7 @@ func (r *Report) Line(h *history.History) string {
 	}
 	if len(never) > 0 {
 		slices.Sort(never)
-		line += " (injected but not observed: " + strings.Join(never, ", ") + ")"
+		line += " (faults with no observable effect: " + strings.Join(never, ", ") + ")"
 	}
 	var why []string
 	switch r.Verdict {

@@ -449,8 +449,8 @@ func TestVerdicts(t *testing.T) {
 
 func TestTimeoutIsUndecided(t *testing.T) {
 	s := newScript()
-	// Many concurrent indeterminate writes followed by an impossible one force the checker to try
-	// every order.
+	// The history has many concurrent writes with unknown outcomes, followed by a write that cannot
+	// be linearized. This forces the checker to try every order.
 	for i := range 40 {
 		s.op(i, 1, 100, unknown(put(uint64(i+1), 0)))
 		s.op(100+i, 2, 100, history.Op{Kind: history.Swap, Value: uint64(100 + i), Expect: uint64(1000 + i), Outcome: history.Unknown})

@@ -27,7 +27,7 @@ type key struct {
 	versions []write
 	// openDels holds the deletes whose outcome is unknown. No read can reveal their versions.
 	openDels []*history.Op
-	valueOf  map[uint64]uint64 // value by version
+	valueOf  map[uint64]uint64 // maps each version to its value ID
 }
 
 // index groups a history by key and infers the outcome of writes from reads.
@@ -160,7 +160,7 @@ func (x *index) addList(op *history.Op) {
 }
 
 // buildWatermarks records when each shard's log reached each index. It ignores session and stale
-// reads because a follower may publish an entry before its leader does.
+// reads because a follower may make an entry visible to readers before the leader does.
 func (x *index) buildWatermarks() {
 	x.reached = map[uint32][]watermark{}
 	for _, k := range x.keys {
@@ -194,7 +194,7 @@ func (x *index) reachedBy(shard uint32, index uint64) int64 {
 func (x *index) resolve() {
 	for _, name := range x.names {
 		k := x.keys[name]
-		seenAt := map[uint64]uint64{} // version by value
+		seenAt := map[uint64]uint64{} // maps each value ID to the version at which it was read
 		for _, op := range slices.Concat(k.strong, k.weak) {
 			if op.Kind == history.Get && op.Outcome == history.OK && op.Corruption == "" {
 				seenAt[op.Got] = op.Version

@@ -28,7 +28,7 @@ func (x *index) locks() {
 			continue
 		}
 		k := x.keys[name]
-		ends := map[uint64]int64{} // earliest release attempt, by version
+		ends := map[uint64]int64{} // by lock version, the time of the first attempt to release it
 		for _, op := range k.strong {
 			if op.Kind == history.Drop {
 				if end, ok := ends[op.Expect]; !ok || op.Call < end {

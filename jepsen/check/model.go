@@ -40,7 +40,7 @@ func (s state) with(value, version, floor uint64) state {
 // input is an operation on one key, as passed to Porcupine.
 type input struct {
 	*history.Op
-	valueOf map[uint64]uint64 // value by version
+	valueOf map[uint64]uint64 // maps each version to its value ID
 	// turn is the position, from 1, of a lost write among those of its kind, and 0 for other
 	// operations. A write is called lost if its outcome is unknown, no operation observed it, and
 	// it is not conditional on a version.
@@ -85,9 +85,9 @@ func (in input) after(s state, v uint64) (state, bool) {
 	case v != 0:
 		return s.with(value, v, v), v > s.floor
 	case in.Kind.Stores():
-		return s.with(value, 0, s.floor+1), true // the write uses a log index
+		return s.with(value, 0, s.floor+1), true // the write is a log entry, so the version must increase
 	}
-	return s.with(value, 0, s.floor), true // an expiry does not use a log index
+	return s.with(value, 0, s.floor), true // the delete may be a TTL expiry, which adds no log entry
 }
 
 // observe is like state.is but also fails if the history shows that version v belongs to another

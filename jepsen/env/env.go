@@ -84,8 +84,8 @@ func CheckNamespaces() error {
 	return tryNetwork()
 }
 
-// tryNetwork creates and removes a one-host network. This is the only reliable test, because root
-// in a container may lack the required capabilities.
+// tryNetwork creates and removes a one-host network. This is the only reliable way to detect
+// network namespace support, because root in a container may lack the required capabilities.
 func tryNetwork() error {
 	n, err := newNetwork(fmt.Sprintf("kvdj%d-try", os.Getpid()), []*Host{{Name: "n1", Addr: "10.77.0.1"}})
 	if err != nil {
@@ -305,7 +305,7 @@ func (e *Env) Dropped() (uint64, error) {
 // Link sets a host's network link up or down.
 func (e *Env) Link(host string, up bool) error {
 	if e.net == nil {
-		return errors.New("env: cannot change the link state on loopback")
+		return errors.New("env: cannot change the link state on loopback; network faults require network namespaces")
 	}
 	return e.net.link(e.hosts[host], up)
 }
@@ -357,7 +357,7 @@ func (e *Env) OOM(ctx context.Context, n *Node) (int, error) {
 	case <-done:
 	case <-ctx.Done():
 		n.CancelExpectedExit()
-		err = fmt.Errorf("env: the kernel did not kill node %d: %w", n.ID, ctx.Err())
+		err = fmt.Errorf("env: the OOM killer did not kill node %d: %w", n.ID, ctx.Err())
 	}
 	_ = cmd.Process.Kill()
 	<-ended
@@ -385,7 +385,7 @@ func Ballast(procs string, bytes int64) error {
 			b[i] = 1
 		}
 	}
-	select {} // until the parent kills it
+	select {} // block until the parent kills this process
 }
 
 // Heal removes all partitions and memory limits, restores links, and resumes or restarts nodes.

@@ -83,7 +83,7 @@ func connect(t *testing.T, e *Env, from, to string) func() (there, back bool) {
 	}
 }
 
-// TestCutCloses checks that a cut blocks exactly one direction of an established connection.
+// TestCutCloses checks that Env.Cut blocks exactly one direction of an established connection.
 func TestCutCloses(t *testing.T) {
 	e := newTestEnv(t)
 	between, unaffected := connect(t, e, "n1", "n2"), connect(t, e, "n1", "n3")
@@ -108,7 +108,7 @@ func TestCutCloses(t *testing.T) {
 	require.NoError(t, err)
 	require.Positive(t, dropped)
 
-	// Links blocked under different cause names are blocked and restored independently.
+	// Faults "a" and "b" block and restore their links independently of each other.
 	require.NoError(t, e.Cut("b", []Cut{{"n2", "n1"}}))
 	require.NoError(t, e.VerifyCuts())
 	require.False(t, e.Reachable("n1", "n2"))

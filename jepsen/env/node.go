@@ -19,7 +19,7 @@ import (
 type Node struct {
 	ID      uint64 // slot number, from 1; see Member for the cluster's node ID
 	Host    *Host
-	Address string // gRPC
+	Address string // gRPC listen address
 	DataDir string
 	LogFile string
 	Socket  string // fault injection socket; empty without the chaos tag
@@ -29,7 +29,7 @@ type Node struct {
 	args    []string
 	join    []string // flags that select the cluster to join
 	environ []string // extra environment variables
-	cg      *cgroup  // nil if unavailable
+	cg      *cgroup  // the node's memory cgroup, or nil if cgroups are unavailable
 
 	claim sync.Mutex // see Claim
 

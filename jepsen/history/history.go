@@ -78,7 +78,7 @@ type Op struct {
 	Call       int64   `json:"call"`
 	Return     int64   `json:"return"`
 	Outcome    Outcome `json:"outcome"`
-	Version    uint64  `json:"version,omitempty"` // version written, read or conflicted with
+	Version    uint64  `json:"version,omitempty"` // version written or read; on conflict, the current one
 	Got        uint64  `json:"got,omitempty"`     // ID of the value read
 	Shard      uint32  `json:"shard,omitempty"`
 	Items      []Item  `json:"items,omitempty"`
@@ -242,7 +242,7 @@ func (h *History) add(l line, first bool, ids map[uint64]bool) error {
 		h.Header = *l.Run
 	case l.Op != nil:
 		if ids[l.Op.ID] {
-			return fmt.Errorf("duplicate operation %d", l.Op.ID)
+			return fmt.Errorf("duplicate operation %d: IDs must be unique", l.Op.ID)
 		}
 		if err := l.Op.validate(); err != nil {
 			return fmt.Errorf("operation %d: %w", l.Op.ID, err)
@@ -271,15 +271,15 @@ func (op *Op) validate() error {
 	answered := op.Outcome == OK || op.Outcome == Absent || op.Outcome == Conflict
 	switch {
 	case !slices.Contains(kinds, op.Kind):
-		return fmt.Errorf("kind %q: want one of %q", op.Kind, kinds)
+		return fmt.Errorf("invalid operation kind %q: want one of %q", op.Kind, kinds)
 	case !slices.Contains(outcomes, op.Outcome):
-		return fmt.Errorf("outcome %q: want one of %q", op.Outcome, outcomes)
+		return fmt.Errorf("invalid outcome %q: want one of %q", op.Outcome, outcomes)
 	case !slices.Contains(levels, op.Consistency):
-		return fmt.Errorf("consistency %q: want one of %q", op.Consistency, levels)
+		return fmt.Errorf("invalid consistency %q: want one of %q", op.Consistency, levels)
 	case !op.Kind.Writes() && (op.Outcome == Conflict || op.Outcome == Unknown):
-		return fmt.Errorf("%s with outcome %q: only valid for writes", op.Kind, op.Outcome)
+		return fmt.Errorf("%s with outcome %q: only writes can have this outcome", op.Kind, op.Outcome)
 	case op.Consistency != "" && op.Kind != Get:
-		return fmt.Errorf("%s with consistency %q: only valid for gets", op.Kind, op.Consistency)
+		return fmt.Errorf("%s with consistency %q: only gets may specify a consistency level", op.Kind, op.Consistency)
 	case op.MaxLag != nil && (op.Consistency != "stale" || *op.MaxLag < 0):
 		return fmt.Errorf("maxLag %d with consistency %q: must be non-negative and requires a stale read", *op.MaxLag, op.Consistency)
 	case op.Return < op.Call:
@@ -287,7 +287,7 @@ func (op *Op) validate() error {
 	case answered && op.Kind != Many && op.Kind != List && (op.Key == "" || op.Shard == 0):
 		return fmt.Errorf("outcome %q requires a key and a shard, got key %q of shard %d", op.Outcome, op.Key, op.Shard)
 	case len(op.Items) > 0 && op.Kind != Many && op.Kind != List:
-		return fmt.Errorf("%s with %d items: only valid for many and list", op.Kind, len(op.Items))
+		return fmt.Errorf("%s with %d items: only GetMany and List operations can have items", op.Kind, len(op.Items))
 	}
 	for i, it := range op.Items {
 		if it.Key == "" || it.Shard == 0 {

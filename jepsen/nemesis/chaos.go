@@ -141,7 +141,7 @@ func (r *Runner) failSync(ctx context.Context, e Event, n *env.Node, f *history.
 }
 
 const (
-	diskLeft    = 40 << 20 // below MinFreeDisk
+	diskLeft    = 40 << 20 // free bytes during the fault; less than the node's MinFreeDisk
 	readOnlyLog = "rejecting writes"
 	diskFull    = "no space left on device"
 )

@@ -59,8 +59,8 @@ func (o *fakeFaultServer) listen(t *testing.T, socket string) {
 	})
 }
 
-// TestStallIsSeen checks that the command to stall syncs is retried until the node listens, stays
-// in force until a sync stalls, and is then cleared.
+// TestStallIsSeen checks that the runner retries the stall-sync command until the node accepts it,
+// keeps the fault active until a disk sync has stalled, and then clears the fault.
 func TestStallIsSeen(t *testing.T) {
 	e := startFakeNodes(t)
 	e.Node(2).Socket = filepath.Join(t.TempDir(), "s")
@@ -88,7 +88,8 @@ func TestStallIsSeen(t *testing.T) {
 	require.Equal(t, []faults.Config{{StallSync: true}, {StallSync: true}, {StallSync: true}, {StallSync: true}, {}}, o.given())
 }
 
-// TestStallIsNotSeen checks that a stall with no effect is reported as such and cleared.
+// TestStallIsNotSeen checks that a stall-sync fault that blocks no disk sync is reported as
+// ineffective and is still cleared.
 func TestStallIsNotSeen(t *testing.T) {
 	e := startFakeNodes(t)
 	o := &fakeFaultServer{state: func([]faults.Config) faults.State { return faults.State{Stalled: 7} }}

@@ -62,8 +62,8 @@ func (r *Runner) expose(ctx context.Context, e Event, n, lagging *env.Node, f *h
 			return err
 		}
 		// Give the restarted node n time to connect to the lagging node, which can detect the
-		// rollback only if it has recorded this restart. That n has caught up proves nothing,
-		// because it may have done so from other nodes.
+		// rollback only if it has recorded this restart. Waiting for n to catch up is not enough,
+		// because n can catch up without contacting the lagging node.
 		pause(ctx, exposure)
 	}
 	if err := killNodes(lagging); err != nil || !pause(ctx, e.For) {
@@ -130,7 +130,7 @@ func (r *Runner) awaitRebuild(ctx context.Context, f *history.Fault) error {
 	_, err := r.await(ctx, moveTimeout, fmt.Sprintf("node %d (ID %d) is rebuilt", n.ID, n.Member()), func() error {
 		m, err := r.member(n)
 		if err == nil && m.State != removed {
-			err = fmt.Errorf("node is %s with %d replicas", m.State, m.Replicas)
+			err = fmt.Errorf("node is in state %s and has %d replicas", m.State, m.Replicas)
 		}
 		return err
 	})

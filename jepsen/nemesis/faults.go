@@ -182,10 +182,10 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 	if !NeedsSpare(e.Kind) {
 		r.exclusive.RLock()
 		defer r.exclusive.RUnlock()
-		f.Start = worker.Now() // exclude the wait for a damage fault
+		f.Start = worker.Now() // exclude the time spent waiting for r.exclusive
 	}
 	id := e.Node
-	if !r.Env.Node(id).InUse() { // the spare has not joined yet
+	if !r.Env.Node(id).InUse() { // the spare node has not joined the cluster yet
 		id = e.Order[1]
 	}
 	if e.Leader || e.Kind == IsolateLeader || e.Kind == ClientLeader || e.Kind == Stop && !r.leads(r.Env.Node(id).Member()) {
@@ -361,7 +361,7 @@ func (r *Runner) killAll(ctx context.Context, e Event, f *history.Fault) error {
 const uncontested = 350 * time.Millisecond
 
 // stop suspends a node and reads from the shards it leads. If the node supports one-sided reads,
-// the fault counts as seen only when its memory serves a get.
+// the fault counts as effective only if a client reads a value from the suspended node's memory.
 func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	led, readable := r.ledBy(ctx, n.Member())
 	if err := n.Signal(syscall.SIGSTOP); err != nil {
@@ -435,7 +435,7 @@ func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readab
 	return led, readable
 }
 
-// oneSided returns the number of gets served without the target process's involvement.
+// oneSided returns the number of gets that read server memory directly, over shared memory or RDMA.
 func oneSided(gets map[string]uint64) uint64 { return gets["shm"] + gets["verbs"] }
 
 func (r *Runner) gets() map[string]uint64 {
@@ -453,7 +453,7 @@ func (r *Runner) transfer(ctx context.Context, e Event, f *history.Fault) error 
 	rng := rand.New(rand.NewPCG(e.Seed, 0))
 	f.Nodes = nil
 	done, calls := 0, 0
-	agreed := map[uint32]uint64{} // targets of accepted transfers not yet observed
+	agreed := map[uint32]uint64{} // by shard, the target node of an accepted transfer that is still pending
 	counted := func() map[uint32]worker.Replica {
 		st, err := r.Ctl.Status()
 		if err != nil {
@@ -570,7 +570,8 @@ const (
 	truncateTimeout = time.Minute
 )
 
-// awaitStatus retries Status, which concurrent faults can make fail.
+// awaitStatus returns the cluster status. It retries because concurrent faults can make the request
+// fail.
 func (r *Runner) awaitStatus(ctx context.Context) (*worker.Status, error) {
 	for end := time.Now().Add(effectTimeout); ; {
 		st, err := r.Ctl.Status()
@@ -596,7 +597,7 @@ func (r *Runner) writeUntilTruncated(ctx context.Context, shard uint32, index, a
 				return wrote, fmt.Errorf("%w: shard %d acknowledged no write for %.0f s with node ID %d down (limit %v); restarting the node: %w", errNoQuorum, shard, idle.Seconds(), away, r.quorumTimeout(), err)
 			}
 			pause(ctx, pollInterval)
-			continue // possibly a temporary partition
+			continue // retry, because a temporary partition may have failed the write
 		}
 		st, err := r.awaitStatus(ctx)
 		if err != nil {
@@ -645,7 +646,7 @@ func (r *Runner) compaction(ctx context.Context, e Event, n *env.Node, f *histor
 	return errors.Join(err, n.Start())
 }
 
-// tinyArena is smaller than the workloads' working set.
+// tinyArena holds the kvd flags that make the arena smaller than the workloads' working set.
 var tinyArena = []string{"--arena-size", "4MiB", "--max-region-size", "2MiB"}
 
 func (r *Runner) tiny(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
@@ -697,9 +698,9 @@ func (r *Runner) cut(ctx context.Context, e Event, f *history.Fault, cuts []env.
 		return err
 	}
 	verr := r.network().VerifyCuts()
-	before, err := r.network().Dropped() // exclude the probe packets
+	before, err := r.network().Dropped() // baseline, so that the probes sent by VerifyCuts are not counted
 	if err != nil {
-		return errors.Join(err, r.network().Cut(laneCause, nil)) // do not leave the cut in place
+		return errors.Join(err, r.network().Cut(laneCause, nil)) // remove the partition before returning
 	}
 	after, derr := before, error(nil)
 	pause(ctx, e.For)

@@ -294,17 +294,17 @@ func TestTransferIsSeen(t *testing.T) {
 	})
 }
 
-// fakeNetwork simulates cuts and link changes.
+// fakeNetwork simulates network partitions and links going up or down.
 type fakeNetwork struct {
-	ineffective bool // changes have no effect, which probes detect
-	quiet       bool // no traffic, so cuts drop nothing
+	ineffective bool // simulate partitions and link changes that have no effect
+	quiet       bool // simulate an idle network, in which partitions drop no packets
 	cuts        map[env.Cut]bool
 	most        int
 	down        map[string]bool
 	dropped     uint64
 	fail        error // returned by Cut
 	calls       atomic.Int64
-	hasTraffic  atomic.Bool // overrides quiet
+	hasTraffic  atomic.Bool // simulate traffic even if the quiet field is set
 }
 
 func (w *fakeNetwork) Cut(_ string, cuts []env.Cut) error {
@@ -405,9 +405,9 @@ type fakeShards struct {
 	Control
 	mu    sync.Mutex
 	fills []worker.Fill
-	acked func(fill int) int // number of writes acknowledged in the given fill
+	acked func(fill int) int // number of writes that the given Fill call acknowledges
 	first uint64
-	cut   bool // each acknowledged fill truncates the log
+	cut   bool // simulate a log truncation after each acknowledged Fill call
 }
 
 func (s *fakeShards) Status() (*worker.Status, error) {

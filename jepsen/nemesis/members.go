@@ -72,7 +72,7 @@ func findMember(all []worker.Member, n *env.Node) (worker.Member, error) {
 			return m, nil
 		}
 	}
-	return worker.Member{}, fmt.Errorf("the cluster does not list node %d", n.ID)
+	return worker.Member{}, fmt.Errorf("node %d is not in the cluster's member list", n.ID)
 }
 
 // replicas returns how many initialized, voting and empty replicas a node reports.
@@ -108,11 +108,11 @@ func (r *Runner) awaitJoin(ctx context.Context, n *env.Node, f *history.Fault) e
 			return err
 		}
 		if m.State != active {
-			return fmt.Errorf("node is %s with ID %d", m.State, m.Node)
+			return fmt.Errorf("joining node is not active yet (state %s, node ID %d)", m.State, m.Node)
 		}
 		n.Joined(m.Node)
 		if _, votes, _, err = r.replicas(m.Node); err == nil && votes < max(1, r.Shards/4) {
-			err = fmt.Errorf("node ID %d is a voter in %d of %d shards", m.Node, votes, r.Shards)
+			err = fmt.Errorf("joining node ID %d is a voter in only %d of %d shards", m.Node, votes, r.Shards)
 		}
 		return err
 	})
@@ -169,7 +169,7 @@ func (r *Runner) activateAll(ctx context.Context, f *history.Fault) error {
 	return nil
 }
 
-// replace decommissions n and joins a new node in its slot.
+// replace decommissions n and starts a new member on the same host.
 func (r *Runner) replace(ctx context.Context, n *env.Node, f *history.Fault) error {
 	n.Leave(true)
 	if err := r.decommission(ctx, n, f); err != nil {
@@ -192,7 +192,7 @@ func (r *Runner) decommission(ctx context.Context, n *env.Node, f *history.Fault
 		case m.State != decommissioning:
 			err = r.Ctl.Drain(worker.Drain{Node: was, Decommission: true})
 		}
-		return fmt.Errorf("node is %s with %d replicas%s", m.State, m.Replicas, because(err))
+		return fmt.Errorf("node is still in state %s and has %d replicas%s", m.State, m.Replicas, because(err))
 	})
 	if err == nil {
 		f.Detail += fmt.Sprintf("ID %d was removed after %.1f s; ", was, took.Seconds())
@@ -217,7 +217,7 @@ func (r *Runner) setState(ctx context.Context, n *env.Node, d worker.Drain, stat
 		if err != nil || m.State == state {
 			return err
 		}
-		err = fmt.Errorf("node is %s%s", m.State, because(calls))
+		err = fmt.Errorf("node is still in state %s%s", m.State, because(calls))
 		calls = r.Ctl.Drain(d)
 		return err
 	})
@@ -288,7 +288,7 @@ func (r *Runner) drain(ctx context.Context, n *env.Node) (time.Duration, error) 
 		}
 		has, _, unused, err := r.replicas(m.Node)
 		if err == nil && (has > 0 || m.Replicas > unused) {
-			err = fmt.Errorf("the cluster lists %d replicas; the node reports %d initialized and %d empty replicas", m.Replicas, has, unused)
+			err = fmt.Errorf("node still has replicas: the cluster lists %d, and the node reports %d initialized and %d empty replicas", m.Replicas, has, unused)
 		}
 		return err
 	})
@@ -305,7 +305,8 @@ func (r *Runner) moves(ctx context.Context, e Event, f *history.Fault) error {
 	r.countNewVoters(voters)
 	var errs []error
 	moved, drained := 0, 0
-	// Concurrent faults can delay the first move.
+	// Continue past the planned duration if no replica has moved yet, because concurrent faults can
+	// delay moves.
 	for began := time.Now(); ctx.Err() == nil && (time.Since(began) < e.For || moved == 0 && time.Since(began) < e.For+effectTimeout); {
 		n := r.Env.Node(e.Order[rng.IntN(len(e.Order))])
 		hold := time.Duration(300+rng.IntN(1700)) * time.Millisecond
@@ -356,7 +357,7 @@ func (r *Runner) Settle(ctx context.Context) error {
 	took, err := r.await(ctx, moveTimeout, "replica moves finish", func() error {
 		n, err := r.Ctl.Moving()
 		if err == nil && n > 0 {
-			err = fmt.Errorf("%d moves are planned or in flight", n)
+			err = fmt.Errorf("%d replica moves are still planned or in flight", n)
 		}
 		return err
 	})

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// Fault kinds.
+// These are the kinds of faults that can be injected.
 const (
 	Kill          = "kill"           // SIGKILL one node and restart it later
 	KillAll       = "kill-all"       // SIGKILL all nodes at once
@@ -25,7 +25,7 @@ const (
 	DiskFull      = "disk-full"      // limit free space; the node must reject writes
 	ClockJump     = "clock-jump"     // shift the wall clock
 	Halves        = "halves"         // partition the nodes into two groups
-	Ring          = "ring"           // partition so that each node hears a different majority
+	Ring          = "ring"           // partition so that each node receives from a different majority
 	Bridge        = "bridge"         // partition into two groups that share one node
 	OneWay        = "one-way"        // drop a node's incoming or outgoing packets
 	IsolateLeader = "isolate-leader" // partition the leader from its peers only
@@ -35,7 +35,7 @@ const (
 	Moves         = "moves"          // move replicas back and forth
 
 	RollingRestart = "rolling-restart" // restart each node in turn with SIGTERM
-	Upgrade        = "upgrade"         // rolling restart onto the other kvd binary
+	Upgrade        = "upgrade"         // rolling upgrade or downgrade of the kvd binary
 	Drain          = "drain"           // drain and restart each node in turn
 	Replace        = "replace"         // kill a node permanently and replace it
 
@@ -154,10 +154,10 @@ var span = map[string][2]time.Duration{
 }
 
 const (
-	firstFault = 1500 * time.Millisecond // lets clients discover the topology
+	firstFault = 1500 * time.Millisecond // initial delay, so that clients can discover the topology
 	gapMin     = 500 * time.Millisecond
 	gapMax     = 3 * time.Second
-	lastFault  = time.Second // no fault starts this close to the end
+	lastFault  = time.Second // no fault starts this close to the end of the run
 )
 
 // MinDuration returns the run length that guarantees at least one fault for any seed.
@@ -171,7 +171,8 @@ func faster(d time.Duration, tempo float64) time.Duration { return time.Duration
 // (including disk and clock), network and membership (including damage) faults.
 type Lanes [3][]Event
 
-// LaneNames holds the name of each lane.
+// LaneNames holds the name of each lane, a sequence of faults that runs concurrently with the other
+// lanes.
 var LaneNames = [3]string{"process", "network", "members"}
 
 var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}

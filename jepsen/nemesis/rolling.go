@@ -36,8 +36,9 @@ func (r *Runner) rollingRestart(ctx context.Context, e Event, f *history.Fault) 
 	return r.restartEach(ctx, e, f, func(n *env.Node) error { return restart(ctx, n, e.For) }, func(*env.Node) error { return nil })
 }
 
-// upgrade performs a rolling restart onto the other binary and verifies the switch in /proc.
-// Successive calls alternate between upgrade and downgrade.
+// upgrade performs a rolling restart that switches each node between the old and new kvd binaries,
+// and checks in /proc that the expected binary is running. Successive calls alternate between
+// upgrade and downgrade.
 func (r *Runner) upgrade(ctx context.Context, e Event, f *history.Fault) error {
 	program := ""
 	err := r.restartEach(ctx, e, f, func(n *env.Node) error {
@@ -146,7 +147,8 @@ func (r *Runner) rollingDrain(ctx context.Context, e Event, f *history.Fault) er
 	return nil
 }
 
-// replaceDead kills a node, decommissions it while it is down, and joins a new node in its slot.
+// replaceDead kills a node, decommissions it while it is down, and starts a new member on the same
+// host.
 func (r *Runner) replaceDead(ctx context.Context, e Event, f *history.Fault) error {
 	f.Nodes, f.Detail = nil, ""
 	if err := r.activateAll(ctx, f); err != nil {
@@ -165,8 +167,8 @@ func (r *Runner) replaceDead(ctx context.Context, e Event, f *history.Fault) err
 	return r.awaitJoin(ctx, n, f)
 }
 
-// killAndReplace kills n, decommissions it and starts a new member in its slot. It holds n.Claim
-// throughout so that no other fault restarts the dead node.
+// killAndReplace kills n, decommissions it and starts a new member on the same host. It holds
+// n.Claim throughout so that no other fault restarts the dead node.
 func (r *Runner) killAndReplace(ctx context.Context, n *env.Node, f *history.Fault) error {
 	defer n.Claim()()
 	n.Leave(true)

@@ -36,7 +36,7 @@ type fakeMembership struct {
 	keep bool // a drained node keeps its replica
 
 	mu       sync.Mutex
-	states   map[uint64]string // by member
+	states   map[uint64]string // membership state by node ID
 	late     uint64            // a member that does not catch up
 	requests []worker.Drain
 	ran      []bool // whether the node was running at each request
@@ -125,7 +125,8 @@ func TestRollingRestartIsSeen(t *testing.T) {
 	}
 }
 
-// TestRollingRestartWaits checks that a lagging node blocks the next restart.
+// TestRollingRestartWaits checks that a rolling restart does not move on to the next node until the
+// restarted node has caught up.
 func TestRollingRestartWaits(t *testing.T) {
 	e := startGracefulNodes(t)
 	before := pids(e)
@@ -162,7 +163,8 @@ func TestDrainIsSeen(t *testing.T) {
 	require.Equal(t, map[uint64]string{1: active, 2: active, 3: active}, c.states)
 }
 
-// TestDrainWithoutEffect checks that a node that keeps a replica is reactivated without a restart.
+// TestDrainWithoutEffect checks that if a drain fails to move all replicas off a node, the node is
+// reactivated without a restart.
 func TestDrainWithoutEffect(t *testing.T) {
 	e := startGracefulNodes(t)
 	before := pids(e)

@@ -52,7 +52,7 @@ type Member struct {
 // Drain is a request to move all replicas off a node.
 type Drain struct {
 	Node         uint64
-	Undo         bool // reactivate the node instead
+	Undo         bool // cancel the drain and reactivate the node
 	Decommission bool // also remove the node from the cluster
 }
 
@@ -89,8 +89,8 @@ type Replica struct {
 type Status struct {
 	Replicas   []Replica
 	Reachable  []uint64          // node IDs
-	Evictions  map[uint64]uint64 // by node
-	IndexBytes map[uint64]uint64 // by node
+	Evictions  map[uint64]uint64 // number of arena evictions, by node ID
+	IndexBytes map[uint64]uint64 // size of the arena's hash index, by node ID
 }
 
 // Stats holds the combined counters of a worker's clients.

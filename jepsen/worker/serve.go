@@ -315,7 +315,7 @@ func fillShard(ctx context.Context, c store, f Fill) (int, error) {
 	}
 	wg.Wait()
 	if done.Load()*int64(f.Size) < f.Bytes {
-		return int(done.Load()), fmt.Errorf("filling shard %d: %w", f.Shard, *first.Load())
+		return int(done.Load()), fmt.Errorf("write filler data to shard %d: %w", f.Shard, *first.Load())
 	}
 	return int(done.Load()), nil
 }

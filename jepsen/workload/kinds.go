@@ -99,7 +99,7 @@ func (w *Workload) Done(p *Process, op *history.Op) {
 	w.done(w, p, op)
 }
 
-// read returns a get that suits the workload.
+// read returns a get that uses the workload's consistency level and key format.
 func (w *Workload) read(p *Process) *history.Op {
 	switch w.Name {
 	case "session":
@@ -175,7 +175,7 @@ func (w *Workload) on(p *Process, kind history.Kind) *history.Op {
 	k, version := w.pool.take(p.Rng)
 	p.key = k
 	if version == 0 && (kind == history.Swap || kind == history.Drop) {
-		kind = history.Add // no version is known yet
+		kind = history.Add // no version is known to compare against, so use put-if-absent
 	}
 	op := &history.Op{Kind: kind, Key: k.Name}
 	if kind.Stores() {

@@ -56,7 +56,8 @@ func (p *Pool) freshLocked() *Key {
 	return k
 }
 
-// take picks an active key, counts an operation on it and returns its newest observed version.
+// take picks an active key, increments its operation count, and returns the key and its newest
+// observed version.
 func (p *Pool) take(rng *rand.Rand) (*Key, uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -98,8 +99,9 @@ func (p *Pool) element(rng *rand.Rand, most int) (prefix string, n int) {
 	return k.Name, k.made
 }
 
-// observe records an operation's result. It ignores versions from conflicts, because the checker
-// must know the value of every version used in a precondition.
+// observe records an operation's result. It ignores the version returned by a failed conditional
+// write. That version could become a later precondition, and the checker would not know which value
+// it belongs to.
 func (p *Pool) observe(k *Key, op *history.Op) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

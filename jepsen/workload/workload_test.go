@@ -19,7 +19,7 @@ func process(id int, seed uint64) *Process {
 	return &Process{ID: id, Rng: rand.New(rand.NewPCG(seed, uint64(id)))}
 }
 
-// perKey counts the operations that name a key.
+// perKey increments the count of each key that op accesses.
 func perKey(count map[string]int, op *history.Op) {
 	if op.Kind == history.Many {
 		for _, k := range op.Keys {

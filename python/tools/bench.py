@@ -69,7 +69,7 @@ def check(key, value):
 
 
 def batches(data, size):
-    keys = sorted(data)  # unrelated to the order in which they were stored
+    keys = sorted(data)  # read in a different order than the keys were written
     return [keys[i : i + size] for i in range(0, len(keys) - size + 1, size)]
 
 

@@ -213,7 +213,7 @@ class Mooncake(Store):
     start_method = "forkserver"
 
     def __init__(self, env):
-        os.environ.update(GLOG_minloglevel="2", MC_LOG_LEVEL="ERROR")  # read on import
+        os.environ.update(GLOG_minloglevel="2", MC_LOG_LEVEL="ERROR")  # set before import
         self.master = f"127.0.0.1:{(port := free_port())}"
         programs = resources.files("mooncake")
         env.serve(

@@ -89,14 +89,14 @@ func background(t *testing.T, args ...string) *exec.Cmd {
 type network struct {
 	t     *testing.T
 	hosts string            // path of the shared /etc/hosts
-	addrs map[string]string // by DNS name
+	addrs map[string]string // maps a DNS name to its IP address
 }
 
 func newNetwork(t *testing.T) *network {
 	return &network{t, t.TempDir() + "/hosts", map[string]string{"localhost": "127.0.0.1"}}
 }
 
-var lastHost = 1 // the bridge has the first address
+var lastHost = 1 // host number of the last IP address assigned; 1 is the bridge
 
 // attach creates a network namespace with a new IP address, as a recreated pod would get, and makes
 // the given DNS name resolve to that address. The address also serves as the namespace's name.
@@ -139,8 +139,8 @@ func kernelFS(fstype, destination string, options ...string) mount {
 // container holds a container's configuration and, once it is started, its runtime state.
 type container struct {
 	image, dnsName string
-	user           string   // UID:GID; the default is the image's
-	entrypoint     []string // the default is the image's
+	user           string   // UID:GID; defaults to the image's USER
+	entrypoint     []string // defaults to the image's ENTRYPOINT
 	args, env      []string
 	capabilities   []string
 	mounts         []mount

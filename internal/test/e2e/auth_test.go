@@ -64,7 +64,8 @@ func TestTokensAndTLS(t *testing.T) {
 		return nil
 	})
 
-	// Rotate keys and revoke the token while a client is using one-sided reads.
+	// Rotate the remote keys that grant memory access, and revoke the token, while a client is
+	// using one-sided reads.
 	c := s.dial(t, func(cfg *client.Config) {
 		cfg.TLS, cfg.Token, cfg.Namespace, cfg.Transport = s.ca.trust(), readFile(t, reads), "secrets", "tcp"
 	})

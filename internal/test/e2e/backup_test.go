@@ -203,7 +203,7 @@ func checkPartialRestore(t *testing.T, file string, names []string, want content
 	whole, err := os.ReadFile(file)
 	require.NoError(t, err)
 	flipped := bytes.Clone(whole)
-	flipped[len(flipped)-100] ^= 4 // in the last shard
+	flipped[len(flipped)-100] ^= 4 // Flip a bit in the last shard's data.
 	c := newCluster(t, devcluster.Config{Nodes: 1, Shards: 2})
 	c.kvctlIn(t, flipped, "restore", "-").failed(t, 1, "corrupt", "partially restored", "--continue")
 	c.kvctlIn(t, whole, "restore", "-").failed(t, 4, "not empty")

@@ -34,7 +34,7 @@ func TestCopiedDirectory(t *testing.T) {
 	n := c.Node(1)
 	require.NoError(t, n.Kill())
 	dir := copyOf(t, n.DataDir)
-	c.restart(t, 1) // This must succeed even if the peers have not noticed the kill yet.
+	c.restart(t, 1) // Peers must accept node 1 even if they still think its old process is alive.
 	own := freeAddr(t)
 	args := withFlags(n.Args(), "--data-dir", dir, "--listen", own, "--tcp-listen", "127.0.0.1:0", "--gossip-listen", "off", "--http-listen", "off")
 	r := command{bin: kvdBin, args: args, limit: 2 * waitTimeout}.run(t)

@@ -78,7 +78,8 @@ func newBrowser(t testing.TB) *browser {
 	return b
 }
 
-// devToolsResult holds the fields of all the results that browser uses.
+// devToolsResult is the response to a Chrome DevTools command. It has the fields of every command
+// that these tests send.
 type devToolsResult struct {
 	TargetID, SessionID string
 	Data                []byte

@@ -103,7 +103,7 @@ func TestBulkDirectory(t *testing.T) {
 	require.Equal(t, jobCounts{Done: 6}, c.job(t, 0, nil, "dump", "tree/", dst))
 	requireTree(t, dst, files)
 
-	// A second run transfers only what differs, even if the size is the same.
+	// A second run copies only the files that changed, including those whose size stayed the same.
 	require.NoError(t, os.Remove(src+"/self"))
 	require.NoError(t, os.Remove(src+"/unreadable"))
 	files["big"] = big[:3<<19] + "edit" + big[3<<19+4:]
@@ -145,7 +145,7 @@ func TestBulkArchive(t *testing.T) {
 
 	big := noise(8<<20 + 1)
 	archive := makeTar(t, "small", "data", "big", big)
-	for _, cut := range []int{0, 100, 514, 1024, 2 << 20} { // 1024 is between the two files
+	for _, cut := range []int{0, 100, 514, 1024, 2 << 20} { // offset 1024 is the boundary between the two files
 		load(1, archive[:cut])
 	}
 	load(2, []byte(noise(2000)))

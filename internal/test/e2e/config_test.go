@@ -100,7 +100,7 @@ func TestInvalidStartFlags(t *testing.T) {
 		r.startFailed(t, 2, "HOST:PORT")
 		require.NotContains(t, r.text(), "another node")
 	})
-	// Listener errors must be detected before the node creates a cluster.
+	// A node that cannot listen on one of its addresses must fail before it bootstraps a cluster.
 	for _, tc := range []struct {
 		name, flag string
 		value      func(c *cluster) string

@@ -38,7 +38,8 @@ const (
 	tick = "50ms" // The election timeout is 0.5 to 1 s.
 )
 
-// inGuest reports whether the tests are running in the rdmaguest VM.
+// inGuest reports whether the tests are running in the virtual machine that provides software RDMA
+// devices (rdmaguest).
 func inGuest() bool { return os.Getenv("KVD_GUEST") != "" }
 
 // scaleTimeout extends d under emulation and multiplies it by $KVD_E2E_TIMEOUT_SCALE, if set.

@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// onlyFirstNode lets a client reach no gRPC port except that of node 1.
+// onlyFirstNode configures a client so that it can open gRPC connections only to node 1.
 func (c *cluster) onlyFirstNode(cfg *client.Config) {
 	cfg.Endpoints = c.Endpoints()[:1]
 	cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
@@ -36,7 +36,7 @@ func TestRelayCacheNamespace(t *testing.T) {
 		c.onlyFirstNode(cfg)
 		cfg.Namespace = "train"
 	})
-	for range 2 { // from the origin, then from memory
+	for range 2 { // The first pass reads from the origin, the second from memory.
 		for i := range datasetSamples {
 			v, err := cl.Get(t.Context(), fmt.Append(nil, i))
 			require.NoError(t, err)
@@ -117,7 +117,7 @@ func TestAddressFamilies(t *testing.T) {
 	}
 }
 
-// A setting that changes between restarts must take effect or be refused.
+// A node that restarts with a changed setting must either apply or reject the new value.
 func TestChangedSettings(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})

@@ -126,8 +126,8 @@ func TestShardsAndTransfer(t *testing.T) {
 	writers.Wait()
 	t.Logf("%d clean transfers during %d writes", quiet, done.Load())
 	require.Positive(t, quiet)
-	// Tolerate one unknown outcome. A spontaneous election can cause one, and the test cannot
-	// distinguish that election from a transfer if the transfer's target wins it.
+	// Allow one write to end with an unknown outcome, which an unrelated election can cause. If the
+	// target of the leadership transfer wins that election, the test mistakes it for the transfer.
 	require.LessOrEqual(t, unsure, 1, "leadership transfers left writes with an unknown outcome")
 
 	c.kvctl(t, "transfer", number, "17").failed(t, 3, "node 17")

@@ -160,7 +160,7 @@ func TestRDMAAccess(t *testing.T) {
 			clients[i] = s.dial(t, in("trusted", s.root))
 			checkValues(t, clients[i], values["trusted"])
 		}
-		// Clients notice an evicted queue pair asynchronously.
+		// Poll, because a client does not immediately notice that a node evicted its queue pair.
 		await(t, "some clients use verbs and others tcp", func() error {
 			transports := map[string]int{}
 			for _, c := range clients {

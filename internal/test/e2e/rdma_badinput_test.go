@@ -80,8 +80,9 @@ func limitMemlock(t *testing.T, bytes uint64) {
 	t.Cleanup(func() { require.NoError(t, unix.Setrlimit(unix.RLIMIT_MEMLOCK, &old)) })
 }
 
-// TestRDMAFallsBack checks the fallback to TCP when a node cannot use RDMA, the negotiation of
-// lower client limits, and the rejection of another memory layout version.
+// TestRDMAFallsBack checks that clients fall back to TCP when a node cannot use RDMA, that a client
+// with lower RDMA limits than the node can connect, and that a client with a different memory
+// layout version is rejected.
 func TestRDMAFallsBack(t *testing.T) {
 	testutil.Slow(t)
 	addrs := rxeAddrs(t)

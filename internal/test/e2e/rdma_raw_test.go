@@ -28,8 +28,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// rawClient uses the access protocol without the SDK, so it can keep using revoked keys and
-// connections.
+// rawClient calls the Access gRPC service directly. Unlike the SDK, it can keep using remote keys
+// and connections that the server has revoked.
 type rawClient struct {
 	t      testing.TB
 	ctx    context.Context
@@ -137,8 +137,9 @@ func readRecord(conn rdma.Conn) error {
 	return b.Err()
 }
 
-// fenceProbe holds queue pairs to a process that is about to be killed. Some of them issue READs
-// until one fails. The others stay idle, so they do not notice the kill.
+// fenceProbe checks that a killed node's memory becomes unreadable. It opens queue pairs to the
+// node before the kill. Some of them issue READs until one fails. The others stay idle, so they do
+// not notice the kill.
 type fenceProbe struct {
 	idle []rdma.Conn
 	over chan struct{} // closed when the restarted node is serving

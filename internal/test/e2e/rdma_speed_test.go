@@ -32,7 +32,7 @@ func tolerance() float64 {
 }
 
 // ratio logs a measurement next to its baseline and returns value/base. On emulated devices, only
-// ratios measured within one boot are meaningful.
+// ratios measured within the same run of the VM are meaningful.
 func ratio(t testing.TB, name string, value float64, baseline string, base float64) float64 {
 	t.Helper()
 	t.Logf("%s: %.4g, %s: %.4g, ratio %.2f", name, value, baseline, base, value/base)
@@ -103,8 +103,8 @@ func median(times []time.Duration) float64 {
 	return float64(times[len(times)/2].Nanoseconds()) / 1e3
 }
 
-// TestRDMASpeedRead compares the provider's READ latency with ib_read_lat. The measurements
-// alternate so that noise affects both.
+// TestRDMASpeedRead compares the READ latency of kvd's verbs transport with that of perftest's
+// ib_read_lat. It runs them in turn so that background load affects both equally.
 func TestRDMASpeedRead(t *testing.T) {
 	testutil.Slow(t)
 	p := verbs.Provider{Devices: []string{"rxe0"}, GIDIndexes: []int{mustInt(t, rxeGID(t, "10.77.0.1"))}}

@@ -49,7 +49,7 @@ func rdmaConfig(t testing.TB) devcluster.Config {
 	t.Helper()
 	return devcluster.Config{
 		Hosts: rxeAddrs(t)[:3],
-		// A long tick avoids spurious elections on emulated CPUs.
+		// A long Raft tick interval avoids spurious elections on emulated CPUs.
 		Args: []string{"--transports", "verbs,tcp", "--tick", "200ms", "--require-rdma", "--pprof",
 			// Exclude the guest's iWARP device so that nodes cannot fail over to it.
 			"--rdma-devices", guestEnv(t, "KVD_GUEST_RXE")},
@@ -180,7 +180,7 @@ func TestRDMAReadCounts(t *testing.T) {
 	t.Logf("%.3f READs per get with 16 callers", best)
 	require.LessOrEqual(t, best, 1.3)
 
-	// Uncached and missing keys must also bypass the nodes' CPUs.
+	// Gets must also be one-sided when the key is missing or its location is not cached.
 	cold := c.dial(t, func(cfg *client.Config) { overVerbs(cfg); cfg.CacheEntries = -1 })
 	checkValues(t, cold, values)
 	d = steadyStats(t, cold, func() { checkValues(t, cold, values) })
@@ -271,7 +271,8 @@ func (c *cluster) getConcurrently(t testing.TB, cl *client.Client, values map[st
 
 var servedMetric = regexp.MustCompile(`^(kvd_transport_(?:reads|queries)_total\{transport="(?:verbs|tcp)"\}) (\S+)`)
 
-// readsServed returns the number of READs and lookups served in software, by node and transport.
+// readsServed returns the number of READs and lookups that the nodes' CPUs served rather than the
+// RDMA device, by node and transport.
 func (c *cluster) readsServed(t testing.TB) map[string]float64 {
 	t.Helper()
 	counts := map[string]float64{}
@@ -308,7 +309,7 @@ func metrics(t testing.TB, url string, which *regexp.Regexp) map[string]float64 
 func TestRDMAStoppedLeader(t *testing.T) {
 	testutil.Slow(t)
 	cfg := rdmaConfig(t)
-	cfg.Args = append(cfg.Args, "--tick", "400ms") // Leave time to read before the election.
+	cfg.Args = append(cfg.Args, "--tick", "400ms") // Delay the election so that gets can run first.
 	c := newCluster(t, cfg)
 	const stopped = 1
 	model := newOracle(20)
@@ -328,7 +329,7 @@ func TestRDMAStoppedLeader(t *testing.T) {
 	wg.Go(func() {
 		w.run(ctx)
 	})
-	model.putAll(t, writer, 2) // acknowledged by a new leader
+	model.putAll(t, writer, 2) // A newly elected leader acknowledges these writes.
 	for i := range model.keys {
 		round, violation, err := model.get(context.Background(), w.c, i)
 		require.NoError(t, violation)
@@ -342,7 +343,7 @@ func TestRDMAStoppedLeader(t *testing.T) {
 	stop()
 	require.NoError(t, w.violation)
 	require.Empty(t, w.failures)
-	w.warm(t) // All gets return to verbs.
+	w.warm(t) // Wait until all gets use the verbs transport again.
 	t.Logf("%d passes, retries %v, fallbacks %v", w.rounds.Load(), w.c.Stats().Retries, w.c.Stats().Fallbacks)
 }
 
@@ -459,8 +460,8 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 	require.Equal(t, uint64(len(values)), getsVia(d, "verbs"))
 	t.Logf("%d gets and %d puts succeeded; fallbacks from verbs: %v", gets, l.acked.Load(), reasons)
 
-	// Taking the port down breaks every transport, because the nodes' addresses are on its
-	// interface. Gets must not hang, and must recover afterward.
+	// Taking down the RDMA device's network interface breaks every transport, because the nodes' IP
+	// addresses are on that interface. Gets must not hang, and must recover afterward.
 	runTool(t, "/usr/sbin/ip", "link", "set", netdev, "down")
 	up := func() { runTool(t, "/usr/sbin/ip", "link", "set", netdev, "up") }
 	defer up()
@@ -497,8 +498,8 @@ func deviceObjects(t testing.TB) map[string]int {
 }
 
 // TestRDMAReconnects checks that short-lived clients leak no kernel objects, goroutines, file
-// descriptors or memory. Each client costs a second under emulation, so the provider and server
-// tests cover larger numbers.
+// descriptors or memory. It uses few clients, because each takes a second in the emulated VM. The
+// provider and server tests open many more connections.
 func TestRDMAReconnects(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)

@@ -41,7 +41,7 @@ func TestReadCounts(t *testing.T) {
 		t.Run(name+" cold", func(t *testing.T) {
 			// Disable the location cache so that every get must look up its key in the index.
 			cl := c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CacheEntries = name, -1 })
-			checkValues(t, cl, values) // Load the routes.
+			checkValues(t, cl, values) // Let the client discover each shard's leader first.
 			d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
 			require.Equal(t, n, getsVia(d, name))
 			if name == "tcp" {
@@ -316,7 +316,7 @@ func TestTinyArena(t *testing.T) {
 		}
 		t.Logf("%s: %d of %d gets one-sided, fallbacks %v", transport, getsVia(s, transport), s.TotalGets(), s.Fallbacks)
 	}
-	// Overwrite and delete both resident and evicted keys.
+	// Overwrite and delete some keys that are in memory and some that were evicted.
 	i := 0
 	for k := range values {
 		if i++; i > 300 {

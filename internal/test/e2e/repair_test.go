@@ -129,7 +129,8 @@ func TestWipedAndRolledBackNodes(t *testing.T) {
 	}))
 }
 
-// TestRepairWhileRunning checks that a node repairs itself without a supervisor.
+// TestRepairWhileRunning checks that a running node recovers from disk damage without being
+// restarted by a process supervisor.
 func TestRepairWhileRunning(t *testing.T) {
 	testutil.Slow(t)
 	r := newDamageRun(t)
@@ -159,7 +160,8 @@ func TestRecoveryRunbook(t *testing.T) {
 			env: []string{"PATH=" + filepath.Dir(kvdBin) + ":" + os.Getenv("PATH"), "KVD_ENDPOINTS=" + r.Node(2).Address},
 		}.run(t)
 	}
-	// Replace a node first, so that the survivor's logs contain membership changes.
+	// Replace node 1 first, so that the Raft logs of node 2, the only node that will keep its data,
+	// contain membership changes.
 	require.NoError(t, errors.Join(r.Node(1).Kill(), os.RemoveAll(r.Node(1).DataDir)))
 	r.restart(t, 1)
 	awaitVoters(t, r.cluster, 3, 1)

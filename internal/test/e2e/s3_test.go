@@ -29,8 +29,8 @@ import (
 
 const wrongSecret = "wrong-secret-key"
 
-// s3Fixture is a cluster that reaches SeaweedFS through a proxy, which counts and damages responses.
-// Each origin has a namespace of the same name.
+// s3Fixture is a cluster that reaches SeaweedFS through a proxy, which counts response bytes and
+// can inject faults. Each configured S3 origin is cached by a namespace with the origin's name.
 type s3Fixture struct {
 	*cluster
 	s3     *seaweed.Server

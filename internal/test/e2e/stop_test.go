@@ -20,8 +20,8 @@ import (
 // new leader acknowledges a write, no linearizable get may return the old value.
 func TestStoppedLeader(t *testing.T) {
 	testutil.Slow(t)
-	// The longer tick leaves one to two seconds to read before the election. Node 3 serves only TCP
-	// so that one client mixes transports.
+	// With a 100 ms Raft tick, clients have one to two seconds to read from the stopped leader
+	// before a new one is elected. Node 3 serves only TCP so that one client mixes transports.
 	c := newCluster(t, devcluster.Config{
 		Args:     []string{"--tick", "100ms"},
 		NodeArgs: map[uint64][]string{3: {"--transports", "tcp"}},
@@ -52,7 +52,7 @@ func TestStoppedLeader(t *testing.T) {
 			w.run(ctx)
 		})
 	}
-	model.putAll(t, writer, 2) // acknowledged by a new leader
+	model.putAll(t, writer, 2) // A newly elected leader acknowledges these writes.
 	for i := range model.keys {
 		for _, w := range watchers {
 			round, violation, err := model.get(context.Background(), w.c, i)
@@ -73,7 +73,7 @@ func TestStoppedLeader(t *testing.T) {
 	model.putAll(t, writer, 3)
 	awaitPasses(t, watchers)
 	stop()
-	c.setLeader(t, 2) // Node 2 serves the transports of all watchers.
+	c.setLeader(t, 2) // Node 2 supports every transport that the test's clients use.
 	for _, w := range watchers {
 		require.NoError(t, w.violation, w.name)
 		for _, err := range w.failures {

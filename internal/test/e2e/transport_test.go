@@ -31,7 +31,7 @@ func TestRequireRDMA(t *testing.T) {
 		r.failed(t, 5, "RDMA is required")
 		require.Contains(t, r.stderr, "verbs: ")
 	}
-	// The check does not need a reachable node.
+	// kvctl checks --require-rdma even if no node is reachable.
 	kvctl(t, nil, "--endpoints", "127.0.0.1:1", "get", "x", "--require-rdma").failed(t, 5, "")
 	c.kvctl(t, "get", "transport/x", "--require-rdma", "--transport", "tcp").failed(t, 2, `transport "tcp"`)
 	c.kvctl(t, "get", "transport/x", "--require-rdma", "--transport", "shm").failed(t, 2, `transport "shm"`)

@@ -30,8 +30,8 @@ const upgradeFrom = "testdata/upgrade-from"
 // binaries holds the executable paths of one version.
 type binaries struct{ kvd, kvctl string }
 
-// buildBaseline builds the commit named in upgradeFrom. With -trimpath, runs in different temporary
-// directories share the build cache.
+// buildBaseline builds the commit named in upgradeFrom. It passes -trimpath so that Go's build
+// cache is reused even though each test run builds in a new temporary directory.
 func buildBaseline(t testing.TB) binaries {
 	t.Helper()
 	b, err := os.ReadFile(upgradeFrom)
@@ -211,12 +211,12 @@ func TestUpgrade(t *testing.T) {
 		if n.ID == 3 {
 			break
 		}
-		c.setLeader(t, n.ID) // The new version leads.
+		c.setLeader(t, n.ID) // Make the upgraded node the leader.
 		l.awaitProgress(t)
-		c.setLeader(t, 3) // The old version leads.
+		c.setLeader(t, 3) // Node 3 still runs the old version.
 		l.awaitProgress(t)
 		useTools(fmt.Sprintf("with %d of 3", n.ID))
-		if n.ID == 2 { // Send a snapshot in each direction.
+		if n.ID == 2 { // Make the old and new versions each send a snapshot to the other.
 			l.pause()
 			c.setLeader(t, 1)
 			c.forceSnapshot(t, 3)
@@ -301,9 +301,9 @@ func TestUpgradeSecured(t *testing.T) {
 		s.restart(t, n.ID)
 		s.awaitCaughtUp(t, n.ID)
 		works(fmt.Sprintf("with %d of 3", n.ID))
-		tokens(n.ID) // The new version leads.
+		tokens(n.ID) // The upgraded node leads the meta group.
 		if n.ID < 3 {
-			tokens(3) // The old version leads.
+			tokens(3) // Node 3 still runs the old version.
 		}
 	}
 }

@@ -153,8 +153,8 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 	c.restartAll(t)
 	same("after all were killed")
 	holds("after all were killed")
-	// Once the client acknowledges a result, the shard discards that result, and a replay of the
-	// write fails as expired.
+	// The shard saves each write's result to answer retries, until the client confirms that it has
+	// received it. Replaying the write after that fails with an "expired" outcome.
 	third := w.put(t, "two", stamp(3, 3), &kvdv1.Precondition{IfVersion: second.GetVersion()})
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, third.GetOutcome())
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED, w.put(t, "one", stamp(1, 1), absent).GetOutcome())

@@ -93,7 +93,7 @@ func (d *Disk) reserve(n int64) error {
 	return nil
 }
 
-// blockBytes is the space charged for creating a file.
+// blockBytes is how much of the simulated free disk space a new file uses.
 const blockBytes = 4096
 
 // Create implements vfs.FS.

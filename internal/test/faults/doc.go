@@ -38,7 +38,7 @@ type State struct {
 	Stalled uint64 `json:"stalled"` // blocked syncs
 	Failed  uint64 `json:"failed"`  // failed syncs
 	Refused uint64 `json:"refused"` // operations that returned ENOSPC
-	Shifted uint64 `json:"shifted"` // clock readings with an offset
+	Shifted uint64 `json:"shifted"` // clock readings to which Config.Shift was added
 	// Now is the current time on the process's clock.
 	Now time.Time `json:"now"`
 	// Err is set if the request was rejected.

@@ -122,7 +122,8 @@ func checkImport(file, to string) error {
 	return fmt.Errorf("%s: the import table does not allow %s", file, to)
 }
 
-// TestImports parses files directly so that it covers every build tag and platform.
+// TestImports checks that every import follows the layering rules. It parses the source files
+// instead of loading packages, so that it covers every build tag and platform.
 func TestImports(t *testing.T) {
 	root, checked := os.DirFS("../../.."), 0
 	require.NoError(t, fs.WalkDir(root, ".", func(file string, _ fs.DirEntry, err error) error {

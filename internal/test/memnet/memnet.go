@@ -1,5 +1,6 @@
-// Package memnet provides an in-memory network for tests. Unlike a socket, a blocked connection
-// lets the clock of a testing/synctest bubble advance.
+// Package memnet provides an in-memory network for tests. The fake clock of testing/synctest can
+// advance while a goroutine is blocked on one of its connections, which is not true of real
+// sockets.
 package memnet
 
 import (
@@ -33,7 +34,7 @@ func (n *Network) nextAddrLocked() netip.AddrPort {
 	return netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), 20000+n.lastPort)
 }
 
-// Listen is like net.Listen. Port 0 selects a free loopback address.
+// Listen is like net.Listen for the in-memory network. Port 0 selects a free loopback address.
 func (n *Network) Listen(network, addr string) (net.Listener, error) {
 	ap, err := netip.ParseAddrPort(addr)
 	if err != nil {

@@ -108,7 +108,7 @@ func (s *Server) Put(ctx context.Context, key string, data []byte) error {
 // The caller must close the proxy.
 func (s *Server) Proxy(intercept func(*http.Response) error) *httptest.Server {
 	target, _ := url.Parse(s.Endpoint)
-	proxy := httputil.NewSingleHostReverseProxy(target) // keeps the signed Host header
+	proxy := httputil.NewSingleHostReverseProxy(target) // preserves the Host header, which S3 signatures cover
 	proxy.ModifyResponse, proxy.FlushInterval = intercept, -1
 	proxy.Transport = &http.Transport{MaxIdleConnsPerHost: 256, DisableCompression: true}
 	proxy.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)

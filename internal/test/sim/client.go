@@ -37,9 +37,9 @@ type actor struct {
 	opCtx  context.Context // context of the current operation
 
 	dialed  atomic.Bool
-	done    atomic.Pointer[history.Op] // completed operation, not yet collected
+	done    atomic.Pointer[history.Op] // completed operation that the simulator has yet to record
 	busy    *history.Op                // operation in flight; owned by the simulator goroutine
-	nic     nic                        // NIC state most recently traced
+	nic     nic                        // state of the simulated NIC last written to the trace
 	ttl     time.Duration              // TTL of the put in flight, or 0
 	expiry  *expiry                    // expiry of the put in flight, or nil
 	tears   bool                       // whether a READ may observe a partially completed memory write

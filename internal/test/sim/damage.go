@@ -29,7 +29,8 @@ const (
 	addressReuse = "address reuse"
 )
 
-// damageKinds lists each kind in proportion to its frequency.
+// damageKinds is the list from which a seed picks the kind of damage. Kinds are repeated to make
+// them more likely.
 var damageKinds = slices.Concat(
 	slices.Repeat([]string{bitFlip, bitFlip, liveBitFlip, truncation, truncation}, 4),
 	[]string{rollback, rollback, liveRollback, wipe, addressReuse})
@@ -85,7 +86,7 @@ func (s *sim) damageRun() {
 		}
 	}
 	if d.Detected != nil {
-		if victim.boot != nil { // a node of another cluster is running at its address
+		if victim.boot != nil { // another cluster's node is running at the victim's address
 			victim.crash(true)
 			s.net = slices.DeleteFunc(s.net, func(p *packet) bool { return p.from == victim.id && p.to < directHost })
 			s.healNetwork()

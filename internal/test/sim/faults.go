@@ -34,7 +34,7 @@ func (s *sim) faults() {
 	}
 }
 
-// periodSteps is the length of a period with or without faults.
+// periodSteps is the number of simulator steps for which fault injection stays on or off.
 const periodSteps = 1500
 
 // step takes one random step and reports whether it may have changed anything.
@@ -269,8 +269,8 @@ func (s *sim) isolate(n *node) {
 func (s *sim) cut(from, to int) {
 	s.cuts[[2]int{from, to}] = true
 	for _, a := range s.clients {
-		// Block READs whichever end of the link the client is on, because a READ needs both
-		// directions.
+		// A one-sided READ needs both directions of a link, so cutting either direction blocks the
+		// client's READs.
 		switch a.id {
 		case from:
 			s.partition(a, to)
@@ -365,16 +365,16 @@ func (s *sim) grow(n *node) {
 		go func() {
 			ctx, cancel := context.WithTimeout(b.ctx, 50*time.Millisecond)
 			defer cancel()
-			_, _, _ = g.Propose(ctx, data) // these keys are never read
+			_, _, _ = g.Propose(ctx, data) // errors do not matter, because no client reads these keys
 		}()
-		synctest.Wait() // keeps the proposals in order
+		synctest.Wait() // let this proposal be submitted before the next one starts
 	}
 }
 
 const (
 	bulkBatch = 24
-	// bulkBuckets exceeds the bucket count of the smallest index. Keys that hash to the first of
-	// bulkBuckets buckets therefore also share the first bucket of that index.
+	// bulkBuckets is the hash table size for which bulkKey generates keys that collide in bucket 0.
+	// The smallest arena index has fewer buckets, so the keys collide there too.
 	bulkBuckets = 90
 )
 
@@ -510,7 +510,8 @@ func (s *sim) drain() {
 	}
 }
 
-// collectGarbage runs a round of value log collection and sometimes cuts the power during it.
+// collectGarbage runs a round of value log garbage collection and sometimes simulates a power
+// failure during it.
 func (s *sim) collectGarbage(n *node) {
 	b := n.boot
 	s.trace("node %d: collect value log garbage", n.id)

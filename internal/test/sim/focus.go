@@ -96,7 +96,7 @@ func (s *sim) overwriteDuringExpiry(n *node) {
 		s.runUntil(func() bool { return !n.serves(shard) })
 		go b.core.Expire(b.ctx)
 		s.settle()
-		s.tickUntil(2, func() bool { return false }) // lets a short TTL pass
+		s.tickUntil(2, func() bool { return false }) // advance two ticks so that a short TTL expires
 		if s.finish(a) {
 			s.call(a, &history.Op{Kind: history.Get, Key: key})
 			s.settle()
@@ -110,7 +110,8 @@ func (p *params) shrinkArena() {
 	p.arenaBytes, p.sizes, p.keys = 96<<10, []int{64, 3000, 9000, 20000}, 12
 }
 
-// specialize replaces the random parameters with fixed ones if opt.Damage or opt.Focus is set.
+// specialize replaces the randomly chosen simulation parameters with fixed ones if opt.Damage or
+// opt.Focus is set.
 func (p *params) specialize(opt Options) {
 	if !opt.Damage && opt.Focus == "" {
 		return

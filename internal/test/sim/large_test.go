@@ -10,7 +10,8 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// TestLargeValues runs one eighth of the seeds with values that are split into chunks.
+// TestLargeValues runs the simulation with values large enough to be split into chunks. It uses one
+// eighth of the configured number of seeds.
 func TestLargeValues(t *testing.T) {
 	reads := 0
 	for i := range uint64(max(1, *seedsFlag/8)) {

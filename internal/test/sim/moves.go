@@ -129,7 +129,7 @@ func (s *sim) finishMoves() bool {
 		}
 		over = false
 		switch s.rnd.IntN(4) {
-		case 0: // the earlier proposal may have been lost
+		case 0: // propose the placement again, in case the first proposal was lost
 			s.proposeMeta(&kvdv1.ShardOp{Placements: []*kvdv1.DesiredPlacement{{Shard: shard, Nodes: s.desired[shard]}}})
 		default:
 			if n := s.leader(raft.GroupID(shard), nil); n != nil {
@@ -229,7 +229,7 @@ func (s *sim) recreateReplica(n *node) {
 	live := s.live()
 	away, ok := pick(s, slices.DeleteFunc(slices.Clone(live), func(o *node) bool { return o == n || !slices.Contains(conf.GetVoters(), uint64(o.id)) }))
 	if !ok || len(live) < len(s.nodes) {
-		return // moves need all other nodes to be running
+		return // this scenario requires every node to be running at the start
 	}
 	s.recordFault("repeated moves", "shard %d, without node %d", shard, away.id)
 	s.healNetwork()
@@ -303,7 +303,8 @@ func (s *sim) rejoin(n, alone *node) {
 }
 
 // placeWithout returns a new replica set for shard, or nil if it finds none or there is no leader.
-// It does not add the unavailable node, which could not catch up as a learner.
+// The set includes the unavailable node (away) only if it is already a voter, because it could not
+// catch up as a learner.
 func (s *sim) placeWithout(shard raft.GroupID, away *node) []uint64 {
 	l := s.leader(shard, away)
 	if l == nil {
@@ -337,7 +338,7 @@ func (s *sim) driveMove(shard raft.GroupID, away *node, voters []uint64) *node {
 			if o, ok := pick(s, s.live()); ok {
 				o.move(uint32(shard))
 			}
-		case 2: // the earlier proposal may have been lost
+		case 2: // propose the placement again, in case the first proposal was lost
 			s.setDesired(uint32(shard), s.desired[uint32(shard)])
 		}
 		s.settle()
@@ -361,8 +362,9 @@ func (n *node) isEmpty(shard raft.GroupID) bool {
 	return g != nil && g.Status().LastIndex == 0
 }
 
-// rejoinWithEmpty brings the unavailable voter back, usually connected only to the empty replica,
-// and runs long enough for an election.
+// rejoinWithEmpty brings the unavailable node (away) back and runs the simulation long enough for
+// an election. In three of four cases, that node can reach only the node whose replica was
+// recreated with an empty log.
 func (s *sim) rejoinWithEmpty(shard raft.GroupID, away, recreated *node, key string) {
 	s.trace("node %d rejoins while node %d has an empty replica", away.id, recreated.id)
 	alone := recreated

@@ -28,16 +28,16 @@ import (
 // packet is a message in flight between two processes. The simulator decides when it arrives.
 type packet struct {
 	from, to int
-	label    string    // trace label and sort key
+	label    string    // names the packet in the trace; also used to order packets
 	call     *call     // RPC that this packet starts, or nil
 	parent   *call     // RPC that this packet responds to or cancels
-	stack    []uintptr // stack that started the RPC; a sort key
-	text     string    // summary of a Raft message; a sort key
+	stack    []uintptr // call stack that started the RPC, used to order packets deterministically
+	text     string    // summary of a Raft message, used to order packets deterministically
 	stream   *call     // if set, the stream's packets arrive in seq order
 	seq      int
 	read     bool   // starts a read RPC, of which a node serves one at a time; see isRead
-	place    bool   // may create a replica; a node handles one such packet at a time (see node.move)
-	local    bool   // unaffected by partitions
+	place    bool   // whether the RPC may create a replica; a node runs one at a time (see node.move)
+	local    bool   // whether the packet is delivered even during a network partition
 	arrive   func() // called on delivery
 	lose     func() // called on loss; may be nil
 }
@@ -92,14 +92,14 @@ var _ grpc.ClientConnInterface = wire{}
 type call struct {
 	s          *sim
 	from, to   int
-	id         int // assigned when the request is collected
+	id         int // assigned when the simulator takes the request from the outbox
 	method     string
 	stack      []uintptr // the caller's stack; see wire.newCall
 	ctx        context.Context
 	request    []proto.Message // all messages sent by the caller
 	in         chan item       // responses delivered to the caller
 	ended      bool            // the caller has received the final item
-	next       [2]int          // next seq to deliver to the server and to the caller
+	next       [2]int          // sequence numbers of the next packets for the server and the caller
 	sent       [2]int
 	stop       context.CancelFunc // cancels the handler; nil until it starts
 	deadline   time.Time          // when the simulator times the call out; zero for never
@@ -204,7 +204,8 @@ func (w wire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, 
 		return nil, status.FromContextError(err).Err()
 	}
 	if d.ClientStreams && d.ServerStreams {
-		// The only supported bidirectional stream is KV.Write, through clientWire.
+		// The only supported bidirectional stream is KV.Write, which clientWire handles without
+		// calling this method.
 		return nil, status.Errorf(codes.Unimplemented, "sim: method %s is not simulated", method)
 	}
 	c := w.newCall(ctx, method)
@@ -400,7 +401,7 @@ func isRead(method string) bool {
 	return strings.HasSuffix(method, "/Get") || strings.HasSuffix(method, "/List")
 }
 
-// wireError converts a handler's error as gRPC would.
+// wireError converts a handler's error to the status error that a real gRPC client would receive.
 func wireError(err error) error {
 	if err == nil || errors.Is(err, io.EOF) {
 		return err

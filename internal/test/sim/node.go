@@ -59,7 +59,7 @@ type boot struct {
 	reading     bool        // a read RPC is in flight; see isRead
 	doneReading atomic.Bool
 	moving      []atomic.Bool // per shard, whether a reconciler step is running
-	sweeping    atomic.Bool   // a chunk sweep is running
+	sweeping    atomic.Bool   // whether garbage collection of chunks is running
 	placing     atomic.Bool   // a replica is being created or removed; see node.move
 }
 
@@ -159,7 +159,8 @@ func (n *node) crash(keep bool) {
 func (n *node) work() bool {
 	s := n.s
 	st := n.boot.steps
-	// Start at a random kind of work, since the real goroutines may run in any order.
+	// Try the step functions below starting from a random one. In production, they run on separate
+	// goroutines in any order.
 	kinds := []struct {
 		name string
 		step func() bool

@@ -315,7 +315,8 @@ func (s *sim) truncatePeerLogs(n *node) {
 			if err := o.boot.core.Flush(); err != nil && !o.boot.dead.Load() {
 				s.violation("node %d: flush: %v", o.id, err)
 			}
-			// A background goroutine deletes obsolete files and may trigger the power failure.
+			// Wait for the background deletion of obsolete files, whose disk I/O may trigger a
+			// pending simulated power failure.
 			synctest.Wait()
 			if !o.boot.dead.Load() {
 				o.boot.steps.Tick()
@@ -370,7 +371,8 @@ func (s *sim) fastElection(n *node) {
 	s.transferLeadership(n, shard, to)
 	s.settle()
 	if !late {
-		// Give the old leader a chance to receive the responses that the transfer needs.
+		// Sometimes deliver a few messages before cutting off the old leader, which may need a
+		// response from the target to proceed with the transfer.
 		if s.chance(3) {
 			s.runUntil(func() bool { return s.chance(20) })
 		}
@@ -418,7 +420,7 @@ func (s *sim) hiddenElection() {
 	if !n.serves(shard) || !s.write(n, key, 64) {
 		return
 	}
-	for a := range s.idleInTurn() { // caches the value's location
+	for a := range s.idleInTurn() { // make each client cache the value's location
 		s.call(a, &history.Op{Kind: history.Get, Key: key})
 		s.finish(a)
 	}
@@ -431,7 +433,7 @@ func (s *sim) hiddenElection() {
 	if !s.runUntil(func() bool { return to.term(shard) > term }) {
 		return
 	}
-	s.cutInbound(n) // the transfer is far enough along to finish without n
+	s.cutInbound(n) // the target has started its election and no longer needs n
 	if !s.runUntil(func() bool { return s.leader(shard, n) == to }) || !s.write(to, key, 64) {
 		return
 	}
@@ -540,7 +542,8 @@ func (s *sim) write(n *node, key string, size int) bool {
 const maxDisconnectDelay = 200 * time.Millisecond
 
 // hiddenRestart restarts all nodes and overwrites a value while one client receives no messages.
-// That client's mappings all belong to dead processes, so they are stale but mutually consistent.
+// That client still maps the shared memory of the dead processes, so it sees stale data on which
+// all nodes appear to agree.
 func (s *sim) hiddenRestart() {
 	a, ok := pick(s, s.idle())
 	key := s.keys[s.rnd.IntN(len(s.keys))]
@@ -548,7 +551,7 @@ func (s *sim) hiddenRestart() {
 	if !ok {
 		return
 	}
-	s.call(a, &history.Op{Kind: history.Get, Key: key}) // caches the route
+	s.call(a, &history.Op{Kind: history.Get, Key: key}) // makes the client cache the shard's route
 	if !s.finish(a) {
 		return
 	}

@@ -50,7 +50,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// checkSeeds rejects a seed count with which TestSim would pass without running anything.
+// checkSeeds rejects a seed count below 1, because TestSim would then pass without running any
+// simulation.
 func checkSeeds(n int) error {
 	if n < 1 {
 		return fmt.Errorf("-seeds %d: want at least 1", n)

@@ -91,8 +91,8 @@ func (a *CA) Client(ca *CA, until time.Time, hosts ...string) *tls.Config {
 		c, k := ca.Issue("client", until, hosts...)
 		pair, err := tls.X509KeyPair(c, k)
 		require.NoError(a.t, err)
-		// Present the certificate even if the server requests other CAs, so that the server must
-		// reject it.
+		// Present the certificate even if its issuer is not among the server's accepted CAs, so
+		// that tests exercise the server's verification.
 		cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
 	}
 	return cfg

@@ -82,7 +82,7 @@ func (t target) String() string { return t.dir + " " + t.fn }
 // attempts limits the runs of a fuzz test that hits the Go bug described at spuriousDeadline.
 const attempts = 3
 
-// binary is a package's test binary. Its fuzz tests share it to avoid relinking.
+// binary is a package's test binary. It is built once and reused for all fuzz tests in the package.
 type binary struct{ dir, path, cache string }
 
 // build compiles the tests in dir to path, with coverage instrumentation if guided is set. If
@@ -122,7 +122,8 @@ func (b binary) run(fn string, d time.Duration) (out []byte, err error) {
 }
 
 // spuriousDeadline reports whether the fuzzer mistook its own time limit for a failure, which can
-// happen before Go 1.27 (go.dev/issue/75804). A real failure saves its input.
+// happen before Go 1.27 (go.dev/issue/75804). After a real failure, the fuzzer also reports that it
+// saved the failing input.
 func spuriousDeadline(out []byte) bool {
 	return bytes.Contains(out, []byte("context deadline exceeded")) && !bytes.Contains(out, []byte("Failing input written"))
 }

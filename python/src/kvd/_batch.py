@@ -112,7 +112,7 @@ class Fetcher:
     def resolve(self, keys: list[bytes], values: list[Any], failures: list[Any]) -> list[Any]:
         """Replace the placeholders for failed keys in `values`, or raise the first error."""
         space = sum(map(len, values))
-        overflow: dict[int, int] = {}  # value size by index
+        overflow: dict[int, int] = {}  # sizes of the values that did not fit, by key index
         for failure in failures:
             index = failure["index"]
             if failure["class"] == "NotFoundError" and self._default is not RAISE:
@@ -120,7 +120,8 @@ class Fetcher:
             elif failure["class"] != "TooSmallError":
                 raise from_failure(failure, self._key(keys[index]))
             elif failure["size"] > MAX_BUFFER // 8 and self._op == Op.GET:
-                # Stream large values. Pinned reads cannot, because OPEN takes no version pin.
+                # Stream large values. Reads of a specific version cannot be streamed, because the
+                # agent's OPEN request takes no version.
                 values[index] = self._stream(keys[index])
             else:
                 overflow[index] = failure["size"]

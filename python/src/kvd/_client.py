@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_PUT_BYTES = 32 << 20  # the size of a put request; larger values are streamed
+_PUT_BYTES = 32 << 20  # maximum size of a put request; larger values are streamed
 _LIST_PAGE = 1 << 16
 
 
@@ -127,7 +127,7 @@ class Client:
         self._endpoints = settings["endpoints"]
         self._default_level = encode_consistency(consistency)
         self._pool = Pool(settings)
-        self._pool.run(lambda connection: None)  # report connection errors now
+        self._pool.run(lambda connection: None)  # connect now to report errors early
 
     def __repr__(self) -> str:
         return f"kvd.Client({self.namespace!r}, endpoints={self._endpoints!r})"

@@ -77,7 +77,7 @@ class Connection:
         self._spin = True
         self._buffers: dict[int, SharedBuffer] = {}
         self._close_socket = weakref.finalize(self, self._socket.close)
-        self._close_socket.atexit = False  # exit handlers may still save a checkpoint
+        self._close_socket.atexit = False  # atexit handlers may still need the socket
         _connections.add(self)
         _agent.connect(self._socket)
 
@@ -121,7 +121,7 @@ class Connection:
         try:
             self._socket.sendall(request, _NO_SIGPIPE)
         except ConnectionError as error:
-            raise AgentError("the agent exited") from error
+            raise AgentError("the kvd-agent helper process exited") from error
 
     def receive(self) -> Response:
         data = self._await_response()
@@ -159,7 +159,7 @@ class Connection:
                 return data
         except ConnectionError:
             pass
-        raise AgentError("the agent exited")
+        raise AgentError("the kvd-agent helper process exited")
 
     def _read(self, size: int) -> bytearray:
         data = bytearray()
@@ -183,7 +183,7 @@ class Connection:
         try:
             _, fds, _, _ = socket.recv_fds(self._socket, 1, 1)
         except ConnectionError as error:
-            raise AgentError("the agent exited") from error
+            raise AgentError("the kvd-agent helper process exited") from error
         try:
             self.receive()
             if not fds:

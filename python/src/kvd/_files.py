@@ -184,7 +184,7 @@ class Writer(io.BufferedIOBase):
         if self._error:
             raise self._error
         if not self._connection or not self._connection.ready:
-            raise InvalidError(f"file {self.name!r} is closed or belongs to the parent process")
+            raise InvalidError(f"file {self.name!r} is closed or was opened in the parent process")
         try:
             yield self._connection
         except BaseException as error:

@@ -97,7 +97,7 @@ def encode_value(value: Buffer) -> memoryview:
         view = memoryview(value)
     except TypeError:
         raise TypeError(f"value must be a bytes-like object, not {type(value).__name__}") from None
-    if "O" in "".join(view.format.split(":")[::2]):  # colons enclose field names
+    if "O" in "".join(view.format.split(":")[::2]):  # skip struct field names (":name:")
         raise TypeError("value must not be an array of Python objects")
     return view.cast("B") if view.c_contiguous and view.nbytes else memoryview(view.tobytes())
 

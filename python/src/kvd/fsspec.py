@@ -266,11 +266,11 @@ class _CompressedFile(io.BufferedIOBase):
             self.close()
         else:
             self._file.abort()
-            with contextlib.suppress(Exception):  # the codec cannot write its trailer
+            with contextlib.suppress(Exception):  # the compressor cannot write to an aborted file
                 self.close()
 
     def __del__(self) -> None:
-        pass  # the base class would commit incomplete data
+        pass  # the base class's __del__ would close the file and commit incomplete data
 
 
 def _append(client: Client, key: str, autocommit: bool) -> _File:

@@ -75,7 +75,7 @@ class _Samples(Generic[T]):
         key = decode_key(pinned_key(record))
         try:
             return self._transform(key, data)
-        except StopIteration as error:  # it would silently end the batch
+        except StopIteration as error:  # propagating it would silently truncate the batch
             raise RuntimeError(f"transform raised StopIteration for key {key!r}") from error
 
 
@@ -110,7 +110,7 @@ class Dataset(torch.utils.data.Dataset[T]):
         return self._fetch([index])[0]
 
     def __getitems__(self, indices: Sequence[int]) -> list[T]:
-        if type(self).__getitem__ is not Dataset.__getitem__:  # do not bypass a subclass
+        if type(self).__getitem__ is not Dataset.__getitem__:  # respect a subclass's override
             return [self[index] for index in indices]
         return self._fetch(indices)
 
@@ -247,7 +247,7 @@ class DataLoader(torch.utils.data.DataLoader[T]):
 
     def __init__(self, dataset: IterableDataset[T], *args: Any, **kwargs: Any) -> None:
         if not isinstance(dataset, IterableDataset):
-            raise TypeError("expected a kvd.torch.IterableDataset; use PyTorch's loader for others")
+            raise TypeError("kvd.torch.DataLoader requires a kvd.torch.IterableDataset")
         if not kwargs.get("in_order", True):
             raise InvalidError("the dataset position cannot be tracked with in_order=False")
         super().__init__(dataset, *args, **kwargs)
