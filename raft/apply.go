@@ -302,8 +302,8 @@ func (g *Group) installSnapshot(w *logWork) {
 	}
 	if err != nil {
 		g.h.fail(g, fmt.Errorf("raft: group %d: install the snapshot at index %d: %w", g.id, meta.GetIndex(), err))
-		// The error is not fatal for a group that is being removed. Return w to the log writer,
-		// which RemoveGroup is waiting for.
+		// The error is not fatal for a group that is being removed. Return the aborted write to the
+		// log writer, because RemoveGroup waits for all pending writes.
 		if g.removed.Load() {
 			w.aborted = true
 			g.h.writer.queue(w)

@@ -1,8 +1,8 @@
 package raft
 
-// Batch collects proposals for any groups of one Host. They share their messages and log write, and
-// no goroutine has to wait for each of them. The zero value is an empty batch. It is not safe for
-// concurrent use.
+// Batch collects proposals for any groups of one Host. Proposals in a batch share Raft messages and
+// a log write, and the caller does not need one waiting goroutine per proposal. The zero value is
+// an empty batch. It is not safe for concurrent use.
 type Batch struct {
 	proposals []*Proposal
 }

@@ -58,7 +58,7 @@ func afterConfChange(conf *raftpb.ConfState, cc *raftpb.ConfChangeV2) (*raftpb.C
 	switch t := cc.GetTransition(); t {
 	case raftpb.ConfChangeTransitionAuto, raftpb.ConfChangeTransitionJointImplicit, raftpb.ConfChangeTransitionJointExplicit:
 	default:
-		return nil, fmt.Errorf("unknown transition %d", t)
+		return nil, fmt.Errorf("unknown joint consensus transition type %d", t)
 	}
 	t := &c.Tracker
 	if cc.LeaveJoint() {
@@ -74,8 +74,8 @@ func afterConfChange(conf *raftpb.ConfState, cc *raftpb.ConfChangeV2) (*raftpb.C
 	return t.ConfState(), nil
 }
 
-// proposeConfLocked validates a configuration change and proposes it. The core's own validation
-// still applies.
+// proposeConfLocked validates a configuration change and proposes it. etcd/raft then performs its
+// own checks and may still reject the change.
 func (g *Group) proposeConfLocked(w *Proposal) {
 	if _, err := afterConfChange(g.config.Load().conf, w.conf); err != nil {
 		w.complete(outcome{err: fmt.Errorf("raft: group %d: %w: %w", g.id, ErrConfChangeRefused, err)})

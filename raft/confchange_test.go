@@ -174,7 +174,7 @@ func TestConfChangeBehindSnapshot(t *testing.T) {
 }
 
 // During a leadership transfer, etcd/raft drops its proposal to leave a joint configuration. If the
-// transfer fails, an idle group must still leave it.
+// transfer fails, an idle group must still leave the joint configuration.
 func TestJointIsLeftAfterFailedTransfer(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.addNode(4)

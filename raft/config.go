@@ -61,8 +61,8 @@ type Config struct {
 	// defaults are 16384 and 64 MiB.
 	LogRetainEntries uint64
 	LogRetainBytes   uint64
-	// DiskLow, if set, reports whether the log's disk is low on space, which disables extended
-	// retention for followers. It must not block.
+	// DiskLow, if set, reports whether the log's disk is low on space, in which case no extra log
+	// entries are retained for lagging followers. DiskLow must not block.
 	DiskLow func() bool
 
 	// CommitDelay is how long a new commit index may wait to be piggybacked on another message.
@@ -70,7 +70,8 @@ type Config struct {
 	CommitDelay time.Duration
 
 	// Workers is the number of goroutines that process busy groups, so that a caller of Propose or
-	// Step is not kept working on one indefinitely. The default is 2.
+	// Step can hand off a group that keeps receiving work instead of processing it indefinitely.
+	// The default is 2.
 	Workers int
 	// Appliers is the number of groups that can apply entries concurrently. The default is 4.
 	Appliers int

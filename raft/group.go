@@ -49,7 +49,8 @@ type Group struct {
 	logSize      logSize
 	pins         logPins
 
-	// mu guards the core. It is never held while waiting for a disk sync, an apply or the network.
+	// mu guards the etcd/raft RawNode and the fields in this struct. It is never held while waiting
+	// for a disk sync, an apply or the network.
 	mu struct {
 		sync.Mutex
 		core      coreState
@@ -75,7 +76,7 @@ type coreState struct {
 	restored     uint64            // index of the last snapshot accepted by etcd/raft
 	acceptedSnap bool              // etcd/raft accepted the most recent MsgSnap
 	readSeq      uint64            // ReadIndex rounds started in this term
-	ticks        uint64            // starts above ElectionTicks to avoid underflow
+	ticks        uint64            // tick count; starts above ElectionTicks so subtraction cannot underflow
 	queuedHS     *raftpb.HardState // last hard state queued for the log writer
 	acked        appendAck         // highest acknowledgment queued for the leader
 

@@ -28,7 +28,7 @@ type Host struct {
 	truncates runQueue
 	commits   commitNotifier
 	live      liveness
-	boot      uint64 // sent in NodeHeartbeat.Boot
+	boot      uint64 // random ID that lets peers detect a restart; see NodeHeartbeat.Boot
 	done      chan struct{}
 	wg        sync.WaitGroup
 
@@ -302,7 +302,8 @@ func (h *Host) tick() {
 			if g.quiesced.Load() != 0 {
 				if !stepDown && !out.affect(g) {
 					if out.ticks%truncateEveryTicks == 0 {
-						// A flush of the applied state may have made more of the log unnecessary.
+						// If the applied state was flushed to disk since the last check, more log
+						// entries can be truncated.
 						g.considerTruncation()
 					}
 					continue
@@ -468,8 +469,8 @@ func checkEnvelope(self NodeID, gm GroupMessage) error {
 	return nil
 }
 
-// peerMessage reports whether replicas send messages of type t to each other. Other types are
-// node-local or forward requests to the leader, which is disabled.
+// peerMessage reports whether replicas send messages of type t to each other. The other types are
+// either local to a node or used to forward requests to the leader, which kvd never does.
 func peerMessage(t raftpb.MessageType) bool {
 	switch t {
 	case raftpb.MsgApp, raftpb.MsgAppResp, raftpb.MsgVote, raftpb.MsgVoteResp,

@@ -170,7 +170,7 @@ func TestAbandonedBeforeProposed(t *testing.T) {
 	require.Empty(t, m.nodes[1].sms[0].entries())
 }
 
-// An entry completes a proposal only if their terms match.
+// A proposal succeeds only if the applied entry has the term in which the proposal was made.
 func TestProposalRequiresMatchingTerm(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	m.elect(1, 0)
@@ -377,8 +377,8 @@ func TestSlowGroup(t *testing.T) {
 	})
 }
 
-// A reconnected follower receives snapshots. One blocked installation does not block its other
-// groups.
+// A reconnected follower receives snapshots. A blocked snapshot installation in one group does not
+// block the other groups on that node.
 func TestLiveSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := startLive(t, 3, 4, func(cfg *Config) { cfg.LogRetainEntries = 10; cfg.Appliers = 1 }, nil)

@@ -55,7 +55,7 @@ type liveness struct {
 type peerLiveness struct {
 	boot     uint64
 	lastSeen uint64 // host tick of the last heartbeat
-	since    uint64 // value of liveness.boots when this boot was first seen
+	since    uint64 // value of liveness.boots when the peer's latest start was detected
 }
 
 func (l *liveness) init() { l.mu.nodes = make(map[NodeID]peerLiveness) }

@@ -65,7 +65,7 @@ func newManual(t testing.TB, nodes, groups int, conf func(*Config)) *manualClust
 }
 
 func newSeededManual(t testing.TB, seed uint64, nodes, groups int, conf func(*Config)) *manualCluster {
-	// etcd/raft draws its election timeouts from crypto/rand.
+	// Make crypto/rand deterministic, because etcd/raft draws its election timeouts from it.
 	var key [32]byte
 	binary.LittleEndian.PutUint64(key[:], seed)
 	old := crand.Reader
@@ -189,8 +189,8 @@ func describe(m *raftpb.Message) string {
 	return b.String()
 }
 
-// checkSend checks the invariant that one-sided reads rely on: no message is sent before its term
-// is published or while an older term is served.
+// checkSend checks the invariant that one-sided reads rely on: before a node sends a message, it
+// must publish the message's term in its control record and stop serving reads in older terms.
 func (n *manualNode) checkSend(gm GroupMessage) {
 	sm := n.sms[gm.Group]
 	m := gm.Message

@@ -74,7 +74,7 @@ func TestReconcile(t *testing.T) {
 	}
 }
 
-// Opening a group publishes its stored term.
+// Opening a group passes the term stored in its log to StateMachine.SetTerm.
 func TestTermAtOpen(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.elect(1, 0)

@@ -10,7 +10,7 @@ type turn struct{ state atomic.Uint32 }
 const (
 	turnFree uint32 = iota
 	turnHeld
-	turnMore // held, and more work has arrived
+	turnMore // a goroutine is processing the group, and more work has arrived
 )
 
 // acquire takes the exclusive right to process the group. If another goroutine has it, acquire
@@ -51,7 +51,7 @@ type pass struct {
 	out    outbox
 	snaps  []GroupMessage
 	events []func()
-	loaded int64 // bytes to subtract from backlog.loaded after sending
+	loaded int64 // log bytes read for outgoing appends; counted in backlog.loaded until sent
 
 	wakeWriter bool
 	applies    []*Group // groups to schedule on the appliers
@@ -69,7 +69,7 @@ func (p *pass) add(g *Group) {
 	}
 }
 
-// takeOver adds a group for which the caller has already acquired g.turn.
+// takeOver adds g to the pass. The caller must already have the exclusive right to process g.
 func (p *pass) takeOver(g *Group) { p.groups = append(p.groups, g) }
 
 // roundsPerPass limits how long a caller processes work queued by other goroutines before it hands
@@ -89,7 +89,7 @@ func (p *pass) run() {
 			}
 			if round >= roundsPerPass {
 				p.h.count.handoffs.Add(1)
-				p.h.ready.push(g) // g.turn stays held, and the worker releases it
+				p.h.ready.push(g) // the worker takes over the exclusive right to process g
 				continue
 			}
 			more = append(more, g)

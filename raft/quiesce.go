@@ -6,8 +6,8 @@ import (
 	"go.etcd.io/raft/v3/tracker"
 )
 
-// An idle group quiesces: its replicas stop ticking and sending messages, and node heartbeats
-// replace its own.
+// An idle group quiesces: its replicas stop ticking and sending messages, and per-node heartbeats
+// replace the group's Raft heartbeats.
 //
 //  1. A leader that has been idle for Config.QuiesceTicks, and whose followers are all live and
 //     caught up, marks its heartbeats with its last log index, which is committed.
@@ -27,7 +27,7 @@ type quiesceState struct {
 	// offer is the log index at which the leader offers to quiesce in this tick's heartbeats, or 0
 	// if it makes no offer.
 	offer  uint64
-	boots  uint64 // liveness.boots, read before checking that the followers are live
+	boots  uint64 // number of peer starts seen before checking that the followers are live
 	agreed []NodeID
 
 	received quiesceMark // follower only: the leader's latest offer to quiesce
@@ -35,7 +35,8 @@ type quiesceState struct {
 
 type quiesceMark struct{ from, index uint64 }
 
-// noteActivityLocked resets the idle timer and wakes the group if the input requires it.
+// noteActivityLocked resets the idle timer and wakes the group if its pending messages or requests
+// require it.
 func (g *Group) noteActivityLocked(in *work) {
 	q := &g.mu.quiesce
 	if g.isActivityLocked(in) {
@@ -46,8 +47,8 @@ func (g *Group) noteActivityLocked(in *work) {
 	}
 }
 
-// isActivityLocked reports whether the input holds work for a leader other than heartbeat
-// responses.
+// isActivityLocked reports whether the group's pending work should reset the leader's idle timer.
+// Heartbeat responses do not count.
 func (g *Group) isActivityLocked(in *work) bool {
 	for _, gm := range in.messages {
 		if m := gm.Message; m.GetType() != raftpb.MsgHeartbeatResp || m.GetTerm() != g.mu.core.leadTerm {
@@ -158,7 +159,7 @@ func (g *Group) quiesceIfAgreedLocked() {
 		all = all && found
 	})
 	if all {
-		g.publishProgressLocked() // no further tick will publish the followers' progress
+		g.publishProgressLocked() // update Status.Followers now, because ticks are about to stop
 		g.quiesced.Store(q.boots + 1)
 	}
 }

@@ -174,7 +174,7 @@ func TestQuiescedElectWhenNodeDies(t *testing.T) {
 	for _, g := range m.groups {
 		require.False(t, m.nodes[2].group(g).Status().Quiesced && idleLeader(m, g) != 3, "group %d relies on node 1", g)
 	}
-	// elected maps a number of elections won to the first tick at which that number was reached.
+	// elected[n] is the first tick at which a total of n elections had been won.
 	elected := map[int]int{}
 	for tick := election + 1; tick < 12*election; tick++ { // votes may be split a few times
 		m.rounds(1)
@@ -554,7 +554,7 @@ func TestQuiesceSingleReplica(t *testing.T) {
 	require.False(t, m.nodes[1].group(0).Status().Quiesced)
 }
 
-// The log is truncated even if the state is flushed after the group quiesces.
+// The log is truncated even if the applied state becomes durable only after the group quiesces.
 func TestQuiescedLogIsTruncated(t *testing.T) {
 	m := startIdle(t, 3, func(c *Config) { c.LogRetainEntries = 2 })
 	n := m.nodes[1]

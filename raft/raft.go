@@ -14,13 +14,14 @@ type GroupID uint64
 type NodeID uint64
 
 var (
-	// ErrNotLeader means that nothing was proposed. Retry on the leader reported by Status.
+	// ErrNotLeader means that the request was rejected because this replica is not the leader.
+	// Retry on the leader reported by Status.
 	ErrNotLeader = errors.New("raft: not the leader")
 	// ErrOutcomeUnknown means that the proposal may or may not be applied. Retry only idempotent
 	// operations.
 	ErrOutcomeUnknown = errors.New("raft: outcome unknown")
-	// ErrOverloaded means that nothing was proposed because too much is uncommitted. Retry with
-	// backoff.
+	// ErrOverloaded means that the proposal was rejected because the backlog of uncommitted entries
+	// is too large. Retry with backoff.
 	ErrOverloaded = errors.New("raft: too many uncommitted proposals")
 	// ErrNoGroup means that this node has no replica of the group.
 	ErrNoGroup = errors.New("raft: group not found on this node")
@@ -31,7 +32,7 @@ var (
 	ErrNotReady = errors.New("raft: not ready")
 )
 
-// Entry is a committed normal entry.
+// Entry is a committed log entry other than a configuration change.
 type Entry struct {
 	Index uint64
 	Term  uint64

@@ -189,7 +189,7 @@ func (g *Group) proposeLocked(all []*Proposal) {
 	batch := all[:0]
 	to := g.pendingTransfereeLocked()
 	for _, w := range all {
-		if w.completed { // abandoned
+		if w.completed { // the caller has already abandoned this proposal
 			continue
 		}
 		if g.mu.core.leadTerm == 0 {
@@ -218,8 +218,9 @@ func (g *Group) proposeLocked(all []*Proposal) {
 	}
 }
 
-// stepProposalsLocked proposes ws in one message. If the core drops it, a single proposal is
-// failed, while several are left for the caller to retry.
+// stepProposalsLocked passes the proposals to etcd/raft in one message. If etcd/raft drops a
+// message with one proposal, that proposal fails. If it drops a message with several, the caller
+// must retry them individually.
 func (g *Group) stepProposalsLocked(ws []*Proposal) error {
 	m := &raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(uint64(g.h.cfg.NodeID))}
 	m.Entries = make([]*raftpb.Entry, len(ws))
@@ -381,7 +382,7 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 		}
 	}
 	if len(voteRequests) > 0 {
-		panic("raft: vote requests without a hard state write") // bug: they must share one Ready
+		panic("raft: vote requests without a hard state write") // etcd/raft puts both in one Ready
 	}
 	return nil
 }

@@ -224,7 +224,7 @@ func (s *sim) deliverSome() {
 		}
 		i := 0
 		if s.rnd.IntN(5) == 0 {
-			i = s.rnd.IntN(len(s.m.net)) // out of order
+			i = s.rnd.IntN(len(s.m.net)) // pick a random packet to simulate reordering
 		}
 		p := s.m.net[i]
 		switch r := s.rnd.IntN(100); {
@@ -380,8 +380,9 @@ func (s *sim) collect() {
 	})
 }
 
-// checkConfirmedRead models an instantaneous one-sided read. If a replica serves term T and a
-// quorum publishes no higher term, its state must include every acknowledged write.
+// checkConfirmedRead models an instantaneous one-sided read. If a leader serves reads in term T and
+// a quorum of control records shows no higher term, the leader's state must include every
+// acknowledged write.
 func (s *sim) checkConfirmedRead(l *manualNode, g GroupID) {
 	if l.host == nil || l.sms[g].serving == 0 {
 		return

@@ -60,7 +60,8 @@ func (g *Group) Status() Status {
 	return s
 }
 
-// publishRoleLocked updates g.role and, unless p is nil, schedules OnLeaderChange.
+// publishRoleLocked makes the current leader and term visible to Status. If either changed and p is
+// not nil, it queues a call to the OnLeaderChange hook in p.
 func (g *Group) publishRoleLocked(p *pass) {
 	c := &g.mu.core
 	next := &role{Leader: NodeID(c.lead), Term: c.term, Leading: c.leadTerm != 0}

@@ -5,13 +5,14 @@ package raft
 // return false if there was no work.
 type Steps struct{ h *Host }
 
-// Steps returns the manual driver for h.
+// Steps returns a handle that lets a simulation run h's background work one step at a time.
 func (h *Host) Steps() Steps { return Steps{h} }
 
 // Tick advances the host's logical clock by one tick.
 func (s Steps) Tick() { s.h.tick() }
 
-// Write commits the queued log writes in one batch and delivers their responses.
+// Write commits the queued log writes in one batch and delivers the Raft messages that waited for
+// them.
 func (s Steps) Write() bool { return s.h.writer.step() }
 
 // Apply applies one group's next entries or snapshot.

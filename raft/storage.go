@@ -22,7 +22,8 @@ type coreStorage struct {
 		// (truncated, last] can be read from the log store.
 		truncated, truncatedTerm uint64
 		last                     uint64
-		// The entries in [lastTermFrom, last] have lastTerm, unless that is 0.
+		// The entries in [lastTermFrom, last] all have the term lastTerm. A lastTerm of 0 means
+		// that their term is not cached.
 		lastTermFrom, lastTerm uint64
 		// applied is the state machine's progress, used as snapshot metadata.
 		applied AppliedState
@@ -157,7 +158,7 @@ func (s *coreStorage) setAppliedState(st AppliedState) {
 	s.mu.applied = st
 }
 
-// appended records that the durable log now ends at last.
+// appended records that the durable log now ends with the given entry.
 func (s *coreStorage) appended(last *raftpb.Entry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -23,13 +23,13 @@ type logSize struct {
 }
 
 type logMark struct {
-	last  uint64 // last index of the run
+	last  uint64 // index of the last entry that this mark covers
 	bytes uint64
 }
 
 const (
 	markBytes = 256 << 10
-	// entryBytes is the approximate overhead per entry.
+	// entryBytes is the approximate size of a log entry, excluding its data.
 	entryBytes = 32
 )
 
@@ -42,7 +42,7 @@ func (s *logSize) add(entries []*raftpb.Entry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for n := len(s.mu.marks); n > 0 && s.mu.marks[n-1].last >= first; n = len(s.mu.marks) {
-		s.mu.marks = s.mu.marks[:n-1] // the new entries overwrite this run
+		s.mu.marks = s.mu.marks[:n-1] // the new entries overwrite ones counted in this mark
 	}
 	if n := len(s.mu.marks); n > 0 && s.mu.marks[n-1].bytes < markBytes {
 		s.mu.marks[n-1].last = last
@@ -109,8 +109,9 @@ type logPin struct {
 }
 
 // KeepLog retains the log entries after the given index for a node that is receiving a snapshot at
-// that index, or may resume receiving one. The same size limits apply as for an active follower.
-// The call replaces any earlier one for the node and stays in effect until ReleaseLog.
+// that index, or may resume receiving one. The retained log has the same size limits as the log
+// retained for an active follower. The call replaces any earlier one for the node and stays in
+// effect until ReleaseLog.
 func (g *Group) KeepLog(to NodeID, index uint64) {
 	g.pins.mu.Lock()
 	defer g.pins.mu.Unlock()
@@ -134,7 +135,7 @@ func (g *Group) ReleaseLog(to NodeID, delivered bool) {
 }
 
 // positions returns, for each follower that is active or has a KeepLog call in effect, the index
-// after which it needs the log. It also removes the pins that are no longer needed.
+// after which it needs the log. It also removes the KeepLog requests that are no longer needed.
 func (n *logPins) positions(followers []FollowerProgress) (all []uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -13,7 +13,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// Each entry in this test has a size of markBytes. Retaining 100 of 1000 entries truncates at 900.
+// Each entry in this test has a size of markBytes. The log has 1000 entries and retains 100, so it
+// is normally truncated at index 900.
 func TestTruncationIndex(t *testing.T) {
 	const last, small, large = 1000, 150 * markBytes, 450 * markBytes
 	at := func(match uint64) FollowerProgress { return FollowerProgress{Node: 2, Match: match, Active: true} }
@@ -27,7 +28,7 @@ func TestTruncationIndex(t *testing.T) {
 		durable   uint64 // durable applied index; defaults to the last index
 		first     uint64 // first log index; defaults to 1
 		state     uint64
-		bytes     uint64 // LogRetainBytes in entries, or 0 for no limit
+		bytes     uint64 // LogRetainBytes divided by the entry size, or 0 for no limit
 		followers []FollowerProgress
 		need      *need
 		low       bool
@@ -263,7 +264,7 @@ func TestTruncateDuringLogReset(t *testing.T) {
 	require.NoError(t, err)
 	logs[1].after = func() {
 		if g.applied.Load() == 100 {
-			g.truncate() // as truncateLoop does
+			g.truncate() // simulate a concurrent call from truncateLoop
 		}
 	}
 	n.host.Step([]GroupMessage{{Message: &raftpb.Message{

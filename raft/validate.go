@@ -28,7 +28,7 @@ var (
 	ErrTransfer = errors.New("raft: leadership transfer failed")
 
 	errNilMessage = errors.New("raft: nil message")
-	errNeedsReady = errors.New("raft: pending Ready must be handled before validation")
+	errNeedsReady = errors.New("raft: cannot validate message until the pending Ready is handled")
 )
 
 // checkMessageLocked rejects messages that would crash etcd/raft or corrupt its state. The message
@@ -54,7 +54,7 @@ func (g *Group) checkMessageLocked(m *raftpb.Message) error {
 // checkVoteLocked prevents a replica with an empty log from voting. An earlier replica on this node
 // may have acknowledged entries, and a candidate with an outdated configuration may still count the
 // node as a voter. An empty replica would vote for that candidate even if it lacked those entries.
-// Voting is safe after the first snapshot, which contains them; see checkSnapshotLocked.
+// Voting is safe after the first snapshot, which contains those entries; see checkSnapshotLocked.
 func (g *Group) checkVoteLocked(m *raftpb.Message) error {
 	if c := &g.mu.core; c.last > 0 || chaos.Broken(chaos.EmptyReplicaVotes) {
 		return nil
@@ -73,7 +73,7 @@ func checkAppend(m *raftpb.Message) error {
 		case e == nil:
 			return fmt.Errorf("append from node %d: entry %d of the message is missing", m.GetFrom(), i)
 		case e.GetIndex() != index+1:
-			return fmt.Errorf("append from node %d: entry %d follows entry %d", m.GetFrom(), e.GetIndex(), index)
+			return fmt.Errorf("append from node %d: indexes are not consecutive: entry %d follows entry %d", m.GetFrom(), e.GetIndex(), index)
 		case e.GetTerm() < term || e.GetTerm() > m.GetTerm():
 			return fmt.Errorf("append from node %d has terms out of order: entry %d has term "+
 				"%d, the previous entry has term %d and the message has term %d",
@@ -146,7 +146,7 @@ func (g *Group) checkAppendRespLocked(m *raftpb.Message) error {
 	if joined := g.mu.joined[NodeID(m.GetFrom())]; m.GetTerm() == c.term && !m.GetReject() && m.GetIndex() < joined {
 		// The acknowledgment is from an earlier replica on that node. If it were accepted,
 		// etcd/raft would assume that the new replica has these entries and never send them.
-		return fmt.Errorf("stale acknowledgment from node %d: entry %d precedes entry %d, which added its replica", m.GetFrom(), m.GetIndex(), joined)
+		return fmt.Errorf("stale acknowledgment from node %d: it acknowledges entry %d, but its current replica was added later, by entry %d", m.GetFrom(), m.GetIndex(), joined)
 	}
 	if m.GetTerm() != c.term || m.GetReject() || m.GetIndex() <= c.last {
 		return nil

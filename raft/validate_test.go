@@ -316,7 +316,8 @@ func craft(data []byte) *raftpb.Message {
 			if next()%4 > 0 {
 				m.Snapshot.Metadata.ConfState = &raftpb.ConfState{Voters: []uint64{1, 2, next()}, Learners: []uint64{next()}}
 			}
-			// The transport validates the payload, so keep it well formed.
+			// Keep the snapshot data well formed, because in production the transport rejects
+			// malformed data before the host sees it.
 			meta := m.Snapshot.GetMetadata()
 			m.Snapshot.Data, _ = json.Marshal(machineState{Index: meta.GetIndex(), Term: meta.GetTerm(), Conf: meta.GetConfState()})
 		}

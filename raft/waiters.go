@@ -108,7 +108,7 @@ func (w *Proposal) complete(o outcome) {
 func (w *Proposal) Abandon(cause error) {
 	w.g.mu.Lock()
 	defer w.g.mu.Unlock()
-	if w.term != 0 { // otherwise proposeLocked will skip it
+	if w.term != 0 { // already in the log; proposeLocked skips a proposal abandoned earlier
 		delete(w.g.mu.waiters, w.id)
 		cause = fmt.Errorf("%w: %w", ErrOutcomeUnknown, cause)
 	}
@@ -128,7 +128,7 @@ func (g *Group) resolveLocked(hdr []byte, e *raftpb.Entry, value any) {
 	}
 	delete(g.mu.waiters, id)
 	if w.term != e.GetTerm() {
-		w.complete(outcome{err: fmt.Errorf("%w: proposed in term %d, applied in term %d", ErrOutcomeUnknown, w.term, e.GetTerm())})
+		w.complete(outcome{err: fmt.Errorf("%w: proposal was made in term %d, but the applied entry with its ID has term %d", ErrOutcomeUnknown, w.term, e.GetTerm())})
 		return
 	}
 	o := outcome{value: value, index: e.GetIndex()}
@@ -138,7 +138,8 @@ func (g *Group) resolveLocked(hdr []byte, e *raftpb.Entry, value any) {
 	w.complete(o)
 }
 
-// noteIndexesLocked records each proposal's log index for ackUncommittedLocked.
+// noteIndexesLocked records each proposal's log index. Only the deliberate bug in
+// ackUncommittedLocked needs these indexes.
 func (g *Group) noteIndexesLocked(entries []*raftpb.Entry) {
 	for _, e := range entries {
 		if id, _, ok := header(e.GetData()); ok && g.mu.waiters[id] != nil {

@@ -38,7 +38,7 @@ func TestReadWhileTheLastPeerLeaves(t *testing.T) {
 	w := n.proposeConf(0, change(t, "r2"))
 	m.settleUnapplied()
 	require.Empty(t, w.done)
-	r := n.read(0) // the confirming heartbeat is now in flight
+	r := n.read(0) // sends the heartbeat that confirms leadership for this read
 	for n.apply() {
 	}
 	for range 100 {

@@ -25,7 +25,7 @@ type logWriter struct {
 		sync.Mutex
 		works []*logWork
 	}
-	yield atomic.Bool // yield before the next batch; see wakeUp
+	yield atomic.Bool // makes the writer yield the CPU before its next batch; see wakeUp
 	// lazyDue forces the next batch to include the postponed hard states in logWriter.lazy.
 	lazyDue  atomic.Bool
 	haveLazy atomic.Bool
@@ -49,10 +49,10 @@ type logWork struct {
 	snap         *raftpb.Snapshot  // installed before the entries and hard state are written
 	installed    bool              // snap has been installed
 	aborted      bool              // installing snap failed during the group's removal
-	truncate     uint64            // if nonzero, only truncate up to this index
+	truncate     uint64            // if nonzero, this item is a log truncation up to this index
 	truncateTerm uint64
 	responses    []*raftpb.Message // delivered once this and all earlier work is durable
-	end          chan struct{}     // set on a removed group's final work; closed when done
+	end          chan struct{}     // set only by RemoveGroup; closed once this item is processed
 }
 
 // writtenState is the log writer's private state for one group.
@@ -61,8 +61,8 @@ type writtenState struct {
 	truncated  uint64 // last truncated index
 	installing bool
 	ended      bool       // the group was removed; ignore all work
-	aborted    bool       // ignore all work except the final item from RemoveGroup
-	blocked    []*logWork // work blocked by the snapshot installation
+	aborted    bool       // removal interrupted a snapshot; accept only RemoveGroup's final item
+	blocked    []*logWork // writes that wait for the snapshot to be installed
 }
 
 func (w *logWriter) init(h *Host) {
@@ -142,7 +142,8 @@ func (w *logWriter) step() bool {
 	if w.h.failed() || len(works) == 0 && (!lazyDue || len(w.lazy) == 0) {
 		return false
 	}
-	// Filling the batch counts as part of the write, because Append may already block on the disk.
+	// Start timing the write before filling the batch, because Append may already block on the
+	// disk.
 	b := pendingBatch{log: w.h.cfg.Log, start: w.h.cfg.Clock.Now()}
 	w.busySince.Store(w.steady.At(b.start))
 	if g, err := w.fill(&b, works, lazyDue); err != nil {
@@ -276,7 +277,8 @@ func (w *logWriter) write(b *pendingBatch, work *logWork) error {
 		voted = !sameVote(work.hard, s.hard)
 		s.hard, w.lazy[g] = work.hard, work.hard
 	}
-	// A configuration change must not be durable without the commit index of the previous one.
+	// A new commit index can usually be written later, but not if the entries include a
+	// configuration change: after a crash, the log must show that the previous change committed.
 	if !voted && !work.installed && !slices.ContainsFunc(work.entries, isConfChange) || w.lazy[g] == nil {
 		return nil
 	}
@@ -347,8 +349,8 @@ func countGroups(works []*logWork) int {
 	return len(seen)
 }
 
-// deliver updates the log bounds and then delivers the responses, remote ones first because they
-// take longer to arrive.
+// deliver updates each group's log bounds after a write and then delivers the Raft messages that
+// waited for it. Messages to other nodes go first because they take longer to arrive.
 func (w *logWriter) deliver(done []*logWork) {
 	p := w.h.newPass()
 	for _, work := range done {

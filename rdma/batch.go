@@ -22,19 +22,19 @@ type Batch struct {
 
 	// err is written before state becomes complete and is only read afterwards.
 	err   error
-	state atomic.Uint32 // open, complete or inline
+	state atomic.Uint32 // completion state: one of the constants open, complete and inline
 	// ready holds at most one wakeup token. Complete sends the token after it updates the state
 	// field. By then the caller may have posted the batch again, so a receiver must always recheck
 	// the state.
 	ready chan struct{}
-	wait  WaitFunc                   // set per post; may be nil
+	wait  WaitFunc                   // set by SetWaiter during Post; may be nil
 	timer atomic.Pointer[time.Timer] // reused across calls to Wait
 }
 
 const (
 	open     = 0 // idle or in flight
 	complete = 1
-	inline   = 2 // completed during Post; no wakeup token is sent
+	inline   = 2 // completed during Post; the batch's channel is not signaled
 )
 
 // inlineReady is the closed channel that Ready returns for a batch completed inline.
@@ -45,8 +45,8 @@ var inlineReady = func() chan struct{} {
 }()
 
 // WaitFunc runs a provider's I/O on the goroutine that is waiting for b. It returns no later than
-// when b completes, ctx is done or a positive limit expires. It may consume the token from b.Ready
-// and must be safe for concurrent use.
+// when b completes, ctx is done or a positive limit expires. It may receive from the channel
+// returned by b.Ready, and it must be safe for concurrent use.
 type WaitFunc = func(ctx context.Context, b *Batch, limit time.Duration)
 
 // Reset prepares the batch for posting. The batch must not be in flight.

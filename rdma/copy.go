@@ -14,9 +14,9 @@ const WholeReadBytes = 64
 const loadsInOrder = runtime.GOARCH == "amd64"
 
 // CopyExposed copies src to dst with the guarantees of a READ, while src may be written
-// concurrently. Up to WholeReadBytes, each aligned word is loaded atomically, and all loads of one
-// call precede those of the next. src must be within a Memory, or a mapping of one, and have the
-// same length as dst.
+// concurrently. For copies of at most WholeReadBytes bytes, each aligned word is loaded atomically,
+// and all loads of one call precede those of the next. src must be within a Memory, or a mapping of
+// one, and have the same length as dst.
 //
 // Passing exposed memory directly to write(2) or sendmsg(2) is not equivalent: on some CPUs the
 // kernel copies byte by byte.

@@ -8,7 +8,7 @@ var (
 	// batch and reconnect.
 	ErrConnLost = errors.New("rdma: connection lost")
 	// ErrRevoked means that the target closed the connection or rejected its credentials.
-	// Reauthorize before reconnecting.
+	// The client must open a new session before reconnecting.
 	ErrRevoked = errors.New("rdma: access revoked")
 	// ErrAccess means that the region is unknown or the READ is out of bounds. The connection may
 	// fail as a result, as hardware queue pairs do.

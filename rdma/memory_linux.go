@@ -52,7 +52,8 @@ func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) 
 		}
 		return err
 	}
-	// The guard size is also the alignment, which lets regular pages be merged into huge ones later.
+	// The mapping is aligned to the size of its guard areas. Use the huge page size so that the
+	// kernel can later merge regular pages into huge ones.
 	const guard = hugePageSize
 	// Reserve the whole range first so that no other mapping can take the guard pages.
 	whole := uintptr(size + 3*guard)

@@ -28,8 +28,8 @@ type Factory struct {
 
 	// MaxConns limits concurrent connections. Zero means no limit.
 	MaxConns int
-	// RefusalIsLoss accepts ErrConnLost in place of ErrAccess, for devices that report a rejected
-	// READ as a connection failure.
+	// RefusalIsLoss makes the suite accept ErrConnLost in place of ErrAccess, for devices that
+	// report a rejected READ as a connection failure.
 	RefusalIsLoss bool
 
 	// Reconnects is the number of connections that the leak test opens. The default is 1000.
@@ -43,8 +43,8 @@ type Factory struct {
 	Query *QueryExample
 
 	// ForgeAnswers optionally derives invalid handshake answers from a valid one, for example by
-	// changing the token or boot ID. Connect must reject all of them. They must only refer to the
-	// local host.
+	// changing the token or boot ID. Connect must reject all of them. Any addresses in the forged
+	// answers must be on the local host.
 	ForgeAnswers func(answer []byte) [][]byte
 }
 

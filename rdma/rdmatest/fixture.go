@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// env is a Rig and the memory it exposes.
+// env holds the target and initiator under test and the memory allocated for the test.
 type env struct {
 	tb  testing.TB
 	f   Factory

@@ -9,14 +9,15 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// queryLink is a connection that supports queries, with the example's regions added.
+// queryLink is a connection that supports queries, with the regions of a QueryExample added.
 type queryLink struct {
 	*link
 	q  rdma.Querier
 	ex *QueryExample
 }
 
-// newQueryLink returns false if the provider does not support queries.
+// newQueryLink opens a connection for testing queries. It returns false if the provider does not
+// support queries.
 func newQueryLink(t *testing.T, f Factory) (*queryLink, bool) {
 	t.Helper()
 	s := newEnv(t, f)
@@ -41,7 +42,8 @@ func newQueryLink(t *testing.T, f Factory) (*queryLink, bool) {
 	return &queryLink{link: l, q: q, ex: f.Query}, true
 }
 
-// post posts a query and then overwrites it, to check that the provider does not retain it.
+// post posts a query and then overwrites the query buffer, to check that the provider does not
+// retain it.
 func (a *queryLink) post(query []byte, size int) *rdma.Batch {
 	b := newBatch(rdma.Read{Dst: bytes.Repeat([]byte{0xc5}, size)})
 	own := bytes.Clone(query)

@@ -24,8 +24,9 @@ func testReadUnknownRegion(t *testing.T, f Factory) {
 		if err == nil {
 			_, err = l.read(99, 0, 8)
 		}
-		// The READ may succeed if the transport ignores the ID and uses the address and key in
-		// attr. The connection is allowed to read that memory.
+		// The READ may succeed if the transport ignores the region ID and uses the address and
+		// remote key in the region descriptor. That is safe, because the connection is allowed to
+		// read that memory.
 		if err != nil {
 			mustFail(t, "READ of a region that was not registered", err, f.accessErrors()...)
 		}
@@ -109,7 +110,7 @@ func testDomainIsolation(t *testing.T, f Factory) {
 	if err == nil {
 		var got []byte
 		if got, err = l.read(1, 0, 64); err == nil {
-			mustMatch(t, got, 1, 0) // must be domain a's region with the same ID
+			mustMatch(t, got, 1, 0) // the data must come from the connection's own domain
 		}
 	}
 	if err != nil {
@@ -216,7 +217,7 @@ func testDeregister(t *testing.T, f Factory) {
 		_, err := l.read(7, 0, 64)
 		mustFail(t, "READ of a deregistered region", err, f.accessErrors()...)
 	}
-	// On every transport, new connections cannot read the region.
+	// On every transport, new connections cannot read the deregistered region.
 	late := l.env.connect(l.d)
 	err := late.conn.AddRegion(7, l.m.Size(), l.attr)
 	if err == nil {

@@ -121,7 +121,7 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	}
 	if a.id != id || a.size != length || a.boot != c.answer.boot {
 		return fmt.Errorf("%w: shm: region descriptor is for region %d (%d bytes, boot %#x), "+
-			"want region %d (%d bytes, boot %#x); refresh the region table",
+			"want region %d (%d bytes, boot %#x); the client must fetch the server's current region list",
 			rdma.ErrAccess, a.id, a.size, a.boot, id, length, c.answer.boot)
 	}
 	w, first, err := c.join(id, length)
@@ -197,7 +197,7 @@ func (c *conn) handle(msg []byte, fds []int) error {
 	case msgRegion:
 		m, err := decodeRegionReply(msg)
 		if err == nil && m.known != (len(fds) == 1) {
-			err = fmt.Errorf("%w: shm: response for region %d (known=%v) came with %d file descriptors", rdma.ErrHandshake, m.id, m.known, len(fds))
+			err = fmt.Errorf("%w: shm: invalid response for region %d: registered=%v with %d file descriptors, want one if registered and none otherwise", rdma.ErrHandshake, m.id, m.known, len(fds))
 		}
 		if err != nil {
 			closeFDs(fds)
@@ -230,7 +230,7 @@ func (c *conn) addMapping(m regionReply, fds []int) error {
 	defer close(w.done)
 	switch {
 	case !m.known:
-		w.err = fmt.Errorf("%w: shm: region %d is unknown to the server; refresh the region table", rdma.ErrAccess, m.id)
+		w.err = fmt.Errorf("%w: shm: region %d is unknown to the server; the client must fetch the server's current region list", rdma.ErrAccess, m.id)
 		return nil
 	case m.size != w.size:
 		closeFDs(fds)

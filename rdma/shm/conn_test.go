@@ -250,7 +250,7 @@ func TestParallelAddRegion(t *testing.T) {
 	require.NoError(t, c.Err())
 }
 
-// TestTable compares the table with a map.
+// TestTable checks that lookups in the region hash table agree with a Go map.
 func TestTable(t *testing.T) {
 	seed := testutil.Seed(t)
 	rnd := rand.New(rand.NewPCG(seed, 1))

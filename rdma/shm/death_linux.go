@@ -17,23 +17,24 @@ import (
 )
 
 // The death word tells clients whether the server process is alive. It is a robust futex (see
-// get_robust_list(2)) held by a thread that lives as long as the process. However that thread
-// exits, the kernel replaces the thread ID in the word with FUTEX_OWNER_DIED. It does so before
-// closing the process's files, and therefore before another process can acquire its file locks.
+// get_robust_list(2)) held by a thread that lives as long as the process. When that thread exits
+// for any reason, the kernel replaces the thread ID in the word with FUTEX_OWNER_DIED. It does so
+// before closing the process's files, and therefore before another process can acquire its file
+// locks.
 
 // robustList is the kernel's robust_list_head followed by a single entry. The futex word is
 // futexOffset bytes from the entry, so it can be shared with clients without sharing the list.
 type robustList struct {
-	next        uintptr // first entry
+	next        uintptr // address of the list's first entry
 	futexOffset int
-	pending     uintptr // list_op_pending; unused
+	pending     uintptr // the kernel's list_op_pending field; unused
 	_           [5]uint64
 	entry       uintptr // next pointer of the only entry; points back to the head
 }
 
 // death holds the shared memory word through which clients detect that this process has exited.
 type death struct {
-	memory  *rdma.Memory // the page that contains the word
+	memory  *rdma.Memory // the shared page that contains the death word
 	process uint64
 	tid     uint32
 }
@@ -54,8 +55,8 @@ func newDeath() (*death, error) {
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("shm: allocate robust futex list: %w", err), m.Free())
 	}
-	// Lock the pages so that the kernel can update the word without swapping them in. This is best
-	// effort, since RLIMIT_MEMLOCK may be zero.
+	// Lock the pages so that the kernel can record the server's exit in the liveness page without
+	// swapping them in. This is best effort, since RLIMIT_MEMLOCK may be zero.
 	_ = unix.Mlock(links)
 	_ = unix.Mlock(m.Bytes())
 

@@ -106,8 +106,8 @@ func rawHandshake(t testing.TB, a answer) (death, page []byte, tid uint32) {
 	return death, page, w.tid
 }
 
-// However the server exits, the kernel records the exit in shared memory (the death word) before it
-// releases the server's file lock. Later READs fail.
+// When the server exits for any reason, the kernel records the exit in shared memory (the death
+// word) before it releases the server's file lock. Later READs fail.
 func TestDeathWord(t *testing.T) {
 	cases := []struct {
 		name string
@@ -195,7 +195,7 @@ func TestStopped(t *testing.T) {
 func TestHandshakeEndsBeforeWelcome(t *testing.T) {
 	s := newPair(t, &Provider{})
 	dial, answer, e := s.accept()
-	e.mu.Lock() // block the welcome message
+	e.mu.Lock() // keep the server from sending its welcome message
 	welcome := sync.OnceFunc(e.mu.Unlock)
 	t.Cleanup(welcome)
 	connected := make(chan error, 1)

@@ -37,7 +37,7 @@ func (p *Provider) NewInitiator(cfg rdma.InitiatorConfig) (rdma.Initiator, error
 // initiator implements rdma.Initiator.
 type initiator struct {
 	log     *slog.Logger
-	timeout time.Duration // for Connect and AddRegion
+	timeout time.Duration // time limit for Connect and AddRegion
 
 	mu struct {
 		sync.Mutex
@@ -97,7 +97,7 @@ func (in *initiator) leave(c *conn) {
 	delete(in.mu.conns, c)
 }
 
-// dial implements rdma.Dial. It holds nothing until Connect.
+// dial implements rdma.Dial. It holds no resources until Connect.
 type dial struct {
 	in   *initiator
 	host string
@@ -162,9 +162,9 @@ func dialError(ctx context.Context, a answer, host string, err error) error {
 	case errors.Is(err, unix.ENOENT) && sameMounts(a.host, host):
 		return fmt.Errorf("%w: shm: server socket %s no longer exists; the server has exited", rdma.ErrConnLost, a.path)
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ENOTDIR):
-		return fmt.Errorf("%w: shm: the server's socket %s does not exist here (server %s, client %s): mount its directory into this container, or use tcp", rdma.ErrUnsupported, a.path, a.host, host)
+		return fmt.Errorf("%w: shm: the server's socket %s is not visible to this client (server host ID %s, client host ID %s): mount its directory into this container, or use tcp", rdma.ErrUnsupported, a.path, a.host, host)
 	case errors.Is(err, unix.EACCES), errors.Is(err, unix.EPERM):
-		return fmt.Errorf("%w: shm: user %d may not open the server's socket %s: run as an allowed user, or add it to the server's allowed users", rdma.ErrRevoked, os.Geteuid(), a.path)
+		return fmt.Errorf("%w: shm: user %d may not open the server's socket %s: run the client as an allowed user, or add this user to the server's allowed users", rdma.ErrRevoked, os.Geteuid(), a.path)
 	case errors.Is(err, unix.ECONNREFUSED):
 		return fmt.Errorf("%w: shm: connection to %s refused; the server has exited", rdma.ErrConnLost, a.path)
 	}

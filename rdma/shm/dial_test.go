@@ -280,7 +280,7 @@ func TestAddRegionTimeout(t *testing.T) {
 	a := attr{id: 4, size: size, boot: f.a.boot}.encode()
 	require.ErrorIs(t, conn.AddRegion(4, size, a), rdma.ErrTimeout)
 	require.NoError(t, conn.Err())
-	// A late response is still applied.
+	// The client still maps the region if the response arrives after AddRegion timed out.
 	require.NoError(t, f.send(regionReply{id: 4, known: true, size: size}.encode(), f.file(size, goodSeals, nil)))
 	testutil.Eventually(t, "region added", func() bool { return conn.HasRegion(4) })
 	require.NoError(t, conn.AddRegion(4, size, a))

@@ -39,7 +39,7 @@ func newEndpoint(t *target, d *domain, peer rdma.Peer) *endpoint {
 }
 
 // Close implements rdma.Endpoint. It takes effect immediately, because the client checks the
-// connection page after every batch.
+// connection's status in shared memory after every batch.
 func (e *endpoint) Close() error {
 	e.end(endRevoked)
 	return nil
@@ -74,7 +74,7 @@ func (e *endpoint) attach(c *net.UnixConn) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.mu.ended {
-		return errors.Join(errors.New("shm: the token was revoked"), page.Free())
+		return errors.Join(errors.New("shm: server closed the endpoint during the handshake"), page.Free())
 	}
 	msg := welcome{proof: e.proof, tid: e.target.death.tid}.encode()
 	if err := sendNow(c, msg, e.target.death.memory.FD(), page.FD()); err != nil {
@@ -132,7 +132,7 @@ func (e *endpoint) grant(id rdma.RegionID) error {
 	err = raw.Control(func(fd uintptr) {
 		sendErr = sendNow(e.mu.sock, regionReply{id: id, known: true, size: r.size}.encode(), int(fd))
 	})
-	if err != nil { // deregistered since it was looked up
+	if err != nil { // the region was deregistered after the lookup above
 		return sendNow(e.mu.sock, regionReply{id: id}.encode())
 	}
 	if sendErr == nil {

@@ -11,7 +11,7 @@ import (
 type Holder struct {
 	PID     int
 	Command string
-	Bytes   uint64   // total size of the mappings, including duplicates
+	Bytes   uint64   // total size of the mappings; memory that is mapped twice counts twice
 	Names   []string // distinct names, as passed to rdma.AllocMemory
 }
 

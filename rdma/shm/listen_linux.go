@@ -81,7 +81,7 @@ func ownDir(dir string, log *slog.Logger) (string, error) {
 			return other, nil
 		}
 	}
-	// ErrUnsupported lets the node start with its other transports.
+	// Return ErrUnsupported so that the node skips shm and starts with its other transports.
 	if log != nil {
 		log.Warn("shm: transport disabled because all default socket directories belong to other users; set --shm-dir", "reason", first)
 	}
@@ -120,8 +120,8 @@ func listen(path, stale string, private bool) (*listener, error) {
 	if stale != "" {
 		removeStale(stale)
 	}
-	// Bind under a temporary name and rename, so that the socket atomically replaces a dead one and
-	// appears with its final permissions.
+	// Bind under a temporary name and rename, so that the socket atomically replaces any leftover
+	// socket file and appears with its final permissions.
 	temp := path + "~"
 	if err := os.Remove(temp); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("shm: cannot use socket %s: %w", temp, err)
@@ -145,7 +145,7 @@ func listen(path, stale string, private bool) (*listener, error) {
 	return &listener{UnixListener: l, path: path, file: info}, nil
 }
 
-// Close stops listening, and removes the socket if it is still ours.
+// Close stops listening, and removes the socket file unless another listener has replaced it.
 func (l *listener) Close() error {
 	err := l.UnixListener.Close()
 	if info, statErr := os.Lstat(l.path); statErr == nil && os.SameFile(info, l.file) {

@@ -56,9 +56,9 @@ const (
 func endError(state uint64) error {
 	switch state &^ stateEnded {
 	case endRevoked:
-		return fmt.Errorf("%w: shm: server closed the connection; reauthorize", rdma.ErrRevoked)
+		return fmt.Errorf("%w: shm: server closed the connection; the client must open a new session", rdma.ErrRevoked)
 	case endDomain:
-		return fmt.Errorf("%w: shm: server closed the namespace; reauthorize", rdma.ErrRevoked)
+		return fmt.Errorf("%w: shm: server closed the namespace; the client must open a new session", rdma.ErrRevoked)
 	case endTarget:
 		return fmt.Errorf("%w: shm: server is shutting down", rdma.ErrRevoked)
 	case endProtocol:

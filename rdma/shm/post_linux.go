@@ -24,7 +24,7 @@ func (c *conn) Post(b *rdma.Batch) {
 	b.CompleteInline(err)
 }
 
-// read copies the whole batch and then checks that the data is valid.
+// read copies the whole batch and then checks that the server has not exited or revoked access.
 func (c *conn) read(b *rdma.Batch) error {
 	s := c.readers.enter(b)
 	t := c.table.Load()
@@ -62,7 +62,8 @@ func (c *conn) read(b *rdma.Batch) error {
 // maxWordCopy is the largest READ, in bytes, that is always copied with atomic loads.
 const maxWordCopy = 2 * rdma.WholeReadBytes
 
-// copyOut copies src to dst. Its loads are ordered before later copies and the status checks.
+// copyOut copies src to dst. It guarantees that src is loaded before any later READ, and before the
+// caller checks that the server is still alive.
 func copyOut(dst, src []byte) {
 	if len(src) > rdma.WholeReadBytes && len(src) <= maxWordCopy {
 		rdma.CopyExposed(dst[:rdma.WholeReadBytes], src[:rdma.WholeReadBytes])
@@ -99,7 +100,8 @@ func (c *conn) accessError(r *rdma.Read, m []byte) error {
 	return fmt.Errorf("%w: shm: READ of %d bytes at %d in region %d of %d bytes is out of bounds", rdma.ErrAccess, len(r.Dst), r.Offset, r.Region, len(m))
 }
 
-// awaitTable waits until receiveLoop has applied every revocation counted in the connection page.
+// awaitTable waits until receiveLoop has removed every region that the server has revoked from the
+// table of mappings.
 func (c *conn) awaitTable() error {
 	limit := time.NewTimer(c.timeout)
 	defer limit.Stop()

@@ -36,7 +36,7 @@ type Provider struct {
 }
 
 // MaxSocketPath is the maximum socket path length in bytes: the 108 bytes of sun_path, less the
-// terminating NUL and the suffix of the temporary name.
+// terminating NUL and the suffix of the temporary name to which the socket is first bound.
 const MaxSocketPath = 106
 
 var _ rdma.Provider = (*Provider)(nil)

@@ -21,7 +21,8 @@ type readers struct {
 
 const numStripes = 32 // power of two
 
-// stripe is padded to two cache lines because CPUs prefetch adjacent lines in pairs.
+// stripe is one counter of active readers. It is padded to two cache lines because CPUs prefetch
+// adjacent lines in pairs.
 type stripe struct {
 	inside atomic.Int64
 	_      [120]byte
@@ -31,14 +32,15 @@ type stripe struct {
 // which the reader must decrement when done. The batch's address selects the counter, since
 // concurrent readers use different batches.
 func (r *readers) enter(b *rdma.Batch) *stripe {
-	// Multiplicative hashing (Knuth): the addresses differ in a few middle bits.
+	// Batch addresses differ in only a few middle bits, so spread
+	// them with Knuth's multiplicative hash.
 	h := uint64(uintptr(unsafe.Pointer(b))) * 0x9e3779b97f4a7c15
 	s := &r.stripes[h>>(64-5)]
 	s.inside.Add(1)
 	return s
 }
 
-// enterAny is like enter for callers without a batch.
+// enterAny registers an active reader, like enter, for callers that have no batch to hash.
 func (r *readers) enterAny() *stripe {
 	s := &r.stripes[0]
 	s.inside.Add(1)

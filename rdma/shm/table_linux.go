@@ -13,7 +13,7 @@ type table struct {
 	alive *uint32 // shared word that the kernel changes when the server exits
 	tid   uint32  // value of *alive while the server is running
 	state *uint64 // connection state in shared memory
-	count uint64  // value of *state that this table reflects
+	count uint64  // revocations applied to this table; the table is stale if *state differs
 
 	// slots is an open-addressed hash table, at most half full, indexed by the low bits of the
 	// region ID. IDs are dense, so collisions are rare.
@@ -23,7 +23,7 @@ type table struct {
 
 type slot struct {
 	id     rdma.RegionID
-	mapped []byte // nil: free slot
+	mapped []byte // the region's memory, or nil if the slot is free
 }
 
 // find returns the mapping of a region, or nil.

@@ -67,7 +67,7 @@ type target struct {
 	// target.mu, domain.mu and endpoint.mu is held at the same time.
 	mu struct {
 		sync.Mutex
-		pending     map[token]*endpoint // accepted, not connected yet
+		pending     map[token]*endpoint // endpoints waiting for their client to connect
 		domains     map[*domain]struct{}
 		handshaking map[*net.UnixConn]struct{} // sockets that have not sent a token yet
 		closed      bool
@@ -92,7 +92,7 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 
 var _ rdma.Confidential = (*target)(nil)
 
-// Confidential implements rdma.Confidential: nothing leaves the host.
+// Confidential implements rdma.Confidential. It returns true because data never leaves the host.
 func (t *target) Confidential() bool { return true }
 
 // Stats implements rdma.Target. READs bypass the server and are not counted.
@@ -162,7 +162,7 @@ func (t *target) acceptLoop() {
 			return
 		}
 		if err != nil {
-			// The likely cause is a temporary shortage of file descriptors.
+			// Accept most likely failed because of a temporary shortage of file descriptors.
 			t.log.Warn("shm: accept failed, trying again", "err", err)
 			time.Sleep(50 * time.Millisecond)
 			continue
@@ -216,7 +216,7 @@ func hangUp(c *net.UnixConn) {
 	}
 }
 
-// serve runs one socket from the handshake to its end.
+// serve authenticates the client on c and handles its requests until the connection ends.
 func (t *target) serve(c *net.UnixConn) {
 	_ = c.SetReadDeadline(time.Now().Add(t.provider.HandshakeTimeout))
 	e := t.admit(c)
@@ -266,8 +266,8 @@ func (t *target) admit(c *net.UnixConn) *endpoint {
 		refuse(c, refuseToken, "the token is unknown, used or expired")
 		return nil
 	}
-	// From here on the endpoint closes the socket, after recording the reason in the connection
-	// page.
+	// The endpoint now owns the socket. Before closing it, the endpoint writes the reason to the
+	// status page that it shares with the client.
 	t.endHandshake(c)
 	if err := e.attach(c); err != nil {
 		t.log.Warn("shm: connection refused", "uid", uid, "err", err)

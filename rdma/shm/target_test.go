@@ -43,7 +43,7 @@ func TestHostileClients(t *testing.T) {
 	s := newPair(t, &Provider{})
 	good := s.connect()
 	path := s.p.SocketPath
-	rawClient(t, path) // stays silent throughout
+	rawClient(t, path) // a client that connects but never sends anything
 
 	t.Run("noise", func(t *testing.T) {
 		for _, noise := range []string{"x", "GET / HTTP/1.0\r\n\r\n", string(hello{}.encode()[:20]), string(make([]byte, 200))} {

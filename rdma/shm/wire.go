@@ -7,12 +7,13 @@ import (
 	"github.com/kvd-io/kvd/rdma/wire"
 )
 
-// protocolVersion covers the formats in wire.go and page.go. Both sides must use the same version.
+// protocolVersion is the version of the formats in wire.go and page.go. Both sides must use the
+// same version.
 const protocolVersion = 1
 
 const (
-	tokenSize = 32 // authenticates the client to the server
-	proofSize = 16 // authenticates the server to the client
+	tokenSize = 32 // bytes in the secret that authenticates the client to the server
+	proofSize = 16 // bytes in the secret that authenticates the server to the client
 
 	maxMessage  = 512 // maximum socket message size in bytes
 	maxHostID   = 128
@@ -39,7 +40,7 @@ type answer struct {
 	expiry     uint32 // token lifetime in milliseconds
 }
 
-// attr describes a region.
+// attr is the region descriptor that Register returns and a client passes to AddRegion.
 type attr struct {
 	id   rdma.RegionID
 	size uint64

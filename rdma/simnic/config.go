@@ -34,8 +34,8 @@ type Config struct {
 	LoseOneIn, RevokeOneIn int
 
 	// Mapped simulates shared memory: a killed target's memory stays readable, and liveness is
-	// checked after each batch, as in package shm. The Ended field is the delay until an idle
-	// connection notices that the target was killed.
+	// checked after each batch, as in package shm. If Mapped is set, Ended is the delay until an
+	// idle connection notices that the target was killed.
 	Mapped bool
 	Ended  Range
 

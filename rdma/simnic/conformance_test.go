@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// factory runs the conformance suite on a fabric with two hosts.
+// factory configures the conformance suite to use a fabric with two hosts.
 func factory(cfg Config) rdmatest.Factory {
 	const acceptTimeout = 2 * time.Second // tolerate scheduling delays
 	return rdmatest.Factory{

@@ -30,7 +30,7 @@ type conn struct {
 	stalled  bool // waiting for an unreachable target
 
 	execute, deliver, timeout event
-	ended                     event // tells the client of a killed target; see Config.Mapped
+	ended                     event // tells the client that the target died; see Config.Mapped
 }
 
 // remoteRegion is a region added by AddRegion.
@@ -69,7 +69,7 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, attr []byte) error {
 	}
 	key, err := decodeAttr(attr)
 	if err != nil {
-		return fmt.Errorf("region %d: %w", id, err)
+		return fmt.Errorf("add region %d: %w", id, err)
 	}
 	c.keys[id] = remoteRegion{key, length}
 	return nil
@@ -129,7 +129,7 @@ func (c *conn) validateLocked(b *rdma.Batch) error {
 		r := &b.Reads[i]
 		k, ok := c.keys[r.Region]
 		if !ok {
-			return fmt.Errorf("%w: READ %d: region %d was not added", rdma.ErrAccess, i, r.Region)
+			return fmt.Errorf("%w: READ %d: region %d was not added to this connection", rdma.ErrAccess, i, r.Region)
 		}
 		if n := uint64(len(r.Dst)); n == 0 || n > k.length || r.Offset > k.length-n {
 			return fmt.Errorf("%w: READ %d: %d bytes at offset %d do not fit region %d of size %d", rdma.ErrAccess, i, n, r.Offset, r.Region, k.length)

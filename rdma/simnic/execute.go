@@ -12,7 +12,7 @@ const maxPieces = 4
 
 // progress tracks the execution of the current batch.
 type progress struct {
-	read    int // index in Reads
+	read    int // index of the current READ in Batch.Reads
 	begun   bool
 	pieces  [maxPieces]piece // pieces of the current READ
 	planned int
@@ -22,7 +22,8 @@ type progress struct {
 // piece is a span of a READ, in bytes from its start.
 type piece struct{ from, to int }
 
-// executeLocked runs queue[executed] until it finishes or has to pause.
+// executeLocked executes the oldest batch that has READs remaining, until that batch finishes or
+// has to pause.
 func (c *conn) executeLocked() {
 	switch {
 	case c.blockedLocked():
@@ -61,7 +62,8 @@ func (c *conn) executeLocked() {
 	c.executedLocked()
 }
 
-// beginLocked chooses the random faults for a READ. It returns false if one ended the connection.
+// beginLocked chooses the random faults for a READ. It returns false if a fault ended the
+// connection.
 func (c *conn) beginLocked(r *rdma.Read) bool {
 	cfg := &c.f.cfg
 	switch {
@@ -98,7 +100,7 @@ func (c *conn) tearLocked(r *rdma.Read) {
 		if head == 0 {
 			at += 8
 		}
-		for i := range p { // split the piece that contains the cut, if any
+		for i := range p { // split the piece that contains the chosen offset, if any
 			if q := p[i]; q.from < at && at < q.to {
 				p[i] = piece{q.from, at}
 				p = append(p, piece{at, q.to})
@@ -175,7 +177,7 @@ func (c *conn) deliverLocked() {
 	}
 }
 
-// popLocked completes queue[0], which returns the batch to its caller.
+// popLocked removes the oldest batch from the queue and completes it with err.
 func (c *conn) popLocked(err error) {
 	b := c.queue[0].b
 	c.f.mu.notified++

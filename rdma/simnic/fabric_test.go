@@ -299,7 +299,7 @@ func TestOneTargetPerHost(t *testing.T) {
 
 const misuseEnv = "SIMNIC_TEST_MISUSE"
 
-// misuse touches a Dst between Post and completion.
+// misuse causes a deliberate data race by accessing the buffer of an in-flight READ.
 func misuse() {
 	f, err := New(Config{Delay: Range{Min: 20 * time.Millisecond}})
 	if err != nil {
@@ -330,8 +330,8 @@ func TestSimultaneousPostsCommute(t *testing.T) {
 	require.True(t, differ, "the results do not depend on the seed")
 }
 
-// posts posts to each connection in the given order at one instant and returns the completion
-// times.
+// posts submits one batch per connection, in the given order and at the same simulated time, and
+// returns the completion times.
 func posts(t *testing.T, seed uint64, order ...int) []string {
 	clk := clock.NewManual(time.Unix(0, 0))
 	const us = time.Microsecond

@@ -20,7 +20,7 @@ type target struct {
 	closed bool
 	holds  int
 
-	snapshot map[uint64][]byte // memory at the time of Kill, by key; see Config.Mapped
+	snapshot map[uint64][]byte // region contents when killed, by remote key; see Config.Mapped
 
 	domains map[*domain]uint64 // the value is an ID that makes iteration deterministic
 	keys    map[uint64]*region

@@ -16,7 +16,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// rawRequestSize makes pingPong send as many bytes as a READ request.
+// rawRequestSize is the request size of the plain TCP baseline. It equals that of a single READ
+// request.
 const rawRequestSize = requestHeaderSize + descriptorSize
 
 // pingPong returns a function that performs one bare TCP round trip, as a baseline.
@@ -123,7 +124,7 @@ func benchRead(b *testing.B, p Provider) {
 	}
 }
 
-// benchCallers spreads b.N posts over the callers.
+// benchCallers posts b.N batches in total from the given number of goroutines.
 func benchCallers(b *testing.B, callers int, post func(*rdma.Batch, int), size int) {
 	b.ReportAllocs()
 	b.ResetTimer()

@@ -58,7 +58,8 @@ func hold(in *initiator) (release func()) {
 	}
 }
 
-// forgeAnswers corrupts the flags, node ID, boot ID and token, one at a time.
+// forgeAnswers returns copies of a valid handshake answer, each with one corrupted field: the
+// flags, node ID, boot ID or token.
 func forgeAnswers(good []byte) [][]byte {
 	var out [][]byte
 	for _, at := range []int{6, 8, 16, 24, 24 + tokenSize - 1} {
@@ -80,7 +81,7 @@ func badQueries(good []byte) [][]byte {
 		bad = append(bad, b)
 	}
 	odd := append([]byte(nil), good...)
-	odd[8] ^= 4 // a table that is not 8-byte aligned
+	odd[8] ^= 4 // make the index table's offset unaligned
 	return append(bad, odd)
 }
 

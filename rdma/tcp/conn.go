@@ -58,7 +58,7 @@ type work struct {
 	claimed atomic.Bool
 
 	// The rest is guarded by role.mu.
-	waiting    bool // listed among the waiters in conn.role
+	waiting    bool // the batch's caller is queued for its turn to read the socket
 	granted    bool // woken to take over reading the socket
 	next, prev *work
 	wake       chan struct{} // capacity 1; signaled by the goroutine that clears the waiting flag
@@ -125,7 +125,8 @@ func (c *conn) Close() error {
 	return nil
 }
 
-// abandon closes the socket and wakes the background reader to clean up. The first cause is kept.
+// abandon closes the socket and wakes the background reader to clean up. If it is called more than
+// once, the connection reports the first cause.
 func (c *conn) abandon(cause error) {
 	c.end.Lock()
 	if c.end.cause == nil {

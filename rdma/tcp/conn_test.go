@@ -154,7 +154,7 @@ func TestInvalidHandshake(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			p := Provider{HandshakeTimeout: waitTimeout}
-			if len(send) < helloSize { // only the timeout ends an incomplete hello
+			if len(send) < helloSize { // the target waits for a partial hello until it times out
 				p.HandshakeTimeout = 100 * time.Millisecond
 			}
 			r := newUnconnected(t, p, 4096)
@@ -165,7 +165,7 @@ func TestInvalidHandshake(t *testing.T) {
 			require.NoError(t, err)
 			require.NoError(t, nc.SetDeadline(time.Now().Add(waitTimeout)))
 			got, err := io.ReadAll(nc)
-			if err != nil { // unread data causes a reset
+			if err != nil { // the target resets the connection if it closes with unread data
 				require.False(t, isTimeout(err), "the target neither answered nor hung up")
 			}
 			switch name {

@@ -200,12 +200,12 @@ func (d *dial) handshake(ctx context.Context, nc *net.TCPConn, addr string, a *a
 		// wraps both the timeout and ErrHandshake.
 		return nil, fmt.Errorf("%w: %w", rdma.ErrHandshake, connectTimeout(ctx, "handshake with "+addr, err))
 	case errors.Is(err, rdma.ErrRevoked), errors.Is(err, rdma.ErrHandshake):
-		return nil, fmt.Errorf("%w (at %s)", err, addr)
+		return nil, fmt.Errorf("%w (connecting to %s)", err, addr)
 	default:
 		return nil, fmt.Errorf("%w: tcp: no handshake response from %s: %w", rdma.ErrHandshake, addr, err)
 	}
 	if w.nodeID != a.nodeID || w.bootID != a.bootID {
-		return nil, fmt.Errorf("%w: tcp: %s is node %d (boot %x), want node %d (boot %x)", rdma.ErrHandshake, addr, w.nodeID, w.bootID, a.nodeID, a.bootID)
+		return nil, fmt.Errorf("%w: tcp: connected to the wrong server: %s is node %d (boot %x), want node %d (boot %x)", rdma.ErrHandshake, addr, w.nodeID, w.bootID, a.nodeID, a.bootID)
 	}
 	_ = nc.SetDeadline(time.Time{})
 	c := newConn(d.in, stream, nc, raw, w.maxReadBytes)

@@ -39,7 +39,7 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	}
 	b := m.Bytes()
 	if len(b) == 0 {
-		return nil, fmt.Errorf("tcp: region %d of domain %q: memory %q has been freed", id, d.name, m.Name())
+		return nil, fmt.Errorf("tcp: register region %d in domain %q: memory %q has been freed", id, d.name, m.Name())
 	}
 	d.memory.Lock()
 	defer d.memory.Unlock()

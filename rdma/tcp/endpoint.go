@@ -39,8 +39,8 @@ type endpoint struct {
 // Done is closed when the connection has ended.
 func (ep *endpoint) Done() <-chan struct{} { return ep.done }
 
-// Close implements rdma.Endpoint. It stops execution immediately but does not wait for the socket
-// to close; use Done for that.
+// Close implements rdma.Endpoint. It stops serving READs immediately but does not wait for the
+// socket to close; use Done for that.
 func (ep *endpoint) Close() error {
 	ep.exec.Lock()
 	ep.exec.revoked = true
@@ -88,7 +88,7 @@ func (ep *endpoint) end() {
 	})
 }
 
-// serve runs the connection to its end on the calling goroutine.
+// serve handles the client's requests on nc and returns when the connection ends.
 func (ep *endpoint) serve(nc net.Conn) {
 	t := ep.d.t
 	ep.mu.Lock()

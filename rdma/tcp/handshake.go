@@ -51,13 +51,14 @@ func checkOffer(b []byte) error {
 	return nil
 }
 
-// answer gives the client the target's addresses, its identity and a token.
+// answer is the target's reply to a client's connection request. It holds the target's addresses
+// and identity, and a single-use token that authenticates the client.
 type answer struct {
 	tls    bool
 	nodeID uint64
 	bootID uint64
 	token  token
-	addrs  []string // in order of preference
+	addrs  []string // the target's addresses, in order of preference
 	name   string   // TLS server name to verify; empty means the dialed host
 }
 
@@ -105,7 +106,7 @@ func decodeAnswer(b []byte) (*answer, error) {
 	}
 	for range count + 1 {
 		if len(rest) == 0 || len(rest) < 1+int(rest[0]) {
-			return nil, fmt.Errorf("%w: tcp: truncated connection parameters", rdma.ErrHandshake)
+			return nil, fmt.Errorf("%w: tcp: server sent truncated connection parameters", rdma.ErrHandshake)
 		}
 		n := 1 + int(rest[0])
 		a.addrs, rest = append(a.addrs, string(rest[1:n])), rest[n:]
@@ -208,7 +209,7 @@ func checkAttr(b []byte, id rdma.RegionID) error {
 		return fmt.Errorf("%w: tcp: region %d: malformed region descriptor (%d bytes)", rdma.ErrAccess, id, len(b))
 	}
 	if got := rdma.RegionID(binary.LittleEndian.Uint32(b[4:])); got != id {
-		return fmt.Errorf("%w: tcp: region %d: region descriptor belongs to region %d", rdma.ErrAccess, id, got)
+		return fmt.Errorf("%w: tcp: add region %d: the given descriptor belongs to region %d", rdma.ErrAccess, id, got)
 	}
 	return nil
 }

@@ -24,12 +24,13 @@ type Provider struct {
 	// client needs a token even if it has a certificate.
 	ServerTLS *tls.Config
 	// ServerName is the name that clients should verify in the certificate. By default they verify
-	// the dialed host if the certificate covers all advertised addresses, and its first name
-	// otherwise. To inspect the certificate, the target calls the ServerTLS callbacks with a
-	// synthetic ClientHelloInfo that has no Conn.
+	// the dialed host if the certificate covers all advertised addresses, and the first name in the
+	// certificate otherwise. To inspect the certificate, the target calls the ServerTLS callbacks
+	// with a synthetic ClientHelloInfo that has no Conn.
 	ServerName string
-	// ClientTLS must be set if and only if the target uses TLS. It is cloned; use
-	// GetClientCertificate to rotate certificates. Its ServerName overrides the target's.
+	// ClientTLS must be set if and only if the target uses TLS. The provider clones it, so use
+	// GetClientCertificate to rotate certificates. ClientTLS.ServerName overrides the name that the
+	// target advertises.
 	ClientTLS *tls.Config
 
 	// MaxConnections limits a target's pending and established connections. Beyond it, Accept

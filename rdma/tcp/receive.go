@@ -7,7 +7,7 @@ import (
 )
 
 const (
-	// receiveSize is large enough for 64 concurrent READs of 1 KiB.
+	// receiveSize is the size of the receive buffer, large enough for 64 concurrent READs of 1 KiB.
 	receiveSize = 128 << 10
 	// directSize is the threshold for bypassing the receive buffer. If at least this many payload
 	// bytes remain, they are read from the socket directly into Dst.
@@ -27,7 +27,7 @@ type receiver struct {
 	buf  []byte    // buf[r:w] holds received bytes that are not yet parsed
 	r, w int
 
-	queue []entry // queue[head:] awaits responses; the sender may hold later entries
+	queue []entry // queue[head:] holds unanswered requests; newer ones may be in the sender
 	head  int
 
 	index       int    // index of the current READ in its request frame
@@ -36,9 +36,9 @@ type receiver struct {
 	dst         []byte // unfilled remainder of seg
 	checksummed bool   // whether the segment has a checksum to verify
 	sum         uint32
-	final       bool // the segment completes its READ
+	final       bool // whether the current response frame is the last one of its READ
 
-	finished []*work // fully received but not yet completed
+	finished []*work // fully received batches whose callers have not been notified yet
 }
 
 func (r *receiver) init(c *conn) {
@@ -78,7 +78,8 @@ func (r *receiver) read(p []byte) (int, error) {
 	return r.c.nc.Read(p)
 }
 
-// expectsLarge reports whether the current READ or the one after it is large.
+// expectsLarge reports whether the current READ or the one after it is at least minDirect bytes
+// long.
 func (r *receiver) expectsLarge() bool {
 	e := r.front()
 	if e == nil || e.query {
@@ -171,7 +172,7 @@ func (r *receiver) begin(h response) error {
 		if h.code == codeRevoked {
 			return fmt.Errorf("%w: tcp: the target ended the connection", rdma.ErrRevoked)
 		}
-		return fmt.Errorf("%w: reported by the server (code %d)", errProtocol, h.code)
+		return fmt.Errorf("%w: server rejected the request stream and closed the connection (code %d)", errProtocol, h.code)
 	}
 	e := r.front()
 	switch {
@@ -212,7 +213,8 @@ func (r *receiver) begin(h response) error {
 	return nil
 }
 
-// readDone advances to the next READ, frame or batch.
+// readDone records the current READ's length and advances to the next READ. After the last READ of
+// a request frame, it finishes that frame.
 func (r *receiver) readDone() {
 	e := &r.queue[r.head]
 	e.w.b.Reads[e.from+r.index].N = r.off
@@ -236,7 +238,7 @@ func (r *receiver) failFrame(e *entry, code uint8) error {
 	case code == codeExhausted:
 		err = fmt.Errorf("%w: tcp: READ of %d bytes exceeds the server's limit", rdma.ErrExhausted, len(read.Dst))
 	default:
-		return fmt.Errorf("%w: unknown error code %d", errProtocol, code)
+		return fmt.Errorf("%w: server sent unknown error code %d", errProtocol, code)
 	}
 	if e.w.err == nil {
 		e.w.err = err

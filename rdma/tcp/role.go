@@ -16,7 +16,8 @@ const (
 	pollInterval = 20 * time.Millisecond
 	// minReadWait is the shortest read deadline.
 	minReadWait = time.Millisecond
-	// idleInterval is how long the reader role must go unused before the background reader takes it.
+	// idleInterval is how long the socket must go unread by callers before the background reader
+	// takes over.
 	idleInterval = 20 * time.Millisecond
 )
 
@@ -26,12 +27,12 @@ type role struct {
 	mu struct {
 		sync.Mutex
 		held  bool
-		used  bool  // released since the background reader last checked
-		first *work // waiters, in order of arrival
+		used  bool  // the socket has had a reader since the background reader last checked
+		first *work // head of the FIFO list of batches whose callers are waiting
 		last  *work
 	}
 	kicked   chan struct{}
-	deadline time.Time // the socket's read deadline; owned by the holder
+	deadline time.Time // the socket's read deadline; owned by the goroutine reading the socket
 }
 
 func (ro *role) linkLocked(w *work) {
@@ -100,9 +101,9 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	}
 }
 
-// readFor reads until w completes, ctx is done or a nonzero deadline passes, and then releases the
-// role. It reads once more after the deadline, because the response may have arrived while this
-// process was not scheduled.
+// readFor reads the socket until the batch w completes, ctx is done or a nonzero deadline passes,
+// and then lets another goroutine read. It reads once more after the deadline, because the response
+// may have arrived while this process was not scheduled.
 func (c *conn) readFor(ctx context.Context, w *work, now, deadline time.Time) {
 	for ; ; now = time.Now() {
 		wait := pollInterval
@@ -121,8 +122,8 @@ func (c *conn) readFor(ctx context.Context, w *work, now, deadline time.Time) {
 	}
 }
 
-// limitRead makes the next socket read time out after d/2 to d. The tolerance lets consecutive
-// reads share one timer update.
+// limitRead makes the next socket read time out after at least d/2 and at most d. Allowing a range
+// lets consecutive reads share one timer update.
 func (c *conn) limitRead(now time.Time, d time.Duration) {
 	if left := c.role.deadline.Sub(now); left < d/2 || left > d {
 		c.setReadDeadline(now.Add(d))
@@ -208,8 +209,8 @@ func (c *conn) takeGrant(w *work) bool {
 	return granted
 }
 
-// burst reads the socket once and completes the finished batches. The caller must hold the reader
-// role; own is its batch.
+// burst reads the socket once and completes the finished batches. The caller must have the right to
+// read the socket. The parameter own is the batch that the caller is waiting for.
 func (c *conn) burst(own *work) (woken int, err error) {
 	err = c.recv.fill(c.recv.read)
 	if len(c.recv.finished) > 0 {
@@ -222,8 +223,9 @@ func (c *conn) burst(own *work) (woken int, err error) {
 func (c *conn) deliver(own *work) (woken int) {
 	ro := &c.role
 	finished := c.recv.finished
-	// Unlink waiters before completing their batches, because a completed batch may be reused at
-	// once. An unlinked waiter cannot reuse it until it receives the wakeup below.
+	// Remove waiters from the list before completing their batches, because a completed batch may
+	// be reused at once. A removed waiter cannot reuse its batch until it receives the wakeup
+	// below.
 	ro.mu.Lock()
 	for i, w := range finished {
 		if w.waiting {
@@ -258,7 +260,7 @@ func (c *conn) complete(w *work, wake bool) {
 	}
 }
 
-// readInBackground takes the reader role when no caller does. It completes batches that have no
+// readInBackground reads the socket when no caller is reading it. It completes batches that have no
 // waiter and detects the end of an idle connection.
 func (c *conn) readInBackground() {
 	timer := time.NewTimer(idleInterval)
@@ -277,8 +279,8 @@ func (c *conn) readInBackground() {
 	}
 }
 
-// takeIfIdle acquires a free role if the connection is closing or the role has not been used since
-// the previous call.
+// takeIfIdle tries to acquire the right to read the socket. It succeeds if no goroutine is reading,
+// and either the connection is closing or none has read since the previous call.
 func (c *conn) takeIfIdle() bool {
 	ro := &c.role
 	ro.mu.Lock()

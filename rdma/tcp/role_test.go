@@ -174,7 +174,7 @@ func testIdleConnectionEnds(t *testing.T, p Provider) {
 	r.conn.Post(b)
 	require.ErrorIs(t, b.Err(), rdma.ErrRevoked)
 
-	// A crashed target sends no bye frame.
+	// Simulate a crash: close the target's socket without sending a kindBye frame first.
 	ep := otherEP.(*endpoint)
 	ep.mu.Lock()
 	require.NoError(t, ep.mu.nc.Close())

@@ -22,7 +22,7 @@ const (
 type entry struct {
 	w     *work
 	seq   uint32
-	from  int // index of its first READ in w.b.Reads
+	from  int // index in w.b.Reads of the first READ in this frame
 	count int // number of READs
 	query bool
 	last  bool // the last frame of the batch
@@ -39,12 +39,13 @@ type sender struct {
 		sync.Mutex
 		stopped  error
 		seq      uint32
-		buf      []byte  // encoded, not yet written
+		buf      []byte  // encoded requests not yet written to the socket
 		entries  []entry // requests not yet handed to the receiver, in send order
 		flushing bool    // a goroutine is responsible for writing buf
 	}
 
-	// expected counts callers that were woken by the last read and have not posted again.
+	// expected counts callers that were woken by the last socket read and have not yet posted
+	// another batch.
 	expected atomic.Int32
 
 	// The following fields are owned by the goroutine that is currently writing to the socket.
@@ -52,8 +53,8 @@ type sender struct {
 	rest  []byte // unsent bytes handed to the background writer; already encrypted if using TLS
 	kick  chan struct{}
 
-	// These fields pass the arguments and results of the write in sender.try. A closure would
-	// allocate.
+	// These fields pass the arguments and results of the write in sender.try. Capturing them in a
+	// closure instead would allocate on every write.
 	tryFunc func(fd uintptr) bool
 	tryBuf  []byte
 	tryN    int
@@ -101,8 +102,8 @@ func (s *sender) morePostsExpected() bool {
 	return s.expected.Load() > 0 && s.expected.Add(-1) >= 0
 }
 
-// entriesInto returns the newly queued requests. The sender keeps the given empty slice for later
-// ones, which avoids an allocation.
+// entriesInto returns the newly queued requests. The sender reuses the slice passed in as its new
+// queue, which avoids an allocation.
 func (s *sender) entriesInto(empty []entry) []entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -111,7 +112,7 @@ func (s *sender) entriesInto(empty []entry) []entry {
 	return filled
 }
 
-// stop makes every later post fail with err, and returns what was queued.
+// stop makes every later post fail with err, and returns the requests that were still queued.
 func (s *sender) stop(err error) []entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -62,7 +62,7 @@ func newSession(ep *endpoint, nc net.Conn) *session {
 }
 
 // run serves requests until the connection ends. After ErrRevoked or errProtocol, the caller must
-// send s.out followed by a bye frame.
+// send the pending responses in s.out and then a kindBye frame to end the connection.
 func (s *session) run() error {
 	for {
 		n, err := s.read(s.in[s.w:])
@@ -81,7 +81,7 @@ func (s *session) run() error {
 		if err != nil {
 			if errors.Is(err, os.ErrDeadlineExceeded) {
 				// Only Endpoint.Close sets a deadline, so a timeout means that access was revoked.
-				return fmt.Errorf("%w: tcp: connection can no longer serve requests", rdma.ErrRevoked)
+				return fmt.Errorf("%w: tcp: server closed the endpoint", rdma.ErrRevoked)
 			}
 			return err
 		}
@@ -148,7 +148,7 @@ func (s *session) execute() (more bool, err error) {
 	ep.exec.Lock()
 	defer ep.exec.Unlock()
 	if ep.exec.revoked {
-		return false, fmt.Errorf("%w: tcp: connection can no longer serve requests", rdma.ErrRevoked)
+		return false, fmt.Errorf("%w: tcp: server closed the endpoint", rdma.ErrRevoked)
 	}
 	ep.d.memory.RLock()
 	defer ep.d.memory.RUnlock()
@@ -252,7 +252,8 @@ func (s *session) segment(src []byte, last, checksummed bool) {
 	h.seal(s.out[at:], checksummed) // checksum the copy, since src may change
 }
 
-// serveQuery appends the query's response, or an error if it exceeds the client's buffer.
+// serveQuery appends the query's response to the output, or an error frame if the response exceeds
+// the client's buffer.
 func (s *session) serveQuery() {
 	query, limit := s.req.query()
 	at := len(s.out)

@@ -41,9 +41,9 @@ type target struct {
 	mu struct {
 		sync.Mutex
 		closed  bool
-		waiting map[token]*endpoint // accepted, not yet connected
+		waiting map[token]*endpoint // endpoints waiting for their client to connect
 		domains map[*domain]struct{}
-		sockets map[net.Conn]struct{} // still handshaking
+		sockets map[net.Conn]struct{} // sockets whose handshake is in progress
 	}
 }
 

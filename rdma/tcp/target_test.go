@@ -8,7 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Plaintext is confidential only if the listener and every advertised address are loopback.
+// A target without TLS counts as confidential only if the listener and every advertised address are
+// loopback.
 func TestLoopbackOnly(t *testing.T) {
 	for _, c := range []struct {
 		listening string

@@ -21,8 +21,8 @@ import (
 // a connection to another service that uses the same certificate, such as gRPC.
 const alpn = "kvd-read"
 
-// serverTLS returns cfg with the restrictions of the hardened function applied. They also apply to
-// any configuration that cfg.GetConfigForClient returns.
+// serverTLS returns a copy of cfg that requires TLS 1.3 and disables session resumption. These
+// settings also apply to any configuration that cfg.GetConfigForClient returns.
 func serverTLS(cfg *tls.Config) *tls.Config {
 	cfg = hardened(cfg)
 	if choose := cfg.GetConfigForClient; choose != nil {
@@ -81,8 +81,8 @@ func (t *target) certificateName() string {
 	return ""
 }
 
-// currentLeaf returns the current server certificate, or nil if it cannot be determined without a
-// real client.
+// currentLeaf returns the current server certificate, or nil if cfg provides none for a synthetic
+// ClientHello.
 func currentLeaf(cfg *tls.Config) *x509.Certificate {
 	hello := &tls.ClientHelloInfo{SupportedVersions: []uint16{tls.VersionTLS13}, SupportedProtos: []string{alpn}}
 	if cfg.GetConfigForClient != nil {
@@ -132,7 +132,7 @@ type recordBuffer struct {
 		keep bool
 		buf  []byte
 	}
-	spare []byte // owned by the writer
+	spare []byte // output buffer kept for reuse; owned by the writing goroutine
 
 	// The following fields are owned by the reader.
 	in     []byte
@@ -245,7 +245,7 @@ func secure(sock *net.TCPConn, bufferBytes int, over func(net.Conn) *tls.Conn) (
 		return nil, tlsError(err)
 	}
 	if got := s.tls.ConnectionState().NegotiatedProtocol; got != alpn {
-		// crypto/tls accepts peers that do not use ALPN.
+		// This check is needed because crypto/tls accepts peers that do not use ALPN.
 		return nil, fmt.Errorf("%w: tcp: negotiated ALPN protocol %q, want %q; the peer is not using kvd's TCP transport", rdma.ErrHandshake, got, alpn)
 	}
 	rec.keep()
@@ -301,7 +301,8 @@ func (s *tlsConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Write encrypts and sends b. On error, the returned count is an upper bound.
+// Write encrypts and sends b. On error, the returned count may exceed the number of bytes actually
+// sent.
 func (s *tlsConn) Write(b []byte) (int, error) {
 	sealed, err := s.seal(b)
 	if err != nil {
@@ -314,7 +315,7 @@ func (s *tlsConn) Write(b []byte) (int, error) {
 }
 
 // Close closes the socket without sending close_notify, which could block behind a stalled write.
-// The protocol has its own bye frame.
+// The transport signals a clean shutdown with its own kindBye frame instead.
 func (s *tlsConn) Close() error { return s.sock.Close() }
 
 // CloseWrite sends close_notify and shuts down the write side.

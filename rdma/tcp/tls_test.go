@@ -32,7 +32,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// authority signs the certificates of a test.
+// authority is a certificate authority for tests.
 type authority struct {
 	tb   testing.TB
 	key  *ecdsa.PrivateKey
@@ -119,7 +119,7 @@ func (r *rig) tryConnect(p Provider) (rdma.Conn, error) {
 	return c, nil
 }
 
-// mustRead reads 64 bytes and compares them.
+// mustRead reads 64 bytes over c and checks that they match the target's memory.
 func (r *rig) mustRead(c rdma.Conn) {
 	r.tb.Helper()
 	b := newBatch(rdma.Read{Region: 1, Offset: 64, Dst: make([]byte, 64)})
@@ -469,7 +469,7 @@ func TestTLSSeal(t *testing.T) {
 	require.NoError(t, err)
 	require.True(t, bytes.HasPrefix(sealed, []byte("by the reader")))
 	require.Empty(t, s.rec.take())
-	require.NoError(t, r.conn.Close()) // the sealed records were never sent
+	require.NoError(t, r.conn.Close()) // the TLS stream is unusable after skipping records
 	release()
 }
 

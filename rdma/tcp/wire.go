@@ -10,14 +10,14 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// protocolVersion covers the handshake and all frames.
+// protocolVersion is the version of the wire format, including the handshake.
 const protocolVersion = 3
 
 const (
 	requestHeaderSize  = 20
 	responseHeaderSize = 20
-	descriptorSize     = 16 // one READ in a request
-	queryPrefixSize    = 8  // response size limit and padding
+	descriptorSize     = 16 // encoded size of one READ in a request
+	queryPrefixSize    = 8  // precedes a query; holds the response size limit and padding
 
 	// maxFrameReads limits the READs in one frame. A longer batch is split across frames.
 	maxFrameReads = 1024
@@ -43,7 +43,7 @@ const (
 // codeLast marks the final data frame of a READ.
 const codeLast = 0x01
 
-// Codes of error and bye frames.
+// Reason codes carried by kindError and kindBye frames.
 const (
 	codeAccess    = 0x01
 	codeExhausted = 0x02

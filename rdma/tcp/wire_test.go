@@ -37,7 +37,7 @@ func TestRequestRoundTrip(t *testing.T) {
 	require.Equal(t, uint64(1000), limit)
 }
 
-// Every prefix of a frame is incomplete, and every flipped bit is noticed.
+// The request parser reports a truncated frame as incomplete and detects any single flipped bit.
 func TestRequestCorruption(t *testing.T) {
 	good := appendReads(nil, 1, []rdma.Read{{Region: 1, Offset: 8, Dst: make([]byte, 64)}})
 	for n := range len(good) {
@@ -72,7 +72,8 @@ func FuzzParseRequest(f *testing.F) {
 	f.Add(appendReads(nil, 1, []rdma.Read{{Region: 1, Dst: make([]byte, 8)}}))
 	f.Add(appendQuery(nil, 1, 10, []byte("q")))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		// Also try valid checksums, which random input would almost never have.
+		// Also parse the input with its checksums corrected, since random input almost never has
+		// valid ones.
 		for _, b := range [][]byte{b, sealed(b)} {
 			r, size, err := parseRequest(b)
 			if err != nil || size == 0 {
@@ -196,7 +197,7 @@ func TestReceiverCorruption(t *testing.T) {
 			require.False(t, batches[0].Completed(), "bit %d", bit)
 		}
 	}
-	// Cover the path that reads directly into Dst.
+	// Repeat with a payload large enough to be received directly into the destination buffer.
 	good = responseStream(0, []int{3 * directSize}, 3*directSize)
 	for _, at := range []int{responseHeaderSize, responseHeaderSize + 2*directSize, len(good) - 1} {
 		stream := bytes.Clone(good)

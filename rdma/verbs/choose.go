@@ -30,8 +30,8 @@ type portView struct {
 type railSpec struct {
 	device    string
 	port      int
-	gids      []ibv.GIDEntry // at least one
-	present   []ibv.GIDEntry // all GIDs of the port, including non-candidates
+	gids      []ibv.GIDEntry // GIDs that connections may use; never empty
+	present   []ibv.GIDEntry // all GIDs of the port, including those excluded from gids
 	pkeyIndex int
 	speed     uint64 // bits per second; 0 if unknown
 	// grhRequired is true if every packet needs a global routing header.

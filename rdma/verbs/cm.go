@@ -51,7 +51,8 @@ type cmLink struct {
 	listen sync.Mutex
 }
 
-// cmToken authorizes one connection.
+// cmToken is a single-use secret that the server issues and the client presents in its rdma_cm
+// connect request.
 type cmToken [16]byte
 
 // openCM opens an iWARP device. Queue pairs use the device context opened by this package rather
@@ -251,7 +252,7 @@ func (l *cmLink) nearest(at []netip.AddrPort, peer []netip.Addr) []netip.AddrPor
 	bits := func(a netip.AddrPort) int {
 		best := 0
 		if a.Addr() == l.p.PreferAddress.Unmap() {
-			best++ // the preferred address wins among equally long prefixes
+			best++ // PreferAddress breaks ties between equally long prefix matches
 		}
 		for _, p := range peer {
 			if p.Is4() == a.Addr().Is4() {
@@ -295,7 +296,8 @@ func decodeCMOffer(b []byte) (addrs []netip.Addr, err error) {
 	return addrs, r.End()
 }
 
-// cmAnswer holds the token and the target's listen addresses.
+// cmAnswer is the iWARP part of the server's handshake response: a single-use connect token and the
+// addresses that the server listens on.
 type cmAnswer struct {
 	token cmToken
 	at    []netip.AddrPort

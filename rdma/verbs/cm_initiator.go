@@ -13,18 +13,18 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// cmRail is the client's iWARP state, stored in rail.extra. iWARP lets the peer write to READ
-// destinations, so each queue pair has its own protection domain that exposes only its internal
-// buffers for READs and control messages.
+// cmRail is the client's iWARP state, stored in rail.extra. iWARP lets the peer write to any buffer
+// that can receive READ data. To protect other memory, each queue pair has its own protection
+// domain, which contains only its bounce buffer and control message buffers.
 type cmRail struct {
 	pd      *ibv.PD
 	mem     *rdma.Memory
 	mr      *ibv.MR
-	recvBuf []byte // control message buffers, recvSlotSize bytes each; follow the bounce buffer
+	recvBuf []byte // control message buffers of recvSlotSize bytes each, at the end of mem
 	id      *ibv.CMID
 }
 
-// recvSlotSize gives each receive buffer its own cache line.
+// recvSlotSize is the size of a receive buffer in bytes: one cache line.
 const recvSlotSize = 64
 
 // cmDial receives the rdma_cm events of a client's connection.
@@ -79,8 +79,9 @@ func (l *cmLink) createQP(r *rail, c *cmRail) (err error) {
 	return r.postRecvs()
 }
 
-// maxReadLen splits short READs at page boundaries. Soft-iWARP in Linux 6.1 returns wrong data for
-// READs of up to 32 bytes that cross a page (siw_try_1seg).
+// maxReadLen limits the length of a short READ so that it does not cross a page boundary.
+// Soft-iWARP in Linux 6.1 returns wrong data for READs of up to 32 bytes that cross a page
+// (siw_try_1seg).
 func (l *cmLink) maxReadLen(remoteAddr uint64, length int) int {
 	const short, page = 64, 4096
 	if length > short {
@@ -134,14 +135,14 @@ func (l *cmLink) connect(ctx context.Context, r *rail, a answerRail) error {
 		l.destroyID(id)
 		errs = append(errs, fmt.Errorf("%s: %w", at, err))
 		if tokenSent || ctx.Err() != nil || r.isDying() {
-			break // a token or queue pair cannot be reused for another address
+			break // do not try the next address with a spent token or a failed queue pair
 		}
 	}
 	return fmt.Errorf("verbs: %s: connect by rdma_cm: %w", l.n.name, errors.Join(errs...))
 }
 
-// dial resolves the address and route and connects. tokenSent reports whether the token may have
-// been consumed.
+// dial resolves the server's address and route, then connects. tokenSent is true if the server may
+// have received the single-use connect token.
 func (l *cmLink) dial(ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at netip.AddrPort, token cmToken, depth int) (tokenSent bool, err error) {
 	left := func() time.Duration {
 		if end, ok := ctx.Deadline(); ok {
@@ -160,7 +161,7 @@ func (l *cmLink) dial(ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at 
 		return false, err
 	}
 	if got := id.DeviceName(); got != l.n.name {
-		return false, fmt.Errorf("route uses device %q, want %q", got, l.n.name)
+		return false, fmt.Errorf("route to the server uses local device %q, want %q", got, l.n.name)
 	}
 	if err := id.ResolveRoute(left()); err != nil {
 		return false, err
@@ -212,11 +213,12 @@ func (d *cmDial) await(ctx context.Context, want ibv.CMEventType) error {
 	case <-d.r.dying:
 		return d.r.reason()
 	case <-ctx.Done():
-		return fmt.Errorf("%w: waiting for %q: %w", rdma.ErrTimeout, want, ctx.Err())
+		return fmt.Errorf("%w: waiting for rdma_cm event %q: %w", rdma.ErrTimeout, want, ctx.Err())
 	}
 }
 
-// event is called by the rdma_cm event loop.
+// event handles an event from the rdma_cm event loop. During connection setup, it forwards the
+// event to d.events. Afterwards, an error event marks the connection as lost.
 func (d *cmDial) event(ev ibv.CMEvent) {
 	if d.up {
 		if err := ev.Err(); err != nil {
@@ -227,7 +229,7 @@ func (d *cmDial) event(ev ibv.CMEvent) {
 	d.up = ev.Type == ibv.CMEstablished
 	select {
 	case d.events <- ev:
-	default: // the buffer only fills up after dial has returned
+	default: // drop the event; d.events can be full only after cmLink.dial has returned
 	}
 }
 
@@ -241,7 +243,8 @@ func (l *cmLink) accessError(r *rail, s ibv.WCStatus) error {
 	if err := remoteAccessError(s); err != nil {
 		return err
 	}
-	// Soft-iWARP reports either status, depending on a race with the disconnect.
+	// Soft-iWARP reports a rejected READ with one of these two statuses, depending on whether the
+	// disconnect is processed first.
 	if s != ibv.WCWRFlushErr && s != ibv.WCLocQPOpErr {
 		return nil
 	}

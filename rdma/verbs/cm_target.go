@@ -107,7 +107,8 @@ func (l *cmLink) accept(r *servedRail, client side, _ []gidPair) (answerRail, er
 	return a, nil
 }
 
-// request accepts a connect request if its token is valid and unused.
+// request handles an rdma_cm connect request. It accepts the request only if it carries a
+// single-use token that this server issued and that has not been used yet.
 func (l *cmLink) request(ev ibv.CMEvent) {
 	token, err := parseCMPrivate(ev.PrivateData)
 	if err != nil {
@@ -131,7 +132,7 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 		return ev.ID.Accept(ibv.CMParams{QP: qp, ResponderResources: s.depth, InitiatorDepth: 1, RetryCount: l.p.Retry, RNRRetryCount: min(l.p.Retry, 6)})
 	})
 	switch {
-	case errors.Is(err, ibv.ErrClosed): // the endpoint closed before taking ownership of the ID
+	case errors.Is(err, ibv.ErrClosed): // the endpoint closed first, so ev.ID must be released here
 		l.reject(ev.ID)
 	case err != nil:
 		l.end(r, fmt.Errorf("%w: verbs: accept connection on %s: %w", rdma.ErrConnLost, l.n.name, err))

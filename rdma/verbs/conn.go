@@ -159,7 +159,7 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	}
 	if !found {
 		return fmt.Errorf("%w: verbs: region %d has no remote key for any device of this "+
-			"connection; refresh the region table", rdma.ErrAccess, id)
+			"connection; the client must fetch the region table again", rdma.ErrAccess, id)
 	}
 	grown := make(map[rdma.RegionID]*remote, len(old)+1)
 	maps.Copy(grown, old)

@@ -18,8 +18,8 @@ type connector interface {
 	// accept creates the target's queue pair and returns its parameters for the client. candidates
 	// lists the GID pairs to try.
 	accept(r *servedRail, client side, candidates []gidPair) (answerRail, error)
-	// serverBye posts a bye message to the client and reports whether it succeeded.
-	// servedRail.byeDone is called on completion.
+	// serverBye posts a disconnect message (msgBye) to the client and reports whether it was
+	// posted. When the send completes, servedRail.byeDone is called.
 	serverBye(r *servedRail, why bye) bool
 	// release frees the resources created by the accept method. It is called once, with r.mu held,
 	// after the queue pair is closed.
@@ -27,14 +27,16 @@ type connector interface {
 
 	// prepare creates the client's queue pair and returns its parameters for the target.
 	prepare(r *rail, own side) (side, error)
-	// connect uses the target's answer to make the queue pair ready to send.
+	// connect moves the client's queue pair to the ready-to-send state, using the parameters in the
+	// server's handshake response.
 	connect(ctx context.Context, r *rail, a answerRail) error
-	// clientBye posts a bye message to the target and reports whether it did. rail.messageSent is
-	// called on completion.
+	// clientBye posts a disconnect message (msgBye) to the server and reports whether it was
+	// posted. When the send completes, rail.messageSent is called.
 	clientBye(r *rail, why bye) bool
 	// maxReadLen returns how many bytes of a READ may be posted as one work request.
 	maxReadLen(remoteAddr uint64, length int) int
-	// postRecv posts a receive for a control message in one of recvSlots slots.
+	// postRecv posts a receive request for a control message. The slot index must be less than
+	// recvSlots.
 	postRecv(r *rail, slot uint64) error
 	// readMessage returns the control message received by wc.
 	readMessage(r *rail, wc *ibv.Completion) uint32
@@ -47,8 +49,8 @@ type connector interface {
 	drop(r *rail)
 }
 
-// exchange is the connector for InfiniBand and RoCE. The queue pair parameters travel in the offer
-// and answer, and each side performs its own state transitions.
+// exchange is the connector for InfiniBand and RoCE. The client and server exchange queue pair
+// parameters in the handshake, and each then moves its own queue pair to the ready state.
 type exchange struct{}
 
 func (exchange) kind() kind { return kindExchange }
@@ -96,9 +98,9 @@ func (exchange) accept(r *servedRail, client side, candidates []gidPair) (answer
 	return a, nil
 }
 
-// tryGIDPairs calls the move function with each candidate pair of client and server GIDs, and
-// returns the first pair for which that queue pair state transition succeeds. A failed transition
-// leaves the queue pair unchanged.
+// tryGIDPairs attempts a queue pair state transition, move, with each candidate pair of client and
+// server GIDs. It returns the first pair that works. A failed attempt leaves the queue pair
+// unchanged.
 func tryGIDPairs(candidates []gidPair, move func(gidPair) error) (gidPair, error) {
 	var last error
 	for _, w := range candidates {

@@ -39,8 +39,8 @@ var (
 	_ rdma.AttrSource = (*domain)(nil)
 )
 
-// region is registered memory. Its mrs field may be modified only with target.topo write-locked, or
-// by the call that set its busy flag.
+// region is a block of registered memory. To modify region.mrs, a goroutine must either hold the
+// target.topo write lock or be the one that set region.busy.
 type region struct {
 	id    rdma.RegionID
 	bytes []byte
@@ -391,8 +391,9 @@ func (d *domain) Close() error {
 	return errors.Join(errs...)
 }
 
-// TryPin implements rdma.Pinning. It maps the same pages repeatedly, which counts fully against the
-// limits but uses little memory.
+// TryPin implements rdma.Pinning. It registers a trial buffer that maps the same physical pages
+// many times. The buffer's full size counts against the limits on pinned memory, although it uses
+// little RAM.
 func (t *target) TryPin(size uint64) error {
 	if size == 0 {
 		return nil
@@ -418,7 +419,8 @@ func (t *target) TryPin(size uint64) error {
 			continue
 		}
 		undo = append(undo, pd.Close)
-		// Register in pieces, like the arena, since devices limit the size of one region.
+		// Register the memory as several regions, as the arena does, because devices limit the size
+		// of a region.
 		for at := uint64(0); at < size; at += trialPiece {
 			mr, err := pd.RegMR(trial[at:min(at+trialPiece, size)], ibv.AccessRemoteRead)
 			if err != nil {

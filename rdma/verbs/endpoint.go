@@ -167,7 +167,7 @@ type servedRail struct {
 	id   uint64 // identifies the queue pair in work request IDs
 
 	gid      ibv.GIDEntry // local GID in use
-	extra    any          // connector-specific state
+	extra    any          // *cmServed if the queue pair connects through rdma_cm
 	lastUsed atomic.Int64 // time of the client's last activity, from nowNanos
 
 	byeOnce sync.Once

@@ -28,7 +28,8 @@ import (
 
 const waitTimeout = testutil.WaitTimeout
 
-// pair is a target with one region, and an initiator.
+// pair is a test fixture: an RDMA server (target) with one registered region and a client
+// (initiator).
 type pair struct {
 	t      *testing.T
 	rig    rdmatest.Rig
@@ -84,8 +85,8 @@ func (p *pair) connect() (*conn, rdma.Endpoint) {
 	c, ep, err := p.dial()
 	require.NoError(p.t, err)
 	// Soft-iWARP replies to a connect request before it attaches the socket to the queue pair
-	// (siw_accept), so a READ sent in between can stall. The target accepts inside withQP, so this
-	// call waits until it has finished.
+	// (siw_accept), so a READ sent in between can stall. The target holds the withQP lock while it
+	// accepts, so an empty withQP call waits for the accept to finish.
 	for _, r := range ep.(*endpoint).rails() {
 		_ = r.withQP(func(*ibv.QP) error { return nil })
 	}
@@ -206,7 +207,7 @@ func TestAttacksRefused(t *testing.T) {
 			r.post.Unlock()
 			if err == nil { // otherwise the local device rejected the request
 				r.setup.Lock()
-				if !r.isDying() { // teardown keeps the poll lock, so arming would block
+				if !r.isDying() { // r.arm would block forever on r.poll, which teardown never unlocks
 					r.arm()
 				}
 				r.setup.Unlock()
@@ -325,7 +326,8 @@ func TestSinks(t *testing.T) {
 	require.Error(t, err)
 }
 
-// A registration beyond RLIMIT_MEMLOCK reports the size, the limit and how to raise it.
+// When a memory registration exceeds RLIMIT_MEMLOCK, the error states the requested size, the limit
+// and how to raise it.
 func TestMemlockPreflight(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 4096)
 	pin := p.rig.Target.(rdma.Pinning)
@@ -399,7 +401,8 @@ func TestDeviceHotplug(t *testing.T) {
 	require.Equal(t, before, ibv.Live(), "leaked verbs objects")
 }
 
-// A port that goes down ends its connections and is used again once it is up.
+// When an RDMA port goes down, its connections fail. New connections use the port once it is up
+// again.
 func TestPortGoesDown(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 64<<10)
 	c, ep := p.connect()
@@ -454,7 +457,8 @@ func TestReconnectsDoNotLeak(t *testing.T) {
 	require.Equal(t, before, ibv.Live())
 }
 
-// READs of a concurrently written object may be torn, but one with a valid checksum never is.
+// A READ that races with a write may return a mix of old and new bytes, but such a result never
+// passes the checksum.
 func TestTornReads(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 64<<10)
 	c, _ := p.connect()
@@ -561,7 +565,7 @@ func withoutIPCLock(t *testing.T, fn func() error) error {
 	done := make(chan error, 1)
 	var setup error
 	go func() {
-		runtime.LockOSThread() // never unlocked: the runtime ends the thread
+		runtime.LockOSThread() // never unlocked, so the modified thread exits with this goroutine
 		header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
 		var caps [2]unix.CapUserData
 		if setup = unix.Capget(&header, &caps[0]); setup == nil {

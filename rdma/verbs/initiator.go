@@ -41,7 +41,7 @@ type initiator struct {
 		dials  map[*dial]struct{}
 	}
 	counters counterTable
-	held     atomic.Bool // set by tests to delay posting
+	held     atomic.Bool // set by tests to keep READs from being posted to the device
 }
 
 // initiatorNIC is the client's per-device state. Connections share its protection domain, which
@@ -368,7 +368,7 @@ func (l *failedGIDs) add(n *nic, e ibv.GIDEntry) {
 	l.until[gidKey{n.instance, e.Index, e.GID}] = now.Add(gidPenalty)
 }
 
-// order moves recently failed GIDs to the end.
+// order returns gids with those that recently failed to connect moved to the end.
 func (l *failedGIDs) order(n *nic, gids []ibv.GIDEntry) []ibv.GIDEntry {
 	l.Lock()
 	defer l.Unlock()

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// siw returns a provider for the guest's Soft-iWARP device.
+// siw returns a provider for the test VM's Soft-iWARP device.
 func siw() Provider {
 	return Provider{Devices: []string{"siw*"}, AcceptTimeout: 5 * time.Second, RescanInterval: 200 * time.Millisecond}
 }
@@ -25,7 +25,7 @@ func siw() Provider {
 func TestConformanceIWARP(t *testing.T) {
 	before := ibv.Live()
 	p := siw()
-	p.RescanInterval = time.Minute // rescans would distort the allocation test
+	p.RescanInterval = time.Minute // device rescans allocate, which would skew allocation counts
 	f := factory(p, p)
 	f.RefusalIsLoss = true // Soft-iWARP sometimes reports a rejected READ as a queue pair failure
 	rdmatest.Run(t, f)
@@ -70,8 +70,8 @@ func TestIWARPSinks(t *testing.T) {
 	require.NotSame(t, r.pd, other.all[0].pd, "each connection must have its own protection domain")
 }
 
-// A remote write ends the connection and leaves the memory unchanged. The completion status varies
-// by device.
+// An attempted RDMA WRITE closes the connection and leaves the server's memory unchanged. The
+// completion status varies by device.
 func TestIWARPRefusesWrites(t *testing.T) {
 	p := newPair(t, siw(), siw(), 64<<10)
 	was := crc32.ChecksumIEEE(p.mem.Bytes())
@@ -177,7 +177,7 @@ func rawConnect(t *testing.T, at netip.AddrPort, private []byte) ibv.CMEvent {
 // Missing, reused, revoked and expired tokens are rejected without affecting existing connections.
 func TestIWARPTokens(t *testing.T) {
 	server := siw()
-	server.AcceptTimeout = waitTimeout // keep tokens valid on a slow guest
+	server.AcceptTimeout = waitTimeout // so that connect tokens do not expire on a slow VM
 	p := newPair(t, server, siw(), 64<<10)
 	c, _ := p.connect()
 	accept := func(p *pair) (cmAnswer, rdma.Endpoint) {
@@ -204,7 +204,7 @@ func TestIWARPTokens(t *testing.T) {
 	}
 	require.Equal(t, ibv.CMEstablished, rawConnect(t, at, cmPrivate(good.token)).Type, "valid token")
 	require.Equal(t, ibv.CMRejected, rawConnect(t, at, cmPrivate(good.token)).Type, "reused token")
-	<-ep.Done() // rawConnect has disconnected
+	<-ep.Done() // the endpoint closes because rawConnect has disconnected
 	revoked, ep := accept(p)
 	require.NoError(t, ep.Close())
 	require.Equal(t, ibv.CMRejected, rawConnect(t, at, cmPrivate(revoked.token)).Type, "revoked")

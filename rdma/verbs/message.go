@@ -18,9 +18,9 @@ type bye uint32
 
 const (
 	byeRevoked bye = 1 + iota // the target revoked the connection
-	byeEvicted                // the target reached MaxQueuePairs
+	byeEvicted                // the server evicted the connection to stay within MaxQueuePairs
 	byeRail                   // only this queue pair closes; its port or device is unavailable
-	byeLeft                   // the client closed
+	byeLeft                   // the client closed the connection
 )
 
 func (b bye) String() string {
@@ -41,8 +41,8 @@ func (m message) with(value uint32) uint32 { return uint32(m)<<24 | value&maxNum
 
 func parseMessage(imm uint32) (message, uint32) { return message(imm >> 24), imm & maxNumber24 }
 
-// Work request IDs encode the request type, because a failed completion has no valid opcode. READs
-// set neither bit.
+// The top two bits of a work request ID encode the request type, because a failed completion has no
+// valid opcode. The ID of a READ has neither bit set.
 const (
 	idRecv    = 1 << 63
 	idMessage = 1 << 62

@@ -32,8 +32,8 @@ func compatible(a, b wireGID) bool {
 	return a.typ == b.typ && a.gid.Addr().Is4() == b.gid.Addr().Is4() && a.gid.LinkLocal() == b.gid.LinkLocal()
 }
 
-// commonBits returns the length of the common prefix, which is used to prefer ports on the same
-// subnet.
+// commonBits returns the number of leading bits that two GIDs share. It is used to prefer ports on
+// the same subnet.
 func commonBits(a, b ibv.GID) int {
 	for i := range a {
 		if x := a[i] ^ b[i]; x != 0 {
@@ -51,7 +51,7 @@ func commonBits(a, b ibv.GID) int {
 // railPair matches a client rail (a device port) with a server rail.
 type railPair struct {
 	client, server int
-	gids           []gidPair // candidate paths; empty for rdma_cm
+	gids           []gidPair // client and server GID pairs to try; empty for rdma_cm
 }
 
 // pairRails matches client and server ports (rails) one to one, preferring the longest common

@@ -27,12 +27,12 @@ type nic struct {
 	instance uint32
 	info     ibv.DeviceInfo
 	attr     ibv.DeviceAttr
-	ctx      *ibv.Context // used to create all objects on the device
+	ctx      *ibv.Context // device context in which all verbs objects are created
 	events   *ibv.Context // source of async events; may be nil
 	link     connector
 	padding  *ibv.CQ      // works around a Soft-iWARP driver bug; see reserveInvalidOffset
 	release  func() error // closes the connector; may be nil
-	identity string       // see deviceIdentity
+	identity string       // changes if the device is removed or replaced; see deviceIdentity
 
 	rails atomic.Pointer[[]railSpec] // usable ports and their addresses; copy-on-write
 	fatal atomic.Bool                // the device reported a fatal error
@@ -128,7 +128,7 @@ func newDeviceManager(p Provider, log *slog.Logger, owner nicOwner) (*deviceMana
 
 func (f *deviceManager) nics() []*nic { return *f.open.Load() }
 
-// close stops watching and removes all devices.
+// close stops watching for device changes and closes all open devices.
 func (f *deviceManager) close() {
 	f.quit()
 	f.watching.Wait()
@@ -236,7 +236,8 @@ func namesOf(views []deviceView) string {
 	return b.String()
 }
 
-// apply opens or updates devices to match the selection and returns any errors from opening them.
+// apply opens the newly selected devices in c and updates the usable ports of those already open.
+// It returns any errors from opening devices.
 func (f *deviceManager) apply(c choice, views []deviceView) error {
 	byDevice := map[string][]railSpec{}
 	for _, s := range c.rails {
@@ -288,7 +289,7 @@ func (f *deviceManager) add(v deviceView, specs []railSpec) error {
 	f.instances++
 	n := &nic{name: v.info.Name, instance: f.instances, info: v.info, attr: v.attr, identity: deviceIdentity(v.info.Name)}
 	if n.identity == identityGone {
-		n.identity = "" // not listed in sysfs, so removal cannot be detected there
+		n.identity = "" // the device has no sysfs entry, so sysfs cannot reveal its removal
 	}
 	n.rails.Store(&specs)
 	var err error
@@ -332,7 +333,7 @@ func (f *deviceManager) remove(n *nic, why error) {
 	if err := f.closeDevice(n); err != nil {
 		f.log.Error("verbs: failed to close device", "device", n.name, "err", err)
 	}
-	f.known = "" // force a full scan, since the device may already be back
+	f.known = "" // force a full device scan, in case the removed device has already reappeared
 }
 
 func (f *deviceManager) closeDevice(n *nic) error {

@@ -19,7 +19,7 @@ type work struct {
 	rail atomic.Pointer[rail] // queue pair that currently carries the batch
 
 	// Guarded by rail.post of the queue pair that carries the batch.
-	regions []*remote // one per READ
+	regions []*remote // the server region that each READ targets
 	bytes   int64
 	next    int // index of the next READ to post
 	offset  int // bytes of the next READ that are already posted
@@ -33,10 +33,10 @@ type work struct {
 
 func (w *work) posted() bool { return w.next == len(w.b.Reads) }
 
-// rewind resets the posting progress.
+// rewind marks all READs of the batch as not yet posted.
 func (w *work) rewind() { w.next, w.offset, w.pieces, w.link = 0, 0, 0, nil }
 
-// workList is a queue of batches.
+// workList is a linked queue of READ batches.
 type workList struct{ first, last *work }
 
 func (l *workList) push(w *work) {
@@ -92,7 +92,7 @@ func (c *conn) Post(b *rdma.Batch) {
 func (c *conn) check(w *work) error {
 	reads := w.b.Reads
 	if len(reads) == 0 {
-		return fmt.Errorf("%w: verbs: empty batch", rdma.ErrAccess)
+		return fmt.Errorf("%w: verbs: cannot post a batch that contains no READs", rdma.ErrAccess)
 	}
 	regions := *c.regions.Load()
 	w.regions, w.bytes = w.regions[:0], batchLoad
@@ -195,7 +195,8 @@ func (r *rail) pumpLocked() error {
 	return nil
 }
 
-// postPieceLocked posts the next READs of w as one chain. It returns false if none fit.
+// postPieceLocked posts the next READs of batch w as one chain of work requests. It returns false
+// if the send queue or the bounce buffer has no room for any of them.
 func (r *rail) postPieceLocked(w *work) (ok bool, err error) {
 	p := &r.post
 	space := min(p.depth-(p.nextID-p.doneID), uint64(cap(p.wrs)))

@@ -30,8 +30,8 @@ type Provider struct {
 	// GIDAddresses, if set, restricts GIDs to these IP addresses. RoCE ports without a match are
 	// skipped.
 	GIDAddresses []netip.Addr
-	// PreferAddress, if set, is tried first on ports that have it. It is typically the advertised
-	// address.
+	// PreferAddress, if set, is the local IP address to try first when an RDMA port has several. It
+	// is typically the address that the node advertises.
 	PreferAddress netip.Addr
 	// PKey is the partition key, such as 0x8001, ignoring the membership bit. Zero selects the
 	// first entry of the port's table.
@@ -51,7 +51,7 @@ type Provider struct {
 	// default is 14 (67ms).
 	Timeout int
 	// Retry is the number of retransmissions, from 1 to 7. The default is 6. Some software devices
-	// treat 7 as infinite, leaving detection to ReadTimeout.
+	// treat 7 as infinite, in which case only ReadTimeout detects a dead peer.
 	Retry int
 	// MinRNRTimer encodes how long a peer waits after a receiver-not-ready response, from 1 to 31.
 	// The default is 12 (0.64ms).
@@ -76,8 +76,8 @@ type Provider struct {
 	// SpinTime is how long a waiter busy-polls before it sleeps, trading CPU for latency. The
 	// default is 200us; a negative value disables polling.
 	SpinTime time.Duration
-	// ReadTimeout fails a queue pair whose READs make no progress for this long, as a backstop for
-	// Timeout and Retry. The default is 5s.
+	// ReadTimeout is how long READs may make no progress before their queue pair is closed. It
+	// catches failures that the device's own Timeout and Retry settings miss. The default is 5s.
 	ReadTimeout time.Duration
 	// AcceptTimeout is how long a client has to connect after Accept. The default is 10s.
 	AcceptTimeout time.Duration

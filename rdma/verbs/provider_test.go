@@ -53,7 +53,8 @@ func TestValidate(t *testing.T) {
 	require.ErrorContains(t, err, "Retry", "all invalid fields must be reported")
 }
 
-// On any host, Discover agrees with NewTarget and NewInitiator.
+// With or without RDMA devices, Discover must correctly predict whether NewTarget and NewInitiator
+// succeed.
 func TestDiscoverAnywhere(t *testing.T) {
 	r := Provider{}.Discover()
 	require.NotEmpty(t, r.Build)

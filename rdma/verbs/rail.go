@@ -31,7 +31,7 @@ type rail struct {
 	index      int          // position in conn.all
 	device     uint32       // identifies the server's device; see nic.instance
 	gid        ibv.GIDEntry // local GID in use
-	extra      any          // connector-specific state
+	extra      any          // *cmRail if the queue pair connects through rdma_cm
 	count      *railCounters
 
 	helloSent chan struct{} // closed when msgHello is acknowledged
@@ -54,7 +54,7 @@ type rail struct {
 		nextID   uint64 // ID of the next READ
 		doneID   uint64 // READs with lower IDs are complete; nextID-doneID <= depth
 		wrs      []ibv.ReadWR
-		slots    []slot  // copies to make on completion, indexed by READ ID modulo depth
+		slots    []slot  // pending copies out of the bounce buffer, indexed by READ ID modulo depth
 		pieces   []piece // ring buffer of the work request chains in flight
 		first    uint64  // first and last are positions in pieces, modulo len(pieces)
 		last     uint64
@@ -327,7 +327,7 @@ func (r *rail) run() {
 }
 
 // hangUp asynchronously shuts down the queue pair after a disconnect. Pending completions are
-// handled first, because a bye message gives a more precise reason.
+// handled first, because one of them may be a msgBye that says why the server disconnected.
 func (r *rail) hangUp(why error) {
 	r.lost.CompareAndSwap(nil, &why)
 	_ = r.cq.SetDeadline(past) // an expired deadline wakes rail.run
@@ -401,7 +401,8 @@ func (r *rail) fail(why error) {
 // Safety does not depend on it, because destroying the queue pair stops all writes to buffers.
 const drainTimeout = 200 * time.Millisecond
 
-// teardown destroys the queue pair and returns its batches to the connection.
+// teardown destroys the queue pair and hands its unfinished READ batches back to the connection,
+// which retries or fails them.
 func (r *rail) teardown() {
 	r.timer.Stop()
 	r.setup.Lock() // waits for rail.connect and rail.sendBye to finish
@@ -415,7 +416,7 @@ func (r *rail) teardown() {
 		if r.connected.Load() && r.qp.ToError() == nil {
 			for deadline := time.Now().Add(drainTimeout); r.outstandingPolled(last) && time.Now().Before(deadline); {
 				if r.processPolled(time.Millisecond) == 0 && r.n.link.kind() == kindCM {
-					break // iWARP may drop requests without completions
+					break // stop waiting: iWARP may never report completions for the remaining READs
 				}
 			}
 		}

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// rxe returns a provider for the guest's Soft-RoCE device.
+// rxe returns a provider for the test VM's Soft-RoCE device.
 func rxe() Provider {
 	return Provider{Devices: []string{"rxe*"}, AcceptTimeout: 2 * time.Second, RescanInterval: 200 * time.Millisecond}
 }
@@ -86,7 +86,7 @@ func forgeAnswers(good []byte) (bad [][]byte) {
 func TestConformanceRoCE(t *testing.T) {
 	before := ibv.Live()
 	p := rxe()
-	p.RescanInterval = time.Minute // rescans would distort the allocation test
+	p.RescanInterval = time.Minute // device rescans allocate, which would skew allocation counts
 	rdmatest.Run(t, factory(p, p))
 	require.Equal(t, before, ibv.Live(), "leaked verbs objects")
 }

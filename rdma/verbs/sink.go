@@ -242,7 +242,8 @@ type bounce struct {
 	head, tail uint64 // total bytes allocated and freed; head-tail <= len(buf)
 }
 
-// bounceAlign aligns allocations to cache lines, which preserves the word atomicity of short READs.
+// bounceAlign aligns bounce buffer allocations to cache lines, so that the device writes each word
+// of a short READ atomically.
 const bounceAlign = 64
 
 // take allocates n contiguous bytes and returns their offset, or false if the ring is full.
@@ -287,7 +288,7 @@ func (in *initiator) takeBounce(n *nic) (bounce, error) {
 	size := (in.p.BounceBytes + 4095) &^ 4095
 	count := bounceSlab
 	s, err := in.newSink("kvd-bounce", size*count, false)
-	if err != nil { // a single bounce buffer may still fit within RLIMIT_MEMLOCK
+	if err != nil { // retry with one bounce buffer, which may still fit within RLIMIT_MEMLOCK
 		count = 1
 		if s, err = in.newSink("kvd-bounce", size, false); err != nil {
 			return bounce{}, err

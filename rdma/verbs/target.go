@@ -26,7 +26,7 @@ type target struct {
 	work        sync.WaitGroup // asynchronous endpoint teardowns
 
 	// topo is read-locked to create or release objects on a device and write-locked to add or
-	// remove devices. It is acquired first, followed by domain.life.
+	// remove devices. It must be locked before domain.life.
 	topo struct {
 		sync.RWMutex
 		nics map[*nic]*targetNIC
@@ -58,7 +58,7 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 
 var errTargetClosed = fmt.Errorf("%w: verbs: target is closed", rdma.ErrClosed)
 
-// NewDomain implements rdma.Target: a protection domain on each device.
+// NewDomain implements rdma.Target. It allocates a protection domain on each device.
 func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	t.topo.RLock()
 	defer t.topo.RUnlock()
@@ -140,7 +140,7 @@ func (t *target) allDomains() []*domain {
 	return out
 }
 
-// nicAdded registers all domains and regions with a new device.
+// nicAdded registers the memory regions of every domain with a newly detected device.
 func (t *target) nicAdded(n *nic) error {
 	t.topo.Lock()
 	defer t.topo.Unlock()
@@ -157,7 +157,8 @@ func (t *target) nicAdded(n *nic) error {
 	return nil
 }
 
-// nicRemoved closes the device's queue pairs and deregisters all domains from it.
+// nicRemoved handles the removal of device n. It closes the device's queue pairs and releases every
+// domain's memory registrations on that device.
 func (t *target) nicRemoved(n *nic, why error) {
 	t.topo.Lock()
 	defer t.topo.Unlock()
@@ -295,7 +296,7 @@ func (tn *targetNIC) handleCompletion(wc ibv.Completion) {
 		r.repost()
 		r.lastUsed.Store(nowNanos())
 		switch m, value := parseMessage(wc.Imm); m {
-		case msgHello, 0: // iWARP messages have no immediate data
+		case msgHello, 0: // iWARP messages carry no type, so they parse as 0 and count as msgHello
 			r.ep.connected()
 		case msgBye:
 			tn.t.work.Go(func() { r.ep.handleBye(r, bye(value)) })
@@ -303,8 +304,8 @@ func (tn *targetNIC) handleCompletion(wc ibv.Completion) {
 	}
 }
 
-// enter registers a queue pair and assigns its ID. At the limit, it evicts the least recently used
-// connection.
+// enter registers a queue pair and assigns its ID. If the device has reached its queue pair limit,
+// enter evicts the least recently used connection.
 func (tn *targetNIC) enter(r *servedRail) error {
 	for {
 		tn.mu.Lock()

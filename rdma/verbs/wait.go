@@ -16,7 +16,8 @@ const tick = time.Millisecond
 // timer then only has to enforce ReadTimeout.
 const slowTick = 20 * time.Millisecond
 
-// usedEvery is the interval between msgUsed messages, which drive the target's LRU eviction.
+// usedEvery is how often an active client sends msgUsed. The server uses these messages to find the
+// least recently used connection when it must evict one.
 const usedEvery = 5 * time.Second
 
 // wait implements rdma.WaitFunc. The first waiter busy-polls the completion queue in a single cgo

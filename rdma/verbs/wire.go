@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/wire"
 )
 
-// protocolVersion covers the formats in this file and message.go. Both sides must use the same
-// version.
+// protocolVersion is the version of the wire formats in this file and message.go. Both sides must
+// use the same version.
 const protocolVersion = 1
 
 const (
@@ -20,7 +20,7 @@ const (
 
 	nonceSize   = 16
 	maxRails    = 16 // most device ports in one handshake message
-	maxExtra    = 64 // bytes of connector-specific data
+	maxExtra    = 64 // maximum length of side.extra in bytes
 	maxAttrKeys = 64
 	maxNumber24 = 1<<24 - 1 // largest queue pair or packet sequence number
 )
@@ -31,8 +31,8 @@ type nonce [nonceSize]byte
 type kind uint8
 
 const (
-	kindExchange kind = 1 // InfiniBand and RoCE: parameters in the offer and answer
-	kindCM       kind = 2 // iWARP: rdma_cm, with a token from the answer
+	kindExchange kind = 1 // InfiniBand and RoCE: the handshake carries the queue pair parameters
+	kindCM       kind = 2 // iWARP: the client connects through rdma_cm with a server-issued token
 )
 
 func (k kind) String() string {
@@ -63,7 +63,7 @@ type side struct {
 	// server's answer carries the agreed one.
 	depth uint8
 	gids  []wireGID // the client sends ranked candidates, the server its selected GID
-	extra []byte    // connector-specific data
+	extra []byte    // extra connection setup data, used by rdma_cm
 }
 
 type offer struct {
@@ -80,7 +80,7 @@ type answerRail struct {
 }
 
 type answer struct {
-	nonce      nonce // copied from the offer, which binds the answer to one dial
+	nonce      nonce // echoed from the client's offer, to identify the connection attempt
 	node, boot uint64
 	expiry     uint32 // milliseconds that the client has to connect
 	rails      []answerRail

@@ -22,7 +22,8 @@ func (a Attack) String() string {
 	return [...]string{"remote WRITE", "FETCH_ADD", "COMPARE_SWAP"}[a]
 }
 
-// PostAttack posts a signaled request using the addresses in wr. Atomics require a length of 8.
+// PostAttack posts the forbidden operation a with the addresses in wr and requests a completion.
+// Atomic operations require a length of 8 bytes.
 func (q *QP) PostAttack(a Attack, wr ReadWR) error {
 	errno := C.kvd_post_attack(C.uintptr_t(q.handle()), C.int(a), C.uint64_t(wr.ID), C.uint64_t(wr.LocalAddr), C.uint32_t(wr.Length),
 		C.uint32_t(wr.LKey), C.uint64_t(wr.RemoteAddr), C.uint32_t(wr.RKey))

@@ -48,7 +48,7 @@ func (t CMEventType) String() string {
 // MaxCMPrivateData is the maximum size of a connect request's private data, in bytes.
 const MaxCMPrivateData = 56
 
-// CMEvent is an rdma_cm event. It needs no acknowledgment.
+// CMEvent is an rdma_cm event. Unlike in C, the caller does not have to acknowledge it.
 type CMEvent struct {
 	Type CMEventType
 	// Status is a negative errno for error events, or a transport-specific reason code for
@@ -209,7 +209,7 @@ type CMID struct {
 	channel  *CMChannel
 	h        atomic.Uintptr
 	children atomic.Int64 // number of open queue pairs
-	// Value is reserved for the caller.
+	// Value holds arbitrary data that the caller associates with the ID.
 	Value any
 }
 
@@ -274,12 +274,14 @@ func (id *CMID) Port() int {
 	return port
 }
 
-// ResolveAddr finds the device for dst and reports CMAddrResolved or CMAddrError. src may be zero.
+// ResolveAddr starts looking up the local device that can reach dst. The result arrives on the
+// event channel as CMAddrResolved or CMAddrError. src may be zero.
 func (id *CMID) ResolveAddr(src, dst netip.AddrPort, timeout time.Duration) error {
 	return callError(cCMResolveAddr(id.handle(), src, dst, timeout), "rdma_resolve_addr", "%s", dst)
 }
 
-// ResolveRoute finds a route to the resolved address and reports CMRouteResolved or CMRouteError.
+// ResolveRoute starts looking up a route to the resolved address. The result arrives on the event
+// channel as CMRouteResolved or CMRouteError.
 func (id *CMID) ResolveRoute(timeout time.Duration) error {
 	return callError(cCMResolveRoute(id.handle(), timeout), "rdma_resolve_route", "")
 }
@@ -304,15 +306,15 @@ func (id *CMID) NewQP(pd *PD, cfg QPConfig) (*QP, error) {
 
 // CMParams configures Connect and Accept.
 type CMParams struct {
-	// QP is an external queue pair in the INIT state, used instead of CMID.NewQP. On iWARP, the
-	// kernel performs the remaining transitions and keeps its access flags. On InfiniBand and RoCE,
-	// the caller must perform them.
+	// QP is a queue pair in the INIT state that the caller created without CMID.NewQP. On iWARP,
+	// the kernel moves it to the ready state and preserves its access flags. On InfiniBand and
+	// RoCE, the caller must perform the state transitions.
 	QP                 *QP
-	PrivateData        []byte // at most MaxCMPrivateData for Connect; copied
+	PrivateData        []byte // sent to the peer; at most MaxCMPrivateData bytes for Connect
 	ResponderResources int    // maximum concurrent incoming READs
 	InitiatorDepth     int    // maximum concurrent outgoing READs
-	RetryCount         int    // 0 to 7; not on iWARP
-	RNRRetryCount      int    // 0 to 7; not on iWARP
+	RetryCount         int    // retransmissions after a timeout, 0 to 7; unused on iWARP
+	RNRRetryCount      int    // retries when the receiver is not ready, 0 to 7; unused on iWARP
 }
 
 func (p CMParams) raw() (r rawCMParams, err error) {
@@ -342,8 +344,9 @@ type rawCMParams struct {
 	private            [MaxCMPrivateData]byte
 }
 
-// Connect starts connecting once the route is resolved and a queue pair exists. It reports
-// CMEstablished or an error event. On iWARP, the connecting side must send first.
+// Connect starts connecting once the route is resolved and a queue pair exists. The result arrives
+// on the event channel as CMEstablished or an error event. On iWARP, the connecting side must send
+// first.
 func (id *CMID) Connect(p CMParams) error {
 	r, err := p.raw()
 	if err != nil {
@@ -352,8 +355,8 @@ func (id *CMID) Connect(p CMParams) error {
 	return callError(cCMConnect(id.handle(), &r), "rdma_connect", "")
 }
 
-// Accept accepts a connect request once a queue pair exists. It reports CMEstablished or an error
-// event.
+// Accept accepts a connect request. The ID must already have a queue pair. The result arrives on
+// the event channel as CMEstablished or an error event.
 func (id *CMID) Accept(p CMParams) error {
 	r, err := p.raw()
 	if err != nil {

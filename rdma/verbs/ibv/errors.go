@@ -12,7 +12,7 @@ var (
 	// ErrNoDevice means that the named device does not exist.
 	ErrNoDevice = errors.New("ibv: no such device")
 	// ErrBusy is returned by Close if other objects still depend on the object.
-	ErrBusy = errors.New("ibv: in use")
+	ErrBusy = errors.New("ibv: object is still in use")
 	// ErrClosed means that the object was closed during a wait for events.
 	ErrClosed = errors.New("ibv: closed")
 	// ErrDeadline means that the deadline expired during a wait for events.

@@ -16,7 +16,8 @@ const (
 // errnoT is the result of a call to the C wrapper functions. Zero means success.
 type errnoT = syscall.Errno
 
-// errnoClosed signals a concurrent Close. The libraries never return it.
+// errnoClosed means that the object was closed concurrently. The C libraries never return this
+// errno.
 const errnoClosed = syscall.ESHUTDOWN
 
 // eventFD waits for a library's event descriptor in Go's network poller. It works on a
@@ -24,8 +25,8 @@ const errnoClosed = syscall.ESHUTDOWN
 type eventFD struct {
 	f  *os.File
 	rc syscall.RawConn
-	// closed tells eventFD.wait that an error was caused by closing the file. Package os reports
-	// that with varying errors.
+	// closed is set when the file is closed. eventFD.wait checks this flag because package os has
+	// no single error for a wait interrupted by Close.
 	closed atomic.Bool
 }
 

@@ -265,7 +265,8 @@ func TestGuestCMErrors(t *testing.T) {
 	}
 }
 
-// On iWARP, a request posted after a disconnect may never complete. Only the event is reliable.
+// On iWARP, a request posted after a disconnect may never complete. Only the rdma_cm event reliably
+// reports the disconnect.
 func TestGuestCMPeerGone(t *testing.T) {
 	noLeaks(t)
 	client, server, r, target, _ := siwPair(t, false)

@@ -73,7 +73,7 @@ func mapped(t testing.TB, size int) []byte {
 	return b
 }
 
-// end is one side of a connection, with one region.
+// The end type is one side of a test connection: a queue pair and a registered memory region.
 type end struct {
 	pd  *PD
 	cq  *CQ
@@ -106,7 +106,7 @@ func newEnd(t testing.TB, c *Context, access Access, gid GIDEntry) *end {
 	return e
 }
 
-// connect moves both queue pairs through their states, as two peers would.
+// connect connects two queue pairs to each other by moving both to the ready-to-send state.
 func connect(t testing.TB, port int, mtu MTU, timeout int, ends ...*end) {
 	t.Helper()
 	for i, e := range ends {
@@ -267,7 +267,8 @@ func TestGuestRead(t *testing.T) {
 			t.Fatalf("READ of %d bytes returned wrong data", n)
 		}
 	}
-	// Post a chain that exceeds the shim's BATCH_SIZE, signaling only the last READ.
+	// Post more READs than the C shim handles at once (BATCH_SIZE), and request a completion only
+	// for the last one.
 	const links, each = 100, 777
 	chain := make([]ReadWR, links)
 	for i := range chain {
@@ -434,7 +435,7 @@ func TestGuestInvalidRequests(t *testing.T) {
 			if !bytes.Equal(before, target.mem[:4096]) {
 				t.Error("the target's memory changed")
 			}
-			// The queue pair is in the error state, so new requests are flushed.
+			// The queue pair is in the error state, so new requests fail with a flush error.
 			if s := r.one(t, r.read(9, target, 0, 0, 64)); s != WCWRFlushErr {
 				t.Errorf("a READ after the error: %s, want flushed", s)
 			}
@@ -442,7 +443,8 @@ func TestGuestInvalidRequests(t *testing.T) {
 	}
 }
 
-// An error in a chain flushes all later requests, including unsignaled ones.
+// When one READ in a chain fails, all later READs complete with a flush error, even those that
+// requested no completion.
 func TestGuestErrorInChain(t *testing.T) {
 	noLeaks(t)
 	r, target := rxePair(t)
@@ -537,7 +539,7 @@ func TestGuestReconnects(t *testing.T) {
 			}
 		})
 		if n := openFiles(t); i == 0 {
-			files = n // the first wait opened the poller's descriptors
+			files = n // use round 0 as the baseline, since it opens the Go poller's descriptors
 		} else if n > files {
 			t.Fatalf("%d open files after round %d, %d after the first", n, i, files)
 		}

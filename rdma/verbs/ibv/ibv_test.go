@@ -11,7 +11,7 @@ import (
 	"unsafe"
 )
 
-// The shim accesses Go structs directly, so their layouts must match.
+// The C shim accesses Go structs directly, so the Go and C struct layouts must match.
 func TestLayouts(t *testing.T) {
 	for _, l := range layouts() {
 		if l.goSize != l.cSize || l.goFieldOffset != l.cFieldOffset {
@@ -279,7 +279,7 @@ func TestUseAfterClosePanics(t *testing.T) {
 		}()
 	}
 	for _, close := range []func() error{(&QP{}).Close, (&CQ{}).Close, (&PD{}).Close, (&MR{}).Close, (&Context{}).Close} {
-		if err := close(); err != nil { // the zero value looks closed
+		if err := close(); err != nil { // a zero value behaves like an already closed object
 			t.Errorf("second Close: %v", err)
 		}
 	}
@@ -333,7 +333,7 @@ func TestCMEvents(t *testing.T) {
 	if got := Live().CMIDs - before; got != 1 {
 		t.Errorf("%d ids counted, want 1", got)
 	}
-	live.cmIDs.Add(-1) // the fake ID cannot be closed
+	live.cmIDs.Add(-1) // restore the leak counter by hand, since the fake ID cannot be closed
 }
 
 func TestNames(t *testing.T) {

@@ -54,7 +54,7 @@ func (c *Context) NewPD() (*PD, error) {
 	return p, nil
 }
 
-// Context returns the domain's device.
+// Context returns the device that the protection domain belongs to.
 func (p *PD) Context() *Context { return p.ctx }
 
 // Close frees the domain. It returns ErrBusy if any regions or queue pairs are open.
@@ -193,7 +193,8 @@ func (q *CQ) Poll(out []Completion, spin time.Duration) (int, error) {
 	return n, nil
 }
 
-// Arm requests an event for the next completion. Poll again before calling WaitEvent.
+// Arm requests an event for the next completion. Completions that are already queued raise no
+// event, so the caller must poll once more before calling WaitEvent.
 func (q *CQ) Arm() error {
 	if errno := cArm(q.handle()); errno != 0 { // avoid allocating callError's arguments on success
 		return callError(errno, "ibv_req_notify_cq", "%s", q.ctx.name)

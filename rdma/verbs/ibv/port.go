@@ -123,7 +123,7 @@ func (c *Context) portFile(port int, elem ...string) string {
 // rawPort mirrors kvd_port.
 type rawPort struct {
 	maxMsgSize  uint32
-	activeSpeed uint32 // see laneBits
+	activeSpeed uint32 // encoded speed per lane; decoded by laneBits
 	gidTblLen   int32
 	pkeyTblLen  uint16
 	lid, smLID  uint16
@@ -132,7 +132,7 @@ type rawPort struct {
 	activeMTU   uint8
 	lmc         uint8
 	smSL        uint8
-	activeWidth uint8 // see widthLanes
+	activeWidth uint8 // encoded link width; decoded by widthLanes
 	physState   uint8
 	linkLayer   uint8
 	flags       uint8
@@ -233,7 +233,7 @@ const (
 	GIDTypeIB GIDType = iota // InfiniBand; also reported by iWARP devices
 	GIDTypeRoCEv1
 	GIDTypeRoCEv2
-	GIDTypeUnknown // not reported by old libraries and kernels
+	GIDTypeUnknown // the library or kernel is too old to report the GID type
 )
 
 func (t GIDType) String() string {

@@ -37,7 +37,8 @@ func TestRebuildAfterInstallingHeaders(t *testing.T) {
 	for _, name := range []string{"Makefile", "go.mod", "go.sum"} {
 		b, err := os.ReadFile(filepath.Join("../../..", name))
 		require.NoError(t, err)
-		// A different module path keeps the stubs out of the real package's cache entries.
+		// Rename the module, so that builds without verbs support do not share Go build cache
+		// entries with the real package.
 		write(name, strings.Replace(string(b), "module github.com/kvd-io/kvd", "module probetest", 1))
 	}
 	cc := run("go", "env", "CC")
@@ -49,7 +50,8 @@ func TestRebuildAfterInstallingHeaders(t *testing.T) {
 	write("cmd/kvctl/main.go", `package main; func main() {}`)
 	write("cmd/kvd/main.go", `package main; import "probetest/rdma/verbs/ibv"; func main() { print(ibv.Status().Built) }`)
 
-	// A compiler wrapper hides the headers in a way that the build cache cannot see.
+	// Simulate missing rdma-core headers with a compiler wrapper, which the Go build cache cannot
+	// detect.
 	write("wrapper/"+cc, fmt.Sprintf("#!/bin/sh\nexec %q -DKVD_NO_VERBS \"$@\"\n", ccPath))
 	t.Setenv("PATH", filepath.Join(dir, "wrapper")+":"+os.Getenv("PATH"))
 	require.Contains(t, run("make", "build"), BuildCommand)

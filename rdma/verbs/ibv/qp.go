@@ -111,7 +111,7 @@ type RTRParams struct {
 	Global       bool
 	DGID         GID
 	SGIDIndex    int
-	HopLimit     int // typically 64
+	HopLimit     int // maximum number of routers to cross; typically 64
 	TrafficClass int
 	FlowLabel    uint32
 }
@@ -120,8 +120,8 @@ type RTRParams struct {
 type RTSParams struct {
 	PSN         uint32 // initial packet sequence number, 24 bits
 	Timeout     int    // each attempt waits 4.096us * 2^Timeout; 0 is infinite
-	RetryCount  int    // 0 to 7
-	RNRRetry    int    // 0 to 7; 7 is infinite
+	RetryCount  int    // retransmissions after a timeout, 0 to 7
+	RNRRetry    int    // retries when the receiver is not ready, 0 to 7; 7 is infinite
 	MaxRdAtomic int    // maximum concurrent outgoing READs
 }
 
@@ -233,7 +233,7 @@ func (q *QP) ToRTR(p RTRParams) error {
 			err = fmt.Errorf("ibv: destination GID is zero")
 		}
 		if p.FlowLabel > 1<<20-1 {
-			err = fmt.Errorf("ibv: flow label %#x: want 20 bits", p.FlowLabel)
+			err = fmt.Errorf("ibv: flow label %#x does not fit in 20 bits", p.FlowLabel)
 		}
 		a.isGlobal, a.dgid, a.flowLabel = 1, p.DGID, p.FlowLabel
 		a.sgidIndex = byteOf(p.SGIDIndex, "GID index", 255, &err)
@@ -255,7 +255,7 @@ func (q *QP) ToRTS(p RTSParams) error {
 		rnrRetry: byteOf(p.RNRRetry, "RNR retry", 7, &err), maxRd: byteOf(p.MaxRdAtomic, "max_rd_atomic", 255, &err),
 	}
 	if p.PSN > maxPSN {
-		err = fmt.Errorf("ibv: PSN %#x: want 24 bits", p.PSN)
+		err = fmt.Errorf("ibv: PSN %#x does not fit in 24 bits", p.PSN)
 	}
 	if err != nil {
 		return err
@@ -326,8 +326,8 @@ type Completion struct {
 }
 
 // Post posts a chain of READs without retaining wrs. On error (ENOMEM if the send queue is full),
-// only a prefix may have been posted. That prefix may lack a signaled request, so the caller must
-// post one or close the queue pair.
+// the first few READs may still have been posted. If none of them is signaled, no completion will
+// arrive, so the caller must post a signaled request or close the queue pair.
 func (q *QP) Post(wrs []ReadWR) (posted int, err error) {
 	posted, _, err = q.PostAndPoll(wrs, nil, 0)
 	return posted, err

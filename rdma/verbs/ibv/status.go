@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// BuildCommand builds kvd with verbs support on Debian and Ubuntu.
+// BuildCommand is the shell command that builds kvd with verbs support on Debian and Ubuntu.
 const BuildCommand = "apt-get install gcc libibverbs-dev librdmacm-dev && CGO_ENABLED=1 make build"
 
 // LibraryStatus describes the RDMA support of this binary and host.
