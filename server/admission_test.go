@@ -49,7 +49,7 @@ func TestOverload(t *testing.T) {
 	_, err = kvdv1.NewClusterClient(g.conns[0]).ListNamespaces(as(ctx, other), &kvdv1.ListNamespacesRequest{})
 	require.NoError(t, err, "another token must still be admitted")
 
-	// A streamed write counts like a unary request.
+	// A write sent on a stream counts against the admission limits like a unary request.
 	w, err := writetest.Open(g.kv(0).Write(as(ctx, hog)))
 	require.NoError(t, err)
 	require.NoError(t, w.Send(&kvdv1.WriteFrame{
@@ -60,7 +60,7 @@ func TestOverload(t *testing.T) {
 	require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, r.GetDetail().GetReason())
 	require.Positive(t, r.GetDetail().GetRetryAfterMs())
 
-	// One token may open half of the node's limit of eight streams.
+	// The node allows eight streams, of which a single token may use half.
 	var opened []context.CancelFunc
 	for range 3 {
 		sctx, cancel := context.WithCancel(as(ctx, hog))

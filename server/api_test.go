@@ -101,7 +101,7 @@ func TestNamespaces(t *testing.T) {
 			_, err := other.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: name})
 			require.NoError(t, err, name)
 		}
-		// A request is forwarded at most once.
+		// A follower rejects a request that was already forwarded instead of forwarding it again.
 		_, err = other.CreateNamespace(metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1"),
 			&kvdv1.CreateNamespaceRequest{Name: "b"})
 		require.EqualValues(t, leader+1, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())

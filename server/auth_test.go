@@ -39,7 +39,7 @@ func secretFile(t testing.TB, content string) string {
 	return file
 }
 
-// tokenOf returns a deterministic token.
+// tokenOf returns an auth token derived from the given ID and secret.
 func tokenOf(id, secret string) string {
 	sum := sha256.Sum256([]byte(secret))
 	return "kvd_" + id + "_" + hex.EncodeToString(sum[:])
@@ -243,7 +243,7 @@ var allowedCallers = map[string][]string{
 }
 
 // TestAuthorization calls every method as every kind of caller. A rejection must have the expected
-// reason and reveal neither the key nor the secret.
+// reason and reveal neither the requested key nor the token secret.
 func TestAuthorization(t *testing.T) {
 	t.Parallel()
 	g := startAuthCluster(t, 1, 1, func(c *Config) {
@@ -382,7 +382,8 @@ func callMethod(
 		_, err = uploads.FindReleased(ctx, &kvdv1.UploadSet{Shard: 1})
 	case kvdv1.Cache_Resolve_FullMethodName, kvdv1.Cache_Fetch_FullMethodName, kvdv1.Cache_Sync_FullMethodName,
 		kvdv1.Cache_Browse_FullMethodName, kvdv1.Cache_ReportWarm_FullMethodName, kvdv1.Cache_DropChunks_FullMethodName:
-		// All of these requests have the namespace in field 1.
+		// SyncRequest can stand in for all of these request types, because each has the namespace
+		// ID in protobuf field 1.
 		err = conn.Invoke(ctx, method, &kvdv1.SyncRequest{NamespaceId: namespace}, &kvdv1.CacheAck{})
 	case kvdv1.Cache_SyncShard_FullMethodName:
 		_, err = kvdv1.NewCacheClient(conn).SyncShard(ctx, &kvdv1.SyncShardRequest{})

@@ -103,7 +103,7 @@ func TestExport(t *testing.T) {
 			_, err := kv.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key-00")})
 			return err
 		}))
-		// An open export survives the loss of leadership.
+		// An open backup export remains readable after its node loses leadership.
 		require.NoError(t, c.nodes[leader].host.Group(1).TransferLeader(ctx, raft.NodeID((leader+1)%3+1)))
 		items, pages := c.readExport(leader, e.GetExportId())
 		require.Len(t, items, 30)
@@ -123,8 +123,8 @@ func TestExport(t *testing.T) {
 	})
 }
 
-// A node limits the number of open backup exports. It closes them when they are idle and when it
-// stops.
+// A node limits the number of open backup exports. An export is closed when it becomes idle or the
+// node stops.
 func TestExportsAreBounded(t *testing.T) {
 	t.Parallel()
 	now := clock.NewManual(time.Now())
@@ -140,10 +140,10 @@ func TestExportsAreBounded(t *testing.T) {
 		_, err := c.backup(0).OpenExport(testContext(t), &kvdv1.OpenExportRequest{Shard: 1})
 		return err == nil
 	})
-	// One export is left open: Stop fails unless it closes the export before the engine.
+	// Leave one export open, to check that stopping the node closes exports before the engine.
 }
 
-// sweepClock lets the test trigger the sweep of idle exports.
+// sweepClock is a fake clock that lets the test control when idle backup exports are closed.
 type sweepClock struct{ manualNowClock }
 
 func (c sweepClock) NewTicker(d time.Duration) clock.Ticker {
@@ -257,7 +257,7 @@ func TestImportCluster(t *testing.T) {
 	has := c.export(0, 0).GetCluster()
 	require.Equal(t, fmt.Sprint(req.Tokens[:1]), fmt.Sprint(has.GetTokens()))
 	for i, ns := range has.GetNamespaces() {
-		req.Namespaces[i].Id = uint32(i + 1) // IDs are reassigned consecutively
+		req.Namespaces[i].Id = uint32(i + 1) // the import assigns new, consecutive namespace IDs
 		require.True(t, proto.Equal(req.Namespaces[i], ns), ns)
 	}
 	require.Equal(t, c.nodes[0].ClusterID(), has.GetClusterId())

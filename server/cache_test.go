@@ -417,8 +417,8 @@ func TestCacheLargeListing(t *testing.T) {
 	})
 }
 
-// descendingDriver lists empty objects in descending order. Their keys are long, so that
-// few of them fill a batch.
+// descendingDriver is an origin driver that lists empty objects in descending key order. The keys
+// are long, so that a small number of objects fills a listing batch.
 type descendingDriver struct {
 	origin.Driver
 	objects int
@@ -529,7 +529,7 @@ func TestCacheMembershipChanges(t *testing.T) {
 		require.EqualValues(t, share(added), fetched)
 		require.InDelta(t, 30, fetched, 29)
 
-		// Stop a node while it is fetching.
+		// Stop a node while it is fetching objects from the origin.
 		lost := share(1)
 		fresh := c.create("fresh")
 		c.onOrigin(func(string) error { time.Sleep(2 * time.Second); return nil })

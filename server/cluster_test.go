@@ -26,8 +26,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// testCluster runs several nodes in this process. Nodes are addressed by index, normally ID minus
-// 1.
+// testCluster runs several nodes in this process. Its methods identify a node by its index, which
+// is normally the node ID minus 1.
 type testCluster struct {
 	t    testing.TB
 	cfgs []Config
@@ -45,8 +45,8 @@ func testLogger(t testing.TB) *slog.Logger {
 	return slog.New(slog.DiscardHandler)
 }
 
-// testTick returns the Raft tick interval of test clusters. With it, a test that runs in real time
-// can stall for 800 ms without causing an election.
+// testTick returns the Raft tick interval of test clusters. The interval is long enough that a
+// real-time test can stall for 800 ms without causing an election.
 func testTick() time.Duration { return 80 * time.Millisecond }
 
 // testConfig returns the settings that all test nodes share, for the node at index i.
@@ -105,7 +105,7 @@ func (c *testCluster) logStateIfFailed() {
 func startCluster(t testing.TB, nodes int, shards uint32, change ...func(*Config)) *testCluster {
 	c := newTestCluster(t, testConfigs(t, nodes, shards))
 	for i := range c.cfgs {
-		c.cfgs[i].DisableBalancing = true // leaders stay where the test finds or puts them
+		c.cfgs[i].DisableBalancing = true // keep the scheduler from moving leaders during the test
 		for _, f := range change {
 			f(&c.cfgs[i])
 		}

@@ -9,7 +9,8 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 )
 
-// Clients must not read from or write to a new cluster that reuses their cluster's address.
+// If a different cluster starts at the address that a client uses, the client must not read from or
+// write to it.
 func TestClusterIDBinding(t *testing.T) {
 	for _, source := range []string{"configured", "learned"} {
 		t.Run(source, func(t *testing.T) {

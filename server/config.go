@@ -23,7 +23,7 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Start wraps one of these errors when a failure needs an operator's action.
+// The error returned by Start wraps one of these errors if an operator must fix the failure.
 var (
 	// ErrConfig indicates an invalid configuration.
 	ErrConfig = errors.New("invalid configuration")
@@ -68,13 +68,13 @@ type Config struct {
 	// resolve to several nodes. If Join is empty and the data directory is new, the node runs
 	// alone.
 	Join []string
-	// BootstrapExpect lets the nodes in Join create a cluster once there are at least this many and
-	// all of them report an empty data directory. If it is zero, the node can only join an existing
-	// cluster.
+	// BootstrapExpect is the minimum number of nodes in Join needed to create a new cluster. All of
+	// them must report an empty data directory. If BootstrapExpect is zero, the node can only join
+	// an existing cluster.
 	BootstrapExpect int
 	// BootstrapTimeout bounds each wait while bootstrapping or joining. By default there is no limit.
 	BootstrapTimeout time.Duration
-	// DuplicateTimeout is how long the node tolerates another process with its identity before it
+	// DuplicateTimeout is how long another process may claim this node's identity before this node
 	// fails. It must exceed the time that gRPC keepalives take to detect a dead host. The default
 	// is 20 seconds.
 	DuplicateTimeout time.Duration
@@ -223,8 +223,8 @@ func (c Config) Validate() error {
 		c.Auth.Validate(c.TLS, max(c.BootstrapExpect, len(c.Join))), arenaConfig.Validate()))
 }
 
-// checkFixed rejects settings that contradict those fixed at bootstrap. c must not have its defaults
-// applied, because an unset field matches any cluster.
+// checkFixed rejects settings that differ from the values fixed at cluster bootstrap. It must run
+// before defaults are applied to c, so that it can skip the fields that the user left unset.
 func (c Config) checkFixed(m *kvdv1.Manifest) error {
 	check := func(flag string, want, have uint32) error {
 		if want == 0 || want == have {

@@ -205,7 +205,8 @@ func TestReadOnlyNodeGetsNoLeaders(t *testing.T) {
 	})
 }
 
-// A leader whose disk fills up gives up leadership without waiting for a slow move to finish.
+// A leader whose disk fills up gives up leadership without waiting for a slow replica move to
+// finish.
 func TestFullLeaderOfMovingShard(t *testing.T) {
 	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
@@ -308,7 +309,8 @@ func startMovingOnlyReplica(t *testing.T) *testCluster {
 	return c
 }
 
-// Removal is final, so a node with the only copy of a shard must not be removed while unreachable.
+// Decommissioning cannot be undone, so it must wait for an unreachable node that holds the only
+// replica of a shard.
 func TestDecommissionWaitsForOnlyReplica(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startMovingOnlyReplica(t)

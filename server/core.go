@@ -21,7 +21,8 @@ type Core struct {
 	n *Node
 }
 
-// CoreConfig supplies what a Node would discover or generate at startup.
+// CoreConfig configures a Core. It adds to Config the values, such as the node ID, that a real Node
+// discovers or generates at startup.
 type CoreConfig struct {
 	Config
 

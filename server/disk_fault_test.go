@@ -116,7 +116,7 @@ func TestDiskFaultStalledLeader(t *testing.T) {
 	}
 	order(faults.Config{StallSync: true})
 	defer order(faults.Config{})
-	go func() { // trigger a sync
+	go func() { // write a key so that the leader has to sync its log
 		_, _ = c.kv(leader).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("stuck"), Value: []byte("x")})
 	}()
 	require.Eventually(t, func() bool {

@@ -26,14 +26,14 @@ const testMinFree = 64 << 20
 type fakeDisk struct {
 	vfs.FS
 	values string
-	free   atomic.Uint64 // bytes
+	free   atomic.Uint64 // free disk space in bytes
 }
 
 func (r *fakeDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	left := r.free.Load()
 	_ = filepath.WalkDir(r.values, func(_ string, e fs.DirEntry, err error) error {
 		if err == nil && !e.IsDir() {
-			if info, err := e.Info(); err == nil { // may have been deleted
+			if info, err := e.Info(); err == nil { // the file may have been deleted
 				left -= min(left, uint64(info.Size()))
 			}
 		}
@@ -61,7 +61,7 @@ func withFakeDisk(cfg *Config, free uint64) *fakeDisk {
 	return r
 }
 
-// A node low on disk gets no replica until space is freed.
+// A node that is low on disk space receives no new replicas until space is freed.
 func TestFullDiskRejectsReplica(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 1)
@@ -163,7 +163,8 @@ func TestFullDiskShedsLeadership(t *testing.T) {
 	})
 }
 
-// Deletes free space, so they are accepted until free space falls to half of MinFreeDisk.
+// Because deletes reclaim disk space, a node accepts them until its free space falls to half of
+// MinFreeDisk.
 func TestFullDiskAllowsDeletes(t *testing.T) {
 	t.Parallel()
 	var disk *fakeDisk
@@ -191,7 +192,8 @@ func TestFullDiskAllowsDeletes(t *testing.T) {
 	require.ErrorIs(t, err, client.ErrReadOnly)
 }
 
-// Deleting the values that filled the disk returns their space, even from idle shards.
+// Deleting the values that filled the disk frees their disk space, even in shards that receive no
+// further writes.
 func TestFullDiskRecoversAfterDeletes(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		const capacity, shards = 4 << 20, 8

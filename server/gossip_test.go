@@ -81,7 +81,7 @@ func TestGossipLiveness(t *testing.T) {
 	c.awaitLiveness(0, 3, gossipLeft)
 	require.Equal(t, meta.Active, c.nodes[0].members.Node(3).GetState())
 	require.Len(t, c.nodes[0].host.Group(0).Status().Conf.GetVoters(), 3)
-	c.cfgs[2].Zone = "" // gossip falls back to the registered zone
+	c.cfgs[2].Zone = "" // with no zone configured, the node gossips the zone it registered earlier
 	c.mustStart(2)
 	c.awaitAllAlive()
 	l := c.liveness(0, 3)

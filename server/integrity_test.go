@@ -148,8 +148,8 @@ func TestRolledBackNodeDoesNotVote(t *testing.T) {
 		c.write("x", "new")
 		c.stop()
 
-		// A node can start alone on an outdated copy of its directory. It detects the rollback as
-		// soon as it reaches a peer.
+		// A node whose data directory was rolled back to an old copy can start while its peers are
+		// down. It detects the rollback as soon as it reaches a peer.
 		c.cfgs[2].DataDir = old
 		c.cfgs[2].DataDir = c.copyData(2)
 		c.mustStart(2)
@@ -164,8 +164,8 @@ func TestRolledBackNodeDoesNotVote(t *testing.T) {
 	})
 }
 
-// Peers cannot detect a rollback to a copy that was taken during the node's latest run. The
-// replicas then diverge, which must halt the shard.
+// If a node's data directory is rolled back to a copy taken since the node last started, its peers
+// cannot detect the rollback. The replicas then diverge, which must halt the shard.
 func TestUnnoticedRollbackHaltsShard(t *testing.T) {
 	withDamage(t, func(t *testing.T, c damageFixture) {
 		c.stopNode(1)

@@ -21,7 +21,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Every rejection carries a reason that clients can act on.
+// Every rejected KV request returns an error with a reason code that clients can act on.
 func TestReasons(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 4, func(cfg *Config) {
@@ -258,7 +258,8 @@ func TestExpiryAndPages(t *testing.T) {
 	require.Equal(t, gone, w.GetOutcome())
 }
 
-// manualNowClock has real timers and a manual Now, and disables periodic maintenance.
+// manualNowClock is a clock whose timers are real but whose Now is set by the test. It also
+// disables periodic maintenance.
 type manualNowClock struct {
 	clock.Clock
 	now *clock.Manual

@@ -144,7 +144,7 @@ func TestLargeValueCollection(t *testing.T) {
 		defer func() { require.NoError(t, r.Close()) }()
 
 		slow := c.write(9000, client.TTL(4*testGrace))
-		c.requireStored(21 + 9) // renewal keeps the upload open
+		c.requireStored(21 + 9) // the client renews the unfinished upload, so its chunks are kept
 		c.requireValue(20000)
 		require.NoError(t, slow.Close())
 		time.Sleep(testGrace * 9 / 10)
@@ -217,7 +217,7 @@ func TestUploadProtocolMisuse(t *testing.T) {
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 		}
 
-		// Bytes that resemble a manifest are ordinary data unless they commit an upload.
+		// A plain Put stores a value as ordinary data, even if the value is an encoded manifest.
 		m := layout.Manifest{ID: layout.ValueID(begin()), Size: 10, ChunkSize: 5}.Encode()
 		_, err = c.sdk.Put(ctx, c.key, m)
 		require.NoError(t, err)
@@ -244,7 +244,7 @@ func TestLargeValueExportHold(t *testing.T) {
 		require.EqualValues(t, 1, e.Shard.GetKeys())
 		_, err = c.sdk.Delete(ctx, c.key)
 		require.NoError(t, err)
-		time.Sleep(4 * time.Minute) // longer than one HoldUploads call keeps the chunks
+		time.Sleep(4 * time.Minute) // long enough that the client must renew its hold on the chunks
 
 		items, err := e.Next(ctx)
 		require.NoError(t, err)

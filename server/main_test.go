@@ -44,7 +44,7 @@ func virtual(t *testing.T, f func(t *testing.T)) {
 	// Pebble keeps channels in sync.Pools, and a channel cannot be shared between a synctest bubble
 	// and the code outside it. Virtual tests therefore run alone, and two garbage collections empty
 	// the pools before and after each.
-	t.Setenv("KVD_TEST_VIRTUAL", "1") // panics in a parallel test
+	t.Setenv("KVD_TEST_VIRTUAL", "1") // Setenv panics if the test is parallel, which enforces this
 	switchTo := func(n *memnet.Network) {
 		virtualNet = n
 		runtime.GC()

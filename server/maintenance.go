@@ -58,7 +58,7 @@ func (n *Node) runSweeper(ctx context.Context) {
 	})
 }
 
-// runQuotas enforces storage quotas and removes what is left of dropped namespaces.
+// runQuotas enforces storage quotas and removes the remaining data of dropped namespaces.
 func (n *Node) runQuotas(ctx context.Context) {
 	every(ctx, n.cfg.Clock, quota.Interval, func() {
 		n.sessions.CloseDropped(n.namespaces.Dropped)

@@ -239,8 +239,8 @@ func TestAddressChange(t *testing.T) {
 	})
 }
 
-// When a majority changes addresses at once, the meta group cannot register them until the nodes
-// have found each other through their seeds.
+// When a majority of the nodes change address at once, the meta group cannot commit the new
+// addresses until the nodes have found each other through their seeds.
 func TestAddressChangeWithoutQuorum(t *testing.T) {
 	for name, tc := range map[string]struct {
 		restart, move []int
@@ -403,7 +403,8 @@ func TestMembersReportLastSeen(t *testing.T) {
 }
 
 // A node that runs on a copied data directory revokes its clients' read access as soon as a peer
-// reports the original. Once the original stops, the copy is refused as outdated.
+// reports that the original node is running too. Once the original stops, its peers reject the copy
+// as outdated.
 func TestDuplicateNodeRevokesReads(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()

@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// maxScrapes limits concurrent requests for metrics, which need no authentication.
+// maxScrapes limits concurrent requests to the metrics endpoint, because it is unauthenticated.
 const maxScrapes = 4
 
 // metrics holds a node's registry and the metrics that engine and Raft callbacks update. Each node

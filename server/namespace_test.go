@@ -19,7 +19,7 @@ import (
 
 const (
 	testQuota = 1 << 20
-	// twentieth is a value size in bytes such that twenty keys fit in testQuota.
+	// twentieth is a value size in bytes, slightly less than a twentieth of testQuota.
 	twentieth = 51 << 10
 )
 
@@ -96,7 +96,7 @@ func TestStorageQuotaEvictsColdKeys(t *testing.T) {
 		_, err := a.UpdateNamespace(ctx, "a", admin.NamespaceUpdate{StorageQuota: proto.Uint64(0)})
 		require.ErrorIs(t, err, client.ErrInvalid)
 		for i := range 50 {
-			require.NoError(t, c.putNumbered(i, twentieth+i%2*twentieth/2)) // every other value has chunks
+			require.NoError(t, c.putNumbered(i, twentieth+i%2*twentieth/2)) // every second value is split into chunks
 			_, err := c.sdk.Get(ctx, numberedKey(0))
 			require.NoError(t, err, "a hot key was evicted")
 		}

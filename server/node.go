@@ -74,7 +74,7 @@ type Node struct {
 
 	// Cache namespaces.
 	cache     *cache.Service
-	diskCache *diskcache.Cache // nil without origins
+	diskCache *diskcache.Cache // nil if no origins are configured
 
 	// Client-facing services.
 	creds    auth.Credentials
@@ -156,8 +156,8 @@ func (n *Node) enterCluster(ctx context.Context) error {
 		return configError(err)
 	}
 	if n.members.Identity() == nil {
-		// Opening the transports requires a node ID, which the join assigns. Until then, only check
-		// that they would open.
+		// Opening the transports requires a node ID, which the node gets when it joins the cluster.
+		// Until then, only check that the transports can be opened.
 		if err := n.export.Preflight(); err != nil {
 			return configError(err)
 		}
@@ -223,8 +223,8 @@ func (n *Node) open(context.Context) error {
 
 // serve starts Raft and the background tasks.
 func (n *Node) serve(ctx context.Context) error {
-	// In the Hosting phase, the node fails as soon as it learns that it was removed from the
-	// cluster. A removal that it learned of earlier needs an explicit check.
+	// Once the node enters the Hosting phase, it stops with an error if it learns that it was
+	// removed from the cluster. CheckNotRemoved catches a removal that arrived before this phase.
 	n.life.Set(lifecycle.Hosting)
 	if err := n.members.CheckNotRemoved(); err != nil {
 		return err

@@ -66,7 +66,7 @@ func TestInvalidRaftStream(t *testing.T) {
 		} {
 			require.Equal(t, codes.InvalidArgument, status.Code(open(sender(), incarnation, m)), name)
 		}
-		// Message types that are local to a node, and unknown groups, are ignored.
+		// The receiver ignores node-local Raft message types and messages for unknown groups.
 		for _, kind := range []raftpb.MessageType{
 			raftpb.MessageType_MsgHup, raftpb.MessageType_MsgBeat, raftpb.MessageType_MsgProp,
 			raftpb.MessageType_MsgStorageApply, raftpb.MessageType_MsgUnreachable, 99,
@@ -120,7 +120,7 @@ func TestForeignNodeAtMemberAddress(t *testing.T) {
 		c.stopNode(2)
 		other := startForeignCluster(t, addr, shards)
 
-		// The scheduler ignores the foreign node's replica reports.
+		// The scheduler ignores replica reports from the other cluster's node.
 		c.rounds(2)
 		leader := c.metaLeader()
 		require.NotZero(t, c.member(1).GetBytes())
@@ -130,7 +130,8 @@ func TestForeignNodeAtMemberAddress(t *testing.T) {
 			require.ElementsMatch(t, []uint64{1, 2, 3}, leader.shardMap.Observed(number).GetVoters(), "shard %d", number)
 		}
 
-		// The foreign node rejects requests that are forwarded to node 3.
+		// Another cluster's node now listens at node 3's address. It must reject requests meant for
+		// node 3.
 		conn, err := leader.peers.ConnTo(3)
 		require.NoError(t, err)
 		_, err = kvdv1.NewClusterClient(conn).CreateNamespace(testContext(t),

@@ -19,11 +19,12 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 )
 
-// portForward is a client's network in which only one forwarded port reaches the cluster.
+// portForward simulates a network in which the client can reach the cluster only through one
+// forwarded port.
 type portForward struct {
 	target   string
-	drop     bool        // other connections hang instead of being refused
-	open     atomic.Bool // other connections succeed
+	drop     bool        // direct connections to the nodes hang instead of being refused
+	open     atomic.Bool // direct connections to the nodes succeed
 	warnings atomic.Int32
 }
 

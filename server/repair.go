@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/salvage"
 )
 
-// ErrRestart is returned by Stop if the node found its data damaged. Starting it again rebuilds it
-// from its peers.
+// ErrRestart is returned by Stop if the node found its data damaged. On its next start, the node
+// rebuilds its data from its peers.
 var ErrRestart = errors.New("the node must restart to be repaired")
 
 // IsDamage reports whether err means that a node's stored data cannot be trusted.
@@ -41,7 +41,7 @@ func (n *Node) markIfDamaged(cause error) error {
 }
 
 // join joins or creates a cluster, which gives the node its identity. If the node has quarantined
-// damaged data, it reports that damage until it has joined.
+// damaged data, its health status remains damaged until it has joined.
 func (n *Node) join(ctx context.Context) error {
 	var previous *datadir.Quarantine
 	if all := n.dir.Quarantined(); len(all) > 0 {

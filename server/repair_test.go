@@ -23,7 +23,8 @@ func (c *testCluster) removeFiles(i int, name string) {
 	require.NoError(c.t, os.RemoveAll(filepath.Join(c.cfgs[i].DataDir, name)))
 }
 
-// awaitRebuilt waits until the node at index i has replaced the node with the given ID.
+// awaitRebuilt waits until the node at index i has rejoined the cluster under a new ID, replacing
+// the given old ID.
 func (c *testCluster) awaitRebuilt(i int, old uint64) {
 	c.t.Helper()
 	n := c.nodes[i]
@@ -36,7 +37,8 @@ func (c *testCluster) awaitRebuilt(i int, old uint64) {
 	c.awaitMetaVoters(3)
 }
 
-// Each of three nodes loses its data in a different way, so only rebuilt replicas remain.
+// Each of three nodes loses its data in a different way, and is rebuilt from its peers. In the end,
+// no original replica remains.
 func TestRepair(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 2)

@@ -406,8 +406,8 @@ func TestSessionMemberEvents(t *testing.T) {
 	})
 }
 
-// withNIC starts a node as the served function does, but adds a simulated NIC, which serves reads
-// without involving the node.
+// withNIC starts a single node with the shm and tcp transports and a simulated NIC. The NIC serves
+// reads without involving the node.
 func withNIC(t testing.TB) (*testCluster, *simnic.Fabric, []rdma.Provider) {
 	f, err := simnic.New(simnic.Config{})
 	require.NoError(t, err)
@@ -421,7 +421,7 @@ func withNIC(t testing.TB) (*testCluster, *simnic.Fabric, []rdma.Provider) {
 }
 
 // A NIC checks no permissions, so the node must close the connection when the session ends, when
-// keys are rotated and when it stops.
+// memory access keys are rotated and when the node stops.
 func TestSessionRevokesNICReads(t *testing.T) {
 	t.Parallel()
 	c, _, providers := withNIC(t)
@@ -680,8 +680,8 @@ func footprintOf(t testing.TB, n *Node) footprint {
 	return f
 }
 
-// within reports whether usage has not grown beyond noise. It detects a leak of about 512 bytes per
-// session over 1,000 sessions.
+// within reports whether the resource usage in f exceeds the baseline by at most a small tolerance.
+// It detects a leak of about 512 bytes per session over 1,000 sessions.
 func (f footprint) within(before footprint) bool {
 	return f.regions == before.regions && f.files <= before.files+4 && f.maps <= before.maps &&
 		f.goroutines <= before.goroutines+8 && f.heap < before.heap+512<<10

@@ -97,7 +97,7 @@ func watchPeaks(dir string) (end func() peaks) {
 }
 
 func diskBytes(dir string) (sum uint64) {
-	seen := map[uint64]bool{} // by inode: ingested tables are briefly hard-linked
+	seen := map[uint64]bool{} // count each inode once, because Pebble hard-links ingested tables
 	_ = filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
 			return nil // deleted concurrently

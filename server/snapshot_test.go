@@ -108,7 +108,8 @@ func (c *laggingCluster) state(node int) (items map[string]string, size float64)
 	return items, size
 }
 
-// awaitCatchUp waits until the follower's state equals the leader's and returns its size.
+// awaitCatchUp waits until the follower's state equals the leader's and returns the size of that
+// state.
 func (c *laggingCluster) awaitCatchUp() float64 {
 	c.t.Helper()
 	eventually(c.t, "the follower catches up", func() bool {

@@ -30,8 +30,8 @@ func (n *Node) Authenticate(r *http.Request) (operator bool, visible []*kvdv1.Na
 	return p.IsOperator(), visible, nil
 }
 
-// Connect returns a connection for querying the member at addr with this node's credentials. It does
-// not need to be closed.
+// Connect returns a connection for querying the member at addr with this node's credentials. The
+// caller does not need to close the connection.
 func (n *Node) Connect(addr string) (grpc.ClientConnInterface, error) { return n.api.Connect(addr) }
 
 // RecordActivity starts sampling this node's metrics, so that status pages can show their recent

@@ -83,7 +83,7 @@ func TestHTTPIdleConnections(t *testing.T) {
 		_, _ = io.ReadAll(conns[0])
 		require.Zero(t, time.Since(start), "a flood displaces its own connections and does not delay probes")
 		for _, c := range conns {
-			_, _ = io.ReadAll(c) // returns when the server times out
+			_, _ = io.ReadAll(c) // returns when the server's timeout closes the connection
 		}
 	})
 }

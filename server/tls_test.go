@@ -190,7 +190,7 @@ func TestNamespaceRequiresTLS(t *testing.T) {
 		}
 	}
 
-	// A node without TLS can still receive a namespace that requires TLS through replication.
+	// Replication can deliver a TLS-only namespace to a node that has no TLS configured.
 	n := plain.nodes[0]
 	plain.leaderOf(1)
 	cmd := &kvdv1.Command{

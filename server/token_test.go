@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// manualNow has real timers, but the test controls Now.
+// manualNow is a clock whose timers are real but whose Now is set by the test.
 type manualNow struct {
 	clock.Clock
 	now *clock.Manual

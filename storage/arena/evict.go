@@ -7,7 +7,8 @@ import (
 )
 
 const (
-	// victimSamples is the number of objects among which the least recently used is evicted.
+	// victimSamples is the number of objects sampled for each eviction. The least recently used of
+	// them is evicted.
 	victimSamples = 8
 	// smallObject is the largest block size, in bytes, for which an allocation may evict a large
 	// object of another size class (see splitLocked). That makes room for dozens of small objects,
@@ -137,8 +138,8 @@ func (n *Namespace) splitLocked(pages int) bool {
 	return true
 }
 
-// evictLocked evicts the object in b. It returns false if the object is not live or its shard is
-// frozen.
+// evictLocked evicts the object in b. It returns false if the object is not live or its shard has
+// eviction disabled (see Shard.frozen).
 func (n *Namespace) evictLocked(b block) bool {
 	if b.state() != layout.StateLive {
 		return false

@@ -80,7 +80,7 @@ func (n *Namespace) addRegion(seen uint64, pages int) bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if n.mu.added == seen {
-			n.mu.regions = append(n.mu.regions, nil) // clients may have seen the ID, so skip it
+			n.mu.regions = append(n.mu.regions, nil) // never reuse the region ID; clients may have seen it
 			n.mu.growAfter = n.a.cfg.Clock.Now().Add(regionRetry)
 		}
 		return false
@@ -114,7 +114,7 @@ func (n *Namespace) reserve(pages int) uint64 {
 func (n *Namespace) allocRegion(id uint32, size uint64) (*rdma.Memory, error) {
 	mem, err := rdma.AllocMemory(fmt.Sprintf("%sns%d-region%d", n.a.cfg.Name, n.id, id), size, rdma.MemoryOptions{
 		Shareable: true,
-		HugePages: n.a.cfg.HugePages && size%hugePage == 0, // otherwise rounding could exceed LimitBytes
+		HugePages: n.a.cfg.HugePages && size%hugePage == 0, // rounding up to a huge page could exceed LimitBytes
 	})
 	if err != nil {
 		return nil, err

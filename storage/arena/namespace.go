@@ -41,7 +41,7 @@ type Namespace struct {
 		// tablesWaiting is set while free pages are reserved for index tables that must move out of
 		// regions being released.
 		tablesWaiting bool
-		draws         uint64 // state of randomLocked
+		draws         uint64 // state of the random number generator in randomLocked
 
 		freed      uint64 // incremented whenever pages become available
 		emptyPages int    // pages in empty slabs

@@ -14,7 +14,8 @@ const (
 	// object it would evict, unless that object is cold. It is above two because, in shuffled
 	// epochs, the read counts of equally popular keys differ by up to two.
 	frequencyLead = 3
-	// maxIdle is the idle time after which any object is cold.
+	// maxIdle is the idle time, counted in arena accesses, after which any object is considered
+	// cold and may be evicted.
 	maxIdle = 1 << 30
 
 	gapSlots   = 4096
@@ -57,7 +58,7 @@ type gapEstimator struct {
 
 type gapSlot struct {
 	key, accessed uint32
-	remaining     uint32 // collisions until the key is replaced
+	remaining     uint32 // hash collisions left before another key takes over the slot
 }
 
 // observe records an access to a key. If the access is a miss and the key is being tracked, the

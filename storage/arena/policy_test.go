@@ -28,7 +28,7 @@ type dataset struct {
 	items   []Item
 	rng     *rand.Rand
 	pending []uint64
-	loss    float64 // share of the reports that are lost
+	loss    float64 // fraction of the client's access reports that are dropped
 }
 
 // dataset returns items whose sizes add up to about the given total. Each value has size ± spread
@@ -158,8 +158,8 @@ func (w *dataset) zipf(n int) []int {
 	return order
 }
 
-// lru returns the hit ratio in the second half of the given access sequence for an exact LRU cache
-// without overhead.
+// lru simulates an exact LRU cache with no memory overhead, and returns its hit ratio over the
+// second half of the given access sequence.
 func (w *dataset) lru(order []int, free int) float64 {
 	queue, resident, hits := list.New(), map[int]*list.Element{}, 0
 	for step, i := range order {
@@ -197,7 +197,8 @@ func TestZipfBeatsLRU(t *testing.T) {
 
 const testLimit = 16 << 20
 
-// filled returns a dataset that has written more than its arena holds.
+// filled returns a dataset whose items have all been written to an arena that is too small to hold
+// them.
 func filled(t *testing.T, size int) *dataset {
 	r := newFixture(t, Config{Shards: 4, LimitBytes: testLimit, MinRegionBytes: 1 << 20})
 	return r.dataset("a", testLimit*5/4, size, 0).write()
@@ -256,7 +257,7 @@ func TestReleaseMovesTables(t *testing.T) {
 	w := filled(t, 500)
 	before := w.route(0)
 	require.Positive(t, candidate{owner: w.n, region: w.shards[0].table.region}.release(w.clock.Now(), 0))
-	w.epochs(5) // missed keys must not take the free pages that the table is moving to
+	w.epochs(5) // read misses must not use up the pages reserved for the moving index table
 	require.NotContains(t, w.n.Regions(), regionID(before.table.Place.Region))
 	require.Greater(t, w.route(0).gen, before.gen)
 	g := &reader{r: w.fixture, rng: w.rng, pause: func() {}}

@@ -22,7 +22,7 @@ type workload struct {
 	keys    int
 	maxLen  int // maximum value size in bytes
 	deletes int // percentage of writes that are deletes
-	loads   int // relative frequency of reloads
+	loads   int // relative frequency of replacing a whole shard with a Load
 	cfg     Config
 }
 
@@ -74,7 +74,8 @@ func interleave(t *testing.T, w workload, seed uint64) {
 	outcomes := map[outcome]int{}
 	routes := make([]route, len(r.shards))
 
-	// Each reader is a coroutine that advances a few words after every store.
+	// Each reader is a coroutine that reads a few more words after each of the writer's memory
+	// writes.
 	const readers = 4
 	resume := make([]func() (struct{}, bool), readers)
 	for i := range readers {

@@ -30,7 +30,7 @@ type demand struct {
 	run     int                         // consecutive pages needed by the largest object
 	since   uint32                      // Arena.accesses at the first allocation
 	missed  bool                        // at least one allocation was for a read miss
-	blocked bool                        // a read found no cold object in its size class
+	blocked bool                        // a read miss found no cold object of its size class to evict
 }
 
 // recordShortageLocked records an allocation that found memory full.
@@ -53,9 +53,9 @@ func (n *Namespace) recordShortageLocked(req request) {
 	n.mu.spareTicks = 0
 }
 
-// rebalance frees cold memory for a namespace that has run out, first in other namespaces and then
-// in its own size classes. The memory becomes available after the reuse delay, and no further
-// rebalancing happens until then.
+// rebalance evicts long-unused objects for a namespace that is out of memory, first from other
+// namespaces and then from its own size classes. The memory becomes available after the reuse
+// delay, and no further rebalancing happens until then.
 func (n *Namespace) rebalance(now time.Time, all []*Namespace) {
 	n.mu.Lock()
 	d := n.mu.demand
@@ -225,7 +225,7 @@ func (n *Namespace) drainColdLocked(want int, d *demand, cold uint32) uint64 {
 		return warm <= victimSamples/warmShare
 	})
 	if pages < min(want, n.mu.heldPages/16) {
-		return 0 // too little to justify invalidating cached addresses
+		return 0 // too few pages to justify invalidating the addresses that clients have cached
 	}
 	n.drainLocked(slabs...)
 	return uint64(pages) << pageShift

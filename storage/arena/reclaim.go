@@ -7,7 +7,8 @@ import (
 )
 
 const (
-	// reclaimBudget bounds the objects that one put evicts to empty slabs.
+	// reclaimBudget is the maximum number of objects that one put may evict in order to free whole
+	// slabs.
 	reclaimBudget = 64
 	// Each Tick acquires the lock up to tickSteps times and evicts up to tickBudget objects each
 	// time.
@@ -16,7 +17,7 @@ const (
 	// reclaimTries is how many passes to make before giving up on slabs with objects that cannot be
 	// evicted, such as those of a Load.
 	reclaimTries = 32
-	// searchPages limits the pages scanned to find a run to reclaim.
+	// searchPages limits how many pages are scanned in search of consecutive pages to reclaim.
 	searchPages = 1 << 16
 )
 

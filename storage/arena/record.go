@@ -145,5 +145,6 @@ func (r *Record) Load() layout.Record {
 
 func (r *Record) layoutGen() uint64 { return r.load(layout.WordLayoutGen) }
 
-// bumpLayoutGen invalidates all cached addresses. It must precede the change that makes them stale.
+// bumpLayoutGen invalidates all addresses that clients have cached for the shard. It must be called
+// before the change that makes them stale.
 func (r *Record) bumpLayoutGen() uint64 { return layout.AddWord(r.words, layout.WordLayoutGen*8, 1) }

@@ -49,8 +49,8 @@ func TestRecords(t *testing.T) {
 	}
 }
 
-// A recreated replica continues its shard's layout_gen, so that clients discard old addresses and
-// accept new ones.
+// A recreated replica continues counting from its shard's previous layout generation, so that
+// clients discard old addresses and accept new ones.
 func TestLayoutGenSurvivesReplicaRecreation(t *testing.T) {
 	a, err := New(Config{Shards: 2, BootID: 55})
 	require.NoError(t, err)

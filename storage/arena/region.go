@@ -20,10 +20,10 @@ type region struct {
 	longest int
 	owner   []*slab // per page: a slab, a sentinel, or nil if free
 
-	populated map[int]bool // by offset, the ranges that claimUnpopulated has returned
+	populated map[int]bool // offsets of the huge pages that are faulted in or about to be
 
-	// releaseBy is set while the region is being emptied for release, and nothing is allocated in
-	// it. The attempt is abandoned after that time.
+	// releaseBy is set while the region is being emptied for release, which disables allocation
+	// from it. If the region is not empty by this deadline, the release is canceled.
 	releaseBy time.Time
 }
 
@@ -31,8 +31,8 @@ func (c *region) leaving() bool { return !c.releaseBy.IsZero() }
 
 // Sentinel values for region.owner.
 var (
-	tablePages   = &slab{} // an index table
-	retiredPages = &slab{} // waiting for the reuse delay
+	tablePages   = &slab{} // the page holds an index table
+	retiredPages = &slab{} // the page is waiting for the reuse delay
 )
 
 // newRegion returns a region of the given size at the start of mem. mem itself may be larger,
@@ -51,7 +51,8 @@ func (c *region) span(page, pages int) []byte {
 	return c.bytes[page<<pageShift:][: pages<<pageShift : pages<<pageShift]
 }
 
-// claimUnpopulated returns the huge-page ranges that overlap b and that no earlier call returned.
+// claimUnpopulated returns the huge-page ranges that overlap b and have not been faulted in yet. It
+// marks them as populated, so the caller must populate them.
 func (c *region) claimUnpopulated(b block) (ranges [][]byte) {
 	start := int(b.offset())
 	for at := start / hugePage * hugePage; at < start+b.slab.size; at += hugePage {

@@ -30,7 +30,7 @@ func (s *Shard) findSlotLocked(t **table, h layout.KeyHash) (slotRef, bool) {
 		return r, true
 	}
 	if t != &s.table {
-		return slotRef{}, false // a Load's objects are not evicted
+		return slotRef{}, false // t belongs to an uncommitted Load, whose objects cannot be evicted
 	}
 	return s.evictFromChainLocked(*t, h), true
 }

@@ -20,11 +20,11 @@ type Shard struct {
 
 	// Guarded by n.mu.
 	table      *table // nil before the first write
-	frozen     bool   // the table is in use without the lock; do not evict
+	frozen     bool   // eviction is disabled, because the table is being used without n.mu
 	hidden     bool   // the table is being replaced or dropped; lookups fail
 	dropped    bool
 	incomplete bool   // a key was left out of memory before the index table existed
-	noGrow     uint64 // Namespace.mu.freed+1 when the table last failed to grow
+	noGrow     uint64 // n.mu.freed+1 when the table last failed to grow; prevents futile retries
 	stats      counters
 }
 
@@ -207,7 +207,7 @@ func (s *Shard) Lookup(key []byte) (loc Location, ok bool) {
 	return s.locationLocked(b), true
 }
 
-// Header returns the attributes of a resident key.
+// Header returns the object header of a key that is in memory.
 func (s *Shard) Header(key []byte) (head layout.HeaderInfo, ok bool) {
 	h := s.hash(key)
 	s.n.mu.Lock()

@@ -31,7 +31,7 @@ type slab struct {
 
 	index    int  // position in pool.slabs
 	partial  int  // position in pool.partial, or -1
-	draining bool // being reclaimed; do not allocate from it
+	draining bool // the slab is being reclaimed; do not allocate from it
 }
 
 // block identifies one block of a slab.

@@ -18,7 +18,8 @@ const (
 	maxChain = 6
 )
 
-// table is the writer's view of an index. The namespace lock guards it unless the shard is frozen.
+// table is the writer's view of an index. The namespace lock guards it, except while Shard.frozen
+// is set.
 type table struct {
 	layout.Table
 	region *region
@@ -128,7 +129,8 @@ func (t *table) find(n *Namespace, h layout.KeyHash, key []byte) (slotRef, block
 	}
 }
 
-// findPlace returns the slot in the chain of h that points to the given address.
+// findPlace returns the slot that points to the given address, searching the bucket chain for key
+// hash h.
 func (t *table) findPlace(h layout.KeyHash, at layout.Place) (slotRef, bool) {
 	bucket := h.HomeBucket(t.Buckets)
 	for {
@@ -179,7 +181,7 @@ func (t *table) freeSlot(home uint32) (slotRef, bool) {
 	}
 }
 
-// slots calls f for every entry.
+// slots calls f for every non-empty slot in the table.
 func (t *table) slots(f func(r slotRef, s layout.Slot) bool) {
 	for bucket := range t.Buckets + t.overflowUsed {
 		for i := range layout.SlotsPerBucket {

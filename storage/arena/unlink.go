@@ -63,7 +63,8 @@ func (s *Shard) linkLocked(t *table, r slotRef, slot layout.Slot, b block) {
 	s.goLiveLocked(t, b)
 }
 
-// goLiveLocked makes an object live. For an object in a Load, that is left to Commit.
+// goLiveLocked makes an object live. An object that belongs to a Load stays pending until
+// Load.Commit.
 func (s *Shard) goLiveLocked(t *table, b block) {
 	s.accountLocked(b, +1)
 	if t == s.table {
@@ -133,7 +134,8 @@ func (s *Shard) traceHeader(t *table, bucket uint32) {
 	}
 }
 
-// bumpLocked invalidates the addresses that clients have cached for this shard.
+// bumpLocked increments the layout generation, which invalidates the object addresses that clients
+// have cached for this shard.
 func (s *Shard) bumpLocked() {
 	gen := s.rec.bumpLayoutGen()
 	s.n.trace(event{Op: opGen, Shard: s.id, Value: gen})

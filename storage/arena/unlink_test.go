@@ -11,14 +11,14 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// TestSteps runs the scripts in testdata, which list every observable store in order. Readers
-// depend on this order, so review any change to it. The commands are:
+// TestSteps runs the scripts in testdata, which list in order every memory write that a reader can
+// observe. Readers depend on this order, so review any change to it. The commands are:
 //
 //	new shards=N limit=BYTES region=BYTES
 //	put KEY VERSION [size=BYTES]   delete KEY   expire KEY   touch KEY
 //	load KEY VERSION ... then commit   drop shard=N   advance SECONDS
 //
-// The quiet option prints only a summary, and pages prints only table and page events.
+// The quiet option prints only a summary, and the pages option prints only table and page events.
 func TestSteps(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		var s *script

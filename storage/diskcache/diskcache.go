@@ -43,7 +43,8 @@ type Config struct {
 	Capacity int64
 	// MinFree is the number of bytes to leave free on the file system.
 	MinFree int64
-	// MaxEntries bounds the number of chunks, and thus memory. The default is about four million.
+	// MaxEntries bounds the number of chunks, and thus the memory that the index uses. The default
+	// is about four million.
 	MaxEntries int
 	// Logger receives disk errors. By default they are only counted.
 	Logger *slog.Logger
@@ -103,7 +104,8 @@ type Cache struct {
 	hits, misses, evictions, corruptions, writeErrors atomic.Uint64
 }
 
-// Open opens the cache in cfg.Dir. It discards unreadable segments and whatever exceeds the limits.
+// Open opens the cache in cfg.Dir. It discards unreadable segments and evicts chunks until the
+// cache is within its configured limits.
 func Open(cfg Config) (*Cache, error) {
 	cfg.MaxEntries = cmp.Or(cfg.MaxEntries, 4<<20)
 	c := &Cache{
@@ -163,7 +165,7 @@ func (c *Cache) loadSegment(ns *namespace, number uint32) error {
 	return nil
 }
 
-// Close closes the files. Afterwards reads miss and writes fail.
+// Close closes the segment files. Afterwards, Get reports a miss and Put returns an error.
 func (c *Cache) Close() (err error) {
 	c.writeMu.Lock()
 	defer c.writeMu.Unlock()
@@ -198,8 +200,8 @@ func (c *Cache) find(key uint64) (s *segment, slot int, e entry) {
 
 func (c *Cache) touch(s *segment) { s.lastUsed.Store(c.clock.Add(1)) }
 
-// Contains reports whether a chunk is stored, without verifying it. It counts as a use, so that
-// warming the rest of a dataset does not evict the part that is already present.
+// Contains reports whether a chunk is stored, without verifying it. It marks the chunk as recently
+// used, so that warming the rest of a dataset does not evict the part that is already present.
 func (c *Cache) Contains(ns uint64, id []byte) bool {
 	key, _ := hashID(ns, id)
 	s, _, _ := c.find(key)
@@ -249,7 +251,7 @@ func (c *Cache) Put(ns uint64, id, data []byte) error {
 		if old.checksum == e.checksum && old.length == e.length {
 			return nil
 		}
-		c.deleteEntry(s, slot) // a damaged entry or a hash collision
+		c.deleteEntry(s, slot) // the old entry is damaged or belongs to another ID with the same hash
 	}
 	s, err := c.reserve(c.namespace(ns), int64(len(data))+entrySize)
 	if err == nil {

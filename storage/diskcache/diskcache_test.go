@@ -34,7 +34,7 @@ func open(t *testing.T, cfg Config) *Cache {
 	return c
 }
 
-// get reports whether chunk i is stored, and fails the test if it is wrong.
+// get reports whether chunk i is stored, and fails the test if the stored data is incorrect.
 func get(t *testing.T, c *Cache, ns uint64, i int) bool {
 	dst := make([]byte, chunkSize)
 	return c.Get(ns, id(i), dst) && assert.Equal(t, chunk(ns, i), dst)

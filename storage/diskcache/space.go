@@ -32,12 +32,12 @@ func (c *Cache) SetQuota(ns uint64, bytes int64) {
 	c.enforceQuota(n, 0)
 }
 
-// Trim evicts until Config.MinFree bytes are free or the cache is empty. Call it periodically if
-// other data grows on the same file system.
+// Trim evicts chunks until the file system has Config.MinFree bytes free or the cache is empty.
+// Call it periodically if other data grows on the same file system.
 func (c *Cache) Trim() {
 	c.writeMu.Lock()
 	defer c.writeMu.Unlock()
-	_ = c.enforceMinFree(0) // Put reports the error
+	_ = c.enforceMinFree(0) // a lack of space is reported later, by Put
 }
 
 // reserve makes room for the given number of bytes and returns the segment to append them to.
@@ -116,8 +116,8 @@ func (c *Cache) evictWhile(ns *namespace, over func() bool) {
 	}
 }
 
-// priority orders segments for eviction, lowest first. Mostly deleted segments go before all
-// others, since nothing else reclaims their space.
+// priority orders segments for eviction, lowest first. Segments in which most chunks have been
+// deleted are evicted first, since nothing else reclaims their space.
 func (s *segment) priority() uint64 {
 	if s.live < len(s.entries)/4 {
 		return 0

@@ -28,18 +28,19 @@ type Batch struct {
 	deleted  bool      // the batch deleted a value stored in Pebble, not the value log
 }
 
-// batchMemory is pooled, so that successive batches of different groups find it in the CPU cache.
+// batchMemory holds a Batch's scratch buffers. It is pooled, so that successive batches of
+// different groups find it in the CPU cache.
 type batchMemory struct {
 	// known caches the raw keys that the batch read or wrote, which saves a second lookup in a
 	// read-modify-write.
 	known   map[string]knownValue
-	records []byte // backs knownValue.raw
+	records []byte // backing array of the knownValue.raw slices
 	scratch []byte
 }
 
 var batchMemories = sync.Pool{New: func() any { return &batchMemory{known: make(map[string]knownValue)} }}
 
-// allocate returns n uninitialized bytes that are valid until the batch ends.
+// allocate returns n uninitialized bytes that are valid until the batch is committed or discarded.
 func (m *batchMemory) allocate(n int) []byte {
 	if len(m.records)+n > cap(m.records) {
 		m.records = make([]byte, 0, max(n, bufferBytes))
@@ -51,17 +52,17 @@ func (m *batchMemory) allocate(n int) []byte {
 // source is the log entry being applied.
 type source struct {
 	index, term uint64
-	rest        []byte // the part of the entry's data after the last value found in it
+	rest        []byte // the remainder of the entry's data, where sharePayload searches next
 }
 
-// knownValue is the batch's view of one raw key.
+// knownValue is the state of one key that the batch has read or written.
 type knownValue struct {
 	exists bool
 	// raw is the encoded value, or nil if the batch did not write one.
 	raw     []byte
 	written bool
 	isNew   bool        // the key did not exist before the batch; see CreateAux
-	value   storedValue // without Data; unused for auxiliary keys
+	value   storedValue // the value's metadata (Data is nil); unused for auxiliary keys
 }
 
 // NewBatch starts a batch, which blocks other changes to the group until Commit or Discard.
@@ -136,7 +137,7 @@ func (b *Batch) Stat(namespace uint32, key []byte) (v Value, size int, ok bool, 
 
 // Assume tells the batch what Stat would return for an existing key, which saves the lookup.
 func (b *Batch) Assume(namespace uint32, key []byte, v Value, size int) {
-	if b.usable() != nil || size >= b.g.e.cfg.MinPayloadBytes { // replacing a payload needs its pointer
+	if b.usable() != nil || size >= b.g.e.cfg.MinPayloadBytes { // Put must look up a large value's pointer
 		return
 	}
 	raw := b.kvKey(namespace, key)
@@ -145,7 +146,8 @@ func (b *Batch) Assume(namespace uint32, key []byte, v Value, size int) {
 	}
 }
 
-// lookup describes the current value at a raw key without reading its data.
+// lookup returns the metadata of the value stored under an encoded key, without reading the value's
+// data.
 func (b *Batch) lookup(raw []byte) (knownValue, error) {
 	if k, ok := b.known[string(raw)]; ok {
 		return k, nil
@@ -207,7 +209,8 @@ func (b *Batch) sharePayload(data []byte) (vlog.Pointer, error) {
 	return p, b.g.e.values.Retain(vlog.Refs{p.Segment: int64(p.Length)})
 }
 
-// encode returns v's record, along with its pointer if it has one.
+// encode returns the bytes that Pebble stores for v. If v's data is in the value log, encode also
+// returns the pointer to it.
 func (b *Batch) encode(raw []byte, v Value) (record []byte, p vlog.Pointer, err error) {
 	e := b.g.e
 	if len(v.Data) < e.cfg.MinPayloadBytes {
@@ -380,7 +383,7 @@ type ownPair struct {
 	knownValue
 }
 
-// ownPairs returns what the batch wrote in [lower, upper), sorted.
+// ownPairs returns the batch's own writes to keys in [lower, upper), sorted by key.
 func (b *Batch) ownPairs(lower, upper []byte) []ownPair {
 	var own []ownPair
 	for key, k := range b.known {

@@ -23,7 +23,7 @@ import (
 const (
 	// bufferBytes is how much may be written to a group's buffer before it is drained.
 	bufferBytes = 32 << 10
-	// Memory that has held more than this is not reused.
+	// Buffers that grew beyond this many bytes are not returned to their pool.
 	maxPooledBytes = 4 * bufferBytes
 	maxPooledKeys  = 128
 )
@@ -40,7 +40,7 @@ var writeBuffers = sync.Pool{New: func() any { return new(writeBuffer) }}
 // bufferedRecord locates a key and its value, which is empty for a deletion, in writeBuffer.data.
 type bufferedRecord struct {
 	key, value, end int
-	hash            uint32 // of the key
+	hash            uint32 // hash of the key
 	isNew           bool   // the key did not exist before this write
 }
 
@@ -61,7 +61,8 @@ func (g *Group) buffered(raw []byte) (value []byte, ok bool) {
 	return nil, false
 }
 
-// buffer atomically publishes the writes of b and reports whether the buffer is full.
+// buffer atomically adds the writes of b to the group's write buffer, where readers can see them,
+// and reports whether the buffer is full.
 func (g *Group) buffer(b *Batch) (full bool) {
 	s := g.state
 	s.drainMu.Lock()
@@ -92,7 +93,7 @@ func (g *Group) drain() error {
 		return nil
 	}
 	b := g.e.state.NewBatch()
-	defer func() { _ = b.Close() }() // frees memory only
+	defer func() { _ = b.Close() }() // only frees memory, so the error does not matter
 	raw := appendGroup(nil, g.id, stateMeta)
 	meta, err := encodeMeta(raw, *s.mu.meta)
 	if err != nil {
@@ -110,7 +111,7 @@ func (g *Group) drain() error {
 			continue
 		case r.end > r.value:
 			_ = b.Set(w.key(r), w.data[r.value:r.end], nil)
-		case !w.records[first].isNew: // otherwise Pebble never had the key
+		case !w.records[first].isNew: // a new key never reached Pebble, so it needs no tombstone
 			_ = b.Delete(w.key(r), nil)
 		}
 		first = i + 1
@@ -128,7 +129,7 @@ func (g *Group) drain() error {
 	return nil
 }
 
-// drain drains the buffers of all groups.
+// drain moves the buffered writes of all groups to Pebble.
 func (e *Engine) drain() error {
 	e.mu.Lock()
 	ids := slices.Sorted(maps.Keys(e.mu.groups))

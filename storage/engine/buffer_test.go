@@ -7,7 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Reads see the same auxiliary key wherever the commits and drains fall between its writes.
+// Reads of an auxiliary key return its latest value, regardless of when batches are committed and
+// when the write buffer is drained.
 func TestWriteBuffer(t *testing.T) {
 	e, err := Open(Config{Dir: "data", FS: vfs.NewMem(), DisableWALPrefill: true})
 	require.NoError(t, err)
@@ -26,7 +27,8 @@ func TestWriteBuffer(t *testing.T) {
 			} else {
 				require.NoError(t, b.DeleteAux('r', key))
 			}
-			// Each base-3 digit chooses among continuing the batch, committing, and also draining.
+			// Each base-3 digit of schedule selects what follows one write: 0 keeps the batch open,
+			// 1 commits it, and 2 commits it and drains the write buffer.
 			if step := schedule % 3; step > 0 {
 				require.NoError(t, b.Commit())
 				if step == 2 {

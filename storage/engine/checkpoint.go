@@ -71,13 +71,13 @@ func (s *Staging) Checkpoint(note []byte) error {
 
 func (s *Staging) metaKey() []byte { return appendGroup(nil, s.group, stateMeta) }
 
-// Unsaved returns the bytes added since the last checkpoint.
+// Unsaved returns the number of bytes added since the last checkpoint.
 func (s *Staging) Unsaved() int { return s.unsaved }
 
 // Group returns the ID of the group whose snapshot is being received.
 func (s *Staging) Group() uint64 { return s.group }
 
-// Note returns the note saved with the last checkpoint.
+// Note returns the opaque data that was passed to the last call to Checkpoint.
 func (s *Staging) Note() []byte { return s.note }
 
 // Last returns the last key passed to Add, or nil.
@@ -169,7 +169,7 @@ func (e *Engine) reopenStaging(dir string) (*Staging, error) {
 			return nil, err
 		}
 		if info.Size() != size {
-			return nil, fmt.Errorf("%s has %d bytes, checkpoint records %d", path, info.Size(), size)
+			return nil, fmt.Errorf("staged table %s has %d bytes, but the checkpoint expects %d", path, info.Size(), size)
 		}
 		s.tables = append(s.tables, path)
 	}

@@ -19,7 +19,7 @@ import (
 
 const (
 	// garbageTrigger is the ratio of garbage to live data at which compaction starts. Compaction
-	// scans the state store and truncates Raft logs, which costs too much to do for less garbage.
+	// scans the state store and truncates Raft logs, so it is not worthwhile below this ratio.
 	garbageTrigger = 0.25
 	// A segment is compacted if at most this fraction of it is live, so compaction normally copies
 	// no more than it frees.
@@ -67,11 +67,12 @@ func (e *Engine) Collect(ctx context.Context, o CollectOptions) error {
 	if err := e.writable(); err != nil {
 		return err
 	}
-	// Draining lets the logs of idle groups be truncated after Pebble's next flush.
+	// Drain the write buffers into Pebble, so that the Raft logs of idle groups can be truncated
+	// after Pebble's next flush.
 	if err := e.drain(); err != nil {
 		return err
 	}
-	// Purge first, because compaction needs free space.
+	// Delete unreferenced segments first, because compaction needs free space.
 	if err := e.purge(); err != nil {
 		return err
 	}
@@ -110,7 +111,7 @@ func (e *Engine) syncLog() error {
 type segmentUse struct {
 	vlog.Segment
 	live      int64             // referenced bytes, excluding applied log entries
-	logs      map[uint64]uint64 // by group, the last applied entry in the segment
+	logs      map[uint64]uint64 // group ID to the index of its last applied log entry in the segment
 	unapplied bool              // the segment holds an entry that cannot be truncated yet
 }
 
@@ -138,7 +139,7 @@ func (e *Engine) segmentUses() ([]*segmentUse, error) {
 		}
 		for _, p := range payloads {
 			switch u := byNumber[p.ptr.Segment]; {
-			case u == nil || int64(p.ptr.Offset) >= u.Size: // appended during this call
+			case u == nil || int64(p.ptr.Offset) >= u.Size: // skip entries appended during this call
 			case p.index > m.Applied:
 				u.unapplied = true
 			default:

@@ -30,7 +30,8 @@ func payloadConfig(fs vfs.FS) Config {
 	return cfg
 }
 
-// replica drives group 1 as Raft would. An entry is "key=value", and an empty value deletes.
+// replica drives group 1 as Raft would. An entry is "key=value", and an empty value deletes the
+// key.
 type replica struct {
 	*Engine
 	t *testing.T
@@ -103,8 +104,8 @@ func (r replica) contents() map[string]string {
 	return all
 }
 
-// stage copies into st the pairs of the source replica that it does not have yet. It takes a
-// checkpoint after the second pair.
+// stage copies the source replica's key-value pairs into st, skipping those that st already has. It
+// takes a checkpoint after the second pair.
 func (r replica) stage(from replica, st *Staging) {
 	snap, err := from.Group(1).OpenSnapshot()
 	require.NoError(r.t, err)
@@ -367,7 +368,7 @@ func TestReadersHoldSegments(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			var r replica
 			r = openReplica(t, inject(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
-				if kindOf(".vlog", errorfs.OpOpen)(op) { // the reader has found the pointer
+				if kindOf(".vlog", errorfs.OpOpen)(op) { // the reader has the pointer and is about to open its segment
 					r.set("a", "")
 					r.collect()
 				}

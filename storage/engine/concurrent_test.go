@@ -66,7 +66,7 @@ func writeGroup(e *Engine, g uint64, rounds int) error {
 		if err != nil {
 			return err
 		}
-		// Every key holds the same version at any time.
+		// Write all keys in one batch, so that a reader must see the same version in all of them.
 		sb := e.Group(g).NewBatch()
 		for k := range 20 {
 			if err := sb.Put(1, benchKey(k), Value{Version: last}); err != nil {

@@ -19,7 +19,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// writeSample creates a crashed data directory with tables and WAL segments.
+// writeSample creates a data directory with tables and WAL segments, in the state that a crash
+// would leave it.
 func writeSample(t *testing.T, dir string) (*logModel, *stateModel) {
 	rng := rand.New(rand.NewSource(1))
 	cfg := Config{Dir: dir, walBytes: 64 << 10}

@@ -58,10 +58,12 @@ type Config struct {
 	Salvage bool
 	// OnDiskSlow is called while a file operation exceeds DiskSlowAfter. It must not block.
 	OnDiskSlow func(path string, took time.Duration)
-	// DiskSlowAfter defaults to 2 s. A negative value disables the check.
+	// DiskSlowAfter is how long a file operation may take before OnDiskSlow is called. The default
+	// is 2 s. A negative value disables the check.
 	DiskSlowAfter time.Duration
 	// OnBackgroundError is called when a flush or compaction fails, usually on a full disk. Pebble
-	// retries, and DurableApplied does not advance until a flush succeeds. It must not block.
+	// retries, and DurableApplied does not advance until a flush succeeds. The callback must not
+	// block.
 	OnBackgroundError func(err error)
 
 	// MinPayloadBytes is the minimum size at which entries and values are stored in the value log.
@@ -283,7 +285,8 @@ func (e *Engine) failure() error {
 	return nil
 }
 
-// fail rejects all further writes. Only the first error is kept.
+// fail marks the engine as failed, so that it rejects all further writes. Only the first error is
+// kept.
 func (e *Engine) fail(err error) {
 	if !e.failed.CompareAndSwap(nil, &failure{err}) {
 		return

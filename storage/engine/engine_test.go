@@ -38,7 +38,7 @@ func open(t testing.TB, cfg Config) *Engine {
 	return e
 }
 
-// openChecked opens an engine that is checked and closed when the test ends.
+// openChecked opens an engine, and checks its consistency and closes it when the test ends.
 func openChecked(t testing.TB, cfg Config) *Engine {
 	t.Helper()
 	e := open(t, cfg)

@@ -95,7 +95,7 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 	mem := memfs.New()
 	f := &faults{match: match}
 	cfg := testConfig(inject(mem, f))
-	cfg.walBytes = 4 << 20 // leave zeros after the last record
+	cfg.walBytes = 4 << 20 // large enough that prefilled zeros follow the last WAL record
 	fatal := make(chan error, 10)
 	cfg.OnFatal = func(err error) { fatal <- err }
 	e := open(t, cfg)
@@ -332,8 +332,8 @@ func TestCrashWhileInstalling(t *testing.T) {
 	require.Positive(t, seen[50])
 }
 
-// A crash during a commit leaves the log as it was before or after that batch. The segments are
-// large enough to end in zeros.
+// A crash during a commit leaves the log as it was before or after that batch. The test does not
+// fill the prefilled WAL segments, so recovery also sees their trailing zeros.
 func TestCrashWhileLogging(t *testing.T) {
 	rng := newRand(t)
 	c := &crashPoints{mem: memfs.New(), every: 7, images: make(chan *memfs.FS, 60)}

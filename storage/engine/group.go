@@ -42,7 +42,7 @@ type groupState struct {
 	mu struct {
 		sync.Mutex
 		meta   *Meta        // nil until loaded
-		buffer *writeBuffer // nil if everything has been drained
+		buffer *writeBuffer // nil if all buffered writes have been passed to Pebble
 	}
 }
 
@@ -177,7 +177,8 @@ func (g *Group) get(raw []byte) ([]byte, io.Closer, error) {
 	}
 }
 
-// getValue looks up a raw key. Data is a copy if withData is set, and nil otherwise.
+// getValue returns the value stored under an encoded key. The result's Data holds a copy of the
+// data if withData is set, and nil otherwise.
 func (g *Group) getValue(raw []byte, withData bool) (s storedValue, ok bool, err error) {
 	e := g.e
 	b, closer, err := g.get(raw)
@@ -345,8 +346,8 @@ func (g *Group) auxBounds(kind byte, prefix, start []byte) (lower, upper []byte)
 	return lower, upper
 }
 
-// iterate calls f for the raw pairs in [lower, upper) of one consistent view, until
-// it returns false or an error. The slices are borrowed until f returns.
+// iterate calls f for each encoded key-value pair in [lower, upper), using a consistent view of r,
+// until f returns false or an error. The slices are valid only until f returns.
 func (e *Engine) iterate(r pebble.Reader, lower, upper []byte, f func(key, value []byte) (bool, error)) error {
 	if bytes.Compare(lower, upper) >= 0 {
 		return nil

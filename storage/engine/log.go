@@ -37,7 +37,7 @@ type logGroup struct {
 		// sync. In between, LogState may list entries that are already deleted. A reader that
 		// misses an entry uses these two fields to distinguish that case from corruption; see
 		// changedSince.
-		removing chan struct{} // non-nil during a commit that deletes entries; closed after it
+		removing chan struct{} // set while a commit deletes entries; closed when the commit ends
 		version  uint64        // incremented when LogState changes
 	}
 }
@@ -130,7 +130,7 @@ func (e *Engine) readLogState(group uint64) (st LogState, err error) {
 	key = appendGroup(key[:0], group, logTrunc)
 	err = readRecord(snap, key, func(p []byte) error {
 		if len(p) != 16 {
-			return fmt.Errorf("record has %d bytes, want 16", len(p))
+			return fmt.Errorf("log truncation record has %d bytes, want 16", len(p))
 		}
 		st.Truncated, st.TruncatedTerm = binary.LittleEndian.Uint64(p), binary.LittleEndian.Uint64(p[8:])
 		return nil
@@ -163,7 +163,7 @@ func logEnds(r pebble.Reader, group uint64) (first, last uint64, err error) {
 	if it.First() {
 		first = binary.BigEndian.Uint64(it.Key()[groupLen+1:])
 	}
-	// Check now, because repositioning the iterator clears its error.
+	// Check the iterator's error now, because the call to Last clears it.
 	err = it.Error()
 	if err == nil && it.Last() {
 		last = binary.BigEndian.Uint64(it.Key()[groupLen+1:])

@@ -234,7 +234,7 @@ func TestLogRejectsInvalidIndexes(t *testing.T) {
 		b.Discard()
 		require.Error(t, b.Commit(true), name)
 	}
-	commitLog(t, e, func(b *LogBatch) error { return b.Truncate(1, 3, 1) }) // already truncated
+	commitLog(t, e, func(b *LogBatch) error { return b.Truncate(1, 3, 1) }) // no-op: index 3 is already truncated
 	st, err := e.OpenLog(1)
 	require.NoError(t, err)
 	require.Equal(t, LogState{Truncated: 4, TruncatedTerm: 1, Last: 10}, st)
@@ -246,7 +246,8 @@ func TestLogRejectsInvalidIndexes(t *testing.T) {
 	require.Empty(t, es)
 }
 
-// An append removes the old suffix even if the same batch truncates the appended entries.
+// An append removes the conflicting entries at the end of the log, even if the same batch truncates
+// the appended entries.
 func TestOverwrittenThenTruncated(t *testing.T) {
 	e := openChecked(t, testConfig(vfs.NewMem()))
 	commitLog(t, e, func(b *LogBatch) error { return b.Append(1, entriesOf(1, 11, 1)) })

@@ -37,7 +37,7 @@ type pendingLog struct {
 	deletes bool            // the batch deletes entries
 	added   []*raftpb.Entry // new entries; consecutive and ending at index Last
 
-	unchanged uint64        // entries after this index are overwritten
+	unchanged uint64        // the batch overwrites only entries after this index
 	payloads  entryPayloads // value log locations of the added entries
 }
 

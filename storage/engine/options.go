@@ -15,7 +15,8 @@ import (
 )
 
 const (
-	// logMemTableBytes also determines the approximate size of a WAL segment.
+	// logMemTableBytes is the maximum memtable size of the log store. It also determines the
+	// approximate size of a WAL segment.
 	logMemTableBytes = 16 << 20
 	// A WAL segment can be slightly larger than its memtable, so add 10%, as Pebble does when it
 	// preallocates one.
@@ -36,8 +37,8 @@ const (
 // read only at startup and for lagging followers.
 func (e *Engine) logOptions(fs *walFS) *pebble.Options {
 	o := e.commonOptions(fs, "log")
-	// A separate directory lets walFS recognize WAL directory syncs. Allowing a missing previous
-	// WAL directory lets Dir be moved or copied.
+	// A separate directory lets walFS recognize WAL directory syncs. Pebble remembers the WAL path,
+	// so AllowMissingWALDirs is needed to open a data directory that was moved or copied.
 	o.WALDir = fs.dir
 	o.Unsafe.AllowMissingWALDirs = true
 	// Entries that are truncated while still in the memtable are never written to a table. A larger
@@ -188,7 +189,8 @@ func storeError(where string, err error) error {
 	return pathError(where, err)
 }
 
-// backgroundError reports a failed flush or compaction and starts the backoff in storeFS.
+// backgroundError reports a failed flush or compaction and records the failure, so that storeFS
+// delays Pebble's retries.
 func (e *Engine) backgroundError(store string, err error) {
 	e.background.record()
 	_ = e.report(storeError(store, err))
@@ -214,8 +216,8 @@ func (l *storeLogger) Errorf(format string, args ...any) {
 	l.e.cfg.Logger.Error(fmt.Sprintf(format, args...), "store", l.store)
 }
 
-// Fatalf fails the engine instead of exiting the process. Pebble calls it mainly when it cannot
-// write the MANIFEST. Returning is safe because every commit checks for failure afterwards.
+// Fatalf marks the engine as failed instead of exiting the process. Pebble calls it mainly when it
+// cannot write the MANIFEST. Returning is safe because every commit checks for failure afterwards.
 func (l *storeLogger) Fatalf(format string, args ...any) {
 	err := fmt.Errorf("engine: %s store: %s", l.store, fmt.Sprintf(format, args...))
 	for _, arg := range args {

@@ -35,7 +35,8 @@ func recordPointer(key, b []byte, headerLen int) vlog.Pointer {
 	return vlog.DecodePointer(b[headerLen:])
 }
 
-// valuePointer is like recordPointer, for a key and value read from the state database.
+// valuePointer returns the value log pointer stored in a key-value pair of the state database, or
+// the zero Pointer if there is none.
 func valuePointer(raw, b []byte) vlog.Pointer { return recordPointer(raw, b, valueHeaderLen) }
 
 // valueRecord encodes what Pebble stores for a value whose data is in the value log at p.
@@ -79,7 +80,8 @@ func (e *Engine) load(dst, raw []byte, s storedValue) (v Value, err error) {
 	return v, nil
 }
 
-// borrow decodes a value record. Data aliases b or *buf, which is reused between calls.
+// borrow decodes a stored value without making a private copy. The result's Data aliases b or *buf,
+// which is reused between calls.
 func (e *Engine) borrow(buf *[]byte, raw, b []byte) (Value, error) {
 	s, err := decodeStored(raw, b)
 	if err != nil || s.ptr.IsZero() {

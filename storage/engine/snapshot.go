@@ -65,9 +65,9 @@ type Snapshot struct {
 // Meta returns a copy of the group's metadata as of the snapshot.
 func (s *Snapshot) Meta() Meta { return s.meta }
 
-// Items calls f for every raw pair in order, with the group prefix removed from the key. Checksums
-// are verified, and each value contains its data, never a value log pointer. The slices are valid
-// only until f returns.
+// Items calls f for every encoded key-value pair in order, with the group prefix removed from the
+// key. Checksums are verified, and each value contains its data, never a value log pointer. The
+// slices are valid only until f returns.
 func (s *Snapshot) Items(f func(key, value []byte) error) error { return s.ItemsAfter(nil, f) }
 
 // ItemsAfter is like Items but starts after the given key. A nil key starts at the beginning.
@@ -114,7 +114,7 @@ func (s *Snapshot) Close() error {
 	return storeError("state", err)
 }
 
-// verifyPair checks a raw pair of the state store.
+// verifyPair verifies an encoded key-value pair from the state store.
 func verifyPair(raw, value []byte) error {
 	var err error
 	switch kind := raw[groupLen]; {
@@ -133,7 +133,8 @@ func verifyPair(raw, value []byte) error {
 	return nil
 }
 
-// Item is a decoded pair from Snapshot.Items. Its slices alias the pair.
+// Item is the decoded form of a key and value from Snapshot.Items. Its slices alias the encoded
+// bytes.
 type Item struct {
 	Namespace uint32 // set for key-value pairs
 	Aux       byte   // kind of an auxiliary pair, or 0 for a key-value pair
@@ -193,7 +194,8 @@ func (s *Snapshot) KeyValues(after *Position, f func(namespace uint32, key []byt
 	return storeError("state", s.it.Error())
 }
 
-// Aux is like KeyValues for the auxiliary pairs of one kind.
+// Aux calls f for each auxiliary key-value pair of the given kind, until f returns false or an
+// error.
 func (s *Snapshot) Aux(kind byte, f func(key, value []byte) (bool, error)) error {
 	if s.it == nil {
 		return errors.New("engine: snapshot used after Close")

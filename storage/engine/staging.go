@@ -29,7 +29,7 @@ type Staging struct {
 	wBytes  int
 	unsaved int // bytes added since the last checkpoint
 	tables  []string
-	last    []byte // last raw key added, to check the order
+	last    []byte // last encoded key added; used to check that keys arrive in order
 
 	payloads *vlog.Writer
 	refs     vlog.Refs // value log references; Install transfers them to the group's state
@@ -39,7 +39,7 @@ type Staging struct {
 
 	finished, done bool
 
-	note []byte // saved with the last checkpoint
+	note []byte // opaque data that the caller passed to the last Checkpoint
 }
 
 // NewStaging starts receiving a snapshot into temporary files. The caller must call Install, Abort
@@ -147,7 +147,7 @@ func (s *Staging) closeFiles() error {
 // match the data.
 func (s *Staging) Finish() error {
 	if s.finished || s.done {
-		return errors.New("engine: staging: already finished")
+		return errors.New("engine: cannot finish a staged snapshot that is already finished or closed")
 	}
 	if err := s.closeFiles(); err != nil {
 		return err
@@ -237,7 +237,7 @@ func (g *Group) Destroy() error {
 		return err
 	}
 	g.e.values.Release(old)
-	// Without a WAL, only a flush makes the deletion durable.
+	// Without a WAL, only a flush of the state store makes the deletion durable.
 	if err := g.e.flushState(); err != nil {
 		return err
 	}

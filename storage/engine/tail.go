@@ -15,8 +15,8 @@ const (
 	tailEntryBytes = 128
 )
 
-// tail caches the newest entries of one group, so that replication and applying do
-// not read Pebble. It is guarded by its logGroup's lock.
+// tail caches the newest entries of one group, so that they can be replicated and applied without
+// reading from Pebble. It is guarded by its logGroup's lock.
 //
 // Invariant: entries are contiguous; if there are any, the last one is the log's
 // last entry.

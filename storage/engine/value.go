@@ -88,7 +88,7 @@ func encodeMeta(key []byte, m Meta) ([]byte, error) {
 	}
 	b, err := proto.MarshalOptions{}.MarshalAppend(b, conf)
 	if err != nil {
-		return nil, fmt.Errorf("engine: encoding the configuration: %w", err)
+		return nil, fmt.Errorf("engine: encoding the Raft configuration: %w", err)
 	}
 	seal(key, b)
 	return b, nil
@@ -105,7 +105,7 @@ func decodeMeta(key, b []byte) (Meta, error) {
 	u := func(i int) uint64 { return binary.LittleEndian.Uint64(p[8*i:]) }
 	m := Meta{Applied: u(0), AppliedTerm: u(1), ConfigID: u(2), Keys: u(3), Bytes: u(4), Conf: &raftpb.ConfState{}}
 	if err := proto.Unmarshal(p[metaFixedLen:], m.Conf); err != nil {
-		return Meta{}, fmt.Errorf("decode configuration: %w", err)
+		return Meta{}, fmt.Errorf("decode Raft configuration: %w", err)
 	}
 	return m, nil
 }
@@ -122,7 +122,7 @@ func decodeEntry(key, b []byte) (*raftpb.Entry, error) {
 		return nil, err
 	}
 	if len(key) != entryKeyLen {
-		return nil, fmt.Errorf("key of %d bytes, want %d", len(key), entryKeyLen)
+		return nil, fmt.Errorf("log entry key has %d bytes, want %d", len(key), entryKeyLen)
 	}
 	if want := binary.BigEndian.Uint64(key[groupLen+1:]); e.GetIndex() != want {
 		return nil, fmt.Errorf("entry has index %d, want %d", e.GetIndex(), want)

@@ -175,7 +175,7 @@ func (w *walFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	return w.wrap(w.FS.Create(name, c))
 }
 
-// discardFile returns a segment that discards all writes.
+// discardFile returns a WAL file that discards all writes.
 func (w *walFS) discardFile() vfs.File { return &walFile{File: vfs.NewMemFile(nil), w: w} }
 
 // ReuseForWrite recycles oldname, or substitutes a prefilled segment if oldname is too short. The
@@ -204,13 +204,14 @@ func (w *walFS) prepared(name string, c vfs.DiskWriteCategory) vfs.File {
 	}
 	f, err := w.FS.ReuseForWrite(path, name, c)
 	if err != nil {
-		_ = w.FS.Remove(path) // the caller's fallback reports any disk failure
+		_ = w.FS.Remove(path) // the caller falls back to an ordinary file and reports disk errors then
 		return nil
 	}
 	return &walFile{File: f, w: w}
 }
 
-// OpenDir intercepts errors from syncing the WAL directory.
+// OpenDir wraps the WAL directory so that a failed directory sync is handled like a failed WAL
+// write.
 func (w *walFS) OpenDir(name string) (vfs.File, error) {
 	f, err := w.FS.OpenDir(name)
 	if err != nil || name != w.dir {

@@ -32,7 +32,7 @@ const (
 type watermark struct {
 	id     uint64 // random per file, so that user data cannot imitate a watermark
 	length uint64
-	hash   uint64 // XXH3 of the prefix
+	hash   uint64 // XXH3 hash of the synced part of the file
 	name   string // relative to the engine's directory; empty in an unused slot
 }
 
@@ -69,7 +69,7 @@ func (m watermark) latest(data []byte) watermark {
 }
 
 // watermarkFS distinguishes corruption from a torn write in WAL segments and MANIFESTs. Pebble
-// takes a bad record in either for the end of the file and silently drops the rest.
+// treats a damaged record in these files as the end of the file and silently drops the rest.
 //
 // After each sync of such a file, watermarkFS writes a watermark to the file's slot in
 // watermarkFile. For WAL segments, that write is not synced, so that a commit still costs one sync.
@@ -78,7 +78,7 @@ func (m watermark) latest(data []byte) watermark {
 type watermarkFS struct {
 	vfs.FS
 	dir  string
-	file vfs.File // watermarkFile
+	file vfs.File // open handle of watermarkFile
 	// wal is the watermark of the last WAL sync.
 	wal atomic.Pointer[watermark]
 	// opened is set once Pebble has opened the log and state databases.
@@ -273,7 +273,7 @@ func (f *trackedFile) synced(err error) error {
 	if wal {
 		f.w.wal.Store(new(f.mark))
 	}
-	// Sync every MANIFEST watermark, but only the first of a WAL segment. Recovery needs the ID in
-	// that one to find the watermarks embedded in the segment.
+	// Sync every MANIFEST watermark, but only the first watermark of a WAL segment. Recovery uses
+	// its ID to find the later watermarks, which are embedded in the segment.
 	return f.w.store(f.mark, first || !wal)
 }

@@ -56,7 +56,7 @@ func TestWALDamageAfterCrash(t *testing.T) {
 			// Open must detect the damage, except in the last commit before a power failure, where
 			// it looks like a torn write.
 			if i < last || unsyncedKept > 0 {
-				for range 2 { // a failed Open must not destroy the evidence
+				for range 2 { // a second Open must still detect the corruption
 					_, err := Open(cfg)
 					require.ErrorIs(t, err, ErrCorrupt, "entry %d", i)
 				}
@@ -94,7 +94,8 @@ func TestScrub(t *testing.T) {
 	}
 }
 
-// A full disk must never be mistaken for corruption, which would get the node rebuilt.
+// A full disk must never be mistaken for corruption, which would make the node rebuild its data
+// from its peers.
 func TestOpenOnFullDisk(t *testing.T) {
 	testutil.Slow(t)
 	mem := memfs.New()

@@ -100,8 +100,8 @@ func TestObjectLargestKeyAndValue(t *testing.T) {
 	require.Equal(t, Torn, verdict)
 }
 
-// Flipping a bit outside the state invalidates the object. Flipping a state bit changes only the
-// state.
+// Flipping a bit outside an object's state field invalidates the object. Flipping a bit of that
+// field changes only the state.
 func TestObjectBitFlips(t *testing.T) {
 	o, at := sample()
 	good := encoded(o, at)
@@ -141,8 +141,9 @@ func TestObjectIsBoundToPlaceAndCluster(t *testing.T) {
 	require.Equal(t, Short, verdict)
 }
 
-// A READ may mix the words of two objects that successively occupy a block. Every mixture must be
-// torn or decode as one of them, with that object's own state.
+// A READ may mix the words of two objects that successively occupy a block. Every mixture must
+// either be rejected as a torn read or decode as one of the two objects, with that object's own
+// state.
 func TestNoMixtureOfTwoObjectsValidates(t *testing.T) {
 	_, at := sample()
 	older := Object{Version: 1, Key: []byte("key00001"), Value: []byte("the old value...")}

@@ -14,8 +14,8 @@ const (
 	AnswerBad AnswerKind = iota
 	// AnswerFound means that the answer contains the key's live object.
 	AnswerFound
-	// AnswerAbsent means that the key does not exist: its bucket chain lists all of its keys, and
-	// this one is not among them.
+	// AnswerAbsent means that the key does not exist: it is not in its bucket chain, and no bucket
+	// in the chain is marked incomplete.
 	AnswerAbsent
 	// AnswerIncomplete means that the key was not found but may exist: a bucket is incomplete, or a
 	// slot with the key's fingerprint points to another key.
@@ -108,7 +108,7 @@ type lookup struct {
 
 	found    Place
 	objects  int  // number of objects examined
-	complete bool // the buckets read so far list all of their keys
+	complete bool // the buckets read so far can prove that a key is absent
 	busy     bool // a concurrent write was detected
 }
 

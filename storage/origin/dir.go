@@ -56,7 +56,8 @@ func (d dirDriver) Stat(_ context.Context, key string) (Object, error) {
 	return statPath(root, key)
 }
 
-// open falls back to os.Root after any failure, so that errors are the same on all systems.
+// open opens the file at key. It tries openBeneath first and falls back to os.Root if that fails,
+// so that errors are the same on all systems.
 func (d dirDriver) open(key string) (*os.File, error) {
 	if fd, err := openBeneath(d.path, key); err == nil {
 		return os.NewFile(uintptr(fd), key), nil
@@ -152,8 +153,8 @@ func fileObject(key string, st *unix.Stat_t) (Object, error) {
 	if st.Mode&unix.S_IFMT != unix.S_IFREG {
 		return Object{}, errNotRegular
 	}
-	// The device number is left out because it differs between the clients of a network file
-	// system. Hashing keeps manifests small.
+	// The version omits the device number, because it differs between the clients of a network file
+	// system. The fields are hashed to keep the version short, since every manifest stores it.
 	b := make([]byte, 0, 32)
 	for _, v := range [...]int64{int64(st.Ino), st.Size, st.Mtim.Nano(), st.Ctim.Nano()} {
 		b = binary.LittleEndian.AppendUint64(b, uint64(v))
@@ -171,7 +172,7 @@ func classifyFileError(err error) error {
 	}
 	errno, ok := errors.AsType[unix.Errno](err)
 	switch {
-	case !ok: // os.Root reports an escape with an unexported error
+	case !ok: // os.Root returns an unexported error for a path outside the root
 		return errEscapes
 	case errno == unix.ENOENT, errno == unix.ENOTDIR:
 		return ErrNotFound
@@ -206,7 +207,8 @@ type walker struct {
 	yield         func(Object, error) bool
 }
 
-// walk lists dir, which is empty or ends in a slash. It returns fs.SkipAll if the consumer stops.
+// walk lists the files under dir, a path that is either "" or ends in a slash. It returns
+// fs.SkipAll if the consumer stops.
 func (w *walker) walk(ctx context.Context, dir string, ancestors []fs.FileInfo) error {
 	f, err := openFile(w.root, dir+".")
 	if err != nil {

@@ -82,7 +82,7 @@ type Origin struct {
 	requests, retries, failures, bytesRead atomic.Uint64
 }
 
-// New returns an origin that owns d.
+// New returns an origin that reads through driver d. Closing the origin closes d.
 func New(name string, d Driver) *Origin { return &Origin{name: name, driver: d} }
 
 // Name returns the name by which namespaces refer to the origin.
@@ -146,9 +146,9 @@ func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) er
 	return o.wrap("read", obj.Key, err)
 }
 
-// List yields the objects whose keys start with prefix and sort after the key after, in byte order.
-// Among the objects with invalid keys, it skips those that are empty or directory markers, and sets
-// Err for the others. An error ends the sequence.
+// List yields the objects whose keys have the given prefix and are greater than the "after"
+// argument, in byte order. Among the objects with invalid keys, it skips those that are empty or
+// directory markers, and sets Err for the others. An error ends the sequence.
 func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
 		last, done := after, false
@@ -208,7 +208,7 @@ func (o *Origin) retry(ctx context.Context, attempt func() error) error {
 	return ctx.Err()
 }
 
-// wrap counts a failure and adds the origin and the operation to its message.
+// wrap adds the origin's name, the operation and the key to err, and updates Stats.Errors.
 func (o *Origin) wrap(op, key string, err error) error {
 	if err == nil {
 		return nil

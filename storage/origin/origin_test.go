@@ -29,7 +29,7 @@ func tree(t *testing.T, keys ...string) (*Origin, string) {
 	return New("test", d), dir
 }
 
-// list prefixes the keys of unreadable entries with "!".
+// list returns the keys that the origin lists. Keys of unreadable entries are prefixed with "!".
 func list(t *testing.T, o *Origin, prefix, after string) []string {
 	keys := []string{}
 	for obj, err := range o.List(t.Context(), prefix, after) {

@@ -47,7 +47,7 @@ type Log struct {
 type segment struct {
 	size    int64
 	refs    int64  // referenced bytes
-	writing bool   // a Writer has it open
+	writing bool   // a Writer has the segment open
 	diedAt  uint64 // value of the deaths counter when the segment last became unused
 }
 

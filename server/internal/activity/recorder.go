@@ -29,7 +29,7 @@ var nodeMetrics = []string{"process_cpu_seconds_total", "kvd_sessions"}
 // Recorder samples metrics. The zero value is ready to use, and it is safe for concurrent use.
 type Recorder struct {
 	mu     sync.Mutex
-	series map[string]history // by name and labels
+	series map[string]history // keyed by metric name and labels
 }
 
 type history struct {

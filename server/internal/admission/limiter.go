@@ -83,9 +83,9 @@ type Limiter struct {
 	mu      sync.Mutex
 	limits  Cost
 	used    Cost
-	byToken map[string]Cost // has no zero entries
+	byToken map[string]Cost // usage per token ID; an entry is deleted when it drops to zero
 
-	shedAt   time.Time // time of the last Shed
+	shedAt   time.Time // time of the last call to Limiter.Shed
 	overload context.Context
 	shed     context.CancelFunc // cancels the context that Overload returns
 }

@@ -45,7 +45,7 @@ func (m *tlsMaterial) checkHost(host string) error {
 		errUnusableCert, strings.Join(names, ", "), host)
 }
 
-// checkChain rejects a certificate that the peer CA does not vouch for.
+// checkChain returns an error if the node's certificate does not chain to the peer CA.
 func (m *tlsMaterial) checkChain() error {
 	intermediates := x509.NewCertPool()
 	for _, der := range m.cert.Certificate[1:] {

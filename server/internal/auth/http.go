@@ -30,15 +30,15 @@ func (t *TLS) HTTPConfig() *tls.Config {
 }
 
 // HTTPClient authenticates the sender of an HTTP request, as the Client method does for gRPC. A
-// token is sufficient, since browsers rarely have a client certificate. If certificates are the
-// only authentication, the caller must present one.
+// token is sufficient, since browsers rarely have a client certificate. If token authentication is
+// off and the node requires mutual TLS, the caller must present a certificate.
 func (a *Authenticator) HTTPClient(r *http.Request) (Principal, error) {
 	t := a.Credentials.TLS
 	if a.Config.Mode != ModeTokens && t != nil && t.serverConfig().ClientAuth == tls.RequireAndVerifyClientCert &&
 		(r.TLS == nil || len(r.TLS.VerifiedChains) == 0) {
 		return Principal{}, denied("a client certificate is required")
 	}
-	from, _ := netip.ParseAddrPort(r.RemoteAddr) // an invalid address counts as another host
+	from, _ := netip.ParseAddrPort(r.RemoteAddr) // an unparsable address is treated as non-loopback
 	p := &grpcpeer.Peer{Addr: net.TCPAddrFromAddrPort(from)}
 	if r.TLS != nil {
 		p.AuthInfo = credentials.TLSInfo{State: *r.TLS}

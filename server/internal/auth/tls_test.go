@@ -141,7 +141,8 @@ func TestTLS(t *testing.T) {
 		require.Equal(t, codes.Unauthenticated, status.Code(err), "%v", err)
 		require.NoError(t, plain.Close())
 	}
-	// A plaintext client that connects without sending an RPC also receives that error.
+	// A plaintext client that connects without sending an RPC is also told that the port requires
+	// TLS.
 	t.Run("idle plaintext client", func(t *testing.T) {
 		testutil.Slow(t)
 		idle, err := net.Dial("tcp", addr)
@@ -199,7 +200,7 @@ func TestTLS(t *testing.T) {
 	require.Error(t, checkHealth(t, addr, others.Client(clients, later)))
 }
 
-// A certificate that expires soon is logged.
+// The node logs a warning if its certificate expires soon.
 func TestCertificateExpiryWarning(t *testing.T) {
 	nodes := testutil.NewCA(t, "nodes")
 	dir := t.TempDir()

@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// maxSkipped is how many keys with the same common prefix (subdirectory) Browse reads and
-	// discards. It then starts a new listing after that prefix, which costs a request to the
-	// origin.
+	// maxSkipped limits how many keys Browse reads and discards under a subdirectory that it has
+	// already reported. At the limit, Browse restarts the listing after that subdirectory, which
+	// costs another request to the origin.
 	maxSkipped = 256
 	// browseBytes estimates the memory needed for one page of Browse results.
 	browseBytes = 1 << 20
@@ -55,7 +55,7 @@ func (st *store) browse(ctx context.Context, req *kvdv1.ListRequest, page *kvdv1
 			return false, st.noteFailure(ctx, err)
 		}
 		if origin.CheckKey(o.Key) != nil {
-			continue // callers may use keys as local paths
+			continue // skip invalid keys, which are unsafe for clients to use as file paths
 		}
 		if o.Key <= string(page.LastKey) {
 			if skipped++; skipped == maxSkipped {

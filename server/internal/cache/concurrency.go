@@ -20,7 +20,7 @@ func withHeartbeats[T any](stream grpc.ServerStreamingServer[T], heartbeat func(
 		heartbeat = func() *T { return new(T) }
 	}
 	var mu sync.Mutex
-	var timer *time.Timer // nil once work has returned
+	var timer *time.Timer // set to nil when work() returns, to stop the heartbeats
 	mu.Lock()
 	timer = time.AfterFunc(heartbeatInterval, func() {
 		mu.Lock()
@@ -87,9 +87,8 @@ func (g *flights[K]) join(key K) *flight {
 	return nil
 }
 
-// finish ends the work on the key and passes the outcome, which is err or a copy of the data, to
-// the waiting callers. If the work failed because ctx was done, those callers get no outcome and
-// must retry.
+// finish marks the work on key as complete and gives each waiting caller err or a copy of data. If
+// the work failed because ctx was done, the waiting callers get no result and must retry.
 func (g *flights[K]) finish(ctx context.Context, key K, data []byte, err error) {
 	g.mu.Lock()
 	f := g.active[key]

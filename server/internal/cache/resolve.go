@@ -16,8 +16,9 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// quorumTimeout bounds one read or proposal in a shard. Without it, a request that has no deadline
-// could wait forever, because the stream's heartbeats keep the client from timing out.
+// quorumTimeout limits how long a linearizable read or Raft proposal may take. Without it, a
+// request that has no deadline could wait forever, because the stream's heartbeats keep the client
+// from timing out.
 const quorumTimeout = 10 * time.Second
 
 // lookup is the state of one key of a Resolve request.
@@ -25,7 +26,7 @@ type lookup struct {
 	*kvdv1.ResolveRequest_Key
 	result *kvdv1.ResolveResponse_Result
 	done   bool  // result and err are final
-	err    error // origin.ErrNotFound is reported as an empty result
+	err    error // lookup error; for origin.ErrNotFound, the client gets an empty result instead
 }
 
 // Resolve implements kvdv1.CacheServer.

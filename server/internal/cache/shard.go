@@ -54,7 +54,7 @@ func newOp(req *kvdv1.SyncShardRequest, action kvdv1.CacheOp_Action) *kvdv1.Cach
 	}
 }
 
-// page holds consecutive manifests of a shard.
+// page is one page of a shard's object manifests, in key order.
 type page struct {
 	items      []engine.ListItem
 	next       []byte // the page's last key; set only if another page follows
@@ -154,9 +154,9 @@ func (s *Service) commit(
 	return false, nil
 }
 
-// evictPage removes one page of manifests. It invalidates the prefix for every page, not only the
-// first, in order to restart any concurrent listing of the origin. Such a listing does not write
-// manifests that already exist, so it could otherwise be marked complete although these are gone.
+// evictPage removes one page of manifests. Every call invalidates the prefix, which restarts any
+// concurrent listing of the origin. Otherwise, a listing could skip a manifest because it already
+// exists, and then be marked complete after evictPage has removed that manifest.
 func (s *Service) evictPage(ctx context.Context, req *kvdv1.SyncShardRequest, resp *kvdv1.SyncShardResponse) error {
 	p, err := s.readPage(ctx, req, req.GetAfter())
 	if err != nil {

@@ -73,7 +73,7 @@ func (st *store) read(ctx context.Context, c *chunk) (err error) {
 	for !st.readCached(c) {
 		f := st.loads.join(c.key)
 		if f == nil {
-			if !st.readCached(c) { // another load may have finished since the first check
+			if !st.readCached(c) { // another caller may have cached the chunk since the first check
 				err = st.load(ctx, c)
 			}
 			st.loads.finish(ctx, c.key, c.data, err)
@@ -125,7 +125,7 @@ func (st *store) noteFailure(ctx context.Context, err error) error {
 	return err
 }
 
-// admit offers a chunk to the arena, whose policy decides whether to keep it.
+// admit tries to cache a chunk in memory. The arena's admission policy may reject it.
 func (st *store) admit(c *chunk) {
 	st.memoryMu.Lock()
 	defer st.memoryMu.Unlock()

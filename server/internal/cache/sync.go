@@ -48,7 +48,7 @@ type syncJob struct {
 
 type shardState struct {
 	number     uint32
-	leader     uint64 // the node to try first
+	leader     uint64 // presumed leader of the shard; requests go to this node first
 	generation uint64
 	listed     bool
 }
@@ -127,9 +127,9 @@ func (j *syncJob) run(ctx context.Context) error {
 	return err
 }
 
-// list merges the origin's listing into the shards. It begins by sending the given step to every
-// shard, to learn the shard's generation (applied index). It then fetches each batch from the
-// origin while it commits the previous one.
+// list updates the shards' manifests to match the origin's listing. An initial SyncShard request of
+// the given step type obtains each shard's generation (applied index). The listing is then
+// processed in batches, each of which is fetched while the previous one is being committed.
 func (j *syncJob) list(ctx context.Context, first kvdv1.SyncShardRequest_Step) error {
 	err := j.eachShard(ctx, func(ctx context.Context, sh *shardState) error {
 		resp, err := j.step(ctx, sh, &kvdv1.SyncShardRequest{Step: first})
@@ -151,8 +151,9 @@ func (j *syncJob) list(ctx context.Context, first kvdv1.SyncShardRequest_Step) e
 			return cmp.Or(commits.Wait(), err)
 		}
 		key := []byte(o.Key)
-		// Some S3-compatible stores list "a/b" before "a.txt". The batches' ranges must not overlap
-		// even then, or one batch would delete the manifests of another.
+		// End each batch at the highest key seen, not the last, because some S3-compatible stores
+		// list keys out of order ("a/b" before "a.txt"). If the key ranges of two batches
+		// overlapped, one batch would delete the manifests of the other.
 		highest = max(highest, o.Key)
 		j.listed.Add(1)
 		objects := &b.objects[j.s.backend.Shards.ShardOf(key)-1]
@@ -170,7 +171,7 @@ func (j *syncJob) list(ctx context.Context, first kvdv1.SyncShardRequest_Step) e
 // batch holds consecutive objects of a listing.
 type batch struct {
 	after   []byte
-	objects [][]*kvdv1.SyncShardRequest_Object // indexed like syncJob.shards
+	objects [][]*kvdv1.SyncShardRequest_Object // objects per shard, indexed by shard number minus 1
 	bytes   int
 }
 

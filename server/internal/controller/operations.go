@@ -62,7 +62,8 @@ func (c *Controller) members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvd
 	return resp, nil
 }
 
-// Drain starts moving replicas, or only leaders, off a node, or undoes a drain.
+// Drain starts moving a node's replicas to other nodes. Depending on the request, it can instead
+// move only leadership, or cancel an earlier drain.
 func (c *Controller) Drain(ctx context.Context, req *kvdv1.DrainRequest) (*kvdv1.DrainResponse, error) {
 	change := &kvdv1.NodeStateChange{NodeId: req.GetNodeId(), To: meta.Active}
 	if !req.GetUndo() {

@@ -16,7 +16,7 @@ func TestValidateStateChange(t *testing.T) {
 	const active, draining, decommissioning = meta.Active, meta.Draining, meta.Decommissioning
 	for name, tc := range map[string]struct {
 		from, to        kvdv1.NodeState
-		others          uint64 // active nodes besides the one that changes
+		others          uint64 // number of active nodes other than the one whose state changes
 		leadersOnly, ok bool
 	}{
 		"drain":                       {from: active, to: draining, others: 3, ok: true},

@@ -126,7 +126,7 @@ func successor(st raft.Status, eligible func(uint64) bool) raft.NodeID {
 // joining node, or promotes, demotes and removes nodes in one joint configuration change.
 type metaChange struct {
 	addLearner              uint64
-	activate                uint64 // a joining node that has caught up
+	activate                uint64 // ID of a caught-up joining node to mark as active
 	promote, demote, remove []uint64
 }
 

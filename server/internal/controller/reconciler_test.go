@@ -175,8 +175,8 @@ func TestPlanMetaKeepsQuorum(t *testing.T) {
 	}
 }
 
-// After any sequence of state changes, every remaining node is a member and only eligible ones
-// vote.
+// After any sequence of node state changes, every remaining node is a member of the meta group, and
+// only eligible nodes are voters.
 func TestPlanMetaConverges(t *testing.T) {
 	for seed := range uint64(300) {
 		rnd := rand.New(rand.NewPCG(seed, 1))

@@ -46,7 +46,7 @@ func (v *view) schedule(balance bool) decision {
 	}
 	for _, m := range plan.Moves {
 		if slices.ContainsFunc(d.moves, func(canceled move) bool { return canceled.shard == m.Shard }) {
-			continue // the move was planned on top of an earlier move that was just canceled
+			continue // this move depends on a stalled move that was just canceled
 		}
 		nodes := slices.DeleteFunc(slices.Clone(v.shards[m.Shard-1].target()), func(id uint64) bool {
 			return id == m.Remove || id == m.Add
@@ -123,8 +123,8 @@ func (v *view) placementInput() placement.Cluster {
 	}
 	for _, s := range v.shards {
 		ps := placement.Shard{ID: s.number, Voters: s.target(), Bytes: s.bytes}
-		// A shard that has lost its quorum cannot complete its move, so describe it by its current
-		// voters instead of its target.
+		// A shard that has lost its quorum cannot complete its move, so give the planner its
+		// current voters instead of its desired voters.
 		for _, voters := range [][]uint64{s.config().GetVoters(), s.config().GetVotersOutgoing()} {
 			if s.reported != nil && len(voters) > 0 && !majority(voters, func(id uint64) bool { return alive[id] }) {
 				ps.Voters = voters

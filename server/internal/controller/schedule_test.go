@@ -112,8 +112,8 @@ func TestScheduleBalancesOnlyIfEnabled(t *testing.T) {
 	require.NotEmpty(t, v.schedule(true).transfers)
 }
 
-// Four shards were being repaired after the loss of node 2 when node 3 died as well. They have no
-// quorum and must not use up the move budget of the other shards.
+// Four shards lose quorum because node 3 dies while their replicas on dead node 2 are being
+// replaced. Their stuck moves must not count toward MaxMoves and block the moves of other shards.
 func TestPlanSkipsShardsWithoutQuorum(t *testing.T) {
 	v := newTestView(8)
 	v.setDown(2, time.Hour)
@@ -134,7 +134,8 @@ func TestPlanSkipsShardsWithoutQuorum(t *testing.T) {
 	}
 }
 
-// Node 5 is the emptiest node. It is down but not yet dead, and a drain must not wait for it.
+// Node 5 has the fewest replicas, but it is down and has not yet been declared dead. The plan must
+// move replicas off draining node 2 without waiting for node 5.
 func TestPlanAvoidsFlappingNode(t *testing.T) {
 	v := newTestView(6)
 	v.nodes[1].State = meta.Draining
@@ -146,8 +147,8 @@ func TestPlanAvoidsFlappingNode(t *testing.T) {
 	require.True(t, slices.ContainsFunc(v.plan(true).Moves, func(m placement.Move) bool { return m.Remove == 2 }))
 }
 
-// Only an empty replica, which knows of no voters, has responded. Canceling the move must not
-// reduce the number of replicas.
+// Canceling a stalled move must not reduce the shard's replica count, even if the only report that
+// the scheduler received comes from an empty replica and lists no voters.
 func TestCancelStalledMovesKeepsReplicaCount(t *testing.T) {
 	v := newTestView(6)
 	s := v.addShard(0, ids(1, 2, 3))

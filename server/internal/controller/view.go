@@ -76,7 +76,7 @@ type shard struct {
 	reported     *kvdv1.ShardReport // newest configuration in the poll; nil if no replica responded
 	leader       uint64             // 0 if unknown
 	bytes        uint64             // size of the largest replica
-	replicaBytes map[uint64]uint64  // by node
+	replicaBytes map[uint64]uint64  // size of each replica, by node ID
 }
 
 // config returns the shard's newest known Raft configuration. That is usually the one reported by

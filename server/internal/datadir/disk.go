@@ -27,7 +27,7 @@ type DiskMonitor struct {
 	minFree uint64
 
 	refreshMu sync.Mutex             // prevents an older measurement from replacing a newer one
-	readOnly  atomic.Pointer[string] // the reason, or nil while writes are accepted
+	readOnly  atomic.Pointer[string] // why writes are rejected, or nil if they are accepted
 	critical  atomic.Bool
 	low       atomic.Bool
 }
@@ -70,10 +70,11 @@ func (d *DiskMonitor) ReadOnlyReason() string {
 	return ""
 }
 
-// Low reports whether leadership should move to other nodes before writes start to fail.
+// Low reports whether disk space is low enough that leadership should move to other nodes before
+// writes start to fail.
 func (d *DiskMonitor) Low() bool { return d.low.Load() }
 
-// Critical reports whether even deletes must be rejected.
+// Critical reports whether disk space is so low that even deletes must be rejected.
 func (d *DiskMonitor) Critical() bool { return d.critical.Load() }
 
 // FullReason returns why the disk cannot take a new replica, or "" if it can. It measures free
@@ -90,8 +91,8 @@ func (d *DiskMonitor) FullReason() string {
 		d.path, free>>20, d.resumeThreshold()>>20)
 }
 
-// Available returns how many bytes new replicas may use. If free space cannot be measured, it is
-// unlimited unless the node is read-only.
+// Available returns how many bytes new replicas may use. If free space cannot be measured,
+// Available reports unlimited space unless the node is read-only.
 func (d *DiskMonitor) Available() uint64 {
 	free, err := d.free()
 	switch {

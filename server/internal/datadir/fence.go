@@ -116,7 +116,8 @@ func (p process) visibleTo(other process) bool {
 	return len(a) == 3 && len(b) == 3 && a[0] == b[0] && a[2] == b[2]
 }
 
-// alive reports whether p may still hold file descriptors. A zombie without threads holds none.
+// alive reports whether process p may still hold file descriptors. A zombie process whose threads
+// have all exited holds none.
 func (p process) alive() bool {
 	state, start, err := readProcStat(p.PID)
 	if err != nil || start != p.Start {

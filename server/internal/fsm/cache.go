@@ -19,7 +19,7 @@ import (
 // comments show each record as key -> value, where | means concatenation.
 const (
 	auxInvalidations = 'I' // namespace -> Invalidations
-	auxListing       = 'L' // namespace | prefix -> one byte if listed, empty if evicted
+	auxListing       = 'L' // namespace | prefix -> one byte if fully listed (see Listings), else empty
 )
 
 // maxInvalidations bounds the number of invalidated prefixes that are tracked individually.
@@ -28,10 +28,10 @@ const maxInvalidations = 32
 // CacheResult is the result of a CacheOp.
 type CacheResult struct {
 	// Stale means that no manifests were stored, because their prefix was refreshed or evicted
-	// after CacheOp.Generation.
+	// after the log index in CacheOp.Generation.
 	Stale bool
 	// Skipped counts the entries that were ignored because their key's manifest was written after
-	// CacheOp.Generation.
+	// the log index in CacheOp.Generation.
 	Skipped int
 }
 
@@ -47,7 +47,8 @@ func (s *Shard) applyCache(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (r 
 	for i, e := range op.GetEntries() {
 		keys[i] = e.GetKey()
 	}
-	// The first listing of a prefix adds consecutive keys.
+	// The first listing of a prefix adds a run of consecutive new keys. ExpectAbsent checks the
+	// whole run at once, which saves a lookup per key.
 	if err := b.ExpectAbsent(op.GetNamespaceId(), keys); err != nil {
 		return r, err
 	}
@@ -121,7 +122,7 @@ func (l Listings) Covers(key []byte) bool {
 	return false
 }
 
-// Complete reports whether Covers is true for every key with the prefix.
+// Complete reports whether the origin's listing is cached for every key with the given prefix.
 func (l Listings) Complete(prefix []byte) bool {
 	for p, listed := range l {
 		if !listed && strings.HasPrefix(p, string(prefix)) {

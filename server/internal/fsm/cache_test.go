@@ -50,7 +50,8 @@ func TestLargeFillKeepsNewerManifest(t *testing.T) {
 	}
 }
 
-// TestListings compares the recorded prefixes with a model that has one flag per key.
+// TestListings checks which prefixes the shard reports as listed against a model that tracks each
+// key separately.
 func TestListings(t *testing.T) {
 	r, rng := newFixture(t, defaultWriterLimits, 4<<20), rand.New(rand.NewPCG(1, 2))
 	keys, listed := []string{"", "a", "b", "aa", "ab", "ba", "bb", "aba", "abb", "bba", "bbb"}, map[string]bool{}

@@ -26,6 +26,7 @@
 //
 // # Large values
 //
-// An upload record is open until its manifest is stored, live while the key has that version, and
-// then in its grace period. Deleting the record releases the chunks; see package sweeper.
+// A large value is uploaded in chunks, and an UploadRecord tracks the upload. The upload is open
+// until its manifest is stored under the key, and live while the key holds that manifest. After a
+// further grace period the UploadRecord is deleted, which lets package sweeper delete the chunks.
 package fsm

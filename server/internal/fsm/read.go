@@ -43,7 +43,8 @@ func (s *Shard) Readmit(namespace uint32, key []byte, v Value) (loc arena.Locati
 }
 
 // KeepsInMemory reports whether this replica puts a value of the given size in the arena. Only the
-// leader keeps values of layout.BulkSize or more there. A new leader loads them as they are read.
+// leader keeps values of layout.BulkSize or more there. A new leader loads such values into the
+// arena when clients read them.
 func (s *Shard) KeepsInMemory(size int) bool { return size < layout.BulkSize || s.ServedTerm() != 0 }
 
 // stripe returns the index of the element of lastWrite that key hashes to.

@@ -56,9 +56,9 @@ type Shard struct {
 	retired atomic.Bool
 	usage   usageTable
 
-	// lastWrite holds the log index of the latest change for each stripe, a set of keys that hash
-	// to the same element. It lets Readmit detect a stale value without reading the engine. Guarded
-	// by applyMu.
+	// lastWrite is indexed by key hash. Each element holds the log index of the latest write to any
+	// key that hashes to it, which lets Readmit detect a stale value without reading the engine.
+	// Guarded by applyMu.
 	lastWrite [256]uint64
 }
 
@@ -275,8 +275,9 @@ func conflicts(p *kvdv1.Precondition, old engine.Value, live bool) bool {
 }
 
 func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
-	// A resident object is the key's current value, and is much cheaper to find than the engine's
-	// record. The deliberate bug EngineAhead breaks the former, but must affect only readers.
+	// If the key is in the arena, that copy is current and is much cheaper to look up than the one
+	// in the engine. Skip this shortcut when tests inject the EngineAhead bug, which leaves the
+	// arena stale and is meant to affect only readers.
 	if sp := s.Space(op.GetNamespaceId()); sp != nil && !chaos.Broken(chaos.EngineAhead) {
 		if h, ok := sp.Header(op.GetKey()); ok {
 			b.Assume(op.GetNamespaceId(), op.GetKey(), engine.Value{Version: h.Version, Expiry: h.Expiry, Flags: h.Flags}, h.ValueLen)

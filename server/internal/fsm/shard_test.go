@@ -325,8 +325,8 @@ func (r *fixture) requireModel(s *generator) {
 	r.requireModelAux(s, expiries)
 }
 
-// requireModelAux checks the expiry index and the writers, in memory and on disk, against the
-// model.
+// requireModelAux checks the expiry index and the write deduplication state, in memory and on disk,
+// against the model.
 func (r *fixture) requireModelAux(s *generator, expiries int) {
 	r.t.Helper()
 	require.NoError(r.t, r.shard.Store.ScanAux(auxExpiry, nil, nil, func(k, v []byte) (bool, error) {

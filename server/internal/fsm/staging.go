@@ -78,7 +78,8 @@ func abort(staged []stagedSnapshot) error {
 	return errors.Join(errs...)
 }
 
-// DropSnapshot implements raft.StateMachine. It must not block, so SweepStaged does the deletion.
+// DropSnapshot implements raft.StateMachine. It must not block, so it only marks the snapshot, and
+// SweepStaged deletes it later.
 func (m *StateMachine) DropSnapshot(data []byte) {
 	token := stagedToken(data)
 	m.mu.Lock()

@@ -23,7 +23,7 @@ type StateMachine struct {
 	applier Applier
 	// Record is the control record that one-sided readers check. It is nil for the meta group.
 	Record *arena.Record
-	// onChange is ShardConfig.OnChange.
+	// onChange is called when leadership or the configuration changes; see ShardConfig.OnChange.
 	onChange func()
 
 	// applyMu serializes state changes: applying entries, installing a snapshot and readmitting a
@@ -271,7 +271,8 @@ func (m *StateMachine) DurableApplied() (uint64, error) { return m.Store.Durable
 // pairBytes estimates the storage overhead of one key-value pair.
 const pairBytes = 48
 
-// StateBytes implements raft.StateMachine. It ignores auxiliary records, which are small.
+// StateBytes implements raft.StateMachine. It ignores metadata such as the expiry index and
+// deduplication state, which is small.
 func (m *StateMachine) StateBytes() (uint64, error) {
 	meta, err := m.Store.Meta()
 	return meta.Bytes + pairBytes*meta.Keys, err

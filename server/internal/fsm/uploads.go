@@ -18,7 +18,7 @@ import (
 const (
 	auxUpload = 'u' // upload ID -> UploadRecord
 	auxChunk  = 'c' // upload ID | namespace ID | chunk index -> size of the chunk's key and value
-	auxHold   = 'h' // empty key -> UploadRecord; chunks are kept for a backup until its deadline
+	auxHold   = 'h' // empty key -> UploadRecord whose deadline delays chunk deletion during a backup
 
 	idLen       = len(layout.ValueID{})
 	chunkRefLen = idLen + 4 + 8
@@ -148,8 +148,8 @@ func (s *Shard) applyPut(b *engine.Batch, index uint64, now int64, op *kvdv1.Put
 	if err != nil {
 		return r, err
 	}
-	// The manifest was not stored if its condition failed, or if an immutable key already has these
-	// contents. Discard the upload in that case.
+	// The manifest was not stored if the put's precondition failed, or if an immutable key already
+	// has these contents. Discard the upload in that case.
 	if r.Version != index {
 		return r, b.DeleteAux(auxUpload, m.ID[:])
 	}
@@ -162,8 +162,8 @@ func chunkRef(id layout.ValueID, namespace uint32, index int64) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint32(id[:], namespace), uint64(index))
 }
 
-// SameContents reports whether op writes the contents that v already has. If either is a manifest,
-// it compares lengths and digests.
+// SameContents reports whether op writes the same contents as the stored value v. If either value
+// is the manifest of a large value, SameContents compares lengths and digests instead of bytes.
 func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 	isManifest := v.Flags&layout.FlagManifest != 0
 	if !isManifest && !op.GetManifest() {
@@ -238,8 +238,8 @@ func advanceUpload(b *engine.Batch, id []byte, now, graceMs int64) error {
 	return saveUpload(b, auxUpload, id, rec)
 }
 
-// HasUpload reports whether the shard has a record of the upload. A deleted record is never
-// recreated.
+// HasUpload reports whether the shard still tracks the upload. Once the shard has deleted an
+// upload, that upload never reappears.
 func (s *Shard) HasUpload(id []byte) (bool, error) {
 	_, ok, err := s.Store.GetAux(auxUpload, id)
 	return ok, err

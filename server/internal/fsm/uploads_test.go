@@ -35,8 +35,8 @@ func (r *fixture) commit(n byte, contents string, edits ...func(*kvdv1.PutOp)) W
 	return r.applyOne(putCommand(0, op)).(WriteResult)
 }
 
-// survivesSweep applies a sweep that lists upload n as due, with a grace period of 10 ms, and
-// reports whether the upload's record still exists.
+// survivesSweep runs garbage collection on upload n with a grace period of 10 ms, and reports
+// whether the shard still tracks the upload afterward.
 func (r *fixture) survivesSweep(n byte, now int64) bool {
 	op := &kvdv1.SweepOp{Due: [][]byte{uploadID(n)}, GraceMs: 10}
 	r.applyOne(&kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Sweep{Sweep: op}})

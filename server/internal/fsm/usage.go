@@ -54,8 +54,8 @@ func (s *Shard) Usage(namespace uint32) Usage {
 	return s.usage.byNamespace[namespace]
 }
 
-// ValueSize returns the length that a client sees for a value of the given stored size. v.Data is
-// needed only for a manifest.
+// ValueSize returns the length of v as clients see it. This equals the given stored size unless v
+// is the manifest of a large value, in which case the length is decoded from v.Data.
 func ValueSize(v engine.Value, stored int) int64 {
 	if v.Flags&layout.FlagManifest != 0 {
 		if m, err := layout.DecodeManifest(v.Data); err == nil {
@@ -82,7 +82,7 @@ func (s *Shard) UsageOf(namespace uint32, key []byte) int64 {
 	return 0
 }
 
-// uncount removes a key's current value from the usage.
+// uncount subtracts a key and the size of its current value from the namespace's storage usage.
 func (s *Shard) uncount(b *engine.Batch, namespace uint32, key []byte) error {
 	size, ok, err := sizeOf(b, namespace, key)
 	if ok {

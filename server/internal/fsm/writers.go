@@ -13,14 +13,14 @@ import (
 // writerLimits bounds the deduplication state. The limits affect the outcome of applying log
 // entries, so they must be the same on all replicas.
 type writerLimits struct {
-	writers int // per shard
+	writers int // maximum number of writer IDs per shard
 	results int // unacknowledged results per writer
 }
 
 var defaultWriterLimits = writerLimits{writers: 16384, results: 1024}
 
-// writers retains write results so that retries are not applied twice. It mirrors auxiliary records
-// in the engine and changes only when entries are applied.
+// writers retains write results so that retries are not applied twice. It is an in-memory copy of
+// the deduplication state in the engine, and changes only when log entries are applied.
 type writers struct {
 	limits writerLimits
 	mu     struct {
@@ -33,13 +33,13 @@ type writer struct {
 	lastUse    int64 // leader's timestamp of the latest entry, in Unix milliseconds
 	ackedBelow uint64
 	results    map[uint64]WriteResult
-	// owner is the ID of the token that opened the writer, if any. Writer IDs are guessable; if
-	// other tokens could use the writer, one client could make another's next write look like a
-	// duplicate.
+	// owner is the ID of the authentication token that allocated this writer ID, if any. Only that
+	// token may use the ID. Writer IDs are guessable, so one client could otherwise make another
+	// client's next write look like a duplicate.
 	owner string
 }
 
-// maxOwner is the length of a token ID.
+// maxOwner is the maximum length of writer.owner, which holds a token ID.
 const maxOwner = 16
 
 func newWriters(l writerLimits) *writers {
@@ -108,8 +108,8 @@ func checkWriterRecord(it engine.Item) error {
 
 // lookup checks whether a write is a duplicate. If the write must not be applied, it returns the
 // result to report and true. A retry gets its original result. The outcome is WRITER_EXPIRED if a
-// duplicate cannot be ruled out: the writer is unknown, belongs to another token, or no longer has
-// the result.
+// duplicate cannot be ruled out: the writer ID is unknown or belongs to another token, or the
+// original result has been discarded.
 func (w *writers) lookup(s *kvdv1.WriterStamp, owner string) (WriteResult, bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -32,7 +32,7 @@ func (s *Server) audit(ctx context.Context, p auth.Principal, method string, req
 	case p.Token != nil:
 		principal = p.Token.Name()
 	case p.Peer && meta.IsForwarded(ctx):
-		return // logged by the node that forwarded it, which knows the caller
+		return // the forwarding node logs the request, because it knows the original caller
 	case p.Peer:
 		principal = "node"
 	case !p.Unrestricted:

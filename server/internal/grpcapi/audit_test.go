@@ -29,7 +29,7 @@ func TestAudit(t *testing.T) {
 	s.audit(ctx, auth.Principal{Peer: true}, method, req, nil)
 	require.Empty(t, out.String())
 
-	// A client cannot avoid the audit log by claiming that it forwards the request.
+	// A client cannot avoid the audit log by marking its request as forwarded by a peer.
 	s.audit(ctx, auth.Principal{Token: &meta.Token{Record: token}}, method, req, status.Error(codes.Aborted, ""))
 	var record map[string]string
 	require.NoError(t, json.Unmarshal(out.Bytes(), &record))

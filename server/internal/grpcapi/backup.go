@@ -224,8 +224,8 @@ func (b *backupService) ReadExport(
 	return r, nil
 }
 
-// scanWithoutChunks is like snap.KeyValues but seeks past the chunks at the end of each namespace,
-// and past cache namespaces.
+// scanWithoutChunks is like snap.KeyValues but skips cache namespaces and the chunks of large
+// values, which sort last in each namespace.
 func scanWithoutChunks(
 	snap *engine.Snapshot, after *engine.Position, f func(uint32, []byte, engine.Value) (bool, error),
 ) (err error) {

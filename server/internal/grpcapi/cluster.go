@@ -19,7 +19,8 @@ type clusterService struct {
 	*Server
 }
 
-// Status identifies the node and lists the members. Only operators see the remaining fields.
+// Status returns the node's identity and the cluster's members. The other fields of the response
+// are set only if the caller is an operator.
 func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
 	ready := s.cfg.Life.Ready()
 	self := s.cfg.Members.Self()

@@ -104,7 +104,8 @@ func (e evictor) Close() error {
 	return e.conn.Conn.Close()
 }
 
-// trust lifts the limits on an unauthenticated connection.
+// trust marks the connection as authenticated, which lifts the limits that apply to unauthenticated
+// connections.
 func (c *conn) trust() {
 	if !c.trusted.Swap(true) {
 		c.releaseSlot()

@@ -26,7 +26,8 @@ import (
 const (
 	// unauthenticatedTimeout is the time allowed for sending the complete request.
 	unauthenticatedTimeout = 5 * time.Second
-	// maxUnauthenticatedBytes limits the request size, because a stream retains its request.
+	// maxUnauthenticatedBytes limits the size of an unauthenticated request, because a streaming
+	// RPC keeps its request in memory until it ends.
 	maxUnauthenticatedBytes = 4 << 10
 )
 
@@ -150,8 +151,9 @@ func onArrival(ctx context.Context, f func()) context.Context {
 	})
 }
 
-// requestReceived lifts the limits set by checkHeaders. If the method needs no credentials, it also
-// checks the request's size.
+// requestReceived is called once the request body has been read. It lifts the limits that
+// checkHeaders set for the time the body was in transit. If the method needs no credentials, it
+// also checks the request's size.
 func requestReceived(ctx context.Context, r rule, req any) error {
 	if arrived, ok := ctx.Value(arrivedKey{}).(func()); ok {
 		arrived()

@@ -40,7 +40,7 @@ import (
 
 const (
 	peerProof    = "proof"
-	fixtureSlots = 256 // replaces maxUnauthenticated
+	fixtureSlots = 256 // the fixture's limit in place of maxUnauthenticated
 )
 
 // fixture is a Server without a backend, like that of a node that is starting.

@@ -14,7 +14,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/auth"
 )
 
-// stallTimeout is how long a connection may have queued responses without completing any of them.
+// stallTimeout is how long a connection may have queued responses without finishing sending any of
+// them.
 const stallTimeout = 30 * time.Second
 
 // queueResponse encodes resp and counts its size toward the caller's admission limits until gRPC
@@ -94,7 +95,8 @@ func (q *responseQueue) removeLocked(m *endMarker) {
 	}
 }
 
-// close releases all responses, because gRPC does not free the buffers of a closed connection.
+// close returns the memory reserved for all queued responses to admission control, because gRPC
+// does not free the buffers of a closed connection.
 func (q *responseQueue) close() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -118,8 +120,8 @@ func (m *endMarker) Ref() { m.refs.Add(1) }
 
 func (m *endMarker) Free() {
 	// gRPC leaks a reference if the RPC is canceled just before its response is queued, so the
-	// count would never reach zero. Detect that case in the first call to Free: the RPC cannot have
-	// ended normally by then, so a context error means that it was canceled.
+	// reference count would never reach zero. Detect that case in the first call to Free: the RPC
+	// cannot have ended normally by then, so a context error means that it was canceled.
 	canceled := !m.freedOnce.Swap(true) && m.rpc.Err() != nil
 	if m.refs.Add(-1) == 0 || canceled {
 		m.queue.mu.Lock()

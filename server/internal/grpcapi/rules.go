@@ -26,17 +26,20 @@ type rule struct {
 	forwardable bool
 	// audited marks an administrative action, which is logged with its principal.
 	audited bool
-	// unaryLike marks a stream that carries only heartbeats and one result.
+	// unaryLike marks a streaming RPC that acts like a slow unary call: the server sends only
+	// heartbeats followed by one result.
 	unaryLike bool
 	// duringStartup means that the method is served even before the node is ready.
 	duringStartup bool
-	// selfAdmitting means that the handler applies admission control, since it knows the cost.
+	// selfAdmitting means that the RPC handler, rather than the interceptor, applies admission
+	// control, because only the handler knows the request's cost.
 	selfAdmitting bool
 	// sheddable marks a unary method with large requests. ShedLoad cancels such requests if they
 	// have not fully arrived.
 	sheddable bool
-	// requestBytes is the expected size of a unary request. It is reserved while the request arrives,
-	// so that an overloaded node rejects it without buffering it.
+	// requestBytes is the expected size of a unary request. Admission control reserves this much
+	// memory before the request body is read, so that an overloaded node can reject the request
+	// without buffering it.
 	requestBytes int64
 }
 

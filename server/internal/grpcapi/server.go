@@ -1,9 +1,9 @@
 // Package grpcapi exposes a node's components as gRPC services.
 //
-// Every method has a rule, and a method without one is denied. The interceptors apply the rule:
-// they authenticate the caller, check that the request is addressed to this cluster and that the
-// node is ready, and apply admission control. Rights in a namespace are checked by the component
-// that receives the caller's auth.Principal.
+// Every method has an access rule, and a method without one is denied. The interceptors apply the
+// rule: they authenticate the caller, check that the request is addressed to this cluster and that
+// the node is ready, and apply admission control. Rights in a namespace are checked by the
+// component that receives the caller's auth.Principal.
 //
 // gRPC buffers a request before any interceptor runs, so callers are also authenticated as soon as
 // their headers arrive. Until then, a connection may send little data and can be evicted; see conn.
@@ -56,8 +56,8 @@ const (
 	// maxHeaderBytes limits the size of a request's headers. With gRPC's default, every open stream
 	// could hold 16 MiB of headers in memory.
 	maxHeaderBytes = 64 << 10
-	// handshakeTimeout keeps a silent connection from delaying shutdown for gRPC's default of two
-	// minutes.
+	// handshakeTimeout limits how long a new connection may take to complete its handshake. With
+	// gRPC's default, a client that sends nothing could delay shutdown by two minutes.
 	handshakeTimeout = 10 * time.Second
 	// streamGrace is how long Drain waits for streams to end.
 	streamGrace = 500 * time.Millisecond
@@ -83,7 +83,8 @@ type Config struct {
 	Controller *controller.Controller
 	Disk       *datadir.DiskMonitor
 
-	// StreamWindowBytes limits the unread data of a stream. The default is peer.WindowBytes.
+	// StreamWindowBytes limits how much data a client may send on a stream before the server reads
+	// it. The default is peer.WindowBytes.
 	StreamWindowBytes int32
 
 	// The Server does not act on these settings. It only includes them in Status responses and in
@@ -167,7 +168,8 @@ func (s *Server) Serve(l net.Listener) {
 		grpc.MaxHeaderListSize(maxHeaderBytes),
 		grpc.MaxConcurrentStreams(maxStreams),
 		grpc.ConnectionTimeout(handshakeTimeout),
-		// Storage is closed after Stop returns, so no handler may outlive it.
+		// Make Stop wait for all RPC handlers, because the node closes its storage once Stop
+		// returns.
 		grpc.WaitForHandlers(true),
 		grpc.ForceServerCodecV2(protoalias.Codec),
 		// Fixed flow control windows disable gRPC's bandwidth estimation, whose pings slow down

@@ -35,7 +35,8 @@ type writeStream struct {
 	stream kvdv1.KV_WriteServer
 	ctx    context.Context
 
-	// No Raft method may be called under mu, because Raft calls complete under its own lock.
+	// Do not call Raft while holding mu. That could deadlock, because Raft holds its own lock when
+	// it calls writeStream.complete, which acquires mu.
 	mu struct {
 		sync.Mutex
 		open    map[uint64]*streamedWrite // the writes in flight, by ID
@@ -43,7 +44,8 @@ type writeStream struct {
 		ended   bool                      // the stream accepts no more writes
 		err     error                     // the stream's status, set when it ends
 
-		// timer calls expire at expiry, which is no later than any proposal's deadline.
+		// timer runs writeStream.expire at the time in the expiry field, which is no later than the
+		// earliest proposal deadline.
 		timer  *time.Timer
 		expiry time.Time // zero if the timer is not running
 	}
@@ -93,13 +95,14 @@ func (s kvService) Write(stream kvdv1.KV_WriteServer) error {
 	for {
 		results, err := w.takeResults()
 		if len(results) == 0 {
-			return err // returning unblocks receive
+			return err // returning ends the stream, which unblocks w.receive
 		}
-		_ = stream.Send(&kvdv1.WriteResults{Results: results}) // receive also detects a broken stream
+		_ = stream.Send(&kvdv1.WriteResults{Results: results}) // w.receive reports stream errors
 	}
 }
 
-// receive starts writes until the client is done sending or an error ends the stream.
+// receive reads write requests from the stream and starts each one, until the client is done
+// sending or an error ends the stream.
 func (w *writeStream) receive() error {
 	var frames []*kvdv1.WriteFrame
 	decode := protoalias.FieldFunc(func(number protowire.Number, b []byte) error {
@@ -135,7 +138,7 @@ func (w *writeStream) receive() error {
 	}
 }
 
-// startAll starts the writes of one message.
+// startAll starts all the writes that arrived in one stream message.
 func (w *writeStream) startAll(frames []*kvdv1.WriteFrame) (err error) {
 	var batch raft.Batch
 	writes, proposals := make([]*streamedWrite, len(frames)), make([]*raft.Proposal, len(frames))
@@ -165,13 +168,14 @@ func (w *writeStream) startAll(frames []*kvdv1.WriteFrame) (err error) {
 	}
 	w.mu.Unlock()
 	if w.ctx.Err() != nil {
-		w.expire() // the call on cancellation may have missed these proposals
+		w.expire() // cancellation may have run expire before these proposals were added
 	}
 	return err
 }
 
-// register adds a write to the stream and reports whether it exceeds the stream's limit. An invalid
-// ID is an error that ends the stream, because the client could not match a result to it.
+// register adds a write to the stream and reports whether the stream now has too many writes in
+// flight. An invalid write ID is an error that ends the stream, because the client could not match
+// a result to its request.
 func (w *writeStream) register(sw *streamedWrite) (full bool, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -189,14 +193,15 @@ func (w *writeStream) register(sw *streamedWrite) (full bool, err error) {
 }
 
 var (
-	// errStreamEnded never reaches a client, because the stream already has its status.
+	// errStreamEnded never reaches a client, because the stream's final gRPC status has already
+	// been set.
 	errStreamEnded = errors.New("write stream has ended")
 	errStreamFull  = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 20*time.Millisecond,
 		"stream has reached its limit of %d writes in flight; wait for results", MaxStreamWrites)
 )
 
-// start starts a write like the equivalent unary RPC. It returns the proposal that it added to
-// batch, if any.
+// start begins one streamed write, with the same semantics as the unary Put or Delete RPC. It
+// returns the proposal that it added to the Raft batch, or nil if it added none.
 func (w *writeStream) start(sw *streamedWrite, p auth.Principal, frame *kvdv1.WriteFrame, batch *raft.Batch) *raft.Proposal {
 	life := w.srv.cfg.Life
 	if !life.Requests.Enter() {
@@ -252,8 +257,9 @@ func (w *writeStream) complete(sw *streamedWrite, resp *kvdv1.WriteResponse, err
 	w.sendable.Signal()
 }
 
-// takeResults waits for results and releases their IDs, which the client may reuse as soon as it sees
-// them. Once the stream has ended and no write is in flight, it returns only the stream's status.
+// takeResults waits for write results and dequeues them. It frees their write IDs, because the
+// client may reuse an ID as soon as it sees the result. Once the stream has ended and no write is
+// in flight, it returns only the stream's final status.
 func (w *writeStream) takeResults() ([]*kvdv1.WriteResult, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -264,7 +270,8 @@ func (w *writeStream) takeResults() ([]*kvdv1.WriteResult, error) {
 		w.sendable.Wait()
 	}
 	if len(w.mu.results) < len(w.mu.open) {
-		// Let the writes that committed together complete, so that they share a message.
+		// Yield so that other writes from the same Raft commit can finish. Their results are then
+		// sent in one message.
 		w.mu.Unlock()
 		runtime.Gosched()
 		w.mu.Lock()
@@ -278,7 +285,8 @@ func (w *writeStream) takeResults() ([]*kvdv1.WriteResult, error) {
 	return results, nil
 }
 
-// expireAtLocked makes sure that expire runs no later than deadline, unless that is zero.
+// expireAtLocked sets the timer so that w.expire runs no later than the given deadline. It does
+// nothing if the deadline is zero.
 func (w *writeStream) expireAtLocked(deadline time.Time) {
 	if !deadline.IsZero() && (w.mu.expiry.IsZero() || deadline.Before(w.mu.expiry)) {
 		w.mu.expiry = deadline
@@ -286,7 +294,8 @@ func (w *writeStream) expireAtLocked(deadline time.Time) {
 	}
 }
 
-// expire abandons the proposals that are past their deadline, or all if the stream was canceled.
+// expire stops waiting for the proposals that are past their deadline, or for all proposals if the
+// stream was canceled.
 func (w *writeStream) expire() {
 	var expired []*raft.Proposal
 	now, canceled := time.Now(), w.ctx.Err()

@@ -78,7 +78,7 @@ type Monitor struct {
 	diverged map[uint32]string // why each shard's replica was halted; stored in divergedFile
 }
 
-// New returns a Monitor. Until Open, only ReportCorruption may be called.
+// New returns a Monitor. Until Open has been called, only its ReportCorruption method may be used.
 func New(cfg Config) *Monitor {
 	m := &Monitor{cfg: cfg, corrupt: make(chan error, 1), diverged: map[uint32]string{}}
 	m.corruptions = prometheus.NewCounter(prometheus.CounterOpts{
@@ -222,8 +222,8 @@ func (m *Monitor) stopReplica(shard uint32, reason string) bool {
 	return true
 }
 
-// ForgetRemoved clears the divergence marks of replicas that no longer exist. It must be called
-// when a replica is removed, so that a later replica of the same shard is not halted.
+// ForgetRemoved drops replicas that no longer exist from the list of diverged replicas. It must be
+// called when a replica is removed, so that a later replica of the same shard is not halted.
 func (m *Monitor) ForgetRemoved() {
 	m.mu.Lock()
 	defer m.mu.Unlock()

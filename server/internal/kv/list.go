@@ -12,8 +12,9 @@ import (
 // maxSuffix, appended to a prefix, sorts after every key with that prefix.
 var maxSuffix = bytes.Repeat([]byte{0xff}, layout.MaxKeySize)
 
-// listPage reads the page that o selects. With a delimiter it advances one key at a time and seeks
-// past each common prefix, so the cost does not depend on the number of keys under the prefix.
+// listPage reads one page of keys according to the list options. With a delimiter it advances one
+// key at a time and seeks past each common prefix, so the cost does not depend on the number of
+// keys under the prefix.
 func (s *Service) listPage(store *engine.Group, req *kvdv1.ListRequest, o engine.ListOptions) (*kvdv1.ListResponse, error) {
 	delimiter, steps := req.GetDelimiter(), 1
 	if len(delimiter) > 0 {

@@ -128,13 +128,15 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 	return resp, nil
 }
 
-// isUnlisted reports whether the shard may lack manifests for origin objects with the prefix.
+// isUnlisted reports whether the origin's listing of the prefix is not fully cached, so that the
+// shard may be missing some of the origin's objects.
 func isUnlisted(r *replica.Replica, ns *kvdv1.NamespaceInfo, prefix []byte) bool {
 	if ns.GetOrigin() == "" {
 		return false
 	}
 	listings, err := r.Listings(ns.GetId(), prefix)
-	// On error, report the prefix as unlisted. The client then calls Sync, which returns the error.
+	// On error, report the prefix as not yet listed from the origin. The client then calls Sync,
+	// which returns the error.
 	return err != nil || !listings.Complete(prefix)
 }
 

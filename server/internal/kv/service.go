@@ -50,7 +50,7 @@ type Replicas interface {
 type Disk interface {
 	// ReadOnlyReason explains why puts must be rejected. It is empty if they are allowed.
 	ReadOnlyReason() string
-	// Critical reports whether deletes must be rejected too.
+	// Critical reports whether disk space is so low that even deletes must be rejected.
 	Critical() bool
 }
 

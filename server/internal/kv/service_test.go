@@ -191,7 +191,8 @@ func TestExpireIsFair(t *testing.T) {
 	require.Zero(t, f.storedKeys(1), "one call must clear the backlog if time permits")
 }
 
-// hookContext calls onDone whenever an operation is about to wait.
+// hookContext calls onDone whenever its Done method is called, which happens just before an
+// operation blocks.
 type hookContext struct {
 	context.Context
 	onDone func()

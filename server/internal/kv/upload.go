@@ -21,7 +21,8 @@ import (
 // than the timeout of an idle backup export.
 const holdTTL = 3 * time.Minute
 
-// BeginUpload opens an upload that only p can commit, and only to the requested key.
+// BeginUpload starts the chunked upload of a large value. Only principal p can commit the upload,
+// and only to the requested key.
 func (s *Service) BeginUpload(
 	ctx context.Context, p auth.Principal, req *kvdv1.BeginUploadRequest,
 ) (*kvdv1.UploadResponse, error) {
@@ -64,7 +65,8 @@ func (s *Service) updateUpload(
 	return s.proposeUpload(ctx, s.ShardOf(req.GetKey()), op, s.cfg.UploadTTL)
 }
 
-// HoldUploads keeps the chunks of a shard's replaced values readable for an operator's backup.
+// HoldUploads delays garbage collection of the chunks of a shard's overwritten large values, so
+// that a running backup can still read them. p must be an operator.
 func (s *Service) HoldUploads(ctx context.Context, p auth.Principal, shard uint32) (*kvdv1.UploadResponse, error) {
 	if err := p.RequireOperator(); err != nil {
 		return nil, err
@@ -87,9 +89,9 @@ func (s *Service) proposeUpload(
 	}, nil
 }
 
-// PutChunk stores a chunk, which can never be overwritten. It does not check that the upload is
-// open, because the upload's record may be in another shard. The sweeper later deletes chunks whose
-// upload has no record.
+// PutChunk stores one immutable chunk of a large value. It does not check that the upload is still
+// in progress, because another shard may track the upload. Chunks of unknown uploads are garbage
+// collected later.
 func (s *Service) PutChunk(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutChunkRequest,
 ) (*kvdv1.WriteResponse, error) {
@@ -159,8 +161,9 @@ func (s *Service) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv
 		return nil, rpcerr.NotLeader(r.Number, r.Raft)
 	}
 	// Look up the uploads without a read barrier first, because a barrier would wake an idle shard.
-	// If a stale read finds an upload that is gone, its chunks are merely deleted later. If it
-	// misses one that exists, live chunks would be deleted, so confirm that result after a barrier.
+	// A stale read that finds an already deleted upload only delays garbage collection. A stale
+	// read that misses an existing upload would cause live chunks to be deleted, so missing uploads
+	// are checked again after a barrier.
 	missing, err := missingUploads(r, req)
 	if err != nil || len(missing.Ids) == 0 {
 		return missing, err

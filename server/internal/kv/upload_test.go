@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// An upload that is committed to the log but not yet applied must not be reported as released,
-// which would let the sweeper delete its chunks.
+// FindReleased must not report an upload as gone if the entry that began it is committed but not
+// yet applied. Otherwise garbage collection would delete the upload's chunks.
 func TestFindReleasedIsLinearizable(t *testing.T) {
 	f := newFixture(t)
 	r, open, unknown := f.cfg.Replicas.Get(1), []byte{15: 1}, []byte{15: 2}

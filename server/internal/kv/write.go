@@ -34,9 +34,9 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 	return s.put(ctx, ns, op, now)
 }
 
-// StartPut is like Put but adds the write to b instead of waiting for it. Unless it returns an error,
-// done receives the outcome; see raft.Batch.Add. StartPut blocks only if the namespace is unknown to
-// this node or has a storage quota.
+// StartPut is like Put but adds the write to batch b instead of waiting for it to commit. Unless
+// StartPut returns an error, the done callback receives the outcome; see raft.Batch.Add. StartPut
+// blocks only if the namespace is unknown to this node or has a storage quota.
 func (s *Service) StartPut(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, b *raft.Batch, done func(*kvdv1.WriteResponse, error),
 ) (_ *raft.Proposal, err error) {
@@ -67,7 +67,8 @@ func (s *Service) StartPut(
 	})
 }
 
-// checkPut authorizes and validates a put and returns its namespace and operation.
+// checkPut authorizes and validates a put request, and returns its namespace and the PutOp to
+// propose.
 func (s *Service) checkPut(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, now int64,
 ) (*kvdv1.NamespaceInfo, *kvdv1.PutOp, error) {
@@ -141,7 +142,8 @@ func (s *Service) Delete(
 	return s.write(ctx, req.GetKey(), &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}})
 }
 
-// OpenWriter allocates a writer ID, which lets a shard deduplicate p's retried writes.
+// OpenWriter allocates a writer ID, which lets a shard deduplicate the retried writes of principal
+// p.
 func (s *Service) OpenWriter(
 	ctx context.Context, p auth.Principal, req *kvdv1.OpenWriterRequest,
 ) (*kvdv1.OpenWriterResponse, error) {
@@ -205,7 +207,7 @@ func (s *Service) writeShard(ctx context.Context, shard uint32, cmd *kvdv1.Comma
 	return s.writeResponse(shard, result, index, err)
 }
 
-// writeResponse converts the outcome of a proposed write.
+// writeResponse converts the result of a Raft proposal to a WriteResponse.
 func (s *Service) writeResponse(shard uint32, result any, index uint64, err error) (*kvdv1.WriteResponse, error) {
 	if err != nil {
 		return nil, err
@@ -240,8 +242,8 @@ func (s *Service) writableGroup(shard uint32, cmd *kvdv1.Command) (*raft.Group, 
 	if err != nil {
 		return nil, err
 	}
-	// When disk space is low, reject only puts. Deletes free space, so they and the writer
-	// registrations that they need are accepted until space is critically low.
+	// When disk space is low, reject only puts. Deletes free space, so deletes and the OpenWriter
+	// requests that precede them are accepted until space is critically low.
 	if cmd.GetPut() != nil || s.cfg.Disk.Critical() {
 		// Only a leader reports its full disk. On a follower, Submit redirects the client to the
 		// leader, which may have space.

@@ -18,7 +18,8 @@ func newGate() *Gate {
 	return g
 }
 
-// Enter starts an operation and reports whether the gate was open. If so, Leave must follow.
+// Enter registers an operation as in flight, or returns false if the gate is closed. If it returns
+// true, the caller must call Leave when the operation ends.
 func (g *Gate) Enter() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -39,7 +40,8 @@ func (g *Gate) Leave() {
 	}
 }
 
-// Close rejects new operations. The returned channel is closed when none is in flight.
+// Close makes the gate reject new operations. The returned channel is closed once all operations in
+// flight have finished.
 func (g *Gate) Close() <-chan struct{} {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -108,7 +108,7 @@ func (s *State) CheckHealth() error {
 // SetDamaged records why the node's data directory is damaged. A nil error clears the record.
 func (s *State) SetDamaged(err error) { s.damage.Store(&err) }
 
-// Damage returns the error last passed to SetDamaged.
+// Damage returns the data corruption error last passed to SetDamaged, or nil if there is none.
 func (s *State) Damage() error {
 	if err := s.damage.Load(); err != nil {
 		return *err
@@ -127,7 +127,7 @@ func (s *State) updateHealthLocked() {
 // Health returns the node's gRPC health service.
 func (s *State) Health() healthpb.HealthServer { return s.health }
 
-// Drain permanently marks the node unhealthy. It continues to serve requests.
+// Drain permanently marks the node unhealthy. The node continues to serve requests.
 func (s *State) Drain() {
 	s.draining.Store(true)
 	s.health.Shutdown()

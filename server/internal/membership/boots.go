@@ -27,7 +27,7 @@ type bootLog struct {
 	own atomic.Pointer[kvdv1.BootHistory] // immutable; replaced under mu
 
 	mu    sync.Mutex
-	peers map[uint64]*kvdv1.BootHistory // by node ID, the latest boot seen of that node
+	peers map[uint64]*kvdv1.BootHistory // latest known boot of each peer, by node ID
 	save  func() error                  // nil until LoadBoots
 }
 

@@ -36,7 +36,7 @@ func (m *Manager) bootstrap(seeds []*kvdv1.Candidate) error {
 	}).GetNode()
 	m.nominate(self.GetNode(), coordinator.GetIncarnation())
 	if coordinator.GetIncarnation() != self.GetNode().GetIncarnation() {
-		return fmt.Errorf("the node at %s has yet to create the cluster", coordinator.GetAddress())
+		return fmt.Errorf("the node at %s has not created the cluster yet", coordinator.GetAddress())
 	}
 	var nodes []*kvdv1.NodeRecord
 	for _, c := range founders {

@@ -137,7 +137,7 @@ func (n *node) listen() error {
 	return err
 }
 
-// start starts or restarts the node in the same order as the server.
+// start starts or restarts the node using the same sequence of calls as the real server.
 func (n *node) start() error {
 	ctx := n.env.t.Context()
 	err := n.listen()
@@ -209,7 +209,8 @@ func (s service) Raft(stream kvdv1.Peer_RaftServer) error {
 	return s.ServeStream(stream, func() peer.Handler { return nil })
 }
 
-// fakeMeta is a meta group that is always led locally and supports only joins and replacements.
+// fakeMeta is a fake meta group whose leader is always the local node. It supports only joining and
+// replacing nodes.
 type fakeMeta struct{ m *Manager }
 
 func (fakeMeta) Barrier(context.Context) error { return nil }

@@ -47,8 +47,8 @@ type Gossip struct {
 
 // gossipState is the content of gossipFile.
 type gossipState struct {
-	// Generation must increase with every start. If the file is lost, it is derived from the
-	// current time.
+	// Generation must increase every time the node starts. If the gossip state file is lost,
+	// Generation is derived from the current time.
 	Generation uint64 `json:"generation"`
 	// Seen lists the last known gossip addresses of the other nodes.
 	Seen []string `json:"seen"`
@@ -151,7 +151,8 @@ func (g *Gossip) Start(ctx context.Context, transports []string, metrics prometh
 	return nil
 }
 
-// nextGeneration durably increases the stored generation and returns the new state.
+// nextGeneration increases the gossip generation, a number that orders this node's restarts. It
+// saves the updated gossip state to disk and returns it.
 func (g *Gossip) nextGeneration() (state gossipState, err error) {
 	if _, err := g.members.dir.ReadJSON(gossipFile, &state); err != nil {
 		g.log.Warn("failed to load gossip state; discovering peers over gRPC", "err", err)

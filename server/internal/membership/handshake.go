@@ -15,12 +15,13 @@ import (
 const (
 	// Protocol is the newest version of peer messages and log entries that this build supports.
 	Protocol = 6
-	// minProtocol is the oldest version that this build accepts from a peer. Nodes use every
-	// feature of Protocol unconditionally, so the two must be raised together.
+	// minProtocol is the oldest version that this build accepts from a peer. Nodes never fall back
+	// to an older version, so minProtocol must be raised whenever Protocol is.
 	minProtocol = 6
 )
 
-// checkProtocol returns an error if either node is too old for the other.
+// checkProtocol returns an error if either node's protocol version is older than the other node
+// supports.
 func checkProtocol(a, b *kvdv1.Identity) error {
 	for range 2 {
 		if b.GetProtocol() < a.GetMinProtocol() {

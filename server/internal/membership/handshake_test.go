@@ -23,7 +23,7 @@ func (f fixedHello) Hello(context.Context, *kvdv1.HelloRequest) (*kvdv1.HelloRes
 func TestProtocolNegotiation(t *testing.T) {
 	for name, tc := range map[string]struct {
 		newest, oldest uint32
-		upgrade        string // empty if the versions are compatible
+		upgrade        string // upgrade advice expected in the error; empty if compatible
 	}{
 		"same version":     {Protocol, minProtocol, ""},
 		"compatible newer": {Protocol + 7, Protocol, ""},

@@ -97,7 +97,7 @@ func (m *Manager) tryJoin(ctx context.Context, names []string, req *kvdv1.JoinRe
 	case err != nil:
 		return err
 	case req.GetPrevious() != nil:
-		return errors.New("no other node has the cluster's data; see kvd recover")
+		return errors.New("cannot rebuild this node: no other node has the cluster's data; see kvd recover")
 	case m.cfg.BootstrapExpect == 0:
 		return errors.New("no node in --join belongs to a cluster; set --bootstrap-expect on every node to create one")
 	}

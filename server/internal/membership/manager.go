@@ -89,7 +89,7 @@ type Manager struct {
 	boots    bootLog
 }
 
-// New returns a Manager without an identity.
+// New returns a Manager that has no node identity yet. Load or Join assigns one.
 func New(cfg Config) *Manager {
 	m := &Manager{cfg: cfg, log: cfg.Logger, inbound: newInboundStreams(cfg.Clock.Now)}
 	t := cfg.Transport
@@ -124,7 +124,8 @@ func (m *Manager) withStartupTimeout(ctx context.Context) (context.Context, cont
 	return context.WithTimeout(ctx, m.cfg.BootstrapTimeout)
 }
 
-// Assume replaces Load in simulations. It sets the identity, and the Manager persists nothing.
+// Assume sets the node's identity without a data directory, so the Manager persists nothing.
+// Simulations call it instead of Load.
 func (m *Manager) Assume(id *datadir.Identity) { m.identity.Store(id) }
 
 // SetAddress sets the gRPC address that the node advertises.
@@ -165,8 +166,8 @@ func (m *Manager) Self() *kvdv1.Identity {
 }
 
 // record returns the registry record that describes this node's current configuration. A failure
-// domain that is not configured keeps its registered value, so that a forgotten flag does not move
-// replicas.
+// domain (such as the zone or rack) that is not configured keeps its registered value, so that
+// accidentally omitting a flag does not cause replicas to move.
 func (m *Manager) record() *kvdv1.NodeRecord {
 	self := m.Self()
 	registered := m.Node(self.GetNodeId())
@@ -187,7 +188,8 @@ func sameFailureDomains(a, b *kvdv1.NodeRecord) bool {
 	return a.GetZone() == b.GetZone() && a.GetRack() == b.GetRack() && a.GetHost() == b.GetHost()
 }
 
-// MarkOpened durably sets Identity.Opened.
+// MarkOpened durably records that every initial replica has a Raft hard state. See
+// datadir.Identity.Opened.
 func (m *Manager) MarkOpened() error {
 	m.identityMu.Lock()
 	defer m.identityMu.Unlock()
@@ -230,7 +232,7 @@ func wrongCluster(format string, args ...any) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, format, args...)
 }
 
-// sleep waits for d and reports whether ctx is still live.
+// sleep waits for duration d. It returns false if ctx is done first.
 func sleep(ctx context.Context, d time.Duration) bool {
 	select {
 	case <-time.After(d):

@@ -94,7 +94,7 @@ func (m *Manager) joinResponse(id uint64) *kvdv1.JoinResponse {
 	return resp
 }
 
-// admit assigns a node ID. It runs on the meta group's leader.
+// admit assigns a node ID to a joining node. It runs on the meta group's leader.
 func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
 	if err := r.meta.Barrier(ctx); err != nil {
 		return nil, err
@@ -181,7 +181,8 @@ func (r *Registrar) checkConflict(ctx context.Context, req *kvdv1.JoinRequest, e
 	if sameAddress || !sameIncarnation {
 		return nil
 	}
-	// Either an interrupted join is resuming at a new address, or its directory was copied.
+	// The request has this member's data directory ID but a different address. Either the node is
+	// resuming an interrupted join at a new address, or its data directory was copied.
 	resp, err := r.members.probe(ctx, addr)
 	switch found := resp.GetSelf(); {
 	case err != nil || found.GetBootId() == req.GetBootId():

@@ -35,7 +35,7 @@ func SplitJoinAddress(s string) (host, port string, err error) {
 // seed is a resolved entry of Config.Join.
 type seed struct {
 	address   string
-	authority string // the configured name, which the node's certificate must match
+	authority string // the name given in --join, which the seed's TLS certificate must match
 }
 
 // resolveSeeds resolves HOST[:PORT] names. If only some names resolve, it returns their addresses
@@ -69,7 +69,7 @@ func (m *Manager) lookup(ctx context.Context, host string) ([]string, error) {
 	return ips, nil
 }
 
-// callSeed runs f over a temporary connection to s.
+// callSeed runs f over a temporary connection to the seed node s.
 func (m *Manager) callSeed(s seed, f func(kvdv1.PeerClient) error) error {
 	conn, err := m.transport.NewConn(s.address, grpc.WithAuthority(s.authority))
 	if err != nil {
@@ -89,8 +89,8 @@ type group struct {
 func (s seed) group() group { return group{s.authority, strings.HasPrefix(s.address, "[")} }
 
 // unreached combines the errors of the seeds that did not respond; errs[i] belongs to seeds[i]. A
-// name may resolve to both IPv4 and IPv6 addresses although its nodes listen on only one kind, so
-// errors for one kind are ignored if all addresses of the other responded.
+// name may resolve to both IPv4 and IPv6 addresses although its nodes listen on only one address
+// family, so errors for one family are ignored if all addresses of the other family responded.
 func unreached(seeds []seed, errs []error) (err error) {
 	failures := map[group]error{}
 	for i, s := range seeds {

@@ -163,7 +163,7 @@ func (m *Manager) beginConflict(reporter uint64) {
 	if !m.cfg.Life.SetConflicted(true) {
 		return
 	}
-	m.log.Warn("another process has this node's identity; closing sessions and stopping if the conflict persists",
+	m.log.Warn("another process has this node's identity; closing client sessions; this node will stop if the conflict persists",
 		"peer", reporter, "directory", m.dir.Path(), "timeout", m.cfg.DuplicateTimeout)
 	m.cfg.OnConflict()
 	m.cfg.Life.Go(func(ctx context.Context) {
@@ -179,7 +179,7 @@ func (m *Manager) beginConflict(reporter uint64) {
 }
 
 // inboundStreams tracks the open Raft streams from other nodes. All streams of a node have the same
-// boot ID. There can be several, because a broken connection takes time to detect.
+// boot ID. A node can have several streams open, because a broken connection takes time to detect.
 type inboundStreams struct {
 	now func() time.Time
 

@@ -18,9 +18,9 @@ import (
 // identity is gone. It is short because the streams of a killed process end within milliseconds.
 const duplicatePollInterval = 25 * time.Millisecond
 
-// Verify checks a starting node's identity with the peers that respond. It blocks only
-// while another process with the same identity is visible, which may be a predecessor that just
-// died.
+// Verify checks a starting node's identity with the peers that respond. If another process appears
+// to have the same identity, Verify waits for it to disappear, because it may be this node's
+// previous process, which has just exited.
 func (m *Manager) Verify(ctx context.Context) error {
 	ctx, cancel := m.withStartupTimeout(ctx)
 	defer cancel()
@@ -36,7 +36,8 @@ func (m *Manager) Verify(ctx context.Context) error {
 	var loggedAt time.Time
 	for {
 		found, conclusive, err := m.checkWithPeers(ctx)
-		// A timeout does not prove that a duplicate seen earlier is gone.
+		// A timeout does not prove that a previously detected process with this node's identity has
+		// exited.
 		if found != "" || conclusive && ctx.Err() == nil {
 			evidence = found
 		}
@@ -72,7 +73,7 @@ func (m *Manager) logConfigChanges() {
 	}
 }
 
-// checkWithPeers queries every peer once and returns an error if one disputes this node's identity.
+// checkWithPeers queries every peer once and returns an error if one rejects this node's identity.
 // If another process has the same identity, the returned string says where it was seen. The boolean
 // is false if a request timed out, in which case a duplicate may have been missed.
 func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusive bool, err error) {
@@ -93,7 +94,7 @@ func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusi
 				"peer", p.NodeID, "address", p.Address, "cluster", cluster)
 			continue
 		case err != nil:
-			m.log.Info("another member is using a peer's address",
+			m.log.Info("a different cluster member responded at a peer's address",
 				"peer", p.NodeID, "address", p.Address, "found", resp.GetSelf().GetNodeId())
 			p.NodeID = resp.GetSelf().GetNodeId()
 		}
@@ -149,7 +150,8 @@ func (m *Manager) probeOwnAddress(ctx context.Context) (evidence string, conclus
 	return "listening at " + addr, true
 }
 
-// timedOut distinguishes a missing response from a refused connection.
+// timedOut reports whether err means that the peer did not respond in time, as opposed to refusing
+// the connection.
 func timedOut(err error) bool {
 	code := status.Code(err)
 	return errors.Is(err, context.DeadlineExceeded) || code == codes.DeadlineExceeded || code == codes.Canceled

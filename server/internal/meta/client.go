@@ -72,9 +72,9 @@ func (c *Client) Barrier(ctx context.Context) error {
 	return rpcerr.FromRaft(err, 0, c.Group)
 }
 
-// Propose commits cmd and returns its result. This node must be the leader. If the result was lost
-// because the entry arrived in a snapshot, Propose fails with REASON_OUTCOME_UNKNOWN and
-// unknownMsg.
+// Propose commits cmd and returns its result. This node must be the leader. If this node installed
+// a snapshot that covers the entry instead of applying it, the result is unavailable. Propose then
+// fails with REASON_OUTCOME_UNKNOWN, using unknownMsg as the error message.
 func Propose[R any](ctx context.Context, c *Client, cmd *kvdv1.Command, unknownMsg string) (R, error) {
 	cmd.LeaderUnixMs = c.Clock.Now().UnixMilli()
 	result, _, err := proposal.Submit(ctx, c.Life, 0, c.Group, cmd)

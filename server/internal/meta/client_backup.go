@@ -96,7 +96,8 @@ func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 
 func hasLimits(ns *kvdv1.NamespaceInfo) bool { return !proto.Equal(ns, withoutLimits(ns)) }
 
-// sameNamespace compares names and fixed settings. It ignores IDs, which an import reassigns.
+// sameNamespace reports whether two namespaces have the same name and immutable settings. It
+// ignores their IDs, which an import reassigns.
 func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
 	a, b = withoutLimits(a), withoutLimits(b)
 	a.Id, b.Id = 0, 0

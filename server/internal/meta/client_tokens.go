@@ -13,8 +13,8 @@ import (
 const expireTimeout = 2 * time.Second
 
 // CreateToken creates a token and waits until this node has applied the change. The caller
-// generates the ID and the secret and sends only a hash, so the request is idempotent and never
-// contains the secret.
+// generates the ID and the secret and sends only the secret's hash, so the request is idempotent
+// and never contains the secret.
 func (c *Client) CreateToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
 	if err := checkTokenRequest(req); err != nil {
 		return nil, err

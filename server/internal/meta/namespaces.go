@@ -33,7 +33,8 @@ const MaxNamespaceName = 63
 // namespaceName matches valid namespace names.
 var namespaceName = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$`)
 
-// Namespaces is the set of namespaces. It opens each one in the local arena.
+// Namespaces is the set of the cluster's namespaces. It also registers each namespace with this
+// node's arena.
 type Namespaces struct {
 	arena *arena.Arena
 	known atomic.Pointer[namespaceSet]

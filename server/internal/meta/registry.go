@@ -25,7 +25,8 @@ const (
 // Registry holds a record for every node that has ever been a member. Records are never deleted, so
 // node IDs are never reused.
 type Registry struct {
-	// onChange receives all node records as of a log index. It must not block.
+	// onChange is called when the registry changes, with the log index of the change and all node
+	// records. It must not block.
 	onChange func(index uint64, Nodes []*kvdv1.NodeRecord)
 	nodes    atomic.Pointer[[]*kvdv1.NodeRecord]
 }

@@ -22,7 +22,8 @@ type ShardMap struct {
 	known    atomic.Pointer[map[uint32]*kvdv1.ShardRecord]
 }
 
-// NewShardMap returns a shard map that starts from the initial placement of m.
+// NewShardMap returns a shard map that starts from the initial placement derived from cluster
+// manifest m.
 func NewShardMap(m *kvdv1.Manifest, onChange func()) *ShardMap {
 	s := &ShardMap{manifest: m, onChange: onChange}
 	s.known.Store(&map[uint32]*kvdv1.ShardRecord{})
@@ -34,7 +35,8 @@ func (s *ShardMap) Desired(number uint32) []uint64 {
 	return (*s.known.Load())[number].GetDesired().GetNodes()
 }
 
-// Observed returns the last recorded configuration of the shard.
+// Observed returns the shard's Raft membership as last reported to the meta group, or its initial
+// placement if there has been no report.
 func (s *ShardMap) Observed(number uint32) *kvdv1.ShardReport {
 	if r := (*s.known.Load())[number].GetReport(); r != nil {
 		return r

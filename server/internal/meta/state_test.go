@@ -23,7 +23,7 @@ type fixture struct {
 	arena    *arena.Arena
 	machine  *fsm.StateMachine
 	index    uint64 // index of the last entry
-	notified uint64 // index of the last registry notification
+	notified uint64 // log index last passed to the registry's onChange callback
 }
 
 var testManifest = &kvdv1.Manifest{Shards: 2, Replication: 1, Nodes: []*kvdv1.NodeRecord{

@@ -273,9 +273,9 @@ func decodeToken(key, value []byte) (*kvdv1.TokenRecord, error) {
 
 // TokenResult is the outcome of a TokenOp.
 type TokenResult struct {
-	Info    *kvdv1.TokenInfo // after a create, the stored token
-	Existed bool             // a create found another token with the same name or ID
-	Unknown bool             // a revoke found no such token
+	Info    *kvdv1.TokenInfo // the stored token, if the operation created one
+	Existed bool             // creation failed: another token has the same name or ID
+	Unknown bool             // the token to revoke does not exist
 }
 
 // apply applies a token change, using the leader's timestamp from the log entry as the current

@@ -26,15 +26,17 @@ const (
 	entriesField   = 7 // raftpb.Message.entries
 	dataField      = 4 // raftpb.Entry.Data
 
-	// envelopeBytes is an upper bound on the output of appendEnvelope.
+	// envelopeBytes is an upper bound on the number of bytes that appendEnvelope appends.
 	envelopeBytes = 40
-	// minSharedBytes is the size from which the data of an entry is not copied for sending.
+	// minSharedBytes is the minimum size of entry data that an encoded batch references instead of
+	// copying.
 	minSharedBytes = 4 << 10
 )
 
-// encode returns an encoded RaftBatch that holds the first n messages, where n is at least 1. It adds
-// no message once the batch has limit bytes. Concatenating encoded batches merges them. The result
-// shares the data of large entries, which is immutable.
+// encode encodes a prefix of msgs as a RaftBatch and returns the number of messages encoded, which
+// is at least 1. It stops once the batch reaches the size limit in bytes. Two encoded batches can
+// be merged by concatenating them. The data of large entries is immutable, so the result references
+// it without copying.
 func encode(msgs []raft.GroupMessage, limit int) (batch mem.BufferSlice, n int) {
 	large := func(e *raftpb.Entry) bool { return len(e.GetData()) >= minSharedBytes }
 	sizes, total := make([]int, 0, 64), 0

@@ -82,7 +82,8 @@ func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	return dropped
 }
 
-// take removes an encoded RaftBatch from the queue. It returns nil if there is nothing to send.
+// take dequeues pending messages and returns them as an encoded RaftBatch. It returns nil if there
+// is nothing to send.
 func (l *link) take() mem.BufferSlice {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -114,7 +115,8 @@ func (l *link) clear() {
 	l.mu.queue, l.mu.bytes, l.mu.heartbeat = nil, 0, nil
 }
 
-// backOff waits for d. It returns true early if the peer is reported to be up.
+// backOff sleeps for duration d. If the peer is reported to be up in the meantime, backOff returns
+// true immediately.
 func (l *link) backOff(ctx context.Context, d time.Duration) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()

@@ -20,7 +20,8 @@ const (
 	MaxMessageBytes = 64 << 20
 	// WindowBytes is the flow control window of a stream and of a connection.
 	WindowBytes = 16 << 20
-	// writeBufferBytes lets a large message be sent with few system calls.
+	// writeBufferBytes is the size of gRPC's write buffer. It is large so that a big message takes
+	// few system calls.
 	writeBufferBytes = 256 << 10
 )
 
@@ -93,8 +94,8 @@ func (t *Transport) DialTCP(ctx context.Context, addr string) (net.Conn, error) 
 	return new(net.Dialer).DialContext(ctx, "tcp", addr)
 }
 
-// uncheckedConn returns a connection to the current address of a member. Any node may be listening
-// there; see ConnTo.
+// uncheckedConn returns a connection to the current address of a member. Unlike ConnTo, it does not
+// ensure that the node listening there is that member.
 func (t *Transport) uncheckedConn(id raft.NodeID) (grpc.ClientConnInterface, error) {
 	if t.cfg.DialNode != nil {
 		return t.cfg.DialNode(id)

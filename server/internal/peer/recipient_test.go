@@ -27,7 +27,7 @@ func (c checkingConn) NewStream(
 }
 
 // A node that has taken over a member's address must not respond in its place. For example, another
-// cluster would report every upload as released, and the caller would delete live chunks.
+// cluster would report every upload as unknown, and the caller would delete live chunks.
 func TestConnToReachesOnlyTheMember(t *testing.T) {
 	for name, listener := range map[string]*kvdv1.Identity{
 		"member":            {ClusterId: "a", NodeId: 2, Incarnation: 7},

@@ -45,7 +45,8 @@ type Config struct {
 	Credentials func() []grpc.DialOption
 	// Dial, if set, replaces the TCP dialer.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
-	// DialNode, if set, connects to members. The simulator uses it to bypass gRPC's transport.
+	// DialNode, if set, replaces the default way of connecting to a cluster member. The simulator
+	// uses it to bypass gRPC's transport.
 	DialNode func(raft.NodeID) (grpc.ClientConnInterface, error)
 
 	// QueueBytes is divided equally among the send queues of all peers. The default is 128 MiB.
@@ -60,7 +61,8 @@ type Config struct {
 type Transport struct {
 	cfg     Config
 	dropped prometheus.Counter
-	// linkBytes is each link's share of Config.QueueBytes.
+	// linkBytes is the size limit of each peer's send queue, which is its share of
+	// Config.QueueBytes.
 	linkBytes atomic.Int64
 
 	ctx    context.Context

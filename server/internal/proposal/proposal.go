@@ -38,8 +38,8 @@ func Submit(
 	return result, index, rpcerr.FromRaft(err, shard, g)
 }
 
-// Add is like Submit but adds the proposal to b. Unless it returns an error, done receives the
-// outcome; see raft.Batch.Add.
+// Add is like Submit but adds the proposal to batch b instead of waiting for it. Unless Add returns
+// an error, the done callback receives the outcome; see raft.Batch.Add.
 func Add(
 	b *raft.Batch, life *lifecycle.State, shard uint32, g *raft.Group, cmd *kvdv1.Command,
 	done func(result any, index uint64, err error),
@@ -54,7 +54,8 @@ func Add(
 	}, data...), nil
 }
 
-// begin encodes cmd and enters the gate.
+// begin encodes cmd and registers the proposal as in flight, so that shutdown waits for it. It
+// fails if the node has stopped accepting proposals.
 func begin(life *lifecycle.State, shard uint32, cmd *kvdv1.Command) ([][]byte, error) {
 	data, err := protoalias.Marshal(cmd)
 	if err != nil {

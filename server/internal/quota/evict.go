@@ -38,12 +38,12 @@ type candidate struct {
 	replica *replica.Replica
 	key     *kvdv1.ExpireOp_Key
 	bytes   int64
-	rank    uint64  // see arena.Shard.Rank
-	written float64 // when the key was written, from 0 (start of the shard's log) to 1 (end)
+	rank    uint64  // eviction order; see arena.Shard.Rank
+	written float64 // relative position of the key's write in the Raft log: 0 is oldest, 1 newest
 }
 
-// evict deletes cold keys if the namespace exceeds its quota. Each node reduces the shards that it
-// leads to their share of the quota, so nodes need not coordinate.
+// evict deletes cold keys if the namespace exceeds its quota. Each node evicts only from the shards
+// that it leads, until they fit their share of the quota, so nodes need not coordinate.
 func (m *Manager) evict(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	id, quota, leading := ns.GetId(), limit(ns), m.leading()
 	used, target := m.clusterBytes(id), quota-quota/headroomShare
@@ -52,8 +52,8 @@ func (m *Manager) evict(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	}
 	excess := min(used-target, storedBytes(leading, id)-target/int64(m.cfg.Shards)*int64(len(leading)))
 	for start := m.cfg.Clock.Now(); excess > 0 && m.cfg.Clock.Now().Sub(start) < Interval; {
-		// Do not evict the chunks of large values. The sweeper deletes them once their manifest has
-		// been evicted.
+		// Do not evict the chunks of large values. They are garbage collected once the manifest
+		// that refers to them has been evicted.
 		keys, err := m.sample(leading, id, []byte(layout.ChunkPrefix))
 		if len(keys) == 0 {
 			return err

@@ -39,7 +39,7 @@ type Config struct {
 	Namespaces *meta.Namespaces
 	Arena      *arena.Arena
 	Replicas   func() []*replica.Replica
-	// Remove commits op in a shard that this node leads.
+	// Remove deletes the keys in op by committing it to a shard that this node leads.
 	Remove func(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error
 	// Members lists the cluster's nodes, and Dial connects to one.
 	Members func() ([]*kvdv1.Member, uint64)
@@ -153,8 +153,9 @@ func (m *Manager) Reconcile(ctx context.Context) (err error) {
 	return errors.Join(err, m.purge(ctx))
 }
 
-// pollPeers returns the bytes by namespace in the shards that have no local replica. A shard without
-// a reachable leader counts as empty, so an outage never causes rejections or evictions.
+// pollPeers asks other nodes how many bytes each namespace stores in the shards that have no local
+// replica. A shard without a reachable leader counts as empty, so an outage never causes rejections
+// or evictions.
 func (m *Manager) pollPeers(ctx context.Context, local []*replica.Replica) map[uint32]int64 {
 	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1"), Interval)
 	defer cancel()

@@ -1,8 +1,9 @@
 // Package repair takes a damaged node out of service and rebuilds it from its peers.
 //
-// Every kind of damage takes the same path. Mark records it durably. The next start sets the data
-// aside and joins the cluster as an empty node, which replaces the previous identity. The scheduler
-// then recreates the replicas like those of any lost node.
+// All kinds of damage are handled the same way. Mark records the damage durably. On its next start,
+// the node sets the data aside in a subdirectory and joins the cluster as an empty node, which
+// replaces the previous identity. The scheduler then recreates the replicas like those of any lost
+// node.
 //
 // Data that was set aside may hold the last copy of a write. It is deleted only after every shard
 // has shown that it has a quorum without that data.
@@ -77,7 +78,8 @@ func (c Cleaner) Run(ctx context.Context, all []datadir.Quarantine) {
 	}
 }
 
-// clean deletes q if that is safe, and reports whether q needs no further attention.
+// clean deletes the quarantined data q if that is safe. It returns false if the caller should try
+// again later.
 func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (done bool) {
 	var owner *kvdv1.NodeRecord
 	var leaders uint32
@@ -108,7 +110,7 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 
 // owns reports whether q holds the data of node r.
 func (c Cleaner) owns(r *kvdv1.NodeRecord, q datadir.Quarantine) bool {
-	if q.ClusterID == "" { // the identity file was lost, so match the node by its address
+	if q.ClusterID == "" { // the identity file was lost, so match the node that this one replaced
 		return r.GetReplacedBy() == c.Self.GetNodeId()
 	}
 	return q.ClusterID == c.Self.GetClusterId() && q.Incarnation == r.GetIncarnation()

@@ -20,12 +20,12 @@ const (
 	catalogFormat = 1
 )
 
-// state is the state of a replica in the catalog. A replica is listed before its Raft log and
-// applied state are created and stays listed until they are durably deleted.
+// state is the state of a replica in the catalog. A replica is added to the catalog before its Raft
+// log and applied state are created, and stays in it until they are durably deleted.
 type state string
 
 const (
-	stateAbsent   state = ""         // not listed
+	stateAbsent   state = ""         // not in the catalog
 	stateCreating state = "creating" // data may be incomplete; has not participated in Raft
 	stateOpen     state = "open"     // participates in Raft
 	stateRemoving state = "removing" // data may be incomplete; no longer participates in Raft

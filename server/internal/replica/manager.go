@@ -161,8 +161,8 @@ func (m *Manager) SweepStaged() {
 	}
 }
 
-// TransferLeadership transfers each group that this node leads to its best follower. It returns
-// when all transfers have finished or ctx is done.
+// TransferLeadership transfers leadership of each group that this node leads to the most up-to-date
+// follower. It returns when all transfers have finished or ctx is done.
 func (m *Manager) TransferLeadership(ctx context.Context) {
 	var wg sync.WaitGroup
 	var transferred, retained atomic.Int64
@@ -248,8 +248,8 @@ func (m *Manager) createLocked(shard uint32, term, configID uint64) error {
 	return nil
 }
 
-// removeLocked closes r and deletes its data. A failure leaves r partially removed, so it stops the
-// node; the next start completes the removal.
+// removeLocked closes replica r and deletes its data. On failure, removeLocked stops the node,
+// because r is left partially removed. The node completes the removal when it restarts.
 func (m *Manager) removeLocked(r *Replica) (err error) {
 	defer func() {
 		if err != nil && !errors.Is(err, raft.ErrClosed) {

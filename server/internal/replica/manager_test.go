@@ -22,8 +22,8 @@ import (
 
 const testShards = 8
 
-// fixture is the Manager of node 1 in a two-node cluster without replication, so it starts with the
-// odd shards. Raft runs but has no network.
+// fixture is the Manager of node 1 in a two-node cluster with a replication factor of 1, so it
+// starts with the odd-numbered shards. Raft runs but has no network.
 type fixture struct {
 	*Manager
 	raft.Transport // SendSnapshot is never called

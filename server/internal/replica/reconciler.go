@@ -16,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
-// LearnerTimeout is how long a learner may be unresponsive before its leader removes it. Its node
-// may have lost the replica, which must then be created again.
+// LearnerTimeout is how long a learner may be unresponsive before its leader removes it. The
+// learner's node may have lost the replica, which must then be created again.
 const LearnerTimeout = time.Minute
 
 const (
@@ -99,7 +99,7 @@ func (c *Reconciler) Run(ctx context.Context) {
 	}
 }
 
-// pending reports whether Step has work to do for r.
+// pending reports whether Step has work to do for replica r.
 func (c *Reconciler) pending(r *Replica) bool {
 	st := r.Raft.Status()
 	if st.Leading {
@@ -109,7 +109,8 @@ func (c *Reconciler) pending(r *Replica) bool {
 	return c.seemsObsolete(r, st)
 }
 
-// Step performs the next action for r, if any. Calls for the same shard must not overlap.
+// Step performs the next step, if any, in moving r's shard or in removing replica r. Calls for the
+// same shard must not overlap.
 func (c *Reconciler) Step(ctx context.Context, r *Replica) error {
 	if !c.pending(r) {
 		return nil
@@ -240,7 +241,8 @@ func (c *Reconciler) seemsObsolete(r *Replica, st raft.Status) bool {
 var errUnconfirmed = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, removalBackoff,
 	"the shard's leader has not confirmed the replica's removal")
 
-// removeIfObsolete removes r if the shard's leader confirms that it is no longer a member.
+// removeIfObsolete removes replica r if the shard's leader confirms that r is no longer a member of
+// the Raft group.
 func (c *Reconciler) removeIfObsolete(ctx context.Context, r *Replica) error {
 	conf := c.leaderConfiguration(ctx, r.Number)
 	c.m.mu.Lock()

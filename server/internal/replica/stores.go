@@ -65,7 +65,8 @@ func initialState(id *datadir.Identity, group uint64) engine.Meta {
 	return engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: conf}
 }
 
-// writeState writes a group's first state. It is not durable until the engine is flushed.
+// writeState writes a Raft group's initial applied state. The write is not durable until the engine
+// is flushed.
 func (m *Manager) writeState(group uint64, first engine.Meta) error {
 	b := m.env.Engine.Group(group).NewBatch()
 	err := b.SetMeta(first)

@@ -100,7 +100,8 @@ type Group interface {
 	Status() raft.Status
 }
 
-// FromRaft converts an error from the Raft group of a shard. It returns nil if err is nil.
+// FromRaft converts an error from the Raft group of a shard to a gRPC status error. It returns nil
+// if err is nil.
 func FromRaft(err error, shard uint32, g Group) error {
 	switch {
 	case err == nil:
@@ -122,7 +123,7 @@ func FromRaft(err error, shard uint32, g Group) error {
 	}
 }
 
-// FromEngine converts a non-nil error from the storage engine.
+// FromEngine converts a non-nil error from the storage engine to a gRPC status error.
 func FromEngine(err error) error {
 	if errors.Is(err, engine.ErrCorrupt) {
 		return New(kvdv1.ErrorDetail_REASON_CORRUPT, "%v", err)

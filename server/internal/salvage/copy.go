@@ -125,7 +125,8 @@ func (r *replica) copyLog(to *engine.Engine) error {
 	return commit(b, b.SetHardState(r.group, &raftpb.HardState{Term: &r.lastTerm, Commit: &r.last}))
 }
 
-// changesMembers reports whether e refers to the nodes of the old cluster.
+// changesMembers reports whether log entry e changes the old cluster's membership or replica
+// placement.
 func (r *replica) changesMembers(e *raftpb.Entry) bool {
 	if e.GetType() != raftpb.EntryNormal {
 		return true

@@ -23,7 +23,8 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// Report lists the shards by outcome. Shard 0 is the meta group.
+// Report describes a recovery. It groups the shards by how much of their data was recovered. Shard
+// 0 is the meta group.
 type Report struct {
 	ClusterID string   // ID of the new cluster; empty for a dry run
 	Notes     []string // one line for each directory and each problem
@@ -31,7 +32,7 @@ type Report struct {
 	Complete  []uint32 // every acknowledged write is present
 	Uncertain []uint32 // a quorum may have acknowledged writes that no surviving replica has
 	Partial   []uint32 // only the readable keys of a corrupt replica are present
-	Lost      []uint32 // empty, because no replica survived
+	Lost      []uint32 // shards left empty because no replica survived
 }
 
 func (r *Report) note(format string, args ...any) {

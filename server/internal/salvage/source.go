@@ -79,7 +79,7 @@ func (s *sources) add(path string, report *Report) error {
 	}
 	cluster := id.Manifest.GetClusterId()
 	if len(s.all) > 0 && s.all[0].id.Manifest.GetClusterId() != cluster {
-		return fmt.Errorf("%w: the directory belongs to cluster %s, unlike %s; recover one cluster at a time",
+		return fmt.Errorf("%w: the directory belongs to cluster %s, but %s belongs to a different cluster; recover one cluster at a time",
 			datadir.ErrInvalid, cluster, s.all[0].path)
 	}
 	report.note("%s: node %d of cluster %s", path, id.NodeID, cluster)
@@ -154,7 +154,8 @@ func (s *sources) replicas(group uint32, report *Report) (all []*replica) {
 	return all
 }
 
-// load finds the end of the log. After an error, r describes the part that is readable.
+// load reads the replica's metadata and finds the last index and term of its Raft log. After an
+// error, r describes the part of the log that is readable.
 func (r *replica) load() (err error) {
 	if r.meta, err = r.engine.Group(r.group).Meta(); err != nil || r.meta.Applied == 0 {
 		return err

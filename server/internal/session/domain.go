@@ -40,7 +40,8 @@ type domain struct {
 	}
 }
 
-// A registration is one attempt to register a region. The domain's mutex guards its results.
+// A registration is one attempt to register a memory region. Its region and err fields are guarded
+// by domain.mu.
 type registration struct {
 	memory   *rdma.Memory
 	canceled chan struct{} // closed when the region is removed
@@ -144,7 +145,8 @@ func (d *domain) remove(id rdma.RegionID) error {
 	return d.Deregister(id)
 }
 
-// register performs a registration created by beginLocked, unless it was canceled.
+// register registers a memory region with the transport, unless the pending registration r has been
+// canceled. r must come from beginLocked.
 func (d *domain) register(id rdma.RegionID, r *registration) error {
 	defer close(r.done)
 	select {
@@ -189,7 +191,8 @@ func (d *domain) registerThrottled(id rdma.RegionID, r *registration) bool {
 	return err == nil
 }
 
-// warnOnce logs the first of a series of failed registrations.
+// warnOnce logs a failed memory registration. It then suppresses further warnings until a
+// registration succeeds.
 func (d *domain) warnOnce(id rdma.RegionID, err error) {
 	d.mu.Lock()
 	suppress := d.mu.warned || d.mu.closed

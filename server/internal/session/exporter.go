@@ -384,7 +384,7 @@ func (e *Exporter) spawn(f, ifClosed func()) {
 	e.mu.Lock()
 	closed := e.mu.closed
 	if !closed {
-		e.work.Add(1) // the lock orders this before the Wait in Close
+		e.work.Add(1) // holding e.mu ensures that Add happens before Close calls Wait
 	}
 	e.mu.Unlock()
 	if closed {

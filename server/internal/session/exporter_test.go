@@ -21,7 +21,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/tcp"
 )
 
-// fakeTarget records registrations and can block or fail them.
+// fakeTarget is a fake transport that records memory registrations and can block or fail them.
 type fakeTarget struct {
 	rdma.Target
 	mu      sync.Mutex
@@ -46,7 +46,7 @@ type fakeDomain struct {
 	name    string
 	regions map[rdma.RegionID]*rdma.Memory
 	closed  bool
-	closing chan struct{} // if set, Close blocks until it is closed
+	closing chan struct{} // if set, Close blocks until this channel is closed
 }
 
 func (t *fakeTarget) NewDomain(name string) (rdma.Domain, error) {
@@ -231,7 +231,8 @@ type pinningTarget struct {
 
 func (t *pinningTarget) TryPin(uint64) error { return t.pinErr }
 
-// AddRegion does not wait for targets that pin memory, and their failed registrations are retried.
+// AddRegion does not wait for memory registration on transports that pin memory. Failed
+// registrations are retried in the background.
 func TestBackgroundRegistration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e, f, memory := newFakeExporter(t)
@@ -288,7 +289,7 @@ func TestBackgroundRegistration(t *testing.T) {
 	})
 }
 
-// Close abandons queued registrations.
+// Close cancels the memory registrations that have not started yet.
 func TestCloseWithQueuedRegistrations(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e, _, memory := newFakeExporter(t)

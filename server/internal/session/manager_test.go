@@ -72,7 +72,8 @@ func (s *fakeStream) Send(e *kvdv1.SessionEvent) error {
 	return nil
 }
 
-// openStream returns once the session is open or has been rejected.
+// openStream calls OpenSession on a fake stream. It returns once the session is open or has been
+// rejected.
 func openStream(t *testing.T, m *Manager, req *kvdv1.OpenSessionRequest) *fakeStream {
 	s := &fakeStream{events: make(chan *kvdv1.SessionEvent)}
 	s.ctx, s.cancel = context.WithCancel(auth.NewContext(t.Context(), unrestricted))

@@ -131,7 +131,7 @@ type sessionTable struct {
 	mu struct {
 		sync.Mutex
 		byID map[string]*session
-		// owned counts sessions by token ID. It has no zero entries.
+		// owned counts sessions by token ID. Tokens without sessions have no entry.
 		owned map[string]int
 		// ended is closed and replaced whenever a session ends.
 		ended chan struct{}

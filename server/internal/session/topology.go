@@ -20,7 +20,8 @@ type Membership interface {
 	Manifest() *kvdv1.Manifest
 	// Nodes returns the node records and the meta group index at which they were current.
 	Nodes() (nodes []*kvdv1.NodeRecord, index uint64)
-	// AddressOf returns a node's latest known address, which can be newer than its record.
+	// AddressOf returns a node's latest known address, which can be newer than the address in the
+	// node registry.
 	AddressOf(id uint64) (string, bool)
 }
 
@@ -76,14 +77,16 @@ const (
 	idleInterval = time.Second
 )
 
-// NewTopology returns a Topology. Only Notify and Members may be called before Attach.
+// NewTopology returns a Topology. Until Attach has been called, only its Notify and Members methods
+// may be used.
 func NewTopology(members Membership) *Topology {
 	t := &Topology{members: members, wake: make(chan struct{}, 1)}
 	t.mu.changed, t.mu.routes, t.mu.removed = make(chan struct{}), map[uint32]routeState{}, map[uint32]uint64{}
 	return t
 }
 
-// Attach supplies the sources of routes, which exist only once the node's storage is open.
+// Attach supplies the replicas and shard map from which routes are computed. They exist only once
+// the node's storage is open.
 func (t *Topology) Attach(replicas Replicas, shardMap *meta.ShardMap) {
 	t.replicas, t.shardMap = replicas, shardMap
 }
@@ -96,7 +99,7 @@ func (t *Topology) Notify() {
 	}
 }
 
-// Run detects changes until ctx is done.
+// Run watches for changes to leaders, replicas and members until ctx is done.
 func (t *Topology) Run(ctx context.Context) {
 	tick := time.NewTicker(idleInterval)
 	defer tick.Stop()

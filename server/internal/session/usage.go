@@ -18,8 +18,8 @@ const (
 	// maxReportInterval is the longest interval between a client's usage reports. It keeps the
 	// status page current.
 	maxReportInterval = 10 * time.Second
-	// targetReportRate is the number of client usage reports per second that a node wants to
-	// receive.
+	// targetReportRate is the target number of usage reports per second from all of a node's
+	// clients combined.
 	targetReportRate = 200
 	// maxListedClients is the number of sessions per namespace that Clients returns.
 	maxListedClients = 50

@@ -51,7 +51,7 @@ const (
 )
 
 // Receiver implements the Snapshot and SnapshotProgress RPCs. It receives one snapshot per replica
-// at a time, because each needs as much disk space as the whole group.
+// at a time, because each snapshot needs as much disk space as the whole replica.
 //
 // Transfers belong to a state machine rather than a group ID, so that a recreated replica never
 // gets a snapshot meant for its predecessor.
@@ -210,7 +210,7 @@ func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 	}
 	md := m.GetSnapshot().GetMetadata()
 	if md.GetTerm() != m.GetTerm() && group.Status().LastIndex == 0 {
-		return errOldTerm // reject it now, because Raft would drop it after the transfer
+		return errOldTerm // reject the snapshot now, because Raft would drop it after the transfer
 	}
 	s, err := r.admit(rpc.Context(), sm, newTransferID(h.GetFrom(), h.GetSnapshotId()), r.shrinks(sm, m))
 	if err != nil {
@@ -271,7 +271,8 @@ func (r *Receiver) parseHeader(h *kvdv1.SnapshotHeader) (*raftpb.Message, error)
 	return m, nil
 }
 
-// admit registers a stream if there is capacity for it. The caller must call endStream.
+// admit registers an incoming snapshot stream if this node has capacity for another snapshot. The
+// caller must call endStream.
 func (r *Receiver) admit(ctx context.Context, sm *fsm.StateMachine, id transferID, shrinks bool) (*stream, error) {
 	if err := r.checkDisk(sm, r.progress(ctx, sm, id), shrinks); err != nil {
 		return nil, err
@@ -325,8 +326,9 @@ func (r *Receiver) checkDisk(sm *fsm.StateMachine, pos position, shrinks bool) e
 	return rpcerr.RetryAfter(reason, retryDelay, "cannot receive snapshot of shard %d: %s", sm.ID, full)
 }
 
-// openIncoming returns the partial snapshot to receive into. If header h resumes a transfer, that
-// is the saved one. Otherwise any saved one is replaced with an empty snapshot.
+// openIncoming returns the partial snapshot to receive into. If header h resumes a transfer, it
+// returns the partial snapshot saved for that transfer. Otherwise it discards any saved data and
+// returns an empty snapshot.
 func (r *Receiver) openIncoming(
 	sm *fsm.StateMachine, id transferID, index uint64, h *kvdv1.SnapshotHeader,
 ) (*incoming, error) {
@@ -461,7 +463,8 @@ func checkMetadata(md *raftpb.SnapshotMetadata, got engine.Meta) error {
 	return nil
 }
 
-// retain takes ownership of a checkpointed partial snapshot until its sender resumes it.
+// retain keeps a partial snapshot whose progress has been saved, so that the sender can resume the
+// transfer. It takes ownership of the snapshot.
 func (r *Receiver) retain(in *incoming) {
 	in.idleSince = r.cfg.Clock.Now()
 	r.mu.Lock()

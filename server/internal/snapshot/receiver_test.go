@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
-// script describes a snapshot stream and plays it to a Receiver.
+// script is a fake gRPC stream that delivers a predefined snapshot to a Receiver.
 type script struct {
 	grpc.ServerStream
 	header  *kvdv1.SnapshotHeader
@@ -80,7 +80,8 @@ func (s *script) Recv() (c *kvdv1.SnapshotChunk, err error) {
 	return nil, io.EOF
 }
 
-// retainedItems returns the progress that n reports for a snapshot of group 1.
+// retainedItems returns how many items node n has kept from an interrupted snapshot transfer of
+// group 1.
 func (n *testNode) retainedItems(id uint64) int {
 	resp, err := n.SnapshotProgress(n.t.Context(), &kvdv1.SnapshotProgressRequest{
 		From: &kvdv1.Identity{NodeId: 1}, ToIncarnation: 2, Group: 1, SnapshotId: id,
@@ -89,7 +90,8 @@ func (n *testNode) retainedItems(id uint64) int {
 	return int(resp.GetItems())
 }
 
-// receivePartial sends n the first 15 items of src's snapshot and then interrupts the transfer.
+// receivePartial sends the first 15 items of src's snapshot to node n and then interrupts the
+// transfer.
 func (n *testNode) receivePartial(src *testNode) {
 	require.Equal(n.t, codes.Unavailable, status.Code(n.Snapshot(src.script(0).cutAfter(15))))
 	require.Equal(n.t, 15, n.retainedItems(7))

@@ -31,7 +31,8 @@ const (
 	// snapshot. To verify a receiver's resume position, the sender rereads the data from the
 	// preceding saved position.
 	markBytes = 16 << 20
-	// outgoingTTL is how long an interrupted transfer waits for Raft to retry.
+	// outgoingTTL is how long the sender keeps the snapshot of an interrupted transfer open, in
+	// case Raft retries.
 	outgoingTTL = time.Minute
 	// maxOutgoingAge is the age beyond which an interrupted transfer is not retained, because its
 	// iterator pins engine files.
@@ -77,7 +78,7 @@ type outgoing struct {
 	snap        *engine.Snapshot
 	opened      time.Time
 	interrupted time.Time  // when the transfer was last interrupted; zero if never
-	marks       []position // saved positions, ascending and about markBytes apart
+	marks       []position // positions saved to verify a resumed transfer, about markBytes apart
 }
 
 // SendSnapshot implements raft.Transport.
@@ -192,8 +193,8 @@ func (s *Sender) close() {
 	s.trim(0)
 }
 
-// trim releases the interrupted transfers that are obsolete. If more than the given limit remain,
-// it also releases the oldest.
+// trim discards the snapshots kept for interrupted transfers that can no longer be resumed. If more
+// than the given limit remain, it also discards the oldest.
 func (s *Sender) trim(limit int) {
 	now := s.cfg.Clock.Now()
 	s.mu.Lock()
@@ -216,7 +217,7 @@ func (s *Sender) release(o *outgoing, delivered bool) {
 	}
 }
 
-// stream sends the part of o that the receiver does not have yet.
+// stream sends the part of snapshot o that the receiver does not have yet.
 func (s *Sender) stream(ctx context.Context, o *outgoing, m *raftpb.Message) error {
 	conn, err := s.cfg.Conn(o.to)
 	if err != nil {
@@ -274,8 +275,9 @@ func (s *Sender) stream(ctx context.Context, o *outgoing, m *raftpb.Message) err
 	return nil
 }
 
-// header replaces the snapshot metadata in m with that of o and wraps m in a stream header. The
-// snapshot's Data holds only the total size of its keys and values.
+// header returns the first message of a snapshot stream. It wraps Raft message m, after replacing
+// m's snapshot metadata with that of snapshot o. The Raft snapshot's Data field holds only the
+// total size of the keys and values.
 func (s *Sender) header(o *outgoing, m *raftpb.Message, from position) (*kvdv1.SnapshotHeader, error) {
 	state := o.snap.Meta()
 	m.Snapshot = &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{

@@ -44,7 +44,7 @@ const (
 	maxRetained = 4
 )
 
-// Group is the part of a raft.Group that transfers use.
+// Group is the part of a raft.Group that is needed for snapshot transfers.
 type Group interface {
 	Status() raft.Status
 	Step(*raftpb.Message)
@@ -130,9 +130,9 @@ func (m *Manager) Close() error {
 	return m.Receiver.close()
 }
 
-// position identifies a prefix of a snapshot. Sum is its checksum, in which each item's hash seeds
-// the next. Unlike the state of a streaming hasher, that single number can be saved in a
-// checkpoint.
+// position identifies how far a snapshot transfer has progressed. Sum is the checksum of the items
+// so far, computed by using each item's hash as the seed for the next. Unlike the state of a
+// streaming hasher, that single number can be saved in a checkpoint.
 type position struct {
 	Items uint64
 	Key   []byte // key of the last item

@@ -35,8 +35,8 @@ type Cluster interface {
 	// Leading returns the shards that this node leads, by number.
 	Leading() map[uint32]Shard
 	Propose(ctx context.Context, shard uint32, op *kvdv1.SweepOp) error
-	// FindReleased returns the uploads that their shard no longer tracks, according to a
-	// linearizable read.
+	// FindReleased returns those of the given uploads whose chunks can be deleted, because a
+	// linearizable read shows that the upload's shard no longer tracks it.
 	FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (*kvdv1.UploadSet, error)
 }
 

@@ -25,7 +25,7 @@ var errUnreachable = errors.New("unreachable")
 // the states of its uploads.
 type fakeCluster struct {
 	pages   [][]byte
-	deleted []byte // the page of each deleted upload
+	deleted []byte // for each deleted upload, the index of the result page that listed it
 }
 
 func (c *fakeCluster) Leading() map[uint32]Shard { return map[uint32]Shard{9: c} }

@@ -17,7 +17,8 @@ import (
 )
 
 const (
-	// defaultStallTimeout bounds the time without progress, so a slow transfer still completes.
+	// defaultStallTimeout is how long a request may go without receiving data. It does not limit
+	// the total time, so a slow transfer still completes.
 	defaultStallTimeout = 10 * time.Second
 	listTimeout         = time.Minute // per page
 	listPageSize        = 1000
@@ -36,7 +37,8 @@ type provider interface {
 	startAfter(request asFunc, key string)
 	// requireVersion makes a read fail unless the object has the given version.
 	requireVersion(request asFunc, version string) error
-	// served returns the version and the offset of the bytes that a reader delivers.
+	// served returns the object version and the starting offset that the store reported in its
+	// response to a read.
 	served(reader asFunc) (version string, offset int64)
 	// status returns the HTTP status and the provider's error code in err, if any.
 	status(err error) (status int, code string)

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// These tests script the responses of both providers. make test-s3 uses a real server.
+// These tests use fake S3 and GCS servers. To test against a real S3 server, run "make test-s3".
 
 const (
 	secret  = "hunter2"
@@ -107,7 +107,7 @@ func TestReadAt(t *testing.T) {
 		}, origin.ErrUnavailable},
 	} {
 		forEachProvider(t, name, func(w http.ResponseWriter, r *http.Request) {
-			if r.Header.Get("Range") != "bytes=2-5" { // the GCS client tries to resume
+			if r.Header.Get("Range") != "bytes=2-5" { // reject the GCS client's attempt to resume the download
 				reject(503, "")(w, r)
 			} else {
 				c.handler(w, r)

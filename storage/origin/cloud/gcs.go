@@ -24,7 +24,7 @@ func (b *bucket) openGCS(ctx context.Context, name string, query url.Values) err
 		return err
 	}
 	if len(query) > 0 {
-		return errors.New("unknown query parameter; gs:// URLs accept only anonymous")
+		return errors.New("unknown query parameter; gs:// URLs accept only the parameter \"anonymous\"")
 	}
 	httpClient := b.httpClient(http.DefaultTransport.(*http.Transport).Clone())
 	if !anonymous {
@@ -50,7 +50,8 @@ func (b *bucket) openGCS(ctx context.Context, name string, query url.Values) err
 	return nil
 }
 
-// gcsCredentials distinguishes failures of the credential chain from failures of the store.
+// gcsCredentials wraps a token source so that a failure to obtain credentials is not reported as a
+// GCS failure.
 type gcsCredentials struct{ chain oauth2.TokenSource }
 
 func (c gcsCredentials) Token() (*oauth2.Token, error) {
@@ -82,7 +83,7 @@ func (gcsProvider) startAfter(request asFunc, key string) {
 func (gcsProvider) requireVersion(request asFunc, version string) error {
 	generation, err := strconv.ParseInt(version, 10, 64)
 	if err != nil {
-		return origin.ErrChanged // the version comes from another kind of store
+		return origin.ErrChanged // the requested version is not a GCS generation number
 	}
 	var handle **storage.ObjectHandle
 	if request(&handle) {

@@ -34,7 +34,7 @@ func (b *bucket) openS3(ctx context.Context, name string, query url.Values) erro
 	if err != nil {
 		return err
 	}
-	base, ok := cfg.HTTPClient.(*awshttp.BuildableClient) // this client has the AWS_CA_BUNDLE roots
+	base, ok := cfg.HTTPClient.(*awshttp.BuildableClient) // this client trusts the CAs in AWS_CA_BUNDLE
 	if !ok {
 		base = awshttp.NewBuildableClient()
 	}
@@ -70,7 +70,8 @@ func takeBool(query url.Values, name string, fallback bool) (bool, error) {
 	return v, nil
 }
 
-// s3Credentials distinguishes failures of the credential chain from failures of the store.
+// s3Credentials wraps a credentials provider so that a failure to obtain credentials is not
+// reported as an S3 failure.
 type s3Credentials struct{ chain aws.CredentialsProvider }
 
 func (c s3Credentials) Retrieve(ctx context.Context) (aws.Credentials, error) {
