@@ -104,7 +104,7 @@ func (f *scenarioFlags) run(cmd *cobra.Command, nodes int, settings map[string]s
 		}
 		if err := body(ctx, l); err != nil {
 			counts, wrong, first := l.load.failures()
-			return fmt.Errorf("%w (so far: %d failed reads, %d failed writes, %d incorrect responses: %q)", err, counts[read], counts[written], wrong, first)
+			return fmt.Errorf("%w (so far: %d failed reads, %d failed writes, %d incorrect responses; first failures: %q)", err, counts[read], counts[written], wrong, first)
 		}
 		return l.verify(ctx)
 	})

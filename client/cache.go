@@ -150,7 +150,7 @@ func (c *Client) readObjects(ctx context.Context, results []Result, bufs []*Buff
 	}
 }
 
-// readCachedRange is like readRange for an origin object.
+// readCachedRange reads len(p) bytes of an origin object, starting at off.
 func (c *Client) readCachedRange(ctx context.Context, v *chunked, p []byte, off int64) error {
 	var reads []chunkRead
 	for size := int64(v.m.ChunkSize); len(p) > 0; {

@@ -316,7 +316,7 @@ func planText(lanes nemesis.Lanes) string {
 	var b strings.Builder
 	for i, lane := range lanes {
 		for _, e := range lane {
-			fmt.Fprintf(&b, "%s %6.1f s  %-14s for %4.1f s, node %d, leader %v, mode %d, order %v\n",
+			fmt.Fprintf(&b, "%s %6.1f s  %-14s for %4.1f s, node %d, targets leader %v, fault variant %d, node order %v\n",
 				nemesis.LaneNames[i], e.At.Seconds(), e.Kind, e.For.Seconds(), e.Node, e.Leader, e.Mode, e.Order)
 		}
 	}

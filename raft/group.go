@@ -82,7 +82,7 @@ type coreState struct {
 
 	// These fields are for throttledStorage.
 	inReady       bool   // etcd/raft is building a Ready
-	heartbeatFrom uint64 // sender of the heartbeat response being stepped, or 0
+	heartbeatFrom uint64 // follower whose heartbeat response is being processed; otherwise 0
 	loaded        int64  // bytes read from the log for followers; moved to pass.loaded
 }
 

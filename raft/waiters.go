@@ -293,7 +293,8 @@ func (g *Group) queueTransferLocked(t *transfer) {
 }
 
 // startTransfersLocked passes pending leadership transfers to etcd/raft once the in-flight
-// proposals are applied. Starting earlier would fail those proposals with ErrOutcomeUnknown.
+// proposals are applied, or after half an election timeout. Proposals that are still in flight
+// when leadership moves fail with ErrOutcomeUnknown.
 func (g *Group) startTransfersLocked() {
 	c := &g.mu.core
 	for _, t := range g.mu.transfers {

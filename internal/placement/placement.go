@@ -67,7 +67,7 @@ type Cluster struct {
 // Limits bounds the size of a plan, including moves already in progress. Zero means no limit.
 type Limits struct {
 	Moves int // maximum number of concurrent replica moves
-	// MovesPerNode limits the moves that have the same live node as source or destination.
+	// MovesPerNode limits how many moves each live node takes part in, as source or destination.
 	MovesPerNode int
 	Transfers    int // maximum number of leadership transfers
 }

@@ -34,7 +34,8 @@ func (a spread) compareDomains(b spread) int {
 // argument is the node to remove, and "with" is the node to add. Either may be -1 for none.
 func (s *state) spreadOf(set []int, without, with int) spread {
 	var out spread
-	member := func(i int) int { // node index of the ith member, or -1 if excluded
+	// member returns set[i], or -1 if that node is being removed. Index len(set) is the added node.
+	member := func(i int) int {
 		switch {
 		case i == len(set):
 			return with

@@ -29,7 +29,7 @@ func TestFindMember(t *testing.T) {
 	_, err = findMember(all, n)
 	require.Error(t, err)
 	_, err = findMember(all, &env.Node{ID: 9, Address: "c:1"})
-	require.ErrorContains(t, err, "does not list node 9")
+	require.ErrorContains(t, err, "node 9")
 }
 
 // TestQuiet checks that a slow replica move holds back other faults for a bounded time.

@@ -232,10 +232,10 @@ func TestHostileMessages(t *testing.T) {
 		{"unknown type", func(f *fakeServer) error { return f.send([]byte{200, 1, 2}) }, "unknown type 200"},
 		{"second welcome", func(f *fakeServer) error { return f.send(f.welcome()) }, "unknown type"},
 		{"truncated region response", func(f *fakeServer) error { return f.send(good[:5], f.file(size, goodSeals, nil)) }, "truncated"},
-		{"region without memory", func(f *fakeServer) error { return f.send(good) }, "came with 0"},
+		{"region without memory", func(f *fakeServer) error { return f.send(good) }, "0 file descriptors"},
 		{"unknown with memory", func(f *fakeServer) error {
 			return f.send(regionReply{id: id}.encode(), f.file(size, goodSeals, nil))
-		}, "came with 1"},
+		}, "1 file descriptors"},
 		{"unsolicited region", func(f *fakeServer) error {
 			return f.send(regionReply{id: id + 1, known: true, size: size}.encode(), f.file(size, goodSeals, nil))
 		}, "unsolicited"},

@@ -184,7 +184,7 @@ func decodeWelcome(b []byte) (welcome, error) {
 	case version != protocolVersion || w.status == welcomeVersion:
 		return welcome{}, fmt.Errorf("%w: tcp: protocol version mismatch: server %d, client %d; upgrade the older side", rdma.ErrHandshake, version, protocolVersion)
 	case w.status == welcomeToken:
-		return welcome{}, fmt.Errorf("%w: tcp: server rejected the token (already used, expired or issued before a restart)", rdma.ErrRevoked)
+		return welcome{}, fmt.Errorf("%w: tcp: server rejected the single-use connection token (already used, expired or issued before a restart)", rdma.ErrRevoked)
 	case w.status != welcomeOK:
 		return welcome{}, fmt.Errorf("%w: tcp: handshake status is %d, want %d", rdma.ErrHandshake, w.status, welcomeOK)
 	}

@@ -207,7 +207,7 @@ func (d *cmDial) await(ctx context.Context, want ibv.CMEventType) error {
 			err = fmt.Errorf("got rdma_cm event %s, want %s", ev.Type, want)
 		}
 		if ev.Type == ibv.CMRejected {
-			return fmt.Errorf("%w: server rejected the token (already used, expired or revoked): %w", rdma.ErrHandshake, err)
+			return fmt.Errorf("%w: server rejected the single-use RDMA connection token (already used, expired or revoked): %w", rdma.ErrHandshake, err)
 		}
 		return err
 	case <-d.r.dying:

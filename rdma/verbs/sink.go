@@ -88,7 +88,7 @@ func (in *initiator) registerSink(b []byte, unmap func() error) (*sink, error) {
 		return nil, errors.Join(append(errs, unmap())...)
 	}
 	for _, err := range errs {
-		in.log.Warn("verbs: failed to register buffer with a device; its READs will need a copy", "err", err)
+		in.log.Warn("verbs: failed to register buffer with a device; READs into the buffer through that device need an extra copy", "err", err)
 	}
 	return s, nil
 }

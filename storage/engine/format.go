@@ -42,7 +42,7 @@ func checkStoreFormat(f vfs.FS, dir string) error {
 		return nil // the store is new, or Pebble will report the problem
 	}
 	if n, err := strconv.Atoi(text); err == nil && n > int(storeFormat) {
-		return fmt.Errorf("%w %s was written with Pebble's format %d, but this version supports up to %d: run the newer kvd, or restore a backup of the older format",
+		return fmt.Errorf("%w %s was written with Pebble's format %d, but this kvd binary supports up to %d: run the newer kvd, or restore from a backup",
 			ErrFormat, dir, n, storeFormat)
 	}
 	return nil
@@ -95,7 +95,7 @@ func CheckFormat(f vfs.FS, dir string) error {
 		return fmt.Errorf("%w: %s holds %q, want %q", ErrCorrupt, path, b, formatText)
 	}
 	if version > formatVersion {
-		return fmt.Errorf("%w %s was written with format %d, but this version supports up to %d: run the newer kvd, or restore a backup of the older format",
+		return fmt.Errorf("%w %s was written with format %d, but this kvd binary supports up to %d: run the newer kvd, or restore from a backup",
 			ErrFormat, dir, version, formatVersion)
 	}
 	return errors.Join(checkStoreFormat(f, f.PathJoin(dir, logDir)), checkStoreFormat(f, f.PathJoin(dir, stateDir)))
