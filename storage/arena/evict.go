@@ -36,7 +36,7 @@ func (n *Namespace) allocLocked(req request) (block, bool) {
 		if b, ok := n.allocBlockLocked(c); ok {
 			return b, true
 		}
-		if n.mu.tablesWaiting || !n.growLocked(pagesFor(c)) {
+		if n.mu.tablesWaiting || !n.growLocked(pagesFor(c), objectsPerRegion) {
 			break
 		}
 	}

@@ -12,10 +12,15 @@ import (
 // regionRetry is the backoff after a failed region allocation.
 const regionRetry = time.Second
 
+// objectsPerRegion is how many objects of the requested size a new region should hold. Up to one
+// object's worth of space goes unused at the end of a region, and this keeps that fraction small.
+const objectsPerRegion = 64
+
 // growLocked adds a region of at least the given number of pages and reports whether the namespace
-// grew. It temporarily releases the lock.
-func (n *Namespace) growLocked(pages int) bool {
-	if n.regionSize(pages) == 0 {
+// grew. If the limits allow, the region is count times that large. It temporarily releases the
+// lock.
+func (n *Namespace) growLocked(pages, count int) bool {
+	if n.regionSize(pages, count) == 0 {
 		return false
 	}
 	if !n.mu.growAfter.IsZero() && n.a.cfg.Clock.Now().Before(n.mu.growAfter) {
@@ -23,22 +28,20 @@ func (n *Namespace) growLocked(pages int) bool {
 	}
 	seen := n.mu.added
 	n.mu.Unlock()
-	grown := n.addRegion(seen, pages)
+	grown := n.addRegion(seen, pages, count)
 	n.mu.Lock()
 	return grown
 }
 
 // regionSize returns the size in bytes of the next region, or 0 if the requested pages would exceed
 // the quota or limit.
-func (n *Namespace) regionSize(pages int) uint64 {
+func (n *Namespace) regionSize(pages, count int) uint64 {
 	cfg, need, total := &n.a.cfg, uint64(pages)<<pageShift, n.registered.Load()
 	size := cfg.MinRegionBytes
 	if total > 0 {
 		size = min(max((total/16+hugePage/2)/hugePage*hugePage, cfg.MinRegionBytes), cfg.MaxRegionBytes)
 	}
-	// Up to one object's worth of space goes unused at the end of a region. Use larger regions for
-	// larger objects to keep that fraction small.
-	size = max(size, need, min(64*need, cfg.LimitBytes/8, 8*hugePage, cfg.MaxRegionBytes)/hugePage*hugePage)
+	size = max(size, need, min(uint64(count)*need, cfg.LimitBytes/8, 8*hugePage, cfg.MaxRegionBytes)/hugePage*hugePage)
 	available := remaining(cfg.LimitBytes, n.a.registered.Load())
 	if quota := n.quota.Load(); quota > 0 {
 		available = min(available, remaining(quota, total))
@@ -59,7 +62,7 @@ func remaining(limit, used uint64) uint64 {
 
 // addRegion adds a region, unless another goroutine added one first. The seen parameter is the
 // value of n.mu.added when the caller decided to grow.
-func (n *Namespace) addRegion(seen uint64, pages int) bool {
+func (n *Namespace) addRegion(seen uint64, pages, count int) bool {
 	n.growMu.Lock()
 	defer n.growMu.Unlock()
 	n.mu.Lock()
@@ -68,7 +71,7 @@ func (n *Namespace) addRegion(seen uint64, pages int) bool {
 	if added != seen {
 		return true
 	}
-	size := n.reserve(pages)
+	size := n.reserve(pages, count)
 	if size == 0 || id > layout.MaxRegion {
 		n.a.registered.Add(-size)
 		return false
@@ -97,10 +100,10 @@ func (n *Namespace) addRegion(seen uint64, pages int) bool {
 
 // reserve charges the next region against the arena's limit and returns its size, or 0 if there is
 // no room. Namespaces may call it concurrently.
-func (n *Namespace) reserve(pages int) uint64 {
+func (n *Namespace) reserve(pages, count int) uint64 {
 	for {
 		used := n.a.registered.Load()
-		size := n.regionSize(pages)
+		size := n.regionSize(pages, count)
 		if size == 0 {
 			return 0
 		}

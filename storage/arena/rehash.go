@@ -55,7 +55,7 @@ func (n *Namespace) allocTablePagesLocked(pages int) (*region, int, bool) {
 		if c, page, ok := n.allocPagesLocked(pages, tablePages); ok {
 			return c, page, true
 		}
-		if !n.growLocked(pages) && !n.splitLocked(pages) {
+		if !n.growLocked(pages, 1) && !n.splitLocked(pages) {
 			n.reclaimLocked(pages, 0)
 			n.reclaimStepLocked(reclaimBudget)
 			return nil, 0, false
