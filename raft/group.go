@@ -166,7 +166,7 @@ func (g *Group) kick() {
 // If the error matches ErrOutcomeUnknown, the proposal may or may not be applied. Any other error
 // (ErrNotLeader, ErrOverloaded, ErrClosed or a context error) means that nothing was proposed.
 //
-// If data has several slices, they are concatenated into one entry.
+// The entry holds a concatenated copy of the data slices, so the caller may reuse them.
 func (g *Group) Propose(ctx context.Context, data ...[]byte) (result any, index uint64, err error) {
 	if err := ctx.Err(); err != nil {
 		return nil, 0, err

@@ -14,8 +14,8 @@ type GroupID uint64
 type NodeID uint64
 
 var (
-	// ErrNotLeader means that the request was rejected because this replica is not the leader.
-	// Retry on the leader reported by Status.
+	// ErrNotLeader means that this replica is not the leader or is transferring leadership. Nothing
+	// was proposed. Retry on the leader reported by Status.
 	ErrNotLeader = errors.New("raft: not the leader")
 	// ErrOutcomeUnknown means that the proposal may or may not be applied. Retry only idempotent
 	// operations.

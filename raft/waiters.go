@@ -108,7 +108,7 @@ func (w *Proposal) complete(o outcome) {
 func (w *Proposal) Abandon(cause error) {
 	w.g.mu.Lock()
 	defer w.g.mu.Unlock()
-	if w.term != 0 { // already in the log; proposeLocked skips a proposal abandoned earlier
+	if w.term != 0 { // already proposed; proposeLocked skips a proposal abandoned earlier
 		delete(w.g.mu.waiters, w.id)
 		cause = fmt.Errorf("%w: %w", ErrOutcomeUnknown, cause)
 	}

@@ -156,8 +156,8 @@ func (n *Namespace) discard(id rdma.RegionID, mem *rdma.Memory) {
 	}
 }
 
-// releaseRegions frees the regions that are marked for release and have only free pages. A free
-// page has already waited out the reuse delay, so no reader still needs it.
+// releaseRegions frees the regions that have only free pages, if they are marked for release or the
+// namespace has no shards. A free page either was never published or is past the reuse delay.
 func (n *Namespace) releaseRegions(now time.Time) {
 	n.growMu.Lock()
 	defer n.growMu.Unlock()

@@ -127,8 +127,8 @@ func (r *Record) SetConfigID(index uint64) { r.store(layout.WordConfigID, index)
 // SetApplied publishes the last log index applied to the arena. A lower index is ignored.
 func (r *Record) SetApplied(index uint64) { r.raise(layout.WordApplied, index) }
 
-// Retire marks the replica as removed by permanently setting its published term to RetiredTerm and
-// its served_term to 0.
+// Retire takes the replica out of service by permanently setting its published term to RetiredTerm
+// and its served_term to 0.
 func (r *Record) Retire() {
 	r.retired.Store(true)
 	r.store(layout.WordTerm, layout.RetiredTerm)

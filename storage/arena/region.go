@@ -51,8 +51,8 @@ func (c *region) span(page, pages int) []byte {
 	return c.bytes[page<<pageShift:][: pages<<pageShift : pages<<pageShift]
 }
 
-// claimUnpopulated returns the huge-page ranges that overlap b and have not been faulted in yet. It
-// marks them as populated, so the caller must populate them.
+// claimUnpopulated returns the huge-page ranges that overlap b and that no earlier call returned.
+// It marks them as populated, so the caller must populate them.
 func (c *region) claimUnpopulated(b block) (ranges [][]byte) {
 	start := int(b.offset())
 	for at := start / hugePage * hugePage; at < start+b.slab.size; at += hugePage {

@@ -187,9 +187,9 @@ func (s *Shard) rebuildLocked(old *table, c *region, page, pages int, regions []
 	return grown, true
 }
 
-// inherit copies the old table's incomplete flags, which mark bucket chains that have keys only on
-// disk. Those keys are unknown, so inherit flags every new bucket whose hash range overlaps such a
-// chain.
+// inherit copies the old table's incomplete flags, which mark bucket chains that may have keys only
+// on disk. Those keys are unknown, so inherit flags every new bucket whose hash range overlaps such
+// a chain.
 func (t *table) inherit(old *table) {
 	from, to := uint64(old.Buckets), uint64(t.Buckets)
 	for bucket := range old.Buckets {

@@ -3,7 +3,7 @@ package arena
 // Stats describes the memory use of a shard, a namespace or the whole arena.
 type Stats struct {
 	RegisteredBytes uint64 // total size of regions; 0 for a shard
-	UsedBytes       uint64 // bytes in pages that are not free; for a shard, its blocks and table
+	UsedBytes       uint64 // allocated pages, less empty slabs; for a shard, its blocks and table
 	ObjectBytes     uint64 // size of the blocks that hold objects
 	IndexBytes      uint64 // size of the current tables
 	Objects         uint64

@@ -116,8 +116,8 @@ func (c *Cache) evictWhile(ns *namespace, over func() bool) {
 	}
 }
 
-// priority orders segments for eviction, lowest first. Segments in which most chunks have been
-// deleted are evicted first, since nothing else reclaims their space.
+// priority orders segments for eviction, lowest first. Segments in which fewer than a quarter of
+// the chunks remain are evicted first, since nothing else reclaims their space.
 func (s *segment) priority() uint64 {
 	if s.live < len(s.entries)/4 {
 		return 0

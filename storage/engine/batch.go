@@ -22,7 +22,7 @@ type Batch struct {
 	done    bool
 
 	source   source
-	added    vlog.Refs // value log references of new values; released if discarded
+	added    vlog.Refs // value log references of new values; released unless committed
 	dropped  vlog.Refs // value log references of replaced values; released on commit
 	needSync bool      // the batch appended to the value log
 	deleted  bool      // the batch deleted a value stored in Pebble, not the value log

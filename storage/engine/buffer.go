@@ -23,7 +23,7 @@ import (
 const (
 	// bufferBytes is how much may be written to a group's buffer before it is drained.
 	bufferBytes = 32 << 10
-	// Buffers that grew beyond this many bytes are not returned to their pool.
+	// Buffers that grew beyond these limits are not returned to their pool.
 	maxPooledBytes = 4 * bufferBytes
 	maxPooledKeys  = 128
 )

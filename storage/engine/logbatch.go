@@ -23,7 +23,7 @@ type LogBatch struct {
 	e        *Engine
 	b        *pebble.Batch
 	pending  map[uint64]*pendingLog
-	appended vlog.Refs // value log references of new entries; released if discarded
+	appended vlog.Refs // value log references of new entries; released unless committed
 	dropped  vlog.Refs // value log references of removed entries; released on commit
 	scratch  []byte
 	done     bool

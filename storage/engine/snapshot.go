@@ -194,8 +194,8 @@ func (s *Snapshot) KeyValues(after *Position, f func(namespace uint32, key []byt
 	return storeError("state", s.it.Error())
 }
 
-// Aux calls f for each auxiliary key-value pair of the given kind, until f returns false or an
-// error.
+// Aux calls f for each auxiliary key-value pair of the given kind, in key order, until f returns
+// false or an error. The slices are valid only until f returns.
 func (s *Snapshot) Aux(kind byte, f func(key, value []byte) (bool, error)) error {
 	if s.it == nil {
 		return errors.New("engine: snapshot used after Close")

@@ -221,8 +221,8 @@ func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepO
 }
 
 // advanceUpload takes the next step in garbage collecting an upload: it starts the grace period or,
-// once that has passed, deletes the upload record. It does nothing unless uploadDue still reports
-// true.
+// once that has passed, deletes the upload record. An expired open upload gets no grace period. It
+// does nothing unless uploadDue still reports true.
 func advanceUpload(b *engine.Batch, id []byte, now, graceMs int64) error {
 	rec, err := loadUpload(b, auxUpload, id)
 	if rec == nil {

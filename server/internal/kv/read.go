@@ -181,9 +181,9 @@ func awaitIndex(ctx context.Context, r *replica.Replica, index uint64) error {
 	return nil
 }
 
-// validateRead checks that the replica has not been removed and, for a linearizable read, still
-// leads in the given term. Call it after reading the engine and before returning the result. See
-// rule 3 in the package comment.
+// validateRead checks that the replica has not been removed or halted and, for a linearizable read,
+// still leads in the given term. Call it after reading the engine and before returning the result.
+// See rule 3 in the package comment.
 func validateRead(r *replica.Replica, term uint64) error {
 	if r.Retired() { // the read may have seen a partially deleted replica
 		return rpcerr.NoReplica(r.Number)

@@ -74,8 +74,8 @@ func (m *Manager) joinThrough(ctx context.Context, names []string, req *kvdv1.Jo
 	return refused("gave up joining through %s: %w", strings.Join(names, ","), err)
 }
 
-// tryJoin sends the join request once to each seed node. It returns ErrRefused if retrying cannot
-// help.
+// tryJoin sends the join request to each seed node in turn, until one admits this node. It returns
+// ErrRefused if retrying cannot help.
 func (m *Manager) tryJoin(ctx context.Context, names []string, req *kvdv1.JoinRequest) error {
 	seeds, resolveErr := m.resolveSeeds(ctx, names)
 	var candidates []*kvdv1.Candidate

@@ -133,8 +133,9 @@ func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.T
 	v, _ := m.outbound.LoadOrStore(id, &outboundState{})
 	state, reason := v.(*outboundState), rpcerr.ReasonOf(err)
 	if reason == kvdv1.ErrorDetail_REASON_WRONG_CLUSTER && time.Since(state.refreshedAt) > 5*time.Second {
-		// The peer does not recognize this node. Either this node was removed from the cluster
-		// during a partition, or its data directory was rolled back. Ask the peers to find out.
+		// The peer does not recognize this node. This node may have been removed from the cluster
+		// during a partition, or its data directory may have been rolled back. Ask the peers to
+		// find out.
 		state.refreshedAt = time.Now()
 		if err := m.checkNotRolledBack(m.HelloAll(ctx)[id]); err != nil {
 			m.cfg.Life.Fail(err)

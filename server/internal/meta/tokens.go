@@ -273,7 +273,7 @@ func decodeToken(key, value []byte) (*kvdv1.TokenRecord, error) {
 
 // TokenResult is the outcome of a TokenOp.
 type TokenResult struct {
-	Info    *kvdv1.TokenInfo // the stored token, if the operation created one
+	Info    *kvdv1.TokenInfo // the created token, or the conflicting one if Existed is set
 	Existed bool             // creation failed: another token has the same name or ID
 	Unknown bool             // the token to revoke does not exist
 }

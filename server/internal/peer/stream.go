@@ -56,7 +56,7 @@ func (t *Transport) run(ctx context.Context, l *link) {
 
 // stream opens one stream and sends queued messages until it fails.
 func (t *Transport) stream(ctx context.Context, l *link) error {
-	conn, err := t.uncheckedConn(l.to) // the peer checks the recipient ID in the first batch
+	conn, err := t.uncheckedConn(l.to) // the peer checks its incarnation in the first batch
 	if err != nil {
 		return err
 	}

@@ -162,7 +162,7 @@ func (m *Manager) SweepStaged() {
 }
 
 // TransferLeadership transfers leadership of each group that this node leads to the most up-to-date
-// follower. It returns when all transfers have finished or ctx is done.
+// active voter; see BestFollower. It returns when all transfers have finished or ctx is done.
 func (m *Manager) TransferLeadership(ctx context.Context) {
 	var wg sync.WaitGroup
 	var transferred, retained atomic.Int64

@@ -65,7 +65,8 @@ func (r *replica) copyState(to *engine.Engine) error {
 }
 
 // copyReadable copies what can still be read of a corrupt replica's applied state. It skips damaged
-// values in the value log, and stops at the first damaged table block.
+// values in the value log, and ends the scan of each kind of record at its first damaged table
+// block.
 func (r *replica) copyReadable(to *engine.Group) error {
 	from := r.engine.Group(r.group)
 	commit := func(b *engine.Batch, err error) error {
