@@ -141,8 +141,8 @@ func (req *readRequest) expectedTerm(rt *route) uint64 {
 }
 
 // requestVoters requests the control records of enough additional voters to reach a quorum. The
-// expected bitmask holds the voters that have confirmed or whose response is pending. requestVoters
-// reports whether it submitted any request.
+// expected bitmask holds the voters that have confirmed or whose response is pending and not
+// overdue. requestVoters reports whether it submitted any request.
 func (g *getState) requestVoters(rt *route, expected uint8) (submitted bool) {
 	for !rt.quorum.reached(expected) {
 		var tried uint8

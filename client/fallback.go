@@ -65,9 +65,9 @@ func (r *readCall) overGRPC(why reason) error {
 	return r.deliver(data, resp.GetVersion(), expiry)
 }
 
-// refreshStaleRoute refreshes the route in the background after a gRPC read, unless the cached
-// leader served the read linearizably. gRPC reads check no control records, so the client could
-// otherwise miss a new leader that supports one-sided reads.
+// refreshStaleRoute refreshes the route in the background after a gRPC read, unless the response
+// shows that the route is current and usable, or one-sided reads are disabled. gRPC reads check no
+// control records, so the client could otherwise miss a new leader that supports one-sided reads.
 func (r *readCall) refreshStaleRoute(from *node) {
 	switch r.why {
 	case reasonForced, reasonTwoSided:

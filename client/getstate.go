@@ -36,7 +36,7 @@ type getState struct {
 	bucket [layout.BucketSize]byte
 	record [layout.RecordSize]byte
 	query  []byte
-	buf    []byte // holds the object if the caller supplied no usable Buffer
+	buf    []byte // holds the object unless it is read into the caller's Buffer
 
 	// sink is the caller's Buffer, if this attempt uses one. If the attempt is abandoned while a
 	// READ may still write to the Buffer, the pointer is moved from sink to lent.

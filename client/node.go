@@ -146,7 +146,8 @@ func (n *node) publish(s, before *session) {
 }
 
 // countFallbacks increments the fallback counter of each transport that session s could not use,
-// unless the previous session skipped that transport for the same reason.
+// unless the previous session skipped that transport for the same reason. Not every reason counts
+// as a fallback.
 func (n *node) countFallbacks(s, before *session) {
 	for _, p := range s.skipped {
 		known := before != nil && slices.ContainsFunc(before.skipped, func(o skippedTransport) bool {

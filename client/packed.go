@@ -69,7 +69,8 @@ func (p *packer) reserve(size int) Result {
 	return Result{Value: Value{Data: p.region[offset:][:size:size]}, Offset: offset}
 }
 
-// cancel clears r and makes any space reserved for its value available again.
+// cancel clears r and releases any space reserved for its value. Unless that space was at the end
+// of the used part, only a value of the same size can reuse it before compaction.
 func (p *packer) cancel(r *Result) {
 	if size := len(r.Value.Data); p != nil && size > 0 {
 		p.mu.Lock()

@@ -600,7 +600,7 @@ func (j objectStatus) reason() reason {
 	}
 }
 
-// validate decodes b into r.object and checks its checksum, key, state and version.
+// validate decodes b into r.object and checks its checksum, key, state, version and expiry.
 func (r *readCall) validate(b []byte, at layout.Place, version uint64) objectStatus {
 	if r.object.Decode(b, r.c.cluster().seed, at) != layout.Valid {
 		return torn

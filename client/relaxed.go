@@ -226,8 +226,8 @@ func (r *readCall) attemptSlotUnconfirmed(s *session, p *replica, slot layout.Sl
 
 // absentAt checks that a key which the lookup did not find is really absent, by reading the control
 // record after the buckets. It rechecks the applied index, because the replica may have been
-// recreated empty. It also makes later Session reads require that index, so that they cannot return
-// a deleted value.
+// recreated empty. It also makes later Session reads require the record's applied index, so that
+// they cannot return a deleted value.
 func (r *readCall) absentAt(s *session, gen, need uint64) verdict {
 	if r.consistency == Linearizable {
 		return r.fail(reasonMoved) // proving absence requires a quorum check

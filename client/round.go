@@ -393,8 +393,8 @@ func (r *round) verify(it *roundItem) {
 	}
 }
 
-// confirm reads the replicas' control records to decide, for each shard, whether the values already
-// read may be returned.
+// confirm posts the queued object READs, followed by READs of the control records. The records
+// determine, for each shard, whether its results may be returned.
 func (r *round) confirm() {
 	for _, n := range r.nodes {
 		n.records.raw = n.alloc(n.records.plan())

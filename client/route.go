@@ -300,8 +300,8 @@ type replicaOrder struct {
 // replicaOrderTTL is how long a replicaOrder is reused. The order affects only performance.
 const replicaOrderTTL = time.Second
 
-// nearest returns the sessions to the shard's replicas, nearest first, for use by reads without a
-// quorum check. The caller must not modify the result.
+// nearest returns the sessions to the shard's replicas that can be read one-sided, nearest first,
+// for use by reads without a quorum check. The caller must not modify the result.
 func (c *Client) nearest(sh *shard, now time.Time) []*session {
 	if l := sh.near.Load(); l != nil && now.Sub(l.created) < replicaOrderTTL && l.usable() {
 		return l.sessions

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// A warm-up keeps up to warmGroups batches of chunks in flight. The size of a batch is
-	// warmGroupBytes times the number of nodes.
+	// A warm-up keeps up to warmGroups batches of chunks in flight. The size of a batch is limited
+	// to about warmGroupBytes times the number of nodes.
 	warmGroups     = 4
 	warmGroupBytes = 8 << 20
 	// warmReportInterval is how often a warm-up publishes its progress in the cluster's metrics.

@@ -51,7 +51,7 @@ func (c *Client) newPut(key, value []byte, manifest bool, o WriteOption) *writeC
 	return w
 }
 
-// put writes either a small value or, if the manifest parameter is true, the manifest of a large
+// put writes either an inline value or, if the manifest parameter is true, the manifest of a large
 // value whose chunks have been uploaded.
 func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o WriteOption) (uint64, error) {
 	w := c.newPut(key, value, manifest, o)

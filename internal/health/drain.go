@@ -227,9 +227,9 @@ func (c *checker) checkDrained(node uint64) {
 }
 
 // QuorumWithout returns the groups that would have no quorum if the given node stopped now. It
-// counts unreachable nodes as down. It also counts nodes that are being drained of leaders as down,
-// because an operator may stop them at any time. Groups that would regain a quorum once a pending
-// snapshot is installed are returned in the catchingUp result instead of the lost result.
+// counts unreachable nodes as down. It also counts nodes in a leaders-only drain as down, because
+// an operator may stop them at any time. Groups that would regain a quorum once a pending snapshot
+// is installed are returned in the catchingUp result instead of the lost result.
 func QuorumWithout(s admin.ClusterReport, node uint64) (lost, catchingUp []uint32) {
 	stops := map[uint64]bool{node: true}
 	for _, m := range s.Members {

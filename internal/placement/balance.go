@@ -194,8 +194,9 @@ func (s *state) keepsSpread(sh *shard, from, to int) bool {
 	return s.spreadOf(sh.active, from, to).compare(s.spreadOf(sh.active, -1, -1)) >= 0
 }
 
-// allowed reports whether a balancing move stays within the plan's Limits, corrects an imbalance
-// above the tolerance, and does not worsen the shard's spread over failure domains.
+// allowed reports whether a balancing move has an eligible destination below its move limit,
+// reduces an imbalance above the tolerance, and does not worsen the shard's spread over failure
+// domains.
 func (s *state) allowed(c swap) bool {
 	a, b := &s.nodes[c.from], &s.nodes[c.to]
 	_, far := byteImbalance(a, b, Tolerance)

@@ -109,9 +109,9 @@ type step struct {
 	to    int
 }
 
-// transferGraph returns the leadership transfers that each node could make. If several shards could
-// be transferred between two nodes, it uses the lowest-numbered one that has no move or transfer in
-// this plan.
+// transferGraph returns the leadership transfers that each node could make. It skips shards that
+// have a move or transfer in this plan, and uses the lowest-numbered remaining shard for each pair
+// of nodes.
 func (s *state) transferGraph() [][]step {
 	graph := make([][]step, len(s.nodes))
 	for i := range s.shards {

@@ -55,8 +55,8 @@ func (s *state) finishLearner(sh *shard, n int) {
 
 // outgoing picks the replica of sh to remove. It returns the ID of a dead node if there is one, and
 // otherwise the index of a draining node, preferring followers. It returns (-1, 0) if there is no
-// candidate. The argument "enough" says that the shard has a replica to spare. In that case, nodes
-// with LeadersOnly set are candidates too.
+// candidate. The argument "enough" says that the shard has a replica to spare. Only then, and only
+// if there is no other candidate, may a node with LeadersOnly set lose its replica.
 func (s *state) outgoing(sh *shard, enough bool) (remove int, deadID uint64) {
 	if len(sh.dead) > 0 {
 		return -1, sh.dead[0]

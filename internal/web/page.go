@@ -39,5 +39,6 @@ func (s *Server) serveStatus(w http.ResponseWriter, r *http.Request, n Node) {
 		return
 	}
 	w.Header().Set("Content-Type", "application/json")
-	_ = json.NewEncoder(w).Encode(newView(snap, operator, namespaces)) // fails only if the browser has disconnected
+	// Encode fails if the browser has disconnected.
+	_ = json.NewEncoder(w).Encode(newView(snap, operator, namespaces))
 }

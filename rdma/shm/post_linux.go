@@ -63,7 +63,7 @@ func (c *conn) read(b *rdma.Batch) error {
 const maxWordCopy = 2 * rdma.WholeReadBytes
 
 // copyOut copies src to dst. It guarantees that src is loaded before any later READ, and before the
-// caller checks that the server is still alive.
+// caller checks that the server is still alive and has not revoked access.
 func copyOut(dst, src []byte) {
 	if len(src) > rdma.WholeReadBytes && len(src) <= maxWordCopy {
 		rdma.CopyExposed(dst[:rdma.WholeReadBytes], src[:rdma.WholeReadBytes])

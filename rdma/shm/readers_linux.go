@@ -32,8 +32,8 @@ type stripe struct {
 // which the reader must decrement when done. The batch's address selects the counter, since
 // concurrent readers use different batches.
 func (r *readers) enter(b *rdma.Batch) *stripe {
-	// Batch addresses differ in only a few middle bits, so spread
-	// them with Knuth's multiplicative hash.
+	// Batch addresses differ in only a few middle bits, so spread them with Knuth's multiplicative
+	// hash.
 	h := uint64(uintptr(unsafe.Pointer(b))) * 0x9e3779b97f4a7c15
 	s := &r.stripes[h>>(64-5)]
 	s.inside.Add(1)

@@ -41,7 +41,7 @@ func (t *table) serverAlive() bool {
 	return atomic.LoadUint32(t.alive) == t.tid || chaos.Broken(chaos.FrozenMapping)
 }
 
-// The with method returns a copy of t with the given regions and number of revocations.
+// with returns a copy of t with the given regions and number of revocations.
 func (t *table) with(regions map[rdma.RegionID][]byte, count uint64) *table {
 	n := uint32(4)
 	for n < uint32(2*len(regions)) {

@@ -112,7 +112,8 @@ func (s *sender) entriesInto(empty []entry) []entry {
 	return filled
 }
 
-// stop makes every later post fail with err, and returns the requests that were still queued.
+// stop makes every later post fail with err, and returns the requests, sent or not, that the
+// receiver has not yet taken.
 func (s *sender) stop(err error) []entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -21,8 +21,8 @@ import (
 // a connection to another service that uses the same certificate, such as gRPC.
 const alpn = "kvd-read"
 
-// serverTLS returns a copy of cfg that requires TLS 1.3 and disables session resumption. These
-// settings also apply to any configuration that cfg.GetConfigForClient returns.
+// serverTLS returns a copy of cfg with the settings of the hardened function, including TLS 1.3 and
+// ALPN. These settings also apply to any configuration that cfg.GetConfigForClient returns.
 func serverTLS(cfg *tls.Config) *tls.Config {
 	cfg = hardened(cfg)
 	if choose := cfg.GetConfigForClient; choose != nil {

@@ -12,8 +12,8 @@ type RailStats struct {
 	Port   int    `json:"port"`
 	// QueuePairs is the number of open queue pairs.
 	QueuePairs int64 `json:"queue_pairs"`
-	// The following counters are set only on clients. They count posted batches and READs, received
-	// bytes and failed queue pairs.
+	// Batches, Reads, Bytes and Failures are set only on clients. They count posted batches and
+	// READs, received bytes and failed queue pairs.
 	Batches  uint64 `json:"batches,omitempty"`
 	Reads    uint64 `json:"reads,omitempty"`
 	Bytes    uint64 `json:"bytes,omitempty"`

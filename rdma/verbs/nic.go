@@ -22,8 +22,8 @@ import (
 // a new nic.
 type nic struct {
 	name string
-	// instance identifies this device in region descriptors and in lists of memory keys. A value is
-	// never reused.
+	// instance identifies this opening of the device in region descriptors and in lists of memory
+	// keys. A value is never reused.
 	instance uint32
 	info     ibv.DeviceInfo
 	attr     ibv.DeviceAttr

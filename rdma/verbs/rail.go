@@ -271,8 +271,9 @@ func (r *rail) arm() {
 }
 
 // armPolled asks the device for a completion event. If the full flag is set, any completion raises
-// the event; otherwise only a control message does. armPolled then polls once, because completions
-// that arrived before the request raise no event. The caller must hold r.poll.
+// the event; otherwise only a received control message or a failure does. armPolled then drains the
+// queue, because completions that arrived before the request raise no event. The caller must hold
+// r.poll.
 func (r *rail) armPolled(full bool) {
 	arm := r.cq.ArmSolicited
 	if full {

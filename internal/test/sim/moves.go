@@ -321,8 +321,9 @@ func (s *sim) placeWithout(shard raft.GroupID, away *node) []uint64 {
 	return nil
 }
 
-// driveMove advances a replica move. If one of the original voters gets a new, empty replica, it
-// stops early and returns that node. Otherwise it returns nil.
+// driveMove advances a replica move until it completes or a step limit is reached. If one of the
+// original voters gets a new, empty replica, it stops early and returns that node. Otherwise it
+// returns nil.
 func (s *sim) driveMove(shard raft.GroupID, away *node, voters []uint64) *node {
 	for range 300 {
 		if s.placed(uint32(shard)) || len(s.res.Violations) > 0 {

@@ -310,7 +310,7 @@ type CMParams struct {
 	// the kernel moves it to the ready state and preserves its access flags. On InfiniBand and
 	// RoCE, the caller must perform the state transitions.
 	QP                 *QP
-	PrivateData        []byte // sent to the peer; at most MaxCMPrivateData bytes for Connect
+	PrivateData        []byte // copied and sent to the peer; at most MaxCMPrivateData bytes
 	ResponderResources int    // maximum concurrent incoming READs
 	InitiatorDepth     int    // maximum concurrent outgoing READs
 	RetryCount         int    // retransmissions after a timeout, 0 to 7; unused on iWARP
@@ -355,8 +355,8 @@ func (id *CMID) Connect(p CMParams) error {
 	return callError(cCMConnect(id.handle(), &r), "rdma_connect", "")
 }
 
-// Accept accepts a connect request. The ID must already have a queue pair. The result arrives on
-// the event channel as CMEstablished or an error event.
+// Accept accepts a connect request. It requires a queue pair, either from CMID.NewQP or in p.QP.
+// The result arrives on the event channel as CMEstablished or an error event.
 func (id *CMID) Accept(p CMParams) error {
 	r, err := p.raw()
 	if err != nil {

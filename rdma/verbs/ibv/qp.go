@@ -325,9 +325,9 @@ type Completion struct {
 	Imm       uint32 // immediate data of a received message
 }
 
-// Post posts a chain of READs without retaining wrs. On error (ENOMEM if the send queue is full),
-// the first few READs may still have been posted. If none of them is signaled, no completion will
-// arrive, so the caller must post a signaled request or close the queue pair.
+// Post posts a chain of READs without retaining wrs. On error (ENOMEM if the send queue is full), a
+// prefix of the chain may still have been posted. Unless its last READ is signaled, no completion
+// reports its success, so the caller must post a signaled request or close the queue pair.
 func (q *QP) Post(wrs []ReadWR) (posted int, err error) {
 	posted, _, err = q.PostAndPoll(wrs, nil, 0)
 	return posted, err
