@@ -210,6 +210,6 @@ func (c *checker) pages() {
 		held += ch.pages() - free
 	}
 	if held != c.n.mu.heldPages {
-		c.failf("counter reports %d pages waiting for the reuse delay, found %d", c.n.mu.heldPages, held)
+		c.failf("counter reports %d held pages, found %d", c.n.mu.heldPages, held)
 	}
 }
