@@ -182,11 +182,10 @@ func writeFile(path string, write func(io.Writer) error) (err error) {
 			_ = os.Remove(tmp.Name())
 		}
 	}()
-	err = write(tmp)
-	if err == nil {
-		err = tmp.Chmod(0o644)
+	if err = write(tmp); err != nil { // not wrapped, because it may come from reading the value
+		return errors.Join(err, tmp.Close())
 	}
-	if err = errors.Join(err, tmp.Close()); err != nil {
+	if err = errors.Join(tmp.Chmod(0o644), tmp.Close()); err != nil {
 		return fmt.Errorf("write output file: %w", err)
 	}
 	if err = os.Rename(tmp.Name(), path); err != nil {
