@@ -563,3 +563,19 @@ func TestCacheBackupHoldsOnlySettings(t *testing.T) {
 		require.Equal(t, "files", restored.nodes[0].namespaces.ByName("data").GetOrigin())
 	})
 }
+
+// Recovery changes the cluster ID, which must not invalidate the manifests that it salvages.
+func TestCacheAfterRecover(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(3)
+		c.warm(client.WarmOptions{})
+		c.stop()
+		old := c.cfgs[0].DataDir
+		c.cfgs[0].DataDir = t.TempDir()
+		_, err := Recover(c.ctx, []string{old}, c.cfgs[0].DataDir)
+		require.NoError(t, err)
+		c.mustStart(0)
+		c.cfg.Endpoints = []string{c.nodes[0].Address()}
+		c.epoch(c.dial("data"), keys...)
+	})
+}

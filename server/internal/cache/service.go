@@ -191,11 +191,12 @@ func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
 // manifest builds the manifest of an origin object. Its ID is a cryptographic hash, so that a
 // client cannot craft a request whose ID collides with another object's.
 func (s *Service) manifest(namespace uint32, o origin.Object, generation uint64) layout.Manifest {
-	b := make([]byte, 0, 256)
+	// The hash seed distinguishes clusters and, unlike the cluster ID, survives quorum recovery.
+	b := binary.AppendUvarint(make([]byte, 0, 256), s.backend.Cluster.GetHashSeed())
 	for _, n := range []uint64{uint64(namespace), generation, uint64(o.Size), layout.ChunkSize} {
 		b = binary.AppendUvarint(b, n)
 	}
-	for _, field := range []string{s.backend.Cluster.GetClusterId(), o.Key, o.Version} {
+	for _, field := range []string{o.Key, o.Version} {
 		b = append(binary.AppendUvarint(b, uint64(len(field))), field...)
 	}
 	sum := sha256.Sum256(b)
