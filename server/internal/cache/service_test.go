@@ -13,21 +13,22 @@ import (
 func TestManifestIDCoversEveryInput(t *testing.T) {
 	seen := map[layout.ValueID]bool{}
 	for _, in := range []struct {
-		cluster, key, version string
-		namespace             uint32
-		size                  int64
-		generation            uint64
+		hashSeed     uint64
+		key, version string
+		namespace    uint32
+		size         int64
+		generation   uint64
 	}{
-		{"c", "key", "v", 1, 1, 1},
-		{"d", "key", "v", 1, 1, 1},
-		{"c", "other", "v", 1, 1, 1},
-		{"c", "key", "w", 1, 1, 1},
-		{"c", "ke", "yv", 1, 1, 1},
-		{"c", "key", "v", 2, 1, 1},
-		{"c", "key", "v", 1, 2, 1},
-		{"c", "key", "v", 1, 1, 2},
+		{1, "key", "v", 1, 1, 1},
+		{2, "key", "v", 1, 1, 1},
+		{1, "other", "v", 1, 1, 1},
+		{1, "key", "w", 1, 1, 1},
+		{1, "ke", "yv", 1, 1, 1},
+		{1, "key", "v", 2, 1, 1},
+		{1, "key", "v", 1, 2, 1},
+		{1, "key", "v", 1, 1, 2},
 	} {
-		s := &Service{backend: Backend{Cluster: &kvdv1.Manifest{ClusterId: in.cluster}}}
+		s := &Service{backend: Backend{Cluster: &kvdv1.Manifest{HashSeed: in.hashSeed}}}
 		m := s.manifest(in.namespace, origin.Object{Key: in.key, Version: in.version, Size: in.size}, in.generation)
 		require.False(t, seen[m.ID], "%+v", in)
 		seen[m.ID] = true
