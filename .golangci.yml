@@ -45,6 +45,8 @@ linters:
           msg: use a typed atomic
         - pattern: ^vfs\.NewCrashableMem$
           msg: its CrashClone can deadlock; use memfs.New
+        - pattern: ^synctest\.Test$
+          msg: can crash the race detector; use testutil.Bubble
     godoclint:
       default: none
       enable: [single-pkg-doc]
@@ -73,3 +75,5 @@ linters:
         text: use a typed atomic
       - path: ^internal/test/memfs/
         text: use memfs.New
+      - path: ^internal/test/(testutil|sim)/ # The simulator always runs with GOMAXPROCS=1.
+        text: use testutil.Bubble

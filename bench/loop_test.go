@@ -9,12 +9,13 @@ import (
 	"slices"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/HdrHistogram/hdrhistogram-go"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestMain(m *testing.M) {
@@ -88,7 +89,7 @@ func smallLoad(op operation) workload {
 
 // measureFake runs one round in virtual time against a preloaded store that takes 1 ms per key.
 func measureFake(t *testing.T, w workload, configure func(*fakeStore)) (f *fakeStore, s sample, err error) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f = newFakeStore()
 		require.NoError(t, newGenerator(smallLoad(opPreload), f).preload(t.Context()))
 		require.Len(t, f.values, w.Keys)

@@ -19,7 +19,7 @@ import (
 
 // Gets that arrive while a batch is in flight share the next batch's quorum check.
 func TestQueuedGetsShareBatch(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{run: delayed(t, 50*time.Microsecond)}, nil)
 		f.put(theKey, "1")
 		f.want(t, theKey, "1")
@@ -130,7 +130,7 @@ func (h *holder) release() {
 // A new leader acknowledges a write after a batch's READs execute but before their results arrive.
 // A get that starts afterward must not reuse that batch's check of the Raft term.
 func TestConfirmationIsNotReused(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
 		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 10 * time.Second })
 		f.put(theKey, "old")
@@ -166,7 +166,7 @@ func TestConfirmationIsNotReused(t *testing.T) {
 
 // A hung or dead voter delays one get briefly and later gets not at all.
 func TestHedge(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
 		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 50 * time.Millisecond })
 		f.put(theKey, "1")
@@ -204,7 +204,7 @@ func TestHedge(t *testing.T) {
 
 // A get whose READs to the leader hang completes once another node is elected.
 func TestHangingLeader(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
 		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.ConnectTimeout = 300 * time.Millisecond })
 		f.put(theKey, "old")
@@ -230,7 +230,7 @@ func TestHangingLeader(t *testing.T) {
 
 // A get that finds the leader dead waits for the election and succeeds.
 func TestLeaderDies(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
 		f.put(theKey, "old")
 		f.want(t, theKey, "old")
@@ -249,7 +249,7 @@ func TestLeaderDies(t *testing.T) {
 
 // A canceled get returns immediately, and its late READs do not corrupt later gets.
 func TestCanceledGet(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
 		f := start(t, fakeOptions{}, netOptions{run: h.run}, nil)
 		f.put(theKey, "1")
@@ -361,7 +361,7 @@ func (f *fixture) getTheKey() error {
 
 // If all other voters are stalled, gets fall back to gRPC without waiting for them.
 func TestStalledVoters(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		drop := &dropper{}
 		f := start(t, fakeOptions{}, netOptions{run: drop.run}, nil)
 		f.put(theKey, "1")

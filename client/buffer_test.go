@@ -11,7 +11,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 	"unsafe"
 
@@ -90,7 +89,7 @@ func TestBufferNoCopy(t *testing.T) {
 }
 
 func TestBufferNoAllocations(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "some value")
 		f.net.mu.Lock()
@@ -107,7 +106,7 @@ func TestBufferNoAllocations(t *testing.T) {
 					t.Fatalf("%q %v", v.Data, err)
 				}
 			})
-			if !raceEnabled {
+			if !testutil.Race {
 				require.Zero(t, n)
 			}
 		}
@@ -117,7 +116,7 @@ func TestBufferNoAllocations(t *testing.T) {
 // Values at each size class boundary fit in a Buffer of exactly their size, but not in one that is
 // a byte smaller.
 func TestBufferSizes(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		last := 0
 		for c := layout.Class(1); layout.ClassSize(c) <= 128<<10; c++ {
@@ -180,7 +179,7 @@ func TestBufferSizes(t *testing.T) {
 
 // A gRPC read copies the value into the Buffer once.
 func TestBufferOverGRPC(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
 		f.put(theKey, "0123456789")
 		b := f.buffer(t, 10)
@@ -220,7 +219,7 @@ func TestBufferRealTransports(t *testing.T) {
 // A busy Buffer rejects other gets and Free, and its memory stays mapped until any abandoned READ
 // completes.
 func TestBufferExclusiveUse(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
 		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
 		f.put(theKey, "old")
@@ -271,7 +270,7 @@ func TestBufferExclusiveUse(t *testing.T) {
 
 // A Buffer that an abandoned READ may still write to becomes usable again when that READ completes.
 func TestBufferReclaimed(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
 		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
 		f.put(theKey, "value")
@@ -290,7 +289,7 @@ func TestBufferReclaimed(t *testing.T) {
 }
 
 func TestGetManyInto(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, net := range []netOptions{{sync: true}, {run: delayed(t, 10*time.Microsecond)}} {
 			f := start(t, fakeOptions{shards: 4}, net, nil)
 			var keys [][]byte
@@ -419,7 +418,7 @@ func (s *fakeSink) Free() error   { s.n.sinks--; return nil }
 
 // AllocBuffer obtains memory from the transport if the transport requires registration.
 func TestBufferIsRegistered(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
 		plain, sinks := &fakeNet{c: f.fakeCluster, name: "other"}, &sinkNet{fakeNet: &fakeNet{c: f.fakeCluster, name: "fake"}}
 		f.c = f.dial(t, plain, func(c *Config) { c.Providers = []rdma.Provider{plain, sinks} })

@@ -2,17 +2,17 @@ package client
 
 import (
 	"testing"
-	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // An index slot can point to the wrong chunk after a fingerprint collision or the reuse of a block.
 func TestReadResidentVerifiesFullKey(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{nodes: 1}, netOptions{sync: true}, nil)
 		stored := layout.MakeCacheKey(layout.ValueID{1}, 0)
 		f.put(string(stored[:]), "data")

@@ -4,11 +4,11 @@ import (
 	"io"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -28,7 +28,7 @@ func (f *fixture) readFrom(node uint64) {
 }
 
 func TestChunksNeedNoConfirmation(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.putChunked(1, "abcdef")
 		require.Equal(t, "abcdef", string(f.c.GetMany(t.Context(), [][]byte{[]byte(theKey)})[0].Value.Data))
@@ -39,7 +39,7 @@ func TestChunksNeedNoConfirmation(t *testing.T) {
 }
 
 func TestMissingChunkIsConfirmedWithLeader(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "old")
 		f.partition(3)
@@ -50,7 +50,7 @@ func TestMissingChunkIsConfirmedWithLeader(t *testing.T) {
 }
 
 func TestCollectedChunkNeverMixesVersions(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.putChunked(1, "old")
 		r, err := f.c.Open(t.Context(), []byte(theKey))

@@ -5,15 +5,16 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestClosedClient(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
 		f.put(theKey, "1")
 		require.NoError(t, f.c.Close())
@@ -28,7 +29,7 @@ func TestClosedClient(t *testing.T) {
 
 // A get whose context is done fails even if it could be served from shared memory.
 func TestEndedContext(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "1")
 		f.want(t, theKey, "1") // caches the location
@@ -58,7 +59,7 @@ func TestEndedContext(t *testing.T) {
 }
 
 func TestInvalidRequests(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		ctx := ctxFor(t, time.Minute)
 		for name, call := range map[string]func() error{
@@ -86,7 +87,7 @@ func TestErrors(t *testing.T) {
 
 // CallTimeout bounds a call whose context has no deadline.
 func TestCallTimeout(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
 		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) {
 			c.CallTimeout, c.ConnectTimeout = 400*time.Millisecond, 200*time.Millisecond

@@ -17,7 +17,6 @@ import (
 	"path/filepath"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -130,7 +129,7 @@ func TestTLS(t *testing.T) {
 }
 
 func TestTLSMisconfigured(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		a := newAuthority(t)
 		a.sign("client", nil)
 		files := TLSFiles{CA: a.path("ca.pem"), Cert: a.path("client.pem"), Key: a.path("client.key")}
@@ -188,7 +187,7 @@ func TestLoadTLS(t *testing.T) {
 
 // RequireTLS disables unencrypted transports unless AllowPlaintextReads is set.
 func TestRequireTLS(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		a := newAuthority(t)
 		a.sign("client", nil)
 		for _, allow := range []bool{false, true} {
@@ -246,7 +245,7 @@ func (w *tokenChecker) set(token string) {
 // Every call carries the token, a rejected token fails promptly with ErrDenied, and an updated
 // token file takes effect.
 func TestTokenFile(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		w := &tokenChecker{token: "kvd_1_a"}
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: intercept(w.check)})}
 		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
@@ -333,7 +332,7 @@ func TestInvalidCredentials(t *testing.T) {
 // The client refuses to send a token without TLS to discovered members, as it does for configured
 // endpoints.
 func TestPlaintextTokenNotSentToMembers(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		w := &tokenChecker{token: "t"}
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: intercept(w.check)})}
 		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}

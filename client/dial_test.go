@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -98,7 +99,7 @@ func TestDialFailures(t *testing.T) {
 
 // Dial skips dead endpoints and discovers all nodes from a single live one.
 func TestDialTriesEndpointsInTurn(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 3})}
 		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
 		f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{"127.0.0.1:1", f.nodes[2].addr} })
@@ -128,7 +129,7 @@ func (h *hookedNet) Prepare(ctx context.Context) (rdma.Dial, error) {
 
 // A membership update that arrives during Dial must not leak the first session.
 func TestMembershipUpdateDuringDial(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		var active atomic.Int64
 		c := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: []grpc.ServerOption{
 			grpc.ChainStreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler) error {
@@ -156,7 +157,7 @@ func TestMembershipUpdateDuringDial(t *testing.T) {
 
 // Dial tries the second endpoint while the first is hanging.
 func TestDialSkipsHungEndpoint(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		cluster := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1})
 		silent := listen(t, func(net.Conn) {})
 		c, err := Dial(context.Background(), Config{
@@ -170,7 +171,7 @@ func TestDialSkipsHungEndpoint(t *testing.T) {
 }
 
 func TestDialEndpointsOfTwoClusters(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		mine := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
 		other := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, id: "other"})
 		a, b, x, dead := mine.nodes[0].addr, mine.nodes[1].addr, other.nodes[0].addr, "127.0.0.1:1"
@@ -195,7 +196,7 @@ func TestDialEndpointsOfTwoClusters(t *testing.T) {
 
 // Dial does not wait for slow endpoints, but logs any that later report another cluster.
 func TestDialLogsLateClusterMismatch(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 1, shards: 1})}
 		other := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, id: "other"})
 		other.held = make(chan struct{})

@@ -6,7 +6,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -18,7 +17,7 @@ import (
 
 // A client reading over gRPC notices when leadership moves to a node that allows one-sided reads.
 func TestOneSidedReadsResume(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
 		f.nodes[2].grpcOnly = true
 		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
@@ -45,7 +44,7 @@ func TestOneSidedReadsResume(t *testing.T) {
 
 // When the leader of several shards hangs, only the first call waits for it.
 func TestHungLeaderOverGRPC(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		const limit = time.Second
 		f := start(t, fakeOptions{shards: 8}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, limit })
 		f.locked(func() {
@@ -88,7 +87,7 @@ func TestHungLeaderOverGRPC(t *testing.T) {
 // Session and Stale reads avoid a hung replica even if their deadlines are shorter than
 // ConnectTimeout.
 func TestHungReplicaShortDeadline(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
 		f.put(theKey, "1")
 		f.locked(func() { f.nodes[0].hung = true })
@@ -113,7 +112,7 @@ func TestHungReplicaShortDeadline(t *testing.T) {
 // If a node failed to register a memory region, gets fall back to gRPC without repeatedly asking
 // the node for that region.
 func TestUnregisteredRegion(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		var calls atomic.Int64
 		c := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: []grpc.ServerOption{
 			grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, info *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
@@ -144,7 +143,7 @@ func TestUnregisteredRegion(t *testing.T) {
 // If only the leader allows one-sided reads, a one-sided quorum check is impossible. Gets fall back
 // to gRPC without repeatedly refreshing the route.
 func TestOnlyTheLeaderCanBeRead(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
 		c.nodes[1].grpcOnly, c.nodes[2].grpcOnly = true, true
 		f := &fixture{fakeCluster: c}

@@ -7,7 +7,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -19,7 +18,7 @@ import (
 
 // When a shard has lost its quorum, GetMany must not wait a full CallTimeout for each key.
 func TestGetManyWithoutQuorum(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
 		keys := make([][]byte, 200)
 		for i, k := range f.keysInShard(1, len(keys)) {
@@ -40,7 +39,7 @@ func TestGetManyWithoutQuorum(t *testing.T) {
 }
 
 func TestGetMany(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, opt := range []netOptions{{sync: true}, {}, {query: true}} {
 			f := start(t, fakeOptions{shards: 8}, opt, nil)
 			var keys [][]byte
@@ -75,7 +74,7 @@ func TestGetMany(t *testing.T) {
 
 // GetMany needs one quorum check per shard.
 func TestGetManySharesConfirmations(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{shards: 8}, netOptions{sync: true}, nil)
 		var keys [][]byte
 		for i := range 100 {
@@ -97,7 +96,7 @@ func TestGetManySharesConfirmations(t *testing.T) {
 
 // Keys that a batch cannot resolve are read individually.
 func TestGetManyMixed(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
 		f.put("good", "1")
 		f.put("torn", "2")
@@ -203,7 +202,7 @@ func TestGetManyPackedResized(t *testing.T) {
 
 // GetManyPacked must not return while a READ can still write to the caller's memory.
 func TestGetManyPackedStalled(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		var stalled atomic.Pointer[rdma.Batch]
 		f := start(t, fakeOptions{}, netOptions{run: func(_ *fakeNode, b *rdma.Batch, exec func() error, done func(error)) {
 			if readBytes(b.Reads) < 2*minDirectRead || !stalled.CompareAndSwap(nil, b) {

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -28,7 +27,7 @@ var network memnet.Network
 
 // runVirtual runs f as a subtest in its own synctest bubble.
 func runVirtual(t *testing.T, name string, f func(t *testing.T)) {
-	t.Run(name, func(t *testing.T) { synctest.Test(t, f) })
+	t.Run(name, func(t *testing.T) { testutil.Bubble(t, f) })
 }
 
 // fixture is a fake cluster with a connected client.

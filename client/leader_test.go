@@ -7,7 +7,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -17,6 +16,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // hangingStream blocks after receiving a frame while its hangs flag is set.
@@ -37,7 +37,7 @@ func (s hangingStream) RecvMsg(m any) error {
 // Writes with short deadlines must follow a newer route rather than a hint that names a hung former
 // leader.
 func TestStaleLeaderHint(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		var hangs atomic.Bool
 		f := start(t, fakeOptions{server: []grpc.ServerOption{
 			grpc.ChainStreamInterceptor(func(srv any, st grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler) error {
@@ -79,7 +79,7 @@ func TestStaleLeaderHint(t *testing.T) {
 
 // leaderNode must not panic if the leader is concurrently added to or removed from the node map.
 func TestLeaderNodeConcurrentMembership(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
 		sh := &f.c.cluster().shard[1]
 		with := *f.c.nodes.Load()
@@ -111,7 +111,7 @@ func TestLeaderNodeConcurrentMembership(t *testing.T) {
 
 // One slow write must not divert later writes from a healthy leader to a hung node.
 func TestSlowWriteKeepsLeader(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
 		var delay atomic.Int64
 		f.onPutDo(func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
@@ -149,7 +149,7 @@ func (c filteredConn) Write(p []byte) (int, error) {
 
 // A value that takes longer than ConnectTimeout to send gets through after a few attempts.
 func TestLargeWriteOverSlowLink(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		const bytesPerSecond, size = 1 << 20, 1<<20 - 100
 		var sent atomic.Int64
 		f := start(t, fakeOptions{nodes: 1}, netOptions{}, func(cfg *Config) {
@@ -171,7 +171,7 @@ func TestLargeWriteOverSlowLink(t *testing.T) {
 
 // Keepalives detect a connection that silently drops all data, as after a host loses power.
 func TestBlackholedConnection(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		// Use the same keepalive policy as the kvd server.
 		policy := keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}
 		options := fakeOptions{server: []grpc.ServerOption{grpc.KeepaliveEnforcementPolicy(policy)}}
@@ -193,7 +193,7 @@ func TestBlackholedConnection(t *testing.T) {
 
 // If another cluster takes over the leader's address, calls continue with the next leader.
 func TestLeaderAddressReused(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
 		f.nodes[0].kill()
 		l, err := network.Listen("tcp", f.nodes[0].addr)

@@ -3,14 +3,15 @@ package client
 import (
 	"fmt"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestList(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{shards: 8}, netOptions{sync: true}, nil)
 		ctx := ctxFor(t, time.Minute)
 		for i := range 100 {

@@ -88,7 +88,7 @@ func (s Stats) fallbacks(transport string, why pathReason) uint64 {
 // The client switches transports when its RDMA device disappears and switches back when it returns,
 // keeping its cached locations.
 func TestDeviceRemovedAndRestored(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := startTwoPaths(t, nil, nil)
 		f.via(t, "fake", 1, 2, 3)
 		for i := range 20 {
@@ -130,7 +130,7 @@ func TestDeviceRemovedAndRestored(t *testing.T) {
 
 // The client starts using an RDMA device that appears after Dial.
 func TestDeviceAddedAfterDial(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := startTwoPaths(t, func(f *twoPaths) { f.fast.down = fmt.Errorf("%w: no device", rdma.ErrUnsupported) }, nil)
 		f.via(t, "other", 1, 2, 3)
 		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathUnsupported))
@@ -142,7 +142,7 @@ func TestDeviceAddedAfterDial(t *testing.T) {
 
 // Transport fallback is decided and counted per node.
 func TestPathRefused(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		full := failWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
 		denied := failWith(codes.PermissionDenied, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_DENIED})
 		f := startTwoPaths(t, func(f *twoPaths) {
@@ -170,7 +170,7 @@ func TestPathRefused(t *testing.T) {
 
 // If a node keeps revoking one-sided connections, the client reconnects with increasing backoff.
 func TestRevokedConnection(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := startTwoPaths(t, nil, nil)
 		f.put(theKey, "1")
 		var lost time.Time
@@ -209,7 +209,7 @@ func TestReleasedRegionKeepsTransport(t *testing.T) {
 
 // Transport backoff grows up to a limit and resets only after a stable connection.
 func TestPathBackoff(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		b := &nodeBoot{cfg: &Config{Jitter: func(uint64) float64 { return rand.Float64() }}}
 		b.mu.paths = make([]path, 1)
 		p := &b.mu.paths[0]
@@ -240,7 +240,7 @@ func TestPathBackoff(t *testing.T) {
 
 // With a single configured transport, the client uses gRPC until that transport recovers.
 func TestSingleTransport(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := startTwoPaths(t, nil, func(c *Config) { c.Transport = "fake" })
 		f.put(theKey, "1")
 		f.want(t, theKey, "1")
@@ -258,7 +258,7 @@ func TestSingleTransport(t *testing.T) {
 
 // A transport that the node does not serve is neither counted as a fallback nor retried.
 func TestUnservedTransport(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := startTwoPaths(t, func(f *twoPaths) {
 			f.transports = []string{"other"}
 			f.nodes[2].grpcOnly = true
@@ -277,7 +277,7 @@ func TestUnservedTransport(t *testing.T) {
 
 // The client counts a fallback if a node does not offer the explicitly configured transport.
 func TestNamedTransport(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := startTwoPaths(t, func(f *twoPaths) { f.transports = []string{"other"} }, func(c *Config) { c.Transport = "fake" })
 		f.via(t, TransportGRPC, 1, 2, 3)
 		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathNotServed))
@@ -287,7 +287,7 @@ func TestNamedTransport(t *testing.T) {
 
 // If the client knows the leader but has no session with it, reads fall back to gRPC promptly.
 func TestLeaderWithoutSession(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := startTwoPaths(t, nil, func(c *Config) { c.RetryMax = time.Hour })
 		key := f.keysInShard(1, 1)[0]
 		f.put(key, "value")
@@ -304,7 +304,7 @@ func TestLeaderWithoutSession(t *testing.T) {
 
 // With RequireRDMA, Dial reports why RDMA is unavailable.
 func TestRequireRDMA(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		cluster := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
 		dial := func(edit func(*Config, *fakeNet)) (*Client, error) {
 			net := &fakeNet{c: cluster, name: "fake"}

@@ -15,7 +15,7 @@ import (
 )
 
 func TestPrefetch(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{shards: 8}, netOptions{}, nil)
 		rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
 		var keys [][]byte
@@ -48,7 +48,7 @@ func TestPrefetch(t *testing.T) {
 }
 
 func TestPrefetchEndlessKeys(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		const size, window = 100, 40
 		f := start(t, fakeOptions{}, netOptions{}, nil)
 		f.put(theKey, strings.Repeat("x", size))

@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"strconv"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -16,7 +15,7 @@ import (
 )
 
 func TestWarmAndColdCounts(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, sync := range []bool{true, false} {
 			f := start(t, fakeOptions{}, netOptions{sync: sync}, nil)
 			f.put("a", "1")
@@ -44,7 +43,7 @@ func TestWarmAndColdCounts(t *testing.T) {
 // When a server-side lookup finds an object in a memory region that the client does not know, the
 // client fetches the region's descriptor, so that later gets can use the cached location.
 func TestQueryFindsNewRegion(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
 		for _, n := range f.nodes {
 			n.hidden = true
@@ -65,7 +64,7 @@ func TestQueryFindsNewRegion(t *testing.T) {
 
 // GetInto does not allocate when the location is cached.
 func TestGetIntoNoAllocations(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "some value")
 		f.net.mu.Lock()
@@ -82,7 +81,7 @@ func TestGetIntoNoAllocations(t *testing.T) {
 					t.Fatalf("%q %v", v.Data, err)
 				}
 			})
-			if !raceEnabled {
+			if !testutil.Race {
 				require.Zero(t, n)
 			}
 		}
@@ -433,7 +432,7 @@ func TestReadValidation(t *testing.T) {
 // Without a leader, linearizable reads must fail even though the former leader's memory is
 // readable.
 func TestNoLeader(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
 		f.put(theKey, "old")
 		f.want(t, theKey, "old")
@@ -454,7 +453,7 @@ func TestNoLeader(t *testing.T) {
 // The leader's control record must be read after the object, in the same batch of READs. For a
 // missing key, it must be read after all index buckets.
 func TestRecordReadAfterObject(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
 		f.put(theKey, "1")
 		f.net.mu.Lock()
@@ -492,7 +491,7 @@ func TestRecordReadAfterObject(t *testing.T) {
 // Lookups follow overflow buckets, and report a key as absent only after reading the whole bucket
 // chain.
 func TestBucketChain(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		home := func(k string) uint32 { return layout.HashKey(f.seed, []byte(k)).HomeBucket(fakeBuckets) }
 		var keys []string
@@ -524,7 +523,7 @@ func TestBucketChain(t *testing.T) {
 
 // A get must not report a key as absent because its fingerprint matches another key's index slot.
 func TestFingerprintCollision(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		other := f.collidingKey(theKey)
 		f.put(other, "x")
@@ -549,7 +548,7 @@ func TestFingerprintCollision(t *testing.T) {
 
 // A key must not appear absent if its block is reused between the bucket READ and the object READ.
 func TestBlockReusedDuringLookup(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, consistency := range []Consistency{Linearizable, Session} {
 			for _, sameFingerprint := range []bool{false, true} {
 				var f *fixture
@@ -605,7 +604,7 @@ func (f *fixture) collidingKey(key string) string {
 
 // If a node's memory is corrupt, the client rejects what it reads and falls back to gRPC.
 func TestCorruptMemory(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "1")
 		f.locked(func() {

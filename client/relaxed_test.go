@@ -2,18 +2,18 @@ package client
 
 import (
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // Session reads skip a lagging replica and need only one READ from an up-to-date one.
 func TestSessionReadsItsWrites(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "old")
 		f.want(t, theKey, "old", WithConsistency(Session))
@@ -37,7 +37,7 @@ func TestSessionReadsItsWrites(t *testing.T) {
 
 // Once any read has observed a deletion, Session reads must not return the old value.
 func TestSessionAbsence(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, seenAt := range []Consistency{Session, Linearizable} {
 			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 			f.put(theKey, "old")
@@ -96,7 +96,7 @@ func TestLeaderBehindSession(t *testing.T) {
 // After a replica is recreated empty, the client must not trust the applied index that it saw
 // earlier and report an existing key as missing.
 func TestAbsentInAnEmptyReplica(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "value")
 		f.want(t, theKey, "value")
@@ -115,7 +115,7 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 }
 
 func TestStaleBound(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "0")
 		f.partition(3)
@@ -131,7 +131,7 @@ func TestStaleBound(t *testing.T) {
 
 // In an immutable namespace, a hit costs one READ and a miss needs a quorum check.
 func TestImmutable(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		clk := clock.NewManual(time.Now())
 		f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, func(c *Config) { c.Clock = clk })
 		f.put(theKey, "1")
@@ -159,7 +159,7 @@ func TestImmutable(t *testing.T) {
 
 // An object without the immutable flag needs a quorum check even in an immutable namespace.
 func TestImmutableFlag(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
 		f.locked(func() {
 			f.immutable = false
@@ -172,7 +172,7 @@ func TestImmutableFlag(t *testing.T) {
 }
 
 func TestTwoSidedNamespaceAndConfiguredGRPC(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{twoSided: true}, netOptions{}, nil)
 		f.put(theKey, "1")
 		s := f.during(func() { f.want(t, theKey, "1") })
@@ -188,7 +188,7 @@ func TestTwoSidedNamespaceAndConfiguredGRPC(t *testing.T) {
 }
 
 func TestNoCommonTransport(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
 		f.net = &fakeNet{c: f.fakeCluster, name: "strange"}
 		f.c = f.dial(t, f.net, nil)
@@ -203,7 +203,7 @@ func TestNoCommonTransport(t *testing.T) {
 // The session that Dial opens can serve reads as soon as Dial returns, even if all other nodes are
 // down.
 func TestReadsRightAfterDial(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, immutable := range []bool{false, true} {
 			f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, immutable: immutable})}
 			f.net = &fakeNet{c: f.fakeCluster, name: "fake", sync: true}
@@ -230,7 +230,7 @@ func TestReadsRightAfterDial(t *testing.T) {
 // Session and Stale reads are retried on the replicas instead of waiting for a leader to be
 // elected.
 func TestRelaxedRetriesReplicas(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, consistency := range []Consistency{Session, Stale} {
 			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 			f.put(theKey, "1")
@@ -293,7 +293,7 @@ func TestWeakConsistencyOverGRPC(t *testing.T) {
 
 // Over gRPC, a hung replica delays only the first read.
 func TestHungReplicaOverGRPC(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, 200*time.Millisecond })
 		f.put(theKey, "1")
 		f.locked(func() { f.nodes[0].hung = true })
@@ -311,7 +311,7 @@ func TestHungReplicaOverGRPC(t *testing.T) {
 // If the transport supports server-side lookups, a read without a quorum check takes one round trip
 // even when the key's location is not cached.
 func TestUnconfirmedQuery(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{immutable: true}, netOptions{query: true}, nil)
 		large := string(make([]byte, defaultQueryResponse))
 		f.put(theKey, "1")

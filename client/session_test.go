@@ -2,7 +2,6 @@ package client
 
 import (
 	"testing"
-	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 
@@ -47,7 +46,7 @@ func TestEndedSessionIgnored(t *testing.T) {
 
 // A closed session is reopened. Cached locations survive unless the node has restarted.
 func TestSessionReopened(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
 		f.put(theKey, "1")
 		f.want(t, theKey, "1")

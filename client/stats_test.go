@@ -3,18 +3,18 @@ package client_test
 import (
 	"context"
 	"testing"
-	"testing/synctest"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/clientprom"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // With two clients, each Prometheus collector reports only its own client's activity.
 func TestPrometheusMetrics(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		r := prometheus.NewPedanticRegistry()
 		for _, transport := range []string{"fake", client.TransportGRPC} {
 			c := client.StartForTest(t, transport)

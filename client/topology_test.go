@@ -2,7 +2,6 @@ package client
 
 import (
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -86,7 +85,7 @@ func (f *fixture) routeCalls() (n int) {
 // Route updates that the nodes push let the client follow a leader change without retries or Routes
 // calls.
 func TestPushedRoutes(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
 		f.put(theKey, "1")
 		f.want(t, theKey, "1")
@@ -128,7 +127,7 @@ func TestPushedRoutes(t *testing.T) {
 
 // If no update is pushed, a failed attempt triggers a route refresh and the get still succeeds.
 func TestRouteRefreshWithoutPush(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
 		for _, n := range f.nodes {
 			n.noPush = true
@@ -152,7 +151,7 @@ func TestRouteRefreshWithoutPush(t *testing.T) {
 
 // Pushed routes with an older term or applied index are ignored.
 func TestOutdatedPushIgnored(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, nil)
 		f.put(theKey, "1")
 		f.want(t, theKey, "1")
@@ -200,7 +199,7 @@ func (c *Client) known() (ids []uint64) {
 
 // The member list with the highest version wins, regardless of which node sent it.
 func TestPushedMembers(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{nodes: 5}, netOptions{}, nil)
 		member := func(id uint64) *kvdv1.Member {
 			return &kvdv1.Member{NodeId: id, Address: f.nodes[id-1].addr}
@@ -238,7 +237,7 @@ func TestPushedMembers(t *testing.T) {
 
 // The client keeps working after its only endpoint and all other original nodes are replaced.
 func TestOnlyEndpointLeaves(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 5, shards: 1})}
 		f.locked(func() { f.version, f.removed[4], f.removed[5] = 1, true, true })
 		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
@@ -282,7 +281,7 @@ func TestOnlyEndpointLeaves(t *testing.T) {
 // If every known node is replaced while the client is disconnected, it rediscovers the cluster
 // through its endpoints.
 func TestRediscoverReplacedCluster(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 5, shards: 1})}
 		f.locked(func() { f.version, f.removed[4], f.removed[5] = 1, true, true })
 		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}

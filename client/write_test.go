@@ -6,7 +6,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -16,6 +15,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/writer"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/test/writetest"
 )
 
@@ -24,7 +24,7 @@ func (f *fixture) onPutDo(do func(n *fakeNode, req *kvdv1.PutRequest) (*kvdv1.Wr
 }
 
 func TestPutDeleteConditions(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{shards: 4}, netOptions{sync: true}, nil)
 		ctx := ctxFor(t, time.Minute)
 		k := []byte("a")
@@ -66,7 +66,7 @@ func TestPutDeleteConditions(t *testing.T) {
 // A write whose response is lost is retried with the same writer ID and sequence number, and
 // applied once.
 func TestWriteResponseLost(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		lost := 0
 		var stamps []string
@@ -179,7 +179,7 @@ func TestWriteOutcomes(t *testing.T) {
 
 // Writes follow leader changes, whether the old leader redirects them or is dead.
 func TestFollowsLeader(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		ctx := ctxFor(t, time.Minute)
 		_, err := f.c.Put(ctx, []byte("a"), []byte("1"))
@@ -198,7 +198,7 @@ func TestFollowsLeader(t *testing.T) {
 
 // Canceling an in-flight write makes its outcome unknown.
 func TestCanceledWrite(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		arrived := make(chan struct{})
 		release := make(chan struct{})
@@ -225,7 +225,7 @@ func TestCanceledWrite(t *testing.T) {
 }
 
 func TestConcurrentWritersAndReaders(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{shards: 4}, netOptions{}, nil)
 		ctx := ctxFor(t, time.Minute)
 		var wg sync.WaitGroup
@@ -254,7 +254,7 @@ func TestConcurrentWritersAndReaders(t *testing.T) {
 
 // A conflict error says that the key is immutable only if the write had no precondition.
 func TestImmutableConflict(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
 		f.locked(func() {
 			f.onPut = func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
@@ -273,7 +273,7 @@ func TestImmutableConflict(t *testing.T) {
 // A write keeps trying to register a writer ID until the caller's deadline, even if that is later
 // than CallTimeout.
 func TestWriterRegistrationDeadline(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.CallTimeout = 200 * time.Millisecond })
 		f.locked(func() { f.elect(1, 99, 6) }) // node 99 does not exist, so there is no leader
 		elected := time.AfterFunc(time.Second, func() { f.locked(func() { f.elect(1, 2, 7) }) })
@@ -316,7 +316,7 @@ func putFrame(key string, value []byte) *kvdv1.WriteFrame {
 
 // Concurrent writes share one stream and receive their own results in any order.
 func TestWriteResultsOutOfOrder(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		const n = 5
 		f.script(func(node *fakeNode, stream *writetest.Server) error {
@@ -464,7 +464,7 @@ func TestPutDoesNotRetainValue(t *testing.T) {
 }
 
 func TestCloseWhileWaiting(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		read := make(chan struct{})
 		f.script(func(_ *fakeNode, stream *writetest.Server) error {
@@ -491,7 +491,7 @@ func TestCloseWhileWaiting(t *testing.T) {
 
 // Each write is conditional on the previous one, so a lost or duplicated write causes a conflict.
 func TestWritersOnBreakingStreams(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{shards: 2}, netOptions{sync: true}, nil)
 		f.script(func(n *fakeNode, stream *writetest.Server) error {
 			if err := stream.SendHeader(nil); err != nil {
@@ -567,7 +567,7 @@ func (f *fixture) resetWriteStreams() {
 }
 
 func TestWriteTimeoutIsAmbiguous(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.script(func(_ *fakeNode, stream *writetest.Server) error {
 			<-stream.Context().Done()

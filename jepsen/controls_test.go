@@ -3,11 +3,11 @@ package main
 import (
 	"errors"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/check"
 )
 
@@ -27,7 +27,7 @@ func TestControlRequiresViolation(t *testing.T) {
 		{"unknown", []check.Verdict{check.Undecided}, "", "the last verdict was UNKNOWN", 0},
 	} {
 		t.Run(x.name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
 				f, runs, began := &flags{seed: 5}, 0, time.Now()
 				got := c.byRun(f, func() (*outcome, error) {
 					require.Equal(t, uint64(5+runs), f.seed, "each run must use a new seed")

@@ -6,7 +6,6 @@ import (
 	"math/rand/v2"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -19,7 +18,7 @@ import (
 // replicas.
 func TestChaos(t *testing.T) {
 	if testing.Short() {
-		synctest.Test(t, runChaos)
+		testutil.Bubble(t, runChaos)
 		return
 	}
 	runChaos(t) // real time produces more interleavings

@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -181,7 +180,7 @@ func (c *liveCluster) leader(g GroupID) *Group {
 }
 
 func TestLivePut(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := startLive(t, 3, 4, nil, nil)
 		for g := range GroupID(4) {
 			lead := c.leader(g)

@@ -9,11 +9,12 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // delayLoop calls its callback exactly once per signal, after the delay.
 func TestDelayLoop(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		h := &Host{cfg: Config{Clock: clock.System}, done: make(chan struct{})}
 		wake, began := make(chan struct{}, 1), time.Now()
 		var steps []time.Duration

@@ -126,7 +126,7 @@ func TestPendingTicksAreBounded(t *testing.T) {
 }
 
 func TestProposeCanceled(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := startLive(t, 3, 1, nil, nil)
 		lead := c.leader(0)
 		ctx, cancel := context.WithCancel(t.Context())
@@ -260,7 +260,7 @@ func TestInboxIsBounded(t *testing.T) {
 }
 
 func TestCloseFailsPendingRequests(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := startLive(t, 3, 1, nil, nil)
 		lead := c.leader(0)
 		for _, n := range c.nodes {
@@ -352,7 +352,7 @@ func (l brokenLog) Term(GroupID, uint64) (uint64, error) { return 0, l.err }
 
 // A blocked state machine does not block other groups.
 func TestSlowGroup(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := startLive(t, 1, 8, func(cfg *Config) { cfg.Appliers = 2 }, nil)
 		slow := c.loop.sms[1][0]
 		c.leader(0)
@@ -380,7 +380,7 @@ func TestSlowGroup(t *testing.T) {
 // A reconnected follower receives snapshots. A blocked snapshot installation in one group does not
 // block the other groups on that node.
 func TestLiveSnapshot(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := startLive(t, 3, 4, func(cfg *Config) { cfg.LogRetainEntries = 10; cfg.Appliers = 1 }, nil)
 		for g := range GroupID(4) {
 			c.leader(g)
@@ -437,7 +437,7 @@ func proposeToLeader(t *testing.T, c *liveCluster, g GroupID, data string) {
 }
 
 func TestLiveTransfer(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := startLive(t, 3, 1, nil, nil)
 		for range 5 {
 			lead := c.leader(0)
@@ -452,7 +452,7 @@ func TestLiveTransfer(t *testing.T) {
 
 // Groups on the same node share syncs and Send calls.
 func TestManyGroups(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		const groups = 128
 		c := startLive(t, 3, groups, nil, func(l *memLog) { l.syncDelay = time.Millisecond })
 		var wg sync.WaitGroup
@@ -526,7 +526,7 @@ func TestAddGroupTwice(t *testing.T) {
 
 // A leader with a stalled disk transfers leadership.
 func TestDiskStall(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := startLive(t, 3, 2, nil, nil)
 		lead := c.leader(0)
 		self := lead.h.cfg.NodeID
@@ -558,7 +558,7 @@ func TestDiskStall(t *testing.T) {
 // Removing a group under load fails its pending requests and stops its writes. Other groups
 // continue, and the group can be added again.
 func TestRemoveGroup(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		// The sync delay lets virtual time advance while the proposers loop.
 		c := startLive(t, 1, 2, nil, func(l *memLog) { l.syncDelay = time.Millisecond })
 		h := c.loop.hosts[1]
@@ -602,7 +602,7 @@ func TestRemoveGroup(t *testing.T) {
 
 // RemoveGroup returns even if a concurrent snapshot installation fails.
 func TestRemoveGroupWhileASnapshotFails(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := startLive(t, 3, 1, nil, nil)
 		lead := c.leader(0)
 		var to NodeID = 1
@@ -636,7 +636,7 @@ func TestRemoveGroupWhileASnapshotFails(t *testing.T) {
 
 // A follower with a stalled disk does not block writes and catches up afterwards.
 func TestFollowerStall(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := startLive(t, 3, 1, func(cfg *Config) { cfg.MaxInflightBytes, cfg.MaxMessageBytes = 1<<20, 256<<10 }, nil)
 		lead := c.leader(0)
 		slow := NodeID(1 + uint64(lead.h.cfg.NodeID)%3)

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -619,7 +618,7 @@ func TestQuiesceMarksAreChecked(t *testing.T) {
 }
 
 func TestLiveQuiesce(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := startLive(t, 3, 4, func(cfg *Config) { cfg.QuiesceTicks = 2 }, nil)
 		quiesced := func() bool {
 			for _, n := range c.nodes {

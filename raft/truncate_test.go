@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"sync"
 	"testing"
-	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
@@ -130,7 +129,7 @@ func TestKeepLogEnds(t *testing.T) {
 func TestSlowFollowerKeepsTheLog(t *testing.T) {
 	for name, size := range map[string]uint64{"large state": 1 << 30, "small state": 1} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
 				c := startLive(t, 3, 1, func(cfg *Config) { cfg.LogRetainEntries = 20 }, nil)
 				lead := c.leader(0)
 				slow := NodeID(1 + uint64(lead.h.cfg.NodeID)%3)

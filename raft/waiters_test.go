@@ -5,7 +5,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -84,7 +83,7 @@ func TestReadWhileTheOnlyReplicaMoves(t *testing.T) {
 // A leadership transfer never causes ErrOutcomeUnknown: in-flight proposals finish first, and new
 // ones are rejected.
 func TestTransferFinishesProposals(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := startLive(t, 3, 1, nil, func(l *memLog) { l.syncDelay = 3 * time.Millisecond })
 		var applied, unknown atomic.Int64
 		var stop atomic.Bool

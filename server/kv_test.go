@@ -278,7 +278,7 @@ func TestLargeValues(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	nodes := 3
-	if raceEnabled {
+	if testutil.Race {
 		nodes = 1 // replicating the largest value takes seconds under the race detector
 	}
 	c := startCluster(t, nodes, 1,

@@ -9,7 +9,6 @@ import (
 	"runtime"
 	"strconv"
 	"testing"
-	"testing/synctest"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
@@ -17,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/ports"
 	"github.com/kvd-io/kvd/internal/test/memnet"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma/shm"
 )
 
@@ -52,7 +52,7 @@ func virtual(t *testing.T, f func(t *testing.T)) {
 	}
 	switchTo(&memnet.Network{})
 	defer switchTo(nil)
-	synctest.Test(t, f)
+	testutil.Bubble(t, f)
 }
 
 // testDial connects to addr on the network of the running test.

@@ -6,7 +6,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -20,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/memnet"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -180,7 +180,7 @@ func startNodes(t *testing.T, timeout time.Duration, nodes ...*fakeNode) *Client
 }
 
 func runVirtual(t *testing.T, name string, f func(t *testing.T)) {
-	t.Run(name, func(t *testing.T) { synctest.Test(t, f) })
+	t.Run(name, func(t *testing.T) { testutil.Bubble(t, f) })
 }
 
 func TestInvalidCredentials(t *testing.T) {
@@ -195,7 +195,7 @@ func TestInvalidCredentials(t *testing.T) {
 }
 
 func TestCreateNamespace(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		a := dial(t, client.Config{Endpoints: []string{deadAddr, serve(t, "c", &fakeNode{}, &fakeNode{}).addr}})
 		ns, err := a.CreateNamespace(t.Context(), NamespaceSpec{Name: "train", Immutable: true})
 		require.NoError(t, err)
@@ -207,7 +207,7 @@ func TestCreateNamespace(t *testing.T) {
 }
 
 func TestStatus(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		a := dial(t, client.Config{Endpoints: []string{deadAddr, serve(t, "c", &fakeNode{}, &fakeNode{}).addr}})
 		nodes, err := a.Status(t.Context())
 		require.NoError(t, err)
@@ -221,7 +221,7 @@ func TestStatus(t *testing.T) {
 // If a node of another cluster takes over a member's address, Status reports an error for that
 // member only.
 func TestStatusMemberAddressReused(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, id := range []string{"", "c"} {
 			n := serve(t, "c", &fakeNode{}, &fakeNode{status: &kvdv1.StatusResponse{ClusterId: "other", NodeId: 2}})
 			nodes, err := dial(t, client.Config{Endpoints: []string{n.addr}, ClusterID: id}).Status(t.Context())
@@ -236,7 +236,7 @@ func TestStatusMemberAddressReused(t *testing.T) {
 }
 
 func TestStatusListsEachNodeWithoutID(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		joining := func(advertised string) *fakeNode {
 			return &fakeNode{status: &kvdv1.StatusResponse{Address: advertised}}
 		}
@@ -248,7 +248,7 @@ func TestStatusListsEachNodeWithoutID(t *testing.T) {
 }
 
 func TestUnavailable(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		a := dial(t, client.Config{Endpoints: []string{deadAddr}})
 		_, err := a.Status(t.Context())
 		require.ErrorIs(t, err, client.ErrUnavailable)
@@ -264,7 +264,7 @@ func TestUnavailable(t *testing.T) {
 }
 
 func TestClusterMismatch(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		mine, other := serve(t, "c", &fakeNode{}, &fakeNode{}), serve(t, "other", &fakeNode{})
 		for _, call := range []func(a *Client) error{
@@ -297,7 +297,7 @@ func TestClusterMismatch(t *testing.T) {
 // An endpoint of another cluster may respond too late for discovery to notice the mismatch.
 // Requests to it must still have no effect.
 func TestLateClusterMismatch(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		mine, other := serve(t, "c", &fakeNode{}), serve(t, "other", &fakeNode{statusDelay: time.Second})
 		a := dial(t, client.Config{Endpoints: []string{other.addr, mine.addr}})
 		require.ErrorIs(t, a.TransferLeader(t.Context(), 1, 2), client.ErrWrongCluster)

@@ -3,19 +3,19 @@ package admin
 import (
 	"context"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // Report discovers all nodes from one endpoint and takes the member list from the meta group
 // leader.
 func TestReport(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		nodes := []*fakeNode{{}, {}, {}}
 		a := startNodes(t, time.Minute, nodes...)
 		s, err := a.Report(ctxFor(t, time.Minute))
@@ -45,7 +45,7 @@ func TestReport(t *testing.T) {
 
 // Report waits for hung nodes concurrently and then refreshes the other nodes' state.
 func TestReportHungNodes(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		nodes := []*fakeNode{{}, {hangStatus: true}, {hangStatus: true}, {hangStatus: true}, {hangShards: true}, {hangStatus: true}}
 		nodes[0].hangMembers = true
 		hanging := &gauge{}
@@ -78,7 +78,7 @@ func TestReportHungNodes(t *testing.T) {
 
 // Report fails on an authorization error or a cluster ID mismatch, but not on unreachable nodes.
 func TestReportErrors(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		a := startNodes(t, time.Minute, &fakeNode{denied: true}, &fakeNode{denied: true})
 		_, err := a.Report(ctxFor(t, time.Minute))
 		require.ErrorIs(t, err, client.ErrDenied)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -14,6 +13,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // A node that is waiting for a leader is distinguished from one that is hung.
@@ -57,7 +57,7 @@ func TestNoLeaderDiagnosis(t *testing.T) {
 // When retries run out, the returned error lists ErrNoLeader first, even if a hung node was tried
 // earlier or the last attempt was cut short.
 func TestNoLeaderFinalError(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		missing := &conn.Error{Class: client.ErrNoLeader, Message: "no leader"}
 		silent := &conn.Error{Class: client.ErrUnavailable, Message: "timeout"}
 		err := retriesExhausted(context.Background(), sortFailures([]string{"a", "b", "c"}, map[string]error{"a": silent, "b": missing}))
@@ -81,7 +81,7 @@ func TestNoLeaderFinalError(t *testing.T) {
 // If the leader's disk is full, callLeader stops retrying after readOnlyTimeout, before ctx
 // expires.
 func TestCallLeaderDiskFull(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		st, err := status.New(codes.ResourceExhausted, "disk full").WithDetails(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY})
 		require.NoError(t, err)
 		n := &fakeNode{hanging: &gauge{}, status: &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1}}

@@ -3,17 +3,17 @@ package clientprom
 import (
 	"strings"
 	"testing"
-	"testing/synctest"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // Every Stats counter is exported under the expected name and labels.
 func TestCollector(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		r := prometheus.NewPedanticRegistry()
 		r.MustRegister(collector{func() client.Stats {
 			return client.Stats{

@@ -10,11 +10,11 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
@@ -278,7 +278,7 @@ func (s *fakeLeadership) Status() (*worker.Status, error) {
 // leader actually changes.
 func TestTransferIsSeen(t *testing.T) {
 	e := newFakeNodes(t)
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for name, c := range map[string]struct {
 			s    *fakeLeadership
 			seen bool
@@ -350,7 +350,7 @@ var cutKinds = []string{Halves, Bridge, Ring, OneWay, IsolateLeader, ClientLeade
 // it drops packets. The partition must be removed either way.
 func TestCutIsSeen(t *testing.T) {
 	e := newFakeNodes(t)
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, kind := range cutKinds {
 			for name, c := range map[string]struct {
 				net  *fakeNetwork
@@ -386,7 +386,7 @@ func TestNoLeaderNoCut(t *testing.T) {
 
 func TestFlapIsSeen(t *testing.T) {
 	e := newFakeNodes(t)
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, ineffective := range []bool{false, true} {
 			w := &fakeNetwork{ineffective: ineffective}
 			f := runFault(t.Context(), t, &Runner{Env: e, net: w}, Event{Kind: Flap, For: time.Millisecond})
@@ -463,7 +463,7 @@ func TestSnapshotWithoutQuorum(t *testing.T) {
 }
 
 func TestBriefQuorumLossIsTolerated(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		c := &fakeShards{acked: func(fill int) int { return map[bool]int{true: 1000}[fill > 3] }, first: 1, cut: true}
 		r := &Runner{Ctl: c, timeout: time.Hour}
 		wrote, err := r.writeUntilTruncated(t.Context(), 1, 7, 2)

@@ -4,11 +4,11 @@ import (
 	"context"
 	"errors"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
@@ -34,7 +34,7 @@ func TestFindMember(t *testing.T) {
 
 // TestQuiet checks that a slow replica move holds back other faults for a bounded time.
 func TestQuiet(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, c := range []struct {
 			took time.Duration
 			want bool

@@ -7,12 +7,12 @@ import (
 	"iter"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -112,7 +112,7 @@ func (m *stallingStore) Put(ctx context.Context, _, _ []byte, _ ...client.WriteO
 }
 
 func TestFillIdleTimeout(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, acknowledged := range []int64{0, 5} {
 			m := &stallingStore{}
 			m.left.Store(acknowledged)

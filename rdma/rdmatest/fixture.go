@@ -293,7 +293,7 @@ func seeded(tb testing.TB) *rand.Rand {
 
 // scaled reduces an iteration count under -short and -race.
 func scaled(n int) int {
-	if raceEnabled || testing.Short() {
+	if testutil.Race || testing.Short() {
 		return n / 5
 	}
 	return n

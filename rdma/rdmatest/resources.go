@@ -83,7 +83,7 @@ func testAllocations(t *testing.T, f Factory) {
 		}
 		got := testing.AllocsPerRun(500, once)
 		t.Logf("batch of %d READs: %.1f allocations per Post and Wait", n, got)
-		if got > f.MaxAllocs && !raceEnabled {
+		if got > f.MaxAllocs && !testutil.Race {
 			t.Errorf("batch of %d READs: %.1f allocations per Post and Wait, want at most %.1f", n, got, f.MaxAllocs)
 		}
 	}

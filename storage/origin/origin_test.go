@@ -9,11 +9,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // tree returns an origin with files that contain their own keys.
@@ -141,7 +142,7 @@ func (f *flaky) List(ctx context.Context, prefix, after string) iter.Seq2[Object
 }
 
 func TestRetry(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		keys := strings.Split("abcdefghijk", "")
 		o, _ := tree(t, keys...)
 		f := &flaky{Driver: o.driver}

@@ -4,13 +4,13 @@ import (
 	"context"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // stalledNode never acknowledges a chunk, and reports the upload as closed when it is renewed.
@@ -37,7 +37,7 @@ func (n *stalledNode) PutChunk(ctx context.Context, _ *kvdv1.PutChunkRequest, _ 
 
 // An upload limits its unacknowledged chunks, and cannot commit until all are acknowledged.
 func TestStalledUpload(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for _, chunks := range []int{1, 3 * window} {
 			node := &stalledNode{}
 			caller := func(ctx context.Context, _ []byte, rpc RPC) error { return rpc(ctx, &conn.Remote{Uploads: node}) }

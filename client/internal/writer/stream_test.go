@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/memnet"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/test/writetest"
 )
 
@@ -72,7 +73,7 @@ func (f fixture) settled() *stream {
 }
 
 func TestConnectionRefused(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, nil)
 		for range 3 { // the last two writes fail while the client waits to reopen the stream
 			err := f.put(t.Context(), "a", 0)
@@ -84,7 +85,7 @@ func TestConnectionRefused(t *testing.T) {
 }
 
 func TestInFlightLimit(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		frames, release := make(chan *kvdv1.WriteFrame, 2*maxStreamWrites), make(chan struct{})
 		f := start(t, func(s *writetest.Server) error {
 			go func() {
@@ -134,7 +135,7 @@ func TestInFlightLimit(t *testing.T) {
 
 // Flow control must not block a caller beyond its deadline.
 func TestServerDoesNotRead(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, func(s *writetest.Server) error {
 			<-s.Context().Done()
 			return nil
@@ -152,7 +153,7 @@ func TestServerDoesNotRead(t *testing.T) {
 }
 
 func TestReopenBackoff(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		var streams atomic.Int64
 		f := start(t, func(*writetest.Server) error {
 			streams.Add(1)
@@ -168,7 +169,7 @@ func TestReopenBackoff(t *testing.T) {
 }
 
 func TestTimeoutMs(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		require.Zero(t, timeoutMs(t.Context()))
 		for left, want := range map[time.Duration]uint32{
 			-time.Second: 1, 10 * time.Microsecond: 1, time.Minute: 60_000, 100 * time.Hour: 3_600_000,

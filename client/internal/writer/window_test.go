@@ -3,17 +3,18 @@ package writer
 import (
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // The window must keep both a slow and a fast cluster busy without building a long queue.
 func TestWindowAdapts(t *testing.T) {
 	const writes, size, roundTrip = 2000, 256 << 10, 50 * time.Millisecond
 	for _, perWrite := range []time.Duration{time.Millisecond, 50 * time.Millisecond} {
-		synctest.Test(t, func(t *testing.T) {
+		testutil.Bubble(t, func(t *testing.T) {
 			w, disk, start := NewWindow(), make(chan struct{}, 1), time.Now()
 			write := func() error {
 				sent := time.Now()

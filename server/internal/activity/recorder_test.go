@@ -8,10 +8,12 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestRecorder(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		registry := prometheus.NewRegistry()
 		metrics, labels := promauto.With(registry), prometheus.Labels{"namespace": "train"}
 		reads := metrics.NewCounter(prometheus.CounterOpts{Name: "reads", ConstLabels: labels})

@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -61,7 +60,7 @@ func TestFence(t *testing.T) {
 		"other mount namespace": {otherMounts, timeout},
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
 				d := openTemp(t)
 				if tc.previous != nil {
 					require.NoError(t, d.WriteJSON(ownerFile, tc.previous))
@@ -92,7 +91,7 @@ func TestFence(t *testing.T) {
 		})
 	}
 	t.Run("process never exits", func(t *testing.T) {
-		synctest.Test(t, func(t *testing.T) {
+		testutil.Bubble(t, func(t *testing.T) {
 			d := openTemp(t)
 			require.NoError(t, d.WriteJSON(ownerFile, running))
 			require.ErrorIs(t, d.Fence(t.Context(), delay, slog.New(slog.DiscardHandler)), ErrLocked)

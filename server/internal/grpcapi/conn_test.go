@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/peer"
@@ -93,7 +94,7 @@ func TestUnauthenticatedFlood(t *testing.T) {
 		"unread responses": func(_ *testing.T, _ *fixture, c *stalledClient) { c.start(check, 0) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
 				f := newFixture(t, auth.ModeTokens)
 				f.authenticateConn(t)
 				state := f.conn.GetState()
@@ -112,7 +113,7 @@ func TestUnauthenticatedFlood(t *testing.T) {
 }
 
 func TestUnauthenticatedDataLimit(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, auth.ModeTokens)
 		c := f.newStalledClient(t)
 		stream := c.start(healthpb.Health_Check_FullMethodName, peer.MaxMessageBytes)
@@ -153,7 +154,7 @@ func TestQueuedResponsesAreCharged(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
 				const method = kvdv1.Cluster_Status_FullMethodName
 				f := newFixture(t, auth.ModeOff)
 				f.cfg.Limiter.SetLimits(admission.Cost{Requests: 100, Bytes: 1})

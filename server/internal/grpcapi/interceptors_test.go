@@ -117,7 +117,7 @@ func TestRequestsDuringStartup(t *testing.T) {
 
 // Every authentication failure is counted, but a client that guesses tokens cannot flood the log.
 func TestAuthFailures(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, auth.ModeTokens)
 		for range 100 {
 			err := f.call(t.Context(), kvdv1.KV_Get_FullMethodName)
@@ -134,7 +134,7 @@ func TestAuthFailures(t *testing.T) {
 
 // An unauthenticated caller must send its request promptly, but may then keep its stream open.
 func TestUnauthenticatedTimeout(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, auth.ModeTokens)
 		_, err := f.conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true},
 			healthpb.Health_Watch_FullMethodName)
@@ -183,7 +183,7 @@ func TestRejectedRequestsRetainNoMemory(t *testing.T) {
 }
 
 func TestShedLoad(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, auth.ModeOff)
 		f.cfg.Life.Set(lifecycle.Serving)
 		writes, err := kvdv1.NewKVClient(f.conn).Write(t.Context())
@@ -212,7 +212,7 @@ func TestShedLoad(t *testing.T) {
 }
 
 func TestChunksAreAdmittedBeforeTheyArrive(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		const method = kvdv1.Uploads_PutChunk_FullMethodName
 		f := newFixture(t, auth.ModeOff)
 		f.cfg.Limiter.SetLimits(admission.Cost{Bytes: rules[method].requestBytes})

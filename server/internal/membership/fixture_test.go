@@ -10,7 +10,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -23,6 +22,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/memnet"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
@@ -44,7 +44,7 @@ type env struct {
 
 // run runs f as a subtest in virtual time.
 func run(t *testing.T, name string, f func(*testing.T, *env)) {
-	t.Run(name, func(t *testing.T) { synctest.Test(t, func(t *testing.T) { f(t, &env{t: t}) }) })
+	t.Run(name, func(t *testing.T) { testutil.Bubble(t, func(t *testing.T) { f(t, &env{t: t}) }) })
 }
 
 // node is a restartable Manager with its Peer service.

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -80,7 +81,7 @@ func TestDuplicateStreams(t *testing.T) {
 }
 
 func TestSinceLastSeen(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		in := newInboundStreams(time.Now)
 		requireAge := func(want time.Duration) {
 			t.Helper()

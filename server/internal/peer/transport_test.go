@@ -18,6 +18,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/test/memnet"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
@@ -68,7 +69,7 @@ func (r *receiver) Hello(ctx context.Context, _ *kvdv1.HelloRequest) (*kvdv1.Hel
 }
 
 func TestReportUpResetsBackoff(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		network := &memnet.Network{}
 		tr := newTransport(t, network)
 		tr.Connect(2)

@@ -3,17 +3,17 @@ package rpcerr
 import (
 	"io"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestBackoff(t *testing.T) {
 	const reason = kvdv1.ErrorDetail_REASON_EXHAUSTED
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		for err, want := range map[error]time.Duration{
 			nil:                                      0,
 			io.EOF:                                   0,

@@ -234,7 +234,7 @@ func (t *pinningTarget) TryPin(uint64) error { return t.pinErr }
 // AddRegion does not wait for memory registration on transports that pin memory. Failed
 // registrations are retried in the background.
 func TestBackgroundRegistration(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		e, f, memory := newFakeExporter(t)
 		nic := &pinningTarget{fakeTarget: newFakeTarget()}
 		e.targets = append(e.targets, newTarget("nic", nic))
@@ -291,7 +291,7 @@ func TestBackgroundRegistration(t *testing.T) {
 
 // Close cancels the memory registrations that have not started yet.
 func TestCloseWithQueuedRegistrations(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		e, _, memory := newFakeExporter(t)
 		nic := &pinningTarget{fakeTarget: newFakeTarget()}
 		e.targets = []*target{newTarget("nic", nic)}

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/meta"
@@ -102,7 +103,7 @@ func TestRequestLimits(t *testing.T) {
 }
 
 func TestEventsRequireSubscription(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		m := newTestManager(t)
 		s := openStream(t, m, &kvdv1.OpenSessionRequest{})
 		m.cfg.Topology.touch(1)
@@ -138,7 +139,7 @@ func TestSlowClient(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
 				m := newTestManager(t)
 				s := openStream(t, m, &kvdv1.OpenSessionRequest{Topology: true})
 				session, err := m.sessions.get(s.id, unrestricted)

@@ -4,13 +4,13 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 	"unicode/utf8"
 
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/auth"
 )
 
@@ -22,7 +22,7 @@ func openReporter(t *testing.T, m *Manager, name string, first *kvdv1.ClientUsag
 }
 
 func TestClientRates(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		m := newTestManager(t)
 		s := openReporter(t, m, "reader", nil)
 		for range rateWindow / time.Second {

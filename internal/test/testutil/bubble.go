@@ -1,0 +1,37 @@
+package testutil
+
+import (
+	"runtime"
+	"sync"
+	"testing"
+	"testing/synctest"
+)
+
+// bubbles tracks the calls of Bubble that are running under the race detector.
+var bubbles struct {
+	sync.Mutex
+	running int
+	procs   int // GOMAXPROCS before the first of them started
+}
+
+// Bubble runs f with synctest.Test. Under the race detector it also sets GOMAXPROCS to 1: all
+// timers of a bubble share one race context, and the detector crashes if two threads fire timers at
+// the same time (https://go.dev/issue/78156).
+func Bubble(t *testing.T, f func(t *testing.T)) {
+	t.Helper()
+	if Race {
+		bubbles.Lock()
+		if bubbles.running++; bubbles.running == 1 {
+			bubbles.procs = runtime.GOMAXPROCS(1)
+		}
+		bubbles.Unlock()
+		defer func() {
+			bubbles.Lock()
+			defer bubbles.Unlock()
+			if bubbles.running--; bubbles.running == 0 {
+				runtime.GOMAXPROCS(bubbles.procs)
+			}
+		}()
+	}
+	synctest.Test(t, f)
+}
