@@ -169,7 +169,7 @@ func (c *Client) adoptCluster(o *kvdv1.SessionOpened) error {
 	k := &cluster{
 		namespace: o.GetNamespaceId(), immutable: o.GetImmutable(), oneSided: o.GetOneSided(),
 		seed: o.GetHashSeed(), shards: o.GetShards(), origin: o.GetOrigin(),
-		maxKey: int(o.GetMaxKeyBytes()), maxValue: int(o.GetMaxValueBytes()),
+		maxKey: int(o.GetMaxKeyBytes()), maxValue: int(o.GetMaxInlineBytes()),
 		shard: make([]shard, o.GetShards()+1),
 	}
 	for i := range k.shard {

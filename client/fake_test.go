@@ -460,7 +460,7 @@ func (n *fakeNode) OpenSession(req *kvdv1.OpenSessionRequest, stream grpc.Server
 	o := &kvdv1.SessionOpened{
 		SessionId: []byte("0123456789abcdef"), ClusterId: n.c.name(), NodeId: n.id, BootId: n.boot, NamespaceId: 1,
 		Immutable: n.c.immutable, OneSided: !n.c.twoSided, Shards: n.c.shards, HashSeed: n.c.seed, LayoutVersion: n.c.layout,
-		MaxKeyBytes: layout.MaxKeySize, MaxValueBytes: 1 << 20, HostId: "host", Transports: n.c.transports, Members: n.members(), MembersVersion: version,
+		MaxKeyBytes: layout.MaxKeySize, MaxInlineBytes: 1 << 20, HostId: "host", Transports: n.c.transports, Members: n.members(), MembersVersion: version,
 	}
 	if n.grpcOnly {
 		o.Transports = nil

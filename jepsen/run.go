@@ -148,7 +148,7 @@ func (r *run) prepare(ctx context.Context) error {
 	if f.workload == "large" {
 		// A short grace period makes the nodes garbage collect chunks while faults are still
 		// active.
-		cfg.Args = append(cfg.Args, "--max-value-bytes", strconv.Itoa(largeInlineLimit), "--chunk-grace", "500ms")
+		cfg.Args = append(cfg.Args, "--max-inline-size", strconv.Itoa(largeInlineLimit), "--chunk-grace", "500ms")
 	}
 	cfg.Args = append(cfg.Args, f.nodeFlags...)
 	if f.transport == "mixed" && f.nodes > 1 {

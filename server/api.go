@@ -61,7 +61,7 @@ func (n *Node) openAuth() (err error) {
 		Replicas: n.replicas, Snapshots: n.snapshots, Controller: n.controller, Disk: n.disk, Integrity: n.integrity,
 		Sessions: n.sessions, Topology: n.topology, Exporter: n.export, Cache: n.cache, Activity: &n.metrics.activity,
 		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
-		Version:           n.cfg.Version, MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes,
+		Version:           n.cfg.Version, MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	return nil
@@ -71,7 +71,7 @@ func (n *Node) openAuth() (err error) {
 func (n *Node) openServices() {
 	n.kv = kv.New(kv.Config{
 		Manifest: n.members.Manifest(), BootID: n.bootID,
-		MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes, WriterTTL: n.cfg.WriterTTL,
+		MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes, WriterTTL: n.cfg.WriterTTL,
 		UploadTTL: n.cfg.ChunkGrace,
 		CheckQuota: func(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 			return n.quotas.Check(ns, size, replaced)

@@ -90,7 +90,7 @@ func (n *Node) initSessions() {
 		ArenaBytes: n.cfg.ArenaBytes, BootID: n.bootID, Clock: n.cfg.Clock, Logger: n.log,
 	})
 	n.sessions = session.NewManager(session.Config{
-		BootID: n.bootID, HostID: n.cfg.HostID, MaxValueBytes: n.cfg.MaxValueBytes,
+		BootID: n.bootID, HostID: n.cfg.HostID, MaxInlineBytes: n.cfg.MaxInlineBytes,
 		OnReads: func(namespace uint32, keys []uint64, bytes uint64) bool {
 			return n.arena.OpenNamespace(namespace).RecordReads(keys, bytes)
 		},

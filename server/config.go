@@ -38,8 +38,8 @@ var (
 )
 
 const (
-	// MaxValueLimit is the upper bound of Config.MaxValueBytes.
-	MaxValueLimit = layout.MaxObjectSize - layout.HeaderSize - layout.MaxKeySize
+	// MaxInlineLimit is the upper bound of Config.MaxInlineBytes.
+	MaxInlineLimit = layout.MaxObjectSize - layout.HeaderSize - layout.MaxKeySize
 
 	defaultShards = 128
 	// minSnapshotRate is the lowest valid Config.SnapshotRate, in bytes per second. A slower
@@ -109,9 +109,9 @@ type Config struct {
 	// CacheBytes is the size of the storage engine's block cache. The default is Memory.BlockCache,
 	// or else 64 MiB.
 	CacheBytes int64
-	// MaxValueBytes limits the size of a value in one log entry. Clients split larger values into
+	// MaxInlineBytes limits the size of a value in one log entry. Clients split larger values into
 	// chunks. The default is 1 MiB.
-	MaxValueBytes int
+	MaxInlineBytes int
 	// MinFreeDisk is the free disk space, in bytes, below which writes are rejected. They resume at
 	// 1.5 times that amount. The default is 256 MiB.
 	MinFreeDisk uint64
@@ -191,7 +191,7 @@ func (c Config) withDefaults() Config {
 	c.MaxRegionBytes = cmp.Or(c.MaxRegionBytes, 64<<20)
 	c.MemoryReuseDelay = cmp.Or(c.MemoryReuseDelay, 10*time.Second)
 	c.CacheBytes = cmp.Or(c.CacheBytes, int64(c.Memory.BlockCache), 64<<20)
-	c.MaxValueBytes = cmp.Or(c.MaxValueBytes, 1<<20)
+	c.MaxInlineBytes = cmp.Or(c.MaxInlineBytes, 1<<20)
 	c.MinFreeDisk = cmp.Or(c.MinFreeDisk, 256<<20)
 	c.WriterTTL = cmp.Or(c.WriterTTL, time.Hour)
 	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)
@@ -287,8 +287,8 @@ func (c Config) validateLimits() error {
 		return fmt.Errorf("--replication %d must be 1, 3, 5 or 7", c.Replication)
 	case c.ChunkGrace != 0 && c.ChunkGrace < time.Millisecond:
 		return fmt.Errorf("chunk grace period %v must be at least 1ms", c.ChunkGrace)
-	case c.MaxValueBytes < 0 || c.MaxValueBytes > MaxValueLimit:
-		return fmt.Errorf("value size limit %d must be between 1 and %d bytes", c.MaxValueBytes, MaxValueLimit)
+	case c.MaxInlineBytes < 0 || c.MaxInlineBytes > MaxInlineLimit:
+		return fmt.Errorf("inline size limit %d must be between 1 and %d bytes", c.MaxInlineBytes, MaxInlineLimit)
 	case c.ElectionTicks < 3:
 		return fmt.Errorf("election timeout of %d ticks must be at least 3", c.ElectionTicks)
 	case c.SnapshotRate > 0 && c.SnapshotRate < minSnapshotRate:

@@ -26,7 +26,7 @@ func TestReasons(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 4, func(cfg *Config) {
 			withFakeDisk(cfg, 1<<40)
-			cfg.MaxValueBytes = 1000
+			cfg.MaxInlineBytes = 1000
 			cfg.Clock = manualNowClock{clock.System, clock.NewManual(time.Now())} // disables disk checks
 		})
 		ctx := testContext(t)
@@ -282,8 +282,8 @@ func TestLargeValues(t *testing.T) {
 		nodes = 1 // replicating the largest value takes seconds under the race detector
 	}
 	c := startCluster(t, nodes, 1,
-		func(cfg *Config) { cfg.MaxValueBytes, cfg.TickInterval = MaxValueLimit, 100*time.Millisecond })
-	value := bytes.Repeat([]byte("x"), MaxValueLimit)
+		func(cfg *Config) { cfg.MaxInlineBytes, cfg.TickInterval = MaxInlineLimit, 100*time.Millisecond })
+	value := bytes.Repeat([]byte("x"), MaxInlineLimit)
 	_, err := c.put("key", string(value), nil)
 	require.NoError(t, err)
 	eventually(t, "the leader to list the key", func() bool { // a large entry may trigger an election

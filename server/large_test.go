@@ -36,7 +36,7 @@ func withLargeValues(t *testing.T, nodes int, f func(*testing.T, context.Context
 	virtual(t, func(t *testing.T) {
 		c := &largeFixture{key: []byte("key")}
 		c.testCluster = startCluster(t, nodes, 3, append(change, func(cfg *Config) {
-			cfg.MaxValueBytes, cfg.ChunkGrace = testChunkSize, testGrace
+			cfg.MaxInlineBytes, cfg.ChunkGrace = testChunkSize, testGrace
 		})...)
 		for shard := range uint32(3) {
 			c.leaderOf(shard + 1)

@@ -52,7 +52,7 @@ func usageOf(t *testing.T, a *admin.Client, id uint32) admin.Usage {
 // withQuotas is like withLargeValues, with chunks of 64 KiB.
 func withQuotas(t *testing.T, nodes int, f func(*testing.T, context.Context, *largeFixture)) {
 	virtual(t, func(t *testing.T) {
-		c := &largeFixture{testCluster: startCluster(t, nodes, 3, func(cfg *Config) { cfg.MaxValueBytes = 64 << 10 })}
+		c := &largeFixture{testCluster: startCluster(t, nodes, 3, func(cfg *Config) { cfg.MaxInlineBytes = 64 << 10 })}
 		c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: client.TransportGRPC}
 		f(t, t.Context(), c)
 	})

@@ -58,7 +58,7 @@ func TestRelay(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {
 				// With five nodes, the reachable one has no replica of some shards.
-				c := largeFixture{testCluster: startCluster(t, 5, 3, func(cfg *Config) { cfg.MaxValueBytes = testChunkSize })}
+				c := largeFixture{testCluster: startCluster(t, 5, 3, func(cfg *Config) { cfg.MaxInlineBytes = testChunkSize })}
 				forward := &portForward{target: c.nodes[4].Address(), drop: drop}
 				c.cfg = forward.config()
 				sdk := c.dial()

@@ -99,7 +99,7 @@ func streamGoroutines(t testing.TB) int {
 // Streamed and unary writes return the same outcomes, codes, reasons and messages.
 func TestWriteStreamMatchesUnary(t *testing.T) {
 	virtual(t, func(t *testing.T) {
-		c := startCluster(t, 3, 2, func(cfg *Config) { cfg.MaxValueBytes = 1000 })
+		c := startCluster(t, 3, 2, func(cfg *Config) { cfg.MaxInlineBytes = 1000 })
 		ctx := testContext(t)
 		_, err := c.put("key", "value", nil)
 		require.NoError(t, err)

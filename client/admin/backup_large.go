@@ -93,7 +93,7 @@ func (m *Importer) ImportLarge(
 	}
 	u, err := upload.Begin(ctx, caller, &kvdv1.BeginUploadRequest{
 		NamespaceId: it.GetNamespaceId(), Key: it.GetKey(), Precondition: &kvdv1.Precondition{IfAbsent: true},
-	}, int(m.cluster.GetMaxValueBytes()))
+	}, int(m.cluster.GetMaxInlineBytes()))
 	switch {
 	case errors.As(err, new(*upload.ConflictError)):
 		// The key exists, so skip the upload. The call to Import below checks whether the existing

@@ -137,7 +137,7 @@ func (n *fakeNode) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest)
 		if n.calls++; n.addNamespace && n.calls > 1 {
 			all = append(all, &kvdv1.NamespaceInfo{Id: 2, Name: "new", OneSided: true})
 		}
-		return &kvdv1.OpenExportResponse{Cluster: &kvdv1.BackupCluster{ClusterId: "fake", Shards: 3, HashSeed: 5, MaxValueBytes: 1 << 20, Namespaces: all}}, nil
+		return &kvdv1.OpenExportResponse{Cluster: &kvdv1.BackupCluster{ClusterId: "fake", Shards: 3, HashSeed: 5, MaxInlineBytes: 1 << 20, Namespaces: all}}, nil
 	}
 	id := uint64(req.GetShard())
 	if req.GetShard() == 2 {

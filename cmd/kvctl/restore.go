@@ -196,8 +196,8 @@ func (r *restoreRun) prepare(ctx, first context.Context, a *admin.Client) (err e
 		return err
 	}
 	c := r.importer.Cluster()
-	if r.summary != nil && r.summary.MaxValue > c.GetMaxValueBytes() {
-		return fmt.Errorf("%w: the backup contains a value of %d bytes, but the cluster's limit is %d; raise --max-value-bytes on every node; nothing was changed", client.ErrInvalid, r.summary.MaxValue, c.GetMaxValueBytes())
+	if r.summary != nil && r.summary.MaxValue > c.GetMaxInlineBytes() {
+		return fmt.Errorf("%w: the backup contains an inline value of %d bytes, but the cluster's limit is %d; raise --max-inline-size on every node; nothing was changed", client.ErrInvalid, r.summary.MaxValue, c.GetMaxInlineBytes())
 	}
 	if r.resume {
 		return nil

@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/internal/cliflags"
 )
 
-// Every setting can come from a flag (--max-value-bytes), the environment (KVD_MAX_VALUE_BYTES) or
-// the configuration file (max-value-bytes), in that order of precedence.
+// Every setting can come from a flag (--max-inline-size), the environment (KVD_MAX_INLINE_SIZE) or
+// the configuration file (max-inline-size), in that order of precedence.
 
 const envPrefix = "KVD_"
 

@@ -106,7 +106,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "Storage", func() {
 		fs.Var(newBytes(&s.sizes.BlockCache, 0), "block-cache-size",
 			"size of the storage engine's block cache (default: derived from --memory)")
-		fs.Var(newBytes(&s.maxValue, 1<<20), "max-value-bytes",
+		fs.Var(newBytes(&s.maxValue, 1<<20), "max-inline-size",
 			"size above which a value is split into chunks; must be the same on all nodes")
 		fs.DurationVar(&s.ChunkGrace, "chunk-grace", time.Minute,
 			"how long to keep the chunks of a replaced value or an abandoned upload")
@@ -376,7 +376,7 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	if err != nil {
 		return cfg, usageError{err}
 	}
-	cfg.Memory, cfg.MaxValueBytes = budget, int(s.maxValue)
+	cfg.Memory, cfg.MaxInlineBytes = budget, int(s.maxValue)
 	if cfg.SnapshotRate = int64(min(s.snapshotRate, math.MaxInt64)); cfg.SnapshotRate == 0 {
 		cfg.SnapshotRate = -1 // unlimited; 0 would select the default
 	}

@@ -208,7 +208,7 @@ type SessionOpened struct {
 	HashSeed       uint64                 `protobuf:"varint,9,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
 	LayoutVersion  uint32                 `protobuf:"varint,10,opt,name=layout_version,json=layoutVersion,proto3" json:"layout_version,omitempty"`
 	MaxKeyBytes    uint32                 `protobuf:"varint,11,opt,name=max_key_bytes,json=maxKeyBytes,proto3" json:"max_key_bytes,omitempty"`
-	MaxValueBytes  uint32                 `protobuf:"varint,12,opt,name=max_value_bytes,json=maxValueBytes,proto3" json:"max_value_bytes,omitempty"`
+	MaxInlineBytes uint32                 `protobuf:"varint,12,opt,name=max_inline_bytes,json=maxInlineBytes,proto3" json:"max_inline_bytes,omitempty"`
 	HostId         string                 `protobuf:"bytes,13,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"` // Processes with equal host IDs can share memory.
 	Transports     []string               `protobuf:"bytes,14,rep,name=transports,proto3" json:"transports,omitempty"`       // In the node's order of preference.
 	Members        []*Member              `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
@@ -325,9 +325,9 @@ func (x *SessionOpened) GetMaxKeyBytes() uint32 {
 	return 0
 }
 
-func (x *SessionOpened) GetMaxValueBytes() uint32 {
+func (x *SessionOpened) GetMaxInlineBytes() uint32 {
 	if x != nil {
-		return x.MaxValueBytes
+		return x.MaxInlineBytes
 	}
 	return 0
 }
@@ -1495,7 +1495,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\xa9\x04\n" +
+	"\x05event\"\xab\x04\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1510,8 +1510,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\thash_seed\x18\t \x01(\x04R\bhashSeed\x12%\n" +
 	"\x0elayout_version\x18\n" +
 	" \x01(\rR\rlayoutVersion\x12\"\n" +
-	"\rmax_key_bytes\x18\v \x01(\rR\vmaxKeyBytes\x12&\n" +
-	"\x0fmax_value_bytes\x18\f \x01(\rR\rmaxValueBytes\x12\x17\n" +
+	"\rmax_key_bytes\x18\v \x01(\rR\vmaxKeyBytes\x12(\n" +
+	"\x10max_inline_bytes\x18\f \x01(\rR\x0emaxInlineBytes\x12\x17\n" +
 	"\ahost_id\x18\r \x01(\tR\x06hostId\x12\x1e\n" +
 	"\n" +
 	"transports\x18\x0e \x03(\tR\n" +

@@ -28,15 +28,15 @@ type BackupCluster struct {
 	HashSeed  uint64                 `protobuf:"varint,2,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
 	Shards    uint32                 `protobuf:"varint,3,opt,name=shards,proto3" json:"shards,omitempty"`
 	// The meta group's log index at which the namespaces and tokens were read.
-	Index         uint64           `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"`
-	Term          uint64           `protobuf:"varint,5,opt,name=term,proto3" json:"term,omitempty"`
-	Namespaces    []*NamespaceInfo `protobuf:"bytes,6,rep,name=namespaces,proto3" json:"namespaces,omitempty"`
-	Tokens        []*TokenRecord   `protobuf:"bytes,7,rep,name=tokens,proto3" json:"tokens,omitempty"`
-	Version       string           `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"` // Software version of the exporting node.
-	TakenUnixMs   int64            `protobuf:"varint,9,opt,name=taken_unix_ms,json=takenUnixMs,proto3" json:"taken_unix_ms,omitempty"`
-	MaxValueBytes uint64           `protobuf:"varint,10,opt,name=max_value_bytes,json=maxValueBytes,proto3" json:"max_value_bytes,omitempty"` // Value size limit of the exporting node.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Index          uint64           `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"`
+	Term           uint64           `protobuf:"varint,5,opt,name=term,proto3" json:"term,omitempty"`
+	Namespaces     []*NamespaceInfo `protobuf:"bytes,6,rep,name=namespaces,proto3" json:"namespaces,omitempty"`
+	Tokens         []*TokenRecord   `protobuf:"bytes,7,rep,name=tokens,proto3" json:"tokens,omitempty"`
+	Version        string           `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"` // Software version of the exporting node.
+	TakenUnixMs    int64            `protobuf:"varint,9,opt,name=taken_unix_ms,json=takenUnixMs,proto3" json:"taken_unix_ms,omitempty"`
+	MaxInlineBytes uint64           `protobuf:"varint,10,opt,name=max_inline_bytes,json=maxInlineBytes,proto3" json:"max_inline_bytes,omitempty"` // Value size limit of the exporting node.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *BackupCluster) Reset() {
@@ -132,9 +132,9 @@ func (x *BackupCluster) GetTakenUnixMs() int64 {
 	return 0
 }
 
-func (x *BackupCluster) GetMaxValueBytes() uint64 {
+func (x *BackupCluster) GetMaxInlineBytes() uint64 {
 	if x != nil {
-		return x.MaxValueBytes
+		return x.MaxInlineBytes
 	}
 	return 0
 }
@@ -923,7 +923,7 @@ var File_kvd_v1_backup_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/backup.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x10kvd/v1/log.proto\"\xd7\x02\n" +
+	"\x13kvd/v1/backup.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x10kvd/v1/log.proto\"\xd9\x02\n" +
 	"\rBackupCluster\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1b\n" +
@@ -936,9 +936,9 @@ const file_kvd_v1_backup_proto_rawDesc = "" +
 	"namespaces\x12+\n" +
 	"\x06tokens\x18\a \x03(\v2\x13.kvd.v1.TokenRecordR\x06tokens\x12\x18\n" +
 	"\aversion\x18\b \x01(\tR\aversion\x12\"\n" +
-	"\rtaken_unix_ms\x18\t \x01(\x03R\vtakenUnixMs\x12&\n" +
-	"\x0fmax_value_bytes\x18\n" +
-	" \x01(\x04R\rmaxValueBytes\"w\n" +
+	"\rtaken_unix_ms\x18\t \x01(\x03R\vtakenUnixMs\x12(\n" +
+	"\x10max_inline_bytes\x18\n" +
+	" \x01(\x04R\x0emaxInlineBytes\"w\n" +
 	"\vBackupShard\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +

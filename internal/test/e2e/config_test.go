@@ -79,7 +79,7 @@ func TestInvalidStartFlags(t *testing.T) {
 		{[]string{"start", "--data-dir", dir, "--log-level", "loud"}, "debug, info, warn or error"},
 		{[]string{"start", "--data-dir", dir, "--log-format", "xml"}, "text or json"},
 		{[]string{"start", "--data-dir", dir, "--shm-uids", "root"}, "shm-uids"},
-		{[]string{"start", "--data-dir", dir, "--max-value-bytes", "1TiB"}, "value size limit"},
+		{[]string{"start", "--data-dir", dir, "--max-inline-size", "1TiB"}, "inline size limit"},
 		{[]string{"start", "--data-dir", dir, "--max-region-size", "1MiB"}, "MaxRegionBytes"},
 		{[]string{"start", "--data-dir", dir, "--max-region-size", "1GiB"}, "MaxRegionBytes"},
 		{[]string{"start", "--data-dir", dir, "--arena-size", "1"}, "LimitBytes"},

@@ -127,7 +127,7 @@ func TestChangedSettings(t *testing.T) {
 		command{bin: kvdBin, args: withFlags(c.Node(1).Args(), flag, value)}.run(t).startFailed(t, 2, flag)
 	}
 
-	c.restart(t, 1, "--arena-size", "16MiB", "--max-value-bytes", "64KiB", "--transports", "tcp", "--zone", "east")
+	c.restart(t, 1, "--arena-size", "16MiB", "--max-inline-size", "64KiB", "--transports", "tcp", "--zone", "east")
 	cl := c.dial(t, nil)
 	checkValues(t, cl, values)
 	checkValues(t, cl, fill(t, cl, "new", 2, 200<<10))

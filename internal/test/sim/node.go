@@ -114,7 +114,7 @@ func (n *node) start() {
 		cfg.MinPayloadBytes, cfg.SegmentBytes = 64, 4<<10
 	}
 	if s.run.Large {
-		cfg.MaxValueBytes, cfg.ChunkGrace = largeChunkSize, largeGrace
+		cfg.MaxInlineBytes, cfg.ChunkGrace = largeChunkSize, largeGrace
 	}
 	for _, c := range s.clients {
 		cfg.Providers = append(cfg.Providers, provider{c.fabric.Host(n.host()), c.transport()})

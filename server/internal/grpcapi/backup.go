@@ -179,7 +179,7 @@ func (b *backupService) exportCluster(ctx context.Context) (resp *kvdv1.OpenExpo
 	}
 	m := b.cfg.Members.Manifest()
 	c.ClusterId, c.HashSeed, c.Shards = m.GetClusterId(), m.GetHashSeed(), m.GetShards()
-	c.Version, c.MaxValueBytes = b.cfg.Version, uint64(b.cfg.MaxValueBytes)
+	c.Version, c.MaxInlineBytes = b.cfg.Version, uint64(b.cfg.MaxInlineBytes)
 	return &kvdv1.OpenExportResponse{Shard: &kvdv1.BackupShard{Index: c.GetIndex(), Term: c.GetTerm()}, Cluster: c}, nil
 }
 

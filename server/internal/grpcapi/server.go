@@ -89,9 +89,9 @@ type Config struct {
 
 	// The Server does not act on these settings. It only includes them in Status responses and in
 	// backups.
-	Version       string
-	MaxValueBytes int
-	ArenaBytes    uint64
+	Version        string
+	MaxInlineBytes int
+	ArenaBytes     uint64
 
 	Life    *lifecycle.State
 	Clock   clock.Clock

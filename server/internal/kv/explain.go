@@ -32,7 +32,7 @@ const (
 func (s *Service) Explain(
 	ctx context.Context, p auth.Principal, req *kvdv1.ExplainRequest,
 ) (*kvdv1.ExplainResponse, error) {
-	release, err := s.admit(p, s.cfg.MaxValueBytes)
+	release, err := s.admit(p, s.cfg.MaxInlineBytes)
 	if err != nil {
 		return nil, err
 	}

@@ -86,7 +86,7 @@ func (s *Service) estimateSize(r *replica.Replica, req keyRequest) int64 {
 			return int64(loc.Length)
 		}
 	}
-	return int64(s.cfg.MaxValueBytes)
+	return int64(s.cfg.MaxInlineBytes)
 }
 
 // List returns one page of a shard's keys. Expired keys are omitted, so a page may be empty even

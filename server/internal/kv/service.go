@@ -59,9 +59,9 @@ type Config struct {
 	Manifest *kvdv1.Manifest
 	// BootID identifies this run of the node. It tells clients which process's memory the value
 	// locations in responses refer to.
-	BootID        uint64
-	MaxValueBytes int
-	ArenaBytes    uint64
+	BootID         uint64
+	MaxInlineBytes int
+	ArenaBytes     uint64
 	// WriterTTL is how long the deduplication state of an idle writer is kept.
 	WriterTTL time.Duration
 	// UploadTTL is how long an upload stays open without being renewed.

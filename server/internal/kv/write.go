@@ -190,10 +190,10 @@ func checkWriter(w *kvdv1.WriterStamp) error {
 }
 
 func (s *Service) checkValue(value []byte) error {
-	if len(value) > s.cfg.MaxValueBytes {
+	if len(value) > s.cfg.MaxInlineBytes {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE,
 			"value of %d bytes exceeds the limit of %d; upload it in chunks, as the SDK does",
-			len(value), s.cfg.MaxValueBytes)
+			len(value), s.cfg.MaxInlineBytes)
 	}
 	return nil
 }
