@@ -18,7 +18,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction(shm.DeathWordGoroutine))
+	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction(shm.LivenessWordGoroutine))
 }
 
 // network carries gRPC for all tests that do not use real transports, so that they can run in

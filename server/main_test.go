@@ -26,7 +26,7 @@ func TestMain(m *testing.M) {
 		fmt.Fprintln(os.Stderr, "failed to set test parallelism:", err)
 		os.Exit(2)
 	}
-	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction(shm.DeathWordGoroutine))
+	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction(shm.LivenessWordGoroutine))
 }
 
 // virtualNet is the network of the running virtual test. It is nil in other tests.

@@ -34,7 +34,7 @@ func (c *checker) checkShards() {
 		c.add(Unavailable, NoReplica, nil, "shard state is unknown because no node reported its replicas; resolve the node problems first")
 		return
 	}
-	behind := map[uint64]*lagging{}
+	behind := map[uint64]*nodeLag{}
 	for shard := range last + 1 {
 		if c.checkDivergence(shard, byShard[shard]) && c.checkShard(shard, byShard[shard], replication, behind) && shard != 0 {
 			c.report.Serving++
@@ -83,7 +83,7 @@ func (c *checker) checkDivergence(shard uint32, all []replica) bool {
 }
 
 // checkShard checks one group and reports whether it is serving.
-func (c *checker) checkShard(shard uint32, all []replica, replication uint32, behind map[uint64]*lagging) bool {
+func (c *checker) checkShard(shard uint32, all []replica, replication uint32, behind map[uint64]*nodeLag) bool {
 	level, impact := outageImpact(shard)
 	if len(all) == 0 {
 		c.addShard(level, NoReplica, shard, nil, fmt.Sprintf("no reachable node has a replica; %s; start the unreachable nodes", impact))
@@ -216,9 +216,9 @@ func (c *checker) reportMove(shard uint32, best replica, what string) {
 	c.addShard(Info, Moving, shard, nil, fmt.Sprintf("move in progress: %s", what))
 }
 
-// lagging records the shards in which one node's replicas are behind their leaders, and the largest
+// nodeLag records the shards in which one node's replicas are behind their leaders, and the largest
 // such lag.
-type lagging struct {
+type nodeLag struct {
 	shards   []uint32
 	snapshot []uint32
 	worst    uint64
@@ -226,10 +226,10 @@ type lagging struct {
 }
 
 // checkLag records the lag of active voters. Learners are expected to be behind.
-func (c *checker) checkLag(shard uint32, best replica, all []replica, active []uint64, behind map[uint64]*lagging) {
-	of := func(node uint64) *lagging {
+func (c *checker) checkLag(shard uint32, best replica, all []replica, active []uint64, behind map[uint64]*nodeLag) {
+	of := func(node uint64) *nodeLag {
 		if behind[node] == nil {
-			behind[node] = &lagging{}
+			behind[node] = &nodeLag{}
 		}
 		return behind[node]
 	}
@@ -260,7 +260,7 @@ func (c *checker) checkLag(shard uint32, best replica, all []replica, active []u
 	}
 }
 
-func (c *checker) reportLagging(behind map[uint64]*lagging) {
+func (c *checker) reportLagging(behind map[uint64]*nodeLag) {
 	var nodes []uint64
 	for id := range behind {
 		nodes = append(nodes, id)

@@ -14,8 +14,8 @@ import (
 // history.Drop (conditional delete) of the resulting version releases it.
 const LockPrefix = "lock/"
 
-// holding is an interval during which a process definitely held a lock.
-type holding struct {
+// lockInterval is an interval during which a process definitely held a lock.
+type lockInterval struct {
 	from, to int64
 	op       *history.Op
 }
@@ -36,18 +36,18 @@ func (x *index) locks() {
 				}
 			}
 		}
-		var held []holding
+		var held []lockInterval
 		for _, op := range k.strong {
 			if op.Kind != history.Add || op.Outcome != history.OK {
 				continue
 			}
-			h := holding{op.Return, math.MaxInt64, op}
+			h := lockInterval{op.Return, math.MaxInt64, op}
 			if end, ok := ends[op.Version]; ok {
 				h.to = end
 			}
 			held = append(held, h)
 		}
-		slices.SortFunc(held, func(a, b holding) int { return cmp.Compare(a.from, b.from) })
+		slices.SortFunc(held, func(a, b lockInterval) int { return cmp.Compare(a.from, b.from) })
 		for i := 1; i < len(held); i++ {
 			if a, b := held[i-1], held[i]; b.from < a.to {
 				x.findings = append(x.findings, Finding{KindLock, name, fmt.Sprintf(

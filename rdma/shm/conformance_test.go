@@ -22,7 +22,7 @@ func TestMain(m *testing.M) {
 		runRole(role)
 		os.Exit(0)
 	}
-	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction(DeathWordGoroutine))
+	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction(LivenessWordGoroutine))
 }
 
 var bootCounter atomic.Uint64

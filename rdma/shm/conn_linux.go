@@ -18,12 +18,12 @@ var errServerDied = fmt.Errorf("%w: shm: the server process died", rdma.ErrConnL
 // conn implements rdma.Conn. Only receiveLoop reads the socket and changes the mappings; Post just
 // reads the table of mapped regions.
 type conn struct {
-	in      *initiator
-	sock    *net.UnixConn
-	answer  answer
-	timeout time.Duration
-	death   []byte // server liveness page (see page.go); mapped until receiveLoop ends
-	page    []byte // connection status page; mapped until receiveLoop ends
+	in       *initiator
+	sock     *net.UnixConn
+	answer   answer
+	timeout  time.Duration
+	liveness []byte // server liveness page (see page.go); mapped until receiveLoop ends
+	page     []byte // connection status page; mapped until receiveLoop ends
 
 	table   atomic.Pointer[table] // nil once the connection has ended
 	readers readers
@@ -47,15 +47,15 @@ type request struct {
 	err  error // valid when done is closed
 }
 
-func newConn(in *initiator, sock *net.UnixConn, a answer, tid uint32, death, page []byte) *conn {
+func newConn(in *initiator, sock *net.UnixConn, a answer, tid uint32, liveness, page []byte) *conn {
 	c := &conn{
-		in: in, sock: sock, answer: a, timeout: in.timeout, death: death, page: page,
+		in: in, sock: sock, answer: a, timeout: in.timeout, liveness: liveness, page: page,
 		regions: make(map[rdma.RegionID][]byte),
 		done:    make(chan struct{}), unmapped: make(chan struct{}),
 	}
 	c.mu.waiting = make(map[rdma.RegionID]*request)
 	c.mu.changed = make(chan struct{})
-	empty := &table{alive: deathWord(death), tid: tid, state: wordAt(page, offWord)}
+	empty := &table{alive: livenessWord(liveness), tid: tid, state: wordAt(page, offWord)}
 	c.table.Store(empty.with(nil, 0))
 	return c
 }
@@ -185,7 +185,7 @@ func (c *conn) closeReason(err error) error {
 	if state := load64(c.page, offWord); state&stateEnded != 0 {
 		return endError(state)
 	}
-	if atomic.LoadUint32(deathWord(c.death))&ownerDied != 0 {
+	if atomic.LoadUint32(livenessWord(c.liveness))&ownerDied != 0 {
 		return errServerDied
 	}
 	return brokenSocket("connection", err)
@@ -287,7 +287,7 @@ func (c *conn) publish(count func(old *table) uint64) bool {
 // unmap releases all mappings. There must be no active readers and no way for new ones to start.
 func (c *conn) unmap() {
 	c.table.Store(nil)
-	all := [][]byte{c.death, c.page}
+	all := [][]byte{c.liveness, c.page}
 	for _, m := range c.regions {
 		all = append(all, m)
 	}

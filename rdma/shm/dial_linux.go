@@ -198,19 +198,19 @@ func (d *dial) handshake(sock *net.UnixConn, a answer) (*conn, error) {
 		return nil, err
 	}
 	size := uint64(os.Getpagesize())
-	death, err := mapSealed(fds[0], size, "liveness page")
+	liveness, err := mapSealed(fds[0], size, "liveness page")
 	if err != nil {
 		closeFDs(fds[1:])
 		return nil, err
 	}
 	page, err := mapSealed(fds[1], size, "connection page")
 	if err != nil {
-		return nil, errors.Join(err, unix.Munmap(death))
+		return nil, errors.Join(err, unix.Munmap(liveness))
 	}
-	if err := checkPages(death, page, a, w.tid); err != nil {
-		return nil, errors.Join(err, unix.Munmap(death), unix.Munmap(page))
+	if err := checkPages(liveness, page, a, w.tid); err != nil {
+		return nil, errors.Join(err, unix.Munmap(liveness), unix.Munmap(page))
 	}
-	return newConn(d.in, sock, a, w.tid, death, page), nil
+	return newConn(d.in, sock, a, w.tid, liveness, page), nil
 }
 
 func refusalError(msg []byte) error {

@@ -74,11 +74,11 @@ const goodSeals = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW
 
 const fakeTID, fakeProcess = 77, 0xabc
 
-func (f *fakeServer) deathPage(seals int) int {
+func (f *fakeServer) livenessPage(seals int) int {
 	return f.file(os.Getpagesize(), seals, func(b []byte) {
-		store64(b, offMagic, deathMagic)
+		store64(b, offMagic, livenessMagic)
 		store64(b, offProcess, fakeProcess)
-		*deathWord(b) = fakeTID
+		*livenessWord(b) = fakeTID
 	})
 }
 
@@ -100,12 +100,12 @@ func (f *fakeServer) send(msg []byte, fds ...int) error { return sendNow(f.sock,
 
 // welcomed completes a valid handshake and returns the client's connection.
 func (f *fakeServer) welcomed() *conn {
-	death, page := f.deathPage(goodSeals), f.connPage(nil)
+	liveness, page := f.livenessPage(goodSeals), f.connPage(nil)
 	greeted := make(chan error, 1)
 	go func() {
 		err := f.greet()
 		if err == nil {
-			err = f.send(f.welcome(), death, page)
+			err = f.send(f.welcome(), liveness, page)
 		}
 		greeted <- err
 	}()
@@ -145,46 +145,46 @@ func TestHostileHandshake(t *testing.T) {
 		{"hangs up", func(server) error { return nil }, rdma.ErrConnLost, "hung up"},
 		{"noise", func(f server) error { return f.send([]byte("HTTP/1.1 400 Bad Request")) }, rdma.ErrHandshake, "not a kvd shm peer"},
 		{"too long", func(f server) error { return f.send(make([]byte, maxMessage+1)) }, rdma.ErrHandshake, "more than 512 bytes"},
-		{"truncated", func(f server) error { return f.send(f.welcome()[:9], f.deathPage(goodSeals), f.connPage(nil)) }, rdma.ErrHandshake, "truncated"},
+		{"truncated", func(f server) error { return f.send(f.welcome()[:9], f.livenessPage(goodSeals), f.connPage(nil)) }, rdma.ErrHandshake, "truncated"},
 		{"no descriptors", func(f server) error { return f.send(f.welcome()) }, rdma.ErrHandshake, "0 file descriptors"},
-		{"one descriptor", func(f server) error { return f.send(f.welcome(), f.deathPage(goodSeals)) }, rdma.ErrHandshake, "1 file descriptors"},
+		{"one descriptor", func(f server) error { return f.send(f.welcome(), f.livenessPage(goodSeals)) }, rdma.ErrHandshake, "1 file descriptors"},
 		{"many descriptors", func(f server) error {
-			d := f.deathPage(goodSeals)
+			d := f.livenessPage(goodSeals)
 			return f.send(f.welcome(), d, d, d, d, d, d)
 		}, rdma.ErrHandshake, "more than"},
 		{"another version", func(f server) error {
 			w := f.welcome()
 			w[1]++
-			return f.send(w, f.deathPage(goodSeals), f.connPage(nil))
+			return f.send(w, f.livenessPage(goodSeals), f.connPage(nil))
 		}, rdma.ErrHandshake, "version 2, want 1"},
 		{"wrong proof", func(f server) error {
-			return f.send(welcome{tid: fakeTID}.encode(), f.deathPage(goodSeals), f.connPage(nil))
+			return f.send(welcome{tid: fakeTID}.encode(), f.livenessPage(goodSeals), f.connPage(nil))
 		}, rdma.ErrHandshake, "failed authentication"},
-		{"not sealed", func(f server) error { return f.send(f.welcome(), f.deathPage(unix.F_SEAL_GROW), f.connPage(nil)) }, rdma.ErrHandshake, "seals"},
+		{"not sealed", func(f server) error { return f.send(f.welcome(), f.livenessPage(unix.F_SEAL_GROW), f.connPage(nil)) }, rdma.ErrHandshake, "seals"},
 		{"not a memfd", func(f server) error {
 			r, err := os.Open("/proc/self/exe")
 			if err != nil {
 				return err
 			}
 			defer func() { _ = r.Close() }()
-			return f.send(f.welcome(), f.deathPage(goodSeals), int(r.Fd()))
+			return f.send(f.welcome(), f.livenessPage(goodSeals), int(r.Fd()))
 		}, rdma.ErrHandshake, "not a memfd"},
 		{"wrong size", func(f server) error {
-			return f.send(f.welcome(), f.deathPage(goodSeals), f.file(3*os.Getpagesize(), goodSeals, nil))
+			return f.send(f.welcome(), f.livenessPage(goodSeals), f.file(3*os.Getpagesize(), goodSeals, nil))
 		}, rdma.ErrHandshake, "bytes, want"},
 		{"empty file", func(f server) error { return f.send(f.welcome(), f.file(0, goodSeals, nil), f.connPage(nil)) }, rdma.ErrHandshake, "0 bytes"},
 		{"another boot", func(f server) error {
-			return f.send(f.welcome(), f.deathPage(goodSeals), f.connPage(func(b []byte) { store64(b, offBoot, 99) }))
+			return f.send(f.welcome(), f.livenessPage(goodSeals), f.connPage(func(b []byte) { store64(b, offBoot, 99) }))
 		}, rdma.ErrHandshake, "boot id"},
 		{"another node", func(f server) error {
-			return f.send(f.welcome(), f.deathPage(goodSeals), f.connPage(func(b []byte) { store64(b, offNode, 99) }))
+			return f.send(f.welcome(), f.livenessPage(goodSeals), f.connPage(func(b []byte) { store64(b, offNode, 99) }))
 		}, rdma.ErrHandshake, "node id"},
-		{"death page of another process", func(f server) error {
-			return f.send(f.welcome(), f.deathPage(goodSeals), f.connPage(func(b []byte) { store64(b, offProcess, 99) }))
+		{"liveness page of another process", func(f server) error {
+			return f.send(f.welcome(), f.livenessPage(goodSeals), f.connPage(func(b []byte) { store64(b, offProcess, 99) }))
 		}, rdma.ErrHandshake, "process"},
-		{"pages swapped", func(f server) error { return f.send(f.welcome(), f.connPage(nil), f.deathPage(goodSeals)) }, rdma.ErrHandshake, "magic"},
+		{"pages swapped", func(f server) error { return f.send(f.welcome(), f.connPage(nil), f.livenessPage(goodSeals)) }, rdma.ErrHandshake, "magic"},
 		{"zero thread ID", func(f server) error {
-			return f.send(welcome{proof: f.a.proof}.encode(), f.deathPage(goodSeals), f.connPage(nil))
+			return f.send(welcome{proof: f.a.proof}.encode(), f.livenessPage(goodSeals), f.connPage(nil))
 		}, rdma.ErrHandshake, "thread id"},
 		{"refusal", func(f server) error { return f.send(refusal{code: refuseUID, text: "user 5 may not"}.encode()) }, rdma.ErrRevoked, "user 5 may not"},
 		{"refusal with invalid length", func(f server) error { return f.send([]byte{msgRefuse, 1, 0, 255, 255}) }, rdma.ErrHandshake, "refusal"},

@@ -3,6 +3,6 @@
 // does not involve the server. See DESIGN.md for how clients detect revocation and crashes.
 package shm
 
-// DeathWordGoroutine names a goroutine that runs until the server process exits. Leak checkers must
+// LivenessWordGoroutine names a goroutine that runs until the server process exits. Leak checkers must
 // ignore it.
-const DeathWordGoroutine = "github.com/kvd-io/kvd/rdma/shm.holdDeathWord"
+const LivenessWordGoroutine = "github.com/kvd-io/kvd/rdma/shm.holdLivenessWord"

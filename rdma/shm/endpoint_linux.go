@@ -67,7 +67,7 @@ func (e *endpoint) attach(c *net.UnixConn) error {
 		return fmt.Errorf("shm: allocate connection page: %w", err)
 	}
 	store64(page.Bytes(), offMagic, connMagic)
-	store64(page.Bytes(), offProcess, e.target.death.process)
+	store64(page.Bytes(), offProcess, e.target.liveness.process)
 	store64(page.Bytes(), offNode, e.target.cfg.NodeID)
 	store64(page.Bytes(), offBoot, e.target.cfg.BootID)
 
@@ -76,8 +76,8 @@ func (e *endpoint) attach(c *net.UnixConn) error {
 	if e.mu.ended {
 		return errors.Join(errors.New("shm: server closed the endpoint during the handshake"), page.Free())
 	}
-	msg := welcome{proof: e.proof, tid: e.target.death.tid}.encode()
-	if err := sendNow(c, msg, e.target.death.memory.FD(), page.FD()); err != nil {
+	msg := welcome{proof: e.proof, tid: e.target.liveness.tid}.encode()
+	if err := sendNow(c, msg, e.target.liveness.memory.FD(), page.FD()); err != nil {
 		return errors.Join(fmt.Errorf("shm: send handshake response: %w", err), page.Free())
 	}
 	if e.mu.expiry != nil {

@@ -10,25 +10,25 @@ import (
 
 // A client checks two read-only status pages to decide whether the data it copied is valid.
 //
-// Each server process has one death page:
+// Each server process has one liveness page:
 //
-//	offset  0  u64  deathMagic
+//	offset  0  u64  livenessMagic
 //	        8  u64  random process identifier
-//	       64  u32  death word: the owner's thread ID, or ownerDied after the process exits
+//	       64  u32  liveness word: the owner's thread ID, or ownerDied after the process exits
 //
 // Each connection has one connection page:
 //
 //	offset  0  u64  connMagic
-//	        8  u64  process identifier, matching the death page
+//	        8  u64  process identifier, matching the liveness page
 //	       16  u64  node ID
 //	       24  u64  boot ID
 //	       64  u64  state: the number of revoked regions, or stateEnded|reason once closed
 //
 // The mutable words have their own cache line.
 const (
-	pageSize   = 4096
-	deathMagic = 0x6b76642d64656164
-	connMagic  = 0x6b76642d636f6e6e
+	pageSize      = 4096
+	livenessMagic = 0x6b76642d64656164
+	connMagic     = 0x6b76642d636f6e6e
 
 	offMagic   = 0
 	offProcess = 8
@@ -75,20 +75,20 @@ func wordAt(page []byte, off int) *uint64 { return (*uint64)(unsafe.Pointer(&pag
 func load64(page []byte, off int) uint64     { return atomic.LoadUint64(wordAt(page, off)) }
 func store64(page []byte, off int, v uint64) { atomic.StoreUint64(wordAt(page, off), v) }
 
-func deathWord(page []byte) *uint32 { return (*uint32)(unsafe.Pointer(&page[offWord])) }
+func livenessWord(page []byte) *uint32 { return (*uint32)(unsafe.Pointer(&page[offWord])) }
 
 // checkPages verifies that the status pages belong to the server that issued the handshake answer.
-func checkPages(death, conn []byte, a answer, tid uint32) error {
+func checkPages(liveness, conn []byte, a answer, tid uint32) error {
 	bad := func(what string, got, want uint64) error {
 		return fmt.Errorf("%w: shm: %s is %#x, want %#x: the socket belongs to a different server", rdma.ErrHandshake, what, got, want)
 	}
-	if got := load64(death, offMagic); got != deathMagic {
-		return bad("liveness page magic", got, deathMagic)
+	if got := load64(liveness, offMagic); got != livenessMagic {
+		return bad("liveness page magic", got, livenessMagic)
 	}
 	if got := load64(conn, offMagic); got != connMagic {
 		return bad("connection page's magic", got, connMagic)
 	}
-	if got, want := load64(conn, offProcess), load64(death, offProcess); got != want {
+	if got, want := load64(conn, offProcess), load64(liveness, offProcess); got != want {
 		return bad("process identifier in the connection page", got, want)
 	}
 	if got := load64(conn, offNode); got != a.node {

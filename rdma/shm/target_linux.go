@@ -22,12 +22,12 @@ func (p *Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	if err := p.Validate(); err != nil {
 		return nil, err
 	}
-	death, err := processDeath()
+	liveness, err := processLiveness()
 	if err != nil {
 		return nil, err
 	}
 	t := &target{
-		provider: p.withDefaults(), cfg: cfg, death: death, log: cfg.Logger,
+		provider: p.withDefaults(), cfg: cfg, liveness: liveness, log: cfg.Logger,
 		uids: newUIDSet(p.AllowedUIDs), host: HostID(),
 	}
 	if t.log == nil {
@@ -52,7 +52,7 @@ func (p *Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 type target struct {
 	provider Provider // settings with defaults applied
 	cfg      rdma.TargetConfig
-	death    *death
+	liveness *liveness
 	log      *slog.Logger
 	uids     uidSet
 	host     string

@@ -39,16 +39,16 @@ type Log struct {
 		sync.Mutex
 		segments map[uint64]*segment
 		newest   uint64 // highest segment number assigned
-		deaths   uint64 // logical clock that advances whenever a segment becomes unused
+		releases uint64 // logical clock that advances whenever a segment becomes unused
 		holds    map[*Hold]struct{}
 	}
 }
 
 type segment struct {
-	size    int64
-	refs    int64  // referenced bytes
-	writing bool   // a Writer has the segment open
-	diedAt  uint64 // value of the deaths counter when the segment last became unused
+	size       int64
+	refs       int64  // referenced bytes
+	writing    bool   // a Writer has the segment open
+	releasedAt uint64 // value of the releases counter when the segment last became unused
 }
 
 func (s *segment) dead() bool { return s.refs == 0 && !s.writing }
@@ -138,16 +138,16 @@ func (l *Log) Release(refs Refs) {
 			panic(fmt.Sprintf("vlog: release of %d unreferenced bytes in segment %d", bytes, n))
 		}
 		if s.refs -= bytes; s.refs == 0 {
-			l.mu.deaths++
-			s.diedAt = l.mu.deaths
+			l.mu.releases++
+			s.releasedAt = l.mu.releases
 		}
 	}
 }
 
 // A Hold keeps payloads readable for a reader that has no references of its own.
 type Hold struct {
-	l              *Log
-	deaths, newest uint64
+	l                *Log
+	releases, newest uint64
 }
 
 // Hold keeps every payload that is referenced now or later from being deleted, until the returned
@@ -155,7 +155,7 @@ type Hold struct {
 func (l *Log) Hold() *Hold {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	h := &Hold{l: l, deaths: l.mu.deaths, newest: math.MaxUint64}
+	h := &Hold{l: l, releases: l.mu.releases, newest: math.MaxUint64}
 	l.mu.holds[h] = struct{}{}
 	return h
 }
@@ -247,7 +247,7 @@ func (l *Log) purgeable() (dead []uint64, hasNewest bool) {
 
 func (l *Log) heldLocked(n uint64, s *segment) bool {
 	for h := range l.mu.holds {
-		if h.deaths < s.diedAt && n <= h.newest {
+		if h.releases < s.releasedAt && n <= h.newest {
 			return true
 		}
 	}

@@ -230,15 +230,15 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 	}
 }
 
-// stamped is a write that may carry a writer ID and sequence number.
-type stamped interface {
+// sequencedWrite is a write that may carry a writer ID and sequence number.
+type sequencedWrite interface {
 	GetWriter() *kvdv1.WriterStamp
 	GetOwner() string
 }
 
 // once deduplicates a write. If op is a retry, it returns the original result. Otherwise it calls
 // the write function.
-func (s *Shard) once(b *engine.Batch, now int64, op stamped, write func() (WriteResult, error)) (any, error) {
+func (s *Shard) once(b *engine.Batch, now int64, op sequencedWrite, write func() (WriteResult, error)) (any, error) {
 	w := op.GetWriter()
 	if w.GetWriterId() == 0 {
 		return write()

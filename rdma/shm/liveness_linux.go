@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// The death word tells clients whether the server process is alive. It is a robust futex (see
+// The liveness word tells clients whether the server process is alive. It is a robust futex (see
 // get_robust_list(2)) held by a thread that lives as long as the process. When that thread exits
 // for any reason, the kernel replaces the thread ID in the word with FUTEX_OWNER_DIED. It does so
 // before closing the process's files, and therefore before another process can acquire its file
@@ -32,20 +32,20 @@ type robustList struct {
 	entry       uintptr // next pointer of the only entry; points back to the head
 }
 
-// death holds the shared memory word through which clients detect that this process has exited.
-type death struct {
-	memory  *rdma.Memory // the shared page that contains the death word
+// liveness holds the shared memory word through which clients detect that this process has exited.
+type liveness struct {
+	memory  *rdma.Memory // the shared page that contains the liveness word
 	process uint64
 	tid     uint32
 }
 
-// processDeath creates, on first use, the shared memory word that signals this process's exit to
+// processLiveness creates, on first use, the shared memory word that signals this process's exit to
 // clients. All targets share it. Its thread and memory are never released, because the kernel needs
 // them when the process exits.
-var processDeath = sync.OnceValues(newDeath)
+var processLiveness = sync.OnceValues(newLiveness)
 
-func newDeath() (*death, error) {
-	m, err := rdma.AllocMemory("kvd-shm-death", pageSize, rdma.MemoryOptions{Shareable: true})
+func newLiveness() (*liveness, error) {
+	m, err := rdma.AllocMemory("kvd-shm-liveness", pageSize, rdma.MemoryOptions{Shareable: true})
 	if err != nil {
 		return nil, fmt.Errorf("shm: allocate liveness page: %w", err)
 	}
@@ -64,26 +64,26 @@ func newDeath() (*death, error) {
 	if _, err := rand.Read(random[:]); err != nil {
 		return nil, errors.Join(fmt.Errorf("shm: generate random process identifier: %w", err), m.Free(), unix.Munmap(links))
 	}
-	d := &death{memory: m, process: binary.LittleEndian.Uint64(random[:])}
-	store64(m.Bytes(), offMagic, deathMagic)
+	d := &liveness{memory: m, process: binary.LittleEndian.Uint64(random[:])}
+	store64(m.Bytes(), offMagic, livenessMagic)
 	store64(m.Bytes(), offProcess, d.process)
 
 	started := make(chan error, 1)
-	go holdDeathWord(d, links, started)
+	go holdLivenessWord(d, links, started)
 	if err := <-started; err != nil {
 		return nil, errors.Join(err, m.Free(), unix.Munmap(links))
 	}
 	return d, nil
 }
 
-// holdDeathWord registers the calling thread as the futex owner and blocks forever.
-func holdDeathWord(d *death, links []byte, started chan<- error) {
+// holdLivenessWord registers the calling thread as the futex owner and blocks forever.
+func holdLivenessWord(d *liveness, links []byte, started chan<- error) {
 	// The thread stays locked so that the runtime cannot reuse or terminate it.
 	runtime.LockOSThread()
 	list := (*robustList)(unsafe.Pointer(&links[0]))
 	head := uintptr(unsafe.Pointer(list))
 	entry := uintptr(unsafe.Pointer(&list.entry))
-	word := deathWord(d.memory.Bytes())
+	word := livenessWord(d.memory.Bytes())
 
 	list.entry = head
 	list.futexOffset = int(uintptr(unsafe.Pointer(word))) - int(entry)

@@ -29,10 +29,10 @@ import (
 // through a second connection so that it can inspect them after the client unmaps its own.
 type serverChild struct {
 	*child
-	lock        *os.File
-	conn        rdma.Conn
-	death, page []byte
-	tid         uint32
+	lock           *os.File
+	conn           rdma.Conn
+	liveness, page []byte
+	tid            uint32
 }
 
 func startServer(t *testing.T) *serverChild {
@@ -53,7 +53,7 @@ func startServer(t *testing.T) *serverChild {
 
 	a, err := decodeAnswer(s.accept(dial.Offer()))
 	require.NoError(t, err)
-	s.death, s.page, s.tid = rawHandshake(t, a)
+	s.liveness, s.page, s.tid = rawHandshake(t, a)
 
 	s.lock, err = os.OpenFile(lock, os.O_RDWR, 0)
 	require.NoError(t, err)
@@ -84,9 +84,9 @@ func (s *serverChild) tryLock() bool {
 	return unix.Flock(int(s.lock.Fd()), unix.LOCK_EX|unix.LOCK_NB) == nil
 }
 
-func (s *serverChild) word() uint32 { return atomic.LoadUint32(deathWord(s.death)) }
+func (s *serverChild) word() uint32 { return atomic.LoadUint32(livenessWord(s.liveness)) }
 
-func rawHandshake(t testing.TB, a answer) (death, page []byte, tid uint32) {
+func rawHandshake(t testing.TB, a answer) (liveness, page []byte, tid uint32) {
 	sock, err := net.DialUnix("unixpacket", nil, &net.UnixAddr{Name: a.path, Net: "unixpacket"})
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = sock.Close() })
@@ -98,17 +98,17 @@ func rawHandshake(t testing.TB, a answer) (death, page []byte, tid uint32) {
 	w, err := decodeWelcome(msg)
 	require.NoError(t, err)
 	require.Len(t, fds, 2)
-	death, err = mapSealed(fds[0], uint64(os.Getpagesize()), "death page")
+	liveness, err = mapSealed(fds[0], uint64(os.Getpagesize()), "liveness page")
 	require.NoError(t, err)
 	page, err = mapSealed(fds[1], uint64(os.Getpagesize()), "connection page")
 	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, unmapAll(death, page)) })
-	return death, page, w.tid
+	t.Cleanup(func() { require.NoError(t, unmapAll(liveness, page)) })
+	return liveness, page, w.tid
 }
 
-// When the server exits for any reason, the kernel records the exit in shared memory (the death
+// When the server exits for any reason, the kernel records the exit in shared memory (the liveness
 // word) before it releases the server's file lock. Later READs fail.
-func TestDeathWord(t *testing.T) {
+func TestLivenessWord(t *testing.T) {
 	cases := []struct {
 		name string
 		kill func(*testing.T, *serverChild)
@@ -141,7 +141,7 @@ func TestDeathWord(t *testing.T) {
 				require.True(t, time.Now().Before(deadline), "the child still holds its lock")
 				runtime.Gosched()
 			}
-			require.Equal(t, uint32(ownerDied), s.word(), "the lock was released before the death word was set")
+			require.Equal(t, uint32(ownerDied), s.word(), "the lock was released before the liveness word was set")
 			require.ErrorIs(t, s.read(), rdma.ErrConnLost)
 			awaitDone(t, "connection", s.conn.Done())
 			require.ErrorIs(t, s.conn.Err(), rdma.ErrConnLost)
@@ -153,7 +153,7 @@ func TestDeathWord(t *testing.T) {
 
 // A READ fails once shared memory shows that the server has exited, even if the socket is still
 // open.
-func TestDeathWordAlone(t *testing.T) {
+func TestLivenessWordAlone(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
 	fake := *c.table.Load()
@@ -215,12 +215,12 @@ func TestHandshakeEndsBeforeWelcome(t *testing.T) {
 	require.NoError(t, <-connected)
 }
 
-// All targets in a process share one death word, the shared memory word that signals the process's
+// All targets in a process share one liveness word, the shared memory word that signals the process's
 // exit.
-func TestOneDeathWord(t *testing.T) {
-	a, err := processDeath()
+func TestOneLivenessWord(t *testing.T) {
+	a, err := processLiveness()
 	require.NoError(t, err)
-	b, err := processDeath()
+	b, err := processLiveness()
 	require.NoError(t, err)
 	require.Same(t, a, b)
 	// The thread that holds the robust futex must survive the exit of other threads. Make threads
@@ -237,7 +237,7 @@ func TestOneDeathWord(t *testing.T) {
 		}
 		wg.Wait()
 	}
-	require.Equal(t, a.tid, atomic.LoadUint32(deathWord(a.memory.Bytes())))
+	require.Equal(t, a.tid, atomic.LoadUint32(livenessWord(a.memory.Bytes())))
 	_, err = os.Stat(filepath.Join("/proc/self/task", itoa(int(a.tid))))
 	require.NoError(t, err)
 }
