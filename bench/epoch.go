@@ -202,7 +202,8 @@ func (o *epochBench) shuffled(d *dataset, n int) func() []int {
 	}
 }
 
-// compare measures the sources in turn, round after round, and returns their median samples per second.
+// compare measures the sources in turn, round after round, and returns their median samples per
+// second.
 func (o *epochBench) compare(ctx context.Context, name string, readers, keys int, sources ...readerConfig) ([]float64, error) {
 	pools, results := make([]readerPool, len(sources)), make([][]epochResult, len(sources))
 	for i, source := range sources {

@@ -138,8 +138,8 @@ type loadCluster struct {
 	keys [][]byte // all keys written so far
 }
 
-// withCluster runs body on a new cluster. An error is reported as a missed target, so that the other
-// results are not lost.
+// withCluster runs body on a new cluster. An error is reported as a missed target, so that the
+// other results are not lost.
 func (o *loadBench) withCluster(ctx context.Context, name string, f nodeFlags, body func(context.Context, *loadCluster) error, args ...string) {
 	o.logf("starting the %s cluster", name)
 	dir, c := filepath.Join(o.benchRun.dir, name), &loadCluster{}

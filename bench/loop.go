@@ -41,8 +41,8 @@ func (op operation) writeShare() float64 {
 	return map[operation]float64{opPut: 1, opPutMany: 1, opPreload: 1, opYCSBA: 0.5, opYCSBB: 0.05}[op]
 }
 
-// Latencies are recorded in nanoseconds with two significant digits, up to one minute. A third digit
-// would make the histograms of many workers costly enough to affect a short round.
+// Latencies are recorded in nanoseconds with two significant digits, up to one minute. A third
+// digit would make the histograms of many workers costly enough to affect a short round.
 const (
 	maxLatency = time.Minute
 	digits     = 2

@@ -194,7 +194,7 @@ func (b *Buffer) reclaim() {
 	}
 	b.state.Store(bufferFreed)
 	if err := b.unmap(); err != nil {
-		b.c.cfg.Logger.Warn("failed to free buffer", slog.Any("error", err))
+		b.c.cfg.Logger.Warn("failed to free buffer", slog.Any("err", err))
 	}
 }
 

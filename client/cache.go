@@ -103,8 +103,8 @@ func (c *Client) getManifests(ctx context.Context, keys [][]byte, opts []ReadOpt
 	return results
 }
 
-// needsResolve reports whether the outcome of reading a manifest is inconclusive. An object without a
-// manifest may still exist in the origin.
+// needsResolve reports whether the outcome of reading a manifest is inconclusive. An object without
+// a manifest may still exist in the origin.
 func needsResolve(err error) bool { return err == ErrNotFound || err == errUnresolved }
 
 // readObjects replaces each result that holds a *chunked with the object's value.

@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// syncReadBytes limits a batch of READs on a synchronous connection, so that the data is still in the
-// CPU's cache when it is validated.
+// syncReadBytes limits the bytes per batch when READs complete immediately, as with shared memory,
+// so that the data is still in the CPU's cache when it is validated.
 const syncReadBytes = 64 << 10
 
 // residentReader reads chunks from a node's memory. Chunks are immutable and are stored with their

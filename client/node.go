@@ -182,7 +182,7 @@ func (n *node) serve(lifetime context.Context, s *session) error {
 	st.stop()
 	if lifetime.Err() == nil {
 		n.c.cfg.Logger.Info("session ended",
-			slog.Uint64("node", n.id), slog.String("address", s.remote.Addr), slog.Any("error", err))
+			slog.Uint64("node", n.id), slog.String("address", s.remote.Addr), slog.Any("err", err))
 	}
 	return err
 }

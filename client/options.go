@@ -92,8 +92,8 @@ func KeysOnly() ListOption { return ListOption{keysOnly: true} }
 // StartAfter lists only keys greater than key, which must not be modified during the iteration.
 func StartAfter(key []byte) ListOption { return ListOption{startAfter: key} }
 
-// Delimiter lists keys like a directory. Keys that contain d after the listed prefix are replaced by
-// one item for each common prefix up to and including d.
+// Delimiter lists keys like a directory. Keys that contain d after the listed prefix are replaced
+// by one item for each common prefix up to and including d.
 func Delimiter(d []byte) ListOption { return ListOption{delimiter: d} }
 
 // Limit ends the list after n items.

@@ -542,7 +542,7 @@ func (s *session) close() {
 	if s.conn != nil {
 		if err := s.conn.Close(); err != nil && !errors.Is(err, rdma.ErrClosed) {
 			s.c.cfg.Logger.Debug("failed to close connection",
-				slog.String("address", s.remote.Addr), slog.Any("error", err))
+				slog.String("address", s.remote.Addr), slog.Any("err", err))
 		}
 	}
 }

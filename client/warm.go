@@ -24,8 +24,8 @@ const (
 	warmReportInterval = time.Second
 )
 
-// CacheChanges counts the objects that a Refresh or Evict affected. If a node fails during the call,
-// the counts may be too low.
+// CacheChanges counts the objects that a Refresh or Evict affected. If a node fails during the
+// call, the counts may be too low.
 type CacheChanges struct {
 	Listed  int64 `json:"listed"` // found in the origin
 	Added   int64 `json:"added"`
@@ -33,9 +33,9 @@ type CacheChanges struct {
 	Removed int64 `json:"removed"`
 }
 
-// Refresh lists a prefix of a cache namespace's origin again. Once it returns, reads and listings see
-// every change that the origin had when it was called. Unchanged objects stay cached. It requires write
-// permission.
+// Refresh lists a prefix of a cache namespace's origin again. Once it returns, reads and listings
+// see every change that the origin had when it was called. Unchanged objects stay cached. It
+// requires write permission.
 func (c *Client) Refresh(ctx context.Context, prefix []byte) (CacheChanges, error) {
 	return c.syncPrefix(ctx, "refresh", kvdv1.SyncRequest_MODE_REFRESH, prefix, nil)
 }
@@ -69,7 +69,8 @@ type WarmOptions struct {
 	Progress func(WarmProgress)
 }
 
-// WarmProgress is the state of a warm-up. While the origin is being listed, only TotalObjects is set.
+// WarmProgress is the state of a warm-up. While the origin is being listed, only TotalObjects is
+// set.
 type WarmProgress struct {
 	Objects      int64 `json:"objects"`
 	TotalObjects int64 `json:"total_objects"`
@@ -82,9 +83,10 @@ type WarmProgress struct {
 	MissingBytes int64 `json:"missing_bytes"`
 }
 
-// Warm makes the nodes fetch all objects with the prefix from a cache namespace's origin, in parallel.
-// No data passes through the caller. Cached chunks are skipped, so calling Warm again resumes an
-// interrupted call. Like [Client.List], it lists the origin only if the prefix has not been listed.
+// Warm makes the nodes fetch all objects with the prefix from a cache namespace's origin, in
+// parallel. No data passes through the caller. Cached chunks are skipped, so calling Warm again
+// resumes an interrupted call. Like [Client.List], it lists the origin only if the prefix has not
+// been listed.
 //
 // Warm continues past individual objects that cannot be read, and then returns the first error.
 func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (WarmProgress, error) {

@@ -54,8 +54,8 @@ func (d *faultyDriver) List(ctx context.Context, prefix, after string) iter.Seq2
 	}
 }
 
-// cacheFixture is a cluster whose namespace "data" caches a directory. All nodes share one Origin, so
-// its statistics are cluster totals. A file's contents are determined by its size.
+// cacheFixture is a cluster whose namespace "data" caches a directory. All nodes share one Origin,
+// so its statistics are cluster totals. A file's contents are determined by its size.
 type cacheFixture struct {
 	*testCluster
 	ctx    context.Context

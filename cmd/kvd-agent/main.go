@@ -2,9 +2,9 @@
 
 // Command kvd-agent runs the Go SDK on behalf of the Python package, which ships and starts it.
 //
-// "kvd-agent start SOCKET" exits successfully once an agent is listening on SOCKET, and starts one in
-// the background if necessary. It reports errors on standard output, because the background process
-// keeps standard error open.
+// "kvd-agent start SOCKET" exits successfully once an agent is listening on SOCKET, and starts one
+// in the background if necessary. It reports errors on standard output, because the background
+// process keeps standard error open.
 package main
 
 import (

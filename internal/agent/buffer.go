@@ -32,14 +32,14 @@ func (b *buffer) alloc(size int, owner *backend) (fd int, err error) {
 	}
 	if b.deregister, err = owner.client.RegisterMemory(b.mem); err != nil {
 		owner.pinWarn.Do(func() {
-			owner.log.Warn("failed to register a buffer; RDMA reads will need a copy", slog.Any("error", err))
+			owner.log.Warn("failed to register a buffer; RDMA reads will need a copy", slog.Any("err", err))
 		})
 	}
 	return fd, nil
 }
 
-// mapSealed sets the size of a memfd, seals it and maps it. Without the seal, one client could crash
-// the agent by truncating the file.
+// mapSealed sets the size of a memfd, seals it and maps it. Without the seal, one client could
+// crash the agent by truncating the file.
 func mapSealed(fd, size int) ([]byte, error) {
 	if err := unix.Ftruncate(fd, int64(size)); err != nil {
 		return nil, err

@@ -18,8 +18,8 @@ import (
 // the state exchange later.
 const maxStreams = 64
 
-// maxStreamBytes limits what one connection may send, because memberlist buffers up to 20 MiB before
-// it authenticates a message. This is enough for the state of more than 1,000 nodes.
+// maxStreamBytes limits what one connection may send, because memberlist buffers up to 20 MiB
+// before it authenticates a message. This is enough for the state of more than 1,000 nodes.
 const maxStreamBytes = 1 << 20
 
 // transport extends memberlist's transport with counters, a limit on inbound connections, and a

@@ -12,8 +12,8 @@ import (
 // collections.
 const gcPercent = 400
 
-// LimitHeap configures this process's allocators and returns the Go runtime's memory limit in bytes.
-// GOGC and GOMEMLIMIT take precedence.
+// LimitHeap configures this process's allocators and returns the Go runtime's memory limit in
+// bytes. GOGC and GOMEMLIMIT take precedence.
 func (b Budget) LimitHeap() uint64 {
 	tuneMalloc()
 	if os.Getenv("GOGC") == "" {

@@ -17,7 +17,8 @@ const maxDepth = 4
 
 var merge = proto.UnmarshalOptions{Merge: true}
 
-// Unmarshal merges b into m. Large bytes fields of m alias b, so neither may be modified afterwards.
+// Unmarshal merges b into m. Large bytes fields of m alias b, so neither may be modified
+// afterwards.
 func Unmarshal(b []byte, m proto.Message) error { return unmarshal(b, m, 0) }
 
 func unmarshal(b []byte, m proto.Message, depth int) error {

@@ -3,6 +3,6 @@
 // does not involve the server. See DESIGN.md for how clients detect revocation and crashes.
 package shm
 
-// LivenessWordGoroutine names a goroutine that runs until the server process exits. Leak checkers must
-// ignore it.
+// LivenessWordGoroutine names a goroutine that runs until the server process exits. Leak checkers
+// must ignore it.
 const LivenessWordGoroutine = "github.com/kvd-io/kvd/rdma/shm.holdLivenessWord"

@@ -215,8 +215,8 @@ func TestHandshakeEndsBeforeWelcome(t *testing.T) {
 	require.NoError(t, <-connected)
 }
 
-// All targets in a process share one liveness word, the shared memory word that signals the process's
-// exit.
+// All targets in a process share one liveness word, the shared memory word that signals the
+// process's exit.
 func TestOneLivenessWord(t *testing.T) {
 	a, err := processLiveness()
 	require.NoError(t, err)

@@ -241,11 +241,11 @@ func (t *target) serve(c *net.UnixConn) {
 func (t *target) admit(c *net.UnixConn) *endpoint {
 	uid, err := peerUID(c)
 	if err != nil {
-		t.log.Warn("shm: connection refused", "err", err)
+		t.log.Warn("shm: failed to identify a client's user", "err", err)
 		return nil
 	}
 	if !t.uids.has(uid) {
-		t.log.Warn("shm: connection refused", "uid", uid, "allowed", t.uids.String())
+		t.log.Warn("shm: rejected a client whose user is not allowed", "uid", uid, "allowed", t.uids.String())
 		refuse(c, refuseUID, fmt.Sprintf("user %d may not connect; the allowed user IDs are %v", uid, t.uids))
 		return nil
 	}
@@ -256,13 +256,13 @@ func (t *target) admit(c *net.UnixConn) *endpoint {
 	}
 	h, err := decodeHello(msg)
 	if err != nil {
-		t.log.Warn("shm: connection refused", "uid", uid, "err", err)
+		t.log.Warn("shm: rejected a client with an invalid or incompatible handshake", "uid", uid, "err", err)
 		refuse(c, refuseVersion, err.Error())
 		return nil
 	}
 	e := t.redeem(h.token)
 	if e == nil {
-		t.log.Warn("shm: connection refused", "uid", uid, "err", "unknown, used or expired token")
+		t.log.Warn("shm: rejected a client's connection token", "uid", uid, "err", "unknown, used or expired token")
 		refuse(c, refuseToken, "the token is unknown, used or expired")
 		return nil
 	}
@@ -270,7 +270,7 @@ func (t *target) admit(c *net.UnixConn) *endpoint {
 	// status page that it shares with the client.
 	t.endHandshake(c)
 	if err := e.attach(c); err != nil {
-		t.log.Warn("shm: connection refused", "uid", uid, "err", err)
+		t.log.Warn("shm: failed to complete a client's handshake", "uid", uid, "err", err)
 		refuse(c, refuseToken, err.Error())
 		e.end(endGone)
 		if !t.beginHandshake(c) {

@@ -30,8 +30,8 @@ func becomeFlusher(s *sender) bool {
 	return free
 }
 
-// A caller that is reading the socket honors its context and timeout, and the next reader continues
-// from the same position.
+// Callers of Wait take turns reading the socket. The one that is reading honors its context and
+// timeout, and the next one continues from the same position.
 func TestReaderTimeout(t *testing.T) { inBothModes(t, testReaderTimeout) }
 
 func testReaderTimeout(t *testing.T, p Provider) {

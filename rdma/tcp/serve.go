@@ -221,7 +221,8 @@ func (s *session) serveReads() bool {
 }
 
 // sendSegment sends the pending output and a data frame without copying src first. It never blocks:
-// what the socket does not accept is copied to the output, so src is fully read before the next READ.
+// what the socket does not accept is copied to the output, so src is fully read before the next
+// READ.
 func (s *session) sendSegment(src []byte, last bool) {
 	h := response{kind: kindData, index: uint16(s.next), seq: s.req.seq, length: uint32(len(src))}
 	if last {

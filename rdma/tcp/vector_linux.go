@@ -9,8 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// vectorIO transfers two buffers with one system call, so that a large payload and the frame headers
-// next to it need not be contiguous. It is not safe for concurrent use.
+// vectorIO transfers two buffers with one system call, so that a large payload and the frame
+// headers next to it need not be contiguous. It is not safe for concurrent use.
 type vectorIO struct {
 	raw  syscall.RawConn
 	call func(fd uintptr) bool // v.attempt, bound once to avoid allocations

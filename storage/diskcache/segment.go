@@ -26,8 +26,8 @@ const (
 // An entry needs no checksum of its own: damage to any field makes the chunk's checksum fail or its
 // key unreachable.
 type entry struct {
-	key      uint64 // one half of the ID's 128-bit hash
-	checksum uint64 // the data's hash, XORed with the other half of the ID's hash
+	key      uint64 // one half of the chunk ID's 128-bit hash
+	checksum uint64 // the data's hash, XORed with the other half of the chunk ID's hash
 	offset   uint32
 	length   uint32
 }

@@ -160,8 +160,9 @@ func (b *Batch) lookup(raw []byte) (knownValue, error) {
 	return k, err
 }
 
-// ExpectAbsent is a hint that the batch will access the keys and that the group probably has nothing
-// between the lowest and the highest of them. If so, one seek replaces a lookup for each key.
+// ExpectAbsent is a hint that the batch will access the keys and that the group probably has
+// nothing between the lowest and the highest of them. If so, one seek replaces a lookup for each
+// key.
 func (b *Batch) ExpectAbsent(namespace uint32, keys [][]byte) error {
 	const minKeys = 16 // a seek costs several lookups, because it cannot use the Bloom filters
 	if err := b.usable(); err != nil || len(keys) < minKeys {

@@ -28,8 +28,8 @@ const (
 	maxPooledKeys  = 128
 )
 
-// writeBuffer holds committed writes in order. It has no index, because a group's buffer is rarely in
-// the CPU cache and is written more often than it is read.
+// writeBuffer holds committed writes in order. It has no index, because a group's buffer is rarely
+// in the CPU cache and is written more often than it is read.
 type writeBuffer struct {
 	records []bufferedRecord
 	data    []byte

@@ -32,7 +32,8 @@ func pairsOf(t *testing.T, g *Group) (pairs []string) {
 	return pairs
 }
 
-// peerState returns a source group with metadata, two namespaces and auxiliary pairs.
+// peerState returns a group that acts as a snapshot's sender. It holds Raft metadata, keys in two
+// namespaces and internal records written with PutAux.
 func peerState(t *testing.T, applied uint64) *Group {
 	t.Helper()
 	g := openChecked(t, testConfig(vfs.NewMem())).Group(1)

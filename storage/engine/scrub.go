@@ -11,8 +11,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/sstable"
 )
 
-// report passes err to Config.OnCorruption if it is ErrCorrupt, and returns it. It must be used only
-// for data that was read from the local disk.
+// report passes err to Config.OnCorruption if it is ErrCorrupt, and returns it. It must be used
+// only for data that was read from the local disk.
 func (e *Engine) report(err error) error {
 	if e.cfg.OnCorruption != nil && errors.Is(err, ErrCorrupt) {
 		e.cfg.OnCorruption(err)

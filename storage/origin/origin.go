@@ -1,8 +1,8 @@
 // Package origin reads the external stores that cache namespaces are filled from.
 //
-// An [Origin] adds key validation, retries and statistics to a [Driver]. This package has the driver
-// for directories. The drivers for object stores are in package cloud, so that only the kvd binary
-// links their SDKs.
+// An [Origin] adds key validation, retries and statistics to a [Driver]. This package has the
+// driver for directories. The drivers for object stores are in package cloud, so that only the kvd
+// binary links their SDKs.
 package origin
 
 import (

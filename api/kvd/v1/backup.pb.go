@@ -34,7 +34,7 @@ type BackupCluster struct {
 	Tokens         []*TokenRecord   `protobuf:"bytes,7,rep,name=tokens,proto3" json:"tokens,omitempty"`
 	Version        string           `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"` // Software version of the exporting node.
 	TakenUnixMs    int64            `protobuf:"varint,9,opt,name=taken_unix_ms,json=takenUnixMs,proto3" json:"taken_unix_ms,omitempty"`
-	MaxInlineBytes uint64           `protobuf:"varint,10,opt,name=max_inline_bytes,json=maxInlineBytes,proto3" json:"max_inline_bytes,omitempty"` // Value size limit of the exporting node.
+	MaxInlineBytes uint64           `protobuf:"varint,10,opt,name=max_inline_bytes,json=maxInlineBytes,proto3" json:"max_inline_bytes,omitempty"` // Inline size limit of the exporting node.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }

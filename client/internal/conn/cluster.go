@@ -174,6 +174,6 @@ func (p *Pool) LogMismatch(addr string, err error) {
 	}
 	if _, logged := p.mismatches.LoadOrStore(addr, true); !logged {
 		p.cfg.Logger.Error("ignoring a node that belongs to another cluster; check the endpoints",
-			slog.String("address", addr), slog.Any("error", err))
+			slog.String("address", addr), slog.Any("err", err))
 	}
 }

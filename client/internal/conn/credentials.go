@@ -153,7 +153,7 @@ func (b *bearer) current() string {
 			err = b.readLocked()
 		}
 		if err != nil && !b.mu.failed {
-			b.log.Warn("failed to reload token file; using the previous token", slog.Any("error", err))
+			b.log.Warn("failed to reload token file; using the previous token", slog.Any("err", err))
 		}
 		b.mu.failed = err != nil
 	}

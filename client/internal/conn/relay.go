@@ -136,7 +136,7 @@ func (p *Pool) openTunnel(ctx context.Context, via, r *Remote) net.Conn {
 	}
 	if !unbind() || err != nil {
 		end()
-		p.cfg.Logger.Debug("failed to open tunnel", slog.String("to", r.Addr), slog.Any("error", err))
+		p.cfg.Logger.Debug("failed to open tunnel", slog.String("to", r.Addr), slog.Any("err", err))
 		return nil
 	}
 	local, remote := net.Pipe()

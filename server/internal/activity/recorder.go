@@ -37,8 +37,8 @@ type history struct {
 	total         float64 // a counter's latest value
 }
 
-// Run samples the metrics until ctx is done. Samples are taken at multiples of Interval, so those of
-// different nodes line up.
+// Run samples the metrics until ctx is done. Samples are taken at multiples of Interval, so those
+// of different nodes line up.
 func (r *Recorder) Run(ctx context.Context, metrics prometheus.Gatherer) {
 	last := time.Now().Truncate(Interval)
 	for syncutil.Sleep(ctx, time.Until(time.Now().Truncate(Interval).Add(Interval))) {

@@ -31,8 +31,8 @@ func WriteRecord(f vfs.FS, path string, v any) error {
 	return invalid(fsutil.WriteFile(f, path, append(data, '\n')))
 }
 
-// ReadRecord decodes a file written by WriteRecord into v. It leaves v unchanged if the file does not
-// exist, and returns ErrDamaged if it is corrupt.
+// ReadRecord decodes a file written by WriteRecord into v. It leaves v unchanged if the file does
+// not exist, and returns ErrDamaged if it is corrupt.
 func ReadRecord(f vfs.FS, path string, v any) error {
 	b, err := fsutil.ReadFile(f, path)
 	if errors.Is(err, fs.ErrNotExist) {

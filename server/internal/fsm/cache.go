@@ -195,8 +195,8 @@ func markListed(b *engine.Batch, namespace uint32, prefix []byte, listed bool) e
 	return b.PutAux(auxListing, key, nil)
 }
 
-// IsCached reports whether v is the manifest of an origin object, as all values in a cache namespace
-// are.
+// IsCached reports whether v is the manifest of an origin object, as all values in a cache
+// namespace are.
 func IsCached(v engine.Value) bool {
 	if v.Flags&layout.FlagManifest == 0 {
 		return false

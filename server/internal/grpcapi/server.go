@@ -208,9 +208,9 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterGossipServer(r, gossipService{Server: s})
 }
 
-// ShedLoad ends all write streams and cancels the unary writes that are still arriving. gRPC buffers
-// a request before admission control sees it and has no limit across streams, so this is the only
-// way to reclaim that memory.
+// ShedLoad ends all write streams and cancels the unary writes that are still arriving. gRPC
+// buffers a request before admission control sees it and has no limit across streams, so this is
+// the only way to reclaim that memory.
 func (s *Server) ShedLoad() {
 	s.sheds.Inc()
 	s.shedLog.Warn("heap is nearly full; shedding client requests (raise --memory if this persists)")

@@ -13,9 +13,9 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-// Every put causes at least four Raft messages. The generic protobuf code would allocate each of their
-// optional integers separately and copy the entries at every level of nesting, so this file handles
-// the common fields of a RaftBatch itself.
+// Every put causes at least four Raft messages. The generic protobuf code would allocate each of
+// their optional integers separately and copy the entries at every level of nesting, so this file
+// handles the common fields of a RaftBatch itself.
 
 const (
 	messagesField  = 3 // RaftBatch.messages
@@ -123,8 +123,8 @@ func decodeEntry(b []byte) (*raftpb.Entry, error) {
 	return &e.Entry, err
 }
 
-// scan stores the integer fields of an encoded message in ints, by field number, and calls f for each
-// value of bytesField. It reports whether the message has any other field.
+// scan stores the integer fields of an encoded message in ints, by field number, and calls f for
+// each value of bytesField. It reports whether the message has any other field.
 func scan(b []byte, ints []uint64, bytesField protowire.Number, f func([]byte) error) (other bool, err error) {
 	for len(b) > 0 && err == nil {
 		number, typ, n := protowire.ConsumeTag(b)

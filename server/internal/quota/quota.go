@@ -2,9 +2,9 @@
 // of dropped namespaces.
 //
 // A node's view of the usage is current for the shards that it replicates, and up to one Interval
-// old for the others. Quotas are checked before a write is proposed, so concurrent writes can exceed
-// them. Keys are deleted only by log entries that name their versions, so all replicas agree and a
-// newer write is never removed.
+// old for the others. Quotas are checked before a write is proposed, so concurrent writes can
+// exceed them. Keys are deleted only by log entries that name their versions, so all replicas agree
+// and a newer write is never removed.
 package quota
 
 import (
