@@ -36,7 +36,8 @@ shm:
   # Users whose pods may read over shared memory from a node on the same host. This adds a hostPath
   # volume and an init container that runs as root to set its owner.
   uids: []
-  # Training pods mount this host directory at the same path. Default: /run/kvd/NAMESPACE/NAME.
+  # A host directory under /run, which training pods mount at the same path.
+  # Default: /run/kvd/NAMESPACE/NAME.
   hostPath: ""
 
 # A PodMonitor for the Prometheus Operator. The labels must match its podMonitorSelector.

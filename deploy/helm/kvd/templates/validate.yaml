@@ -42,7 +42,13 @@
 {{- end }}
 
 {{- range $name, $url := .origins }}
-  {{- if and (hasPrefix "file:" $url) (not $.Values.extraVolumeMounts) }}
+  {{- $mounted := false }}
+  {{- range $.Values.extraVolumeMounts }}
+    {{- $mount := printf "file://%s/" (trimSuffix "/" .mountPath) }}
+    {{- $dir := printf "%s/" (trimSuffix "/" $url) }}
+    {{- $mounted = or $mounted (hasPrefix $mount $dir) (hasPrefix $dir $mount) }}
+  {{- end }}
+  {{- if and (hasPrefix "file:" $url) (not $mounted) }}
     {{- fail (printf "origins.%s is a directory that is not mounted; add it to extraVolumes and extraVolumeMounts" $name) }}
   {{- end }}
 {{- end }}
