@@ -1,7 +1,11 @@
 package server
 
 import (
+	"cmp"
 	"log/slog"
+	"slices"
+	"strconv"
+	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/auth"
@@ -62,9 +66,25 @@ func (n *Node) openAuth() (err error) {
 		Sessions: n.sessions, Topology: n.topology, Exporter: n.export, Cache: n.cache, Activity: &n.metrics.activity,
 		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
 		Version:           n.cfg.Version, MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes,
-		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
+		SharedSettings: n.cfg.sharedSettings(),
+		Life:           n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	return nil
+}
+
+// sharedSettings returns the settings that must be the same on all nodes, by flag name. It lists
+// only the names of origins, because nodes may mount a directory at different paths.
+func (c Config) sharedSettings() map[string]string {
+	var origins []string
+	for _, o := range c.Origins {
+		origins = append(origins, o.Name())
+	}
+	slices.Sort(origins)
+	return map[string]string{
+		"auth":            string(cmp.Or(c.Auth.Mode, AuthOff)),
+		"max-inline-size": strconv.Itoa(c.MaxInlineBytes),
+		"origin":          cmp.Or(strings.Join(origins, ","), "none"),
+	}
 }
 
 // openServices creates the key-value service and connects the gRPC server to its backend.

@@ -48,6 +48,7 @@ const (
 	EndpointUnknown     Code = "endpoint_unknown"
 	ReadOnly            Code = "read_only"
 	VersionSkew         Code = "version_skew"
+	SettingsDiffer      Code = "settings_differ"
 	TransportMissing    Code = "transport_missing"
 	MembersUnknown      Code = "members_unknown"
 	Placement           Code = "placement"

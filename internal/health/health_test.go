@@ -440,6 +440,11 @@ func TestCheck(t *testing.T) {
 			s.node(3).Status.Version, s.node(3).Status.StartedUnixMs = "1.1", now.Add(-time.Minute).UnixMilli()
 		}, Healthy, []want{{Info, VersionSkew, nil, nil, []string{"1.0 on nodes 1, 2; 1.1 on node 3", "1m0s ago"}}}},
 		{"upgrade past the limit", func(s *fixture) { s.node(3).Status.Version = "1.1" }, Degraded, []want{{Degraded, VersionSkew, nil, nil, []string{"1h0m0s ago", "upgrade"}}}},
+		{"a node has different settings", func(s *fixture) {
+			for id, auth := range map[uint64]string{1: "tokens", 2: "tokens", 3: "off"} {
+				s.node(id).Status.SharedSettings = map[string]string{"auth": auth, "origin": "datasets"}
+			}
+		}, Degraded, []want{{Degraded, SettingsDiffer, nil, nil, []string{"--auth", "off on node 3; tokens on nodes 1, 2"}}}},
 		{"a node has lost a transport", func(s *fixture) { s.node(3).Status.Transports = []string{"tcp"} }, Healthy,
 			[]want{{Info, TransportMissing, nil, nil, []string{"shm on node 3", "kvctl doctor"}}}},
 	} {

@@ -2,12 +2,15 @@ package health
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 )
 
@@ -61,6 +64,12 @@ func (c *checker) checkNodes() {
 func (c *checker) checkUnreachable(n admin.NodeReport) {
 	m := c.members[n.NodeID]
 	level, remedy := Degraded, "start it or check the network"
+	switch {
+	case strings.Contains(n.Err.Error(), "x509: "): // gRPC reports handshake errors only as text
+		remedy = "replace its certificate, for example with kvctl cert node --renew"
+	case errors.Is(n.Err, client.ErrDenied):
+		remedy = "check that its TLS settings and root token match those of the other nodes"
+	}
 	// Stopping a fully drained node does not degrade the cluster.
 	state := m.GetNode().GetState()
 	if m != nil && m.GetReplicas() == 0 && m.GetLeaders() == 0 && !m.GetNode().GetLeadersOnly() &&
@@ -303,9 +312,10 @@ func (c *checker) checkMembers() {
 	}
 }
 
-// checkUniformity reports nodes that differ in version or transports.
+// checkUniformity reports nodes that differ in version, settings or transports.
 func (c *checker) checkUniformity() {
 	versions, transports := map[string][]uint64{}, map[string][]uint64{}
+	settings := map[string]map[string][]uint64{} // by flag name and value
 	var served []string
 	var lastStart time.Time
 	for _, n := range c.cluster.Nodes {
@@ -313,6 +323,12 @@ func (c *checker) checkUniformity() {
 			continue
 		}
 		versions[n.Status.GetVersion()] = append(versions[n.Status.GetVersion()], n.NodeID)
+		for name, value := range n.Status.GetSharedSettings() {
+			if settings[name] == nil {
+				settings[name] = map[string][]uint64{}
+			}
+			settings[name][value] = append(settings[name][value], n.NodeID)
+		}
 		if at := time.UnixMilli(n.Status.GetStartedUnixMs()); at.After(lastStart) {
 			lastStart = at
 		}
@@ -320,12 +336,18 @@ func (c *checker) checkUniformity() {
 			served = append(served, n.Status.GetTransports()...)
 		}
 	}
-	if len(versions) > 1 {
-		level := Info
-		ago := c.cluster.At.Sub(lastStart)
-		if ago > c.limits.MoveTime {
-			level = Degraded
+	// Differences are expected during a rolling restart.
+	level, ago := Info, c.cluster.At.Sub(lastStart)
+	if ago > c.limits.MoveTime {
+		level = Degraded
+	}
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		if len(settings[name]) > 1 {
+			c.add(level, SettingsDiffer, nil, fmt.Sprintf(
+				"--%s differs between nodes (%s); restart them with the same value", name, formatGroups(settings[name])))
 		}
+	}
+	if len(versions) > 1 {
 		c.add(level, VersionSkew, nil, fmt.Sprintf("nodes run different versions (%s) and the last restart was %s ago; finish the rolling upgrade", formatGroups(versions), formatDuration(ago)))
 	}
 	slices.Sort(served)

@@ -829,8 +829,11 @@ type StatusResponse struct {
 	// nodes join.
 	Replication       uint32 `protobuf:"varint,16,opt,name=replication,proto3" json:"replication,omitempty"`
 	TargetReplication uint32 `protobuf:"varint,17,opt,name=target_replication,json=targetReplication,proto3" json:"target_replication,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The settings that all nodes must share, by flag name. Nodes start even if they differ, so that
+	// a rolling restart can change them.
+	SharedSettings map[string]string `protobuf:"bytes,18,rep,name=shared_settings,json=sharedSettings,proto3" json:"shared_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -987,6 +990,13 @@ func (x *StatusResponse) GetTargetReplication() uint32 {
 		return x.TargetReplication
 	}
 	return 0
+}
+
+func (x *StatusResponse) GetSharedSettings() map[string]string {
+	if x != nil {
+		return x.SharedSettings
+	}
+	return nil
 }
 
 type ShardStatus struct {
@@ -2498,7 +2508,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\x80\x05\n" +
+	"\rStatusRequest\"\x98\x06\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2522,7 +2532,11 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\vshard_count\x18\x0f \x01(\rR\n" +
 	"shardCount\x12 \n" +
 	"\vreplication\x18\x10 \x01(\rR\vreplication\x12-\n" +
-	"\x12target_replication\x18\x11 \x01(\rR\x11targetReplication\"\xd9\x02\n" +
+	"\x12target_replication\x18\x11 \x01(\rR\x11targetReplication\x12S\n" +
+	"\x0fshared_settings\x18\x12 \x03(\v2*.kvd.v1.StatusResponse.SharedSettingsEntryR\x0esharedSettings\x1aA\n" +
+	"\x13SharedSettingsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd9\x02\n" +
 	"\vShardStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
@@ -2673,7 +2687,7 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                  // 0: kvd.v1.NodeState
 	(*NodeRecord)(nil),              // 1: kvd.v1.NodeRecord
@@ -2714,60 +2728,62 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*RevokeTokenResponse)(nil),     // 36: kvd.v1.RevokeTokenResponse
 	(*RotateKeysRequest)(nil),       // 37: kvd.v1.RotateKeysRequest
 	(*RotateKeysResponse)(nil),      // 38: kvd.v1.RotateKeysResponse
-	(*Member)(nil),                  // 39: kvd.v1.Member
-	(*NamespaceInfo)(nil),           // 40: kvd.v1.NamespaceInfo
+	nil,                             // 39: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*Member)(nil),                  // 40: kvd.v1.Member
+	(*NamespaceInfo)(nil),           // 41: kvd.v1.NamespaceInfo
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
 	4,  // 1: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
 	1,  // 2: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
 	11, // 3: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	39, // 4: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	40, // 4: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
 	14, // 5: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardStatus
 	15, // 6: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	40, // 7: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	40, // 8: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	24, // 9: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	40, // 10: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	29, // 11: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	29, // 12: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	30, // 13: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	30, // 14: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 15: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	16, // 16: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	25, // 17: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	18, // 18: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	20, // 19: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	22, // 20: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	27, // 21: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	31, // 22: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	33, // 23: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	35, // 24: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	37, // 25: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 26: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 27: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 28: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 29: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 30: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	17, // 31: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	26, // 32: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	19, // 33: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	21, // 34: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	23, // 35: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	28, // 36: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	32, // 37: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	34, // 38: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	36, // 39: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	38, // 40: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 41: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 42: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 43: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 44: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	30, // [30:45] is the sub-list for method output_type
-	15, // [15:30] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	39, // 7: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	41, // 8: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	41, // 9: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	24, // 10: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	41, // 11: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	29, // 12: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	29, // 13: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	30, // 14: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	30, // 15: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	12, // 16: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	16, // 17: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	25, // 18: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	18, // 19: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	20, // 20: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	22, // 21: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	27, // 22: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	31, // 23: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	33, // 24: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	35, // 25: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	37, // 26: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	2,  // 27: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	5,  // 28: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	7,  // 29: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	9,  // 30: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	13, // 31: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	17, // 32: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	26, // 33: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	19, // 34: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	21, // 35: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	23, // 36: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	28, // 37: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	32, // 38: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	34, // 39: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	36, // 40: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	38, // 41: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	3,  // 42: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	6,  // 43: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	8,  // 44: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	10, // 45: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	31, // [31:46] is the sub-list for method output_type
+	16, // [16:31] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -2784,7 +2800,7 @@ func file_kvd_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   38,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

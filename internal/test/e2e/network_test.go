@@ -141,4 +141,5 @@ func TestChangedSettings(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []string{"tcp"}, nodes[0].Status.GetTransports())
 	require.EqualValues(t, 16<<20, nodes[0].Status.GetArena().GetLimitBytes())
+	require.Equal(t, "65536", nodes[0].Status.GetSharedSettings()["max-inline-size"])
 }

@@ -43,7 +43,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 		return resp, nil
 	}
 	manifest, a := s.cfg.Members.Manifest(), s.backend.Arena.Stats()
-	resp.Transports = s.cfg.Exporter.Transports()
+	resp.Transports, resp.SharedSettings = s.cfg.Exporter.Transports(), s.cfg.SharedSettings
 	resp.ReadOnlyReason = s.cfg.Disk.ReadOnlyReason()
 	resp.ReadOnly = resp.ReadOnlyReason != ""
 	resp.ShardCount = manifest.GetShards()

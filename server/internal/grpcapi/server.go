@@ -92,6 +92,7 @@ type Config struct {
 	Version        string
 	MaxInlineBytes int
 	ArenaBytes     uint64
+	SharedSettings map[string]string
 
 	Life    *lifecycle.State
 	Clock   clock.Clock

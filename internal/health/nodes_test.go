@@ -1,0 +1,27 @@
+package health
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+func TestUnreachableRemedy(t *testing.T) {
+	for remedy, err := range map[string]error{
+		"check the network":       errors.New("connection refused"),
+		"kvctl cert node --renew": errors.New("tls: failed to verify certificate: x509: certificate has expired"),
+		"root token":              fmt.Errorf("%w: token is invalid", client.ErrDenied),
+	} {
+		s := healthyCluster()
+		s.kill(3)
+		s.node(3).Err = err
+		reasons := Check(s.ClusterReport, Limits{}).Reasons
+		i := slices.IndexFunc(reasons, func(r Reason) bool { return r.Code == NodeUnreachable })
+		require.Contains(t, reasons[i].Text, remedy)
+	}
+}
