@@ -1,0 +1,144 @@
+package quota
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"testing"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/proposal"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// fixture is the Manager of node 1, the only voter of shard 1. It also answers the Usage RPC for
+// node 2, which leads shard 2. It must be used in a bubble.
+type fixture struct {
+	*Manager
+	raft.Transport
+	grpc.ClientConnInterface
+	t      *testing.T
+	shard  *replica.Replica
+	meta   *engine.Group
+	remote int // bytes of namespace 1 in shard 2, or hung
+}
+
+const hung = -1
+
+func (f *fixture) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc.CallOption) error {
+	if f.remote == hung {
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	if !slices.Equal(req.(*kvdv1.UsageRequest).GetExcludeShards(), []uint32{1}) {
+		f.t.Error("the request must exclude the local shard, which would otherwise count twice")
+	}
+	resp.(*kvdv1.UsageResponse).Namespaces = []*kvdv1.NamespaceUsage{{NamespaceId: 1, StoredBytes: uint64(f.remote)}}
+	return nil
+}
+
+func newFixture(t *testing.T) *fixture {
+	f, log := &fixture{t: t}, slog.New(slog.DiscardHandler)
+	e, err := engine.Open(engine.Config{Dir: "data", FS: vfs.NewMem(), CacheBytes: 1 << 20, DisableWALPrefill: true})
+	require.NoError(t, err)
+	a, err := arena.New(arena.Config{HashSeed: 1, BootID: 1, Shards: 1, Slots: 64, LimitBytes: 16 << 20})
+	require.NoError(t, err)
+	host, err := raft.NewHost(raft.Config{NodeID: 1, Log: replica.NewLogStore(e), Transport: f, Logger: log})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, errors.Join(host.Close(), a.Close(), e.Close())) })
+	b := e.Group(1).NewBatch()
+	require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}}}))
+	require.NoError(t, b.Commit())
+	record, err := a.NewRecord(1, 1, 0)
+	require.NoError(t, err)
+	// NumShards is 1 so that the shard accepts every key.
+	f.meta, f.shard = e.Group(0), &replica.Replica{Shard: fsm.NewShard(fsm.ShardConfig{
+		Number: 1, HashSeed: 1, NumShards: 1, Store: e.Group(1), Arena: a, Record: record, OnChange: func() {},
+	})}
+	f.shard.Raft, err = host.AddGroup(raft.GroupConfig{ID: 1, StateMachine: f.shard.StateMachine})
+	require.NoError(t, err)
+	host.Start()
+	testutil.Eventually(t, "leadership", func() bool { return f.shard.ServedTerm() != 0 })
+	f.Manager = New(Config{
+		NodeID: 1, Shards: 2, Namespaces: meta.NewNamespaces(a), Arena: a, Life: lifecycle.New(log), Clock: clock.System,
+		Replicas: func() []*replica.Replica { return []*replica.Replica{f.shard} },
+		Members:  func() ([]*kvdv1.Member, uint64) { return []*kvdv1.Member{{NodeId: 1}, {NodeId: 2}}, 0 },
+		Dial:     func(raft.NodeID) (grpc.ClientConnInterface, error) { return f, nil },
+		Remove: func(_ context.Context, _ *replica.Replica, op *kvdv1.ExpireOp) error {
+			return f.submit(&kvdv1.Command{Op: &kvdv1.Command_Expire{Expire: op}})
+		},
+	})
+	return f
+}
+
+func (f *fixture) submit(cmd *kvdv1.Command) error {
+	_, _, err := proposal.Submit(f.t.Context(), f.cfg.Life, 1, f.shard.Raft, cmd)
+	return err
+}
+
+func (f *fixture) apply(op *kvdv1.NamespaceOp) {
+	b := f.meta.NewBatch()
+	defer b.Discard()
+	cmd := &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: op}}
+	_, err := meta.State{Namespaces: f.cfg.Namespaces}.ApplyCommand(b, 0, cmd)
+	require.NoError(f.t, err)
+}
+
+func (f *fixture) create(ns *kvdv1.NamespaceInfo) {
+	f.apply(&kvdv1.NamespaceOp{Create: ns})
+}
+
+// fill writes the keys n-1 down to 0, so that the oldest key sorts last. Each uses 100 bytes.
+func (f *fixture) fill(namespace uint32, n int) {
+	for i := n - 1; i >= 0; i-- {
+		op := &kvdv1.PutOp{NamespaceId: namespace, Key: fmt.Appendf(nil, "%02d", i), Value: make([]byte, 98)}
+		require.NoError(f.t, f.submit(&kvdv1.Command{Op: &kvdv1.Command_Put{Put: op}}))
+	}
+}
+
+func TestCheck(t *testing.T) {
+	const exceeded, retry = kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED, kvdv1.ErrorDetail_REASON_EXHAUSTED
+	testutil.Bubble(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.create(&kvdv1.NamespaceInfo{StorageQuotaBytes: 1000})
+		f.fill(1, 4)
+		for name, tc := range map[string]struct {
+			evict          bool
+			origin         string
+			remote         int
+			size, replaced int64
+			want           kvdv1.ErrorDetail_Reason
+		}{
+			"exact fit":             {remote: 500, size: 100},
+			"one byte over":         {remote: 500, size: 101, want: exceeded},
+			"overwrite fits":        {remote: 500, size: 200, replaced: 100},
+			"no growth over quota":  {remote: 5000, size: 100, replaced: 100},
+			"hung peer":             {remote: hung, size: 600},
+			"cache namespace":       {origin: "o", size: 5000},
+			"eviction keeps up":     {evict: true, remote: 850, size: 100},
+			"eviction falls behind": {evict: true, remote: 851, size: 100, want: retry},
+			"can never fit":         {evict: true, size: 1001, want: exceeded},
+		} {
+			f.remote = tc.remote
+			require.NoError(t, f.Reconcile(t.Context()), name)
+			ns := &kvdv1.NamespaceInfo{Id: 1, StorageQuotaBytes: 1000, Evict: tc.evict, Origin: tc.origin}
+			require.Equal(t, tc.want, rpcerr.ReasonOf(f.Check(ns, tc.size, tc.replaced)), name)
+		}
+	})
+}
