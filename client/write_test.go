@@ -263,10 +263,13 @@ func TestImmutableConflict(t *testing.T) {
 		})
 		_, err := f.c.Put(ctxFor(t, time.Minute), []byte("k"), []byte("v"))
 		require.ErrorIs(t, err, ErrConflict)
-		require.Contains(t, err.Error(), "immutable")
+		var conflict *ConflictError
+		require.ErrorAs(t, err, &conflict)
+		require.True(t, conflict.Immutable)
 		_, err = f.c.Put(ctxFor(t, time.Minute), []byte("k"), []byte("v"), IfAbsent())
 		require.ErrorIs(t, err, ErrConflict)
-		require.NotContains(t, err.Error(), "immutable")
+		require.ErrorAs(t, err, &conflict)
+		require.False(t, conflict.Immutable)
 	})
 }
 

@@ -53,7 +53,7 @@ func TestDiskFaultFailedSync(t *testing.T) {
 	require.Error(t, err, "acknowledged without a sync")
 	select {
 	case err = <-c.nodes[0].Fatal():
-		require.ErrorContains(t, err, syscall.EIO.Error())
+		require.ErrorIs(t, err, syscall.EIO)
 	case <-ctx.Done():
 		t.Fatal("node kept running after a failed log sync")
 	}

@@ -86,7 +86,9 @@ func TestRestoreInterrupted(t *testing.T) {
 	// The input stalls before the first byte.
 	ctx, interrupt := context.WithCancel(t.Context())
 	_, _, err = n.runFrom(ctx, newStallingReader(t, nil, interrupt), "restore", "--continue", "-")
-	require.EqualError(t, err, "restore: interrupted; nothing was changed")
+	require.ErrorIs(t, err, errInterrupted)
+	require.NotErrorIs(t, err, context.Canceled)
+	require.ErrorContains(t, err, "nothing was changed")
 	require.Equal(t, exitFailed, exitCode(err))
 
 	// The input stalls before the last byte.
@@ -101,7 +103,10 @@ func TestRestoreInterrupted(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "b")
 	require.NoError(t, os.WriteFile(file, dump, 0o600))
 	_, _, err = n.runFrom(ctx, nil, "restore", file)
-	require.EqualError(t, err, "restore: "+file+": interrupted; nothing was changed")
+	require.ErrorIs(t, err, errInterrupted)
+	require.NotErrorIs(t, err, context.Canceled)
+	require.ErrorContains(t, err, file)
+	require.ErrorContains(t, err, "nothing was changed")
 }
 
 // Keys that already exist are not counted as restored.

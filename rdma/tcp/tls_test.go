@@ -139,25 +139,35 @@ func TestTLSVerification(t *testing.T) {
 		change(cfg)
 		return cfg
 	}
+	noIPAddress := func(err error) bool {
+		var e x509.HostnameError
+		return errors.As(err, &e) && net.ParseIP(e.Host) != nil
+	}
+	unknownAuthority := func(err error) bool { return errors.As(err, new(x509.UnknownAuthorityError)) }
+	expired := func(err error) bool {
+		var e x509.CertificateInvalidError
+		return errors.As(err, &e) && e.Reason == x509.Expired
+	}
 	for name, c := range map[string]struct {
 		server     *tls.Config
 		serverName string // Provider.ServerName
 		client     *tls.Config
-		wantErr    string // expected error; empty for success
+		wantErr    string // expected text of an error that wantType does not identify
+		wantType   func(error) bool
 	}{
 		"address in certificate": {server: serving(ours.certificate()), client: ours.trusting()},
 		"name in answer":         {server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-1.test", client: ours.trusting()},
 		"name from certificate":  {server: serving(ours.certificate("*.test", "kvd-1.test")), client: ours.trusting()},
-		"wildcard only":          {server: serving(ours.certificate("*.test")), client: ours.trusting(), wantErr: "doesn't contain any IP SANs"},
+		"wildcard only":          {server: serving(ours.certificate("*.test")), client: ours.trusting(), wantType: noIPAddress},
 		"other name in answer":   {server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-2.test", client: ours.trusting(), wantErr: "kvd-1.test, not kvd-2.test"},
 		"client overrides server name": {
 			server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-1.test",
 			client:  with(ours.trusting(), func(c *tls.Config) { c.ServerName = "kvd-9.test" }),
 			wantErr: "not kvd-9.test",
 		},
-		"other CA": {server: serving(ours.certificate()), client: theirs.trusting(), wantErr: "unknown authority"},
+		"other CA": {server: serving(ours.certificate()), client: theirs.trusting(), wantType: unknownAuthority},
 		"expired": {
-			server: serving(ours.issue(3, time.Now().Add(-time.Minute))), client: ours.trusting(), wantErr: "expired",
+			server: serving(ours.issue(3, time.Now().Add(-time.Minute))), client: ours.trusting(), wantType: expired,
 		},
 		"plain listener, TLS client": {client: ours.trusting(), wantErr: "plaintext"},
 		"TLS listener, plain client": {server: serving(ours.certificate()), wantErr: "requires TLS"},
@@ -197,9 +207,10 @@ func TestTLSVerification(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := newUnconnected(t, Provider{ServerTLS: c.server, ServerName: c.serverName}, 4096)
 			conn, err := r.tryConnect(Provider{ClientTLS: c.client})
-			if c.wantErr != "" {
+			if c.wantErr != "" || c.wantType != nil {
 				require.ErrorIs(t, err, rdma.ErrHandshake)
 				require.ErrorContains(t, err, c.wantErr)
+				require.True(t, c.wantType == nil || c.wantType(err), "%v", err)
 				require.Zero(t, r.target.Stats().Accepted)
 				return
 			}

@@ -43,10 +43,6 @@ func TestSecretFiles(t *testing.T) {
 			_, err := Config{RootTokenFile: file("secret", 0o600)}.loadRootToken()
 			return err
 		},
-		"no such file": func() error {
-			_, err := Config{RootTokenFile: dir + "/none"}.loadRootToken()
-			return err
-		},
 		"32": func() error {
 			_, err := Config{PeerSecretFile: file("short", 0o600)}.loadPeerProof()
 			return err
@@ -56,6 +52,8 @@ func TestSecretFiles(t *testing.T) {
 		require.ErrorContains(t, err, words)
 		require.NotContains(t, err.Error(), root[20:])
 	}
+	_, err = Config{RootTokenFile: dir + "/none"}.loadRootToken()
+	require.ErrorIs(t, err, os.ErrNotExist)
 	one, err := Config{PeerSecretFile: file(peerSecret, 0o600)}.loadPeerProof()
 	require.NoError(t, err)
 	two, err := Config{PeerSecretFile: file(peerSecret+"\n", 0o400)}.loadPeerProof()

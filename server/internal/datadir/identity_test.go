@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"errors"
 	"math"
 	"os"
 	"path/filepath"
@@ -45,19 +46,23 @@ func TestLoadIdentityRejectsBadFile(t *testing.T) {
 	good, err := os.ReadFile(path)
 	require.NoError(t, err)
 	edit := func(from, to string) string { return strings.Replace(string(good), from, to, 1) }
-	for name, tc := range map[string]struct{ content, mentions string }{
-		"garbage":         {"hello", path},
-		"empty":           {"", path},
-		"truncated":       {string(good[:len(good)/2]), path},
-		"edited manifest": {edit(`"shards": 2`, `"shards": 3`), "checksum"},
-		"edited flag":     {edit(`"opened": false`, `"opened": true`), "checksum"},
-		"damaged format":  {edit(`"format": 4`, `"format": 6`), "checksum"},
-		"older format":    {`{"format": 2}`, "format 2"},
-		"newer format":    {`{"format": 5, "node_id": "one", "manifest": []}`, "format 5"},
+	for name, tc := range map[string]struct {
+		content, mentions string
+		damaged           bool
+	}{
+		"garbage":         {"hello", path, true},
+		"empty":           {"", path, true},
+		"truncated":       {string(good[:len(good)/2]), path, true},
+		"edited manifest": {edit(`"shards": 2`, `"shards": 3`), path, true},
+		"edited flag":     {edit(`"opened": false`, `"opened": true`), path, true},
+		"damaged format":  {edit(`"format": 4`, `"format": 6`), path, true},
+		"older format":    {`{"format": 2}`, "format 2", false},
+		"newer format":    {`{"format": 5, "node_id": "one", "manifest": []}`, "format 5", false},
 	} {
 		require.NoError(t, os.WriteFile(path, []byte(tc.content), 0o600))
 		_, err := d.LoadIdentity()
 		require.ErrorIs(t, err, ErrInvalid, name)
+		require.Equal(t, tc.damaged, errors.Is(err, ErrDamaged), name)
 		require.ErrorContains(t, err, tc.mentions, name)
 	}
 }
