@@ -169,6 +169,20 @@ func TestStatAndList(t *testing.T) {
 	})
 }
 
+// A misconfigured proxy can answer any request with status 200.
+func TestListRejectsOtherResponses(t *testing.T) {
+	for name, body := range map[string]string{"empty": "", "HTML": "<html><body>Login</body></html>"} {
+		handler := func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(body)) }
+		forEachProvider(t, name, handler, func(t *testing.T, b *bucket) {
+			var listErr error
+			for _, err := range b.List(t.Context(), "", "") {
+				listErr = err
+			}
+			require.ErrorIs(t, listErr, origin.ErrUnavailable)
+		})
+	}
+}
+
 func TestOpen(t *testing.T) {
 	isolate(t)
 	for _, u := range []string{

@@ -14,6 +14,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 	"github.com/aws/smithy-go"
+	"github.com/aws/smithy-go/middleware"
 	gcaws "gocloud.dev/aws"
 	"gocloud.dev/blob/s3blob"
 )
@@ -47,6 +48,7 @@ func (b *bucket) openS3(ctx context.Context, name string, query url.Values) erro
 		o.Region = cmp.Or(o.Region, "us-east-1")
 		o.HTTPClient = b.httpClient(base.GetTransport())
 		o.Retryer = aws.NopRetryer{} // origin.Origin does the retrying
+		o.APIOptions = append(o.APIOptions, rejectInvalidListings)
 		o.ResponseChecksumValidation = aws.ResponseChecksumValidationWhenRequired
 		if o.Credentials != nil && !aws.IsCredentialsProvider(o.Credentials, aws.AnonymousCredentials{}) {
 			o.Credentials = s3Credentials{o.Credentials}
@@ -55,6 +57,22 @@ func (b *bucket) openS3(ctx context.Context, name string, query url.Values) erro
 	b.provider = s3Provider{}
 	b.blob, err = s3blob.OpenBucket(ctx, client, name, nil)
 	return err
+}
+
+// rejectInvalidListings fails a listing whose response is not an S3 listing. The SDK parses an empty
+// body or a proxy's HTML page as an empty bucket, and a refresh would then remove every object.
+func rejectInvalidListings(stack *middleware.Stack) error {
+	check := func(
+		ctx context.Context, in middleware.InitializeInput, next middleware.InitializeHandler,
+	) (middleware.InitializeOutput, middleware.Metadata, error) {
+		out, metadata, err := next.HandleInitialize(ctx, in)
+		page, ok := out.Result.(*s3.ListObjectsV2Output)
+		if err == nil && ok && page.Name == nil && page.IsTruncated == nil && len(page.Contents) == 0 {
+			err = errors.New("the response is not a listing")
+		}
+		return out, metadata, err
+	}
+	return stack.Initialize.Add(middleware.InitializeMiddlewareFunc("rejectInvalidListings", check), middleware.After)
 }
 
 // takeBool removes a Boolean parameter from the URL query and returns its value.
