@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"time"
@@ -79,6 +80,8 @@ func (s *settings) warm(ctx context.Context, cmd *cobra.Command, c *client.Clien
 	bar.finish()
 	size := func(n int64) string { return humanize.IBytes(uint64(n)) }
 	switch {
+	case errors.Is(err, client.ErrChanged):
+		return fmt.Errorf("warm: %w; run kvctl refresh and then warm again", err)
 	case err != nil && p.Bytes > 0:
 		return fmt.Errorf("warming the cache stopped at %s of %s (run it again to resume): %w", size(p.Bytes), size(p.TotalBytes), err)
 	case err != nil:

@@ -46,6 +46,8 @@ same process's writes, and a stale read may return any committed value.`,
 				}
 				if errors.Is(err, client.ErrNotFound) && c.Origin() != "" {
 					err = fmt.Errorf("%w in origin %s; %s", err, c.Origin(), refreshHint)
+				} else if errors.Is(err, client.ErrChanged) {
+					err = fmt.Errorf("%w; run the command again to read the new version", err)
 				}
 				if err != nil {
 					return fmt.Errorf("get %q: %w", args[0], err)

@@ -24,7 +24,7 @@ const (
 	whyEvictedOrFull = "evicted_or_memory_full"
 	whyNotLoaded     = "not_loaded"
 	whyOutOfDate     = "out_of_date"
-	absentDetail     = "the key does not exist: it was never written, was deleted, or has expired"
+	absentDetail     = "this replica does not have the key: it does not exist, or its write has not been applied here yet"
 	readmitHint      = "the next get over gRPC loads it into memory if there is free space or colder data to evict"
 )
 
