@@ -163,6 +163,12 @@ class IterableDataset(torch.utils.data.IterableDataset[T]):
         self._epoch, self._start, self._untracked = shared
         self._tracked_by_loader = False
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        # Deep copies and ordinary pickles put tensors in private memory.
+        vars(self).update(state)
+        for tensor in self._epoch, self._start, self._untracked:
+            tensor.share_memory_()
+
     def __len__(self) -> int:
         """Return the number of samples that this rank gets in a whole epoch."""
         return self._per_rank(len(self._samples))

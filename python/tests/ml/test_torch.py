@@ -1,5 +1,7 @@
+import copy
 import itertools
 import os
+import pickle
 import signal
 
 import pytest
@@ -43,6 +45,17 @@ def test_start_methods(stream, method):
     for epoch in range(2):
         dataset.set_epoch(epoch)
         assert flatten(loader) == list(dataset)
+
+
+@pytest.mark.parametrize("clone", [copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))])
+def test_copy_with_persistent_workers(stream, clone):
+    original = stream()
+    dataset = clone(original)
+    loader = kvd.torch.DataLoader(dataset, 8, num_workers=1, persistent_workers=True)
+    for epoch in range(2):
+        dataset.set_epoch(epoch)
+        assert flatten(loader) == list(dataset)
+    assert original.epoch == 0
 
 
 def test_dataset_reads_the_listed_versions(cache, origin, key, monkeypatch):
