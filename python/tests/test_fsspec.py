@@ -49,6 +49,20 @@ class TestFileSystem(Fixtures):
         fs.pipe(fs_path, b"new")
         assert fs.ukey(fs_path) != before
 
+    @pytest.mark.parametrize("mode", ["wb", "xb", "ab", "w"])
+    def test_ttl(self, fs, fs_path, client, key, mode):
+        fs.open(fs_path, mode, ttl=3600).close()
+        assert client.stat(key).expires
+
+    def test_if_version(self, fs, fs_path, client, key):
+        version = client.put(key, b"old")
+        fs.pipe(fs_path, b"new", if_version=version)
+        with pytest.raises(kvd.ConflictError):
+            fs.pipe(fs_path, b"stale", if_version=version)
+        with pytest.raises(kvd.InvalidError, match="if_version"):
+            fs.open(fs_path, "ab", if_version=version)
+        assert fs.cat(fs_path) == b"new"
+
     def test_transaction(self, fs, fs_path):
         with fs.transaction:
             fs.pipe(fs_path, b"committed")

@@ -18,7 +18,7 @@ from fsspec.core import get_compression
 from ._client import Client
 from ._errors import ConflictError, InvalidError, NotFoundError, UnknownNamespaceError
 from ._files import Reader, Writer
-from ._types import Info, encode_key, write_options
+from ._types import Duration, Info, encode_key, write_options
 
 __all__ = ["KvdFileSystem"]
 
@@ -140,20 +140,28 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return super().open(path, mode, block_size, cache_options, codec, **options)
 
     def _open(
-        self, path: str, mode: str = "rb", autocommit: bool = True, **_: Any
+        self,
+        path: str,
+        mode: str = "rb",
+        autocommit: bool = True,
+        ttl: Duration | None = None,
+        if_version: int | None = None,
+        **_: Any,
     ) -> Reader | Writer:
+        if if_version is not None and mode != "wb":
+            raise InvalidError(f"if_version requires mode 'wb', not {mode!r}")
         with self._resolve(path) as (client, key):
             if not key:
                 raise IsADirectoryError(errno.EISDIR, "expected kvd://namespace/key", path)
             if mode == "rb":
                 return client.open(key)
             if mode == "ab":
-                return _append(client, key, autocommit)
+                return _append(client, key, autocommit, ttl)
             if mode not in ("wb", "xb"):
                 raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
             if mode == "xb" and self.isfile(path):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-            return _File(client, key, autocommit, if_version=0 if mode == "xb" else None)
+            return _File(client, key, autocommit, ttl, 0 if mode == "xb" else if_version)
 
     def cat_file(
         self, path: str, start: int | None = None, end: int | None = None, **_: Any
@@ -166,8 +174,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 file.seek(start)
                 return file.read(max(0, end - start))
 
-    def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **_: Any) -> None:
-        with self.open(path, "xb" if mode == "create" else "wb") as file:
+    def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
+        with self.open(path, "xb" if mode == "create" else "wb", **options) as file:
             file.write(value)
 
     def cp_file(
@@ -220,8 +228,15 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 class _File(Writer):
     """A writer that can defer its commit to the end of an fsspec transaction."""
 
-    def __init__(self, client: Client, key: str, autocommit: bool, if_version: int | None) -> None:
-        super().__init__(client._pool, encode_key(key), write_options(if_version=if_version))
+    def __init__(
+        self,
+        client: Client,
+        key: str,
+        autocommit: bool,
+        ttl: Duration | None,
+        if_version: int | None,
+    ) -> None:
+        super().__init__(client._pool, encode_key(key), write_options(ttl, if_version=if_version))
         self._autocommit, self._exclusive = autocommit, if_version == 0
 
     def close(self) -> None:
@@ -273,14 +288,14 @@ class _CompressedFile(io.BufferedIOBase):
         pass  # the base class's __del__ would close the file and commit incomplete data
 
 
-def _append(client: Client, key: str, autocommit: bool) -> _File:
+def _append(client: Client, key: str, autocommit: bool, ttl: Duration | None) -> _File:
     """Open a file for appending. Its commit fails if the key has changed in the meantime."""
     try:
         current = client.open(key)
     except NotFoundError:
-        return _File(client, key, autocommit, if_version=0)
+        return _File(client, key, autocommit, ttl, if_version=0)
     with current:
-        file = _File(client, key, autocommit, if_version=current.info.version)
+        file = _File(client, key, autocommit, ttl, if_version=current.info.version)
         shutil.copyfileobj(current, file, _COPY_BLOCK)
         return file
 
