@@ -89,6 +89,12 @@ class TestFileSystem(Fixtures):
         fs.mv(f"kvd://{fs_path}/{source}", f"{fs_path}/{target}", **options)
         assert fs.find(fs_path) == [f"{fs_path}/{name}" for name in want]
 
+    def test_remove_directory(self, fs, fs_path):
+        fs.pipe(f"{fs_path}/a", b"a")
+        for path in fs_path, "default":
+            with pytest.raises(IsADirectoryError, match="recursive=True"):
+                fs.rm(path)
+
     def test_move_in_failed_transaction(self, fs, fs_path):
         fs.pipe(f"{fs_path}/a", b"a")
         with pytest.raises(IsADirectoryError), fs.transaction:

@@ -207,8 +207,11 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def rm_file(self, path: str) -> None:
         with self._resolve(path) as (client, key):
-            if not client.delete(key):
-                raise NotFoundError("no such key")
+            if key and client.delete(key):
+                return
+            if self.isdir(path):
+                raise IsADirectoryError(errno.EISDIR, "use rm with recursive=True", path)
+            raise NotFoundError("no such key")
 
     def rm(
         self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None
