@@ -137,6 +137,35 @@ def test_interrupted_write_is_not_resent(client, key, during_next_call):
     assert client.get(key, None) is None
 
 
+@pytest.mark.parametrize(
+    ("error", "call"),
+    [
+        (kvd.AgentError, lambda c, key: c.get(key)),
+        (kvd.AgentError, lambda c, key: c.put(key, bytes(8 << 20))),  # never sent completely
+        (kvd.OutcomeUnknownError, lambda c, key: c.put(key, b"value")),
+    ],
+)
+def test_stopped_agent(key, monkeypatch, error, call):
+    monkeypatch.setattr("kvd._connection._ATTEMPTS", 1)
+    with eventually(lambda: kvd.Client(timeout=1), kvd.UnavailableError) as client:
+        agent = client.stats().agent_pid
+        pause(agent)
+        try:
+            with pytest.raises(error, match="not responding"):
+                call(client, key)
+        finally:
+            os.kill(agent, signal.SIGCONT)
+        assert client.stats().agent_pid == agent
+
+
+def test_running_agent_may_exceed_the_timeout():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        settings = {"endpoints": f"127.0.0.1:{silent.getsockname()[1]}", "timeout": 3 * 10**9}
+        with pytest.raises(kvd.UnavailableError) as error:
+            Connection(10**9).call(Op.HELLO, args={"settings": settings})
+    assert not isinstance(error.value, kvd.AgentError)
+
+
 def test_files_never_mix_data_across_agents(client, key):
     client.put(key, b"old")
     reader, writer = client.open(key), client.open(key, "wb")

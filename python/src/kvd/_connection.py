@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import select
 import socket
@@ -54,6 +55,15 @@ def _close_inherited() -> None:
 os.register_at_fork(after_in_child=_close_inherited)
 
 
+def _new_socket(timeout: int) -> socket.socket:
+    """Return a socket that raises `BlockingIOError` after `timeout` seconds without progress."""
+    sock = socket.socket(socket.AF_UNIX)
+    sock.settimeout(None)  # a Python timeout would add a poll to every send and receive
+    for option in socket.SO_RCVTIMEO, socket.SO_SNDTIMEO:
+        sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", timeout, 0))
+    return sock
+
+
 class Op:
     """Operation codes. They are plain integers because enum lookups would slow down a get."""
 
@@ -69,9 +79,9 @@ class Connection:
     """Whether a request may be sent. It stays false after an interrupted call, so that a late
     response can never be mistaken for that of another request."""
 
-    def __init__(self) -> None:
-        self._socket = socket.socket(socket.AF_UNIX)
-        self._socket.settimeout(None)
+    def __init__(self, timeout_ns: int) -> None:
+        self._timeout = math.ceil(timeout_ns / 1e9)  # whole seconds tolerate scheduling delays
+        self._socket = _new_socket(self._timeout)
         self._poller = select.poll()
         self._poller.register(self._socket, select.POLLIN)
         self._spin = True
@@ -120,6 +130,8 @@ class Connection:
         self.ready = False
         try:
             self._socket.sendall(request, _NO_SIGPIPE)
+        except BlockingIOError:  # a running agent reads each request at once
+            raise AgentError("the kvd-agent helper process is not responding") from None
         except ConnectionError as error:
             raise AgentError("the kvd-agent helper process exited") from error
 
@@ -153,13 +165,29 @@ class Connection:
         self._spin = time.perf_counter() < deadline + _SPIN_SECONDS
         return data
 
-    def _read_some(self, limit: int) -> bytes:
+    def _read_some(self, limit: int, flags: int = 0) -> bytes:
+        while True:
+            try:
+                if data := self._socket.recv(limit, flags):
+                    return data
+            except BlockingIOError:
+                self._check_agent()  # a batch or a large value can outlast the timeout
+                continue
+            except ConnectionError:
+                pass
+            raise AgentError("the kvd-agent helper process exited")
+
+    def _check_agent(self) -> None:
+        """Raise `AgentError` unless the agent closes an empty connection within the timeout."""
         try:
-            if data := self._socket.recv(limit):
-                return data
-        except ConnectionError:
-            pass
-        raise AgentError("the kvd-agent helper process exited")
+            with _new_socket(self._timeout) as probe:
+                _agent.connect(probe)
+                probe.shutdown(socket.SHUT_WR)
+                probe.recv(1)
+        except BlockingIOError:
+            raise AgentError("the kvd-agent helper process is not responding") from None
+        except OSError:
+            pass  # a local failure, such as too many open files, says nothing about the agent
 
     def _read(self, size: int) -> bytearray:
         data = bytearray()
@@ -180,10 +208,8 @@ class Connection:
 
     def _map(self, slot: int, size: int) -> SharedBuffer:
         self.send(Op.MAP, args=size, slot=slot)
-        try:
-            _, fds, _, _ = socket.recv_fds(self._socket, 1, 1)
-        except ConnectionError as error:
-            raise AgentError("the kvd-agent helper process exited") from error
+        self._read_some(1, socket.MSG_PEEK)  # raises AgentError if no response arrives
+        _, fds, _, _ = socket.recv_fds(self._socket, 1, 1)
         try:
             self.receive()
             if not fds:
@@ -264,7 +290,7 @@ class Pool:
             raise InvalidError("the client is closed")
         name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
         hello = {"settings": self._settings, "session": self._session, "name": name}
-        connection = Connection()
+        connection = Connection(self._settings["timeout"])
         try:
             _, trailer = connection.call(Op.HELLO, args=hello)
         except BaseException:

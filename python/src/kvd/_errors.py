@@ -33,7 +33,7 @@ class UnavailableError(Error, ConnectionError):
 
 
 class AgentError(UnavailableError):
-    """The agent process could not be started, or it exited during the call."""
+    """The agent could not be started, or it exited or stopped responding during a call."""
 
 
 class OutcomeUnknownError(Error):
