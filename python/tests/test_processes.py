@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 
@@ -177,6 +178,18 @@ def test_files_never_mix_data_across_agents(client, key):
         with pytest.raises(kvd.AgentError):
             call()
     assert client.get(key, consistency="session") == b"new"
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_counters_survive_an_aborted_file(key, restart):
+    with kvd.Client(timeout=31 + restart) as alone:  # no other client has these settings
+        if restart:
+            kill(alone.stats().agent_pid)
+            alone.stats()
+        alone.put(key, b"")
+        alone.open(key, "wb").abort()
+        time.sleep(1)  # the agent gives no sign that it has noticed the disconnection
+        assert alone.stats().writes == 1
 
 
 def test_concurrent_restart_starts_one_agent(client, data):

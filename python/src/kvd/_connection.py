@@ -74,6 +74,8 @@ class Op:
 class Connection:
     """A socket and its shared buffers, used by one caller at a time."""
 
+    backend = ""
+    """The ID of the agent's SDK client that serves this connection."""
     closed = False
     ready = False
     """Whether a request may be sent. It stays false after an interrupted call, so that a late
@@ -237,10 +239,13 @@ class Pool:
         self._session = ""
         self._closed = False
         self._idle: list[Connection] = []
+        # The agent discards its counters, sessions and location cache with their last connection.
+        # The anchor carries no calls, so an interrupt or an aborted file never closes it.
+        self._anchor: Connection | None = None
         self.buffer_size = 1 << 20  # grows to fit the client's batches
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_idle": []}
+        return {**vars(self), "_idle": [], "_anchor": None}
 
     def run(self, call: Callable[..., T], *args: Any) -> T:
         """Return `call(connection, *args)`, retrying with a new agent if the agent exits."""
@@ -273,6 +278,8 @@ class Pool:
 
     def close(self) -> None:
         self._closed = True
+        if self._anchor:
+            self._anchor.close()
         while connection := self._pop():
             connection.close()
 
@@ -288,6 +295,13 @@ class Pool:
                 return connection
         if self._closed:
             raise InvalidError("the client is closed")
+        connection, anchor = self._connect(), self._anchor
+        if anchor and anchor.ready and anchor.backend == connection.backend:
+            return connection
+        self._anchor = connection
+        return self._connect()
+
+    def _connect(self) -> Connection:
         name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
         hello = {"settings": self._settings, "session": self._session, "name": name}
         connection = Connection(self._settings["timeout"])
@@ -296,5 +310,6 @@ class Pool:
         except BaseException:
             connection.close()
             raise
-        self._session = self._session or trailer["result"]
+        connection.backend = trailer["result"]
+        self._session = self._session or connection.backend
         return connection
