@@ -123,6 +123,7 @@ def test_list(client, key, monkeypatch):
     assert names() == ["a", "b/1", "b/2", "c", "\udcfe"]
     assert names(delimiter="/") == ["a", "b/", "c", "\udcfe"]
     assert names(start_after=key + "a", limit=3) == ["b/1", "b/2", "c"]
+    assert names(limit=np.int64(1)) == ["a"]
     assert client.get(key + "\udcfe") == b"\xfe"
 
 
@@ -199,6 +200,14 @@ def test_bad_arguments(client, error, call):
     with pytest.raises(error):
         call(client)
     assert client.get("k", None) is None
+
+
+def test_errors_name_the_argument(client):
+    for name, value in ("tls", 1), ("token", b"x"):
+        with pytest.raises(TypeError, match=name):
+            kvd.Client(**{name: value})
+    with pytest.raises(kvd.InvalidError, match="if_version"):
+        client.delete("k", if_version=0)
 
 
 def test_unknown_namespace_is_reported_once():

@@ -48,6 +48,11 @@ def test_credentials_are_per_client(secured, token):
         kvd.Client(**{**secured, "token_file": None}, token=token)
 
 
+def test_missing_token_names_the_argument(secured):
+    with pytest.raises(kvd.DeniedError, match="token="):
+        kvd.Client(**{**secured, "token_file": None}, token="")
+
+
 def test_untrusted_certificate(secured):
     with pytest.raises((kvd.DeniedError, kvd.UnavailableError)):
         kvd.Client(**{**secured, "ca": None}, tls=True)

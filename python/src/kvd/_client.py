@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import itertools
+import operator
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
@@ -123,6 +124,10 @@ class Client:
             "require_tls": require_tls,
             "allow_plaintext_reads": allow_plaintext_reads,
         }
+        for name, value in settings.items():
+            kind = bool if name.startswith(("tls", "require_", "allow_")) else str
+            if name != "timeout" and not isinstance(value, kind | None):
+                raise TypeError(f"{name} must be {kind.__name__}, not {type(value).__name__}")
         self.namespace = namespace
         self._endpoints = settings["endpoints"]
         self._default_level = encode_consistency(consistency)
@@ -264,6 +269,8 @@ class Client:
 
     def delete(self, key: Key, *, if_version: int | None = None) -> bool:
         """Remove `key` and report whether it existed. Raises the same errors as `put`."""
+        if if_version is not None:
+            require_positive(if_version=if_version)
         return self._delete([encode_key(key)], write_options(if_version=if_version)) > 0
 
     def delete_many(self, keys: Iterable[Key]) -> int:
@@ -289,7 +296,8 @@ class Client:
         With a `delimiter`, keys that contain it after the prefix are grouped like directories.
         """
         fields = [encode_key(prefix), encode_key(start_after), encode_key(delimiter)]
-        page_size, level = min(limit or _LIST_PAGE, _LIST_PAGE), self._level(consistency)
+        page_size = min(operator.index(limit or _LIST_PAGE), _LIST_PAGE)
+        level = self._level(consistency)
 
         def items() -> Iterator[Info]:
             while True:

@@ -82,7 +82,7 @@ class OriginUnavailableError(OriginError, UnavailableError):
 
 def from_failure(failure: dict[str, Any], key: bytes | None = None) -> Error:
     """Return the exception for a failure that the agent reported."""
-    message = failure["message"]
+    message = failure["message"].replace("Config.Token", "token=")  # the Go SDK's name for it
     if key is not None:
         message = f"key {key[:200].decode(errors='backslashreplace')!r}: {message}"
     error: Error = globals()[failure["class"]](message)
