@@ -217,7 +217,8 @@ func TestFormat(t *testing.T) {
 		require.ErrorIs(t, err, c.is)
 		require.ErrorContains(t, err, c.contains)
 	}
-	require.NoError(t, mem.Remove("data/FORMAT"))
+	// Without either file, the directory may belong to another program.
+	require.NoError(t, errors.Join(mem.Remove("data/FORMAT"), mem.Remove("data/SYNCED")))
 	_, err := Open(testConfig(mem))
 	require.ErrorIs(t, err, ErrFormat)
 	require.ErrorContains(t, err, "FORMAT")

@@ -53,8 +53,8 @@ type Config struct {
 	// OnCorruption is called whenever a read, a compaction or Scrub finds damaged data on disk. It
 	// must not block.
 	OnCorruption func(err error)
-	// Salvage makes Open discard the damaged end of a WAL segment or MANIFEST instead of returning
-	// ErrCorrupt. This can lose synced writes.
+	// Salvage makes Open ignore a damaged format file and discard the damaged end of a WAL segment
+	// or MANIFEST instead of returning ErrCorrupt. This can lose synced writes.
 	Salvage bool
 	// OnDiskSlow is called while a file operation exceeds DiskSlowAfter. It must not block.
 	OnDiskSlow func(path string, took time.Duration)
@@ -177,7 +177,7 @@ func Open(cfg Config) (_ *Engine, err error) {
 	e := &Engine{cfg: cfg.withDefaults()}
 	e.mu.logs = make(map[uint64]*logGroup)
 	e.mu.groups = make(map[uint64]*groupState)
-	if err := prepareDir(e.cfg.FS, e.cfg.Dir); err != nil {
+	if err := prepareDir(e.cfg.FS, e.cfg.Dir); err != nil && !(e.cfg.Salvage && errors.Is(err, ErrCorrupt)) {
 		return nil, err
 	}
 	if e.marks, err = openWatermarks(e.cfg.FS, e.cfg.Dir); err != nil {
@@ -196,7 +196,7 @@ func Open(cfg Config) (_ *Engine, err error) {
 	if e.cfg.Salvage {
 		err = e.marks.forget(func(string) bool { return true })
 	} else {
-		err = e.marks.verify(true)
+		err = cmp.Or(e.marks.verifyPresent(), e.marks.verify(true))
 	}
 	if err != nil {
 		return nil, err

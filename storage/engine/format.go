@@ -55,6 +55,9 @@ func prepareDir(f vfs.FS, dir string) error {
 		return err
 	}
 	if _, err := f.Stat(f.PathJoin(dir, formatFile)); errors.Is(err, fs.ErrNotExist) {
+		if _, err := f.Stat(f.PathJoin(dir, watermarkFile)); err == nil { // the directory is kvd's
+			return corrupt(f.PathJoin(dir, formatFile), errors.New("the file is missing"))
+		}
 		for _, sub := range []string{logDir, stateDir} {
 			if _, err := f.Stat(f.PathJoin(dir, sub)); err == nil {
 				return fmt.Errorf("%w %s contains %s/ but no %s file; restore the file from a backup or use an empty directory",

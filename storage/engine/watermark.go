@@ -88,7 +88,7 @@ type watermarkFS struct {
 	slots []watermark
 }
 
-// openWatermarks loads the watermarks of the engine in dir. It ignores damaged watermarks, because
+// openWatermarks loads the watermarks of the engine in dir. It ignores a damaged watermark, because
 // losing one loses no user data.
 func openWatermarks(f vfs.FS, dir string) (*watermarkFS, error) {
 	w := &watermarkFS{FS: f, dir: dir}
@@ -143,6 +143,17 @@ func (w *watermarkFS) verify(embedded bool) error {
 		case xxh3.Hash(data[:m.length]) != m.hash:
 			return corrupt(path, fmt.Errorf("checksum mismatch in the %d bytes that were synced", m.length))
 		}
+	}
+	return nil
+}
+
+// verifyPresent returns ErrCorrupt if the engine has data but no watermark, because its log could
+// then have been truncated unnoticed. The log store records a watermark before the state store is
+// created.
+func (w *watermarkFS) verifyPresent() error {
+	_, err := w.Stat(w.PathJoin(w.dir, stateDir))
+	if err == nil && !slices.ContainsFunc(w.snapshot(), func(m watermark) bool { return m.name != "" }) {
+		return corrupt(w.PathJoin(w.dir, watermarkFile), errors.New("the file is missing or has no valid record"))
 	}
 	return nil
 }

@@ -69,6 +69,32 @@ func TestWALDamageAfterCrash(t *testing.T) {
 	}
 }
 
+// Without its watermarks, the engine cannot tell whether its log is complete.
+func TestOpenDetectsLostFiles(t *testing.T) {
+	for name, damage := range map[string]func(vfs.FS) error{
+		"watermarks removed": func(fs vfs.FS) error { return fs.Remove("data/" + watermarkFile) },
+		"watermarks emptied": func(fs vfs.FS) error { return fsutil.WriteFile(fs, "data/"+watermarkFile, nil) },
+		"format removed":     func(fs vfs.FS) error { return fs.Remove("data/" + formatFile) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			cfg := testConfig(vfs.NewMem())
+			e, err := Open(cfg)
+			require.NoError(t, err)
+			appendData(t, e, 1, []byte("entry"))
+			require.NoError(t, e.Close())
+			require.NoError(t, damage(cfg.FS))
+			for range 2 { // a second Open must still detect the damage
+				_, err = Open(cfg)
+				require.ErrorIs(t, err, ErrCorrupt)
+			}
+			cfg.Salvage = true
+			st, err := openChecked(t, cfg).OpenLog(1)
+			require.NoError(t, err)
+			require.EqualValues(t, 1, st.Last)
+		})
+	}
+}
+
 func TestScrub(t *testing.T) {
 	for dir, part := range map[string]string{"log/wal": ".log", "log": ".sst", "state": ".sst", "values": ".vlog"} {
 		var reported atomic.Bool
