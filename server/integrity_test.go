@@ -58,16 +58,17 @@ func (c damageFixture) admin() *admin.Client {
 
 // awaitHealth waits until the health report has the given verdict. If the code argument is not
 // empty, the report must also contain a reason with that code.
-func (c damageFixture) awaitHealth(verdict health.Verdict, code health.Code) {
+func (c damageFixture) awaitHealth(verdict health.Verdict, code health.Code) (r health.Report) {
 	c.t.Helper()
 	a := c.admin()
 	eventually(c.t, fmt.Sprint("health reports ", verdict, " ", code), func() bool {
 		<-time.After(500 * time.Millisecond)
 		s, err := a.Report(c.t.Context())
-		r := health.Check(s, health.Limits{})
+		r = health.Check(s, health.Limits{})
 		return err == nil && r.Verdict == verdict &&
 			(code == "" || slices.ContainsFunc(r.Reasons, func(x health.Reason) bool { return x.Code == code }))
 	})
+	return r
 }
 
 // verify runs the cluster's integrity check and returns the kind of problem found on each node.
@@ -114,10 +115,12 @@ func (c damageFixture) requireNoQuorumThenRepair() {
 	started := make(chan error, 1)
 	go func() { started <- c.start(2) }()
 	<-time.After(7 * time.Second)
-	c.awaitHealth(health.Unavailable, health.NodeDamaged)
+	report := c.awaitHealth(health.Unavailable, health.NodeDamaged)
+	require.NotContains(c.t, fmt.Sprint(report), "start nodes 1, 3", "node 3 is already running")
 	c.mustStart(0)
 	require.NoError(c.t, <-started)
 	c.awaitRebuilt(2, 3)
+	require.Positive(c.t, counted(c.t, c.nodes[2], "kvd_corruptions_total", ""))
 	c.awaitHealth(health.Healthy, "")
 	require.Empty(c.t, c.verify())
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 // replica is the state of a replica as reported by its node.
@@ -159,12 +160,32 @@ func (c *checker) reportNoLeader(shard uint32, best replica, all []replica) {
 		return
 	}
 	if spareVoters(best.ShardReplica, reachable) < 0 {
-		c.addShard(level, NoQuorum, shard, absent, fmt.Sprintf("no leader and no quorum (voters %s; reachable: %s); %s; start %s, or see kvd recover if the data is lost",
-			ranges(voters), formatNodes(reachable), impact, formatNodes(absent)))
+		// Starting a damaged node does not help, because it cannot vote.
+		remedy := "see kvd recover"
+		if down := slices.DeleteFunc(slices.Clone(absent), c.damaged); len(down) > 0 {
+			remedy = fmt.Sprintf("start %s, or see kvd recover if the data is lost", formatNodes(down))
+		}
+		c.addShard(level, NoQuorum, shard, absent, fmt.Sprintf("no leader and no quorum (voters %s; reachable: %s); %s; %s",
+			ranges(voters), formatNodes(reachable), impact, remedy))
 		return
 	}
 	c.addShard(level, NoLeader, shard, nil, fmt.Sprintf("no leader despite a quorum (voters %s; reachable: %s); %s; retry in a few seconds, then check the network and the node logs",
 		ranges(voters), formatNodes(reachable), impact))
+}
+
+// damaged reports whether a member is running with damaged data. It matches by address, because a
+// node that has set its data aside has no ID.
+func (c *checker) damaged(node uint64) bool {
+	for _, observer := range c.cluster.Nodes {
+		for _, m := range observer.Status.GetMembers() {
+			if m.GetNodeId() == node {
+				return slices.ContainsFunc(c.cluster.Nodes, func(n admin.NodeReport) bool {
+					return n.Status.GetDamage() != "" && n.Status.GetAddress() == m.GetAddress()
+				})
+			}
+		}
+	}
+	return false
 }
 
 // checkConfiguration reports configuration changes in progress.

@@ -78,11 +78,12 @@ type Monitor struct {
 	diverged map[uint32]string // why each shard's replica was halted; stored in divergedFile
 }
 
-// New returns a Monitor. Until Open has been called, only its ReportCorruption method may be used.
+// New returns a Monitor. Until Open has been called, only CountCorruption and ReportCorruption may
+// be used.
 func New(cfg Config) *Monitor {
 	m := &Monitor{cfg: cfg, corrupt: make(chan error, 1), diverged: map[uint32]string{}}
 	m.corruptions = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "kvd_corruptions_total", Help: "Reads of this node's replicas that found damaged data on disk.",
+		Name: "kvd_corruptions_total", Help: "Times that this node found its data damaged, including the damage that caused its restart.",
 	})
 	cfg.Metrics.MustRegister(m.corruptions, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "kvd_replicas_damaged", Help: "Local replicas that have diverged or are in a damaged data directory.",
@@ -115,6 +116,9 @@ func (m *Monitor) Open(e *engine.Engine) error {
 	}
 	return nil
 }
+
+// CountCorruption adds damage that is already being repaired to the metrics.
+func (m *Monitor) CountCorruption() { m.corruptions.Inc() }
 
 // ReportCorruption records that data on the local disk is damaged. It does not block.
 func (m *Monitor) ReportCorruption(err error) {
