@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -202,11 +203,15 @@ func TestCorruptLeaderIsRebuilt(t *testing.T) {
 			i := c.leaderOf(1)
 			n := c.nodes[i]
 			require.NoError(t, n.engine.Flush())
+			synctest.Wait() // a compaction in progress would replace the damaged table
 			c.flip(i, pattern, value[100:120])
 			stopped := make(chan error, 1)
 			go func() {
-				<-n.Fatal()
-				stopped <- n.Stop(t.Context())
+				select {
+				case <-n.Fatal():
+					stopped <- n.Stop(t.Context())
+				case <-t.Context().Done():
+				}
 			}()
 			c.requireValue("b", string(value))
 			require.Positive(t, counted(t, n, "kvd_corruptions_total", ""))
