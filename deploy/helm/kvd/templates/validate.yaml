@@ -42,6 +42,9 @@
 {{- end }}
 
 {{- range $name, $url := .origins }}
+  {{- if not (regexMatch "^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$" $name) }}
+    {{- fail (printf "origins.%s has an invalid name; use lowercase letters, digits and hyphens" $name) }}
+  {{- end }}
   {{- $mounted := false }}
   {{- range $.Values.extraVolumeMounts }}
     {{- $mount := printf "file://%s/" (trimSuffix "/" .mountPath) }}
