@@ -71,7 +71,7 @@ func (l *loader) loadDir(dir string) error {
 	}
 	var files []file
 	var total uint64
-	l.walk(dir, ".", nil, func(name string, size int64) {
+	l.walk(dir, ".", ancestors(dir), func(name string, size int64) {
 		files, total = append(files, file{name, size}), total+uint64(size)
 		l.progress.note("found %d files so far", len(files))
 	})
@@ -91,6 +91,19 @@ func (l *loader) loadDir(dir string) error {
 		}
 	}
 	return nil
+}
+
+// ancestors returns the accessible directories above dir. Following a link to one of them would load
+// everything around dir as well.
+func ancestors(dir string) (all []fs.FileInfo) {
+	for child, _ := os.Stat(dir); ; {
+		dir += "/.."
+		parent, err := os.Stat(dir)
+		if err != nil || os.SameFile(parent, child) {
+			return all
+		}
+		all, child = append(all, parent), parent
+	}
 }
 
 // walk visits the regular files at or below the path given by name, following symbolic links. The

@@ -93,13 +93,13 @@ func TestBulkDirectory(t *testing.T) {
 	c, big := sharedNodes(t), noise(2<<20+1)
 	files := map[string]string{"empty": "", "a/1": "one", "a/b/2": "two", "z\xff/\xfe": "latin", "big": big}
 	src, dst := writeTree(t, tempDir(t), files), tempDir(t)
-	for name, target := range map[string]string{"a/loop": "..", "self": "self", "link": "a/1"} {
+	for name, target := range map[string]string{"a/loop": "..", "up": "..", "self": "self", "link": "a/1"} {
 		require.NoError(t, os.Symlink(target, filepath.Join(src, name)))
 	}
 	files["link"] = "one"
 	require.NoError(t, syscall.Mkfifo(src+"/fifo", 0o600))
 	require.NoError(t, os.Symlink("/proc/self/mem", src+"/unreadable")) // reads fail even for root
-	require.Equal(t, jobCounts{Done: 6, Skipped: 2, Failed: 2}, c.job(t, 1, nil, "load", src, "--prefix", "tree/"))
+	require.Equal(t, jobCounts{Done: 6, Skipped: 3, Failed: 2}, c.job(t, 1, nil, "load", src, "--prefix", "tree/"))
 	require.Equal(t, jobCounts{Done: 6}, c.job(t, 0, nil, "dump", "tree/", dst))
 	requireTree(t, dst, files)
 
@@ -108,7 +108,7 @@ func TestBulkDirectory(t *testing.T) {
 	require.NoError(t, os.Remove(src+"/unreadable"))
 	files["big"] = big[:3<<19] + "edit" + big[3<<19+4:]
 	writeTree(t, src, files)
-	require.Equal(t, jobCounts{Done: 1, Unchanged: 5, Skipped: 2}, c.job(t, 0, nil, "load", src, "--prefix", "tree/"))
+	require.Equal(t, jobCounts{Done: 1, Unchanged: 5, Skipped: 3}, c.job(t, 0, nil, "load", src, "--prefix", "tree/"))
 	digest := fmt.Sprintf("%x", xxh3.HashString128(files["big"]).Bytes())
 	require.Contains(t, c.kvctl(t, "stat", "tree/big").stdout, digest)
 	partial := fmt.Sprintf(".kvctl-%016x-%s.partial", xxh3.HashString("big"), digest)
