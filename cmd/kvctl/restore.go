@@ -471,7 +471,7 @@ func (s *settings) printSummary(cmd *cobra.Command, b *backup.Summary) error {
 	out := cmd.OutOrStdout()
 	fmt.Fprintf(out, "backup verified: cluster %s, taken %s by kvd %s, checksum %s\n", j.ClusterID, j.Taken, j.Version, j.Checksum)
 	fmt.Fprintf(out, "%s, %s (file size %s); %s; namespaces %s\n", plural(j.Keys, "key"), humanize.IBytes(j.Bytes), humanize.IBytes(uint64(j.FileBytes)), plural(j.Tokens, "token"), strings.Join(j.Namespaces, " "))
-	t := newTable(out, "shard", "index", "term", "keys", "bytes")
+	t := newTable(out, "shard", "index", "term", "keys", "inline bytes")
 	for _, sh := range j.Shards {
 		t.AppendRow([]any{sh.Shard, sh.Index, sh.Term, sh.Keys, sh.Bytes})
 	}
