@@ -26,9 +26,9 @@ GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg --hide-summary skipped \
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
 PKGS        ?= ./...
 RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/... ./storage/...
-NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./internal/cliflags ./internal/doctor
+NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/app/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
-RDMA_PKGS   ?= ./rdma/verbs/... ./internal/doctor ./internal/test/e2e
+RDMA_PKGS   ?= ./rdma/verbs/... ./internal/app/doctor ./internal/test/e2e
 FUZZ_TIME   ?= 3s
 # The duration of each of 24 runs. With setup and checking, they take one hour.
 JEPSEN_TIME ?= 140s

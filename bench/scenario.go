@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
 // Scenarios measure what clients experience while nodes fail, restart, leave and join. They verify

@@ -3,7 +3,7 @@ package main
 import (
 	"context"
 
-	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
 // key holds a key as both string and bytes, to avoid conversions in the measured loop.

@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/health"
+	"github.com/kvd-io/kvd/internal/app/health"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 

@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/cliflags"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
 // onPrefix sets up cmd as a command that operates on a PREFIX argument in a cache namespace. The

@@ -8,8 +8,8 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/internal/cliflags"
-	"github.com/kvd-io/kvd/internal/doctor"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/app/doctor"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 

@@ -22,7 +22,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/backup"
+	"github.com/kvd-io/kvd/internal/app/backup"
 )
 
 // fakeNode is a gRPC server that acts as the leader of every shard and injects failures.

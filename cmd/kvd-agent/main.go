@@ -19,7 +19,7 @@ import (
 	"runtime"
 	"syscall"
 
-	"github.com/kvd-io/kvd/internal/agent"
+	"github.com/kvd-io/kvd/internal/app/agent"
 )
 
 func main() {

@@ -15,8 +15,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/internal/cliflags"
-	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
 type devSettings struct {

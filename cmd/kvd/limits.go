@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/kvd-io/kvd/internal/cliflags"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
 // durationLimits holds the valid range of each duration flag. A value outside it is probably a

@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/cliflags"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
 // Out-of-range durations are rejected, whether set by flag or environment variable.

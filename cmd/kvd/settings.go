@@ -12,7 +12,7 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/kvd-io/kvd/internal/cliflags"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
 // Every setting can come from a flag (--max-inline-size), the environment (KVD_MAX_INLINE_SIZE) or

@@ -10,8 +10,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/devcluster"
-	"github.com/kvd-io/kvd/internal/doctor"
+	"github.com/kvd-io/kvd/internal/app/devcluster"
+	"github.com/kvd-io/kvd/internal/app/doctor"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 

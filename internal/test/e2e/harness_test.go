@@ -22,7 +22,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
 // These timeouts only detect hangs, so they allow for a heavily loaded machine.

@@ -21,7 +21,7 @@ const modulePrefix = "github.com/kvd-io/kvd/"
 // import only those before it, and never the parent package that wires them together.
 var layers = map[string][]string{
 	"server": {
-		"activity",
+		"activity", "gossip", "placement",
 		"rpcerr", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
 		"repair", "salvage",
 		"snapshot", "replica", "integrity", "session", "kv", "cache", "sweeper", "quota", "controller", "grpcapi",
@@ -52,31 +52,25 @@ var allowed = map[string][]string{
 	"storage/diskcache": nil,
 	"storage/origin":    {"storage/layout", "storage/origin"},
 
-	"raft": {"api/..."},
-	"server": {
-		"api/...", "raft", "rdma/...", "storage/...", "server/internal/...",
-		"internal/gossip", "internal/memory", "internal/placement",
-	},
+	"raft":              {"api/..."},
+	"server":            {"api/...", "raft", "rdma/...", "storage/...", "server/internal/...", "internal/memory"},
 	"client":            {"api/...", "rdma/...", "storage/layout", "client/internal/..."},
 	"client/admin":      {"api/...", "client/...", "storage/layout"},
 	"client/clientprom": {"client"},
 
-	"internal/agent":      {"client"},
-	"internal/backup":     {"api/...", "storage/layout"},
-	"internal/cliflags":   {"rdma/verbs"},
-	"internal/devcluster": {"internal/memory", "internal/ports"},
-	"internal/doctor":     {"client/...", "rdma/..."},
-	"internal/gossip":     {"api/..."},
-	"internal/health":     {"api/...", "client/..."},
-	"internal/memory":     nil,
-	"internal/placement":  nil,
-	"internal/ports":      nil,
-	"internal/web":        {"api/...", "client/...", "internal/health"},
-	"internal/tools":      nil,
-	"internal/test":       {"..."},
+	"internal/app/agent":      {"client"},
+	"internal/app/backup":     {"api/...", "storage/layout"},
+	"internal/app/devcluster": {"internal/memory", "internal/ports"},
+	"internal/app/doctor":     {"client/...", "rdma/..."},
+	"internal/app/health":     {"api/...", "client/..."},
+	"internal/memory":         nil,
+	"internal/ports":          nil,
+	"internal/app/web":        {"api/...", "client/...", "internal/app/health"},
+	"internal/tools":          nil,
+	"internal/test":           {"..."},
 
 	"cmd":    {"..."},
-	"bench":  {"api/...", "client/...", "rdma/...", "internal/devcluster", "internal/ports", "internal/test/seaweed"},
+	"bench":  {"api/...", "client/...", "rdma/...", "internal/app/devcluster", "internal/ports", "internal/test/seaweed"},
 	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/ports", "internal/test/corrupt", "internal/test/faults"},
 	"model":  nil,
 }

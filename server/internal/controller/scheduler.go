@@ -9,9 +9,9 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/placement"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/placement"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 

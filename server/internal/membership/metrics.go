@@ -3,7 +3,7 @@ package membership
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/kvd-io/kvd/internal/gossip"
+	"github.com/kvd-io/kvd/server/internal/gossip"
 )
 
 var (

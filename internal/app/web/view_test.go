@@ -9,7 +9,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/health"
+	"github.com/kvd-io/kvd/internal/app/health"
 )
 
 // twoNodes returns a snapshot in which both reachable nodes serve the namespaces train and secret.
