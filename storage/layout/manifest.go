@@ -21,6 +21,7 @@ const (
 	chunkKeySize   = len(ChunkPrefix) + len(ValueID{}) + 8
 	manifestFormat = 1
 	cachedFormat   = 2
+	composedFormat = 3
 	manifestSize   = 45
 	cachedSize     = 37 // size of an origin object's manifest, excluding its version string
 	// maxValueSize keeps offset arithmetic from overflowing.
@@ -38,11 +39,15 @@ func Digest(value []byte) [16]byte { return xxh3.Hash128(value).Bytes() }
 
 // Manifest describes a value that is stored as immutable chunks. It is the value of an object that
 // has FlagManifest.
+//
+// A plain value consists of the chunks of ID, in order. A composed value consists of Extents, which
+// may name the chunks of other uploads. SpanAt, Spans and Slice work for both.
 type Manifest struct {
 	Size      int64 // length of the value in bytes
-	ChunkSize int   // length of every chunk but the last
+	ChunkSize int   // length of every chunk but the last; zero for a composed value
 	ID        ValueID
-	Digest    [16]byte // hash of the whole value; zero for an origin object
+	Digest    [16]byte // hash of the whole value, or zero if it is unknown
+	Extents   []Extent // nil for a plain value; set by Compose
 
 	// These fields are set only for an origin object.
 	Generation    uint64 // the shard's applied index before the origin was contacted
@@ -52,17 +57,17 @@ type Manifest struct {
 // Cached reports whether m describes an origin object, whose chunks are not replicated.
 func (m Manifest) Cached() bool { return m.Generation != 0 }
 
-// Chunks returns the number of chunks.
+// Chunks returns the number of chunks of a plain value.
 func (m Manifest) Chunks() int64 { return (m.Size + int64(m.ChunkSize) - 1) / int64(m.ChunkSize) }
 
-// ChunkLen returns the length of chunk i in bytes.
+// ChunkLen returns the length in bytes of chunk i of a plain value.
 func (m Manifest) ChunkLen(i int64) int {
 	return int(min(int64(m.ChunkSize), m.Size-i*int64(m.ChunkSize)))
 }
 
 // Encode returns the stored form of m: a format byte followed by the fields that apply, in order.
 func (m Manifest) Encode() []byte {
-	b := append(make([]byte, 0, manifestSize+len(m.OriginVersion)), manifestFormat)
+	b := append(make([]byte, 0, manifestSize+len(m.OriginVersion)+len(m.Extents)*extentSize), manifestFormat)
 	b = binary.LittleEndian.AppendUint64(b, uint64(m.Size))
 	b = binary.LittleEndian.AppendUint32(b, uint32(m.ChunkSize))
 	b = append(b, m.ID[:]...)
@@ -70,13 +75,22 @@ func (m Manifest) Encode() []byte {
 		b[0] = cachedFormat
 		return append(binary.LittleEndian.AppendUint64(b, m.Generation), m.OriginVersion...)
 	}
-	return append(b, m.Digest[:]...)
+	b = append(b, m.Digest[:]...)
+	if m.Extents != nil {
+		b[0] = composedFormat
+	}
+	for _, e := range m.Extents {
+		b = e.append(b)
+	}
+	return b
 }
 
 // DecodeManifest decodes and validates a manifest.
 func DecodeManifest(b []byte) (Manifest, error) {
 	var m Manifest
 	switch {
+	case len(b) > manifestSize && b[0] == composedFormat:
+		return decodeComposed(b)
 	case len(b) == manifestSize && b[0] == manifestFormat:
 		m.Digest = [16]byte(b[29:])
 	case len(b) >= cachedSize && b[0] == cachedFormat && binary.LittleEndian.Uint64(b[29:]) != 0:
