@@ -131,14 +131,13 @@ func (c *Client) readRange(ctx context.Context, v *chunked, p []byte, off int64)
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(readWindow)
-	for size := int64(v.m.ChunkSize); len(p) > 0; {
-		index, skip := off/size, off%size
-		part := p[:min(int64(len(p)), size-skip)]
-		p, off = p[len(part):], off+int64(len(part))
+	for span := range v.m.Spans(off, int64(len(p))) {
+		part := p[:span.Length]
+		p = p[span.Length:]
 		g.Go(func() error {
-			ch, err := c.readChunk(ctx, v, index)
+			ch, err := c.readChunk(ctx, v, span)
 			if err == nil {
-				copy(part, ch.data[skip:])
+				copy(part, ch.data[span.Offset:])
 				ch.release()
 			}
 			return err
@@ -159,9 +158,11 @@ func (ch chunk) release() {
 	}
 }
 
-// readChunk returns one chunk of v, or ErrChanged if it no longer exists. Chunks are immutable, so
-// any replica's copy is correct, but only the leader can confirm that one is missing.
-func (c *Client) readChunk(ctx context.Context, v *chunked, index int64) (chunk, error) {
+// readChunk returns the whole chunk that contains a span of v, or ErrChanged if it no longer
+// exists. Chunks are immutable, so any replica's copy is correct, but only the leader can confirm
+// that one is missing.
+func (c *Client) readChunk(ctx context.Context, v *chunked, span layout.Span) (chunk, error) {
+	index := span.Index
 	if v.m.Cached() {
 		g := c.acquire(v.key)
 		ch := chunk{g.scratch(v.m.ChunkLen(index)), g}
@@ -171,7 +172,7 @@ func (c *Client) readChunk(ctx context.Context, v *chunked, index int64) (chunk,
 		}
 		return ch, nil
 	}
-	key := layout.ChunkKey(v.m.ID, index)
+	key := layout.ChunkKey(span.ID, index)
 	ch, err := c.borrow(ctx, key, Stale)
 	if errors.Is(err, ErrNotFound) {
 		ch, err = c.borrow(ctx, key, Linearizable)
@@ -179,7 +180,7 @@ func (c *Client) readChunk(ctx context.Context, v *chunked, index int64) (chunk,
 	if errors.Is(err, ErrNotFound) {
 		return chunk{}, fmt.Errorf("get: version %d: %w", v.version, ErrChanged)
 	}
-	if want := v.m.ChunkLen(index); err == nil && len(ch.data) != want {
+	if want := span.ChunkLen; err == nil && len(ch.data) != want {
 		ch.release()
 		return chunk{}, fmt.Errorf("get: %w: chunk %d has %d bytes, want %d", ErrCorrupt, index, len(ch.data), want)
 	}

@@ -63,17 +63,20 @@ type Reader struct {
 	recent struct {
 		sync.Mutex
 		chunk
-		index int64
+		span layout.Span
 	}
 }
 
 // chunkFetch is a chunk that is being read in the background.
 type chunkFetch struct {
-	index int64
+	start int64 // offset of span within the value
+	span  layout.Span
 	done  chan struct{} // closed when chunk and err are set
 	chunk
 	err error
 }
+
+func (f *chunkFetch) end() int64 { return f.start + int64(f.span.Length) }
 
 // Open returns a Reader for the key's current value. The caller must close it. ctx covers all
 // reads; if it has no deadline, Config.CallTimeout applies to each chunk.
@@ -117,8 +120,8 @@ func (r *Reader) ReadAt(p []byte, off int64) (n int, err error) {
 	n = int(min(int64(len(p)), r.info.Size-off))
 	if r.large == nil {
 		copy(p, r.inline[off:])
-	} else if size := int64(r.large.m.ChunkSize); off%size+int64(n) <= size {
-		err = r.readWithinChunk(p[:n], off/size, off%size)
+	} else if span := r.large.m.SpanAt(off); n <= span.Length {
+		err = r.readWithinChunk(p[:n], span)
 	} else {
 		err = r.c.readRange(r.ctx, r.large, p[:n], off)
 	}
@@ -131,20 +134,20 @@ func (r *Reader) ReadAt(p []byte, off int64) (n int, err error) {
 	return n, nil
 }
 
-func (r *Reader) readWithinChunk(p []byte, index, skip int64) error {
+func (r *Reader) readWithinChunk(p []byte, span layout.Span) error {
 	r.recent.Lock()
 	defer r.recent.Unlock()
-	if r.recent.data == nil || r.recent.index != index {
+	if r.recent.data == nil || r.recent.span.ID != span.ID || r.recent.span.Index != span.Index {
 		r.recent.Unlock()
-		ch, err := r.c.readChunk(r.ctx, r.large, index)
+		ch, err := r.c.readChunk(r.ctx, r.large, span)
 		r.recent.Lock()
 		if err != nil {
 			return err
 		}
 		r.recent.release()
-		r.recent.chunk, r.recent.index = ch, index
+		r.recent.chunk, r.recent.span = ch, span
 	}
-	copy(p, r.recent.data[skip:])
+	copy(p, r.recent.data[span.Offset:])
 	return nil
 }
 
@@ -185,23 +188,26 @@ func (r *Reader) peek() ([]byte, error) {
 	if r.large == nil {
 		return r.inline[r.pos:], nil
 	}
-	size := int64(r.large.m.ChunkSize)
-	index := r.pos / size
 	switch {
-	case len(r.ahead) > 0 && r.ahead[0].index == index:
-	case len(r.ahead) > 0 && r.ahead[0].index == index-1:
+	case len(r.ahead) > 0 && r.ahead[0].start <= r.pos && r.pos < r.ahead[0].end():
+	case len(r.ahead) > 0 && r.ahead[0].end() == r.pos:
 		r.discard(1)
 		r.depth = min(2*r.depth, readWindow)
 	default:
 		r.discard(len(r.ahead))
 		r.depth = 1
 	}
-	for i := index + int64(len(r.ahead)); len(r.ahead) < r.depth && i < r.large.m.Chunks(); i++ {
-		f := &chunkFetch{index: i, done: make(chan struct{})}
+	next := r.pos
+	if len(r.ahead) > 0 {
+		next = r.ahead[len(r.ahead)-1].end()
+	}
+	for len(r.ahead) < r.depth && next < r.info.Size {
+		f := &chunkFetch{start: next, span: r.large.m.SpanAt(next), done: make(chan struct{})}
+		next = f.end()
 		r.ahead = append(r.ahead, f)
 		go func() {
 			defer close(f.done)
-			f.chunk, f.err = r.c.readChunk(r.ctx, r.large, f.index)
+			f.chunk, f.err = r.c.readChunk(r.ctx, r.large, f.span)
 		}()
 	}
 	f := r.ahead[0]
@@ -209,7 +215,7 @@ func (r *Reader) peek() ([]byte, error) {
 		r.discard(len(r.ahead)) // the next read tries again
 		return nil, f.err
 	}
-	return f.data[r.pos%size:], nil
+	return f.data[f.span.Offset:][r.pos-f.start : f.span.Length], nil
 }
 
 // discard releases the first n prefetched chunks.

@@ -1,6 +1,7 @@
 package cache
 
 import (
+	"bytes"
 	"context"
 
 	"google.golang.org/grpc/mem"
@@ -66,7 +67,7 @@ func (s *Service) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size in
 		if err != nil || !m.Cached() || r.GetIndex() < 0 || r.GetIndex() >= m.Chunks() {
 			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid manifest or chunk index", o.Key)
 		}
-		if m != s.manifest(req.GetNamespaceId(), o, m.Generation) {
+		if !bytes.Equal(r.GetManifest(), s.manifest(req.GetNamespaceId(), o, m.Generation).Encode()) {
 			c.err = rpcerr.Invalid("the object manifest in the request does not belong to key %.256q in this namespace; list the key again to get its manifest", o.Key)
 		}
 		if c.size = m.ChunkLen(r.GetIndex()); req.GetMode() != kvdv1.FetchRequest_MODE_LOCATE {
