@@ -2,14 +2,13 @@ package client
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -26,10 +25,9 @@ import (
 //
 // The fields are guarded by the batchScheduler's mutex.
 type readQueue struct {
-	s        *session
+	s        *session.Session
 	waiting  []*readRequest
 	inFlight bool
-	free     []*readBatch
 }
 
 // batchScheduler decides when each node's readQueue posts a batch. Under load, it starts the
@@ -38,9 +36,11 @@ type readQueue struct {
 type batchScheduler struct {
 	mu struct {
 		sync.Mutex
-		batches  int // batches in flight, excluding overdue ones (see markLate)
-		requests int // requests queued or in flight, excluding those in overdue batches
-		queues   []*readQueue
+		batches     int          // batches in flight, excluding overdue ones (see markLate)
+		requests    int          // requests queued or in flight, excluding those in overdue batches
+		queues      []*readQueue // those with waiting requests or a batch in flight
+		freeQueues  []*readQueue
+		freeBatches []*readBatch
 	}
 }
 
@@ -67,7 +67,7 @@ const (
 // it from submit until it is done.
 type readRequest struct {
 	g      *getState
-	s      *session
+	s      *session.Session
 	slot   uint32
 	voter  uint8 // the node's bit in the shard's voter bitmask, or zero for a non-voter
 	leader bool
@@ -91,70 +91,82 @@ type readRequest struct {
 }
 
 // submit executes the request immediately on a synchronous connection and queues it otherwise.
-func (s *session) submit(req *readRequest) {
+func (req *readRequest) submit(s *session.Session) {
 	req.s = s
-	if s.sync {
-		s.readNow(req)
+	if s.Sync {
+		req.readNow()
 		return
 	}
 	req.g.refs.Add(1)
 	req.state.Store(requestWaiting)
-	s.c.scheduler.add(&s.queue, req)
+	req.g.c.scheduler.add(req)
 }
 
 // readNow executes a request on a synchronous connection, such as shared memory. READs on such a
 // connection are so cheap that batching them across gets would cost more than it saves.
-func (s *session) readNow(req *readRequest) {
+func (req *readRequest) readNow() {
+	s := req.s
+	c := req.g.c
 	b := &req.syncBatch
 	b.Reset()
 	b.Reads = req.reads[:0]
 	if len(req.dst) > 0 {
 		b.Reads = append(b.Reads, rdma.Read{Region: rdma.RegionID(req.at.Region), Offset: req.at.Offset, Dst: req.dst})
-		s.c.count.objectReads.Add(1)
+		c.count.objectReads.Add(1)
 	}
 	b.Reads = append(b.Reads, rdma.Read{
 		Region: rdma.ControlRegion, Offset: uint64(req.slot) * layout.RecordSize, Dst: req.raw[:],
 	})
-	s.c.count.recordReads.Add(1)
+	c.count.recordReads.Add(1)
 	if req.leader {
-		s.c.count.confirmations.Add(1)
+		c.count.confirmations.Add(1)
 	}
-	s.conn.Post(b)
+	s.Conn.Post(b)
 	if !b.Completed() {
 		b.Wait(context.Background(), 0) // Post is synchronous unless the connection is closing
 	}
 	if req.err = b.Err(); req.err == nil {
 		req.rec.Decode(&req.raw)
-		if s.slow.Load() {
-			s.slow.Store(false)
-		}
+		s.SetSlow(false)
 	} else {
-		s.readFailed(req.err)
+		s.ReadFailed(req.err)
 	}
 	req.state.Store(requestDone)
 }
 
-// readFailed ends the session if err means that its connection is unusable. It also does so for
-// ErrAccess, which means that the node has released a memory region. The next session fetches the
-// current regions and ignores cached locations outside them.
-func (s *session) readFailed(err error) {
-	if errors.Is(err, rdma.ErrConnLost) || errors.Is(err, rdma.ErrRevoked) || errors.Is(err, rdma.ErrClosed) ||
-		errors.Is(err, rdma.ErrAccess) {
-		s.fail(err)
-	}
-}
-
 // add enqueues the calling goroutine's request and posts any batches that are ready.
-func (bs *batchScheduler) add(q *readQueue, req *readRequest) {
+func (bs *batchScheduler) add(req *readRequest) {
 	bs.mu.Lock()
-	if len(q.waiting) == 0 {
-		bs.mu.queues = append(bs.mu.queues, q)
-	}
+	q := bs.queueLocked(req.s)
 	q.waiting = append(q.waiting, req)
 	bs.mu.requests++
 	ready := bs.startLocked()
 	bs.mu.Unlock()
 	postAll(ready, req)
+}
+
+// queueLocked returns the session's queue. Idle sessions have none, so the search is short.
+func (bs *batchScheduler) queueLocked(s *session.Session) *readQueue {
+	for _, q := range bs.mu.queues {
+		if q.s == s {
+			return q
+		}
+	}
+	q := takeFree(&bs.mu.freeQueues)
+	q.s = s
+	bs.mu.queues = append(bs.mu.queues, q)
+	return q
+}
+
+// takeFree removes an element from a free list, or allocates one if the list is empty.
+func takeFree[T any](list *[]*T) *T {
+	last := len(*list) - 1
+	if last < 0 {
+		return new(T)
+	}
+	free := (*list)[last]
+	*list = (*list)[:last]
+	return free
 }
 
 func postAll(ready *readBatch, prefer *readRequest) {
@@ -175,28 +187,27 @@ func (bs *batchScheduler) startLocked() (ready *readBatch) {
 	}
 	kept := bs.mu.queues[:0]
 	for _, q := range bs.mu.queues {
-		if q.inFlight {
-			kept = append(kept, q)
-			continue
+		if !q.inFlight {
+			b := bs.takeLocked(q)
+			if b == nil {
+				q.s = nil
+				bs.mu.freeQueues = append(bs.mu.freeQueues, q)
+				continue
+			}
+			b.next = ready
+			ready = b
 		}
-		if b := bs.takeLocked(q); b != nil {
-			b.next, ready = ready, b
-		}
+		kept = append(kept, q)
 	}
 	clear(bs.mu.queues[len(kept):])
 	bs.mu.queues = kept
 	return ready
 }
 
-// takeLocked moves a queue's requests into a batch. It returns nil if all of the requests were
-// abandoned.
+// takeLocked moves a queue's requests into a batch. It returns nil if there are none that have
+// not been abandoned.
 func (bs *batchScheduler) takeLocked(q *readQueue) *readBatch {
-	var b *readBatch
-	if n := len(q.free); n > 0 {
-		b, q.free = q.free[n-1], q.free[:n-1]
-	} else {
-		b = &readBatch{s: q.s}
-	}
+	b := takeFree(&bs.mu.freeBatches)
 	b.late = false
 	for _, req := range q.waiting {
 		if req.state.Load() == requestAbandoned {
@@ -210,9 +221,11 @@ func (bs *batchScheduler) takeLocked(q *readQueue) *readBatch {
 	clear(q.waiting)
 	q.waiting = q.waiting[:0]
 	if len(b.requests) == 0 {
-		q.free = append(q.free, b)
+		bs.mu.freeBatches = append(bs.mu.freeBatches, b)
 		return nil
 	}
+	b.c = b.requests[0].g.c
+	b.s = q.s
 	b.posted = time.Now()
 	q.inFlight = true
 	bs.mu.batches++
@@ -221,14 +234,13 @@ func (bs *batchScheduler) takeLocked(q *readQueue) *readBatch {
 
 // batchDone recycles a finished batch and posts the batches that were waiting for it.
 func (bs *batchScheduler) batchDone(b *readBatch, requests int) {
-	q := &b.s.queue
 	bs.mu.Lock()
-	q.inFlight = false
+	bs.queueLocked(b.s).inFlight = false
 	if !b.late {
 		bs.mu.batches--
 		bs.mu.requests -= requests
 	}
-	q.free = append(q.free, b)
+	bs.mu.freeBatches = append(bs.mu.freeBatches, b)
 	ready := bs.startLocked()
 	bs.mu.Unlock()
 	postAll(ready, nil)
@@ -254,7 +266,8 @@ func (bs *batchScheduler) markLate(req *readRequest) {
 // for it and calls finish. The watcher is normally one of the batch's gets, which avoids a
 // goroutine handoff.
 type readBatch struct {
-	s        *session
+	c        *Client
+	s        *session.Session
 	chain    rdma.Batch
 	requests []*readRequest
 	records  recordSet
@@ -281,7 +294,7 @@ type span struct {
 
 // post builds and posts the batch's READs and then chooses the goroutine that waits for them.
 func (b *readBatch) post(prefer *readRequest) {
-	c := b.s.c
+	c := b.c
 	b.chain.Reset()
 	b.chain.Reads = b.chain.Reads[:0]
 	b.records.slots = b.records.slots[:0]
@@ -309,7 +322,7 @@ func (b *readBatch) post(prefer *readRequest) {
 	}
 	c.count.recordReads.Add(uint64(len(b.records.spans)))
 	b.bytes = readBytes(b.chain.Reads)
-	b.s.conn.Post(&b.chain)
+	b.s.Conn.Post(&b.chain)
 	b.assignWatcher(prefer)
 }
 
@@ -387,14 +400,14 @@ func (b *readBatch) tryWatcher(req *readRequest) bool {
 
 // abandon starts a background goroutine that waits for the batch and finishes it.
 func (b *readBatch) abandon() {
-	if !b.s.c.tasks.Go(b.reap) {
+	if !b.c.cluster.Go(b.reap) {
 		b.reap() // does not block for long: the Client is closing, which aborts the batch
 	}
 }
 
 // reap waits for an abandoned batch and finishes it.
 func (b *readBatch) reap() {
-	b.s.drainAbandonedBatch(&b.chain, b.bytes)
+	b.s.DrainAbandonedBatch(&b.chain, b.bytes)
 	b.finish()
 }
 
@@ -403,17 +416,17 @@ func (b *readBatch) reap() {
 func (b *readBatch) finish() {
 	s, err := b.s, b.chain.Err()
 	if err == nil {
-		s.recordLatency(time.Since(b.posted))
+		s.RecordLatency(time.Since(b.posted))
 	} else {
-		s.readFailed(err)
+		s.ReadFailed(err)
 	}
-	bs := &s.c.scheduler
+	bs := &b.c.scheduler
 	bs.mu.Lock()
 	for _, req := range b.requests {
 		req.batch = nil
 	}
 	bs.mu.Unlock()
-	posted := s.c.steady.At(b.posted)
+	posted := b.c.cluster.NanosAt(b.posted)
 	n := len(b.requests)
 	for i, req := range b.requests {
 		b.requests[i] = nil
@@ -441,34 +454,8 @@ func (b *readBatch) finish() {
 // observe updates what the session knows about a replica, provided that the control record belongs
 // to the expected shard, node and boot.
 func (b *readBatch) observe(req *readRequest, posted int64) {
-	if id := req.g.sh.id; b.s.identifies(&req.rec, id) {
-		b.s.replicas[id].observe(&req.rec, posted)
-	}
-}
-
-// stallAfter is how long an abandoned batch may remain in flight before its connection counts as
-// stalled. It is below attemptTimeout so that the session is marked stalled by the time a get
-// retries.
-const stallAfter = attemptTimeout * 4 / 5
-
-var errStalled = fmt.Errorf("connection stalled: %w", ErrUnavailable)
-
-// drainAbandonedBatch waits for an n-byte batch that no get is waiting for. While the batch is
-// overdue, the session is marked stalled so that gets avoid it. A lost response would block the
-// read queue forever, so after Config.StallTimeout the session is failed; closing its connection
-// then completes the batch.
-func (s *session) drainAbandonedBatch(b *rdma.Batch, n int) {
-	ctx := context.Background()
-	transfer := time.Duration(n) * time.Second / minBandwidth
-	if b.Wait(ctx, stallAfter+transfer) {
-		return
-	}
-	s.stalled.Add(1)
-	defer s.stalled.Add(-1)
-	limit := s.c.cfg.StallTimeout
-	if !b.Wait(ctx, limit+transfer) {
-		s.fail(fmt.Errorf("%w: READ from node %d did not complete within %v", errStalled, s.nodeID, limit))
-		b.Wait(ctx, 0)
+	if id := req.g.sh.ID; b.s.Identifies(&req.rec, id) {
+		b.s.Replica(id).Observe(&req.rec, posted)
 	}
 }
 

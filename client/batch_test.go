@@ -12,6 +12,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -20,8 +22,8 @@ import (
 // Gets that arrive while a batch is in flight share the next batch's quorum check.
 func TestQueuedGetsShareBatch(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{run: delayed(t, 50*time.Microsecond)}, nil)
-		f.put(theKey, "1")
+		f := start(t, clienttest.Options{}, netOptions{run: clienttest.Delayed(t, 50*time.Microsecond)}, nil)
+		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 		errs := make([]error, 16)
 		s := f.during(func() {
@@ -43,11 +45,11 @@ func TestSharedConfirmations(t *testing.T) {
 	testutil.Slow(t)
 	for _, shards := range []int{1, 8, 128} {
 		t.Run(fmt.Sprint(shards, " shards"), func(t *testing.T) {
-			f := start(t, fakeOptions{shards: shards}, netOptions{run: delayed(t, 300*time.Microsecond)}, nil)
+			f := start(t, clienttest.Options{Shards: shards}, netOptions{run: clienttest.Delayed(t, 300*time.Microsecond)}, nil)
 			var keys [][]byte
 			for i := range 64 {
 				k := fmt.Sprint("key ", i)
-				f.put(k, k)
+				f.Put(k, k)
 				f.want(t, k, k)
 				keys = append(keys, []byte(k))
 			}
@@ -90,10 +92,10 @@ type holder struct {
 	held    []func()
 }
 
-func (h *holder) run(n *fakeNode, _ *rdma.Batch, exec func() error, done func(error)) {
+func (h *holder) run(n *clienttest.Node, _ *rdma.Batch, exec func() error, done func(error)) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if n.id != h.hold {
+	if n.ID != h.hold {
 		go done(exec())
 		return
 	}
@@ -132,8 +134,8 @@ func (h *holder) release() {
 func TestConfirmationIsNotReused(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
-		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 10 * time.Second })
-		f.put(theKey, "old")
+		f := start(t, clienttest.Options{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 10 * time.Second })
+		f.Put(theKey, "old")
 		f.want(t, theKey, "old")
 
 		h.set(1, true)
@@ -143,20 +145,19 @@ func TestConfirmationIsNotReused(t *testing.T) {
 			first <- v
 		}()
 		testutil.Eventually(t, "the first get's batch", func() bool { return h.count() == 1 })
-		f.partition(1)
-		f.locked(func() { f.elect(1, 2, 6) })
-		f.put(theKey, "new") // the write is acknowledged here
+		f.Partition(1)
+		f.Locked(func() { f.Elect(1, 2, 6) })
+		f.Put(theKey, "new") // the write is acknowledged here
 
 		second := make(chan string, 1)
 		go func() {
 			v, _ := f.get(t, theKey)
 			second <- v
 		}()
-		queue := &f.c.sessionOf(1).queue
 		testutil.Eventually(t, "the second get to be queued", func() bool {
 			f.c.scheduler.mu.Lock()
 			defer f.c.scheduler.mu.Unlock()
-			return len(queue.waiting) == 1
+			return len(f.c.scheduler.queueLocked(f.c.cluster.Session(1)).waiting) == 1
 		})
 		h.release()
 		require.Equal(t, "new", <-second)
@@ -168,14 +169,14 @@ func TestConfirmationIsNotReused(t *testing.T) {
 func TestHedge(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
-		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 50 * time.Millisecond })
-		f.put(theKey, "1")
+		f := start(t, clienttest.Options{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 50 * time.Millisecond })
+		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 		h.set(2, false)
 		// Make node 2 the nearest voter so that it is tried first.
-		f.c.sessionOf(2).slow.Store(false)
-		f.c.sessionOf(2).latency.Store(int64(100 * time.Microsecond))
-		f.c.sessionOf(3).latency.Store(int64(500 * time.Microsecond))
+		f.c.cluster.Session(2).SetSlow(false)
+		f.c.cluster.Session(2).RecordLatency(100 * time.Microsecond)
+		f.c.cluster.Session(3).RecordLatency(500 * time.Microsecond)
 		s := f.during(func() {
 			began := time.Now()
 			f.want(t, theKey, "1")
@@ -191,8 +192,8 @@ func TestHedge(t *testing.T) {
 		require.Less(t, s.Hedges, uint64(5), "the slow voter must be avoided")
 		require.EqualValues(t, 20, s.Confirmed)
 		h.release()
-		testutil.Eventually(t, "the voter's slow flag to clear", func() bool { return !f.c.sessionOf(2).slow.Load() })
-		f.nodes[1].kill()
+		testutil.Eventually(t, "the voter's slow flag to clear", func() bool { return !f.c.cluster.Session(2).Slow() })
+		f.Nodes[1].Kill()
 		s = f.during(func() {
 			for range 20 {
 				f.want(t, theKey, "1")
@@ -206,11 +207,11 @@ func TestHedge(t *testing.T) {
 func TestHangingLeader(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
-		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.ConnectTimeout = 300 * time.Millisecond })
-		f.put(theKey, "old")
+		f := start(t, clienttest.Options{}, netOptions{run: h.run}, func(c *Config) { c.ConnectTimeout = 300 * time.Millisecond })
+		f.Put(theKey, "old")
 		f.want(t, theKey, "old")
 		h.set(1, false)
-		f.locked(func() { f.nodes[0].hung = true })
+		f.Locked(func() { f.Nodes[0].Hung = true })
 		got := make(chan string, 1)
 		go func() {
 			v, err := f.get(t, theKey)
@@ -220,9 +221,9 @@ func TestHangingLeader(t *testing.T) {
 			got <- v
 		}()
 		testutil.Eventually(t, "the get to block", func() bool { return h.count() > 0 })
-		f.partition(1)
-		f.locked(func() { f.elect(1, 3, 6) })
-		f.put(theKey, "new")
+		f.Partition(1)
+		f.Locked(func() { f.Elect(1, 3, 6) })
+		f.Put(theKey, "new")
 		require.Equal(t, "new", <-got)
 		h.release()
 	})
@@ -231,17 +232,17 @@ func TestHangingLeader(t *testing.T) {
 // A get that finds the leader dead waits for the election and succeeds.
 func TestLeaderDies(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, nil)
-		f.put(theKey, "old")
+		f := start(t, clienttest.Options{}, netOptions{}, nil)
+		f.Put(theKey, "old")
 		f.want(t, theKey, "old")
-		f.nodes[0].kill()
+		f.Nodes[0].Kill()
 		got := make(chan error, 1)
 		go func() {
 			_, err := f.get(t, theKey)
 			got <- err
 		}()
 		testutil.Eventually(t, "the get to retry", func() bool { return len(f.c.Stats().Retries) > 0 })
-		f.locked(func() { f.elect(1, 3, 6) })
+		f.Locked(func() { f.Elect(1, 3, 6) })
 		require.NoError(t, <-got)
 		f.want(t, theKey, "old")
 	})
@@ -251,8 +252,8 @@ func TestLeaderDies(t *testing.T) {
 func TestCanceledGet(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
-		f := start(t, fakeOptions{}, netOptions{run: h.run}, nil)
-		f.put(theKey, "1")
+		f := start(t, clienttest.Options{}, netOptions{run: h.run}, nil)
+		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 		for _, key := range []string{theKey, "uncached key"} {
 			h.set(1, false)
@@ -269,7 +270,7 @@ func TestCanceledGet(t *testing.T) {
 			require.False(t, errors.Is(err, ErrUnavailable))
 			for i := range 50 {
 				k := fmt.Sprint("filler ", i)
-				f.put(k, k)
+				f.Put(k, k)
 			}
 			h.release()
 			for i := range 50 {
@@ -326,26 +327,26 @@ func TestStalledConnection(t *testing.T) {
 	} {
 		runVirtual(t, name, func(t *testing.T) {
 			drop := &dropper{}
-			f := start(t, fakeOptions{}, netOptions{run: drop.run, query: c.query}, func(cfg *Config) {
+			f := start(t, clienttest.Options{}, netOptions{run: drop.run, query: c.query}, func(cfg *Config) {
 				cfg.StallTimeout = 500 * time.Millisecond
 				if c.cache != 0 {
 					cfg.CacheEntries = c.cache
 				}
 			})
-			f.put(theKey, "1")
+			f.Put(theKey, "1")
 			require.NoError(t, c.read(f))
 			drop.set(1)
-			old := f.c.sessionOf(1)
+			old := f.c.cluster.Session(1)
 			require.NoError(t, c.read(f))
-			testutil.Eventually(t, "the connection to be marked stalled", func() bool { return old.stalled.Load() > 0 })
+			testutil.Eventually(t, "the connection to be marked stalled", func() bool { return old.Stalled() })
 			began := time.Now()
 			for range 5 {
 				require.NoError(t, c.read(f))
 			}
-			require.Less(t, time.Since(began), 4*attemptTimeout, "gets must avoid a stalled connection")
-			testutil.Eventually(t, "a new connection", func() bool { s := f.c.sessionOf(1); return s != nil && s != old })
+			require.Less(t, time.Since(began), 4*session.AttemptTimeout, "gets must avoid a stalled connection")
+			testutil.Eventually(t, "a new connection", func() bool { s := f.c.cluster.Session(1); return s != nil && s != old })
 			drop.set()
-			testutil.Eventually(t, "the stalled batches to complete", func() bool { return old.stalled.Load() == 0 })
+			testutil.Eventually(t, "the stalled batches to complete", func() bool { return !old.Stalled() })
 			testutil.Eventually(t, "one-sided reads", func() bool {
 				s := f.during(func() { require.NoError(t, c.read(f)) })
 				return s.gets(Linearizable, "fake")+s.gets(Stale, "fake") == 1
@@ -363,17 +364,17 @@ func (f *fixture) getTheKey() error {
 func TestStalledVoters(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		drop := &dropper{}
-		f := start(t, fakeOptions{}, netOptions{run: drop.run}, nil)
-		f.put(theKey, "1")
+		f := start(t, clienttest.Options{}, netOptions{run: drop.run}, nil)
+		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 		drop.set(2, 3)
 		f.want(t, theKey, "1")
 		testutil.Eventually(t, "both voters to be marked stalled", func() bool {
-			return f.c.sessionOf(2).stalled.Load() > 0 && f.c.sessionOf(3).stalled.Load() > 0
+			return f.c.cluster.Session(2).Stalled() && f.c.cluster.Session(3).Stalled()
 		})
 		began := time.Now()
 		f.want(t, theKey, "1")
-		require.Less(t, time.Since(began), attemptTimeout)
+		require.Less(t, time.Since(began), session.AttemptTimeout)
 		require.NotZero(t, f.c.Stats().Fallbacks["voters"])
 	})
 }
@@ -384,10 +385,10 @@ type dropper struct {
 	nodes []uint64
 }
 
-func (d *dropper) run(n *fakeNode, _ *rdma.Batch, exec func() error, done func(error)) {
+func (d *dropper) run(n *clienttest.Node, _ *rdma.Batch, exec func() error, done func(error)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if !slices.Contains(d.nodes, n.id) {
+	if !slices.Contains(d.nodes, n.ID) {
 		go done(exec())
 	}
 }

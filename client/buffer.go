@@ -45,7 +45,7 @@ const valueOffset = 8192
 var _ [valueOffset - layout.AnswerHeaderSize - layout.HeaderSize - layout.MaxKeySize]struct{}
 
 // maxQueryResponse limits the response to a server-side lookup to a size that arrives within
-// attemptTimeout even at minBandwidth.
+// AttemptTimeout even at minBandwidth.
 const maxQueryResponse = 1 << 20
 
 // AllocBuffer allocates a Buffer for values of up to n bytes. The memory is registered with the
@@ -58,7 +58,7 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 	if limit := layout.MaxObjectSize - layout.HeaderSize - 1; n < 1 || n > limit {
 		return nil, fmt.Errorf("%w: buffer size %d must be between 1 and %d bytes", ErrInvalid, n, limit)
 	}
-	if c.ctx.Err() != nil {
+	if c.cluster.Context().Err() != nil {
 		return nil, ErrClosed
 	}
 	b := &Buffer{c: c, size: n}
@@ -67,7 +67,7 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 		largest = layout.ClassSize(k)
 	}
 	need := valueOffset + largest
-	if a, name := c.allocator(); a != nil {
+	if a, name := c.cluster.Allocator(); a != nil {
 		sink, err := a.AllocSink(need)
 		if err != nil {
 			return nil, fmt.Errorf("%w: allocate %d-byte buffer for %s: %w", ErrExhausted, need, name, err)
@@ -89,7 +89,7 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 //
 // It returns [ErrExhausted] if the memory cannot be pinned. Reads into mem still work in that case.
 func (c *Client) RegisterMemory(mem []byte) (deregister func() error, err error) {
-	a, name := c.allocator()
+	a, name := c.cluster.Allocator()
 	if a == nil || len(mem) == 0 {
 		return func() error { return nil }, nil
 	}
@@ -98,20 +98,6 @@ func (c *Client) RegisterMemory(mem []byte) (deregister func() error, err error)
 		return nil, fmt.Errorf("%w: register %d bytes for %s: %w", ErrExhausted, len(mem), name, err)
 	}
 	return sink.Free, nil
-}
-
-// allocator returns the first usable transport that registers memory, or nil.
-func (c *Client) allocator() (a rdma.Allocator, name string) {
-	for _, t := range c.transports {
-		if !c.enabled(t) || t.plain && !c.mayReadPlain() {
-			continue
-		}
-		initiator, _ := t.start() // nil if the transport is unavailable
-		if a, ok := initiator.(rdma.Allocator); ok {
-			return a, t.name
-		}
-	}
-	return nil, ""
 }
 
 // Cap returns the size in bytes of the largest value that fits.

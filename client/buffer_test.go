@@ -16,6 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -48,19 +49,19 @@ func TestBufferNoCopy(t *testing.T) {
 		for _, immutable := range []bool{false, true} {
 			runVirtual(t, fmt.Sprint(name, immutable), func(t *testing.T) {
 				if !net.sync {
-					net.run = delayed(t, 10*time.Microsecond)
+					net.run = clienttest.Delayed(t, 10*time.Microsecond)
 				}
-				f := start(t, fakeOptions{immutable: immutable}, net, nil)
+				f := start(t, clienttest.Options{Immutable: immutable}, net, nil)
 				b := f.buffer(t, 1000)
 				require.Equal(t, 1000, b.Cap())
 				for i, consistency := range []Consistency{Linearizable, Session, Stale} {
 					key := fmt.Sprint("a key ", i)
 					value := strings.Repeat(key, 50)
-					f.put(key, value)
+					f.Put(key, value)
 					for range 3 { // the first get is uncached
-						f.net.mu.Lock()
-						f.net.trace = nil
-						f.net.mu.Unlock()
+						f.net.Mu.Lock()
+						f.net.Trace = nil
+						f.net.Mu.Unlock()
 						s := f.during(func() { b.wantIn(t, key, value, WithConsistency(consistency)) })
 						require.EqualValues(t, 1, s.BufferDirect)
 						require.Zero(t, s.BufferCopied)
@@ -68,13 +69,13 @@ func TestBufferNoCopy(t *testing.T) {
 							continue
 						}
 						require.EqualValues(t, 1, s.ObjectReads)
-						f.net.mu.Lock()
+						f.net.Mu.Lock()
 						found := false
-						for _, r := range f.net.trace {
-							value := unsafe.Add(unsafe.Pointer(r.dst), layout.HeaderSize+len(key))
+						for _, r := range f.net.Trace {
+							value := unsafe.Add(unsafe.Pointer(r.Dst), layout.HeaderSize+len(key))
 							found = found || value == unsafe.Pointer(&b.mem[valueOffset])
 						}
-						f.net.mu.Unlock()
+						f.net.Mu.Unlock()
 						require.True(t, found, "no READ targeted the buffer")
 					}
 				}
@@ -90,11 +91,11 @@ func TestBufferNoCopy(t *testing.T) {
 
 func TestBufferNoAllocations(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		f.put(theKey, "some value")
-		f.net.mu.Lock()
-		f.net.trace = make([]fakeRead, 4096)
-		f.net.mu.Unlock()
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+		f.Put(theKey, "some value")
+		f.net.Mu.Lock()
+		f.net.Trace = make([]clienttest.Read, 4096)
+		f.net.Mu.Unlock()
 		ctx, cancel := context.WithCancel(context.Background())
 		defer cancel()
 		b := f.buffer(t, 64)
@@ -117,7 +118,7 @@ func TestBufferNoAllocations(t *testing.T) {
 // a byte smaller.
 func TestBufferSizes(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		last := 0
 		for c := layout.Class(1); layout.ClassSize(c) <= 128<<10; c++ {
 			for _, size := range []int{layout.ClassSize(c) - 1, layout.ClassSize(c), layout.ClassSize(c) + 1} {
@@ -127,11 +128,11 @@ func TestBufferSizes(t *testing.T) {
 					continue
 				}
 				last = n
-				for _, node := range f.nodes { // rewind each node's allocator; earlier keys were deleted
-					f.locked(func() { node.next = min(node.next, fakeRegionBytes/2) })
+				for _, node := range f.Nodes { // rewind each node's allocator; earlier keys were deleted
+					f.Locked(func() { node.Next = min(node.Next, clienttest.FakeRegionBytes/2) })
 				}
 				value := strings.Repeat("x", n-1) + "y"
-				f.put(key, value)
+				f.Put(key, value)
 				b, err := f.c.AllocBuffer(n)
 				require.NoError(t, err)
 				s := f.during(func() {
@@ -150,21 +151,21 @@ func TestBufferSizes(t *testing.T) {
 					require.Equal(t, TooSmallError{Size: n, Cap: n - 1}, *small)
 					require.NoError(t, b.Free())
 				}
-				f.del(key)
+				f.Del(key)
 			}
 		}
 		b := f.buffer(t, 10)
-		f.put("long", strings.Repeat("x", 100_000))
+		f.Put("long", strings.Repeat("x", 100_000))
 		_, err := b.GetInto(context.Background(), []byte("long"))
 		require.ErrorIs(t, err, ErrTooSmall)
-		f.put("empty", "")
+		f.Put("empty", "")
 		v, err := b.GetInto(context.Background(), []byte("empty"))
 		require.NoError(t, err)
 		require.Empty(t, v.Data)
 		require.NotNil(t, v.Data)
 
 		key := strings.Repeat("k", layout.MaxKeySize)
-		f.put(key, "0123456789")
+		f.Put(key, "0123456789")
 		b.wantIn(t, key, "0123456789")
 
 		for _, n := range []int{-1, 0, layout.MaxObjectSize, layout.MaxObjectSize - layout.HeaderSize} {
@@ -180,8 +181,8 @@ func TestBufferSizes(t *testing.T) {
 // A gRPC read copies the value into the Buffer once.
 func TestBufferOverGRPC(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
-		f.put(theKey, "0123456789")
+		f := start(t, clienttest.Options{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
+		f.Put(theKey, "0123456789")
 		b := f.buffer(t, 10)
 		s := f.during(func() { b.wantIn(t, theKey, "0123456789") })
 		require.EqualValues(t, 1, s.BufferCopied)
@@ -198,7 +199,7 @@ func TestBufferRealTransports(t *testing.T) {
 			b := f.buffer(t, 100_000)
 			for _, n := range []int{0, 1, 7, 100, 1000, 10_000, 100_000} {
 				value := strings.Repeat("x", n)
-				f.put(theKey, value)
+				f.Put(theKey, value)
 				v, err := b.GetInto(ctxFor(t, 20*time.Second), []byte(theKey))
 				require.NoError(t, err)
 				require.Equal(t, value, string(v.Data))
@@ -221,8 +222,8 @@ func TestBufferRealTransports(t *testing.T) {
 func TestBufferExclusiveUse(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
-		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
-		f.put(theKey, "old")
+		f := start(t, clienttest.Options{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
+		f.Put(theKey, "old")
 		b, err := f.c.AllocBuffer(100)
 		require.NoError(t, err)
 		b.wantIn(t, theKey, "old")
@@ -272,8 +273,8 @@ func TestBufferExclusiveUse(t *testing.T) {
 func TestBufferReclaimed(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
-		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
-		f.put(theKey, "value")
+		f := start(t, clienttest.Options{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
+		f.Put(theKey, "value")
 		b := f.buffer(t, 100)
 		for range 3 {
 			b.wantIn(t, theKey, "value")
@@ -290,13 +291,13 @@ func TestBufferReclaimed(t *testing.T) {
 
 func TestGetManyInto(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		for _, net := range []netOptions{{sync: true}, {run: delayed(t, 10*time.Microsecond)}} {
-			f := start(t, fakeOptions{shards: 4}, net, nil)
+		for _, net := range []netOptions{{sync: true}, {run: clienttest.Delayed(t, 10*time.Microsecond)}} {
+			f := start(t, clienttest.Options{Shards: 4}, net, nil)
 			var keys [][]byte
 			var bufs []*Buffer
 			for i := range 50 {
 				keys = append(keys, fmt.Appendf(nil, "key %d", i))
-				f.put(string(keys[i]), fmt.Sprint("value ", i))
+				f.Put(string(keys[i]), fmt.Sprint("value ", i))
 				bufs = append(bufs, f.buffer(t, 100))
 			}
 			keys = append(keys, []byte("missing"), keys[0], keys[1], keys[2])
@@ -392,7 +393,7 @@ func TestBufferUnderFaults(t *testing.T) {
 
 // sinkNet is a transport that requires registered destination memory.
 type sinkNet struct {
-	*fakeNet
+	*clienttest.Net
 	sinks   int
 	refusal error
 }
@@ -419,11 +420,11 @@ func (s *fakeSink) Free() error   { s.n.sinks--; return nil }
 // AllocBuffer obtains memory from the transport if the transport requires registration.
 func TestBufferIsRegistered(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
-		plain, sinks := &fakeNet{c: f.fakeCluster, name: "other"}, &sinkNet{fakeNet: &fakeNet{c: f.fakeCluster, name: "fake"}}
+		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1})}
+		plain, sinks := &clienttest.Net{Cluster: f.Cluster, Transport: "other"}, &sinkNet{Net: &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}}
 		f.c = f.dial(t, plain, func(c *Config) { c.Providers = []rdma.Provider{plain, sinks} })
 		f.ready(t)
-		f.put(theKey, "value")
+		f.Put(theKey, "value")
 		b, err := f.c.AllocBuffer(100)
 		require.NoError(t, err)
 		require.Equal(t, "fake", b.Registered())

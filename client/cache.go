@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -25,7 +26,7 @@ var errUnresolved = errors.New("manifest is not resolved")
 //
 // Reads in a cache namespace may wait for the origin. Only the context's deadline limits that wait;
 // Config.CallTimeout applies only while no node responds.
-func (c *Client) Origin() string { return c.cluster().origin }
+func (c *Client) Origin() string { return c.cluster.Namespace().Origin }
 
 // GetPinned reads the exact object versions that [Client.List] returned, without looking up their
 // keys again. It uses each item's Key and Pin, and reports its Version. If a version is neither
@@ -81,7 +82,7 @@ func (c *Client) getManifests(ctx context.Context, keys [][]byte, opts []ReadOpt
 	if len(left) > 0 {
 		// Retry the remaining keys one by one. Unlike a batch, a single read can refresh an
 		// outdated index address.
-		ctx, cancel := c.withDeadline(ctx)
+		ctx, cancel := c.cluster.WithDeadline(ctx)
 		defer cancel()
 		var g errgroup.Group
 		g.SetLimit(maxSingleGets)
@@ -186,11 +187,11 @@ func (c *Client) resolveKey(ctx context.Context, key []byte, stale uint64) (resu
 
 // resolve reads or creates manifests, with one request in flight per leader.
 func (c *Client) resolve(ctx context.Context, pending []resolution) {
-	for retry := (cacheRetry{c: c}); len(pending) > 0; {
-		byLeader := map[*node][]resolution{}
+	for retry := (session.CacheRetry{Cluster: c.cluster}); len(pending) > 0; {
+		byLeader := map[*session.Node][]resolution{}
 		for _, r := range pending {
-			_, sh := c.cluster().hashKey(r.key)
-			n := c.leaderNode(sh, retry.attempts)
+			_, sh := c.cluster.HashKey(r.key)
+			n := c.cluster.Leader(sh, retry.Attempts)
 			byLeader[n] = append(byLeader[n], r)
 		}
 		var wg sync.WaitGroup
@@ -202,11 +203,11 @@ func (c *Client) resolve(ctx context.Context, pending []resolution) {
 			})
 		}
 		wg.Wait()
-		pending = slices.DeleteFunc(pending, func(r resolution) bool { return !c.nodeFailed(*r.result) })
+		pending = slices.DeleteFunc(pending, func(r resolution) bool { return !c.cluster.NodeFailed(*r.result) })
 		if len(pending) == 0 {
 			return
 		}
-		if err := retry.wait(ctx, "get", len(pending), *pending[0].result); err != nil {
+		if err := retry.Wait(ctx, "get", len(pending), *pending[0].result); err != nil {
 			for _, r := range pending {
 				*r.result = err
 			}
@@ -215,35 +216,35 @@ func (c *Client) resolve(ctx context.Context, pending []resolution) {
 	}
 }
 
-func (c *Client) resolveAt(ctx context.Context, n *node, keys []resolution) {
-	req := &kvdv1.ResolveRequest{NamespaceId: c.cluster().namespace}
+func (c *Client) resolveAt(ctx context.Context, n *session.Node, keys []resolution) {
+	req := &kvdv1.ResolveRequest{NamespaceId: c.cluster.Namespace().ID}
 	for _, r := range keys {
 		req.Keys = append(req.Keys, &kvdv1.ResolveRequest_Key{Key: r.key, StaleVersion: r.stale})
 	}
 	var resp *kvdv1.ResolveResponse
-	err := n.callCache(ctx, func(call *conn.CacheCall) (err error) {
+	err := n.CallCache(ctx, func(call *conn.CacheCall) (err error) {
 		resp, err = call.Resolve(req)
 		return err
 	})
 	for i, r := range keys {
-		_, sh := c.cluster().hashKey(r.key)
+		_, sh := c.cluster.HashKey(r.key)
 		if *r.result = err; err == nil {
-			*r.result = n.resolved(sh, r.key, resp.GetResults()[i])
+			*r.result = resolved(n, sh, r.key, resp.GetResults()[i])
 		}
-		if c.nodeFailed(*r.result) {
-			sh.hint.Store(conn.LeaderHint(*r.result))
-			c.refreshRouteAsync(sh, sh.route.Load())
+		if c.cluster.NodeFailed(*r.result) {
+			sh.SetHint(conn.LeaderHint(*r.result))
+			c.cluster.RefreshRouteAsync(sh, sh.Route())
 		}
 	}
 }
 
 // resolved converts one result of a Resolve RPC. It returns the manifest as a *chunked, which
 // implements error, or the reason why there is none.
-func (n *node) resolved(sh *shard, key []byte, r *kvdv1.ResolveResponse_Result) error {
+func resolved(n *session.Node, sh *session.Shard, key []byte, r *kvdv1.ResolveResponse_Result) error {
 	if e := r.GetError(); e != nil {
-		return conn.Idempotent(conn.FromDetail(n.addr(), e.GetDetail(), e.GetMessage()))
+		return conn.Idempotent(conn.FromDetail(n.Addr(), e.GetDetail(), e.GetMessage()))
 	}
-	storeMax(&sh.index, r.GetVersion())
+	sh.Observe(r.GetVersion())
 	if len(r.GetManifest()) == 0 {
 		return ErrNotFound
 	}

@@ -9,6 +9,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -29,7 +30,7 @@ type chunkRead struct {
 	place  layout.Place // chunk's address, as found by the one-sided lookup
 	raw    []byte       // result of the latest READ
 
-	owner *node
+	owner *session.Node
 	tier  kvdv1.Tier // where the chunk was found; unspecified until the read succeeds
 	err   error
 }
@@ -39,22 +40,22 @@ func (r *chunkRead) size() int { return r.v.m.ChunkLen(r.index) }
 func (r *chunkRead) succeeded() bool { return r.tier != kvdv1.Tier_TIER_UNSPECIFIED }
 
 // fetchChunks executes the reads and records in each one its error or the cache tier that served
-// it. A chunk is requested from its owner, the node chosen by ownerOf. If that node fails, the next
+// it. A chunk is requested from its owner, the node chosen by OwnerOf. If that node fails, the next
 // best node is tried.
 func (c *Client) fetchChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []chunkRead) {
 	pending := make([]*chunkRead, len(reads))
 	for i := range reads {
 		r := &reads[i]
 		r.key = layout.MakeCacheKey(r.v.m.ID, r.index)
-		r.hash, pending[i] = layout.HashKey(c.cluster().seed, r.key[:]), r
+		r.hash, pending[i] = layout.HashKey(c.cluster.Namespace().Seed, r.key[:]), r
 	}
-	for retry := (cacheRetry{c: c}); len(pending) > 0; {
+	for retry := (session.CacheRetry{Cluster: c.cluster}); len(pending) > 0; {
 		c.fetchFromOwners(ctx, mode, pending, nil)
-		pending = slices.DeleteFunc(pending, func(r *chunkRead) bool { return r.err == nil || !c.nodeFailed(r.err) })
+		pending = slices.DeleteFunc(pending, func(r *chunkRead) bool { return r.err == nil || !c.cluster.NodeFailed(r.err) })
 		if len(pending) == 0 {
 			return
 		}
-		if err := retry.wait(ctx, "get", len(pending), pending[0].err); err != nil {
+		if err := retry.Wait(ctx, "get", len(pending), pending[0].err); err != nil {
 			for _, r := range pending {
 				r.err = err
 			}
@@ -71,12 +72,12 @@ type chunkBatch struct {
 
 // fetchFromOwners makes one attempt at each read, on the node responsible for caching its chunk.
 // The except parameter, if not nil, is a node that must not be chosen.
-func (c *Client) fetchFromOwners(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead, except *node) {
-	nodes := c.owners(ctx)
+func (c *Client) fetchFromOwners(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead, except *session.Node) {
+	nodes := c.cluster.Owners(ctx)
 	var batches []*chunkBatch
-	open := map[*node]*chunkBatch{}
+	open := map[*session.Node]*chunkBatch{}
 	for _, r := range reads {
-		r.owner = ownerOf(nodes, r.hash, except)
+		r.owner = session.OwnerOf(nodes, r.hash, except)
 		b := open[r.owner]
 		if b == nil || len(b.reads) == layout.MaxCacheBatch ||
 			b.bytes+r.size() > chunkBatchBytes && mode != kvdv1.FetchRequest_MODE_LOCATE {
@@ -107,9 +108,9 @@ func (c *Client) fetchBatch(ctx context.Context, mode kvdv1.FetchRequest_Mode, r
 	}
 	for first := true; ; first = false {
 		var tableID *uint64
-		if s := n.live(); s != nil && s.conn != nil && s.stalled.Load() == 0 && ctx.Err() == nil {
-			table := s.chunkTable.Load()
-			s.readResident(ctx, table, reads)
+		if s := n.Live(); s != nil && s.Conn != nil && !s.Stalled() && ctx.Err() == nil {
+			table := s.ChunkTable.Load()
+			c.readResident(ctx, s, table, reads)
 			if reads = slices.DeleteFunc(reads, (*chunkRead).succeeded); len(reads) == 0 {
 				return
 			}
@@ -133,7 +134,7 @@ func (c *Client) fetchBatch(ctx context.Context, mode kvdv1.FetchRequest_Mode, r
 // its current chunk index instead of data. requestChunks then stores that address and returns
 // false.
 func (c *Client) requestChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead, tableID *uint64) bool {
-	req := &kvdv1.FetchRequest{NamespaceId: c.cluster().namespace, Mode: mode, TableId: tableID}
+	req := &kvdv1.FetchRequest{NamespaceId: c.cluster.Namespace().ID, Mode: mode, TableId: tableID}
 	var parts []conn.Part
 	for _, r := range reads {
 		req.Chunks = append(req.Chunks, &kvdv1.FetchRequest_Chunk{Key: r.v.key, Manifest: r.v.m.Encode(), Index: r.index})
@@ -143,10 +144,10 @@ func (c *Client) requestChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode
 	}
 	n := reads[0].owner
 	var resp *kvdv1.FetchResponse
-	err := n.callCache(ctx, func(call *conn.CacheCall) (err error) {
-		s := n.live()
+	err := n.CallCache(ctx, func(call *conn.CacheCall) (err error) {
+		s := n.Live()
 		if resp, err = call.Fetch(req, parts); err == nil && s != nil {
-			s.chunkTable.Store(resp.GetTable())
+			s.ChunkTable.Store(resp.GetTable())
 		}
 		return err
 	})
@@ -163,7 +164,7 @@ func (c *Client) requestChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode
 		case err != nil:
 			r.err = err
 		default:
-			r.err = conn.FromDetail(n.addr(), e.GetDetail(), e.GetMessage())
+			r.err = conn.FromDetail(n.Addr(), e.GetDetail(), e.GetMessage())
 		}
 	}
 	return true

@@ -191,7 +191,7 @@ func (c *Client) readChunk(ctx context.Context, v *chunked, span layout.Span) (c
 // must release the chunk.
 func (c *Client) borrow(ctx context.Context, key []byte, consistency Consistency) (chunk, error) {
 	if ctx.Err() != nil {
-		return chunk{}, c.abortError(ctx, "get", "reading chunks", nil)
+		return chunk{}, c.cluster.AbortError(ctx, "get", "reading chunks", nil)
 	}
 	// A read with a lag bound tries the leader first if it falls back to gRPC. Set the largest
 	// possible bound to get that behavior without excluding any replica.

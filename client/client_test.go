@@ -7,16 +7,17 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 func TestClosedClient(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, nil)
-		f.put(theKey, "1")
+		f := start(t, clienttest.Options{}, netOptions{}, nil)
+		f.Put(theKey, "1")
 		require.NoError(t, f.c.Close())
 		require.NoError(t, f.c.Close())
 		_, err := f.c.Get(context.Background(), []byte(theKey))
@@ -30,8 +31,8 @@ func TestClosedClient(t *testing.T) {
 // A get whose context is done fails even if it could be served from shared memory.
 func TestEndedContext(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		f.put(theKey, "1")
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+		f.Put(theKey, "1")
 		f.want(t, theKey, "1") // caches the location
 		canceled, cancel := context.WithCancel(context.Background())
 		cancel()
@@ -60,7 +61,7 @@ func TestEndedContext(t *testing.T) {
 
 func TestInvalidRequests(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		ctx := ctxFor(t, time.Minute)
 		for name, call := range map[string]func() error{
 			"empty key":      func() error { _, err := f.c.Get(ctx, nil); return err },
@@ -89,13 +90,13 @@ func TestErrors(t *testing.T) {
 func TestCallTimeout(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		h := &holder{}
-		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) {
+		f := start(t, clienttest.Options{}, netOptions{run: h.run}, func(c *Config) {
 			c.CallTimeout, c.ConnectTimeout = 400*time.Millisecond, 200*time.Millisecond
 		})
-		f.put(theKey, "1")
+		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
-		for id := range f.nodes {
-			f.locked(func() { f.nodes[id].hung = true })
+		for id := range f.Nodes {
+			f.Locked(func() { f.Nodes[id].Hung = true })
 		}
 		h.set(1, false)
 		began := time.Now()

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -263,6 +264,12 @@ func (c Config) connConfig() conn.Config {
 	}
 }
 
-func (c *Config) newBackoff(id uint64, first, limit time.Duration, spread float64) *conn.Backoff {
-	return &conn.Backoff{Min: first, Max: limit, Spread: spread, Jitter: c.Jitter, ID: id}
+func (c Config) sessionConfig() session.Config {
+	return session.Config{
+		Config: c.connConfig(), Namespace: c.Namespace, ClientName: c.ClientName,
+		Transport: c.Transport, Providers: c.Providers, HostID: c.HostID,
+		RequireRDMA: c.RequireRDMA, RequireTLS: c.RequireTLS, AllowPlaintextReads: c.AllowPlaintextReads,
+		DialTimeout: c.DialTimeout, CallTimeout: c.CallTimeout, StallTimeout: c.StallTimeout,
+		RetryMin: c.RetryMin, RetryMax: c.RetryMax, Jitter: c.Jitter, Clock: c.Clock,
+	}
 }

@@ -3,18 +3,19 @@ package client
 import (
 	"time"
 
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // begin submits a request to the shard's leader that reads the object and then the leader's control
 // record. If dst is empty, only the control record is read.
-func (g *getState) begin(rt *route, at layout.Place, dst []byte) {
+func (g *getState) begin(rt *session.Route, at layout.Place, dst []byte) {
 	g.n = 1
 	req := &g.requests[0]
-	req.slot, req.voter, req.leader, req.late = rt.slot, rt.self, true, false
+	req.slot, req.voter, req.leader, req.late = rt.Slot, rt.Self, true, false
 	req.at, req.dst = at, dst
-	rt.leader.submit(req)
+	req.submit(rt.Leader)
 }
 
 // confirm waits until the control records of the leader and of a quorum of voters show that the
@@ -23,7 +24,7 @@ func (g *getState) begin(rt *route, at layout.Place, dst []byte) {
 //
 // Linearizability requires every control record to be read after the get began. This holds because
 // each get creates its own requests, and a request never joins a batch that is already posted.
-func (r *readCall) confirm(rt *route, gen uint64) reason {
+func (r *readCall) confirm(rt *session.Route, gen uint64) reason {
 	g := r.g
 	var deadline time.Time // set only after a request becomes overdue
 	for {
@@ -32,10 +33,10 @@ func (r *readCall) confirm(rt *route, gen uint64) reason {
 		switch {
 		case t.leaderFailure != reasonNone:
 			return t.leaderFailure
-		case t.leader && (rt.quorum.reached(t.confirmed) || chaos.Broken(chaos.NoConfirmation)):
+		case t.leader && (rt.Quorum.Reached(t.confirmed) || chaos.Broken(chaos.NoConfirmation)):
 			r.c.count.confirmed.Add(1)
 			req := &g.requests[0]
-			req.s.replicas[g.sh.id].observe(&req.rec, 0)
+			req.s.Replica(g.sh.ID).Observe(&req.rec, 0)
 			return reasonNone
 		}
 		if g.requestVoters(rt, t.expected) {
@@ -60,7 +61,7 @@ func (r *readCall) confirm(rt *route, gen uint64) reason {
 			return reasonSlow
 		}
 		if deadline.IsZero() {
-			deadline = time.Now().Add(timeoutFor(len(g.requests[0].dst)))
+			deadline = time.Now().Add(session.TimeoutFor(len(g.requests[0].dst)))
 		}
 		g.markLate()
 	}
@@ -77,7 +78,7 @@ type tally struct {
 }
 
 // tally records in t which voters have confirmed the route so far and which are still pending.
-func (g *getState) tally(t *tally, rt *route, gen uint64) {
+func (g *getState) tally(t *tally, rt *session.Route, gen uint64) {
 	t.voterFailure = reasonVoters
 	for i := range g.n {
 		req := &g.requests[i]
@@ -104,52 +105,52 @@ func (g *getState) tally(t *tally, rt *route, gen uint64) {
 }
 
 // check validates the request's control record against the route.
-func (req *readRequest) check(rt *route, gen uint64) reason {
+func (req *readRequest) check(rt *session.Route, gen uint64) reason {
 	switch {
 	case req.err != nil:
 		return readError(req.err)
-	case !req.s.identifies(&req.rec, req.g.sh.id):
+	case !req.s.Identifies(&req.rec, req.g.sh.ID):
 		return reasonIdentity
 	}
-	why := rt.check(&req.rec, req.expectedTerm(rt), req.leader)
+	why := checkRecord(rt, &req.rec, req.expectedTerm(rt), req.leader)
 	if why == reasonNone && req.leader && req.rec.LayoutGen != gen && !chaos.Broken(chaos.LayoutGenIgnored) {
 		return reasonLayout
 	}
 	return why
 }
 
-// check validates a control record against the given term. The leader flag says whether the record
+// checkRecord validates a control record against the given term. The leader flag says whether the record
 // came from the route's leader or from another voter.
-func (rt *route) check(rec *layout.Record, term uint64, leader bool) reason {
+func checkRecord(rt *session.Route, rec *layout.Record, term uint64, leader bool) reason {
 	switch {
 	case rec.Term > term, leader && rec.ServedTerm != term:
 		return reasonTerm
-	case leader && rec.ConfigID != rt.configID && !chaos.Broken(chaos.ConfigIgnored):
+	case leader && rec.ConfigID != rt.ConfigID && !chaos.Broken(chaos.ConfigIgnored):
 		return reasonConfig
 	}
 	return reasonNone
 }
 
 // expectedTerm returns the term that the leader must be serving and that no voter may exceed.
-func (req *readRequest) expectedTerm(rt *route) uint64 {
+func (req *readRequest) expectedTerm(rt *session.Route) uint64 {
 	if chaos.Broken(chaos.RouteWithObject) {
 		if l := &req.g.requests[0]; l.state.Load() == requestDone && l.rec.ServedTerm != 0 {
 			return l.rec.ServedTerm
 		}
 	}
-	return rt.term
+	return rt.Term
 }
 
 // requestVoters requests the control records of enough additional voters to reach a quorum. The
 // expected bitmask holds the voters that have confirmed or whose response is pending and not
 // overdue. requestVoters reports whether it submitted any request.
-func (g *getState) requestVoters(rt *route, expected uint8) (submitted bool) {
-	for !rt.quorum.reached(expected) {
+func (g *getState) requestVoters(rt *session.Route, expected uint8) (submitted bool) {
+	for !rt.Quorum.Reached(expected) {
 		var tried uint8
 		for i := range g.n {
 			tried |= g.requests[i].voter
 		}
-		bit, s, slot := g.c.bestVoter(g.sh.id, rt, tried)
+		bit, s, slot := g.c.bestVoter(g.sh.ID, rt, tried)
 		if bit == 0 {
 			return submitted
 		}
@@ -157,7 +158,7 @@ func (g *getState) requestVoters(rt *route, expected uint8) (submitted bool) {
 		g.n++
 		req.slot, req.voter, req.leader, req.late = slot, bit, false, false
 		req.dst = nil
-		s.submit(req)
+		req.submit(s)
 		expected |= bit
 		submitted = true
 	}
@@ -166,30 +167,30 @@ func (g *getState) requestVoters(rt *route, expected uint8) (submitted bool) {
 
 // confirmable reports whether a quorum of voters could be read one-sided. A disconnected voter is
 // considered readable, since it may reconnect. A voter with a gRPC-only session is not.
-func (c *Client) confirmable(rt *route) bool {
-	readable := rt.self
-	for i, id := range rt.voters {
-		if s := c.sessionOf(id); s == nil || s.conn != nil {
+func (c *Client) confirmable(rt *session.Route) bool {
+	readable := rt.Self
+	for i, id := range rt.Voters {
+		if s := c.cluster.Session(id); s == nil || s.Conn != nil {
 			readable |= 1 << i
 		}
 	}
-	return rt.quorum.reached(readable)
+	return rt.Quorum.Reached(readable)
 }
 
 // bestVoter returns the nearest voter that has not been tried. The first result is the voter's bit
 // in the voter bitmask, or zero if there is no such voter.
-func (c *Client) bestVoter(shard uint32, rt *route, tried uint8) (bit uint8, best *session, slot uint32) {
-	for i, id := range rt.voters {
+func (c *Client) bestVoter(shard uint32, rt *session.Route, tried uint8) (bit uint8, best *session.Session, slot uint32) {
+	for i, id := range rt.Voters {
 		b := uint8(1) << i
-		if b == rt.self || tried&b != 0 {
+		if b == rt.Self || tried&b != 0 {
 			continue
 		}
-		s := c.sessionOf(id)
-		if s == nil || s.stalled.Load() > 0 {
+		s := c.cluster.Session(id)
+		if s == nil || s.Stalled() {
 			continue
 		}
-		if at, ok := s.slotOn(shard); ok && (best == nil || s.distance() < best.distance()) {
-			if bit, best, slot = b, s, at; s.sync {
+		if at, ok := s.SlotOn(shard); ok && (best == nil || s.Distance() < best.Distance()) {
+			if bit, best, slot = b, s, at; s.Sync {
 				break // nothing is nearer than shared memory
 			}
 		}
@@ -210,17 +211,17 @@ func (g *getState) markLate() {
 			continue
 		}
 		req.late = true
-		req.s.slow.Store(true)
+		req.s.SetSlow(true)
 	}
 }
 
 // hedgeDelay returns how long to wait for pending requests before trying other voters.
 func (r *readCall) hedgeDelay(g *getState) time.Duration {
-	latency := int64(0)
+	var latency time.Duration
 	for i := range g.n {
 		if req := &g.requests[i]; req.state.Load() != requestDone {
-			latency = max(latency, req.s.latency.Load())
+			latency = max(latency, req.s.Latency())
 		}
 	}
-	return min(max(r.c.cfg.HedgeMin, time.Duration(3*latency)), attemptTimeout)
+	return min(max(r.c.cfg.HedgeMin, 3*latency), session.AttemptTimeout)
 }

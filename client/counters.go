@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/session"
 )
 
 // reason explains why a one-sided read attempt failed. Its name appears in Stats and metrics.
@@ -31,7 +32,7 @@ const (
 	reasonNoTransport
 	reasonTwoSided   // the namespace disables one-sided reads
 	reasonForced     // Config.Transport is grpc
-	reasonQuorumSize // the configuration has more than maxVoters voters
+	reasonQuorumSize // the configuration has more than MaxVoters voters
 	reasonTooLong    // the server-side lookup's response did not fit in the buffer
 	reasonCount
 )
@@ -64,18 +65,12 @@ var reasonNames = [reasonCount]string{
 
 func (r reason) String() string { return reasonNames[r] }
 
-const (
-	consistencyCount = int(Stale) + 1
-	// maxTransports limits the number of transports, including gRPC.
-	maxTransports = 8
-	viaGRPC       = 0
-)
+const consistencyCount = int(Stale) + 1
 
 type counters struct {
-	gets      [consistencyCount][maxTransports]atomic.Uint64
+	gets      [consistencyCount][session.MaxTransports]atomic.Uint64
 	retries   [reasonCount]atomic.Uint64
 	fallbacks [reasonCount]atomic.Uint64
-	paths     [maxTransports][pathReasonCount]atomic.Uint64 // transport fallbacks
 	chunks    chunkCounters
 
 	objectReads, bucketReads, recordReads, queries atomic.Uint64
@@ -84,7 +79,6 @@ type counters struct {
 	hedges                                         atomic.Uint64
 	bufferDirect, bufferCopied                     atomic.Uint64
 	writes, writeRetries, unknownOutcomes          atomic.Uint64
-	topologyUpdates                                atomic.Uint64
 }
 
 type chunkCounters struct{ oneSided, memory, disk, origin atomic.Uint64 }
@@ -111,23 +105,13 @@ func (k *counters) snapshot(via []string) Stats {
 		BufferDirect: k.bufferDirect.Load(), BufferCopied: k.bufferCopied.Load(),
 		Hedges: k.hedges.Load(), Writes: k.writes.Load(),
 		WriteRetries: k.writeRetries.Load(), UnknownOutcomes: k.unknownOutcomes.Load(),
-		TopologyUpdates: k.topologyUpdates.Load(),
-		Retries:         byReason(&k.retries), Fallbacks: byReason(&k.fallbacks),
+		Retries: byReason(&k.retries), Fallbacks: byReason(&k.fallbacks),
 		Chunks: ChunkStats{k.chunks.oneSided.Load(), k.chunks.memory.Load(), k.chunks.disk.Load(), k.chunks.origin.Load()},
 	}
 	for l := Linearizable; l <= Stale; l++ {
 		for i, name := range via {
 			if n := k.gets[l][i].Load(); n > 0 {
 				s.Gets = append(s.Gets, GetCount{Consistency: l, Transport: name, Count: n})
-			}
-		}
-	}
-	for i, name := range via {
-		for r := range pathReasonCount {
-			if n := k.paths[i][r].Load(); n > 0 {
-				s.TransportFallbacks = append(s.TransportFallbacks, TransportFallback{
-					Transport: name, Reason: r.String(), Count: n,
-				})
 			}
 		}
 	}

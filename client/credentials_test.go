@@ -10,7 +10,6 @@ import (
 	"crypto/x509/pkix"
 	"encoding/pem"
 	"errors"
-	"fmt"
 	"math/big"
 	"net"
 	"os"
@@ -26,7 +25,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -103,9 +102,9 @@ func TestTLS(t *testing.T) {
 	a := newAuthority(t)
 	a.sign("client", nil)
 	server := a.server()
-	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{
-		nodes: 3, shards: 2, server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(server))},
-		targets: func(*fakeNode) []rdma.Provider { return []rdma.Provider{tcp.Provider{ServerTLS: server}} },
+	f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{
+		Nodes: 3, Shards: 2, Server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(server))},
+		Targets: func(*clienttest.Node) []rdma.Provider { return []rdma.Provider{tcp.Provider{ServerTLS: server}} },
 	})}
 	files := TLSFiles{CA: a.path("ca.pem"), Cert: a.path("client.pem"), Key: a.path("client.key")}
 	both, err := LoadTLS(files)
@@ -114,7 +113,7 @@ func TestTLS(t *testing.T) {
 		c.Providers, c.TLS, c.RequireTLS, c.HostID = nil, both, true, "elsewhere"
 	})
 	f.ready(t)
-	f.put(theKey, "secret")
+	f.Put(theKey, "secret")
 	_, err = f.get(t, theKey) // loads the index table
 	require.NoError(t, err)
 	s := f.during(func() { f.want(t, theKey, "secret") })
@@ -133,7 +132,7 @@ func TestTLSMisconfigured(t *testing.T) {
 		a := newAuthority(t)
 		a.sign("client", nil)
 		files := TLSFiles{CA: a.path("ca.pem"), Cert: a.path("client.pem"), Key: a.path("client.key")}
-		f := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(a.server()))}})
+		f := clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1, Server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(a.server()))}})
 		other := newAuthority(t)
 		for name, c := range map[string]struct {
 			tls   func() *tls.Config
@@ -146,7 +145,7 @@ func TestTLSMisconfigured(t *testing.T) {
 			"wrong server name":     {func() *tls.Config { f := files; f.ServerName = "wrong.test"; return mustTLS(t, f) }, "wrong.test"},
 			"no client certificate": {func() *tls.Config { return mustTLS(t, TLSFiles{CA: files.CA}) }, "TLS"},
 		} {
-			_, err := Dial(context.Background(), Config{Endpoints: []string{f.nodes[0].addr}, TLS: c.tls(), Dialer: network.Dial})
+			_, err := Dial(context.Background(), Config{Endpoints: []string{f.Nodes[0].Addr}, TLS: c.tls(), Dialer: clienttest.Network.Dial})
 			require.True(t, errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDenied), "%s: %v", name, err)
 			require.Contains(t, err.Error(), c.words, name)
 			require.NotContains(t, err.Error(), "\n", name)
@@ -191,14 +190,14 @@ func TestRequireTLS(t *testing.T) {
 		a := newAuthority(t)
 		a.sign("client", nil)
 		for _, allow := range []bool{false, true} {
-			f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(a.server()))}})}
-			f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
+			f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1, Server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(a.server()))}})}
+			f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 			f.c = f.dial(t, f.net, func(c *Config) {
 				c.TLS = mustTLS(t, TLSFiles{CA: a.path("ca.pem"), Cert: a.path("client.pem"), Key: a.path("client.key")})
 				c.RequireTLS, c.AllowPlaintextReads = true, allow
 			})
 			f.ready(t)
-			f.put(theKey, "value")
+			f.Put(theKey, "value")
 			f.want(t, theKey, "value")
 			p := f.c.Stats().Peers[0]
 			if allow {
@@ -207,8 +206,8 @@ func TestRequireTLS(t *testing.T) {
 			}
 			require.Equal(t, TransportGRPC, p.Transport)
 			require.Contains(t, p.Reason, "plain text")
-			require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathPlain))
-			require.Empty(t, f.net.conns)
+			require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", "plaintext"))
+			require.Empty(t, f.net.Conns)
 		}
 		_, err := Dial(context.Background(), Config{Endpoints: []string{"127.0.0.1:1"}, RequireTLS: true})
 		require.ErrorIs(t, err, ErrInvalid)
@@ -231,7 +230,7 @@ func (w *tokenChecker) check(ctx context.Context) error {
 	got := md.Get("authorization")
 	w.missing = w.missing || len(got) == 0
 	if len(got) != 1 || got[0] != "Bearer "+w.token {
-		return failWith(codes.Unauthenticated, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_UNAUTHENTICATED})
+		return clienttest.FailWith(codes.Unauthenticated, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_UNAUTHENTICATED})
 	}
 	return nil
 }
@@ -247,8 +246,8 @@ func (w *tokenChecker) set(token string) {
 func TestTokenFile(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		w := &tokenChecker{token: "kvd_1_a"}
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: intercept(w.check)})}
-		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
+		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1, Server: clienttest.Intercept(w.check)})}
+		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 		file := filepath.Join(t.TempDir(), "token")
 		write := func(text string, age time.Duration) {
 			require.NoError(t, os.WriteFile(file, []byte(text), 0o600))
@@ -265,12 +264,12 @@ func TestTokenFile(t *testing.T) {
 
 		w.set("kvd_2_b") // revoke the token and close its sessions
 		end := func() {
-			for _, s := range f.c.liveSessions() {
-				s.fail(fmt.Errorf("over: %w", &conn.Error{Class: ErrUnavailable, Detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_CLOSED}}))
+			for _, s := range f.c.cluster.Sessions() {
+				s.Fail(errSessionClosed)
 			}
 		}
 		end()
-		testutil.Eventually(t, "the sessions to end", func() bool { return len(f.c.liveSessions()) == 0 })
+		testutil.Eventually(t, "the sessions to end", func() bool { return len(f.c.cluster.Sessions()) == 0 })
 		began := time.Now()
 		_, err = f.c.Get(ctx, []byte(theKey))
 		require.ErrorIs(t, err, ErrDenied)
@@ -283,7 +282,7 @@ func TestTokenFile(t *testing.T) {
 		_, err = f.c.Put(ctx, []byte(theKey), []byte("value"))
 		require.ErrorIs(t, err, ErrDenied)
 		require.Less(t, time.Since(began), 5*time.Second)
-		_, err = Dial(ctx, Config{Endpoints: f.endpoints(), Token: "kvd_1_a", Dialer: network.Dial})
+		_, err = Dial(ctx, Config{Endpoints: f.Endpoints(), Token: "kvd_1_a", Dialer: clienttest.Network.Dial})
 		require.ErrorIs(t, err, ErrDenied)
 		require.NotContains(t, err.Error(), "kvd_1_a")
 		w.mu.Lock()
@@ -295,13 +294,6 @@ func TestTokenFile(t *testing.T) {
 		f.ready(t)
 		f.want(t, theKey, "value")
 	})
-}
-
-func (c *fakeCluster) endpoints() (list []string) {
-	for _, n := range c.nodes {
-		list = append(list, n.addr)
-	}
-	return list
 }
 
 func TestInvalidCredentials(t *testing.T) {
@@ -327,27 +319,6 @@ func TestInvalidCredentials(t *testing.T) {
 		require.NotContains(t, err.Error(), "hidden")
 	}
 
-}
-
-// The client refuses to send a token without TLS to discovered members, as it does for configured
-// endpoints.
-func TestPlaintextTokenNotSentToMembers(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		w := &tokenChecker{token: "t"}
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: intercept(w.check)})}
-		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
-		f.c = f.dial(t, f.net, func(c *Config) { c.Token = "t" })
-		f.c.addMembers([]*kvdv1.Member{{NodeId: 9, Address: "192.0.2.1:7400"}})
-		testutil.Eventually(t, "the connection attempt to fail", func() bool {
-			for _, p := range f.c.Stats().Peers {
-				if p.NodeID == 9 && p.Reason != "" {
-					require.Contains(t, p.Reason, "without TLS")
-					return true
-				}
-			}
-			return false
-		})
-	})
 }
 
 func TestFromEnv(t *testing.T) {

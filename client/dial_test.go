@@ -19,13 +19,14 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 func listen(t *testing.T, serve func(net.Conn)) string {
-	l, err := network.Listen("tcp", "127.0.0.1:0")
+	l, err := clienttest.Network.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	done := make(chan struct{})
 	go func() {
@@ -55,7 +56,7 @@ func TestDialFailures(t *testing.T) {
 	}
 	kvd := func(version uint32) func(*testing.T) string {
 		return func(t *testing.T) string {
-			return newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, layout: version}).nodes[0].addr
+			return clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1, Layout: version}).Nodes[0].Addr
 		}
 	}
 	hangUp := raw(func(c net.Conn) {
@@ -86,7 +87,7 @@ func TestDialFailures(t *testing.T) {
 			if c.server != nil {
 				c.cfg.Endpoints = []string{c.server(t)}
 			}
-			c.cfg.Dialer, c.cfg.DialTimeout = network.Dial, timeout
+			c.cfg.Dialer, c.cfg.DialTimeout = clienttest.Network.Dial, timeout
 			began := time.Now()
 			client, err := Dial(t.Context(), c.cfg)
 			require.Nil(t, client)
@@ -100,11 +101,11 @@ func TestDialFailures(t *testing.T) {
 // Dial skips dead endpoints and discovers all nodes from a single live one.
 func TestDialTriesEndpointsInTurn(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 3})}
-		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
-		f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{"127.0.0.1:1", f.nodes[2].addr} })
+		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 3})}
+		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
+		f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{"127.0.0.1:1", f.Nodes[2].Addr} })
 		f.ready(t)
-		f.put("a", "1")
+		f.Put("a", "1")
 		f.want(t, "a", "1")
 		require.Len(t, f.c.Stats().Peers, 3)
 		for _, p := range f.c.Stats().Peers {
@@ -116,7 +117,7 @@ func TestDialTriesEndpointsInTurn(t *testing.T) {
 
 // hookedNet runs a hook when the first connection is prepared.
 type hookedNet struct {
-	*fakeNet
+	*clienttest.Net
 	once   sync.Once
 	before func()
 }
@@ -124,14 +125,14 @@ type hookedNet struct {
 func (h *hookedNet) NewInitiator(rdma.InitiatorConfig) (rdma.Initiator, error) { return h, nil }
 func (h *hookedNet) Prepare(ctx context.Context) (rdma.Dial, error) {
 	h.once.Do(h.before)
-	return h.fakeNet.Prepare(ctx)
+	return h.Net.Prepare(ctx)
 }
 
 // A membership update that arrives during Dial must not leak the first session.
 func TestMembershipUpdateDuringDial(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var active atomic.Int64
-		c := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: []grpc.ServerOption{
+		c := clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1, Server: []grpc.ServerOption{
 			grpc.ChainStreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler) error {
 				if strings.HasSuffix(info.FullMethod, "OpenSession") {
 					active.Add(1)
@@ -140,13 +141,13 @@ func TestMembershipUpdateDuringDial(t *testing.T) {
 				return h(srv, ss)
 			}),
 		}})
-		f := &fixture{fakeCluster: c}
-		f.net = &fakeNet{c: c, name: "fake"}
-		hooked := &hookedNet{fakeNet: f.net, before: func() {
-			c.mu.Lock()
-			c.version = 7
-			c.mu.Unlock()
-			c.nodes[0].push(&kvdv1.Topology{Members: c.nodes[0].members(), MembersVersion: 7})
+		f := &fixture{Cluster: c}
+		f.net = &clienttest.Net{Cluster: c, Transport: "fake"}
+		hooked := &hookedNet{Net: f.net, before: func() {
+			c.Mu.Lock()
+			c.Version = 7
+			c.Mu.Unlock()
+			c.Nodes[0].Push(&kvdv1.Topology{Members: c.Nodes[0].MemberList(), MembersVersion: 7})
 			require.Never(t, func() bool { return active.Load() > 1 }, 50*time.Millisecond, time.Millisecond, "the client opened a second session")
 		}}
 		f.c = f.dial(t, hooked, nil)
@@ -158,11 +159,11 @@ func TestMembershipUpdateDuringDial(t *testing.T) {
 // Dial tries the second endpoint while the first is hanging.
 func TestDialSkipsHungEndpoint(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		cluster := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1})
+		cluster := clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1})
 		silent := listen(t, func(net.Conn) {})
 		c, err := Dial(context.Background(), Config{
-			Endpoints: []string{silent, cluster.nodes[0].addr}, ConnectTimeout: time.Hour, DialTimeout: time.Hour, ClusterID: cluster.name(),
-			Dialer: network.Dial,
+			Endpoints: []string{silent, cluster.Nodes[0].Addr}, ConnectTimeout: time.Hour, DialTimeout: time.Hour, ClusterID: cluster.ClusterID(),
+			Dialer: clienttest.Network.Dial,
 		})
 		require.NoError(t, err)
 		require.Equal(t, []uint64{1}, c.known())
@@ -172,15 +173,15 @@ func TestDialSkipsHungEndpoint(t *testing.T) {
 
 func TestDialEndpointsOfTwoClusters(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		mine := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
-		other := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, id: "other"})
-		a, b, x, dead := mine.nodes[0].addr, mine.nodes[1].addr, other.nodes[0].addr, "127.0.0.1:1"
+		mine := clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1})
+		other := clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1, ID: "other"})
+		a, b, x, dead := mine.Nodes[0].Addr, mine.Nodes[1].Addr, other.Nodes[0].Addr, "127.0.0.1:1"
 		dial := func(id string, endpoints ...string) error {
-			c, err := Dial(t.Context(), Config{Endpoints: endpoints, ClusterID: id, Dialer: network.Dial})
+			c, err := Dial(t.Context(), Config{Endpoints: endpoints, ClusterID: id, Dialer: clienttest.Network.Dial})
 			if err != nil {
 				return err
 			}
-			require.Equal(t, "fake", c.pool.ClusterID())
+			require.Equal(t, "fake", c.cluster.ID())
 			return c.Close()
 		}
 		for _, endpoints := range [][]string{{x, a, b}, {a, b, x}, {a, dead, x, b}} {
@@ -197,21 +198,21 @@ func TestDialEndpointsOfTwoClusters(t *testing.T) {
 // Dial does not wait for slow endpoints, but logs any that later report another cluster.
 func TestDialLogsLateClusterMismatch(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 1, shards: 1})}
-		other := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, id: "other"})
-		other.held = make(chan struct{})
-		var log logBuffer
+		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1})}
+		other := clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1, ID: "other"})
+		other.Held = make(chan struct{})
+		var log clienttest.LogBuffer
 		began := time.Now()
-		f.dial(t, &fakeNet{c: f.fakeCluster, name: "fake"}, func(c *Config) {
-			c.Endpoints = append(c.Endpoints, other.nodes[0].addr, listen(t, func(net.Conn) {}))
+		f.dial(t, &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}, func(c *Config) {
+			c.Endpoints = append(c.Endpoints, other.Nodes[0].Addr, listen(t, func(net.Conn) {}))
 			c.Logger = slog.New(slog.NewTextHandler(&log, nil))
 		})
 		require.Less(t, time.Since(began), time.Second)
-		require.Zero(t, log.count("level=ERROR"))
-		close(other.held)
+		require.Zero(t, log.Count("level=ERROR"))
+		close(other.Held)
 		synctest.Wait()
-		require.Equal(t, 1, log.count("level=ERROR"))
-		require.Equal(t, 1, log.count("address="+other.nodes[0].addr))
+		require.Equal(t, 1, log.Count("level=ERROR"))
+		require.Equal(t, 1, log.Count("address="+other.Nodes[0].Addr))
 	})
 }
 
@@ -223,7 +224,7 @@ func TestDialRetries(t *testing.T) {
 	} {
 		runVirtual(t, name, func(t *testing.T) {
 			resume := time.Now().Add(3 * time.Second)
-			cluster := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: intercept(func(context.Context) error {
+			cluster := clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1, Server: clienttest.Intercept(func(context.Context) error {
 				if time.Now().Before(resume) {
 					return fault(resume)
 				}
@@ -233,7 +234,7 @@ func TestDialRetries(t *testing.T) {
 			var wg sync.WaitGroup
 			for i := range errs {
 				wg.Go(func() {
-					c, err := Dial(t.Context(), Config{Endpoints: cluster.endpoints()[:1+i%3], Dialer: network.Dial})
+					c, err := Dial(t.Context(), Config{Endpoints: cluster.Endpoints()[:1+i%3], Dialer: clienttest.Network.Dial})
 					if errs[i] = err; err == nil {
 						errs[i] = c.Close()
 					}

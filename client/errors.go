@@ -58,7 +58,7 @@ var (
 	ErrNoLeader = conn.ErrNoLeader
 	// ErrNoRDMA means that Config.RequireRDMA is set but a node cannot be read through an RDMA
 	// device. It wraps ErrUnavailable.
-	ErrNoRDMA = fmt.Errorf("RDMA is required: %w", ErrUnavailable)
+	ErrNoRDMA = conn.ErrNoRDMA
 	// ErrClosed means that the Client has been closed.
 	ErrClosed = conn.ErrClosed
 )
@@ -88,6 +88,4 @@ func (e *ConflictError) Is(target error) bool { return target == ErrConflict }
 
 // Retryable reports whether a call that failed with err is safe to repeat and may succeed. It is
 // false for [ErrOutcomeUnknown], since repeating the write could apply it twice.
-func Retryable(err error) bool {
-	return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrExhausted)
-}
+func Retryable(err error) bool { return conn.Retryable(err) }

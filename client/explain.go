@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
 )
 
 // Explanation describes where a key is stored and how this Client reads it.
@@ -43,37 +44,28 @@ type ReplicaExplanation struct {
 // Explain fetches a key's state from every node over gRPC, for diagnostics. It returns
 // [ErrUnavailable] if no node responds.
 func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
-	if err := c.checkKey(key); err != nil {
+	if err := c.cluster.CheckKey(key); err != nil {
 		return Explanation{}, err
 	}
-	ctx, cancel := c.withDeadline(ctx)
+	ctx, cancel := c.cluster.WithDeadline(ctx)
 	defer cancel()
-	hash, sh := c.cluster().hashKey(key)
-	x := Explanation{Namespace: c.cfg.Namespace, Key: key, Shard: sh.id}
-	nodes := c.sortedNodes()
+	hash, sh := c.cluster.HashKey(key)
+	x := Explanation{Namespace: c.cfg.Namespace, Key: key, Shard: sh.ID}
+	nodes := c.cluster.Nodes()
 	responses := make([]ReplicaExplanation, len(nodes))
 	var wg sync.WaitGroup
 	for i, n := range nodes {
 		wg.Go(func() {
-			select {
-			case <-n.tried:
-			case <-ctx.Done():
+			n.AwaitFirstAttempt(ctx)
+			st := n.Stats()
+			a := ReplicaExplanation{NodeID: n.ID, Address: st.Address, Transport: st.Transport, Reason: st.Reason}
+			if s := n.Live(); s != nil {
+				_, a.Cached = c.cache.Get(hash, s.Epoch)
+				a.Skipped = s.Skipped()
 			}
-			st := n.stats()
-			a := ReplicaExplanation{NodeID: n.id, Address: st.Address, Transport: st.Transport, Reason: st.Reason}
-			if s := n.sess.Load(); s != nil {
-				_, a.Cached = c.cache.Get(hash, s.epoch)
-				for _, p := range s.skipped {
-					why := p.why.String()
-					if p.text != "" {
-						why += " (" + p.text + ")"
-					}
-					a.Skipped = append(a.Skipped, c.transports[p.transport].name+": "+why)
-				}
-			}
-			a.Err = n.try(ctx, func(ctx context.Context, _ *node, r *conn.Remote) (err error) {
+			a.Err = n.Try(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) (err error) {
 				a.Node, err = r.Operator.Explain(ctx, &kvdv1.ExplainRequest{
-					NamespaceId: c.cluster().namespace, Key: key,
+					NamespaceId: c.cluster.Namespace().ID, Key: key,
 				})
 				return conn.FromRPC(r.Addr, err)
 			})
@@ -136,10 +128,10 @@ func (c *Client) Locate(ctx context.Context, key []byte) (Residency, error) {
 		if r.err != nil {
 			return Residency{}, r.err
 		}
-		if counts[r.owner.id] == nil {
-			counts[r.owner.id] = map[kvdv1.Tier]int{}
+		if counts[r.owner.ID] == nil {
+			counts[r.owner.ID] = map[kvdv1.Tier]int{}
 		}
-		counts[r.owner.id][r.tier]++
+		counts[r.owner.ID][r.tier]++
 	}
 	res := Residency{OriginVersion: v.m.OriginVersion}
 	for _, id := range slices.Sorted(maps.Keys(counts)) {
@@ -147,4 +139,17 @@ func (c *Client) Locate(ctx context.Context, key []byte) (Residency, error) {
 		res.Owners = append(res.Owners, OwnerResidency{id, n[kvdv1.Tier_TIER_MEMORY], n[kvdv1.Tier_TIER_DISK], n[kvdv1.Tier_TIER_ORIGIN]})
 	}
 	return res, nil
+}
+
+// NodeProbe holds the results of [Client.ProbeTransports] for one node.
+type NodeProbe = session.NodeProbe
+
+// ProbeResult is the result of testing one transport to one node.
+type ProbeResult = session.ProbeResult
+
+// ProbeTransports tests every transport to every known node. It times the given number of control
+// record READs on each, and a tenth as many RPCs on gRPC. It opens separate one-sided connections
+// and skips transports that Config.RequireTLS excludes.
+func (c *Client) ProbeTransports(ctx context.Context, reads int) []NodeProbe {
+	return c.cluster.ProbeTransports(ctx, reads)
 }

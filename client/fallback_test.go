@@ -12,29 +12,30 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // A client reading over gRPC notices when leadership moves to a node that allows one-sided reads.
 func TestOneSidedReadsResume(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
-		f.nodes[2].grpcOnly = true
-		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
+		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1})}
+		f.Nodes[2].GRPCOnly = true
+		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 		f.c = f.dial(t, f.net, nil)
 		f.ready(t)
-		f.put(theKey, "1")
+		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
-		f.locked(func() { f.elect(1, 3, 6) })
+		f.Locked(func() { f.Elect(1, 3, 6) })
 		for range 3 {
 			s := f.during(func() { f.want(t, theKey, "1") })
 			require.EqualValues(t, 1, s.gets(Linearizable, "grpc"))
-			f.locked(func() {
-				require.Equal(t, "no_transport", f.fallback, "the request must carry the fallback reason")
-				require.Contains(t, s.Fallbacks, f.fallback)
+			f.Locked(func() {
+				require.Equal(t, "no_transport", f.Fallback, "the request must carry the fallback reason")
+				require.Contains(t, s.Fallbacks, f.Fallback)
 			})
 		}
-		f.locked(func() { f.elect(1, 2, 7) })
+		f.Locked(func() { f.Elect(1, 2, 7) })
 		testutil.Eventually(t, "one-sided reads from the new leader", func() bool {
 			return f.during(func() { f.want(t, theKey, "1") }).gets(Linearizable, "fake") == 1
 		})
@@ -46,39 +47,39 @@ func TestOneSidedReadsResume(t *testing.T) {
 func TestHungLeaderOverGRPC(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		const limit = time.Second
-		f := start(t, fakeOptions{shards: 8}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, limit })
-		f.locked(func() {
-			for s := uint32(1); s <= f.shards; s++ {
-				f.elect(s, 1, 6)
+		f := start(t, clienttest.Options{Shards: 8}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, limit })
+		f.Locked(func() {
+			for s := uint32(1); s <= f.Shards; s++ {
+				f.Elect(s, 1, 6)
 			}
 		})
-		key := func(s uint32) string { return f.keysInShard(s, 1)[0] }
-		for s := uint32(1); s <= f.shards; s++ {
-			f.put(key(s), "1")
+		key := func(s uint32) string { return f.KeysInShard(s, 1)[0] }
+		for s := uint32(1); s <= f.Shards; s++ {
+			f.Put(key(s), "1")
 			f.want(t, key(s), "1")
 		}
-		f.partition(1)
-		f.locked(func() {
-			f.nodes[0].hung = true
-			for s := uint32(1); s <= f.shards; s++ {
-				f.elect(s, 2, 7)
+		f.Partition(1)
+		f.Locked(func() {
+			f.Nodes[0].Hung = true
+			for s := uint32(1); s <= f.Shards; s++ {
+				f.Elect(s, 2, 7)
 			}
 		})
 		f.want(t, key(1), "1")
 		began := time.Now()
-		for s := uint32(2); s <= f.shards; s++ {
+		for s := uint32(2); s <= f.Shards; s++ {
 			f.want(t, key(s), "1")
 		}
 		require.Less(t, time.Since(began), limit)
 
 		// The node recovers and regains leadership.
-		f.locked(func() {
-			f.nodes[0].hung, f.nodes[0].partitioned = false, false
-			for s := uint32(1); s <= f.shards; s++ {
-				f.elect(s, 1, 8)
+		f.Locked(func() {
+			f.Nodes[0].Hung, f.Nodes[0].Partitioned = false, false
+			for s := uint32(1); s <= f.Shards; s++ {
+				f.Elect(s, 1, 8)
 			}
 		})
-		for s := uint32(1); s <= f.shards; s++ {
+		for s := uint32(1); s <= f.Shards; s++ {
 			f.want(t, key(s), "1")
 		}
 	})
@@ -88,12 +89,12 @@ func TestHungLeaderOverGRPC(t *testing.T) {
 // ConnectTimeout.
 func TestHungReplicaShortDeadline(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
-		f.put(theKey, "1")
-		f.locked(func() { f.nodes[0].hung = true })
+		f := start(t, clienttest.Options{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
+		f.Put(theKey, "1")
+		f.Locked(func() { f.Nodes[0].Hung = true })
 		for _, consistency := range []Consistency{Session, Stale} {
-			for _, key := range f.keysInShard(1, 8) {
-				f.put(key, "1")
+			for _, key := range f.KeysInShard(1, 8) {
+				f.Put(key, "1")
 				var err error
 				for range 5 {
 					ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
@@ -114,7 +115,7 @@ func TestHungReplicaShortDeadline(t *testing.T) {
 func TestUnregisteredRegion(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var calls atomic.Int64
-		c := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: []grpc.ServerOption{
+		c := clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1, Server: []grpc.ServerOption{
 			grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, info *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
 				resp, err := h(ctx, req)
 				if strings.HasSuffix(info.FullMethod, "/Regions") && err == nil {
@@ -125,11 +126,11 @@ func TestUnregisteredRegion(t *testing.T) {
 				return resp, err
 			}),
 		}})
-		f := &fixture{fakeCluster: c}
-		f.net = &fakeNet{c: c, name: "fake"}
+		f := &fixture{Cluster: c}
+		f.net = &clienttest.Net{Cluster: c, Transport: "fake"}
 		f.c = f.dial(t, f.net, nil)
 		f.ready(t)
-		f.put("a", "1")
+		f.Put("a", "1")
 		f.want(t, "a", "1")
 		calls.Store(0)
 		const gets = 20
@@ -144,15 +145,15 @@ func TestUnregisteredRegion(t *testing.T) {
 // to gRPC without repeatedly refreshing the route.
 func TestOnlyTheLeaderCanBeRead(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		c := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
-		c.nodes[1].grpcOnly, c.nodes[2].grpcOnly = true, true
-		f := &fixture{fakeCluster: c}
-		f.net = &fakeNet{c: c, name: "fake"}
+		c := clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1})
+		c.Nodes[1].GRPCOnly, c.Nodes[2].GRPCOnly = true, true
+		f := &fixture{Cluster: c}
+		f.net = &clienttest.Net{Cluster: c, Transport: "fake"}
 		f.c = f.dial(t, f.net, nil)
 		f.ready(t)
-		f.put("a", "1")
+		f.Put("a", "1")
 		f.want(t, "a", "1")
-		routes := func() (n int) { f.locked(func() { n = f.fakeCluster.routes }); return n }
+		routes := func() (n int) { f.Locked(func() { n = f.Cluster.Routes }); return n }
 		before := routes()
 		const gets = 20
 		for range gets {

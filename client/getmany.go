@@ -71,18 +71,18 @@ func (c *Client) getBatched(
 	}
 	pending := make([]int, 0, len(keys))
 	for i, key := range keys {
-		if err := c.checkKey(key); err != nil {
+		if err := c.cluster.CheckKey(key); err != nil {
 			results[i].Err = err
 		} else if results[i].Err == nil {
 			pending = append(pending, i)
 		}
 	}
-	if c.cfg.Transport == TransportGRPC || !c.cluster().oneSided {
+	if c.cfg.Transport == TransportGRPC || !c.cluster.Namespace().OneSided {
 		return results, pending
 	}
 	m := &multiGet{c: c, ctx: ctx, now: c.cfg.Clock.Now(), keys: keys, bufs: bufs, pack: pack, results: results}
 	m.consistency, m.lag = c.readOptions(opts)
-	m.anyReplica = m.consistency != Linearizable || c.cluster().immutable
+	m.anyReplica = m.consistency != Linearizable || c.cluster.Namespace().Immutable
 	for range 2 {
 		for indexes := range slices.Chunk(pending, maxRoundKeys) {
 			if ctx.Err() == nil {
@@ -112,8 +112,8 @@ func (c *Client) getIndividually(
 	for range min(maxSingleGets, len(left)) {
 		wg.Go(func() {
 			for i := range work {
-				_, sh := c.cluster().hashKey(keys[i])
-				if err, is := down.Load(sh.id); is && c.checkKey(keys[i]) == nil {
+				_, sh := c.cluster.HashKey(keys[i])
+				if err, is := down.Load(sh.ID); is && c.cluster.CheckKey(keys[i]) == nil {
 					results[i].Err = err.(error)
 					continue
 				}
@@ -126,7 +126,7 @@ func (c *Client) getIndividually(
 					results[i].Value, results[i].Err = c.GetInto(ctx, keys[i], nil, opts...)
 				}
 				if err := results[i].Err; errors.Is(err, ErrUnavailable) && errors.Is(err, context.DeadlineExceeded) {
-					down.Store(sh.id, err)
+					down.Store(sh.ID, err)
 				}
 			}
 		})

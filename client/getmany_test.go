@@ -11,6 +11,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -19,14 +21,14 @@ import (
 // When a shard has lost its quorum, GetMany must not wait a full CallTimeout for each key.
 func TestGetManyWithoutQuorum(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
+		f := start(t, clienttest.Options{}, netOptions{}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
 		keys := make([][]byte, 200)
-		for i, k := range f.keysInShard(1, len(keys)) {
+		for i, k := range f.KeysInShard(1, len(keys)) {
 			keys[i] = []byte(k)
 		}
-		f.nodes[0].kill()
-		f.nodes[1].kill()
-		testutil.Eventually(t, "the sessions end", func() bool { return len(f.c.liveSessions()) == 1 })
+		f.Nodes[0].Kill()
+		f.Nodes[1].Kill()
+		testutil.Eventually(t, "the sessions end", func() bool { return len(f.c.cluster.Sessions()) == 1 })
 		began := time.Now()
 		_, err := f.c.Get(context.Background(), keys[0])
 		require.ErrorIs(t, err, ErrUnavailable)
@@ -41,13 +43,13 @@ func TestGetManyWithoutQuorum(t *testing.T) {
 func TestGetMany(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		for _, opt := range []netOptions{{sync: true}, {}, {query: true}} {
-			f := start(t, fakeOptions{shards: 8}, opt, nil)
+			f := start(t, clienttest.Options{Shards: 8}, opt, nil)
 			var keys [][]byte
 			for i := range 300 {
 				k := fmt.Sprint("key ", i)
 				keys = append(keys, []byte(k))
 				if i%10 != 0 {
-					f.put(k, "value of "+k)
+					f.Put(k, "value of "+k)
 				}
 			}
 			check := func() {
@@ -75,11 +77,11 @@ func TestGetMany(t *testing.T) {
 // GetMany needs one quorum check per shard.
 func TestGetManySharesConfirmations(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{shards: 8}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{Shards: 8}, netOptions{sync: true}, nil)
 		var keys [][]byte
 		for i := range 100 {
 			k := fmt.Sprint("key ", i)
-			f.put(k, k)
+			f.Put(k, k)
 			f.want(t, k, k)
 			keys = append(keys, []byte(k))
 		}
@@ -97,15 +99,15 @@ func TestGetManySharesConfirmations(t *testing.T) {
 // Keys that a batch cannot resolve are read individually.
 func TestGetManyMixed(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, nil)
-		f.put("good", "1")
-		f.put("torn", "2")
-		f.put("moved", "3")
+		f := start(t, clienttest.Options{}, netOptions{}, nil)
+		f.Put("good", "1")
+		f.Put("torn", "2")
+		f.Put("moved", "3")
 		for _, k := range []string{"good", "torn", "moved"} {
 			f.want(t, k, map[string]string{"good": "1", "torn": "2", "moved": "3"}[k])
 		}
-		f.locked(func() { f.objectAt(1, "torn")[layout.HeaderSize+1] ^= 1 })
-		f.put("moved", "4")
+		f.Locked(func() { f.objectAt(1, "torn")[layout.HeaderSize+1] ^= 1 })
+		f.Put("moved", "4")
 		r := f.c.GetMany(context.Background(), [][]byte{[]byte("good"), []byte("torn"), nil, []byte("moved"), []byte("missing")})
 		require.Equal(t, "1", string(r[0].Value.Data))
 		require.Equal(t, "2", string(r[1].Value.Data))
@@ -121,11 +123,11 @@ func TestGetManyPacked(t *testing.T) {
 }
 
 func testGetManyPacked(t *testing.T, edit func(*Config)) {
-	f := start(t, fakeOptions{shards: 4}, netOptions{sync: true}, edit)
+	f := start(t, clienttest.Options{Shards: 4}, netOptions{sync: true}, edit)
 	values := []string{"one", "", "three", "larger than the region"}
 	var keys [][]byte
 	for i, v := range values {
-		f.put(fmt.Sprint(i), v)
+		f.Put(fmt.Sprint(i), v)
 		keys = append(keys, fmt.Append(nil, i))
 	}
 	region := make([]byte, len("one"+"three"), 100)
@@ -143,11 +145,11 @@ func testGetManyPacked(t *testing.T, edit func(*Config)) {
 func TestGetManyPackedDirect(t *testing.T) {
 	for name, net := range map[string]netOptions{"synchronous": {sync: true}, "asynchronous": {}} {
 		runVirtual(t, name, func(t *testing.T) {
-			f := start(t, fakeOptions{}, net, nil)
+			f := start(t, clienttest.Options{}, net, nil)
 			keys, values := [][]byte{[]byte("a"), []byte("b"), []byte("c")}, make([]string, 3)
 			put := func(i, size int) {
 				values[i] = strings.Repeat(string(keys[i]), size)
-				f.put(string(keys[i]), values[i])
+				f.Put(string(keys[i]), values[i])
 			}
 			check := func() {
 				region := make([]byte, len(strings.Join(values, "")))
@@ -156,15 +158,15 @@ func TestGetManyPackedDirect(t *testing.T) {
 					require.True(t, values[i] == string(region[r.Offset:][:len(r.Value.Data)]))
 				}
 			}
-			put(0, minDirectRead+1)
+			put(0, session.MinDirectRead+1)
 			put(1, 5)
-			put(2, 3*minDirectRead)
+			put(2, 3*session.MinDirectRead)
 			check()
 			require.EqualValues(t, 3, f.during(check).ObjectReads)
-			put(2, 2*minDirectRead) // the size in the location cache is now wrong
+			put(2, 2*session.MinDirectRead) // the size in the location cache is now wrong
 			require.Empty(t, f.during(check).Fallbacks)
 			require.ErrorIs(t, f.c.GetManyPacked(t.Context(), keys, make([]byte, 5))[2].Err, ErrTooSmall)
-			f.locked(func() { f.objectAt(1, "a")[minDirectRead/2] ^= 1 })
+			f.Locked(func() { f.objectAt(1, "a")[session.MinDirectRead/2] ^= 1 })
 			require.NotEmpty(t, f.during(check).Fallbacks)
 		})
 	}
@@ -175,22 +177,22 @@ func TestGetManyPackedDirect(t *testing.T) {
 func TestGetManyPackedResized(t *testing.T) {
 	for _, change := range []int{-1, 1} {
 		runVirtual(t, fmt.Sprint(change), func(t *testing.T) {
-			values := []string{strings.Repeat("a", minDirectRead+change), strings.Repeat("b", minDirectRead)}
+			values := []string{strings.Repeat("a", session.MinDirectRead+change), strings.Repeat("b", session.MinDirectRead)}
 			var f *fixture
 			resize := sync.OnceFunc(func() {
-				f.locked(func() { f.objectAt(1, "a")[minDirectRead/2] ^= 1 }) // simulate reuse of the old value's memory
-				f.put("a", values[0])
+				f.Locked(func() { f.objectAt(1, "a")[session.MinDirectRead/2] ^= 1 }) // simulate reuse of the old value's memory
+				f.Put("a", values[0])
 			})
-			f = start(t, fakeOptions{}, netOptions{run: func(_ *fakeNode, b *rdma.Batch, exec func() error, done func(error)) {
-				if readBytes(b.Reads) >= minDirectRead {
+			f = start(t, clienttest.Options{}, netOptions{run: func(_ *clienttest.Node, b *rdma.Batch, exec func() error, done func(error)) {
+				if readBytes(b.Reads) >= session.MinDirectRead {
 					resize()
 				}
 				done(exec())
 			}}, nil)
-			f.put("a", strings.Repeat("x", minDirectRead))
-			f.put("b", values[1])
+			f.Put("a", strings.Repeat("x", session.MinDirectRead))
+			f.Put("b", values[1])
 			f.wantAbsent(t, "c") // makes the client cache the shard's route
-			region := make([]byte, 2*minDirectRead+change)
+			region := make([]byte, 2*session.MinDirectRead+change)
 			for i, r := range f.c.GetManyPacked(t.Context(), [][]byte{[]byte("a"), []byte("b")}, region) {
 				require.NoError(t, r.Err)
 				require.True(t, values[i] == string(r.Value.Data))
@@ -204,34 +206,34 @@ func TestGetManyPackedResized(t *testing.T) {
 func TestGetManyPackedStalled(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var stalled atomic.Pointer[rdma.Batch]
-		f := start(t, fakeOptions{}, netOptions{run: func(_ *fakeNode, b *rdma.Batch, exec func() error, done func(error)) {
-			if readBytes(b.Reads) < 2*minDirectRead || !stalled.CompareAndSwap(nil, b) {
+		f := start(t, clienttest.Options{}, netOptions{run: func(_ *clienttest.Node, b *rdma.Batch, exec func() error, done func(error)) {
+			if readBytes(b.Reads) < 2*session.MinDirectRead || !stalled.CompareAndSwap(nil, b) {
 				go done(exec())
 			}
 		}}, nil)
-		f.put(theKey, strings.Repeat("x", minDirectRead))
-		f.want(t, theKey, strings.Repeat("x", minDirectRead))
-		f.locked(func() {
-			for _, n := range f.nodes {
-				n.hung = true // GetManyPacked must return on time even if reconnecting hangs
+		f.Put(theKey, strings.Repeat("x", session.MinDirectRead))
+		f.want(t, theKey, strings.Repeat("x", session.MinDirectRead))
+		f.Locked(func() {
+			for _, n := range f.Nodes {
+				n.Hung = true // GetManyPacked must return on time even if reconnecting hangs
 			}
 		})
 		began := time.Now()
-		results := f.c.GetManyPacked(ctxFor(t, time.Second), [][]byte{[]byte(theKey), []byte(theKey)}, make([]byte, 2*minDirectRead))
+		results := f.c.GetManyPacked(ctxFor(t, time.Second), [][]byte{[]byte(theKey), []byte(theKey)}, make([]byte, 2*session.MinDirectRead))
 		require.ErrorIs(t, results[0].Err, context.DeadlineExceeded)
 		require.True(t, stalled.Load().Completed())
-		require.LessOrEqual(t, time.Since(began), time.Second+attemptTimeout)
+		require.LessOrEqual(t, time.Since(began), time.Second+session.AttemptTimeout)
 	})
 }
 
 func TestGetManyPrefersNearestReplica(t *testing.T) {
 	for consistency, immutable := range map[Consistency]bool{Stale: false, Linearizable: true} {
 		runVirtual(t, consistency.String(), func(t *testing.T) {
-			f := start(t, fakeOptions{immutable: immutable}, netOptions{sync: true}, nil)
-			f.put("old", "1")
-			f.partition(2)
-			f.put("new", "2")
-			f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(2)}})
+			f := start(t, clienttest.Options{Immutable: immutable}, netOptions{sync: true}, nil)
+			f.Put("old", "1")
+			f.Partition(2)
+			f.Put("new", "2")
+			f.prefer(2)
 			get := func(key string) error {
 				return f.c.GetMany(t.Context(), [][]byte{[]byte(key)}, WithConsistency(consistency))[0].Err
 			}

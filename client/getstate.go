@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -15,7 +16,7 @@ import (
 // has returned.
 type getState struct {
 	c    *Client
-	sh   *shard
+	sh   *session.Shard
 	hash layout.KeyHash
 	key  []byte // owned by the caller; batches can outlive the call and must not access it
 
@@ -23,7 +24,7 @@ type getState struct {
 	wake  chan struct{}
 	timer *time.Timer
 
-	requests [maxVoters + 1]readRequest
+	requests [session.MaxVoters + 1]readRequest
 	n        int // number of requests in use; the first goes to the leader
 
 	// direct carries the operations that bypass the read queue: server-side lookups, and READs that
@@ -58,7 +59,7 @@ func newGetState(c *Client) *getState {
 func (c *Client) acquire(key []byte) *getState {
 	g := c.getPool.Get().(*getState)
 	g.key = key
-	g.hash, g.sh = c.cluster().hashKey(key)
+	g.hash, g.sh = c.cluster.HashKey(key)
 	g.refs.Store(1)
 	select {
 	case <-g.wake:
@@ -138,7 +139,7 @@ func (req *readRequest) abandon() bool {
 	case requestWatched:
 		req.batch.abandon()
 	}
-	req.s.c.scheduler.markLate(req)
+	req.g.c.scheduler.markLate(req)
 	return false
 }
 
@@ -210,38 +211,36 @@ func (g *getState) scratch(n int) []byte {
 }
 
 // readOne posts a single unbatched READ and waits for it.
-func (g *getState) readOne(ctx context.Context, s *session, at layout.Place, dst []byte, limit time.Duration) reason {
+func (g *getState) readOne(ctx context.Context, s *session.Session, at layout.Place, dst []byte, limit time.Duration) reason {
 	g.direct.Reset()
 	g.reads[0] = rdma.Read{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dst}
 	g.direct.Reads = g.reads[:]
 	g.bytes, g.toSink = len(dst), g.sink.contains(dst)
-	s.conn.Post(&g.direct)
+	s.Conn.Post(&g.direct)
 	return g.awaitDirect(ctx, s, limit)
 }
 
 // awaitDirect waits for g.direct. After a timeout the batch still refers to g, so the caller must
 // use nextAttempt before retrying.
-func (g *getState) awaitDirect(ctx context.Context, s *session, limit time.Duration) reason {
+func (g *getState) awaitDirect(ctx context.Context, s *session.Session, limit time.Duration) reason {
 	if !g.direct.Completed() && !g.direct.Wait(ctx, limit) {
 		g.posted = true
 		g.refs.Add(1)
 		done := func() {
-			s.drainAbandonedBatch(&g.direct, g.bytes)
+			s.DrainAbandonedBatch(&g.direct, g.bytes)
 			g.unref()
 		}
-		if !g.c.tasks.Go(done) {
+		if !g.c.cluster.Go(done) {
 			done() // does not block for long: the Client is closing, which aborts the batch
 		}
 		return reasonSlow
 	}
 	err := g.direct.Err()
 	if err == nil {
-		if s.slow.Load() {
-			s.slow.Store(false)
-		}
+		s.SetSlow(false)
 		return reasonNone
 	}
-	s.readFailed(err)
+	s.ReadFailed(err)
 	return readError(err)
 }
 

@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"maps"
 	"net"
 	"strings"
 	"sync/atomic"
@@ -15,6 +14,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -39,9 +39,9 @@ func (s hangingStream) RecvMsg(m any) error {
 func TestStaleLeaderHint(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var hangs atomic.Bool
-		f := start(t, fakeOptions{server: []grpc.ServerOption{
+		f := start(t, clienttest.Options{Server: []grpc.ServerOption{
 			grpc.ChainStreamInterceptor(func(srv any, st grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler) error {
-				if n, ok := srv.(*fakeNode); ok && n.id == 2 && strings.HasSuffix(info.FullMethod, "/Write") {
+				if n, ok := srv.(*clienttest.Node); ok && n.ID == 2 && strings.HasSuffix(info.FullMethod, "/Write") {
 					st = hangingStream{st, &hangs}
 				}
 				return h(srv, st)
@@ -54,17 +54,17 @@ func TestStaleLeaderHint(t *testing.T) {
 			return err
 		}
 		require.NoError(t, put(10*time.Second))
-		f.locked(func() { f.elect(1, 2, 6) })
+		f.Locked(func() { f.Elect(1, 2, 6) })
 		require.NoError(t, put(10*time.Second)) // node 1 redirects to node 2
 		f.want(t, theKey, "1")
 
 		hangs.Store(true)
-		f.partition(2)
-		f.locked(func() { f.nodes[1].hung = true; f.elect(1, 3, 7) })
+		f.Partition(2)
+		f.Locked(func() { f.Nodes[1].Hung = true; f.Elect(1, 3, 7) })
 		f.want(t, theKey, "1") // discovers that node 3 is the new leader
 		require.EqualValues(t, 3, f.routedLeader())
 		before := f.c.Stats()
-		f.pushRoute(3)
+		f.PushRoute(3)
 		f.awaitUpdates(t, before, 1)
 
 		var err error
@@ -77,46 +77,14 @@ func TestStaleLeaderHint(t *testing.T) {
 	})
 }
 
-// leaderNode must not panic if the leader is concurrently added to or removed from the node map.
-func TestLeaderNodeConcurrentMembership(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, nil)
-		sh := &f.c.cluster().shard[1]
-		with := *f.c.nodes.Load()
-		without := maps.Clone(with)
-		delete(without, 1) // node 1 leads shard 1
-		stop := make(chan struct{})
-		done := make(chan struct{})
-		go func() {
-			defer close(done)
-			for {
-				select {
-				case <-stop:
-					f.c.nodes.Store(&with)
-					return
-				default:
-				}
-				f.c.nodes.Store(&without)
-				f.c.nodes.Store(&with)
-			}
-		}()
-		defer func() { close(stop); <-done }()
-		for range 200_000 {
-			sh.route.Store(nil)
-			sh.hint.Store(0)
-			f.c.leaderNode(sh, 0)
-		}
-	})
-}
-
 // One slow write must not divert later writes from a healthy leader to a hung node.
 func TestSlowWriteKeepsLeader(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, nil)
+		f := start(t, clienttest.Options{}, netOptions{}, nil)
 		var delay atomic.Int64
-		f.onPutDo(func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
-			f.mu.Unlock()
-			defer f.mu.Lock()
+		f.onPutDo(func(*clienttest.Node, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+			f.Mu.Unlock()
+			defer f.Mu.Lock()
 			time.Sleep(time.Duration(delay.Swap(0)))
 			return nil, nil
 		})
@@ -125,7 +93,7 @@ func TestSlowWriteKeepsLeader(t *testing.T) {
 			return err
 		}
 		require.NoError(t, put())
-		f.locked(func() { f.nodes[1].hung = true })
+		f.Locked(func() { f.Nodes[1].Hung = true })
 		for range 5 {
 			delay.Store(int64(500 * time.Millisecond))
 			require.ErrorIs(t, put(), ErrOutcomeUnknown)
@@ -152,10 +120,10 @@ func TestLargeWriteOverSlowLink(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		const bytesPerSecond, size = 1 << 20, 1<<20 - 100
 		var sent atomic.Int64
-		f := start(t, fakeOptions{nodes: 1}, netOptions{}, func(cfg *Config) {
+		f := start(t, clienttest.Options{Nodes: 1}, netOptions{}, func(cfg *Config) {
 			cfg.ConnectTimeout = 200 * time.Millisecond
 			cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
-				c, err := network.Dial(ctx, addr)
+				c, err := clienttest.Network.Dial(ctx, addr)
 				return filteredConn{c, func(p []byte) bool {
 					sent.Add(int64(len(p)))
 					syncutil.Sleep(t.Context(), time.Duration(len(p))*time.Second/bytesPerSecond)
@@ -174,12 +142,12 @@ func TestBlackholedConnection(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		// Use the same keepalive policy as the kvd server.
 		policy := keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}
-		options := fakeOptions{server: []grpc.ServerOption{grpc.KeepaliveEnforcementPolicy(policy)}}
+		options := clienttest.Options{Server: []grpc.ServerOption{grpc.KeepaliveEnforcementPolicy(policy)}}
 		var reboots atomic.Int64
 		f := start(t, options, netOptions{}, func(cfg *Config) {
 			cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
 				boot := reboots.Load()
-				c, err := network.Dial(ctx, addr)
+				c, err := clienttest.Network.Dial(ctx, addr)
 				return filteredConn{c, func([]byte) bool { return reboots.Load() == boot }}, err
 			}
 		})
@@ -194,16 +162,16 @@ func TestBlackholedConnection(t *testing.T) {
 // If another cluster takes over the leader's address, calls continue with the next leader.
 func TestLeaderAddressReused(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, nil)
-		f.nodes[0].kill()
-		l, err := network.Listen("tcp", f.nodes[0].addr)
+		f := start(t, clienttest.Options{}, netOptions{}, nil)
+		f.Nodes[0].Kill()
+		l, err := clienttest.Network.Listen("tcp", f.Nodes[0].Addr)
 		require.NoError(t, err)
 		foreign := grpc.NewServer(grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error {
-			return failWith(codes.FailedPrecondition, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_WRONG_CLUSTER})
+			return clienttest.FailWith(codes.FailedPrecondition, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_WRONG_CLUSTER})
 		}))
 		go func() { _ = foreign.Serve(l) }()
 		defer foreign.Stop()
-		time.AfterFunc(time.Second, func() { f.locked(func() { f.elect(1, 2, 6) }) })
+		time.AfterFunc(time.Second, func() { f.Locked(func() { f.Elect(1, 2, 6) }) })
 		_, err = f.c.Put(t.Context(), []byte(theKey), []byte("1"))
 		require.NoError(t, err)
 	})

@@ -14,6 +14,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
 )
 
 const (
@@ -79,7 +80,7 @@ var errUnlisted = fmt.Errorf("list: %w: the prefix was evicted from the cache du
 func (c *Client) originPages(ctx context.Context, prefix []byte, o ListOption) (pageHeap, error) {
 	if len(o.delimiter) > 0 || o.limit > 0 && o.limit < minRecordedLimit {
 		p := &pager{c: c, req: &kvdv1.ListRequest{
-			NamespaceId: c.cluster().namespace, Prefix: prefix, StartAfter: o.startAfter,
+			NamespaceId: c.cluster.Namespace().ID, Prefix: prefix, StartAfter: o.startAfter,
 			Limit: uint32(o.pageSize), Delimiter: o.delimiter,
 		}}
 		if err := p.fetch(ctx); err != nil || len(p.items) == 0 {
@@ -191,13 +192,13 @@ func mergeListOptions(opts []ListOption) ListOption {
 func (c *Client) firstPages(
 	ctx context.Context, prefix []byte, o ListOption, consistency kvdv1.Consistency,
 ) (pageHeap, error) {
-	k := c.cluster()
-	all := make([]*pager, k.shards)
+	k := c.cluster.Namespace()
+	all := make([]*pager, k.Shards)
 	g, gctx := errgroup.WithContext(ctx)
 	g.SetLimit(maxListCalls)
 	for i := range all {
-		all[i] = &pager{c: c, sh: &k.shard[i+1], req: &kvdv1.ListRequest{
-			NamespaceId: k.namespace, Shard: uint32(i + 1), Prefix: prefix, StartAfter: o.startAfter,
+		all[i] = &pager{c: c, sh: c.cluster.Shard(uint32(i + 1)), req: &kvdv1.ListRequest{
+			NamespaceId: k.ID, Shard: uint32(i + 1), Prefix: prefix, StartAfter: o.startAfter,
 			Limit: uint32(o.pageSize), Consistency: consistency, KeysOnly: true, Delimiter: o.delimiter,
 		}}
 		g.Go(func() error { return all[i].fetch(gctx) })
@@ -217,7 +218,7 @@ func (c *Client) firstPages(
 // pager reads one shard's keys page by page.
 type pager struct {
 	c     *Client
-	sh    *shard // nil if the pages come directly from the origin
+	sh    *session.Shard // nil if the pages come directly from the origin
 	req   *kvdv1.ListRequest
 	items []Item // fetched but not yet yielded
 	more  bool
@@ -226,17 +227,17 @@ type pager struct {
 // fetch loads the next non-empty page, if there is one.
 func (p *pager) fetch(ctx context.Context) error {
 	if p.sh == nil {
-		return p.c.callOwner(ctx, "list", p.req.GetPrefix(), func(call *conn.CacheCall) error {
+		return p.c.cluster.CallOwner(ctx, "list", p.req.GetPrefix(), func(call *conn.CacheCall) error {
 			page, err := call.Browse(p.req)
 			p.take(page)
 			return err
 		})
 	}
-	ctx, cancel := p.c.withDeadline(ctx)
+	ctx, cancel := p.c.cluster.WithDeadline(ctx)
 	defer cancel()
 	for {
 		var resp *kvdv1.ListResponse
-		rpc := func(ctx context.Context, _ *node, r *conn.Remote) (err error) {
+		rpc := func(ctx context.Context, _ *session.Node, r *conn.Remote) (err error) {
 			resp, err = r.KV.List(ctx, p.req)
 			return conn.FromRPC(r.Addr, err)
 		}
@@ -244,8 +245,8 @@ func (p *pager) fetch(ctx context.Context) error {
 		if p.req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_STALE {
 			err = p.callReplicas(ctx, rpc)
 		} else {
-			call := leaderCall{c: p.c, sh: p.sh, op: "list"}
-			err = call.run(ctx, rpc)
+			call := session.LeaderCall{Cluster: p.c.cluster, Shard: p.sh, Op: "list"}
+			err = call.Run(ctx, rpc)
 		}
 		if err != nil {
 			return err
@@ -254,7 +255,7 @@ func (p *pager) fetch(ctx context.Context) error {
 			return errUnlisted
 		}
 		if p.req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_LINEARIZABLE {
-			storeMax(&p.sh.index, resp.GetApplied())
+			p.sh.Observe(resp.GetApplied())
 		}
 		p.take(resp)
 		if len(p.items) > 0 || !p.more {
@@ -264,26 +265,26 @@ func (p *pager) fetch(ctx context.Context) error {
 }
 
 // callReplicas tries each replica in turn until one succeeds, an error is permanent or ctx is done.
-func (p *pager) callReplicas(ctx context.Context, rpc rpcFunc) error {
-	backoff := p.c.newBackoff(p.sh.id)
+func (p *pager) callReplicas(ctx context.Context, rpc session.RPC) error {
+	backoff := p.c.cluster.NewBackoff(p.sh.ID)
 	var last error
 	for round := 0; ; round++ {
-		for _, n := range p.c.replicaNodes(p.sh, uint64(p.sh.id), false) {
+		for _, n := range p.c.cluster.Replicas(p.sh, uint64(p.sh.ID), false) {
 			if ctx.Err() != nil {
 				break
 			}
-			err := n.tryWithTimeout(ctx, n.c.rpcTimeout(round), rpc)
+			err := n.TryWithTimeout(ctx, p.c.cluster.RPCTimeout(round), rpc)
 			if err == nil {
 				return nil
 			}
-			if last = err; p.c.permanent(err) {
+			if last = err; p.c.cluster.Permanent(err) {
 				return fmt.Errorf("list: %w", err)
 			}
 		}
-		if ctx.Err() != nil || p.c.ctx.Err() != nil {
-			return p.c.abortError(ctx, "list", "shard "+fmt.Sprint(p.sh.id), last)
+		if ctx.Err() != nil || p.c.cluster.Context().Err() != nil {
+			return p.c.cluster.AbortError(ctx, "list", "shard "+fmt.Sprint(p.sh.ID), last)
 		}
-		p.c.pauseFor(ctx, max(backoff.Next(), conn.RetryAfter(last)))
+		p.c.cluster.Pause(ctx, max(backoff.Next(), conn.RetryAfter(last)))
 	}
 }
 

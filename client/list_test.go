@@ -7,17 +7,18 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestList(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{shards: 8}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{Shards: 8}, netOptions{sync: true}, nil)
 		ctx := ctxFor(t, time.Minute)
 		for i := range 100 {
-			f.put(fmt.Sprintf("a/%03d", i), fmt.Sprint(i))
+			f.Put(fmt.Sprintf("a/%03d", i), fmt.Sprint(i))
 		}
-		f.put("b", "x")
+		f.Put("b", "x")
 		list := func(prefix string, opts ...ListOption) (keys []string) {
 			for it, err := range f.c.List(ctx, []byte(prefix), opts...) {
 				require.NoError(t, err)
@@ -32,9 +33,9 @@ func TestList(t *testing.T) {
 		}
 		require.Len(t, list(""), 101)
 		// A page containing only expired keys does not end the listing.
-		f.locked(func() {
+		f.Locked(func() {
 			for i := range 20 {
-				f.data[fmt.Sprintf("a/050-%02d", i)] = fakeValue{version: 1, expiry: 1}
+				f.Data[fmt.Sprintf("a/050-%02d", i)] = clienttest.Value{Version: 1, Expiry: 1}
 			}
 		})
 		require.Equal(t, all, list("a/", PageSize(3)))
@@ -49,8 +50,8 @@ func TestList(t *testing.T) {
 			require.NotZero(t, it.Size)
 			break // stopping early must be safe
 		}
-		for id := range f.nodes {
-			f.locked(func() { f.nodes[id].partitioned = true })
+		for id := range f.Nodes {
+			f.Locked(func() { f.Nodes[id].Partitioned = true })
 		}
 		var last error
 		for _, err := range f.c.List(ctxFor(t, 200*time.Millisecond), []byte("a/")) {

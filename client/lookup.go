@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -43,7 +44,7 @@ func (f *chainWalk) absence() reason {
 
 // walk reads index buckets until it finds slots that match the key's fingerprint or reaches the end
 // of the bucket chain. Calling it again resumes the walk.
-func (r *readCall) walk(s *session, t layout.Table, f *chainWalk) reason {
+func (r *readCall) walk(s *session.Session, t layout.Table, f *chainWalk) reason {
 	if f.walked == 0 {
 		f.next = r.g.hash.HomeBucket(t.Buckets)
 	}
@@ -53,12 +54,12 @@ func (r *readCall) walk(s *session, t layout.Table, f *chainWalk) reason {
 			return reasonTornBucket // no valid chain is this long
 		}
 		at := layout.Place{Region: t.Place.Region, Offset: t.Offset(f.next)}
-		if s.bytesAt(at.Region, at.Offset) < layout.BucketSize {
+		if s.BytesAt(at.Region, at.Offset) < layout.BucketSize {
 			return r.missingRegion(s, at.Region)
 		}
 		line := r.g.bucket[:]
 		r.c.count.bucketReads.Add(1)
-		if why := r.g.readOne(r.ctx, s, at, line, attemptTimeout); why != reasonNone {
+		if why := r.g.readOne(r.ctx, s, at, line, session.AttemptTimeout); why != reasonNone {
 			return why
 		}
 		f.add(layout.DecodeBucket(line, t.ID, f.next), t, fp)
@@ -85,9 +86,9 @@ func (f *chainWalk) add(b layout.Bucket, t layout.Table, fp uint16) {
 
 // slotBuffer returns a buffer for the slot's object, sized to its size class but not beyond the end
 // of the region.
-func (r *readCall) slotBuffer(s *session, slot layout.Slot) ([]byte, reason) {
+func (r *readCall) slotBuffer(s *session.Session, slot layout.Slot) ([]byte, reason) {
 	at := slot.Place()
-	available := s.bytesAt(at.Region, at.Offset)
+	available := s.BytesAt(at.Region, at.Offset)
 	if available == 0 {
 		return nil, r.missingRegion(s, at.Region)
 	}
@@ -101,12 +102,12 @@ func (r *readCall) slotBuffer(s *session, slot layout.Slot) ([]byte, reason) {
 // missingRegion fetches the descriptor of a memory region that the session does not know, and
 // returns the reason for failing the attempt. The region is either new or its ID came from a torn
 // read.
-func (r *readCall) missingRegion(s *session, region uint32) reason {
-	if !s.regionUnavailable(region) {
+func (r *readCall) missingRegion(s *session.Session, region uint32) reason {
+	if !s.RegionUnavailable(region) {
 		r.ensureDeadline()
-		r.c.loadRegion(r.ctx, s, region)
+		r.c.cluster.LoadRegion(r.ctx, s, region)
 	}
-	if s.regionUnavailable(region) {
+	if s.RegionUnavailable(region) {
 		return reasonNoRegion
 	}
 	return reasonRegion
@@ -117,11 +118,11 @@ func (r *readCall) missingRegion(s *session, region uint32) reason {
 //
 // An rdma.Querier executes operations in order, so the leader's control record is read after the
 // lookup.
-func (r *readCall) attemptQuery(rt *route, info *replicaInfo) (v verdict, ok bool) {
-	g, s := r.g, rt.leader
-	g.postQuery(s, info.table)
+func (r *readCall) attemptQuery(rt *session.Route, info *session.ReplicaInfo) (v verdict, ok bool) {
+	g, s := r.g, rt.Leader
+	g.postQuery(s, info.Table)
 	g.begin(rt, layout.Place{}, nil)
-	g.requestVoters(rt, rt.self)
+	g.requestVoters(rt, rt.Self)
 	a, why := g.awaitQuery(r.ctx, s)
 	switch {
 	case why == reasonTooLong:
@@ -129,14 +130,14 @@ func (r *readCall) attemptQuery(rt *route, info *replicaInfo) (v verdict, ok boo
 	case why != reasonNone:
 		return r.fail(why), true
 	}
-	if why := r.confirm(rt, info.tableGen); why != reasonNone {
+	if why := r.confirm(rt, info.TableGen); why != reasonNone {
 		return r.fail(why), true
 	}
 	switch a.Kind {
 	case layout.AnswerFound:
 		switch j := r.validate(a.Object, a.Place, 0); j {
 		case live:
-			r.cacheObject(s, a.Place, info.tableGen)
+			r.cacheObject(s, a.Place, info.TableGen)
 			return present, true
 		case expired:
 			return r.confirmedAbsent(rt), true
@@ -155,8 +156,8 @@ func (r *readCall) attemptQuery(rt *route, info *replicaInfo) (v verdict, ok boo
 }
 
 // postQuery starts a server-side lookup of the key.
-func (g *getState) postQuery(s *session, t layout.Table) {
-	g.query = layout.AppendQuery(g.query[:0], t, g.c.cluster().seed, g.key)
+func (g *getState) postQuery(s *session.Session, t layout.Table) {
+	g.query = layout.AppendQuery(g.query[:0], t, g.c.cluster.Namespace().Seed, g.key)
 	var buf []byte
 	if g.toSink = g.sink != nil; g.toSink {
 		buf = g.sink.queryResponse(len(g.key))
@@ -168,12 +169,12 @@ func (g *getState) postQuery(s *session, t layout.Table) {
 	g.direct.Reads = g.reads[:]
 	g.bytes = len(buf)
 	g.c.count.queries.Add(1)
-	s.query.PostQuery(&g.direct, g.query)
+	s.Query.PostQuery(&g.direct, g.query)
 }
 
 // awaitQuery waits for the lookup. The returned object aliases the buffer chosen by postQuery.
-func (g *getState) awaitQuery(ctx context.Context, s *session) (layout.Answer, reason) {
-	if why := g.awaitDirect(ctx, s, attemptTimeout); why != reasonNone {
+func (g *getState) awaitQuery(ctx context.Context, s *session.Session) (layout.Answer, reason) {
+	if why := g.awaitDirect(ctx, s, session.AttemptTimeout); why != reasonNone {
 		return layout.Answer{}, why
 	}
 	buf := g.reads[0].Dst

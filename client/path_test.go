@@ -1,22 +1,20 @@
 package client
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
@@ -26,31 +24,14 @@ import (
 // twoPaths is a fixture with two transports: "fake", which is preferred, and "other".
 type twoPaths struct {
 	*fixture
-	fast, slow *fakeNet
-	log        *logBuffer
-}
-
-type logBuffer struct {
-	mu sync.Mutex
-	b  bytes.Buffer
-}
-
-func (l *logBuffer) Write(p []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.b.Write(p)
-}
-
-func (l *logBuffer) count(words string) int {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return strings.Count(l.b.String(), words)
+	fast, slow *clienttest.Net
+	log        *clienttest.LogBuffer
 }
 
 func startTwoPaths(t *testing.T, prepare func(*twoPaths), edit func(*Config)) *twoPaths {
-	f := &twoPaths{fixture: &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 4})}, log: &logBuffer{}}
-	f.fast = &fakeNet{c: f.fakeCluster, name: "fake"}
-	f.slow = &fakeNet{c: f.fakeCluster, name: "other", query: true}
+	f := &twoPaths{fixture: &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 4})}, log: &clienttest.LogBuffer{}}
+	f.fast = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
+	f.slow = &clienttest.Net{Cluster: f.Cluster, Transport: "other", Query: true}
 	if prepare != nil {
 		prepare(f)
 	}
@@ -70,15 +51,15 @@ func (f *twoPaths) via(t *testing.T, transport string, nodes ...uint64) {
 	t.Helper()
 	for _, id := range nodes {
 		testutil.Eventually(t, fmt.Sprint("node ", id, " to use ", transport), func() bool {
-			s := f.c.sessionOf(id)
-			return s != nil && f.c.transportNames[s.via] == transport
+			s := f.c.cluster.Session(id)
+			return s != nil && f.c.cluster.TransportNames()[s.Via] == transport
 		})
 	}
 }
 
-func (s Stats) fallbacks(transport string, why pathReason) uint64 {
+func (s Stats) fallbacks(transport string, why string) uint64 {
 	for _, f := range s.TransportFallbacks {
-		if f.Transport == transport && f.Reason == why.String() {
+		if f.Transport == transport && f.Reason == why {
 			return f.Count
 		}
 	}
@@ -92,12 +73,12 @@ func TestDeviceRemovedAndRestored(t *testing.T) {
 		f := startTwoPaths(t, nil, nil)
 		f.via(t, "fake", 1, 2, 3)
 		for i := range 20 {
-			f.put(fmt.Sprint("key ", i), "1")
+			f.Put(fmt.Sprint("key ", i), "1")
 			f.want(t, fmt.Sprint("key ", i), "1")
 		}
 		require.Empty(t, f.c.Stats().TransportFallbacks)
 
-		f.fast.unplug(fmt.Errorf("%w: no device", rdma.ErrUnsupported))
+		f.fast.Unplug(fmt.Errorf("%w: no device", rdma.ErrUnsupported))
 		f.via(t, "other", 1, 2, 3)
 		s := f.during(func() {
 			for i := range 20 {
@@ -107,7 +88,7 @@ func TestDeviceRemovedAndRestored(t *testing.T) {
 		require.EqualValues(t, 20, s.gets(Linearizable, "other"))
 		require.EqualValues(t, 20, s.CacheHits, "cached locations must survive")
 		require.Zero(t, s.Queries)
-		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathLost))
+		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", "connection_lost"))
 		for _, p := range f.c.Stats().Peers {
 			require.Equal(t, "other", p.Transport)
 			require.Contains(t, p.Reason, "fake: ")
@@ -115,7 +96,7 @@ func TestDeviceRemovedAndRestored(t *testing.T) {
 			require.EqualValues(t, 2, p.Connections)
 		}
 
-		f.fast.unplug(nil)
+		f.fast.Unplug(nil)
 		f.via(t, "fake", 1, 2, 3)
 		s = f.during(func() {
 			for i := range 20 {
@@ -124,43 +105,31 @@ func TestDeviceRemovedAndRestored(t *testing.T) {
 		})
 		require.EqualValues(t, 20, s.gets(Linearizable, "fake"))
 		require.EqualValues(t, 20, s.CacheHits)
-		require.Equal(t, 3, f.log.count("node is read over other"), "once for each node")
-	})
-}
-
-// The client starts using an RDMA device that appears after Dial.
-func TestDeviceAddedAfterDial(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := startTwoPaths(t, func(f *twoPaths) { f.fast.down = fmt.Errorf("%w: no device", rdma.ErrUnsupported) }, nil)
-		f.via(t, "other", 1, 2, 3)
-		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathUnsupported))
-		f.fast.unplug(nil)
-		f.via(t, "fake", 1, 2, 3)
-		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathUnsupported))
+		require.Equal(t, 3, f.log.Count("node is read over other"), "once for each node")
 	})
 }
 
 // Transport fallback is decided and counted per node.
 func TestPathRefused(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		full := failWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
-		denied := failWith(codes.PermissionDenied, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_DENIED})
+		full := clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
+		denied := clienttest.FailWith(codes.PermissionDenied, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_DENIED})
 		f := startTwoPaths(t, func(f *twoPaths) {
-			f.nodes[0].refusal = map[string]error{"fake": full}
-			f.nodes[1].refusal = map[string]error{"fake": denied, "other": full}
+			f.Nodes[0].Refusal = map[string]error{"fake": full}
+			f.Nodes[1].Refusal = map[string]error{"fake": denied, "other": full}
 		}, nil)
 		f.via(t, "other", 1)
 		f.via(t, TransportGRPC, 2)
 		f.via(t, "fake", 3)
 		s := f.c.Stats()
-		require.EqualValues(t, 1, s.fallbacks("fake", pathExhausted))
-		require.EqualValues(t, 1, s.fallbacks("fake", pathDenied))
-		require.EqualValues(t, 1, s.fallbacks("other", pathExhausted))
+		require.EqualValues(t, 1, s.fallbacks("fake", "exhausted"))
+		require.EqualValues(t, 1, s.fallbacks("fake", "denied"))
+		require.EqualValues(t, 1, s.fallbacks("other", "exhausted"))
 		for i := range 20 {
-			f.put(fmt.Sprint("key ", i), "1")
+			f.Put(fmt.Sprint("key ", i), "1")
 			f.want(t, fmt.Sprint("key ", i), "1")
 		}
-		f.locked(func() { f.nodes[0].refusal, f.nodes[1].refusal = nil, nil })
+		f.Locked(func() { f.Nodes[0].Refusal, f.Nodes[1].Refusal = nil, nil })
 		f.via(t, "fake", 1, 2)
 		for _, p := range f.c.Stats().Peers {
 			require.EqualValues(t, 1, p.Sessions)
@@ -168,87 +137,17 @@ func TestPathRefused(t *testing.T) {
 	})
 }
 
-// If a node keeps revoking one-sided connections, the client reconnects with increasing backoff.
-func TestRevokedConnection(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := startTwoPaths(t, nil, nil)
-		f.put(theKey, "1")
-		var lost time.Time
-		for i := range 3 {
-			f.via(t, "fake", 1)
-			lost = time.Now()
-			f.fast.lose(1, fmt.Errorf("%w: queue pair limit reached", rdma.ErrRevoked))
-			f.via(t, "other", 1)
-			f.want(t, theKey, "1")
-			require.EqualValues(t, i+1, f.c.Stats().fallbacks("fake", pathRevoked))
-		}
-		b := f.c.sessionOf(1).boot
-		b.mu.Lock()
-		wait := b.mu.paths[0].retryAt.Sub(lost)
-		b.mu.Unlock()
-		require.Greater(t, wait, retryPathMin, "the backoff must grow")
-		require.Equal(t, 1, f.log.count("node=1 address="+f.nodes[0].addr+" reason=\"fake: "))
-	})
-}
-
-// The client does not mark the transport as failed if a READ failed because the node deregistered a
-// memory region.
-func TestReleasedRegionKeepsTransport(t *testing.T) {
-	for _, err := range []error{rdma.ErrAccess, rdma.ErrConnLost} {
-		runVirtual(t, err.Error(), func(t *testing.T) {
-			f := startTwoPaths(t, nil, nil)
-			f.locked(func() { f.nodes[0].hidden = true })
-			for _, want := range []string{"fake", "other"} {
-				f.c.sessionOf(1).readFailed(err)
-				synctest.Wait()
-				require.Equal(t, want, f.c.transportNames[f.c.sessionOf(1).via])
-			}
-		})
-	}
-}
-
-// Transport backoff grows up to a limit and resets only after a stable connection.
-func TestPathBackoff(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		b := &nodeBoot{cfg: &Config{Jitter: func(uint64) float64 { return rand.Float64() }}}
-		b.mu.paths = make([]path, 1)
-		p := &b.mu.paths[0]
-		var last time.Duration
-		for range 20 {
-			b.connected(0)
-			b.failed(0, pathRevoked, "")
-			last = time.Until(p.retryAt)
-			require.LessOrEqual(t, last, retryPathMax*13/10)
-		}
-		require.Greater(t, last, retryPathMax/2)
-		why, _ := b.blocked(0, time.Now())
-		require.Equal(t, pathRevoked, why)
-		s := &session{boot: b, skipped: []skippedTransport{{0, pathRevoked, ""}}}
-		at, ok := b.nextTry(s)
-		require.True(t, ok)
-		require.LessOrEqual(t, time.Until(at), retryOnlyPath, "the backoff must be capped when only gRPC remains")
-
-		b.connected(0)
-		p.connectedAt = time.Now().Add(-stableAfter)
-		before := b.failed(0, pathLost, "")
-		require.Less(t, time.Until(p.retryAt), 2*retryPathMin, "a stable connection must reset the backoff")
-		b.restore(0, before)
-		why, _ = b.blocked(0, time.Now())
-		require.Equal(t, pathUsable, why)
-	})
-}
-
 // With a single configured transport, the client uses gRPC until that transport recovers.
 func TestSingleTransport(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := startTwoPaths(t, nil, func(c *Config) { c.Transport = "fake" })
-		f.put(theKey, "1")
+		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
-		f.fast.unplug(fmt.Errorf("%w: no device", rdma.ErrUnsupported))
+		f.fast.Unplug(fmt.Errorf("%w: no device", rdma.ErrUnsupported))
 		f.via(t, TransportGRPC, 1, 2, 3)
 		s := f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.gets(Linearizable, TransportGRPC))
-		f.fast.unplug(nil)
+		f.fast.Unplug(nil)
 		f.via(t, "fake", 1, 2, 3)
 		s = f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.gets(Linearizable, "fake"))
@@ -256,45 +155,15 @@ func TestSingleTransport(t *testing.T) {
 	})
 }
 
-// A transport that the node does not serve is neither counted as a fallback nor retried.
-func TestUnservedTransport(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := startTwoPaths(t, func(f *twoPaths) {
-			f.transports = []string{"other"}
-			f.nodes[2].grpcOnly = true
-		}, nil)
-		f.via(t, "other", 1, 2)
-		f.via(t, TransportGRPC, 3)
-		require.Empty(t, f.c.Stats().TransportFallbacks)
-		for id := uint64(1); id <= 3; id++ {
-			s := f.c.sessionOf(id)
-			_, again := s.boot.nextTry(s)
-			require.False(t, again)
-		}
-		require.Zero(t, f.fast.opens, "the device must not be opened")
-	})
-}
-
-// The client counts a fallback if a node does not offer the explicitly configured transport.
-func TestNamedTransport(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := startTwoPaths(t, func(f *twoPaths) { f.transports = []string{"other"} }, func(c *Config) { c.Transport = "fake" })
-		f.via(t, TransportGRPC, 1, 2, 3)
-		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathNotServed))
-		require.Contains(t, f.c.Stats().Peers[0].Reason, "which serves other")
-	})
-}
-
 // If the client knows the leader but has no session with it, reads fall back to gRPC promptly.
 func TestLeaderWithoutSession(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := startTwoPaths(t, nil, func(c *Config) { c.RetryMax = time.Hour })
-		key := f.keysInShard(1, 1)[0]
-		f.put(key, "value")
+		key := f.KeysInShard(1, 1)[0]
+		f.Put(key, "value")
 		f.want(t, key, "value")
-		n := (*f.c.nodes.Load())[1]
-		s := n.sess.Swap(nil) // simulate a reconnect that never finishes
-		s.ended.Store(true)
+		f.Locked(func() { f.Nodes[0].NoSessions = true })
+		f.c.cluster.Session(1).Fail(errSessionClosed)
 		got := f.during(func() { f.want(t, key, "value") })
 		require.EqualValues(t, 1, got.gets(Linearizable, TransportGRPC))
 		require.EqualValues(t, 1, got.Fallbacks["no_route"])
@@ -305,17 +174,17 @@ func TestLeaderWithoutSession(t *testing.T) {
 // With RequireRDMA, Dial reports why RDMA is unavailable.
 func TestRequireRDMA(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		cluster := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
-		dial := func(edit func(*Config, *fakeNet)) (*Client, error) {
-			net := &fakeNet{c: cluster, name: "fake"}
+		cluster := clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1})
+		dial := func(edit func(*Config, *clienttest.Net)) (*Client, error) {
+			net := &clienttest.Net{Cluster: cluster, Transport: "fake"}
 			cfg := Config{
-				Endpoints: []string{cluster.nodes[0].addr}, HostID: "host", RequireRDMA: true,
-				Providers: []rdma.Provider{net, tcp.Provider{}}, Dialer: network.Dial,
+				Endpoints: []string{cluster.Nodes[0].Addr}, HostID: "host", RequireRDMA: true,
+				Providers: []rdma.Provider{net, tcp.Provider{}}, Dialer: clienttest.Network.Dial,
 			}
 			edit(&cfg, net)
 			return Dial(context.Background(), cfg)
 		}
-		c, err := dial(func(*Config, *fakeNet) {})
+		c, err := dial(func(*Config, *clienttest.Net) {})
 		require.NoError(t, err)
 		for _, p := range c.Stats().Peers {
 			require.Equal(t, "fake", p.Transport)
@@ -323,14 +192,16 @@ func TestRequireRDMA(t *testing.T) {
 		require.NoError(t, c.Close())
 
 		for name, f := range map[string]struct {
-			edit func(*Config, *fakeNet)
+			edit func(*Config, *clienttest.Net)
 			err  error
 			text []string
 		}{
-			"no device":         {func(_ *Config, n *fakeNet) { n.down = fmt.Errorf("%w: no device on this host", rdma.ErrUnsupported) }, ErrNoRDMA, []string{"fake: ", "no device on this host"}},
-			"no provider":       {func(c *Config, _ *fakeNet) { c.Providers = c.Providers[1:] }, ErrInvalid, []string{"RDMA is required"}},
-			"another transport": {func(c *Config, _ *fakeNet) { c.Transport = "tcp" }, ErrInvalid, []string{`"tcp"`}},
-			"plain text":        {func(c *Config, _ *fakeNet) { c.RequireTLS, c.TLS = true, testTLS() }, ErrNoRDMA, []string{"AllowPlaintextReads"}},
+			"no device": {func(_ *Config, n *clienttest.Net) {
+				n.Down = fmt.Errorf("%w: no device on this host", rdma.ErrUnsupported)
+			}, ErrNoRDMA, []string{"fake: ", "no device on this host"}},
+			"no provider":       {func(c *Config, _ *clienttest.Net) { c.Providers = c.Providers[1:] }, ErrInvalid, []string{"RDMA is required"}},
+			"another transport": {func(c *Config, _ *clienttest.Net) { c.Transport = "tcp" }, ErrInvalid, []string{`"tcp"`}},
+			"plain text":        {func(c *Config, _ *clienttest.Net) { c.RequireTLS, c.TLS = true, testTLS() }, ErrNoRDMA, []string{"AllowPlaintextReads"}},
 		} {
 			_, err := dial(f.edit)
 			require.ErrorIs(t, err, f.err, name)
@@ -340,18 +211,18 @@ func TestRequireRDMA(t *testing.T) {
 			require.NotContains(t, err.Error(), "\n")
 		}
 
-		full := failWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
-		cluster.mu.Lock()
-		cluster.nodes[1].refusal = map[string]error{"fake": full}
-		cluster.nodes[2].grpcOnly = true
-		cluster.mu.Unlock()
-		_, err = dial(func(*Config, *fakeNet) {})
+		full := clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
+		cluster.Mu.Lock()
+		cluster.Nodes[1].Refusal = map[string]error{"fake": full}
+		cluster.Nodes[2].GRPCOnly = true
+		cluster.Mu.Unlock()
+		_, err = dial(func(*Config, *clienttest.Net) {})
 		require.ErrorIs(t, err, ErrNoRDMA)
 		require.ErrorIs(t, err, ErrUnavailable)
-		require.Contains(t, err.Error(), cluster.nodes[1].addr)
+		require.Contains(t, err.Error(), cluster.Nodes[1].Addr)
 		require.Contains(t, err.Error(), "EXHAUSTED")
-		require.Contains(t, err.Error(), "node at "+cluster.nodes[2].addr+": fake: not served by the node")
-		require.NotContains(t, err.Error(), cluster.nodes[0].addr)
+		require.Contains(t, err.Error(), "node at "+cluster.Nodes[2].Addr+": fake: not served by the node")
+		require.NotContains(t, err.Error(), cluster.Nodes[0].Addr)
 	})
 }
 
@@ -365,8 +236,8 @@ func TestLossUnderLoad(t *testing.T) {
 	})
 	require.NoError(t, err)
 	t.Cleanup(fabric.Close)
-	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 4, targets: func(n *fakeNode) []rdma.Provider {
-		return []rdma.Provider{fabric.Host(fmt.Sprint("node ", n.id)), tcp.Provider{}}
+	f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 4, Targets: func(n *clienttest.Node) []rdma.Provider {
+		return []rdma.Provider{fabric.Host(fmt.Sprint("node ", n.ID)), tcp.Provider{}}
 	}})}
 	f.c = f.dial(t, fabric.Host("client"), func(c *Config) { c.Providers = append(c.Providers, tcp.Provider{}) })
 	f.ready(t)
@@ -423,11 +294,45 @@ func TestLossUnderLoad(t *testing.T) {
 	all.Wait()
 	s := f.c.Stats()
 	t.Logf("gets %v, transport fallbacks %v, gRPC fallbacks %v, retries %v", s.Gets, s.TransportFallbacks, s.Fallbacks, s.Retries)
-	require.GreaterOrEqual(t, s.fallbacks("simnic", pathLost), uint64(3))
+	require.GreaterOrEqual(t, s.fallbacks("simnic", "connection_lost"), uint64(3))
 	require.NotZero(t, s.gets(Linearizable, "tcp"))
 	require.NotZero(t, s.gets(Linearizable, "simnic"))
 	for _, p := range s.Peers {
 		require.EqualValues(t, 1, p.Sessions)
 		require.EqualValues(t, 3, p.Connections)
 	}
+}
+
+// A closed session is reopened. Cached locations survive unless the node has restarted.
+func TestSessionReopened(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := start(t, clienttest.Options{}, netOptions{}, nil)
+		f.Put(theKey, "1")
+		f.want(t, theKey, "1")
+		reopened := func(old *session.Session) *session.Session {
+			var s *session.Session
+			testutil.Eventually(t, "a new session", func() bool { s = f.c.cluster.Session(1); return s != nil && s != old })
+			return s
+		}
+		old := f.c.cluster.Session(1)
+		old.Fail(errSessionClosed)
+		next := reopened(old)
+		require.Equal(t, old.Epoch, next.Epoch)
+		s := f.during(func() { f.want(t, theKey, "1") })
+		require.EqualValues(t, 1, s.CacheHits)
+		require.Zero(t, s.BucketReads)
+
+		f.Locked(func() {
+			n := f.Nodes[0]
+			n.Boot++
+			rec := n.ReadRecord(1)
+			rec.BootID = n.Boot
+			n.WriteRecord(1, rec)
+		})
+		next.Fail(errSessionClosed)
+		require.Greater(t, reopened(next).Epoch, next.Epoch)
+		s = f.during(func() { f.want(t, theKey, "1") })
+		require.Zero(t, s.CacheHits)
+		require.Positive(t, s.BucketReads)
+	})
 }

@@ -89,8 +89,8 @@ func (p *prefetcher) advance(yield func([]byte, Result) bool) bool {
 		if errors.Is(b.results[i].Err, ErrTooSmall) {
 			p.reread(b, i)
 		}
-		if p.ctx.Err() != nil || p.c.ctx.Err() != nil {
-			yield(key, Result{Err: p.c.abortError(p.ctx, "prefetch", "interrupted", nil)})
+		if p.ctx.Err() != nil || p.c.cluster.Context().Err() != nil {
+			yield(key, Result{Err: p.c.cluster.AbortError(p.ctx, "prefetch", "interrupted", nil)})
 			return false
 		}
 		r := b.results[i]

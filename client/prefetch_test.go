@@ -11,12 +11,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestPrefetch(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{shards: 8}, netOptions{}, nil)
+		f := start(t, clienttest.Options{Shards: 8}, netOptions{}, nil)
 		rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
 		var keys [][]byte
 		values := map[string]string{}
@@ -24,7 +25,7 @@ func TestPrefetch(t *testing.T) {
 			key := fmt.Sprint(i, ";")
 			if keys = append(keys, []byte(key)); i%17 != 0 {
 				values[key] = strings.Repeat(key, rng.IntN(1<<rng.IntN(9)))
-				f.put(key, values[key])
+				f.Put(key, values[key])
 			}
 		}
 		// Depending on the budget, all, some or none of the values are too large for their batch's
@@ -50,8 +51,8 @@ func TestPrefetch(t *testing.T) {
 func TestPrefetchEndlessKeys(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		const size, window = 100, 40
-		f := start(t, fakeOptions{}, netOptions{}, nil)
-		f.put(theKey, strings.Repeat("x", size))
+		f := start(t, clienttest.Options{}, netOptions{}, nil)
+		f.Put(theKey, strings.Repeat("x", size))
 		keys := func(yield func([]byte) bool) {
 			for yield([]byte(theKey)) {
 			}

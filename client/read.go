@@ -2,25 +2,18 @@ package client
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"runtime"
 	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/loccache"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
-	// attemptTimeout bounds the READs of one attempt, so that a hung node delays a get only briefly
-	// before the route is refreshed.
-	attemptTimeout = 250 * time.Millisecond
-	// minBandwidth is the transfer rate, in bytes per second, assumed when computing the timeout
-	// for a large object.
-	minBandwidth = 10 << 20
 	// maxSpins limits retries caused by concurrent writes before falling back to gRPC.
 	maxSpins = 24
 	// maxRouteRetries limits unsuccessful route refreshes before falling back to gRPC. The limit is
@@ -31,11 +24,6 @@ const (
 	// serve without a leader.
 	maxRouteRetriesWeak = 1
 )
-
-// timeoutFor returns the timeout for an attempt that reads n bytes.
-func timeoutFor(n int) time.Duration {
-	return attemptTimeout + time.Duration(n)*time.Second/minBandwidth
-}
 
 // readCall holds the state of one Get across all of its attempts.
 type readCall struct {
@@ -118,10 +106,10 @@ func (c *Client) readKey(
 	ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption,
 ) (Value, error) {
 	consistency, lag := c.readOptions(opts)
-	err := c.checkKey(key)
+	err := c.cluster.CheckKey(key)
 	// Check the context up front, because shared memory reads never consult it.
 	if err == nil && ctx.Err() != nil {
-		err = c.abortError(ctx, "get", "not started", nil)
+		err = c.cluster.AbortError(ctx, "get", "not started", nil)
 	}
 	if err != nil {
 		if usable {
@@ -161,33 +149,14 @@ func (c *Client) readOptions(opts []ReadOption) (Consistency, lagBound) {
 	return min(consistency, Stale), lag
 }
 
-func (c *Client) checkKey(key []byte) error {
-	switch limit := c.cluster().maxKey; {
-	case len(key) == 0:
-		return fmt.Errorf("%w: empty key: keys must be 1 to %d bytes", ErrInvalid, c.keyLimit())
-	case len(key) > layout.MaxKeySize || limit > 0 && len(key) > limit:
-		return fmt.Errorf("%w: key of %d bytes exceeds the limit of %d", ErrInvalid, len(key), c.keyLimit())
-	case layout.IsChunkKey(key):
-		return fmt.Errorf("%w: keys that start with %d 0xff bytes are reserved", ErrInvalid, len(layout.ChunkPrefix))
-	}
-	return nil
-}
-
-func (c *Client) keyLimit() int {
-	if limit := c.cluster().maxKey; limit > 0 && limit < layout.MaxKeySize {
-		return limit
-	}
-	return layout.MaxKeySize
-}
-
 // get performs the read and sets r.value if it succeeds.
 func (r *readCall) get() error {
-	switch k := r.c.cluster(); {
+	switch k := r.c.cluster.Namespace(); {
 	case r.c.cfg.Transport == TransportGRPC:
 		return r.overGRPC(reasonForced)
-	case !k.oneSided:
+	case !k.OneSided:
 		return r.overGRPC(reasonTwoSided)
-	case k.immutable && r.consistency == Linearizable:
+	case k.Immutable && r.consistency == Linearizable:
 		if ok, err := r.immutable(); ok {
 			return err
 		}
@@ -195,7 +164,7 @@ func (r *readCall) get() error {
 	return r.oneSided()
 }
 
-// oneSided retries quorum-checked reads from the leader until one succeeds, the read falls back to
+// OneSided retries quorum-checked reads from the leader until one succeeds, the read falls back to
 // gRPC or the call times out. Session and Stale reads first try the replicas on each iteration,
 // since they do not need a leader.
 func (r *readCall) oneSided() error {
@@ -206,18 +175,18 @@ func (r *readCall) oneSided() error {
 				return err
 			}
 		}
-		rt := sh.route.Load()
+		rt := sh.Route()
 		switch {
-		case rt == nil || rt.leader.ended.Load():
+		case rt == nil || rt.Leader.Ended():
 			r.why = reasonNoRoute
-		case !r.caughtUp(rt.leader):
+		case !r.caughtUp(rt.Leader):
 			r.why = reasonBehind
 		default:
 			switch r.attempt(rt) {
 			case present:
-				return r.accept(rt.leader)
+				return r.accept(rt.Leader)
 			case absent:
-				r.countGet(rt.leader)
+				r.countGet(rt.Leader)
 				return ErrNotFound
 			}
 		}
@@ -246,7 +215,7 @@ func (w reason) final() bool {
 
 // prepareRetry refreshes metadata or waits, depending on why the last attempt failed. It returns
 // false if the read should fall back to gRPC.
-func (r *readCall) prepareRetry(rt *route) bool {
+func (r *readCall) prepareRetry(rt *session.Route) bool {
 	switch r.why {
 	case reasonTorn, reasonPending, reasonMoved, reasonTornBucket, reasonRegion, reasonTooLong:
 		r.spins++
@@ -255,15 +224,15 @@ func (r *readCall) prepareRetry(rt *route) bool {
 		return r.retryWithTable(rt)
 	}
 	r.ensureDeadline()
-	if r.why == reasonSlow && rt.leader.stalled.Load() > 0 {
+	if r.why == reasonSlow && rt.Leader.Stalled() {
 		// The leader's connection is stalled, so retry only if the route has changed.
 		sh := r.g.sh
-		return sh.route.Load() != rt || !r.c.refreshedRecently(sh) && r.c.refreshRoute(r.ctx, sh, rt) != nil
+		return sh.Route() != rt || !r.c.cluster.RefreshedRecently(sh) && r.c.cluster.RefreshRoute(r.ctx, sh, rt) != nil
 	}
 	if r.why == reasonVoters && !r.c.confirmable(rt) {
 		return false // the route is correct, but too few voters allow one-sided reads
 	}
-	if r.c.refreshRoute(r.ctx, r.g.sh, rt) != nil {
+	if r.c.cluster.RefreshRoute(r.ctx, r.g.sh, rt) != nil {
 		return true
 	}
 	r.routeRetries++
@@ -272,7 +241,7 @@ func (r *readCall) prepareRetry(rt *route) bool {
 	case r.why != reasonNoRoute:
 	case r.consistency != Linearizable:
 		limit = maxRouteRetriesWeak
-	case r.c.electing(r.g.sh):
+	case r.c.cluster.Electing(r.g.sh):
 		limit = maxRouteRetriesElection
 	}
 	return r.routeRetries <= limit && r.pause()
@@ -280,11 +249,11 @@ func (r *readCall) prepareRetry(rt *route) bool {
 
 // retryWithTable refreshes the address of the leader's index table if it is outdated, and reports
 // whether to retry the read.
-func (r *readCall) retryWithTable(rt *route) bool {
+func (r *readCall) retryWithTable(rt *session.Route) bool {
 	if r.why == reasonLayout {
 		r.spins++
-		info := rt.leader.replicas[r.g.sh.id].info.Load()
-		if a := &r.g.requests[0]; info != nil && r.g.n > 0 && a.rec.LayoutGen == info.tableGen {
+		info := rt.Leader.Replica(r.g.sh.ID).Info()
+		if a := &r.g.requests[0]; info != nil && r.g.n > 0 && a.rec.LayoutGen == info.TableGen {
 			return r.spin() // only the cached location was stale
 		}
 	}
@@ -293,7 +262,7 @@ func (r *readCall) retryWithTable(rt *route) bool {
 		return false
 	}
 	r.ensureDeadline()
-	r.c.refreshTable(r.ctx, r.g.sh, rt.leader)
+	r.c.cluster.RefreshTable(r.ctx, r.g.sh, rt.Leader)
 	return r.spin()
 }
 
@@ -316,77 +285,40 @@ func (r *readCall) spin() bool {
 func (r *readCall) pause() bool {
 	r.ensureDeadline()
 	if r.backoff == nil {
-		r.backoff = r.c.newBackoff(r.g.sh.id)
+		r.backoff = r.c.cluster.NewBackoff(r.g.sh.ID)
 	}
-	return r.c.pauseFor(r.ctx, r.backoff.Next())
-}
-
-func (c *Client) pauseFor(ctx context.Context, d time.Duration) bool {
-	changed := c.changed.Changed()
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-changed:
-	case <-c.ctx.Done():
-		return false
-	case <-ctx.Done():
-		return false
-	}
-	return true
+	return r.c.cluster.Pause(r.ctx, r.backoff.Next())
 }
 
 // ensureDeadline applies CallTimeout if the call has no deadline. Only slow paths call it, so the
 // fast path allocates no context.
 func (r *readCall) ensureDeadline() {
 	if r.stop == nil {
-		r.ctx, r.stop = r.c.withDeadline(r.ctx)
+		r.ctx, r.stop = r.c.cluster.WithDeadline(r.ctx)
 	}
-}
-
-// withDeadline applies CallTimeout if ctx has no deadline.
-func (c *Client) withDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
-	if _, ok := ctx.Deadline(); ok {
-		return context.WithCancel(ctx)
-	}
-	return context.WithTimeout(ctx, c.cfg.CallTimeout)
 }
 
 // checkDone returns an error if the call's context is done or the Client is closed.
 func (r *readCall) checkDone() error {
-	if r.ctx.Err() == nil && r.c.ctx.Err() == nil {
+	if r.ctx.Err() == nil && r.c.cluster.Context().Err() == nil {
 		return nil
 	}
-	return r.c.abortError(r.ctx, "get", r.why.String(), r.last)
-}
-
-// abortError returns the error for a call ended by its context or by Close.
-func (c *Client) abortError(ctx context.Context, op, why string, last error) error {
-	switch err := ctx.Err(); {
-	case c.ctx.Err() != nil:
-		return fmt.Errorf("%s: %w", op, ErrClosed)
-	case errors.Is(err, context.Canceled):
-		return fmt.Errorf("%s: %w", op, err)
-	case last != nil:
-		return fmt.Errorf("%s: %w (%s): %w: %v", op, ErrUnavailable, why, context.DeadlineExceeded, last)
-	default:
-		return fmt.Errorf("%s: %w (%s): %w", op, ErrUnavailable, why, context.DeadlineExceeded)
-	}
+	return r.c.cluster.AbortError(r.ctx, "get", r.why.String(), r.last)
 }
 
 // attempt tries once to read the key from the route's leader, with a quorum check.
-func (r *readCall) attempt(rt *route) verdict {
-	g, s, c := r.g, rt.leader, r.c
+func (r *readCall) attempt(rt *session.Route) verdict {
+	g, s, c := r.g, rt.Leader, r.c
 	switch {
-	case s.conn == nil:
-		return r.fail(s.why)
-	case len(rt.voters) == 0:
+	case s.Conn == nil:
+		return r.fail(reasonNoTransport)
+	case len(rt.Voters) == 0:
 		return r.fail(reasonQuorumSize)
-	case s.stalled.Load() > 0:
+	case s.Stalled():
 		return r.fail(reasonSlow)
 	}
-	loc, ok := c.cache.Get(g.hash, s.epoch)
-	if !ok || s.bytesAt(loc.Place.Region, loc.Place.Offset) < uint64(loc.Length) {
+	loc, ok := c.cache.Get(g.hash, s.Epoch)
+	if !ok || s.BytesAt(loc.Place.Region, loc.Place.Offset) < uint64(loc.Length) {
 		c.count.cacheMisses.Add(1)
 		return r.attemptCold(rt)
 	}
@@ -395,7 +327,7 @@ func (r *readCall) attempt(rt *route) verdict {
 	g.begin(rt, loc.Place, buf)
 	if why := r.confirm(rt, loc.Gen); why != reasonNone {
 		if why == reasonLayout {
-			c.cache.Remove(g.hash, s.epoch, loc)
+			c.cache.Remove(g.hash, s.Epoch, loc)
 		}
 		return r.fail(why)
 	}
@@ -405,20 +337,20 @@ func (r *readCall) attempt(rt *route) verdict {
 	case expired:
 		return r.confirmedAbsent(rt)
 	}
-	c.cache.Remove(g.hash, s.epoch, loc)
+	c.cache.Remove(g.hash, s.Epoch, loc)
 	c.count.retries[reasonMoved].Add(1)
 	r.g = g.nextAttempt()
 	return r.attemptCold(rt)
 }
 
 // attemptCold is like readCall.attempt for a key whose location is not cached.
-func (r *readCall) attemptCold(rt *route) verdict {
-	s := rt.leader
-	info := s.replicas[r.g.sh.id].info.Load()
-	if info == nil || info.table.ID == 0 {
+func (r *readCall) attemptCold(rt *session.Route) verdict {
+	s := rt.Leader
+	info := s.Replica(r.g.sh.ID).Info()
+	if info == nil || info.Table.ID == 0 {
 		return r.fail(reasonNoTable)
 	}
-	if s.query != nil {
+	if s.Query != nil {
 		if v, ok := r.attemptQuery(rt, info); ok {
 			return v
 		}
@@ -429,14 +361,14 @@ func (r *readCall) attemptCold(rt *route) verdict {
 
 // attemptBuckets walks the key's bucket chain. It reads the object of each slot with a matching
 // fingerprint before it reads the next bucket, since the first such slot is usually the right one.
-func (r *readCall) attemptBuckets(rt *route, info *replicaInfo) verdict {
-	s := rt.leader
+func (r *readCall) attemptBuckets(rt *session.Route, info *session.ReplicaInfo) verdict {
+	s := rt.Leader
 	for f := (chainWalk{}); ; {
-		if why := r.walk(s, info.table, &f); why != reasonNone {
+		if why := r.walk(s, info.Table, &f); why != reasonNone {
 			return r.fail(why)
 		}
 		for _, slot := range f.candidates[:f.n] {
-			if v, ok := r.attemptSlot(rt, slot, info.tableGen); ok {
+			if v, ok := r.attemptSlot(rt, slot, info.TableGen); ok {
 				return v
 			}
 			f.incomplete = true
@@ -452,7 +384,7 @@ func (r *readCall) attemptBuckets(rt *route, info *replicaInfo) verdict {
 		// Any records that were read with an earlier candidate object are too old, so read them
 		// again.
 		r.g.begin(rt, layout.Place{}, nil)
-		if why := r.confirm(rt, info.tableGen); why != reasonNone {
+		if why := r.confirm(rt, info.TableGen); why != reasonNone {
 			return r.fail(why)
 		}
 		return r.confirmedAbsent(rt)
@@ -461,8 +393,8 @@ func (r *readCall) attemptBuckets(rt *route, info *replicaInfo) verdict {
 
 // attemptSlot reads the object that an index slot points to, with a quorum check. ok is false if
 // the slot belongs to another key.
-func (r *readCall) attemptSlot(rt *route, slot layout.Slot, gen uint64) (v verdict, ok bool) {
-	s, at := rt.leader, slot.Place()
+func (r *readCall) attemptSlot(rt *session.Route, slot layout.Slot, gen uint64) (v verdict, ok bool) {
+	s, at := rt.Leader, slot.Place()
 	buf, why := r.slotBuffer(s, slot)
 	if why != reasonNone {
 		return r.fail(why), true
@@ -498,7 +430,7 @@ type collision struct {
 // lookup is retried. Seeing the same slot and version again indicates a collision. Even then, the
 // lookup must not report the key as absent; see package layout.
 func (r *readCall) isCollision(slot layout.Slot) bool {
-	if layout.HashKey(r.c.cluster().seed, r.object.Key).Fingerprint() != slot.Fingerprint() {
+	if layout.HashKey(r.c.cluster.Namespace().Seed, r.object.Key).Fingerprint() != slot.Fingerprint() {
 		return false
 	}
 	now := collision{slot, r.object.Version}
@@ -520,26 +452,26 @@ func (r *readCall) fail(why reason) verdict {
 // confirmedAbsent ends an attempt that passed the quorum check and found no value. It makes later
 // Session reads require at least the leader's applied index, so that they cannot return a deleted
 // value.
-func (r *readCall) confirmedAbsent(rt *route) verdict {
+func (r *readCall) confirmedAbsent(rt *session.Route) verdict {
 	if a := &r.g.requests[0]; a.state.Load() == requestDone && a.leader {
-		storeMax(&r.g.sh.index, a.rec.Applied)
+		r.g.sh.Observe(a.rec.Applied)
 	}
 	return absent
 }
 
 // accept returns the validated object to the caller and records its version, so that later Session
 // reads do not return older state.
-func (r *readCall) accept(s *session) error {
+func (r *readCall) accept(s *session.Session) error {
 	r.countGet(s)
-	s.reads.add(r.g.hash.Tag(r.g.sh.id), len(r.object.Value))
-	storeMax(&r.g.sh.index, r.object.Version)
+	s.NoteRead(r.g.hash.Tag(r.g.sh.ID), len(r.object.Value))
+	r.g.sh.Observe(r.object.Version)
 	if o := &r.object; o.Flags&layout.FlagManifest != 0 {
 		return foundManifest(r.key, o.Value, o.Version, o.Expiry)
 	}
 	return r.deliver(r.object.Value, r.object.Version, r.object.Expiry)
 }
 
-func (r *readCall) countGet(s *session) { r.c.count.gets[r.consistency][s.via].Add(1) }
+func (r *readCall) countGet(s *session.Session) { r.c.count.gets[r.consistency][s.Via].Add(1) }
 
 // deliver sets r.value, copying data to the caller's memory if necessary.
 func (r *readCall) deliver(data []byte, version uint64, expiry int64) (err error) {
@@ -569,9 +501,9 @@ func expires(unixMS int64) time.Time {
 // cacheObject caches the validated object's location. It also prefetches the descriptor of the
 // object's memory region, since a server-side lookup can return a region that this session has not
 // seen.
-func (r *readCall) cacheObject(s *session, at layout.Place, gen uint64) {
-	r.c.prefetchRegion(s, at)
-	r.c.cache.Put(r.g.hash, s.epoch, loccache.Location{
+func (r *readCall) cacheObject(s *session.Session, at layout.Place, gen uint64) {
+	r.c.cluster.PrefetchRegion(s, at)
+	r.c.cache.Put(r.g.hash, s.Epoch, loccache.Location{
 		Place: at, Length: uint32(layout.ObjectSize(len(r.object.Key), len(r.object.Value))),
 		Version: r.object.Version, Gen: gen,
 	})
@@ -602,7 +534,7 @@ func (j objectStatus) reason() reason {
 
 // validate decodes b into r.object and checks its checksum, key, state, version and expiry.
 func (r *readCall) validate(b []byte, at layout.Place, version uint64) objectStatus {
-	if r.object.Decode(b, r.c.cluster().seed, at) != layout.Valid {
+	if r.object.Decode(b, r.c.cluster.Namespace().Seed, at) != layout.Valid {
 		return torn
 	}
 	return r.c.objectStatus(&r.object, r.key, version)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -17,8 +18,8 @@ import (
 func TestWarmAndColdCounts(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		for _, sync := range []bool{true, false} {
-			f := start(t, fakeOptions{}, netOptions{sync: sync}, nil)
-			f.put("a", "1")
+			f := start(t, clienttest.Options{}, netOptions{sync: sync}, nil)
+			f.Put("a", "1")
 			s := f.during(func() { f.want(t, "a", "1") })
 			require.EqualValues(t, 1, s.BucketReads)
 			require.EqualValues(t, 1, s.ObjectReads)
@@ -44,14 +45,14 @@ func TestWarmAndColdCounts(t *testing.T) {
 // client fetches the region's descriptor, so that later gets can use the cached location.
 func TestQueryFindsNewRegion(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
-		for _, n := range f.nodes {
-			n.hidden = true
+		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1})}
+		for _, n := range f.Nodes {
+			n.Hidden = true
 		}
-		f.net = &fakeNet{c: f.fakeCluster, name: "fake", query: true}
+		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake", Query: true}
 		f.c = f.dial(t, f.net, nil)
 		f.ready(t)
-		f.put(theKey, "1")
+		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 		testutil.Eventually(t, "a location cache hit", func() bool {
 			return f.during(func() { f.want(t, theKey, "1") }).CacheHits == 1
@@ -65,11 +66,11 @@ func TestQueryFindsNewRegion(t *testing.T) {
 // GetInto does not allocate when the location is cached.
 func TestGetIntoNoAllocations(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		f.put(theKey, "some value")
-		f.net.mu.Lock()
-		f.net.trace = make([]fakeRead, 4096) // the fake transport stops logging READs at this size
-		f.net.mu.Unlock()
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+		f.Put(theKey, "some value")
+		f.net.Mu.Lock()
+		f.net.Trace = make([]clienttest.Read, 4096) // the fake transport stops logging READs at this size
+		f.net.Mu.Unlock()
 		ctx, cancel := context.WithCancel(context.Background())
 		defer cancel()
 		dst := make([]byte, 64)
@@ -103,12 +104,12 @@ type scenario struct {
 }
 
 func (f *fixture) objectAt(id uint64, key string) []byte {
-	n := f.nodes[id-1]
-	number, i, ok := n.find(1, layout.HashKey(f.seed, []byte(key)), key)
+	n := f.Nodes[id-1]
+	number, i, ok := n.Find(1, layout.HashKey(f.Seed, []byte(key)), key)
 	if !ok {
 		panic("no such key")
 	}
-	return n.region[n.bucket(n.tables[1].t, number).Slots[i].Place().Offset:]
+	return n.Region[n.Bucket(n.Tables[1].T, number).Slots[i].Place().Offset:]
 }
 
 func scenarios() []scenario {
@@ -116,37 +117,37 @@ func scenarios() []scenario {
 		{name: "no change", value: "old"},
 		{
 			name:   "overwritten",
-			change: func(f *fixture) { f.put(theKey, "new") },
+			change: func(f *fixture) { f.Put(theKey, "new") },
 			value:  "new", retry: reasonMoved,
 		},
 		{
 			name:   "deleted",
-			change: func(f *fixture) { f.del(theKey) },
+			change: func(f *fixture) { f.Del(theKey) },
 			err:    ErrNotFound, retry: reasonMoved,
 		},
 		{
 			name: "leader changed",
 			change: func(f *fixture) {
-				f.locked(func() { f.elect(1, 2, 6) })
-				f.put(theKey, "new")
+				f.Locked(func() { f.Elect(1, 2, 6) })
+				f.Put(theKey, "new")
 			},
 			value: "new", retry: reasonTerm,
 		},
 		{
 			name: "partitioned former leader",
 			change: func(f *fixture) {
-				f.partition(1)
-				f.locked(func() { f.elect(1, 2, 6) })
-				f.put(theKey, "new")
+				f.Partition(1)
+				f.Locked(func() { f.Elect(1, 2, 6) })
+				f.Put(theKey, "new")
 			},
 			value: "new", retry: reasonTerm,
 		},
 		{
 			name: "leader reelected in a later term",
 			change: func(f *fixture) {
-				f.locked(func() {
-					f.elect(1, 2, 6)
-					f.elect(1, 1, 7)
+				f.Locked(func() {
+					f.Elect(1, 2, 6)
+					f.Elect(1, 1, 7)
 				})
 			},
 			value: "old", retry: reasonTerm, // the object may predate the new term
@@ -154,64 +155,64 @@ func scenarios() []scenario {
 		{
 			name: "one voter has a higher term",
 			change: func(f *fixture) {
-				f.change(2, 1, func(r *layout.Record) { r.Term = 9 })
+				f.Change(2, 1, func(r *layout.Record) { r.Term = 9 })
 			},
 			value: "old",
 		},
 		{
 			name: "leader has a higher term",
 			change: func(f *fixture) {
-				f.change(1, 1, func(r *layout.Record) { r.Term = 6 })
-				f.locked(func() { f.elect(1, 3, 7) })
-				f.put(theKey, "new")
+				f.Change(1, 1, func(r *layout.Record) { r.Term = 6 })
+				f.Locked(func() { f.Elect(1, 3, 7) })
+				f.Put(theKey, "new")
 			},
 			value: "new", retry: reasonTerm,
 		},
 		{
 			name: "retired voter cannot confirm",
 			change: func(f *fixture) {
-				f.change(2, 1, func(r *layout.Record) { r.Term = layout.RetiredTerm })
-				f.partition(1)
-				f.locked(func() { f.elect(1, 3, 8) })
-				f.put(theKey, "new")
+				f.Change(2, 1, func(r *layout.Record) { r.Term = layout.RetiredTerm })
+				f.Partition(1)
+				f.Locked(func() { f.Elect(1, 3, 8) })
+				f.Put(theKey, "new")
 			},
 			value: "new", retry: reasonTerm,
 		},
 		{
 			name: "wrong boot ID in leader record",
 			change: func(f *fixture) {
-				f.change(1, 1, func(r *layout.Record) { r.BootID = 77 })
-				f.locked(func() { f.elect(1, 2, 6) })
-				f.put(theKey, "new")
+				f.Change(1, 1, func(r *layout.Record) { r.BootID = 77 })
+				f.Locked(func() { f.Elect(1, 2, 6) })
+				f.Put(theKey, "new")
 			},
 			value: "new", retry: reasonIdentity,
 		},
 		{
 			name: "wrong replica ID in voter record",
 			change: func(f *fixture) {
-				f.change(2, 1, func(r *layout.Record) { r.Replica = 3 })
+				f.Change(2, 1, func(r *layout.Record) { r.Replica = 3 })
 			},
 			value: "old", // the third voter completes the quorum
 		},
 		{
 			name: "wrong shard in both voter records",
 			change: func(f *fixture) {
-				f.change(2, 1, func(r *layout.Record) { r.Shard = 3 })
-				f.change(3, 1, func(r *layout.Record) { r.Shard = 3 })
+				f.Change(2, 1, func(r *layout.Record) { r.Shard = 3 })
+				f.Change(3, 1, func(r *layout.Record) { r.Shard = 3 })
 			},
 			value: "old", retry: reasonVoters, grpc: reasonVoters,
 		},
 		{
 			name: "layout changed with old value still in place",
 			change: func(f *fixture) {
-				f.locked(func() {
-					n := f.nodes[0]
-					rec := n.readRecord(1)
+				f.Locked(func() {
+					n := f.Nodes[0]
+					rec := n.ReadRecord(1)
 					rec.LayoutGen++
-					n.writeRecord(1, rec)
-					n.makeTable(1)
+					n.WriteRecord(1, rec)
+					n.MakeTable(1)
 				})
-				f.put(theKey, "new")
+				f.Put(theKey, "new")
 			},
 			value: "new", retry: reasonLayout,
 		},
@@ -219,7 +220,7 @@ func scenarios() []scenario {
 			name: "the configuration changed",
 			change: func(f *fixture) {
 				for id := uint64(1); id <= 3; id++ {
-					f.change(id, 1, func(r *layout.Record) { r.ConfigID = 12 })
+					f.Change(id, 1, func(r *layout.Record) { r.ConfigID = 12 })
 				}
 			},
 			value: "old", retry: reasonConfig,
@@ -227,32 +228,32 @@ func scenarios() []scenario {
 		{
 			name: "torn object",
 			change: func(f *fixture) {
-				f.locked(func() { f.objectAt(1, theKey)[layout.HeaderSize+2] ^= 1 })
+				f.Locked(func() { f.objectAt(1, theKey)[layout.HeaderSize+2] ^= 1 })
 			},
 			value: "old", retry: reasonTorn, grpc: reasonTorn,
 		},
 		{
 			name: "pending object",
 			change: func(f *fixture) {
-				f.locked(func() { f.objectAt(1, theKey)[0] = byte(layout.StatePending) })
+				f.Locked(func() { f.objectAt(1, theKey)[0] = byte(layout.StatePending) })
 			},
 			value: "old", retry: reasonPending, grpc: reasonPending,
 		},
 		{
 			name: "valid object copied to another address",
 			change: func(f *fixture) {
-				f.locked(func() {
-					n := f.nodes[0]
-					h := layout.HashKey(f.seed, []byte(theKey))
-					number, i, _ := n.find(1, h, theKey)
-					t := n.tables[1].t
-					b := n.bucket(t, number)
+				f.Locked(func() {
+					n := f.Nodes[0]
+					h := layout.HashKey(f.Seed, []byte(theKey))
+					number, i, _ := n.Find(1, h, theKey)
+					t := n.Tables[1].T
+					b := n.Bucket(t, number)
 					old := b.Slots[i]
-					at := n.alloc(256)
-					copy(n.region[at.Offset:][:256], n.region[old.Place().Offset:])
-					n.setState(old.Place(), layout.StateMoved)
+					at := n.Alloc(256)
+					copy(n.Region[at.Offset:][:256], n.Region[old.Place().Offset:])
+					n.SetState(old.Place(), layout.StateMoved)
 					b.Slots[i] = layout.MakeSlot(old.Fingerprint(), old.Class(), at)
-					n.writeBucket(t, number, b)
+					n.WriteBucket(t, number, b)
 				})
 			},
 			value: "old", retry: reasonTorn, grpc: reasonTorn,
@@ -260,15 +261,15 @@ func scenarios() []scenario {
 		{
 			name: "different version at cached location",
 			change: func(f *fixture) {
-				f.locked(func() {
+				f.Locked(func() {
 					// The old location holds a valid, live object that the index does not point to.
-					n := f.nodes[0]
-					place := n.placeOf(1, theKey)
-					v, _ := f.putLocked(theKey, []byte("new"), 0)
-					layout.EncodeObject(n.region[place.Offset:], f.seed, place, layout.Object{
-						Version: v.version + 7, Key: []byte(theKey), Value: []byte("lie"),
+					n := f.Nodes[0]
+					place := n.PlaceOf(1, theKey)
+					v, _ := f.PutLocked(theKey, []byte("new"), 0)
+					layout.EncodeObject(n.Region[place.Offset:], f.Seed, place, layout.Object{
+						Version: v.Version + 7, Key: []byte(theKey), Value: []byte("lie"),
 					})
-					n.setState(place, layout.StateLive)
+					n.SetState(place, layout.StateLive)
 				})
 			},
 			value: "new", retry: reasonMoved,
@@ -276,16 +277,16 @@ func scenarios() []scenario {
 		{
 			name: "evicted",
 			change: func(f *fixture) {
-				f.locked(func() {
-					n := f.nodes[0]
-					h := layout.HashKey(f.seed, []byte(theKey))
-					number, i, _ := n.find(1, h, theKey)
-					t := n.tables[1].t
-					b := n.bucket(t, number)
-					n.setState(b.Slots[i].Place(), layout.StateEvicted)
+				f.Locked(func() {
+					n := f.Nodes[0]
+					h := layout.HashKey(f.Seed, []byte(theKey))
+					number, i, _ := n.Find(1, h, theKey)
+					t := n.Tables[1].T
+					b := n.Bucket(t, number)
+					n.SetState(b.Slots[i].Place(), layout.StateEvicted)
 					b.Slots[i] = 0
 					b.Flags |= layout.BucketIncomplete
-					n.writeBucket(t, number, b)
+					n.WriteBucket(t, number, b)
 				})
 			},
 			value: "old", retry: reasonMoved, grpc: reasonIncomplete,
@@ -293,12 +294,12 @@ func scenarios() []scenario {
 		{
 			name: "absent key in a torn bucket",
 			change: func(f *fixture) {
-				f.del(theKey)
-				f.locked(func() {
-					n := f.nodes[0]
-					t := n.tables[1].t
-					number := layout.HashKey(f.seed, []byte(theKey)).HomeBucket(t.Buckets)
-					n.region[t.Offset(number)] ^= 1
+				f.Del(theKey)
+				f.Locked(func() {
+					n := f.Nodes[0]
+					t := n.Tables[1].T
+					number := layout.HashKey(f.Seed, []byte(theKey)).HomeBucket(t.Buckets)
+					n.Region[t.Offset(number)] ^= 1
 				})
 			},
 			err: ErrNotFound, retry: reasonTornBucket, grpc: reasonTornBucket,
@@ -306,16 +307,16 @@ func scenarios() []scenario {
 		{
 			name: "expired",
 			change: func(f *fixture) {
-				f.locked(func() { f.putLocked(theKey, []byte("gone"), time.Now().Add(-time.Minute).UnixMilli()) })
+				f.Locked(func() { f.PutLocked(theKey, []byte("gone"), time.Now().Add(-time.Minute).UnixMilli()) })
 			},
 			err: ErrNotFound, retry: reasonMoved,
 		},
 		{
 			name: "voters disconnected",
 			change: func(f *fixture) {
-				f.nodes[1].kill()
-				f.nodes[2].kill()
-				testutil.Eventually(f.t, "the voters' sessions to end", func() bool { return len(f.c.liveSessions()) == 1 })
+				f.Nodes[1].Kill()
+				f.Nodes[2].Kill()
+				testutil.Eventually(f.T, "the voters' sessions to end", func() bool { return len(f.c.cluster.Sessions()) == 1 })
 			},
 			value: "old", retry: reasonVoters, grpc: reasonVoters,
 		},
@@ -323,11 +324,11 @@ func scenarios() []scenario {
 			name:  "joint: outgoing voters have a higher term",
 			nodes: 5,
 			prepare: func(f *fixture) {
-				f.locked(func() { f.outgoing = []uint64{1, 4, 5} })
+				f.Locked(func() { f.Outgoing = []uint64{1, 4, 5} })
 			},
 			change: func(f *fixture) {
-				f.change(4, 1, func(r *layout.Record) { r.Term = 6 })
-				f.change(5, 1, func(r *layout.Record) { r.Term = 6 })
+				f.Change(4, 1, func(r *layout.Record) { r.Term = 6 })
+				f.Change(5, 1, func(r *layout.Record) { r.Term = 6 })
 			},
 			value: "old", retry: reasonTerm, grpc: reasonTerm,
 		},
@@ -335,7 +336,7 @@ func scenarios() []scenario {
 			name:  "joint: both halves confirm",
 			nodes: 5,
 			prepare: func(f *fixture) {
-				f.locked(func() { f.outgoing = []uint64{1, 4, 5} })
+				f.Locked(func() { f.Outgoing = []uint64{1, 4, 5} })
 			},
 			value: "old",
 		},
@@ -343,8 +344,8 @@ func scenarios() []scenario {
 			name:  "a learner does not count",
 			nodes: 4, // node 4 is a learner
 			change: func(f *fixture) {
-				f.change(2, 1, func(r *layout.Record) { r.Term = 6 })
-				f.change(3, 1, func(r *layout.Record) { r.Term = 6 })
+				f.Change(2, 1, func(r *layout.Record) { r.Term = 6 })
+				f.Change(3, 1, func(r *layout.Record) { r.Term = 6 })
 			},
 			value: "old", retry: reasonTerm, grpc: reasonTerm,
 		},
@@ -352,23 +353,15 @@ func scenarios() []scenario {
 			name:  "non-voting leader does not count itself",
 			nodes: 4,
 			prepare: func(f *fixture) {
-				f.locked(func() { f.voters = []uint64{2, 3, 4} })
+				f.Locked(func() { f.Voters = []uint64{2, 3, 4} })
 			},
 			change: func(f *fixture) {
-				f.change(2, 1, func(r *layout.Record) { r.Term = 6 })
-				f.change(3, 1, func(r *layout.Record) { r.Term = 6 })
+				f.Change(2, 1, func(r *layout.Record) { r.Term = 6 })
+				f.Change(3, 1, func(r *layout.Record) { r.Term = 6 })
 			},
 			value: "old", retry: reasonTerm, grpc: reasonTerm,
 		},
 	}
-}
-
-func (n *fakeNode) placeOf(s uint32, key string) layout.Place {
-	number, i, ok := n.find(s, layout.HashKey(n.c.seed, []byte(key)), key)
-	if !ok {
-		panic("no such key")
-	}
-	return n.bucket(n.tables[s].t, number).Slots[i].Place()
 }
 
 // Each scenario runs on connections with synchronous READs, asynchronous READs and server-side
@@ -380,14 +373,14 @@ func TestReadValidation(t *testing.T) {
 	}{{"sync", netOptions{sync: true}}, {"async", netOptions{}}, {"query", netOptions{query: true}}} {
 		for _, c := range scenarios() {
 			setUp := func(t *testing.T) *fixture {
-				f := start(t, fakeOptions{nodes: c.nodes}, net.opt, nil)
+				f := start(t, clienttest.Options{Nodes: c.nodes}, net.opt, nil)
 				if c.prepare != nil {
 					c.prepare(f)
-					for _, s := range f.c.liveSessions() {
-						require.NoError(t, s.fetchRoutes(context.Background(), nil))
+					for _, s := range f.c.cluster.Sessions() {
+						require.NoError(t, s.FetchRoutes(context.Background(), nil))
 					}
 				}
-				f.put(theKey, "old")
+				f.Put(theKey, "old")
 				f.want(t, theKey, "old")
 				if c.change != nil {
 					c.change(f)
@@ -433,18 +426,18 @@ func TestReadValidation(t *testing.T) {
 // readable.
 func TestNoLeader(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
-		f.put(theKey, "old")
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
+		f.Put(theKey, "old")
 		f.want(t, theKey, "old")
 		for name, change := range map[string]func(){
-			"stepped down within its term": func() { f.change(1, 1, func(r *layout.Record) { r.ServedTerm = 0 }) },
-			"all nodes in a later term":    func() { f.locked(func() { f.elect(1, 0, 6) }) },
+			"stepped down within its term": func() { f.Change(1, 1, func(r *layout.Record) { r.ServedTerm = 0 }) },
+			"all nodes in a later term":    func() { f.Locked(func() { f.Elect(1, 0, 6) }) },
 		} {
 			change()
 			_, err := f.c.Get(context.Background(), []byte(theKey))
 			require.True(t, isTimeout(err), "%s: %v", name, err)
 			require.True(t, isTimeout(f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err), name)
-			f.locked(func() { f.elect(1, 1, f.term[1]+1) })
+			f.Locked(func() { f.Elect(1, 1, f.Term[1]+1) })
 			f.want(t, theKey, "old")
 		}
 	})
@@ -454,31 +447,31 @@ func TestNoLeader(t *testing.T) {
 // missing key, it must be read after all index buckets.
 func TestRecordReadAfterObject(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, nil)
-		f.put(theKey, "1")
-		f.net.mu.Lock()
-		f.net.trace = nil
-		f.net.mu.Unlock()
+		f := start(t, clienttest.Options{}, netOptions{}, nil)
+		f.Put(theKey, "1")
+		f.net.Mu.Lock()
+		f.net.Trace = nil
+		f.net.Mu.Unlock()
 		f.want(t, theKey, "1")
 		f.want(t, theKey, "1")
 		f.wantAbsent(t, "missing")
 		require.NoError(t, f.c.GetMany(t.Context(), [][]byte{[]byte(theKey)})[0].Err)
-		f.net.mu.Lock()
-		defer f.net.mu.Unlock()
+		f.net.Mu.Lock()
+		defer f.net.Mu.Unlock()
 		var region []int // data READs on the leader not yet followed by a control record READ
 		objects := 0
-		for i, r := range f.net.trace {
-			if r.node != 1 {
+		for i, r := range f.net.Trace {
+			if r.Node != 1 {
 				continue
 			}
-			if r.region != rdma.ControlRegion {
+			if r.Region != rdma.ControlRegion {
 				region = append(region, i)
 				continue
 			}
 			for _, j := range region {
-				if o := f.net.trace[j]; o.length != layout.BucketSize {
+				if o := f.net.Trace[j]; o.Length != layout.BucketSize {
 					objects++
-					require.Equal(t, r.batch, o.batch, "the object and record must be in one batch")
+					require.Equal(t, r.Batch, o.Batch, "the object and record must be in one batch")
 				}
 			}
 			region = nil
@@ -492,29 +485,29 @@ func TestRecordReadAfterObject(t *testing.T) {
 // chain.
 func TestBucketChain(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		home := func(k string) uint32 { return layout.HashKey(f.seed, []byte(k)).HomeBucket(fakeBuckets) }
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+		home := func(k string) uint32 { return layout.HashKey(f.Seed, []byte(k)).HomeBucket(clienttest.Buckets) }
 		var keys []string
-		for _, k := range f.keysInShard(1, 1000) {
+		for _, k := range f.KeysInShard(1, 1000) {
 			if home(k) == home("key-0") && len(keys) < 18 {
 				keys = append(keys, k)
-				f.put(k, k)
+				f.Put(k, k)
 			}
 		}
 		require.Len(t, keys, 18)
 		for _, k := range keys {
 			f.want(t, k, k)
 		}
-		f.del(keys[17])
+		f.Del(keys[17])
 		s := f.during(func() { f.wantAbsent(t, keys[17]) })
 		require.EqualValues(t, 3, s.BucketReads, "the whole chain")
 		require.Empty(t, s.Fallbacks)
-		f.locked(func() {
-			n := f.nodes[0]
-			tb := n.tables[1].t
-			b := n.bucket(tb, tb.Buckets+1)
+		f.Locked(func() {
+			n := f.Nodes[0]
+			tb := n.Tables[1].T
+			b := n.Bucket(tb, tb.Buckets+1)
 			b.Flags |= layout.BucketIncomplete
-			n.writeBucket(tb, tb.Buckets+1, b)
+			n.WriteBucket(tb, tb.Buckets+1, b)
 		})
 		s = f.during(func() { f.wantAbsent(t, keys[17]) })
 		require.EqualValues(t, 1, s.Fallbacks["incomplete_bucket"], "any incomplete bucket must force a fallback")
@@ -524,23 +517,23 @@ func TestBucketChain(t *testing.T) {
 // A get must not report a key as absent because its fingerprint matches another key's index slot.
 func TestFingerprintCollision(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		other := f.collidingKey(theKey)
-		f.put(other, "x")
-		f.put(theKey, "1")
-		f.locked(func() {
-			n := f.nodes[0]
-			tb := n.tables[1].t
-			h := layout.HashKey(f.seed, []byte(theKey))
+		f.Put(other, "x")
+		f.Put(theKey, "1")
+		f.Locked(func() {
+			n := f.Nodes[0]
+			tb := n.Tables[1].T
+			h := layout.HashKey(f.Seed, []byte(theKey))
 			number := h.HomeBucket(tb.Buckets)
-			b := n.bucket(tb, number)
-			at := n.placeOf(1, other)
+			b := n.Bucket(tb, number)
+			at := n.PlaceOf(1, other)
 			b.Slots[6] = b.Slots[0]
 			b.Slots[0] = layout.MakeSlot(h.Fingerprint(), layout.ClassFor(64), at)
-			n.writeBucket(tb, number, b)
+			n.WriteBucket(tb, number, b)
 		})
 		f.want(t, theKey, "1")
-		f.del(theKey)
+		f.Del(theKey)
 		s := f.during(func() { f.wantAbsent(t, theKey) })
 		require.EqualValues(t, 1, s.Fallbacks["incomplete_bucket"])
 	})
@@ -553,26 +546,26 @@ func TestBlockReusedDuringLookup(t *testing.T) {
 			for _, sameFingerprint := range []bool{false, true} {
 				var f *fixture
 				reused := false
-				run := func(n *fakeNode, b *rdma.Batch, exec func() error, done func(error)) {
+				run := func(n *clienttest.Node, b *rdma.Batch, exec func() error, done func(error)) {
 					bucket := b.Reads[0].Region != rdma.ControlRegion && len(b.Reads[0].Dst) == layout.BucketSize && len(b.Reads) == 1
 					done(exec())
 					if !bucket || reused || f == nil {
 						return
 					}
 					reused = true
-					f.locked(func() {
+					f.Locked(func() {
 						other := "another key"
 						if sameFingerprint {
 							other = f.collidingKey(theKey)
 						}
-						for _, m := range f.nodes {
-							place := m.placeOf(1, theKey)
-							m.reuseBlock(place, other)
+						for _, m := range f.Nodes {
+							place := m.PlaceOf(1, theKey)
+							reuseBlock(m, place, other)
 						}
 					})
 				}
-				g := start(t, fakeOptions{}, netOptions{run: run}, nil)
-				g.put(theKey, "1")
+				g := start(t, clienttest.Options{}, netOptions{run: run}, nil)
+				g.Put(theKey, "1")
 				f = g
 				got, err := g.get(t, theKey, WithConsistency(consistency))
 				require.True(t, reused)
@@ -585,18 +578,18 @@ func TestBlockReusedDuringLookup(t *testing.T) {
 }
 
 // reuseBlock sets theKey to "2" and overwrites its old object with another key's.
-func (n *fakeNode) reuseBlock(place layout.Place, other string) {
-	n.publish(1, theKey, fakeValue{value: []byte("2"), version: 90})
-	n.c.data[theKey] = fakeValue{value: []byte("2"), version: 90}
-	layout.EncodeObject(n.region[place.Offset:], n.c.seed, place, layout.Object{Version: 91, Key: []byte(other), Value: []byte("x")})
-	n.setState(place, layout.StateLive)
+func reuseBlock(n *clienttest.Node, place layout.Place, other string) {
+	n.Publish(1, theKey, clienttest.Value{Value: []byte("2"), Version: 90})
+	n.Cluster.Data[theKey] = clienttest.Value{Value: []byte("2"), Version: 90}
+	layout.EncodeObject(n.Region[place.Offset:], n.Cluster.Seed, place, layout.Object{Version: 91, Key: []byte(other), Value: []byte("x")})
+	n.SetState(place, layout.StateLive)
 }
 
 // collidingKey returns a different key with the same fingerprint.
 func (f *fixture) collidingKey(key string) string {
-	want := layout.HashKey(f.seed, []byte(key)).Fingerprint()
+	want := layout.HashKey(f.Seed, []byte(key)).Fingerprint()
 	for i := 0; ; i++ {
-		if k := strconv.Itoa(i); layout.HashKey(f.seed, []byte(k)).Fingerprint() == want {
+		if k := strconv.Itoa(i); layout.HashKey(f.Seed, []byte(k)).Fingerprint() == want {
 			return k
 		}
 	}
@@ -605,12 +598,12 @@ func (f *fixture) collidingKey(key string) string {
 // If a node's memory is corrupt, the client rejects what it reads and falls back to gRPC.
 func TestCorruptMemory(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		f.put(theKey, "1")
-		f.locked(func() {
-			n := f.nodes[0]
-			for i := 0; i+8 <= len(n.region); i += 8 {
-				binary.LittleEndian.PutUint64(n.region[i:], uint64(i)*0x9e3779b97f4a7c15)
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+		f.Put(theKey, "1")
+		f.Locked(func() {
+			n := f.Nodes[0]
+			for i := 0; i+8 <= len(n.Region); i += 8 {
+				binary.LittleEndian.PutUint64(n.Region[i:], uint64(i)*0x9e3779b97f4a7c15)
 			}
 		})
 		f.want(t, theKey, "1")

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -23,7 +24,7 @@ func (r *readCall) relaxed() (ok bool, err error) {
 	need := r.minApplied()
 	for _, slow := range [2]bool{false, true} { // try slow replicas last
 		for _, s := range replicas {
-			if s.ended.Load() || s.stalled.Load() > 0 || s.slow.Load() != slow {
+			if s.Ended() || s.Stalled() || s.Slow() != slow {
 				continue
 			}
 			result := r.attemptAt(s, need)
@@ -53,13 +54,13 @@ func (r *readCall) relaxed() (ok bool, err error) {
 // nearest returns the replicas to read from, nearest first. If the value is known to have at least
 // layout.BulkSize bytes, the list starts at the leader, since followers do not keep such values in
 // memory.
-func (r *readCall) nearest() []*session {
-	replicas, rt := r.c.nearest(r.g.sh, r.c.cfg.Clock.Now()), r.g.sh.route.Load()
+func (r *readCall) nearest() []*session.Session {
+	replicas, rt := r.c.cluster.Nearest(r.g.sh, r.c.cfg.Clock.Now()), r.g.sh.Route()
 	if rt == nil {
 		return replicas
 	}
-	if i := slices.Index(replicas, rt.leader); i > 0 {
-		loc, ok := r.c.cache.Get(r.g.hash, rt.leader.epoch)
+	if i := slices.Index(replicas, rt.Leader); i > 0 {
+		loc, ok := r.c.cache.Get(r.g.hash, rt.Leader.Epoch)
 		if ok && int(loc.Length) >= layout.ObjectSize(len(r.key), layout.BulkSize) {
 			return replicas[i:]
 		}
@@ -70,18 +71,16 @@ func (r *readCall) nearest() []*session {
 // minApplied returns the index that a replica must have applied to serve this read.
 func (r *readCall) minApplied() uint64 { return r.c.minApplied(r.g.sh, r.consistency, r.lag) }
 
-func (c *Client) minApplied(sh *shard, consistency Consistency, lag lagBound) uint64 {
+func (c *Client) minApplied(sh *session.Shard, consistency Consistency, lag lagBound) uint64 {
 	if consistency == Session {
-		return sh.index.Load()
+		return sh.Index()
 	}
 	if !lag.set {
 		return 0
 	}
-	newest := sh.index.Load()
-	for _, n := range *c.nodes.Load() {
-		if s := n.sess.Load(); s != nil {
-			newest = max(newest, s.replicas[sh.id].applied.Load())
-		}
+	newest := sh.Index()
+	for _, s := range c.cluster.Sessions() {
+		newest = max(newest, s.Replica(sh.ID).Applied())
 	}
 	return newest - min(newest, lag.entries)
 }
@@ -90,35 +89,35 @@ func (c *Client) minApplied(sh *shard, consistency Consistency, lag lagBound) ui
 // have applied the log up to minApplied. Even the leader can fail this check: a follower may apply
 // an entry before the leader does, and this Client may already have read that entry from the
 // follower. Linearizable reads always pass, because a quorum confirms them instead.
-func (r *readCall) caughtUp(s *session) bool {
-	return r.consistency == Linearizable || s.replicas[r.g.sh.id].applied.Load() >= r.minApplied()
+func (r *readCall) caughtUp(s *session.Session) bool {
+	return r.consistency == Linearizable || s.Replica(r.g.sh.ID).Applied() >= r.minApplied()
 }
 
 // attemptAt tries once to read from the replica behind s, without confirming leadership with a
 // quorum. The need parameter is the minimum log index that the replica must have applied.
-func (r *readCall) attemptAt(s *session, need uint64) verdict {
-	p := &s.replicas[r.g.sh.id]
-	if p.applied.Load() < need || !r.trusted(p) {
+func (r *readCall) attemptAt(s *session.Session, need uint64) verdict {
+	p := s.Replica(r.g.sh.ID)
+	if p.Applied() < need || !r.trusted(p) {
 		if why := r.readRecord(s); why != reasonNone {
 			return r.fail(why)
 		}
-		if p.applied.Load() < need {
+		if p.Applied() < need {
 			return r.fail(reasonBehind)
 		}
 	}
-	gen := p.gen.Load()
+	gen := p.Gen()
 	if v, ok := r.attemptCached(s, p, gen); ok {
 		return v
 	}
-	info := p.info.Load()
-	if info == nil || info.table.ID == 0 {
-		r.c.refreshTableAsync(r.g.sh, s)
+	info := p.Info()
+	if info == nil || info.Table.ID == 0 {
+		r.c.cluster.RefreshTableAsync(r.g.sh, s)
 		return r.fail(reasonNoTable)
 	}
-	if info.tableGen != gen {
+	if info.TableGen != gen {
 		r.ensureDeadline()
-		r.c.refreshTable(r.ctx, r.g.sh, s)
-		if info = p.info.Load(); info.table.ID == 0 || info.tableGen != p.gen.Load() {
+		r.c.cluster.RefreshTable(r.ctx, r.g.sh, s)
+		if info = p.Info(); info.Table.ID == 0 || info.TableGen != p.Gen() {
 			return r.fail(reasonLayout)
 		}
 	}
@@ -128,21 +127,21 @@ func (r *readCall) attemptAt(s *session, need uint64) verdict {
 
 // attemptCached reads the key's object from its cached location. The second result is false if no
 // location is cached or the location is stale.
-func (r *readCall) attemptCached(s *session, p *replica, gen uint64) (verdict, bool) {
+func (r *readCall) attemptCached(s *session.Session, p *session.Replica, gen uint64) (verdict, bool) {
 	g := r.g
-	loc, ok := r.c.cache.Get(g.hash, s.epoch)
-	if !ok || loc.Gen != gen || s.bytesAt(loc.Place.Region, loc.Place.Offset) < uint64(loc.Length) {
+	loc, ok := r.c.cache.Get(g.hash, s.Epoch)
+	if !ok || loc.Gen != gen || s.BytesAt(loc.Place.Region, loc.Place.Offset) < uint64(loc.Length) {
 		return failed, false
 	}
 	r.c.count.cacheHits.Add(1)
 	r.c.count.objectReads.Add(1)
 	buf := g.objectBuffer(int(loc.Length))
-	if why := g.readOne(r.ctx, s, loc.Place, buf, timeoutFor(len(buf))); why != reasonNone {
+	if why := g.readOne(r.ctx, s, loc.Place, buf, session.TimeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}
 	// Check again that the cached address has not expired (see addressTTL). If this process was
 	// paused before the READ, the server may have reused the memory.
-	if r.trusted(p) && p.gen.Load() == gen {
+	if r.trusted(p) && p.Gen() == gen {
 		switch r.validate(buf, loc.Place, loc.Version) {
 		case live:
 			return present, true
@@ -152,37 +151,37 @@ func (r *readCall) attemptCached(s *session, p *replica, gen uint64) (verdict, b
 			return r.fail(reasonMoved), true
 		}
 	}
-	r.c.cache.Remove(g.hash, s.epoch, loc)
+	r.c.cache.Remove(g.hash, s.Epoch, loc)
 	return failed, false
 }
 
 // attemptUnconfirmed looks the key up in the replica's index, without a quorum check.
-func (r *readCall) attemptUnconfirmed(s *session, p *replica, info *replicaInfo, need uint64) verdict {
+func (r *readCall) attemptUnconfirmed(s *session.Session, p *session.Replica, info *session.ReplicaInfo, need uint64) verdict {
 	// A server-side lookup saves a round trip. It costs extra copies, so it is not used to read the
 	// chunks of large values.
-	if s.query != nil && !r.borrow {
-		r.g.postQuery(s, info.table)
+	if s.Query != nil && !r.borrow {
+		r.g.postQuery(s, info.Table)
 		switch a, why := r.g.awaitQuery(r.ctx, s); {
 		case why == reasonTooLong:
 		case why != reasonNone:
 			return r.fail(why)
 		case a.Kind == layout.AnswerAbsent:
-			return r.absentAt(s, info.tableGen, need)
+			return r.absentAt(s, info.TableGen, need)
 		case a.Kind == layout.AnswerIncomplete:
 			return r.fail(reasonIncomplete)
-		case !r.trusted(p) || p.gen.Load() != info.tableGen:
+		case !r.trusted(p) || p.Gen() != info.TableGen:
 			return r.fail(reasonLayout)
 		case a.Kind == layout.AnswerFound && r.validate(a.Object, a.Place, 0) == live:
-			r.cacheObject(s, a.Place, info.tableGen)
+			r.cacheObject(s, a.Place, info.TableGen)
 			return present
 		}
 	}
 	for f := (chainWalk{}); ; {
-		if why := r.walk(s, info.table, &f); why != reasonNone {
+		if why := r.walk(s, info.Table, &f); why != reasonNone {
 			return r.fail(why)
 		}
 		for _, slot := range f.candidates[:f.n] {
-			if v, ok := r.attemptSlotUnconfirmed(s, p, slot, info.tableGen); ok {
+			if v, ok := r.attemptSlotUnconfirmed(s, p, slot, info.TableGen); ok {
 				return v
 			}
 			f.incomplete = true
@@ -193,21 +192,21 @@ func (r *readCall) attemptUnconfirmed(s *session, p *replica, info *replicaInfo,
 		if why := f.absence(); why != reasonNone {
 			return r.fail(why)
 		}
-		return r.absentAt(s, info.tableGen, need)
+		return r.absentAt(s, info.TableGen, need)
 	}
 }
 
-func (r *readCall) attemptSlotUnconfirmed(s *session, p *replica, slot layout.Slot, gen uint64) (verdict, bool) {
+func (r *readCall) attemptSlotUnconfirmed(s *session.Session, p *session.Replica, slot layout.Slot, gen uint64) (verdict, bool) {
 	buf, why := r.slotBuffer(s, slot)
 	if why != reasonNone {
 		return r.fail(why), true
 	}
 	at := slot.Place()
 	r.c.count.objectReads.Add(1)
-	if why := r.g.readOne(r.ctx, s, at, buf, timeoutFor(len(buf))); why != reasonNone {
+	if why := r.g.readOne(r.ctx, s, at, buf, session.TimeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}
-	if !r.trusted(p) || p.gen.Load() != gen {
+	if !r.trusted(p) || p.Gen() != gen {
 		return r.fail(reasonLayout), true
 	}
 	switch j := r.validate(buf, at, 0); j {
@@ -228,7 +227,7 @@ func (r *readCall) attemptSlotUnconfirmed(s *session, p *replica, slot layout.Sl
 // record after the buckets. It rechecks the applied index, because the replica may have been
 // recreated empty. It also makes later Session reads require the record's applied index, so that
 // they cannot return a deleted value.
-func (r *readCall) absentAt(s *session, gen, need uint64) verdict {
+func (r *readCall) absentAt(s *session.Session, gen, need uint64) verdict {
 	if r.consistency == Linearizable {
 		return r.fail(reasonMoved) // proving absence requires a quorum check
 	}
@@ -242,33 +241,33 @@ func (r *readCall) absentAt(s *session, gen, need uint64) verdict {
 	if rec.Applied < max(need, 1) { // a new, empty replica has applied index 0
 		return r.fail(reasonBehind)
 	}
-	storeMax(&r.g.sh.index, rec.Applied)
+	r.g.sh.Observe(rec.Applied)
 	return absent
 }
 
 // trusted reports whether cached addresses on the replica may be used, that is, whether its layout
 // generation was observed within addressTTL.
-func (r *readCall) trusted(p *replica) bool {
-	return r.c.steady.Nanos()-p.seenAt.Load() < int64(addressTTL)
+func (r *readCall) trusted(p *session.Replica) bool {
+	return r.c.cluster.Nanos()-p.SeenAt() < int64(addressTTL)
 }
 
-// readRecord reads the replica's control record and updates its known state.
-func (r *readCall) readRecord(s *session) reason {
-	slot, ok := s.slotOn(r.g.sh.id)
+// ReadRecord reads the replica's control record and updates its known state.
+func (r *readCall) readRecord(s *session.Session) reason {
+	slot, ok := s.SlotOn(r.g.sh.ID)
 	if !ok {
 		return reasonNoTransport
 	}
-	began := r.c.steady.Nanos()
+	began := r.c.cluster.Nanos()
 	r.c.count.recordReads.Add(1)
 	at := layout.Place{Offset: uint64(slot) * layout.RecordSize} // in the control region
-	if why := r.g.readOne(r.ctx, s, at, r.g.record[:], attemptTimeout); why != reasonNone {
+	if why := r.g.readOne(r.ctx, s, at, r.g.record[:], session.AttemptTimeout); why != reasonNone {
 		return why
 	}
 	rec, _ := layout.DecodeRecord(r.g.record[:])
-	if !s.identifies(&rec, r.g.sh.id) || rec.Term == layout.RetiredTerm {
+	if !s.Identifies(&rec, r.g.sh.ID) || rec.Term == layout.RetiredTerm {
 		return reasonIdentity
 	}
-	s.replicas[r.g.sh.id].observe(&rec, began)
+	s.Replica(r.g.sh.ID).Observe(&rec, began)
 	return reasonNone
 }
 
@@ -276,7 +275,7 @@ func (r *readCall) readRecord(s *session) reason {
 // change, so a value that is found needs no quorum check. ok is true only if the key was found.
 func (r *readCall) immutable() (ok bool, err error) {
 	for _, s := range r.nearest() {
-		if s.ended.Load() || s.slow.Load() || s.stalled.Load() > 0 {
+		if s.Ended() || s.Slow() || s.Stalled() {
 			continue
 		}
 		if r.attemptAt(s, 0) == present && r.object.Flags&layout.FlagImmutable != 0 {

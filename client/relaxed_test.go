@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -14,8 +15,8 @@ import (
 // Session reads skip a lagging replica and need only one READ from an up-to-date one.
 func TestSessionReadsItsWrites(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		f.put(theKey, "old")
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+		f.Put(theKey, "old")
 		f.want(t, theKey, "old", WithConsistency(Session))
 		s := f.during(func() { f.want(t, theKey, "old", WithConsistency(Session)) })
 		require.EqualValues(t, 2, s.TotalReads(), "the record must be read before the object")
@@ -24,9 +25,9 @@ func TestSessionReadsItsWrites(t *testing.T) {
 		require.EqualValues(t, 1, s.gets(Session, "fake"))
 
 		// Partition the nearest replica, then observe newer state with a linearizable get.
-		f.partition(1)
-		f.locked(func() { f.elect(1, 2, 6) })
-		f.put(theKey, "new")
+		f.Partition(1)
+		f.Locked(func() { f.Elect(1, 2, 6) })
+		f.Put(theKey, "new")
 		f.want(t, theKey, "new")
 		for range 3 {
 			f.want(t, theKey, "new", WithConsistency(Session))
@@ -39,14 +40,14 @@ func TestSessionReadsItsWrites(t *testing.T) {
 func TestSessionAbsence(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		for _, seenAt := range []Consistency{Session, Linearizable} {
-			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-			f.put(theKey, "old")
+			f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+			f.Put(theKey, "old")
 			f.want(t, theKey, "old", WithConsistency(Session))
-			f.partition(3)
-			f.del(theKey)
+			f.Partition(3)
+			f.Del(theKey)
 			f.wantAbsent(t, theKey, WithConsistency(seenAt))
 			// Only the replica that missed the deletion is left.
-			f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
+			f.prefer(3)
 			f.wantAbsent(t, theKey, WithConsistency(Session))
 			f.want(t, theKey, "old", WithConsistency(Stale))
 		}
@@ -60,28 +61,24 @@ func TestLeaderBehindSession(t *testing.T) {
 		"get":     func(f *fixture) (string, error) { return f.get(t, theKey, WithConsistency(Session)) },
 		"bounded": func(f *fixture) (string, error) { return f.get(t, theKey, WithMaxLag(0)) },
 		"many": func(f *fixture) (string, error) {
-			r := f.c.GetMany(f.t.Context(), [][]byte{[]byte(theKey)}, WithConsistency(Session))[0]
+			r := f.c.GetMany(f.T.Context(), [][]byte{[]byte(theKey)}, WithConsistency(Session))[0]
 			return string(r.Value.Data), r.Err
 		},
 		"many, bounded": func(f *fixture) (string, error) {
-			r := f.c.GetMany(f.t.Context(), [][]byte{[]byte(theKey)}, WithMaxLag(0))[0]
+			r := f.c.GetMany(f.T.Context(), [][]byte{[]byte(theKey)}, WithMaxLag(0))[0]
 			return string(r.Value.Data), r.Err
 		},
 	} {
 		runVirtual(t, name, func(t *testing.T) {
-			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+			f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 			only := func(nodes ...uint64) {
-				l := &replicaOrder{created: time.Now().Add(time.Hour)}
-				for _, n := range nodes {
-					l.sessions = append(l.sessions, f.c.sessionOf(n))
-				}
-				f.c.cluster().shard[1].near.Store(l)
+				f.prefer(nodes...)
 			}
-			f.put(theKey, "old")
+			f.Put(theKey, "old")
 			f.want(t, theKey, "old")
-			f.partition(1)
-			f.partition(3)
-			f.put(theKey, "new")
+			f.Partition(1)
+			f.Partition(3)
+			f.Put(theKey, "new")
 			f.want(t, theKey, "old") // the new value has not been acknowledged
 			only(2)
 			f.want(t, theKey, "new", WithConsistency(Session))
@@ -97,17 +94,17 @@ func TestLeaderBehindSession(t *testing.T) {
 // earlier and report an existing key as missing.
 func TestAbsentInAnEmptyReplica(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		f.put(theKey, "value")
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+		f.Put(theKey, "value")
 		f.want(t, theKey, "value")
-		f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
+		f.prefer(3)
 		f.want(t, theKey, "value", WithConsistency(Session))
-		f.locked(func() {
-			n := f.nodes[2]
-			n.unpublish(1, theKey, f.index[1])
-			rec := n.readRecord(1)
+		f.Locked(func() {
+			n := f.Nodes[2]
+			n.Unpublish(1, theKey, f.Index[1])
+			rec := n.ReadRecord(1)
 			rec.Applied = 0
-			n.writeRecord(1, rec)
+			n.WriteRecord(1, rec)
 		})
 		f.want(t, theKey, "value", WithConsistency(Session))
 		require.NotZero(t, f.c.Stats().Retries["behind"])
@@ -116,13 +113,13 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 
 func TestStaleBound(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		f.put(theKey, "0")
-		f.partition(3)
-		f.put(theKey, "1")
-		f.put(theKey, "2")
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+		f.Put(theKey, "0")
+		f.Partition(3)
+		f.Put(theKey, "1")
+		f.Put(theKey, "2")
 		f.want(t, theKey, "2")
-		f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
+		f.prefer(3)
 		f.want(t, theKey, "0", WithMaxLag(2))
 		f.want(t, theKey, "2", WithMaxLag(1))
 		require.NotZero(t, f.c.Stats().Retries["behind"])
@@ -133,8 +130,8 @@ func TestStaleBound(t *testing.T) {
 func TestImmutable(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		clk := clock.NewManual(time.Now())
-		f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, func(c *Config) { c.Clock = clk })
-		f.put(theKey, "1")
+		f := start(t, clienttest.Options{Immutable: true}, netOptions{sync: true}, func(c *Config) { c.Clock = clk })
+		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 		s := f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.TotalReads())
@@ -151,7 +148,7 @@ func TestImmutable(t *testing.T) {
 
 		// The layout generation changes while the client is idle.
 		clk.Advance(addressTTL)
-		f.change(1, 1, func(r *layout.Record) { r.LayoutGen++ })
+		f.Change(1, 1, func(r *layout.Record) { r.LayoutGen++ })
 		s = f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 0, s.CacheHits)
 	})
@@ -160,11 +157,11 @@ func TestImmutable(t *testing.T) {
 // An object without the immutable flag needs a quorum check even in an immutable namespace.
 func TestImmutableFlag(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
-		f.locked(func() {
-			f.immutable = false
-			f.putLocked(theKey, []byte("1"), 0)
-			f.immutable = true
+		f := start(t, clienttest.Options{Immutable: true}, netOptions{sync: true}, nil)
+		f.Locked(func() {
+			f.Immutable = false
+			f.PutLocked(theKey, []byte("1"), 0)
+			f.Immutable = true
 		})
 		s := f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.Confirmed)
@@ -173,15 +170,15 @@ func TestImmutableFlag(t *testing.T) {
 
 func TestTwoSidedNamespaceAndConfiguredGRPC(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{twoSided: true}, netOptions{}, nil)
-		f.put(theKey, "1")
+		f := start(t, clienttest.Options{TwoSided: true}, netOptions{}, nil)
+		f.Put(theKey, "1")
 		s := f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.Fallbacks["two_sided_namespace"])
 		require.Zero(t, s.TotalReads())
 		require.Equal(t, "grpc", f.c.Stats().Peers[0].Transport)
 
-		g := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
-		g.put(theKey, "1")
+		g := start(t, clienttest.Options{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
+		g.Put(theKey, "1")
 		s = g.during(func() { g.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.Fallbacks["configured"])
 	})
@@ -189,11 +186,11 @@ func TestTwoSidedNamespaceAndConfiguredGRPC(t *testing.T) {
 
 func TestNoCommonTransport(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
-		f.net = &fakeNet{c: f.fakeCluster, name: "strange"}
+		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1})}
+		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "strange"}
 		f.c = f.dial(t, f.net, nil)
 		f.ready(t)
-		f.put(theKey, "1")
+		f.Put(theKey, "1")
 		s := f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.Fallbacks["no_transport"])
 		require.Contains(t, f.c.Stats().Peers[0].Reason, "not served by the node")
@@ -205,14 +202,14 @@ func TestNoCommonTransport(t *testing.T) {
 func TestReadsRightAfterDial(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		for _, immutable := range []bool{false, true} {
-			f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, immutable: immutable})}
-			f.net = &fakeNet{c: f.fakeCluster, name: "fake", sync: true}
-			f.put(theKey, "1")
-			f.nodes[0].kill()
-			f.nodes[1].kill()
+			f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1, Immutable: immutable})}
+			f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake", Sync: true}
+			f.Put(theKey, "1")
+			f.Nodes[0].Kill()
+			f.Nodes[1].Kill()
 			for range 10 {
-				f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{f.nodes[2].addr} })
-				require.NotNil(t, f.c.sessionOf(3))
+				f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{f.Nodes[2].Addr} })
+				require.NotNil(t, f.c.cluster.Session(3))
 				s := f.during(func() {
 					if immutable {
 						f.want(t, theKey, "1")
@@ -232,18 +229,19 @@ func TestReadsRightAfterDial(t *testing.T) {
 func TestRelaxedRetriesReplicas(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		for _, consistency := range []Consistency{Session, Stale} {
-			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-			f.put(theKey, "1")
-			f.nodes[0].kill() // the leader
-			f.nodes[1].kill()
+			f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+			f.Put(theKey, "1")
+			f.Nodes[0].Kill() // the leader
+			f.Nodes[1].Kill()
 			f.ready(t)
-			sh := &f.c.cluster().shard[1]
-			sh.near.Store(&replicaOrder{created: time.Now().Add(time.Hour)})
+			f.prefer()
 			f.want(t, theKey, "1", WithConsistency(consistency))
-			require.NotEmpty(t, sh.near.Load().sessions, "an empty replica order must be rebuilt")
+			require.NotEmpty(t, f.c.cluster.Nearest(f.c.cluster.Shard(1), time.Now()), "an empty replica order must be rebuilt")
 
-			s := f.c.sessionOf(3)
-			s.regions.Store(&[]uint64{}) // makes the first attempt fail
+			// Reconnect without the data region, which makes the first attempt fail.
+			f.Locked(func() { f.Nodes[2].Hidden = true })
+			f.c.cluster.Session(3).Fail(errSessionClosed)
+			f.ready(t)
 			d := f.during(func() { f.want(t, theKey, "1", WithConsistency(consistency)) })
 			require.EqualValues(t, 1, d.gets(consistency, "fake"))
 			require.EqualValues(t, 1, d.Retries["unknown_region"])
@@ -261,19 +259,19 @@ func TestWeakConsistencyOverGRPC(t *testing.T) {
 		"two-sided":  {true, func(c *Config) { c.CallTimeout = 300 * time.Millisecond }},
 	} {
 		runVirtual(t, name, func(t *testing.T) {
-			f := start(t, fakeOptions{twoSided: c.twoSided}, netOptions{}, c.edit)
-			f.put(theKey, "old")
+			f := start(t, clienttest.Options{TwoSided: c.twoSided}, netOptions{}, c.edit)
+			f.Put(theKey, "old")
 			f.want(t, theKey, "old", WithConsistency(Session))
-			f.partition(3)
-			f.put(theKey, "new")
-			f.put("other", "1")
+			f.Partition(3)
+			f.Put(theKey, "new")
+			f.Put("other", "1")
 			f.want(t, theKey, "new", WithConsistency(Session)) // served by the leader
 			f.want(t, "other", "1", WithConsistency(Session))
-			f.nodes[0].kill() // the leader
+			f.Nodes[0].Kill() // the leader
 			f.want(t, theKey, "new", WithConsistency(Session))
 			f.want(t, theKey, "new", WithMaxLag(1))
 			f.wantAbsent(t, "missing", WithConsistency(Session))
-			f.nodes[1].kill()
+			f.Nodes[1].Kill()
 			f.ready(t)
 
 			// Only a replica that missed two writes is left.
@@ -294,11 +292,11 @@ func TestWeakConsistencyOverGRPC(t *testing.T) {
 // Over gRPC, a hung replica delays only the first read.
 func TestHungReplicaOverGRPC(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, 200*time.Millisecond })
-		f.put(theKey, "1")
-		f.locked(func() { f.nodes[0].hung = true })
+		f := start(t, clienttest.Options{}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, 200*time.Millisecond })
+		f.Put(theKey, "1")
+		f.Locked(func() { f.Nodes[0].Hung = true })
 		f.want(t, theKey, "1", WithConsistency(Session)) // tries the leader first
-		require.True(t, (*f.c.nodes.Load())[1].unresponsive.Load())
+		require.True(t, f.c.cluster.Leader(f.c.cluster.Shard(1), 0).ID != 1)
 		began := time.Now()
 		for range 10 {
 			f.want(t, theKey, "1", WithConsistency(Session))
@@ -312,10 +310,10 @@ func TestHungReplicaOverGRPC(t *testing.T) {
 // even when the key's location is not cached.
 func TestUnconfirmedQuery(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{immutable: true}, netOptions{query: true}, nil)
+		f := start(t, clienttest.Options{Immutable: true}, netOptions{query: true}, nil)
 		large := string(make([]byte, defaultQueryResponse))
-		f.put(theKey, "1")
-		f.put("large", large)
+		f.Put(theKey, "1")
+		f.Put("large", large)
 		s := f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.Queries)
 		require.Zero(t, s.BucketReads+s.ObjectReads+s.RecordReads)

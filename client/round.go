@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 
 	"github.com/kvd-io/kvd/client/internal/loccache"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -39,18 +40,18 @@ type round struct {
 var rounds = sync.Pool{New: func() any { return &round{shards: make([]roundShard, 0, maxRoundKeys)} }}
 
 type roundNode struct {
-	*readChain
+	*session.Chain
 	records recordSet
 	gets    uint64
 }
 
 // roundShard records which replica serves one shard's keys in a batch of GetMany.
 type roundShard struct {
-	*shard
+	*session.Shard
 	node   *roundNode // nil if the keys cannot be batched
 	slot   uint32
-	info   *replicaInfo
-	rt     *route // nil if the read needs no quorum
+	info   *session.ReplicaInfo
+	rt     *session.Route // nil if the read needs no quorum
 	voters []roundVoter
 	need   uint64 // the index that the replica must have applied
 
@@ -98,7 +99,7 @@ func (m *multiGet) runRound(indexes []int) {
 	r := rounds.Get().(*round)
 	defer r.release()
 	r.multiGet = m
-	if n := len(m.c.cluster().shard); len(r.byID) < n {
+	if n := int(m.c.cluster.Namespace().Shards) + 1; len(r.byID) < n {
 		r.byID = make([]*roundShard, n)
 	}
 	for _, i := range indexes {
@@ -127,11 +128,11 @@ func (m *multiGet) runRound(indexes []int) {
 
 func (r *round) release() {
 	for _, n := range r.nodes {
-		r.c.count.gets[r.consistency][n.s.via].Add(n.gets)
-		n.release()
+		r.c.count.gets[r.consistency][n.Session.Via].Add(n.gets)
+		n.Release()
 	}
 	for i := range r.shards {
-		r.byID[r.shards[i].id] = nil
+		r.byID[r.shards[i].ID] = nil
 	}
 	*r = round{items: emptied(r.items), shards: emptied(r.shards), byID: r.byID, nodes: emptied(r.nodes), voters: emptied(r.voters)}
 	rounds.Put(r)
@@ -142,11 +143,11 @@ func emptied[T any](s []T) []T {
 	return s[:0]
 }
 
-func (r *round) node(s *session) *roundNode {
-	if i := slices.IndexFunc(r.nodes, func(n *roundNode) bool { return n.s == s }); i >= 0 {
+func (r *round) node(s *session.Session) *roundNode {
+	if i := slices.IndexFunc(r.nodes, func(n *roundNode) bool { return n.Session == s }); i >= 0 {
 		return r.nodes[i]
 	}
-	n := &roundNode{readChain: s.newChain(), records: recordSet{slots: make([]uint32, 0, min(len(r.keys), len(r.byID)))}}
+	n := &roundNode{Chain: s.NewChain(), records: recordSet{slots: make([]uint32, 0, min(len(r.keys), len(r.byID)))}}
 	r.nodes = append(r.nodes, n)
 	return n
 }
@@ -154,10 +155,10 @@ func (r *round) node(s *session) *roundNode {
 // exchange runs the pending READs on all nodes concurrently.
 func (r *round) exchange() {
 	for _, n := range r.nodes {
-		n.post()
+		n.Post()
 	}
 	for _, n := range r.nodes {
-		n.wait(r.ctx, 0)
+		n.Wait(r.ctx, 0)
 	}
 }
 
@@ -171,12 +172,12 @@ func (r *round) add(index int) {
 			return
 		}
 	}
-	hash, shard := r.c.cluster().hashKey(r.keys[index])
-	sh := r.byID[shard.id]
+	hash, shard := r.c.cluster.HashKey(r.keys[index])
+	sh := r.byID[shard.ID]
 	if sh == nil {
-		r.shards = append(r.shards, roundShard{shard: shard, need: r.c.minApplied(shard, r.consistency, r.lag)})
+		r.shards = append(r.shards, roundShard{Shard: shard, need: r.c.minApplied(shard, r.consistency, r.lag)})
 		sh = &r.shards[len(r.shards)-1]
-		if r.byID[shard.id] = sh; !r.anyReplica || !r.useNearest(sh) {
+		if r.byID[shard.ID] = sh; !r.anyReplica || !r.useNearest(sh) {
 			r.useLeader(sh)
 		}
 	}
@@ -184,49 +185,49 @@ func (r *round) add(index int) {
 	if sh.node == nil {
 		return
 	}
-	it, s := &r.items[len(r.items)-1], sh.node.s
+	it, s := &r.items[len(r.items)-1], sh.node.Session
 	// Skip the location cache for shared memory, where reading the node's index is just as fast.
-	if !s.sync {
-		loc, ok := r.c.cache.Get(hash, s.epoch)
-		if ok && loc.Gen >= sh.info.tableGen && s.bytesAt(loc.Place.Region, loc.Place.Offset) >= uint64(loc.Length) {
+	if !s.Sync {
+		loc, ok := r.c.cache.Get(hash, s.Epoch)
+		if ok && loc.Gen >= sh.info.TableGen && s.BytesAt(loc.Place.Region, loc.Place.Offset) >= uint64(loc.Length) {
 			r.c.count.cacheHits.Add(1)
 			it.state, it.at, it.size, it.gen, it.version = itemLocated, loc.Place, int(loc.Length), loc.Gen, loc.Version
 			return
 		}
 		r.c.count.cacheMisses.Add(1)
 	}
-	if t := &sh.info.table; t.ID != 0 {
-		it.state, it.gen, it.bucket = itemWalking, sh.info.tableGen, hash.HomeBucket(t.Buckets)
+	if t := &sh.info.Table; t.ID != 0 {
+		it.state, it.gen, it.bucket = itemWalking, sh.info.TableGen, hash.HomeBucket(t.Buckets)
 	}
 }
 
 // useReplica assigns the shard's keys to the node of session s, provided that its replica is
 // readable and known to be recent enough.
-func (r *round) useReplica(sh *roundShard, s *session) bool {
-	p := &s.replicas[sh.id]
-	slot, ok := s.slotOn(sh.id)
-	if !ok || s.stalled.Load() > 0 || p.applied.Load() < sh.need {
+func (r *round) useReplica(sh *roundShard, s *session.Session) bool {
+	p := s.Replica(sh.ID)
+	slot, ok := s.SlotOn(sh.ID)
+	if !ok || s.Stalled() || p.Applied() < sh.need {
 		return false
 	}
-	sh.node, sh.slot, sh.info = r.node(s), slot, p.info.Load()
+	sh.node, sh.slot, sh.info = r.node(s), slot, p.Info()
 	sh.node.records.add(slot)
 	return true
 }
 
 func (r *round) useNearest(sh *roundShard) bool {
-	near := r.c.nearest(sh.shard, r.now)
-	return len(near) > 0 && !near[0].slow.Load() && r.useReplica(sh, near[0])
+	near := r.c.cluster.Nearest(sh.Shard, r.now)
+	return len(near) > 0 && !near[0].Slow() && r.useReplica(sh, near[0])
 }
 
 // useLeader selects the leader and enough other voters for the quorum check.
 func (r *round) useLeader(sh *roundShard) {
-	rt := sh.route.Load()
-	if rt == nil || rt.leader.ended.Load() || len(rt.voters) == 0 || !r.useReplica(sh, rt.leader) {
+	rt := sh.Route()
+	if rt == nil || rt.Leader.Ended() || len(rt.Voters) == 0 || !r.useReplica(sh, rt.Leader) {
 		return // these keys fall back to individual gets, which refresh the route
 	}
 	first := len(r.voters)
-	for asked := rt.self; !rt.quorum.reached(asked); {
-		bit, s, slot := r.c.bestVoter(sh.id, rt, asked)
+	for asked := rt.Self; !rt.Quorum.Reached(asked); {
+		bit, s, slot := r.c.bestVoter(sh.ID, rt, asked)
 		if bit == 0 {
 			break
 		}
@@ -246,13 +247,13 @@ func (r *round) readBuckets() {
 			if it.state != itemWalking {
 				continue
 			}
-			n, t := it.sh.node, &it.sh.info.table
+			n, t := it.sh.node, &it.sh.info.Table
 			at := layout.Place{Region: t.Place.Region, Offset: t.Offset(it.bucket)}
-			if n.readable(r.ctx, at) < layout.BucketSize {
+			if n.Readable(r.ctx, at) < layout.BucketSize {
 				it.state = itemFailed
 				continue
 			}
-			it.raw = n.add(at, layout.BucketSize)
+			it.raw = n.Add(at, layout.BucketSize)
 			reads++
 		}
 		if reads == 0 {
@@ -269,8 +270,8 @@ func (r *round) readBuckets() {
 }
 
 func (it *roundItem) followBucket(ctx context.Context) itemState {
-	n, t := it.sh.node, &it.sh.info.table
-	if n.failed {
+	n, t := it.sh.node, &it.sh.info.Table
+	if n.Failed() {
 		return itemFailed
 	}
 	f := chainWalk{incomplete: it.incomplete}
@@ -279,7 +280,7 @@ func (it *roundItem) followBucket(ctx context.Context) itemState {
 	case f.torn:
 	case f.n > 0:
 		it.at = slot.Place()
-		if it.size = int(min(uint64(layout.ClassSize(slot.Class())), n.readable(ctx, it.at))); it.size >= layout.HeaderSize {
+		if it.size = int(min(uint64(layout.ClassSize(slot.Class())), n.Readable(ctx, it.at))); it.size >= layout.HeaderSize {
 			return itemLocated
 		}
 	case !f.ended:
@@ -294,7 +295,7 @@ func (it *roundItem) followBucket(ctx context.Context) itemState {
 // split reports whether the item's header and value need separate READs. They do not if the
 // destination is a Buffer, which has room for the header in front of the value.
 func (it *roundItem) split() bool {
-	return it.state == itemLocated && it.size >= minDirectRead && it.sink == nil
+	return it.state == itemLocated && it.size >= session.MinDirectRead && it.sink == nil
 }
 
 // readHeaders reads the object headers of large values to learn their sizes, and reserves space for
@@ -302,13 +303,13 @@ func (it *roundItem) split() bool {
 func (r *round) readHeaders() {
 	for i := range r.items {
 		if it := &r.items[i]; it.split() {
-			it.raw = it.sh.node.add(it.at, layout.ObjectSize(len(r.keys[it.index]), 0))
+			it.raw = it.sh.node.Add(it.at, layout.ObjectSize(len(r.keys[it.index]), 0))
 		}
 	}
 	r.exchange()
 	for i := range r.items {
 		it := &r.items[i]
-		if !it.split() || it.sh.node.failed {
+		if !it.split() || it.sh.node.Failed() {
 			continue
 		}
 		// The checksum cannot be verified until the value arrives. If anything in the header is
@@ -331,17 +332,17 @@ func (r *round) readObjects() {
 	for i := range r.items {
 		it := &r.items[i]
 		switch n := it.sh.node; {
-		case it.state == itemSized && n.s.sync:
+		case it.state == itemSized && n.Session.Sync:
 			local += it.size
 		case it.state == itemSized:
-			r.addValue(it, n.readChain)
+			r.addValue(it, n.Chain)
 		case it.state != itemLocated:
 			continue
 		case it.sink != nil && it.sink.object(len(r.keys[it.index]), it.size) != nil:
 			it.raw = it.sink.object(len(r.keys[it.index]), it.size)
-			n.addInto(it.at, it.raw, true)
+			n.AddInto(it.at, it.raw, true)
 		case scratch < maxRoundBytes:
-			it.raw, scratch = n.add(it.at, it.size), scratch+it.size
+			it.raw, scratch = n.Add(it.at, it.size), scratch+it.size
 		default:
 			it.state = itemFailed
 			continue
@@ -354,9 +355,9 @@ func (r *round) readObjects() {
 	}
 }
 
-func (r *round) addValue(it *roundItem, chain *readChain) {
+func (r *round) addValue(it *roundItem, chain *session.Chain) {
 	at := layout.Place{Region: it.at.Region, Offset: it.at.Offset + uint64(len(it.raw))}
-	chain.addInto(at, r.results[it.index].Value.Data, r.pack != nil)
+	chain.AddInto(at, r.results[it.index].Value.Data, r.pack != nil)
 }
 
 // copyValues reads the large values that are on synchronous (shared memory) connections, and
@@ -367,16 +368,16 @@ func (r *round) copyValues(copiers int) {
 	work := func() {
 		for i := int(next.Add(1)); i <= len(r.items); i = int(next.Add(1)) {
 			it := &r.items[i-1]
-			if it.state != itemSized || !it.sh.node.s.sync {
+			if it.state != itemSized || !it.sh.node.Session.Sync {
 				continue
 			}
-			chain := it.sh.node.s.newChain()
+			chain := it.sh.node.Session.NewChain()
 			r.addValue(it, chain)
 			it.state = itemFailed
-			if chain.post(); chain.wait(r.ctx, 0) {
+			if chain.Post(); chain.Wait(r.ctx, 0) {
 				r.verify(it)
 			}
-			chain.release()
+			chain.Release()
 		}
 	}
 	var wg sync.WaitGroup
@@ -388,7 +389,7 @@ func (r *round) copyValues(copiers int) {
 }
 
 func (r *round) verify(it *roundItem) {
-	if layout.VerifyObject(it.raw, r.results[it.index].Value.Data, r.c.cluster().seed, it.at) {
+	if layout.VerifyObject(it.raw, r.results[it.index].Value.Data, r.c.cluster.Namespace().Seed, it.at) {
 		it.state = itemVerified
 	}
 }
@@ -397,10 +398,10 @@ func (r *round) verify(it *roundItem) {
 // determine, for each shard, whether its results may be returned.
 func (r *round) confirm() {
 	for _, n := range r.nodes {
-		n.records.raw = n.alloc(n.records.plan())
+		n.records.raw = n.Alloc(n.records.plan())
 		for _, p := range n.records.spans {
 			read := n.records.read(p)
-			n.addInto(layout.Place{Offset: read.Offset}, read.Dst, false) // region 0 holds control records
+			n.AddInto(layout.Place{Offset: read.Offset}, read.Dst, false) // region 0 holds control records
 		}
 		r.c.count.recordReads.Add(uint64(len(n.records.spans)))
 	}
@@ -409,16 +410,16 @@ func (r *round) confirm() {
 	for i := range r.shards {
 		sh := &r.shards[i]
 		var rec layout.Record
-		if sh.node == nil || !sh.node.record(sh.id, sh.slot, &rec) {
+		if sh.node == nil || !sh.node.record(sh.ID, sh.slot, &rec) {
 			continue
 		}
-		if sh.gen, sh.applied = rec.LayoutGen, rec.Applied; sh.gen != sh.info.tableGen {
-			r.c.refreshTableAsync(sh.shard, sh.node.s)
+		if sh.gen, sh.applied = rec.LayoutGen, rec.Applied; sh.gen != sh.info.TableGen {
+			r.c.cluster.RefreshTableAsync(sh.Shard, sh.node.Session)
 		}
 		if sh.rt == nil {
 			sh.valid = rec.Applied >= max(sh.need, 1) // a new, empty replica has applied index 0
 		} else {
-			sh.valid = sh.rt.check(&rec, sh.rt.term, true) == reasonNone && sh.quorumAgrees()
+			sh.valid = checkRecord(sh.rt, &rec, sh.rt.Term, true) == reasonNone && sh.quorumAgrees()
 			confirmations++
 		}
 	}
@@ -426,26 +427,26 @@ func (r *round) confirm() {
 }
 
 func (sh *roundShard) quorumAgrees() bool {
-	agreed := sh.rt.self
+	agreed := sh.rt.Self
 	for _, v := range sh.voters {
 		var rec layout.Record
-		if v.node.record(sh.id, v.slot, &rec) && sh.rt.check(&rec, sh.rt.term, false) == reasonNone {
+		if v.node.record(sh.ID, v.slot, &rec) && checkRecord(sh.rt, &rec, sh.rt.Term, false) == reasonNone {
 			agreed |= v.bit
 		}
 	}
-	return sh.rt.quorum.reached(agreed) || chaos.Broken(chaos.NoConfirmation)
+	return sh.rt.Quorum.Reached(agreed) || chaos.Broken(chaos.NoConfirmation)
 }
 
 // record decodes the control record in the given slot into rec and reports whether it describes the
 // node's replica of the shard.
 func (n *roundNode) record(shard, slot uint32, rec *layout.Record) bool {
-	if n.failed {
+	if n.Failed() {
 		return false
 	}
-	if *rec = n.records.record(slot); !n.s.identifies(rec, shard) || rec.Term == layout.RetiredTerm {
+	if *rec = n.records.record(slot); !n.Session.Identifies(rec, shard) || rec.Term == layout.RetiredTerm {
 		return false
 	}
-	n.s.replicas[shard].observe(rec, 0)
+	n.Session.Replica(shard).Observe(rec, 0)
 	return true
 }
 
@@ -468,7 +469,7 @@ func (r *round) complete(it *roundItem) bool {
 		h, _ := layout.PeekHeader(it.raw)
 		o = h.Object(it.raw[layout.HeaderSize:], r.results[it.index].Value.Data)
 	case itemLocated:
-		if o.Decode(it.raw, r.c.cluster().seed, it.at) != layout.Valid {
+		if o.Decode(it.raw, r.c.cluster.Namespace().Seed, it.at) != layout.Valid {
 			return false
 		}
 	default:
@@ -488,7 +489,7 @@ func (r *round) complete(it *roundItem) bool {
 // notFound handles a key that does not exist. It raises the minimum applied index for Session
 // reads, so that later reads cannot return a deleted value.
 func (r *round) notFound(it *roundItem) bool {
-	storeMax(&it.sh.index, it.sh.applied)
+	it.sh.Observe(it.sh.applied)
 	r.pack.cancel(&r.results[it.index])
 	r.results[it.index].Err = ErrNotFound
 	return true
@@ -496,11 +497,11 @@ func (r *round) notFound(it *roundItem) bool {
 
 // accept makes a validated object the item's result.
 func (r *round) accept(it *roundItem, o *layout.Object) {
-	s, res := it.sh.node.s, &r.results[it.index]
-	s.reads.add(it.hash.Tag(it.sh.id), len(o.Value))
-	storeMax(&it.sh.index, o.Version)
-	if it.version == 0 && !s.sync {
-		r.c.cache.Put(it.hash, s.epoch, loccache.Location{
+	s, res := it.sh.node.Session, &r.results[it.index]
+	s.NoteRead(it.hash.Tag(it.sh.ID), len(o.Value))
+	it.sh.Observe(o.Version)
+	if it.version == 0 && !s.Sync {
+		r.c.cache.Put(it.hash, s.Epoch, loccache.Location{
 			Place: it.at, Length: uint32(layout.ObjectSize(len(o.Key), len(o.Value))), Version: o.Version, Gen: it.gen,
 		})
 	}
@@ -524,7 +525,7 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 func (r *round) giveUp(it *roundItem) {
 	r.pack.cancel(&r.results[it.index])
 	if it.sh.valid && it.version != 0 {
-		r.c.cache.Remove(it.hash, it.sh.node.s.epoch, loccache.Location{Version: it.version, Gen: it.gen})
+		r.c.cache.Remove(it.hash, it.sh.node.Session.Epoch, loccache.Location{Version: it.version, Gen: it.gen})
 	}
 	if it.sh.valid && (it.version != 0 || it.sh.rt == nil) {
 		r.again = append(r.again, it.index)

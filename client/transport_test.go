@@ -12,154 +12,35 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
-	"github.com/kvd-io/kvd/storage/arena"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// realMemory gives a fake node a real arena, served by real transports.
-type realMemory struct {
-	arena   *arena.Arena
-	records []*arena.Record
-	shards  []*arena.Shard
-	space   *arena.Namespace
-
-	targets []rdma.Target
-
-	mu      sync.Mutex
-	domains map[string]rdma.Domain
-	attrs   map[rdma.RegionID]map[string][]byte
-	lengths map[rdma.RegionID]uint64
-}
-
-func newRealMemory(t testing.TB, n *fakeNode, providers []rdma.Provider) *realMemory {
-	r := &realMemory{
-		domains: map[string]rdma.Domain{}, attrs: map[rdma.RegionID]map[string][]byte{}, lengths: map[rdma.RegionID]uint64{},
-	}
-	n.c.transports = nil
-	var targets []rdma.Target
-	for _, p := range providers {
-		target, err := p.NewTarget(rdma.TargetConfig{NodeID: n.id, BootID: n.boot})
-		require.NoError(t, err)
-		targets = append(targets, target)
-		r.domains[p.Name()], err = target.NewDomain("default")
-		require.NoError(t, err)
-		n.c.transports = append(n.c.transports, p.Name())
-	}
-	r.targets = targets
-	var err error
-	r.arena, err = arena.New(arena.Config{
-		HashSeed: n.c.seed, BootID: n.boot, Shards: n.c.shards, LimitBytes: 256 << 20, Name: "kvd-client-test",
-		OnRegionAdded: func(_ uint32, id rdma.RegionID, m *rdma.Memory) error { return r.register(id, m) },
-	})
-	require.NoError(t, err)
-	require.NoError(t, r.register(rdma.ControlRegion, r.arena.ControlMemory()))
-	r.records = make([]*arena.Record, n.c.shards+1)
-	r.shards = make([]*arena.Shard, n.c.shards+1)
-	r.space = r.arena.OpenNamespace(1)
-	for s := uint32(1); s <= n.c.shards; s++ {
-		r.records[s], err = r.arena.NewRecord(uint64(s), n.id, 5)
-		require.NoError(t, err)
-		r.records[s].SetConfigID(1)
-		r.records[s].SetApplied(10)
-		r.shards[s] = r.space.OpenShard(s, r.records[s])
-	}
-	t.Cleanup(func() {
-		for _, target := range targets {
-			require.NoError(t, target.Close())
-		}
-		require.NoError(t, r.arena.Close())
-	})
-	return r
-}
-
-func (r *realMemory) register(id rdma.RegionID, m *rdma.Memory) error {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.attrs[id], r.lengths[id] = map[string][]byte{}, m.Size()
-	for name, d := range r.domains {
-		attr, err := d.Register(id, m)
-		if err != nil {
-			return err
-		}
-		r.attrs[id][name] = attr
-	}
-	return nil
-}
-
-func (r *realMemory) connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv1.ConnectResponse, error) {
-	answer, _, err := r.domains[req.GetTransport()].Accept(ctx, rdma.Peer{Name: "test"}, req.GetOffer())
-	return &kvdv1.ConnectResponse{Answer: answer}, err
-}
-
-func (r *realMemory) regions(transport string) *kvdv1.RegionsResponse {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	resp := &kvdv1.RegionsResponse{}
-	for id, length := range r.lengths {
-		resp.Regions = append(resp.Regions, &kvdv1.Region{Id: uint32(id), Length: length, Attr: r.attrs[id][transport]})
-	}
-	return resp
-}
-
-func (r *realMemory) writeRecord(s uint32, rec layout.Record) {
-	r.records[s].SetTerm(rec.Term)
-	r.records[s].SetServedTerm(rec.ServedTerm)
-	r.records[s].SetConfigID(rec.ConfigID)
-	r.records[s].SetApplied(rec.Applied)
-}
-
-func (r *realMemory) publish(s uint32, key string, v fakeValue) *kvdv1.Location {
-	l, resident := r.shards[s].Put(arena.Item{Key: []byte(key), Value: v.value, Version: v.version, Expiry: v.expiry})
-	r.records[s].SetApplied(v.version)
-	if !resident {
-		return nil
-	}
-	return &kvdv1.Location{
-		BootId: r.records[s].Load().BootID, LayoutGen: l.LayoutGen, Region: l.Place.Region, Offset: l.Place.Offset, Length: uint32(l.Length),
-	}
-}
-
-func (r *realMemory) unpublish(s uint32, key string, version uint64) {
-	r.shards[s].Delete([]byte(key), layout.StateDeleted)
-	r.records[s].SetApplied(version)
-}
-
-func (r *realMemory) describe(s uint32, l *kvdv1.LocalReplica) {
-	l.Slot = r.records[s].Slot()
-	if t, gen, ok := r.shards[s].Table(); ok {
-		l.Table = &kvdv1.IndexTable{
-			LayoutGen: gen, TableId: t.ID, Region: t.Place.Region, Offset: t.Place.Offset, Buckets: t.Buckets, Overflow: t.Overflow,
-		}
-	}
-}
-
 // realTransports returns constructors for each transport's server and client providers.
-func realTransports(t testing.TB) map[string]func(t testing.TB) (func(n *fakeNode) []rdma.Provider, rdma.Provider) {
-	return map[string]func(t testing.TB) (func(n *fakeNode) []rdma.Provider, rdma.Provider){
-		"shm": func(t testing.TB) (func(n *fakeNode) []rdma.Provider, rdma.Provider) {
+func realTransports(t testing.TB) map[string]func(t testing.TB) (func(n *clienttest.Node) []rdma.Provider, rdma.Provider) {
+	return map[string]func(t testing.TB) (func(n *clienttest.Node) []rdma.Provider, rdma.Provider){
+		"shm": func(t testing.TB) (func(n *clienttest.Node) []rdma.Provider, rdma.Provider) {
 			dir := t.TempDir()
-			return func(n *fakeNode) []rdma.Provider {
-				return []rdma.Provider{&shm.Provider{SocketPath: filepath.Join(dir, fmt.Sprint(n.id))}}
+			return func(n *clienttest.Node) []rdma.Provider {
+				return []rdma.Provider{&shm.Provider{SocketPath: filepath.Join(dir, fmt.Sprint(n.ID))}}
 			}, &shm.Provider{}
 		},
-		"tcp": func(testing.TB) (func(n *fakeNode) []rdma.Provider, rdma.Provider) {
-			return func(*fakeNode) []rdma.Provider { return []rdma.Provider{tcp.Provider{}} }, tcp.Provider{}
+		"tcp": func(testing.TB) (func(n *clienttest.Node) []rdma.Provider, rdma.Provider) {
+			return func(*clienttest.Node) []rdma.Provider { return []rdma.Provider{tcp.Provider{}} }, tcp.Provider{}
 		},
-		"simnic": func(t testing.TB) (func(n *fakeNode) []rdma.Provider, rdma.Provider) {
+		"simnic": func(t testing.TB) (func(n *clienttest.Node) []rdma.Provider, rdma.Provider) {
 			fabric, err := simnic.New(simnic.Config{
 				Seed: testutil.Seed(t), Delay: simnic.Range{Max: 20 * time.Microsecond}, Return: simnic.Range{Max: 20 * time.Microsecond},
 				TearOneIn: 2, Pause: simnic.Range{Max: 20 * time.Microsecond}, LoseOneIn: 2000,
 			})
 			require.NoError(t, err)
 			t.Cleanup(fabric.Close)
-			return func(n *fakeNode) []rdma.Provider {
-				return []rdma.Provider{fabric.Host(fmt.Sprint("node", n.id))}
+			return func(n *clienttest.Node) []rdma.Provider {
+				return []rdma.Provider{fabric.Host(fmt.Sprint("node", n.ID))}
 			}, fabric.Host("client")
 		},
 	}
@@ -167,7 +48,7 @@ func realTransports(t testing.TB) map[string]func(t testing.TB) (func(n *fakeNod
 
 func startReal(t testing.TB, name string, shards int) *fixture {
 	targets, reader := realTransports(t)[name](t)
-	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: shards, targets: targets})}
+	f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: shards, Targets: targets})}
 	f.c = f.dial(t, reader, nil)
 	f.ready(t)
 	return f
@@ -218,9 +99,9 @@ func TestRealTransports(t *testing.T) {
 						}
 						acked[k].Store(n)
 						if k == 0 && n%50 == 0 {
-							f.locked(func() {
+							f.Locked(func() {
 								s := uint32(n/50)%4 + 1
-								f.elect(s, f.leader[s]%3+1, f.term[s]+1)
+								f.Elect(s, f.Leader[s]%3+1, f.Term[s]+1)
 							})
 						}
 					}

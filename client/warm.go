@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -49,8 +50,8 @@ func (c *Client) Evict(ctx context.Context, prefix []byte) (CacheChanges, error)
 func (c *Client) syncPrefix(
 	ctx context.Context, op string, mode kvdv1.SyncRequest_Mode, prefix []byte, progress func(listed int64),
 ) (changes CacheChanges, err error) {
-	req := &kvdv1.SyncRequest{NamespaceId: c.cluster().namespace, Prefix: prefix, Mode: mode}
-	err = c.callOwner(ctx, op, prefix, func(call *conn.CacheCall) error {
+	req := &kvdv1.SyncRequest{NamespaceId: c.cluster.Namespace().ID, Prefix: prefix, Mode: mode}
+	err = c.cluster.CallOwner(ctx, op, prefix, func(call *conn.CacheCall) error {
 		return call.Sync(req, func(r *kvdv1.SyncResponse) {
 			changes = CacheChanges{r.GetListed(), r.GetAdded(), r.GetChanged(), r.GetRemoved()}
 			if progress != nil {
@@ -145,7 +146,7 @@ func (w *warmer) count(ctx context.Context) error {
 // eachGroup fetches the chunks of all objects in key order, in batches, and passes each finished
 // batch to f.
 func (w *warmer) eachGroup(ctx context.Context, mode kvdv1.FetchRequest_Mode, f func(context.Context, []chunkRead) error) error {
-	nodes := len(w.c.owners(ctx))
+	nodes := len(w.c.cluster.Owners(ctx))
 	maxBytes := int64(nodes) * warmGroupBytes
 	if rate := w.opts.BytesPerSecond; rate > 0 && mode == kvdv1.FetchRequest_MODE_WARM {
 		maxBytes = min(maxBytes, rate/(4*warmGroups)) // keep a quarter second's worth in flight
@@ -233,9 +234,9 @@ func (w *warmer) located(_ context.Context, reads []chunkRead) error {
 
 // report sends the warm-up's progress to one node. It ignores failures, which affect only metrics.
 func (w *warmer) report(ctx context.Context, p WarmProgress) {
-	_ = ownerOf(w.c.owners(ctx), layout.KeyHash{}, nil).callCache(ctx, func(call *conn.CacheCall) error {
+	_ = session.OwnerOf(w.c.cluster.Owners(ctx), layout.KeyHash{}, nil).CallCache(ctx, func(call *conn.CacheCall) error {
 		return call.ReportWarm(&kvdv1.WarmReport{
-			NamespaceId: w.c.cluster().namespace, DoneBytes: p.Bytes, TotalBytes: p.TotalBytes,
+			NamespaceId: w.c.cluster.Namespace().ID, DoneBytes: p.Bytes, TotalBytes: p.TotalBytes,
 		})
 	})
 }

@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/writer"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -26,7 +27,7 @@ const largeValueBytes = 256 << 10
 func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption) (version uint64, err error) {
 	o, err := mergeWriteOptions(opts)
 	if err == nil {
-		err = c.checkKey(key)
+		err = c.cluster.CheckKey(key)
 	}
 	if err != nil {
 		return 0, fmt.Errorf("put: %w", err)
@@ -42,7 +43,7 @@ func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption
 
 func (c *Client) newPut(key, value []byte, manifest bool, o WriteOption) *writeCall {
 	req := &kvdv1.PutRequest{
-		NamespaceId: c.cluster().namespace, Key: key, Value: value, Manifest: manifest,
+		NamespaceId: c.cluster.Namespace().ID, Key: key, Value: value, Manifest: manifest,
 		Precondition: o.precondition(), TtlMs: uint64((o.ttl + time.Millisecond - 1) / time.Millisecond),
 	}
 	w := c.newWrite("put", key, o)
@@ -60,7 +61,7 @@ func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o Wr
 	}
 	if !o.bulk { // a single Put's timeout includes its wait for the congestion window
 		var cancel context.CancelFunc
-		ctx, cancel = c.withDeadline(ctx)
+		ctx, cancel = c.cluster.WithDeadline(ctx)
 		defer cancel()
 	}
 	var version uint64
@@ -82,12 +83,12 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 	case o.ttl != 0:
 		err = fmt.Errorf("%w: TTL cannot be used with Delete", ErrInvalid)
 	default:
-		err = c.checkKey(key)
+		err = c.cluster.CheckKey(key)
 	}
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}
-	req := &kvdv1.DeleteRequest{NamespaceId: c.cluster().namespace, Key: key, Precondition: o.precondition()}
+	req := &kvdv1.DeleteRequest{NamespaceId: c.cluster.Namespace().ID, Key: key, Precondition: o.precondition()}
 	w := c.newWrite("delete", key, o)
 	w.frame.Op, w.stamp = &kvdv1.WriteFrame_Delete{Delete: req}, &req.Writer
 	return w.run(ctx)
@@ -122,14 +123,14 @@ func (o WriteOption) precondition() *kvdv1.Precondition {
 
 // inlineLimit returns the size in bytes of the largest value that is not split into chunks.
 func (c *Client) inlineLimit() int {
-	return cmp.Or(c.cluster().maxValue, layout.ChunkSize)
+	return cmp.Or(c.cluster.Namespace().MaxValue, layout.ChunkSize)
 }
 
 // writeCall holds the state of one Put or Delete across all of its attempts.
 type writeCall struct {
 	c         *Client
 	op        string
-	sh        *shard
+	sh        *session.Shard
 	hash      layout.KeyHash
 	opt       WriteOption
 	frame     kvdv1.WriteFrame
@@ -142,14 +143,14 @@ type writeCall struct {
 
 func (c *Client) newWrite(op string, key []byte, o WriteOption) *writeCall {
 	w := &writeCall{c: c, op: op, opt: o}
-	w.hash, w.sh = c.cluster().hashKey(key)
+	w.hash, w.sh = c.cluster.HashKey(key)
 	return w
 }
 
 // run sends the write until its outcome is known or the deadline passes. Retries reuse the sequence
 // number, so the write is applied at most once.
 func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
-	ctx, cancel := w.c.withDeadline(ctx)
+	ctx, cancel := w.c.cluster.WithDeadline(ctx)
 	defer cancel()
 	for {
 		if !w.opt.noWriter && w.ticket.WriterID == 0 {
@@ -158,12 +159,12 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 			}
 		}
 		resp, from, err := w.deliver(ctx)
-		w.sh.writer.Release(w.ticket)
+		w.c.sequencers[w.sh.ID].Release(w.ticket)
 		switch {
 		case err != nil:
 			return 0, w.finalError(err)
 		case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED:
-			w.sh.writer.Expire(w.ticket.WriterID)
+			w.c.sequencers[w.sh.ID].Expire(w.ticket.WriterID)
 			if w.ambiguous || w.opt.noWriter {
 				// An earlier attempt may have been applied, and the shard can no longer deduplicate
 				// it.
@@ -178,17 +179,17 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 }
 
 // deliver sends the write with its current writer ID and sequence number until the leader responds.
-func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *node, err error) {
-	call := leaderCall{c: w.c, sh: w.sh, op: w.op}
+func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *session.Node, err error) {
+	call := session.LeaderCall{Cluster: w.c.cluster, Shard: w.sh, Op: w.op}
 	if w.large {
 		// Use a longer timeout and backoff for large values. A node must receive the whole value
 		// before it can reject it, so early retries would make an overload worse.
-		call.timeouts = 1
-		call.overload = w.c.cfg.newBackoff(uint64(w.sh.id), w.c.cfg.RetryMax, 8*w.c.cfg.RetryMax, 0.5)
+		call.Timeouts = 1
+		call.Overload = w.c.cluster.Config().NewBackoff(uint64(w.sh.ID), w.c.cfg.RetryMax, 8*w.c.cfg.RetryMax, 0.5)
 	}
-	err = call.run(ctx, func(ctx context.Context, n *node, r *conn.Remote) error {
+	err = call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) error {
 		if !w.opt.noWriter {
-			*w.stamp = w.sh.writer.Stamp(w.ticket)
+			*w.stamp = w.c.sequencers[w.sh.ID].Stamp(w.ticket)
 		}
 		if w.sent++; w.sent > 1 {
 			w.c.count.writeRetries.Add(1)
@@ -228,8 +229,8 @@ func (w *writeCall) finalError(err error) error {
 
 // outcome converts the response to a result. It also updates the location cache and the minimum
 // applied index for Session reads.
-func (w *writeCall) outcome(resp *kvdv1.WriteResponse, from *node) (uint64, error) {
-	storeMax(&w.sh.index, max(resp.GetApplied(), resp.GetVersion()))
+func (w *writeCall) outcome(resp *kvdv1.WriteResponse, from *session.Node) (uint64, error) {
+	w.sh.Observe(max(resp.GetApplied(), resp.GetVersion()))
 	switch resp.GetOutcome() {
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED:
 		w.c.count.writes.Add(1)
@@ -237,7 +238,7 @@ func (w *writeCall) outcome(resp *kvdv1.WriteResponse, from *node) (uint64, erro
 		return resp.GetVersion(), nil
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT:
 		return 0, fmt.Errorf("%s: %w", w.op, &ConflictError{
-			Current: resp.GetVersion(), Immutable: w.c.cluster().immutable && w.opt.precondition() == nil,
+			Current: resp.GetVersion(), Immutable: w.c.cluster.Namespace().Immutable && w.opt.precondition() == nil,
 		})
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
 		return 0, fmt.Errorf("%s: %w", w.op, ErrNotFound)
@@ -250,21 +251,21 @@ func (w *writeCall) outcome(resp *kvdv1.WriteResponse, from *node) (uint64, erro
 
 // nextTicket returns the writer ID and sequence number for a new write. If the Client has no writer
 // ID in the shard, it registers one first.
-func (c *Client) nextTicket(ctx context.Context, sh *shard, op string) (writer.Ticket, error) {
+func (c *Client) nextTicket(ctx context.Context, sh *session.Shard, op string) (writer.Ticket, error) {
 	for {
-		if t, ok := sh.writer.Next(); ok {
+		if t, ok := c.sequencers[sh.ID].Next(); ok {
 			return t, nil
 		}
-		result := c.inflight.DoChan(fmt.Sprintf("writer %d", sh.id), func() (any, error) {
+		result := c.registering.DoChan(fmt.Sprintf("writer %d", sh.ID), func() (any, error) {
 			done := make(chan error, 1)
-			if !c.tasks.Go(func() { done <- c.openWriter(sh, op) }) {
+			if !c.cluster.Go(func() { done <- c.openWriter(sh, op) }) {
 				return nil, ErrClosed
 			}
 			return nil, <-done
 		})
 		select {
 		case <-ctx.Done():
-			return writer.Ticket{}, c.abortError(ctx, op, fmt.Sprintf("registering a writer in shard %d", sh.id), nil)
+			return writer.Ticket{}, c.cluster.AbortError(ctx, op, fmt.Sprintf("registering a writer in shard %d", sh.ID), nil)
 		case r := <-result:
 			// Concurrent writes share one registration, which has its own deadline. If it timed out
 			// but this caller has time left, try again.
@@ -280,19 +281,19 @@ func (c *Client) nextTicket(ctx context.Context, sh *shard, op string) (writer.T
 // openWriter registers a writer ID, which the shard uses to deduplicate retries. All waiting writes
 // share this one RPC, so it does not use any single caller's deadline. Retrying is harmless because
 // an unused writer ID expires.
-func (c *Client) openWriter(sh *shard, op string) error {
-	ctx, cancel := context.WithTimeout(c.ctx, c.cfg.CallTimeout)
+func (c *Client) openWriter(sh *session.Shard, op string) error {
+	ctx, cancel := context.WithTimeout(c.cluster.Context(), c.cfg.CallTimeout)
 	defer cancel()
-	call := leaderCall{c: c, sh: sh, op: op}
-	return call.run(ctx, func(ctx context.Context, _ *node, r *conn.Remote) error {
-		resp, err := r.KV.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: sh.id})
+	call := session.LeaderCall{Cluster: c.cluster, Shard: sh, Op: op}
+	return call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error {
+		resp, err := r.KV.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: sh.ID})
 		if err != nil {
 			return conn.Idempotent(conn.FromRPC(r.Addr, err))
 		}
 		if resp.GetWriterId() == 0 {
 			return fmt.Errorf("%w: node at %s returned no writer ID", ErrIncompatible, r.Addr)
 		}
-		sh.writer.Register(resp.GetWriterId())
+		c.sequencers[sh.ID].Register(resp.GetWriterId())
 		return nil
 	})
 }

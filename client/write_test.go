@@ -13,19 +13,20 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/writer"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/test/writetest"
 )
 
-func (f *fixture) onPutDo(do func(n *fakeNode, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error)) {
-	f.locked(func() { f.onPut = do })
+func (f *fixture) onPutDo(do func(n *clienttest.Node, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error)) {
+	f.Locked(func() { f.OnPut = do })
 }
 
 func TestPutDeleteConditions(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{shards: 4}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{Shards: 4}, netOptions{sync: true}, nil)
 		ctx := ctxFor(t, time.Minute)
 		k := []byte("a")
 		v1, err := f.c.Put(ctx, k, []byte("1"))
@@ -67,11 +68,11 @@ func TestPutDeleteConditions(t *testing.T) {
 // applied once.
 func TestWriteResponseLost(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		lost := 0
 		var stamps []string
-		f.locked(func() {
-			f.afterPut = func(_ *fakeNode, req *kvdv1.PutRequest) error {
+		f.Locked(func() {
+			f.AfterPut = func(_ *clienttest.Node, req *kvdv1.PutRequest) error {
 				stamps = append(stamps, req.GetWriter().String())
 				if lost++; lost == 1 {
 					return status.Error(codes.Unavailable, "transport is closing")
@@ -91,8 +92,8 @@ func TestWriteResponseLost(t *testing.T) {
 }
 
 func TestWriteOutcomes(t *testing.T) {
-	outcomeUnknown := failWith(codes.Unknown, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN})
-	notReady := failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
+	outcomeUnknown := clienttest.FailWith(codes.Unknown, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN})
+	notReady := clienttest.FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
 	expired := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED}
 	for _, c := range []struct {
 		name    string
@@ -130,38 +131,38 @@ func TestWriteOutcomes(t *testing.T) {
 			return expired, nil
 		}, err: ErrOutcomeUnknown, tries: 2},
 		{name: "exhausted", respond: func(int) (*kvdv1.WriteResponse, error) {
-			return nil, failWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
+			return nil, clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
 		}, err: ErrExhausted, not: ErrOutcomeUnknown},
 		{name: "backpressure", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 3 {
 				return nil, nil
 			}
-			return nil, failWith(codes.ResourceExhausted,
+			return nil, clienttest.FailWith(codes.ResourceExhausted,
 				&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 50})
 		}, tries: 3},
 		{name: "exhausted after an ambiguous attempt", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 1 {
 				return nil, outcomeUnknown
 			}
-			return nil, failWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
+			return nil, clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
 		}, err: ErrOutcomeUnknown},
 		{name: "read only", respond: func(int) (*kvdv1.WriteResponse, error) {
-			return nil, failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY})
+			return nil, clienttest.FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY})
 		}, err: ErrReadOnly},
 		{name: "denied", respond: func(int) (*kvdv1.WriteResponse, error) {
-			return nil, failWith(codes.PermissionDenied, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_DENIED})
+			return nil, clienttest.FailWith(codes.PermissionDenied, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_DENIED})
 		}, err: ErrDenied},
 	} {
 		runVirtual(t, c.name, func(t *testing.T) {
-			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+			f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 			try := 0
-			f.onPutDo(func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+			f.onPutDo(func(*clienttest.Node, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 				try++
 				return c.respond(try)
 			})
 			_, err := f.c.Put(ctxFor(t, time.Second), []byte("a"), []byte("1"), c.opts...)
 			if c.tries > 0 {
-				f.locked(func() { require.Equal(t, c.tries, try) })
+				f.Locked(func() { require.Equal(t, c.tries, try) })
 			}
 			if c.err == nil {
 				require.NoError(t, err)
@@ -180,16 +181,16 @@ func TestWriteOutcomes(t *testing.T) {
 // Writes follow leader changes, whether the old leader redirects them or is dead.
 func TestFollowsLeader(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		ctx := ctxFor(t, time.Minute)
 		_, err := f.c.Put(ctx, []byte("a"), []byte("1"))
 		require.NoError(t, err)
-		f.locked(func() { f.elect(1, 2, 6) })
+		f.Locked(func() { f.Elect(1, 2, 6) })
 		_, err = f.c.Put(ctx, []byte("a"), []byte("2"))
 		require.NoError(t, err)
 		f.want(t, "a", "2")
-		f.nodes[1].kill()
-		f.locked(func() { f.elect(1, 3, 7) })
+		f.Nodes[1].Kill()
+		f.Locked(func() { f.Elect(1, 3, 7) })
 		_, err = f.c.Put(ctx, []byte("a"), []byte("3"))
 		require.NoError(t, err)
 		f.want(t, "a", "3")
@@ -199,14 +200,14 @@ func TestFollowsLeader(t *testing.T) {
 // Canceling an in-flight write makes its outcome unknown.
 func TestCanceledWrite(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		arrived := make(chan struct{})
 		release := make(chan struct{})
-		f.onPutDo(func(n *fakeNode, _ *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
-			n.c.mu.Unlock()
+		f.onPutDo(func(n *clienttest.Node, _ *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+			n.Cluster.Mu.Unlock()
 			close(arrived)
 			<-release
-			n.c.mu.Lock()
+			n.Cluster.Mu.Lock()
 			return nil, nil
 		})
 		ctx, cancel := context.WithCancel(context.Background())
@@ -226,7 +227,7 @@ func TestCanceledWrite(t *testing.T) {
 
 func TestConcurrentWritersAndReaders(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{shards: 4}, netOptions{}, nil)
+		f := start(t, clienttest.Options{Shards: 4}, netOptions{}, nil)
 		ctx := ctxFor(t, time.Minute)
 		var wg sync.WaitGroup
 		for w := range 8 {
@@ -255,9 +256,9 @@ func TestConcurrentWritersAndReaders(t *testing.T) {
 // A conflict error says that the key is immutable only if the write had no precondition.
 func TestImmutableConflict(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
-		f.locked(func() {
-			f.onPut = func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+		f := start(t, clienttest.Options{Immutable: true}, netOptions{sync: true}, nil)
+		f.Locked(func() {
+			f.OnPut = func(*clienttest.Node, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 				return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: 7}, nil
 			}
 		})
@@ -277,9 +278,9 @@ func TestImmutableConflict(t *testing.T) {
 // than CallTimeout.
 func TestWriterRegistrationDeadline(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.CallTimeout = 200 * time.Millisecond })
-		f.locked(func() { f.elect(1, 99, 6) }) // node 99 does not exist, so there is no leader
-		elected := time.AfterFunc(time.Second, func() { f.locked(func() { f.elect(1, 2, 7) }) })
+		f := start(t, clienttest.Options{}, netOptions{}, func(c *Config) { c.CallTimeout = 200 * time.Millisecond })
+		f.Locked(func() { f.Elect(1, 99, 6) }) // node 99 does not exist, so there is no leader
+		elected := time.AfterFunc(time.Second, func() { f.Locked(func() { f.Elect(1, 2, 7) }) })
 		defer elected.Stop()
 		_, err := f.c.Put(ctxFor(t, 20*time.Second), []byte(theKey), []byte("1"))
 		require.NoError(t, err)
@@ -287,20 +288,20 @@ func TestWriterRegistrationDeadline(t *testing.T) {
 }
 
 // script installs the given handler for every write stream.
-func (f *fixture) script(serve func(n *fakeNode, stream *writetest.Server) error) {
-	f.locked(func() { f.onStream = serve })
+func (f *fixture) script(serve func(n *clienttest.Node, stream *writetest.Server) error) {
+	f.Locked(func() { f.OnStream = serve })
 }
 
 // first installs the given handler for the next write stream only.
-func (f *fixture) first(serve func(n *fakeNode, stream *writetest.Server) error) {
+func (f *fixture) first(serve func(n *clienttest.Node, stream *writetest.Server) error) {
 	served := false
-	f.script(func(n *fakeNode, stream *writetest.Server) error {
-		n.c.mu.Lock()
+	f.script(func(n *clienttest.Node, stream *writetest.Server) error {
+		n.Cluster.Mu.Lock()
 		again := served
 		served = true
-		n.c.mu.Unlock()
+		n.Cluster.Mu.Unlock()
 		if again {
-			return n.serveWrites(stream)
+			return n.ServeWrites(stream)
 		}
 		return serve(n, stream)
 	})
@@ -308,7 +309,7 @@ func (f *fixture) first(serve func(n *fakeNode, stream *writetest.Server) error)
 
 // leaderRemote returns the connection to the leader of shard 1.
 func (f *fixture) leaderRemote(t testing.TB) *conn.Remote {
-	r, err := f.c.pool.Get(f.nodes[0].addr)
+	r, err := f.c.cluster.Nodes()[0].Remote()
 	require.NoError(t, err)
 	return r
 }
@@ -320,9 +321,9 @@ func putFrame(key string, value []byte) *kvdv1.WriteFrame {
 // Concurrent writes share one stream and receive their own results in any order.
 func TestWriteResultsOutOfOrder(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		const n = 5
-		f.script(func(node *fakeNode, stream *writetest.Server) error {
+		f.script(func(node *clienttest.Node, stream *writetest.Server) error {
 			var frames []*kvdv1.WriteFrame
 			for range n {
 				frame, err := stream.Recv()
@@ -335,7 +336,7 @@ func TestWriteResultsOutOfOrder(t *testing.T) {
 				frames = append(frames, frame)
 			}
 			for i := range frames {
-				if err := stream.Send(node.frame(frames[n-1-i])); err != nil {
+				if err := stream.Send(node.Frame(frames[n-1-i])); err != nil {
 					return err
 				}
 			}
@@ -355,10 +356,10 @@ func TestWriteResultsOutOfOrder(t *testing.T) {
 			})
 		}
 		wg.Wait()
-		f.locked(func() {
-			require.Equal(t, 1, f.streams)
+		f.Locked(func() {
+			require.Equal(t, 1, f.Streams)
 			for i, v := range versions {
-				require.Equal(t, v, f.data[fmt.Sprint("key ", i)].version)
+				require.Equal(t, v, f.Data[fmt.Sprint("key ", i)].Version)
 			}
 		})
 	})
@@ -366,7 +367,7 @@ func TestWriteResultsOutOfOrder(t *testing.T) {
 
 // The way a stream ends determines whether its pending writes may have been applied.
 func TestBrokenStream(t *testing.T) {
-	notReady := failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
+	notReady := clienttest.FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
 	for _, c := range []struct {
 		name      string
 		refuse    bool // end the stream before accepting it
@@ -388,8 +389,8 @@ func TestBrokenStream(t *testing.T) {
 		{name: "unimplemented after accepting", apply: true, end: status.Error(codes.Unimplemented, "?"), ambiguous: true, class: ErrUnavailable},
 	} {
 		runVirtual(t, c.name, func(t *testing.T) {
-			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-			serve := func(n *fakeNode, stream *writetest.Server) error {
+			f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+			serve := func(n *clienttest.Node, stream *writetest.Server) error {
 				if c.refuse {
 					// Wait for the frame so that the client counts it as sent.
 					_, _ = stream.Recv()
@@ -403,7 +404,7 @@ func TestBrokenStream(t *testing.T) {
 					return err
 				}
 				if c.apply {
-					n.frame(frame)
+					n.Frame(frame)
 				}
 				return c.end
 			}
@@ -420,10 +421,10 @@ func TestBrokenStream(t *testing.T) {
 			}
 			f.first(serve)
 			before := uint64(0)
-			f.locked(func() { before = f.index[1] })
+			f.Locked(func() { before = f.Index[1] })
 			v, err := f.c.Put(ctxFor(t, time.Minute), []byte("b"), []byte("1"), IfAbsent())
 			require.NoError(t, err)
-			f.locked(func() { require.Equal(t, before+1, f.index[1], "applied once") })
+			f.Locked(func() { require.Equal(t, before+1, f.Index[1], "applied once") })
 			require.Equal(t, before+1, v)
 
 			// With NoWriter, a write whose outcome is unknown is not retried.
@@ -441,7 +442,7 @@ func TestBrokenStream(t *testing.T) {
 
 // The caller may reuse the value as soon as Put returns, even if the frame was queued.
 func TestPutDoesNotRetainValue(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+	f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 	var wg sync.WaitGroup
 	for w := range 8 {
 		wg.Go(func() {
@@ -457,10 +458,10 @@ func TestPutDoesNotRetainValue(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	f.locked(func() {
-		for key, v := range f.data {
-			for _, b := range v.value {
-				require.Equal(t, v.value[0], b, "%s is torn", key)
+	f.Locked(func() {
+		for key, v := range f.Data {
+			for _, b := range v.Value {
+				require.Equal(t, v.Value[0], b, "%s is torn", key)
 			}
 		}
 	})
@@ -468,9 +469,9 @@ func TestPutDoesNotRetainValue(t *testing.T) {
 
 func TestCloseWhileWaiting(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		read := make(chan struct{})
-		f.script(func(_ *fakeNode, stream *writetest.Server) error {
+		f.script(func(_ *clienttest.Node, stream *writetest.Server) error {
 			if _, err := stream.Recv(); err != nil {
 				return err
 			}
@@ -495,8 +496,8 @@ func TestCloseWhileWaiting(t *testing.T) {
 // Each write is conditional on the previous one, so a lost or duplicated write causes a conflict.
 func TestWritersOnBreakingStreams(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{shards: 2}, netOptions{sync: true}, nil)
-		f.script(func(n *fakeNode, stream *writetest.Server) error {
+		f := start(t, clienttest.Options{Shards: 2}, netOptions{sync: true}, nil)
+		f.script(func(n *clienttest.Node, stream *writetest.Server) error {
 			if err := stream.SendHeader(nil); err != nil {
 				return err
 			}
@@ -510,7 +511,7 @@ func TestWritersOnBreakingStreams(t *testing.T) {
 					return err
 				}
 				writes.Go(func() {
-					r := n.frame(frame)
+					r := n.Frame(frame)
 					sending.Lock()
 					defer sending.Unlock()
 					if !lost {
@@ -542,18 +543,18 @@ func TestWritersOnBreakingStreams(t *testing.T) {
 			})
 		}
 		wg.Wait()
-		f.locked(func() {
-			require.Greater(t, f.streams, 3)
-			require.EqualValues(t, 2*10+64*21, f.index[1]+f.index[2], "each write must be applied exactly once")
+		f.Locked(func() {
+			require.Greater(t, f.Streams, 3)
+			require.EqualValues(t, 2*10+64*21, f.Index[1]+f.Index[2], "each write must be applied exactly once")
 		})
 	})
 }
 
 // BenchmarkPut measures client and gRPC overhead against a node that does no work.
 func BenchmarkPut(b *testing.B) {
-	f := start(b, fakeOptions{}, netOptions{sync: true}, nil)
+	f := start(b, clienttest.Options{}, netOptions{sync: true}, nil)
 	done := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: 1, Applied: 1}
-	f.onPutDo(func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) { return done, nil })
+	f.onPutDo(func(*clienttest.Node, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) { return done, nil })
 	ctx := context.Background()
 	key, value := []byte("a"), make([]byte, 1024)
 	b.ReportAllocs()
@@ -566,13 +567,13 @@ func BenchmarkPut(b *testing.B) {
 
 // resetWriteStreams makes the next write open a new stream.
 func (f *fixture) resetWriteStreams() {
-	f.c.writes = writer.NewStreams(f.c.ctx, &f.c.tasks, f.c.cfg.Jitter)
+	f.c.writes = writer.NewStreams(f.c.cluster.Context(), f.c.cluster.Tasks(), f.c.cfg.Jitter)
 }
 
 func TestWriteTimeoutIsAmbiguous(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		f.script(func(_ *fakeNode, stream *writetest.Server) error {
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+		f.script(func(_ *clienttest.Node, stream *writetest.Server) error {
 			<-stream.Context().Done()
 			return stream.Context().Err()
 		})

@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/writer"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -55,7 +56,7 @@ func (c *Client) PutMany(ctx context.Context, entries []Entry, opts ...WriteOpti
 	opts = append([]WriteOption{{bulk: true}}, opts...)
 	o, err := mergeWriteOptions(opts)
 	small := func(e Entry) bool {
-		return err == nil && !o.noWriter && len(e.Value) <= min(maxRunValueBytes, c.inlineLimit()) && c.checkKey(e.Key) == nil
+		return err == nil && !o.noWriter && len(e.Value) <= min(maxRunValueBytes, c.inlineLimit()) && c.cluster.CheckKey(e.Key) == nil
 	}
 	return c.writeMany(ctx, entries, small, func(r *writeRun, results []WriteResult) {
 		if i := r.indexes[0]; len(r.indexes) == 1 {
@@ -80,7 +81,7 @@ func (c *Client) DeleteMany(ctx context.Context, keys [][]byte, opts ...WriteOpt
 
 // writeRun is a set of entries with distinct keys in one shard. One goroutine writes them.
 type writeRun struct {
-	sh      *shard
+	sh      *session.Shard
 	indexes []int     // positions in the batch
 	bytes   int       // total size of the values
 	after   *writeRun // an earlier writeRun that writes one of these keys and must finish first
@@ -90,10 +91,10 @@ type writeRun struct {
 // planRuns divides the entries into writeRuns by shard. An entry gets its own writeRun if the small
 // callback returns false for it, or if an earlier entry has the same key.
 func (c *Client) planRuns(entries []Entry, small func(Entry) bool) (runs []*writeRun) {
-	open := map[*shard]*writeRun{}
+	open := map[*session.Shard]*writeRun{}
 	latest := make(map[layout.KeyHash]*writeRun, len(entries))
 	for i, e := range entries {
-		hash, sh := c.cluster().hashKey(e.Key)
+		hash, sh := c.cluster.HashKey(e.Key)
 		r, after := open[sh], latest[hash]
 		if alone := after != nil || !small(e); alone || r == nil || len(r.indexes) == maxRunWrites {
 			r = &writeRun{sh: sh, after: after}
@@ -115,7 +116,7 @@ func (c *Client) writeMany(
 	var (
 		results = make([]WriteResult, len(entries))
 		window  = semaphore.NewWeighted(maxBatchBytes)
-		shards  = map[*shard]*semaphore.Weighted{}
+		shards  = map[*session.Shard]*semaphore.Weighted{}
 		// down holds the errors of shards that timed out. Their remaining writes fail immediately
 		// instead of waiting for a full CallTimeout each.
 		down sync.Map
@@ -128,7 +129,7 @@ func (c *Client) writeMany(
 		}
 		shardWindow, writes := shards[r.sh], int64(len(r.indexes))
 		if shardWindow.Acquire(ctx, writes) != nil || window.Acquire(ctx, cost) != nil {
-			failWrites(results, r.indexes, c.abortError(ctx, "write", "not started", nil))
+			failWrites(results, r.indexes, c.cluster.AbortError(ctx, "write", "not started", nil))
 			continue
 		}
 		r.done.Add(1)
@@ -141,7 +142,7 @@ func (c *Client) writeMany(
 			}
 			if cause, ok := down.Load(r.sh); ok {
 				failWrites(results, r.indexes,
-					fmt.Errorf("%w: not sent because another write to shard %d failed: %v", ErrUnavailable, r.sh.id, cause))
+					fmt.Errorf("%w: not sent because another write to shard %d failed: %v", ErrUnavailable, r.sh.ID, cause))
 				return
 			}
 			write(r, results)
@@ -165,7 +166,7 @@ func failWrites(results []WriteResult, indexes []int, err error) {
 // putRun sends all puts of a writeRun together and returns the first error of that attempt. It
 // retries each put that got no result individually, with the same writer ID and sequence number.
 func (c *Client) putRun(ctx context.Context, r *writeRun, entries []Entry, o WriteOption, results []WriteResult) (err error) {
-	ctx, cancel := c.withDeadline(ctx)
+	ctx, cancel := c.cluster.WithDeadline(ctx)
 	defer cancel()
 	calls := make([]*writeCall, 0, len(r.indexes))
 	for j, i := range r.indexes {
@@ -176,17 +177,17 @@ func (c *Client) putRun(ctx context.Context, r *writeRun, entries []Entry, o Wri
 		}
 		calls = append(calls, w)
 	}
-	attempt := func(ctx context.Context, n *node, remote *conn.Remote) (first error) {
+	attempt := func(ctx context.Context, n *session.Node, remote *conn.Remote) (first error) {
 		pending := make([]writer.Pending, len(calls))
 		for j, w := range calls {
-			*w.stamp, w.sent = r.sh.writer.Stamp(w.ticket), 1
+			*w.stamp, w.sent = c.sequencers[r.sh.ID].Stamp(w.ticket), 1
 			pending[j] = c.writes.Start(ctx, remote, &w.frame)
 		}
 		for j, w := range calls {
 			if resp, err := pending[j].Wait(ctx); err != nil {
 				w.ambiguous, first = conn.MayHaveApplied(err), cmp.Or(first, err)
 			} else if resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED {
-				r.sh.writer.Release(w.ticket)
+				c.sequencers[r.sh.ID].Release(w.ticket)
 				result := &results[r.indexes[j]]
 				result.Version, result.Err = w.outcome(resp, n)
 				calls[j] = nil
@@ -194,11 +195,11 @@ func (c *Client) putRun(ctx context.Context, r *writeRun, entries []Entry, o Wri
 		}
 		return first
 	}
-	if err = cmp.Or(err, ctx.Err(), c.ctx.Err()); err == nil {
-		err = (&leaderCall{c: c, sh: r.sh}).try(ctx, attempt)
+	if err = cmp.Or(err, ctx.Err(), c.cluster.Context().Err()); err == nil {
+		err = (&session.LeaderCall{Cluster: c.cluster, Shard: r.sh}).Try(ctx, attempt)
 	}
 	if conn.Overloaded(err) {
-		c.pauseFor(ctx, conn.RetryAfter(err))
+		c.cluster.Pause(ctx, conn.RetryAfter(err))
 	}
 	var retries sync.WaitGroup
 	for j, w := range calls {

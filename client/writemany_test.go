@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/clienttest"
 )
 
 func numberedEntries(n, keys int) (entries []Entry) {
@@ -22,13 +23,13 @@ func numberedEntries(n, keys int) (entries []Entry) {
 
 func TestWriteMany(t *testing.T) {
 	runVirtual(t, "results and order under backpressure", func(t *testing.T) {
-		f := start(t, fakeOptions{shards: 4}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{Shards: 4}, netOptions{sync: true}, nil)
 		var puts atomic.Int32
-		f.onPutDo(func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+		f.onPutDo(func(*clienttest.Node, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 			if puts.Add(1) > 5 {
 				return nil, nil
 			}
-			return nil, failWith(codes.ResourceExhausted,
+			return nil, clienttest.FailWith(codes.ResourceExhausted,
 				&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 50})
 		})
 		results := f.c.PutMany(t.Context(), append(numberedEntries(300, 10), Entry{}))
@@ -49,14 +50,14 @@ func TestWriteMany(t *testing.T) {
 		require.ErrorIs(t, f.c.PutMany(ctx, numberedEntries(1, 1))[0].Err, context.Canceled)
 	})
 	runVirtual(t, "a run whose results are lost is applied once", func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		var puts atomic.Int32
-		f.locked(func() {
-			f.afterPut = func(*fakeNode, *kvdv1.PutRequest) error {
+		f.Locked(func() {
+			f.AfterPut = func(*clienttest.Node, *kvdv1.PutRequest) error {
 				if puts.Add(1) > 3 {
 					return nil
 				}
-				return failWith(codes.Unknown, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN})
+				return clienttest.FailWith(codes.Unknown, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN})
 			}
 		})
 		for _, r := range f.c.PutMany(t.Context(), numberedEntries(20, 20), IfAbsent()) {
@@ -65,9 +66,9 @@ func TestWriteMany(t *testing.T) {
 		require.EqualValues(t, 3, f.c.Stats().WriteRetries)
 	})
 	runVirtual(t, "an unavailable shard times out once", func(t *testing.T) {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = time.Second })
-		for _, n := range f.nodes {
-			f.partition(n.id)
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = time.Second })
+		for _, n := range f.Nodes {
+			f.Partition(n.ID)
 		}
 		began := time.Now()
 		for _, r := range f.c.PutMany(t.Context(), numberedEntries(20, 1)) {

@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -37,7 +38,7 @@ type Writer struct {
 func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*Writer, error) {
 	o, err := mergeWriteOptions(opts)
 	if err == nil {
-		err = c.checkKey(key)
+		err = c.cluster.CheckKey(key)
 	}
 	if err == nil && c.Origin() != "" { // fail early; do not wait for a node to reject the data
 		err = fmt.Errorf("%w: namespace %s is a read-only cache of origin %s; write to the origin or to a replicated namespace",
@@ -71,11 +72,11 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 // begin starts a chunked upload and moves the buffered bytes into it.
 func (w *Writer) begin() (err error) {
 	w.upload, err = upload.Begin(w.ctx, w.c.callForUpload, &kvdv1.BeginUploadRequest{
-		NamespaceId: w.c.cluster().namespace, Key: w.key, Precondition: w.opt.precondition(),
+		NamespaceId: w.c.cluster.Namespace().ID, Key: w.key, Precondition: w.opt.precondition(),
 	}, w.c.inlineLimit())
 	if conflict := (*upload.ConflictError)(nil); errors.As(err, &conflict) {
-		_, sh := w.c.cluster().hashKey(w.key)
-		storeMax(&sh.index, conflict.Applied)
+		_, sh := w.c.cluster.HashKey(w.key)
+		sh.Observe(conflict.Applied)
 		return fmt.Errorf("put: %w", &ConflictError{Current: conflict.Version})
 	}
 	if err == nil {
@@ -87,14 +88,14 @@ func (w *Writer) begin() (err error) {
 
 // callForUpload implements upload.Caller.
 func (c *Client) callForUpload(ctx context.Context, key []byte, rpc upload.RPC) error {
-	ctx, cancel := c.withDeadline(ctx)
+	ctx, cancel := c.cluster.WithDeadline(ctx)
 	defer cancel()
-	_, sh := c.cluster().hashKey(key)
+	_, sh := c.cluster.HashKey(key)
 	// A request may have to wait behind the upload's other chunks. Starting with timeouts set to 1
 	// doubles the timeout of the first attempt.
-	call := leaderCall{c: c, sh: sh, op: "put", timeouts: 1}
+	call := session.LeaderCall{Cluster: c.cluster, Shard: sh, Op: "put", Timeouts: 1}
 	run := func() error {
-		return call.run(ctx, func(ctx context.Context, _ *node, r *conn.Remote) error { return rpc(ctx, r) })
+		return call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error { return rpc(ctx, r) })
 	}
 	if !layout.IsChunkKey(key) {
 		return run()

@@ -25,6 +25,7 @@ var (
 	ErrCorrupt          = errors.New("corrupt")
 	ErrReadOnly         = fmt.Errorf("read only: %w", ErrUnavailable)
 	ErrNoLeader         = fmt.Errorf("no leader: %w", ErrUnavailable)
+	ErrNoRDMA           = fmt.Errorf("RDMA is required: %w", ErrUnavailable)
 	ErrClosed           = errors.New("client closed")
 
 	ErrChanged           = errors.New("value changed during the read")
@@ -32,6 +33,11 @@ var (
 	ErrOriginDenied      = fmt.Errorf("%w: access denied", ErrOrigin)
 	ErrOriginUnavailable = fmt.Errorf("%w: %w", ErrOrigin, ErrUnavailable)
 )
+
+// Retryable reports whether a call that failed with err is safe to repeat and may succeed.
+func Retryable(err error) bool {
+	return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrExhausted)
+}
 
 // Error is a classified RPC failure. It unwraps to Class.
 type Error struct {

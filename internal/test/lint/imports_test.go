@@ -26,7 +26,7 @@ var layers = map[string][]string{
 		"repair", "salvage",
 		"snapshot", "replica", "integrity", "session", "kv", "cache", "sweeper", "quota", "controller", "grpcapi",
 	},
-	"client": {"conn", "loccache", "writer", "upload"},
+	"client": {"conn", "loccache", "writer", "session", "upload", "clienttest"},
 }
 
 // utilities may be imported by any package, so they import only each other.
@@ -57,6 +57,8 @@ var allowed = map[string][]string{
 	"client":            {"api/...", "rdma/...", "storage/layout", "client/internal/..."},
 	"client/admin":      {"api/...", "client/...", "storage/layout"},
 	"client/clientprom": {"client"},
+
+	"client/internal/clienttest": {"api/...", "client/internal/...", "internal/test/...", "rdma", "storage/..."},
 
 	"internal/app/agent":      {"client"},
 	"internal/app/backup":     {"api/...", "storage/layout"},

@@ -1,4 +1,4 @@
-package client
+package session
 
 import (
 	"testing"
@@ -32,7 +32,7 @@ func TestQuorum(t *testing.T) {
 				}
 			}
 		}
-		require.Equal(t, c.want, q.reached(set), "%v %v %v", c.in, c.out, c.have)
+		require.Equal(t, c.want, q.Reached(set), "%v %v %v", c.in, c.out, c.have)
 	}
 	_, _, ok := makeQuorum(nil, nil)
 	require.False(t, ok)

@@ -1,4 +1,4 @@
-package client
+package session
 
 import (
 	"context"
@@ -41,6 +41,9 @@ func newReadLog() *readLog {
 	return &readLog{started: make(chan struct{}, 1), batched: make(chan struct{}, 1)}
 }
 
+// NoteRead records a one-sided read for the next report to the node.
+func (s *Session) NoteRead(key layout.KeyTag, size int) { s.reads.add(key, size) }
+
 // add records a read that found a value of the given size. It neither blocks nor allocates.
 func (l *readLog) add(key layout.KeyTag, size int) {
 	l.bytes.Add(uint64(size))
@@ -75,13 +78,13 @@ func (l *readLog) drain() ([]uint64, *kvdv1.ClientUsage) {
 
 // runReports tells the node which keys were read one-sidedly, until the session's connection
 // closes. It is idle while there are no reads to report.
-func (s *session) runReports() {
+func (s *Session) runReports() {
 	batched := s.reads.batched // set to nil below while the node has spare memory
 	interval := reportInterval
 	for {
 		select {
 		case <-s.reads.started:
-		case <-s.conn.Done():
+		case <-s.Conn.Done():
 			return
 		case <-s.c.ctx.Done():
 			return
@@ -109,11 +112,11 @@ func (s *session) runReports() {
 
 // report tells the node about the reads since the last report. It returns nil on failure and does
 // not retry, because a lost report affects only statistics and the choice of what to evict.
-func (s *session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
+func (s *Session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 	ctx, cancel := context.WithTimeout(s.c.ctx, timeout)
 	defer cancel()
 	keys, usage := s.reads.drain()
-	usage.Transport = s.c.transportNames[s.via]
+	usage.Transport = s.c.transportNames[s.Via]
 	if usage.Fallback = s.fallback(); usage.Fallback != "" {
 		usage.FallbackDetail = s.note
 	}
@@ -123,7 +126,7 @@ func (s *session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 
 // announce tells the node which transport the session uses, even if there are no reads to report.
 // It sleeps first so that a late report from the previous session cannot overwrite this one.
-func (s *session) announce() {
+func (s *Session) announce() {
 	if syncutil.Sleep(s.c.ctx, 2*reportInterval) && !s.ended.Load() {
 		s.report(s.c.cfg.DialTimeout)
 	}
@@ -131,12 +134,12 @@ func (s *session) announce() {
 
 // fallback returns the reason why s does not use a faster transport, or "" if no faster transport
 // was an option.
-func (s *session) fallback() string {
+func (s *Session) fallback() string {
 	if s.remote.Relayed() {
 		return "relayed"
 	}
 	for _, p := range s.skipped {
-		if p.why.fallback() || s.conn == nil && s.c.cfg.Transport != TransportAuto {
+		if p.why.fallback() || s.Conn == nil && s.c.cfg.Transport != TransportAuto {
 			return p.why.String()
 		}
 	}
@@ -145,10 +148,10 @@ func (s *session) fallback() string {
 
 // flushReports reports all remaining reads to the nodes, so that the reads of short-lived processes
 // are counted too.
-func (c *Client) flushReports() {
+func (c *Cluster) flushReports() {
 	var wg sync.WaitGroup
-	for _, s := range c.liveSessions() {
-		if s.conn != nil && s.reads.reads.Load() > 0 {
+	for _, s := range c.Sessions() {
+		if s.Conn != nil && s.reads.reads.Load() > 0 {
 			wg.Go(func() { s.report(closeReportTimeout) })
 		}
 	}

@@ -1,4 +1,4 @@
-package client
+package session
 
 import (
 	"context"
@@ -6,11 +6,12 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// NodeProbe holds the results of [Client.ProbeTransports] for one node.
+// NodeProbe holds the results of [Cluster.ProbeTransports] for one node.
 type NodeProbe struct {
 	NodeID   uint64
 	Address  string
@@ -49,30 +50,27 @@ const probeTwoSided = "two_sided"
 // ProbeTransports tests every transport to every known node. It times the given number of control
 // record READs on each, and a tenth as many RPCs on gRPC. It opens separate one-sided connections
 // and skips transports that Config.RequireTLS excludes.
-func (c *Client) ProbeTransports(ctx context.Context, reads int) []NodeProbe {
+func (c *Cluster) ProbeTransports(ctx context.Context, reads int) []NodeProbe {
 	var list []NodeProbe
-	for _, n := range c.sortedNodes() {
-		select {
-		case <-n.tried:
-		case <-ctx.Done():
-		}
+	for _, n := range c.Nodes() {
+		n.AwaitFirstAttempt(ctx)
 		list = append(list, c.probeNode(ctx, n, max(reads, 1)))
 	}
 	return list
 }
 
-func (c *Client) probeNode(ctx context.Context, n *node, reads int) NodeProbe {
-	e := NodeProbe{NodeID: n.id, Address: n.addr()}
+func (c *Cluster) probeNode(ctx context.Context, n *Node, reads int) NodeProbe {
+	e := NodeProbe{NodeID: n.ID, Address: n.Addr()}
 	s := n.sess.Load()
 	if s == nil || s.ended.Load() {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if e.Err = n.mu.err; e.Err == nil {
-			e.Err = fmt.Errorf("%w: node at %s did not respond in time", ErrUnavailable, n.mu.addr)
+			e.Err = fmt.Errorf("%w: node at %s did not respond in time", conn.ErrUnavailable, n.mu.addr)
 		}
 		return e
 	}
-	e.Address, e.Transport, e.Reason = s.remote.Addr, c.transportNames[s.via], s.note
+	e.Address, e.Transport, e.Reason = s.remote.Addr, c.transportNames[s.Via], s.note
 	e.SameHost = sameHost(c.cfg.HostID, s.stream.opened.GetHostId())
 	for i, t := range c.transports {
 		e.Results = append(e.Results, c.probeTransport(ctx, s, i, t, reads))
@@ -82,7 +80,7 @@ func (c *Client) probeNode(ctx context.Context, n *node, reads int) NodeProbe {
 }
 
 // probeTransport measures one transport on a temporary connection that shares the session's stream.
-func (c *Client) probeTransport(ctx context.Context, current *session, i int, t *transport, reads int) ProbeResult {
+func (c *Cluster) probeTransport(ctx context.Context, current *Session, i int, t *transport, reads int) ProbeResult {
 	result := ProbeResult{Transport: t.name, Confidential: !t.plain, Bytes: layout.RecordSize}
 	opened := current.stream.opened
 	unusable := func(reason, detail string) ProbeResult {
@@ -113,7 +111,7 @@ func (c *Client) probeTransport(ctx context.Context, current *session, i int, t 
 		for range reads + reads/10 {
 			b.Reset()
 			posted := time.Now()
-			s.conn.Post(b)
+			s.Conn.Post(b)
 			if !b.Wait(ctx, c.cfg.StallTimeout) {
 				return fmt.Errorf("%w: READ did not complete", rdma.ErrTimeout)
 			}
@@ -134,7 +132,7 @@ func (c *Client) probeTransport(ctx context.Context, current *session, i int, t 
 }
 
 // probeGRPC measures the latency of a small RPC.
-func (c *Client) probeGRPC(ctx context.Context, current *session, calls int) ProbeResult {
+func (c *Cluster) probeGRPC(ctx context.Context, current *Session, calls int) ProbeResult {
 	result := ProbeResult{Transport: TransportGRPC, Confidential: c.cfg.TLS != nil}
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
 	defer cancel()
@@ -142,7 +140,7 @@ func (c *Client) probeGRPC(ctx context.Context, current *session, calls int) Pro
 	var times []time.Duration
 	for range calls {
 		began := time.Now()
-		if err := s.fetchRoutes(ctx, []uint32{1}); err != nil {
+		if err := s.FetchRoutes(ctx, []uint32{1}); err != nil {
 			result.Reason, result.Detail = classifyPath(err).String(), err.Error()
 			return result
 		}

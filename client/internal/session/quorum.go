@@ -1,10 +1,10 @@
-package client
+package session
 
 import "math/bits"
 
-// maxVoters is the largest number of voters for which the client can do a one-sided quorum check.
+// MaxVoters is the largest number of voters for which the client can do a one-sided quorum check.
 // It counts both halves of a joint configuration.
-const maxVoters = 8
+const MaxVoters = 8
 
 // quorum represents a Raft configuration as bitmasks of voters. A joint configuration requires a
 // majority of both the incoming and the outgoing voters. Learners are excluded.
@@ -12,8 +12,8 @@ type quorum struct {
 	incoming, outgoing uint8 // outgoing is zero unless the configuration is joint
 }
 
-// reached reports whether the voters in the given bitmask form a quorum.
-func (q quorum) reached(set uint8) bool {
+// Reached reports whether the voters in the given bitmask form a quorum.
+func (q quorum) Reached(set uint8) bool {
 	return majority(set, q.incoming) && (q.outgoing == 0 || majority(set, q.outgoing))
 }
 
@@ -35,7 +35,7 @@ func makeQuorum(incoming, outgoing []uint64) (ids []uint64, q quorum, ok bool) {
 	for half, list := range [2][]uint64{incoming, outgoing} {
 		for _, id := range list {
 			i := number(id)
-			if i >= maxVoters {
+			if i >= MaxVoters {
 				return nil, quorum{}, false
 			}
 			if half == 0 {

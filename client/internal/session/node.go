@@ -1,4 +1,4 @@
-package client
+package session
 
 import (
 	"context"
@@ -14,13 +14,13 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// node maintains the session with one cluster member.
-type node struct {
-	c            *Client
-	id           uint64
-	ctx          context.Context // canceled when the node is removed or the Client closes
+// Node maintains the session with one cluster member.
+type Node struct {
+	c            *Cluster
+	ID           uint64
+	ctx          context.Context // canceled when the node is removed or the Cluster closes
 	cancel       context.CancelFunc
-	sess         atomic.Pointer[session] // nil while disconnected
+	sess         atomic.Pointer[Session] // nil while disconnected
 	unresponsive atomic.Bool             // recent calls timed out
 	silentSince  atomic.Int64            // time of the first of consecutive timeouts, or zero
 	avoidUntil   atomic.Int64            // until this time, chunks are requested from other nodes
@@ -29,7 +29,7 @@ type node struct {
 		addr        string // last working or advertised address
 		sessions    uint64 // total sessions opened
 		connections uint64 // total one-sided connections
-		last        *session
+		last        *Session
 		err         error                // why there is no session
 		loggedAt    map[string]time.Time // when each transport choice was last logged
 	}
@@ -48,36 +48,37 @@ const (
 	transportLogInterval = 10 * time.Minute
 )
 
-func (n *node) addr() string {
+// Addr returns the node's gRPC address.
+func (n *Node) Addr() string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.mu.addr
 }
 
-// live returns the node's usable session, or nil. An ended session stays in n.sess until node.run
+// Live returns the node's usable session, or nil. An ended session stays in n.sess until Node.run
 // removes it; ignoring it here keeps routing independent of goroutine scheduling.
-func (n *node) live() *session {
+func (n *Node) Live() *Session {
 	if s := n.sess.Load(); s != nil && !s.ended.Load() {
 		return s
 	}
 	return nil
 }
 
-// remote returns the node's gRPC connection.
-func (n *node) remote() (*conn.Remote, error) { return n.c.pool.Get(n.addr()) }
+// Remote returns the node's gRPC connection.
+func (n *Node) Remote() (*conn.Remote, error) { return n.c.pool.Get(n.Addr()) }
 
 // run keeps a session with the node open until the lifetime context is done. The caller may pass in
 // a session that is already open and in use.
-func (n *node) run(lifetime context.Context, first *session) {
+func (n *Node) run(lifetime context.Context, first *Session) {
 	defer n.markTried() // in case the node is removed before the first attempt
-	pause := n.c.cfg.newBackoff(n.id, reopenMin, reopenMax, 0.5)
+	pause := n.c.cfg.NewBackoff(n.ID, reopenMin, reopenMax, 0.5)
 	timeouts := 0
 	for s := first; lifetime.Err() == nil; s = nil {
 		var err error
 		if s == nil {
 			// Double the timeout each time it expires. When many clients start at once, the node is
 			// slow, and giving up early would only add to its load.
-			timeout, began := n.c.rpcTimeout(min(timeouts, maxOpenDoublings)), time.Now()
+			timeout, began := n.c.RPCTimeout(min(timeouts, maxOpenDoublings)), time.Now()
 			if s, err = n.open(lifetime, timeout); err == nil {
 				timeouts = 0
 				n.publish(s, nil)
@@ -95,7 +96,7 @@ func (n *node) run(lifetime context.Context, first *session) {
 		}
 		n.setErr(err)
 		d := pause.Next()
-		if errors.Is(err, ErrDenied) {
+		if errors.Is(err, conn.ErrDenied) {
 			d = max(d, reopenDenied)
 		}
 		if !syncutil.Sleep(lifetime, d) {
@@ -104,7 +105,15 @@ func (n *node) run(lifetime context.Context, first *session) {
 	}
 }
 
-func (n *node) markTried() {
+// AwaitFirstAttempt waits until the first attempt to open a session has ended or ctx is done.
+func (n *Node) AwaitFirstAttempt(ctx context.Context) {
+	select {
+	case <-n.tried:
+	case <-ctx.Done():
+	}
+}
+
+func (n *Node) markTried() {
 	select {
 	case <-n.tried:
 	default:
@@ -114,12 +123,12 @@ func (n *node) markTried() {
 
 // publish makes s available to reads. If s replaces another session on the same gRPC stream, that
 // session is passed as the second argument.
-func (n *node) publish(s, before *session) {
+func (n *Node) publish(s, before *Session) {
 	n.mu.Lock()
 	if before == nil {
 		n.mu.sessions++
 	}
-	if s.conn != nil {
+	if s.Conn != nil {
 		n.mu.connections++
 	}
 	n.mu.last = s
@@ -130,7 +139,7 @@ func (n *node) publish(s, before *session) {
 	n.sess.Store(s)
 	s.published.Store(true)
 	n.c.tasks.Go(s.announce)
-	if s.conn != nil {
+	if s.Conn != nil {
 		n.c.tasks.Go(s.runReports)
 	}
 	if before != nil {
@@ -148,7 +157,7 @@ func (n *node) publish(s, before *session) {
 // countFallbacks increments the fallback counter of each transport that session s could not use,
 // unless the previous session skipped that transport for the same reason. Not every reason counts
 // as a fallback.
-func (n *node) countFallbacks(s, before *session) {
+func (n *Node) countFallbacks(s, before *Session) {
 	for _, p := range s.skipped {
 		known := before != nil && slices.ContainsFunc(before.skipped, func(o skippedTransport) bool {
 			return o.transport == p.transport && o.why == p.why
@@ -157,14 +166,14 @@ func (n *node) countFallbacks(s, before *session) {
 		// Config.Transport requested it explicitly.
 		missed := p.why.fallback() || p.why == pathNotServed && n.c.cfg.Transport != TransportAuto
 		if missed && !known {
-			n.c.count.paths[p.transport+1][p.why].Add(1)
+			n.c.pathFallbacks[p.transport+1][p.why].Add(1)
 		}
 	}
 }
 
 // serve maintains an active session until its gRPC stream ends. It replaces failed connections and
 // periodically tries to return to a preferred transport.
-func (n *node) serve(lifetime context.Context, s *session) error {
+func (n *Node) serve(lifetime context.Context, s *Session) error {
 	st := s.stream
 	err := func() error {
 		for {
@@ -182,17 +191,17 @@ func (n *node) serve(lifetime context.Context, s *session) error {
 	st.stop()
 	if lifetime.Err() == nil {
 		n.c.cfg.Logger.Info("session ended",
-			slog.Uint64("node", n.id), slog.String("address", s.remote.Addr), slog.Any("err", err))
+			slog.Uint64("node", n.ID), slog.String("address", s.remote.Addr), slog.Any("err", err))
 	}
 	return err
 }
 
 // await blocks until s is replaced by a session with a new one-sided connection, and returns that
 // session. If the underlying gRPC stream ends first, await returns the error.
-func (n *node) await(lifetime context.Context, s *session) (next *session, err error) {
+func (n *Node) await(lifetime context.Context, s *Session) (next *Session, err error) {
 	var connDone <-chan struct{}
-	if s.conn != nil {
-		connDone = s.conn.Done()
+	if s.Conn != nil {
+		connDone = s.Conn.Done()
 	}
 	for {
 		var retry <-chan time.Time
@@ -205,14 +214,14 @@ func (n *node) await(lifetime context.Context, s *session) (next *session, err e
 		case err = <-s.stream.ended:
 			err = conn.FromRPC(s.remote.Addr, err)
 		case <-connDone:
-			s.fail(s.conn.Err()) // keeps the cause if the session has already failed
+			s.Fail(s.Conn.Err()) // keeps the cause if the session has already failed
 			connDone = nil
 		case <-s.broken:
 			next, err = n.replace(lifetime, s, *s.fault.Load())
 		case <-retry:
 			next = n.upgrade(lifetime, s)
 		case <-lifetime.Done():
-			err = ErrClosed
+			err = conn.ErrClosed
 		}
 		if timer != nil {
 			timer.Stop()
@@ -225,8 +234,8 @@ func (n *node) await(lifetime context.Context, s *session) (next *session, err e
 
 // replace negotiates a new one-sided connection over the session's gRPC stream after the old one
 // has failed with err. It returns err if the stream is unusable too.
-func (n *node) replace(lifetime context.Context, s *session, err error) (*session, error) {
-	if s.conn == nil || conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || lifetime.Err() != nil {
+func (n *Node) replace(lifetime context.Context, s *Session, err error) (*Session, error) {
+	if s.Conn == nil || conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || lifetime.Err() != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(lifetime, n.c.cfg.ConnectTimeout)
@@ -236,7 +245,7 @@ func (n *node) replace(lifetime context.Context, s *session, err error) (*sessio
 	// transport is healthy. The error does not always show that cause, because verbs reports a lost
 	// connection.
 	if why := classifyPath(err); why != pathLost || !s.hasReleasedRegion(ctx) {
-		next.undo = []pathUndo{{s.via - 1, s.boot.failed(s.via-1, why, err.Error())}}
+		next.undo = []pathUndo{{s.Via - 1, s.boot.failed(s.Via-1, why, err.Error())}}
 	}
 	if next.prepare(ctx, len(n.c.transports)) != nil {
 		next.close()
@@ -246,20 +255,20 @@ func (n *node) replace(lifetime context.Context, s *session, err error) (*sessio
 }
 
 // upgrade returns a session on a transport preferred over the current one, or nil if none works.
-func (n *node) upgrade(lifetime context.Context, s *session) *session {
+func (n *Node) upgrade(lifetime context.Context, s *Session) *Session {
 	limit := len(n.c.transports)
-	if s.conn != nil {
-		limit = s.via - 1
+	if s.Conn != nil {
+		limit = s.Via - 1
 	}
 	ctx, cancel := context.WithTimeout(lifetime, n.c.cfg.ConnectTimeout)
 	defer cancel()
 	next := n.c.newSession(s.remote, s.stream)
 	next.connect(ctx, limit)
-	if next.conn == nil {
+	if next.Conn == nil {
 		return nil
 	}
-	if err := next.fetchRoutes(ctx, nil); err != nil {
-		s.boot.failed(next.via-1, classifyPath(err), err.Error())
+	if err := next.FetchRoutes(ctx, nil); err != nil {
+		s.boot.failed(next.Via-1, classifyPath(err), err.Error())
 		next.close()
 		return nil
 	}
@@ -267,15 +276,15 @@ func (n *node) upgrade(lifetime context.Context, s *session) *session {
 }
 
 // retire closes a replaced session after giving its in-flight READs time to complete.
-func (n *node) retire(s *session) {
-	if s.conn == nil {
+func (n *Node) retire(s *Session) {
+	if s.Conn == nil {
 		return
 	}
 	linger := func() {
-		t := time.NewTimer(attemptTimeout)
+		t := time.NewTimer(AttemptTimeout)
 		defer t.Stop()
 		select {
-		case <-s.conn.Done():
+		case <-s.Conn.Done():
 		case <-s.broken:
 		case <-t.C:
 		case <-n.c.ctx.Done():
@@ -289,10 +298,10 @@ func (n *node) retire(s *session) {
 
 // logTransport logs the session's transport. If the same choice was logged recently, it uses the
 // debug level.
-func (n *node) logTransport(s *session) {
-	via := n.c.transportNames[s.via]
+func (n *Node) logTransport(s *Session) {
+	via := n.c.transportNames[s.Via]
 	choice, level := via, slog.LevelInfo
-	if s.why == reasonNoTransport {
+	if s.noTransport {
 		level = slog.LevelWarn
 	}
 	for _, p := range s.skipped {
@@ -313,9 +322,9 @@ func (n *node) logTransport(s *session) {
 	}
 	log := func(level slog.Level) {
 		n.c.cfg.Logger.Log(context.Background(), level, "node is read over "+via,
-			slog.Uint64("node", n.id), slog.String("address", s.remote.Addr), slog.String("reason", s.note))
+			slog.Uint64("node", n.ID), slog.String("address", s.remote.Addr), slog.String("reason", s.note))
 	}
-	if level != slog.LevelWarn || s.conn != nil || !n.c.tasks.Go(func() { log(n.c.grpcOnlyLevel()) }) {
+	if level != slog.LevelWarn || s.Conn != nil || !n.c.tasks.Go(func() { log(n.c.grpcOnlyLevel()) }) {
 		log(level)
 	}
 }
@@ -323,8 +332,8 @@ func (n *node) logTransport(s *session) {
 // grpcOnlyLevel returns the level at which to log that a node has no one-sided transport. That is a
 // warning unless the client uses a relay, which the pool has already warned about. To learn whether
 // a relay is used, grpcOnlyLevel waits for the first attempt to reach each node.
-func (c *Client) grpcOnlyLevel() slog.Level {
-	for _, n := range c.sortedNodes() {
+func (c *Cluster) grpcOnlyLevel() slog.Level {
+	for _, n := range c.Nodes() {
 		select {
 		case <-n.tried:
 		case <-c.ctx.Done():
@@ -338,9 +347,9 @@ func (c *Client) grpcOnlyLevel() slog.Level {
 
 // open opens a session at the node's address or, failing that, at a configured endpoint that no
 // other session uses. Clients may reach a node at a different address than its peers do.
-func (n *node) open(lifetime context.Context, timeout time.Duration) (*session, error) {
-	addr := n.addr()
-	s, err := n.c.openSession(lifetime, lifetime, addr, n.id, timeout)
+func (n *Node) open(lifetime context.Context, timeout time.Duration) (*Session, error) {
+	addr := n.Addr()
+	s, err := n.c.openSession(lifetime, lifetime, addr, n.ID, timeout)
 	if err == nil {
 		return s, nil
 	}
@@ -349,36 +358,21 @@ func (n *node) open(lifetime context.Context, timeout time.Duration) (*session, 
 		if e == addr || n.c.endpointTaken(e) {
 			continue
 		}
-		if s, err2 := n.c.openSession(lifetime, lifetime, e, n.id, n.c.cfg.ConnectTimeout); err2 == nil {
+		if s, err2 := n.c.openSession(lifetime, lifetime, e, n.ID, n.c.cfg.ConnectTimeout); err2 == nil {
 			return s, nil
 		}
 	}
 	return nil, err
 }
 
-func (n *node) setErr(err error) {
+func (n *Node) setErr(err error) {
 	n.mu.Lock()
 	n.mu.err = err
 	n.mu.Unlock()
 }
 
-func (n *node) stats() PeerStats {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	p := PeerStats{
-		NodeID: n.id, Address: n.mu.addr,
-		Sessions: n.mu.sessions, Connections: n.mu.connections, Connected: n.sess.Load() != nil,
-	}
-	if s := n.mu.last; s != nil {
-		p.Transport, p.Reason = n.c.transportNames[s.via], s.note
-	} else if n.mu.err != nil {
-		p.Transport, p.Reason = n.c.transportNames[viaGRPC], n.mu.err.Error()
-	}
-	return p
-}
-
 // addMembers starts connecting to any new members.
-func (c *Client) addMembers(members []*kvdv1.Member) {
+func (c *Cluster) addMembers(members []*kvdv1.Member) {
 	for _, m := range members {
 		if m.GetNodeId() != 0 && m.GetAddress() != "" {
 			c.addNode(m.GetNodeId(), m.GetAddress(), nil)
@@ -388,7 +382,7 @@ func (c *Client) addMembers(members []*kvdv1.Member) {
 
 // addNode registers a node and starts maintaining its session. If the caller passes an open
 // session, reads can use it as soon as addNode returns.
-func (c *Client) addNode(id uint64, addr string, first *session) {
+func (c *Cluster) addNode(id uint64, addr string, first *Session) {
 	n := c.newNode(id, addr)
 	if n == nil {
 		return
@@ -397,13 +391,13 @@ func (c *Client) addNode(id uint64, addr string, first *session) {
 		n.publish(first, nil)
 	}
 	if !c.tasks.Go(func() { n.run(n.ctx, first) }) && first != nil {
-		first.close() // the Client is closing
+		first.close() // the Cluster is closing
 		first.stream.stop()
 	}
 }
 
-// newNode registers a node. It returns nil if the node is already known or the Client is closed.
-func (c *Client) newNode(id uint64, addr string) *node {
+// newNode registers a node. It returns nil if the node is already known or the Cluster is closed.
+func (c *Cluster) newNode(id uint64, addr string) *Node {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	old := *c.nodes.Load()
@@ -414,10 +408,10 @@ func (c *Client) newNode(id uint64, addr string) *node {
 	if c.mu.closed {
 		return nil
 	}
-	n := &node{c: c, id: id, tried: make(chan struct{})}
+	n := &Node{c: c, ID: id, tried: make(chan struct{})}
 	n.ctx, n.cancel = context.WithCancel(c.ctx)
 	n.mu.addr, n.mu.loggedAt = addr, map[string]time.Time{}
-	nodes := make(map[uint64]*node, len(old)+1)
+	nodes := make(map[uint64]*Node, len(old)+1)
 	for k, v := range old {
 		nodes[k] = v
 	}
@@ -428,18 +422,18 @@ func (c *Client) newNode(id uint64, addr string) *node {
 
 // updateAddress switches to the node's advertised address, unless the client has a live session at
 // the current address.
-func (n *node) updateAddress(addr string) {
+func (n *Node) updateAddress(addr string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.live() == nil {
+	if n.Live() == nil {
 		n.mu.addr = addr
 	}
 }
 
 // endpointTaken reports whether a live session uses addr.
-func (c *Client) endpointTaken(addr string) bool {
+func (c *Cluster) endpointTaken(addr string) bool {
 	for _, n := range *c.nodes.Load() {
-		if s := n.live(); s != nil && s.remote.Addr == addr {
+		if s := n.Live(); s != nil && s.remote.Addr == addr {
 			return true
 		}
 	}

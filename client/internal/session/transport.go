@@ -1,4 +1,4 @@
-package client
+package session
 
 import (
 	"context"
@@ -39,7 +39,7 @@ func (t *transport) start() (rdma.Initiator, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.mu.closed {
-		return nil, ErrClosed
+		return nil, conn.ErrClosed
 	}
 	if t.mu.initiator == nil && (t.mu.tried.IsZero() || time.Since(t.mu.tried) >= initiatorRetryInterval) {
 		t.mu.tried = time.Now()
@@ -67,14 +67,14 @@ func (t *transport) close() error {
 
 // initTransports validates the configured providers. They start lazily, except that RequireRDMA
 // checks for a device immediately.
-func (c *Client) initTransports() error {
+func (c *Cluster) initTransports() error {
 	providers := c.cfg.Providers
 	if providers == nil {
 		providers = defaultProviders(&c.cfg)
 	}
 	c.transportNames = []string{TransportGRPC}
-	if len(providers) >= maxTransports {
-		return fmt.Errorf("%w: %d providers exceed the limit of %d", ErrInvalid, len(providers), maxTransports-1)
+	if len(providers) >= MaxTransports {
+		return fmt.Errorf("%w: %d providers exceed the limit of %d", conn.ErrInvalid, len(providers), MaxTransports-1)
 	}
 	known := c.cfg.Transport == TransportAuto || c.cfg.Transport == TransportGRPC
 	for _, p := range providers {
@@ -90,7 +90,7 @@ func (c *Client) initTransports() error {
 	}
 	if !known {
 		return fmt.Errorf("%w: transport %q must be auto, grpc or one of %s",
-			ErrInvalid, c.cfg.Transport, strings.Join(c.transportNames[1:], ", "))
+			conn.ErrInvalid, c.cfg.Transport, strings.Join(c.transportNames[1:], ", "))
 	}
 	if c.cfg.RequireRDMA {
 		return c.checkDevices()
@@ -99,7 +99,7 @@ func (c *Client) initTransports() error {
 }
 
 // checkDevices returns an error unless an enabled transport has a working RDMA device.
-func (c *Client) checkDevices() error {
+func (c *Cluster) checkDevices() error {
 	var reasons []string
 	for _, t := range c.transports {
 		if !t.device || !c.enabled(t) {
@@ -117,20 +117,20 @@ func (c *Client) checkDevices() error {
 	}
 	if len(reasons) == 0 {
 		return fmt.Errorf("%w: RDMA is required, but transport %q uses no RDMA device; use auto or verbs",
-			ErrInvalid, c.cfg.Transport)
+			conn.ErrInvalid, c.cfg.Transport)
 	}
-	return fmt.Errorf("%w: %s", ErrNoRDMA, strings.Join(reasons, "; "))
+	return fmt.Errorf("%w: %s", conn.ErrNoRDMA, strings.Join(reasons, "; "))
 }
 
 // enabled reports whether the configuration allows the transport.
-func (c *Client) enabled(t *transport) bool {
+func (c *Cluster) enabled(t *transport) bool {
 	if c.cfg.RequireRDMA && !t.device {
 		return false
 	}
 	return c.cfg.Transport == TransportAuto || c.cfg.Transport == t.name
 }
 
-func (c *Client) mayReadPlain() bool { return !c.cfg.RequireTLS || c.cfg.AllowPlaintextReads }
+func (c *Cluster) mayReadPlain() bool { return !c.cfg.RequireTLS || c.cfg.AllowPlaintextReads }
 
 // confidential reports whether the provider's READs are encrypted or never leave the host.
 func confidential(p rdma.Provider) bool {
@@ -150,20 +150,20 @@ func usesDevice(p rdma.Provider) bool { return p.Name() != shmName && p.Name() !
 
 // awaitRDMA waits for the first connection attempt to each node and fails if a reachable node
 // cannot be read through RDMA. Unreachable nodes are ignored.
-func (c *Client) awaitRDMA(ctx context.Context) error {
+func (c *Cluster) awaitRDMA(ctx context.Context) error {
 	var errs []error
-	for _, n := range c.sortedNodes() {
+	for _, n := range c.Nodes() {
 		select {
 		case <-n.tried:
 		case <-ctx.Done():
-			return fmt.Errorf("%w: node %d did not respond in time", ErrNoRDMA, n.id)
+			return fmt.Errorf("%w: node %d did not respond in time", conn.ErrNoRDMA, n.ID)
 		}
-		if s := n.sess.Load(); s != nil && s.conn == nil {
+		if s := n.sess.Load(); s != nil && s.Conn == nil {
 			errs = append(errs, fmt.Errorf("node at %s: %s", s.remote.Addr, s.note))
 		}
 	}
 	if len(errs) > 0 {
-		return fmt.Errorf("%w: %w", ErrNoRDMA, conn.Join(errs))
+		return fmt.Errorf("%w: %w", conn.ErrNoRDMA, conn.Join(errs))
 	}
 	return nil
 }
@@ -184,4 +184,18 @@ func sameHost(a, b string) bool {
 	a, _, _ = strings.Cut(a, "/")
 	b, _, _ = strings.Cut(b, "/")
 	return a != "" && a == b
+}
+
+// Allocator returns the first usable transport that registers memory, or nil, and its name.
+func (c *Cluster) Allocator() (a rdma.Allocator, name string) {
+	for _, t := range c.transports {
+		if !c.enabled(t) || t.plain && !c.mayReadPlain() {
+			continue
+		}
+		initiator, _ := t.start() // nil if the transport is unavailable
+		if a, ok := initiator.(rdma.Allocator); ok {
+			return a, t.name
+		}
+	}
+	return nil, ""
 }

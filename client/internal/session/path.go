@@ -1,4 +1,4 @@
-package client
+package session
 
 import (
 	"context"
@@ -59,12 +59,12 @@ func classifyPath(err error) pathReason {
 		reason pathReason
 	}{
 		{rdma.ErrUnsupported, pathUnsupported},
-		{rdma.ErrExhausted, pathExhausted}, {ErrExhausted, pathExhausted},
-		{ErrDenied, pathDenied},
+		{rdma.ErrExhausted, pathExhausted}, {conn.ErrExhausted, pathExhausted},
+		{conn.ErrDenied, pathDenied},
 		{rdma.ErrRevoked, pathRevoked},
 		{errStalled, pathStalled},
 		{rdma.ErrConnLost, pathLost}, {rdma.ErrClosed, pathLost}, {rdma.ErrAccess, pathLost},
-		{rdma.ErrHandshake, pathHandshake}, {ErrInvalid, pathHandshake}, {ErrIncompatible, pathHandshake},
+		{rdma.ErrHandshake, pathHandshake}, {conn.ErrInvalid, pathHandshake}, {conn.ErrIncompatible, pathHandshake},
 		{rdma.ErrTimeout, pathTimeout}, {context.DeadlineExceeded, pathTimeout},
 	} {
 		if errors.Is(err, c.class) {
@@ -83,7 +83,7 @@ type nodeBoot struct {
 	cfg   *Config
 	mu    struct {
 		sync.Mutex
-		paths []path // indexed like Client.transports
+		paths []path // indexed like Cluster.transports
 	}
 }
 
@@ -111,7 +111,7 @@ const (
 
 // bootOf returns the state for the node's process with the given boot ID. It discards any state
 // kept for a different boot ID of that node.
-func (c *Client) bootOf(node, id uint64) *nodeBoot {
+func (c *Cluster) bootOf(node, id uint64) *nodeBoot {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	b := c.mu.boots[node]
@@ -143,7 +143,7 @@ func (b *nodeBoot) failed(i int, why pathReason, text string) (before path) {
 	before = *p
 	now := time.Now()
 	if p.backoff == nil || !p.connectedAt.IsZero() && now.Sub(p.connectedAt) >= stableAfter {
-		p.backoff = b.cfg.newBackoff(b.id+uint64(i), retryPathMin, retryPathMax, 0.3)
+		p.backoff = b.cfg.NewBackoff(b.id+uint64(i), retryPathMin, retryPathMax, 0.3)
 	}
 	p.why, p.text, p.connectedAt = why, text, time.Time{}
 	p.retryAt = now.Add(p.backoff.Next())
@@ -168,7 +168,7 @@ func (b *nodeBoot) connected(i int) {
 
 // nextTry returns the earliest time to retry a transport that s skipped. ok is false if none is
 // retryable.
-func (b *nodeBoot) nextTry(s *session) (at time.Time, ok bool) {
+func (b *nodeBoot) nextTry(s *Session) (at time.Time, ok bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, o := range s.skipped {
@@ -176,7 +176,7 @@ func (b *nodeBoot) nextTry(s *session) (at time.Time, ok bool) {
 			continue
 		}
 		p := &b.mu.paths[o.transport]
-		if s.conn == nil && p.why.transient() {
+		if s.Conn == nil && p.why.transient() {
 			if soon := time.Now().Add(retryOnlyPath); soon.Before(p.retryAt) {
 				p.retryAt = soon
 			}

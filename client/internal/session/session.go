@@ -1,4 +1,4 @@
-package client
+package session
 
 import (
 	"context"
@@ -19,80 +19,126 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A session is one connection to one boot (process lifetime) of a node, together with the memory
+// A Session is one connection to one boot (process lifetime) of a node, together with the memory
 // regions, control record slots and index tables discovered through it. They are discarded
 // together, so state from different boots never mixes. Reconnecting creates a new session, which
 // reuses the gRPC stream if it is still open.
-type session struct {
-	c      *Client
+type Session struct {
+	c      *Cluster
 	boot   *nodeBoot
-	epoch  uint32 // copy of boot.epoch
-	serial uint32 // identifies the session among those of this Client
-	nodeID uint64
-	bootID uint64
+	Epoch  uint32 // copy of boot.epoch
+	serial uint32 // identifies the session among those of this Cluster
+	NodeID uint64
+	BootID uint64
 	id     []byte
 	remote *conn.Remote
 	stream *stream
 
-	conn  rdma.Conn    // nil if the node is read over gRPC; see session.why
-	query rdma.Querier // nil if conn does not support server-side lookups
-	sync  bool         // caches conn.Synchronous()
-	via   int          // index into Client.transportNames
-	why   reason
-	note  string // human-readable reason for the choice of transport
+	Conn        rdma.Conn    // nil if the node is read over gRPC
+	Query       rdma.Querier // nil if conn does not support server-side lookups
+	Sync        bool         // caches conn.Synchronous()
+	Via         int          // index into Cluster.transportNames
+	noTransport bool         // one-sided reads are enabled, but no transport works
+	note        string       // human-readable reason for the choice of transport
 	// skipped lists the preferred transports that could not be used.
 	skipped []skippedTransport
 	undo    []pathUndo // transport health to restore if the node itself is down
 
-	replicas []replica                // indexed by shard ID; element 0 is unused
+	replicas []Replica                // indexed by shard ID; element 0 is unused
 	regions  atomic.Pointer[[]uint64] // lengths by region ID; zero if unknown
 	regionMu sync.Mutex               // serializes updates to regions
 	// missing maps a region ID to the last time that the node failed to return its descriptor.
 	missing sync.Map
 
 	reads      *readLog
-	chunkTable atomic.Pointer[kvdv1.IndexTable] // index of cached chunks; nil if unknown
+	ChunkTable atomic.Pointer[kvdv1.IndexTable] // index of cached chunks; nil if unknown
 
-	queue   readQueue
-	chains  sync.Pool    // of *readChain
+	chains  sync.Pool    // of *Chain
 	latency atomic.Int64 // moving average of batch latency, in nanoseconds
 	slow    atomic.Bool  // a READ was late and none has completed since
-	stalled atomic.Int32 // number of stalled batches; see drainAbandonedBatch
+	stalled atomic.Int32 // number of stalled batches; see DrainAbandonedBatch
 
-	published atomic.Bool // set by node.publish
+	published atomic.Bool // set by Node.publish
 
-	broken chan struct{} // closed by session.fail
+	broken chan struct{} // closed by Session.Fail
 	fault  atomic.Pointer[error]
 	ended  atomic.Bool // new reads must not use the session
 }
 
-// replica is a session's view of one shard's replica on its node.
-type replica struct {
-	info atomic.Pointer[replicaInfo] // nil until the node reports a route
+// Ended reports whether new reads must not use the session.
+func (s *Session) Ended() bool { return s.ended.Load() }
+
+// Stalled reports whether a READ is long overdue, so that further READs would probably hang too.
+func (s *Session) Stalled() bool { return s.stalled.Load() > 0 }
+
+// Slow reports whether a READ was late and none has completed since.
+func (s *Session) Slow() bool { return s.slow.Load() }
+
+// SetSlow records that a READ was late, or that one has completed.
+func (s *Session) SetSlow(slow bool) {
+	if s.slow.Load() != slow { // most calls change nothing and must not contend for the cache line
+		s.slow.Store(slow)
+	}
+}
+
+// Latency returns the moving average of the durations passed to RecordLatency.
+func (s *Session) Latency() time.Duration { return time.Duration(s.latency.Load()) }
+
+// Replica returns what the session knows about its node's replica of a shard.
+func (s *Session) Replica(shard uint32) *Replica { return &s.replicas[shard] }
+
+// Skipped describes the preferred transports that the session does not use, each with its reason.
+func (s *Session) Skipped() []string {
+	var list []string
+	for _, p := range s.skipped {
+		why := p.why.String()
+		if p.text != "" {
+			why += " (" + p.text + ")"
+		}
+		list = append(list, s.c.transports[p.transport].name+": "+why)
+	}
+	return list
+}
+
+// Replica is a session's view of one shard's replica on its node.
+type Replica struct {
+	info atomic.Pointer[ReplicaInfo] // nil until the node reports a route
 
 	// gen and applied are the highest layout generation and applied index observed. seenAt is the
-	// start time, from Client.steady, of the latest request that observed gen.
+	// start time, from Cluster.steady, of the latest request that observed gen.
 	gen     atomic.Uint64
 	applied atomic.Uint64
 	seenAt  atomic.Int64
 }
 
-// replicaInfo is a decoded Route message. It is immutable.
-type replicaInfo struct {
+// Info returns the latest route that the node reported, or nil.
+func (p *Replica) Info() *ReplicaInfo { return p.info.Load() }
+
+// Gen returns the highest layout generation observed.
+func (p *Replica) Gen() uint64 { return p.gen.Load() }
+
+// Applied returns the highest applied index observed.
+func (p *Replica) Applied() uint64 { return p.applied.Load() }
+
+// SeenAt returns the start time, from Cluster.Nanos, of the latest request that observed Gen.
+func (p *Replica) SeenAt() int64 { return p.seenAt.Load() }
+
+// ReplicaInfo is a decoded Route message. It is immutable.
+type ReplicaInfo struct {
 	local    bool // the node has a replica
 	slot     uint32
 	record   layout.Record
-	table    layout.Table // ID is zero if there is no table
-	tableGen uint64
+	Table    layout.Table // ID is zero if there is no table
+	TableGen uint64
 	leader   uint64 // node ID, or zero if unknown
 	configID uint64
 	voters   []uint64
 	outgoing []uint64
 }
 
-// observe updates the replica's known state from a control record. The posted parameter is the
+// Observe updates the replica's known state from a control record. The posted parameter is the
 // start time of the request that fetched the record; if it is zero, seenAt does not advance.
-func (p *replica) observe(rec *layout.Record, posted int64) {
+func (p *Replica) Observe(rec *layout.Record, posted int64) {
 	storeMax(&p.gen, rec.LayoutGen)
 	storeMax(&p.applied, rec.Applied)
 	if posted != 0 {
@@ -120,14 +166,14 @@ type stream struct {
 	opened *kvdv1.SessionOpened
 	in     grpc.ServerStreamingClient[kvdv1.SessionEvent]
 	ended  chan error // receives the error that ended the stream
-	// pendingMembers holds a membership update until node.publish makes the session available.
+	// pendingMembers holds a membership update until Node.publish makes the session available.
 	pendingMembers atomic.Pointer[kvdv1.Topology]
 	stop           func() // cancels the stream
 }
 
 // skippedTransport records why a session does not use a transport.
 type skippedTransport struct {
-	transport int // index in Client.transports
+	transport int // index in Cluster.transports
 	why       pathReason
 	text      string
 }
@@ -141,9 +187,9 @@ type pathUndo struct {
 // openSession opens a session at addr and prepares it for reads. The call is bounded by ctx and
 // timeout; the session lasts until the lifetime context is done. The want parameter, if nonzero, is
 // the ID that the node must have.
-func (c *Client) openSession(
+func (c *Cluster) openSession(
 	ctx, lifetime context.Context, addr string, want uint64, timeout time.Duration,
-) (*session, error) {
+) (*Session, error) {
 	r, err := c.pool.Get(addr)
 	if err != nil {
 		return nil, err
@@ -160,7 +206,7 @@ func (c *Client) openSession(
 		// A different member now has this address. Apply its member list before failing: if all
 		// known nodes have been replaced, this is the only way to find the new ones.
 		c.applyMembers(st.opened.GetMembers(), st.opened.GetMembersVersion())
-		return nil, fmt.Errorf("%w: %s now belongs to node %d, expected node %d", ErrUnavailable, addr, id, want)
+		return nil, fmt.Errorf("%w: %s now belongs to node %d, expected node %d", conn.ErrUnavailable, addr, id, want)
 	}
 	if err != nil {
 		st.stop()
@@ -177,20 +223,19 @@ func (c *Client) openSession(
 }
 
 // newSession returns a session that uses the given gRPC stream and has no one-sided connection yet.
-func (c *Client) newSession(r *conn.Remote, st *stream) *session {
+func (c *Cluster) newSession(r *conn.Remote, st *stream) *Session {
 	boot := c.bootOf(st.opened.GetNodeId(), st.opened.GetBootId())
-	s := &session{
-		c: c, boot: boot, epoch: boot.epoch, serial: c.serials.Add(1),
-		nodeID: st.opened.GetNodeId(), bootID: boot.id, id: st.opened.GetSessionId(),
+	s := &Session{
+		c: c, boot: boot, Epoch: boot.epoch, serial: c.serials.Add(1),
+		NodeID: st.opened.GetNodeId(), BootID: boot.id, id: st.opened.GetSessionId(),
 		remote: r, stream: st, broken: make(chan struct{}), reads: newReadLog(),
 	}
-	s.queue.s = s
-	s.replicas = make([]replica, c.cluster().shards+1)
+	s.replicas = make([]Replica, c.Namespace().Shards+1)
 	return s
 }
 
 // startStream opens the session's stream and waits for its first event.
-func (c *Client) startStream(ctx, lifetime context.Context, r *conn.Remote) (*stream, error) {
+func (c *Cluster) startStream(ctx, lifetime context.Context, r *conn.Remote) (*stream, error) {
 	streamCtx, stop := context.WithCancel(lifetime)
 	// ctx may cancel the stream only until the first event arrives.
 	unbind := context.AfterFunc(ctx, stop)
@@ -199,7 +244,7 @@ func (c *Client) startStream(ctx, lifetime context.Context, r *conn.Remote) (*st
 		stop()
 		if ctx.Err() != nil && lifetime.Err() == nil {
 			return nil, fmt.Errorf("%w: node at %s did not respond in time; check that this is a kvd gRPC port",
-				ErrUnavailable, r.Addr)
+				conn.ErrUnavailable, r.Addr)
 		}
 		return nil, conn.FromRPC(r.Addr, err)
 	}
@@ -220,7 +265,7 @@ func (c *Client) startStream(ctx, lifetime context.Context, r *conn.Remote) (*st
 		unbind()
 		stop()
 		return nil, fmt.Errorf("%w: node at %s did not start the session with a SessionOpened event",
-			ErrIncompatible, r.Addr)
+			conn.ErrIncompatible, r.Addr)
 	}
 	if !unbind() { // ctx has already canceled the stream
 		return fail(ctx.Err())
@@ -229,15 +274,15 @@ func (c *Client) startStream(ctx, lifetime context.Context, r *conn.Remote) (*st
 }
 
 func closedByNode(e *kvdv1.SessionClosing) error {
-	return fmt.Errorf("%w: node closed the session: %s", ErrUnavailable, e.GetReason())
+	return fmt.Errorf("%w: node closed the session: %s", conn.ErrUnavailable, e.GetReason())
 }
 
-// prepare connects using one of Client.transports[:limit] and fetches the routes over gRPC. If that
+// prepare connects using one of Cluster.transports[:limit] and fetches the routes over gRPC. If that
 // fetch fails, the node itself is at fault rather than a transport, so prepare undoes the transport
 // failures that it has just recorded.
-func (s *session) prepare(ctx context.Context, limit int) error {
+func (s *Session) prepare(ctx context.Context, limit int) error {
 	s.connect(ctx, limit)
-	err := s.fetchRoutes(ctx, nil)
+	err := s.FetchRoutes(ctx, nil)
 	if err != nil {
 		for _, m := range slices.Backward(s.undo) {
 			s.boot.restore(m.transport, m.before)
@@ -247,20 +292,21 @@ func (s *session) prepare(ctx context.Context, limit int) error {
 }
 
 // connect selects the first transport that works. If none does, the session uses gRPC.
-func (s *session) connect(ctx context.Context, limit int) {
+func (s *Session) connect(ctx context.Context, limit int) {
 	cfg := &s.c.cfg
 	switch {
 	case cfg.Transport == TransportGRPC:
-		s.why, s.note = reasonForced, "gRPC is configured"
+		s.note = "gRPC is configured"
 		return
 	case !s.stream.opened.GetOneSided():
-		s.why, s.note = reasonTwoSided, "the namespace disables one-sided reads"
+		s.note = "the namespace disables one-sided reads"
 		return
 	case s.remote.Relayed():
-		s.why, s.note = reasonNoTransport, "the node is reachable only through another node"
+		s.noTransport = true
+		s.note = "the node is reachable only through another node"
 		return
 	}
-	s.why = reasonNoTransport
+	s.noTransport = true
 	for i, t := range s.c.transports[:limit] {
 		if !s.c.enabled(t) {
 			continue
@@ -269,7 +315,7 @@ func (s *session) connect(ctx context.Context, limit int) {
 		if why == pathUsable {
 			err := s.handshake(ctx, i)
 			if err == nil {
-				s.why = reasonNone
+				s.noTransport = false
 				s.boot.connected(i)
 				break
 			}
@@ -282,7 +328,7 @@ func (s *session) connect(ctx context.Context, limit int) {
 }
 
 // skip returns the reason not to try transport i, or pathUsable.
-func (s *session) skip(i int) (pathReason, string) {
+func (s *Session) skip(i int) (pathReason, string) {
 	t, opened := s.c.transports[i], s.stream.opened
 	switch {
 	case !slices.Contains(opened.GetTransports(), t.name):
@@ -298,7 +344,7 @@ func (s *session) skip(i int) (pathReason, string) {
 	return s.boot.blocked(i, time.Now())
 }
 
-func (s *session) describeChoice() string {
+func (s *Session) describeChoice() string {
 	configured := s.c.cfg.Transport
 	switch {
 	case len(s.skipped) > 0:
@@ -307,9 +353,9 @@ func (s *session) describeChoice() string {
 			parts = append(parts, s.c.transports[p.transport].name+": "+p.text)
 		}
 		return strings.Join(parts, "; ")
-	case s.conn != nil && configured != TransportAuto:
+	case s.Conn != nil && configured != TransportAuto:
 		return "configured"
-	case s.conn != nil:
+	case s.Conn != nil:
 		return "preferred"
 	default:
 		return "no provider named " + configured
@@ -318,7 +364,7 @@ func (s *session) describeChoice() string {
 
 // handshake connects with transport i and fetches the descriptors of the node's memory regions. It
 // uses at most half of the remaining time so that the next transport can still be tried.
-func (s *session) handshake(ctx context.Context, i int) error {
+func (s *Session) handshake(ctx context.Context, i int) error {
 	if deadline, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
@@ -328,18 +374,18 @@ func (s *session) handshake(ctx context.Context, i int) error {
 	if err != nil {
 		return err
 	}
-	s.conn, s.via = c, i+1
+	s.Conn, s.Via = c, i+1
 	if err := s.fetchRegions(ctx, nil); err != nil {
-		s.conn, s.via = nil, viaGRPC
+		s.Conn, s.Via = nil, ViaGRPC
 		s.regions.Store(nil)
 		return errors.Join(err, c.Close())
 	}
-	s.sync = c.Synchronous()
-	s.query, _ = c.(rdma.Querier)
+	s.Sync = c.Synchronous()
+	s.Query, _ = c.(rdma.Querier)
 	return nil
 }
 
-func (s *session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
+func (s *Session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 	initiator, err := t.start()
 	if err != nil {
 		return nil, err
@@ -359,9 +405,9 @@ func (s *session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 }
 
 // fetchRegions adds the given regions to the connection, or all regions if ids is empty.
-func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
+func (s *Session) fetchRegions(ctx context.Context, ids []uint32) error {
 	resp, err := s.remote.Access.Regions(ctx, &kvdv1.RegionsRequest{
-		SessionId: s.id, Transport: s.c.transportNames[s.via], Regions: ids,
+		SessionId: s.id, Transport: s.c.transportNames[s.Via], Regions: ids,
 	})
 	if err != nil {
 		return conn.FromRPC(s.remote.Addr, err)
@@ -376,7 +422,7 @@ func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 		if r.GetId() > layout.MaxRegion {
 			continue // index slots cannot refer to this region ID
 		}
-		if err := s.conn.AddRegion(rdma.RegionID(r.GetId()), r.GetLength(), r.GetAttr()); err != nil {
+		if err := s.Conn.AddRegion(rdma.RegionID(r.GetId()), r.GetLength(), r.GetAttr()); err != nil {
 			return fmt.Errorf("add memory region of node at %s: region %d: %w", s.remote.Addr, r.GetId(), err)
 		}
 		for len(lengths) <= int(r.GetId()) {
@@ -398,9 +444,9 @@ func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 
 // hasReleasedRegion reports whether the node has deregistered a memory region that this session has
 // a descriptor for.
-func (s *session) hasReleasedRegion(ctx context.Context) bool {
+func (s *Session) hasReleasedRegion(ctx context.Context) bool {
 	lengths := slices.Clone(*s.regions.Load())
-	resp, err := s.remote.Access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: s.id, Transport: s.c.transportNames[s.via]})
+	resp, err := s.remote.Access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: s.id, Transport: s.c.transportNames[s.Via]})
 	for _, r := range resp.GetRegions() {
 		if int(r.GetId()) < len(lengths) {
 			lengths[r.GetId()] = 0
@@ -413,16 +459,16 @@ func (s *session) hasReleasedRegion(ctx context.Context) bool {
 // Regions response.
 const regionRetryInterval = 200 * time.Millisecond
 
-// regionUnavailable reports whether the node recently omitted the memory region from a Regions
+// RegionUnavailable reports whether the node recently omitted the memory region from a Regions
 // response, which happens if the region's registration is in progress or has failed.
-func (s *session) regionUnavailable(region uint32) bool {
+func (s *Session) RegionUnavailable(region uint32) bool {
 	at, ok := s.missing.Load(region)
 	return ok && s.c.steady.Nanos()-at.(int64) < int64(regionRetryInterval)
 }
 
-// bytesAt returns the number of bytes from offset to the end of the region, or zero if the region
+// BytesAt returns the number of bytes from offset to the end of the region, or zero if the region
 // is unknown.
-func (s *session) bytesAt(region uint32, offset uint64) uint64 {
+func (s *Session) BytesAt(region uint32, offset uint64) uint64 {
 	p := s.regions.Load()
 	if p == nil || int(region) >= len(*p) || (*p)[region] <= offset {
 		return 0
@@ -430,19 +476,19 @@ func (s *session) bytesAt(region uint32, offset uint64) uint64 {
 	return (*p)[region] - offset
 }
 
-// fetchRoutes fetches and applies the routes of the given shards, or of all shards if none is
+// FetchRoutes fetches and applies the routes of the given shards, or of all shards if none is
 // given.
-func (s *session) fetchRoutes(ctx context.Context, shards []uint32) error {
+func (s *Session) FetchRoutes(ctx context.Context, shards []uint32) error {
 	began := s.c.steady.Nanos()
 	resp, err := s.remote.Access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: s.id, Shards: shards})
 	if err != nil {
 		err = conn.FromRPC(s.remote.Addr, err)
 		if conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED {
-			s.fail(err)
+			s.Fail(err)
 		}
 		return err
 	}
-	if n := (*s.c.nodes.Load())[s.nodeID]; n != nil {
+	if n := (*s.c.nodes.Load())[s.NodeID]; n != nil {
 		n.markResponsive()
 	}
 	for _, r := range resp.GetRoutes() {
@@ -455,14 +501,14 @@ func (s *session) fetchRoutes(ctx context.Context, shards []uint32) error {
 }
 
 // applyRoute records a route and returns false if it is invalid or outdated. The began parameter is
-// the request's start time from Client.steady, or zero for a route pushed by the node.
-func (s *session) applyRoute(r *kvdv1.Route, began int64) bool {
+// the request's start time from Cluster.steady, or zero for a route pushed by the node.
+func (s *Session) applyRoute(r *kvdv1.Route, began int64) bool {
 	if r.GetShard() == 0 || int(r.GetShard()) >= len(s.replicas) {
 		return false
 	}
 	info := decodeRoute(r)
 	p := &s.replicas[r.GetShard()]
-	if info.local && !s.identifies(&info.record, r.GetShard()) {
+	if info.local && !s.Identifies(&info.record, r.GetShard()) {
 		return false // the replica was removed, or its control record is not yet initialized
 	}
 	// Ignore a route pushed by the node if a Routes RPC has already returned a newer one.
@@ -472,19 +518,19 @@ func (s *session) applyRoute(r *kvdv1.Route, began int64) bool {
 	}
 	p.info.Store(info)
 	if info.local {
-		p.observe(&info.record, began)
+		p.Observe(&info.record, began)
 	}
 	return true
 }
 
-// identifies reports whether a control record has the given shard ID and this session's node ID and
+// Identifies reports whether a control record has the given shard ID and this session's node ID and
 // boot ID.
-func (s *session) identifies(rec *layout.Record, shard uint32) bool {
-	return rec.Shard == uint64(shard) && rec.Replica == s.nodeID && rec.BootID == s.bootID
+func (s *Session) Identifies(rec *layout.Record, shard uint32) bool {
+	return rec.Shard == uint64(shard) && rec.Replica == s.NodeID && rec.BootID == s.BootID
 }
 
-func decodeRoute(r *kvdv1.Route) *replicaInfo {
-	info := &replicaInfo{
+func decodeRoute(r *kvdv1.Route) *ReplicaInfo {
+	info := &ReplicaInfo{
 		leader: r.GetLeaderNode(), configID: r.GetConfigId(), voters: r.GetVoters(), outgoing: r.GetVotersOutgoing(),
 	}
 	l := r.GetLocal()
@@ -494,42 +540,41 @@ func decodeRoute(r *kvdv1.Route) *replicaInfo {
 	info.record, info.local = layout.DecodeRecord(l.GetRecord())
 	info.slot = l.GetSlot()
 	if t := l.GetTable(); t != nil && t.GetBuckets() > 0 && t.GetOverflow() <= layout.MaxOverflow {
-		info.tableGen = t.GetLayoutGen()
-		info.table = decodeTable(t)
+		info.TableGen = t.GetLayoutGen()
+		info.Table = DecodeTable(t)
 	}
 	return info
 }
 
-func decodeTable(t *kvdv1.IndexTable) layout.Table {
+// DecodeTable converts the address of an index table from its wire format.
+func DecodeTable(t *kvdv1.IndexTable) layout.Table {
 	return layout.Table{
 		ID: t.GetTableId(), Place: layout.Place{Region: t.GetRegion(), Offset: t.GetOffset()},
 		Buckets: t.GetBuckets(), Overflow: t.GetOverflow(),
 	}
 }
 
-// recordLatency updates the latency estimate and clears the slow flag.
-func (s *session) recordLatency(took time.Duration) {
+// RecordLatency updates the latency estimate and clears the slow flag.
+func (s *Session) RecordLatency(took time.Duration) {
 	old := s.latency.Load()
 	if old == 0 {
 		s.latency.Store(int64(took))
 	} else {
 		s.latency.Store(old + (int64(took)-old)/8)
 	}
-	if s.slow.Load() {
-		s.slow.Store(false)
-	}
+	s.SetSlow(false)
 }
 
 // end marks the session unusable and immediately wakes calls that are waiting to retry.
-func (s *session) end() {
+func (s *Session) end() {
 	if !s.ended.Swap(true) && s.published.Load() {
 		s.c.changed.Notify()
 	}
 }
 
-// fail ends the session and makes node.run reconnect. It does not block and may be called from any
+// Fail ends the session and makes Node.run reconnect. It does not block and may be called from any
 // goroutine.
-func (s *session) fail(err error) {
+func (s *Session) Fail(err error) {
 	s.end()
 	if s.fault.CompareAndSwap(nil, &err) {
 		close(s.broken)
@@ -537,10 +582,10 @@ func (s *session) fail(err error) {
 }
 
 // close closes the connection, which fails any in-flight READs.
-func (s *session) close() {
+func (s *Session) close() {
 	s.end()
-	if s.conn != nil {
-		if err := s.conn.Close(); err != nil && !errors.Is(err, rdma.ErrClosed) {
+	if s.Conn != nil {
+		if err := s.Conn.Close(); err != nil && !errors.Is(err, rdma.ErrClosed) {
 			s.c.cfg.Logger.Debug("failed to close connection",
 				slog.String("address", s.remote.Addr), slog.Any("err", err))
 		}

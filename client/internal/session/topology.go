@@ -1,4 +1,4 @@
-package client
+package session
 
 import (
 	"cmp"
@@ -13,7 +13,7 @@ import (
 // the meta group's log index.
 
 // listen processes the stream's events in the background. s is the stream's first session.
-func (st *stream) listen(s *session) {
+func (st *stream) listen(s *Session) {
 	s.c.tasks.Go(func() {
 		for {
 			e, err := st.in.Recv()
@@ -33,24 +33,24 @@ func (st *stream) listen(s *session) {
 
 // applyTopology applies an update pushed by a node to the stream's current session. The argument
 // first is the stream's original session, which a reconnect may have replaced.
-func (c *Client) applyTopology(first *session, t *kvdv1.Topology) {
-	defer c.count.topologyUpdates.Add(1)
+func (c *Cluster) applyTopology(first *Session, t *kvdv1.Topology) {
+	defer c.topologyUpdates.Add(1)
 	s := first
-	if n := (*c.nodes.Load())[first.nodeID]; n != nil {
+	if n := (*c.nodes.Load())[first.NodeID]; n != nil {
 		if now := n.sess.Load(); now != nil && now.stream == first.stream {
 			s = now
 		}
 	}
 	for _, r := range t.GetRoutes() {
 		if s.applyRoute(r, 0) {
-			c.advanceRoute(&c.cluster().shard[r.GetShard()])
+			c.advanceRoute(&c.Namespace().shardState[r.GetShard()])
 		}
 	}
 	if t.GetMembersVersion() == 0 {
 		return
 	}
-	// Apply the member list only after node.publish has made this session available. Until then,
-	// the Client may not know the session's node, so the list would make it open a second session
+	// Apply the member list only after Node.publish has made this session available. Until then,
+	// the Cluster may not know the session's node, so the list would make it open a second session
 	// to that node and leak this one.
 	first.stream.pendingMembers.Store(t)
 	if first.published.Load() {
@@ -59,14 +59,14 @@ func (c *Client) applyTopology(first *session, t *kvdv1.Topology) {
 }
 
 // applyPendingMembers applies the stream's deferred member list, if any.
-func (c *Client) applyPendingMembers(st *stream) {
+func (c *Cluster) applyPendingMembers(st *stream) {
 	if t := st.pendingMembers.Swap(nil); t != nil {
 		c.applyMembers(t.GetMembers(), t.GetMembersVersion())
 	}
 }
 
 // advanceRoute switches to the best known route if it is newer than the current one.
-func (c *Client) advanceRoute(sh *shard) {
+func (c *Cluster) advanceRoute(sh *Shard) {
 	for {
 		have, next := sh.route.Load(), c.bestRoute(sh)
 		if next == nil || have != nil && !next.newer(have) {
@@ -81,11 +81,11 @@ func (c *Client) advanceRoute(sh *shard) {
 }
 
 // newer reports whether r has a later term than o, or the same term and a later configuration.
-func (r *route) newer(o *route) bool {
-	return cmp.Or(cmp.Compare(r.term, o.term), cmp.Compare(r.configID, o.configID)) > 0
+func (r *Route) newer(o *Route) bool {
+	return cmp.Or(cmp.Compare(r.Term, o.Term), cmp.Compare(r.ConfigID, o.ConfigID)) > 0
 }
 
-// membership describes the newest cluster member list that the Client has received.
+// membership describes the newest cluster member list that the Cluster has received.
 type membership struct {
 	version uint64 // meta group log index, or zero if unknown
 	newest  uint64 // highest node ID known at that version
@@ -93,7 +93,7 @@ type membership struct {
 
 // applyMembers applies a member list unless it is outdated. A list with version zero can only add
 // nodes that have not been seen before.
-func (c *Client) applyMembers(members []*kvdv1.Member, version uint64) {
+func (c *Cluster) applyMembers(members []*kvdv1.Member, version uint64) {
 	c.membersMu.Lock()
 	defer c.membersMu.Unlock()
 	m := &c.members
@@ -120,10 +120,10 @@ func (c *Client) applyMembers(members []*kvdv1.Member, version uint64) {
 }
 
 // removeNonMembers disconnects from the nodes that are not in members.
-func (c *Client) removeNonMembers(members []*kvdv1.Member) {
+func (c *Cluster) removeNonMembers(members []*kvdv1.Member) {
 	c.mu.Lock()
-	next := make(map[uint64]*node)
-	var removed []*node
+	next := make(map[uint64]*Node)
+	var removed []*Node
 	for id, n := range *c.nodes.Load() {
 		if slices.ContainsFunc(members, func(m *kvdv1.Member) bool { return m.GetNodeId() == id }) {
 			next[id] = n
@@ -136,7 +136,7 @@ func (c *Client) removeNonMembers(members []*kvdv1.Member) {
 	}
 	c.mu.Unlock()
 	for _, n := range removed {
-		c.cfg.Logger.Info("node removed from cluster", slog.Uint64("node", n.id), slog.String("address", n.addr()))
+		c.cfg.Logger.Info("node removed from cluster", slog.Uint64("node", n.ID), slog.String("address", n.Addr()))
 		n.cancel()
 	}
 }

@@ -1,0 +1,346 @@
+package clienttest
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/writetest"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream grpc.ServerStreamingServer[kvdv1.SessionEvent]) error {
+	if req.GetNamespace() != "default" {
+		return FailWith(codes.NotFound, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE})
+	}
+	if id := req.GetClusterId(); id != "" && id != n.Cluster.ClusterID() {
+		return FailWith(codes.FailedPrecondition, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_WRONG_CLUSTER})
+	}
+	updates := make(chan *kvdv1.Topology, 16)
+	n.Cluster.Mu.Lock()
+	if n.NoSessions {
+		n.Cluster.Mu.Unlock()
+		return status.Error(codes.Unavailable, "no sessions")
+	}
+	if req.GetTopology() && !n.NoPush {
+		n.Cluster.listeners[n] = append(n.Cluster.listeners[n], updates)
+	}
+	version := n.Cluster.Version
+	n.Cluster.Mu.Unlock()
+	o := &kvdv1.SessionOpened{
+		SessionId: []byte("0123456789abcdef"), ClusterId: n.Cluster.ClusterID(), NodeId: n.ID, BootId: n.Boot, NamespaceId: 1,
+		Immutable: n.Cluster.Immutable, OneSided: !n.Cluster.twoSided, Shards: n.Cluster.Shards, HashSeed: n.Cluster.Seed, LayoutVersion: n.Cluster.layout,
+		MaxKeyBytes: layout.MaxKeySize, MaxInlineBytes: 1 << 20, HostId: "host", Transports: n.Cluster.Transports, Members: n.MemberList(), MembersVersion: version,
+	}
+	if n.GRPCOnly {
+		o.Transports = nil
+	}
+	if err := stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Opened{Opened: o}}); err != nil {
+		return err
+	}
+	for {
+		select {
+		case <-stream.Context().Done():
+			return nil
+		case <-n.stop:
+			return nil
+		case t := <-updates:
+			if err := stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Topology{Topology: t}}); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+func (n *Node) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv1.ConnectResponse, error) {
+	if n.Real != nil {
+		return n.Real.connect(ctx, req)
+	}
+	n.Cluster.Mu.Lock()
+	defer n.Cluster.Mu.Unlock()
+	if err := n.Refusal[req.GetTransport()]; err != nil {
+		return nil, err
+	}
+	if n.Refuse > 0 {
+		n.Refuse--
+		return nil, status.Error(codes.Unavailable, "injected handshake failure")
+	}
+	return &kvdv1.ConnectResponse{Answer: []byte{byte(n.ID)}}, nil
+}
+
+func (n *Node) Regions(_ context.Context, req *kvdv1.RegionsRequest) (*kvdv1.RegionsResponse, error) {
+	if n.Real != nil {
+		return n.Real.regions(req.GetTransport()), nil
+	}
+	n.Cluster.Mu.Lock()
+	defer n.Cluster.Mu.Unlock()
+	resp := &kvdv1.RegionsResponse{}
+	for id, m := range [][]byte{n.control, n.Region} {
+		if len(req.GetRegions()) == 0 && (id == 0 || !n.Hidden) || slices.Contains(req.GetRegions(), uint32(id)) {
+			resp.Regions = append(resp.Regions, &kvdv1.Region{Id: uint32(id), Length: uint64(len(m))})
+		}
+	}
+	return resp, nil
+}
+
+func (n *Node) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.RoutesResponse, error) {
+	if n.hangs() {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	n.Cluster.Mu.Lock()
+	defer n.Cluster.Mu.Unlock()
+	n.Cluster.Routes++
+	resp := &kvdv1.RoutesResponse{Members: n.membersLocked(), MembersVersion: n.Cluster.Version}
+	for s := uint32(1); s <= n.Cluster.Shards; s++ {
+		if len(req.GetShards()) > 0 && !slices.Contains(req.GetShards(), s) {
+			continue
+		}
+		resp.Routes = append(resp.Routes, n.RouteLocked(s))
+	}
+	return resp, nil
+}
+
+func (n *Node) hangs() bool {
+	n.Cluster.Mu.Lock()
+	defer n.Cluster.Mu.Unlock()
+	return n.Hung
+}
+
+// leadsLocked returns a NOT_LEADER error unless this node leads the shard.
+func (n *Node) leadsLocked(s uint32) error {
+	if n.Cluster.Leader[s] != n.ID || n.ReadRecord(s).ServedTerm == 0 || n.Partitioned {
+		return FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_LEADER, LeaderNode: n.Cluster.Leader[s]})
+	}
+	return nil
+}
+
+func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+	if n.hangs() {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	n.Cluster.Mu.Lock()
+	defer n.Cluster.Mu.Unlock()
+	n.Cluster.Fallback = req.GetFallback()
+	s := n.Cluster.shardOf(string(req.GetKey()))
+	if req.GetConsistency() != kvdv1.Consistency_CONSISTENCY_LINEARIZABLE {
+		return n.getWeak(s, req)
+	}
+	if err := n.leadsLocked(s); err != nil {
+		return nil, err
+	}
+	n.Cluster.gets++
+	v, ok := n.Cluster.Data[string(req.GetKey())]
+	return &kvdv1.GetResponse{Found: ok, Value: v.Value, Version: v.Version, ExpiresUnixMs: v.Expiry, Applied: n.Cluster.Index[s]}, nil
+}
+
+// getWeak serves a Session or Stale read from the node's own memory.
+func (n *Node) getWeak(s uint32, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+	rec := n.ReadRecord(s)
+	if req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_SESSION && rec.Applied < req.GetMinApplied() {
+		return nil, FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
+	}
+	n.Cluster.gets++
+	key := string(req.GetKey())
+	resp := &kvdv1.GetResponse{Applied: rec.Applied}
+	number, slot, ok := n.Find(s, layout.HashKey(n.Cluster.Seed, req.GetKey()), key)
+	if !ok {
+		return resp, nil
+	}
+	at := n.Bucket(n.Tables[s].T, number).Slots[slot].Place()
+	o, v := layout.DecodeObject(n.Region[at.Offset:], n.Cluster.Seed, at)
+	if v != layout.Valid {
+		n.Cluster.T.Errorf("node %d: invalid object for %q at %v", n.ID, key, at)
+	}
+	resp.Found, resp.Value, resp.Version, resp.ExpiresUnixMs = true, bytes.Clone(o.Value), o.Version, o.Expiry
+	return resp, nil
+}
+
+// Write runs OnStream if it is set, and ServeWrites otherwise.
+func (n *Node) Write(s kvdv1.KV_WriteServer) error {
+	stream := &writetest.Server{KV_WriteServer: s}
+	n.Cluster.Mu.Lock()
+	n.Cluster.Streams++
+	f := n.Cluster.OnStream
+	n.Cluster.Mu.Unlock()
+	if f != nil {
+		return f(n, stream)
+	}
+	return n.ServeWrites(stream)
+}
+
+// ServeWrites accepts the stream and serves its frames concurrently.
+func (n *Node) ServeWrites(stream *writetest.Server) error {
+	if err := stream.SendHeader(nil); err != nil {
+		return err
+	}
+	return n.serveFrames(stream)
+}
+
+func (n *Node) serveFrames(stream *writetest.Server) error {
+	var writes sync.WaitGroup
+	defer writes.Wait()
+	var sending sync.Mutex
+	for {
+		frame, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		writes.Go(func() {
+			r := n.Frame(frame)
+			sending.Lock()
+			defer sending.Unlock()
+			_ = stream.Send(r) // the client may be gone
+		})
+	}
+}
+
+// Frame applies one write and returns its result.
+func (n *Node) Frame(frame *kvdv1.WriteFrame) *kvdv1.WriteResult {
+	r := &kvdv1.WriteResult{Id: frame.GetId()}
+	var err error
+	if frame.GetPut() != nil {
+		r.Response, err = n.put(frame.GetPut())
+	} else {
+		r.Response, err = n.Delete(context.Background(), frame.GetDelete())
+	}
+	if err != nil {
+		st := status.Convert(err)
+		r.Code, r.Message = uint32(st.Code()), st.Message()
+		for _, d := range st.Details() {
+			r.Detail = d.(*kvdv1.ErrorDetail)
+		}
+	}
+	return r
+}
+
+func (n *Node) put(req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+	n.Cluster.Mu.Lock()
+	defer n.Cluster.Mu.Unlock()
+	if f := n.Cluster.OnPut; f != nil {
+		if resp, err := f(n, req); resp != nil || err != nil {
+			return resp, err
+		}
+	}
+	key := string(req.GetKey())
+	s := n.Cluster.shardOf(key)
+	if err := n.leadsLocked(s); err != nil {
+		return nil, err
+	}
+	resp := n.Cluster.writeOnce(req.GetWriter(), func() *kvdv1.WriteResponse {
+		have := n.Cluster.Data[key].Version
+		if p := req.GetPrecondition(); p.GetIfAbsent() && have != 0 || p.GetIfVersion() != 0 && p.GetIfVersion() != have {
+			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: have, Applied: n.Cluster.Index[s]}
+		}
+		v, at := n.Cluster.PutLocked(key, req.GetValue(), 0)
+		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: v.Version, Applied: v.Version, Location: at}
+	})
+	if f := n.Cluster.AfterPut; f != nil {
+		if err := f(n, req); err != nil {
+			return nil, err
+		}
+	}
+	return resp, nil
+}
+
+// writeOnce deduplicates writes as a real shard does.
+func (c *Cluster) writeOnce(w *kvdv1.WriterStamp, apply func() *kvdv1.WriteResponse) *kvdv1.WriteResponse {
+	if w.GetWriterId() == 0 {
+		return apply()
+	}
+	results := c.writers[w.GetWriterId()]
+	if results == nil {
+		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED}
+	}
+	if r := results[w.GetSequence()]; r != nil {
+		return r
+	}
+	r := apply()
+	results[w.GetSequence()] = r
+	for seq := range results {
+		if seq < w.GetAckedBelow() {
+			delete(results, seq)
+		}
+	}
+	return r
+}
+
+func (n *Node) Delete(_ context.Context, req *kvdv1.DeleteRequest) (*kvdv1.WriteResponse, error) {
+	n.Cluster.Mu.Lock()
+	defer n.Cluster.Mu.Unlock()
+	key := string(req.GetKey())
+	s := n.Cluster.shardOf(key)
+	if err := n.leadsLocked(s); err != nil {
+		return nil, err
+	}
+	return n.Cluster.writeOnce(req.GetWriter(), func() *kvdv1.WriteResponse {
+		if _, ok := n.Cluster.Data[key]; !ok {
+			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND, Applied: n.Cluster.Index[s]}
+		}
+		v := n.Cluster.deleteLocked(key)
+		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: v, Applied: v}
+	}), nil
+}
+
+func (n *Node) OpenWriter(_ context.Context, req *kvdv1.OpenWriterRequest) (*kvdv1.OpenWriterResponse, error) {
+	n.Cluster.Mu.Lock()
+	defer n.Cluster.Mu.Unlock()
+	if err := n.leadsLocked(req.GetShard()); err != nil {
+		return nil, err
+	}
+	id := uint64(len(n.Cluster.writers) + 1000)
+	n.Cluster.writers[id] = map[uint64]*kvdv1.WriteResponse{}
+	return &kvdv1.OpenWriterResponse{WriterId: id, TtlMs: 60000}, nil
+}
+
+func (n *Node) List(_ context.Context, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
+	n.Cluster.Mu.Lock()
+	defer n.Cluster.Mu.Unlock()
+	if err := n.leadsLocked(req.GetShard()); err != nil && req.GetConsistency() != kvdv1.Consistency_CONSISTENCY_STALE {
+		return nil, err
+	}
+	var keys []string
+	for key := range n.Cluster.Data {
+		if n.Cluster.shardOf(key) == req.GetShard() && bytes.HasPrefix([]byte(key), req.GetPrefix()) && key > string(req.GetStartAfter()) {
+			keys = append(keys, key)
+		}
+	}
+	slices.Sort(keys)
+	resp := &kvdv1.ListResponse{Applied: n.Cluster.Index[req.GetShard()]}
+	for i, key := range keys {
+		if i == int(req.GetLimit()) {
+			resp.More = true
+			break
+		}
+		resp.LastKey = []byte(key)
+		v := n.Cluster.Data[key]
+		if v.Expiry != 0 && v.Expiry <= time.Now().UnixMilli() {
+			continue // like a real node, count expired keys toward the page limit
+		}
+		it := &kvdv1.ListResponse_Item{Key: []byte(key), Version: v.Version, Size: uint64(len(v.Value))}
+		if !req.GetKeysOnly() {
+			it.Value = v.Value
+		}
+		resp.Items = append(resp.Items, it)
+	}
+	return resp, nil
+}
+
+func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
+	if n.Cluster.Held != nil {
+		select {
+		case <-n.Cluster.Held:
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+	return &kvdv1.StatusResponse{ClusterId: n.Cluster.ClusterID(), NodeId: n.ID, BootId: n.Boot, Address: n.Addr, Members: n.MemberList()}, nil
+}

@@ -1,0 +1,171 @@
+package session
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// namespaceGrace is how long Dial retries an unknown namespace, which may have just been created.
+const namespaceGrace = 300 * time.Millisecond
+
+// Dial returns a Cluster once one node has accepted a session. It connects to the other nodes in
+// the background. All of cfg's defaults must have been applied.
+func Dial(ctx context.Context, cfg Config) (*Cluster, error) {
+	pool, err := conn.NewPool(cfg.Config)
+	if err != nil {
+		return nil, err
+	}
+	c := &Cluster{cfg: cfg, steady: clock.NewSteady(cfg.Clock), pool: pool}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.nodes.Store(&map[uint64]*Node{})
+	c.mu.boots = map[uint64]*nodeBoot{}
+	if err := c.initTransports(); err != nil {
+		return nil, errors.Join(err, c.Close())
+	}
+	ctx, cancel := context.WithTimeout(ctx, cfg.DialTimeout)
+	defer cancel()
+	err = c.dialFirst(ctx)
+	if err == nil && cfg.RequireRDMA {
+		err = c.awaitRDMA(ctx)
+	}
+	if err != nil {
+		_ = c.Close() // the dial error is more useful
+		return nil, fmt.Errorf("dial: %w", err)
+	}
+	return c, nil
+}
+
+// dialStagger is how long Dial waits for one endpoint before also trying the next, so that an
+// unresponsive host does not cost a full ConnectTimeout.
+const dialStagger = 200 * time.Millisecond
+
+// dialFirst opens the first session. It retries until ctx is done as long as any endpoint's failure
+// may be temporary.
+func (c *Cluster) dialFirst(ctx context.Context) error {
+	graceEnds := time.Now().Add(namespaceGrace)
+	temporary := func(err error) bool {
+		if e, ok := errors.AsType[*conn.Error](err); ok && e.Misconfigured {
+			return false
+		}
+		return conn.Retryable(err) || errors.Is(err, conn.ErrUnknownNamespace) && time.Now().Before(graceEnds)
+	}
+	backoff := c.cfg.NewBackoff(0, reopenMin, c.cfg.RetryMax, 0.5)
+	var last error
+	for round := 0; ; round++ {
+		s, failures := c.dialRound(ctx, c.RPCTimeout(round))
+		if s != nil {
+			c.addNode(s.NodeID, s.remote.Addr, s)
+			return nil
+		}
+		// Keep the previous errors if ctx interrupted this attempt, because they show the real
+		// cause.
+		if last == nil || ctx.Err() == nil {
+			last = conn.Join(failures)
+		}
+		if !slices.ContainsFunc(failures, temporary) || !syncutil.Sleep(ctx, backoff.Next()) {
+			return last
+		}
+	}
+}
+
+// dialRound tries each endpoint once, with staggered starts. It returns the first session that
+// opens or, if none does, each endpoint's error.
+func (c *Cluster) dialRound(ctx context.Context, timeout time.Duration) (*Session, []error) {
+	if len(c.cfg.Endpoints) > 1 { // a single endpoint needs no check that the cluster IDs agree
+		if failures := c.pool.Discover(ctx); failures != nil {
+			return nil, failures
+		}
+	}
+	type result struct {
+		i   int
+		s   *Session
+		err error
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	results := make(chan result, len(c.cfg.Endpoints))
+	failures := make([]error, len(c.cfg.Endpoints))
+	started, open := 0, 0
+	// Close any sessions that open after the first.
+	defer func() {
+		c.tasks.Go(func() {
+			for ; open > 0; open-- {
+				if r := <-results; r.s != nil {
+					r.s.close()
+					r.s.stream.stop()
+				}
+			}
+		})
+	}()
+	for {
+		var next <-chan time.Time
+		if started < len(failures) {
+			i := started
+			if started++; !c.tasks.Go(func() {
+				s, err := c.openSession(ctx, c.ctx, c.cfg.Endpoints[i], 0, timeout)
+				results <- result{i, s, err}
+			}) {
+				return nil, []error{conn.ErrClosed}
+			}
+			open++
+			next = time.After(dialStagger)
+		}
+		select {
+		case r := <-results:
+			open--
+			if r.s != nil {
+				return r.s, nil
+			}
+			failures[r.i] = r.err
+			if open == 0 && started == len(failures) {
+				return nil, failures
+			}
+		case <-next:
+		}
+	}
+}
+
+// adoptCluster records the cluster parameters reported by the first session and checks that later
+// sessions report the same ones.
+func (c *Cluster) adoptCluster(o *kvdv1.SessionOpened) error {
+	switch {
+	case o.GetLayoutVersion() != layout.Version:
+		return fmt.Errorf("%w: node uses memory layout %d but this client reads layout %d; use a client that matches the node's version",
+			conn.ErrIncompatible, o.GetLayoutVersion(), layout.Version)
+	case o.GetShards() == 0 || o.GetShards() > maxShards:
+		return fmt.Errorf("%w: shard count %d is not between 1 and %d", conn.ErrIncompatible, o.GetShards(), maxShards)
+	}
+	if err := c.pool.Bind(o.GetClusterId()); err != nil {
+		return err
+	}
+	k := &Namespace{
+		ID: o.GetNamespaceId(), Immutable: o.GetImmutable(), OneSided: o.GetOneSided(),
+		Seed: o.GetHashSeed(), Shards: o.GetShards(), Origin: o.GetOrigin(),
+		maxKey: int(o.GetMaxKeyBytes()), MaxValue: int(o.GetMaxInlineBytes()),
+		shardState: make([]Shard, o.GetShards()+1),
+	}
+	for i := range k.shardState {
+		k.shardState[i].ID = uint32(i)
+	}
+	if c.info.CompareAndSwap(nil, k) {
+		return nil
+	}
+	have := c.info.Load()
+	if have.Seed != k.Seed || have.Shards != k.Shards || have.ID != k.ID ||
+		have.Immutable != k.Immutable {
+		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; close this client and dial again", conn.ErrIncompatible)
+	}
+	return nil
+}
+
+// maxShards is the largest shard count that the client accepts from a node.
+const maxShards = 1 << 16

@@ -1,0 +1,122 @@
+package session
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// ownerPenalty is how long a failed node is avoided. Its chunks are requested from other nodes
+// during that time.
+const ownerPenalty = 5 * time.Second
+
+// Owners returns the nodes among which cached chunks are distributed. If clients disagree about
+// this set, a chunk may be fetched from the origin twice, but results remain correct.
+func (c *Cluster) Owners(ctx context.Context) []*Node {
+	all := c.Nodes()
+	live := slices.DeleteFunc(slices.Clone(all), func(n *Node) bool {
+		// Wait for the first attempt to connect to n. Otherwise a new Cluster would see only the
+		// node that it dialed as live, and would fetch every chunk from that node.
+		n.AwaitFirstAttempt(ctx)
+		return n.sess.Load() == nil || n.avoidUntil.Load() > c.steady.Nanos()
+	})
+	if len(live) == 0 {
+		return all
+	}
+	return live
+}
+
+// OwnerOf uses rendezvous hashing to choose the node that caches the key with hash h. It never
+// chooses the node passed as except, and returns nil if there is no other candidate.
+func OwnerOf(nodes []*Node, h layout.KeyHash, except *Node) (owner *Node) {
+	var best uint64
+	for _, n := range nodes {
+		if w := h.Weight(n.ID); w >= best && n != except {
+			owner, best = n, w
+		}
+	}
+	return owner
+}
+
+// CallCache makes one attempt at a request to the node's cache. n may be nil.
+func (n *Node) CallCache(ctx context.Context, f func(*conn.CacheCall) error) error {
+	if n == nil {
+		return fmt.Errorf("%w: no node is reachable", conn.ErrUnavailable)
+	}
+	r, err := n.Remote()
+	if err != nil {
+		return err
+	}
+	// Wait longer for a response than other RPCs do. Giving up on a node that is merely busy would
+	// make another node fetch the same chunks from the origin.
+	switch err = conn.Idempotent(r.CallCache(ctx, 2*n.c.cfg.ConnectTimeout, f)); {
+	case err == nil:
+		n.markResponsive()
+	case ctx.Err() != nil:
+		return n.c.AbortError(ctx, fmt.Sprint("read from node ", n.ID), "waiting for origin "+n.c.Namespace().Origin, nil)
+	case n.c.NodeFailed(err) && !conn.Overloaded(err) && !deadlineReached(ctx, AttemptTimeout):
+		n.avoidUntil.Store(n.c.steady.Nanos() + int64(ownerPenalty))
+	}
+	return err
+}
+
+// CallOwner sends a cache request, with retries, to the node chosen by hashing name. All clients
+// therefore use the same node for the same name.
+func (c *Cluster) CallOwner(ctx context.Context, op string, name []byte, f func(*conn.CacheCall) error) error {
+	h := layout.HashKey(c.Namespace().Seed, name)
+	for retry := (CacheRetry{Cluster: c}); ; {
+		switch err := OwnerOf(c.Owners(ctx), h, nil).CallCache(ctx, f); {
+		case err == nil:
+			return nil
+		case !c.NodeFailed(err):
+			return fmt.Errorf("%s: %w", op, err)
+		default:
+			if err := retry.Wait(ctx, op, 1, err); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+// NodeFailed reports whether a cache request failed because of the node and should be retried.
+// Origin errors are final, because the node has already retried them.
+func (c *Cluster) NodeFailed(err error) bool {
+	if errors.Is(err, conn.ErrWrongCluster) {
+		return !c.Permanent(err)
+	}
+	return conn.Retryable(err) && !errors.Is(err, conn.ErrOrigin) && !errors.Is(err, conn.ErrReadOnly)
+}
+
+// CacheRetry holds the backoff state for retrying a cache request.
+type CacheRetry struct {
+	Cluster  *Cluster
+	Attempts int
+	pending  int // items still unfinished after the last attempt
+	backoff  *conn.Backoff
+	failing  time.Time // start of the current run of failures
+}
+
+// Wait backs off after a failure, or returns the call's final error. If ctx has no deadline, the
+// call fails after CallTimeout without progress. An overload response restarts that timeout.
+func (r *CacheRetry) Wait(ctx context.Context, op string, pending int, last error) error {
+	if r.Attempts++; r.backoff == nil {
+		r.backoff = r.Cluster.NewBackoff(0)
+	}
+	if pending != r.pending || conn.Overloaded(last) {
+		r.pending, r.failing = pending, time.Now()
+	}
+	if errors.Is(last, context.DeadlineExceeded) {
+		return last
+	}
+	_, hasDeadline := ctx.Deadline()
+	expired := !hasDeadline && time.Since(r.failing) > r.Cluster.cfg.CallTimeout
+	if expired || !r.Cluster.Pause(ctx, conn.RetryAfter(last)+r.backoff.Next()) {
+		return r.Cluster.AbortError(ctx, op, "cache of origin "+r.Cluster.Namespace().Origin, last)
+	}
+	return nil
+}

@@ -1,0 +1,170 @@
+package session
+
+import (
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma"
+)
+
+// twoPaths is a sfixture with two transports: "fake", which is preferred, and "other".
+type twoPaths struct {
+	*fixture
+	fast, slow *clienttest.Net
+	log        *clienttest.LogBuffer
+}
+
+func startTwoPaths(t *testing.T, prepare func(*twoPaths), edit func(*Config)) *twoPaths {
+	f := &twoPaths{fixture: &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 4})}, log: &clienttest.LogBuffer{}}
+	f.fast = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
+	f.slow = &clienttest.Net{Cluster: f.Cluster, Transport: "other", Query: true}
+	if prepare != nil {
+		prepare(f)
+	}
+	f.c = f.dial(t, f.fast, func(c *Config) {
+		c.Providers = append(c.Providers, f.slow)
+		c.Logger = slog.New(slog.NewTextHandler(f.log, nil))
+		if edit != nil {
+			edit(c)
+		}
+	})
+	f.ready(t)
+	return f
+}
+
+// via waits until the given nodes use the transport.
+func (f *twoPaths) via(t *testing.T, transport string, nodes ...uint64) {
+	t.Helper()
+	for _, id := range nodes {
+		testutil.Eventually(t, fmt.Sprint("node ", id, " to use ", transport), func() bool {
+			s := f.c.Session(id)
+			return s != nil && f.c.transportNames[s.Via] == transport
+		})
+	}
+}
+
+func (s Stats) fallbacks(transport string, why pathReason) uint64 {
+	for _, f := range s.TransportFallbacks {
+		if f.Transport == transport && f.Reason == why.String() {
+			return f.Count
+		}
+	}
+	return 0
+}
+
+// The client starts using an RDMA device that appears after Dial.
+func TestDeviceAddedAfterDial(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := startTwoPaths(t, func(f *twoPaths) { f.fast.Down = fmt.Errorf("%w: no device", rdma.ErrUnsupported) }, nil)
+		f.via(t, "other", 1, 2, 3)
+		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathUnsupported))
+		f.fast.Unplug(nil)
+		f.via(t, "fake", 1, 2, 3)
+		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathUnsupported))
+	})
+}
+
+// If a node keeps revoking one-sided connections, the client reconnects with increasing backoff.
+func TestRevokedConnection(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := startTwoPaths(t, nil, nil)
+		var lost time.Time
+		for i := range 3 {
+			f.via(t, "fake", 1)
+			lost = time.Now()
+			f.fast.Lose(1, fmt.Errorf("%w: queue pair limit reached", rdma.ErrRevoked))
+			f.via(t, "other", 1)
+			require.EqualValues(t, i+1, f.c.Stats().fallbacks("fake", pathRevoked))
+		}
+		b := f.c.Session(1).boot
+		b.mu.Lock()
+		wait := b.mu.paths[0].retryAt.Sub(lost)
+		b.mu.Unlock()
+		require.Greater(t, wait, retryPathMin, "the backoff must grow")
+		require.Equal(t, 1, f.log.Count("node=1 address="+f.Nodes[0].Addr+" reason=\"fake: "))
+	})
+}
+
+// The client does not mark the transport as failed if a READ failed because the node deregistered a
+// memory region.
+func TestReleasedRegionKeepsTransport(t *testing.T) {
+	for _, err := range []error{rdma.ErrAccess, rdma.ErrConnLost} {
+		runVirtual(t, err.Error(), func(t *testing.T) {
+			f := startTwoPaths(t, nil, nil)
+			f.Locked(func() { f.Nodes[0].Hidden = true })
+			for _, want := range []string{"fake", "other"} {
+				f.c.Session(1).ReadFailed(err)
+				synctest.Wait()
+				require.Equal(t, want, f.c.transportNames[f.c.Session(1).Via])
+			}
+		})
+	}
+}
+
+// Transport backoff grows up to a limit and resets only after a stable connection.
+func TestPathBackoff(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		b := &nodeBoot{cfg: &Config{Jitter: func(uint64) float64 { return rand.Float64() }}}
+		b.mu.paths = make([]path, 1)
+		p := &b.mu.paths[0]
+		var last time.Duration
+		for range 20 {
+			b.connected(0)
+			b.failed(0, pathRevoked, "")
+			last = time.Until(p.retryAt)
+			require.LessOrEqual(t, last, retryPathMax*13/10)
+		}
+		require.Greater(t, last, retryPathMax/2)
+		why, _ := b.blocked(0, time.Now())
+		require.Equal(t, pathRevoked, why)
+		s := &Session{boot: b, skipped: []skippedTransport{{0, pathRevoked, ""}}}
+		at, ok := b.nextTry(s)
+		require.True(t, ok)
+		require.LessOrEqual(t, time.Until(at), retryOnlyPath, "the backoff must be capped when only gRPC remains")
+
+		b.connected(0)
+		p.connectedAt = time.Now().Add(-stableAfter)
+		before := b.failed(0, pathLost, "")
+		require.Less(t, time.Until(p.retryAt), 2*retryPathMin, "a stable connection must reset the backoff")
+		b.restore(0, before)
+		why, _ = b.blocked(0, time.Now())
+		require.Equal(t, pathUsable, why)
+	})
+}
+
+// A transport that the node does not serve is neither counted as a fallback nor retried.
+func TestUnservedTransport(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := startTwoPaths(t, func(f *twoPaths) {
+			f.Transports = []string{"other"}
+			f.Nodes[2].GRPCOnly = true
+		}, nil)
+		f.via(t, "other", 1, 2)
+		f.via(t, TransportGRPC, 3)
+		require.Empty(t, f.c.Stats().TransportFallbacks)
+		for id := uint64(1); id <= 3; id++ {
+			s := f.c.Session(id)
+			_, again := s.boot.nextTry(s)
+			require.False(t, again)
+		}
+		require.Zero(t, f.fast.Opens, "the device must not be opened")
+	})
+}
+
+// The client counts a fallback if a node does not offer the explicitly configured transport.
+func TestNamedTransport(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := startTwoPaths(t, func(f *twoPaths) { f.Transports = []string{"other"} }, func(c *Config) { c.Transport = "fake" })
+		f.via(t, TransportGRPC, 1, 2, 3)
+		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathNotServed))
+		require.Contains(t, f.c.Stats().Peers[0].Reason, "which serves other")
+	})
+}

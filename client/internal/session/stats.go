@@ -1,0 +1,70 @@
+package session
+
+const (
+	// MaxTransports limits the number of transports, including gRPC.
+	MaxTransports = 8
+	// ViaGRPC is the index of gRPC in Cluster.TransportNames.
+	ViaGRPC = 0
+)
+
+// Stats holds a Cluster's counters. Package client documents the fields of these types.
+type Stats struct {
+	TransportFallbacks []TransportFallback
+	TopologyUpdates    uint64
+	Peers              []PeerStats
+}
+
+// TransportFallback counts how often a transport could not be used for a given reason.
+type TransportFallback struct {
+	Transport string
+	Reason    string
+	Count     uint64
+}
+
+// PeerStats describes the connection to one node.
+type PeerStats struct {
+	NodeID      uint64
+	Address     string
+	Transport   string
+	Reason      string
+	Connected   bool
+	Sessions    uint64
+	Connections uint64
+}
+
+// TransportNames returns the name of each transport, indexed by Session.Via. The caller must not
+// modify the result.
+func (c *Cluster) TransportNames() []string { return c.transportNames }
+
+// Stats returns a snapshot of the counters.
+func (c *Cluster) Stats() Stats {
+	s := Stats{TopologyUpdates: c.topologyUpdates.Load()}
+	for i, name := range c.transportNames {
+		for r := range pathReasonCount {
+			if n := c.pathFallbacks[i][r].Load(); n > 0 {
+				fallback := TransportFallback{Transport: name, Reason: r.String(), Count: n}
+				s.TransportFallbacks = append(s.TransportFallbacks, fallback)
+			}
+		}
+	}
+	for _, n := range c.Nodes() {
+		s.Peers = append(s.Peers, n.Stats())
+	}
+	return s
+}
+
+// Stats describes the connection to the node.
+func (n *Node) Stats() PeerStats {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	p := PeerStats{
+		NodeID: n.ID, Address: n.mu.addr,
+		Sessions: n.mu.sessions, Connections: n.mu.connections, Connected: n.sess.Load() != nil,
+	}
+	if s := n.mu.last; s != nil {
+		p.Transport, p.Reason = n.c.transportNames[s.Via], s.note
+	} else if n.mu.err != nil {
+		p.Transport, p.Reason = n.c.transportNames[ViaGRPC], n.mu.err.Error()
+	}
+	return p
+}
