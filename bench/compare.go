@@ -37,7 +37,8 @@ type testbed struct {
 
 // run executes the comparisons in order. If one fails, run records the failure and continues.
 func (t *testbed) run(ctx context.Context, comparisons []comparison) error {
-	t.deployments, t.loaded = map[string]*deployment{}, map[string]bool{}
+	t.deployments = map[string]*deployment{}
+	t.loaded = map[string]bool{}
 	t.report.Columns = []string{
 		"workload", "processes × callers", "keys/s", "p50 µs", "p99 µs", "p99.9 µs", "server CPU µs/key", "client CPU µs/key",
 	}
@@ -65,7 +66,8 @@ func (t *testbed) deploy(ctx context.Context, w workload) (*deployment, error) {
 			d.stop()
 			return nil, err
 		}
-		t.deployments[w.System], t.report.Settings[w.System] = d, d.description
+		t.deployments[w.System] = d
+		t.report.Settings[w.System] = d.description
 	}
 	keyspace := w.System
 	if w.Consistency == immutableNamespace {
@@ -74,7 +76,9 @@ func (t *testbed) deploy(ctx context.Context, w workload) (*deployment, error) {
 	if t.loaded[keyspace] || w.System == "floor" {
 		return d, nil
 	}
-	w.Op, w.Processes, w.Clients = opPreload, 1, 64
+	w.Op = opPreload
+	w.Processes = 1
+	w.Clients = 64
 	loader := subject{workload: w, servers: d}
 	defer loader.clients.stop()
 	err := loader.connect(ctx)

@@ -43,7 +43,8 @@ func newEpoch() *cobra.Command {
 	var names []string
 	long := "Runs these scenarios on three local nodes. Unless stated otherwise, samples have 55-165 KiB\nand are read in batches of 32.\n\n"
 	for _, s := range epochScenarios {
-		names, long = append(names, s.name), long+fmt.Sprintf("  %-9s %s\n", s.name, s.summary)
+		names = append(names, s.name)
+		long = long + fmt.Sprintf("  %-9s %s\n", s.name, s.summary)
 	}
 	cmd := &cobra.Command{
 		Use:     "epoch",
@@ -74,7 +75,9 @@ func newEpoch() *cobra.Command {
 }
 
 func (o *epochBench) measure(ctx context.Context, r *benchRun) (err error) {
-	o.benchRun, o.rng, o.root = r, rand.New(rand.NewPCG(o.seed, 0)), filepath.Join(r.dir, "origin")
+	o.benchRun = r
+	o.rng = rand.New(rand.NewPCG(o.seed, 0))
+	o.root = filepath.Join(r.dir, "origin")
 	r.report.Columns = []string{"measurement", "samples", "samples/s", "MiB/s", "one-sided chunks per sample"}
 	if o.binary, err = kvdBinary(ctx, o.binary, r.dir); err != nil {
 		return err
@@ -125,7 +128,8 @@ func (o *epochBench) startCluster(ctx context.Context, d *dataset, origin string
 	if err != nil {
 		return nil, err
 	}
-	c, spec := &epochCluster{data: d}, admin.NamespaceSpec{Name: epochNamespace, Origin: "bench"}
+	c := &epochCluster{data: d}
+	spec := admin.NamespaceSpec{Name: epochNamespace, Origin: "bench"}
 	args = append(args, "--origin=bench="+origin)
 	if c.Cluster, err = o.start(ctx, dir, kvdNodes, kvdShards, args...); err != nil {
 		return nil, err
@@ -205,7 +209,8 @@ func (o *epochBench) shuffled(d *dataset, n int) func() []int {
 // compare measures the sources in turn, round after round, and returns their median samples per
 // second.
 func (o *epochBench) compare(ctx context.Context, name string, readers, keys int, sources ...readerConfig) ([]float64, error) {
-	pools, results := make([]readerPool, len(sources)), make([][]epochResult, len(sources))
+	pools := make([]readerPool, len(sources))
+	results := make([][]epochResult, len(sources))
 	for i, source := range sources {
 		pools[i].readerConfig = source
 		defer pools[i].stop()

@@ -95,7 +95,8 @@ func zipfTrace(rng *rand.Rand, n, length int) []int {
 		sum += math.Pow(float64(rank+1), -0.99)
 		cdf[rank] = sum
 	}
-	byRank, trace := rng.Perm(n), make([]int, length)
+	byRank := rng.Perm(n)
+	trace := make([]int, length)
 	for i := range trace {
 		trace[i] = byRank[sort.SearchFloat64s(cdf, rng.Float64()*sum)]
 	}
@@ -105,10 +106,13 @@ func zipfTrace(rng *rand.Rand, n, length int) []int {
 // lruHitPercent returns the hit rate of an ideal LRU cache on the trace. capacity is the cache size
 // in bytes, and skip is the number of initial accesses that are not counted.
 func lruHitPercent(d *dataset, trace []int, skip, capacity int) float64 {
-	order, cached, hits := list.New(), map[int]*list.Element{}, 0
+	order := list.New()
+	cached := map[int]*list.Element{}
+	hits := 0
 	for n, i := range trace {
 		if e := cached[i]; e != nil {
-			if order.MoveToFront(e); n >= skip {
+			order.MoveToFront(e)
+			if n >= skip {
 				hits++
 			}
 			continue

@@ -47,7 +47,8 @@ func runReader(ctx context.Context, in *gob.Decoder, out *gob.Encoder) error {
 	}
 	r.Data.init()
 	r.region = make([]byte, r.Batch*r.Data.MaxSize+valkeyTrailer)
-	r.keys, r.values = make([][]byte, r.Batch), make([][]byte, r.Batch)
+	r.keys = make([][]byte, r.Batch)
+	r.values = make([][]byte, r.Batch)
 	read, err := r.connect(ctx)
 	if err != nil {
 		return err
@@ -72,7 +73,9 @@ func (r *reader) readAll(ctx context.Context, samples []int, read func(context.C
 		free := r.region
 		for n, i := range batch {
 			size := r.Data.size(i)
-			r.keys[n], r.values[n], free = r.Data.appendKey(r.keys[n][:0], i), free[:size], free[size:]
+			r.keys[n] = r.Data.appendKey(r.keys[n][:0], i)
+			r.values[n] = free[:size]
+			free = free[size:]
 		}
 		err := read(ctx)
 		for n := 0; n < len(batch) && err == nil; n++ {
@@ -122,7 +125,8 @@ func (r *reader) readKVD(ctx context.Context) error {
 		results = r.sdk.GetManyPacked(ctx, r.keys, r.region)
 	}
 	for n := range results {
-		if r.values[n] = results[n].Value.Data; results[n].Err != nil {
+		r.values[n] = results[n].Value.Data
+		if results[n].Err != nil {
 			return results[n].Err
 		}
 	}
@@ -198,7 +202,8 @@ func (r epochResult) hitPercent() float64 { return 100 * float64(r.oneSided) / f
 // read gives each reader a consecutive share of samples and waits for all of them.
 func (p *readerPool) read(samples []int) (epochResult, error) {
 	r := epochResult{samples: len(samples), bytes: p.Data.totalSize(samples)}
-	start, n := time.Now(), len(p.clientGroup)
+	start := time.Now()
+	n := len(p.clientGroup)
 	counts, err := callClients[uint64](p.clientGroup, func(i int) any { return samples[i*len(samples)/n : (i+1)*len(samples)/n] })
 	if err != nil {
 		return r, fmt.Errorf("%s: %w", p.Source, err)

@@ -159,7 +159,8 @@ func (o *epochBench) zipf(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	trace, warmup := zipfTrace(o.rng, c.data.Files, 8*c.data.Files), 6*c.data.Files
+	trace := zipfTrace(o.rng, c.data.Files, 8*c.data.Files)
+	warmup := 6 * c.data.Files
 	r, err := o.passes(ctx, "zipf", o.readers, c.readers("shm", ""), trace[:warmup], trace[warmup:])
 	if err == nil {
 		o.target(atLeast("zipf: one-sided hits", r.hitPercent()-lruHitPercent(c.data, trace, warmup, int(o.size/4)), 0, "points above LRU"))

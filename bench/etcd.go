@@ -27,7 +27,8 @@ func startEtcd(ctx context.Context, d *deployment) error {
 	if err != nil {
 		return err
 	}
-	clientPorts, peerPorts := freePorts[:etcdMembers], freePorts[etcdMembers:]
+	clientPorts := freePorts[:etcdMembers]
+	peerPorts := freePorts[etcdMembers:]
 	var members []string
 	for i, p := range peerPorts {
 		members = append(members, fmt.Sprintf("m%d=http://%s", i+1, loopback(p)))
@@ -35,7 +36,8 @@ func startEtcd(ctx context.Context, d *deployment) error {
 	var endpoints []string
 	for i := range etcdMembers {
 		name := fmt.Sprintf("m%d", i+1)
-		client, peer := "http://"+loopback(clientPorts[i]), "http://"+loopback(peerPorts[i])
+		client := "http://" + loopback(clientPorts[i])
+		peer := "http://" + loopback(peerPorts[i])
 		endpoints = append(endpoints, client)
 		err := d.launch("etcd-"+name, binary,
 			"--name", name, "--data-dir", filepath.Join(d.dir, name),

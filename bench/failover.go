@@ -153,7 +153,9 @@ func (l *scenario) reportOutages(outages []outage) {
 	for kind := range accesses {
 		var resumed, ratios, slowness []float64
 		for _, f := range outages {
-			resumed, ratios, slowness = append(resumed, f.resumed[kind]...), append(ratios, f.ratio(kind)), append(slowness, f.latencyRatio(kind))
+			resumed = append(resumed, f.resumed[kind]...)
+			ratios = append(ratios, f.ratio(kind))
+			slowness = append(slowness, f.latencyRatio(kind))
 		}
 		r.Bounds = append(r.Bounds,
 			atMost(kind.String()+" recovery, p50", percentile(resumed, 50), resumeP50, "election timeouts"),

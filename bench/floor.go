@@ -171,7 +171,8 @@ func (n *floorNode) serve(_ any, s grpc.ServerStream) error {
 			return err
 		}
 	}
-	in, ack := &wrapperspb.BytesValue{}, &wrapperspb.BytesValue{Value: make([]byte, 16)}
+	in := &wrapperspb.BytesValue{}
+	ack := &wrapperspb.BytesValue{Value: make([]byte, 16)}
 	for {
 		if err := s.RecvMsg(in); err != nil {
 			return err

@@ -26,7 +26,8 @@ const fillers = 16 // concurrent writers during the preload
 
 func newJoin() *cobra.Command {
 	f := &scenarioFlags{}
-	amount, valueSize := byteSize(2<<30), byteSize(64<<10)
+	amount := byteSize(2 << 30)
+	valueSize := byteSize(64 << 10)
 	var baseline time.Duration
 	cmd := &cobra.Command{
 		Use:           "join",
@@ -124,7 +125,8 @@ const (
 
 // settle waits for the nodes to stop writing, then syncs the file system.
 func (l *scenario) settle(ctx context.Context) error {
-	began, pids := time.Now(), clusterPIDs(l.cluster)
+	began := time.Now()
+	pids := clusterPIDs(l.cluster)
 	had, err := bytesWritten(pids)
 	for idleSeconds := 0; err == nil && idleSeconds < settledFor; {
 		if err = sleepFor(ctx, time.Second); err != nil {

@@ -140,7 +140,8 @@ func (c *kvdConn) batch(ctx context.Context, op operation, b *batch) error {
 	case opGetLoop:
 		for i, k := range b.keys {
 			v, err := c.client.GetInto(ctx, k, b.values[i])
-			if b.values[i] = v.Data; err != nil {
+			b.values[i] = v.Data
+			if err != nil {
 				return err
 			}
 		}
@@ -150,7 +151,8 @@ func (c *kvdConn) batch(ctx context.Context, op operation, b *batch) error {
 		results = c.client.GetManyPacked(ctx, b.keys, b.region)
 	}
 	for i := range results {
-		if b.values[i] = results[i].Value.Data; results[i].Err != nil {
+		b.values[i] = results[i].Value.Data
+		if results[i].Err != nil {
 			return results[i].Err
 		}
 	}

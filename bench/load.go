@@ -101,7 +101,8 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 	if r.report.Machine.Filesystem == "tmpfs" {
 		return errTmpfs
 	}
-	o.benchRun, o.data = r, makeValue(8*mib, o.seed)
+	o.benchRun = r
+	o.data = makeValue(8*mib, o.seed)
 	r.report.Columns = []string{"phase", "MiB", "MiB/s", "limit MiB/s", "disk B/B", "node CPU s", "client CPU s", "client heap MiB", "peak RSS per node MiB"}
 	if o.binary, err = kvdBinary(ctx, o.binary, r.dir); err != nil {
 		return err
@@ -142,7 +143,8 @@ type loadCluster struct {
 // other results are not lost.
 func (o *loadBench) withCluster(ctx context.Context, name string, f nodeFlags, body func(context.Context, *loadCluster) error, args ...string) {
 	o.logf("starting the %s cluster", name)
-	dir, c := filepath.Join(o.benchRun.dir, name), &loadCluster{}
+	dir := filepath.Join(o.benchRun.dir, name)
+	c := &loadCluster{}
 	if !o.keep {
 		defer os.RemoveAll(dir)
 	}
@@ -204,7 +206,8 @@ func (o *loadBench) writeSamples(ctx context.Context, c *loadCluster, name strin
 	for left := int(o.samples); left > 0; {
 		size := min(left, minSampleBytes+rng.IntN(maxSampleBytes-minSampleBytes+1))
 		key := fmt.Appendf(nil, "train/%016x.jpg", rng.Uint64())
-		entries, c.keys = append(entries, client.Entry{Key: key, Value: o.data.slice(rng, size)}), append(c.keys, key)
+		entries = append(entries, client.Entry{Key: key, Value: o.data.slice(rng, size)})
+		c.keys = append(c.keys, key)
 		left -= size
 	}
 	u, err := o.writePhase(c, name, o.samples, func() error { return firstWriteError(c.sdk.PutMany(ctx, entries)) })
@@ -265,11 +268,13 @@ func (o *loadBench) measureReclaim(ctx context.Context, c *loadCluster) error {
 	if err := firstWriteError(c.sdk.DeleteMany(ctx, c.keys)); err != nil {
 		return err
 	}
-	used, lastFall := peak, time.Now().Add(o.grace)
+	used := peak
+	lastFall := time.Now().Add(o.grace)
 	for used > negligible*peak && time.Since(lastFall) < patience && ctx.Err() == nil {
 		time.Sleep(500 * time.Millisecond)
 		previous := used
-		if used = c.diskUsage(); used < previous-peak/1000 && time.Now().After(lastFall) {
+		used = c.diskUsage()
+		if used < previous-peak/1000 && time.Now().After(lastFall) {
 			lastFall = time.Now()
 		}
 	}

@@ -57,7 +57,8 @@ func (o *loadBench) writePhase(c *loadCluster, name string, size byteSize, f fun
 // that the hardware alone needs for the same transfer, or 0 if that was not measured.
 func (o *loadBench) phase(c *loadCluster, name string, size byteSize, limit time.Duration, f func() error) (u phaseUsage, err error) {
 	o.logf("%s: starting", name)
-	nodes, self := clusterPIDs(c.Cluster), []int{os.Getpid()}
+	nodes := clusterPIDs(c.Cluster)
+	self := []int{os.Getpid()}
 	written0, err := bytesWritten(nodes)
 	if err != nil {
 		return u, err
@@ -70,16 +71,20 @@ func (o *loadBench) phase(c *loadCluster, name string, size byteSize, limit time
 	took := time.Since(start)
 	nodeCPU, _ := cpuTime(nodes)
 	clientCPU, _ := cpuTime(self)
-	if u.heap = peakHeap(); err != nil {
+	u.heap = peakHeap()
+	if err != nil {
 		return u, fmt.Errorf("%s: %w", name, err)
 	}
 	written, err := settledWrites(nodes, written0)
 	for _, pid := range nodes {
 		rss, rssErr := peakRSS(pid)
-		u.rss, err = append(u.rss, rss), errors.Join(err, rssErr)
+		u.rss = append(u.rss, rss)
+		err = errors.Join(err, rssErr)
 	}
-	u.share, u.amplification = limit.Seconds()/took.Seconds(), float64(written-written0)/float64(size)
-	rate, limitRate := float64(size)/mib/took.Seconds(), any("")
+	u.share = limit.Seconds() / took.Seconds()
+	u.amplification = float64(written-written0) / float64(size)
+	rate := float64(size) / mib / took.Seconds()
+	limitRate := any("")
 	if limit > 0 {
 		limitRate = int(rate / u.share)
 	}
@@ -109,7 +114,8 @@ type syncingFile struct {
 
 func (s *syncingFile) Write(p []byte) (int, error) {
 	n, err := s.f.Write(p)
-	if s.unsynced += n; err == nil && s.unsynced >= 16*mib {
+	s.unsynced += n
+	if err == nil && s.unsynced >= 16*mib {
 		s.unsynced, err = 0, s.f.Sync()
 	}
 	return n, err
@@ -192,7 +198,8 @@ func (c *loadCluster) diskUsage() float64 {
 // Moving a running process instead would leave its earlier allocations uncharged. The caller must
 // call remove after the processes have exited.
 func confine(binary, dir, parent string, limit uint64) (script string, remove func(), err error) {
-	script, prefix := filepath.Join(dir, "confined-kvd"), filepath.Join(parent, filepath.Base(dir))+"-"
+	script = filepath.Join(dir, "confined-kvd")
+	prefix := filepath.Join(parent, filepath.Base(dir)) + "-"
 	remove = func() {
 		groups, _ := filepath.Glob(prefix + "*")
 		for _, g := range groups {

@@ -143,7 +143,8 @@ func merge(samples []sample) (all sample) {
 	for _, s := range samples {
 		all.Keys += s.Keys
 		all.AllKeys += s.AllKeys
-		all.Elapsed, all.Note = max(all.Elapsed, s.Elapsed), s.Note
+		all.Elapsed = max(all.Elapsed, s.Elapsed)
+		all.Note = s.Note
 		latency.Merge(hdrhistogram.Import(s.Latency))
 	}
 	all.Latency = latency.Export()
@@ -247,7 +248,8 @@ func (g *generator) preload(ctx context.Context) error {
 func (g *generator) measure(ctx context.Context, r round) (sample, error) {
 	now := time.Now()
 	begin := now.Add(r.Begin.Sub(now)) // adds a monotonic clock reading
-	samples, latencies := make([]sample, g.Clients), make([]*hdrhistogram.Histogram, g.Clients)
+	samples := make([]sample, g.Clients)
+	latencies := make([]*hdrhistogram.Histogram, g.Clients)
 	err := g.eachWorker(func(i int) (err error) {
 		newCall := g.singleCall
 		if slices.Contains(batchOps, g.Op) {
@@ -327,7 +329,9 @@ func (g *generator) batchCall(ctx context.Context, rng *rand.Rand) func() error 
 			j := i + rng.IntN(len(order)-i) // a partial Fisher-Yates shuffle
 			order[i], order[j] = order[j], order[i]
 			k := g.keys[order[i]]
-			b.keys[i], b.texts[i], b.values[i] = k.bytes, k.text, b.region[i*g.Size:][:g.Size]
+			b.keys[i] = k.bytes
+			b.texts[i] = k.text
+			b.values[i] = b.region[i*g.Size:][:g.Size]
 			if g.Op == opPutMany {
 				g.fill(b.values[i], k)
 			}

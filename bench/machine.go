@@ -76,7 +76,8 @@ func filesystemOf(mountinfo []byte, path string) string {
 	for sc.Scan() {
 		// Line format: ID PARENT DEV ROOT MOUNTPOINT OPTIONS [TAGS...] - TYPE SOURCE SUPER
 		before, after, ok := strings.Cut(sc.Text(), " - ")
-		fields, tail := strings.Fields(before), strings.Fields(after)
+		fields := strings.Fields(before)
+		tail := strings.Fields(after)
 		if !ok || len(fields) < 5 || len(tail) < 1 {
 			continue
 		}

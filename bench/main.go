@@ -120,8 +120,11 @@ func (f *compareFlags) run(cmd *cobra.Command, comparisons ...comparison) error 
 	for _, c := range comparisons {
 		for i := range c.workloads {
 			w := &c.workloads[i]
-			w.Size, w.Keys, w.Seed = f.w.Size, f.w.Keys, f.seed
-			w.Warmup, w.Duration = time.Duration(f.warmup*float64(time.Second)), time.Duration(f.seconds*float64(time.Second))
+			w.Size = f.w.Size
+			w.Keys = f.w.Keys
+			w.Seed = f.seed
+			w.Warmup = time.Duration(f.warmup * float64(time.Second))
+			w.Duration = time.Duration(f.seconds * float64(time.Second))
 			if slices.Contains(batchOps, w.Op) && w.Batch > w.Keys {
 				return fmt.Errorf("--keys %d: want at least the batch size, %d", w.Keys, w.Batch)
 			}

@@ -68,8 +68,12 @@ func standardComparisons() []comparison {
 			{title, "of Valkey", 0, []int{2}, 0},
 		}}
 	}
-	immutable, uncached, putMany := processes("kvd", opGet), processes("kvd", opGet), callers(1, "kvd", opPutMany)
-	immutable.Consistency, uncached.Uncached, putMany.Batch = immutableNamespace, true, 1000
+	immutable := processes("kvd", opGet)
+	uncached := processes("kvd", opGet)
+	putMany := callers(1, "kvd", opPutMany)
+	immutable.Consistency = immutableNamespace
+	uncached.Uncached = true
+	putMany.Batch = 1000
 
 	return []comparison{
 		pair("shm-get", "shm GetInto, 1 caller", "of memcached", 30, shm(opGet), callers(1, "memcached", opGet)),

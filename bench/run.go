@@ -119,7 +119,8 @@ func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body fun
 		}
 	}()
 	r.recordFailure(cmd.Name(), body(cmd.Context(), r))
-	r.report.LoadAfter, r.report.Seconds = loadAverage(), time.Since(began).Seconds()
+	r.report.LoadAfter = loadAverage()
+	r.report.Seconds = time.Since(began).Seconds()
 	if err := r.report.write(cmd.OutOrStdout(), f.output); err != nil {
 		return err
 	}
@@ -221,7 +222,8 @@ func (r *runReport) write(w io.Writer, output string) error {
 	b.WriteString(t.Render() + "\n")
 	t = newRunTable(table.Row{"target", "measured", "unit", "want", "met"})
 	for _, x := range r.Bounds {
-		seen, met := fmt.Sprintf("%.4g", x.Seen), ""
+		seen := fmt.Sprintf("%.4g", x.Seen)
+		met := ""
 		if x.Range != nil {
 			seen = (&ratio{x.Seen, x.Range[0], x.Range[1]}).String()
 		}

@@ -161,7 +161,8 @@ func (r *runReport) scalePhase(
 		files += a.metrics["process_open_fds"]
 		elections += a.metrics["kvd_leader_changes_total"] - before[i].metrics["kvd_leader_changes_total"]
 	}
-	elapsed, nodes := after[0].at.Sub(before[0].at).Seconds(), float64(len(after))
+	elapsed := after[0].at.Sub(before[0].at).Seconds()
+	nodes := float64(len(after))
 	r.Columns = []string{
 		"phase", "seconds", "node MiB", "node files", "node CPU %", "client MiB", "client CPU %", "leader changes",
 	}

@@ -134,10 +134,12 @@ func (cfg scaleReader) awaitNodes(ctx context.Context, c *client.Client) error {
 
 // read reads and verifies random samples.
 func (cfg scaleReader) read(ctx context.Context, c *client.Client) (r stepResult) {
-	buf, began := make([]byte, scaleSampleBytes), time.Now()
+	buf := make([]byte, scaleSampleBytes)
+	began := time.Now()
 	for at := rand.N(cfg.Interval); max(at, time.Since(began)) < cfg.Duration; at += cfg.Interval {
 		time.Sleep(at - time.Since(began))
-		key, start := scaleKey(rand.N(scaleSamples)), time.Now()
+		key := scaleKey(rand.N(scaleSamples))
+		start := time.Now()
 		v, err := c.GetInto(ctx, key, buf)
 		if err == nil && (len(v.Data) != scaleSampleBytes || !bytes.HasPrefix(v.Data, key) ||
 			!bytes.HasPrefix(v.Data, v.Data[len(key):])) { // a value is its key, repeated

@@ -127,7 +127,8 @@ func (l *scenario) open(ctx context.Context, nodes int, nodeArgs []string) (err 
 		if err != nil {
 			return err
 		}
-		l.sdks, stores = append(l.sdks, c), append(stores, c)
+		l.sdks = append(l.sdks, c)
+		stores = append(stores, c)
 	}
 	if err := waitReady(ctx, "the cluster", nil, func(ctx context.Context) error { return kvdReady(ctx, l.sdks[0]) }); err != nil {
 		return err
@@ -174,7 +175,8 @@ func sdkNote(sdks []*client.Client) string {
 	again := map[string]uint64{}
 	for _, c := range sdks {
 		s := c.Stats()
-		writeRetries, updates = writeRetries+s.WriteRetries, updates+s.TopologyUpdates
+		writeRetries = writeRetries + s.WriteRetries
+		updates = updates + s.TopologyUpdates
 		for why, n := range s.Retries {
 			again["read retries, "+why] += n
 		}

@@ -114,7 +114,8 @@ func newWatch(from time.Time, shards []uint32) *watch {
 	for _, s := range shards {
 		w.first[s] = &[accesses]atomic.Int64{}
 	}
-	if w.left.Store(int32(len(shards)) * int32(accesses)); len(shards) == 0 {
+	w.left.Store(int32(len(shards)) * int32(accesses))
+	if len(shards) == 0 {
 		close(w.done)
 	}
 	return w
@@ -216,7 +217,8 @@ func (w *loadWorker) run(ctx context.Context) {
 		k := w.keys[n%len(w.keys)]
 		start := time.Now()
 		// A delayed worker skips the operations it missed, so stalls appear as lost throughput.
-		if due = due.Add(w.load.period); due.Before(start) {
+		due = due.Add(w.load.period)
+		if due.Before(start) {
 			due = start
 		}
 		var err error
@@ -327,7 +329,8 @@ func (l *verifiedLoad) verify(ctx context.Context, s store) (lost []string, err 
 
 // completed sums the operations on the wanted shards that completed between from and to.
 func (l *verifiedLoad) completed(from, to time.Time, wanted func(shard uint32) bool) (sum [accesses]tally) {
-	a, b := int(from.Sub(l.began)/bucketSpan), int(to.Sub(l.began)/bucketSpan)
+	a := int(from.Sub(l.began) / bucketSpan)
+	b := int(to.Sub(l.began) / bucketSpan)
 	for _, w := range l.workers {
 		if !wanted(w.shard) {
 			continue

@@ -29,7 +29,8 @@ func (f *flags) build(ctx context.Context, dir string, broken bool) (p binaries,
 	var want []string
 	switch {
 	case f.kvdBin == "":
-		p.kvd, p.chaos = filepath.Join(dir, "kvd"), true
+		p.kvd = filepath.Join(dir, "kvd")
+		p.chaos = true
 		want = append(want, module+"cmd/kvd")
 	default:
 		if p.kvd, err = filepath.Abs(f.kvdBin); err != nil {

@@ -38,7 +38,13 @@ const (
 
 // hugeValues configures a run that overwrites large values at full speed, so that their memory is
 // reused quickly.
-func hugeValues(f *flags) { f.shards, f.keys, f.rate, f.minSize, f.maxSize = 1, 2, 0, 1<<20, 1<<20 }
+func hugeValues(f *flags) {
+	f.shards = 1
+	f.keys = 2
+	f.rate = 0
+	f.minSize = 1 << 20
+	f.maxSize = 1 << 20
+}
 
 var controls = []control{
 	{variant: "no-confirmation", sim: true},
@@ -55,10 +61,23 @@ var controls = []control{
 	{variant: "config-ignored", sim: true},
 	{variant: "empty-replica-votes", sim: true},
 	{variant: "overwrite-reversed", workload: "register", nemesis: "none", transport: "shm",
-		set: func(f *flags) { f.shards, f.keys, f.rate, f.maxSize = 4, 4, 0, 256 }},
+		set: func(f *flags) {
+			f.shards = 4
+			f.keys = 4
+			f.rate = 0
+			f.maxSize = 256
+		}},
 	{variant: "evict-unmarked", workload: "register", nemesis: "none", transport: "shm",
-		set: func(f *flags) { f.arena, f.keys, f.rate = "4MiB", 400, 0 }},
-	{variant: "layout-gen-ignored", workload: "register", nemesis: "grow", transport: "shm", set: func(f *flags) { f.shards, f.rate, f.maxSize = 1, 0, 256 }},
+		set: func(f *flags) {
+			f.arena = "4MiB"
+			f.keys = 400
+			f.rate = 0
+		}},
+	{variant: "layout-gen-ignored", workload: "register", nemesis: "grow", transport: "shm", set: func(f *flags) {
+		f.shards = 1
+		f.rate = 0
+		f.maxSize = 256
+	}},
 	{variant: "bucket-sum-ignored", sim: true},
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }
@@ -159,7 +178,11 @@ func controlNames() []string {
 // byRun tests the broken variant on a real cluster. It calls once(), which performs one run, with
 // successive seeds until a run finds a violation or time runs out.
 func (c control) byRun(f *flags, once func() (*outcome, error)) controlResult {
-	f.workload, f.nemesis, f.transport, f.length, f.shards = c.workload, c.nemesis, c.transport, controlTime, defaultShards(c.workload, nil)
+	f.workload = c.workload
+	f.nemesis = c.nemesis
+	f.transport = c.transport
+	f.length = controlTime
+	f.shards = defaultShards(c.workload, nil)
 	if c.set != nil {
 		c.set(f)
 	}

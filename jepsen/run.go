@@ -418,7 +418,8 @@ func (r *run) startWorker(ctx context.Context, host string, clients []worker.Cli
 	cfg := worker.Config{Name: host, Endpoints: r.env.Endpoints(), Clients: clients, CallTimeout: r.f.opTimeout, DialTimeout: startTimeout}
 	if r.f.transport == verbs {
 		// Software RDMA on an emulated CPU is slow to connect and to read.
-		cfg.ConnectTimeout, cfg.HedgeMin = verbsConnectTimeout, verbsHedgeMin
+		cfg.ConnectTimeout = verbsConnectTimeout
+		cfg.HedgeMin = verbsHedgeMin
 	}
 	return worker.Start(ctx, cfg, cmd, r.env.Starter(host))
 }
@@ -691,11 +692,17 @@ func (p *process) loop(ctx context.Context) {
 
 // do runs one operation, records it, and returns what was recorded.
 func (p *process) do(op *history.Op, learn bool) *history.Op {
-	op.ID, op.Process, op.Client, op.Transport = p.r.ids.next(), p.state.ID, p.client.name, p.client.transport
+	op.ID = p.r.ids.next()
+	op.Process = p.state.ID
+	op.Client = p.client.name
+	op.Transport = p.client.transport
 	called := worker.Now()
 	done, err := p.client.w.Run(p.client.index, op)
 	if err != nil { // the worker died, so the outcome is unknown
-		op.Call, op.Return, op.Outcome, op.Err = called, worker.Now(), history.Fail, err.Error()
+		op.Call = called
+		op.Return = worker.Now()
+		op.Outcome = history.Fail
+		op.Err = err.Error()
 		if op.Kind.Writes() {
 			op.Outcome = history.Unknown
 		}

@@ -90,7 +90,8 @@ func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags)
 	all := len(f.workloads()) * len(f.transports())
 	for i := 0; i < all && ctx.Err() == nil; i++ {
 		one := *f
-		one.workload, one.transport = f.workloads()[i/len(f.transports())], f.transports()[i%len(f.transports())]
+		one.workload = f.workloads()[i/len(f.transports())]
+		one.transport = f.transports()[i%len(f.transports())]
 		one.seed += uint64(i)
 		if one.shards == 0 {
 			one.shards = defaultShards(one.workload, kinds)
@@ -153,7 +154,10 @@ func summaryTable(rows []*outcome) string {
 	t := table.NewWriter()
 	t.SetStyle(table.StyleLight)
 	t.AppendHeader(table.Row{"workload", "transport", "seed", "operations", "unknown", "keys", "faults seen", "verdict"})
-	ops, unknowns, keys, faults := 0, 0, 0, 0
+	ops := 0
+	unknowns := 0
+	keys := 0
+	faults := 0
 	kinds := map[string]int{}
 	for _, o := range rows {
 		seen, unknown := 0, 0
@@ -168,7 +172,10 @@ func summaryTable(rows []*outcome) string {
 				unknown += n
 			}
 		}
-		ops, unknowns, keys, faults = ops+o.r.Operations, unknowns+unknown, keys+o.r.Keys, faults+seen
+		ops = ops + o.r.Operations
+		unknowns = unknowns + unknown
+		keys = keys + o.r.Keys
+		faults = faults + seen
 		t.AppendRow(table.Row{o.h.Header.Workload, o.h.Header.Settings["transport"], o.h.Header.Seed, o.r.Operations, unknown, o.r.Keys, seen, o.r.Verdict})
 	}
 	t.AppendFooter(table.Row{"all", "", "", ops, unknowns, keys, faults, ""})

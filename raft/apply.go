@@ -147,7 +147,8 @@ func (g *Group) applyEntries(t *applyTask) {
 		return
 	}
 	last := t.entries[len(t.entries)-1]
-	b.index, b.term = last.GetIndex(), last.GetTerm()
+	b.index = last.GetIndex()
+	b.term = last.GetTerm()
 	took := g.h.cfg.Clock.Now().Sub(start)
 	c := &g.h.count
 	c.applyBatches.Add(1)
@@ -209,7 +210,8 @@ func (g *Group) applyConf(e *raftpb.Entry) (result any, err error) {
 	g.sm.BeginConfig(e.GetIndex())
 	conf, refused := afterConfChange(old.Conf, cc)
 	if refused != nil {
-		conf, result = old.Conf, fmt.Errorf("raft: group %d: %w: %w", g.id, ErrConfChangeRefused, refused)
+		conf = old.Conf
+		result = fmt.Errorf("raft: group %d: %w: %w", g.id, ErrConfChangeRefused, refused)
 	} else if err := g.changeConf(e.GetIndex(), cc, conf); err != nil {
 		return nil, err
 	}

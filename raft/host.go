@@ -186,7 +186,8 @@ func (h *Host) RemoveGroup(id GroupID) error {
 	g.stop(ErrNoGroup)
 	h.commits.dropGroup(id)
 	// Drain the log writer first, because it can add snapshot installations to the apply queue.
-	written, applied := make(chan struct{}), make(chan struct{})
+	written := make(chan struct{})
+	applied := make(chan struct{})
 	h.writer.queue(&logWork{g: g, end: written})
 	h.writer.wakeUp(false)
 	select {
@@ -223,7 +224,8 @@ func (h *Host) Step(msgs []GroupMessage) {
 		}
 		g := last
 		if g == nil || g.id != gm.Group {
-			if g = h.Group(gm.Group); g == nil {
+			g = h.Group(gm.Group)
+			if g == nil {
 				h.count.droppedNoGroup.Add(1)
 				continue
 			}

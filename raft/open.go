@@ -47,7 +47,9 @@ func reconcile(g GroupID, log LogStore, ls LogState, st AppliedState) (LogState,
 			batch.Discard()
 			return ls, fmt.Errorf("raft: group %d: reset log: %w", g, err)
 		}
-		ls.Truncated, ls.TruncatedTerm, ls.Last = st.Index, st.Term, st.Index
+		ls.Truncated = st.Index
+		ls.TruncatedTerm = st.Term
+		ls.Last = st.Index
 	}
 	if err := batch.SetHardState(g, hs); err != nil {
 		batch.Discard()

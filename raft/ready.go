@@ -369,7 +369,8 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 				p.applies = append(p.applies, g)
 			}
 		default:
-			gm, to := GroupMessage{Group: g.id, Message: m, Quiesce: g.markLocked(m)}, NodeID(m.GetTo())
+			gm := GroupMessage{Group: g.id, Message: m, Quiesce: g.markLocked(m)}
+			to := NodeID(m.GetTo())
 			switch {
 			case m.GetType() == raftpb.MsgSnap:
 				p.snaps = append(p.snaps, gm)

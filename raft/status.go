@@ -44,7 +44,8 @@ type FollowerProgress struct {
 
 // Status returns the replica's status without taking the group's lock.
 func (g *Group) Status() Status {
-	r, conf := g.role.Load(), g.config.Load()
+	r := g.role.Load()
+	conf := g.config.Load()
 	s := Status{
 		ID: g.id, Quiesced: g.quiesced.Load() != 0, Leader: r.Leader, Term: r.Term, Leading: r.Leading,
 		Commit: g.commit.Load(), Applied: g.applied.Load(),

@@ -37,7 +37,9 @@ var _ etcdraft.Storage = (*coreStorage)(nil)
 
 func newCoreStorage(g GroupID, log LogStore, ls LogState, st AppliedState) *coreStorage {
 	s := &coreStorage{group: g, log: log, hard: ls.Hard}
-	s.mu.truncated, s.mu.truncatedTerm, s.mu.last = ls.Truncated, ls.TruncatedTerm, ls.Last
+	s.mu.truncated = ls.Truncated
+	s.mu.truncatedTerm = ls.TruncatedTerm
+	s.mu.last = ls.Last
 	s.mu.applied = st
 	return s
 }
@@ -83,7 +85,9 @@ func (e logReadError) Unwrap() error { return e.error }
 // Term implements etcdraft.Storage.
 func (s *coreStorage) Term(i uint64) (uint64, error) {
 	s.mu.Lock()
-	truncated, truncatedTerm, last := s.mu.truncated, s.mu.truncatedTerm, s.mu.last
+	truncated := s.mu.truncated
+	truncatedTerm := s.mu.truncatedTerm
+	last := s.mu.last
 	lastTermFrom, lastTerm := s.mu.lastTermFrom, s.mu.lastTerm
 	s.mu.Unlock()
 	switch {
@@ -164,7 +168,8 @@ func (s *coreStorage) appended(last *raftpb.Entry) {
 	defer s.mu.Unlock()
 	s.mu.last = last.GetIndex()
 	if last.GetTerm() != s.mu.lastTerm {
-		s.mu.lastTermFrom, s.mu.lastTerm = last.GetIndex(), last.GetTerm()
+		s.mu.lastTermFrom = last.GetIndex()
+		s.mu.lastTerm = last.GetTerm()
 	}
 }
 
@@ -181,7 +186,9 @@ func (s *coreStorage) truncate(index, term uint64) {
 func (s *coreStorage) reset(index, term uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.mu.truncated, s.mu.truncatedTerm, s.mu.last = index, term, index
+	s.mu.truncated = index
+	s.mu.truncatedTerm = term
+	s.mu.last = index
 	s.mu.resetting, s.mu.lastTerm = false, 0
 }
 

@@ -38,7 +38,8 @@ func (s *logSize) add(entries []*raftpb.Entry) {
 	for _, e := range entries {
 		bytes += uint64(len(e.GetData())) + entryBytes
 	}
-	first, last := entries[0].GetIndex(), entries[len(entries)-1].GetIndex()
+	first := entries[0].GetIndex()
+	last := entries[len(entries)-1].GetIndex()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for n := len(s.mu.marks); n > 0 && s.mu.marks[n-1].last >= first; n = len(s.mu.marks) {
@@ -127,7 +128,8 @@ func (g *Group) ReleaseLog(to NodeID, delivered bool) {
 	g.pins.mu.Lock()
 	defer g.pins.mu.Unlock()
 	need, ok := g.pins.mu.at[to]
-	if need.sent = true; ok && delivered {
+	need.sent = true
+	if ok && delivered {
 		g.pins.mu.at[to] = need
 		return
 	}

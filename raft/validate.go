@@ -67,7 +67,8 @@ func (g *Group) checkVoteLocked(m *raftpb.Message) error {
 
 // checkAppend checks that entry indexes are consecutive and that terms are in order.
 func checkAppend(m *raftpb.Message) error {
-	index, term := m.GetIndex(), m.GetLogTerm()
+	index := m.GetIndex()
+	term := m.GetLogTerm()
 	for i, e := range m.GetEntries() {
 		switch {
 		case e == nil:

@@ -212,7 +212,8 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 		return err
 	}
 	m := n.members.Manifest()
-	n.namespaces, n.registry = meta.NewNamespaces(n.arena), meta.NewRegistry(n.members.Update)
+	n.namespaces = meta.NewNamespaces(n.arena)
+	n.registry = meta.NewRegistry(n.members.Update)
 	n.shardMap = meta.NewShardMap(m, func() { n.reconciler.Wake() })
 	n.reconciler = replica.NewReconciler(n.replicas, n.shardMap, n.peers)
 	n.topology.Attach(n.replicas, n.shardMap)

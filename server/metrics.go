@@ -150,7 +150,8 @@ func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 	gauge(shardsDesc, float64(c.shards))
 	for _, r := range c.replicas() {
-		shard, st := strconv.FormatUint(uint64(r.Number), 10), r.Raft.Status()
+		shard := strconv.FormatUint(uint64(r.Number), 10)
+		st := r.Raft.Status()
 		gauge(shardTermDesc, float64(st.Term), shard)
 		gauge(shardIsLeaderDesc, boolToFloat(st.Leading), shard)
 		gauge(shardAppliedDesc, float64(st.Applied), shard)

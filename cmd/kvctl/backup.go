@@ -405,7 +405,8 @@ func (b *backupRun) page(ctx context.Context, e *admin.Export, page []*kvdv1.Bac
 		case -1:
 			n, err = len(page), b.w.Items(page)
 		case 0:
-			n, err = 1, b.w.Large(page[0], func(index int64) ([]byte, error) {
+			n = 1
+			err = b.w.Large(page[0], func(index int64) ([]byte, error) {
 				data, err := e.Chunk(ctx, b.cluster, page[0], index)
 				b.progress.add(uint64(len(data)))
 				return data, err

@@ -64,7 +64,8 @@ exits with code 8 if the objects do not all fit in the cache.`,
 }
 
 func (s *settings) warm(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte, rate int64) error {
-	bar, start := newProgress(cmd.ErrOrStderr(), "warm"), time.Now()
+	bar := newProgress(cmd.ErrOrStderr(), "warm")
+	start := time.Now()
 	var last client.WarmProgress
 	p, err := c.Warm(ctx, prefix, client.WarmOptions{BytesPerSecond: rate, Progress: func(p client.WarmProgress) {
 		switch {

@@ -152,7 +152,8 @@ func (c *certSettings) issue(cmd *cobra.Command, name string, hosts []string) er
 // loadCA reads the CA from --dir. If there is none and create is true, it generates a CA and adds
 // it to the files map, which the caller writes to disk.
 func (c *certSettings) loadCA(files map[string][]byte, create bool) (pki.KeyPair, error) {
-	certPath, keyPath := filepath.Join(c.dir, pki.CAFile), filepath.Join(c.dir, caKeyFile)
+	certPath := filepath.Join(c.dir, pki.CAFile)
+	keyPath := filepath.Join(c.dir, caKeyFile)
 	cert, certErr := os.ReadFile(certPath)
 	key, keyErr := os.ReadFile(keyPath)
 	if create && errors.Is(certErr, fs.ErrNotExist) && errors.Is(keyErr, fs.ErrNotExist) {

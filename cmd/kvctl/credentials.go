@@ -62,6 +62,10 @@ func (c *credentials) load(warn io.Writer) error {
 }
 
 func (c *credentials) apply(cfg *client.Config) {
-	cfg.TLS, cfg.RequireTLS, cfg.AllowPlaintextReads = c.loaded, c.requireTLS, c.plainReads
-	cfg.Token, cfg.TokenFile, cfg.AllowPlaintextToken = c.token, c.tokenFile, c.plainToken
+	cfg.TLS = c.loaded
+	cfg.RequireTLS = c.requireTLS
+	cfg.AllowPlaintextReads = c.plainReads
+	cfg.Token = c.token
+	cfg.TokenFile = c.tokenFile
+	cfg.AllowPlaintextToken = c.plainToken
 }

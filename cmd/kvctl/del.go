@@ -79,7 +79,9 @@ func deletePrefix(j *job, prefix string) error {
 		return j.ctx.Err()
 	}
 	err := j.forEachKey(prefix, func(it client.Item) error {
-		if keys, sizes = append(keys, it.Key), append(sizes, it.Size); len(keys) < batchSize {
+		keys = append(keys, it.Key)
+		sizes = append(sizes, it.Size)
+		if len(keys) < batchSize {
 			return nil
 		}
 		return flush()

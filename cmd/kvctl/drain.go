@@ -167,14 +167,20 @@ func (d *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *adm
 	defer cancel()
 	out := cmd.ErrOrStderr()
 	var bar *progressbar.ProgressBar
-	total, lastPrint, lastFailure := 0, time.Time{}, time.Time{}
-	left, problem, known := remaining{}, "", false
+	total := 0
+	lastPrint := time.Time{}
+	lastFailure := time.Time{}
+	left := remaining{}
+	problem := ""
+	known := false
 	// The first poll ignores --wait, so that even a short wait reports the node's state.
 	for pollCtx := parent; ; pollCtx = ctx {
 		now, why, err := d.poll(pollCtx, a)
 		switch {
 		case err == nil:
-			left, problem, known = now, why, true
+			left = now
+			problem = why
+			known = true
 		case known && ctx.Err() != nil && !errors.Is(err, errNotSafe):
 			err = nil // the wait expired during the poll; report the previous result
 		default:
@@ -280,7 +286,8 @@ func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, p
 		if len(lost) > 0 {
 			return remaining{}, "", d.notSafe(fmt.Sprintf("%s would lose quorum; check the other nodes with kvctl cluster health and undo the drain of any that have restarted", health.FormatShards(lost)))
 		}
-		if left.needed = len(catchingUp); left.needed > 0 {
+		left.needed = len(catchingUp)
+		if left.needed > 0 {
 			problem = ": other voters of " + health.FormatShards(catchingUp) + " are still receiving a snapshot"
 		}
 	}

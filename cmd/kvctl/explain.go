@@ -93,7 +93,8 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 		Namespace: x.Namespace, Key: keyJSON(string(key)), KeyBase64: keyBase64(key), Shard: x.Shard, Leader: x.Leader, Term: x.Term, ConfigID: x.ConfigID,
 		Voters: x.Voters, Learners: x.Learners, Get: describeGet(st), Replicas: []explainReplica{},
 	}
-	if j.Origin = c.Origin(); j.Origin != "" {
+	j.Origin = c.Origin()
+	if j.Origin != "" {
 		if r, err := c.Locate(ctx, key); err == nil {
 			j.Chunks = &r
 		} else if !errors.Is(err, client.ErrNotFound) {
@@ -131,13 +132,22 @@ func explainRow(r client.ReplicaExplanation, leader uint64) explainReplica {
 		return row
 	}
 	n := r.Node
-	row.Stored, row.Version, row.Size, row.Class, row.LayoutGen = n.GetStored(), n.GetVersion(), n.GetValueBytes(), n.GetClassBytes(), n.GetLayoutGen()
-	row.Applied, row.Reason, row.Detail = n.GetReplica().GetApplied(), n.GetReason(), n.GetDetail()
+	row.Stored = n.GetStored()
+	row.Version = n.GetVersion()
+	row.Size = n.GetValueBytes()
+	row.Class = n.GetClassBytes()
+	row.LayoutGen = n.GetLayoutGen()
+	row.Applied = n.GetReplica().GetApplied()
+	row.Reason = n.GetReason()
+	row.Detail = n.GetDetail()
 	if ms := n.GetExpiresUnixMs(); ms != 0 {
 		row.Expires = time.UnixMilli(ms).Format(time.RFC3339)
 	}
 	if l := n.GetLocation(); l != nil {
-		row.Resident, row.Region, row.Offset, row.Length = true, l.GetRegion(), l.GetOffset(), l.GetLength()
+		row.Resident = true
+		row.Region = l.GetRegion()
+		row.Offset = l.GetOffset()
+		row.Length = l.GetLength()
 	}
 	return row
 }

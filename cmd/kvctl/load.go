@@ -72,7 +72,8 @@ func (l *loader) loadDir(dir string) error {
 	var files []file
 	var total uint64
 	l.walk(dir, ".", ancestors(dir), func(name string, size int64) {
-		files, total = append(files, file{name, size}), total+uint64(size)
+		files = append(files, file{name, size})
+		total = total + uint64(size)
 		l.progress.note("found %d files so far", len(files))
 	})
 	l.progress.setTotal(total)
@@ -287,7 +288,8 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 // may be a pipe that cannot be rewound, the returned reader takes the prefix that already matched
 // from the stored value and the rest from r.
 func unlessEqual(r io.Reader, old *client.Reader, blockSize int) (io.Reader, error) {
-	block, stored := make([]byte, blockSize), make([]byte, blockSize)
+	block := make([]byte, blockSize)
+	stored := make([]byte, blockSize)
 	for matched := int64(0); ; {
 		n, err := r.Read(block)
 		if err != nil && !errors.Is(err, io.EOF) {

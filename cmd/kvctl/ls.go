@@ -103,7 +103,8 @@ func (p *listPrinter) item(it client.Item) error {
 	default:
 		_, _ = fmt.Fprintf(p.tab, "%s\t%s\t%d\t%s\n", printableKey(it.Key), humanize.IBytes(uint64(it.Size)), it.Version, j.Expires)
 	}
-	if p.n++; p.n%listPage == 0 {
+	p.n++
+	if p.n%listPage == 0 {
 		return p.tab.Flush()
 	}
 	return nil

@@ -155,7 +155,8 @@ Exit codes:
 		SilenceUsage:  true,
 		SilenceErrors: true,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
-			s.waits.out, s.waits.command = cmd.ErrOrStderr(), strings.TrimPrefix(cmd.CommandPath(), "kvctl ")
+			s.waits.out = cmd.ErrOrStderr()
+			s.waits.command = strings.TrimPrefix(cmd.CommandPath(), "kvctl ")
 			return s.check(cmd.ErrOrStderr())
 		},
 		Args: func(_ *cobra.Command, args []string) error {
@@ -169,7 +170,8 @@ Exit codes:
 	root.SetUsageFunc(cliflags.Usage)
 	root.SetFlagErrorFunc(flagError)
 	fs := root.PersistentFlags()
-	fs.SortFlags, root.Flags().SortFlags = false, false
+	fs.SortFlags = false
+	root.Flags().SortFlags = false
 	fs.StringSliceVar(&s.endpoints, "endpoints", endpointsFromEnv(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 	fs.StringVarP(&s.namespace, "namespace", "n", "default", "namespace to use")
 	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")

@@ -45,7 +45,9 @@ func newValueProgress(out io.Writer, title string, size int64) *progress {
 func (p *progress) setTotal(bytes uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.total, p.done, p.start = bytes, 0, time.Now()
+	p.total = bytes
+	p.done = 0
+	p.start = time.Now()
 	if !p.tty {
 		return
 	}

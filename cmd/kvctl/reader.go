@@ -41,7 +41,9 @@ func (e *contextReader) Read(b []byte) (int, error) {
 		}
 		select {
 		case c := <-e.pending:
-			e.buffered, e.err, e.pending = e.buf[:c.n], c.err, nil
+			e.buffered = e.buf[:c.n]
+			e.err = c.err
+			e.pending = nil
 		case <-e.ctx.Done():
 			return 0, e.ctx.Err()
 		}

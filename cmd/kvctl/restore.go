@@ -292,7 +292,8 @@ func (r *restoreRun) importRecord(ctx, pctx context.Context, puts *errgroup.Grou
 	case rec.Begin != nil:
 		r.current = rec.Begin
 	case rec.End != nil:
-		r.done, r.current = append(r.done, rec.End), nil
+		r.done = append(r.done, rec.End)
+		r.current = nil
 		r.progress.note("finished reading shard %d of the backup", rec.End.GetShard())
 	case rec.Items != nil:
 		for _, it := range rec.Items {

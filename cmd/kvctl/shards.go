@@ -123,7 +123,8 @@ func shardRows(nodes []admin.NodeShards) []shardRow {
 			}
 			for _, x := range all {
 				if x.node == id {
-					r.State, r.Resident = "follower", x.GetResidentKeys()
+					r.State = "follower"
+					r.Resident = x.GetResidentKeys()
 					r.Lag = new(behind(best.GetApplied(), x.GetApplied()))
 				}
 			}

@@ -26,7 +26,8 @@ func applyCredentials(fs *pflag.FlagSet) error {
 		files = append(files, [2]string{"auth-root-token-file", pki.RootTokenFile})
 	}
 	for _, f := range files {
-		flag, path := f[0], filepath.Join(dir, f[1])
+		flag := f[0]
+		path := filepath.Join(dir, f[1])
 		if fs.Changed(flag) {
 			continue
 		}

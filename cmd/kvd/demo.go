@@ -134,7 +134,8 @@ func (d *demo) load(ctx context.Context) error {
 		_, err = d.client.Put(ctx, []byte(d.files[i].key), content)
 		return err
 	})
-	d.report.bytes, d.report.loadTime = bytes.Load(), time.Since(start)
+	d.report.bytes = bytes.Load()
+	d.report.loadTime = time.Since(start)
 	return err
 }
 
@@ -144,7 +145,8 @@ func (d *demo) readBack(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	before, start := d.client.Stats(), time.Now()
+	before := d.client.Stats()
+	start := time.Now()
 	times := newLatencies()
 	var done, mismatches atomic.Int64
 	var once sync.Once
@@ -346,7 +348,9 @@ func (w *warmSet) measure(ctx context.Context, c *client.Client, n int, opts ...
 			return getStats{}, err
 		}
 	}
-	before, start, times := c.Stats(), time.Now(), newLatencies()
+	before := c.Stats()
+	start := time.Now()
+	times := newLatencies()
 	for i := range n {
 		t := time.Now()
 		if err := get(i % len(w.keys)); err != nil {
@@ -379,7 +383,9 @@ func (d *demo) measureLinearizable(ctx context.Context, w *warmSet) error {
 		return ctx.Err()
 	}
 	cpu2, err := d.serverCPU(ctx)
-	d.report.cpuGets, d.report.cpuIdle, d.report.cpuPeriod = cpu1-cpu0, cpu2-cpu1, elapsed
+	d.report.cpuGets = cpu1 - cpu0
+	d.report.cpuIdle = cpu2 - cpu1
+	d.report.cpuPeriod = elapsed
 	d.report.peers = d.client.Stats().Peers
 	return err
 }

@@ -63,7 +63,8 @@ func (d *demo) runEpochs(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		set.items, set.sums[string(it.Key)] = append(set.items, it), xxh3.Hash(content)
+		set.items = append(set.items, it)
+		set.sums[string(it.Key)] = xxh3.Hash(content)
 	}
 	for _, e := range []struct {
 		name    string
@@ -84,7 +85,9 @@ func (d *demo) runEpochs(ctx context.Context) error {
 func (s *dataset) epoch(ctx context.Context, name string, halfway func() error) (epochStats, error) {
 	rand.Shuffle(len(s.items), func(i, j int) { s.items[i], s.items[j] = s.items[j], s.items[i] })
 	batches := slices.Collect(slices.Chunk(s.items, demoBatchFiles))
-	e, before, start := epochStats{name: name}, s.client.Stats(), time.Now()
+	e := epochStats{name: name}
+	before := s.client.Stats()
+	start := time.Now()
 	for n, batch := range batches {
 		if halfway != nil && n == len(batches)/2 {
 			if err := halfway(); err != nil {
@@ -95,7 +98,8 @@ func (s *dataset) epoch(ctx context.Context, name string, halfway func() error) 
 		for _, it := range batch {
 			size += int(it.Size)
 		}
-		s.region, e.bytes = slices.Grow(s.region, size), e.bytes+size
+		s.region = slices.Grow(s.region, size)
+		e.bytes = e.bytes + size
 		for i, r := range s.client.GetPinned(ctx, batch, s.region[:size]) {
 			if key := batch[i].Key; r.Err != nil {
 				return e, fmt.Errorf("get %s: %w", key, r.Err)
@@ -104,7 +108,8 @@ func (s *dataset) epoch(ctx context.Context, name string, halfway func() error) 
 			}
 		}
 	}
-	e.elapsed, e.chunks = time.Since(start), s.client.Stats().Sub(before).Chunks
+	e.elapsed = time.Since(start)
+	e.chunks = s.client.Stats().Sub(before).Chunks
 	return e, nil
 }
 

@@ -24,7 +24,8 @@ func (s *startSettings) serveHTTP(node server.Config) (*web.Server, error) {
 	}
 	scheme := "http"
 	if secure != nil {
-		scheme, cfg.TLS = "https", secure.HTTPConfig()
+		scheme = "https"
+		cfg.TLS = secure.HTTPConfig()
 	}
 	l, err := net.Listen("tcp", s.httpListen)
 	if err != nil {

@@ -344,7 +344,8 @@ func clearFixedDefaults(cfg *server.Config, fs *pflag.FlagSet) {
 
 // readDomains records whether the zone or rack was explicitly set to the empty string.
 func (s *startSettings) readDomains(fs *pflag.FlagSet) {
-	s.NoZone, s.NoRack = changed(fs, "zone") && s.Zone == "", changed(fs, "rack") && s.Rack == ""
+	s.NoZone = changed(fs, "zone") && s.Zone == ""
+	s.NoRack = changed(fs, "rack") && s.Rack == ""
 }
 
 // snapshotRateFlag names a flag for which rejectZeros accepts 0, because 0 means unlimited.
@@ -377,7 +378,8 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 		return cfg, usageError{err}
 	}
 	cfg.Memory, cfg.MaxInlineBytes = budget, int(s.maxValue)
-	if cfg.SnapshotRate = int64(min(s.snapshotRate, math.MaxInt64)); cfg.SnapshotRate == 0 {
+	cfg.SnapshotRate = int64(min(s.snapshotRate, math.MaxInt64))
+	if cfg.SnapshotRate == 0 {
 		cfg.SnapshotRate = -1 // unlimited; 0 would select the default
 	}
 	if cfg.Host == "" {
@@ -391,7 +393,8 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	if err != nil {
 		return cfg, err
 	}
-	cfg.Providers, cfg.HostID = providers, shm.HostID()
+	cfg.Providers = providers
+	cfg.HostID = shm.HostID()
 	if err := cfg.Validate(); err != nil {
 		return cfg, usageError{err}
 	}

@@ -61,7 +61,8 @@ func Parse(s string) ([]Variant, error) {
 	var list []Variant
 next:
 	for _, name := range strings.Split(s, ",") {
-		if name = strings.TrimSpace(name); name == "" {
+		name = strings.TrimSpace(name)
+		if name == "" {
 			continue
 		}
 		for v, n := range names {

@@ -78,7 +78,8 @@ func (s *Set) removeLocked(element *list.Element) {
 	if e.source == nil {
 		return
 	}
-	if e.source.entries--; e.source.entries == 0 {
+	e.source.entries--
+	if e.source.entries == 0 {
 		delete(s.bySource, e.source.name)
 	}
 	e.source = nil

@@ -112,7 +112,8 @@ func (a *allocator) reserveBlock() {
 		if err != nil {
 			continue
 		}
-		a.locks, a.blocks = append(a.locks, l), append(a.blocks, first)
+		a.locks = append(a.locks, l)
+		a.blocks = append(a.blocks, first)
 		return
 	}
 }
@@ -127,7 +128,9 @@ func (a *allocator) close() error {
 	for _, l := range a.locks {
 		errs = append(errs, l.Close())
 	}
-	a.locks, a.blocks, a.next = nil, nil, 0
+	a.locks = nil
+	a.blocks = nil
+	a.next = 0
 	return errors.Join(errs...)
 }
 

@@ -97,8 +97,14 @@ func (x *index) add(op *history.Op) {
 				continue
 			}
 			one := *op
-			one.Kind, one.Key, one.Keys, one.Items = history.Get, it.Key, nil, nil
-			one.Got, one.Version, one.Corruption, one.Shard = it.Got, it.Version, it.Corruption, it.Shard
+			one.Kind = history.Get
+			one.Key = it.Key
+			one.Keys = nil
+			one.Items = nil
+			one.Got = it.Got
+			one.Version = it.Version
+			one.Corruption = it.Corruption
+			one.Shard = it.Shard
 			if it.Got == 0 && it.Corruption == "" {
 				one.Outcome = history.Absent
 			}
@@ -140,8 +146,14 @@ func (x *index) addList(op *history.Op) {
 		last = it.Key
 		seen[it.Key] = true
 		one := *op
-		one.Kind, one.Key, one.Items, one.After = history.Get, it.Key, nil, ""
-		one.Got, one.Version, one.Corruption, one.Shard = it.Got, it.Version, it.Corruption, it.Shard
+		one.Kind = history.Get
+		one.Key = it.Key
+		one.Items = nil
+		one.After = ""
+		one.Got = it.Got
+		one.Version = it.Version
+		one.Corruption = it.Corruption
+		one.Shard = it.Shard
 		x.place(&one)
 	}
 	if op.Limit > 0 && len(op.Items) > op.Limit {
@@ -154,7 +166,12 @@ func (x *index) addList(op *history.Op) {
 			continue
 		}
 		one := *op
-		one.Kind, one.Key, one.Items, one.After, one.Outcome, one.Shard = history.Get, name, nil, "", history.Absent, k.shard
+		one.Kind = history.Get
+		one.Key = name
+		one.Items = nil
+		one.After = ""
+		one.Outcome = history.Absent
+		one.Shard = k.shard
 		x.place(&one)
 	}
 }
@@ -219,7 +236,8 @@ func (x *index) resolve() {
 					known := *op // copy, to leave the history unmodified
 					// The write is log entry v, so it had taken effect by the time any client
 					// observed index v or later. Use that time as its return time.
-					known.Version, known.Return = v, x.reachedBy(k.shard, v)
+					known.Version = v
+					known.Return = x.reachedBy(k.shard, v)
 					k.strong[i] = &known
 				}
 			}

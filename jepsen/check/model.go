@@ -33,7 +33,9 @@ func (s state) is(v uint64) (state, bool) {
 }
 
 func (s state) with(value, version, floor uint64) state {
-	s.value, s.version, s.floor = value, version, floor
+	s.value = value
+	s.version = version
+	s.floor = floor
 	return s
 }
 

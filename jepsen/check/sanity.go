@@ -46,7 +46,8 @@ func (x *index) sanity() {
 	owner := map[place]string{}
 	for _, name := range x.names {
 		k := x.keys[name]
-		versionOf, valueOf := map[uint64]uint64{}, map[uint64]uint64{}
+		versionOf := map[uint64]uint64{}
+		valueOf := map[uint64]uint64{}
 		own := func(op *history.Op, version uint64) {
 			at := place{k.shard, version}
 			if other, ok := owner[at]; ok && other != name {

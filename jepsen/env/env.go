@@ -99,7 +99,8 @@ func New(cfg Config) (e *Env, err error) {
 	e = &Env{cfg: cfg, hosts: map[string]*Host{}, cuts: map[string]map[Cut]bool{}}
 	defer func(made *Env) { // pass e now, because returning an error sets it to nil
 		if err != nil {
-			e, err = nil, errors.Join(err, made.Close())
+			e = nil
+			err = errors.Join(err, made.Close())
 		}
 	}(e)
 	if cfg.Spare && len(cfg.Addrs) > 0 {

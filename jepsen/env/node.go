@@ -79,7 +79,9 @@ func (n *Node) start(extra []string) error {
 		}
 	}
 	done := make(chan struct{})
-	n.mu.cmd, n.mu.done, n.mu.exitExpected = cmd, done, false
+	n.mu.cmd = cmd
+	n.mu.done = done
+	n.mu.exitExpected = false
 	n.mu.starts++
 	go func() {
 		err := cmd.Wait()
@@ -162,7 +164,9 @@ func (n *Node) StartEmpty() error {
 		return fmt.Errorf("env: wipe node %d: %w", n.ID, err)
 	}
 	n.mu.Lock()
-	n.mu.member, n.mu.inUse, n.mu.leaving = 0, true, false
+	n.mu.member = 0
+	n.mu.inUse = true
+	n.mu.leaving = false
 	n.mu.Unlock()
 	return n.Start()
 }

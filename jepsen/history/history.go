@@ -154,7 +154,8 @@ func Create(path string, header Header) (*Recorder, error) {
 		return nil, err
 	}
 	r := &Recorder{}
-	r.mu.w, r.mu.f = bufio.NewWriterSize(f, 1<<16), f
+	r.mu.w = bufio.NewWriterSize(f, 1<<16)
+	r.mu.f = f
 	r.mu.h.Header = header
 	r.mu.Lock()
 	defer r.mu.Unlock()

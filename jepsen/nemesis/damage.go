@@ -33,7 +33,8 @@ func (r *Runner) damage(ctx context.Context, e Event, f *history.Fault) error {
 	if err := r.activateAll(ctx, f); err != nil {
 		return err
 	}
-	n, lagging := r.Env.Node(e.Order[0]), r.Env.Node(e.Order[1])
+	n := r.Env.Node(e.Order[0])
+	lagging := r.Env.Node(e.Order[1])
 	f.Nodes = []uint64{n.ID, lagging.ID}
 	r.exclusive.Lock()
 	err := errors.Join(r.expose(ctx, e, n, lagging, f), r.Env.Heal())
@@ -78,7 +79,8 @@ func (r *Runner) expose(ctx context.Context, e Event, n, lagging *env.Node, f *h
 		return err
 	}
 	pause(ctx, exposure)
-	if f.Seen = e.Kind == Wipe || n.Logged(damagedLog, from); f.Seen {
+	f.Seen = e.Kind == Wipe || n.Logged(damagedLog, from)
+	if f.Seen {
 		return nil
 	}
 	// The damage is harmless or has not been read yet. Wipe the node, so that the damage cannot
@@ -98,7 +100,8 @@ func tamper(e Event, n *env.Node, f *history.Fault) error {
 		edit = corrupt.Truncate
 	}
 	// Prefer the write-ahead log, which holds the writes that the lagging node missed.
-	rng, pattern := rand.New(rand.NewPCG(e.Seed, n.ID)), corrupt.FileTypes[0]
+	rng := rand.New(rand.NewPCG(e.Seed, n.ID))
+	pattern := corrupt.FileTypes[0]
 	if rng.IntN(2) == 0 {
 		pattern = corrupt.FileTypes[rng.IntN(len(corrupt.FileTypes))]
 	}
@@ -109,7 +112,8 @@ func tamper(e Event, n *env.Node, f *history.Fault) error {
 
 // reuseAddress runs a new cluster at n's address while the lagging node restarts and catches up.
 func (r *Runner) reuseAddress(ctx context.Context, n, lagging *env.Node, f *history.Fault) error {
-	from, laggingFrom := n.LogSize(), lagging.LogSize()
+	from := n.LogSize()
+	laggingFrom := lagging.LogSize()
 	err := errors.Join(killNodes(n), n.StartAlone(spareDir(n)))
 	r.until(ctx, func() bool { return n.Logged("created cluster", from) })
 	err = errors.Join(err, lagging.Start())

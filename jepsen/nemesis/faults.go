@@ -428,7 +428,8 @@ func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readab
 	slices.Sort(led)
 	for end := time.Now().Add(time.Second); len(led) > 0 && time.Now().Before(end) && pause(ctx, 10*time.Millisecond); {
 		got, err := r.Ctl.Read(led)
-		if readable = oneSided(got) > 0; readable || err == nil && got["tcp"] > 0 {
+		readable = oneSided(got) > 0
+		if readable || err == nil && got["tcp"] > 0 {
 			break
 		}
 	}
@@ -589,7 +590,8 @@ func (r *Runner) writeUntilTruncated(ctx context.Context, shard uint32, index, a
 	last := began
 	for wrote < maxBulkBytes && time.Since(began) < truncateTimeout && ctx.Err() == nil {
 		n, err := r.bulk(shard, bulkBatch, 256<<10)
-		if wrote += n; n > 0 {
+		wrote += n
+		if n > 0 {
 			last = time.Now()
 		}
 		if err != nil {

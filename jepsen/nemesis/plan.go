@@ -88,7 +88,8 @@ func NeedsReplicas(kind string) bool {
 func ParseKinds(s string) ([]string, error) {
 	var out []string
 	for _, name := range strings.Split(s, ",") {
-		switch name = strings.TrimSpace(name); {
+		name = strings.TrimSpace(name)
+		switch {
 		case name == "all":
 			out = append(out, Kinds()...)
 		case name == "process":
@@ -201,7 +202,8 @@ func Plan(seed uint64, kinds []string, length time.Duration, nodes int, tempo fl
 
 func planLane(rng *rand.Rand, kinds []string, length time.Duration, nodes int, tempo float64) []Event {
 	between := func(a, b time.Duration) time.Duration {
-		a, b = faster(a, tempo), faster(b, tempo)
+		a = faster(a, tempo)
+		b = faster(b, tempo)
 		return a + time.Duration(rng.Int64N(int64(b-a)+1))
 	}
 	var deck []string

@@ -65,7 +65,9 @@ func New(name string, set Settings) (*Workload, error) {
 	case "stale":
 		w.next = (*Workload).stale
 	case "lock":
-		w.next, w.done, prefix = (*Workload).locks, (*Workload).observeLock, check.LockPrefix
+		w.next = (*Workload).locks
+		w.done = (*Workload).observeLock
+		prefix = check.LockPrefix
 		// An outage leaves each process with one write whose outcome is unknown. The checker times
 		// out if a key has many such writes, so spread them over enough locks.
 		set.Keys = max(1, set.Keys/4, set.Processes/3)
@@ -162,7 +164,8 @@ func choose(rng *rand.Rand, choices []choice) history.Kind {
 	}
 	n := rng.IntN(sum)
 	for _, c := range choices {
-		if n -= c.weight; n < 0 {
+		n -= c.weight
+		if n < 0 {
 			return c.kind
 		}
 	}
@@ -271,7 +274,8 @@ func (w *Workload) list(p *Process) *history.Op {
 	case 0:
 		op.Page = 1 + p.Rng.IntN(4)
 	case 1:
-		op.After, op.Limit = some(), 1+p.Rng.IntN(6)
+		op.After = some()
+		op.Limit = 1 + p.Rng.IntN(6)
 	}
 	return op
 }
@@ -298,7 +302,8 @@ func (w *Workload) observeLock(p *Process, op *history.Op) {
 	case op.Kind == history.Add && op.Outcome == history.OK:
 		p.version = op.Version
 	case op.Kind == history.Add && op.Outcome == history.Conflict:
-		p.version, p.checkHolder = 0, p.Rng.IntN(2) == 0 // read after half of the conflicts to exercise gets
+		p.version = 0
+		p.checkHolder = p.Rng.IntN(2) == 0 // read after half of the conflicts to exercise gets
 	case op.Kind == history.Get && op.Outcome == history.OK && op.Got == p.token:
 		p.version, p.checkHolder = op.Version, false
 	case op.Kind == history.Get && op.Outcome == history.Fail:

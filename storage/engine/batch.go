@@ -68,11 +68,13 @@ type knownValue struct {
 // NewBatch starts a batch, which blocks other changes to the group until Commit or Discard.
 func (g *Group) NewBatch() *Batch {
 	b := &Batch{g: g}
-	if b.err = g.e.writable(); b.err != nil {
+	b.err = g.e.writable()
+	if b.err != nil {
 		return b
 	}
 	g.state.writeMu.Lock()
-	if b.meta, b.err = g.Meta(); b.err != nil {
+	b.meta, b.err = g.Meta()
+	if b.err != nil {
 		g.state.writeMu.Unlock()
 		return b
 	}
@@ -168,7 +170,8 @@ func (b *Batch) ExpectAbsent(namespace uint32, keys [][]byte) error {
 	if err := b.usable(); err != nil || len(keys) < minKeys {
 		return err
 	}
-	lowest, highest := slices.MinFunc(keys, bytes.Compare), slices.MaxFunc(keys, bytes.Compare)
+	lowest := slices.MinFunc(keys, bytes.Compare)
+	highest := slices.MaxFunc(keys, bytes.Compare)
 	between, _, err := b.g.List(namespace, ListOptions{StartAfter: lowest, Before: highest, KeysOnly: true, Limit: 1})
 	if err != nil || len(between) > 0 {
 		return err
@@ -267,7 +270,8 @@ func (b *Batch) Delete(namespace uint32, key []byte) error {
 	if old.exists {
 		b.deleted = b.deleted || old.value.ptr.IsZero()
 		b.uncount(key, old)
-		b.known[string(raw)], b.changed = knownValue{written: true}, true
+		b.known[string(raw)] = knownValue{written: true}
+		b.changed = true
 	}
 	return nil
 }

@@ -174,7 +174,8 @@ func (e *Engine) reopenStaging(dir string) (*Staging, error) {
 		s.tables = append(s.tables, path)
 	}
 	// Tables written after the checkpoint are overwritten when the transfer resumes.
-	s.payloads, s.refs = e.values.NewWriter(), c.Refs
+	s.payloads = e.values.NewWriter()
+	s.refs = c.Refs
 	return s, e.values.Retain(s.refs)
 }
 

@@ -165,7 +165,8 @@ func (e *Engine) victims(lowDisk bool) ([]*segmentUse, error) {
 		limit = maxLiveLowDisk
 	}
 	var victims []*segmentUse
-	live, garbage := e.state.Metrics().Total().TablesSize, int64(0)
+	live := e.state.Metrics().Total().TablesSize
+	garbage := int64(0)
 	for _, u := range uses {
 		live += u.live
 		if refs, stuck := e.gc.stuck[u.Number]; stuck && refs == u.Refs {

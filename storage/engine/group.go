@@ -134,8 +134,10 @@ func (g *Group) DurableApplied() (uint64, error) {
 	var derr error
 	if it.First() {
 		var b []byte
-		if b, derr = it.ValueAndErr(); derr == nil {
-			if m, derr = decodeMeta(key, b); derr != nil {
+		b, derr = it.ValueAndErr()
+		if derr == nil {
+			m, derr = decodeMeta(key, b)
+			if derr != nil {
 				derr = corrupt(describeKey(key), derr)
 			}
 		}
@@ -307,7 +309,8 @@ func (g *Group) ScanExcept(
 	}
 	defer g.e.values.Hold().Release()
 	var buf []byte
-	lower, upper := appendGroup(nil, g.id, stateKV), appendGroup(nil, g.id, stateKV+1)
+	lower := appendGroup(nil, g.id, stateKV)
+	upper := appendGroup(nil, g.id, stateKV+1)
 	return g.iterate(lower, upper, func(raw, b []byte) (bool, error) {
 		p := valuePointer(raw, b)
 		if !p.IsZero() && skip(binary.BigEndian.Uint32(raw[groupLen+1:]), raw[kvPrefixLen:], int(p.Length)) {

@@ -68,7 +68,8 @@ func describeKey(key []byte) string {
 	if len(key) < groupLen+1 {
 		return fmt.Sprintf("malformed key %x", key)
 	}
-	group, rest := binary.BigEndian.Uint64(key), key[groupLen+1:]
+	group := binary.BigEndian.Uint64(key)
+	rest := key[groupLen+1:]
 	switch kind := key[groupLen]; {
 	case kind == stateMeta && len(rest) == 0:
 		return fmt.Sprintf("metadata of group %d", group)

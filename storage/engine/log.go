@@ -48,7 +48,8 @@ func (e *Engine) logGroup(group uint64) *logGroup {
 	g := e.mu.logs[group]
 	if g == nil {
 		g = &logGroup{id: group}
-		g.mu.tail.total, g.mu.tail.budget = &e.logCached, e.cfg.LogCacheBytes
+		g.mu.tail.total = &e.logCached
+		g.mu.tail.budget = e.cfg.LogCacheBytes
 		e.mu.logs[group] = g
 	}
 	return g
@@ -132,7 +133,8 @@ func (e *Engine) readLogState(group uint64) (st LogState, err error) {
 		if len(p) != 16 {
 			return fmt.Errorf("log truncation record has %d bytes, want 16", len(p))
 		}
-		st.Truncated, st.TruncatedTerm = binary.LittleEndian.Uint64(p), binary.LittleEndian.Uint64(p[8:])
+		st.Truncated = binary.LittleEndian.Uint64(p)
+		st.TruncatedTerm = binary.LittleEndian.Uint64(p[8:])
 		return nil
 	})
 	if err != nil {
@@ -221,7 +223,9 @@ func (e *Engine) LogEntries(group, lo, hi, maxBytes uint64) ([]*raftpb.Entry, er
 	}
 	for {
 		g.mu.RLock()
-		truncated, last, version := g.mu.Truncated, g.mu.Last, g.mu.version
+		truncated := g.mu.Truncated
+		last := g.mu.Last
+		version := g.mu.version
 		cached := g.mu.tail.slice(lo, hi, maxBytes)
 		g.mu.RUnlock()
 		switch {
@@ -270,7 +274,8 @@ func (e *Engine) readEntries(group, lo, hi, maxBytes uint64) (entries []*raftpb.
 	}
 	defer func() {
 		if cerr := cmp.Or(it.Error(), it.Close()); cerr != nil && err == nil {
-			entries, err = nil, logError(group, "entries", cerr)
+			entries = nil
+			err = logError(group, "entries", cerr)
 		}
 	}()
 	size := uint64(0)

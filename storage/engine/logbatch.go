@@ -216,7 +216,10 @@ func (b *LogBatch) Reset(group, index, term uint64) error {
 		return storeError("log", err)
 	}
 	p.overwriteAfter(0, &b.dropped)
-	p.reset, p.deletes, p.added, p.Last = true, true, nil, index
+	p.reset = true
+	p.deletes = true
+	p.added = nil
+	p.Last = index
 	return b.setTruncated(p, index, term)
 }
 

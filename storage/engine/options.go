@@ -140,7 +140,8 @@ func openStore(dir string, o *pebble.Options) (db *pebble.DB, err error) {
 		case error:
 			db, err = nil, openStoreError(dir, r)
 		default:
-			db, err = nil, damaged(dir, fmt.Errorf("%v", r))
+			db = nil
+			err = damaged(dir, fmt.Errorf("%v", r))
 		}
 	}()
 	db, err = pebble.Open(dir, o)

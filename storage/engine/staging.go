@@ -113,13 +113,15 @@ func (s *Staging) write(raw, value []byte) error {
 		f = vfs.NewSyncingFile(f, vfs.SyncingFileOptions{BytesPerSync: stagingBytesPerSync})
 		// The LSM level (6) only selects the table's compression and filter settings.
 		o := s.e.stateOptions(s.e.fs).MakeWriterOptions(6, s.e.state.TableFormat())
-		s.w, s.wBytes = sstable.NewWriter(objstorageprovider.NewFileWritable(f), o), 0
+		s.w = sstable.NewWriter(objstorageprovider.NewFileWritable(f), o)
+		s.wBytes = 0
 	}
 	if err := s.w.Set(raw, value); err != nil {
 		return pathError(s.dir, err)
 	}
 	s.unsaved += len(raw) + len(value)
-	if s.wBytes += len(raw) + len(value); s.wBytes >= stagingTableBytes {
+	s.wBytes += len(raw) + len(value)
+	if s.wBytes >= stagingTableBytes {
 		return s.closeTable()
 	}
 	return nil

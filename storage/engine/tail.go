@@ -49,7 +49,9 @@ func (t *tail) add(entries []*raftpb.Entry) {
 	left, total := t.bytes, t.total.Load()
 	for drop < len(t.entries) && (left > tailGroupBytes || total > t.budget && left > tailKeepBytes) {
 		size := entrySize(t.entries[drop])
-		left, total, drop = left-size, total-size, drop+1
+		left = left - size
+		total = total - size
+		drop = drop + 1
 	}
 	t.dropFront(drop)
 }

@@ -167,7 +167,8 @@ func (w *watermarkFS) store(m watermark, sync bool) error {
 		slot = slices.Index(w.slots, watermark{})
 	}
 	if slot < 0 {
-		slot, w.slots = len(w.slots), append(w.slots, m)
+		slot = len(w.slots)
+		w.slots = append(w.slots, m)
 	}
 	w.slots[slot] = m
 	w.mu.Unlock()
@@ -226,7 +227,8 @@ func (w *watermarkFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (v
 
 // track wraps f so that its syncs are recorded, if it is a WAL segment or a MANIFEST.
 func (w *watermarkFS) track(path string, f vfs.File) vfs.File {
-	parent, name := w.PathBase(w.PathDir(path)), w.PathBase(path)
+	parent := w.PathBase(w.PathDir(path))
+	name := w.PathBase(path)
 	switch {
 	case f != nil && isWAL(name) && parent == walDir:
 		name = w.PathJoin(logDir, walDir, name)
@@ -269,10 +271,12 @@ func (f *trackedFile) Sync() error     { return f.synced(f.File.Sync()) }
 func (f *trackedFile) SyncData() error { return f.synced(f.File.SyncData()) }
 
 func (f *trackedFile) synced(err error) error {
-	if f.failed = f.failed || err != nil; f.failed || f.written == f.mark.length {
+	f.failed = f.failed || err != nil
+	if f.failed || f.written == f.mark.length {
 		return err
 	}
-	first, wal := f.mark.length == 0, isWAL(f.path)
+	first := f.mark.length == 0
+	wal := isWAL(f.path)
 	if first {
 		// Make the file's directory entry durable first. Otherwise a crash could leave a watermark
 		// without its file, which would look like corruption.
@@ -280,7 +284,8 @@ func (f *trackedFile) synced(err error) error {
 			return err
 		}
 	}
-	f.mark.length, f.mark.hash = f.written, f.hash.Sum64()
+	f.mark.length = f.written
+	f.mark.hash = f.hash.Sum64()
 	if wal {
 		f.w.wal.Store(new(f.mark))
 	}

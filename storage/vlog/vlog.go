@@ -57,7 +57,8 @@ func (s *segment) dead() bool { return s.refs == 0 && !s.writing }
 // after segmentBytes. Existing segments are never appended to, because their tails may be torn.
 func Open(f vfs.FS, dir string, segmentBytes int64) (*Log, error) {
 	l := &Log{fs: f, dir: dir, segmentBytes: segmentBytes}
-	l.mu.segments, l.mu.holds = map[uint64]*segment{}, map[*Hold]struct{}{}
+	l.mu.segments = map[uint64]*segment{}
+	l.mu.holds = map[*Hold]struct{}{}
 	names, err := f.List(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
@@ -137,7 +138,8 @@ func (l *Log) Release(refs Refs) {
 		if s == nil || s.refs < bytes {
 			panic(fmt.Sprintf("vlog: release of %d unreferenced bytes in segment %d", bytes, n))
 		}
-		if s.refs -= bytes; s.refs == 0 {
+		s.refs -= bytes
+		if s.refs == 0 {
 			l.mu.releases++
 			s.releasedAt = l.mu.releases
 		}

@@ -103,7 +103,9 @@ func (w *Writer) Sync() error {
 
 func (w *Writer) syncLocked() {
 	if w.err == nil && w.dirty {
-		w.err, w.dirty, w.started = w.file.SyncData(), false, w.size
+		w.err = w.file.SyncData()
+		w.dirty = false
+		w.started = w.size
 	}
 }
 
@@ -125,7 +127,9 @@ func (w *Writer) sealLocked() {
 	// them.
 	dropPageCache(w.file)
 	w.err = cmp.Or(w.err, w.file.Close())
-	w.file, w.size, w.started = nil, 0, 0
+	w.file = nil
+	w.size = 0
+	w.started = 0
 	w.l.mu.Lock()
 	defer w.l.mu.Unlock()
 	w.l.mu.segments[w.number].writing = false

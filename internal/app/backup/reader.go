@@ -132,7 +132,8 @@ func (x *Reader) payload() (kind, []byte, error) {
 	if n, err := io.ReadFull(x.r, head[:]); err != nil {
 		return 0, nil, wrapEOF(err, at+int64(n))
 	}
-	stored, raw := binary.LittleEndian.Uint32(head[4:]), binary.LittleEndian.Uint32(head[8:])
+	stored := binary.LittleEndian.Uint32(head[4:])
+	raw := binary.LittleEndian.Uint32(head[8:])
 	if stored > maxRecord || raw > maxRecord {
 		return bad("length %d (%d uncompressed) exceeds the limit of %d bytes", stored, raw, maxRecord)
 	}
@@ -242,7 +243,8 @@ func (x *Reader) addNamespaces(all []*kvdv1.NamespaceInfo) error {
 		if ns.GetId() == 0 || ns.GetName() == "" || seen[ns.GetName()] {
 			return corruptf("invalid or duplicate namespace %q (ID %d)", ns.GetName(), ns.GetId())
 		}
-		seen[ns.GetName()], x.names[ns.GetId()] = true, true
+		seen[ns.GetName()] = true
+		x.names[ns.GetId()] = true
 	}
 	return nil
 }
@@ -251,7 +253,10 @@ func (x *Reader) begin(s *kvdv1.BackupShard) error {
 	if s.GetShard() <= x.last {
 		return corruptf("out of order: shard %d follows shard %d", s.GetShard(), x.last)
 	}
-	x.last, x.shard, x.lastNS, x.lastKey = s.GetShard(), s, 0, nil
+	x.last = s.GetShard()
+	x.shard = s
+	x.lastNS = 0
+	x.lastKey = nil
 	x.got = counts{}
 	return nil
 }
@@ -261,7 +266,8 @@ func (x *Reader) items(items []*kvdv1.BackupItem, large bool) error {
 		return corruptf("key-value record contains no keys")
 	}
 	for _, it := range items {
-		ns, key := it.GetNamespaceId(), it.GetKey()
+		ns := it.GetNamespaceId()
+		key := it.GetKey()
 		switch {
 		case it.GetManifest() != large:
 			return corruptf("key %q is in the wrong kind of record for its value (inline or chunked)", key)
@@ -330,7 +336,8 @@ func Verify(r io.Reader, progress func(bytes int64)) (*Summary, error) {
 func (s *Summary) add(rec Record) {
 	switch {
 	case rec.Cluster != nil:
-		s.Cluster, s.Namespaces = rec.Cluster, rec.Cluster.GetNamespaces()
+		s.Cluster = rec.Cluster
+		s.Namespaces = rec.Cluster.GetNamespaces()
 	case rec.Namespaces != nil:
 		s.Namespaces = rec.Namespaces
 	case rec.End != nil:

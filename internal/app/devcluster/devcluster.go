@@ -235,7 +235,9 @@ func (n *Node) Start(extra ...string) error {
 		return fmt.Errorf("devcluster: start node %d: %w", n.ID, err)
 	}
 	done := make(chan struct{})
-	n.mu.cmd, n.mu.done, n.mu.err = cmd, done, nil
+	n.mu.cmd = cmd
+	n.mu.done = done
+	n.mu.err = nil
 	go func() {
 		err := cmd.Wait()
 		n.mu.Lock()

@@ -15,7 +15,9 @@ import (
 // Inspect examines the local host. The devices argument configures the verbs transport.
 func Inspect(version string, devices verbs.Provider, req Requirements) Report {
 	r := Report{Version: version, Time: time.Now().UTC(), Host: thisHost().collect(), RDMA: devices.Discover()}
-	r.RDMA.Libraries, r.RDMA.Devices, r.RDMA.Rails = orEmpty(r.RDMA.Libraries), orEmpty(r.RDMA.Devices), orEmpty(r.RDMA.Rails)
+	r.RDMA.Libraries = orEmpty(r.RDMA.Libraries)
+	r.RDMA.Devices = orEmpty(r.RDMA.Devices)
+	r.RDMA.Rails = orEmpty(r.RDMA.Rails)
 	r.evaluate(req)
 	return r
 }
@@ -35,7 +37,8 @@ func (r *Report) AddCluster(ctx context.Context, cfg client.Config, devices verb
 	defer r.evaluate(req)
 	cl, err := client.Dial(ctx, cfg)
 	if err != nil {
-		c.Error, c.Denied = err.Error(), errors.Is(err, client.ErrDenied)
+		c.Error = err.Error()
+		c.Denied = errors.Is(err, client.ErrDenied)
 		return
 	}
 	defer func() { _ = cl.Close() }()

@@ -77,8 +77,13 @@ func (s sources) collect() Host {
 		mtu, _ := strconv.Atoi(s.text(path.Join(at, "mtu")))
 		h.Interfaces = append(h.Interfaces, Interface{name, mtu})
 	}
-	h.Devices, h.DeviceFiles, h.Modules = orEmpty(h.Devices), orEmpty(h.DeviceFiles), orEmpty(h.Modules)
-	h.Adapters, h.HugePages, h.NUMA, h.Interfaces = orEmpty(h.Adapters), orEmpty(h.HugePages), orEmpty(h.NUMA), orEmpty(h.Interfaces)
+	h.Devices = orEmpty(h.Devices)
+	h.DeviceFiles = orEmpty(h.DeviceFiles)
+	h.Modules = orEmpty(h.Modules)
+	h.Adapters = orEmpty(h.Adapters)
+	h.HugePages = orEmpty(h.HugePages)
+	h.NUMA = orEmpty(h.NUMA)
+	h.Interfaces = orEmpty(h.Interfaces)
 	return h
 }
 
@@ -173,7 +178,8 @@ func (s sources) adapters() []Adapter {
 	var out []Adapter
 	for _, address := range s.names("sys/bus/pci/devices") {
 		at := path.Join("sys/bus/pci/devices", address)
-		class, vendor := s.text(path.Join(at, "class")), strings.TrimPrefix(s.text(path.Join(at, "vendor")), "0x")
+		class := s.text(path.Join(at, "class"))
+		vendor := strings.TrimPrefix(s.text(path.Join(at, "vendor")), "0x")
 		infiniBand := strings.HasPrefix(class, classInfiniBand)
 		if !infiniBand && (!strings.HasPrefix(class, classNetwork) || rdmaVendors[vendor] == "") {
 			continue

@@ -23,7 +23,9 @@ func (c *checker) drainBlocker(node uint64) (reason, remedy string) {
 	}
 	// noSource means that too few replicas are reachable to move a shard. noTarget means that no
 	// node can take over a replica or its leadership.
-	blocked, noSource, noTarget := map[string][]uint32{}, false, false
+	blocked := map[string][]uint32{}
+	noSource := false
+	noTarget := false
 	for shard, r := range newestReplicas(c.cluster) {
 		voters := union(r.GetVoters(), r.GetVotersOutgoing())
 		others := without(voters, []uint64{node})
@@ -80,7 +82,8 @@ func (c *checker) drainBlocker(node uint64) (reason, remedy string) {
 	slices.Sort(reasons)
 	causes, remedies := c.ineligibleNodes(node)
 	if unreachable && noSource { // the draining node may hold the missing replicas
-		causes, remedies = append([]string{fmt.Sprintf("node %d is unreachable", node)}, causes...), append([]string{fmt.Sprintf("start node %d", node)}, remedies...)
+		causes = append([]string{fmt.Sprintf("node %d is unreachable", node)}, causes...)
+		remedies = append([]string{fmt.Sprintf("start node %d", node)}, remedies...)
 	}
 	reason = strings.Join(reasons, "; ")
 	if len(causes) > 0 {
@@ -163,7 +166,8 @@ func shedsReplicas(r *kvdv1.NodeRecord) bool {
 
 // ineligible returns why a node cannot accept replicas or leaders, or "" if it can.
 func (c *checker) ineligible(id uint64) string {
-	n, r := c.nodes[id], c.members[id].GetNode()
+	n := c.nodes[id]
+	r := c.members[id].GetNode()
 	switch {
 	case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 		return "has been removed"
@@ -221,7 +225,8 @@ func (c *checker) checkDrained(node uint64) {
 	case len(catchingUp) > 0:
 		text = "but not safe to stop until other voters of " + FormatShards(catchingUp) + " have received a snapshot"
 	default:
-		level, text = Info, fmt.Sprintf("and it is safe to stop; run kvctl drain %d --undo to return it to service", node)
+		level = Info
+		text = fmt.Sprintf("and it is safe to stop; run kvctl drain %d --undo to return it to service", node)
 	}
 	c.add(level, NodeDraining, []uint64{node}, fmt.Sprintf("node %d is drained %s", node, text))
 }

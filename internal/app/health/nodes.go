@@ -74,7 +74,8 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 	state := m.GetNode().GetState()
 	if m != nil && m.GetReplicas() == 0 && m.GetLeaders() == 0 && !m.GetNode().GetLeadersOnly() &&
 		(state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
-		level, remedy = Info, fmt.Sprintf("it is drained, so no data is affected; restart it and run kvctl drain %d --undo, or remove it with kvctl decommission %d", n.NodeID, n.NodeID)
+		level = Info
+		remedy = fmt.Sprintf("it is drained, so no data is affected; restart it and run kvctl drain %d --undo, or remove it with kvctl decommission %d", n.NodeID, n.NodeID)
 	}
 	subject := fmt.Sprintf("node %d at %s", n.NodeID, n.Address)
 	if n.NodeID == 0 {
@@ -275,7 +276,8 @@ func (c *checker) checkLifecycle(node uint64) {
 		age = c.cluster.At.Sub(time.UnixMilli(ms))
 		text = fmt.Sprintf("node %d has been %s for %s", node, state, formatDuration(age))
 	}
-	level, remedy := Degraded, "check its log and that it can reach its peers"
+	level := Degraded
+	remedy := "check its log and that it can reach its peers"
 	var blocker, fix string
 	if code != NodeJoining {
 		text += " and still has " + count(uint64(m.GetReplicas()), "replica") + ", " + count(uint64(m.GetLeaders()), "leader")
@@ -314,7 +316,8 @@ func (c *checker) checkMembers() {
 
 // checkUniformity reports nodes that differ in version, settings or transports.
 func (c *checker) checkUniformity() {
-	versions, transports := map[string][]uint64{}, map[string][]uint64{}
+	versions := map[string][]uint64{}
+	transports := map[string][]uint64{}
 	settings := map[string]map[string][]uint64{} // by flag name and value
 	var served []string
 	var lastStart time.Time
@@ -337,7 +340,8 @@ func (c *checker) checkUniformity() {
 		}
 	}
 	// Differences are expected during a rolling restart.
-	level, ago := Info, c.cluster.At.Sub(lastStart)
+	level := Info
+	ago := c.cluster.At.Sub(lastStart)
 	if ago > c.limits.MoveTime {
 		level = Degraded
 	}

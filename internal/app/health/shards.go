@@ -19,12 +19,15 @@ type replica struct {
 // checkShards checks the meta group and every data shard.
 func (c *checker) checkShards() {
 	byShard := map[uint32][]replica{}
-	last, replication, wanted := uint32(0), uint32(0), uint32(0)
+	last := uint32(0)
+	replication := uint32(0)
+	wanted := uint32(0)
 	complete := false // whether any node reported its replicas
 	for _, n := range c.cluster.Nodes {
 		last = max(last, n.Status.GetShardCount())
 		complete = complete || n.Err == nil && n.ReplicasErr == nil
-		replication, wanted = max(replication, n.Status.GetReplication()), max(wanted, n.Status.GetTargetReplication())
+		replication = max(replication, n.Status.GetReplication())
+		wanted = max(wanted, n.Status.GetTargetReplication())
 		for _, r := range n.Replicas {
 			byShard[r.GetShard()] = append(byShard[r.GetShard()], replica{n.NodeID, r})
 			last = max(last, r.GetShard())
@@ -68,13 +71,15 @@ func (c *checker) checkDivergence(shard uint32, all []replica) bool {
 	var halted, voters []uint64
 	for _, r := range all {
 		if r.GetDivergence() != "" {
-			halted, voters = append(halted, r.node), r.GetVoters()
+			halted = append(halted, r.node)
+			voters = r.GetVoters()
 		}
 	}
 	if len(halted) == 0 {
 		return true
 	}
-	level, quorum := Degraded, len(without(voters, halted)) > len(voters)/2
+	level := Degraded
+	quorum := len(without(voters, halted)) > len(voters)/2
 	if !quorum {
 		level, _ = outageImpact(shard)
 	}

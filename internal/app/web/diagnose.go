@@ -91,7 +91,8 @@ func diagnoseCluster(r health.Report) []finding {
 // diagnoseReads describes a namespace's traffic by the slowest source that serves a significant
 // share of its reads.
 func diagnoseReads(ns *namespaceView) finding {
-	name, total := "Namespace "+ns.Name, ns.readRate()
+	name := "Namespace " + ns.Name
+	total := ns.readRate()
 	rate := formatRate(total)
 	share := func(f flow) string { return fmt.Sprintf("%.0f%% of the bytes", 100*ns.Rates[f]/total) }
 	switch {

@@ -108,7 +108,8 @@ func newNamespaceView(info *kvdv1.NamespaceInfo, nodes []*kvdv1.ActivityResponse
 		}
 		// Take the maximum over the nodes. A client has a session with every node, so a sum would
 		// count it many times.
-		ns.Clients, ns.Fallbacks = max(ns.Clients, clients), max(ns.Fallbacks, fallbacks)
+		ns.Clients = max(ns.Clients, clients)
+		ns.Fallbacks = max(ns.Fallbacks, fallbacks)
 	}
 	return ns
 }

@@ -62,7 +62,9 @@ func (d *Disk) sync() error {
 	d.delay()
 	for hung := false; ; hung = true {
 		d.mu.Lock()
-		stall, fail, changed := d.mu.cfg.StallSync, d.mu.cfg.FailSync, d.mu.changed
+		stall := d.mu.cfg.StallSync
+		fail := d.mu.cfg.FailSync
+		changed := d.mu.changed
 		d.mu.Unlock()
 		switch {
 		case fail:

@@ -89,7 +89,8 @@ func (s *Listener) serve(conn net.Conn) {
 		delete(s.mu.conns, conn)
 		s.mu.Unlock()
 	}()
-	in, out := json.NewDecoder(conn), json.NewEncoder(conn)
+	in := json.NewDecoder(conn)
+	out := json.NewEncoder(conn)
 	in.DisallowUnknownFields()
 	for {
 		var cfg Config

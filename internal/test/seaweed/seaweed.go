@@ -57,7 +57,9 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 		cmd.Args = append(cmd.Args, fmt.Sprintf("-%s.port=%d", service, port[2*i]), fmt.Sprintf("-%s.port.grpc=%d", service, port[2*i+1]))
 	}
 	var log bytes.Buffer
-	cmd.Dir, cmd.Stderr, cmd.Env = dir, &log, []string{"HOME=" + dir}
+	cmd.Dir = dir
+	cmd.Stderr = &log
+	cmd.Env = []string{"HOME=" + dir}
 	if err := cmd.Start(); err != nil {
 		return nil, fmt.Errorf("start SeaweedFS: %w; make test-s3 installs it", err)
 	}

@@ -155,7 +155,8 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 		op.Outcome, op.Version = history.OK, v.Version
 		op.Got, op.Corruption = decode(v.Data)
 	case errors.Is(err, client.ErrCorrupt) && op.Kind == history.Get:
-		op.Outcome, op.Corruption = history.OK, err.Error() // makes the checker report a violation
+		op.Outcome = history.OK
+		op.Corruption = err.Error() // makes the checker report a violation
 	case err == nil:
 		op.Outcome = history.OK
 	case errors.Is(err, client.ErrNotFound):

@@ -54,7 +54,10 @@ func (s *sim) damageRun() {
 	d := &Damage{Kind: damageKinds[s.seed%uint64(len(damageKinds))]}
 	s.res.Damage = d
 	order := s.rnd.Perm(len(s.nodes))
-	victim, lagging, witness, spare := s.nodes[order[0]], s.nodes[order[1]], s.nodes[order[2]], s.nodes[order[3]]
+	victim := s.nodes[order[0]]
+	lagging := s.nodes[order[1]]
+	witness := s.nodes[order[2]]
+	spare := s.nodes[order[3]]
 	s.settle()
 	s.moveTo(victim, lagging, witness)
 	s.writeAll()
@@ -103,7 +106,9 @@ func (s *sim) damageRun() {
 // damage applies the kind of damage chosen for this run to n, and restarts n if necessary. The old
 // argument is the disk image to restore for a rollback.
 func (s *sim) damage(n *node, old *memfs.FS) {
-	d, wal, powerFailed := s.res.Damage, n.boot.disk.lastWAL(), false
+	d := s.res.Damage
+	wal := n.boot.disk.lastWAL()
+	powerFailed := false
 	if d.Kind != liveBitFlip {
 		powerFailed = s.chance(2)
 		n.crash(!powerFailed)
@@ -114,7 +119,9 @@ func (s *sim) damage(n *node, old *memfs.FS) {
 	case wipe:
 		n.mem = memfs.New()
 	case addressReuse:
-		n.mem, n.opened, n.foreign = memfs.New(), false, proto.CloneOf(s.manifest)
+		n.mem = memfs.New()
+		n.opened = false
+		n.foreign = proto.CloneOf(s.manifest)
 		n.foreign.ClusterId = strings.Repeat("f", len(s.manifest.GetClusterId()))
 	default:
 		name, at := s.damageFile(n.mem, wal)
@@ -133,12 +140,14 @@ func (s *sim) damageFile(mem *memfs.FS, wal walExtent) (name string, at int) {
 	d, byType := s.res.Damage, map[string][]string{}
 	listFiles(mem, "data", byType)
 	kind, _ := pick(s, slices.Sorted(maps.Keys(byType)))
-	if name, _ = pick(s, byType[kind]); s.chance(6) {
+	name, _ = pick(s, byType[kind])
+	if s.chance(6) {
 		name = wal.name
 	}
 	d.File = fileType(name)
 	b := must(fsutil.ReadFile(mem, name))
-	if at = s.rnd.IntN(len(b)); name == wal.name {
+	at = s.rnd.IntN(len(b))
+	if name == wal.name {
 		at %= wal.synced // skip the leftover data at the end of a recycled segment
 	}
 	var err error
@@ -230,7 +239,8 @@ func (n *node) fail(err error) {
 // condition became true.
 func (s *sim) tickUntil(ticks int, until func() bool) bool {
 	for range ticks {
-		if s.settle(); until() {
+		s.settle()
+		if until() {
 			return true
 		}
 		if len(s.res.Violations) > 0 {

@@ -41,7 +41,8 @@ func image(mem *memfs.FS, keep bool) *memfs.FS {
 func (d *disk) failIn(n int, keep bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.mu.fails, d.mu.keep = 0, keep; n > 0 {
+	d.mu.fails, d.mu.keep = 0, keep
+	if n > 0 {
 		d.mu.fails = d.mu.ops + n
 	}
 }
@@ -150,7 +151,8 @@ func (f *file) SyncData() error {
 	f.d.step()
 	if strings.Contains(f.name, "/wal/") {
 		f.d.mu.Lock()
-		f.d.mu.wal, f.synced = walExtent{f.name, f.synced, f.written}, f.written
+		f.d.mu.wal = walExtent{f.name, f.synced, f.written}
+		f.synced = f.written
 		f.d.mu.Unlock()
 	}
 	return f.File.SyncData()

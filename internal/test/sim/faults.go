@@ -23,7 +23,8 @@ func (s *sim) faults() {
 			return
 		}
 		if i%periodSteps == 0 {
-			if s.faulty = i > 0 && s.chance(2); !s.faulty {
+			s.faulty = i > 0 && s.chance(2)
+			if !s.faulty {
 				s.repair()
 			}
 			s.slowTime = s.faulty && s.chance(3)
@@ -162,7 +163,8 @@ func (s *sim) fault() {
 		s.recordFault("crash", "node %d, keep unsynced data: %v", n.id, keep)
 		n.crash(keep)
 	case r < 24:
-		in, keep := 1+s.rnd.IntN(12), s.chance(4)
+		in := 1 + s.rnd.IntN(12)
+		keep := s.chance(4)
 		s.recordFault("power failure scheduled", "node %d, in %d disk operations", n.id, in)
 		n.boot.disk.failIn(in, keep)
 	case r < 26:
@@ -355,7 +357,8 @@ func (s *sim) grow(n *node) {
 		return
 	}
 	s.recordFault("grow", "shard %d on node %d", shard, n.id)
-	b, g := n.boot, n.boot.core.Host().Group(shard)
+	b := n.boot
+	g := n.boot.core.Host().Group(shard)
 	for range bulkBatch {
 		put := &kvdv1.PutOp{NamespaceId: 1, Key: s.bulkKey(uint32(shard)), Value: []byte("bulk")}
 		data, err := proto.Marshal(&kvdv1.Command{LeaderUnixMs: n.clock.Now().UnixMilli(), Op: &kvdv1.Command_Put{Put: put}})
@@ -416,7 +419,9 @@ const healPause = 20
 // heal runs the second phase of the simulation. It removes all faults and requires every client to
 // write and read every key within healBound ticks.
 func (s *sim) heal() {
-	s.faulty, s.slowTime, s.healing = false, false, true
+	s.faulty = false
+	s.slowTime = false
+	s.healing = true
 	s.settle()
 	if s.run.repair != nil {
 		s.run.repair(s)
@@ -503,7 +508,8 @@ func (s *sim) drain() {
 		case 2:
 			busy = s.read()
 		}
-		if idle++; busy {
+		idle++
+		if busy {
 			idle = 0
 			s.settle()
 		}

@@ -88,7 +88,9 @@ func (s *sim) hiddenGrowth(n *node) {
 // overwriteDuringExpiry makes the leader n propose the expiry of a value after it has appended the
 // entry that overwrites the value, but before it has applied that entry.
 func (s *sim) overwriteDuringExpiry(n *node) {
-	a, key, b := s.clients[0], s.keys[0], n.boot
+	a := s.clients[0]
+	key := s.keys[0]
+	b := n.boot
 	shard := raft.GroupID(s.shardOf(key))
 	for i := 0; i < 4 && a.idle(); i++ {
 		s.call(a, &history.Op{Kind: history.Put, Key: key})
@@ -107,7 +109,9 @@ func (s *sim) overwriteDuringExpiry(n *node) {
 
 // shrinkArena makes nearly every write cause an eviction.
 func (p *params) shrinkArena() {
-	p.arenaBytes, p.sizes, p.keys = 96<<10, []int{64, 3000, 9000, 20000}, 12
+	p.arenaBytes = 96 << 10
+	p.sizes = []int{64, 3000, 9000, 20000}
+	p.keys = 12
 }
 
 // specialize replaces the randomly chosen simulation parameters with fixed ones if opt.Damage or

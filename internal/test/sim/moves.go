@@ -116,7 +116,8 @@ func (s *sim) placed(shard uint32) bool {
 	if n == nil {
 		return false
 	}
-	conf, desired := n.boot.core.Configuration(shard), slices.Sorted(slices.Values(s.desired[shard]))
+	conf := n.boot.core.Configuration(shard)
+	desired := slices.Sorted(slices.Values(s.desired[shard]))
 	return len(desired) == 0 || len(conf.GetVotersOutgoing())+len(conf.GetLearners()) == 0 && slices.Equal(desired, slices.Sorted(slices.Values(conf.GetVoters())))
 }
 
@@ -222,7 +223,8 @@ func (s *sim) staleQuorum(n *node) {
 // voter, which lacks those entries, then rejoins and must not get the empty replica's vote.
 func (s *sim) recreateReplica(n *node) {
 	shard := s.ledBy(n)
-	conf, keys := n.boot.core.Configuration(uint32(shard)), s.keysOf(shard)
+	conf := n.boot.core.Configuration(uint32(shard))
+	keys := s.keysOf(shard)
 	if len(conf.GetVoters()) != 3 || len(conf.GetVotersOutgoing())+len(conf.GetLearners()) > 0 || len(keys) == 0 {
 		return
 	}

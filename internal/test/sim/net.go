@@ -293,7 +293,9 @@ func (c *call) respond(b *boot, it item) {
 		if c.statusSent {
 			return
 		}
-		it, p.local, p.label = item{err: errLost}, true, "reset "+c.short()
+		it = item{err: errLost}
+		p.local = true
+		p.label = "reset " + c.short()
 	}
 	c.statusSent = c.statusSent || it.err != nil
 	switch {
@@ -360,7 +362,8 @@ func (s *sim) serve(c *call) {
 	}
 	c.stop = stop
 	if unary := b.service.unary[c.method]; unary != nil {
-		reads, places := isRead(c.method), isPlacing(c.method)
+		reads := isRead(c.method)
+		places := isPlacing(c.method)
 		if reads {
 			b.reading = true
 		}
@@ -419,7 +422,8 @@ func (n *node) sendRaft(b *boot, to raft.NodeID, msgs []raft.GroupMessage) {
 	}
 	s := n.s
 	for _, gm := range msgs {
-		m, quiesce := proto.Clone(gm.Message).(*raftpb.Message), gm.Quiesce
+		m := proto.Clone(gm.Message).(*raftpb.Message)
+		quiesce := gm.Quiesce
 		what := fmt.Sprintf("g%d %v term %d index %d commit %d entries %d mark %d", gm.Group, m.GetType(), m.GetTerm(), m.GetIndex(), m.GetCommit(), len(m.GetEntries()), quiesce)
 		s.outbox.post(&packet{
 			from: n.id, to: int(to), label: "raft", text: what,

@@ -114,7 +114,8 @@ func (n *node) start() {
 		cfg.MinPayloadBytes, cfg.SegmentBytes = 64, 4<<10
 	}
 	if s.run.Large {
-		cfg.MaxInlineBytes, cfg.ChunkGrace = largeChunkSize, largeGrace
+		cfg.MaxInlineBytes = largeChunkSize
+		cfg.ChunkGrace = largeGrace
 	}
 	for _, c := range s.clients {
 		cfg.Providers = append(cfg.Providers, provider{c.fabric.Host(n.host()), c.transport()})
@@ -127,7 +128,8 @@ func (n *node) start() {
 	}
 	b.core.Register(b.service)
 	b.steps = b.core.Host().Steps()
-	n.boot, n.opened = b, n.opened || !b.dead.Load()
+	n.boot = b
+	n.opened = n.opened || !b.dead.Load()
 	n.tick = s.clock.Now().Add(tickInterval)
 }
 

@@ -91,7 +91,8 @@ func (s *sim) evictDuringRead() {
 	s.scripted = true
 	defer func() { s.scripted = false }()
 	for range 4 {
-		if s.finish(a); a.busy != nil || !s.evictOne(a) {
+		s.finish(a)
+		if a.busy != nil || !s.evictOne(a) {
 			return
 		}
 	}
@@ -100,7 +101,8 @@ func (s *sim) evictDuringRead() {
 // evictOne evicts one value during a read. It returns false if the shard has no working leader.
 func (s *sim) evictOne(a *actor) bool {
 	shard := raft.GroupID(1 + s.rnd.IntN(s.opt.shards))
-	n, others := s.leader(shard, nil), s.keysOf(shard)
+	n := s.leader(shard, nil)
+	others := s.keysOf(shard)
 	if n == nil || len(others) == 0 || !n.serves(shard) {
 		return false
 	}
@@ -362,7 +364,8 @@ func (s *sim) fastElection(n *node) {
 	if len(keys) == 0 {
 		return
 	}
-	key, late := keys[s.rnd.IntN(len(keys))], s.chance(2)
+	key := keys[s.rnd.IntN(len(keys))]
+	late := s.chance(2)
 	s.slowTime = true
 	if late {
 		s.delayApply(to)
@@ -406,7 +409,8 @@ func (s *sim) fastElection(n *node) {
 // reelected while their READs are suspended.
 func (s *sim) hiddenElection() {
 	shard := raft.GroupID(1 + s.rnd.IntN(s.opt.shards))
-	n, keys := s.leader(shard, nil), s.keysOf(shard)
+	n := s.leader(shard, nil)
+	keys := s.keysOf(shard)
 	to, _ := pick(s, s.live())
 	if n == nil || to == nil || to == n || len(keys) == 0 {
 		return
@@ -530,7 +534,8 @@ func (s *sim) write(n *node, key string, size int) bool {
 	s.logicalTime++
 	op.Return = s.logicalTime
 	if r := answer.Load(); r != nil && r.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
-		op.Outcome, op.Version = history.OK, r.GetVersion()
+		op.Outcome = history.OK
+		op.Version = r.GetVersion()
 	}
 	s.ops = append(s.ops, op)
 	s.count("direct put " + string(op.Outcome))
@@ -571,7 +576,8 @@ func (s *sim) hiddenRestart() {
 	}
 	var l *node
 	for range 300 {
-		if l = s.leader(shard, nil); l != nil && l.serves(shard) || len(s.res.Violations) > 0 {
+		l = s.leader(shard, nil)
+		if l != nil && l.serves(shard) || len(s.res.Violations) > 0 {
 			break
 		}
 		s.advance(time.Duration(1 + s.rnd.IntN(500_000)))

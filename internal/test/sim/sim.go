@@ -217,7 +217,10 @@ func newSim(seed uint64, opt Options, res *Result) *sim {
 // chooseParams derives the run's parameters from the seed.
 func (s *sim) chooseParams() {
 	o := &s.opt
-	o.nodes, o.actors, o.shards, o.keys = 3, 3, 2, 5
+	o.nodes = 3
+	o.actors = 3
+	o.shards = 2
+	o.keys = 5
 	switch r := s.rnd.IntN(12); {
 	case r < 2:
 		o.nodes = 4 // each shard is absent from one node
@@ -264,7 +267,8 @@ func (s *sim) addActor(id int) {
 		Gap:   simnic.Range{Max: pause}, Return: simnic.Range{Max: pause}, Pause: simnic.Range{Max: pause},
 		TearOneIn: tear, LoseOneIn: 300, RevokeOneIn: 400, Timeout: 8 * time.Millisecond, AcceptTimeout: time.Second,
 	}
-	cfg.Mapped, cfg.Ended = s.opt.mapped, simnic.Range{Max: maxDisconnectDelay}
+	cfg.Mapped = s.opt.mapped
+	cfg.Ended = simnic.Range{Max: maxDisconnectDelay}
 	f, err := simnic.New(cfg)
 	if err != nil {
 		panic(fmt.Sprintf("sim: %v", err)) // bug: the configuration above is invalid
@@ -317,7 +321,8 @@ func (s *sim) settle() {
 	}
 	s.collectResults()
 	s.traceNICs()
-	if s.steps++; s.steps%gcInterval == 0 {
+	s.steps++
+	if s.steps%gcInterval == 0 {
 		runtime.GC()
 	}
 }
@@ -418,7 +423,10 @@ func (s *sim) mayExpire(a *actor, op *history.Op) {
 	default:
 		return
 	}
-	e.removal.Process, e.removal.Client, e.removal.Transport, e.removal.Outcome = expirer, "expiry", "simnic", history.Unknown
+	e.removal.Process = expirer
+	e.removal.Client = "expiry"
+	e.removal.Transport = "simnic"
+	e.removal.Outcome = history.Unknown
 	e.removal.Key, e.removal.Shard = op.Key, op.Shard
 }
 
@@ -438,7 +446,9 @@ func (s *sim) removals() (list []*history.Op) {
 		if e.removal == nil || e.from == 0 {
 			continue
 		}
-		e.removal.ID, e.removal.Call, e.removal.Return = uint64(len(s.ops)+len(list)+1), e.from, e.from
+		e.removal.ID = uint64(len(s.ops) + len(list) + 1)
+		e.removal.Call = e.from
+		e.removal.Return = e.from
 		list = append(list, e.removal)
 	}
 	return list
@@ -459,13 +469,18 @@ func (s *sim) call(a *actor, op *history.Op) {
 		panic(fmt.Sprintf("sim: client %d cannot start %s(%s) while %s(%s) is in flight", a.id, op.Kind, op.Key, a.busy.Kind, a.busy.Key)) // bug: the client must be idle
 	}
 	s.logicalTime++
-	op.ID, op.Process, op.Client, op.Transport, op.Call = uint64(len(s.ops)+1), a.id, a.host(), "simnic", s.logicalTime
+	op.ID = uint64(len(s.ops) + 1)
+	op.Process = a.id
+	op.Client = a.host()
+	op.Transport = "simnic"
+	op.Call = s.logicalTime
 	if s.usesTTL(op.Key) && op.Kind != history.Get && op.Kind != history.List {
 		op.Kind = history.Put
 	}
 	if op.Kind.Stores() {
 		s.values++
-		op.Value, op.Size = s.values, s.opt.sizes[s.rnd.IntN(len(s.opt.sizes))]
+		op.Value = s.values
+		op.Size = s.opt.sizes[s.rnd.IntN(len(s.opt.sizes))]
 	}
 	if op.Kind == history.Swap || op.Kind == history.Drop {
 		op.Expect = a.versions[op.Key]
@@ -473,7 +488,8 @@ func (s *sim) call(a *actor, op *history.Op) {
 			op.Kind = map[history.Kind]history.Kind{history.Swap: history.Add, history.Drop: history.Del}[op.Kind]
 		}
 	}
-	if a.ttl = 0; s.usesTTL(op.Key) && !s.healing && op.Kind == history.Put && !s.chance(4) {
+	a.ttl = 0
+	if s.usesTTL(op.Key) && !s.healing && op.Kind == history.Put && !s.chance(4) {
 		a.ttl = time.Duration(1+s.rnd.IntN([]int{8, 600}[s.rnd.IntN(2)])) * time.Millisecond
 		// A get checks expiry when it finishes, even if the value was overwritten meanwhile. The
 		// value may therefore appear to expire up to one operation timeout early.

@@ -66,7 +66,8 @@ func (w *writeStream) execute(ctx context.Context, frame *kvdv1.WriteFrame) *kvd
 		result.Response, err = kv.Delete(ctx, frame.GetDelete())
 	}
 	st := status.Convert(err)
-	result.Code, result.Message = uint32(st.Code()), st.Message()
+	result.Code = uint32(st.Code())
+	result.Message = st.Message()
 	for _, d := range st.Details() {
 		if detail, ok := d.(*kvdv1.ErrorDetail); ok {
 			result.Detail = detail

@@ -21,14 +21,16 @@ func Bubble(t *testing.T, f func(t *testing.T)) {
 	t.Helper()
 	if Race {
 		bubbles.Lock()
-		if bubbles.running++; bubbles.running == 1 {
+		bubbles.running++
+		if bubbles.running == 1 {
 			bubbles.procs = runtime.GOMAXPROCS(1)
 		}
 		bubbles.Unlock()
 		defer func() {
 			bubbles.Lock()
 			defer bubbles.Unlock()
-			if bubbles.running--; bubbles.running == 0 {
+			bubbles.running--
+			if bubbles.running == 0 {
 				runtime.GOMAXPROCS(bubbles.procs)
 			}
 		}()

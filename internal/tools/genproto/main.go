@@ -89,7 +89,8 @@ func generate(ctx context.Context, plugin string, req *pluginpb.CodeGeneratorReq
 		return err
 	}
 	cmd := exec.CommandContext(ctx, "go", "tool", plugin)
-	cmd.Stdin, cmd.Stderr = bytes.NewReader(in), os.Stderr
+	cmd.Stdin = bytes.NewReader(in)
+	cmd.Stderr = os.Stderr
 	answer, err := cmd.Output()
 	if err != nil {
 		return err

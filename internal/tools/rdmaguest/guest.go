@@ -234,7 +234,8 @@ func (j *job) run(out *frameWriter) (int, error) {
 	cmd := exec.CommandContext(ctx, j.Argv[0], j.Argv[1:]...)
 	cmd.Dir = j.Dir
 	cmd.Env = j.guestEnv()
-	cmd.Stdout, cmd.Stderr = stream{out, kindStdout}, stream{out, kindStderr}
+	cmd.Stdout = stream{out, kindStdout}
+	cmd.Stderr = stream{out, kindStderr}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	cmd.WaitDelay = 2 * time.Second

@@ -110,7 +110,8 @@ func parseDepends(info []byte) []string {
 func parseBuiltin(text string) map[string]bool {
 	builtin := map[string]bool{}
 	for line := range strings.Lines(text) {
-		if line = strings.TrimSpace(line); line != "" {
+		line = strings.TrimSpace(line)
+		if line != "" {
 			builtin[moduleName(strings.TrimSuffix(filepath.Base(line), ".ko"))] = true
 		}
 	}

@@ -220,10 +220,13 @@ func (c *guestConfig) writeRootFile(name string) error {
 }
 
 func (c *guestConfig) qemuArgs(initrd, socket, console string) []string {
-	accel, cpu, counted := accel(), "max", []string(nil)
+	accel := accel()
+	cpu := "max"
+	counted := []string(nil)
 	if c.Counted {
 		// With sleep=off, an idle guest's clock jumps to the next timer.
-		accel, counted = "tcg,thread=single", []string{"-icount", "shift=1,sleep=off,align=off"}
+		accel = "tcg,thread=single"
+		counted = []string{"-icount", "shift=1,sleep=off,align=off"}
 	}
 	if accel != "kvm" {
 		// Disable these CPU features because they make memcpy use REP MOVSB, which QEMU emulates

@@ -64,11 +64,14 @@ func (r *Recorder) record(families []*dto.MetricFamily, elapsed time.Duration) {
 			for _, l := range m.GetLabel() {
 				s.Labels[l.GetName()] = l.GetValue()
 			}
-			key, total := fmt.Sprint(s.Name, s.Labels), m.GetCounter().GetValue()
-			value, older := m.GetGauge().GetValue(), []float32(nil)
+			key := fmt.Sprint(s.Name, s.Labels)
+			total := m.GetCounter().GetValue()
+			value := m.GetGauge().GetValue()
+			older := []float32(nil)
 			if f.GetType() == dto.MetricType_COUNTER {
 				previous := r.series[key]
-				value, older = max(total-previous.total, 0)/elapsed.Seconds(), previous.GetValues()
+				value = max(total-previous.total, 0) / elapsed.Seconds()
+				older = previous.GetValues()
 			}
 			s.Values = prepend(float32(value), older)
 			next[key] = history{s, total}

@@ -225,9 +225,11 @@ func (t *TLS) serverConfig() *tls.Config {
 	}
 	switch {
 	case m.clients != nil && t.cfg.ClientCerts != clientCertsOptional:
-		cfg.ClientAuth, cfg.ClientCAs = tls.RequireAndVerifyClientCert, m.all
+		cfg.ClientAuth = tls.RequireAndVerifyClientCert
+		cfg.ClientCAs = m.all
 	case m.all != nil:
-		cfg.ClientAuth, cfg.ClientCAs = tls.VerifyClientCertIfGiven, m.all
+		cfg.ClientAuth = tls.VerifyClientCertIfGiven
+		cfg.ClientCAs = m.all
 	}
 	return cfg
 }
@@ -256,7 +258,8 @@ func (t *TLS) verifyPeer(state tls.ConnectionState, hosts []string) error {
 	if len(state.PeerCertificates) == 0 {
 		return errors.New("no client certificate was presented")
 	}
-	leaf, intermediates := state.PeerCertificates[0], x509.NewCertPool()
+	leaf := state.PeerCertificates[0]
+	intermediates := x509.NewCertPool()
 	for _, c := range state.PeerCertificates[1:] {
 		intermediates.AddCert(c)
 	}

@@ -48,7 +48,9 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 // browse appends the items after page.LastKey until the page is full or the listing ends. It also
 // returns early when it has skipped maxSkipped keys, so that the caller can start a new listing.
 func (st *store) browse(ctx context.Context, req *kvdv1.ListRequest, page *kvdv1.ListResponse) (restart bool, err error) {
-	prefix, delimiter, skipped := string(req.GetPrefix()), string(req.GetDelimiter()), 0
+	prefix := string(req.GetPrefix())
+	delimiter := string(req.GetDelimiter())
+	skipped := 0
 	limit := min(cmp.Or(int(req.GetLimit()), layout.MaxCacheBatch), layout.MaxCacheBatch)
 	for o, err := range st.source.List(ctx, prefix, string(page.LastKey)) {
 		if err != nil {
@@ -58,18 +60,24 @@ func (st *store) browse(ctx context.Context, req *kvdv1.ListRequest, page *kvdv1
 			continue // skip invalid keys, which are unsafe for clients to use as file paths
 		}
 		if o.Key <= string(page.LastKey) {
-			if skipped++; skipped == maxSkipped {
+			skipped++
+			if skipped == maxSkipped {
 				return true, nil
 			}
 			continue
 		}
-		item, last := &kvdv1.ListResponse_Item{Key: []byte(o.Key), Size: uint64(o.Size)}, o.Key
+		item := &kvdv1.ListResponse_Item{Key: []byte(o.Key), Size: uint64(o.Size)}
+		last := o.Key
 		if i := strings.Index(o.Key[len(prefix):], delimiter); delimiter != "" && i >= 0 {
 			common := o.Key[:len(prefix)+i+len(delimiter)]
-			item, last = &kvdv1.ListResponse_Item{Key: []byte(common), IsPrefix: true}, max(last, common+string(unicode.MaxRune))
+			item = &kvdv1.ListResponse_Item{Key: []byte(common), IsPrefix: true}
+			last = max(last, common+string(unicode.MaxRune))
 		}
-		page.Items, page.LastKey, skipped = append(page.Items, item), []byte(last), 0
-		if page.More = len(page.Items) == limit; page.More {
+		page.Items = append(page.Items, item)
+		page.LastKey = []byte(last)
+		skipped = 0
+		page.More = len(page.Items) == limit
+		if page.More {
 			break
 		}
 	}

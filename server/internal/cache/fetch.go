@@ -21,7 +21,8 @@ var errNotCached = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, "chun
 
 // Fetch implements kvdv1.CacheServer.
 func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer) error {
-	ctx, mode := stream.Context(), req.GetMode()
+	ctx := stream.Context()
+	mode := req.GetMode()
 	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
 	if err != nil {
 		return err
@@ -42,7 +43,8 @@ func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer)
 		return stream.Send(st.serveAll(stream, mode, chunks))
 	}
 	buf := protoalias.Buffers.Get(size)
-	data, rest := mem.NewBuffer(buf, protoalias.Buffers), *buf
+	data := mem.NewBuffer(buf, protoalias.Buffers)
+	rest := *buf
 	for _, c := range chunks {
 		c.data, rest = rest[:c.size], rest[c.size:]
 	}
@@ -70,7 +72,8 @@ func (s *Service) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size in
 		if !bytes.Equal(r.GetManifest(), s.manifest(req.GetNamespaceId(), o, m.Generation).Encode()) {
 			c.err = rpcerr.Invalid("the object manifest in the request does not belong to key %.256q in this namespace; list the key again to get its manifest", o.Key)
 		}
-		if c.size = m.ChunkLen(r.GetIndex()); req.GetMode() != kvdv1.FetchRequest_MODE_LOCATE {
+		c.size = m.ChunkLen(r.GetIndex())
+		if req.GetMode() != kvdv1.FetchRequest_MODE_LOCATE {
 			size += c.size
 		}
 		chunks = append(chunks, c)
@@ -109,7 +112,8 @@ func (st *store) serve(ctx context.Context, mode kvdv1.FetchRequest_Mode, c *chu
 	case kvdv1.FetchRequest_MODE_LOCATE:
 		c.tier = st.locate(c)
 	case kvdv1.FetchRequest_MODE_WARM:
-		if c.tier = st.locate(c); c.tier == kvdv1.Tier_TIER_ORIGIN {
+		c.tier = st.locate(c)
+		if c.tier == kvdv1.Tier_TIER_ORIGIN {
 			buf := protoalias.Buffers.Get(c.size)
 			defer protoalias.Buffers.Put(buf)
 			c.data = *buf

@@ -80,7 +80,8 @@ func (m *metrics) forNamespace(name string) *namespaceMetrics {
 	}
 	for tier, label := range tierLabels {
 		if label != "" {
-			n.reads[tier], n.readBytes[tier] = m.reads.WithLabelValues(name, label), m.readBytes.WithLabelValues(name, label)
+			n.reads[tier] = m.reads.WithLabelValues(name, label)
+			n.readBytes[tier] = m.readBytes.WithLabelValues(name, label)
 		}
 	}
 	return n

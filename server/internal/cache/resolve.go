@@ -41,11 +41,14 @@ func (s *Service) Resolve(req *kvdv1.ResolveRequest, stream kvdv1.Cache_ResolveS
 		return err
 	}
 	defer release()
-	lookups, byShard := make([]lookup, len(req.GetKeys())), map[uint32][]*lookup{}
+	lookups := make([]lookup, len(req.GetKeys()))
+	byShard := map[uint32][]*lookup{}
 	for i, k := range req.GetKeys() {
 		l := &lookups[i]
-		l.ResolveRequest_Key, l.result = k, &kvdv1.ResolveResponse_Result{}
-		if l.err = origin.CheckKey(string(k.GetKey())); l.err == nil {
+		l.ResolveRequest_Key = k
+		l.result = &kvdv1.ResolveResponse_Result{}
+		l.err = origin.CheckKey(string(k.GetKey()))
+		if l.err == nil {
 			shard := s.backend.Shards.ShardOf(k.GetKey())
 			byShard[shard] = append(byShard[shard], l)
 		}
@@ -90,7 +93,8 @@ func (s *Service) resolveShard(ctx context.Context, st *store, shard uint32, pen
 			st.fills.finish(ctx, string(l.Key), nil, l.err)
 		}
 		for l, f := range others {
-			if _, l.err = f.wait(ctx); l.err != nil {
+			_, l.err = f.wait(ctx)
+			if l.err != nil {
 				l.done, l.result.Manifest = true, nil
 			}
 		}
@@ -110,10 +114,13 @@ func (s *Service) readManifests(ctx context.Context, namespace, shard uint32, lo
 			}
 			if ok {
 				sh.Readmit(namespace, l.Key, v)
-				l.result.Manifest, l.result.Version, l.done = v.Data, v.Version, v.Version != l.StaleVersion
+				l.result.Manifest = v.Data
+				l.result.Version = v.Version
+				l.done = v.Version != l.StaleVersion
 				continue
 			}
-			l.result.Manifest, l.result.Version = nil, sh.MaxVisibleIndex()
+			l.result.Manifest = nil
+			l.result.Version = sh.MaxVisibleIndex()
 			if l.done, err = sh.KnownAbsent(namespace, l.Key); err != nil {
 				return err
 			}
@@ -146,7 +153,9 @@ func (s *Service) fill(ctx context.Context, st *store, shard uint32, generation 
 	op.Prefix = commonPrefix(op.Entries)
 	r, index, err := s.propose(ctx, shard, op)
 	for _, l := range changed {
-		l.done, l.err, l.result.Version = err != nil || !r.Stale && r.Skipped == 0, err, index
+		l.done = err != nil || !r.Stale && r.Skipped == 0
+		l.err = err
+		l.result.Version = index
 	}
 }
 

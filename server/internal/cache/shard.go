@@ -124,7 +124,8 @@ func (s *Service) diff(
 		o := origin.Object{Key: string(listed.GetKey()), Size: listed.GetSize(), Version: string(listed.GetVersion())}
 		count := &resp.Added
 		if old, ok := unmatched[o.Key]; ok {
-			if delete(unmatched, o.Key); describes(old, o) {
+			delete(unmatched, o.Key)
+			if describes(old, o) {
 				continue
 			}
 			count = &resp.Changed
@@ -144,7 +145,8 @@ func (s *Service) commit(
 	ctx context.Context, req *kvdv1.SyncShardRequest, entries []*kvdv1.CacheOp_Entry, complete bool,
 ) (stale bool, err error) {
 	for more := len(entries) > 0 || complete; more; more = len(entries) > 0 {
-		op, n := newOp(req, kvdv1.CacheOp_ACTION_FILL), min(len(entries), maxOpEntries)
+		op := newOp(req, kvdv1.CacheOp_ACTION_FILL)
+		n := min(len(entries), maxOpEntries)
 		op.Entries, entries = entries[:n], entries[n:]
 		op.Complete = complete && len(entries) == 0
 		if r, _, err := s.propose(ctx, req.GetShard(), op); err != nil || r.Stale {
@@ -168,7 +170,9 @@ func (s *Service) evictPage(ctx context.Context, req *kvdv1.SyncShardRequest, re
 		op.Entries = append(op.Entries, &kvdv1.CacheOp_Entry{Key: it.Key})
 		drop.Manifests = append(drop.Manifests, it.Value.Data)
 	}
-	op.Generation, resp.Next, resp.Removed = p.generation, p.next, int64(len(p.items))
+	op.Generation = p.generation
+	resp.Next = p.next
+	resp.Removed = int64(len(p.items))
 	if _, _, err = s.propose(ctx, req.GetShard(), op); err == nil && len(p.items) > 0 {
 		s.dropEverywhere(ctx, drop)
 	}

@@ -55,7 +55,8 @@ type shardState struct {
 
 // Sync implements kvdv1.CacheServer.
 func (s *Service) Sync(req *kvdv1.SyncRequest, stream kvdv1.Cache_SyncServer) error {
-	ctx, right := stream.Context(), meta.RightWrite
+	ctx := stream.Context()
+	right := meta.RightWrite
 	if req.GetMode() == kvdv1.SyncRequest_MODE_LIST {
 		right = meta.RightRead
 	}
@@ -85,7 +86,8 @@ func (j *syncJob) progress() *kvdv1.SyncResponse {
 // runExclusive runs the job once no other job is running on the same prefix. Concurrent list jobs
 // share one result, so the origin is listed only once when many training processes start together.
 func (j *syncJob) runExclusive(ctx context.Context) error {
-	prefix, list := string(j.req.GetPrefix()), j.req.GetMode() == kvdv1.SyncRequest_MODE_LIST
+	prefix := string(j.req.GetPrefix())
+	list := j.req.GetMode() == kvdv1.SyncRequest_MODE_LIST
 	for f := j.st.listings.join(prefix); f != nil; f = j.st.listings.join(prefix) {
 		if listed, err := f.wait(ctx); ctx.Err() != nil || list && (listed != nil || err != nil) {
 			return cmp.Or(ctx.Err(), err)
@@ -158,7 +160,8 @@ func (j *syncJob) list(ctx context.Context, first kvdv1.SyncShardRequest_Step) e
 		j.listed.Add(1)
 		objects := &b.objects[j.s.backend.Shards.ShardOf(key)-1]
 		*objects = append(*objects, &kvdv1.SyncShardRequest_Object{Key: key, Size: o.Size, Version: []byte(o.Version)})
-		if b.bytes += len(key) + len(o.Version) + objectOverhead; b.bytes >= syncBatchBytes {
+		b.bytes += len(key) + len(o.Version) + objectOverhead
+		if b.bytes >= syncBatchBytes {
 			full, through := b, []byte(highest)
 			commits.Go(func() error { return j.merge(ctx, full, through) })
 			b = j.newBatch(through)

@@ -87,7 +87,10 @@ func New(cfg Config) *Controller {
 // Open supplies the dependencies that exist only once storage is open. It must be called before the
 // node becomes ready.
 func (c *Controller) Open(host *raft.Host, registry *meta.Registry, shardMap *meta.ShardMap, a *arena.Arena) {
-	c.host, c.registry, c.shardMap, c.arena = host, registry, shardMap, a
+	c.host = host
+	c.registry = registry
+	c.shardMap = shardMap
+	c.arena = a
 }
 
 // Start runs the scheduler and the reconciler until the node stops.

@@ -24,7 +24,8 @@ func (c *Controller) members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvd
 	if err := c.cfg.Meta.Barrier(ctx); err != nil {
 		return nil, err
 	}
-	st, members := c.metaStatus(), c.cfg.Members
+	st := c.metaStatus()
+	members := c.cfg.Members
 	var hellos map[uint64]*kvdv1.HelloResponse
 	var wg sync.WaitGroup
 	wg.Go(func() { hellos = members.HelloAll(ctx) })
@@ -41,7 +42,8 @@ func (c *Controller) members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvd
 			m.Node.Address = addr
 		}
 		if id == members.NodeID() {
-			m.Live, m.LastSeenAgoMs = true, proto.Uint64(0)
+			m.Live = true
+			m.LastSeenAgoMs = proto.Uint64(0)
 		} else if d, ok := members.SinceLastSeen(id); ok {
 			m.LastSeenAgoMs = proto.Uint64(uint64(d.Milliseconds()))
 		}
@@ -67,7 +69,8 @@ func (c *Controller) members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvd
 func (c *Controller) Drain(ctx context.Context, req *kvdv1.DrainRequest) (*kvdv1.DrainResponse, error) {
 	change := &kvdv1.NodeStateChange{NodeId: req.GetNodeId(), To: meta.Active}
 	if !req.GetUndo() {
-		change.To, change.LeadersOnly = meta.Draining, req.GetLeadersOnly()
+		change.To = meta.Draining
+		change.LeadersOnly = req.GetLeadersOnly()
 	}
 	return meta.Serve(ctx, c.cfg.Meta, kvdv1.Cluster_Drain_FullMethodName, req,
 		func(ctx context.Context, _ *kvdv1.DrainRequest) (*kvdv1.DrainResponse, error) {
@@ -113,7 +116,8 @@ func (c *Controller) changeState(ctx context.Context, change *kvdv1.NodeStateCha
 // validateStateChange checks that a change is a valid transition and leaves enough active nodes for
 // the given number of replicas per shard.
 func validateStateChange(nodes []*kvdv1.NodeRecord, replicas int, change *kvdv1.NodeStateChange) error {
-	id, to := change.GetNodeId(), change.GetTo()
+	id := change.GetNodeId()
+	to := change.GetTo()
 	node := meta.FindNode(nodes, id)
 	if reason := meta.CheckTransition(node, change); reason != "" && node.GetState() != to {
 		return rpcerr.Invalid("%s", reason)
@@ -173,7 +177,8 @@ func (c *Controller) rebalance(ctx context.Context, req *kvdv1.RebalanceRequest)
 func (c *Controller) TransferLeader(
 	ctx context.Context, req *kvdv1.TransferLeaderRequest,
 ) (*kvdv1.TransferLeaderResponse, error) {
-	g, to := c.host.Group(raft.GroupID(req.GetShard())), req.GetToNode()
+	g := c.host.Group(raft.GroupID(req.GetShard()))
+	to := req.GetToNode()
 	if g == nil {
 		return nil, rpcerr.NoReplica(req.GetShard())
 	}

@@ -69,7 +69,8 @@ func (c *Controller) reconcileOnce(ctx context.Context) (more bool, err error) {
 		if to := successor(st, func(id uint64) bool { return !slices.Contains(leaving, id) }); to != 0 {
 			return false, c.host.Group(0).TransferLeader(ctx, to)
 		}
-		if change.demote, change.remove = nil, nil; change.none() {
+		change.demote, change.remove = nil, nil
+		if change.none() {
 			return false, nil
 		}
 	}
@@ -97,7 +98,8 @@ func (c *Controller) nextMetaChange(st raft.Status) metaChange {
 // decommissioned, so that stopping the node causes no election. It does nothing if no active node
 // can take over.
 func (c *Controller) shedMetaLeadership(ctx context.Context) error {
-	st, state := c.metaStatus(), c.registry.Find(c.cfg.Members.NodeID()).GetState()
+	st := c.metaStatus()
+	state := c.registry.Find(c.cfg.Members.NodeID()).GetState()
 	if !st.Leading || state != meta.Draining && state != meta.Decommissioning {
 		return nil
 	}
@@ -166,7 +168,8 @@ type metaMember struct {
 //  3. The new voters must have a live quorum. Otherwise the group would be stuck in the joint
 //     configuration.
 func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uint64) metaMember) metaChange {
-	voters, learners := conf.GetVoters(), conf.GetLearners()
+	voters := conf.GetVoters()
+	learners := conf.GetLearners()
 	if len(conf.GetVotersOutgoing()) > 0 {
 		return metaChange{} // the previous change is still in flight
 	}
@@ -218,7 +221,8 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uin
 	case total == 0 && len(spare) > 0:
 		keep, spare = spare, nil // keep the current voters, since no healthy node can replace them
 	case total%2 == 0 && len(spare) > 0 && (len(promote) == 0 || total == 2):
-		keep, spare = append(keep, spare[0]), spare[1:]
+		keep = append(keep, spare[0])
+		spare = spare[1:]
 	case total%2 == 0 && len(promote) > 0:
 		promote = promote[:len(promote)-1]
 	}

@@ -110,13 +110,15 @@ func (v *view) placementInput() placement.Cluster {
 		}
 		n := placement.Node{ID: r.GetNodeId(), Zone: r.GetZone(), Rack: r.GetRack(), Host: r.GetHost()}
 		if !v.healthy(n.ID) {
-			n.State, n.LeadersOnly = placement.Draining, v.shedsLeadersOnly(n.ID)
+			n.State = placement.Draining
+			n.LeadersOnly = v.shedsLeadersOnly(n.ID)
 		}
 		if v.downFor(n.ID) > v.replaceAfter || v.lost(n.ID) {
 			n.State = placement.Dead
 		}
 		if s := v.stats[n.ID]; s != nil && s.AvailableBytes != nil {
-			n.Full, n.LimitBytes = s.GetAvailableBytes() == 0, v.bytesOn(n.ID)+s.GetAvailableBytes()
+			n.Full = s.GetAvailableBytes() == 0
+			n.LimitBytes = v.bytesOn(n.ID) + s.GetAvailableBytes()
 		}
 		alive[n.ID] = n.State != placement.Dead
 		c.Nodes = append(c.Nodes, n)

@@ -77,7 +77,8 @@ func (c *Controller) scheduleOnce(ctx context.Context) (busy bool, err error) {
 	// If there is nothing to do, return before the read barrier, which would otherwise wake the
 	// idle (quiesced) meta group each time the scheduler runs.
 	if d.empty() && len(v.removable(c.metaStatus().Conf)) == 0 {
-		if busy = len(v.movingShards()) > 0; !busy {
+		busy = len(v.movingShards()) > 0
+		if !busy {
 			c.rebalances.Add(-requests)
 		}
 		return busy, nil

@@ -131,7 +131,8 @@ func addReports(shards []*shard, p *poll) {
 			if s.replicaBytes == nil {
 				s.replicaBytes = map[uint64]uint64{}
 			}
-			s.replicaBytes[node], s.bytes = r.GetBytes(), max(s.bytes, r.GetBytes())
+			s.replicaBytes[node] = r.GetBytes()
+			s.bytes = max(s.bytes, r.GetBytes())
 			if r.GetIsLeader() {
 				s.leader = node
 			}

@@ -112,7 +112,8 @@ func currentProcess() process {
 // visibleTo reports whether the two processes share a kernel and a PID namespace. Mount namespaces
 // may differ, because a service manager can create one for each start.
 func (p process) visibleTo(other process) bool {
-	a, b := strings.Split(p.HostID, "/"), strings.Split(other.HostID, "/")
+	a := strings.Split(p.HostID, "/")
+	b := strings.Split(other.HostID, "/")
 	return len(a) == 3 && len(b) == 3 && a[0] == b[0] && a[2] == b[2]
 }
 

@@ -52,7 +52,8 @@ func (id *Identity) Incarnation() uint64 {
 // Validate checks an identity that was read from disk or received from a peer.
 func (id *Identity) Validate() error {
 	m := id.Manifest
-	initial, target := m.GetReplication(), m.GetTargetReplication()
+	initial := m.GetReplication()
+	target := m.GetTargetReplication()
 	switch {
 	case m.GetFormat() != ManifestFormat:
 		return fmt.Errorf("cluster manifest has format %d, but this kvd supports format %d", m.GetFormat(), ManifestFormat)

@@ -79,7 +79,8 @@ func (s *Shard) applyCache(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (r 
 // eviction. For a fill, it reports whether an overlapping prefix was invalidated after
 // op.Generation. For any other op, it records the invalidation of op's prefix.
 func fenceFill(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (stale bool, err error) {
-	key, prefix := namespacedKey(op.GetNamespaceId(), nil), op.GetPrefix()
+	key := namespacedKey(op.GetNamespaceId(), nil)
+	prefix := op.GetPrefix()
 	value, _, err := b.GetAux(auxInvalidations, key)
 	if err != nil {
 		return false, err
@@ -95,7 +96,8 @@ func fenceFill(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (stale bool, er
 		}), nil
 	}
 	log.Entries = slices.DeleteFunc(log.Entries, func(e *entry) bool { return bytes.HasPrefix(e.Prefix, prefix) })
-	if log.Entries = append(log.Entries, &entry{Prefix: prefix, Index: index}); len(log.Entries) > maxInvalidations {
+	log.Entries = append(log.Entries, &entry{Prefix: prefix, Index: index})
+	if len(log.Entries) > maxInvalidations {
 		// Discard the oldest invalidation. Widen the second oldest to cover all keys, so that it
 		// rejects every write that the discarded one would have rejected.
 		log.Entries = log.Entries[1:]
@@ -215,7 +217,8 @@ func uncountCached(snap *engine.Snapshot, m *engine.Meta) (err error) {
 				next = &engine.Position{Namespace: namespace + 1}
 				return false, nil
 			}
-			m.Keys, m.Bytes = m.Keys-1, m.Bytes-uint64(len(key)+len(v.Data))
+			m.Keys = m.Keys - 1
+			m.Bytes = m.Bytes - uint64(len(key)+len(v.Data))
 			return true, nil
 		})
 	}

@@ -146,7 +146,10 @@ func (m *StateMachine) ApplyConfig(index, term uint64, conf *raftpb.ConfState) e
 	}
 	b := m.Store.NewBatch()
 	meta := m.meta
-	meta.Applied, meta.AppliedTerm, meta.ConfigID, meta.Conf = index, term, index, conf
+	meta.Applied = index
+	meta.AppliedTerm = term
+	meta.ConfigID = index
+	meta.Conf = conf
 	return m.commitLocked(b, meta)
 }
 

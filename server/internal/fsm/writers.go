@@ -95,9 +95,13 @@ func (w *writers) load(g *engine.Group) error {
 // checkWriterRecord validates the size of a write deduplication record (auxWriter or auxResult) in
 // a snapshot.
 func checkWriterRecord(it engine.Item) error {
-	key, value, more := 8, 16, maxOwner
+	key := 8
+	value := 16
+	more := maxOwner
 	if it.Aux == auxResult {
-		key, value, more = 16, 12, 0
+		key = 16
+		value = 12
+		more = 0
 	}
 	if len(it.Key) != key || len(it.Value) < value || len(it.Value) > value+more {
 		return fmt.Errorf("%w: write deduplication record of kind %q has key size %d and value size %d, want key size %d and value size %d to %d",
@@ -156,7 +160,8 @@ func (w *writers) save(b *engine.Batch, id uint64, wr *writer) error {
 func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r WriteResult) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	id, wr := s.GetWriterId(), w.mu.byID[s.GetWriterId()]
+	id := s.GetWriterId()
+	wr := w.mu.byID[s.GetWriterId()]
 	r.Resident = false // omit the arena location, which may be stale by the time of a retry
 	wr.results[s.GetSequence()] = r
 	v := binary.BigEndian.AppendUint32(make([]byte, 0, 12), uint32(r.Outcome))
@@ -182,7 +187,8 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 			return err
 		}
 	}
-	wr.ackedBelow, wr.lastUse = below, max(wr.lastUse, now)
+	wr.ackedBelow = below
+	wr.lastUse = max(wr.lastUse, now)
 	return w.save(b, id, wr)
 }
 

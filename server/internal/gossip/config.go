@@ -118,7 +118,10 @@ func (c Config) withDefaults() Config {
 	if c.Clock == nil {
 		c.Clock = clock.System
 	}
-	c.Meta.NodeID, c.Meta.Incarnation, c.Meta.Generation, c.Meta.Leaving = c.NodeID, c.Incarnation, c.Generation, false
+	c.Meta.NodeID = c.NodeID
+	c.Meta.Incarnation = c.Incarnation
+	c.Meta.Generation = c.Generation
+	c.Meta.Leaving = false
 	return c
 }
 

@@ -70,15 +70,26 @@ func Start(cfg Config) (*Gossip, error) {
 func (g *Gossip) listConfig(log slog.Handler) *memberlist.Config {
 	t := g.cfg.Timing
 	c := memberlist.DefaultLANConfig()
-	c.Name, c.Label, c.SecretKey = g.table.self, g.cfg.ClusterID, slices.Clone(g.cfg.Key[:])
+	c.Name = g.table.self
+	c.Label = g.cfg.ClusterID
+	c.SecretKey = slices.Clone(g.cfg.Key[:])
 	c.Transport = g.transport
-	c.BindPort, c.AdvertisePort = int(g.transport.advertise.Port()), int(g.transport.advertise.Port())
-	c.Delegate, c.Events, c.Alive, c.Conflict, c.Ping = g.table, g.table, g.table, g.table, g.table
+	c.BindPort = int(g.transport.advertise.Port())
+	c.AdvertisePort = int(g.transport.advertise.Port())
+	c.Delegate = g.table
+	c.Events = g.table
+	c.Alive = g.table
+	c.Conflict = g.table
+	c.Ping = g.table
 	c.Logger = slog.NewLogLogger(log, slog.LevelDebug)
 
-	c.ProbeInterval, c.ProbeTimeout = t.ProbeInterval, t.ProbeTimeout
-	c.SuspicionMult, c.AwarenessMaxMultiplier = t.SuspicionMult, t.AwarenessMax
-	c.GossipInterval, c.PushPullInterval, c.TCPTimeout = t.GossipInterval, t.PushPullInterval, t.StreamTimeout
+	c.ProbeInterval = t.ProbeInterval
+	c.ProbeTimeout = t.ProbeTimeout
+	c.SuspicionMult = t.SuspicionMult
+	c.AwarenessMaxMultiplier = t.AwarenessMax
+	c.GossipInterval = t.GossipInterval
+	c.PushPullInterval = t.PushPullInterval
+	c.TCPTimeout = t.StreamTimeout
 	c.GossipToTheDeadTime = max(4*t.PushPullInterval, time.Minute)
 	c.DeadNodeReclaimTime = time.Nanosecond
 	c.EnableCompression = false
@@ -120,7 +131,10 @@ func (g *Gossip) Stats() Stats {
 	g.table.mu.Lock()
 	defer g.table.mu.Unlock()
 	mu := &g.table.mu
-	s.RefusedLabel, s.RefusedKey, s.RefusedMember, s.Conflicts = mu.refusedLabel, mu.refusedKey, mu.refusedMember, mu.conflicts
+	s.RefusedLabel = mu.refusedLabel
+	s.RefusedKey = mu.refusedKey
+	s.RefusedMember = mu.refusedMember
+	s.Conflicts = mu.conflicts
 	for _, m := range mu.members {
 		switch m.State {
 		case Alive:

@@ -239,7 +239,8 @@ func (t *table) NotifyConflict(existing, other *memberlist.Node) {
 	}
 	switch {
 	case meta.Generation > m.Generation:
-		m.Meta, m.GossipAddr = meta, addrOf(other)
+		m.Meta = meta
+		m.GossipAddr = addrOf(other)
 		t.changedLocked(other.Name)
 		t.setStateLocked(other.Name, m, Suspect)
 	case meta.Generation == m.Generation && m.GossipAddr != addrOf(other):
@@ -394,14 +395,16 @@ func (t *table) report(before, now Member) {
 	level, text := slog.LevelInfo, "gossip peer is alive"
 	switch now.State {
 	case Suspect:
-		level, text = slog.LevelDebug, "gossip peer is not responding"
+		level = slog.LevelDebug
+		text = "gossip peer is not responding"
 	case Dead:
 		level, text = slog.LevelWarn, "gossip peer declared dead"
 	case Left:
 		text = "gossip peer left"
 	case Alive:
 		if before.State == Suspect {
-			level, text = slog.LevelDebug, "gossip peer is responding again"
+			level = slog.LevelDebug
+			text = "gossip peer is responding again"
 		}
 	}
 	log.Log(context.Background(), level, text)

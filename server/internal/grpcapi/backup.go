@@ -178,8 +178,11 @@ func (b *backupService) exportCluster(ctx context.Context) (resp *kvdv1.OpenExpo
 		return nil, err
 	}
 	m := b.cfg.Members.Manifest()
-	c.ClusterId, c.HashSeed, c.Shards = m.GetClusterId(), m.GetHashSeed(), m.GetShards()
-	c.Version, c.MaxInlineBytes = b.cfg.Version, uint64(b.cfg.MaxInlineBytes)
+	c.ClusterId = m.GetClusterId()
+	c.HashSeed = m.GetHashSeed()
+	c.Shards = m.GetShards()
+	c.Version = b.cfg.Version
+	c.MaxInlineBytes = uint64(b.cfg.MaxInlineBytes)
 	return &kvdv1.OpenExportResponse{Shard: &kvdv1.BackupShard{Index: c.GetIndex(), Term: c.GetTerm()}, Cluster: c}, nil
 }
 
@@ -233,7 +236,8 @@ func scanWithoutChunks(
 		more = false
 		err = snap.KeyValues(after, func(namespace uint32, key []byte, v engine.Value) (bool, error) {
 			if layout.IsChunkKey(key) || fsm.IsCached(v) {
-				after, more = &engine.Position{Namespace: namespace + 1}, true
+				after = &engine.Position{Namespace: namespace + 1}
+				more = true
 				return false, nil
 			}
 			return f(namespace, key, v)

@@ -34,16 +34,20 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	if !auth.FromContext(ctx).IsOperator() {
 		return resp, nil
 	}
-	resp.BootId, resp.Incarnation = self.GetBootId(), self.GetIncarnation()
-	resp.StartedUnixMs, resp.ServerCpuSeconds = s.started.UnixMilli(), cpuSeconds()
+	resp.BootId = self.GetBootId()
+	resp.Incarnation = self.GetIncarnation()
+	resp.StartedUnixMs = s.started.UnixMilli()
+	resp.ServerCpuSeconds = cpuSeconds()
 	if err := s.cfg.Life.Damage(); err != nil {
 		resp.Damage = err.Error()
 	}
 	if !ready {
 		return resp, nil
 	}
-	manifest, a := s.cfg.Members.Manifest(), s.backend.Arena.Stats()
-	resp.Transports, resp.SharedSettings = s.cfg.Exporter.Transports(), s.cfg.SharedSettings
+	manifest := s.cfg.Members.Manifest()
+	a := s.backend.Arena.Stats()
+	resp.Transports = s.cfg.Exporter.Transports()
+	resp.SharedSettings = s.cfg.SharedSettings
 	resp.ReadOnlyReason = s.cfg.Disk.ReadOnlyReason()
 	resp.ReadOnly = resp.ReadOnlyReason != ""
 	resp.ShardCount = manifest.GetShards()

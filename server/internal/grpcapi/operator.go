@@ -24,7 +24,8 @@ func (s operatorService) Explain(ctx context.Context, req *kvdv1.ExplainRequest)
 	if err != nil {
 		return nil, err
 	}
-	resp.NodeId, resp.Replica = s.cfg.Members.NodeID(), s.describeReplica(s.backend.KV.ShardOf(req.GetKey()))
+	resp.NodeId = s.cfg.Members.NodeID()
+	resp.Replica = s.describeReplica(s.backend.KV.ShardOf(req.GetKey()))
 	return resp, nil
 }
 

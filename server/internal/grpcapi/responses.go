@@ -74,7 +74,8 @@ func (q *responseQueue) add(rpc context.Context, release func()) mem.Buffer {
 		release()
 		return m
 	case q.stall == nil:
-		q.queued, q.stall = map[*endMarker]func(){}, time.AfterFunc(stallTimeout, q.onStall)
+		q.queued = map[*endMarker]func(){}
+		q.stall = time.AfterFunc(stallTimeout, q.onStall)
 	case len(q.queued) == 0:
 		q.stall.Reset(stallTimeout)
 	}
@@ -88,7 +89,8 @@ func (q *responseQueue) removeLocked(m *endMarker) {
 		return
 	}
 	release()
-	if delete(q.queued, m); len(q.queued) == 0 {
+	delete(q.queued, m)
+	if len(q.queued) == 0 {
 		q.stall.Stop()
 	} else {
 		q.stall.Reset(stallTimeout)

@@ -249,7 +249,8 @@ type principalRegistrar struct {
 
 func (r principalRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	d := *desc
-	d.Methods, d.Streams = slices.Clone(d.Methods), slices.Clone(d.Streams)
+	d.Methods = slices.Clone(d.Methods)
+	d.Streams = slices.Clone(d.Streams)
 	for i, m := range d.Methods {
 		d.Methods[i].Handler = func(
 			srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor,

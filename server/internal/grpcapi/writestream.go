@@ -141,11 +141,14 @@ func (w *writeStream) receive() error {
 // startAll starts all the writes that arrived in one stream message.
 func (w *writeStream) startAll(frames []*kvdv1.WriteFrame) (err error) {
 	var batch raft.Batch
-	writes, proposals := make([]*streamedWrite, len(frames)), make([]*raft.Proposal, len(frames))
-	now, p := time.Now(), auth.FromContext(w.ctx)
+	writes := make([]*streamedWrite, len(frames))
+	proposals := make([]*raft.Proposal, len(frames))
+	now := time.Now()
+	p := auth.FromContext(w.ctx)
 	for i, frame := range frames {
 		sw := &streamedWrite{start: now}
-		writes[i], sw.result.Id = sw, frame.GetId()
+		writes[i] = sw
+		sw.result.Id = frame.GetId()
 		if ms := frame.GetTimeoutMs(); ms > 0 {
 			sw.deadline = now.Add(time.Duration(ms) * time.Millisecond)
 		}
@@ -246,9 +249,12 @@ func (w *writeStream) execute(p auth.Principal, frame *kvdv1.WriteFrame, deadlin
 func (w *writeStream) complete(sw *streamedWrite, resp *kvdv1.WriteResponse, err error) {
 	w.srv.record(w.ctx, kvdv1.KV_Write_FullMethodName, sw.start, err)
 	r := &sw.result
-	if r.Response = resp; err != nil {
+	r.Response = resp
+	if err != nil {
 		st := status.Convert(err)
-		r.Code, r.Message, r.Detail = uint32(st.Code()), st.Message(), rpcerr.DetailOf(err)
+		r.Code = uint32(st.Code())
+		r.Message = st.Message()
+		r.Detail = rpcerr.DetailOf(err)
 	}
 	w.mu.Lock()
 	sw.proposal, sw.done = nil, true

@@ -44,7 +44,8 @@ func (s *Service) Explain(
 	resp := &kvdv1.ExplainResponse{BootId: s.cfg.BootID}
 	r := s.cfg.Replicas.Get(s.ShardOf(req.GetKey()))
 	if r == nil {
-		resp.Reason, resp.Detail = whyNoReplica, "this node has no replica of the key's shard"
+		resp.Reason = whyNoReplica
+		resp.Detail = "this node has no replica of the key's shard"
 		return resp, nil
 	}
 	resp.LayoutGen = r.Record.Load().LayoutGen
@@ -56,7 +57,10 @@ func (s *Service) Explain(
 		resp.Reason, resp.Detail = whyAbsent, absentDetail
 		return resp, nil
 	}
-	resp.Stored, resp.Version, resp.ValueBytes, resp.ExpiresUnixMs = true, v.Version, uint64(len(v.Data)), v.Expiry
+	resp.Stored = true
+	resp.Version = v.Version
+	resp.ValueBytes = uint64(len(v.Data))
+	resp.ExpiresUnixMs = v.Expiry
 	if m, err := layout.DecodeManifest(v.Data); v.Flags&layout.FlagManifest != 0 && err == nil {
 		resp.ValueBytes = uint64(m.Size)
 	}
@@ -66,22 +70,22 @@ func (s *Service) Explain(
 		if loc, resident := sp.Lookup(req.GetKey()); resident {
 			resp.Location = s.location(loc)
 			if loc.Version != v.Version {
-				resp.Reason, resp.Detail = whyOutOfDate,
-					fmt.Sprintf("a write is being applied; version %d is already in memory", loc.Version)
+				resp.Reason = whyOutOfDate
+				resp.Detail = fmt.Sprintf("a write is being applied; version %d is already in memory", loc.Version)
 			}
 		}
 	}
 	switch {
 	case resp.Location != nil:
 	case !r.KeepsInMemory(len(v.Data)):
-		resp.Reason, resp.Detail = whyFollower,
-			fmt.Sprintf("only the leader keeps values of %d KiB or more in memory", layout.BulkSize>>10)
+		resp.Reason = whyFollower
+		resp.Detail = fmt.Sprintf("only the leader keeps values of %d KiB or more in memory", layout.BulkSize>>10)
 	default:
 		resp.Reason, resp.Detail = s.whyNotResident(r, ns, size)
 	}
 	if s.expired(v.Expiry) {
-		resp.Reason, resp.Detail = whyExpired,
-			"the key has expired; reads treat it as absent, and the leader will remove it shortly"
+		resp.Reason = whyExpired
+		resp.Detail = "the key has expired; reads treat it as absent, and the leader will remove it shortly"
 	}
 	return resp, nil
 }

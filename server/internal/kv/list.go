@@ -16,7 +16,8 @@ var maxSuffix = bytes.Repeat([]byte{0xff}, layout.MaxKeySize)
 // key at a time and seeks past each common prefix, so the cost does not depend on the number of
 // keys under the prefix.
 func (s *Service) listPage(store *engine.Group, req *kvdv1.ListRequest, o engine.ListOptions) (*kvdv1.ListResponse, error) {
-	delimiter, steps := req.GetDelimiter(), 1
+	delimiter := req.GetDelimiter()
+	steps := 1
 	if len(delimiter) > 0 {
 		steps, o.Limit = o.Limit, 1
 	}

@@ -67,7 +67,10 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	if !ok || s.expired(v.Expiry) {
 		return resp, nil
 	}
-	resp.Found, resp.Value, resp.Version, resp.ExpiresUnixMs = true, v.Data, v.Version, v.Expiry
+	resp.Found = true
+	resp.Value = v.Data
+	resp.Version = v.Version
+	resp.ExpiresUnixMs = v.Expiry
 	if v.Flags&layout.FlagManifest != 0 {
 		resp.Value, resp.Manifest = nil, v.Data
 	}

@@ -61,7 +61,9 @@ func (s *Service) updateUpload(
 	if err := s.checkUploadID(op.GetId()); err != nil {
 		return nil, err
 	}
-	op.NamespaceId, op.Key, op.Owner = req.GetNamespaceId(), req.GetKey(), p.ID()
+	op.NamespaceId = req.GetNamespaceId()
+	op.Key = req.GetKey()
+	op.Owner = p.ID()
 	return s.proposeUpload(ctx, s.ShardOf(req.GetKey()), op, s.cfg.UploadTTL)
 }
 
@@ -199,7 +201,9 @@ func listItem(it engine.ListItem) *kvdv1.ListResponse_Item {
 	}
 	if v.Flags&layout.FlagManifest != 0 {
 		m, _ := layout.DecodeManifest(v.Data) // validated before it was stored
-		item.Value, item.Manifest, item.Size = nil, v.Data, uint64(m.Size)
+		item.Value = nil
+		item.Manifest = v.Data
+		item.Size = uint64(m.Size)
 	}
 	return item
 }

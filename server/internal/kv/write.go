@@ -40,7 +40,8 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 func (s *Service) StartPut(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, b *raft.Batch, done func(*kvdv1.WriteResponse, error),
 ) (_ *raft.Proposal, err error) {
-	size, now := len(req.GetValue()), s.nowMs()
+	size := len(req.GetValue())
+	now := s.nowMs()
 	release, err := s.admit(p, len(req.GetKey())+size)
 	if err != nil {
 		return nil, err
@@ -54,7 +55,8 @@ func (s *Service) StartPut(
 	if err != nil {
 		return nil, err
 	}
-	shard, cmd := s.ShardOf(op.GetKey()), putCommand(op, now)
+	shard := s.ShardOf(op.GetKey())
+	cmd := putCommand(op, now)
 	g, err := s.writableGroup(shard, cmd)
 	if err != nil {
 		return nil, err
@@ -214,7 +216,8 @@ func (s *Service) writeResponse(shard uint32, result any, index uint64, err erro
 	}
 	w, ok := result.(fsm.WriteResult)
 	if !ok && chaos.Broken(chaos.OldTermAcknowledged) {
-		w, ok = fsm.WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}, true
+		w = fsm.WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
+		ok = true
 	}
 	if !ok {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,

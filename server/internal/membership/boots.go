@@ -46,7 +46,8 @@ func rolledBack(history, seen *kvdv1.BootHistory) bool {
 	if seen.GetCount() > history.GetCount() {
 		return true
 	}
-	age, ids := history.GetCount()-seen.GetCount(), history.GetBootIds()
+	age := history.GetCount() - seen.GetCount()
+	ids := history.GetBootIds()
 	return age < uint64(len(ids)) && ids[age] != seen.GetBootIds()[0]
 }
 
@@ -59,7 +60,8 @@ func (b *bootLog) lastSeen(node uint64) *kvdv1.BootHistory {
 // LoadBoots reads the boot histories of this node and its peers from the data directory dir. It
 // writes nothing.
 func (m *Manager) LoadBoots(fs vfs.FS, dir string) error {
-	b, path := &m.boots, fs.PathJoin(dir, bootsFile)
+	b := &m.boots
+	path := fs.PathJoin(dir, bootsFile)
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	stored := bootsJSON{Peers: map[uint64]*kvdv1.BootHistory{}}
@@ -85,7 +87,9 @@ func (m *Manager) RecordBoot() error {
 // RecordPeerBoot records the boot ID of a peer that has passed CheckPeer and is not a duplicate. It
 // returns a status error if the peer's data directory was rolled back to an older copy.
 func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) error {
-	b, id, history := &m.boots, from.GetNodeId(), from.GetBoots()
+	b := &m.boots
+	id := from.GetNodeId()
+	history := from.GetBoots()
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if rolledBack(history, b.peers[id]) {

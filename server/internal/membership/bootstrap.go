@@ -56,7 +56,8 @@ func selectFounders(self *kvdv1.Candidate, seeds []*kvdv1.Candidate, expect int)
 	var founders []*kvdv1.Candidate
 	incarnations := map[string]uint64{} // by advertised address
 	for i, c := range append(slices.Clone(seeds), self) {
-		addr, incarnation := c.GetNode().GetAddress(), c.GetNode().GetIncarnation()
+		addr := c.GetNode().GetAddress()
+		incarnation := c.GetNode().GetIncarnation()
 		switch seen := incarnations[addr]; {
 		case c.GetSettings() != self.GetSettings():
 			return nil, fmt.Errorf("the node at %s was started with %s, but this node with %s; use the same settings",

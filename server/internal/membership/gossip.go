@@ -278,7 +278,8 @@ func (g *Gossip) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.Liven
 		return &kvdv1.LivenessResponse{}, nil
 	}
 	self := g.self
-	self.GossipAddr, self.LastSeen = agent.Addr(), g.members.cfg.Clock.Now()
+	self.GossipAddr = agent.Addr()
+	self.LastSeen = g.members.cfg.Clock.Now()
 	nodes := []*kvdv1.NodeLiveness{livenessOf(self)}
 	for _, member := range agent.Members() {
 		if g.admit(member.Meta) == nil {

@@ -93,7 +93,10 @@ type Manager struct {
 func New(cfg Config) *Manager {
 	m := &Manager{cfg: cfg, log: cfg.Logger, inbound: newInboundStreams(cfg.Clock.Now)}
 	t := cfg.Transport
-	t.Self, t.Record, t.Resolve, t.OnStreamEnd = m.Self, m.Node, m.resolve, m.streamEnded
+	t.Self = m.Self
+	t.Record = m.Node
+	t.Resolve = m.resolve
+	t.OnStreamEnd = m.streamEnded
 	m.transport = peer.New(t)
 	return m
 }
@@ -160,7 +163,9 @@ func (m *Manager) ClusterID() string { return m.Manifest().GetClusterId() }
 func (m *Manager) Self() *kvdv1.Identity {
 	self := &kvdv1.Identity{BootId: m.cfg.BootID, Boots: m.boots.own.Load(), Protocol: Protocol, MinProtocol: minProtocol}
 	if id := m.Identity(); id != nil {
-		self.ClusterId, self.NodeId, self.Incarnation = id.Manifest.GetClusterId(), id.NodeID, id.Incarnation()
+		self.ClusterId = id.Manifest.GetClusterId()
+		self.NodeId = id.NodeID
+		self.Incarnation = id.Incarnation()
 	}
 	return self
 }
@@ -260,7 +265,8 @@ func retry(ctx context.Context, log *slog.Logger, msg string, f func() error) er
 		last = err
 		if age := time.Since(loggedAt); age > 10*time.Second || age > time.Second && err.Error() != logged {
 			log.Info(msg, "err", err)
-			logged, loggedAt = err.Error(), time.Now()
+			logged = err.Error()
+			loggedAt = time.Now()
 		}
 		sleep(ctx, min(minBackoff+time.Since(start)/10, maxBackoff))
 	}

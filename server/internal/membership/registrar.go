@@ -61,7 +61,9 @@ func (r *Registrar) Join(ctx context.Context, req *kvdv1.JoinRequest) (resp *kvd
 // answerJoin handles the join requests that this node can answer without the meta group's leader.
 // It returns (nil, nil) if the request must go to the leader.
 func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
-	node, manifest, previous := req.GetNode(), m.Manifest(), req.GetPrevious().GetClusterId()
+	node := req.GetNode()
+	manifest := m.Manifest()
+	previous := req.GetPrevious().GetClusterId()
 	if err := validateRecord(node); err != nil {
 		return nil, err
 	}
@@ -166,7 +168,8 @@ func (r *Registrar) checkReachable(ctx context.Context, req *kvdv1.JoinRequest) 
 // checkConflict rejects a joining node that would take over an existing node's ID, or the address
 // of a node that cannot be replaced.
 func (r *Registrar) checkConflict(ctx context.Context, req *kvdv1.JoinRequest, existing *kvdv1.NodeRecord) error {
-	id, addr := existing.GetNodeId(), existing.GetAddress()
+	id := existing.GetNodeId()
+	addr := existing.GetAddress()
 	sameAddress := addr == req.GetNode().GetAddress()
 	sameIncarnation := existing.GetIncarnation() == req.GetNode().GetIncarnation()
 	if sameAddress && !sameIncarnation && !removed(existing) {
@@ -263,7 +266,8 @@ func (r *Registrar) findMovedPeers(ctx context.Context) {
 
 func (r *Registrar) announceSelf(ctx context.Context) error {
 	m := r.members
-	want, have := m.record(), m.Node(m.NodeID())
+	want := m.record()
+	have := m.Node(m.NodeID())
 	current := have.GetAddress() == want.GetAddress() && have.GetVersion() == want.GetVersion() &&
 		sameFailureDomains(have, want)
 	if current || have == nil || removed(have) || m.cfg.Life.Conflicted() {

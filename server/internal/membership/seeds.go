@@ -23,7 +23,8 @@ const defaultPort = "7400"
 func SplitJoinAddress(s string) (host, port string, err error) {
 	valid := true
 	if host, port, err = net.SplitHostPort(s); err != nil {
-		host, port = strings.TrimSuffix(strings.TrimPrefix(s, "["), "]"), defaultPort
+		host = strings.TrimSuffix(strings.TrimPrefix(s, "["), "]")
+		port = defaultPort
 		valid = !strings.Contains(host, ":") || net.ParseIP(host) != nil
 	}
 	if n, err := strconv.ParseUint(port, 10, 16); !valid || host == "" || err != nil || n == 0 {

@@ -131,7 +131,8 @@ type outboundState struct {
 func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.Time, err error) {
 	id := uint64(to)
 	v, _ := m.outbound.LoadOrStore(id, &outboundState{})
-	state, reason := v.(*outboundState), rpcerr.ReasonOf(err)
+	state := v.(*outboundState)
+	reason := rpcerr.ReasonOf(err)
 	if reason == kvdv1.ErrorDetail_REASON_WRONG_CLUSTER && time.Since(state.refreshedAt) > 5*time.Second {
 		// The peer does not recognize this node. This node may have been removed from the cluster
 		// during a partition, or its data directory may have been rolled back. Ask the peers to

@@ -90,7 +90,9 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 // withoutLimits returns a copy of ns without the settings that UpdateNamespace can change.
 func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	ns = proto.CloneOf(ns)
-	ns.DefaultTtlMs, ns.MemoryQuotaBytes, ns.StorageQuotaBytes = 0, 0, 0
+	ns.DefaultTtlMs = 0
+	ns.MemoryQuotaBytes = 0
+	ns.StorageQuotaBytes = 0
 	return ns
 }
 
@@ -99,7 +101,8 @@ func hasLimits(ns *kvdv1.NamespaceInfo) bool { return !proto.Equal(ns, withoutLi
 // sameNamespace reports whether two namespaces have the same name and immutable settings. It
 // ignores their IDs, which an import reassigns.
 func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
-	a, b = withoutLimits(a), withoutLimits(b)
+	a = withoutLimits(a)
+	b = withoutLimits(b)
 	a.Id, b.Id = 0, 0
 	return proto.Equal(a, b)
 }

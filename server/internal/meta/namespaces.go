@@ -92,7 +92,8 @@ func highestID(all []*kvdv1.NamespaceInfo) (id uint32) {
 func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32) {
 	next := &namespaceSet{byID: map[uint32]*kvdv1.NamespaceInfo{}, byName: map[string]*kvdv1.NamespaceInfo{}}
 	for _, ns := range all {
-		next.byID[ns.GetId()], next.byName[ns.GetName()] = ns, ns
+		next.byID[ns.GetId()] = ns
+		next.byName[ns.GetName()] = ns
 		n.arena.OpenNamespace(ns.GetId()).SetQuota(ns.GetMemoryQuotaBytes())
 	}
 	next.lastID = max(lastID, highestID(all))
@@ -150,7 +151,8 @@ func (n *Namespaces) store(b *engine.Batch, info *kvdv1.NamespaceInfo) error {
 }
 
 func (n *Namespaces) drop(b *engine.Batch, id uint32) (NamespaceResult, error) {
-	r, lastID := NamespaceResult{Existed: n.ByID(id) != nil}, n.known.Load().lastID
+	r := NamespaceResult{Existed: n.ByID(id) != nil}
+	lastID := n.known.Load().lastID
 	if err := putRecord(b, auxLastID, nil, &kvdv1.NamespaceInfo{Id: lastID}); err != nil {
 		return r, err
 	}

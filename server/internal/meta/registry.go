@@ -129,8 +129,11 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 			return NodeResult{Node: have, Rejected: why}, nil
 		}
 		changed = proto.Clone(have).(*kvdv1.NodeRecord)
-		changed.Address, changed.Version = c.Update.GetAddress(), c.Update.GetVersion()
-		changed.Zone, changed.Rack, changed.Host = c.Update.GetZone(), c.Update.GetRack(), c.Update.GetHost()
+		changed.Address = c.Update.GetAddress()
+		changed.Version = c.Update.GetVersion()
+		changed.Zone = c.Update.GetZone()
+		changed.Rack = c.Update.GetRack()
+		changed.Host = c.Update.GetHost()
 	case *kvdv1.NodeOp_StateChange:
 		have := FindNode(nodes, c.StateChange.GetNodeId())
 		if have != nil && have.GetState() == c.StateChange.GetTo() &&
@@ -141,10 +144,12 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 			return NodeResult{Node: have, Rejected: why}, nil
 		}
 		changed = proto.Clone(have).(*kvdv1.NodeRecord)
-		changed.State, changed.SinceUnixMs = c.StateChange.GetTo(), now
+		changed.State = c.StateChange.GetTo()
+		changed.SinceUnixMs = now
 		changed.LeadersOnly = c.StateChange.GetLeadersOnly() && changed.State == Draining
 		if by := c.StateChange.GetReplacedBy(); by != 0 {
-			changed.ReplacedBy, changed.Damage = by, c.StateChange.GetDamage()
+			changed.ReplacedBy = by
+			changed.Damage = c.StateChange.GetDamage()
 		}
 	default:
 		return NodeResult{}, errUnsupported(op)

@@ -213,7 +213,8 @@ func (t *Tokens) CancelInvalid(now time.Time) {
 // set replaces all replicated tokens. It reuses the *Token of each unchanged token, because Valid
 // detects revocation by comparing pointers.
 func (t *Tokens) set(recs []*kvdv1.TokenRecord) {
-	old, next := *t.known.Load(), map[string]*Token{}
+	old := *t.known.Load()
+	next := map[string]*Token{}
 	for _, rec := range recs {
 		id := rec.GetInfo().GetId()
 		if have := old[id]; have != nil && proto.Equal(have.Record, rec) {

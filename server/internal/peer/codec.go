@@ -104,7 +104,13 @@ func decodeMessage(b []byte) (*raftpb.Message, error) {
 	}
 	v := &m.ints
 	m.typ = raftpb.MessageType(v[1])
-	m.Type, m.To, m.From, m.Term, m.LogTerm, m.Index, m.Commit = &m.typ, &v[2], &v[3], &v[4], &v[5], &v[6], &v[8]
+	m.Type = &m.typ
+	m.To = &v[2]
+	m.From = &v[3]
+	m.Term = &v[4]
+	m.LogTerm = &v[5]
+	m.Index = &v[6]
+	m.Commit = &v[8]
 	return &m.Message, err
 }
 
@@ -119,7 +125,9 @@ func decodeEntry(b []byte) (*raftpb.Entry, error) {
 		return &e.Entry, proto.Unmarshal(b, &e.Entry)
 	}
 	e.typ = raftpb.EntryType(e.ints[1])
-	e.Type, e.Term, e.Index = &e.typ, &e.ints[2], &e.ints[3]
+	e.Type = &e.typ
+	e.Term = &e.ints[2]
+	e.Index = &e.ints[3]
 	return &e.Entry, err
 }
 
@@ -131,7 +139,8 @@ func scan(b []byte, ints []uint64, bytesField protowire.Number, f func([]byte) e
 		if n < 0 {
 			return false, protowire.ParseError(n)
 		}
-		switch b = b[n:]; {
+		b = b[n:]
+		switch {
 		case typ == protowire.VarintType && int(number) < len(ints):
 			ints[number], n = protowire.ConsumeVarint(b)
 		case typ == protowire.BytesType && number == bytesField:
@@ -139,7 +148,8 @@ func scan(b []byte, ints []uint64, bytesField protowire.Number, f func([]byte) e
 			value, n = protowire.ConsumeBytes(b)
 			err = f(slices.Clip(value))
 		default:
-			other, n = true, protowire.ConsumeFieldValue(number, typ, b)
+			other = true
+			n = protowire.ConsumeFieldValue(number, typ, b)
 		}
 		if n < 0 {
 			return false, protowire.ParseError(n)

@@ -112,7 +112,9 @@ func (l *link) take() mem.BufferSlice {
 func (l *link) clear() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.mu.queue, l.mu.bytes, l.mu.heartbeat = nil, 0, nil
+	l.mu.queue = nil
+	l.mu.bytes = 0
+	l.mu.heartbeat = nil
 }
 
 // backOff sleeps for duration d. If the peer is reported to be up in the meantime, backOff returns

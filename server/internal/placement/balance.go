@@ -42,7 +42,9 @@ func (s *state) improveSpread() {
 		if now.zones == len(sh.active) { // every replica is already in its own zone
 			continue
 		}
-		best, choice, found := now, swap{}, false
+		best := now
+		choice := swap{}
+		found := false
 		for _, a := range sh.active {
 			for _, b := range s.actives {
 				if slices.Contains(sh.active, b) || slices.Contains(sh.learners, b) || !s.fits(b, sh) {
@@ -171,7 +173,8 @@ func (s *state) exchange() bool {
 	if there.shard == nil {
 		return false
 	}
-	fuller, emptier := s.describeLoad(there.from), s.describeLoad(there.to)
+	fuller := s.describeLoad(there.from)
+	emptier := s.describeLoad(there.to)
 	for _, c := range []swap{there, back} {
 		s.move(Balance, c.shard, c.to, c.from, 0, "exchanging shards %d and %d because %s holds less data than %s", there.shard.ID, back.shard.ID, emptier, fuller)
 	}
@@ -209,7 +212,8 @@ func (s *state) allowed(c swap) bool {
 // would even out the counts. Without the second condition, negligible size differences could cause
 // moves.
 func tooMany(a, b *node) bool {
-	n, m := float64(a.replicas)/a.weight, float64(b.replicas)/b.weight
+	n := float64(a.replicas) / a.weight
+	m := float64(b.replicas) / b.weight
 	return n-m > Tolerance*(n+m)/2 && float64(2*b.replicas+1)/b.weight < float64(2*a.replicas-1)/a.weight-epsilon
 }
 

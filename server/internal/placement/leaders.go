@@ -87,7 +87,9 @@ func (s *state) shiftLeader(leads leaderCounts) bool {
 		}
 		saves := leads.removeSaving(s, from) - leads.addCost(s, p[len(p)-1].to)
 		if saves > saved+epsilon || saves > saved-epsilon && (path == nil || len(p) < len(path)) {
-			path, first, saved = p, from, saves
+			path = p
+			first = from
+			saved = saves
 		}
 	}
 	if path == nil {

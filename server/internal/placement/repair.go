@@ -39,11 +39,16 @@ func (s *state) finishLearner(sh *shard, n int) {
 		s.move(Finish, sh, n, remove, deadID, "promoting the learner on node %d to replace a missing voter", id)
 		return
 	}
-	drop, best, bestCost := n, s.spreadOf(sh.active, -1, -1), s.costOf(n, sh, -1)
+	drop := n
+	best := s.spreadOf(sh.active, -1, -1)
+	bestCost := s.costOf(n, sh, -1)
 	for _, a := range sh.active {
-		after, c := s.spreadOf(sh.active, a, n), s.costOf(a, sh, -1)
+		after := s.spreadOf(sh.active, a, n)
+		c := s.costOf(a, sh, -1)
 		if d := after.compare(best); len(sh.active) == s.replication && (d > 0 || d == 0 && c < bestCost-epsilon) {
-			drop, best, bestCost = a, after, c
+			drop = a
+			best = after
+			bestCost = c
 		}
 	}
 	if drop == n {
@@ -152,7 +157,8 @@ func (s *state) destination(sh *shard) (add, candidates, noSpace int) {
 			continue
 		}
 		candidates++
-		after, c := s.spreadOf(kept, -1, n), s.costOf(n, sh, +1)
+		after := s.spreadOf(kept, -1, n)
+		c := s.costOf(n, sh, +1)
 		switch d := after.compare(best); {
 		case candidates == 1 || d > 0:
 			best, add = after, -1
@@ -193,9 +199,12 @@ func (s *state) dropWorst(sh *shard) {
 	var best spread
 	var bestCost float64
 	for _, a := range sh.active {
-		after, c := s.spreadOf(sh.active, a, -1), s.costOf(a, sh, -1)
+		after := s.spreadOf(sh.active, a, -1)
+		c := s.costOf(a, sh, -1)
 		if d := after.compare(best); drop < 0 || d > 0 || d == 0 && c < bestCost-epsilon {
-			drop, best, bestCost = a, after, c
+			drop = a
+			best = after
+			bestCost = c
 		}
 	}
 	if !s.busy(drop) {

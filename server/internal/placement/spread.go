@@ -49,7 +49,9 @@ func (s *state) spreadOf(set []int, without, with int) spread {
 		if n < 0 {
 			continue
 		}
-		zone, rack, host := true, true, true // whether no earlier member shares n's zone, rack or host
+		zone := true
+		rack := true
+		host := true // whether no earlier member shares n's zone, rack or host
 		for j := 0; j < i; j++ {
 			m := member(j)
 			if m < 0 {

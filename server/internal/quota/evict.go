@@ -45,8 +45,11 @@ type candidate struct {
 // evict deletes cold keys if the namespace exceeds its quota. Each node evicts only from the shards
 // that it leads, until they fit their share of the quota, so nodes need not coordinate.
 func (m *Manager) evict(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
-	id, quota, leading := ns.GetId(), limit(ns), m.leading()
-	used, target := m.clusterBytes(id), quota-quota/headroomShare
+	id := ns.GetId()
+	quota := limit(ns)
+	leading := m.leading()
+	used := m.clusterBytes(id)
+	target := quota - quota/headroomShare
 	if used <= quota {
 		return nil
 	}
@@ -93,7 +96,8 @@ func (m *Manager) purge(ctx context.Context) (err error) {
 	for id, replicas := range pending {
 		for more := true; more && err == nil && m.cfg.Clock.Now().Sub(start) < Interval; {
 			keys, listErr := m.sample(replicas, id, nil)
-			more, err = len(keys) > 0, errors.Join(listErr, m.remove(ctx, keys))
+			more = len(keys) > 0
+			err = errors.Join(listErr, m.remove(ctx, keys))
 		}
 	}
 	return err
@@ -114,7 +118,8 @@ func (m *Manager) Purging(r *replica.Replica) bool {
 func (m *Manager) sample(replicas []*replica.Replica, namespace uint32, end []byte) ([]candidate, error) {
 	var keys []candidate
 	for _, r := range replicas {
-		cursor, space := cursorKey{namespace, r.Number}, r.Space(namespace)
+		cursor := cursorKey{namespace, r.Number}
+		space := r.Space(namespace)
 		if space == nil {
 			continue
 		}
@@ -125,7 +130,8 @@ func (m *Manager) sample(replicas []*replica.Replica, namespace uint32, end []by
 		if err != nil {
 			return nil, err
 		}
-		if delete(m.cursors, cursor); more {
+		delete(m.cursors, cursor)
+		if more {
 			m.cursors[cursor] = items[len(items)-1].Key
 		}
 		for _, it := range items {

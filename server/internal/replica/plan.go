@@ -28,7 +28,8 @@ func (s moveStep) none() bool {
 // removes the old voters, so redundancy never dips during a move. A leader that is being removed
 // transfers leadership during the joint configuration, when the new voters are already eligible.
 func planMove(leader uint64, conf *raftpb.ConfState, desired []uint64, caughtUp func(uint64) bool) moveStep {
-	voters, learners := conf.GetVoters(), conf.GetLearners()
+	voters := conf.GetVoters()
+	learners := conf.GetLearners()
 	if len(conf.GetVotersOutgoing()) > 0 {
 		if slices.Contains(voters, leader) {
 			return moveStep{leaveJoint: true}

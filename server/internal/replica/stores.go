@@ -30,7 +30,8 @@ func (m *Manager) initStores(groups []uint64) error {
 		case log.Hard == nil && (stored.Applied > 1 || stored.Applied == 1 && id.Opened):
 			return dataLoss("%s has lost the log store of group %d", m.cfg.Dir, group)
 		case stored.Conf == nil:
-			stored, wrote = initialState(id, group), true
+			stored = initialState(id, group)
+			wrote = true
 			if err := m.writeState(group, stored); err != nil {
 				return err
 			}
@@ -111,7 +112,8 @@ func (m *Manager) resetLog(group, minTerm uint64) error {
 	if err != nil {
 		return err
 	}
-	term, vote := log.Hard.GetTerm(), log.Hard.GetVote()
+	term := log.Hard.GetTerm()
+	vote := log.Hard.GetVote()
 	if minTerm > term {
 		term, vote = minTerm, 0
 	}

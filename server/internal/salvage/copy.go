@@ -33,7 +33,8 @@ func writeGroup(to *engine.Engine, group uint64, r *replica, manifest *kvdv1.Man
 		return err
 	}
 	state := r.meta
-	state.ConfigID, state.Conf = 1, &raftpb.ConfState{Voters: []uint64{nodeID}}
+	state.ConfigID = 1
+	state.Conf = &raftpb.ConfState{Voters: []uint64{nodeID}}
 	b := to.Group(group).NewBatch()
 	if err = b.SetMeta(state); err == nil && group == 0 {
 		err = meta.ResetMembers(b, manifest)

@@ -123,7 +123,8 @@ func successor(old *kvdv1.Manifest) *kvdv1.Manifest {
 	}
 	// The node registers its real address when it starts.
 	m := membership.NewManifest(cfg, []*kvdv1.NodeRecord{{Incarnation: membership.RandomID(), Address: "127.0.0.1:0"}})
-	m.HashSeed, m.RecoveredFrom = old.GetHashSeed(), old.GetClusterId()
+	m.HashSeed = old.GetHashSeed()
+	m.RecoveredFrom = old.GetClusterId()
 	return m
 }
 

@@ -160,7 +160,9 @@ func (r *replica) load() (err error) {
 	if r.meta, err = r.engine.Group(r.group).Meta(); err != nil || r.meta.Applied == 0 {
 		return err
 	}
-	r.last, r.lastTerm, r.reconfiguring = r.meta.Applied, r.meta.AppliedTerm, len(r.meta.Conf.GetVotersOutgoing()) > 0
+	r.last = r.meta.Applied
+	r.lastTerm = r.meta.AppliedTerm
+	r.reconfiguring = len(r.meta.Conf.GetVotersOutgoing()) > 0
 	log, err := r.engine.OpenLog(r.group)
 	if log.Hard == nil || log.Hard.GetCommit() > max(log.Last, r.last) {
 		err = cmp.Or(err, errors.New("the replica's Raft log is incomplete"))
@@ -178,7 +180,8 @@ func (r *replica) load() (err error) {
 		if err != nil {
 			return err
 		}
-		r.last, r.lastTerm = entries[0].GetIndex(), entries[0].GetTerm()
+		r.last = entries[0].GetIndex()
+		r.lastTerm = entries[0].GetTerm()
 		r.reconfiguring = r.reconfiguring || entries[0].GetType() != raftpb.EntryNormal
 	}
 	return nil

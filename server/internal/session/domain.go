@@ -159,7 +159,8 @@ func (d *domain) register(id rdma.RegionID, r *registration) error {
 	d.exporter.metrics.observe(d.target.name, time.Since(start), err)
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if r.err = err; err != nil {
+	r.err = err
+	if err != nil {
 		return err
 	}
 	r.region = &kvdv1.Region{Id: uint32(id), Length: r.memory.Size(), Attr: attr}

@@ -113,7 +113,8 @@ func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) 
 
 // OpenSession opens a session and serves its event stream until the client or the node ends it.
 func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_OpenSessionServer) error {
-	ctx, manifest := stream.Context(), m.cfg.Members.Manifest()
+	ctx := stream.Context()
+	manifest := m.cfg.Members.Manifest()
 	if want, have := req.GetClusterId(), manifest.GetClusterId(); want != "" && want != have {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER,
 			"node belongs to cluster %s, but the client expects %s; check the endpoints", have, want)
@@ -334,7 +335,8 @@ func (m *Manager) serve(s *session, subscribed bool, sent uint64, stream kvdv1.A
 		var more <-chan struct{}
 		if subscribed {
 			var event *kvdv1.Topology
-			if event, sent, more = m.cfg.Topology.eventSince(sent, s.namespace.GetId()); event != nil {
+			event, sent, more = m.cfg.Topology.eventSince(sent, s.namespace.GetId())
+			if event != nil {
 				if stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Topology{Topology: event}}) != nil {
 					return ""
 				}

@@ -140,7 +140,9 @@ type sessionTable struct {
 
 func newSessionTable() *sessionTable {
 	t := &sessionTable{}
-	t.mu.byID, t.mu.owned, t.mu.ended = map[string]*session{}, map[string]int{}, make(chan struct{})
+	t.mu.byID = map[string]*session{}
+	t.mu.owned = map[string]int{}
+	t.mu.ended = make(chan struct{})
 	return t
 }
 
@@ -178,7 +180,8 @@ func (t *sessionTable) close(s *session) {
 	s.close()
 	t.mu.Lock()
 	if t.mu.byID[s.id] != nil && s.owner != "" {
-		if t.mu.owned[s.owner]--; t.mu.owned[s.owner] == 0 {
+		t.mu.owned[s.owner]--
+		if t.mu.owned[s.owner] == 0 {
 			delete(t.mu.owned, s.owner)
 		}
 	}

@@ -81,7 +81,9 @@ const (
 // may be used.
 func NewTopology(members Membership) *Topology {
 	t := &Topology{members: members, wake: make(chan struct{}, 1)}
-	t.mu.changed, t.mu.routes, t.mu.removed = make(chan struct{}), map[uint32]routeState{}, map[uint32]uint64{}
+	t.mu.changed = make(chan struct{})
+	t.mu.routes = map[uint32]routeState{}
+	t.mu.removed = map[uint32]uint64{}
 	return t
 }
 
@@ -140,7 +142,8 @@ func (t *Topology) poll() (changed bool) {
 		if m.leader == 0 {
 			m.leader = prev.leader // notify clients only once there is a new leader
 		}
-		if m.seq = prev.seq; !known || m != prev {
+		m.seq = prev.seq
+		if !known || m != prev {
 			m.seq, changed = next, true
 			t.mu.routes[number] = m
 			delete(t.mu.removed, number)
@@ -154,7 +157,9 @@ func (t *Topology) poll() (changed bool) {
 	}
 	same := func(a, b *kvdv1.Member) bool { return proto.Equal(a, b) }
 	if version != 0 && !slices.EqualFunc(members, t.mu.members, same) {
-		t.mu.members, t.mu.membersSeq, changed = members, next, true
+		t.mu.members = members
+		t.mu.membersSeq = next
+		changed = true
 	}
 	if changed {
 		t.mu.seq = next
@@ -216,12 +221,16 @@ func (t *Topology) Route(number, namespace uint32) *kvdv1.Route {
 	if sh == nil {
 		// Without a local replica, use the configuration recorded by the meta group.
 		conf := t.shardMap.Observed(number)
-		r.Voters, r.VotersOutgoing, r.Learners = conf.GetVoters(), conf.GetVotersOutgoing(), conf.GetLearners()
+		r.Voters = conf.GetVoters()
+		r.VotersOutgoing = conf.GetVotersOutgoing()
+		r.Learners = conf.GetLearners()
 		return r
 	}
 	st := sh.Raft.Status()
 	r.LeaderNode, r.ConfigId = uint64(st.Leader), st.ConfigID
-	r.Voters, r.VotersOutgoing, r.Learners = st.Conf.GetVoters(), st.Conf.GetVotersOutgoing(), st.Conf.GetLearners()
+	r.Voters = st.Conf.GetVoters()
+	r.VotersOutgoing = st.Conf.GetVotersOutgoing()
+	r.Learners = st.Conf.GetLearners()
 	r.Local = &kvdv1.LocalReplica{Slot: sh.Record.Slot(), Record: layout.AppendRecord(nil, sh.Record.Load())}
 	if sp := sh.Space(namespace); sp != nil {
 		if table, gen, ok := sp.Table(); ok {

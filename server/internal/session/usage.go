@@ -53,8 +53,11 @@ type usage struct {
 // has lasted at least rateWindow.
 func (u *usage) advance(now time.Time) {
 	if elapsed := now.Sub(u.windowStart); elapsed >= rateWindow {
-		u.readRate, u.byteRate = u.reads/elapsed.Seconds(), u.bytes/elapsed.Seconds()
-		u.windowStart, u.reads, u.bytes = now, 0, 0
+		u.readRate = u.reads / elapsed.Seconds()
+		u.byteRate = u.bytes / elapsed.Seconds()
+		u.windowStart = now
+		u.reads = 0
+		u.bytes = 0
 	}
 }
 
@@ -87,7 +90,9 @@ func (m *Manager) reportInterval() time.Duration {
 // recordUsage adds a client's report to its session and to the metrics.
 func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
 	transport := knownOrOther(r.GetTransport(), append(m.transportsFor(s), "grpc"))
-	reads, bytes, detail := float64(r.GetReads()), float64(r.GetReadBytes()), r.GetFallbackDetail()
+	reads := float64(r.GetReads())
+	bytes := float64(r.GetReadBytes())
+	detail := r.GetFallbackDetail()
 	if reads > 0 {
 		m.usage.reads.WithLabelValues(s.namespace.GetName(), transport).Add(reads)
 		m.usage.bytes.WithLabelValues(s.namespace.GetName(), transport).Add(bytes)
@@ -98,7 +103,9 @@ func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	u := &s.mu.usage
-	u.transport, u.fallback, u.detail = transport, knownOrOther(cmp.Or(r.GetFallback(), "none"), fallbackCodes), detail
+	u.transport = transport
+	u.fallback = knownOrOther(cmp.Or(r.GetFallback(), "none"), fallbackCodes)
+	u.detail = detail
 	u.reads += reads
 	u.bytes += bytes
 	u.advance(time.Now())

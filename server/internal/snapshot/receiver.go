@@ -482,14 +482,16 @@ func (r *Receiver) retain(in *incoming) {
 // sweep discards the partial snapshots that are obsolete. If too many remain, it also discards the
 // oldest.
 func (r *Receiver) sweep() {
-	limit, order := maxRetained, func(a, b *incoming) int { return a.idleSince.Compare(b.idleSince) }
+	limit := maxRetained
+	order := func(a, b *incoming) int { return a.idleSince.Compare(b.idleSince) }
 	switch {
 	case r.cfg.Disk.ReadOnlyReason() != "":
 		limit = 0 // discard all partial snapshots to free space for client writes
 	case r.cfg.Disk.FullReason() != "":
 		// Several partial snapshots could each wait forever for the disk space that the others use.
 		// Keep only the one with the most items.
-		limit, order = 1, func(a, b *incoming) int { return cmp.Compare(a.Pos.Items, b.Pos.Items) }
+		limit = 1
+		order = func(a, b *incoming) int { return cmp.Compare(a.Pos.Items, b.Pos.Items) }
 	}
 	now := r.cfg.Clock.Now()
 	r.mu.Lock()

@@ -324,7 +324,8 @@ func (o *outgoing) chunks(from position, send func(*kvdv1.SnapshotChunk) error) 
 	var items []*kvdv1.SnapshotItem
 	var buffered, unmarked int // bytes in the current chunk, and since the last saved position
 	flush := func() error {
-		if unmarked += buffered; unmarked >= markBytes {
+		unmarked += buffered
+		if unmarked >= markBytes {
 			o.mark(pos)
 			unmarked = 0
 		}
@@ -335,7 +336,8 @@ func (o *outgoing) chunks(from position, send func(*kvdv1.SnapshotChunk) error) 
 	err := o.snap.ItemsAfter(from.Key, func(key, value []byte) error {
 		pos.add(key, value)
 		items = append(items, &kvdv1.SnapshotItem{Key: bytes.Clone(key), Value: bytes.Clone(value)})
-		if buffered += len(key) + len(value); buffered >= chunkBytes {
+		buffered += len(key) + len(value)
+		if buffered >= chunkBytes {
 			return flush()
 		}
 		return nil
@@ -368,7 +370,8 @@ func (o *outgoing) hasPrefix(want position) (bool, error) {
 	if pos.Items < want.Items {
 		stop := errors.New("stop iteration")
 		err := o.snap.ItemsAfter(pos.Key, func(key, value []byte) error {
-			if pos.add(key, value); pos.Items == want.Items {
+			pos.add(key, value)
+			if pos.Items == want.Items {
 				return stop
 			}
 			return nil

@@ -56,7 +56,8 @@ type bucket struct {
 // httpClient returns a client that uses t and does not follow redirects, which could otherwise make
 // a node fetch from an address that its operator did not configure.
 func (b *bucket) httpClient(t *http.Transport) *http.Client {
-	t.MaxIdleConns, t.MaxIdleConnsPerHost = maxIdleConns, maxIdleConns
+	t.MaxIdleConns = maxIdleConns
+	t.MaxIdleConnsPerHost = maxIdleConns
 	t.DisableCompression = true
 	b.transport = t
 	return &http.Client{
@@ -160,7 +161,8 @@ func (b *bucket) ReadAt(ctx context.Context, obj origin.Object, p []byte, off in
 	for len(p) > 0 {
 		watchdog.Reset(b.stallTimeout)
 		n, err := r.Read(p)
-		if p = p[n:]; err != nil && (len(p) > 0 || !errors.Is(err, io.EOF)) {
+		p = p[n:]
+		if err != nil && (len(p) > 0 || !errors.Is(err, io.EOF)) {
 			return b.classify(err)
 		}
 	}
