@@ -47,7 +47,7 @@ type Group struct {
 	removed      atomic.Bool           // set by RemoveGroup; later errors are ignored
 	halted       atomic.Pointer[error] // see Halt
 	logSize      logSize
-	pins         logPins
+	holds        logHolds
 
 	// mu guards the etcd/raft RawNode and the fields in this struct. It is never held while waiting
 	// for a disk sync, an apply or the network.

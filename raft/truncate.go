@@ -95,16 +95,16 @@ func (s *logSize) after(index uint64) (sum uint64) {
 	return sum
 }
 
-// logPins tracks followers with an in-flight or resumable snapshot. They need the log from the
+// logHolds tracks followers with an in-flight or resumable snapshot. They need the log from the
 // snapshot's index on, regardless of their match index.
-type logPins struct {
+type logHolds struct {
 	mu struct {
 		sync.Mutex
-		at map[NodeID]logPin
+		at map[NodeID]logHold
 	}
 }
 
-type logPin struct {
+type logHold struct {
 	index uint64
 	sent  bool // the snapshot was delivered but is not yet acknowledged
 }
@@ -114,31 +114,31 @@ type logPin struct {
 // retained for an active follower. The call replaces any earlier one for the node and stays in
 // effect until ReleaseLog.
 func (g *Group) KeepLog(to NodeID, index uint64) {
-	g.pins.mu.Lock()
-	defer g.pins.mu.Unlock()
-	if g.pins.mu.at == nil {
-		g.pins.mu.at = map[NodeID]logPin{}
+	g.holds.mu.Lock()
+	defer g.holds.mu.Unlock()
+	if g.holds.mu.at == nil {
+		g.holds.mu.at = map[NodeID]logHold{}
 	}
-	g.pins.mu.at[to] = logPin{index: index}
+	g.holds.mu.at[to] = logHold{index: index}
 }
 
 // ReleaseLog undoes KeepLog. If the snapshot was delivered, the log is retained until the node
 // acknowledges it or becomes inactive.
 func (g *Group) ReleaseLog(to NodeID, delivered bool) {
-	g.pins.mu.Lock()
-	defer g.pins.mu.Unlock()
-	need, ok := g.pins.mu.at[to]
+	g.holds.mu.Lock()
+	defer g.holds.mu.Unlock()
+	need, ok := g.holds.mu.at[to]
 	need.sent = true
 	if ok && delivered {
-		g.pins.mu.at[to] = need
+		g.holds.mu.at[to] = need
 		return
 	}
-	delete(g.pins.mu.at, to)
+	delete(g.holds.mu.at, to)
 }
 
 // positions returns, for each follower that is active or has a KeepLog call in effect, the index
 // after which it needs the log. It also removes the KeepLog requests that are no longer needed.
-func (n *logPins) positions(followers []FollowerProgress) (all []uint64) {
+func (n *logHolds) positions(followers []FollowerProgress) (all []uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	isMember := map[NodeID]bool{}
@@ -198,7 +198,7 @@ func (g *Group) truncationIndex(durable, first, last, stateBytes uint64) uint64 
 		followers = *ps
 	}
 	trim := min(g.trimIndex.Load(), last)
-	for _, at := range g.pins.positions(followers) {
+	for _, at := range g.holds.positions(followers) {
 		if at+1 < first {
 			continue // the entries that this follower needs are already truncated
 		}

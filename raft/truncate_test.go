@@ -49,7 +49,7 @@ func TestTruncationIndex(t *testing.T) {
 		{name: "low disk space", state: large, low: true, followers: []FollowerProgress{at(860)}, want: 900},
 		{name: "snapshot in flight", state: large, followers: []FollowerProgress{at(0)}, need: &need{index: 700}, want: 700},
 		{name: "resumable snapshot for inactive follower", state: large, followers: []FollowerProgress{silent(0)}, need: &need{index: 700}, want: 700},
-		{name: "new snapshot smaller than pinned log", state: small, followers: []FollowerProgress{at(0)}, need: &need{index: 700}, want: 900},
+		{name: "new snapshot smaller than held log", state: small, followers: []FollowerProgress{at(0)}, need: &need{index: 700}, want: 900},
 		{name: "snapshot delivered", state: large, followers: []FollowerProgress{at(0)}, need: &need{index: 700, released: true}, want: 700},
 		{name: "snapshot delivered to inactive follower", state: large, followers: []FollowerProgress{silent(0)}, need: &need{index: 700, released: true}, want: 900},
 		{name: "installed", state: large, followers: []FollowerProgress{at(720)}, need: &need{index: 700, released: true}, want: 720},
@@ -105,11 +105,11 @@ func TestKeepLogEnds(t *testing.T) {
 	g.KeepLog(2, 50)
 	require.EqualValues(t, 50, cut(behind))
 	g.KeepLog(2, 60)
-	require.EqualValues(t, 60, cut(behind), "the latest pin replaces the earlier one")
+	require.EqualValues(t, 60, cut(behind), "the latest hold replaces the earlier one")
 	g.ReleaseLog(2, false)
 	require.EqualValues(t, 90, cut(behind))
 	g.ReleaseLog(2, true) // no effect without an earlier KeepLog
-	require.Empty(t, g.pins.mu.at)
+	require.Empty(t, g.holds.mu.at)
 
 	g.KeepLog(2, 60)
 	g.ReleaseLog(2, true)
@@ -117,12 +117,12 @@ func TestKeepLogEnds(t *testing.T) {
 	require.EqualValues(t, 60, cut(behind))
 	behind.Match = 60
 	require.EqualValues(t, 60, cut(behind), "the follower's match index now retains the log")
-	require.Empty(t, g.pins.mu.at)
+	require.Empty(t, g.holds.mu.at)
 
 	g.KeepLog(2, 60)
 	g.ReleaseLog(2, true)
 	require.EqualValues(t, 90, cut())
-	require.Empty(t, g.pins.mu.at, "a removed follower's pin should be dropped")
+	require.Empty(t, g.holds.mu.at, "a removed follower's hold should be dropped")
 }
 
 // After a disk stall, a follower catches up from the log or from a snapshot, whichever is smaller.

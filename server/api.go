@@ -90,7 +90,7 @@ func (c Config) sharedSettings() map[string]string {
 // openServices creates the key-value service and connects the gRPC server to its backend.
 func (n *Node) openServices() {
 	n.kv = kv.New(kv.Config{
-		Manifest: n.members.Manifest(), BootID: n.bootID,
+		Spec: n.members.Spec(), BootID: n.bootID,
 		MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes, WriterTTL: n.cfg.WriterTTL,
 		UploadTTL: n.cfg.ChunkGrace,
 		CheckQuota: func(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
@@ -100,11 +100,11 @@ func (n *Node) openServices() {
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.cache.Attach(cache.Backend{
-		NodeID: n.members.NodeID(), Cluster: n.members.Manifest(), Shards: n.kv, ShardMap: n.shardMap,
+		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Shards: n.kv, ShardMap: n.shardMap,
 		Arena: n.arena, Disk: n.diskCache,
 	})
 	n.quotas = quota.New(quota.Config{
-		NodeID: n.members.NodeID(), Shards: int(n.members.Manifest().GetShards()),
+		NodeID: n.members.NodeID(), Shards: int(n.members.Spec().GetShards()),
 		Namespaces: n.namespaces, Arena: n.arena, Replicas: n.replicas.All, Remove: n.kv.Remove,
 		Members: n.topology.Members, Dial: n.peers.ConnTo, CacheUsage: n.cache.FillUsage,
 		Life: n.life, Clock: n.cfg.Clock,

@@ -268,7 +268,7 @@ func requireReason(t testing.TB, err error, want kvdv1.ErrorDetail_Reason, what 
 }
 
 func (c *testCluster) shardOf(key []byte) uint32 {
-	m := c.nodes[0].members.Manifest()
+	m := c.nodes[0].members.Spec()
 	return layout.HashKey(m.GetHashSeed(), key).Shard(m.GetShards())
 }
 
@@ -276,7 +276,7 @@ func (c *testCluster) shardOf(key []byte) uint32 {
 func (c *testCluster) keyOf(number, shards uint32) string {
 	for i := 0; ; i++ {
 		key := fmt.Sprintf("key-%d", i)
-		if layout.HashKey(c.nodes[0].members.Manifest().GetHashSeed(), []byte(key)).Shard(shards) == number {
+		if layout.HashKey(c.nodes[0].members.Spec().GetHashSeed(), []byte(key)).Shard(shards) == number {
 			return key
 		}
 	}
@@ -440,7 +440,7 @@ func TestThreeNodes(t *testing.T) {
 			g, err := c.get(string(key))
 			require.NoError(t, err)
 			require.Len(t, g.GetValue(), i*5000)
-			shard := layout.HashKey(c.nodes[0].members.Manifest().GetHashSeed(), key).Shard(8)
+			shard := layout.HashKey(c.nodes[0].members.Spec().GetHashSeed(), key).Shard(8)
 			for _, n := range c.nodes {
 				sh := n.shard(shard)
 				ctx, cancel := context.WithTimeout(context.Background(), time.Minute)

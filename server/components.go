@@ -150,7 +150,7 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 	if err != nil {
 		return err
 	}
-	m := n.members.Manifest()
+	m := n.members.Spec()
 	n.arena, err = arena.New(arena.Config{
 		HashSeed: m.GetHashSeed(), BootID: n.bootID, Shards: m.GetShards(),
 		// A process never reuses a control record slot, so allocate extra slots for replicas that
@@ -186,7 +186,7 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 		*snapshot.Sender
 	}{messages, n.snapshots.Sender}
 	backlog := n.cfg.Memory.RaftBacklog()
-	perGroup := groupShare(backlog, n.members.Manifest().GetShards())
+	perGroup := groupShare(backlog, n.members.Spec().GetShards())
 	n.host, err = raft.NewHost(raft.Config{
 		NodeID: raft.NodeID(n.members.NodeID()), Log: replica.NewLogStore(n.engine), Transport: transport,
 		Seed: seed, Clock: n.cfg.Clock, Logger: n.log,
@@ -211,7 +211,7 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 	if err != nil {
 		return err
 	}
-	m := n.members.Manifest()
+	m := n.members.Spec()
 	n.namespaces = meta.NewNamespaces(n.arena)
 	n.registry = meta.NewRegistry(n.members.Update)
 	n.shardMap = meta.NewShardMap(m, func() { n.reconciler.Wake() })

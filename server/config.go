@@ -225,7 +225,7 @@ func (c Config) Validate() error {
 
 // checkFixed rejects settings that differ from the values fixed at cluster bootstrap. It must run
 // before defaults are applied to c, so that it can skip the fields that the user left unset.
-func (c Config) checkFixed(m *kvdv1.Manifest) error {
+func (c Config) checkFixed(m *kvdv1.ClusterSpec) error {
 	check := func(flag string, want, have uint32) error {
 		if want == 0 || want == have {
 			return nil

@@ -26,8 +26,8 @@ type Core struct {
 type CoreConfig struct {
 	Config
 
-	NodeID   uint64
-	Manifest *kvdv1.Manifest
+	NodeID uint64
+	Spec   *kvdv1.ClusterSpec
 	// Reopened indicates that the node has run on this storage before, so a missing Raft log or
 	// applied state means that data was lost.
 	Reopened bool
@@ -67,7 +67,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	}
 	n := newNode(cfg.Config.withDefaults(), cfg.BootID, cfg.Dial)
 	n.members.SetAddress(n.cfg.ListenAddr)
-	n.members.Assume(&datadir.Identity{Manifest: cfg.Manifest, NodeID: cfg.NodeID, Opened: cfg.Reopened})
+	n.members.Assume(&datadir.Identity{Spec: cfg.Spec, NodeID: cfg.NodeID, Opened: cfg.Reopened})
 	c := &Core{n: n}
 	openStorage := func() error {
 		return n.openStorage(storageOptions{
@@ -118,7 +118,7 @@ func (c *Core) Hash(ctx context.Context, shard uint32) (applied, hash uint64, er
 // Damage returns the corruption or divergence that the node has found while running, if any.
 func (c *Core) Damage() error {
 	err := cmp.Or(c.n.life.Damage(), c.n.host.Group(0).Status().Halted)
-	for shard := range c.n.members.Manifest().GetShards() {
+	for shard := range c.n.members.Spec().GetShards() {
 		if r := c.n.replicas.Get(shard + 1); r != nil {
 			err = cmp.Or(err, r.Raft.Status().Halted)
 		}

@@ -104,7 +104,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 
 func start(ctx context.Context, cfg Config) (*Node, error) {
 	n := newNode(cfg.withDefaults(), membership.RandomID(), nil)
-	checkFixed := func(context.Context) error { return cfg.checkFixed(n.members.Manifest()) }
+	checkFixed := func(context.Context) error { return cfg.checkFixed(n.members.Spec()) }
 	for _, step := range []func(context.Context) error{n.load, n.enterCluster, checkFixed, n.open, n.serve} {
 		if err := step(ctx); err != nil {
 			if next := n.markIfDamaged(err); next != nil {

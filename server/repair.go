@@ -55,7 +55,7 @@ func (n *Node) join(ctx context.Context) error {
 
 func (n *Node) runCleaner(ctx context.Context) {
 	repair.Cleaner{
-		Self: n.members.Self(), Shards: n.members.Manifest().GetShards(),
+		Self: n.members.Self(), Shards: n.members.Spec().GetShards(),
 		Members: n.controller.Members, Available: n.disk.Available, Clock: n.cfg.Clock, Logger: n.log,
 	}.Run(ctx, n.dir.Quarantined())
 }

@@ -123,7 +123,7 @@ func TestGrowUnderLoad(t *testing.T) {
 	})
 	l.end()
 	for key, value := range l.wrote {
-		number := layout.HashKey(c.nodes[0].members.Manifest().GetHashSeed(), []byte(key)).Shard(shards)
+		number := layout.HashKey(c.nodes[0].members.Spec().GetHashSeed(), []byte(key)).Shard(shards)
 		g, err := c.get(key)
 		require.NoError(t, err)
 		for _, n := range c.nodes {

@@ -133,7 +133,7 @@ const (
 
 // sizeCore opens one of three nodes, with a single shard of the given size and applied index.
 func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, change func(*CoreConfig)) *Core {
-	m := &kvdv1.Manifest{Format: 1, ClusterId: "0123456789abcdef", HashSeed: 0x5eed, Shards: 1, Replication: 3}
+	m := &kvdv1.ClusterSpec{Format: 1, ClusterId: "0123456789abcdef", HashSeed: 0x5eed, Shards: 1, Replication: 3}
 	for i := range uint64(3) {
 		m.Nodes = append(m.Nodes, &kvdv1.NodeRecord{
 			NodeId: i + 1, Incarnation: 100 + i, Address: fmt.Sprint("node-", i+1, ":1"),
@@ -177,7 +177,7 @@ func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, ch
 			ArenaBytes: 32 << 20, MaxRegionBytes: 4 << 20, CacheBytes: 8 << 20, MinFreeDisk: 1,
 			SnapshotRate: sizeRate, Logger: slog.New(slog.DiscardHandler),
 		},
-		NodeID: id, Manifest: m, Reopened: true, BootID: id + 1, Seed: id + 1,
+		NodeID: id, Spec: m, Reopened: true, BootID: id + 1, Seed: id + 1,
 		Send: func(raft.NodeID, []raft.GroupMessage) {}, SendHeartbeat: func(raft.NodeID, raft.NodeHeartbeat) {},
 	}
 	change(&cfg)

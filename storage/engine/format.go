@@ -25,7 +25,7 @@ const (
 	valuesDir     = "values"
 	stagingDir    = "staging"
 
-	// storeFormat pins Pebble's format version. Pebble upgrades a store irreversibly on open, so a
+	// storeFormat fixes Pebble's format version. Pebble upgrades a store irreversibly on open, so a
 	// dependency update must not change this value. Raise formatVersion along with it.
 	storeFormat = pebble.FormatValueSeparation
 )

@@ -52,7 +52,7 @@ func (g *Group) OpenSnapshot() (_ *Snapshot, err error) {
 	return s, nil
 }
 
-// Snapshot is a consistent view of one group. It pins memory and disk space until Close and is not
+// Snapshot is a consistent view of one group. It holds memory and disk space until Close and is not
 // safe for concurrent use.
 type Snapshot struct {
 	e     *Engine

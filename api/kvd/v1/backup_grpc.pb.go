@@ -33,8 +33,8 @@ const (
 // Backup exports a cluster's data and imports it into another cluster. It requires cluster admin
 // rights because it exposes every key and the token hashes.
 type BackupClient interface {
-	// OpenExport pins a snapshot of a shard at an index confirmed by the shard's leader. For shard 0
-	// it returns the cluster metadata directly and pins nothing. Each node limits the number of open
+	// OpenExport holds a snapshot of a shard at an index confirmed by the shard's leader. For shard 0
+	// it returns the cluster metadata directly and holds nothing. Each node limits the number of open
 	// exports.
 	OpenExport(ctx context.Context, in *OpenExportRequest, opts ...grpc.CallOption) (*OpenExportResponse, error)
 	// ReadExport returns one page of an export. It is idempotent and works even if the node has since
@@ -115,8 +115,8 @@ func (c *backupClient) ImportCluster(ctx context.Context, in *ImportClusterReque
 // Backup exports a cluster's data and imports it into another cluster. It requires cluster admin
 // rights because it exposes every key and the token hashes.
 type BackupServer interface {
-	// OpenExport pins a snapshot of a shard at an index confirmed by the shard's leader. For shard 0
-	// it returns the cluster metadata directly and pins nothing. Each node limits the number of open
+	// OpenExport holds a snapshot of a shard at an index confirmed by the shard's leader. For shard 0
+	// it returns the cluster metadata directly and holds nothing. Each node limits the number of open
 	// exports.
 	OpenExport(context.Context, *OpenExportRequest) (*OpenExportResponse, error)
 	// ReadExport returns one page of an export. It is idempotent and works even if the node has since

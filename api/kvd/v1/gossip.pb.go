@@ -82,9 +82,9 @@ type GossipMeta struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Format        uint32                 `protobuf:"varint,1,opt,name=format,proto3" json:"format,omitempty"` // Currently 1. Metadata in an unknown format is ignored.
 	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Incarnation   uint64                 `protobuf:"fixed64,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // See NodeRecord.incarnation.
-	Generation    uint64                 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`    // Increases each time the node starts.
-	Address       string                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`           // gRPC host:port
+	Incarnation   uint64                 `protobuf:"fixed64,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`       // See NodeRecord.incarnation.
+	BootSeq       uint64                 `protobuf:"varint,4,opt,name=boot_seq,json=bootSeq,proto3" json:"boot_seq,omitempty"` // Increases each time the node starts.
+	Address       string                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`                 // gRPC host:port
 	Zone          string                 `protobuf:"bytes,6,opt,name=zone,proto3" json:"zone,omitempty"`
 	Rack          string                 `protobuf:"bytes,7,opt,name=rack,proto3" json:"rack,omitempty"`
 	Host          string                 `protobuf:"bytes,8,opt,name=host,proto3" json:"host,omitempty"`
@@ -146,9 +146,9 @@ func (x *GossipMeta) GetIncarnation() uint64 {
 	return 0
 }
 
-func (x *GossipMeta) GetGeneration() uint64 {
+func (x *GossipMeta) GetBootSeq() uint64 {
 	if x != nil {
-		return x.Generation
+		return x.BootSeq
 	}
 	return 0
 }
@@ -506,15 +506,13 @@ var File_kvd_v1_gossip_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_gossip_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/gossip.proto\x12\x06kvd.v1\"\xa9\x02\n" +
+	"\x13kvd/v1/gossip.proto\x12\x06kvd.v1\"\xa4\x02\n" +
 	"\n" +
 	"GossipMeta\x12\x16\n" +
 	"\x06format\x18\x01 \x01(\rR\x06format\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12 \n" +
-	"\vincarnation\x18\x03 \x01(\x06R\vincarnation\x12\x1e\n" +
-	"\n" +
-	"generation\x18\x04 \x01(\x04R\n" +
-	"generation\x12\x18\n" +
+	"\vincarnation\x18\x03 \x01(\x06R\vincarnation\x12\x19\n" +
+	"\bboot_seq\x18\x04 \x01(\x04R\abootSeq\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04zone\x18\x06 \x01(\tR\x04zone\x12\x12\n" +
 	"\x04rack\x18\a \x01(\tR\x04rack\x12\x12\n" +

@@ -317,9 +317,9 @@ func (x *HelloResponse) GetRecord() *NodeRecord {
 	return nil
 }
 
-// Manifest holds the cluster parameters that are fixed at bootstrap. Every node stores a copy in
+// ClusterSpec holds the cluster parameters that are fixed at bootstrap. Every node stores a copy in
 // its data directory.
-type Manifest struct {
+type ClusterSpec struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Format        uint32                 `protobuf:"varint,1,opt,name=format,proto3" json:"format,omitempty"`
 	ClusterId     string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -337,20 +337,20 @@ type Manifest struct {
 	sizeCache         protoimpl.SizeCache
 }
 
-func (x *Manifest) Reset() {
-	*x = Manifest{}
+func (x *ClusterSpec) Reset() {
+	*x = ClusterSpec{}
 	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Manifest) String() string {
+func (x *ClusterSpec) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Manifest) ProtoMessage() {}
+func (*ClusterSpec) ProtoMessage() {}
 
-func (x *Manifest) ProtoReflect() protoreflect.Message {
+func (x *ClusterSpec) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -362,75 +362,75 @@ func (x *Manifest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Manifest.ProtoReflect.Descriptor instead.
-func (*Manifest) Descriptor() ([]byte, []int) {
+// Deprecated: Use ClusterSpec.ProtoReflect.Descriptor instead.
+func (*ClusterSpec) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *Manifest) GetFormat() uint32 {
+func (x *ClusterSpec) GetFormat() uint32 {
 	if x != nil {
 		return x.Format
 	}
 	return 0
 }
 
-func (x *Manifest) GetClusterId() string {
+func (x *ClusterSpec) GetClusterId() string {
 	if x != nil {
 		return x.ClusterId
 	}
 	return ""
 }
 
-func (x *Manifest) GetHashSeed() uint64 {
+func (x *ClusterSpec) GetHashSeed() uint64 {
 	if x != nil {
 		return x.HashSeed
 	}
 	return 0
 }
 
-func (x *Manifest) GetShards() uint32 {
+func (x *ClusterSpec) GetShards() uint32 {
 	if x != nil {
 		return x.Shards
 	}
 	return 0
 }
 
-func (x *Manifest) GetReplication() uint32 {
+func (x *ClusterSpec) GetReplication() uint32 {
 	if x != nil {
 		return x.Replication
 	}
 	return 0
 }
 
-func (x *Manifest) GetNodes() []*NodeRecord {
+func (x *ClusterSpec) GetNodes() []*NodeRecord {
 	if x != nil {
 		return x.Nodes
 	}
 	return nil
 }
 
-func (x *Manifest) GetCreatedUnixMs() int64 {
+func (x *ClusterSpec) GetCreatedUnixMs() int64 {
 	if x != nil {
 		return x.CreatedUnixMs
 	}
 	return 0
 }
 
-func (x *Manifest) GetTargetReplication() uint32 {
+func (x *ClusterSpec) GetTargetReplication() uint32 {
 	if x != nil {
 		return x.TargetReplication
 	}
 	return 0
 }
 
-func (x *Manifest) GetGossipSecret() string {
+func (x *ClusterSpec) GetGossipSecret() string {
 	if x != nil {
 		return x.GossipSecret
 	}
 	return ""
 }
 
-func (x *Manifest) GetRecoveredFrom() string {
+func (x *ClusterSpec) GetRecoveredFrom() string {
 	if x != nil {
 		return x.RecoveredFrom
 	}
@@ -1176,7 +1176,7 @@ func (x *JoinRequest) GetDamage() string {
 
 type JoinResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Manifest      *Manifest              `protobuf:"bytes,1,opt,name=manifest,proto3" json:"manifest,omitempty"`
+	Spec          *ClusterSpec           `protobuf:"bytes,1,opt,name=spec,proto3" json:"spec,omitempty"`
 	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Nodes         []*NodeRecord          `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`                              // The full node registry.
 	NodesIndex    uint64                 `protobuf:"varint,4,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"` // The meta group's log index at which nodes was read.
@@ -1215,9 +1215,9 @@ func (*JoinResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
-func (x *JoinResponse) GetManifest() *Manifest {
+func (x *JoinResponse) GetSpec() *ClusterSpec {
 	if x != nil {
-		return x.Manifest
+		return x.Spec
 	}
 	return nil
 }
@@ -1871,8 +1871,8 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12\x1f\n" +
 	"\vnodes_index\x18\x06 \x01(\x04R\n" +
 	"nodesIndex\x12*\n" +
-	"\x06record\x18\t \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\xe5\x02\n" +
-	"\bManifest\x12\x16\n" +
+	"\x06record\x18\t \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\xe8\x02\n" +
+	"\vClusterSpec\x12\x16\n" +
 	"\x06format\x18\x01 \x01(\rR\x06format\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x1b\n" +
@@ -1936,9 +1936,9 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\aboot_id\x18\x02 \x01(\x06R\x06bootId\x12%\n" +
 	"\x0egossip_enabled\x18\x03 \x01(\bR\rgossipEnabled\x12,\n" +
 	"\bprevious\x18\x05 \x01(\v2\x10.kvd.v1.IdentityR\bprevious\x12\x16\n" +
-	"\x06damage\x18\x06 \x01(\tR\x06damage\"\xd1\x01\n" +
-	"\fJoinResponse\x12,\n" +
-	"\bmanifest\x18\x01 \x01(\v2\x10.kvd.v1.ManifestR\bmanifest\x12\x17\n" +
+	"\x06damage\x18\x06 \x01(\tR\x06damage\"\xcc\x01\n" +
+	"\fJoinResponse\x12'\n" +
+	"\x04spec\x18\x01 \x01(\v2\x13.kvd.v1.ClusterSpecR\x04spec\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12(\n" +
 	"\x05nodes\x18\x03 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12\x1f\n" +
 	"\vnodes_index\x18\x04 \x01(\x04R\n" +
@@ -2013,7 +2013,7 @@ var file_kvd_v1_peer_proto_goTypes = []any{
 	(*BootHistory)(nil),              // 1: kvd.v1.BootHistory
 	(*HelloRequest)(nil),             // 2: kvd.v1.HelloRequest
 	(*HelloResponse)(nil),            // 3: kvd.v1.HelloResponse
-	(*Manifest)(nil),                 // 4: kvd.v1.Manifest
+	(*ClusterSpec)(nil),              // 4: kvd.v1.ClusterSpec
 	(*RaftBatch)(nil),                // 5: kvd.v1.RaftBatch
 	(*NodeHeartbeat)(nil),            // 6: kvd.v1.NodeHeartbeat
 	(*GroupMessage)(nil),             // 7: kvd.v1.GroupMessage
@@ -2048,7 +2048,7 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	1,  // 4: kvd.v1.HelloResponse.last_boot:type_name -> kvd.v1.BootHistory
 	28, // 5: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
 	28, // 6: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
-	28, // 7: kvd.v1.Manifest.nodes:type_name -> kvd.v1.NodeRecord
+	28, // 7: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
 	0,  // 8: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
 	7,  // 9: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
 	6,  // 10: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
@@ -2059,7 +2059,7 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	0,  // 15: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
 	28, // 16: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
 	0,  // 17: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
-	4,  // 18: kvd.v1.JoinResponse.manifest:type_name -> kvd.v1.Manifest
+	4,  // 18: kvd.v1.JoinResponse.spec:type_name -> kvd.v1.ClusterSpec
 	28, // 19: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
 	18, // 20: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
 	28, // 21: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord

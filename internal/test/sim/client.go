@@ -58,7 +58,7 @@ func (a *actor) run(ctx context.Context) {
 	cfg := client.Config{
 		// Without a cluster ID, Dial would query all endpoints concurrently, which is not
 		// deterministic.
-		ClusterID: a.s.manifest.GetClusterId(),
+		ClusterID: a.s.spec.GetClusterId(),
 		Transport: client.TransportAuto, Providers: []rdma.Provider{provider{a.fabric.Host(a.host()), a.transport()}},
 		HostID: a.host(), ClientName: a.host(),
 		DialTimeout: 100 * time.Millisecond, ConnectTimeout: connectTimeout, CallTimeout: callTimeout,

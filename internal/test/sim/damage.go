@@ -121,8 +121,8 @@ func (s *sim) damage(n *node, old *memfs.FS) {
 	case addressReuse:
 		n.mem = memfs.New()
 		n.opened = false
-		n.foreign = proto.CloneOf(s.manifest)
-		n.foreign.ClusterId = strings.Repeat("f", len(s.manifest.GetClusterId()))
+		n.foreign = proto.CloneOf(s.spec)
+		n.foreign.ClusterId = strings.Repeat("f", len(s.spec.GetClusterId()))
 	default:
 		name, at := s.damageFile(n.mem, wal)
 		d.Undetectable = powerFailed && name == wal.name && (d.Kind == truncation || at >= wal.lastCommit)

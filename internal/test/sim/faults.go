@@ -386,7 +386,7 @@ func (s *sim) bulkKey(shard uint32) []byte {
 	for {
 		s.bulk++
 		key := fmt.Appendf(nil, "bulk-%d", s.bulk)
-		if h := layout.HashKey(s.manifest.HashSeed, key); h.Shard(uint32(s.opt.shards)) == shard && h.HomeBucket(bulkBuckets) == 0 {
+		if h := layout.HashKey(s.spec.HashSeed, key); h.Shard(uint32(s.opt.shards)) == shard && h.HomeBucket(bulkBuckets) == 0 {
 			return key
 		}
 	}

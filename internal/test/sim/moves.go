@@ -37,7 +37,7 @@ func (s *sim) placement() {
 
 // randomPlacement returns a random replica set.
 func (s *sim) randomPlacement() (nodes []uint64) {
-	for _, i := range s.rnd.Perm(len(s.nodes))[:s.manifest.GetReplication()] {
+	for _, i := range s.rnd.Perm(len(s.nodes))[:s.spec.GetReplication()] {
 		nodes = append(nodes, uint64(s.nodes[i].id))
 	}
 	return nodes

@@ -42,8 +42,8 @@ type node struct {
 	// damaged is true once the simulator has damaged the node's data (see Options.Damage).
 	damaged bool
 	// foreign is set if a node of another cluster has taken over this node's address. It is that
-	// cluster's manifest.
-	foreign *kvdv1.Manifest
+	// cluster's spec.
+	foreign *kvdv1.ClusterSpec
 }
 
 // boot is one run of a node's process, from start to crash.
@@ -101,7 +101,7 @@ func (n *node) start() {
 			LogRetainEntries: s.opt.logEntries, LogRetainBytes: 1 << 20,
 			HostID: n.host(),
 		},
-		Manifest: cmp.Or(n.foreign, s.manifest), Reopened: n.opened, BootID: s.rnd.Uint64() | 1, Seed: s.rnd.Uint64() | 1,
+		Spec: cmp.Or(n.foreign, s.spec), Reopened: n.opened, BootID: s.rnd.Uint64() | 1, Seed: s.rnd.Uint64() | 1,
 		Send:          func(to raft.NodeID, msgs []raft.GroupMessage) { n.sendRaft(b, to, msgs) },
 		SendHeartbeat: func(to raft.NodeID, hb raft.NodeHeartbeat) { n.sendHeartbeat(b, to, hb) },
 		OnStore:       func(inRecord bool) { s.onStore(b, inRecord) },

@@ -97,7 +97,7 @@ type sim struct {
 	rnd           *rand.Rand
 	opt           params
 	run           Options
-	manifest      *kvdv1.Manifest
+	spec          *kvdv1.ClusterSpec
 	began         time.Time
 	clock         *clock.Manual // drives NICs and ticks; each process also has its own clock
 	nodes         []*node
@@ -185,12 +185,12 @@ func newSim(seed uint64, opt Options, res *Result) *sim {
 	}
 	crand.Reader = &seededReader{r: rand.NewChaCha8(key)}
 	s.chooseParams()
-	s.manifest = &kvdv1.Manifest{
+	s.spec = &kvdv1.ClusterSpec{
 		Format: 1, ClusterId: fmt.Sprintf("%016x%016x", s.rnd.Uint64(), s.rnd.Uint64()), HashSeed: s.rnd.Uint64() | 1,
 		Shards: uint32(s.opt.shards), Replication: 3, CreatedUnixMs: time.Now().UnixMilli(),
 	}
 	for i := range s.opt.nodes {
-		s.manifest.Nodes = append(s.manifest.Nodes, &kvdv1.NodeRecord{
+		s.spec.Nodes = append(s.spec.Nodes, &kvdv1.NodeRecord{
 			NodeId: uint64(i + 1), Incarnation: s.rnd.Uint64() | 1, Address: address(i + 1),
 			State: kvdv1.NodeState_NODE_STATE_ACTIVE,
 		})
@@ -502,7 +502,7 @@ func (s *sim) call(a *actor, op *history.Op) {
 }
 
 func (s *sim) shardOf(key string) uint32 {
-	return layout.HashKey(s.manifest.HashSeed, []byte(key)).Shard(uint32(s.opt.shards))
+	return layout.HashKey(s.spec.HashSeed, []byte(key)).Shard(uint32(s.opt.shards))
 }
 
 // idle reports whether the client can start an operation.

@@ -14,7 +14,7 @@
 //  4. A manifest is stored only if its key was not invalidated after its generation, which is the
 //     shard's applied index from before the origin was contacted. Otherwise a slow lookup could
 //     undo a refresh or an eviction.
-//  5. Fetching a chunk does not consult the shard, so a manifest from a listing pins its version.
+//  5. Fetching a chunk does not consult the shard, so a manifest from a listing fixes its version.
 package cache
 
 import (
@@ -70,7 +70,7 @@ type Config struct {
 // Backend holds the dependencies that become available once the node has opened its storage.
 type Backend struct {
 	NodeID   uint64
-	Cluster  *kvdv1.Manifest
+	Cluster  *kvdv1.ClusterSpec
 	Shards   Shards
 	ShardMap *meta.ShardMap
 	Arena    *arena.Arena

@@ -31,7 +31,7 @@ import (
 type Members interface {
 	NodeID() uint64
 	Self() *kvdv1.Identity
-	Manifest() *kvdv1.Manifest
+	Spec() *kvdv1.ClusterSpec
 	IsMember(who *kvdv1.Identity, id uint64) bool
 	CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error
 	AddressOf(id uint64) (string, bool)
@@ -113,13 +113,13 @@ func (c *Controller) Wake() {
 // Replication returns the number of replicas that each shard should have. It grows toward the
 // configured target as nodes join, and does not shrink when they leave.
 func (c *Controller) Replication() int {
-	m := c.cfg.Members.Manifest()
+	m := c.cfg.Members.Spec()
 	possible := max(int(meta.OddAtMost(uint32(max(c.registry.Eligible(), 1)))), maxReplicas(c.shards()))
 	return max(int(m.GetReplication()), min(int(m.GetTargetReplication()), possible))
 }
 
 func (c *Controller) shards() []*shard {
-	shards := make([]*shard, c.cfg.Members.Manifest().GetShards())
+	shards := make([]*shard, c.cfg.Members.Spec().GetShards())
 	for i := range shards {
 		number := uint32(i + 1)
 		shards[i] = &shard{number: number, desired: c.shardMap.Desired(number), recorded: c.shardMap.Observed(number)}

@@ -15,10 +15,10 @@ import (
 const (
 	// IdentityFile is the name of the file that stores the Identity.
 	IdentityFile   = "cluster.json"
-	identityFormat = 4
+	identityFormat = 5
 
-	// ManifestFormat is the cluster manifest format that this version supports.
-	ManifestFormat = 1
+	// SpecFormat is the cluster spec format that this version supports.
+	SpecFormat = 1
 	// MaxShards is the maximum number of shards in a cluster.
 	MaxShards = 4095
 	// MaxReplication is the maximum replication factor.
@@ -28,10 +28,10 @@ const (
 // Identity binds a data directory to one node of one cluster. It is durable before the node takes
 // part in Raft.
 type Identity struct {
-	Manifest *kvdv1.Manifest `json:"-"`
-	NodeID   uint64          `json:"node_id"`
+	Spec   *kvdv1.ClusterSpec `json:"-"`
+	NodeID uint64             `json:"node_id"`
 	// Joined is the incarnation (random data directory ID) of a node that joined after bootstrap.
-	// It is zero for the initial nodes, whose incarnations are in the cluster manifest.
+	// It is zero for the initial nodes, whose incarnations are in the cluster spec.
 	Joined uint64 `json:"joined,omitempty,string"`
 	// Opened is set once every initial replica has a durable Raft hard state. From then on, a
 	// missing hard state means that the log was lost.
@@ -39,9 +39,9 @@ type Identity struct {
 }
 
 // Incarnation returns the random number that distinguishes this data directory from any other
-// created for the same node ID. It returns zero if the node neither joined nor is in the manifest.
+// created for the same node ID. It returns zero if the node neither joined nor is in the spec.
 func (id *Identity) Incarnation() uint64 {
-	for _, n := range id.Manifest.GetNodes() {
+	for _, n := range id.Spec.GetNodes() {
 		if n.GetNodeId() == id.NodeID {
 			return n.GetIncarnation()
 		}
@@ -51,12 +51,12 @@ func (id *Identity) Incarnation() uint64 {
 
 // Validate checks an identity that was read from disk or received from a peer.
 func (id *Identity) Validate() error {
-	m := id.Manifest
+	m := id.Spec
 	initial := m.GetReplication()
 	target := m.GetTargetReplication()
 	switch {
-	case m.GetFormat() != ManifestFormat:
-		return fmt.Errorf("cluster manifest has format %d, but this kvd supports format %d", m.GetFormat(), ManifestFormat)
+	case m.GetFormat() != SpecFormat:
+		return fmt.Errorf("cluster spec has format %d, but this kvd supports format %d", m.GetFormat(), SpecFormat)
 	case len(m.GetClusterId()) != 32:
 		return fmt.Errorf("cluster ID %q must have 32 digits", m.GetClusterId())
 	case m.GetShards() == 0 || m.GetShards() > MaxShards:
@@ -70,12 +70,12 @@ func (id *Identity) Validate() error {
 	seen := map[uint64]bool{}
 	for _, n := range m.GetNodes() {
 		if n.GetNodeId() == 0 || n.GetIncarnation() == 0 || n.GetAddress() == "" || seen[n.GetNodeId()] {
-			return fmt.Errorf("node %d in the cluster manifest needs a unique ID, an address and an incarnation", n.GetNodeId())
+			return fmt.Errorf("node %d in the cluster spec needs a unique ID, an address and an incarnation", n.GetNodeId())
 		}
 		seen[n.GetNodeId()] = true
 	}
 	if id.NodeID == 0 || seen[id.NodeID] == (id.Joined != 0) {
-		return fmt.Errorf("node %d must be recorded either as a founding member in the cluster manifest or as having joined later, but not both", id.NodeID)
+		return fmt.Errorf("node %d must be recorded either as a founding member in the cluster spec or as having joined later, but not both", id.NodeID)
 	}
 	return nil
 }
@@ -84,11 +84,11 @@ func (id *Identity) Validate() error {
 type identityJSON struct {
 	Format int `json:"format"`
 	Identity
-	RawManifest json.RawMessage `json:"manifest"`
-	Checksum    string          `json:"checksum"`
+	RawSpec  json.RawMessage `json:"spec"`
+	Checksum string          `json:"checksum"`
 }
 
-// checksum returns the checksum of all fields except Checksum. Whitespace in RawManifest does not
+// checksum returns the checksum of all fields except Checksum. Whitespace in RawSpec does not
 // affect it, because json.Marshal removes that whitespace.
 func (j identityJSON) checksum() string {
 	j.Checksum = ""
@@ -139,8 +139,8 @@ func decodeIdentity(b []byte) (*Identity, error) {
 	if got := j.checksum(); got != j.Checksum {
 		return nil, fmt.Errorf("the file's contents have checksum %s, but the checksum stored in the file is %s", got, j.Checksum)
 	}
-	j.Manifest = &kvdv1.Manifest{}
-	return &j.Identity, protojson.Unmarshal(j.RawManifest, j.Manifest)
+	j.Spec = &kvdv1.ClusterSpec{}
+	return &j.Identity, protojson.Unmarshal(j.RawSpec, j.Spec)
 }
 
 // checkEmpty is called for a directory without an identity file. It fails if the directory contains
@@ -163,11 +163,11 @@ func (d *Dir) checkEmpty() error {
 
 // SaveIdentity atomically and durably replaces the stored identity.
 func (d *Dir) SaveIdentity(id *Identity) error {
-	manifest, err := protojson.Marshal(id.Manifest)
+	spec, err := protojson.Marshal(id.Spec)
 	if err != nil {
-		return fmt.Errorf("encode cluster manifest: %w", err)
+		return fmt.Errorf("encode cluster spec: %w", err)
 	}
-	j := identityJSON{Format: identityFormat, Identity: *id, RawManifest: manifest}
+	j := identityJSON{Format: identityFormat, Identity: *id, RawSpec: spec}
 	j.Checksum = j.checksum()
 	return d.WriteJSON(IdentityFile, j)
 }

@@ -16,8 +16,8 @@ import (
 )
 
 func testIdentity() *Identity {
-	return &Identity{NodeID: 1, Manifest: &kvdv1.Manifest{
-		Format: ManifestFormat, ClusterId: strings.Repeat("ab", 16), Shards: 2, Replication: 1,
+	return &Identity{NodeID: 1, Spec: &kvdv1.ClusterSpec{
+		Format: SpecFormat, ClusterId: strings.Repeat("ab", 16), Shards: 2, Replication: 1,
 		Nodes: []*kvdv1.NodeRecord{{NodeId: 1, Incarnation: 11, Address: "a:1"}},
 	}}
 }
@@ -27,14 +27,14 @@ func TestIdentityRoundTrip(t *testing.T) {
 	got, err := d.LoadIdentity()
 	require.NoError(t, err)
 	require.Nil(t, got)
-	joined := &Identity{Manifest: testIdentity().Manifest, NodeID: 2, Joined: math.MaxUint64, Opened: true}
+	joined := &Identity{Spec: testIdentity().Spec, NodeID: 2, Joined: math.MaxUint64, Opened: true}
 	for incarnation, want := range map[uint64]*Identity{11: testIdentity(), math.MaxUint64: joined} {
 		require.NoError(t, d.SaveIdentity(want))
 		got, err := d.LoadIdentity()
 		require.NoError(t, err)
 		require.Equal(t, incarnation, got.Incarnation())
-		require.True(t, proto.Equal(want.Manifest, got.Manifest))
-		got.Manifest = want.Manifest
+		require.True(t, proto.Equal(want.Spec, got.Spec))
+		got.Spec = want.Spec
 		require.Equal(t, want, got)
 	}
 }
@@ -50,14 +50,14 @@ func TestLoadIdentityRejectsBadFile(t *testing.T) {
 		content, mentions string
 		damaged           bool
 	}{
-		"garbage":         {"hello", path, true},
-		"empty":           {"", path, true},
-		"truncated":       {string(good[:len(good)/2]), path, true},
-		"edited manifest": {edit(`"shards": 2`, `"shards": 3`), path, true},
-		"edited flag":     {edit(`"opened": false`, `"opened": true`), path, true},
-		"damaged format":  {edit(`"format": 4`, `"format": 6`), path, true},
-		"older format":    {`{"format": 2}`, "format 2", false},
-		"newer format":    {`{"format": 5, "node_id": "one", "manifest": []}`, "format 5", false},
+		"garbage":        {"hello", path, true},
+		"empty":          {"", path, true},
+		"truncated":      {string(good[:len(good)/2]), path, true},
+		"edited spec":    {edit(`"shards": 2`, `"shards": 3`), path, true},
+		"edited flag":    {edit(`"opened": false`, `"opened": true`), path, true},
+		"damaged format": {edit(`"format": 5`, `"format": 6`), path, true},
+		"older format":   {`{"format": 2}`, "format 2", false},
+		"newer format":   {`{"format": 6, "node_id": "one", "spec": []}`, "format 6", false},
 	} {
 		require.NoError(t, os.WriteFile(path, []byte(tc.content), 0o600))
 		_, err := d.LoadIdentity()
@@ -70,18 +70,18 @@ func TestLoadIdentityRejectsBadFile(t *testing.T) {
 func TestLoadIdentityValidates(t *testing.T) {
 	d := openTemp(t)
 	for name, mutate := range map[string]func(*Identity){
-		"newer manifest":      func(id *Identity) { id.Manifest.Format++ },
-		"not in manifest":     func(id *Identity) { id.NodeID = 5 },
+		"newer spec":          func(id *Identity) { id.Spec.Format++ },
+		"not in spec":         func(id *Identity) { id.NodeID = 5 },
 		"initial node joined": func(id *Identity) { id.Joined = 5 },
-		"no shards":           func(id *Identity) { id.Manifest.Shards = 0 },
-		"too many shards":     func(id *Identity) { id.Manifest.Shards = 1 << 31 },
-		"short cluster ID":    func(id *Identity) { id.Manifest.ClusterId = "abc" },
-		"too few nodes":       func(id *Identity) { id.Manifest.Replication = 3 },
-		"even replication":    func(id *Identity) { id.Manifest.Replication = 2 },
-		"even target":         func(id *Identity) { id.Manifest.TargetReplication = 2 },
-		"no incarnation":      func(id *Identity) { id.Manifest.Nodes[0].Incarnation = 0 },
-		"no nodes":            func(id *Identity) { id.Manifest.Nodes = nil },
-		"duplicate node":      func(id *Identity) { id.Manifest.Nodes = slices.Repeat(id.Manifest.Nodes, 2) },
+		"no shards":           func(id *Identity) { id.Spec.Shards = 0 },
+		"too many shards":     func(id *Identity) { id.Spec.Shards = 1 << 31 },
+		"short cluster ID":    func(id *Identity) { id.Spec.ClusterId = "abc" },
+		"too few nodes":       func(id *Identity) { id.Spec.Replication = 3 },
+		"even replication":    func(id *Identity) { id.Spec.Replication = 2 },
+		"even target":         func(id *Identity) { id.Spec.TargetReplication = 2 },
+		"no incarnation":      func(id *Identity) { id.Spec.Nodes[0].Incarnation = 0 },
+		"no nodes":            func(id *Identity) { id.Spec.Nodes = nil },
+		"duplicate node":      func(id *Identity) { id.Spec.Nodes = slices.Repeat(id.Spec.Nodes, 2) },
 	} {
 		id := testIdentity()
 		mutate(id)

@@ -7,7 +7,7 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// checkpointTTL limits how long a checkpoint pins memory and disk space if TakeCheckpoint is never
+// checkpointTTL limits how long a checkpoint holds memory and disk space if TakeCheckpoint is never
 // called.
 const checkpointTTL = 30 * time.Second
 

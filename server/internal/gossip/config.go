@@ -24,21 +24,21 @@ var (
 	ErrClosed = errors.New("gossip: closed")
 )
 
-// Config configures gossip for one node. The IDs, Generation, Key and ListenAddr are required.
+// Config configures gossip for one node. The IDs, BootSeq, Key and ListenAddr are required.
 type Config struct {
 	ClusterID   string // sent in every packet as the memberlist label
 	NodeID      uint64
 	Incarnation uint64 // distinguishes nodes with the same NodeID; constant across restarts
-	// Generation must increase with every restart. Peers use it to tell this node's new address
+	// BootSeq must increase with every restart. Peers use it to tell this node's new address
 	// from an old one that is still being gossiped.
-	Generation uint64
-	Key        Key
+	BootSeq uint64
+	Key     Key
 
 	// ListenAddr is the IP:PORT to bind for UDP and TCP; port 0 picks a free port. AdvertiseAddr is
 	// the address that peers use. It defaults to the bound address.
 	ListenAddr    string
 	AdvertiseAddr string
-	// Meta is the metadata to publish. Its NodeID, Incarnation and Generation are overwritten with
+	// Meta is the metadata to publish. Its NodeID, Incarnation and BootSeq are overwritten with
 	// the values in this Config.
 	Meta Meta
 
@@ -120,7 +120,7 @@ func (c Config) withDefaults() Config {
 	}
 	c.Meta.NodeID = c.NodeID
 	c.Meta.Incarnation = c.Incarnation
-	c.Meta.Generation = c.Generation
+	c.Meta.BootSeq = c.BootSeq
 	c.Meta.Leaving = false
 	return c
 }
@@ -137,8 +137,8 @@ func (c Config) Validate() error {
 	switch {
 	case c.ClusterID == "" || len(c.ClusterID) > maxLabel:
 		return bad("cluster ID has %d bytes, want 1 to %d", len(c.ClusterID), maxLabel)
-	case c.NodeID == 0 || c.Incarnation == 0 || c.Generation == 0:
-		return bad("node ID %d, incarnation %016x and generation %d must all be nonzero", c.NodeID, c.Incarnation, c.Generation)
+	case c.NodeID == 0 || c.Incarnation == 0 || c.BootSeq == 0:
+		return bad("node ID %d, incarnation %016x and boot sequence number %d must all be nonzero", c.NodeID, c.Incarnation, c.BootSeq)
 	case c.Key == Key{}:
 		return bad("encryption key must not be all zeros")
 	case c.Timing.ProbeInterval <= 0 || c.Timing.ProbeTimeout <= 0 || c.Timing.ProbeTimeout > c.Timing.ProbeInterval:

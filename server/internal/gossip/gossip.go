@@ -151,7 +151,7 @@ func (g *Gossip) Stats() Stats {
 }
 
 // Update publishes new metadata without waiting for it to propagate. The NodeID, Incarnation and
-// Generation of m are ignored. Update returns ErrConfig, and has no effect, if m is too large.
+// BootSeq of m are ignored. Update returns ErrConfig, and has no effect, if m is too large.
 func (g *Gossip) Update(m Meta) error {
 	c := g.cfg
 	c.Meta = m

@@ -36,7 +36,7 @@ type node struct {
 
 func config(id uint64) Config {
 	return Config{
-		ClusterID: clusterA, NodeID: id, Incarnation: 1000 + id, Generation: 1, Key: Key{31: 1},
+		ClusterID: clusterA, NodeID: id, Incarnation: 1000 + id, BootSeq: 1, Key: Key{31: 1},
 		ListenAddr: fmt.Sprintf("127.0.0.%d:0", id),
 		Meta:       Meta{Address: fmt.Sprintf("127.0.0.%d:7400", id), Zone: "z", Version: "test"},
 		Timing:     Loopback(),
@@ -175,10 +175,10 @@ func TestKilled(t *testing.T) {
 	require.True(t, suspected, "the node was declared dead without first being suspect")
 
 	cfg := config(3)
-	cfg.ListenAddr, cfg.Generation = addr.String(), 2
+	cfg.ListenAddr, cfg.BootSeq = addr.String(), 2
 	start(t, cfg).join(ns[0])
 	for _, n := range ns[:2] {
-		n.await("the restarted node", func(e Event) bool { return is(3, Alive)(e) && e.Member.Generation == 2 })
+		n.await("the restarted node", func(e Event) bool { return is(3, Alive)(e) && e.Member.BootSeq == 2 })
 	}
 }
 
@@ -216,14 +216,14 @@ func TestAddressChange(t *testing.T) {
 				ns[0].await(how, is(3, Dead))
 			}
 			cfg := config(3)
-			cfg.ListenAddr, cfg.Generation = "127.0.0.33:0", 2
+			cfg.ListenAddr, cfg.BootSeq = "127.0.0.33:0", 2
 			cfg.Meta.Address = "127.0.0.33:7400"
 			moved := start(t, cfg)
 			moved.join(ns[0])
 			for _, n := range ns[:2] {
 				e := n.await("the new address", func(e Event) bool { return e.Member.NodeID == 3 && e.Member.Address == "127.0.0.33:7400" })
 				require.True(t, e.Moved())
-				require.EqualValues(t, 2, e.Member.Generation)
+				require.EqualValues(t, 2, e.Member.BootSeq)
 				n.await("the node to be alive at the new address", func(e Event) bool {
 					return is(3, Alive)(e) && e.Member.GossipAddr == moved.Addr()
 				})
@@ -247,7 +247,7 @@ func TestAddressChangeBeforeFailureDetection(t *testing.T) {
 	one.await("peer discovery", is(3, Alive))
 	require.NoError(t, three.Close())
 	cfg := config(3)
-	cfg.ListenAddr, cfg.Generation, cfg.Meta.Address = "127.0.0.33:0", 2, "127.0.0.33:7400"
+	cfg.ListenAddr, cfg.BootSeq, cfg.Meta.Address = "127.0.0.33:0", 2, "127.0.0.33:7400"
 	moved := start(t, cfg)
 	moved.join(one)
 	e := one.await("the new address", func(e Event) bool { return e.Member.Address == "127.0.0.33:7400" })
@@ -256,12 +256,12 @@ func TestAddressChangeBeforeFailureDetection(t *testing.T) {
 	require.True(t, e.Moved())
 }
 
-// Messages about an earlier generation or address of a node are ignored.
+// Messages about an earlier boot or address of a node are ignored.
 func TestStaleMessages(t *testing.T) {
 	tb := newTable(config(1).withDefaults())
-	message := func(generation uint64, addr string) *memberlist.Node {
+	message := func(bootSeq uint64, addr string) *memberlist.Node {
 		m := config(3).withDefaults().Meta
-		m.Generation = generation
+		m.BootSeq = bootSeq
 		b, err := m.encode()
 		require.NoError(t, err)
 		return &memberlist.Node{Name: m.name(), Meta: b, Addr: net.ParseIP(addr).To4(), Port: 7}
@@ -273,7 +273,7 @@ func TestStaleMessages(t *testing.T) {
 	there := func(s State) {
 		t.Helper()
 		m := tb.list()[0]
-		require.EqualValues(t, 2, m.Generation)
+		require.EqualValues(t, 2, m.BootSeq)
 		require.Equal(t, "127.0.0.33:7", m.GossipAddr.String())
 		require.Equal(t, s, m.State)
 	}
@@ -282,7 +282,7 @@ func TestStaleMessages(t *testing.T) {
 	there(Suspect)
 	tb.NotifyLeave(before)
 	there(Suspect)
-	require.ErrorContains(t, tb.NotifyAlive(before), "generation 1")
+	require.ErrorContains(t, tb.NotifyAlive(before), "boot 1")
 	require.Zero(t, tb.mu.refusedMember, "a stale message must not count as a rejected member")
 	tb.NotifyConflict(now, before)
 	tb.NotifyUpdate(before)
@@ -294,7 +294,7 @@ func TestStaleMessages(t *testing.T) {
 	there(Dead)
 }
 
-// If two processes have the same identity and generation, peers keep the first and count a
+// If two processes have the same identity and boot sequence number, peers keep the first and count a
 // conflict.
 func TestDuplicateIdentity(t *testing.T) {
 	ns := startThree(t)
@@ -424,9 +424,9 @@ func TestRejoin(t *testing.T) {
 	require.NoError(t, ns[1].Close())
 	ns[0].await("the node to be declared dead", is(2, Dead))
 	cfg := config(2)
-	cfg.Generation, cfg.ListenAddr = 2, addr.String()
+	cfg.BootSeq, cfg.ListenAddr = 2, addr.String()
 	again := start(t, cfg) // does not call Join
-	ns[0].await("the restarted node", func(e Event) bool { return is(2, Alive)(e) && e.Member.Generation == 2 })
+	ns[0].await("the restarted node", func(e Event) bool { return is(2, Alive)(e) && e.Member.BootSeq == 2 })
 	again.await("peer discovery", is(1, Alive))
 }
 

@@ -140,9 +140,9 @@ func (t *table) NotifyAlive(n *memberlist.Node) error {
 	case err != nil:
 	case have == nil && len(t.mu.members) >= maxMembers:
 		err = fmt.Errorf("member limit of %d reached", maxMembers)
-	case have != nil && m.Generation < have.Generation:
-		return fmt.Errorf("stale message from generation %d, current generation is %d", m.Generation, have.Generation) // normal after a peer restarts, so not logged
-	case have != nil && m.Leaving && m.Generation == have.Generation && have.State == Dead:
+	case have != nil && m.BootSeq < have.BootSeq:
+		return fmt.Errorf("stale message from boot %d, but the current one is %d", m.BootSeq, have.BootSeq) // normal after a peer restarts, so not logged
+	case have != nil && m.Leaving && m.BootSeq == have.BootSeq && have.State == Dead:
 		t.setStateLocked(n.Name, have, Left) // the peer was declared dead before its leave message arrived
 	}
 	if err != nil {
@@ -184,7 +184,7 @@ func (t *table) update(n *memberlist.Node, joined bool) {
 	if m == nil {
 		m = &Member{}
 		t.mu.members[n.Name] = m
-	} else if meta.Generation < m.Generation {
+	} else if meta.BootSeq < m.BootSeq {
 		return
 	}
 	if addr := addrOf(n); !m.Meta.equal(meta) || m.GossipAddr != addr {
@@ -213,7 +213,7 @@ func (t *table) NotifyLeave(n *memberlist.Node) {
 }
 
 // NotifyConflict is called when a known node appears at a different address. If the node has
-// restarted (its generation is newer), the table switches to the new address immediately.
+// restarted (its boot sequence number is newer), the table switches to the new address immediately.
 // Memberlist itself keeps the old address until it declares the node at that address dead.
 func (t *table) NotifyConflict(existing, other *memberlist.Node) {
 	meta, err := t.admit(other)
@@ -226,7 +226,7 @@ func (t *table) NotifyConflict(existing, other *memberlist.Node) {
 		return
 	}
 	if other.Name == t.self {
-		if meta.Generation < t.mu.meta.Generation {
+		if meta.BootSeq < t.mu.meta.BootSeq {
 			t.mu.stale = true
 			return
 		}
@@ -238,12 +238,12 @@ func (t *table) NotifyConflict(existing, other *memberlist.Node) {
 		return
 	}
 	switch {
-	case meta.Generation > m.Generation:
+	case meta.BootSeq > m.BootSeq:
 		m.Meta = meta
 		m.GossipAddr = addrOf(other)
 		t.changedLocked(other.Name)
 		t.setStateLocked(other.Name, m, Suspect)
-	case meta.Generation == m.Generation && m.GossipAddr != addrOf(other):
+	case meta.BootSeq == m.BootSeq && m.GossipAddr != addrOf(other):
 		t.conflictLocked(existing, other)
 	}
 }

@@ -20,11 +20,11 @@ const (
 
 // Meta is the metadata that a node publishes. It is encoded as kvd.v1.GossipMeta.
 type Meta struct {
-	NodeID, Incarnation, Generation uint64
-	Address                         string // gRPC host:port
-	Zone, Rack, Host, Version       string
-	Transports                      []string
-	Leaving                         bool
+	NodeID, Incarnation, BootSeq uint64
+	Address                      string // gRPC host:port
+	Zone, Rack, Host, Version    string
+	Transports                   []string
+	Leaving                      bool
 }
 
 func (m Meta) equal(o Meta) bool {
@@ -41,13 +41,13 @@ func (m Meta) name() string { return fmt.Sprintf("%d-%016x", m.NodeID, m.Incarna
 // encode serializes m. It returns ErrConfig if the result is too large.
 func (m Meta) encode() ([]byte, error) {
 	b, err := proto.Marshal(&kvdv1.GossipMeta{
-		Format: metaFormat, NodeId: m.NodeID, Incarnation: m.Incarnation, Generation: m.Generation,
+		Format: metaFormat, NodeId: m.NodeID, Incarnation: m.Incarnation, BootSeq: m.BootSeq,
 		Address: m.Address, Zone: m.Zone, Rack: m.Rack, Host: m.Host, Version: m.Version, Transports: m.Transports, Leaving: m.Leaving,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%w: encode node metadata: %w", ErrConfig, err)
 	}
-	const spare = 4 // bytes kept free so that Leaving and a larger Generation still fit later
+	const spare = 4 // bytes kept free so that Leaving and a larger BootSeq still fit later
 	if len(b)+spare > maxMeta {
 		return nil, fmt.Errorf("%w: node metadata of %d bytes exceeds the limit of %d; shorten the address, zone, rack, host or version", ErrConfig, len(b), maxMeta-spare)
 	}
@@ -64,14 +64,14 @@ func decodeMeta(b []byte) (Meta, error) {
 		return Meta{}, fmt.Errorf("decode gossip metadata: %w", err)
 	}
 	m := Meta{
-		NodeID: p.GetNodeId(), Incarnation: p.GetIncarnation(), Generation: p.GetGeneration(),
+		NodeID: p.GetNodeId(), Incarnation: p.GetIncarnation(), BootSeq: p.GetBootSeq(),
 		Address: p.GetAddress(), Zone: p.GetZone(), Rack: p.GetRack(), Host: p.GetHost(), Version: p.GetVersion(), Transports: p.GetTransports(), Leaving: p.GetLeaving(),
 	}
 	switch {
 	case p.GetFormat() != metaFormat:
 		return Meta{}, fmt.Errorf("unsupported metadata format %d, want %d", p.GetFormat(), metaFormat)
-	case m.NodeID == 0 || m.Incarnation == 0 || m.Generation == 0:
-		return Meta{}, fmt.Errorf("invalid metadata: node ID %d, incarnation %016x and generation %d must all be nonzero", m.NodeID, m.Incarnation, m.Generation)
+	case m.NodeID == 0 || m.Incarnation == 0 || m.BootSeq == 0:
+		return Meta{}, fmt.Errorf("invalid metadata: node ID %d, incarnation %016x and boot sequence number %d must all be nonzero", m.NodeID, m.Incarnation, m.BootSeq)
 	}
 	if host, port, err := net.SplitHostPort(m.Address); m.Address != "" && (err != nil || host == "" || port == "") {
 		return Meta{}, fmt.Errorf("invalid metadata: node %d has address %q, want HOST:PORT", m.NodeID, m.Address)

@@ -12,14 +12,14 @@ import (
 
 func fullMeta() Meta {
 	return Meta{
-		NodeID: 1 << 63, Incarnation: 1<<64 - 1, Generation: 1<<64 - 1, Address: "kvd-12.kvd.some-namespace.svc.cluster.local:7400",
+		NodeID: 1 << 63, Incarnation: 1<<64 - 1, BootSeq: 1<<64 - 1, Address: "kvd-12.kvd.some-namespace.svc.cluster.local:7400",
 		Zone: "europe-west1-b", Rack: "row 12, rack 7", Host: "ip-10-20-30-40.internal", Version: "v1.2.3-45-gabcdef012345-dirty",
 		Transports: []string{"shm", "verbs", "tcp"}, Leaving: true,
 	}
 }
 
 func TestMetaRoundTrip(t *testing.T) {
-	for _, m := range []Meta{{NodeID: 1, Incarnation: 2, Generation: 3}, fullMeta()} {
+	for _, m := range []Meta{{NodeID: 1, Incarnation: 2, BootSeq: 3}, fullMeta()} {
 		b, err := m.encode()
 		require.NoError(t, err)
 		require.LessOrEqual(t, len(b), maxMeta)
@@ -39,7 +39,7 @@ func TestMetaForwardCompatibility(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, fullMeta(), got)
 
-	b, err = proto.Marshal(&kvdv1.GossipMeta{Format: 2, NodeId: 1, Incarnation: 1, Generation: 1})
+	b, err = proto.Marshal(&kvdv1.GossipMeta{Format: 2, NodeId: 1, Incarnation: 1, BootSeq: 1})
 	require.NoError(t, err)
 	_, err = decodeMeta(b)
 	require.ErrorContains(t, err, "format 2")
@@ -55,13 +55,13 @@ func TestMetaRefused(t *testing.T) {
 		b    []byte
 		want string
 	}{
-		"empty":         {nil, "format 0"},
-		"garbage":       {[]byte{0xff}, "decode"},
-		"no id":         {enc(&kvdv1.GossipMeta{Format: 1, Incarnation: 1, Generation: 1}), "nonzero"},
-		"no generation": {enc(&kvdv1.GossipMeta{Format: 1, NodeId: 1, Incarnation: 1}), "nonzero"},
-		"no port":       {enc(&kvdv1.GossipMeta{Format: 1, NodeId: 1, Incarnation: 1, Generation: 1, Address: "host"}), "want HOST:PORT"},
-		"too large":     {make([]byte, maxMeta+1), "513 bytes"},
-		"wrong type":    {[]byte{0x0a, 0x01, 'x'}, "format 0"}, // the format field encoded as a string
+		"empty":                   {nil, "format 0"},
+		"garbage":                 {[]byte{0xff}, "decode"},
+		"no id":                   {enc(&kvdv1.GossipMeta{Format: 1, Incarnation: 1, BootSeq: 1}), "nonzero"},
+		"no boot sequence number": {enc(&kvdv1.GossipMeta{Format: 1, NodeId: 1, Incarnation: 1}), "nonzero"},
+		"no port":                 {enc(&kvdv1.GossipMeta{Format: 1, NodeId: 1, Incarnation: 1, BootSeq: 1, Address: "host"}), "want HOST:PORT"},
+		"too large":               {make([]byte, maxMeta+1), "513 bytes"},
+		"wrong type":              {[]byte{0x0a, 0x01, 'x'}, "format 0"}, // the format field encoded as a string
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := decodeMeta(test.b)
@@ -71,7 +71,7 @@ func TestMetaRefused(t *testing.T) {
 }
 
 func FuzzDecodeMeta(f *testing.F) {
-	for _, m := range []Meta{{NodeID: 1, Incarnation: 2, Generation: 3}, fullMeta()} {
+	for _, m := range []Meta{{NodeID: 1, Incarnation: 2, BootSeq: 3}, fullMeta()} {
 		b, err := m.encode()
 		require.NoError(f, err)
 		f.Add(b)
@@ -83,7 +83,7 @@ func FuzzDecodeMeta(f *testing.F) {
 			return
 		}
 		require.NotZero(t, m.NodeID)
-		require.NotZero(t, m.Generation)
+		require.NotZero(t, m.BootSeq)
 		again, err := m.encode()
 		if err != nil { // encode has a slightly lower size limit than decodeMeta
 			require.Greater(t, len(b), maxMeta-64)
@@ -115,7 +115,7 @@ func TestValidate(t *testing.T) {
 		{func(c *Config) { c.ClusterID = "" }, "cluster ID"},
 		{func(c *Config) { c.ClusterID = strings.Repeat("x", 256) }, "cluster ID"},
 		{func(c *Config) { c.NodeID = 0 }, "nonzero"},
-		{func(c *Config) { c.Generation = 0 }, "nonzero"},
+		{func(c *Config) { c.BootSeq = 0 }, "nonzero"},
 		{func(c *Config) { c.Key = Key{} }, "key"},
 		{func(c *Config) { c.ListenAddr = "localhost:1" }, "listen address"},
 		{func(c *Config) { c.ListenAddr = "0.0.0.0:7946" }, "advertise address"},

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// MaxExports limits the open backup exports of a node, because each pins files and memory in
+	// MaxExports limits the open backup exports of a node, because each holds files and memory in
 	// the engine.
 	MaxExports = 16
 	// ExportIdleTimeout is how long an unused backup export stays open.
@@ -177,7 +177,7 @@ func (b *backupService) exportCluster(ctx context.Context) (resp *kvdv1.OpenExpo
 	if err != nil {
 		return nil, err
 	}
-	m := b.cfg.Members.Manifest()
+	m := b.cfg.Members.Spec()
 	c.ClusterId = m.GetClusterId()
 	c.HashSeed = m.GetHashSeed()
 	c.Shards = m.GetShards()

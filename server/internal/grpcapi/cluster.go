@@ -44,15 +44,15 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	if !ready {
 		return resp, nil
 	}
-	manifest := s.cfg.Members.Manifest()
+	spec := s.cfg.Members.Spec()
 	a := s.backend.Arena.Stats()
 	resp.Transports = s.cfg.Exporter.Transports()
 	resp.SharedSettings = s.cfg.SharedSettings
 	resp.ReadOnlyReason = s.cfg.Disk.ReadOnlyReason()
 	resp.ReadOnly = resp.ReadOnlyReason != ""
-	resp.ShardCount = manifest.GetShards()
+	resp.ShardCount = spec.GetShards()
 	resp.Replication = uint32(s.cfg.Controller.Replication())
-	resp.TargetReplication = max(manifest.GetReplication(), manifest.GetTargetReplication())
+	resp.TargetReplication = max(spec.GetReplication(), spec.GetTargetReplication())
 	resp.Arena = &kvdv1.ArenaStatus{
 		LimitBytes: s.cfg.ArenaBytes, RegisteredBytes: a.RegisteredBytes, UsedBytes: a.UsedBytes,
 		ObjectBytes: a.ObjectBytes, IndexBytes: a.IndexBytes, Objects: a.Objects, Evictions: a.Evictions,
@@ -92,7 +92,7 @@ func (s clusterService) ListNamespaces(
 
 // Usage returns usage statistics for the namespaces in which the caller has any permission.
 func (s clusterService) Usage(ctx context.Context, req *kvdv1.UsageRequest) (*kvdv1.UsageResponse, error) {
-	if n := len(req.GetExcludeShards()); n > int(s.cfg.Members.Manifest().GetShards()) {
+	if n := len(req.GetExcludeShards()); n > int(s.cfg.Members.Spec().GetShards()) {
 		return nil, rpcerr.Invalid("usage request excludes %d shards, more than the cluster has", n)
 	}
 	resp := &kvdv1.UsageResponse{}

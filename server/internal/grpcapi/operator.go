@@ -32,7 +32,7 @@ func (s operatorService) Explain(ctx context.Context, req *kvdv1.ExplainRequest)
 // describeReplicas describes the local replicas of the given shards, or all of them if shards is
 // empty. Shard 0 is the meta group.
 func (s *Server) describeReplicas(shards []uint32) (out []*kvdv1.ShardReplica) {
-	for shard := range s.cfg.Members.Manifest().GetShards() + 1 {
+	for shard := range s.cfg.Members.Spec().GetShards() + 1 {
 		if len(shards) > 0 && !slices.Contains(shards, shard) {
 			continue
 		}

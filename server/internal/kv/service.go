@@ -56,7 +56,7 @@ type Disk interface {
 
 // Config configures a Service. All fields except Metrics are required.
 type Config struct {
-	Manifest *kvdv1.Manifest
+	Spec *kvdv1.ClusterSpec
 	// BootID identifies this run of the node. It tells clients which process's memory the value
 	// locations in responses refer to.
 	BootID         uint64
@@ -109,7 +109,7 @@ func New(cfg Config) *Service {
 
 // ShardOf returns the shard that stores key.
 func (s *Service) ShardOf(key []byte) uint32 {
-	return layout.HashKey(s.cfg.Manifest.GetHashSeed(), key).Shard(s.cfg.Manifest.GetShards())
+	return layout.HashKey(s.cfg.Spec.GetHashSeed(), key).Shard(s.cfg.Spec.GetShards())
 }
 
 // admit applies admission control to a request with a payload of the given size. On success, the

@@ -64,7 +64,7 @@ func (stub) NamespaceByID(_ context.Context, id uint32) (*kvdv1.NamespaceInfo, e
 
 func newFixture(t *testing.T) *fixture {
 	log, fs := slog.New(slog.DiscardHandler), vfs.NewMem()
-	manifest := &kvdv1.Manifest{HashSeed: 1, Shards: 2, Replication: 1, Nodes: []*kvdv1.NodeRecord{{NodeId: 1}}}
+	spec := &kvdv1.ClusterSpec{HashSeed: 1, Shards: 2, Replication: 1, Nodes: []*kvdv1.NodeRecord{{NodeId: 1}}}
 	e, err := engine.Open(engine.Config{Dir: "data", FS: fs, CacheBytes: 1 << 20, DisableWALPrefill: true})
 	require.NoError(t, err)
 	a, err := arena.New(arena.Config{HashSeed: 1, BootID: 1, Shards: 2, Slots: 8, LimitBytes: 32 << 20})
@@ -77,7 +77,7 @@ func newFixture(t *testing.T) *fixture {
 	})
 	t.Cleanup(func() { require.NoError(t, errors.Join(host.Close(), replicas.Close(), a.Close(), e.Close())) })
 	require.NoError(t, replicas.Open(replica.Env{
-		Identity: &datadir.Identity{NodeID: 1, Manifest: manifest},
+		Identity: &datadir.Identity{NodeID: 1, Spec: spec},
 		Engine:   e, Arena: a, Host: host, Meta: fsm.New(0, e.Group(0), stub{}),
 	}))
 	host.Start()
@@ -87,7 +87,7 @@ func newFixture(t *testing.T) *fixture {
 	}
 	f := &fixture{t: t, clock: &hookClock{clock.NewManual(time.Unix(1, 0)), func() {}}}
 	f.Service = New(Config{
-		Manifest: manifest, MaxInlineBytes: 1 << 20, WriterTTL: time.Hour,
+		Spec: spec, MaxInlineBytes: 1 << 20, WriterTTL: time.Hour,
 		Replicas: replicas, Namespaces: stub{}, Disk: stub{}, Limiter: admission.NewLimiter(admission.DefaultLimits),
 		Life: life, Clock: f.clock, Logger: log,
 	})

@@ -127,7 +127,7 @@ func (s *Service) PutChunk(
 // an upload could never be garbage collected.
 func (s *Service) checkUploadID(id []byte) error {
 	if len(id) == len(layout.ValueID{}) {
-		if shard := layout.ValueID(id).Shard(); shard >= 1 && shard <= s.cfg.Manifest.GetShards() {
+		if shard := layout.ValueID(id).Shard(); shard >= 1 && shard <= s.cfg.Spec.GetShards() {
 			return nil
 		}
 	}

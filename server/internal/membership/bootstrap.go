@@ -76,17 +76,17 @@ func selectFounders(self *kvdv1.Candidate, seeds []*kvdv1.Candidate, expect int)
 	return founders, nil
 }
 
-// createCluster stores the manifest of a new cluster. It takes ownership of the nodes slice, which
+// createCluster stores the spec of a new cluster. It takes ownership of the nodes slice, which
 // must include this node, identified by the given incarnation.
 func (m *Manager) createCluster(nodes []*kvdv1.NodeRecord, incarnation uint64) error {
-	manifest := NewManifest(m.cfg, nodes)
-	if err := m.saveIdentity(&datadir.Identity{Manifest: manifest, NodeID: founderID(manifest, incarnation)}); err != nil {
+	spec := NewSpec(m.cfg, nodes)
+	if err := m.saveIdentity(&datadir.Identity{Spec: spec, NodeID: founderID(spec, incarnation)}); err != nil {
 		return err
 	}
-	log := m.log.With("nodes", len(nodes), "replication", manifest.GetReplication(),
+	log := m.log.With("nodes", len(nodes), "replication", spec.GetReplication(),
 		"target_replication", m.cfg.Replication)
-	log.Info("created cluster", "cluster", manifest.GetClusterId(), "shards", manifest.GetShards())
-	if len(nodes) > 1 && manifest.GetTargetReplication() != 0 {
+	log.Info("created cluster", "cluster", spec.GetClusterId(), "shards", spec.GetShards())
+	if len(nodes) > 1 && spec.GetTargetReplication() != 0 {
 		log.Warn("too few nodes for the replication factor; shards have fewer replicas until more nodes join")
 	}
 	return nil
@@ -94,8 +94,8 @@ func (m *Manager) createCluster(nodes []*kvdv1.NodeRecord, incarnation uint64) e
 
 // founderID returns the ID of the founding node with the given incarnation (data directory ID), or
 // zero if there is none.
-func founderID(manifest *kvdv1.Manifest, incarnation uint64) uint64 {
-	for _, r := range manifest.GetNodes() {
+func founderID(spec *kvdv1.ClusterSpec, incarnation uint64) uint64 {
+	for _, r := range spec.GetNodes() {
 		if r.GetIncarnation() == incarnation {
 			return r.GetNodeId()
 		}
@@ -103,16 +103,16 @@ func founderID(manifest *kvdv1.Manifest, incarnation uint64) uint64 {
 	return 0
 }
 
-// NewManifest returns the manifest of a new cluster and takes ownership of the nodes slice. If
+// NewSpec returns the spec of a new cluster and takes ownership of the nodes slice. If
 // there are fewer nodes than the configured replication factor, the factor starts lower and grows
 // as nodes join.
-func NewManifest(cfg Config, nodes []*kvdv1.NodeRecord) *kvdv1.Manifest {
+func NewSpec(cfg Config, nodes []*kvdv1.NodeRecord) *kvdv1.ClusterSpec {
 	for i, r := range nodes {
 		r.NodeId, r.State = uint64(i+1), meta.Active
 	}
 	largestOdd := uint32(len(nodes)-1) | 1
-	m := &kvdv1.Manifest{
-		Format:        datadir.ManifestFormat,
+	m := &kvdv1.ClusterSpec{
+		Format:        datadir.SpecFormat,
 		ClusterId:     fmt.Sprintf("%016x%016x", RandomID(), RandomID()),
 		HashSeed:      RandomID(),
 		Shards:        cfg.Shards,

@@ -25,7 +25,7 @@ func (e *env) startAfter(nodes []*node, delay func(i int) time.Duration) {
 	}
 	require.NoError(e.t, g.Wait())
 	for _, n := range nodes {
-		require.True(e.t, proto.Equal(nodes[0].Manifest(), n.Manifest()))
+		require.True(e.t, proto.Equal(nodes[0].Spec(), n.Spec()))
 	}
 }
 
@@ -75,16 +75,16 @@ func TestBootstrap(t *testing.T) {
 			n.config.Join, n.config.BootstrapExpect = n.config.Join[:3], 3
 		}
 		e.startAfter(nodes, func(int) time.Duration { return 0 })
-		require.Len(t, nodes[0].Manifest().GetNodes(), 3)
+		require.Len(t, nodes[0].Spec().GetNodes(), 3)
 	})
 	run(t, "resumes after all nodes crash", func(t *testing.T, e *env) {
 		nodes := e.newCluster(3)
-		manifest := manifestFor(nodes[0].config)
+		spec := specFor(nodes[0].config)
 		for i, n := range nodes {
 			require.NoError(t, n.listen())
-			require.NoError(t, n.dir.WriteJSON(joinFile, manifest.GetNodes()[i].GetIncarnation()))
+			require.NoError(t, n.dir.WriteJSON(joinFile, spec.GetNodes()[i].GetIncarnation()))
 		}
-		nodes[1].writeIdentity(&datadir.Identity{Manifest: manifest, NodeID: 2})
+		nodes[1].writeIdentity(&datadir.Identity{Spec: spec, NodeID: 2})
 		for i, n := range e.start(nodes...) {
 			require.True(t, nodes[1].IsMember(n.Self(), uint64(i+1)))
 		}
@@ -126,23 +126,23 @@ func TestBootstrapBlocked(t *testing.T) {
 	})
 }
 
-func manifestFor(cfg Config) *kvdv1.Manifest {
+func specFor(cfg Config) *kvdv1.ClusterSpec {
 	var nodes []*kvdv1.NodeRecord
 	for _, addr := range cfg.Join {
 		nodes = append(nodes, &kvdv1.NodeRecord{Incarnation: RandomID(), Address: addr})
 	}
-	return NewManifest(cfg, nodes)
+	return NewSpec(cfg, nodes)
 }
 
-func TestManifestReplication(t *testing.T) {
+func TestSpecReplication(t *testing.T) {
 	for _, tc := range []struct{ nodes, configured, initial, target uint32 }{
 		{1, 1, 1, 0}, {1, 3, 1, 3}, {1, 5, 1, 5}, {2, 1, 1, 0}, {2, 3, 1, 3},
 		{3, 3, 3, 0}, {3, 5, 3, 5}, {4, 3, 3, 0}, {4, 5, 3, 5}, {7, 7, 7, 0},
 	} {
 		cfg := (&env{t: t}).newCluster(int(tc.nodes))[0].config
 		cfg.Replication = tc.configured
-		m := manifestFor(cfg)
-		require.NoError(t, (&datadir.Identity{Manifest: m, NodeID: 1}).Validate())
+		m := specFor(cfg)
+		require.NoError(t, (&datadir.Identity{Spec: m, NodeID: 1}).Validate())
 		require.Equal(t, []uint32{tc.initial, tc.target}, []uint32{m.GetReplication(), m.GetTargetReplication()}, "%+v", tc)
 	}
 }

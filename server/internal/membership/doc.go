@@ -17,7 +17,7 @@
 // # Bootstrap
 //
 // If every seed responds that it has no cluster either, each nominates the one with the lowest
-// incarnation. Once all agree, that node stores a manifest that lists their incarnations, and the
+// incarnation. Once all agree, that node stores a spec that lists their incarnations, and the
 // others receive it with their next attempt to join. A seed that does not respond blocks bootstrap,
 // because it may belong to an existing cluster.
 //

@@ -47,9 +47,9 @@ type Gossip struct {
 
 // gossipState is the content of gossipFile.
 type gossipState struct {
-	// Generation must increase every time the node starts. If the gossip state file is lost,
-	// Generation is derived from the current time.
-	Generation uint64 `json:"generation"`
+	// BootSeq must increase every time the node starts. If the gossip state file is lost,
+	// BootSeq is derived from the current time.
+	BootSeq uint64 `json:"boot_seq"`
 	// Seen lists the last known gossip addresses of the other nodes.
 	Seen []string `json:"seen"`
 }
@@ -64,7 +64,7 @@ func (g *Gossip) enabled() bool { return g.cfg.Listen != "" }
 // key derives the gossip encryption key. It includes the peer secret, so that changing the secret
 // also changes the key.
 func (g *Gossip) key() gossip.Key {
-	return gossip.DeriveKey([]byte(g.members.Manifest().GetGossipSecret()+g.peerSecret), g.members.ClusterID())
+	return gossip.DeriveKey([]byte(g.members.Spec().GetGossipSecret()+g.peerSecret), g.members.ClusterID())
 }
 
 // Prepare resolves the listen address and checks that it is usable. Unlike Start, it can run before
@@ -120,7 +120,7 @@ func (g *Gossip) Start(ctx context.Context, transports []string, metrics prometh
 		m.cfg.Life.Go(g.warnIfPeersGossip)
 		return nil
 	}
-	state, err := g.nextGeneration()
+	state, err := g.nextBootSeq()
 	if err != nil {
 		return err
 	}
@@ -133,12 +133,12 @@ func (g *Gossip) Start(ctx context.Context, transports []string, metrics prometh
 	published := make(chan struct{}) // events can arrive before gossip.Start returns
 	defer close(published)
 	agent, err := gossip.Start(gossip.Config{
-		ClusterID: m.ClusterID(), NodeID: r.GetNodeId(), Incarnation: r.GetIncarnation(), Generation: state.Generation,
+		ClusterID: m.ClusterID(), NodeID: r.GetNodeId(), Incarnation: r.GetIncarnation(), BootSeq: state.BootSeq,
 		Key: g.key(), ListenAddr: g.cfg.Listen, AdvertiseAddr: g.advertise, Meta: g.self.Meta,
 		Seeds: seeds, Lookup: m.cfg.Lookup, Admit: g.admit, Timing: g.cfg.Timing, Logger: g.log,
 		OnEvent: func(e gossip.Event) {
 			<-published
-			g.handleEvent(e, state.Generation)
+			g.handleEvent(e, state.BootSeq)
 		},
 	})
 	if err != nil {
@@ -147,18 +147,18 @@ func (g *Gossip) Start(ctx context.Context, transports []string, metrics prometh
 	g.agent.Store(agent)
 	metrics.MustRegister(gossipCollector{agent})
 	m.cfg.Life.Go(func(ctx context.Context) { g.joinPeers(ctx, seeds) })
-	m.log.Info("gossip started", "address", agent.Addr().String(), "generation", state.Generation)
+	m.log.Info("gossip started", "address", agent.Addr().String(), "boot_seq", state.BootSeq)
 	return nil
 }
 
-// nextGeneration increases the gossip generation, a number that orders this node's restarts. It
+// nextBootSeq increases the boot sequence number, which orders this node's restarts. It
 // saves the updated gossip state to disk and returns it.
-func (g *Gossip) nextGeneration() (state gossipState, err error) {
+func (g *Gossip) nextBootSeq() (state gossipState, err error) {
 	if _, err := g.members.dir.ReadJSON(gossipFile, &state); err != nil {
 		g.log.Warn("failed to load gossip state; discovering peers over gRPC", "err", err)
 		state = gossipState{}
 	}
-	state.Generation = max(state.Generation+1, uint64(max(1, g.members.cfg.Clock.Now().UnixMilli())))
+	state.BootSeq = max(state.BootSeq+1, uint64(max(1, g.members.cfg.Clock.Now().UnixMilli())))
 	return state, g.members.dir.WriteJSON(gossipFile, state)
 }
 
@@ -227,7 +227,7 @@ func (g *Gossip) admit(member gossip.Meta) error {
 	return nil
 }
 
-func (g *Gossip) handleEvent(e gossip.Event, generation uint64) {
+func (g *Gossip) handleEvent(e gossip.Event, bootSeq uint64) {
 	g.members.gossiped.Store(e.Member.NodeID, e.Member.Address)
 	if e.Member.State == gossip.Alive && e.Before.State != gossip.Alive || e.Moved() {
 		g.members.transport.ReportUp(raft.NodeID(e.Member.NodeID))
@@ -235,7 +235,7 @@ func (g *Gossip) handleEvent(e gossip.Event, generation uint64) {
 	if e.Before.GossipAddr == e.Member.GossipAddr {
 		return
 	}
-	state := gossipState{Generation: generation}
+	state := gossipState{BootSeq: bootSeq}
 	for _, member := range g.agent.Load().Members() {
 		state.Seen = append(state.Seen, member.GossipAddr.String())
 	}

@@ -37,16 +37,16 @@ func TestGossipPrepare(t *testing.T) {
 	}
 }
 
-func TestGossipGeneration(t *testing.T) {
+func TestGossipBootSeq(t *testing.T) {
 	n := startNode(t)
 	next := func() uint64 {
-		state, err := n.gossip.nextGeneration()
+		state, err := n.gossip.nextBootSeq()
 		require.NoError(t, err)
-		return state.Generation
+		return state.BootSeq
 	}
 	require.Less(t, next(), next())
-	require.NoError(t, n.dir.WriteJSON(gossipFile, gossipState{Generation: 1 << 60}))
-	require.Equal(t, uint64(1<<60+1), next(), "the generation grows even if the clock went back")
+	require.NoError(t, n.dir.WriteJSON(gossipFile, gossipState{BootSeq: 1 << 60}))
+	require.Equal(t, uint64(1<<60+1), next(), "the boot sequence number grows even if the clock went back")
 	require.NoError(t, n.dir.WriteJSON(gossipFile, "corrupt"))
 	require.NotZero(t, next())
 	require.Contains(t, n.logs.String(), gossipFile)
@@ -60,7 +60,7 @@ func TestGossipChecksIncarnation(t *testing.T) {
 	agent := g.agent.Load()
 	join := func(id, incarnation uint64) {
 		other, err := gossip.Start(gossip.Config{
-			ClusterID: n.ClusterID(), NodeID: id, Incarnation: incarnation, Generation: 1, Key: g.key(),
+			ClusterID: n.ClusterID(), NodeID: id, Incarnation: incarnation, BootSeq: 1, Key: g.key(),
 			ListenAddr: "127.0.0.1:0", Timing: gossip.Loopback(), Logger: n.log,
 		})
 		require.NoError(t, err)

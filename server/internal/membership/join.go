@@ -86,7 +86,7 @@ func (m *Manager) tryJoin(ctx context.Context, names []string, req *kvdv1.JoinRe
 			return err
 		case err != nil:
 			errs[i] = err
-		case resp.GetManifest() != nil:
+		case resp.GetSpec() != nil:
 			return m.completeJoin(resp, req.GetNode().GetIncarnation())
 		default:
 			candidates = append(candidates, resp.GetCandidate())
@@ -140,8 +140,8 @@ func (m *Manager) requestJoin(ctx context.Context, s seed, req *kvdv1.JoinReques
 }
 
 func (m *Manager) completeJoin(resp *kvdv1.JoinResponse, incarnation uint64) error {
-	id := &datadir.Identity{Manifest: resp.GetManifest(), NodeID: resp.GetNodeId()}
-	if founderID(id.Manifest, incarnation) == 0 {
+	id := &datadir.Identity{Spec: resp.GetSpec(), NodeID: resp.GetNodeId()}
+	if founderID(id.Spec, incarnation) == 0 {
 		id.Joined = incarnation
 	}
 	if err := id.Validate(); err != nil {

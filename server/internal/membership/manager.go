@@ -148,22 +148,22 @@ func (m *Manager) NodeID() uint64 {
 	return 0
 }
 
-// Manifest returns the cluster's manifest, or nil if the node has no identity yet.
-func (m *Manager) Manifest() *kvdv1.Manifest {
+// Spec returns the cluster's spec, or nil if the node has no identity yet.
+func (m *Manager) Spec() *kvdv1.ClusterSpec {
 	if id := m.Identity(); id != nil {
-		return id.Manifest
+		return id.Spec
 	}
 	return nil
 }
 
 // ClusterID returns the cluster's ID, or "" if the node has no identity yet.
-func (m *Manager) ClusterID() string { return m.Manifest().GetClusterId() }
+func (m *Manager) ClusterID() string { return m.Spec().GetClusterId() }
 
 // Self returns the identity that the node presents in peer RPCs.
 func (m *Manager) Self() *kvdv1.Identity {
 	self := &kvdv1.Identity{BootId: m.cfg.BootID, Boots: m.boots.own.Load(), Protocol: Protocol, MinProtocol: minProtocol}
 	if id := m.Identity(); id != nil {
-		self.ClusterId = id.Manifest.GetClusterId()
+		self.ClusterId = id.Spec.GetClusterId()
 		self.NodeId = id.NodeID
 		self.Incarnation = id.Incarnation()
 	}

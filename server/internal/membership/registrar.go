@@ -62,24 +62,24 @@ func (r *Registrar) Join(ctx context.Context, req *kvdv1.JoinRequest) (resp *kvd
 // It returns (nil, nil) if the request must go to the leader.
 func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
 	node := req.GetNode()
-	manifest := m.Manifest()
+	spec := m.Spec()
 	previous := req.GetPrevious().GetClusterId()
 	if err := validateRecord(node); err != nil {
 		return nil, err
 	}
-	switch founder := founderID(manifest, node.GetIncarnation()); {
+	switch founder := founderID(spec, node.GetIncarnation()); {
 	case node.GetNodeId() != 0:
 		return nil, rpcerr.Invalid("a joining node cannot request ID %d; the cluster assigns IDs", node.GetNodeId())
 	case node.GetIncarnation() == 0:
 		return nil, rpcerr.Invalid("join request has no incarnation (data directory ID)")
-	case manifest == nil && m.candidate.Load() != nil:
+	case spec == nil && m.candidate.Load() != nil:
 		return &kvdv1.JoinResponse{Candidate: m.candidate.Load()}, nil
-	case manifest == nil:
+	case spec == nil:
 		return nil, retryJoin("the contacted node has no cluster yet: it is starting, is being repaired or has no --bootstrap-expect")
 	case founder != 0:
 		return m.joinResponse(founder), nil
-	case previous != "" && previous != manifest.GetClusterId() && previous != manifest.GetRecoveredFrom():
-		return nil, retryJoin("the contacted node belongs to cluster %s, not %s", manifest.GetClusterId(), previous)
+	case previous != "" && previous != spec.GetClusterId() && previous != spec.GetRecoveredFrom():
+		return nil, retryJoin("the contacted node belongs to cluster %s, not %s", spec.GetClusterId(), previous)
 	case len(m.cfg.Join) == 0 && len(m.Peers()) == 0:
 		// A node that was started without --join accepts no members. If it later lost its disk, it
 		// would restart as a new single-node cluster instead of rejoining them.
@@ -91,7 +91,7 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 }
 
 func (m *Manager) joinResponse(id uint64) *kvdv1.JoinResponse {
-	resp := &kvdv1.JoinResponse{Manifest: m.Manifest(), NodeId: id}
+	resp := &kvdv1.JoinResponse{Spec: m.Spec(), NodeId: id}
 	resp.Nodes, resp.NodesIndex = m.Nodes()
 	return resp
 }

@@ -25,13 +25,13 @@ func TestRestart(t *testing.T) {
 	})
 	run(t, "wrong incarnation or cluster", func(_ *testing.T, e *env) {
 		n := e.startCluster(3)[1]
-		id := &datadir.Identity{Manifest: proto.CloneOf(n.Manifest()), NodeID: 2}
-		id.Manifest.Nodes[1].Incarnation = 0xabc
+		id := &datadir.Identity{Spec: proto.CloneOf(n.Spec()), NodeID: 2}
+		id.Spec.Nodes[1].Incarnation = 0xabc
 		n.writeIdentity(id)
 		n.requireRefused("0000000000000abc")
-		id.Manifest.ClusterId = strings.Repeat("ab", 16)
+		id.Spec.ClusterId = strings.Repeat("ab", 16)
 		n.writeIdentity(id)
-		n.requireRefused(id.Manifest.GetClusterId(), "--join")
+		n.requireRefused(id.Spec.GetClusterId(), "--join")
 	})
 	run(t, "other cluster at a peer's address", func(_ *testing.T, e *env) {
 		nodes, foreign := e.startCluster(3), e.newNode()
@@ -89,8 +89,8 @@ func TestRestart(t *testing.T) {
 func (n *node) clone(isolated bool) *node {
 	c, id := n.env.newNode(), *n.Identity()
 	if isolated {
-		id.Manifest = proto.CloneOf(id.Manifest)
-		id.Manifest.Nodes[id.NodeID-1].Address = c.addr
+		id.Spec = proto.CloneOf(id.Spec)
+		id.Spec.Nodes[id.NodeID-1].Address = c.addr
 	}
 	c.writeIdentity(&id)
 	return c

@@ -36,7 +36,7 @@ func (m *Manager) Nodes() (nodes []*kvdv1.NodeRecord, index uint64) {
 	if v := m.view.Load(); v != nil {
 		return v.nodes, v.index
 	}
-	return m.Manifest().GetNodes(), bootstrapIndex
+	return m.Spec().GetNodes(), bootstrapIndex
 }
 
 // Node returns the record of a node, or nil if it is unknown.
@@ -119,14 +119,14 @@ func (m *Manager) Peers() (peers []Peer) {
 // identity yet infers this from its own configuration.
 func (m *Manager) Redundant() bool {
 	const minReplicas = 3
-	manifest := m.Manifest()
-	if manifest == nil {
+	spec := m.Spec()
+	if spec == nil {
 		return len(m.cfg.Join) > 0 && m.cfg.Replication >= minReplicas &&
 			(m.cfg.BootstrapExpect == 0 || m.cfg.BootstrapExpect >= minReplicas)
 	}
 	nodes, _ := m.Nodes()
 	members := len(slices.DeleteFunc(slices.Clone(nodes), removed))
-	return members >= minReplicas && max(manifest.GetReplication(), manifest.GetTargetReplication()) >= minReplicas
+	return members >= minReplicas && max(spec.GetReplication(), spec.GetTargetReplication()) >= minReplicas
 }
 
 // succeededAt reports whether the node that replaced r has the given address.

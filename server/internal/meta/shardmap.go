@@ -17,15 +17,15 @@ import (
 // shard's own Raft configuration is authoritative. The desired placement lets a move survive leader
 // changes, and the observed configuration lets a node discover that its replica was removed.
 type ShardMap struct {
-	manifest *kvdv1.Manifest
+	spec     *kvdv1.ClusterSpec
 	onChange func() // must not block
 	known    atomic.Pointer[map[uint32]*kvdv1.ShardRecord]
 }
 
 // NewShardMap returns a shard map that starts from the initial placement derived from cluster
-// manifest m.
-func NewShardMap(m *kvdv1.Manifest, onChange func()) *ShardMap {
-	s := &ShardMap{manifest: m, onChange: onChange}
+// spec m.
+func NewShardMap(m *kvdv1.ClusterSpec, onChange func()) *ShardMap {
+	s := &ShardMap{spec: m, onChange: onChange}
 	s.known.Store(&map[uint32]*kvdv1.ShardRecord{})
 	return s
 }
@@ -41,7 +41,7 @@ func (s *ShardMap) Observed(number uint32) *kvdv1.ShardReport {
 	if r := (*s.known.Load())[number].GetReport(); r != nil {
 		return r
 	}
-	voters, learners := InitialPlacement(s.manifest, uint64(number))
+	voters, learners := InitialPlacement(s.spec, uint64(number))
 	return &kvdv1.ShardReport{Shard: number, ConfigId: 1, Voters: voters, Learners: learners}
 }
 
@@ -100,13 +100,13 @@ func (s *ShardMap) apply(b *engine.Batch, op *kvdv1.ShardOp) error {
 		return r
 	}
 	for _, w := range op.GetPlacements() {
-		if w.GetShard() != 0 && w.GetShard() <= s.manifest.GetShards() && len(w.GetNodes()) > 0 {
+		if w.GetShard() != 0 && w.GetShard() <= s.spec.GetShards() && len(w.GetNodes()) > 0 {
 			record(w.GetShard()).Desired = w
 		}
 	}
 	for _, r := range op.GetReports() {
 		have := next[r.GetShard()].GetReport()
-		if r.GetShard() != 0 && r.GetShard() <= s.manifest.GetShards() &&
+		if r.GetShard() != 0 && r.GetShard() <= s.spec.GetShards() &&
 			len(r.GetVoters()) > 0 && r.GetConfigId() > have.GetConfigId() {
 			record(r.GetShard()).Report = r
 		}
@@ -126,7 +126,7 @@ func (s *ShardMap) apply(b *engine.Batch, op *kvdv1.ShardOp) error {
 const MaxVoters = 5
 
 // InitialPlacement returns the members of a group at bootstrap. Shards are placed round-robin.
-func InitialPlacement(m *kvdv1.Manifest, group uint64) (voters, learners []uint64) {
+func InitialPlacement(m *kvdv1.ClusterSpec, group uint64) (voters, learners []uint64) {
 	n := len(m.GetNodes())
 	want := int(m.GetReplication())
 	if group == 0 {

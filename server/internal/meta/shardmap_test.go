@@ -12,7 +12,7 @@ import (
 // Shards are spread evenly, and every node has a replica of the meta group.
 func TestInitialPlacement(t *testing.T) {
 	for nodes := 1; nodes <= 9; nodes++ {
-		m := &kvdv1.Manifest{Shards: 64, Replication: min(3, OddAtMost(uint32(nodes)))}
+		m := &kvdv1.ClusterSpec{Shards: 64, Replication: min(3, OddAtMost(uint32(nodes)))}
 		for i := range nodes {
 			m.Nodes = append(m.Nodes, &kvdv1.NodeRecord{NodeId: uint64(10 + i)})
 		}

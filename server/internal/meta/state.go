@@ -36,7 +36,7 @@ type State struct {
 }
 
 // Bootstrap adds the initial state of a new cluster to b.
-func Bootstrap(b *engine.Batch, m *kvdv1.Manifest) error {
+func Bootstrap(b *engine.Batch, m *kvdv1.ClusterSpec) error {
 	for _, node := range m.GetNodes() {
 		if err := putNode(b, node); err != nil {
 			return err
@@ -47,8 +47,8 @@ func Bootstrap(b *engine.Batch, m *kvdv1.Manifest) error {
 }
 
 // ResetMembers replaces the registry and the shard map in b with those of the new cluster that the
-// manifest describes.
-func ResetMembers(b *engine.Batch, m *kvdv1.Manifest) (err error) {
+// spec describes.
+func ResetMembers(b *engine.Batch, m *kvdv1.ClusterSpec) (err error) {
 	for _, kind := range []byte{auxNode, auxShard} {
 		err = errors.Join(err, b.ScanAux(kind, nil, nil, func(key, _ []byte) (bool, error) {
 			return true, b.DeleteAux(kind, key)

@@ -26,7 +26,7 @@ type fixture struct {
 	notified uint64 // log index last passed to the registry's onChange callback
 }
 
-var testManifest = &kvdv1.Manifest{Shards: 2, Replication: 1, Nodes: []*kvdv1.NodeRecord{
+var testSpec = &kvdv1.ClusterSpec{Shards: 2, Replication: 1, Nodes: []*kvdv1.NodeRecord{
 	{NodeId: 1, Incarnation: 11, Address: "a:1", State: Active},
 	{NodeId: 2, Incarnation: 12, Address: "b:1", State: Active},
 }}
@@ -40,7 +40,7 @@ func newFixture(t *testing.T) *fixture {
 	f := &fixture{State: State{Store: eng.Group(0)}, t: t, arena: a, index: 1}
 	b, conf := f.Store.NewBatch(), &raftpb.ConfState{Voters: []uint64{1}}
 	require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: conf}))
-	require.NoError(t, Bootstrap(b, testManifest))
+	require.NoError(t, Bootstrap(b, testSpec))
 	require.NoError(t, b.Commit())
 	f.reopen()
 	return f
@@ -48,7 +48,7 @@ func newFixture(t *testing.T) *fixture {
 
 // reopen discards the caches and loads them from the store.
 func (f *fixture) reopen() {
-	f.Namespaces, f.Tokens, f.Shards = NewNamespaces(f.arena), NewTokens(nil), NewShardMap(testManifest, func() {})
+	f.Namespaces, f.Tokens, f.Shards = NewNamespaces(f.arena), NewTokens(nil), NewShardMap(testSpec, func() {})
 	f.Registry = NewRegistry(func(index uint64, _ []*kvdv1.NodeRecord) { f.notified = index })
 	f.machine = fsm.New(0, f.Store, f.State)
 	_, err := f.machine.Open()

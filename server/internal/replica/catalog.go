@@ -147,8 +147,8 @@ func (m *Manager) recoverCatalogLocked() error {
 // initialCatalog returns the replicas assigned at bootstrap. A node that joined later has none.
 func initialCatalog(id *datadir.Identity) catalog {
 	c := catalog{}
-	for shard := uint32(1); shard <= id.Manifest.GetShards(); shard++ {
-		if voters, _ := meta.InitialPlacement(id.Manifest, uint64(shard)); slices.Contains(voters, id.NodeID) {
+	for shard := uint32(1); shard <= id.Spec.GetShards(); shard++ {
+		if voters, _ := meta.InitialPlacement(id.Spec, uint64(shard)); slices.Contains(voters, id.NodeID) {
 			c[shard] = stateOpen
 		}
 	}
@@ -159,7 +159,7 @@ func initialCatalog(id *datadir.Identity) catalog {
 // leave a replica unlisted, but a lost or outdated catalog file can. That replica would never be
 // opened, so its shard would silently lose a voter.
 func (m *Manager) verifyCatalog(c catalog) error {
-	shards := m.env.Identity.Manifest.GetShards()
+	shards := m.env.Identity.Spec.GetShards()
 	for shard := range c {
 		if shard > shards {
 			return dataLoss("%s lists shard %d, but the cluster has %d shards", m.catalogPath(), shard, shards)

@@ -205,7 +205,7 @@ func (m *Manager) openLocked(shard uint32, createdAt uint64) error {
 	}
 	r := &Replica{opened: m.cfg.Clock.Now(), createdAt: createdAt}
 	r.Shard = fsm.NewShard(fsm.ShardConfig{
-		Number: shard, HashSeed: env.Identity.Manifest.GetHashSeed(), NumShards: env.Identity.Manifest.GetShards(),
+		Number: shard, HashSeed: env.Identity.Spec.GetHashSeed(), NumShards: env.Identity.Spec.GetShards(),
 		Store: env.Engine.Group(uint64(shard)), Arena: env.Arena, Record: record, OnChange: m.cfg.OnChange,
 	})
 	r.Raft, err = env.Host.AddGroup(raft.GroupConfig{ID: raft.GroupID(shard), StateMachine: r.StateMachine})
@@ -292,7 +292,7 @@ func (m *Manager) Replica(_ context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.
 		return nil, err
 	}
 	shard := req.GetShard()
-	if shard == 0 || shard > m.env.Identity.Manifest.GetShards() {
+	if shard == 0 || shard > m.env.Identity.Spec.GetShards() {
 		return nil, rpcerr.Invalid("shard %d does not exist", shard)
 	}
 	if req.GetCreate() {

@@ -46,7 +46,7 @@ func (nopApplier) Load(engine.Meta) error { return nil }
 
 func newFixture(t *testing.T) *fixture {
 	f := &fixture{t: t, fs: vfs.NewMem(), clock: clock.NewManual(time.Unix(1, 0)), stop: func() {}}
-	f.identity = datadir.Identity{NodeID: 1, Manifest: &kvdv1.Manifest{
+	f.identity = datadir.Identity{NodeID: 1, Spec: &kvdv1.ClusterSpec{
 		HashSeed: 1, Shards: testShards, Replication: 1, Nodes: []*kvdv1.NodeRecord{{NodeId: 1}, {NodeId: 2}},
 	}}
 	t.Cleanup(func() { f.stop() })

@@ -16,7 +16,7 @@ import (
 
 func (f *fixture) Self() *kvdv1.Identity                      { return &kvdv1.Identity{NodeId: 1} }
 func (f *fixture) Node(uint64) *kvdv1.NodeRecord              { return nil }
-func (f *fixture) Nodes() ([]*kvdv1.NodeRecord, uint64)       { return f.identity.Manifest.GetNodes(), 1 }
+func (f *fixture) Nodes() ([]*kvdv1.NodeRecord, uint64)       { return f.identity.Spec.GetNodes(), 1 }
 func (f *fixture) IsMember(i *kvdv1.Identity, id uint64) bool { return i.GetNodeId() == id }
 
 // fakeCluster implements Placement and Peers with fixed responses.

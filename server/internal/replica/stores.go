@@ -62,7 +62,7 @@ func initialState(id *datadir.Identity, group uint64) engine.Meta {
 	if id.Joined != 0 {
 		return engine.Meta{Conf: conf}
 	}
-	conf.Voters, conf.Learners = meta.InitialPlacement(id.Manifest, group)
+	conf.Voters, conf.Learners = meta.InitialPlacement(id.Spec, group)
 	return engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: conf}
 }
 
@@ -72,7 +72,7 @@ func (m *Manager) writeState(group uint64, first engine.Meta) error {
 	b := m.env.Engine.Group(group).NewBatch()
 	err := b.SetMeta(first)
 	if err == nil && group == 0 && first.Applied > 0 {
-		err = meta.Bootstrap(b, m.env.Identity.Manifest)
+		err = meta.Bootstrap(b, m.env.Identity.Spec)
 	}
 	if err != nil {
 		b.Discard()

@@ -20,7 +20,7 @@ const nodeID = 1
 
 // writeGroup copies replica r into the new engine and makes the new node the group's only voter. If
 // r is nil because no replica survived, the group starts empty.
-func writeGroup(to *engine.Engine, group uint64, r *replica, manifest *kvdv1.Manifest) (err error) {
+func writeGroup(to *engine.Engine, group uint64, r *replica, spec *kvdv1.ClusterSpec) (err error) {
 	switch {
 	case r == nil:
 		r = &replica{group: group, meta: engine.Meta{Applied: 1, AppliedTerm: 1}, last: 1, lastTerm: 1}
@@ -37,7 +37,7 @@ func writeGroup(to *engine.Engine, group uint64, r *replica, manifest *kvdv1.Man
 	state.Conf = &raftpb.ConfState{Voters: []uint64{nodeID}}
 	b := to.Group(group).NewBatch()
 	if err = b.SetMeta(state); err == nil && group == 0 {
-		err = meta.ResetMembers(b, manifest)
+		err = meta.ResetMembers(b, spec)
 	}
 	if err != nil {
 		b.Discard()

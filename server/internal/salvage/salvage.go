@@ -53,7 +53,7 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 	if err := from.open(dirs, report); err != nil {
 		return nil, err
 	}
-	old := from.all[0].id.Manifest
+	old := from.all[0].id.Spec
 	chosen := make([]*replica, old.GetShards()+1)
 	for group := range old.GetShards() + 1 {
 		chosen[group] = choose(group, from.replicas(group, report), report)
@@ -68,11 +68,11 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 	if into == "" {
 		return report, nil
 	}
-	manifest := successor(old)
-	if err := write(ctx, into, manifest, chosen); err != nil {
+	spec := successor(old)
+	if err := write(ctx, into, spec, chosen); err != nil {
 		return nil, fmt.Errorf("write the recovered data to %s: %w; empty that directory before trying again", into, err)
 	}
-	report.ClusterID = manifest.GetClusterId()
+	report.ClusterID = spec.GetClusterId()
 	return report, nil
 }
 
@@ -115,14 +115,14 @@ func inEveryQuorum(replicas []*replica, voters []uint64) bool {
 	return len(missing) <= len(voters)/2
 }
 
-// successor returns the manifest of a one-node cluster that maps keys to the same shards as the old
+// successor returns the spec of a one-node cluster that maps keys to the same shards as the old
 // cluster.
-func successor(old *kvdv1.Manifest) *kvdv1.Manifest {
+func successor(old *kvdv1.ClusterSpec) *kvdv1.ClusterSpec {
 	cfg := membership.Config{
 		Shards: old.GetShards(), Replication: max(old.GetReplication(), old.GetTargetReplication()), Clock: clock.System,
 	}
 	// The node registers its real address when it starts.
-	m := membership.NewManifest(cfg, []*kvdv1.NodeRecord{{Incarnation: membership.RandomID(), Address: "127.0.0.1:0"}})
+	m := membership.NewSpec(cfg, []*kvdv1.NodeRecord{{Incarnation: membership.RandomID(), Address: "127.0.0.1:0"}})
 	m.HashSeed = old.GetHashSeed()
 	m.RecoveredFrom = old.GetClusterId()
 	return m
@@ -130,7 +130,7 @@ func successor(old *kvdv1.Manifest) *kvdv1.Manifest {
 
 // write creates the new data directory. It writes the identity file last, so that no node can start
 // on an incomplete directory.
-func write(ctx context.Context, path string, manifest *kvdv1.Manifest, chosen []*replica) error {
+func write(ctx context.Context, path string, spec *kvdv1.ClusterSpec, chosen []*replica) error {
 	dir, err := datadir.Open(path)
 	if err != nil {
 		return err
@@ -141,14 +141,14 @@ func write(ctx context.Context, path string, manifest *kvdv1.Manifest, chosen []
 		return err
 	}
 	for group, r := range chosen {
-		if err := cmp.Or(writeGroup(e, uint64(group), r, manifest), ctx.Err()); err != nil {
+		if err := cmp.Or(writeGroup(e, uint64(group), r, spec), ctx.Err()); err != nil {
 			return errors.Join(fmt.Errorf("copy shard %d: %w", group, err), e.Close())
 		}
 	}
 	if err := e.Close(); err != nil {
 		return err
 	}
-	return dir.SaveIdentity(&datadir.Identity{Manifest: manifest, NodeID: nodeID, Opened: true})
+	return dir.SaveIdentity(&datadir.Identity{Spec: spec, NodeID: nodeID, Opened: true})
 }
 
 func engineConfig(dir string) engine.Config {

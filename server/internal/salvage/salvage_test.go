@@ -93,8 +93,8 @@ func TestRun(t *testing.T) {
 	for group := range uint64(2) { // shard 2 has no survivor
 		survivor{terms: []uint64{1, 2}, confChange: true}.write(t, e, group)
 	}
-	old := successor(&kvdv1.Manifest{Shards: 2, Replication: 1, HashSeed: 7})
-	require.NoError(t, errors.Join(e.Close(), dir.SaveIdentity(&datadir.Identity{Manifest: old, NodeID: 1, Opened: true})))
+	old := successor(&kvdv1.ClusterSpec{Shards: 2, Replication: 1, HashSeed: 7})
+	require.NoError(t, errors.Join(e.Close(), dir.SaveIdentity(&datadir.Identity{Spec: old, NodeID: 1, Opened: true})))
 
 	_, err = Run(t.Context(), []string{from}, into)
 	require.ErrorIs(t, err, datadir.ErrLocked, "the node is still running")
@@ -107,8 +107,8 @@ func TestRun(t *testing.T) {
 
 	id, err := datadir.ReadIdentity(into)
 	require.NoError(t, err)
-	require.NotEqual(t, old.GetClusterId(), id.Manifest.GetClusterId())
-	require.EqualValues(t, 7, id.Manifest.GetHashSeed(), "keys must stay in their shards")
+	require.NotEqual(t, old.GetClusterId(), id.Spec.GetClusterId())
+	require.EqualValues(t, 7, id.Spec.GetHashSeed(), "keys must stay in their shards")
 	e = openEngine(t, vfs.Default, into)
 	defer func() { require.NoError(t, e.Close()) }()
 	for group, commit := range []uint64{3, 3, 1} {

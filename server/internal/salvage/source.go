@@ -77,8 +77,8 @@ func (s *sources) add(path string, report *Report) error {
 	if id == nil {
 		return cmp.Or(err, errNoData)
 	}
-	cluster := id.Manifest.GetClusterId()
-	if len(s.all) > 0 && s.all[0].id.Manifest.GetClusterId() != cluster {
+	cluster := id.Spec.GetClusterId()
+	if len(s.all) > 0 && s.all[0].id.Spec.GetClusterId() != cluster {
 		return fmt.Errorf("%w: the directory belongs to cluster %s, but %s belongs to a different cluster; recover one cluster at a time",
 			datadir.ErrInvalid, cluster, s.all[0].path)
 	}

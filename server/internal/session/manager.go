@@ -114,8 +114,8 @@ func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) 
 // OpenSession opens a session and serves its event stream until the client or the node ends it.
 func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_OpenSessionServer) error {
 	ctx := stream.Context()
-	manifest := m.cfg.Members.Manifest()
-	if want, have := req.GetClusterId(), manifest.GetClusterId(); want != "" && want != have {
+	spec := m.cfg.Members.Spec()
+	if want, have := req.GetClusterId(), spec.GetClusterId(); want != "" && want != have {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER,
 			"node belongs to cluster %s, but the client expects %s; check the endpoints", have, want)
 	}
@@ -148,10 +148,10 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	_, _, sent, _ := m.cfg.Topology.since(0) // only topology changes after this point are sent as events
 	members, version := m.cfg.Topology.Members()
 	opened := &kvdv1.SessionOpened{
-		SessionId: []byte(s.id), ClusterId: manifest.GetClusterId(), NodeId: m.cfg.Members.NodeID(),
+		SessionId: []byte(s.id), ClusterId: spec.GetClusterId(), NodeId: m.cfg.Members.NodeID(),
 		BootId:      m.cfg.BootID,
 		NamespaceId: ns.GetId(), Origin: ns.GetOrigin(), Immutable: ns.GetImmutable(), OneSided: ns.GetOneSided() && s.canRead,
-		Shards: manifest.GetShards(), HashSeed: manifest.GetHashSeed(), LayoutVersion: layout.Version,
+		Shards: spec.GetShards(), HashSeed: spec.GetHashSeed(), LayoutVersion: layout.Version,
 		MaxKeyBytes: layout.MaxKeySize, MaxInlineBytes: uint32(m.cfg.MaxInlineBytes),
 		HostId: m.cfg.HostID, Transports: m.transportsFor(s), Members: members, MembersVersion: version,
 	}
@@ -282,7 +282,7 @@ func (m *Manager) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.
 		return nil, rpcerr.Invalid("routing request names %d shards; the limit is %d", len(shards), maxRoutesPerRequest)
 	}
 	if len(shards) == 0 {
-		for i := range m.cfg.Members.Manifest().GetShards() {
+		for i := range m.cfg.Members.Spec().GetShards() {
 			shards = append(shards, i+1)
 		}
 	}

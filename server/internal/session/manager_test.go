@@ -25,10 +25,10 @@ func (fakeCluster) NodeID() uint64                         { return 2 }
 func (fakeCluster) AddressOf(uint64) (string, bool)        { return "", false }
 func (fakeCluster) Get(uint32) *replica.Replica            { return nil }
 func (fakeCluster) All() []*replica.Replica                { return nil }
-func (c fakeCluster) Nodes() ([]*kvdv1.NodeRecord, uint64) { return c.Manifest().GetNodes(), 0 }
+func (c fakeCluster) Nodes() ([]*kvdv1.NodeRecord, uint64) { return c.Spec().GetNodes(), 0 }
 
-func (fakeCluster) Manifest() *kvdv1.Manifest {
-	return &kvdv1.Manifest{Shards: 2, Replication: 1, Nodes: []*kvdv1.NodeRecord{{NodeId: 1}}}
+func (fakeCluster) Spec() *kvdv1.ClusterSpec {
+	return &kvdv1.ClusterSpec{Shards: 2, Replication: 1, Nodes: []*kvdv1.NodeRecord{{NodeId: 1}}}
 }
 
 func (fakeCluster) NamespaceByName(_ context.Context, name string) (*kvdv1.NamespaceInfo, error) {
@@ -39,7 +39,7 @@ func newTestManager(t *testing.T) *Manager {
 	var c fakeCluster
 	e, _, _ := newFakeExporter(t)
 	topology := NewTopology(c)
-	topology.Attach(c, meta.NewShardMap(c.Manifest(), func() {}))
+	topology.Attach(c, meta.NewShardMap(c.Spec(), func() {}))
 	return NewManager(Config{
 		Members: c, Namespaces: c, Exporter: e, Topology: topology,
 		Life: lifecycle.New(e.cfg.Logger), Logger: e.cfg.Logger,

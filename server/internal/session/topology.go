@@ -17,7 +17,7 @@ import (
 // Membership is the node's view of the cluster.
 type Membership interface {
 	NodeID() uint64
-	Manifest() *kvdv1.Manifest
+	Spec() *kvdv1.ClusterSpec
 	// Nodes returns the node records and the meta group index at which they were current.
 	Nodes() (nodes []*kvdv1.NodeRecord, index uint64)
 	// AddressOf returns a node's latest known address, which can be newer than the address in the
@@ -213,7 +213,7 @@ func (t *Topology) eventSince(
 // Route returns this node's view of a shard, or nil if the shard does not exist. If the node has a
 // replica, the route includes the location of the namespace's index table.
 func (t *Topology) Route(number, namespace uint32) *kvdv1.Route {
-	if number == 0 || number > t.members.Manifest().GetShards() {
+	if number == 0 || number > t.members.Spec().GetShards() {
 		return nil
 	}
 	r := &kvdv1.Route{Shard: number}
@@ -244,7 +244,7 @@ func (t *Topology) Route(number, namespace uint32) *kvdv1.Route {
 }
 
 // Members returns the cluster's members and the meta group index at which the list was current. The
-// index is 0 if the list comes from the cluster's bootstrap manifest.
+// index is 0 if the list comes from the cluster's bootstrap spec.
 func (t *Topology) Members() (ms []*kvdv1.Member, version uint64) {
 	nodes, index := t.members.Nodes()
 	for _, m := range nodes {

@@ -35,7 +35,7 @@ const (
 	// case Raft retries.
 	outgoingTTL = time.Minute
 	// maxOutgoingAge is the age beyond which an interrupted transfer is not retained, because its
-	// iterator pins engine files.
+	// iterator holds engine files.
 	maxOutgoingAge = time.Hour
 	// maxSenders is the number of nodes that stallTimeout assumes may be sending snapshots to one
 	// receiver at the same time.
