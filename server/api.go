@@ -10,10 +10,13 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
+	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kv"
+	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/quota"
+	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/sweeper"
 )
 
@@ -43,33 +46,31 @@ func LoadTLS(cfg TLSConfig, log *slog.Logger) (*TLS, error) {
 	return t, nil
 }
 
-// openAuth loads the node's credentials and creates the gRPC server, which depends on them.
-func (n *Node) openAuth() (err error) {
-	if n.creds, err = auth.LoadCredentials(n.cfg.Auth, n.cfg.TLS, n.log); err != nil {
-		return configError(err)
+func loadCredentials(cfg Config) (auth.Credentials, error) {
+	creds, err := auth.LoadCredentials(cfg.Auth, cfg.TLS, cfg.Logger)
+	if err != nil {
+		return auth.Credentials{}, configError(err)
 	}
-	if n.cfg.Auth.Mode == AuthTokens && (n.cfg.BootstrapExpect > 0 || len(n.cfg.Join) == 0) && n.creds.RootToken == nil {
-		n.log.Warn("token authentication is enabled without a root token; a new cluster needs --auth-root-token-file")
+	mayBootstrap := cfg.BootstrapExpect > 0 || len(cfg.Join) == 0
+	if cfg.Auth.Mode == AuthTokens && mayBootstrap && creds.RootToken == nil {
+		cfg.Logger.Warn("token authentication is enabled without a root token; a new cluster needs --auth-root-token-file")
 	}
-	n.tokens = meta.NewTokens(n.creds.RootToken)
-	n.cache = cache.New(cache.Config{
-		Origins: n.cfg.Origins, Namespaces: n.metaClient, Members: n.topology.Members, Dial: n.peers.ConnTo,
-		Limiter: n.limiter, Logger: n.log, Metrics: n.metrics.registry,
-	})
-	n.api = grpcapi.New(grpcapi.Config{
+	return creds, nil
+}
+
+func (n *Node) newAPI() *grpcapi.Server {
+	return grpcapi.New(grpcapi.Config{
 		Auth: &auth.Authenticator{
 			Config: n.cfg.Auth, Credentials: n.creds, Tokens: n.tokens, PeerHosts: n.members.Hosts,
 			Life: n.life, Clock: n.cfg.Clock,
 		},
-		Limiter: n.limiter, Members: n.members, Registrar: n.registrar, Gossip: n.gossip, Meta: n.metaClient,
-		Replicas: n.replicas, Snapshots: n.snapshots, Controller: n.controller, Disk: n.disk, Integrity: n.integrity,
-		Sessions: n.sessions, Topology: n.topology, Exporter: n.export, Cache: n.cache, Activity: &n.metrics.activity,
+		Backend: n.backend.Load, Limiter: n.limiter, Members: n.members, Gossip: n.gossip,
+		Disk: n.disk, Exporter: n.export, Activity: &n.metrics.activity,
 		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
 		Version:           n.cfg.Version, MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes,
 		SharedSettings: n.cfg.sharedSettings(),
 		Life:           n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
-	return nil
 }
 
 // sharedSettings returns the settings that must be the same on all nodes, by flag name. It lists
@@ -87,8 +88,45 @@ func (c Config) sharedSettings() map[string]string {
 	}
 }
 
-// openServices creates the key-value service and connects the gRPC server to its backend.
+// openServices creates the services that use the Raft groups, and then makes them available to the
+// gRPC server all at once.
 func (n *Node) openServices() {
+	n.openClusterServices()
+	n.openDataServices()
+	n.backend.Store(&grpcapi.Backend{
+		KV: n.kv, Cache: n.cache, Sessions: n.sessions, Topology: n.topology, Quotas: n.quotas,
+		Meta: n.metaClient, Registrar: n.registrar, Controller: n.controller,
+		Replicas: n.replicas, Snapshots: n.snapshots, Integrity: n.integrity, Host: n.host, Arena: n.arena,
+	})
+}
+
+func (n *Node) openClusterServices() {
+	n.metaClient = &meta.Client{
+		Group: n.host.Group(0), Machine: n.meta, Namespaces: n.namespaces, Tokens: n.tokens,
+		CheckOrigin: func(name string) error { return cache.CheckOrigin(n.members.NodeID(), n.cfg.Origins, name) },
+		Dial:        n.peers.ConnTo, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
+	}
+	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
+	n.controller = controller.New(controller.Config{
+		ReplaceAfter: n.cfg.ReplaceAfter, DisableBalancing: n.cfg.DisableBalancing,
+		Members: n.members, Meta: n.metaClient, Registry: n.registry, ShardMap: n.shardMap,
+		Host: n.host, Arena: n.arena, Disk: n.disk, Replicas: n.replicas.All,
+		Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
+	})
+	n.members.Subscribe(n.controller.Wake)
+}
+
+func (n *Node) openDataServices() {
+	n.sessions = session.NewManager(session.Config{
+		BootID: n.bootID, HostID: n.cfg.HostID, MaxInlineBytes: n.cfg.MaxInlineBytes,
+		OnReads: func(namespace uint32, keys []uint64, bytes uint64) bool {
+			return n.arena.OpenNamespace(namespace).RecordReads(keys, bytes)
+		},
+		Members: n.members, Namespaces: n.metaClient, Exporter: n.export, Topology: n.topology,
+		Life: n.life, Logger: n.log,
+	})
+	n.members.OnConflict(func() { n.sessions.EvictAll("another process has this node's identity") })
+	n.metrics.registry.MustRegister(n.sessions)
 	n.kv = kv.New(kv.Config{
 		Spec: n.members.Spec(), BootID: n.bootID,
 		MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes, WriterTTL: n.cfg.WriterTTL,
@@ -99,9 +137,11 @@ func (n *Node) openServices() {
 		Replicas: n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
-	n.cache.Attach(cache.Backend{
-		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Shards: n.kv, ShardMap: n.shardMap,
-		Arena: n.arena, Disk: n.diskCache,
+	n.cache = cache.New(cache.Config{
+		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Origins: n.cfg.Origins,
+		Namespaces: n.metaClient, Shards: n.kv, ShardMap: n.shardMap, Arena: n.arena, Disk: n.diskCache,
+		Members: n.topology.Members, Dial: n.peers.ConnTo,
+		Limiter: n.limiter, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.quotas = quota.New(quota.Config{
 		NodeID: n.members.NodeID(), Shards: int(n.members.Spec().GetShards()),
@@ -114,7 +154,6 @@ func (n *Node) openServices() {
 		Self: n.members.NodeID(), Replicas: n.replicas, KV: n.kv, Shards: n.shardMap, Dial: n.peers.ConnTo,
 		Life: n.life, Clock: n.cfg.Clock,
 	}, n.cfg.Clock, n.cfg.ChunkGrace)
-	n.api.Attach(grpcapi.Backend{KV: n.kv, Host: n.host, Arena: n.arena, Quotas: n.quotas})
 }
 
 // ShedLoad frees the memory held by client writes that have not been admitted yet, and briefly

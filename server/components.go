@@ -5,11 +5,12 @@ import (
 	"fmt"
 	"time"
 
+	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
-	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/integrity"
@@ -36,42 +37,45 @@ type messageSender interface {
 	SendHeartbeat(raft.NodeID, raft.NodeHeartbeat)
 }
 
-// newNode constructs the components that need neither I/O nor the node's identity in the cluster.
-// Only the simulator sets dialNode.
-func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) *Node {
+// raftTransport implements raft.Transport.
+type raftTransport struct {
+	messageSender
+	// snapshots returns the sender, which reads from the Raft host's groups and so is created after
+	// the host. Raft sends nothing until it is started.
+	snapshots func() *snapshot.Manager
+}
+
+func (t raftTransport) SendSnapshot(to raft.NodeID, g raft.GroupID, m *raftpb.Message, done func(ok bool)) {
+	t.snapshots().SendSnapshot(to, g, m, done)
+}
+
+// newNode loads the node's credentials and constructs the components with which it joins a cluster.
+// They need neither an identity nor storage. Only the simulator sets dialNode.
+func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) (*Node, error) {
+	creds, err := loadCredentials(cfg)
+	if err != nil {
+		return nil, err
+	}
 	limits := admission.DefaultLimits
 	limits.Bytes = cmp.Or(int64(cfg.Memory.Requests()), limits.Bytes)
 	n := &Node{
-		cfg: cfg, log: cfg.Logger, bootID: bootID,
-		life:       lifecycle.New(cfg.Logger),
-		metaClient: &meta.Client{},
-		limiter:    admission.NewLimiter(limits),
-		metrics:    newMetrics(),
-		disk:       datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
+		cfg: cfg, log: cfg.Logger, bootID: bootID, creds: creds,
+		life:    lifecycle.New(cfg.Logger),
+		tokens:  meta.NewTokens(creds.RootToken),
+		limiter: admission.NewLimiter(limits),
+		metrics: newMetrics(),
+		disk:    datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
 	}
-	n.initMembership(dialNode)
-	n.initSessions()
-	n.initReplication()
-	n.controller = controller.New(controller.Config{
-		ReplaceAfter: cfg.ReplaceAfter, DisableBalancing: cfg.DisableBalancing,
-		Members: n.members, Meta: n.metaClient, Disk: n.disk, Replicas: n.replicas.All,
-		Life: n.life, Clock: cfg.Clock, Logger: n.log,
-	})
-	n.members.Subscribe(n.controller.Wake)
-	return n
-}
-
-func (n *Node) initMembership(dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) {
-	cfg := n.cfg
+	n.corruption = integrity.NewAlarm(n.life, n.metrics.registry)
 	n.members = membership.New(membership.Config{
-		BootID: n.bootID, Version: cfg.Version,
+		BootID: bootID, Version: cfg.Version,
 		Join: cfg.Join, BootstrapExpect: cfg.BootstrapExpect, Shards: cfg.Shards, Replication: cfg.Replication,
 		Zone: cfg.Zone, Rack: cfg.Rack, Host: cfg.Host, NoZone: cfg.NoZone, NoRack: cfg.NoRack,
 		BootstrapTimeout: cfg.BootstrapTimeout, DuplicateTimeout: cfg.DuplicateTimeout,
-		OnConflict: func() { n.sessions.EvictAll("another process has this node's identity") },
 		Transport: peer.Config{
+			// Only the Raft host's messages can fail to reach a peer, so the host exists by then.
 			OnUnreachable: func(id raft.NodeID) { n.host.ReportUnreachable(id) },
-			Credentials:   func() []grpc.DialOption { return n.creds.DialOptions() },
+			Credentials:   creds.DialOptions,
 			QueueBytes:    int(cfg.Memory.PeerQueues()),
 			Dial:          cfg.Dial, DialNode: dialNode, Logger: n.log, Metrics: n.metrics.registry,
 		},
@@ -79,46 +83,12 @@ func (n *Node) initMembership(dialNode func(raft.NodeID) (grpc.ClientConnInterfa
 	})
 	n.peers = n.members.Transport()
 	n.gossip = membership.NewGossip(n.members, cfg.Gossip)
-	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
-}
-
-func (n *Node) initSessions() {
-	n.topology = session.NewTopology(n.members)
-	n.members.Subscribe(n.topology.Notify)
 	n.export = session.NewExporter(session.ExporterConfig{
-		Providers: n.cfg.Providers, TransportsByDefault: n.cfg.TransportsByDefault, RequireRDMA: n.cfg.RequireRDMA,
-		ArenaBytes: n.cfg.ArenaBytes, BootID: n.bootID, Clock: n.cfg.Clock, Logger: n.log,
+		Providers: cfg.Providers, TransportsByDefault: cfg.TransportsByDefault, RequireRDMA: cfg.RequireRDMA,
+		ArenaBytes: cfg.ArenaBytes, BootID: bootID, Clock: cfg.Clock, Logger: n.log,
 	})
-	n.sessions = session.NewManager(session.Config{
-		BootID: n.bootID, HostID: n.cfg.HostID, MaxInlineBytes: n.cfg.MaxInlineBytes,
-		OnReads: func(namespace uint32, keys []uint64, bytes uint64) bool {
-			return n.arena.OpenNamespace(namespace).RecordReads(keys, bytes)
-		},
-		Members: n.members, Namespaces: n.metaClient, Exporter: n.export, Topology: n.topology,
-		Life: n.life, Logger: n.log,
-	})
-	n.metrics.registry.MustRegister(n.sessions)
-}
-
-// initReplication constructs the replica and snapshot managers.
-func (n *Node) initReplication() {
-	n.snapshots = snapshot.New(snapshot.Config{
-		Rate: n.cfg.SnapshotRate, Conn: n.peers.ConnTo, Registerer: n.metrics.registry,
-		Lookup:  func(id raft.GroupID) (snapshot.Group, *fsm.StateMachine) { return n.replicas.Group(id) },
-		Members: n.members, Disk: n.disk, Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
-	})
-	n.replicas = replica.NewManager(replica.Config{
-		FS: n.cfg.FS, Dir: n.cfg.DataDir, OnChange: n.topology.Notify,
-		OnRemove: func() {
-			n.snapshots.Sweep()
-			n.integrity.ForgetRemoved()
-		},
-		Members: n.members, Disk: n.disk, Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
-	})
-	n.integrity = integrity.New(integrity.Config{
-		FS: n.cfg.FS, Dir: n.cfg.DataDir, Members: n.members, Replicas: n.replicas, Dial: n.peers.ConnTo,
-		Life: n.life, Logger: n.log, Metrics: n.metrics.registry,
-	})
+	n.api = n.newAPI()
+	return n, nil
 }
 
 func (n *Node) openTransports() error { return configError(n.export.Open(n.members.NodeID())) }
@@ -136,7 +106,7 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 	n.engine, err = engine.Open(engine.Config{
 		Dir: n.cfg.DataDir, FS: n.cfg.FS, CacheBytes: n.cfg.CacheBytes, Logger: n.log,
 		MemTableBytes: n.cfg.Memory.MemTable, LogCacheBytes: int64(n.cfg.Memory.LogCache()),
-		OnSync: n.metrics.onSync, OnCorruption: n.integrity.ReportCorruption, KeepStagings: true,
+		OnSync: n.metrics.onSync, OnCorruption: n.corruption.Raise, KeepStagings: true,
 		MinPayloadBytes: opts.minPayloadBytes, SegmentBytes: opts.segmentBytes,
 		// Check free space whenever the value log grows, because a bulk load can fill the disk
 		// between two periodic checks.
@@ -179,15 +149,12 @@ func groupShare(backlog uint64, shards uint32) uint64 {
 	return min(max(backlog/uint64(shards), 256<<10), 16<<20)
 }
 
-// openGroups creates the Raft host and opens the local replicas. A zero seed selects a random one.
-func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
-	transport := struct {
-		messageSender
-		*snapshot.Sender
-	}{messages, n.snapshots.Sender}
+// newHost returns a Raft host without groups. A zero seed selects a random one.
+func (n *Node) newHost(messages messageSender, seed uint64, onLeaderChange func()) (*raft.Host, error) {
+	transport := raftTransport{messages, func() *snapshot.Manager { return n.snapshots }}
 	backlog := n.cfg.Memory.RaftBacklog()
 	perGroup := groupShare(backlog, n.members.Spec().GetShards())
-	n.host, err = raft.NewHost(raft.Config{
+	return raft.NewHost(raft.Config{
 		NodeID: raft.NodeID(n.members.NodeID()), Log: replica.NewLogStore(n.engine), Transport: transport,
 		Seed: seed, Clock: n.cfg.Clock, Logger: n.log,
 		// Send five heartbeats per election timeout. Every active group sends its own heartbeats,
@@ -202,36 +169,57 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 		Hooks: raft.Hooks{
 			OnLeaderChange: func(g raft.GroupID, leader raft.NodeID, term uint64) {
 				n.metrics.elections.Inc()
-				n.topology.Notify()
+				onLeaderChange()
 			},
-			OnDiverged: n.integrity.ReportDivergence,
+			OnDiverged: func(g raft.GroupID, err error) { n.integrity.ReportDivergence(g, err) },
 			OnFatal:    func(g raft.GroupID, err error) { n.life.Fail(fmt.Errorf("raft group %d failed: %w", g, err)) },
 		},
 	})
+}
+
+// openGroups opens the meta group, the local replicas and the components that maintain them, each
+// after the ones that it uses. The only references to later components are in callbacks for events
+// that cannot occur before Raft starts.
+func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
+	routesChanged := syncutil.NewSignal()
+	placementChanged := syncutil.NewSignal()
+	n.members.Subscribe(routesChanged.Notify)
+	n.host, err = n.newHost(messages, seed, routesChanged.Notify)
 	if err != nil {
 		return err
 	}
-	m := n.members.Spec()
+
 	n.namespaces = meta.NewNamespaces(n.arena)
 	n.registry = meta.NewRegistry(n.members.Update)
-	n.shardMap = meta.NewShardMap(m, func() { n.reconciler.Wake() })
-	n.reconciler = replica.NewReconciler(n.replicas, n.shardMap, n.peers)
-	n.topology.Attach(n.replicas, n.shardMap)
-	n.controller.Open(n.host, n.registry, n.shardMap, n.arena)
+	n.shardMap = meta.NewShardMap(n.members.Spec(), placementChanged.Notify)
 	n.meta = fsm.New(0, n.engine.Group(0), meta.State{
 		Namespaces: n.namespaces, Tokens: n.tokens, Registry: n.registry, Shards: n.shardMap, Store: n.engine.Group(0),
 	})
-	err = n.replicas.Open(replica.Env{
+	n.replicas, err = replica.Open(replica.Config{
+		FS: n.cfg.FS, Dir: n.cfg.DataDir,
 		Identity: n.members.Identity(), Engine: n.engine, Arena: n.arena, Host: n.host, Meta: n.meta,
+		OnChange: routesChanged.Notify,
+		OnRemove: func() {
+			n.snapshots.Sweep()
+			n.integrity.ForgetRemoved()
+		},
+		Members: n.members, Disk: n.disk, Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
 	})
 	if err != nil {
 		return err
 	}
-	*n.metaClient = meta.Client{
-		Group: n.host.Group(0), Machine: n.meta, Namespaces: n.namespaces, Tokens: n.tokens,
-		CheckOrigin: n.cache.CheckOrigin,
-		Dial:        n.peers.ConnTo, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
-	}
-	n.snapshots.Open(n.engine)
-	return n.integrity.Open(n.engine)
+
+	n.reconciler = replica.NewReconciler(n.replicas, n.shardMap, n.peers, placementChanged)
+	n.topology = session.NewTopology(n.members, n.replicas, n.shardMap, routesChanged)
+	n.snapshots = snapshot.Open(snapshot.Config{
+		Rate: n.cfg.SnapshotRate, Engine: n.engine, Conn: n.peers.ConnTo, Registerer: n.metrics.registry,
+		Lookup:  func(id raft.GroupID) (snapshot.Group, *fsm.StateMachine) { return n.replicas.Group(id) },
+		Members: n.members, Disk: n.disk, Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
+	})
+	n.integrity, err = integrity.Open(integrity.Config{
+		FS: n.cfg.FS, Dir: n.cfg.DataDir, Engine: n.engine, Alarm: n.corruption,
+		Members: n.members, Replicas: n.replicas, Dial: n.peers.ConnTo,
+		Life: n.life, Logger: n.log, Metrics: n.metrics.registry,
+	})
+	return err
 }

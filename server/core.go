@@ -65,7 +65,10 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	n := newNode(cfg.Config.withDefaults(), cfg.BootID, cfg.Dial)
+	n, err := newNode(cfg.Config.withDefaults(), cfg.BootID, cfg.Dial)
+	if err != nil {
+		return nil, err
+	}
 	n.members.SetAddress(n.cfg.ListenAddr)
 	n.members.Assume(&datadir.Identity{Spec: cfg.Spec, NodeID: cfg.NodeID, Opened: cfg.Reopened})
 	c := &Core{n: n}
@@ -77,7 +80,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	}
 	openGroups := func() error { return n.openGroups(coreTransport{&cfg}, cfg.Seed) }
 	loadBoots := func() error { return n.members.LoadBoots(n.cfg.FS, n.cfg.DataDir) }
-	for _, step := range []func() error{n.openAuth, loadBoots, n.openTransports, openStorage, openGroups, n.members.RecordBoot} {
+	for _, step := range []func() error{loadBoots, n.openTransports, openStorage, openGroups, n.members.RecordBoot} {
 		if err := step(); err != nil {
 			_ = n.release() // the original error is more useful
 			return nil, err

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -44,48 +45,46 @@ type Node struct {
 	metrics  *metrics
 	stopOnce sync.Once
 
+	// These components exist from the start, because the node needs them to join a cluster.
+	creds      auth.Credentials
+	tokens     *meta.Tokens
+	limiter    *admission.Limiter
+	disk       *datadir.DiskMonitor
+	corruption *integrity.Alarm
+	members    *membership.Manager
+	gossip     *membership.Gossip
+	peers      *peer.Transport
+	export     *session.Exporter
+	api        *grpcapi.Server
+
 	// Storage.
-	dir    *datadir.Dir
-	disk   *datadir.DiskMonitor
-	engine *engine.Engine
-	arena  *arena.Arena
+	dir       *datadir.Dir
+	engine    *engine.Engine
+	arena     *arena.Arena
+	diskCache *diskcache.Cache // nil if no origins are configured
 
-	// Membership.
-	members   *membership.Manager
-	registrar *membership.Registrar
-	gossip    *membership.Gossip
-	peers     *peer.Transport
-
-	// Replication.
+	// The Raft groups and the meta group's replicated state.
 	host       *raft.Host
-	replicas   *replica.Manager
-	reconciler *replica.Reconciler
-	snapshots  *snapshot.Manager
-	integrity  *integrity.Monitor
-	controller *controller.Controller
-
-	// The meta group's replicated state.
 	meta       *fsm.StateMachine
-	metaClient *meta.Client // usable once the groups are open
 	namespaces *meta.Namespaces
 	registry   *meta.Registry
 	shardMap   *meta.ShardMap
-	tokens     *meta.Tokens
+	replicas   *replica.Manager
+	reconciler *replica.Reconciler
+	topology   *session.Topology
+	snapshots  *snapshot.Manager
+	integrity  *integrity.Monitor
 
-	// Cache namespaces.
-	cache     *cache.Service
-	diskCache *diskcache.Cache // nil if no origins are configured
-
-	// Client-facing services.
-	creds    auth.Credentials
-	limiter  *admission.Limiter
-	api      *grpcapi.Server
-	kv       *kv.Service
-	sweeper  *sweeper.Sweeper
-	quotas   *quota.Manager
-	sessions *session.Manager
-	export   *session.Exporter
-	topology *session.Topology
+	// Services.
+	metaClient *meta.Client
+	registrar  *membership.Registrar
+	controller *controller.Controller
+	sessions   *session.Manager
+	kv         *kv.Service
+	cache      *cache.Service
+	quotas     *quota.Manager
+	sweeper    *sweeper.Sweeper
+	backend    atomic.Pointer[grpcapi.Backend] // nil until all of the above exist
 }
 
 // Start locks the data directory, bootstraps or joins the cluster if necessary, and returns once
@@ -103,7 +102,10 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 }
 
 func start(ctx context.Context, cfg Config) (*Node, error) {
-	n := newNode(cfg.withDefaults(), membership.RandomID(), nil)
+	n, err := newNode(cfg.withDefaults(), membership.RandomID(), nil)
+	if err != nil {
+		return nil, err
+	}
 	checkFixed := func(context.Context) error { return cfg.checkFixed(n.members.Spec()) }
 	for _, step := range []func(context.Context) error{n.load, n.enterCluster, checkFixed, n.open, n.serve} {
 		if err := step(ctx); err != nil {
@@ -119,12 +121,9 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 	return n, nil
 }
 
-// load reads the credentials, locks and fences the data directory, and checks all file formats. No
-// device is opened and no stored data is modified before it succeeds.
+// load locks and fences the data directory, and checks all file formats. No device is opened and no
+// stored data is modified before it succeeds.
 func (n *Node) load(ctx context.Context) (err error) {
-	if err := n.openAuth(); err != nil {
-		return err
-	}
 	if n.dir, err = datadir.Open(n.cfg.DataDir); err != nil {
 		return err
 	}
@@ -140,7 +139,7 @@ func (n *Node) load(ctx context.Context) (err error) {
 	if err := n.members.LoadBoots(n.cfg.FS, n.cfg.DataDir); err != nil {
 		return err
 	}
-	if err := n.replicas.CheckFormat(); err != nil {
+	if err := replica.CheckFormat(n.cfg.FS, n.cfg.DataDir); err != nil {
 		return err
 	}
 	return engine.CheckFormat(n.cfg.FS, n.cfg.DataDir)
@@ -314,8 +313,10 @@ func (n *Node) release() error {
 	n.life.Set(lifecycle.Starting)
 	// Invalidate the control records first, so that clients can no longer count this node toward
 	// the quorum for a one-sided read.
-	for _, sh := range n.replicas.All() {
-		sh.Record.Retire()
+	if n.replicas != nil {
+		for _, sh := range n.replicas.All() {
+			sh.Record.Retire()
+		}
 	}
 	n.life.Cancel()
 	errs = append(errs, n.gossip.Close())
@@ -325,10 +326,10 @@ func (n *Node) release() error {
 	if n.host != nil {
 		errs = append(errs, n.host.Close())
 	}
-	if n.api != nil {
-		n.api.Stop()
+	n.api.Stop()
+	if n.snapshots != nil {
+		errs = append(errs, n.snapshots.Close())
 	}
-	errs = append(errs, n.snapshots.Close())
 	n.peers.Close()
 	exportErr := n.export.Close()
 	errs = append(errs, exportErr)
@@ -340,7 +341,7 @@ func (n *Node) release() error {
 		errs = append(errs, n.arena.Close())
 	}
 	if n.engine != nil {
-		if n.meta != nil {
+		if n.replicas != nil {
 			errs = append(errs, n.engine.Flush(), n.replicas.Close())
 		}
 		errs = append(errs, n.engine.Close())

@@ -46,7 +46,7 @@ func (n *Node) join(ctx context.Context) error {
 	var previous *datadir.Quarantine
 	if all := n.dir.Quarantined(); len(all) > 0 {
 		previous = &all[len(all)-1]
-		n.integrity.CountCorruption() // the restart has reset the metrics
+		n.corruption.Count() // the restart has reset the metrics
 		n.life.SetDamaged(errors.New(previous.Reason))
 		defer n.life.SetDamaged(nil)
 	}

@@ -61,6 +61,21 @@ func (n *Notifier) Notify() {
 	}
 }
 
+// Signal wakes one goroutine that receives from it. Unlike a Notifier, it remembers a notification
+// until it is received, so the sender and the receiver can be created in either order.
+type Signal chan struct{}
+
+// NewSignal returns a Signal with no pending notification.
+func NewSignal() Signal { return make(Signal, 1) }
+
+// Notify leaves a notification pending. It does not block.
+func (s Signal) Notify() {
+	select {
+	case s <- struct{}{}:
+	default:
+	}
+}
+
 // Sleep waits for d. It returns false if ctx is done first.
 func Sleep(ctx context.Context, d time.Duration) bool {
 	t := time.NewTimer(d)

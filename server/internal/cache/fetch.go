@@ -140,9 +140,9 @@ func (s *Service) DropChunks(_ context.Context, req *kvdv1.DropChunksRequest) (*
 		if err != nil {
 			return nil, rpcerr.Invalid("%v", err)
 		}
-		for i := int64(0); i < m.Chunks() && s.backend.Disk != nil; i++ {
+		for i := int64(0); i < m.Chunks() && s.cfg.Disk != nil; i++ {
 			key := layout.MakeCacheKey(m.ID, i)
-			s.backend.Disk.Delete(uint64(req.GetNamespaceId()), key[:])
+			s.cfg.Disk.Delete(uint64(req.GetNamespaceId()), key[:])
 			if st != nil {
 				st.dropFromMemory(key)
 			}

@@ -97,8 +97,8 @@ func (n *namespaceMetrics) countRead(tier kvdv1.Tier, bytes int) {
 // served from the origin and the bytes that were not found in memory. The last two count only data
 // sent to clients, so they exclude warm-ups.
 func (s *Service) FillUsage(u *kvdv1.NamespaceUsage) {
-	if s.backend.Disk != nil {
-		u.DiskTierBytes = uint64(s.backend.Disk.Namespaces()[uint64(u.GetNamespaceId())].Bytes)
+	if s.cfg.Disk != nil {
+		u.DiskTierBytes = uint64(s.cfg.Disk.Namespaces()[uint64(u.GetNamespaceId())].Bytes)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

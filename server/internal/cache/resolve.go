@@ -49,7 +49,7 @@ func (s *Service) Resolve(req *kvdv1.ResolveRequest, stream kvdv1.Cache_ResolveS
 		l.result = &kvdv1.ResolveResponse_Result{}
 		l.err = origin.CheckKey(string(k.GetKey()))
 		if l.err == nil {
-			shard := s.backend.Shards.ShardOf(k.GetKey())
+			shard := s.cfg.Shards.ShardOf(k.GetKey())
 			byShard[shard] = append(byShard[shard], l)
 		}
 	}
@@ -177,7 +177,7 @@ func (s *Service) readShard(ctx context.Context, shard uint32, read func(*fsm.Sh
 	if err := ctx.Err(); err != nil {
 		return 0, err
 	}
-	err = s.backend.Shards.ReadShard(ctx, shard, func(sh *fsm.Shard) error {
+	err = s.cfg.Shards.ReadShard(ctx, shard, func(sh *fsm.Shard) error {
 		generation = sh.AppliedIndex()
 		return read(sh)
 	})
@@ -187,5 +187,5 @@ func (s *Service) readShard(ctx context.Context, shard uint32, read func(*fsm.Sh
 func (s *Service) propose(ctx context.Context, shard uint32, op *kvdv1.CacheOp) (fsm.CacheResult, uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
 	defer cancel()
-	return s.backend.Shards.ProposeCache(ctx, shard, op)
+	return s.cfg.Shards.ProposeCache(ctx, shard, op)
 }

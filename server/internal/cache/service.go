@@ -57,8 +57,14 @@ type Shards interface {
 
 // Config configures a Service.
 type Config struct {
+	NodeID     uint64
+	Cluster    *kvdv1.ClusterSpec
 	Origins    []*origin.Origin
 	Namespaces auth.Namespaces
+	Shards     Shards
+	ShardMap   *meta.ShardMap
+	Arena      *arena.Arena
+	Disk       *diskcache.Cache // may be nil if the node has no origins
 	// Members lists the cluster's nodes, and Dial connects to one.
 	Members func() ([]*kvdv1.Member, uint64)
 	Dial    func(raft.NodeID) (grpc.ClientConnInterface, error)
@@ -67,21 +73,10 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// Backend holds the dependencies that become available once the node has opened its storage.
-type Backend struct {
-	NodeID   uint64
-	Cluster  *kvdv1.ClusterSpec
-	Shards   Shards
-	ShardMap *meta.ShardMap
-	Arena    *arena.Arena
-	Disk     *diskcache.Cache // may be nil if the node has no origins
-}
-
 // Service implements kvdv1.CacheServer.
 type Service struct {
 	kvdv1.UnimplementedCacheServer
 	cfg     Config
-	backend Backend
 	sources map[string]*source
 	metrics *metrics
 
@@ -97,7 +92,7 @@ type source struct {
 	slots *semaphore.Weighted
 }
 
-// New returns a Service. Attach must be called before it serves requests.
+// New returns a Service.
 func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	s := &Service{cfg: cfg, sources: map[string]*source{}, metrics: newMetrics(cfg.Metrics)}
@@ -105,21 +100,18 @@ func New(cfg Config) *Service {
 	for _, o := range cfg.Origins {
 		s.sources[o.Name()] = &source{o, semaphore.NewWeighted(maxOriginRequests)}
 	}
+	registerDiskMetrics(cfg.Metrics, cfg.Disk)
 	return s
 }
 
-// Attach supplies the dependencies that exist only once the node has opened its storage.
-func (s *Service) Attach(b Backend) {
-	s.backend = b
-	registerDiskMetrics(s.cfg.Metrics, b.Disk)
-}
-
-// CheckOrigin returns a status error unless this node has the named origin.
-func (s *Service) CheckOrigin(name string) error {
-	if s.sources[name] != nil {
-		return nil
+// CheckOrigin returns a status error unless the given node's origins include the named one.
+func CheckOrigin(node uint64, origins []*origin.Origin, name string) error {
+	for _, o := range origins {
+		if o.Name() == name {
+			return nil
+		}
 	}
-	return rpcerr.Invalid("origin %q is not defined on node %d; start every node with --origin %[1]s=URL", name, s.backend.NodeID)
+	return rpcerr.Invalid("origin %q is not defined on node %d; start every node with --origin %[1]s=URL", name, node)
 }
 
 // open authorizes the caller and returns this node's chunk store for a cache namespace.
@@ -131,7 +123,7 @@ func (s *Service) open(ctx context.Context, want meta.Right, namespace uint32) (
 	if ns.GetOrigin() == "" {
 		return nil, rpcerr.Invalid("namespace %s has no origin", ns.GetName())
 	}
-	if err := s.CheckOrigin(ns.GetOrigin()); err != nil {
+	if err := CheckOrigin(s.cfg.NodeID, s.cfg.Origins, ns.GetOrigin()); err != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "%s", status.Convert(err).Message())
 	}
 	s.mu.Lock()
@@ -139,8 +131,8 @@ func (s *Service) open(ctx context.Context, want meta.Right, namespace uint32) (
 	st := s.mu.stores[namespace]
 	if st == nil {
 		st = &store{
-			namespace: namespace, source: s.sources[ns.GetOrigin()], disk: s.backend.Disk,
-			memory: s.backend.Arena.OpenNamespace(namespace).OpenLocal(),
+			namespace: namespace, source: s.sources[ns.GetOrigin()], disk: s.cfg.Disk,
+			memory: s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
 			counts: s.metrics.forNamespace(ns.GetName()), log: s.cfg.Logger,
 		}
 		s.applyQuota(ns)
@@ -160,15 +152,15 @@ func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), 
 // Reconcile applies the namespaces' storage quotas and frees the chunks of dropped namespaces. Call
 // it periodically.
 func (s *Service) Reconcile(namespaces *meta.Namespaces) {
-	if s.backend.Disk == nil {
+	if s.cfg.Disk == nil {
 		return
 	}
-	s.backend.Disk.Trim()
-	for id := range s.backend.Disk.Namespaces() {
+	s.cfg.Disk.Trim()
+	for id := range s.cfg.Disk.Namespaces() {
 		if ns := namespaces.ByID(uint32(id)); ns != nil {
 			s.applyQuota(ns)
 		} else if namespaces.Dropped(uint32(id)) {
-			s.backend.Disk.DropNamespace(id)
+			s.cfg.Disk.DropNamespace(id)
 		}
 	}
 	s.mu.Lock()
@@ -185,14 +177,14 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
 	members, _ := s.cfg.Members()
 	nodes := uint64(max(len(members), 1))
-	s.backend.Disk.SetQuota(uint64(ns.GetId()), int64((ns.GetStorageQuotaBytes()+nodes-1)/nodes))
+	s.cfg.Disk.SetQuota(uint64(ns.GetId()), int64((ns.GetStorageQuotaBytes()+nodes-1)/nodes))
 }
 
 // manifest builds the manifest of an origin object. Its ID is a cryptographic hash, so that a
 // client cannot craft a request whose ID collides with another object's.
 func (s *Service) manifest(namespace uint32, o origin.Object, generation uint64) layout.Manifest {
 	// The hash seed distinguishes clusters and, unlike the cluster ID, survives quorum recovery.
-	b := binary.AppendUvarint(make([]byte, 0, 256), s.backend.Cluster.GetHashSeed())
+	b := binary.AppendUvarint(make([]byte, 0, 256), s.cfg.Cluster.GetHashSeed())
 	for _, n := range []uint64{uint64(namespace), generation, uint64(o.Size), layout.ChunkSize} {
 		b = binary.AppendUvarint(b, n)
 	}

@@ -28,7 +28,7 @@ func TestManifestIDCoversEveryInput(t *testing.T) {
 		{1, "key", "v", 1, 2, 1},
 		{1, "key", "v", 1, 1, 2},
 	} {
-		s := &Service{backend: Backend{Cluster: &kvdv1.ClusterSpec{HashSeed: in.hashSeed}}}
+		s := &Service{cfg: Config{Cluster: &kvdv1.ClusterSpec{HashSeed: in.hashSeed}}}
 		m := s.manifest(in.namespace, origin.Object{Key: in.key, Version: in.version, Size: in.size}, in.generation)
 		require.False(t, seen[m.ID], "%+v", in)
 		seen[m.ID] = true

@@ -189,7 +189,7 @@ func (s *Service) dropEverywhere(ctx context.Context, req *kvdv1.DropChunksReque
 	parallel(members, syncConcurrency, func(m *kvdv1.Member) {
 		var cc grpc.ClientConnInterface
 		var err error
-		if m.GetNodeId() == s.backend.NodeID {
+		if m.GetNodeId() == s.cfg.NodeID {
 			_, err = s.DropChunks(ctx, req)
 		} else if cc, err = s.cfg.Dial(raft.NodeID(m.GetNodeId())); err == nil {
 			_, err = kvdv1.NewCacheClient(cc).DropChunks(ctx, req)

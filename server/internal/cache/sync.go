@@ -108,8 +108,8 @@ func (j *syncJob) run(ctx context.Context) error {
 		return err
 	}
 	defer release()
-	for i := range j.s.backend.Cluster.GetShards() {
-		j.shards = append(j.shards, shardState{number: i + 1, leader: j.s.backend.NodeID})
+	for i := range j.s.cfg.Cluster.GetShards() {
+		j.shards = append(j.shards, shardState{number: i + 1, leader: j.s.cfg.NodeID})
 	}
 	switch j.req.GetMode() {
 	case kvdv1.SyncRequest_MODE_LIST:
@@ -158,7 +158,7 @@ func (j *syncJob) list(ctx context.Context, first kvdv1.SyncShardRequest_Step) e
 		// overlapped, one batch would delete the manifests of the other.
 		highest = max(highest, o.Key)
 		j.listed.Add(1)
-		objects := &b.objects[j.s.backend.Shards.ShardOf(key)-1]
+		objects := &b.objects[j.s.cfg.Shards.ShardOf(key)-1]
 		*objects = append(*objects, &kvdv1.SyncShardRequest_Object{Key: key, Size: o.Size, Version: []byte(o.Version)})
 		b.bytes += len(key) + len(o.Version) + objectOverhead
 		if b.bytes >= syncBatchBytes {
@@ -238,14 +238,14 @@ func (j *syncJob) step(ctx context.Context, sh *shardState, req *kvdv1.SyncShard
 		}
 		if leader := rpcerr.DetailOf(err).GetLeaderNode(); leader != 0 {
 			sh.leader = leader
-		} else if voters := j.s.backend.ShardMap.Observed(sh.number).GetVoters(); len(voters) > 0 {
+		} else if voters := j.s.cfg.ShardMap.Observed(sh.number).GetVoters(); len(voters) > 0 {
 			sh.leader = voters[try%len(voters)]
 		}
 	}
 }
 
 func (s *Service) syncShardAt(ctx context.Context, node uint64, req *kvdv1.SyncShardRequest) (*kvdv1.SyncShardResponse, error) {
-	if node == s.backend.NodeID {
+	if node == s.cfg.NodeID {
 		return s.SyncShard(ctx, req)
 	}
 	cc, err := s.cfg.Dial(raft.NodeID(node))

@@ -19,6 +19,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
@@ -48,9 +49,13 @@ type Config struct {
 	// DisableBalancing limits the scheduler to repairs and drains until Rebalance is called.
 	DisableBalancing bool
 
-	Members Members
-	Meta    *meta.Client
-	Disk    *datadir.DiskMonitor
+	Members  Members
+	Meta     *meta.Client
+	Registry *meta.Registry
+	ShardMap *meta.ShardMap
+	Host     *raft.Host
+	Arena    *arena.Arena
+	Disk     *datadir.DiskMonitor
 	// Replicas returns the replicas on this node.
 	Replicas func() []*replica.Replica
 
@@ -63,34 +68,19 @@ type Config struct {
 type Controller struct {
 	cfg Config
 
-	// Set by Open.
-	host     *raft.Host
-	registry *meta.Registry
-	shardMap *meta.ShardMap
-	arena    *arena.Arena
-
 	lastPoll    atomic.Pointer[poll] // nil unless this node leads the meta group
 	rebalances  atomic.Int64         // Rebalance requests that the scheduler has not completed
 	problems    []string             // placement problems last logged; used only by the scheduler
-	wake        chan struct{}        // wakes the reconciler
-	reschedule  chan struct{}        // wakes the scheduler
+	wake        syncutil.Signal      // wakes the reconciler
+	reschedule  syncutil.Signal      // wakes the scheduler
 	stateChange chan struct{}        // semaphore that serializes Drain and Decommission
 }
 
-// New returns a Controller. Only Wake and GetReplicaStats may be called before Open.
+// New returns a Controller.
 func New(cfg Config) *Controller {
 	return &Controller{
-		cfg: cfg, wake: make(chan struct{}, 1), reschedule: make(chan struct{}, 1), stateChange: make(chan struct{}, 1),
+		cfg: cfg, wake: syncutil.NewSignal(), reschedule: syncutil.NewSignal(), stateChange: make(chan struct{}, 1),
 	}
-}
-
-// Open supplies the dependencies that exist only once storage is open. It must be called before the
-// node becomes ready.
-func (c *Controller) Open(host *raft.Host, registry *meta.Registry, shardMap *meta.ShardMap, a *arena.Arena) {
-	c.host = host
-	c.registry = registry
-	c.shardMap = shardMap
-	c.arena = a
 }
 
 // Start runs the scheduler and the reconciler until the node stops.
@@ -102,19 +92,15 @@ func (c *Controller) Start() {
 // Wake notifies the scheduler and the reconciler that the node registry has changed. It does not
 // block.
 func (c *Controller) Wake() {
-	for _, loop := range []chan struct{}{c.wake, c.reschedule} {
-		select {
-		case loop <- struct{}{}:
-		default:
-		}
-	}
+	c.wake.Notify()
+	c.reschedule.Notify()
 }
 
 // Replication returns the number of replicas that each shard should have. It grows toward the
 // configured target as nodes join, and does not shrink when they leave.
 func (c *Controller) Replication() int {
 	m := c.cfg.Members.Spec()
-	possible := max(int(meta.OddAtMost(uint32(max(c.registry.Eligible(), 1)))), maxReplicas(c.shards()))
+	possible := max(int(meta.OddAtMost(uint32(max(c.cfg.Registry.Eligible(), 1)))), maxReplicas(c.shards()))
 	return max(int(m.GetReplication()), min(int(m.GetTargetReplication()), possible))
 }
 
@@ -122,7 +108,7 @@ func (c *Controller) shards() []*shard {
 	shards := make([]*shard, c.cfg.Members.Spec().GetShards())
 	for i := range shards {
 		number := uint32(i + 1)
-		shards[i] = &shard{number: number, desired: c.shardMap.Desired(number), recorded: c.shardMap.Observed(number)}
+		shards[i] = &shard{number: number, desired: c.cfg.ShardMap.Desired(number), recorded: c.cfg.ShardMap.Observed(number)}
 	}
 	return shards
 }
@@ -133,7 +119,7 @@ func (c *Controller) view(p *poll) *view {
 	shards := c.shards()
 	addReports(shards, p)
 	return &view{
-		poll: p, nodes: c.registry.Nodes(), shards: shards,
+		poll: p, nodes: c.cfg.Registry.Nodes(), shards: shards,
 		replication: c.Replication(), replaceAfter: c.cfg.ReplaceAfter,
 	}
 }

@@ -103,7 +103,7 @@ func (c *Controller) changeState(ctx context.Context, change *kvdv1.NodeStateCha
 	if err := c.cfg.Meta.Barrier(ctx); err != nil {
 		return err
 	}
-	if err := validateStateChange(c.registry.Nodes(), maxReplicas(c.shards()), change); err != nil {
+	if err := validateStateChange(c.cfg.Registry.Nodes(), maxReplicas(c.shards()), change); err != nil {
 		return err
 	}
 	r, err := c.cfg.Meta.ProposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_StateChange{StateChange: change}})
@@ -177,13 +177,13 @@ func (c *Controller) rebalance(ctx context.Context, req *kvdv1.RebalanceRequest)
 func (c *Controller) TransferLeader(
 	ctx context.Context, req *kvdv1.TransferLeaderRequest,
 ) (*kvdv1.TransferLeaderResponse, error) {
-	g := c.host.Group(raft.GroupID(req.GetShard()))
+	g := c.cfg.Host.Group(raft.GroupID(req.GetShard()))
 	to := req.GetToNode()
 	if g == nil {
 		return nil, rpcerr.NoReplica(req.GetShard())
 	}
 	if st := g.Status(); st.Leading && to != c.cfg.Members.NodeID() {
-		target := c.registry.Find(to)
+		target := c.cfg.Registry.Find(to)
 		if err := validateTransfer(st, to, target.GetState()); err != nil {
 			return nil, err
 		}

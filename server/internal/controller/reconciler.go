@@ -67,14 +67,14 @@ func (c *Controller) reconcileOnce(ctx context.Context) (more bool, err error) {
 		// The leader does not demote itself. It transfers leadership to a node that will remain a
 		// voter. If there is no such node, it first promotes a learner.
 		if to := successor(st, func(id uint64) bool { return !slices.Contains(leaving, id) }); to != 0 {
-			return false, c.host.Group(0).TransferLeader(ctx, to)
+			return false, c.cfg.Host.Group(0).TransferLeader(ctx, to)
 		}
 		change.demote, change.remove = nil, nil
 		if change.none() {
 			return false, nil
 		}
 	}
-	if err := c.host.Group(0).ProposeConfChange(ctx, change.confChange()); err != nil {
+	if err := c.cfg.Host.Group(0).ProposeConfChange(ctx, change.confChange()); err != nil {
 		return false, err
 	}
 	c.cfg.Logger.Info("changed meta group membership",
@@ -84,7 +84,7 @@ func (c *Controller) reconcileOnce(ctx context.Context) (more bool, err error) {
 
 func (c *Controller) nextMetaChange(st raft.Status) metaChange {
 	p := c.lastPoll.Load()
-	return planMeta(c.registry.Nodes(), st.Conf, func(id uint64) metaMember {
+	return planMeta(c.cfg.Registry.Nodes(), st.Conf, func(id uint64) metaMember {
 		if id == c.cfg.Members.NodeID() {
 			return metaMember{live: true, caughtUp: true}
 		}
@@ -99,17 +99,17 @@ func (c *Controller) nextMetaChange(st raft.Status) metaChange {
 // can take over.
 func (c *Controller) shedMetaLeadership(ctx context.Context) error {
 	st := c.metaStatus()
-	state := c.registry.Find(c.cfg.Members.NodeID()).GetState()
+	state := c.cfg.Registry.Find(c.cfg.Members.NodeID()).GetState()
 	if !st.Leading || state != meta.Draining && state != meta.Decommissioning {
 		return nil
 	}
-	to := successor(st, func(id uint64) bool { return c.registry.Find(id).GetState() == meta.Active })
+	to := successor(st, func(id uint64) bool { return c.cfg.Registry.Find(id).GetState() == meta.Active })
 	if to == 0 {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, meta.Timeout)
 	defer cancel()
-	if err := c.host.Group(0).TransferLeader(ctx, to); err != nil {
+	if err := c.cfg.Host.Group(0).TransferLeader(ctx, to); err != nil {
 		return fmt.Errorf("transfer leadership to node %d: %w", to, err)
 	}
 	c.cfg.Logger.Info("transferred meta group leadership because this node is draining", "to", uint64(to))

@@ -8,7 +8,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/meta"
-	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 const (
@@ -25,9 +24,6 @@ func (c *Controller) GetReplicaStats(
 	if err := c.cfg.Members.CheckPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
 		return nil, err
 	}
-	if !c.cfg.Life.Ready() {
-		return nil, rpcerr.ErrStarting
-	}
 	return c.localStats(), nil
 }
 
@@ -38,7 +34,7 @@ func (c *Controller) localStats() *kvdv1.GetReplicaStatsResponse {
 		ReadOnly: c.cfg.Disk.ReadOnlyReason() != "" || c.cfg.Life.Proposals.Closed(),
 		LowDisk:  c.cfg.Disk.Low(),
 	}
-	if c.arena.RecordsLeft() == 0 {
+	if c.cfg.Arena.RecordsLeft() == 0 {
 		resp.AvailableBytes = new(uint64(0))
 	} else if available := c.cfg.Disk.Available(); available < unlimitedBytes {
 		resp.AvailableBytes = &available
@@ -79,7 +75,7 @@ func (c *Controller) poll(ctx context.Context) *poll {
 	var wg sync.WaitGroup
 	var mu sync.Mutex
 	all := map[uint64]*kvdv1.GetReplicaStatsResponse{}
-	for _, node := range c.registry.Nodes() {
+	for _, node := range c.cfg.Registry.Nodes() {
 		if node.GetState() == meta.Removed {
 			continue
 		}

@@ -150,11 +150,11 @@ func (b *backupService) OpenExport(
 	if req.GetShard() == 0 {
 		return b.exportCluster(ctx)
 	}
-	if r := b.cfg.Replicas.Get(req.GetShard()); r != nil && b.backend.Quotas.Purging(r) {
+	if r := b.backend().Replicas.Get(req.GetShard()); r != nil && b.backend().Quotas.Purging(r) {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 500*time.Millisecond,
 			"shard %d is still deleting the keys of a dropped namespace; retry later", r.Number)
 	}
-	snap, err := b.backend.KV.Snapshot(ctx, auth.FromContext(ctx), req.GetShard())
+	snap, err := b.backend().KV.Snapshot(ctx, auth.FromContext(ctx), req.GetShard())
 	if err != nil {
 		return nil, err
 	}
@@ -173,7 +173,7 @@ func (b *backupService) OpenExport(
 
 // exportCluster returns a consistent snapshot of the namespaces and tokens.
 func (b *backupService) exportCluster(ctx context.Context) (resp *kvdv1.OpenExportResponse, err error) {
-	c, err := b.cfg.Meta.Export(ctx)
+	c, err := b.backend().Meta.Export(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -259,12 +259,12 @@ func (b *backupService) CloseExport(
 
 // Import implements kvdv1.BackupServer.
 func (b *backupService) Import(ctx context.Context, req *kvdv1.ImportRequest) (*kvdv1.ImportResponse, error) {
-	return b.backend.KV.Import(ctx, auth.FromContext(ctx), req)
+	return b.backend().KV.Import(ctx, auth.FromContext(ctx), req)
 }
 
 // ImportCluster implements kvdv1.BackupServer.
 func (b *backupService) ImportCluster(
 	ctx context.Context, req *kvdv1.ImportClusterRequest,
 ) (*kvdv1.ImportClusterResponse, error) {
-	return b.cfg.Meta.Import(ctx, req)
+	return b.backend().Meta.Import(ctx, req)
 }

@@ -29,7 +29,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 		Version: s.cfg.Version, Address: s.cfg.Members.Address(),
 	}
 	if ready {
-		resp.Members, _ = s.cfg.Topology.Members()
+		resp.Members, _ = s.backend().Topology.Members()
 	}
 	if !auth.FromContext(ctx).IsOperator() {
 		return resp, nil
@@ -45,13 +45,13 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 		return resp, nil
 	}
 	spec := s.cfg.Members.Spec()
-	a := s.backend.Arena.Stats()
+	a := s.backend().Arena.Stats()
 	resp.Transports = s.cfg.Exporter.Transports()
 	resp.SharedSettings = s.cfg.SharedSettings
 	resp.ReadOnlyReason = s.cfg.Disk.ReadOnlyReason()
 	resp.ReadOnly = resp.ReadOnlyReason != ""
 	resp.ShardCount = spec.GetShards()
-	resp.Replication = uint32(s.cfg.Controller.Replication())
+	resp.Replication = uint32(s.backend().Controller.Replication())
 	resp.TargetReplication = max(spec.GetReplication(), spec.GetTargetReplication())
 	resp.Arena = &kvdv1.ArenaStatus{
 		LimitBytes: s.cfg.ArenaBytes, RegisteredBytes: a.RegisteredBytes, UsedBytes: a.UsedBytes,
@@ -79,7 +79,7 @@ func cpuSeconds() float64 {
 func (s clusterService) ListNamespaces(
 	ctx context.Context, _ *kvdv1.ListNamespacesRequest,
 ) (*kvdv1.ListNamespacesResponse, error) {
-	all, err := s.cfg.Meta.ListNamespaces(ctx)
+	all, err := s.backend().Meta.ListNamespaces(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -96,9 +96,9 @@ func (s clusterService) Usage(ctx context.Context, req *kvdv1.UsageRequest) (*kv
 		return nil, rpcerr.Invalid("usage request excludes %d shards, more than the cluster has", n)
 	}
 	resp := &kvdv1.UsageResponse{}
-	for _, ns := range s.cfg.Meta.Namespaces.List() {
+	for _, ns := range s.backend().Meta.Namespaces.List() {
 		if auth.FromContext(ctx).Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName()) {
-			resp.Namespaces = append(resp.Namespaces, s.backend.Quotas.Usage(ns, req.GetExcludeShards()))
+			resp.Namespaces = append(resp.Namespaces, s.backend().Quotas.Usage(ns, req.GetExcludeShards()))
 		}
 	}
 	return resp, nil
@@ -109,10 +109,10 @@ func (s clusterService) Usage(ctx context.Context, req *kvdv1.UsageRequest) (*kv
 func (s clusterService) RevokeToken(
 	ctx context.Context, req *kvdv1.RevokeTokenRequest,
 ) (*kvdv1.RevokeTokenResponse, error) {
-	if err := s.cfg.Meta.RevokeToken(ctx, req); err != nil {
+	if err := s.backend().Meta.RevokeToken(ctx, req); err != nil {
 		return nil, err
 	}
-	if err := s.cfg.Sessions.AwaitOwner(ctx, req.GetId()); err != nil {
+	if err := s.backend().Sessions.AwaitOwner(ctx, req.GetId()); err != nil {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
 			"the token is revoked, but this node is still closing its sessions")
 	}
@@ -122,59 +122,59 @@ func (s clusterService) RevokeToken(
 func (s clusterService) CreateNamespace(
 	ctx context.Context, req *kvdv1.CreateNamespaceRequest,
 ) (*kvdv1.CreateNamespaceResponse, error) {
-	return s.cfg.Meta.CreateNamespace(ctx, req)
+	return s.backend().Meta.CreateNamespace(ctx, req)
 }
 
 func (s clusterService) UpdateNamespace(
 	ctx context.Context, req *kvdv1.UpdateNamespaceRequest,
 ) (*kvdv1.UpdateNamespaceResponse, error) {
-	return s.cfg.Meta.UpdateNamespace(ctx, req)
+	return s.backend().Meta.UpdateNamespace(ctx, req)
 }
 
 func (s clusterService) DropNamespace(
 	ctx context.Context, req *kvdv1.DropNamespaceRequest,
 ) (*kvdv1.DropNamespaceResponse, error) {
-	return s.cfg.Meta.DropNamespace(ctx, req)
+	return s.backend().Meta.DropNamespace(ctx, req)
 }
 
 func (s clusterService) CreateToken(
 	ctx context.Context, req *kvdv1.CreateTokenRequest,
 ) (*kvdv1.CreateTokenResponse, error) {
-	return s.cfg.Meta.CreateToken(ctx, req)
+	return s.backend().Meta.CreateToken(ctx, req)
 }
 
 func (s clusterService) ListTokens(
 	ctx context.Context, req *kvdv1.ListTokensRequest,
 ) (*kvdv1.ListTokensResponse, error) {
-	return s.cfg.Meta.ListTokens(ctx, req)
+	return s.backend().Meta.ListTokens(ctx, req)
 }
 
 func (s clusterService) RotateKeys(
 	ctx context.Context, req *kvdv1.RotateKeysRequest,
 ) (*kvdv1.RotateKeysResponse, error) {
-	return s.cfg.Sessions.RotateKeys(ctx, req)
+	return s.backend().Sessions.RotateKeys(ctx, req)
 }
 
 func (s clusterService) Members(ctx context.Context, req *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error) {
-	return s.cfg.Controller.Members(ctx, req)
+	return s.backend().Controller.Members(ctx, req)
 }
 
 func (s clusterService) Drain(ctx context.Context, req *kvdv1.DrainRequest) (*kvdv1.DrainResponse, error) {
-	return s.cfg.Controller.Drain(ctx, req)
+	return s.backend().Controller.Drain(ctx, req)
 }
 
 func (s clusterService) Decommission(
 	ctx context.Context, req *kvdv1.DecommissionRequest,
 ) (*kvdv1.DecommissionResponse, error) {
-	return s.cfg.Controller.Decommission(ctx, req)
+	return s.backend().Controller.Decommission(ctx, req)
 }
 
 func (s clusterService) Rebalance(ctx context.Context, req *kvdv1.RebalanceRequest) (*kvdv1.RebalanceResponse, error) {
-	return s.cfg.Controller.Rebalance(ctx, req)
+	return s.backend().Controller.Rebalance(ctx, req)
 }
 
 func (s clusterService) TransferLeader(
 	ctx context.Context, req *kvdv1.TransferLeaderRequest,
 ) (*kvdv1.TransferLeaderResponse, error) {
-	return s.cfg.Controller.TransferLeader(ctx, req)
+	return s.backend().Controller.TransferLeader(ctx, req)
 }

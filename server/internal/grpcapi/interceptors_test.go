@@ -31,11 +31,9 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
-	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/session"
 )
 
 const (
@@ -66,10 +64,10 @@ func newFixture(t *testing.T, mode auth.Mode) *fixture {
 			Config: auth.Config{Mode: mode, AllowPlaintext: true}, Credentials: auth.Credentials{PeerProof: peerProof},
 			PeerHosts: func() []string { return nil },
 		},
-		Limiter:  admission.NewLimiter(admission.DefaultLimits),
-		Members:  membership.New(membership.Config{Life: life, Clock: clock.System, Logger: log}),
-		Sessions: &session.Manager{}, Cache: &cache.Service{}, Integrity: kvdv1.UnimplementedIntegrityServer{},
-		Life: life, Clock: clock.System, Logger: log, Metrics: f.metrics,
+		Limiter: admission.NewLimiter(admission.DefaultLimits),
+		Members: membership.New(membership.Config{Life: life, Clock: clock.System, Logger: log}),
+		Backend: func() *Backend { return nil },
+		Life:    life, Clock: clock.System, Logger: log, Metrics: f.metrics,
 	})
 	f.unauthenticated = connlimit.NewSet(fixtureSlots)
 	f.Serve(l)

@@ -14,21 +14,21 @@ type kvService struct {
 }
 
 func (s kvService) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
-	return s.backend.KV.Get(ctx, auth.FromContext(ctx), req)
+	return s.backend().KV.Get(ctx, auth.FromContext(ctx), req)
 }
 
 func (s kvService) List(ctx context.Context, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
-	return s.backend.KV.List(ctx, auth.FromContext(ctx), req)
+	return s.backend().KV.List(ctx, auth.FromContext(ctx), req)
 }
 
 func (s kvService) Put(ctx context.Context, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
-	return s.backend.KV.Put(ctx, auth.FromContext(ctx), req)
+	return s.backend().KV.Put(ctx, auth.FromContext(ctx), req)
 }
 
 func (s kvService) Delete(ctx context.Context, req *kvdv1.DeleteRequest) (*kvdv1.WriteResponse, error) {
-	return s.backend.KV.Delete(ctx, auth.FromContext(ctx), req)
+	return s.backend().KV.Delete(ctx, auth.FromContext(ctx), req)
 }
 
 func (s kvService) OpenWriter(ctx context.Context, req *kvdv1.OpenWriterRequest) (*kvdv1.OpenWriterResponse, error) {
-	return s.backend.KV.OpenWriter(ctx, auth.FromContext(ctx), req)
+	return s.backend().KV.OpenWriter(ctx, auth.FromContext(ctx), req)
 }

@@ -24,7 +24,7 @@ type monitorService struct {
 func (s monitorService) Activity(context.Context, *kvdv1.ActivityRequest) (*kvdv1.ActivityResponse, error) {
 	return &kvdv1.ActivityResponse{
 		IntervalMs: uint32(activity.Interval.Milliseconds()),
-		Series:     s.cfg.Activity.Series(), Clients: s.cfg.Sessions.Clients(),
+		Series:     s.cfg.Activity.Series(), Clients: s.backend().Sessions.Clients(),
 	}, nil
 }
 

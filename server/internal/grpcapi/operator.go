@@ -20,12 +20,12 @@ func (s operatorService) Shards(_ context.Context, req *kvdv1.ShardsRequest) (*k
 }
 
 func (s operatorService) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv1.ExplainResponse, error) {
-	resp, err := s.backend.KV.Explain(ctx, auth.FromContext(ctx), req)
+	resp, err := s.backend().KV.Explain(ctx, auth.FromContext(ctx), req)
 	if err != nil {
 		return nil, err
 	}
 	resp.NodeId = s.cfg.Members.NodeID()
-	resp.Replica = s.describeReplica(s.backend.KV.ShardOf(req.GetKey()))
+	resp.Replica = s.describeReplica(s.backend().KV.ShardOf(req.GetKey()))
 	return resp, nil
 }
 
@@ -46,7 +46,7 @@ func (s *Server) describeReplicas(shards []uint32) (out []*kvdv1.ShardReplica) {
 // describeReplica returns the status of the local replica of a shard. It returns nil if the node
 // has no replica of the shard.
 func (s *Server) describeReplica(shard uint32) *kvdv1.ShardReplica {
-	g, m := s.cfg.Replicas.Group(raft.GroupID(shard))
+	g, m := s.backend().Replicas.Group(raft.GroupID(shard))
 	if g == nil {
 		return nil
 	}
@@ -68,7 +68,7 @@ func (s *Server) describeReplica(shard uint32) *kvdv1.ShardReplica {
 	if stored, err := m.Store.Meta(); err == nil {
 		r.Keys, r.Bytes = stored.Keys, stored.Bytes
 	}
-	if sh := s.cfg.Replicas.Get(shard); sh != nil {
+	if sh := s.backend().Replicas.Get(shard); sh != nil {
 		for _, sp := range sh.Spaces() {
 			r.ResidentKeys += sp.Stats().Objects
 		}

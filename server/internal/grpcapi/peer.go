@@ -5,6 +5,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/peer"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // peerService implements kvdv1.PeerServer.
@@ -14,17 +15,23 @@ type peerService struct {
 }
 
 func (s peerService) Raft(stream kvdv1.Peer_RaftServer) error {
-	return s.cfg.Members.ServeStream(stream, func() peer.Handler { return s.backend.Host })
+	return s.cfg.Members.ServeStream(stream, func() peer.Handler { return s.backend().Host })
 }
 
 func (s peerService) Snapshot(stream kvdv1.Peer_SnapshotServer) error {
-	return s.cfg.Snapshots.Snapshot(stream)
+	if !s.cfg.Life.Hosting() {
+		return rpcerr.ErrStarting
+	}
+	return s.backend().Snapshots.Snapshot(stream)
 }
 
 func (s peerService) SnapshotProgress(
 	ctx context.Context, req *kvdv1.SnapshotProgressRequest,
 ) (*kvdv1.SnapshotProgressResponse, error) {
-	return s.cfg.Snapshots.SnapshotProgress(ctx, req)
+	if !s.cfg.Life.Hosting() {
+		return nil, rpcerr.ErrStarting
+	}
+	return s.backend().Snapshots.SnapshotProgress(ctx, req)
 }
 
 func (s peerService) Hello(ctx context.Context, req *kvdv1.HelloRequest) (*kvdv1.HelloResponse, error) {
@@ -32,27 +39,30 @@ func (s peerService) Hello(ctx context.Context, req *kvdv1.HelloRequest) (*kvdv1
 }
 
 func (s peerService) Join(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
-	return s.cfg.Registrar.Join(ctx, req)
+	if !s.cfg.Life.Ready() {
+		return s.cfg.Members.JoinWhileStarting(req)
+	}
+	return s.backend().Registrar.Join(ctx, req)
 }
 
 func (s peerService) Announce(ctx context.Context, req *kvdv1.AnnounceRequest) (*kvdv1.AnnounceResponse, error) {
-	return s.cfg.Registrar.Announce(ctx, req)
+	return s.backend().Registrar.Announce(ctx, req)
 }
 
 func (s peerService) Replica(ctx context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.ReplicaResponse, error) {
-	return s.cfg.Replicas.Replica(ctx, req)
+	return s.backend().Replicas.Replica(ctx, req)
 }
 
 func (s peerService) Configuration(
 	ctx context.Context, req *kvdv1.ConfigurationRequest,
 ) (*kvdv1.ConfigurationResponse, error) {
-	return s.cfg.Replicas.Configuration(ctx, req)
+	return s.backend().Replicas.Configuration(ctx, req)
 }
 
 func (s peerService) GetReplicaStats(
 	ctx context.Context, req *kvdv1.GetReplicaStatsRequest,
 ) (*kvdv1.GetReplicaStatsResponse, error) {
-	return s.cfg.Controller.GetReplicaStats(ctx, req)
+	return s.backend().Controller.GetReplicaStats(ctx, req)
 }
 
 // gossipService implements kvdv1.GossipServer.

@@ -45,6 +45,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/quota"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/snapshot"
 	"github.com/kvd-io/kvd/storage/arena"
@@ -68,20 +69,15 @@ type Config struct {
 	Auth    *auth.Authenticator
 	Limiter *admission.Limiter
 
-	Activity   *activity.Recorder
-	Members    *membership.Manager
-	Registrar  *membership.Registrar
-	Gossip     *membership.Gossip
-	Meta       *meta.Client
-	Replicas   *replica.Manager
-	Snapshots  *snapshot.Manager
-	Integrity  kvdv1.IntegrityServer
-	Sessions   *session.Manager
-	Cache      *cache.Service
-	Topology   *session.Topology
-	Exporter   *session.Exporter
-	Controller *controller.Controller
-	Disk       *datadir.DiskMonitor
+	Activity *activity.Recorder
+	// Backend returns nil until the node has opened its storage, and always the same value once it
+	// has. The Server listens before then, because a node gets its identity from its peers. A node
+	// that is hosting or ready has a Backend, so only methods served during startup need to check.
+	Backend  func() *Backend
+	Members  *membership.Manager
+	Gossip   *membership.Gossip
+	Exporter *session.Exporter
+	Disk     *datadir.DiskMonitor
 
 	// StreamWindowBytes limits how much data a client may send on a stream before the server reads
 	// it. The default is peer.WindowBytes.
@@ -100,18 +96,26 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// Backend holds the components that exist only once the node's storage is open.
+// Backend holds the components that need the node's storage.
 type Backend struct {
-	KV     *kv.Service
-	Host   *raft.Host
-	Arena  *arena.Arena
-	Quotas *quota.Manager
+	KV         *kv.Service
+	Cache      *cache.Service
+	Sessions   *session.Manager
+	Topology   *session.Topology
+	Quotas     *quota.Manager
+	Meta       *meta.Client
+	Registrar  *membership.Registrar
+	Controller *controller.Controller
+	Replicas   *replica.Manager
+	Snapshots  *snapshot.Manager
+	Integrity  kvdv1.IntegrityServer
+	Host       *raft.Host
+	Arena      *arena.Arena
 }
 
 // Server is a node's gRPC server.
 type Server struct {
 	cfg     Config
-	backend Backend
 	started time.Time
 	grpc    *grpc.Server // nil until Serve
 
@@ -150,9 +154,7 @@ func New(cfg Config) *Server {
 	}
 }
 
-// Attach supplies the backend. It must be called once, while the node is still in the Starting
-// phase. Handlers use the backend only after they have observed a later phase.
-func (s *Server) Attach(b Backend) { s.backend = b }
+func (s *Server) backend() *Backend { return s.cfg.Backend() }
 
 // Serve accepts connections on l in the background and takes ownership of l.
 func (s *Server) Serve(l net.Listener) {
@@ -199,14 +201,38 @@ func (s *Server) Serve(l net.Listener) {
 func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterKVServer(r, kvService{Server: s})
 	kvdv1.RegisterUploadsServer(r, uploadService{Server: s})
-	kvdv1.RegisterCacheServer(r, s.cfg.Cache)
-	kvdv1.RegisterAccessServer(r, s.cfg.Sessions)
+	s.registerBackend(r, &kvdv1.Cache_ServiceDesc, func(b *Backend) any { return b.Cache })
+	s.registerBackend(r, &kvdv1.Access_ServiceDesc, func(b *Backend) any { return b.Sessions })
 	kvdv1.RegisterClusterServer(r, clusterService{Server: s})
 	kvdv1.RegisterOperatorServer(r, operatorService{Server: s})
-	kvdv1.RegisterIntegrityServer(r, s.cfg.Integrity)
+	s.registerBackend(r, &kvdv1.Integrity_ServiceDesc, func(b *Backend) any { return b.Integrity })
 	kvdv1.RegisterMonitorServer(r, monitorService{Server: s})
 	kvdv1.RegisterPeerServer(r, peerService{Server: s})
 	kvdv1.RegisterGossipServer(r, gossipService{Server: s})
+}
+
+// registerBackend registers a service that a component of the Backend implements. gRPC needs all
+// services before it listens, so each request looks the component up.
+func (s *Server) registerBackend(r grpc.ServiceRegistrar, desc *grpc.ServiceDesc, component func(*Backend) any) {
+	d := *desc
+	d.Methods = slices.Clone(d.Methods)
+	d.Streams = slices.Clone(d.Streams)
+	for i, m := range d.Methods {
+		d.Methods[i].Handler = func(
+			_ any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor,
+		) (any, error) {
+			b := s.backend()
+			if b == nil {
+				return nil, rpcerr.ErrStarting
+			}
+			return m.Handler(component(b), ctx, decode, next)
+		}
+	}
+	// The stream interceptor has already rejected the request if the node is not ready.
+	for i, st := range d.Streams {
+		d.Streams[i].Handler = func(_ any, ss grpc.ServerStream) error { return st.Handler(component(s.backend()), ss) }
+	}
+	r.RegisterService(&d, nil)
 }
 
 // ShedLoad ends all write streams and cancels the unary writes that are still arriving. gRPC

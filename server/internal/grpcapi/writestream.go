@@ -217,11 +217,11 @@ func (w *writeStream) start(sw *streamedWrite, p auth.Principal, frame *kvdv1.Wr
 	}
 	// Deletes, and the puts for which StartPut may block, get their own goroutine.
 	put := frame.GetPut()
-	if ns := w.srv.cfg.Meta.Namespaces.ByID(put.GetNamespaceId()); ns == nil || ns.GetStorageQuotaBytes() != 0 {
+	if ns := w.srv.backend().Meta.Namespaces.ByID(put.GetNamespaceId()); ns == nil || ns.GetStorageQuotaBytes() != 0 {
 		life.Go(func(context.Context) { done(w.execute(p, frame, sw.deadline)) })
 		return nil
 	}
-	proposal, err := w.srv.backend.KV.StartPut(w.ctx, p, put, batch, done)
+	proposal, err := w.srv.backend().KV.StartPut(w.ctx, p, put, batch, done)
 	if err != nil {
 		done(nil, err)
 	}
@@ -238,9 +238,9 @@ func (w *writeStream) execute(p auth.Principal, frame *kvdv1.WriteFrame, deadlin
 	}
 	switch op := frame.GetOp().(type) {
 	case *kvdv1.WriteFrame_Put:
-		return w.srv.backend.KV.Put(ctx, p, op.Put)
+		return w.srv.backend().KV.Put(ctx, p, op.Put)
 	case *kvdv1.WriteFrame_Delete:
-		return w.srv.backend.KV.Delete(ctx, p, op.Delete)
+		return w.srv.backend().KV.Delete(ctx, p, op.Delete)
 	}
 	return nil, rpcerr.Invalid("write frame contains neither a put nor a delete")
 }

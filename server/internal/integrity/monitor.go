@@ -58,6 +58,8 @@ type Replicas interface {
 type Config struct {
 	FS       vfs.FS
 	Dir      string // the data directory
+	Engine   *engine.Engine
+	Alarm    *Alarm
 	Members  Members
 	Replicas Replicas
 	Dial     func(raft.NodeID) (grpc.ClientConnInterface, error)
@@ -69,26 +71,26 @@ type Config struct {
 // Monitor implements kvdv1.IntegrityServer. It is safe for concurrent use.
 type Monitor struct {
 	kvdv1.UnimplementedIntegrityServer
-	cfg         Config
-	engine      *engine.Engine
-	corruptions prometheus.Counter
-	corrupt     chan error // delivers the first corruption to Run
+	cfg Config
 
 	mu       sync.Mutex
 	diverged map[uint32]string // why each shard's replica was halted; stored in divergedFile
 }
 
-// New returns a Monitor. Until Open has been called, only CountCorruption and ReportCorruption may
-// be used.
-func New(cfg Config) *Monitor {
-	m := &Monitor{cfg: cfg, corrupt: make(chan error, 1), diverged: map[uint32]string{}}
-	m.corruptions = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "kvd_corruptions_total", Help: "Times that this node found its data damaged, including the damage that caused its restart.",
-	})
-	cfg.Metrics.MustRegister(m.corruptions, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+// Open returns a Monitor and halts the replicas that diverged before a restart. Raft must not have
+// been started yet.
+func Open(cfg Config) (*Monitor, error) {
+	m := &Monitor{cfg: cfg, diverged: map[uint32]string{}}
+	if err := datadir.ReadRecord(cfg.FS, m.path(), &m.diverged); err != nil {
+		return nil, err
+	}
+	for shard, reason := range m.diverged {
+		m.stopReplica(shard, reason)
+	}
+	cfg.Metrics.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "kvd_replicas_damaged", Help: "Local replicas that have diverged or are in a damaged data directory.",
 	}, m.damagedReplicas))
-	return m
+	return m, nil
 }
 
 func (m *Monitor) damagedReplicas() float64 {
@@ -102,40 +104,12 @@ func (m *Monitor) damagedReplicas() float64 {
 
 func (m *Monitor) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, divergedFile) }
 
-// Open halts the replicas that diverged before a restart. It must be called after the replicas are
-// opened and before Raft starts.
-func (m *Monitor) Open(e *engine.Engine) error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.engine = e
-	if err := datadir.ReadRecord(m.cfg.FS, m.path(), &m.diverged); err != nil {
-		return err
-	}
-	for shard, reason := range m.diverged {
-		m.stopReplica(shard, reason)
-	}
-	return nil
-}
-
-// CountCorruption adds damage that is already being repaired to the metrics.
-func (m *Monitor) CountCorruption() { m.corruptions.Inc() }
-
-// ReportCorruption records that data on the local disk is damaged. It does not block.
-func (m *Monitor) ReportCorruption(err error) {
-	m.corruptions.Inc()
-	m.cfg.Life.SetDamaged(err)
-	select {
-	case m.corrupt <- err:
-	default:
-	}
-}
-
 // Run waits until corruption is reported. It then stops the node with a fatal error, as soon as the
 // other nodes are able to rebuild it.
 func (m *Monitor) Run(ctx context.Context) {
 	select {
 	case <-ctx.Done():
-	case err := <-m.corrupt:
+	case err := <-m.cfg.Alarm.first:
 		m.cfg.Logger.Error("found corrupt data; this node will be rebuilt once its peers have a quorum without it", "err", err)
 		for !m.replaceable(ctx) {
 			if !syncutil.Sleep(ctx, retryInterval) {

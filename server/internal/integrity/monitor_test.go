@@ -71,11 +71,12 @@ func newFixture(t *testing.T, fs vfs.FS, shard *raftpb.ConfState) *fixture {
 		Number: 1, HashSeed: 1, NumShards: 1, Store: e.Group(1), Arena: a, Record: record, OnChange: func() {},
 	})
 	f.shard = &replica.Replica{Shard: s, Raft: add(s.StateMachine, shard)}
-	f.Monitor = New(Config{
-		FS: fs, Dir: "/", Members: f, Replicas: f, Life: lifecycle.New(log), Logger: log,
+	life := lifecycle.New(log)
+	f.Monitor, err = Open(Config{
+		FS: fs, Dir: "/", Engine: e, Alarm: NewAlarm(life, nil), Members: f, Replicas: f, Life: life, Logger: log,
 		Metrics: prometheus.NewRegistry(),
 	})
-	require.NoError(t, f.Open(e))
+	require.NoError(t, err)
 	return f
 }
 
@@ -109,8 +110,8 @@ func TestCorruptionStopsNodeUnlessNeeded(t *testing.T) {
 				if tc.halted {
 					require.NoError(t, f.halt(1, "diverged"))
 				}
-				f.ReportCorruption(engine.ErrCorrupt)
-				f.ReportCorruption(engine.ErrCorrupt) // must not block
+				f.cfg.Alarm.Raise(engine.ErrCorrupt)
+				f.cfg.Alarm.Raise(engine.ErrCorrupt) // must not block
 				require.ErrorIs(t, f.cfg.Life.Damage(), engine.ErrCorrupt)
 				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 				defer cancel()

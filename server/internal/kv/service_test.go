@@ -72,14 +72,13 @@ func newFixture(t *testing.T) *fixture {
 	host, err := raft.NewHost(raft.Config{NodeID: 1, Log: replica.NewLogStore(e), Transport: stub{}, Logger: log})
 	require.NoError(t, err)
 	life := lifecycle.New(log)
-	replicas := replica.NewManager(replica.Config{
+	replicas, err := replica.Open(replica.Config{
 		FS: fs, Dir: "data", OnChange: func() {}, Life: life, Clock: clock.System, Logger: log,
-	})
-	t.Cleanup(func() { require.NoError(t, errors.Join(host.Close(), replicas.Close(), a.Close(), e.Close())) })
-	require.NoError(t, replicas.Open(replica.Env{
 		Identity: &datadir.Identity{NodeID: 1, Spec: spec},
 		Engine:   e, Arena: a, Host: host, Meta: fsm.New(0, e.Group(0), stub{}),
-	}))
+	})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, errors.Join(host.Close(), replicas.Close(), a.Close(), e.Close())) })
 	host.Start()
 	life.Set(lifecycle.Ready)
 	for _, r := range replicas.All() {

@@ -62,7 +62,7 @@ type node struct {
 
 func (e *env) newNode(join ...string) *node {
 	n := &node{env: e, path: e.t.TempDir(), addr: e.net.FreeAddr(), stop: func() {}, config: Config{
-		Join: join, Shards: 2, Replication: 3, Clock: clock.System, OnConflict: func() {},
+		Join: join, Shards: 2, Replication: 3, Clock: clock.System,
 		BootstrapTimeout: testBootstrapTimeout, DuplicateTimeout: testDuplicateTimeout,
 		Lookup: func(_ context.Context, host string) ([]string, error) {
 			return map[string][]string{"seeds.test": {"127.0.0.1"}}[host], nil

@@ -53,9 +53,6 @@ type Config struct {
 
 	// BootID identifies this process. See RandomID.
 	BootID uint64
-	// OnConflict is called when a peer reports another process with this node's identity. It must
-	// revoke all access to the node's memory.
-	OnConflict func()
 	// Transport configures the connections to other nodes. The Manager supplies Self, Record,
 	// Resolve and OnStreamEnd.
 	Transport peer.Config
@@ -78,9 +75,10 @@ type Manager struct {
 	identity   atomic.Pointer[datadir.Identity]
 	candidate  atomic.Pointer[kvdv1.Candidate] // nil unless the node may bootstrap a cluster
 
-	viewMu      sync.Mutex // serializes changes to view and its file, and guards subscribers
+	viewMu      sync.Mutex // serializes changes to view and its file, and guards the callbacks
 	view        atomic.Pointer[view]
 	subscribers []func()
+	onConflict  []func()
 
 	reported sync.Map // node ID to the address that the node reported in a Hello request
 	gossiped sync.Map // node ID to the address it advertises through gossip

@@ -58,6 +58,16 @@ func (r *Registrar) Join(ctx context.Context, req *kvdv1.JoinRequest) (resp *kvd
 	return resp, err
 }
 
+// JoinWhileStarting implements the Join RPC on a node that has not opened the meta group. Such a
+// node can take part in bootstrap, but cannot admit new members.
+func (m *Manager) JoinWhileStarting(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
+	resp, err := m.answerJoin(req)
+	if resp == nil && err == nil {
+		return nil, rpcerr.ErrStarting
+	}
+	return resp, err
+}
+
 // answerJoin handles the join requests that this node can answer without the meta group's leader.
 // It returns (nil, nil) if the request must go to the leader.
 func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
@@ -220,9 +230,6 @@ func validateRecord(r *kvdv1.NodeRecord) error {
 
 // Announce implements kvdv1.PeerServer.
 func (r *Registrar) Announce(ctx context.Context, req *kvdv1.AnnounceRequest) (*kvdv1.AnnounceResponse, error) {
-	if !r.members.cfg.Life.Ready() {
-		return nil, rpcerr.ErrStarting
-	}
 	if err := validateRecord(req.GetNode()); err != nil {
 		return nil, err
 	}

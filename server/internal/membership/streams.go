@@ -167,7 +167,12 @@ func (m *Manager) beginConflict(reporter uint64) {
 	}
 	m.log.Warn("another process has this node's identity; closing client sessions; this node will stop if the conflict persists",
 		"peer", reporter, "directory", m.dir.Path(), "timeout", m.cfg.DuplicateTimeout)
-	m.cfg.OnConflict()
+	m.viewMu.Lock()
+	callbacks := m.onConflict
+	m.viewMu.Unlock()
+	for _, f := range callbacks {
+		f()
+	}
 	m.cfg.Life.Go(func(ctx context.Context) {
 		for ctx.Err() == nil {
 			if evidence, conclusive, err := m.checkWithPeers(ctx); err == nil && evidence == "" && conclusive {

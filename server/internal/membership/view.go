@@ -52,6 +52,14 @@ func (m *Manager) Subscribe(f func()) {
 	m.subscribers = append(m.subscribers, f)
 }
 
+// OnConflict registers f to be called when a peer reports another process with this node's
+// identity. A component that gives access to the node's memory must then revoke it.
+func (m *Manager) OnConflict(f func()) {
+	m.viewMu.Lock()
+	defer m.viewMu.Unlock()
+	m.onConflict = append(m.onConflict, f)
+}
+
 // Update adopts the given copy of the node registry if it is newer than the current one. If the
 // copy marks this node as removed, the node fails.
 func (m *Manager) Update(index uint64, nodes []*kvdv1.NodeRecord) {

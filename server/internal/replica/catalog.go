@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/internal/fsutil"
@@ -86,22 +87,23 @@ func dataLoss(format string, args ...any) error {
 
 func (m *Manager) catalogPath() string { return m.cfg.FS.PathJoin(m.cfg.Dir, catalogFile) }
 
-// loadCatalog returns the stored catalog, or nil if none has been written.
-func (m *Manager) loadCatalog() (catalog, error) {
-	b, err := fsutil.ReadFile(m.cfg.FS, m.catalogPath())
+// loadCatalog returns the catalog stored in dir, or nil if none has been written.
+func loadCatalog(files vfs.FS, dir string) (catalog, error) {
+	path := files.PathJoin(dir, catalogFile)
+	b, err := fsutil.ReadFile(files, path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: read %s: %w", datadir.ErrInvalid, m.catalogPath(), err)
+		return nil, fmt.Errorf("%w: read %s: %w", datadir.ErrInvalid, path, err)
 	}
-	return decodeCatalog(m.catalogPath(), b)
+	return decodeCatalog(path, b)
 }
 
-// CheckFormat returns datadir.ErrInvalid if the catalog is corrupt or has a newer format. It
-// modifies nothing and may be called before Open.
-func (m *Manager) CheckFormat() error {
-	_, err := m.loadCatalog()
+// CheckFormat returns datadir.ErrInvalid if the catalog in dir is corrupt or has a newer format. It
+// modifies nothing.
+func CheckFormat(files vfs.FS, dir string) error {
+	_, err := loadCatalog(files, dir)
 	return err
 }
 
@@ -123,12 +125,12 @@ func (m *Manager) setStateLocked(shard uint32, s state) error {
 // recoverCatalogLocked loads and verifies the catalog, and deletes the replicas whose creation or
 // removal was interrupted by a crash. A leader that still needs one will request it again.
 func (m *Manager) recoverCatalogLocked() error {
-	c, err := m.loadCatalog()
+	c, err := loadCatalog(m.cfg.FS, m.cfg.Dir)
 	if err != nil {
 		return err
 	}
 	if c == nil {
-		c = initialCatalog(m.env.Identity)
+		c = initialCatalog(m.cfg.Identity)
 	}
 	if err := m.verifyCatalog(c); err != nil {
 		return err
@@ -159,14 +161,14 @@ func initialCatalog(id *datadir.Identity) catalog {
 // leave a replica unlisted, but a lost or outdated catalog file can. That replica would never be
 // opened, so its shard would silently lose a voter.
 func (m *Manager) verifyCatalog(c catalog) error {
-	shards := m.env.Identity.Spec.GetShards()
+	shards := m.cfg.Identity.Spec.GetShards()
 	for shard := range c {
 		if shard > shards {
 			return dataLoss("%s lists shard %d, but the cluster has %d shards", m.catalogPath(), shard, shards)
 		}
 	}
 	for shard := uint32(1); shard <= shards; shard++ {
-		stored, err := m.env.Engine.Group(uint64(shard)).Meta()
+		stored, err := m.cfg.Engine.Group(uint64(shard)).Meta()
 		if err != nil {
 			return err
 		}

@@ -45,6 +45,13 @@ type Config struct {
 	// FS and Dir locate the catalog, the file that lists this node's replicas.
 	FS  vfs.FS
 	Dir string
+
+	Identity *datadir.Identity
+	Engine   *engine.Engine
+	Arena    *arena.Arena
+	Host     *raft.Host
+	Meta     *fsm.StateMachine
+
 	// OnChange is called when a replica is added or removed, or when its leadership or
 	// configuration changes. It must not block.
 	OnChange func()
@@ -58,19 +65,9 @@ type Config struct {
 	Logger  *slog.Logger
 }
 
-// Env holds the dependencies that exist only once the node belongs to a cluster.
-type Env struct {
-	Identity *datadir.Identity
-	Engine   *engine.Engine
-	Arena    *arena.Arena
-	Host     *raft.Host
-	Meta     *fsm.StateMachine
-}
-
 // Manager owns the local replicas and implements the Replica and Configuration RPCs.
 type Manager struct {
 	cfg      Config
-	env      Env
 	replicas atomic.Pointer[map[uint32]*Replica] // copy-on-write, under mu
 
 	// mu is held for the whole creation or removal of a replica, including disk I/O.
@@ -80,20 +77,20 @@ type Manager struct {
 	}
 }
 
-// NewManager returns an empty Manager. Open must be called before the node reaches
-// lifecycle.Hosting.
-func NewManager(cfg Config) *Manager {
+// Open adds the meta group and all stored replicas to cfg.Host. It returns datadir.ErrInvalid if
+// replica state has been lost.
+func Open(cfg Config) (*Manager, error) {
 	m := &Manager{cfg: cfg}
 	m.replicas.Store(&map[uint32]*Replica{})
-	return m
+	if err := m.openAll(); err != nil {
+		return nil, err
+	}
+	return m, nil
 }
 
-// Open adds the meta group and all stored replicas to env.Host. It returns datadir.ErrInvalid if
-// replica state has been lost.
-func (m *Manager) Open(env Env) error {
+func (m *Manager) openAll() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.env = env
 	if err := m.recoverCatalogLocked(); err != nil {
 		return err
 	}
@@ -106,7 +103,7 @@ func (m *Manager) Open(env Env) error {
 	if err := m.initStores(groups); err != nil {
 		return err
 	}
-	if _, err := env.Host.AddGroup(raft.GroupConfig{ID: 0, StateMachine: env.Meta}); err != nil {
+	if _, err := m.cfg.Host.AddGroup(raft.GroupConfig{ID: 0, StateMachine: m.cfg.Meta}); err != nil {
 		return fmt.Errorf("open meta group: %w", err)
 	}
 	for _, shard := range groups[1:] {
@@ -131,7 +128,7 @@ func (m *Manager) All() []*Replica {
 // belong to the same replica, and both are nil if there is none.
 func (m *Manager) Group(id raft.GroupID) (*raft.Group, *fsm.StateMachine) {
 	if id == 0 {
-		return m.env.Host.Group(0), m.env.Meta
+		return m.cfg.Host.Group(0), m.cfg.Meta
 	}
 	if r := m.Get(uint32(id)); r != nil && id <= math.MaxUint32 {
 		return r.Raft, r.StateMachine
@@ -141,7 +138,7 @@ func (m *Manager) Group(id raft.GroupID) (*raft.Group, *fsm.StateMachine) {
 
 // groups iterates over all local groups, including the meta group.
 func (m *Manager) groups(yield func(*raft.Group, *fsm.StateMachine) bool) {
-	if m.env.Meta == nil || !yield(m.Group(0)) {
+	if !yield(m.Group(0)) {
 		return
 	}
 	for _, r := range m.All() {
@@ -191,24 +188,23 @@ func (m *Manager) Close() (err error) {
 }
 
 func (m *Manager) openLocked(shard uint32, createdAt uint64) error {
-	env := m.env
-	log, err := env.Engine.OpenLog(uint64(shard))
+	log, err := m.cfg.Engine.OpenLog(uint64(shard))
 	if err != nil {
 		return err
 	}
-	record, err := env.Arena.NewRecord(uint64(shard), env.Identity.NodeID, log.Hard.GetTerm())
+	record, err := m.cfg.Arena.NewRecord(uint64(shard), m.cfg.Identity.NodeID, log.Hard.GetTerm())
 	if err != nil {
 		return err
 	}
-	if env.Arena.RecordsLeft() == 0 {
+	if m.cfg.Arena.RecordsLeft() == 0 {
 		m.cfg.Logger.Warn("all control records (one is used per replica) are used up; this node cannot accept new replicas until it is restarted")
 	}
 	r := &Replica{opened: m.cfg.Clock.Now(), createdAt: createdAt}
 	r.Shard = fsm.NewShard(fsm.ShardConfig{
-		Number: shard, HashSeed: env.Identity.Spec.GetHashSeed(), NumShards: env.Identity.Spec.GetShards(),
-		Store: env.Engine.Group(uint64(shard)), Arena: env.Arena, Record: record, OnChange: m.cfg.OnChange,
+		Number: shard, HashSeed: m.cfg.Identity.Spec.GetHashSeed(), NumShards: m.cfg.Identity.Spec.GetShards(),
+		Store: m.cfg.Engine.Group(uint64(shard)), Arena: m.cfg.Arena, Record: record, OnChange: m.cfg.OnChange,
 	})
-	r.Raft, err = env.Host.AddGroup(raft.GroupConfig{ID: raft.GroupID(shard), StateMachine: r.StateMachine})
+	r.Raft, err = m.cfg.Host.AddGroup(raft.GroupConfig{ID: raft.GroupID(shard), StateMachine: r.StateMachine})
 	if err != nil {
 		record.Retire()
 		return fmt.Errorf("open shard %d: %w", shard, err)
@@ -261,7 +257,7 @@ func (m *Manager) removeLocked(r *Replica) (err error) {
 	}
 	r.Retire()
 	m.publishLocked(r.Number, nil)
-	if err := m.env.Host.RemoveGroup(r.Raft.ID()); err != nil {
+	if err := m.cfg.Host.RemoveGroup(r.Raft.ID()); err != nil {
 		return err
 	}
 	r.FreeMemory()
@@ -292,7 +288,7 @@ func (m *Manager) Replica(_ context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.
 		return nil, err
 	}
 	shard := req.GetShard()
-	if shard == 0 || shard > m.env.Identity.Spec.GetShards() {
+	if shard == 0 || shard > m.cfg.Identity.Spec.GetShards() {
 		return nil, rpcerr.Invalid("shard %d does not exist", shard)
 	}
 	if req.GetCreate() {
@@ -331,7 +327,7 @@ func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
 	// Check disk space after removing the old replica, which may have freed enough.
 	if full := m.cfg.Disk.FullReason(); full != "" {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
-			"cannot create replica of shard %d on node %d: %s", shard, m.env.Identity.NodeID, full)
+			"cannot create replica of shard %d on node %d: %s", shard, m.cfg.Identity.NodeID, full)
 	}
 	if err := m.createLocked(shard, term, configID); err != nil {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "failed to create replica of shard %d: %v", shard, err)

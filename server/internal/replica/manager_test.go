@@ -69,13 +69,21 @@ func (f *fixture) restart() error {
 	require.NoError(f.t, err)
 	life := lifecycle.New(log)
 	life.Set(lifecycle.Ready)
-	f.Manager = NewManager(Config{
+	m, err := Open(Config{
 		FS: f.fs, Dir: "data", OnChange: func() {}, OnRemove: func() {},
+		Identity: &f.identity, Engine: e, Arena: a, Host: host, Meta: fsm.New(0, e.Group(0), nopApplier{}),
 		Members: f, Disk: f, Life: life, Clock: f.clock, Logger: log,
 	})
-	f.stop = func() { require.NoError(f.t, errors.Join(host.Close(), f.Close(), a.Close(), e.Close())) }
-	defer host.Start()
-	return f.Open(Env{&f.identity, e, a, host, fsm.New(0, e.Group(0), nopApplier{})})
+	f.Manager = m
+	f.stop = func() {
+		require.NoError(f.t, host.Close())
+		if m != nil {
+			require.NoError(f.t, m.Close())
+		}
+		require.NoError(f.t, errors.Join(a.Close(), e.Close()))
+	}
+	host.Start()
+	return err
 }
 
 func (f *fixture) create(shard uint32, term, configID uint64) error {
@@ -141,10 +149,10 @@ func TestOpenAfterCrash(t *testing.T) {
 
 		require.Nil(t, f.Get(3))
 		require.NotZero(t, f.Get(1).AppliedIndex())
-		c, err := f.loadCatalog()
+		c, err := loadCatalog(f.fs, "data")
 		require.NoError(t, err)
 		require.Equal(t, catalog{1: stateOpen, 5: stateOpen, 7: stateOpen}, c)
-		log, err := f.env.Engine.OpenLog(3)
+		log, err := f.cfg.Engine.OpenLog(3)
 		require.NoError(t, err)
 		require.Zero(t, log.Last)
 		require.NoError(t, f.create(3, term-1, 1))

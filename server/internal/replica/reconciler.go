@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -48,20 +49,13 @@ type Reconciler struct {
 	m         *Manager
 	placement Placement
 	peers     Peers
-	wake      chan struct{}
+	wake      syncutil.Signal
 }
 
-// NewReconciler returns a Reconciler for the replicas of m.
-func NewReconciler(m *Manager, placement Placement, peers Peers) *Reconciler {
-	return &Reconciler{m: m, placement: placement, peers: peers, wake: make(chan struct{}, 1)}
-}
-
-// Wake makes Run check all shards for pending moves and removals. It does not block.
-func (c *Reconciler) Wake() {
-	select {
-	case c.wake <- struct{}{}:
-	default:
-	}
+// NewReconciler returns a Reconciler for the replicas of m. It checks all shards for pending moves
+// and removals periodically, and whenever wake is notified.
+func NewReconciler(m *Manager, placement Placement, peers Peers, wake syncutil.Signal) *Reconciler {
+	return &Reconciler{m: m, placement: placement, peers: peers, wake: wake}
 }
 
 // Run reconciles all shards concurrently until ctx is done. The scheduler limits how many shards
@@ -123,7 +117,7 @@ func (c *Reconciler) Step(ctx context.Context, r *Replica) error {
 	return c.removeIfObsolete(ctx, r)
 }
 
-func (c *Reconciler) nodeID() uint64 { return c.m.env.Identity.NodeID }
+func (c *Reconciler) nodeID() uint64 { return c.m.cfg.Identity.NodeID }
 
 func (c *Reconciler) plan(r *Replica, st raft.Status) moveStep {
 	step := planMove(c.nodeID(), st.Conf, c.placement.Desired(r.Number), func(id uint64) bool {
@@ -190,7 +184,7 @@ func (c *Reconciler) move(ctx context.Context, r *Replica) error {
 	conf := r.Report()
 	c.m.cfg.Logger.Info("changed the Raft membership of a shard", "shard", r.Number,
 		"voters", conf.GetVoters(), "outgoing_voters", conf.GetVotersOutgoing(), "learners", conf.GetLearners())
-	c.Wake()
+	c.wake.Notify()
 	return nil
 }
 

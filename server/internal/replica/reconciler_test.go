@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 )
@@ -50,7 +51,7 @@ func TestRemovalRequiresLeaderConfirmation(t *testing.T) {
 	require.NoError(t, f.create(2, 1, 1))
 	r := f.Get(2)
 	cluster := &fakeCluster{observed: conf(2, 2)}
-	c := NewReconciler(f.Manager, cluster, cluster)
+	c := NewReconciler(f.Manager, cluster, cluster, syncutil.NewSignal())
 	require.False(t, c.pending(r), "a new replica has a grace period")
 	f.clock.Advance(emptyGracePeriod)
 	cluster.desired = []uint64{1}
@@ -78,7 +79,7 @@ func TestUnresponsiveLearnerIsReplaced(t *testing.T) {
 	r := f.Get(1)
 	testutil.Eventually(t, "the replica leads", func() bool { return r.ServedTerm() != 0 })
 	cluster := &fakeCluster{desired: []uint64{2}, response: &kvdv1.ReplicaResponse{}}
-	c := NewReconciler(f.Manager, cluster, cluster)
+	c := NewReconciler(f.Manager, cluster, cluster, syncutil.NewSignal())
 	step := func() (learners []uint64) {
 		require.NoError(t, c.Step(t.Context(), r))
 		return r.Report().GetLearners()

@@ -12,7 +12,7 @@ import (
 // others have both a Raft log and applied state. A replica that has lost its term or vote must not
 // participate.
 func (m *Manager) initStores(groups []uint64) error {
-	e, id := m.env.Engine, m.env.Identity
+	e, id := m.cfg.Engine, m.cfg.Identity
 	var wrote bool
 	var empty []uint64
 	for _, group := range groups {
@@ -69,10 +69,10 @@ func initialState(id *datadir.Identity, group uint64) engine.Meta {
 // writeState writes a Raft group's initial applied state. The write is not durable until the engine
 // is flushed.
 func (m *Manager) writeState(group uint64, first engine.Meta) error {
-	b := m.env.Engine.Group(group).NewBatch()
+	b := m.cfg.Engine.Group(group).NewBatch()
 	err := b.SetMeta(first)
 	if err == nil && group == 0 && first.Applied > 0 {
-		err = meta.Bootstrap(b, m.env.Identity.Spec)
+		err = meta.Bootstrap(b, m.cfg.Identity.Spec)
 	}
 	if err != nil {
 		b.Discard()
@@ -88,7 +88,7 @@ func (m *Manager) createStores(shard uint32, term uint64) error {
 	if err := m.writeState(uint64(shard), engine.Meta{Conf: &raftpb.ConfState{}}); err != nil {
 		return err
 	}
-	if err := m.env.Engine.Flush(); err != nil {
+	if err := m.cfg.Engine.Flush(); err != nil {
 		return err
 	}
 	return m.resetLog(uint64(shard), term)
@@ -99,7 +99,7 @@ func (m *Manager) destroyLocked(shard uint32) error {
 	if err := m.resetLog(uint64(shard), 0); err != nil {
 		return err
 	}
-	if err := m.env.Engine.Group(uint64(shard)).Destroy(); err != nil {
+	if err := m.cfg.Engine.Group(uint64(shard)).Destroy(); err != nil {
 		return err
 	}
 	return m.setStateLocked(shard, stateAbsent)
@@ -108,7 +108,7 @@ func (m *Manager) destroyLocked(shard uint32) error {
 // resetLog durably deletes a group's Raft log entries. If the stored term is below minTerm, it
 // raises the term and clears the vote. Otherwise it keeps both.
 func (m *Manager) resetLog(group, minTerm uint64) error {
-	log, err := m.env.Engine.OpenLog(group)
+	log, err := m.cfg.Engine.OpenLog(group)
 	if err != nil {
 		return err
 	}
@@ -117,7 +117,7 @@ func (m *Manager) resetLog(group, minTerm uint64) error {
 	if minTerm > term {
 		term, vote = minTerm, 0
 	}
-	b := m.env.Engine.NewLogBatch()
+	b := m.cfg.Engine.NewLogBatch()
 	if err = b.Reset(group, 0, 0); err == nil {
 		err = b.SetHardState(group, &raftpb.HardState{Term: &term, Vote: &vote, Commit: new(uint64(0))})
 	}

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
@@ -38,8 +39,7 @@ func (fakeCluster) NamespaceByName(_ context.Context, name string) (*kvdv1.Names
 func newTestManager(t *testing.T) *Manager {
 	var c fakeCluster
 	e, _, _ := newFakeExporter(t)
-	topology := NewTopology(c)
-	topology.Attach(c, meta.NewShardMap(c.Spec(), func() {}))
+	topology := NewTopology(c, c, meta.NewShardMap(c.Spec(), func() {}), syncutil.NewSignal())
 	return NewManager(Config{
 		Members: c, Namespaces: c, Exporter: e, Topology: topology,
 		Life: lifecycle.New(e.cfg.Logger), Logger: e.cfg.Logger,

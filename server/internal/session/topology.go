@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -43,7 +44,7 @@ type Topology struct {
 	replicas Replicas
 	shardMap *meta.ShardMap
 
-	wake chan struct{} // capacity 1
+	wake syncutil.Signal
 	mu   struct {
 		sync.Mutex
 		seq        uint64 // sequence number of the latest change
@@ -77,28 +78,13 @@ const (
 	idleInterval = time.Second
 )
 
-// NewTopology returns a Topology. Until Attach has been called, only its Notify and Members methods
-// may be used.
-func NewTopology(members Membership) *Topology {
-	t := &Topology{members: members, wake: make(chan struct{}, 1)}
+// NewTopology returns a Topology. The caller notifies wake whenever the topology may have changed.
+func NewTopology(members Membership, replicas Replicas, shardMap *meta.ShardMap, wake syncutil.Signal) *Topology {
+	t := &Topology{members: members, replicas: replicas, shardMap: shardMap, wake: wake}
 	t.mu.changed = make(chan struct{})
 	t.mu.routes = map[uint32]routeState{}
 	t.mu.removed = map[uint32]uint64{}
 	return t
-}
-
-// Attach supplies the replicas and shard map from which routes are computed. They exist only once
-// the node's storage is open.
-func (t *Topology) Attach(replicas Replicas, shardMap *meta.ShardMap) {
-	t.replicas, t.shardMap = replicas, shardMap
-}
-
-// Notify signals that the topology may have changed. It does not block.
-func (t *Topology) Notify() {
-	select {
-	case t.wake <- struct{}{}:
-	default:
-	}
 }
 
 // Run watches for changes to leaders, replicas and members until ctx is done.

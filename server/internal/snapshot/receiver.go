@@ -57,7 +57,6 @@ const (
 // gets a snapshot meant for its predecessor.
 type Receiver struct {
 	cfg           Config
-	engine        *engine.Engine
 	limiter       limiter
 	receivedBytes prometheus.Counter
 
@@ -107,11 +106,9 @@ func (in *incoming) checkpoint() error {
 	return in.staging.Checkpoint(note)
 }
 
-// Open sets the engine that stores snapshots and recovers the partial ones left by the previous
-// process. The local replicas must be open.
-func (r *Receiver) Open(e *engine.Engine) {
-	r.engine = e
-	for _, staging := range e.RecoveredStagings() {
+// recoverPartial retains the partial snapshots that the previous process left on disk.
+func (r *Receiver) recoverPartial() {
+	for _, staging := range r.cfg.Engine.RecoveredStagings() {
 		in := &incoming{staging: staging}
 		_, in.sm = r.cfg.Lookup(raft.GroupID(staging.Group()))
 		if in.sm == nil || json.Unmarshal(staging.Note(), in) != nil {
@@ -351,7 +348,7 @@ func (r *Receiver) openIncoming(
 		return nil, status.Errorf(codes.Aborted,
 			"cannot resume snapshot of group %d at item %d: no matching partial snapshot", sm.ID, h.GetResumeItems())
 	}
-	staging, err := r.engine.NewStaging(sm.ID)
+	staging, err := r.cfg.Engine.NewStaging(sm.ID)
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "prepare to store the incoming snapshot of group %d: %v", sm.ID, err)
 	}

@@ -39,7 +39,7 @@ func TestSendResumes(t *testing.T) {
 	connect(t, src, dst)
 	dst.capacity.Store(1) // the disk is full after the first chunk
 	requireBackoff(t, src.send(t.Context(), 2, 1, snapMessage()), true)
-	require.EqualValues(t, 1, src.logPins.Load())
+	require.EqualValues(t, 1, src.logHolds.Load())
 
 	dst.capacity.Store(math.MaxInt64)
 	require.NoError(t, src.send(t.Context(), 2, 1, snapMessage()))
@@ -88,7 +88,7 @@ func TestSenderRetention(t *testing.T) {
 	require.EqualValues(t, 5, n.Sender.mu.retained[0].sm.ID, "the oldest must be released first")
 	require.NoError(t, n.machines[8].Close())
 	n.Sweep()
-	require.EqualValues(t, maxRetained-1, n.logPins.Load())
+	require.EqualValues(t, maxRetained-1, n.logHolds.Load())
 }
 
 func TestHasPrefix(t *testing.T) {

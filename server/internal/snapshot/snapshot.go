@@ -33,6 +33,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/storage/engine"
 )
 
 const (
@@ -77,6 +78,7 @@ type Config struct {
 	// Conn returns a connection to a peer.
 	Conn func(raft.NodeID) (grpc.ClientConnInterface, error)
 
+	Engine     *engine.Engine
 	Members    Members
 	Disk       Disk
 	Life       *lifecycle.State
@@ -91,8 +93,8 @@ type Manager struct {
 	*Receiver
 }
 
-// New returns a Manager. Open must be called before the node reaches lifecycle.Hosting.
-func New(cfg Config) *Manager {
+// Open returns a Manager that can resume the partial snapshots left by the previous process.
+func Open(cfg Config) *Manager {
 	metrics := promauto.With(cfg.Registerer)
 	counter := func(name, help string) prometheus.Counter {
 		return metrics.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
@@ -113,6 +115,7 @@ func New(cfg Config) *Manager {
 		receivedBytes: counter("kvd_snapshot_received_bytes_total", "Key and value bytes received in snapshots."),
 	}
 	r.mu.streams = map[*fsm.StateMachine]*stream{}
+	r.recoverPartial()
 	return &Manager{s, r}
 }
 

@@ -42,7 +42,7 @@ type testNode struct {
 
 	status   raft.Status
 	stepped  chan *raftpb.Message
-	logPins  atomic.Int64
+	logHolds atomic.Int64
 	received counter
 	capacity atomic.Int64 // the disk is full once this many bytes have been received
 	spare    uint64       // bytes that CanBorrow allows even if the disk is full
@@ -79,13 +79,12 @@ func (n *testNode) start() {
 		n.write(g, 1, nil)
 	}
 	life := lifecycle.New(log)
-	n.Manager = New(Config{
-		Lookup:  func(g raft.GroupID) (Group, *fsm.StateMachine) { return n, n.machines[g] },
-		Conn:    func(raft.NodeID) (grpc.ClientConnInterface, error) { return n.conn, nil },
-		Members: n, Disk: n, Life: life, Clock: n.clock, Logger: log,
+	n.Manager = Open(Config{
+		Lookup: func(g raft.GroupID) (Group, *fsm.StateMachine) { return n, n.machines[g] },
+		Conn:   func(raft.NodeID) (grpc.ClientConnInterface, error) { return n.conn, nil },
+		Engine: n.engine, Members: n, Disk: n, Life: life, Clock: n.clock, Logger: log,
 	})
 	n.receivedBytes = &n.received
-	n.Open(n.engine)
 	life.Set(lifecycle.Hosting)
 	n.stop = func() {
 		life.Cancel()
@@ -94,7 +93,7 @@ func (n *testNode) start() {
 			require.NoError(n.t, sm.Close())
 		}
 		require.NoError(n.t, n.engine.Close())
-		require.Zero(n.t, n.logPins.Load())
+		require.Zero(n.t, n.logHolds.Load())
 	}
 }
 
@@ -162,8 +161,8 @@ func snapMessage() *raftpb.Message {
 
 func (n *testNode) Status() raft.Status                  { return n.status }
 func (n *testNode) Step(m *raftpb.Message)               { n.stepped <- m }
-func (n *testNode) KeepLog(raft.NodeID, uint64)          { n.logPins.Add(1) }
-func (n *testNode) ReleaseLog(raft.NodeID, bool)         { n.logPins.Add(-1) }
+func (n *testNode) KeepLog(raft.NodeID, uint64)          { n.logHolds.Add(1) }
+func (n *testNode) ReleaseLog(raft.NodeID, bool)         { n.logHolds.Add(-1) }
 func (n *testNode) Self() *kvdv1.Identity                { return &kvdv1.Identity{NodeId: n.id} }
 func (n *testNode) Node(id uint64) *kvdv1.NodeRecord     { return &kvdv1.NodeRecord{Incarnation: id} }
 func (n *testNode) HasOtherBoot(id *kvdv1.Identity) bool { return id.GetBootId() != 0 }
