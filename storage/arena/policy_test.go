@@ -291,3 +291,20 @@ func TestRecordReadsIgnoresInvalidTags(t *testing.T) {
 	w.wait(inactiveTicks + 1)
 	require.True(t, w.n.RecordReads(nil, 0))
 }
+
+func TestWouldAdmit(t *testing.T) {
+	const limit, size = 8 << 20, 64 << 10
+	r := newFixture(t, Config{Shards: 1, LimitBytes: limit})
+	hot := Item{Key: []byte("hot"), Value: zeros[:size], Version: 1}
+	s := r.shard("hot")
+	require.True(t, s.WouldAdmit(hot.Key, size), "memory is free")
+
+	r.dataset("a", 2*limit, size, 0).epochs(1)
+	require.False(t, s.WouldAdmit(hot.Key, size), "memory is full")
+	for range maxCount {
+		s.WouldAdmit(hot.Key, size)
+	}
+	require.True(t, s.WouldAdmit(hot.Key, size), "declined reads count")
+	_, resident := s.Admit(hot)
+	require.True(t, resident)
+}

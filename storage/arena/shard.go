@@ -53,6 +53,27 @@ func (s *Shard) Put(it Item) (loc Location, resident bool) { return s.put(it, fa
 // the item only if that is likely to raise the hit ratio.
 func (s *Shard) Admit(it Item) (loc Location, resident bool) { return s.put(it, true) }
 
+// WouldAdmit reports whether Admit is likely to keep a value of the given size. It lets a caller
+// that needs only part of a value avoid loading the rest in vain. If the answer is no, the read
+// counts toward the key's later admission, as if Admit had declined the value.
+func (s *Shard) WouldAdmit(key []byte, size int) bool {
+	n := s.n
+	req := request{class: layout.ClassFor(layout.StoredSize(len(key), size)), key: uint32(s.hash(key).Hi >> 32), miss: true}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	p := n.mu.pools[req.class]
+	if n.mu.history == nil || p == nil || len(p.partial) > 0 {
+		return true
+	}
+	victim, ok := n.victimLocked(p)
+	if !ok || n.admitsLocked(req, victim) {
+		return true
+	}
+	n.accessLocked()
+	n.recordShortageLocked(req)
+	return false
+}
+
 func (s *Shard) put(it Item, miss bool) (loc Location, resident bool) {
 	h := s.hash(it.Key)
 	s.n.mu.Lock()
@@ -113,7 +134,7 @@ func (s *Shard) hash(key []byte) layout.KeyHash {
 // It may temporarily release the lock before linking.
 func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, miss bool) (block, bool) {
 	n := s.n
-	c := layout.ClassFor(layout.ObjectSize(len(it.Key), len(it.Value)))
+	c := layout.ClassFor(layout.StoredSize(len(it.Key), len(it.Value)))
 	if c == 0 || len(it.Key) == 0 || len(it.Key) > layout.MaxKeySize {
 		return block{}, false
 	}

@@ -25,12 +25,18 @@
 //	        8  version: Raft index of the write
 //	       16  expiry in Unix milliseconds, or 0 for none
 //	       24  bits 0..7 flags, 8..15 zero, 16..31 key length, 32..63 value length
-//	       32  key, then value
+//	       32  key, then value, then block checksums
 //
 // The checksum covers everything except the state, plus the object's address and the cluster's
 // seed, so a copy elsewhere does not validate. Only the state changes after an object is written.
 // It shares a word with the checksum, so a torn read cannot pair one object's state with another's
 // data.
+//
+// A value longer than BlockSize is followed by the 8-byte XXH3 hash of each of its blocks. The
+// object's checksum covers these block checksums instead of the value. A reader of the whole value
+// recomputes them. A reader of a part fetches the header, the key, all block checksums and the
+// blocks that it needs, in any order. The header vouches for the block checksums and they vouch for
+// the blocks, so bytes from another object, or from another position in this one, do not validate.
 //
 // # Index bucket
 //

@@ -8,7 +8,7 @@ import (
 )
 
 // Version identifies the memory format. Increment it on any change to the format.
-const Version = 3
+const Version = 4
 
 const (
 	RecordSize     = 64 // bytes of a control record
@@ -18,7 +18,7 @@ const (
 
 	// MaxKeySize is the maximum key length in bytes.
 	MaxKeySize = 4096
-	// MaxObjectSize is the maximum size in bytes of an object, including its header and key.
+	// MaxObjectSize is the maximum size in bytes of an object, as computed by StoredSize.
 	MaxObjectSize = 16 << 20
 
 	// BulkSize is the minimum size in bytes at which a value is kept in memory only by its shard's

@@ -26,7 +26,7 @@ func sample() (Object, Place) {
 }
 
 func encoded(o Object, at Place) []byte {
-	b := aligned((ObjectSize(len(o.Key), len(o.Value)) + 7) &^ 7)
+	b := aligned((StoredSize(len(o.Key), len(o.Value)) + 7) &^ 7)
 	return b[:EncodeObject(b, testSeed, at, o)]
 }
 
@@ -92,7 +92,7 @@ func TestObjectRoundTrip(t *testing.T) {
 
 func TestObjectLargestKeyAndValue(t *testing.T) {
 	_, at := sample()
-	o := Object{Key: make([]byte, MaxKeySize), Value: make([]byte, MaxObjectSize-HeaderSize-MaxKeySize)}
+	o := Object{Key: make([]byte, MaxKeySize), Value: make([]byte, MaxObjectSize-HeaderSize-MaxKeySize-MaxBlockSumsSize)}
 	_, verdict := DecodeObject(encoded(o, at), testSeed, at)
 	require.Equal(t, Valid, verdict)
 	o.Value = append(o.Value, 0)

@@ -10,7 +10,7 @@ import (
 
 const (
 	// ChunkSize is the default size of a chunk in bytes. It is a multiple of the page size and
-	// leaves space for the header and key within the 1 MiB size class.
+	// leaves space for the header, key and block checksums within the 1 MiB size class.
 	ChunkSize = 1<<20 - 4096
 
 	// ChunkPrefix starts the key of every chunk. Keys with this prefix are reserved and sort after

@@ -57,8 +57,14 @@ type Object struct {
 	Value   []byte
 }
 
-// ObjectSize returns the encoded size of an object in bytes.
+// ObjectSize returns the size in bytes of an object's header, key and value, which is what a reader
+// of the whole value fetches. It is also the offset of the object's block checksums.
 func ObjectSize(keyLen, valueLen int) int { return HeaderSize + keyLen + valueLen }
+
+// StoredSize returns the bytes of memory that an object occupies, including its block checksums.
+func StoredSize(keyLen, valueLen int) int {
+	return ObjectSize(keyLen, valueLen) + BlockSumsSize(valueLen)
+}
 
 // StateWord encodes an object's first word from its state and the low 56 bits of its checksum.
 // Sharing a word ties the state to one object even if the block is reused during a read.
@@ -87,7 +93,7 @@ func (h HeaderInfo) Size() int { return HeaderSize + h.KeyLen + h.ValueLen }
 // plausible reports whether the key and value lengths are within their limits.
 func (h *HeaderInfo) plausible() bool {
 	return h.KeyLen > 0 && h.KeyLen <= MaxKeySize &&
-		h.ValueLen >= 0 && h.ValueLen <= MaxObjectSize && ObjectSize(h.KeyLen, h.ValueLen) <= MaxObjectSize
+		h.ValueLen >= 0 && h.ValueLen <= MaxObjectSize && StoredSize(h.KeyLen, h.ValueLen) <= MaxObjectSize
 }
 
 // PeekHeader decodes the header without verifying it, so readers should use it only to decide how
@@ -110,18 +116,18 @@ func (h *HeaderInfo) decode(b []byte) {
 
 // objectSum computes the checksum of an object's address and all its fields except the state.
 // The key and the value are hashed separately so that they can be read into different buffers.
-func objectSum(seed uint64, at Place, sizes, version, expiry uint64, key, value []byte) uint64 {
+func objectSum(seed uint64, at Place, sizes, version, expiry uint64, key []byte, valueSum uint64) uint64 {
 	h := mix(seed, uint64(at.Region))
 	h = mix(h, at.Offset)
 	h = mix(h, sizes)
 	h = mix(h, version)
 	h = mix(h, expiry)
 	h = mix(h, xxh3.Hash(key))
-	return mix(h, xxh3.Hash(value))
+	return mix(h, valueSum)
 }
 
-// EncodeObject writes o to dst in StatePending and returns its size. dst must be 8-byte aligned and
-// at least ObjectSize long. Publish the object with StoreState.
+// EncodeObject writes o to dst in StatePending and returns its ObjectSize. dst must be 8-byte
+// aligned and at least StoredSize long. Publish the object with StoreState.
 //
 // Readers may access dst concurrently, but it must not hold a live object. The checksum is cleared
 // atomically before any other byte changes and stored last, so a partial object never validates.
@@ -136,7 +142,8 @@ func EncodeObject(dst []byte, seed uint64, at Place, o Object) int {
 	binary.LittleEndian.PutUint64(dst[8:], o.Version)
 	binary.LittleEndian.PutUint64(dst[16:], uint64(o.Expiry))
 	binary.LittleEndian.PutUint64(dst[24:], sizes)
-	sum := objectSum(seed, at, sizes, o.Version, uint64(o.Expiry), body[:len(o.Key)], body[len(o.Key):])
+	valueSum := PutBlockSums(dst[size:StoredSize(len(o.Key), len(o.Value))], body[len(o.Key):])
+	sum := objectSum(seed, at, sizes, o.Version, uint64(o.Expiry), body[:len(o.Key)], valueSum)
 	atomic.StoreUint64(word, hostOrder(StateWord(StatePending, sum)))
 	return size
 }
@@ -199,8 +206,18 @@ func (o *Object) Decode(b []byte, seed uint64, at Place) Verdict {
 // address. The first holds the header and key, and the second the value. They may come from
 // separate READs.
 func VerifyObject(head, value []byte, seed uint64, at Place) bool {
+	return verifyHead(head, ValueSum(value), seed, at)
+}
+
+// VerifyBlockSums is like VerifyObject, for a reader that fetched the object's block checksums
+// instead of its value. If it returns true, VerifyBlocks can verify any part of the value.
+func VerifyBlockSums(head, sums []byte, seed uint64, at Place) bool {
+	return verifyHead(head, SumOfBlockSums(sums), seed, at)
+}
+
+func verifyHead(head []byte, valueSum, seed uint64, at Place) bool {
 	le := binary.LittleEndian
-	sum := objectSum(seed, at, le.Uint64(head[24:]), le.Uint64(head[8:]), le.Uint64(head[16:]), head[HeaderSize:], value)
+	sum := objectSum(seed, at, le.Uint64(head[24:]), le.Uint64(head[8:]), le.Uint64(head[16:]), head[HeaderSize:], valueSum)
 	return StateWord(0, sum) == WithState(le.Uint64(head), 0) || chaos.Broken(chaos.ChecksumIgnored)
 }
 
