@@ -4,6 +4,7 @@
 // Chunks are appended to segments, each of which belongs to one namespace. Nothing is synced.
 // Instead, every read verifies a checksum that covers the chunk's ID and data, so whatever a crash
 // or a bad disk leaves behind is at worst a miss. Opening a cache reads only the index files.
+// As in memory, a chunk is followed by its block checksums, so part of it can be read and verified.
 //
 // Eviction removes the least recently used segment. This suits training jobs, which read a dataset
 // once per epoch in random order. If the dataset does not fit, LRU over single chunks would evict
@@ -27,6 +28,7 @@ import (
 	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // MemoryPerEntry is the approximate number of bytes of memory that a stored chunk takes.
@@ -62,6 +64,7 @@ type Stats struct {
 	Entries int
 
 	Hits, Misses uint64
+	ReadBytes    uint64 // bytes that hits read from the files
 	Evictions    uint64 // chunks removed to make room
 	Corruptions  uint64 // chunks that were unreadable or failed their checksum
 	WriteErrors  uint64
@@ -102,6 +105,7 @@ type Cache struct {
 
 	clock                                             atomic.Uint64 // counts accesses, for LRU eviction
 	hits, misses, evictions, corruptions, writeErrors atomic.Uint64
+	readBytes                                         atomic.Uint64
 }
 
 // Open opens the cache in cfg.Dir. It discards unreadable segments and evicts chunks until the
@@ -211,28 +215,35 @@ func (c *Cache) Contains(ns uint64, id []byte) bool {
 	return s != nil
 }
 
-// Get reads a chunk into dst, which must have the chunk's length, and reports whether it succeeded.
-// A damaged chunk is deleted and reported as a miss. After a miss, dst is undefined.
-func (c *Cache) Get(ns uint64, id, dst []byte) bool {
+// Get reads a whole chunk into dst, which must have the chunk's length. See ReadAt.
+func (c *Cache) Get(ns uint64, id, dst []byte) bool { return c.ReadAt(ns, id, len(dst), dst, 0) }
+
+// ReadAt reads len(dst) bytes at offset off of a chunk, and reports whether it succeeded. The range
+// must lie within size, the chunk's length. Only the blocks that hold the range are read and
+// verified. A damaged chunk is deleted and reported as a miss. After a miss, dst is undefined.
+func (c *Cache) ReadAt(ns uint64, id []byte, size int, dst []byte, off int) bool {
 	key, salt := hashID(ns, id)
-	if s, slot, e := c.find(key); s != nil && int(e.length) == len(dst) {
-		_, err := s.data.ReadAt(dst, int64(e.offset))
-		if err == nil && xxh3.Hash(dst)^salt == e.checksum {
-			c.touch(s)
-			c.hits.Add(1)
-			return true
-		}
-		c.writeMu.Lock()
-		defer c.writeMu.Unlock()
-		// If the entry is already gone, the read failed because of a concurrent eviction or
-		// deletion, not corruption.
-		if c.deleteEntry(s, slot) {
-			c.corruptions.Add(1)
-			c.log.Warn("discarded a damaged chunk of the disk tier", "file", s.data.Name(),
-				"offset", e.offset, "err", cmp.Or(err, errors.New("checksum mismatch")))
-		}
+	s, slot, e := c.find(key)
+	if s == nil || int(e.length) != size {
+		c.misses.Add(1)
+		return false
+	}
+	n, err := s.read(e, e.checksum^salt, dst, off)
+	if err == nil {
+		c.touch(s)
+		c.hits.Add(1)
+		c.readBytes.Add(uint64(n))
+		return true
 	}
 	c.misses.Add(1)
+	c.writeMu.Lock()
+	defer c.writeMu.Unlock()
+	// If the entry is already gone, the read failed because of a concurrent eviction or deletion,
+	// not corruption.
+	if c.deleteEntry(s, slot) {
+		c.corruptions.Add(1)
+		c.log.Warn("discarded a damaged chunk of the disk tier", "file", s.data.Name(), "offset", e.offset, "err", err)
+	}
 	return false
 }
 
@@ -240,7 +251,8 @@ func (c *Cache) Get(ns uint64, id, dst []byte) bool {
 // chunk was not stored; the cache remains usable.
 func (c *Cache) Put(ns uint64, id, data []byte) error {
 	key, salt := hashID(ns, id)
-	e := entry{key: key, checksum: xxh3.Hash(data) ^ salt, length: uint32(len(data))}
+	sums := make([]byte, layout.BlockSumsSize(len(data)))
+	e := entry{key: key, checksum: layout.PutBlockSums(sums, data) ^ salt, length: uint32(len(data))}
 
 	c.writeMu.Lock()
 	defer c.writeMu.Unlock()
@@ -253,9 +265,9 @@ func (c *Cache) Put(ns uint64, id, data []byte) error {
 		}
 		c.deleteEntry(s, slot) // the old entry is damaged or belongs to another ID with the same hash
 	}
-	s, err := c.reserve(c.namespace(ns), int64(len(data))+entrySize)
+	s, err := c.reserve(c.namespace(ns), e.storedSize()+entrySize)
 	if err == nil {
-		err = c.appendChunk(s, e, data)
+		err = c.appendChunk(s, e, data, sums)
 	}
 	if err != nil {
 		c.writeErrors.Add(1)
@@ -264,10 +276,14 @@ func (c *Cache) Put(ns uint64, id, data []byte) error {
 	return nil
 }
 
-// appendChunk writes a chunk and its index entry to segment s. The caller must hold writeMu.
-func (c *Cache) appendChunk(s *segment, e entry, data []byte) error {
+// appendChunk writes a chunk, its block checksums and its index entry to segment s. The caller must
+// hold writeMu.
+func (c *Cache) appendChunk(s *segment, e entry, data, sums []byte) error {
 	e.offset = uint32(s.dataSize)
 	_, err := s.data.WriteAt(data, s.dataSize)
+	if err == nil {
+		_, err = s.data.WriteAt(sums, e.sumsOffset())
+	}
 	if err == nil {
 		err = s.writeEntry(len(s.entries), e)
 	}
@@ -283,8 +299,8 @@ func (c *Cache) appendChunk(s *segment, e entry, data []byte) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s.entries = append(s.entries, e)
-	s.dataSize += int64(len(data))
-	c.accountLocked(s.ns, int64(len(data))+entrySize, 1)
+	s.dataSize += e.storedSize()
+	c.accountLocked(s.ns, e.storedSize()+entrySize, 1)
 	c.linkLocked(s, len(s.entries)-1)
 	return nil
 }
@@ -349,7 +365,7 @@ func (c *Cache) Stats() Stats {
 	defer c.mu.RUnlock()
 	return Stats{
 		Bytes: c.size, Entries: len(c.index),
-		Hits: c.hits.Load(), Misses: c.misses.Load(), Evictions: c.evictions.Load(),
+		Hits: c.hits.Load(), Misses: c.misses.Load(), ReadBytes: c.readBytes.Load(), Evictions: c.evictions.Load(),
 		Corruptions: c.corruptions.Load(), WriteErrors: c.writeErrors.Load(),
 	}
 }

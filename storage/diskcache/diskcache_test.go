@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -205,4 +206,58 @@ func TestConcurrentUse(t *testing.T) {
 	require.Zero(t, c.Stats().Corruptions)
 	require.Equal(t, diskUsage(t, c), c.Stats().Bytes)
 	require.Equal(t, c.Namespaces(), open(t, c.cfg).Namespaces())
+}
+
+func largeChunk(seed byte) []byte {
+	data := make([]byte, 4*layout.BlockSize+100)
+	_, _ = rand.NewChaCha8([32]byte{seed}).Read(data)
+	return data
+}
+
+func TestReadAt(t *testing.T) {
+	c, data := open(t, Config{Capacity: 64 << 20}), largeChunk(1)
+	require.NoError(t, c.Put(1, id(0), largeChunk(0)))
+	require.NoError(t, c.Put(1, id(1), data))
+	require.Equal(t, diskUsage(t, c), c.Stats().Bytes)
+	c = open(t, c.cfg)
+	sums := layout.BlockSumsSize(len(data))
+	for _, r := range []struct{ off, n, read int }{
+		{5, 2048, layout.BlockSize + sums},
+		{layout.BlockSize, layout.BlockSize, layout.BlockSize + sums},
+		{layout.BlockSize - 1, 2, 2*layout.BlockSize + sums},
+		{len(data) - 1, 1, 100 + sums},
+		{1, len(data) - 2, len(data)},
+		{0, len(data), len(data)},
+	} {
+		before, dst := c.Stats().ReadBytes, make([]byte, r.n)
+		require.True(t, c.ReadAt(1, id(1), len(data), dst, r.off))
+		require.Equal(t, data[r.off:][:r.n], dst)
+		require.EqualValues(t, r.read, c.Stats().ReadBytes-before)
+	}
+}
+
+func TestReadAtDetectsDamage(t *testing.T) {
+	data := largeChunk(1)
+	for name, damage := range map[string]func(file []byte){
+		"block":           func(file []byte) { file[layout.BlockSize-1] ^= 1 },
+		"block checksum":  func(file []byte) { file[len(data)] ^= 1 },
+		"misplaced block": func(file []byte) { copy(file, data[layout.BlockSize:][:layout.BlockSize]) },
+		"another chunk with its checksums": func(file []byte) {
+			copy(file, largeChunk(2))
+			layout.PutBlockSums(file[len(data):], file[:len(data)])
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := open(t, Config{Capacity: 64 << 20})
+			require.NoError(t, c.Put(1, id(0), data))
+			name := filepath.Join(c.cfg.Dir, fmt.Sprintf(segmentName, 1, 0)+dataSuffix)
+			file, err := os.ReadFile(name)
+			require.NoError(t, err)
+			damage(file)
+			require.NoError(t, os.WriteFile(name, file, 0o600))
+			require.False(t, c.ReadAt(1, id(0), len(data), make([]byte, 10), 0))
+			require.EqualValues(t, 1, c.Stats().Corruptions)
+			require.False(t, c.Contains(1, id(0)))
+		})
+	}
 }

@@ -7,7 +7,11 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
+	"sync"
 	"sync/atomic"
+
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -27,12 +31,21 @@ const (
 // key unreachable.
 type entry struct {
 	key      uint64 // one half of the chunk ID's 128-bit hash
-	checksum uint64 // the data's hash, XORed with the other half of the chunk ID's hash
+	checksum uint64 // the data's layout.ValueSum, XORed with the other half of the chunk ID's hash
 	offset   uint32
 	length   uint32
 }
 
-// A segment is a data file of concatenated chunks and an index file with one entry per chunk.
+// sumsOffset returns the position of the chunk's block checksums in the data file.
+func (e entry) sumsOffset() int64 { return int64(e.offset) + int64(e.length) }
+
+// storedSize returns the size of the chunk and its block checksums.
+func (e entry) storedSize() int64 {
+	return int64(e.length) + int64(layout.BlockSumsSize(int(e.length)))
+}
+
+// A segment is a data file and an index file with one entry per chunk. The data file holds the
+// chunks, each followed by its block checksums.
 type segment struct {
 	ns          *namespace
 	number      uint32
@@ -78,11 +91,55 @@ func (s *segment) load() error {
 	for slot := range s.entries {
 		b, le := b[slot*entrySize:], binary.LittleEndian
 		e := entry{key: le.Uint64(b), checksum: le.Uint64(b[8:]), offset: le.Uint32(b[16:]), length: le.Uint32(b[20:])}
-		if int64(e.offset)+int64(e.length) <= s.dataSize {
+		if int64(e.offset)+e.storedSize() <= s.dataSize {
 			s.entries[slot] = e
 		}
 	}
 	return nil
+}
+
+var errChecksum = errors.New("checksum mismatch")
+
+// blockBuffers holds buffers for blocks of which a caller needs only a part.
+var blockBuffers = sync.Pool{New: func() any { return new([]byte) }}
+
+// read fills dst from offset off of e's chunk, whose layout.ValueSum must be sum. It returns the
+// number of bytes that it read from the file.
+func (s *segment) read(e entry, sum uint64, dst []byte, off int) (int, error) {
+	start, end := layout.BlockRange(int(e.length), off, len(dst))
+	if end-start == len(dst) {
+		return s.readBlocks(e, sum, dst, start)
+	}
+	buf := blockBuffers.Get().(*[]byte)
+	defer blockBuffers.Put(buf)
+	*buf = slices.Grow((*buf)[:0], end-start)
+	blocks := (*buf)[:end-start]
+	n, err := s.readBlocks(e, sum, blocks, start)
+	if err == nil {
+		copy(dst, blocks[off-start:])
+	}
+	return n, err
+}
+
+// readBlocks is like read, for a range of whole blocks.
+func (s *segment) readBlocks(e entry, sum uint64, dst []byte, off int) (int, error) {
+	if _, err := s.data.ReadAt(dst, int64(e.offset)+int64(off)); err != nil {
+		return 0, err
+	}
+	if len(dst) == int(e.length) {
+		if layout.ValueSum(dst) != sum {
+			return 0, errChecksum
+		}
+		return len(dst), nil
+	}
+	sums := make([]byte, layout.BlockSumsSize(int(e.length)))
+	if _, err := s.data.ReadAt(sums, e.sumsOffset()); err != nil {
+		return 0, err
+	}
+	if layout.SumOfBlockSums(sums) != sum || !layout.VerifyBlocks(sums, dst, off) {
+		return 0, errChecksum
+	}
+	return len(dst) + len(sums), nil
 }
 
 func (s *segment) writeEntry(slot int, e entry) error {
