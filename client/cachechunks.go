@@ -135,12 +135,14 @@ func (c *Client) fetchBatch(ctx context.Context, mode kvdv1.FetchRequest_Mode, r
 // false.
 func (c *Client) requestChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead, tableID *uint64) bool {
 	req := &kvdv1.FetchRequest{NamespaceId: c.cluster.Namespace().ID, Mode: mode, TableId: tableID}
-	var parts []conn.Part
+	var parts [][]byte
 	for _, r := range reads {
-		req.Chunks = append(req.Chunks, &kvdv1.FetchRequest_Chunk{Key: r.v.key, Manifest: r.v.m.Encode(), Index: r.index})
+		wanted := &kvdv1.FetchRequest_Chunk{Key: r.v.key, Manifest: r.v.m.Encode(), Index: r.index}
 		if r.dst != nil {
-			parts = append(parts, conn.Part{Size: r.size(), Skip: r.skip, Dst: r.dst})
+			wanted.Range = &kvdv1.ByteRange{Offset: uint32(r.skip), Length: uint32(len(r.dst))}
+			parts = append(parts, r.dst)
 		}
+		req.Chunks = append(req.Chunks, wanted)
 	}
 	n := reads[0].owner
 	var resp *kvdv1.FetchResponse

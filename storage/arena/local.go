@@ -14,19 +14,20 @@ func (n *Namespace) OpenLocal() *Shard {
 	return n.mu.shards[layout.LocalShard]
 }
 
-// Read copies the key's value to dst. It returns false unless the value is in memory and has
-// exactly len(dst) bytes.
-func (s *Shard) Read(key, dst []byte) bool {
+// ReadAt copies len(dst) bytes at offset off of the key's value to dst, and records the read for the
+// eviction policy. It returns false unless the value is in memory and has exactly size bytes. The
+// range must lie within that size.
+func (s *Shard) ReadAt(key []byte, size int, dst []byte, off int) bool {
 	h := s.hash(key)
 	s.n.mu.Lock()
 	defer s.n.mu.Unlock()
-	if s.table == nil || s.hidden {
+	b, ok := s.findLocked(h, key)
+	if !ok || b.header().ValueLen != size {
 		return false
 	}
-	_, b, ok := s.table.find(s.n, h, key)
-	if !ok || b.header().ValueLen != len(dst) {
-		return false
-	}
-	copy(dst, b.bytes()[layout.HeaderSize+len(key):])
+	value := b.bytes()[layout.HeaderSize+len(key):][:size:size]
+	copy(dst, value[off:off+len(dst)])
+	s.n.touchLocked(b)
+	s.n.mu.stats.HitBytes += uint64(len(dst))
 	return true
 }

@@ -560,7 +560,7 @@ type FetchResponse struct {
 	Table  *IndexTable            `protobuf:"bytes,2,opt,name=table,proto3" json:"table,omitempty"`                                                                              // The node's chunk index, if it has one.
 	Tiers  []Tier                 `protobuf:"varint,3,rep,packed,name=tiers,proto3,enum=kvd.v1.Tier" json:"tiers,omitempty"`                                                     // In the order of the chunks.
 	Errors map[uint32]*ItemError  `protobuf:"bytes,4,rep,name=errors,proto3" json:"errors,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // By position in the request.
-	// The concatenated chunks, with zeros for those that failed. It is the only field of the message
+	// The concatenated ranges, with zeros for those that failed. It is the only field of the message
 	// that follows the tiers, so neither side has to copy it into a contiguous buffer.
 	Data          []byte `protobuf:"bytes,5,opt,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1375,6 +1375,7 @@ type FetchRequest_Chunk struct {
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Manifest      []byte                 `protobuf:"bytes,2,opt,name=manifest,proto3" json:"manifest,omitempty"`
 	Index         int64                  `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"`
+	Range         *ByteRange             `protobuf:"bytes,4,opt,name=range,proto3" json:"range,omitempty"` // The part to return, in the modes that return data. Unset means all.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1428,6 +1429,13 @@ func (x *FetchRequest_Chunk) GetIndex() int64 {
 		return x.Index
 	}
 	return 0
+}
+
+func (x *FetchRequest_Chunk) GetRange() *ByteRange {
+	if x != nil {
+		return x.Range
+	}
+	return nil
 }
 
 type SyncShardRequest_Object struct {
@@ -1616,16 +1624,17 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x06Result\x12\x1a\n" +
 	"\bmanifest\x18\x01 \x01(\fR\bmanifest\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12'\n" +
-	"\x05error\x18\x03 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\"\xf1\x02\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\"\x9a\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
 	"\x06chunks\x18\x03 \x03(\v2\x1a.kvd.v1.FetchRequest.ChunkR\x06chunks\x12\x1e\n" +
-	"\btable_id\x18\x04 \x01(\x04H\x00R\atableId\x88\x01\x01\x1aK\n" +
+	"\btable_id\x18\x04 \x01(\x04H\x00R\atableId\x88\x01\x01\x1at\n" +
 	"\x05Chunk\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x1a\n" +
 	"\bmanifest\x18\x02 \x01(\fR\bmanifest\x12\x14\n" +
-	"\x05index\x18\x03 \x01(\x03R\x05index\"a\n" +
+	"\x05index\x18\x03 \x01(\x03R\x05index\x12'\n" +
+	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\"a\n" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tMODE_READ\x10\x01\x12\x14\n" +
@@ -1788,7 +1797,8 @@ var file_kvd_v1_cache_proto_goTypes = []any{
 	(*ErrorDetail)(nil),             // 27: kvd.v1.ErrorDetail
 	(*IndexTable)(nil),              // 28: kvd.v1.IndexTable
 	(*ListResponse)(nil),            // 29: kvd.v1.ListResponse
-	(*ListRequest)(nil),             // 30: kvd.v1.ListRequest
+	(*ByteRange)(nil),               // 30: kvd.v1.ByteRange
+	(*ListRequest)(nil),             // 31: kvd.v1.ListRequest
 }
 var file_kvd_v1_cache_proto_depIdxs = []int32{
 	27, // 0: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
@@ -1808,26 +1818,27 @@ var file_kvd_v1_cache_proto_depIdxs = []int32{
 	25, // 14: kvd.v1.CacheOp.entries:type_name -> kvd.v1.CacheOp.Entry
 	26, // 15: kvd.v1.Invalidations.entries:type_name -> kvd.v1.Invalidations.Entry
 	6,  // 16: kvd.v1.ResolveResponse.Result.error:type_name -> kvd.v1.ItemError
-	6,  // 17: kvd.v1.FetchResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
-	7,  // 18: kvd.v1.Cache.Resolve:input_type -> kvd.v1.ResolveRequest
-	9,  // 19: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
-	11, // 20: kvd.v1.Cache.Sync:input_type -> kvd.v1.SyncRequest
-	30, // 21: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
-	14, // 22: kvd.v1.Cache.ReportWarm:input_type -> kvd.v1.WarmReport
-	15, // 23: kvd.v1.Cache.SyncShard:input_type -> kvd.v1.SyncShardRequest
-	17, // 24: kvd.v1.Cache.DropChunks:input_type -> kvd.v1.DropChunksRequest
-	8,  // 25: kvd.v1.Cache.Resolve:output_type -> kvd.v1.ResolveResponse
-	10, // 26: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
-	12, // 27: kvd.v1.Cache.Sync:output_type -> kvd.v1.SyncResponse
-	13, // 28: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
-	5,  // 29: kvd.v1.Cache.ReportWarm:output_type -> kvd.v1.CacheAck
-	16, // 30: kvd.v1.Cache.SyncShard:output_type -> kvd.v1.SyncShardResponse
-	5,  // 31: kvd.v1.Cache.DropChunks:output_type -> kvd.v1.CacheAck
-	25, // [25:32] is the sub-list for method output_type
-	18, // [18:25] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	30, // 17: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
+	6,  // 18: kvd.v1.FetchResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
+	7,  // 19: kvd.v1.Cache.Resolve:input_type -> kvd.v1.ResolveRequest
+	9,  // 20: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
+	11, // 21: kvd.v1.Cache.Sync:input_type -> kvd.v1.SyncRequest
+	31, // 22: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
+	14, // 23: kvd.v1.Cache.ReportWarm:input_type -> kvd.v1.WarmReport
+	15, // 24: kvd.v1.Cache.SyncShard:input_type -> kvd.v1.SyncShardRequest
+	17, // 25: kvd.v1.Cache.DropChunks:input_type -> kvd.v1.DropChunksRequest
+	8,  // 26: kvd.v1.Cache.Resolve:output_type -> kvd.v1.ResolveResponse
+	10, // 27: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
+	12, // 28: kvd.v1.Cache.Sync:output_type -> kvd.v1.SyncResponse
+	13, // 29: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
+	5,  // 30: kvd.v1.Cache.ReportWarm:output_type -> kvd.v1.CacheAck
+	16, // 31: kvd.v1.Cache.SyncShard:output_type -> kvd.v1.SyncShardResponse
+	5,  // 32: kvd.v1.Cache.DropChunks:output_type -> kvd.v1.CacheAck
+	26, // [26:33] is the sub-list for method output_type
+	19, // [19:26] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cache_proto_init() }

@@ -246,7 +246,7 @@ func (x ErrorDetail_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ErrorDetail_Reason.Descriptor instead.
 func (ErrorDetail_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17, 0}
 }
 
 type GetRequest struct {
@@ -258,7 +258,9 @@ type GetRequest struct {
 	MinApplied uint64 `protobuf:"varint,4,opt,name=min_applied,json=minApplied,proto3" json:"min_applied,omitempty"`
 	// Why the client fell back from a one-sided read. Used only as a metric label; must match
 	// [a-z_]*.
-	Fallback      string `protobuf:"bytes,5,opt,name=fallback,proto3" json:"fallback,omitempty"`
+	Fallback string `protobuf:"bytes,5,opt,name=fallback,proto3" json:"fallback,omitempty"`
+	// Only for the key of a chunk: the part of it to return, which is cut at the chunk's end.
+	Range         *ByteRange `protobuf:"bytes,6,opt,name=range,proto3" json:"range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -328,6 +330,66 @@ func (x *GetRequest) GetFallback() string {
 	return ""
 }
 
+func (x *GetRequest) GetRange() *ByteRange {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+// ByteRange is a part of a chunk.
+type ByteRange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Offset        uint32                 `protobuf:"varint,1,opt,name=offset,proto3" json:"offset,omitempty"`
+	Length        uint32                 `protobuf:"varint,2,opt,name=length,proto3" json:"length,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ByteRange) Reset() {
+	*x = ByteRange{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ByteRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ByteRange) ProtoMessage() {}
+
+func (x *ByteRange) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ByteRange.ProtoReflect.Descriptor instead.
+func (*ByteRange) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ByteRange) GetOffset() uint32 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *ByteRange) GetLength() uint32 {
+	if x != nil {
+		return x.Length
+	}
+	return 0
+}
+
 type GetResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Found         bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
@@ -336,6 +398,7 @@ type GetResponse struct {
 	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
 	Applied       uint64                 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`                                    // The shard's applied index at the time of the read.
 	Location      *Location              `protobuf:"bytes,6,opt,name=location,proto3" json:"location,omitempty"`                                   // Unset if the value is not resident in memory.
+	ChunkLength   uint32                 `protobuf:"varint,20,opt,name=chunk_length,json=chunkLength,proto3" json:"chunk_length,omitempty"`        // The length of the whole chunk, if the request has a range.
 	// Set instead of value if the value is stored as chunks. See layout.Manifest.
 	Manifest      []byte `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -344,7 +407,7 @@ type GetResponse struct {
 
 func (x *GetResponse) Reset() {
 	*x = GetResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[1]
+	mi := &file_kvd_v1_kv_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -356,7 +419,7 @@ func (x *GetResponse) String() string {
 func (*GetResponse) ProtoMessage() {}
 
 func (x *GetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[1]
+	mi := &file_kvd_v1_kv_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -369,7 +432,7 @@ func (x *GetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResponse.ProtoReflect.Descriptor instead.
 func (*GetResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{1}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *GetResponse) GetFound() bool {
@@ -414,6 +477,13 @@ func (x *GetResponse) GetLocation() *Location {
 	return nil
 }
 
+func (x *GetResponse) GetChunkLength() uint32 {
+	if x != nil {
+		return x.ChunkLength
+	}
+	return 0
+}
+
 func (x *GetResponse) GetManifest() []byte {
 	if x != nil {
 		return x.Manifest
@@ -436,7 +506,7 @@ type Location struct {
 
 func (x *Location) Reset() {
 	*x = Location{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[2]
+	mi := &file_kvd_v1_kv_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -448,7 +518,7 @@ func (x *Location) String() string {
 func (*Location) ProtoMessage() {}
 
 func (x *Location) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[2]
+	mi := &file_kvd_v1_kv_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -461,7 +531,7 @@ func (x *Location) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Location.ProtoReflect.Descriptor instead.
 func (*Location) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Location) GetBootId() uint64 {
@@ -510,7 +580,7 @@ type Precondition struct {
 
 func (x *Precondition) Reset() {
 	*x = Precondition{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[3]
+	mi := &file_kvd_v1_kv_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -522,7 +592,7 @@ func (x *Precondition) String() string {
 func (*Precondition) ProtoMessage() {}
 
 func (x *Precondition) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[3]
+	mi := &file_kvd_v1_kv_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -535,7 +605,7 @@ func (x *Precondition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Precondition.ProtoReflect.Descriptor instead.
 func (*Precondition) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Precondition) GetIfAbsent() bool {
@@ -564,7 +634,7 @@ type WriterStamp struct {
 
 func (x *WriterStamp) Reset() {
 	*x = WriterStamp{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[4]
+	mi := &file_kvd_v1_kv_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -576,7 +646,7 @@ func (x *WriterStamp) String() string {
 func (*WriterStamp) ProtoMessage() {}
 
 func (x *WriterStamp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[4]
+	mi := &file_kvd_v1_kv_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -589,7 +659,7 @@ func (x *WriterStamp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriterStamp.ProtoReflect.Descriptor instead.
 func (*WriterStamp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *WriterStamp) GetWriterId() uint64 {
@@ -628,7 +698,7 @@ type PutRequest struct {
 
 func (x *PutRequest) Reset() {
 	*x = PutRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[5]
+	mi := &file_kvd_v1_kv_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -640,7 +710,7 @@ func (x *PutRequest) String() string {
 func (*PutRequest) ProtoMessage() {}
 
 func (x *PutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[5]
+	mi := &file_kvd_v1_kv_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -653,7 +723,7 @@ func (x *PutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutRequest.ProtoReflect.Descriptor instead.
 func (*PutRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PutRequest) GetNamespaceId() uint32 {
@@ -717,7 +787,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[6]
+	mi := &file_kvd_v1_kv_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -729,7 +799,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[6]
+	mi := &file_kvd_v1_kv_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -742,7 +812,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DeleteRequest) GetNamespaceId() uint32 {
@@ -783,7 +853,7 @@ type WriteFrames struct {
 
 func (x *WriteFrames) Reset() {
 	*x = WriteFrames{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -795,7 +865,7 @@ func (x *WriteFrames) String() string {
 func (*WriteFrames) ProtoMessage() {}
 
 func (x *WriteFrames) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -808,7 +878,7 @@ func (x *WriteFrames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrames.ProtoReflect.Descriptor instead.
 func (*WriteFrames) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *WriteFrames) GetFrames() []*WriteFrame {
@@ -828,7 +898,7 @@ type WriteResults struct {
 
 func (x *WriteResults) Reset() {
 	*x = WriteResults{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -840,7 +910,7 @@ func (x *WriteResults) String() string {
 func (*WriteResults) ProtoMessage() {}
 
 func (x *WriteResults) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -853,7 +923,7 @@ func (x *WriteResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResults.ProtoReflect.Descriptor instead.
 func (*WriteResults) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *WriteResults) GetResults() []*WriteResult {
@@ -879,7 +949,7 @@ type WriteFrame struct {
 
 func (x *WriteFrame) Reset() {
 	*x = WriteFrame{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -891,7 +961,7 @@ func (x *WriteFrame) String() string {
 func (*WriteFrame) ProtoMessage() {}
 
 func (x *WriteFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -904,7 +974,7 @@ func (x *WriteFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrame.ProtoReflect.Descriptor instead.
 func (*WriteFrame) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *WriteFrame) GetId() uint64 {
@@ -977,7 +1047,7 @@ type WriteResult struct {
 
 func (x *WriteResult) Reset() {
 	*x = WriteResult{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -989,7 +1059,7 @@ func (x *WriteResult) String() string {
 func (*WriteResult) ProtoMessage() {}
 
 func (x *WriteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1002,7 +1072,7 @@ func (x *WriteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResult.ProtoReflect.Descriptor instead.
 func (*WriteResult) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *WriteResult) GetId() uint64 {
@@ -1052,7 +1122,7 @@ type WriteResponse struct {
 
 func (x *WriteResponse) Reset() {
 	*x = WriteResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1064,7 +1134,7 @@ func (x *WriteResponse) String() string {
 func (*WriteResponse) ProtoMessage() {}
 
 func (x *WriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1077,7 +1147,7 @@ func (x *WriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResponse.ProtoReflect.Descriptor instead.
 func (*WriteResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *WriteResponse) GetOutcome() WriteOutcome {
@@ -1125,7 +1195,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1137,7 +1207,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1150,7 +1220,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListRequest) GetNamespaceId() uint32 {
@@ -1224,7 +1294,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1236,7 +1306,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1249,7 +1319,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListResponse) GetItems() []*ListResponse_Item {
@@ -1296,7 +1366,7 @@ type OpenWriterRequest struct {
 
 func (x *OpenWriterRequest) Reset() {
 	*x = OpenWriterRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1308,7 +1378,7 @@ func (x *OpenWriterRequest) String() string {
 func (*OpenWriterRequest) ProtoMessage() {}
 
 func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1321,7 +1391,7 @@ func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterRequest.ProtoReflect.Descriptor instead.
 func (*OpenWriterRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *OpenWriterRequest) GetShard() uint32 {
@@ -1341,7 +1411,7 @@ type OpenWriterResponse struct {
 
 func (x *OpenWriterResponse) Reset() {
 	*x = OpenWriterResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1353,7 +1423,7 @@ func (x *OpenWriterResponse) String() string {
 func (*OpenWriterResponse) ProtoMessage() {}
 
 func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1366,7 +1436,7 @@ func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterResponse.ProtoReflect.Descriptor instead.
 func (*OpenWriterResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *OpenWriterResponse) GetWriterId() uint64 {
@@ -1396,7 +1466,7 @@ type ErrorDetail struct {
 
 func (x *ErrorDetail) Reset() {
 	*x = ErrorDetail{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1408,7 +1478,7 @@ func (x *ErrorDetail) String() string {
 func (*ErrorDetail) ProtoMessage() {}
 
 func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1421,7 +1491,7 @@ func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErrorDetail.ProtoReflect.Descriptor instead.
 func (*ErrorDetail) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ErrorDetail) GetReason() ErrorDetail_Reason {
@@ -1460,7 +1530,7 @@ type ListResponse_Item struct {
 
 func (x *ListResponse_Item) Reset() {
 	*x = ListResponse_Item{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1472,7 +1542,7 @@ func (x *ListResponse_Item) String() string {
 func (*ListResponse_Item) ProtoMessage() {}
 
 func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1485,7 +1555,7 @@ func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse_Item.ProtoReflect.Descriptor instead.
 func (*ListResponse_Item) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14, 0}
 }
 
 func (x *ListResponse_Item) GetKey() []byte {
@@ -1541,7 +1611,7 @@ var File_kvd_v1_kv_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
-	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\"\xb5\x01\n" +
+	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\"\xde\x01\n" +
 	"\n" +
 	"GetRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1549,14 +1619,19 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\vconsistency\x18\x03 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1f\n" +
 	"\vmin_applied\x18\x04 \x01(\x04R\n" +
 	"minApplied\x12\x1a\n" +
-	"\bfallback\x18\x05 \x01(\tR\bfallback\"\xdf\x01\n" +
+	"\bfallback\x18\x05 \x01(\tR\bfallback\x12'\n" +
+	"\x05range\x18\x06 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\";\n" +
+	"\tByteRange\x12\x16\n" +
+	"\x06offset\x18\x01 \x01(\rR\x06offset\x12\x16\n" +
+	"\x06length\x18\x02 \x01(\rR\x06length\"\x82\x02\n" +
 	"\vGetResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12&\n" +
 	"\x0fexpires_unix_ms\x18\x04 \x01(\x03R\rexpiresUnixMs\x12\x18\n" +
 	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12,\n" +
-	"\blocation\x18\x06 \x01(\v2\x10.kvd.v1.LocationR\blocation\x12\x1a\n" +
+	"\blocation\x18\x06 \x01(\v2\x10.kvd.v1.LocationR\blocation\x12!\n" +
+	"\fchunk_length\x18\x14 \x01(\rR\vchunkLength\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\fR\bmanifest\"\x8a\x01\n" +
 	"\bLocation\x12\x17\n" +
 	"\aboot_id\x18\x01 \x01(\x04R\x06bootId\x12\x1d\n" +
@@ -1707,65 +1782,67 @@ func file_kvd_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_kvd_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),           // 0: kvd.v1.Consistency
 	(WriteOutcome)(0),          // 1: kvd.v1.WriteOutcome
 	(ErrorDetail_Reason)(0),    // 2: kvd.v1.ErrorDetail.Reason
 	(*GetRequest)(nil),         // 3: kvd.v1.GetRequest
-	(*GetResponse)(nil),        // 4: kvd.v1.GetResponse
-	(*Location)(nil),           // 5: kvd.v1.Location
-	(*Precondition)(nil),       // 6: kvd.v1.Precondition
-	(*WriterStamp)(nil),        // 7: kvd.v1.WriterStamp
-	(*PutRequest)(nil),         // 8: kvd.v1.PutRequest
-	(*DeleteRequest)(nil),      // 9: kvd.v1.DeleteRequest
-	(*WriteFrames)(nil),        // 10: kvd.v1.WriteFrames
-	(*WriteResults)(nil),       // 11: kvd.v1.WriteResults
-	(*WriteFrame)(nil),         // 12: kvd.v1.WriteFrame
-	(*WriteResult)(nil),        // 13: kvd.v1.WriteResult
-	(*WriteResponse)(nil),      // 14: kvd.v1.WriteResponse
-	(*ListRequest)(nil),        // 15: kvd.v1.ListRequest
-	(*ListResponse)(nil),       // 16: kvd.v1.ListResponse
-	(*OpenWriterRequest)(nil),  // 17: kvd.v1.OpenWriterRequest
-	(*OpenWriterResponse)(nil), // 18: kvd.v1.OpenWriterResponse
-	(*ErrorDetail)(nil),        // 19: kvd.v1.ErrorDetail
-	(*ListResponse_Item)(nil),  // 20: kvd.v1.ListResponse.Item
+	(*ByteRange)(nil),          // 4: kvd.v1.ByteRange
+	(*GetResponse)(nil),        // 5: kvd.v1.GetResponse
+	(*Location)(nil),           // 6: kvd.v1.Location
+	(*Precondition)(nil),       // 7: kvd.v1.Precondition
+	(*WriterStamp)(nil),        // 8: kvd.v1.WriterStamp
+	(*PutRequest)(nil),         // 9: kvd.v1.PutRequest
+	(*DeleteRequest)(nil),      // 10: kvd.v1.DeleteRequest
+	(*WriteFrames)(nil),        // 11: kvd.v1.WriteFrames
+	(*WriteResults)(nil),       // 12: kvd.v1.WriteResults
+	(*WriteFrame)(nil),         // 13: kvd.v1.WriteFrame
+	(*WriteResult)(nil),        // 14: kvd.v1.WriteResult
+	(*WriteResponse)(nil),      // 15: kvd.v1.WriteResponse
+	(*ListRequest)(nil),        // 16: kvd.v1.ListRequest
+	(*ListResponse)(nil),       // 17: kvd.v1.ListResponse
+	(*OpenWriterRequest)(nil),  // 18: kvd.v1.OpenWriterRequest
+	(*OpenWriterResponse)(nil), // 19: kvd.v1.OpenWriterResponse
+	(*ErrorDetail)(nil),        // 20: kvd.v1.ErrorDetail
+	(*ListResponse_Item)(nil),  // 21: kvd.v1.ListResponse.Item
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
-	5,  // 1: kvd.v1.GetResponse.location:type_name -> kvd.v1.Location
-	6,  // 2: kvd.v1.PutRequest.precondition:type_name -> kvd.v1.Precondition
-	7,  // 3: kvd.v1.PutRequest.writer:type_name -> kvd.v1.WriterStamp
-	6,  // 4: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
-	7,  // 5: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
-	12, // 6: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
-	13, // 7: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
-	8,  // 8: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
-	9,  // 9: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
-	14, // 10: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
-	19, // 11: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
-	1,  // 12: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
-	5,  // 13: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
-	0,  // 14: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
-	20, // 15: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
-	2,  // 16: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
-	3,  // 17: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	8,  // 18: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	9,  // 19: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	10, // 20: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
-	15, // 21: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
-	17, // 22: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
-	4,  // 23: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	14, // 24: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
-	14, // 25: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
-	11, // 26: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
-	16, // 27: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
-	18, // 28: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
-	23, // [23:29] is the sub-list for method output_type
-	17, // [17:23] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	4,  // 1: kvd.v1.GetRequest.range:type_name -> kvd.v1.ByteRange
+	6,  // 2: kvd.v1.GetResponse.location:type_name -> kvd.v1.Location
+	7,  // 3: kvd.v1.PutRequest.precondition:type_name -> kvd.v1.Precondition
+	8,  // 4: kvd.v1.PutRequest.writer:type_name -> kvd.v1.WriterStamp
+	7,  // 5: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
+	8,  // 6: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
+	13, // 7: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
+	14, // 8: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
+	9,  // 9: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
+	10, // 10: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
+	15, // 11: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
+	20, // 12: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
+	1,  // 13: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
+	6,  // 14: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
+	0,  // 15: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
+	21, // 16: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
+	2,  // 17: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
+	3,  // 18: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	9,  // 19: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	10, // 20: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	11, // 21: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
+	16, // 22: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
+	18, // 23: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
+	5,  // 24: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	15, // 25: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
+	15, // 26: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
+	12, // 27: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
+	17, // 28: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
+	19, // 29: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
+	24, // [24:30] is the sub-list for method output_type
+	18, // [18:24] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_kv_proto_init() }
@@ -1773,7 +1850,7 @@ func file_kvd_v1_kv_proto_init() {
 	if File_kvd_v1_kv_proto != nil {
 		return
 	}
-	file_kvd_v1_kv_proto_msgTypes[9].OneofWrappers = []any{
+	file_kvd_v1_kv_proto_msgTypes[10].OneofWrappers = []any{
 		(*WriteFrame_Put)(nil),
 		(*WriteFrame_Delete)(nil),
 	}
@@ -1783,7 +1860,7 @@ func file_kvd_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_kv_proto_rawDesc), len(file_kvd_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -101,17 +101,10 @@ func (c *CacheCall) ReportWarm(req *kvdv1.WarmReport) error {
 	return err
 }
 
-// Part is the destination of one chunk of Size bytes. Dst receives the bytes starting at offset
-// Skip.
-type Part struct {
-	Size, Skip int
-	Dst        []byte
-}
-
 // Fetch requests chunks. The response names the tier that served each one, and has no tiers if
 // req.TableId is outdated. If req.Mode returns data, the parts slice must hold a destination for
-// every chunk.
-func (c *CacheCall) Fetch(req *kvdv1.FetchRequest, parts []Part) (*kvdv1.FetchResponse, error) {
+// every chunk, with the length of its range.
+func (c *CacheCall) Fetch(req *kvdv1.FetchRequest, parts [][]byte) (*kvdv1.FetchResponse, error) {
 	stream, err := c.client.Fetch(c.ctx, req, scatterOption)
 	if err != nil {
 		return nil, err
@@ -128,20 +121,20 @@ func (c *CacheCall) Fetch(req *kvdv1.FetchRequest, parts []Part) (*kvdv1.FetchRe
 	return resp, err
 }
 
-func totalSize(parts []Part) (n int) {
+func totalSize(parts [][]byte) (n int) {
 	for _, p := range parts {
-		n += p.Size
+		n += len(p)
 	}
 	return n
 }
 
-// scatterCodec copies FetchResponse.data from gRPC's frames directly to a []Part.
+// scatterCodec copies FetchResponse.data from gRPC's frames directly to a [][]byte.
 type scatterCodec struct{ encoding.CodecV2 }
 
 var scatterOption = grpc.ForceCodecV2(scatterCodec{encoding.GetCodecV2(grpcproto.Name)})
 
 func (c scatterCodec) Unmarshal(data mem.BufferSlice, v any) error {
-	parts, ok := v.([]Part)
+	parts, ok := v.([][]byte)
 	if !ok {
 		return c.CodecV2.Unmarshal(data, v)
 	}
@@ -152,14 +145,13 @@ func (c scatterCodec) Unmarshal(data mem.BufferSlice, v any) error {
 	if data.Len() != skip+size {
 		return errMalformed
 	}
+	if _, err := r.Discard(skip); err != nil {
+		return err
+	}
 	for _, p := range parts {
-		if _, err := r.Discard(skip + p.Skip); err != nil {
+		if _, err := io.ReadFull(r, p); err != nil {
 			return err
 		}
-		if _, err := io.ReadFull(r, p.Dst); err != nil {
-			return err
-		}
-		skip = p.Size - p.Skip - len(p.Dst)
 	}
 	return nil
 }

@@ -42,11 +42,16 @@ func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer)
 		defer release()
 		return stream.Send(st.serveAll(stream, mode, chunks))
 	}
-	buf := protoalias.Buffers.Get(size)
+	total := 0
+	for _, c := range chunks {
+		total += c.length
+	}
+	buf := protoalias.Buffers.Get(total)
 	data := mem.NewBuffer(buf, protoalias.Buffers)
 	rest := *buf
 	for _, c := range chunks {
-		c.data, rest = rest[:c.size], rest[c.size:]
+		c.data = rest[:c.length]
+		rest = rest[c.length:]
 	}
 	err = stream.Send(st.serveAll(stream, mode, chunks))
 	release() // the stream makes its own memory reservation for queued data
@@ -73,8 +78,16 @@ func (s *Service) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size in
 			c.err = rpcerr.Invalid("the object manifest in the request does not belong to key %.256q in this namespace; list the key again to get its manifest", o.Key)
 		}
 		c.size = m.ChunkLen(r.GetIndex())
+		c.length = c.size
+		if part := r.GetRange(); part != nil {
+			if part.GetLength() == 0 || uint64(part.GetOffset())+uint64(part.GetLength()) > uint64(c.size) {
+				return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the range is empty or exceeds the chunk", o.Key)
+			}
+			c.skip = int(part.GetOffset())
+			c.length = int(part.GetLength())
+		}
 		if req.GetMode() != kvdv1.FetchRequest_MODE_LOCATE {
-			size += c.size
+			size += c.size // even a small range may require loading the whole chunk
 		}
 		chunks = append(chunks, c)
 	}
@@ -101,7 +114,7 @@ func (st *store) serveAll(
 			clear(c.data) // the pooled buffer may hold another namespace's data
 			resp.Errors[uint32(i)] = itemError(c.err)
 		} else if c.data != nil {
-			st.counts.countRead(c.tier, c.size)
+			st.counts.countRead(c.tier, c.length)
 		}
 	}
 	return resp
@@ -114,18 +127,16 @@ func (st *store) serve(ctx context.Context, mode kvdv1.FetchRequest_Mode, c *chu
 	case kvdv1.FetchRequest_MODE_WARM:
 		c.tier = st.locate(c)
 		if c.tier == kvdv1.Tier_TIER_ORIGIN {
-			buf := protoalias.Buffers.Get(c.size)
-			defer protoalias.Buffers.Put(buf)
-			c.data = *buf
-			err = st.read(ctx, c)
-			c.data = nil
+			c.inFull(func(whole *chunk) { err = st.load(ctx, whole) })
 		}
 	case kvdv1.FetchRequest_MODE_READ_CACHED:
 		if !st.readCached(c) {
 			err = errNotCached
 		}
 	default:
-		err = st.read(ctx, c)
+		if !st.readCached(c) {
+			c.inFull(func(whole *chunk) { err = st.load(ctx, whole) })
+		}
 	}
 	return err
 }

@@ -53,6 +53,8 @@ func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {
 	}
 	f.NewGaugeFunc(prometheus.GaugeOpts{Name: "kvd_cache_disk_bytes", Help: "Size of the disk tier."},
 		func() float64 { return float64(stats().Bytes) })
+	counter("kvd_cache_disk_read_bytes_total", "Bytes read from the disk tier's files to serve hits.",
+		func() float64 { return float64(stats().ReadBytes) })
 	counter("kvd_cache_disk_evictions_total", "Chunks evicted from the disk tier.",
 		func() float64 { return float64(stats().Evictions) })
 	counter("kvd_cache_disk_corruptions_total", "Damaged chunks found in the disk tier and discarded.",

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -33,12 +34,27 @@ type store struct {
 type chunk struct {
 	key    layout.CacheKey
 	object origin.Object
-	offset int64
+	offset int64 // of the chunk within the object
 	size   int
 
-	data []byte
-	tier kvdv1.Tier
-	err  error
+	skip, length int    // the requested range of the chunk
+	data         []byte // receives that range; nil if the request returns no data
+	tier         kvdv1.Tier
+	err          error
+}
+
+// inFull calls read with a request for all of c's chunk, and then gives c its range and the tier.
+func (c *chunk) inFull(read func(whole *chunk)) {
+	if len(c.data) == c.size {
+		read(c)
+		return
+	}
+	buf := protoalias.Buffers.Get(c.size)
+	defer protoalias.Buffers.Put(buf)
+	whole := &chunk{key: c.key, object: c.object, offset: c.offset, size: c.size, length: c.size, data: *buf}
+	read(whole)
+	copy(c.data, whole.data[c.skip:])
+	c.tier = whole.tier
 }
 
 // locate returns the tier that would serve a chunk.
@@ -54,27 +70,40 @@ func (st *store) locate(c *chunk) kvdv1.Tier {
 
 // readCached fills c.data from memory or disk and reports whether the chunk was there.
 func (st *store) readCached(c *chunk) bool {
+	c.tier = kvdv1.Tier_TIER_ORIGIN
 	switch {
-	case st.memory.Read(c.key[:], c.data):
+	case st.memory.ReadAt(c.key[:], c.size, c.data, c.skip):
 		c.tier = kvdv1.Tier_TIER_MEMORY
-		st.memory.Touch(c.key[:])
-	case st.disk.Get(uint64(st.namespace), c.key[:], c.data):
+	case len(c.data) == c.size:
+		st.promote(c)
+	case !st.disk.Contains(uint64(st.namespace), c.key[:]):
+	case st.memory.WouldAdmit(c.key[:], c.size):
+		// Reading the rest of the chunk now makes later reads of it one-sided.
+		c.inFull(st.promote)
+	case st.disk.ReadAt(uint64(st.namespace), c.key[:], c.size, c.data, c.skip):
 		c.tier = kvdv1.Tier_TIER_DISK
-		st.admit(c)
-	default:
-		c.tier = kvdv1.Tier_TIER_ORIGIN
 	}
 	return c.tier != kvdv1.Tier_TIER_ORIGIN
 }
 
-// read fills c.data from the fastest tier that has the chunk. Concurrent callers share one read of
-// the origin.
-func (st *store) read(ctx context.Context, c *chunk) (err error) {
-	for !st.readCached(c) {
+// promote reads a whole chunk from the disk tier, if it is there, and offers it to the arena.
+func (st *store) promote(c *chunk) {
+	c.tier = kvdv1.Tier_TIER_ORIGIN
+	if st.disk.Get(uint64(st.namespace), c.key[:], c.data) {
+		c.tier = kvdv1.Tier_TIER_DISK
+		st.admit(c)
+	}
+}
+
+// load reads a whole chunk that the caller did not find in the cache. Concurrent callers share one
+// read of the origin.
+func (st *store) load(ctx context.Context, c *chunk) (err error) {
+	c.tier = kvdv1.Tier_TIER_ORIGIN
+	for {
 		f := st.loads.join(c.key)
 		if f == nil {
-			if !st.readCached(c) { // another caller may have cached the chunk since the first check
-				err = st.load(ctx, c)
+			if !st.readCached(c) { // another caller may have cached the chunk in the meantime
+				err = st.readOrigin(ctx, c)
 			}
 			st.loads.finish(ctx, c.key, c.data, err)
 			return err
@@ -84,11 +113,10 @@ func (st *store) read(ctx context.Context, c *chunk) (err error) {
 			return err
 		}
 	}
-	return nil
 }
 
-// load reads a chunk from the origin and caches it.
-func (st *store) load(ctx context.Context, c *chunk) error {
+// readOrigin reads a whole chunk from the origin and caches it.
+func (st *store) readOrigin(ctx context.Context, c *chunk) error {
 	if err := st.source.slots.Acquire(ctx, 1); err != nil {
 		return err
 	}

@@ -39,6 +39,9 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	if err != nil {
 		return nil, err
 	}
+	if req.GetRange() != nil && !layout.IsChunkKey(req.GetKey()) {
+		return nil, rpcerr.Invalid("only a chunk can be read in part")
+	}
 	r, err := s.replica(s.ShardOf(req.GetKey()))
 	if err != nil {
 		return nil, err
@@ -55,6 +58,11 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 		return nil, err
 	}
 	defer releaseValue()
+	if resp := s.getResidentRange(r, req); resp != nil {
+		s.fallbacks.add(req.GetFallback())
+		s.getBytes.WithLabelValues(ns.GetName()).Add(float64(len(resp.Value)))
+		return resp, validateRead(r, term)
+	}
 	v, ok, err := r.Get(req.GetNamespaceId(), req.GetKey())
 	if err != nil {
 		return nil, readError(r, err)
@@ -74,11 +82,47 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	if v.Flags&layout.FlagManifest != 0 {
 		resp.Value, resp.Manifest = nil, v.Data
 	}
+	if part := req.GetRange(); part != nil {
+		start, end := clip(part, len(v.Data))
+		resp.Value = v.Data[start:end]
+		resp.ChunkLength = uint32(len(v.Data))
+	}
 	s.getBytes.WithLabelValues(ns.GetName()).Add(float64(len(resp.Value)))
 	if loc, ok := r.Readmit(req.GetNamespaceId(), req.GetKey(), v); ok {
 		resp.Location = s.location(loc)
 	}
 	return resp, nil
+}
+
+// getResidentRange serves a request for part of a chunk from the arena, which is possible because
+// chunks never change. It returns nil for any other request, or if the chunk is not in memory.
+func (s *Service) getResidentRange(r *replica.Replica, req *kvdv1.GetRequest) *kvdv1.GetResponse {
+	part := req.GetRange()
+	if part == nil {
+		return nil
+	}
+	space := r.Space(req.GetNamespaceId())
+	if space == nil {
+		return nil
+	}
+	head, ok := space.Header(req.GetKey())
+	if !ok {
+		return nil
+	}
+	start, end := clip(part, head.ValueLen)
+	data := make([]byte, end-start)
+	if !space.ReadAt(req.GetKey(), head.ValueLen, data, start) {
+		return nil
+	}
+	return &kvdv1.GetResponse{
+		Found: true, Value: data, ChunkLength: uint32(head.ValueLen), Version: head.Version, Applied: r.MaxVisibleIndex(),
+	}
+}
+
+// clip returns the bounds of the part of a range that lies within a chunk of the given size.
+func clip(part *kvdv1.ByteRange, size int) (start, end int) {
+	offset := int64(part.GetOffset())
+	return int(min(offset, int64(size))), int(min(offset+int64(part.GetLength()), int64(size)))
 }
 
 // estimateSize returns the bytes to reserve for reading a value. The size of a value that is not
