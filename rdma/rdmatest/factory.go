@@ -92,6 +92,7 @@ func Run(t *testing.T, f Factory) {
 		{"AddRegionTwice", testAddRegionTwice},
 		{"RegisterErrors", testRegisterErrors},
 		{"RegionsGrowWhileLive", testRegionsGrowWhileLive},
+		{"ManyRegions", testManyRegions},
 		{"Deregister", testDeregister},
 		{"Stats", testStats},
 		{"EndpointClose", testEndpointClose},

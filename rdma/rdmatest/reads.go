@@ -50,7 +50,7 @@ func testReadRandomChains(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
 	l := s.connect(d)
-	sizes := map[rdma.RegionID]int{rdma.ControlRegion: 4096, 1: 64 << 10, 9: 1 << 20, 1 << 31: 8192}
+	sizes := map[rdma.RegionID]int{rdma.ControlRegion: 4096, 1: 64 << 10, 9: 1 << 20, rdma.MaxRegionID: 8192}
 	var ids []rdma.RegionID
 	for id, size := range sizes {
 		m := s.memory(uint64(id), size)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"testing"
 
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -202,6 +203,30 @@ func testRegionsGrowWhileLive(t *testing.T, f Factory) {
 	if err := <-failed; err != nil {
 		t.Fatalf("READ of an old region while regions were added: %v", err)
 	}
+}
+
+// testManyRegions checks that the cost of AddRegion does not grow with the number of regions. It
+// counts allocated bytes, because a table that is copied for each region shows up there.
+func testManyRegions(t *testing.T, f Factory) {
+	const (
+		regions  = 800
+		maxBytes = 4 << 10 // per region
+	)
+	l := newFixture(t, f, 4096)
+	attrs := make(map[rdma.RegionID][]byte)
+	for id := rdma.RegionID(100); len(attrs) < regions; id++ {
+		attrs[id] = l.register(l.d, id, l.m)
+	}
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	for id, attr := range attrs {
+		l.addRegion(id, l.m, attr)
+	}
+	runtime.ReadMemStats(&after)
+	if got := (after.TotalAlloc - before.TotalAlloc) / regions; got > maxBytes {
+		t.Errorf("AddRegion allocated %d bytes per region, want at most %d", got, maxBytes)
+	}
+	l.mustRead(100+regions-1, 7, 0, 64)
 }
 
 func testDeregister(t *testing.T, f Factory) {

@@ -28,7 +28,7 @@ type conn struct {
 	table   atomic.Pointer[table] // nil once the connection has ended
 	readers readers
 
-	regions  map[rdma.RegionID][]byte // current mappings; owned by receiveLoop
+	regions  rdma.RegionTable[[]byte] // current mappings; changed only by receiveLoop
 	done     chan struct{}            // closed when the connection ends
 	unmapped chan struct{}            // closed once receiveLoop has unmapped everything
 
@@ -36,7 +36,7 @@ type conn struct {
 		sync.Mutex
 		err     error // why the connection ended
 		waiting map[rdma.RegionID]*request
-		changed chan struct{} // closed and replaced whenever the region table changes
+		changed chan struct{} // closed and replaced whenever a revocation is applied
 	}
 }
 
@@ -50,13 +50,11 @@ type request struct {
 func newConn(in *initiator, sock *net.UnixConn, a answer, tid uint32, liveness, page []byte) *conn {
 	c := &conn{
 		in: in, sock: sock, answer: a, timeout: in.timeout, liveness: liveness, page: page,
-		regions: make(map[rdma.RegionID][]byte),
-		done:    make(chan struct{}), unmapped: make(chan struct{}),
+		done: make(chan struct{}), unmapped: make(chan struct{}),
 	}
 	c.mu.waiting = make(map[rdma.RegionID]*request)
 	c.mu.changed = make(chan struct{})
-	empty := &table{alive: livenessWord(liveness), tid: tid, state: wordAt(page, offWord)}
-	c.table.Store(empty.with(nil, 0))
+	c.table.Store(&table{alive: livenessWord(liveness), tid: tid, state: wordAt(page, offWord), regions: &c.regions})
 	return c
 }
 
@@ -105,8 +103,7 @@ func (c *conn) fail(reason error) {
 
 // HasRegion implements rdma.Conn.
 func (c *conn) HasRegion(id rdma.RegionID) bool {
-	t := c.table.Load()
-	return t != nil && t.find(id) != nil
+	return c.table.Load() != nil && c.regions.Get(id) != nil
 }
 
 // AddRegion implements rdma.Conn. It requests the region's memfd from the server, validates it and
@@ -245,53 +242,54 @@ func (c *conn) addMapping(m regionReply, fds []int) error {
 	if w.err != nil {
 		return nil
 	}
-	if c.regions[m.id] != nil { // a duplicate request raced with the first response
+	if c.regions.Get(m.id) != nil { // a duplicate request raced with the first response
 		w.err = unmapAll(mapped)
 		return nil
 	}
-	c.regions[m.id] = mapped
-	if !c.publish(func(t *table) uint64 { return t.count }) {
-		w.err = c.Err()
+	if err := c.regions.Add(m.id, mapped); err != nil {
+		w.err = errors.Join(err, unmapAll(mapped))
+		return nil
 	}
+	w.err = c.Err()
 	return nil
 }
 
 // dropMapping unmaps a region that the server revoked.
 func (c *conn) dropMapping(m drop) error {
-	mapped, ok := c.regions[m.id]
-	if !ok {
+	mapped := c.regions.Get(m.id)
+	if mapped == nil {
 		return fmt.Errorf("%w: shm: server revoked region %d, which this client has not mapped", rdma.ErrHandshake, m.id)
 	}
-	delete(c.regions, m.id)
-	c.publish(func(*table) uint64 { return m.count })
+	c.regions.Delete(m.id)
+	c.publish(m.count)
 	c.readers.waitQuiet()
-	return unmapAll(mapped)
+	return unmapAll(*mapped)
 }
 
-// publish rebuilds the table that READs use from c.regions. It returns false if the connection has
-// ended.
-func (c *conn) publish(count func(old *table) uint64) bool {
+// publish tells READs that c.regions reflects the given number of revocations.
+func (c *conn) publish(revocations uint64) {
 	old := c.table.Load()
+	if old == nil {
+		return
+	}
+	next := *old
+	next.count = revocations
 	// Use compare-and-swap, because conn.fail may concurrently set the table to nil, and it must
 	// then stay nil.
-	if old == nil || !c.table.CompareAndSwap(old, old.with(c.regions, count(old))) {
-		return false
-	}
+	c.table.CompareAndSwap(old, &next)
 	c.mu.Lock()
+	defer c.mu.Unlock()
 	close(c.mu.changed)
 	c.mu.changed = make(chan struct{})
-	c.mu.Unlock()
-	return true
 }
 
 // unmap releases all mappings. There must be no active readers and no way for new ones to start.
 func (c *conn) unmap() {
 	c.table.Store(nil)
 	all := [][]byte{c.liveness, c.page}
-	for _, m := range c.regions {
-		all = append(all, m)
+	for _, mapped := range c.regions.All {
+		all = append(all, *mapped)
 	}
-	c.regions = nil
 	if err := unmapAll(all...); err != nil {
 		c.in.log.Error("shm: failed to unmap memory", "node", c.answer.node, "err", err)
 	}

@@ -4,7 +4,6 @@ package shm
 
 import (
 	"encoding/binary"
-	"math/rand/v2"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -248,31 +247,6 @@ func TestParallelAddRegion(t *testing.T) {
 		require.True(t, c.HasRegion(id))
 	}
 	require.NoError(t, c.Err())
-}
-
-// TestTable checks that lookups in the region hash table agree with a Go map.
-func TestTable(t *testing.T) {
-	seed := testutil.Seed(t)
-	rnd := rand.New(rand.NewPCG(seed, 1))
-	for range 300 {
-		want := make(map[rdma.RegionID][]byte)
-		for range rnd.IntN(70) {
-			id := rdma.RegionID(rnd.Uint32())
-			if rnd.IntN(2) == 0 {
-				id %= 64
-			}
-			want[id] = make([]byte, 1)
-		}
-		tab := (&table{}).with(want, 3)
-		require.Equal(t, uint64(3), tab.count)
-		for id, m := range want {
-			require.Same(t, &m[0], &tab.find(id)[0])
-		}
-		for range 200 {
-			id := rdma.RegionID(rnd.Uint32() % 128)
-			require.Equal(t, want[id] != nil, tab.find(id) != nil, "region %d", id)
-		}
-	}
 }
 
 func TestWaitQuiet(t *testing.T) {

@@ -3,7 +3,6 @@ package tcp
 import (
 	"errors"
 	"fmt"
-	"maps"
 	"net"
 	"runtime"
 	"sync"
@@ -30,8 +29,8 @@ type conn struct {
 	// outstanding counts in-flight batches. It is incremented before a batch is queued.
 	outstanding atomic.Int64
 
-	regions   atomic.Pointer[map[rdma.RegionID]uint64] // region lengths; copy-on-write
-	regionsMu sync.Mutex                               // serializes AddRegion
+	regions   rdma.RegionTable[uint64] // region lengths
+	regionsMu sync.Mutex               // serializes AddRegion
 
 	waitFunc rdma.WaitFunc // c.wait, bound once to avoid allocations
 
@@ -70,7 +69,6 @@ const maxPostedFrames = 1024
 
 func newConn(in *initiator, nc net.Conn, sock *net.TCPConn, raw syscall.RawConn, maxReadBytes uint64) *conn {
 	c := &conn{in: in, nc: nc, sock: sock, maxReadBytes: maxReadBytes, done: make(chan struct{})}
-	c.regions.Store(&map[rdma.RegionID]uint64{})
 	c.send.init(c, raw)
 	c.recv.init(c)
 	c.role.kicked = make(chan struct{}, 1)
@@ -84,25 +82,17 @@ func newConn(in *initiator, nc net.Conn, sock *net.TCPConn, raw syscall.RawConn,
 func (c *conn) AddRegion(id rdma.RegionID, length uint64, attr []byte) error {
 	c.regionsMu.Lock()
 	defer c.regionsMu.Unlock()
-	old := *c.regions.Load()
-	if _, ok := old[id]; ok {
+	if c.HasRegion(id) {
 		return nil
 	}
 	if err := checkAttr(attr, id); err != nil {
 		return err
 	}
-	grown := make(map[rdma.RegionID]uint64, len(old)+1)
-	maps.Copy(grown, old)
-	grown[id] = length
-	c.regions.Store(&grown)
-	return nil
+	return c.regions.Add(id, length)
 }
 
 // HasRegion implements rdma.Conn.
-func (c *conn) HasRegion(id rdma.RegionID) bool {
-	_, ok := (*c.regions.Load())[id]
-	return ok
-}
+func (c *conn) HasRegion(id rdma.RegionID) bool { return c.regions.Get(id) != nil }
 
 // Synchronous implements rdma.Conn.
 func (c *conn) Synchronous() bool { return false }
@@ -193,18 +183,17 @@ func (c *conn) checkReads(reads []rdma.Read) error {
 	if len(reads) > maxPostedFrames*maxFrameReads {
 		return fmt.Errorf("%w: tcp: batch of %d READs exceeds the limit of %d", rdma.ErrExhausted, len(reads), maxPostedFrames*maxFrameReads)
 	}
-	regions := *c.regions.Load()
 	for i := range reads {
 		r := &reads[i]
 		length := uint64(len(r.Dst))
-		size, ok := regions[r.Region]
+		size := c.regions.Get(r.Region)
 		switch {
-		case !ok:
+		case size == nil:
 			return fmt.Errorf("%w: tcp: READ %d: region %d was not added to this connection", rdma.ErrAccess, i, r.Region)
 		case length == 0:
 			return fmt.Errorf("%w: tcp: READ %d has zero length", rdma.ErrAccess, i)
-		case r.Offset > size || length > size-r.Offset:
-			return fmt.Errorf("%w: tcp: READ %d out of bounds: %d bytes at offset %d in region %d of size %d", rdma.ErrAccess, i, length, r.Offset, r.Region, size)
+		case r.Offset > *size || length > *size-r.Offset:
+			return fmt.Errorf("%w: tcp: READ %d out of bounds: %d bytes at offset %d in region %d of size %d", rdma.ErrAccess, i, length, r.Offset, r.Region, *size)
 		case length > c.maxReadBytes:
 			return fmt.Errorf("%w: tcp: READ %d of %d bytes exceeds the server's limit of %d", rdma.ErrExhausted, i, length, c.maxReadBytes)
 		}

@@ -3,7 +3,6 @@ package verbs
 import (
 	"context"
 	"fmt"
-	"maps"
 	"sync"
 	"sync/atomic"
 
@@ -20,8 +19,8 @@ type conn struct {
 	all  []*rail // all queue pairs, including failed ones; fixed once connected
 
 	alive       atomic.Pointer[[]*rail]
-	regions     atomic.Pointer[map[rdma.RegionID]*remote] // copy-on-write
-	outstanding atomic.Int64                              // in-flight batches
+	regions     rdma.RegionTable[remote] // conn.mu serializes additions
+	outstanding atomic.Int64             // in-flight batches
 	waitFunc    rdma.WaitFunc
 
 	done chan struct{}
@@ -52,7 +51,6 @@ type remoteKey struct {
 
 func newConn(in *initiator, a answer) *conn {
 	c := &conn{in: in, node: a.node, boot: a.boot, done: make(chan struct{})}
-	c.regions.Store(&map[rdma.RegionID]*remote{})
 	c.alive.Store(&[]*rail{})
 	c.waitFunc = c.wait
 	return c
@@ -131,8 +129,7 @@ func (c *conn) begin() (rdma.Conn, error) {
 func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	old := *c.regions.Load()
-	if _, ok := old[id]; ok {
+	if c.HasRegion(id) {
 		return nil
 	}
 	a, err := decodeAttr(b)
@@ -147,7 +144,7 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	case a.boot != c.boot:
 		return fmt.Errorf("%w: verbs: region %d has boot ID %#x, but the connection has %#x", rdma.ErrAccess, id, a.boot, c.boot)
 	}
-	r := &remote{addr: a.addr, length: length, keys: make([]remoteKey, len(c.all))}
+	r := remote{addr: a.addr, length: length, keys: make([]remoteKey, len(c.all))}
 	found := false
 	for _, rail := range c.all {
 		for _, k := range a.keys {
@@ -161,18 +158,11 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 		return fmt.Errorf("%w: verbs: region %d has no remote key for any device of this "+
 			"connection; the client must fetch the region table again", rdma.ErrAccess, id)
 	}
-	grown := make(map[rdma.RegionID]*remote, len(old)+1)
-	maps.Copy(grown, old)
-	grown[id] = r
-	c.regions.Store(&grown)
-	return nil
+	return c.regions.Add(id, r)
 }
 
 // HasRegion implements rdma.Conn.
-func (c *conn) HasRegion(id rdma.RegionID) bool {
-	_, ok := (*c.regions.Load())[id]
-	return ok
-}
+func (c *conn) HasRegion(id rdma.RegionID) bool { return c.regions.Get(id) != nil }
 
 // Synchronous implements rdma.Conn.
 func (c *conn) Synchronous() bool { return false }

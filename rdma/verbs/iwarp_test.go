@@ -77,7 +77,7 @@ func TestIWARPRefusesWrites(t *testing.T) {
 	was := crc32.ChecksumIEEE(p.mem.Bytes())
 	c, _ := p.connect()
 	r := c.all[0]
-	m := (*c.regions.Load())[pairRegion]
+	m := c.regions.Get(pairRegion)
 	copy(r.post.bounce.buf, bytes.Repeat([]byte{0xee}, 64))
 	r.post.Lock()
 	err := r.qp.PostAttack(ibv.AttackWrite, ibv.ReadWR{ID: r.post.nextID, LocalAddr: r.post.bounce.base, Length: 64, LKey: r.post.bounce.lkey, RemoteAddr: m.addr, RKey: m.keys[0].rkey})

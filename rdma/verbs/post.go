@@ -94,12 +94,11 @@ func (c *conn) check(w *work) error {
 	if len(reads) == 0 {
 		return fmt.Errorf("%w: verbs: cannot post a batch that contains no READs", rdma.ErrAccess)
 	}
-	regions := *c.regions.Load()
 	w.regions, w.bytes = w.regions[:0], batchLoad
 	for i := range reads {
 		r := &reads[i]
 		length := uint64(len(r.Dst))
-		m := regions[r.Region]
+		m := c.regions.Get(r.Region)
 		switch {
 		case m == nil:
 			return fmt.Errorf("%w: verbs: READ %d: region %d was not added to this connection", rdma.ErrAccess, i, r.Region)
