@@ -8,20 +8,25 @@ import (
 	"sync"
 )
 
+// HugePageSize is the size in bytes of a huge page on amd64 and most arm64 kernels. On other
+// systems regular pages are used.
+const HugePageSize = 2 << 20
+
 // Memory is an allocation outside the Go heap that can be exposed to peers. It is page aligned,
 // initially zero and surrounded by guard pages, and it never moves.
 //
 // Only this process writes to it. Words that peers may read concurrently must be stored with
 // sync/atomic.
 type Memory struct {
-	name    string
-	size    uint64
-	bytes   []byte
-	fd      int // memfd, or -1 if not shareable
-	huge    bool
-	hugeErr error
-	unmap   func() error
-	mu      struct {
+	name      string
+	size      uint64
+	bytes     []byte
+	fd        int // memfd, or -1 if not shareable
+	huge      bool
+	hugeErr   error
+	unmap     func() error
+	populated []sync.Once // one for each HugePageSize bytes
+	mu        struct {
 		sync.Mutex
 		freed bool
 	}
@@ -34,6 +39,9 @@ type MemoryOptions struct {
 	// Shareable backs the memory with a memfd that can be passed to other processes. The memfd is
 	// sealed against resizing and new writable mappings.
 	Shareable bool
+	// Interleave places successive allocations on the host's NUMA nodes in turn, so that memory
+	// read through NICs on all sockets does not depend on the bandwidth of one.
+	Interleave bool
 }
 
 // Bytes returns the memory. The slice is valid until Free.
@@ -54,6 +62,20 @@ func (m *Memory) Huge() bool { return m.huge }
 // HugeErr returns the reason why requested huge pages were unavailable, or nil. Callers should log
 // it, because READs and registration are slower with regular pages.
 func (m *Memory) HugeErr() error { return m.hugeErr }
+
+// Populate faults in the huge pages that overlap the given range of bytes, without changing their
+// contents. It is best effort, handles each huge page once, and is safe for concurrent use.
+//
+// Call it before pinning the range, because the kernel cannot merge pinned pages. With small pages
+// a NIC needs 512 times as many address translations, and a shared memory client takes a page fault
+// for each 64 KiB, which costs almost as much as the copy.
+func (m *Memory) Populate(offset, length uint64) {
+	for page := offset / HugePageSize; page*HugePageSize < offset+length; page++ {
+		start := page * HugePageSize
+		end := min(start+HugePageSize, m.size)
+		m.populated[page].Do(func() { populate(m.bytes[start:end]) })
+	}
+}
 
 // Free unmaps the memory, which must no longer be registered or in use. Any later access crashes
 // the process. Free is idempotent.
@@ -87,7 +109,15 @@ func AllocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	if size > math.MaxInt/2 { // so that rounding up cannot overflow
 		return nil, fmt.Errorf("%w: %d bytes for %q exceed the address space", ErrNoMemory, size, name)
 	}
-	return allocMemory(name, size, opt)
+	m, err := allocMemory(name, size, opt)
+	if err != nil {
+		return nil, err
+	}
+	if opt.Interleave {
+		interleave(m.bytes)
+	}
+	m.populated = make([]sync.Once, roundUp(m.size, HugePageSize)/HugePageSize)
+	return m, nil
 }
 
 func roundUp(n, to uint64) uint64 { return (n + to - 1) / to * to }

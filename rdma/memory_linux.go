@@ -9,14 +9,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// hugePageSize is the default page size of MFD_HUGETLB on amd64 and most arm64 kernels. On other
-// systems the mapping fails and regular pages are used.
-const hugePageSize = 2 << 20
-
 func allocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	var hugeErr error
 	if opt.HugePages {
-		m, err := mapMemory(name, roundUp(size, hugePageSize), opt.Shareable, true)
+		m, err := mapMemory(name, roundUp(size, HugePageSize), opt.Shareable, true)
 		if err == nil {
 			return m, nil
 		}
@@ -26,7 +22,8 @@ func allocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	if err != nil {
 		return nil, err
 	}
-	if m.hugeErr = hugeErr; hugeErr != nil {
+	m.hugeErr = hugeErr
+	if hugeErr != nil {
 		// Fall back to transparent huge pages, if enabled.
 		_ = unix.Madvise(m.bytes, unix.MADV_HUGEPAGE)
 	}
@@ -54,7 +51,7 @@ func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) 
 	}
 	// The mapping is aligned to the size of its guard areas. Use the huge page size so that the
 	// kernel can later merge regular pages into huge ones.
-	const guard = hugePageSize
+	const guard = HugePageSize
 	// Reserve the whole range first so that no other mapping can take the guard pages.
 	whole := uintptr(size + 3*guard)
 	base, err := unix.MmapPtr(-1, 0, nil, whole, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)
@@ -130,4 +127,14 @@ func nameMapping(name string, b []byte) {
 	}
 	_ = unix.Prctl(unix.PR_SET_VMA, unix.PR_SET_VMA_ANON_NAME,
 		uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)), uintptr(unsafe.Pointer(p)))
+}
+
+// populate maps b, an aligned range of at most HugePageSize bytes, as one huge page if possible.
+//
+// MADV_COLLAPSE (Linux 6.1) works without reserved huge pages and with the default shmem_enabled
+// setting, but it rejects a range that has no page yet. All calls are best effort.
+func populate(b []byte) {
+	_ = unix.Madvise(b[:1], unix.MADV_POPULATE_WRITE)
+	_ = unix.Madvise(b, unix.MADV_COLLAPSE)
+	_ = unix.Madvise(b, unix.MADV_POPULATE_WRITE)
 }

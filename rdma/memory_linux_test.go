@@ -118,3 +118,24 @@ func maps(t *testing.T) string {
 	require.NoError(t, err)
 	return string(b)
 }
+
+// Populate keeps the contents and leaves every page of the range resident, and no other.
+func TestPopulate(t *testing.T) {
+	m, err := AllocMemory("populated", 3*HugePageSize+4096, MemoryOptions{Shareable: true})
+	require.NoError(t, err)
+	defer func() { require.NoError(t, m.Free()) }()
+	if unix.Madvise(m.Bytes()[:0], unix.MADV_POPULATE_WRITE) != nil {
+		t.Skip("MADV_POPULATE_WRITE needs Linux 5.14")
+	}
+	allocated := func() int64 {
+		var st unix.Stat_t
+		require.NoError(t, unix.Fstat(m.FD(), &st))
+		return st.Blocks * 512
+	}
+	m.Bytes()[HugePageSize] = 42
+	m.Populate(HugePageSize-1, 2)
+	require.EqualValues(t, 2*HugePageSize, allocated())
+	m.Populate(0, m.Size())
+	require.GreaterOrEqual(t, allocated(), int64(m.Size()))
+	require.EqualValues(t, 42, m.Bytes()[HugePageSize])
+}

@@ -25,3 +25,7 @@ func allocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	}
 	return m, nil
 }
+
+func populate([]byte) {}
+
+func interleave([]byte) {}

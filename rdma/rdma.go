@@ -7,7 +7,7 @@ import (
 )
 
 // RegionID identifies a region within a Domain. Region 0 is ControlRegion; the others hold the
-// namespace's data. IDs are not reused until the target restarts.
+// namespace's data. IDs are at most MaxRegionID and are not reused until the target restarts.
 type RegionID uint32
 
 // ControlRegion holds the node's control records.
@@ -173,8 +173,8 @@ type Confidential interface {
 // RLIMIT_MEMLOCK and device limits and takes time proportional to the region size, so
 // latency-sensitive callers should register in the background.
 type Pinning interface {
-	// TryPin checks that the given amount of memory can be pinned by temporarily registering it
-	// with every device. It returns ErrExhausted, naming the limit to raise, if it cannot.
+	// TryPin checks that the limits allow pinning the given amount of memory on every device. Its
+	// cost does not depend on the amount. It returns ErrExhausted, naming the limit to raise.
 	TryPin(bytes uint64) error
 }
 

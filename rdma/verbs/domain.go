@@ -8,8 +8,6 @@ import (
 	"time"
 	"unsafe"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
@@ -75,7 +73,7 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	count := len(d.mu.regions)
 	d.mu.Unlock()
 
-	populate(r.bytes)
+	m.Populate(0, m.Size())
 	err := d.registerOnAll(r, count)
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -391,53 +389,6 @@ func (d *domain) Close() error {
 	return errors.Join(errs...)
 }
 
-// TryPin implements rdma.Pinning. It registers a trial buffer that maps the same physical pages
-// many times. The buffer's full size counts against the limits on pinned memory, although it uses
-// little RAM.
-func (t *target) TryPin(size uint64) error {
-	if size == 0 {
-		return nil
-	}
-	trial, free, err := trialMemory(size)
-	if err != nil {
-		return fmt.Errorf("verbs: trial registration of %s: %w", sizeText(size), err)
-	}
-	defer free()
-	t.topo.RLock()
-	defer t.topo.RUnlock()
-	if len(t.topo.nics) == 0 {
-		return fmt.Errorf("%w: verbs: no RDMA device available", rdma.ErrExhausted)
-	}
-	// Release the registrations only after trying all devices, because each device's registration
-	// counts separately against RLIMIT_MEMLOCK.
-	var errs []error
-	var undo []func() error
-	for n := range t.topo.nics {
-		pd, err := n.ctx.NewPD()
-		if err != nil {
-			errs = append(errs, fmt.Errorf("%w: verbs: allocate protection domain: %w", rdma.ErrExhausted, err))
-			continue
-		}
-		undo = append(undo, pd.Close)
-		// Register the memory as several regions, as the arena does, because devices limit the size
-		// of a region.
-		for at := uint64(0); at < size; at += trialPiece {
-			mr, err := pd.RegMR(trial[at:min(at+trialPiece, size)], ibv.AccessRemoteRead)
-			if err != nil {
-				errs = append(errs, registrationError(err, n.name, size, int(at/trialPiece)+1, n.attr))
-				break
-			}
-			undo = append(undo, mr.Close)
-		}
-	}
-	for i := len(undo) - 1; i >= 0; i-- {
-		errs = append(errs, undo[i]())
-	}
-	return errors.Join(errs...)
-}
-
-const trialPiece = 256 << 20
-
 // nowNanos returns a monotonic timestamp for LRU eviction.
 func nowNanos() int64 { return int64(time.Since(processStart)) }
 
@@ -445,11 +396,3 @@ var processStart = time.Now()
 
 // past is an expired deadline, used to interrupt a wait.
 var past = time.Unix(1, 0)
-
-// trialMemory maps an address range of the given size, backed by one small file.
-func trialMemory(size uint64) (b []byte, free func(), err error) {
-	const tile = 64 << 20
-	page := uint64(unix.Getpagesize())
-	size = (size + page - 1) / page * page
-	return mapTiles(size, min(size, tile))
-}

@@ -198,7 +198,7 @@ func TestAttacksRefused(t *testing.T) {
 		t.Run(attack.String(), func(t *testing.T) {
 			c, ep := p.connect()
 			r := c.all[0]
-			m := (*c.regions.Load())[pairRegion]
+			m := c.regions.Get(pairRegion)
 			key, ok := r.direct(sink.Bytes())
 			require.True(t, ok)
 			s := sink.(*sinkAlias)
@@ -514,6 +514,20 @@ func TestTornReads(t *testing.T) {
 	c.Post(b)
 	require.True(t, b.Wait(context.Background(), waitTimeout))
 	require.Equal(t, object, b.Reads[0].Dst, "a READ without concurrent writes must be intact")
+}
+
+// Registration must create huge pages before it pins the memory, because pinned pages cannot be
+// merged afterwards.
+func TestRegisterKeepsHugePages(t *testing.T) {
+	p := newPair(t, rxe(), rxe(), 4096)
+	m, err := rdma.AllocMemory("verbs-huge", 4*rdma.HugePageSize, rdma.MemoryOptions{Shareable: true})
+	require.NoError(t, err)
+	_, err = p.domain.Register(100, m)
+	require.NoError(t, err)
+	// MADV_COLLAPSE succeeds on pinned memory only if it consists of huge pages already.
+	require.NoError(t, unix.Madvise(m.Bytes(), unix.MADV_COLLAPSE))
+	require.NoError(t, p.domain.Deregister(100))
+	require.NoError(t, m.Free())
 }
 
 // Regions can be registered concurrently, and each is readable as soon as Register returns.

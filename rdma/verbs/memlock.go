@@ -34,7 +34,7 @@ func memlock() Memlock {
 	if err := unix.Getrlimit(unix.RLIMIT_MEMLOCK, &lim); err == nil {
 		m.Soft, m.Hard = limitBytes(lim.Cur), limitBytes(lim.Max)
 	}
-	if b, err := os.ReadFile("/proc/self/status"); err == nil {
+	if b, err := os.ReadFile("/proc/thread-self/status"); err == nil {
 		m.Pinned = statusField(string(b), "VmPin", 10) * 1024
 		m.Exempt = uint64(statusField(string(b), "CapEff", 16))&(1<<capIPCLock) != 0
 	}
@@ -74,6 +74,53 @@ func statusField(status, name string, base int) int64 {
 }
 
 const memlockRemedy = "raise it with ulimit -l or systemd's LimitMEMLOCK= (in Kubernetes, set it on the container runtime's unit; IPC_LOCK works only for containers that run as root)"
+
+// trialBytes is the most that TryPin registers. It exceeds the usual defaults of RLIMIT_MEMLOCK, so
+// the trial also shows whether CAP_IPC_LOCK has any effect, which it does not in a user namespace.
+const trialBytes = 16 << 20
+
+// TryPin implements rdma.Pinning. It compares the size with the limits and registers only a small
+// buffer, because pinning a large arena takes minutes.
+func (t *target) TryPin(size uint64) error {
+	if size == 0 {
+		return nil
+	}
+	trial, err := rdma.AllocMemory("kvd-trial", min(size, trialBytes), rdma.MemoryOptions{Shareable: true})
+	if err != nil {
+		return fmt.Errorf("verbs: trial registration: %w", err)
+	}
+	defer func() { _ = trial.Free() }()
+	t.topo.RLock()
+	defer t.topo.RUnlock()
+	if len(t.topo.nics) == 0 {
+		return fmt.Errorf("%w: verbs: no RDMA device available", rdma.ErrExhausted)
+	}
+	limit := memlock()
+	pinned := uint64(limit.Pinned)
+	for n := range t.topo.nics {
+		pinned += size // each device's registration counts separately
+		if limit.Soft >= 0 && !limit.Exempt && pinned > uint64(limit.Soft) {
+			return registrationError(syscall.ENOMEM, n.name, size, 1, n.attr)
+		}
+		if err := tryRegister(n, trial.Bytes()); err != nil {
+			return registrationError(err, n.name, size, 1, n.attr)
+		}
+	}
+	return nil
+}
+
+// tryRegister registers b with device n and releases it again.
+func tryRegister(n *nic, b []byte) error {
+	pd, err := n.ctx.NewPD()
+	if err != nil {
+		return err
+	}
+	mr, err := pd.RegMR(b, ibv.AccessRemoteRead)
+	if err == nil {
+		err = mr.Close()
+	}
+	return errors.Join(err, pd.Close())
+}
 
 // registrationError explains a failed memory registration, including the relevant limits and how to
 // raise them. The need parameter is the requested size in bytes.

@@ -104,13 +104,3 @@ func TestMemlockParsing(t *testing.T) {
 	require.Equal(t, "1.5 GiB", sizeText(3<<29))
 	require.Equal(t, "17 bytes", sizeText(17))
 }
-
-func TestTrialMemory(t *testing.T) {
-	b, free, err := trialMemory(200 << 20)
-	require.NoError(t, err)
-	require.Len(t, b, 200<<20)
-	b[0] = 42
-	require.EqualValues(t, 42, b[64<<20], "tiles must share the same pages")
-	require.EqualValues(t, 42, b[128<<20])
-	free()
-}

@@ -46,7 +46,7 @@ type Config struct {
 const (
 	pageShift = 12
 	pageSize  = 1 << pageShift
-	hugePage  = 2 << 20
+	hugePage  = rdma.HugePageSize
 )
 
 func (c Config) withDefaults() Config {

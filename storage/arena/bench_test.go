@@ -44,3 +44,28 @@ func BenchmarkPut(b *testing.B) {
 		})
 	}
 }
+
+// BenchmarkAdmitFull measures a read miss in a full arena, which must not depend on the number of
+// regions.
+func BenchmarkAdmitFull(b *testing.B) {
+	const regionBytes = 32 << 10
+	for _, regions := range []uint64{15, 7500} {
+		b.Run(fmt.Sprintf("regions=%d", regions), func(b *testing.B) {
+			r := newFixture(b, Config{
+				LimitBytes: regions * regionBytes, MinRegionBytes: regionBytes, MaxRegionBytes: regionBytes, Clock: clock.System,
+			})
+			item := Item{Key: make([]byte, 8), Value: make([]byte, 20<<10)}
+			admit := func() {
+				item.Version++
+				binary.LittleEndian.PutUint64(item.Key, item.Version)
+				r.shards[0].Admit(item)
+			}
+			for range 2 * regions {
+				admit()
+			}
+			for b.Loop() {
+				admit()
+			}
+		})
+	}
+}

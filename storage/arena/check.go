@@ -201,6 +201,9 @@ func (c *checker) pages() {
 				c.failf("region %d page %d is outside the slab that owns it", ch.id, page)
 			}
 		}
+		if got := c.n.mu.runs.get(int(ch.id - 1)); got != ch.allocatable() {
+			c.failf("region %d: run index has a bound of %d pages, want %d", ch.id, got, ch.allocatable())
+		}
 		if free != ch.freePages || ch.longest > ch.pages() {
 			c.failf("region %d: counter reports %d free pages, found %d", ch.id, ch.freePages, free)
 		}

@@ -2,7 +2,6 @@ package arena
 
 import (
 	"fmt"
-	"maps"
 	"time"
 
 	"github.com/kvd-io/kvd/rdma"
@@ -91,7 +90,9 @@ func (n *Namespace) addRegion(seen uint64, pages, count int) bool {
 	n.registered.Add(size)
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.mu.regions = append(n.mu.regions, newRegion(id, mem, size))
+	c := newRegion(id, mem, size)
+	n.mu.regions = append(n.mu.regions, c)
+	n.indexLocked(c)
 	n.mu.added++
 	n.mu.freed++
 	n.mu.growAfter = time.Time{}
@@ -116,14 +117,15 @@ func (n *Namespace) reserve(pages, count int) uint64 {
 // allocRegion maps a region and passes it to OnRegionAdded.
 func (n *Namespace) allocRegion(id uint32, size uint64) (*rdma.Memory, error) {
 	mem, err := rdma.AllocMemory(fmt.Sprintf("%sns%d-region%d", n.a.cfg.Name, n.id, id), size, rdma.MemoryOptions{
-		Shareable: true,
-		HugePages: n.a.cfg.HugePages && size%hugePage == 0, // rounding up to a huge page could exceed LimitBytes
+		Shareable:  true,
+		Interleave: true,
+		HugePages:  n.a.cfg.HugePages && size%hugePage == 0, // rounding up to a huge page could exceed LimitBytes
 	})
 	if err != nil {
 		return nil, err
 	}
 	rid := rdma.RegionID(id)
-	n.setListed(rid, mem)
+	n.list.Store(rid, mem)
 	if n.a.cfg.OnRegionAdded == nil {
 		return mem, nil
 	}
@@ -134,20 +136,9 @@ func (n *Namespace) allocRegion(id uint32, size uint64) (*rdma.Memory, error) {
 	return mem, nil
 }
 
-// setListed updates the map that Regions returns. A nil mem removes the entry.
-func (n *Namespace) setListed(id rdma.RegionID, mem *rdma.Memory) {
-	list := maps.Clone(*n.list.Load())
-	if mem == nil {
-		delete(list, id)
-	} else {
-		list[id] = mem
-	}
-	n.list.Store(&list)
-}
-
 // discard unpublishes and frees a region.
 func (n *Namespace) discard(id rdma.RegionID, mem *rdma.Memory) {
-	n.setListed(id, nil)
+	n.list.Delete(id)
 	if n.a.cfg.OnRegionRemoved != nil {
 		n.a.cfg.OnRegionRemoved(n.id, id)
 	}
@@ -170,6 +161,7 @@ func (n *Namespace) releaseRegions(now time.Time) {
 			}
 			gone = append(gone, c)
 			n.mu.regions[i] = nil
+			n.mu.runs.set(i, 0)
 		}
 	}
 	n.mu.Unlock()

@@ -72,7 +72,7 @@ func (g *reader) readAt(at layout.Place, n int) []byte {
 func (g *reader) copyAt(at layout.Place, dst []byte) []byte {
 	g.r.reading.RLock()
 	defer g.r.reading.RUnlock()
-	mem := (*g.r.n.list.Load())[regionID(at.Region)]
+	mem := g.r.n.Regions()[regionID(at.Region)]
 	if mem == nil || at.Offset >= mem.Size() {
 		return nil
 	}

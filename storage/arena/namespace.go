@@ -21,12 +21,13 @@ type Namespace struct {
 
 	quota      atomic.Uint64 // limit in bytes on the total size of regions, or 0 for none
 	registered atomic.Uint64 // total bytes of all regions
-	list       atomic.Pointer[map[rdma.RegionID]*rdma.Memory]
-	growMu     sync.Mutex // serializes adding and releasing regions; acquired before mu
+	list       sync.Map      // rdma.RegionID to *rdma.Memory; see Regions
+	growMu     sync.Mutex    // serializes adding and releasing regions; acquired before mu
 
 	mu struct {
 		sync.Mutex
 		regions []*region // indexed by ID-1; nil once released, as IDs are never reused
+		runs    runIndex  // indexed like regions; kept current by indexLocked
 		added   uint64    // number of regions ever added
 		shards  map[uint32]*Shard
 		pools   [layout.MaxClass + 1]*pool
@@ -62,7 +63,6 @@ type retiredRun struct {
 
 func newNamespace(a *Arena, id uint32) *Namespace {
 	n := &Namespace{a: a, id: id}
-	n.list.Store(&map[rdma.RegionID]*rdma.Memory{})
 	n.mu.shards = make(map[uint32]*Shard)
 	return n
 }
@@ -73,7 +73,13 @@ func (n *Namespace) SetQuota(bytes uint64) { n.quota.Store(bytes) }
 
 // Regions returns a copy of the namespace's region map. Each region's memory is valid until
 // OnRegionRemoved returns for it.
-func (n *Namespace) Regions() map[rdma.RegionID]*rdma.Memory { return maps.Clone(*n.list.Load()) }
+func (n *Namespace) Regions() map[rdma.RegionID]*rdma.Memory {
+	all := make(map[rdma.RegionID]*rdma.Memory)
+	for id, mem := range n.list.Range {
+		all[id.(rdma.RegionID)] = mem.(*rdma.Memory)
+	}
+	return all
+}
 
 // OpenShard attaches a shard replica whose control record is rec. It panics if the shard is already
 // open.
@@ -169,28 +175,33 @@ func (n *Namespace) removeSlabLocked(s *slab) {
 	n.mu.slabPages -= s.pages
 }
 
-// allocPagesLocked allocates a run of pages without clearing them.
+// allocPagesLocked allocates the first free run of the given length, without clearing its pages.
 func (n *Namespace) allocPagesLocked(pages int, owner *slab) (*region, int, bool) {
-	for again := true; ; again = false {
-		for _, c := range n.mu.regions {
-			if c == nil || c.leaving() {
+	for {
+		i, ok := n.mu.runs.first(pages)
+		if !ok {
+			if n.freeRetiredLocked() {
 				continue
 			}
-			if page, ok := c.allocRun(pages, owner); ok {
-				n.mu.heldPages += pages
-				return c, page, true
-			}
-		}
-		if !again || !n.freeRetiredLocked() {
 			return nil, 0, false
 		}
+		c := n.mu.regions[i]
+		if page, ok := c.allocRun(pages, owner); ok {
+			n.mu.heldPages += pages
+			return c, page, true
+		}
+		n.indexLocked(c) // the failed search has lowered c.longest
 	}
 }
+
+// indexLocked updates n.mu.runs. It must be called whenever c.longest or c.leaving changes.
+func (n *Namespace) indexLocked(c *region) { n.mu.runs.set(int(c.id-1), c.allocatable()) }
 
 // freePagesLocked frees pages immediately. Either clients must never have seen them, or their reuse
 // delay must have passed.
 func (n *Namespace) freePagesLocked(c *region, page, pages int) {
 	c.freeRun(page, pages)
+	n.indexLocked(c)
 	n.mu.heldPages -= pages
 	n.mu.freed++
 }
@@ -263,6 +274,7 @@ func (n *Namespace) free() error {
 		}
 	}
 	n.mu.regions = nil
-	n.list.Store(&map[rdma.RegionID]*rdma.Memory{})
+	n.mu.runs = runIndex{}
+	n.list.Clear()
 	return err
 }

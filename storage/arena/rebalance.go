@@ -203,6 +203,7 @@ func (c candidate) release(now time.Time, floor uint64) uint64 {
 	// Allow several reuse delays: one passes before there is room for the region's tables
 	// elsewhere, and another before their old pages are free.
 	c.region.releaseBy = now.Add(4 * (n.a.cfg.ReuseDelay + handoverDelay))
+	n.indexLocked(c.region)
 	return uint64(len(c.region.bytes))
 }
 
@@ -253,6 +254,7 @@ func (n *Namespace) evacuateLocked(now time.Time) {
 		}
 		if now.After(r.releaseBy) {
 			r.releaseBy = time.Time{}
+			n.indexLocked(r)
 			continue
 		}
 		leaving = true

@@ -20,7 +20,7 @@ type region struct {
 	longest int
 	owner   []*slab // per page: a slab, a sentinel, or nil if free
 
-	populated map[int]bool // offsets of the huge pages that are faulted in or about to be
+	touched []bool // per huge page: an object has been placed in it
 
 	// releaseBy is set while the region is being emptied for release, which disables allocation
 	// from it. If the region is not empty by this deadline, the release is canceled.
@@ -28,6 +28,14 @@ type region struct {
 }
 
 func (c *region) leaving() bool { return !c.releaseBy.IsZero() }
+
+// allocatable returns an upper bound on the length of a run that may be allocated from c.
+func (c *region) allocatable() int {
+	if c.leaving() {
+		return 0
+	}
+	return c.longest
+}
 
 // Sentinel values for region.owner.
 var (
@@ -40,7 +48,7 @@ var (
 func newRegion(id uint32, mem *rdma.Memory, size uint64) *region {
 	pages := int(size >> pageShift)
 	c := &region{id: id, mem: mem, bytes: mem.Bytes()[:size], free: make([]uint64, (pages+63)/64), owner: make([]*slab, pages)}
-	c.populated = map[int]bool{}
+	c.touched = make([]bool, (size+hugePage-1)/hugePage)
 	c.freeRun(0, pages)
 	return c
 }
@@ -51,17 +59,15 @@ func (c *region) span(page, pages int) []byte {
 	return c.bytes[page<<pageShift:][: pages<<pageShift : pages<<pageShift]
 }
 
-// claimUnpopulated returns the huge-page ranges that overlap b and that no earlier call returned.
-// It marks them as populated, so the caller must populate them.
-func (c *region) claimUnpopulated(b block) (ranges [][]byte) {
+// touch records that b holds an object. It reports whether that is the first one in any of the huge
+// pages that b overlaps.
+func (c *region) touch(b block) (first bool) {
 	start := int(b.offset())
-	for at := start / hugePage * hugePage; at < start+b.slab.size; at += hugePage {
-		if !c.populated[at] {
-			c.populated[at] = true
-			ranges = append(ranges, c.bytes[at:min(at+hugePage, len(c.bytes))])
-		}
+	for page := start / hugePage; page*hugePage < start+b.slab.size; page++ {
+		first = first || !c.touched[page]
+		c.touched[page] = true
 	}
-	return ranges
+	return first
 }
 
 // allocRun allocates the first run of n free pages to owner.

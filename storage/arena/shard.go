@@ -171,13 +171,11 @@ func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, miss bool) (b
 // encodeLocked writes a pending object. It releases the lock if the object is large or its memory
 // must be populated first. The block is not indexed yet, so it cannot be evicted.
 func (n *Namespace) encodeLocked(b block, it Item) {
-	ranges := b.slab.region.claimUnpopulated(b)
-	if len(ranges) > 0 || layout.ObjectSize(len(it.Key), len(it.Value)) > lockedCopy {
+	first := b.slab.region.touch(b)
+	if first || layout.ObjectSize(len(it.Key), len(it.Value)) > lockedCopy {
 		n.mu.Unlock()
 		defer n.mu.Lock()
-		for _, r := range ranges {
-			populate(r)
-		}
+		b.slab.region.mem.Populate(b.offset(), uint64(b.slab.size))
 	}
 	layout.EncodeObject(b.bytes(), n.a.cfg.HashSeed, b.place(), layout.Object{
 		Flags: it.Flags, Version: it.Version, Expiry: it.Expiry, Key: it.Key, Value: it.Value,
