@@ -13,7 +13,7 @@ import (
 // returned, any number of goroutines may call Wait, Ready and Completed. Reset and access to the
 // fields are allowed only when the batch is complete and no goroutine is in Wait.
 type Batch struct {
-	// Reads lists the READs in execution order.
+	// Reads lists the READs. They execute in any order unless Read.Fence separates them.
 	Reads []Read
 
 	// Work holds the provider's per-batch state. A provider may leave a value here for reuse, but

@@ -27,7 +27,8 @@
 //
 // # READ guarantees
 //
-// The READs of a batch execute at the target in order, after Post is called. Each 8-byte word is
-// read atomically if the READ's offset and length are multiples of 8 and it does not cross a
-// 64-byte boundary. Any other READ may be torn, which callers must detect with a checksum.
+// The READs of a batch execute at the target after Post is called, in any order that Read.Fence
+// allows. Each 8-byte word is read atomically if the READ's offset and length are multiples of 8
+// and it does not cross a 64-byte boundary. Any other READ may be torn, which callers must detect
+// with a checksum.
 package rdma

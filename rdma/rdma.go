@@ -193,4 +193,9 @@ type Read struct {
 	Offset uint64 // bytes from the start of the region
 	Dst    []byte // destination; its length determines the size of the READ
 	N      int    // set on completion: len(Dst), or the response length for a query
+
+	// Fence makes this READ and those after it sample memory only once all earlier READs of the
+	// batch have done so. Without it, a NIC may sample in any order, because PCIe does not order
+	// reads. On verbs a fence costs a network round trip; on shm and tcp it is free.
+	Fence bool
 }

@@ -114,7 +114,7 @@ func Run(t *testing.T, f Factory) {
 		{"AnswerReplayed", testAnswerReplayed},
 		{"DialAborted", testDialAborted},
 		{"AtomicWords", testAtomicWords},
-		{"ChainOrder", testChainOrder},
+		{"Fence", testFence},
 		{"ReadsAreFresh", testReadsAreFresh},
 		{"Query", testQuery},
 		{"QueryKilled", testQueryKilled},

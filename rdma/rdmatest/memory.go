@@ -118,10 +118,10 @@ func readRecords(t *testing.T, l *link, seed, records int) {
 	}
 }
 
-// testChainOrder checks that the READs of a batch execute in order. A writer stores an increasing
+// testFence checks that fenced READs execute after the earlier ones. A writer stores an increasing
 // counter in region 1 and then in region 2. A batch that reads region 2 and then region 1 must
 // therefore never find a lower value in region 1.
-func testChainOrder(t *testing.T, f Factory) {
+func testFence(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
 	l := s.connect(d)
@@ -137,11 +137,11 @@ func testChainOrder(t *testing.T, f Factory) {
 	defer stop()
 	reads := []rdma.Read{
 		{Region: 2, Offset: 32 << 10, Dst: make([]byte, 8)},
-		{Region: 1, Offset: 64, Dst: make([]byte, 64)},
-		{Region: 2, Offset: 0, Dst: make([]byte, 16<<10)}, // mix in a long READ
+		{Region: 1, Offset: 64, Dst: make([]byte, 64), Fence: true},
+		{Region: 2, Offset: 0, Dst: make([]byte, 16<<10), Fence: true}, // a fence also holds back later READs
 		{Region: 1, Offset: 64, Dst: make([]byte, 8)},
 		{Region: 1, Offset: 0, Dst: make([]byte, 4096)},
-		{Region: 1, Offset: 64, Dst: make([]byte, 8)},
+		{Region: 1, Offset: 64, Dst: make([]byte, 8), Fence: true},
 	}
 	b := newBatch(reads...)
 	for range scaled(2000) {

@@ -26,8 +26,9 @@ type conn struct {
 	executed int
 	reads    int // number of READs in the queued batches
 	at       progress
-	held     bool // paused by Fabric.Hold
-	stalled  bool // waiting for an unreachable target
+	order    []int // execution order of the current batch, as indexes into Batch.Reads
+	held     bool  // paused by Fabric.Hold
+	stalled  bool  // waiting for an unreachable target
 
 	execute, deliver, timeout event
 	ended                     event // tells the client that the target died; see Config.Mapped

@@ -10,7 +10,8 @@
 //
 //   - READs are one-sided. A frozen target's memory remains readable, and clients detect a killed
 //     target only by timeout.
-//   - READs execute in posting order and complete later, so data may be stale on arrival.
+//   - Batches execute in posting order and complete later, so data may be stale on arrival.
+//   - The READs of a batch execute in random order, except where rdma.Read.Fence forbids it.
 //   - Only aligned 8-byte words are atomic. The pieces of a torn READ execute at different times
 //     and in any order, even within a cache line.
 //   - The target checks the key, domain and bounds for each piece. A violation ends the connection,

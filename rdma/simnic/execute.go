@@ -12,7 +12,8 @@ const maxPieces = 4
 
 // progress tracks the execution of the current batch.
 type progress struct {
-	read    int // index of the current READ in Batch.Reads
+	ordered bool // conn.order is set for this batch
+	read    int  // position of the current READ in conn.order
 	begun   bool
 	pieces  [maxPieces]piece // pieces of the current READ
 	planned int
@@ -34,8 +35,12 @@ func (c *conn) executeLocked() {
 		return
 	}
 	b := c.queue[c.executed].b
+	if !c.at.ordered {
+		c.order = c.f.orderLocked(c.order[:0], b.Reads)
+		c.at.ordered = true
+	}
 	for c.at.read < len(b.Reads) {
-		r := &b.Reads[c.at.read]
+		r := &b.Reads[c.order[c.at.read]]
 		if !c.at.begun && !c.beginLocked(r) {
 			return
 		}
@@ -44,7 +49,8 @@ func (c *conn) executeLocked() {
 				c.rejectLocked(err)
 				return
 			}
-			if c.at.moved++; c.at.moved < c.at.planned {
+			c.at.moved++
+			if c.at.moved < c.at.planned {
 				c.f.scheduleLocked(&c.execute, c.f.drawLocked(c.f.cfg.Pause))
 				return
 			}
@@ -60,6 +66,22 @@ func (c *conn) executeLocked() {
 		}
 	}
 	c.executedLocked()
+}
+
+// orderLocked returns the indexes of reads in a random order in which none crosses a fence. It
+// appends them to order, which must be empty.
+func (f *Fabric) orderLocked(order []int, reads []rdma.Read) []int {
+	fence := 0 // position of the latest fence
+	for i := range reads {
+		order = append(order, i)
+		if i == 0 || reads[i].Fence {
+			fence = i
+			continue
+		}
+		j := fence + f.mu.rnd.IntN(i-fence+1)
+		order[i], order[j] = order[j], order[i]
+	}
+	return order
 }
 
 // beginLocked chooses the random faults for a READ. It returns false if a fault ended the

@@ -23,7 +23,7 @@ import (
 //	new seed=N delay=D ...       create client c and server s with one 8 KiB region
 //	connect NAME, accept NAME    connect c to s, or only run Accept
 //	store OFFSET VALUE           write 8 bytes to the region
-//	post CONN BATCH OFF+LEN ...  post a batch
+//	post CONN BATCH OFF+LEN ...  post a batch; write fence:OFF+LEN for a fenced READ
 //	run D                        advance time by D and print completions and disconnects
 //	revoke NAME, close NAME      close the server or the client end
 //	partition, heal, freeze, thaw, kill, boot, lose, hold, release, deregister
@@ -206,9 +206,10 @@ func (s *script) post(conn, batch string, reads []datadriven.CmdArg) {
 	b := &rdma.Batch{}
 	for _, r := range reads {
 		var off, n int
-		_, err := fmt.Sscanf(r.Key, "%d+%d", &off, &n)
+		span, fence := strings.CutPrefix(r.Key, "fence:")
+		_, err := fmt.Sscanf(span, "%d+%d", &off, &n)
 		require.NoError(s.t, err)
-		b.Reads = append(b.Reads, rdma.Read{Region: 1, Offset: uint64(off), Dst: make([]byte, n)})
+		b.Reads = append(b.Reads, rdma.Read{Region: 1, Offset: uint64(off), Dst: make([]byte, n), Fence: fence})
 	}
 	b.Reset()
 	s.batches = append(s.batches, &named{name: batch, b: b})

@@ -206,6 +206,9 @@ func (r *rail) postPieceLocked(w *work) (ok bool, err error) {
 		dst := rd.Dst[w.offset:]
 		id := p.nextID + uint64(len(wrs))
 		wr := ibv.ReadWR{ID: id, RemoteAddr: m.addr + rd.Offset + uint64(w.offset), RKey: m.keys[r.index].rkey}
+		if rd.Fence && w.offset == 0 {
+			wr.Flags = ibv.WRFence
+		}
 		at := &p.slots[id%p.depth]
 		if key, direct := r.direct(dst); direct {
 			dst = dst[:min(len(dst), r.maxMessage)]
@@ -232,7 +235,7 @@ func (r *rail) postPieceLocked(w *work) (ok bool, err error) {
 		return false, nil
 	}
 	last := p.nextID + uint64(len(wrs)) - 1
-	wrs[len(wrs)-1].Flags = ibv.WRSignaled
+	wrs[len(wrs)-1].Flags |= ibv.WRSignaled
 	p.pieces[p.last%uint64(len(p.pieces))] = piece{w: w, first: p.nextID, last: last, bounceEnd: p.bounce.head}
 	p.last++
 	w.pieces++
