@@ -63,7 +63,7 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 	}
 	b := &Buffer{c: c, size: n}
 	largest := layout.MaxObjectSize
-	if k := layout.ClassFor(min(layout.ObjectSize(layout.MaxKeySize, n), layout.MaxObjectSize)); k != 0 {
+	if k := layout.ClassFor(min(layout.ObjectSize(layout.MaxKeySize, n+layout.MaxAttributesSize), layout.MaxObjectSize)); k != 0 {
 		largest = layout.ClassSize(k)
 	}
 	need := valueOffset + largest

@@ -248,5 +248,5 @@ func resolved(n *session.Node, sh *session.Shard, key []byte, r *kvdv1.ResolveRe
 	if len(r.GetManifest()) == 0 {
 		return ErrNotFound
 	}
-	return foundManifest(key, r.GetManifest(), r.GetVersion(), 0)
+	return foundManifest(key, r.GetManifest(), r.GetVersion(), 0, storedAttributes{modTime: r.GetModifiedUnixMs()})
 }

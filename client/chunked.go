@@ -27,24 +27,26 @@ type chunked struct {
 	m       layout.Manifest
 	version uint64
 	expires time.Time
+
+	attributes storedAttributes
 }
 
 func (*chunked) Error() string { return "value is stored as chunks" }
 
 // foundManifest decodes a manifest and returns it as a *chunked error, which tells the caller to
 // read the value's chunks. It returns ErrIncompatible if decoding fails.
-func foundManifest(key, manifest []byte, version uint64, expiry int64) error {
+func foundManifest(key, manifest []byte, version uint64, expiry int64, attributes storedAttributes) error {
 	m, err := layout.DecodeManifest(manifest)
 	if err != nil {
 		return fmt.Errorf("get: %w: %w", ErrIncompatible, err)
 	}
-	return &chunked{key: key, m: m, version: version, expires: expires(expiry)}
+	return &chunked{key: key, m: m, version: version, expires: expires(expiry), attributes: attributes}
 }
 
 // lookup returns a key's value if it is stored in one piece. If the value is stored as chunks,
 // lookup returns its manifest instead.
 func (c *Client) lookup(ctx context.Context, key []byte, opts []ReadOption) (Value, *chunked, error) {
-	v, err := c.getStored(ctx, key, nil, nil, false, opts)
+	v, err := c.getStored(ctx, key, nil, nil, false, append([]ReadOption{{attributes: true}}, opts...))
 	if large, ok := err.(*chunked); ok {
 		return Value{}, large, nil
 	}

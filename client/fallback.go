@@ -57,8 +57,12 @@ func (r *readCall) overGRPC(why reason) error {
 	if expiry != 0 && expiry <= r.c.cfg.Clock.Now().UnixMilli() {
 		return ErrNotFound
 	}
+	attributes := storedAttributes{resp.GetModifiedUnixMs(), string(resp.GetAttributes())}
+	if r.attributes {
+		r.value.attributes = attributes
+	}
 	if m := resp.GetManifest(); len(m) > 0 {
-		return foundManifest(r.key, m, resp.GetVersion(), expiry)
+		return foundManifest(r.key, m, resp.GetVersion(), expiry, attributes)
 	}
 	r.borrow = r.buf == nil && cap(r.dst) < len(data) // return the response's slice rather than allocate a copy
 	return r.deliver(data, resp.GetVersion(), expiry)

@@ -294,6 +294,7 @@ func (p *pager) take(resp *kvdv1.ListResponse) {
 		p.items = append(p.items, Item{
 			Key: it.GetKey(), Version: it.GetVersion(),
 			Size: int64(it.GetSize()), Expires: expires(it.GetExpiresUnixMs()), IsPrefix: it.GetIsPrefix(),
+			ModTime: expires(it.GetModifiedUnixMs()), ETag: it.GetEtag(),
 		})
 		if p.c.Origin() != "" {
 			p.items[len(p.items)-1].Pin = it.GetManifest()

@@ -11,6 +11,8 @@ type Value struct {
 	Version uint64
 	// Expires is the expiry time, or zero if the value does not expire.
 	Expires time.Time
+
+	attributes storedAttributes // set only by Client.lookup
 }
 
 // Result is the outcome for one key of a GetMany.
@@ -25,6 +27,7 @@ type ReadOption struct {
 	consistency Consistency
 	maxLag      uint64
 	limitLag    bool
+	attributes  bool // return the attributes of an inline value
 }
 
 // WithConsistency overrides Config.Consistency for one read.
@@ -43,6 +46,10 @@ type WriteOption struct {
 	ttl       time.Duration
 	noWriter  bool
 	bulk      bool // the write is subject to congestion control (Client.bulk)
+
+	contentType string
+	metadata    map[string]string
+	modTime     time.Time
 }
 
 // IfAbsent makes a put fail with [ErrConflict] if the key exists.
@@ -69,6 +76,8 @@ type Item struct {
 	Version uint64
 	Size    int64     // size of the value in bytes
 	Expires time.Time // zero if the value does not expire
+	ModTime time.Time // see Info.ModTime
+	ETag    string    // see Info.ETag
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See [Delimiter].
 	IsPrefix bool
 	// Pin identifies this version of an origin object for [Client.GetPinned]. It is valid in any

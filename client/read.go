@@ -35,6 +35,7 @@ type readCall struct {
 	dst         []byte
 	buf         *Buffer // used instead of dst if not nil
 	borrow      bool    // the result may alias a scratch buffer or a gRPC response
+	attributes  bool    // set value.attributes
 	consistency Consistency
 	lag         lagBound
 
@@ -118,6 +119,7 @@ func (c *Client) readKey(
 		return Value{}, err
 	}
 	r := readCall{c: c, ctx: ctx, key: key, dst: dst, buf: buf, consistency: consistency, lag: lag}
+	r.attributes = len(opts) > 0 && opts[0].attributes
 	r.g = c.acquire(key)
 	if usable {
 		r.g.sink = buf
@@ -466,7 +468,10 @@ func (r *readCall) accept(s *session.Session) error {
 	s.NoteRead(r.g.hash.Tag(r.g.sh.ID), len(r.object.Value))
 	r.g.sh.Observe(r.object.Version)
 	if o := &r.object; o.Flags&layout.FlagManifest != 0 {
-		return foundManifest(r.key, o.Value, o.Version, o.Expiry)
+		return foundManifest(r.key, o.Value, o.Version, o.Expiry, storedAttributes{o.ModTime, string(o.Attributes)})
+	}
+	if r.attributes {
+		r.value.attributes = storedAttributes{r.object.ModTime, string(r.object.Attributes)}
 	}
 	return r.deliver(r.object.Value, r.object.Version, r.object.Expiry)
 }
@@ -504,7 +509,7 @@ func expires(unixMS int64) time.Time {
 func (r *readCall) cacheObject(s *session.Session, at layout.Place, gen uint64) {
 	r.c.cluster.PrefetchRegion(s, at)
 	r.c.cache.Put(r.g.hash, s.Epoch, loccache.Location{
-		Place: at, Length: uint32(layout.ObjectSize(len(r.object.Key), len(r.object.Value))),
+		Place: at, Length: uint32(r.object.Size()),
 		Version: r.object.Version, Gen: gen,
 	})
 }

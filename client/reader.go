@@ -9,37 +9,9 @@ import (
 	"io/fs"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/kvd-io/kvd/storage/layout"
 )
-
-// Info describes one version of a value.
-type Info struct {
-	Size    int64 // in bytes
-	Version uint64
-	Expires time.Time // zero if the value does not expire
-	// Digest is the big-endian 128-bit XXH3 hash of the contents. It detects accidental
-	// differences, not deliberate ones. It is zero in a cache namespace.
-	Digest [16]byte
-}
-
-// Stat describes a key's value without reading any of its chunks. It returns the same errors as
-// [Client.Get].
-func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (Info, error) {
-	v, large, err := c.lookup(ctx, key, opts)
-	if err != nil {
-		return Info{}, err
-	}
-	return describe(v, large), nil
-}
-
-func describe(v Value, large *chunked) Info {
-	if large != nil {
-		return Info{Size: large.m.Size, Version: large.version, Expires: large.expires, Digest: large.m.Digest}
-	}
-	return Info{Size: int64(len(v.Data)), Version: v.Version, Expires: v.Expires, Digest: layout.Digest(v.Data)}
-}
 
 // Reader reads one version of a value in bounded memory. If the key is overwritten or deleted, that
 // version remains readable for a grace period, after which reads fail with [ErrChanged].

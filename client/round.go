@@ -315,7 +315,7 @@ func (r *round) readHeaders() {
 		// The checksum cannot be verified until the value arrives. If anything in the header is
 		// unexpected, or the value does not fit, fall back to reading the whole object at once.
 		h, _ := layout.PeekHeader(it.raw)
-		if h.State != layout.StateLive || h.Flags&layout.FlagManifest != 0 || h.ValueLen < 0 ||
+		if h.State != layout.StateLive || h.Flags&layout.FlagManifest != 0 || h.AttributesLen != 0 || h.ValueLen < 0 ||
 			h.ValueLen > it.size-len(it.raw) || string(it.raw[layout.HeaderSize:]) != string(r.keys[it.index]) {
 			continue
 		}
@@ -502,12 +502,12 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 	it.sh.Observe(o.Version)
 	if it.version == 0 && !s.Sync {
 		r.c.cache.Put(it.hash, s.Epoch, loccache.Location{
-			Place: it.at, Length: uint32(layout.ObjectSize(len(o.Key), len(o.Value))), Version: o.Version, Gen: it.gen,
+			Place: it.at, Length: uint32(o.Size()), Version: o.Version, Gen: it.gen,
 		})
 	}
 	switch {
 	case o.Flags&layout.FlagManifest != 0:
-		res.Err = foundManifest(r.keys[it.index], o.Value, o.Version, o.Expiry)
+		res.Err = foundManifest(r.keys[it.index], o.Value, o.Version, o.Expiry, storedAttributes{o.ModTime, string(o.Attributes)})
 	case it.sink != nil:
 		res.Value.Data, res.Err = it.sink.store(o.Value, true)
 	case it.state == itemLocated:

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -45,6 +46,7 @@ func (c *Client) newPut(key, value []byte, manifest bool, o WriteOption) *writeC
 	req := &kvdv1.PutRequest{
 		NamespaceId: c.cluster.Namespace().ID, Key: key, Value: value, Manifest: manifest,
 		Precondition: o.precondition(), TtlMs: uint64((o.ttl + time.Millisecond - 1) / time.Millisecond),
+		Attributes: o.attributes().Encode(), ModifiedUnixMs: unixMillis(o.modTime),
 	}
 	w := c.newWrite("put", key, o)
 	w.frame.Op, w.stamp = &kvdv1.WriteFrame_Put{Put: req}, &req.Writer
@@ -82,6 +84,8 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 		err = fmt.Errorf("%w: IfAbsent cannot be used with Delete", ErrInvalid)
 	case o.ttl != 0:
 		err = fmt.Errorf("%w: TTL cannot be used with Delete", ErrInvalid)
+	case o.contentType != "" || o.metadata != nil || !o.modTime.IsZero():
+		err = fmt.Errorf("%w: ContentType, Metadata and ModTime cannot be used with Delete", ErrInvalid)
 	default:
 		err = c.cluster.CheckKey(key)
 	}
@@ -104,6 +108,13 @@ func mergeWriteOptions(opts []WriteOption) (WriteOption, error) {
 		if p.ttl != 0 {
 			o.ttl = p.ttl
 		}
+		o.contentType = cmp.Or(p.contentType, o.contentType)
+		if p.metadata != nil {
+			o.metadata = maps.Clone(p.metadata) // a Writer uses it after the call has returned
+		}
+		if !p.modTime.IsZero() {
+			o.modTime = p.modTime
+		}
 	}
 	switch {
 	case o.ifAbsent && o.ifVersion != 0:
@@ -111,7 +122,7 @@ func mergeWriteOptions(opts []WriteOption) (WriteOption, error) {
 	case o.ttl < 0:
 		return o, fmt.Errorf("%w: TTL %v must not be negative", ErrInvalid, o.ttl)
 	}
-	return o, nil
+	return o, o.checkAttributes()
 }
 
 func (o WriteOption) precondition() *kvdv1.Precondition {

@@ -117,13 +117,14 @@ func (w *Writer) Close() error {
 		return w.err
 	}
 	value, info := w.inline, Info{Size: int64(len(w.inline)), Digest: layout.Digest(w.inline)}
+	info.ETag = layout.ETag(info.Digest)
 	if w.upload != nil {
 		defer w.upload.Close()
 		m, err := w.upload.Finish()
 		if err != nil {
 			return w.abortOn(err)
 		}
-		value, info = m.Encode(), Info{Size: m.Size, Digest: m.Digest}
+		value, info = m.Encode(), Info{Size: m.Size, Digest: m.Digest, ETag: m.ETag()}
 	}
 	var err error
 	if info.Version, err = w.c.put(w.ctx, w.key, value, w.upload != nil, w.opt); err != nil {
@@ -133,7 +134,7 @@ func (w *Writer) Close() error {
 	return nil
 }
 
-// Info returns the size, version and digest of the value after a successful Close.
+// Info returns the size, version, ETag and digest of the value after a successful Close.
 func (w *Writer) Info() Info { return w.info }
 
 // Abort discards the data and leaves the key unchanged. It does nothing after Close.

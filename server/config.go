@@ -39,7 +39,8 @@ var (
 
 const (
 	// MaxInlineLimit is the upper bound of Config.MaxInlineBytes.
-	MaxInlineLimit = layout.MaxObjectSize - layout.HeaderSize - layout.MaxKeySize - layout.MaxBlockSumsSize
+	MaxInlineLimit = layout.MaxObjectSize - layout.HeaderSize - layout.MaxKeySize -
+		layout.MaxAttributesSize - layout.MaxBlockSumsSize
 
 	defaultShards = 128
 	// minSnapshotRate is the lowest valid Config.SnapshotRate, in bytes per second. A slower

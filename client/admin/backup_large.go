@@ -8,8 +8,6 @@ import (
 	"math"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -109,8 +107,9 @@ func (m *Importer) ImportLarge(
 		if err != nil {
 			return nil, err
 		}
-		it = proto.CloneOf(it)
-		it.Value = manifest.Encode()
+		if it, err = withManifest(it, manifest); err != nil {
+			return nil, fmt.Errorf("%s: %w", op, err)
+		}
 	}
 	return m.Import(ctx, shardOf(m.cluster, it.GetKey()), []*kvdv1.BackupItem{it})
 }

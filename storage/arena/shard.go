@@ -35,12 +35,18 @@ type Item struct {
 	Version uint64
 	Expiry  int64 // Unix milliseconds, or 0 for no expiry
 	Flags   uint8
+	ModTime int64 // Unix milliseconds
+
+	Attributes []byte
 }
+
+// size returns the bytes of memory that the item's object occupies.
+func (it *Item) size() int { return layout.StoredSize(len(it.Key), len(it.Value)+len(it.Attributes)) }
 
 // Location describes where a resident object is stored.
 type Location struct {
 	Place     layout.Place
-	Length    int // total bytes of header, key and value
+	Length    int // size of the object in bytes
 	Version   uint64
 	LayoutGen uint64
 }
@@ -134,7 +140,7 @@ func (s *Shard) hash(key []byte) layout.KeyHash {
 // It may temporarily release the lock before linking.
 func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, miss bool) (block, bool) {
 	n := s.n
-	c := layout.ClassFor(layout.StoredSize(len(it.Key), len(it.Value)))
+	c := layout.ClassFor(it.size())
 	if c == 0 || len(it.Key) == 0 || len(it.Key) > layout.MaxKeySize {
 		return block{}, false
 	}
@@ -172,13 +178,14 @@ func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, miss bool) (b
 // must be populated first. The block is not indexed yet, so it cannot be evicted.
 func (n *Namespace) encodeLocked(b block, it Item) {
 	first := b.slab.region.touch(b)
-	if first || layout.ObjectSize(len(it.Key), len(it.Value)) > lockedCopy {
+	if first || it.size() > lockedCopy {
 		n.mu.Unlock()
 		defer n.mu.Lock()
 		b.slab.region.mem.Populate(b.offset(), uint64(b.slab.size))
 	}
 	layout.EncodeObject(b.bytes(), n.a.cfg.HashSeed, b.place(), layout.Object{
 		Flags: it.Flags, Version: it.Version, Expiry: it.Expiry, Key: it.Key, Value: it.Value,
+		ModTime: it.ModTime, Attributes: it.Attributes,
 	})
 	n.traceBlock(opState, b)
 }

@@ -113,6 +113,7 @@ func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 			return Value{}, false, err
 		}
 		v, err := b.g.e.load([]byte{}, raw, s)
+		v.Attributes = bytes.Clone(v.Attributes)
 		return v, err == nil, err
 	}
 	// This read needs no vlog.Hold. The batch has the group's write lock, so the value cannot be
@@ -127,7 +128,8 @@ func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 	return v, found, nil
 }
 
-// Stat is like Group.Stat but sees the batch's own writes.
+// Stat is like Group.Stat but sees the batch's own writes. The result's Attributes are valid until
+// the batch is committed or discarded.
 func (b *Batch) Stat(namespace uint32, key []byte) (v Value, size int, ok bool, err error) {
 	if err := b.usable(); err != nil {
 		return Value{}, 0, false, err
@@ -137,7 +139,8 @@ func (b *Batch) Stat(namespace uint32, key []byte) (v Value, size int, ok bool, 
 	return k.value.Value, k.value.size, k.exists, err
 }
 
-// Assume tells the batch what Stat would return for an existing key, which saves the lookup.
+// Assume tells the batch what Stat should return for an existing key, which saves the lookup. v needs
+// only the fields that the caller will use.
 func (b *Batch) Assume(namespace uint32, key []byte, v Value, size int) {
 	if b.usable() != nil || size >= b.g.e.cfg.MinPayloadBytes { // Put must look up a large value's pointer
 		return

@@ -43,7 +43,7 @@ func (e *Engine) checkState() error {
 			return err
 		case stateKV:
 			c.keys++
-			c.bytes += uint64(len(raw) - kvPrefixLen + len(value) - valueHeaderLen)
+			c.bytes += uint64(len(raw) - kvPrefixLen + len(value) - valueHeaderLen(value))
 		}
 		return nil
 	})

@@ -346,7 +346,7 @@ func (e *Engine) shrinkStores(ctx context.Context, o CollectOptions) error {
 			return err
 		}
 		cuts[g.id] = m.Applied
-		inline += int64(m.Bytes + m.Keys*(kvPrefixLen+valueHeaderLen))
+		inline += int64(m.Bytes + m.Keys*(kvPrefixLen+minHeaderLen))
 	}
 	uses, err := e.segmentUses()
 	if err != nil {

@@ -205,7 +205,8 @@ func TestFormat(t *testing.T) {
 		{"kvd-engine", ErrCorrupt, "data/FORMAT"},
 		{"kvd-engine 7\nkvd-engine 3\n", ErrCorrupt, "data/FORMAT"},
 		{"", ErrCorrupt, "data/FORMAT"},
-		{"kvd-engine 1\n", nil, ""},
+		{"kvd-engine 3\n", ErrFormat, "format 3"},
+		{"kvd-engine 4\n", nil, ""},
 	} {
 		write(c.text)
 		e, err := Open(testConfig(mem))

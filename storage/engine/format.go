@@ -18,12 +18,14 @@ import (
 
 const (
 	formatFile    = "FORMAT"
-	formatVersion = 3
-	logDir        = "log"
-	walDir        = "wal" // a subdirectory of logDir
-	stateDir      = "state"
-	valuesDir     = "values"
-	stagingDir    = "staging"
+	formatVersion = 4
+	// minFormatVersion is the oldest format that this version can read.
+	minFormatVersion = 4
+	logDir           = "log"
+	walDir           = "wal" // a subdirectory of logDir
+	stateDir         = "state"
+	valuesDir        = "values"
+	stagingDir       = "staging"
 
 	// storeFormat fixes Pebble's format version. Pebble upgrades a store irreversibly on open, so a
 	// dependency update must not change this value. Raise formatVersion along with it.
@@ -77,8 +79,8 @@ func prepareDir(f vfs.FS, dir string) error {
 	return writeFormat(f, dir)
 }
 
-// CheckFormat checks the directory's format without modifying it. It returns ErrFormat for a newer
-// format and ErrCorrupt for a damaged format file. An uninitialized directory is valid.
+// CheckFormat checks the directory's format without modifying it. It returns ErrFormat for an
+// unsupported format and ErrCorrupt for a damaged format file. An uninitialized directory is valid.
 func CheckFormat(f vfs.FS, dir string) error {
 	path := f.PathJoin(dir, formatFile)
 	file, err := f.Open(path)
@@ -100,6 +102,10 @@ func CheckFormat(f vfs.FS, dir string) error {
 	if version > formatVersion {
 		return fmt.Errorf("%w %s was written with format %d, but this kvd binary supports up to %d: run the newer kvd, or restore from a backup",
 			ErrFormat, dir, version, formatVersion)
+	}
+	if version < minFormatVersion {
+		return fmt.Errorf("%w %s was written with format %d, but this kvd binary needs at least %d: take a backup with the older kvd and restore it into a new cluster",
+			ErrFormat, dir, version, minFormatVersion)
 	}
 	return errors.Join(checkStoreFormat(f, f.PathJoin(dir, logDir)), checkStoreFormat(f, f.PathJoin(dir, stateDir)))
 }

@@ -28,6 +28,12 @@ type Value struct {
 	Version uint64
 	Expiry  int64 // Unix milliseconds, or 0 for no expiry
 	Flags   uint8
+
+	// The engine does not interpret the following fields. It stores them apart from the value log,
+	// so that Stat and List return them without reading Data.
+	ModTime    int64
+	Digest     [16]byte
+	Attributes []byte // less than 64 KiB
 }
 
 // groupState holds a group's committed Meta and its write buffer.
@@ -195,6 +201,7 @@ func (g *Group) getValue(raw []byte, withData bool) (s storedValue, ok bool, err
 	} else {
 		s.Data, err = nil, e.report(err)
 	}
+	s.Attributes = bytes.Clone(s.Attributes)
 	err = errors.Join(err, closer.Close())
 	return s, err == nil, err
 }
@@ -269,7 +276,7 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 			return false, err
 		}
 		item := ListItem{Key: bytes.Clone(raw[kvPrefixLen:]), Value: s.Value, Size: s.size}
-		added := len(item.Key)
+		added := len(item.Key) + len(s.Attributes)
 		withData := !o.KeysOnly || s.Flags&o.KeepFlags != 0
 		if withData {
 			added += item.Size
@@ -283,6 +290,7 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 		} else if item.Value, err = g.e.load([]byte{}, raw, s); err != nil {
 			return false, err
 		}
+		item.Value.Attributes = bytes.Clone(s.Attributes)
 		size += added
 		items = append(items, item)
 		return true, nil

@@ -37,13 +37,13 @@ func recordPointer(key, b []byte, headerLen int) vlog.Pointer {
 
 // valuePointer returns the value log pointer stored in a key-value pair of the state database, or
 // the zero Pointer if there is none.
-func valuePointer(raw, b []byte) vlog.Pointer { return recordPointer(raw, b, valueHeaderLen) }
+func valuePointer(raw, b []byte) vlog.Pointer { return recordPointer(raw, b, valueHeaderLen(b)) }
 
 // valueRecord encodes what Pebble stores for a value whose data is in the value log at p.
 func valueRecord(raw []byte, v Value, p vlog.Pointer) []byte {
-	var header [valueHeaderLen]byte
-	encodeHeader(header[:], v)
-	return pointerRecord(raw, header[:], p)
+	header := make([]byte, encodedHeaderLen(v))
+	encodeHeader(header, v)
+	return pointerRecord(raw, header, p)
 }
 
 // storedValue is a decoded value record.
@@ -53,8 +53,8 @@ type storedValue struct {
 	ptr  vlog.Pointer // location in the value log; zero if the data is stored in Pebble
 }
 
-// decodeStored verifies and decodes a value as stored in Pebble. The result's Data points into b,
-// or is nil if the data is in the value log.
+// decodeStored verifies and decodes a value as stored in Pebble. The result's slices point into
+// b. Data is nil if the data is in the value log.
 func decodeStored(raw, b []byte) (storedValue, error) {
 	if len(raw) < kvPrefixLen {
 		return storedValue{}, corrupt(describeKey(raw), errors.New("key too short"))
@@ -100,7 +100,7 @@ func (e *Engine) inline(buf *[]byte, raw, b []byte) (_ []byte, err error) {
 	if p.IsZero() {
 		return b, e.report(verifyPair(raw, b))
 	}
-	if *buf, err = e.values.Read(append((*buf)[:0], b[:valueHeaderLen]...), p); err != nil {
+	if *buf, err = e.values.Read(append((*buf)[:0], b[:valueHeaderLen(b)]...), p); err != nil {
 		return nil, e.payloadError(describeKey(raw), err)
 	}
 	seal(raw, *buf)

@@ -86,15 +86,17 @@ func (s *Staging) Add(key, value []byte) error {
 		s.meta = &m
 	case stateKV:
 		s.keys++
-		s.bytes += uint64(len(raw) - kvPrefixLen + len(value) - valueHeaderLen)
-		if data := value[valueHeaderLen:]; len(data) >= s.e.cfg.MinPayloadBytes {
+		headerLen := valueHeaderLen(value)
+		data := value[headerLen:]
+		s.bytes += uint64(len(raw) - kvPrefixLen + len(data))
+		if len(data) >= s.e.cfg.MinPayloadBytes {
 			p, err := s.payloads.Append(data)
 			if err != nil {
 				return pathError(s.e.valuesPath(), err)
 			}
 			s.refs.Add(p)
 			s.unsaved += len(data)
-			value = pointerRecord(raw, value[:valueHeaderLen], p)
+			value = pointerRecord(raw, value[:headerLen], p)
 		}
 	}
 	return s.write(raw, value)

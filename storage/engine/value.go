@@ -14,10 +14,20 @@ import (
 // key, so it does not validate under any other key. Unlike Pebble's block checksums, these are
 // end-to-end and travel with snapshots.
 const (
-	sumLen = 8
-	// The header holds the checksum, flags, version and expiry.
-	valueHeaderLen = sumLen + 1 + 8 + 8
-	metaFixedLen   = 5 * 8
+	sumLen       = 8
+	metaFixedLen = 5 * 8
+)
+
+// A value's header holds the checksum, the following fields and then the attributes. The data or a
+// pointer to it comes last.
+const (
+	flagsOffset         = sumLen
+	versionOffset       = flagsOffset + 1
+	expiryOffset        = versionOffset + 8
+	modTimeOffset       = expiryOffset + 8
+	digestOffset        = modTimeOffset + 8
+	attributesLenOffset = digestOffset + 16
+	minHeaderLen        = attributesLenOffset + 2
 )
 
 var errChecksum = errors.New("checksum mismatch")
@@ -40,40 +50,63 @@ func unseal(key, b []byte) ([]byte, error) {
 	return b[sumLen:], nil
 }
 
-func encodedValueLen(v Value) int { return valueHeaderLen + len(v.Data) }
+func encodedHeaderLen(v Value) int { return minHeaderLen + len(v.Attributes) }
+
+func encodedValueLen(v Value) int { return encodedHeaderLen(v) + len(v.Data) }
 
 // encodeValue encodes v into dst, which must have encodedValueLen bytes.
 func encodeValue(dst, key []byte, v Value) {
 	encodeHeader(dst, v)
-	copy(dst[valueHeaderLen:], v.Data)
+	copy(dst[encodedHeaderLen(v):], v.Data)
 	seal(key, dst)
 }
 
 func encodeHeader(dst []byte, v Value) {
-	dst[sumLen] = v.Flags
-	binary.LittleEndian.PutUint64(dst[sumLen+1:], v.Version)
-	binary.LittleEndian.PutUint64(dst[sumLen+9:], uint64(v.Expiry))
+	dst[flagsOffset] = v.Flags
+	binary.LittleEndian.PutUint64(dst[versionOffset:], v.Version)
+	binary.LittleEndian.PutUint64(dst[expiryOffset:], uint64(v.Expiry))
+	binary.LittleEndian.PutUint64(dst[modTimeOffset:], uint64(v.ModTime))
+	copy(dst[digestOffset:], v.Digest[:])
+	binary.LittleEndian.PutUint16(dst[attributesLenOffset:], uint16(len(v.Attributes)))
+	copy(dst[minHeaderLen:], v.Attributes)
 }
 
-func decodeHeader(b []byte) Value {
-	return Value{
-		Flags:   b[sumLen],
-		Version: binary.LittleEndian.Uint64(b[sumLen+1:]),
-		Expiry:  int64(binary.LittleEndian.Uint64(b[sumLen+9:])),
+// valueHeaderLen returns the length of the header of the encoded value b. The result exceeds len(b)
+// if b is truncated.
+func valueHeaderLen(b []byte) int {
+	if len(b) < minHeaderLen {
+		return minHeaderLen
 	}
+	return minHeaderLen + int(binary.LittleEndian.Uint16(b[attributesLenOffset:]))
 }
 
-// decodeValue verifies and decodes a value that is stored together with its data. The result's Data
-// points into b.
+// decodeHeader decodes the complete header at the start of b. The result's Attributes point into b.
+func decodeHeader(b []byte) Value {
+	v := Value{
+		Flags:   b[flagsOffset],
+		Version: binary.LittleEndian.Uint64(b[versionOffset:]),
+		Expiry:  int64(binary.LittleEndian.Uint64(b[expiryOffset:])),
+		ModTime: int64(binary.LittleEndian.Uint64(b[modTimeOffset:])),
+		Digest:  [16]byte(b[digestOffset:]),
+	}
+	if end := valueHeaderLen(b); end > minHeaderLen {
+		v.Attributes = b[minHeaderLen:end:end]
+	}
+	return v
+}
+
+// decodeValue verifies and decodes a value that is stored together with its data. The result's
+// slices point into b.
 func decodeValue(key, b []byte) (Value, error) {
 	if _, err := unseal(key, b); err != nil {
 		return Value{}, err
 	}
-	if len(b) < valueHeaderLen {
-		return Value{}, fmt.Errorf("value has %d bytes, less than its %d-byte header", len(b), valueHeaderLen)
+	headerLen := valueHeaderLen(b)
+	if len(b) < headerLen {
+		return Value{}, fmt.Errorf("value has %d bytes, less than its %d-byte header", len(b), headerLen)
 	}
 	v := decodeHeader(b)
-	v.Data = b[valueHeaderLen:]
+	v.Data = b[headerLen:]
 	return v, nil
 }
 

@@ -11,7 +11,7 @@ import (
 )
 
 func FuzzDecodeValue(f *testing.F) {
-	v := Value{Data: []byte("data"), Version: 7, Expiry: -1, Flags: 3}
+	v := Value{Data: []byte("data"), Version: 7, Expiry: -1, Flags: 3, ModTime: 9, Digest: [16]byte{1}, Attributes: []byte("attributes")}
 	b := make([]byte, encodedValueLen(v))
 	encodeValue(b, []byte("key"), v)
 	f.Add([]byte("key"), b)
@@ -21,7 +21,7 @@ func FuzzDecodeValue(f *testing.F) {
 		v, err := decodeValue(key, b)
 		if err != nil {
 			// With a valid checksum, any sufficiently long input must decode.
-			if c := bytes.Clone(b); len(c) >= valueHeaderLen {
+			if c := bytes.Clone(b); len(c) >= valueHeaderLen(c) {
 				seal(key, c)
 				_, err = decodeValue(key, c)
 				require.NoError(t, err)

@@ -10,7 +10,7 @@ import "math/bits"
 type Class uint8
 
 const (
-	minClassSize   = 40  // header and one byte of key, rounded up
+	minClassSize   = 48  // header and one byte of key, rounded up
 	linearLimit    = 512 // size of the largest evenly spaced class
 	linearClasses  = (linearLimit-minClassSize)/8 + 1
 	slabLimit      = 32 << 10 // size of MaxSlabClass

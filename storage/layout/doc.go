@@ -25,7 +25,10 @@
 //	        8  version: Raft index of the write
 //	       16  expiry in Unix milliseconds, or 0 for none
 //	       24  bits 0..7 flags, 8..15 zero, 16..31 key length, 32..63 value length
-//	       32  key, then value, then block checksums
+//	       32  bits 0..15 length of the attributes, 16..63 modification time in Unix milliseconds
+//	       40  key, then body, then block checksums of the body
+//
+// The body is the value followed by its encoded [Attributes], which are usually empty.
 //
 // The checksum covers everything except the state, plus the object's address and the cluster's
 // seed, so a copy elsewhere does not validate. Only the state changes after an object is written.

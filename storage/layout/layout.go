@@ -8,12 +8,12 @@ import (
 )
 
 // Version identifies the memory format. Increment it on any change to the format.
-const Version = 4
+const Version = 5
 
 const (
 	RecordSize     = 64 // bytes of a control record
 	BucketSize     = 64 // bytes of an index bucket
-	HeaderSize     = 32 // bytes of an object before its key
+	HeaderSize     = 40 // bytes of an object before its key
 	SlotsPerBucket = 7
 
 	// MaxKeySize is the maximum key length in bytes.

@@ -46,24 +46,30 @@ type Place struct {
 	Offset uint64
 }
 
-// Object is a decoded object. Key and Value alias the buffer given to
-// DecodeObject.
+// Object is a decoded object. Its slices alias the buffer given to DecodeObject.
 type Object struct {
 	State   State
 	Flags   uint8
 	Version uint64
 	Expiry  int64 // Unix milliseconds, or 0 for no expiry
+	ModTime int64 // Unix milliseconds, of magnitude at most MaxModTime
 	Key     []byte
 	Value   []byte
+	// Attributes follow the value, so that the value's offset depends only on the key. A reader can
+	// thus align the value in its own memory before it knows anything about the object.
+	Attributes []byte
 }
 
-// ObjectSize returns the size in bytes of an object's header, key and value, which is what a reader
+// Size returns the object's ObjectSize.
+func (o *Object) Size() int { return ObjectSize(len(o.Key), len(o.Value)+len(o.Attributes)) }
+
+// ObjectSize returns the size in bytes of an object's header, key and body, which is what a reader
 // of the whole value fetches. It is also the offset of the object's block checksums.
-func ObjectSize(keyLen, valueLen int) int { return HeaderSize + keyLen + valueLen }
+func ObjectSize(keyLen, bodyLen int) int { return HeaderSize + keyLen + bodyLen }
 
 // StoredSize returns the bytes of memory that an object occupies, including its block checksums.
-func StoredSize(keyLen, valueLen int) int {
-	return ObjectSize(keyLen, valueLen) + BlockSumsSize(valueLen)
+func StoredSize(keyLen, bodyLen int) int {
+	return ObjectSize(keyLen, bodyLen) + BlockSumsSize(bodyLen)
 }
 
 // StateWord encodes an object's first word from its state and the low 56 bits of its checksum.
@@ -77,6 +83,10 @@ func sizeWord(flags uint8, keyLen, valueLen int) uint64 {
 	return uint64(flags) | uint64(uint16(keyLen))<<16 | uint64(uint32(valueLen))<<32
 }
 
+func timeWord(modTime int64, attributesLen int) uint64 {
+	return uint64(uint16(attributesLen)) | uint64(modTime)<<16
+}
+
 // HeaderInfo is a decoded but unverified object header.
 type HeaderInfo struct {
 	State    State
@@ -85,15 +95,18 @@ type HeaderInfo struct {
 	ValueLen int
 	Version  uint64
 	Expiry   int64
+	ModTime  int64
+
+	AttributesLen int
 }
 
 // Size returns the object's encoded size in bytes.
-func (h HeaderInfo) Size() int { return HeaderSize + h.KeyLen + h.ValueLen }
+func (h HeaderInfo) Size() int { return HeaderSize + h.KeyLen + h.ValueLen + h.AttributesLen }
 
 // plausible reports whether the key and value lengths are within their limits.
 func (h *HeaderInfo) plausible() bool {
 	return h.KeyLen > 0 && h.KeyLen <= MaxKeySize &&
-		h.ValueLen >= 0 && h.ValueLen <= MaxObjectSize && StoredSize(h.KeyLen, h.ValueLen) <= MaxObjectSize
+		h.ValueLen >= 0 && h.ValueLen <= MaxObjectSize && StoredSize(h.KeyLen, h.ValueLen+h.AttributesLen) <= MaxObjectSize
 }
 
 // PeekHeader decodes the header without verifying it, so readers should use it only to decide how
@@ -112,16 +125,20 @@ func (h *HeaderInfo) decode(b []byte) {
 	h.KeyLen, h.ValueLen = int(uint16(w>>16)), int(uint32(w>>32))
 	h.Version = binary.LittleEndian.Uint64(b[8:])
 	h.Expiry = int64(binary.LittleEndian.Uint64(b[16:]))
+	w = binary.LittleEndian.Uint64(b[32:])
+	h.AttributesLen = int(uint16(w))
+	h.ModTime = int64(w) >> 16
 }
 
 // objectSum computes the checksum of an object's address and all its fields except the state.
-// The key and the value are hashed separately so that they can be read into different buffers.
-func objectSum(seed uint64, at Place, sizes, version, expiry uint64, key []byte, valueSum uint64) uint64 {
+// The key and the body are hashed separately so that they can be read into different buffers.
+func objectSum(seed uint64, at Place, sizes, version, expiry, times uint64, key []byte, valueSum uint64) uint64 {
 	h := mix(seed, uint64(at.Region))
 	h = mix(h, at.Offset)
 	h = mix(h, sizes)
 	h = mix(h, version)
 	h = mix(h, expiry)
+	h = mix(h, times)
 	h = mix(h, xxh3.Hash(key))
 	return mix(h, valueSum)
 }
@@ -132,18 +149,22 @@ func objectSum(seed uint64, at Place, sizes, version, expiry uint64, key []byte,
 // Readers may access dst concurrently, but it must not hold a live object. The checksum is cleared
 // atomically before any other byte changes and stored last, so a partial object never validates.
 func EncodeObject(dst []byte, seed uint64, at Place, o Object) int {
-	size := ObjectSize(len(o.Key), len(o.Value))
-	body := dst[HeaderSize:size]
+	size := o.Size()
+	split := HeaderSize + len(o.Key)
+	key, body := dst[HeaderSize:split], dst[split:size]
 	word := stateWord(dst)
 	atomic.StoreUint64(word, hostOrder(StateWord(StatePending, 0)))
-	copy(body, o.Key)
-	copy(body[len(o.Key):], o.Value)
+	copy(key, o.Key)
+	copy(body, o.Value)
+	copy(body[len(o.Value):], o.Attributes)
+	times := timeWord(o.ModTime, len(o.Attributes))
 	sizes := sizeWord(o.Flags, len(o.Key), len(o.Value))
 	binary.LittleEndian.PutUint64(dst[8:], o.Version)
 	binary.LittleEndian.PutUint64(dst[16:], uint64(o.Expiry))
 	binary.LittleEndian.PutUint64(dst[24:], sizes)
-	valueSum := PutBlockSums(dst[size:StoredSize(len(o.Key), len(o.Value))], body[len(o.Key):])
-	sum := objectSum(seed, at, sizes, o.Version, uint64(o.Expiry), body[:len(o.Key)], valueSum)
+	binary.LittleEndian.PutUint64(dst[32:], times)
+	valueSum := PutBlockSums(dst[size:StoredSize(len(key), len(body))], body)
+	sum := objectSum(seed, at, sizes, o.Version, uint64(o.Expiry), times, key, valueSum)
 	atomic.StoreUint64(word, hostOrder(StateWord(StatePending, sum)))
 	return size
 }
@@ -189,24 +210,30 @@ func (o *Object) Decode(b []byte, seed uint64, at Place) Verdict {
 	if h.decode(b); !h.plausible() {
 		return Torn
 	}
-	split, size := HeaderSize+h.KeyLen, ObjectSize(h.KeyLen, h.ValueLen)
+	split, size := HeaderSize+h.KeyLen, h.Size()
 	if size > len(b) {
 		return Short
 	}
-	head, value := b[:split:split], b[split:size:size]
-	if !VerifyObject(head, value, seed, at) {
+	head, body := b[:split:split], b[split:size:size]
+	if !VerifyObject(head, body, seed, at) {
 		return Torn
 	}
 	o.State, o.Flags, o.Version, o.Expiry = h.State, h.Flags, h.Version, h.Expiry
-	o.Key, o.Value = head[HeaderSize:], value
+	o.ModTime = h.ModTime
+	o.Key = head[HeaderSize:]
+	o.Value = body[:h.ValueLen:h.ValueLen]
+	o.Attributes = nil
+	if h.AttributesLen > 0 {
+		o.Attributes = body[h.ValueLen:]
+	}
 	return Valid
 }
 
 // VerifyObject reports whether two slices form an intact object that was written at the given
-// address. The first holds the header and key, and the second the value. They may come from
+// address. The first holds the header and key, and the second the body. They may come from
 // separate READs.
-func VerifyObject(head, value []byte, seed uint64, at Place) bool {
-	return verifyHead(head, ValueSum(value), seed, at)
+func VerifyObject(head, body []byte, seed uint64, at Place) bool {
+	return verifyHead(head, ValueSum(body), seed, at)
 }
 
 // VerifyBlockSums is like VerifyObject, for a reader that fetched the object's block checksums
@@ -217,11 +244,12 @@ func VerifyBlockSums(head, sums []byte, seed uint64, at Place) bool {
 
 func verifyHead(head []byte, valueSum, seed uint64, at Place) bool {
 	le := binary.LittleEndian
-	sum := objectSum(seed, at, le.Uint64(head[24:]), le.Uint64(head[8:]), le.Uint64(head[16:]), head[HeaderSize:], valueSum)
+	sum := objectSum(seed, at, le.Uint64(head[24:]), le.Uint64(head[8:]), le.Uint64(head[16:]), le.Uint64(head[32:]),
+		head[HeaderSize:], valueSum)
 	return StateWord(0, sum) == WithState(le.Uint64(head), 0) || chaos.Broken(chaos.ChecksumIgnored)
 }
 
-// Object returns the object that consists of h, key and value.
+// Object returns the object that consists of h, key and value, and has no attributes.
 func (h HeaderInfo) Object(key, value []byte) Object {
-	return Object{State: h.State, Flags: h.Flags, Version: h.Version, Expiry: h.Expiry, Key: key, Value: value}
+	return Object{State: h.State, Flags: h.Flags, Version: h.Version, Expiry: h.Expiry, ModTime: h.ModTime, Key: key, Value: value}
 }

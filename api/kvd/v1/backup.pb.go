@@ -217,14 +217,16 @@ func (x *BackupShard) GetBytes() uint64 {
 }
 
 type BackupItem struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Value         []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
-	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
-	Manifest      bool                   `protobuf:"varint,5,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of a large value.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId    uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Key            []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Value          []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
+	ExpiresUnixMs  int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
+	Manifest       bool                   `protobuf:"varint,5,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of a large value.
+	Attributes     []byte                 `protobuf:"bytes,6,opt,name=attributes,proto3" json:"attributes,omitempty"`                               // See layout.Attributes.
+	ModifiedUnixMs int64                  `protobuf:"varint,7,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *BackupItem) Reset() {
@@ -290,6 +292,20 @@ func (x *BackupItem) GetManifest() bool {
 		return x.Manifest
 	}
 	return false
+}
+
+func (x *BackupItem) GetAttributes() []byte {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+func (x *BackupItem) GetModifiedUnixMs() int64 {
+	if x != nil {
+		return x.ModifiedUnixMs
+	}
+	return 0
 }
 
 type BackupItems struct {
@@ -944,14 +960,18 @@ const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x12\n" +
 	"\x04keys\x18\x04 \x01(\x04R\x04keys\x12\x14\n" +
-	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\x9b\x01\n" +
+	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xe5\x01\n" +
 	"\n" +
 	"BackupItem\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\fR\x05value\x12&\n" +
 	"\x0fexpires_unix_ms\x18\x04 \x01(\x03R\rexpiresUnixMs\x12\x1a\n" +
-	"\bmanifest\x18\x05 \x01(\bR\bmanifest\"7\n" +
+	"\bmanifest\x18\x05 \x01(\bR\bmanifest\x12\x1e\n" +
+	"\n" +
+	"attributes\x18\x06 \x01(\fR\n" +
+	"attributes\x12(\n" +
+	"\x10modified_unix_ms\x18\a \x01(\x03R\x0emodifiedUnixMs\"7\n" +
 	"\vBackupItems\x12(\n" +
 	"\x05items\x18\x01 \x03(\v2\x12.kvd.v1.BackupItemR\x05items\"i\n" +
 	"\tBackupEnd\x12\x16\n" +

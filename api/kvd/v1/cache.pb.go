@@ -1311,12 +1311,13 @@ func (x *ResolveRequest_Key) GetStaleVersion() uint64 {
 }
 
 type ResolveResponse_Result struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Manifest      []byte                 `protobuf:"bytes,1,opt,name=manifest,proto3" json:"manifest,omitempty"` // Empty if the object does not exist.
-	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`  // For a missing object, the shard's applied index.
-	Error         *ItemError             `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Manifest       []byte                 `protobuf:"bytes,1,opt,name=manifest,proto3" json:"manifest,omitempty"` // Empty if the object does not exist.
+	Version        uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`  // For a missing object, the shard's applied index.
+	Error          *ItemError             `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	ModifiedUnixMs int64                  `protobuf:"varint,4,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ResolveResponse_Result) Reset() {
@@ -1368,6 +1369,13 @@ func (x *ResolveResponse_Result) GetError() *ItemError {
 		return x.Error
 	}
 	return nil
+}
+
+func (x *ResolveResponse_Result) GetModifiedUnixMs() int64 {
+	if x != nil {
+		return x.ModifiedUnixMs
+	}
+	return 0
 }
 
 type FetchRequest_Chunk struct {
@@ -1439,12 +1447,13 @@ func (x *FetchRequest_Chunk) GetRange() *ByteRange {
 }
 
 type SyncShardRequest_Object struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Size          int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
-	Version       []byte                 `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Key            []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Size           int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
+	Version        []byte                 `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
+	ModifiedUnixMs int64                  `protobuf:"varint,4,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SyncShardRequest_Object) Reset() {
@@ -1498,12 +1507,20 @@ func (x *SyncShardRequest_Object) GetVersion() []byte {
 	return nil
 }
 
+func (x *SyncShardRequest_Object) GetModifiedUnixMs() int64 {
+	if x != nil {
+		return x.ModifiedUnixMs
+	}
+	return 0
+}
+
 type CacheOp_Entry struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Manifest      []byte                 `protobuf:"bytes,2,opt,name=manifest,proto3" json:"manifest,omitempty"` // Empty deletes the key.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Key            []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Manifest       []byte                 `protobuf:"bytes,2,opt,name=manifest,proto3" json:"manifest,omitempty"`                                      // Empty deletes the key.
+	ModifiedUnixMs int64                  `protobuf:"varint,3,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // As reported by the origin, or zero if unknown.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *CacheOp_Entry) Reset() {
@@ -1548,6 +1565,13 @@ func (x *CacheOp_Entry) GetManifest() []byte {
 		return x.Manifest
 	}
 	return nil
+}
+
+func (x *CacheOp_Entry) GetModifiedUnixMs() int64 {
+	if x != nil {
+		return x.ModifiedUnixMs
+	}
+	return 0
 }
 
 type Invalidations_Entry struct {
@@ -1617,14 +1641,15 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x04keys\x18\x02 \x03(\v2\x1a.kvd.v1.ResolveRequest.KeyR\x04keys\x1a<\n" +
 	"\x03Key\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12#\n" +
-	"\rstale_version\x18\x02 \x01(\x04R\fstaleVersion\"\xc8\x01\n" +
+	"\rstale_version\x18\x02 \x01(\x04R\fstaleVersion\"\xf3\x01\n" +
 	"\x0fResolveResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x128\n" +
-	"\aresults\x18\x02 \x03(\v2\x1e.kvd.v1.ResolveResponse.ResultR\aresults\x1ag\n" +
+	"\aresults\x18\x02 \x03(\v2\x1e.kvd.v1.ResolveResponse.ResultR\aresults\x1a\x91\x01\n" +
 	"\x06Result\x12\x1a\n" +
 	"\bmanifest\x18\x01 \x01(\fR\bmanifest\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12'\n" +
-	"\x05error\x18\x03 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\"\x9a\x03\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\x12(\n" +
+	"\x10modified_unix_ms\x18\x04 \x01(\x03R\x0emodifiedUnixMs\"\x9a\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
@@ -1676,7 +1701,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"done_bytes\x18\x02 \x01(\x03R\tdoneBytes\x12\x1f\n" +
 	"\vtotal_bytes\x18\x03 \x01(\x03R\n" +
-	"totalBytes\"\xd8\x03\n" +
+	"totalBytes\"\x82\x04\n" +
 	"\x10SyncShardRequest\x12'\n" +
 	"\x04sync\x18\x01 \x01(\v2\x13.kvd.v1.SyncRequestR\x04sync\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x121\n" +
@@ -1687,11 +1712,12 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\aobjects\x18\x05 \x03(\v2\x1f.kvd.v1.SyncShardRequest.ObjectR\aobjects\x12\x14\n" +
 	"\x05after\x18\x06 \x01(\fR\x05after\x12\x18\n" +
 	"\athrough\x18\a \x01(\fR\athrough\x12\x1a\n" +
-	"\bcomplete\x18\b \x01(\bR\bcomplete\x1aH\n" +
+	"\bcomplete\x18\b \x01(\bR\bcomplete\x1ar\n" +
 	"\x06Object\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\fR\aversion\"a\n" +
+	"\aversion\x18\x03 \x01(\fR\aversion\x12(\n" +
+	"\x10modified_unix_ms\x18\x04 \x01(\x03R\x0emodifiedUnixMs\"a\n" +
 	"\x04Step\x12\x14\n" +
 	"\x10STEP_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -1713,7 +1739,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\aremoved\x18\a \x01(\x03R\aremoved\"T\n" +
 	"\x11DropChunksRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1c\n" +
-	"\tmanifests\x18\x02 \x03(\fR\tmanifests\"\xf4\x02\n" +
+	"\tmanifests\x18\x02 \x03(\fR\tmanifests\"\x9e\x03\n" +
 	"\aCacheOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12.\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x16.kvd.v1.CacheOp.ActionR\x06action\x12\x16\n" +
@@ -1722,10 +1748,11 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"generation\x18\x04 \x01(\x04R\n" +
 	"generation\x12/\n" +
 	"\aentries\x18\x05 \x03(\v2\x15.kvd.v1.CacheOp.EntryR\aentries\x12\x1a\n" +
-	"\bcomplete\x18\x06 \x01(\bR\bcomplete\x1a5\n" +
+	"\bcomplete\x18\x06 \x01(\bR\bcomplete\x1a_\n" +
 	"\x05Entry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x1a\n" +
-	"\bmanifest\x18\x02 \x01(\fR\bmanifest\"Z\n" +
+	"\bmanifest\x18\x02 \x01(\fR\bmanifest\x12(\n" +
+	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\"Z\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vACTION_FILL\x10\x01\x12\x15\n" +

@@ -260,7 +260,9 @@ type GetRequest struct {
 	// [a-z_]*.
 	Fallback string `protobuf:"bytes,5,opt,name=fallback,proto3" json:"fallback,omitempty"`
 	// Only for the key of a chunk: the part of it to return, which is cut at the chunk's end.
-	Range         *ByteRange `protobuf:"bytes,6,opt,name=range,proto3" json:"range,omitempty"`
+	Range *ByteRange `protobuf:"bytes,6,opt,name=range,proto3" json:"range,omitempty"`
+	// Describe an inline value instead of reading it. Such a request loads nothing into memory.
+	OmitValue     bool `protobuf:"varint,7,opt,name=omit_value,json=omitValue,proto3" json:"omit_value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -337,6 +339,13 @@ func (x *GetRequest) GetRange() *ByteRange {
 	return nil
 }
 
+func (x *GetRequest) GetOmitValue() bool {
+	if x != nil {
+		return x.OmitValue
+	}
+	return false
+}
+
 // ByteRange is a part of a chunk.
 type ByteRange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -391,14 +400,19 @@ func (x *ByteRange) GetLength() uint32 {
 }
 
 type GetResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Found         bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
-	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	Version       uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`                                    // Raft index of the write
-	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
-	Applied       uint64                 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`                                    // The shard's applied index at the time of the read.
-	Location      *Location              `protobuf:"bytes,6,opt,name=location,proto3" json:"location,omitempty"`                                   // Unset if the value is not resident in memory.
-	ChunkLength   uint32                 `protobuf:"varint,20,opt,name=chunk_length,json=chunkLength,proto3" json:"chunk_length,omitempty"`        // The length of the whole chunk, if the request has a range.
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Found          bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
+	Value          []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	Version        uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`                                    // Raft index of the write
+	ExpiresUnixMs  int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
+	Applied        uint64                 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`                                    // The shard's applied index at the time of the read.
+	Location       *Location              `protobuf:"bytes,6,opt,name=location,proto3" json:"location,omitempty"`                                   // Unset if the value is not resident in memory.
+	ModifiedUnixMs int64                  `protobuf:"varint,7,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
+	Attributes     []byte                 `protobuf:"bytes,8,opt,name=attributes,proto3" json:"attributes,omitempty"` // See layout.Attributes.
+	// The length and layout.Digest of an inline value that was omitted.
+	Size        uint64 `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`
+	Digest      []byte `protobuf:"bytes,10,opt,name=digest,proto3" json:"digest,omitempty"`
+	ChunkLength uint32 `protobuf:"varint,20,opt,name=chunk_length,json=chunkLength,proto3" json:"chunk_length,omitempty"` // The length of the whole chunk, if the request has a range.
 	// Set instead of value if the value is stored as chunks. See layout.Manifest.
 	Manifest      []byte `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -477,6 +491,34 @@ func (x *GetResponse) GetLocation() *Location {
 	return nil
 }
 
+func (x *GetResponse) GetModifiedUnixMs() int64 {
+	if x != nil {
+		return x.ModifiedUnixMs
+	}
+	return 0
+}
+
+func (x *GetResponse) GetAttributes() []byte {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+func (x *GetResponse) GetSize() uint64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *GetResponse) GetDigest() []byte {
+	if x != nil {
+		return x.Digest
+	}
+	return nil
+}
+
 func (x *GetResponse) GetChunkLength() uint32 {
 	if x != nil {
 		return x.ChunkLength
@@ -499,7 +541,7 @@ type Location struct {
 	LayoutGen     uint64                 `protobuf:"varint,2,opt,name=layout_gen,json=layoutGen,proto3" json:"layout_gen,omitempty"`
 	Region        uint32                 `protobuf:"varint,3,opt,name=region,proto3" json:"region,omitempty"`
 	Offset        uint64                 `protobuf:"varint,4,opt,name=offset,proto3" json:"offset,omitempty"` // Byte offset within the region.
-	Length        uint32                 `protobuf:"varint,5,opt,name=length,proto3" json:"length,omitempty"` // Size in bytes of the header, key and value.
+	Length        uint32                 `protobuf:"varint,5,opt,name=length,proto3" json:"length,omitempty"` // Size of the object in bytes.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -684,16 +726,18 @@ func (x *WriterStamp) GetAckedBelow() uint64 {
 }
 
 type PutRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Value         []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
-	Precondition  *Precondition          `protobuf:"bytes,4,opt,name=precondition,proto3" json:"precondition,omitempty"`
-	TtlMs         uint64                 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Zero means the namespace's default TTL.
-	Writer        *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
-	Manifest      bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"` // The value is the manifest of the caller's open upload, which this commits.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId    uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Key            []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Value          []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
+	Precondition   *Precondition          `protobuf:"bytes,4,opt,name=precondition,proto3" json:"precondition,omitempty"`
+	TtlMs          uint64                 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Zero means the namespace's default TTL.
+	Writer         *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
+	Attributes     []byte                 `protobuf:"bytes,7,opt,name=attributes,proto3" json:"attributes,omitempty"`                                  // See layout.Attributes.
+	ModifiedUnixMs int64                  `protobuf:"varint,8,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means the time of the log entry.
+	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                    // The value is the manifest of the caller's open upload, which this commits.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PutRequest) Reset() {
@@ -766,6 +810,20 @@ func (x *PutRequest) GetWriter() *WriterStamp {
 		return x.Writer
 	}
 	return nil
+}
+
+func (x *PutRequest) GetAttributes() []byte {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+func (x *PutRequest) GetModifiedUnixMs() int64 {
+	if x != nil {
+		return x.ModifiedUnixMs
+	}
+	return 0
 }
 
 func (x *PutRequest) GetManifest() bool {
@@ -1516,16 +1574,18 @@ func (x *ErrorDetail) GetRetryAfterMs() uint32 {
 }
 
 type ListResponse_Item struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"` // Unset if keys_only was requested.
-	Version       uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
-	Size          uint64                 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // Size of the value in bytes.
-	ExpiresUnixMs int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
-	IsPrefix      bool                   `protobuf:"varint,6,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"` // The key is a common prefix, and no other field is set.
-	Manifest      []byte                 `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                 // See GetResponse.manifest. It is set even if keys_only was requested.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Key            []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Value          []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"` // Unset if keys_only was requested.
+	Version        uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
+	Size           uint64                 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // Size of the value in bytes.
+	ExpiresUnixMs  int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
+	IsPrefix       bool                   `protobuf:"varint,6,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"` // The key is a common prefix, and no other field is set.
+	ModifiedUnixMs int64                  `protobuf:"varint,7,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
+	Etag           string                 `protobuf:"bytes,8,opt,name=etag,proto3" json:"etag,omitempty"`
+	Manifest       []byte                 `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"` // See GetResponse.manifest. It is set even if keys_only was requested.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ListResponse_Item) Reset() {
@@ -1600,6 +1660,20 @@ func (x *ListResponse_Item) GetIsPrefix() bool {
 	return false
 }
 
+func (x *ListResponse_Item) GetModifiedUnixMs() int64 {
+	if x != nil {
+		return x.ModifiedUnixMs
+	}
+	return 0
+}
+
+func (x *ListResponse_Item) GetEtag() string {
+	if x != nil {
+		return x.Etag
+	}
+	return ""
+}
+
 func (x *ListResponse_Item) GetManifest() []byte {
 	if x != nil {
 		return x.Manifest
@@ -1611,7 +1685,7 @@ var File_kvd_v1_kv_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
-	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\"\xde\x01\n" +
+	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\"\xfd\x01\n" +
 	"\n" +
 	"GetRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1620,17 +1694,26 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\vmin_applied\x18\x04 \x01(\x04R\n" +
 	"minApplied\x12\x1a\n" +
 	"\bfallback\x18\x05 \x01(\tR\bfallback\x12'\n" +
-	"\x05range\x18\x06 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\";\n" +
+	"\x05range\x18\x06 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\x12\x1d\n" +
+	"\n" +
+	"omit_value\x18\a \x01(\bR\tomitValue\";\n" +
 	"\tByteRange\x12\x16\n" +
 	"\x06offset\x18\x01 \x01(\rR\x06offset\x12\x16\n" +
-	"\x06length\x18\x02 \x01(\rR\x06length\"\x82\x02\n" +
+	"\x06length\x18\x02 \x01(\rR\x06length\"\xf8\x02\n" +
 	"\vGetResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12&\n" +
 	"\x0fexpires_unix_ms\x18\x04 \x01(\x03R\rexpiresUnixMs\x12\x18\n" +
 	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12,\n" +
-	"\blocation\x18\x06 \x01(\v2\x10.kvd.v1.LocationR\blocation\x12!\n" +
+	"\blocation\x18\x06 \x01(\v2\x10.kvd.v1.LocationR\blocation\x12(\n" +
+	"\x10modified_unix_ms\x18\a \x01(\x03R\x0emodifiedUnixMs\x12\x1e\n" +
+	"\n" +
+	"attributes\x18\b \x01(\fR\n" +
+	"attributes\x12\x12\n" +
+	"\x04size\x18\t \x01(\x04R\x04size\x12\x16\n" +
+	"\x06digest\x18\n" +
+	" \x01(\fR\x06digest\x12!\n" +
 	"\fchunk_length\x18\x14 \x01(\rR\vchunkLength\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\fR\bmanifest\"\x8a\x01\n" +
 	"\bLocation\x12\x17\n" +
@@ -1648,7 +1731,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
-	"ackedBelow\"\xf1\x01\n" +
+	"ackedBelow\"\xbb\x02\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1656,7 +1739,11 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05value\x18\x03 \x01(\fR\x05value\x128\n" +
 	"\fprecondition\x18\x04 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12\x15\n" +
 	"\x06ttl_ms\x18\x05 \x01(\x04R\x05ttlMs\x12+\n" +
-	"\x06writer\x18\x06 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1a\n" +
+	"\x06writer\x18\x06 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1e\n" +
+	"\n" +
+	"attributes\x18\a \x01(\fR\n" +
+	"attributes\x12(\n" +
+	"\x10modified_unix_ms\x18\b \x01(\x03R\x0emodifiedUnixMs\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\"\xab\x01\n" +
 	"\rDeleteRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1695,20 +1782,22 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
 	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1b\n" +
 	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\x12\x1c\n" +
-	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xe4\x02\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xa2\x03\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12\x18\n" +
 	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12\x19\n" +
 	"\blast_key\x18\x04 \x01(\fR\alastKey\x12\x1a\n" +
-	"\bunlisted\x18\x05 \x01(\bR\bunlisted\x1a\xbd\x01\n" +
+	"\bunlisted\x18\x05 \x01(\bR\bunlisted\x1a\xfb\x01\n" +
 	"\x04Item\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x12\n" +
 	"\x04size\x18\x04 \x01(\x04R\x04size\x12&\n" +
 	"\x0fexpires_unix_ms\x18\x05 \x01(\x03R\rexpiresUnixMs\x12\x1b\n" +
-	"\tis_prefix\x18\x06 \x01(\bR\bisPrefix\x12\x1a\n" +
+	"\tis_prefix\x18\x06 \x01(\bR\bisPrefix\x12(\n" +
+	"\x10modified_unix_ms\x18\a \x01(\x03R\x0emodifiedUnixMs\x12\x12\n" +
+	"\x04etag\x18\b \x01(\tR\x04etag\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\fR\bmanifest\")\n" +
 	"\x11OpenWriterRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"H\n" +

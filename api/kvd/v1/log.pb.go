@@ -284,18 +284,20 @@ func (*Command_Node) isCommand_Op() {}
 func (*Command_Shard) isCommand_Op() {}
 
 type PutOp struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Value         []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
-	Precondition  *Precondition          `protobuf:"bytes,4,opt,name=precondition,proto3" json:"precondition,omitempty"`
-	ExpiresUnixMs int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
-	Writer        *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
-	Immutable     bool                   `protobuf:"varint,7,opt,name=immutable,proto3" json:"immutable,omitempty"` // Whether the namespace is immutable.
-	Owner         string                 `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`          // The caller's token ID, which must match the writer's owner.
-	Manifest      bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`  // The value is an encoded layout.Manifest.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId    uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Key            []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Value          []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
+	Precondition   *Precondition          `protobuf:"bytes,4,opt,name=precondition,proto3" json:"precondition,omitempty"`
+	ExpiresUnixMs  int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
+	Writer         *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
+	Immutable      bool                   `protobuf:"varint,7,opt,name=immutable,proto3" json:"immutable,omitempty"`                                    // Whether the namespace is immutable.
+	Owner          string                 `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`                                             // The caller's token ID, which must match the writer's owner.
+	Attributes     []byte                 `protobuf:"bytes,9,opt,name=attributes,proto3" json:"attributes,omitempty"`                                   // See layout.Attributes.
+	ModifiedUnixMs int64                  `protobuf:"varint,10,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means Command.leader_unix_ms.
+	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PutOp) Reset() {
@@ -382,6 +384,20 @@ func (x *PutOp) GetOwner() string {
 		return x.Owner
 	}
 	return ""
+}
+
+func (x *PutOp) GetAttributes() []byte {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+func (x *PutOp) GetModifiedUnixMs() int64 {
+	if x != nil {
+		return x.ModifiedUnixMs
+	}
+	return 0
 }
 
 func (x *PutOp) GetManifest() bool {
@@ -1344,7 +1360,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05token\x18\a \x01(\v2\x0f.kvd.v1.TokenOpH\x00R\x05token\x12$\n" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shardB\x04\n" +
-	"\x02op\"\xb1\x02\n" +
+	"\x02op\"\xfb\x02\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1353,7 +1369,12 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x0fexpires_unix_ms\x18\x05 \x01(\x03R\rexpiresUnixMs\x12+\n" +
 	"\x06writer\x18\x06 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1c\n" +
 	"\timmutable\x18\a \x01(\bR\timmutable\x12\x14\n" +
-	"\x05owner\x18\b \x01(\tR\x05owner\x12\x1a\n" +
+	"\x05owner\x18\b \x01(\tR\x05owner\x12\x1e\n" +
+	"\n" +
+	"attributes\x18\t \x01(\fR\n" +
+	"attributes\x12(\n" +
+	"\x10modified_unix_ms\x18\n" +
+	" \x01(\x03R\x0emodifiedUnixMs\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\"\xda\x01\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +

@@ -35,7 +35,7 @@ import (
 )
 
 // Version is the format version that this package writes and the newest that it reads.
-const Version = 2
+const Version = 3
 
 var magic = [8]byte{0x89, 'K', 'V', 'D', 'B', 'A', 'K', '\n'}
 

@@ -66,7 +66,9 @@ func (st *store) browse(ctx context.Context, req *kvdv1.ListRequest, page *kvdv1
 			}
 			continue
 		}
-		item := &kvdv1.ListResponse_Item{Key: []byte(o.Key), Size: uint64(o.Size)}
+		item := &kvdv1.ListResponse_Item{
+			Key: []byte(o.Key), Size: uint64(o.Size), ModifiedUnixMs: modTime(o), Etag: layout.OriginETag(o.Version, o.Size),
+		}
 		last := o.Key
 		if i := strings.Index(o.Key[len(prefix):], delimiter); delimiter != "" && i >= 0 {
 			common := o.Key[:len(prefix)+i+len(delimiter)]

@@ -116,6 +116,7 @@ func (s *Service) readManifests(ctx context.Context, namespace, shard uint32, lo
 				sh.Readmit(namespace, l.Key, v)
 				l.result.Manifest = v.Data
 				l.result.Version = v.Version
+				l.result.ModifiedUnixMs = v.ModTime
 				l.done = v.Version != l.StaleVersion
 				continue
 			}
@@ -140,6 +141,7 @@ func (s *Service) fill(ctx context.Context, st *store, shard uint32, generation 
 			l.done, l.err = true, err
 		default:
 			l.result.Manifest = s.manifest(st.namespace, o, generation).Encode()
+			l.result.ModifiedUnixMs = modTime(o)
 		}
 	})
 	changed := slices.DeleteFunc(slices.Clone(lookups), func(l *lookup) bool { return l.done })
@@ -148,7 +150,9 @@ func (s *Service) fill(ctx context.Context, st *store, shard uint32, generation 
 	}
 	op := &kvdv1.CacheOp{NamespaceId: st.namespace, Action: kvdv1.CacheOp_ACTION_FILL, Generation: generation}
 	for _, l := range changed {
-		op.Entries = append(op.Entries, &kvdv1.CacheOp_Entry{Key: l.Key, Manifest: l.result.Manifest})
+		op.Entries = append(op.Entries, &kvdv1.CacheOp_Entry{
+			Key: l.Key, Manifest: l.result.Manifest, ModifiedUnixMs: l.result.ModifiedUnixMs,
+		})
 	}
 	op.Prefix = commonPrefix(op.Entries)
 	r, index, err := s.propose(ctx, shard, op)

@@ -198,6 +198,16 @@ func (s *Service) manifest(namespace uint32, o origin.Object, generation uint64)
 	}
 }
 
+// modTime returns the object's modification time in Unix milliseconds, or 0 if the origin reported
+// none that can be stored.
+func modTime(o origin.Object) int64 {
+	ms := o.ModTime.UnixMilli()
+	if o.ModTime.IsZero() || ms < -layout.MaxModTime || ms > layout.MaxModTime {
+		return 0
+	}
+	return ms
+}
+
 // describes reports whether an encoded manifest has the object's size and version.
 func describes(manifest []byte, o origin.Object) bool {
 	m, err := layout.DecodeManifest(manifest)

@@ -108,11 +108,11 @@ func (s *Service) mergeShard(ctx context.Context, req *kvdv1.SyncShardRequest, r
 func (s *Service) diff(
 	req *kvdv1.SyncShardRequest, p page, objects []*kvdv1.SyncShardRequest_Object, resp *kvdv1.SyncShardResponse,
 ) (entries []*kvdv1.CacheOp_Entry) {
-	add := func(key, manifest []byte, count *int64) {
+	add := func(e *kvdv1.CacheOp_Entry, count *int64) {
 		// Only a refresh may change keys under a prefix whose listing is already cached. Otherwise,
 		// listing a parent prefix could change a dataset that is in use.
-		if req.GetSync().GetMode() == kvdv1.SyncRequest_MODE_REFRESH || !p.listings.Covers(key) {
-			entries = append(entries, &kvdv1.CacheOp_Entry{Key: key, Manifest: manifest})
+		if req.GetSync().GetMode() == kvdv1.SyncRequest_MODE_REFRESH || !p.listings.Covers(e.Key) {
+			entries = append(entries, e)
 			*count++
 		}
 	}
@@ -130,10 +130,11 @@ func (s *Service) diff(
 			}
 			count = &resp.Changed
 		}
-		add(listed.GetKey(), s.manifest(req.GetSync().GetNamespaceId(), o, req.GetGeneration()).Encode(), count)
+		m := s.manifest(req.GetSync().GetNamespaceId(), o, req.GetGeneration())
+		add(&kvdv1.CacheOp_Entry{Key: listed.GetKey(), Manifest: m.Encode(), ModifiedUnixMs: listed.GetModifiedUnixMs()}, count)
 	}
 	for key := range unmatched {
-		add([]byte(key), nil, &resp.Removed)
+		add(&kvdv1.CacheOp_Entry{Key: []byte(key)}, &resp.Removed)
 	}
 	return entries
 }

@@ -159,7 +159,9 @@ func (j *syncJob) list(ctx context.Context, first kvdv1.SyncShardRequest_Step) e
 		highest = max(highest, o.Key)
 		j.listed.Add(1)
 		objects := &b.objects[j.s.cfg.Shards.ShardOf(key)-1]
-		*objects = append(*objects, &kvdv1.SyncShardRequest_Object{Key: key, Size: o.Size, Version: []byte(o.Version)})
+		*objects = append(*objects, &kvdv1.SyncShardRequest_Object{
+			Key: key, Size: o.Size, Version: []byte(o.Version), ModifiedUnixMs: modTime(o),
+		})
 		b.bytes += len(key) + len(o.Version) + objectOverhead
 		if b.bytes >= syncBatchBytes {
 			full, through := b, []byte(highest)

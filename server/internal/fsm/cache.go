@@ -61,6 +61,7 @@ func (s *Shard) applyCache(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (r 
 		case len(e.GetManifest()) > 0:
 			_, err = s.put(b, index, 0, &kvdv1.PutOp{
 				NamespaceId: op.GetNamespaceId(), Key: e.GetKey(), Value: e.GetManifest(), Manifest: true,
+				ModifiedUnixMs: e.GetModifiedUnixMs(),
 			})
 		case stored:
 			err = s.remove(b, index, op.GetNamespaceId(), e.GetKey(), 0, layout.StateDeleted)

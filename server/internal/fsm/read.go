@@ -38,8 +38,7 @@ func (s *Shard) Readmit(namespace uint32, key []byte, v Value) (loc arena.Locati
 	if s.Retired() || s.lastWrite[s.stripe(key)] > v.readAt {
 		return loc, false
 	}
-	it := arena.Item{Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags}
-	return s.openSpace(namespace).Admit(it)
+	return s.openSpace(namespace).Admit(arenaItem(key, v.Value))
 }
 
 // KeepsInMemory reports whether this replica puts a value of the given size in the arena. Only the

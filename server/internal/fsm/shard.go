@@ -159,7 +159,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	}
 	err = s.Store.ScanExcept(skip, func(namespace uint32, key []byte, v engine.Value) error {
 		usage.add(namespace, key, ValueSize(v, len(v.Data)), +1)
-		load(namespace).Put(arena.Item{Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags})
+		load(namespace).Put(arenaItem(key, v))
 		return nil
 	})
 	if err != nil {
@@ -298,7 +298,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		if old, _, err = b.Get(op.GetNamespaceId(), op.GetKey()); err != nil {
 			return WriteResult{}, err
 		}
-		if !SameContents(old, op) {
+		if !SameContents(old, op) || !sameAttributes(old.Attributes, op.GetAttributes()) {
 			return conflict, nil
 		}
 		// Rewriting an immutable key with the same value is a successful no-op.
@@ -312,17 +312,11 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 			return WriteResult{}, err
 		}
 	}
-	v := engine.Value{Data: op.GetValue(), Version: index, Expiry: op.GetExpiresUnixMs()}
-	if op.GetImmutable() {
-		v.Flags |= layout.FlagImmutable
-	}
-	if op.GetManifest() {
-		v.Flags |= layout.FlagManifest
-	}
+	v := newValue(op, index, now)
 	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
 	s.lastWrite[s.stripe(op.GetKey())] = index
 	sp := s.openSpace(op.GetNamespaceId())
-	it := arena.Item{Key: op.GetKey(), Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags}
+	it := arenaItem(op.GetKey(), v)
 	switch {
 	case chaos.Enabled && chaos.Broken(chaos.EngineAhead):
 		chaos.Later(s.StateMachine, func() { sp.Put(it) })

@@ -214,10 +214,10 @@ func (b *backupService) ReadExport(
 			r.More = true
 			return false, nil
 		}
-		size += len(key) + len(v.Data)
+		size += len(key) + len(v.Data) + len(v.Attributes)
 		r.Items = append(r.Items, &kvdv1.BackupItem{
 			NamespaceId: namespace, Key: bytes.Clone(key), Value: bytes.Clone(v.Data), ExpiresUnixMs: v.Expiry,
-			Manifest: v.Flags&layout.FlagManifest != 0,
+			Manifest: v.Flags&layout.FlagManifest != 0, Attributes: bytes.Clone(v.Attributes), ModifiedUnixMs: v.ModTime,
 		})
 		return true, ctx.Err()
 	})

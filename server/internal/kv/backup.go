@@ -69,10 +69,13 @@ func (s *Service) Import(
 		if err := cmp.Or(err, s.checkContents(it)); err != nil {
 			return nil, err
 		}
+		if _, err := checkAttributes(it); err != nil {
+			return nil, err
+		}
 		ops = append(ops, &kvdv1.PutOp{
 			NamespaceId: ns.GetId(), Key: it.GetKey(), Value: it.GetValue(), ExpiresUnixMs: it.GetExpiresUnixMs(),
 			Precondition: &kvdv1.Precondition{IfAbsent: true}, Immutable: ns.GetImmutable(), Owner: p.ID(),
-			Manifest: it.GetManifest(),
+			Manifest: it.GetManifest(), Attributes: it.GetAttributes(), ModifiedUnixMs: it.GetModifiedUnixMs(),
 		})
 	}
 	resp := &kvdv1.ImportResponse{}

@@ -64,7 +64,7 @@ func (s *Service) Explain(
 	if m, err := layout.DecodeManifest(v.Data); v.Flags&layout.FlagManifest != 0 && err == nil {
 		resp.ValueBytes = uint64(m.Size)
 	}
-	size := layout.StoredSize(len(req.GetKey()), len(v.Data))
+	size := layout.StoredSize(len(req.GetKey()), len(v.Data)+len(v.Attributes))
 	resp.ClassBytes = uint32(layout.ClassSize(layout.ClassFor(size)))
 	if sp := r.Space(ns.GetId()); sp != nil {
 		if loc, resident := sp.Lookup(req.GetKey()); resident {

@@ -51,6 +51,12 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	if err != nil {
 		return nil, err
 	}
+	if req.GetOmitValue() {
+		resp, err := s.describeInline(r, term, req)
+		if resp != nil || err != nil {
+			return resp, err
+		}
+	}
 	// Reserve memory for the value only after the read barrier, because the request does not hold
 	// the value while it waits for a quorum.
 	releaseValue, err := s.cfg.Limiter.Acquire(p.Account(), admission.Cost{Bytes: s.estimateSize(r, req)})
@@ -79,6 +85,8 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	resp.Value = v.Data
 	resp.Version = v.Version
 	resp.ExpiresUnixMs = v.Expiry
+	resp.ModifiedUnixMs = v.ModTime
+	resp.Attributes = v.Attributes
 	if v.Flags&layout.FlagManifest != 0 {
 		resp.Value, resp.Manifest = nil, v.Data
 	}

@@ -13,7 +13,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
-	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -190,20 +189,4 @@ func missingUploads(r *replica.Replica, set *kvdv1.UploadSet) (*kvdv1.UploadSet,
 		}
 	}
 	return missing, nil
-}
-
-// listItem converts an engine listing entry to its API form. A large value is reported with its
-// manifest and its full size.
-func listItem(it engine.ListItem) *kvdv1.ListResponse_Item {
-	v := it.Value
-	item := &kvdv1.ListResponse_Item{
-		Key: it.Key, Value: v.Data, Version: v.Version, Size: uint64(it.Size), ExpiresUnixMs: v.Expiry,
-	}
-	if v.Flags&layout.FlagManifest != 0 {
-		m, _ := layout.DecodeManifest(v.Data) // validated before it was stored
-		item.Value = nil
-		item.Manifest = v.Data
-		item.Size = uint64(m.Size)
-	}
-	return item
 }

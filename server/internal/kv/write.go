@@ -21,7 +21,7 @@ const maxTTLMs = 1 << 50
 
 // Put writes a key. A failed precondition is reported as an outcome, not as an error.
 func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
-	release, err := s.admit(p, len(req.GetKey())+len(req.GetValue()))
+	release, err := s.admit(p, len(req.GetKey())+len(req.GetValue())+len(req.GetAttributes()))
 	if err != nil {
 		return nil, err
 	}
@@ -42,7 +42,7 @@ func (s *Service) StartPut(
 ) (_ *raft.Proposal, err error) {
 	size := len(req.GetValue())
 	now := s.nowMs()
-	release, err := s.admit(p, len(req.GetKey())+size)
+	release, err := s.admit(p, len(req.GetKey())+size+len(req.GetAttributes()))
 	if err != nil {
 		return nil, err
 	}
@@ -84,9 +84,17 @@ func (s *Service) checkPut(
 	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkContents(req), s.checkQuota(ns, req)); err != nil {
 		return nil, nil, err
 	}
+	attributes, err := checkAttributes(req)
+	if err != nil {
+		return nil, nil, err
+	}
+	if attributes.ETag != "" {
+		return nil, nil, rpcerr.Invalid("a put cannot set the ETag, which is derived from the value")
+	}
 	op := &kvdv1.PutOp{
 		NamespaceId: ns.GetId(), Key: req.GetKey(), Value: req.GetValue(), Manifest: req.GetManifest(),
 		Precondition: req.GetPrecondition(), Writer: req.GetWriter(), Immutable: ns.GetImmutable(), Owner: p.ID(),
+		Attributes: req.GetAttributes(), ModifiedUnixMs: req.GetModifiedUnixMs(),
 	}
 	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
 		op.ExpiresUnixMs = now + int64(min(ttl, maxTTLMs))

@@ -1,0 +1,111 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Limits on the attributes of a value, in bytes.
+const (
+	MaxContentTypeSize = layout.MaxContentTypeSize
+	// MaxMetadataSize limits the total length of the names and values passed to [Metadata].
+	MaxMetadataSize = layout.MaxMetadataSize
+)
+
+// Info describes one version of a value. The caller owns its map.
+type Info struct {
+	Size    int64 // in bytes
+	Version uint64
+	Expires time.Time // zero if the value does not expire
+	// ModTime is when the value was written, in whole milliseconds by the clock of its shard's
+	// leader, unless the writer chose a time with [ModTime]. In a cache namespace it is the origin's
+	// time. Clocks can go backward, so compare versions to order writes.
+	ModTime time.Time
+	// ETag changes whenever the contents do. Unlike Version, it survives a rename and a restore
+	// from backup. It is an opaque string of ASCII letters, digits and hyphens, without the quotes
+	// that HTTP requires. Different tags do not imply different contents.
+	ETag string
+	// Digest is the big-endian 128-bit XXH3 hash of the contents. It detects accidental
+	// differences, not deliberate ones. It is zero if it is unknown, as in a cache namespace.
+	Digest [16]byte
+
+	// ContentType and Metadata are as set by [ContentType] and [Metadata]. They are empty in a cache
+	// namespace.
+	ContentType string
+	Metadata    map[string]string
+}
+
+// ContentType stores a media type, such as "image/jpeg", with the value. It must be UTF-8 without
+// control characters, and at most [MaxContentTypeSize] bytes long.
+func ContentType(mediaType string) WriteOption { return WriteOption{contentType: mediaType} }
+
+// Metadata stores user-defined names and values with the value. They must be UTF-8 without control
+// characters, and total at most [MaxMetadataSize] bytes. Names are case-sensitive and not empty.
+//
+// A put replaces the key's metadata along with its value; it keeps none from the previous value.
+func Metadata(m map[string]string) WriteOption { return WriteOption{metadata: m} }
+
+// ModTime sets the value's modification time, truncated to a millisecond. The zero time and the Unix
+// epoch select the default, which is the time of the write.
+func ModTime(t time.Time) WriteOption { return WriteOption{modTime: t} }
+
+// checkAttributes returns ErrInvalid if the attributes set in o cannot be stored.
+func (o WriteOption) checkAttributes() error {
+	if ms := unixMillis(o.modTime); ms < -layout.MaxModTime || ms > layout.MaxModTime {
+		return fmt.Errorf("%w: modification time %v is out of range", ErrInvalid, o.modTime)
+	}
+	if err := o.attributes().Validate(); err != nil {
+		return fmt.Errorf("%w: %w", ErrInvalid, err)
+	}
+	return nil
+}
+
+func (o WriteOption) attributes() layout.Attributes {
+	return layout.Attributes{ContentType: o.contentType, Metadata: o.metadata}
+}
+
+// unixMillis converts a time to Unix milliseconds, mapping the zero time to zero.
+func unixMillis(t time.Time) int64 {
+	if t.IsZero() {
+		return 0
+	}
+	return t.UnixMilli()
+}
+
+// Stat describes a key's value without reading any of its chunks. It returns the same errors as
+// [Client.Get].
+func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (Info, error) {
+	v, large, err := c.lookup(ctx, key, opts)
+	if err != nil {
+		return Info{}, err
+	}
+	return describe(v, large), nil
+}
+
+// storedAttributes are the attributes of a value as a node reports them.
+type storedAttributes struct {
+	modTime int64 // Unix milliseconds
+	encoded string
+}
+
+func describe(v Value, large *chunked) Info {
+	var info Info
+	stored := v.attributes
+	if large != nil {
+		info = Info{Size: large.m.Size, Version: large.version, Expires: large.expires, Digest: large.m.Digest, ETag: large.m.ETag()}
+		stored = large.attributes
+	} else {
+		digest := layout.Digest(v.Data)
+		info = Info{Size: int64(len(v.Data)), Version: v.Version, Expires: v.Expires, Digest: digest, ETag: layout.ETag(digest)}
+	}
+	attributes, _ := layout.DecodeAttributes([]byte(stored.encoded)) // validated before they were stored
+	info.ModTime = expires(stored.modTime)
+	info.ETag = cmp.Or(attributes.ETag, info.ETag)
+	info.ContentType = attributes.ContentType
+	info.Metadata = attributes.Metadata
+	return info
+}

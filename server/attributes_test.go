@@ -1,0 +1,126 @@
+package server
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// requireListed checks that Stat, Open and List agree about a key, and returns its description.
+func requireListed(t *testing.T, c *client.Client, key []byte) client.Info {
+	t.Helper()
+	info, err := c.Stat(t.Context(), key)
+	require.NoError(t, err)
+	require.Regexp(t, `^[0-9a-f]{32}-\d$`, info.ETag, "S3 clients take 32 digits alone for an MD5")
+
+	r, err := c.Open(t.Context(), key)
+	require.NoError(t, err)
+	require.Equal(t, info, r.Info())
+	require.NoError(t, r.Close())
+
+	found := 0
+	for it, err := range c.List(t.Context(), key, client.KeysOnly(), client.Limit(1)) {
+		require.NoError(t, err)
+		require.Equal(t, []any{key, info.Size, info.ModTime, info.ETag}, []any{it.Key, it.Size, it.ModTime, it.ETag})
+		found++
+	}
+	require.Equal(t, 1, found)
+	return info
+}
+
+func TestAttributes(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		metadata := map[string]string{"epoch": "7", "Épreuve": ""}
+		for _, size := range []int{0, testChunkSize, 3 * testChunkSize} {
+			time.Sleep(time.Second)
+			w := c.write(size, client.ContentType("a/b"), client.Metadata(metadata))
+			require.NoError(t, w.Close())
+			first := requireListed(t, c.sdk, c.key)
+			require.WithinDuration(t, time.Now(), first.ModTime, 500*time.Millisecond)
+			require.Equal(t, w.Info().ETag, first.ETag)
+			require.Equal(t, "a/b", first.ContentType)
+			require.Equal(t, metadata, first.Metadata)
+			c.requireValue(size)
+
+			chosen := time.UnixMilli(-1234)
+			_, err := c.sdk.Put(ctx, c.key, randomValue(size+1), client.ModTime(chosen))
+			require.NoError(t, err)
+			second := requireListed(t, c.sdk, c.key)
+			require.Equal(t, chosen, second.ModTime)
+			require.NotEqual(t, first.ETag, second.ETag)
+			require.Empty(t, second.ContentType, "a put keeps nothing of the previous value")
+			require.Empty(t, second.Metadata)
+		}
+
+		for _, opt := range []client.WriteOption{
+			client.ContentType("a\nb"),
+			client.Metadata(map[string]string{"k": strings.Repeat("v", client.MaxMetadataSize)}),
+			client.ModTime(time.Date(9999, 1, 1, 0, 0, 0, 0, time.UTC)),
+		} {
+			_, err := c.sdk.Put(ctx, c.key, nil, opt)
+			require.ErrorIs(t, err, client.ErrInvalid)
+		}
+		for _, req := range []*kvdv1.PutRequest{
+			{Attributes: []byte{9}},
+			{Attributes: layout.Attributes{ETag: "forged"}.Encode()},
+			{ModifiedUnixMs: layout.MaxModTime + 1},
+		} {
+			req.NamespaceId, req.Key = 1, c.key
+			_, err := c.kv(0).Put(ctx, req)
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
+		}
+	})
+}
+
+// Rewriting an immutable key succeeds only if it would change nothing that the writer chose.
+func TestImmutableAttributes(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		a, err := admin.Dial(c.cfg)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, a.Close()) }()
+		_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: "fixed", Immutable: true})
+		require.NoError(t, err)
+		c.cfg.Namespace = "fixed"
+		fixed := c.dial()
+		for range 2 {
+			_, err = fixed.Put(ctx, c.key, nil, client.ContentType("a/b"))
+			require.NoError(t, err)
+		}
+		_, err = fixed.Put(ctx, c.key, nil, client.ContentType("c/d"))
+		require.ErrorIs(t, err, client.ErrConflict)
+	})
+}
+
+func TestOriginAttributes(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		modTime := time.UnixMilli(1_600_000_000_123)
+		resolved, listed := c.write("resolved", 10), c.write("listed", 10)
+		for _, key := range [][]byte{resolved, listed} {
+			require.NoError(t, os.Chtimes(filepath.Join(c.dir, string(key)), modTime, modTime))
+		}
+		browsed := c.list("listed", client.Limit(1))[0]
+		require.Len(t, c.list("listed"), 1)
+		require.Equal(t, browsed.ETag, requireListed(t, c.sdk, listed).ETag)
+		require.Equal(t, modTime, browsed.ModTime)
+		for _, key := range [][]byte{resolved, listed} {
+			require.Equal(t, modTime, requireListed(t, c.sdk, key).ModTime)
+		}
+
+		c.write("listed", 11)
+		_, err := c.sdk.Refresh(c.ctx, listed)
+		require.NoError(t, err)
+		changed := requireListed(t, c.sdk, listed)
+		require.NotEqual(t, browsed.ETag, changed.ETag)
+		require.NotEqual(t, modTime, changed.ModTime)
+	})
+}

@@ -1,0 +1,47 @@
+package fsm
+
+import (
+	"cmp"
+	"maps"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// newValue returns what op stores, given the index and time of its log entry.
+func newValue(op *kvdv1.PutOp, index uint64, now int64) engine.Value {
+	v := engine.Value{
+		Data:       op.GetValue(),
+		Version:    index,
+		Expiry:     op.GetExpiresUnixMs(),
+		ModTime:    cmp.Or(op.GetModifiedUnixMs(), now),
+		Attributes: op.GetAttributes(),
+	}
+	if op.GetImmutable() {
+		v.Flags |= layout.FlagImmutable
+	}
+	if op.GetManifest() {
+		v.Flags |= layout.FlagManifest
+	} else if !layout.IsChunkKey(op.GetKey()) {
+		v.Digest = layout.Digest(v.Data)
+	}
+	return v
+}
+
+// arenaItem returns the form in which a value is published. It has no digest, because a one-sided
+// reader has the data and can compute one.
+func arenaItem(key []byte, v engine.Value) arena.Item {
+	return arena.Item{
+		Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags,
+		ModTime: v.ModTime, Attributes: v.Attributes,
+	}
+}
+
+// sameAttributes reports whether two encoded attributes agree in all that a client can set.
+func sameAttributes(a, b []byte) bool {
+	x, _ := layout.DecodeAttributes(a) // validated before they were proposed
+	y, _ := layout.DecodeAttributes(b)
+	return x.ContentType == y.ContentType && maps.Equal(x.Metadata, y.Metadata)
+}
