@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"strings"
 	"text/tabwriter"
 	"time"
 
@@ -18,15 +19,17 @@ func newLs(s *settings) *cobra.Command {
 	var (
 		consistency, after, delimiter string
 		limit                         int
+		long                          bool
 	)
 	cmd := &cobra.Command{
 		Use:   "ls [PREFIX]",
 		Short: "List keys by prefix",
 		Long: `List the keys that start with PREFIX in byte order. With -o json, print one object per line.
 
-Each page of each shard is linearizable, but the listing is not a snapshot: concurrent writes
-may or may not appear.`,
+The listing includes every write that completed before it began, but it is not a snapshot:
+concurrent writes may or may not appear.`,
 		Example: `  kvctl ls train/
+  kvctl ls -l checkpoints/
   kvctl ls train/ --limit 100 --start-after train/000099
   kvctl ls train/ --delimiter /
   kvctl ls -o json | jq -r .key`,
@@ -56,7 +59,7 @@ may or may not appear.`,
 				opts = append(opts, client.StartAfter([]byte(after)))
 			}
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				p := newListPrinter(cmd.OutOrStdout(), s.output)
+				p := newListPrinter(cmd.OutOrStdout(), s.output, long)
 				for it, err := range c.List(ctx, []byte(prefix), opts...) {
 					if err != nil {
 						return fmt.Errorf("ls %q: %w", prefix, err)
@@ -69,6 +72,7 @@ may or may not appear.`,
 			})
 		},
 	}
+	cmd.Flags().BoolVarP(&long, "long", "l", false, "also show the modification time and ETag")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys to list (default: all)")
 	cmd.Flags().StringVar(&after, "start-after", "", "list only keys after this one")
 	cmd.Flags().StringVarP(&delimiter, "delimiter", "d", "", "group keys into directories at this separator, such as /")
@@ -80,18 +84,27 @@ may or may not appear.`,
 type listPrinter struct {
 	json *json.Encoder
 	tab  *tabwriter.Writer
+	long bool
 	n    int
 }
 
 const listPage = 500 // rows buffered to compute column widths
 
-func newListPrinter(w io.Writer, output string) *listPrinter {
+func newListPrinter(w io.Writer, output string, long bool) *listPrinter {
 	if output == "json" {
 		return &listPrinter{json: json.NewEncoder(w)}
 	}
-	p := &listPrinter{tab: tabwriter.NewWriter(w, 0, 4, 2, ' ', 0)}
-	_, _ = fmt.Fprintln(p.tab, "KEY\tSIZE\tVERSION\tEXPIRES") // flush reports write errors
+	p := &listPrinter{tab: tabwriter.NewWriter(w, 0, 4, 2, ' ', 0), long: long}
+	p.row("KEY", "SIZE", "VERSION", "MODIFIED", "ETAG", "EXPIRES")
 	return p
+}
+
+func (p *listPrinter) row(key, size, version, modified, etag, expires string) {
+	cells := []string{key, size, version, expires}
+	if p.long {
+		cells = []string{key, size, version, modified, etag, expires}
+	}
+	_, _ = fmt.Fprintln(p.tab, strings.Join(cells, "\t")) // flush reports write errors
 }
 
 func (p *listPrinter) item(it client.Item) error {
@@ -99,9 +112,9 @@ func (p *listPrinter) item(it client.Item) error {
 	case p.json != nil:
 		return p.json.Encode(j)
 	case it.IsPrefix:
-		_, _ = fmt.Fprintf(p.tab, "%s\t-\t-\t\n", printableKey(it.Key))
+		p.row(printableKey(it.Key), "-", "-", "-", "-", "")
 	default:
-		_, _ = fmt.Fprintf(p.tab, "%s\t%s\t%d\t%s\n", printableKey(it.Key), humanize.IBytes(uint64(it.Size)), it.Version, j.Expires)
+		p.row(printableKey(it.Key), humanize.IBytes(uint64(it.Size)), fmt.Sprint(it.Version), j.Modified, j.ETag, j.Expires)
 	}
 	p.n++
 	if p.n%listPage == 0 {
@@ -124,11 +137,22 @@ type listJSON struct {
 	Version   uint64 `json:"version"`
 	Expires   string `json:"expires,omitempty"`
 	IsPrefix  bool   `json:"is_prefix,omitempty"`
-	Digest    string `json:"digest,omitempty"` // set only by kvctl stat
+	Modified  string `json:"modified,omitempty"`
+	ETag      string `json:"etag,omitempty"`
+
+	// These are set only by kvctl stat.
+	Digest      string            `json:"digest,omitempty"`
+	ContentType string            `json:"content_type,omitempty"`
+	Metadata    map[string]string `json:"metadata,omitempty"`
 }
 
+const rfc3339Milli = "2006-01-02T15:04:05.000Z07:00"
+
 func itemJSON(it client.Item) listJSON {
-	j := listJSON{Key: keyJSON(string(it.Key)), KeyBase64: keyBase64(it.Key), Size: it.Size, Version: it.Version, IsPrefix: it.IsPrefix}
+	j := listJSON{Key: keyJSON(string(it.Key)), KeyBase64: keyBase64(it.Key), Size: it.Size, Version: it.Version, IsPrefix: it.IsPrefix, ETag: it.ETag}
+	if !it.ModTime.IsZero() {
+		j.Modified = it.ModTime.Format(rfc3339Milli)
+	}
 	if !it.Expires.IsZero() {
 		j.Expires = it.Expires.Format(time.RFC3339)
 	}

@@ -7,7 +7,6 @@ import (
 	"io"
 	"os"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -16,10 +15,8 @@ import (
 
 func newPut(s *settings) *cobra.Command {
 	var (
-		file      string
-		ifAbsent  bool
-		ifVersion uint64
-		ttl       time.Duration
+		file  string
+		write *writeFlags
 	)
 	cmd := &cobra.Command{
 		Use:   "put KEY [VALUE | - | --file F]",
@@ -29,6 +26,7 @@ The value becomes visible atomically. A put is applied at most once, even if kvc
 		Example: `  kvctl put greeting hello
   gzip -c data | kvctl put data.gz -
   kvctl put model.bin --file ./model.bin
+  kvctl put cat.jpg --file cat.jpg --content-type image/jpeg --metadata label=cat
   kvctl put lock me --if-absent
   kvctl put counter 8 --if-version 41
   kvctl put token secret --ttl 10m`,
@@ -46,21 +44,9 @@ The value becomes visible atomically. A put is applied at most once, even if kvc
 			return nil
 		},
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var opts []client.WriteOption
-			if ifAbsent && cmd.Flags().Changed("if-version") {
-				return usagef("--if-absent and --if-version are mutually exclusive")
-			}
-			if ifAbsent {
-				opts = append(opts, client.IfAbsent())
-			}
-			if cmd.Flags().Changed("if-version") {
-				opts = append(opts, client.IfVersion(ifVersion))
-			}
-			if ttl < 0 {
-				return usagef("--ttl %v: must not be negative", ttl)
-			}
-			if ttl > 0 {
-				opts = append(opts, client.TTL(ttl))
+			opts, err := write.options()
+			if err != nil {
+				return err
 			}
 			in, err := openValue(cmd, args, file)
 			if err != nil {
@@ -83,9 +69,7 @@ The value becomes visible atomically. A put is applied at most once, even if kvc
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "read the value from this file")
-	cmd.Flags().BoolVar(&ifAbsent, "if-absent", false, "write only if the key does not exist")
-	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "write only if the key has this version (0 means absent)")
-	cmd.Flags().DurationVar(&ttl, "ttl", 0, "time to live (default: the namespace's default TTL)")
+	write = addWriteFlags(cmd.Flags(), "the key")
 	return cmd
 }
 

@@ -5,6 +5,9 @@ import (
 	"context"
 	"encoding/hex"
 	"fmt"
+	"io"
+	"maps"
+	"slices"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
@@ -14,9 +17,11 @@ import (
 
 func newStat(s *settings) *cobra.Command {
 	return &cobra.Command{
-		Use:     "stat KEY",
-		Short:   "Show a value's size, version, expiry and digest",
-		Long:    `Describe a value without downloading its chunks. The digest is XXH3-128, as printed by xxh128sum.`,
+		Use:   "stat KEY",
+		Short: "Show a value's size, version and attributes",
+		Long: `Describe a value without downloading it. The ETag changes whenever the contents do. The digest is
+XXH3-128, as printed by xxh128sum. It is unknown for an origin object, and for a value that was
+appended to or uploaded in parts.`,
 		Example: `  kvctl stat model.bin`,
 		Args:    exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -26,17 +31,35 @@ func newStat(s *settings) *cobra.Command {
 				if err != nil {
 					return fmt.Errorf("stat %q: %w", key, err)
 				}
-				j := itemJSON(client.Item{Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires})
+				j := itemJSON(client.Item{Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires, ModTime: info.ModTime, ETag: info.ETag})
+				j.ContentType = info.ContentType
+				j.Metadata = info.Metadata
 				if hasDigest(info) {
 					j.Digest = hex.EncodeToString(info.Digest[:])
 				}
 				if s.output == "json" {
 					return printJSON(cmd.OutOrStdout(), j)
 				}
-				_, err = fmt.Fprintf(cmd.OutOrStdout(), "key:      %s\nsize:     %d (%s)\nversion:  %d\nexpires:  %s\ndigest:   %s\n",
-					printableKey(key), j.Size, humanize.IBytes(uint64(j.Size)), j.Version, cmp.Or(j.Expires, "never"), cmp.Or(j.Digest, "unknown"))
-				return err
+				printStat(cmd.OutOrStdout(), key, j)
+				return nil
 			})
 		},
+	}
+}
+
+func printStat(w io.Writer, key []byte, j listJSON) {
+	line := func(name, value string) { fmt.Fprintf(w, "%-10s%s\n", name+":", value) } // execute reports write errors
+	line("key", printableKey(key))
+	line("size", fmt.Sprintf("%d (%s)", j.Size, humanize.IBytes(uint64(j.Size))))
+	line("version", fmt.Sprint(j.Version))
+	line("modified", cmp.Or(j.Modified, "unknown"))
+	line("expires", cmp.Or(j.Expires, "never"))
+	line("etag", j.ETag)
+	line("digest", cmp.Or(j.Digest, "unknown"))
+	if j.ContentType != "" {
+		line("type", j.ContentType)
+	}
+	for _, name := range slices.Sorted(maps.Keys(j.Metadata)) {
+		line("metadata", name+"="+j.Metadata[name])
 	}
 }
