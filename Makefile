@@ -49,7 +49,7 @@ build: ## bin/kvd and bin/kvctl
 
 .PHONY: demo
 demo: build ## start three nodes, store and cache a directory, kill a node and verify every byte
-	GOROOT="$$($(GO) env GOROOT)" bin/kvd dev --once $(DEMO_ARGS)
+	$(GO) run ./demo $(DEMO_ARGS)
 
 .PHONY: test check check-full
 test: ## tier 1: fast tests with fixed seeds

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
 	"os/signal"
 	"path/filepath"
 	"strings"
@@ -15,21 +14,14 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
 type devSettings struct {
-	once         bool
-	tree         string
 	dir          string
 	keep         bool
 	nodes        int
 	shards       int
-	transport    string
-	values       int
-	gets         int
-	callers      int
 	memory       uint64
 	hosts        []string
 	origins      []string
@@ -43,19 +35,13 @@ func newDev() *cobra.Command {
 		Use:   "dev",
 		Short: "Run a local development cluster",
 		Long: `Start a cluster of kvd processes on loopback, with data in a temporary directory, and run
-until interrupted.
-
-With --once, run a demo and exit. The demo loads a directory tree, verifies every file with
-linearizable one-sided gets while it kills a leader, and measures get latency. It then reads the
-tree through a cache namespace: cold, warm, and while it kills a node. It fails if any checksum
-differs.`,
+until interrupted.`,
 		Example: `  kvd dev
   kvd dev --origin datasets=s3://bucket/prefix
-  kvd dev --once --tree ~/datasets/small --transport tcp
 
   # Use software RDMA on an interface that has three addresses.
   rdma link add rxe0 type rxe netdev eth1
-  kvd dev --once --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --node-arg=--require-rdma --transport verbs`,
+  kvd dev --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --node-arg=--require-rdma`,
 		Args: noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return s.run(cmd.Context(), cmd.OutOrStdout(), cmd.ErrOrStderr())
@@ -72,26 +58,12 @@ differs.`,
 	fs.DurationVar(&s.startTimeout, "start-timeout", time.Minute, "how long to wait for the nodes to start")
 	fs.StringVar(&s.dir, "dir", "", "data directory (default: a temporary directory)")
 	fs.BoolVar(&s.keep, "keep", false, "keep the temporary directory on exit")
-	cliflags.Group(fs, "Demo", func() {
-		fs.BoolVar(&s.once, "once", false, "run the demo and exit")
-		fs.StringVar(&s.tree, "tree", "", "directory whose files the --once demo stores and verifies (default: $GOROOT/src)")
-		fs.IntVar(&s.values, "values", 10_000, "number of 1 KiB values that the --once demo stores to measure get latency")
-		fs.IntVar(&s.gets, "gets", 1_000_000, "number of gets that the --once demo issues to measure latency")
-		fs.IntVar(&s.callers, "callers", 8, "number of goroutines that store and verify the files of --tree")
-		fs.StringVar(&s.transport, "transport", "auto", "read transport: auto, shm, verbs or tcp")
-	})
 	return cmd
 }
 
 func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error) {
 	if s.nodes < 1 || s.nodes > 7 || s.nodes%2 == 0 {
 		return usageError{fmt.Errorf("--nodes %d: must be 1, 3, 5 or 7", s.nodes)}
-	}
-	if s.once && s.nodes < 3 {
-		return usageError{fmt.Errorf("--nodes %d: --once kills a node and requires at least 3 nodes", s.nodes)}
-	}
-	if s.values < 1 || s.gets < 1 || s.callers < 1 {
-		return usageError{errors.New("--values, --gets and --callers must be positive")}
 	}
 	if n := len(s.hosts); n != 0 && n != s.nodes {
 		return usageError{fmt.Errorf("--hosts lists %d addresses for %d nodes: expected one per node", n, s.nodes)}
@@ -111,13 +83,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	} else if err := os.MkdirAll(dir, 0o700); err != nil {
 		return usageError{fmt.Errorf("--dir: create the data directory: %w", err)}
 	}
-	tree := s.tree
-	if s.once && tree == "" {
-		if tree, err = goSource(); err != nil {
-			return err
-		}
-	}
-	if err := s.passOrigins(ctx, tree); err != nil {
+	if err := s.passOrigins(ctx); err != nil {
 		return err
 	}
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.
@@ -137,47 +103,20 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		defer cancel()
 		err = errors.Join(err, c.Stop(stop))
 	}()
-	if s.once {
-		d := &demo{settings: s, cluster: c, tree: tree, out: out, errOut: errOut}
-		return d.run(ctx)
-	}
 	printHints(out, c, self, s.origins)
 	<-ctx.Done()
 	fmt.Fprintln(errOut, "stopping")
 	return nil
 }
 
-// passOrigins validates the origins and adds them to the nodes' arguments. With --once, it also
-// adds the demo's directory tree as an origin.
-func (s *devSettings) passOrigins(ctx context.Context, tree string) error {
-	if s.once {
-		dir, err := filepath.Abs(tree)
-		if err != nil {
-			return err
-		}
-		s.origins = append(s.origins, demoOrigin+"=file://"+dir)
-	}
+// passOrigins validates the origins and adds them to the nodes' arguments.
+func (s *devSettings) passOrigins(ctx context.Context) error {
 	for _, o := range s.origins {
 		s.nodeArgs = append(s.nodeArgs, "--origin", o)
 	}
 	origins, err := openOrigins(ctx, s.origins)
 	closeOrigins(origins)
 	return err
-}
-
-// goSource finds the Go installation's source tree.
-func goSource() (string, error) {
-	guesses := []string{os.Getenv("GOROOT")}
-	if out, err := exec.Command("go", "env", "GOROOT").Output(); err == nil {
-		guesses = append(guesses, strings.TrimSpace(string(out)))
-	}
-	for _, root := range append(guesses, "/usr/local/go", "/usr/lib/go") {
-		src := filepath.Join(root, "src")
-		if st, err := os.Stat(src); root != "" && err == nil && st.IsDir() {
-			return src, nil
-		}
-	}
-	return "", usageError{errors.New("no Go source tree found to use as demo data; specify a directory with --tree")}
 }
 
 func printHints(out io.Writer, c *devcluster.Cluster, self string, origins []string) {

@@ -73,6 +73,7 @@ var allowed = map[string][]string{
 
 	"cmd":    {"..."},
 	"bench":  {"api/...", "client/...", "rdma/...", "internal/app/devcluster", "internal/ports", "internal/test/seaweed"},
+	"demo":   {"client/...", "internal/app/devcluster"},
 	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/ports", "internal/test/corrupt", "internal/test/faults"},
 	"model":  nil,
 }

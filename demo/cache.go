@@ -48,7 +48,7 @@ func (d *demo) runEpochs(ctx context.Context) error {
 		return err
 	}
 	c, err := client.Dial(ctx, client.Config{
-		Endpoints: d.cluster.Endpoints(), Namespace: demoOrigin, Transport: d.settings.transport, CallTimeout: 30 * time.Second,
+		Endpoints: d.cluster.Endpoints(), Namespace: demoOrigin, Transport: d.transport, CallTimeout: 30 * time.Second,
 	})
 	if err != nil {
 		return err

@@ -22,13 +22,13 @@ import (
 	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
-// demo runs the workload of "kvd dev --once" against a cluster.
+// demo runs the workload against a cluster.
 type demo struct {
-	settings *devSettings
-	cluster  *devcluster.Cluster
-	tree     string
-	out      io.Writer
-	errOut   io.Writer
+	transport string
+	cluster   *devcluster.Cluster
+	tree      string
+	out       io.Writer
+	errOut    io.Writer
 
 	client *client.Client
 	admin  *admin.Client
@@ -46,7 +46,7 @@ type file struct {
 const victimID = 1
 
 func (d *demo) run(ctx context.Context) error {
-	c, err := client.Dial(ctx, client.Config{Endpoints: d.cluster.Endpoints(), Transport: d.settings.transport, CallTimeout: 30 * time.Second})
+	c, err := client.Dial(ctx, client.Config{Endpoints: d.cluster.Endpoints(), Transport: d.transport, CallTimeout: 30 * time.Second})
 	if err != nil {
 		return err
 	}
@@ -83,10 +83,10 @@ func (d *demo) scan(context.Context) error {
 		return nil
 	})
 	if err != nil {
-		return usageError{fmt.Errorf("list files in %s: %w", d.tree, err)}
+		return fmt.Errorf("list files in %s: %w", d.tree, err)
 	}
 	if len(d.files) == 0 {
-		return usageError{fmt.Errorf("input directory %s has no files", d.tree)}
+		return fmt.Errorf("input directory %s has no files", d.tree)
 	}
 	d.report.tree, d.report.files = d.tree, len(d.files)
 	return nil
@@ -100,7 +100,7 @@ func (d *demo) each(ctx context.Context, title string, f func(ctx context.Contex
 	defer cancel(nil)
 	var next atomic.Int64
 	var wg sync.WaitGroup
-	for range d.settings.callers {
+	for range callers {
 		wg.Add(1)
 		go func() {
 			defer wg.Done()
@@ -186,7 +186,7 @@ func (d *demo) readBack(ctx context.Context) error {
 // makeLeaderOfHalf transfers leadership until the node that the demo will kill leads at least half
 // of the shards.
 func (d *demo) makeLeaderOfHalf(ctx context.Context) (*devcluster.Node, error) {
-	want := (d.settings.shards + 1) / 2
+	want := (shards + 1) / 2
 	deadline := time.Now().Add(20 * time.Second)
 	for {
 		led, others, err := d.leaders(ctx, victimID)
@@ -271,7 +271,7 @@ func (d *demo) measureWarmGets(ctx context.Context) error {
 			return err
 		}
 	}
-	w := newWarmSet(d.settings.values)
+	w := newWarmSet(warmValues)
 	if err := d.putWarm(ctx, "put 1 KiB values", d.client, w); err != nil {
 		return err
 	}
@@ -285,7 +285,7 @@ func (d *demo) measureWarmGets(ctx context.Context) error {
 	if _, err := d.admin.CreateNamespace(ctx, admin.NamespaceSpec{Name: "demo-immutable", Immutable: true}); err != nil {
 		return err
 	}
-	im, err := client.Dial(ctx, client.Config{Endpoints: d.cluster.Endpoints(), Namespace: "demo-immutable", Transport: d.settings.transport, CallTimeout: 30 * time.Second})
+	im, err := client.Dial(ctx, client.Config{Endpoints: d.cluster.Endpoints(), Namespace: "demo-immutable", Transport: d.transport, CallTimeout: 30 * time.Second})
 	if err != nil {
 		return err
 	}
@@ -369,7 +369,7 @@ func (d *demo) measureLinearizable(ctx context.Context, w *warmSet) error {
 		return err
 	}
 	start := time.Now()
-	if d.report.warmGets, err = w.measure(ctx, d.client, d.settings.gets); err != nil {
+	if d.report.warmGets, err = w.measure(ctx, d.client, warmGets); err != nil {
 		return err
 	}
 	elapsed := time.Since(start)
