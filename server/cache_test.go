@@ -30,6 +30,8 @@ import (
 type faultyDriver struct {
 	origin.Driver
 	hook atomic.Pointer[func(op string) error]
+
+	requests, bytesRead atomic.Int64
 }
 
 func (d *faultyDriver) after(op string, err error) error {
@@ -40,15 +42,19 @@ func (d *faultyDriver) after(op string, err error) error {
 }
 
 func (d *faultyDriver) Stat(ctx context.Context, key string) (origin.Object, error) {
+	d.requests.Add(1)
 	o, err := d.Driver.Stat(ctx, key)
 	return o, d.after("stat", err)
 }
 
 func (d *faultyDriver) ReadAt(ctx context.Context, o origin.Object, p []byte, off int64) error {
+	d.requests.Add(1)
+	d.bytesRead.Add(int64(len(p)))
 	return d.after("read", d.Driver.ReadAt(ctx, o, p, off))
 }
 
 func (d *faultyDriver) List(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	d.requests.Add(1)
 	return func(yield func(origin.Object, error) bool) {
 		d.Driver.List(ctx, prefix, after)(func(o origin.Object, err error) bool { return yield(o, d.after("list", err)) })
 	}
@@ -208,7 +214,7 @@ func TestCacheReadThrough(t *testing.T) {
 	region := make([]byte, 100)
 	require.ErrorIs(t, c.sdk.GetManyPacked(c.ctx, keys, region)[0].Err, client.ErrTooSmall)
 	require.Equal(t, randomValue(100), region)
-	require.EqualValues(t, big+100, c.origin.Stats().BytesRead)
+	require.EqualValues(t, big+100, c.driver.bytesRead.Load())
 	eventually(t, "all memory is released", func() bool { return c.nodes[0].limiter.InUse().Bytes == 0 })
 }
 
@@ -224,13 +230,13 @@ func TestCacheConcurrentMisses(t *testing.T) {
 			wg.Go(func() { c.epoch(cl, keys...) })
 		}
 		wg.Wait()
-		require.EqualValues(t, 2*len(keys), c.origin.Stats().Requests, "one stat and one read per object")
+		require.EqualValues(t, 2*len(keys), c.driver.requests.Load(), "one stat and one read per object")
 		c.onOrigin(func(string) error { time.Sleep(time.Millisecond); return nil })
 		for range 8 {
 			wg.Go(func() { assert.Len(t, c.list("train/"), len(keys)) })
 		}
 		wg.Wait()
-		require.EqualValues(t, 2*len(keys)+1, c.origin.Stats().Requests, "one listing")
+		require.EqualValues(t, 2*len(keys)+1, c.driver.requests.Load(), "one listing")
 	})
 }
 

@@ -13,7 +13,6 @@ import (
 	"iter"
 	"math/rand/v2"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -66,20 +65,10 @@ type Driver interface {
 	Close() error
 }
 
-// Stats holds an origin's cumulative counters.
-type Stats struct {
-	Requests  uint64 // attempts, including retries; a listing counts once per attempt
-	Retries   uint64
-	Errors    uint64 // operations that failed with ErrDenied, ErrMisconfigured or ErrUnavailable
-	BytesRead uint64 // bytes returned by successful reads
-}
-
 // Origin is a named, read-only store. It is safe for concurrent use.
 type Origin struct {
 	name   string
 	driver Driver
-
-	requests, retries, failures, bytesRead atomic.Uint64
 }
 
 // New returns an origin that reads through driver d. Closing the origin closes d.
@@ -90,14 +79,6 @@ func (o *Origin) Name() string { return o.name }
 
 // Close closes the driver.
 func (o *Origin) Close() error { return o.driver.Close() }
-
-// Stats returns the current counters.
-func (o *Origin) Stats() Stats {
-	return Stats{
-		Requests: o.requests.Load(), Retries: o.retries.Load(),
-		Errors: o.failures.Load(), BytesRead: o.bytesRead.Load(),
-	}
-}
 
 // CheckKey returns [ErrInvalidKey] unless key is a canonical relative path. File systems and HTTP
 // servers normalize other paths, which could then alias another key or escape the origin.
@@ -138,9 +119,7 @@ func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) er
 	if err == nil && len(p) > 0 {
 		err = o.retry(ctx, func() error { return o.driver.ReadAt(ctx, obj, p, off) })
 	}
-	if err == nil {
-		o.bytesRead.Add(uint64(len(p)))
-	} else if errors.Is(err, ErrNotFound) {
+	if errors.Is(err, ErrNotFound) {
 		err = fmt.Errorf("%w: the object was deleted", ErrChanged)
 	}
 	return o.wrap("read", obj.Key, err)
@@ -191,7 +170,6 @@ func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Objec
 func (o *Origin) retry(ctx context.Context, attempt func() error) error {
 	start := time.Now()
 	for n := 0; ctx.Err() == nil; n++ {
-		o.requests.Add(1)
 		err := attempt()
 		if err != nil && ctx.Err() != nil {
 			break
@@ -203,18 +181,14 @@ func (o *Origin) retry(ctx context.Context, attempt func() error) error {
 		if !syncutil.Sleep(ctx, backoff/2+rand.N(backoff/2)) {
 			return fmt.Errorf("%w (%w)", err, ctx.Err())
 		}
-		o.retries.Add(1)
 	}
 	return ctx.Err()
 }
 
-// wrap adds the origin's name, the operation and the key to err, and updates Stats.Errors.
+// wrap adds the origin's name, the operation and the key to err.
 func (o *Origin) wrap(op, key string, err error) error {
 	if err == nil {
 		return nil
-	}
-	if errors.Is(err, ErrDenied) || errors.Is(err, ErrMisconfigured) || errors.Is(err, ErrUnavailable) {
-		o.failures.Add(1)
 	}
 	return fmt.Errorf("origin %s: %s %q: %w", o.name, op, key, err)
 }

@@ -156,7 +156,6 @@ func TestRetry(t *testing.T) {
 		}
 		require.NoError(t, stat(maxRetries, time.Hour))
 		require.ErrorIs(t, stat(maxRetries+1, time.Hour), ErrUnavailable)
-		require.Equal(t, Stats{Requests: 2*maxRetries + 2, Retries: 2 * maxRetries, Errors: 1}, o.Stats())
 		require.ErrorIs(t, stat(1, time.Millisecond), context.DeadlineExceeded)
 		require.Equal(t, keys, list(t, o, "", ""))
 	})
