@@ -1,4 +1,9 @@
+import multiprocessing
 import pickle
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import fsspec
 import pytest
@@ -114,7 +119,7 @@ class TestFileSystem(Fixtures):
 
     @pytest.mark.parametrize("path", ["default/missing", "missing/key"])
     def test_missing(self, fs, path):
-        for call in fs.open, fs.info, fs.ls, fs.cat_file, fs.rm, fs.modified:
+        for call in fs.open, fs.info, fs.ls, fs.cat_file, fs.modified:
             with pytest.raises(FileNotFoundError):
                 call(path)
 
@@ -123,3 +128,67 @@ class TestFileSystem(Fixtures):
         for call in fs.exists, fs.isfile, fs.isdir, fs.glob:
             with pytest.raises(kvd.UnavailableError):
                 call("default/checkpoint*")
+        with pytest.raises(kvd.UnavailableError):
+            list(fs.walk("default"))
+        with pytest.raises(kvd.UnavailableError):
+            fs.cat(["default/a", "default/b"])
+
+    def test_misspelled_option(self):
+        with pytest.raises(TypeError, match="endpoint"):
+            fsspec.filesystem("kvd", endpoint="127.0.0.1:1")
+
+    def test_empty_directory(self, fs, fs_path, client, key):
+        fs.makedirs(f"{fs_path}/a/b")
+        with ThreadPoolExecutor() as thread:
+            assert thread.submit(lambda: fsspec.filesystem("kvd").isdir(f"{fs_path}/a/b")).result()
+        assert fs.ls(fs_path) == [f"{fs_path}/a"]
+        assert fs.ls(f"{fs_path}/a/b") == fs.find(fs_path) == list(client.list(key)) == []
+        with pytest.raises(OSError, match="not empty"):
+            fs.rmdir(f"{fs_path}/a")
+        fs.rmdir(f"{fs_path}/a/b")
+        assert not fs.exists(f"{fs_path}/a/b")
+        fs.rm(fs_path, recursive=True)
+        assert not fs.exists(fs_path)
+        with pytest.raises(FileNotFoundError):
+            fs.makedirs("missing/a")
+
+    def test_cat_is_one_batch(self, fs, data, monkeypatch):
+        monkeypatch.setattr(kvd.Client, "get", None)
+        want = {f"default/{key}": value for key, value in data.items()}
+        assert fs.cat(list(want)) == want
+
+    @pytest.mark.parametrize("operation", ["cat_ranges", "get", "put", "pipe"])
+    def test_bulk_operations_are_concurrent(self, fs, fs_path, tmp_path, monkeypatch, operation):
+        files = {f"{fs_path}/{i}": b"value" for i in range(8)}
+        local = [str(tmp_path / str(i)) for i in range(8)]
+        fs.pipe(files)
+        fs.get(list(files), local)
+        method, arguments = {
+            "cat_ranges": ("cat_file", (list(files), 1, 3)),
+            "get": ("get_file", (list(files), local)),
+            "put": ("put_file", (local, list(files))),
+            "pipe": ("pipe_file", (files,)),
+        }[operation]
+        everyone = threading.Barrier(len(files), timeout=30)
+        arrivals = []
+        monkeypatch.setattr(fs, method, lambda *_, **__: arrivals.append(everyone.wait()))
+        getattr(fs, operation)(*arguments)
+        assert len(arrivals) == len(files)
+
+    def test_unclosed_file_is_committed_at_exit(self, fs, fs_path):
+        script = f"""
+import fsspec
+def keeps_the_globals_in_a_cycle(): pass
+file = fsspec.filesystem("kvd").open({fs_path!r}, "wb")
+file.write(b"value")
+"""
+        subprocess.run([sys.executable, "-c", script], check=True)
+        assert fs.cat(fs_path) == b"value"
+
+    def test_child_does_not_commit_an_inherited_file(self, fs, fs_path):
+        files = [fs.open(fs_path, "wb")]
+        child = multiprocessing.get_context("fork").Process(target=files.clear)
+        child.start()
+        child.join()
+        assert not fs.exists(fs_path)
+        files[0].discard()

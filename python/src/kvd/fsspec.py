@@ -4,43 +4,77 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import io
+import inspect
 import itertools
 import os
 import shutil
-from collections.abc import Iterator
-from typing import Any, NoReturn
+from collections.abc import Callable, Collection, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NoReturn, TypeVar
 
 from fsspec import AbstractFileSystem
-from fsspec.compression import compr
+from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
 
 from ._client import Client
-from ._errors import ConflictError, InvalidError, NotFoundError, UnknownNamespaceError
-from ._files import Reader, Writer
-from ._types import Duration, Info, encode_key, write_options
+from ._errors import Error, InvalidError, NotFoundError, UnknownNamespaceError
+from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, WriteFile, open_for_append
+from ._types import Duration, Info
 
 __all__ = ["KvdFileSystem"]
 
+T = TypeVar("T")
 Details = dict[str, Any]
 
-_COPY_BLOCK = 4 << 20
+# Options that fsspec and the libraries built on it pass to any file system, and that mean nothing
+# to one that is synchronous and caches no listings.
+_IGNORED_OPTIONS = {
+    "asynchronous",
+    "auto_mkdir",
+    "default_fill_cache",
+    "listings_expiry_time",
+    "loop",
+    "max_paths",
+    "use_listings_cache",
+}
+
+# The directories that this process has created and that hold no file yet, by cluster address.
+# fsspec makes a file system for each thread, so they cannot belong to an instance.
+_empty_directories: dict[str, set[str]] = {}
 
 
 class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     """Presents namespaces as top-level directories and keys as files.
 
-    As in object stores, a directory exists only while it contains a file, and renaming copies.
-    Listings are not cached. Storage options are the keyword arguments of `kvd.Client`.
+    As in object stores, a directory exists while it contains a file, and renaming copies. A
+    directory made with `mkdir` is visible only to this process until a file is written in it.
+    Listings are not cached.
+
+    Args:
+        batch_size: The number of files that bulk operations transfer at the same time.
+        default_block_size, default_cache_type: Defaults for `open`. By default there is no fsspec
+            cache, because kvd reads ahead itself.
+        options: Keyword arguments of `kvd.Client`.
     """
 
     protocol = "kvd"
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(
+        self,
+        batch_size: int | None = None,
+        default_block_size: int | None = None,
+        default_cache_type: str | None = None,
+        **options: Any,
+    ) -> None:
         super().__init__(**options)
-        generic = ("use_listings_cache", "listings_expiry_time", "max_paths", "auto_mkdir")
-        self._options = {name: value for name, value in options.items() if name not in generic}
+        self.batch_size = batch_size if batch_size and batch_size > 0 else 32
+        self.default_block_size = default_block_size
+        self.default_cache_type = default_cache_type or "none"
+        self._options = {name: options[name] for name in options.keys() - _IGNORED_OPTIONS}
+        inspect.signature(Client).bind("namespace", **self._options)  # reject misspelled options
         self._clients: dict[str, Client] = {}
+        cluster = str(options.get("endpoints") or os.getenv("KVD_ENDPOINTS"))
+        self._empty_directories = _empty_directories.setdefault(cluster, set())
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -60,15 +94,25 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         except (NotFoundError, UnknownNamespaceError) as error:
             raise FileNotFoundError(errno.ENOENT, str(error), path) from error
 
+    def _map(self, call: Callable[..., T], *arguments: Iterable[Any]) -> list[T]:
+        """Like `map`, but make up to `batch_size` calls at the same time."""
+        with ThreadPoolExecutor(self.batch_size) as threads:
+            return list(threads.map(call, *arguments))
+
+    # Metadata
+
     def info(self, path: str, **_: Any) -> Details:
+        path = self._strip_protocol(path)
+        if not path:
+            return _directory(path)
         with self._resolve(path) as (client, key):
             try:
                 if key:
                     return _details(client, client.stat(key))
             except NotFoundError:
-                if not any(client.list(key + "/", limit=1)):
+                if path not in self._empty_directories and not any(client.list(key + "/", limit=1)):
                     raise
-        return _directory(self._strip_protocol(path))
+        return _directory(path)
 
     def modified(self, path: str) -> NoReturn:
         # Do not derive a modification time from the version. Versions of different keys are not
@@ -97,13 +141,63 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         except FileNotFoundError:
             return None
 
-    def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
-        with self._resolve(path) as (client, key):
-            items = list(client.list(key and key + "/", delimiter="/"))
-            if key and not items:
-                items = [client.stat(key)]
-        entries = [_details(client, item) for item in items]
-        return entries if detail else [entry["name"] for entry in entries]
+    # Directories
+
+    def mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
+        # Storing a marker, as some object store clients do, would add a key to the user's dataset.
+        path = self._strip_protocol(path)
+        if not self.exists(path):
+            with self._resolve(path):  # the namespace must exist
+                self._empty_directories.update([path, *_ancestors(path)])
+
+    def makedirs(self, path: str, exist_ok: bool = False) -> None:
+        self.mkdir(path)
+
+    def rmdir(self, path: str) -> None:
+        if self.ls(path):
+            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
+        self._empty_directories.discard(self._strip_protocol(path))
+
+    def _file_created(self, path: str) -> None:
+        self._empty_directories.difference_update(_ancestors(path))
+
+    def _list(self, root: str, prefix: str = "", delimiter: str = "") -> dict[str, Details]:
+        """Return the entries below `root` whose relative names start with `prefix`."""
+        with self._resolve(root) as (client, key):
+            items = client.list((key and key + "/") + prefix, delimiter=delimiter)
+            entries = [_details(client, item) for item in items]
+        found = {
+            name: _directory(name)
+            for name in self._empty_directories.copy()
+            if name.startswith(f"{root}/{prefix}") and (not delimiter or self._parent(name) == root)
+        }
+        for entry in entries:
+            if entry["type"] == "file" or entry["name"] not in found:  # a file hides a directory
+                found[entry["name"]] = entry
+        return found
+
+    def ls(self, path: str, detail: bool = False, **_: Any) -> list[Any]:
+        path = self._strip_protocol(path)
+        found = self._list(path, delimiter="/")
+        if not found:
+            entry = self.info(path)
+            if entry["type"] == "file":
+                found[path] = entry
+        return [found[name] for name in sorted(found)] if detail else sorted(found)
+
+    def walk(
+        self,
+        path: str,
+        maxdepth: int | None = None,
+        topdown: bool = True,
+        on_error: Any = "omit",
+        **options: Any,
+    ) -> Any:
+        # By default the base class omits a directory after any error, which would silently shrink
+        # a dataset while the cluster is unreachable.
+        if on_error == "omit":
+            on_error = _raise_unless_missing
+        yield from super().walk(path, maxdepth, topdown, on_error, **options)
 
     def find(
         self,
@@ -111,19 +205,51 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         maxdepth: int | None = None,
         withdirs: bool = False,
         detail: bool = False,
+        prefix: str = "",
         **_: Any,
     ) -> Any:
-        """List a tree with one listing instead of one for each directory."""
+        """List a tree. As in s3fs, `prefix` selects by the start of the name below `path`."""
+        if maxdepth is not None and maxdepth < 1:
+            raise InvalidError(f"maxdepth must be at least 1, not {maxdepth}")
         root = self._strip_protocol(path)
-        if not self.isdir(root) or maxdepth is not None:
-            return super().find(root, maxdepth, withdirs, detail)
-        with self._resolve(root) as (client, key):
-            entries = [_details(client, item) for item in client.list(key and key + "/")]
-        found = {entry["name"]: entry for entry in entries}
-        for name in list(found) if withdirs else ():
-            while len(name := self._parent(name)) >= len(root) and name not in found:
-                found[name] = _directory(name)
-        return dict(sorted(found.items())) if detail else sorted(found)
+        try:
+            found = self._find(root, prefix, maxdepth)
+            if found:
+                found[root] = _directory(root)
+            elif not prefix:
+                found[root] = self.info(root)
+        except FileNotFoundError:
+            found = {}
+        names = sorted(name for name in found if withdirs or found[name]["type"] == "file")
+        return {name: found[name] for name in names} if detail else names
+
+    def _find(self, root: str, prefix: str, maxdepth: int | None) -> dict[str, Details]:
+        if maxdepth is None:  # one listing covers the tree, and implies its directories
+            found = self._list(root, prefix)
+            for name in list(found):
+                parent = self._parent(name)
+                while len(parent) > len(root) and parent not in found:
+                    found[parent] = _directory(parent)
+                    parent = self._parent(parent)
+            return found
+        found = self._list(root, prefix, "/")
+        level = list(found.values())
+        for _ in range(maxdepth - 1):
+            directories = [entry["name"] for entry in level if entry["type"] == "directory"]
+            listings = self._map(lambda name: self._list(name, delimiter="/"), directories)
+            level = [entry for listing in listings for entry in listing.values()]
+            found.update((entry["name"], entry) for entry in level)
+        return found
+
+    def du(self, path: str, total: bool = True, maxdepth: int | None = None, **options: Any) -> Any:
+        found = self.find(path, maxdepth, detail=True, **options)
+        sizes = {name: entry["size"] for name, entry in found.items()}
+        return sum(sizes.values()) if total else sizes
+
+    def sizes(self, paths: Iterable[str]) -> list[int]:
+        return self._map(self.size, paths)
+
+    # Files
 
     def open(
         self,
@@ -136,37 +262,51 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> Any:
         codec = get_compression(self._strip_protocol(path), compression)
         if codec and mode in ("wb", "xb", "ab"):
-            return _CompressedFile(super().open(path, mode, **options), codec)
+            return CompressedFile(super().open(path, mode, **options), codec)
         return super().open(path, mode, block_size, cache_options, codec, **options)
 
     def _open(
         self,
         path: str,
         mode: str = "rb",
+        block_size: int | None = None,
         autocommit: bool = True,
+        cache_options: Any = None,
+        cache_type: str | None = None,
         ttl: Duration | None = None,
         if_version: int | None = None,
         **_: Any,
-    ) -> Reader | Writer:
+    ) -> ReadFile | WriteFile:
         if if_version is not None and mode != "wb":
             raise InvalidError(f"if_version requires mode 'wb', not {mode!r}")
         with self._resolve(path) as (client, key):
             if not key:
                 raise IsADirectoryError(errno.EISDIR, "expected kvd://namespace/key", path)
             if mode == "rb":
-                return client.open(key)
+                reader = client.open(key)
+                cache_type = cache_type or self.default_cache_type
+                return ReadFile(
+                    self,
+                    reader,
+                    _details(client, reader.info),
+                    block_size=block_size or self.default_block_size,
+                    cache_type=cache_type,
+                    cache_options=None if cache_type == "none" else cache_options,
+                )
             if mode == "ab":
-                return _append(client, key, autocommit, ttl)
+                return open_for_append(self, client, key, autocommit, ttl)
             if mode not in ("wb", "xb"):
                 raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
             if mode == "xb" and self.isfile(path):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-            return _File(client, key, autocommit, ttl, 0 if mode == "xb" else if_version)
+            return WriteFile(self, client, key, autocommit, ttl, 0 if mode == "xb" else if_version)
 
     def cat_file(
         self, path: str, start: int | None = None, end: int | None = None, **_: Any
     ) -> bytes:
         with self._resolve(path) as (client, key):
+            if not key:
+                raise IsADirectoryError(errno.EISDIR, "expected kvd://namespace/key", path)
             if not start and end is None:
                 return client.get(key)
             with client.open(key) as file:
@@ -174,22 +314,147 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 file.seek(start)
                 return file.read(max(0, end - start))
 
-    def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
-        with self.open(path, "xb" if mode == "create" else "wb", **options) as file:
-            file.write(value)
-
-    def cp_file(
-        self, path1: str, path2: str, *, _moved: dict[str, str] | None = None, **_: Any
+    def pipe_file(
+        self, path: str, value: bytes | str, mode: str = "overwrite", **options: Any
     ) -> None:
-        if self.isdir(path1):
+        with self.open(path, "xb" if mode == "create" else "wb", **options) as file:
+            file.write(value.encode() if isinstance(value, str) else value)
+
+    def put_file(
+        self,
+        lpath: str,
+        rpath: str,
+        callback: Callback = DEFAULT_CALLBACK,
+        mode: str = "overwrite",
+        **options: Any,
+    ) -> None:
+        if os.path.isdir(lpath):
             return
-        # A move copies files and then deletes the originals. Commit those copies at once, even in a
-        # transaction, because a rollback could not restore the originals.
-        autocommit = _moved is not None or not self._intrans
+        with open(lpath, "rb") as source:
+            callback.set_size(os.fstat(source.fileno()).st_size)
+            with self.open(rpath, "xb" if mode == "create" else "wb", **options) as target:
+                while block := source.read(COPY_BLOCK):
+                    callback.relative_update(target.write(block))
+
+    # Bulk operations. The base class handles one file at a time.
+
+    def cat(
+        self,
+        path: str | list[str],
+        recursive: bool = False,
+        on_error: str = "raise",
+        start: int | None = None,
+        end: int | None = None,
+        **_: Any,
+    ) -> Any:
+        paths = self.expand_path(path, recursive=recursive)
+        if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
+            return self.cat_file(paths[0], start, end)
+        contents = dict(zip(paths, self.cat_ranges(paths, start, end), strict=True))
+        failed = [name for name in paths if isinstance(contents[name], Exception)]
+        parents = {parent for name in paths for parent in _ancestors(name)} if failed else set()
+        for name in failed:
+            if on_error == "omit" or name in parents:  # expand_path includes directories
+                del contents[name]
+            elif on_error == "raise":
+                raise contents[name]
+        return contents
+
+    def cat_ranges(
+        self,
+        paths: list[str],
+        starts: Any,
+        ends: Any,
+        max_gap: int | None = None,
+        on_error: str = "return",
+        **_: Any,
+    ) -> list[Any]:
+        if not isinstance(paths, list):
+            raise TypeError(f"paths must be a list, not {type(paths).__name__}")
+        starts = starts if isinstance(starts, Iterable) else [starts] * len(paths)
+        ends = ends if isinstance(ends, Iterable) else [ends] * len(paths)
+        ranges = list(zip(self._strip_protocol(paths), starts, ends, strict=True))
+        whole = self._get_many(name for name, start, end in ranges if not start and end is None)
+
+        def read(name: str, start: int | None, end: int | None) -> bytes | Exception:
+            try:
+                return self.cat_file(name, start, end)
+            except (OSError, Error) as error:
+                if on_error != "return":
+                    raise
+                return error
+
+        rest = [(name, start, end) for name, start, end in ranges if name not in whole]
+        results = iter(self._map(lambda arguments: read(*arguments), rest))
+        return [
+            whole[name][start:end] if name in whole else next(results)
+            for name, start, end in ranges
+        ]
+
+    def _get_many(self, paths: Iterable[str]) -> dict[str, bytes]:
+        """Read files in batches. Omit any that fail: reading them alone gives each its error."""
+        contents = {}
+        for namespace, keys in _by_namespace(paths):
+            with contextlib.suppress(OSError, Error), self._resolve(namespace) as (client, _):
+                for key, value in zip(keys, client.get_many(keys, None), strict=True):
+                    if value is not None:
+                        contents[f"{namespace}/{key}"] = value
+        return contents
+
+    def pipe(self, path: Any, value: Any = None, **options: Any) -> None:
+        if isinstance(path, dict):
+            self._map(lambda name: self.pipe_file(name, path[name], **options), path)
+        else:
+            self.pipe_file(path, value, **options)
+
+    def get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        pairs = _Planner(self).plan("get", rpath, lpath, recursive, maxdepth)
+        self._transfer(self.get_file, pairs, callback, options)
+
+    def put(
+        self,
+        lpath: Any,
+        rpath: Any,
+        recursive: bool = False,
+        callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        pairs = _Planner(self).plan("put", lpath, rpath, recursive, maxdepth)
+        self._transfer(self.put_file, pairs, callback, options)
+
+    def _transfer(
+        self,
+        transfer_file: Callable[..., None],
+        pairs: list[tuple[str, str]],
+        callback: Callback,
+        options: dict[str, Any],
+    ) -> None:
+        def transfer(pair: tuple[str, str]) -> None:
+            with callback.branched(*pair) as child:
+                transfer_file(*pair, callback=child, **options)
+            callback.relative_update()
+
+        callback.set_size(len(pairs))
+        self._map(transfer, pairs)
+
+    # Copying, moving and deleting
+
+    def cp_file(self, path1: str, path2: str, **_: Any) -> None:
+        if not self.isdir(path1):
+            self._copy(path1, path2, autocommit=not self._intrans)
+
+    def _copy(self, path1: str, path2: str, autocommit: bool) -> None:
         with self.open(path1) as source, self.open(path2, "wb", autocommit=autocommit) as target:
-            shutil.copyfileobj(source, target, _COPY_BLOCK)
-        if _moved is not None:
-            _moved[self._strip_protocol(path1)] = self._strip_protocol(path2)
+            shutil.copyfileobj(source, target, COPY_BLOCK)
 
     def mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any
@@ -199,108 +464,83 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         # which can include the new copies.
         if path1 == path2:
             return
-        moved: dict[str, str] = {}
-        self.copy(path1, path2, recursive, maxdepth, on_error="raise", _moved=moved)
-        if not moved and not recursive and isinstance(path1, str):
+        pairs = _Planner(self).plan("copy", path1, path2, recursive, maxdepth)
+        if not pairs and not recursive and isinstance(path1, str):
             raise IsADirectoryError(errno.EISDIR, "moving a directory needs recursive=True", path1)
-        self._delete(sorted(moved.keys() - moved.values()))
+        for source, target in pairs:
+            if not self.isdir(source):
+                # Commit at once, even in a transaction: a rollback could not restore the original.
+                self._copy(source, target, autocommit=True)
+        sources = {self._strip_protocol(source) for source, _ in pairs}
+        targets = {self._strip_protocol(target) for _, target in pairs}
+        self._delete(sources - targets)
 
     def rm_file(self, path: str) -> None:
+        """Delete a file. As in object stores, it is not an error if there is none."""
         with self._resolve(path) as (client, key):
-            if key and client.delete(key):
-                return
-            if self.isdir(path):
-                raise IsADirectoryError(errno.EISDIR, "use rm with recursive=True", path)
-            raise NotFoundError("no such key")
+            deleted = key and client.delete(key)
+        if not deleted and self.isdir(path):
+            raise IsADirectoryError(errno.EISDIR, "use rm with recursive=True", path)
 
     def rm(
-        self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None
+        self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None, **_: Any
     ) -> None:
         paths = self.expand_path(path, recursive=recursive, maxdepth=maxdepth)
         if len(paths) == 1 and not recursive:
             return self.rm_file(paths[0])
         self._delete(paths)
 
-    def _delete(self, paths: list[str]) -> None:
-        parts = (name.partition("/") for name in paths)
-        for namespace, group in itertools.groupby(parts, lambda part: part[0]):
+    def _delete(self, paths: Collection[str]) -> None:
+        for namespace, keys in _by_namespace(paths):
             with self._resolve(namespace) as (client, _):
-                client.delete_many(key for _, _, key in group if key)
+                client.delete_many(keys)
+        self._empty_directories.difference_update(paths)
 
 
-class _File(Writer):
-    """A writer that can defer its commit to the end of an fsspec transaction."""
+class _Planner:
+    """Finds the files that one of fsspec's bulk transfers would handle, without transferring them.
 
-    def __init__(
-        self,
-        client: Client,
-        key: str,
-        autocommit: bool,
-        ttl: Duration | None,
-        if_version: int | None,
-    ) -> None:
-        super().__init__(client._pool, encode_key(key), write_options(ttl, if_version=if_version))
-        self._autocommit, self._exclusive = autocommit, if_version == 0
+    fsspec's rules for globs, trailing slashes and existing directories are not available on their
+    own, so the planner runs the base class's method in place of the file system.
+    """
 
-    def close(self) -> None:
-        if self._autocommit and not self.closed:
-            self.commit()
-        io.BufferedIOBase.close(self)
+    def __init__(self, fs: KvdFileSystem) -> None:
+        self._fs = fs
+        self._pairs: list[tuple[str, str]] = []
 
-    def commit(self) -> None:
-        try:
-            self._commit()
-        except ConflictError as error:
-            if self._exclusive:
-                raise FileExistsError(errno.EEXIST, str(error), self.name) from error
-            raise
+    def plan(
+        self, method: str, source: Any, target: Any, recursive: bool, maxdepth: int | None
+    ) -> list[tuple[str, str]]:
+        """Return pairs of source and target, which include directories."""
+        getattr(AbstractFileSystem, method)(self, source, target, recursive, maxdepth=maxdepth)
+        return self._pairs
 
-    def discard(self) -> None:
-        self.abort()
+    def _record(self, source: str, target: str, **_: Any) -> None:
+        self._pairs.append((source, target))
+
+    get_file = put_file = cp_file = _record
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._fs, name)
 
 
-class _CompressedFile(io.BufferedIOBase):
-    """A compressor that commits its file when it is closed. Most codecs leave the file open."""
-
-    def __init__(self, file: _File, codec: str) -> None:
-        self._file, self._stream = file, compr[codec](file, mode="w")
-
-    def writable(self) -> bool:
-        return True
-
-    def tell(self) -> int:
-        return int(self._stream.tell())
-
-    def write(self, data: Any, /) -> int:
-        return int(self._stream.write(data))
-
-    def close(self) -> None:
-        super().close()
-        with self._file:
-            self._stream.close()
-
-    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        if error_type is None:
-            self.close()
-        else:
-            self._file.abort()
-            with contextlib.suppress(Exception):  # the compressor cannot write to an aborted file
-                self.close()
-
-    def __del__(self) -> None:
-        pass  # the base class's __del__ would close the file and commit incomplete data
+def _by_namespace(paths: Iterable[str]) -> Iterator[tuple[str, list[str]]]:
+    """Yield each namespace that `paths` refer to, with their keys."""
+    parts = sorted(path.partition("/") for path in paths)
+    for namespace, group in itertools.groupby(parts, lambda part: part[0]):
+        yield namespace, [key for _, _, key in group if key]
 
 
-def _append(client: Client, key: str, autocommit: bool, ttl: Duration | None) -> _File:
-    """Open a file for appending. Its commit fails if the key has changed in the meantime."""
-    try:
-        current = client.open(key)
-    except NotFoundError:
-        return _File(client, key, autocommit, ttl, if_version=0)
-    with current:
-        file = _File(client, key, autocommit, ttl, if_version=current.info.version)
-        shutil.copyfileobj(current, file, _COPY_BLOCK)
-        return file
+def _ancestors(path: str) -> Iterator[str]:
+    """Yield the directories that contain `path`, up to its namespace."""
+    while "/" in path:
+        path = path.rpartition("/")[0]
+        yield path
+
+
+def _raise_unless_missing(error: OSError) -> None:
+    if not isinstance(error, FileNotFoundError):
+        raise error
 
 
 def _details(client: Client, info: Info) -> Details:

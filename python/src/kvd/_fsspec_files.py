@@ -1,0 +1,183 @@
+"""The file objects of the fsspec file system."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import io
+import shutil
+import weakref
+from typing import TYPE_CHECKING, Any
+
+from fsspec import AbstractFileSystem
+from fsspec.caching import BaseCache
+from fsspec.compression import compr
+from fsspec.spec import AbstractBufferedFile
+
+from ._client import Client
+from ._errors import ConflictError, InvalidError, NotFoundError
+from ._files import Reader, Writer
+from ._types import Duration, encode_key, write_options
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+COPY_BLOCK = 4 << 20
+
+
+class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
+    """Reads one version of a value. It takes ownership of `reader`.
+
+    The reader already buffers and reads ahead, so there is normally no fsspec cache on top of it.
+    """
+
+    loc: int
+
+    def __init__(
+        self, fs: AbstractFileSystem, reader: Reader, details: dict[str, Any], **options: Any
+    ) -> None:
+        self._reader = reader
+        self.details = details
+        self.name = details["name"]
+        super().__init__(fs, details["name"], "rb", **options)
+
+    def _fetch_range(self, start: int, end: int) -> bytes:
+        self._reader.seek(start)
+        return self._reader.read(max(0, end - start))
+
+    # The base class implements the next two methods by copying whole blocks.
+
+    def readinto(self, buffer: Buffer) -> int:
+        if type(self.cache) is not BaseCache:
+            return int(super().readinto(buffer))
+        self._reader.seek(self.loc)
+        size = self._reader.readinto(buffer)
+        self.loc += size
+        return size
+
+    def readline(self, size: int | None = -1) -> bytes:
+        self._reader.seek(self.loc)
+        line = self._reader.readline(size)
+        self.loc += len(line)
+        return line
+
+    def close(self) -> None:
+        super().close()
+        if self.closed:
+            self._reader.close()
+
+
+class WriteFile(Writer):
+    """A writer that can defer its commit to the end of an fsspec transaction.
+
+    Like every fsspec file, and unlike `Writer`, it is closed when it is garbage-collected.
+    """
+
+    blocksize = COPY_BLOCK
+
+    def __init__(
+        self,
+        fs: AbstractFileSystem,
+        client: Client,
+        key: str,
+        autocommit: bool,
+        ttl: Duration | None,
+        if_version: int | None,
+    ) -> None:
+        super().__init__(client._pool, encode_key(key), write_options(ttl, if_version=if_version))
+        self.fs = fs
+        self.path = f"{client.namespace}/{key}"
+        self.full_name = fs.unstrip_protocol(self.path)
+        self.autocommit = autocommit
+        self._exclusive = if_version == 0
+        # Refer to the connection from outside the file. If both were garbage in one reference
+        # cycle, the collector would close the connection before __del__ could commit.
+        weakref.finalize(self, id, self._connection).atexit = False
+
+    @property
+    def loc(self) -> int:
+        return self.tell()
+
+    @property
+    def usable(self) -> bool:
+        """Whether this process can still commit the file."""
+        return self._connection is not None and self._connection.ready
+
+    def flush(self, force: bool = False) -> None:
+        """Do nothing. As in object stores, the contents are stored when the file is closed."""
+
+    def close(self) -> None:
+        if self.autocommit and not self.closed:
+            self.commit()
+        io.BufferedIOBase.close(self)
+
+    def commit(self) -> None:
+        try:
+            self._commit()
+        except ConflictError as error:
+            if self._exclusive:
+                raise FileExistsError(errno.EEXIST, str(error), self.path) from error
+            raise
+        self.fs._file_created(self.path)
+
+    def discard(self) -> None:
+        self.abort()
+
+    def __reduce__(self) -> Any:
+        raise InvalidError(f"cannot pickle {self.path!r}: it is open for writing")
+
+    def __del__(self) -> None:
+        if self.usable and self.autocommit:
+            self.close()
+        self.abort()
+
+
+class CompressedFile(io.BufferedIOBase):
+    """A compressor that commits its file when it is closed. Most codecs leave the file open."""
+
+    def __init__(self, file: WriteFile, codec: str) -> None:
+        self._file, self._stream = file, compr[codec](file, mode="w")
+
+    def writable(self) -> bool:
+        return True
+
+    def tell(self) -> int:
+        return int(self._stream.tell())
+
+    def write(self, data: Any, /) -> int:
+        return int(self._stream.write(data))
+
+    def close(self) -> None:
+        super().close()
+        with self._file:
+            self._stream.close()
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is None:
+            self.close()
+        else:
+            self._file.abort()
+            with contextlib.suppress(Exception):  # the compressor cannot write to an aborted file
+                self.close()
+
+    def __del__(self) -> None:
+        if self._file.usable:
+            self.close()
+
+
+def open_for_append(
+    fs: AbstractFileSystem, client: Client, key: str, autocommit: bool, ttl: Duration | None
+) -> WriteFile:
+    """Open a file for appending. Its commit fails if the key has changed in the meantime."""
+    try:
+        current = client.open(key)
+    except NotFoundError:
+        return WriteFile(fs, client, key, autocommit, ttl, if_version=0)
+    with current:
+        file = WriteFile(fs, client, key, autocommit, ttl, if_version=current.info.version)
+        try:
+            shutil.copyfileobj(current, file, COPY_BLOCK)
+        except BaseException:
+            file.abort()
+            raise
+        return file
