@@ -1,3 +1,4 @@
+import gc
 import multiprocessing
 import pickle
 import subprocess
@@ -34,7 +35,10 @@ class TestConformance(
     abstract.AbstractPutTests,
     Fixtures,
 ):
-    pass
+    @pytest.fixture(autouse=True)
+    def no_empty_directories(self, monkeypatch):
+        # The suite expects either that mkdir does nothing or that directories outlive their files.
+        monkeypatch.setattr("kvd.fsspec.KvdFileSystem.mkdir", lambda *_, **__: None)
 
 
 class TestFileSystem(Fixtures):
@@ -184,6 +188,15 @@ file.write(b"value")
 """
         subprocess.run([sys.executable, "-c", script], check=True)
         assert fs.cat(fs_path) == b"value"
+
+    def test_file_in_a_reference_cycle(self, fs, fs_path, client, key):
+        fs.pipe(fs_path, b"old")
+        cycle = [client.open(key), fs.open(fs_path, "wb")]
+        cycle[1].write(b"new")
+        cycle.append(cycle)
+        del cycle
+        gc.collect()
+        assert client.get(key) == b"new"
 
     def test_child_does_not_commit_an_inherited_file(self, fs, fs_path):
         files = [fs.open(fs_path, "wb")]

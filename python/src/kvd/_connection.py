@@ -93,6 +93,11 @@ class Connection:
         _connections.add(self)
         _agent.connect(self._socket)
 
+    def __del__(self) -> None:
+        # The finalizer of a file in the same reference cycle may return this connection to its
+        # pool, although the collector has already closed the socket.
+        self.ready = False
+
     def close(self) -> None:
         self.ready, self.closed = False, True
         self._close_socket()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import io
 import shutil
 import weakref
@@ -37,13 +38,11 @@ class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
         self, fs: AbstractFileSystem, reader: Reader, details: dict[str, Any], **options: Any
     ) -> None:
         self._reader = reader
+        # A method would put the file in a cycle with its cache, and keep it open until collected.
+        self._fetch_range = functools.partial(_read_range, reader)
         self.details = details
         self.name = details["name"]
         super().__init__(fs, details["name"], "rb", **options)
-
-    def _fetch_range(self, start: int, end: int) -> bytes:
-        self._reader.seek(start)
-        return self._reader.read(max(0, end - start))
 
     # The base class implements the next two methods by copying whole blocks.
 
@@ -65,6 +64,11 @@ class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
         super().close()
         if self.closed:
             self._reader.close()
+
+
+def _read_range(reader: Reader, start: int, end: int) -> bytes:
+    reader.seek(start)
+    return reader.read(max(0, end - start))
 
 
 class WriteFile(Writer):
