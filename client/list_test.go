@@ -26,7 +26,7 @@ func TestList(t *testing.T) {
 			}
 			return keys
 		}
-		all := list("a/", PageSize(3))
+		all := list("a/")
 		require.Len(t, all, 100)
 		for i, k := range all {
 			require.Equal(t, fmt.Sprintf("a/%03d", i), k)
@@ -38,7 +38,7 @@ func TestList(t *testing.T) {
 				f.Data[fmt.Sprintf("a/050-%02d", i)] = clienttest.Value{Version: 1, Expiry: 1}
 			}
 		})
-		require.Equal(t, all, list("a/", PageSize(3)))
+		require.Equal(t, all, list("a/"))
 		require.Equal(t, all[41:46], list("a/", StartAfter([]byte("a/040")), Limit(5)))
 		require.Empty(t, list("zzz"))
 		// List reads only the values that it returns, regardless of the number of shards.
@@ -60,7 +60,7 @@ func TestList(t *testing.T) {
 		require.True(t, isTimeout(last), "%v", last)
 
 		// A Stale listing works without a leader.
-		require.Equal(t, all, list("a/", PageSize(3), ListConsistency(Stale)))
+		require.Equal(t, all, list("a/", ListConsistency(Stale)))
 		require.NoError(t, f.c.Close())
 		for _, err := range f.c.List(ctx, nil, ListConsistency(Stale)) {
 			require.ErrorIs(t, err, ErrClosed)

@@ -76,8 +76,10 @@ type Item struct {
 	Version uint64
 	Size    int64     // size of the value in bytes
 	Expires time.Time // zero if the value does not expire
-	ModTime time.Time // see Info.ModTime
-	ETag    string    // see Info.ETag
+	// ModTime and ETag are as in [Info]. Without KeysOnly, they are zero if the value that was read
+	// may not be the one that was listed.
+	ModTime time.Time
+	ETag    string
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See [Delimiter].
 	IsPrefix bool
 	// Pin identifies this version of an origin object for [Client.GetPinned]. It is valid in any
@@ -91,7 +93,6 @@ type ListOption struct {
 	startAfter  []byte
 	delimiter   []byte
 	limit       int
-	pageSize    int
 	consistency Consistency
 }
 
@@ -107,9 +108,6 @@ func Delimiter(d []byte) ListOption { return ListOption{delimiter: d} }
 
 // Limit ends the list after n items.
 func Limit(n int) ListOption { return ListOption{limit: n} }
-
-// PageSize sets the number of items fetched from a shard per request. The default is 256.
-func PageSize(n int) ListOption { return ListOption{pageSize: n} }
 
 // ListConsistency overrides Config.Consistency for one List call.
 func ListConsistency(l Consistency) ListOption { return ListOption{consistency: l} }

@@ -89,7 +89,7 @@ func TestOverload(t *testing.T) {
 	eventually(t, "all capacity to be released", func() bool { return n.limiter.InUse() == admission.Cost{} })
 }
 
-// Clients that never read their write results or list pages do not block other clients of the
+// Clients that never read their write results or large values do not block other clients of the
 // shard.
 func TestSlowClientIsolation(t *testing.T) {
 	testutil.Slow(t)
@@ -113,10 +113,10 @@ func TestSlowClientIsolation(t *testing.T) {
 	defer func() { require.NoError(t, slow.Close()) }()
 	sctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	pages, err := slow.NewStream(sctx, &grpc.StreamDesc{ServerStreams: true}, kvdv1.KV_List_FullMethodName)
+	values, err := slow.NewStream(sctx, &grpc.StreamDesc{ServerStreams: true}, kvdv1.KV_Get_FullMethodName)
 	require.NoError(t, err)
-	require.NoError(t, pages.SendMsg(&kvdv1.ListRequest{NamespaceId: 1, Shard: 1}))
-	require.NoError(t, pages.CloseSend())
+	require.NoError(t, values.SendMsg(&kvdv1.GetRequest{NamespaceId: 1, Key: []byte("large-0")}))
+	require.NoError(t, values.CloseSend())
 	writes, err := writetest.Open(kvdv1.NewKVClient(slow).Write(sctx))
 	require.NoError(t, err)
 	var stuck atomic.Uint64 // frames sent

@@ -390,7 +390,7 @@ func callMethod(
 	case kvdv1.KV_Get_FullMethodName:
 		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: k})
 	case kvdv1.KV_List_FullMethodName:
-		_, err = kv.List(ctx, &kvdv1.ListRequest{NamespaceId: namespace, Shard: 1})
+		_, err = kv.List(ctx, &kvdv1.ListRequest{NamespaceId: namespace, Shards: []uint32{1}})
 	case kvdv1.KV_Put_FullMethodName:
 		_, err = kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: namespace, Key: []byte("present"), Value: k})
 	case kvdv1.KV_Delete_FullMethodName:

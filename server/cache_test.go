@@ -356,7 +356,7 @@ func TestCacheListRefreshEvict(t *testing.T) {
 		require.Empty(t, c.list("t/"))
 		keys := [][]byte{c.write("t/changed", 1), c.write("t/same", 2), c.write("v/x", 3)}
 		c.write("t/removed", 4)
-		require.Equal(t, "t/ v/", c.names("", client.Delimiter([]byte("/")), client.PageSize(1)))
+		require.Equal(t, "t/ v/", c.names("", client.Delimiter([]byte("/"))))
 		require.Equal(t, "t/changed t/removed t/same", c.names("t/"))
 		c.epoch(c.sdk, keys...)
 

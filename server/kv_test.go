@@ -52,8 +52,10 @@ func TestReasons(t *testing.T) {
 				_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: consistency})
 				d := requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
 				require.EqualValues(t, leader+1, d.GetLeaderNode())
-				_, err = kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: shard, Consistency: consistency})
-				requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
+				page, err := kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shards: []uint32{shard}, Consistency: consistency})
+				require.NoError(t, err)
+				require.EqualValues(t, leader+1, page.GetErrors()[shard].GetDetail().GetLeaderNode())
+				require.Empty(t, page.GetItems())
 			}
 			_, err = kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
@@ -67,7 +69,7 @@ func TestReasons(t *testing.T) {
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE)
 				_, err = c.kv(i).Put(ctx, &kvdv1.PutRequest{Key: key})
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE)
-				_, err = c.kv(i).List(ctx, &kvdv1.ListRequest{NamespaceId: 99, Shard: shard})
+				_, err = c.kv(i).List(ctx, &kvdv1.ListRequest{NamespaceId: 99, Shards: []uint32{shard}})
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE)
 			}
 		})
@@ -80,6 +82,10 @@ func TestReasons(t *testing.T) {
 			}
 			_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: make([]byte, 1001)})
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE)
+			for _, shards := range [][]uint32{nil, {1, 1}} {
+				_, err = at.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shards: shards})
+				requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
+			}
 			both := &kvdv1.Precondition{IfAbsent: true, IfVersion: 1}
 			_, err = at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Precondition: both})
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
@@ -92,7 +98,7 @@ func TestReasons(t *testing.T) {
 		})
 		step("no replica", func() {
 			for _, number := range []uint32{0, 5, math.MaxUint32} {
-				_, err := at.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: number})
+				_, err := at.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shards: []uint32{number}})
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
 				_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: number})
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
@@ -130,7 +136,7 @@ func TestReasons(t *testing.T) {
 			defer n.life.Set(lifecycle.Serving)
 			_, err := at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key})
 			require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY).GetRetryAfterMs())
-			_, err = at.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: 1})
+			_, err = at.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shards: []uint32{1}})
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
 			_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 1})
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
@@ -199,11 +205,10 @@ func TestExpiryAndPages(t *testing.T) {
 		var after []byte
 		for {
 			r, err := kv.List(ctx, &kvdv1.ListRequest{
-				NamespaceId: 1, Shard: 1, Prefix: []byte("key-"), Limit: 4, StartAfter: after,
+				NamespaceId: 1, Shards: []uint32{1}, Prefix: []byte("key-"), Limit: 4, StartAfter: after,
 			})
 			require.NoError(t, err)
 			for _, it := range r.GetItems() {
-				require.Equal(t, "value", string(it.GetValue()))
 				require.EqualValues(t, 5, it.GetSize())
 				keys = append(keys, string(it.GetKey()))
 			}
@@ -235,10 +240,9 @@ func TestExpiryAndPages(t *testing.T) {
 	require.NoError(t, err)
 	require.EqualValues(t, 6, meta.Keys)
 	require.Equal(t, []string{"key-00", "key-02", "key-05", "key-10", "key-15", "key-20"}, pages())
-	l, err := kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: 1, Limit: math.MaxUint32, KeysOnly: true})
+	l, err := kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shards: []uint32{1}, Limit: math.MaxUint32})
 	require.NoError(t, err)
 	require.Len(t, l.GetItems(), 6)
-	require.Empty(t, l.GetItems()[0].GetValue())
 
 	// The deduplication state of an idle writer expires too.
 	o, err := kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 1})
@@ -273,7 +277,7 @@ func (c manualNowClock) NewTicker(d time.Duration) clock.Ticker {
 	return c.Clock.NewTicker(d)
 }
 
-// The largest value fits within the gRPC message limits for Put and List.
+// The largest value fits within the gRPC message limit for Put.
 func TestLargeValues(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -287,7 +291,7 @@ func TestLargeValues(t *testing.T) {
 	_, err := c.put("key", string(value), nil)
 	require.NoError(t, err)
 	eventually(t, "the leader to list the key", func() bool { // a large entry may trigger an election
-		r, err := c.kv(c.leaderOf(1)).List(testContext(t), &kvdv1.ListRequest{NamespaceId: 1, Shard: 1},
+		r, err := c.kv(c.leaderOf(1)).List(testContext(t), &kvdv1.ListRequest{NamespaceId: 1, Shards: []uint32{1}},
 			grpc.MaxCallRecvMsgSize(peer.MaxMessageBytes))
 		return err == nil && len(r.GetItems()) > 0
 	})

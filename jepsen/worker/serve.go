@@ -10,6 +10,7 @@ import (
 	"io"
 	"iter"
 	"log/slog"
+	"math"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -437,25 +438,25 @@ func many(ctx context.Context, c store, op *history.Op) {
 	}
 }
 
+// list reads the keys with one List call for each op.Page of them.
 func list(ctx context.Context, c store, op *history.Op) error {
-	var opts []client.ListOption
-	if op.After != "" {
-		opts = append(opts, client.StartAfter([]byte(op.After)))
-	}
-	if op.Limit > 0 {
-		opts = append(opts, client.Limit(op.Limit))
-	}
-	if op.Page > 0 {
-		opts = append(opts, client.PageSize(op.Page))
-	}
-	for item, err := range c.List(ctx, []byte(op.Key), opts...) {
-		if err != nil {
-			op.Items = nil
-			return err
+	limit := cmp.Or(op.Limit, math.MaxInt)
+	for after := op.After; len(op.Items) < limit; after = op.Items[len(op.Items)-1].Key {
+		want := min(cmp.Or(op.Page, math.MaxInt), limit-len(op.Items))
+		got := 0
+		for item, err := range c.List(ctx, []byte(op.Key), client.StartAfter([]byte(after)), client.Limit(want)) {
+			if err != nil {
+				op.Items = nil
+				return err
+			}
+			it := history.Item{Key: string(item.Key), Version: item.Version, Shard: c.ShardOf(item.Key)}
+			it.Got, it.Corruption = Identify(item.Value)
+			op.Items = append(op.Items, it)
+			got++
 		}
-		it := history.Item{Key: string(item.Key), Version: item.Version, Shard: c.ShardOf(item.Key)}
-		it.Got, it.Corruption = Identify(item.Value)
-		op.Items = append(op.Items, it)
+		if got < want {
+			break
+		}
 	}
 	return nil
 }

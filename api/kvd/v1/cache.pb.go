@@ -126,7 +126,7 @@ func (x FetchRequest_Mode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FetchRequest_Mode.Descriptor instead.
 func (FetchRequest_Mode) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3, 0}
 }
 
 type SyncRequest_Mode int32
@@ -178,7 +178,7 @@ func (x SyncRequest_Mode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SyncRequest_Mode.Descriptor instead.
 func (SyncRequest_Mode) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{6, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{5, 0}
 }
 
 type SyncShardRequest_Step int32
@@ -233,7 +233,7 @@ func (x SyncShardRequest_Step) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SyncShardRequest_Step.Descriptor instead.
 func (SyncShardRequest_Step) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{10, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{9, 0}
 }
 
 type CacheOp_Action int32
@@ -288,7 +288,7 @@ func (x CacheOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CacheOp_Action.Descriptor instead.
 func (CacheOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{13, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{12, 0}
 }
 
 type CacheAck struct {
@@ -327,59 +327,6 @@ func (*CacheAck) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{0}
 }
 
-// ItemError is the failure of one item in a batch.
-type ItemError struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Detail        *ErrorDetail           `protobuf:"bytes,1,opt,name=detail,proto3" json:"detail,omitempty"`
-	Message       string                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ItemError) Reset() {
-	*x = ItemError{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[1]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ItemError) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ItemError) ProtoMessage() {}
-
-func (x *ItemError) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[1]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ItemError.ProtoReflect.Descriptor instead.
-func (*ItemError) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{1}
-}
-
-func (x *ItemError) GetDetail() *ErrorDetail {
-	if x != nil {
-		return x.Detail
-	}
-	return nil
-}
-
-func (x *ItemError) GetMessage() string {
-	if x != nil {
-		return x.Message
-	}
-	return ""
-}
-
 type ResolveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -390,7 +337,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[2]
+	mi := &file_kvd_v1_cache_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -402,7 +349,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[2]
+	mi := &file_kvd_v1_cache_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -415,7 +362,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *ResolveRequest) GetNamespaceId() uint32 {
@@ -442,7 +389,7 @@ type ResolveResponse struct {
 
 func (x *ResolveResponse) Reset() {
 	*x = ResolveResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[3]
+	mi := &file_kvd_v1_cache_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -454,7 +401,7 @@ func (x *ResolveResponse) String() string {
 func (*ResolveResponse) ProtoMessage() {}
 
 func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[3]
+	mi := &file_kvd_v1_cache_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -467,7 +414,7 @@ func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveResponse.ProtoReflect.Descriptor instead.
 func (*ResolveResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *ResolveResponse) GetDone() bool {
@@ -498,7 +445,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[4]
+	mi := &file_kvd_v1_cache_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -510,7 +457,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[4]
+	mi := &file_kvd_v1_cache_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -523,7 +470,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *FetchRequest) GetNamespaceId() uint32 {
@@ -569,7 +516,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[5]
+	mi := &file_kvd_v1_cache_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -581,7 +528,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[5]
+	mi := &file_kvd_v1_cache_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -594,7 +541,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *FetchResponse) GetDone() bool {
@@ -643,7 +590,7 @@ type SyncRequest struct {
 
 func (x *SyncRequest) Reset() {
 	*x = SyncRequest{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[6]
+	mi := &file_kvd_v1_cache_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -655,7 +602,7 @@ func (x *SyncRequest) String() string {
 func (*SyncRequest) ProtoMessage() {}
 
 func (x *SyncRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[6]
+	mi := &file_kvd_v1_cache_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -668,7 +615,7 @@ func (x *SyncRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncRequest.ProtoReflect.Descriptor instead.
 func (*SyncRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SyncRequest) GetNamespaceId() uint32 {
@@ -706,7 +653,7 @@ type SyncResponse struct {
 
 func (x *SyncResponse) Reset() {
 	*x = SyncResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	mi := &file_kvd_v1_cache_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -718,7 +665,7 @@ func (x *SyncResponse) String() string {
 func (*SyncResponse) ProtoMessage() {}
 
 func (x *SyncResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	mi := &file_kvd_v1_cache_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -731,7 +678,7 @@ func (x *SyncResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncResponse.ProtoReflect.Descriptor instead.
 func (*SyncResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SyncResponse) GetDone() bool {
@@ -779,7 +726,7 @@ type BrowseResponse struct {
 
 func (x *BrowseResponse) Reset() {
 	*x = BrowseResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[8]
+	mi := &file_kvd_v1_cache_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -791,7 +738,7 @@ func (x *BrowseResponse) String() string {
 func (*BrowseResponse) ProtoMessage() {}
 
 func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[8]
+	mi := &file_kvd_v1_cache_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -804,7 +751,7 @@ func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseResponse.ProtoReflect.Descriptor instead.
 func (*BrowseResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *BrowseResponse) GetDone() bool {
@@ -832,7 +779,7 @@ type WarmReport struct {
 
 func (x *WarmReport) Reset() {
 	*x = WarmReport{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[9]
+	mi := &file_kvd_v1_cache_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -844,7 +791,7 @@ func (x *WarmReport) String() string {
 func (*WarmReport) ProtoMessage() {}
 
 func (x *WarmReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[9]
+	mi := &file_kvd_v1_cache_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -857,7 +804,7 @@ func (x *WarmReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WarmReport.ProtoReflect.Descriptor instead.
 func (*WarmReport) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *WarmReport) GetNamespaceId() uint32 {
@@ -898,7 +845,7 @@ type SyncShardRequest struct {
 
 func (x *SyncShardRequest) Reset() {
 	*x = SyncShardRequest{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[10]
+	mi := &file_kvd_v1_cache_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -910,7 +857,7 @@ func (x *SyncShardRequest) String() string {
 func (*SyncShardRequest) ProtoMessage() {}
 
 func (x *SyncShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[10]
+	mi := &file_kvd_v1_cache_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -923,7 +870,7 @@ func (x *SyncShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncShardRequest.ProtoReflect.Descriptor instead.
 func (*SyncShardRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SyncShardRequest) GetSync() *SyncRequest {
@@ -997,7 +944,7 @@ type SyncShardResponse struct {
 
 func (x *SyncShardResponse) Reset() {
 	*x = SyncShardResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[11]
+	mi := &file_kvd_v1_cache_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1009,7 +956,7 @@ func (x *SyncShardResponse) String() string {
 func (*SyncShardResponse) ProtoMessage() {}
 
 func (x *SyncShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[11]
+	mi := &file_kvd_v1_cache_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1022,7 +969,7 @@ func (x *SyncShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncShardResponse.ProtoReflect.Descriptor instead.
 func (*SyncShardResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SyncShardResponse) GetGeneration() uint64 {
@@ -1084,7 +1031,7 @@ type DropChunksRequest struct {
 
 func (x *DropChunksRequest) Reset() {
 	*x = DropChunksRequest{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[12]
+	mi := &file_kvd_v1_cache_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1096,7 +1043,7 @@ func (x *DropChunksRequest) String() string {
 func (*DropChunksRequest) ProtoMessage() {}
 
 func (x *DropChunksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[12]
+	mi := &file_kvd_v1_cache_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1109,7 +1056,7 @@ func (x *DropChunksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropChunksRequest.ProtoReflect.Descriptor instead.
 func (*DropChunksRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DropChunksRequest) GetNamespaceId() uint32 {
@@ -1142,7 +1089,7 @@ type CacheOp struct {
 
 func (x *CacheOp) Reset() {
 	*x = CacheOp{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[13]
+	mi := &file_kvd_v1_cache_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1154,7 +1101,7 @@ func (x *CacheOp) String() string {
 func (*CacheOp) ProtoMessage() {}
 
 func (x *CacheOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[13]
+	mi := &file_kvd_v1_cache_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1167,7 +1114,7 @@ func (x *CacheOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheOp.ProtoReflect.Descriptor instead.
 func (*CacheOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CacheOp) GetNamespaceId() uint32 {
@@ -1222,7 +1169,7 @@ type Invalidations struct {
 
 func (x *Invalidations) Reset() {
 	*x = Invalidations{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[14]
+	mi := &file_kvd_v1_cache_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1234,7 +1181,7 @@ func (x *Invalidations) String() string {
 func (*Invalidations) ProtoMessage() {}
 
 func (x *Invalidations) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[14]
+	mi := &file_kvd_v1_cache_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1247,7 +1194,7 @@ func (x *Invalidations) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Invalidations.ProtoReflect.Descriptor instead.
 func (*Invalidations) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Invalidations) GetEntries() []*Invalidations_Entry {
@@ -1268,7 +1215,7 @@ type ResolveRequest_Key struct {
 
 func (x *ResolveRequest_Key) Reset() {
 	*x = ResolveRequest_Key{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[15]
+	mi := &file_kvd_v1_cache_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1280,7 +1227,7 @@ func (x *ResolveRequest_Key) String() string {
 func (*ResolveRequest_Key) ProtoMessage() {}
 
 func (x *ResolveRequest_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[15]
+	mi := &file_kvd_v1_cache_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1293,7 +1240,7 @@ func (x *ResolveRequest_Key) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest_Key.ProtoReflect.Descriptor instead.
 func (*ResolveRequest_Key) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{1, 0}
 }
 
 func (x *ResolveRequest_Key) GetKey() []byte {
@@ -1322,7 +1269,7 @@ type ResolveResponse_Result struct {
 
 func (x *ResolveResponse_Result) Reset() {
 	*x = ResolveResponse_Result{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[16]
+	mi := &file_kvd_v1_cache_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1334,7 +1281,7 @@ func (x *ResolveResponse_Result) String() string {
 func (*ResolveResponse_Result) ProtoMessage() {}
 
 func (x *ResolveResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[16]
+	mi := &file_kvd_v1_cache_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1347,7 +1294,7 @@ func (x *ResolveResponse_Result) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveResponse_Result.ProtoReflect.Descriptor instead.
 func (*ResolveResponse_Result) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2, 0}
 }
 
 func (x *ResolveResponse_Result) GetManifest() []byte {
@@ -1390,7 +1337,7 @@ type FetchRequest_Chunk struct {
 
 func (x *FetchRequest_Chunk) Reset() {
 	*x = FetchRequest_Chunk{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[17]
+	mi := &file_kvd_v1_cache_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1402,7 +1349,7 @@ func (x *FetchRequest_Chunk) String() string {
 func (*FetchRequest_Chunk) ProtoMessage() {}
 
 func (x *FetchRequest_Chunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[17]
+	mi := &file_kvd_v1_cache_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1415,7 +1362,7 @@ func (x *FetchRequest_Chunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest_Chunk.ProtoReflect.Descriptor instead.
 func (*FetchRequest_Chunk) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3, 0}
 }
 
 func (x *FetchRequest_Chunk) GetKey() []byte {
@@ -1458,7 +1405,7 @@ type SyncShardRequest_Object struct {
 
 func (x *SyncShardRequest_Object) Reset() {
 	*x = SyncShardRequest_Object{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[19]
+	mi := &file_kvd_v1_cache_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1470,7 +1417,7 @@ func (x *SyncShardRequest_Object) String() string {
 func (*SyncShardRequest_Object) ProtoMessage() {}
 
 func (x *SyncShardRequest_Object) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[19]
+	mi := &file_kvd_v1_cache_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1483,7 +1430,7 @@ func (x *SyncShardRequest_Object) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncShardRequest_Object.ProtoReflect.Descriptor instead.
 func (*SyncShardRequest_Object) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{10, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{9, 0}
 }
 
 func (x *SyncShardRequest_Object) GetKey() []byte {
@@ -1525,7 +1472,7 @@ type CacheOp_Entry struct {
 
 func (x *CacheOp_Entry) Reset() {
 	*x = CacheOp_Entry{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[20]
+	mi := &file_kvd_v1_cache_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1537,7 +1484,7 @@ func (x *CacheOp_Entry) String() string {
 func (*CacheOp_Entry) ProtoMessage() {}
 
 func (x *CacheOp_Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[20]
+	mi := &file_kvd_v1_cache_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1550,7 +1497,7 @@ func (x *CacheOp_Entry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheOp_Entry.ProtoReflect.Descriptor instead.
 func (*CacheOp_Entry) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{13, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{12, 0}
 }
 
 func (x *CacheOp_Entry) GetKey() []byte {
@@ -1584,7 +1531,7 @@ type Invalidations_Entry struct {
 
 func (x *Invalidations_Entry) Reset() {
 	*x = Invalidations_Entry{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[21]
+	mi := &file_kvd_v1_cache_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1596,7 +1543,7 @@ func (x *Invalidations_Entry) String() string {
 func (*Invalidations_Entry) ProtoMessage() {}
 
 func (x *Invalidations_Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[21]
+	mi := &file_kvd_v1_cache_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1609,7 +1556,7 @@ func (x *Invalidations_Entry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Invalidations_Entry.ProtoReflect.Descriptor instead.
 func (*Invalidations_Entry) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{14, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{13, 0}
 }
 
 func (x *Invalidations_Entry) GetPrefix() []byte {
@@ -1632,10 +1579,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"\x12kvd/v1/cache.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\"\n" +
 	"\n" +
-	"\bCacheAck\"R\n" +
-	"\tItemError\x12+\n" +
-	"\x06detail\x18\x01 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\x12\x18\n" +
-	"\amessage\x18\x02 \x01(\tR\amessage\"\xa1\x01\n" +
+	"\bCacheAck\"\xa1\x01\n" +
 	"\x0eResolveRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12.\n" +
 	"\x04keys\x18\x02 \x03(\v2\x1a.kvd.v1.ResolveRequest.KeyR\x04keys\x1a<\n" +
@@ -1792,7 +1736,7 @@ func file_kvd_v1_cache_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_kvd_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_kvd_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_kvd_v1_cache_proto_goTypes = []any{
 	(Tier)(0),                       // 0: kvd.v1.Tier
 	(FetchRequest_Mode)(0),          // 1: kvd.v1.FetchRequest.Mode
@@ -1800,72 +1744,70 @@ var file_kvd_v1_cache_proto_goTypes = []any{
 	(SyncShardRequest_Step)(0),      // 3: kvd.v1.SyncShardRequest.Step
 	(CacheOp_Action)(0),             // 4: kvd.v1.CacheOp.Action
 	(*CacheAck)(nil),                // 5: kvd.v1.CacheAck
-	(*ItemError)(nil),               // 6: kvd.v1.ItemError
-	(*ResolveRequest)(nil),          // 7: kvd.v1.ResolveRequest
-	(*ResolveResponse)(nil),         // 8: kvd.v1.ResolveResponse
-	(*FetchRequest)(nil),            // 9: kvd.v1.FetchRequest
-	(*FetchResponse)(nil),           // 10: kvd.v1.FetchResponse
-	(*SyncRequest)(nil),             // 11: kvd.v1.SyncRequest
-	(*SyncResponse)(nil),            // 12: kvd.v1.SyncResponse
-	(*BrowseResponse)(nil),          // 13: kvd.v1.BrowseResponse
-	(*WarmReport)(nil),              // 14: kvd.v1.WarmReport
-	(*SyncShardRequest)(nil),        // 15: kvd.v1.SyncShardRequest
-	(*SyncShardResponse)(nil),       // 16: kvd.v1.SyncShardResponse
-	(*DropChunksRequest)(nil),       // 17: kvd.v1.DropChunksRequest
-	(*CacheOp)(nil),                 // 18: kvd.v1.CacheOp
-	(*Invalidations)(nil),           // 19: kvd.v1.Invalidations
-	(*ResolveRequest_Key)(nil),      // 20: kvd.v1.ResolveRequest.Key
-	(*ResolveResponse_Result)(nil),  // 21: kvd.v1.ResolveResponse.Result
-	(*FetchRequest_Chunk)(nil),      // 22: kvd.v1.FetchRequest.Chunk
-	nil,                             // 23: kvd.v1.FetchResponse.ErrorsEntry
-	(*SyncShardRequest_Object)(nil), // 24: kvd.v1.SyncShardRequest.Object
-	(*CacheOp_Entry)(nil),           // 25: kvd.v1.CacheOp.Entry
-	(*Invalidations_Entry)(nil),     // 26: kvd.v1.Invalidations.Entry
-	(*ErrorDetail)(nil),             // 27: kvd.v1.ErrorDetail
-	(*IndexTable)(nil),              // 28: kvd.v1.IndexTable
-	(*ListResponse)(nil),            // 29: kvd.v1.ListResponse
-	(*ByteRange)(nil),               // 30: kvd.v1.ByteRange
-	(*ListRequest)(nil),             // 31: kvd.v1.ListRequest
+	(*ResolveRequest)(nil),          // 6: kvd.v1.ResolveRequest
+	(*ResolveResponse)(nil),         // 7: kvd.v1.ResolveResponse
+	(*FetchRequest)(nil),            // 8: kvd.v1.FetchRequest
+	(*FetchResponse)(nil),           // 9: kvd.v1.FetchResponse
+	(*SyncRequest)(nil),             // 10: kvd.v1.SyncRequest
+	(*SyncResponse)(nil),            // 11: kvd.v1.SyncResponse
+	(*BrowseResponse)(nil),          // 12: kvd.v1.BrowseResponse
+	(*WarmReport)(nil),              // 13: kvd.v1.WarmReport
+	(*SyncShardRequest)(nil),        // 14: kvd.v1.SyncShardRequest
+	(*SyncShardResponse)(nil),       // 15: kvd.v1.SyncShardResponse
+	(*DropChunksRequest)(nil),       // 16: kvd.v1.DropChunksRequest
+	(*CacheOp)(nil),                 // 17: kvd.v1.CacheOp
+	(*Invalidations)(nil),           // 18: kvd.v1.Invalidations
+	(*ResolveRequest_Key)(nil),      // 19: kvd.v1.ResolveRequest.Key
+	(*ResolveResponse_Result)(nil),  // 20: kvd.v1.ResolveResponse.Result
+	(*FetchRequest_Chunk)(nil),      // 21: kvd.v1.FetchRequest.Chunk
+	nil,                             // 22: kvd.v1.FetchResponse.ErrorsEntry
+	(*SyncShardRequest_Object)(nil), // 23: kvd.v1.SyncShardRequest.Object
+	(*CacheOp_Entry)(nil),           // 24: kvd.v1.CacheOp.Entry
+	(*Invalidations_Entry)(nil),     // 25: kvd.v1.Invalidations.Entry
+	(*IndexTable)(nil),              // 26: kvd.v1.IndexTable
+	(*ListResponse)(nil),            // 27: kvd.v1.ListResponse
+	(*ItemError)(nil),               // 28: kvd.v1.ItemError
+	(*ByteRange)(nil),               // 29: kvd.v1.ByteRange
+	(*ListRequest)(nil),             // 30: kvd.v1.ListRequest
 }
 var file_kvd_v1_cache_proto_depIdxs = []int32{
-	27, // 0: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
-	20, // 1: kvd.v1.ResolveRequest.keys:type_name -> kvd.v1.ResolveRequest.Key
-	21, // 2: kvd.v1.ResolveResponse.results:type_name -> kvd.v1.ResolveResponse.Result
-	1,  // 3: kvd.v1.FetchRequest.mode:type_name -> kvd.v1.FetchRequest.Mode
-	22, // 4: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
-	28, // 5: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
-	0,  // 6: kvd.v1.FetchResponse.tiers:type_name -> kvd.v1.Tier
-	23, // 7: kvd.v1.FetchResponse.errors:type_name -> kvd.v1.FetchResponse.ErrorsEntry
-	2,  // 8: kvd.v1.SyncRequest.mode:type_name -> kvd.v1.SyncRequest.Mode
-	29, // 9: kvd.v1.BrowseResponse.page:type_name -> kvd.v1.ListResponse
-	11, // 10: kvd.v1.SyncShardRequest.sync:type_name -> kvd.v1.SyncRequest
-	3,  // 11: kvd.v1.SyncShardRequest.step:type_name -> kvd.v1.SyncShardRequest.Step
-	24, // 12: kvd.v1.SyncShardRequest.objects:type_name -> kvd.v1.SyncShardRequest.Object
-	4,  // 13: kvd.v1.CacheOp.action:type_name -> kvd.v1.CacheOp.Action
-	25, // 14: kvd.v1.CacheOp.entries:type_name -> kvd.v1.CacheOp.Entry
-	26, // 15: kvd.v1.Invalidations.entries:type_name -> kvd.v1.Invalidations.Entry
-	6,  // 16: kvd.v1.ResolveResponse.Result.error:type_name -> kvd.v1.ItemError
-	30, // 17: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
-	6,  // 18: kvd.v1.FetchResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
-	7,  // 19: kvd.v1.Cache.Resolve:input_type -> kvd.v1.ResolveRequest
-	9,  // 20: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
-	11, // 21: kvd.v1.Cache.Sync:input_type -> kvd.v1.SyncRequest
-	31, // 22: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
-	14, // 23: kvd.v1.Cache.ReportWarm:input_type -> kvd.v1.WarmReport
-	15, // 24: kvd.v1.Cache.SyncShard:input_type -> kvd.v1.SyncShardRequest
-	17, // 25: kvd.v1.Cache.DropChunks:input_type -> kvd.v1.DropChunksRequest
-	8,  // 26: kvd.v1.Cache.Resolve:output_type -> kvd.v1.ResolveResponse
-	10, // 27: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
-	12, // 28: kvd.v1.Cache.Sync:output_type -> kvd.v1.SyncResponse
-	13, // 29: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
-	5,  // 30: kvd.v1.Cache.ReportWarm:output_type -> kvd.v1.CacheAck
-	16, // 31: kvd.v1.Cache.SyncShard:output_type -> kvd.v1.SyncShardResponse
-	5,  // 32: kvd.v1.Cache.DropChunks:output_type -> kvd.v1.CacheAck
-	26, // [26:33] is the sub-list for method output_type
-	19, // [19:26] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	19, // 0: kvd.v1.ResolveRequest.keys:type_name -> kvd.v1.ResolveRequest.Key
+	20, // 1: kvd.v1.ResolveResponse.results:type_name -> kvd.v1.ResolveResponse.Result
+	1,  // 2: kvd.v1.FetchRequest.mode:type_name -> kvd.v1.FetchRequest.Mode
+	21, // 3: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
+	26, // 4: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
+	0,  // 5: kvd.v1.FetchResponse.tiers:type_name -> kvd.v1.Tier
+	22, // 6: kvd.v1.FetchResponse.errors:type_name -> kvd.v1.FetchResponse.ErrorsEntry
+	2,  // 7: kvd.v1.SyncRequest.mode:type_name -> kvd.v1.SyncRequest.Mode
+	27, // 8: kvd.v1.BrowseResponse.page:type_name -> kvd.v1.ListResponse
+	10, // 9: kvd.v1.SyncShardRequest.sync:type_name -> kvd.v1.SyncRequest
+	3,  // 10: kvd.v1.SyncShardRequest.step:type_name -> kvd.v1.SyncShardRequest.Step
+	23, // 11: kvd.v1.SyncShardRequest.objects:type_name -> kvd.v1.SyncShardRequest.Object
+	4,  // 12: kvd.v1.CacheOp.action:type_name -> kvd.v1.CacheOp.Action
+	24, // 13: kvd.v1.CacheOp.entries:type_name -> kvd.v1.CacheOp.Entry
+	25, // 14: kvd.v1.Invalidations.entries:type_name -> kvd.v1.Invalidations.Entry
+	28, // 15: kvd.v1.ResolveResponse.Result.error:type_name -> kvd.v1.ItemError
+	29, // 16: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
+	28, // 17: kvd.v1.FetchResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
+	6,  // 18: kvd.v1.Cache.Resolve:input_type -> kvd.v1.ResolveRequest
+	8,  // 19: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
+	10, // 20: kvd.v1.Cache.Sync:input_type -> kvd.v1.SyncRequest
+	30, // 21: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
+	13, // 22: kvd.v1.Cache.ReportWarm:input_type -> kvd.v1.WarmReport
+	14, // 23: kvd.v1.Cache.SyncShard:input_type -> kvd.v1.SyncShardRequest
+	16, // 24: kvd.v1.Cache.DropChunks:input_type -> kvd.v1.DropChunksRequest
+	7,  // 25: kvd.v1.Cache.Resolve:output_type -> kvd.v1.ResolveResponse
+	9,  // 26: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
+	11, // 27: kvd.v1.Cache.Sync:output_type -> kvd.v1.SyncResponse
+	12, // 28: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
+	5,  // 29: kvd.v1.Cache.ReportWarm:output_type -> kvd.v1.CacheAck
+	15, // 30: kvd.v1.Cache.SyncShard:output_type -> kvd.v1.SyncShardResponse
+	5,  // 31: kvd.v1.Cache.DropChunks:output_type -> kvd.v1.CacheAck
+	25, // [25:32] is the sub-list for method output_type
+	18, // [18:25] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cache_proto_init() }
@@ -1875,14 +1817,14 @@ func file_kvd_v1_cache_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_kv_proto_init()
-	file_kvd_v1_cache_proto_msgTypes[4].OneofWrappers = []any{}
+	file_kvd_v1_cache_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cache_proto_rawDesc), len(file_kvd_v1_cache_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   22,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -44,7 +44,7 @@ type CacheClient interface {
 	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error)
 	// Sync updates the manifests under a prefix in all shards. Its heartbeats report progress.
 	Sync(ctx context.Context, in *SyncRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SyncResponse], error)
-	// Browse returns one page of the origin's listing without recording it. It ignores the shard.
+	// Browse returns one page of the origin's listing without recording it. It ignores the shards.
 	Browse(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BrowseResponse], error)
 	// ReportWarm publishes the progress of a warm-up in the node's metrics.
 	ReportWarm(ctx context.Context, in *WarmReport, opts ...grpc.CallOption) (*CacheAck, error)
@@ -184,7 +184,7 @@ type CacheServer interface {
 	Fetch(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error
 	// Sync updates the manifests under a prefix in all shards. Its heartbeats report progress.
 	Sync(*SyncRequest, grpc.ServerStreamingServer[SyncResponse]) error
-	// Browse returns one page of the origin's listing without recording it. It ignores the shard.
+	// Browse returns one page of the origin's listing without recording it. It ignores the shards.
 	Browse(*ListRequest, grpc.ServerStreamingServer[BrowseResponse]) error
 	// ReportWarm publishes the progress of a warm-up in the node's metrics.
 	ReportWarm(context.Context, *WarmReport) (*CacheAck, error)

@@ -246,7 +246,7 @@ func (x ErrorDetail_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ErrorDetail_Reason.Descriptor instead.
 func (ErrorDetail_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18, 0}
 }
 
 type GetRequest struct {
@@ -1239,12 +1239,11 @@ func (x *WriteResponse) GetLocation() *Location {
 type ListRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Shard       uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Shards      []uint32               `protobuf:"varint,2,rep,packed,name=shards,proto3" json:"shards,omitempty"` // In ascending order.
 	Prefix      []byte                 `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	StartAfter  []byte                 `protobuf:"bytes,4,opt,name=start_after,json=startAfter,proto3" json:"start_after,omitempty"` // Exclusive lower bound; empty starts at the first key.
 	Limit       uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`                            // Zero means the server's default page size.
 	Consistency Consistency            `protobuf:"varint,6,opt,name=consistency,proto3,enum=kvd.v1.Consistency" json:"consistency,omitempty"`
-	KeysOnly    bool                   `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	// If set, keys that contain the delimiter after the prefix are grouped into common prefixes.
 	Delimiter     []byte `protobuf:"bytes,8,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1288,11 +1287,11 @@ func (x *ListRequest) GetNamespaceId() uint32 {
 	return 0
 }
 
-func (x *ListRequest) GetShard() uint32 {
+func (x *ListRequest) GetShards() []uint32 {
 	if x != nil {
-		return x.Shard
+		return x.Shards
 	}
-	return 0
+	return nil
 }
 
 func (x *ListRequest) GetPrefix() []byte {
@@ -1323,13 +1322,6 @@ func (x *ListRequest) GetConsistency() Consistency {
 	return Consistency_CONSISTENCY_UNSPECIFIED
 }
 
-func (x *ListRequest) GetKeysOnly() bool {
-	if x != nil {
-		return x.KeysOnly
-	}
-	return false
-}
-
 func (x *ListRequest) GetDelimiter() []byte {
 	if x != nil {
 		return x.Delimiter
@@ -1341,11 +1333,13 @@ type ListResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Items   []*ListResponse_Item   `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
 	More    bool                   `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
-	Applied uint64                 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`
+	Applied map[uint32]uint64      `protobuf:"bytes,3,rep,name=applied,proto3" json:"applied,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // The applied index of each shard that the page covers.
 	// The start_after for the next page. It need not be one of the items.
 	LastKey []byte `protobuf:"bytes,4,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
 	// Set if the page may lack origin objects, because Cache.Sync has not listed the prefix yet.
-	Unlisted      bool `protobuf:"varint,5,opt,name=unlisted,proto3" json:"unlisted,omitempty"`
+	Unlisted bool `protobuf:"varint,5,opt,name=unlisted,proto3" json:"unlisted,omitempty"`
+	// The requested shards that the page does not cover, such as those that another node leads.
+	Errors        map[uint32]*ItemError `protobuf:"bytes,6,rep,name=errors,proto3" json:"errors,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1394,11 +1388,11 @@ func (x *ListResponse) GetMore() bool {
 	return false
 }
 
-func (x *ListResponse) GetApplied() uint64 {
+func (x *ListResponse) GetApplied() map[uint32]uint64 {
 	if x != nil {
 		return x.Applied
 	}
-	return 0
+	return nil
 }
 
 func (x *ListResponse) GetLastKey() []byte {
@@ -1415,6 +1409,66 @@ func (x *ListResponse) GetUnlisted() bool {
 	return false
 }
 
+func (x *ListResponse) GetErrors() map[uint32]*ItemError {
+	if x != nil {
+		return x.Errors
+	}
+	return nil
+}
+
+// ItemError is the failure of one item in a batch.
+type ItemError struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Detail        *ErrorDetail           `protobuf:"bytes,1,opt,name=detail,proto3" json:"detail,omitempty"`
+	Message       string                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ItemError) Reset() {
+	*x = ItemError{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ItemError) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ItemError) ProtoMessage() {}
+
+func (x *ItemError) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ItemError.ProtoReflect.Descriptor instead.
+func (*ItemError) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ItemError) GetDetail() *ErrorDetail {
+	if x != nil {
+		return x.Detail
+	}
+	return nil
+}
+
+func (x *ItemError) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
 type OpenWriterRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
@@ -1424,7 +1478,7 @@ type OpenWriterRequest struct {
 
 func (x *OpenWriterRequest) Reset() {
 	*x = OpenWriterRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1436,7 +1490,7 @@ func (x *OpenWriterRequest) String() string {
 func (*OpenWriterRequest) ProtoMessage() {}
 
 func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1449,7 +1503,7 @@ func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterRequest.ProtoReflect.Descriptor instead.
 func (*OpenWriterRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *OpenWriterRequest) GetShard() uint32 {
@@ -1469,7 +1523,7 @@ type OpenWriterResponse struct {
 
 func (x *OpenWriterResponse) Reset() {
 	*x = OpenWriterResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1481,7 +1535,7 @@ func (x *OpenWriterResponse) String() string {
 func (*OpenWriterResponse) ProtoMessage() {}
 
 func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1494,7 +1548,7 @@ func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterResponse.ProtoReflect.Descriptor instead.
 func (*OpenWriterResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *OpenWriterResponse) GetWriterId() uint64 {
@@ -1524,7 +1578,7 @@ type ErrorDetail struct {
 
 func (x *ErrorDetail) Reset() {
 	*x = ErrorDetail{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1536,7 +1590,7 @@ func (x *ErrorDetail) String() string {
 func (*ErrorDetail) ProtoMessage() {}
 
 func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1549,7 +1603,7 @@ func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErrorDetail.ProtoReflect.Descriptor instead.
 func (*ErrorDetail) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ErrorDetail) GetReason() ErrorDetail_Reason {
@@ -1576,21 +1630,20 @@ func (x *ErrorDetail) GetRetryAfterMs() uint32 {
 type ListResponse_Item struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Key            []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Value          []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"` // Unset if keys_only was requested.
 	Version        uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
 	Size           uint64                 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // Size of the value in bytes.
 	ExpiresUnixMs  int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
 	IsPrefix       bool                   `protobuf:"varint,6,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"` // The key is a common prefix, and no other field is set.
 	ModifiedUnixMs int64                  `protobuf:"varint,7,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
 	Etag           string                 `protobuf:"bytes,8,opt,name=etag,proto3" json:"etag,omitempty"`
-	Manifest       []byte                 `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"` // See GetResponse.manifest. It is set even if keys_only was requested.
+	Manifest       []byte                 `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"` // Set only for an origin object. See layout.Manifest.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ListResponse_Item) Reset() {
 	*x = ListResponse_Item{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1602,7 +1655,7 @@ func (x *ListResponse_Item) String() string {
 func (*ListResponse_Item) ProtoMessage() {}
 
 func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1621,13 +1674,6 @@ func (*ListResponse_Item) Descriptor() ([]byte, []int) {
 func (x *ListResponse_Item) GetKey() []byte {
 	if x != nil {
 		return x.Key
-	}
-	return nil
-}
-
-func (x *ListResponse_Item) GetValue() []byte {
-	if x != nil {
-		return x.Value
 	}
 	return nil
 }
@@ -1772,33 +1818,41 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x14.kvd.v1.WriteOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x18\n" +
 	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12,\n" +
-	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\"\x87\x02\n" +
+	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\"\xec\x01\n" +
 	"\vListRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
-	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x16\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
+	"\x06shards\x18\x02 \x03(\rR\x06shards\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x1f\n" +
 	"\vstart_after\x18\x04 \x01(\fR\n" +
 	"startAfter\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
-	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1b\n" +
-	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\x12\x1c\n" +
-	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xa2\x03\n" +
+	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1c\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xf3\x04\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\x12\x18\n" +
-	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12\x19\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\x12;\n" +
+	"\aapplied\x18\x03 \x03(\v2!.kvd.v1.ListResponse.AppliedEntryR\aapplied\x12\x19\n" +
 	"\blast_key\x18\x04 \x01(\fR\alastKey\x12\x1a\n" +
-	"\bunlisted\x18\x05 \x01(\bR\bunlisted\x1a\xfb\x01\n" +
+	"\bunlisted\x18\x05 \x01(\bR\bunlisted\x128\n" +
+	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\xe5\x01\n" +
 	"\x04Item\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x12\n" +
 	"\x04size\x18\x04 \x01(\x04R\x04size\x12&\n" +
 	"\x0fexpires_unix_ms\x18\x05 \x01(\x03R\rexpiresUnixMs\x12\x1b\n" +
 	"\tis_prefix\x18\x06 \x01(\bR\bisPrefix\x12(\n" +
 	"\x10modified_unix_ms\x18\a \x01(\x03R\x0emodifiedUnixMs\x12\x12\n" +
 	"\x04etag\x18\b \x01(\tR\x04etag\x12\x1a\n" +
-	"\bmanifest\x18\x1e \x01(\fR\bmanifest\")\n" +
+	"\bmanifest\x18\x1e \x01(\fR\bmanifest\x1a:\n" +
+	"\fAppliedEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aL\n" +
+	"\vErrorsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12'\n" +
+	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.ItemErrorR\x05value:\x028\x01\"R\n" +
+	"\tItemError\x12+\n" +
+	"\x06detail\x18\x01 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\x12\x18\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\")\n" +
 	"\x11OpenWriterRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"H\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
@@ -1871,7 +1925,7 @@ func file_kvd_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_kvd_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),           // 0: kvd.v1.Consistency
 	(WriteOutcome)(0),          // 1: kvd.v1.WriteOutcome
@@ -1891,10 +1945,13 @@ var file_kvd_v1_kv_proto_goTypes = []any{
 	(*WriteResponse)(nil),      // 15: kvd.v1.WriteResponse
 	(*ListRequest)(nil),        // 16: kvd.v1.ListRequest
 	(*ListResponse)(nil),       // 17: kvd.v1.ListResponse
-	(*OpenWriterRequest)(nil),  // 18: kvd.v1.OpenWriterRequest
-	(*OpenWriterResponse)(nil), // 19: kvd.v1.OpenWriterResponse
-	(*ErrorDetail)(nil),        // 20: kvd.v1.ErrorDetail
-	(*ListResponse_Item)(nil),  // 21: kvd.v1.ListResponse.Item
+	(*ItemError)(nil),          // 18: kvd.v1.ItemError
+	(*OpenWriterRequest)(nil),  // 19: kvd.v1.OpenWriterRequest
+	(*OpenWriterResponse)(nil), // 20: kvd.v1.OpenWriterResponse
+	(*ErrorDetail)(nil),        // 21: kvd.v1.ErrorDetail
+	(*ListResponse_Item)(nil),  // 22: kvd.v1.ListResponse.Item
+	nil,                        // 23: kvd.v1.ListResponse.AppliedEntry
+	nil,                        // 24: kvd.v1.ListResponse.ErrorsEntry
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
@@ -1909,29 +1966,33 @@ var file_kvd_v1_kv_proto_depIdxs = []int32{
 	9,  // 9: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
 	10, // 10: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
 	15, // 11: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
-	20, // 12: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
+	21, // 12: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
 	1,  // 13: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
 	6,  // 14: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
 	0,  // 15: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
-	21, // 16: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
-	2,  // 17: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
-	3,  // 18: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	9,  // 19: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	10, // 20: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	11, // 21: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
-	16, // 22: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
-	18, // 23: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
-	5,  // 24: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	15, // 25: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
-	15, // 26: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
-	12, // 27: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
-	17, // 28: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
-	19, // 29: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
-	24, // [24:30] is the sub-list for method output_type
-	18, // [18:24] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	22, // 16: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
+	23, // 17: kvd.v1.ListResponse.applied:type_name -> kvd.v1.ListResponse.AppliedEntry
+	24, // 18: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
+	21, // 19: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
+	2,  // 20: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
+	18, // 21: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
+	3,  // 22: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	9,  // 23: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	10, // 24: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	11, // 25: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
+	16, // 26: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
+	19, // 27: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
+	5,  // 28: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	15, // 29: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
+	15, // 30: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
+	12, // 31: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
+	17, // 32: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
+	20, // 33: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
+	28, // [28:34] is the sub-list for method output_type
+	22, // [22:28] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_kv_proto_init() }
@@ -1949,7 +2010,7 @@ func file_kvd_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_kv_proto_rawDesc), len(file_kvd_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   19,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -42,7 +42,7 @@ type KVClient interface {
 	// Write multiplexes puts and deletes over one stream, at less than half the cost of unary calls.
 	// Results may arrive in any order.
 	Write(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WriteFrames, WriteResults], error)
-	// List returns one page of a shard's keys in key order.
+	// List returns one page of the keys of several shards, merged in key order.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
 	// OpenWriter registers a writer with a shard so that retried writes are deduplicated. The writer
 	// ID is the log index of the registration.
@@ -135,7 +135,7 @@ type KVServer interface {
 	// Write multiplexes puts and deletes over one stream, at less than half the cost of unary calls.
 	// Results may arrive in any order.
 	Write(grpc.BidiStreamingServer[WriteFrames, WriteResults]) error
-	// List returns one page of a shard's keys in key order.
+	// List returns one page of the keys of several shards, merged in key order.
 	List(context.Context, *ListRequest) (*ListResponse, error)
 	// OpenWriter registers a writer with a shard so that retried writes are deduplicated. The writer
 	// ID is the log index of the registration.

@@ -301,34 +301,38 @@ func (n *Node) OpenWriter(_ context.Context, req *kvdv1.OpenWriterRequest) (*kvd
 	return &kvdv1.OpenWriterResponse{WriterId: id, TtlMs: 60000}, nil
 }
 
+// listPageSize is small so that short listings have several pages.
+const listPageSize = 3
+
 func (n *Node) List(_ context.Context, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
 	n.Cluster.Mu.Lock()
 	defer n.Cluster.Mu.Unlock()
-	if err := n.leadsLocked(req.GetShard()); err != nil && req.GetConsistency() != kvdv1.Consistency_CONSISTENCY_STALE {
-		return nil, err
+	resp := &kvdv1.ListResponse{Applied: map[uint32]uint64{}}
+	for _, shard := range req.GetShards() {
+		if err := n.leadsLocked(shard); err != nil && req.GetConsistency() != kvdv1.Consistency_CONSISTENCY_STALE {
+			return nil, err
+		}
+		resp.Applied[shard] = n.Cluster.Index[shard]
 	}
 	var keys []string
 	for key := range n.Cluster.Data {
-		if n.Cluster.shardOf(key) == req.GetShard() && bytes.HasPrefix([]byte(key), req.GetPrefix()) && key > string(req.GetStartAfter()) {
+		requested := slices.Contains(req.GetShards(), n.Cluster.shardOf(key))
+		if requested && bytes.HasPrefix([]byte(key), req.GetPrefix()) && key > string(req.GetStartAfter()) {
 			keys = append(keys, key)
 		}
 	}
 	slices.Sort(keys)
-	resp := &kvdv1.ListResponse{Applied: n.Cluster.Index[req.GetShard()]}
 	for i, key := range keys {
-		if i == int(req.GetLimit()) {
+		if i == min(int(req.GetLimit()), listPageSize) {
 			resp.More = true
 			break
 		}
 		resp.LastKey = []byte(key)
 		v := n.Cluster.Data[key]
 		if v.Expiry != 0 && v.Expiry <= time.Now().UnixMilli() {
-			continue // like a real node, count expired keys toward the page limit
+			continue // a real node can also return a page that is empty because its keys expired
 		}
 		it := &kvdv1.ListResponse_Item{Key: []byte(key), Version: v.Version, Size: uint64(len(v.Value))}
-		if !req.GetKeysOnly() {
-			it.Value = v.Value
-		}
 		resp.Items = append(resp.Items, it)
 	}
 	return resp, nil

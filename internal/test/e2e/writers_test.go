@@ -183,8 +183,14 @@ func TestBadRequests(t *testing.T) {
 			_, err := kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Precondition: &kvdv1.Precondition{IfAbsent: true, IfVersion: 1}})
 			return err
 		},
-		"list of shard 0":    func() error { _, err := kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1}); return err },
-		"list of shard 99":   func() error { _, err := kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: 99}); return err },
+		"list of shard 0": func() error {
+			_, err := kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shards: []uint32{0}})
+			return err
+		},
+		"list of shard 99": func() error {
+			_, err := kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shards: []uint32{99}})
+			return err
+		},
 		"writer of shard 99": func() error { _, err := kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 99}); return err },
 		"no session": func() error {
 			_, err := access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: []byte("nonsense")})

@@ -26,7 +26,7 @@ var layers = map[string][]string{
 		"repair", "salvage",
 		"snapshot", "replica", "integrity", "session", "kv", "cache", "sweeper", "quota", "controller", "grpcapi",
 	},
-	"client": {"conn", "loccache", "writer", "session", "upload", "clienttest"},
+	"client": {"conn", "loccache", "writer", "session", "listing", "upload", "clienttest"},
 }
 
 // utilities may be imported by any package, so they import only each other.

@@ -23,7 +23,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"log/slog"
-	"strings"
 	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -232,7 +231,4 @@ func toStatus(err error) error {
 	return err
 }
 
-func itemError(err error) *kvdv1.ItemError {
-	err = toStatus(err)
-	return &kvdv1.ItemError{Detail: rpcerr.DetailOf(err), Message: strings.ToValidUTF8(status.Convert(err).Message(), "?")}
-}
+func itemError(err error) *kvdv1.ItemError { return rpcerr.Item(toStatus(err)) }

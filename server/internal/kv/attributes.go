@@ -54,7 +54,6 @@ func listItem(it engine.ListItem) *kvdv1.ListResponse_Item {
 	v := it.Value
 	item := &kvdv1.ListResponse_Item{Key: it.Key, Version: v.Version, ExpiresUnixMs: v.Expiry, ModifiedUnixMs: v.ModTime}
 	if v.Flags&layout.FlagManifest == 0 {
-		item.Value = v.Data
 		item.Size = uint64(it.Size)
 		item.Etag = layout.ETag(v.Digest)
 		return item

@@ -28,8 +28,8 @@ func TestListDelimiter(t *testing.T) {
 	file := put("p::file", 1, 0)
 	f.clock.Advance(time.Second)
 
-	for limit, wantPages := range map[uint32]int{1: 4, 10: 1} {
-		req := &kvdv1.ListRequest{NamespaceId: 1, Shard: 1, Prefix: []byte("p::"), Delimiter: []byte("::"), Limit: limit}
+	for limit, wantPages := range map[uint32]int{1: 2, 10: 1} {
+		req := &kvdv1.ListRequest{NamespaceId: 1, Shards: []uint32{1}, Prefix: []byte("p::"), Delimiter: []byte("::"), Limit: limit}
 		isPrefix, pages := map[string]bool{}, 0
 		for more := true; more; pages++ {
 			resp, err := f.List(t.Context(), admin, req)

@@ -1,7 +1,6 @@
 package kv
 
 import (
-	"cmp"
 	"context"
 	"time"
 
@@ -12,15 +11,10 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
-	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
-	listDefaultLimit = 1000
-	listMaxLimit     = 10_000
-	listMaxBytes     = 4 << 20
-
 	// sessionTimeout bounds how long a read with session consistency waits for the replica to catch
 	// up. After that, the client is better off trying another replica, and a longer wait would
 	// delay shutdown.
@@ -142,57 +136,6 @@ func (s *Service) estimateSize(r *replica.Replica, req keyRequest) int64 {
 		}
 	}
 	return int64(s.cfg.MaxInlineBytes)
-}
-
-// List returns one page of a shard's keys. Expired keys are omitted, so a page may be empty even
-// though more follow.
-func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
-	release, err := s.admit(p, listMaxBytes)
-	if err != nil {
-		return nil, err
-	}
-	defer release()
-	ns, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, req.GetNamespaceId())
-	if err != nil {
-		return nil, err
-	}
-	r, err := s.replica(req.GetShard())
-	if err != nil {
-		return nil, err
-	}
-	term, err := readBarrier(ctx, r, req.GetConsistency(), 0)
-	if err != nil {
-		return nil, err
-	}
-	// Check that the origin's listing of the prefix is fully cached both before and after reading
-	// the page, because a concurrent listing or eviction can change the answer.
-	unlisted := isUnlisted(r, ns, req.GetPrefix())
-	resp, err := s.listPage(r.Store, req, engine.ListOptions{
-		Prefix: req.GetPrefix(), StartAfter: req.GetStartAfter(), KeysOnly: req.GetKeysOnly(),
-		Limit: int(min(cmp.Or(req.GetLimit(), listDefaultLimit), listMaxLimit)), MaxBytes: listMaxBytes,
-		Before: []byte(layout.ChunkPrefix), KeepFlags: layout.FlagManifest,
-	})
-	if err != nil {
-		return nil, readError(r, err)
-	}
-	resp.Unlisted = unlisted || isUnlisted(r, ns, req.GetPrefix())
-	if err := validateRead(r, term); err != nil {
-		return nil, err
-	}
-	resp.Applied = r.MaxVisibleIndex()
-	return resp, nil
-}
-
-// isUnlisted reports whether the origin's listing of the prefix is not fully cached, so that the
-// shard may be missing some of the origin's objects.
-func isUnlisted(r *replica.Replica, ns *kvdv1.NamespaceInfo, prefix []byte) bool {
-	if ns.GetOrigin() == "" {
-		return false
-	}
-	listings, err := r.Listings(ns.GetId(), prefix)
-	// On error, report the prefix as not yet listed from the origin. The client then calls Sync,
-	// which returns the error.
-	return err != nil || !listings.Complete(prefix)
 }
 
 // readBarrier waits until the engine may be read with consistency c. Unknown values of c mean

@@ -119,7 +119,7 @@ func TestDirectCallsAreChecked(t *testing.T) {
 	requireAll := func(p auth.Principal, want kvdv1.ErrorDetail_Reason) {
 		for name, err := range map[string]error{
 			"Get":        errOf(f.Get(ctx, p, &kvdv1.GetRequest{NamespaceId: 1, Key: key})),
-			"List":       errOf(f.List(ctx, p, &kvdv1.ListRequest{NamespaceId: 1, Shard: 1})),
+			"List":       errOf(f.List(ctx, p, &kvdv1.ListRequest{NamespaceId: 1, Shards: []uint32{1}})),
 			"Put":        errOf(f.Put(ctx, p, &kvdv1.PutRequest{NamespaceId: 1, Key: key})),
 			"Delete":     errOf(f.Delete(ctx, p, &kvdv1.DeleteRequest{NamespaceId: 1, Key: key})),
 			"OpenWriter": errOf(f.OpenWriter(ctx, p, &kvdv1.OpenWriterRequest{Shard: 1})),
@@ -211,7 +211,7 @@ func TestReadsRecheckTerm(t *testing.T) {
 	get := &kvdv1.GetRequest{NamespaceId: 1, Key: key}
 	for name, err := range map[string]error{
 		"Get":      errOf(f.Get(ctx, admin, get)),
-		"List":     errOf(f.List(ctx, admin, &kvdv1.ListRequest{NamespaceId: 1, Shard: r.Number})),
+		"List":     errOf(f.List(ctx, admin, &kvdv1.ListRequest{NamespaceId: 1, Shards: []uint32{r.Number}})),
 		"Snapshot": errOf(f.Snapshot(ctx, admin, r.Number)),
 	} {
 		require.Equal(t, kvdv1.ErrorDetail_REASON_NOT_LEADER, rpcerr.ReasonOf(err), name)

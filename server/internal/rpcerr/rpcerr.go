@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -80,6 +81,11 @@ func Detailed(d *kvdv1.ErrorDetail, format string, args ...any) error {
 		st = detailed
 	}
 	return st.Err()
+}
+
+// Item converts a status error to the failure of one item in a batch.
+func Item(err error) *kvdv1.ItemError {
+	return &kvdv1.ItemError{Detail: DetailOf(err), Message: strings.ToValidUTF8(status.Convert(err).Message(), "?")}
 }
 
 // DetailOf returns the detail that err carries, or nil.

@@ -1,0 +1,127 @@
+package server
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/raft"
+)
+
+// listCalls runs f and returns the largest number of List requests that any node received meanwhile.
+func (c *testCluster) listCalls(f func()) int {
+	count := func(n *Node) (calls int) {
+		families, err := n.metrics.registry.Gather()
+		require.NoError(c.t, err)
+		for _, family := range families {
+			for _, m := range family.GetMetric() {
+				for _, label := range m.GetLabel() {
+					if family.GetName() == "kvd_rpc_total" && label.GetValue() == kvdv1.KV_List_FullMethodName {
+						calls += int(m.GetCounter().GetValue())
+					}
+				}
+			}
+		}
+		return calls
+	}
+	calls := make([]int, len(c.nodes))
+	for i, n := range c.nodes {
+		calls[i] -= count(n)
+	}
+	f()
+	for i, n := range c.nodes {
+		calls[i] += count(n)
+	}
+	return slices.Max(calls)
+}
+
+// rotateLeaders makes the node at index (shard+offset) mod n lead each shard.
+func (c *testCluster) rotateLeaders(shards uint32, offset int) {
+	for shard := uint32(1); shard <= shards; shard++ {
+		want := (int(shard) + offset) % len(c.nodes)
+		eventually(c.t, "the leadership to move", func() bool {
+			leader := c.leaderOf(shard)
+			if leader != want {
+				to := raft.NodeID(c.nodes[want].members.NodeID())
+				_ = c.nodes[leader].shard(shard).Raft.TransferLeader(testContext(c.t), to)
+			}
+			return leader == want
+		})
+	}
+}
+
+func TestListRequests(t *testing.T) {
+	const shards, keys = 12, 4000
+	virtual(t, func(t *testing.T) {
+		c := &largeFixture{testCluster: startCluster(t, 3, shards)}
+		c.rotateLeaders(shards, 0)
+		c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: client.TransportGRPC}
+		sdk := c.dial()
+		var all []string
+		var entries []client.Entry
+		for i := range keys {
+			all = append(all, fmt.Sprintf("d%d/%04d", i/1000, i))
+			entries = append(entries, client.Entry{Key: []byte(all[i])})
+		}
+		for _, r := range sdk.PutMany(t.Context(), entries) {
+			require.NoError(t, r.Err)
+		}
+		time.Sleep(time.Second) // let the followers catch up, for the stale listing
+
+		afterFirstKey := func() {}
+		list := func(prefix string, want []string, opts ...client.ListOption) int {
+			t.Helper()
+			var got []string
+			calls := c.listCalls(func() {
+				for it, err := range sdk.List(t.Context(), []byte(prefix), append(opts, client.KeysOnly())...) {
+					require.NoError(t, err)
+					if len(got) == 0 {
+						afterFirstKey()
+					}
+					got = append(got, string(it.Key))
+				}
+			})
+			require.Equal(t, want, got)
+			return calls
+		}
+		slash := client.Delimiter([]byte("/"))
+		require.Equal(t, 1, list("d1/", all[1000:1001], client.Limit(1)))
+		require.Equal(t, 1, list("absent/", nil, client.Limit(1)))
+		require.Equal(t, 1, list("", []string{"d0/", "d1/", "d2/", "d3/"}, slash))
+		require.Equal(t, 1, list("", []string{"d2/"}, slash, client.StartAfter([]byte("d1/")), client.Limit(1)))
+		require.Equal(t, 1, list("d1/", all[1000:2000], slash))
+		require.Equal(t, 2, list("", all), "three nodes return about 3000 keys per page")
+		require.Equal(t, 2, list("", all, client.ListConsistency(client.Stale)))
+
+		afterFirstKey = func() { c.rotateLeaders(shards, 1) }
+		require.LessOrEqual(t, list("", all), 3, "the second page may be redirected once")
+
+		afterFirstKey = func() { c.stopNode(2) }
+		var got int
+		for _, err := range sdk.List(t.Context(), nil, client.KeysOnly()) {
+			require.NoError(t, err)
+			if got == 0 {
+				afterFirstKey()
+			}
+			got++
+		}
+		require.Equal(t, keys, got)
+	})
+}
+
+func TestListRequestsInCache(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		c.writeSamples(20)
+		time.Sleep(time.Second) // let the client connect to every node
+		exists := func() { require.Equal(t, "train/0000", c.names("train/", client.Limit(1))) }
+		require.Equal(t, 1, c.listCalls(exists))
+		require.Len(t, c.list("train/"), 20)
+		require.Equal(t, 1, c.listCalls(exists))
+		require.Equal(t, 1, c.listCalls(func() { require.Len(t, c.list("train/"), 20) }))
+	})
+}
