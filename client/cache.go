@@ -10,13 +10,14 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // A read in a cache namespace has two steps, each batched: find the objects' manifests (this file),
-// then read their chunks (cachechunks.go).
+// then read their chunks (package chunk).
 
 // errUnresolved means that a manifest could not be fetched with one-sided READs, so the caller must
 // request it with Client.resolve.
@@ -110,17 +111,16 @@ func needsResolve(err error) bool { return err == ErrNotFound || err == errUnres
 
 // readObjects replaces each result that holds a *chunked with the object's value.
 func (c *Client) readObjects(ctx context.Context, results []Result, bufs []*Buffer, pack *packer) {
-	reads := make([]chunkRead, 0, len(results))
+	ranges := make([]chunk.Range, 0, len(results))
+	items := make([]int, 0, len(results)) // the result that each range belongs to
 	for i := range results {
 		v, ok := results[i].Err.(*chunked)
 		if !ok {
 			continue
 		}
 		plan := func(dst []byte) (Value, error) {
-			for index := range v.m.Chunks() {
-				part := dst[index*int64(v.m.ChunkSize):][:v.m.ChunkLen(index)]
-				reads = append(reads, chunkRead{v: v, index: index, dst: part, item: i})
-			}
+			ranges = append(ranges, chunk.Range{Key: v.key, Manifest: &v.m, Dst: dst})
+			items = append(items, i)
 			return Value{Data: dst, Version: v.version}, nil
 		}
 		if pack != nil {
@@ -142,35 +142,13 @@ func (c *Client) readObjects(ctx context.Context, results []Result, bufs []*Buff
 			results[i].Value, _ = plan(dst)
 		}
 	}
-	c.fetchChunks(ctx, kvdv1.FetchRequest_MODE_READ, reads)
-	for i := range reads {
-		if r := &reads[i]; r.err != nil {
-			pack.cancel(&results[r.item]) // free the reserved space for a retry
-			results[r.item].Err = r.err
+	c.chunks.Read(ctx, ranges)
+	for i, item := range items {
+		if err := ranges[i].Err; err != nil {
+			pack.cancel(&results[item]) // free the reserved space for a retry
+			results[item].Err = err
 		}
 	}
-}
-
-// readCachedRange reads len(p) bytes of an origin object, starting at off.
-func (c *Client) readCachedRange(ctx context.Context, v *chunked, p []byte, off int64) error {
-	var reads []chunkRead
-	for size := int64(v.m.ChunkSize); len(p) > 0; {
-		part := p[:min(int64(len(p)), size-off%size)]
-		reads = append(reads, chunkRead{v: v, index: off / size, skip: int(off % size), dst: part})
-		p, off = p[len(part):], off+int64(len(part))
-	}
-	c.fetchChunks(ctx, kvdv1.FetchRequest_MODE_READ, reads)
-	for _, r := range reads {
-		if errors.Is(r.err, ErrChanged) {
-			// The origin no longer has this version. Ask the leader to replace the manifest, so
-			// that the next lookup finds the current version.
-			_ = c.resolveKey(ctx, v.key, v.version)
-		}
-		if r.err != nil {
-			return r.err
-		}
-	}
-	return nil
 }
 
 // resolution is a key whose manifest is requested from the shard's leader.

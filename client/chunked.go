@@ -1,21 +1,17 @@
 package client
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"math"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
-	// readWindow is the number of chunks that one read keeps in flight.
-	readWindow = 8
 	// maxGetSize is the size of the largest value for which Get allocates memory.
 	maxGetSize = min(64<<30, math.MaxInt)
 )
@@ -128,90 +124,16 @@ func sizeDestination(dst []byte, buf *Buffer, size int64) ([]byte, error) {
 
 // readRange fills p with the bytes at off, which must all be within the value.
 func (c *Client) readRange(ctx context.Context, v *chunked, p []byte, off int64) error {
-	if v.m.Cached() {
-		return c.readCachedRange(ctx, v, p, off)
-	}
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(readWindow)
-	for span := range v.m.Spans(off, int64(len(p))) {
-		part := p[:span.Length]
-		p = p[span.Length:]
-		g.Go(func() error {
-			ch, err := c.readChunk(ctx, v, span)
-			if err == nil {
-				copy(part, ch.data[span.Offset:])
-				ch.release()
-			}
-			return err
-		})
-	}
-	return g.Wait()
+	ranges := []chunk.Range{{Key: v.key, Manifest: &v.m, Offset: off, Dst: p}}
+	c.chunks.Read(ctx, ranges)
+	c.noteReadError(ctx, v, ranges[0].Err)
+	return ranges[0].Err
 }
 
-// chunk holds validated bytes of a value. They are valid until chunk.release is called.
-type chunk struct {
-	data  []byte
-	owner *getState // holds the pooled memory behind data; nil if data is not pooled
-}
-
-func (ch chunk) release() {
-	if ch.owner != nil {
-		ch.owner.release()
+// noteReadError asks the leader to replace the manifest of an origin object if err says that the
+// origin no longer has that version. The next lookup then finds the current one.
+func (c *Client) noteReadError(ctx context.Context, v *chunked, err error) {
+	if v.m.Cached() && errors.Is(err, ErrChanged) {
+		_ = c.resolveKey(ctx, v.key, v.version)
 	}
-}
-
-// readChunk returns the whole chunk that contains a span of v, or ErrChanged if it no longer
-// exists. Chunks are immutable, so any replica's copy is correct, but only the leader can confirm
-// that one is missing.
-func (c *Client) readChunk(ctx context.Context, v *chunked, span layout.Span) (chunk, error) {
-	index := span.Index
-	if v.m.Cached() {
-		g := c.acquire(v.key)
-		ch := chunk{g.scratch(v.m.ChunkLen(index)), g}
-		if err := c.readCachedRange(ctx, v, ch.data, index*int64(v.m.ChunkSize)); err != nil {
-			ch.release()
-			return chunk{}, err
-		}
-		return ch, nil
-	}
-	key := layout.ChunkKey(span.ID, index)
-	ch, err := c.borrow(ctx, key, Stale)
-	if errors.Is(err, ErrNotFound) {
-		ch, err = c.borrow(ctx, key, Linearizable)
-	}
-	if errors.Is(err, ErrNotFound) {
-		return chunk{}, fmt.Errorf("get: version %d: %w", v.version, ErrChanged)
-	}
-	if want := span.ChunkLen; err == nil && len(ch.data) != want {
-		ch.release()
-		return chunk{}, fmt.Errorf("get: %w: chunk %d has %d bytes, want %d", ErrCorrupt, index, len(ch.data), want)
-	}
-	return ch, err
-}
-
-// borrow reads a chunk without copying it out of the transport's destination buffer. The caller
-// must release the chunk.
-func (c *Client) borrow(ctx context.Context, key []byte, consistency Consistency) (chunk, error) {
-	if ctx.Err() != nil {
-		return chunk{}, c.cluster.AbortError(ctx, "get", "reading chunks", nil)
-	}
-	// A read with a lag bound tries the leader first if it falls back to gRPC. Set the largest
-	// possible bound to get that behavior without excluding any replica.
-	r := readCall{c: c, ctx: ctx, key: key, consistency: consistency, lag: lagBound{math.MaxUint64, true}, borrow: true}
-	r.g = c.acquire(key)
-	err := r.get()
-	if r.stop != nil {
-		r.stop()
-	}
-	if err != nil {
-		r.g.release()
-		return chunk{}, err
-	}
-	if r.g.n > 0 {
-		// This read shared a batch with other gets, which may be blocked until r.g is released.
-		// Copy the data out of r.g so that it can be released now.
-		defer r.g.release()
-		return chunk{data: bytes.Clone(r.value.Data)}, nil
-	}
-	return chunk{r.value.Data, r.g}, nil
 }

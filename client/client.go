@@ -5,6 +5,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/loccache"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/writer"
@@ -17,6 +18,9 @@ type Client struct {
 	cluster *session.Cluster
 	cache   *loccache.Cache
 	count   counters
+
+	chunks    *chunk.Reader
+	readAhead *chunk.Budget // shared by all Readers
 
 	scheduler batchScheduler
 	getPool   sync.Pool // of *getState
@@ -34,6 +38,7 @@ func (c *Client) Close() error { return c.cluster.Close() }
 // Stats returns a snapshot of the Client's counters.
 func (c *Client) Stats() Stats {
 	s := c.count.snapshot(c.cluster.TransportNames())
+	s.addChunks(c.chunks.Stats())
 	sessions := c.cluster.Stats()
 	s.TopologyUpdates = sessions.TopologyUpdates
 	for _, f := range sessions.TransportFallbacks {

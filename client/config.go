@@ -140,6 +140,10 @@ type Config struct {
 	// allocated as the cache fills. The default is 1<<22, and a negative value disables the cache.
 	CacheEntries int
 
+	// ReadAheadBytes limits the memory that all open Readers together use to read ahead. The default
+	// is 32 MiB. One Reader uses up to 2 MiB per node, and at least 8 MiB, if the limit allows.
+	ReadAheadBytes int
+
 	// Dialer, if set, opens the network connections for gRPC.
 	Dialer func(ctx context.Context, addr string) (net.Conn, error)
 	// Connect, if set, replaces gRPC connections entirely, for programs that run nodes in-process.
@@ -184,6 +188,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.StallTimeout, 3*time.Second)
 	setDefault(&c.HedgeMin, time.Millisecond)
 	setDefault(&c.CacheEntries, 1<<22)
+	setDefault(&c.ReadAheadBytes, 32<<20)
 	if c.Jitter == nil {
 		c.Jitter = func(uint64) float64 { return rand.Float64() }
 	}
@@ -209,6 +214,9 @@ func (c Config) Validate() error {
 		return fmt.Errorf("%w: no endpoints: specify the host:port of at least one kvd node", ErrInvalid)
 	}
 	var errs []error
+	if c.ReadAheadBytes < 0 {
+		errs = append(errs, fmt.Errorf("%w: ReadAheadBytes must not be negative", ErrInvalid))
+	}
 	for _, e := range c.Endpoints {
 		if _, _, err := net.SplitHostPort(e); err != nil {
 			errs = append(errs, fmt.Errorf("%w: endpoint %q must be host:port (%v)", ErrInvalid, e, err))

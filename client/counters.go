@@ -3,7 +3,6 @@ package client
 import (
 	"sync/atomic"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/session"
 )
 
@@ -71,7 +70,6 @@ type counters struct {
 	gets      [consistencyCount][session.MaxTransports]atomic.Uint64
 	retries   [reasonCount]atomic.Uint64
 	fallbacks [reasonCount]atomic.Uint64
-	chunks    chunkCounters
 
 	objectReads, bucketReads, recordReads, queries atomic.Uint64
 	confirmations, confirmed                       atomic.Uint64
@@ -79,20 +77,6 @@ type counters struct {
 	hedges                                         atomic.Uint64
 	bufferDirect, bufferCopied                     atomic.Uint64
 	writes, writeRetries, unknownOutcomes          atomic.Uint64
-}
-
-type chunkCounters struct{ oneSided, memory, disk, origin atomic.Uint64 }
-
-// add counts a chunk that was received over gRPC.
-func (k *chunkCounters) add(tier kvdv1.Tier) {
-	switch tier {
-	case kvdv1.Tier_TIER_MEMORY:
-		k.memory.Add(1)
-	case kvdv1.Tier_TIER_DISK:
-		k.disk.Add(1)
-	default:
-		k.origin.Add(1)
-	}
 }
 
 // snapshot returns the current counter values. The via slice maps transport indexes to names.
@@ -106,7 +90,6 @@ func (k *counters) snapshot(via []string) Stats {
 		Hedges: k.hedges.Load(), Writes: k.writes.Load(),
 		WriteRetries: k.writeRetries.Load(), UnknownOutcomes: k.unknownOutcomes.Load(),
 		Retries: byReason(&k.retries), Fallbacks: byReason(&k.fallbacks),
-		Chunks: ChunkStats{k.chunks.oneSided.Load(), k.chunks.memory.Load(), k.chunks.disk.Load(), k.chunks.origin.Load()},
 	}
 	for l := Linearizable; l <= Stale; l++ {
 		for i, name := range via {

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 
+	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/loccache"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/writer"
@@ -30,6 +31,8 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		return nil, err
 	}
 	c := &Client{cfg: cfg, cluster: cluster, cache: loccache.New(cfg.CacheEntries)}
+	c.chunks = chunk.NewReader(cluster)
+	c.readAhead = chunk.NewBudget(cfg.ReadAheadBytes)
 	c.bulk = writer.NewWindow()
 	c.writes = writer.NewStreams(cluster.Context(), cluster.Tasks(), cfg.Jitter)
 	c.sequencers = make([]writer.Sequencer, cluster.Namespace().Shards+1)

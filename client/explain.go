@@ -9,6 +9,7 @@ import (
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
 )
@@ -118,20 +119,20 @@ func (c *Client) Locate(ctx context.Context, key []byte) (Residency, error) {
 	if err != nil || v == nil || !v.m.Cached() {
 		return Residency{}, cmp.Or(err, fmt.Errorf("locate: %w: the namespace has no origin", ErrInvalid))
 	}
-	reads := make([]chunkRead, v.m.Chunks())
+	reads := make([]chunk.Chunk, v.m.Chunks())
 	for i := range reads {
-		reads[i] = chunkRead{v: v, index: int64(i)}
+		reads[i] = chunk.Chunk{Key: v.key, Manifest: &v.m, Index: int64(i)}
 	}
-	c.fetchChunks(ctx, kvdv1.FetchRequest_MODE_LOCATE, reads)
+	c.chunks.Locate(ctx, reads)
 	counts := map[uint64]map[kvdv1.Tier]int{}
 	for _, r := range reads {
-		if r.err != nil {
-			return Residency{}, r.err
+		if r.Err != nil {
+			return Residency{}, r.Err
 		}
-		if counts[r.owner.ID] == nil {
-			counts[r.owner.ID] = map[kvdv1.Tier]int{}
+		if counts[r.Owner] == nil {
+			counts[r.Owner] = map[kvdv1.Tier]int{}
 		}
-		counts[r.owner.ID][r.tier]++
+		counts[r.Owner][r.Tier]++
 	}
 	res := Residency{OriginVersion: v.m.OriginVersion}
 	for _, id := range slices.Sorted(maps.Keys(counts)) {

@@ -7,48 +7,31 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"slices"
-	"sync"
 
-	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/client/internal/chunk"
 )
 
 // Reader reads one version of a value in bounded memory. If the key is overwritten or deleted, that
 // version remains readable for a grace period, after which reads fail with [ErrChanged].
 //
-// ReadAt may be called concurrently with any method. The other methods share a position and must
-// not be called concurrently with each other.
+// A read transfers only the 32 KiB blocks that it overlaps. While consecutive reads are sequential,
+// the Reader also reads ahead, by a distance that grows with the number of bytes read. The memory
+// for that comes from Config.ReadAheadBytes and is returned when the Reader is idle, so an open
+// Reader costs almost nothing.
+//
+// ReadAt and ReadAtContext may be called concurrently with any method. The other methods share a
+// position and must not be called concurrently with each other.
 type Reader struct {
 	c      *Client
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 	info   Info
-	inline []byte
-	large  *chunked // nil if the value is not stored as chunks
+	pos    int64
 
-	pos   int64
-	ahead []*chunkFetch // consecutive chunks for sequential reads
-	depth int           // number of chunks to prefetch; grows while reads are sequential
-
-	// recent is the chunk that served the last small ReadAt. Chunks are validated as a whole, so
-	// without this cache every small read would transfer an entire chunk.
-	recent struct {
-		sync.Mutex
-		chunk
-		span layout.Span
-	}
+	inline []byte        // the value, unless it is stored as chunks
+	large  *chunked      // nil if the value is not stored as chunks
+	stream *chunk.Stream // reads large
 }
-
-// chunkFetch is a chunk that is being read in the background.
-type chunkFetch struct {
-	start int64 // offset of span within the value
-	span  layout.Span
-	done  chan struct{} // closed when chunk and err are set
-	chunk
-	err error
-}
-
-func (f *chunkFetch) end() int64 { return f.start + int64(f.span.Length) }
 
 // Open returns a Reader for the key's current value. The caller must close it. ctx covers all
 // reads; if it has no deadline, Config.CallTimeout applies to each chunk.
@@ -59,6 +42,9 @@ func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Rea
 	}
 	r := &Reader{c: c, info: describe(v, large), inline: v.Data, large: large}
 	r.ctx, r.cancel = context.WithCancelCause(ctx)
+	if large != nil {
+		r.stream = chunk.NewStream(r.ctx, c.chunks, c.readAhead, large.key, &large.m)
+	}
 	return r, nil
 }
 
@@ -82,121 +68,64 @@ func (r *Reader) check(off int64) error {
 }
 
 // ReadAt implements [io.ReaderAt]. It reads the chunks of the range in parallel.
-func (r *Reader) ReadAt(p []byte, off int64) (n int, err error) {
+func (r *Reader) ReadAt(p []byte, off int64) (int, error) { return r.readAt(r.ctx, p, off) }
+
+// ReadAtContext is like ReadAt, but also fails when ctx is done. The Reader remains usable. It lets
+// a server keep a Reader open across requests that have their own deadlines.
+func (r *Reader) ReadAtContext(ctx context.Context, p []byte, off int64) (int, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stop := context.AfterFunc(r.ctx, cancel)
+	defer stop()
+	return r.readAt(ctx, p, off)
+}
+
+func (r *Reader) readAt(ctx context.Context, p []byte, off int64) (int, error) {
 	if len(p) == 0 {
 		return 0, nil
 	}
 	if err := r.check(off); err != nil {
 		return 0, err
 	}
-	n = int(min(int64(len(p)), r.info.Size-off))
-	if r.large == nil {
+	size := int(min(int64(len(p)), r.info.Size-off))
+	if r.stream == nil {
 		copy(p, r.inline[off:])
-	} else if span := r.large.m.SpanAt(off); n <= span.Length {
-		err = r.readWithinChunk(p[:n], span)
-	} else {
-		err = r.c.readRange(r.ctx, r.large, p[:n], off)
+	} else if n, err := r.stream.ReadAt(ctx, p[:size], off); err != nil {
+		r.c.noteReadError(ctx, r.large, err)
+		return n, err
 	}
-	switch {
-	case err != nil:
-		return 0, err
-	case n < len(p):
-		return n, io.EOF
+	if size < len(p) {
+		return size, io.EOF
 	}
-	return n, nil
+	return size, nil
 }
 
-func (r *Reader) readWithinChunk(p []byte, span layout.Span) error {
-	r.recent.Lock()
-	defer r.recent.Unlock()
-	if r.recent.data == nil || r.recent.span.ID != span.ID || r.recent.span.Index != span.Index {
-		r.recent.Unlock()
-		ch, err := r.c.readChunk(r.ctx, r.large, span)
-		r.recent.Lock()
-		if err != nil {
-			return err
-		}
-		r.recent.release()
-		r.recent.chunk, r.recent.span = ch, span
-	}
-	copy(p, r.recent.data[span.Offset:])
-	return nil
-}
-
-// Read implements [io.Reader]. Sequential reads prefetch the following chunks.
+// Read implements [io.Reader]. It fills p unless it fails or reaches the end of the value.
 func (r *Reader) Read(p []byte) (int, error) {
-	data, err := r.peek()
-	n := copy(p, data)
+	n, err := r.ReadAt(p, r.pos)
 	r.pos += int64(n)
+	if n > 0 && err == io.EOF {
+		return n, nil
+	}
 	return n, err
 }
 
 // WriteTo implements [io.WriterTo]. It passes chunks to w without copying them.
-func (r *Reader) WriteTo(w io.Writer) (int64, error) {
-	for start := r.pos; ; {
-		data, err := r.peek()
-		if errors.Is(err, io.EOF) {
-			return r.pos - start, nil
-		}
-		if err == nil {
-			var n int
-			if n, err = w.Write(data); err == nil && n < len(data) {
-				err = io.ErrShortWrite
-			}
-			r.pos += int64(n)
-		}
-		if err != nil {
-			return r.pos - start, err
-		}
+func (r *Reader) WriteTo(w io.Writer) (n int64, err error) {
+	switch err := r.check(r.pos); {
+	case err == io.EOF:
+		return 0, nil
+	case err != nil:
+		return 0, err
 	}
-}
-
-// peek returns the bytes from the current read position to the end of the chunk that contains it.
-// They are valid until the next call.
-func (r *Reader) peek() ([]byte, error) {
-	if err := r.check(r.pos); err != nil {
-		return nil, err
+	if r.stream == nil {
+		n, err = bytes.NewReader(r.inline[r.pos:]).WriteTo(w)
+	} else {
+		n, err = r.stream.WriteTo(w, r.pos)
+		r.c.noteReadError(r.ctx, r.large, err)
 	}
-	if r.large == nil {
-		return r.inline[r.pos:], nil
-	}
-	switch {
-	case len(r.ahead) > 0 && r.ahead[0].start <= r.pos && r.pos < r.ahead[0].end():
-	case len(r.ahead) > 0 && r.ahead[0].end() == r.pos:
-		r.discard(1)
-		r.depth = min(2*r.depth, readWindow)
-	default:
-		r.discard(len(r.ahead))
-		r.depth = 1
-	}
-	next := r.pos
-	if len(r.ahead) > 0 {
-		next = r.ahead[len(r.ahead)-1].end()
-	}
-	for len(r.ahead) < r.depth && next < r.info.Size {
-		f := &chunkFetch{start: next, span: r.large.m.SpanAt(next), done: make(chan struct{})}
-		next = f.end()
-		r.ahead = append(r.ahead, f)
-		go func() {
-			defer close(f.done)
-			f.chunk, f.err = r.c.readChunk(r.ctx, r.large, f.span)
-		}()
-	}
-	f := r.ahead[0]
-	if <-f.done; f.err != nil {
-		r.discard(len(r.ahead)) // the next read tries again
-		return nil, f.err
-	}
-	return f.data[f.span.Offset:][r.pos-f.start : f.span.Length], nil
-}
-
-// discard releases the first n prefetched chunks.
-func (r *Reader) discard(n int) {
-	for _, f := range r.ahead[:n] {
-		<-f.done
-		f.release()
-	}
-	r.ahead = slices.Delete(r.ahead, 0, n)
+	r.pos += n
+	return n, err
 }
 
 // Seek implements [io.Seeker]. Seeking past the end is allowed; reads then return [io.EOF].
@@ -217,13 +146,11 @@ func (r *Reader) Seek(offset int64, whence int) (int64, error) {
 	return offset, nil
 }
 
-// Close stops prefetching and releases the Reader's memory. It always returns nil.
+// Close stops reading ahead and releases the Reader's memory. It always returns nil.
 func (r *Reader) Close() error {
 	r.cancel(fs.ErrClosed)
-	r.discard(len(r.ahead))
-	r.recent.Lock()
-	defer r.recent.Unlock()
-	r.recent.release()
-	r.recent.chunk = chunk{}
+	if r.stream != nil {
+		r.stream.Close()
+	}
 	return nil
 }

@@ -2,17 +2,11 @@ package client
 
 import (
 	"slices"
-	"time"
 
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/storage/layout"
 )
-
-// addressTTL is how long a read may use a replica's cached addresses without rereading the layout
-// generation in its control record. It must be well below the servers' memory reuse delay (10 s),
-// after which an outdated address may point to unrelated data.
-const addressTTL = 2 * time.Second
 
 // relaxed serves a Session or Stale read from the nearest sufficiently up-to-date replica. ok is
 // false if no replica could serve it.
@@ -139,7 +133,7 @@ func (r *readCall) attemptCached(s *session.Session, p *session.Replica, gen uin
 	if why := g.readOne(r.ctx, s, loc.Place, buf, session.TimeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}
-	// Check again that the cached address has not expired (see addressTTL). If this process was
+	// Check again that the cached address has not expired (see session.AddressTTL). If this process was
 	// paused before the READ, the server may have reused the memory.
 	if r.trusted(p) && p.Gen() == gen {
 		switch r.validate(buf, loc.Place, loc.Version) {
@@ -246,9 +240,9 @@ func (r *readCall) absentAt(s *session.Session, gen, need uint64) verdict {
 }
 
 // trusted reports whether cached addresses on the replica may be used, that is, whether its layout
-// generation was observed within addressTTL.
+// generation was observed within session.AddressTTL.
 func (r *readCall) trusted(p *session.Replica) bool {
-	return r.c.cluster.Nanos()-p.SeenAt() < int64(addressTTL)
+	return r.c.cluster.Nanos()-p.SeenAt() < int64(session.AddressTTL)
 }
 
 // ReadRecord reads the replica's control record and updates its known state.

@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -140,14 +141,14 @@ func TestImmutable(t *testing.T) {
 		require.EqualValues(t, 1, s.Confirmed)
 
 		// The location is cached, but the layout generation must be rechecked.
-		clk.Advance(addressTTL)
+		clk.Advance(session.AddressTTL)
 		s = f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 2, s.TotalReads(), "object and record")
 		s = f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.TotalReads())
 
 		// The layout generation changes while the client is idle.
-		clk.Advance(addressTTL)
+		clk.Advance(session.AddressTTL)
 		f.Change(1, 1, func(r *layout.Record) { r.LayoutGen++ })
 		s = f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 0, s.CacheHits)

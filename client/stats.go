@@ -1,5 +1,7 @@
 package client
 
+import "github.com/kvd-io/kvd/client/internal/chunk"
+
 // Stats holds a Client's cumulative counters. READs are counted when they are posted. Queries, the
 // server-side lookups of the tcp transport, are counted separately.
 type Stats struct {
@@ -18,6 +20,9 @@ type Stats struct {
 	CacheMisses uint64
 
 	Chunks ChunkStats
+	// ChunkBytes counts the bytes that nodes sent for reads of chunks, including checksums, headers
+	// and index buckets, but not the transport's framing.
+	ChunkBytes uint64
 
 	BufferDirect uint64 // gets that read the value directly into the caller's Buffer
 	BufferCopied uint64 // gets that had to copy the value into the caller's Buffer
@@ -38,13 +43,22 @@ type Stats struct {
 	Peers []PeerStats
 }
 
-// ChunkStats counts the chunks read in a cache namespace, by source. An object of up to 1020 KiB is
-// one chunk. In such a namespace, Stats.Gets counts only manifest lookups.
+// ChunkStats counts reads of a chunk, or of part of one, by source. Large values and all objects of
+// a cache namespace are stored as chunks of up to 1020 KiB. For them, Stats.Gets counts only the
+// lookup of the manifest.
 type ChunkStats struct {
 	OneSided uint64 // from a node's memory with one-sided READs
 	Memory   uint64 // from a node's memory over gRPC
 	Disk     uint64
 	Origin   uint64 // from the origin, including reads that shared another client's fetch
+}
+
+func (s *Stats) addChunks(c chunk.Stats) {
+	s.Chunks = ChunkStats{OneSided: c.OneSided, Memory: c.Memory, Disk: c.Disk, Origin: c.Origin}
+	s.ChunkBytes = c.Bytes
+	s.ObjectReads += c.ObjectReads
+	s.BucketReads += c.BucketReads
+	s.RecordReads += c.RecordReads
 }
 
 // GetCount is the number of gets served at a given consistency level over a given transport.
@@ -114,6 +128,7 @@ func (s Stats) Sub(earlier Stats) Stats {
 	d.Chunks.Memory -= earlier.Chunks.Memory
 	d.Chunks.Disk -= earlier.Chunks.Disk
 	d.Chunks.Origin -= earlier.Chunks.Origin
+	d.ChunkBytes -= earlier.ChunkBytes
 	d.Hedges -= earlier.Hedges
 	d.Writes -= earlier.Writes
 	d.WriteRetries -= earlier.WriteRetries

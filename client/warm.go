@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -145,7 +146,7 @@ func (w *warmer) count(ctx context.Context) error {
 
 // eachGroup fetches the chunks of all objects in key order, in batches, and passes each finished
 // batch to f.
-func (w *warmer) eachGroup(ctx context.Context, mode kvdv1.FetchRequest_Mode, f func(context.Context, []chunkRead) error) error {
+func (w *warmer) eachGroup(ctx context.Context, mode kvdv1.FetchRequest_Mode, f func(context.Context, []chunk.Chunk) error) error {
 	nodes := len(w.c.cluster.Owners(ctx))
 	maxBytes := int64(nodes) * warmGroupBytes
 	if rate := w.opts.BytesPerSecond; rate > 0 && mode == kvdv1.FetchRequest_MODE_WARM {
@@ -153,13 +154,17 @@ func (w *warmer) eachGroup(ctx context.Context, mode kvdv1.FetchRequest_Mode, f 
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(warmGroups)
-	var group []chunkRead
+	var group []chunk.Chunk
 	var size int64
 	flush := func() {
 		reads := group
 		group, size = nil, 0
 		g.Go(func() error {
-			w.c.fetchChunks(ctx, mode, reads)
+			if mode == kvdv1.FetchRequest_MODE_WARM {
+				w.c.chunks.Warm(ctx, reads)
+			} else {
+				w.c.chunks.Locate(ctx, reads)
+			}
 			return f(ctx, reads)
 		})
 	}
@@ -168,9 +173,8 @@ func (w *warmer) eachGroup(ctx context.Context, mode kvdv1.FetchRequest_Mode, f 
 		if err = cmp.Or(err, decodeErr, ctx.Err()); err != nil {
 			return cmp.Or(g.Wait(), err)
 		}
-		v := &chunked{key: it.Key, m: m}
 		for i := range m.Chunks() {
-			group, size = append(group, chunkRead{v: v, index: i}), size+int64(m.ChunkLen(i))
+			group, size = append(group, chunk.Chunk{Key: it.Key, Manifest: &m, Index: i}), size+int64(m.ChunkLen(i))
 			if size >= maxBytes || len(group) >= nodes*layout.MaxCacheBatch/2 {
 				flush()
 			}
@@ -183,18 +187,18 @@ func (w *warmer) eachGroup(ctx context.Context, mode kvdv1.FetchRequest_Mode, f 
 // loaded adds a finished batch of chunks to the warm-up's progress and then waits for the rate
 // limit. If every chunk in the batch failed, it ends the warm-up, because the origin is most likely
 // unusable.
-func (w *warmer) loaded(ctx context.Context, reads []chunkRead) error {
+func (w *warmer) loaded(ctx context.Context, reads []chunk.Chunk) error {
 	w.mu.Lock()
 	before, p, now := w.progress, &w.progress, time.Now()
 	for _, r := range reads {
-		if w.firstErr = cmp.Or(w.firstErr, r.err); r.err != nil {
+		if w.firstErr = cmp.Or(w.firstErr, r.Err); r.Err != nil {
 			continue
 		}
-		if p.Bytes += int64(r.size()); r.index == r.v.m.Chunks()-1 {
+		if p.Bytes += int64(r.Len()); r.Index == r.Manifest.Chunks()-1 {
 			p.Objects++
 		}
-		if r.tier == kvdv1.Tier_TIER_ORIGIN {
-			p.FetchedBytes += int64(r.size())
+		if r.Tier == kvdv1.Tier_TIER_ORIGIN {
+			p.FetchedBytes += int64(r.Len())
 		}
 	}
 	pause := max(w.paidAt.Sub(now), 0)
@@ -209,7 +213,7 @@ func (w *warmer) loaded(ctx context.Context, reads []chunkRead) error {
 	w.mu.Unlock()
 
 	if len(reads) > 0 && after.Bytes == before.Bytes {
-		return reads[0].err
+		return reads[0].Err
 	}
 	if due {
 		w.report(ctx, after)
@@ -218,15 +222,15 @@ func (w *warmer) loaded(ctx context.Context, reads []chunkRead) error {
 	return ctx.Err()
 }
 
-func (w *warmer) located(_ context.Context, reads []chunkRead) error {
+func (w *warmer) located(_ context.Context, reads []chunk.Chunk) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, r := range reads {
-		if r.err != nil {
-			return r.err
+		if r.Err != nil {
+			return r.Err
 		}
-		if r.tier == kvdv1.Tier_TIER_ORIGIN {
-			w.progress.MissingBytes += int64(r.size())
+		if r.Tier == kvdv1.Tier_TIER_ORIGIN {
+			w.progress.MissingBytes += int64(r.Len())
 		}
 	}
 	return nil

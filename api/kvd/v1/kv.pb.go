@@ -410,9 +410,11 @@ type GetResponse struct {
 	ModifiedUnixMs int64                  `protobuf:"varint,7,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
 	Attributes     []byte                 `protobuf:"bytes,8,opt,name=attributes,proto3" json:"attributes,omitempty"` // See layout.Attributes.
 	// The length and layout.Digest of an inline value that was omitted.
-	Size        uint64 `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`
-	Digest      []byte `protobuf:"bytes,10,opt,name=digest,proto3" json:"digest,omitempty"`
-	ChunkLength uint32 `protobuf:"varint,20,opt,name=chunk_length,json=chunkLength,proto3" json:"chunk_length,omitempty"` // The length of the whole chunk, if the request has a range.
+	Size   uint64 `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`
+	Digest []byte `protobuf:"bytes,10,opt,name=digest,proto3" json:"digest,omitempty"`
+	// If the request has a range: the length of the whole chunk, and whether it was in memory.
+	ChunkLength   uint32 `protobuf:"varint,20,opt,name=chunk_length,json=chunkLength,proto3" json:"chunk_length,omitempty"`
+	ChunkInMemory bool   `protobuf:"varint,21,opt,name=chunk_in_memory,json=chunkInMemory,proto3" json:"chunk_in_memory,omitempty"`
 	// Set instead of value if the value is stored as chunks. See layout.Manifest.
 	Manifest      []byte `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -524,6 +526,13 @@ func (x *GetResponse) GetChunkLength() uint32 {
 		return x.ChunkLength
 	}
 	return 0
+}
+
+func (x *GetResponse) GetChunkInMemory() bool {
+	if x != nil {
+		return x.ChunkInMemory
+	}
+	return false
 }
 
 func (x *GetResponse) GetManifest() []byte {
@@ -1745,7 +1754,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"omit_value\x18\a \x01(\bR\tomitValue\";\n" +
 	"\tByteRange\x12\x16\n" +
 	"\x06offset\x18\x01 \x01(\rR\x06offset\x12\x16\n" +
-	"\x06length\x18\x02 \x01(\rR\x06length\"\xf8\x02\n" +
+	"\x06length\x18\x02 \x01(\rR\x06length\"\xa0\x03\n" +
 	"\vGetResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
@@ -1760,7 +1769,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x04size\x18\t \x01(\x04R\x04size\x12\x16\n" +
 	"\x06digest\x18\n" +
 	" \x01(\fR\x06digest\x12!\n" +
-	"\fchunk_length\x18\x14 \x01(\rR\vchunkLength\x12\x1a\n" +
+	"\fchunk_length\x18\x14 \x01(\rR\vchunkLength\x12&\n" +
+	"\x0fchunk_in_memory\x18\x15 \x01(\bR\rchunkInMemory\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\fR\bmanifest\"\x8a\x01\n" +
 	"\bLocation\x12\x17\n" +
 	"\aboot_id\x18\x01 \x01(\x04R\x06bootId\x12\x1d\n" +

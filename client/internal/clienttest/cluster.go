@@ -325,7 +325,8 @@ func (n *Node) Publish(s uint32, key string, v Value) *kvdv1.Location {
 	}
 	h := layout.HashKey(n.Cluster.Seed, []byte(key))
 	size := layout.ObjectSize(len(key), len(v.Value))
-	at := n.Alloc(layout.ClassSize(layout.ClassFor(size)))
+	class := layout.ClassFor(layout.StoredSize(len(key), len(v.Value)))
+	at := n.Alloc(layout.ClassSize(class))
 	var flags uint8
 	if n.Cluster.Immutable {
 		flags = layout.FlagImmutable
@@ -336,7 +337,7 @@ func (n *Node) Publish(s uint32, key string, v Value) *kvdv1.Location {
 	layout.EncodeObject(n.Region[at.Offset:], n.Cluster.Seed, at, layout.Object{
 		Flags: flags, Version: v.Version, Expiry: v.Expiry, Key: []byte(key), Value: v.Value,
 	})
-	entry := layout.MakeSlot(h.Fingerprint(), layout.ClassFor(size), at)
+	entry := layout.MakeSlot(h.Fingerprint(), class, at)
 	t := n.Tables[s]
 	if number, i, ok := n.Find(s, h, key); ok {
 		b := n.Bucket(t.T, number)

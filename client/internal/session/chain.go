@@ -20,6 +20,11 @@ const (
 	minBandwidth = 10 << 20
 )
 
+// AddressTTL is how long a read without a quorum check may use an address after it has seen that the
+// address was current. It must be well below the servers' memory reuse delay (10 s), after which an
+// outdated address may point to unrelated data.
+const AddressTTL = 2 * time.Second
+
 // TimeoutFor returns the timeout for an attempt that reads n bytes.
 func TimeoutFor(n int) time.Duration {
 	return AttemptTimeout + time.Duration(n)*time.Second/minBandwidth

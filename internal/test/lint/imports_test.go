@@ -26,7 +26,7 @@ var layers = map[string][]string{
 		"repair", "salvage",
 		"snapshot", "replica", "integrity", "session", "kv", "cache", "sweeper", "quota", "controller", "grpcapi",
 	},
-	"client": {"conn", "loccache", "writer", "session", "listing", "upload", "clienttest"},
+	"client": {"conn", "loccache", "writer", "session", "chunk", "listing", "upload", "clienttest"},
 }
 
 // utilities may be imported by any package, so they import only each other.
@@ -49,7 +49,7 @@ var allowed = map[string][]string{
 	"storage/engine": {"api/...", "storage/vlog"},
 	"storage/vlog":   {},
 
-	"storage/diskcache": nil,
+	"storage/diskcache": {"storage/layout"},
 	"storage/origin":    {"storage/layout", "storage/origin"},
 
 	"raft":              {"api/..."},

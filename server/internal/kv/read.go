@@ -117,7 +117,8 @@ func (s *Service) getResidentRange(r *replica.Replica, req *kvdv1.GetRequest) *k
 		return nil
 	}
 	return &kvdv1.GetResponse{
-		Found: true, Value: data, ChunkLength: uint32(head.ValueLen), Version: head.Version, Applied: r.MaxVisibleIndex(),
+		Found: true, Value: data, Version: head.Version, Applied: r.MaxVisibleIndex(),
+		ChunkLength: uint32(head.ValueLen), ChunkInMemory: true,
 	}
 }
 

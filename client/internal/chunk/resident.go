@@ -1,0 +1,203 @@
+package chunk
+
+import (
+	"context"
+	"slices"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// syncReadBytes limits the bytes per batch when READs complete immediately, as with shared
+	// memory, so that the data is still in the CPU's cache when it is verified.
+	syncReadBytes = 64 << 10
+	// maxBuckets limits the number of index buckets followed in one chain.
+	maxBuckets = 256
+)
+
+// lookup is the state of a part's one-sided read.
+type lookup struct {
+	table  *layout.Table
+	bucket uint32       // the next bucket to read
+	line   []byte       // the latest bucket
+	place  layout.Place // of the chunk's object
+
+	head   []byte // the object's header and key
+	sums   []byte // its block checksums; nil if pieces[0] is the whole chunk
+	pieces [3]piece
+}
+
+// A piece is a run of whole blocks that one READ fetches.
+type piece struct {
+	offset int // within the chunk
+	data   []byte
+	direct bool // data is a slice of the part's destination
+}
+
+// An attempt reads chunks from the memory of one node with one-sided READs. It leaves alone the
+// parts that it cannot find or verify.
+//
+// Locations are not cached, because a training epoch reads each sample only once.
+type attempt struct {
+	*session.Chain
+	reader *Reader
+	began  int64 // from Cluster.Nanos
+}
+
+// readable reports whether one-sided READs over s are likely to complete. s may be nil.
+func readable(s *session.Session) bool {
+	return s != nil && s.Conn != nil && !s.Ended() && !s.Stalled()
+}
+
+// newAttempt starts an attempt, which the caller must release.
+func (r *Reader) newAttempt(s *session.Session) attempt {
+	return attempt{Chain: s.NewChain(), reader: r, began: r.cluster.Nanos()}
+}
+
+// run executes the pending READs and reports whether they succeeded.
+func (a attempt) run(ctx context.Context) bool {
+	a.reader.count.bytes.Add(uint64(a.Bytes()))
+	a.Post()
+	// Extend the timeout, because other batches of the same call may be queued ahead of this one.
+	return a.Wait(ctx, layout.MaxFetchBytes)
+}
+
+// locate looks up all parts together, each in its index table. It returns those for which it found
+// a slot with a matching fingerprint.
+func (a attempt) locate(ctx context.Context, parts []*part) []*part {
+	walking := make([]*part, 0, len(parts))
+	for _, p := range parts {
+		if a.Readable(ctx, p.table.Place) >= p.table.Size() {
+			p.bucket = p.hash.HomeBucket(p.table.Buckets)
+			walking = append(walking, p)
+		}
+	}
+	found := make([]*part, 0, len(parts))
+	for depth := 0; depth == 0 || len(walking) > 0 && depth < maxBuckets; depth++ {
+		for _, p := range walking {
+			p.line = a.Add(layout.Place{Region: p.table.Place.Region, Offset: p.table.Offset(p.bucket)}, layout.BucketSize)
+		}
+		a.reader.count.bucketReads.Add(uint64(len(walking)))
+		if !a.run(ctx) {
+			return nil
+		}
+		next := walking[:0]
+		for _, p := range walking {
+			b := layout.DecodeBucket(p.line, p.table.ID, p.bucket)
+			if !b.Valid {
+				continue // the bucket is being written, or the index has moved
+			}
+			i := slices.IndexFunc(b.Slots[:], func(s layout.Slot) bool { return s != 0 && s.Fingerprint() == p.hash.Fingerprint() })
+			if i >= 0 {
+				p.place = b.Slots[i].Place()
+				if a.Readable(ctx, p.place) >= uint64(layout.StoredSize(len(p.key), p.ChunkLen)) {
+					found = append(found, p)
+				}
+			} else if bucket, ok := p.table.Next(b.Chain); ok {
+				p.bucket = bucket
+				next = append(next, p)
+			}
+		}
+		walking = next
+	}
+	return found
+}
+
+// read fetches and verifies parts that locate has found.
+func (a attempt) read(ctx context.Context, parts []*part) {
+	for len(parts) > 0 {
+		a.ResetScratch()
+		n := 0
+		for ; n < len(parts) && (!a.Session.Sync || a.Bytes() < syncReadBytes); n++ {
+			a.addReads(parts[n])
+		}
+		a.reader.count.objectReads.Add(uint64(n))
+		if !a.run(ctx) {
+			return
+		}
+		// If this process was paused since the lookup, an address may now lie inside a value,
+		// whose writer could have imitated the whole object.
+		if a.reader.cluster.Nanos()-a.began >= int64(session.AddressTTL) {
+			return
+		}
+		for _, p := range parts[:n] {
+			if p.verify(a.reader.cluster.Namespace().Seed) {
+				a.accept(p)
+			}
+		}
+		parts = parts[n:]
+	}
+}
+
+// addReads adds the READs of a part. Blocks that lie entirely within the part go straight to its
+// destination. Those at its edges go to scratch memory, because only whole blocks can be verified.
+func (a attempt) addReads(p *part) {
+	headSize := layout.ObjectSize(len(p.key), 0)
+	valueAt := func(offset int) layout.Place {
+		return layout.Place{Region: p.place.Region, Offset: p.place.Offset + uint64(headSize+offset)}
+	}
+	start, end := layout.BlockRange(p.ChunkLen, p.Offset, p.Length)
+	innerStart, innerEnd := start, end
+	if start < p.Offset {
+		innerStart += layout.BlockSize
+	}
+	if partEnd := p.Offset + p.Length; partEnd < end {
+		innerEnd = partEnd - partEnd%layout.BlockSize
+	}
+	direct := innerEnd-innerStart >= session.MinDirectRead
+	p.sums = nil
+	p.pieces = [3]piece{}
+	if !direct && end-start == p.ChunkLen {
+		object := a.Add(p.place, headSize+p.ChunkLen)
+		p.head = object[:headSize]
+		p.pieces[0].data = object[headSize:]
+		return
+	}
+	p.head = a.Add(p.place, headSize)
+	if direct {
+		inner := p.dst[innerStart-p.Offset : innerEnd-p.Offset]
+		a.AddInto(valueAt(innerStart), inner, true)
+		p.pieces[0] = piece{offset: innerStart, data: inner, direct: true}
+		p.pieces[1] = piece{offset: start, data: a.Add(valueAt(start), innerStart-start)}
+		p.pieces[2] = piece{offset: innerEnd, data: a.Add(valueAt(innerEnd), end-innerEnd)}
+	} else {
+		p.pieces[0] = piece{offset: start, data: a.Add(valueAt(start), end-start)}
+	}
+	if p.Length < p.ChunkLen {
+		p.sums = a.Add(valueAt(p.ChunkLen), layout.BlockSumsSize(p.ChunkLen))
+	}
+}
+
+// verify reports whether the bytes that were read belong to the live object of the part's chunk.
+func (p *part) verify(seed uint64) bool {
+	h, _ := layout.PeekHeader(p.head)
+	if h.State != layout.StateLive || h.ValueLen != p.ChunkLen || string(p.head[layout.HeaderSize:]) != string(p.key) {
+		return false
+	}
+	if p.sums == nil {
+		return layout.VerifyObject(p.head, p.pieces[0].data, seed, p.place)
+	}
+	for _, pc := range p.pieces {
+		if !layout.VerifyBlocks(p.sums, pc.data, pc.offset) {
+			return false
+		}
+	}
+	return layout.VerifyBlockSums(p.head, p.sums, seed, p.place)
+}
+
+// accept completes a verified part.
+func (a attempt) accept(p *part) {
+	for _, pc := range p.pieces {
+		if !pc.direct && len(pc.data) > 0 {
+			from := max(pc.offset, p.Offset)
+			copy(p.dst[from-p.Offset:], pc.data[from-pc.offset:])
+		}
+	}
+	p.tier = kvdv1.Tier_TIER_MEMORY
+	p.oneSided = true
+	p.err = nil
+	a.reader.count.oneSided.Add(1)
+	a.Session.NoteRead(p.hash.Tag(p.shard), p.Length)
+}

@@ -1,0 +1,327 @@
+package chunk
+
+import (
+	"context"
+	"io"
+	"math/bits"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// minWindow is the number of bytes that a stream reads ahead at first.
+	minWindow = 2 * layout.BlockSize
+	// largeRead is the size from which a read is parallel enough by itself. If the value is in
+	// memory, reading ahead of it would only add a copy.
+	largeRead = 4 << 20
+)
+
+// Source reads ranges of values. *Reader implements it.
+type Source interface {
+	Read(ctx context.Context, ranges []Range)
+	Parallelism() int
+}
+
+// Stream reads one value, and reads ahead while the access is sequential. It is safe for concurrent
+// use.
+//
+// Bytes that have not been read ahead go straight into the caller's buffer, so a stream works
+// without any memory of its own. The first read after a seek fetches only what it asks for. From
+// the second on, the window, which is how far the stream reads ahead, is twice the number of bytes
+// read since. It is limited by the stream's share of the Budget and by Source.Parallelism chunks.
+type Stream struct {
+	ctx      context.Context
+	source   Source
+	budget   *Budget
+	key      []byte
+	manifest *layout.Manifest
+	member   member
+	running  sync.WaitGroup // counts the prefetches in flight
+
+	mu         sync.Mutex  // held during a read
+	next       int64       // offset at which the last read ended, or -1
+	sequential int64       // bytes read sequentially, not counting the first read
+	resident   bool        // one-sided READs served the latest bytes
+	ahead      []*prefetch // consecutive; the first may start before next
+	idle       *time.Timer // drops the read-ahead
+}
+
+// A prefetch is a range within one chunk that is being read in the background.
+type prefetch struct {
+	request [1]Range // valid once done is closed
+	start   int64
+	end     int64
+	done    chan struct{}
+	cancel  context.CancelFunc
+	buf     *[]byte
+	budget  *Budget      // is charged for buf; may be nil
+	users   atomic.Int32 // the stream and the goroutine that fills buf
+}
+
+// NewStream returns a Stream for the value with the given key and manifest, which must not be
+// modified. Canceling ctx ends all read-ahead. The caller must close the Stream.
+func NewStream(ctx context.Context, source Source, budget *Budget, key []byte, m *layout.Manifest) *Stream {
+	s := &Stream{ctx: ctx, source: source, budget: budget, key: key, manifest: m, next: -1}
+	s.member.yield = s.yield
+	return s
+}
+
+// ReadAt fills p with the bytes at off, which must all be within the value. If it fails, it returns
+// the number of leading bytes that are valid. Only one of several concurrent calls takes part in
+// read-ahead.
+func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
+	if !s.mu.TryLock() {
+		rg := s.readDirect(ctx, p, off)
+		if rg.Err != nil {
+			return 0, rg.Err
+		}
+		return len(p), nil
+	}
+	defer s.mu.Unlock()
+	end := off + int64(len(p))
+	if s.seekLocked(off) {
+		s.sequential += int64(len(p))
+	}
+	s.next = end
+	readAhead := s.sequential > 0 && !(s.resident && len(p) >= largeRead)
+	n := 0
+	for n < len(p) && ctx.Err() == nil { // if ctx is done, the direct read reports that
+		pos := off + int64(n)
+		// Reads of less than a block go through the window, or each would fetch the block again.
+		if readAhead && (len(s.ahead) > 0 || len(p)-n < layout.BlockSize) {
+			s.extendLocked(pos)
+		}
+		if len(s.ahead) == 0 {
+			break
+		}
+		data, err := s.awaitLocked(ctx, pos)
+		if err != nil {
+			return n, err
+		}
+		n += copy(p[n:], data)
+		s.dropBeforeLocked(off + int64(n))
+	}
+	if n == len(p) {
+		return n, nil
+	}
+	if readAhead {
+		s.extendLocked(end)
+	}
+	rg := s.readDirect(ctx, p[n:], off+int64(n))
+	if rg.Err != nil {
+		s.resetLocked()
+		return n, rg.Err
+	}
+	s.resident = rg.OneSided
+	return len(p), nil
+}
+
+func (s *Stream) readDirect(ctx context.Context, p []byte, off int64) Range {
+	request := []Range{{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p}}
+	s.source.Read(ctx, request)
+	return request[0]
+}
+
+// WriteTo writes the value from off to its end to w, without copying the data that it has read
+// ahead. It returns the number of bytes written. In addition to the budget, it may use one chunk of
+// memory.
+func (s *Stream) WriteTo(w io.Writer, off int64) (int64, error) {
+	pos := off
+	for pos < s.manifest.Size {
+		f := s.take(pos)
+		<-f.done
+		err := f.request[0].Err
+		if err == nil {
+			data := f.request[0].Dst[pos-f.start:]
+			var n int
+			n, err = w.Write(data)
+			pos += int64(n)
+			if err == nil && n < len(data) {
+				err = io.ErrShortWrite
+			}
+		}
+		f.release()
+		if err != nil {
+			s.mu.Lock()
+			s.resetLocked()
+			s.mu.Unlock()
+			return pos - off, err
+		}
+	}
+	return pos - off, nil
+}
+
+// take opens the window fully and removes the prefetch that holds the byte at pos. The stream is not
+// locked while the caller uses it, so a writer that blocks leaves the stream idle.
+func (s *Stream) take(pos int64) *prefetch {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.seekLocked(pos)
+	s.sequential = s.manifest.Size
+	var f *prefetch
+	if len(s.ahead) > 0 {
+		f = s.ahead[0]
+		s.ahead = slices.Delete(s.ahead, 0, 1)
+	} else {
+		f = s.start(pos, s.manifest.SpanAt(pos).Length, nil)
+	}
+	s.next = f.end
+	s.extendLocked(f.end)
+	return f
+}
+
+// seekLocked prepares for a read at off and reports whether that continues the previous one.
+// Skipping forward within the window counts as continuing.
+func (s *Stream) seekLocked(off int64) bool {
+	inWindow := len(s.ahead) > 0 && s.ahead[0].start <= off && off < s.ahead[len(s.ahead)-1].end
+	if off == s.next || inWindow {
+		s.dropBeforeLocked(off)
+		return true
+	}
+	s.resetLocked()
+	return false
+}
+
+// extendLocked starts prefetches until the window that begins at pos is covered or the budget is
+// exhausted. If there are prefetches already, the first must hold the byte at pos.
+func (s *Stream) extendLocked(pos int64) {
+	end := pos
+	if len(s.ahead) > 0 {
+		end = s.ahead[len(s.ahead)-1].end
+	}
+	if len(s.ahead) == 0 && end == s.manifest.Size {
+		s.budget.leave(&s.member)
+		return
+	}
+	if s.idle == nil {
+		s.idle = time.AfterFunc(releaseAfter, s.expire)
+	}
+	s.idle.Reset(releaseAfter)
+
+	wanted := max(minWindow, 2*min(s.sequential, int64(s.budget.limit)))
+	share := int64(s.budget.share(&s.member))
+	if min(wanted, share) <= end-pos || end == s.manifest.Size {
+		return
+	}
+	limit := s.source.Parallelism()
+	for share < min(wanted, int64(limit)*layout.ChunkSize) && s.budget.evictIdle(&s.member) {
+		share = int64(s.budget.share(&s.member))
+	}
+	window := min(wanted, share)
+	for end-pos < window && end < s.manifest.Size && len(s.ahead) < limit {
+		// Half a window per prefetch lets one be consumed while the next is in flight. Ending at
+		// a block boundary keeps the next from fetching the same block.
+		span := s.manifest.SpanAt(end)
+		size := max(layout.BlockSize, 1<<(bits.Len64(uint64(window))-1)/2)
+		size = min(span.Length, size-span.Offset%layout.BlockSize)
+		for !s.budget.reserve(bufferSize(size)) {
+			if !s.budget.evictIdle(&s.member) {
+				return
+			}
+		}
+		s.ahead = append(s.ahead, s.start(end, size, s.budget))
+		end += int64(size)
+	}
+}
+
+// bufferSize returns the memory that protoalias.Buffers uses for n bytes.
+func bufferSize(n int) int { return 1 << bits.Len(uint(n-1)) }
+
+// start begins reading size bytes at off. If budget is not nil, the caller has reserved their memory
+// there.
+func (s *Stream) start(off int64, size int, budget *Budget) *prefetch {
+	ctx, cancel := context.WithCancel(s.ctx)
+	f := &prefetch{
+		start: off, end: off + int64(size), done: make(chan struct{}), cancel: cancel,
+		buf: protoalias.Buffers.Get(size), budget: budget,
+	}
+	f.request[0] = Range{Key: s.key, Manifest: s.manifest, Offset: off, Dst: *f.buf}
+	f.users.Store(2)
+	s.running.Go(func() {
+		s.source.Read(ctx, f.request[:])
+		f.release()
+		close(f.done)
+	})
+	return f
+}
+
+// release ends one use of f. The first cancels the read, and the second frees the memory.
+func (f *prefetch) release() {
+	f.cancel()
+	if f.users.Add(-1) > 0 {
+		return
+	}
+	protoalias.Buffers.Put(f.buf)
+	if f.budget != nil {
+		f.budget.release(bufferSize(int(f.end - f.start)))
+	}
+}
+
+// awaitLocked waits for the first prefetch and returns its bytes from pos on. It returns none if ctx
+// is done first.
+func (s *Stream) awaitLocked(ctx context.Context, pos int64) ([]byte, error) {
+	f := s.ahead[0]
+	select {
+	case <-f.done:
+	case <-ctx.Done():
+		return nil, nil
+	}
+	rg := &f.request[0]
+	if rg.Err != nil {
+		s.resetLocked() // the next read tries again
+		return nil, rg.Err
+	}
+	s.resident = rg.OneSided
+	return rg.Dst[pos-f.start:], nil
+}
+
+// dropBeforeLocked releases the prefetches that end at or before pos.
+func (s *Stream) dropBeforeLocked(pos int64) {
+	n := 0
+	for ; n < len(s.ahead) && s.ahead[n].end <= pos; n++ {
+		s.ahead[n].release()
+	}
+	s.ahead = slices.Delete(s.ahead, 0, n)
+}
+
+// resetLocked drops all read-ahead and closes the window.
+func (s *Stream) resetLocked() {
+	s.dropBeforeLocked(s.manifest.Size)
+	s.sequential = 0
+	if s.idle != nil {
+		s.idle.Stop()
+		s.idle = nil
+		s.budget.leave(&s.member)
+	}
+}
+
+// yield implements member.yield.
+func (s *Stream) yield() bool {
+	if !s.mu.TryLock() {
+		return false
+	}
+	defer s.mu.Unlock()
+	s.resetLocked()
+	return true
+}
+
+// expire runs when the window has not moved for releaseAfter.
+func (s *Stream) expire() {
+	if !s.yield() {
+		time.AfterFunc(releaseAfter, s.expire)
+	}
+}
+
+// Close releases the stream's memory. The caller should first cancel the contexts of any reads in
+// progress, because Close waits for them.
+func (s *Stream) Close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.resetLocked()
+	s.running.Wait()
+}

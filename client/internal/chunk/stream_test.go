@@ -1,0 +1,252 @@
+package chunk
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"math/rand/v2"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const mib = 1 << 20
+
+var streamValue = sync.OnceValue(func() []byte { return randomBytes(3, 24*mib) })
+
+// fakeSource serves streamValue after a delay and records the requests.
+type fakeSource struct {
+	t        *testing.T
+	budget   *Budget
+	manifest layout.Manifest
+
+	mu       sync.Mutex
+	oneSided bool
+	delay    time.Duration
+	err      error
+	requests []Range
+}
+
+func withSource(t *testing.T, budget int, test func(*testing.T, *fakeSource)) {
+	testutil.Bubble(t, func(t *testing.T) {
+		m := layout.Manifest{Size: int64(len(streamValue())), ChunkSize: layout.ChunkSize}
+		src := &fakeSource{t: t, budget: NewBudget(budget), manifest: m, delay: time.Microsecond}
+		t.Cleanup(func() {
+			require.Zero(t, src.budget.Used())
+			require.Zero(t, src.budget.members.Len())
+		})
+		test(t, src)
+	})
+}
+
+func (f *fakeSource) Parallelism() int { return minRequests }
+
+func (f *fakeSource) Read(ctx context.Context, ranges []Range) {
+	rg := &ranges[0]
+	f.mu.Lock()
+	f.requests = append(f.requests, *rg)
+	rg.OneSided = f.oneSided
+	rg.Err = f.err
+	delay := f.delay
+	f.mu.Unlock()
+	assert.LessOrEqual(f.t, f.budget.Used(), f.budget.limit)
+	select {
+	case <-time.After(delay):
+		copy(rg.Dst, streamValue()[rg.Offset:])
+	case <-ctx.Done():
+		rg.Err = ctx.Err()
+	}
+}
+
+// set changes the source's behavior.
+func (f *fakeSource) set(change func()) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	change()
+}
+
+// fetched returns the number of bytes requested so far.
+func (f *fakeSource) fetched() (n int) {
+	synctest.Wait()
+	for _, rg := range f.requests {
+		n += len(rg.Dst)
+	}
+	return n
+}
+
+func (f *fakeSource) open() *Stream {
+	s := NewStream(f.t.Context(), f, f.budget, nil, &f.manifest)
+	f.t.Cleanup(s.Close)
+	return s
+}
+
+// scan reads [from, to) in steps of the given size and checks the data.
+func (f *fakeSource) scan(s *Stream, from, to, step int) {
+	p := make([]byte, step)
+	for off := from; off < to; off += step {
+		p = p[:min(step, to-off)]
+		n, err := s.ReadAt(f.t.Context(), p, int64(off))
+		assert.NoError(f.t, err)
+		assert.True(f.t, bytes.Equal(streamValue()[off:][:len(p)], p[:n]), "wrong data at %d", off)
+	}
+}
+
+func TestRandomReadsAreExact(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+		s := src.open()
+		for _, off := range []int{0, 5 * mib, mib, mib + 4096} {
+			src.scan(s, off, off+2048, 2048)
+		}
+		require.Equal(t, 4*2048, src.fetched())
+		require.Zero(t, src.budget.Used())
+	})
+}
+
+func TestWindowGrows(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+		s := src.open()
+		pos := 0
+		for end := 16 << 10; end <= 2*mib; end *= 2 {
+			src.scan(s, pos, end, 4096)
+			pos = end
+			require.GreaterOrEqual(t, src.fetched(), 2*end)
+			require.LessOrEqual(t, src.fetched(), 4*end+2*minWindow)
+		}
+		src.scan(s, pos, len(streamValue()), 4096)
+		require.Equal(t, len(streamValue()), src.fetched(), "every byte is fetched once")
+		for _, rg := range src.requests {
+			if rg.Offset > 4096 {
+				require.Zero(t, src.manifest.SpanAt(rg.Offset).Offset%layout.BlockSize, "no block is fetched twice")
+			}
+		}
+		require.Zero(t, src.budget.Used())
+	})
+}
+
+func TestLargeReadsBypassWindowIfResident(t *testing.T) {
+	for _, resident := range []bool{false, true} {
+		withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+			src.oneSided = resident
+			src.scan(src.open(), 0, 3*largeRead, largeRead)
+			require.Equal(t, resident, src.fetched() == 3*largeRead)
+			require.Equal(t, resident, len(src.requests) == 3)
+		})
+	}
+}
+
+func TestStreamsShareBudget(t *testing.T) {
+	withSource(t, 4*mib, func(t *testing.T, src *fakeSource) {
+		var streams []*Stream
+		for range 8 {
+			streams = append(streams, src.open())
+		}
+		const step = 64 << 10
+		for off := 0; off < 2*mib; off += step {
+			for _, s := range streams {
+				src.scan(s, off, off+step, step)
+			}
+		}
+		for _, s := range streams {
+			require.NotEmpty(t, s.ahead)
+		}
+		require.LessOrEqual(t, src.fetched(), 8*2*mib+4*mib, "no read-ahead is discarded")
+	})
+}
+
+func TestIdleStreamsReturnMemory(t *testing.T) {
+	withSource(t, 2*mib, func(t *testing.T, src *fakeSource) {
+		first, second := src.open(), src.open()
+		src.scan(first, 0, 4*mib, 64<<10)
+		time.Sleep(releaseAfter / 2)
+		require.Greater(t, src.budget.Used(), mib/2, "a pause alone costs nothing")
+
+		src.scan(second, 0, 4*mib, 64<<10)
+		require.Empty(t, first.ahead)
+		require.NotEmpty(t, second.ahead)
+		time.Sleep(releaseAfter + 1)
+		require.Zero(t, src.budget.Used())
+		src.scan(first, 4*mib, 5*mib, 64<<10)
+	})
+}
+
+type writerFunc func([]byte) (int, error)
+
+func (f writerFunc) Write(p []byte) (int, error) { return f(p) }
+
+func TestWriteTo(t *testing.T) {
+	for _, budget := range []int{1, 32 * mib} {
+		withSource(t, budget, func(t *testing.T, src *fakeSource) {
+			var out bytes.Buffer
+			n, err := src.open().WriteTo(writerFunc(func(p []byte) (int, error) {
+				if out.Len() == 0 {
+					time.Sleep(releaseAfter + 1)
+					require.Zero(t, src.budget.Used(), "a blocked writer keeps no read-ahead")
+				}
+				return out.Write(p)
+			}), 7)
+			require.NoError(t, err)
+			require.EqualValues(t, out.Len(), n)
+			require.True(t, bytes.Equal(streamValue()[7:], out.Bytes()))
+
+			n, err = src.open().WriteTo(writerFunc(func([]byte) (int, error) { return 1, nil }), 0)
+			require.ErrorIs(t, err, io.ErrShortWrite)
+			require.EqualValues(t, 1, n)
+		})
+	}
+}
+
+func TestStreamSurvivesFailures(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+		s, p := src.open(), make([]byte, 8*mib)
+		src.scan(s, 0, mib, 4096)
+		synctest.Wait()
+		broken := errors.New("broken")
+		src.set(func() { src.err = broken })
+		n, err := s.ReadAt(t.Context(), p, mib)
+		require.ErrorIs(t, err, broken)
+		require.Positive(t, n)
+		require.True(t, bytes.Equal(streamValue()[mib:][:n], p[:n]))
+
+		src.set(func() { src.err = nil })
+		src.scan(s, mib, 2*mib, 4096)
+		synctest.Wait()
+		src.set(func() { src.delay = time.Hour })
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err = s.ReadAt(ctx, p, 2*mib)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+
+		src.set(func() { src.delay = 0 })
+		src.scan(s, 2*mib, 3*mib, 4096)
+	})
+}
+
+func TestConcurrentStreams(t *testing.T) {
+	seed := testutil.Seed(t)
+	withSource(t, mib, func(t *testing.T, src *fakeSource) {
+		streams := []*Stream{src.open(), src.open(), src.open()}
+		var wg sync.WaitGroup
+		for worker := range uint64(6) {
+			wg.Go(func() {
+				rng := rand.New(rand.NewPCG(seed, worker))
+				off := 0
+				for range 40 {
+					off = []int{off, off + rng.IntN(block), rng.IntN(20 * mib)}[rng.IntN(3)] % (20 * mib)
+					n := 1 + rng.IntN(mib/2)
+					src.scan(streams[worker%3], off, off+n, 1000+rng.IntN(n))
+					off += n
+					time.Sleep(time.Duration(rng.IntN(3)) * yieldAfter)
+				}
+			})
+		}
+		wg.Wait()
+	})
+}
