@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta, timezone
 
 import fsspec
 import pytest
@@ -51,12 +52,23 @@ class TestFileSystem(Fixtures):
 
     def test_change_detection(self, fs, fs_path):
         fs.pipe(fs_path, b"old")
-        with pytest.raises(NotImplementedError, match="ukey"):
-            fs.modified(fs_path)
-        before = fs.ukey(fs_path)
-        assert fs.ukey(fs_path) == before
+        ukey, checksum = fs.ukey(fs_path), fs.checksum(fs_path)
+        assert abs(datetime.now(timezone.utc) - fs.modified(fs_path)) < timedelta(minutes=5)
+        assert fs.ls(fs_path, detail=True) == [fs.info(fs_path)]
+        assert fs.ukey(fs_path) == ukey
         fs.pipe(fs_path, b"new")
-        assert fs.ukey(fs_path) != before
+        assert fs.ukey(fs_path) != ukey
+        assert fs.checksum(fs_path) != checksum
+
+    def test_attributes(self, fs, fs_path):
+        fs.pipe(f"{fs_path}/a", b"", ContentType="text/csv", Metadata={"rows": "0"})
+        assert fs.info(f"{fs_path}/a")["ContentType"] == "text/csv"
+        assert fs.metadata(f"{fs_path}/a") == {"rows": "0"}
+        assert fs.getxattr(f"{fs_path}/a", "rows") == "0"
+        assert fs.ls(fs_path, detail=True)[0]["mtime"] == fs.modified(f"{fs_path}/a")
+        assert fs.checksum(fs_path)
+        with pytest.raises(IsADirectoryError):
+            fs.modified(fs_path)
 
     @pytest.mark.parametrize("mode", ["wb", "xb", "ab", "w"])
     def test_ttl(self, fs, fs_path, client, key, mode):

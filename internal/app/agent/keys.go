@@ -4,6 +4,7 @@ package agent
 
 import (
 	"encoding/binary"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"time"
@@ -59,9 +60,10 @@ func (q *request) writeOptions() ([]client.WriteOption, error) {
 	var args struct {
 		TTL       time.Duration
 		IfVersion *uint64 `json:"if_version"`
+		attributes
 	}
 	err := q.decodeArgs(&args)
-	opts := []client.WriteOption{client.TTL(args.TTL)}
+	opts := []client.WriteOption{client.TTL(args.TTL), client.ContentType(args.ContentType), client.Metadata(args.Metadata)}
 	if args.IfVersion != nil {
 		opts = append(opts, client.IfVersion(*args.IfVersion))
 	}
@@ -113,7 +115,7 @@ func (c *conn) list() error {
 		if err != nil {
 			return err
 		}
-		c.resp.appendItem(item)
+		c.resp.appendItem(item, nil)
 	}
 	return nil
 }
@@ -128,19 +130,41 @@ func (c *conn) stat() error {
 	return nil
 }
 
-func (r *response) appendInfo(key []byte, info client.Info) {
-	r.appendItem(client.Item{Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires})
+// attributes is the JSON form of a value's optional attributes.
+type attributes struct {
+	ContentType string            `json:"content_type,omitempty"`
+	Metadata    map[string]string `json:"metadata,omitzero"`
 }
 
-// appendItem appends item to the response in the encoding of the Python class kvd.Info.
-func (r *response) appendItem(item client.Item) {
-	var expiresMS, isPrefix uint64
-	if !item.Expires.IsZero() {
-		expiresMS = uint64(item.Expires.UnixMilli())
+func (r *response) appendInfo(key []byte, info client.Info) {
+	var encoded []byte
+	if info.ContentType != "" || info.Metadata != nil {
+		encoded, _ = json.Marshal(attributes{info.ContentType, info.Metadata}) // strings always encode
 	}
+	r.appendItem(client.Item{
+		Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires, ModTime: info.ModTime, ETag: info.ETag,
+	}, encoded)
+}
+
+// appendItem appends item to the response in the encoding of the Python class kvd.Info. Its
+// attributes are JSON, or empty if there are none.
+func (r *response) appendItem(item client.Item, attributes []byte) {
+	var isPrefix uint64
 	if item.IsPrefix {
 		isPrefix = 1
 	}
-	r.append(uint64(len(item.Key)), uint64(len(item.Pin)), uint64(item.Size), item.Version, expiresMS, isPrefix)
-	r.buf = append(append(r.buf, item.Key...), item.Pin...)
+	r.append(uint64(len(item.Key)), uint64(len(item.Pin)), uint64(len(item.ETag)), uint64(len(attributes)))
+	r.append(uint64(item.Size), item.Version, isPrefix, unixMillis(item.Expires), unixMillis(item.ModTime))
+	r.buf = append(r.buf, item.Key...)
+	r.buf = append(r.buf, item.Pin...)
+	r.buf = append(r.buf, item.ETag...)
+	r.buf = append(r.buf, attributes...)
+}
+
+// unixMillis returns the bits of a signed number of milliseconds, which is 0 for the zero time.
+func unixMillis(t time.Time) uint64 {
+	if t.IsZero() {
+		return 0
+	}
+	return uint64(t.UnixMilli())
 }

@@ -211,6 +211,8 @@ class Client:
         ttl: Duration | None = None,
         if_absent: bool = False,
         if_version: int | None = None,
+        content_type: str | None = None,
+        metadata: Mapping[str, str] | None = None,
     ) -> int:
         """Store `value` durably and return its version.
 
@@ -220,12 +222,15 @@ class Client:
             ttl: Seconds until the value expires. The default is that of the namespace.
             if_absent: Write only if the key does not exist.
             if_version: Write only if the key has this version.
+            content_type: A media type to store with the value, such as "image/jpeg".
+            metadata: Names and values to store with the value, up to 2 KiB in total. Nothing is
+                kept from the key's previous value.
 
         Raises:
             ConflictError: The condition failed.
             OutcomeUnknownError: The write may have been applied. Other kvd errors mean it was not.
         """
-        options = write_options(ttl, if_absent, if_version)
+        options = write_options(ttl, if_absent, if_version, content_type, metadata)
         (result,) = self._put([(encode_key(key), encode_value(value))], options)
         return _unwrap(result)
 
@@ -322,6 +327,8 @@ class Client:
         *,
         ttl: Duration | None = None,
         if_version: int | None = None,
+        content_type: str | None = None,
+        metadata: Mapping[str, str] | None = None,
     ) -> Writer: ...
     def open(
         self,
@@ -331,18 +338,22 @@ class Client:
         consistency: Consistency | None = None,
         ttl: Duration | None = None,
         if_version: int | None = None,
+        content_type: str | None = None,
+        metadata: Mapping[str, str] | None = None,
     ) -> Reader | Writer:
         """Open `key` as a binary file, to stream a value of any size in bounded memory.
 
         Mode "rb" reads the current version. "wb" replaces the value atomically when the file is
-        closed, and "xb" does so only if the key does not exist.
+        closed, and "xb" does so only if the key does not exist. The options of a write are
+        those of `put`.
         """
         if mode in ("wb", "xb"):
-            return Writer(self._pool, encode_key(key), write_options(ttl, mode == "xb", if_version))
+            options = write_options(ttl, mode == "xb", if_version, content_type, metadata)
+            return Writer(self._pool, encode_key(key), options)
         if mode != "rb":
             raise InvalidError(f"mode must be 'rb', 'wb' or 'xb', not {mode!r}")
-        if ttl is not None or if_version is not None:
-            raise InvalidError("ttl and if_version apply only to writes")
+        if (ttl, if_version, content_type, metadata) != (None, None, None, None):
+            raise InvalidError("ttl, if_version, content_type and metadata apply only to writes")
         return Reader(self._pool, encode_key(key), self._level(consistency))
 
     def stats(self) -> Stats:

@@ -18,7 +18,7 @@ from fsspec.spec import AbstractBufferedFile
 from ._client import Client
 from ._errors import ConflictError, InvalidError, NotFoundError
 from ._files import Reader, Writer
-from ._types import Duration, encode_key, write_options
+from ._types import encode_key
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -85,15 +85,14 @@ class WriteFile(Writer):
         client: Client,
         key: str,
         autocommit: bool,
-        ttl: Duration | None,
-        if_version: int | None,
+        options: dict[str, Any],
     ) -> None:
-        super().__init__(client._pool, encode_key(key), write_options(ttl, if_version=if_version))
+        super().__init__(client._pool, encode_key(key), options)
         self.fs = fs
         self.path = f"{client.namespace}/{key}"
         self.full_name = fs.unstrip_protocol(self.path)
         self.autocommit = autocommit
-        self._exclusive = if_version == 0
+        self._exclusive = options["if_version"] == 0
         # Refer to the connection from outside the file. If both were garbage in one reference
         # cycle, the collector would close the connection before __del__ could commit.
         weakref.finalize(self, id, self._connection).atexit = False
@@ -170,15 +169,16 @@ class CompressedFile(io.BufferedIOBase):
 
 
 def open_for_append(
-    fs: AbstractFileSystem, client: Client, key: str, autocommit: bool, ttl: Duration | None
+    fs: AbstractFileSystem, client: Client, key: str, autocommit: bool, options: dict[str, Any]
 ) -> WriteFile:
     """Open a file for appending. Its commit fails if the key has changed in the meantime."""
     try:
         current = client.open(key)
     except NotFoundError:
-        return WriteFile(fs, client, key, autocommit, ttl, if_version=0)
+        return WriteFile(fs, client, key, autocommit, {**options, "if_version": 0})
     with current:
-        file = WriteFile(fs, client, key, autocommit, ttl, if_version=current.info.version)
+        options = {**options, "if_version": current.info.version}
+        file = WriteFile(fs, client, key, autocommit, options)
         try:
             shutil.copyfileobj(current, file, COPY_BLOCK)
         except BaseException:

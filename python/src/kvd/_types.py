@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import operator
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any, Literal
@@ -22,7 +23,7 @@ Consistency = Literal["linearizable", "session", "stale"]
 Transport = Literal["auto", "shm", "verbs", "tcp", "grpc"]
 
 _LEVELS = {"linearizable": 1, "session": 2, "stale": 3}
-_ITEM = struct.Struct("6Q")
+_ITEM = struct.Struct("7Q2q")
 
 
 @dataclass(slots=True)
@@ -40,6 +41,14 @@ class Info:
     """Whether `key` is a common prefix in a listing with a delimiter."""
     pin: bytes = field(repr=False)
     """Opaque data from a cache namespace listing. Lets datasets skip the metadata lookup."""
+    modified: datetime | None = None
+    """When the value was written. In a cache namespace, this is the origin's time."""
+    etag: str = ""
+    """An opaque tag that changes whenever the contents do. It survives a rename and a restore."""
+    content_type: str | None = None
+    """As given when the value was written. Listings do not report it."""
+    metadata: dict[str, str] | None = None
+    """As given when the value was written. Listings do not report it."""
 
 
 @dataclass(frozen=True)
@@ -119,8 +128,19 @@ def encode_duration(name: str, duration: Duration) -> int:
 
 
 def write_options(
-    ttl: Duration | None = None, if_absent: bool = False, if_version: int | None = None
+    ttl: Duration | None = None,
+    if_absent: bool = False,
+    if_version: int | None = None,
+    content_type: str | None = None,
+    metadata: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
+    if content_type is not None:
+        _check_text("content_type", content_type)
+    if metadata is not None:
+        metadata = dict(metadata)
+        for name, value in metadata.items():
+            _check_text("a metadata name", name)
+            _check_text(f"metadata {name!r}", value)
     if if_version is not None:
         if if_absent:
             raise InvalidError("if_absent and if_version are mutually exclusive")
@@ -129,18 +149,54 @@ def write_options(
     return {
         "ttl": 0 if ttl is None else encode_duration("ttl", ttl),
         "if_version": 0 if if_absent else if_version,
+        "content_type": content_type,
+        "metadata": metadata,
     }
+
+
+def _check_text(name: str, text: object) -> None:
+    """Reject what JSON would silently convert. The agent checks the other limits."""
+    if not isinstance(text, str):
+        raise TypeError(f"{name} must be str, not {type(text).__name__}")
+    try:
+        text.encode()
+    except UnicodeError:
+        raise InvalidError(f"{name} must be valid UTF-8, not {text!r}") from None
 
 
 def decode_items(body: bytes) -> Iterator[Info]:
     end = 0
     while end < len(body):
-        key_size, pin_size, size, version, expires_ms, is_prefix = _ITEM.unpack_from(body, end)
-        start = end + _ITEM.size
-        end = start + key_size + pin_size
-        key, pin = body[start : start + key_size], body[start + key_size : end]
-        expires = datetime.fromtimestamp(expires_ms / 1000, timezone.utc) if expires_ms else None
-        yield Info(decode_key(key), size, version, expires, bool(is_prefix), pin)
+        key_size, pin_size, etag_size, json_size, size, version, is_prefix, expires, modified = (
+            _ITEM.unpack_from(body, end)
+        )
+        key_start = end + _ITEM.size
+        pin_start = key_start + key_size
+        etag_start = pin_start + pin_size
+        json_start = etag_start + etag_size
+        end = json_start + json_size
+        info = Info(
+            decode_key(body[key_start:pin_start]),
+            size,
+            version,
+            _decode_time(expires),
+            bool(is_prefix),
+            body[pin_start:etag_start],
+            _decode_time(modified),
+            body[etag_start:json_start].decode(),
+        )
+        if json_size:
+            attributes = json.loads(body[json_start:end])
+            info.content_type = attributes.get("content_type")
+            info.metadata = attributes.get("metadata")
+        yield info
+
+
+def _decode_time(unix_ms: int) -> datetime | None:
+    try:
+        return datetime.fromtimestamp(unix_ms / 1000, timezone.utc) if unix_ms else None
+    except ValueError:  # outside the years 1 to 9999
+        return None
 
 
 def require_positive(**arguments: int) -> None:

@@ -10,7 +10,8 @@ import os
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, NoReturn, TypeVar
+from datetime import datetime, timezone
+from typing import Any, TypeVar
 
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
@@ -19,7 +20,7 @@ from fsspec.core import get_compression
 from ._client import Client
 from ._errors import Error, InvalidError, NotFoundError, UnknownNamespaceError
 from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, WriteFile, open_for_append
-from ._types import Duration, Info
+from ._types import Info, write_options
 
 __all__ = ["KvdFileSystem"]
 
@@ -114,14 +115,35 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                     raise
         return _directory(path)
 
-    def modified(self, path: str) -> NoReturn:
-        # Do not derive a modification time from the version. Versions of different keys are not
-        # comparable, so a job that resumes from its newest checkpoint could choose the wrong one.
-        self.info(path)
-        raise NotImplementedError(
-            f"cannot get the modification time of {path!r}: kvd does not record it; "
-            "use ukey() to detect changes, and order checkpoints by name"
-        )
+    def modified(self, path: str, **_: Any) -> datetime:
+        """Return when the file was written, in UTC. In a cache namespace, the origin's time."""
+        return self._stat(path).modified or datetime.fromtimestamp(0, timezone.utc)
+
+    def ukey(self, path: str) -> str:
+        """Return a string that changes whenever the file's contents do."""
+        return str(self.info(path).get("ETag", "")).strip('"') or str(super().ukey(path))
+
+    def checksum(self, path: str, **_: Any) -> int:
+        """Return `ukey` as a number."""
+        return int(self.ukey(path).partition("-")[0], 16)
+
+    def metadata(self, path: str, **_: Any) -> dict[str, str]:
+        """Return the user metadata of a file. Pass `Metadata` to `open` or `pipe` to set it."""
+        return self._stat(path).metadata or {}
+
+    def getxattr(self, path: str, attr_name: str, **_: Any) -> str | None:
+        """Return one value of the file's `metadata`, or None."""
+        return self.metadata(path).get(attr_name)
+
+    def _stat(self, path: str) -> Info:
+        try:
+            with self._resolve(path) as (client, key):
+                if key:
+                    return client.stat(key)
+        except FileNotFoundError:
+            if not self.isdir(path):
+                raise
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
 
     # These methods are overridden because the base class returns False after any error, so a job
     # that cannot reach the cluster would conclude that it has no checkpoint.
@@ -273,9 +295,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         autocommit: bool = True,
         cache_options: Any = None,
         cache_type: str | None = None,
-        ttl: Duration | None = None,
         if_version: int | None = None,
-        **_: Any,
+        **options: Any,
     ) -> ReadFile | WriteFile:
         if if_version is not None and mode != "wb":
             raise InvalidError(f"if_version requires mode 'wb', not {mode!r}")
@@ -293,13 +314,14 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                     cache_type=cache_type,
                     cache_options=None if cache_type == "none" else cache_options,
                 )
+            write = _write_options(0 if mode == "xb" else if_version, options)
             if mode == "ab":
-                return open_for_append(self, client, key, autocommit, ttl)
+                return open_for_append(self, client, key, autocommit, write)
             if mode not in ("wb", "xb"):
                 raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
             if mode == "xb" and self.isfile(path):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-            return WriteFile(self, client, key, autocommit, ttl, 0 if mode == "xb" else if_version)
+            return WriteFile(self, client, key, autocommit, write)
 
     def cat_file(
         self, path: str, start: int | None = None, end: int | None = None, **_: Any
@@ -547,7 +569,28 @@ def _details(client: Client, info: Info) -> Details:
     name = f"{client.namespace}/{info.key}"
     if info.is_prefix:
         return _directory(name.rstrip("/"))
-    return {"name": name, "type": "file", "size": info.size, "version": info.version}
+    details = {
+        "name": name,
+        "type": "file",
+        "size": info.size,
+        "version": info.version,
+        "mtime": info.modified,  # fsspec's name, which PyArrow uses; the others are those of s3fs
+        "LastModified": info.modified,
+        "ETag": f'"{info.etag}"',
+    }
+    if info.content_type:
+        details["ContentType"] = info.content_type
+    return details
+
+
+def _write_options(if_version: int | None, options: dict[str, Any]) -> dict[str, Any]:
+    """Pick the options of a write, by the names of either `kvd.Client` or s3fs."""
+    return write_options(
+        ttl=options.get("ttl"),
+        if_version=if_version,
+        content_type=options.get("content_type", options.get("ContentType")),
+        metadata=options.get("metadata", options.get("Metadata")),
+    )
 
 
 def _directory(name: str) -> Details:
