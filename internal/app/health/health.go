@@ -65,6 +65,7 @@ const (
 	MoveStuck           Code = "move_stuck"
 	ReplicaInactive     Code = "replica_inactive"
 	ReplicaLagging      Code = "replica_lagging"
+	TooFewShards        Code = "too_few_shards"
 )
 
 // Reason describes one condition that contributes to the verdict.

@@ -470,6 +470,18 @@ func TestCheck(t *testing.T) {
 	}
 }
 
+func TestTooFewShards(t *testing.T) {
+	s := healthyCluster()
+	s.join(4)
+	require.Empty(t, Check(s.ClusterReport, Limits{}).Reasons)
+	s.join(5)
+	r := Check(s.ClusterReport, Limits{})
+	require.Equal(t, Healthy, r.Verdict)
+	require.Len(t, r.Reasons, 1)
+	require.Equal(t, TooFewShards, r.Reasons[0].Code)
+	require.Contains(t, r.Reasons[0].Text, "--shards 20")
+}
+
 func TestLimitsAndCounts(t *testing.T) {
 	s := healthyCluster()
 	s.progress(1, 2).Match = 50_000 - 600

@@ -45,6 +45,7 @@ func (c *checker) checkShards() {
 		}
 	}
 	c.reportLagging(behind)
+	c.checkShardCount()
 	if wanted > replication && replication > 0 {
 		level := Degraded
 		if c.report.Nodes == 1 {
@@ -53,6 +54,19 @@ func (c *checker) checkShards() {
 		c.add(level, UnderReplicated, nil, fmt.Sprintf(
 			"the active nodes can hold only %d of the configured %d replicas per shard; add nodes with kvd start --join", replication, wanted))
 	}
+}
+
+// checkShardCount reports a cluster in which some nodes cannot lead any shard. Only leaders keep
+// large replicated values in memory.
+func (c *checker) checkShardCount() {
+	nodes, shards := c.report.Nodes, c.report.Shards
+	if shards == 0 || shards >= nodes {
+		return
+	}
+	c.add(Info, TooFewShards, nil, fmt.Sprintf(
+		"the cluster has more nodes (%d) than shards (%d), so some nodes lead no shard and serve no large replicated values; "+
+			"cache namespaces are not affected; to use all nodes, restore a backup into a new cluster started with --shards %d",
+		nodes, shards, 4*nodes))
 }
 
 // outageImpact returns the severity and effect of a group's outage. Data remains available without
