@@ -85,7 +85,7 @@ type Node struct {
 	Refuse      int              // number of handshakes to reject
 	Refusal     map[string]error // handshake errors by transport
 	GRPCOnly    bool             // serves no one-sided transport
-	Hidden      bool             // advertises its data region only on request, as if newly added
+	Hidden      bool             // describes its data region only to a read that needs it, as if newly added
 	Addr        string
 	NoPush      bool // sends no topology updates
 	NoSessions  bool // rejects new sessions

@@ -83,7 +83,10 @@ func (n *Node) Regions(_ context.Context, req *kvdv1.RegionsRequest) (*kvdv1.Reg
 	defer n.Cluster.Mu.Unlock()
 	resp := &kvdv1.RegionsResponse{}
 	for id, m := range [][]byte{n.control, n.Region} {
-		if len(req.GetRegions()) == 0 && (id == 0 || !n.Hidden) || slices.Contains(req.GetRegions(), uint32(id)) {
+		all := len(req.GetRegions()) == 0
+		connecting := slices.Contains(req.GetRegions(), 0) // asks for the control region
+		hidden := id != 0 && n.Hidden && (all || connecting)
+		if !hidden && (all || slices.Contains(req.GetRegions(), uint32(id))) {
 			resp.Regions = append(resp.Regions, &kvdv1.Region{Id: uint32(id), Length: uint64(len(m))})
 		}
 	}

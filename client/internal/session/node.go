@@ -244,7 +244,7 @@ func (n *Node) replace(lifetime context.Context, s *Session, err error) (*Sessio
 	// A READ of a memory region that the node has deregistered ends the session although the
 	// transport is healthy. The error does not always show that cause, because verbs reports a lost
 	// connection.
-	if why := classifyPath(err); why != pathLost || !s.hasReleasedRegion(ctx) {
+	if why := classifyPath(err); why != pathLost || !s.regions.anyReleased(ctx) {
 		next.undo = []pathUndo{{s.Via - 1, s.boot.failed(s.Via-1, why, err.Error())}}
 	}
 	if next.prepare(ctx, len(n.c.transports)) != nil {

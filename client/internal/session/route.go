@@ -230,7 +230,7 @@ func (c *Cluster) RefreshTableAsync(sh *Shard, s *Session) <-chan singleflight.R
 	})
 }
 
-// LoadRegion fetches a memory region's descriptor and adds it to the session.
+// LoadRegion makes a memory region readable in a session that has a connection.
 func (c *Cluster) LoadRegion(ctx context.Context, s *Session, region uint32) {
 	select {
 	case <-ctx.Done():
@@ -241,7 +241,7 @@ func (c *Cluster) LoadRegion(ctx context.Context, s *Session, region uint32) {
 // loadRegionAsync is like LoadRegion but does not wait.
 func (c *Cluster) loadRegionAsync(s *Session, region uint32) <-chan singleflight.Result {
 	return c.once(fmt.Sprintf("region %d %d", s.serial, region), func(ctx context.Context) error {
-		return s.fetchRegions(ctx, []uint32{region})
+		return s.regions.load(ctx, region)
 	})
 }
 

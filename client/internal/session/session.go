@@ -44,11 +44,8 @@ type Session struct {
 	skipped []skippedTransport
 	undo    []pathUndo // transport health to restore if the node itself is down
 
-	replicas []Replica                // indexed by shard ID; element 0 is unused
-	regions  atomic.Pointer[[]uint64] // lengths by region ID; zero if unknown
-	regionMu sync.Mutex               // serializes updates to regions
-	// missing maps a region ID to the last time that the node failed to return its descriptor.
-	missing sync.Map
+	replicas []Replica  // indexed by shard ID; element 0 is unused
+	regions  *regionSet // nil if Conn is nil
 
 	reads      *readLog
 	ChunkTable atomic.Pointer[kvdv1.IndexTable] // index of cached chunks; nil if unknown
@@ -362,8 +359,8 @@ func (s *Session) describeChoice() string {
 	}
 }
 
-// handshake connects with transport i and fetches the descriptors of the node's memory regions. It
-// uses at most half of the remaining time so that the next transport can still be tried.
+// handshake connects with transport i and makes the node's control records readable. It uses
+// at most half of the remaining time so that the next transport can still be tried.
 func (s *Session) handshake(ctx context.Context, i int) error {
 	if deadline, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
@@ -374,12 +371,16 @@ func (s *Session) handshake(ctx context.Context, i int) error {
 	if err != nil {
 		return err
 	}
-	s.Conn, s.Via = c, i+1
-	if err := s.fetchRegions(ctx, nil); err != nil {
-		s.Conn, s.Via = nil, ViaGRPC
-		s.regions.Store(nil)
+	describe := func(ctx context.Context, ids []uint32) ([]*kvdv1.Region, error) {
+		return s.describeRegions(ctx, s.c.transports[i].name, ids)
+	}
+	regions := newRegionSet(c, describe, s.c.steady.Nanos)
+	if err := regions.load(ctx, uint32(rdma.ControlRegion)); err != nil {
 		return errors.Join(err, c.Close())
 	}
+	s.Conn = c
+	s.Via = i + 1
+	s.regions = regions
 	s.Sync = c.Synchronous()
 	s.Query, _ = c.(rdma.Querier)
 	return nil
@@ -402,78 +403,6 @@ func (s *Session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 		return nil, conn.FromRPC(s.remote.Addr, err)
 	}
 	return dial.Connect(ctx, resp.GetAnswer())
-}
-
-// fetchRegions adds the given regions to the connection, or all regions if ids is empty.
-func (s *Session) fetchRegions(ctx context.Context, ids []uint32) error {
-	resp, err := s.remote.Access.Regions(ctx, &kvdv1.RegionsRequest{
-		SessionId: s.id, Transport: s.c.transportNames[s.Via], Regions: ids,
-	})
-	if err != nil {
-		return conn.FromRPC(s.remote.Addr, err)
-	}
-	s.regionMu.Lock()
-	defer s.regionMu.Unlock()
-	var lengths []uint64
-	if old := s.regions.Load(); old != nil {
-		lengths = slices.Clone(*old)
-	}
-	for _, r := range resp.GetRegions() {
-		if r.GetId() > layout.MaxRegion {
-			continue // index slots cannot refer to this region ID
-		}
-		if err := s.Conn.AddRegion(rdma.RegionID(r.GetId()), r.GetLength(), r.GetAttr()); err != nil {
-			return fmt.Errorf("add memory region of node at %s: region %d: %w", s.remote.Addr, r.GetId(), err)
-		}
-		for len(lengths) <= int(r.GetId()) {
-			lengths = append(lengths, 0)
-		}
-		lengths[r.GetId()] = r.GetLength()
-	}
-	s.regions.Store(&lengths)
-	now := s.c.steady.Nanos()
-	for _, id := range ids {
-		if int(id) >= len(lengths) || lengths[id] == 0 {
-			s.missing.Store(id, now)
-		} else {
-			s.missing.Delete(id)
-		}
-	}
-	return nil
-}
-
-// hasReleasedRegion reports whether the node has deregistered a memory region that this session has
-// a descriptor for.
-func (s *Session) hasReleasedRegion(ctx context.Context) bool {
-	lengths := slices.Clone(*s.regions.Load())
-	resp, err := s.remote.Access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: s.id, Transport: s.c.transportNames[s.Via]})
-	for _, r := range resp.GetRegions() {
-		if int(r.GetId()) < len(lengths) {
-			lengths[r.GetId()] = 0
-		}
-	}
-	return err == nil && slices.ContainsFunc(lengths, func(n uint64) bool { return n > 0 })
-}
-
-// regionRetryInterval rate-limits requests for a memory region that the node omitted from its last
-// Regions response.
-const regionRetryInterval = 200 * time.Millisecond
-
-// RegionUnavailable reports whether the node recently omitted the memory region from a Regions
-// response, which happens if the region's registration is in progress or has failed.
-func (s *Session) RegionUnavailable(region uint32) bool {
-	at, ok := s.missing.Load(region)
-	return ok && s.c.steady.Nanos()-at.(int64) < int64(regionRetryInterval)
-}
-
-// BytesAt returns the number of bytes from offset to the end of the region, or zero if the region
-// is unknown.
-func (s *Session) BytesAt(region uint32, offset uint64) uint64 {
-	p := s.regions.Load()
-	if p == nil || int(region) >= len(*p) || (*p)[region] <= offset {
-		return 0
-	}
-	return (*p)[region] - offset
 }
 
 // FetchRoutes fetches and applies the routes of the given shards, or of all shards if none is
