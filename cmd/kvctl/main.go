@@ -141,7 +141,7 @@ Exit codes:
   6   permission denied or wrong cluster
   7   outcome unknown: the write may have been applied
   8   out of memory, disk space or queue capacity
-  9   doctor found problems
+  9   doctor or bench found problems
   10  cluster is degraded`,
 		Example: `  kvctl put greeting hello
   kvctl get greeting
@@ -189,7 +189,7 @@ Exit codes:
 	complete("output", "table", "json")
 	root.AddCommand(newWarm(s), newRefresh(s), newEvict(s))
 	root.AddCommand(newGet(s), newPut(s), newDel(s), newLs(s), newStat(s), newLoad(s), newDump(s),
-		newNamespace(s), newToken(s), newCert(s), newStatus(s), newDoctor(s), newBackup(s), newRestore(s), newShards(s), newTransfer(s), newExplain(s),
+		newNamespace(s), newToken(s), newCert(s), newStatus(s), newDoctor(s), newBench(s), newBackup(s), newRestore(s), newShards(s), newTransfer(s), newExplain(s),
 		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newCluster(s))
 	return root
 }

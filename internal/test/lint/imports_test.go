@@ -62,6 +62,7 @@ var allowed = map[string][]string{
 
 	"internal/app/agent":      {"client"},
 	"internal/app/backup":     {"api/...", "storage/layout"},
+	"internal/app/bench":      {"client/...", "rdma/...", "internal/app/doctor"},
 	"internal/app/devcluster": {"internal/memory", "internal/ports"},
 	"internal/app/doctor":     {"client/...", "rdma/..."},
 	"internal/app/health":     {"api/...", "client/..."},
