@@ -20,7 +20,7 @@ import (
 // Linearizability depends on two invariants:
 //  1. A get only joins a batch that is posted after the get began, so it never uses an earlier
 //     confirmation.
-//  2. The leader's record is read after the object in the same ordered chain, which proves that the
+//  2. The leader's record is read after the object behind a fence, which proves that the
 //     object was read while the leader was still serving its term.
 //
 // The fields are guarded by the batchScheduler's mutex.
@@ -114,7 +114,7 @@ func (req *readRequest) readNow() {
 		b.Reads = append(b.Reads, rdma.Read{Region: rdma.RegionID(req.at.Region), Offset: req.at.Offset, Dst: req.dst})
 		c.count.objectReads.Add(1)
 	}
-	b.Reads = append(b.Reads, rdma.Read{
+	b.Reads = session.AppendRead(b.Reads, rdma.Read{
 		Region: rdma.ControlRegion, Offset: uint64(req.slot) * layout.RecordSize, Dst: req.raw[:],
 	})
 	c.count.recordReads.Add(1)
@@ -318,7 +318,7 @@ func (b *readBatch) post(prefer *readRequest) {
 	size := b.records.plan()
 	b.records.raw = slices.Grow(b.records.raw[:0], size)[:size]
 	for _, p := range b.records.spans {
-		b.chain.Reads = append(b.chain.Reads, b.records.read(p))
+		b.chain.Reads = session.AppendRead(b.chain.Reads, b.records.read(p))
 	}
 	c.count.recordReads.Add(uint64(len(b.records.spans)))
 	b.bytes = readBytes(b.chain.Reads)

@@ -472,6 +472,7 @@ func TestRecordReadAfterObject(t *testing.T) {
 				if o := f.net.Trace[j]; o.Length != layout.BucketSize {
 					objects++
 					require.Equal(t, r.Batch, o.Batch, "the object and record must be in one batch")
+					require.True(t, r.Fence, "the record must be fenced")
 				}
 			}
 			region = nil

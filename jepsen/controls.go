@@ -79,6 +79,7 @@ var controls = []control{
 		f.maxSize = 256
 	}},
 	{variant: "bucket-sum-ignored", sim: true},
+	{variant: "unfenced", sim: true},
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }
 

@@ -34,7 +34,7 @@ var checks = []check{
 	variant("ONE_SHORT", "the quorum check uses one voter fewer than a quorum"),
 	variant("CONFIRMATION_REUSED", "the voters' control records are read before the get begins"),
 	variant("POSTED_TOGETHER", "served_term is first observed after reading the object"),
-	variant("RECORD_FIRST", "the leader's control record is read before the object"),
+	variant("UNFENCED", "the NIC may sample the leader's control record before the object"),
 	variant("SERVED_NOT_CHECKED", "the leader's served_term is not checked"),
 	variant("SERVED_EARLY", "served_term is set before an entry of the term is published"),
 	variant("TERM_AFTER_MESSAGE", "the term is published after the vote is sent"),

@@ -551,13 +551,14 @@ inline start(t) {
 #endif
 }
 
-#ifdef RECORD_FIRST
-#define OBJECT_TURN HAVE_FIRST
-#define RECORD_TURN STARTED
+/* A NIC samples the READs of a batch in any order, unless a fence separates them. */
+#ifdef UNFENCED
+bool recordFirst;
 #else
-#define OBJECT_TURN STARTED
-#define RECORD_TURN HAVE_FIRST
+#define recordFirst false
 #endif
+#define OBJECT_TURN (recordFirst -> HAVE_FIRST : STARTED)
+#define RECORD_TURN (recordFirst -> STARTED : HAVE_FIRST)
 
 #if defined(RECONFIG) && !defined(CONFIG_NOT_CHECKED)
 #define SAME_CONFIG(i) (config[i] == getConfig)
@@ -649,6 +650,9 @@ end:	do
 #endif
 #if N > 4
 	BEGIN_ALL(4) ASK(4)
+#endif
+#ifdef UNFENCED
+	:: d_step { get == IDLE -> recordFirst = !recordFirst }
 #endif
 	/* The steps of a one-sided get. */
 	:: d_step { get == OBJECT_TURN -> OBJECT; accept() }

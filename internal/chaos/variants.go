@@ -49,5 +49,8 @@ const (
 	BucketSumIgnored
 	// ChecksumIgnored skips checksum validation of objects.
 	ChecksumIgnored
+	// Unfenced omits the fence between the READs of an object and the control record, so a NIC may
+	// sample the record first.
+	Unfenced
 	variants // number of variants
 )

@@ -44,6 +44,7 @@ type Read struct {
 	offset uint64
 	Length int
 	Dst    *byte
+	Fence  bool
 }
 
 func (f *Net) Name() string                                              { return f.Transport }
@@ -243,7 +244,7 @@ func (n *Node) read(f *Net, b *rdma.Batch) error {
 	}
 	for _, r := range b.Reads {
 		if len(f.Trace) < 4096 {
-			f.Trace = append(f.Trace, Read{n.ID, batch, r.Region, r.Offset, len(r.Dst), unsafe.SliceData(r.Dst)})
+			f.Trace = append(f.Trace, Read{n.ID, batch, r.Region, r.Offset, len(r.Dst), unsafe.SliceData(r.Dst), r.Fence})
 		}
 	}
 	f.Mu.Unlock()

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -34,8 +35,18 @@ func TimeoutFor(n int) time.Duration {
 // smaller values, a copy is cheaper than a separate READ of the header.
 const MinDirectRead = 16 << 10
 
-// A Chain is an ordered batch of READs that one call posts to one node. After a successful
-// Wait, it accepts the READs of the next batch.
+// AppendRead appends r to the READs of a batch. A control record vouches only for data that was
+// sampled before it, so a READ of records that follows a READ of data gets a fence. No other order
+// matters to the read protocol.
+func AppendRead(reads []rdma.Read, r rdma.Read) []rdma.Read {
+	followsData := len(reads) > 0 && reads[len(reads)-1].Region != rdma.ControlRegion
+	r.Fence = r.Region == rdma.ControlRegion && followsData && !chaos.Broken(chaos.Unfenced)
+	return append(reads, r)
+}
+
+// A Chain is a batch of READs that one call posts to one node. They execute in any order, except
+// that control records are read after the data added before them. After a successful Wait, it
+// accepts the READs of the next batch.
 type Chain struct {
 	Session *Session
 	batch   rdma.Batch
@@ -93,7 +104,7 @@ func (ch *Chain) Add(at layout.Place, n int) []byte {
 // so that Chain.Wait does not return while the READ could still write to dst.
 func (ch *Chain) AddInto(at layout.Place, dst []byte, direct bool) {
 	if !ch.failed && len(dst) > 0 {
-		ch.batch.Reads = append(ch.batch.Reads, rdma.Read{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dst})
+		ch.batch.Reads = AppendRead(ch.batch.Reads, rdma.Read{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dst})
 		ch.bytes += len(dst)
 		ch.direct = ch.direct || direct
 	}

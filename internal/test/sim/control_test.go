@@ -42,6 +42,7 @@ var focusOf = map[chaos.Variant]string{
 	chaos.RouteWithObject:     "hidden election",
 	chaos.ServedEarly:         "fast election",
 	chaos.TermAfterMessage:    "fast election",
+	chaos.Unfenced:            "slow successor",
 }
 
 func selectedVariants(t *testing.T) []chaos.Variant {

@@ -27,6 +27,7 @@ var focuses = map[string]focus{
 	"hidden restart":   {func(p *params) { p.mapped = true }, func(s *sim, _ *node) { s.hiddenRestart() }},
 	"eviction":         {(*params).shrinkArena, func(s *sim, _ *node) { s.evictDuringRead() }},
 	"isolated write":   {nil, (*sim).isolatedWrite},
+	"slow successor":   {nil, (*sim).slowSuccessor},
 	"growth":           {nil, (*sim).hiddenGrowth},
 }
 

@@ -118,21 +118,7 @@ func (s *sim) evictOne(a *actor) bool {
 	}
 	s.call(a, &history.Op{Kind: history.Get, Key: key})
 	s.settle()
-	for range 1 + s.rnd.IntN(4) {
-		at, ok := a.fabric.Next()
-		left := at.Sub(s.clock.Now())
-		if !ok || left > time.Millisecond {
-			break
-		}
-		if left > 0 {
-			s.advance(left)
-			s.settle()
-		}
-		if a.fabric.Step() {
-			s.trace("READ of client %d", a.id)
-			s.settle()
-		}
-	}
+	s.stepNIC(a, 1+s.rnd.IntN(4))
 	release := a.fabric.Hold(n.host())
 	defer release()
 	for i := range 4 + s.rnd.IntN(4) {
