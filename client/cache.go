@@ -53,9 +53,9 @@ func (c *Client) GetPinned(ctx context.Context, items []Item, region []byte) []R
 			results[i].Err = &objects[i]
 		}
 	}
-	c.readObjects(ctx, results, nil, pack)
+	c.readObjects(ctx, results, pack)
 	if len(keys) > 0 {
-		for i, r := range c.getMany(ctx, keys, nil, pack, nil) {
+		for i, r := range c.getMany(ctx, keys, pack, nil) {
 			results[unpinned[i]] = r
 		}
 	}
@@ -63,23 +63,23 @@ func (c *Client) GetPinned(ctx context.Context, items []Item, region []byte) []R
 }
 
 // getManyCached implements getMany in a cache namespace.
-func (c *Client) getManyCached(ctx context.Context, keys [][]byte, bufs []*Buffer, pack *packer, opts []ReadOption) []Result {
+func (c *Client) getManyCached(ctx context.Context, keys [][]byte, pack *packer, opts []ReadOption) []Result {
 	results := c.getManifests(ctx, keys, opts)
-	c.readObjects(ctx, results, bufs, pack)
+	c.readObjects(ctx, results, pack)
 	var changed []int // objects that changed during the read; they are reread one by one
 	for i := range results {
 		if errors.Is(results[i].Err, ErrChanged) {
 			changed = append(changed, i)
 		}
 	}
-	c.getIndividually(ctx, keys, bufs, pack, results, changed, opts)
+	c.getIndividually(ctx, keys, pack, results, changed, opts)
 	return results
 }
 
 // getManifests looks up the manifest of each key. If the object exists, its manifest is returned as
 // a *chunked in Result.Err.
 func (c *Client) getManifests(ctx context.Context, keys [][]byte, opts []ReadOption) []Result {
-	results, left := c.getBatched(ctx, keys, nil, nil, opts)
+	results, left := c.getBatched(ctx, keys, nil, opts)
 	if len(left) > 0 {
 		// Retry the remaining keys one by one. Unlike a batch, a single read can refresh an
 		// outdated index address.
@@ -89,7 +89,7 @@ func (c *Client) getManifests(ctx context.Context, keys [][]byte, opts []ReadOpt
 		g.SetLimit(maxSingleGets)
 		for _, i := range left {
 			g.Go(func() error {
-				_, results[i].Err = c.readKey(ctx, keys[i], nil, nil, false, opts)
+				_, results[i].Err = c.readKey(ctx, keys[i], nil, opts)
 				return nil
 			})
 		}
@@ -110,7 +110,7 @@ func (c *Client) getManifests(ctx context.Context, keys [][]byte, opts []ReadOpt
 func needsResolve(err error) bool { return err == ErrNotFound || err == errUnresolved }
 
 // readObjects replaces each result that holds a *chunked with the object's value.
-func (c *Client) readObjects(ctx context.Context, results []Result, bufs []*Buffer, pack *packer) {
+func (c *Client) readObjects(ctx context.Context, results []Result, pack *packer) {
 	ranges := make([]chunk.Range, 0, len(results))
 	items := make([]int, 0, len(results)) // the result that each range belongs to
 	for i := range results {
@@ -127,17 +127,7 @@ func (c *Client) readObjects(ctx context.Context, results []Result, bufs []*Buff
 			results[i] = pack.fill(int(v.m.Size), plan)
 			continue
 		}
-		var buf *Buffer
-		if bufs != nil {
-			buf = bufs[i]
-		}
-		dst, err := buf.reserve()
-		if dst != nil {
-			defer buf.end()
-		}
-		if err == nil {
-			dst, err = sizeDestination(dst, buf, v.m.Size)
-		}
+		dst, err := sizeDestination(nil, v.m.Size)
 		if results[i].Err = err; err == nil {
 			results[i].Value, _ = plan(dst)
 		}

@@ -42,7 +42,7 @@ func foundManifest(key, manifest []byte, version uint64, expiry int64, attribute
 // lookup returns a key's value if it is stored in one piece. If the value is stored as chunks,
 // lookup returns its manifest instead.
 func (c *Client) lookup(ctx context.Context, key []byte, opts []ReadOption) (Value, *chunked, error) {
-	v, err := c.getStored(ctx, key, nil, nil, false, append([]ReadOption{{attributes: true}}, opts...))
+	v, err := c.getStored(ctx, key, nil, append([]ReadOption{{attributes: true}}, opts...))
 	if large, ok := err.(*chunked); ok {
 		return Value{}, large, nil
 	}
@@ -63,21 +63,15 @@ func (c *Client) lookupAgain(ctx context.Context, old *chunked) (Value, *chunked
 	return v, large, err
 }
 
-// getChunked reads a whole value into dst or buf. It starts over if the value is replaced and
+// getChunked reads a whole value into dst. It starts over if the value is replaced and
 // garbage-collected during the read.
-func (c *Client) getChunked(ctx context.Context, large *chunked, dst []byte, buf *Buffer) (v Value, err error) {
-	if mem, err := buf.reserve(); err != nil {
-		return Value{}, err
-	} else if mem != nil {
-		defer buf.end()
-		dst = mem
-	}
+func (c *Client) getChunked(ctx context.Context, large *chunked, dst []byte) (v Value, err error) {
 	for {
 		size := int64(len(v.Data))
 		if large != nil {
 			size = large.m.Size
 		}
-		if dst, err = sizeDestination(dst, buf, size); err != nil {
+		if dst, err = sizeDestination(dst, size); err != nil {
 			return Value{}, err
 		}
 		if large == nil { // the key was overwritten with a value that is not chunked
@@ -96,24 +90,10 @@ func (c *Client) getChunked(ctx context.Context, large *chunked, dst []byte, buf
 	}
 }
 
-// reserve marks the buffer as in use (see Buffer.begin) and returns the part that receives the
-// value. It returns nil if b is nil or an abandoned READ may still write to it.
-func (b *Buffer) reserve() ([]byte, error) {
-	if b == nil {
-		return nil, nil
-	}
-	if usable, err := b.begin(); !usable {
-		return nil, err
-	}
-	return b.mem[valueOffset:][:0:b.size], nil
-}
-
 // sizeDestination returns a slice of the given size for a value. It reuses dst if that is large
-// enough and allocates otherwise. It fails if buf is set and the value does not fit in it.
-func sizeDestination(dst []byte, buf *Buffer, size int64) ([]byte, error) {
+// enough and allocates otherwise.
+func sizeDestination(dst []byte, size int64) ([]byte, error) {
 	switch {
-	case buf != nil && size > int64(buf.size):
-		return nil, &TooSmallError{Size: int(size), Cap: buf.size}
 	case dst != nil && size <= int64(cap(dst)):
 		return dst[:size], nil
 	case size > maxGetSize:

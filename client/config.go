@@ -33,7 +33,7 @@ const (
 	// Session reads reflect this Client's own writes and never return older state than it has
 	// already seen. Any sufficiently up-to-date replica can serve them.
 	Session
-	// Stale reads return committed but possibly old state. [WithMaxLag] bounds the staleness.
+	// Stale reads return committed but possibly old state.
 	Stale
 )
 

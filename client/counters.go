@@ -71,12 +71,11 @@ type counters struct {
 	retries   [reasonCount]atomic.Uint64
 	fallbacks [reasonCount]atomic.Uint64
 
-	objectReads, bucketReads, recordReads, queries atomic.Uint64
-	confirmations, confirmed                       atomic.Uint64
-	cacheHits, cacheMisses                         atomic.Uint64
-	hedges                                         atomic.Uint64
-	bufferDirect, bufferCopied                     atomic.Uint64
-	writes, writeRetries, unknownOutcomes          atomic.Uint64
+	objectReads, bucketReads, recordReads, queries           atomic.Uint64
+	confirmations, confirmed                                 atomic.Uint64
+	cacheHits, cacheMisses                                   atomic.Uint64
+	hedges                                                   atomic.Uint64
+	writes, writeRetries, ambiguousAttempts, unknownOutcomes atomic.Uint64
 }
 
 // snapshot returns the current counter values. The via slice maps transport indexes to names.
@@ -86,9 +85,8 @@ func (k *counters) snapshot(via []string) Stats {
 		RecordReads: k.recordReads.Load(), Queries: k.queries.Load(),
 		Confirmations: k.confirmations.Load(), Confirmed: k.confirmed.Load(),
 		CacheHits: k.cacheHits.Load(), CacheMisses: k.cacheMisses.Load(),
-		BufferDirect: k.bufferDirect.Load(), BufferCopied: k.bufferCopied.Load(),
 		Hedges: k.hedges.Load(), Writes: k.writes.Load(),
-		WriteRetries: k.writeRetries.Load(), UnknownOutcomes: k.unknownOutcomes.Load(),
+		WriteRetries: k.writeRetries.Load(), AmbiguousAttempts: k.ambiguousAttempts.Load(), UnknownOutcomes: k.unknownOutcomes.Load(),
 		Retries: byReason(&k.retries), Fallbacks: byReason(&k.fallbacks),
 	}
 	for l := Linearizable; l <= Stale; l++ {

@@ -257,10 +257,8 @@ func TestTokenFile(t *testing.T) {
 		f.c = f.dial(t, f.net, func(c *Config) { c.TokenFile = file })
 		f.ready(t)
 		ctx := ctxFor(t, 20*time.Second)
-		_, err := f.c.Put(ctx, []byte(theKey), []byte("value"))
-		require.NoError(t, err)
+		f.Put(theKey, "value")
 		f.want(t, theKey, "value")
-		require.False(t, w.missing)
 
 		w.set("kvd_2_b") // revoke the token and close its sessions
 		end := func() {
@@ -271,14 +269,13 @@ func TestTokenFile(t *testing.T) {
 		end()
 		testutil.Eventually(t, "the sessions to end", func() bool { return len(f.c.cluster.Sessions()) == 0 })
 		began := time.Now()
-		_, err = f.c.Get(ctx, []byte(theKey))
+		_, err := f.c.Get(ctx, []byte(theKey))
 		require.ErrorIs(t, err, ErrDenied)
 		_, err = f.c.Get(ctx, []byte(theKey), WithConsistency(Stale))
 		require.ErrorIs(t, err, ErrDenied)
 		for _, err := range f.c.List(ctx, nil) {
 			require.ErrorIs(t, err, ErrDenied)
 		}
-		f.resetWriteStreams()
 		_, err = f.c.Put(ctx, []byte(theKey), []byte("value"))
 		require.ErrorIs(t, err, ErrDenied)
 		require.Less(t, time.Since(began), 5*time.Second)
@@ -292,7 +289,10 @@ func TestTokenFile(t *testing.T) {
 		write("", 30*time.Minute) // the token file is briefly empty while it is rewritten
 		write("kvd_2_b", 0)
 		f.ready(t)
-		f.want(t, theKey, "value")
+		_, err = f.c.Put(ctx, []byte(theKey), []byte("new"))
+		require.NoError(t, err)
+		f.want(t, theKey, "new")
+		require.False(t, w.missing)
 	})
 }
 

@@ -26,7 +26,7 @@ var (
 	ErrDenied = conn.ErrDenied
 	// ErrInvalid means that an argument or the configuration is invalid.
 	ErrInvalid = conn.ErrInvalid
-	// ErrTooSmall means that the value does not fit in the Buffer. A [*TooSmallError] carries its
+	// ErrTooSmall means that the value does not fit in the destination. A [*TooSmallError] carries its
 	// size.
 	ErrTooSmall = errors.New("buffer too small")
 	// ErrChanged means that the version being read was replaced or deleted and is no longer
@@ -89,3 +89,18 @@ func (e *ConflictError) Is(target error) bool { return target == ErrConflict }
 // Retryable reports whether a call that failed with err is safe to repeat and may succeed. It is
 // false for [ErrOutcomeUnknown], since repeating the write could apply it twice.
 func Retryable(err error) bool { return conn.Retryable(err) }
+
+// TooSmallError reports that a value does not fit in the memory passed to
+// [Client.GetManyPacked]. It matches [ErrTooSmall].
+type TooSmallError struct {
+	Size int // size of the value in bytes
+	Cap  int // available space in bytes
+}
+
+// Error implements the error interface.
+func (e *TooSmallError) Error() string {
+	return fmt.Sprintf("value of %d bytes does not fit in a buffer of %d bytes", e.Size, e.Cap)
+}
+
+// Is reports whether target is [ErrTooSmall].
+func (e *TooSmallError) Is(target error) bool { return target == ErrTooSmall }

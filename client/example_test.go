@@ -78,15 +78,13 @@ func ExampleClient_List() {
 	// sample/2 = dog
 }
 
-func ExampleBuffer() {
+func ExampleClient_GetInto() {
 	c, stop := startClient()
 	defer stop()
 
-	buf, err := c.AllocBuffer(1 << 20)
-	check(err)
-	defer buf.Free()
+	buf := make([]byte, 1<<20)
 	for _, key := range []string{"sample/1", "sample/2"} {
-		v, err := buf.GetInto(context.Background(), []byte(key))
+		v, err := c.GetInto(context.Background(), []byte(key), buf)
 		check(err)
 		fmt.Printf("%s\n", v.Data) // valid until the next get into buf
 	}

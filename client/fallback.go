@@ -23,7 +23,7 @@ func (r *readCall) overGRPC(why reason) error {
 	}
 	r.ensureDeadline()
 	r.why = why
-	r.g = r.g.nextAttempt() // an in-flight READ must not overwrite the response in a Buffer
+	r.g = r.g.nextAttempt() // other gets must not wait for this attempt's batches
 	sh := r.g.sh
 	req := &kvdv1.GetRequest{NamespaceId: r.c.cluster.Namespace().ID, Key: r.key, Fallback: why.String()}
 	var resp *kvdv1.GetResponse
@@ -64,7 +64,7 @@ func (r *readCall) overGRPC(why reason) error {
 	if m := resp.GetManifest(); len(m) > 0 {
 		return foundManifest(r.key, m, resp.GetVersion(), expiry, attributes)
 	}
-	r.borrow = r.buf == nil && cap(r.dst) < len(data) // return the response's slice rather than allocate a copy
+	r.borrow = cap(r.dst) < len(data) // return the response's slice rather than allocate a copy
 	return r.deliver(data, resp.GetVersion(), expiry)
 }
 
@@ -85,14 +85,14 @@ func (r *readCall) refreshStaleRoute(from *session.Node) {
 // callReplicas tries each replica in turn until one succeeds, an error is permanent or the call
 // times out.
 func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc session.RPC) error {
+	req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
+	if r.consistency == Session {
+		req.Consistency = kvdv1.Consistency_CONSISTENCY_SESSION
+	}
 	backoff := r.c.cluster.NewBackoff(r.g.sh.ID)
 	for round := 0; ; round++ {
 		// Recompute the minimum applied index on each retry, since concurrent calls may raise it.
-		if req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE; r.consistency == Session || r.lag.set {
-			// The server has no lag option, so a read with WithMaxLag is also sent as a Session
-			// read with a minimum applied index.
-			req.Consistency, req.MinApplied = kvdv1.Consistency_CONSISTENCY_SESSION, r.minApplied()
-		}
+		req.MinApplied = minApplied(r.g.sh, r.consistency)
 		for _, n := range r.replicaNodes() {
 			if err := r.checkDone(); err != nil {
 				return err
@@ -113,10 +113,11 @@ func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc session.RPC) error {
 }
 
 // Replicas returns the replicas to try, in order. A read starts at the leader if it needs a
-// minimum applied index. It also starts there if the key was not in memory, because only the leader
-// loads large values into memory. Other reads are spread over the replicas by key.
+// minimum applied index. It also starts there for a chunk or a key that was not in memory, because
+// only the leader loads large values into memory. Other reads are spread over the replicas by key.
 func (r *readCall) replicaNodes() []*session.Node {
-	return r.c.cluster.Replicas(r.g.sh, r.g.hash.Lo, r.consistency == Session || r.lag.set || r.why == reasonIncomplete)
+	leaderFirst := r.consistency == Session || r.borrow || r.why == reasonIncomplete
+	return r.c.cluster.Replicas(r.g.sh, r.g.hash.Lo, leaderFirst)
 }
 
 // cacheLocation caches a location from an RPC response. The next read validates it.

@@ -23,22 +23,22 @@ const (
 // The result is not a snapshot; the consistency guarantee applies to each key separately. Session
 // and Stale reads, and hits in an immutable namespace, are served by the nearest suitable replica.
 func (c *Client) GetMany(ctx context.Context, keys [][]byte, opts ...ReadOption) []Result {
-	return c.getMany(ctx, keys, nil, nil, opts)
+	return c.getMany(ctx, keys, nil, opts)
 }
 
-// getMany implements GetMany and its variants. At most one of bufs and pack is set.
-func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, pack *packer, opts []ReadOption) []Result {
+// getMany implements GetMany and its variants.
+func (c *Client) getMany(ctx context.Context, keys [][]byte, pack *packer, opts []ReadOption) []Result {
 	if c.Origin() != "" {
-		return c.getManyCached(ctx, keys, bufs, pack, opts)
+		return c.getManyCached(ctx, keys, pack, opts)
 	}
-	results, left := c.getBatched(ctx, keys, bufs, pack, opts)
+	results, left := c.getBatched(ctx, keys, pack, opts)
 	for i := range results {
 		if _, ok := results[i].Err.(*chunked); ok {
 			left = append(left, i)
 		}
 	}
 	if len(left) > 0 {
-		c.getIndividually(ctx, keys, bufs, pack, results, left, opts)
+		c.getIndividually(ctx, keys, pack, results, left, opts)
 	}
 	return results
 }
@@ -48,12 +48,10 @@ type multiGet struct {
 	c           *Client
 	ctx         context.Context
 	consistency Consistency
-	lag         lagBound
 	anyReplica  bool // reads need not go to the leader
 	now         time.Time
 	keys        [][]byte
-	bufs        []*Buffer // nil, or one per key
-	pack        *packer   // nil unless all values go into one slice, as in GetManyPacked
+	pack        *packer // nil unless all values go into one slice, as in GetManyPacked
 	results     []Result
 
 	again []int // indexes of keys to retry in another batch
@@ -63,12 +61,9 @@ type multiGet struct {
 // getBatched reads keys in batches and returns the indexes of those that must be read individually.
 // For a value stored as chunks, it sets the result's error to a *chunked.
 func (c *Client) getBatched(
-	ctx context.Context, keys [][]byte, bufs []*Buffer, pack *packer, opts []ReadOption,
+	ctx context.Context, keys [][]byte, pack *packer, opts []ReadOption,
 ) (results []Result, left []int) {
 	results = make([]Result, len(keys))
-	for i := range duplicateBuffers(bufs) {
-		results[i].Err = errBufferInUse
-	}
 	pending := make([]int, 0, len(keys))
 	for i, key := range keys {
 		if err := c.cluster.CheckKey(key); err != nil {
@@ -80,8 +75,8 @@ func (c *Client) getBatched(
 	if c.cfg.Transport == TransportGRPC || !c.cluster.Namespace().OneSided {
 		return results, pending
 	}
-	m := &multiGet{c: c, ctx: ctx, now: c.cfg.Clock.Now(), keys: keys, bufs: bufs, pack: pack, results: results}
-	m.consistency, m.lag = c.readOptions(opts)
+	m := &multiGet{c: c, ctx: ctx, now: c.cfg.Clock.Now(), keys: keys, pack: pack, results: results}
+	m.consistency = c.readOptions(opts)
 	m.anyReplica = m.consistency != Linearizable || c.cluster.Namespace().Immutable
 	for range 2 {
 		for indexes := range slices.Chunk(pending, maxRoundKeys) {
@@ -98,7 +93,7 @@ func (c *Client) getBatched(
 
 // getIndividually reads the keys that batching did not resolve.
 func (c *Client) getIndividually(
-	ctx context.Context, keys [][]byte, bufs []*Buffer, pack *packer, results []Result, left []int, opts []ReadOption,
+	ctx context.Context, keys [][]byte, pack *packer, results []Result, left []int, opts []ReadOption,
 ) {
 	work := make(chan int, len(left))
 	for _, i := range left {
@@ -120,8 +115,6 @@ func (c *Client) getIndividually(
 				switch {
 				case pack != nil:
 					results[i] = pack.get(ctx, c, keys[i], nil, opts)
-				case len(bufs) > 0 && bufs[i] != nil:
-					results[i].Value, results[i].Err = bufs[i].GetInto(ctx, keys[i], opts...)
 				default:
 					results[i].Value, results[i].Err = c.GetInto(ctx, keys[i], nil, opts...)
 				}

@@ -33,15 +33,10 @@ type getState struct {
 	reads  [1]rdma.Read
 	bytes  int  // total size of the READs in the direct batch
 	posted bool // the get stopped waiting for g.direct while it was still in flight
-	toSink bool // g.direct writes to the caller's Buffer
 	bucket [layout.BucketSize]byte
 	record [layout.RecordSize]byte
 	query  []byte
-	buf    []byte // holds the object unless it is read into the caller's Buffer
-
-	// sink is the caller's Buffer, if this attempt uses one. If the attempt is abandoned while a
-	// READ may still write to the Buffer, the pointer is moved from sink to lent.
-	sink, lent *Buffer
+	buf    []byte // holds the object
 }
 
 // maxPooledBuffer is the largest buffer that a pooled getState retains.
@@ -82,10 +77,6 @@ func (g *getState) unref() {
 	}
 	g.n = 0
 	g.posted = false
-	if g.lent != nil {
-		g.lent.reclaim()
-		g.lent = nil
-	}
 	g.c.getPool.Put(g)
 }
 
@@ -106,27 +97,18 @@ func (g *getState) nextAttempt() *getState {
 		return g
 	}
 	next := g.c.acquire(g.key)
-	next.sink, g.sink = g.sink, nil
 	g.key = nil
 	g.unref()
 	return next
 }
 
-// abandonRequests abandons all pending READs and reports whether there were any. If one may still
-// write to the caller's Buffer, the Buffer is marked as lent.
+// abandonRequests abandons all pending READs and reports whether there were any.
 func (g *getState) abandonRequests() (busy bool) {
 	busy = g.posted
-	writing := g.posted && g.toSink
 	for i := range g.n {
-		req := &g.requests[i]
-		if !req.abandon() {
+		if !g.requests[i].abandon() {
 			busy = true
-			writing = writing || g.sink.contains(req.dst)
 		}
-	}
-	if writing && g.sink != nil {
-		g.sink.lend()
-		g.lent, g.sink = g.sink, nil
 	}
 	return busy
 }
@@ -143,13 +125,9 @@ func (req *readRequest) abandon() bool {
 	return false
 }
 
-// release drops the call's reference and releases the caller's Buffer.
+// release drops the call's reference.
 func (g *getState) release() {
 	g.abandonRequests()
-	if g.sink != nil {
-		g.sink.end()
-		g.sink = nil
-	}
 	g.key = nil
 	g.unref()
 }
@@ -192,16 +170,6 @@ func (g *getState) await(ctx context.Context, limit time.Duration) bool {
 	return false
 }
 
-// objectBuffer returns n bytes to read an object into, preferring the caller's Buffer.
-func (g *getState) objectBuffer(n int) []byte {
-	if g.sink != nil {
-		if b := g.sink.object(len(g.key), n); b != nil {
-			return b
-		}
-	}
-	return g.scratch(n)
-}
-
 // scratch returns n bytes of pooled memory.
 func (g *getState) scratch(n int) []byte {
 	if cap(g.buf) < n {
@@ -215,7 +183,7 @@ func (g *getState) readOne(ctx context.Context, s *session.Session, at layout.Pl
 	g.direct.Reset()
 	g.reads[0] = rdma.Read{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dst}
 	g.direct.Reads = g.reads[:]
-	g.bytes, g.toSink = len(dst), g.sink.contains(dst)
+	g.bytes = len(dst)
 	s.Conn.Post(&g.direct)
 	return g.awaitDirect(ctx, s, limit)
 }

@@ -96,7 +96,7 @@ func (r *readCall) slotBuffer(s *session.Session, slot layout.Slot) ([]byte, rea
 	if n < layout.HeaderSize {
 		return nil, reasonTorn
 	}
-	return r.g.objectBuffer(int(n)), reasonNone
+	return r.g.scratch(int(n)), reasonNone
 }
 
 // missingRegion fetches the descriptor of a memory region that the session does not know, and
@@ -158,12 +158,7 @@ func (r *readCall) attemptQuery(rt *session.Route, info *session.ReplicaInfo) (v
 // postQuery starts a server-side lookup of the key.
 func (g *getState) postQuery(s *session.Session, t layout.Table) {
 	g.query = layout.AppendQuery(g.query[:0], t, g.c.cluster.Namespace().Seed, g.key)
-	var buf []byte
-	if g.toSink = g.sink != nil; g.toSink {
-		buf = g.sink.queryResponse(len(g.key))
-	} else {
-		buf = g.scratch(max(cap(g.buf), defaultQueryResponse))
-	}
+	buf := g.scratch(max(cap(g.buf), defaultQueryResponse))
 	g.direct.Reset()
 	g.reads[0] = rdma.Read{Dst: buf}
 	g.direct.Reads = g.reads[:]

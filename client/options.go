@@ -25,26 +25,17 @@ type Result struct {
 // ReadOption configures a read. It is a struct rather than a function to avoid allocation.
 type ReadOption struct {
 	consistency Consistency
-	maxLag      uint64
-	limitLag    bool
 	attributes  bool // return the attributes of an inline value
 }
 
 // WithConsistency overrides Config.Consistency for one read.
 func WithConsistency(l Consistency) ReadOption { return ReadOption{consistency: l} }
 
-// WithMaxLag requests a Stale read from a replica that is at most the given number of log entries
-// behind the newest index that this Client has seen for the shard.
-func WithMaxLag(entries uint64) ReadOption {
-	return ReadOption{consistency: Stale, maxLag: entries, limitLag: true}
-}
-
 // WriteOption configures a write.
 type WriteOption struct {
 	ifAbsent  bool
 	ifVersion uint64
 	ttl       time.Duration
-	noWriter  bool
 	bulk      bool // the write is subject to congestion control (Client.bulk)
 
 	contentType string
@@ -64,10 +55,6 @@ func IfVersion(version uint64) WriteOption {
 // TTL sets the value's time to live, rounded up to a millisecond. Zero selects the namespace's
 // default. Expiry depends on clocks and is not linearizable.
 func TTL(d time.Duration) WriteOption { return WriteOption{ttl: d} }
-
-// NoWriter disables write deduplication, which saves a round trip in programs that write only once.
-// If the response is lost, the write is not retried and fails with [ErrOutcomeUnknown].
-func NoWriter() WriteOption { return WriteOption{noWriter: true} }
 
 // Item is an entry returned by List. The caller owns its slices.
 type Item struct {

@@ -21,7 +21,7 @@ func (c *Client) GetManyPacked(ctx context.Context, keys [][]byte, region []byte
 	if len(keys) == 1 { // a single get takes fewer round trips
 		return []Result{pack.get(ctx, c, keys[0], slices.Clip(region), opts)}
 	}
-	results := c.getMany(ctx, keys, nil, pack, opts)
+	results := c.getMany(ctx, keys, pack, opts)
 	// A value that is resized or deleted during the call leaves a gap in the destination buffer.
 	// Values that did not fit may need that space.
 	free := len(region)
@@ -117,14 +117,14 @@ func (p *packer) fill(size int, read func(dst []byte) (Value, error)) Result {
 // get reads one key and stores its value in the destination buffer, p.region. It uses scratch as a
 // temporary buffer.
 func (p *packer) get(ctx context.Context, c *Client, key, scratch []byte, opts []ReadOption) Result {
-	v, err := c.getStored(ctx, key, scratch, nil, false, opts)
+	v, err := c.getStored(ctx, key, scratch, opts)
 	large, ok := err.(*chunked)
 	if err != nil && !ok {
 		return Result{Err: err}
 	}
 	if large != nil {
 		size := int(large.m.Size)
-		r := p.fill(size, func(dst []byte) (Value, error) { return c.getChunked(ctx, large, dst, nil) })
+		r := p.fill(size, func(dst []byte) (Value, error) { return c.getChunked(ctx, large, dst) })
 		if len(r.Value.Data) == 0 || &r.Value.Data[0] == &p.region[r.Offset] {
 			return r
 		}

@@ -33,11 +33,9 @@ type readCall struct {
 	g           *getState
 	key         []byte
 	dst         []byte
-	buf         *Buffer // used instead of dst if not nil
-	borrow      bool    // the result may alias a scratch buffer or a gRPC response
-	attributes  bool    // set value.attributes
+	borrow      bool // the result may alias a scratch buffer or a gRPC response
+	attributes  bool // set value.attributes
 	consistency Consistency
-	lag         lagBound
 
 	value  Value         // the result; returning it through every call would cost a copy each time
 	object layout.Object // the last object that passed its checksum
@@ -72,30 +70,18 @@ func (c *Client) Get(ctx context.Context, key []byte, opts ...ReadOption) (Value
 // GetInto is like [Client.Get] but stores the value in dst[:cap(dst)] if it fits, and allocates
 // otherwise. A one-sided read does not allocate if the key's location is cached and dst is large
 // enough. The caller must not access dst during the call.
-//
-// To avoid copying the value as well, use a [Buffer].
 func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOption) (Value, error) {
-	return c.getInto(ctx, key, dst, nil, false, opts)
-}
-
-// getInto reads a key into dst or buf. The usable flag, which comes from buf.begin, says whether
-// buf may be written to.
-func (c *Client) getInto(
-	ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption,
-) (Value, error) {
-	v, err := c.getStored(ctx, key, dst, buf, usable, opts)
+	v, err := c.getStored(ctx, key, dst, opts)
 	if large, ok := err.(*chunked); ok {
-		return c.getChunked(ctx, large, dst, buf)
+		return c.getChunked(ctx, large, dst)
 	}
 	return v, err
 }
 
-// getStored is like getInto but does not read the chunks of a large value. It returns the value's
+// getStored is like GetInto but does not read the chunks of a large value. It returns the value's
 // manifest as a *chunked error instead.
-func (c *Client) getStored(
-	ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption,
-) (Value, error) {
-	v, err := c.readKey(ctx, key, dst, buf, usable, opts)
+func (c *Client) getStored(ctx context.Context, key, dst []byte, opts []ReadOption) (Value, error) {
+	v, err := c.readKey(ctx, key, dst, opts)
 	if err != nil && c.Origin() != "" && needsResolve(err) {
 		err = c.resolveKey(ctx, key, 0)
 	}
@@ -103,27 +89,19 @@ func (c *Client) getStored(
 }
 
 // readKey is like getStored but never consults an origin.
-func (c *Client) readKey(
-	ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption,
-) (Value, error) {
-	consistency, lag := c.readOptions(opts)
+func (c *Client) readKey(ctx context.Context, key, dst []byte, opts []ReadOption) (Value, error) {
+	consistency := c.readOptions(opts)
 	err := c.cluster.CheckKey(key)
 	// Check the context up front, because shared memory reads never consult it.
 	if err == nil && ctx.Err() != nil {
 		err = c.cluster.AbortError(ctx, "get", "not started", nil)
 	}
 	if err != nil {
-		if usable {
-			buf.end()
-		}
 		return Value{}, err
 	}
-	r := readCall{c: c, ctx: ctx, key: key, dst: dst, buf: buf, consistency: consistency, lag: lag}
+	r := readCall{c: c, ctx: ctx, key: key, dst: dst, consistency: consistency}
 	r.attributes = len(opts) > 0 && opts[0].attributes
 	r.g = c.acquire(key)
-	if usable {
-		r.g.sink = buf
-	}
 	err = r.get()
 	r.g.release()
 	if r.stop != nil {
@@ -132,23 +110,14 @@ func (c *Client) readKey(
 	return r.value, err
 }
 
-// lagBound is the limit set by WithMaxLag.
-type lagBound struct {
-	entries uint64
-	set     bool
-}
-
-func (c *Client) readOptions(opts []ReadOption) (Consistency, lagBound) {
-	consistency, lag := c.cfg.Consistency, lagBound{}
+func (c *Client) readOptions(opts []ReadOption) Consistency {
+	consistency := c.cfg.Consistency
 	for i := range opts {
 		if opts[i].consistency != DefaultConsistency {
 			consistency = opts[i].consistency
 		}
-		if opts[i].limitLag {
-			lag = lagBound{opts[i].maxLag, true}
-		}
 	}
-	return min(consistency, Stale), lag
+	return min(consistency, Stale)
 }
 
 // get performs the read and sets r.value if it succeeds.
@@ -325,7 +294,7 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 		return r.attemptCold(rt)
 	}
 	c.count.cacheHits.Add(1)
-	buf := g.objectBuffer(int(loc.Length))
+	buf := g.scratch(int(loc.Length))
 	g.begin(rt, loc.Place, buf)
 	if why := r.confirm(rt, loc.Gen); why != reasonNone {
 		if why == reasonLayout {
@@ -482,10 +451,6 @@ func (r *readCall) countGet(s *session.Session) { r.c.count.gets[r.consistency][
 func (r *readCall) deliver(data []byte, version uint64, expiry int64) (err error) {
 	switch {
 	case r.borrow:
-	case r.buf != nil:
-		if data, err = r.buf.store(data, r.g.sink != nil); err != nil {
-			return err
-		}
 	case r.dst == nil || cap(r.dst) < len(data):
 		data = slices.Clip(append([]byte{}, data...))
 	default:

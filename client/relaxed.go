@@ -15,7 +15,7 @@ import (
 // that the object is at least as new as the index.
 func (r *readCall) relaxed() (ok bool, err error) {
 	replicas := r.nearest()
-	need := r.minApplied()
+	need := minApplied(r.g.sh, r.consistency)
 	for _, slow := range [2]bool{false, true} { // try slow replicas last
 		for _, s := range replicas {
 			if s.Ended() || s.Stalled() || s.Slow() != slow {
@@ -62,21 +62,12 @@ func (r *readCall) nearest() []*session.Session {
 	return replicas
 }
 
-// minApplied returns the index that a replica must have applied to serve this read.
-func (r *readCall) minApplied() uint64 { return r.c.minApplied(r.g.sh, r.consistency, r.lag) }
-
-func (c *Client) minApplied(sh *session.Shard, consistency Consistency, lag lagBound) uint64 {
+// minApplied returns the index that a replica must have applied to serve a read without a quorum.
+func minApplied(sh *session.Shard, consistency Consistency) uint64 {
 	if consistency == Session {
 		return sh.Index()
 	}
-	if !lag.set {
-		return 0
-	}
-	newest := sh.Index()
-	for _, s := range c.cluster.Sessions() {
-		newest = max(newest, s.Replica(sh.ID).Applied())
-	}
-	return newest - min(newest, lag.entries)
+	return 0
 }
 
 // caughtUp reports whether the node behind s is recent enough to serve this read, that is, known to
@@ -84,7 +75,7 @@ func (c *Client) minApplied(sh *session.Shard, consistency Consistency, lag lagB
 // an entry before the leader does, and this Client may already have read that entry from the
 // follower. Linearizable reads always pass, because a quorum confirms them instead.
 func (r *readCall) caughtUp(s *session.Session) bool {
-	return r.consistency == Linearizable || s.Replica(r.g.sh.ID).Applied() >= r.minApplied()
+	return r.consistency == Linearizable || s.Replica(r.g.sh.ID).Applied() >= minApplied(r.g.sh, r.consistency)
 }
 
 // attemptAt tries once to read from the replica behind s, without confirming leadership with a
@@ -129,7 +120,7 @@ func (r *readCall) attemptCached(s *session.Session, p *session.Replica, gen uin
 	}
 	r.c.count.cacheHits.Add(1)
 	r.c.count.objectReads.Add(1)
-	buf := g.objectBuffer(int(loc.Length))
+	buf := g.scratch(int(loc.Length))
 	if why := g.readOne(r.ctx, s, loc.Place, buf, session.TimeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}

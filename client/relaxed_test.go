@@ -59,14 +59,9 @@ func TestSessionAbsence(t *testing.T) {
 // follower must not read older state from the leader, even with a quorum check.
 func TestLeaderBehindSession(t *testing.T) {
 	for name, get := range map[string]func(f *fixture) (string, error){
-		"get":     func(f *fixture) (string, error) { return f.get(t, theKey, WithConsistency(Session)) },
-		"bounded": func(f *fixture) (string, error) { return f.get(t, theKey, WithMaxLag(0)) },
+		"get": func(f *fixture) (string, error) { return f.get(t, theKey, WithConsistency(Session)) },
 		"many": func(f *fixture) (string, error) {
 			r := f.c.GetMany(f.T.Context(), [][]byte{[]byte(theKey)}, WithConsistency(Session))[0]
-			return string(r.Value.Data), r.Err
-		},
-		"many, bounded": func(f *fixture) (string, error) {
-			r := f.c.GetMany(f.T.Context(), [][]byte{[]byte(theKey)}, WithMaxLag(0))[0]
 			return string(r.Value.Data), r.Err
 		},
 	} {
@@ -108,21 +103,6 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 			n.WriteRecord(1, rec)
 		})
 		f.want(t, theKey, "value", WithConsistency(Session))
-		require.NotZero(t, f.c.Stats().Retries["behind"])
-	})
-}
-
-func TestStaleBound(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-		f.Put(theKey, "0")
-		f.Partition(3)
-		f.Put(theKey, "1")
-		f.Put(theKey, "2")
-		f.want(t, theKey, "2")
-		f.prefer(3)
-		f.want(t, theKey, "0", WithMaxLag(2))
-		f.want(t, theKey, "2", WithMaxLag(1))
 		require.NotZero(t, f.c.Stats().Retries["behind"])
 	})
 }
@@ -270,21 +250,19 @@ func TestWeakConsistencyOverGRPC(t *testing.T) {
 			f.want(t, "other", "1", WithConsistency(Session))
 			f.Nodes[0].Kill() // the leader
 			f.want(t, theKey, "new", WithConsistency(Session))
-			f.want(t, theKey, "new", WithMaxLag(1))
 			f.wantAbsent(t, "missing", WithConsistency(Session))
 			f.Nodes[1].Kill()
 			f.ready(t)
 
 			// Only a replica that missed two writes is left.
 			f.want(t, theKey, "old", WithConsistency(Stale))
-			f.want(t, theKey, "old", WithMaxLag(2))
-			for _, opt := range []ReadOption{WithConsistency(Session), WithMaxLag(1), WithConsistency(Linearizable)} {
+			for _, opt := range []ReadOption{WithConsistency(Session), WithConsistency(Linearizable)} {
 				_, err := f.c.Get(t.Context(), []byte(theKey), opt)
 				require.True(t, isTimeout(err), "%v", err)
 			}
 			s := f.c.Stats()
 			require.EqualValues(t, 5, s.gets(Session, "grpc"))
-			require.EqualValues(t, 3, s.gets(Stale, "grpc"))
+			require.EqualValues(t, 1, s.gets(Stale, "grpc"))
 			require.Zero(t, s.TotalReads())
 		})
 	}

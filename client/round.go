@@ -91,7 +91,6 @@ type roundItem struct {
 	gen     uint64
 	version uint64 // from the location cache, or zero
 	raw     []byte // the result of the latest READ
-	sink    *Buffer
 }
 
 // runRound reads the keys with the given indexes, of which there are at most maxRoundKeys.
@@ -118,9 +117,6 @@ func (m *multiGet) runRound(indexes []int) {
 			}
 		} else {
 			r.giveUp(it)
-		}
-		if it.sink != nil {
-			it.sink.end()
 		}
 	}
 	m.c.count.confirmed.Add(confirmed)
@@ -164,24 +160,16 @@ func (r *round) exchange() {
 
 // add adds a key to the round, with its cached location if there is one.
 func (r *round) add(index int) {
-	var sink *Buffer
-	if r.bufs != nil && r.bufs[index] != nil {
-		sink = r.bufs[index]
-		if usable, _ := sink.begin(); !usable {
-			r.left = append(r.left, index) // the Buffer is unusable; read this key individually
-			return
-		}
-	}
 	hash, shard := r.c.cluster.HashKey(r.keys[index])
 	sh := r.byID[shard.ID]
 	if sh == nil {
-		r.shards = append(r.shards, roundShard{Shard: shard, need: r.c.minApplied(shard, r.consistency, r.lag)})
+		r.shards = append(r.shards, roundShard{Shard: shard, need: minApplied(shard, r.consistency)})
 		sh = &r.shards[len(r.shards)-1]
 		if r.byID[shard.ID] = sh; !r.anyReplica || !r.useNearest(sh) {
 			r.useLeader(sh)
 		}
 	}
-	r.items = append(r.items, roundItem{index: index, sh: sh, hash: hash, sink: sink})
+	r.items = append(r.items, roundItem{index: index, sh: sh, hash: hash})
 	if sh.node == nil {
 		return
 	}
@@ -292,10 +280,9 @@ func (it *roundItem) followBucket(ctx context.Context) itemState {
 	return itemFailed
 }
 
-// split reports whether the item's header and value need separate READs. They do not if the
-// destination is a Buffer, which has room for the header in front of the value.
+// split reports whether the item's header and value need separate READs.
 func (it *roundItem) split() bool {
-	return it.state == itemLocated && it.size >= session.MinDirectRead && it.sink == nil
+	return it.state == itemLocated && it.size >= session.MinDirectRead
 }
 
 // readHeaders reads the object headers of large values to learn their sizes, and reserves space for
@@ -338,9 +325,6 @@ func (r *round) readObjects() {
 			r.addValue(it, n.Chain)
 		case it.state != itemLocated:
 			continue
-		case it.sink != nil && it.sink.object(len(r.keys[it.index]), it.size) != nil:
-			it.raw = it.sink.object(len(r.keys[it.index]), it.size)
-			n.AddInto(it.at, it.raw, true)
 		case scratch < maxRoundBytes:
 			it.raw, scratch = n.Add(it.at, it.size), scratch+it.size
 		default:
@@ -508,8 +492,6 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 	switch {
 	case o.Flags&layout.FlagManifest != 0:
 		res.Err = foundManifest(r.keys[it.index], o.Value, o.Version, o.Expiry, storedAttributes{o.ModTime, string(o.Attributes)})
-	case it.sink != nil:
-		res.Value.Data, res.Err = it.sink.store(o.Value, true)
 	case it.state == itemLocated:
 		*res = r.pack.reserve(len(o.Value))
 		copy(res.Value.Data, o.Value)

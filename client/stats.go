@@ -24,9 +24,6 @@ type Stats struct {
 	// and index buckets, but not the transport's framing.
 	ChunkBytes uint64
 
-	BufferDirect uint64 // gets that read the value directly into the caller's Buffer
-	BufferCopied uint64 // gets that had to copy the value into the caller's Buffer
-
 	Hedges    uint64            // extra control record READs caused by a slow voter
 	Retries   map[string]uint64 // retried one-sided attempts, by reason
 	Fallbacks map[string]uint64 // gets served over gRPC, by reason
@@ -34,9 +31,10 @@ type Stats struct {
 	// TransportFallbacks counts the times that a preferred transport could not be used for a node.
 	TransportFallbacks []TransportFallback
 
-	Writes          uint64 // writes acknowledged
-	WriteRetries    uint64 // retried write attempts
-	UnknownOutcomes uint64 // writes that returned ErrOutcomeUnknown
+	Writes            uint64 // writes acknowledged
+	WriteRetries      uint64 // retried write attempts
+	AmbiguousAttempts uint64 // write attempts that ended without a known outcome
+	UnknownOutcomes   uint64 // writes that returned ErrOutcomeUnknown
 
 	TopologyUpdates uint64 // route and membership updates pushed by nodes
 
@@ -122,8 +120,6 @@ func (s Stats) Sub(earlier Stats) Stats {
 	d.Confirmed -= earlier.Confirmed
 	d.CacheHits -= earlier.CacheHits
 	d.CacheMisses -= earlier.CacheMisses
-	d.BufferDirect -= earlier.BufferDirect
-	d.BufferCopied -= earlier.BufferCopied
 	d.Chunks.OneSided -= earlier.Chunks.OneSided
 	d.Chunks.Memory -= earlier.Chunks.Memory
 	d.Chunks.Disk -= earlier.Chunks.Disk
@@ -132,6 +128,7 @@ func (s Stats) Sub(earlier Stats) Stats {
 	d.Hedges -= earlier.Hedges
 	d.Writes -= earlier.Writes
 	d.WriteRetries -= earlier.WriteRetries
+	d.AmbiguousAttempts -= earlier.AmbiguousAttempts
 	d.UnknownOutcomes -= earlier.UnknownOutcomes
 	d.TopologyUpdates -= earlier.TopologyUpdates
 	d.TransportFallbacks = nil

@@ -1,8 +1,11 @@
 package client
 
 import (
+	"bytes"
 	"context"
+	"errors"
 	"fmt"
+	"math/rand/v2"
 	"path/filepath"
 	"runtime"
 	"sync"
@@ -159,4 +162,67 @@ func benchmarkGet(b *testing.B, name string, consistency Consistency, callers in
 	b.StopTimer()
 	s := f.c.Stats().Sub(before)
 	b.ReportMetric(float64(s.TotalReads())/float64(max(s.TotalGets(), 1)), "READs/get")
+}
+
+// Returned values are intact and stay unchanged despite torn READs, lost connections, canceled gets
+// and concurrent writes.
+func TestGetIntoUnderFaults(t *testing.T) {
+	seed := testutil.Seed(t)
+	f := startReal(t, "simnic", 2)
+	ctx := ctxFor(t, 60*time.Second)
+	const keys = 4
+	value := func(k, n int) []byte { return bytes.Repeat([]byte{byte(n), byte(k)}, 20+n%700) }
+	for k := range keys {
+		_, err := f.c.Put(ctx, fmt.Appendf(nil, "key %d", k), value(k, 1))
+		require.NoError(t, err)
+	}
+	stop := make(chan struct{})
+	var readers, writers sync.WaitGroup
+	for r := range 4 {
+		dst := make([]byte, 2000)
+		readers.Go(func() {
+			rnd := rand.New(rand.NewPCG(seed, uint64(r)))
+			for !t.Failed() {
+				select {
+				case <-stop:
+					return
+				default:
+				}
+				k := rnd.IntN(keys)
+				short, cancel := context.WithTimeout(ctx, time.Duration(50+rnd.IntN(2000))*time.Microsecond)
+				v, err := f.c.GetInto(short, fmt.Appendf(nil, "key %d", k), dst)
+				cancel()
+				if err != nil {
+					if !errors.Is(err, context.DeadlineExceeded) {
+						t.Errorf("%v", err)
+					}
+					continue
+				}
+				first := bytes.Clone(v.Data)
+				if len(first) == 0 || !bytes.Equal(first, bytes.Repeat(first[:2], len(first)/2)) || first[1] != byte(k) {
+					t.Errorf("key %d: %d bytes that were never written: %.20x", k, len(first), first)
+				}
+				if rnd.IntN(8) == 0 { // give an abandoned READ time to arrive
+					<-time.After(200 * time.Microsecond)
+				}
+				if !bytes.Equal(first, v.Data) {
+					t.Errorf("the value changed after the get")
+				}
+			}
+		})
+	}
+	for k := range keys {
+		writers.Go(func() {
+			for n := range 300 {
+				if _, err := f.c.Put(ctx, fmt.Appendf(nil, "key %d", k), value(k, n)); err != nil {
+					t.Errorf("put: %v", err)
+					return
+				}
+			}
+		})
+	}
+	writers.Wait()
+	close(stop)
+	readers.Wait()
+	require.NotZero(t, f.c.Stats().TotalGets())
 }

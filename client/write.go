@@ -104,7 +104,6 @@ func mergeWriteOptions(opts []WriteOption) (WriteOption, error) {
 		o.ifAbsent = o.ifAbsent || p.ifAbsent
 		o.ifVersion = max(o.ifVersion, p.ifVersion)
 		o.bulk = o.bulk || p.bulk
-		o.noWriter = o.noWriter || p.noWriter
 		if p.ttl != 0 {
 			o.ttl = p.ttl
 		}
@@ -164,7 +163,7 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 	ctx, cancel := w.c.cluster.WithDeadline(ctx)
 	defer cancel()
 	for {
-		if !w.opt.noWriter && w.ticket.WriterID == 0 {
+		if w.ticket.WriterID == 0 {
 			if w.ticket, err = w.c.nextTicket(ctx, w.sh, w.op); err != nil {
 				return 0, w.finalError(err)
 			}
@@ -176,10 +175,9 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 			return 0, w.finalError(err)
 		case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED:
 			w.c.sequencers[w.sh.ID].Expire(w.ticket.WriterID)
-			if w.ambiguous || w.opt.noWriter {
+			if w.ambiguous {
 				// An earlier attempt may have been applied, and the shard can no longer deduplicate
 				// it.
-				w.ambiguous = true
 				return 0, w.finalError(fmt.Errorf("%s: cannot retry safely because the client's writer ID expired", w.op))
 			}
 			w.ticket = writer.Ticket{}
@@ -199,9 +197,7 @@ func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, fro
 		call.Overload = w.c.cluster.Config().NewBackoff(uint64(w.sh.ID), w.c.cfg.RetryMax, 8*w.c.cfg.RetryMax, 0.5)
 	}
 	err = call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) error {
-		if !w.opt.noWriter {
-			*w.stamp = w.c.sequencers[w.sh.ID].Stamp(w.ticket)
-		}
+		*w.stamp = w.c.sequencers[w.sh.ID].Stamp(w.ticket)
 		if w.sent++; w.sent > 1 {
 			w.c.count.writeRetries.Add(1)
 		}
@@ -213,14 +209,17 @@ func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, fro
 		if !conn.MayHaveApplied(err) {
 			return err
 		}
-		w.ambiguous = true
-		if w.opt.noWriter {
-			return fmt.Errorf("%w (%v)", ErrOutcomeUnknown, err)
-		}
+		w.markAmbiguous()
 		// A retry is safe, because the shard deduplicates writes by writer ID and sequence number.
 		return fmt.Errorf("%w: %v", ErrUnavailable, err)
 	})
 	return resp, from, err
+}
+
+// markAmbiguous records that an attempt may have been applied.
+func (w *writeCall) markAmbiguous() {
+	w.ambiguous = true
+	w.c.count.ambiguousAttempts.Add(1)
 }
 
 // finalError converts err to ErrOutcomeUnknown if any attempt may have been applied.

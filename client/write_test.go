@@ -15,7 +15,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/client/internal/writer"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/test/writetest"
 )
@@ -98,9 +97,8 @@ func TestWriteOutcomes(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		respond func(try int) (*kvdv1.WriteResponse, error) // returns nil, nil to apply the write
-		opts    []WriteOption
-		err     error // expected error
-		tries   int   // expected attempts, or zero to skip the check
+		err     error                                       // expected error
+		tries   int                                         // expected attempts, or zero to skip the check
 		not     error
 	}{
 		{name: "unknown forever", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, outcomeUnknown }, err: ErrOutcomeUnknown, not: ErrUnavailable},
@@ -114,10 +112,6 @@ func TestWriteOutcomes(t *testing.T) {
 		{name: "lost forever", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, status.Error(codes.Unavailable, "transport is closing")
 		}, err: ErrOutcomeUnknown, not: ErrUnavailable},
-		{name: "lost, without a writer", respond: func(int) (*kvdv1.WriteResponse, error) {
-			return nil, status.Error(codes.Unavailable, "transport is closing")
-		}, opts: []WriteOption{NoWriter()}, err: ErrOutcomeUnknown, tries: 1},
-		{name: "without a writer", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, nil }, opts: []WriteOption{NoWriter()}},
 		{name: "writer expired on first attempt", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 1 {
 				return expired, nil
@@ -160,7 +154,7 @@ func TestWriteOutcomes(t *testing.T) {
 				try++
 				return c.respond(try)
 			})
-			_, err := f.c.Put(ctxFor(t, time.Second), []byte("a"), []byte("1"), c.opts...)
+			_, err := f.c.Put(ctxFor(t, time.Second), []byte("a"), []byte("1"))
 			if c.tries > 0 {
 				f.Locked(func() { require.Equal(t, c.tries, try) })
 			}
@@ -426,16 +420,6 @@ func TestBrokenStream(t *testing.T) {
 			require.NoError(t, err)
 			f.Locked(func() { require.Equal(t, before+1, f.Index[1], "applied once") })
 			require.Equal(t, before+1, v)
-
-			// With NoWriter, a write whose outcome is unknown is not retried.
-			f.resetWriteStreams()
-			f.first(serve)
-			_, err = f.c.Put(ctxFor(t, time.Minute), []byte("c"), []byte("1"), NoWriter())
-			if c.ambiguous {
-				require.ErrorIs(t, err, ErrOutcomeUnknown)
-			} else {
-				require.NoError(t, err)
-			}
 		})
 	}
 }
@@ -563,11 +547,6 @@ func BenchmarkPut(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
-}
-
-// resetWriteStreams makes the next write open a new stream.
-func (f *fixture) resetWriteStreams() {
-	f.c.writes = writer.NewStreams(f.c.cluster.Context(), f.c.cluster.Tasks(), f.c.cfg.Jitter)
 }
 
 func TestWriteTimeoutIsAmbiguous(t *testing.T) {

@@ -56,7 +56,7 @@ func (c *Client) PutMany(ctx context.Context, entries []Entry, opts ...WriteOpti
 	opts = append([]WriteOption{{bulk: true}}, opts...)
 	o, err := mergeWriteOptions(opts)
 	small := func(e Entry) bool {
-		return err == nil && !o.noWriter && len(e.Value) <= min(maxRunValueBytes, c.inlineLimit()) && c.cluster.CheckKey(e.Key) == nil
+		return err == nil && len(e.Value) <= min(maxRunValueBytes, c.inlineLimit()) && c.cluster.CheckKey(e.Key) == nil
 	}
 	return c.writeMany(ctx, entries, small, func(r *writeRun, results []WriteResult) {
 		if i := r.indexes[0]; len(r.indexes) == 1 {
@@ -185,7 +185,10 @@ func (c *Client) putRun(ctx context.Context, r *writeRun, entries []Entry, o Wri
 		}
 		for j, w := range calls {
 			if resp, err := pending[j].Wait(ctx); err != nil {
-				w.ambiguous, first = conn.MayHaveApplied(err), cmp.Or(first, err)
+				first = cmp.Or(first, err)
+				if conn.MayHaveApplied(err) {
+					w.markAmbiguous()
+				}
 			} else if resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED {
 				c.sequencers[r.sh.ID].Release(w.ticket)
 				result := &results[r.indexes[j]]

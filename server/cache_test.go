@@ -205,12 +205,9 @@ func TestCacheReadThrough(t *testing.T) {
 		return c.epoch(c.dial("data"), keys...) == client.ChunkStats{OneSided: 5}
 	})
 
-	buf, err := c.sdk.AllocBuffer(100)
-	require.NoError(t, err)
-	results := c.sdk.GetManyInto(c.ctx, [][]byte{keys[2], []byte("missing")}, []*client.Buffer{buf, nil})
+	results := c.sdk.GetMany(c.ctx, [][]byte{keys[2], []byte("missing")})
 	require.Equal(t, randomValue(100), results[0].Value.Data)
 	require.ErrorIs(t, results[1].Err, client.ErrNotFound)
-	require.NoError(t, buf.Free())
 	region := make([]byte, 100)
 	require.ErrorIs(t, c.sdk.GetManyPacked(c.ctx, keys, region)[0].Err, client.ErrTooSmall)
 	require.Equal(t, randomValue(100), region)

@@ -46,7 +46,6 @@ func TestClusterIDBinding(t *testing.T) {
 				rejected(data.Get(ctx, key, client.WithConsistency(client.Stale)))
 				rejected(nil, data.GetMany(ctx, [][]byte{key})[0].Err)
 				rejected(data.Put(ctx, key, nil))
-				rejected(data.Put(ctx, key, nil, client.NoWriter()))
 				rejected(data.Delete(ctx, key))
 				rejected(data.Explain(ctx, key))
 				for item, err := range data.List(ctx, nil) {

@@ -95,9 +95,7 @@ func (c *largeFixture) requireStored(want int) {
 
 func TestLargeValueReads(t *testing.T) {
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
-		buf, err := c.sdk.AllocBuffer(2000)
-		require.NoError(t, err)
-		defer func() { require.NoError(t, buf.Free()) }()
+		buf := make([]byte, 2000)
 		for _, size := range []int{0, 1000, 1001, 2000, 14500} {
 			want := randomValue(size)
 			version, err := c.sdk.Put(ctx, c.key, want)
@@ -107,11 +105,9 @@ func TestLargeValueReads(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, client.Info{Size: int64(size), Version: version, Digest: layout.Digest(want)}, info)
 
-			if v, err := buf.GetInto(ctx, c.key); size > buf.Cap() {
-				require.ErrorIs(t, err, client.ErrTooSmall)
-			} else {
-				require.Equal(t, want, v.Data)
-			}
+			v, err := c.sdk.GetInto(ctx, c.key, buf)
+			require.NoError(t, err)
+			require.Equal(t, want, v.Data)
 			var listed []string
 			for _, opt := range []client.ListOption{{}, client.KeysOnly()} {
 				for it, err := range c.sdk.List(ctx, nil, opt) {

@@ -63,11 +63,6 @@ func at(level string, op history.Op) history.Op {
 	return op
 }
 
-func lag(n int64, op history.Op) history.Op {
-	op.Consistency, op.MaxLag = "stale", &n
-	return op
-}
-
 func on(key string, op history.Op) history.Op {
 	op.Key = key
 	return op
@@ -338,24 +333,6 @@ func TestVerdicts(t *testing.T) {
 			s.op(2, 7, 8, got(1, 5))
 			s.op(2, 11, 12, got(2, 10))
 		}, nil},
-		{"stale: within the bound", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, put(2, 15))
-			s.op(1, 5, 6, lag(5, got(1, 10)))
-			s.op(1, 7, 8, lag(0, got(2, 15)))
-			s.op(2, 9, 10, lag(0, got(1, 10))) // this client has seen no newer version
-		}, nil},
-		{"stale: beyond the bound", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, put(2, 15))
-			s.op(1, 5, 6, on("l", put(3, 20)))
-			s.op(1, 7, 8, lag(5, got(1, 10)))
-		}, []string{KindStale}},
-		{"stale: absent beyond the bound", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 5, 6, on("l", put(3, 20)))
-			s.op(1, 7, 8, lag(10, none()))
-		}, []string{KindStale}},
 
 		{"lock: sequential holders", func(s *script) {
 			s.op(1, 1, 2, on("lock/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))

@@ -11,7 +11,7 @@ import (
 
 // Session and stale reads are checked by version, which is an index in the shard's log. A session
 // read must reflect the highest index that its client had observed on any key of the shard when the
-// read began. A stale read with a maximum lag of n may be up to n entries behind that index.
+// read began.
 
 // scope identifies one client's session on one shard.
 type scope struct {
@@ -62,18 +62,18 @@ func (x *index) checkSession(ops []*history.Op) {
 // client had observed before the read. checkRead returns the log index that the client observed
 // through this read.
 func (x *index) checkRead(op *history.Op, known uint64) uint64 {
-	k := x.keys[op.Key]
-	kind, need := KindSession, known
 	if op.Consistency == "stale" {
-		kind, need = KindStale, 0
-		if op.MaxLag != nil {
-			need = known - min(known, uint64(*op.MaxLag))
+		// A stale read may return any committed state. If it finds no value, it reveals no log index.
+		if op.Outcome == history.OK {
+			return op.Version
 		}
+		return 0
 	}
-	must := k.at(need)
+	k := x.keys[op.Key]
+	must := k.at(known)
 	if op.Outcome == history.OK {
 		if must != nil && op.Version < must.version {
-			x.findings = append(x.findings, Finding{kind, op.Key, fmt.Sprintf(
+			x.findings = append(x.findings, Finding{KindSession, op.Key, fmt.Sprintf(
 				"operation %d of client %s returned version %d, want version %d or newer (the client had observed index %d)",
 				op.ID, op.Client, op.Version, must.version, known), []*history.Op{must.op, op}})
 		}
@@ -82,14 +82,11 @@ func (x *index) checkRead(op *history.Op, known uint64) uint64 {
 	if op.Outcome != history.Absent {
 		return 0
 	}
-	since, ok := k.absentSince(need, op.Return)
+	since, ok := k.absentSince(known, op.Return)
 	if !ok {
-		x.findings = append(x.findings, Finding{kind, op.Key, fmt.Sprintf(
+		x.findings = append(x.findings, Finding{KindSession, op.Key, fmt.Sprintf(
 			"operation %d of client %s found no value, but version %d existed at index %d and was not deleted",
-			op.ID, op.Client, must.version, need), []*history.Op{must.op, op}})
-	}
-	if kind == KindStale {
-		return 0 // a stale read that finds no value reveals no log index to the client
+			op.ID, op.Client, must.version, known), []*history.Op{must.op, op}})
 	}
 	return since
 }

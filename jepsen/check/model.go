@@ -198,9 +198,6 @@ func describe(op *history.Op) string {
 	call := string(op.Kind)
 	if op.Consistency != "" {
 		call = op.Consistency + " " + call
-		if op.MaxLag != nil {
-			call += fmt.Sprintf(" (lag %d)", *op.MaxLag)
-		}
 	}
 	call += "(" + op.Key
 	if op.Kind.Stores() {

@@ -189,15 +189,6 @@ var mutations = []struct {
 			return old != nil
 		})
 	}},
-	{"maximum lag exceeded", KindStale, func(rng *rand.Rand, s *script) bool {
-		return eachGet(rng, s, func(get *history.Op) bool {
-			old, newer := replaced(s, get)
-			if old != nil {
-				get.Got, get.Version, get.Consistency, get.MaxLag, get.Client = old.Value, old.Version, "stale", new(int64), newer.Client
-			}
-			return old != nil
-		})
-	}},
 }
 
 // TestRandomHistories checks that valid histories pass and that each mutation produces the expected

@@ -17,7 +17,6 @@ const (
 	KindFuture       = "future"          // value read before it was written
 	KindLinearizable = "linearizability" // Porcupine found no valid order
 	KindSession      = "session"
-	KindStale        = "stale"
 	KindLock         = "lock"
 	KindList         = "list"
 )

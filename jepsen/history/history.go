@@ -64,8 +64,7 @@ type Op struct {
 	Transport   string `json:"transport"` // the client's configured transport
 	Kind        Kind   `json:"kind"`
 	Consistency string `json:"consistency,omitempty"` // empty means linearizable
-	MaxLag      *int64 `json:"maxLag,omitempty"`
-	Key         string `json:"key,omitempty"` // the prefix, for List
+	Key         string `json:"key,omitempty"`         // the prefix, for List
 	Value       uint64 `json:"value,omitempty"`
 	Size        int    `json:"size,omitempty"`
 	Expect      uint64 `json:"expect,omitempty"`
@@ -281,8 +280,6 @@ func (op *Op) validate() error {
 		return fmt.Errorf("%s with outcome %q: only writes can have this outcome", op.Kind, op.Outcome)
 	case op.Consistency != "" && op.Kind != Get:
 		return fmt.Errorf("%s with consistency %q: only gets may specify a consistency level", op.Kind, op.Consistency)
-	case op.MaxLag != nil && (op.Consistency != "stale" || *op.MaxLag < 0):
-		return fmt.Errorf("maxLag %d with consistency %q: must be non-negative and requires a stale read", *op.MaxLag, op.Consistency)
 	case op.Return < op.Call:
 		return fmt.Errorf("return time %d is before call time %d", op.Return, op.Call)
 	case answered && op.Kind != Many && op.Kind != List && (op.Key == "" || op.Shard == 0):

@@ -14,8 +14,7 @@ func TestRoundTrip(t *testing.T) {
 	header := Header{Workload: "register", Nemesis: "all", Seed: 1 << 63, Settings: map[string]string{"time": "1s"}}
 	rec, err := Create(path, header)
 	require.NoError(t, err)
-	lag := int64(0)
-	op := &Op{ID: 1, Process: 2, Client: "c", Transport: "shm", Kind: Get, Consistency: "stale", MaxLag: &lag, Key: "k", Call: 5, Return: 6, Outcome: OK, Got: 3, Version: 4, Shard: 1}
+	op := &Op{ID: 1, Process: 2, Client: "c", Transport: "shm", Kind: Get, Consistency: "stale", Key: "k", Call: 5, Return: 6, Outcome: OK, Got: 3, Version: 4, Shard: 1}
 	list := &Op{ID: 2, Kind: List, Key: "d/", Call: 7, Return: 9, Outcome: OK, Items: []Item{{Key: "d/a", Got: 5, Version: 6, Shard: 2}}}
 	rec.Op(op)
 	rec.Fault(Fault{Kind: "kill", Nodes: []uint64{2}, Start: 1, End: 2, Seen: true, Detail: "leader"})
@@ -41,26 +40,24 @@ func TestDamagedFiles(t *testing.T) {
 		return run + strings.Replace(op, old, replacement, 1)
 	}
 	for name, text := range map[string]string{
-		"has 2 of":                            strings.TrimSuffix(run, "}\n") + "," + op[1:],
-		"has 0 of":                            run + `{"op":null}`,
-		"after the end":                       run + end + end,
-		"unexpected EOF":                      run + end + op[:20],
-		"duplicate operation 1":               run + op + op,
-		"header":                              op,
-		`kind "grab"`:                         with(`"get"`, `"grab"`),
-		`outcome "okay"`:                      with(`"ok"`, `"okay"`),
-		`consistency "Session"`:               with(`"kind"`, `"consistency":"Session","kind"`),
-		`get with outcome "unknown"`:          with(`"ok"`, `"unknown"`),
-		`get with outcome "conflict"`:         with(`"ok"`, `"conflict"`),
-		`put with consistency "stale"`:        with(`"kind":"get"`, `"consistency":"stale","kind":"put"`),
-		"maxLag -1":                           with(`"kind"`, `"consistency":"stale","maxLag":-1,"kind"`),
-		`maxLag 1 with consistency "session"`: with(`"kind"`, `"consistency":"session","maxLag":1,"kind"`),
-		"return time 2 is before":             with(`"call":1`, `"call":3`),
-		`key "k" of shard 0`:                  with(`"shard":1,`, `"consistency":"session",`),
-		`key "" of shard 1`:                   with(`"key":"k",`, ``),
-		"get with 1 items":                    with(`"kind"`, `"items":[{"key":"k","shard":1}],"kind"`),
-		`item 1 has key "" of shard 0`:        with(`"kind":"get"`, `"items":[{"key":"k","shard":1},null],"kind":"list"`),
-		"fault kill ends at 1":                run + `{"fault":{"kind":"kill","start":2,"end":1,"seen":true}}`,
+		"has 2 of":                     strings.TrimSuffix(run, "}\n") + "," + op[1:],
+		"has 0 of":                     run + `{"op":null}`,
+		"after the end":                run + end + end,
+		"unexpected EOF":               run + end + op[:20],
+		"duplicate operation 1":        run + op + op,
+		"header":                       op,
+		`kind "grab"`:                  with(`"get"`, `"grab"`),
+		`outcome "okay"`:               with(`"ok"`, `"okay"`),
+		`consistency "Session"`:        with(`"kind"`, `"consistency":"Session","kind"`),
+		`get with outcome "unknown"`:   with(`"ok"`, `"unknown"`),
+		`get with outcome "conflict"`:  with(`"ok"`, `"conflict"`),
+		`put with consistency "stale"`: with(`"kind":"get"`, `"consistency":"stale","kind":"put"`),
+		"return time 2 is before":      with(`"call":1`, `"call":3`),
+		`key "k" of shard 0`:           with(`"shard":1,`, `"consistency":"session",`),
+		`key "" of shard 1`:            with(`"key":"k",`, ``),
+		"get with 1 items":             with(`"kind"`, `"items":[{"key":"k","shard":1}],"kind"`),
+		`item 1 has key "" of shard 0`: with(`"kind":"get"`, `"items":[{"key":"k","shard":1},null],"kind":"list"`),
+		"fault kill ends at 1":         run + `{"fault":{"kind":"kill","start":2,"end":1,"seen":true}}`,
 	} {
 		_, err := Read(strings.NewReader(text))
 		require.ErrorContains(t, err, name)

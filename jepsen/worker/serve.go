@@ -393,9 +393,6 @@ func Classify(kind history.Kind, err error) history.Outcome {
 }
 
 func readOption(op *history.Op) (client.ReadOption, error) {
-	if op.MaxLag != nil {
-		return client.WithMaxLag(uint64(*op.MaxLag)), nil
-	}
 	level, err := client.ParseConsistency(op.Consistency)
 	return client.WithConsistency(level), err
 }

@@ -219,18 +219,12 @@ func (w *Workload) atSession(p *Process, kind history.Kind) *history.Op {
 	return op
 }
 
-var lags = []int64{0, 0, 1, 3, 10, 100}
-
 func (w *Workload) stale(p *Process) *history.Op { return w.atStale(p, choose(p.Rng, weakMix)) }
 
 func (w *Workload) atStale(p *Process, kind history.Kind) *history.Op {
 	op := w.on(p, kind)
 	if op.Kind == history.Get && p.Rng.IntN(8) > 0 {
 		op.Consistency = "stale"
-		if p.Rng.IntN(3) > 0 {
-			lag := lags[p.Rng.IntN(len(lags))]
-			op.MaxLag = &lag
-		}
 	}
 	return op
 }

@@ -91,15 +91,12 @@ func TestShardsAndTransfer(t *testing.T) {
 	shard := cl.ShardOf(key)
 	number := strconv.Itoa(int(shard))
 	var stop atomic.Bool
-	var unknown, done atomic.Int64
+	var done atomic.Int64
 	var writers sync.WaitGroup
 	for range 4 {
 		writers.Go(func() {
 			for !stop.Load() {
-				_, err := cl.Put(ctx, key, []byte("x"), client.NoWriter())
-				if errors.Is(err, client.ErrOutcomeUnknown) {
-					unknown.Add(1)
-				} else if err == nil {
+				if _, err := cl.Put(ctx, key, []byte("x")); err == nil {
 					done.Add(1)
 				}
 			}
@@ -107,7 +104,7 @@ func TestShardsAndTransfer(t *testing.T) {
 	}
 	quiet, unsure := 0, 0
 	for range 6 {
-		before, lost := c.shards(t, number)[0], unknown.Load()
+		before, lost := c.shards(t, number)[0], cl.Stats().AmbiguousAttempts
 		to := before.Leader%3 + 1
 		r := c.kvctl(t, "transfer", number, strconv.FormatUint(to, 10))
 		require.Zero(t, r.code, r.stderr)
@@ -115,7 +112,7 @@ func TestShardsAndTransfer(t *testing.T) {
 		if after.Term == before.Term+1 && !strings.Contains(r.stdout, "already") { // No unrelated election interfered.
 			require.Equal(t, to, after.Leader)
 			require.Contains(t, r.stdout, fmt.Sprintf("node %d now leads shard %s", to, number))
-			if unknown.Load() == lost {
+			if cl.Stats().AmbiguousAttempts == lost {
 				quiet++
 			} else {
 				unsure++

@@ -215,33 +215,33 @@ func TestRDMAImmutableReadCounts(t *testing.T) {
 	})
 }
 
-// TestRDMABuffer checks that the device writes values directly into a registered buffer.
-func TestRDMABuffer(t *testing.T) {
+// TestRDMARegisteredMemory checks that batches arrive intact in registered memory.
+func TestRDMARegisteredMemory(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
 	const size = 20_000
-	values := fill(t, c.dial(t, overAuto), "buffer", 12, size)
+	values := fill(t, c.dial(t, overAuto), "registered", 12, size)
 	cl := c.dial(t, overVerbs)
 	warmUp(t, cl, values)
-	b, err := cl.AllocBuffer(size)
+	mem, err := rdma.AllocMemory("kvd-test", uint64(size*len(values)), rdma.MemoryOptions{})
 	require.NoError(t, err)
-	defer func() { require.NoError(t, b.Free()) }()
-	require.Equal(t, "verbs", b.Registered())
-	var at *byte
+	defer func() { require.NoError(t, mem.Free()) }()
+	dst := mem.Bytes()
+	deregister, err := cl.RegisterMemory(dst)
+	require.NoError(t, err)
+	defer func() { require.NoError(t, deregister()) }()
+	var keys [][]byte
+	for k := range values {
+		keys = append(keys, []byte(k))
+	}
 	d := steadyStats(t, cl, func() {
-		for k, want := range values {
-			v, err := b.GetInto(context.Background(), []byte(k))
-			require.NoError(t, err)
-			require.True(t, want == string(v.Data))
-			if at == nil {
-				at = &v.Data[0]
-			}
-			require.Same(t, at, &v.Data[0], "every value must start at the same buffer offset")
+		clear(dst)
+		for i, r := range cl.GetManyPacked(t.Context(), keys, dst) {
+			require.NoError(t, r.Err)
+			require.True(t, values[string(keys[i])] == string(dst[r.Offset:][:len(r.Value.Data)]))
 		}
 	})
 	n := uint64(len(values))
-	require.Equal(t, n, d.BufferDirect)
-	require.Zero(t, d.BufferCopied)
 	require.Equal(t, n, getsVia(d, "verbs"))
 	require.Equal(t, n, d.ObjectReads)
 }

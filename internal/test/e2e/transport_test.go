@@ -106,12 +106,9 @@ func TestTransportAfterRestart(t *testing.T) {
 			return nil
 		})
 	}
-	b, err := cl.AllocBuffer(100)
-	require.NoError(t, err)
-	v, err := b.GetInto(ctx, []byte("k"), client.WithConsistency(client.Linearizable))
+	v, err := cl.Get(ctx, []byte("k"), client.WithConsistency(client.Linearizable))
 	require.NoError(t, err)
 	require.Equal(t, "v", string(v.Data))
-	require.NoError(t, b.Free())
 }
 
 func TestLargeValueTransports(t *testing.T) {
