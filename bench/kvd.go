@@ -99,7 +99,7 @@ func dialKVD(ctx context.Context, w workload) (_ conn, err error) {
 		return nil, err
 	}
 	if w.Uncached {
-		cfg.CacheEntries = -1
+		cfg.MaxLocations = -1
 	}
 	c, err := client.Dial(ctx, cfg)
 	if err != nil {

@@ -102,7 +102,7 @@ func runScaleReader(ctx context.Context, in *gob.Decoder, out *gob.Encoder) erro
 		case step == stepConnect:
 			start := time.Now()
 			c, err = client.Dial(ctx, client.Config{
-				Endpoints: cfg.Endpoints, Namespace: scaleNamespace, Transport: cfg.Transport, CacheEntries: 4 * scaleSamples,
+				Endpoints: cfg.Endpoints, Namespace: scaleNamespace, Transport: cfg.Transport, MaxLocations: 4 * scaleSamples,
 			})
 			dialed := stepResult{}.add(start, err)
 			if err == nil {

@@ -89,8 +89,8 @@ func TestErrors(t *testing.T) {
 // CallTimeout bounds a call whose context has no deadline.
 func TestCallTimeout(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		h := &holder{}
-		f := start(t, clienttest.Options{}, netOptions{run: h.run}, func(c *Config) {
+		h := &clienttest.Holder{}
+		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, func(c *Config) {
 			c.CallTimeout, c.ConnectTimeout = 400*time.Millisecond, 200*time.Millisecond
 		})
 		f.Put(theKey, "1")
@@ -98,11 +98,11 @@ func TestCallTimeout(t *testing.T) {
 		for id := range f.Nodes {
 			f.Locked(func() { f.Nodes[id].Hung = true })
 		}
-		h.set(1, false)
+		h.Set(1, false)
 		began := time.Now()
 		_, err := f.c.Get(context.Background(), []byte(theKey))
 		require.True(t, isTimeout(err), "%v", err)
 		require.Less(t, time.Since(began), 3*time.Second)
-		h.release()
+		h.Release()
 	})
 }

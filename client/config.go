@@ -136,9 +136,10 @@ type Config struct {
 	// default is 1 ms.
 	HedgeMin time.Duration
 
-	// CacheEntries is the capacity of the location cache, at about 64 bytes per entry. Memory is
-	// allocated as the cache fills. The default is 1<<22, and a negative value disables the cache.
-	CacheEntries int
+	// MaxLocations limits the number of keys whose address in a node's memory the Client remembers,
+	// which saves an index lookup when they are read again. Each takes about 64 bytes, allocated on
+	// demand. The default is 1<<22, and a negative value remembers none.
+	MaxLocations int
 
 	// ReadAheadBytes limits the memory that all open Readers together use to read ahead. The default
 	// is 32 MiB. One Reader uses up to 2 MiB per node, and at least 8 MiB, if the limit allows.
@@ -187,7 +188,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.RetryMax, 200*time.Millisecond)
 	setDefault(&c.StallTimeout, 3*time.Second)
 	setDefault(&c.HedgeMin, time.Millisecond)
-	setDefault(&c.CacheEntries, 1<<22)
+	setDefault(&c.MaxLocations, 1<<22)
 	setDefault(&c.ReadAheadBytes, 32<<20)
 	if c.Jitter == nil {
 		c.Jitter = func(uint64) float64 { return rand.Float64() }

@@ -4,8 +4,10 @@ import (
 	"context"
 
 	"github.com/kvd-io/kvd/client/internal/chunk"
-	"github.com/kvd-io/kvd/client/internal/loccache"
+	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/client/internal/writer"
 )
 
@@ -30,12 +32,11 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Client{cfg: cfg, cluster: cluster, cache: loccache.New(cfg.CacheEntries)}
+	c := &Client{cfg: cfg, cluster: cluster, bulk: writer.NewWindow()}
+	c.records = read.NewReader(cluster, read.Config{HedgeMin: cfg.HedgeMin, MaxLocations: cfg.MaxLocations})
 	c.chunks = chunk.NewReader(cluster)
 	c.readAhead = chunk.NewBudget(cfg.ReadAheadBytes)
-	c.bulk = writer.NewWindow()
-	c.writes = writer.NewStreams(cluster.Context(), cluster.Tasks(), cfg.Jitter)
-	c.sequencers = make([]writer.Sequencer, cluster.Namespace().Shards+1)
-	c.getPool.New = func() any { return newGetState(c) }
+	c.objects = object.NewNamespace(cluster, c.records, c.chunks)
+	c.writes = write.NewSender(cluster, c.bulk, c.records)
 	return c, nil
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/read"
 )
 
 // Errors returned by this package and by package admin. Match them with [errors.Is].
@@ -28,7 +29,7 @@ var (
 	ErrInvalid = conn.ErrInvalid
 	// ErrTooSmall means that the value does not fit in the destination. A [*TooSmallError] carries its
 	// size.
-	ErrTooSmall = errors.New("buffer too small")
+	ErrTooSmall = conn.ErrTooSmall
 	// ErrChanged means that the version being read was replaced or deleted and is no longer
 	// available. Open the key again to read its current value.
 	ErrChanged = conn.ErrChanged
@@ -90,17 +91,7 @@ func (e *ConflictError) Is(target error) bool { return target == ErrConflict }
 // false for [ErrOutcomeUnknown], since repeating the write could apply it twice.
 func Retryable(err error) bool { return conn.Retryable(err) }
 
-// TooSmallError reports that a value does not fit in the memory passed to
-// [Client.GetManyPacked]. It matches [ErrTooSmall].
-type TooSmallError struct {
-	Size int // size of the value in bytes
-	Cap  int // available space in bytes
-}
-
-// Error implements the error interface.
-func (e *TooSmallError) Error() string {
-	return fmt.Sprintf("value of %d bytes does not fit in a buffer of %d bytes", e.Size, e.Cap)
-}
-
-// Is reports whether target is [ErrTooSmall].
-func (e *TooSmallError) Is(target error) bool { return target == ErrTooSmall }
+// TooSmallError reports that a value does not fit in the memory passed to [Client.GetManyPacked].
+// Its Size field holds the size of the value and its Cap field the space that was left, both in
+// bytes. It matches [ErrTooSmall].
+type TooSmallError = read.TooSmallError

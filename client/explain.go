@@ -61,7 +61,7 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 			st := n.Stats()
 			a := ReplicaExplanation{NodeID: n.ID, Address: st.Address, Transport: st.Transport, Reason: st.Reason}
 			if s := n.Live(); s != nil {
-				_, a.Cached = c.cache.Get(hash, s.Epoch)
+				a.Cached = c.records.HasLocation(hash, s)
 				a.Skipped = s.Skipped()
 			}
 			a.Err = n.Try(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) (err error) {
@@ -115,13 +115,13 @@ type OwnerResidency struct {
 
 // Locate reports which tiers would serve a key of a cache namespace, without fetching its data.
 func (c *Client) Locate(ctx context.Context, key []byte) (Residency, error) {
-	_, v, err := c.lookup(ctx, key, nil)
-	if err != nil || v == nil || !v.m.Cached() {
+	v, err := c.lookup(ctx, key, nil)
+	if err != nil || v.Manifest == nil || !v.Manifest.Cached() {
 		return Residency{}, cmp.Or(err, fmt.Errorf("locate: %w: the namespace has no origin", ErrInvalid))
 	}
-	reads := make([]chunk.Chunk, v.m.Chunks())
+	reads := make([]chunk.Chunk, v.Manifest.Chunks())
 	for i := range reads {
-		reads[i] = chunk.Chunk{Key: v.key, Manifest: &v.m, Index: int64(i)}
+		reads[i] = chunk.Chunk{Key: v.Key, Manifest: v.Manifest, Index: int64(i)}
 	}
 	c.chunks.Locate(ctx, reads)
 	counts := map[uint64]map[kvdv1.Tier]int{}
@@ -134,7 +134,7 @@ func (c *Client) Locate(ctx context.Context, key []byte) (Residency, error) {
 		}
 		counts[r.Owner][r.Tier]++
 	}
-	res := Residency{OriginVersion: v.m.OriginVersion}
+	res := Residency{OriginVersion: v.Manifest.OriginVersion}
 	for _, id := range slices.Sorted(maps.Keys(counts)) {
 		n := counts[id]
 		res.Owners = append(res.Owners, OwnerResidency{id, n[kvdv1.Tier_TIER_MEMORY], n[kvdv1.Tier_TIER_DISK], n[kvdv1.Tier_TIER_ORIGIN]})

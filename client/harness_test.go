@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/sessiontest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -67,17 +68,7 @@ func (f *fixture) dial(t testing.TB, net rdma.Provider, edit func(*Config)) *Cli
 }
 
 // ready waits until the client has a session with every running node.
-func (f *fixture) ready(t testing.TB) {
-	testutil.Eventually(t, "sessions with all nodes", func() bool {
-		alive := 0
-		for _, n := range f.Nodes {
-			if !n.Dead() {
-				alive++
-			}
-		}
-		return len(f.c.cluster.Sessions()) == alive
-	})
-}
+func (f *fixture) ready(t testing.TB) { sessiontest.AwaitSessions(t, f.c.cluster, f.Cluster) }
 
 // get reads a key with a timeout.
 func (f *fixture) get(t testing.TB, key string, opts ...ReadOption) (string, error) {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -79,31 +80,23 @@ func unixMillis(t time.Time) int64 {
 // Stat describes a key's value without reading any of its chunks. It returns the same errors as
 // [Client.Get].
 func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (Info, error) {
-	v, large, err := c.lookup(ctx, key, opts)
+	o, err := c.lookup(ctx, key, opts)
 	if err != nil {
 		return Info{}, err
 	}
-	return describe(v, large), nil
+	return describe(&o), nil
 }
 
-// storedAttributes are the attributes of a value as a node reports them.
-type storedAttributes struct {
-	modTime int64 // Unix milliseconds
-	encoded string
-}
-
-func describe(v Value, large *chunked) Info {
-	var info Info
-	stored := v.attributes
-	if large != nil {
-		info = Info{Size: large.m.Size, Version: large.version, Expires: large.expires, Digest: large.m.Digest, ETag: large.m.ETag()}
-		stored = large.attributes
+func describe(o *object.Object) Info {
+	info := Info{Size: o.Size(), Version: o.Version, Expires: expires(o.Expiry), ModTime: expires(o.ModTime)}
+	if o.Manifest != nil {
+		info.Digest = o.Manifest.Digest
+		info.ETag = o.Manifest.ETag()
 	} else {
-		digest := layout.Digest(v.Data)
-		info = Info{Size: int64(len(v.Data)), Version: v.Version, Expires: v.Expires, Digest: digest, ETag: layout.ETag(digest)}
+		info.Digest = layout.Digest(o.Data)
+		info.ETag = layout.ETag(info.Digest)
 	}
-	attributes, _ := layout.DecodeAttributes([]byte(stored.encoded)) // validated before they were stored
-	info.ModTime = expires(stored.modTime)
+	attributes, _ := layout.DecodeAttributes([]byte(o.Attributes)) // validated before they were stored
 	info.ETag = cmp.Or(attributes.ETag, info.ETag)
 	info.ContentType = attributes.ContentType
 	info.Metadata = attributes.Metadata

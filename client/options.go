@@ -11,8 +11,6 @@ type Value struct {
 	Version uint64
 	// Expires is the expiry time, or zero if the value does not expire.
 	Expires time.Time
-
-	attributes storedAttributes // set only by Client.lookup
 }
 
 // Result is the outcome for one key of a GetMany.
@@ -25,7 +23,6 @@ type Result struct {
 // ReadOption configures a read. It is a struct rather than a function to avoid allocation.
 type ReadOption struct {
 	consistency Consistency
-	attributes  bool // return the attributes of an inline value
 }
 
 // WithConsistency overrides Config.Consistency for one read.

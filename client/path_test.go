@@ -86,7 +86,7 @@ func TestDeviceRemovedAndRestored(t *testing.T) {
 			}
 		})
 		require.EqualValues(t, 20, s.gets(Linearizable, "other"))
-		require.EqualValues(t, 20, s.CacheHits, "cached locations must survive")
+		require.EqualValues(t, 20, s.LocationHits, "cached locations must survive")
 		require.Zero(t, s.Queries)
 		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", "connection_lost"))
 		for _, p := range f.c.Stats().Peers {
@@ -104,7 +104,7 @@ func TestDeviceRemovedAndRestored(t *testing.T) {
 			}
 		})
 		require.EqualValues(t, 20, s.gets(Linearizable, "fake"))
-		require.EqualValues(t, 20, s.CacheHits)
+		require.EqualValues(t, 20, s.LocationHits)
 		require.Equal(t, 3, f.log.Count("node is read over other"), "once for each node")
 	})
 }
@@ -151,23 +151,7 @@ func TestSingleTransport(t *testing.T) {
 		f.via(t, "fake", 1, 2, 3)
 		s = f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.gets(Linearizable, "fake"))
-		require.EqualValues(t, 1, s.CacheHits)
-	})
-}
-
-// If the client knows the leader but has no session with it, reads fall back to gRPC promptly.
-func TestLeaderWithoutSession(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := startTwoPaths(t, nil, func(c *Config) { c.RetryMax = time.Hour })
-		key := f.KeysInShard(1, 1)[0]
-		f.Put(key, "value")
-		f.want(t, key, "value")
-		f.Locked(func() { f.Nodes[0].NoSessions = true })
-		f.c.cluster.Session(1).Fail(errSessionClosed)
-		got := f.during(func() { f.want(t, key, "value") })
-		require.EqualValues(t, 1, got.gets(Linearizable, TransportGRPC))
-		require.EqualValues(t, 1, got.Fallbacks["no_route"])
-		require.LessOrEqual(t, got.Retries["no_route"], uint64(maxRouteRetries+1))
+		require.EqualValues(t, 1, s.LocationHits)
 	})
 }
 
@@ -319,7 +303,7 @@ func TestSessionReopened(t *testing.T) {
 		next := reopened(old)
 		require.Equal(t, old.Epoch, next.Epoch)
 		s := f.during(func() { f.want(t, theKey, "1") })
-		require.EqualValues(t, 1, s.CacheHits)
+		require.EqualValues(t, 1, s.LocationHits)
 		require.Zero(t, s.BucketReads)
 
 		f.Locked(func() {
@@ -332,7 +316,7 @@ func TestSessionReopened(t *testing.T) {
 		next.Fail(errSessionClosed)
 		require.Greater(t, reopened(next).Epoch, next.Epoch)
 		s = f.during(func() { f.want(t, theKey, "1") })
-		require.Zero(t, s.CacheHits)
+		require.Zero(t, s.LocationHits)
 		require.Positive(t, s.BucketReads)
 	})
 }

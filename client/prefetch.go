@@ -14,6 +14,8 @@ const (
 	prefetchDepth = 4
 	// firstPrefetchKeys is the number of keys per batch until the size of the values is known.
 	firstPrefetchKeys = 4
+	// maxPrefetchKeys limits the number of keys per batch.
+	maxPrefetchKeys = 256
 )
 
 // Prefetch reads keys ahead of the caller and yields each key with its result, in the order given.
@@ -101,7 +103,7 @@ func (p *prefetcher) advance(yield func([]byte, Result) bool) bool {
 	if n := len(b.keys); n > 0 {
 		// Size the next batch to fill three quarters of its buffer, since value sizes vary. Grow at
 		// most eightfold, because an average over few values is unreliable.
-		p.batchKeys = max(1, min(p.regionSize/4*3/(total/n+1), 8*n, maxRoundKeys))
+		p.batchKeys = max(1, min(p.regionSize/4*3/(total/n+1), 8*n, maxPrefetchKeys))
 	}
 	b.keys = b.keys[:0]
 	return true

@@ -9,6 +9,7 @@ import (
 	"io/fs"
 
 	"github.com/kvd-io/kvd/client/internal/chunk"
+	"github.com/kvd-io/kvd/client/internal/object"
 )
 
 // Reader reads one version of a value in bounded memory. If the key is overwritten or deleted, that
@@ -22,28 +23,27 @@ import (
 // ReadAt and ReadAtContext may be called concurrently with any method. The other methods share a
 // position and must not be called concurrently with each other.
 type Reader struct {
-	c      *Client
-	ctx    context.Context
-	cancel context.CancelCauseFunc
-	info   Info
-	pos    int64
+	objects *object.Namespace
+	ctx     context.Context
+	cancel  context.CancelCauseFunc
+	info    Info
+	pos     int64
 
-	inline []byte        // the value, unless it is stored as chunks
-	large  *chunked      // nil if the value is not stored as chunks
-	stream *chunk.Stream // reads large
+	object object.Object
+	stream *chunk.Stream // nil if the value is not stored as chunks
 }
 
 // Open returns a Reader for the key's current value. The caller must close it. ctx covers all
 // reads; if it has no deadline, Config.CallTimeout applies to each chunk.
 func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Reader, error) {
-	v, large, err := c.lookup(ctx, bytes.Clone(key), opts)
+	o, err := c.lookup(ctx, bytes.Clone(key), opts)
 	if err != nil {
 		return nil, err
 	}
-	r := &Reader{c: c, info: describe(v, large), inline: v.Data, large: large}
+	r := &Reader{objects: c.objects, object: o, info: describe(&o)}
 	r.ctx, r.cancel = context.WithCancelCause(ctx)
-	if large != nil {
-		r.stream = chunk.NewStream(r.ctx, c.chunks, c.readAhead, large.key, &large.m)
+	if o.Manifest != nil {
+		r.stream = chunk.NewStream(r.ctx, c.chunks, c.readAhead, o.Key, o.Manifest)
 	}
 	return r, nil
 }
@@ -89,9 +89,9 @@ func (r *Reader) readAt(ctx context.Context, p []byte, off int64) (int, error) {
 	}
 	size := int(min(int64(len(p)), r.info.Size-off))
 	if r.stream == nil {
-		copy(p, r.inline[off:])
+		copy(p, r.object.Data[off:])
 	} else if n, err := r.stream.ReadAt(ctx, p[:size], off); err != nil {
-		r.c.noteReadError(ctx, r.large, err)
+		r.objects.NoteReadError(ctx, &r.object, err)
 		return n, err
 	}
 	if size < len(p) {
@@ -119,10 +119,10 @@ func (r *Reader) WriteTo(w io.Writer) (n int64, err error) {
 		return 0, err
 	}
 	if r.stream == nil {
-		n, err = bytes.NewReader(r.inline[r.pos:]).WriteTo(w)
+		n, err = bytes.NewReader(r.object.Data[r.pos:]).WriteTo(w)
 	} else {
 		n, err = r.stream.WriteTo(w, r.pos)
-		r.c.noteReadError(r.ctx, r.large, err)
+		r.objects.NoteReadError(r.ctx, &r.object, err)
 	}
 	r.pos += n
 	return n, err

@@ -16,8 +16,8 @@ type Stats struct {
 	Confirmations uint64 // quorum checks; one can serve several gets
 	Confirmed     uint64 // read attempts that passed the quorum check
 
-	CacheHits   uint64 // location cache hits
-	CacheMisses uint64
+	LocationHits   uint64 // gets that knew the key's location and needed no index lookup
+	LocationMisses uint64
 
 	Chunks ChunkStats
 	// ChunkBytes counts the bytes that nodes sent for reads of chunks, including checksums, headers
@@ -118,8 +118,8 @@ func (s Stats) Sub(earlier Stats) Stats {
 	d.Queries -= earlier.Queries
 	d.Confirmations -= earlier.Confirmations
 	d.Confirmed -= earlier.Confirmed
-	d.CacheHits -= earlier.CacheHits
-	d.CacheMisses -= earlier.CacheMisses
+	d.LocationHits -= earlier.LocationHits
+	d.LocationMisses -= earlier.LocationMisses
 	d.Chunks.OneSided -= earlier.Chunks.OneSided
 	d.Chunks.Memory -= earlier.Chunks.Memory
 	d.Chunks.Disk -= earlier.Chunks.Disk
@@ -155,4 +155,33 @@ func subCounts(a, b map[string]uint64) map[string]uint64 {
 		}
 	}
 	return d
+}
+
+// Stats returns a snapshot of the Client's counters.
+func (c *Client) Stats() Stats {
+	reads := c.records.Stats()
+	writes := c.writes.Stats()
+	s := Stats{
+		ObjectReads: reads.ObjectReads,
+		BucketReads: reads.BucketReads,
+		RecordReads: reads.RecordReads, Queries: reads.Queries,
+		Confirmations: reads.Confirmations, Confirmed: reads.Confirmed,
+		LocationHits: reads.LocationHits, LocationMisses: reads.LocationMisses,
+		Hedges: reads.Hedges, Retries: reads.Retries, Fallbacks: reads.Fallbacks,
+		Writes: writes.Writes, WriteRetries: writes.WriteRetries,
+		AmbiguousAttempts: writes.AmbiguousAttempts, UnknownOutcomes: writes.UnknownOutcomes,
+	}
+	for _, g := range reads.Gets {
+		s.Gets = append(s.Gets, GetCount{Consistency: Consistency(g.Consistency), Transport: g.Transport, Count: g.Count})
+	}
+	s.addChunks(c.chunks.Stats())
+	sessions := c.cluster.Stats()
+	s.TopologyUpdates = sessions.TopologyUpdates
+	for _, f := range sessions.TransportFallbacks {
+		s.TransportFallbacks = append(s.TransportFallbacks, TransportFallback(f))
+	}
+	for _, p := range sessions.Peers {
+		s.Peers = append(s.Peers, PeerStats(p))
+	}
+	return s
 }

@@ -65,7 +65,7 @@ func TestPrometheusMetrics(t *testing.T) {
 		require.Zero(t, sum("fallbacks_total", "fake"))
 		require.Positive(t, sum("confirmations_total", "fake"))
 		require.GreaterOrEqual(t, sum("reads_total", "fake", "object"), 4.0)
-		require.Positive(t, sum("cache_hits_total", "fake"))
+		require.Positive(t, sum("location_hits_total", "fake"))
 		require.Zero(t, sum("reads_total", "grpc"))
 	})
 }

@@ -3,20 +3,15 @@ package client
 import (
 	"context"
 	"fmt"
-	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/clienttest"
-	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/internal/test/writetest"
 )
 
 func (f *fixture) onPutDo(do func(n *clienttest.Node, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error)) {
@@ -34,7 +29,7 @@ func TestPutDeleteConditions(t *testing.T) {
 
 		// The put response includes the location, so the first get hits the cache.
 		s := f.during(func() { f.want(t, "a", "1") })
-		require.EqualValues(t, 1, s.CacheHits)
+		require.EqualValues(t, 1, s.LocationHits)
 		require.EqualValues(t, 0, s.BucketReads)
 
 		_, err = f.c.Put(ctx, k, []byte("x"), IfAbsent())
@@ -60,162 +55,6 @@ func TestPutDeleteConditions(t *testing.T) {
 		require.NoError(t, err)
 		require.NotNil(t, got.Data, "an empty value must not be nil")
 		require.Empty(t, got.Data)
-	})
-}
-
-// A write whose response is lost is retried with the same writer ID and sequence number, and
-// applied once.
-func TestWriteResponseLost(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-		lost := 0
-		var stamps []string
-		f.Locked(func() {
-			f.AfterPut = func(_ *clienttest.Node, req *kvdv1.PutRequest) error {
-				stamps = append(stamps, req.GetWriter().String())
-				if lost++; lost == 1 {
-					return status.Error(codes.Unavailable, "transport is closing")
-				}
-				return nil
-			}
-		})
-		v, err := f.c.Put(ctxFor(t, time.Minute), []byte("a"), []byte("1"), IfAbsent())
-		require.NoError(t, err, "the retry must not conflict with the first attempt")
-		require.Len(t, stamps, 2)
-		require.Equal(t, stamps[0], stamps[1])
-		got, err := f.c.Get(context.Background(), []byte("a"))
-		require.NoError(t, err)
-		require.Equal(t, v, got.Version, "applied once")
-		require.EqualValues(t, 1, f.c.Stats().WriteRetries)
-	})
-}
-
-func TestWriteOutcomes(t *testing.T) {
-	outcomeUnknown := clienttest.FailWith(codes.Unknown, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN})
-	notReady := clienttest.FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
-	expired := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED}
-	for _, c := range []struct {
-		name    string
-		respond func(try int) (*kvdv1.WriteResponse, error) // returns nil, nil to apply the write
-		err     error                                       // expected error
-		tries   int                                         // expected attempts, or zero to skip the check
-		not     error
-	}{
-		{name: "unknown forever", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, outcomeUnknown }, err: ErrOutcomeUnknown, not: ErrUnavailable},
-		{name: "unknown, then applied", respond: func(try int) (*kvdv1.WriteResponse, error) {
-			if try == 1 {
-				return nil, outcomeUnknown
-			}
-			return nil, nil
-		}},
-		{name: "not ready forever", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, notReady }, err: ErrUnavailable, not: ErrOutcomeUnknown},
-		{name: "lost forever", respond: func(int) (*kvdv1.WriteResponse, error) {
-			return nil, status.Error(codes.Unavailable, "transport is closing")
-		}, err: ErrOutcomeUnknown, not: ErrUnavailable},
-		{name: "writer expired on first attempt", respond: func(try int) (*kvdv1.WriteResponse, error) {
-			if try == 1 {
-				return expired, nil
-			}
-			return nil, nil
-		}},
-		{name: "writer expired on a retry", respond: func(try int) (*kvdv1.WriteResponse, error) {
-			if try == 1 {
-				return nil, outcomeUnknown
-			}
-			return expired, nil
-		}, err: ErrOutcomeUnknown, tries: 2},
-		{name: "exhausted", respond: func(int) (*kvdv1.WriteResponse, error) {
-			return nil, clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
-		}, err: ErrExhausted, not: ErrOutcomeUnknown},
-		{name: "backpressure", respond: func(try int) (*kvdv1.WriteResponse, error) {
-			if try == 3 {
-				return nil, nil
-			}
-			return nil, clienttest.FailWith(codes.ResourceExhausted,
-				&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 50})
-		}, tries: 3},
-		{name: "exhausted after an ambiguous attempt", respond: func(try int) (*kvdv1.WriteResponse, error) {
-			if try == 1 {
-				return nil, outcomeUnknown
-			}
-			return nil, clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
-		}, err: ErrOutcomeUnknown},
-		{name: "read only", respond: func(int) (*kvdv1.WriteResponse, error) {
-			return nil, clienttest.FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY})
-		}, err: ErrReadOnly},
-		{name: "denied", respond: func(int) (*kvdv1.WriteResponse, error) {
-			return nil, clienttest.FailWith(codes.PermissionDenied, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_DENIED})
-		}, err: ErrDenied},
-	} {
-		runVirtual(t, c.name, func(t *testing.T) {
-			f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-			try := 0
-			f.onPutDo(func(*clienttest.Node, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
-				try++
-				return c.respond(try)
-			})
-			_, err := f.c.Put(ctxFor(t, time.Second), []byte("a"), []byte("1"))
-			if c.tries > 0 {
-				f.Locked(func() { require.Equal(t, c.tries, try) })
-			}
-			if c.err == nil {
-				require.NoError(t, err)
-				f.want(t, "a", "1")
-				return
-			}
-			require.ErrorIs(t, err, c.err)
-			if c.not != nil {
-				require.NotErrorIs(t, err, c.not)
-			}
-			require.NotContains(t, err.Error(), "\n")
-		})
-	}
-}
-
-// Writes follow leader changes, whether the old leader redirects them or is dead.
-func TestFollowsLeader(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-		ctx := ctxFor(t, time.Minute)
-		_, err := f.c.Put(ctx, []byte("a"), []byte("1"))
-		require.NoError(t, err)
-		f.Locked(func() { f.Elect(1, 2, 6) })
-		_, err = f.c.Put(ctx, []byte("a"), []byte("2"))
-		require.NoError(t, err)
-		f.want(t, "a", "2")
-		f.Nodes[1].Kill()
-		f.Locked(func() { f.Elect(1, 3, 7) })
-		_, err = f.c.Put(ctx, []byte("a"), []byte("3"))
-		require.NoError(t, err)
-		f.want(t, "a", "3")
-	})
-}
-
-// Canceling an in-flight write makes its outcome unknown.
-func TestCanceledWrite(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-		arrived := make(chan struct{})
-		release := make(chan struct{})
-		f.onPutDo(func(n *clienttest.Node, _ *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
-			n.Cluster.Mu.Unlock()
-			close(arrived)
-			<-release
-			n.Cluster.Mu.Lock()
-			return nil, nil
-		})
-		ctx, cancel := context.WithCancel(context.Background())
-		done := make(chan error, 1)
-		go func() {
-			_, err := f.c.Put(ctx, []byte("a"), []byte("1"))
-			done <- err
-		}()
-		<-arrived
-		cancel()
-		err := <-done
-		close(release)
-		require.ErrorIs(t, err, ErrOutcomeUnknown)
-		require.ErrorIs(t, err, context.Canceled)
 	})
 }
 
@@ -268,162 +107,6 @@ func TestImmutableConflict(t *testing.T) {
 	})
 }
 
-// A write keeps trying to register a writer ID until the caller's deadline, even if that is later
-// than CallTimeout.
-func TestWriterRegistrationDeadline(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{}, func(c *Config) { c.CallTimeout = 200 * time.Millisecond })
-		f.Locked(func() { f.Elect(1, 99, 6) }) // node 99 does not exist, so there is no leader
-		elected := time.AfterFunc(time.Second, func() { f.Locked(func() { f.Elect(1, 2, 7) }) })
-		defer elected.Stop()
-		_, err := f.c.Put(ctxFor(t, 20*time.Second), []byte(theKey), []byte("1"))
-		require.NoError(t, err)
-	})
-}
-
-// script installs the given handler for every write stream.
-func (f *fixture) script(serve func(n *clienttest.Node, stream *writetest.Server) error) {
-	f.Locked(func() { f.OnStream = serve })
-}
-
-// first installs the given handler for the next write stream only.
-func (f *fixture) first(serve func(n *clienttest.Node, stream *writetest.Server) error) {
-	served := false
-	f.script(func(n *clienttest.Node, stream *writetest.Server) error {
-		n.Cluster.Mu.Lock()
-		again := served
-		served = true
-		n.Cluster.Mu.Unlock()
-		if again {
-			return n.ServeWrites(stream)
-		}
-		return serve(n, stream)
-	})
-}
-
-// leaderRemote returns the connection to the leader of shard 1.
-func (f *fixture) leaderRemote(t testing.TB) *conn.Remote {
-	r, err := f.c.cluster.Nodes()[0].Remote()
-	require.NoError(t, err)
-	return r
-}
-
-func putFrame(key string, value []byte) *kvdv1.WriteFrame {
-	return &kvdv1.WriteFrame{Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: value}}}
-}
-
-// Concurrent writes share one stream and receive their own results in any order.
-func TestWriteResultsOutOfOrder(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-		const n = 5
-		f.script(func(node *clienttest.Node, stream *writetest.Server) error {
-			var frames []*kvdv1.WriteFrame
-			for range n {
-				frame, err := stream.Recv()
-				if err != nil {
-					return err
-				}
-				if ms := frame.GetTimeoutMs(); ms == 0 || ms > 2000 {
-					t.Errorf("frame timeout = %d ms, want at most ConnectTimeout", ms)
-				}
-				frames = append(frames, frame)
-			}
-			for i := range frames {
-				if err := stream.Send(node.Frame(frames[n-1-i])); err != nil {
-					return err
-				}
-			}
-			_, err := stream.Recv()
-			return err
-		})
-		ctx := ctxFor(t, time.Minute)
-		var wg sync.WaitGroup
-		versions := make([]uint64, n)
-		for i := range n {
-			wg.Go(func() {
-				v, err := f.c.Put(ctx, fmt.Appendf(nil, "key %d", i), fmt.Appendf(nil, "value %d", i))
-				if err != nil {
-					t.Error(err)
-				}
-				versions[i] = v
-			})
-		}
-		wg.Wait()
-		f.Locked(func() {
-			require.Equal(t, 1, f.Streams)
-			for i, v := range versions {
-				require.Equal(t, v, f.Data[fmt.Sprint("key ", i)].Version)
-			}
-		})
-	})
-}
-
-// The way a stream ends determines whether its pending writes may have been applied.
-func TestBrokenStream(t *testing.T) {
-	notReady := clienttest.FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
-	for _, c := range []struct {
-		name      string
-		refuse    bool // end the stream before accepting it
-		apply     bool // apply the frame but send no result
-		end       error
-		ambiguous bool
-		class     error
-	}{
-		{name: "connection lost after apply", apply: true, end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: ErrUnavailable},
-		{name: "connection lost before apply", end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: ErrUnavailable},
-		{name: "closed without an error", end: nil, ambiguous: true, class: ErrUnavailable},
-		{name: "graceful shutdown", end: notReady, class: ErrUnavailable},
-		{name: "refused: denied", refuse: true, end: status.Error(codes.PermissionDenied, "no"), class: ErrDenied},
-		{name: "refused: not ready", refuse: true, end: notReady, class: ErrUnavailable},
-		{name: "refused by a proxy", refuse: true, end: status.Error(codes.Unavailable, "proxy"), ambiguous: true, class: ErrUnavailable},
-		// These errors end an accepted stream, so they may concern a different frame.
-		{name: "another frame was malformed", end: status.Error(codes.InvalidArgument, "id 0"), ambiguous: true, class: ErrUnavailable},
-		{name: "another frame was too large", end: status.Error(codes.ResourceExhausted, "large"), ambiguous: true, class: ErrUnavailable},
-		{name: "unimplemented after accepting", apply: true, end: status.Error(codes.Unimplemented, "?"), ambiguous: true, class: ErrUnavailable},
-	} {
-		runVirtual(t, c.name, func(t *testing.T) {
-			f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-			serve := func(n *clienttest.Node, stream *writetest.Server) error {
-				if c.refuse {
-					// Wait for the frame so that the client counts it as sent.
-					_, _ = stream.Recv()
-					return c.end
-				}
-				if err := stream.SendHeader(nil); err != nil {
-					return err
-				}
-				frame, err := stream.Recv()
-				if err != nil {
-					return err
-				}
-				if c.apply {
-					n.Frame(frame)
-				}
-				return c.end
-			}
-			f.script(serve)
-			r := f.leaderRemote(t)
-			_, err := f.c.writes.Write(ctxFor(t, time.Minute), r, putFrame("a", nil))
-			require.ErrorIs(t, err, c.class)
-			require.Equal(t, c.ambiguous, conn.MayHaveApplied(err), "%v", err)
-			require.NotContains(t, err.Error(), "\n")
-
-			// Put retries with deduplication, so it succeeds and is applied once.
-			if c.class == ErrDenied {
-				return
-			}
-			f.first(serve)
-			before := uint64(0)
-			f.Locked(func() { before = f.Index[1] })
-			v, err := f.c.Put(ctxFor(t, time.Minute), []byte("b"), []byte("1"), IfAbsent())
-			require.NoError(t, err)
-			f.Locked(func() { require.Equal(t, before+1, f.Index[1], "applied once") })
-			require.Equal(t, before+1, v)
-		})
-	}
-}
-
 // The caller may reuse the value as soon as Put returns, even if the frame was queued.
 func TestPutDoesNotRetainValue(t *testing.T) {
 	f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
@@ -451,89 +134,6 @@ func TestPutDoesNotRetainValue(t *testing.T) {
 	})
 }
 
-func TestCloseWhileWaiting(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-		read := make(chan struct{})
-		f.script(func(_ *clienttest.Node, stream *writetest.Server) error {
-			if _, err := stream.Recv(); err != nil {
-				return err
-			}
-			close(read)
-			<-stream.Context().Done()
-			return stream.Context().Err()
-		})
-		done := make(chan error, 1)
-		go func() {
-			_, err := f.c.Put(ctxFor(t, time.Minute), []byte("a"), nil)
-			done <- err
-		}()
-		<-read
-		require.NoError(t, f.c.Close())
-		err := <-done
-		require.ErrorIs(t, err, ErrOutcomeUnknown, "the write was already sent")
-		_, err = f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
-		require.ErrorIs(t, err, ErrClosed)
-	})
-}
-
-// Each write is conditional on the previous one, so a lost or duplicated write causes a conflict.
-func TestWritersOnBreakingStreams(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{Shards: 2}, netOptions{sync: true}, nil)
-		f.script(func(n *clienttest.Node, stream *writetest.Server) error {
-			if err := stream.SendHeader(nil); err != nil {
-				return err
-			}
-			var writes sync.WaitGroup
-			defer writes.Wait()
-			var sending sync.Mutex
-			lost := false
-			for range 100 {
-				frame, err := stream.Recv()
-				if err != nil {
-					return err
-				}
-				writes.Go(func() {
-					r := n.Frame(frame)
-					sending.Lock()
-					defer sending.Unlock()
-					if !lost {
-						_ = stream.Send(r) // the client may be gone
-					}
-				})
-			}
-			sending.Lock()
-			lost = true // in-flight writes are applied but get no result
-			sending.Unlock()
-			return status.Error(codes.Unavailable, "transport is closing")
-		})
-		ctx := ctxFor(t, 60*time.Second)
-		var wg sync.WaitGroup
-		for w := range 64 {
-			wg.Go(func() {
-				key := fmt.Appendf(nil, "key %d", w)
-				value := []byte(strings.Repeat("v", 1+w*8))
-				if w == 0 {
-					value = make([]byte, 100<<10)
-				}
-				v, err := f.c.Put(ctx, key, value, IfAbsent())
-				for i := 0; i < 20 && err == nil; i++ {
-					v, err = f.c.Put(ctx, key, value, IfVersion(v))
-				}
-				if err != nil {
-					t.Error(err)
-				}
-			})
-		}
-		wg.Wait()
-		f.Locked(func() {
-			require.Greater(t, f.Streams, 3)
-			require.EqualValues(t, 2*10+64*21, f.Index[1]+f.Index[2], "each write must be applied exactly once")
-		})
-	})
-}
-
 // BenchmarkPut measures client and gRPC overhead against a node that does no work.
 func BenchmarkPut(b *testing.B) {
 	f := start(b, clienttest.Options{}, netOptions{sync: true}, nil)
@@ -547,16 +147,4 @@ func BenchmarkPut(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
-}
-
-func TestWriteTimeoutIsAmbiguous(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-		f.script(func(_ *clienttest.Node, stream *writetest.Server) error {
-			<-stream.Context().Done()
-			return stream.Context().Err()
-		})
-		_, err := f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
-		require.ErrorIs(t, err, ErrOutcomeUnknown)
-	})
 }

@@ -22,21 +22,21 @@ var (
 	fallbacks     = desc("fallbacks_total", "Gets served over gRPC instead of one-sided reads, by reason.", "reason")
 	pathFallbacks = desc("transport_fallbacks_total",
 		"Times a preferred transport could not be used for a node, by transport and reason.", "transport", "reason")
-	hedges       = desc("hedges_total", "Hedged confirmation reads sent because a voter was slow.")
-	cacheHits    = desc("cache_hits_total", "Location cache hits.")
-	cacheMisses  = desc("cache_misses_total", "Location cache misses.")
-	writes       = desc("writes_total", "Acknowledged writes.")
-	writeRetries = desc("write_retries_total", "Retried write attempts.")
-	unknown      = desc("unknown_outcomes_total", "Writes that failed with an unknown outcome.")
-	topologies   = desc("topology_updates_total", "Leader, replica and membership updates received from nodes.")
-	peer         = desc("peer_transport",
+	hedges         = desc("hedges_total", "Hedged confirmation reads sent because a voter was slow.")
+	locationHits   = desc("location_hits_total", "Gets that knew the key's location.")
+	locationMisses = desc("location_misses_total", "Gets that had to look the key up in a node's index.")
+	writes         = desc("writes_total", "Acknowledged writes.")
+	writeRetries   = desc("write_retries_total", "Retried write attempts.")
+	unknown        = desc("unknown_outcomes_total", "Writes that failed with an unknown outcome.")
+	topologies     = desc("topology_updates_total", "Leader, replica and membership updates received from nodes.")
+	peer           = desc("peer_transport",
 		"Transport used to read from each node; the value is always 1.", "node", "address", "transport")
 	connected   = desc("peer_connected", "Whether the client has an open session with the node.", "node")
 	sessions    = desc("peer_sessions_total", "Sessions opened with the node.", "node")
 	connections = desc("peer_connections_total", "One-sided connections established to the node.", "node")
 
 	all = []*prometheus.Desc{
-		gets, reads, queries, confirmations, confirmed, retries, fallbacks, pathFallbacks, hedges, cacheHits, cacheMisses,
+		gets, reads, queries, confirmations, confirmed, retries, fallbacks, pathFallbacks, hedges, locationHits, locationMisses,
 		writes, writeRetries, unknown, topologies, peer, connected, sessions, connections, chunks,
 	}
 )
@@ -86,7 +86,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	}
 	for d, n := range map[*prometheus.Desc]uint64{
 		queries: s.Queries, confirmations: s.Confirmations, confirmed: s.Confirmed, hedges: s.Hedges,
-		cacheHits: s.CacheHits, cacheMisses: s.CacheMisses,
+		locationHits: s.LocationHits, locationMisses: s.LocationMisses,
 		writes: s.Writes, writeRetries: s.WriteRetries, unknown: s.UnknownOutcomes, topologies: s.TopologyUpdates,
 	} {
 		count(d, n)

@@ -20,7 +20,7 @@ func TestCollector(t *testing.T) {
 				Gets: []client.GetCount{
 					{Consistency: client.Linearizable, Transport: "shm", Count: 1}, {Consistency: client.Stale, Transport: "shm", Count: 2}, {Consistency: client.Session, Transport: "grpc", Count: 3},
 				},
-				ObjectReads: 4, BucketReads: 5, RecordReads: 6, Queries: 7, Confirmations: 8, Confirmed: 9, CacheHits: 10, CacheMisses: 11, Hedges: 12,
+				ObjectReads: 4, BucketReads: 5, RecordReads: 6, Queries: 7, Confirmations: 8, Confirmed: 9, LocationHits: 10, LocationMisses: 11, Hedges: 12,
 				Retries: map[string]uint64{"torn": 13, "slow": 14}, Fallbacks: map[string]uint64{"no_transport": 15},
 				TransportFallbacks: []client.TransportFallback{{Transport: "verbs", Reason: "revoked", Count: 21}},
 				Writes:             16, WriteRetries: 17, UnknownOutcomes: 18, TopologyUpdates: 23,
@@ -48,7 +48,7 @@ func TestCollector(t *testing.T) {
 		require.Equal(t, map[string]float64{
 			"gets_total linearizable shm": 1, "gets_total stale shm": 2, "gets_total session grpc": 3,
 			"reads_total object": 4, "reads_total bucket": 5, "reads_total record": 6, "queries_total": 7,
-			"confirmations_total": 8, "confirmed_total": 9, "cache_hits_total": 10, "cache_misses_total": 11, "hedges_total": 12,
+			"confirmations_total": 8, "confirmed_total": 9, "location_hits_total": 10, "location_misses_total": 11, "hedges_total": 12,
 			"retries_total torn": 13, "retries_total slow": 14, "fallbacks_total no_transport": 15, "transport_fallbacks_total revoked verbs": 21,
 			"writes_total": 16, "write_retries_total": 17, "unknown_outcomes_total": 18, "topology_updates_total": 23,
 			"chunk_reads_total one_sided": 24, "chunk_reads_total memory": 25, "chunk_reads_total disk": 26, "chunk_reads_total origin": 27,

@@ -299,3 +299,56 @@ func Delayed(t testing.TB, d time.Duration) Runner {
 		queues[n.ID] <- job{time.Now().Add(d), exec, done}
 	}
 }
+
+// ReadBytes returns the total size of reads.
+func ReadBytes(reads []rdma.Read) (n int) {
+	for _, r := range reads {
+		n += len(r.Dst)
+	}
+	return n
+}
+
+// Holder lets a test decide when batches of one node are executed and completed.
+type Holder struct {
+	mu      sync.Mutex
+	hold    uint64 // node whose batches are held, or zero
+	execute bool   // execute batches immediately and delay only their completion
+	held    []func()
+}
+
+func (h *Holder) Run(n *Node, _ *rdma.Batch, exec func() error, done func(error)) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if n.ID != h.hold {
+		go done(exec())
+		return
+	}
+	if h.execute {
+		err := exec()
+		h.held = append(h.held, func() { done(err) })
+		return
+	}
+	h.held = append(h.held, func() { done(exec()) })
+}
+
+func (h *Holder) Set(node uint64, execute bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.hold, h.execute = node, execute
+}
+
+func (h *Holder) Count() int {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return len(h.held)
+}
+
+func (h *Holder) Release() {
+	h.mu.Lock()
+	held := h.held
+	h.held, h.hold = nil, 0
+	h.mu.Unlock()
+	for _, f := range held {
+		f()
+	}
+}

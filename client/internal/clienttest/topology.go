@@ -134,3 +134,12 @@ func (c *Cluster) ConnConfig() conn.Config {
 	}
 	return cfg
 }
+
+func (c *Cluster) ObjectAt(id uint64, key string) []byte {
+	n := c.Nodes[id-1]
+	number, i, ok := n.Find(1, layout.HashKey(c.Seed, []byte(key)), key)
+	if !ok {
+		panic("no such key")
+	}
+	return n.Region[n.Bucket(n.Tables[1].T, number).Slots[i].Place().Offset:]
+}

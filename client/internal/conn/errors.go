@@ -28,6 +28,7 @@ var (
 	ErrNoRDMA           = fmt.Errorf("RDMA is required: %w", ErrUnavailable)
 	ErrClosed           = errors.New("client closed")
 
+	ErrTooSmall          = errors.New("buffer too small")
 	ErrChanged           = errors.New("value changed during the read")
 	ErrOrigin            = errors.New("origin failed")
 	ErrOriginDenied      = fmt.Errorf("%w: access denied", ErrOrigin)

@@ -224,8 +224,8 @@ func warmUp(t testing.TB, c *client.Client, values map[string]string) {
 				return fmt.Errorf("%d of %d gets over gRPC: %v", g.Count, len(values), d.Fallbacks)
 			}
 		}
-		if d.CacheMisses > 0 {
-			return fmt.Errorf("%d location cache misses", d.CacheMisses)
+		if d.LocationMisses > 0 {
+			return fmt.Errorf("%d location cache misses", d.LocationMisses)
 		}
 		for _, p := range c.Stats().Peers {
 			if !p.Connected {

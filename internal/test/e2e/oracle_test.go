@@ -148,8 +148,8 @@ func (w *watcher) warm(t testing.TB) {
 			}
 		}
 		d := w.c.Stats().Sub(before)
-		if n := getsVia(d, client.TransportGRPC); n > 0 || d.CacheMisses > 0 {
-			return fmt.Errorf("%d gets over gRPC (%v), %d misses", n, d.Fallbacks, d.CacheMisses)
+		if n := getsVia(d, client.TransportGRPC); n > 0 || d.LocationMisses > 0 {
+			return fmt.Errorf("%d gets over gRPC (%v), %d misses", n, d.Fallbacks, d.LocationMisses)
 		}
 		for _, p := range w.c.Stats().Peers {
 			// Node 3 serves only TCP, so the shm client never connects to it.

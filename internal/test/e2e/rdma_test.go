@@ -181,7 +181,7 @@ func TestRDMAReadCounts(t *testing.T) {
 	require.LessOrEqual(t, best, 1.3)
 
 	// Gets must also be one-sided when the key is missing or its location is not cached.
-	cold := c.dial(t, func(cfg *client.Config) { overVerbs(cfg); cfg.CacheEntries = -1 })
+	cold := c.dial(t, func(cfg *client.Config) { overVerbs(cfg); cfg.MaxLocations = -1 })
 	checkValues(t, cold, values)
 	d = steadyStats(t, cold, func() { checkValues(t, cold, values) })
 	require.Equal(t, n, getsVia(d, "verbs"))

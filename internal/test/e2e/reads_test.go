@@ -36,11 +36,11 @@ func TestReadCounts(t *testing.T) {
 			require.Equal(t, 2*n, d.RecordReads, "each get reads the control records of the leader and one follower")
 			require.Equal(t, n, d.Confirmations)
 			require.Zero(t, d.BucketReads+d.Queries)
-			require.Equal(t, n, d.CacheHits)
+			require.Equal(t, n, d.LocationHits)
 		})
 		t.Run(name+" cold", func(t *testing.T) {
 			// Disable the location cache so that every get must look up its key in the index.
-			cl := c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CacheEntries = name, -1 })
+			cl := c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.MaxLocations = name, -1 })
 			checkValues(t, cl, values) // Let the client discover each shard's leader first.
 			d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
 			require.Equal(t, n, getsVia(d, name))
@@ -71,8 +71,8 @@ func TestReadCounts(t *testing.T) {
 			for _, level := range []client.Consistency{client.Session, client.Stale} {
 				var d client.Stats
 				await(t, "locations on the nearest replica are cached", func() error { // Retry if the client switches replicas.
-					if d = steadyStats(t, cl, func() { checkValues(t, cl, values, client.WithConsistency(level)) }); d.CacheMisses > 0 {
-						return fmt.Errorf("%d cache misses", d.CacheMisses)
+					if d = steadyStats(t, cl, func() { checkValues(t, cl, values, client.WithConsistency(level)) }); d.LocationMisses > 0 {
+						return fmt.Errorf("%d cache misses", d.LocationMisses)
 					}
 					return nil
 				})

@@ -24,9 +24,9 @@ var layers = map[string][]string{
 		"activity", "gossip", "placement",
 		"rpcerr", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
 		"repair", "salvage",
-		"snapshot", "replica", "integrity", "session", "kv", "cache", "sweeper", "quota", "controller", "grpcapi",
+		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "cache", "sweeper", "quota", "controller", "grpcapi",
 	},
-	"client": {"conn", "loccache", "writer", "session", "chunk", "listing", "upload", "clienttest"},
+	"client": {"conn", "loccache", "writer", "session", "read", "write", "chunk", "listing", "upload", "object", "clienttest", "sessiontest"},
 }
 
 // utilities may be imported by any package, so they import only each other.
@@ -58,7 +58,8 @@ var allowed = map[string][]string{
 	"client/admin":      {"api/...", "client/...", "storage/layout"},
 	"client/clientprom": {"client"},
 
-	"client/internal/clienttest": {"api/...", "client/internal/...", "internal/test/...", "rdma", "storage/..."},
+	"client/internal/sessiontest": {"client/internal/...", "internal/test/...", "rdma"},
+	"client/internal/clienttest":  {"api/...", "client/internal/...", "internal/test/...", "rdma", "storage/..."},
 
 	"internal/app/agent":      {"client"},
 	"internal/app/backup":     {"api/...", "storage/layout"},

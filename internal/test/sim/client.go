@@ -69,7 +69,7 @@ func (a *actor) run(ctx context.Context) {
 		},
 	}
 	if a.noCache {
-		cfg.CacheEntries = -1
+		cfg.MaxLocations = -1
 	}
 	for _, n := range a.s.nodes {
 		cfg.Endpoints = append(cfg.Endpoints, address(n.id))

@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"testing"
@@ -18,11 +18,11 @@ func TestSessionReadsItsWrites(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		f.Put(theKey, "old")
-		f.want(t, theKey, "old", WithConsistency(Session))
-		s := f.during(func() { f.want(t, theKey, "old", WithConsistency(Session)) })
-		require.EqualValues(t, 2, s.TotalReads(), "the record must be read before the object")
-		s = f.during(func() { f.want(t, theKey, "old", WithConsistency(Session)) })
-		require.EqualValues(t, 1, s.TotalReads(), "one READ")
+		f.want(t, theKey, "old", Session)
+		s := f.during(func() { f.want(t, theKey, "old", Session) })
+		require.EqualValues(t, 2, s.totalReads(), "the record must be read before the object")
+		s = f.during(func() { f.want(t, theKey, "old", Session) })
+		require.EqualValues(t, 1, s.totalReads(), "one READ")
 		require.EqualValues(t, 1, s.gets(Session, "fake"))
 
 		// Partition the nearest replica, then observe newer state with a linearizable get.
@@ -31,9 +31,9 @@ func TestSessionReadsItsWrites(t *testing.T) {
 		f.Put(theKey, "new")
 		f.want(t, theKey, "new")
 		for range 3 {
-			f.want(t, theKey, "new", WithConsistency(Session))
+			f.want(t, theKey, "new", Session)
 		}
-		f.want(t, theKey, "old", WithConsistency(Stale)) // Stale reads may use the lagging replica
+		f.want(t, theKey, "old", Stale) // Stale reads may use the lagging replica
 	})
 }
 
@@ -43,14 +43,14 @@ func TestSessionAbsence(t *testing.T) {
 		for _, seenAt := range []Consistency{Session, Linearizable} {
 			f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 			f.Put(theKey, "old")
-			f.want(t, theKey, "old", WithConsistency(Session))
+			f.want(t, theKey, "old", Session)
 			f.Partition(3)
 			f.Del(theKey)
-			f.wantAbsent(t, theKey, WithConsistency(seenAt))
+			f.wantAbsent(t, theKey, seenAt)
 			// Only the replica that missed the deletion is left.
 			f.prefer(3)
-			f.wantAbsent(t, theKey, WithConsistency(Session))
-			f.want(t, theKey, "old", WithConsistency(Stale))
+			f.wantAbsent(t, theKey, Session)
+			f.want(t, theKey, "old", Stale)
 		}
 	})
 }
@@ -59,10 +59,10 @@ func TestSessionAbsence(t *testing.T) {
 // follower must not read older state from the leader, even with a quorum check.
 func TestLeaderBehindSession(t *testing.T) {
 	for name, get := range map[string]func(f *fixture) (string, error){
-		"get": func(f *fixture) (string, error) { return f.get(t, theKey, WithConsistency(Session)) },
+		"get": func(f *fixture) (string, error) { return f.get(t, theKey, Session) },
 		"many": func(f *fixture) (string, error) {
-			r := f.c.GetMany(f.T.Context(), [][]byte{[]byte(theKey)}, WithConsistency(Session))[0]
-			return string(r.Value.Data), r.Err
+			r := f.readMany(f.T.Context(), [][]byte{[]byte(theKey)}, Session)[0]
+			return string(r.Data), r.Err
 		},
 	} {
 		runVirtual(t, name, func(t *testing.T) {
@@ -77,7 +77,7 @@ func TestLeaderBehindSession(t *testing.T) {
 			f.Put(theKey, "new")
 			f.want(t, theKey, "old") // the new value has not been acknowledged
 			only(2)
-			f.want(t, theKey, "new", WithConsistency(Session))
+			f.want(t, theKey, "new", Session)
 			only(1, 3)
 			got, err := get(f)
 			require.NoError(t, err)
@@ -94,7 +94,7 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 		f.Put(theKey, "value")
 		f.want(t, theKey, "value")
 		f.prefer(3)
-		f.want(t, theKey, "value", WithConsistency(Session))
+		f.want(t, theKey, "value", Session)
 		f.Locked(func() {
 			n := f.Nodes[2]
 			n.Unpublish(1, theKey, f.Index[1])
@@ -102,7 +102,7 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 			rec.Applied = 0
 			n.WriteRecord(1, rec)
 		})
-		f.want(t, theKey, "value", WithConsistency(Session))
+		f.want(t, theKey, "value", Session)
 		require.NotZero(t, f.c.Stats().Retries["behind"])
 	})
 }
@@ -111,11 +111,11 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 func TestImmutable(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		clk := clock.NewManual(time.Now())
-		f := start(t, clienttest.Options{Immutable: true}, netOptions{sync: true}, func(c *Config) { c.Clock = clk })
+		f := start(t, clienttest.Options{Immutable: true}, netOptions{sync: true}, func(c *config) { c.Clock = clk })
 		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 		s := f.during(func() { f.want(t, theKey, "1") })
-		require.EqualValues(t, 1, s.TotalReads())
+		require.EqualValues(t, 1, s.totalReads())
 		require.EqualValues(t, 0, s.Confirmed)
 		s = f.during(func() { f.wantAbsent(t, "missing") })
 		require.EqualValues(t, 1, s.Confirmed)
@@ -123,15 +123,15 @@ func TestImmutable(t *testing.T) {
 		// The location is cached, but the layout generation must be rechecked.
 		clk.Advance(session.AddressTTL)
 		s = f.during(func() { f.want(t, theKey, "1") })
-		require.EqualValues(t, 2, s.TotalReads(), "object and record")
+		require.EqualValues(t, 2, s.totalReads(), "object and record")
 		s = f.during(func() { f.want(t, theKey, "1") })
-		require.EqualValues(t, 1, s.TotalReads())
+		require.EqualValues(t, 1, s.totalReads())
 
 		// The layout generation changes while the client is idle.
 		clk.Advance(session.AddressTTL)
 		f.Change(1, 1, func(r *layout.Record) { r.LayoutGen++ })
 		s = f.during(func() { f.want(t, theKey, "1") })
-		require.EqualValues(t, 0, s.CacheHits)
+		require.EqualValues(t, 0, s.LocationHits)
 	})
 }
 
@@ -155,10 +155,10 @@ func TestTwoSidedNamespaceAndConfiguredGRPC(t *testing.T) {
 		f.Put(theKey, "1")
 		s := f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.Fallbacks["two_sided_namespace"])
-		require.Zero(t, s.TotalReads())
-		require.Equal(t, "grpc", f.c.Stats().Peers[0].Transport)
+		require.Zero(t, s.totalReads())
+		require.Equal(t, "grpc", f.c.cluster.Stats().Peers[0].Transport)
 
-		g := start(t, clienttest.Options{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
+		g := start(t, clienttest.Options{}, netOptions{}, func(c *config) { c.Transport = session.TransportGRPC })
 		g.Put(theKey, "1")
 		s = g.during(func() { g.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.Fallbacks["configured"])
@@ -174,7 +174,7 @@ func TestNoCommonTransport(t *testing.T) {
 		f.Put(theKey, "1")
 		s := f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.Fallbacks["no_transport"])
-		require.Contains(t, f.c.Stats().Peers[0].Reason, "not served by the node")
+		require.Contains(t, f.c.cluster.Stats().Peers[0].Reason, "not served by the node")
 	})
 }
 
@@ -189,14 +189,14 @@ func TestReadsRightAfterDial(t *testing.T) {
 			f.Nodes[0].Kill()
 			f.Nodes[1].Kill()
 			for range 10 {
-				f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{f.Nodes[2].Addr} })
+				f.c = f.dial(t, f.net, func(c *config) { c.Endpoints = []string{f.Nodes[2].Addr} })
 				require.NotNil(t, f.c.cluster.Session(3))
 				s := f.during(func() {
 					if immutable {
 						f.want(t, theKey, "1")
 					}
-					f.want(t, theKey, "1", WithConsistency(Stale))
-					f.want(t, theKey, "1", WithConsistency(Session))
+					f.want(t, theKey, "1", Stale)
+					f.want(t, theKey, "1", Session)
 				})
 				require.Zero(t, s.Confirmations+s.Confirmed)
 				require.Empty(t, s.Fallbacks)
@@ -216,14 +216,14 @@ func TestRelaxedRetriesReplicas(t *testing.T) {
 			f.Nodes[1].Kill()
 			f.ready(t)
 			f.prefer()
-			f.want(t, theKey, "1", WithConsistency(consistency))
+			f.want(t, theKey, "1", consistency)
 			require.NotEmpty(t, f.c.cluster.Nearest(f.c.cluster.Shard(1), time.Now()), "an empty replica order must be rebuilt")
 
 			// Reconnect without the data region, which makes the first attempt fail.
 			f.Locked(func() { f.Nodes[2].Hidden = true })
 			f.c.cluster.Session(3).Fail(errSessionClosed)
 			f.ready(t)
-			d := f.during(func() { f.want(t, theKey, "1", WithConsistency(consistency)) })
+			d := f.during(func() { f.want(t, theKey, "1", consistency) })
 			require.EqualValues(t, 1, d.gets(consistency, "fake"))
 			require.EqualValues(t, 1, d.Retries["unknown_region"])
 		}
@@ -234,36 +234,36 @@ func TestRelaxedRetriesReplicas(t *testing.T) {
 func TestWeakConsistencyOverGRPC(t *testing.T) {
 	for name, c := range map[string]struct {
 		twoSided bool
-		edit     func(*Config)
+		edit     func(*config)
 	}{
-		"configured": {false, func(c *Config) { c.Transport, c.CallTimeout = TransportGRPC, 300*time.Millisecond }},
-		"two-sided":  {true, func(c *Config) { c.CallTimeout = 300 * time.Millisecond }},
+		"configured": {false, func(c *config) { c.Transport, c.CallTimeout = session.TransportGRPC, 300*time.Millisecond }},
+		"two-sided":  {true, func(c *config) { c.CallTimeout = 300 * time.Millisecond }},
 	} {
 		runVirtual(t, name, func(t *testing.T) {
 			f := start(t, clienttest.Options{TwoSided: c.twoSided}, netOptions{}, c.edit)
 			f.Put(theKey, "old")
-			f.want(t, theKey, "old", WithConsistency(Session))
+			f.want(t, theKey, "old", Session)
 			f.Partition(3)
 			f.Put(theKey, "new")
 			f.Put("other", "1")
-			f.want(t, theKey, "new", WithConsistency(Session)) // served by the leader
-			f.want(t, "other", "1", WithConsistency(Session))
+			f.want(t, theKey, "new", Session) // served by the leader
+			f.want(t, "other", "1", Session)
 			f.Nodes[0].Kill() // the leader
-			f.want(t, theKey, "new", WithConsistency(Session))
-			f.wantAbsent(t, "missing", WithConsistency(Session))
+			f.want(t, theKey, "new", Session)
+			f.wantAbsent(t, "missing", Session)
 			f.Nodes[1].Kill()
 			f.ready(t)
 
 			// Only a replica that missed two writes is left.
-			f.want(t, theKey, "old", WithConsistency(Stale))
-			for _, opt := range []ReadOption{WithConsistency(Session), WithConsistency(Linearizable)} {
-				_, err := f.c.Get(t.Context(), []byte(theKey), opt)
+			f.want(t, theKey, "old", Stale)
+			for _, opt := range []Consistency{Session, Linearizable} {
+				_, err := f.read(t.Context(), []byte(theKey), opt)
 				require.True(t, isTimeout(err), "%v", err)
 			}
 			s := f.c.Stats()
 			require.EqualValues(t, 5, s.gets(Session, "grpc"))
 			require.EqualValues(t, 1, s.gets(Stale, "grpc"))
-			require.Zero(t, s.TotalReads())
+			require.Zero(t, s.totalReads())
 		})
 	}
 }
@@ -271,15 +271,15 @@ func TestWeakConsistencyOverGRPC(t *testing.T) {
 // Over gRPC, a hung replica delays only the first read.
 func TestHungReplicaOverGRPC(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, 200*time.Millisecond })
+		f := start(t, clienttest.Options{}, netOptions{}, func(c *config) { c.Transport, c.ConnectTimeout = session.TransportGRPC, 200*time.Millisecond })
 		f.Put(theKey, "1")
 		f.Locked(func() { f.Nodes[0].Hung = true })
-		f.want(t, theKey, "1", WithConsistency(Session)) // tries the leader first
+		f.want(t, theKey, "1", Session) // tries the leader first
 		require.True(t, f.c.cluster.Leader(f.c.cluster.Shard(1), 0).ID != 1)
 		began := time.Now()
 		for range 10 {
-			f.want(t, theKey, "1", WithConsistency(Session))
-			f.want(t, theKey, "1", WithConsistency(Stale))
+			f.want(t, theKey, "1", Session)
+			f.want(t, theKey, "1", Stale)
 		}
 		require.Less(t, time.Since(began), 10*200*time.Millisecond)
 	})
@@ -299,10 +299,26 @@ func TestUnconfirmedQuery(t *testing.T) {
 		s = f.during(func() {
 			f.want(t, theKey, "1")
 			f.want(t, "large", large)
-			f.wantAbsent(t, "missing", WithConsistency(Stale))
+			f.wantAbsent(t, "missing", Stale)
 		})
-		require.EqualValues(t, 1, s.CacheHits)
+		require.EqualValues(t, 1, s.LocationHits)
 		require.Zero(t, s.Confirmations)
 		require.EqualValues(t, 1, f.during(func() { f.wantAbsent(t, "missing") }).Confirmations)
+	})
+}
+
+// If the client knows the leader but has no session with it, reads fall back to gRPC promptly.
+func TestLeaderWithoutSession(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := start(t, clienttest.Options{}, netOptions{}, func(c *config) { c.RetryMax = time.Hour })
+		key := f.KeysInShard(1, 1)[0]
+		f.Put(key, "value")
+		f.want(t, key, "value")
+		f.Locked(func() { f.Nodes[0].NoSessions = true })
+		f.c.cluster.Session(1).Fail(errSessionClosed)
+		got := f.during(func() { f.want(t, key, "value") })
+		require.EqualValues(t, 1, got.gets(Linearizable, session.TransportGRPC))
+		require.EqualValues(t, 1, got.Fallbacks["no_route"])
+		require.LessOrEqual(t, got.Retries["no_route"], uint64(maxRouteRetries+1))
 	})
 }

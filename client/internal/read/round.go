@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"context"
@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/loccache"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/chaos"
@@ -98,7 +99,7 @@ func (m *multiGet) runRound(indexes []int) {
 	r := rounds.Get().(*round)
 	defer r.release()
 	r.multiGet = m
-	if n := int(m.c.cluster.Namespace().Shards) + 1; len(r.byID) < n {
+	if n := int(m.cluster.Namespace().Shards) + 1; len(r.byID) < n {
 		r.byID = make([]*roundShard, n)
 	}
 	for _, i := range indexes {
@@ -119,12 +120,12 @@ func (m *multiGet) runRound(indexes []int) {
 			r.giveUp(it)
 		}
 	}
-	m.c.count.confirmed.Add(confirmed)
+	m.count.confirmed.Add(confirmed)
 }
 
 func (r *round) release() {
 	for _, n := range r.nodes {
-		r.c.count.gets[r.consistency][n.Session.Via].Add(n.gets)
+		r.count.gets[r.Consistency][n.Session.Via].Add(n.gets)
 		n.Release()
 	}
 	for i := range r.shards {
@@ -160,10 +161,10 @@ func (r *round) exchange() {
 
 // add adds a key to the round, with its cached location if there is one.
 func (r *round) add(index int) {
-	hash, shard := r.c.cluster.HashKey(r.keys[index])
+	hash, shard := r.cluster.HashKey(r.keys[index])
 	sh := r.byID[shard.ID]
 	if sh == nil {
-		r.shards = append(r.shards, roundShard{Shard: shard, need: minApplied(shard, r.consistency)})
+		r.shards = append(r.shards, roundShard{Shard: shard, need: minApplied(shard, r.Consistency)})
 		sh = &r.shards[len(r.shards)-1]
 		if r.byID[shard.ID] = sh; !r.anyReplica || !r.useNearest(sh) {
 			r.useLeader(sh)
@@ -176,13 +177,13 @@ func (r *round) add(index int) {
 	it, s := &r.items[len(r.items)-1], sh.node.Session
 	// Skip the location cache for shared memory, where reading the node's index is just as fast.
 	if !s.Sync {
-		loc, ok := r.c.cache.Get(hash, s.Epoch)
+		loc, ok := r.locations.Get(hash, s.Epoch)
 		if ok && loc.Gen >= sh.info.TableGen && s.BytesAt(loc.Place.Region, loc.Place.Offset) >= uint64(loc.Length) {
-			r.c.count.cacheHits.Add(1)
+			r.count.locationHits.Add(1)
 			it.state, it.at, it.size, it.gen, it.version = itemLocated, loc.Place, int(loc.Length), loc.Gen, loc.Version
 			return
 		}
-		r.c.count.cacheMisses.Add(1)
+		r.count.locationMisses.Add(1)
 	}
 	if t := &sh.info.Table; t.ID != 0 {
 		it.state, it.gen, it.bucket = itemWalking, sh.info.TableGen, hash.HomeBucket(t.Buckets)
@@ -203,7 +204,7 @@ func (r *round) useReplica(sh *roundShard, s *session.Session) bool {
 }
 
 func (r *round) useNearest(sh *roundShard) bool {
-	near := r.c.cluster.Nearest(sh.Shard, r.now)
+	near := r.cluster.Nearest(sh.Shard, r.began)
 	return len(near) > 0 && !near[0].Slow() && r.useReplica(sh, near[0])
 }
 
@@ -215,7 +216,7 @@ func (r *round) useLeader(sh *roundShard) {
 	}
 	first := len(r.voters)
 	for asked := rt.Self; !rt.Quorum.Reached(asked); {
-		bit, s, slot := r.c.bestVoter(sh.ID, rt, asked)
+		bit, s, slot := r.bestVoter(sh.ID, rt, asked)
 		if bit == 0 {
 			break
 		}
@@ -247,7 +248,7 @@ func (r *round) readBuckets() {
 		if reads == 0 {
 			return
 		}
-		r.c.count.bucketReads.Add(reads)
+		r.count.bucketReads.Add(reads)
 		r.exchange()
 		for i := range r.items {
 			if it := &r.items[i]; it.state == itemWalking {
@@ -306,8 +307,10 @@ func (r *round) readHeaders() {
 			h.ValueLen > it.size-len(it.raw) || string(it.raw[layout.HeaderSize:]) != string(r.keys[it.index]) {
 			continue
 		}
-		if res := r.pack.reserve(h.ValueLen); res.Err == nil {
-			it.state, r.results[it.index] = itemSized, res
+		var res Result
+		if r.pack.Reserve(&res, int64(h.ValueLen)) {
+			it.state = itemSized
+			r.results[it.index] = res
 		}
 	}
 }
@@ -333,7 +336,7 @@ func (r *round) readObjects() {
 		}
 		reads++
 	}
-	r.c.count.objectReads.Add(reads)
+	r.count.objectReads.Add(reads)
 	if local > 0 {
 		r.copyValues(min(1+local/bytesPerCopier, maxCopiers, runtime.GOMAXPROCS(0)))
 	}
@@ -341,7 +344,7 @@ func (r *round) readObjects() {
 
 func (r *round) addValue(it *roundItem, chain *session.Chain) {
 	at := layout.Place{Region: it.at.Region, Offset: it.at.Offset + uint64(len(it.raw))}
-	chain.AddInto(at, r.results[it.index].Value.Data, r.pack != nil)
+	chain.AddInto(at, r.results[it.index].Data, r.pack != nil)
 }
 
 // copyValues reads the large values that are on synchronous (shared memory) connections, and
@@ -373,7 +376,7 @@ func (r *round) copyValues(copiers int) {
 }
 
 func (r *round) verify(it *roundItem) {
-	if layout.VerifyObject(it.raw, r.results[it.index].Value.Data, r.c.cluster.Namespace().Seed, it.at) {
+	if layout.VerifyObject(it.raw, r.results[it.index].Data, r.cluster.Namespace().Seed, it.at) {
 		it.state = itemVerified
 	}
 }
@@ -387,7 +390,7 @@ func (r *round) confirm() {
 			read := n.records.read(p)
 			n.AddInto(layout.Place{Offset: read.Offset}, read.Dst, false) // region 0 holds control records
 		}
-		r.c.count.recordReads.Add(uint64(len(n.records.spans)))
+		r.count.recordReads.Add(uint64(len(n.records.spans)))
 	}
 	r.exchange()
 	var confirmations uint64
@@ -398,7 +401,7 @@ func (r *round) confirm() {
 			continue
 		}
 		if sh.gen, sh.applied = rec.LayoutGen, rec.Applied; sh.gen != sh.info.TableGen {
-			r.c.cluster.RefreshTableAsync(sh.Shard, sh.node.Session)
+			r.cluster.RefreshTableAsync(sh.Shard, sh.node.Session)
 		}
 		if sh.rt == nil {
 			sh.valid = rec.Applied >= max(sh.need, 1) // a new, empty replica has applied index 0
@@ -407,7 +410,7 @@ func (r *round) confirm() {
 			confirmations++
 		}
 	}
-	r.c.count.confirmations.Add(confirmations)
+	r.count.confirmations.Add(confirmations)
 }
 
 func (sh *roundShard) quorumAgrees() bool {
@@ -444,22 +447,22 @@ func (r *round) complete(it *roundItem) bool {
 		r.verify(it)
 	}
 	// Without a quorum check, a linearizable read may return a value only if it is immutable.
-	onlyImmutable := it.sh.rt == nil && r.consistency == Linearizable
+	onlyImmutable := it.sh.rt == nil && r.Consistency == Linearizable
 	var o layout.Object
 	switch it.state {
 	case itemAbsent:
 		return !onlyImmutable && r.notFound(it)
 	case itemVerified:
 		h, _ := layout.PeekHeader(it.raw)
-		o = h.Object(it.raw[layout.HeaderSize:], r.results[it.index].Value.Data)
+		o = h.Object(it.raw[layout.HeaderSize:], r.results[it.index].Data)
 	case itemLocated:
-		if o.Decode(it.raw, r.c.cluster.Namespace().Seed, it.at) != layout.Valid {
+		if o.Decode(it.raw, r.cluster.Namespace().Seed, it.at) != layout.Valid {
 			return false
 		}
 	default:
 		return false
 	}
-	status := r.c.objectStatus(&o, r.keys[it.index], it.version)
+	status := r.objectStatus(&o, r.keys[it.index], it.version)
 	if status == expired && it.sh.rt != nil {
 		return r.notFound(it)
 	}
@@ -474,8 +477,8 @@ func (r *round) complete(it *roundItem) bool {
 // reads, so that later reads cannot return a deleted value.
 func (r *round) notFound(it *roundItem) bool {
 	it.sh.Observe(it.sh.applied)
-	r.pack.cancel(&r.results[it.index])
-	r.results[it.index].Err = ErrNotFound
+	r.pack.Cancel(&r.results[it.index])
+	r.results[it.index].Err = conn.ErrNotFound
 	return true
 }
 
@@ -485,19 +488,16 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 	s.NoteRead(it.hash.Tag(it.sh.ID), len(o.Value))
 	it.sh.Observe(o.Version)
 	if it.version == 0 && !s.Sync {
-		r.c.cache.Put(it.hash, s.Epoch, loccache.Location{
+		r.locations.Put(it.hash, s.Epoch, loccache.Location{
 			Place: it.at, Length: uint32(o.Size()), Version: o.Version, Gen: it.gen,
 		})
 	}
-	switch {
-	case o.Flags&layout.FlagManifest != 0:
-		res.Err = foundManifest(r.keys[it.index], o.Value, o.Version, o.Expiry, storedAttributes{o.ModTime, string(o.Attributes)})
-	case it.state == itemLocated:
-		*res = r.pack.reserve(len(o.Value))
-		copy(res.Value.Data, o.Value)
+	res.Err = res.describe(o, r.Options)
+	if res.Err != nil || res.Manifest != nil || it.state == itemVerified {
+		return
 	}
-	if res.Err == nil {
-		res.Value.Version, res.Value.Expires = o.Version, expires(o.Expiry)
+	if r.pack.Reserve(res, int64(len(o.Value))) {
+		copy(res.Data, o.Value)
 	}
 }
 
@@ -505,9 +505,9 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 // its cached location was outdated or the replica was not the leader. Otherwise it is read
 // individually.
 func (r *round) giveUp(it *roundItem) {
-	r.pack.cancel(&r.results[it.index])
+	r.pack.Cancel(&r.results[it.index])
 	if it.sh.valid && it.version != 0 {
-		r.c.cache.Remove(it.hash, it.sh.node.Session.Epoch, loccache.Location{Version: it.version, Gen: it.gen})
+		r.locations.Remove(it.hash, it.sh.node.Session.Epoch, loccache.Location{Version: it.version, Gen: it.gen})
 	}
 	if it.sh.valid && (it.version != 0 || it.sh.rt == nil) {
 		r.again = append(r.again, it.index)

@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"sync/atomic"
@@ -64,33 +64,49 @@ var reasonNames = [reasonCount]string{
 
 func (r reason) String() string { return reasonNames[r] }
 
-const consistencyCount = int(Stale) + 1
-
 type counters struct {
-	gets      [consistencyCount][session.MaxTransports]atomic.Uint64
+	gets      [Stale + 1][session.MaxTransports]atomic.Uint64
 	retries   [reasonCount]atomic.Uint64
 	fallbacks [reasonCount]atomic.Uint64
 
-	objectReads, bucketReads, recordReads, queries           atomic.Uint64
-	confirmations, confirmed                                 atomic.Uint64
-	cacheHits, cacheMisses                                   atomic.Uint64
-	hedges                                                   atomic.Uint64
-	writes, writeRetries, ambiguousAttempts, unknownOutcomes atomic.Uint64
+	objectReads, bucketReads, recordReads, queries atomic.Uint64
+	confirmations, confirmed                       atomic.Uint64
+	locationHits, locationMisses                   atomic.Uint64
+	hedges                                         atomic.Uint64
 }
 
-// snapshot returns the current counter values. The via slice maps transport indexes to names.
-func (k *counters) snapshot(via []string) Stats {
+// Stats holds a Reader's counters. Package client documents the fields.
+type Stats struct {
+	Gets []GetCount
+
+	ObjectReads, BucketReads, RecordReads, Queries uint64
+	Confirmations, Confirmed                       uint64
+	LocationHits, LocationMisses                   uint64
+	Hedges                                         uint64
+
+	Retries, Fallbacks map[string]uint64
+}
+
+// GetCount is the number of gets served at a consistency level over a transport.
+type GetCount struct {
+	Consistency Consistency
+	Transport   string
+	Count       uint64
+}
+
+// Stats returns a snapshot of the counters.
+func (rd *Reader) Stats() Stats {
+	k := &rd.count
 	s := Stats{
 		ObjectReads: k.objectReads.Load(), BucketReads: k.bucketReads.Load(),
 		RecordReads: k.recordReads.Load(), Queries: k.queries.Load(),
 		Confirmations: k.confirmations.Load(), Confirmed: k.confirmed.Load(),
-		CacheHits: k.cacheHits.Load(), CacheMisses: k.cacheMisses.Load(),
-		Hedges: k.hedges.Load(), Writes: k.writes.Load(),
-		WriteRetries: k.writeRetries.Load(), AmbiguousAttempts: k.ambiguousAttempts.Load(), UnknownOutcomes: k.unknownOutcomes.Load(),
+		LocationHits: k.locationHits.Load(), LocationMisses: k.locationMisses.Load(),
+		Hedges:  k.hedges.Load(),
 		Retries: byReason(&k.retries), Fallbacks: byReason(&k.fallbacks),
 	}
 	for l := Linearizable; l <= Stale; l++ {
-		for i, name := range via {
+		for i, name := range rd.cluster.TransportNames() {
 			if n := k.gets[l][i].Load(); n > 0 {
 				s.Gets = append(s.Gets, GetCount{Consistency: l, Transport: name, Count: n})
 			}

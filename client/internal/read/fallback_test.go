@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"context"
@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -39,7 +40,7 @@ func TestOneSidedReadsResume(t *testing.T) {
 		testutil.Eventually(t, "one-sided reads from the new leader", func() bool {
 			return f.during(func() { f.want(t, theKey, "1") }).gets(Linearizable, "fake") == 1
 		})
-		require.LessOrEqual(t, f.c.Stats().Peers[2].Sessions, uint64(1), "the session must not be reopened")
+		require.LessOrEqual(t, f.c.cluster.Stats().Peers[2].Sessions, uint64(1), "the session must not be reopened")
 	})
 }
 
@@ -47,7 +48,7 @@ func TestOneSidedReadsResume(t *testing.T) {
 func TestHungLeaderOverGRPC(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		const limit = time.Second
-		f := start(t, clienttest.Options{Shards: 8}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, limit })
+		f := start(t, clienttest.Options{Shards: 8}, netOptions{}, func(c *config) { c.Transport, c.ConnectTimeout = session.TransportGRPC, limit })
 		f.Locked(func() {
 			for s := uint32(1); s <= f.Shards; s++ {
 				f.Elect(s, 1, 6)
@@ -89,7 +90,7 @@ func TestHungLeaderOverGRPC(t *testing.T) {
 // ConnectTimeout.
 func TestHungReplicaShortDeadline(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
+		f := start(t, clienttest.Options{}, netOptions{}, func(c *config) { c.Transport = session.TransportGRPC })
 		f.Put(theKey, "1")
 		f.Locked(func() { f.Nodes[0].Hung = true })
 		for _, consistency := range []Consistency{Session, Stale} {
@@ -98,7 +99,7 @@ func TestHungReplicaShortDeadline(t *testing.T) {
 				var err error
 				for range 5 {
 					ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
-					_, err = f.c.Get(ctx, []byte(key), WithConsistency(consistency))
+					_, err = f.read(ctx, []byte(key), consistency)
 					cancel()
 					if err == nil {
 						break

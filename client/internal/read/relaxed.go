@@ -1,8 +1,9 @@
-package client
+package read
 
 import (
 	"slices"
 
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -15,27 +16,20 @@ import (
 // that the object is at least as new as the index.
 func (r *readCall) relaxed() (ok bool, err error) {
 	replicas := r.nearest()
-	need := minApplied(r.g.sh, r.consistency)
+	need := minApplied(r.g.sh, r.Consistency)
 	for _, slow := range [2]bool{false, true} { // try slow replicas last
 		for _, s := range replicas {
 			if s.Ended() || s.Stalled() || s.Slow() != slow {
 				continue
 			}
-			result := r.attemptAt(s, need)
-			if result == failed && r.why == reasonRegion && r.borrow {
-				// The attempt failed because a memory region was unknown, and that region's
-				// descriptor has since been fetched. That is common when reading the chunks of a
-				// large value, so retry this replica instead of moving to a more distant one.
-				result = r.attemptAt(s, need)
-			}
-			switch result {
+			switch r.attemptAt(s, need) {
 			case present:
 				return true, r.accept(s)
 			case absent:
 				r.countGet(s)
-				return true, ErrNotFound
+				return true, conn.ErrNotFound
 			}
-			r.c.count.retries[r.why].Add(1)
+			r.count.retries[r.why].Add(1)
 			r.g = r.g.nextAttempt()
 			if err := r.checkDone(); err != nil {
 				return true, err
@@ -49,12 +43,12 @@ func (r *readCall) relaxed() (ok bool, err error) {
 // layout.BulkSize bytes, the list starts at the leader, since followers do not keep such values in
 // memory.
 func (r *readCall) nearest() []*session.Session {
-	replicas, rt := r.c.cluster.Nearest(r.g.sh, r.c.cfg.Clock.Now()), r.g.sh.Route()
+	replicas, rt := r.cluster.Nearest(r.g.sh, r.now()), r.g.sh.Route()
 	if rt == nil {
 		return replicas
 	}
 	if i := slices.Index(replicas, rt.Leader); i > 0 {
-		loc, ok := r.c.cache.Get(r.g.hash, rt.Leader.Epoch)
+		loc, ok := r.locations.Get(r.g.hash, rt.Leader.Epoch)
 		if ok && int(loc.Length) >= layout.ObjectSize(len(r.key), layout.BulkSize) {
 			return replicas[i:]
 		}
@@ -75,7 +69,7 @@ func minApplied(sh *session.Shard, consistency Consistency) uint64 {
 // an entry before the leader does, and this Client may already have read that entry from the
 // follower. Linearizable reads always pass, because a quorum confirms them instead.
 func (r *readCall) caughtUp(s *session.Session) bool {
-	return r.consistency == Linearizable || s.Replica(r.g.sh.ID).Applied() >= minApplied(r.g.sh, r.consistency)
+	return r.Consistency == Linearizable || s.Replica(r.g.sh.ID).Applied() >= minApplied(r.g.sh, r.Consistency)
 }
 
 // attemptAt tries once to read from the replica behind s, without confirming leadership with a
@@ -91,35 +85,35 @@ func (r *readCall) attemptAt(s *session.Session, need uint64) verdict {
 		}
 	}
 	gen := p.Gen()
-	if v, ok := r.attemptCached(s, p, gen); ok {
+	if v, ok := r.attemptLocated(s, p, gen); ok {
 		return v
 	}
 	info := p.Info()
 	if info == nil || info.Table.ID == 0 {
-		r.c.cluster.RefreshTableAsync(r.g.sh, s)
+		r.cluster.RefreshTableAsync(r.g.sh, s)
 		return r.fail(reasonNoTable)
 	}
 	if info.TableGen != gen {
 		r.ensureDeadline()
-		r.c.cluster.RefreshTable(r.ctx, r.g.sh, s)
+		r.cluster.RefreshTable(r.ctx, r.g.sh, s)
 		if info = p.Info(); info.Table.ID == 0 || info.TableGen != p.Gen() {
 			return r.fail(reasonLayout)
 		}
 	}
-	r.c.count.cacheMisses.Add(1)
+	r.count.locationMisses.Add(1)
 	return r.attemptUnconfirmed(s, p, info, need)
 }
 
-// attemptCached reads the key's object from its cached location. The second result is false if no
+// attemptLocated reads the key's object from its cached location. The second result is false if no
 // location is cached or the location is stale.
-func (r *readCall) attemptCached(s *session.Session, p *session.Replica, gen uint64) (verdict, bool) {
+func (r *readCall) attemptLocated(s *session.Session, p *session.Replica, gen uint64) (verdict, bool) {
 	g := r.g
-	loc, ok := r.c.cache.Get(g.hash, s.Epoch)
+	loc, ok := r.locations.Get(g.hash, s.Epoch)
 	if !ok || loc.Gen != gen || s.BytesAt(loc.Place.Region, loc.Place.Offset) < uint64(loc.Length) {
 		return failed, false
 	}
-	r.c.count.cacheHits.Add(1)
-	r.c.count.objectReads.Add(1)
+	r.count.locationHits.Add(1)
+	r.count.objectReads.Add(1)
 	buf := g.scratch(int(loc.Length))
 	if why := g.readOne(r.ctx, s, loc.Place, buf, session.TimeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
@@ -136,15 +130,13 @@ func (r *readCall) attemptCached(s *session.Session, p *session.Replica, gen uin
 			return r.fail(reasonMoved), true
 		}
 	}
-	r.c.cache.Remove(g.hash, s.Epoch, loc)
+	r.locations.Remove(g.hash, s.Epoch, loc)
 	return failed, false
 }
 
 // attemptUnconfirmed looks the key up in the replica's index, without a quorum check.
 func (r *readCall) attemptUnconfirmed(s *session.Session, p *session.Replica, info *session.ReplicaInfo, need uint64) verdict {
-	// A server-side lookup saves a round trip. It costs extra copies, so it is not used to read the
-	// chunks of large values.
-	if s.Query != nil && !r.borrow {
+	if s.Query != nil { // a server-side lookup saves a round trip
 		r.g.postQuery(s, info.Table)
 		switch a, why := r.g.awaitQuery(r.ctx, s); {
 		case why == reasonTooLong:
@@ -157,7 +149,7 @@ func (r *readCall) attemptUnconfirmed(s *session.Session, p *session.Replica, in
 		case !r.trusted(p) || p.Gen() != info.TableGen:
 			return r.fail(reasonLayout)
 		case a.Kind == layout.AnswerFound && r.validate(a.Object, a.Place, 0) == live:
-			r.cacheObject(s, a.Place, info.TableGen)
+			r.noteObjectLocation(s, a.Place, info.TableGen)
 			return present
 		}
 	}
@@ -187,7 +179,7 @@ func (r *readCall) attemptSlotUnconfirmed(s *session.Session, p *session.Replica
 		return r.fail(why), true
 	}
 	at := slot.Place()
-	r.c.count.objectReads.Add(1)
+	r.count.objectReads.Add(1)
 	if why := r.g.readOne(r.ctx, s, at, buf, session.TimeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}
@@ -196,7 +188,7 @@ func (r *readCall) attemptSlotUnconfirmed(s *session.Session, p *session.Replica
 	}
 	switch j := r.validate(buf, at, 0); j {
 	case live:
-		r.cacheObject(s, at, gen)
+		r.noteObjectLocation(s, at, gen)
 		return present, true
 	case otherKey:
 		if !r.isCollision(slot) {
@@ -213,7 +205,7 @@ func (r *readCall) attemptSlotUnconfirmed(s *session.Session, p *session.Replica
 // recreated empty. It also makes later Session reads require the record's applied index, so that
 // they cannot return a deleted value.
 func (r *readCall) absentAt(s *session.Session, gen, need uint64) verdict {
-	if r.consistency == Linearizable {
+	if r.Consistency == Linearizable {
 		return r.fail(reasonMoved) // proving absence requires a quorum check
 	}
 	if why := r.readRecord(s); why != reasonNone {
@@ -233,7 +225,7 @@ func (r *readCall) absentAt(s *session.Session, gen, need uint64) verdict {
 // trusted reports whether cached addresses on the replica may be used, that is, whether its layout
 // generation was observed within session.AddressTTL.
 func (r *readCall) trusted(p *session.Replica) bool {
-	return r.c.cluster.Nanos()-p.SeenAt() < int64(session.AddressTTL)
+	return r.cluster.Nanos()-p.SeenAt() < int64(session.AddressTTL)
 }
 
 // ReadRecord reads the replica's control record and updates its known state.
@@ -242,8 +234,8 @@ func (r *readCall) readRecord(s *session.Session) reason {
 	if !ok {
 		return reasonNoTransport
 	}
-	began := r.c.cluster.Nanos()
-	r.c.count.recordReads.Add(1)
+	began := r.cluster.Nanos()
+	r.count.recordReads.Add(1)
 	at := layout.Place{Offset: uint64(slot) * layout.RecordSize} // in the control region
 	if why := r.g.readOne(r.ctx, s, at, r.g.record[:], session.AttemptTimeout); why != reasonNone {
 		return why

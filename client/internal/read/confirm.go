@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"time"
@@ -34,14 +34,14 @@ func (r *readCall) confirm(rt *session.Route, gen uint64) reason {
 		case t.leaderFailure != reasonNone:
 			return t.leaderFailure
 		case t.leader && (rt.Quorum.Reached(t.confirmed) || chaos.Broken(chaos.NoConfirmation)):
-			r.c.count.confirmed.Add(1)
+			r.count.confirmed.Add(1)
 			req := &g.requests[0]
 			req.s.Replica(g.sh.ID).Observe(&req.rec, 0)
 			return reasonNone
 		}
 		if g.requestVoters(rt, t.expected) {
 			if !deadline.IsZero() {
-				r.c.count.hedges.Add(1)
+				r.count.hedges.Add(1)
 			}
 			continue
 		}
@@ -150,7 +150,7 @@ func (g *getState) requestVoters(rt *session.Route, expected uint8) (submitted b
 		for i := range g.n {
 			tried |= g.requests[i].voter
 		}
-		bit, s, slot := g.c.bestVoter(g.sh.ID, rt, tried)
+		bit, s, slot := g.reader.bestVoter(g.sh.ID, rt, tried)
 		if bit == 0 {
 			return submitted
 		}
@@ -167,10 +167,10 @@ func (g *getState) requestVoters(rt *session.Route, expected uint8) (submitted b
 
 // confirmable reports whether a quorum of voters could be read one-sided. A disconnected voter is
 // considered readable, since it may reconnect. A voter with a gRPC-only session is not.
-func (c *Client) confirmable(rt *session.Route) bool {
+func (rd *Reader) confirmable(rt *session.Route) bool {
 	readable := rt.Self
 	for i, id := range rt.Voters {
-		if s := c.cluster.Session(id); s == nil || s.Conn != nil {
+		if s := rd.cluster.Session(id); s == nil || s.Conn != nil {
 			readable |= 1 << i
 		}
 	}
@@ -179,13 +179,13 @@ func (c *Client) confirmable(rt *session.Route) bool {
 
 // bestVoter returns the nearest voter that has not been tried. The first result is the voter's bit
 // in the voter bitmask, or zero if there is no such voter.
-func (c *Client) bestVoter(shard uint32, rt *session.Route, tried uint8) (bit uint8, best *session.Session, slot uint32) {
+func (rd *Reader) bestVoter(shard uint32, rt *session.Route, tried uint8) (bit uint8, best *session.Session, slot uint32) {
 	for i, id := range rt.Voters {
 		b := uint8(1) << i
 		if b == rt.Self || tried&b != 0 {
 			continue
 		}
-		s := c.cluster.Session(id)
+		s := rd.cluster.Session(id)
 		if s == nil || s.Stalled() {
 			continue
 		}
@@ -206,7 +206,7 @@ func (g *getState) markLate() {
 		if req.late || req.state.Load() == requestDone {
 			continue
 		}
-		g.c.scheduler.markLate(req)
+		g.reader.scheduler.markLate(req)
 		if req.leader {
 			continue
 		}
@@ -223,5 +223,5 @@ func (r *readCall) hedgeDelay(g *getState) time.Duration {
 			latency = max(latency, req.s.Latency())
 		}
 	}
-	return min(max(r.c.cfg.HedgeMin, 3*latency), session.AttemptTimeout)
+	return min(max(r.hedgeMin, 3*latency), session.AttemptTimeout)
 }

@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"context"
@@ -58,7 +58,7 @@ func (r *readCall) walk(s *session.Session, t layout.Table, f *chainWalk) reason
 			return r.missingRegion(s, at.Region)
 		}
 		line := r.g.bucket[:]
-		r.c.count.bucketReads.Add(1)
+		r.count.bucketReads.Add(1)
 		if why := r.g.readOne(r.ctx, s, at, line, session.AttemptTimeout); why != reasonNone {
 			return why
 		}
@@ -105,7 +105,7 @@ func (r *readCall) slotBuffer(s *session.Session, slot layout.Slot) ([]byte, rea
 func (r *readCall) missingRegion(s *session.Session, region uint32) reason {
 	if !s.RegionUnavailable(region) {
 		r.ensureDeadline()
-		r.c.cluster.LoadRegion(r.ctx, s, region)
+		r.cluster.LoadRegion(r.ctx, s, region)
 	}
 	if s.RegionUnavailable(region) {
 		return reasonNoRegion
@@ -137,7 +137,7 @@ func (r *readCall) attemptQuery(rt *session.Route, info *session.ReplicaInfo) (v
 	case layout.AnswerFound:
 		switch j := r.validate(a.Object, a.Place, 0); j {
 		case live:
-			r.cacheObject(s, a.Place, info.TableGen)
+			r.noteObjectLocation(s, a.Place, info.TableGen)
 			return present, true
 		case expired:
 			return r.confirmedAbsent(rt), true
@@ -157,13 +157,13 @@ func (r *readCall) attemptQuery(rt *session.Route, info *session.ReplicaInfo) (v
 
 // postQuery starts a server-side lookup of the key.
 func (g *getState) postQuery(s *session.Session, t layout.Table) {
-	g.query = layout.AppendQuery(g.query[:0], t, g.c.cluster.Namespace().Seed, g.key)
+	g.query = layout.AppendQuery(g.query[:0], t, g.reader.cluster.Namespace().Seed, g.key)
 	buf := g.scratch(max(cap(g.buf), defaultQueryResponse))
 	g.direct.Reset()
 	g.reads[0] = rdma.Read{Dst: buf}
 	g.direct.Reads = g.reads[:]
 	g.bytes = len(buf)
-	g.c.count.queries.Add(1)
+	g.reader.count.queries.Add(1)
 	s.Query.PostQuery(&g.direct, g.query)
 }
 

@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"context"
@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -29,7 +30,7 @@ func TestWarmAndColdCounts(t *testing.T) {
 			require.EqualValues(t, 1, s.ObjectReads)
 			require.EqualValues(t, 2, s.RecordReads)
 			require.EqualValues(t, 1, s.Confirmations)
-			require.EqualValues(t, 1, s.CacheHits)
+			require.EqualValues(t, 1, s.LocationHits)
 			require.EqualValues(t, 1, s.gets(Linearizable, "fake"))
 			require.Empty(t, s.Fallbacks)
 			require.Empty(t, s.Retries)
@@ -55,37 +56,11 @@ func TestQueryFindsNewRegion(t *testing.T) {
 		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 		testutil.Eventually(t, "a location cache hit", func() bool {
-			return f.during(func() { f.want(t, theKey, "1") }).CacheHits == 1
+			return f.during(func() { f.want(t, theKey, "1") }).LocationHits == 1
 		})
 		s := f.during(func() { f.want(t, theKey, "1") })
 		require.Zero(t, s.Queries)
 		require.EqualValues(t, 1, s.ObjectReads)
-	})
-}
-
-// GetInto does not allocate when the location is cached.
-func TestGetIntoNoAllocations(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-		f.Put(theKey, "some value")
-		f.net.Mu.Lock()
-		f.net.Trace = make([]clienttest.Read, 4096) // the fake transport stops logging READs at this size
-		f.net.Mu.Unlock()
-		ctx, cancel := context.WithCancel(context.Background())
-		defer cancel()
-		dst := make([]byte, 64)
-		key := []byte(theKey)
-		for _, opts := range [][]ReadOption{nil, {WithConsistency(Session)}, {WithConsistency(Stale)}} {
-			n := testing.AllocsPerRun(1000, func() {
-				v, err := f.c.GetInto(ctx, key, dst, opts...)
-				if err != nil || &v.Data[0] != &dst[0] || string(v.Data) != "some value" {
-					t.Fatalf("%q %v", v.Data, err)
-				}
-			})
-			if !testutil.Race {
-				require.Zero(t, n)
-			}
-		}
 	})
 }
 
@@ -103,15 +78,6 @@ type scenario struct {
 	grpc   reason // expected fallback reason, or reasonNone for a one-sided read
 }
 
-func (f *fixture) objectAt(id uint64, key string) []byte {
-	n := f.Nodes[id-1]
-	number, i, ok := n.Find(1, layout.HashKey(f.Seed, []byte(key)), key)
-	if !ok {
-		panic("no such key")
-	}
-	return n.Region[n.Bucket(n.Tables[1].T, number).Slots[i].Place().Offset:]
-}
-
 func scenarios() []scenario {
 	return []scenario{
 		{name: "no change", value: "old"},
@@ -123,7 +89,7 @@ func scenarios() []scenario {
 		{
 			name:   "deleted",
 			change: func(f *fixture) { f.Del(theKey) },
-			err:    ErrNotFound, retry: reasonMoved,
+			err:    conn.ErrNotFound, retry: reasonMoved,
 		},
 		{
 			name: "leader changed",
@@ -228,14 +194,14 @@ func scenarios() []scenario {
 		{
 			name: "torn object",
 			change: func(f *fixture) {
-				f.Locked(func() { f.objectAt(1, theKey)[layout.HeaderSize+2] ^= 1 })
+				f.Locked(func() { f.ObjectAt(1, theKey)[layout.HeaderSize+2] ^= 1 })
 			},
 			value: "old", retry: reasonTorn, grpc: reasonTorn,
 		},
 		{
 			name: "pending object",
 			change: func(f *fixture) {
-				f.Locked(func() { f.objectAt(1, theKey)[0] = byte(layout.StatePending) })
+				f.Locked(func() { f.ObjectAt(1, theKey)[0] = byte(layout.StatePending) })
 			},
 			value: "old", retry: reasonPending, grpc: reasonPending,
 		},
@@ -302,14 +268,14 @@ func scenarios() []scenario {
 					n.Region[t.Offset(number)] ^= 1
 				})
 			},
-			err: ErrNotFound, retry: reasonTornBucket, grpc: reasonTornBucket,
+			err: conn.ErrNotFound, retry: reasonTornBucket, grpc: reasonTornBucket,
 		},
 		{
 			name: "expired",
 			change: func(f *fixture) {
 				f.Locked(func() { f.PutLocked(theKey, []byte("gone"), time.Now().Add(-time.Minute).UnixMilli()) })
 			},
-			err: ErrNotFound, retry: reasonMoved,
+			err: conn.ErrNotFound, retry: reasonMoved,
 		},
 		{
 			name: "voters disconnected",
@@ -390,9 +356,9 @@ func TestReadValidation(t *testing.T) {
 			runVirtual(t, net.name+"/"+c.name+"/batched", func(t *testing.T) {
 				f := setUp(t)
 				stats := f.during(func() {
-					r := f.c.GetMany(ctxFor(t, time.Minute), [][]byte{[]byte(theKey)})[0]
+					r := f.readMany(ctxFor(t, time.Minute), [][]byte{[]byte(theKey)})[0]
 					require.ErrorIs(t, r.Err, c.err)
-					require.Equal(t, c.value, string(r.Value.Data))
+					require.Equal(t, c.value, string(r.Data))
 				})
 				require.Equal(t, c.grpc != reasonNone, len(stats.Fallbacks) > 0)
 			})
@@ -426,7 +392,7 @@ func TestReadValidation(t *testing.T) {
 // readable.
 func TestNoLeader(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, func(c *config) { c.CallTimeout = 300 * time.Millisecond })
 		f.Put(theKey, "old")
 		f.want(t, theKey, "old")
 		for name, change := range map[string]func(){
@@ -434,9 +400,9 @@ func TestNoLeader(t *testing.T) {
 			"all nodes in a later term":    func() { f.Locked(func() { f.Elect(1, 0, 6) }) },
 		} {
 			change()
-			_, err := f.c.Get(context.Background(), []byte(theKey))
+			_, err := f.read(context.Background(), []byte(theKey))
 			require.True(t, isTimeout(err), "%s: %v", name, err)
-			require.True(t, isTimeout(f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err), name)
+			require.True(t, isTimeout(f.readMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err), name)
 			f.Locked(func() { f.Elect(1, 1, f.Term[1]+1) })
 			f.want(t, theKey, "old")
 		}
@@ -455,7 +421,7 @@ func TestRecordReadAfterObject(t *testing.T) {
 		f.want(t, theKey, "1")
 		f.want(t, theKey, "1")
 		f.wantAbsent(t, "missing")
-		require.NoError(t, f.c.GetMany(t.Context(), [][]byte{[]byte(theKey)})[0].Err)
+		require.NoError(t, f.readMany(t.Context(), [][]byte{[]byte(theKey)})[0].Err)
 		f.net.Mu.Lock()
 		defer f.net.Mu.Unlock()
 		var region []int // data READs on the leader not yet followed by a control record READ
@@ -568,7 +534,7 @@ func TestBlockReusedDuringLookup(t *testing.T) {
 				g := start(t, clienttest.Options{}, netOptions{run: run}, nil)
 				g.Put(theKey, "1")
 				f = g
-				got, err := g.get(t, theKey, WithConsistency(consistency))
+				got, err := g.get(t, theKey, consistency)
 				require.True(t, reused)
 				require.NoError(t, err)
 				require.Equal(t, "2", got)

@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"context"
@@ -27,17 +27,15 @@ const (
 
 // readCall holds the state of one Get across all of its attempts.
 type readCall struct {
-	c           *Client
-	ctx         context.Context
-	stop        context.CancelFunc // set by ensureDeadline
-	g           *getState
-	key         []byte
-	dst         []byte
-	borrow      bool // the result may alias a scratch buffer or a gRPC response
-	attributes  bool // set value.attributes
-	consistency Consistency
+	*Reader
+	Options
+	ctx  context.Context
+	stop context.CancelFunc // set by ensureDeadline
+	g    *getState
+	key  []byte
+	dst  []byte
 
-	value  Value         // the result; returning it through every call would cost a copy each time
+	record Record        // the result; returning it through every call would cost a copy each time
 	object layout.Object // the last object that passed its checksum
 	why    reason        // why the last attempt failed
 	last   error         // last gRPC error, for error messages
@@ -60,74 +58,14 @@ const (
 	absent
 )
 
-// Get reads a key into newly allocated memory. It returns [ErrNotFound] if the key does not exist
-// and [ErrUnavailable] if the read does not complete before the deadline. To read a large value in
-// bounded memory, use [Client.Open].
-func (c *Client) Get(ctx context.Context, key []byte, opts ...ReadOption) (Value, error) {
-	return c.GetInto(ctx, key, nil, opts...)
-}
-
-// GetInto is like [Client.Get] but stores the value in dst[:cap(dst)] if it fits, and allocates
-// otherwise. A one-sided read does not allocate if the key's location is cached and dst is large
-// enough. The caller must not access dst during the call.
-func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOption) (Value, error) {
-	v, err := c.getStored(ctx, key, dst, opts)
-	if large, ok := err.(*chunked); ok {
-		return c.getChunked(ctx, large, dst)
-	}
-	return v, err
-}
-
-// getStored is like GetInto but does not read the chunks of a large value. It returns the value's
-// manifest as a *chunked error instead.
-func (c *Client) getStored(ctx context.Context, key, dst []byte, opts []ReadOption) (Value, error) {
-	v, err := c.readKey(ctx, key, dst, opts)
-	if err != nil && c.Origin() != "" && needsResolve(err) {
-		err = c.resolveKey(ctx, key, 0)
-	}
-	return v, err
-}
-
-// readKey is like getStored but never consults an origin.
-func (c *Client) readKey(ctx context.Context, key, dst []byte, opts []ReadOption) (Value, error) {
-	consistency := c.readOptions(opts)
-	err := c.cluster.CheckKey(key)
-	// Check the context up front, because shared memory reads never consult it.
-	if err == nil && ctx.Err() != nil {
-		err = c.cluster.AbortError(ctx, "get", "not started", nil)
-	}
-	if err != nil {
-		return Value{}, err
-	}
-	r := readCall{c: c, ctx: ctx, key: key, dst: dst, consistency: consistency}
-	r.attributes = len(opts) > 0 && opts[0].attributes
-	r.g = c.acquire(key)
-	err = r.get()
-	r.g.release()
-	if r.stop != nil {
-		r.stop()
-	}
-	return r.value, err
-}
-
-func (c *Client) readOptions(opts []ReadOption) Consistency {
-	consistency := c.cfg.Consistency
-	for i := range opts {
-		if opts[i].consistency != DefaultConsistency {
-			consistency = opts[i].consistency
-		}
-	}
-	return min(consistency, Stale)
-}
-
-// get performs the read and sets r.value if it succeeds.
+// get chooses the protocol and sets r.record if it succeeds.
 func (r *readCall) get() error {
-	switch k := r.c.cluster.Namespace(); {
-	case r.c.cfg.Transport == TransportGRPC:
+	switch k := r.cluster.Namespace(); {
+	case r.cluster.Config().Transport == session.TransportGRPC:
 		return r.overGRPC(reasonForced)
 	case !k.OneSided:
 		return r.overGRPC(reasonTwoSided)
-	case k.Immutable && r.consistency == Linearizable:
+	case k.Immutable && r.Consistency == Linearizable:
 		if ok, err := r.immutable(); ok {
 			return err
 		}
@@ -141,7 +79,7 @@ func (r *readCall) get() error {
 func (r *readCall) oneSided() error {
 	sh := r.g.sh
 	for {
-		if r.consistency != Linearizable {
+		if r.Consistency != Linearizable {
 			if ok, err := r.relaxed(); ok {
 				return err
 			}
@@ -158,13 +96,13 @@ func (r *readCall) oneSided() error {
 				return r.accept(rt.Leader)
 			case absent:
 				r.countGet(rt.Leader)
-				return ErrNotFound
+				return conn.ErrNotFound
 			}
 		}
 		if r.why.final() {
 			return r.overGRPC(r.why)
 		}
-		r.c.count.retries[r.why].Add(1)
+		r.count.retries[r.why].Add(1)
 		if err := r.checkDone(); err != nil {
 			return err
 		}
@@ -198,21 +136,21 @@ func (r *readCall) prepareRetry(rt *session.Route) bool {
 	if r.why == reasonSlow && rt.Leader.Stalled() {
 		// The leader's connection is stalled, so retry only if the route has changed.
 		sh := r.g.sh
-		return sh.Route() != rt || !r.c.cluster.RefreshedRecently(sh) && r.c.cluster.RefreshRoute(r.ctx, sh, rt) != nil
+		return sh.Route() != rt || !r.cluster.RefreshedRecently(sh) && r.cluster.RefreshRoute(r.ctx, sh, rt) != nil
 	}
-	if r.why == reasonVoters && !r.c.confirmable(rt) {
+	if r.why == reasonVoters && !r.confirmable(rt) {
 		return false // the route is correct, but too few voters allow one-sided reads
 	}
-	if r.c.cluster.RefreshRoute(r.ctx, r.g.sh, rt) != nil {
+	if r.cluster.RefreshRoute(r.ctx, r.g.sh, rt) != nil {
 		return true
 	}
 	r.routeRetries++
 	limit := maxRouteRetries
 	switch {
 	case r.why != reasonNoRoute:
-	case r.consistency != Linearizable:
+	case r.Consistency != Linearizable:
 		limit = maxRouteRetriesWeak
-	case r.c.cluster.Electing(r.g.sh):
+	case r.cluster.Electing(r.g.sh):
 		limit = maxRouteRetriesElection
 	}
 	return r.routeRetries <= limit && r.pause()
@@ -233,7 +171,7 @@ func (r *readCall) retryWithTable(rt *session.Route) bool {
 		return false
 	}
 	r.ensureDeadline()
-	r.c.cluster.RefreshTable(r.ctx, r.g.sh, rt.Leader)
+	r.cluster.RefreshTable(r.ctx, r.g.sh, rt.Leader)
 	return r.spin()
 }
 
@@ -256,30 +194,31 @@ func (r *readCall) spin() bool {
 func (r *readCall) pause() bool {
 	r.ensureDeadline()
 	if r.backoff == nil {
-		r.backoff = r.c.cluster.NewBackoff(r.g.sh.ID)
+		r.backoff = r.cluster.NewBackoff(r.g.sh.ID)
 	}
-	return r.c.cluster.Pause(r.ctx, r.backoff.Next())
+	return r.cluster.Pause(r.ctx, r.backoff.Next())
 }
 
 // ensureDeadline applies CallTimeout if the call has no deadline. Only slow paths call it, so the
 // fast path allocates no context.
 func (r *readCall) ensureDeadline() {
 	if r.stop == nil {
-		r.ctx, r.stop = r.c.cluster.WithDeadline(r.ctx)
+		r.ctx, r.stop = r.cluster.WithDeadline(r.ctx)
 	}
 }
 
 // checkDone returns an error if the call's context is done or the Client is closed.
 func (r *readCall) checkDone() error {
-	if r.ctx.Err() == nil && r.c.cluster.Context().Err() == nil {
+	if r.ctx.Err() == nil && r.cluster.Context().Err() == nil {
 		return nil
 	}
-	return r.c.cluster.AbortError(r.ctx, "get", r.why.String(), r.last)
+	return r.cluster.AbortError(r.ctx, "get", r.why.String(), r.last)
 }
 
 // attempt tries once to read the key from the route's leader, with a quorum check.
 func (r *readCall) attempt(rt *session.Route) verdict {
-	g, s, c := r.g, rt.Leader, r.c
+	g := r.g
+	s := rt.Leader
 	switch {
 	case s.Conn == nil:
 		return r.fail(reasonNoTransport)
@@ -288,17 +227,17 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 	case s.Stalled():
 		return r.fail(reasonSlow)
 	}
-	loc, ok := c.cache.Get(g.hash, s.Epoch)
+	loc, ok := r.locations.Get(g.hash, s.Epoch)
 	if !ok || s.BytesAt(loc.Place.Region, loc.Place.Offset) < uint64(loc.Length) {
-		c.count.cacheMisses.Add(1)
+		r.count.locationMisses.Add(1)
 		return r.attemptCold(rt)
 	}
-	c.count.cacheHits.Add(1)
+	r.count.locationHits.Add(1)
 	buf := g.scratch(int(loc.Length))
 	g.begin(rt, loc.Place, buf)
 	if why := r.confirm(rt, loc.Gen); why != reasonNone {
 		if why == reasonLayout {
-			c.cache.Remove(g.hash, s.Epoch, loc)
+			r.locations.Remove(g.hash, s.Epoch, loc)
 		}
 		return r.fail(why)
 	}
@@ -308,8 +247,8 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 	case expired:
 		return r.confirmedAbsent(rt)
 	}
-	c.cache.Remove(g.hash, s.Epoch, loc)
-	c.count.retries[reasonMoved].Add(1)
+	r.locations.Remove(g.hash, s.Epoch, loc)
+	r.count.retries[reasonMoved].Add(1)
 	r.g = g.nextAttempt()
 	return r.attemptCold(rt)
 }
@@ -376,7 +315,7 @@ func (r *readCall) attemptSlot(rt *session.Route, slot layout.Slot, gen uint64) 
 	}
 	switch j := r.validate(buf, at, 0); j {
 	case live:
-		r.cacheObject(s, at, gen)
+		r.noteObjectLocation(s, at, gen)
 		return present, true
 	case expired:
 		return r.confirmedAbsent(rt), true
@@ -401,7 +340,7 @@ type collision struct {
 // lookup is retried. Seeing the same slot and version again indicates a collision. Even then, the
 // lookup must not report the key as absent; see package layout.
 func (r *readCall) isCollision(slot layout.Slot) bool {
-	if layout.HashKey(r.c.cluster.Namespace().Seed, r.object.Key).Fingerprint() != slot.Fingerprint() {
+	if layout.HashKey(r.cluster.Namespace().Seed, r.object.Key).Fingerprint() != slot.Fingerprint() {
 		return false
 	}
 	now := collision{slot, r.object.Version}
@@ -433,47 +372,31 @@ func (r *readCall) confirmedAbsent(rt *session.Route) verdict {
 // accept returns the validated object to the caller and records its version, so that later Session
 // reads do not return older state.
 func (r *readCall) accept(s *session.Session) error {
+	o := &r.object
 	r.countGet(s)
-	s.NoteRead(r.g.hash.Tag(r.g.sh.ID), len(r.object.Value))
-	r.g.sh.Observe(r.object.Version)
-	if o := &r.object; o.Flags&layout.FlagManifest != 0 {
-		return foundManifest(r.key, o.Value, o.Version, o.Expiry, storedAttributes{o.ModTime, string(o.Attributes)})
+	s.NoteRead(r.g.hash.Tag(r.g.sh.ID), len(o.Value))
+	r.g.sh.Observe(o.Version)
+	if err := r.record.describe(o, r.Options); err != nil {
+		return err
 	}
-	if r.attributes {
-		r.value.attributes = storedAttributes{r.object.ModTime, string(r.object.Attributes)}
-	}
-	return r.deliver(r.object.Value, r.object.Version, r.object.Expiry)
-}
-
-func (r *readCall) countGet(s *session.Session) { r.c.count.gets[r.consistency][s.Via].Add(1) }
-
-// deliver sets r.value, copying data to the caller's memory if necessary.
-func (r *readCall) deliver(data []byte, version uint64, expiry int64) (err error) {
 	switch {
-	case r.borrow:
-	case r.dst == nil || cap(r.dst) < len(data):
-		data = slices.Clip(append([]byte{}, data...))
+	case r.record.Manifest != nil:
+	case r.dst == nil || cap(r.dst) < len(o.Value):
+		r.record.Data = slices.Clip(append([]byte{}, o.Value...))
 	default:
-		data = append(r.dst[:0], data...)
+		r.record.Data = append(r.dst[:0], o.Value...)
 	}
-	r.value.Data, r.value.Version, r.value.Expires = data, version, expires(expiry)
 	return nil
 }
 
-// expires converts Unix milliseconds to a time, mapping zero to the zero time.
-func expires(unixMS int64) time.Time {
-	if unixMS == 0 {
-		return time.Time{}
-	}
-	return time.UnixMilli(unixMS)
-}
+func (r *readCall) countGet(s *session.Session) { r.count.gets[r.Consistency][s.Via].Add(1) }
 
-// cacheObject caches the validated object's location. It also prefetches the descriptor of the
+// noteObjectLocation remembers the validated object's location. It also prefetches the descriptor of the
 // object's memory region, since a server-side lookup can return a region that this session has not
 // seen.
-func (r *readCall) cacheObject(s *session.Session, at layout.Place, gen uint64) {
-	r.c.cluster.PrefetchRegion(s, at)
-	r.c.cache.Put(r.g.hash, s.Epoch, loccache.Location{
+func (r *readCall) noteObjectLocation(s *session.Session, at layout.Place, gen uint64) {
+	r.cluster.PrefetchRegion(s, at)
+	r.locations.Put(r.g.hash, s.Epoch, loccache.Location{
 		Place: at, Length: uint32(r.object.Size()),
 		Version: r.object.Version, Gen: gen,
 	})
@@ -504,15 +427,15 @@ func (j objectStatus) reason() reason {
 
 // validate decodes b into r.object and checks its checksum, key, state, version and expiry.
 func (r *readCall) validate(b []byte, at layout.Place, version uint64) objectStatus {
-	if r.object.Decode(b, r.c.cluster.Namespace().Seed, at) != layout.Valid {
+	if r.object.Decode(b, r.cluster.Namespace().Seed, at) != layout.Valid {
 		return torn
 	}
-	return r.c.objectStatus(&r.object, r.key, version)
+	return r.objectStatus(&r.object, r.key, version)
 }
 
 // objectStatus checks an object that has passed its checksum. Single and batched reads both go
 // through it. If version is nonzero, the object must have that version.
-func (c *Client) objectStatus(o *layout.Object, key []byte, version uint64) objectStatus {
+func (rd *Reader) objectStatus(o *layout.Object, key []byte, version uint64) objectStatus {
 	switch {
 	case string(o.Key) != string(key):
 		return otherKey
@@ -523,7 +446,7 @@ func (c *Client) objectStatus(o *layout.Object, key []byte, version uint64) obje
 	case version != 0 && o.Version != version:
 		return moved
 	}
-	if o.Expiry != 0 && o.Expiry <= c.cfg.Clock.Now().UnixMilli() {
+	if o.Expiry != 0 && o.Expiry <= rd.now().UnixMilli() {
 		return expired
 	}
 	return live

@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"context"
@@ -99,27 +99,27 @@ func (req *readRequest) submit(s *session.Session) {
 	}
 	req.g.refs.Add(1)
 	req.state.Store(requestWaiting)
-	req.g.c.scheduler.add(req)
+	req.g.reader.scheduler.add(req)
 }
 
 // readNow executes a request on a synchronous connection, such as shared memory. READs on such a
 // connection are so cheap that batching them across gets would cost more than it saves.
 func (req *readRequest) readNow() {
 	s := req.s
-	c := req.g.c
+	rd := req.g.reader
 	b := &req.syncBatch
 	b.Reset()
 	b.Reads = req.reads[:0]
 	if len(req.dst) > 0 {
 		b.Reads = append(b.Reads, rdma.Read{Region: rdma.RegionID(req.at.Region), Offset: req.at.Offset, Dst: req.dst})
-		c.count.objectReads.Add(1)
+		rd.count.objectReads.Add(1)
 	}
 	b.Reads = session.AppendRead(b.Reads, rdma.Read{
 		Region: rdma.ControlRegion, Offset: uint64(req.slot) * layout.RecordSize, Dst: req.raw[:],
 	})
-	c.count.recordReads.Add(1)
+	rd.count.recordReads.Add(1)
 	if req.leader {
-		c.count.confirmations.Add(1)
+		rd.count.confirmations.Add(1)
 	}
 	s.Conn.Post(b)
 	if !b.Completed() {
@@ -224,7 +224,7 @@ func (bs *batchScheduler) takeLocked(q *readQueue) *readBatch {
 		bs.mu.freeBatches = append(bs.mu.freeBatches, b)
 		return nil
 	}
-	b.c = b.requests[0].g.c
+	b.reader = b.requests[0].g.reader
 	b.s = q.s
 	b.posted = time.Now()
 	q.inFlight = true
@@ -266,7 +266,7 @@ func (bs *batchScheduler) markLate(req *readRequest) {
 // for it and calls finish. The watcher is normally one of the batch's gets, which avoids a
 // goroutine handoff.
 type readBatch struct {
-	c        *Client
+	reader   *Reader
 	s        *session.Session
 	chain    rdma.Batch
 	requests []*readRequest
@@ -294,7 +294,7 @@ type span struct {
 
 // post builds and posts the batch's READs and then chooses the goroutine that waits for them.
 func (b *readBatch) post(prefer *readRequest) {
-	c := b.c
+	rd := b.reader
 	b.chain.Reset()
 	b.chain.Reads = b.chain.Reads[:0]
 	b.records.slots = b.records.slots[:0]
@@ -308,8 +308,8 @@ func (b *readBatch) post(prefer *readRequest) {
 			b.records.add(req.slot)
 		}
 	}
-	c.count.objectReads.Add(uint64(len(b.chain.Reads)))
-	c.count.confirmations.Add(distinct(b.records.slots))
+	rd.count.objectReads.Add(uint64(len(b.chain.Reads)))
+	rd.count.confirmations.Add(distinct(b.records.slots))
 	for _, req := range b.requests {
 		if !req.leader {
 			b.records.add(req.slot)
@@ -320,7 +320,7 @@ func (b *readBatch) post(prefer *readRequest) {
 	for _, p := range b.records.spans {
 		b.chain.Reads = session.AppendRead(b.chain.Reads, b.records.read(p))
 	}
-	c.count.recordReads.Add(uint64(len(b.records.spans)))
+	rd.count.recordReads.Add(uint64(len(b.records.spans)))
 	b.bytes = readBytes(b.chain.Reads)
 	b.s.Conn.Post(&b.chain)
 	b.assignWatcher(prefer)
@@ -400,7 +400,7 @@ func (b *readBatch) tryWatcher(req *readRequest) bool {
 
 // abandon starts a background goroutine that waits for the batch and finishes it.
 func (b *readBatch) abandon() {
-	if !b.c.cluster.Go(b.reap) {
+	if !b.reader.cluster.Go(b.reap) {
 		b.reap() // does not block for long: the Client is closing, which aborts the batch
 	}
 }
@@ -420,13 +420,13 @@ func (b *readBatch) finish() {
 	} else {
 		s.ReadFailed(err)
 	}
-	bs := &b.c.scheduler
+	bs := &b.reader.scheduler
 	bs.mu.Lock()
 	for _, req := range b.requests {
 		req.batch = nil
 	}
 	bs.mu.Unlock()
-	posted := b.c.cluster.NanosAt(b.posted)
+	posted := b.reader.cluster.NanosAt(b.posted)
 	n := len(b.requests)
 	for i, req := range b.requests {
 		b.requests[i] = nil

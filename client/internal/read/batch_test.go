@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"context"
@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
@@ -63,7 +64,7 @@ func TestSharedConfirmations(t *testing.T) {
 						wg.Go(func() {
 							for i := range each {
 								k := keys[(w*7+i)%len(keys)]
-								v, err := f.c.Get(context.Background(), k)
+								v, err := f.read(context.Background(), k)
 								if err != nil || string(v.Data) != string(k) {
 									t.Errorf("get %q: %q, %v", k, v.Data, err)
 									return
@@ -74,7 +75,7 @@ func TestSharedConfirmations(t *testing.T) {
 					wg.Wait()
 				})
 				require.EqualValues(t, callers*each, s.gets(Linearizable, "fake"))
-				perGet := float64(s.TotalReads()) / (callers * each)
+				perGet := float64(s.totalReads()) / (callers * each)
 				t.Logf("%.3f READs per get, %.3f confirmations per get", perGet, float64(s.Confirmations)/(callers*each))
 				require.GreaterOrEqual(t, s.ObjectReads, uint64(callers*each))
 				best = min(best, perGet)
@@ -84,67 +85,22 @@ func TestSharedConfirmations(t *testing.T) {
 	}
 }
 
-// holder lets a test decide when batches of one node are executed and completed.
-type holder struct {
-	mu      sync.Mutex
-	hold    uint64 // node whose batches are held, or zero
-	execute bool   // execute batches immediately and delay only their completion
-	held    []func()
-}
-
-func (h *holder) run(n *clienttest.Node, _ *rdma.Batch, exec func() error, done func(error)) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if n.ID != h.hold {
-		go done(exec())
-		return
-	}
-	if h.execute {
-		err := exec()
-		h.held = append(h.held, func() { done(err) })
-		return
-	}
-	h.held = append(h.held, func() { done(exec()) })
-}
-
-func (h *holder) set(node uint64, execute bool) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.hold, h.execute = node, execute
-}
-
-func (h *holder) count() int {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return len(h.held)
-}
-
-func (h *holder) release() {
-	h.mu.Lock()
-	held := h.held
-	h.held, h.hold = nil, 0
-	h.mu.Unlock()
-	for _, f := range held {
-		f()
-	}
-}
-
 // A new leader acknowledges a write after a batch's READs execute but before their results arrive.
 // A get that starts afterward must not reuse that batch's check of the Raft term.
 func TestConfirmationIsNotReused(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		h := &holder{}
-		f := start(t, clienttest.Options{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 10 * time.Second })
+		h := &clienttest.Holder{}
+		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, func(c *config) { c.HedgeMin = 10 * time.Second })
 		f.Put(theKey, "old")
 		f.want(t, theKey, "old")
 
-		h.set(1, true)
+		h.Set(1, true)
 		first := make(chan string, 1)
 		go func() {
 			v, _ := f.get(t, theKey)
 			first <- v
 		}()
-		testutil.Eventually(t, "the first get's batch", func() bool { return h.count() == 1 })
+		testutil.Eventually(t, "the first get's batch", func() bool { return h.Count() == 1 })
 		f.Partition(1)
 		f.Locked(func() { f.Elect(1, 2, 6) })
 		f.Put(theKey, "new") // the write is acknowledged here
@@ -159,7 +115,7 @@ func TestConfirmationIsNotReused(t *testing.T) {
 			defer f.c.scheduler.mu.Unlock()
 			return len(f.c.scheduler.queueLocked(f.c.cluster.Session(1)).waiting) == 1
 		})
-		h.release()
+		h.Release()
 		require.Equal(t, "new", <-second)
 		require.Contains(t, []string{"old", "new"}, <-first, "a get concurrent with the write may return either value")
 	})
@@ -168,11 +124,11 @@ func TestConfirmationIsNotReused(t *testing.T) {
 // A hung or dead voter delays one get briefly and later gets not at all.
 func TestHedge(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		h := &holder{}
-		f := start(t, clienttest.Options{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 50 * time.Millisecond })
+		h := &clienttest.Holder{}
+		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, func(c *config) { c.HedgeMin = 50 * time.Millisecond })
 		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
-		h.set(2, false)
+		h.Set(2, false)
 		// Make node 2 the nearest voter so that it is tried first.
 		f.c.cluster.Session(2).SetSlow(false)
 		f.c.cluster.Session(2).RecordLatency(100 * time.Microsecond)
@@ -191,7 +147,7 @@ func TestHedge(t *testing.T) {
 		})
 		require.Less(t, s.Hedges, uint64(5), "the slow voter must be avoided")
 		require.EqualValues(t, 20, s.Confirmed)
-		h.release()
+		h.Release()
 		testutil.Eventually(t, "the voter's slow flag to clear", func() bool { return !f.c.cluster.Session(2).Slow() })
 		f.Nodes[1].Kill()
 		s = f.during(func() {
@@ -206,11 +162,11 @@ func TestHedge(t *testing.T) {
 // A get whose READs to the leader hang completes once another node is elected.
 func TestHangingLeader(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		h := &holder{}
-		f := start(t, clienttest.Options{}, netOptions{run: h.run}, func(c *Config) { c.ConnectTimeout = 300 * time.Millisecond })
+		h := &clienttest.Holder{}
+		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, func(c *config) { c.ConnectTimeout = 300 * time.Millisecond })
 		f.Put(theKey, "old")
 		f.want(t, theKey, "old")
-		h.set(1, false)
+		h.Set(1, false)
 		f.Locked(func() { f.Nodes[0].Hung = true })
 		got := make(chan string, 1)
 		go func() {
@@ -220,12 +176,12 @@ func TestHangingLeader(t *testing.T) {
 			}
 			got <- v
 		}()
-		testutil.Eventually(t, "the get to block", func() bool { return h.count() > 0 })
+		testutil.Eventually(t, "the get to block", func() bool { return h.Count() > 0 })
 		f.Partition(1)
 		f.Locked(func() { f.Elect(1, 3, 6) })
 		f.Put(theKey, "new")
 		require.Equal(t, "new", <-got)
-		h.release()
+		h.Release()
 	})
 }
 
@@ -251,28 +207,28 @@ func TestLeaderDies(t *testing.T) {
 // A canceled get returns immediately, and its late READs do not corrupt later gets.
 func TestCanceledGet(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		h := &holder{}
-		f := start(t, clienttest.Options{}, netOptions{run: h.run}, nil)
+		h := &clienttest.Holder{}
+		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, nil)
 		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 		for _, key := range []string{theKey, "uncached key"} {
-			h.set(1, false)
+			h.Set(1, false)
 			ctx, cancel := context.WithCancel(context.Background())
 			done := make(chan error, 1)
 			go func() {
-				_, err := f.c.Get(ctx, []byte(key))
+				_, err := f.read(ctx, []byte(key))
 				done <- err
 			}()
-			testutil.Eventually(t, "the READ to be posted", func() bool { return h.count() > 0 })
+			testutil.Eventually(t, "the READ to be posted", func() bool { return h.Count() > 0 })
 			cancel()
 			err := <-done
 			require.ErrorIs(t, err, context.Canceled)
-			require.False(t, errors.Is(err, ErrUnavailable))
+			require.False(t, errors.Is(err, conn.ErrUnavailable))
 			for i := range 50 {
 				k := fmt.Sprint("filler ", i)
 				f.Put(k, k)
 			}
-			h.release()
+			h.Release()
 			for i := range 50 {
 				k := fmt.Sprint("filler ", i)
 				f.want(t, k, k)
@@ -315,22 +271,22 @@ func TestStalledConnection(t *testing.T) {
 		"bucket": {cache: -1, read: (*fixture).getTheKey},
 		"lookup": {query: true, cache: -1, read: (*fixture).getTheKey},
 		"many": {read: func(f *fixture) error {
-			return f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err
+			return f.readMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err
 		}},
 		"many, buckets": {cache: -1, read: func(f *fixture) error {
-			return f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err
+			return f.readMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err
 		}},
 		"stale": {read: func(f *fixture) error {
-			_, err := f.c.Get(context.Background(), []byte(theKey), WithConsistency(Stale))
+			_, err := f.read(context.Background(), []byte(theKey), Stale)
 			return err
 		}},
 	} {
 		runVirtual(t, name, func(t *testing.T) {
 			drop := &dropper{}
-			f := start(t, clienttest.Options{}, netOptions{run: drop.run, query: c.query}, func(cfg *Config) {
+			f := start(t, clienttest.Options{}, netOptions{run: drop.run, query: c.query}, func(cfg *config) {
 				cfg.StallTimeout = 500 * time.Millisecond
 				if c.cache != 0 {
-					cfg.CacheEntries = c.cache
+					cfg.MaxLocations = c.cache
 				}
 			})
 			f.Put(theKey, "1")
@@ -356,7 +312,7 @@ func TestStalledConnection(t *testing.T) {
 }
 
 func (f *fixture) getTheKey() error {
-	_, err := f.c.Get(context.Background(), []byte(theKey))
+	_, err := f.read(context.Background(), []byte(theKey))
 	return err
 }
 

@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"context"
@@ -15,10 +15,10 @@ import (
 // a posted buffer belongs to the transport until its READ completes, which may be after the call
 // has returned.
 type getState struct {
-	c    *Client
-	sh   *session.Shard
-	hash layout.KeyHash
-	key  []byte // owned by the caller; batches can outlive the call and must not access it
+	reader *Reader
+	sh     *session.Shard
+	hash   layout.KeyHash
+	key    []byte // owned by the caller; batches can outlive the call and must not access it
 
 	refs  atomic.Int32 // references held by the get, each submitted request and any abandoned batch
 	wake  chan struct{}
@@ -42,8 +42,8 @@ type getState struct {
 // maxPooledBuffer is the largest buffer that a pooled getState retains.
 const maxPooledBuffer = 2 << 20
 
-func newGetState(c *Client) *getState {
-	g := &getState{c: c, wake: make(chan struct{}, 1), timer: time.NewTimer(time.Hour)}
+func newGetState(rd *Reader) *getState {
+	g := &getState{reader: rd, wake: make(chan struct{}, 1), timer: time.NewTimer(time.Hour)}
 	g.timer.Stop()
 	for i := range g.requests {
 		g.requests[i].g = g
@@ -51,10 +51,10 @@ func newGetState(c *Client) *getState {
 	return g
 }
 
-func (c *Client) acquire(key []byte) *getState {
-	g := c.getPool.Get().(*getState)
+func (rd *Reader) acquire(key []byte) *getState {
+	g := rd.getStates.Get().(*getState)
 	g.key = key
-	g.hash, g.sh = c.cluster.HashKey(key)
+	g.hash, g.sh = rd.cluster.HashKey(key)
 	g.refs.Store(1)
 	select {
 	case <-g.wake:
@@ -77,7 +77,7 @@ func (g *getState) unref() {
 	}
 	g.n = 0
 	g.posted = false
-	g.c.getPool.Put(g)
+	g.reader.getStates.Put(g)
 }
 
 func (req *readRequest) reset() {
@@ -96,7 +96,7 @@ func (g *getState) nextAttempt() *getState {
 		g.n = 0
 		return g
 	}
-	next := g.c.acquire(g.key)
+	next := g.reader.acquire(g.key)
 	g.key = nil
 	g.unref()
 	return next
@@ -121,7 +121,7 @@ func (req *readRequest) abandon() bool {
 	case requestWatched:
 		req.batch.abandon()
 	}
-	req.g.c.scheduler.markLate(req)
+	req.g.reader.scheduler.markLate(req)
 	return false
 }
 
@@ -156,7 +156,7 @@ func (g *getState) await(ctx context.Context, limit time.Duration) bool {
 		}
 		req.state.Store(requestWaiting)
 		b.abandon()
-		g.c.scheduler.markLate(req)
+		g.reader.scheduler.markLate(req)
 		return false
 	}
 	g.timer.Reset(limit)
@@ -198,7 +198,7 @@ func (g *getState) awaitDirect(ctx context.Context, s *session.Session, limit ti
 			s.DrainAbandonedBatch(&g.direct, g.bytes)
 			g.unref()
 		}
-		if !g.c.cluster.Go(done) {
+		if !g.reader.cluster.Go(done) {
 			done() // does not block for long: the Client is closing, which aborts the batch
 		}
 		return reasonSlow

@@ -1,4 +1,4 @@
-package client
+package read
 
 import (
 	"context"
@@ -14,18 +14,16 @@ import (
 // overGRPC performs the read as an RPC to the leader or, for weaker consistency, to any
 // sufficiently up-to-date replica. why is recorded as the fallback reason.
 func (r *readCall) overGRPC(why reason) error {
-	if r.c.Origin() != "" && r.consistency == Linearizable {
-		// Let the caller fetch the manifest with a Resolve RPC, which handles many keys at once and
-		// creates missing manifests.
-		r.c.count.fallbacks[why].Add(1)
-		r.c.count.gets[r.consistency][session.ViaGRPC].Add(1)
-		return errUnresolved
+	if r.OneSidedOnly {
+		r.count.fallbacks[why].Add(1)
+		r.count.gets[r.Consistency][session.ViaGRPC].Add(1)
+		return ErrNeedsRPC
 	}
 	r.ensureDeadline()
 	r.why = why
 	r.g = r.g.nextAttempt() // other gets must not wait for this attempt's batches
 	sh := r.g.sh
-	req := &kvdv1.GetRequest{NamespaceId: r.c.cluster.Namespace().ID, Key: r.key, Fallback: why.String()}
+	req := &kvdv1.GetRequest{NamespaceId: r.cluster.Namespace().ID, Key: r.key, Fallback: why.String()}
 	var resp *kvdv1.GetResponse
 	var from *session.Node
 	rpc := func(ctx context.Context, n *session.Node, rem *conn.Remote) (err error) {
@@ -34,9 +32,9 @@ func (r *readCall) overGRPC(why reason) error {
 		return conn.FromRPC(rem.Addr, err)
 	}
 	var err error
-	if r.consistency == Linearizable {
+	if r.Consistency == Linearizable {
 		req.Consistency = kvdv1.Consistency_CONSISTENCY_LINEARIZABLE
-		call := session.LeaderCall{Cluster: r.c.cluster, Shard: sh, Op: "get"}
+		call := session.LeaderCall{Cluster: r.cluster, Shard: sh, Op: "get"}
 		err = call.Run(r.ctx, rpc)
 	} else {
 		err = r.callReplicas(req, rpc)
@@ -45,27 +43,40 @@ func (r *readCall) overGRPC(why reason) error {
 		return err
 	}
 	r.refreshStaleRoute(from)
-	r.c.count.fallbacks[why].Add(1)
-	r.c.count.gets[r.consistency][session.ViaGRPC].Add(1)
+	r.count.fallbacks[why].Add(1)
+	r.count.gets[r.Consistency][session.ViaGRPC].Add(1)
 	if !resp.GetFound() {
 		sh.Observe(resp.GetApplied())
-		return ErrNotFound
+		return conn.ErrNotFound
 	}
 	sh.Observe(resp.GetVersion())
-	r.c.cacheLocation(sh, r.g.hash, from, resp.GetLocation(), resp.GetVersion())
-	data, expiry := resp.GetValue(), resp.GetExpiresUnixMs()
-	if expiry != 0 && expiry <= r.c.cfg.Clock.Now().UnixMilli() {
-		return ErrNotFound
+	r.NoteLocation(sh, r.g.hash, from, resp.GetLocation(), resp.GetVersion())
+	return r.acceptResponse(resp)
+}
+
+// acceptResponse sets r.record from a response that holds a value or a manifest.
+func (r *readCall) acceptResponse(resp *kvdv1.GetResponse) error {
+	expiry := resp.GetExpiresUnixMs()
+	if expiry != 0 && expiry <= r.now().UnixMilli() {
+		return conn.ErrNotFound
 	}
-	attributes := storedAttributes{resp.GetModifiedUnixMs(), string(resp.GetAttributes())}
-	if r.attributes {
-		r.value.attributes = attributes
+	r.record = Record{Version: resp.GetVersion(), Expiry: expiry, ModTime: resp.GetModifiedUnixMs()}
+	if r.Attributes {
+		r.record.Attributes = string(resp.GetAttributes())
 	}
 	if m := resp.GetManifest(); len(m) > 0 {
-		return foundManifest(r.key, m, resp.GetVersion(), expiry, attributes)
+		return r.record.SetManifest(m)
 	}
-	r.borrow = cap(r.dst) < len(data) // return the response's slice rather than allocate a copy
-	return r.deliver(data, resp.GetVersion(), expiry)
+	value := resp.GetValue()
+	switch {
+	case cap(r.dst) < len(value):
+		r.record.Data = value // the response is ours, so no copy is needed
+	case r.dst == nil:
+		r.record.Data = []byte{}
+	default:
+		r.record.Data = append(r.dst[:0], value...)
+	}
+	return nil
 }
 
 // refreshStaleRoute refreshes the route in the background after a gRPC read, unless the response
@@ -77,8 +88,8 @@ func (r *readCall) refreshStaleRoute(from *session.Node) {
 		return // one-sided reads are disabled, so a new route would not help
 	}
 	rt := r.g.sh.Route()
-	if rt == nil || r.consistency != Linearizable || r.why == reasonQuorumSize || from.ID != rt.Leader.NodeID {
-		r.c.cluster.RefreshRouteAsync(r.g.sh, rt)
+	if rt == nil || r.Consistency != Linearizable || r.why == reasonQuorumSize || from.ID != rt.Leader.NodeID {
+		r.cluster.RefreshRouteAsync(r.g.sh, rt)
 	}
 }
 
@@ -86,42 +97,42 @@ func (r *readCall) refreshStaleRoute(from *session.Node) {
 // times out.
 func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc session.RPC) error {
 	req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
-	if r.consistency == Session {
+	if r.Consistency == Session {
 		req.Consistency = kvdv1.Consistency_CONSISTENCY_SESSION
 	}
-	backoff := r.c.cluster.NewBackoff(r.g.sh.ID)
+	backoff := r.cluster.NewBackoff(r.g.sh.ID)
 	for round := 0; ; round++ {
 		// Recompute the minimum applied index on each retry, since concurrent calls may raise it.
-		req.MinApplied = minApplied(r.g.sh, r.consistency)
+		req.MinApplied = minApplied(r.g.sh, r.Consistency)
 		for _, n := range r.replicaNodes() {
 			if err := r.checkDone(); err != nil {
 				return err
 			}
-			err := n.TryWithTimeout(r.ctx, r.c.cluster.RPCTimeout(round), rpc)
+			err := n.TryWithTimeout(r.ctx, r.cluster.RPCTimeout(round), rpc)
 			if err == nil {
 				return nil
 			}
-			if r.last = err; r.c.cluster.Permanent(err) {
+			if r.last = err; r.cluster.Permanent(err) {
 				return fmt.Errorf("get: %w", err)
 			}
 		}
 		if err := r.checkDone(); err != nil {
 			return err
 		}
-		r.c.cluster.Pause(r.ctx, max(backoff.Next(), conn.RetryAfter(r.last)))
+		r.cluster.Pause(r.ctx, max(backoff.Next(), conn.RetryAfter(r.last)))
 	}
 }
 
 // Replicas returns the replicas to try, in order. A read starts at the leader if it needs a
-// minimum applied index. It also starts there for a chunk or a key that was not in memory, because
+// minimum applied index. It also starts there if the key was not in memory, because
 // only the leader loads large values into memory. Other reads are spread over the replicas by key.
 func (r *readCall) replicaNodes() []*session.Node {
-	leaderFirst := r.consistency == Session || r.borrow || r.why == reasonIncomplete
-	return r.c.cluster.Replicas(r.g.sh, r.g.hash.Lo, leaderFirst)
+	leaderFirst := r.Consistency == Session || r.why == reasonIncomplete
+	return r.cluster.Replicas(r.g.sh, r.g.hash.Lo, leaderFirst)
 }
 
-// cacheLocation caches a location from an RPC response. The next read validates it.
-func (c *Client) cacheLocation(sh *session.Shard, h layout.KeyHash, n *session.Node, l *kvdv1.Location, version uint64) {
+// NoteLocation remembers where an RPC response says that a key is stored. The next read validates it.
+func (rd *Reader) NoteLocation(sh *session.Shard, h layout.KeyHash, n *session.Node, l *kvdv1.Location, version uint64) {
 	s := n.Live()
 	if l == nil || s == nil || s.Conn == nil || l.GetBootId() != s.BootID {
 		return
@@ -131,11 +142,17 @@ func (c *Client) cacheLocation(sh *session.Shard, h layout.KeyHash, n *session.N
 		l.GetLength() <= layout.HeaderSize || l.GetLength() > layout.MaxObjectSize {
 		return
 	}
-	c.cache.Put(h, s.Epoch, loccache.Location{
+	rd.locations.Put(h, s.Epoch, loccache.Location{
 		Place: at, Length: l.GetLength(), Version: version, Gen: l.GetLayoutGen(),
 	})
-	c.cluster.PrefetchRegion(s, at)
+	rd.cluster.PrefetchRegion(s, at)
 	if info := s.Replica(sh.ID).Info(); info == nil || info.TableGen < l.GetLayoutGen() {
-		c.cluster.RefreshTableAsync(sh, s)
+		rd.cluster.RefreshTableAsync(sh, s)
 	}
+}
+
+// HasLocation reports whether the key's location on the session's node is known.
+func (rd *Reader) HasLocation(h layout.KeyHash, s *session.Session) bool {
+	_, ok := rd.locations.Get(h, s.Epoch)
+	return ok
 }

@@ -1,0 +1,118 @@
+package client
+
+import (
+	"context"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/client/internal/read"
+)
+
+// Get reads a key into newly allocated memory. It returns [ErrNotFound] if the key does not exist
+// and [ErrUnavailable] if the read does not complete before the deadline. To read a large value in
+// bounded memory, use [Client.Open].
+func (c *Client) Get(ctx context.Context, key []byte, opts ...ReadOption) (Value, error) {
+	return c.GetInto(ctx, key, nil, opts...)
+}
+
+// GetInto is like [Client.Get] but stores the value in dst[:cap(dst)] if it fits, and allocates
+// otherwise. A one-sided read does not allocate if the key's location is known and dst is large
+// enough. The caller must not access dst during the call.
+func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOption) (Value, error) {
+	record, err := c.objects.Get(ctx, key, dst, c.readOptions(opts))
+	if err != nil {
+		return Value{}, err
+	}
+	return valueOf(&record), nil
+}
+
+// GetMany reads several keys and returns their results in the same order. It batches the READs to
+// each node and shares one quorum check among the keys of a shard.
+//
+// The result is not a snapshot; the consistency guarantee applies to each key separately. Session
+// and Stale reads, and hits in an immutable namespace, are served by the nearest suitable replica.
+func (c *Client) GetMany(ctx context.Context, keys [][]byte, opts ...ReadOption) []Result {
+	return c.getMany(ctx, items(keys), nil, opts)
+}
+
+// GetManyPacked is like [Client.GetMany] but stores all values in the caller's slice, region, which
+// may be a pinned tensor or a shared mapping. Each Value.Data aliases region at Result.Offset.
+// Values are packed without padding in the order of their arrival, so the sum of their sizes is
+// enough space.
+//
+// A value that does not fit in the remaining space fails with a [*TooSmallError]. Bytes of region
+// that belong to no result are undefined. Large values are read straight into region, and nothing
+// is written to it after the call returns; to guarantee this, each node that hangs may delay the
+// call by up to 250 ms after ctx is done.
+func (c *Client) GetManyPacked(ctx context.Context, keys [][]byte, region []byte, opts ...ReadOption) []Result {
+	if region == nil {
+		region = []byte{}
+	}
+	return c.getMany(ctx, items(keys), region, opts)
+}
+
+// GetPinned reads the exact object versions that [Client.List] returned, without looking up their
+// keys again. It uses each item's Key and Pin, and reports its Version. If a version is neither
+// cached nor in the origin any more, its result is [ErrChanged]. For an item without a Pin, such as
+// any item of a replicated namespace, it reads the key's current value.
+//
+// The values are stored in region as by [Client.GetManyPacked], or allocated if region is nil.
+func (c *Client) GetPinned(ctx context.Context, items []Item, region []byte) []Result {
+	return c.getMany(ctx, items, region, nil)
+}
+
+func items(keys [][]byte) []Item {
+	list := make([]Item, len(keys))
+	for i, key := range keys {
+		list[i].Key = key
+	}
+	return list
+}
+
+func (c *Client) getMany(ctx context.Context, items []Item, dst []byte, opts []ReadOption) []Result {
+	batch := object.NewBatch()
+	defer batch.Release()
+	for i := range items {
+		batch.Add(items[i].Key, items[i].Pin, items[i].Version)
+	}
+	found := c.objects.GetMany(ctx, batch, dst, c.readOptions(opts))
+	results := make([]Result, len(found))
+	for i := range found {
+		r := &found[i]
+		if r.Err != nil {
+			results[i].Err = r.Err
+			continue
+		}
+		results[i] = Result{Value: valueOf(&r.Record), Offset: r.Offset}
+	}
+	return results
+}
+
+// lookup returns a key's object with its attributes, without reading any chunks.
+func (c *Client) lookup(ctx context.Context, key []byte, opts []ReadOption) (object.Object, error) {
+	o := c.readOptions(opts)
+	o.Attributes = true
+	return c.objects.Lookup(ctx, key, o)
+}
+
+func (c *Client) readOptions(opts []ReadOption) read.Options {
+	consistency := c.cfg.Consistency
+	for _, o := range opts {
+		if o.consistency != DefaultConsistency {
+			consistency = o.consistency
+		}
+	}
+	return read.Options{Consistency: read.Consistency(min(consistency, Stale))}
+}
+
+func valueOf(r *read.Record) Value {
+	return Value{Data: r.Data, Version: r.Version, Expires: expires(r.Expiry)}
+}
+
+// expires converts Unix milliseconds to a time, mapping zero to the zero time.
+func expires(unixMS int64) time.Time {
+	if unixMS == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(unixMS)
+}

@@ -1,0 +1,135 @@
+// Package object defines what a key is in each kind of namespace, and reads whole values.
+//
+// In a replicated namespace, a key is its record in a shard. In a cache namespace, it is an object
+// of the origin, whose record is created on first use. Either way a lookup yields an [Object], which
+// holds a small value itself and the manifest of a large one.
+package object
+
+import (
+	"context"
+	"errors"
+
+	"github.com/kvd-io/kvd/client/internal/chunk"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/session"
+)
+
+// An Object is one version of a key's value.
+type Object struct {
+	Key []byte
+	read.Record
+}
+
+// Size returns the size of the value in bytes.
+func (o *Object) Size() int64 {
+	if o.Manifest != nil {
+		return o.Manifest.Size
+	}
+	return int64(len(o.Data))
+}
+
+// Chunks moves the bytes of large values.
+type Chunks interface {
+	// Read fills the Dst of each range or sets its Err.
+	Read(ctx context.Context, ranges []chunk.Range)
+}
+
+// A catalog finds the records of one kind of namespace. Its lookups are like read.Reader.Get and
+// read.Reader.GetMany.
+type catalog interface {
+	lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error)
+	lookupMany(ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options)
+	// invalidate reports that the chunks of a version are gone, so that lookups stop returning it.
+	invalidate(ctx context.Context, key []byte, version uint64)
+	// lost returns the error for a version whose chunks are gone although it is still current.
+	lost(o *Object) error
+}
+
+// A Namespace looks up and reads objects. It is safe for concurrent use.
+type Namespace struct {
+	catalog catalog
+	chunks  Chunks
+}
+
+// NewNamespace returns the Namespace that the cluster was dialed for.
+func NewNamespace(cluster *session.Cluster, records *read.Reader, chunks Chunks) *Namespace {
+	if cluster.Namespace().Origin != "" {
+		return &Namespace{catalog: &originCatalog{cluster: cluster, records: records}, chunks: chunks}
+	}
+	return &Namespace{catalog: &replicatedCatalog{records: records}, chunks: chunks}
+}
+
+// Lookup returns the key's current object without reading any chunks, or conn.ErrNotFound. The
+// object refers to key.
+func (ns *Namespace) Lookup(ctx context.Context, key []byte, opts read.Options) (Object, error) {
+	record, err := ns.catalog.lookup(ctx, key, nil, opts)
+	if err != nil {
+		return Object{}, err
+	}
+	return Object{Key: key, Record: record}, nil
+}
+
+// NoteReadError must be called with any error from reading the object's chunks directly. If they
+// are gone, it makes sure that the next lookup finds the current version.
+func (ns *Namespace) NoteReadError(ctx context.Context, o *Object, err error) {
+	if errors.Is(err, conn.ErrChanged) {
+		ns.catalog.invalidate(ctx, o.Key, o.Version)
+	}
+}
+
+// Get returns the key's record with the whole value in Data, which is dst[:cap(dst)] if the value
+// fits. It starts over if the value is replaced and its chunks are removed during the read.
+func (ns *Namespace) Get(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
+	record, err := ns.catalog.lookup(ctx, key, dst, opts)
+	if err != nil || record.Manifest == nil {
+		return record, err
+	}
+	return ns.getChunked(ctx, &Object{Key: key, Record: record}, dst)
+}
+
+func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (read.Record, error) {
+	for o.Manifest != nil {
+		var err error
+		dst, err = resize(dst, o.Size())
+		if err != nil {
+			return read.Record{}, err
+		}
+		ranges := []chunk.Range{{Key: o.Key, Manifest: o.Manifest, Dst: dst}}
+		ns.chunks.Read(ctx, ranges)
+		switch err := ranges[0].Err; {
+		case err == nil:
+			o.Data = dst
+			return o.Record, nil
+		case !errors.Is(err, conn.ErrChanged):
+			return read.Record{}, err
+		}
+		o, err = ns.successor(ctx, o, dst)
+		if err != nil {
+			return read.Record{}, err
+		}
+	}
+	return o.Record, nil
+}
+
+// successor returns the version that replaced one whose chunks are gone. It reads linearizably,
+// because a stale replica could keep returning the old manifest.
+func (ns *Namespace) successor(ctx context.Context, old *Object, dst []byte) (*Object, error) {
+	ns.catalog.invalidate(ctx, old.Key, old.Version)
+	record, err := ns.catalog.lookup(ctx, old.Key, dst, read.Options{Consistency: read.Linearizable})
+	if err != nil {
+		return nil, err
+	}
+	if record.Version == old.Version {
+		return nil, ns.catalog.lost(old)
+	}
+	return &Object{Key: old.Key, Record: record}, nil
+}
+
+// resize returns a slice of the given size. It reuses dst if that is large enough.
+func resize(dst []byte, size int64) ([]byte, error) {
+	if dst != nil && size <= int64(cap(dst)) {
+		return dst[:size], nil
+	}
+	return read.Allocate(size)
+}

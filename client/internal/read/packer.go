@@ -1,0 +1,133 @@
+package read
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"sync"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
+)
+
+// maxAllocation is the size of the largest value for which a read allocates memory.
+const maxAllocation = min(64<<30, math.MaxInt)
+
+// Allocate returns memory for a value of the given size.
+func Allocate(size int64) ([]byte, error) {
+	if size > maxAllocation {
+		return nil, fmt.Errorf("get: %w: value of %d bytes is too large to allocate; use Open", conn.ErrInvalid, size)
+	}
+	return make([]byte, size), nil
+}
+
+// TooSmallError reports that a value does not fit in its destination. It matches conn.ErrTooSmall.
+type TooSmallError struct {
+	Size int // size of the value in bytes
+	Cap  int // available space in bytes
+}
+
+// Error implements the error interface.
+func (e *TooSmallError) Error() string {
+	return fmt.Sprintf("value of %d bytes does not fit in a buffer of %d bytes", e.Size, e.Cap)
+}
+
+// Is reports whether target is conn.ErrTooSmall.
+func (e *TooSmallError) Is(target error) bool { return target == conn.ErrTooSmall }
+
+// A Packer places the values of a batch next to each other in the caller's memory. It is safe for
+// concurrent use. A nil Packer allocates each value from the heap.
+type Packer struct {
+	dst []byte
+
+	mu   sync.Mutex
+	used int
+	// canceled holds the offsets of canceled reservations by size. A retried read usually needs the
+	// same size again.
+	canceled map[int][]int
+}
+
+// NewPacker returns a Packer that fills dst, or nil if dst is nil.
+func NewPacker(dst []byte) *Packer {
+	if dst == nil {
+		return nil
+	}
+	return &Packer{dst: dst}
+}
+
+// Reserve sets r.Data and r.Offset to space for a value of the given size. If there is none, it
+// sets r.Err and returns false.
+func (p *Packer) Reserve(r *Result, size int64) bool {
+	if p == nil {
+		r.Data, r.Err = Allocate(size)
+		return r.Err == nil
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	n := int(size)
+	free := len(p.dst) - p.used
+	switch offsets := p.canceled[n]; {
+	case len(offsets) > 0:
+		r.Offset = offsets[0]
+		p.canceled[n] = offsets[1:]
+	case size > int64(free):
+		r.Data = nil
+		r.Err = &TooSmallError{Size: n, Cap: free}
+		return false
+	default:
+		r.Offset = p.used
+		p.used += n
+	}
+	r.Data = p.dst[r.Offset:][:n:n]
+	return true
+}
+
+// Store moves the value of r, which was read without the Packer, into the Packer's memory. It does
+// nothing if r holds no value.
+func (p *Packer) Store(r *Result) {
+	if p == nil || r.Data == nil {
+		return
+	}
+	value := r.Data
+	if p.Reserve(r, int64(len(value))) {
+		copy(r.Data, value)
+	}
+}
+
+// Cancel releases the space reserved for r, if any, and clears r.Data and r.Offset. Unless that
+// space was at the end of the used part, only a value of the same size can reuse it before Compact.
+func (p *Packer) Cancel(r *Result) {
+	size := len(r.Data)
+	offset := r.Offset
+	r.Data = nil
+	r.Offset = 0
+	if p == nil || size == 0 {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch {
+	case offset+size == p.used:
+		p.used = offset
+	case p.canceled == nil:
+		p.canceled = map[int][]int{size: {offset}}
+	default:
+		p.canceled[size] = append(p.canceled[size], offset)
+	}
+}
+
+// Compact moves the values of all results to the start of the memory, closing the gaps that Cancel
+// left. No read may be in flight.
+func (p *Packer) Compact(results []Result) {
+	var stored []*Result
+	for i := range results {
+		if len(results[i].Data) > 0 {
+			stored = append(stored, &results[i])
+		}
+	}
+	slices.SortFunc(stored, func(a, b *Result) int { return a.Offset - b.Offset })
+	p.used = 0
+	p.canceled = nil
+	for _, r := range stored {
+		p.Store(r)
+	}
+}

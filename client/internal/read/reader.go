@@ -1,0 +1,128 @@
+// Package read implements the protocol that reads the stored record of a key.
+//
+// A linearizable get reads the record from the leader's memory with one-sided READs, and confirms
+// with a quorum of voters that the node was still the leader. It falls back to gRPC when memory
+// cannot answer. Start reading at readCall.oneSided; client/DESIGN.md lists the invariants.
+//
+// The record of a large value is its manifest. This package does not follow it to the chunks.
+package read
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/loccache"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Consistency is the guarantee that a read provides. Package client documents the levels, and
+// numbers them in the same way.
+type Consistency uint8
+
+// The consistency levels.
+const (
+	Linearizable Consistency = iota + 1
+	Session
+	Stale
+)
+
+// Options configures one read.
+type Options struct {
+	Consistency Consistency
+	// Attributes requests Record.Attributes, which costs an allocation if there are any.
+	Attributes bool
+	// OneSidedOnly makes the read fail with ErrNeedsRPC instead of falling back to gRPC.
+	OneSidedOnly bool
+}
+
+// ErrNeedsRPC means that a read with Options.OneSidedOnly could not be completed.
+var ErrNeedsRPC = errors.New("the key cannot be read with one-sided READs")
+
+// A Record is what a shard stores under a key: a value, or the manifest of a large value.
+type Record struct {
+	Data     []byte           // the value; nil if there is a manifest
+	Manifest *layout.Manifest // nil if the value is stored in the record
+	Version  uint64
+	Expiry   int64 // Unix milliseconds, or zero
+	ModTime  int64 // Unix milliseconds
+	// Attributes holds encoded layout.Attributes if Options.Attributes was set.
+	Attributes string
+}
+
+// SetManifest decodes a manifest into the record.
+func (r *Record) SetManifest(encoded []byte) error {
+	m, err := layout.DecodeManifest(encoded)
+	if err != nil {
+		return fmt.Errorf("get: %w: %w", conn.ErrIncompatible, err)
+	}
+	r.Manifest = &m
+	return nil
+}
+
+// describe sets all fields but Data from a validated object.
+func (r *Record) describe(o *layout.Object, opts Options) error {
+	r.Version = o.Version
+	r.Expiry = o.Expiry
+	r.ModTime = o.ModTime
+	if opts.Attributes {
+		r.Attributes = string(o.Attributes)
+	}
+	if o.Flags&layout.FlagManifest != 0 {
+		return r.SetManifest(o.Value)
+	}
+	return nil
+}
+
+// Config configures a Reader. Package client documents the fields and applies their defaults.
+type Config struct {
+	HedgeMin     time.Duration
+	MaxLocations int
+}
+
+// A Reader reads records. It is safe for concurrent use.
+type Reader struct {
+	cluster   *session.Cluster
+	hedgeMin  time.Duration
+	locations *loccache.Cache
+	scheduler batchScheduler
+	getStates sync.Pool // of *getState
+	count     counters
+}
+
+// NewReader returns a Reader that can be used until the cluster is closed.
+func NewReader(cluster *session.Cluster, cfg Config) *Reader {
+	rd := &Reader{cluster: cluster, hedgeMin: cfg.HedgeMin, locations: loccache.New(cfg.MaxLocations)}
+	rd.getStates.New = func() any { return newGetState(rd) }
+	return rd
+}
+
+// Get reads a key's record, or returns conn.ErrNotFound. It stores a value in dst[:cap(dst)] if it
+// fits, and allocates otherwise.
+func (rd *Reader) Get(ctx context.Context, key, dst []byte, opts Options) (Record, error) {
+	if err := rd.cluster.CheckKey(key); err != nil {
+		return Record{}, err
+	}
+	// Check the context up front, because shared memory reads never consult it.
+	if ctx.Err() != nil {
+		return Record{}, rd.cluster.AbortError(ctx, "get", "not started", nil)
+	}
+	r := readCall{Reader: rd, Options: opts, ctx: ctx, key: key, dst: dst}
+	r.g = rd.acquire(key)
+	err := r.get()
+	r.g.release()
+	if r.stop != nil {
+		r.stop()
+	}
+	if err != nil {
+		return Record{}, err
+	}
+	return r.record, nil
+}
+
+// now returns the time by which values expire.
+func (rd *Reader) now() time.Time { return rd.cluster.Config().Clock.Now() }

@@ -1,0 +1,268 @@
+// Package write delivers puts and deletes to their shard's leader, at most once each.
+//
+// Every write carries a writer ID and a sequence number, which let the shard recognize a retry. A
+// write is therefore retried until the leader answers. If the deadline passes first and an attempt
+// may have been applied, it fails with conn.ErrOutcomeUnknown.
+package write
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/singleflight"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/writer"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// largeValueBytes is the size above which every put is subject to congestion control.
+const largeValueBytes = 256 << 10
+
+// Locations is told where the leader has stored a value, so that reading it needs no lookup.
+type Locations interface {
+	NoteLocation(sh *session.Shard, h layout.KeyHash, n *session.Node, l *kvdv1.Location, version uint64)
+}
+
+// A Sender sends writes. It is safe for concurrent use.
+type Sender struct {
+	cluster     *session.Cluster
+	locations   Locations
+	window      *writer.Window
+	streams     *writer.Streams
+	sequencers  []writer.Sequencer // indexed by shard ID
+	registering singleflight.Group // deduplicates the registration of writer IDs
+
+	count struct {
+		applied, retries, ambiguousAttempts, unknownOutcomes atomic.Uint64
+	}
+}
+
+// NewSender returns a Sender whose large and bulk writes wait for the given congestion window.
+func NewSender(cluster *session.Cluster, window *writer.Window, locations Locations) *Sender {
+	return &Sender{
+		cluster:    cluster,
+		locations:  locations,
+		window:     window,
+		streams:    writer.NewStreams(cluster.Context(), cluster.Tasks(), cluster.Config().Jitter),
+		sequencers: make([]writer.Sequencer, cluster.Namespace().Shards+1),
+	}
+}
+
+// Stats holds a Sender's counters. Package client documents the fields.
+type Stats struct {
+	Writes, WriteRetries, AmbiguousAttempts, UnknownOutcomes uint64
+}
+
+// Stats returns a snapshot of the counters.
+func (s *Sender) Stats() Stats {
+	return Stats{
+		Writes:            s.count.applied.Load(),
+		WriteRetries:      s.count.retries.Load(),
+		AmbiguousAttempts: s.count.ambiguousAttempts.Load(),
+		UnknownOutcomes:   s.count.unknownOutcomes.Load(),
+	}
+}
+
+// Put sends a put and returns the leader's response, whose outcome may be a rejection. It sets
+// req.Writer. A bulk put is one of many: it waits for the congestion window whatever its size, and
+// that wait does not count toward the call timeout.
+func (s *Sender) Put(ctx context.Context, req *kvdv1.PutRequest, bulk bool) (*kvdv1.WriteResponse, error) {
+	w := s.newPut(req)
+	if req.GetManifest() || !bulk && !w.large {
+		return w.run(ctx)
+	}
+	if !bulk {
+		var cancel context.CancelFunc
+		ctx, cancel = s.cluster.WithDeadline(ctx)
+		defer cancel()
+	}
+	var resp *kvdv1.WriteResponse
+	err := s.window.Do(ctx, len(req.GetValue()), func() (err error) {
+		resp, err = w.run(ctx)
+		return err
+	})
+	return resp, err
+}
+
+// Delete is like Put for a delete.
+func (s *Sender) Delete(ctx context.Context, req *kvdv1.DeleteRequest) (*kvdv1.WriteResponse, error) {
+	w := s.newCall("delete", req.GetKey())
+	w.frame.Op = &kvdv1.WriteFrame_Delete{Delete: req}
+	w.stamp = &req.Writer
+	return w.run(ctx)
+}
+
+func (s *Sender) newPut(req *kvdv1.PutRequest) *writeCall {
+	w := s.newCall("put", req.GetKey())
+	w.frame.Op = &kvdv1.WriteFrame_Put{Put: req}
+	w.stamp = &req.Writer
+	w.large = len(req.GetValue()) > largeValueBytes
+	return w
+}
+
+// writeCall holds the state of one Put or Delete across all of its attempts.
+type writeCall struct {
+	*Sender
+	op        string
+	sh        *session.Shard
+	hash      layout.KeyHash
+	frame     kvdv1.WriteFrame
+	stamp     **kvdv1.WriterStamp // points to the frame's field for the writer ID and sequence number
+	sent      int
+	large     bool // the value exceeds largeValueBytes
+	ambiguous bool // an earlier attempt may have been applied
+	ticket    writer.Ticket
+}
+
+func (s *Sender) newCall(op string, key []byte) *writeCall {
+	w := &writeCall{Sender: s, op: op}
+	w.hash, w.sh = s.cluster.HashKey(key)
+	return w
+}
+
+// run sends the write until its outcome is known or the deadline passes. Retries reuse the sequence
+// number, so the write is applied at most once.
+func (w *writeCall) run(ctx context.Context) (*kvdv1.WriteResponse, error) {
+	ctx, cancel := w.cluster.WithDeadline(ctx)
+	defer cancel()
+	for {
+		if w.ticket.WriterID == 0 {
+			ticket, err := w.nextTicket(ctx, w.sh, w.op)
+			if err != nil {
+				return nil, w.finalError(err)
+			}
+			w.ticket = ticket
+		}
+		resp, from, err := w.deliver(ctx)
+		w.sequencers[w.sh.ID].Release(w.ticket)
+		switch {
+		case err != nil:
+			return nil, w.finalError(err)
+		case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED:
+			w.sequencers[w.sh.ID].Expire(w.ticket.WriterID)
+			if w.ambiguous {
+				// An earlier attempt may have been applied, and the shard can no longer deduplicate
+				// it.
+				return nil, w.finalError(fmt.Errorf("%s: cannot retry safely because the client's writer ID expired", w.op))
+			}
+			w.ticket = writer.Ticket{}
+			continue
+		}
+		w.finish(resp, from)
+		return resp, nil
+	}
+}
+
+// deliver sends the write with its current writer ID and sequence number until the leader responds.
+func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *session.Node, err error) {
+	call := session.LeaderCall{Cluster: w.cluster, Shard: w.sh, Op: w.op}
+	if w.large {
+		// Use a longer timeout and backoff for large values. A node must receive the whole value
+		// before it can reject it, so early retries would make an overload worse.
+		call.Timeouts = 1
+		call.Overload = w.cluster.Config().NewBackoff(uint64(w.sh.ID), w.cluster.Config().RetryMax, 8*w.cluster.Config().RetryMax, 0.5)
+	}
+	err = call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) error {
+		*w.stamp = w.sequencers[w.sh.ID].Stamp(w.ticket)
+		if w.sent++; w.sent > 1 {
+			w.count.retries.Add(1)
+		}
+		var err error
+		if resp, err = w.streams.Write(ctx, r, &w.frame); err == nil {
+			from = n
+			return nil
+		}
+		if !conn.MayHaveApplied(err) {
+			return err
+		}
+		w.markAmbiguous()
+		// A retry is safe, because the shard deduplicates writes by writer ID and sequence number.
+		return fmt.Errorf("%w: %v", conn.ErrUnavailable, err)
+	})
+	return resp, from, err
+}
+
+// markAmbiguous records that an attempt may have been applied.
+func (w *writeCall) markAmbiguous() {
+	w.ambiguous = true
+	w.count.ambiguousAttempts.Add(1)
+}
+
+// finalError converts err to conn.ErrOutcomeUnknown if any attempt may have been applied.
+func (w *writeCall) finalError(err error) error {
+	if !w.ambiguous {
+		return err
+	}
+	w.count.unknownOutcomes.Add(1)
+	if errors.Is(err, conn.ErrOutcomeUnknown) {
+		return err
+	}
+	if errors.Is(err, context.Canceled) {
+		return fmt.Errorf("%s: %w: %w", w.op, conn.ErrOutcomeUnknown, context.Canceled)
+	}
+	return fmt.Errorf("%s: %w (%v)", w.op, conn.ErrOutcomeUnknown, err)
+}
+
+// finish records what a response shows about the shard and about the value's location.
+func (w *writeCall) finish(resp *kvdv1.WriteResponse, from *session.Node) {
+	w.sh.Observe(max(resp.GetApplied(), resp.GetVersion()))
+	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		w.count.applied.Add(1)
+		w.locations.NoteLocation(w.sh, w.hash, from, resp.GetLocation(), resp.GetVersion())
+	}
+}
+
+// nextTicket returns the writer ID and sequence number for a new write. If the Sender has no writer
+// ID in the shard, it registers one first.
+func (s *Sender) nextTicket(ctx context.Context, sh *session.Shard, op string) (writer.Ticket, error) {
+	for {
+		if t, ok := s.sequencers[sh.ID].Next(); ok {
+			return t, nil
+		}
+		result := s.registering.DoChan(fmt.Sprintf("writer %d", sh.ID), func() (any, error) {
+			done := make(chan error, 1)
+			if !s.cluster.Go(func() { done <- s.openWriter(sh, op) }) {
+				return nil, conn.ErrClosed
+			}
+			return nil, <-done
+		})
+		select {
+		case <-ctx.Done():
+			return writer.Ticket{}, s.cluster.AbortError(ctx, op, fmt.Sprintf("registering a writer in shard %d", sh.ID), nil)
+		case r := <-result:
+			// Concurrent writes share one registration, which has its own deadline. If it timed out
+			// but this caller has time left, try again.
+			end, bounded := ctx.Deadline()
+			late := errors.Is(r.Err, context.DeadlineExceeded) && (!bounded || time.Until(end) > 0)
+			if r.Err != nil && !late {
+				return writer.Ticket{}, r.Err
+			}
+		}
+	}
+}
+
+// openWriter registers a writer ID, which the shard uses to deduplicate retries. All waiting writes
+// share this one RPC, so it does not use any single caller's deadline. Retrying is harmless because
+// an unused writer ID expires.
+func (s *Sender) openWriter(sh *session.Shard, op string) error {
+	ctx, cancel := context.WithTimeout(s.cluster.Context(), s.cluster.Config().CallTimeout)
+	defer cancel()
+	call := session.LeaderCall{Cluster: s.cluster, Shard: sh, Op: op}
+	return call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error {
+		resp, err := r.KV.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: sh.ID})
+		if err != nil {
+			return conn.Idempotent(conn.FromRPC(r.Addr, err))
+		}
+		if resp.GetWriterId() == 0 {
+			return fmt.Errorf("%w: node at %s returned no writer ID", conn.ErrIncompatible, r.Addr)
+		}
+		s.sequencers[sh.ID].Register(resp.GetWriterId())
+		return nil
+	})
+}
