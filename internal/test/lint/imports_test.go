@@ -54,7 +54,7 @@ var allowed = map[string][]string{
 
 	"raft":              {"api/..."},
 	"server":            {"api/...", "raft", "rdma/...", "storage/...", "server/internal/...", "internal/memory"},
-	"client":            {"api/...", "rdma/...", "storage/layout", "client/internal/..."},
+	"client":            {"api/...", "rdma/...", "storage/index", "storage/layout", "client/internal/..."},
 	"client/admin":      {"api/...", "client/...", "storage/layout"},
 	"client/clientprom": {"client"},
 

@@ -1,0 +1,282 @@
+package index
+
+import (
+	"encoding/binary"
+	"encoding/hex"
+	"fmt"
+	"math"
+	"sort"
+
+	"github.com/zeebo/xxh3"
+)
+
+const (
+	format = 1
+
+	// A block ends with the record that takes it to blockSize.
+	blockSize    = 4 << 10
+	maxBlockSize = 64 << 10
+	maxLevel     = 64
+	// maxFieldSize limits keys and versions, so that any two records fit in a block.
+	maxFieldSize = 8 << 10
+
+	checksumSize = 8
+	footerSize   = 16 + checksumSize
+)
+
+// extent is the place of a block in its index.
+type extent struct {
+	offset int64
+	length int
+}
+
+// child is a record of an inner block.
+type child struct {
+	extent
+	first   string
+	summary Summary
+}
+
+// seal appends the checksum of a block or footer that will be stored at the given offset.
+func seal(b []byte, offset int64) []byte {
+	return binary.LittleEndian.AppendUint64(b, xxh3.HashSeed(b, uint64(offset)))
+}
+
+// unseal verifies and removes the checksum that seal added.
+func unseal(b []byte, offset int64) ([]byte, error) {
+	end := len(b) - checksumSize
+	if end < 1 || binary.LittleEndian.Uint64(b[end:]) != xxh3.HashSeed(b[:end], uint64(offset)) {
+		return nil, fmt.Errorf("%w: wrong checksum in the block at offset %d", ErrDamaged, offset)
+	}
+	return b[:end], nil
+}
+
+func malformed(offset int64) error {
+	return fmt.Errorf("%w: the block at offset %d is malformed", ErrDamaged, offset)
+}
+
+// blockBuilder encodes the records of one block.
+type blockBuilder struct {
+	buf      []byte
+	records  int
+	first    string
+	last     string
+	lastTime int64
+	summary  Summary
+}
+
+func (b *blockBuilder) addKey(level int, key string) {
+	if b.records == 0 {
+		b.buf = append(b.buf, byte(level))
+		b.first = key
+	}
+	shared := 0
+	for shared < min(len(key), len(b.last)) && key[shared] == b.last[shared] {
+		shared++
+	}
+	b.buf = binary.AppendUvarint(b.buf, uint64(shared))
+	b.buf = binary.AppendUvarint(b.buf, uint64(len(key)-shared))
+	b.buf = append(b.buf, key[shared:]...)
+	b.last = key
+	b.records++
+}
+
+func (b *blockBuilder) addEntry(e Entry) {
+	b.addKey(0, e.Key)
+	b.buf = binary.AppendUvarint(b.buf, uint64(e.Size))
+	b.buf = binary.AppendVarint(b.buf, e.ModTime-b.lastTime)
+	b.buf = appendVersion(b.buf, e.Version)
+	b.lastTime = e.ModTime
+	b.summary = b.summary.Add(e.summary())
+}
+
+func (b *blockBuilder) addChild(level int, c child) {
+	b.addKey(level, c.first)
+	for _, n := range []int64{c.offset, int64(c.length), c.summary.Objects, c.summary.Bytes} {
+		b.buf = binary.AppendUvarint(b.buf, uint64(n))
+	}
+	for _, word := range c.summary.Hash {
+		b.buf = binary.LittleEndian.AppendUint64(b.buf, word)
+	}
+	b.summary = b.summary.Add(c.summary)
+}
+
+// full requires two records, so that each level is smaller than the one below.
+func (b *blockBuilder) full() bool { return len(b.buf) >= blockSize && b.records >= 2 }
+
+func appendVersion(b []byte, version string) []byte {
+	digits := 0
+	for digits < len(version) && isHex(version[digits]) {
+		digits++
+	}
+	packed := digits / 2
+	rest := version[2*packed:]
+	header := uint64(packed) << 1
+	if rest != "" {
+		header |= 1
+	}
+	b = binary.AppendUvarint(b, header)
+	b, _ = hex.AppendDecode(b, []byte(version[:2*packed])) // the digits were checked above
+	if rest != "" {
+		b = binary.AppendUvarint(b, uint64(len(rest)))
+		b = append(b, rest...)
+	}
+	return b
+}
+
+func isHex(c byte) bool { return '0' <= c && c <= '9' || 'a' <= c && c <= 'f' }
+
+// decoder reads the fields of a block's records. After a malformed field it sets failed and returns
+// zero values.
+type decoder struct {
+	rest   []byte
+	key    []byte // of the current record
+	failed bool
+}
+
+func (d *decoder) fail() {
+	d.failed = true
+	d.rest = nil
+}
+
+func (d *decoder) count() int64 {
+	v, n := binary.Uvarint(d.rest)
+	if n <= 0 || v > math.MaxInt64 {
+		d.fail()
+		return 0
+	}
+	d.rest = d.rest[n:]
+	return int64(v)
+}
+
+func (d *decoder) delta() int64 {
+	v, n := binary.Varint(d.rest)
+	if n <= 0 {
+		d.fail()
+		return 0
+	}
+	d.rest = d.rest[n:]
+	return v
+}
+
+func (d *decoder) bytes(n int64) []byte {
+	if n > int64(len(d.rest)) {
+		d.fail()
+		return nil
+	}
+	b := d.rest[:n]
+	d.rest = d.rest[n:]
+	return b
+}
+
+func (d *decoder) word() uint64 {
+	if b := d.bytes(8); b != nil {
+		return binary.LittleEndian.Uint64(b)
+	}
+	return 0
+}
+
+// nextKey starts the next record. It returns false at the end of the block.
+func (d *decoder) nextKey() bool {
+	if len(d.rest) == 0 {
+		return false
+	}
+	shared := d.count()
+	suffix := d.bytes(d.count())
+	if shared > int64(len(d.key)) {
+		d.fail()
+		return false
+	}
+	d.key = append(d.key[:shared], suffix...)
+	return !d.failed
+}
+
+// leafCursor steps through the entries of a leaf without allocating them.
+type leafCursor struct {
+	decoder
+	size, modTime          int64
+	versionHex, versionEnd []byte
+}
+
+// reset moves the cursor to before the first entry of a leaf.
+func (c *leafCursor) reset(leaf *block) {
+	*c = leafCursor{decoder: decoder{rest: leaf.records, key: c.key[:0]}}
+}
+
+func (c *leafCursor) next() bool {
+	if !c.nextKey() {
+		return false
+	}
+	c.size = c.count()
+	c.modTime += c.delta()
+	header := c.count()
+	c.versionHex = c.bytes(header >> 1)
+	c.versionEnd = nil
+	if header&1 != 0 {
+		c.versionEnd = c.bytes(c.count())
+	}
+	return !c.failed
+}
+
+func (c *leafCursor) entry() Entry {
+	version := hex.AppendEncode(make([]byte, 0, 64), c.versionHex)
+	version = append(version, c.versionEnd...)
+	return Entry{Key: string(c.key), Size: c.size, ModTime: c.modTime, Version: string(version)}
+}
+
+// block is a verified block. It is immutable.
+type block struct {
+	offset int64
+	level  int
+	// records holds the entries of a leaf. They stay encoded, because most lookups need only one.
+	records []byte
+	// children holds the records of an inner block, and before[i] summarizes children[:i].
+	children []child
+	before   []Summary
+	memory   int // approximate bytes in use
+}
+
+// childMemory is the size of an element of block.children and one of block.before.
+const childMemory = 96
+
+func decodeBlock(stored []byte, offset int64) (*block, error) {
+	payload, err := unseal(stored, offset)
+	if err != nil {
+		return nil, err
+	}
+	b := &block{offset: offset, level: int(payload[0]), memory: len(stored)}
+	if b.level == 0 {
+		b.records = payload[1:]
+		return b, nil
+	}
+	var total Summary
+	d := decoder{rest: payload[1:]}
+	for d.nextKey() {
+		c := child{first: string(d.key)}
+		c.offset = d.count()
+		c.length = int(d.count())
+		c.summary.Objects = d.count()
+		c.summary.Bytes = d.count()
+		c.summary.Hash = [2]uint64{d.word(), d.word()}
+		b.children = append(b.children, c)
+		b.before = append(b.before, total)
+		b.memory += childMemory + len(c.first)
+		total = total.Add(c.summary)
+	}
+	if d.failed || len(b.children) == 0 || b.level > maxLevel {
+		return nil, malformed(offset)
+	}
+	return b, nil
+}
+
+// childForKey returns the position of the only child that can hold key.
+func (b *block) childForKey(key string) int {
+	after := sort.Search(len(b.children), func(i int) bool { return b.children[i].first > key })
+	return max(after-1, 0)
+}
+
+// childForPosition returns the position of the child that holds the block's nth entry.
+func (b *block) childForPosition(n int64) int {
+	after := sort.Search(len(b.children), func(i int) bool { return b.before[i].Objects > n })
+	return max(after-1, 0)
+}

@@ -1,0 +1,27 @@
+// Package index implements the immutable index that holds the listing of an origin prefix.
+//
+// An index is a B+ tree that is written once, in key order. Each reference to a block carries a
+// [Summary] of the entries below it: their number, their total size and the sum of their hashes.
+// Finding a key, finding a position and summarizing a range therefore each read one block per
+// level, and [Diff] skips the ranges that two listings share.
+//
+// A [Writer] builds an index from sorted entries, and a [Sorter] from entries in any order. A
+// [Reader] reads one through a [Source]. A [View] combines the indexes of several prefixes.
+//
+// # Format
+//
+// An index is a sequence of blocks, children before their parents, followed by a footer. Each ends
+// with the XXH3 hash of its other bytes, seeded with its offset. Integers are varints, except in
+// the footer and in hashes, where they are little-endian.
+//
+//	block   = level:byte {record} checksum:8
+//	record  = shared suffix-length suffix (entry | child)
+//	entry   = size time-delta version                       at level 0
+//	child   = offset length objects bytes hash:16           above level 0
+//	version = hex-length<<1|has-rest hex [rest-length rest]
+//	footer  = root-offset:8 root-length:4 format:4 checksum:8
+//
+// A record stores only the part of its key that differs from the previous key in the block. The key
+// of a child is the first key below it. A version's leading hexadecimal digits are packed two to a
+// byte, which halves an S3 ETag.
+package index

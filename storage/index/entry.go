@@ -1,0 +1,66 @@
+package index
+
+import (
+	"encoding/binary"
+	"errors"
+	"math/bits"
+
+	"github.com/zeebo/xxh3"
+)
+
+// ErrDamaged means that an index is truncated, fails a checksum or contradicts itself.
+var ErrDamaged = errors.New("index is damaged")
+
+// Entry describes one version of an origin object.
+type Entry struct {
+	Key     string
+	Size    int64 // in bytes
+	ModTime int64 // in Unix milliseconds, or zero if unknown
+	Version string
+}
+
+// SameObject reports whether e and other have the same key and contents. It ignores their times.
+func (e Entry) SameObject(other Entry) bool {
+	return e.Key == other.Key && e.Size == other.Size && e.Version == other.Version
+}
+
+// Summary describes a set of entries. It depends only on their keys, sizes and versions, so equal
+// sets have equal summaries however they are stored.
+//
+// The hash is the sum of the entries' 128-bit hashes (AdHash; Bellare and Micciancio, 1997). It
+// detects accidental differences, not ones that a writer of the origin has constructed.
+type Summary struct {
+	Objects int64
+	Bytes   int64
+	Hash    [2]uint64 // low word first
+}
+
+// Add returns the summary of the union of two disjoint sets.
+func (s Summary) Add(t Summary) Summary {
+	low, carry := bits.Add64(s.Hash[0], t.Hash[0], 0)
+	high, _ := bits.Add64(s.Hash[1], t.Hash[1], carry)
+	return Summary{s.Objects + t.Objects, s.Bytes + t.Bytes, [2]uint64{low, high}}
+}
+
+// sub returns the summary of a set without its subset t.
+func (s Summary) sub(t Summary) Summary {
+	low, borrow := bits.Sub64(s.Hash[0], t.Hash[0], 0)
+	high, _ := bits.Sub64(s.Hash[1], t.Hash[1], borrow)
+	return Summary{s.Objects - t.Objects, s.Bytes - t.Bytes, [2]uint64{low, high}}
+}
+
+func (e Entry) summary() Summary {
+	b := make([]byte, 0, 256)
+	b = binary.AppendUvarint(b, uint64(e.Size))
+	b = binary.AppendUvarint(b, uint64(len(e.Key)))
+	b = append(b, e.Key...)
+	b = append(b, e.Version...)
+	h := xxh3.Hash128(b)
+	return Summary{Objects: 1, Bytes: e.Size, Hash: [2]uint64{h.Lo, h.Hi}}
+}
+
+// maxKey sorts after every key, because keys are UTF-8.
+const maxKey = "\xff"
+
+// End returns a string that sorts after all keys with the prefix and before all greater keys.
+func End(prefix string) string { return prefix + maxKey }

@@ -1,0 +1,267 @@
+package index
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// samples returns sorted entries that resemble ImageNet in S3.
+func samples(n int) []Entry {
+	rng := rand.New(rand.NewPCG(1, 2))
+	entries := make([]Entry, n)
+	for i := range entries {
+		class := 1440764 + 977*(i/1300)
+		entries[i] = Entry{
+			Key:     fmt.Sprintf("train/n%08d/n%08d_%05d.JPEG", class, class, 7*(i%1300)),
+			Size:    20_000 + rng.Int64N(200_000),
+			ModTime: 1_700_000_000_000 + 1000*rng.Int64N(3600),
+			Version: fmt.Sprintf("%016x%016x", rng.Uint64(), rng.Uint64()),
+		}
+	}
+	return entries
+}
+
+func encode(t testing.TB, entries []Entry) []byte {
+	var buf bytes.Buffer
+	w := NewWriter(&buf)
+	for _, e := range entries {
+		require.NoError(t, w.Add(e))
+	}
+	require.NoError(t, w.Close())
+	require.EqualValues(t, buf.Len(), w.Size())
+	require.Equal(t, summarize(entries), w.Summary())
+	return buf.Bytes()
+}
+
+func summarize(entries []Entry) (total Summary) {
+	for _, e := range entries {
+		total = total.Add(e.summary())
+	}
+	return total
+}
+
+type countingSource struct {
+	Source
+	calls, bytes int
+}
+
+func (s *countingSource) Read(ctx context.Context, reads []Read) error {
+	s.calls++
+	for _, r := range reads {
+		s.bytes += len(r.Dst)
+	}
+	return s.Source.Read(ctx, reads)
+}
+
+func sourceOf(data []byte) *countingSource {
+	return &countingSource{Source: Section(io.NewSectionReader(bytes.NewReader(data), 0, int64(len(data))))}
+}
+
+func viewOf(source Source) View { return NewView(Part{"", NewReader(source, NewCache(1<<20))}) }
+
+// checkView compares every way of reading v with the entries that it should have.
+func checkView(t *testing.T, v View, want []Entry) {
+	t.Helper()
+	got, err := collect(v.All(t.Context()))
+	require.NoError(t, err)
+	require.True(t, slices.Equal(want, got), "got %d entries, want %d", len(got), len(want))
+	array, err := v.Array(t.Context())
+	require.NoError(t, err)
+	require.Equal(t, summarize(want), array.Summary)
+
+	var keys []string
+	var positions []int64
+	for _, i := range rand.Perm(len(want)) {
+		keys = append(keys, want[i].Key, want[i].Key+"\x01")
+		positions = append(positions, int64(i))
+	}
+	byKey, err := v.Find(t.Context(), keys)
+	require.NoError(t, err)
+	byPosition, err := array.At(t.Context(), positions)
+	require.NoError(t, err)
+	for i, position := range positions {
+		if byPosition[i] != want[position] || byKey[2*i] != want[position] || byKey[2*i+1] != (Entry{}) {
+			t.Fatalf("position %d: got %v and %v, want %v", position, byPosition[i], byKey[2*i:2*i+2], want[position])
+		}
+	}
+	_, err = array.At(t.Context(), []int64{int64(len(want))})
+	require.Error(t, err)
+}
+
+func TestRoundTrip(t *testing.T) {
+	var long []Entry // two records fill a block, so the tree is deep
+	for i := range 70 {
+		long = append(long, Entry{Key: fmt.Sprintf("%02d", i) + strings.Repeat("k", 3000)})
+		checkView(t, viewOf(sourceOf(encode(t, long))), long)
+	}
+	var versions []Entry
+	for i, version := range []string{"", "a", "ab", "abc", "AB", "0123-17", "17000000000000001", "\xff\x00"} {
+		versions = append(versions, Entry{Key: fmt.Sprint(i), Version: version, ModTime: int64(3 - i)})
+	}
+	for _, entries := range [][]Entry{nil, versions, samples(20_000)} {
+		checkView(t, viewOf(sourceOf(encode(t, entries))), entries)
+	}
+}
+
+func TestWriterRejectsInvalidEntries(t *testing.T) {
+	w := NewWriter(io.Discard)
+	require.NoError(t, w.Add(Entry{Key: "b"}))
+	for _, e := range []Entry{{Key: "a"}, {Key: "b"}, {Key: "\xff"}, {Key: "c", Size: -1}} {
+		require.Error(t, w.Add(e), "%q", e.Key)
+	}
+}
+
+func TestBytesPerKey(t *testing.T) {
+	const n = 20_000
+	perKey := float64(len(encode(t, samples(n)))) / n
+	t.Logf("%.1f bytes per key", perKey)
+	require.Less(t, perKey, 40.0)
+}
+
+func TestReadsAreFew(t *testing.T) {
+	entries := samples(40_000)
+	source := sourceOf(encode(t, entries))
+	v := viewOf(source)
+	array, err := v.Prefix("train/").Array(t.Context())
+	require.NoError(t, err)
+	require.Less(t, source.bytes, 6*blockSize, "a summary reads only the edges of the tree")
+
+	source.calls = 0
+	_, err = array.At(t.Context(), []int64{39_000, 5, 20_000, 11_000, 30_000})
+	require.NoError(t, err)
+	require.LessOrEqual(t, source.calls, 2, "a batch reads once per level")
+
+	source.bytes = 0
+	directories, err := collect(v.Directory(t.Context(), "train/", "/"))
+	require.NoError(t, err)
+	require.Len(t, directories, 31)
+	require.Equal(t, entries[1300], directories[1])
+	require.Less(t, source.bytes, 2*len(directories)*blockSize)
+}
+
+func TestLongestPrefixAnswers(t *testing.T) {
+	part := func(prefix string, keys ...string) Part {
+		var entries []Entry
+		for _, key := range keys {
+			entries = append(entries, Entry{Key: key, Version: prefix})
+		}
+		return Part{prefix, NewReader(sourceOf(encode(t, entries)), nil)}
+	}
+	v := NewView(
+		part("a/b/", "a/a", "a/b/2", "a/z"), part("c"), part("a/", "a/a", "a/b/1", "a/b0", "a/c/1"),
+		part("a/c/"), part("d/", "d/1"),
+	)
+	want := []Entry{{Key: "a/a", Version: "a/"}, {Key: "a/b/2", Version: "a/b/"}, {Key: "a/b0", Version: "a/"}, {Key: "d/1", Version: "d/"}}
+	checkView(t, v, want)
+	checkView(t, v.Prefix("a/b"), want[1:3])
+	checkView(t, v.After("a/b/2"), want[2:])
+	checkView(t, v.Before("a/b/2"), want[:1])
+	for key, covered := range map[string]bool{"": false, "a": false, "a/": true, "a/c/9": true, "b": false, "cc": true, "e": false} {
+		require.Equal(t, covered, v.Covers(key), key)
+	}
+	require.True(t, v.Overlaps("a"))
+	require.False(t, v.Overlaps("b"))
+}
+
+func TestDiff(t *testing.T) {
+	before := samples(40_000)
+	after := slices.Clone(before)
+	after[10].ModTime++
+	after[20_000].Version = "new"
+	added := Entry{Key: "val/1"}
+	after = append(after[1:], added)
+	source := sourceOf(encode(t, after))
+	var got []Change
+	for c, err := range Diff(t.Context(), viewOf(sourceOf(encode(t, before))), viewOf(source)) {
+		require.NoError(t, err)
+		got = append(got, c)
+	}
+	require.Equal(t, []Change{{Old: before[0]}, {before[20_000], after[19_999]}, {New: added}}, got)
+	require.Less(t, source.bytes, 8*len(after), "equal ranges are skipped")
+}
+
+func TestSorter(t *testing.T) {
+	entries := samples(3000)
+	for _, limit := range []int{1000, 100_000, 1 << 30} { // two merge passes, one and none
+		f, err := os.Create(filepath.Join(t.TempDir(), "scratch"))
+		require.NoError(t, err)
+		s := NewSorter(f, limit)
+		for _, i := range rand.Perm(len(entries) + 100) {
+			require.NoError(t, s.Add(entries[i%len(entries)]))
+			require.Less(t, s.memory, limit)
+		}
+		sorted, err := s.Finish(t.Context())
+		require.NoError(t, err)
+		got, err := io.ReadAll(sorted)
+		require.NoError(t, err)
+		require.True(t, bytes.Equal(encode(t, entries), got), "limit %d", limit)
+		require.NoError(t, f.Close())
+	}
+}
+
+func TestCacheEvictsLeavesFirst(t *testing.T) {
+	c := NewCache(3)
+	for offset, level := range []int{1, 0, 0, 0} {
+		c.add(blockID{offset: int64(offset)}, &block{level: level, memory: 1})
+	}
+	require.NotNil(t, c.get(blockID{offset: 0}))
+	require.Nil(t, c.get(blockID{offset: 1}))
+	require.Equal(t, 3, c.used)
+}
+
+func TestDamageIsDetected(t *testing.T) {
+	data := encode(t, samples(400))
+	for i := len(data) - 1; i >= 0; i -= 13 {
+		flipped := bytes.Clone(data)
+		flipped[i] ^= 0x10
+		for _, damaged := range [][]byte{flipped, data[:i], data[i+1:]} {
+			_, err := collect(viewOf(sourceOf(damaged)).All(t.Context()))
+			require.ErrorIs(t, err, ErrDamaged, "offset %d", i)
+		}
+	}
+}
+
+// FuzzReader reads an index whose two blocks have arbitrary contents but valid checksums.
+func FuzzReader(f *testing.F) {
+	var leaf, root blockBuilder
+	for _, e := range samples(3) {
+		leaf.addEntry(e)
+	}
+	root.addChild(1, child{extent{0, len(leaf.buf) + checksumSize}, leaf.first, leaf.summary})
+	f.Add(leaf.buf, root.buf, leaf.last)
+	f.Add([]byte{}, leaf.buf, "train/")
+	f.Fuzz(func(t *testing.T, leaf, root []byte, key string) {
+		data := seal(bytes.Clone(leaf), 0)
+		footer := binary.LittleEndian.AppendUint64(nil, uint64(len(data)))
+		footer = binary.LittleEndian.AppendUint32(footer, uint32(len(root)+checksumSize))
+		footer = binary.LittleEndian.AppendUint32(footer, format)
+		data = append(data, seal(bytes.Clone(root), int64(len(data)))...)
+		data = append(data, seal(footer, int64(len(data)))...)
+
+		check := func(_ any, err error) {
+			if err != nil {
+				require.ErrorIs(t, err, ErrDamaged)
+			}
+		}
+		v := viewOf(sourceOf(data))
+		check(collect(v.All(t.Context())))
+		check(collect(v.Directory(t.Context(), key, "/")))
+		check(v.Find(t.Context(), []string{key}))
+		array, err := v.Array(t.Context())
+		check(array, err)
+		if array.Summary.Objects > 0 {
+			check(array.At(t.Context(), []int64{0, array.Summary.Objects - 1}))
+		}
+	})
+}

@@ -1,0 +1,350 @@
+package index
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"slices"
+	"sync/atomic"
+)
+
+const (
+	// maxBatch limits the lookups that descend together, and thus the blocks held at once.
+	maxBatch = 1024
+	// maxReadAhead limits the leaves that a scan reads at once.
+	maxReadAhead = 64
+)
+
+// Read is a request to fill Dst with the bytes at Offset.
+type Read struct {
+	Offset int64
+	Dst    []byte
+}
+
+// A Source holds the bytes of an index. Its methods may be called concurrently.
+type Source interface {
+	// Size returns the length of the index in bytes.
+	Size(ctx context.Context) (int64, error)
+	// Read performs reads that lie within that length, in parallel if it can.
+	Read(ctx context.Context, reads []Read) error
+}
+
+// Section returns a Source for the index in r.
+func Section(r *io.SectionReader) Source { return section{r} }
+
+type section struct{ r *io.SectionReader }
+
+func (s section) Size(context.Context) (int64, error) { return s.r.Size(), nil }
+
+func (s section) Read(ctx context.Context, reads []Read) error {
+	for _, read := range reads {
+		if n, err := s.r.ReadAt(read.Dst, read.Offset); n < len(read.Dst) {
+			return err
+		}
+	}
+	return ctx.Err()
+}
+
+// Reader reads one index. Its errors either wrap [ErrDamaged] or come from the Source. It is safe
+// for concurrent use.
+type Reader struct {
+	source    Source
+	cache     *Cache
+	id        uint64 // distinguishes the Reader's blocks in the cache
+	readAhead int
+	root      atomic.Pointer[block]
+}
+
+var readerIDs atomic.Uint64
+
+// NewReader returns a Reader that keeps blocks in cache, which may be nil. It reads nothing until
+// it is used.
+func NewReader(source Source, cache *Cache) *Reader {
+	return &Reader{source: source, cache: cache, id: readerIDs.Add(1), readAhead: maxReadAhead}
+}
+
+func (r *Reader) loadRoot(ctx context.Context) (*block, error) {
+	if root := r.root.Load(); root != nil {
+		return root, nil
+	}
+	size, err := r.source.Size(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if size < footerSize {
+		return nil, fmt.Errorf("%w: it has only %d bytes", ErrDamaged, size)
+	}
+	read := Read{size - footerSize, make([]byte, footerSize)}
+	if err := r.source.Read(ctx, []Read{read}); err != nil {
+		return nil, err
+	}
+	footer, err := unseal(read.Dst, read.Offset)
+	if err != nil {
+		return nil, err
+	}
+	if got := binary.LittleEndian.Uint32(footer[12:]); got != format {
+		return nil, fmt.Errorf("read index: %w: format %d; upgrade kvd", errors.ErrUnsupported, got)
+	}
+	at := extent{int64(binary.LittleEndian.Uint64(footer)), int(binary.LittleEndian.Uint32(footer[8:]))}
+	if !at.precedes(read.Offset) {
+		return nil, malformed(read.Offset)
+	}
+	blocks, err := r.fetch(ctx, []extent{at})
+	if err != nil {
+		return nil, err
+	}
+	r.root.Store(blocks[0])
+	return blocks[0], nil
+}
+
+// precedes reports whether e can be the place of a block that is referenced from the given offset.
+func (e extent) precedes(offset int64) bool {
+	return e.offset >= 0 && e.length > 0 && e.length <= maxBlockSize && e.offset <= offset-int64(e.length)
+}
+
+// fetch reads blocks with one call to the source. It merges the reads of adjacent blocks.
+func (r *Reader) fetch(ctx context.Context, extents []extent) ([]*block, error) {
+	total := 0
+	for _, e := range extents {
+		total += e.length
+	}
+	buf := make([]byte, total)
+	var reads []Read
+	rest := buf
+	for i, e := range extents {
+		if i > 0 && extents[i-1].offset+int64(extents[i-1].length) == e.offset {
+			last := &reads[len(reads)-1]
+			last.Dst = last.Dst[:len(last.Dst)+e.length]
+		} else {
+			reads = append(reads, Read{e.offset, rest[:e.length]})
+		}
+		rest = rest[e.length:]
+	}
+	if err := r.source.Read(ctx, reads); err != nil {
+		return nil, err
+	}
+	blocks := make([]*block, len(extents))
+	for i, e := range extents {
+		// Copy the block, so that caching it does not keep the others in memory.
+		b, err := decodeBlock(bytes.Clone(buf[:e.length]), e.offset)
+		if err != nil {
+			return nil, err
+		}
+		blocks[i] = b
+		buf = buf[e.length:]
+	}
+	return blocks, nil
+}
+
+// edge names one child of an inner block.
+type edge struct {
+	parent *block
+	child  int
+}
+
+// follow returns the blocks that the edges lead to.
+func (r *Reader) follow(ctx context.Context, edges []edge) ([]*block, error) {
+	blocks := make([]*block, len(edges))
+	var missing []extent
+	waiting := map[extent][]int{}
+	for i, e := range edges {
+		at := e.parent.children[e.child].extent
+		if !at.precedes(e.parent.offset) {
+			return nil, malformed(e.parent.offset)
+		}
+		blocks[i] = r.cache.get(blockID{r.id, at.offset})
+		if blocks[i] != nil {
+			continue
+		}
+		if waiting[at] == nil {
+			missing = append(missing, at)
+		}
+		waiting[at] = append(waiting[at], i)
+	}
+	if len(missing) > 0 {
+		fetched, err := r.fetch(ctx, missing)
+		if err != nil {
+			return nil, err
+		}
+		for j, b := range fetched {
+			r.cache.add(blockID{r.id, b.offset}, b)
+			for _, i := range waiting[missing[j]] {
+				blocks[i] = b
+			}
+		}
+	}
+	for i, e := range edges {
+		if blocks[i].level != e.parent.level-1 {
+			return nil, malformed(e.parent.offset)
+		}
+	}
+	return blocks, nil
+}
+
+// A search is a lookup on its way from the root to a leaf.
+type search struct {
+	key      string // if empty, the search is for position
+	position int64
+	result   *Entry
+
+	block  *block
+	before Summary // of the entries that precede block
+}
+
+// descend takes all searches to their leaves, with at most one call to the source per level.
+func (r *Reader) descend(ctx context.Context, searches []search) error {
+	root, err := r.loadRoot(ctx)
+	if err != nil {
+		return err
+	}
+	for i := range searches {
+		searches[i].block = root
+	}
+	edges := make([]edge, len(searches))
+	for range root.level {
+		for i := range searches {
+			s := &searches[i]
+			var child int
+			if s.key != "" {
+				child = s.block.childForKey(s.key)
+			} else {
+				child = s.block.childForPosition(s.position - s.before.Objects)
+			}
+			s.before = s.before.Add(s.block.before[child])
+			edges[i] = edge{s.block, child}
+		}
+		blocks, err := r.follow(ctx, edges)
+		if err != nil {
+			return err
+		}
+		for i, b := range blocks {
+			searches[i].block = b
+		}
+	}
+	return nil
+}
+
+// find stores the entries that the searches are for. It leaves the result for a missing key alone.
+func (r *Reader) find(ctx context.Context, searches []search) error {
+	var c leafCursor
+	for batch := range slices.Chunk(searches, maxBatch) {
+		if err := r.descend(ctx, batch); err != nil {
+			return err
+		}
+		for i := range batch {
+			if err := batch[i].finish(&c); err != nil {
+				return err
+			}
+			batch[i].block = nil
+		}
+	}
+	return nil
+}
+
+func (s *search) finish(c *leafCursor) error {
+	c.reset(s.block)
+	for position := s.before.Objects; c.next(); position++ {
+		if s.key == "" && position == s.position || s.key != "" && string(c.key) == s.key {
+			*s.result = c.entry()
+			return nil
+		}
+	}
+	if c.failed || s.key == "" {
+		return malformed(s.block.offset)
+	}
+	return nil
+}
+
+// before summarizes the entries whose keys are less than key.
+func (r *Reader) before(ctx context.Context, key string) (Summary, error) {
+	if key == "" {
+		return Summary{}, nil
+	}
+	searches := []search{{key: key}}
+	if err := r.descend(ctx, searches); err != nil {
+		return Summary{}, err
+	}
+	total := searches[0].before
+	var c leafCursor
+	c.reset(searches[0].block)
+	for c.next() && string(c.key) < key {
+		total = total.Add(c.entry().summary())
+	}
+	if c.failed {
+		return Summary{}, malformed(searches[0].block.offset)
+	}
+	return total, nil
+}
+
+// scan yields the entries with keys in [start, end), in order. An error ends the sequence.
+func (r *Reader) scan(ctx context.Context, start, end string) iter.Seq2[Entry, error] {
+	return func(yield func(Entry, error) bool) {
+		root, err := r.loadRoot(ctx)
+		if err == nil {
+			s := scanner{reader: r, start: start, end: end, yield: yield, window: 1}
+			err = s.visit(ctx, root)
+		}
+		if err != nil {
+			yield(Entry{}, err)
+		}
+	}
+}
+
+type scanner struct {
+	reader     *Reader
+	start, end string
+	yield      func(Entry, error) bool
+
+	window int // blocks to read at once; it doubles, so that short scans stay cheap
+	last   string
+	done   bool
+}
+
+func (s *scanner) visit(ctx context.Context, b *block) error {
+	if b.level == 0 {
+		return s.visitLeaf(b)
+	}
+	next := b.childForKey(s.start)
+	last := b.childForKey(s.end)
+	for next <= last && !s.done {
+		edges := []edge{{b, next}}
+		for next++; b.level == 1 && next <= last && len(edges) < s.window; next++ {
+			edges = append(edges, edge{b, next})
+		}
+		blocks, err := s.reader.follow(ctx, edges)
+		if err != nil {
+			return err
+		}
+		for _, child := range blocks {
+			if err := s.visit(ctx, child); err != nil || s.done {
+				return err
+			}
+		}
+		s.window = min(2*s.window, s.reader.readAhead)
+	}
+	return nil
+}
+
+func (s *scanner) visitLeaf(leaf *block) error {
+	var c leafCursor
+	c.reset(leaf)
+	for !s.done && c.next() {
+		if string(c.key) < s.start {
+			continue
+		}
+		if string(c.key) <= s.last {
+			return malformed(leaf.offset)
+		}
+		e := c.entry()
+		s.last = e.Key
+		s.done = e.Key >= s.end || !s.yield(e, nil)
+	}
+	if c.failed {
+		return malformed(leaf.offset)
+	}
+	return nil
+}
