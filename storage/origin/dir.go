@@ -70,8 +70,26 @@ func (d dirDriver) open(key string) (*os.File, error) {
 	return openFile(root, key)
 }
 
+func (d dirDriver) ReadFirst(_ context.Context, key string, n int) (Object, []byte, error) {
+	f, err := d.open(key)
+	if err != nil {
+		return Object{}, nil, err
+	}
+	defer f.Close()
+	obj, err := statFile(f, key)
+	if err != nil {
+		return Object{}, nil, err
+	}
+	data := make([]byte, min(int64(n), obj.Size))
+	return obj, data, readVersion(f, obj, data, 0)
+}
+
 func (d dirDriver) ReadAt(_ context.Context, obj Object, p []byte, off int64) error {
 	f, err := d.open(obj.Key)
+	if errors.Is(err, ErrNotFound) && d.isEmpty() {
+		// This is what a mount point looks like without its file system.
+		return fmt.Errorf("%w: %s is empty; mount it on every node", ErrMisconfigured, d.path)
+	}
 	if err != nil {
 		return err
 	}
@@ -79,6 +97,21 @@ func (d dirDriver) ReadAt(_ context.Context, obj Object, p []byte, off int64) er
 	if err := checkVersion(f, obj); err != nil {
 		return err
 	}
+	return readVersion(f, obj, p, off)
+}
+
+func (d dirDriver) isEmpty() bool {
+	root, err := os.Open(d.path)
+	if err != nil {
+		return false
+	}
+	defer root.Close()
+	_, err = root.Readdirnames(1)
+	return errors.Is(err, io.EOF)
+}
+
+// readVersion reads from a file that had obj's version when it was last checked.
+func readVersion(f *os.File, obj Object, p []byte, off int64) error {
 	if _, err := f.ReadAt(p, off); errors.Is(err, io.EOF) {
 		return ErrChanged
 	} else if err != nil {
@@ -185,13 +218,23 @@ func classifyFileError(err error) error {
 }
 
 func (d dirDriver) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
+	return d.list(ctx, walker{prefix: prefix, after: after, recursive: true})
+}
+
+func (d dirDriver) ListDir(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
+	return d.list(ctx, walker{prefix: prefix, after: after})
+}
+
+func (d dirDriver) list(ctx context.Context, template walker) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
 		root, err := d.openRoot()
 		if err == nil {
 			defer root.Close()
-			w := walker{root: root, prefix: prefix, after: after, yield: yield}
-			dir, _ := path.Split(prefix)
-			err = w.walk(ctx, dir, nil)
+			w := template
+			w.root = root
+			w.yield = yield
+			dir, _ := path.Split(w.prefix)
+			err = w.walk(ctx, dir, w.ancestors(dir))
 		}
 		if err != nil && !errors.Is(err, fs.SkipAll) && !errors.Is(err, ErrNotFound) {
 			yield(Object{}, err)
@@ -204,7 +247,25 @@ func (d dirDriver) List(ctx context.Context, prefix, after string) iter.Seq2[Obj
 type walker struct {
 	root          *os.Root
 	prefix, after string
+	recursive     bool
 	yield         func(Object, error) bool
+}
+
+// ancestors describes the directories above dir, so that a cycle of symbolic links is cut at the
+// same place wherever a walk starts.
+func (w *walker) ancestors(dir string) []fs.FileInfo {
+	var infos []fs.FileInfo
+	parent := ""
+	for element := range strings.SplitAfterSeq(dir, "/") {
+		if element == "" {
+			break
+		}
+		if info, err := follow(w.root, parent+".", w.root.Stat); err == nil {
+			infos = append(infos, info)
+		}
+		parent += element
+	}
+	return infos
 }
 
 // walk lists the files under dir, a path that is either "" or ends in a slash. It returns
@@ -227,7 +288,7 @@ func (w *walker) walk(ctx context.Context, dir string, ancestors []fs.FileInfo) 
 		return err
 	}
 	for _, child := range children {
-		if strings.HasSuffix(child.Key, "/") {
+		if child.IsDir && w.recursive {
 			if err := w.walk(ctx, child.Key, append(ancestors, info)); err != nil && !errors.Is(err, ErrNotFound) {
 				return err
 			}
@@ -275,10 +336,10 @@ func (w *walker) stat(dir *os.File, name, key string) (Object, error) {
 	}
 	switch st.Mode & unix.S_IFMT {
 	case unix.S_IFDIR:
-		return Object{Key: key + "/"}, nil
+		return Object{Key: key + "/", IsDir: true}, nil
 	case unix.S_IFLNK:
 		if info, err := follow(w.root, key, w.root.Stat); err == nil && info.IsDir() {
-			return Object{Key: key + "/"}, nil
+			return Object{Key: key + "/", IsDir: true}, nil
 		}
 		return statPath(w.root, key)
 	}

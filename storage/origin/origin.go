@@ -52,6 +52,8 @@ type Object struct {
 	Size    int64  // in bytes
 	Version string // opaque; changes whenever the content does
 	ModTime time.Time
+	// IsDir is set only by ListDir, for a subdirectory. Its key ends in a slash.
+	IsDir bool
 	// Err is set only in listings, for an entry that cannot be read. It wraps ErrInvalidKey.
 	Err error
 }
@@ -61,6 +63,8 @@ type Object struct {
 type Driver interface {
 	Stat(ctx context.Context, key string) (Object, error)
 	List(ctx context.Context, prefix, after string) iter.Seq2[Object, error]
+	ListDir(ctx context.Context, prefix, after string) iter.Seq2[Object, error]
+	ReadFirst(ctx context.Context, key string, n int) (Object, []byte, error)
 	ReadAt(ctx context.Context, obj Object, p []byte, off int64) error
 	Close() error
 }
@@ -97,6 +101,29 @@ func CheckKey(key string) error {
 	return nil
 }
 
+// CheckPrefix returns [ErrInvalidKey] unless a valid key can begin with prefix.
+func CheckPrefix(prefix string) error {
+	if CheckKey(prefix) == nil {
+		return nil
+	}
+	return CheckKey(prefix + "x")
+}
+
+// ReadFirst returns the current version of the object at key and its first n bytes, or all of them
+// if it is shorter. n must be positive. Unlike Stat followed by ReadAt, it takes one request.
+func (o *Origin) ReadFirst(ctx context.Context, key string, n int) (obj Object, data []byte, err error) {
+	if err = CheckKey(key); err == nil {
+		err = o.retry(ctx, func() (err error) {
+			obj, data, err = o.driver.ReadFirst(ctx, key, n)
+			return err
+		})
+	}
+	if err != nil {
+		return Object{}, nil, o.wrap("read", key, err)
+	}
+	return obj, data, nil
+}
+
 // Stat returns the current version of the object at key.
 func (o *Origin) Stat(ctx context.Context, key string) (obj Object, err error) {
 	if err = CheckKey(key); err == nil {
@@ -129,18 +156,32 @@ func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) er
 // argument, in byte order. Among the objects with invalid keys, it skips those that are empty or
 // directory markers, and sets Err for the others. An error ends the sequence.
 func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
+	return o.list(ctx, prefix, after, o.driver.List)
+}
+
+// ListDir is like List, but in place of the keys that have a slash after the prefix it yields their
+// subdirectories. Its cost does not depend on what they contain.
+func (o *Origin) ListDir(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
+	return o.list(ctx, prefix, after, o.driver.ListDir)
+}
+
+type listFunc func(ctx context.Context, prefix, after string) iter.Seq2[Object, error]
+
+func (o *Origin) list(ctx context.Context, prefix, after string, list listFunc) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
 		last, done := after, false
 		attempt := func() error {
 			start := last
-			for obj, err := range o.driver.List(ctx, prefix, start) {
+			for obj, err := range list(ctx, prefix, start) {
 				if errors.Is(err, ErrUnavailable) && last != start {
 					return nil // the listing advanced, so continue it with a new set of retries
 				} else if err != nil {
 					return err
 				}
 				last = obj.Key
-				if obj.Err == nil {
+				if obj.IsDir {
+					obj.Err = CheckKey(strings.TrimSuffix(obj.Key, "/"))
+				} else if obj.Err == nil {
 					if obj.Err = CheckKey(obj.Key); obj.Err != nil && (obj.Size == 0 || strings.HasSuffix(obj.Key, "/")) {
 						continue
 					}
@@ -152,10 +193,7 @@ func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Objec
 			done = true
 			return nil
 		}
-		err := CheckKey(prefix)
-		if err != nil {
-			err = CheckKey(prefix + "x") // a prefix is valid if it can be completed to a valid key
-		}
+		err := CheckPrefix(prefix)
 		for err == nil && !done {
 			err = o.retry(ctx, attempt)
 		}

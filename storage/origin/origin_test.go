@@ -66,6 +66,30 @@ func TestDirList(t *testing.T) {
 	}
 }
 
+func TestDirListDirAndReadFirst(t *testing.T) {
+	o, dir := tree(t, "a.txt", "a/b/c", "a/d", "b")
+	require.NoError(t, os.Symlink("..", filepath.Join(dir, "a/cycle")))
+	require.Equal(t, []string{"a/b/c", "a/d"}, list(t, o, "a/", ""))
+	var keys []string
+	for obj, err := range o.ListDir(t.Context(), "a", "") {
+		require.NoError(t, err)
+		require.Equal(t, obj.Key == "a/", obj.IsDir)
+		keys = append(keys, obj.Key)
+	}
+	require.Equal(t, []string{"a.txt", "a/"}, keys)
+
+	want, err := o.Stat(t.Context(), "a.txt")
+	require.NoError(t, err)
+	for n, first := range map[int]string{2: "a.", 9: "a.txt"} {
+		obj, data, err := o.ReadFirst(t.Context(), "a.txt", n)
+		require.NoError(t, err)
+		require.Equal(t, want, obj)
+		require.Equal(t, first, string(data))
+	}
+	_, _, err = o.ReadFirst(t.Context(), "a", 1)
+	require.ErrorIs(t, err, ErrNotFound)
+}
+
 func TestDirConfinement(t *testing.T) {
 	o, dir := tree(t, "d/file", "../secret", "tab\t")
 	for name, target := range map[string]string{
@@ -97,7 +121,7 @@ func TestDirConfinement(t *testing.T) {
 }
 
 func TestDirVersions(t *testing.T) {
-	o, dir := tree(t, "old", "new")
+	o, dir := tree(t, "old", "new", "other")
 	obj, err := o.Stat(t.Context(), "old")
 	require.NoError(t, err)
 	p := make([]byte, 2)
@@ -112,6 +136,8 @@ func TestDirVersions(t *testing.T) {
 	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrChanged)
 
 	// A missing directory must not look like an empty one, or a refresh would drop the dataset.
+	require.NoError(t, os.Remove(dir+"/other"))
+	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrMisconfigured, "an empty mount point")
 	require.NoError(t, os.Remove(dir))
 	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrMisconfigured)
 	for _, err = range o.List(t.Context(), "", "") {

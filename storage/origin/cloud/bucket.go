@@ -35,7 +35,7 @@ type provider interface {
 	version(response asFunc) string
 	// startAfter makes a listing start at or just after key.
 	startAfter(request asFunc, key string)
-	// requireVersion makes a read fail unless the object has the given version.
+	// requireVersion makes a read fail unless the object has the given version, if it is not empty.
 	requireVersion(request asFunc, version string) error
 	// served returns the object version and the starting offset that the store reported in its
 	// response to a read.
@@ -81,7 +81,7 @@ func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
 	// The response to a HEAD request has no error code. A listing distinguishes a missing bucket
 	// from a missing object, and an expired token from other bad requests.
 	if status, _ := b.provider.status(err); status == http.StatusNotFound || status == http.StatusBadRequest {
-		_, _, listErr := b.listPage(ctx, blob.FirstPageToken, 1, key, "")
+		_, _, listErr := b.listPage(ctx, blob.FirstPageToken, 1, key, "", "")
 		if errors.Is(listErr, errNoBucket) || listErr != nil && status == http.StatusBadRequest {
 			return origin.Object{}, listErr
 		}
@@ -98,9 +98,17 @@ func (b *bucket) object(key string, size int64, modTime time.Time, response asFu
 }
 
 func (b *bucket) List(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return b.list(ctx, prefix, "", after)
+}
+
+func (b *bucket) ListDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return b.list(ctx, prefix, "/", after)
+}
+
+func (b *bucket) list(ctx context.Context, prefix, delimiter, after string) iter.Seq2[origin.Object, error] {
 	return func(yield func(origin.Object, error) bool) {
 		for token := blob.FirstPageToken; len(token) > 0; {
-			page, next, err := b.listPage(ctx, token, listPageSize, prefix, after)
+			page, next, err := b.listPage(ctx, token, listPageSize, prefix, delimiter, after)
 			if err != nil {
 				yield(origin.Object{}, err)
 				return
@@ -110,7 +118,11 @@ func (b *bucket) List(ctx context.Context, prefix, after string) iter.Seq2[origi
 				if !ok || key <= after {
 					continue
 				}
-				if obj, err := b.object(key, entry.Size, entry.ModTime, entry.As); !yield(obj, err) || err != nil {
+				obj := origin.Object{Key: key, IsDir: true}
+				if !entry.IsDir {
+					obj, err = b.object(key, entry.Size, entry.ModTime, entry.As)
+				}
+				if !yield(obj, err) || err != nil {
 					return
 				}
 			}
@@ -120,12 +132,12 @@ func (b *bucket) List(ctx context.Context, prefix, after string) iter.Seq2[origi
 }
 
 func (b *bucket) listPage(
-	ctx context.Context, token []byte, size int, prefix, after string,
+	ctx context.Context, token []byte, size int, prefix, delimiter, after string,
 ) (page []*blob.ListObject, next []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
 	page, next, err = b.blob.ListPage(ctx, token, size, &blob.ListOptions{
-		Prefix: b.prefix + prefix,
+		Prefix: b.prefix + prefix, Delimiter: delimiter,
 		BeforeList: func(request asFunc) error {
 			if after != "" {
 				b.provider.startAfter(request, b.prefix+after)
@@ -137,6 +149,35 @@ func (b *bucket) listPage(
 		err = errNoBucket
 	}
 	return page, next, err
+}
+
+func (b *bucket) ReadFirst(ctx context.Context, key string, n int) (origin.Object, []byte, error) {
+	readCtx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	watchdog := time.AfterFunc(b.stallTimeout, cancel)
+	defer watchdog.Stop()
+
+	r, err := b.blob.NewRangeReader(readCtx, b.prefix+key, 0, int64(n), &blob.ReaderOptions{
+		BeforeRead: func(request asFunc) error { return b.provider.requireVersion(request, "") },
+	})
+	if status, _ := b.provider.status(err); status == http.StatusRequestedRangeNotSatisfiable {
+		obj, err := b.Stat(ctx, key) // an empty object has no first byte
+		if obj.Size > 0 {
+			return origin.Object{}, nil, origin.ErrChanged
+		}
+		return obj, nil, err
+	}
+	if err != nil {
+		return origin.Object{}, nil, b.classify(err)
+	}
+	defer r.Close()
+	version, offset := b.provider.served(r.As)
+	if version == "" || offset != 0 || r.Size() < 0 {
+		return origin.Object{}, nil, fmt.Errorf("%w: the store's response has no version or the wrong range", origin.ErrMisconfigured)
+	}
+	obj := origin.Object{Key: key, Size: r.Size(), Version: version, ModTime: r.ModTime()}
+	data := make([]byte, min(int64(n), obj.Size))
+	return obj, data, b.readFull(r, data, watchdog)
 }
 
 func (b *bucket) ReadAt(ctx context.Context, obj origin.Object, p []byte, off int64) error {
@@ -158,6 +199,11 @@ func (b *bucket) ReadAt(ctx context.Context, obj origin.Object, p []byte, off in
 	} else if offset != off {
 		return fmt.Errorf("%w: the store does not support range requests", origin.ErrMisconfigured)
 	}
+	return b.readFull(r, p, watchdog)
+}
+
+// readFull fills p from r, and restarts the watchdog whenever data arrives.
+func (b *bucket) readFull(r io.Reader, p []byte, watchdog *time.Timer) error {
 	for len(p) > 0 {
 		watchdog.Reset(b.stallTimeout)
 		n, err := r.Read(p)

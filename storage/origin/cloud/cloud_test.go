@@ -132,6 +132,26 @@ func TestReadAt(t *testing.T) {
 	})
 }
 
+func TestReadFirst(t *testing.T) {
+	forEachProvider(t, "found", func(w http.ResponseWriter, r *http.Request) {
+		assert.Equal(t, http.MethodGet, r.Method)
+		w.Header().Set("ETag", `"7"`)
+		w.Header().Set("X-Goog-Generation", "7")
+		http.ServeContent(w, r, "", time.Unix(1, 0), strings.NewReader(content))
+	}, func(t *testing.T, b *bucket) {
+		for _, n := range []int{4, 100} {
+			obj, data, err := b.ReadFirst(t.Context(), "key", n)
+			require.NoError(t, err)
+			require.Equal(t, object, origin.Object{Key: obj.Key, Size: obj.Size, Version: obj.Version})
+			require.Equal(t, content[:min(n, len(content))], string(data))
+		}
+	})
+	forEachProvider(t, "missing", reject(404, "NoSuchKey"), func(t *testing.T, b *bucket) {
+		_, _, err := b.ReadFirst(t.Context(), "key", 4)
+		require.ErrorIs(t, err, origin.ErrNotFound)
+	})
+}
+
 func TestStatAndList(t *testing.T) {
 	const gcsObject = `{"name": "prefix/key", "size": "10", "generation": "7"}`
 	forEachProvider(t, "present", func(w http.ResponseWriter, r *http.Request) {

@@ -81,16 +81,21 @@ func (gcsProvider) startAfter(request asFunc, key string) {
 }
 
 func (gcsProvider) requireVersion(request asFunc, version string) error {
+	var handle **storage.ObjectHandle
+	if !request(&handle) {
+		return nil
+	}
+	// Keep GCS from decompressing gzip-encoded objects, because sizes and ranges refer to the stored
+	// bytes.
+	*handle = (*handle).ReadCompressed(true)
+	if version == "" {
+		return nil
+	}
 	generation, err := strconv.ParseInt(version, 10, 64)
 	if err != nil {
 		return origin.ErrChanged // the requested version is not a GCS generation number
 	}
-	var handle **storage.ObjectHandle
-	if request(&handle) {
-		// Keep GCS from decompressing gzip-encoded objects, because sizes and ranges refer to the
-		// stored bytes.
-		*handle = (*handle).If(storage.Conditions{GenerationMatch: generation}).ReadCompressed(true)
-	}
+	*handle = (*handle).If(storage.Conditions{GenerationMatch: generation})
 	return nil
 }
 

@@ -123,7 +123,7 @@ func (s3Provider) startAfter(request asFunc, key string) {
 
 func (s3Provider) requireVersion(request asFunc, version string) error {
 	var in *s3.GetObjectInput
-	if request(&in) {
+	if request(&in) && version != "" {
 		in.IfMatch = aws.String(`"` + version + `"`)
 	}
 	return nil
