@@ -24,7 +24,7 @@ func (c *cluster) runBench(t *testing.T, args ...string) (result, bench.Report) 
 	require.NoError(t, err)
 	var report bench.Report
 	require.NoError(t, json.Unmarshal(encoded, &report))
-	require.Empty(t, c.kvctl(t, "ls", ".kvctl-bench/").stdout)
+	require.NotContains(t, c.kvctl(t, "ls").stdout, "kvctl-bench")
 	return out, report
 }
 
