@@ -13,6 +13,7 @@ from ._batch import RAISE, Fetcher, batched
 from ._connection import MAX_KEYS, Connection, Fields, Op, Pool
 from ._errors import Error, InvalidError, NotFoundError, from_failure
 from ._files import Reader, Writer, describe
+from ._into import IntoFetcher, Tensor, writable_bytes
 from ._types import (
     Consistency,
     Duration,
@@ -188,6 +189,36 @@ class Client:
         """
         fetcher = Fetcher(self._pool, self._level(consistency), views=True)
         return fetcher.fetch_all(encode_keys(keys))
+
+    def get_into(
+        self, key: Key, out: Buffer | Tensor, *, consistency: Consistency | None = None
+    ) -> int:
+        """Store the value of `key` at the start of `out`, and return its size in bytes.
+
+        See `get_many_into`.
+        """
+        return self.get_many_into([key], out, consistency=consistency)[0]
+
+    def get_many_into(
+        self, keys: Iterable[Key], out: Buffer | Tensor, *, consistency: Consistency | None = None
+    ) -> builtins.list[int]:
+        """Store the values of `keys` back to back in `out`, and return their sizes in bytes.
+
+        Values may have any size. Each is verified and then copied once from the agent's memory.
+        Nothing writes to `out` after the call ends. If it raises, `out` may be partly written.
+
+        Args:
+            keys: The keys to read. The result is not a snapshot.
+            out: Contiguous, writable memory of any shape and element type: a buffer such as a
+                `bytearray` or NumPy array, or a PyTorch tensor on the CPU, which may be pinned.
+            consistency: The guarantee of the reads.
+
+        Raises:
+            NotFoundError: A key does not exist.
+            InvalidError: `out` is too small, not contiguous, or on a GPU.
+        """
+        fetcher = IntoFetcher(self._pool, self._level(consistency))
+        return fetcher.fill(encode_keys(keys), writable_bytes(out))
 
     def prefetch(
         self,

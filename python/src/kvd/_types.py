@@ -106,9 +106,13 @@ def encode_value(value: Buffer) -> memoryview:
         view = memoryview(value)
     except TypeError:
         raise TypeError(f"value must be a bytes-like object, not {type(value).__name__}") from None
-    if "O" in "".join(view.format.split(":")[::2]):  # skip struct field names (":name:")
+    if holds_objects(view):
         raise TypeError("value must not be an array of Python objects")
     return view.cast("B") if view.c_contiguous and view.nbytes else memoryview(view.tobytes())
+
+
+def holds_objects(view: memoryview) -> bool:
+    return "O" in "".join(view.format.split(":")[::2])  # skip struct field names (":name:")
 
 
 def encode_consistency(name: Consistency) -> int:
