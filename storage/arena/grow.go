@@ -155,7 +155,7 @@ func (n *Namespace) releaseRegions(now time.Time) {
 	var gone []*region
 	n.mu.Lock()
 	for i, c := range n.mu.regions {
-		if c != nil && c.freePages == c.pages() && (c.leaving() || len(n.mu.shards) == 0) {
+		if c != nil && c.freePages == c.pages() && c.readers == 0 && (c.leaving() || len(n.mu.shards) == 0) {
 			if c.leaving() {
 				n.mu.growAfter = now.Add(handoverDelay)
 			}

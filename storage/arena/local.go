@@ -21,13 +21,32 @@ func (s *Shard) ReadAt(key []byte, size int, dst []byte, off int) bool {
 	h := s.hash(key)
 	s.n.mu.Lock()
 	defer s.n.mu.Unlock()
-	b, ok := s.findLocked(h, key)
-	if !ok || b.header().ValueLen != size {
-		return false
+	for unlock := len(dst) > lockedCopy; ; unlock = false {
+		b, ok := s.findLocked(h, key)
+		if !ok || b.header().ValueLen != size {
+			return false
+		}
+		value := b.bytes()[layout.HeaderSize+len(key):][:size:size]
+		src := value[off : off+len(dst)]
+		if !unlock {
+			copy(dst, src)
+		} else if !s.n.copyUnlocked(b, dst, src) {
+			continue // repeat under the lock, which cannot fail this way
+		}
+		s.n.touchLocked(b)
+		s.n.mu.stats.HitBytes += uint64(len(dst))
+		return true
 	}
-	value := b.bytes()[layout.HeaderSize+len(key):][:size:size]
-	copy(dst, value[off:off+len(dst)])
-	s.n.touchLocked(b)
-	s.n.mu.stats.HitBytes += uint64(len(dst))
-	return true
+}
+
+// copyUnlocked copies src, which lies in block b, while the caller's lock is released. It returns
+// false if b may have been freed meanwhile, in which case dst holds garbage.
+func (n *Namespace) copyUnlocked(b block, dst, src []byte) bool {
+	frees := b.slab.frees
+	b.slab.region.readers++
+	n.mu.Unlock()
+	copy(dst, src)
+	n.mu.Lock()
+	b.slab.region.readers--
+	return b.slab.frees == frees
 }

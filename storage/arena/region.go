@@ -20,6 +20,7 @@ type region struct {
 	longest int
 	owner   []*slab // per page: a slab, a sentinel, or nil if free
 
+	readers int    // copies in progress without the lock; the memory must stay mapped for them
 	touched []bool // per huge page: an object has been placed in it
 
 	// releaseBy is set while the region is being emptied for release, which disables allocation

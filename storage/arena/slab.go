@@ -24,6 +24,7 @@ type slab struct {
 	blocks int
 
 	used     int      // number of allocated blocks
+	frees    uint64   // number of blocks ever freed
 	inUse    []uint64 // bitmap of allocated blocks
 	accessed []uint32 // Arena.accesses at each object's last read or write
 	hint     int      // all words of inUse before this index are full
@@ -202,6 +203,7 @@ func (p *pool) free(b block) {
 	s := b.slab
 	s.inUse[b.i/64] &^= 1 << (b.i % 64)
 	s.used--
+	s.frees++
 	s.hint = min(s.hint, b.i/64)
 	p.setPartial(s)
 }
