@@ -43,7 +43,8 @@ func TestCopyExposedWholeWords(t *testing.T) {
 	m, err := AllocMemory("copy", 4096, MemoryOptions{})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, m.Free()) }()
-	stop, done := make(chan struct{}), make(chan struct{})
+	stop := make(chan struct{})
+	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		for k := uint64(0); ; k++ {

@@ -23,7 +23,8 @@ func uniformWord(k uint64) uint64 { return (k & 0xff) * 0x0101010101010101 }
 // writeUntil calls fn repeatedly in the background until the returned function is called. It yields
 // between calls to avoid starving the provider on a machine with few cores.
 func writeUntil(fn func(round uint64)) (stop func()) {
-	quit, done := make(chan struct{}), make(chan struct{})
+	quit := make(chan struct{})
+	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		for k := uint64(1); ; k++ {
@@ -125,7 +126,8 @@ func testFence(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
 	l := s.connect(d)
-	first, second := s.memory(1, 4096), s.memory(2, 64<<10)
+	first := s.memory(1, 4096)
+	second := s.memory(2, 64<<10)
 	clear(first.Bytes())
 	clear(second.Bytes())
 	l.addRegion(1, first, s.register(d, 1, first))

@@ -94,7 +94,9 @@ func (l *link) disconnect() {
 func testDomainIsolation(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	a, b := s.domain("a"), s.domain("b")
-	ma, mb, mb2 := s.memory(1, 4096), s.memory(2, 4096), s.memory(3, 4096)
+	ma := s.memory(1, 4096)
+	mb := s.memory(2, 4096)
+	mb2 := s.memory(3, 4096)
 	attrA := s.register(a, 1, ma)
 	attrB := s.register(b, 1, mb)
 	attrB2 := s.register(b, 2, mb2)

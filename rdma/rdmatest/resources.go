@@ -41,7 +41,8 @@ func testReconnects(t *testing.T, f Factory) {
 		cycle(i)
 	}
 	l.noConnections()
-	goroutines, files := runtime.NumGoroutine(), openFiles()
+	goroutines := runtime.NumGoroutine()
+	files := openFiles()
 	for i := range rounds {
 		cycle(i)
 	}

@@ -90,8 +90,10 @@ func BenchmarkRead(b *testing.B) {
 func BenchmarkConfirmedGet(b *testing.B) {
 	for _, goroutines := range []int{1, 2} {
 		b.Run("goroutines="+itoa(goroutines), func(b *testing.B) {
-			leader, voter := newPair(b, &Provider{}), newPair(b, &Provider{})
-			lc, vc := leader.connect(), voter.connect()
+			leader := newPair(b, &Provider{})
+			voter := newPair(b, &Provider{})
+			lc := leader.connect()
+			vc := voter.connect()
 			run(b, goroutines, func() func() {
 				first := benchBatch(
 					rdma.Read{Region: pairRegion, Offset: 8192, Dst: make([]byte, 1024)},

@@ -100,7 +100,8 @@ func (f *fakeServer) send(msg []byte, fds ...int) error { return sendNow(f.sock,
 
 // welcomed completes a valid handshake and returns the client's connection.
 func (f *fakeServer) welcomed() *conn {
-	liveness, page := f.livenessPage(goodSeals), f.connPage(nil)
+	liveness := f.livenessPage(goodSeals)
+	page := f.connPage(nil)
 	greeted := make(chan error, 1)
 	go func() {
 		err := f.greet()

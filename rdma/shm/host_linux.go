@@ -33,6 +33,7 @@ func sameKernel(a, b string) bool {
 
 // sameMounts reports whether two host IDs refer to the same mount namespace.
 func sameMounts(a, b string) bool {
-	as, bs := strings.Split(a, "/"), strings.Split(b, "/")
+	as := strings.Split(a, "/")
+	bs := strings.Split(b, "/")
 	return len(as) == 3 && len(bs) == 3 && as[1] == bs[1] && !strings.HasSuffix(as[1], "?")
 }

@@ -51,7 +51,9 @@ func (c *conn) read(b *rdma.Batch) error {
 	}
 	// Check that the server is alive and access is not revoked only after the last copy. Checking
 	// first would accept stale data from a server that died between the check and the copy.
-	alive, state, count := t.serverAlive(), atomic.LoadUint64(t.state), t.count
+	alive := t.serverAlive()
+	state := atomic.LoadUint64(t.state)
+	count := t.count
 	s.inside.Add(-1)
 	if alive && state == count {
 		return nil
@@ -67,7 +69,8 @@ const maxWordCopy = 2 * rdma.WholeReadBytes
 func copyOut(dst, src []byte) {
 	if len(src) > rdma.WholeReadBytes && len(src) <= maxWordCopy {
 		rdma.CopyExposed(dst[:rdma.WholeReadBytes], src[:rdma.WholeReadBytes])
-		dst, src = dst[rdma.WholeReadBytes:], src[rdma.WholeReadBytes:]
+		dst = dst[rdma.WholeReadBytes:]
+		src = src[rdma.WholeReadBytes:]
 	}
 	rdma.CopyExposed(dst, src)
 }
@@ -136,7 +139,9 @@ func (c *conn) tableCurrent() (bool, error) {
 		s.inside.Add(-1)
 		return false, c.Err()
 	}
-	alive, state, count := t.serverAlive(), atomic.LoadUint64(t.state), t.count
+	alive := t.serverAlive()
+	state := atomic.LoadUint64(t.state)
+	count := t.count
 	s.inside.Add(-1)
 	if alive && state == count {
 		return true, nil

@@ -189,7 +189,10 @@ func TestOtherHost(t *testing.T) {
 		return err
 	}
 	require.ErrorIs(t, dial(func(a *answer) { a.host = "elsewhere/mnt:1/pid:1" }), rdma.ErrUnsupported)
-	err = dial(func(a *answer) { a.host, a.path = otherMounts(), "/nowhere/socket" })
+	err = dial(func(a *answer) {
+		a.host = otherMounts()
+		a.path = "/nowhere/socket"
+	})
 	require.ErrorIs(t, err, rdma.ErrUnsupported)
 	require.ErrorContains(t, err, "mount its directory into this container")
 	require.ErrorIs(t, dial(func(a *answer) { a.path += "-gone" }), rdma.ErrConnLost)

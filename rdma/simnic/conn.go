@@ -160,7 +160,9 @@ func (c *conn) finishLocked(err error) {
 	for _, q := range c.queue {
 		q.b.Complete(err)
 	}
-	c.queue, c.executed, c.reads = nil, 0, 0
+	c.queue = nil
+	c.executed = 0
+	c.reads = 0
 	close(c.done)
 	if !c.ep.ended {
 		c.ep.notifyClosedLocked()

@@ -189,7 +189,8 @@ func TestTornReadsMix(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, c.AddRegion(0, p.mem.Size(), p.attr))
 
-	stop, done := make(chan struct{}), make(chan struct{})
+	stop := make(chan struct{})
+	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		for k := uint64(0); ; k++ {
@@ -323,7 +324,8 @@ func (panicker) FailNow()                          { panic("failed") }
 func TestSimultaneousPostsCommute(t *testing.T) {
 	differ := false
 	for seed := range uint64(20) {
-		one, other := posts(t, seed, 0, 1), posts(t, seed, 1, 0)
+		one := posts(t, seed, 0, 1)
+		other := posts(t, seed, 1, 0)
 		require.Equal(t, one, other, "seed %d", seed)
 		differ = differ || !slices.Equal(one, posts(t, seed+1, 0, 1))
 	}

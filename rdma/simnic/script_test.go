@@ -136,7 +136,8 @@ func (s *script) new(d *datadriven.TestData) {
 			d.ScanArgs(s.t, name, &v)
 			least, most, both := strings.Cut(v, "-")
 			r.Min, _ = time.ParseDuration(least)
-			if r.Max = r.Min; both {
+			r.Max = r.Min
+			if both {
 				r.Max, _ = time.ParseDuration(most)
 			}
 		}

@@ -31,7 +31,8 @@ func pingPong(b *testing.B, size int) (once func()) {
 			return
 		}
 		defer nc.Close()
-		request, answer := make([]byte, rawRequestSize), make([]byte, responseHeaderSize+size)
+		request := make([]byte, rawRequestSize)
+		answer := make([]byte, responseHeaderSize+size)
 		for {
 			if _, err := io.ReadFull(nc, request); err != nil {
 				return
@@ -48,7 +49,8 @@ func pingPong(b *testing.B, size int) (once func()) {
 		ln.Close()
 		wg.Wait()
 	})
-	request, answer := make([]byte, rawRequestSize), make([]byte, responseHeaderSize+size)
+	request := make([]byte, rawRequestSize)
+	answer := make([]byte, responseHeaderSize+size)
 	return func() {
 		if _, err := nc.Write(request); err != nil {
 			b.Fatal(err)
@@ -94,7 +96,8 @@ func BenchmarkLoneReadRatio(b *testing.B) {
 				return time.Since(start) / 20
 			}
 			for b.Loop() {
-				ofRaw, ofRead = append(ofRaw, timed(raw)), append(ofRead, timed(read))
+				ofRaw = append(ofRaw, timed(raw))
+				ofRead = append(ofRead, timed(read))
 			}
 			slices.Sort(ofRaw)
 			slices.Sort(ofRead)

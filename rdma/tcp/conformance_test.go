@@ -94,7 +94,8 @@ const (
 // and the expected response.
 func queryExample(tb testing.TB) (region, query, want []byte) {
 	region = make([]byte, 8192)
-	key, value := []byte("a key"), []byte("and its value")
+	key := []byte("a key")
+	value := []byte("and its value")
 	at := layout.Place{Region: exampleRegion, Offset: 4096}
 	size := layout.EncodeObject(region[at.Offset:], exampleSeed, at, layout.Object{Version: 5, Key: key, Value: value})
 	word := binary.LittleEndian.Uint64(region[at.Offset:])

@@ -209,7 +209,9 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 		w = &work{wake: make(chan struct{}, 1)}
 		b.Work = w
 	}
-	w.c, w.b, w.err = c, b, nil
+	w.c = c
+	w.b = b
+	w.err = nil
 	if n := c.outstanding.Add(1); n > int64(c.in.p.MaxInFlight) {
 		c.outstanding.Add(-1)
 		b.Complete(fmt.Errorf("%w: tcp: too many batches in flight (%d); reduce concurrency or raise MaxInFlight", rdma.ErrExhausted, n-1))

@@ -86,7 +86,9 @@ func (r *rig) connectVia(addr string) (rdma.Conn, error) {
 
 // corruptor corrupts one random byte in one direction, or closes the connection at that byte.
 func corruptor(rnd *mrand.Rand) (up, down func(from int, piece []byte) bool) {
-	at, cut, upwards := rnd.IntN(20000), rnd.IntN(2) == 0, rnd.IntN(2) == 0
+	at := rnd.IntN(20000)
+	cut := rnd.IntN(2) == 0
+	upwards := rnd.IntN(2) == 0
 	noise := byte(1 + rnd.IntN(255))
 	corrupt := func(from int, piece []byte) bool {
 		if at < from || at >= from+len(piece) {

@@ -109,7 +109,8 @@ func decodeAnswer(b []byte) (*answer, error) {
 			return nil, fmt.Errorf("%w: tcp: server sent truncated connection parameters", rdma.ErrHandshake)
 		}
 		n := 1 + int(rest[0])
-		a.addrs, rest = append(a.addrs, string(rest[1:n])), rest[n:]
+		a.addrs = append(a.addrs, string(rest[1:n]))
+		rest = rest[n:]
 	}
 	a.addrs, a.name = a.addrs[:count], a.addrs[count]
 	if len(rest) != 0 {

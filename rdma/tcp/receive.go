@@ -203,7 +203,8 @@ func (r *receiver) begin(h response) error {
 	}
 	r.seg = read.Dst[r.off:][:length]
 	r.dst = r.seg
-	r.checksummed, r.sum = e.query || needsChecksum(read.Region), h.sum
+	r.checksummed = e.query || needsChecksum(read.Region)
+	r.sum = h.sum
 	if !r.checksummed && h.sum != 0 {
 		return fmt.Errorf("%w: unexpected payload checksum %#x", errProtocol, h.sum)
 	}
@@ -252,7 +253,9 @@ func (r *receiver) frameDone(e *entry) {
 		r.finished = append(r.finished, e.w)
 	}
 	r.head++
-	r.index, r.off, r.final = 0, 0, false
+	r.index = 0
+	r.off = 0
+	r.final = false
 }
 
 // failAll fails all pending requests, including those still queued in the sender.
@@ -268,7 +271,10 @@ func (r *receiver) failAll(queued []entry, err error) {
 			}
 		}
 	}
-	r.queue, r.head, r.seg, r.dst = nil, 0, nil, nil
+	r.queue = nil
+	r.head = 0
+	r.seg = nil
+	r.dst = nil
 	r.c.deliver(nil)
 	r.buf = nil
 }

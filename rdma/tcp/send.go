@@ -182,7 +182,9 @@ func (s *sender) flush() {
 
 // try writes as much of buf as possible without blocking.
 func (s *sender) try(buf []byte) (int, error) {
-	s.tryBuf, s.tryN, s.tryErr = buf, 0, nil
+	s.tryBuf = buf
+	s.tryN = 0
+	s.tryErr = nil
 	if err := s.raw.Write(s.tryFunc); err != nil {
 		return 0, err
 	}

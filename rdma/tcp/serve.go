@@ -98,7 +98,8 @@ func (s *session) read(p []byte) (int, error) {
 
 func (s *session) write(p []byte) (n int, err error) {
 	if s.vec != nil {
-		if n = s.vec.tryWrite(p, nil); n == len(p) {
+		n = s.vec.tryWrite(p, nil)
+		if n == len(p) {
 			return n, nil
 		}
 	}
@@ -195,7 +196,8 @@ func (s *session) serveReads() bool {
 			return true
 		}
 		for {
-			left, space := length-s.done, uint64(max(0, outputSize-len(s.out)))
+			left := length - s.done
+			space := uint64(max(0, outputSize-len(s.out)))
 			if left > space && space < minSegment || s.sent >= maxDirect {
 				return false
 			}
@@ -235,7 +237,8 @@ func (s *session) sendSegment(src []byte, last bool) {
 	s.ep.d.t.bytes.Add(uint64(n))
 
 	fromOut := min(n, len(s.out))
-	at, rest := copy(s.out, s.out[fromOut:]), src[n-fromOut:]
+	at := copy(s.out, s.out[fromOut:])
+	rest := src[n-fromOut:]
 	s.out = slices.Grow(s.out[:at], len(rest))[:at+len(rest)]
 	rdma.CopyExposed(s.out[at:], rest)
 }

@@ -88,8 +88,10 @@ func (a *authority) trusting() *tls.Config { return &tls.Config{RootCAs: a.pool}
 func mutualTLS(tb testing.TB) Provider {
 	tb.Helper()
 	a := newAuthority(tb)
-	server, client := serving(a.certificate()), a.trusting()
-	server.ClientAuth, server.ClientCAs = tls.RequireAndVerifyClientCert, a.pool
+	server := serving(a.certificate())
+	client := a.trusting()
+	server.ClientAuth = tls.RequireAndVerifyClientCert
+	server.ClientCAs = a.pool
 	client.Certificates = []tls.Certificate{a.certificate()}
 	return Provider{ServerTLS: server, ClientTLS: client}
 }
@@ -129,10 +131,12 @@ func (r *rig) mustRead(c rdma.Conn) {
 }
 
 func TestTLSVerification(t *testing.T) {
-	ours, theirs := newAuthority(t), newAuthority(t)
+	ours := newAuthority(t)
+	theirs := newAuthority(t)
 	mutual := func() *tls.Config {
 		cfg := serving(ours.certificate())
-		cfg.ClientAuth, cfg.ClientCAs = tls.RequireAndVerifyClientCert, ours.pool
+		cfg.ClientAuth = tls.RequireAndVerifyClientCert
+		cfg.ClientCAs = ours.pool
 		return cfg
 	}
 	with := func(cfg *tls.Config, change func(*tls.Config)) *tls.Config {
@@ -223,10 +227,12 @@ func TestTLSVerification(t *testing.T) {
 // Rotated certificates and client CAs apply to all new connections, even from returning clients.
 // Existing connections keep working.
 func TestTLSReload(t *testing.T) {
-	old, renewed := newAuthority(t), newAuthority(t)
+	old := newAuthority(t)
+	renewed := newAuthority(t)
 	config := func(a *authority) *tls.Config {
 		cfg := serving(a.certificate())
-		cfg.ClientAuth, cfg.ClientCAs = tls.RequireAndVerifyClientCert, a.pool
+		cfg.ClientAuth = tls.RequireAndVerifyClientCert
+		cfg.ClientCAs = a.pool
 		return cfg
 	}
 	var now atomic.Pointer[tls.Config]
@@ -242,7 +248,8 @@ func TestTLSReload(t *testing.T) {
 		cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }
 		return Provider{ClientTLS: cfg}
 	}
-	ofOld, ofNew := client(old), client(renewed)
+	ofOld := client(old)
+	ofNew := client(renewed)
 	before, err := r.tryConnect(ofOld)
 	require.NoError(t, err)
 	_, err = r.tryConnect(ofNew)
@@ -383,7 +390,8 @@ func TestTLSTrickle(t *testing.T) {
 
 // A man in the middle cannot obtain the token by using plaintext or an untrusted certificate.
 func TestTLSTokenStaysHidden(t *testing.T) {
-	ours, theirs := newAuthority(t), newAuthority(t)
+	ours := newAuthority(t)
+	theirs := newAuthority(t)
 	for name, attack := range map[string]func(net.Conn) net.Conn{
 		"plaintext": func(nc net.Conn) net.Conn { return nc },
 		"untrusted certificate": func(nc net.Conn) net.Conn {
@@ -493,7 +501,8 @@ func TestTLSRevoked(t *testing.T) {
 				at := uint64(caller*4096 + i*8)
 				b := newBatch(rdma.Read{Region: 1, Offset: at, Dst: make([]byte, 1+i*1000)})
 				r.conn.Post(b)
-				if b.Wait(context.Background(), time.Duration(i%3)*100*time.Microsecond); !b.Completed() {
+				b.Wait(context.Background(), time.Duration(i%3)*100*time.Microsecond)
+				if !b.Completed() {
 					b.Wait(context.Background(), waitTimeout)
 				}
 				if !b.Completed() || b.Err() != nil {

@@ -133,7 +133,8 @@ func responseStream(seq uint32, lengths []int, cut int) []byte {
 		for done := 0; done < n; {
 			k := min(n-done, cut)
 			h := response{kind: kindData, index: uint16(i), seq: seq}
-			if done += k; done == n {
+			done += k
+			if done == n {
 				h.code = codeLast
 			}
 			at := len(out)

@@ -182,7 +182,8 @@ func (a *Arena) namespaces() []*Namespace {
 // Tick moves memory to the namespaces and size classes that need it, and frees pages whose reuse
 // delay has passed. Call it about once per second. Calls must not overlap.
 func (a *Arena) Tick() {
-	now, all := a.cfg.Clock.Now(), a.namespaces()
+	now := a.cfg.Clock.Now()
+	all := a.namespaces()
 	for _, n := range all {
 		n.enforceQuota(now)
 		n.rebalance(now, all)

@@ -35,7 +35,9 @@ type fixture struct {
 func newFixture(t testing.TB, cfg Config) *fixture {
 	t.Helper()
 	r := &fixture{t: t, clock: clock.NewManual(time.Unix(1_700_000_000, 0))}
-	cfg.HashSeed, cfg.BootID, cfg.Name = testSeed, 77, "test-"
+	cfg.HashSeed = testSeed
+	cfg.BootID = 77
+	cfg.Name = "test-"
 	if cfg.Clock == nil {
 		cfg.Clock = r.clock
 	}

@@ -62,7 +62,9 @@ func (c *checker) table(s *Shard, t *table) {
 	}
 	c.index[t.region] += t.pages
 	seen := make(map[uint32]bool)
-	entries, objects, bytes := 0, uint64(0), uint64(0)
+	entries := 0
+	objects := uint64(0)
+	bytes := uint64(0)
 	for home := range t.Buckets {
 		for bucket, ok := home, true; ok; bucket, ok = t.next(bucket) {
 			if seen[bucket] {

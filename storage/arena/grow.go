@@ -35,7 +35,9 @@ func (n *Namespace) growLocked(pages, count int) bool {
 // regionSize returns the size in bytes of the next region, or 0 if the requested pages would exceed
 // the quota or limit.
 func (n *Namespace) regionSize(pages, count int) uint64 {
-	cfg, need, total := &n.a.cfg, uint64(pages)<<pageShift, n.registered.Load()
+	cfg := &n.a.cfg
+	need := uint64(pages) << pageShift
+	total := n.registered.Load()
 	size := cfg.MinRegionBytes
 	if total > 0 {
 		size = min(max((total/16+hugePage/2)/hugePage*hugePage, cfg.MinRegionBytes), cfg.MaxRegionBytes)

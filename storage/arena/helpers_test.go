@@ -171,7 +171,8 @@ func valueOf(key string, version uint64, maxLen int) []byte {
 
 // begin returns the oldest version that a get starting now may observe, and whether it has a value.
 func (f *keyHistory) begin() (floor uint64, present bool) {
-	seen, acked := f.seen.Load(), f.acked.Load()
+	seen := f.seen.Load()
+	acked := f.acked.Load()
 	if seen > acked>>1 {
 		return seen, true
 	}

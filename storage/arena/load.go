@@ -79,7 +79,9 @@ func (l *Load) Commit() {
 		l.table.setIncomplete(0, l.table.Buckets-1)
 		s.incomplete = false
 	}
-	s.table, s.frozen, s.hidden = l.table, true, true
+	s.table = l.table
+	s.frozen = true
+	s.hidden = true
 	const batch = 64
 	for from, end := uint32(0), l.table.Buckets+l.table.overflowUsed; from < end; from += batch {
 		for bucket := from; bucket < min(from+batch, end); bucket++ {

@@ -23,7 +23,8 @@ func TestRegisteredBytesPerObject(t *testing.T) {
 	fill := func(name string, rate int, most float64, open func(r *fixture) (put func(s *Shard, it Item) bool, done func())) {
 		r := newFixture(t, Config{Shards: 8})
 		put, done := open(r)
-		key, value := make([]byte, 20), make([]byte, 100)
+		key := make([]byte, 20)
+		value := make([]byte, 100)
 		for i := range objects {
 			binary.LittleEndian.PutUint64(key, uint64(i))
 			if !put(r.shard(string(key)), Item{Key: key, Value: value, Version: uint64(i + 1)}) {

@@ -146,7 +146,8 @@ func (n *Namespace) addSlabLocked(p *pool) bool {
 	c, page, ok := n.allocPagesLocked(pages, nil)
 	if !ok {
 		// The preferred slab size does not fit. Try the minimum.
-		if pages = pagesFor(p.class); pages > fullSlabPages || p.class > layout.MaxSlabClass {
+		pages = pagesFor(p.class)
+		if pages > fullSlabPages || p.class > layout.MaxSlabClass {
 			return false
 		}
 		if c, page, ok = n.allocPagesLocked(pages, nil); !ok {
@@ -249,7 +250,8 @@ func (n *Namespace) tick(now time.Time) {
 		n.mu.Lock()
 	}
 	n.mu.idleTicks++
-	if n.mu.spareTicks++; n.mu.spareTicks > inactiveTicks {
+	n.mu.spareTicks++
+	if n.mu.spareTicks > inactiveTicks {
 		n.mu.history = nil
 	}
 	if n.mu.emptyPages > n.mu.heldPages/8 && !now.Before(n.mu.reclaim.nextSweep) {

@@ -119,7 +119,8 @@ func (s *sketch) add(key uint32) {
 			*c = max(*c, count+1)
 		}
 	}
-	if s.added++; s.added >= len(s.counters)/4 {
+	s.added++
+	if s.added >= len(s.counters)/4 {
 		s.added = 0
 		for i := range s.counters {
 			s.counters[i] /= 2

@@ -126,7 +126,8 @@ func TestShuffledEpochs(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			forSizes(t, func(t *testing.T, r *fixture, limit, size int) {
 				w := r.dataset("a", int(float64(limit)/tc.fits), size, size/2)
-				if w.loss = tc.loss; tc.written {
+				w.loss = tc.loss
+				if tc.written {
 					w.write()
 				}
 				require.Greater(t, w.epochs(3), tc.want)
@@ -146,7 +147,8 @@ func TestDatasetChange(t *testing.T) {
 
 // zipf returns n item numbers with a Zipf distribution of exponent 0.99.
 func (w *dataset) zipf(n int) []int {
-	cdf, sum := make([]float64, len(w.items)), 0.0
+	cdf := make([]float64, len(w.items))
+	sum := 0.0
 	for i := range cdf {
 		sum += math.Pow(float64(i+1), -0.99)
 		cdf[i] = sum
@@ -161,7 +163,9 @@ func (w *dataset) zipf(n int) []int {
 // lru simulates an exact LRU cache with no memory overhead, and returns its hit ratio over the
 // second half of the given access sequence.
 func (w *dataset) lru(order []int, free int) float64 {
-	queue, resident, hits := list.New(), map[int]*list.Element{}, 0
+	queue := list.New()
+	resident := map[int]*list.Element{}
+	hits := 0
 	for step, i := range order {
 		if e := resident[i]; e != nil {
 			queue.MoveToFront(e)
@@ -187,7 +191,8 @@ func TestZipfBeatsLRU(t *testing.T) {
 				w := r.dataset("a", times*limit, size, size/2)
 				order := w.zipf(100_000)
 				w.read(order[:len(order)/2])
-				got, lru := w.read(order[len(order)/2:]), w.lru(order, limit)
+				got := w.read(order[len(order)/2:])
+				lru := w.lru(order, limit)
 				t.Logf("hit ratio %.3f, LRU %.3f", got, lru)
 				require.Greater(t, got, lru+lead)
 			})

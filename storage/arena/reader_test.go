@@ -100,12 +100,14 @@ func interleave(t *testing.T, w workload, seed uint64) {
 				var o layout.Object
 				var out outcome
 				if loc, ok := cached[n]; ok && rng.IntN(2) == 0 {
-					if o, out = g.getCached(f.shard, loc, f.key); out == retry {
+					o, out = g.getCached(f.shard, loc, f.key)
+					if out == retry {
 						delete(cached, n)
 					}
 				} else {
 					var at layout.Place
-					if o, at, out = g.get(f.shard, rt, f.key); out == present {
+					o, at, out = g.get(f.shard, rt, f.key)
+					if out == present {
 						cached[n] = Location{Place: at, Length: layout.ObjectSize(len(o.Key), len(o.Value)), Version: o.Version, LayoutGen: rt.gen}
 					}
 				}

@@ -38,7 +38,9 @@ func (n *Namespace) recordShortageLocked(req request) {
 	if n.mu.history == nil {
 		n.mu.history = &history{}
 	}
-	h, d, now := n.mu.history, &n.mu.demand, n.a.accesses.Load()
+	h := n.mu.history
+	d := &n.mu.demand
+	now := n.a.accesses.Load()
 	h.counts.reserve(n.mu.stats.Objects)
 	h.gaps.observe(req.key, now, req.miss)
 	if req.miss {
@@ -49,7 +51,8 @@ func (n *Namespace) recordShortageLocked(req request) {
 	}
 	d.bytes += uint64(layout.ClassSize(req.class))
 	d.blocks[req.class]++
-	d.run, d.missed = max(d.run, pagesFor(req.class)), d.missed || req.miss
+	d.run = max(d.run, pagesFor(req.class))
+	d.missed = d.missed || req.miss
 	n.mu.spareTicks = 0
 }
 
@@ -96,11 +99,13 @@ func (n *Namespace) rebalance(now time.Time, all []*Namespace) {
 // takes recently used regions from larger namespaces, so competing namespaces approach equal
 // shares.
 func (n *Namespace) takeRegions(now time.Time, all []*Namespace, want uint64, cold uint32, reread bool) (got uint64) {
-	size, limit := n.registered.Load(), n.a.cfg.LimitBytes
+	size := n.registered.Load()
+	limit := n.a.cfg.LimitBytes
 	if quota := n.quota.Load(); quota > 0 {
 		want = min(want, remaining(quota, size))
 	}
-	if want = remaining(want, remaining(limit, n.a.registered.Load())); want < pageSize {
+	want = remaining(want, remaining(limit, n.a.registered.Load()))
+	if want < pageSize {
 		return 0
 	}
 	var candidates []candidate
@@ -118,7 +123,8 @@ func (n *Namespace) takeRegions(now time.Time, all []*Namespace, want uint64, co
 			}
 			floor = size + got + uint64(len(c.region.bytes))
 		}
-		if got += c.release(now, floor); got >= want {
+		got += c.release(now, floor)
+		if got >= want {
 			break
 		}
 	}
@@ -238,7 +244,8 @@ func (n *Namespace) chooseRunsLocked(want, run int, eligible func(*slab) bool) (
 	budget := min(searchPages+4*want, int(n.registered.Load()>>pageShift)+len(n.mu.regions))
 	for pages < want && budget > 0 {
 		for _, s := range n.chooseRunLocked(run, &budget, eligible) {
-			slabs, pages = append(slabs, s), pages+s.pages
+			slabs = append(slabs, s)
+			pages += s.pages
 		}
 	}
 	return slabs, pages
@@ -274,7 +281,8 @@ func (n *Namespace) moveTablesLocked() bool {
 	for _, id := range slices.Sorted(maps.Keys(n.mu.shards)) {
 		s := n.mu.shards[id]
 		if t := s.table; t != nil && t.region.leaving() && !s.frozen && !s.moveTableLocked() {
-			total, longest = total+t.pages, max(longest, t.pages)
+			total += t.pages
+			longest = max(longest, t.pages)
 		}
 	}
 	if total > 0 && !n.mu.tablesWaiting {
@@ -297,7 +305,9 @@ func (s *Shard) moveTableLocked() bool {
 	copy(mem, t.mem)
 	s.bumpLocked()
 	s.n.retirePagesLocked(t.region, t.page, t.pages)
-	t.region, t.page, t.mem = to, page, mem
+	t.region = to
+	t.page = page
+	t.mem = mem
 	t.Place = layout.Place{Region: to.id, Offset: uint64(page) << pageShift}
 	s.publishTableLocked(t)
 	return true

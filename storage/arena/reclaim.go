@@ -65,7 +65,8 @@ func (n *Namespace) drainLocked(slabs ...*slab) {
 		if !s.draining {
 			s.draining = true
 			n.mu.pools[s.class].clearPartial(s)
-			n.mu.reclaim.slabs, n.mu.reclaim.tries = append(n.mu.reclaim.slabs, s), 0
+			n.mu.reclaim.slabs = append(n.mu.reclaim.slabs, s)
+			n.mu.reclaim.tries = 0
 		}
 	}
 }
@@ -89,7 +90,10 @@ func (n *Namespace) chooseRunLocked(pages int, budget *int, eligible func(*slab)
 		}
 		c := n.mu.regions[r.region]
 		if c == nil || c.leaving() || r.page >= c.pages() {
-			r.region, r.page, slabs, run = r.region+1, 0, nil, 0
+			r.region++
+			r.page = 0
+			slabs = nil
+			run = 0
 			*budget--
 			continue
 		}
@@ -101,7 +105,8 @@ func (n *Namespace) chooseRunLocked(pages int, budget *int, eligible func(*slab)
 			slabs, run = nil, 0
 		default:
 			step = s.page + s.pages - r.page
-			slabs, run = append(slabs, s), run+s.pages
+			slabs = append(slabs, s)
+			run += s.pages
 			if !eligible(s) {
 				slabs, run = nil, 0
 			}
@@ -137,7 +142,8 @@ func (n *Namespace) reclaimStepLocked(budget int) (more bool) {
 			}
 		}
 	}
-	if r.tries++; left && r.tries <= reclaimTries {
+	r.tries++
+	if left && r.tries <= reclaimTries {
 		return false
 	}
 	var empty []*slab

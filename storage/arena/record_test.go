@@ -30,7 +30,10 @@ func TestRecords(t *testing.T) {
 		rec.SetConfigID(3)
 		rec.SetApplied(100)
 		rec.SetApplied(99)
-		want.Term, want.ServedTerm, want.ConfigID, want.Applied = 9, 9, 3, 100
+		want.Term = 9
+		want.ServedTerm = 9
+		want.ConfigID = 3
+		want.Applied = 100
 		require.Equal(t, want, rec.Load())
 		rec.SetServedTerm(0)
 		require.Zero(t, rec.Load().ServedTerm)

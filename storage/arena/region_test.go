@@ -53,7 +53,8 @@ func TestPageRuns(t *testing.T) {
 func firstRun(used []bool, n int) int {
 	run := 0
 	for i, u := range used {
-		if run++; u {
+		run++
+		if u {
 			run = 0
 		}
 		if run == n {

@@ -93,7 +93,8 @@ func (s *Shard) growTableLocked(t **table) bool {
 		return false // no pages were freed since the last failed attempt
 	}
 	visible := old == s.table
-	for pages, try := s.grownPages(old, visible), 0; try < maxRebuilds; pages, try = pages+pages/4+1, try+1 {
+	pages := s.grownPages(old, visible)
+	for range maxRebuilds {
 		c, page, ok := n.allocTablePagesLocked(pages)
 		if !ok {
 			break
@@ -101,6 +102,7 @@ func (s *Shard) growTableLocked(t **table) bool {
 		grown, ok := s.rebuildLocked(old, c, page, pages, n.mu.regions)
 		if !ok {
 			n.freePagesLocked(c, page, pages)
+			pages += pages/4 + 1
 			continue
 		}
 		s.stats.TableGrowths++
@@ -137,7 +139,8 @@ func (s *Shard) grownPages(t *table, visible bool) int {
 
 // publishTableLocked makes t the shard's current table.
 func (s *Shard) publishTableLocked(t *table) {
-	t.publishedAt, t.initialEntries = s.n.a.cfg.Clock.Now(), t.entries
+	t.publishedAt = s.n.a.cfg.Clock.Now()
+	t.initialEntries = t.entries
 	s.table = t
 	s.n.trace(event{Op: opTable, Shard: s.id, Value: uint64(t.Buckets)})
 }

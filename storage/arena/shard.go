@@ -144,7 +144,8 @@ func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, miss bool) (b
 	if c == 0 || len(it.Key) == 0 || len(it.Key) > layout.MaxKeySize {
 		return block{}, false
 	}
-	req, now := request{class: c, key: uint32(h.Hi >> 32), miss: miss}, n.accessLocked()
+	req := request{class: c, key: uint32(h.Hi >> 32), miss: miss}
+	now := n.accessLocked()
 	// Allocate the table first, so that objects cannot use up the memory it needs.
 	if *t == nil && !s.makeTableLocked(t) {
 		n.recordShortageLocked(req)
@@ -295,6 +296,8 @@ func (s *Shard) discardTableLocked() {
 		s.n.mu.Unlock()
 		s.n.mu.Lock()
 	}
-	s.table, s.frozen, s.hidden = nil, false, false
+	s.table = nil
+	s.frozen = false
+	s.hidden = false
 	s.n.retirePagesLocked(t.region, t.page, t.pages)
 }

@@ -118,7 +118,8 @@ func newSlab(c layout.Class, pages int) *slab {
 	}
 	words := (s.blocks + 63) / 64
 	s.inUse = make([]uint64, words)
-	s.hashes, s.accessed = make([]uint32, s.blocks), make([]uint32, s.blocks)
+	s.hashes = make([]uint32, s.blocks)
+	s.accessed = make([]uint32, s.blocks)
 	if rest := s.blocks % 64; rest != 0 {
 		s.inUse[words-1] = ^uint64(0) << rest // bits past the last block are never free
 	}

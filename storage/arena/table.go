@@ -109,7 +109,8 @@ func (t *table) full() bool {
 
 // find returns the key's slot and block, regardless of the object's state.
 func (t *table) find(n *Namespace, h layout.KeyHash, key []byte) (slotRef, block, bool) {
-	fp, bucket := h.Fingerprint(), h.HomeBucket(t.Buckets)
+	fp := h.Fingerprint()
+	bucket := h.HomeBucket(t.Buckets)
 	for {
 		for i := range layout.SlotsPerBucket {
 			r := slotRef{bucket, i}

@@ -44,7 +44,8 @@ func TestEvictionDuringChainWalk(t *testing.T) {
 		words := 0
 		g := &reader{r: r, rng: rand.New(rand.NewPCG(1, 1))}
 		g.pause = func() {
-			if words++; words == 9 { // the first word of the second bucket
+			words++
+			if words == 9 { // the first word of the second bucket
 				remove(r, key)
 			}
 		}

@@ -41,7 +41,9 @@ type script struct {
 }
 
 func newScript(t *testing.T, d *datadriven.TestData) *script {
-	shards, limit, region := 1, 1<<20, 64<<10
+	shards := 1
+	limit := 1 << 20
+	region := 64 << 10
 	d.MaybeScanArgs(t, "shards", &shards)
 	d.MaybeScanArgs(t, "limit", &limit)
 	d.MaybeScanArgs(t, "region", &region)
@@ -90,7 +92,9 @@ func (s *script) run(d *datadriven.TestData) string {
 		fmt.Sscan(arg(i), &v)
 		return v
 	}
-	size, repeat, shard := 8, 1, 1
+	size := 8
+	repeat := 1
+	shard := 1
 	d.MaybeScanArgs(s.t.(*testing.T), "size", &size)
 	d.MaybeScanArgs(s.t.(*testing.T), "repeat", &repeat)
 	d.MaybeScanArgs(s.t.(*testing.T), "shard", &shard)
