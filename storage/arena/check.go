@@ -15,7 +15,7 @@ func (a *Arena) Check() error {
 	var registered uint64
 	for _, n := range a.namespaces() {
 		n.mu.Lock()
-		c := checker{n: n, linked: make(map[*slab][]uint32)}
+		c := checker{n: n, linked: make(map[*slab][]*Shard)}
 		c.run()
 		n.mu.Unlock()
 		registered += n.registered.Load()
@@ -29,7 +29,7 @@ func (a *Arena) Check() error {
 
 type checker struct {
 	n       *Namespace
-	linked  map[*slab][]uint32 // for each block, the shard whose index points to it
+	linked  map[*slab][]*Shard // for each block, the shard whose index points to it
 	index   map[*region]int    // table pages per region
 	errs    []error
 	objects uint64
@@ -112,13 +112,13 @@ func (c *checker) object(s *Shard, t *table, home uint32, slot layout.Slot) uint
 	}
 	by := c.linked[b.slab]
 	if by == nil {
-		by = make([]uint32, b.slab.blocks)
+		by = make([]*Shard, b.slab.blocks)
 		c.linked[b.slab] = by
 	}
-	if by[b.i] != 0 {
-		c.failf("block at %+v is referenced by the indexes of both shards %d and %d", at, s.id, by[b.i])
+	if by[b.i] != nil {
+		c.failf("block at %+v is referenced by the indexes of both shards %d and %d", at, s.id, by[b.i].id)
 	}
-	by[b.i] = s.id
+	by[b.i] = s
 	o, verdict := layout.DecodeObject(b.bytes(), c.n.a.cfg.HashSeed, at)
 	if verdict != layout.Valid || o.State != layout.StateLive {
 		c.failf("shard %d: invalid object at %+v: verdict %d, state %d", s.id, at, verdict, o.State)
@@ -128,7 +128,8 @@ func (c *checker) object(s *Shard, t *table, home uint32, slot layout.Slot) uint
 	if b.slab.hashes[b.i] != uint32(h.Hi>>32) || b.homeBucket(c.n.a.cfg.HashSeed, t.Buckets) != home {
 		c.failf("shard %d: wrong cached hash for key %q", s.id, o.Key)
 	}
-	if h.Shard(c.n.a.cfg.Shards) != s.id || h.HomeBucket(t.Buckets) != home || h.Fingerprint() != slot.Fingerprint() {
+	inShard := s.id == layout.LocalShard || h.Shard(c.n.a.cfg.Shards) == s.id
+	if !inShard || h.HomeBucket(t.Buckets) != home || h.Fingerprint() != slot.Fingerprint() {
 		c.failf("shard %d: object with key %q does not belong in bucket %d", s.id, o.Key, home)
 	}
 	return uint64(b.slab.size)
@@ -162,7 +163,7 @@ func (c *checker) slab(p *pool, i int, s *slab) {
 	used := 0
 	for at := range s.blocks {
 		b := block{s, at}
-		linked := c.linked[s] != nil && c.linked[s][at] != 0
+		linked := c.linked[s] != nil && c.linked[s][at] != nil
 		switch {
 		case s.holds(at):
 			used++
