@@ -1,6 +1,7 @@
 package server
 
 import (
+	"bytes"
 	"fmt"
 	"log/slog"
 	"syscall"
@@ -15,6 +16,48 @@ import (
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
+
+const defaultNamespaceID = 1
+
+// A client that meets a region for the first time loads it within the read, without a retry or a
+// fallback to gRPC.
+func TestReadsLoadRegions(t *testing.T) {
+	t.Parallel()
+	providers := []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}}
+	node := startCluster(t, 1, 2, func(cfg *Config) {
+		cfg.Providers = providers
+		cfg.HostID = "here"
+		cfg.MaxRegionBytes = 2 << 20
+	}).nodes[0]
+	dial := func(transport string) *client.Client {
+		c, err := client.Dial(t.Context(), client.Config{
+			Endpoints: []string{node.Address()}, Providers: providers, Transport: transport, HostID: "here",
+		})
+		require.NoError(t, err)
+		t.Cleanup(func() { require.NoError(t, c.Close()) })
+		return c
+	}
+	const values = 56
+	value := func(i int) []byte { return bytes.Repeat([]byte{byte(i)}, 600<<10) }
+	writer := dial(client.TransportGRPC)
+	for i := range values {
+		_, err := writer.Put(t.Context(), []byte{byte(i)}, value(i))
+		require.NoError(t, err)
+	}
+	require.Greater(t, len(node.arena.Namespace(defaultNamespaceID).Regions()), 16, "a session starts with 16 regions")
+	for _, p := range providers {
+		for _, level := range []client.Consistency{client.Linearizable, client.Stale} {
+			c := dial(p.Name())
+			for i := range values {
+				got, err := c.Get(t.Context(), []byte{byte(i)}, client.WithConsistency(level))
+				require.NoError(t, err)
+				require.True(t, bytes.Equal(value(i), got.Data))
+			}
+			require.Zero(t, c.Stats().Retries["unknown_region"], "%s, %v", p.Name(), level)
+			require.Empty(t, c.Stats().Fallbacks, "%s, %v", p.Name(), level)
+		}
+	}
+}
 
 // BenchmarkConnect measures the CPU time that a client and a node together spend on opening and
 // closing a session. A 470 GiB arena has 7,500 regions.
@@ -39,9 +82,8 @@ func benchmarkConnect(b *testing.B, p rdma.Provider, regions int) {
 		cfg.HostID = "here"
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}).nodes[0]
-	const defaultNamespace = 1
 	for i := range regions {
-		require.NoError(b, node.export.AddRegion(defaultNamespace, rdma.RegionID(i+1), page))
+		require.NoError(b, node.export.AddRegion(defaultNamespaceID, rdma.RegionID(i+1), page))
 	}
 	connect := func() {
 		c, err := client.Dial(b.Context(), client.Config{

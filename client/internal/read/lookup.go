@@ -54,8 +54,8 @@ func (r *readCall) walk(s *session.Session, t layout.Table, f *chainWalk) reason
 			return reasonTornBucket // no valid chain is this long
 		}
 		at := layout.Place{Region: t.Place.Region, Offset: t.Offset(f.next)}
-		if s.BytesAt(at.Region, at.Offset) < layout.BucketSize {
-			return r.missingRegion(s, at.Region)
+		if r.readable(s, at) < layout.BucketSize {
+			return whyUnreadable(s, at.Region)
 		}
 		line := r.g.bucket[:]
 		r.count.bucketReads.Add(1)
@@ -88,9 +88,9 @@ func (f *chainWalk) add(b layout.Bucket, t layout.Table, fp uint16) {
 // of the region.
 func (r *readCall) slotBuffer(s *session.Session, slot layout.Slot) ([]byte, reason) {
 	at := slot.Place()
-	available := s.BytesAt(at.Region, at.Offset)
+	available := r.readable(s, at)
 	if available == 0 {
-		return nil, r.missingRegion(s, at.Region)
+		return nil, whyUnreadable(s, at.Region)
 	}
 	n := min(uint64(layout.ClassSize(slot.Class())), available)
 	if n < layout.HeaderSize {
@@ -99,14 +99,18 @@ func (r *readCall) slotBuffer(s *session.Session, slot layout.Slot) ([]byte, rea
 	return r.g.scratch(int(n)), reasonNone
 }
 
-// missingRegion fetches the descriptor of a memory region that the session does not know, and
-// returns the reason for failing the attempt. The region is either new or its ID came from a torn
-// read.
-func (r *readCall) missingRegion(s *session.Session, region uint32) reason {
-	if !s.RegionUnavailable(region) {
+// readable returns the number of bytes from the given address to the end of its region. It loads
+// the region if this is its first use.
+func (r *readCall) readable(s *session.Session, at layout.Place) uint64 {
+	if s.BytesAt(at.Region, 0) == 0 && !s.RegionUnavailable(at.Region) {
 		r.ensureDeadline()
-		r.cluster.LoadRegion(r.ctx, s, region)
+		r.cluster.LoadRegion(r.ctx, s, at.Region)
 	}
+	return s.BytesAt(at.Region, at.Offset)
+}
+
+// whyUnreadable returns the reason for failing an attempt that needs an unreadable address.
+func whyUnreadable(s *session.Session, region uint32) reason {
 	if s.RegionUnavailable(region) {
 		return reasonNoRegion
 	}

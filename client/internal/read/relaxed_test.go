@@ -1,6 +1,7 @@
 package read
 
 import (
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -10,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -210,7 +212,15 @@ func TestReadsRightAfterDial(t *testing.T) {
 func TestRelaxedRetriesReplicas(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		for _, consistency := range []Consistency{Session, Stale} {
-			f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
+			var refuse atomic.Bool
+			run := func(_ *clienttest.Node, _ *rdma.Batch, exec func() error, done func(error)) {
+				if refuse.Swap(false) {
+					done(rdma.ErrExhausted)
+				} else {
+					done(exec())
+				}
+			}
+			f := start(t, clienttest.Options{}, netOptions{run: run}, nil)
 			f.Put(theKey, "1")
 			f.Nodes[0].Kill() // the leader
 			f.Nodes[1].Kill()
@@ -219,13 +229,10 @@ func TestRelaxedRetriesReplicas(t *testing.T) {
 			f.want(t, theKey, "1", consistency)
 			require.NotEmpty(t, f.c.cluster.Nearest(f.c.cluster.Shard(1), time.Now()), "an empty replica order must be rebuilt")
 
-			// Reconnect without the data region, which makes the first attempt fail.
-			f.Locked(func() { f.Nodes[2].Hidden = true })
-			f.c.cluster.Session(3).Fail(errSessionClosed)
-			f.ready(t)
+			refuse.Store(true) // makes the first attempt fail
 			d := f.during(func() { f.want(t, theKey, "1", consistency) })
 			require.EqualValues(t, 1, d.gets(consistency, "fake"))
-			require.EqualValues(t, 1, d.Retries["unknown_region"])
+			require.EqualValues(t, 1, d.Retries["too_long"])
 		}
 	})
 }

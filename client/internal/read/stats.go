@@ -24,7 +24,7 @@ const (
 	reasonMoved             // the object is no longer the key's current value
 	reasonTornBucket        // an index bucket failed validation
 	reasonIncomplete        // the key may exist only on disk
-	reasonRegion            // the client has not fetched the memory region's descriptor yet
+	reasonRegion            // the memory region's descriptor did not arrive, or the address is outside it
 	reasonNoRegion          // the node does not currently expose the memory region
 	reasonNoTable           // the node reported no index for the shard
 	reasonBehind            // the replica's applied index is too low
