@@ -23,7 +23,7 @@ import (
 // reads.
 type readerConfig struct {
 	Source    string   // files, valkey, s3, or a kvd transport
-	Method    string   // GetPinned, or empty for the source's default
+	Method    string   // listed, or empty for the source's default
 	Addresses []string // location of Source: a directory, a URL or server addresses
 	Namespace string
 	Batch     int
@@ -100,7 +100,7 @@ func (r *reader) connect(ctx context.Context) (read func(context.Context) error,
 		return r.readPipeline, nil
 	}
 	r.sdk, err = client.Dial(ctx, client.Config{Endpoints: r.Addresses, Namespace: r.Namespace, Transport: r.Source})
-	if err == nil && r.Method == "GetPinned" {
+	if err == nil && r.Method == "listed" {
 		r.listed = map[string]client.Item{}
 		for item, err := range r.sdk.List(ctx, []byte(r.Data.Name+"/"), client.KeysOnly()) {
 			if err != nil {
@@ -115,14 +115,14 @@ func (r *reader) connect(ctx context.Context) (read func(context.Context) error,
 func (r *reader) readKVD(ctx context.Context) error {
 	var results []client.Result
 	switch r.Method {
-	case "GetPinned":
+	case "listed":
 		items := make([]client.Item, len(r.keys))
 		for n, key := range r.keys {
 			items[n] = r.listed[string(key)]
 		}
-		results = r.sdk.GetPinned(ctx, items, r.region)
+		results = r.sdk.GetMany(ctx, items, r.region)
 	default:
-		results = r.sdk.GetManyPacked(ctx, r.keys, r.region)
+		results = r.sdk.GetMany(ctx, client.Items(r.keys...), r.region)
 	}
 	for n := range results {
 		r.values[n] = results[n].Value.Data

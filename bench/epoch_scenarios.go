@@ -54,7 +54,7 @@ func (o *epochBench) warm(ctx context.Context, c *epochCluster) (epochResult, er
 }
 
 // residentRates holds the throughputs, in samples per second, for a dataset that fits in memory.
-type residentRates struct{ warm, cp, shm, files, tcp, valkey, pinnedTCP, floor float64 }
+type residentRates struct{ warm, cp, shm, files, tcp, valkey, listedTCP, floor float64 }
 
 func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residentRates, err error) {
 	c, err := o.cacheFiles(ctx, d)
@@ -86,7 +86,7 @@ func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residen
 	}
 	sources := []readerConfig{
 		c.readers("shm", ""), d.readers("files", "", o.root+"/"), c.readers("tcp", ""), d.readers("valkey", "", valkey),
-		c.readers("shm", "GetPinned"), c.readers("tcp", "GetPinned"), d.readers(floorSource, "", floor),
+		c.readers("shm", "listed"), c.readers("tcp", "listed"), d.readers(floorSource, "", floor),
 	}
 	rates, err := o.compare(ctx, d.Name, o.readers, d.Files, sources...)
 	if err != nil {
@@ -102,7 +102,7 @@ func (o *epochBench) resident(ctx context.Context) error {
 		o.target(atLeast("warm + sync", r.warm/r.cp, 0.5, "of cp -r + sync"),
 			atLeast("resident epoch over shm", r.shm/r.files, 1, "of the page cache"),
 			atLeast("resident epoch over TCP", r.tcp/r.valkey, 1.3, "of Valkey"),
-			measured("resident epoch over TCP with GetPinned", r.pinnedTCP/r.valkey, "of Valkey"),
+			measured("resident epoch over TCP with listed items", r.listedTCP/r.valkey, "of Valkey"),
 			measured("floor: epoch over bare TCP", r.floor/r.valkey, "of Valkey"))
 	}
 	return err

@@ -112,7 +112,7 @@ func dialKVD(ctx context.Context, w workload) (_ conn, err error) {
 			for _, k := range chunk {
 				keys = append(keys, k.bytes)
 			}
-			c.GetMany(ctx, keys)
+			c.GetMany(ctx, client.Items(keys...), nil)
 		}
 	}
 	return &kvdConn{c, c.Stats()}, nil
@@ -146,9 +146,9 @@ func (c *kvdConn) batch(ctx context.Context, op operation, b *batch) error {
 			}
 		}
 	case opGetMany:
-		results = c.client.GetMany(ctx, b.keys)
+		results = c.client.GetMany(ctx, b.items(), nil)
 	case opGetPacked:
-		results = c.client.GetManyPacked(ctx, b.keys, b.region)
+		results = c.client.GetMany(ctx, b.items(), b.region)
 	}
 	for i := range results {
 		b.values[i] = results[i].Value.Data

@@ -21,7 +21,7 @@ const (
 	opGet       operation = "get"
 	opPut       operation = "put"
 	opGetMany   operation = "get-many"   // batch read into new memory: GetMany or MGET
-	opGetPacked operation = "get-packed" // batch read into reused memory: GetManyPacked or a pipeline
+	opGetPacked operation = "get-packed" // batch read into reused memory: GetMany with a buffer or a pipeline
 	opGetLoop   operation = "get-loop"   // a batch of single gets into reused memory
 	opPutMany   operation = "put-many"
 	opYCSBA     operation = "ycsb-a"

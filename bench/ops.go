@@ -77,7 +77,7 @@ func standardComparisons() []comparison {
 
 	return []comparison{
 		pair("shm-get", "shm GetInto, 1 caller", "of memcached", 30, shm(opGet), callers(1, "memcached", opGet)),
-		pair("shm-batch", "shm GetManyPacked of 256, 1 caller", "of a GetInto loop", 1, shm(opGetPacked), shm(opGetLoop)),
+		pair("shm-batch", "shm GetMany of 256 into one buffer, 1 caller", "of a GetInto loop", 1, shm(opGetPacked), shm(opGetLoop)),
 		{"tcp-get", []workload{immutable, processes("memcached", opGet), processes("kvd", opGet)}, []ratioSpec{
 			{"TCP get, immutable, 16 processes", "of memcached", 0, []int{1}, 0.8},
 			{"TCP get, linearizable, 16 processes", "of memcached", 2, []int{1}, 0.45},
@@ -88,7 +88,7 @@ func standardComparisons() []comparison {
 			callers(64, "kvd", opGet), callers(64, "memcached", opGet)),
 		pair("tcp-batch", "TCP GetMany of 256, 16 processes", "of Valkey MGET", 1,
 			processes("kvd", opGetMany), processes("valkey", opGetMany)),
-		pair("tcp-packed", "TCP GetManyPacked of 256, 16 processes", "of a Valkey pipeline", 0,
+		pair("tcp-packed", "TCP GetMany of 256 into one buffer, 16 processes", "of a Valkey pipeline", 0,
 			processes("kvd", opGetPacked), processes("valkey", opGetPacked)),
 		ycsb(opYCSBC, "YCSB C (only reads), TCP, 16 processes"),
 		ycsb(opYCSBB, "YCSB B (5% updates), TCP, 16 processes"),

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
@@ -33,6 +34,19 @@ type batch struct {
 	texts  []string // the keys as strings
 	values [][]byte // consecutive slices of region
 	region []byte
+
+	scratch []client.Item // see items
+}
+
+// items returns the keys as items, in memory that the next call reuses.
+func (b *batch) items() []client.Item {
+	if len(b.scratch) != len(b.keys) {
+		b.scratch = make([]client.Item, len(b.keys))
+	}
+	for i, key := range b.keys {
+		b.scratch[i].Key = key
+	}
+	return b.scratch
 }
 
 // system is a store under test.

@@ -30,7 +30,7 @@ func TestChunksNeedNoConfirmation(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		f.putChunked(1, "abcdef")
-		require.Equal(t, "abcdef", string(f.c.GetMany(t.Context(), [][]byte{[]byte(theKey)})[0].Value.Data))
+		require.Equal(t, "abcdef", string(f.c.GetMany(t.Context(), Items([]byte(theKey)), nil)[0].Value.Data))
 		s := f.during(func() { f.want(t, theKey, "abcdef") })
 		require.EqualValues(t, 1, s.Confirmations)
 		require.EqualValues(t, 6, s.Chunks.OneSided)

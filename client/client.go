@@ -5,6 +5,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/stack"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/client/internal/writer"
 )
@@ -12,6 +13,7 @@ import (
 // Client reads and writes one namespace. It is safe for concurrent use. It does not retain keys or
 // values after a call returns.
 type Client struct {
+	layerHolder
 	cfg     Config
 	cluster *session.Cluster
 	records *read.Reader
@@ -22,6 +24,9 @@ type Client struct {
 	chunks    *chunk.Reader
 	readAhead *chunk.Budget // shared by all Readers
 }
+
+// layerHolder lets package diag reach the layers.
+type layerHolder = stack.Holder
 
 // Close closes all sessions and connections. In-flight calls fail with [ErrClosed],
 // [ErrUnavailable] or, for writes already sent, [ErrOutcomeUnknown].

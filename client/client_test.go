@@ -24,7 +24,7 @@ func TestClosedClient(t *testing.T) {
 		require.ErrorIs(t, err, ErrClosed)
 		_, err = f.c.Put(context.Background(), []byte(theKey), nil)
 		require.ErrorIs(t, err, ErrClosed)
-		require.ErrorIs(t, f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err, ErrClosed)
+		require.ErrorIs(t, f.c.GetMany(context.Background(), Items([]byte(theKey)), nil)[0].Err, ErrClosed)
 	})
 }
 
@@ -45,7 +45,7 @@ func TestEndedContext(t *testing.T) {
 				_, got := f.c.Get(ctx, []byte(theKey), WithConsistency(consistency))
 				_, into := f.c.GetInto(ctx, []byte(theKey), make([]byte, 10), WithConsistency(consistency))
 				errs := []error{got, into}
-				for _, r := range f.c.GetMany(ctx, [][]byte{[]byte(theKey), []byte(theKey)}, WithConsistency(consistency)) {
+				for _, r := range f.c.GetMany(ctx, Items([]byte(theKey), []byte(theKey)), nil, WithConsistency(consistency)) {
 					require.Nil(t, r.Value.Data)
 					errs = append(errs, r.Err)
 				}
@@ -71,7 +71,7 @@ func TestInvalidRequests(t *testing.T) {
 			"negative TTL":   func() error { _, err := f.c.Put(ctx, []byte("k"), nil, TTL(-1)); return err },
 			"contradiction":  func() error { _, err := f.c.Put(ctx, []byte("k"), nil, IfAbsent(), IfVersion(3)); return err },
 			"delete absent":  func() error { _, err := f.c.Delete(ctx, []byte("k"), IfAbsent()); return err },
-			"many empty key": func() error { return f.c.GetMany(ctx, [][]byte{nil})[0].Err },
+			"many empty key": func() error { return f.c.GetMany(ctx, Items(nil), nil)[0].Err },
 		} {
 			err := call()
 			require.ErrorIs(t, err, ErrInvalid, name)

@@ -48,10 +48,6 @@ func LoadTLS(f TLSFiles) (*tls.Config, error) {
 	return cfg, nil
 }
 
-// SecretFileWarning returns a warning if a token or private key file is accessible to other users,
-// and "" otherwise.
-func SecretFileWarning(file string) string { return conn.SecretFileWarning(file) }
-
 // FromEnv fills the unset fields of cfg from environment variables:
 //
 //   - KVD_ENDPOINTS is a comma-separated list of endpoints.

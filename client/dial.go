@@ -7,6 +7,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/stack"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/client/internal/writer"
 )
@@ -38,5 +39,6 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	c.readAhead = chunk.NewBudget(cfg.ReadAheadBytes)
 	c.objects = object.NewNamespace(cluster, c.records, c.chunks)
 	c.writes = write.NewSender(cluster, c.bulk, c.records)
+	c.layerHolder = stack.Hold(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
 	return c, nil
 }

@@ -91,7 +91,7 @@ func (e *ConflictError) Is(target error) bool { return target == ErrConflict }
 // false for [ErrOutcomeUnknown], since repeating the write could apply it twice.
 func Retryable(err error) bool { return conn.Retryable(err) }
 
-// TooSmallError reports that a value does not fit in the memory passed to [Client.GetManyPacked].
+// TooSmallError reports that a value does not fit in the memory passed to [Client.GetMany].
 // Its Size field holds the size of the value and its Cap field the space that was left, both in
 // bytes. It matches [ErrTooSmall].
 type TooSmallError = read.TooSmallError

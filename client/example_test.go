@@ -52,7 +52,7 @@ func ExampleClient_GetMany() {
 	defer stop()
 
 	keys := [][]byte{[]byte("sample/1"), []byte("sample/9")}
-	for i, r := range c.GetMany(context.Background(), keys) {
+	for i, r := range c.GetMany(context.Background(), client.Items(keys...), nil) {
 		if errors.Is(r.Err, client.ErrNotFound) {
 			fmt.Printf("%s is missing\n", keys[i])
 			continue

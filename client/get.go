@@ -26,54 +26,29 @@ func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOptio
 	return valueOf(&record), nil
 }
 
-// GetMany reads several keys and returns their results in the same order. It batches the READs to
-// each node and shares one quorum check among the keys of a shard.
+// GetMany reads the values of several items and returns their results in the same order. It batches
+// the READs to each node and shares one quorum check among the keys of a shard. The result is not a
+// snapshot: the consistency guarantee applies to each key separately.
 //
-// The result is not a snapshot; the consistency guarantee applies to each key separately. Session
-// and Stale reads, and hits in an immutable namespace, are served by the nearest suitable replica.
-func (c *Client) GetMany(ctx context.Context, keys [][]byte, opts ...ReadOption) []Result {
-	return c.getMany(ctx, items(keys), nil, opts)
-}
-
-// GetManyPacked is like [Client.GetMany] but stores all values in the caller's slice, region, which
-// may be a pinned tensor or a shared mapping. Each Value.Data aliases region at Result.Offset.
-// Values are packed without padding in the order of their arrival, so the sum of their sizes is
-// enough space.
+// The items come from [Items] or from [Client.List]. An item with a Handle names one version of an
+// origin object, which is read without looking up its key again. If that version is neither cached
+// nor in the origin any more, its result is [ErrChanged]. For any other item, GetMany reads the
+// current value of its Key.
 //
-// A value that does not fit in the remaining space fails with a [*TooSmallError]. Bytes of region
-// that belong to no result are undefined. Large values are read straight into region, and nothing
-// is written to it after the call returns; to guarantee this, each node that hangs may delay the
-// call by up to 250 ms after ctx is done.
-func (c *Client) GetManyPacked(ctx context.Context, keys [][]byte, region []byte, opts ...ReadOption) []Result {
-	if region == nil {
-		region = []byte{}
-	}
-	return c.getMany(ctx, items(keys), region, opts)
-}
-
-// GetPinned reads the exact object versions that [Client.List] returned, without looking up their
-// keys again. It uses each item's Key and Pin, and reports its Version. If a version is neither
-// cached nor in the origin any more, its result is [ErrChanged]. For an item without a Pin, such as
-// any item of a replicated namespace, it reads the key's current value.
+// If dst is nil, each value is allocated. Otherwise all values are stored in dst, which may be a
+// pinned tensor or a shared mapping, and each Value.Data aliases dst at Result.Offset. Values are
+// packed without padding in the order of their arrival, so the sum of their sizes is enough space. A
+// value that does not fit in the remaining space fails with a [*TooSmallError]. Bytes of dst that
+// belong to no result are undefined.
 //
-// The values are stored in region as by [Client.GetManyPacked], or allocated if region is nil.
-func (c *Client) GetPinned(ctx context.Context, items []Item, region []byte) []Result {
-	return c.getMany(ctx, items, region, nil)
-}
-
-func items(keys [][]byte) []Item {
-	list := make([]Item, len(keys))
-	for i, key := range keys {
-		list[i].Key = key
-	}
-	return list
-}
-
-func (c *Client) getMany(ctx context.Context, items []Item, dst []byte, opts []ReadOption) []Result {
+// Large values are read straight into dst; see [Client.RegisterMemory]. Nothing is written to dst
+// after the call returns. To guarantee this, each node that hangs may delay the call by up to 250 ms
+// after ctx is done.
+func (c *Client) GetMany(ctx context.Context, items []Item, dst []byte, opts ...ReadOption) []Result {
 	batch := object.NewBatch()
 	defer batch.Release()
 	for i := range items {
-		batch.Add(items[i].Key, items[i].Pin, items[i].Version)
+		batch.Add(items[i].Key, items[i].Handle, items[i].Version)
 	}
 	found := c.objects.GetMany(ctx, batch, dst, c.readOptions(opts))
 	results := make([]Result, len(found))
@@ -86,6 +61,16 @@ func (c *Client) getMany(ctx context.Context, items []Item, dst []byte, opts []R
 		results[i] = Result{Value: valueOf(&r.Record), Offset: r.Offset}
 	}
 	return results
+}
+
+// Items returns an item for each key, with which [Client.GetMany] reads the key's current value. The
+// items alias the keys.
+func Items(keys ...[]byte) []Item {
+	items := make([]Item, len(keys))
+	for i, key := range keys {
+		items[i].Key = key
+	}
+	return items
 }
 
 // lookup returns a key's object with its attributes, without reading any chunks.

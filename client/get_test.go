@@ -50,17 +50,17 @@ func TestGetManyPacked(t *testing.T) {
 
 func testGetManyPacked(t *testing.T, edit func(*Config)) {
 	f := start(t, clienttest.Options{Shards: 4}, netOptions{sync: true}, edit)
-	values := []string{"one", "", "three", "larger than the region"}
+	values := []string{"one", "", "three", "larger than the dst"}
 	var keys [][]byte
 	for i, v := range values {
 		f.Put(fmt.Sprint(i), v)
 		keys = append(keys, fmt.Append(nil, i))
 	}
-	region := make([]byte, len("one"+"three"), 100)
-	results := f.c.GetManyPacked(t.Context(), append(keys, []byte("absent")), region)
+	dst := make([]byte, len("one"+"three"), 100)
+	results := f.c.GetMany(t.Context(), Items(append(keys, []byte("absent"))...), dst)
 	for i, r := range results[:3] {
 		require.NoError(t, r.Err)
-		require.Equal(t, values[i], string(region[r.Offset:][:len(r.Value.Data)]))
+		require.Equal(t, values[i], string(dst[r.Offset:][:len(r.Value.Data)]))
 	}
 	require.ErrorIs(t, results[3].Err, ErrTooSmall)
 	require.ErrorIs(t, results[4].Err, ErrNotFound)
@@ -78,10 +78,10 @@ func TestGetManyPackedDirect(t *testing.T) {
 				f.Put(string(keys[i]), values[i])
 			}
 			check := func() {
-				region := make([]byte, len(strings.Join(values, "")))
-				for i, r := range f.c.GetManyPacked(t.Context(), keys, region) {
+				dst := make([]byte, len(strings.Join(values, "")))
+				for i, r := range f.c.GetMany(t.Context(), Items(keys...), dst) {
 					require.NoError(t, r.Err)
-					require.True(t, values[i] == string(region[r.Offset:][:len(r.Value.Data)]))
+					require.True(t, values[i] == string(dst[r.Offset:][:len(r.Value.Data)]))
 				}
 			}
 			put(0, session.MinDirectRead+1)
@@ -91,14 +91,14 @@ func TestGetManyPackedDirect(t *testing.T) {
 			require.EqualValues(t, 3, f.during(check).ObjectReads)
 			put(2, 2*session.MinDirectRead) // the size in the location cache is now wrong
 			require.Empty(t, f.during(check).Fallbacks)
-			require.ErrorIs(t, f.c.GetManyPacked(t.Context(), keys, make([]byte, 5))[2].Err, ErrTooSmall)
+			require.ErrorIs(t, f.c.GetMany(t.Context(), Items(keys...), make([]byte, 5))[2].Err, ErrTooSmall)
 			f.Locked(func() { f.ObjectAt(1, "a")[session.MinDirectRead/2] ^= 1 })
 			require.NotEmpty(t, f.during(check).Fallbacks)
 		})
 	}
 }
 
-// GetManyPacked wastes no space in the destination if a value changes size between the index lookup
+// GetMany wastes no space in the destination if a value changes size between the index lookup
 // and the READ.
 func TestGetManyPackedResized(t *testing.T) {
 	for _, change := range []int{-1, 1} {
@@ -118,17 +118,17 @@ func TestGetManyPackedResized(t *testing.T) {
 			f.Put("a", strings.Repeat("x", session.MinDirectRead))
 			f.Put("b", values[1])
 			f.wantAbsent(t, "c") // makes the client cache the shard's route
-			region := make([]byte, 2*session.MinDirectRead+change)
-			for i, r := range f.c.GetManyPacked(t.Context(), [][]byte{[]byte("a"), []byte("b")}, region) {
+			dst := make([]byte, 2*session.MinDirectRead+change)
+			for i, r := range f.c.GetMany(t.Context(), Items([]byte("a"), []byte("b")), dst) {
 				require.NoError(t, r.Err)
 				require.True(t, values[i] == string(r.Value.Data))
-				require.Same(t, &region[r.Offset], &r.Value.Data[0])
+				require.Same(t, &dst[r.Offset], &r.Value.Data[0])
 			}
 		})
 	}
 }
 
-// GetManyPacked must not return while a READ can still write to the caller's memory.
+// GetMany must not return while a READ can still write to the caller's memory.
 func TestGetManyPackedStalled(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var stalled atomic.Pointer[rdma.Batch]
@@ -141,11 +141,11 @@ func TestGetManyPackedStalled(t *testing.T) {
 		f.want(t, theKey, strings.Repeat("x", session.MinDirectRead))
 		f.Locked(func() {
 			for _, n := range f.Nodes {
-				n.Hung = true // GetManyPacked must return on time even if reconnecting hangs
+				n.Hung = true // GetMany must return on time even if reconnecting hangs
 			}
 		})
 		began := time.Now()
-		results := f.c.GetManyPacked(ctxFor(t, time.Second), [][]byte{[]byte(theKey), []byte(theKey)}, make([]byte, 2*session.MinDirectRead))
+		results := f.c.GetMany(ctxFor(t, time.Second), Items([]byte(theKey), []byte(theKey)), make([]byte, 2*session.MinDirectRead))
 		require.ErrorIs(t, results[0].Err, context.DeadlineExceeded)
 		require.True(t, stalled.Load().Completed())
 		require.LessOrEqual(t, time.Since(began), time.Second+session.AttemptTimeout)

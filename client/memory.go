@@ -2,7 +2,7 @@ package client
 
 import "fmt"
 
-// RegisterMemory lets an RDMA device write directly to mem, which saves [Client.GetManyPacked] a
+// RegisterMemory lets an RDMA device write directly to mem, which saves [Client.GetMany] a
 // copy. It does nothing if the Client uses no device. mem must be outside the Go heap and stay
 // mapped until deregister is called. Do not call deregister while a read into mem is in progress.
 //

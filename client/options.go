@@ -16,7 +16,7 @@ type Value struct {
 // Result is the outcome for one key of a GetMany.
 type Result struct {
 	Value  Value
-	Offset int // position of Value.Data in the slice passed to GetManyPacked
+	Offset int // position of Value.Data in the slice passed to GetMany
 	Err    error
 }
 
@@ -53,7 +53,7 @@ func IfVersion(version uint64) WriteOption {
 // default. Expiry depends on clocks and is not linearizable.
 func TTL(d time.Duration) WriteOption { return WriteOption{ttl: d} }
 
-// Item is an entry returned by List. The caller owns its slices.
+// Item describes a key. List returns items, whose slices the caller owns, and GetMany reads them.
 type Item struct {
 	Key     []byte
 	Value   []byte // nil with KeysOnly
@@ -66,9 +66,10 @@ type Item struct {
 	ETag    string
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See [Delimiter].
 	IsPrefix bool
-	// Pin identifies this version of an origin object for [Client.GetPinned]. It is valid in any
-	// Client of the namespace.
-	Pin []byte
+	// Handle makes [Client.GetMany] and [Client.Prefetch] read this version of an origin object and
+	// no other. It is opaque, and valid in any Client of the namespace. It is empty in a replicated
+	// namespace.
+	Handle []byte
 }
 
 // ListOption configures a List call.

@@ -31,9 +31,10 @@ func TestPrefetch(t *testing.T) {
 		// Depending on the budget, all, some or none of the values are too large for their batch's
 		// memory.
 		for _, budget := range []int{1, 2 << 10, 8 << 10, 1 << 20} {
-			for _, n := range []int{0, 1, firstPrefetchKeys, len(keys)} {
+			for _, n := range []int{0, 1, firstPrefetchItems, len(keys)} {
 				got := [][]byte{}
-				for key, r := range f.c.Prefetch(t.Context(), slices.Values(keys[:n]), budget) {
+				for item, r := range f.c.Prefetch(t.Context(), slices.Values(Items(keys[:n]...)), budget) {
+					key := item.Key
 					got = append(got, key)
 					if want, ok := values[string(key)]; ok {
 						require.NoError(t, r.Err)
@@ -53,8 +54,8 @@ func TestPrefetchEndlessKeys(t *testing.T) {
 		const size, window = 100, 40
 		f := start(t, clienttest.Options{}, netOptions{}, nil)
 		f.Put(theKey, strings.Repeat("x", size))
-		keys := func(yield func([]byte) bool) {
-			for yield([]byte(theKey)) {
+		keys := func(yield func(Item) bool) {
+			for yield(Item{Key: []byte(theKey)}) {
 			}
 		}
 		consumed := 0

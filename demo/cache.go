@@ -100,7 +100,7 @@ func (s *dataset) epoch(ctx context.Context, name string, halfway func() error) 
 		}
 		s.region = slices.Grow(s.region, size)
 		e.bytes = e.bytes + size
-		for i, r := range s.client.GetPinned(ctx, batch, s.region[:size]) {
+		for i, r := range s.client.GetMany(ctx, batch, s.region[:size]) {
 			if key := batch[i].Key; r.Err != nil {
 				return e, fmt.Errorf("get %s: %w", key, r.Err)
 			} else if xxh3.Hash(r.Value.Data) != s.sums[string(key)] {

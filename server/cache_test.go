@@ -19,6 +19,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -142,7 +143,7 @@ func (c *cacheFixture) failOrigin(err error) { c.onOrigin(func(string) error { r
 func (c *cacheFixture) epoch(cl *client.Client, keys ...[]byte) client.ChunkStats {
 	c.t.Helper()
 	before := cl.Stats()
-	for i, r := range cl.GetMany(c.ctx, keys) {
+	for i, r := range cl.GetMany(c.ctx, client.Items(keys...), nil) {
 		if !assert.NoError(c.t, r.Err) || !assert.Equal(c.t, randomValue(c.sizes[string(keys[i])]), r.Value.Data) {
 			break
 		}
@@ -192,9 +193,9 @@ func TestCacheReadThrough(t *testing.T) {
 	_, err = r.ReadAt(part, layout.ChunkSize-10)
 	require.NoError(t, err)
 	require.Equal(t, randomValue(big)[layout.ChunkSize-10:][:20], part)
-	where, err := c.sdk.Locate(c.ctx, keys[0])
+	where, err := diag.Locate(c.ctx, c.sdk, keys[0])
 	require.NoError(t, err)
-	require.Equal(t, []client.OwnerResidency{{NodeID: 1, Memory: 2, Origin: 2}}, where.Owners, "a range fetches only its chunks")
+	require.Equal(t, []diag.OwnerResidency{{NodeID: 1, Memory: 2, Origin: 2}}, where.Owners, "a range fetches only its chunks")
 	all, err := io.ReadAll(r)
 	require.NoError(t, err)
 	require.Equal(t, randomValue(big), all)
@@ -205,11 +206,11 @@ func TestCacheReadThrough(t *testing.T) {
 		return c.epoch(c.dial("data"), keys...) == client.ChunkStats{OneSided: 5}
 	})
 
-	results := c.sdk.GetMany(c.ctx, [][]byte{keys[2], []byte("missing")})
+	results := c.sdk.GetMany(c.ctx, client.Items(keys[2], []byte("missing")), nil)
 	require.Equal(t, randomValue(100), results[0].Value.Data)
 	require.ErrorIs(t, results[1].Err, client.ErrNotFound)
 	region := make([]byte, 100)
-	require.ErrorIs(t, c.sdk.GetManyPacked(c.ctx, keys, region)[0].Err, client.ErrTooSmall)
+	require.ErrorIs(t, c.sdk.GetMany(c.ctx, client.Items(keys...), region)[0].Err, client.ErrTooSmall)
 	require.Equal(t, randomValue(100), region)
 	require.EqualValues(t, big+100, c.driver.bytesRead.Load())
 	eventually(t, "all memory is released", func() bool { return c.nodes[0].limiter.InUse().Bytes == 0 })
@@ -260,11 +261,11 @@ func TestCacheCannotBePoisoned(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		keys := [][]byte{c.write("a", 10), c.write("b", 20)}
 		items := c.list("")
-		a, _ := layout.DecodeManifest(items[0].Pin)
-		forged, _ := layout.DecodeManifest(items[1].Pin)
+		a, _ := layout.DecodeManifest(items[0].Handle)
+		forged, _ := layout.DecodeManifest(items[1].Handle)
 		forged.ID = a.ID
-		require.ErrorIs(t, c.sdk.GetPinned(c.ctx, []client.Item{{Key: keys[1], Pin: forged.Encode()}}, nil)[0].Err, client.ErrInvalid)
-		require.ErrorIs(t, c.create("other").GetPinned(c.ctx, items, nil)[0].Err, client.ErrInvalid)
+		require.ErrorIs(t, c.sdk.GetMany(c.ctx, []client.Item{{Key: keys[1], Handle: forged.Encode()}}, nil)[0].Err, client.ErrInvalid)
+		require.ErrorIs(t, c.create("other").GetMany(c.ctx, items, nil)[0].Err, client.ErrInvalid)
 		for _, size := range []int{1, 2 << 20} {
 			_, err := c.sdk.Put(c.ctx, keys[0], make([]byte, size))
 			require.ErrorIs(t, err, client.ErrInvalid)
@@ -340,7 +341,7 @@ func TestCachePinnedReads(t *testing.T) {
 		c.epoch(c.sdk, keys...)
 
 		worker := c.dial("data")
-		results := worker.GetPinned(c.ctx, items, nil)
+		results := worker.GetMany(c.ctx, items, nil)
 		require.Equal(t, randomValue(1), results[0].Value.Data)
 		require.ErrorIs(t, results[1].Err, client.ErrChanged)
 		require.Equal(t, randomValue(3), results[2].Value.Data)
@@ -372,7 +373,7 @@ func TestCacheListRefreshEvict(t *testing.T) {
 		changes, err = c.sdk.Evict(c.ctx, []byte("v/"))
 		require.NoError(t, err)
 		require.Equal(t, client.CacheChanges{Removed: 1}, changes)
-		require.ErrorIs(t, c.sdk.GetPinned(c.ctx, pinned, nil)[0].Err, client.ErrOriginDenied)
+		require.ErrorIs(t, c.sdk.GetMany(c.ctx, pinned, nil)[0].Err, client.ErrOriginDenied)
 		_, err = c.sdk.Refresh(c.ctx, nil)
 		require.ErrorIs(t, err, client.ErrOriginDenied)
 		require.Equal(t, "t/added t/changed t/same", c.names("t/"))

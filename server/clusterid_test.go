@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/diag"
 )
 
 // If a different cluster starts at the address that a client uses, the client must not read from or
@@ -44,10 +45,10 @@ func TestClusterIDBinding(t *testing.T) {
 				}
 				rejected(data.Get(ctx, key))
 				rejected(data.Get(ctx, key, client.WithConsistency(client.Stale)))
-				rejected(nil, data.GetMany(ctx, [][]byte{key})[0].Err)
+				rejected(nil, data.GetMany(ctx, client.Items(key), nil)[0].Err)
 				rejected(data.Put(ctx, key, nil))
 				rejected(data.Delete(ctx, key))
-				rejected(data.Explain(ctx, key))
+				rejected(diag.Explain(ctx, data, key))
 				for item, err := range data.List(ctx, nil) {
 					rejected(item, err)
 				}

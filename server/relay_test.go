@@ -98,7 +98,7 @@ func exerciseClient(t *testing.T, sdk *client.Client) {
 		_, err := sdk.Put(ctx, keys[i], randomValue(1+i*testChunkSize/2))
 		require.NoError(t, err)
 	}
-	for i, r := range sdk.GetMany(ctx, keys) {
+	for i, r := range sdk.GetMany(ctx, client.Items(keys...), nil) {
 		require.NoError(t, r.Err)
 		require.Equal(t, randomValue(1+i*testChunkSize/2), r.Value.Data)
 	}

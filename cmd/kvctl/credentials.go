@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 )
 
 // credentials holds the TLS and token flags.
@@ -46,7 +47,7 @@ func (c *credentials) load(warn io.Writer) error {
 		c.token = ""
 	}
 	for _, file := range []string{c.tokenFile, c.files.Key} {
-		if why := client.SecretFileWarning(file); file != "" && why != "" {
+		if why := diag.SecretFileWarning(file); file != "" && why != "" {
 			c.warnings.Warn(why)
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 )
 
 func newExplain(s *settings) *cobra.Command {
@@ -44,7 +45,7 @@ type explainReplica struct {
 	Transport       string   `json:"transport"`
 	TransportReason string   `json:"transport_reason"`
 	Skipped         []string `json:"skipped_transports,omitempty"`
-	Cached          bool     `json:"location_cached"`
+	Located         bool     `json:"location_known"`
 	Stored          bool     `json:"stored"`
 	Version         uint64   `json:"version,omitempty"`
 	Size            uint64   `json:"value_bytes,omitempty"`
@@ -74,8 +75,8 @@ type explainJSON struct {
 	Get       string           `json:"get"`
 	Replicas  []explainReplica `json:"replicas"`
 
-	Origin string            `json:"origin,omitempty"`
-	Chunks *client.Residency `json:"chunks,omitempty"`
+	Origin string          `json:"origin,omitempty"`
+	Chunks *diag.Residency `json:"chunks,omitempty"`
 }
 
 func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Client, key []byte) error {
@@ -85,7 +86,7 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 		return fmt.Errorf("explain %q: %w", key, err)
 	}
 	st := c.Stats()
-	x, err := c.Explain(ctx, key)
+	x, err := diag.Explain(ctx, c, key)
 	if err != nil {
 		return fmt.Errorf("explain %q: %w", key, err)
 	}
@@ -95,7 +96,7 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 	}
 	j.Origin = c.Origin()
 	if j.Origin != "" {
-		if r, err := c.Locate(ctx, key); err == nil {
+		if r, err := diag.Locate(ctx, c, key); err == nil {
 			j.Chunks = &r
 		} else if !errors.Is(err, client.ErrNotFound) {
 			return fmt.Errorf("explain %q: %w", key, err)
@@ -123,9 +124,9 @@ func describeGet(st client.Stats) string {
 	return strings.Join(parts, ", ")
 }
 
-func explainRow(r client.ReplicaExplanation, leader uint64) explainReplica {
+func explainRow(r diag.ReplicaExplanation, leader uint64) explainReplica {
 	row := explainReplica{
-		Node: r.NodeID, Address: r.Address, Leader: r.NodeID == leader, Transport: r.Transport, TransportReason: r.Reason, Skipped: r.Skipped, Cached: r.Cached,
+		Node: r.NodeID, Address: r.Address, Leader: r.NodeID == leader, Transport: r.Transport, TransportReason: r.Reason, Skipped: r.Skipped, Located: r.Located,
 	}
 	if r.Err != nil {
 		row.Error = r.Err.Error()
@@ -191,12 +192,12 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 		for _, p := range r.Skipped {
 			_, _ = fmt.Fprintf(out, "             skipped transport %s\n", p)
 		}
-		_, _ = fmt.Fprintf(out, "  location in this client:  %s\n", map[bool]string{true: "cached", false: "not cached"}[r.Cached])
+		_, _ = fmt.Fprintf(out, "  location in this client:  %s\n", map[bool]string{true: "known", false: "not known"}[r.Located])
 	}
 	return nil
 }
 
-func printResidency(out io.Writer, origin string, r *client.Residency) {
+func printResidency(out io.Writer, origin string, r *diag.Residency) {
 	switch {
 	case r != nil:
 		_, _ = fmt.Fprintf(out, "origin: %s, version %s\n", origin, printableKey([]byte(r.OriginVersion)))

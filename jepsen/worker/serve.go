@@ -195,7 +195,7 @@ func (s *server) read(ctx context.Context, shards []uint32) (map[string]uint64, 
 	before := s.reader.Stats()
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
-	s.reader.GetMany(ctx, keys)
+	s.reader.GetMany(ctx, client.Items(keys...), nil)
 	gets := map[string]uint64{}
 	for _, g := range s.reader.Stats().Sub(before).Gets {
 		gets[g.Transport] += g.Count
@@ -324,7 +324,7 @@ func fillShard(ctx context.Context, c store, f Fill) (int, error) {
 // store is the subset of *client.Client that operations use.
 type store interface {
 	Get(ctx context.Context, key []byte, opts ...client.ReadOption) (client.Value, error)
-	GetMany(ctx context.Context, keys [][]byte, opts ...client.ReadOption) []client.Result
+	GetMany(ctx context.Context, items []client.Item, dst []byte, opts ...client.ReadOption) []client.Result
 	List(ctx context.Context, prefix []byte, opts ...client.ListOption) iter.Seq2[client.Item, error]
 	Put(ctx context.Context, key, value []byte, opts ...client.WriteOption) (version uint64, err error)
 	Delete(ctx context.Context, key []byte, opts ...client.WriteOption) (version uint64, err error)
@@ -420,7 +420,7 @@ func many(ctx context.Context, c store, op *history.Op) {
 	for i, k := range op.Keys {
 		keys[i] = []byte(k)
 	}
-	for i, r := range c.GetMany(ctx, keys) {
+	for i, r := range c.GetMany(ctx, client.Items(keys...), nil) {
 		it := history.Item{Key: op.Keys[i], Shard: c.ShardOf(keys[i])}
 		switch Classify(history.Get, r.Err) {
 		case history.OK:

@@ -38,9 +38,9 @@ func (s *slowStore) Get(context.Context, []byte, ...client.ReadOption) (client.V
 	return s.value(), s.err
 }
 
-func (s *slowStore) GetMany(_ context.Context, keys [][]byte, _ ...client.ReadOption) []client.Result {
+func (s *slowStore) GetMany(_ context.Context, items []client.Item, _ []byte, _ ...client.ReadOption) []client.Result {
 	s.hold()
-	out := make([]client.Result, len(keys))
+	out := make([]client.Result, len(items))
 	for i := range out {
 		out[i] = client.Result{Value: s.value(), Err: s.err}
 	}

@@ -38,7 +38,7 @@ func (b *Batch) Release() {
 	batches.Put(b)
 }
 
-var errForeignHandle = fmt.Errorf("get: %w: the item's Pin did not come from List", conn.ErrInvalid)
+var errForeignHandle = fmt.Errorf("get: %w: the item's Handle did not come from List", conn.ErrInvalid)
 
 // Add adds a key. With the handle and version from a listing, the batch reads that version and no
 // other. With an empty handle it reads the current one.

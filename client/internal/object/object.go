@@ -29,10 +29,11 @@ func (o *Object) Size() int64 {
 	return int64(len(o.Data))
 }
 
-// Chunks moves the bytes of large values.
+// Chunks moves the bytes of large values. It is implemented by chunk.Reader.
 type Chunks interface {
-	// Read fills the Dst of each range or sets its Err.
 	Read(ctx context.Context, ranges []chunk.Range)
+	Warm(ctx context.Context, chunks []chunk.Chunk)
+	Locate(ctx context.Context, chunks []chunk.Chunk)
 }
 
 // A catalog finds the records of one kind of namespace. Its lookups are like read.Reader.Get and
@@ -48,16 +49,18 @@ type catalog interface {
 
 // A Namespace looks up and reads objects. It is safe for concurrent use.
 type Namespace struct {
+	cluster *session.Cluster
 	catalog catalog
 	chunks  Chunks
 }
 
 // NewNamespace returns the Namespace that the cluster was dialed for.
 func NewNamespace(cluster *session.Cluster, records *read.Reader, chunks Chunks) *Namespace {
+	ns := &Namespace{cluster: cluster, catalog: &replicatedCatalog{records: records}, chunks: chunks}
 	if cluster.Namespace().Origin != "" {
-		return &Namespace{catalog: &originCatalog{cluster: cluster, records: records}, chunks: chunks}
+		ns.catalog = &originCatalog{cluster: cluster, records: records}
 	}
-	return &Namespace{catalog: &replicatedCatalog{records: records}, chunks: chunks}
+	return ns
 }
 
 // Lookup returns the key's current object without reading any chunks, or conn.ErrNotFound. The

@@ -43,7 +43,7 @@ var handlers = [...]func(*conn) error{
 	opHello:     (*conn).hello,
 	opMap:       (*conn).mapBuffer,
 	opGet:       (*conn).get,
-	opGetPinned: (*conn).getPinned,
+	opGetListed: (*conn).getListed,
 	opPut:       (*conn).put,
 	opDelete:    (*conn).delete,
 	opList:      (*conn).list,

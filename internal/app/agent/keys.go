@@ -15,14 +15,22 @@ import (
 // get reads the values of the requested keys into a shared buffer. The response body holds each
 // value's start and end offset in that buffer.
 func (c *conn) get() error {
-	region, consistency := c.buffers[c.req.slot].mem, client.WithConsistency(c.req.consistency)
-	c.resp.appendReads(c.backend.client.GetManyPacked(c.ctx, c.req.fields, region, consistency))
+	c.resp.appendReads(c.getMany(client.Items(c.req.fields...)))
 	return nil
 }
 
-// getPinned is like get but reads the object versions that a listing returned. Each request field
-// holds the length of a client.Item.Pin (16 bits, big-endian), the pin, and then the key.
-func (c *conn) getPinned() error {
+// getMany reads items into the request's shared buffer.
+func (c *conn) getMany(items []client.Item) []client.Result {
+	dst := c.buffers[c.req.slot].mem
+	if dst == nil {
+		dst = []byte{} // the values must not be allocated, since the peer could not see them
+	}
+	return c.backend.client.GetMany(c.ctx, items, dst, client.WithConsistency(c.req.consistency))
+}
+
+// getListed is like get but reads the object versions that a listing returned. Each request field
+// holds the length of a client.Item.Handle (16 bits, big-endian), the handle, and then the key.
+func (c *conn) getListed() error {
 	items := make([]client.Item, len(c.req.fields))
 	for i, field := range c.req.fields {
 		if len(field) < 2 || len(field)-2 < int(binary.BigEndian.Uint16(field)) {
@@ -30,15 +38,9 @@ func (c *conn) getPinned() error {
 		}
 		end := 2 + int(binary.BigEndian.Uint16(field))
 		c.req.fields[i] = field[end:]
-		items[i] = client.Item{Pin: field[2:end], Key: field[end:]}
+		items[i] = client.Item{Handle: field[2:end], Key: field[end:]}
 	}
-	if c.backend.client.Origin() == "" {
-		// Pins, which identify object versions, exist only in cache namespaces. In other
-		// namespaces, fall back to c.get, because GetPinned would ignore the requested consistency
-		// level.
-		return c.get()
-	}
-	results := c.backend.client.GetPinned(c.ctx, items, c.buffers[c.req.slot].mem)
+	results := c.getMany(items)
 	for i := range results {
 		if err := results[i].Err; errors.Is(err, client.ErrChanged) {
 			results[i].Err = fmt.Errorf("%w; run kvctl -n %s refresh PREFIX, then create the dataset again",
@@ -153,10 +155,10 @@ func (r *response) appendItem(item client.Item, attributes []byte) {
 	if item.IsPrefix {
 		isPrefix = 1
 	}
-	r.append(uint64(len(item.Key)), uint64(len(item.Pin)), uint64(len(item.ETag)), uint64(len(attributes)))
+	r.append(uint64(len(item.Key)), uint64(len(item.Handle)), uint64(len(item.ETag)), uint64(len(attributes)))
 	r.append(uint64(item.Size), item.Version, isPrefix, unixMillis(item.Expires), unixMillis(item.ModTime))
 	r.buf = append(r.buf, item.Key...)
-	r.buf = append(r.buf, item.Pin...)
+	r.buf = append(r.buf, item.Handle...)
 	r.buf = append(r.buf, item.ETag...)
 	r.buf = append(r.buf, attributes...)
 }

@@ -19,7 +19,7 @@ const (
 	opHello op = iota
 	opMap
 	opGet
-	opGetPinned
+	opGetListed
 	opPut
 	opDelete
 	opList

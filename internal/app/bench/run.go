@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/app/doctor"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
@@ -226,10 +227,10 @@ func (r *run) measure(ctx context.Context, c *client.Client, result *Result) err
 }
 
 // openWithData opens a link to a node. On an RDMA transport it waits briefly for memory to read.
-func openWithData(ctx context.Context, c *client.Client, nodeID uint64) (*client.Link, error) {
+func openWithData(ctx context.Context, c *client.Client, nodeID uint64) (*diag.Link, error) {
 	deadline := time.Now().Add(registrationWait)
 	for {
-		link, err := c.OpenLink(ctx, nodeID)
+		link, err := diag.OpenLink(ctx, c, nodeID)
 		if err != nil || link.DataBytes() > 0 || link.Rails() == nil || time.Now().After(deadline) {
 			return link, err
 		}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -42,12 +43,12 @@ func (r *Report) AddCluster(ctx context.Context, cfg client.Config, devices verb
 		return
 	}
 	defer func() { _ = cl.Close() }()
-	for _, e := range cl.ProbeTransports(ctx, reads) {
+	for _, e := range diag.ProbeTransports(ctx, cl, reads) {
 		c.Nodes = append(c.Nodes, nodeOf(e))
 	}
 }
 
-func nodeOf(e client.NodeProbe) Node {
+func nodeOf(e diag.NodeProbe) Node {
 	n := Node{ID: e.NodeID, Address: e.Address, SameHost: e.SameHost, Transport: e.Transport, Reason: e.Reason, Paths: []Path{}}
 	if e.Err != nil {
 		n.Error = e.Err.Error()

@@ -123,7 +123,7 @@ func TestBulkDirectory(t *testing.T) {
 	require.Equal(t, top[1:2], listJSON(t, c, "tree/", "-d", "/", "--start-after", top[0], "--limit", "1"))
 
 	region := make([]byte, len(big)+3)
-	packed := c.dial(t, nil).GetManyPacked(t.Context(), [][]byte{[]byte("tree/big"), []byte("tree/link")}, region)
+	packed := c.dial(t, nil).GetMany(t.Context(), client.Items([]byte("tree/big"), []byte("tree/link")), region)
 	for i, want := range []string{files["big"], "one"} {
 		require.NoError(t, packed[i].Err)
 		require.True(t, want == string(region[packed[i].Offset:][:len(want)]))

@@ -55,7 +55,7 @@ func (c *cachedDir) epoch(t *testing.T, cl *client.Client) client.ChunkStats {
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	before := cl.Stats()
-	for i, r := range cl.GetMany(ctx, c.keys) {
+	for i, r := range cl.GetMany(ctx, client.Items(c.keys...), nil) {
 		require.NoError(t, r.Err)
 		require.True(t, bytes.Equal(c.values[i], r.Value.Data), "contents of %s", c.keys[i])
 	}

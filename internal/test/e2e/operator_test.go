@@ -170,7 +170,7 @@ type explainJSON struct {
 		Node      uint64
 		Leader    bool
 		Transport string
-		Cached    bool `json:"location_cached"`
+		Located   bool `json:"location_known"`
 		Stored    bool
 		Version   uint64
 		Resident  bool
@@ -209,7 +209,7 @@ func TestExplain(t *testing.T) {
 			require.Empty(t, r.Reason)
 			require.Equal(t, transport, r.Transport)
 			require.Equal(t, r.Node == x.Leader, r.Leader)
-			require.Equal(t, r.Leader, r.Cached, "only the location on the leader should be cached")
+			require.Equal(t, r.Leader, r.Located, "only the location on the leader should be known")
 			require.Positive(t, r.Version)
 			require.Positive(t, r.Region)
 			require.GreaterOrEqual(t, r.Class, r.Length)
@@ -221,7 +221,7 @@ func TestExplain(t *testing.T) {
 	}
 	text := c.kvctl(t, "explain", "explain/a", "--transport", "grpc")
 	require.Zero(t, text.code, text.stderr)
-	for _, words := range []string{"gRPC is configured", "region", "block size", "(leader)", "version", "not cached"} {
+	for _, words := range []string{"gRPC is configured", "region", "block size", "(leader)", "version", "not known"} {
 		require.Contains(t, text.stdout, words)
 	}
 	c.kvctl(t, "explain", "").failed(t, 2, "empty")

@@ -16,6 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
@@ -237,7 +238,7 @@ func TestRDMASpeedGet(t *testing.T) {
 		start := time.Now()
 		d := statsDuring(cl, func() {
 			for range rounds {
-				for i, r := range cl.GetMany(context.Background(), keys) {
+				for i, r := range cl.GetMany(context.Background(), client.Items(keys...), nil) {
 					require.NoError(t, r.Err)
 					require.True(t, big[string(keys[i])] == string(r.Value.Data))
 				}

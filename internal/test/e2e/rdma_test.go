@@ -236,7 +236,7 @@ func TestRDMARegisteredMemory(t *testing.T) {
 	}
 	d := steadyStats(t, cl, func() {
 		clear(dst)
-		for i, r := range cl.GetManyPacked(t.Context(), keys, dst) {
+		for i, r := range cl.GetMany(t.Context(), client.Items(keys...), dst) {
 			require.NoError(t, r.Err)
 			require.True(t, values[string(keys[i])] == string(dst[r.Offset:][:len(r.Value.Data)]))
 		}

@@ -126,7 +126,7 @@ func TestSharedConfirmations(t *testing.T) {
 	})
 
 	d := steadyStats(t, cl, func() {
-		for i, r := range cl.GetMany(context.Background(), keys) {
+		for i, r := range cl.GetMany(context.Background(), client.Items(keys...), nil) {
 			require.NoError(t, r.Err)
 			require.True(t, values[string(keys[i])] == string(r.Value.Data))
 		}

@@ -247,7 +247,8 @@ func (f *s3Fixture) testRestarts(t *testing.T) {
 			listed = append(listed, item.Key)
 		}
 		var read []string
-		for key, r := range c.Prefetch(t.Context(), slices.Values(listed), 4<<20) {
+		for item, r := range c.Prefetch(t.Context(), slices.Values(client.Items(listed...)), 4<<20) {
+			key := item.Key
 			require.NoError(t, r.Err)
 			require.True(t, bytes.Equal(objects[string(key)], r.Value.Data), "%s has the wrong contents", key)
 			read = append(read, string(key))

@@ -26,7 +26,7 @@ var layers = map[string][]string{
 		"repair", "salvage",
 		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "cache", "sweeper", "quota", "controller", "grpcapi",
 	},
-	"client": {"conn", "loccache", "writer", "session", "read", "write", "chunk", "listing", "upload", "object", "clienttest", "sessiontest"},
+	"client": {"conn", "loccache", "writer", "session", "read", "write", "chunk", "listing", "upload", "object", "stack", "clienttest", "sessiontest"},
 }
 
 // utilities may be imported by any package, so they import only each other.
@@ -57,6 +57,7 @@ var allowed = map[string][]string{
 	"client":            {"api/...", "rdma/...", "storage/index", "storage/layout", "client/internal/..."},
 	"client/admin":      {"api/...", "client/...", "storage/layout"},
 	"client/clientprom": {"client"},
+	"client/diag":       {"api/...", "client", "client/internal/..."},
 
 	"client/internal/sessiontest": {"client/internal/...", "internal/test/...", "rdma"},
 	"client/internal/clienttest":  {"api/...", "client/internal/...", "internal/test/...", "rdma", "storage/..."},
@@ -155,6 +156,12 @@ func TestCheckImportRejects(t *testing.T) {
 		{"raft/a_test.go", "server"},
 		{"client/a.go", "server"},
 		{"client/a.go", "client/admin"},
+		{"client/a.go", "client/diag"},
+		{"client/internal/read/a.go", "client"},
+		{"client/internal/read/a_test.go", "client"},
+		{"client/internal/session/a.go", "client/internal/read"},
+		{"client/internal/chunk/a.go", "client/internal/object"},
+		{"internal/app/agent/a.go", "client/internal/object"},
 		{"server/a.go", "internal/test/testutil"},
 		{"server/internal/fsm/a.go", "server"},
 		{"server/internal/fsm/a_test.go", "server"},

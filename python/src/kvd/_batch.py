@@ -154,7 +154,7 @@ class Fetcher:
 class PinnedFetcher(Fetcher):
     """A fetcher that takes the results of `pack_pinned` in place of keys."""
 
-    _op = Op.GET_PINNED
+    _op = Op.GET_LISTED
 
     def _key(self, field: bytes) -> bytes:
         return pinned_key(field)

@@ -67,7 +67,7 @@ def _new_socket(timeout: int) -> socket.socket:
 class Op:
     """Operation codes. They are plain integers because enum lookups would slow down a get."""
 
-    HELLO, MAP, GET, GET_PINNED, PUT, DELETE, LIST, STAT = range(8)
+    HELLO, MAP, GET, GET_LISTED, PUT, DELETE, LIST, STAT = range(8)
     OPEN, READ, CREATE, WRITE, COMMIT, STATS = range(8, 14)
 
 

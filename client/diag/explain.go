@@ -1,4 +1,4 @@
-package client
+package diag
 
 import (
 	"cmp"
@@ -9,12 +9,15 @@ import (
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/stack"
 )
 
-// Explanation describes where a key is stored and how this Client reads it.
+// Explanation describes where a key is stored and how a client reads it.
 type Explanation struct {
 	Namespace string
 	Key       []byte // aliases the argument to Explain
@@ -36,23 +39,25 @@ type ReplicaExplanation struct {
 	Transport string
 	Reason    string
 	Skipped   []string
-	// Cached reports whether the key's location on this node is in the location cache.
-	Cached bool
-	Node   *kvdv1.ExplainResponse // nil if Err is set
-	Err    error
+	// Located reports whether the client knows the key's address on this node.
+	Located bool
+	Node    *kvdv1.ExplainResponse // nil if Err is set
+	Err     error
 }
 
-// Explain fetches a key's state from every node over gRPC, for diagnostics. It returns
-// [ErrUnavailable] if no node responds.
-func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
-	if err := c.cluster.CheckKey(key); err != nil {
+// Explain fetches a key's state from every node over gRPC. It returns
+// [client.ErrUnavailable] if no node responds.
+func Explain(ctx context.Context, c *client.Client, key []byte) (Explanation, error) {
+	layers := stack.Of(c)
+	cluster := layers.Cluster
+	if err := cluster.CheckKey(key); err != nil {
 		return Explanation{}, err
 	}
-	ctx, cancel := c.cluster.WithDeadline(ctx)
+	ctx, cancel := cluster.WithDeadline(ctx)
 	defer cancel()
-	hash, sh := c.cluster.HashKey(key)
-	x := Explanation{Namespace: c.cfg.Namespace, Key: key, Shard: sh.ID}
-	nodes := c.cluster.Nodes()
+	hash, sh := cluster.HashKey(key)
+	x := Explanation{Namespace: cluster.Config().Namespace, Key: key, Shard: sh.ID}
+	nodes := cluster.Nodes()
 	responses := make([]ReplicaExplanation, len(nodes))
 	var wg sync.WaitGroup
 	for i, n := range nodes {
@@ -61,12 +66,12 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 			st := n.Stats()
 			a := ReplicaExplanation{NodeID: n.ID, Address: st.Address, Transport: st.Transport, Reason: st.Reason}
 			if s := n.Live(); s != nil {
-				a.Cached = c.records.HasLocation(hash, s)
+				a.Located = layers.Records.HasLocation(hash, s)
 				a.Skipped = s.Skipped()
 			}
 			a.Err = n.Try(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) (err error) {
 				a.Node, err = r.Operator.Explain(ctx, &kvdv1.ExplainRequest{
-					NamespaceId: c.cluster.Namespace().ID, Key: key,
+					NamespaceId: cluster.Namespace().ID, Key: key,
 				})
 				return conn.FromRPC(r.Addr, err)
 			})
@@ -114,43 +119,43 @@ type OwnerResidency struct {
 }
 
 // Locate reports which tiers would serve a key of a cache namespace, without fetching its data.
-func (c *Client) Locate(ctx context.Context, key []byte) (Residency, error) {
-	v, err := c.lookup(ctx, key, nil)
-	if err != nil || v.Manifest == nil || !v.Manifest.Cached() {
-		return Residency{}, cmp.Or(err, fmt.Errorf("locate: %w: the namespace has no origin", ErrInvalid))
+func Locate(ctx context.Context, c *client.Client, key []byte) (Residency, error) {
+	if c.Origin() == "" {
+		return Residency{}, fmt.Errorf("locate: %w: the namespace has no origin", client.ErrInvalid)
 	}
-	reads := make([]chunk.Chunk, v.Manifest.Chunks())
-	for i := range reads {
-		reads[i] = chunk.Chunk{Key: v.Key, Manifest: v.Manifest, Index: int64(i)}
+	layers := stack.Of(c)
+	o, err := layers.Objects.Lookup(ctx, key, read.Options{Consistency: read.Linearizable})
+	if err != nil {
+		return Residency{}, err
 	}
-	c.chunks.Locate(ctx, reads)
-	counts := map[uint64]map[kvdv1.Tier]int{}
-	for _, r := range reads {
-		if r.Err != nil {
-			return Residency{}, r.Err
+	if o.Manifest == nil {
+		return Residency{}, fmt.Errorf("locate: %w: the key is not an origin object", client.ErrInvalid)
+	}
+	chunks := make([]chunk.Chunk, o.Manifest.Chunks())
+	for i := range chunks {
+		chunks[i] = chunk.Chunk{Key: o.Key, Manifest: o.Manifest, Index: int64(i)}
+	}
+	layers.Chunks.Locate(ctx, chunks)
+	owners := map[uint64]OwnerResidency{}
+	for _, ch := range chunks {
+		if ch.Err != nil {
+			return Residency{}, ch.Err
 		}
-		if counts[r.Owner] == nil {
-			counts[r.Owner] = map[kvdv1.Tier]int{}
+		owner := owners[ch.Owner]
+		owner.NodeID = ch.Owner
+		switch ch.Tier {
+		case kvdv1.Tier_TIER_MEMORY:
+			owner.Memory++
+		case kvdv1.Tier_TIER_DISK:
+			owner.Disk++
+		default:
+			owner.Origin++
 		}
-		counts[r.Owner][r.Tier]++
+		owners[ch.Owner] = owner
 	}
-	res := Residency{OriginVersion: v.Manifest.OriginVersion}
-	for _, id := range slices.Sorted(maps.Keys(counts)) {
-		n := counts[id]
-		res.Owners = append(res.Owners, OwnerResidency{id, n[kvdv1.Tier_TIER_MEMORY], n[kvdv1.Tier_TIER_DISK], n[kvdv1.Tier_TIER_ORIGIN]})
+	res := Residency{OriginVersion: o.Manifest.OriginVersion}
+	for _, id := range slices.Sorted(maps.Keys(owners)) {
+		res.Owners = append(res.Owners, owners[id])
 	}
 	return res, nil
-}
-
-// NodeProbe holds the results of [Client.ProbeTransports] for one node.
-type NodeProbe = session.NodeProbe
-
-// ProbeResult is the result of testing one transport to one node.
-type ProbeResult = session.ProbeResult
-
-// ProbeTransports tests every transport to every known node. It times the given number of control
-// record READs on each, and a tenth as many RPCs on gRPC. It opens separate one-sided connections
-// and skips transports that Config.RequireTLS excludes.
-func (c *Client) ProbeTransports(ctx context.Context, reads int) []NodeProbe {
-	return c.cluster.ProbeTransports(ctx, reads)
 }

@@ -1,0 +1,37 @@
+package diag
+
+import (
+	"context"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/stack"
+)
+
+// NodeProbe holds the results of [ProbeTransports] for one node: the transport in use and the
+// reason for it, or an error if there is no session, and a [ProbeResult] for each transport.
+type NodeProbe = session.NodeProbe
+
+// ProbeResult is the result of testing one transport to one node: whether it is usable, the reason
+// if it is not, and its latency.
+type ProbeResult = session.ProbeResult
+
+// ProbeTransports tests every transport to every node that c knows. It times the given number of
+// control record READs on each, and a tenth as many RPCs on gRPC. It opens separate one-sided
+// connections and skips transports that Config.RequireTLS excludes.
+func ProbeTransports(ctx context.Context, c *client.Client, reads int) []NodeProbe {
+	return stack.Of(c).Cluster.ProbeTransports(ctx, reads)
+}
+
+// A Link is a private one-sided connection to a node, for measuring latency and bandwidth.
+type Link = session.Link
+
+// OpenLink connects to a node with the transport that c's reads use. The caller must close the Link.
+func OpenLink(ctx context.Context, c *client.Client, nodeID uint64) (*Link, error) {
+	return stack.Of(c).Cluster.OpenLink(ctx, nodeID)
+}
+
+// SecretFileWarning returns a warning if a token or private key file is accessible to other users,
+// and "" otherwise.
+func SecretFileWarning(file string) string { return conn.SecretFileWarning(file) }
