@@ -52,7 +52,8 @@ func newLoad() *cobra.Command {
   floor    send the samples over gRPC to three files, without kvd
   large    stream one value in and out; compare with the disk limit
   reclaim  delete what samples and large wrote; measure the disk space left in use
-  read     read a resident value over shared memory; compare with copy + xxh3
+  read     read a resident value over shared memory; compare with copy + xxh3;
+           then count the bytes that random 2 KiB reads of it move
   memory   write the samples and the large value to nodes with a memory budget
 
 The disk limit is three writers that append the same bytes and sync every 16 MiB.`,
@@ -87,6 +88,9 @@ func (o *loadBench) selected(scenario string) bool { return slices.Contains(o.sc
 func (o *loadBench) validate() error {
 	if err := checkScenarios(o.scenarios, loadScenarios); err != nil {
 		return err
+	}
+	if o.selected("read") && o.read <= mib {
+		return errors.New("--read must exceed 1MiB, so that the value is stored as chunks")
 	}
 	if min(o.samples, o.large, o.read, o.memory) < mib {
 		return errors.New("--samples, --large, --read and --memory must be at least 1MiB")
@@ -289,7 +293,7 @@ func (o *loadBench) measureRead(ctx context.Context, c *loadCluster) error {
 	if err := c.streamIn(ctx, o.data, o.read); err != nil {
 		return err
 	}
-	// Warm up: the first read maps the servers' memory regions and caches the chunk locations.
+	// Warm up: the first read maps the servers' memory regions.
 	src, err := c.sdk.Get(ctx, largeKey)
 	if err != nil {
 		return err
@@ -310,10 +314,13 @@ func (o *loadBench) measureRead(ctx context.Context, c *loadCluster) error {
 	}
 	o.target(atLeast("read one resident value, shm", percentile(shares, 50), 0.5, "of copy + xxh3"))
 	info, err := c.sdk.Stat(ctx, largeKey)
-	if err == nil && info.Digest != xxh3.Hash128(dst).Bytes() {
-		err = errors.New("verify in-memory read: data does not match the stored digest")
+	if err != nil {
+		return err
 	}
-	return err
+	if info.Digest != xxh3.Hash128(dst).Bytes() {
+		return errors.New("verify in-memory read: data does not match the stored digest")
+	}
+	return o.measureSmallReads(ctx, c, dst)
 }
 
 func (o *loadBench) measureBudget(ctx context.Context, c *loadCluster) error {
