@@ -8,6 +8,7 @@ import pytest
 
 import kvd
 from cluster import eventually
+from kvd._connection import Connection, Op
 
 
 def test_put_get_delete(client, key):
@@ -159,6 +160,29 @@ def test_files(client, key, size):
         assert reader.read(100) == value[start : start + 100]
         reader.seek(size + 1)
         assert reader.read() == b""
+
+
+def test_random_reads_request_only_what_they_need(client, key, monkeypatch):
+    value = os.urandom(3 << 20)
+    client.put(key, value)
+    sizes, send = [], Connection.send
+
+    def record(self, op, fields=(), args=None, *rest, **options):
+        if op == Op.READ:
+            sizes.append(args["size"])
+        send(self, op, fields, args, *rest, **options)
+
+    monkeypatch.setattr(Connection, "send", record)
+    with client.open(key) as reader:
+        for offset, size in (2 << 20, 2048), (5, 100_000), (1 << 20, 300_000):
+            sizes.clear()
+            reader.seek(offset)
+            assert reader.read(size) == value[offset : offset + size]
+            assert size <= sum(sizes) <= 2 * size
+        sizes.clear()
+        reader.seek(0)
+        assert b"".join(reader) == value
+        assert len(sizes) < 25, "sequential reads grow"
 
 
 def test_unfinished_writes_change_nothing(client, key):

@@ -172,8 +172,9 @@ def test_files_never_mix_data_across_agents(client, key):
     reader, writer = client.open(key), client.open(key, "wb")
     kill(client.stats().agent_pid)
     client.put(key, b"new")
-    with pytest.raises(kvd.ChangedError):
-        reader.read()
+    for _ in range(2):
+        with pytest.raises(kvd.ChangedError):
+            reader.read()
     for call in lambda: writer.write(bytes(2 << 20)), writer.close:
         with pytest.raises(kvd.AgentError):
             call()
@@ -221,6 +222,44 @@ def job(tmp_path, script, *wrapper):
         stdout=subprocess.PIPE,
         start_new_session=True,
     )
+
+
+@pytest.mark.parametrize("read_size", [4 << 20, 64 << 10])
+def test_open_files_share_the_memory_of_the_agent(client, key, tmp_path, read_size):
+    client.put(key, os.urandom(24 << 20))
+    script = f"""
+def descriptors():
+    return len(os.listdir("/proc/self/fd"))
+
+with c.open({key!r}) as file:
+    want = file.read(4 << 20)
+before = descriptors()
+files = [c.open({key!r}) for _ in range(150)]
+for file in files:
+    assert b"".join(file.read({read_size}) for _ in range((4 << 20) // {read_size})) == want
+print(descriptors() - before)
+input()
+"""
+    with job(tmp_path, script) as process:
+        agent = int(process.stdout.readline())
+        assert int(process.stdout.readline()) == 0
+        assert len(os.listdir(f"/proc/{agent}/fd")) < 100
+        # RssShmem is left out: it counts the pages of the nodes that the agent has read.
+        status = Path(f"/proc/{agent}/status").read_text().splitlines()
+        kib = {line.split()[0]: int(line.split()[1]) for line in status if line.endswith("kB")}
+        assert kib["RssAnon:"] + kib["RssFile:"] <= 128 << 10
+
+
+def test_open_file_survives_an_interrupt(client, key, during_next_call):
+    client.put(key, b"old")
+    with client.open(key) as reader:
+        client.put(key, b"new")
+        during_next_call(lambda: signal.raise_signal(signal.SIGINT))
+        previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+        with pytest.raises(KeyboardInterrupt):
+            reader.read()
+        signal.signal(signal.SIGINT, previous)
+        assert reader.read() == b"old"
 
 
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])

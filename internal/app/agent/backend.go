@@ -61,6 +61,7 @@ type backend struct {
 	logs     logQueue
 	log      *slog.Logger // queues its records in the logs field
 	pinWarn  sync.Once
+	readers  readerTables
 
 	cancel context.CancelFunc // cancels the dial
 	ready  chan struct{}      // closed once client or err is set

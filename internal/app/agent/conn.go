@@ -34,8 +34,7 @@ type conn struct {
 	sessionLost bool
 
 	buffers [numSlots]buffer
-	reader  *client.Reader
-	readEnd int64 // offset at which the last read ended
+	readers *readerTable // set by the opHello request
 	writer  *client.Writer
 }
 
@@ -50,6 +49,7 @@ var handlers = [...]func(*conn) error{
 	opStat:      (*conn).stat,
 	opOpen:      (*conn).open,
 	opRead:      (*conn).read,
+	opClose:     (*conn).closeReader,
 	opCreate:    (*conn).create,
 	opWrite:     (*conn).write,
 	opCommit:    (*conn).commit,
@@ -108,6 +108,7 @@ func (c *conn) close() {
 		c.buffers[i].free()
 	}
 	if c.backend != nil {
+		c.backend.readers.release(c.readers)
 		c.backends.release(c.backend)
 	}
 }
@@ -117,6 +118,7 @@ func (c *conn) hello() (err error) {
 	var args struct {
 		Settings      settings
 		Name, Session string
+		Owner         string // identifies the Python client and its process
 	}
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
@@ -124,6 +126,7 @@ func (c *conn) hello() (err error) {
 	if c.backend, err = c.backends.acquire(c.ctx, args.Settings, args.Name); err != nil {
 		return err
 	}
+	c.readers = c.backend.readers.acquire(args.Owner)
 	c.sessionLost = args.Session != "" && args.Session != c.backend.id
 	c.resp.Result = c.backend.id
 	return nil

@@ -5,8 +5,9 @@
 //
 // Both sides ship in one wheel, so the protocol is not versioned. Its other half is
 // python/src/kvd/_connection.py. A connection carries one request at a time, starting with opHello.
-// Closing the connection cancels the request and aborts any open writer. Integers are in native
-// byte order.
+// Closing the connection cancels the request and aborts any open writer. A file that is open for
+// reading belongs to a Python client and stays open until that client's last connection closes.
+// Integers are in native byte order.
 //
 //	request:  op u8 | consistency u8 | slot u16 | n u32 | n field lengths, u32 each | n fields
 //	response: body length u32 | trailer length u32 | body | trailer

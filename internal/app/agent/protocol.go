@@ -26,6 +26,7 @@ const (
 	opStat
 	opOpen
 	opRead
+	opClose
 	opCreate
 	opWrite
 	opCommit

@@ -68,7 +68,7 @@ class Op:
     """Operation codes. They are plain integers because enum lookups would slow down a get."""
 
     HELLO, MAP, GET, GET_LISTED, PUT, DELETE, LIST, STAT = range(8)
-    OPEN, READ, CREATE, WRITE, COMMIT, STATS = range(8, 14)
+    OPEN, READ, CLOSE, CREATE, WRITE, COMMIT, STATS = range(8, 15)
 
 
 class Connection:
@@ -241,10 +241,11 @@ class Pool:
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self._settings = settings
+        self._id = os.urandom(16).hex()
         self._session = ""
         self._closed = False
         self._idle: list[Connection] = []
-        # The agent discards its counters, sessions and location cache with their last connection.
+        # The agent discards its counters, sessions and open readers with their last connection.
         # The anchor carries no calls, so an interrupt or an aborted file never closes it.
         self._anchor: Connection | None = None
         self.buffer_size = 1 << 20  # grows to fit the client's batches
@@ -309,6 +310,7 @@ class Pool:
     def _connect(self) -> Connection:
         name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
         hello = {"settings": self._settings, "session": self._session, "name": name}
+        hello["owner"] = f"{self._id}/{os.getpid()}"
         connection = Connection(self._settings["timeout"])
         try:
             _, trailer = connection.call(Op.HELLO, args=hello)

@@ -5,38 +5,51 @@ from __future__ import annotations
 import contextlib
 import errno
 import io
+import itertools
 import logging
 import operator
+import os
+import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from ._connection import Connection, Op, Pool
-from ._errors import AgentError, ChangedError, InvalidError, NotFoundError, from_failure
+from ._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
 from ._types import Info, decode_items, decode_key, encode_value
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 _READ_BLOCK = 8 << 20
+_MIN_READ = 4 << 10
 _WRITE_BLOCK = 1 << 20
 
+_handles = itertools.count(1)
 
-def describe(connection: Connection, op: int, key: bytes, level: int) -> Info:
+
+def describe(connection: Connection, op: int, key: bytes, level: int, handle: int = 0) -> Info:
     """Run a STAT or OPEN request."""
-    body, trailer = connection.call(op, [key], level=level)
+    body, trailer = connection.call(op, [key], handle, level)
     if "failures" in trailer:
         raise from_failure(trailer["failures"][0], key)
     return next(decode_items(body))
 
 
 class _RawReader(io.RawIOBase):
+    """A value that the agent keeps open under a handle. Each read borrows a connection."""
+
     mode = "rb"
-    _connection: Connection | None = None
+    needed = 0
+    """The offset up to which the caller needs data. The buffered reader asks for more."""
 
     def __init__(self, pool: Pool, key: bytes, level: int) -> None:
         self._pool, self._key, self._level = pool, key, level
         self._position = 0
-        self._connection, self.info = pool.begin(describe, Op.OPEN, key, level)
+        self._sequential = 0  # bytes read since the last seek
+        self._handle = next(_handles)
+        self._pid = 0  # of the process that has opened the handle
+        self.info = pool.run(describe, Op.OPEN, key, level, self._handle)
+        self._pid = os.getpid()
         self.name = self.info.key
 
     def readable(self) -> bool:
@@ -49,40 +62,56 @@ class _RawReader(io.RawIOBase):
         bases = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self.info.size}
         if whence not in bases or bases[whence] + operator.index(offset) < 0:
             raise OSError(errno.EINVAL, f"cannot seek to offset {offset} with whence={whence}")
-        self._position = bases[whence] + offset
+        position = bases[whence] + offset
+        if position != self._position:
+            self._sequential = 0
+            self.needed = 0
+        self._position = position
+        return position
+
+    def tell(self) -> int:
         return self._position
 
     def readinto(self, buffer: Buffer) -> int:
-        size = max(0, min(self.info.size - self._position, _READ_BLOCK))
+        # After a seek, return little more than the caller needs, so that random reads stay small.
+        wanted = max(self.needed - self._position, self._sequential, _MIN_READ)
+        size = max(0, min(self.info.size - self._position, wanted, _READ_BLOCK))
         target = memoryview(buffer).cast("B")[:size]
-        if not target:
-            return 0
-        if self._connection and self._connection.ready:
-            with contextlib.suppress(AgentError):
-                return self._read(self._connection, target)
-        self._connection, size = self._pool.begin(self._reopen_and_read, target)
-        return size
+        if target:
+            self._pool.run(self._read, target)
+        self._position += len(target)
+        self._sequential += len(target)
+        return len(target)
 
-    def _read(self, connection: Connection, target: memoryview) -> int:
+    def _read(self, connection: Connection, target: memoryview) -> None:
         size = len(target)
         slot, buffer = connection.buffer(size)
-        connection.call(Op.READ, args={"offset": self._position, "size": size}, slot=slot)
+        while True:
+            args = {"handle": self._handle, "offset": self._position, "size": size}
+            _, trailer = connection.call(Op.READ, args=args, slot=slot)
+            if trailer.get("result") != "reopen":
+                break
+            self._reopen(connection)
         target[:] = memoryview(buffer.memory)[:size]
-        self._position += size
-        return size
 
-    def _reopen_and_read(self, connection: Connection, target: memoryview) -> int:
-        """Reopen the value and read from it after a fork, an interrupt or an agent exit."""
+    def _reopen(self, connection: Connection) -> None:
+        """Open the value again after a fork or an agent exit."""
+        handle = next(_handles)  # the file's own handle must never name another version
         with contextlib.suppress(NotFoundError):
-            if describe(connection, Op.OPEN, self._key, self._level) == self.info:
-                return self._read(connection, target)
+            if describe(connection, Op.OPEN, self._key, self._level, handle) == self.info:
+                self._handle = handle
+                self._pid = os.getpid()
+                return
+            connection.call(Op.CLOSE, args=handle)
         raise ChangedError(f"key {self.name!r} changed during the read; open it again")
 
     def close(self) -> None:
-        connection, self._connection = self._connection, None
-        if connection:
-            self._pool.release(connection)
+        if self.closed:
+            return
         super().close()
+        if self._pid == os.getpid() and not sys.is_finalizing():
+            with contextlib.suppress(Error):  # the agent closes the value along with the client
+                self._pool.run(Connection.call, Op.CLOSE, (), self._handle)
 
 
 class Reader(io.BufferedReader):
@@ -96,14 +125,22 @@ class Reader(io.BufferedReader):
     size: int
 
     def __init__(self, pool: Pool, key: bytes, level: int) -> None:
-        raw = _RawReader(pool, key, level)
-        super().__init__(raw, buffer_size=256 << 10)
-        self.info, self.size = raw.info, raw.info.size
+        self._raw = _RawReader(pool, key, level)
+        super().__init__(self._raw, buffer_size=256 << 10)
+        self.info = self._raw.info
+        self.size = self.info.size
 
     def read(self, size: int | None = -1, /) -> bytes:
         # With an exact size, the base class allocates the result once and reads in large blocks.
-        remaining = max(0, self.size - self.tell())
-        return super().read(remaining if size is None or size < 0 else min(size, remaining))
+        position = self.tell()
+        remaining = max(0, self.size - position)
+        size = remaining if size is None or size < 0 else min(size, remaining)
+        self._raw.needed = position + size
+        return super().read(size)
+
+    def readinto(self, buffer: Buffer, /) -> int:
+        self._raw.needed = self.tell() + memoryview(buffer).nbytes
+        return super().readinto(buffer)
 
 
 class Writer(io.BufferedIOBase):
