@@ -91,8 +91,8 @@ func (r *Reader) awaitRoutes(ctx context.Context, parts []*part) {
 // readFromLeader makes one attempt at the parts. It returns those whose index table has turned out
 // to be outdated; another attempt will fetch the current one.
 //
-// Each shard's control record is read together with the buckets. If its layout epoch is still that
-// of the table, the node does not reuse any address found there within session.AddressTTL.
+// Each shard's control record is read together with the buckets. If its layout generation is still
+// that of the table, the node does not reuse any address found there within session.AddressTTL.
 func (r *Reader) readFromLeader(ctx context.Context, s *session.Session, parts []*part) (outdated []*part) {
 	if len(parts) == 0 {
 		return nil
