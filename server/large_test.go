@@ -103,7 +103,9 @@ func TestLargeValueReads(t *testing.T) {
 			c.requireValue(size)
 			info, err := c.sdk.Stat(ctx, c.key)
 			require.NoError(t, err)
-			require.Equal(t, client.Info{Size: int64(size), Version: version, Digest: layout.Digest(want)}, info)
+			require.Equal(t, client.Info{
+				Size: int64(size), Version: version, Digest: layout.Digest(want), ModTime: info.ModTime, ETag: info.ETag,
+			}, info)
 
 			v, err := c.sdk.GetInto(ctx, c.key, buf)
 			require.NoError(t, err)

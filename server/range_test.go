@@ -94,7 +94,7 @@ func TestSmallRangesOnDisk(t *testing.T) {
 		require.Zero(t, s.Chunks.Origin)
 		require.Greater(t, s.Chunks.Disk, uint64(reads/2))
 		// A chunk that happens to be read several times is loaded whole.
-		require.Less(t, disk.Stats().ReadBytes-before, uint64(reads*smallReadCost+4*layout.ChunkSize))
+		require.Less(t, disk.Stats().ReadBytes-before, uint64(reads*smallReadCost+2*layout.ChunkSize))
 	}, func(cfg *Config) { cfg.ArenaBytes = 8 << 20 })
 }
 

@@ -297,19 +297,18 @@ func TestRecordReadsIgnoresInvalidTags(t *testing.T) {
 	require.True(t, w.n.RecordReads(nil, 0))
 }
 
-func TestWouldAdmit(t *testing.T) {
+func TestShouldLoad(t *testing.T) {
 	const limit, size = 8 << 20, 64 << 10
 	r := newFixture(t, Config{Shards: 1, LimitBytes: limit})
 	hot := Item{Key: []byte("hot"), Value: zeros[:size], Version: 1}
 	s := r.shard("hot")
-	require.True(t, s.WouldAdmit(hot.Key, size), "memory is free")
+	require.True(t, s.ShouldLoad(hot.Key, size), "memory is free")
 
 	r.dataset("a", 2*limit, size, 0).epochs(1)
-	require.False(t, s.WouldAdmit(hot.Key, size), "memory is full")
-	for range maxCount {
-		s.WouldAdmit(hot.Key, size)
+	require.False(t, s.ShouldLoad(hot.Key, size), "memory is full")
+	for reads := 0; !s.ShouldLoad(hot.Key, size); reads++ {
+		require.Less(t, reads, 50, "declined reads count")
 	}
-	require.True(t, s.WouldAdmit(hot.Key, size), "declined reads count")
 	_, resident := s.Admit(hot)
 	require.True(t, resident)
 }

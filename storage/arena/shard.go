@@ -59,10 +59,13 @@ func (s *Shard) Put(it Item) (loc Location, resident bool) { return s.put(it, fa
 // the item only if that is likely to raise the hit ratio.
 func (s *Shard) Admit(it Item) (loc Location, resident bool) { return s.put(it, true) }
 
-// WouldAdmit reports whether Admit is likely to keep a value of the given size. It lets a caller
-// that needs only part of a value avoid loading the rest in vain. If the answer is no, the read
-// counts toward the key's later admission, as if Admit had declined the value.
-func (s *Shard) WouldAdmit(key []byte, size int) bool {
+// ShouldLoad reports whether a caller that needs one checksum block of a value that is not in memory
+// should load all of it and call Admit. If not, the read counts toward the key's later admission, as
+// if Admit had declined the value.
+//
+// If memory is full, a value of n blocks gets only one chance in n to replace another. On average,
+// loading whole values then at most doubles the bytes that small reads take from the disk.
+func (s *Shard) ShouldLoad(key []byte, size int) bool {
 	n := s.n
 	req := request{class: layout.ClassFor(layout.StoredSize(len(key), size)), key: uint32(s.hash(key).Hi >> 32), miss: true}
 	n.mu.Lock()
@@ -72,7 +75,8 @@ func (s *Shard) WouldAdmit(key []byte, size int) bool {
 		return true
 	}
 	victim, ok := n.victimLocked(p)
-	if !ok || n.admitsLocked(req, victim) {
+	blocks := max(1, size/layout.BlockSize)
+	if !ok || n.randomLocked(blocks) == 0 && n.admitsLocked(req, victim) {
 		return true
 	}
 	n.accessLocked()

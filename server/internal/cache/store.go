@@ -77,7 +77,7 @@ func (st *store) readCached(c *chunk) bool {
 	case len(c.data) == c.size:
 		st.promote(c)
 	case !st.disk.Contains(uint64(st.namespace), c.key[:]):
-	case st.memory.WouldAdmit(c.key[:], c.size):
+	case st.memory.ShouldLoad(c.key[:], c.size):
 		// Reading the rest of the chunk now makes later reads of it one-sided.
 		c.inFull(st.promote)
 	case st.disk.ReadAt(uint64(st.namespace), c.key[:], c.size, c.data, c.skip):
