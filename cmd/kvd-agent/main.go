@@ -8,7 +8,6 @@
 package main
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -23,6 +22,11 @@ import (
 )
 
 func main() {
+	// A scheduler preempts a job by signaling all of its processes, and the job then needs the agent
+	// to save a checkpoint. The agent exits by itself once its last client is gone. Go programs
+	// already ignore SIGUSR1, SIGUSR2 and SIGXCPU.
+	signal.Ignore(syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM)
+
 	err := errors.New("usage: kvd-agent start SOCKET")
 	if len(os.Args) == 3 {
 		switch os.Args[1] {
@@ -74,7 +78,7 @@ func start(socket string) error {
 	}
 	cmd := exec.Command(self, "serve", name)
 	cmd.Stderr, cmd.ExtraFiles = os.Stderr, []*os.File{file}
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // so that Ctrl-C stops Python but not the agent
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // so that it is not stopped or killed with the job's group
 	return cmd.Start()
 }
 
@@ -88,12 +92,10 @@ func serve(name string) error {
 	}
 	listener := l.(*net.UnixListener)
 	listener.SetUnlinkOnClose(true)
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	defer stop()
 	// A goroutine that blocks in a system call occupies one of the GOMAXPROCS slots until the
 	// runtime notices. Raise the number of slots, so that this does not stall other connections on
 	// a machine with few cores.
 	runtime.GOMAXPROCS(max(8, runtime.GOMAXPROCS(0)))
-	agent.Serve(ctx, listener)
+	agent.Serve(listener)
 	return nil
 }

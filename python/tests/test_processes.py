@@ -277,6 +277,31 @@ kvd.Client(endpoints="127.0.0.1:{silent.getsockname()[1]}", timeout=3600)
     assert not list(tmp_path.rglob("*.sock"))
 
 
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1"])
+def test_checkpoint_on_preemption(tmp_path, client, key, name):
+    script = f"""
+import signal, time
+file = c.open({key!r}, "wb")  # an open file cannot move to a new agent
+file.write(bytes(8 << 20))
+def save(*_):
+    time.sleep(0.5)
+    with file:
+        file.write(bytes(8 << 20))
+    sys.exit()
+signal.signal(signal.{name}, save)
+print("ready")
+time.sleep(60)
+"""
+    with job(tmp_path, script) as process:
+        agent = int(process.stdout.readline())
+        process.stdout.readline()
+        for pid in agent, process.pid:
+            os.kill(pid, signal.Signals[name])
+        assert process.wait() == 0
+    assert client.stat(key).size == 16 << 20
+    await_exit(agent)
+
+
 @pytest.mark.parametrize("victim", ["parent", "worker"])
 def test_killed_process_releases_its_memory(tmp_path, key, victim):
     script = f"""

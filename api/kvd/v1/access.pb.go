@@ -1153,8 +1153,9 @@ type ReportReadsRequest struct {
 	SessionId []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	// The keys that were found in the node's memory, as layout.KeyTag values. A client that reads
 	// faster than it can report omits some.
-	Hits          []uint64     `protobuf:"fixed64,2,rep,packed,name=hits,proto3" json:"hits,omitempty"`
-	Usage         *ClientUsage `protobuf:"bytes,3,opt,name=usage,proto3" json:"usage,omitempty"`
+	Hits          []uint64       `protobuf:"fixed64,2,rep,packed,name=hits,proto3" json:"hits,omitempty"`
+	Usage         *ClientUsage   `protobuf:"bytes,3,opt,name=usage,proto3" json:"usage,omitempty"` // Absent if the request reports only loaders.
+	Loaders       []*LoaderUsage `protobuf:"bytes,4,rep,name=loaders,proto3" json:"loaders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1210,6 +1211,107 @@ func (x *ReportReadsRequest) GetUsage() *ClientUsage {
 	return nil
 }
 
+func (x *ReportReadsRequest) GetLoaders() []*LoaderUsage {
+	if x != nil {
+		return x.Loaders
+	}
+	return nil
+}
+
+// LoaderUsage describes the data loader workers of one rank of a training job since the previous
+// report. A client sends it to only one node. Times are summed over the workers.
+type LoaderUsage struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Job           string                 `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
+	Rank          uint32                 `protobuf:"varint,2,opt,name=rank,proto3" json:"rank,omitempty"`
+	Samples       uint64                 `protobuf:"varint,3,opt,name=samples,proto3" json:"samples,omitempty"`
+	ElapsedNs     uint64                 `protobuf:"varint,4,opt,name=elapsed_ns,json=elapsedNs,proto3" json:"elapsed_ns,omitempty"`       // Includes the next two.
+	WaitNs        uint64                 `protobuf:"varint,5,opt,name=wait_ns,json=waitNs,proto3" json:"wait_ns,omitempty"`                // Waiting for kvd.
+	TransformNs   uint64                 `protobuf:"varint,6,opt,name=transform_ns,json=transformNs,proto3" json:"transform_ns,omitempty"` // Turning values into samples.
+	BlockedNs     uint64                 `protobuf:"varint,7,opt,name=blocked_ns,json=blockedNs,proto3" json:"blocked_ns,omitempty"`       // Age of the oldest read that is still unfinished; not a sum.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LoaderUsage) Reset() {
+	*x = LoaderUsage{}
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LoaderUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LoaderUsage) ProtoMessage() {}
+
+func (x *LoaderUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LoaderUsage.ProtoReflect.Descriptor instead.
+func (*LoaderUsage) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *LoaderUsage) GetJob() string {
+	if x != nil {
+		return x.Job
+	}
+	return ""
+}
+
+func (x *LoaderUsage) GetRank() uint32 {
+	if x != nil {
+		return x.Rank
+	}
+	return 0
+}
+
+func (x *LoaderUsage) GetSamples() uint64 {
+	if x != nil {
+		return x.Samples
+	}
+	return 0
+}
+
+func (x *LoaderUsage) GetElapsedNs() uint64 {
+	if x != nil {
+		return x.ElapsedNs
+	}
+	return 0
+}
+
+func (x *LoaderUsage) GetWaitNs() uint64 {
+	if x != nil {
+		return x.WaitNs
+	}
+	return 0
+}
+
+func (x *LoaderUsage) GetTransformNs() uint64 {
+	if x != nil {
+		return x.TransformNs
+	}
+	return 0
+}
+
+func (x *LoaderUsage) GetBlockedNs() uint64 {
+	if x != nil {
+		return x.BlockedNs
+	}
+	return 0
+}
+
 // ClientUsage describes a client's one-sided reads from one node since its previous report.
 type ClientUsage struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -1224,7 +1326,7 @@ type ClientUsage struct {
 
 func (x *ClientUsage) Reset() {
 	*x = ClientUsage{}
-	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1236,7 +1338,7 @@ func (x *ClientUsage) String() string {
 func (*ClientUsage) ProtoMessage() {}
 
 func (x *ClientUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1249,7 +1351,7 @@ func (x *ClientUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientUsage.ProtoReflect.Descriptor instead.
 func (*ClientUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ClientUsage) GetReads() uint64 {
@@ -1299,7 +1401,7 @@ type ReportReadsResponse struct {
 
 func (x *ReportReadsResponse) Reset() {
 	*x = ReportReadsResponse{}
-	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1311,7 +1413,7 @@ func (x *ReportReadsResponse) String() string {
 func (*ReportReadsResponse) ProtoMessage() {}
 
 func (x *ReportReadsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1324,7 +1426,7 @@ func (x *ReportReadsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReadsResponse.ProtoReflect.Descriptor instead.
 func (*ReportReadsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ReportReadsResponse) GetSpareMemory() bool {
@@ -1366,7 +1468,7 @@ type NamespaceInfo struct {
 
 func (x *NamespaceInfo) Reset() {
 	*x = NamespaceInfo{}
-	mi := &file_kvd_v1_access_proto_msgTypes[19]
+	mi := &file_kvd_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1378,7 +1480,7 @@ func (x *NamespaceInfo) String() string {
 func (*NamespaceInfo) ProtoMessage() {}
 
 func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[19]
+	mi := &file_kvd_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1391,7 +1493,7 @@ func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceInfo.ProtoReflect.Descriptor instead.
 func (*NamespaceInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *NamespaceInfo) GetId() uint32 {
@@ -1575,12 +1677,23 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x18\n" +
 	"\abuckets\x18\x05 \x01(\rR\abuckets\x12\x1a\n" +
-	"\boverflow\x18\x06 \x01(\rR\boverflow\"r\n" +
+	"\boverflow\x18\x06 \x01(\rR\boverflow\"\xa1\x01\n" +
 	"\x12ReportReadsRequest\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x12\n" +
 	"\x04hits\x18\x02 \x03(\x06R\x04hits\x12)\n" +
-	"\x05usage\x18\x03 \x01(\v2\x13.kvd.v1.ClientUsageR\x05usage\"\xa5\x01\n" +
+	"\x05usage\x18\x03 \x01(\v2\x13.kvd.v1.ClientUsageR\x05usage\x12-\n" +
+	"\aloaders\x18\x04 \x03(\v2\x13.kvd.v1.LoaderUsageR\aloaders\"\xc7\x01\n" +
+	"\vLoaderUsage\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\tR\x03job\x12\x12\n" +
+	"\x04rank\x18\x02 \x01(\rR\x04rank\x12\x18\n" +
+	"\asamples\x18\x03 \x01(\x04R\asamples\x12\x1d\n" +
+	"\n" +
+	"elapsed_ns\x18\x04 \x01(\x04R\telapsedNs\x12\x17\n" +
+	"\await_ns\x18\x05 \x01(\x04R\x06waitNs\x12!\n" +
+	"\ftransform_ns\x18\x06 \x01(\x04R\vtransformNs\x12\x1d\n" +
+	"\n" +
+	"blocked_ns\x18\a \x01(\x04R\tblockedNs\"\xa5\x01\n" +
 	"\vClientUsage\x12\x14\n" +
 	"\x05reads\x18\x01 \x01(\x04R\x05reads\x12\x1d\n" +
 	"\n" +
@@ -1626,7 +1739,7 @@ func file_kvd_v1_access_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_access_proto_rawDescData
 }
 
-var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_kvd_v1_access_proto_goTypes = []any{
 	(*OpenSessionRequest)(nil),  // 0: kvd.v1.OpenSessionRequest
 	(*SessionEvent)(nil),        // 1: kvd.v1.SessionEvent
@@ -1645,10 +1758,11 @@ var file_kvd_v1_access_proto_goTypes = []any{
 	(*LocalReplica)(nil),        // 14: kvd.v1.LocalReplica
 	(*IndexTable)(nil),          // 15: kvd.v1.IndexTable
 	(*ReportReadsRequest)(nil),  // 16: kvd.v1.ReportReadsRequest
-	(*ClientUsage)(nil),         // 17: kvd.v1.ClientUsage
-	(*ReportReadsResponse)(nil), // 18: kvd.v1.ReportReadsResponse
-	(*NamespaceInfo)(nil),       // 19: kvd.v1.NamespaceInfo
-	(Consistency)(0),            // 20: kvd.v1.Consistency
+	(*LoaderUsage)(nil),         // 17: kvd.v1.LoaderUsage
+	(*ClientUsage)(nil),         // 18: kvd.v1.ClientUsage
+	(*ReportReadsResponse)(nil), // 19: kvd.v1.ReportReadsResponse
+	(*NamespaceInfo)(nil),       // 20: kvd.v1.NamespaceInfo
+	(Consistency)(0),            // 21: kvd.v1.Consistency
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
 	2,  // 0: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
@@ -1662,23 +1776,24 @@ var file_kvd_v1_access_proto_depIdxs = []int32{
 	4,  // 8: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
 	14, // 9: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
 	15, // 10: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
-	17, // 11: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
-	20, // 12: kvd.v1.NamespaceInfo.default_consistency:type_name -> kvd.v1.Consistency
-	0,  // 13: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	6,  // 14: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	8,  // 15: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	11, // 16: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	16, // 17: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
-	1,  // 18: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	7,  // 19: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	9,  // 20: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	12, // 21: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	18, // 22: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
-	18, // [18:23] is the sub-list for method output_type
-	13, // [13:18] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	18, // 11: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
+	17, // 12: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
+	21, // 13: kvd.v1.NamespaceInfo.default_consistency:type_name -> kvd.v1.Consistency
+	0,  // 14: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	6,  // 15: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	8,  // 16: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	11, // 17: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	16, // 18: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	1,  // 19: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	7,  // 20: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	9,  // 21: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	12, // 22: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	19, // 23: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	19, // [19:24] is the sub-list for method output_type
+	14, // [14:19] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }
@@ -1698,7 +1813,7 @@ func file_kvd_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_access_proto_rawDesc), len(file_kvd_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   20,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

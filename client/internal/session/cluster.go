@@ -68,6 +68,8 @@ type Cluster struct {
 	info     atomic.Pointer[Namespace]        // set by the first session
 	inflight singleflight.Group               // deduplicates concurrent metadata requests
 
+	failedReports atomic.Uint32 // moves ReportLoaders on to the next node
+
 	pathFallbacks   [MaxTransports][pathReasonCount]atomic.Uint64
 	topologyUpdates atomic.Uint64
 

@@ -3,7 +3,6 @@
 package agent
 
 import (
-	"context"
 	"errors"
 	"net"
 	"sync"
@@ -18,8 +17,8 @@ const (
 	startTimeout = 10 * time.Second
 )
 
-// Serve handles connections until ctx is done or none has been open for a short time. It closes l.
-func Serve(ctx context.Context, l *net.UnixListener) {
+// Serve handles connections until none has been open for a short time. It closes l.
+func Serve(l *net.UnixListener) {
 	var (
 		backends backendSet
 		wg       sync.WaitGroup
@@ -28,7 +27,6 @@ func Serve(ctx context.Context, l *net.UnixListener) {
 	)
 	defer wg.Wait()
 	stop := func() { _ = l.Close() }
-	defer context.AfterFunc(ctx, stop)()
 	idle := time.AfterFunc(startTimeout, stop)
 	count := func(delta int) {
 		mu.Lock()
@@ -52,7 +50,7 @@ func Serve(ctx context.Context, l *net.UnixListener) {
 		wg.Go(func() {
 			defer count(-1)
 			if sock, err := newSocket(c); err == nil {
-				serveConn(ctx, sock, &backends)
+				serveConn(sock, &backends)
 			}
 		})
 	}

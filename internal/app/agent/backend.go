@@ -62,8 +62,10 @@ type backend struct {
 	log      *slog.Logger // queues its records in the logs field
 	pinWarn  sync.Once
 	readers  readerTables
+	meters   *meterSet
 
-	cancel context.CancelFunc // cancels the dial
+	cancel context.CancelFunc // cancels the dial and ends the reports
+	done   chan struct{}      // closed once the reports have ended
 	ready  chan struct{}      // closed once client or err is set
 	client *client.Client
 	err    error
@@ -109,12 +111,16 @@ func startBackend(s settings, name string) *backend {
 	ctx, cancel := context.WithCancel(context.Background())
 	b := &backend{
 		id: rand.Text(), settings: s, logs: make(logQueue, maxQueuedLogs),
-		cancel: cancel, ready: make(chan struct{}),
+		meters: newMeterSet(monotonic), cancel: cancel, ready: make(chan struct{}), done: make(chan struct{}),
 	}
 	b.log = slog.New(slog.NewJSONHandler(b.logs, nil))
 	go func() {
-		defer close(b.ready)
+		defer close(b.done)
 		b.client, b.err = s.dial(ctx, name, b.log)
+		close(b.ready)
+		if b.err == nil {
+			b.meters.runReports(ctx, b.client)
+		}
 	}()
 	return b
 }
@@ -128,7 +134,8 @@ func (set *backendSet) release(b *backend) {
 	set.backends = slices.DeleteFunc(set.backends, func(other *backend) bool { return other == b })
 	set.mu.Unlock()
 	b.cancel()
-	if <-b.ready; b.client != nil {
+	<-b.done
+	if b.client != nil {
 		_ = b.client.Close() // there is no caller left to report an error to
 	}
 }

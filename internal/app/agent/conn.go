@@ -36,6 +36,8 @@ type conn struct {
 	buffers [numSlots]buffer
 	readers *readerTable // set by the opHello request
 	writer  *client.Writer
+
+	closeMeter func() // set by the opMeter request
 }
 
 var handlers = [...]func(*conn) error{
@@ -54,10 +56,11 @@ var handlers = [...]func(*conn) error{
 	opWrite:     (*conn).write,
 	opCommit:    (*conn).commit,
 	opStats:     (*conn).stats,
+	opMeter:     (*conn).meter,
 }
 
-func serveConn(ctx context.Context, sock *socket, backends *backendSet) {
-	ctx, cancel := context.WithCancel(ctx)
+func serveConn(sock *socket, backends *backendSet) {
+	ctx, cancel := context.WithCancel(context.Background())
 	var watcher sync.WaitGroup
 	watcher.Go(func() {
 		for syncutil.Sleep(ctx, disconnectInterval) {
@@ -65,7 +68,6 @@ func serveConn(ctx context.Context, sock *socket, backends *backendSet) {
 				cancel()
 			}
 		}
-		sock.shutdown()
 	})
 	c := &conn{ctx: ctx, sock: sock, backends: backends}
 	for in := bufio.NewReaderSize(sock, 16<<10); c.req.read(in) == nil; {
@@ -88,9 +90,6 @@ func (c *conn) handle() error {
 	}
 	c.resp.reset()
 	c.resp.Error = newFailure(handlers[c.req.op](c))
-	if err := c.ctx.Err(); err != nil {
-		return err // if the agent is shutting down, the Python client retries on a new agent
-	}
 	if c.backend != nil {
 		c.resp.Logs = c.backend.logs.drain()
 	}
@@ -104,6 +103,9 @@ func (c *conn) handle() error {
 func (c *conn) close() {
 	c.sock.close()
 	c.closeFile()
+	if c.closeMeter != nil {
+		c.closeMeter()
+	}
 	for i := range c.buffers {
 		c.buffers[i].free()
 	}
@@ -164,7 +166,7 @@ func (c *conn) stats() error {
 	}
 	c.resp.Result = map[string]any{
 		"gets": gets, "fallbacks": s.Fallbacks, "retries": s.Retries, "writes": s.Writes,
-		"peers": peers, "agent_pid": os.Getpid(),
+		"peers": peers, "agent_pid": os.Getpid(), "loaders": loaderStats(c.backend.meters.totals()),
 		"chunks": map[string]uint64{
 			"memory": s.Chunks.OneSided + s.Chunks.Memory, "disk": s.Chunks.Disk, "origin": s.Chunks.Origin,
 		},

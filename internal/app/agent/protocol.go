@@ -31,6 +31,7 @@ const (
 	opWrite
 	opCommit
 	opStats
+	opMeter
 )
 
 const (

@@ -25,7 +25,18 @@ func newFinding(level health.Verdict, code, title string, details ...string) fin
 	return finding{level, code, title, details}
 }
 
-// A slow source of data, such as the origin or the disk tier, is reported as the bottleneck if it
+// busyShare is the share of its time from which a rank's loader counts as the limit of its job. It
+// is well below 1 because collating is not measured, and because a loader without workers delays
+// the job by all the time that it takes.
+const busyShare = 0.5
+
+// The ages, in seconds, from which a job's read and a node's origin request count as blocked.
+const (
+	blockedRead   = 3
+	blockedOrigin = 3
+)
+
+// A job's wait is attributed to a slow source of data, such as the origin or the disk tier, if that
 // serves more than this share of a namespace's read bytes. An origin is so much slower than memory
 // that even a small share dominates.
 const (
@@ -43,9 +54,7 @@ var displayOrder = []health.Verdict{health.Unavailable, health.Degraded, health.
 func diagnose(v *view) []finding {
 	all := diagnoseCluster(v.Health)
 	for _, ns := range v.Namespaces {
-		if ns.Clients > 0 || ns.readRate() > 0 || ns.OriginErrors > 0 {
-			all = append(all, diagnoseReads(ns))
-		}
+		all = append(all, diagnoseNamespace(ns)...)
 		if ns.Fallbacks > 0 {
 			all = append(all, diagnoseFallbacks(ns, v.Clients))
 		}
@@ -88,39 +97,96 @@ func diagnoseCluster(r health.Report) []finding {
 	return []finding{f}
 }
 
-// diagnoseReads describes a namespace's traffic by the slowest source that serves a significant
-// share of its reads.
-func diagnoseReads(ns *namespaceView) finding {
+// diagnoseNamespace says what limits the clients of a namespace. Only a job's own measurements and
+// blocked requests can show that it is waiting; the sources of its bytes merely explain why.
+func diagnoseNamespace(ns *namespaceView) []finding {
 	name := "Namespace " + ns.Name
-	total := ns.readRate()
-	rate := formatRate(total)
-	share := func(f flow) string { return fmt.Sprintf("%.0f%% of the bytes", 100*ns.Rates[f]/total) }
 	switch {
 	case ns.OriginErrors > 0:
-		return newFinding(health.Unavailable, "origin_failing", name+" is getting errors from origin "+ns.Origin,
-			"Objects that are not cached may be unreadable. Run kvctl get on one to see the origin's error.")
-	case ns.Rates[flowWritten] > total:
-		return newFinding(health.Healthy, "writing",
-			name+" is being written at "+formatRate(ns.Rates[flowWritten]))
-	case ns.WarmDone < ns.WarmTotal && total == 0:
-		return newFinding(health.Info, "warming", name+" is warming up")
-	case total == 0:
-		return newFinding(health.Info, "idle", name+" is idle",
-			english.Plural(ns.Clients, "client is", "clients are")+" connected, but no reads have completed recently.")
-	case ns.Rates[flowOrigin] > originShare*total:
-		return newFinding(health.Degraded, "origin_bound", name+" is waiting for its origin, at "+rate,
-			share(flowOrigin)+" come from origin "+ns.Origin+". This is normal in the first epoch, and warming "+
-				"the cache avoids it. If it persists, the dataset does not fit in the cache: add disk space or nodes.")
-	case ns.Rates[flowDisk] > slowShare*total:
-		return newFinding(health.Healthy, "disk_bound", name+" is being fed from disk at "+rate,
-			share(flowDisk)+" come from the disk tier. To read faster, raise --memory or add nodes.")
-	case ns.Rates[flowRPC] > slowShare*total:
-		return newFinding(health.Degraded, "rpc_bound", name+" is being fed over gRPC at "+rate,
-			share(flowRPC)+" pass through the nodes' CPUs. Either the clients have no one-sided transport or "+
-				"the values are not in memory; kvctl explain KEY shows which.")
+		return []finding{newFinding(health.Unavailable, "origin_failing", name+" is getting errors from origin "+ns.Origin,
+			"Objects that are not cached may be unreadable. Run kvctl get on one to see the origin's error.")}
+	case ns.originBlocked >= blockedOrigin:
+		return []finding{newFinding(health.Degraded, "origin_blocked", name+" is blocked on origin "+ns.Origin,
+			fmt.Sprintf("A request has had no answer for %.0f s. Check the origin and the nodes' route to it.", ns.originBlocked))}
+	case len(ns.jobs) > 0:
+		var all []finding
+		for _, job := range ns.jobs {
+			all = append(all, diagnoseJob(ns, job))
+		}
+		return all
+	case ns.Clients > 0 || ns.readRate() > 0:
+		return []finding{describeTraffic(ns)}
 	}
-	return newFinding(health.Healthy, "fed", name+" is being fed at "+rate,
-		share(flowOneSided)+" are one-sided reads from memory.")
+	return nil
+}
+
+func diagnoseJob(ns *namespaceView, job *jobView) finding {
+	slowest := job.ranks[0]
+	name := "Job " + slowest.Job
+	times := fmt.Sprintf("The loader of rank %d spends %.0f%% of its time waiting for kvd and %.0f%% in the transform.",
+		slowest.Rank, 100*slowest.Wait, 100*slowest.Transform)
+	source := describeSource(ns)
+	switch {
+	case slowest.Blocked >= blockedRead:
+		return newFinding(health.Degraded, "blocked", name+" is blocked on "+source.name,
+			fmt.Sprintf("Rank %d has been waiting for one batch of namespace %s for at least %.0f s.",
+				slowest.Rank, ns.Name, slowest.Blocked), source.advice)
+	case slowest.Wait+slowest.Transform < busyShare:
+		return newFinding(health.Healthy, "fed",
+			fmt.Sprintf("%s is being fed at %s samples/s", name, humanize.Comma(int64(math.Ceil(job.samples)))),
+			times, "If the job is slow, the time goes to the model or to collating batches.")
+	case slowest.Transform > slowest.Wait:
+		return newFinding(health.Degraded, "transform_bound", name+" is limited by its own transform",
+			times, "Add loader workers or CPUs, or make the transform cheaper. A faster cache would not help.")
+	}
+	return newFinding(health.Degraded, source.code, name+" is waiting for "+source.name, times, source.advice)
+}
+
+// describeTraffic describes a namespace whose clients do not report how long they wait.
+func describeTraffic(ns *namespaceView) finding {
+	name := "Namespace " + ns.Name
+	total := ns.readRate()
+	switch {
+	case ns.Rates[flowWritten] > total:
+		return newFinding(health.Healthy, "writing", name+" is being written at "+formatRate(ns.Rates[flowWritten]))
+	case total > 0:
+		return newFinding(health.Healthy, "reading", name+" is being read at "+formatRate(total), describeSource(ns).advice,
+			"Its clients do not report how long they wait. The datasets of kvd.torch do.")
+	case ns.WarmDone < ns.WarmTotal:
+		return newFinding(health.Info, "warming", name+" is warming up")
+	}
+	return newFinding(health.Info, "idle", name+" is idle",
+		english.Plural(ns.Clients, "client is", "clients are")+" connected, but no reads have completed recently.")
+}
+
+// A source is what a job that waits for its reads is waiting for.
+type source struct {
+	code, name, advice string
+}
+
+// describeSource returns the slowest source that serves a significant share of a namespace's reads.
+func describeSource(ns *namespaceView) source {
+	total := ns.readRate()
+	share := func(f flow) string { return fmt.Sprintf("%.0f%% of the bytes", 100*ns.Rates[f]/total) }
+	switch {
+	case total == 0 && ns.originBlocked > 0:
+		return source{"origin_bound", "origin " + ns.Origin, "No reads have completed recently. Check the origin."}
+	case total == 0:
+		return source{"kvd_bound", "kvd", "No reads have completed recently. Run kvctl doctor on the job's host."}
+	case ns.Rates[flowOrigin] > originShare*total:
+		return source{"origin_bound", "origin " + ns.Origin,
+			share(flowOrigin) + " come from origin " + ns.Origin + ". This is normal in the first epoch, and warming " +
+				"the cache avoids it. If it persists, the dataset does not fit in the cache: add disk space or nodes."}
+	case ns.Rates[flowDisk] > slowShare*total:
+		return source{"disk_bound", "the disk tier",
+			share(flowDisk) + " come from the disk tier. To read faster, raise --memory or add nodes."}
+	case ns.Rates[flowRPC] > slowShare*total:
+		return source{"rpc_bound", "reads over gRPC",
+			share(flowRPC) + " pass through the nodes' CPUs. Either the clients have no one-sided transport or " +
+				"the values are not in memory; kvctl explain KEY shows which."}
+	}
+	return source{"kvd_bound", "kvd",
+		share(flowOneSided) + " are one-sided reads from memory. To read faster, use more workers or larger batches."}
 }
 
 // formatRate rounds up, so that a namespace with any traffic is never shown at 0 B/s.

@@ -20,6 +20,7 @@ type view struct {
 	Namespaces []*namespaceView `json:"namespaces,omitempty"`
 	Nodes      []nodeView       `json:"nodes,omitempty"`
 	Clients    []*clientView    `json:"clients,omitempty"`
+	Ranks      []*rankView      `json:"ranks,omitempty"`
 }
 
 // A flow is a kind of traffic.
@@ -85,12 +86,16 @@ type namespaceView struct {
 	WarmTotal    float64            `json:"warmTotal"`
 	Clients      int                `json:"clients"`
 	Fallbacks    int                `json:"fallbacks"` // clients using a fallback transport
+
+	originBlocked float64 // age of the oldest unanswered origin request, in seconds
+	jobs          []*jobView
 }
 
 func newNamespaceView(info *kvdv1.NamespaceInfo, nodes []*kvdv1.ActivityResponse) *namespaceView {
 	ns := &namespaceView{
 		Name: info.GetName(), Origin: info.GetOrigin(), History: map[flow][]float32{}, Rates: map[flow]float64{},
 		MemoryQuota: info.GetMemoryQuotaBytes() * uint64(len(nodes)), StorageQuota: info.GetStorageQuotaBytes(),
+		jobs: newJobViews(info.GetName(), nodes),
 	}
 	for _, node := range nodes {
 		clients, fallbacks := 0, 0
@@ -130,6 +135,8 @@ func (ns *namespaceView) add(s *kvdv1.Series) {
 	switch s.GetName() {
 	case "kvd_origin_errors_total":
 		ns.OriginErrors += current(s)
+	case "kvd_origin_blocked_seconds":
+		ns.originBlocked = max(ns.originBlocked, current(s))
 	case "kvd_namespace_memory_bytes":
 		ns.Memory += current(s)
 	case "kvd_namespace_stored_bytes", "kvd_namespace_disk_tier_bytes":
@@ -256,6 +263,11 @@ func newView(s *snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *vie
 	slices.SortFunc(v.Namespaces, func(a, b *namespaceView) int {
 		return cmp.Or(cmp.Compare(b.Clients, a.Clients), cmp.Compare(a.Name, b.Name))
 	})
+	for _, ns := range v.Namespaces {
+		for _, job := range ns.jobs {
+			v.Ranks = append(v.Ranks, job.ranks[:min(len(job.ranks), maxRanksPerJob)]...)
+		}
+	}
 	// Sort clients that fell back to a slower transport first.
 	slices.SortStableFunc(v.Clients, func(a, b *clientView) int {
 		return cmp.Or(cmp.Compare(b.Fallback, a.Fallback), cmp.Compare(a.Name, b.Name))

@@ -55,19 +55,50 @@ func TestViewHidesWhatTokenCannotAccess(t *testing.T) {
 	require.NotContains(t, string(body), "secret")
 }
 
+func TestViewJudgesJobBySlowestRank(t *testing.T) {
+	node := func(namespace, rank string, phases map[string]float32) *kvdv1.ActivityResponse {
+		activity := &kvdv1.ActivityResponse{}
+		for phase, rate := range phases {
+			activity.Series = append(activity.Series, &kvdv1.Series{
+				Name: "kvd_loader_seconds_total", Values: slices.Repeat([]float32{rate}, rateSamples),
+				Labels: map[string]string{"namespace": namespace, "training_job": "resnet", "rank": rank, "phase": phase},
+			})
+		}
+		return activity
+	}
+	s := twoNodes()
+	s.health = health.Report{Verdict: health.Healthy}
+	s.activity = []*kvdv1.ActivityResponse{
+		node("train", "0", map[string]float32{"transform": 1, "other": 3}),
+		node("train", "1", map[string]float32{"transform": 3, "wait": 1}),
+		node("secret", "2", map[string]float32{"wait": 4}),
+	}
+	v := newView(s, false, []*kvdv1.NamespaceInfo{{Name: "train"}})
+	require.Len(t, v.Ranks, 2)
+	require.Equal(t, &rankView{Job: "resnet", Rank: 1, Namespace: "train", Wait: 0.25, Transform: 0.75}, v.Ranks[0])
+	require.Equal(t, "transform_bound", v.Findings[0].Code)
+}
+
 func TestDiagnose(t *testing.T) {
 	type rates = map[flow]float64
+	job := func(r rankView) []*jobView { return []*jobView{{ranks: []*rankView{&r}}} }
+	waiting := job(rankView{Wait: 0.7, Transform: 0.2})
 	for want, ns := range map[string]namespaceView{
-		"no_clients":     {},
-		"idle":           {Clients: 1},
-		"warming":        {Clients: 1, WarmDone: 1, WarmTotal: 2},
-		"writing":        {Clients: 1, Rates: rates{flowWritten: 1}},
-		"fed":            {Rates: rates{flowOneSided: 90, flowDisk: 9, flowOrigin: 1}},
-		"origin_bound":   {Rates: rates{flowOneSided: 90, flowOrigin: 10}},
-		"disk_bound":     {Rates: rates{flowOneSided: 25, flowDisk: 75}},
-		"rpc_bound":      {Rates: rates{flowRPC: 1}},
-		"origin_failing": {OriginErrors: 1, Clients: 1, Fallbacks: 1},
-		"fallback":       {Rates: rates{flowOneSided: 1}, Clients: 2, Fallbacks: 1},
+		"no_clients":      {},
+		"idle":            {Clients: 1},
+		"warming":         {Clients: 1, WarmDone: 1, WarmTotal: 2},
+		"writing":         {Clients: 1, Rates: rates{flowWritten: 1}},
+		"reading":         {Rates: rates{flowOrigin: 1}},
+		"fed":             {Rates: rates{flowOrigin: 1}, jobs: job(rankView{Wait: 0.2, Transform: 0.1})},
+		"transform_bound": {Rates: rates{flowOrigin: 1}, jobs: job(rankView{Wait: 0.01, Transform: 0.98})},
+		"origin_bound":    {Rates: rates{flowOneSided: 90, flowOrigin: 10}, jobs: waiting},
+		"disk_bound":      {Rates: rates{flowOneSided: 25, flowDisk: 75}, jobs: waiting},
+		"rpc_bound":       {Rates: rates{flowRPC: 1}, jobs: waiting},
+		"kvd_bound":       {Rates: rates{flowOneSided: 90, flowDisk: 9, flowOrigin: 1}, jobs: waiting},
+		"blocked":         {jobs: job(rankView{Wait: 0.1, Blocked: 4})},
+		"origin_blocked":  {Clients: 1, originBlocked: 4},
+		"origin_failing":  {OriginErrors: 1, Clients: 1, Fallbacks: 1},
+		"fallback":        {Rates: rates{flowOneSided: 1}, Clients: 2, Fallbacks: 1},
 	} {
 		v := &view{Health: health.Report{Verdict: health.Healthy}, Namespaces: []*namespaceView{&ns}}
 		require.Equal(t, want, diagnose(v)[0].Code)
@@ -78,6 +109,6 @@ func TestDiagnose(t *testing.T) {
 
 func TestDiagnoseRoundsRatesUp(t *testing.T) {
 	for _, f := range []flow{flowOneSided, flowWritten} {
-		require.Contains(t, diagnoseReads(&namespaceView{Rates: map[flow]float64{f: 0.4}}).Title, "at 1 B/s")
+		require.Contains(t, describeTraffic(&namespaceView{Rates: map[flow]float64{f: 0.4}}).Title, "at 1 B/s")
 	}
 }

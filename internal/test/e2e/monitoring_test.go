@@ -38,7 +38,10 @@ func TestMonitoringAlerts(t *testing.T) {
 // its unit test and yet never fire.
 func TestMonitoringMetricNames(t *testing.T) {
 	reference := readFile(t, moduleRoot+"/docs/reference/metrics.md")
-	for _, file := range []string{monitoringDir + "alerts.yml", monitoringDir + "dashboard.json", moduleRoot + "/internal/app/web/view.go"} {
+	for _, file := range []string{
+		monitoringDir + "alerts.yml", monitoringDir + "dashboard.json",
+		moduleRoot + "/internal/app/web/view.go", moduleRoot + "/internal/app/web/ranks.go",
+	} {
 		for _, name := range regexp.MustCompile(`\bkvd_\w+`).FindAllString(readFile(t, file), -1) {
 			known := strings.Contains(reference, "`"+strings.TrimSuffix(name, "_bucket")+"`")
 			assert.True(t, known, "%s uses the unknown metric %s", file, name)

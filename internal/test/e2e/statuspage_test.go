@@ -57,7 +57,7 @@ func TestStatusPage(t *testing.T) {
 	b.await("[data-code=no_clients]", "")
 
 	readDataset(t, c, "trainer", "shm", 2*time.Millisecond)
-	b.await("[data-code=fed]", "train")
+	b.await("[data-code=reading]", "train")
 	b.await("#health .healthy", "")
 	b.await("#clients .healthy", "shm")
 	require.EqualValues(t, 3, b.eval(`document.querySelectorAll("#nodes tbody tr").length`))

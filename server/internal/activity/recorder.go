@@ -20,6 +20,9 @@ const (
 	// Interval is the time between samples.
 	Interval   = 2 * time.Second
 	maxSamples = int(10 * time.Minute / Interval)
+	// maxRankSamples replaces maxSamples for the series of a training job's ranks. There can be
+	// thousands of them, and the status page shows only their current rates.
+	maxRankSamples = int(10 * time.Second / Interval)
 )
 
 // nodeMetrics names the node-wide metrics that are recorded. All counters and gauges that have a
@@ -72,6 +75,9 @@ func (r *Recorder) record(families []*dto.MetricFamily, elapsed time.Duration) {
 				previous := r.series[key]
 				value = max(total-previous.total, 0) / elapsed.Seconds()
 				older = previous.GetValues()
+			}
+			if s.Labels["rank"] != "" {
+				older = older[:min(len(older), maxRankSamples-1)]
 			}
 			s.Values = prepend(float32(value), older)
 			next[key] = history{s, total}

@@ -52,7 +52,7 @@ func (st *store) browse(ctx context.Context, req *kvdv1.ListRequest, page *kvdv1
 	delimiter := string(req.GetDelimiter())
 	skipped := 0
 	limit := min(cmp.Or(int(req.GetLimit()), layout.MaxCacheBatch), layout.MaxCacheBatch)
-	for o, err := range st.source.List(ctx, prefix, string(page.LastKey)) {
+	for o, err := range st.listOrigin(ctx, prefix, string(page.LastKey)) {
 		if err != nil {
 			return false, st.noteFailure(ctx, err)
 		}

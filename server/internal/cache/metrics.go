@@ -20,6 +20,7 @@ type metrics struct {
 	reads, readBytes, originBytes, originErrors *prometheus.CounterVec
 	originLatency                               prometheus.Histogram
 	warm                                        *prometheus.GaugeVec
+	pending                                     *pendingRequests
 }
 
 func newMetrics(r prometheus.Registerer) *metrics {
@@ -27,7 +28,10 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
 		return f.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, append([]string{"namespace"}, labels...))
 	}
+	pending := &pendingRequests{}
+	r.MustRegister(pending)
 	return &metrics{
+		pending: pending,
 		reads: counter("kvd_cache_reads_total",
 			"Chunks sent to clients, by tier: memory, disk or origin. One-sided reads are not included.", "tier"),
 		readBytes:    counter("kvd_cache_read_bytes_total", "Total size of the chunks counted by kvd_cache_reads_total.", "tier"),
@@ -65,6 +69,8 @@ func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {
 
 // namespaceMetrics holds the series of one namespace.
 type namespaceMetrics struct {
+	name                      string
+	pending                   *pendingRequests
 	reads, readBytes          [len(tierLabels)]prometheus.Counter
 	originBytes, originErrors prometheus.Counter
 	originLatency             prometheus.Histogram
@@ -76,6 +82,7 @@ type namespaceMetrics struct {
 
 func (m *metrics) forNamespace(name string) *namespaceMetrics {
 	n := &namespaceMetrics{
+		name: name, pending: m.pending,
 		originBytes: m.originBytes.WithLabelValues(name), originErrors: m.originErrors.WithLabelValues(name),
 		originLatency: m.originLatency,
 		warmDone:      m.warm.WithLabelValues(name, "done"), warmTotal: m.warm.WithLabelValues(name, "total"),

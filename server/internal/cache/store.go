@@ -3,6 +3,7 @@ package cache
 import (
 	"context"
 	"errors"
+	"iter"
 	"log/slog"
 	"sync"
 	"time"
@@ -122,7 +123,10 @@ func (st *store) readOrigin(ctx context.Context, c *chunk) error {
 	}
 	defer st.source.slots.Release(1)
 	start := time.Now()
-	if err := st.source.ReadAt(ctx, c.object, c.data, c.offset); err != nil {
+	done := st.counts.pending.begin(st.counts.name)
+	err := st.source.ReadAt(ctx, c.object, c.data, c.offset)
+	done()
+	if err != nil {
 		return st.noteFailure(ctx, err)
 	}
 	st.counts.originLatency.Observe(time.Since(start).Seconds())
@@ -139,8 +143,15 @@ func (st *store) stat(ctx context.Context, key []byte) (origin.Object, error) {
 		return origin.Object{}, err
 	}
 	defer st.source.slots.Release(1)
+	done := st.counts.pending.begin(st.counts.name)
 	o, err := st.source.Stat(ctx, string(key))
+	done()
 	return o, st.noteFailure(ctx, err)
+}
+
+// listOrigin lists the objects that start with prefix and follow the key after.
+func (st *store) listOrigin(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return st.counts.pending.watch(st.counts.name, st.source.List(ctx, prefix, after))
 }
 
 // noteFailure counts and logs err if the origin caused it. It always returns err.

@@ -146,7 +146,7 @@ func (j *syncJob) list(ctx context.Context, first kvdv1.SyncShardRequest_Step) e
 	commits, ctx := errgroup.WithContext(ctx)
 	commits.SetLimit(1)
 	b, highest := j.newBatch(nil), ""
-	for o, err := range j.st.source.List(ctx, string(j.req.GetPrefix()), "") {
+	for o, err := range j.st.listOrigin(ctx, string(j.req.GetPrefix()), "") {
 		// Skipping an unreadable entry would make a job train on part of its dataset without notice.
 		if err = cmp.Or(err, o.Err); err != nil {
 			err = j.st.noteFailure(ctx, err)

@@ -60,6 +60,7 @@ type Manager struct {
 	cfg      Config
 	sessions *sessionTable
 	usage    usageMetrics
+	loaders  loaderTable
 }
 
 // NewManager returns a Manager without sessions.
@@ -303,7 +304,10 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	if len(req.GetHits()) > maxHitsPerRequest {
 		return nil, rpcerr.Invalid("report of recently read keys names %d keys; the limit is %d", len(req.GetHits()), maxHitsPerRequest)
 	}
-	m.recordUsage(s, req.GetUsage())
+	if req.GetUsage() != nil {
+		m.recordUsage(s, req.GetUsage())
+	}
+	m.loaders.record(s.namespace.GetName(), req.GetLoaders())
 	resp := &kvdv1.ReportReadsResponse{SpareMemory: true, IntervalMs: uint32(m.reportInterval().Milliseconds())}
 	if s.canRead && m.cfg.OnReads != nil {
 		resp.SpareMemory = m.cfg.OnReads(s.namespace.GetId(), req.GetHits(), req.GetUsage().GetReadBytes())

@@ -60,6 +60,7 @@ func (m *Manager) Describe(ch chan<- *prometheus.Desc) {
 	m.cfg.Exporter.metrics.failures.Describe(ch)
 	m.usage.reads.Describe(ch)
 	m.usage.bytes.Describe(ch)
+	m.loaders.Describe(ch)
 	for _, d := range []*prometheus.Desc{
 		sessionsDesc, connectionsDesc, readsDesc, queriesDesc, sentBytesDesc,
 		regionsDesc, evictionsDesc, queuePairsDesc, clientsDesc,
@@ -82,6 +83,7 @@ func (m *Manager) Collect(ch chan<- prometheus.Metric) {
 	}
 	gauge(sessionsDesc, m.Count())
 	m.collectUsage(ch)
+	m.loaders.Collect(ch)
 	e := m.cfg.Exporter
 	e.metrics.latency.Collect(ch)
 	e.metrics.failures.Collect(ch)

@@ -64,6 +64,15 @@ const NAMESPACE_COLUMNS = [
   ["Stored", "", (ns) => usage(ns.stored, ns.storageQuota)],
   ["Warm-up", "", (ns) => ns.warmTotal && usage(ns.warmDone, ns.warmTotal)],
 ];
+const RANK_COLUMNS = [
+  ["Job", "wrap", (r) => element("strong", "", r.job)],
+  ["Rank", "number", (r) => String(r.rank)],
+  ["Namespace", "", (r) => r.namespace],
+  ["Samples", "number", (r) => r.samples && `${count(r.samples)}/s`],
+  ["Waiting for kvd", "", (r) => [bar(1, [r.wait, "#f0a63a"]), percent(r.wait, 1)]],
+  ["In the transform", "", (r) => [bar(1, [r.transform, METER_COLOR]), percent(r.transform, 1)]],
+  ["Blocked for", "number", (r) => r.blocked >= 1 && `${count(r.blocked)} s`],
+];
 const NODE_COLUMNS = [
   ["Node", "", (n) => [element("strong", "", n.id), muted(` ${n.address}`)]],
   ["State", "", (n) => badge(n.level, n.state)],
@@ -125,7 +134,7 @@ function selectNamespaces(namespaces) {
 
 let charts;
 
-function render({ unixMs, intervalMs, health, findings, namespaces = [], nodes = [], clients = [] }) {
+function render({ unixMs, intervalMs, health, findings, namespaces = [], nodes = [], clients = [], ranks = [] }) {
   $("main").hidden = false;
   document.title = `kvd: ${health.verdict}`;
   $("#health").replaceChildren(
@@ -140,6 +149,7 @@ function render({ unixMs, intervalMs, health, findings, namespaces = [], nodes =
   charts ??= [stackedChart($("#reads"), READ_FLOWS), stackedChart($("#incoming"), INCOMING_FLOWS)];
   for (const update of charts) update(selected, unixMs, intervalMs || REFRESH_MS);
 
+  renderTable($("#ranks"), RANK_COLUMNS, ranks.filter((r) => selected.some((ns) => ns.name === r.namespace)));
   renderTable($("#namespaces"), NAMESPACE_COLUMNS, namespaces);
   renderTable($("#nodes"), NODE_COLUMNS, nodes);
   const shown = clients.filter((c) => selected.some((ns) => ns.name === c.namespace));

@@ -1,0 +1,40 @@
+package client
+
+import (
+	"context"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// LoaderUsage describes how the data loader workers of one rank of a training job spent an interval.
+// Durations are summed over the workers, except for Blocked.
+type LoaderUsage struct {
+	Job     string // a name that all ranks share; nodes keep its first 64 bytes
+	Rank    uint32
+	Samples uint64 // samples loaded
+
+	Elapsed   time.Duration // includes Wait and Transform
+	Wait      time.Duration // waiting for kvd
+	Transform time.Duration // turning values into samples
+
+	// Blocked is the age of the oldest read that is unfinished at the end of the interval.
+	Blocked time.Duration
+}
+
+// ReportLoaders adds to the cluster's metrics, from which the status page determines what limits a
+// training job. Call it every two seconds with the usage since the previous call. The report goes to
+// one node and is not retried; after an error, the next one goes to another node.
+func (c *Client) ReportLoaders(ctx context.Context, loaders []LoaderUsage) error {
+	reports := make([]*kvdv1.LoaderUsage, len(loaders))
+	for i, l := range loaders {
+		reports[i] = &kvdv1.LoaderUsage{
+			Job: l.Job, Rank: l.Rank, Samples: l.Samples,
+			ElapsedNs:   uint64(max(0, l.Elapsed)),
+			WaitNs:      uint64(max(0, l.Wait)),
+			TransformNs: uint64(max(0, l.Transform)),
+			BlockedNs:   uint64(max(0, l.Blocked)),
+		}
+	}
+	return c.cluster.ReportLoaders(ctx, reports)
+}
