@@ -133,10 +133,10 @@ demo-train: python-env-demo ## train a PyTorch model through a cache namespace, 
 	$(VENV)/python -u python/tools/demo.py
 
 python-smoke: python-env-core ## lint and test the Python package, except what needs PyTorch
-	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude torch.py
+	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_sampler|_readahead'
 	cd python && $(VENV)/pytest --ignore tests/ml $(PYTEST_FLAGS)
 
-test-python: python-smoke python-env-test ## also test it with PyTorch, pyarrow, datasets and WebDataset
+test-python: python-smoke python-env-test ## also test it with PyTorch, the training frameworks and libraries that use fsspec
 	cd python && $(VENV)/mypy && $(VENV)/pytest tests/ml $(PYTEST_FLAGS)
 
 bench-python: python-env-bench ## compare reads from Python with Valkey, files, LMDB, S3 and Mooncake

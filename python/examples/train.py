@@ -9,6 +9,7 @@ import time
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.utils.data import DataLoader
 
 import kvd
 import kvd.torch
@@ -48,25 +49,28 @@ class Trainer:
 
 
 def main():
-    dataset = kvd.torch.IterableDataset(kvd.Client("fashion"), "train/", decode)
-    loader = kvd.torch.DataLoader(
-        dataset, BATCH_SIZE, num_workers=2, multiprocessing_context="fork"
+    dataset = kvd.torch.Dataset(kvd.Client("fashion"), "train/", decode)
+    sampler = kvd.torch.Sampler(dataset)
+    loader = DataLoader(
+        dataset, BATCH_SIZE, sampler=sampler, num_workers=2, multiprocessing_context="fork"
     )
     trainer, checkpoints = Trainer(), kvd.Client()
-    parts = {"model": trainer.model, "optimizer": trainer.optimizer, "loader": loader}
+    parts = {"model": trainer.model, "optimizer": trainer.optimizer}
 
     with contextlib.suppress(kvd.NotFoundError), checkpoints.open("fashion.pt") as file:
-        trainer.step, state = torch.load(file)
+        trainer.step, position, state = torch.load(file)
+        sampler.resume(position)
         for name, part in parts.items():
             part.load_state_dict(state[name])
 
-    for epoch in range(dataset.epoch, EPOCHS):
-        dataset.set_epoch(epoch)
-        for step in trainer.run_epoch(loader):
+    for epoch in range(sampler.epoch, EPOCHS):
+        sampler.set_epoch(epoch)
+        for batches, step in enumerate(trainer.run_epoch(loader), start=1):
             if step % CHECKPOINT_STEPS == 0 and dist.get_rank() == 0:
+                position = sampler.state_after(batches * BATCH_SIZE)
                 state = {name: part.state_dict() for name, part in parts.items()}
                 with checkpoints.open("fashion.pt", "wb") as file:  # replaced atomically
-                    torch.save((step, state), file)
+                    torch.save((step, position, state), file)
 
 
 if __name__ == "__main__":

@@ -51,6 +51,8 @@ class Cluster:
         if hint is None:
             raise RuntimeError("kvd dev failed to start")
         self.endpoints = hint.strip().partition("=")[2]
+        hint = next(line for line in process.stdout if line.startswith("Status page:"))
+        self.status_page = hint.split()[-1].rstrip("/")
         children = Path(f"/proc/{process.pid}/task").glob("*/children")
         self.pids = sorted(int(pid) for file in children for pid in file.read_text().split())
 

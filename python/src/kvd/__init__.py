@@ -23,12 +23,13 @@ from ._errors import (
     OriginError,
     OriginUnavailableError,
     OutcomeUnknownError,
+    TransformError,
     UnavailableError,
     UnknownNamespaceError,
     WrongClusterError,
 )
 from ._files import Reader, Writer
-from ._types import Consistency, Info, Key, Peer, Stats, Transport
+from ._types import Consistency, Info, Key, LoaderStats, Peer, Stats, Transport
 
 __all__ = [
     "AgentError",
@@ -44,6 +45,7 @@ __all__ = [
     "Info",
     "InvalidError",
     "Key",
+    "LoaderStats",
     "NotFoundError",
     "OriginDeniedError",
     "OriginError",
@@ -52,6 +54,7 @@ __all__ = [
     "Peer",
     "Reader",
     "Stats",
+    "TransformError",
     "Transport",
     "UnavailableError",
     "UnknownNamespaceError",

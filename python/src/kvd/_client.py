@@ -19,6 +19,7 @@ from ._types import (
     Duration,
     Info,
     Key,
+    LoaderStats,
     Peer,
     Stats,
     Transport,
@@ -388,10 +389,12 @@ class Client:
         return Reader(self._pool, encode_key(key), self._level(consistency))
 
     def stats(self) -> Stats:
-        """Return read and write counters, and the transport in use for each node."""
+        """Return counters, the transport in use for each node, and the times of data loaders."""
         _, trailer = self._pool.run(Connection.call, Op.STATS)
         fields = trailer["result"]
-        return Stats(peers=[Peer(**peer) for peer in fields.pop("peers")], **fields)
+        peers = [Peer(**peer) for peer in fields.pop("peers")]
+        loaders = [LoaderStats(**loader) for loader in fields.pop("loaders")]
+        return Stats(peers=peers, loaders=loaders, **fields)
 
     def _level(self, consistency: Consistency | None) -> int:
         return self._default_level if consistency is None else encode_consistency(consistency)

@@ -10,6 +10,7 @@ import select
 import socket
 import struct
 import sys
+import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -68,7 +69,7 @@ class Op:
     """Operation codes. They are plain integers because enum lookups would slow down a get."""
 
     HELLO, MAP, GET, GET_LISTED, PUT, DELETE, LIST, STAT = range(8)
-    OPEN, READ, CLOSE, CREATE, WRITE, COMMIT, STATS = range(8, 15)
+    OPEN, READ, CLOSE, CREATE, WRITE, COMMIT, STATS, METER = range(8, 16)
 
 
 class Connection:
@@ -249,9 +250,18 @@ class Pool:
         # The anchor carries no calls, so an interrupt or an aborted file never closes it.
         self._anchor: Connection | None = None
         self.buffer_size = 1 << 20  # grows to fit the client's batches
+        self.local = threading.local()  # what each thread keeps until the client is closed
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_idle": [], "_anchor": None}
+        return {**vars(self), "_idle": [], "_anchor": None, "local": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, local=threading.local())
+
+    def is_current(self, connection: Connection) -> bool:
+        """Report whether `connection` belongs to this process and to the agent now in use."""
+        anchor = self._anchor
+        return connection.ready and anchor is not None and anchor.backend == connection.backend
 
     def run(self, call: Callable[..., T], *args: Any) -> T:
         """Return `call(connection, *args)`, retrying with a new agent if the agent exits."""
@@ -284,6 +294,7 @@ class Pool:
 
     def close(self) -> None:
         self._closed = True
+        self.local = threading.local()
         if self._anchor:
             self._anchor.close()
         while connection := self._pop():

@@ -80,6 +80,10 @@ class OriginUnavailableError(OriginError, UnavailableError):
     """The origin is unreachable, throttling or failing."""
 
 
+class TransformError(Error):
+    """A dataset's transform raised an exception, which is the `__cause__` of this one."""
+
+
 def from_failure(failure: dict[str, Any], key: bytes | None = None) -> Error:
     """Return the exception for a failure that the agent reported."""
     message = failure["message"].replace("Config.Token", "token=")  # the Go SDK's name for it

@@ -63,6 +63,21 @@ class Peer:
 
 
 @dataclass(frozen=True)
+class LoaderStats:
+    """How the `kvd.torch` datasets of one rank have spent their time, summed over its workers."""
+
+    job: str
+    """The value of KVD_JOB, or else the name of the script and its Slurm job ID."""
+    rank: int
+    samples: int
+    wait_seconds: float
+    """Time spent waiting for kvd."""
+    transform_seconds: float
+    elapsed_seconds: float
+    """The workers' whole time. A worker that has been idle for ten seconds stops counting."""
+
+
+@dataclass(frozen=True)
 class Stats:
     """Cumulative counters, shared by the clients of a job that have the same settings."""
 
@@ -76,6 +91,8 @@ class Stats:
     """Retried one-sided reads by reason."""
     writes: int
     peers: list[Peer]
+    loaders: list[LoaderStats]
+    """One entry for each rank that shares this process's agent and has loaded samples."""
     agent_pid: int
 
 

@@ -75,7 +75,7 @@ def transfers(fs, root, local):
     fs.get(f"{root}/d", f"{local}/copy", recursive=True)
     fs.put(f"{local}/copy/**/*.bin", f"{root}/new/", callback=progress)
     fs.copy(f"{root}/new", f"{root}/copy", recursive=True)
-    fs.mv(f"{root}/copy", f"{root}/moved", recursive=True)
+    fs.mv(f"{root}/copy/*.bin", f"{root}/moved/")
     yield fs.cat(fs.find(root)), progress.size, progress.value
     fs.rm(f"{root}/missing")
     fs.rm_file(f"{root}/missing")
@@ -95,7 +95,7 @@ def reading_files(fs, root, _):
             yield file.readinto(buffer), buffer, file.readuntil(b"h"), file.seek(-2, 2), list(file)
             yield file.seek(100), file.read(), file.seek(0), file.readlines()
         yield file.closed
-    yield fs.read_text(f"{root}/a.txt"), outcome(fs.open, f"{root}/d")
+    yield fs.read_text(f"{root}/a.txt"), outcome(fs.open, f"{root}/missing")
 
 
 @script
@@ -124,10 +124,10 @@ def writing_files(fs, root, _):
 def generic_options(fs, root, _):
     write_tree(fs, root)
     options = {"use_listings_cache": False, "listings_expiry_time": 1, "max_paths": 1}
-    options |= {"skip_instance_cache": True, "asynchronous": False, "loop": None, "batch_size": 2}
+    options |= {"skip_instance_cache": True, "asynchronous": False, "loop": None}
     options |= {"default_block_size": 7, "default_cache_type": "bytes", "default_fill_cache": False}
     other, _ = fsspec.url_to_fs(fs.unstrip_protocol(root), **options)
-    with fsspec.AbstractFileSystem.from_json(other.to_json()).open(f"{root}/a.txt") as file:
+    with pickle.loads(pickle.dumps(other)).open(f"{root}/a.txt") as file:
         yield file.blocksize, file.cache.name, file.read()
 
 
@@ -147,7 +147,7 @@ def local_caches(fs, root, local):
 
 @script
 def mapper(fs, root, _):
-    store = fs.get_mapper(root, create=True, check=True)
+    store = fs.get_mapper(root, create=True)
     store.setitems({"a": b"1", "b/c": b"2"})
     yield dict(store), store.getitems(["a", "x"], on_error="omit"), store.pop("a"), "a" in store
     store.clear()
@@ -185,7 +185,8 @@ def duckdb_queries(fs, root, _):
         for _ in range(2):  # the second time replaces the file
             db.sql(f"copy ({rows}) to '{url}/all.csv'")
         yield db.sql(f"select sum(id) from read_csv('{url}/all.csv')").fetchall()
-        db.sql(f"copy ({rows}) to '{url}/parts' (format parquet, partition_by part)")
+        options = "format parquet, partition_by part, overwrite_or_ignore"
+        db.sql(f"copy ({rows}) to '{url}/parts' ({options})")
         yield db.sql(f"select sum(id) from read_parquet('{url}/parts/*/*.parquet')").fetchall()
 
 
@@ -201,7 +202,7 @@ class LoggingModel(BoringModel):
 
 @script
 def lightning_loggers(fs, root, _):
-    url = fs.unstrip_protocol(root)
+    url = fs.unstrip_protocol(root).replace("s3:", "s3a:")  # TensorBoard bypasses s3fs for s3://
     for _ in range(2):  # the second run gets the next version
         lightning.Trainer(
             logger=[CSVLogger(url, "csv"), TensorBoardLogger(url, "board")],

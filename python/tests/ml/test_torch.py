@@ -3,13 +3,19 @@ import itertools
 import os
 import pickle
 import signal
+import time
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, DistributedSampler
+import torchvision
+from PIL import Image, UnidentifiedImageError
+from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 import kvd
 import kvd.torch
+from kvd._connection import Connection, Op
+from kvd.torch import Sampler
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
@@ -24,8 +30,8 @@ def flatten(batches):
 
 
 @pytest.fixture
-def stream(client, key, data):
-    return lambda **options: kvd.torch.IterableDataset(client, key, index_of, **options)
+def dataset(client, key, data):
+    return kvd.torch.Dataset(client, key, index_of)
 
 
 def test_dataset(client, key, data):
@@ -37,25 +43,22 @@ def test_dataset(client, key, data):
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_start_methods(stream, method):
-    dataset = stream()
-    loader = kvd.torch.DataLoader(
-        dataset, 8, num_workers=1, multiprocessing_context=method, persistent_workers=True
+def test_start_methods(dataset, method):
+    options = {"num_workers": 1, "multiprocessing_context": method, "persistent_workers": True}
+    loader, reference = (
+        DataLoader(dataset, 8, sampler=Sampler(dataset), **options),
+        Sampler(dataset),
     )
-    for epoch in range(2):
-        dataset.set_epoch(epoch)
-        assert flatten(loader) == list(dataset)
+    for _ in range(2):
+        assert flatten(loader) == list(reference)
 
 
 @pytest.mark.parametrize("clone", [copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))])
-def test_copy_with_persistent_workers(stream, clone):
-    original = stream()
-    dataset = clone(original)
-    loader = kvd.torch.DataLoader(dataset, 8, num_workers=1, persistent_workers=True)
-    for epoch in range(2):
-        dataset.set_epoch(epoch)
-        assert flatten(loader) == list(dataset)
-    assert original.epoch == 0
+def test_copy_while_reading_ahead(dataset, clone):
+    loader = DataLoader(dataset, 8, sampler=Sampler(dataset))
+    loader.sampler.set_epoch(0)
+    list(itertools.islice(loader, 5))
+    assert flatten(clone(loader)) == list(loader.sampler)
 
 
 def test_dataset_reads_the_listed_versions(cache, origin, key, monkeypatch):
@@ -88,51 +91,122 @@ def test_tensors_keep_their_views_alive(client, key, data):
 
 @pytest.mark.parametrize("drop_last", [False, True])
 @pytest.mark.parametrize("shuffle", [False, True])
-def test_order_matches_distributed_sampler(stream, data, shuffle, drop_last):
+@pytest.mark.parametrize("size", [0, 2, 101])
+def test_order_matches_distributed_sampler(size, shuffle, drop_last):
     for rank in range(3):
-        options = {"rank": rank, "seed": 7, "shuffle": shuffle, "drop_last": drop_last}
-        dataset, sampler = stream(world_size=3, **options), DistributedSampler(data, 3, **options)
-        dataset.set_epoch(2)
-        sampler.set_epoch(2)
-        assert len(dataset) == len(sampler)
-        assert flatten(kvd.torch.DataLoader(dataset, 4, num_workers=rank)) == list(sampler)
+        arguments = range(size), 3, rank, shuffle, 7, drop_last
+        ours, theirs = Sampler(*arguments), DistributedSampler(*arguments)
+        ours.set_epoch(2)
+        theirs.set_epoch(2)
+        assert (len(ours), list(ours)) == (len(theirs), list(theirs))
 
 
-@pytest.mark.parametrize(("before", "after"), [(0, 2), (2, 3), (3, 0)])
-@pytest.mark.parametrize("steps", [5, 13])
-def test_resume(stream, before, after, steps):
-    old, new = (kvd.torch.DataLoader(stream(), 8, num_workers=n) for n in (before, after))
-    old.dataset.set_epoch(3)
-    seen = flatten(itertools.islice(old, steps))
-    new.load_state_dict(old.state_dict())
-    new.dataset.set_epoch(3)
-    assert seen + flatten(new) == list(old.dataset) == list(new.dataset)
-
-
-def test_resume_with_more_ranks(stream, data):
-    old = stream()
-    seen = list(itertools.islice(old, 11))
-    for rank in range(3):
-        new = stream(rank=rank, world_size=3)
+@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
+@pytest.mark.parametrize("workers", [0, 2])
+def test_only_the_first_pass_resumes(dataset, kind, workers):
+    old, new = (kind(dataset, 10, sampler=Sampler(dataset), num_workers=workers) for _ in range(2))
+    seen = flatten(itertools.islice(old, 4))
+    if kind is DataLoader:
+        new.sampler.resume(old.sampler.state_after(40))
+    else:
         new.load_state_dict(old.state_dict())
-        seen += new
-    assert sorted(seen) == list(range(len(data)))
-    with pytest.raises(kvd.InvalidError):
-        stream(seed=1).load_state_dict(old.state_dict())
+    passes = [flatten(itertools.islice(new, steps)) for steps in (7, 11, 11)]
+    reference = Sampler(dataset)
+    assert [seen + passes[0], *passes[1:]] == [list(reference) for _ in range(3)]
 
 
-def test_plain_loader_cannot_save_a_position(stream, data):
-    dataset = stream()
-    assert sorted(flatten(DataLoader(dataset, 8, num_workers=2))) == list(range(len(data)))
-    with pytest.raises(kvd.InvalidError):
-        dataset.state_dict()
+def test_resume_repeatedly_with_other_ranks(dataset):
+    seen, state = [], Sampler(dataset).state_after(0)
+    for ranks, samples in (1, 11), (4, 6), (3, 22):
+        for rank in range(ranks):
+            sampler = Sampler(dataset, ranks, rank)
+            sampler.resume(state)
+            seen += itertools.islice(sampler, samples)
+        state = sampler.state_after(samples)
+    assert sorted(seen) == list(range(101))
+    sampler.resume(state)
+    assert (sampler.epoch, len(list(sampler))) == (1, len(sampler))
 
 
-def test_agent_killed_in_mid_epoch(client, key, data):
-    batches = iter(DataLoader(kvd.torch.Dataset(client, key, index_of), 4, num_workers=2))
-    first = next(batches)
+def test_resume_refuses_another_order(client, data, dataset):
+    state = Sampler(dataset).state_after(0)
+    for other in Sampler(dataset, seed=1), Sampler(kvd.torch.Dataset(client, reversed(data))):
+        with pytest.raises(kvd.InvalidError, match="cannot resume"):
+            other.resume(state)
+
+
+def test_stateful_loader_refuses_an_earlier_epoch(dataset):
+    old, new = (StatefulDataLoader(dataset, 10, sampler=Sampler(dataset)) for _ in range(2))
+    old.sampler.set_epoch(2)
+    next(iter(old))
+    new.load_state_dict(old.state_dict())
+    new.sampler.set_epoch(0)
+    with pytest.raises(kvd.InvalidError, match="from epoch 2"):
+        iter(new)
+
+
+def test_accelerate_never_shards_twice(dataset):
+    from accelerate.data_loader import prepare_data_loader, skip_first_batches
+
+    loader = DataLoader(dataset, 10, sampler=Sampler(dataset, 2, 0))
+    assert len(flatten(skip_first_batches(loader, 1))) == 41
+    with pytest.raises(kvd.InvalidError, match="shard again"):
+        list(prepare_data_loader(loader, num_processes=2, process_index=0))
+
+
+@pytest.fixture
+def requested(monkeypatch):
+    """The keys that this process has asked the agent for."""
+    keys, send = [], Connection.send
+
+    def record(connection, op, fields=(), *args, **options):
+        keys.extend(fields if op == Op.GET_LISTED else ())
+        send(connection, op, fields, *args, **options)
+
+    monkeypatch.setattr(Connection, "send", record)
+    return keys
+
+
+@pytest.mark.parametrize("stride", [1, 3])
+def test_read_ahead(dataset, requested, stride):
+    order = list(Sampler(dataset))
+    batches = [order[i : i + 2] for i in range(0, len(order), 2 * stride)]  # one worker's
+    for i, batch in enumerate(batches):
+        assert dataset.__getitems__(batch) == batch
+        if i == 2:
+            assert len(requested) >= min(64, len(flatten(batches)))
+    assert len(requested) == len(flatten(batches))
+
+
+def test_wrong_predictions_are_not_used(dataset):
+    sampler = Sampler(dataset)
+    first, second = list(sampler), list(sampler)
+    for batch in [first[i : i + 4] for i in range(0, 20, 4)] + [second[20:24], first[24:27]]:
+        assert dataset.__getitems__(batch) == batch
+    for wrapper in Subset(dataset, range(100, -1, -1)), ConcatDataset([dataset, dataset]):
+        want = [wrapper[i] for i in Sampler(wrapper)]
+        assert flatten(DataLoader(wrapper, 4, sampler=Sampler(wrapper))) == want
+
+
+def test_batch_after_a_failed_read_ahead_is_complete(client, data, dataset):
+    order = list(Sampler(dataset, shuffle=False))
+    client.delete(list(data)[60])
+    results = []
+    for i in range(0, 100, 10):
+        try:
+            results.append(dataset.__getitems__(order[i : i + 10]) == order[i : i + 10])
+        except kvd.NotFoundError:
+            results.append(None)
+    assert False not in results
+    assert (results[6], results[-1]) == (None, True)
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_agent_killed_in_mid_epoch(client, dataset, workers):
+    batches = iter(DataLoader(dataset, 2, sampler=Sampler(dataset), num_workers=workers))
+    first = list(itertools.islice(batches, 6))
     os.kill(client.stats().agent_pid, signal.SIGKILL)
-    assert flatten([first, *batches]) == list(range(len(data)))
+    assert flatten([*first, *batches]) == list(Sampler(dataset))
 
 
 def test_worker_errors_keep_their_type(client):
@@ -140,8 +214,59 @@ def test_worker_errors_keep_their_type(client):
         list(DataLoader(kvd.torch.Dataset(client, ["missing"]), num_workers=1))
 
 
-@pytest.mark.parametrize("kind", [kvd.torch.Dataset, kvd.torch.IterableDataset])
-def test_stop_iteration_in_transform_is_an_error(client, key, data, kind):
-    dataset = kind(client, key, lambda *_: next(iter(())))
-    with pytest.raises(RuntimeError, match=key):
-        list(DataLoader(dataset, 8, collate_fn=list))
+@pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.parametrize("transform", [lambda *_: next(iter(())), lambda *_: [][0]])
+def test_transform_errors_name_the_key(client, key, data, transform, workers):
+    with pytest.raises(kvd.TransformError, match=min(data)):
+        list(DataLoader(kvd.torch.Dataset(client, key, transform), 8, num_workers=workers))
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_stats(key, data, monkeypatch, workers):
+    monkeypatch.setenv("KVD_JOB", key)
+    monkeypatch.setenv("RANK", "3")
+    monkeypatch.setenv("WORLD_SIZE", "4")
+    with kvd.Client() as client:
+        dataset = kvd.torch.Dataset(client, key, lambda *_: time.sleep(0.005) or 0)
+        list(DataLoader(dataset, 8, num_workers=workers))
+        (stats,) = (loader for loader in client.stats().loaders if loader.job == key)
+    assert (stats.rank, stats.samples) == (3, len(data))
+    assert stats.wait_seconds > 0
+    assert stats.elapsed_seconds > stats.transform_seconds >= 0.005 * len(data)
+
+
+@pytest.fixture
+def images(origin, key):
+    """A directory in the cache's origin whose names sort differently as keys."""
+    names = ["a/1.png", "a/Z.PNG", "a/b/0.png", "a/b-c/0.bmp", "a/b/c/0.png", "a/b.png", "a/c.png"]
+    for shade, name in enumerate([*names, "a-b/0.png", "B/0.jpeg", "é/0.png", "stray.png"]):
+        (origin / key / name).parent.mkdir(parents=True, exist_ok=True)
+        Image.new("L", (2, 2), shade).save(origin / key / name)
+    for name in ".DS_Store", "a/.DS_Store", "a/notes.txt":
+        (origin / key / name).write_text("not an image")
+    return origin / key
+
+
+@pytest.mark.parametrize("options", [{}, {"is_valid_file": lambda name: "/0." in name}])
+def test_image_folder_matches_torchvision(cache, origin, images, options):
+    options = {"transform": Image.Image.tobytes, "target_transform": str, **options}
+    ours = kvd.torch.ImageFolder(cache, images.name, **options)
+    theirs = torchvision.datasets.ImageFolder(images, **options)
+    for name in "classes", "class_to_idx", "targets":
+        assert getattr(ours, name) == getattr(theirs, name)
+    assert ours.extensions == torchvision.datasets.folder.IMG_EXTENSIONS
+    assert [(str(origin / key), target) for key, target in ours.imgs] == theirs.samples
+    assert next(iter(DataLoader(ours, 99, collate_fn=list))) == list(theirs)
+
+
+def test_image_folder_errors(client, key):
+    with pytest.raises(FileNotFoundError, match="no class"):
+        kvd.torch.ImageFolder(client, key)
+    client.put_many({f"{key}/a/broken.png": b"?", f"{key}/b/notes.txt": b"?"})
+    with pytest.raises(FileNotFoundError, match="classes b "):
+        kvd.torch.ImageFolder(client, key)
+    dataset = kvd.torch.ImageFolder(client, f"{key}/", allow_empty=True)
+    assert dataset.classes == ["a", "b"]
+    with pytest.raises(kvd.TransformError, match=r"a/broken\.png") as error:
+        dataset[0]
+    assert isinstance(error.value.__cause__, UnidentifiedImageError)

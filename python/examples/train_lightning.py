@@ -1,0 +1,54 @@
+"""Trains an image classifier with Lightning on two ranks. Logs and checkpoints go to kvd.
+
+Usage: python train_lightning.py NAMESPACE DIRECTORY, where DIRECTORY holds CLASS/NAME.jpg. Run it
+again after an interruption, and it continues from its last checkpoint.
+"""
+
+import sys
+
+import lightning
+import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
+from torch import nn
+from torchdata.stateful_dataloader import StatefulDataLoader
+from torchvision import transforms
+
+import kvd
+import kvd.torch
+
+RUN = "kvd://default/lightning"
+
+
+class Classifier(lightning.LightningModule):
+    def __init__(self, classes):
+        super().__init__()
+        self.save_hyperparameters()
+        self.layers = nn.Sequential(nn.Flatten(), nn.Linear(3 * 28 * 28, classes))
+
+    def training_step(self, batch):
+        images, labels = batch
+        loss = nn.functional.cross_entropy(self.layers(images), labels)
+        self.log("loss", loss, prog_bar=True)
+        return loss
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.01)
+
+
+def main(namespace, directory):
+    transform = transforms.Compose([transforms.Resize((28, 28)), transforms.ToTensor()])
+    dataset = kvd.torch.ImageFolder(kvd.Client(namespace), directory, transform)
+    # Lightning saves the position of a stateful loader, so the job resumes in mid-epoch.
+    loader = StatefulDataLoader(dataset, 32, sampler=kvd.torch.Sampler(dataset), num_workers=2)
+    trainer = lightning.Trainer(
+        devices=2,
+        max_epochs=2,
+        logger=CSVLogger(RUN, name="logs"),
+        callbacks=ModelCheckpoint(f"{RUN}/checkpoints", every_n_train_steps=100, save_last=True),
+    )
+    trainer.fit(Classifier(len(dataset.classes)), loader, ckpt_path="last")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

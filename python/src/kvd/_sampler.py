@@ -1,0 +1,280 @@
+"""The order in which a job reads a dataset. See docs/adr/0018-training-data.md."""
+
+from __future__ import annotations
+
+import os
+import traceback
+from collections.abc import Iterator, Mapping, Sized
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.utils.data import DistributedSampler
+
+from ._errors import InvalidError
+
+
+@dataclass(frozen=True)
+class Shard:
+    """One rank's share of the rest of an epoch.
+
+    An epoch is a permutation of the dataset that does not depend on the number of ranks. A position
+    counts samples from its beginning. The ranks take turns, starting at position `start`.
+    """
+
+    size: int
+    seed: int | None  # of the permutation; None keeps the dataset's order
+    start: int
+    rank: int
+    ranks: int
+    drop_last: bool
+
+    def __len__(self) -> int:
+        padding = 0 if self.drop_last else self.ranks - 1
+        return (self.size - self.start + padding) // self.ranks
+
+    def indices(self) -> torch.Tensor:
+        turns = torch.arange(len(self), device="cpu")
+        positions = (self.start + self.rank + turns * self.ranks) % max(self.size, 1)
+        if self.seed is None:
+            return positions
+        generator = torch.Generator().manual_seed(self.seed)
+        return torch.randperm(self.size, generator=generator, device="cpu")[positions]
+
+    def position_after(self, samples: int) -> int:
+        """Return the position once every rank has consumed `samples` samples of its shard."""
+        return self.size if samples >= len(self) else self.start + samples * self.ranks
+
+
+class Index(int):
+    """An index that tells a dataset where it comes from, so that the dataset can read ahead."""
+
+    shard: Shard
+    offset: int  # within shard.indices()
+
+
+class Sampler(DistributedSampler[int]):
+    """Shuffles a dataset, shards it by rank, and resumes in mid-epoch with any number of ranks.
+
+    It takes the arguments of `DistributedSampler` and yields the same indices. In addition:
+
+    - The rank is looked up when an epoch starts, so the sampler can be created before the process
+      group. If accelerate has prepared the loader, sharding is left to accelerate.
+    - Until `set_epoch` is first called, each complete pass selects the next epoch.
+    - torchdata's `StatefulDataLoader` saves and restores its position. With PyTorch's loader, use
+      `state_after` and `resume`.
+    - A `kvd.torch.Dataset` reads ahead in the sampler's order.
+
+    Args:
+        dataset: Any dataset that has a length.
+        num_replicas, rank: The number of data-parallel ranks, and this one's. The defaults come
+            from `torch.distributed`.
+        shuffle: Use a different random order in each epoch.
+        seed: Determines the order. It must be the same on all ranks.
+        drop_last: Equalize the ranks by dropping samples instead of repeating some.
+    """
+
+    # Lightning and others do not shard a DistributedSampler again, which is why this is one. The
+    # base class's constructor is not called, because it needs the process group.
+    def __init__(
+        self,
+        dataset: Any,
+        num_replicas: int | None = None,
+        rank: int | None = None,
+        shuffle: bool = True,
+        seed: int = 0,
+        drop_last: bool = False,
+    ) -> None:
+        if not isinstance(dataset, Sized):
+            raise TypeError(f"dataset must have a length, but {type(dataset).__name__} has none")
+        self.dataset: Any = dataset
+        self.shuffle = shuffle
+        self.seed = seed
+        self.drop_last = drop_last
+        self.epoch = 0
+        self._rank = rank
+        self._ranks = num_replicas
+        self._start = 0  # the position at which the next pass begins
+        self._caller_sets_epoch = False
+        self._latest: _Pass | None = None
+
+    @property
+    def rank(self) -> int:  # type: ignore[override]
+        return self._shard(0).rank
+
+    @property
+    def num_replicas(self) -> int:  # type: ignore[override]
+        return self._shard(0).ranks
+
+    def __len__(self) -> int:
+        """Return the number of samples that this rank gets in a whole epoch."""
+        return len(self._shard(0))
+
+    def __iter__(self) -> Iterator[int]:
+        return _Iterator(self)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Select the order of an epoch. A restored position within that epoch is kept."""
+        self._caller_sets_epoch = True
+        if epoch != self.epoch:
+            self.epoch = epoch
+            self._start = 0
+
+    def state_after(self, samples: int) -> dict[str, Any]:
+        """Return the state from which `resume` continues. It is the same on all ranks.
+
+        Args:
+            samples: How many samples this rank has trained on since its loop over the loader began.
+                The sampler cannot count them, because the loader's workers run ahead.
+        """
+        if samples < 0:
+            raise InvalidError(f"samples must not be negative, got {samples}")
+        if self._latest is None:
+            return self._state(self.epoch, self._start)
+        if self._latest.sharded_by_accelerate:
+            raise InvalidError(
+                "cannot save the position of a loader that accelerate has prepared; "
+                "use its skip_first_batches or use_stateful_dataloader"
+            )
+        return self._state(self._latest.epoch, self._latest.shard.position_after(samples))
+
+    def resume(self, state: Mapping[str, Any]) -> None:
+        """Set `epoch` and make the next pass continue from `state`.
+
+        Raises:
+            InvalidError: The state belongs to other keys, or to another seed.
+        """
+        for name, value in self._order().items():
+            if state[name] != value:
+                raise InvalidError(f"cannot resume: {name} changed from {state[name]} to {value}")
+        self.epoch = state["epoch"]
+        self._start = state["position"]
+        self._latest = None
+        if self._start >= len(self.dataset):
+            self.epoch += 1
+            self._start = 0
+
+    def _resume_loader(self, state: Mapping[str, Any]) -> None:
+        """Like `resume`, for a loader that applies its state only when the next pass begins.
+
+        The caller may have selected an epoch since it gave the state to the loader.
+        """
+        selected = self.epoch
+        self.resume(state)
+        if not self._caller_sets_epoch:
+            return
+        if selected < state["epoch"]:
+            raise InvalidError(
+                f"cannot resume: the state is from epoch {state['epoch']}, but set_epoch selected "
+                f"epoch {selected}; save the epoch in the checkpoint and continue from it"
+            )
+        self.epoch = selected
+        self._start = state["position"] if selected == state["epoch"] else 0
+
+    def _order(self) -> dict[str, Any]:
+        """Return what determines the samples at each position of an epoch."""
+        keys = getattr(self.dataset, "digest", None)
+        return {"size": len(self.dataset), "keys": keys, "seed": self.seed, "shuffle": self.shuffle}
+
+    def _state(self, epoch: int, position: int) -> dict[str, Any]:
+        return {"epoch": epoch, "position": position, **self._order()}
+
+    def _shard(self, start: int) -> Shard:
+        rank, ranks = placement() or (0, 1)
+        if _called_by_accelerate():
+            if self._ranks not in (None, 1):
+                raise InvalidError(
+                    "accelerate would shard this sampler's shard again; "
+                    "omit num_replicas and rank, or do not prepare the loader"
+                )
+            rank, ranks = 0, 1
+        if self._ranks is not None:
+            ranks = self._ranks
+        if self._rank is not None:
+            rank = self._rank
+        if not 0 <= rank < ranks:
+            raise InvalidError(f"expected 0 <= rank < num_replicas, got {rank} and {ranks}")
+        seed = self.seed + self.epoch if self.shuffle else None
+        return Shard(len(self.dataset), seed, start, rank, ranks, self.drop_last)
+
+    def _begin_pass(self) -> _Pass:
+        self._latest = _Pass(self.epoch, self._shard(self._start), _called_by_accelerate())
+        self._start = 0
+        return self._latest
+
+    def _end_pass(self, finished: _Pass) -> None:
+        if not self._caller_sets_epoch:
+            self.epoch = finished.epoch + 1
+
+
+@dataclass(frozen=True)
+class _Pass:
+    """One iteration over a sampler."""
+
+    epoch: int
+    shard: Shard
+    sharded_by_accelerate: bool
+
+
+class _Iterator(Iterator[int]):
+    """Iterates over a sampler, and has the methods with which torchdata saves the position.
+
+    The sampler itself has no `state_dict`. With PyTorch's loader it would count the samples that
+    workers have merely read ahead, and a resumed job would skip them.
+
+    The pass begins with the first index, because loaders create iterators that they never use.
+    """
+
+    def __init__(self, sampler: Sampler) -> None:
+        self._sampler = sampler
+        self._pass: _Pass | None = None
+        self._indices = memoryview(b"")
+        self._offset = 0
+
+    def __next__(self) -> int:
+        if self._pass is None:
+            self._pass = self._sampler._begin_pass()
+            self._indices = memoryview(self._pass.shard.indices().numpy().data)
+        if self._offset == len(self._indices):
+            raise StopIteration
+        index = Index(self._indices[self._offset])
+        index.shard = self._pass.shard
+        index.offset = self._offset
+        self._offset += 1
+        if self._offset == len(self._indices):  # a loop that counts its steps will not call again
+            self._sampler._end_pass(self._pass)
+        return index
+
+    def state_dict(self) -> dict[str, Any]:
+        if self._pass is None:
+            return self._sampler._state(self._sampler.epoch, self._sampler._start)
+        return self._sampler._state(self._pass.epoch, self._pass.shard.position_after(self._offset))
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._sampler._resume_loader(state)
+        self._pass = None
+        self._offset = 0
+
+
+def placement() -> tuple[int, int] | None:
+    """Return this process's rank and the number of ranks, if it is part of a distributed job."""
+    if dist.is_available() and dist.is_initialized():
+        return dist.get_rank(), dist.get_world_size()
+    if "RANK" in os.environ and "WORLD_SIZE" in os.environ:  # set by torchrun
+        return int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    return None
+
+
+def _called_by_accelerate() -> bool:
+    """Report whether a loader that accelerate has prepared is using the sampler.
+
+    Such a loader shards whatever its sampler yields, even a `DistributedSampler`, and does not tell
+    the sampler. The call stack is the only evidence that holds for all of accelerate's settings.
+    """
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_globals.get("__name__") == "accelerate.data_loader":
+            wrapper = type(frame.f_locals.get("self")).__name__
+            if wrapper != "SkipBatchSampler":  # which also wraps loaders that are not prepared
+                return True
+    return False
