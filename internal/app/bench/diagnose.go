@@ -95,9 +95,9 @@ func (r *Report) explain(result *Result) []cause {
 func (r *Report) explainFailure(result *Result) cause {
 	if result.Port != "" && r.any(func(o *Result) bool { return o.NodeID == result.NodeID && len(o.Rails) > 0 && o.Error == "" }) {
 		return problem("the rail does not work, although another rail reaches the node",
-			"check the link state, address, route and MTU at both ends; the table shows the error")
+			"check the link state, address, route and MTU at both ends; see the error above")
 	}
-	return problem("one-sided reads failed", "the table shows the error; run kvctl doctor and kvctl cluster health")
+	return problem("one-sided reads failed", "see the error above; run kvctl doctor and kvctl cluster health")
 }
 
 // explainTransport describes a path that does not use RDMA.
