@@ -118,7 +118,7 @@ func (n *Node) openClusterServices() {
 
 func (n *Node) openDataServices() {
 	n.sessions = session.NewManager(session.Config{
-		BootID: n.bootID, HostID: n.cfg.HostID, MaxInlineBytes: n.cfg.MaxInlineBytes,
+		BootID: n.bootID, HostID: n.cfg.HostID, MaxInlineBytes: n.cfg.MaxInlineBytes, ChunkGrace: n.cfg.ChunkGrace,
 		OnReads: func(namespace uint32, keys []uint64, bytes uint64) bool {
 			return n.arena.OpenNamespace(namespace).RecordReads(keys, bytes)
 		},

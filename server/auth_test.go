@@ -171,6 +171,12 @@ var allowedCallers = map[string][]string{
 	kvdv1.KV_Write_FullMethodName:         writers,
 	kvdv1.KV_OpenWriter_FullMethodName:    append([]string{whoOtherNamespace}, writers...),
 
+	kvdv1.Uploads_CommitPart_FullMethodName:     writers,
+	kvdv1.Uploads_ListParts_FullMethodName:      writers,
+	kvdv1.Uploads_ListMultiparts_FullMethodName: readers,
+	kvdv1.Uploads_HoldValue_FullMethodName:      readers,
+	kvdv1.Uploads_Share_FullMethodName:          {whoAdmin, whoOperates, whoRoot}, // those who both read and write
+
 	kvdv1.Cache_Resolve_FullMethodName:    readers,
 	kvdv1.Cache_Fetch_FullMethodName:      readers,
 	kvdv1.Cache_Sync_FullMethodName:       writers,
@@ -374,7 +380,14 @@ func callMethod(
 		_, err = uploads.Begin(ctx, &kvdv1.BeginUploadRequest{NamespaceId: namespace, Key: k})
 	case kvdv1.Uploads_PutChunk_FullMethodName:
 		_, err = uploads.PutChunk(ctx, &kvdv1.PutChunkRequest{NamespaceId: namespace, Id: upload})
-	case kvdv1.Uploads_Renew_FullMethodName, kvdv1.Uploads_Abort_FullMethodName:
+	case kvdv1.Uploads_Share_FullMethodName:
+		_, err = uploads.Share(ctx, &kvdv1.ShareRequest{NamespaceId: namespace, Holder: upload, Ids: [][]byte{upload}})
+	case kvdv1.Uploads_ListParts_FullMethodName:
+		_, err = uploads.ListParts(ctx, &kvdv1.ListPartsRequest{NamespaceId: namespace, Key: k, Id: upload})
+	case kvdv1.Uploads_ListMultiparts_FullMethodName:
+		_, err = uploads.ListMultiparts(ctx, &kvdv1.ListMultipartsRequest{NamespaceId: namespace, Shard: 1})
+	case kvdv1.Uploads_Renew_FullMethodName, kvdv1.Uploads_Abort_FullMethodName,
+		kvdv1.Uploads_HoldValue_FullMethodName, kvdv1.Uploads_CommitPart_FullMethodName:
 		err = conn.Invoke(ctx, method, &kvdv1.UploadRequest{NamespaceId: namespace, Key: k, Id: upload}, &kvdv1.UploadResponse{})
 	case kvdv1.Uploads_Hold_FullMethodName:
 		_, err = uploads.Hold(ctx, &kvdv1.HoldUploadsRequest{Shard: 1})

@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/server/internal/quota"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -70,7 +71,8 @@ func TestStorageQuotaRejectsWrites(t *testing.T) {
 		}
 		time.Sleep(2 * quota.Interval)
 		u := usageOf(t, a, id)
-		require.Equal(t, []uint64{11, 11*4 + 20*twentieth}, []uint64{u.Keys, u.StoredBytes})
+		manifest := uint64(len(layout.Manifest{}.Encode()))
+		require.Equal(t, []uint64{11, 11*4 + 20*twentieth + manifest}, []uint64{u.Keys, u.StoredBytes})
 		// The bound is loose because the chunks of the rejected upload are still in memory.
 		require.Less(t, u.MemoryBytes, 3*u.StoredBytes, "followers must not keep copies")
 		for i := range 10 {

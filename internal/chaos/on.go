@@ -27,7 +27,7 @@ var names = [variants]string{
 	SnapshotUnannounced: "snapshot-unannounced", RetryTwice: "retry-twice", ExpiryUnfenced: "expiry-unfenced",
 	OldTermAcknowledged: "old-term-acknowledged", ConfigIgnored: "config-ignored", EmptyReplicaVotes: "empty-replica-votes", OverwriteReversed: "overwrite-reversed",
 	EvictUnmarked: "evict-unmarked", LayoutGenIgnored: "layout-gen-ignored", BucketSumIgnored: "bucket-sum-ignored",
-	ChecksumIgnored: "checksum-ignored", Unfenced: "unfenced",
+	ChecksumIgnored: "checksum-ignored", Unfenced: "unfenced", ReferenceIgnored: "reference-ignored",
 }
 
 var active atomic.Uint32 // bit set of enabled variants

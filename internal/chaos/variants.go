@@ -52,5 +52,7 @@ const (
 	// Unfenced omits the fence between the READs of an object and the control record, so a NIC may
 	// sample the record first.
 	Unfenced
+	// ReferenceIgnored collects the chunks of a replaced value even though a copy refers to them.
+	ReferenceIgnored
 	variants // number of variants
 )

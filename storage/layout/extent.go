@@ -9,9 +9,11 @@ import (
 )
 
 const (
-	// MaxExtents is the largest number of extents in a manifest. It matches the number of parts
-	// that S3 allows, and keeps a manifest under 450 KB.
-	MaxExtents = 10000
+	// MaxParts and MaxPartSize limit the parts of a multipart upload, as in S3.
+	MaxParts    = 10000
+	MaxPartSize = 5 << 30
+	// MaxExtents is the largest number of extents in a manifest. It keeps one under 450 KB.
+	MaxExtents = MaxParts
 
 	extentSize = len(ValueID{}) + 8 + 4 + 8 + 8
 )

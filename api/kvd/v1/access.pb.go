@@ -214,6 +214,7 @@ type SessionOpened struct {
 	Members        []*Member              `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
 	MembersVersion uint64                 `protobuf:"varint,16,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"` // See Topology.members.
 	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`                                        // See NamespaceInfo.origin.
+	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"`     // How long a replaced value stays readable without a hold.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -365,6 +366,13 @@ func (x *SessionOpened) GetOrigin() string {
 		return x.Origin
 	}
 	return ""
+}
+
+func (x *SessionOpened) GetChunkGraceMs() uint64 {
+	if x != nil {
+		return x.ChunkGraceMs
+	}
+	return 0
 }
 
 // Topology carries the changes since the session opened or since the previous Topology event. The
@@ -1597,7 +1605,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\xab\x04\n" +
+	"\x05event\"\xd1\x04\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1620,7 +1628,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"transports\x12(\n" +
 	"\amembers\x18\x0f \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x10 \x01(\x04R\x0emembersVersion\x12\x16\n" +
-	"\x06origin\x18\x14 \x01(\tR\x06origin\"\x84\x01\n" +
+	"\x06origin\x18\x14 \x01(\tR\x06origin\x12$\n" +
+	"\x0echunk_grace_ms\x18( \x01(\x04R\fchunkGraceMs\"\x84\x01\n" +
 	"\bTopology\x12(\n" +
 	"\amembers\x18\x01 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x02 \x01(\x04R\x0emembersVersion\x12%\n" +

@@ -1677,6 +1677,7 @@ type NamespaceUsage struct {
 	MissBytes     uint64 `protobuf:"varint,6,opt,name=miss_bytes,json=missBytes,proto3" json:"miss_bytes,omitempty"`
 	DiskTierBytes uint64 `protobuf:"varint,7,opt,name=disk_tier_bytes,json=diskTierBytes,proto3" json:"disk_tier_bytes,omitempty"` // Cache namespaces only.
 	OriginBytes   uint64 `protobuf:"varint,8,opt,name=origin_bytes,json=originBytes,proto3" json:"origin_bytes,omitempty"`         // The part of miss_bytes that was not on disk either.
+	LogicalBytes  uint64 `protobuf:"varint,40,opt,name=logical_bytes,json=logicalBytes,proto3" json:"logical_bytes,omitempty"`     // Like stored_bytes, but counts shared bytes once for each value.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1763,6 +1764,13 @@ func (x *NamespaceUsage) GetDiskTierBytes() uint64 {
 func (x *NamespaceUsage) GetOriginBytes() uint64 {
 	if x != nil {
 		return x.OriginBytes
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetLogicalBytes() uint64 {
+	if x != nil {
+		return x.LogicalBytes
 	}
 	return 0
 }
@@ -2599,7 +2607,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rUsageResponse\x126\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x16.kvd.v1.NamespaceUsageR\n" +
-	"namespaces\"\x94\x02\n" +
+	"namespaces\"\xb9\x02\n" +
 	"\x0eNamespaceUsage\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x04R\x04keys\x12!\n" +
@@ -2609,7 +2617,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"miss_bytes\x18\x06 \x01(\x04R\tmissBytes\x12&\n" +
 	"\x0fdisk_tier_bytes\x18\a \x01(\x04R\rdiskTierBytes\x12!\n" +
-	"\forigin_bytes\x18\b \x01(\x04R\voriginBytes\"\x17\n" +
+	"\forigin_bytes\x18\b \x01(\x04R\voriginBytes\x12#\n" +
+	"\rlogical_bytes\x18( \x01(\x04R\flogicalBytes\"\x17\n" +
 	"\x15ListNamespacesRequest\"O\n" +
 	"\x16ListNamespacesResponse\x125\n" +
 	"\n" +

@@ -82,6 +82,8 @@ const (
 	WriteOutcome_WRITE_OUTCOME_NOT_FOUND      WriteOutcome = 3  // The key to delete does not exist.
 	WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED WriteOutcome = 4  // The client must open a new writer.
 	WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED  WriteOutcome = 30 // The caller has no such open upload for this key.
+	// The manifest uses chunks to which its upload has no reference, such as those of a replaced part.
+	WriteOutcome_WRITE_OUTCOME_NOT_SHARED WriteOutcome = 40
 )
 
 // Enum value maps for WriteOutcome.
@@ -93,6 +95,7 @@ var (
 		3:  "WRITE_OUTCOME_NOT_FOUND",
 		4:  "WRITE_OUTCOME_WRITER_EXPIRED",
 		30: "WRITE_OUTCOME_UPLOAD_CLOSED",
+		40: "WRITE_OUTCOME_NOT_SHARED",
 	}
 	WriteOutcome_value = map[string]int32{
 		"WRITE_OUTCOME_UNSPECIFIED":    0,
@@ -101,6 +104,7 @@ var (
 		"WRITE_OUTCOME_NOT_FOUND":      3,
 		"WRITE_OUTCOME_WRITER_EXPIRED": 4,
 		"WRITE_OUTCOME_UPLOAD_CLOSED":  30,
+		"WRITE_OUTCOME_NOT_SHARED":     40,
 	}
 )
 
@@ -745,6 +749,7 @@ type PutRequest struct {
 	Attributes     []byte                 `protobuf:"bytes,7,opt,name=attributes,proto3" json:"attributes,omitempty"`                                  // See layout.Attributes.
 	ModifiedUnixMs int64                  `protobuf:"varint,8,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means the time of the log entry.
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                    // The value is the manifest of the caller's open upload, which this commits.
+	ExpiresUnixMs  int64                  `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`   // If set, it replaces the TTL. A rename passes the source's expiry.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -840,6 +845,13 @@ func (x *PutRequest) GetManifest() bool {
 		return x.Manifest
 	}
 	return false
+}
+
+func (x *PutRequest) GetExpiresUnixMs() int64 {
+	if x != nil {
+		return x.ExpiresUnixMs
+	}
+	return 0
 }
 
 type DeleteRequest struct {
@@ -1787,7 +1799,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
-	"ackedBelow\"\xbb\x02\n" +
+	"ackedBelow\"\xe3\x02\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1800,7 +1812,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12(\n" +
 	"\x10modified_unix_ms\x18\b \x01(\x03R\x0emodifiedUnixMs\x12\x1a\n" +
-	"\bmanifest\x18\x1e \x01(\bR\bmanifest\"\xab\x01\n" +
+	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12&\n" +
+	"\x0fexpires_unix_ms\x18( \x01(\x03R\rexpiresUnixMs\"\xab\x01\n" +
 	"\rDeleteRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
@@ -1905,14 +1918,15 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x17\n" +
 	"\x13CONSISTENCY_SESSION\x10\x02\x12\x15\n" +
-	"\x11CONSISTENCY_STALE\x10\x03*\xc4\x01\n" +
+	"\x11CONSISTENCY_STALE\x10\x03*\xe2\x01\n" +
 	"\fWriteOutcome\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15WRITE_OUTCOME_APPLIED\x10\x01\x12\x1a\n" +
 	"\x16WRITE_OUTCOME_CONFLICT\x10\x02\x12\x1b\n" +
 	"\x17WRITE_OUTCOME_NOT_FOUND\x10\x03\x12 \n" +
 	"\x1cWRITE_OUTCOME_WRITER_EXPIRED\x10\x04\x12\x1f\n" +
-	"\x1bWRITE_OUTCOME_UPLOAD_CLOSED\x10\x1e2\xce\x02\n" +
+	"\x1bWRITE_OUTCOME_UPLOAD_CLOSED\x10\x1e\x12\x1c\n" +
+	"\x18WRITE_OUTCOME_NOT_SHARED\x10(2\xce\x02\n" +
 	"\x02KV\x12.\n" +
 	"\x03Get\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x120\n" +
 	"\x03Put\x12\x12.kvd.v1.PutRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +

@@ -21,6 +21,59 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// A record moves through the states in order and may skip some.
+type UploadRecord_State int32
+
+const (
+	UploadRecord_STATE_OPEN     UploadRecord_State = 0
+	UploadRecord_STATE_STORED   UploadRecord_State = 1 // The key holds the upload's manifest.
+	UploadRecord_STATE_REPLACED UploadRecord_State = 2 // The key has changed, but the value may still have readers.
+	UploadRecord_STATE_RETIRED  UploadRecord_State = 3 // The record remains only because other uploads use its chunks.
+)
+
+// Enum value maps for UploadRecord_State.
+var (
+	UploadRecord_State_name = map[int32]string{
+		0: "STATE_OPEN",
+		1: "STATE_STORED",
+		2: "STATE_REPLACED",
+		3: "STATE_RETIRED",
+	}
+	UploadRecord_State_value = map[string]int32{
+		"STATE_OPEN":     0,
+		"STATE_STORED":   1,
+		"STATE_REPLACED": 2,
+		"STATE_RETIRED":  3,
+	}
+)
+
+func (x UploadRecord_State) Enum() *UploadRecord_State {
+	p := new(UploadRecord_State)
+	*p = x
+	return p
+}
+
+func (x UploadRecord_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (UploadRecord_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvd_v1_upload_proto_enumTypes[0].Descriptor()
+}
+
+func (UploadRecord_State) Type() protoreflect.EnumType {
+	return &file_kvd_v1_upload_proto_enumTypes[0]
+}
+
+func (x UploadRecord_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use UploadRecord_State.Descriptor instead.
+func (UploadRecord_State) EnumDescriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{15, 0}
+}
+
 type UploadOp_Action int32
 
 const (
@@ -29,6 +82,11 @@ const (
 	UploadOp_ACTION_RENEW       UploadOp_Action = 2
 	UploadOp_ACTION_ABORT       UploadOp_Action = 3
 	UploadOp_ACTION_HOLD        UploadOp_Action = 4
+	UploadOp_ACTION_HOLD_VALUE  UploadOp_Action = 5
+	UploadOp_ACTION_SHARE       UploadOp_Action = 6
+	UploadOp_ACTION_COMMIT_PART UploadOp_Action = 7
+	// Written by kvd recover. It adds the references in this shard that a manifest needs.
+	UploadOp_ACTION_RESTORE_REFERENCES UploadOp_Action = 8
 )
 
 // Enum value maps for UploadOp_Action.
@@ -39,13 +97,21 @@ var (
 		2: "ACTION_RENEW",
 		3: "ACTION_ABORT",
 		4: "ACTION_HOLD",
+		5: "ACTION_HOLD_VALUE",
+		6: "ACTION_SHARE",
+		7: "ACTION_COMMIT_PART",
+		8: "ACTION_RESTORE_REFERENCES",
 	}
 	UploadOp_Action_value = map[string]int32{
-		"ACTION_UNSPECIFIED": 0,
-		"ACTION_BEGIN":       1,
-		"ACTION_RENEW":       2,
-		"ACTION_ABORT":       3,
-		"ACTION_HOLD":        4,
+		"ACTION_UNSPECIFIED":        0,
+		"ACTION_BEGIN":              1,
+		"ACTION_RENEW":              2,
+		"ACTION_ABORT":              3,
+		"ACTION_HOLD":               4,
+		"ACTION_HOLD_VALUE":         5,
+		"ACTION_SHARE":              6,
+		"ACTION_COMMIT_PART":        7,
+		"ACTION_RESTORE_REFERENCES": 8,
 	}
 )
 
@@ -60,11 +126,11 @@ func (x UploadOp_Action) String() string {
 }
 
 func (UploadOp_Action) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvd_v1_upload_proto_enumTypes[0].Descriptor()
+	return file_kvd_v1_upload_proto_enumTypes[1].Descriptor()
 }
 
 func (UploadOp_Action) Type() protoreflect.EnumType {
-	return &file_kvd_v1_upload_proto_enumTypes[0]
+	return &file_kvd_v1_upload_proto_enumTypes[1]
 }
 
 func (x UploadOp_Action) Number() protoreflect.EnumNumber {
@@ -73,7 +139,7 @@ func (x UploadOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use UploadOp_Action.Descriptor instead.
 func (UploadOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{7, 0}
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{17, 0}
 }
 
 type BeginUploadRequest struct {
@@ -82,6 +148,8 @@ type BeginUploadRequest struct {
 	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// Checked here only to fail early. The commit must repeat it.
 	Precondition  *Precondition `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"`
+	Multipart     *Multipart    `protobuf:"bytes,4,opt,name=multipart,proto3" json:"multipart,omitempty"`         // Set to begin a multipart upload.
+	PartOf        []byte        `protobuf:"bytes,5,opt,name=part_of,json=partOf,proto3" json:"part_of,omitempty"` // Set to begin a part. Checked here only to fail early.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -137,6 +205,74 @@ func (x *BeginUploadRequest) GetPrecondition() *Precondition {
 	return nil
 }
 
+func (x *BeginUploadRequest) GetMultipart() *Multipart {
+	if x != nil {
+		return x.Multipart
+	}
+	return nil
+}
+
+func (x *BeginUploadRequest) GetPartOf() []byte {
+	if x != nil {
+		return x.PartOf
+	}
+	return nil
+}
+
+// Multipart describes a multipart upload. Such an upload needs no renewal, and any token that may
+// write to the namespace can add parts to it, commit it or abort it.
+type Multipart struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Attributes    []byte                 `protobuf:"bytes,1,opt,name=attributes,proto3" json:"attributes,omitempty"`                               // For the client that commits the upload.
+	CreatedUnixMs int64                  `protobuf:"varint,2,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"` // Set by the node.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Multipart) Reset() {
+	*x = Multipart{}
+	mi := &file_kvd_v1_upload_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Multipart) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Multipart) ProtoMessage() {}
+
+func (x *Multipart) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_upload_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Multipart.ProtoReflect.Descriptor instead.
+func (*Multipart) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Multipart) GetAttributes() []byte {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+func (x *Multipart) GetCreatedUnixMs() int64 {
+	if x != nil {
+		return x.CreatedUnixMs
+	}
+	return 0
+}
+
 type PutChunkRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -149,7 +285,7 @@ type PutChunkRequest struct {
 
 func (x *PutChunkRequest) Reset() {
 	*x = PutChunkRequest{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[1]
+	mi := &file_kvd_v1_upload_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -161,7 +297,7 @@ func (x *PutChunkRequest) String() string {
 func (*PutChunkRequest) ProtoMessage() {}
 
 func (x *PutChunkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[1]
+	mi := &file_kvd_v1_upload_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -174,7 +310,7 @@ func (x *PutChunkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutChunkRequest.ProtoReflect.Descriptor instead.
 func (*PutChunkRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{1}
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *PutChunkRequest) GetNamespaceId() uint32 {
@@ -205,6 +341,66 @@ func (x *PutChunkRequest) GetData() []byte {
 	return nil
 }
 
+type ShareRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Holder        []byte                 `protobuf:"bytes,2,opt,name=holder,proto3" json:"holder,omitempty"` // The open upload that will use the chunks.
+	Ids           [][]byte               `protobuf:"bytes,3,rep,name=ids,proto3" json:"ids,omitempty"`       // The uploads that own the chunks. All must be in the same shard.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShareRequest) Reset() {
+	*x = ShareRequest{}
+	mi := &file_kvd_v1_upload_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShareRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShareRequest) ProtoMessage() {}
+
+func (x *ShareRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_upload_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
+func (*ShareRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ShareRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *ShareRequest) GetHolder() []byte {
+	if x != nil {
+		return x.Holder
+	}
+	return nil
+}
+
+func (x *ShareRequest) GetIds() [][]byte {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
+}
+
 type UploadRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -216,7 +412,7 @@ type UploadRequest struct {
 
 func (x *UploadRequest) Reset() {
 	*x = UploadRequest{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[2]
+	mi := &file_kvd_v1_upload_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -228,7 +424,7 @@ func (x *UploadRequest) String() string {
 func (*UploadRequest) ProtoMessage() {}
 
 func (x *UploadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[2]
+	mi := &file_kvd_v1_upload_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -241,7 +437,7 @@ func (x *UploadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadRequest.ProtoReflect.Descriptor instead.
 func (*UploadRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *UploadRequest) GetNamespaceId() uint32 {
@@ -266,19 +462,21 @@ func (x *UploadRequest) GetId() []byte {
 }
 
 type UploadResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Outcome       WriteOutcome           `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
-	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // On conflict, the key's current version.
-	Id            []byte                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
-	TtlMs         uint64                 `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Time within which the upload or hold must be renewed.
-	Applied       uint64                 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`          // The shard's log index at which the outcome was determined.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// NOT_FOUND refers to another upload that the request names: a shared one, or a part's multipart
+	// upload.
+	Outcome       WriteOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
+	Version       uint64       `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // On conflict, the key's current version.
+	Id            []byte       `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
+	TtlMs         uint64       `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Time within which the upload or hold must be renewed.
+	Applied       uint64       `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`          // The shard's log index at which the outcome was determined.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UploadResponse) Reset() {
 	*x = UploadResponse{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[3]
+	mi := &file_kvd_v1_upload_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -290,7 +488,7 @@ func (x *UploadResponse) String() string {
 func (*UploadResponse) ProtoMessage() {}
 
 func (x *UploadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[3]
+	mi := &file_kvd_v1_upload_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -303,7 +501,7 @@ func (x *UploadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadResponse.ProtoReflect.Descriptor instead.
 func (*UploadResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *UploadResponse) GetOutcome() WriteOutcome {
@@ -341,6 +539,383 @@ func (x *UploadResponse) GetApplied() uint64 {
 	return 0
 }
 
+// Part is one part of a multipart upload.
+type Part struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Number         uint32                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	Manifest       []byte                 `protobuf:"bytes,2,opt,name=manifest,proto3" json:"manifest,omitempty"`                                      // Its ID is that of the part's own upload.
+	ModifiedUnixMs int64                  `protobuf:"varint,3,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Set by the node.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Part) Reset() {
+	*x = Part{}
+	mi := &file_kvd_v1_upload_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Part) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Part) ProtoMessage() {}
+
+func (x *Part) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_upload_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Part.ProtoReflect.Descriptor instead.
+func (*Part) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Part) GetNumber() uint32 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *Part) GetManifest() []byte {
+	if x != nil {
+		return x.Manifest
+	}
+	return nil
+}
+
+func (x *Part) GetModifiedUnixMs() int64 {
+	if x != nil {
+		return x.ModifiedUnixMs
+	}
+	return 0
+}
+
+type CommitPartRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	PartOf        []byte                 `protobuf:"bytes,3,opt,name=part_of,json=partOf,proto3" json:"part_of,omitempty"`
+	Part          *Part                  `protobuf:"bytes,4,opt,name=part,proto3" json:"part,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CommitPartRequest) Reset() {
+	*x = CommitPartRequest{}
+	mi := &file_kvd_v1_upload_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CommitPartRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CommitPartRequest) ProtoMessage() {}
+
+func (x *CommitPartRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_upload_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CommitPartRequest.ProtoReflect.Descriptor instead.
+func (*CommitPartRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *CommitPartRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *CommitPartRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *CommitPartRequest) GetPartOf() []byte {
+	if x != nil {
+		return x.PartOf
+	}
+	return nil
+}
+
+func (x *CommitPartRequest) GetPart() *Part {
+	if x != nil {
+		return x.Part
+	}
+	return nil
+}
+
+type ListPartsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Id            []byte                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
+	After         uint32                 `protobuf:"varint,4,opt,name=after,proto3" json:"after,omitempty"` // Exclusive lower bound on the part number.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListPartsRequest) Reset() {
+	*x = ListPartsRequest{}
+	mi := &file_kvd_v1_upload_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListPartsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListPartsRequest) ProtoMessage() {}
+
+func (x *ListPartsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_upload_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListPartsRequest.ProtoReflect.Descriptor instead.
+func (*ListPartsRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ListPartsRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *ListPartsRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *ListPartsRequest) GetId() []byte {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *ListPartsRequest) GetAfter() uint32 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+type ListPartsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Multipart     *Multipart             `protobuf:"bytes,1,opt,name=multipart,proto3" json:"multipart,omitempty"` // Unset if the upload is not open.
+	Parts         []*Part                `protobuf:"bytes,2,rep,name=parts,proto3" json:"parts,omitempty"`
+	More          bool                   `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListPartsResponse) Reset() {
+	*x = ListPartsResponse{}
+	mi := &file_kvd_v1_upload_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListPartsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListPartsResponse) ProtoMessage() {}
+
+func (x *ListPartsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_upload_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListPartsResponse.ProtoReflect.Descriptor instead.
+func (*ListPartsResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ListPartsResponse) GetMultipart() *Multipart {
+	if x != nil {
+		return x.Multipart
+	}
+	return nil
+}
+
+func (x *ListPartsResponse) GetParts() []*Part {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+func (x *ListPartsResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+type ListMultipartsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Prefix        []byte                 `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"` // Of the keys.
+	Start         []byte                 `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`   // The previous response's next, or empty.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListMultipartsRequest) Reset() {
+	*x = ListMultipartsRequest{}
+	mi := &file_kvd_v1_upload_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListMultipartsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListMultipartsRequest) ProtoMessage() {}
+
+func (x *ListMultipartsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_upload_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListMultipartsRequest.ProtoReflect.Descriptor instead.
+func (*ListMultipartsRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ListMultipartsRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *ListMultipartsRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *ListMultipartsRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *ListMultipartsRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+type ListMultipartsResponse struct {
+	state         protoimpl.MessageState           `protogen:"open.v1"`
+	Uploads       []*ListMultipartsResponse_Upload `protobuf:"bytes,1,rep,name=uploads,proto3" json:"uploads,omitempty"`
+	Next          []byte                           `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"` // Empty after the last page.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListMultipartsResponse) Reset() {
+	*x = ListMultipartsResponse{}
+	mi := &file_kvd_v1_upload_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListMultipartsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListMultipartsResponse) ProtoMessage() {}
+
+func (x *ListMultipartsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_upload_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListMultipartsResponse.ProtoReflect.Descriptor instead.
+func (*ListMultipartsResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ListMultipartsResponse) GetUploads() []*ListMultipartsResponse_Upload {
+	if x != nil {
+		return x.Uploads
+	}
+	return nil
+}
+
+func (x *ListMultipartsResponse) GetNext() []byte {
+	if x != nil {
+		return x.Next
+	}
+	return nil
+}
+
 type HoldUploadsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
@@ -350,7 +925,7 @@ type HoldUploadsRequest struct {
 
 func (x *HoldUploadsRequest) Reset() {
 	*x = HoldUploadsRequest{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[4]
+	mi := &file_kvd_v1_upload_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -362,7 +937,7 @@ func (x *HoldUploadsRequest) String() string {
 func (*HoldUploadsRequest) ProtoMessage() {}
 
 func (x *HoldUploadsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[4]
+	mi := &file_kvd_v1_upload_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -375,7 +950,7 @@ func (x *HoldUploadsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldUploadsRequest.ProtoReflect.Descriptor instead.
 func (*HoldUploadsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *HoldUploadsRequest) GetShard() uint32 {
@@ -396,7 +971,7 @@ type UploadSet struct {
 
 func (x *UploadSet) Reset() {
 	*x = UploadSet{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[5]
+	mi := &file_kvd_v1_upload_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -408,7 +983,7 @@ func (x *UploadSet) String() string {
 func (*UploadSet) ProtoMessage() {}
 
 func (x *UploadSet) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[5]
+	mi := &file_kvd_v1_upload_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -421,7 +996,7 @@ func (x *UploadSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadSet.ProtoReflect.Descriptor instead.
 func (*UploadSet) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *UploadSet) GetShard() uint32 {
@@ -438,22 +1013,80 @@ func (x *UploadSet) GetIds() [][]byte {
 	return nil
 }
 
+// ReleasedUploads lists the uploads of an UploadSet that have reached a final state.
+type ReleasedUploads struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Retired       [][]byte               `protobuf:"bytes,1,rep,name=retired,proto3" json:"retired,omitempty"` // Their references have ended.
+	Deleted       [][]byte               `protobuf:"bytes,2,rep,name=deleted,proto3" json:"deleted,omitempty"` // Their references have ended and their chunks are garbage.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReleasedUploads) Reset() {
+	*x = ReleasedUploads{}
+	mi := &file_kvd_v1_upload_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReleasedUploads) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReleasedUploads) ProtoMessage() {}
+
+func (x *ReleasedUploads) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_upload_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReleasedUploads.ProtoReflect.Descriptor instead.
+func (*ReleasedUploads) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ReleasedUploads) GetRetired() [][]byte {
+	if x != nil {
+		return x.Retired
+	}
+	return nil
+}
+
+func (x *ReleasedUploads) GetDeleted() [][]byte {
+	if x != nil {
+		return x.Deleted
+	}
+	return nil
+}
+
 // UploadRecord is the replicated state of an upload. Its chunks are kept while the record exists.
 type UploadRecord struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Owner       string                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"`      // The writer's token ID.
-	Version     uint64                 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"` // The version of the committed manifest; zero while the upload is open.
-	// When the record may be deleted. Zero while the committed value is in use.
-	DeadlineUnixMs int64 `protobuf:"varint,5,opt,name=deadline_unix_ms,json=deadlineUnixMs,proto3" json:"deadline_unix_ms,omitempty"`
+	Owner       string                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"` // The writer's token ID.
+	State       UploadRecord_State     `protobuf:"varint,6,opt,name=state,proto3,enum=kvd.v1.UploadRecord_State" json:"state,omitempty"`
+	// When an open upload expires or a replaced one retires. Zero until the sweeper has started the
+	// grace period of a replaced upload.
+	DeadlineUnixMs int64      `protobuf:"varint,5,opt,name=deadline_unix_ms,json=deadlineUnixMs,proto3" json:"deadline_unix_ms,omitempty"`
+	References     int64      `protobuf:"varint,7,opt,name=references,proto3" json:"references,omitempty"`             // The number of other uploads that hold a reference to this one.
+	OwnBytes       int64      `protobuf:"varint,8,opt,name=own_bytes,json=ownBytes,proto3" json:"own_bytes,omitempty"` // The size of its own chunks. Set when it is committed.
+	Size           int64      `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`                         // The size of its value, or of the parts of an open multipart upload.
+	Multipart      *Multipart `protobuf:"bytes,10,opt,name=multipart,proto3" json:"multipart,omitempty"`               // Set while it is an open multipart upload.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *UploadRecord) Reset() {
 	*x = UploadRecord{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[6]
+	mi := &file_kvd_v1_upload_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -465,7 +1098,7 @@ func (x *UploadRecord) String() string {
 func (*UploadRecord) ProtoMessage() {}
 
 func (x *UploadRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[6]
+	mi := &file_kvd_v1_upload_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -478,7 +1111,7 @@ func (x *UploadRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadRecord.ProtoReflect.Descriptor instead.
 func (*UploadRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *UploadRecord) GetNamespaceId() uint32 {
@@ -502,11 +1135,11 @@ func (x *UploadRecord) GetOwner() string {
 	return ""
 }
 
-func (x *UploadRecord) GetVersion() uint64 {
+func (x *UploadRecord) GetState() UploadRecord_State {
 	if x != nil {
-		return x.Version
+		return x.State
 	}
-	return 0
+	return UploadRecord_STATE_OPEN
 }
 
 func (x *UploadRecord) GetDeadlineUnixMs() int64 {
@@ -516,7 +1149,89 @@ func (x *UploadRecord) GetDeadlineUnixMs() int64 {
 	return 0
 }
 
-// UploadOp is the log entry for a Begin, Renew, Abort or Hold request.
+func (x *UploadRecord) GetReferences() int64 {
+	if x != nil {
+		return x.References
+	}
+	return 0
+}
+
+func (x *UploadRecord) GetOwnBytes() int64 {
+	if x != nil {
+		return x.OwnBytes
+	}
+	return 0
+}
+
+func (x *UploadRecord) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *UploadRecord) GetMultipart() *Multipart {
+	if x != nil {
+		return x.Multipart
+	}
+	return nil
+}
+
+// Reference states that one upload uses the chunks of another.
+type Reference struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // The upload that owns the chunks.
+	Holder        []byte                 `protobuf:"bytes,2,opt,name=holder,proto3" json:"holder,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Reference) Reset() {
+	*x = Reference{}
+	mi := &file_kvd_v1_upload_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Reference) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Reference) ProtoMessage() {}
+
+func (x *Reference) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_upload_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Reference.ProtoReflect.Descriptor instead.
+func (*Reference) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *Reference) GetId() []byte {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *Reference) GetHolder() []byte {
+	if x != nil {
+		return x.Holder
+	}
+	return nil
+}
+
+// UploadOp is the log entry for a request of the Uploads service. Each action uses the fields of
+// its request.
 type UploadOp struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Action         UploadOp_Action        `protobuf:"varint,1,opt,name=action,proto3,enum=kvd.v1.UploadOp_Action" json:"action,omitempty"`
@@ -526,13 +1241,18 @@ type UploadOp struct {
 	Owner          string                 `protobuf:"bytes,5,opt,name=owner,proto3" json:"owner,omitempty"`
 	DeadlineUnixMs int64                  `protobuf:"varint,6,opt,name=deadline_unix_ms,json=deadlineUnixMs,proto3" json:"deadline_unix_ms,omitempty"`
 	Precondition   *Precondition          `protobuf:"bytes,7,opt,name=precondition,proto3" json:"precondition,omitempty"`
+	Multipart      *Multipart             `protobuf:"bytes,8,opt,name=multipart,proto3" json:"multipart,omitempty"`
+	PartOf         []byte                 `protobuf:"bytes,9,opt,name=part_of,json=partOf,proto3" json:"part_of,omitempty"`
+	Part           *Part                  `protobuf:"bytes,10,opt,name=part,proto3" json:"part,omitempty"`
+	Shared         [][]byte               `protobuf:"bytes,11,rep,name=shared,proto3" json:"shared,omitempty"`
+	SharedBytes    []int64                `protobuf:"varint,12,rep,packed,name=shared_bytes,json=sharedBytes,proto3" json:"shared_bytes,omitempty"` // When restoring references, the own_bytes of each of shared.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *UploadOp) Reset() {
 	*x = UploadOp{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[7]
+	mi := &file_kvd_v1_upload_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -544,7 +1264,7 @@ func (x *UploadOp) String() string {
 func (*UploadOp) ProtoMessage() {}
 
 func (x *UploadOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[7]
+	mi := &file_kvd_v1_upload_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -557,7 +1277,7 @@ func (x *UploadOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadOp.ProtoReflect.Descriptor instead.
 func (*UploadOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *UploadOp) GetAction() UploadOp_Action {
@@ -609,22 +1329,59 @@ func (x *UploadOp) GetPrecondition() *Precondition {
 	return nil
 }
 
-// SweepOp is the log entry that collects uploads and chunks.
+func (x *UploadOp) GetMultipart() *Multipart {
+	if x != nil {
+		return x.Multipart
+	}
+	return nil
+}
+
+func (x *UploadOp) GetPartOf() []byte {
+	if x != nil {
+		return x.PartOf
+	}
+	return nil
+}
+
+func (x *UploadOp) GetPart() *Part {
+	if x != nil {
+		return x.Part
+	}
+	return nil
+}
+
+func (x *UploadOp) GetShared() [][]byte {
+	if x != nil {
+		return x.Shared
+	}
+	return nil
+}
+
+func (x *UploadOp) GetSharedBytes() []int64 {
+	if x != nil {
+		return x.SharedBytes
+	}
+	return nil
+}
+
+// SweepOp is the log entry that collects uploads, references and chunks.
 type SweepOp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Uploads whose records are due to start their grace period or to be deleted. The condition is
+	// Uploads that are due to expire, to start their grace period or to retire. The condition is
 	// checked again when the entry is applied.
 	Due     [][]byte `protobuf:"bytes,1,rep,name=due,proto3" json:"due,omitempty"`
 	GraceMs int64    `protobuf:"varint,2,opt,name=grace_ms,json=graceMs,proto3" json:"grace_ms,omitempty"`
 	// Uploads whose chunks in this shard are deleted.
-	Released      [][]byte `protobuf:"bytes,3,rep,name=released,proto3" json:"released,omitempty"`
+	Released [][]byte `protobuf:"bytes,3,rep,name=released,proto3" json:"released,omitempty"`
+	// References to this shard's uploads whose holders have retired or been deleted.
+	Ended         []*Reference `protobuf:"bytes,4,rep,name=ended,proto3" json:"ended,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SweepOp) Reset() {
 	*x = SweepOp{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[8]
+	mi := &file_kvd_v1_upload_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -636,7 +1393,7 @@ func (x *SweepOp) String() string {
 func (*SweepOp) ProtoMessage() {}
 
 func (x *SweepOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[8]
+	mi := &file_kvd_v1_upload_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -649,7 +1406,7 @@ func (x *SweepOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SweepOp.ProtoReflect.Descriptor instead.
 func (*SweepOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SweepOp) GetDue() [][]byte {
@@ -673,20 +1430,98 @@ func (x *SweepOp) GetReleased() [][]byte {
 	return nil
 }
 
+func (x *SweepOp) GetEnded() []*Reference {
+	if x != nil {
+		return x.Ended
+	}
+	return nil
+}
+
+type ListMultipartsResponse_Upload struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Id            []byte                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	CreatedUnixMs int64                  `protobuf:"varint,3,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListMultipartsResponse_Upload) Reset() {
+	*x = ListMultipartsResponse_Upload{}
+	mi := &file_kvd_v1_upload_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListMultipartsResponse_Upload) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListMultipartsResponse_Upload) ProtoMessage() {}
+
+func (x *ListMultipartsResponse_Upload) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_upload_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListMultipartsResponse_Upload.ProtoReflect.Descriptor instead.
+func (*ListMultipartsResponse_Upload) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{11, 0}
+}
+
+func (x *ListMultipartsResponse_Upload) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *ListMultipartsResponse_Upload) GetId() []byte {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *ListMultipartsResponse_Upload) GetCreatedUnixMs() int64 {
+	if x != nil {
+		return x.CreatedUnixMs
+	}
+	return 0
+}
+
 var File_kvd_v1_upload_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/upload.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x83\x01\n" +
+	"\x13kvd/v1/upload.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xcd\x01\n" +
 	"\x12BeginUploadRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
-	"\fprecondition\x18\x03 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\"n\n" +
+	"\fprecondition\x18\x03 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12/\n" +
+	"\tmultipart\x18\x04 \x01(\v2\x11.kvd.v1.MultipartR\tmultipart\x12\x17\n" +
+	"\apart_of\x18\x05 \x01(\fR\x06partOf\"S\n" +
+	"\tMultipart\x12\x1e\n" +
+	"\n" +
+	"attributes\x18\x01 \x01(\fR\n" +
+	"attributes\x12&\n" +
+	"\x0fcreated_unix_ms\x18\x02 \x01(\x03R\rcreatedUnixMs\"n\n" +
 	"\x0fPutChunkRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x03R\x05index\x12\x12\n" +
-	"\x04data\x18\x04 \x01(\fR\x04data\"T\n" +
+	"\x04data\x18\x04 \x01(\fR\x04data\"[\n" +
+	"\fShareRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
+	"\x06holder\x18\x02 \x01(\fR\x06holder\x12\x10\n" +
+	"\x03ids\x18\x03 \x03(\fR\x03ids\"T\n" +
 	"\rUploadRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x0e\n" +
@@ -696,18 +1531,67 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\fR\x02id\x12\x15\n" +
 	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\x12\x18\n" +
-	"\aapplied\x18\x05 \x01(\x04R\aapplied\"*\n" +
+	"\aapplied\x18\x05 \x01(\x04R\aapplied\"d\n" +
+	"\x04Part\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\rR\x06number\x12\x1a\n" +
+	"\bmanifest\x18\x02 \x01(\fR\bmanifest\x12(\n" +
+	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\"\x83\x01\n" +
+	"\x11CommitPartRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x12\x17\n" +
+	"\apart_of\x18\x03 \x01(\fR\x06partOf\x12 \n" +
+	"\x04part\x18\x04 \x01(\v2\f.kvd.v1.PartR\x04part\"m\n" +
+	"\x10ListPartsRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x12\x0e\n" +
+	"\x02id\x18\x03 \x01(\fR\x02id\x12\x14\n" +
+	"\x05after\x18\x04 \x01(\rR\x05after\"|\n" +
+	"\x11ListPartsResponse\x12/\n" +
+	"\tmultipart\x18\x01 \x01(\v2\x11.kvd.v1.MultipartR\tmultipart\x12\"\n" +
+	"\x05parts\x18\x02 \x03(\v2\f.kvd.v1.PartR\x05parts\x12\x12\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\"~\n" +
+	"\x15ListMultipartsRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x16\n" +
+	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x14\n" +
+	"\x05start\x18\x04 \x01(\fR\x05start\"\xc1\x01\n" +
+	"\x16ListMultipartsResponse\x12?\n" +
+	"\auploads\x18\x01 \x03(\v2%.kvd.v1.ListMultipartsResponse.UploadR\auploads\x12\x12\n" +
+	"\x04next\x18\x02 \x01(\fR\x04next\x1aR\n" +
+	"\x06Upload\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\fR\x02id\x12&\n" +
+	"\x0fcreated_unix_ms\x18\x03 \x01(\x03R\rcreatedUnixMs\"*\n" +
 	"\x12HoldUploadsRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"3\n" +
 	"\tUploadSet\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x10\n" +
-	"\x03ids\x18\x02 \x03(\fR\x03ids\"\x9d\x01\n" +
+	"\x03ids\x18\x02 \x03(\fR\x03ids\"E\n" +
+	"\x0fReleasedUploads\x12\x18\n" +
+	"\aretired\x18\x01 \x03(\fR\aretired\x12\x18\n" +
+	"\adeleted\x18\x02 \x03(\fR\adeleted\"\x8f\x03\n" +
 	"\fUploadRecord\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
-	"\x05owner\x18\x03 \x01(\tR\x05owner\x12\x18\n" +
-	"\aversion\x18\x04 \x01(\x04R\aversion\x12(\n" +
-	"\x10deadline_unix_ms\x18\x05 \x01(\x03R\x0edeadlineUnixMs\"\xe3\x02\n" +
+	"\x05owner\x18\x03 \x01(\tR\x05owner\x120\n" +
+	"\x05state\x18\x06 \x01(\x0e2\x1a.kvd.v1.UploadRecord.StateR\x05state\x12(\n" +
+	"\x10deadline_unix_ms\x18\x05 \x01(\x03R\x0edeadlineUnixMs\x12\x1e\n" +
+	"\n" +
+	"references\x18\a \x01(\x03R\n" +
+	"references\x12\x1b\n" +
+	"\town_bytes\x18\b \x01(\x03R\bownBytes\x12\x12\n" +
+	"\x04size\x18\t \x01(\x03R\x04size\x12/\n" +
+	"\tmultipart\x18\n" +
+	" \x01(\v2\x11.kvd.v1.MultipartR\tmultipart\"P\n" +
+	"\x05State\x12\x0e\n" +
+	"\n" +
+	"STATE_OPEN\x10\x00\x12\x10\n" +
+	"\fSTATE_STORED\x10\x01\x12\x12\n" +
+	"\x0eSTATE_REPLACED\x10\x02\x12\x11\n" +
+	"\rSTATE_RETIRED\x10\x03J\x04\b\x04\x10\x05\"3\n" +
+	"\tReference\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\fR\x02id\x12\x16\n" +
+	"\x06holder\x18\x02 \x01(\fR\x06holder\"\xeb\x04\n" +
 	"\bUploadOp\x12/\n" +
 	"\x06action\x18\x01 \x01(\x0e2\x17.kvd.v1.UploadOp.ActionR\x06action\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12!\n" +
@@ -715,24 +1599,41 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\x03key\x18\x04 \x01(\fR\x03key\x12\x14\n" +
 	"\x05owner\x18\x05 \x01(\tR\x05owner\x12(\n" +
 	"\x10deadline_unix_ms\x18\x06 \x01(\x03R\x0edeadlineUnixMs\x128\n" +
-	"\fprecondition\x18\a \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\"g\n" +
+	"\fprecondition\x18\a \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12/\n" +
+	"\tmultipart\x18\b \x01(\v2\x11.kvd.v1.MultipartR\tmultipart\x12\x17\n" +
+	"\apart_of\x18\t \x01(\fR\x06partOf\x12 \n" +
+	"\x04part\x18\n" +
+	" \x01(\v2\f.kvd.v1.PartR\x04part\x12\x16\n" +
+	"\x06shared\x18\v \x03(\fR\x06shared\x12!\n" +
+	"\fshared_bytes\x18\f \x03(\x03R\vsharedBytes\"\xc7\x01\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_BEGIN\x10\x01\x12\x10\n" +
 	"\fACTION_RENEW\x10\x02\x12\x10\n" +
 	"\fACTION_ABORT\x10\x03\x12\x0f\n" +
-	"\vACTION_HOLD\x10\x04\"R\n" +
+	"\vACTION_HOLD\x10\x04\x12\x15\n" +
+	"\x11ACTION_HOLD_VALUE\x10\x05\x12\x10\n" +
+	"\fACTION_SHARE\x10\x06\x12\x16\n" +
+	"\x12ACTION_COMMIT_PART\x10\a\x12\x1d\n" +
+	"\x19ACTION_RESTORE_REFERENCES\x10\b\"{\n" +
 	"\aSweepOp\x12\x10\n" +
 	"\x03due\x18\x01 \x03(\fR\x03due\x12\x19\n" +
 	"\bgrace_ms\x18\x02 \x01(\x03R\agraceMs\x12\x1a\n" +
-	"\breleased\x18\x03 \x03(\fR\breleased2\xe4\x02\n" +
+	"\breleased\x18\x03 \x03(\fR\breleased\x12'\n" +
+	"\x05ended\x18\x04 \x03(\v2\x11.kvd.v1.ReferenceR\x05ended2\xb1\x05\n" +
 	"\aUploads\x12;\n" +
 	"\x05Begin\x12\x1a.kvd.v1.BeginUploadRequest\x1a\x16.kvd.v1.UploadResponse\x12:\n" +
-	"\bPutChunk\x12\x17.kvd.v1.PutChunkRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +
+	"\bPutChunk\x12\x17.kvd.v1.PutChunkRequest\x1a\x15.kvd.v1.WriteResponse\x125\n" +
+	"\x05Share\x12\x14.kvd.v1.ShareRequest\x1a\x16.kvd.v1.UploadResponse\x126\n" +
 	"\x05Renew\x12\x15.kvd.v1.UploadRequest\x1a\x16.kvd.v1.UploadResponse\x126\n" +
-	"\x05Abort\x12\x15.kvd.v1.UploadRequest\x1a\x16.kvd.v1.UploadResponse\x12:\n" +
-	"\x04Hold\x12\x1a.kvd.v1.HoldUploadsRequest\x1a\x16.kvd.v1.UploadResponse\x124\n" +
-	"\fFindReleased\x12\x11.kvd.v1.UploadSet\x1a\x11.kvd.v1.UploadSetB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\x05Abort\x12\x15.kvd.v1.UploadRequest\x1a\x16.kvd.v1.UploadResponse\x12?\n" +
+	"\n" +
+	"CommitPart\x12\x19.kvd.v1.CommitPartRequest\x1a\x16.kvd.v1.UploadResponse\x12@\n" +
+	"\tListParts\x12\x18.kvd.v1.ListPartsRequest\x1a\x19.kvd.v1.ListPartsResponse\x12O\n" +
+	"\x0eListMultiparts\x12\x1d.kvd.v1.ListMultipartsRequest\x1a\x1e.kvd.v1.ListMultipartsResponse\x12:\n" +
+	"\tHoldValue\x12\x15.kvd.v1.UploadRequest\x1a\x16.kvd.v1.UploadResponse\x12:\n" +
+	"\x04Hold\x12\x1a.kvd.v1.HoldUploadsRequest\x1a\x16.kvd.v1.UploadResponse\x12:\n" +
+	"\fFindReleased\x12\x11.kvd.v1.UploadSet\x1a\x17.kvd.v1.ReleasedUploadsB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_upload_proto_rawDescOnce sync.Once
@@ -746,45 +1647,77 @@ func file_kvd_v1_upload_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_upload_proto_rawDescData
 }
 
-var file_kvd_v1_upload_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_upload_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_kvd_v1_upload_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_kvd_v1_upload_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_kvd_v1_upload_proto_goTypes = []any{
-	(UploadOp_Action)(0),       // 0: kvd.v1.UploadOp.Action
-	(*BeginUploadRequest)(nil), // 1: kvd.v1.BeginUploadRequest
-	(*PutChunkRequest)(nil),    // 2: kvd.v1.PutChunkRequest
-	(*UploadRequest)(nil),      // 3: kvd.v1.UploadRequest
-	(*UploadResponse)(nil),     // 4: kvd.v1.UploadResponse
-	(*HoldUploadsRequest)(nil), // 5: kvd.v1.HoldUploadsRequest
-	(*UploadSet)(nil),          // 6: kvd.v1.UploadSet
-	(*UploadRecord)(nil),       // 7: kvd.v1.UploadRecord
-	(*UploadOp)(nil),           // 8: kvd.v1.UploadOp
-	(*SweepOp)(nil),            // 9: kvd.v1.SweepOp
-	(*Precondition)(nil),       // 10: kvd.v1.Precondition
-	(WriteOutcome)(0),          // 11: kvd.v1.WriteOutcome
-	(*WriteResponse)(nil),      // 12: kvd.v1.WriteResponse
+	(UploadRecord_State)(0),               // 0: kvd.v1.UploadRecord.State
+	(UploadOp_Action)(0),                  // 1: kvd.v1.UploadOp.Action
+	(*BeginUploadRequest)(nil),            // 2: kvd.v1.BeginUploadRequest
+	(*Multipart)(nil),                     // 3: kvd.v1.Multipart
+	(*PutChunkRequest)(nil),               // 4: kvd.v1.PutChunkRequest
+	(*ShareRequest)(nil),                  // 5: kvd.v1.ShareRequest
+	(*UploadRequest)(nil),                 // 6: kvd.v1.UploadRequest
+	(*UploadResponse)(nil),                // 7: kvd.v1.UploadResponse
+	(*Part)(nil),                          // 8: kvd.v1.Part
+	(*CommitPartRequest)(nil),             // 9: kvd.v1.CommitPartRequest
+	(*ListPartsRequest)(nil),              // 10: kvd.v1.ListPartsRequest
+	(*ListPartsResponse)(nil),             // 11: kvd.v1.ListPartsResponse
+	(*ListMultipartsRequest)(nil),         // 12: kvd.v1.ListMultipartsRequest
+	(*ListMultipartsResponse)(nil),        // 13: kvd.v1.ListMultipartsResponse
+	(*HoldUploadsRequest)(nil),            // 14: kvd.v1.HoldUploadsRequest
+	(*UploadSet)(nil),                     // 15: kvd.v1.UploadSet
+	(*ReleasedUploads)(nil),               // 16: kvd.v1.ReleasedUploads
+	(*UploadRecord)(nil),                  // 17: kvd.v1.UploadRecord
+	(*Reference)(nil),                     // 18: kvd.v1.Reference
+	(*UploadOp)(nil),                      // 19: kvd.v1.UploadOp
+	(*SweepOp)(nil),                       // 20: kvd.v1.SweepOp
+	(*ListMultipartsResponse_Upload)(nil), // 21: kvd.v1.ListMultipartsResponse.Upload
+	(*Precondition)(nil),                  // 22: kvd.v1.Precondition
+	(WriteOutcome)(0),                     // 23: kvd.v1.WriteOutcome
+	(*WriteResponse)(nil),                 // 24: kvd.v1.WriteResponse
 }
 var file_kvd_v1_upload_proto_depIdxs = []int32{
-	10, // 0: kvd.v1.BeginUploadRequest.precondition:type_name -> kvd.v1.Precondition
-	11, // 1: kvd.v1.UploadResponse.outcome:type_name -> kvd.v1.WriteOutcome
-	0,  // 2: kvd.v1.UploadOp.action:type_name -> kvd.v1.UploadOp.Action
-	10, // 3: kvd.v1.UploadOp.precondition:type_name -> kvd.v1.Precondition
-	1,  // 4: kvd.v1.Uploads.Begin:input_type -> kvd.v1.BeginUploadRequest
-	2,  // 5: kvd.v1.Uploads.PutChunk:input_type -> kvd.v1.PutChunkRequest
-	3,  // 6: kvd.v1.Uploads.Renew:input_type -> kvd.v1.UploadRequest
-	3,  // 7: kvd.v1.Uploads.Abort:input_type -> kvd.v1.UploadRequest
-	5,  // 8: kvd.v1.Uploads.Hold:input_type -> kvd.v1.HoldUploadsRequest
-	6,  // 9: kvd.v1.Uploads.FindReleased:input_type -> kvd.v1.UploadSet
-	4,  // 10: kvd.v1.Uploads.Begin:output_type -> kvd.v1.UploadResponse
-	12, // 11: kvd.v1.Uploads.PutChunk:output_type -> kvd.v1.WriteResponse
-	4,  // 12: kvd.v1.Uploads.Renew:output_type -> kvd.v1.UploadResponse
-	4,  // 13: kvd.v1.Uploads.Abort:output_type -> kvd.v1.UploadResponse
-	4,  // 14: kvd.v1.Uploads.Hold:output_type -> kvd.v1.UploadResponse
-	6,  // 15: kvd.v1.Uploads.FindReleased:output_type -> kvd.v1.UploadSet
-	10, // [10:16] is the sub-list for method output_type
-	4,  // [4:10] is the sub-list for method input_type
-	4,  // [4:4] is the sub-list for extension type_name
-	4,  // [4:4] is the sub-list for extension extendee
-	0,  // [0:4] is the sub-list for field type_name
+	22, // 0: kvd.v1.BeginUploadRequest.precondition:type_name -> kvd.v1.Precondition
+	3,  // 1: kvd.v1.BeginUploadRequest.multipart:type_name -> kvd.v1.Multipart
+	23, // 2: kvd.v1.UploadResponse.outcome:type_name -> kvd.v1.WriteOutcome
+	8,  // 3: kvd.v1.CommitPartRequest.part:type_name -> kvd.v1.Part
+	3,  // 4: kvd.v1.ListPartsResponse.multipart:type_name -> kvd.v1.Multipart
+	8,  // 5: kvd.v1.ListPartsResponse.parts:type_name -> kvd.v1.Part
+	21, // 6: kvd.v1.ListMultipartsResponse.uploads:type_name -> kvd.v1.ListMultipartsResponse.Upload
+	0,  // 7: kvd.v1.UploadRecord.state:type_name -> kvd.v1.UploadRecord.State
+	3,  // 8: kvd.v1.UploadRecord.multipart:type_name -> kvd.v1.Multipart
+	1,  // 9: kvd.v1.UploadOp.action:type_name -> kvd.v1.UploadOp.Action
+	22, // 10: kvd.v1.UploadOp.precondition:type_name -> kvd.v1.Precondition
+	3,  // 11: kvd.v1.UploadOp.multipart:type_name -> kvd.v1.Multipart
+	8,  // 12: kvd.v1.UploadOp.part:type_name -> kvd.v1.Part
+	18, // 13: kvd.v1.SweepOp.ended:type_name -> kvd.v1.Reference
+	2,  // 14: kvd.v1.Uploads.Begin:input_type -> kvd.v1.BeginUploadRequest
+	4,  // 15: kvd.v1.Uploads.PutChunk:input_type -> kvd.v1.PutChunkRequest
+	5,  // 16: kvd.v1.Uploads.Share:input_type -> kvd.v1.ShareRequest
+	6,  // 17: kvd.v1.Uploads.Renew:input_type -> kvd.v1.UploadRequest
+	6,  // 18: kvd.v1.Uploads.Abort:input_type -> kvd.v1.UploadRequest
+	9,  // 19: kvd.v1.Uploads.CommitPart:input_type -> kvd.v1.CommitPartRequest
+	10, // 20: kvd.v1.Uploads.ListParts:input_type -> kvd.v1.ListPartsRequest
+	12, // 21: kvd.v1.Uploads.ListMultiparts:input_type -> kvd.v1.ListMultipartsRequest
+	6,  // 22: kvd.v1.Uploads.HoldValue:input_type -> kvd.v1.UploadRequest
+	14, // 23: kvd.v1.Uploads.Hold:input_type -> kvd.v1.HoldUploadsRequest
+	15, // 24: kvd.v1.Uploads.FindReleased:input_type -> kvd.v1.UploadSet
+	7,  // 25: kvd.v1.Uploads.Begin:output_type -> kvd.v1.UploadResponse
+	24, // 26: kvd.v1.Uploads.PutChunk:output_type -> kvd.v1.WriteResponse
+	7,  // 27: kvd.v1.Uploads.Share:output_type -> kvd.v1.UploadResponse
+	7,  // 28: kvd.v1.Uploads.Renew:output_type -> kvd.v1.UploadResponse
+	7,  // 29: kvd.v1.Uploads.Abort:output_type -> kvd.v1.UploadResponse
+	7,  // 30: kvd.v1.Uploads.CommitPart:output_type -> kvd.v1.UploadResponse
+	11, // 31: kvd.v1.Uploads.ListParts:output_type -> kvd.v1.ListPartsResponse
+	13, // 32: kvd.v1.Uploads.ListMultiparts:output_type -> kvd.v1.ListMultipartsResponse
+	7,  // 33: kvd.v1.Uploads.HoldValue:output_type -> kvd.v1.UploadResponse
+	7,  // 34: kvd.v1.Uploads.Hold:output_type -> kvd.v1.UploadResponse
+	16, // 35: kvd.v1.Uploads.FindReleased:output_type -> kvd.v1.ReleasedUploads
+	25, // [25:36] is the sub-list for method output_type
+	14, // [14:25] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_upload_proto_init() }
@@ -798,8 +1731,8 @@ func file_kvd_v1_upload_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_upload_proto_rawDesc), len(file_kvd_v1_upload_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   9,
+			NumEnums:      2,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,35 +19,54 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Uploads_Begin_FullMethodName        = "/kvd.v1.Uploads/Begin"
-	Uploads_PutChunk_FullMethodName     = "/kvd.v1.Uploads/PutChunk"
-	Uploads_Renew_FullMethodName        = "/kvd.v1.Uploads/Renew"
-	Uploads_Abort_FullMethodName        = "/kvd.v1.Uploads/Abort"
-	Uploads_Hold_FullMethodName         = "/kvd.v1.Uploads/Hold"
-	Uploads_FindReleased_FullMethodName = "/kvd.v1.Uploads/FindReleased"
+	Uploads_Begin_FullMethodName          = "/kvd.v1.Uploads/Begin"
+	Uploads_PutChunk_FullMethodName       = "/kvd.v1.Uploads/PutChunk"
+	Uploads_Share_FullMethodName          = "/kvd.v1.Uploads/Share"
+	Uploads_Renew_FullMethodName          = "/kvd.v1.Uploads/Renew"
+	Uploads_Abort_FullMethodName          = "/kvd.v1.Uploads/Abort"
+	Uploads_CommitPart_FullMethodName     = "/kvd.v1.Uploads/CommitPart"
+	Uploads_ListParts_FullMethodName      = "/kvd.v1.Uploads/ListParts"
+	Uploads_ListMultiparts_FullMethodName = "/kvd.v1.Uploads/ListMultiparts"
+	Uploads_HoldValue_FullMethodName      = "/kvd.v1.Uploads/HoldValue"
+	Uploads_Hold_FullMethodName           = "/kvd.v1.Uploads/Hold"
+	Uploads_FindReleased_FullMethodName   = "/kvd.v1.Uploads/FindReleased"
 )
 
 // UploadsClient is the client API for Uploads service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Uploads writes values that are too large for one log entry. A writer calls Begin, stores the
-// chunks with PutChunk and commits with a KV.Put that has manifest set. Each request must be sent to
-// the leader of its shard and is safe to retry.
+// Uploads writes values that are too large for one log entry. A writer calls Begin, stores new
+// chunks with PutChunk, references existing ones with Share, and commits with a KV.Put that has
+// manifest set. Each request must be sent to the leader of its shard and is safe to retry.
 type UploadsClient interface {
 	// Begin creates an upload record in the key's shard.
 	Begin(ctx context.Context, in *BeginUploadRequest, opts ...grpc.CallOption) (*UploadResponse, error)
 	// PutChunk stores a chunk. It reports a conflict if the chunk exists with different contents.
 	PutChunk(ctx context.Context, in *PutChunkRequest, opts ...grpc.CallOption) (*WriteResponse, error)
+	// Share adds a reference to each of some committed uploads, or to none if one of them is gone.
+	// It requires both read and write rights.
+	Share(ctx context.Context, in *ShareRequest, opts ...grpc.CallOption) (*UploadResponse, error)
 	// Renew extends the deadline of an open upload.
 	Renew(ctx context.Context, in *UploadRequest, opts ...grpc.CallOption) (*UploadResponse, error)
 	// Abort discards an upload unless it has been committed.
 	Abort(ctx context.Context, in *UploadRequest, opts ...grpc.CallOption) (*UploadResponse, error)
+	// CommitPart makes an open upload a part of a multipart upload. It replaces any part that has
+	// the same number.
+	CommitPart(ctx context.Context, in *CommitPartRequest, opts ...grpc.CallOption) (*UploadResponse, error)
+	// ListParts returns one page of the parts of a multipart upload, in order of their numbers.
+	ListParts(ctx context.Context, in *ListPartsRequest, opts ...grpc.CallOption) (*ListPartsResponse, error)
+	// ListMultiparts returns one page of a shard's open multipart uploads, in order of their IDs.
+	ListMultiparts(ctx context.Context, in *ListMultipartsRequest, opts ...grpc.CallOption) (*ListMultipartsResponse, error)
+	// HoldValue keeps a committed value readable for ttl_ms, even if its key is overwritten or
+	// deleted. It requires read rights.
+	HoldValue(ctx context.Context, in *UploadRequest, opts ...grpc.CallOption) (*UploadResponse, error)
 	// Hold preserves the chunks of a shard's replaced values for a few minutes, so that a backup can
 	// read them. It requires cluster admin rights.
 	Hold(ctx context.Context, in *HoldUploadsRequest, opts ...grpc.CallOption) (*UploadResponse, error)
-	// FindReleased returns the uploads whose chunks may be deleted. Only nodes may call it.
-	FindReleased(ctx context.Context, in *UploadSet, opts ...grpc.CallOption) (*UploadSet, error)
+	// FindReleased returns the uploads whose chunks or references may be deleted. Only nodes may call
+	// it.
+	FindReleased(ctx context.Context, in *UploadSet, opts ...grpc.CallOption) (*ReleasedUploads, error)
 }
 
 type uploadsClient struct {
@@ -78,6 +97,16 @@ func (c *uploadsClient) PutChunk(ctx context.Context, in *PutChunkRequest, opts 
 	return out, nil
 }
 
+func (c *uploadsClient) Share(ctx context.Context, in *ShareRequest, opts ...grpc.CallOption) (*UploadResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(UploadResponse)
+	err := c.cc.Invoke(ctx, Uploads_Share_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *uploadsClient) Renew(ctx context.Context, in *UploadRequest, opts ...grpc.CallOption) (*UploadResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(UploadResponse)
@@ -98,6 +127,46 @@ func (c *uploadsClient) Abort(ctx context.Context, in *UploadRequest, opts ...gr
 	return out, nil
 }
 
+func (c *uploadsClient) CommitPart(ctx context.Context, in *CommitPartRequest, opts ...grpc.CallOption) (*UploadResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(UploadResponse)
+	err := c.cc.Invoke(ctx, Uploads_CommitPart_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *uploadsClient) ListParts(ctx context.Context, in *ListPartsRequest, opts ...grpc.CallOption) (*ListPartsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListPartsResponse)
+	err := c.cc.Invoke(ctx, Uploads_ListParts_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *uploadsClient) ListMultiparts(ctx context.Context, in *ListMultipartsRequest, opts ...grpc.CallOption) (*ListMultipartsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListMultipartsResponse)
+	err := c.cc.Invoke(ctx, Uploads_ListMultiparts_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *uploadsClient) HoldValue(ctx context.Context, in *UploadRequest, opts ...grpc.CallOption) (*UploadResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(UploadResponse)
+	err := c.cc.Invoke(ctx, Uploads_HoldValue_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *uploadsClient) Hold(ctx context.Context, in *HoldUploadsRequest, opts ...grpc.CallOption) (*UploadResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(UploadResponse)
@@ -108,9 +177,9 @@ func (c *uploadsClient) Hold(ctx context.Context, in *HoldUploadsRequest, opts .
 	return out, nil
 }
 
-func (c *uploadsClient) FindReleased(ctx context.Context, in *UploadSet, opts ...grpc.CallOption) (*UploadSet, error) {
+func (c *uploadsClient) FindReleased(ctx context.Context, in *UploadSet, opts ...grpc.CallOption) (*ReleasedUploads, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(UploadSet)
+	out := new(ReleasedUploads)
 	err := c.cc.Invoke(ctx, Uploads_FindReleased_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
@@ -122,23 +191,37 @@ func (c *uploadsClient) FindReleased(ctx context.Context, in *UploadSet, opts ..
 // All implementations must embed UnimplementedUploadsServer
 // for forward compatibility.
 //
-// Uploads writes values that are too large for one log entry. A writer calls Begin, stores the
-// chunks with PutChunk and commits with a KV.Put that has manifest set. Each request must be sent to
-// the leader of its shard and is safe to retry.
+// Uploads writes values that are too large for one log entry. A writer calls Begin, stores new
+// chunks with PutChunk, references existing ones with Share, and commits with a KV.Put that has
+// manifest set. Each request must be sent to the leader of its shard and is safe to retry.
 type UploadsServer interface {
 	// Begin creates an upload record in the key's shard.
 	Begin(context.Context, *BeginUploadRequest) (*UploadResponse, error)
 	// PutChunk stores a chunk. It reports a conflict if the chunk exists with different contents.
 	PutChunk(context.Context, *PutChunkRequest) (*WriteResponse, error)
+	// Share adds a reference to each of some committed uploads, or to none if one of them is gone.
+	// It requires both read and write rights.
+	Share(context.Context, *ShareRequest) (*UploadResponse, error)
 	// Renew extends the deadline of an open upload.
 	Renew(context.Context, *UploadRequest) (*UploadResponse, error)
 	// Abort discards an upload unless it has been committed.
 	Abort(context.Context, *UploadRequest) (*UploadResponse, error)
+	// CommitPart makes an open upload a part of a multipart upload. It replaces any part that has
+	// the same number.
+	CommitPart(context.Context, *CommitPartRequest) (*UploadResponse, error)
+	// ListParts returns one page of the parts of a multipart upload, in order of their numbers.
+	ListParts(context.Context, *ListPartsRequest) (*ListPartsResponse, error)
+	// ListMultiparts returns one page of a shard's open multipart uploads, in order of their IDs.
+	ListMultiparts(context.Context, *ListMultipartsRequest) (*ListMultipartsResponse, error)
+	// HoldValue keeps a committed value readable for ttl_ms, even if its key is overwritten or
+	// deleted. It requires read rights.
+	HoldValue(context.Context, *UploadRequest) (*UploadResponse, error)
 	// Hold preserves the chunks of a shard's replaced values for a few minutes, so that a backup can
 	// read them. It requires cluster admin rights.
 	Hold(context.Context, *HoldUploadsRequest) (*UploadResponse, error)
-	// FindReleased returns the uploads whose chunks may be deleted. Only nodes may call it.
-	FindReleased(context.Context, *UploadSet) (*UploadSet, error)
+	// FindReleased returns the uploads whose chunks or references may be deleted. Only nodes may call
+	// it.
+	FindReleased(context.Context, *UploadSet) (*ReleasedUploads, error)
 	mustEmbedUnimplementedUploadsServer()
 }
 
@@ -155,16 +238,31 @@ func (UnimplementedUploadsServer) Begin(context.Context, *BeginUploadRequest) (*
 func (UnimplementedUploadsServer) PutChunk(context.Context, *PutChunkRequest) (*WriteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PutChunk not implemented")
 }
+func (UnimplementedUploadsServer) Share(context.Context, *ShareRequest) (*UploadResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Share not implemented")
+}
 func (UnimplementedUploadsServer) Renew(context.Context, *UploadRequest) (*UploadResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Renew not implemented")
 }
 func (UnimplementedUploadsServer) Abort(context.Context, *UploadRequest) (*UploadResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Abort not implemented")
 }
+func (UnimplementedUploadsServer) CommitPart(context.Context, *CommitPartRequest) (*UploadResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CommitPart not implemented")
+}
+func (UnimplementedUploadsServer) ListParts(context.Context, *ListPartsRequest) (*ListPartsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListParts not implemented")
+}
+func (UnimplementedUploadsServer) ListMultiparts(context.Context, *ListMultipartsRequest) (*ListMultipartsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListMultiparts not implemented")
+}
+func (UnimplementedUploadsServer) HoldValue(context.Context, *UploadRequest) (*UploadResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method HoldValue not implemented")
+}
 func (UnimplementedUploadsServer) Hold(context.Context, *HoldUploadsRequest) (*UploadResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Hold not implemented")
 }
-func (UnimplementedUploadsServer) FindReleased(context.Context, *UploadSet) (*UploadSet, error) {
+func (UnimplementedUploadsServer) FindReleased(context.Context, *UploadSet) (*ReleasedUploads, error) {
 	return nil, status.Error(codes.Unimplemented, "method FindReleased not implemented")
 }
 func (UnimplementedUploadsServer) mustEmbedUnimplementedUploadsServer() {}
@@ -224,6 +322,24 @@ func _Uploads_PutChunk_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Uploads_Share_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ShareRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(UploadsServer).Share(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Uploads_Share_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(UploadsServer).Share(ctx, req.(*ShareRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Uploads_Renew_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(UploadRequest)
 	if err := dec(in); err != nil {
@@ -256,6 +372,78 @@ func _Uploads_Abort_Handler(srv interface{}, ctx context.Context, dec func(inter
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(UploadsServer).Abort(ctx, req.(*UploadRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Uploads_CommitPart_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CommitPartRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(UploadsServer).CommitPart(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Uploads_CommitPart_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(UploadsServer).CommitPart(ctx, req.(*CommitPartRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Uploads_ListParts_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListPartsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(UploadsServer).ListParts(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Uploads_ListParts_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(UploadsServer).ListParts(ctx, req.(*ListPartsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Uploads_ListMultiparts_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListMultipartsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(UploadsServer).ListMultiparts(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Uploads_ListMultiparts_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(UploadsServer).ListMultiparts(ctx, req.(*ListMultipartsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Uploads_HoldValue_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UploadRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(UploadsServer).HoldValue(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Uploads_HoldValue_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(UploadsServer).HoldValue(ctx, req.(*UploadRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -312,12 +500,32 @@ var Uploads_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Uploads_PutChunk_Handler,
 		},
 		{
+			MethodName: "Share",
+			Handler:    _Uploads_Share_Handler,
+		},
+		{
 			MethodName: "Renew",
 			Handler:    _Uploads_Renew_Handler,
 		},
 		{
 			MethodName: "Abort",
 			Handler:    _Uploads_Abort_Handler,
+		},
+		{
+			MethodName: "CommitPart",
+			Handler:    _Uploads_CommitPart_Handler,
+		},
+		{
+			MethodName: "ListParts",
+			Handler:    _Uploads_ListParts_Handler,
+		},
+		{
+			MethodName: "ListMultiparts",
+			Handler:    _Uploads_ListMultiparts_Handler,
+		},
+		{
+			MethodName: "HoldValue",
+			Handler:    _Uploads_HoldValue_Handler,
 		},
 		{
 			MethodName: "Hold",

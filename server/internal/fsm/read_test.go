@@ -52,7 +52,8 @@ func TestOnlyLeaderKeepsBulkValues(t *testing.T) {
 	r.applyOne(putCommand(1, put(1, "key", bulk+"3")))
 	want(layout.AnswerIncomplete)
 
-	usage := Usage{Keys: 1, Bytes: int64(len(key) + len(bulk) + 1)}
+	size := int64(len(key) + len(bulk) + 1)
+	usage := Usage{Keys: 1, Bytes: size, LogicalBytes: size}
 	require.Equal(t, usage, r.shard.Usage(1))
 	require.NoError(t, r.eng.Flush())
 	r.crash()

@@ -158,7 +158,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 		return true
 	}
 	err = s.Store.ScanExcept(skip, func(namespace uint32, key []byte, v engine.Value) error {
-		usage.add(namespace, key, ValueSize(v, len(v.Data)), +1)
+		usage.add(namespace, key, chargedSize(v, len(v.Data)), +1)
 		load(namespace).Put(arenaItem(key, v))
 		return nil
 	})
@@ -166,6 +166,9 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 		return err
 	}
 	if err = s.writers.load(s.Store); err != nil {
+		return err
+	}
+	if err = usage.addUploads(s.Store); err != nil {
 		return err
 	}
 	s.usage.set(usage.byNamespace)
@@ -183,7 +186,7 @@ func (s *Shard) Validate(it engine.Item) error {
 		return s.checkKey(it.Key)
 	case auxWriter, auxResult:
 		return checkWriterRecord(it)
-	case auxUpload, auxChunk, auxHold:
+	case auxUpload, auxChunk, auxHold, auxReference, auxMultipart, auxPart:
 		return checkUploadItem(it)
 	}
 	return nil
@@ -218,7 +221,7 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 	case *kvdv1.Command_Cache:
 		return s.applyCache(b, index, op.Cache)
 	case *kvdv1.Command_Upload:
-		return applyUpload(b, now, op.Upload)
+		return s.applyUpload(b, now, op.Upload)
 	case *kvdv1.Command_Sweep:
 		return nil, s.sweep(b, index, now, op.Sweep)
 	case *kvdv1.Command_OpenWriter:
@@ -305,7 +308,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: old.Version}, nil
 	}
 	if stored {
-		if err := s.uncount(b, op.GetNamespaceId(), op.GetKey()); err != nil {
+		if err := s.releaseValue(b, op.GetNamespaceId(), op.GetKey()); err != nil {
 			return WriteResult{}, err
 		}
 		if err := dropExpiry(b, op.GetNamespaceId(), op.GetKey(), old.Expiry); err != nil {
@@ -325,7 +328,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	default:
 		sp.Skip(it.Key)
 	}
-	s.usage.add(op.GetNamespaceId(), op.GetKey(), ValueSize(v, len(v.Data)), +1)
+	s.usage.add(op.GetNamespaceId(), op.GetKey(), chargedSize(v, len(v.Data)), +1)
 	if v.Expiry != 0 {
 		if err := b.PutAux(auxExpiry, expiryKey(v.Expiry, op.GetNamespaceId(), op.GetKey()),
 			binary.BigEndian.AppendUint64(nil, index)); err != nil {
@@ -360,7 +363,7 @@ func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.Delet
 func (s *Shard) remove(
 	b *engine.Batch, index uint64, namespace uint32, key []byte, expiry int64, state layout.State,
 ) error {
-	if err := s.uncount(b, namespace, key); err != nil {
+	if err := s.releaseValue(b, namespace, key); err != nil {
 		return err
 	}
 	s.lastWrite[s.stripe(key)] = index

@@ -40,9 +40,9 @@ func (r *fixture) commit(n byte, contents string, edits ...func(*kvdv1.PutOp)) W
 func (r *fixture) survivesSweep(n byte, now int64) bool {
 	op := &kvdv1.SweepOp{Due: [][]byte{uploadID(n)}, GraceMs: 10}
 	r.applyOne(&kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Sweep{Sweep: op}})
-	ok, err := r.shard.HasUpload(uploadID(n))
+	rec, err := r.shard.Upload(uploadID(n))
 	require.NoError(r.t, err)
-	return ok
+	return rec != nil
 }
 
 func TestUploadCommitsOnceToItsTarget(t *testing.T) {

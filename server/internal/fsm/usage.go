@@ -3,41 +3,74 @@ package fsm
 import (
 	"sync"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Usage describes what a shard stores for one namespace. The whole size of a large value is charged
-// to the shard that stores its manifest, so deleting the value reduces the usage before its chunks
-// are collected.
+// Usage describes what a shard stores for one namespace. Chunks are charged to the shard that has
+// the record of their upload, once, for as long as a value or a reference needs them. Deleting an
+// unshared value therefore reduces the usage before its chunks are collected.
 type Usage struct {
-	Keys   int64
-	Bytes  int64 // size of the keys and values
-	Chunks int64 // number of chunks of large values; Keys and Bytes exclude them
+	Keys  int64
+	Bytes int64 // size of the keys, inline values, manifests and charged chunks
+	// LogicalBytes is like Bytes, but counts the whole size of each large value instead of chunks.
+	LogicalBytes int64
+	Chunks       int64 // number of chunks that this shard holds; Keys excludes them
 }
 
-// usageTable holds a shard's usage by namespace. It is derived from the stored keys and rebuilt by
-// Load.
+// usageTable holds a shard's usage by namespace. It is derived from the stored keys and upload
+// records, and rebuilt by Load.
 type usageTable struct {
 	mu          sync.Mutex
 	byNamespace map[uint32]Usage
 }
 
-// add updates the usage for one key whose value has the given size. The sign is +1 if the key is
-// being stored and -1 if it is being removed.
+// add updates the usage for one key whose value has the given chargedSize. The sign is +1 if the
+// key is being stored and -1 if it is being removed.
 func (t *usageTable) add(namespace uint32, key []byte, size, sign int64) {
+	if layout.IsChunkKey(key) {
+		t.update(namespace, Usage{Chunks: 1}, sign)
+		return
+	}
+	bytes := int64(len(key)) + size
+	t.update(namespace, Usage{Keys: 1, Bytes: bytes, LogicalBytes: bytes}, sign)
+}
+
+// addUpload is like add for an upload record.
+func (t *usageTable) addUpload(rec *kvdv1.UploadRecord, sign int64) {
+	var u Usage
+	if rec.State == stateStored || rec.References > 0 {
+		u.Bytes = rec.OwnBytes
+	}
+	if rec.State == stateOpen || rec.State == stateStored {
+		u.LogicalBytes = rec.Size
+	}
+	t.update(rec.NamespaceId, u, sign)
+}
+
+func (t *usageTable) addUploads(store *engine.Group) error {
+	return store.ScanAux(auxUpload, nil, nil, func(_, value []byte) (bool, error) {
+		rec, err := decodeUpload(value)
+		if err != nil {
+			return false, err
+		}
+		t.addUpload(rec, +1)
+		return true, nil
+	})
+}
+
+func (t *usageTable) update(namespace uint32, change Usage, sign int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.byNamespace == nil {
 		t.byNamespace = map[uint32]Usage{}
 	}
 	u := t.byNamespace[namespace]
-	if layout.IsChunkKey(key) {
-		u.Chunks += sign
-	} else {
-		u.Keys += sign
-		u.Bytes += sign * (int64(len(key)) + size)
-	}
+	u.Keys += sign * change.Keys
+	u.Bytes += sign * change.Bytes
+	u.LogicalBytes += sign * change.LogicalBytes
+	u.Chunks += sign * change.Chunks
 	t.byNamespace[namespace] = u
 }
 
@@ -65,28 +98,34 @@ func ValueSize(v engine.Value, stored int) int64 {
 	return int64(stored)
 }
 
-// sizeOf returns the ValueSize of a key's current value.
-func sizeOf(r stateReader, namespace uint32, key []byte) (size int64, ok bool, err error) {
-	v, stored, ok, err := r.Stat(namespace, key)
+// chargedSize returns the bytes that are charged to the key of v: its stored size, or the size of
+// the origin object that it describes.
+func chargedSize(v engine.Value, stored int) int64 {
+	if IsCached(v) {
+		return ValueSize(v, stored)
+	}
+	return int64(stored)
+}
+
+// statWithManifest is like Stat, but includes the data of a manifest.
+func statWithManifest(r stateReader, namespace uint32, key []byte) (v engine.Value, stored int, ok bool, err error) {
+	v, stored, ok, err = r.Stat(namespace, key)
 	if v.Flags&layout.FlagManifest != 0 {
 		v, ok, err = r.Get(namespace, key)
 	}
-	return ValueSize(v, stored), ok, err
+	return v, stored, ok, err
 }
 
-// UsageOf returns what a key contributes to Usage.Bytes, or 0 if it is absent or cannot be read.
+// UsageOf returns how much Usage.Bytes drops at once if a key is deleted, or 0 if the key is absent
+// or cannot be read.
 func (s *Shard) UsageOf(namespace uint32, key []byte) int64 {
-	if size, ok, _ := sizeOf(s.Store, namespace, key); ok {
-		return int64(len(key)) + size
+	v, stored, ok, _ := statWithManifest(s.Store, namespace, key)
+	if !ok {
+		return 0
 	}
-	return 0
-}
-
-// uncount subtracts a key and the size of its current value from the namespace's storage usage.
-func (s *Shard) uncount(b *engine.Batch, namespace uint32, key []byte) error {
-	size, ok, err := sizeOf(b, namespace, key)
-	if ok {
-		s.usage.add(namespace, key, size, -1)
+	bytes := int64(len(key)) + chargedSize(v, stored)
+	if _, rec, _ := uploadOf(s.Store, v); rec.GetReferences() == 0 {
+		bytes += rec.GetOwnBytes()
 	}
-	return err
+	return bytes
 }

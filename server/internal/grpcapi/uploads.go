@@ -29,10 +29,30 @@ func (s uploadService) Abort(ctx context.Context, req *kvdv1.UploadRequest) (*kv
 	return s.backend().KV.AbortUpload(ctx, auth.FromContext(ctx), req)
 }
 
+func (s uploadService) Share(ctx context.Context, req *kvdv1.ShareRequest) (*kvdv1.UploadResponse, error) {
+	return s.backend().KV.ShareUploads(ctx, auth.FromContext(ctx), req)
+}
+
+func (s uploadService) CommitPart(ctx context.Context, req *kvdv1.CommitPartRequest) (*kvdv1.UploadResponse, error) {
+	return s.backend().KV.CommitPart(ctx, auth.FromContext(ctx), req)
+}
+
+func (s uploadService) ListParts(ctx context.Context, req *kvdv1.ListPartsRequest) (*kvdv1.ListPartsResponse, error) {
+	return s.backend().KV.ListParts(ctx, auth.FromContext(ctx), req)
+}
+
+func (s uploadService) ListMultiparts(ctx context.Context, req *kvdv1.ListMultipartsRequest) (*kvdv1.ListMultipartsResponse, error) {
+	return s.backend().KV.ListMultiparts(ctx, auth.FromContext(ctx), req)
+}
+
+func (s uploadService) HoldValue(ctx context.Context, req *kvdv1.UploadRequest) (*kvdv1.UploadResponse, error) {
+	return s.backend().KV.HoldValue(ctx, auth.FromContext(ctx), req)
+}
+
 func (s uploadService) Hold(ctx context.Context, req *kvdv1.HoldUploadsRequest) (*kvdv1.UploadResponse, error) {
 	return s.backend().KV.HoldUploads(ctx, auth.FromContext(ctx), req.GetShard())
 }
 
-func (s uploadService) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1.UploadSet, error) {
+func (s uploadService) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
 	return s.backend().KV.FindReleased(ctx, req)
 }

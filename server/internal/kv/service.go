@@ -64,7 +64,8 @@ type Config struct {
 	ArenaBytes     uint64
 	// WriterTTL is how long the deduplication state of an idle writer is kept.
 	WriterTTL time.Duration
-	// UploadTTL is how long an upload stays open without being renewed.
+	// UploadTTL is how long an upload stays open, or a replaced value readable, without being
+	// renewed.
 	UploadTTL time.Duration
 	// CheckQuota returns an error if a write would exceed the namespace's storage quota. Its
 	// arguments are the sizes in bytes of the new data and of the data that the write replaces.
@@ -87,6 +88,7 @@ type Service struct {
 	fallbacks *fallbackCounts
 	getBytes  *prometheus.CounterVec
 	putBytes  *prometheus.CounterVec
+	holds     holdTable
 }
 
 // New returns a Service.

@@ -16,40 +16,46 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// holdTTL is how long one call to HoldUploads keeps the chunks of replaced values. It is longer
-// than the timeout of an idle backup export.
-const holdTTL = 3 * time.Minute
-
-// BeginUpload starts the chunked upload of a large value. Only principal p can commit the upload,
-// and only to the requested key.
+// BeginUpload starts the chunked upload of a large value. It can be committed only to the requested
+// key and, unless it is a multipart upload, only by principal p.
 func (s *Service) BeginUpload(
 	ctx context.Context, p auth.Principal, req *kvdv1.BeginUploadRequest,
 ) (*kvdv1.UploadResponse, error) {
 	var id layout.ValueID
 	binary.BigEndian.PutUint32(id[:], s.ShardOf(req.GetKey()))
 	_, _ = rand.Read(id[4:]) // never fails
-	op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_BEGIN, Id: id[:], Precondition: req.GetPrecondition()}
-	return s.updateUpload(ctx, p, req, op)
+	op := &kvdv1.UploadOp{
+		Action: kvdv1.UploadOp_ACTION_BEGIN, Id: id[:], Precondition: req.GetPrecondition(), PartOf: req.GetPartOf(),
+	}
+	if req.GetMultipart() == nil {
+		return s.updateUpload(ctx, p, req, op, s.cfg.UploadTTL)
+	}
+	if _, err := layout.DecodeAttributes(req.GetMultipart().GetAttributes()); err != nil {
+		return nil, rpcerr.Invalid("%v", err)
+	}
+	op.Multipart = &kvdv1.Multipart{Attributes: req.GetMultipart().GetAttributes(), CreatedUnixMs: s.nowMs()}
+	return s.updateUpload(ctx, p, req, op, multipartTTL)
 }
 
 // RenewUpload extends the deadline of an open upload.
 func (s *Service) RenewUpload(
 	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
 ) (*kvdv1.UploadResponse, error) {
-	return s.updateUpload(ctx, p, req, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_RENEW, Id: req.GetId()})
+	op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_RENEW, Id: req.GetId()}
+	return s.updateUpload(ctx, p, req, op, s.cfg.UploadTTL)
 }
 
 // AbortUpload discards an upload unless it has been committed.
 func (s *Service) AbortUpload(
 	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
 ) (*kvdv1.UploadResponse, error) {
-	return s.updateUpload(ctx, p, req, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_ABORT, Id: req.GetId()})
+	return s.updateUpload(ctx, p, req, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_ABORT, Id: req.GetId()}, 0)
 }
 
 func (s *Service) updateUpload(
-	ctx context.Context, p auth.Principal, req keyRequest, op *kvdv1.UploadOp,
+	ctx context.Context, p auth.Principal, req keyRequest, op *kvdv1.UploadOp, ttl time.Duration,
 ) (*kvdv1.UploadResponse, error) {
-	release, err := s.admit(p, len(req.GetKey()))
+	release, err := s.admit(p, len(req.GetKey())+len(op.GetPart().GetManifest()))
 	if err != nil {
 		return nil, err
 	}
@@ -63,16 +69,37 @@ func (s *Service) updateUpload(
 	op.NamespaceId = req.GetNamespaceId()
 	op.Key = req.GetKey()
 	op.Owner = p.ID()
-	return s.proposeUpload(ctx, s.ShardOf(req.GetKey()), op, s.cfg.UploadTTL)
+	return s.proposeUpload(ctx, s.ShardOf(req.GetKey()), op, ttl)
 }
 
-// HoldUploads delays garbage collection of the chunks of a shard's overwritten large values, so
-// that a running backup can still read them. p must be an operator.
-func (s *Service) HoldUploads(ctx context.Context, p auth.Principal, shard uint32) (*kvdv1.UploadResponse, error) {
-	if err := p.RequireOperator(); err != nil {
+// ShareUploads lets an open upload use the chunks of committed ones. A reference keeps data alive
+// and makes it part of another value, so p must be allowed both to read and to write.
+func (s *Service) ShareUploads(
+	ctx context.Context, p auth.Principal, req *kvdv1.ShareRequest,
+) (*kvdv1.UploadResponse, error) {
+	ids := req.GetIds()
+	release, err := s.admit(p, len(ids)*len(layout.ValueID{}))
+	if err != nil {
 		return nil, err
 	}
-	return s.proposeUpload(ctx, shard, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_HOLD}, holdTTL)
+	defer release()
+	for _, right := range []meta.Right{meta.RightRead, meta.RightWrite} {
+		if _, err := p.AuthorizeID(ctx, s.cfg.Namespaces, right, req.GetNamespaceId()); err != nil {
+			return nil, err
+		}
+	}
+	if len(ids) == 0 || len(ids) > layout.MaxExtents {
+		return nil, rpcerr.Invalid("request shares %d uploads; it must share 1 to %d", len(ids), layout.MaxExtents)
+	}
+	for _, id := range append([][]byte{req.GetHolder()}, ids...) {
+		if err := s.checkUploadID(id); err != nil {
+			return nil, err
+		}
+	}
+	op := &kvdv1.UploadOp{
+		Action: kvdv1.UploadOp_ACTION_SHARE, NamespaceId: req.GetNamespaceId(), Id: req.GetHolder(), Shared: ids,
+	}
+	return s.proposeUpload(ctx, layout.ValueID(ids[0]).Shard(), op, 0)
 }
 
 func (s *Service) proposeUpload(
@@ -151,9 +178,9 @@ func (s *Service) checkContents(req valueRequest) error {
 	return nil
 }
 
-// FindReleased returns those of the given uploads that the shard no longer tracks, which means that
-// their chunks can be deleted. Only nodes call it, so it performs no authorization.
-func (s *Service) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1.UploadSet, error) {
+// FindReleased returns those of the given uploads that have retired or been deleted. Only nodes
+// call it, so it performs no authorization.
+func (s *Service) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
 	r, err := s.replica(req.GetShard())
 	if err != nil {
 		return nil, err
@@ -162,31 +189,48 @@ func (s *Service) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv
 		return nil, rpcerr.NotLeader(r.Number, r.Raft)
 	}
 	// Look up the uploads without a read barrier first, because a barrier would wake an idle shard.
-	// A stale read that finds an already deleted upload only delays garbage collection. A stale
-	// read that misses an existing upload would cause live chunks to be deleted, so missing uploads
-	// are checked again after a barrier.
-	missing, err := missingUploads(r, req)
-	if err != nil || len(missing.Ids) == 0 {
-		return missing, err
-	}
-	term, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 0)
+	// States only advance, so a stale record can only delay garbage collection. A stale read that
+	// misses an existing upload would cause live chunks to be deleted, so a missing record is
+	// looked up again after a barrier.
+	released, err := releasedUploads(r, req.GetIds())
 	if err != nil {
-		return nil, err
+		return nil, rpcerr.FromEngine(err)
 	}
-	if missing, err = missingUploads(r, missing); err != nil {
-		return nil, err
+	if len(released.Deleted) == 0 {
+		return released, nil
 	}
-	return missing, validateRead(r, term)
+	err = readLinearizable(ctx, r, func() (err error) {
+		released, err = releasedUploads(r, req.GetIds())
+		return err
+	})
+	return released, err
 }
 
-func missingUploads(r *replica.Replica, set *kvdv1.UploadSet) (*kvdv1.UploadSet, error) {
-	missing := &kvdv1.UploadSet{Shard: r.Number}
-	for _, id := range set.GetIds() {
-		if ok, err := r.HasUpload(id); err != nil {
-			return nil, rpcerr.FromEngine(err)
-		} else if !ok {
-			missing.Ids = append(missing.Ids, id)
+func releasedUploads(r *replica.Replica, ids [][]byte) (*kvdv1.ReleasedUploads, error) {
+	released := &kvdv1.ReleasedUploads{}
+	for _, id := range ids {
+		rec, err := r.Upload(id)
+		switch {
+		case err != nil:
+			return nil, err
+		case rec == nil:
+			released.Deleted = append(released.Deleted, id)
+		case rec.GetState() == kvdv1.UploadRecord_STATE_RETIRED:
+			released.Retired = append(released.Retired, id)
 		}
 	}
-	return missing, nil
+	return released, nil
+}
+
+// readLinearizable calls read once r's engine is up to date. What it read is valid only if the
+// result is nil.
+func readLinearizable(ctx context.Context, r *replica.Replica, read func() error) error {
+	term, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 0)
+	if err != nil {
+		return err
+	}
+	if err := read(); err != nil {
+		return rpcerr.FromEngine(err)
+	}
+	return validateRead(r, term)
 }

@@ -34,5 +34,5 @@ func TestFindReleasedIsLinearizable(t *testing.T) {
 	require.NoError(t, <-begun)
 	released, err := f.FindReleased(t.Context(), req)
 	require.NoError(t, err)
-	require.Equal(t, [][]byte{unknown}, released.GetIds())
+	require.Equal(t, [][]byte{unknown}, released.GetDeleted())
 }

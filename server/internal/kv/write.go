@@ -99,6 +99,9 @@ func (s *Service) checkPut(
 	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
 		op.ExpiresUnixMs = now + int64(min(ttl, maxTTLMs))
 	}
+	if req.GetExpiresUnixMs() > 0 {
+		op.ExpiresUnixMs = req.GetExpiresUnixMs()
+	}
 	return ns, op, nil
 }
 
@@ -187,7 +190,7 @@ func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) err
 	size := int64(len(req.GetValue()))
 	if req.GetManifest() {
 		m, _ := layout.DecodeManifest(req.GetValue()) // validated by checkContents
-		size = m.Size
+		size += m.OwnBytes()
 	}
 	return s.cfg.CheckQuota(ns, int64(len(req.GetKey()))+size, r.UsageOf(ns.GetId(), req.GetKey()))
 }

@@ -48,12 +48,12 @@ func (m *Manager) evict(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	id := ns.GetId()
 	quota := limit(ns)
 	leading := m.leading()
-	used := m.clusterBytes(id)
+	used := m.clusterBytes(ns)
 	target := quota - quota/headroomShare
 	if used <= quota {
 		return nil
 	}
-	excess := min(used-target, storedBytes(leading, id)-target/int64(m.cfg.Shards)*int64(len(leading)))
+	excess := min(used-target, usageIn(leading, id).LogicalBytes-target/int64(m.cfg.Shards)*int64(len(leading)))
 	for start := m.cfg.Clock.Now(); excess > 0 && m.cfg.Clock.Now().Sub(start) < Interval; {
 		// Do not evict the chunks of large values. They are garbage collected once the manifest
 		// that refers to them has been evicted.
@@ -87,7 +87,7 @@ func (m *Manager) purge(ctx context.Context) (err error) {
 			if _, _, ok := space.Table(); ok {
 				r.FreeNamespace(id)
 			}
-			if r.ServedTerm() != 0 && r.Usage(id) != (fsm.Usage{}) {
+			if u := r.Usage(id); r.ServedTerm() != 0 && u.Keys+u.Chunks > 0 {
 				pending[id] = append(pending[id], r)
 			}
 		}

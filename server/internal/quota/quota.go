@@ -22,6 +22,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
@@ -61,7 +62,7 @@ type Manager struct {
 // other shards as of the last Reconcile.
 type view struct {
 	local  []*replica.Replica
-	remote map[uint32]int64 // bytes in all other shards, by namespace
+	remote map[uint32]fsm.Usage // of all other shards, by namespace
 }
 
 // New returns a Manager.
@@ -80,16 +81,27 @@ func limit(ns *kvdv1.NamespaceInfo) int64 {
 	return int64(min(ns.GetStorageQuotaBytes(), 1<<60))
 }
 
-func storedBytes(replicas []*replica.Replica, namespace uint32) (bytes int64) {
+func usageIn(replicas []*replica.Replica, namespace uint32) (sum fsm.Usage) {
 	for _, r := range replicas {
-		bytes += r.Usage(namespace).Bytes
+		u := r.Usage(namespace)
+		sum.Bytes += u.Bytes
+		sum.LogicalBytes += u.LogicalBytes
 	}
-	return bytes
+	return sum
 }
 
-func (m *Manager) clusterBytes(namespace uint32) int64 {
+// clusterBytes returns the bytes that count against a namespace's quota.
+func (m *Manager) clusterBytes(ns *kvdv1.NamespaceInfo) int64 {
 	v := m.view.Load()
-	return storedBytes(v.local, namespace) + v.remote[namespace]
+	local := usageIn(v.local, ns.GetId())
+	remote := v.remote[ns.GetId()]
+	stored := local.Bytes + remote.Bytes
+	if !ns.GetEvict() {
+		return stored
+	}
+	// Shared chunks stay charged until the grace period of their last value is over. Eviction must
+	// not keep deleting keys while it waits for that.
+	return min(stored, local.LogicalBytes+remote.LogicalBytes)
 }
 
 func (m *Manager) leading() []*replica.Replica {
@@ -103,7 +115,7 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 	if quota == 0 || size <= replaced {
 		return nil
 	}
-	used := m.clusterBytes(ns.GetId())
+	used := m.clusterBytes(ns)
 	switch {
 	case size > quota || !ns.GetEvict() && used+size-replaced > quota:
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
@@ -128,6 +140,7 @@ func (m *Manager) Usage(ns *kvdv1.NamespaceInfo, exclude []uint32) *kvdv1.Namesp
 			stored := r.Usage(ns.GetId())
 			u.Keys += uint64(stored.Keys)
 			u.StoredBytes += uint64(stored.Bytes)
+			u.LogicalBytes += uint64(stored.LogicalBytes)
 		}
 	}
 	if ns.GetOrigin() != "" {
@@ -156,7 +169,7 @@ func (m *Manager) Reconcile(ctx context.Context) (err error) {
 // pollPeers asks other nodes how many bytes each namespace stores in the shards that have no local
 // replica. A shard without a reachable leader counts as empty, so an outage never causes rejections
 // or evictions.
-func (m *Manager) pollPeers(ctx context.Context, local []*replica.Replica) map[uint32]int64 {
+func (m *Manager) pollPeers(ctx context.Context, local []*replica.Replica) map[uint32]fsm.Usage {
 	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1"), Interval)
 	defer cancel()
 	req := &kvdv1.UsageRequest{}
@@ -175,11 +188,14 @@ func (m *Manager) pollPeers(ctx context.Context, local []*replica.Replica) map[u
 		}
 	}
 	wg.Wait()
-	bytes := map[uint32]int64{}
+	usage := map[uint32]fsm.Usage{}
 	for _, resp := range responses {
 		for _, u := range resp.GetNamespaces() {
-			bytes[u.GetNamespaceId()] += int64(u.GetStoredBytes())
+			sum := usage[u.GetNamespaceId()]
+			sum.Bytes += int64(u.GetStoredBytes())
+			sum.LogicalBytes += int64(u.GetLogicalBytes())
+			usage[u.GetNamespaceId()] = sum
 		}
 	}
-	return bytes
+	return usage
 }

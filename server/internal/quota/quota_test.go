@@ -49,7 +49,7 @@ func (f *fixture) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc
 	if !slices.Equal(req.(*kvdv1.UsageRequest).GetExcludeShards(), []uint32{1}) {
 		f.t.Error("the request must exclude the local shard, which would otherwise count twice")
 	}
-	resp.(*kvdv1.UsageResponse).Namespaces = []*kvdv1.NamespaceUsage{{NamespaceId: 1, StoredBytes: uint64(f.remote)}}
+	resp.(*kvdv1.UsageResponse).Namespaces = []*kvdv1.NamespaceUsage{{NamespaceId: 1, StoredBytes: uint64(f.remote), LogicalBytes: uint64(f.remote)}}
 	return nil
 }
 

@@ -34,10 +34,11 @@ import (
 
 // Config configures a Manager.
 type Config struct {
-	// BootID, HostID and MaxInlineBytes are reported to clients when they open a session.
+	// BootID, HostID, MaxInlineBytes and ChunkGrace are reported to clients when they open a session.
 	BootID         uint64
 	HostID         string
 	MaxInlineBytes int
+	ChunkGrace     time.Duration
 
 	// OnReads, if set, is called when a client reports its one-sided reads. It receives the keys'
 	// layout.KeyTag values and the total bytes read. It returns whether the namespace has spare
@@ -154,7 +155,8 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		NamespaceId: ns.GetId(), Origin: ns.GetOrigin(), Immutable: ns.GetImmutable(), OneSided: ns.GetOneSided() && s.canRead,
 		Shards: spec.GetShards(), HashSeed: spec.GetHashSeed(), LayoutVersion: layout.Version,
 		MaxKeyBytes: layout.MaxKeySize, MaxInlineBytes: uint32(m.cfg.MaxInlineBytes),
-		HostId: m.cfg.HostID, Transports: m.transportsFor(s), Members: members, MembersVersion: version,
+		ChunkGraceMs: uint64(m.cfg.ChunkGrace.Milliseconds()),
+		HostId:       m.cfg.HostID, Transports: m.transportsFor(s), Members: members, MembersVersion: version,
 	}
 	if err := stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Opened{Opened: opened}}); err != nil {
 		return err

@@ -58,7 +58,7 @@ func (c RaftCluster) Propose(ctx context.Context, shard uint32, op *kvdv1.SweepO
 
 // FindReleased implements Cluster. It tries this node, then the leader that this node knows of, and
 // then every voter.
-func (c RaftCluster) FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (*kvdv1.UploadSet, error) {
+func (c RaftCluster) FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
 	released, err := c.findAt(ctx, c.Self, uploads)
 	hint := []uint64{rpcerr.DetailOf(err).GetLeaderNode()}
 	for _, node := range append(hint, c.Shards.Observed(uploads.GetShard()).GetVoters()...) {
@@ -69,7 +69,7 @@ func (c RaftCluster) FindReleased(ctx context.Context, uploads *kvdv1.UploadSet)
 	return released, err
 }
 
-func (c RaftCluster) findAt(ctx context.Context, node uint64, uploads *kvdv1.UploadSet) (*kvdv1.UploadSet, error) {
+func (c RaftCluster) findAt(ctx context.Context, node uint64, uploads *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	if node == c.Self {

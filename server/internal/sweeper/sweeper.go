@@ -1,10 +1,15 @@
-// Package sweeper deletes the chunks of abandoned uploads and of replaced large values.
+// Package sweeper deletes the chunks that no value needs.
 //
-// Each upload has a record in the shard of its key. The record is created before any chunk and is
-// never recreated once deleted. A chunk is therefore garbage if and only if a linearizable read
-// finds no record of its upload. Each shard's leader deletes the shard's expired records and looks
-// up the records of the shard's chunks. Because the search starts from the chunks, it also finds
-// one that arrived after its upload was aborted.
+// Each upload has a record in the shard of its key. The record is created before any of the
+// upload's chunks and references, its state only advances, and it is never recreated once deleted.
+// Therefore:
+//
+//  1. A reference has ended if and only if a linearizable read finds its holder retired or deleted.
+//  2. A chunk is garbage if and only if a linearizable read finds no record of its upload.
+//
+// Each shard's leader advances the shard's records, and looks up the records that the shard's
+// references and chunks depend on. Because the search starts from the references and chunks, it
+// also finds those that arrived after their upload was aborted.
 package sweeper
 
 import (
@@ -20,13 +25,15 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// pageSize is the number of uploads that the Sweeper examines at a time in each shard. It bounds
-// the size of a log entry and the cost of sweeping a cluster that has no garbage.
+// pageSize is the number of uploads or references that the Sweeper examines at a time in each
+// shard. It bounds the size of a log entry and the cost of sweeping a cluster that has no garbage.
 const pageSize = 256
 
 // Shard is the part of fsm.Shard that the Sweeper reads.
 type Shard interface {
+	ServedTerm() uint64
 	DueUploads(now int64, start []byte, limit int) (ids [][]byte, next []byte, err error)
+	References(start []byte, limit int) (refs []*kvdv1.Reference, next []byte, err error)
 	ChunkUploads(start []byte, limit int) (ids [][]byte, next []byte, err error)
 }
 
@@ -35,9 +42,9 @@ type Cluster interface {
 	// Leading returns the shards that this node leads, by number.
 	Leading() map[uint32]Shard
 	Propose(ctx context.Context, shard uint32, op *kvdv1.SweepOp) error
-	// FindReleased returns those of the given uploads whose chunks can be deleted, because a
-	// linearizable read shows that the upload's shard no longer tracks it.
-	FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (*kvdv1.UploadSet, error)
+	// FindReleased returns those of the given uploads that a linearizable read finds retired or
+	// deleted.
+	FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error)
 }
 
 // Sweeper deletes unused chunks from the shards that a node leads. It is not safe for concurrent
@@ -47,74 +54,149 @@ type Sweeper struct {
 	clock   clock.Clock
 	grace   time.Duration
 
-	nextRecord, nextChunk map[uint32][]byte // where the next page starts, by shard
+	terms map[uint32]term
+	// Where the next page starts, by shard.
+	nextRecord, nextReference, nextChunk map[uint32][]byte
+}
+
+// term records when the Sweeper first saw this node lead a shard in a Raft term.
+type term struct {
+	number uint64
+	since  time.Time
 }
 
 // New returns a Sweeper that keeps the chunks of a replaced value for at least the given grace
 // period.
 func New(cluster Cluster, c clock.Clock, grace time.Duration) *Sweeper {
 	return &Sweeper{
-		cluster: cluster, clock: c, grace: grace,
-		nextRecord: map[uint32][]byte{}, nextChunk: map[uint32][]byte{},
+		cluster: cluster, clock: c, grace: grace, terms: map[uint32]term{},
+		nextRecord: map[uint32][]byte{}, nextReference: map[uint32][]byte{}, nextChunk: map[uint32][]byte{},
 	}
 }
 
-// Sweep deletes unused chunks. It examines the next page of uploads in every shard that this node
-// leads, and continues for as long as it finds garbage and more pages remain. A failure in one
-// shard does not stop the others.
+// Sweep deletes unused chunks. It examines the next page of every shard that this node leads, and
+// continues for as long as it finds garbage and more pages remain. A failure in one shard does not
+// stop the others.
 func (s *Sweeper) Sweep(ctx context.Context) error {
 	for {
 		shards := s.cluster.Leading()
 		moreRecords, recordErr := s.sweepRecords(ctx, shards)
+		moreReferences, referenceErr := s.sweepReferences(ctx, shards)
 		moreChunks, chunkErr := s.sweepChunks(ctx, shards)
-		if err := errors.Join(recordErr, chunkErr); err != nil || !moreRecords && !moreChunks {
+		err := errors.Join(recordErr, referenceErr, chunkErr)
+		if err != nil || !moreRecords && !moreReferences && !moreChunks {
 			return err
 		}
 	}
 }
 
+// settled reports whether this node has led a shard long enough to enforce deadlines. While the
+// shard had no leader, writers could not renew their uploads nor readers their holds.
+func (s *Sweeper) settled(n uint32, shard Shard) bool {
+	now := s.clock.Now()
+	if number := shard.ServedTerm(); s.terms[n].number != number {
+		s.terms[n] = term{number, now}
+	}
+	return now.Sub(s.terms[n].since).Abs() >= s.grace/2
+}
+
 func (s *Sweeper) sweepRecords(ctx context.Context, shards map[uint32]Shard) (more bool, first error) {
 	for _, n := range slices.Sorted(maps.Keys(shards)) {
+		if !s.settled(n, shards[n]) {
+			continue
+		}
 		due, next, err := shards[n].DueUploads(s.clock.Now().UnixMilli(), s.nextRecord[n], pageSize)
 		if err == nil && len(due) > 0 {
 			err = s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Due: due, GraceMs: s.grace.Milliseconds()})
 			more = more || next != nil
 		}
-		s.nextRecord[n], first = next, cmp.Or(first, err)
+		s.nextRecord[n] = next
+		first = cmp.Or(first, err)
+	}
+	return more, first
+}
+
+func (s *Sweeper) sweepReferences(ctx context.Context, shards map[uint32]Shard) (more bool, first error) {
+	pages := map[uint32][]*kvdv1.Reference{}
+	var holders [][]byte
+	for _, n := range slices.Sorted(maps.Keys(shards)) {
+		refs, next, err := shards[n].References(s.nextReference[n], pageSize)
+		s.nextReference[n] = next
+		first = cmp.Or(first, err)
+		pages[n] = refs
+		for _, ref := range refs {
+			holders = append(holders, ref.GetHolder())
+		}
+	}
+	states, err := s.lookUp(ctx, holders)
+	first = cmp.Or(first, err)
+	for _, n := range slices.Sorted(maps.Keys(pages)) {
+		ended := slices.DeleteFunc(pages[n], func(ref *kvdv1.Reference) bool {
+			return states[layout.ValueID(ref.GetHolder())] == inUse
+		})
+		if len(ended) > 0 {
+			first = cmp.Or(first, s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Ended: ended}))
+			more = more || s.nextReference[n] != nil
+		}
 	}
 	return more, first
 }
 
 func (s *Sweeper) sweepChunks(ctx context.Context, shards map[uint32]Shard) (more bool, first error) {
-	holders := map[layout.ValueID][]uint32{} // the local shards that have chunks of each upload
-	queries := map[uint32][][]byte{}         // upload IDs, by the shard that tracks them
+	pages := map[uint32][][]byte{}
+	var owners [][]byte
 	for _, n := range slices.Sorted(maps.Keys(shards)) {
 		ids, next, err := shards[n].ChunkUploads(s.nextChunk[n], pageSize)
-		s.nextChunk[n], first = next, cmp.Or(first, err)
-		for _, raw := range ids {
-			id := layout.ValueID(raw)
-			if holders[id] == nil {
-				queries[id.Shard()] = append(queries[id.Shard()], raw)
-			}
-			holders[id] = append(holders[id], n)
+		s.nextChunk[n] = next
+		first = cmp.Or(first, err)
+		pages[n] = ids
+		owners = append(owners, ids...)
+	}
+	states, err := s.lookUp(ctx, owners)
+	first = cmp.Or(first, err)
+	for _, n := range slices.Sorted(maps.Keys(pages)) {
+		garbage := slices.DeleteFunc(pages[n], func(id []byte) bool { return states[layout.ValueID(id)] != deleted })
+		if len(garbage) > 0 {
+			first = cmp.Or(first, s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Released: garbage}))
+			more = more || s.nextChunk[n] != nil
 		}
 	}
-	garbage := map[uint32][][]byte{}
+	return more, first
+}
+
+// state is what the Sweeper knows about an upload.
+type state int
+
+const (
+	inUse state = iota // or unknown
+	retired
+	deleted
+)
+
+// lookUp returns the states of uploads, with one request per shard. The result is usable even with
+// an error: the uploads of a shard that failed count as in use.
+func (s *Sweeper) lookUp(ctx context.Context, ids [][]byte) (_ map[layout.ValueID]state, first error) {
+	states := map[layout.ValueID]state{}
+	queries := map[uint32][][]byte{}
+	for _, raw := range ids {
+		id := layout.ValueID(raw)
+		if _, seen := states[id]; !seen {
+			states[id] = inUse
+			queries[id.Shard()] = append(queries[id.Shard()], raw)
+		}
+	}
 	for _, n := range slices.Sorted(maps.Keys(queries)) {
 		released, err := s.cluster.FindReleased(ctx, &kvdv1.UploadSet{Shard: n, Ids: queries[n]})
 		if err != nil {
 			first = cmp.Or(first, err)
 			continue
 		}
-		for _, id := range released.GetIds() {
-			for _, holder := range holders[layout.ValueID(id)] {
-				garbage[holder] = append(garbage[holder], id)
-			}
+		for _, id := range released.GetRetired() {
+			states[layout.ValueID(id)] = retired
+		}
+		for _, id := range released.GetDeleted() {
+			states[layout.ValueID(id)] = deleted
 		}
 	}
-	for _, n := range slices.Sorted(maps.Keys(garbage)) {
-		first = cmp.Or(first, s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Released: garbage[n]}))
-		more = more || s.nextChunk[n] != nil
-	}
-	return more, first
+	return states, first
 }

@@ -10,11 +10,13 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // These tests encode the state of an upload in its ID, in place of the shard number.
 const (
 	live = iota + 1
+	kept // retired, but another upload refers to its chunks
 	released
 	unreachable
 )
@@ -26,11 +28,29 @@ var errUnreachable = errors.New("unreachable")
 type fakeCluster struct {
 	pages   [][]byte
 	deleted []byte // for each deleted upload, the index of the result page that listed it
+
+	holders []byte // the states of the holders of references
+	ended   []byte // the same for the references that were removed
+
+	term    uint64
+	due     [][]byte
+	expired int
 }
 
 func (c *fakeCluster) Leading() map[uint32]Shard { return map[uint32]Shard{9: c} }
 
-func (*fakeCluster) DueUploads(int64, []byte, int) ([][]byte, []byte, error) { return nil, nil, nil }
+func (c *fakeCluster) ServedTerm() uint64 { return c.term }
+
+func (c *fakeCluster) DueUploads(int64, []byte, int) ([][]byte, []byte, error) {
+	return c.due, nil, nil
+}
+
+func (c *fakeCluster) References([]byte, int) (refs []*kvdv1.Reference, _ []byte, _ error) {
+	for _, state := range c.holders {
+		refs = append(refs, &kvdv1.Reference{Holder: []byte{3: state, 15: 0}})
+	}
+	return refs, nil, nil
+}
 
 func (c *fakeCluster) ChunkUploads(start []byte, _ int) (ids [][]byte, next []byte, _ error) {
 	page := len(start)
@@ -47,24 +67,54 @@ func (c *fakeCluster) Propose(_ context.Context, _ uint32, op *kvdv1.SweepOp) er
 	for _, id := range op.GetReleased() {
 		c.deleted = append(c.deleted, id[15])
 	}
+	for _, ref := range op.GetEnded() {
+		c.ended = append(c.ended, ref.GetHolder()[3])
+	}
+	c.expired += len(op.GetDue())
 	return nil
 }
 
-func (*fakeCluster) FindReleased(_ context.Context, set *kvdv1.UploadSet) (*kvdv1.UploadSet, error) {
+func (*fakeCluster) FindReleased(_ context.Context, set *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
 	switch set.GetShard() {
 	case live:
-		return &kvdv1.UploadSet{}, nil
+		return &kvdv1.ReleasedUploads{}, nil
+	case kept:
+		return &kvdv1.ReleasedUploads{Retired: set.GetIds()}, nil
 	case unreachable:
-		return set, errUnreachable
+		return &kvdv1.ReleasedUploads{Deleted: set.GetIds()}, errUnreachable
 	}
-	return set, nil
+	return &kvdv1.ReleasedUploads{Deleted: set.GetIds()}, nil
 }
 
 func TestSweep(t *testing.T) {
-	c := &fakeCluster{pages: [][]byte{{live}, {live, released}, {released}, {unreachable, released}}}
+	c := &fakeCluster{pages: [][]byte{{live, kept}, {live, released}, {released}, {unreachable, released}}}
 	s := New(c, clock.System, time.Minute)
 	require.NoError(t, s.Sweep(t.Context()))
 	require.Empty(t, c.deleted, "a page without garbage ends the sweep")
 	require.ErrorIs(t, s.Sweep(t.Context()), errUnreachable)
 	require.Equal(t, []byte{1, 2, 3}, c.deleted, "only uploads that are confirmed as released are deleted")
+}
+
+func TestSweepReferences(t *testing.T) {
+	c := &fakeCluster{pages: [][]byte{{}}, holders: []byte{live, kept, released, unreachable}}
+	require.ErrorIs(t, New(c, clock.System, time.Minute).Sweep(t.Context()), errUnreachable)
+	require.Equal(t, []byte{kept, released}, c.ended)
+}
+
+// Clients cannot renew anything while a shard has no leader, so a new leader gives them time.
+func TestNewLeaderDelaysDeadlines(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := &fakeCluster{pages: [][]byte{{}}, due: [][]byte{{1}}}
+		s := New(c, clock.System, time.Minute)
+		for term := range 2 {
+			c.term++
+			require.NoError(t, s.Sweep(t.Context()))
+			time.Sleep(29 * time.Second)
+			require.NoError(t, s.Sweep(t.Context()))
+			require.Equal(t, term, c.expired)
+			time.Sleep(time.Second)
+			require.NoError(t, s.Sweep(t.Context()))
+			require.Equal(t, term+1, c.expired)
+		}
+	})
 }

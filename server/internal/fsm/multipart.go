@@ -1,0 +1,167 @@
+package fsm
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A part is an upload for the same key as its multipart upload, and so is in the same shard. It
+// never becomes a value: committing it retires it, with a reference from the multipart upload.
+
+func multipartKey(namespace uint32, id []byte) []byte {
+	return append(binary.BigEndian.AppendUint32(nil, namespace), id...)
+}
+
+func partKey(id []byte, number uint32) []byte {
+	return binary.BigEndian.AppendUint32(bytes.Clone(id), number)
+}
+
+func decodePart(value []byte) (*kvdv1.Part, layout.Manifest, error) {
+	part := &kvdv1.Part{}
+	if err := proto.Unmarshal(value, part); err != nil {
+		return nil, layout.Manifest{}, fmt.Errorf("%w: decode part record: %w", engine.ErrCorrupt, err)
+	}
+	m, err := decodeManifest(part.GetManifest())
+	return part, m, err
+}
+
+// openMultipart returns the record of an open multipart upload for the given key, or nil.
+func openMultipart(r stateReader, id []byte, namespace uint32, key []byte) (*kvdv1.UploadRecord, error) {
+	rec, err := loadUpload(r, auxUpload, id)
+	if rec.GetMultipart() == nil || !hasKey(rec, namespace, key) {
+		return nil, err
+	}
+	return rec, nil
+}
+
+// commitPart adds open upload op.Id to a multipart upload, and extends the deadline of the latter.
+func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) {
+	parent, err := openMultipart(b, op.GetPartOf(), op.GetNamespaceId(), op.GetKey())
+	if parent == nil {
+		return uploadNotFound, err
+	}
+	m, err := decodeManifest(op.GetPart().GetManifest())
+	if err != nil {
+		return WriteResult{}, err
+	}
+	key := partKey(op.GetPartOf(), op.GetPart().GetNumber())
+	value, replaces, err := b.GetAux(auxPart, key)
+	if err != nil {
+		return WriteResult{}, err
+	}
+	var old layout.Manifest
+	if replaces {
+		if _, old, err = decodePart(value); err != nil {
+			return WriteResult{}, err
+		}
+		if old.ID == m.ID { // a retry
+			return uploadApplied, nil
+		}
+	}
+	rec, err := openUpload(b, m.ID[:], op)
+	if rec == nil || rec.Multipart != nil {
+		return uploadClosed, err
+	}
+	if replaces {
+		if err := s.dropReference(b, old.ID[:], op.GetPartOf()); err != nil {
+			return WriteResult{}, err
+		}
+	}
+	rec.State = stateRetired
+	rec.OwnBytes = m.OwnBytes()
+	if err := s.addReference(b, m.ID[:], rec, op.GetPartOf()); err != nil {
+		return WriteResult{}, err
+	}
+	parent.Size += m.Size - old.Size
+	parent.DeadlineUnixMs = max(parent.DeadlineUnixMs, op.GetDeadlineUnixMs())
+	if err := s.saveUpload(b, op.GetPartOf(), parent); err != nil {
+		return WriteResult{}, err
+	}
+	return uploadApplied, putRecord(b, auxPart, key, op.GetPart())
+}
+
+// closeMultipart deletes an upload's list of parts and discards the parts that are not in keep. It
+// does nothing unless the upload is an open multipart upload. The caller must save rec.
+func (s *Shard) closeMultipart(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord, keep []layout.ValueID) error {
+	if rec.Multipart == nil {
+		return nil
+	}
+	rec.Multipart = nil
+	kept := map[layout.ValueID]bool{}
+	for _, part := range keep {
+		kept[part] = true
+	}
+	err := b.ScanAux(auxPart, id, nil, func(key, value []byte) (bool, error) {
+		_, m, err := decodePart(value)
+		if err != nil {
+			return false, err
+		}
+		if !kept[m.ID] {
+			if err := s.dropReference(b, m.ID[:], id); err != nil {
+				return false, err
+			}
+		}
+		return true, b.DeleteAux(auxPart, key)
+	})
+	if err != nil {
+		return err
+	}
+	return b.DeleteAux(auxMultipart, multipartKey(rec.NamespaceId, id))
+}
+
+// Parts returns a page of about maxBytes of the parts of a multipart upload.
+func (s *Shard) Parts(req *kvdv1.ListPartsRequest, maxBytes int) (*kvdv1.ListPartsResponse, error) {
+	resp := &kvdv1.ListPartsResponse{}
+	start := append(partKey(req.GetId(), req.GetAfter()), 0)
+	err := s.Store.ScanAux(auxPart, req.GetId(), start, func(_, value []byte) (bool, error) {
+		if maxBytes <= 0 {
+			resp.More = true
+			return false, nil
+		}
+		maxBytes -= len(value)
+		part, _, err := decodePart(value)
+		resp.Parts = append(resp.Parts, part)
+		return true, err
+	})
+	if err != nil {
+		return nil, err
+	}
+	// Read the record last: if the upload is still open, the scan did not see it being closed.
+	rec, err := openMultipart(s.Store, req.GetId(), req.GetNamespaceId(), req.GetKey())
+	if rec == nil {
+		return &kvdv1.ListPartsResponse{}, err
+	}
+	resp.Multipart = rec.Multipart
+	return resp, nil
+}
+
+// Multiparts examines up to limit of a namespace's open multipart uploads, and returns those whose
+// keys have the requested prefix.
+func (s *Shard) Multiparts(req *kvdv1.ListMultipartsRequest, limit int) (*kvdv1.ListMultipartsResponse, error) {
+	resp := &kvdv1.ListMultipartsResponse{}
+	prefix := multipartKey(req.GetNamespaceId(), nil)
+	start := multipartKey(req.GetNamespaceId(), req.GetStart())
+	err := s.Store.ScanAux(auxMultipart, prefix, start, func(key, _ []byte) (bool, error) {
+		id := bytes.Clone(key[len(prefix):])
+		if limit == 0 {
+			resp.Next = id
+			return false, nil
+		}
+		limit--
+		rec, err := s.Upload(id)
+		if rec.GetMultipart() != nil && bytes.HasPrefix(rec.Key, req.GetPrefix()) {
+			resp.Uploads = append(resp.Uploads, &kvdv1.ListMultipartsResponse_Upload{
+				Key: rec.Key, Id: id, CreatedUnixMs: rec.Multipart.GetCreatedUnixMs(),
+			})
+		}
+		return true, err
+	})
+	return resp, err
+}

@@ -1,0 +1,110 @@
+package fsm
+
+import (
+	"slices"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A reference states that one upload, the holder, uses the chunks of another. It is stored in the
+// shard of the upload that owns the chunks, so one log orders it against that upload's deletion.
+//
+// Invariant: UploadRecord.References is the number of auxReference records of that upload.
+
+func referenceKey(id, holder []byte) []byte { return slices.Concat(id, holder) }
+
+// share adds a reference from upload op.Id to each of op.Shared, or to none of them.
+func (s *Shard) share(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) {
+	for _, id := range op.GetShared() {
+		rec, err := loadUpload(b, auxUpload, id)
+		if rec == nil || rec.State == stateOpen || rec.NamespaceId != op.GetNamespaceId() {
+			return uploadNotFound, err
+		}
+	}
+	for _, id := range op.GetShared() {
+		rec, err := loadUpload(b, auxUpload, id)
+		if err != nil {
+			return WriteResult{}, err
+		}
+		if err := s.addReference(b, id, rec, op.GetId()); err != nil {
+			return WriteResult{}, err
+		}
+	}
+	return uploadApplied, nil
+}
+
+// addReference adds a reference to upload id, unless the holder already has one, and saves rec as
+// that upload's record.
+func (s *Shard) addReference(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord, holder []byte) error {
+	key := referenceKey(id, holder)
+	_, exists, err := b.GetAux(auxReference, key)
+	if err != nil {
+		return err
+	}
+	if !exists {
+		rec.References++
+		if err := b.PutAux(auxReference, key, nil); err != nil {
+			return err
+		}
+	}
+	return s.saveUpload(b, id, rec)
+}
+
+// dropReference removes a reference to upload id, if the holder has one.
+func (s *Shard) dropReference(b *engine.Batch, id, holder []byte) error {
+	key := referenceKey(id, holder)
+	if _, exists, err := b.GetAux(auxReference, key); !exists {
+		return err
+	}
+	if err := b.DeleteAux(auxReference, key); err != nil {
+		return err
+	}
+	rec, err := loadUpload(b, auxUpload, id)
+	if rec == nil {
+		return err
+	}
+	rec.References--
+	return s.saveUpload(b, id, rec)
+}
+
+// holdsLocalReferences reports whether m's upload has a reference to each upload in this shard that
+// it shares. Only the reference to a part can end while its holder is open, and parts are always in
+// the holder's shard.
+func (s *Shard) holdsLocalReferences(b *engine.Batch, m layout.Manifest) (bool, error) {
+	for _, id := range m.Shared() {
+		if id.Shard() != s.Number {
+			continue
+		}
+		if _, exists, err := b.GetAux(auxReference, referenceKey(id[:], m.ID[:])); !exists {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// restoreReferences is like share, but recreates the records that this shard lost in a disaster.
+func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.UploadOp) error {
+	for i, id := range op.GetShared() {
+		rec, err := loadUpload(b, auxUpload, id)
+		if err != nil {
+			return err
+		}
+		// The holder proves that the upload was committed, even if this shard has not seen that.
+		if rec == nil || rec.State == stateOpen {
+			rec = &kvdv1.UploadRecord{NamespaceId: op.GetNamespaceId(), State: stateRetired, OwnBytes: op.GetSharedBytes()[i]}
+			err := b.ScanAux(auxReference, id, nil, func(_, _ []byte) (bool, error) {
+				rec.References++
+				return true, nil
+			})
+			if err != nil {
+				return err
+			}
+		}
+		if err := s.addReference(b, id, rec, op.GetId()); err != nil {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,140 @@
+package fsm
+
+import (
+	"bytes"
+	"encoding/binary"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// stepsPerSeek is the number of records that can be stepped over for about the cost of one seek.
+const stepsPerSeek = 8
+
+func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepOp) error {
+	for _, id := range op.GetDue() {
+		if err := s.advanceUpload(b, id, now, op.GetGraceMs()); err != nil {
+			return err
+		}
+	}
+	for _, ref := range op.GetEnded() {
+		if err := s.dropReference(b, ref.GetId(), ref.GetHolder()); err != nil {
+			return err
+		}
+	}
+	for _, id := range op.GetReleased() {
+		err := b.ScanAux(auxChunk, id, nil, func(ref, _ []byte) (bool, error) {
+			key := layout.ChunkKey(layout.ValueID(ref), int64(binary.BigEndian.Uint64(ref[idLen+4:])))
+			if err := s.remove(b, index, binary.BigEndian.Uint32(ref[idLen:]), key, 0, layout.StateDeleted); err != nil {
+				return false, err
+			}
+			return true, b.DeleteAux(auxChunk, ref)
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// uploadDue reports whether advanceUpload should act on an upload's record. Time matters only to
+// uploads that are open or replaced, so no clock can affect a stored value.
+func uploadDue(r stateReader, rec *kvdv1.UploadRecord, now int64) (bool, error) {
+	switch {
+	case rec.State == stateStored || rec.State == stateRetired || rec.DeadlineUnixMs > now:
+		return false, nil
+	case rec.State == stateOpen || rec.DeadlineUnixMs == 0:
+		return true, nil
+	}
+	backup, err := loadUpload(r, auxHold, nil)
+	return backup.GetDeadlineUnixMs() <= now, err
+}
+
+// advanceUpload starts the grace period of a replaced upload, or retires an upload whose deadline
+// has passed. It does nothing unless uploadDue still reports true.
+func (s *Shard) advanceUpload(b *engine.Batch, id []byte, now, graceMs int64) error {
+	rec, err := loadUpload(b, auxUpload, id)
+	if rec == nil {
+		return err
+	}
+	if due, err := uploadDue(b, rec, now); err != nil || !due {
+		return err
+	}
+	if rec.DeadlineUnixMs != 0 {
+		return s.retireUpload(b, id, rec)
+	}
+	rec.DeadlineUnixMs = now + graceMs
+	return s.saveUpload(b, id, rec)
+}
+
+// DueUploads returns the IDs of uploads that are ready for their next garbage collection step (see
+// uploadDue). It examines one page of uploads: the start parameter is the page's first ID, and
+// limit is its maximum length. It also returns the ID at which the next page begins, or nil after
+// the last page.
+func (s *Shard) DueUploads(now int64, start []byte, limit int) (ids [][]byte, next []byte, err error) {
+	err = s.Store.ScanAux(auxUpload, nil, start, func(id, value []byte) (bool, error) {
+		if limit == 0 {
+			next = bytes.Clone(id)
+			return false, nil
+		}
+		limit--
+		rec, err := decodeUpload(value)
+		if err != nil {
+			return false, err
+		}
+		due, err := uploadDue(s.Store, rec, now)
+		if due {
+			ids = append(ids, bytes.Clone(id))
+		}
+		return true, err
+	})
+	return ids, next, err
+}
+
+// References returns one page of the references to this shard's uploads. Pagination works as in
+// DueUploads.
+func (s *Shard) References(start []byte, limit int) (refs []*kvdv1.Reference, next []byte, err error) {
+	err = s.Store.ScanAux(auxReference, nil, start, func(key, _ []byte) (bool, error) {
+		key = bytes.Clone(key)
+		if len(refs) == limit {
+			next = key
+			return false, nil
+		}
+		refs = append(refs, &kvdv1.Reference{Id: key[:idLen], Holder: key[idLen:]})
+		return true, nil
+	})
+	return refs, next, err
+}
+
+// ChunkUploads returns one page of the IDs of uploads that have chunks in this shard. Pagination
+// works as in DueUploads.
+func (s *Shard) ChunkUploads(start []byte, limit int) (ids [][]byte, next []byte, err error) {
+	return chunkUploads(s.Store, start, limit)
+}
+
+// chunkUploads seeks past the chunks of a large upload, so that its cost depends on the number of
+// uploads and not on their size.
+func chunkUploads(store auxScanner, start []byte, limit int) (ids [][]byte, next []byte, err error) {
+	for seek := true; seek && err == nil; {
+		seek = false
+		steps := 0
+		err = store.ScanAux(auxChunk, nil, start, func(ref, _ []byte) (bool, error) {
+			switch id := ref[:idLen]; {
+			case len(ids) > 0 && bytes.Equal(ids[len(ids)-1], id):
+				steps++
+				seek = steps == stepsPerSeek
+			case len(ids) == limit:
+				next = bytes.Clone(id)
+			default:
+				ids = append(ids, bytes.Clone(id))
+				steps = 0
+			}
+			return next == nil && !seek, nil
+		})
+		if seek {
+			start = append(bytes.Clone(ids[len(ids)-1]), bytes.Repeat([]byte{0xff}, chunkRefLen)...)
+		}
+	}
+	return ids, next, err
+}
