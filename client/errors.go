@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/upload"
 )
 
 // Errors returned by this package and by package admin. Match them with [errors.Is].
@@ -33,6 +34,21 @@ var (
 	// ErrChanged means that the version being read was replaced or deleted and is no longer
 	// available. Open the key again to read its current value.
 	ErrChanged = conn.ErrChanged
+	// ErrSameKey means that a rename's source and destination are equal. It wraps ErrInvalid.
+	ErrSameKey = fmt.Errorf("%w: the source and the destination are the same key", ErrInvalid)
+	// ErrSourceRemains means that a rename wrote its destination but may not have deleted its
+	// source.
+	ErrSourceRemains = errors.New("the destination was written, but the source may still exist")
+	// ErrTooManyExtents means that a value would consist of more than 10,000 separately written
+	// ranges. It wraps ErrInvalid.
+	ErrTooManyExtents = upload.ErrTooManyExtents
+	// ErrNoSuchUpload means that a multipart upload has ended or never existed.
+	ErrNoSuchUpload = upload.ErrNoSuchUpload
+	// ErrInvalidPart means that a part has an invalid number, or that a part to complete an upload
+	// with is missing, repeated or not as described. It wraps ErrInvalid.
+	ErrInvalidPart = upload.ErrInvalidPart
+	// ErrPartTooLarge means that a part exceeds MaxPartSize. It wraps ErrInvalid.
+	ErrPartTooLarge = upload.ErrPartTooLarge
 	// ErrOrigin means that a node could not use a cache namespace's origin. Unless the error also
 	// matches ErrOriginDenied or ErrOriginUnavailable, the origin is misconfigured.
 	ErrOrigin = conn.ErrOrigin
@@ -70,6 +86,8 @@ type ConflictError struct {
 	Current uint64 // current version, or zero if the key does not exist
 	// Immutable is set if the write was unconditional but the namespace is immutable.
 	Immutable bool
+	// Source is set if the key is the source of a copy or rename. See IfSourceVersion.
+	Source bool
 }
 
 // Error implements the error interface.
@@ -77,6 +95,8 @@ func (e *ConflictError) Error() string {
 	switch {
 	case e.Current == 0:
 		return "conflict: the key is absent"
+	case e.Source:
+		return fmt.Sprintf("conflict: the source has version %d", e.Current)
 	case e.Immutable:
 		return fmt.Sprintf("conflict: the namespace is immutable and the key has a different value (version %d)",
 			e.Current)

@@ -38,6 +38,9 @@ type WriteOption struct {
 	contentType string
 	metadata    map[string]string
 	modTime     time.Time
+
+	ifSourceVersion uint64
+	expires         time.Time // inherited from an existing value; replaces ttl
 }
 
 // IfAbsent makes a put fail with [ErrConflict] if the key exists.

@@ -8,12 +8,17 @@ import (
 	"io"
 	"io/fs"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/client/internal/upload"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Reader reads one version of a value in bounded memory. If the key is overwritten or deleted, that
-// version remains readable for a grace period, after which reads fail with [ErrChanged].
+// Reader reads one version of a value in bounded memory. That version remains readable until Close
+// even if the key is overwritten or deleted. Reads fail with [ErrChanged] only if the Client could
+// not reach the key's shard for about half of the cluster's grace period, or if a read-only token
+// has too many replaced values open.
 //
 // A read transfers only the 32 KiB blocks that it overlaps. While consecutive reads are sequential,
 // the Reader also reads ahead, by a distance that grows with the number of bytes read. The memory
@@ -23,6 +28,7 @@ import (
 // ReadAt and ReadAtContext may be called concurrently with any method. The other methods share a
 // position and must not be called concurrently with each other.
 type Reader struct {
+	space   space
 	objects *object.Namespace
 	ctx     context.Context
 	cancel  context.CancelCauseFunc
@@ -40,12 +46,24 @@ func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Rea
 	if err != nil {
 		return nil, err
 	}
-	r := &Reader{objects: c.objects, object: o, info: describe(&o)}
+	r := &Reader{space: c.space(), objects: c.objects, object: o, info: describe(&o)}
 	r.ctx, r.cancel = context.WithCancelCause(ctx)
 	if o.Manifest != nil {
 		r.stream = chunk.NewStream(r.ctx, c.chunks, c.readAhead, o.Key, o.Manifest)
 	}
+	if m := r.manifest(); m != nil {
+		ns := c.cluster.Namespace()
+		upload.Hold(r.ctx, c.uploads(), &kvdv1.UploadRequest{NamespaceId: ns.ID, Key: o.Key, Id: m.ID[:]}, ns.ChunkGrace)
+	}
 	return r, nil
+}
+
+// manifest returns the manifest of a replicated large value, and nil for any other value.
+func (r *Reader) manifest() *layout.Manifest {
+	if r.object.Manifest == nil || r.object.Manifest.Cached() {
+		return nil
+	}
+	return r.object.Manifest
 }
 
 // Info returns the metadata of the value being read.

@@ -39,7 +39,7 @@ func (c *Client) newPut(key, value []byte, manifest bool, o WriteOption) *kvdv1.
 	return &kvdv1.PutRequest{
 		NamespaceId: c.cluster.Namespace().ID, Key: key, Value: value, Manifest: manifest,
 		Precondition: o.precondition(), TtlMs: uint64((o.ttl + time.Millisecond - 1) / time.Millisecond),
-		Attributes: o.attributes().Encode(), ModifiedUnixMs: unixMillis(o.modTime),
+		Attributes: o.attributes().Encode(), ModifiedUnixMs: unixMillis(o.modTime), ExpiresUnixMs: unixMillis(o.expires),
 	}
 }
 
@@ -88,6 +88,10 @@ func mergeWriteOptions(opts []WriteOption) (WriteOption, error) {
 		if p.ttl != 0 {
 			o.ttl = p.ttl
 		}
+		if p.ttl != 0 || !p.expires.IsZero() {
+			o.expires = p.expires
+		}
+		o.ifSourceVersion = max(o.ifSourceVersion, p.ifSourceVersion)
 		o.contentType = cmp.Or(p.contentType, o.contentType)
 		if p.metadata != nil {
 			o.metadata = maps.Clone(p.metadata) // a Writer uses it after the call has returned
@@ -99,6 +103,8 @@ func mergeWriteOptions(opts []WriteOption) (WriteOption, error) {
 	switch {
 	case o.ifAbsent && o.ifVersion != 0:
 		return o, fmt.Errorf("%w: IfAbsent and IfVersion are mutually exclusive", ErrInvalid)
+	case o.ifSourceVersion != 0:
+		return o, fmt.Errorf("%w: IfSourceVersion can be used only with Copy and Rename", ErrInvalid)
 	case o.ttl < 0:
 		return o, fmt.Errorf("%w: TTL %v must not be negative", ErrInvalid, o.ttl)
 	}
@@ -130,6 +136,8 @@ func (c *Client) outcome(op string, resp *kvdv1.WriteResponse, o WriteOption) (u
 		return 0, fmt.Errorf("%s: %w", op, ErrNotFound)
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
 		return 0, fmt.Errorf("%s: %w", op, upload.ErrExpired)
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_SHARED:
+		return 0, fmt.Errorf("%s: %w: it was replaced while the upload was being completed", op, upload.ErrInvalidPart)
 	default:
 		return 0, fmt.Errorf("%s: %w: unrecognized write outcome %v", op, ErrIncompatible, resp.GetOutcome())
 	}

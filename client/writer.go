@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,11 +10,13 @@ import (
 	"io/fs"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/storage/layout"
 )
+
+// moveBytes is the size of the reads with which a Writer copies bytes that it cannot share. It
+// spans several chunks, which are read in parallel.
+const moveBytes = 8 << 20
 
 // Writer streams a value of any size in bounded memory. Nothing is visible until Close, which
 // replaces the key's value atomically. After any error the Writer is aborted and Close returns that
@@ -23,6 +26,9 @@ type Writer struct {
 	ctx context.Context
 	key []byte
 	opt WriteOption
+	// These are set instead of key and opt if the Writer writes a part.
+	multipart *upload.Multipart
+	part      int
 
 	inline []byte         // buffers the value until it is large enough to need chunks
 	upload *upload.Upload // nil until the value is large enough to need chunks
@@ -37,18 +43,20 @@ type Writer struct {
 // progress.
 func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*Writer, error) {
 	o, err := mergeWriteOptions(opts)
-	if err == nil {
-		err = c.cluster.CheckKey(key)
-	}
-	if err == nil && c.Origin() != "" { // fail early; do not wait for a node to reject the data
-		err = fmt.Errorf("%w: namespace %s is a read-only cache of origin %s; write to the origin or to a replicated namespace",
-			ErrInvalid, c.cfg.Namespace, c.Origin())
-	}
-	if err != nil {
+	if err := cmp.Or(err, c.checkWritable(key)); err != nil {
 		return nil, fmt.Errorf("put: %w", err)
 	}
 	o.bulk = true
 	return &Writer{c: c, ctx: ctx, key: bytes.Clone(key), opt: o}, nil
+}
+
+// checkWritable fails early for a write that a node would reject.
+func (c *Client) checkWritable(key []byte) error {
+	if c.Origin() != "" {
+		return fmt.Errorf("%w: namespace %s is a read-only cache of origin %s; write to the origin or to a replicated namespace",
+			ErrInvalid, c.cfg.Namespace, c.Origin())
+	}
+	return c.cluster.CheckKey(key)
 }
 
 // Write implements [io.Writer].
@@ -56,22 +64,76 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 	if w.err != nil {
 		return 0, w.err
 	}
-	if w.upload == nil {
-		if len(w.inline)+len(p) <= w.c.inlineLimit() {
-			w.inline = append(w.inline, p...)
-			return len(p), nil
-		}
-		if err := w.begin(); err != nil {
-			return 0, w.abortOn(err)
-		}
+	if w.upload == nil && len(w.inline)+len(p) <= w.c.inlineLimit() {
+		w.inline = append(w.inline, p...)
+		return len(p), nil
+	}
+	if err := w.prepare(int64(len(p))); err != nil {
+		return 0, w.abortOn(err)
 	}
 	n, err = w.upload.Write(p)
 	return n, w.abortOn(err)
 }
 
-// begin starts a chunked upload and moves the buffered bytes into it.
-func (w *Writer) begin() (err error) {
-	w.upload, err = upload.Begin(w.ctx, w.c.callForUpload, &kvdv1.BeginUploadRequest{
+// CopyRange appends the n bytes at offset off of the value that r reads. It does not change r's
+// position, and r may be closed as soon as CopyRange returns.
+//
+// If r reads a large value of the Writer's namespace, no bytes move: the new value shares its
+// chunks. All chunks that were written along with a shared one are kept, and count against the
+// storage quota, for as long as the new value exists. Any other source is read and written.
+func (w *Writer) CopyRange(r *Reader, off, n int64) error {
+	if w.err != nil {
+		return w.err
+	}
+	if off < 0 || n < 0 || n > r.Size()-off {
+		return w.abortOn(fmt.Errorf("%w: cannot copy %d bytes at offset %d of a value of %d bytes", ErrInvalid, n, off, r.Size()))
+	}
+	m := r.manifest()
+	if m == nil || n == 0 || r.space != w.c.space() {
+		return w.moveRange(r, off, n)
+	}
+	if err := w.prepare(n); err != nil {
+		return w.abortOn(err)
+	}
+	return w.abortOn(w.upload.Share(*m, off, n))
+}
+
+// moveRange is like CopyRange, but always reads and writes the bytes.
+func (w *Writer) moveRange(r *Reader, off, n int64) error {
+	if w.err != nil || n == 0 {
+		return w.err
+	}
+	buf := make([]byte, min(n, moveBytes))
+	_, err := io.CopyBuffer(struct{ io.Writer }{w}, io.NewSectionReader(r, off, n), buf)
+	return w.abortOn(err)
+}
+
+// space identifies a namespace among all clusters.
+type space struct {
+	cluster   string
+	namespace uint32
+}
+
+func (c *Client) space() space { return space{c.cluster.ID(), c.cluster.Namespace().ID} }
+
+// Size returns the length in bytes of the value so far.
+func (w *Writer) Size() int64 {
+	if w.upload != nil {
+		return w.upload.Size()
+	}
+	return max(int64(len(w.inline)), w.info.Size)
+}
+
+// prepare makes the Writer ready to add n bytes to its upload. If there is no upload yet, it starts
+// one and moves the buffered bytes into it.
+func (w *Writer) prepare(n int64) (err error) {
+	if w.multipart != nil && n > MaxPartSize-w.upload.Size() {
+		return fmt.Errorf("put part %d: %w", w.part, ErrPartTooLarge)
+	}
+	if w.upload != nil {
+		return nil
+	}
+	w.upload, err = upload.Begin(w.ctx, w.c.uploads(), &kvdv1.BeginUploadRequest{
 		NamespaceId: w.c.cluster.Namespace().ID, Key: w.key, Precondition: w.opt.precondition(),
 	}, w.c.inlineLimit())
 	if conflict := (*upload.ConflictError)(nil); errors.As(err, &conflict) {
@@ -86,22 +148,7 @@ func (w *Writer) begin() (err error) {
 	return err
 }
 
-// callForUpload implements upload.Caller.
-func (c *Client) callForUpload(ctx context.Context, key []byte, rpc upload.RPC) error {
-	ctx, cancel := c.cluster.WithDeadline(ctx)
-	defer cancel()
-	_, sh := c.cluster.HashKey(key)
-	// A request may have to wait behind the upload's other chunks. Starting with timeouts set to 1
-	// doubles the timeout of the first attempt.
-	call := session.LeaderCall{Cluster: c.cluster, Shard: sh, Op: "put", Timeouts: 1}
-	run := func() error {
-		return call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error { return rpc(ctx, r) })
-	}
-	if !layout.IsChunkKey(key) {
-		return run()
-	}
-	return c.bulk.Do(ctx, min(c.inlineLimit(), layout.ChunkSize), run)
-}
+func (c *Client) uploads() upload.Cluster { return upload.Leaders{Cluster: c.cluster, Window: c.bulk} }
 
 // ReadFrom implements [io.ReaderFrom]. An error from r aborts the Writer, so that a truncated value
 // cannot be committed.
@@ -116,25 +163,40 @@ func (w *Writer) Close() error {
 	if w.err != nil {
 		return w.err
 	}
-	value, info := w.inline, Info{Size: int64(len(w.inline)), Digest: layout.Digest(w.inline)}
-	info.ETag = layout.ETag(info.Digest)
-	if w.upload != nil {
-		defer w.upload.Close()
-		m, err := w.upload.Finish()
-		if err != nil {
-			return w.abortOn(err)
-		}
-		value, info = m.Encode(), Info{Size: m.Size, Digest: m.Digest, ETag: m.ETag()}
-	}
-	var err error
-	if info.Version, err = w.c.put(w.ctx, w.key, value, w.upload != nil, w.opt); err != nil {
+	info, err := w.commit()
+	if err != nil {
 		return w.abortOn(err)
 	}
-	w.info, w.inline, w.err = info, nil, fs.ErrClosed
+	if w.upload != nil {
+		w.upload.Close()
+	}
+	w.info = info
+	w.inline = nil
+	w.err = fs.ErrClosed
 	return nil
 }
 
-// Info returns the size, version, ETag and digest of the value after a successful Close.
+func (w *Writer) commit() (info Info, err error) {
+	if w.upload == nil {
+		digest := layout.Digest(w.inline)
+		info = Info{Size: int64(len(w.inline)), Digest: digest, ETag: layout.ETag(digest)}
+		info.Version, err = w.c.put(w.ctx, w.key, w.inline, false, w.opt)
+		return info, err
+	}
+	m, err := w.upload.Finish()
+	if err != nil {
+		return Info{}, err
+	}
+	info = Info{Size: m.Size, Digest: m.Digest, ETag: m.ETag()}
+	if w.multipart != nil {
+		return info, w.multipart.CommitPart(w.ctx, w.part, m)
+	}
+	info.Version, err = w.c.put(w.ctx, w.key, m.Encode(), true, w.opt)
+	return info, err
+}
+
+// Info returns the size, version, ETag and digest of the value after a successful Close. A part has
+// no version.
 func (w *Writer) Info() Info { return w.info }
 
 // Abort discards the data and leaves the key unchanged. It does nothing after Close.

@@ -139,23 +139,19 @@ func TestLargeValueCollection(t *testing.T) {
 		c.requireStored(21)
 		r, err := c.sdk.Open(ctx, c.key)
 		require.NoError(t, err)
-		defer func() { require.NoError(t, r.Close()) }()
 
 		slow := c.write(9000, client.TTL(4*testGrace))
 		c.requireStored(21 + 9) // the client renews the unfinished upload, so its chunks are kept
 		c.requireValue(20000)
 		require.NoError(t, slow.Close())
-		time.Sleep(testGrace * 9 / 10)
-		old := make([]byte, 20000)
-		_, err = r.ReadAt(old, 0)
+		old, err := io.ReadAll(r)
 		require.NoError(t, err)
 		require.Equal(t, randomValue(20000), old)
+		require.NoError(t, r.Close())
 
 		c.requireStored(10)
-		_, err = r.Read(old)
-		require.ErrorIs(t, err, client.ErrChanged)
 		c.requireValue(9000)
-		time.Sleep(time.Second)
+		time.Sleep(2 * time.Second)
 		c.requireStored(0) // the value has expired, so its chunks are deleted
 	})
 }
@@ -247,9 +243,11 @@ func TestLargeValueExportHold(t *testing.T) {
 		items, err := e.Next(ctx)
 		require.NoError(t, err)
 		require.Len(t, items, 1)
+		m, err := layout.DecodeManifest(items[0].GetValue())
+		require.NoError(t, err)
 		resp, err := importer.ImportLarge(ctx, items[0], func(w io.Writer) error {
-			for i := range int64(20) {
-				data, err := e.Chunk(ctx, importer.Cluster(), items[0], i)
+			for span := range m.Spans(0, m.Size) {
+				data, err := e.Span(ctx, importer.Cluster(), items[0], span)
 				require.NoError(t, err)
 				_, _ = w.Write(data)
 			}
@@ -265,7 +263,7 @@ func TestLargeValueExportHold(t *testing.T) {
 		time.Sleep(3 * time.Minute)
 		c.requireStored(21)
 		c.requireValue(20000)
-		_, err = e.Chunk(ctx, importer.Cluster(), items[0], 0)
+		_, err = e.Span(ctx, importer.Cluster(), items[0], m.SpanAt(0))
 		require.ErrorIs(t, err, admin.ErrExportLost)
 	})
 }

@@ -1,12 +1,15 @@
 package admin
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"math"
 	"time"
+
+	"github.com/zeebo/xxh3"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
@@ -38,7 +41,7 @@ func (e *Export) startHold(ctx context.Context) {
 }
 
 // hold keeps the export and the chunks of its large values from expiring. It returns false if the
-// Client is closed. Other failures are ignored, because Chunk and Next detect any resulting loss.
+// Client is closed. Other failures are ignored, because Span and Next detect any resulting loss.
 func (e *Export) hold(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, pageTimeout)
 	defer cancel()
@@ -59,43 +62,69 @@ func (e *Export) hold(ctx context.Context) bool {
 	return true
 }
 
-// Chunk returns one chunk of an exported item that has a manifest. c must describe the exporting
-// cluster. Chunk may be called concurrently with Next. It returns [ErrExportLost] if the chunk has
-// been garbage-collected.
-func (e *Export) Chunk(ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.BackupItem, index int64) ([]byte, error) {
-	m, err := layout.DecodeManifest(it.GetValue())
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", client.ErrIncompatible, err)
-	}
-	req := &kvdv1.GetRequest{NamespaceId: it.GetNamespaceId(), Key: layout.ChunkKey(m.ID, index)}
-	var resp *kvdv1.GetResponse
+// Span returns one span of an exported item that has a manifest. c must describe the exporting
+// cluster. Span may be called concurrently with Next.
+//
+// It returns [ErrExportLost] if the chunk has been garbage-collected, and [client.ErrCorrupt] if
+// the value is damaged, so that a new export would fail in the same way.
+func (e *Export) Span(ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.BackupItem, span layout.Span) ([]byte, error) {
 	op := fmt.Sprintf("export key %q", it.GetKey())
-	err = e.a.callLeader(ctx, op, shardOf(c, req.Key), pageTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
-		resp, err = r.KV.Get(ctx, req)
-		return conn.FromRPC(r.Addr, err)
-	})
-	if err == nil && !resp.GetFound() {
-		err = fmt.Errorf("%s: chunk %d is missing: %w", op, index, ErrExportLost)
+	get := func(key []byte) (resp *kvdv1.GetResponse, err error) {
+		err = e.a.callLeader(ctx, op, shardOf(c, key), pageTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
+			resp, err = r.KV.Get(ctx, &kvdv1.GetRequest{NamespaceId: it.GetNamespaceId(), Key: key})
+			return conn.FromRPC(r.Addr, err)
+		})
+		return resp, err
 	}
-	return resp.GetValue(), err
+	chunk, err := get(layout.ChunkKey(span.ID, span.Index))
+	if err != nil {
+		return nil, err
+	}
+	if chunk.GetFound() {
+		if len(chunk.GetValue()) != span.ChunkLen {
+			return nil, fmt.Errorf("%s: %w: a chunk has %d bytes, want %d", op, client.ErrCorrupt, len(chunk.GetValue()), span.ChunkLen)
+		}
+		return chunk.GetValue()[span.Offset:][:span.Length], nil
+	}
+	current, err := get(it.GetKey())
+	if err != nil {
+		return nil, err
+	}
+	if bytes.Equal(current.GetManifest(), it.GetValue()) {
+		return nil, fmt.Errorf("%s: %w: a chunk of its current value is missing", op, client.ErrCorrupt)
+	}
+	return nil, fmt.Errorf("%s: a chunk is missing: %w", op, ErrExportLost)
 }
 
-// ImportLarge is like Import for one value that is stored as chunks. If the key does not exist yet,
-// the contents callback is called to write the value.
+// importLeaders implements upload.Cluster.
+type importLeaders struct {
+	a       *Client
+	cluster *kvdv1.BackupCluster
+	op      string
+}
+
+func (l importLeaders) ShardOf(key []byte) uint32 { return shardOf(l.cluster, key) }
+
+func (l importLeaders) Call(ctx context.Context, shard uint32, _ int, rpc upload.RPC) error {
+	return l.a.callLeader(ctx, l.op, shard, pageTimeout, rpc)
+}
+
+// ImportLarge is like Import for one value that is stored as chunks. The contents callback
+// writes the value. It is not called if the key exists and the item's manifest has a digest.
 func (m *Importer) ImportLarge(
 	ctx context.Context, it *kvdv1.BackupItem, contents func(io.Writer) error,
 ) (*kvdv1.ImportResponse, error) {
 	op := fmt.Sprintf("restore key %q", it.GetKey())
-	caller := func(ctx context.Context, key []byte, rpc upload.RPC) error {
-		return m.a.callLeader(ctx, op, shardOf(m.cluster, key), pageTimeout, rpc)
-	}
-	u, err := upload.Begin(ctx, caller, &kvdv1.BeginUploadRequest{
+	u, err := upload.Begin(ctx, importLeaders{m.a, m.cluster, op}, &kvdv1.BeginUploadRequest{
 		NamespaceId: it.GetNamespaceId(), Key: it.GetKey(), Precondition: &kvdv1.Precondition{IfAbsent: true},
 	}, int(m.cluster.GetMaxInlineBytes()))
 	switch {
 	case errors.As(err, new(*upload.ConflictError)):
 		// The key exists, so skip the upload. The call to Import below checks whether the existing
 		// value has the length and digest in the item's manifest.
+		if it, err = withDigest(it, contents); err != nil {
+			return nil, fmt.Errorf("%s: %w", op, err)
+		}
 	case err != nil:
 		return nil, err
 	default:
@@ -112,4 +141,18 @@ func (m *Importer) ImportLarge(
 		}
 	}
 	return m.Import(ctx, shardOf(m.cluster, it.GetKey()), []*kvdv1.BackupItem{it})
+}
+
+// withDigest returns an item whose manifest has a digest. If necessary it hashes the contents.
+func withDigest(it *kvdv1.BackupItem, contents func(io.Writer) error) (*kvdv1.BackupItem, error) {
+	m, err := layout.DecodeManifest(it.GetValue())
+	if err != nil || m.Digest != [16]byte{} {
+		return it, err
+	}
+	hash := xxh3.New()
+	if err := contents(hash); err != nil {
+		return nil, err
+	}
+	m.Digest = hash.Sum128().Bytes()
+	return withManifest(it, m)
 }

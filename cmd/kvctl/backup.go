@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/app/backup"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -138,7 +139,20 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 	if err = out.finish(err); err != nil {
 		return fmt.Errorf("backup: %w", err)
 	}
-	return s.printBackup(cmd, file, b, time.Since(start))
+	if err := s.printBackup(cmd, file, b, time.Since(start)); err != nil {
+		return err
+	}
+	return omittedError("backup: saved", b.omitted)
+}
+
+// omittedError reports the damaged values that an otherwise complete backup or restore left out. It
+// returns nil if there are none.
+func omittedError(done string, omitted []error) error {
+	if len(omitted) == 0 {
+		return nil
+	}
+	return fmt.Errorf("%s everything but %s; write those keys again or delete them:\n%w",
+		done, plural(uint64(len(omitted)), "damaged value"), errors.Join(omitted...))
 }
 
 func (s *settings) printBackup(cmd *cobra.Command, file string, b *backupRun, elapsed time.Duration) error {
@@ -262,6 +276,7 @@ type backupRun struct {
 	known   map[uint32]bool // IDs of the namespaces written so far
 	shards  []*kvdv1.BackupShard
 	end     *kvdv1.BackupEnd
+	omitted []error // one for each damaged value
 }
 
 func (b *backupRun) run(ctx, first context.Context) (err error) {
@@ -313,6 +328,7 @@ func (b *backupRun) estimateBytes(ctx context.Context) (total uint64) {
 // shard exports one shard into the backup, starting over if the exporting node fails.
 func (b *backupRun) shard(ctx context.Context, shard uint32) error {
 	mark, known := b.w.Mark(), b.known // setNamespaces replaces the map, so no copy is needed
+	omitted := len(b.omitted)
 	for try := 1; ; try++ {
 		err := b.tryShard(ctx, shard)
 		if err == nil || !errors.Is(err, admin.ErrExportLost) || try == maxExportAttempts {
@@ -326,6 +342,7 @@ func (b *backupRun) shard(ctx context.Context, shard uint32) error {
 			return fmt.Errorf("cannot restart the export of shard %d when writing to standard output; retry or write to a file: %w", shard, err)
 		}
 		b.w.Rollback(mark)
+		b.omitted = b.omitted[:omitted]
 		b.known = known // forget the namespaces that were just truncated from the backup file
 		b.progress.note("restarting export of shard %d: %v", shard, err)
 	}
@@ -406,11 +423,18 @@ func (b *backupRun) page(ctx context.Context, e *admin.Export, page []*kvdv1.Bac
 			n, err = len(page), b.w.Items(page)
 		case 0:
 			n = 1
-			err = b.w.Large(page[0], func(index int64) ([]byte, error) {
-				data, err := e.Chunk(ctx, b.cluster, page[0], index)
+			err = b.w.Large(page[0], func(span layout.Span) ([]byte, error) {
+				data, err := e.Span(ctx, b.cluster, page[0], span)
+				if errors.Is(err, client.ErrCorrupt) {
+					return nil, fmt.Errorf("%w: %v", backup.ErrOmitted, err)
+				}
 				b.progress.add(uint64(len(data)))
 				return data, err
 			})
+			if errors.Is(err, backup.ErrOmitted) {
+				b.omitted = append(b.omitted, err)
+				err = nil
+			}
 		default:
 			err = b.w.Items(page[:n])
 		}

@@ -78,6 +78,8 @@ type restoreRun struct {
 	tokens []*kvdv1.TokenRecord
 	ids    map[string]uint32 // namespace IDs in the target cluster by name
 
+	omitted []error // one for each value that the backup lacks
+
 	mu      sync.Mutex
 	sum     kvdv1.ImportResponse
 	done    []*kvdv1.BackupShard
@@ -132,7 +134,10 @@ func (s *settings) restore(cmd *cobra.Command, name string, r *restoreRun) error
 		return fmt.Errorf("restore: %w", err)
 	}
 	r.progress.finish()
-	return s.printRestored(cmd, r, time.Since(start))
+	if err := s.printRestored(cmd, r, time.Since(start)); err != nil {
+		return err
+	}
+	return omittedError("restore: restored", r.omitted)
 }
 
 func (r *restoreRun) open(cmd *cobra.Command, name string) error {
@@ -360,6 +365,10 @@ func (r *restoreRun) put(ctx context.Context, shard uint32, items []*kvdv1.Backu
 func (r *restoreRun) putLarge(ctx context.Context, x *backup.Reader, it *kvdv1.BackupItem) error {
 	it.NamespaceId = r.ids[r.names[it.GetNamespaceId()]]
 	got, err := r.importer.ImportLarge(ctx, it, x.CopyContents)
+	if errors.Is(err, backup.ErrOmitted) {
+		r.omitted = append(r.omitted, err)
+		return nil
+	}
 	if err != nil {
 		return err
 	}

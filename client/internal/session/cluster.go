@@ -95,7 +95,8 @@ type Namespace struct {
 	Shards     uint32
 	maxKey     int
 	MaxValue   int
-	shardState []Shard // indexed by shard ID; element 0 is unused
+	ChunkGrace time.Duration // how long a replaced large value stays readable without a hold
+	shardState []Shard       // indexed by shard ID; element 0 is unused
 }
 
 // Namespace returns the parameters of the namespace. The caller must not modify them.

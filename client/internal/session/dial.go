@@ -151,6 +151,7 @@ func (c *Cluster) adoptCluster(o *kvdv1.SessionOpened) error {
 		ID: o.GetNamespaceId(), Immutable: o.GetImmutable(), OneSided: o.GetOneSided(),
 		Seed: o.GetHashSeed(), Shards: o.GetShards(), Origin: o.GetOrigin(),
 		maxKey: int(o.GetMaxKeyBytes()), MaxValue: int(o.GetMaxInlineBytes()),
+		ChunkGrace: time.Duration(o.GetChunkGraceMs()) * time.Millisecond,
 		shardState: make([]Shard, o.GetShards()+1),
 	}
 	for i := range k.shardState {

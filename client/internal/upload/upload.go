@@ -1,5 +1,6 @@
-// Package upload splits a stream into chunks and stores them concurrently, in bounded memory. The
-// caller commits the resulting manifest.
+// Package upload builds the manifests of large values. It stores new bytes as chunks, concurrently
+// and in bounded memory, and takes references to the chunks of existing values. The caller commits
+// the resulting manifest.
 package upload
 
 import (
@@ -21,13 +22,20 @@ import (
 const (
 	// window is the number of chunks in flight.
 	window = 12
+	// fanOut is the number of shards that one operation contacts at a time.
+	fanOut = 16
 	// abortTimeout is short because the server discards the upload anyway once its TTL expires.
 	abortTimeout = time.Second
 )
 
-// ErrExpired means that the cluster discarded an upload because the client did not renew it within
-// its TTL.
-var ErrExpired = fmt.Errorf("%w: the upload expired because the client did not renew it in time; write the value again", conn.ErrUnavailable)
+var (
+	// ErrExpired means that the cluster discarded an upload because the client did not renew it
+	// within its TTL.
+	ErrExpired = fmt.Errorf("%w: the upload expired because the client did not renew it in time; write the value again", conn.ErrUnavailable)
+	// ErrTooManyExtents means that a value does not fit in a manifest.
+	ErrTooManyExtents = fmt.Errorf("%w: the value would consist of more than %d pieces; read it and write it again to join them",
+		conn.ErrInvalid, layout.MaxExtents)
+)
 
 // ConflictError means that the write's IfAbsent or IfVersion precondition had already failed when
 // the upload began.
@@ -40,56 +48,86 @@ func (e *ConflictError) Error() string {
 // RPC makes one attempt at a request and returns a classified error.
 type RPC = func(context.Context, *conn.Remote) error
 
-// Caller retries rpc until it reaches the leader of key's shard. It applies a default timeout if
-// ctx has no deadline.
-type Caller func(ctx context.Context, key []byte, rpc RPC) error
+// Cluster sends requests to shard leaders.
+type Cluster interface {
+	ShardOf(key []byte) uint32
+	// Call retries rpc until it reaches the shard's leader. It applies a default timeout if ctx has
+	// no deadline. A request that carries a chunk passes its size, for congestion control.
+	Call(ctx context.Context, shard uint32, chunkBytes int, rpc RPC) error
+}
 
 var buffers = sync.Pool{New: func() any { return new([layout.ChunkSize]byte) }}
 
-// Upload stores one large value as a sequence of chunks. It is not safe for concurrent use.
+// Upload builds one large value, or one part of a multipart upload. It is not safe for concurrent
+// use.
 type Upload struct {
-	caller Caller
-	target *kvdv1.UploadRequest
-	ttl    time.Duration
+	cluster Cluster
+	target  *kvdv1.UploadRequest
+	partOf  []byte // nil unless this is a part
+	ttl     time.Duration
 
 	ctx   context.Context // canceled when the upload ends; its cause is the first error
 	fail  context.CancelCauseFunc
 	slots chan struct{} // one element per chunk in flight
 	puts  sync.WaitGroup
 
-	manifest layout.Manifest // covers the chunks sent so far
-	hash     *xxh3.Hasher
-	pending  []byte // the chunk being filled; taken from the buffer pool
+	own     layout.Manifest // covers the chunks sent so far
+	hash    *xxh3.Hasher    // of those chunks
+	pending []byte          // the chunk being filled; taken from the buffer pool
+
+	// The value is extents, followed by the written bytes that they do not cover yet.
+	extents    []layout.Extent
+	covered    int64 // written bytes in extents
+	sharedSize int64 // other bytes in extents
+	referenced map[layout.ValueID]bool
+	whole      layout.Manifest // the last value that was shared in full
 }
 
 // Begin opens an upload whose chunks have at most maxChunk bytes, and renews the upload's TTL in
 // the background. The caller must call Close or Abort.
-func Begin(ctx context.Context, caller Caller, req *kvdv1.BeginUploadRequest, maxChunk int) (*Upload, error) {
-	u := &Upload{caller: caller, slots: make(chan struct{}, window), hash: xxh3.New()}
-	resp, err := call(ctx, caller, req.GetKey(), kvdv1.UploadsClient.Begin, req)
-	switch {
-	case err != nil:
+func Begin(ctx context.Context, cluster Cluster, req *kvdv1.BeginUploadRequest, maxChunk int) (*Upload, error) {
+	resp, err := begin(ctx, cluster, req)
+	if err != nil {
 		return nil, err
-	case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT:
-		return nil, &ConflictError{resp.GetVersion(), resp.GetApplied()}
-	case len(resp.GetId()) != len(layout.ValueID{}) || resp.GetTtlMs() == 0:
-		return nil, fmt.Errorf("%w: node returned no upload ID or deadline", conn.ErrIncompatible)
 	}
-	u.target = &kvdv1.UploadRequest{NamespaceId: req.GetNamespaceId(), Key: req.GetKey(), Id: resp.GetId()}
-	u.ttl = time.Duration(resp.GetTtlMs()) * time.Millisecond
-	u.manifest = layout.Manifest{ID: layout.ValueID(resp.GetId()), ChunkSize: min(maxChunk, layout.ChunkSize)}
+	u := &Upload{
+		cluster:    cluster,
+		target:     &kvdv1.UploadRequest{NamespaceId: req.GetNamespaceId(), Key: req.GetKey(), Id: resp.GetId()},
+		partOf:     req.GetPartOf(),
+		ttl:        time.Duration(resp.GetTtlMs()) * time.Millisecond,
+		slots:      make(chan struct{}, window),
+		own:        layout.Manifest{ID: layout.ValueID(resp.GetId()), ChunkSize: min(maxChunk, layout.ChunkSize)},
+		hash:       xxh3.New(),
+		referenced: map[layout.ValueID]bool{},
+	}
 	u.ctx, u.fail = context.WithCancelCause(ctx)
 	go u.renew()
 	return u, nil
 }
 
+func begin(ctx context.Context, cluster Cluster, req *kvdv1.BeginUploadRequest) (*kvdv1.UploadResponse, error) {
+	resp, err := call(ctx, cluster, cluster.ShardOf(req.GetKey()), kvdv1.UploadsClient.Begin, req)
+	switch {
+	case err != nil:
+		return nil, err
+	case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT:
+		return nil, &ConflictError{resp.GetVersion(), resp.GetApplied()}
+	case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
+		return nil, ErrNoSuchUpload
+	case len(resp.GetId()) != len(layout.ValueID{}) || resp.GetTtlMs() == 0:
+		return nil, fmt.Errorf("%w: node returned no upload ID or deadline", conn.ErrIncompatible)
+	}
+	return resp, nil
+}
+
 // call invokes a method of the Uploads service. All of its methods are idempotent, so a request is
 // retried even if it may already have taken effect.
 func call[Req, Resp any](
-	ctx context.Context, caller Caller, key []byte,
+	ctx context.Context, cluster Cluster, shard uint32,
 	method func(kvdv1.UploadsClient, context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,
 ) (resp Resp, err error) {
-	err = caller(ctx, key, func(ctx context.Context, r *conn.Remote) (err error) {
+	chunk, _ := any(req).(*kvdv1.PutChunkRequest)
+	err = cluster.Call(ctx, shard, len(chunk.GetData()), func(ctx context.Context, r *conn.Remote) (err error) {
 		resp, err = method(r.Uploads, ctx, req)
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	})
@@ -98,7 +136,7 @@ func call[Req, Resp any](
 
 func (u *Upload) renew() {
 	for syncutil.Sleep(u.ctx, u.ttl/4) {
-		resp, err := call(u.ctx, u.caller, u.target.Key, kvdv1.UploadsClient.Renew, u.target)
+		resp, err := call(u.ctx, u.cluster, u.own.ID.Shard(), kvdv1.UploadsClient.Renew, u.target)
 		if errors.Is(err, conn.ErrClosed) {
 			u.fail(err)
 		} else if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
@@ -113,10 +151,10 @@ func (u *Upload) Write(p []byte) (n int, err error) {
 		if u.pending == nil {
 			u.pending = buffers.Get().(*[layout.ChunkSize]byte)[:0]
 		}
-		take := min(len(p)-n, u.manifest.ChunkSize-len(u.pending))
+		take := min(len(p)-n, u.own.ChunkSize-len(u.pending))
 		u.pending = append(u.pending, p[n:n+take]...)
 		n += take
-		if len(u.pending) == u.manifest.ChunkSize {
+		if len(u.pending) == u.own.ChunkSize {
 			u.flush()
 		}
 	}
@@ -134,9 +172,9 @@ func (u *Upload) err() error {
 
 // flush sends the buffered chunk to the cluster in the background.
 func (u *Upload) flush() {
-	data, index := u.pending, u.manifest.Chunks()
+	data, index := u.pending, u.own.Chunks()
 	u.pending = nil
-	u.manifest.Size += int64(len(data))
+	u.own.Size += int64(len(data))
 	_, _ = u.hash.Write(data) // never fails
 	u.slots <- struct{}{}
 	u.puts.Go(func() {
@@ -153,12 +191,15 @@ func (u *Upload) putChunk(index int64, data []byte) error {
 	ctx, cancel := context.WithTimeout(u.ctx, u.ttl)
 	defer cancel()
 	req := &kvdv1.PutChunkRequest{NamespaceId: u.target.NamespaceId, Id: u.target.Id, Index: index, Data: data}
-	resp, err := call(ctx, u.caller, layout.ChunkKey(u.manifest.ID, index), kvdv1.UploadsClient.PutChunk, req)
+	resp, err := call(ctx, u.cluster, u.cluster.ShardOf(layout.ChunkKey(u.own.ID, index)), kvdv1.UploadsClient.PutChunk, req)
 	if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 		return fmt.Errorf("%w: chunk %d already exists with different contents", conn.ErrCorrupt, index)
 	}
 	return err
 }
+
+// Size returns the length of the value so far.
+func (u *Upload) Size() int64 { return u.own.Size + int64(len(u.pending)) + u.sharedSize }
 
 // Finish waits until every chunk is durable and returns the manifest to commit.
 func (u *Upload) Finish() (layout.Manifest, error) {
@@ -166,8 +207,23 @@ func (u *Upload) Finish() (layout.Manifest, error) {
 		u.flush()
 	}
 	u.puts.Wait()
-	u.manifest.Digest = u.hash.Sum128().Bytes()
-	return u.manifest, u.err()
+	if err := u.err(); err != nil {
+		return layout.Manifest{}, err
+	}
+	u.coverWritten()
+	for i := range u.extents {
+		if u.extents[i].ID == u.own.ID {
+			u.extents[i].UploadSize = u.own.Size
+		}
+	}
+	m, err := compose(u.own.ID, u.extents)
+	switch m.Size {
+	case u.own.Size:
+		m.Digest = u.hash.Sum128().Bytes()
+	case u.whole.Size:
+		m.Digest = u.whole.Digest
+	}
+	return m, err
 }
 
 // Close cancels any chunk writes in flight and stops renewing the upload's TTL.
@@ -182,5 +238,5 @@ func (u *Upload) Abort() {
 	u.Close()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(u.ctx), abortTimeout)
 	defer cancel()
-	_, _ = call(ctx, u.caller, u.target.Key, kvdv1.UploadsClient.Abort, u.target)
+	_, _ = call(ctx, u.cluster, u.own.ID.Shard(), kvdv1.UploadsClient.Abort, u.target)
 }

@@ -19,6 +19,12 @@ type stalledNode struct {
 	chunks atomic.Int32
 }
 
+func (*stalledNode) ShardOf([]byte) uint32 { return 1 }
+
+func (n *stalledNode) Call(ctx context.Context, _ uint32, _ int, rpc RPC) error {
+	return rpc(ctx, &conn.Remote{Uploads: n})
+}
+
 func (*stalledNode) Begin(context.Context, *kvdv1.BeginUploadRequest, ...grpc.CallOption) (*kvdv1.UploadResponse, error) {
 	return &kvdv1.UploadResponse{Id: make([]byte, 16), TtlMs: 1000}, nil
 }
@@ -40,8 +46,7 @@ func TestStalledUpload(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		for _, chunks := range []int{1, 3 * window} {
 			node := &stalledNode{}
-			caller := func(ctx context.Context, _ []byte, rpc RPC) error { return rpc(ctx, &conn.Remote{Uploads: node}) }
-			u, err := Begin(t.Context(), caller, &kvdv1.BeginUploadRequest{}, 1)
+			u, err := Begin(t.Context(), node, &kvdv1.BeginUploadRequest{}, 1)
 			require.NoError(t, err)
 			_, _ = u.Write(make([]byte, chunks))
 			_, err = u.Finish()

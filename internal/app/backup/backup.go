@@ -19,6 +19,8 @@
 //	6 finish      BackupEnd      last record: totals and the xxh3 of all preceding bytes
 //	7 large       BackupItem     one key with its manifest, in order with the other items
 //	8 data        BackupItem     the next part of that value, until its length is reached
+//	9 digest      BackupItem     follows the data; its value is their 128-bit xxh3 hash
+//	10 omitted    BackupItem     ends the data instead if the cluster's value was damaged
 //
 // Shards appear once each, in ascending order. A payload is at most 64 MiB, and a reader holds at
 // most two in memory.
@@ -34,8 +36,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Version is the format version that this package writes and the newest that it reads.
-const Version = 3
+// Version is the format version that this package writes and reads.
+const Version = 4
 
 var magic = [8]byte{0x89, 'K', 'V', 'D', 'B', 'A', 'K', '\n'}
 
@@ -63,6 +65,8 @@ const (
 	kindFinish
 	kindLarge
 	kindData
+	kindDigest
+	kindOmitted
 )
 
 // Errors returned for unreadable files.

@@ -2,6 +2,7 @@ package backup
 
 import (
 	"bytes"
+	"io"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -17,7 +18,7 @@ func TestLargeValue(t *testing.T) {
 	w, err := NewWriter(&file)
 	require.NoError(t, err)
 	write := func(chunks ...string) error {
-		return w.Large(it, func(i int64) ([]byte, error) { return []byte(chunks[i]), nil })
+		return w.Large(it, func(s layout.Span) ([]byte, error) { return []byte(chunks[s.Index]), nil })
 	}
 	require.NoError(t, w.Cluster(&kvdv1.BackupCluster{Shards: 1, Namespaces: []*kvdv1.NamespaceInfo{{Id: 1, Name: "a"}}}))
 	require.NoError(t, w.BeginShard(&kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: ItemBytes(it)}))
@@ -30,20 +31,42 @@ func TestLargeValue(t *testing.T) {
 	summary, err := Verify(bytes.NewReader(file.Bytes()), nil)
 	require.NoError(t, err)
 	require.Equal(t, ItemBytes(it)+4, summary.End.GetBytes())
-	r, err := NewReader(bytes.NewReader(file.Bytes()))
+	require.NoError(t, firstLarge(t, file.Bytes()).CopyContents(&contents))
+	require.Equal(t, "abcd", contents.String())
+
+	// A damaged value is left out, and the rest of the backup stays valid.
+	for _, wrong := range []string{"cx", "cde", ""} {
+		file.Truncate(int(mark.Offset))
+		w.Rollback(mark)
+		w.open = &kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: ItemBytes(it)}
+		w.got = counts{}
+		require.ErrorIs(t, write("ab", wrong), ErrOmitted)
+		require.NoError(t, w.EndShard())
+		_, err = w.Finish()
+		require.NoError(t, err)
+		_, err = Verify(bytes.NewReader(file.Bytes()), nil)
+		require.NoError(t, err)
+		require.ErrorIs(t, firstLarge(t, file.Bytes()).CopyContents(io.Discard), ErrOmitted)
+	}
+
+	// The manifest of a composed value has no digest, so the one after the data must be checked.
+	file.Truncate(int(mark.Offset))
+	w.Rollback(mark)
+	m.Digest = [16]byte{}
+	it.Value = m.Encode()
+	digest := layout.Digest([]byte("abcd"))
+	require.NoError(t, w.record(kindLarge, it))
+	require.NoError(t, w.record(kindData, &kvdv1.BackupItem{Value: []byte("abcx")}))
+	require.NoError(t, w.record(kindDigest, &kvdv1.BackupItem{Value: digest[:]}))
+	require.ErrorIs(t, firstLarge(t, file.Bytes()).CopyContents(io.Discard), ErrCorrupt)
+}
+
+// firstLarge returns a Reader that has just read the item of the first large value.
+func firstLarge(t *testing.T, file []byte) *Reader {
+	r, err := NewReader(bytes.NewReader(file))
 	for rec := (Record{}); err == nil && rec.Large == nil; {
 		rec, err = r.Next()
 	}
 	require.NoError(t, err)
-	require.NoError(t, r.CopyContents(&contents))
-	require.Equal(t, "abcd", contents.String())
-
-	for _, wrong := range []string{"cx", "cde", ""} {
-		file.Truncate(int(mark.Offset))
-		w.Rollback(mark)
-		require.ErrorIs(t, write("ab", wrong), ErrCorrupt)
-		require.NoError(t, w.record(kindData, &kvdv1.BackupItem{Value: []byte(wrong)}))
-		_, err = Verify(bytes.NewReader(file.Bytes()), nil)
-		require.ErrorIs(t, err, ErrCorrupt)
-	}
+	return r
 }

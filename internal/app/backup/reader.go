@@ -42,7 +42,7 @@ type Reader struct {
 	total   counts
 	lastNS  uint32
 	lastKey []byte
-	large   *verifier // verifies the chunks of the last large value read; may be nil
+	large   *largeValue // the large value whose contents come next, or nil
 	done    bool
 }
 
@@ -77,6 +77,8 @@ func CheckPreamble(b []byte) error {
 		return fmt.Errorf("%w: version %d is newer than the supported version %d; use a newer kvctl", ErrNewer, v, Version)
 	case v == 0 || binary.LittleEndian.Uint16(b[len(magic)+2:]) != 0:
 		return corruptf("invalid preamble (version %d)", v)
+	case v < Version:
+		return fmt.Errorf("%w: version %d is no longer supported; restore it with the kvctl that wrote it", ErrNotBackup, v)
 	}
 	return nil
 }
@@ -106,7 +108,7 @@ func (x *Reader) Next() (Record, error) {
 		x.decoder.Close()
 		return Record{}, io.EOF
 	}
-	if err := x.CopyContents(io.Discard); err != nil {
+	if err := x.CopyContents(io.Discard); err != nil && !errors.Is(err, ErrOmitted) {
 		return Record{}, err
 	}
 	sum := x.hash.Sum64() // covers everything before this record

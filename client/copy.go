@@ -1,0 +1,205 @@
+package client
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/upload"
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+// IfSourceVersion makes [Client.Copy] or [Client.Rename] fail with [ErrConflict] unless the source
+// has the given version when it is read. Zero matches any version.
+func IfSourceVersion(version uint64) WriteOption { return WriteOption{ifSourceVersion: version} }
+
+// Copy stores the current value of src under dst, and describes the result as [Writer.Info] does.
+// A large value is not moved: both keys share its chunks, which count once against the storage
+// quota. Later writes to one key do not affect the other.
+//
+// The copy has the source's content type and metadata unless opts set them. All options but
+// [IfSourceVersion] apply to dst. Copying a key onto itself is a way to change its attributes.
+//
+// Copy reads src and then writes dst, each atomically. It returns [ErrNotFound] if src does not
+// exist, and otherwise the same errors as [Client.Put].
+func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption) (Info, error) {
+	_, info, err := c.copy(ctx, src, dst, opts, func(from Info) WriteOption {
+		return WriteOption{contentType: from.ContentType, metadata: from.Metadata}
+	})
+	if err != nil {
+		return Info{}, fmt.Errorf("copy: %w", err)
+	}
+	return info, nil
+}
+
+// Rename is like [Client.Copy], but also keeps the modification and expiry times, and then deletes
+// src unless it has been written to in the meantime.
+//
+// It is atomic at dst but not across both keys: readers can find the value under both, and a client
+// that dies between the steps leaves it under both. It is never under neither.
+//
+// Rename returns [ErrSameKey] if the keys are equal. If it wrote dst but failed to delete src, it
+// describes dst and returns [ErrSourceRemains].
+func (c *Client) Rename(ctx context.Context, src, dst []byte, opts ...WriteOption) (Info, error) {
+	if bytes.Equal(src, dst) {
+		return Info{}, fmt.Errorf("rename: %w", ErrSameKey)
+	}
+	if c.cluster.Namespace().Immutable {
+		return Info{}, fmt.Errorf("rename: %w: keys of an immutable namespace cannot be deleted; copy the value instead", ErrInvalid)
+	}
+	from, info, err := c.copy(ctx, src, dst, opts, func(from Info) WriteOption {
+		return WriteOption{contentType: from.ContentType, metadata: from.Metadata, modTime: from.ModTime, expires: from.Expires}
+	})
+	if err != nil {
+		return Info{}, fmt.Errorf("rename: %w", err)
+	}
+	_, err = c.Delete(ctx, src, IfVersion(from.Version))
+	if err != nil && !errors.Is(err, ErrConflict) {
+		// Do not wrap the cause, which may claim that the call had no effect.
+		return info, fmt.Errorf("rename: %w (%v); delete the source or rename it again", ErrSourceRemains, err)
+	}
+	return info, nil
+}
+
+// copy writes the value of src to dst and describes both. inherit returns the options that the
+// source provides and that opts override.
+func (c *Client) copy(
+	ctx context.Context, src, dst []byte, opts []WriteOption, inherit func(Info) WriteOption,
+) (from, to Info, err error) {
+	var version uint64
+	for _, o := range opts {
+		version = cmp.Or(o.ifSourceVersion, version)
+	}
+	if err := c.checkWritable(dst); err != nil {
+		return Info{}, Info{}, err
+	}
+	copyOnce := func() error {
+		r, err := c.Open(ctx, src, WithConsistency(Linearizable))
+		if err != nil {
+			return err
+		}
+		defer func() { _ = r.Close() }()
+		if r.Info().Version == from.Version {
+			return fmt.Errorf("%w: the chunks of the source's current version (%d) are missing", ErrCorrupt, from.Version)
+		}
+		from = r.Info()
+		if version != 0 && from.Version != version {
+			return &ConflictError{Current: from.Version, Source: true}
+		}
+		all := []WriteOption{inherit(from)}
+		for _, o := range opts {
+			o.ifSourceVersion = 0
+			all = append(all, o)
+		}
+		w, err := c.Create(ctx, dst, all...)
+		if err != nil {
+			return err
+		}
+		_ = w.CopyRange(r, 0, r.Size()) // Close returns any error
+		err = w.Close()
+		to = w.Info()
+		return err
+	}
+	for {
+		// ErrChanged means that the source was replaced and collected before it could be shared.
+		if err := copyOnce(); !errors.Is(err, ErrChanged) {
+			return from, to, err
+		}
+	}
+}
+
+// Append adds data to the end of a key's value, or creates the key, and describes the result as
+// [Writer.Info] does. It is atomic: if another write intervenes, Append starts over, unless
+// [IfVersion] or [IfAbsent] forbids that. See [Client.OpenAppend] for what is kept and moved.
+func (c *Client) Append(ctx context.Context, key, data []byte, opts ...WriteOption) (Info, error) {
+	o, err := mergeWriteOptions(opts)
+	if err != nil {
+		return Info{}, fmt.Errorf("append: %w", err)
+	}
+	for limit := time.Millisecond; ; limit = min(2*limit, c.cluster.Config().RetryMax) {
+		w, err := c.OpenAppend(ctx, key, o)
+		if err == nil {
+			_, _ = w.Write(data) // Close returns any error
+			err = w.Close()
+		}
+		if err == nil {
+			return w.Info(), nil
+		}
+		if !errors.Is(err, ErrConflict) || o.precondition() != nil {
+			return Info{}, err
+		}
+		syncutil.Sleep(ctx, rand.N(limit)) // if ctx is done, the next attempt says so
+	}
+}
+
+// OpenAppend is like [Client.Create], but the Writer starts with the key's current value, if any.
+// It fails with [ErrConflict], at the latest in Close, if the key is written to in the meantime.
+//
+// The value keeps its content type, metadata and expiry time unless opts set them. The bytes of a
+// large value are not moved, except that a run of small appends is rewritten as one piece from time
+// to time, which moves at most 64 MiB.
+func (c *Client) OpenAppend(ctx context.Context, key []byte, opts ...WriteOption) (*Writer, error) {
+	w, err := c.openAppend(ctx, key, opts)
+	if err != nil {
+		return nil, fmt.Errorf("append: %w", err)
+	}
+	return w, nil
+}
+
+func (c *Client) openAppend(ctx context.Context, key []byte, opts []WriteOption) (*Writer, error) {
+	o, err := mergeWriteOptions(opts)
+	if err := cmp.Or(err, c.checkWritable(key)); err != nil {
+		return nil, err
+	}
+	r, err := c.Open(ctx, key, WithConsistency(Linearizable))
+	switch {
+	case errors.Is(err, ErrNotFound) && o.ifVersion != 0:
+		return nil, &ConflictError{}
+	case errors.Is(err, ErrNotFound):
+		return c.Create(ctx, key, o, IfAbsent())
+	case err != nil:
+		return nil, err
+	}
+	defer func() { _ = r.Close() }()
+	old := r.Info()
+	if o.ifAbsent || o.ifVersion != 0 && o.ifVersion != old.Version {
+		return nil, &ConflictError{Current: old.Version}
+	}
+	if c.cluster.Namespace().Immutable {
+		return nil, fmt.Errorf("%w: values of an immutable namespace cannot change; write a new key", ErrInvalid)
+	}
+	kept := WriteOption{contentType: old.ContentType, metadata: old.Metadata, expires: old.Expires}
+	w, err := c.Create(ctx, key, kept, o, IfVersion(old.Version))
+	if err != nil {
+		return nil, err
+	}
+	var tail int64
+	if m := r.manifest(); m != nil {
+		tail = upload.CoalesceTail(*m)
+	}
+	_ = w.CopyRange(r, 0, old.Size-tail) // the next call returns any error
+	err = w.moveRange(r, old.Size-tail, tail)
+	if errors.Is(err, ErrChanged) {
+		err = c.explainChanged(ctx, key, old.Version)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return w, nil
+}
+
+// explainChanged returns the error for an append that found chunks of the given version missing.
+func (c *Client) explainChanged(ctx context.Context, key []byte, version uint64) error {
+	now, err := c.Stat(ctx, key, WithConsistency(Linearizable))
+	switch {
+	case err != nil && !errors.Is(err, ErrNotFound):
+		return err
+	case now.Version == version:
+		return fmt.Errorf("%w: the chunks of the current version (%d) are missing", ErrCorrupt, version)
+	}
+	return &ConflictError{Current: now.Version}
+}

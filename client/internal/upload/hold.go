@@ -1,0 +1,40 @@
+package upload
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Hold keeps a value that was current just now readable until ctx is done, even if its key is
+// overwritten or deleted. grace is how long the cluster does that by itself; Hold sends nothing for
+// the first half of it.
+//
+// Hold does not block and reports no errors. If the hold lapses, reads find the chunks missing.
+func Hold(ctx context.Context, cluster Cluster, value *kvdv1.UploadRequest, grace time.Duration) {
+	if grace <= 0 {
+		return
+	}
+	timer := time.AfterFunc(grace/2, func() {
+		shard := layout.ValueID(value.GetId()).Shard()
+		for {
+			resp, err := call(ctx, cluster, shard, kvdv1.UploadsClient.HoldValue, value)
+			if errors.Is(err, conn.ErrClosed) || resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
+				return
+			}
+			wait := grace / 16
+			if err == nil {
+				wait = time.Duration(resp.GetTtlMs()) * time.Millisecond / 4
+			}
+			if !syncutil.Sleep(ctx, wait) {
+				return
+			}
+		}
+	})
+	context.AfterFunc(ctx, func() { timer.Stop() })
+}
