@@ -77,10 +77,13 @@ func unixMillis(t time.Time) int64 {
 	return t.UnixMilli()
 }
 
-// Stat describes a key's value without reading any of its chunks. It returns the same errors as
-// [Client.Get].
+// Stat describes a key's value. It transfers no value larger than 32 KiB and loads none from disk. It
+// returns the same errors as [Client.Get].
 func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (Info, error) {
-	o, err := c.lookup(ctx, key, opts)
+	read := c.readOptions(opts)
+	read.Attributes = true
+	read.OmitValue = true
+	o, err := c.objects.Lookup(ctx, key, read)
 	if err != nil {
 		return Info{}, err
 	}
@@ -89,10 +92,14 @@ func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (Info
 
 func describe(o *object.Object) Info {
 	info := Info{Size: o.Size(), Version: o.Version, Expires: expires(o.Expiry), ModTime: expires(o.ModTime)}
-	if o.Manifest != nil {
+	switch {
+	case o.Manifest != nil:
 		info.Digest = o.Manifest.Digest
 		info.ETag = o.Manifest.ETag()
-	} else {
+	case o.Omitted != nil:
+		info.Digest = o.Omitted.Digest
+		info.ETag = layout.ETag(info.Digest)
+	default:
 		info.Digest = layout.Digest(o.Data)
 		info.ETag = layout.ETag(info.Digest)
 	}

@@ -26,6 +26,9 @@ func (o *Object) Size() int64 {
 	if o.Manifest != nil {
 		return o.Manifest.Size
 	}
+	if o.Omitted != nil {
+		return o.Omitted.Size
+	}
 	return int64(len(o.Data))
 }
 

@@ -23,7 +23,7 @@ func (r *readCall) overGRPC(why reason) error {
 	r.why = why
 	r.g = r.g.nextAttempt() // other gets must not wait for this attempt's batches
 	sh := r.g.sh
-	req := &kvdv1.GetRequest{NamespaceId: r.cluster.Namespace().ID, Key: r.key, Fallback: why.String()}
+	req := &kvdv1.GetRequest{NamespaceId: r.cluster.Namespace().ID, Key: r.key, Fallback: why.String(), OmitValue: r.OmitValue}
 	var resp *kvdv1.GetResponse
 	var from *session.Node
 	rpc := func(ctx context.Context, n *session.Node, rem *conn.Remote) (err error) {
@@ -66,6 +66,11 @@ func (r *readCall) acceptResponse(resp *kvdv1.GetResponse) error {
 	}
 	if m := resp.GetManifest(); len(m) > 0 {
 		return r.record.SetManifest(m)
+	}
+	if digest := resp.GetDigest(); r.OmitValue && len(digest) > 0 {
+		r.record.Omitted = &Summary{Size: int64(resp.GetSize())}
+		copy(r.record.Omitted.Digest[:], digest)
+		return nil
 	}
 	value := resp.GetValue()
 	switch {

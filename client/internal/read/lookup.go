@@ -96,6 +96,9 @@ func (r *readCall) slotBuffer(s *session.Session, slot layout.Slot) ([]byte, rea
 	if n < layout.HeaderSize {
 		return nil, reasonTorn
 	}
+	if r.tooLarge(int(n)) {
+		return nil, reasonLargeValue
+	}
 	return r.g.scratch(int(n)), reasonNone
 }
 
@@ -124,7 +127,7 @@ func whyUnreadable(s *session.Session, region uint32) reason {
 // lookup.
 func (r *readCall) attemptQuery(rt *session.Route, info *session.ReplicaInfo) (v verdict, ok bool) {
 	g, s := r.g, rt.Leader
-	g.postQuery(s, info.Table)
+	g.postQuery(s, info.Table, r.Options)
 	g.begin(rt, layout.Place{}, nil)
 	g.requestVoters(rt, rt.Self)
 	a, why := g.awaitQuery(r.ctx, s)
@@ -160,9 +163,13 @@ func (r *readCall) attemptQuery(rt *session.Route, info *session.ReplicaInfo) (v
 }
 
 // postQuery starts a server-side lookup of the key.
-func (g *getState) postQuery(s *session.Session, t layout.Table) {
+func (g *getState) postQuery(s *session.Session, t layout.Table, opts Options) {
 	g.query = layout.AppendQuery(g.query[:0], t, g.reader.cluster.Namespace().Seed, g.key)
-	buf := g.scratch(max(cap(g.buf), defaultQueryResponse))
+	size := max(cap(g.buf), defaultQueryResponse)
+	if opts.tooLarge(size) {
+		size = maxUnwantedBytes
+	}
+	buf := g.scratch(size)
 	g.direct.Reset()
 	g.reads[0] = rdma.Read{Dst: buf}
 	g.direct.Reads = g.reads[:]

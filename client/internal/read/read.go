@@ -116,7 +116,8 @@ func (r *readCall) oneSided() error {
 // final reports whether retrying the one-sided read cannot help.
 func (w reason) final() bool {
 	switch w {
-	case reasonIncomplete, reasonNoRegion, reasonNoTransport, reasonTwoSided, reasonForced, reasonQuorumSize:
+	case reasonIncomplete, reasonNoRegion, reasonNoTransport, reasonTwoSided, reasonForced, reasonQuorumSize,
+		reasonLargeValue:
 		return true
 	}
 	return false
@@ -233,6 +234,9 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 		return r.attemptCold(rt)
 	}
 	r.count.locationHits.Add(1)
+	if r.tooLarge(int(loc.Length)) {
+		return r.fail(reasonLargeValue)
+	}
 	buf := g.scratch(int(loc.Length))
 	g.begin(rt, loc.Place, buf)
 	if why := r.confirm(rt, loc.Gen); why != reasonNone {

@@ -36,6 +36,8 @@ type Options struct {
 	Consistency Consistency
 	// Attributes requests Record.Attributes, which costs an allocation if there are any.
 	Attributes bool
+	// OmitValue allows the read to return Record.Omitted instead of Record.Data.
+	OmitValue bool
 	// OneSidedOnly makes the read fail with ErrNeedsRPC instead of falling back to gRPC.
 	OneSidedOnly bool
 }
@@ -52,7 +54,22 @@ type Record struct {
 	ModTime  int64 // Unix milliseconds
 	// Attributes holds encoded layout.Attributes if Options.Attributes was set.
 	Attributes string
+	// Omitted is set instead of Data only if Options.OmitValue was.
+	Omitted *Summary
 }
+
+// A Summary describes a value that is stored in its record but was not read.
+type Summary struct {
+	Size   int64
+	Digest [16]byte
+}
+
+// maxUnwantedBytes is the size of the largest object that a read with Options.OmitValue fetches. An
+// object can be validated only as a whole, so for a larger one the node is asked to describe it.
+const maxUnwantedBytes = 32 << 10
+
+// tooLarge reports whether the read should avoid fetching an object of the given size.
+func (o Options) tooLarge(size int) bool { return o.OmitValue && size > maxUnwantedBytes }
 
 // SetManifest decodes a manifest into the record.
 func (r *Record) SetManifest(encoded []byte) error {

@@ -29,6 +29,9 @@ func (r *readCall) relaxed() (ok bool, err error) {
 				r.countGet(s)
 				return true, conn.ErrNotFound
 			}
+			if r.why == reasonLargeValue {
+				return true, r.overGRPC(r.why)
+			}
 			r.count.retries[r.why].Add(1)
 			r.g = r.g.nextAttempt()
 			if err := r.checkDone(); err != nil {
@@ -113,6 +116,9 @@ func (r *readCall) attemptLocated(s *session.Session, p *session.Replica, gen ui
 		return failed, false
 	}
 	r.count.locationHits.Add(1)
+	if r.tooLarge(int(loc.Length)) {
+		return r.fail(reasonLargeValue), true
+	}
 	r.count.objectReads.Add(1)
 	buf := g.scratch(int(loc.Length))
 	if why := g.readOne(r.ctx, s, loc.Place, buf, session.TimeoutFor(len(buf))); why != reasonNone {
@@ -137,7 +143,7 @@ func (r *readCall) attemptLocated(s *session.Session, p *session.Replica, gen ui
 // attemptUnconfirmed looks the key up in the replica's index, without a quorum check.
 func (r *readCall) attemptUnconfirmed(s *session.Session, p *session.Replica, info *session.ReplicaInfo, need uint64) verdict {
 	if s.Query != nil { // a server-side lookup saves a round trip
-		r.g.postQuery(s, info.Table)
+		r.g.postQuery(s, info.Table, r.Options)
 		switch a, why := r.g.awaitQuery(r.ctx, s); {
 		case why == reasonTooLong:
 		case why != reasonNone:

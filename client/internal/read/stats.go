@@ -33,6 +33,7 @@ const (
 	reasonForced     // Config.Transport is grpc
 	reasonQuorumSize // the configuration has more than MaxVoters voters
 	reasonTooLong    // the server-side lookup's response did not fit in the buffer
+	reasonLargeValue // the caller does not want the value, and it is too large to read in vain
 	reasonCount
 )
 
@@ -60,6 +61,7 @@ var reasonNames = [reasonCount]string{
 	reasonForced:      "configured",
 	reasonQuorumSize:  "quorum_size",
 	reasonTooLong:     "too_long",
+	reasonLargeValue:  "stat_of_large_value",
 }
 
 func (r reason) String() string { return reasonNames[r] }

@@ -218,3 +218,19 @@ func TestReadsRecheckTerm(t *testing.T) {
 	}
 	require.NoError(t, errOf(f.Get(t.Context(), admin, get)))
 }
+
+func TestGetOmitsValue(t *testing.T) {
+	f, key := newFixture(t), []byte("key")
+	_, err := f.Put(t.Context(), admin, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: []byte("value"), TtlMs: 1})
+	require.NoError(t, err)
+	req := &kvdv1.GetRequest{NamespaceId: 1, Key: key, OmitValue: true}
+	resp, err := f.Get(t.Context(), admin, req)
+	require.NoError(t, err)
+	require.Empty(t, resp.GetValue())
+	require.EqualValues(t, 5, resp.GetSize())
+
+	f.clock.Advance(time.Second)
+	resp, err = f.Get(t.Context(), admin, req)
+	require.NoError(t, err)
+	require.False(t, resp.GetFound())
+}
