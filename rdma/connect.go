@@ -40,6 +40,9 @@ type Binder interface {
 type Multirail interface {
 	// Rails returns the rails that work now, sorted by device and port.
 	Rails() []Rail
+	// AwaitRails waits until the first attempts to open the rails have ended. It returns ctx.Err(),
+	// or the reasons why some of them failed.
+	AwaitRails(ctx context.Context) error
 }
 
 // A Rail is a path between a port of one of the client's devices and a port of the target.

@@ -13,7 +13,7 @@
 //	answer, endpoint, _ := domain.Accept(ctx, peer, dial.Offer()) // server
 //	conn, _ := dial.Connect(ctx, answer)                          // client
 //
-// The server revokes the connection by closing the [Endpoint].
+// [Connect] performs the client's steps. The server revokes the connection by closing the [Endpoint].
 //
 // # Buffer ownership
 //

@@ -76,7 +76,8 @@ type Domain interface {
 	// the provider documents otherwise, as shm does for existing mappings.
 	Deregister(id RegionID) error
 	// Accept processes a client's connection request (the offer) and returns the reply (the answer)
-	// that the client passes to Dial.Connect. ctx applies only to this call.
+	// that the client passes to Dial.Connect. ctx applies only to this call. ep is nil if the offer
+	// belongs to an existing connection; see Binder.
 	Accept(ctx context.Context, peer Peer, offer []byte) (answer []byte, ep Endpoint, err error)
 	// Close revokes the domain's connections and deregisters its regions. It is idempotent.
 	Close() error

@@ -23,8 +23,6 @@ var durationLimits = map[string]struct{ min, max time.Duration }{
 	"fence-delay":        {time.Nanosecond, 10 * time.Minute},
 	"stop-timeout":       {time.Nanosecond, week},
 
-	"rdma-spin-time":       {time.Nanosecond, time.Second},
-	"rdma-read-timeout":    {time.Millisecond, time.Hour},
 	"rdma-accept-timeout":  {time.Millisecond, time.Hour},
 	"rdma-rescan-interval": {time.Millisecond, time.Hour},
 }

@@ -32,7 +32,6 @@ func TestDurationLimits(t *testing.T) {
 		"--stop-timeout=2000000h":  "stop-timeout is 2000000h0m0s",
 		"--writer-ttl=0s":          "writer-ttl is 0s",
 		"--quiesce-ticks=-1":       accepted,
-		"--rdma-spin-time=-1s":     "rdma-spin-time is -1s",
 		"--memory-reuse-delay=13s": accepted,
 		"--fence-delay=1ms":        accepted,
 		"--replace-after=20s":      accepted,

@@ -165,7 +165,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.logLevel, "log-level", "info", "log level: debug, info, warn or error")
 		fs.StringVar(&s.logFormat, "log-format", "text", "log format: text or json")
 	})
-	cliflags.Group(fs, "RDMA", func() { cliflags.DefineRDMA(fs, &s.verbs) })
+	cliflags.DefineRDMA(fs, &s.verbs)
 	s.chaos.define(fs)
 }
 

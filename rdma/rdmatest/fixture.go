@@ -105,6 +105,7 @@ func (s *env) tryConnect(d rdma.Domain) (*link, error) {
 	if err != nil {
 		return nil, fmt.Errorf("prepare: %w", err)
 	}
+	bind(dial, d)
 	answer, ep, err := d.Accept(ctx, peer(), dial.Offer())
 	if err != nil {
 		dial.Abort()
@@ -115,6 +116,17 @@ func (s *env) tryConnect(d rdma.Domain) (*link, error) {
 		return nil, fmt.Errorf("connect: %w", errors.Join(err, ep.Close()))
 	}
 	return &link{env: s, conn: conn, ep: ep}, nil
+}
+
+// bind gives a dial that needs one a control channel to d.
+func bind(dial rdma.Dial, d rdma.Domain) rdma.Dial {
+	if binder, ok := dial.(rdma.Binder); ok {
+		binder.Bind(rdma.Remote{Accept: func(ctx context.Context, offer []byte) ([]byte, error) {
+			answer, _, err := d.Accept(ctx, peer(), offer)
+			return answer, err
+		}})
+	}
+	return dial
 }
 
 func peer() rdma.Peer { return rdma.Peer{Name: "rdmatest", Session: "s1"} }

@@ -20,13 +20,13 @@ func within(t *testing.T, what string, fn func()) {
 	awaitDone(t, what, done)
 }
 
-func (s *env) prepare() rdma.Dial {
+func (s *env) prepare(d rdma.Domain) rdma.Dial {
 	s.tb.Helper()
 	dial, err := s.rig.Initiator.Prepare(context.Background())
 	if err != nil {
 		s.tb.Fatalf("prepare: %v", err)
 	}
-	return dial
+	return bind(dial, d)
 }
 
 // mangled derives invalid messages from a valid one: empty messages, every prefix of it, random
@@ -55,7 +55,7 @@ func mangled(t *testing.T, good []byte) [][]byte {
 func testBadOffers(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
-	dial := s.prepare()
+	dial := s.prepare(d)
 	offer := bytes.Clone(dial.Offer())
 	dial.Abort()
 	if len(offer) == 0 {
@@ -78,7 +78,7 @@ func testBadOffers(t *testing.T, f Factory) {
 func testBadAnswers(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
-	dial := s.prepare()
+	dial := s.prepare(d)
 	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
 	if err != nil {
 		t.Fatalf("accept: %v", err)
@@ -90,9 +90,9 @@ func testBadAnswers(t *testing.T, f Factory) {
 		bad = append(bad, f.ForgeAnswers(bytes.Clone(answer))...)
 	}
 	for _, b := range bad {
-		s.mustReject(t, "bad answer", b)
+		s.mustReject(t, d, "bad answer", b)
 	}
-	s.mustReject(t, "answer whose endpoint is closed", answer)
+	s.mustReject(t, d, "answer whose endpoint is closed", answer)
 	s.noConnections()
 	m := s.memory(7, 4096)
 	attr := s.register(d, 7, m)
@@ -102,9 +102,9 @@ func testBadAnswers(t *testing.T, f Factory) {
 }
 
 // mustReject checks that Connect rejects the given handshake answer.
-func (s *env) mustReject(t *testing.T, what string, answer []byte) {
+func (s *env) mustReject(t *testing.T, d rdma.Domain, what string, answer []byte) {
 	t.Helper()
-	dial := s.prepare()
+	dial := s.prepare(d)
 	within(t, what, func() {
 		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout/2)
 		defer cancel()
@@ -120,8 +120,9 @@ func (s *env) mustReject(t *testing.T, what string, answer []byte) {
 
 func testAnswerFromClosedTarget(t *testing.T, f Factory) {
 	gone := newEnv(t, f)
-	dial := gone.prepare()
-	answer, _, err := gone.domain("d").Accept(context.Background(), peer(), dial.Offer())
+	d := gone.domain("d")
+	dial := gone.prepare(d)
+	answer, _, err := d.Accept(context.Background(), peer(), dial.Offer())
 	if err != nil {
 		t.Fatalf("accept: %v", err)
 	}
@@ -133,7 +134,7 @@ func testAnswerFromClosedTarget(t *testing.T, f Factory) {
 	within(t, "answer from a closed target", func() {
 		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout/2)
 		defer cancel()
-		conn, err := s.prepare().Connect(ctx, answer)
+		conn, err := s.prepare(d).Connect(ctx, answer)
 		if err == nil {
 			t.Error("Connect succeeded although the target was closed")
 			_ = conn.Close()
@@ -150,7 +151,7 @@ func testAnswerReplayed(t *testing.T, f Factory) {
 	d := s.domain("d")
 	m := s.memory(7, 4096)
 	attr := s.register(d, 7, m)
-	dial := s.prepare()
+	dial := s.prepare(d)
 	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
 	if err != nil {
 		t.Fatalf("accept: %v", err)
@@ -162,20 +163,20 @@ func testAnswerReplayed(t *testing.T, f Factory) {
 	}
 	l := &link{env: s, conn: conn, ep: ep}
 	l.addRegion(7, m, attr)
-	s.mustReject(t, "replayed answer", answer)
+	s.mustReject(t, d, "replayed answer", answer)
 	l.mustRead(7, 7, 0, 64)
 	if got := s.rig.Target.Stats().Connections; got > 1 {
 		t.Fatalf("Stats().Connections is %d after a replayed answer was rejected, want 1", got)
 	}
 	l.disconnect()
 	s.noConnections()
-	s.mustReject(t, "answer replayed after its connection ended", answer)
+	s.mustReject(t, d, "answer replayed after its connection ended", answer)
 }
 
 func testDialNeverCompleted(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
-	dial := s.prepare()
+	dial := s.prepare(d)
 	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
 	if err != nil {
 		t.Fatalf("accept: %v", err)
@@ -201,8 +202,8 @@ func testDialNeverCompleted(t *testing.T, f Factory) {
 func testDialAborted(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
-	s.prepare().Abort()
-	dial := s.prepare()
+	s.prepare(d).Abort()
+	dial := s.prepare(d)
 	_, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
 	if err != nil {
 		t.Fatalf("accept: %v", err)
@@ -219,7 +220,7 @@ func testDialAborted(t *testing.T, f Factory) {
 func testConnectCanceled(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
-	dial := s.prepare()
+	dial := s.prepare(d)
 	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
 	if err != nil {
 		t.Fatalf("accept: %v", err)

@@ -32,14 +32,16 @@ type railSpec struct {
 	port      int
 	gids      []ibv.GIDEntry // GIDs that connections may use; never empty
 	present   []ibv.GIDEntry // all GIDs of the port, including those excluded from gids
+	pkeys     []uint16
 	pkeyIndex int
+	link      ibv.LinkLayer
 	speed     uint64 // bits per second; 0 if unknown
 	// grhRequired is true if every packet needs a global routing header.
 	grhRequired bool
 }
 
 // A port slower than 1/slowFraction of the fastest port is skipped unless its device is configured
-// by name. Batches are not split across ports, so a slow port would dominate latency.
+// by name. Such ports usually serve management, and memory would be registered with them in vain.
 const slowFraction = 4
 
 // maxGIDChoices is the maximum number of candidate GIDs per port.
@@ -263,7 +265,10 @@ func (c *choice) selectPort(p Provider, v deviceView, port portView, out *Port, 
 		refuse(true, "P_Key %#04x is not in the port's partition key table, which has %s", p.PKey, pkeyList(port.pkeys))
 		return
 	}
-	spec := railSpec{device: v.info.Name, port: port.number, present: port.gids, pkeyIndex: max(pkey, 0), speed: rate, grhRequired: port.attr.GRHRequired}
+	spec := railSpec{
+		device: v.info.Name, port: port.number, present: port.gids, pkeys: port.pkeys, pkeyIndex: max(pkey, 0),
+		link: port.attr.LinkLayer, speed: rate, grhRequired: port.attr.GRHRequired,
+	}
 	ranked := rankGIDs(port.gids, port.attr.LinkLayer)
 	if port.attr.LinkLayer != ibv.LinkInfiniBand {
 		ranked = p.byAddress(ranked)
@@ -283,24 +288,18 @@ func (c *choice) selectPort(p Provider, v deviceView, port portView, out *Port, 
 			return
 		}
 		spec.gids = ranked[:min(len(ranked), maxGIDChoices)]
-		c.rails = append(c.rails, spec)
-		out.mark(spec.gids[:1])
 	} else {
 		for _, index := range p.GIDIndexes {
 			e, ok := findGID(ranked, index)
 			if !ok {
 				refuse(true, "GID index %d is unusable or out of range (table size %d); available GIDs: %s", index, port.attr.GIDTableLen, gidList(ranked))
-				continue
+				return
 			}
-			one := spec
-			one.gids = []ibv.GIDEntry{e}
-			c.rails = append(c.rails, one)
-			out.mark(one.gids)
-		}
-		if !out.Used {
-			return
+			spec.gids = append(spec.gids, e)
 		}
 	}
+	c.rails = append(c.rails, spec)
+	out.mark(spec.gids[:1])
 	out.Verdict = "used"
 }
 

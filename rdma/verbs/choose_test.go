@@ -124,7 +124,7 @@ func TestChoose(t *testing.T) {
 		{name: "slow but named", p: Provider{Devices: []string{"mlx5_*", "rxe0"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)}, want: []string{"mlx5_0/1/2,3,1,0", "rxe0/1/2,3,1,0"}},
 		{name: "slow and alone", views: []deviceView{roce("rxe0", slow)}, want: []string{"rxe0/1/2,3,1,0"}},
 		{name: "denied device does not affect the speed threshold", p: Provider{DenyDevices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)}, want: []string{"rxe0/1/2,3,1,0"}},
-		{name: "GID indexes", p: Provider{GIDIndexes: []int{3, 2}}, views: []deviceView{roce("mlx5_0")}, want: []string{"mlx5_0/1/3", "mlx5_0/1/2"}},
+		{name: "GID indexes", p: Provider{GIDIndexes: []int{3, 2}}, views: []deviceView{roce("mlx5_0")}, want: []string{"mlx5_0/1/3,2"}},
 		{name: "GID index out of range", p: Provider{GIDIndexes: []int{40}}, views: []deviceView{roce("mlx5_0")}, problem: "GID index 40 is unusable or out of range (table size 16); available GIDs: 2 (10.0.0.1, RoCE v2)"},
 		{name: "no GID", views: []deviceView{roce("mlx5_0", noGID)}},
 		{name: "no GID, named", p: Provider{Devices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0", noGID)}, problem: "no usable GID"},

@@ -26,7 +26,7 @@ func cmAvailable() error { return ibv.RDMACMAvailable() }
 // iWARP differs from InfiniBand and RoCE in these ways:
 //   - SEND has no immediate data. The client sends empty messages, and the target sends its bye
 //     reason as a payload.
-//   - READ destinations must be remotely writable, so each rail isolates its bounce ring in a
+//   - READ destinations must be remotely writable, so each rail isolates its bounce blocks in a
 //     separate protection domain.
 //   - Soft-iWARP does not distinguish a rejected READ from a lost connection; see accessError.
 //   - A disconnect is reported by an rdma_cm event rather than by completions.

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/netip"
 	"time"
-	"unsafe"
 
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
@@ -23,6 +22,9 @@ type cmRail struct {
 	recvBuf []byte // control message buffers of recvSlotSize bytes each, at the end of mem
 	id      *ibv.CMID
 }
+
+// cmBlocks is the number of bounce blocks of a queue pair, which cannot borrow any.
+const cmBlocks = 8
 
 // recvSlotSize is the size of a receive buffer in bytes: one cache line.
 const recvSlotSize = 64
@@ -54,11 +56,11 @@ func (l *cmLink) prepare(r *rail, own side) (side, error) {
 }
 
 func (l *cmLink) createQP(r *rail, c *cmRail) (err error) {
-	ring := (l.p.BounceBytes + 4095) &^ 4095
+	const size = cmBlocks * blockBytes
 	if c.pd, err = l.n.ctx.NewPD(); err != nil {
 		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w", rdma.ErrExhausted, l.n.name, l.n.attr.MaxPD, err)
 	}
-	if c.mem, err = rdma.AllocMemory("kvd-iwarp-sink", uint64(ring+recvSlots*recvSlotSize), rdma.MemoryOptions{}); err != nil {
+	if c.mem, err = rdma.AllocMemory("kvd-iwarp-sink", size+recvSlots*recvSlotSize, rdma.MemoryOptions{}); err != nil {
 		return fmt.Errorf("%w: verbs: allocate bounce buffer: %w", rdma.ErrExhausted, err)
 	}
 	b := c.mem.Bytes()
@@ -66,9 +68,9 @@ func (l *cmLink) createQP(r *rail, c *cmRail) (err error) {
 	if c.mr, err = c.pd.RegMR(b, ibv.AccessLocalWrite|ibv.AccessRemoteWrite); err != nil {
 		return registrationError(err, l.n.name, uint64(len(b)), 1, l.n.attr)
 	}
-	c.recvBuf = b[ring:]
+	c.recvBuf = b[size:]
 	r.pd = c.pd
-	r.post.bounce = bounce{buf: b[:ring:ring], base: uint64(uintptr(unsafe.Pointer(unsafe.SliceData(b)))), lkey: c.mr.LKey()}
+	r.post.bounce = bounce{idle: splitBlocks(b[:size], c.mr.LKey())}
 	qp, err := r.newQP(c.pd.NewQP)
 	if err != nil {
 		return err
@@ -96,7 +98,7 @@ func (l *cmLink) postRecv(r *rail, slot uint64) error {
 }
 
 func (c *cmRail) recvAddr(slot uint64) uint64 {
-	return uint64(uintptr(unsafe.Pointer(unsafe.SliceData(c.recvBuf)))) + slot*recvSlotSize
+	return addressOf(c.recvBuf) + slot*recvSlotSize
 }
 
 func (l *cmLink) readMessage(r *rail, wc *ibv.Completion) uint32 {
@@ -111,13 +113,10 @@ func (l *cmLink) readMessage(r *rail, wc *ibv.Completion) uint32 {
 // target treats every such message as both msgHello and msgUsed.
 func (l *cmLink) sendMessage(r *rail, id uint64, _ uint32) error { return r.qp.PostInline(id, nil) }
 
-func (l *cmLink) connect(ctx context.Context, r *rail, a answerRail) error {
-	ca, err := decodeCMAnswer(a.extra)
+func (l *cmLink) connect(ctx context.Context, r *rail, node side) error {
+	ca, err := decodeCMAnswer(node.extra)
 	if err != nil {
 		return err
-	}
-	if len(r.spec.gids) > 0 {
-		r.gid = r.spec.gids[0]
 	}
 	var errs []error
 	for _, at := range ca.at {
@@ -127,7 +126,7 @@ func (l *cmLink) connect(ctx context.Context, r *rail, a answerRail) error {
 		}
 		d := &cmDial{r: r, events: make(chan ibv.CMEvent, 8)}
 		l.own(id, d)
-		tokenSent, err := l.dial(ctx, r, d, id, at, ca.token, int(a.depth))
+		tokenSent, err := l.dial(ctx, r, d, id, at, ca.token, int(node.depth))
 		if err == nil {
 			r.extra.(*cmRail).id = id
 			return nil
@@ -171,7 +170,7 @@ func (l *cmLink) dial(ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at 
 	}
 	err = id.Connect(ibv.CMParams{
 		QP: r.qp, PrivateData: cmPrivate(token), ResponderResources: 1, InitiatorDepth: depth,
-		RetryCount: l.p.Retry, RNRRetryCount: min(l.p.Retry, 6),
+		RetryCount: int(r.fabric.retry), RNRRetryCount: min(int(r.fabric.retry), 6),
 	})
 	if err != nil {
 		return true, err
@@ -248,10 +247,7 @@ func (l *cmLink) accessError(r *rail, s ibv.WCStatus) error {
 	if s != ibv.WCWRFlushErr && s != ibv.WCLocQPOpErr {
 		return nil
 	}
-	r.end.Lock()
-	c := r.end.c
-	r.end.Unlock()
-	if c == nil || c.cause() != nil || r.isDying() || len(*c.alive.Load()) > 1 {
+	if r.c.cause() != nil || r.isDying() || len(*r.c.alive.Load()) > 1 {
 		return nil
 	}
 	return fmt.Errorf("%w: verbs: READ rejected by the server's device, or %w (%s does not distinguish the two)", rdma.ErrAccess, rdma.ErrConnLost, l.n.name)

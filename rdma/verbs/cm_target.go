@@ -64,26 +64,22 @@ func (l *cmLink) listening() ([]netip.AddrPort, error) {
 	return at, nil
 }
 
-func (l *cmLink) accept(r *servedRail, client side, _ []gidPair) (answerRail, error) {
+func (l *cmLink) accept(r *servedRail, own, client side) (side, error) {
 	from, err := decodeCMOffer(client.extra)
 	if err != nil {
-		return answerRail{}, err
+		return side{}, err
 	}
 	at, err := l.listening()
 	if err != nil {
-		return answerRail{}, err
+		return side{}, err
 	}
 	if _, err := r.newQP(r.pd.NewQP); err != nil {
-		return answerRail{}, err
+		return side{}, err
 	}
-	a := answerRail{side: r.own}
-	a.mtu = min(client.mtu, r.own.mtu)
-	a.depth = uint8(readDepth(int(client.depth), int(r.own.depth), l.p.MaxReadDepth))
-	a.gids = nil
-	s := &cmServed{depth: int(a.depth)}
+	s := &cmServed{depth: int(own.depth)}
 	_, _ = rand.Read(s.token[:]) // never returns an error
 	at = l.nearest(at, from)
-	a.extra = cmAnswer{token: s.token, at: at[:min(len(at), maxCMAnswerAddrs)]}.encode()
+	own.extra = cmAnswer{token: s.token, at: at[:min(len(at), maxCMAnswerAddrs)]}.encode()
 	err = r.withQP(func(qp *ibv.QP) error {
 		// Grant read access only. The kernel performs the remaining state transitions.
 		if err := qp.ToInit(ibv.InitParams{Port: r.spec.port, Access: ibv.AccessRemoteRead}); err != nil {
@@ -92,9 +88,6 @@ func (l *cmLink) accept(r *servedRail, client side, _ []gidPair) (answerRail, er
 		if err := r.postRecvs(qp); err != nil {
 			return err
 		}
-		if len(r.spec.gids) > 0 {
-			r.gid = r.spec.gids[0]
-		}
 		r.extra = s
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -102,9 +95,9 @@ func (l *cmLink) accept(r *servedRail, client side, _ []gidPair) (answerRail, er
 		return nil
 	})
 	if err != nil {
-		return answerRail{}, fmt.Errorf("%w: verbs: initialize queue pair on %s: %w", rdma.ErrUnsupported, l.n.name, err)
+		return side{}, fmt.Errorf("%w: verbs: initialize queue pair on %s: %w", rdma.ErrUnsupported, l.n.name, err)
 	}
-	return a, nil
+	return own, nil
 }
 
 // request handles an rdma_cm connect request. It accepts the request only if it carries a

@@ -60,7 +60,7 @@ func TestCMPrivateData(t *testing.T) {
 	}
 	b[len(cmPrivateMagic)]++
 	_, err = parseCMPrivate(b)
-	require.ErrorContains(t, err, "protocol version 2, want 1")
+	require.ErrorContains(t, err, "protocol version 3, want 2")
 }
 
 func TestCMNearest(t *testing.T) {

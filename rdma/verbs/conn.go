@@ -1,128 +1,209 @@
 package verbs
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// conn implements rdma.Conn with one queue pair per rail (a port of an RDMA device). Each batch
-// uses a single rail, which preserves its order. READs are idempotent, so the batches of a failed
-// rail are retried on the others. The connection ends with its last rail.
+// conn implements rdma.Conn with one queue pair per rail. READs are idempotent, so the batches of a
+// failed rail are retried on the others while a railDialer replaces it. The connection ends with
+// its last working rail.
 type conn struct {
 	in   *initiator
 	node uint64
 	boot uint64
-	all  []*rail // all queue pairs, including failed ones; fixed once connected
 
-	alive       atomic.Pointer[[]*rail]
+	alive       atomic.Pointer[[]*rail]  // working rails; copy-on-write under conn.mu
 	regions     rdma.RegionTable[remote] // conn.mu serializes additions
 	outstanding atomic.Int64             // in-flight batches
+	turn        atomic.Uint32            // rotates among equally loaded rails
 	waitFunc    rdma.WaitFunc
 
-	done chan struct{}
-	mu   struct {
+	established chan struct{}   // closed when the first rail works
+	dialed      chan struct{}   // closed after the first round of attempts
+	dialErr     error           // set before dialed is closed
+	railLost    chan struct{}   // holds a token after a working rail has failed
+	ctx         context.Context // canceled only after mu.cause is set
+	cancel      context.CancelFunc
+	done        chan struct{}
+	mu          struct {
 		sync.Mutex
-		cause   error // first reason for closing
-		err     error // set before done is closed
-		chosen  bool  // conn.alive has been initialized
-		closing bool
-		left    int // number of queue pairs not yet torn down
+		cause      error   // first reason for closing
+		err        error   // set before done is closed
+		rails      []*rail // all queue pairs that are not yet destroyed
+		keys       map[uint32]*keyTable
+		hasRegions bool
 	}
 }
 
-var _ rdma.Conn = (*conn)(nil)
+var (
+	_ rdma.Conn      = (*conn)(nil)
+	_ rdma.Multirail = (*conn)(nil)
+)
 
-// remote holds the address, length and remote keys of one of the server's memory regions.
+// remote holds the address and length of one of the node's regions.
 type remote struct {
 	addr   uint64
 	length uint64
-	// keys is indexed by rail.index.
-	keys []remoteKey
 }
 
-type remoteKey struct {
-	rkey  uint32
-	valid bool
+// A keyTable holds the regions' remote keys on one of the node's devices. A connection has tables
+// only for the devices that it has tried to use. conn.mu serializes changes.
+type keyTable struct {
+	rdma.RegionTable[uint32]
+	complete bool // no region was added before the table existed, or its key has been fetched
 }
 
 func newConn(in *initiator, a answer) *conn {
-	c := &conn{in: in, node: a.node, boot: a.boot, done: make(chan struct{})}
+	c := &conn{
+		in: in, node: a.node, boot: a.boot,
+		established: make(chan struct{}), dialed: make(chan struct{}), railLost: make(chan struct{}, 1),
+		done: make(chan struct{}),
+	}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.alive.Store(&[]*rail{})
+	c.mu.keys = make(map[uint32]*keyTable)
 	c.waitFunc = c.wait
 	return c
 }
 
-// adopt adds a queue pair to the connection. It must be called before any of the connection's queue
-// pairs is connected.
-func (c *conn) adopt(r *rail, a answerRail) {
-	r.index, r.device = len(c.all), a.device
-	c.all = append(c.all, r)
-	r.end.Lock()
-	defer r.end.Unlock()
-	if !r.end.torn { // a queue pair that is already torn down never calls railGone
-		r.end.c = c
-		c.mu.Lock()
-		c.mu.left++
-		c.mu.Unlock()
+// run calls dialRails, which must return only once the connection has a cause for closing, and then
+// releases the connection.
+func (c *conn) run(dialRails func(context.Context)) {
+	dialRails(c.ctx)
+	destroyRails(c.allRails(), c.cause())
+	c.in.forget(c)
+	c.mu.Lock()
+	c.mu.err = c.mu.cause
+	c.mu.Unlock()
+	close(c.done)
+}
+
+// destroyRails shuts down the given queue pairs and waits until they are destroyed.
+func destroyRails(rails []*rail, why error) {
+	for _, r := range rails {
+		r.fail(why)
+	}
+	for _, r := range rails {
+		<-r.gone
 	}
 }
 
-// awaitRails waits until the initial message (msgHello) on each queue pair is acknowledged or
-// fails. It returns the number of working queue pairs.
-func (c *conn) awaitRails(ctx context.Context) (working int, errs []error) {
-	var alive []*rail
-	for _, r := range c.all {
-		select {
-		case <-r.helloSent:
-			alive = append(alive, r)
+func (c *conn) allRails() []*rail {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Clone(c.mu.rails)
+}
+
+// useRail starts routing batches to a connected queue pair.
+func (c *conn) useRail(r *rail) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.mu.cause != nil {
+		return c.mu.cause
+	}
+	if r.isDying() {
+		return r.reason()
+	}
+	alive := append(slices.Clone(*c.alive.Load()), r)
+	c.alive.Store(&alive)
+	if len(alive) == 1 { // happens once, because losing the last rail sets a cause
+		close(c.established)
+	}
+	return nil
+}
+
+// removeRail stops routing batches to a failed queue pair.
+func (c *conn) removeRail(r *rail) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	old := *c.alive.Load()
+	i := slices.Index(old, r)
+	if i < 0 {
+		return
+	}
+	alive := slices.Delete(slices.Clone(old), i, i+1)
+	c.alive.Store(&alive)
+	if len(alive) == 0 {
+		c.mu.cause = cmp.Or(c.mu.cause, r.reason())
+		c.cancel()
+	}
+	select {
+	case c.railLost <- struct{}{}:
+	default:
+	}
+}
+
+// railGone retries or fails the unfinished batches of a destroyed queue pair. By then the device
+// can no longer write to their buffers. It is called once, by the queue pair's goroutine.
+func (c *conn) railGone(r *rail, left []*work) {
+	cause := c.cause()
+	for _, w := range left {
+		if err := cmp.Or(w.err, cause); err != nil {
+			c.complete(w, err)
 			continue
-		default:
 		}
-		select {
-		case <-r.helloSent:
-			alive = append(alive, r)
-		case <-r.dying:
-			errs = append(errs, r.reason())
-			c.in.failedGIDs.add(r.n, r.gid)
-		case <-ctx.Done():
-			r.fail(fmt.Errorf("%w: verbs: connect: %w", rdma.ErrTimeout, ctx.Err()))
-		}
+		w.rewind()
+		c.route(w)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// Filter out the queue pairs that failed during the wait. A failed queue pair normally removes
-	// itself from c.alive, but that list has not been filled in yet.
-	kept := alive[:0]
-	for _, r := range alive {
-		if !r.isDying() {
-			kept = append(kept, r)
-		}
-	}
-	c.alive.Store(&kept)
-	c.mu.chosen = true
-	return len(kept), errs
+	c.mu.rails = slices.DeleteFunc(c.mu.rails, func(o *rail) bool { return o == r })
 }
 
-// begin registers the connection with the initiator, or closes it if the initiator is closed.
-func (c *conn) begin() (rdma.Conn, error) {
-	c.in.mu.Lock()
-	if c.in.mu.closed {
-		c.in.mu.Unlock()
-		_ = c.Close()
-		return nil, fmt.Errorf("%w: verbs: initiator is closed", rdma.ErrClosed)
+// Rails implements rdma.Multirail.
+func (c *conn) Rails() []rdma.Rail {
+	var rails []rdma.Rail
+	for _, r := range *c.alive.Load() {
+		info := r.info
+		info.Bytes = r.bytes.Load()
+		rails = append(rails, info)
 	}
-	c.in.mu.conns[c] = struct{}{}
-	c.in.mu.Unlock()
+	slices.SortFunc(rails, func(a, b rdma.Rail) int {
+		return cmp.Or(cmp.Compare(a.Device, b.Device), cmp.Compare(a.Port, b.Port))
+	})
+	return rails
+}
+
+// AwaitRails implements rdma.Multirail.
+func (c *conn) AwaitRails(ctx context.Context) error {
 	select {
-	case <-c.done: // the connection ended before it was registered
-		c.in.forget(c)
-	default:
+	case <-c.dialed:
+		return c.dialErr
+	case <-ctx.Done():
+		return ctx.Err()
 	}
-	return c, nil
+}
+
+// keysFor returns the key table of one of the node's devices. If it is not complete, the caller
+// must fetch the keys and pass them to addKeys.
+func (c *conn) keysFor(instance uint32) (t *keyTable, complete bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	t = c.mu.keys[instance]
+	if t == nil {
+		t = &keyTable{complete: !c.mu.hasRegions}
+		c.mu.keys[instance] = t
+	}
+	return t, t.complete
+}
+
+func (c *conn) addKeys(t *keyTable, keys []regionKey) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, k := range keys {
+		if err := t.Add(k.id, k.rkey); err != nil {
+			return err
+		}
+	}
+	t.complete = true
+	return nil
 }
 
 // AddRegion implements rdma.Conn.
@@ -144,21 +225,23 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	case a.boot != c.boot:
 		return fmt.Errorf("%w: verbs: region %d has boot ID %#x, but the connection has %#x", rdma.ErrAccess, id, a.boot, c.boot)
 	}
-	r := remote{addr: a.addr, length: length, keys: make([]remoteKey, len(c.all))}
 	found := false
-	for _, rail := range c.all {
-		for _, k := range a.keys {
-			if k.device == rail.device {
-				r.keys[rail.index] = remoteKey{rkey: k.rkey, valid: true}
-				found = true
-			}
+	for _, k := range a.keys {
+		t := c.mu.keys[k.device]
+		if t == nil {
+			continue
 		}
+		if err := t.Add(id, k.rkey); err != nil {
+			return err
+		}
+		found = true
 	}
 	if !found {
 		return fmt.Errorf("%w: verbs: region %d has no remote key for any device of this "+
 			"connection; the client must fetch the region table again", rdma.ErrAccess, id)
 	}
-	return c.regions.Add(id, r)
+	c.mu.hasRegions = true
+	return c.regions.Add(id, remote{addr: a.addr, length: length})
 }
 
 // HasRegion implements rdma.Conn.
@@ -180,38 +263,35 @@ func (c *conn) Err() error {
 // Close implements rdma.Conn.
 func (c *conn) Close() error {
 	closed := fmt.Errorf("%w: verbs: connection is closed", rdma.ErrClosed)
-	c.mu.Lock()
-	first := !c.mu.closing && c.mu.cause == nil
-	c.mu.closing = true
-	if c.mu.cause == nil {
-		c.mu.cause = closed
-	}
-	c.mu.Unlock()
-	if first {
-		for _, r := range c.all {
-			r.sendBye(byeLeft)
+	if c.setCause(closed) {
+		for _, r := range *c.alive.Load() {
+			if r.sendBye(byeLeft) { // the node then closes all rails
+				break
+			}
 		}
 	}
-	for _, r := range c.all {
-		r.fail(closed)
-	}
-	for _, r := range c.all {
-		<-r.gone
-	}
+	c.finish(closed)
 	<-c.done
 	return nil
 }
 
-// finish ends the connection by shutting down all of its queue pairs.
-func (c *conn) finish(why error) {
+// setCause records why the connection ends and reports whether it is the first reason.
+func (c *conn) setCause(why error) bool {
 	c.mu.Lock()
-	if c.mu.cause == nil {
-		c.mu.cause = why
+	defer c.mu.Unlock()
+	if c.mu.cause != nil {
+		return false
 	}
-	why = c.mu.cause
-	c.mu.Unlock()
-	for _, r := range c.all {
-		r.fail(why)
+	c.mu.cause = why
+	return true
+}
+
+// finish starts to end the connection by shutting down all of its queue pairs.
+func (c *conn) finish(why error) {
+	c.setCause(why)
+	c.cancel()
+	for _, r := range c.allRails() {
+		r.fail(c.cause())
 	}
 }
 
@@ -219,61 +299,4 @@ func (c *conn) cause() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.mu.cause
-}
-
-// removeRail stops routing batches to a failed queue pair.
-func (c *conn) removeRail(r *rail) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	old := *c.alive.Load()
-	kept := make([]*rail, 0, len(old))
-	for _, o := range old {
-		if o != r {
-			kept = append(kept, o)
-		}
-	}
-	c.alive.Store(&kept)
-	if len(kept) == 0 && c.mu.chosen && c.mu.cause == nil {
-		c.mu.cause = r.reason()
-	}
-}
-
-// railGone retries or fails the unfinished batches of a destroyed queue pair. By then the device
-// can no longer write to their buffers. It is called once, by the queue pair's goroutine.
-func (c *conn) railGone(r *rail, left []*work) {
-	cause := c.cause()
-	for _, w := range left {
-		switch {
-		case w.err != nil:
-			c.complete(w, w.err)
-		case cause != nil:
-			c.complete(w, cause)
-		default:
-			w.rewind()
-			c.route(w)
-		}
-	}
-	if cause == nil && len(left) > 0 {
-		c.in.log.Warn("verbs: queue pair failed; retrying its READs on another queue pair", "node", c.node, "device", r.n.name, "port", r.spec.port, "batches", len(left), "err", r.reason())
-	}
-	c.mu.Lock()
-	c.mu.left--
-	last := c.mu.left == 0
-	if last {
-		if c.mu.cause == nil {
-			c.mu.cause = r.reason()
-		}
-		c.mu.err = c.mu.cause
-	}
-	c.mu.Unlock()
-	if last {
-		c.in.forget(c)
-		close(c.done)
-	}
-}
-
-// complete returns a batch to its caller. w must not be accessed afterwards.
-func (c *conn) complete(w *work, err error) {
-	c.outstanding.Add(-1)
-	w.b.Complete(err)
 }

@@ -15,9 +15,8 @@ import (
 type connector interface {
 	kind() kind
 
-	// accept creates the target's queue pair and returns its parameters for the client. candidates
-	// lists the GID pairs to try.
-	accept(r *servedRail, client side, candidates []gidPair) (answerRail, error)
+	// accept creates the target's queue pair and completes own, its parameters for the client.
+	accept(r *servedRail, own, client side) (side, error)
 	// serverBye posts a disconnect message (msgBye) to the client and reports whether it was
 	// posted. When the send completes, servedRail.byeDone is called.
 	serverBye(r *servedRail, why bye) bool
@@ -29,7 +28,7 @@ type connector interface {
 	prepare(r *rail, own side) (side, error)
 	// connect moves the client's queue pair to the ready-to-send state, using the parameters in the
 	// server's handshake response.
-	connect(ctx context.Context, r *rail, a answerRail) error
+	connect(ctx context.Context, r *rail, node side) error
 	// clientBye posts a disconnect message (msgBye) to the server and reports whether it was
 	// posted. When the send completes, rail.messageSent is called.
 	clientBye(r *rail, why bye) bool
@@ -62,16 +61,13 @@ func randomPSN() uint32 {
 	return binary.LittleEndian.Uint32(b[:]) & maxNumber24
 }
 
-func (exchange) accept(r *servedRail, client side, candidates []gidPair) (answerRail, error) {
-	n, p := r.tn.n, r.ep.d.t.p
+func (exchange) accept(r *servedRail, own, client side) (side, error) {
 	qp, err := r.newQP(r.pd.NewQP)
 	if err != nil {
-		return answerRail{}, err
+		return side{}, err
 	}
-	a := answerRail{side: r.own}
-	a.qpn, a.psn = qp.Num(), randomPSN()
-	a.mtu = min(client.mtu, r.own.mtu)
-	a.depth = uint8(readDepth(int(client.depth), int(r.own.depth), p.MaxReadDepth))
+	own.qpn = qp.Num()
+	own.psn = randomPSN()
 	err = r.withQP(func(qp *ibv.QP) error {
 		// Grant read access only.
 		if err := qp.ToInit(ibv.InitParams{Port: r.spec.port, PKeyIndex: r.spec.pkeyIndex, Access: ibv.AccessRemoteRead}); err != nil {
@@ -80,49 +76,33 @@ func (exchange) accept(r *servedRail, client side, candidates []gidPair) (answer
 		if err := r.postRecvs(qp); err != nil {
 			return err
 		}
-		selected, err := tryGIDPairs(candidates, func(w gidPair) error {
-			return qp.ToRTR(rtrParams(p, r.spec, n, client, client.gids[w.client], r.spec.gids[w.server], a.mtu, int(a.depth)))
-		})
-		if err != nil {
-			return err
+		if err := qp.ToRTR(r.rtrParams(client, own.mtu, int(own.depth))); err != nil {
+			return noRouteError{err}
 		}
-		r.gid = r.spec.gids[selected.server]
-		a.clientGID = uint8(selected.client)
-		a.gids = []wireGID{{typ: r.gid.Type, gid: r.gid.GID}}
-		return qp.ToRTS(rtsParams(p, a.psn, 1))
+		return qp.ToRTS(r.rtsParams(own.psn, 1))
 	})
 	if err != nil {
-		return answerRail{}, fmt.Errorf("%w: verbs: no route from %s port %d to the client (%s): %w",
-			rdma.ErrUnsupported, n.name, r.spec.port, describeSides([]side{client}), err)
+		return side{}, fmt.Errorf("%w: verbs: set up queue pair on %s port %d: %w", rdma.ErrUnsupported, r.tn.n.name, r.spec.port, err)
 	}
-	return a, nil
+	return own, nil
 }
 
-// tryGIDPairs attempts a queue pair state transition, move, with each candidate pair of client and
-// server GIDs. It returns the first pair that works. A failed attempt leaves the queue pair
-// unchanged.
-func tryGIDPairs(candidates []gidPair, move func(gidPair) error) (gidPair, error) {
-	var last error
-	for _, w := range candidates {
-		if last = move(w); last == nil {
-			return w, nil
-		}
-	}
-	return gidPair{}, last
-}
+// minRNRTimer encodes a wait of 0.64 ms after a receiver-not-ready response.
+const minRNRTimer = 12
 
-// rtrParams returns the parameters for reaching the peer's queue pair over one pair of GIDs.
-func rtrParams(p Provider, spec railSpec, n *nic, peer side, peerGID wireGID, own ibv.GIDEntry, mtu ibv.MTU, depth int) ibv.RTRParams {
+// rtrParams returns the parameters for reaching the peer's queue pair.
+func (p pathParams) rtrParams(peer side, mtu ibv.MTU, depth int) ibv.RTRParams {
 	return ibv.RTRParams{
-		DestQPN: peer.qpn, PSN: peer.psn, PathMTU: mtu, MaxDestRdAtomic: depth, MinRNRTimer: p.MinRNRTimer,
-		Port: spec.port, DLID: peer.lid, SL: p.ServiceLevel,
-		Global: needsGRH(peer.link, spec.grhRequired, own.GID, peerGID.gid), DGID: peerGID.gid, SGIDIndex: own.Index,
-		HopLimit: hopLimit, TrafficClass: p.TrafficClass,
+		DestQPN: peer.qpn, PSN: peer.psn, PathMTU: mtu, MaxDestRdAtomic: depth, MinRNRTimer: minRNRTimer,
+		Port: p.spec.port, DLID: peer.lid, SL: int(p.fabric.serviceLevel),
+		Global: needsGRH(p.spec.link, p.spec.grhRequired, p.gid.GID, peer.addr), DGID: peer.addr, SGIDIndex: p.gid.Index,
+		HopLimit: hopLimit, TrafficClass: int(p.fabric.trafficClass),
 	}
 }
 
-func rtsParams(p Provider, psn uint32, depth int) ibv.RTSParams {
-	return ibv.RTSParams{PSN: psn, Timeout: p.Timeout, RetryCount: p.Retry, RNRRetry: min(p.Retry, 6), MaxRdAtomic: depth}
+func (p pathParams) rtsParams(psn uint32, depth int) ibv.RTSParams {
+	retry := int(p.fabric.retry)
+	return ibv.RTSParams{PSN: psn, Timeout: int(p.fabric.timeout), RetryCount: retry, RNRRetry: min(retry, 6), MaxRdAtomic: depth}
 }
 
 func (exchange) serverBye(r *servedRail, why bye) bool {
@@ -132,6 +112,10 @@ func (exchange) serverBye(r *servedRail, why bye) bool {
 func (exchange) release(*servedRail) {}
 
 func (exchange) prepare(r *rail, own side) (side, error) {
+	var err error
+	if r.post.bounce, err = r.device.blocks.newBounce(); err != nil {
+		return side{}, err
+	}
 	qp, err := r.newQP(r.pd.NewQP)
 	if err != nil {
 		return side{}, err
@@ -148,16 +132,11 @@ func (exchange) prepare(r *rail, own side) (side, error) {
 	return own, nil
 }
 
-func (exchange) connect(_ context.Context, r *rail, a answerRail) error {
-	if int(a.clientGID) >= len(r.spec.gids) || len(a.gids) != 1 {
-		return fmt.Errorf("%w: verbs: invalid GID selection from the server: client GID index "+
-			"%d (the client offered %d) and %d server GIDs; want one valid GID on each side", rdma.ErrHandshake, a.clientGID, len(r.spec.gids), len(a.gids))
+func (exchange) connect(_ context.Context, r *rail, node side) error {
+	if err := r.qp.ToRTR(r.rtrParams(node, node.mtu, 1)); err != nil {
+		return fmt.Errorf("%w: verbs: no route from %s port %d to %s: %w", rdma.ErrUnsupported, r.n.name, r.spec.port, node.addr, err)
 	}
-	r.gid = r.spec.gids[a.clientGID]
-	if err := r.qp.ToRTR(rtrParams(r.in.p, r.spec, r.n, a.side, a.gids[0], r.gid, a.mtu, 1)); err != nil {
-		return fmt.Errorf("%w: verbs: no route from %s port %d to %s: %w", rdma.ErrUnsupported, r.n.name, r.spec.port, a.gids[0].gid, err)
-	}
-	if err := r.qp.ToRTS(rtsParams(r.in.p, r.psn, int(a.depth))); err != nil {
+	if err := r.qp.ToRTS(r.rtsParams(r.psn, int(node.depth))); err != nil {
 		return fmt.Errorf("%w: verbs: make queue pair on %s ready to send: %w", rdma.ErrUnsupported, r.n.name, err)
 	}
 	return nil

@@ -1,12 +1,10 @@
 package verbs
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"sync"
 	"time"
-	"unsafe"
 
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
@@ -28,7 +26,7 @@ type domain struct {
 		sync.Mutex
 		closed    bool
 		regions   map[rdma.RegionID]*region
-		endpoints map[*endpoint]struct{}
+		endpoints map[nonce]*endpoint // by token
 	}
 }
 
@@ -120,8 +118,13 @@ func (d *domain) registerAt(n *nic, pd *ibv.PD, r *region, count int) (*ibv.MR, 
 		return nil, fmt.Errorf("%w: verbs: region %d (%s) is too large for %s (limit %s); lower --max-region-size",
 			rdma.ErrExhausted, r.id, sizeText(size), n.name, sizeText(n.attr.MaxMRSize))
 	}
-	// Grant read access only.
-	mr, err := pd.RegMR(r.bytes, ibv.AccessRemoteRead)
+	// Grant read access only. Data is validated by checksums and by control records that are read
+	// after a fence, so only the control region keeps strict ordering.
+	register := registerRelaxed
+	if r.id == rdma.ControlRegion {
+		register = (*ibv.PD).RegMR
+	}
+	mr, err := register(pd, r.bytes, ibv.AccessRemoteRead)
 	if err != nil {
 		return nil, registrationError(err, n.name, size, count, n.attr)
 	}
@@ -163,7 +166,7 @@ func (r *region) release() error {
 // attrLocked encodes the region's descriptor for clients. The caller must hold d.mu and
 // target.topo.
 func (d *domain) attrLocked(r *region) []byte {
-	a := attr{id: r.id, boot: d.t.cfg.BootID, addr: uint64(uintptr(unsafe.Pointer(unsafe.SliceData(r.bytes)))), length: uint64(len(r.bytes))}
+	a := attr{id: r.id, boot: d.t.cfg.BootID, addr: addressOf(r.bytes), length: uint64(len(r.bytes))}
 	for n, mr := range r.mrs {
 		if len(a.keys) < maxAttrKeys {
 			a.keys = append(a.keys, attrKey{device: n.instance, rkey: mr.RKey()})
@@ -257,103 +260,10 @@ func (d *domain) removeDevice(n *nic) {
 	}
 }
 
-// Accept implements rdma.Domain. It creates a queue pair for each matching pair of client and
-// server ports.
-func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, rdma.Endpoint, error) {
-	if err := ctx.Err(); err != nil {
-		return nil, nil, fmt.Errorf("%w: verbs: accept: %w", rdma.ErrTimeout, err)
-	}
-	o, err := decodeOffer(b)
-	if err != nil {
-		return nil, nil, err
-	}
-	d.t.topo.RLock()
-	defer d.t.topo.RUnlock()
-	d.life.RLock()
-	defer d.life.RUnlock()
-	d.mu.Lock()
-	closed := d.mu.closed
-	d.mu.Unlock()
-	if closed {
-		return nil, nil, d.closedErr()
-	}
-	a := answer{nonce: o.nonce, node: d.t.cfg.NodeID, boot: d.t.cfg.BootID, expiry: uint32(d.t.p.AcceptTimeout.Milliseconds())}
-	ep := &endpoint{d: d, peer: peer, done: make(chan struct{})}
-	rails, err := d.openRails(ep, o, &a)
-	if err != nil {
-		return nil, nil, err
-	}
-	if !ep.start(rails) {
-		for _, r := range rails {
-			r.close()
-		}
-		return nil, nil, fmt.Errorf("%w: verbs: all queue pairs failed during setup", rdma.ErrConnLost)
-	}
-	return a.encode(), ep, nil
-}
-
-// openRails creates the endpoint's queue pairs and adds them to the answer. It leaves none open on
-// error.
-func (d *domain) openRails(ep *endpoint, o offer, a *answer) ([]*servedRail, error) {
-	type place struct {
-		tn   *targetNIC
-		spec railSpec
-	}
-	var places []place
-	var own []side
-	for n, tn := range d.t.topo.nics {
-		if d.pds[n] == nil {
-			continue
-		}
-		for _, spec := range n.specs() {
-			s, _, err := n.side(spec, n.attr.MaxQPRdAtomic, d.t.p)
-			if err != nil {
-				d.t.log.Warn("verbs: failed to query port; skipping it", "device", n.name, "port", spec.port, "err", err)
-				continue
-			}
-			places, own = append(places, place{tn, spec}), append(own, s)
-		}
-	}
-	pairs := pairRails(o.rails, own)
-	if len(pairs) == 0 {
-		return nil, fmt.Errorf("%w: verbs: no compatible ports: client %q has %s; this node has %s", rdma.ErrUnsupported, ep.peer.Name, describeSides(o.rails), describeSides(own))
-	}
-	var errs []error
-	var rails []*servedRail
-	for _, p := range pairs {
-		at := places[p.server]
-		r := &servedRail{ep: ep, tn: at.tn, pd: d.pds[at.tn.n], spec: at.spec, own: own[p.server], byeSent: make(chan struct{})}
-		r.lastUsed.Store(nowNanos())
-		rail, err := r.open(o.rails[p.client], p.gids)
-		if err != nil {
-			errs = append(errs, err)
-			r.close()
-			continue
-		}
-		rail.clientRail = uint8(p.client)
-		rail.device = at.tn.n.instance
-		a.rails = append(a.rails, rail)
-		rails = append(rails, r)
-	}
-	if len(rails) == 0 {
-		return nil, errors.Join(errs...)
-	}
-	for _, err := range errs {
-		d.t.log.Warn("verbs: failed to connect one port; continuing with the others", "client", ep.peer.Name, "err", err)
-	}
-	return rails, nil
-}
-
-func (d *domain) remember(ep *endpoint) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.mu.endpoints[ep] = struct{}{}
-}
-
 func (d *domain) forget(ep *endpoint) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	delete(d.mu.endpoints, ep)
+	delete(d.mu.endpoints, ep.token)
 }
 
 // Close implements rdma.Domain.
@@ -365,7 +275,7 @@ func (d *domain) Close() error {
 	d.mu.Lock()
 	d.mu.closed = true
 	endpoints := make([]*endpoint, 0, len(d.mu.endpoints))
-	for ep := range d.mu.endpoints {
+	for _, ep := range d.mu.endpoints {
 		endpoints = append(endpoints, ep)
 	}
 	d.mu.Unlock()

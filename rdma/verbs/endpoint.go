@@ -14,21 +14,44 @@ import (
 // round trip.
 const goodbyeTimeout = 100 * time.Millisecond
 
-// endpoint implements rdma.Endpoint. It has one queue pair on each rail (device port) that the
-// connection uses.
+// endpoint implements rdma.Endpoint. It has one queue pair for each rail of the connection.
 type endpoint struct {
-	d    *domain
-	peer rdma.Peer
-	done chan struct{}
+	d        *domain
+	peer     rdma.Peer
+	token    nonce
+	done     chan struct{}
+	lastUsed atomic.Int64 // time of the client's last activity, from nowNanos
 
 	mu struct {
 		sync.Mutex
-		rails    []*servedRail // immutable once started
-		started  bool          // included in the statistics and eligible for eviction
-		gotHello bool          // the client's first message (msgHello) has arrived
-		ending   bool
-		expiry   *time.Timer
+		slots  [maxRails]railSlot
+		ending bool
+		expiry *time.Timer // runs endpoint.expire
 	}
+}
+
+// railSlot holds the latest rail that the client has opened under one slot number.
+type railSlot struct {
+	serial uint32
+	rail   *servedRail // nil while it is being opened
+}
+
+// newEndpoint registers an endpoint without rails and starts its accept timeout.
+func (d *domain) newEndpoint(peer rdma.Peer) (*endpoint, error) {
+	ep := &endpoint{d: d, peer: peer, token: newNonce(), done: make(chan struct{})}
+	ep.lastUsed.Store(nowNanos())
+	ep.mu.Lock()
+	defer ep.mu.Unlock()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.mu.closed {
+		return nil, d.closedErr()
+	}
+	d.mu.endpoints[ep.token] = ep
+	d.t.accepted.Add(1)
+	d.t.connections.Add(1)
+	ep.mu.expiry = time.AfterFunc(d.t.p.AcceptTimeout, ep.expire)
+	return ep, nil
 }
 
 // Done implements rdma.Endpoint.
@@ -40,54 +63,70 @@ func (ep *endpoint) Close() error {
 	return nil
 }
 
-// start registers the endpoint and starts the accept timeout. It returns false if the endpoint has
-// already ended.
-func (ep *endpoint) start(rails []*servedRail) bool {
+// openRail connects r to the client's queue pair and puts it in the offer's slot. It returns the
+// parameters for the client, and leaves r closed on error.
+func (ep *endpoint) openRail(r *servedRail, o railOffer) (side, error) {
 	ep.mu.Lock()
-	defer ep.mu.Unlock()
-	if ep.mu.ending {
-		return false
+	slot := &ep.mu.slots[o.slot]
+	old := *slot
+	if o.serial <= old.serial {
+		ep.mu.Unlock()
+		return side{}, errSuperseded
 	}
-	ep.mu.rails = rails
-	ep.mu.started = true
-	ep.d.remember(ep)
-	ep.d.t.accepted.Add(1)
-	ep.d.t.connections.Add(1)
-	if !ep.mu.gotHello {
-		ep.mu.expiry = time.AfterFunc(ep.d.t.p.AcceptTimeout, ep.expire)
+	*slot = railSlot{serial: o.serial}
+	ep.mu.Unlock()
+	if old.rail != nil {
+		old.rail.close()
 	}
-	return true
+
+	own, err := r.open(o.side)
+	ep.mu.Lock()
+	switch {
+	case err != nil:
+	case ep.mu.ending:
+		err = errNoEndpoint
+	case slot.serial != o.serial:
+		err = errSuperseded
+	default:
+		slot.rail = r
+		r.inSlot.Store(true)
+		ep.mu.expiry.Reset(ep.d.t.p.AcceptTimeout)
+	}
+	ep.mu.Unlock()
+	if err != nil {
+		r.close()
+	}
+	return own, err
 }
 
-func (ep *endpoint) isStarted() bool {
-	ep.mu.Lock()
-	defer ep.mu.Unlock()
-	return ep.mu.started
-}
+var errSuperseded = fmt.Errorf("%w: verbs: a later offer has replaced this rail", rdma.ErrHandshake)
 
 func (ep *endpoint) rails() []*servedRail {
 	ep.mu.Lock()
 	defer ep.mu.Unlock()
-	return ep.mu.rails
+	var rails []*servedRail
+	for _, slot := range ep.mu.slots {
+		if slot.rail != nil {
+			rails = append(rails, slot.rail)
+		}
+	}
+	return rails
 }
 
+// expire closes the rails on which the client has not appeared, and the endpoint if no other is
+// left. It runs AcceptTimeout after the latest offer.
 func (ep *endpoint) expire() {
-	ep.mu.Lock()
-	gotHello := ep.mu.gotHello
-	ep.mu.Unlock()
-	if !gotHello {
+	connected := false
+	for _, r := range ep.rails() {
+		if r.gotHello.Load() {
+			connected = connected || !r.isClosed()
+		} else {
+			r.close()
+		}
+	}
+	if !connected {
 		ep.d.t.log.Info("verbs: the client did not connect in time", "client", ep.peer.Name, "session", ep.peer.Session)
 		ep.end(byeRevoked, false)
-	}
-}
-
-// connected records that the client's first message has arrived and cancels the accept timeout.
-func (ep *endpoint) connected() {
-	ep.mu.Lock()
-	defer ep.mu.Unlock()
-	ep.mu.gotHello = true
-	if ep.mu.expiry != nil {
-		ep.mu.expiry.Stop()
 	}
 }
 
@@ -102,7 +141,7 @@ func (ep *endpoint) handleBye(r *servedRail, why bye) {
 
 // railEnded closes a queue pair, and the endpoint too if it was the last one.
 func (ep *endpoint) railEnded(r *servedRail, why error) {
-	if !r.close() {
+	if !r.close() || !r.gotHello.Load() { // a client that is still connecting may try another rail
 		return
 	}
 	for _, o := range ep.rails() {
@@ -125,11 +164,9 @@ func (ep *endpoint) end(why bye, notify bool) {
 		return
 	}
 	ep.mu.ending = true
-	if ep.mu.expiry != nil {
-		ep.mu.expiry.Stop()
-	}
-	started, rails := ep.mu.started, ep.mu.rails
+	ep.mu.expiry.Stop()
 	ep.mu.Unlock()
+	rails := ep.rails()
 	if notify {
 		// Send the bye message even if the client's hello has not been processed. The device may
 		// already have acknowledged the hello, in which case the client considers itself connected.
@@ -150,25 +187,22 @@ func (ep *endpoint) end(why bye, notify bool) {
 	for _, r := range rails {
 		r.close()
 	}
-	if started {
-		ep.d.forget(ep)
-		ep.d.t.connections.Add(-1)
-	}
+	ep.d.forget(ep)
+	ep.d.t.connections.Add(-1)
 	close(ep.done)
 }
 
 // servedRail is the target's end of one queue pair.
 type servedRail struct {
-	ep   *endpoint
-	tn   *targetNIC
-	pd   *ibv.PD
-	spec railSpec
-	own  side
-	id   uint64 // identifies the queue pair in work request IDs
+	ep *endpoint
+	tn *targetNIC
+	pd *ibv.PD
+	pathParams
+	id    uint64 // identifies the queue pair in work request IDs
+	extra any    // *cmServed if the queue pair connects through rdma_cm
 
-	gid      ibv.GIDEntry // local GID in use
-	extra    any          // *cmServed if the queue pair connects through rdma_cm
-	lastUsed atomic.Int64 // time of the client's last activity, from nowNanos
+	inSlot   atomic.Bool // ending the endpoint closes the rail
+	gotHello atomic.Bool // the client's first message has arrived
 
 	byeOnce sync.Once
 	byeSent chan struct{} // closed when the bye message is acknowledged or abandoned
@@ -181,11 +215,18 @@ type servedRail struct {
 }
 
 // open creates the queue pair and counts it against MaxQueuePairs.
-func (r *servedRail) open(client side, candidates []gidPair) (answerRail, error) {
-	if err := r.tn.enter(r); err != nil {
-		return answerRail{}, err
+func (r *servedRail) open(client side) (side, error) {
+	n := r.tn.n
+	own, _, err := n.side(r.pathParams, n.attr.MaxQPRdAtomic, r.tn.t.p)
+	if err != nil {
+		return side{}, err
 	}
-	return r.tn.n.link.accept(r, client, candidates)
+	own.mtu = min(own.mtu, client.mtu)
+	own.depth = min(own.depth, client.depth)
+	if err := r.tn.enter(r); err != nil {
+		return side{}, err
+	}
+	return n.link.accept(r, own, client)
 }
 
 // newQP creates the queue pair with the given function. Its queues are only large enough for
@@ -196,7 +237,7 @@ func (r *servedRail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP,
 	if r.mu.closed {
 		return nil, fmt.Errorf("%w: verbs: endpoint is closed", rdma.ErrClosed)
 	}
-	qp, err := create(ibv.QPConfig{SendCQ: r.tn.cq, RecvCQ: r.tn.cq, MaxSendWR: messageSlots, MaxRecvWR: recvSlots})
+	qp, err := create(ibv.QPConfig{SendCQ: r.tn.cq, RecvCQ: r.tn.cq, MaxSendWR: byeSlots, MaxRecvWR: recvSlots})
 	if err != nil {
 		return nil, fmt.Errorf("%w: verbs: create queue pair on %s (device limit %d): %w", rdma.ErrExhausted, r.tn.n.name, r.tn.n.attr.MaxQP, err)
 	}

@@ -22,169 +22,8 @@ import (
 
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/rdma/rdmatest"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
-
-const waitTimeout = testutil.WaitTimeout
-
-// pair is a test fixture: an RDMA server (target) with one registered region and a client
-// (initiator).
-type pair struct {
-	t      *testing.T
-	rig    rdmatest.Rig
-	domain rdma.Domain
-	mem    *rdma.Memory
-	attr   []byte
-}
-
-const pairRegion = 1
-
-func newPair(t *testing.T, server, client Provider, size uint64) *pair {
-	t.Helper()
-	p := &pair{t: t, rig: newRig(t, server, client)}
-	var err error
-	p.mem, err = rdma.AllocMemory("verbs-test", size, rdma.MemoryOptions{Shareable: true})
-	require.NoError(t, err)
-	for i := 0; i < len(p.mem.Bytes()); i += 8 {
-		binary.LittleEndian.PutUint64(p.mem.Bytes()[i:], uint64(i)*0x9e3779b97f4a7c15)
-	}
-	p.domain, err = p.rig.Target.NewDomain("d")
-	require.NoError(t, err)
-	p.attr, err = p.domain.Register(pairRegion, p.mem)
-	require.NoError(t, err)
-	t.Cleanup(func() {
-		require.NoError(t, p.rig.Initiator.Close())
-		require.NoError(t, p.rig.Target.Close())
-		require.NoError(t, p.mem.Free())
-	})
-	return p
-}
-
-func (p *pair) dial() (*conn, rdma.Endpoint, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
-	defer cancel()
-	d, err := p.rig.Initiator.Prepare(ctx)
-	if err != nil {
-		return nil, nil, err
-	}
-	answer, ep, err := p.domain.Accept(ctx, rdma.Peer{Name: "test"}, d.Offer())
-	if err != nil {
-		d.Abort()
-		return nil, nil, err
-	}
-	c, err := d.Connect(ctx, answer)
-	if err != nil {
-		return nil, nil, errors.Join(err, ep.Close())
-	}
-	return c.(*conn), ep, c.AddRegion(pairRegion, p.mem.Size(), p.attr)
-}
-
-func (p *pair) connect() (*conn, rdma.Endpoint) {
-	p.t.Helper()
-	c, ep, err := p.dial()
-	require.NoError(p.t, err)
-	// Soft-iWARP replies to a connect request before it attaches the socket to the queue pair
-	// (siw_accept), so a READ sent in between can stall. The target holds the withQP lock while it
-	// accepts, so an empty withQP call waits for the accept to finish.
-	for _, r := range ep.(*endpoint).rails() {
-		_ = r.withQP(func(*ibv.QP) error { return nil })
-	}
-	return c, ep
-}
-
-func (p *pair) read(c rdma.Conn, dst []byte, offset uint64) error {
-	b := &rdma.Batch{Reads: []rdma.Read{{Region: pairRegion, Offset: offset, Dst: dst}}}
-	b.Reset()
-	c.Post(b)
-	if !b.Wait(context.Background(), waitTimeout) {
-		return fmt.Errorf("no completion within %v", waitTimeout)
-	}
-	if b.Err() == nil && !bytes.Equal(dst, p.mem.Bytes()[offset:offset+uint64(len(dst))]) {
-		return errors.New("wrong data")
-	}
-	return b.Err()
-}
-
-// load runs verified READs from several goroutines. The returned function stops them and returns
-// the number of successes and any errors.
-func (p *pair) load(c rdma.Conn, workers int) (stop func() (ok int, errs []error)) {
-	quit := make(chan struct{})
-	var wg sync.WaitGroup
-	var mu sync.Mutex
-	var ok int
-	var errs []error
-	for w := range workers {
-		wg.Go(func() {
-			dst := make([]byte, 4096)
-			for i := uint64(0); ; i++ {
-				select {
-				case <-quit:
-					return
-				default:
-				}
-				err := p.read(c, dst, (uint64(w)*4096+i*64)%(p.mem.Size()-4096))
-				mu.Lock()
-				if err == nil {
-					ok++
-				} else {
-					errs = append(errs, err)
-				}
-				mu.Unlock()
-				if err != nil {
-					return
-				}
-			}
-		})
-	}
-	return func() (int, []error) {
-		close(quit)
-		wg.Wait()
-		return ok, errs
-	}
-}
-
-func twoRails() Provider {
-	p := rxe()
-	p.GIDIndexes = []int{1, 2}
-	return p
-}
-
-// A connection uses both of its queue pairs, survives the loss of one without a failed READ, and
-// ends when it loses the other.
-func TestRailFailover(t *testing.T) {
-	p := newPair(t, twoRails(), twoRails(), 1<<20)
-	c, ep := p.connect()
-	require.Len(t, c.all, 2)
-	stop := p.load(c, 8)
-	testutil.Eventually(t, "both rails used", func() bool { return c.all[0].completions.Load() > 20 && c.all[1].completions.Load() > 20 })
-	c.all[0].fail(fmt.Errorf("%w: injected failure", rdma.ErrConnLost))
-	<-c.all[0].gone
-	before := c.all[1].completions.Load()
-	testutil.Eventually(t, "progress on the remaining rail", func() bool { return c.all[1].completions.Load() > before+100 })
-	ok, errs := stop()
-	require.Empty(t, errs, "READs must fail over to the remaining rail")
-	require.Greater(t, ok, 100)
-	require.NoError(t, c.Err())
-	stats := p.rig.Initiator.(RailCounter).RailStats()
-	require.Len(t, stats, 1, "both rails use the same port")
-	require.EqualValues(t, 1, stats[0].QueuePairs)
-	require.EqualValues(t, 1, stats[0].Failures)
-	require.GreaterOrEqual(t, stats[0].Reads, uint64(ok))
-	c.all[1].fail(fmt.Errorf("%w: injected failure", rdma.ErrConnLost))
-	<-c.Done()
-	require.ErrorIs(t, c.Err(), rdma.ErrConnLost)
-	require.ErrorIs(t, p.read(c, make([]byte, 8), 0), rdma.ErrConnLost)
-	require.NoError(t, ep.Close())
-}
-
-func TestConformanceTwoRails(t *testing.T) {
-	p := twoRails()
-	p.RescanInterval = time.Minute
-	f := factory(p, p)
-	f.Reconnects = 50
-	rdmatest.Run(t, f)
-}
 
 // The target's device rejects remote writes and atomic operations.
 func TestAttacksRefused(t *testing.T) {
@@ -197,13 +36,13 @@ func TestAttacksRefused(t *testing.T) {
 	for _, attack := range []ibv.Attack{ibv.AttackWrite, ibv.AttackFetchAdd, ibv.AttackCompareSwap} {
 		t.Run(attack.String(), func(t *testing.T) {
 			c, ep := p.connect()
-			r := c.all[0]
+			r := c.firstRail()
 			m := c.regions.Get(pairRegion)
 			key, ok := r.direct(sink.Bytes())
 			require.True(t, ok)
 			s := sink.(*sinkAlias)
 			r.post.Lock()
-			err := r.qp.PostAttack(attack, ibv.ReadWR{ID: r.post.nextID, LocalAddr: uint64(s.start), Length: 8, LKey: key, RemoteAddr: m.addr, RKey: m.keys[0].rkey})
+			err := r.qp.PostAttack(attack, ibv.ReadWR{ID: r.post.nextID, LocalAddr: uint64(s.start), Length: 8, LKey: key, RemoteAddr: m.addr, RKey: *r.keys.Get(pairRegion)})
 			r.post.Unlock()
 			if err == nil { // otherwise the local device rejected the request
 				r.setup.Lock()
@@ -237,8 +76,8 @@ func TestQueuePairEviction(t *testing.T) {
 	first, _ := p.connect()
 	second, _ := p.connect()
 	// Mark the first connection as recently used.
-	require.NoError(t, first.all[0].send(msgUsed, 0))
-	r := second.all[0]
+	require.NoError(t, first.firstRail().send(msgUsed, 0))
+	r := second.firstRail()
 	tn := func() *targetNIC {
 		tt := p.rig.Target.(*target)
 		tt.topo.RLock()
@@ -251,7 +90,7 @@ func TestQueuePairEviction(t *testing.T) {
 	testutil.Eventually(t, "activity message received", func() bool {
 		tn.mu.Lock()
 		defer tn.mu.Unlock()
-		return tn.mu.rails[1].lastUsed.Load() > tn.mu.rails[2].lastUsed.Load()
+		return tn.mu.rails[1].ep.lastUsed.Load() > tn.mu.rails[2].ep.lastUsed.Load()
 	})
 	third, _ := p.connect()
 	<-second.Done()
@@ -268,10 +107,11 @@ func TestQueuePairEviction(t *testing.T) {
 // A target that vanishes is detected by the retry limit or, with unlimited retries, by ReadTimeout.
 func TestPeerDies(t *testing.T) {
 	endless := rxe()
-	endless.Retry, endless.ReadTimeout = 7, time.Second
-	for name, client := range map[string]Provider{"retries": rxe(), "ReadTimeout": endless} {
+	endless.Retry = 7
+	endless.ReadTimeout = time.Second
+	for name, provider := range map[string]Provider{"retries": rxe(), "ReadTimeout": endless} {
 		t.Run(name, func(t *testing.T) {
-			p := newPair(t, rxe(), client, 64<<10)
+			p := newPair(t, provider, provider, 64<<10)
 			c, ep := p.connect()
 			require.NoError(t, p.read(c, make([]byte, 64), 0))
 			for _, r := range ep.(*endpoint).rails() {
@@ -353,8 +193,9 @@ func TestDeviceHotplug(t *testing.T) {
 	require.NoError(t, err)
 	for round := range 2 {
 		c, ep := p.connect()
+		r := c.firstRail()
 		stop := p.load(c, 4)
-		testutil.Eventually(t, "load", func() bool { return c.all[0].completions.Load() > 50 })
+		testutil.Eventually(t, "load", func() bool { return r.completions.Load() > 50 })
 		run(t, "rdma", "link", "delete", "rxe0") // blocks until the device is no longer open
 		<-c.Done()
 		<-ep.Done()
@@ -391,7 +232,7 @@ func TestDeviceHotplug(t *testing.T) {
 		})
 		require.NoError(t, p.read(again, make([]byte, 5000), 3))
 		require.NoError(t, p.read(again, sink.Bytes(), 3), "the sink must be registered again")
-		_, direct := again.all[0].direct(sink.Bytes())
+		_, direct := again.firstRail().direct(sink.Bytes())
 		require.True(t, direct)
 		require.NoError(t, again.Close())
 	}
@@ -444,10 +285,8 @@ func TestReconnectsDoNotLeak(t *testing.T) {
 			d.Abort()
 			require.NoError(t, ep.Close())
 		case 2:
-			answer, ep, err := p.domain.Accept(context.Background(), rdma.Peer{}, d.Offer())
-			require.NoError(t, err)
-			c, err := d.Connect(context.Background(), answer)
-			require.NoError(t, err)
+			d.Abort()
+			c, ep := p.connect()
 			require.NoError(t, ep.Close())
 			<-c.Done()
 			require.ErrorIs(t, c.Err(), rdma.ErrRevoked)

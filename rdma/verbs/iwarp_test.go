@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"hash/crc32"
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
@@ -55,19 +56,19 @@ func TestIWARPShortReads(t *testing.T) {
 }
 
 // On iWARP, the peer can write to any memory used as a READ destination. To protect the caller's
-// memory, even READs into a registered buffer are copied through the bounce ring.
+// memory, even READs into a registered buffer are copied through bounce blocks.
 func TestIWARPSinks(t *testing.T) {
 	p := newPair(t, siw(), siw(), 1<<20)
 	s, err := p.rig.Initiator.(rdma.Allocator).AllocSink(300 << 10)
 	require.NoError(t, err)
 	defer func() { require.NoError(t, s.Free()) }()
 	c, _ := p.connect()
-	r := c.all[0]
+	r := c.firstRail()
 	_, direct := r.direct(s.Bytes())
 	require.False(t, direct)
 	require.NoError(t, p.read(c, s.Bytes()[1:200<<10], 77))
 	other, _ := p.connect()
-	require.NotSame(t, r.pd, other.all[0].pd, "each connection must have its own protection domain")
+	require.NotSame(t, r.pd, other.firstRail().pd, "each connection must have its own protection domain")
 }
 
 // An attempted RDMA WRITE closes the connection and leaves the server's memory unchanged. The
@@ -76,11 +77,12 @@ func TestIWARPRefusesWrites(t *testing.T) {
 	p := newPair(t, siw(), siw(), 64<<10)
 	was := crc32.ChecksumIEEE(p.mem.Bytes())
 	c, _ := p.connect()
-	r := c.all[0]
+	r := c.firstRail()
 	m := c.regions.Get(pairRegion)
-	copy(r.post.bounce.buf, bytes.Repeat([]byte{0xee}, 64))
+	own := r.post.bounce.idle[0]
+	copy(own.buf, bytes.Repeat([]byte{0xee}, 64))
 	r.post.Lock()
-	err := r.qp.PostAttack(ibv.AttackWrite, ibv.ReadWR{ID: r.post.nextID, LocalAddr: r.post.bounce.base, Length: 64, LKey: r.post.bounce.lkey, RemoteAddr: m.addr, RKey: m.keys[0].rkey})
+	err := r.qp.PostAttack(ibv.AttackWrite, ibv.ReadWR{ID: r.post.nextID, LocalAddr: addressOf(own.buf), Length: 64, LKey: own.lkey, RemoteAddr: m.addr, RKey: *r.keys.Get(pairRegion)})
 	r.post.Unlock()
 	require.NoError(t, err)
 	select {
@@ -188,7 +190,15 @@ func TestIWARPTokens(t *testing.T) {
 		require.NoError(t, err)
 		a, err := decodeAnswer(b)
 		require.NoError(t, err)
-		ca, err := decodeCMAnswer(a.rails[0].extra)
+		port := a.ports[slices.IndexFunc(a.ports, portInfo.usable)]
+		b, _, err = p.domain.Accept(t.Context(), rdma.Peer{Name: "test"}, railOffer{
+			token: a.token, serial: 1, instance: port.instance, port: 1,
+			side: side{mtu: ibv.MTU1024, depth: 1, extra: encodeCMOffer(nil)},
+		}.encode())
+		require.NoError(t, err)
+		rail, err := decodeRailAnswer(b)
+		require.NoError(t, err)
+		ca, err := decodeCMAnswer(rail.extra)
 		require.NoError(t, err)
 		return ca, ep
 	}
@@ -204,7 +214,7 @@ func TestIWARPTokens(t *testing.T) {
 	}
 	require.Equal(t, ibv.CMEstablished, rawConnect(t, at, cmPrivate(good.token)).Type, "valid token")
 	require.Equal(t, ibv.CMRejected, rawConnect(t, at, cmPrivate(good.token)).Type, "reused token")
-	<-ep.Done() // the endpoint closes because rawConnect has disconnected
+	require.NoError(t, ep.Close())
 	revoked, ep := accept(p)
 	require.NoError(t, ep.Close())
 	require.Equal(t, ibv.CMRejected, rawConnect(t, at, cmPrivate(revoked.token)).Type, "revoked")

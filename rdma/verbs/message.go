@@ -52,6 +52,9 @@ const (
 const (
 	// messageSlots is the number of send queue entries reserved for control messages.
 	messageSlots = 4
+	// byeSlots is the size of a target's send queue. It sends at most one msgBye for the rail and
+	// one for the connection.
+	byeSlots = 2
 	// recvSlots is the number of receive requests kept posted. Few are needed, because a peer sends
 	// only one msgHello, one msgBye, and a msgUsed every few seconds.
 	recvSlots = 4

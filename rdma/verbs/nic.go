@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -33,6 +34,8 @@ type nic struct {
 	padding  *ibv.CQ      // works around a Soft-iWARP driver bug; see reserveInvalidOffset
 	release  func() error // closes the connector; may be nil
 	identity string       // changes if the device is removed or replaced; see deviceIdentity
+	// handshakes holds a token for each queue pair that is being set up.
+	handshakes chan struct{}
 
 	rails atomic.Pointer[[]railSpec] // usable ports and their addresses; copy-on-write
 	fatal atomic.Bool                // the device reported a fatal error
@@ -46,18 +49,42 @@ func (n *nic) specs() []railSpec {
 	return nil
 }
 
-// side returns the handshake parameters of a device port that do not depend on a queue pair.
-func (n *nic) side(spec railSpec, depth int, p Provider) (side, ibv.PortAttr, error) {
-	port, err := n.ctx.QueryPort(spec.port)
+// spec returns the description of a port if it is usable. n may be nil.
+func (n *nic) spec(port int) (railSpec, bool) {
+	if n != nil {
+		for _, s := range n.specs() {
+			if s.port == port {
+				return s, true
+			}
+		}
+	}
+	return railSpec{}, false
+}
+
+// maxHandshakes limits the queue pairs that are being set up on one device. Firmware handles only a
+// few commands at a time, so more would slow all of them down until none meets its deadline. The
+// limit is per device so that a rail whose address resolution hangs delays no other.
+const maxHandshakes = 4
+
+// beginHandshake waits for the device's turn to set up a queue pair.
+func (n *nic) beginHandshake(ctx context.Context) (end func(), err error) {
+	select {
+	case n.handshakes <- struct{}{}:
+		return func() { <-n.handshakes }, nil
+	case <-ctx.Done():
+		return nil, fmt.Errorf("%w: verbs: %s is busy with other handshakes: %w", rdma.ErrTimeout, n.name, ctx.Err())
+	}
+}
+
+// side returns the handshake parameters of a port that do not depend on a queue pair.
+func (n *nic) side(path pathParams, depth int, p Provider) (side, ibv.PortAttr, error) {
+	port, err := n.ctx.QueryPort(path.spec.port)
 	if err != nil {
 		return side{}, port, err
 	}
 	s := side{
-		kind: n.link.kind(), link: port.LinkLayer, lid: port.LID, depth: uint8(readDepth(depth, 255, p.MaxReadDepth)),
+		lid: port.LID, addr: path.gid.GID, depth: uint8(readDepth(depth, 255, p.MaxReadDepth)),
 		mtu: lesserMTU(max(port.ActiveMTU, ibv.MTU256), ibv.MTU4096, p.MaxMTU),
-	}
-	for _, e := range spec.gids {
-		s.gids = append(s.gids, wireGID{typ: e.Type, gid: e.GID})
 	}
 	return s, port, nil
 }
@@ -84,10 +111,12 @@ type deviceManager struct {
 	// watching tracks the watch goroutine, and eventLoops the per-device event goroutines.
 	watching, eventLoops sync.WaitGroup
 
-	open atomic.Pointer[[]*nic] // copy-on-write
+	open     atomic.Pointer[[]*nic]      // copy-on-write
+	allPorts atomic.Pointer[[]localPort] // copy-on-write
 
 	// The following fields are owned by the watch goroutine once it has started.
 	instances uint32
+	views     []deviceView      // result of the last full scan
 	known     string            // device names and identities at the last full scan
 	lastError map[string]string // last logged error per device
 	age       int               // rescans since the last full scan
@@ -127,6 +156,14 @@ func newDeviceManager(p Provider, log *slog.Logger, owner nicOwner) (*deviceMana
 }
 
 func (f *deviceManager) nics() []*nic { return *f.open.Load() }
+
+// ports returns all ports of the host; see portInfo. The result must not be modified.
+func (f *deviceManager) ports() []localPort { return *f.allPorts.Load() }
+
+func (f *deviceManager) publishPorts() {
+	ports := listPorts(f.views, f.find)
+	f.allPorts.Store(&ports)
+}
 
 // close stops watching for device changes and closes all open devices.
 func (f *deviceManager) close() {
@@ -194,12 +231,15 @@ func (f *deviceManager) rescan() {
 	}
 	f.known, f.age = known, 0
 	for i := range views {
-		if ok, _ := f.p.allows(views[i].info.Name); !ok || views[i].info.Unusable != "" {
-			continue
-		}
-		if n := f.find(views[i].info.Name); n != nil {
+		name := views[i].info.Name
+		allowed, _ := f.p.allows(name)
+		last := slices.IndexFunc(f.views, func(v deviceView) bool { return v.info.Name == name })
+		switch n := f.find(name); {
+		case n != nil:
 			views[i].query(n.ctx)
-		} else {
+		case (!allowed || views[i].info.Unusable != "") && last >= 0:
+			views[i] = f.views[last] // only the positions of its ports matter
+		default:
 			views[i] = inspectDevice(views[i].info)
 		}
 	}
@@ -239,6 +279,8 @@ func namesOf(views []deviceView) string {
 // apply opens the newly selected devices in c and updates the usable ports of those already open.
 // It returns any errors from opening devices.
 func (f *deviceManager) apply(c choice, views []deviceView) error {
+	f.views = views
+	defer f.publishPorts()
 	byDevice := map[string][]railSpec{}
 	for _, s := range c.rails {
 		byDevice[s.device] = append(byDevice[s.device], s)
@@ -287,7 +329,10 @@ func specText(specs []railSpec) string {
 
 func (f *deviceManager) add(v deviceView, specs []railSpec) error {
 	f.instances++
-	n := &nic{name: v.info.Name, instance: f.instances, info: v.info, attr: v.attr, identity: deviceIdentity(v.info.Name)}
+	n := &nic{
+		name: v.info.Name, instance: f.instances, info: v.info, attr: v.attr, identity: deviceIdentity(v.info.Name),
+		handshakes: make(chan struct{}, maxHandshakes),
+	}
 	if n.identity == identityGone {
 		n.identity = "" // the device has no sysfs entry, so sysfs cannot reveal its removal
 	}
@@ -326,6 +371,7 @@ func (f *deviceManager) remove(n *nic, why error) {
 	}
 	f.open.Store(&nics)
 	n.rails.Store(&[]railSpec{})
+	f.publishPorts()
 	if !errors.Is(why, rdma.ErrClosed) {
 		f.log.Warn("verbs: device removed", "device", n.name, "err", why)
 	}

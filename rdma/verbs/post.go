@@ -6,35 +6,47 @@ import (
 	"runtime"
 	"sync/atomic"
 	"time"
-	"unsafe"
 
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// work is the per-batch state, stored in Batch.Work and reused across posts.
+// work is the state of a batch, stored in Batch.Work and reused across posts, or of one stripe of
+// a batch.
 type work struct {
-	c    *conn
-	b    *rdma.Batch
-	rail atomic.Pointer[rail] // queue pair that currently carries the batch
+	b    *rdma.Batch          // nil for a stripe
+	rail atomic.Pointer[rail] // queue pair that currently carries the READs
 
-	// Guarded by rail.post of the queue pair that carries the batch.
-	regions []*remote // the server region that each READ targets
-	bytes   int64
-	next    int // index of the next READ to post
-	offset  int // bytes of the next READ that are already posted
-	pieces  int // chains of work requests posted but not yet complete
+	// Guarded by rail.post of the queue pair that carries the READs.
+	reads   []rdma.Read
+	regions []*remote // the region that each READ targets
+	bytes   int64     // total length of the READs
+	left    int64     // bytes not yet posted
+	next    int       // index of the next READ to post
+	offset  int       // bytes of the next READ that are already posted
+	pieces  int       // chains of work requests posted but not yet complete
 	err     error
 	link    *work // next entry in a workList
+
+	stripes  []*work      // empty unless the batch is striped
+	pending  atomic.Int32 // unfinished stripes
+	parent   *work        // the batch of a stripe
+	finished atomic.Bool  // set for a stripe
 
 	claimed atomic.Bool // a goroutine is in conn.wait for this batch
 	timer   *time.Timer // owned by the goroutine that set the claimed flag
 }
 
-func (w *work) posted() bool { return w.next == len(w.b.Reads) }
+func (w *work) posted() bool { return w.left == 0 }
 
-// rewind marks all READs of the batch as not yet posted.
-func (w *work) rewind() { w.next, w.offset, w.pieces, w.link = 0, 0, 0, nil }
+// rewind marks all READs as not yet posted.
+func (w *work) rewind() {
+	w.left = w.bytes
+	w.next = 0
+	w.offset = 0
+	w.pieces = 0
+	w.link = nil
+}
 
 // workList is a linked queue of READ batches.
 type workList struct{ first, last *work }
@@ -71,8 +83,10 @@ func (c *conn) Post(b *rdma.Batch) {
 		w = &work{}
 		b.Work = w
 	}
-	w.c, w.b, w.err = c, b, nil
-	w.rewind()
+	w.b = b
+	w.reads = b.Reads
+	w.stripes = w.stripes[:0]
+	w.err = nil
 	if err := c.check(w); err != nil {
 		if end := c.cause(); end != nil {
 			err = end
@@ -85,16 +99,38 @@ func (c *conn) Post(b *rdma.Batch) {
 		return
 	}
 	b.SetWaiter(c.waitFunc)
+	alive := *c.alive.Load()
+	if n := stripeCount(w, len(alive)); n > 1 {
+		w.rail.Store(alive[0]) // for a waiter that finds all stripes finished
+		w.split(n)
+		c.postStripes(w)
+		return
+	}
+	w.rewind()
 	c.route(w)
+}
+
+// complete returns a batch to its caller, once all its stripes are complete. w must not be accessed
+// afterwards.
+func (c *conn) complete(w *work, err error) {
+	if batch := w.parent; batch != nil {
+		if last, err := w.finishStripe(err); last {
+			c.complete(batch, err)
+		}
+		return
+	}
+	c.outstanding.Add(-1)
+	w.b.Complete(err)
 }
 
 // check validates a batch locally, because a remote access error would end the connection.
 func (c *conn) check(w *work) error {
-	reads := w.b.Reads
+	reads := w.reads
 	if len(reads) == 0 {
 		return fmt.Errorf("%w: verbs: cannot post a batch that contains no READs", rdma.ErrAccess)
 	}
-	w.regions, w.bytes = w.regions[:0], batchLoad
+	w.regions = w.regions[:0]
+	w.bytes = 0
 	for i := range reads {
 		r := &reads[i]
 		length := uint64(len(r.Dst))
@@ -117,27 +153,29 @@ func (c *conn) check(w *work) error {
 // reachable reports whether every region in the batch has a remote key that is valid on queue pair
 // r.
 func (w *work) reachable(r *rail) bool {
-	for _, m := range w.regions {
-		if !m.keys[r.index].valid {
+	for i := range w.reads {
+		if r.keys.Get(w.reads[i].Region) == nil {
 			return false
 		}
 	}
 	return true
 }
 
-// route queues a batch on the least loaded queue pair. If none is usable, it completes the batch
-// with an error.
-func (c *conn) route(w *work) {
+// route queues w on the least loaded queue pair and returns that. If none is usable, it completes w
+// with an error and returns nil.
+func (c *conn) route(w *work) *rail {
 	for {
 		var best *rail
 		alive := *c.alive.Load()
-		for _, r := range alive {
+		turn := uint(c.turn.Add(1))
+		for i := range uint(len(alive)) {
+			r := alive[(turn+i)%uint(len(alive))]
 			if (best == nil || r.load.Load() < best.load.Load()) && w.reachable(r) {
 				best = r
 			}
 		}
 		if best != nil && best.enqueue(w) {
-			return
+			return best
 		}
 		err := c.cause()
 		if err == nil && best == nil {
@@ -145,7 +183,7 @@ func (c *conn) route(w *work) {
 		}
 		if err != nil {
 			c.complete(w, err)
-			return
+			return nil
 		}
 		runtime.Gosched() // the chosen queue pair has closed; retry once it has left c.alive
 	}
@@ -161,7 +199,7 @@ func (r *rail) enqueue(w *work) bool {
 		return false
 	}
 	w.rail.Store(r)
-	r.load.Add(w.bytes)
+	r.load.Add(w.bytes + batchLoad)
 	r.batches.Add(1)
 	r.count.batches.Add(1)
 	r.post.waiting.push(w)
@@ -177,8 +215,10 @@ func (r *rail) enqueue(w *work) bool {
 	return true
 }
 
-// pumpLocked posts waiting batches in order until the send queue or bounce ring is full.
+// pumpLocked posts waiting batches in order until the rail has no more room. An idle rail always
+// has some, so a completion will resume the posting.
 func (r *rail) pumpLocked() error {
+	defer r.post.credit.settle()
 	if r.in.held.Load() {
 		return nil
 	}
@@ -194,58 +234,81 @@ func (r *rail) pumpLocked() error {
 	return nil
 }
 
-// postPieceLocked posts the next READs of batch w as one chain of work requests. It returns false
-// if the send queue or the bounce buffer has no room for any of them.
+// maxPieceBytes is small enough that a rail has several pieces in flight, so that the device keeps
+// working while a completion is handled.
+const maxPieceBytes = 256 << 10
+
+// postPieceLocked posts the next READs of w as one chain of work requests. It returns false if the
+// send queue, the device's window or the bounce blocks have no room for any of them.
 func (r *rail) postPieceLocked(w *work) (ok bool, err error) {
 	p := &r.post
 	space := min(p.depth-(p.nextID-p.doneID), uint64(cap(p.wrs)))
-	quarter := uint64(len(p.bounce.buf)) / 4
-	wrs, bounced := p.wrs[:0], uint64(0)
-	for uint64(len(wrs)) < space && bounced < quarter && !w.posted() {
-		rd, m := &w.b.Reads[w.next], w.regions[w.next]
-		dst := rd.Dst[w.offset:]
-		id := p.nextID + uint64(len(wrs))
-		wr := ibv.ReadWR{ID: id, RemoteAddr: m.addr + rd.Offset + uint64(w.offset), RKey: m.keys[r.index].rkey}
-		if rd.Fence && w.offset == 0 {
-			wr.Flags = ibv.WRFence
+	room := p.credit.room(min(w.left, maxPieceBytes))
+	wrs := p.wrs[:0]
+	var bytes int64
+	for uint64(len(wrs)) < space && !w.posted() {
+		wr, ok := r.nextRequestLocked(w, p.nextID+uint64(len(wrs)), int(room-bytes))
+		if !ok {
+			break
 		}
-		at := &p.slots[id%p.depth]
-		if key, direct := r.direct(dst); direct {
-			dst = dst[:min(len(dst), r.maxMessage)]
-			wr.LocalAddr, wr.LKey = uint64(uintptr(unsafe.Pointer(unsafe.SliceData(dst)))), key
-			*at = slot{}
-		} else {
-			dst = dst[:min(uint64(len(dst)), quarter, uint64(r.maxMessage))]
-			dst = dst[:min(len(dst), r.n.link.maxReadLen(wr.RemoteAddr, len(dst)))]
-			off, ok := p.bounce.take(uint64(len(dst)))
-			if !ok {
-				break
-			}
-			bounced += uint64(len(dst))
-			wr.LocalAddr, wr.LKey = p.bounce.base+off, p.bounce.lkey
-			*at = slot{dst: dst, src: p.bounce.buf[off : off+uint64(len(dst))]}
-		}
-		wr.Length = uint32(len(dst))
 		wrs = append(wrs, wr)
-		if w.offset += len(dst); w.offset == len(rd.Dst) {
-			w.next, w.offset = w.next+1, 0
-		}
+		bytes += int64(wr.Length)
 	}
 	if len(wrs) == 0 {
 		return false, nil
 	}
 	last := p.nextID + uint64(len(wrs)) - 1
 	wrs[len(wrs)-1].Flags |= ibv.WRSignaled
-	p.pieces[p.last%uint64(len(p.pieces))] = piece{w: w, first: p.nextID, last: last, bounceEnd: p.bounce.head}
+	p.pieces[p.last%uint64(len(p.pieces))] = piece{w: w, first: p.nextID, last: last, bytes: bytes}
 	p.last++
-	w.pieces++
 	p.nextID = last + 1
+	p.credit.inFlight += bytes
+	w.pieces++
 	r.count.reads.Add(uint64(len(wrs)))
 	if _, err := r.qp.Post(wrs); err != nil {
 		// Teardown cleans up any requests that were posted.
 		return false, fmt.Errorf("%w: verbs: post READs: %w", rdma.ErrConnLost, err)
 	}
 	return true, nil
+}
+
+// nextRequestLocked returns a work request with the given ID for at most room bytes of the next
+// READ of w, and advances w past them. It returns false if nothing fits.
+func (r *rail) nextRequestLocked(w *work, id uint64, room int) (wr ibv.ReadWR, ok bool) {
+	p := &r.post
+	read := &w.reads[w.next]
+	dst := read.Dst[w.offset:]
+	if limit := min(room, r.maxMessage); len(dst) > limit {
+		dst = dst[:limit&^(cutAlign-1)]
+	}
+	if len(dst) == 0 {
+		return wr, false
+	}
+	wr.ID = id
+	wr.RemoteAddr = w.regions[w.next].addr + read.Offset + uint64(w.offset)
+	wr.RKey = *r.keys.Get(read.Region)
+	if read.Fence && w.offset == 0 {
+		wr.Flags = ibv.WRFence
+	}
+	target := dst
+	var copyOut slot
+	if wr.LKey, ok = r.direct(dst); !ok {
+		n := r.n.link.maxReadLen(wr.RemoteAddr, min(len(dst), blockBytes))
+		if target, wr.LKey, ok = p.bounce.take(n, id, r.device.window.shares()); !ok {
+			return wr, false
+		}
+		copyOut = slot{dst: dst[:n], src: target}
+	}
+	p.slots[id%p.depth] = copyOut
+	wr.LocalAddr = addressOf(target)
+	wr.Length = uint32(len(target))
+	w.left -= int64(len(target))
+	w.offset += len(target)
+	if w.offset == len(read.Dst) {
+		w.next++
+		w.offset = 0
+	}
+	return wr, true
 }
 
 // direct returns the local key for dst if the device can write to it without a copy.
@@ -315,22 +378,25 @@ func (r *rail) retirePolled(done uint64) {
 		p.pieces[p.first%uint64(len(p.pieces))] = piece{}
 		p.first++
 		p.doneID = at.last + 1
-		p.bounce.tail = at.bounceEnd
+		p.credit.inFlight -= at.bytes
 		if at.w.pieces--; at.w.pieces == 0 && at.w.posted() {
 			finished = append(finished, at.w)
 			bytes += at.w.bytes
 		}
 	}
+	p.bounce.free(p.doneID)
+	p.credit.settle()
 	r.batches.Add(-int64(len(finished)))
-	r.load.Add(-bytes)
+	r.load.Add(-bytes - batchLoad*int64(len(finished)))
 	err := r.pumpLocked()
 	p.Unlock()
 	if err != nil {
 		r.fail(err)
 	}
-	r.count.bytes.Add(uint64(bytes - batchLoad*int64(len(finished))))
+	r.bytes.Add(uint64(bytes))
+	r.count.bytes.Add(uint64(bytes))
 	for i, w := range finished {
-		w.c.complete(w, nil)
+		r.c.complete(w, nil)
 		finished[i] = nil
 	}
 	clear(retired)
@@ -349,10 +415,7 @@ func (r *rail) failedPolled(wc *ibv.Completion) {
 	r.poll.broken = true
 	why := fmt.Errorf("%w: verbs: %s port %d: %s", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status)
 	accessErr := r.n.link.accessError(r, wc.Status)
-	r.end.Lock()
-	c := r.end.c
-	r.end.Unlock()
-	if wc.ID&idMessage != 0 || accessErr == nil || c == nil {
+	if wc.ID&idMessage != 0 || accessErr == nil {
 		r.fail(why)
 		return
 	}
@@ -365,7 +428,7 @@ func (r *rail) failedPolled(wc *ibv.Completion) {
 		}
 	}
 	r.post.Unlock()
-	c.finish(fmt.Errorf("%w: verbs: %s port %d: connection closed after a READ failed (%s): %v", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status, accessErr))
+	r.c.finish(fmt.Errorf("%w: verbs: %s port %d: connection closed after a READ failed (%s): %v", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status, accessErr))
 }
 
 // remoteAccessError returns ErrAccess if s means that the target rejected a READ, and nil
@@ -390,9 +453,6 @@ func (r *rail) handleMessage(wc *ibv.Completion) {
 	if m != msgBye {
 		return
 	}
-	r.end.Lock()
-	c := r.end.c
-	r.end.Unlock()
 	var why error
 	switch bye(value) {
 	case byeRail:
@@ -403,11 +463,7 @@ func (r *rail) handleMessage(wc *ibv.Completion) {
 	default:
 		why = fmt.Errorf("%w: verbs: server closed the connection", rdma.ErrRevoked)
 	}
-	if c == nil {
-		r.fail(why)
-		return
-	}
-	c.finish(why)
+	r.c.finish(why)
 }
 
 // errStalled means that in-flight READs made no progress within ReadTimeout.

@@ -15,17 +15,19 @@ import (
 
 // Provider configures the verbs transport. The zero value uses all suitable devices, and one value
 // may be shared by several targets and initiators.
+//
+// PKey, TrafficClass, ServiceLevel, Timeout and Retry are set on the target, which passes them to
+// its clients. An initiator ignores them.
 type Provider struct {
 	// Devices lists the allowed devices as path.Match patterns, such as "mlx5_*". The default is
-	// all. A pattern without a match is an error. A device listed by its exact name is used even if
-	// others are much faster.
+	// all. A pattern without a match is an error. A device listed by its exact name is opened even
+	// if others are much faster.
 	Devices []string
 	// DenyDevices lists patterns of devices to exclude. It takes precedence over Devices.
 	DenyDevices []string
 	// Port selects one port, numbered from 1, on every device. Zero selects all active ports.
 	Port int
-	// GIDIndexes overrides automatic GID selection. Each index adds one queue pair per connection
-	// on every port.
+	// GIDIndexes, if set, restricts the GIDs of every port to these indexes, in order of preference.
 	GIDIndexes []int
 	// GIDAddresses, if set, restricts GIDs to these IP addresses. RoCE ports without a match are
 	// skipped.
@@ -53,26 +55,20 @@ type Provider struct {
 	// Retry is the number of retransmissions, from 1 to 7. The default is 6. Some software devices
 	// treat 7 as infinite, in which case only ReadTimeout detects a dead peer.
 	Retry int
-	// MinRNRTimer encodes how long a peer waits after a receiver-not-ready response, from 1 to 31.
-	// The default is 12 (0.64ms).
-	MinRNRTimer int
 
 	// CMPort is the TCP port on which iWARP devices listen. Zero selects a free port.
 	CMPort int
 
-	// MaxQueuePairs limits a target's queue pairs per device. Each client process needs one per
-	// namespace and rail (device port). At the limit, the least recently used connection is evicted
-	// and its client falls back to another transport. The default is 1024.
+	// MaxQueuePairs limits a target's queue pairs per device. Each connection needs at most one per
+	// port. At the limit, the least recently used connection is evicted and its client falls back
+	// to another transport. The default is 16384.
 	MaxQueuePairs int
 	// QueueDepth limits the READs posted to a queue pair at once; longer batches are split. The
-	// default is 256, capped by the device's limit.
+	// default is 112, with which the queues, including control messages, fit in 128 entries.
 	QueueDepth int
 	// MaxInFlight is how many batches may be outstanding on one connection; a Post
 	// beyond it completes with ErrExhausted. Default 16384.
 	MaxInFlight int
-	// BounceBytes is the size of each queue pair's buffer for READs into unregistered memory. It
-	// counts against RLIMIT_MEMLOCK. The default is 512 KiB and the minimum 64 KiB.
-	BounceBytes int
 	// SpinTime is how long a waiter busy-polls before it sleeps, trading CPU for latency. The
 	// default is 200us; a negative value disables polling.
 	SpinTime time.Duration
@@ -95,11 +91,9 @@ func (p Provider) Name() string { return "verbs" }
 func (p Provider) withDefaults() Provider {
 	setDefault(&p.Timeout, 14)
 	setDefault(&p.Retry, 6)
-	setDefault(&p.MinRNRTimer, 12)
-	setDefault(&p.MaxQueuePairs, 1024)
-	setDefault(&p.QueueDepth, 256)
+	setDefault(&p.MaxQueuePairs, 16384)
+	setDefault(&p.QueueDepth, 112)
 	setDefault(&p.MaxInFlight, 16384)
-	setDefault(&p.BounceBytes, 512<<10)
 	setDefault(&p.SpinTime, 200*time.Microsecond)
 	setDefault(&p.ReadTimeout, 5*time.Second)
 	setDefault(&p.AcceptTimeout, 10*time.Second)
@@ -114,8 +108,13 @@ func setDefault[T comparable](field *T, value T) {
 	}
 }
 
-// maxGIDIndexes limits the length of Provider.GIDIndexes.
-const maxGIDIndexes = 4
+// fabric returns the settings that a target passes to its clients. p must be valid.
+func (p Provider) fabric() fabric {
+	return fabric{
+		trafficClass: uint8(p.TrafficClass), serviceLevel: uint8(p.ServiceLevel),
+		timeout: uint8(p.Timeout), retry: uint8(p.Retry),
+	}
+}
 
 // FieldError describes an invalid Provider field. Callers may replace Field with a flag name.
 type FieldError struct {
@@ -152,8 +151,8 @@ func (p Provider) Validate() error {
 		}
 	}
 	between("Port", p.Port, 0, 255)
-	if len(p.GIDIndexes) > maxGIDIndexes {
-		bad("GIDIndexes", p.GIDIndexes, fmt.Sprintf("at most %d", maxGIDIndexes))
+	if len(p.GIDIndexes) > maxGIDChoices {
+		bad("GIDIndexes", p.GIDIndexes, fmt.Sprintf("at most %d", maxGIDChoices))
 	}
 	for i, g := range p.GIDIndexes {
 		between("GIDIndexes", g, 0, 4095)
@@ -171,12 +170,10 @@ func (p Provider) Validate() error {
 	between("ServiceLevel", p.ServiceLevel, 0, 15)
 	between("Timeout", p.Timeout, 1, 31)
 	between("Retry", p.Retry, 1, 7)
-	between("MinRNRTimer", p.MinRNRTimer, 1, 31)
 	between("CMPort", p.CMPort, 0, 65535)
 	between("MaxQueuePairs", p.MaxQueuePairs, 1, 1<<20)
 	between("QueueDepth", p.QueueDepth, 8, 1<<16)
 	between("MaxInFlight", p.MaxInFlight, 1, 1<<30)
-	between("BounceBytes", p.BounceBytes, minBounceBytes, 1<<30)
 	for _, d := range []struct {
 		field string
 		got   time.Duration

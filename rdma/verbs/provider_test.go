@@ -17,7 +17,6 @@ func TestDefaults(t *testing.T) {
 	p := Provider{}.withDefaults()
 	require.Equal(t, 14, p.Timeout)
 	require.Equal(t, 6, p.Retry)
-	require.Equal(t, 12, p.MinRNRTimer)
 	require.Equal(t, p, p.withDefaults(), "withDefaults must be idempotent")
 }
 
@@ -38,11 +37,9 @@ func TestValidate(t *testing.T) {
 		{Provider{ServiceLevel: 16}, "verbs: ServiceLevel is 16: want 0 to 15"},
 		{Provider{Timeout: 32}, "verbs: Timeout is 32: want 1 to 31"},
 		{Provider{Retry: 8}, "verbs: Retry is 8: want 1 to 7"},
-		{Provider{MinRNRTimer: -1}, "verbs: MinRNRTimer is -1: want 1 to 31"},
 		{Provider{MaxQueuePairs: -1}, "verbs: MaxQueuePairs is -1"},
 		{Provider{QueueDepth: 4}, "verbs: QueueDepth is 4: want 8 to 65536"},
 		{Provider{MaxInFlight: -1}, "verbs: MaxInFlight is -1"},
-		{Provider{BounceBytes: 4096}, "verbs: BounceBytes is 4096: want 65536 to"},
 		{Provider{AcceptTimeout: -time.Second}, "verbs: AcceptTimeout is -1s: want at least 1ms"},
 		{Provider{ReadTimeout: time.Nanosecond}, "verbs: ReadTimeout is 1ns"},
 	} {

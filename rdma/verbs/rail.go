@@ -19,26 +19,30 @@ import (
 // The goroutine in rail.run waits for completion events and is the only one that destroys
 // resources.
 type rail struct {
-	in   *initiator
-	n    *nic
-	spec railSpec
-	pd   *ibv.PD
-	qp   *ibv.QP
-	cq   *ibv.CQ
-	psn  uint32
+	in     *initiator
+	c      *conn
+	n      *nic
+	device *initiatorNIC
+	pathParams
+	info    rdma.Rail
+	created time.Time
+	keys    *keyTable // remote keys on the node's device
+	pd      *ibv.PD
+	qp      *ibv.QP
+	cq      *ibv.CQ
+	psn     uint32
 	// maxMessage is the port's maximum READ size in bytes.
 	maxMessage int
-	index      int          // position in conn.all
-	device     uint32       // identifies the server's device; see nic.instance
-	gid        ibv.GIDEntry // local GID in use
-	extra      any          // *cmRail if the queue pair connects through rdma_cm
+	extra      any // *cmRail if the queue pair connects through rdma_cm
 	count      *railCounters
+	bytes      atomic.Uint64 // received
 
 	helloSent chan struct{} // closed when msgHello is acknowledged
 	byeSent   chan struct{} // closed when msgBye is acknowledged
 	dying     chan struct{} // closed when the queue pair has failed
 	gone      chan struct{} // closed when teardown is complete
 	failed    sync.Once
+	err       error                 // why the queue pair failed; set before dying is closed
 	lost      atomic.Pointer[error] // why the peer disconnected; set by hangUp
 	connected atomic.Bool
 	helloOnce sync.Once
@@ -59,6 +63,7 @@ type rail struct {
 		first    uint64  // first and last are positions in pieces, modulo len(pieces)
 		last     uint64
 		bounce   bounce
+		credit   credit
 		waiting  workList // batches not yet fully posted
 		messages int      // control messages in flight
 	}
@@ -87,17 +92,10 @@ type rail struct {
 		stalled  time.Time
 		lastUsed time.Time // when msgUsed was last sent
 	}
-
-	end struct {
-		sync.Mutex
-		err  error
-		c    *conn
-		torn bool
-	}
 }
 
 // slot records the copy to make when a READ completes. The device can only write to registered
-// memory, so it writes to src, in the bounce ring, and the data is then copied to the caller's
+// memory, so it writes to src, in a bounce block, and the data is then copied to the caller's
 // buffer dst. dst is nil if the device writes directly to the caller's buffer.
 type slot struct {
 	dst []byte
@@ -105,27 +103,36 @@ type slot struct {
 }
 
 // piece is a run of READs from one batch that were posted to the device together. A batch needs
-// several pieces if it does not fit in the send queue or bounce ring. The first and last fields are
+// several pieces if it is long or the rail lacks room for it. The first and last fields are
 // the work request IDs of the first and last READ. Only the last generates a completion on success;
 // READs complete in order, so that completion covers the whole piece.
 type piece struct {
 	w           *work
 	first, last uint64
-	bounceEnd   uint64 // the bounce ring is freed up to this position when the piece completes
+	bytes       int64
 }
 
-// newRail creates a queue pair with its completion queue and bounce ring. The caller must hold
-// in.topo.
-func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, side, error) {
-	own, port, err := n.side(spec, n.attr.MaxQPInitRdAtomic, in.p)
+// newRail creates a queue pair and its completion queue on device n. It returns the queue pair's
+// parameters for the node.
+func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) (*rail, side, error) {
+	in := c.in
+	in.topo.RLock()
+	defer in.topo.RUnlock()
+	device := in.topo.nics[n]
+	if device == nil {
+		return nil, side{}, fmt.Errorf("%w: verbs: device %s was removed", rdma.ErrConnLost, n.name)
+	}
+	own, port, err := n.side(path, n.attr.MaxQPInitRdAtomic, in.p)
 	if err != nil {
 		return nil, side{}, err
 	}
 	r := &rail{
-		in: in, n: n, spec: spec, pd: part.pd, count: in.counters.of(n.name, spec.port),
+		in: in, c: c, n: n, device: device, pathParams: path, info: info, created: time.Now(), keys: keys,
+		pd: device.pd, count: in.counters.of(n.name, path.spec.port),
 		helloSent: make(chan struct{}), byeSent: make(chan struct{}), dying: make(chan struct{}), gone: make(chan struct{}),
 		role: make(chan struct{}, 1),
 	}
+	r.post.credit.window = &device.window
 	depth := in.p.QueueDepth
 	if n.attr.MaxQPWR > 0 {
 		depth = min(depth, n.attr.MaxQPWR-messageSlots)
@@ -134,11 +141,6 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 		depth = min(depth, n.attr.MaxCQE-messageSlots-recvSlots)
 	}
 	depth = max(depth, 1)
-	if n.link.kind() == kindExchange { // an iWARP connector allocates its own bounce buffer
-		if r.post.bounce, err = in.takeBounce(n); err != nil {
-			return nil, side{}, err
-		}
-	}
 	fail := func(err error) (*rail, side, error) {
 		if r.qp != nil {
 			err = errors.Join(err, r.qp.Close())
@@ -146,7 +148,7 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 		if r.cq != nil {
 			err = errors.Join(err, r.cq.Close())
 		}
-		in.releaseBounce(r.post.bounce)
+		r.post.bounce.release()
 		return nil, side{}, err
 	}
 	// Size the completion queue for all requests. Normally only the last READ of a chain generates
@@ -163,10 +165,13 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 	if own, err = n.link.prepare(r, own); err != nil {
 		return fail(err)
 	}
-	r.maxMessage = int(min(max(port.MaxMsgSize, minBounceBytes), 1<<30))
+	r.maxMessage = int(min(max(port.MaxMsgSize, blockBytes), 1<<30))
 	r.timer = time.AfterFunc(time.Hour, r.tick)
 	r.timer.Stop()
 	r.count.queuePairs.Add(1)
+	c.mu.Lock()
+	c.mu.rails = append(c.mu.rails, r)
+	c.mu.Unlock()
 	go r.run()
 	return r, own, nil
 }
@@ -193,13 +198,13 @@ func (r *rail) postRecvs() error {
 }
 
 // connect connects the queue pair to the server's queue pair and sends msgHello.
-func (r *rail) connect(ctx context.Context, a answerRail) error {
+func (r *rail) connect(ctx context.Context, node side) error {
 	r.setup.Lock()
 	defer r.setup.Unlock()
 	if r.isDying() {
 		return r.reason()
 	}
-	if err := r.n.link.connect(ctx, r, a); err != nil {
+	if err := r.n.link.connect(ctx, r, node); err != nil {
 		return err
 	}
 	r.connected.Store(true)
@@ -208,6 +213,21 @@ func (r *rail) connect(ctx context.Context, a answerRail) error {
 	}
 	r.arm()
 	return nil
+}
+
+// awaitHello waits until the node's device has acknowledged msgHello, which proves that the rail
+// works in both directions.
+func (r *rail) awaitHello(ctx context.Context) error {
+	select {
+	case <-r.helloSent:
+		return nil
+	case <-r.dying:
+		// The node revokes a connection by destroying its queue pair. The client cannot distinguish
+		// that from a network failure, so the message lists all causes.
+		return fmt.Errorf("%w: verbs: the node's queue pair did not respond (unreachable, expired or revoked): %v", rdma.ErrHandshake, r.reason())
+	case <-ctx.Done():
+		return fmt.Errorf("%w: verbs: the node's queue pair did not respond: %w", rdma.ErrTimeout, ctx.Err())
+	}
 }
 
 // send posts a control message.
@@ -240,8 +260,8 @@ func (r *rail) messageSent(m message) {
 	}
 }
 
-// sendBye stops posting, sends msgBye and waits up to goodbyeTimeout for the acknowledgment.
-func (r *rail) sendBye(why bye) {
+// sendBye stops posting, sends msgBye and reports whether it was acknowledged within goodbyeTimeout.
+func (r *rail) sendBye(why bye) bool {
 	r.post.Lock()
 	r.post.closed = true
 	r.post.Unlock()
@@ -252,15 +272,17 @@ func (r *rail) sendBye(why bye) {
 	}
 	r.setup.Unlock()
 	if !sent {
-		return
+		return false
 	}
 	t := time.NewTimer(goodbyeTimeout)
 	defer t.Stop()
 	select {
 	case <-r.byeSent:
+		return true
 	case <-r.dying:
 	case <-t.C:
 	}
+	return false
 }
 
 // arm requests an event for the next completion. The caller must hold r.setup to exclude teardown.
@@ -370,24 +392,16 @@ func (r *rail) isDying() bool {
 	}
 }
 
-func (r *rail) reason() error {
-	r.end.Lock()
-	defer r.end.Unlock()
-	return r.end.err
-}
+// reason returns why the queue pair failed. It may be called only once r.dying is closed.
+func (r *rail) reason() error { return r.err }
 
 // fail starts destroying the queue pair; r.gone is closed when that is done. If fail is called
 // several times, the first reason is kept.
 func (r *rail) fail(why error) {
 	r.failed.Do(func() {
-		r.end.Lock()
-		r.end.err = why
-		c := r.end.c
-		r.end.Unlock()
+		r.err = why
 		close(r.dying)
-		if c != nil {
-			c.removeRail(r)
-		}
+		r.c.removeRail(r)
 		r.post.Lock()
 		r.post.closed = true
 		r.post.Unlock()
@@ -434,15 +448,7 @@ func (r *rail) teardown() {
 	}
 	r.count.queuePairs.Add(-1)
 	r.setup.Unlock()
-	left := r.collect()
-	r.in.releaseBounce(r.post.bounce)
-	r.end.Lock()
-	r.end.torn = true
-	c := r.end.c
-	r.end.Unlock()
-	if c != nil {
-		c.railGone(r, left)
-	}
+	r.c.railGone(r, r.collect())
 	close(r.gone)
 }
 
@@ -453,7 +459,8 @@ func (r *rail) outstandingPolled(last uint64) bool {
 	return max(r.post.doneID, r.poll.flushed) < last
 }
 
-// collect removes all batches from the queue pair and returns them in posting order.
+// collect removes all batches from the queue pair and returns them in posting order. It also
+// gives back what the rail has borrowed from its device.
 func (r *rail) collect() []*work {
 	r.post.Lock()
 	defer r.post.Unlock()
@@ -475,6 +482,9 @@ func (r *rail) collect() []*work {
 		take(w)
 	}
 	clear(r.post.slots)
+	r.post.bounce.release()
+	r.post.credit.inFlight = 0
+	r.post.credit.settle()
 	r.batches.Store(0)
 	r.load.Store(0)
 	return out

@@ -13,14 +13,6 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// minBounceBytes is the minimum size of a bounce ring, the intermediate buffer for READs into
-// unregistered memory. A smaller ring would split a long READ into so many pieces that handling
-// their completions would dominate.
-const minBounceBytes = 64 << 10
-
-// bounceSlab is the number of bounce rings that are allocated and registered together.
-const bounceSlab = 4
-
 // lkey is the key with which a local device accesses registered memory. It may be unset.
 type lkey struct {
 	key   uint32
@@ -95,14 +87,14 @@ func (in *initiator) registerSink(b []byte, unmap func() error) (*sink, error) {
 
 func (s *sink) register(n *nic, pd *ibv.PD) error {
 	if n.link.kind() == kindCM {
-		return nil // iWARP always uses a bounce ring; see cmRail
+		return nil // iWARP always uses bounce blocks; see cmRail
 	}
 	size := uint64(len(s.bytes))
 	if n.attr.MaxMRSize > 0 && size > n.attr.MaxMRSize {
 		return fmt.Errorf("%w: verbs: buffer of %s is too large for %s (limit %s)", rdma.ErrExhausted, sizeText(size), n.name, sizeText(n.attr.MaxMRSize))
 	}
 	// The local device writes READ responses, so no remote access is needed.
-	mr, err := pd.RegMR(s.bytes, ibv.AccessLocalWrite)
+	mr, err := registerRelaxed(pd, s.bytes, ibv.AccessLocalWrite)
 	if err != nil {
 		return registrationError(err, n.name, size, 1, n.attr)
 	}
@@ -193,7 +185,7 @@ func (in *initiator) rememberSink(s *sink) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.mu.closed {
-		return fmt.Errorf("%w: verbs: initiator is closed", rdma.ErrClosed)
+		return errInitiatorClosed
 	}
 	sinks := append(slices.Clone(*in.sinks.Load()), s)
 	sort.Slice(sinks, func(i, j int) bool { return sinks[i].start < sinks[j].start })
@@ -230,96 +222,14 @@ func (in *initiator) sinkOf(b []byte) *sink {
 	return nil
 }
 
-// bounce is a ring buffer of registered memory. A READ whose destination is not registered is
-// written here first and then copied. Completions arrive in order, so space is freed in allocation
-// order.
-type bounce struct {
-	slab *sink
-	buf  []byte
-	base uint64 // address of buf
-	lkey uint32
+func addressOf(b []byte) uint64 { return uint64(uintptr(unsafe.Pointer(unsafe.SliceData(b)))) }
 
-	head, tail uint64 // total bytes allocated and freed; head-tail <= len(buf)
-}
-
-// bounceAlign aligns bounce buffer allocations to cache lines, so that the device writes each word
-// of a short READ atomically.
-const bounceAlign = 64
-
-// take allocates n contiguous bytes and returns their offset, or false if the ring is full.
-func (b *bounce) take(n uint64) (at uint64, ok bool) {
-	size := uint64(len(b.buf))
-	n = (n + bounceAlign - 1) &^ (bounceAlign - 1)
-	start := b.head
-	if off := start % size; off+n > size {
-		start += size - off // skip the remainder and wrap around
+// registerRelaxed registers b with PCIe relaxed ordering if the library and device accept it. Some
+// processors reach less than half of their bandwidth without it. It is safe wherever nothing
+// depends on the order of accesses between two completions or fences.
+func registerRelaxed(pd *ibv.PD, b []byte, access ibv.Access) (*ibv.MR, error) {
+	if mr, err := pd.RegMR(b, access|ibv.AccessRelaxedOrdering); err == nil {
+		return mr, nil
 	}
-	if start+n-b.tail > size {
-		return 0, false
-	}
-	b.head = start + n
-	return start % size, true
-}
-
-// bouncePool allocates bounce buffers from larger registered blocks (slabs), which live as long as
-// the initiator.
-type bouncePool struct {
-	sync.Mutex
-	slabs []*sink
-	free  []bounce
-}
-
-// takeBounce returns a bounce buffer that is registered with device n. The caller must hold a read
-// lock on in.topo.
-func (in *initiator) takeBounce(n *nic) (bounce, error) {
-	in.bounces.Lock()
-	defer in.bounces.Unlock()
-	ring := func(b bounce) (bounce, bool) {
-		key, ok := b.slab.lkey(n.instance)
-		b.lkey, b.head, b.tail = key, 0, 0
-		return b, ok
-	}
-	for i, b := range in.bounces.free {
-		if b, ok := ring(b); ok {
-			in.bounces.free = slices.Delete(in.bounces.free, i, i+1)
-			return b, nil
-		}
-	}
-	size := (in.p.BounceBytes + 4095) &^ 4095
-	count := bounceSlab
-	s, err := in.newSink("kvd-bounce", size*count, false)
-	if err != nil { // retry with one bounce buffer, which may still fit within RLIMIT_MEMLOCK
-		count = 1
-		if s, err = in.newSink("kvd-bounce", size, false); err != nil {
-			return bounce{}, err
-		}
-	}
-	in.bounces.slabs = append(in.bounces.slabs, s)
-	for i := range count {
-		buf := s.bytes[i*size : (i+1)*size : (i+1)*size]
-		in.bounces.free = append(in.bounces.free, bounce{slab: s, buf: buf, base: uint64(s.start) + uint64(i*size)})
-	}
-	last := len(in.bounces.free) - 1
-	b, ok := ring(in.bounces.free[last])
-	if !ok {
-		return bounce{}, fmt.Errorf("%w: verbs: no memory could be registered on %s", rdma.ErrExhausted, n.name)
-	}
-	in.bounces.free = in.bounces.free[:last]
-	return b, nil
-}
-
-func (in *initiator) releaseBounce(b bounce) {
-	if b.slab == nil {
-		return
-	}
-	in.bounces.Lock()
-	defer in.bounces.Unlock()
-	in.bounces.free = append(in.bounces.free, b)
-}
-
-func (in *initiator) allSinks() []*sink {
-	in.bounces.Lock()
-	slabs := slices.Clone(in.bounces.slabs)
-	in.bounces.Unlock()
-	return append(slabs, *in.sinks.Load()...)
+	return pd.RegMR(b, access)
 }

@@ -64,7 +64,7 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	defer t.topo.RUnlock()
 	d := &domain{t: t, name: name, pds: make(map[*nic]*ibv.PD)}
 	d.mu.regions = make(map[rdma.RegionID]*region)
-	d.mu.endpoints = make(map[*endpoint]struct{})
+	d.mu.endpoints = make(map[nonce]*endpoint)
 	var errs []error
 	for n := range t.topo.nics {
 		pd, err := n.ctx.NewPD()
@@ -220,7 +220,7 @@ type targetNIC struct {
 // newTargetNIC creates a completion queue large enough for the messages of MaxQueuePairs queue
 // pairs.
 func newTargetNIC(t *target, n *nic) (*targetNIC, error) {
-	depth := (t.p.MaxQueuePairs + 8) * (recvSlots + messageSlots)
+	depth := (t.p.MaxQueuePairs + 8) * (recvSlots + byeSlots)
 	if n.attr.MaxCQE > 0 && depth > n.attr.MaxCQE {
 		depth = n.attr.MaxCQE
 	}
@@ -236,7 +236,7 @@ func newTargetNIC(t *target, n *nic) (*targetNIC, error) {
 
 // limit returns MaxQueuePairs, reduced if the completion queue cannot support that many.
 func (tn *targetNIC) limit() int {
-	return min(tn.t.p.MaxQueuePairs, max(tn.cq.Depth()/(recvSlots+messageSlots), 1))
+	return min(tn.t.p.MaxQueuePairs, max(tn.cq.Depth()/(recvSlots+byeSlots), 1))
 }
 
 func (tn *targetNIC) close() {
@@ -294,10 +294,10 @@ func (tn *targetNIC) handleCompletion(wc ibv.Completion) {
 		r.byeDone()
 	case wc.ID&idRecv != 0:
 		r.repost()
-		r.lastUsed.Store(nowNanos())
+		r.ep.lastUsed.Store(nowNanos())
 		switch m, value := parseMessage(wc.Imm); m {
 		case msgHello, 0: // iWARP messages carry no type, so they parse as 0 and count as msgHello
-			r.ep.connected()
+			r.gotHello.Store(true)
 		case msgBye:
 			tn.t.work.Go(func() { r.ep.handleBye(r, bye(value)) })
 		}
@@ -318,7 +318,7 @@ func (tn *targetNIC) enter(r *servedRail) error {
 		}
 		var victim *servedRail
 		for _, o := range tn.mu.rails {
-			if o.ep != r.ep && o.ep.isStarted() && (victim == nil || o.lastUsed.Load() < victim.lastUsed.Load()) {
+			if o.ep != r.ep && o.inSlot.Load() && (victim == nil || o.ep.lastUsed.Load() < victim.ep.lastUsed.Load()) {
 				victim = o
 			}
 		}

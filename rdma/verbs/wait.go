@@ -34,7 +34,7 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	spinEnd := start.Add(c.in.p.SpinTime)
 	var timeout <-chan time.Time
 	for !b.Completed() {
-		r := w.rail.Load()
+		r := w.currentRail()
 		left := spinEnd.Sub(now)
 		if limit > 0 {
 			if now.Sub(start) >= limit {
@@ -45,8 +45,15 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 		if ctx.Err() != nil {
 			break
 		}
+		if r.isDying() { // teardown needs the poll lock
+			left = 0
+		}
 		if left > 0 && r.poll.TryLock() {
-			found := r.processPolled(left) > 0
+			if b.Completed() || w.currentRail() != r { // the previous holder of the lock made progress
+				r.poll.Unlock()
+				continue
+			}
+			found, spun := r.spinPolled(left)
 			if b.Completed() { // fast path: avoid reading the clock
 				r.poll.Unlock()
 				break
@@ -54,7 +61,8 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 			now = time.Now()
 			if found {
 				spinEnd = now.Add(c.in.p.SpinTime)
-			} else if !now.Before(spinEnd) {
+			} else if !spun || !now.Before(spinEnd) {
+				spinEnd = now
 				r.armPolled(true)
 			}
 			r.poll.Unlock()
@@ -89,9 +97,25 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	if timeout != nil {
 		w.timer.Stop()
 	}
-	if r := w.rail.Load(); r.batches.Load() > 0 {
+	if r := w.currentRail(); r.batches.Load() > 0 {
 		r.handRole()
 	}
+}
+
+// maxSpinners limits the goroutines that busy-poll on one device. A batch of samples touches dozens
+// of nodes, and a spinning thread for each would take the cores from the training job.
+const maxSpinners = 2
+
+// spinPolled polls for completions for at most the given duration, or just once if the device has
+// enough spinners already.
+func (r *rail) spinPolled(spin time.Duration) (found, spun bool) {
+	spinners := &r.device.spinners
+	if spinners.Add(1) > maxSpinners {
+		spinners.Add(-1)
+		return r.processPolled(0) > 0, false
+	}
+	defer spinners.Add(-1)
+	return r.processPolled(spin) > 0, true
 }
 
 func (w *work) alarm(d time.Duration) <-chan time.Time {

@@ -10,18 +10,28 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-func someOffer() offer {
-	return offer{nonce: nonce{1, 2, 3}, rails: []side{
-		{kind: kindExchange, link: ibv.LinkEthernet, qpn: 17, psn: 0xabcdef, mtu: ibv.MTU1024, depth: 16, gids: []wireGID{v2("::ffff:10.0.0.1"), v1("fe80::1")}},
-		{kind: kindCM, link: ibv.LinkEthernet, mtu: ibv.MTU1024, depth: 1, extra: []byte("token")},
+func someOffer() offer { return offer{nonce: nonce{1, 2, 3}, token: nonce{4}} }
+
+func someAnswer() answer {
+	return answer{nonce: nonce{1, 2, 3}, token: nonce{4}, node: 7, boot: 9, fabric: fabric{104, 3, 14, 6}, ports: []portInfo{
+		{
+			device: "mlx5_0", number: 1, instance: 3, active: true, kind: kindExchange, link: ibv.LinkEthernet,
+			speed: 400e9, pkey: 0x8001, gids: []wireGID{v2("10.0.0.1/24"), v2("fe80::9/64")},
+		},
+		{device: "siw0", number: 2, kind: kindCM},
 	}}
 }
 
-func someAnswer() answer {
-	return answer{nonce: nonce{1, 2, 3}, node: 7, boot: 9, expiry: 10000, rails: []answerRail{
-		{clientRail: 1, clientGID: 2, device: 3, side: side{kind: kindExchange, link: ibv.LinkInfiniBand, qpn: 1, psn: 2, lid: 5, mtu: ibv.MTU4096, depth: 8, gids: []wireGID{{ibv.GIDTypeIB, gidOf("fe80::9")}}}},
-		{clientRail: 0, device: 4, side: side{kind: kindCM, mtu: ibv.MTU256, depth: 1, extra: []byte{1}}},
-	}}
+func someSide() side {
+	return side{qpn: 17, psn: 0xabcdef, lid: 5, mtu: ibv.MTU1024, depth: 16, addr: gidOf("fe80::1"), extra: []byte("token")}
+}
+
+func someRailOffer() railOffer {
+	return railOffer{token: nonce{4}, slot: 1, serial: 2, instance: 3, port: 1, gid: v2("10.0.0.1/24"), wantKeys: true, side: someSide()}
+}
+
+func someRailAnswer() railAnswer {
+	return railAnswer{side: someSide(), keys: []regionKey{{1, 2}, {3, 4}}}
 }
 
 func someAttr() attr {
@@ -35,46 +45,46 @@ func TestWireRoundTrip(t *testing.T) {
 	a, err := decodeAnswer(someAnswer().encode())
 	require.NoError(t, err)
 	require.Equal(t, someAnswer(), a)
+	ro, err := decodeRailOffer(someRailOffer().encode())
+	require.NoError(t, err)
+	require.Equal(t, someRailOffer(), ro)
+	for _, want := range []railAnswer{someRailAnswer(), {noRoute: "network is unreachable"}} {
+		ra, err := decodeRailAnswer(want.encode())
+		require.NoError(t, err)
+		require.Equal(t, want, ra)
+	}
 	r, err := decodeAttr(someAttr().encode())
 	require.NoError(t, err)
 	require.Equal(t, someAttr(), r)
 }
 
 func TestWireInvalidMessages(t *testing.T) {
-	offerWith := func(change func(*side)) []byte {
-		o := someOffer()
-		change(&o.rails[0])
+	offerWith := func(change func(*railOffer)) []byte {
+		o := someRailOffer()
+		change(&o)
 		return o.encode()
 	}
 	version := func(b []byte, magic string) []byte {
 		binary.LittleEndian.PutUint16(b[len(magic):], protocolVersion+1)
 		return b
 	}
-	many := offer{}
-	for range maxRails + 1 {
-		many.rails = append(many.rails, someOffer().rails[0])
-	}
-	twice := someAnswer()
-	twice.rails[1].clientRail = 1
+	manyGIDs := answer{ports: []portInfo{{gids: make([]wireGID, maxGIDChoices+1)}}}
 	for _, c := range []struct {
 		name string
 		err  error
 		want string
 	}{
-		{"version", second(decodeOffer(version(someOffer().encode(), offerMagic))), "protocol version 2, want 1"},
-		{"version of an answer", second(decodeAnswer(version(someAnswer().encode(), answerMagic))), "protocol version 2, want 1"},
-		{"version of an attr", second(decodeAttr(version(someAttr().encode(), attrMagic))), "protocol version 2, want 1"},
-		{"no rail", second(decodeOffer(offer{}.encode())), "no queue pair is listed"},
-		{"too many rails", second(decodeOffer(many.encode())), "17 rails, want at most 16"},
-		{"kind", second(decodeOffer(offerWith(func(s *side) { s.kind = 9 }))), "kind 9"},
-		{"queue pair number", second(decodeOffer(offerWith(func(s *side) { s.qpn = 1 << 24 }))), "must each fit in 24 bits"},
-		{"packet number", second(decodeOffer(offerWith(func(s *side) { s.psn = 1 << 24 }))), "must each fit in 24 bits"},
-		{"MTU", second(decodeOffer(offerWith(func(s *side) { s.mtu = 6 }))), "path MTU code 6"},
-		{"depth", second(decodeOffer(offerWith(func(s *side) { s.depth = 0 }))), "READ depth 0"},
-		{"no GID", second(decodeOffer(offerWith(func(s *side) { s.gids = nil }))), "no GID"},
-		{"too many GIDs", second(decodeOffer(offerWith(func(s *side) { s.gids = make([]wireGID, maxGIDChoices+1) }))), "5 GIDs, want at most 4"},
-		{"extra too long", second(decodeOffer(offerWith(func(s *side) { s.extra = make([]byte, maxExtra+1) }))), "65 bytes, want at most 64"},
-		{"rail twice", second(decodeAnswer(twice.encode())), "queue pair 1 is listed twice"},
+		{"version", second(decodeOffer(version(someOffer().encode(), offerMagic))), "protocol version 3, want 2"},
+		{"version of an answer", second(decodeAnswer(version(someAnswer().encode(), answerMagic))), "protocol version 3, want 2"},
+		{"version of an attr", second(decodeAttr(version(someAttr().encode(), attrMagic))), "protocol version 3, want 2"},
+		{"queue pair number", second(decodeRailOffer(offerWith(func(s *railOffer) { s.qpn = 1 << 24 }))), "must each fit in 24 bits"},
+		{"packet number", second(decodeRailOffer(offerWith(func(s *railOffer) { s.psn = 1 << 24 }))), "must each fit in 24 bits"},
+		{"MTU", second(decodeRailOffer(offerWith(func(s *railOffer) { s.mtu = 6 }))), "path MTU code 6"},
+		{"depth", second(decodeRailOffer(offerWith(func(s *railOffer) { s.depth = 0 }))), "READ depth 0"},
+		{"extra too long", second(decodeRailOffer(offerWith(func(s *railOffer) { s.extra = make([]byte, maxExtra+1) }))), "65 bytes, want at most 64"},
+		{"slot", second(decodeRailOffer(offerWith(func(s *railOffer) { s.slot = maxRails }))), "slot 8"},
+		{"too many ports", second(decodeAnswer(answer{ports: make([]portInfo, maxPorts+1)}.encode())), "65 ports, want at most 64"},
+		{"too many GIDs", second(decodeAnswer(manyGIDs.encode())), "5 GIDs, want at most 4"},
 		{"address that wraps", second(decodeAttr(attr{addr: ^uint64(0), length: 2}.encode())), "overflows"},
 		{"trailing bytes", second(decodeAttr(append(someAttr().encode(), 0))), "1 trailing bytes"},
 		{"another provider", second(decodeOffer([]byte("kvdshm-o and more"))), "bad magic"},
@@ -86,31 +96,30 @@ func TestWireInvalidMessages(t *testing.T) {
 
 func second[T any](_ T, err error) error { return err }
 
-// FuzzWire checks that every input either fails with ErrHandshake or round-trips within the size
-// limits.
+// FuzzWire checks that every input either fails with ErrHandshake or round-trips.
 func FuzzWire(f *testing.F) {
 	f.Add(someOffer().encode())
 	f.Add(someAnswer().encode())
+	f.Add(someRailOffer().encode())
+	f.Add(someRailAnswer().encode())
 	f.Add(someAttr().encode())
 	f.Add([]byte(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if o, err := decodeOffer(b); err == nil {
-			require.Equal(t, b, o.encode())
-			require.LessOrEqual(t, len(o.rails), maxRails)
-		} else {
-			require.ErrorIs(t, err, rdma.ErrHandshake)
-		}
-		if a, err := decodeAnswer(b); err == nil {
-			require.Equal(t, b, a.encode())
-		} else {
-			require.ErrorIs(t, err, rdma.ErrHandshake)
-		}
-		if a, err := decodeAttr(b); err == nil {
-			require.Equal(t, b, a.encode())
-		} else {
-			require.ErrorIs(t, err, rdma.ErrHandshake)
-		}
+		roundTrip(t, b, decodeOffer)
+		roundTrip(t, b, decodeAnswer)
+		roundTrip(t, b, decodeRailOffer)
+		roundTrip(t, b, decodeRailAnswer)
+		roundTrip(t, b, decodeAttr)
 	})
+}
+
+func roundTrip[M interface{ encode() []byte }](t *testing.T, b []byte, decode func([]byte) (M, error)) {
+	m, err := decode(b)
+	if err != nil {
+		require.ErrorIs(t, err, rdma.ErrHandshake)
+		return
+	}
+	require.Equal(t, b, m.encode())
 }
 
 func TestMessages(t *testing.T) {

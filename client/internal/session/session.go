@@ -359,15 +359,17 @@ func (s *Session) describeChoice() string {
 	}
 }
 
-// handshake connects with transport i and makes the node's control records readable. It uses
-// at most half of the remaining time so that the next transport can still be tried.
+// handshake connects with transport i and makes the node's control records readable. The connection
+// may take only half of the remaining time, so that the next transport can still be tried. The
+// region descriptor may take the rest, so that a connection that came late is not wasted.
 func (s *Session) handshake(ctx context.Context, i int) error {
+	connectCtx := ctx
 	if deadline, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
+		connectCtx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
 		defer cancel()
 	}
-	c, err := s.offer(ctx, s.c.transports[i])
+	c, err := s.offer(connectCtx, s.c.transports[i])
 	if err != nil {
 		return err
 	}
@@ -391,18 +393,15 @@ func (s *Session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	dial, err := initiator.Prepare(ctx)
-	if err != nil {
-		return nil, err
+	accept := func(ctx context.Context, offer []byte) ([]byte, error) {
+		resp, err := s.remote.Access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: s.id, Transport: t.name, Offer: offer})
+		if err != nil {
+			return nil, conn.FromRPC(s.remote.Addr, err)
+		}
+		return resp.GetAnswer(), nil
 	}
-	resp, err := s.remote.Access.Connect(ctx, &kvdv1.ConnectRequest{
-		SessionId: s.id, Transport: t.name, Offer: dial.Offer(),
-	})
-	if err != nil {
-		dial.Abort()
-		return nil, conn.FromRPC(s.remote.Addr, err)
-	}
-	return dial.Connect(ctx, resp.GetAnswer())
+	nodes := max(len(s.stream.opened.GetMembers()), len(*s.c.nodes.Load()))
+	return rdma.Connect(ctx, initiator, rdma.Remote{Accept: accept, Targets: nodes})
 }
 
 // FetchRoutes fetches and applies the routes of the given shards, or of all shards if none is

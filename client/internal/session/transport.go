@@ -70,7 +70,10 @@ func (t *transport) close() error {
 func (c *Cluster) initTransports() error {
 	providers := c.cfg.Providers
 	if providers == nil {
-		providers = defaultProviders(&c.cfg)
+		var err error
+		if providers, err = defaultProviders(&c.cfg); err != nil {
+			return err
+		}
 	}
 	c.transportNames = []string{TransportGRPC}
 	if len(providers) >= MaxTransports {
@@ -174,8 +177,12 @@ const (
 )
 
 // defaultProviders returns the default for Config.Providers.
-func defaultProviders(cfg *Config) []rdma.Provider {
-	return []rdma.Provider{&shm.Provider{}, verbs.Provider{}, tcp.Provider{ClientTLS: cfg.TLS}}
+func defaultProviders(cfg *Config) ([]rdma.Provider, error) {
+	devices, err := verbs.FromEnv()
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", conn.ErrInvalid, err)
+	}
+	return []rdma.Provider{&shm.Provider{}, devices, tcp.Provider{ClientTLS: cfg.TLS}}, nil
 }
 
 // sameHost reports whether two host IDs name the same kernel. It ignores the Linux namespaces after

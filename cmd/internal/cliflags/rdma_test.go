@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 
@@ -21,20 +22,21 @@ func TestEverySettingHasAFlag(t *testing.T) {
 		"--rdma-devices=mlx5_*,rxe0", "--rdma-deny-devices=mlx5_3", "--rdma-port=2", "--rdma-gid-index=0,3",
 		"--rdma-gid-address=10.0.0.1,::ffff:10.0.0.2", "--rdma-gid-address=fd00::1",
 		"--rdma-pkey=0x8001", "--rdma-max-mtu=1024", "--rdma-max-read-depth=16", "--rdma-traffic-class=0x68", "--rdma-service-level=3",
-		"--rdma-timeout=15", "--rdma-retry=5", "--rdma-min-rnr-timer=13", "--rdma-cm-port=7402", "--rdma-max-queue-pairs=64", "--rdma-queue-depth=128",
-		"--rdma-max-in-flight=100", "--rdma-bounce-size=256KiB", "--rdma-spin-time=50us", "--rdma-read-timeout=2s", "--rdma-accept-timeout=3s", "--rdma-rescan-interval=4s",
+		"--rdma-timeout=15", "--rdma-retry=5", "--rdma-cm-port=7402", "--rdma-max-queue-pairs=64",
+		"--rdma-accept-timeout=3s", "--rdma-rescan-interval=4s",
 	}))
 	require.NoError(t, p.Validate())
 	want := verbs.Provider{
 		Devices: []string{"mlx5_*", "rxe0"}, DenyDevices: []string{"mlx5_3"}, Port: 2, GIDIndexes: []int{0, 3},
 		GIDAddresses: []netip.Addr{netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("fd00::1")},
 		PKey:         0x8001, MaxMTU: 1024, MaxReadDepth: 16, TrafficClass: 0x68, ServiceLevel: 3,
-		Timeout: 15, Retry: 5, MinRNRTimer: 13, CMPort: 7402, MaxQueuePairs: 64, QueueDepth: 128, MaxInFlight: 100, BounceBytes: 256 << 10,
-		SpinTime: 50 * time.Microsecond, ReadTimeout: 2 * time.Second, AcceptTimeout: 3 * time.Second, RescanInterval: 4 * time.Second,
+		Timeout: 15, Retry: 5, CMPort: 7402, MaxQueuePairs: 64,
+		AcceptTimeout: 3 * time.Second, RescanInterval: 4 * time.Second,
 	}
 	require.Equal(t, want, p)
-	// PreferAddress has no flag, because kvd derives it from its advertised address.
-	without := map[string]bool{"PreferAddress": true}
+	// PreferAddress has no flag, because kvd derives it from its advertised address. The others
+	// affect only clients.
+	without := map[string]bool{"PreferAddress": true, "QueueDepth": true, "MaxInFlight": true, "SpinTime": true, "ReadTimeout": true}
 	v := reflect.ValueOf(p)
 	for i := range v.NumField() {
 		if name := v.Type().Field(i).Name; !without[name] {
@@ -50,11 +52,11 @@ func TestEverySettingHasAFlag(t *testing.T) {
 }
 
 func TestValidateNamesFlags(t *testing.T) {
-	err := ValidateRDMA(verbs.Provider{GIDIndexes: []int{1, 2, 1}, BounceBytes: 5, Port: -1, AcceptTimeout: -1})
-	for _, words := range []string{"--rdma-gid-index is [1 2 1]", "--rdma-bounce-size is 5", "--rdma-port is -1", "--rdma-accept-timeout is"} {
+	err := ValidateRDMA(verbs.Provider{GIDIndexes: []int{1, 2, 1}, MaxMTU: 5, Port: -1, AcceptTimeout: -1})
+	for _, words := range []string{"--rdma-gid-index is [1 2 1]", "--rdma-max-mtu is 5", "--rdma-port is -1", "--rdma-accept-timeout is"} {
 		require.ErrorContains(t, err, words)
 	}
-	for _, field := range []string{"GIDIndexes", "BounceBytes", "AcceptTimeout"} {
+	for _, field := range []string{"GIDIndexes", "MaxMTU", "AcceptTimeout"} {
 		require.NotContains(t, err.Error(), field)
 	}
 	require.NoError(t, ValidateRDMA(verbs.Provider{}))
@@ -83,18 +85,29 @@ func TestDefaults(t *testing.T) {
 	fs := pflag.NewFlagSet("test", pflag.ContinueOnError)
 	DefineRDMA(fs, &p)
 	require.NoError(t, fs.Parse(nil))
-	require.Zero(t, p.Port+p.MaxMTU+p.Timeout+p.Retry+p.MaxQueuePairs+p.BounceBytes)
+	require.Zero(t, p.Port+p.MaxMTU+p.Timeout+p.Retry+p.MaxQueuePairs)
 	require.NoError(t, p.Validate())
 }
 
 func TestBadValues(t *testing.T) {
 	for name, value := range map[string]string{
-		"rdma-port": "one", "rdma-pkey": "0x18001", "rdma-bounce-size": "much", "rdma-gid-address": "host", "rdma-gid-index": "a",
-		"rdma-timeout": "1.5", "rdma-spin-time": "200",
+		"rdma-port": "one", "rdma-pkey": "0x18001", "rdma-gid-address": "host", "rdma-gid-index": "a",
+		"rdma-timeout": "1.5", "rdma-accept-timeout": "200",
 	} {
 		require.Error(t, pflagSet(name, value), "%s=%s", name, value)
 	}
 	require.True(t, MayBeZero("rdma-port"))
 	require.False(t, MayBeZero("rdma-timeout"), "a timeout of 0 would be infinite")
 	require.False(t, MayBeZero("shards"))
+}
+
+func TestTuningFlagsAreOnlyInTheReference(t *testing.T) {
+	cmd := &cobra.Command{Use: "start"}
+	DefineRDMA(cmd.Flags(), &verbs.Provider{})
+	var help strings.Builder
+	cmd.SetOut(&help)
+	require.NoError(t, Usage(cmd))
+	require.Contains(t, help.String(), "--rdma-devices")
+	require.NotContains(t, help.String(), "--rdma-retry")
+	require.Contains(t, Reference(cmd), "--rdma-retry")
 }

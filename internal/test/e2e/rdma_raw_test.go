@@ -94,14 +94,10 @@ func (c *rawClient) withTimeout() (context.Context, context.CancelFunc) {
 func (c *rawClient) connect() (rdma.Conn, error) {
 	ctx, cancel := c.withTimeout()
 	defer cancel()
-	d, err := c.in.Prepare(ctx)
-	require.NoError(c.t, err)
-	r, err := c.access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: c.opened.GetSessionId(), Transport: "verbs", Offer: d.Offer()})
-	if err != nil {
-		d.Abort()
-		return nil, err
-	}
-	return d.Connect(ctx, r.GetAnswer())
+	return rdma.Connect(ctx, c.in, rdma.Remote{Accept: func(ctx context.Context, offer []byte) ([]byte, error) {
+		r, err := c.access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: c.opened.GetSessionId(), Transport: "verbs", Offer: offer})
+		return r.GetAnswer(), err
+	}})
 }
 
 // control fetches the current descriptor of the node's control region.

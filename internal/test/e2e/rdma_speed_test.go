@@ -123,11 +123,10 @@ func TestRDMASpeedRead(t *testing.T) {
 	require.NoError(t, err)
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
-	dial, err := initiator.Prepare(ctx)
-	require.NoError(t, err)
-	answer, _, err := domain.Accept(ctx, rdma.Peer{Name: "speed"}, dial.Offer())
-	require.NoError(t, err)
-	conn, err := dial.Connect(ctx, answer)
+	conn, err := rdma.Connect(ctx, initiator, rdma.Remote{Accept: func(ctx context.Context, offer []byte) ([]byte, error) {
+		answer, _, err := domain.Accept(ctx, rdma.Peer{Name: "speed"}, offer)
+		return answer, err
+	}})
 	require.NoError(t, err)
 	require.NoError(t, conn.AddRegion(1, mem.Size(), attr))
 	sink, err := initiator.(rdma.Allocator).AllocSink(1 << 20)

@@ -36,6 +36,8 @@ type DeviceInfo struct {
 	NodeType  string // "channel adapter", "RNIC", ...
 	Transport Transport
 	GUID      uint64
+	// PCIAddress is the device's bus address, such as 0000:3b:00.0, or "" for a software device.
+	PCIAddress string
 	// NUMANode is the device's NUMA node, or -1 if unknown.
 	NUMANode int
 	// Driver is the kernel driver, such as mlx5_core, or "" if unknown.
@@ -81,6 +83,9 @@ func (d rawDevice) info() DeviceInfo {
 		if n, err := strconv.Atoi(strings.TrimSpace(string(b))); err == nil {
 			in.NUMANode = n
 		}
+	}
+	if link, err := os.Readlink(dev); err == nil && strings.Contains(link, ":") {
+		in.PCIAddress = filepath.Base(link)
 	}
 	if link, err := os.Readlink(filepath.Join(dev, "driver")); err == nil {
 		in.Driver = filepath.Base(link)

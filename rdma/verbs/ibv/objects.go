@@ -16,6 +16,9 @@ const (
 	AccessRemoteWrite  Access = 1 << 1 // needed for READ destinations on iWARP
 	AccessRemoteRead   Access = 1 << 2
 	AccessRemoteAtomic Access = 1 << 3 // used only in tests
+	// AccessRelaxedOrdering lets the device reorder its PCIe accesses to a region. Libraries before
+	// rdma-core 28 reject it.
+	AccessRelaxedOrdering Access = 1 << 20
 )
 
 func (a Access) String() string {
@@ -26,7 +29,10 @@ func (a Access) String() string {
 	for _, f := range []struct {
 		bit  Access
 		name string
-	}{{AccessLocalWrite, "local write"}, {AccessRemoteWrite, "remote write"}, {AccessRemoteRead, "remote read"}, {AccessRemoteAtomic, "remote atomic"}} {
+	}{
+		{AccessLocalWrite, "local write"}, {AccessRemoteWrite, "remote write"}, {AccessRemoteRead, "remote read"},
+		{AccessRemoteAtomic, "remote atomic"}, {AccessRelaxedOrdering, "relaxed ordering"},
+	} {
 		if a&f.bit != 0 {
 			s = append(s, f.name)
 		}

@@ -2,6 +2,7 @@ package ibv
 
 import (
 	"fmt"
+	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -255,6 +256,9 @@ type GIDEntry struct {
 	Type    GIDType
 	Netdev  string // network interface it belongs to, "" for none
 	Ifindex int    // 0 if none or unknown
+	// PrefixBits is the length of the subnet prefix within the 128-bit GID, such as 120 for an IPv4
+	// /24, or 0 if unknown. Only Context.GIDs sets it.
+	PrefixBits int
 }
 
 // GIDs returns the non-zero entries of a port's GID table.
@@ -274,7 +278,30 @@ func (c *Context) GIDs(port int) ([]GIDEntry, error) {
 			out = append(out, e)
 		}
 	}
+	setPrefixes(out, a.LinkLayer)
 	return out, nil
+}
+
+// setPrefixes fills in PrefixBits. On RoCE, it is the netmask of the matching IP address.
+func setPrefixes(gids []GIDEntry, link LinkLayer) {
+	if link == LinkInfiniBand {
+		for i := range gids {
+			gids[i].PrefixBits = 64
+		}
+		return
+	}
+	addrs, _ := net.InterfaceAddrs() // on error, the prefixes stay unknown
+	for _, addr := range addrs {
+		prefix, err := netip.ParsePrefix(addr.String())
+		if err != nil {
+			continue
+		}
+		for i := range gids {
+			if gids[i].GID.Addr() == prefix.Addr() {
+				gids[i].PrefixBits = prefix.Bits() + 128 - prefix.Addr().BitLen()
+			}
+		}
+	}
 }
 
 // GID returns one entry of a port's GID table. ok is false if the entry is empty.

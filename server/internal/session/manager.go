@@ -207,6 +207,10 @@ func (m *Manager) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv
 		s.unreserve()
 		return nil, transportError("connect over transport "+req.GetTransport(), err)
 	}
+	if ep == nil { // the offer added a rail to an existing connection
+		s.unreserve()
+		return &kvdv1.ConnectResponse{Answer: answer}, nil
+	}
 	if !s.add(ep) {
 		_ = ep.Close()
 		return nil, errSessionClosed

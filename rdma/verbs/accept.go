@@ -1,0 +1,129 @@
+package verbs
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/kvd-io/kvd/rdma"
+)
+
+// Accept implements rdma.Domain. A connection's first offer creates its endpoint. Later offers open
+// rails or ask for the current ports; the client decides which ports to pair.
+func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, rdma.Endpoint, error) {
+	if err := ctx.Err(); err != nil {
+		return nil, nil, fmt.Errorf("%w: verbs: accept: %w", rdma.ErrTimeout, err)
+	}
+	if bytes.HasPrefix(b, []byte(railOfferMagic)) {
+		a, err := d.acceptRail(ctx, peer, b)
+		if err != nil {
+			return nil, nil, err
+		}
+		return a.encode(), nil, nil
+	}
+	o, err := decodeOffer(b)
+	if err != nil {
+		return nil, nil, err
+	}
+	a := answer{
+		nonce: o.nonce, token: o.token, node: d.t.cfg.NodeID, boot: d.t.cfg.BootID,
+		fabric: d.t.p.fabric(), ports: infosOf(d.t.devices.ports()),
+	}
+	if o.token != (nonce{}) {
+		if _, err := d.endpoint(peer, o.token); err != nil {
+			return nil, nil, err
+		}
+		return a.encode(), nil, nil
+	}
+	ep, err := d.newEndpoint(peer)
+	if err != nil {
+		return nil, nil, err
+	}
+	a.token = ep.token
+	return a.encode(), ep, nil
+}
+
+var errNoEndpoint = fmt.Errorf("%w: verbs: the connection has expired or was closed", rdma.ErrHandshake)
+
+// endpoint returns the peer's open endpoint with the given token.
+func (d *domain) endpoint(peer rdma.Peer, token nonce) (*endpoint, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	ep := d.mu.endpoints[token]
+	if ep == nil || ep.peer != peer || d.mu.closed {
+		return nil, errNoEndpoint
+	}
+	return ep, nil
+}
+
+// acceptRail creates a queue pair for an existing endpoint.
+func (d *domain) acceptRail(ctx context.Context, peer rdma.Peer, b []byte) (railAnswer, error) {
+	o, err := decodeRailOffer(b)
+	if err != nil {
+		return railAnswer{}, err
+	}
+	unavailable := fmt.Errorf("%w: verbs: the node's port or address is no longer available", rdma.ErrConnLost)
+	ports := d.t.devices.ports()
+	i := slices.IndexFunc(ports, func(p localPort) bool {
+		return p.usable() && p.instance == o.instance && p.number == int(o.port)
+	})
+	if i < 0 {
+		return railAnswer{}, unavailable
+	}
+	port := ports[i]
+	gid, ok := port.spec.entry(o.gid)
+	if !ok {
+		return railAnswer{}, unavailable
+	}
+	release, err := port.n.beginHandshake(ctx)
+	if err != nil {
+		return railAnswer{}, err
+	}
+	defer release()
+
+	d.t.topo.RLock()
+	defer d.t.topo.RUnlock()
+	d.life.RLock()
+	defer d.life.RUnlock()
+	ep, err := d.endpoint(peer, o.token)
+	if err != nil {
+		return railAnswer{}, err
+	}
+	r := &servedRail{
+		ep: ep, tn: d.t.topo.nics[port.n], pd: d.pds[port.n], byeSent: make(chan struct{}),
+		pathParams: pathParams{spec: port.spec, gid: gid, fabric: d.t.p.fabric()},
+	}
+	if r.tn == nil || r.pd == nil {
+		return railAnswer{}, unavailable
+	}
+	own, err := ep.openRail(r, o)
+	if noRoute := (noRouteError{}); errors.As(err, &noRoute) {
+		return railAnswer{noRoute: noRoute.Error()}, nil
+	}
+	if err != nil {
+		return railAnswer{}, err
+	}
+	a := railAnswer{side: own}
+	if o.wantKeys {
+		a.keys = d.keysOn(port.n)
+	}
+	return a, nil
+}
+
+// noRouteError means that a port cannot reach the client's, which should try another pair.
+type noRouteError struct{ error }
+
+// keysOn returns the regions' remote keys on device n. The caller must hold target.topo.
+func (d *domain) keysOn(n *nic) []regionKey {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	var keys []regionKey
+	for id, r := range d.mu.regions {
+		if !r.busy && r.mrs[n] != nil {
+			keys = append(keys, regionKey{id: id, rkey: r.mrs[n].RKey()})
+		}
+	}
+	return keys
+}

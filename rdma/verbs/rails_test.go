@@ -1,0 +1,362 @@
+//go:build !rdmaguest
+
+package verbs
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/rdmatest"
+	"github.com/kvd-io/kvd/rdma/verbs/ibv"
+)
+
+// fakeTests are the subtests of TestFakeDevices.
+var fakeTests = []struct {
+	name string
+	run  func(*testing.T, *fakeState)
+}{
+	{"Conformance", testConformance},
+	{"SettingsComeFromNode", testSettingsComeFromNode},
+	{"ChosenDevice", testChosenDevice},
+	{"OtherPartner", testOtherPartner},
+	{"SilentRail", testSilentRail},
+	{"UnresolvedRail", testUnresolvedRail},
+	{"NoRailWorks", testNoRailWorks},
+	{"RailLostAndRegained", testRailLostAndRegained},
+	{"RailReplaced", testRailReplaced},
+	{"StaleOffers", testStaleOffers},
+	{"Striping", testStriping},
+	{"NUMA", testNUMA},
+	{"Spinners", testSpinners},
+	{"RelaxedOrdering", testRelaxedOrdering},
+	{"256Nodes", test256Nodes},
+}
+
+const never = int64(time.Minute / time.Millisecond)
+
+// awaitRails waits until c has n rails, checks that none crosses over, and returns them.
+func awaitRails(t *testing.T, c *conn, n int) []rdma.Rail {
+	t.Helper()
+	var rails []rdma.Rail
+	testutil.Eventually(t, fmt.Sprintf("%d rails", n), func() bool {
+		rails = c.Rails()
+		return len(rails) == n
+	})
+	for _, r := range rails {
+		require.Equal(t, r.Device, r.RemoteDevice)
+	}
+	return rails
+}
+
+func deviceIndex(r rdma.Rail) int { return int(r.Device[len("fake")] - '0') }
+
+func queuePairs(side any) (n int64) {
+	for _, s := range side.(RailCounter).RailStats() {
+		n += s.QueuePairs
+	}
+	return n
+}
+
+func testConformance(t *testing.T, _ *fakeState) {
+	testutil.Slow(t)
+	p := Provider{AcceptTimeout: 2 * time.Second, RescanInterval: time.Minute}
+	f := factory(p, p)
+	f.Reconnects = 50
+	rdmatest.Run(t, f)
+}
+
+func testSettingsComeFromNode(t *testing.T, fake *fakeState) {
+	p := newPair(t, Provider{PKey: 0x8001, TrafficClass: 104, ServiceLevel: 3}, Provider{}, 4096)
+	c, _ := p.connect()
+	require.NoError(t, p.read(c, make([]byte, 64), 0))
+	require.EqualValues(t, 0x8001, fake.pkey.Load())
+	require.EqualValues(t, 104, fake.trafficClass.Load())
+	require.EqualValues(t, 3, fake.serviceLevel.Load())
+}
+
+func testChosenDevice(t *testing.T, _ *fakeState) {
+	p := newPair(t, Provider{}, Provider{Devices: []string{"fake5"}}, 4096)
+	c, _ := p.connect()
+	require.NoError(t, c.AwaitRails(t.Context()))
+	require.Equal(t, []rdma.Rail{{Device: "fake5", Port: 1, RemoteDevice: "fake5", RemotePort: 1, BitsPerSecond: 400e9}}, c.Rails())
+}
+
+// If two cables are swapped, the ports find each other after their first partners have failed.
+func testOtherPartner(t *testing.T, _ *fakeState) {
+	p := newPair(t, Provider{}, Provider{}, 4096)
+	ports := p.rig.Target.(*target).devices.ports()
+	ports[2], ports[6] = ports[6], ports[2]
+	c, _ := p.connect()
+	awaitRails(t, c, fakeDevices)
+}
+
+// Connecting does not wait for a rail whose failure takes long to detect.
+func testSilentRail(t *testing.T, fake *fakeState) {
+	four := Provider{Devices: []string{"fake[0-3]"}}
+	fake.retryMillis.Store(never)
+	fake.device[1].silent.Store(1)
+	p := newPair(t, four, four, 1<<20)
+	for _, p.targets = range []int{1, 256} {
+		for range 20 {
+			c, _ := p.connect()
+			require.NoError(t, p.read(c, make([]byte, 1<<20), 0))
+			require.NoError(t, c.Close())
+		}
+	}
+}
+
+// A rail whose address resolution hangs holds up only a few handshakes, all on its own device.
+func testUnresolvedRail(t *testing.T, fake *fakeState) {
+	p := newPair(t, Provider{}, Provider{}, 4096)
+	bad := &fake.device[3]
+	bad.unresolved.Store(1)
+	defer bad.unresolved.Store(0)
+	var conns []*conn
+	for range 3 * maxHandshakes {
+		c, _ := p.connect()
+		awaitRails(t, c, fakeDevices-1)
+		conns = append(conns, c)
+	}
+	testutil.Eventually(t, "handshakes at the limit", func() bool { return bad.resolving.Load() == maxHandshakes })
+	bad.unresolved.Store(0)
+	for _, c := range conns {
+		awaitRails(t, c, fakeDevices)
+	}
+}
+
+func testNoRailWorks(t *testing.T, fake *fakeState) {
+	p := newPair(t, Provider{}, Provider{}, 4096)
+	for i := range fake.device {
+		fake.device[i].silent.Store(1)
+	}
+	_, _, err := p.dial()
+	require.ErrorIs(t, err, rdma.ErrHandshake)
+	require.ErrorContains(t, err, "port 1 to the node's fake")
+
+	fake.retryMillis.Store(never)
+	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+	defer cancel()
+	_, err = rdma.Connect(ctx, p.rig.Initiator, p.remote(new(rdma.Endpoint)))
+	require.ErrorIs(t, err, rdma.ErrTimeout)
+
+	// After the outage, the first connection finds the right partners again.
+	fake.retryMillis.Store(20)
+	for i := range fake.device {
+		fake.device[i].silent.Store(0)
+	}
+	c, _ := p.connect()
+	awaitRails(t, c, fakeDevices)
+}
+
+func testRailLostAndRegained(t *testing.T, fake *fakeState) {
+	p := newPair(t, Provider{}, Provider{}, 4<<20)
+	c, _ := p.connect()
+	awaitRails(t, c, fakeDevices)
+	stop := p.load(c, 2)
+	striped := make([]byte, 4<<20)
+	for range 2 {
+		fake.device[2].silent.Store(1)
+		require.NoError(t, p.read(c, striped, 0))
+		awaitRails(t, c, fakeDevices-1)
+		fake.device[2].silent.Store(0)
+		awaitRails(t, c, fakeDevices)
+		testutil.Eventually(t, "the rail carries data again", func() bool {
+			require.NoError(t, p.read(c, striped, 0))
+			return c.Rails()[2].Bytes > 0
+		})
+	}
+	_, errs := stop()
+	require.Empty(t, errs)
+	require.EqualValues(t, fakeDevices, queuePairs(p.rig.Target), "the node must release the lost queue pairs")
+}
+
+// A connection with two rails moves to other devices, whose keys it has not kept.
+func testRailReplaced(t *testing.T, fake *fakeState) {
+	p := newPair(t, Provider{}, Provider{}, 1<<20)
+	p.targets = 256
+	c, _ := p.connect()
+	buf := make([]byte, 1<<20)
+	for _, lost := range awaitRails(t, c, 2) {
+		fake.device[deviceIndex(lost)].silent.Store(1)
+		require.NoError(t, p.read(c, buf, 0))
+		awaitRails(t, c, 2)
+	}
+	require.NoError(t, p.read(c, buf, 0))
+	for _, r := range c.Rails() {
+		require.NotZero(t, r.Bytes, r.Device)
+	}
+}
+
+// A delayed offer cannot displace a newer rail, and a token works only for its own session.
+func testStaleOffers(t *testing.T, _ *fakeState) {
+	one := Provider{Devices: []string{"fake0"}}
+	p := newPair(t, one, one, 4096)
+	var last []byte
+	var ep rdma.Endpoint
+	c, err := rdma.Connect(t.Context(), p.rig.Initiator, rdma.Remote{Accept: func(ctx context.Context, offer []byte) ([]byte, error) {
+		last = offer
+		return p.remote(&ep).Accept(ctx, offer)
+	}})
+	require.NoError(t, err)
+	_, _, err = p.domain.Accept(t.Context(), rdma.Peer{Name: "test"}, last)
+	require.ErrorIs(t, err, errSuperseded)
+	_, _, err = p.domain.Accept(t.Context(), rdma.Peer{Name: "test", Session: "other"}, last)
+	require.ErrorIs(t, err, errNoEndpoint)
+	require.NoError(t, c.AddRegion(pairRegion, p.mem.Size(), p.attr))
+	require.NoError(t, p.read(c, make([]byte, 64), 0))
+
+	require.NoError(t, ep.Close())
+	_, _, err = p.domain.Accept(t.Context(), rdma.Peer{Name: "test"}, last)
+	require.ErrorIs(t, err, errNoEndpoint)
+}
+
+func testStriping(t *testing.T, _ *fakeState) {
+	const size = 8 << 20
+	p := newPair(t, Provider{}, Provider{}, size)
+	c, _ := p.connect()
+	awaitRails(t, c, fakeDevices)
+	railsUsed := func(read func()) (n int) {
+		before := c.Rails()
+		read()
+		for i, r := range c.Rails() {
+			if r.Bytes > before[i].Bytes {
+				n++
+			}
+		}
+		return n
+	}
+	buf := make([]byte, size)
+	require.Equal(t, fakeDevices, railsUsed(func() { require.NoError(t, p.read(c, buf[:size-77], 13)) }))
+	require.Equal(t, 1, railsUsed(func() { require.NoError(t, p.read(c, buf[:minStripeBytes], 0)) }))
+	require.Equal(t, fakeDevices, railsUsed(func() {
+		for range fakeDevices {
+			require.NoError(t, p.read(c, buf[:64], 0))
+		}
+	}), "sequential READs must take turns")
+	require.Equal(t, 1, railsUsed(func() {
+		b := &rdma.Batch{Reads: []rdma.Read{{Region: pairRegion, Dst: buf}, {Region: pairRegion, Dst: make([]byte, 64), Fence: true}}}
+		b.Reset()
+		c.Post(b)
+		require.True(t, b.Wait(t.Context(), waitTimeout))
+	}), "a fence orders READs only on one rail")
+}
+
+func testNUMA(t *testing.T, _ *fakeState) {
+	p := newPair(t, Provider{}, Provider{}, 4096)
+	in := p.rig.Initiator.(*initiator)
+	in.numaNodes = []int{1}
+	ports := in.devices.ports()
+	for i := range ports {
+		ports[i].numaNode = i / 4
+	}
+	p.targets = 256
+	used := map[int]bool{}
+	for range 64 {
+		c, _ := p.connect()
+		for _, r := range awaitRails(t, c, 2) {
+			used[deviceIndex(r)] = true
+		}
+	}
+	require.Equal(t, map[int]bool{4: true, 5: true, 6: true, 7: true}, used)
+}
+
+// Of many goroutines that wait on one device, all but maxSpinners sleep.
+func testSpinners(t *testing.T, fake *fakeState) {
+	one := Provider{Devices: []string{"fake0"}, SpinTime: time.Hour, ReadTimeout: time.Hour}
+	p := newPair(t, one, one, 4096)
+	var rails []*rail
+	for range 6 {
+		c, _ := p.connect()
+		rails = append(rails, c.firstRail())
+	}
+	fake.retryMillis.Store(never)
+	fake.device[0].silent.Store(1)
+	var wg sync.WaitGroup
+	for _, r := range rails {
+		wg.Go(func() { _ = p.read(r.c, make([]byte, 64), 0) })
+	}
+	testutil.Eventually(t, "sleeping waiters", func() bool {
+		parked := 0
+		for _, r := range rails {
+			parked += int(r.parked.Load())
+		}
+		return parked == len(rails)-maxSpinners && rails[0].device.spinners.Load() == maxSpinners
+	})
+	for _, r := range rails {
+		require.NoError(t, r.qp.ToError())
+	}
+	wg.Wait()
+}
+
+func testRelaxedOrdering(t *testing.T, fake *fakeState) {
+	one := Provider{Devices: []string{"fake0"}}
+	p := newPair(t, one, one, 8192)
+	sink, err := p.rig.Initiator.(rdma.Allocator).AllocSink(4096)
+	require.NoError(t, err)
+	defer func() { require.NoError(t, sink.Free()) }()
+	p.connect()
+	require.EqualValues(t, 8192+4096+slabBlocks*blockBytes, fake.relaxedBytes.Load())
+	require.Zero(t, fake.strictBytes.Load())
+	_, err = p.domain.Register(rdma.ControlRegion, p.mem)
+	require.NoError(t, err)
+	require.EqualValues(t, 8192, fake.strictBytes.Load())
+
+	fake.rejectRelaxed.Store(1)
+	old := newPair(t, one, one, 4096)
+	c, _ := old.connect()
+	require.NoError(t, old.read(c, make([]byte, 64), 0))
+}
+
+// A client of 256 nodes with eight devices stays within the figures of the sizing guide, even while
+// it reads from all nodes at once into unregistered memory. One target plays all the nodes.
+func test256Nodes(t *testing.T, fake *fakeState) {
+	const nodes, size = 256, 1 << 20
+	p := newPair(t, Provider{}, Provider{}, size)
+	p.targets = nodes
+	nodeBytes := fake.relaxedBytes.Load()
+	conns := make([]*conn, nodes)
+	errs := make([]error, nodes)
+	var wg sync.WaitGroup
+	for i := range conns {
+		wg.Go(func() { conns[i], _, errs[i] = p.dial() })
+	}
+	wg.Wait()
+	for i, c := range conns {
+		require.NoError(t, errs[i])
+		awaitRails(t, c, 2)
+	}
+	idle := fake.relaxedBytes.Load() - nodeBytes
+	require.EqualValues(t, 2*nodes, queuePairs(p.rig.Initiator))
+	require.EqualValues(t, 2*2*nodes, ibv.Live().QPs, "counting both ends")
+
+	// Silence keeps every READ in flight, which is the worst case.
+	fake.retryMillis.Store(never)
+	for i := range fake.device {
+		fake.device[i].silent.Store(1)
+	}
+	buf := make([]byte, size)
+	for _, c := range conns {
+		b := &rdma.Batch{Reads: []rdma.Read{{Region: pairRegion, Dst: buf}}}
+		b.Reset()
+		c.Post(b)
+	}
+	busy := fake.relaxedBytes.Load() - nodeBytes
+	var inFlight int64
+	for i, s := range p.rig.Initiator.(RailCounter).RailStats() {
+		peak := fake.device[i].peakInFlight.Load()
+		require.InDelta(t, 2*nodes/fakeDevices, s.QueuePairs, 40, "queue pairs on %s", s.Device)
+		require.GreaterOrEqual(t, peak, s.QueuePairs*ownBytes, "every rail must be able to post")
+		require.LessOrEqual(t, peak, windowBytes+s.QueuePairs*ownBytes)
+		inFlight = max(inFlight, peak)
+	}
+	t.Logf("registered: %s idle, %s busy; most in flight on a device: %s",
+		sizeText(uint64(idle)), sizeText(uint64(busy)), sizeText(uint64(inFlight)))
+	require.LessOrEqual(t, busy, int64(2*nodes+fakeDevices*(sharedBlocks+slabBlocks))*blockBytes)
+}
