@@ -8,7 +8,6 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/app/doctor"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
@@ -18,11 +17,10 @@ var errProblems = errors.New("problems found")
 
 func newDoctor(s *settings) *cobra.Command {
 	var (
-		devices verbs.Provider
-		req     doctor.Requirements
-		arena   string
-		local   bool
-		reads   int
+		req   doctor.Requirements
+		arena string
+		local bool
+		reads int
 	)
 	cmd := &cobra.Command{
 		Use:   "doctor",
@@ -30,10 +28,14 @@ func newDoctor(s *settings) *cobra.Command {
 		Long: `Check this host's RDMA libraries, devices, kernel modules, memlock limit, huge pages and NUMA
 layout, then test and time every transport to every node. Each finding includes a remedy.
 
+The connections are made exactly as in a job, so run this in the environment of one. Like every
+client, it reads KVD_RDMA_DEVICES, KVD_RDMA_DENY_DEVICES, KVD_RDMA_GID_INDEX and
+KVD_RDMA_GID_ADDRESS, and learns all other RDMA settings from the nodes.
+
 The exit code is 9 if there are problems. Notices do not affect it.`,
 		Example: `  kvctl doctor
   kvctl doctor --local --arena-size 16GiB
-  kvctl doctor --require-rdma --rdma-devices mlx5_0
+  KVD_RDMA_DEVICES=mlx5_0 kvctl doctor --require-rdma
   kvctl -o json doctor | jq '.findings[] | select(.level == "problem")'`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -48,7 +50,8 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 				req.ArenaBytes = n
 			}
 			req.RequireRDMA = s.rdma
-			if err := cliflags.ValidateRDMA(devices); err != nil {
+			devices, err := verbs.FromEnv()
+			if err != nil {
 				return usageError{err}
 			}
 			report := doctor.Inspect(version, devices, req)
@@ -59,7 +62,7 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 				if !s.verbose {
 					cfg.Logger = nil // the report explains every transport fallback
 				}
-				report.AddCluster(ctx, cfg, devices, reads, req)
+				report.AddCluster(ctx, cfg, reads, req)
 			}
 			if s.output == "json" {
 				if err := printJSON(cmd.OutOrStdout(), report); err != nil {
@@ -80,6 +83,5 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 	fs.IntVar(&reads, "reads", doctor.DefaultReads, "number of test reads used to measure the latency of each transport to each node")
 	fs.StringVar(&arena, "arena-size", "", "check that this host can run a node with this arena size")
 	fs.BoolVar(&req.HugePages, "huge-pages", false, "check that huge pages are available")
-	cliflags.Group(fs, "RDMA", func() { cliflags.DefineRDMA(fs, &devices) })
 	return cmd
 }

@@ -7,9 +7,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/rdma/shm"
-	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
@@ -28,11 +25,10 @@ const DefaultReads = 300
 
 // AddCluster probes every transport to every node and adds the results to the report. A connection
 // failure is recorded as a finding.
-func (r *Report) AddCluster(ctx context.Context, cfg client.Config, devices verbs.Provider, reads int, req Requirements) {
+func (r *Report) AddCluster(ctx context.Context, cfg client.Config, reads int, req Requirements) {
 	// With RequireRDMA, Dial would fail on a host without RDMA. The report covers that as a
 	// finding, and the other transports should still be probed.
 	cfg.RequireRDMA = false
-	cfg.Providers = []rdma.Provider{&shm.Provider{}, devices, tcp.Provider{ClientTLS: cfg.TLS}}
 	c := &Cluster{Endpoints: cfg.Endpoints, Namespace: cfg.Namespace, TLS: cfg.TLS != nil, Token: cfg.Token != "" || cfg.TokenFile != "", ReadsMeasured: reads, Nodes: []Node{}}
 	r.Cluster = c
 	defer r.evaluate(req)

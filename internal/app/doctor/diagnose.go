@@ -51,7 +51,7 @@ func hasDevice(h Host, v verbs.Report) bool { return len(h.Devices) > 0 || len(v
 func (out *findings) devices(h Host, v verbs.Report, req Requirements) {
 	if v.Usable {
 		for _, p := range v.Problems {
-			out.add(Problem, "devices", "correct the --rdma-* flags or the device configuration", "%s", p)
+			out.add(Problem, "devices", "correct the KVD_RDMA_* variables, the node's --rdma-* flags or the device configuration", "%s", p)
 		}
 		return
 	}
@@ -235,7 +235,7 @@ func (out *findings) ethernet(h Host, d verbs.Device, p verbs.Port) {
 			continue
 		}
 		if d.Transport != "iwarp" && g.Rank > 1 {
-			out.add(Notice, area, "give the interface "+g.Netdev+" an IP address, or select another GID with --rdma-gid-index",
+			out.add(Notice, area, "give the interface "+g.Netdev+" an IP address, or select another GID with KVD_RDMA_GID_INDEX",
 				"the selected GID is not a routable RoCE v2 GID: %s (%s)", g.Address, g.Verdict)
 		}
 		mtu := interfaceMTU(h, g.Netdev)

@@ -72,13 +72,16 @@ func TestDoctorWithoutCluster(t *testing.T) {
 	require.Nil(t, local.Cluster)
 	require.Empty(t, findingsIn(local, "cluster"))
 
-	required := doctorReport(t, kvctl(t, nil, "-o", "json", "doctor", "--local", "--require-rdma", "--rdma-devices", "no_such_device"))
+	with := func(env string, args ...string) result {
+		return command{bin: kvctlBin, args: args, env: []string{env}}.run(t)
+	}
+	required := doctorReport(t, with("KVD_RDMA_DEVICES=no_such_device", "-o", "json", "doctor", "--local", "--require-rdma"))
 	require.False(t, required.Healthy)
 	require.NotEmpty(t, findingsIn(required, "devices"))
 
 	kvctl(t, nil, "doctor", "--local", "--reads", "0").failed(t, 2, "--reads")
 	kvctl(t, nil, "doctor", "--local", "--arena-size", "much").failed(t, 2, "--arena-size")
-	kvctl(t, nil, "doctor", "--local", "--rdma-max-mtu", "9000").failed(t, 2, "--rdma-max-mtu")
+	with("KVD_RDMA_GID_INDEX=best", "doctor", "--local").failed(t, 2, "KVD_RDMA_GID_INDEX")
 }
 
 // TestDoctorFindings checks that doctor reports a dead node and a user without shared memory
