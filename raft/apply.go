@@ -326,6 +326,12 @@ func (g *Group) installSnapshot(w *logWork) {
 	g.h.writer.wakeUp(false)
 }
 
+// ProposalEntry is the inverse of ProposalData, for a log that is written offline. No proposal
+// waits for the entry.
+func ProposalEntry(index, term uint64, data []byte) *raftpb.Entry {
+	return &raftpb.Entry{Index: &index, Term: &term, Data: append(make([]byte, headerBytes), data...)}
+}
+
 // ProposalData returns the data that was proposed as e, or nil if e is a no-op or a configuration
 // change. The result aliases e.
 func ProposalData(e *raftpb.Entry) []byte {

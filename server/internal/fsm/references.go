@@ -108,3 +108,29 @@ func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.UploadOp) error {
 	}
 	return nil
 }
+
+// SharingValues calls f for each stored value and each part in a shard's state, with the upload
+// that must hold references for it. It skips those that cannot be read.
+func SharingValues(store *engine.Group, f func(namespace uint32, holder []byte, m layout.Manifest)) error {
+	return store.ScanAux(auxUpload, nil, nil, func(id, value []byte) (bool, error) {
+		rec, err := decodeUpload(value)
+		if err != nil {
+			return true, nil
+		}
+		if rec.State == stateStored {
+			v, _, _ := store.Get(rec.NamespaceId, rec.Key)
+			if m, err := layout.DecodeManifest(v.Data); err == nil {
+				f(rec.NamespaceId, id, m)
+			}
+		}
+		if rec.Multipart == nil {
+			return true, nil
+		}
+		return true, store.ScanAux(auxPart, id, nil, func(_, value []byte) (bool, error) {
+			if _, m, err := decodePart(value); err == nil {
+				f(rec.NamespaceId, id, m)
+			}
+			return true, nil
+		})
+	})
+}

@@ -20,7 +20,7 @@ const nodeID = 1
 
 // writeGroup copies replica r into the new engine and makes the new node the group's only voter. If
 // r is nil because no replica survived, the group starts empty.
-func writeGroup(to *engine.Engine, group uint64, r *replica, spec *kvdv1.ClusterSpec) (err error) {
+func writeGroup(to *engine.Engine, group uint64, r *replica, spec *kvdv1.ClusterSpec, repairs []*kvdv1.Command) (err error) {
 	switch {
 	case r == nil:
 		r = &replica{group: group, meta: engine.Meta{Applied: 1, AppliedTerm: 1}, last: 1, lastTerm: 1}
@@ -46,7 +46,7 @@ func writeGroup(to *engine.Engine, group uint64, r *replica, spec *kvdv1.Cluster
 	if err := b.Commit(); err != nil {
 		return err
 	}
-	return r.copyLog(to)
+	return r.copyLog(to, repairs)
 }
 
 func (r *replica) copyState(to *engine.Engine) error {
@@ -93,8 +93,9 @@ func (r *replica) copyReadable(to *engine.Group) error {
 	return cmp.Or(slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, engine.ErrCorrupt) })...)
 }
 
-// copyLog copies the log entries that have not been applied yet and marks them as committed.
-func (r *replica) copyLog(to *engine.Engine) error {
+// copyLog copies the log entries that have not been applied yet, appends the repairs, and marks
+// them all as committed.
+func (r *replica) copyLog(to *engine.Engine, repairs []*kvdv1.Command) error {
 	commit := func(b *engine.LogBatch, err error) error {
 		if err != nil {
 			b.Discard()
@@ -123,8 +124,20 @@ func (r *replica) copyLog(to *engine.Engine) error {
 		}
 		next += uint64(len(entries))
 	}
+	last := r.last
+	for _, cmd := range repairs {
+		data, err := proto.Marshal(cmd)
+		if err != nil {
+			return err
+		}
+		last++
+		b = to.NewLogBatch()
+		if err := commit(b, b.Append(r.group, []*raftpb.Entry{raft.ProposalEntry(last, r.lastTerm, data)})); err != nil {
+			return err
+		}
+	}
 	b = to.NewLogBatch()
-	return commit(b, b.SetHardState(r.group, &raftpb.HardState{Term: &r.lastTerm, Commit: &r.last}))
+	return commit(b, b.SetHardState(r.group, &raftpb.HardState{Term: &r.lastTerm, Commit: &last}))
 }
 
 // changesMembers reports whether log entry e changes the old cluster's membership or replica

@@ -68,8 +68,12 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 	if into == "" {
 		return report, nil
 	}
+	repairs, err := restoreReferences(chosen, report.Complete)
+	if err != nil {
+		return nil, err
+	}
 	spec := successor(old)
-	if err := write(ctx, into, spec, chosen); err != nil {
+	if err := write(ctx, into, spec, chosen, repairs); err != nil {
 		return nil, fmt.Errorf("write the recovered data to %s: %w; empty that directory before trying again", into, err)
 	}
 	report.ClusterID = spec.GetClusterId()
@@ -130,7 +134,9 @@ func successor(old *kvdv1.ClusterSpec) *kvdv1.ClusterSpec {
 
 // write creates the new data directory. It writes the identity file last, so that no node can start
 // on an incomplete directory.
-func write(ctx context.Context, path string, spec *kvdv1.ClusterSpec, chosen []*replica) error {
+func write(
+	ctx context.Context, path string, spec *kvdv1.ClusterSpec, chosen []*replica, repairs map[uint32][]*kvdv1.Command,
+) error {
 	dir, err := datadir.Open(path)
 	if err != nil {
 		return err
@@ -141,7 +147,7 @@ func write(ctx context.Context, path string, spec *kvdv1.ClusterSpec, chosen []*
 		return err
 	}
 	for group, r := range chosen {
-		if err := cmp.Or(writeGroup(e, uint64(group), r, spec), ctx.Err()); err != nil {
+		if err := cmp.Or(writeGroup(e, uint64(group), r, spec, repairs[uint32(group)]), ctx.Err()); err != nil {
 			return errors.Join(fmt.Errorf("copy shard %d: %w", group, err), e.Close())
 		}
 	}
