@@ -25,7 +25,7 @@ const (
 	minSampleBytes, maxSampleBytes = 55 << 10, 165 << 10
 )
 
-var loadScenarios = []string{"samples", "floor", "large", "reclaim", "read", "memory"}
+var loadScenarios = []string{"samples", "floor", "large", "reclaim", "read", "rename", "memory"}
 
 // loadBench measures the bulk data path against the limits of the machine.
 type loadBench struct {
@@ -54,6 +54,7 @@ func newLoad() *cobra.Command {
   reclaim  delete what samples and large wrote; measure the disk space left in use
   read     read a resident value over shared memory; compare with copy + xxh3;
            then count the bytes that random 2 KiB reads of it move
+  rename   rename a value of the same size; compare with writing it
   memory   write the samples and the large value to nodes with a memory budget
 
 The disk limit is three writers that append the same bytes and sync every 16 MiB.`,
@@ -74,7 +75,7 @@ The disk limit is three writers that append the same bytes and sync every 16 MiB
 	fs.StringSliceVar(&o.scenarios, "scenarios", loadScenarios, "scenarios to run")
 	fs.Var(&o.samples, "samples", "total size of the samples")
 	fs.Var(&o.large, "large", "size of the large value")
-	fs.Var(&o.read, "read", "size of the in-memory value used to measure read throughput")
+	fs.Var(&o.read, "read", "size of the value in the read and rename scenarios")
 	fs.Var(&o.memory, "memory", "memory budget per node in the memory scenario")
 	fs.StringVar(&o.cgroup, "cgroup", "", "enforce --memory with a cgroup per node under this directory (default: only check peak RSS)")
 	fs.DurationVar(&o.grace, "chunk-grace", 15*time.Second, "how long the chunks of deleted values are kept; shorter than kvd's default to save time")
@@ -119,6 +120,9 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 	}
 	if o.selected("read") {
 		o.withCluster(ctx, "read", o.nodeFlags, o.measureRead, fmt.Sprintf("--memory=%d", 2*o.read+1<<30))
+	}
+	if o.selected("rename") {
+		o.withCluster(ctx, "rename", o.nodeFlags, o.measureRename)
 	}
 	if o.selected("memory") {
 		f := o.nodeFlags
@@ -321,6 +325,29 @@ func (o *loadBench) measureRead(ctx context.Context, c *loadCluster) error {
 		return errors.New("verify in-memory read: data does not match the stored digest")
 	}
 	return o.measureSmallReads(ctx, c, dst)
+}
+
+// measureRename compares the time to rename a large value with the time to write it. It reports the
+// median of five renames, each to a new key.
+func (o *loadBench) measureRename(ctx context.Context, c *loadCluster) error {
+	start := time.Now()
+	if err := c.streamIn(ctx, o.data, o.read); err != nil {
+		return err
+	}
+	write := time.Since(start)
+	var millis []float64
+	from := largeKey
+	for _, to := range []string{"a", "b", "c", "d", string(largeKey)} {
+		start := time.Now()
+		if _, err := c.sdk.Rename(ctx, from, []byte(to)); err != nil {
+			return err
+		}
+		millis = append(millis, 1000*time.Since(start).Seconds())
+		from = []byte(to)
+	}
+	o.report.Notes = append(o.report.Notes, fmt.Sprintf("rename: writing took %.1f s; renames took %.1f ms", write.Seconds(), millis))
+	o.target(atMost("rename one large value", 100*percentile(millis, 50)/1000/write.Seconds(), 2, "% of the time to write it"))
+	return c.streamOut(ctx, o.read)
 }
 
 func (o *loadBench) measureBudget(ctx context.Context, c *loadCluster) error {
