@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -13,7 +14,10 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/sweeper"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -281,5 +285,162 @@ func TestReaderHoldsValue(t *testing.T) {
 		require.NoError(t, reader.Close()) // the client dies with the Reader open
 		c.requireNothingLeft()
 		require.NoError(t, r.Close())
+	})
+}
+
+func TestCopyBetweenNamespacesMovesBytes(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		c.store("src", randomValue(3000))
+		source := c.sdk
+		r, err := source.Open(ctx, []byte("src"))
+		require.NoError(t, err)
+		c.useNamespace(admin.NamespaceSpec{Name: "other"})
+		w, err := c.sdk.Create(ctx, c.key)
+		require.NoError(t, err)
+		require.NoError(t, w.CopyRange(r, 0, 3000))
+		require.NoError(t, errors.Join(w.Close(), r.Close()))
+		_, err = source.Delete(ctx, []byte("src"))
+		require.NoError(t, err)
+		c.requireStored(1 + 3)
+		c.requireValue(3000)
+	})
+}
+
+// Deleting a renamed value frees its quota only later. Eviction must not go on in the meantime.
+func TestEvictionOfRenamedValues(t *testing.T) {
+	withQuotas(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		a, id := c.useNamespace(admin.NamespaceSpec{Name: "a", StorageQuota: testQuota, Evict: true})
+		for i := range 12 {
+			c.store("tmp", randomValue(2*twentieth))
+			_, err := c.sdk.Rename(ctx, []byte("tmp"), numberedKey(i))
+			require.NoError(t, err)
+		}
+		time.Sleep(20 * time.Second)
+		require.InDelta(t, 8, usageOf(t, a, id).Keys, 2)
+	})
+}
+
+// A rename that cannot delete its source says so, and leaves the value under both keys.
+func TestRenameInterruptedBetweenSteps(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		value := randomValue(3000)
+		c.store("src", value)
+		writer := c.sdk
+		c.sdk = c.dial()
+		// The rename is canceled as soon as it has written the destination.
+		renameCtx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		interrupted := stepContext{renameCtx, func() {
+			if writer.Stats().Writes == 2 {
+				cancel()
+			}
+		}}
+		info, err := writer.Rename(interrupted, []byte("src"), []byte("dst"))
+		require.ErrorIs(t, err, client.ErrSourceRemains)
+		require.False(t, client.Retryable(err))
+		require.EqualValues(t, 3000, info.Size)
+		require.NoError(t, writer.Close())
+		c.requireStored(2 + 3)
+		c.requireContents("src", value)
+		c.requireContents("dst", value)
+
+		_, err = c.sdk.Rename(ctx, []byte("src"), []byte("dst"))
+		require.NoError(t, err)
+		c.requireStored(1 + 3)
+		c.requireContents("dst", value)
+	})
+}
+
+// stepContext calls a function before each request, when the SDK looks for the caller's deadline.
+type stepContext struct {
+	context.Context
+	beforeRequest func()
+}
+
+func (c stepContext) Deadline() (time.Time, bool) {
+	c.beforeRequest()
+	return c.Context.Deadline()
+}
+
+// The shard that has the reference may be recovered from an older replica than the copy's shard.
+func TestRecoverRestoresReferences(t *testing.T) {
+	withLargeValues(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		src, dst := c.keyOf(1, 3), c.keyOf(2, 3)
+		value := randomValue(3000)
+		c.store(src, value)
+		_, err := c.sdk.Copy(ctx, []byte(src), []byte(dst))
+		require.NoError(t, err)
+		leader := c.nodes[c.leaderOf(1)]
+		refs, _, err := leader.replicas.Get(1).References(nil, 10)
+		require.NoError(t, err)
+		require.Len(t, refs, 1)
+		forget := sweeper.RaftCluster{Replicas: leader.replicas, Life: leader.life, Clock: clock.System}
+		require.NoError(t, forget.Propose(ctx, 1, &kvdv1.SweepOp{Ended: refs}))
+		time.Sleep(testGrace)
+		require.NoError(t, c.sdk.Close())
+		c.stop()
+
+		old := c.cfgs[0].DataDir
+		c.cfgs[0].DataDir = t.TempDir()
+		_, err = Recover(ctx, []string{old}, c.cfgs[0].DataDir)
+		require.NoError(t, err)
+		c.mustStart(0)
+		c.cfg.Endpoints = []string{c.nodes[0].Address()}
+		c.sdk = c.dial()
+		c.drop(src)
+		c.requireStored(1 + 3)
+		c.requireContents(dst, value)
+		c.drop(dst)
+		c.requireNothingLeft()
+	})
+}
+
+func TestBackupOfComposedAndDamagedValues(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		c.store("key", randomValue(1500))
+		appended, err := c.sdk.Append(ctx, c.key, []byte("tail"))
+		require.NoError(t, err)
+		want := append(randomValue(1500), "tail"...)
+		a, err := admin.Dial(c.cfg)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, a.Close()) }()
+		importer, err := a.NewImporter(ctx)
+		require.NoError(t, err)
+		e, err := a.OpenExport(ctx, c.shardOf(c.key))
+		require.NoError(t, err)
+		defer e.Close(ctx)
+		c.drop("key")
+		time.Sleep(10 * testGrace) // the export's hold also keeps the value's references
+
+		items, err := e.Next(ctx)
+		require.NoError(t, err)
+		m, err := layout.DecodeManifest(items[0].GetValue())
+		require.NoError(t, err)
+		contents := func(w io.Writer) error {
+			for span := range m.Spans(0, m.Size) {
+				data, err := e.Span(ctx, importer.Cluster(), items[0], span)
+				require.NoError(t, err)
+				_, _ = w.Write(data)
+			}
+			return nil
+		}
+		for identical := range 2 {
+			resp, err := importer.ImportLarge(ctx, items[0], contents)
+			require.NoError(t, err)
+			require.EqualValues(t, identical, resp.GetIdentical())
+		}
+		c.requireContents("key", want)
+		restored, err := c.sdk.Stat(ctx, c.key)
+		require.NoError(t, err)
+		require.Equal(t, appended.ETag, restored.ETag)
+
+		begun, err := kvdv1.NewUploadsClient(c.conns[0]).Begin(ctx, &kvdv1.BeginUploadRequest{NamespaceId: 1, Key: c.key})
+		require.NoError(t, err)
+		m = layout.Manifest{ID: layout.ValueID(begun.GetId()), Size: 10, ChunkSize: 5}
+		_, err = c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: c.key, Value: m.Encode(), Manifest: true})
+		require.NoError(t, err)
+		damaged := &kvdv1.BackupItem{NamespaceId: 1, Key: c.key, Value: m.Encode()}
+		_, err = e.Span(ctx, importer.Cluster(), damaged, m.SpanAt(0))
+		require.ErrorIs(t, err, client.ErrCorrupt, "a new export would not help")
 	})
 }
