@@ -1,0 +1,69 @@
+package client_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// Publish a checkpoint under its final name, unless another job already has.
+func ExampleClient_Rename() {
+	endpoint, stop := startNode()
+	defer stop()
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Endpoints: []string{endpoint}, CallTimeout: time.Minute})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	if _, err := c.Put(ctx, []byte("ckpt/100.tmp"), make([]byte, 3<<20)); err != nil {
+		log.Fatal(err)
+	}
+	info, err := c.Rename(ctx, []byte("ckpt/100.tmp"), []byte("ckpt/100"), client.IfAbsent())
+	switch {
+	case errors.Is(err, client.ErrConflict):
+		fmt.Println("already published")
+	case err != nil:
+		log.Fatal(err)
+	default:
+		fmt.Println("published", info.Size, "bytes")
+	}
+	// Output: published 3145728 bytes
+}
+
+// Write one value in parts. Any process that knows the key and the ID can write a part.
+func ExampleClient_CreateMultipart() {
+	endpoint, stop := startNode()
+	defer stop()
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Endpoints: []string{endpoint}, CallTimeout: time.Minute})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	key := []byte("ckpt/100")
+	m, err := c.CreateMultipart(ctx, key)
+	if err != nil {
+		log.Fatal(err)
+	}
+	var parts []client.Part
+	for rank, state := range []string{"state of rank 0", "state of rank 1"} {
+		part, err := c.Multipart(key, m.ID()).PutPart(ctx, rank+1, []byte(state))
+		if err != nil {
+			log.Fatal(err)
+		}
+		parts = append(parts, part)
+	}
+	info, err := m.Complete(ctx, parts)
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(info.Size, "bytes")
+	// Output: 30 bytes
+}
