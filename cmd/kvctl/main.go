@@ -188,7 +188,7 @@ Exit codes:
 	complete("transport", transports...)
 	complete("output", "table", "json")
 	root.AddCommand(newWarm(s), newRefresh(s), newEvict(s))
-	root.AddCommand(newGet(s), newPut(s), newDel(s), newLs(s), newStat(s), newLoad(s), newDump(s),
+	root.AddCommand(newGet(s), newPut(s), newDel(s), newCp(s), newMv(s), newLs(s), newStat(s), newLoad(s), newDump(s),
 		newNamespace(s), newToken(s), newCert(s), newStatus(s), newDoctor(s), newBench(s), newBackup(s), newRestore(s), newShards(s), newTransfer(s), newExplain(s),
 		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newCluster(s))
 	return root

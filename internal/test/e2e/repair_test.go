@@ -166,6 +166,7 @@ func TestRecoveryRunbook(t *testing.T) {
 	r.restart(t, 1)
 	awaitVoters(t, r.cluster, 3, 1)
 	r.write()
+	attributes := writeAttributed(t, r.client)
 	r.awaitConverged(t)
 	require.NoError(t, errors.Join(r.Kill(), os.RemoveAll(r.Node(1).DataDir), os.RemoveAll(r.Node(3).DataDir)))
 
@@ -182,4 +183,5 @@ func TestRecoveryRunbook(t *testing.T) {
 	})
 	require.NoError(t, r.Node(2).Kill())
 	checkValues(t, r.dial(t, nil), r.values)
+	attributes.check(t, r.dial(t, nil))
 }

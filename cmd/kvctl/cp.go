@@ -1,0 +1,170 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+func newCp(s *settings) *cobra.Command {
+	return newCopyCommand(s, false, &cobra.Command{
+		Use:   "cp SOURCE DESTINATION",
+		Short: "Copy a key or all keys with a prefix",
+		Long: `Copy a value within a namespace and print the copy's version. A large value is not transferred:
+both keys share its stored bytes. The copy has the source's content type and metadata unless
+flags replace them, so copying a key onto itself changes its attributes.
+
+With --prefix, copy every key that starts with SOURCE, replacing that part with DESTINATION.
+Each key is copied atomically, but the set is not. Keys that already match are not written
+again, so a second run resumes the first.`,
+		Example: `  kvctl cp ckpt/100 ckpt/best
+  kvctl cp ckpt/200 ckpt/best --if-version 41
+  kvctl cp --prefix run-7/ run-8/ --if-absent`,
+	})
+}
+
+func newMv(s *settings) *cobra.Command {
+	return newCopyCommand(s, true, &cobra.Command{
+		Use:   "mv SOURCE DESTINATION",
+		Short: "Rename a key or all keys with a prefix",
+		Long: `Rename a key and print its new version. A large value is not transferred. The value keeps its
+attributes, including its modification and expiry times.
+
+DESTINATION is written atomically, and SOURCE is deleted afterwards unless it has been written to
+in the meantime. If kvctl is interrupted, the value may be under both keys, but never under neither.
+
+With --prefix, rename every key that starts with SOURCE, replacing that part with DESTINATION.
+Readers can see some keys renamed and others not. A second run resumes the first.`,
+		Example: `  kvctl mv ckpt/100.tmp ckpt/100 --if-absent
+  kvctl mv --prefix staging/ train/`,
+	})
+}
+
+// newCopyCommand adds the flags and behavior that cp and mv share to cmd.
+func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command {
+	flags := cmd.Flags()
+	prefix := flags.Bool("prefix", false, "treat SOURCE and DESTINATION as prefixes")
+	write := addWriteFlags(flags, "DESTINATION")
+	sourceVersion := flags.Uint64("if-source-version", 0, "write only if SOURCE has this version")
+	if rename {
+		flags.Lookup("ttl").Usage = "time to live (default: as for SOURCE)"
+	}
+	cmd.Args = exactArgs("SOURCE", "DESTINATION")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		src, dst := args[0], args[1]
+		opts, err := write.options()
+		if err != nil {
+			return err
+		}
+		if flags.Changed("if-source-version") && *sourceVersion == 0 {
+			return usagef("--if-source-version 0: version 0 means that the key is absent, so there is nothing to copy")
+		}
+		c := copier{
+			rename:   rename,
+			opts:     append(opts, client.IfSourceVersion(*sourceVersion)),
+			modifies: slices.ContainsFunc([]string{"ttl", "content-type", "metadata"}, flags.Changed),
+		}
+		if !*prefix {
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, sdk *client.Client) error {
+				info, err := c.copy(ctx, sdk, []byte(src), []byte(dst))
+				if err != nil {
+					return fmt.Errorf("%s %q %q: %w", cmd.Name(), src, dst, err)
+				}
+				return s.printVersion(cmd.OutOrStdout(), dst, info.Version)
+			})
+		}
+		if flags.Changed("if-version") || flags.Changed("if-source-version") {
+			return usagef("--prefix cannot be combined with --if-version or --if-source-version, because each key has its own version")
+		}
+		// Otherwise the command could overwrite keys that it has yet to copy, or copy its own output.
+		if strings.HasPrefix(src, dst) || strings.HasPrefix(dst, src) {
+			return usagef("prefixes %q and %q overlap; go through a third prefix that overlaps neither", src, dst)
+		}
+		verb := "copied"
+		if rename {
+			verb = "moved"
+		}
+		found := false
+		err = s.runJob(cmd, verb, func(j *job) error {
+			return j.forEachKey(src, func(it client.Item) error {
+				found = true
+				target := append([]byte(dst), it.Key[len(src):]...)
+				return j.start(string(it.Key), it.Size, func() error {
+					defer j.progress.add(uint64(it.Size))
+					return c.resume(j.ctx, j.client, it.Key, target)
+				})
+			})
+		})
+		if err == nil && !found {
+			return fmt.Errorf("%s: %w: no key starts with %q", cmd.Name(), client.ErrNotFound, src)
+		}
+		return err
+	}
+	return cmd
+}
+
+// copier copies or renames keys.
+type copier struct {
+	rename   bool
+	opts     []client.WriteOption
+	modifies bool // opts give the destination other attributes than the source
+}
+
+func (c copier) copy(ctx context.Context, sdk *client.Client, src, dst []byte) (client.Info, error) {
+	if c.rename {
+		return sdk.Rename(ctx, src, dst, c.opts...)
+	}
+	return sdk.Copy(ctx, src, dst, c.opts...)
+}
+
+// resume is like copy, but recognizes a destination that an interrupted run has written. With
+// --if-absent, that would otherwise be a conflict.
+func (c copier) resume(ctx context.Context, sdk *client.Client, src, dst []byte) error {
+	version, err := c.copiedVersion(ctx, sdk, src, dst)
+	switch {
+	case err != nil:
+	case version == 0:
+		_, err = c.copy(ctx, sdk, src, dst)
+	case c.rename:
+		_, err = sdk.Delete(ctx, src, client.IfVersion(version))
+	default:
+		err = errUnchanged
+	}
+	if errors.Is(err, client.ErrNotFound) {
+		return skipError("deleted since it was listed")
+	}
+	return err
+}
+
+// copiedVersion returns the version of src if dst is already what copying it would produce, and 0
+// otherwise.
+func (c copier) copiedVersion(ctx context.Context, sdk *client.Client, src, dst []byte) (uint64, error) {
+	if c.modifies {
+		return 0, nil
+	}
+	to, err := sdk.Stat(ctx, dst)
+	if errors.Is(err, client.ErrNotFound) {
+		return 0, nil
+	}
+	if err != nil {
+		return 0, err
+	}
+	from, err := sdk.Stat(ctx, src)
+	if err != nil {
+		return 0, err
+	}
+	same := to.ETag == from.ETag && to.ContentType == from.ContentType && maps.Equal(to.Metadata, from.Metadata)
+	// A rename keeps the modification time, which tells its result from an equal value that somebody
+	// else wrote and that might expire sooner.
+	if !same || c.rename && !to.ModTime.Equal(from.ModTime) {
+		return 0, nil
+	}
+	return from.Version, nil
+}
