@@ -57,6 +57,8 @@ var handlers = [...]func(*conn) error{
 	opCommit:    (*conn).commit,
 	opStats:     (*conn).stats,
 	opMeter:     (*conn).meter,
+	opCopy:      (*conn).copy,
+	opAppend:    (*conn).openAppend,
 }
 
 func serveConn(sock *socket, backends *backendSet) {

@@ -32,6 +32,8 @@ const (
 	opCommit
 	opStats
 	opMeter
+	opCopy
+	opAppend
 )
 
 const (
@@ -163,6 +165,7 @@ var exceptions = []struct {
 	class string
 }{
 	{client.ErrOutcomeUnknown, "OutcomeUnknownError"},
+	{client.ErrSourceRemains, "OutcomeUnknownError"},
 	{client.ErrOriginDenied, "OriginDeniedError"},
 	{client.ErrOriginUnavailable, "OriginUnavailableError"},
 	{client.ErrOrigin, "OriginError"},

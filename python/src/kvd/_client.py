@@ -304,6 +304,50 @@ class Client:
         results = (result for batch in batches for result in self._put(batch, options))
         return list(results if return_exceptions else map(_unwrap, results))
 
+    def copy(
+        self,
+        source: Key,
+        destination: Key,
+        *,
+        ttl: Duration | None = None,
+        if_absent: bool = False,
+        if_version: int | None = None,
+        if_source_version: int | None = None,
+        content_type: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+    ) -> int:
+        """Store the value of `source` under `destination`, and return the copy's version.
+
+        A large value is not transferred: both keys share its stored bytes. The copy has the
+        source's content type and metadata unless they are given. The options are those of `put`
+        and apply to `destination`, except that `if_source_version` is a condition on `source`.
+
+        Raises:
+            NotFoundError: `source` does not exist. Other errors are as for `put`.
+        """
+        options = write_options(ttl, if_absent, if_version, content_type, metadata)
+        return self._copy(source, destination, if_source_version, options)
+
+    def rename(
+        self,
+        source: Key,
+        destination: Key,
+        *,
+        if_absent: bool = False,
+        if_version: int | None = None,
+        if_source_version: int | None = None,
+    ) -> int:
+        """Like `copy`, but keep the modification and expiry times, and then delete `source`.
+
+        `destination` changes atomically, but readers can briefly find the value under both keys.
+        `source` is kept if it has been written to in the meantime.
+
+        Raises:
+            OutcomeUnknownError: The value is under either key, or both.
+        """
+        options = write_options(if_absent=if_absent, if_version=if_version)
+        return self._copy(source, destination, if_source_version, {**options, "rename": True})
+
     def delete(self, key: Key, *, if_version: int | None = None) -> bool:
         """Remove `key` and report whether it existed. Raises the same errors as `put`."""
         if if_version is not None:
@@ -355,7 +399,7 @@ class Client:
     def open(
         self,
         key: Key,
-        mode: Literal["wb", "xb"],
+        mode: Literal["wb", "xb", "ab"],
         *,
         ttl: Duration | None = None,
         if_version: int | None = None,
@@ -376,14 +420,15 @@ class Client:
         """Open `key` as a binary file, to stream a value of any size in bounded memory.
 
         Mode "rb" reads the current version. "wb" replaces the value atomically when the file is
-        closed, and "xb" does so only if the key does not exist. The options of a write are
-        those of `put`.
+        closed, and "xb" does so only if the key does not exist. "ab" adds to the end of the
+        value without transferring it, and fails with `ConflictError` if the key changes before
+        the file is closed. The options of a write are those of `put`.
         """
-        if mode in ("wb", "xb"):
+        if mode in ("wb", "xb", "ab"):
             options = write_options(ttl, mode == "xb", if_version, content_type, metadata)
-            return Writer(self._pool, encode_key(key), options)
+            return Writer(self._pool, encode_key(key), options, append=mode == "ab")
         if mode != "rb":
-            raise InvalidError(f"mode must be 'rb', 'wb' or 'xb', not {mode!r}")
+            raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
         if (ttl, if_version, content_type, metadata) != (None, None, None, None):
             raise InvalidError("ttl, if_version, content_type and metadata apply only to writes")
         return Reader(self._pool, encode_key(key), self._level(consistency))
@@ -414,6 +459,18 @@ class Client:
         except Error as error:
             return [*results, error]
         return [*results, writer.version]
+
+    def _copy(
+        self, source: Key, destination: Key, if_source_version: int | None, options: dict[str, Any]
+    ) -> int:
+        if if_source_version is not None:
+            require_positive(if_source_version=if_source_version)
+            options = {**options, "if_source_version": operator.index(if_source_version)}
+        keys = [encode_key(source), encode_key(destination)]
+        _, trailer = self._pool.run(Connection.mutate, Op.COPY, keys, options)
+        if "failures" in trailer:
+            raise from_failure(trailer["failures"][0], keys[0])
+        return int(trailer["result"])
 
     def _delete(self, keys: Sequence[bytes], options: dict[str, Any]) -> int:
         results = self._mutate(Op.DELETE, keys, keys, options)

@@ -70,6 +70,7 @@ class Op:
 
     HELLO, MAP, GET, GET_LISTED, PUT, DELETE, LIST, STAT = range(8)
     OPEN, READ, CLOSE, CREATE, WRITE, COMMIT, STATS, METER = range(8, 16)
+    COPY, APPEND = range(16, 18)
 
 
 class Connection:

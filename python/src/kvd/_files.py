@@ -150,19 +150,22 @@ class Writer(io.BufferedIOBase):
     never closed.
     """
 
-    mode = "wb"
     version = 0
     """The version of the value, once the file is closed."""
 
     _connection: Connection | None = None  # None once committed or aborted
 
-    def __init__(self, pool: Pool, key: bytes, options: dict[str, Any]) -> None:
+    def __init__(
+        self, pool: Pool, key: bytes, options: dict[str, Any], append: bool = False
+    ) -> None:
         self.name = decode_key(key)
         self._pool = pool
         self._pending = bytearray()
-        self._position = 0
         self._error: BaseException | None = None
-        self._connection, _ = pool.begin(Connection.call, Op.CREATE, [key], options)
+        self.mode = "ab" if append else "wb"
+        op = Op.APPEND if append else Op.CREATE
+        self._connection, (_, trailer) = pool.begin(Connection.call, op, [key], options)
+        self._position: int = trailer.get("result", 0)
 
     def writable(self) -> bool:
         return True

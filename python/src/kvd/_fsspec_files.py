@@ -6,7 +6,6 @@ import contextlib
 import errno
 import functools
 import io
-import shutil
 import weakref
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +15,7 @@ from fsspec.compression import compr
 from fsspec.spec import AbstractBufferedFile
 
 from ._client import Client
-from ._errors import ConflictError, InvalidError, NotFoundError
+from ._errors import ConflictError, InvalidError
 from ._files import Reader, Writer
 from ._types import encode_key
 
@@ -86,8 +85,9 @@ class WriteFile(Writer):
         key: str,
         autocommit: bool,
         options: dict[str, Any],
+        append: bool,
     ) -> None:
-        super().__init__(client._pool, encode_key(key), options)
+        super().__init__(client._pool, encode_key(key), options, append)
         self.fs = fs
         self.path = f"{client.namespace}/{key}"
         self.full_name = fs.unstrip_protocol(self.path)
@@ -166,22 +166,3 @@ class CompressedFile(io.BufferedIOBase):
     def __del__(self) -> None:
         if self._file.usable:
             self.close()
-
-
-def open_for_append(
-    fs: AbstractFileSystem, client: Client, key: str, autocommit: bool, options: dict[str, Any]
-) -> WriteFile:
-    """Open a file for appending. Its commit fails if the key has changed in the meantime."""
-    try:
-        current = client.open(key)
-    except NotFoundError:
-        return WriteFile(fs, client, key, autocommit, {**options, "if_version": 0})
-    with current:
-        options = {**options, "if_version": current.info.version}
-        file = WriteFile(fs, client, key, autocommit, options)
-        try:
-            shutil.copyfileobj(current, file, COPY_BLOCK)
-        except BaseException:
-            file.abort()
-            raise
-        return file

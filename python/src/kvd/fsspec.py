@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import errno
 import inspect
@@ -10,7 +11,7 @@ import os
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timezone
+from datetime import datetime, timedelta, timezone
 from typing import Any, TypeVar
 
 from fsspec import AbstractFileSystem
@@ -18,8 +19,8 @@ from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
 
 from ._client import Client
-from ._errors import Error, InvalidError, NotFoundError, UnknownNamespaceError
-from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, WriteFile, open_for_append
+from ._errors import ConflictError, Error, InvalidError, NotFoundError, UnknownNamespaceError
+from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, WriteFile
 from ._types import Info, write_options
 
 __all__ = ["KvdFileSystem"]
@@ -47,9 +48,8 @@ _empty_directories: dict[str, set[str]] = {}
 class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     """Presents namespaces as top-level directories and keys as files.
 
-    As in object stores, a directory exists while it contains a file, and renaming copies. A
-    directory made with `mkdir` is visible only to this process until a file is written in it.
-    Listings are not cached.
+    As in object stores, a directory exists while it contains a file. A directory made with
+    `mkdir` is visible only to this process until a file is written in it. Listings are not cached.
 
     Args:
         batch_size: The number of files that bulk operations transfer at the same time.
@@ -134,6 +134,25 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def getxattr(self, path: str, attr_name: str, **_: Any) -> str | None:
         """Return one value of the file's `metadata`, or None."""
         return self.metadata(path).get(attr_name)
+
+    def setxattr(self, path: str, copy_kwargs: Any = None, **attributes: str | None) -> None:
+        """Update the file's `metadata`, removing the names whose value is None.
+
+        As in s3fs, `copy_kwargs` may hold a new `ContentType`. The file keeps its expiry time. If
+        another writer changes it meanwhile, the call raises `ConflictError`.
+        """
+        info = self._stat(path)
+        merged = {**(info.metadata or {}), **attributes}
+        now = datetime.now(timezone.utc)
+        with self._resolve(path) as (client, key):
+            client.copy(
+                key,
+                key,
+                ttl=max(info.expires - now, timedelta(milliseconds=1)) if info.expires else None,
+                if_version=info.version,
+                content_type=(copy_kwargs or {}).get("ContentType"),
+                metadata={name: value for name, value in merged.items() if value is not None},
+            )
 
     def _stat(self, path: str) -> Info:
         try:
@@ -314,14 +333,14 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                     cache_type=cache_type,
                     cache_options=None if cache_type == "none" else cache_options,
                 )
-            write = _write_options(0 if mode == "xb" else if_version, options)
-            if mode == "ab":
-                return open_for_append(self, client, key, autocommit, write)
-            if mode not in ("wb", "xb"):
+            write = write_options(
+                if_absent=mode == "xb", if_version=if_version, **_attributes(options)
+            )
+            if mode not in ("wb", "xb", "ab"):
                 raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
             if mode == "xb" and self.isfile(path):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-            return WriteFile(self, client, key, autocommit, write)
+            return WriteFile(self, client, key, autocommit, write, append=mode == "ab")
 
     def cat_file(
         self, path: str, start: int | None = None, end: int | None = None, **_: Any
@@ -470,18 +489,48 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     # Copying, moving and deleting
 
-    def cp_file(self, path1: str, path2: str, **_: Any) -> None:
-        if not self.isdir(path1):
-            self._copy(path1, path2, autocommit=not self._intrans)
+    def copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        on_error: str | None = None,
+        **options: Any,
+    ) -> None:
+        ignore_missing = on_error == "ignore" or (on_error is None and recursive)
 
-    def _copy(self, path1: str, path2: str, autocommit: bool) -> None:
-        with self.open(path1) as source, self.open(path2, "wb", autocommit=autocommit) as target:
-            shutil.copyfileobj(source, target, COPY_BLOCK)
+        def copy_file(source: str, target: str) -> None:
+            try:
+                self.cp_file(source, target, **options)
+            except FileNotFoundError:
+                if not ignore_missing:
+                    raise
+
+        self._in_order(copy_file, _Planner(self).plan("copy", path1, path2, recursive, maxdepth))
+
+    def cp_file(self, path1: str, path2: str, **options: Any) -> None:
+        """Copy a file. Within a namespace, a large file's bytes are shared and not transferred."""
+        attributes = _attributes(options)
+        try:
+            # The cluster copies at once, so a transaction needs a file that it can commit later.
+            if self._intrans or not self._same_namespace(path1, path2):
+                self._stream(path1, path2, not self._intrans, attributes)
+                return
+            with self._resolve(path1) as (client, _):
+                client.copy(self._key(path1), self._key(path2), **attributes)
+            self._file_created(self._strip_protocol(path2))
+        except (FileNotFoundError, IsADirectoryError):
+            if not self.isdir(path1):  # recursive copies include directories
+                raise
 
     def mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any
     ) -> None:
-        """Copy files and delete the originals."""
+        """Rename files. Each target changes atomically, but a directory moves file by file.
+
+        It takes effect at once, even in a transaction.
+        """
         # Do not use the base class's mv. After copying, it deletes everything that matches path1,
         # which can include the new copies.
         if path1 == path2:
@@ -489,13 +538,68 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         pairs = _Planner(self).plan("copy", path1, path2, recursive, maxdepth)
         if not pairs and not recursive and isinstance(path1, str):
             raise IsADirectoryError(errno.EISDIR, "moving a directory needs recursive=True", path1)
-        for source, target in pairs:
-            if not self.isdir(source):
-                # Commit at once, even in a transaction: a rollback could not restore the original.
-                self._copy(source, target, autocommit=True)
-        sources = {self._strip_protocol(source) for source, _ in pairs}
-        targets = {self._strip_protocol(target) for _, target in pairs}
-        self._delete(sources - targets)
+        for target, count in collections.Counter(target for _, target in pairs).items():
+            if count > 1:
+                raise InvalidError(f"cannot move {count} files to {target!r}; move them one by one")
+        # The sources include directories, which disappear as their files move.
+        sources = self._strip_protocol([source for source, _ in pairs])
+        directories = {parent for source in sources for parent in _ancestors(source)}
+
+        def move(source: str, target: str) -> None:
+            try:
+                self._move_file(source, target)
+            except (FileNotFoundError, IsADirectoryError):
+                if source not in directories and not self.isdir(source):
+                    raise
+
+        self._in_order(move, pairs)
+        self._empty_directories.difference_update(sources)
+
+    def _move_file(self, source: str, target: str) -> None:
+        if source == target:
+            return
+        with self._resolve(source) as (client, key):
+            if self._same_namespace(source, target):
+                client.rename(self._key(source), self._key(target))
+                self._file_created(target)
+            else:
+                version = self._stream(source, target, True, {})
+                with contextlib.suppress(ConflictError):  # keep a source that was overwritten
+                    client.delete(key, if_version=version)
+
+    def _in_order(self, transfer: Callable[[str, str], None], pairs: list[tuple[str, str]]) -> None:
+        """Transfer concurrently, but never overwrite a file before it has served as a source."""
+        pending = [(self._strip_protocol(s), self._strip_protocol(t)) for s, t in pairs]
+        rounds = []
+        while pending:
+            sources = {source for source, target in pending if source != target}
+            ready = [(s, t) for s, t in pending if t not in sources]
+            pending = [(s, t) for s, t in pending if t in sources]
+            if not ready:
+                raise InvalidError(f"cannot swap {pending[0][0]!r}; go through a temporary name")
+            rounds.append(ready)
+        for ready in rounds:
+            self._map(transfer, *zip(*ready, strict=True))
+
+    def _stream(self, source: str, target: str, autocommit: bool, options: dict[str, Any]) -> int:
+        """Copy a file's bytes through this process, and return the version that was read."""
+        with self._resolve(source) as (client, _):
+            reader = client.open(self._key(source))
+        with reader:
+            kept = {"content_type": reader.info.content_type, "metadata": reader.info.metadata}
+            with self.open(target, "wb", autocommit=autocommit, **{**kept, **options}) as writer:
+                shutil.copyfileobj(reader, writer, COPY_BLOCK)
+        return reader.info.version
+
+    def _same_namespace(self, path1: str, path2: str) -> bool:
+        return len({self._strip_protocol(path).partition("/")[0] for path in (path1, path2)}) == 1
+
+    def _key(self, path: str) -> str:
+        """Return the key of a path that must name a file."""
+        key: str = self._strip_protocol(path).partition("/")[2]
+        if not key:
+            raise IsADirectoryError(errno.EISDIR, "expected kvd://namespace/key", path)
+        return key
 
     def rm_file(self, path: str) -> None:
         """Delete a file. As in object stores, it is not an error if there is none."""
@@ -583,14 +687,14 @@ def _details(client: Client, info: Info) -> Details:
     return details
 
 
-def _write_options(if_version: int | None, options: dict[str, Any]) -> dict[str, Any]:
-    """Pick the options of a write, by the names of either `kvd.Client` or s3fs."""
-    return write_options(
-        ttl=options.get("ttl"),
-        if_version=if_version,
-        content_type=options.get("content_type", options.get("ContentType")),
-        metadata=options.get("metadata", options.get("Metadata")),
-    )
+def _attributes(options: dict[str, Any]) -> dict[str, Any]:
+    """Pick the attributes of a new file from options named as in `kvd.Client` or s3fs."""
+    attributes = {
+        "ttl": options.get("ttl"),
+        "content_type": options.get("content_type", options.get("ContentType")),
+        "metadata": options.get("metadata", options.get("Metadata")),
+    }
+    return {name: value for name, value in attributes.items() if value is not None}
 
 
 def _directory(name: str) -> Details:
