@@ -22,6 +22,8 @@ const (
 	// covers several NUMA nodes.
 	linkRegions     = 8
 	linkRegionBytes = 16 << 20
+	// minLatencyReads keeps the slow first READ of a connection from becoming the median.
+	minLatencyReads = 20
 )
 
 // A Link is a private one-sided connection to a node, for measuring the network. It reads raw
@@ -102,11 +104,11 @@ func (l *Link) Rails() []rdma.Rail {
 func (l *Link) DataBytes() uint64 { return uint64(len(l.places)) * linkReadBytes }
 
 // Latency issues 64-byte READs one at a time for about d, and returns their durations in
-// increasing order. There is at least one.
+// increasing order. There are at least minLatencyReads.
 func (l *Link) Latency(ctx context.Context, d time.Duration) ([]time.Duration, error) {
 	b := &rdma.Batch{Reads: []rdma.Read{{Region: rdma.ControlRegion, Dst: make([]byte, layout.RecordSize)}}}
 	var times []time.Duration
-	for end := time.Now().Add(d); len(times) == 0 || time.Now().Before(end); {
+	for end := time.Now().Add(d); len(times) < minLatencyReads || time.Now().Before(end); {
 		b.Reset()
 		posted := time.Now()
 		l.s.Conn.Post(b)
