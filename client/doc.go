@@ -1,5 +1,5 @@
 // Package client is the Go client for kvd's data API. For cluster administration, see
-// [github.com/kvd-io/kvd/client/admin].
+// [github.com/kvd-io/kvd/client/admin], and for diagnostics [github.com/kvd-io/kvd/client/diag].
 //
 // A [Client] accesses one namespace of one cluster. It reads values directly from server memory
 // with one-sided READs and confirms them against a Raft quorum. It uses gRPC for writes, listings
@@ -10,6 +10,14 @@
 //	defer c.Close()
 //	version, err := c.Put(ctx, []byte("greeting"), []byte("hello"))
 //	v, err := c.Get(ctx, []byte("greeting"))
+//
+// # Reading
+//
+//   - [Client.Get] returns one value in new memory.
+//   - [Client.GetInto] stores it in the caller's buffer and allocates nothing.
+//   - [Client.GetMany] reads a batch of keys or of listed items, optionally into one buffer.
+//   - [Client.Prefetch] iterates over any number of items and reads ahead of the caller.
+//   - [Client.Open] streams a value of any size, or reads parts of it.
 //
 // # Guarantees
 //

@@ -1,16 +1,22 @@
 package client_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log"
 	"log/slog"
 	"os"
+	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 func Example() {
@@ -93,12 +99,89 @@ func ExampleClient_GetInto() {
 	// dog
 }
 
+// A cache namespace reads through to an origin, here a directory. A job lists its dataset once and
+// then reads the listed items, so every epoch sees the same version of each sample.
+func Example_cache() {
+	dir, err := os.MkdirTemp("", "kvd-origin")
+	check(err)
+	defer os.RemoveAll(dir)
+	check(os.Mkdir(filepath.Join(dir, "train"), 0o755))
+	check(os.WriteFile(filepath.Join(dir, "train", "1.txt"), []byte("cat"), 0o644))
+	check(os.WriteFile(filepath.Join(dir, "train", "2.txt"), []byte("dog"), 0o644))
+	driver, err := origin.OpenDir(dir)
+	check(err)
+	endpoint, stop := startNode(origin.New("datasets", driver))
+	defer stop()
+
+	ctx := context.Background()
+	cfg := client.Config{Endpoints: []string{endpoint}, CallTimeout: time.Minute}
+	operator, err := admin.Dial(cfg)
+	check(err)
+	defer operator.Close()
+	_, err = operator.CreateNamespace(ctx, admin.NamespaceSpec{Name: "pets", Origin: "datasets"})
+	check(err)
+
+	cfg.Namespace = "pets"
+	c, err := client.Dial(ctx, cfg)
+	check(err)
+	defer c.Close()
+	var samples []client.Item
+	for item, err := range c.List(ctx, []byte("train/"), client.KeysOnly()) {
+		check(err)
+		samples = append(samples, item)
+	}
+	for epoch := range 2 {
+		for item, r := range c.Prefetch(ctx, slices.Values(samples), 1<<20) {
+			check(r.Err)
+			fmt.Printf("epoch %d: %s = %s\n", epoch, item.Key, r.Value.Data)
+		}
+	}
+	fmt.Println("reads from the origin:", c.Stats().Chunks.Origin)
+	// Output:
+	// epoch 0: train/1.txt = cat
+	// epoch 0: train/2.txt = dog
+	// epoch 1: train/1.txt = cat
+	// epoch 1: train/2.txt = dog
+	// reads from the origin: 2
+}
+
+// Create and Open stream a value of any size in bounded memory.
+func Example_streaming() {
+	c, stop := startClient()
+	defer stop()
+
+	ctx := context.Background()
+	key := []byte("checkpoint/step-100")
+	w, err := c.Create(ctx, key)
+	check(err)
+	defer w.Abort() // does nothing after Close
+	for layer := range 3 {
+		_, err := w.Write(bytes.Repeat([]byte{byte(layer)}, 1<<20))
+		check(err)
+	}
+	check(w.Close()) // the value appears now, all at once
+
+	r, err := c.Open(ctx, key)
+	check(err)
+	defer r.Close()
+	part := make([]byte, 4)
+	_, err = r.ReadAt(part, 2<<20-2)
+	check(err)
+	fmt.Println("bytes around 2 MiB:", part)
+	n, err := io.Copy(io.Discard, r)
+	check(err)
+	fmt.Println("streamed:", n)
+	// Output:
+	// bytes around 2 MiB: [1 1 2 2]
+	// streamed: 3145728
+}
+
 // startNode runs a single-node cluster in this process.
-func startNode() (endpoint string, stop func()) {
+func startNode(origins ...*origin.Origin) (endpoint string, stop func()) {
 	dir, err := os.MkdirTemp("", "kvd-example")
 	check(err)
 	node, err := server.Start(context.Background(), server.Config{
-		DataDir: dir, ListenAddr: "127.0.0.1:0", Shards: 1,
+		DataDir: dir, ListenAddr: "127.0.0.1:0", Shards: 1, Origins: origins,
 		ArenaBytes: 64 << 20, MinFreeDisk: 1, Logger: slog.New(slog.DiscardHandler),
 	})
 	check(err)
