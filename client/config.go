@@ -159,7 +159,7 @@ type Config struct {
 	Clock  Clock        // nil uses the system clock
 }
 
-// Clock provides the time used to expire values and cached addresses.
+// Clock provides the time used to expire values and known addresses.
 type Clock interface {
 	Now() time.Time
 }

@@ -59,7 +59,8 @@ func FromEnv(cfg Config) (Config, error) {
 		cfg.Endpoints = strings.Split(e, ",")
 	}
 	if cfg.Token == "" && cfg.TokenFile == "" {
-		cfg.Token, cfg.TokenFile = os.Getenv("KVD_TOKEN"), os.Getenv("KVD_TOKEN_FILE")
+		cfg.Token = os.Getenv("KVD_TOKEN")
+		cfg.TokenFile = os.Getenv("KVD_TOKEN_FILE")
 	}
 	if cfg.TLS != nil {
 		return cfg, nil

@@ -127,7 +127,10 @@ func (c *Client) readValues(ctx context.Context, items []Item, opt ReadOption) (
 				it.ModTime = time.Time{}
 				it.ETag = ""
 			}
-			it.Value, it.Version, it.Size, it.Expires = v.Data, v.Version, int64(len(v.Data)), v.Expires
+			it.Value = v.Data
+			it.Version = v.Version
+			it.Size = int64(len(v.Data))
+			it.Expires = v.Expires
 		}
 		kept = append(kept, it)
 	}

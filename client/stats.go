@@ -150,7 +150,8 @@ func (s Stats) Sub(earlier Stats) Stats {
 func subCounts(a, b map[string]uint64) map[string]uint64 {
 	d := make(map[string]uint64, len(a))
 	for k, n := range a {
-		if n -= b[k]; n > 0 {
+		n -= b[k]
+		if n > 0 {
 			d[k] = n
 		}
 	}

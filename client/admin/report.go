@@ -270,7 +270,8 @@ func (a *Client) fetchMembers(ctx context.Context, s *ClusterReport) {
 	wg.Wait()
 	s.Placement = responses[0].plan.GetProblems()
 	for _, x := range responses {
-		if s.Members, s.MembersErr = x.members, x.err; x.err == nil {
+		s.Members, s.MembersErr = x.members, x.err
+		if x.err == nil {
 			return
 		}
 	}

@@ -39,7 +39,8 @@ func (a *Client) callMeta(ctx context.Context, op string, f rpcFunc) error {
 // callAnyNode tries f on each node in turn, following hints to the shard's leader, until it
 // succeeds, fails permanently or ctx is done. It does not retry an ErrOutcomeUnknown.
 func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, f rpcFunc) error {
-	pause, began := a.cfg.RetryMin, time.Now()
+	pause := a.cfg.RetryMin
+	began := time.Now()
 	// last holds each address's latest error. An error caused by ctx does not replace an earlier
 	// one.
 	last := make(map[string]error)
@@ -200,7 +201,8 @@ func (a *Client) callLeader(ctx context.Context, op string, shard uint32, limit 
 		if id := conn.LeaderHint(err); id != 0 && tries%3 != 2 {
 			if hinted := a.addressOf(ctx, id, addr); hinted != "" && hinted != addr {
 				next = hinted
-				if readOnlySince = (time.Time{}); ctx.Err() == nil {
+				readOnlySince = (time.Time{})
+				if ctx.Err() == nil {
 					continue
 				}
 			}
@@ -213,7 +215,8 @@ func (a *Client) callLeader(ctx context.Context, op string, shard uint32, limit 
 		case !errors.Is(err, client.ErrReadOnly):
 			readOnlySince, readOnlyErr = time.Time{}, nil
 		case readOnlySince.IsZero():
-			readOnlySince, readOnlyErr = time.Now(), err
+			readOnlySince = time.Now()
+			readOnlyErr = err
 		case time.Since(readOnlySince) >= a.readOnlyTimeout:
 			return fmt.Errorf("%s: %w", op, err)
 		}

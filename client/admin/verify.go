@@ -92,7 +92,8 @@ func (v *verifier) add(kind FindingKind, node uint64, shard *uint32, detail stri
 // damage, addNode also adds it to v.nodes.
 func (v *verifier) addNode(n NodeReport) {
 	r, err := v.a.pool.Get(n.Address)
-	switch err = cmp.Or(n.Err, n.ReplicasErr, err); {
+	err = cmp.Or(n.Err, n.ReplicasErr, err)
+	switch {
 	case n.Status.GetDamage() != "":
 		v.add(FindingCorrupt, n.NodeID, nil, n.Status.GetDamage())
 	case n.NodeID == 0: // not a member

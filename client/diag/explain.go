@@ -92,8 +92,12 @@ func Explain(ctx context.Context, c *client.Client, key []byte) (Explanation, er
 		}
 		x.Replicas = append(x.Replicas, a)
 		if rep.GetTerm() > x.Term || rep.GetTerm() == x.Term && x.Leader == 0 {
-			x.Leader, x.Term, x.ConfigID = rep.GetLeaderNode(), rep.GetTerm(), rep.GetConfigId()
-			x.Voters, x.Outgoing, x.Learners = rep.GetVoters(), rep.GetVotersOutgoing(), rep.GetLearners()
+			x.Leader = rep.GetLeaderNode()
+			x.Term = rep.GetTerm()
+			x.ConfigID = rep.GetConfigId()
+			x.Voters = rep.GetVoters()
+			x.Outgoing = rep.GetVotersOutgoing()
+			x.Learners = rep.GetLearners()
 		}
 	}
 	slices.SortFunc(x.Replicas, func(a, b ReplicaExplanation) int { return cmp.Compare(a.NodeID, b.NodeID) })

@@ -148,7 +148,8 @@ func Join(errs []error) *Error {
 			cause = e.reported
 		}
 		if !seen[cause] {
-			seen[cause], messages = true, append(messages, err.Error())
+			seen[cause] = true
+			messages = append(messages, err.Error())
 		}
 	}
 	joined.Message = strings.Join(messages, "; ")

@@ -59,14 +59,16 @@ func (p *Pool) dial(ctx context.Context, addr string) (net.Conn, error) {
 	ctx, cancel := context.WithCancel(ctx) // the first attempt to succeed cancels the other
 	defer cancel()
 	var tunnel net.Conn
-	directDone, tunnelDone := make(chan struct{}), make(chan struct{})
+	directDone := make(chan struct{})
+	tunnelDone := make(chan struct{})
 	go func() {
 		defer close(tunnelDone)
 		select {
 		case <-directDone:
 		case <-time.After(relayDelay):
 		}
-		if tunnel = p.openTunnel(ctx, via, r); tunnel != nil {
+		tunnel = p.openTunnel(ctx, via, r)
+		if tunnel != nil {
 			cancel()
 		}
 	}()

@@ -114,7 +114,7 @@ func findEmpty(set []entry, hi uint64) *entry {
 	return nil
 }
 
-// Get returns the key's cached location.
+// Get returns the key's known location.
 func (c *Cache) Get(h layout.KeyHash, epoch uint32) (Location, bool) {
 	s := c.lock(h, epoch)
 	defer s.mu.Unlock()
@@ -129,7 +129,7 @@ func (c *Cache) Get(h layout.KeyHash, epoch uint32) (Location, bool) {
 	}, true
 }
 
-// Put stores l unless a newer location is cached, which happens when responses arrive out of order.
+// Put stores l unless a newer location is known, which happens when responses arrive out of order.
 func (c *Cache) Put(h layout.KeyHash, epoch uint32, l Location) {
 	if c.setsPerShard == 0 {
 		return

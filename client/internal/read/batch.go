@@ -125,7 +125,8 @@ func (req *readRequest) readNow() {
 	if !b.Completed() {
 		b.Wait(context.Background(), 0) // Post is synchronous unless the connection is closing
 	}
-	if req.err = b.Err(); req.err == nil {
+	req.err = b.Err()
+	if req.err == nil {
 		req.rec.Decode(&req.raw)
 		s.SetSlow(false)
 	} else {

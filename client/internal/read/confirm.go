@@ -13,7 +13,10 @@ import (
 func (g *getState) begin(rt *session.Route, at layout.Place, dst []byte) {
 	g.n = 1
 	req := &g.requests[0]
-	req.slot, req.voter, req.leader, req.late = rt.Slot, rt.Self, true, false
+	req.slot = rt.Slot
+	req.voter = rt.Self
+	req.leader = true
+	req.late = false
 	req.at, req.dst = at, dst
 	req.submit(rt.Leader)
 }
@@ -50,7 +53,8 @@ func (r *readCall) confirm(rt *session.Route, gen uint64) reason {
 		}
 		limit := r.hedgeDelay(g)
 		if !deadline.IsZero() {
-			if limit = time.Until(deadline); limit <= 0 {
+			limit = time.Until(deadline)
+			if limit <= 0 {
 				return reasonSlow
 			}
 		}
@@ -69,7 +73,7 @@ func (r *readCall) confirm(rt *session.Route, gen uint64) reason {
 
 // tally summarizes the responses to the control record READs of one read attempt.
 type tally struct {
-	leader        bool   // the leader's control record confirms the client's cached route
+	leader        bool   // the leader's control record confirms the client's known route
 	confirmed     uint8  // bitmask of voters that have no newer term, including the leader
 	expected      uint8  // bitmask of voters that have confirmed, or are pending and not overdue
 	outstanding   bool   // at least one request is in flight
@@ -156,7 +160,10 @@ func (g *getState) requestVoters(rt *session.Route, expected uint8) (submitted b
 		}
 		req := &g.requests[g.n]
 		g.n++
-		req.slot, req.voter, req.leader, req.late = slot, bit, false, false
+		req.slot = slot
+		req.voter = bit
+		req.leader = false
+		req.late = false
 		req.dst = nil
 		req.submit(s)
 		expected |= bit
@@ -190,7 +197,10 @@ func (rd *Reader) bestVoter(shard uint32, rt *session.Route, tried uint8) (bit u
 			continue
 		}
 		if at, ok := s.SlotOn(shard); ok && (best == nil || s.Distance() < best.Distance()) {
-			if bit, best, slot = b, s, at; s.Sync {
+			bit = b
+			best = s
+			slot = at
+			if s.Sync {
 				break // nothing is nearer than shared memory
 			}
 		}

@@ -117,7 +117,8 @@ func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc session.RPC) error {
 			if err == nil {
 				return nil
 			}
-			if r.last = err; r.cluster.Permanent(err) {
+			r.last = err
+			if r.cluster.Permanent(err) {
 				return fmt.Errorf("get: %w", err)
 			}
 		}

@@ -81,8 +81,13 @@ func (g *getState) unref() {
 }
 
 func (req *readRequest) reset() {
-	req.s, req.dst, req.batch, req.err = nil, nil, nil, nil
-	req.voter, req.leader, req.late = 0, false, false
+	req.s = nil
+	req.dst = nil
+	req.batch = nil
+	req.err = nil
+	req.voter = 0
+	req.leader = false
+	req.late = false
 	req.state.Store(requestIdle)
 }
 

@@ -164,7 +164,7 @@ func (r *readCall) retryWithTable(rt *session.Route) bool {
 		r.spins++
 		info := rt.Leader.Replica(r.g.sh.ID).Info()
 		if a := &r.g.requests[0]; info != nil && r.g.n > 0 && a.rec.LayoutGen == info.TableGen {
-			return r.spin() // only the cached location was stale
+			return r.spin() // only the known location was stale
 		}
 	}
 	r.tables++
@@ -257,7 +257,7 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 	return r.attemptCold(rt)
 }
 
-// attemptCold is like readCall.attempt for a key whose location is not cached.
+// attemptCold is like readCall.attempt for a key whose location is not known.
 func (r *readCall) attemptCold(rt *session.Route) verdict {
 	s := rt.Leader
 	info := s.Replica(r.g.sh.ID).Info()

@@ -46,7 +46,8 @@ func (r *readCall) relaxed() (ok bool, err error) {
 // layout.BulkSize bytes, the list starts at the leader, since followers do not keep such values in
 // memory.
 func (r *readCall) nearest() []*session.Session {
-	replicas, rt := r.cluster.Nearest(r.g.sh, r.now()), r.g.sh.Route()
+	replicas := r.cluster.Nearest(r.g.sh, r.now())
+	rt := r.g.sh.Route()
 	if rt == nil {
 		return replicas
 	}
@@ -99,7 +100,8 @@ func (r *readCall) attemptAt(s *session.Session, need uint64) verdict {
 	if info.TableGen != gen {
 		r.ensureDeadline()
 		r.cluster.RefreshTable(r.ctx, r.g.sh, s)
-		if info = p.Info(); info.Table.ID == 0 || info.TableGen != p.Gen() {
+		info = p.Info()
+		if info.Table.ID == 0 || info.TableGen != p.Gen() {
 			return r.fail(reasonLayout)
 		}
 	}
@@ -107,8 +109,8 @@ func (r *readCall) attemptAt(s *session.Session, need uint64) verdict {
 	return r.attemptUnconfirmed(s, p, info, need)
 }
 
-// attemptLocated reads the key's object from its cached location. The second result is false if no
-// location is cached or the location is stale.
+// attemptLocated reads the key's object from its known location. The second result is false if no
+// location is known or the location is stale.
 func (r *readCall) attemptLocated(s *session.Session, p *session.Replica, gen uint64) (verdict, bool) {
 	g := r.g
 	loc, ok := r.locations.Get(g.hash, s.Epoch)
@@ -124,7 +126,7 @@ func (r *readCall) attemptLocated(s *session.Session, p *session.Replica, gen ui
 	if why := g.readOne(r.ctx, s, loc.Place, buf, session.TimeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}
-	// Check again that the cached address has not expired (see session.AddressTTL). If this process was
+	// Check again that the known address has not expired (see session.AddressTTL). If this process was
 	// paused before the READ, the server may have reused the memory.
 	if r.trusted(p) && p.Gen() == gen {
 		switch r.validate(buf, loc.Place, loc.Version) {
@@ -228,7 +230,7 @@ func (r *readCall) absentAt(s *session.Session, gen, need uint64) verdict {
 	return absent
 }
 
-// trusted reports whether cached addresses on the replica may be used, that is, whether its layout
+// trusted reports whether known addresses on the replica may be used, that is, whether its layout
 // generation was observed within session.AddressTTL.
 func (r *readCall) trusted(p *session.Replica) bool {
 	return r.cluster.Nanos()-p.SeenAt() < int64(session.AddressTTL)

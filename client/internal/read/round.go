@@ -22,7 +22,7 @@ const (
 
 // A round makes one attempt to read a set of keys. Each step posts one READ chain per node:
 //
-//  1. The buckets of keys whose locations are not cached, once per level of the bucket chains.
+//  1. The buckets of keys whose locations are not known, once per level of the bucket chains.
 //  2. The headers of large objects, which give the exact size of their destinations.
 //  3. Small objects and large values, followed by the control records.
 //
@@ -90,7 +90,7 @@ type roundItem struct {
 	at      layout.Place
 	size    int
 	gen     uint64
-	version uint64 // from the location cache, or zero
+	version uint64 // from the known locations, or zero
 	raw     []byte // the result of the latest READ
 }
 
@@ -113,7 +113,8 @@ func (m *multiGet) runRound(indexes []int) {
 	for i := range r.items {
 		it := &r.items[i]
 		if r.complete(it) {
-			if it.sh.node.gets++; it.sh.rt != nil {
+			it.sh.node.gets++
+			if it.sh.rt != nil {
 				confirmed++
 			}
 		} else {
@@ -159,14 +160,15 @@ func (r *round) exchange() {
 	}
 }
 
-// add adds a key to the round, with its cached location if there is one.
+// add adds a key to the round, with its known location if there is one.
 func (r *round) add(index int) {
 	hash, shard := r.cluster.HashKey(r.keys[index])
 	sh := r.byID[shard.ID]
 	if sh == nil {
 		r.shards = append(r.shards, roundShard{Shard: shard, need: minApplied(shard, r.Consistency)})
 		sh = &r.shards[len(r.shards)-1]
-		if r.byID[shard.ID] = sh; !r.anyReplica || !r.useNearest(sh) {
+		r.byID[shard.ID] = sh
+		if !r.anyReplica || !r.useNearest(sh) {
 			r.useLeader(sh)
 		}
 	}
@@ -175,18 +177,24 @@ func (r *round) add(index int) {
 		return
 	}
 	it, s := &r.items[len(r.items)-1], sh.node.Session
-	// Skip the location cache for shared memory, where reading the node's index is just as fast.
+	// Skip the known locations for shared memory, where reading the node's index is just as fast.
 	if !s.Sync {
 		loc, ok := r.locations.Get(hash, s.Epoch)
 		if ok && loc.Gen >= sh.info.TableGen && s.BytesAt(loc.Place.Region, loc.Place.Offset) >= uint64(loc.Length) {
 			r.count.locationHits.Add(1)
-			it.state, it.at, it.size, it.gen, it.version = itemLocated, loc.Place, int(loc.Length), loc.Gen, loc.Version
+			it.state = itemLocated
+			it.at = loc.Place
+			it.size = int(loc.Length)
+			it.gen = loc.Gen
+			it.version = loc.Version
 			return
 		}
 		r.count.locationMisses.Add(1)
 	}
 	if t := &sh.info.Table; t.ID != 0 {
-		it.state, it.gen, it.bucket = itemWalking, sh.info.TableGen, hash.HomeBucket(t.Buckets)
+		it.state = itemWalking
+		it.gen = sh.info.TableGen
+		it.bucket = hash.HomeBucket(t.Buckets)
 	}
 }
 
@@ -198,7 +206,9 @@ func (r *round) useReplica(sh *roundShard, s *session.Session) bool {
 	if !ok || s.Stalled() || p.Applied() < sh.need {
 		return false
 	}
-	sh.node, sh.slot, sh.info = r.node(s), slot, p.Info()
+	sh.node = r.node(s)
+	sh.slot = slot
+	sh.info = p.Info()
 	sh.node.records.add(slot)
 	return true
 }
@@ -222,7 +232,8 @@ func (r *round) useLeader(sh *roundShard) {
 		}
 		n := r.node(s)
 		n.records.add(slot)
-		r.voters, asked = append(r.voters, roundVoter{n, slot, bit}), asked|bit
+		r.voters = append(r.voters, roundVoter{n, slot, bit})
+		asked |= bit
 	}
 	sh.rt, sh.voters = rt, r.voters[first:]
 }
@@ -269,7 +280,8 @@ func (it *roundItem) followBucket(ctx context.Context) itemState {
 	case f.torn:
 	case f.n > 0:
 		it.at = slot.Place()
-		if it.size = int(min(uint64(layout.ClassSize(slot.Class())), n.Readable(ctx, it.at))); it.size >= layout.HeaderSize {
+		it.size = int(min(uint64(layout.ClassSize(slot.Class())), n.Readable(ctx, it.at)))
+		if it.size >= layout.HeaderSize {
 			return itemLocated
 		}
 	case !f.ended:
@@ -329,7 +341,8 @@ func (r *round) readObjects() {
 		case it.state != itemLocated:
 			continue
 		case scratch < maxRoundBytes:
-			it.raw, scratch = n.Add(it.at, it.size), scratch+it.size
+			it.raw = n.Add(it.at, it.size)
+			scratch += it.size
 		default:
 			it.state = itemFailed
 			continue
@@ -361,7 +374,8 @@ func (r *round) copyValues(copiers int) {
 			chain := it.sh.node.Session.NewChain()
 			r.addValue(it, chain)
 			it.state = itemFailed
-			if chain.Post(); chain.Wait(r.ctx, 0) {
+			chain.Post()
+			if chain.Wait(r.ctx, 0) {
 				r.verify(it)
 			}
 			chain.Release()
@@ -400,7 +414,8 @@ func (r *round) confirm() {
 		if sh.node == nil || !sh.node.record(sh.ID, sh.slot, &rec) {
 			continue
 		}
-		if sh.gen, sh.applied = rec.LayoutGen, rec.Applied; sh.gen != sh.info.TableGen {
+		sh.gen, sh.applied = rec.LayoutGen, rec.Applied
+		if sh.gen != sh.info.TableGen {
 			r.cluster.RefreshTableAsync(sh.Shard, sh.node.Session)
 		}
 		if sh.rt == nil {
@@ -430,7 +445,8 @@ func (n *roundNode) record(shard, slot uint32, rec *layout.Record) bool {
 	if n.Failed() {
 		return false
 	}
-	if *rec = n.records.record(slot); !n.Session.Identifies(rec, shard) || rec.Term == layout.RetiredTerm {
+	*rec = n.records.record(slot)
+	if !n.Session.Identifies(rec, shard) || rec.Term == layout.RetiredTerm {
 		return false
 	}
 	n.Session.Replica(shard).Observe(rec, 0)
@@ -502,7 +518,7 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 }
 
 // giveUp schedules a retry of a key that this batch could not read. The key joins a later batch if
-// its cached location was outdated or the replica was not the leader. Otherwise it is read
+// its known location was outdated or the replica was not the leader. Otherwise it is read
 // individually.
 func (r *round) giveUp(it *roundItem) {
 	r.pack.Cancel(&r.results[it.index])

@@ -15,7 +15,7 @@ const (
 	reasonTerm              // the leader stepped down or a voter has a higher term
 	reasonIdentity          // the control record is from another shard, replica or server process
 	reasonConfig            // the Raft configuration changed
-	reasonLayout            // cached addresses were invalidated
+	reasonLayout            // known addresses were invalidated
 	reasonVoters            // too few voters could be read
 	reasonConn              // the connection was lost
 	reasonSlow              // the node did not respond in time

@@ -87,7 +87,8 @@ func (ch *Chain) Alloc(n int) []byte {
 	start := (len(ch.scratch) + layout.Unit - 1) &^ (layout.Unit - 1)
 	if start+n > cap(ch.scratch) {
 		// Allocate a new buffer. READs that were already added still point into the old one.
-		start, ch.scratch = 0, make([]byte, max(n, 2*cap(ch.scratch), 4<<10))
+		start = 0
+		ch.scratch = make([]byte, max(n, 2*cap(ch.scratch), 4<<10))
 	}
 	ch.scratch = ch.scratch[:start+n]
 	return ch.scratch[start:][:n:n]
@@ -121,7 +122,10 @@ func (ch *Chain) Post() {
 // Wait waits for the posted batch and reports whether all READs so far have succeeded. The ahead
 // parameter estimates how many bytes of other batches precede this one on the connection.
 func (ch *Chain) Wait(ctx context.Context, ahead int) bool {
-	s, b, n, direct := ch.Session, &ch.batch, ch.bytes, ch.direct
+	s := ch.Session
+	b := &ch.batch
+	n := ch.bytes
+	direct := ch.direct
 	if n == 0 {
 		return !ch.failed
 	}
@@ -178,7 +182,7 @@ func (ch *Chain) Readable(ctx context.Context, at layout.Place) uint64 {
 
 // ReadFailed ends the session if err means that its connection is unusable. It also does so for
 // ErrAccess, which means that the node has released a memory region. The next session fetches the
-// current regions and ignores cached locations outside them.
+// current regions and ignores known locations outside them.
 func (s *Session) ReadFailed(err error) {
 	if errors.Is(err, rdma.ErrConnLost) || errors.Is(err, rdma.ErrRevoked) || errors.Is(err, rdma.ErrClosed) ||
 		errors.Is(err, rdma.ErrAccess) {

@@ -110,7 +110,8 @@ func (c *Cluster) dialRound(ctx context.Context, timeout time.Duration) (*Sessio
 		var next <-chan time.Time
 		if started < len(failures) {
 			i := started
-			if started++; !c.tasks.Go(func() {
+			started++
+			if !c.tasks.Go(func() {
 				s, err := c.openSession(ctx, c.ctx, c.cfg.Endpoints[i], 0, timeout)
 				results <- result{i, s, err}
 			}) {

@@ -180,7 +180,8 @@ func (l *Link) wait(ctx context.Context, b *rdma.Batch) error {
 	} else {
 		err = fmt.Errorf("%w: no response within %v", rdma.ErrTimeout, limit)
 	}
-	if err = cmp.Or(ctx.Err(), err); err != nil {
+	err = cmp.Or(ctx.Err(), err)
+	if err != nil {
 		l.s.close()
 		return fmt.Errorf("read from node %d: %w", l.s.NodeID, err)
 	}

@@ -78,7 +78,8 @@ func (n *Node) run(lifetime context.Context, first *Session) {
 		if s == nil {
 			// Double the timeout each time it expires. When many clients start at once, the node is
 			// slow, and giving up early would only add to its load.
-			timeout, began := n.c.RPCTimeout(min(timeouts, maxOpenDoublings)), time.Now()
+			timeout := n.c.RPCTimeout(min(timeouts, maxOpenDoublings))
+			began := time.Now()
 			if s, err = n.open(lifetime, timeout); err == nil {
 				timeouts = 0
 				n.publish(s, nil)
@@ -313,7 +314,8 @@ func (n *Node) logTransport(s *Session) {
 	now := time.Now()
 	n.mu.Lock()
 	last, known := n.mu.loggedAt[choice]
-	if known = known && now.Sub(last) < transportLogInterval; !known {
+	known = known && now.Sub(last) < transportLogInterval
+	if !known {
 		n.mu.loggedAt[choice] = now
 	}
 	n.mu.Unlock()

@@ -54,7 +54,8 @@ func (n *Node) CallCache(ctx context.Context, f func(*conn.CacheCall) error) err
 	}
 	// Wait longer for a response than other RPCs do. Giving up on a node that is merely busy would
 	// make another node fetch the same chunks from the origin.
-	switch err = conn.Idempotent(r.CallCache(ctx, 2*n.c.cfg.ConnectTimeout, f)); {
+	err = conn.Idempotent(r.CallCache(ctx, 2*n.c.cfg.ConnectTimeout, f))
+	switch {
 	case err == nil:
 		n.markResponsive()
 	case ctx.Err() != nil:
@@ -104,11 +105,13 @@ type CacheRetry struct {
 // Wait backs off after a failure, or returns the call's final error. If ctx has no deadline, the
 // call fails after CallTimeout without progress. An overload response restarts that timeout.
 func (r *CacheRetry) Wait(ctx context.Context, op string, pending int, last error) error {
-	if r.Attempts++; r.backoff == nil {
+	r.Attempts++
+	if r.backoff == nil {
 		r.backoff = r.Cluster.NewBackoff(0)
 	}
 	if pending != r.pending || conn.Overloaded(last) {
-		r.pending, r.failing = pending, time.Now()
+		r.pending = pending
+		r.failing = time.Now()
 	}
 	if errors.Is(last, context.DeadlineExceeded) {
 		return last

@@ -74,12 +74,12 @@ func classifyPath(err error) pathReason {
 	return pathFailed
 }
 
-// nodeBoot holds the state that lasts until a node restarts. Cached object locations are tied to a
+// nodeBoot holds the state that lasts until a node restarts. Known locations are tied to a
 // nodeBoot rather than to a session, because they stay valid when the client reconnects or changes
 // transports.
 type nodeBoot struct {
 	id    uint64
-	epoch uint32 // tags cached locations, so that a node restart invalidates them
+	epoch uint32 // tags known locations, so that a node restart invalidates them
 	cfg   *Config
 	mu    struct {
 		sync.Mutex
@@ -145,7 +145,9 @@ func (b *nodeBoot) failed(i int, why pathReason, text string) (before path) {
 	if p.backoff == nil || !p.connectedAt.IsZero() && now.Sub(p.connectedAt) >= stableAfter {
 		p.backoff = b.cfg.NewBackoff(b.id+uint64(i), retryPathMin, retryPathMax, 0.3)
 	}
-	p.why, p.text, p.connectedAt = why, text, time.Time{}
+	p.why = why
+	p.text = text
+	p.connectedAt = time.Time{}
 	p.retryAt = now.Add(p.backoff.Next())
 	return before
 }

@@ -65,12 +65,15 @@ func (c *Cluster) probeNode(ctx context.Context, n *Node, reads int) NodeProbe {
 	if s == nil || s.ended.Load() {
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		if e.Err = n.mu.err; e.Err == nil {
+		e.Err = n.mu.err
+		if e.Err == nil {
 			e.Err = fmt.Errorf("%w: node at %s did not respond in time", conn.ErrUnavailable, n.mu.addr)
 		}
 		return e
 	}
-	e.Address, e.Transport, e.Reason = s.remote.Addr, c.transportNames[s.Via], s.note
+	e.Address = s.remote.Addr
+	e.Transport = c.transportNames[s.Via]
+	e.Reason = s.note
 	e.SameHost = sameHost(c.cfg.HostID, s.stream.opened.GetHostId())
 	for i, t := range c.transports {
 		e.Results = append(e.Results, c.probeTransport(ctx, s, i, t, reads))
@@ -126,7 +129,8 @@ func (c *Cluster) probeTransport(ctx context.Context, current *Session, i int, t
 	if err != nil {
 		return unusable(classifyPath(err).String(), err.Error())
 	}
-	result.Usable, result.Reason = true, pathUsable.String()
+	result.Usable = true
+	result.Reason = pathUsable.String()
 	result.setLatencies(times[reads/10:])
 	return result
 }
@@ -141,12 +145,14 @@ func (c *Cluster) probeGRPC(ctx context.Context, current *Session, calls int) Pr
 	for range calls {
 		began := time.Now()
 		if err := s.FetchRoutes(ctx, []uint32{1}); err != nil {
-			result.Reason, result.Detail = classifyPath(err).String(), err.Error()
+			result.Reason = classifyPath(err).String()
+			result.Detail = err.Error()
 			return result
 		}
 		times = append(times, time.Since(began))
 	}
-	result.Usable, result.Reason = true, pathUsable.String()
+	result.Usable = true
+	result.Reason = pathUsable.String()
 	result.setLatencies(times)
 	return result
 }

@@ -117,7 +117,8 @@ func (s *Session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 	defer cancel()
 	keys, usage := s.reads.drain()
 	usage.Transport = s.c.transportNames[s.Via]
-	if usage.Fallback = s.fallback(); usage.Fallback != "" {
+	usage.Fallback = s.fallback()
+	if usage.Fallback != "" {
 		usage.FallbackDetail = s.note
 	}
 	resp, _ := s.remote.Access.ReportReads(ctx, &kvdv1.ReportReadsRequest{SessionId: s.id, Hits: keys, Usage: usage})

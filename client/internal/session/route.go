@@ -92,7 +92,8 @@ func (info *ReplicaInfo) route(s *Session) *Route {
 	}
 	r := &Route{Leader: s, Slot: info.slot, Term: rec.ServedTerm, ConfigID: rec.ConfigID}
 	var ok bool
-	if r.Voters, r.Quorum, ok = makeQuorum(info.voters, info.outgoing); !ok {
+	r.Voters, r.Quorum, ok = makeQuorum(info.voters, info.outgoing)
+	if !ok {
 		// A one-sided quorum check is impossible with this configuration, but the route still
 		// identifies the leader for RPCs.
 		r.Voters, r.Quorum = nil, quorum{}
@@ -167,7 +168,8 @@ func (c *Cluster) RefreshedRecently(sh *Shard) bool {
 
 // RefreshRouteAsync starts a rate-limited route refresh in the background.
 func (c *Cluster) RefreshRouteAsync(sh *Shard, stale *Route) {
-	have, now := sh.refreshedAt.Load(), c.steady.Nanos()
+	have := sh.refreshedAt.Load()
+	now := c.steady.Nanos()
 	if now-have >= int64(routeRefreshInterval) && sh.refreshedAt.CompareAndSwap(have, now) {
 		c.tasks.Go(func() { c.RefreshRoute(c.ctx, sh, stale) })
 	}

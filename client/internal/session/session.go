@@ -316,7 +316,8 @@ func (s *Session) connect(ctx context.Context, limit int) {
 				s.boot.connected(i)
 				break
 			}
-			why, text = classifyPath(err), err.Error()
+			why = classifyPath(err)
+			text = err.Error()
 			s.undo = append(s.undo, pathUndo{i, s.boot.failed(i, why, text)})
 		}
 		s.skipped = append(s.skipped, skippedTransport{i, why, text})

@@ -64,7 +64,8 @@ func (n *Node) Stats() PeerStats {
 	if s := n.mu.last; s != nil {
 		p.Transport, p.Reason = n.c.transportNames[s.Via], s.note
 	} else if n.mu.err != nil {
-		p.Transport, p.Reason = n.c.transportNames[ViaGRPC], n.mu.err.Error()
+		p.Transport = n.c.transportNames[ViaGRPC]
+		p.Reason = n.mu.err.Error()
 	}
 	return p
 }

@@ -68,7 +68,8 @@ func (c *Cluster) applyPendingMembers(st *stream) {
 // advanceRoute switches to the best known route if it is newer than the current one.
 func (c *Cluster) advanceRoute(sh *Shard) {
 	for {
-		have, next := sh.route.Load(), c.bestRoute(sh)
+		have := sh.route.Load()
+		next := c.bestRoute(sh)
 		if next == nil || have != nil && !next.newer(have) {
 			return
 		}

@@ -44,7 +44,8 @@ func (t *transport) start() (rdma.Initiator, error) {
 	if t.mu.initiator == nil && (t.mu.tried.IsZero() || time.Since(t.mu.tried) >= initiatorRetryInterval) {
 		t.mu.tried = time.Now()
 		i, err := t.provider.NewInitiator(t.cfg)
-		if t.mu.err = err; err == nil {
+		t.mu.err = err
+		if err == nil {
 			t.mu.initiator = i
 		}
 	}

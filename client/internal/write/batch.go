@@ -98,7 +98,9 @@ func (s *Sender) planRuns(b *Batch) (runs []*writeRun) {
 				open[sh] = r
 			}
 		}
-		r.indexes, r.bytes, latest[hash] = append(r.indexes, i), r.bytes+len(e.Value), r
+		r.indexes = append(r.indexes, i)
+		r.bytes += len(e.Value)
+		latest[hash] = r
 	}
 	return runs
 }
@@ -173,7 +175,8 @@ func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []Re
 	attempt := func(ctx context.Context, n *session.Node, remote *conn.Remote) (first error) {
 		pending := make([]writer.Pending, len(calls))
 		for j, w := range calls {
-			*w.stamp, w.sent = s.sequencers[r.sh.ID].Stamp(w.ticket), 1
+			*w.stamp = s.sequencers[r.sh.ID].Stamp(w.ticket)
+			w.sent = 1
 			pending[j] = s.streams.Start(ctx, remote, &w.frame)
 		}
 		for j, w := range calls {
@@ -192,7 +195,8 @@ func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []Re
 		}
 		return first
 	}
-	if err = cmp.Or(err, ctx.Err(), s.cluster.Context().Err()); err == nil {
+	err = cmp.Or(err, ctx.Err(), s.cluster.Context().Err())
+	if err == nil {
 		err = (&session.LeaderCall{Cluster: s.cluster, Shard: r.sh}).Try(ctx, attempt)
 	}
 	if conn.Overloaded(err) {

@@ -170,7 +170,8 @@ func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, fro
 	}
 	err = call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) error {
 		*w.stamp = w.sequencers[w.sh.ID].Stamp(w.ticket)
-		if w.sent++; w.sent > 1 {
+		w.sent++
+		if w.sent > 1 {
 			w.count.retries.Add(1)
 		}
 		var err error

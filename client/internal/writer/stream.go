@@ -348,7 +348,8 @@ func (s *stream) drain() {
 		for size := 0; len(message) < len(s.mu.queue) && size < maxMessageBytes && s.hasCapacityLocked(); {
 			call := s.mu.queue[len(message)]
 			s.sentLocked(call)
-			message, size = append(message, call.encoded), size+call.size
+			message = append(message, call.encoded)
+			size += call.size
 		}
 		s.mu.queue = slices.Delete(s.mu.queue, 0, len(message))
 		s.mu.Unlock()
@@ -399,8 +400,11 @@ func (s *stream) end(err error, rejected bool) {
 	s.mu.Lock()
 	s.mu.err, s.mu.rejected = err, rejected
 	sent, queue := s.mu.sent, s.mu.queue
-	s.mu.sent, s.mu.queue, s.mu.bytes = nil, nil, 0
-	lost, unsent := s.failureLocked(true), s.failureLocked(false)
+	s.mu.sent = nil
+	s.mu.queue = nil
+	s.mu.bytes = 0
+	lost := s.failureLocked(true)
+	unsent := s.failureLocked(false)
 	responded := s.mu.responded
 	s.mu.Unlock()
 	s.owner.ended(s.r, unsent, responded)
