@@ -30,8 +30,8 @@ NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./in
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
 RDMA_PKGS   ?= ./rdma/verbs/... ./internal/app/doctor ./internal/test/e2e
 FUZZ_TIME   ?= 3s
-# The duration of each of 24 runs. With setup and checking, they take one hour.
-JEPSEN_TIME ?= 140s
+# The duration of each run. With setup and checking, the runs take one hour.
+JEPSEN_TIME ?= 120s
 
 # jepsen-smoke injects only faults that take effect within seconds. A test checks that this seed
 # schedules all of them.

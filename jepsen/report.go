@@ -20,6 +20,7 @@ import (
 // essential lists the operations that must succeed at least once in each workload.
 var essential = map[string][]string{
 	"set": {"add", "list"}, "session": {"session get"}, "stale": {"stale get"}, "lock": {"add", "drop"}, "once": {"swap"}, "list": {"list"},
+	"compose": {"append", "copy", "rename"},
 }
 
 // minCompletedPercent is the share of operations that must get a definite result.
@@ -34,7 +35,7 @@ func coverage(h *history.History) func(*check.Report) []string {
 		stored, read := 0, 0
 		for what, n := range done {
 			switch what {
-			case "put", "add", "swap":
+			case "put", "add", "swap", "append", "copy", "rename":
 				stored += n
 			case "del", "drop":
 			default:

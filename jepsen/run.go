@@ -27,9 +27,11 @@ import (
 	"github.com/kvd-io/kvd/jepsen/workload"
 )
 
-// largeInlineLimit is the size in bytes above which values are split into chunks in the workload
-// named "large".
+// largeInlineLimit is the size in bytes above which values are split into chunks in the workloads
+// that test chunks.
 const largeInlineLimit = 16 << 10
+
+func (f *flags) testsChunks() bool { return f.workload == "large" || f.workload == "compose" }
 
 const (
 	startTimeout = 90 * time.Second
@@ -145,7 +147,7 @@ func (r *run) prepare(ctx context.Context) error {
 	if f.transport == verbs {
 		cfg.Args = append(cfg.Args, "--transports", "verbs,tcp", "--require-rdma")
 	}
-	if f.workload == "large" {
+	if f.testsChunks() {
 		// A short grace period makes the nodes garbage collect chunks while faults are still
 		// active.
 		cfg.Args = append(cfg.Args, "--max-inline-size", strconv.Itoa(largeInlineLimit), "--chunk-grace", "500ms")
@@ -519,7 +521,7 @@ func (r *run) execute(ctx context.Context) *history.End {
 	n := &nemesis.Runner{
 		Env: r.env, Ctl: r.ctl, Record: record, Logf: r.logf, Shards: r.f.shards, Gets: r.gets,
 	}
-	if r.f.workload == "large" {
+	if r.f.testsChunks() {
 		n.InlineLimit = largeInlineLimit
 	}
 	before := r.gets() // exclude the gets that checked progress at startup
@@ -550,7 +552,11 @@ func (r *run) execute(ctx context.Context) *history.End {
 		took := time.Since(began)
 		r.logf("all clients and nodes recovered %.1f s after the faults were removed", took.Seconds())
 		end.Counts["milliseconds from healing to progress"] = uint64(took.Milliseconds())
-		if err := r.finalReads(procs); err != nil {
+		err := r.finalReads(procs)
+		if err == nil && r.f.testsChunks() {
+			end.Leaked, err = r.countLeaks(ctx)
+		}
+		if err != nil {
 			end.Progress = err.Error()
 		}
 	}

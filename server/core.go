@@ -179,6 +179,15 @@ func (c *Core) Move(ctx context.Context, shard uint32) error {
 	return c.n.reconciler.Step(ctx, sh)
 }
 
+// StoredKeys returns the number of keys, including chunks, in the local replicas.
+func (c *Core) StoredKeys() (keys uint64) {
+	for _, r := range c.n.replicas.All() {
+		stored, _ := r.Store.Meta() // a store that cannot be read has already failed the node
+		keys += stored.Keys
+	}
+	return keys
+}
+
 // Evictions returns the number of values evicted from the arena.
 func (c *Core) Evictions() uint64 { return c.n.arena.Stats().Evictions }
 

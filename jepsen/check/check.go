@@ -70,6 +70,7 @@ func Analyze(h *history.History, opt Options) *Report {
 	x := newIndex(h)
 	x.checkWeakReads()
 	x.locks()
+	x.checkComposed(h.Ops)
 	r := &Report{ByOutcome: map[string]int{}, ByConsistency: map[string]int{}, Keys: len(x.names), faults: h.Faults}
 	for i, op := range h.Ops {
 		if i == 0 || op.Call < r.started {
@@ -102,6 +103,10 @@ func Analyze(h *history.History, opt Options) *Report {
 		r.Problems = append(r.Problems, h.End.Crashes...)
 		if h.End.Progress != "" {
 			r.Problems = append(r.Problems, "no progress after all faults were removed: "+h.End.Progress)
+		}
+		if h.End.Leaked > 0 {
+			text := fmt.Sprintf("%d records remain after all keys were deleted", h.End.Leaked)
+			r.Findings = append(r.Findings, Finding{Kind: KindLeak, Text: text})
 		}
 		if h.End.Stopped {
 			r.Problems = append(r.Problems, "stopped by the user")

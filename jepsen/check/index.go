@@ -48,7 +48,8 @@ type watermark struct {
 
 func newIndex(h *history.History) *index {
 	x := &index{keys: map[string]*key{}, written: map[uint64]*history.Op{}}
-	for _, op := range h.Ops {
+	ops := asRegisterOps(h.Ops)
+	for _, op := range ops {
 		if op.Kind.Writes() {
 			if k := x.key(op.Key, op.Shard); k.first == 0 || op.Call < k.first {
 				k.first = op.Call
@@ -58,7 +59,7 @@ func newIndex(h *history.History) *index {
 			}
 		}
 	}
-	for _, op := range h.Ops {
+	for _, op := range ops {
 		x.add(op)
 	}
 	x.names = make([]string, 0, len(x.keys))

@@ -19,6 +19,8 @@ const (
 	KindSession      = "session"
 	KindLock         = "lock"
 	KindList         = "list"
+	KindCompose      = "composition" // wrong contents after a copy, rename or append
+	KindLeak         = "leak"        // chunks that no value uses
 )
 
 // Finding is one violation.

@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 )
 
@@ -24,13 +25,23 @@ const (
 	Drop Kind = "drop" // delete if the key has version Expect
 	Many Kind = "many" // GetMany
 	List Kind = "list"
+
+	Append Kind = "append"
+	Copy   Kind = "copy"   // copy Source, which must have version Expect unless that is 0
+	Rename Kind = "rename" // like Copy, and then delete Source
 )
 
+// ComposedPrefix starts the keys whose values are built by Append, Copy and Rename.
+const ComposedPrefix = "compose/"
+
 // Writes reports whether the operation can modify a key.
-func (k Kind) Writes() bool { return k == Put || k == Add || k == Swap || k == Del || k == Drop }
+func (k Kind) Writes() bool { return k.Stores() || k == Del || k == Drop }
 
 // Stores reports whether the operation stores a value when applied.
-func (k Kind) Stores() bool { return k == Put || k == Add || k == Swap }
+func (k Kind) Stores() bool { return k == Put || k == Add || k == Swap || k.Derives() }
+
+// Derives reports whether the operation stores a value that is built from an existing one.
+func (k Kind) Derives() bool { return k == Append || k == Copy || k == Rename }
 
 // Outcome is the result of an operation.
 type Outcome string
@@ -65,6 +76,7 @@ type Op struct {
 	Kind        Kind   `json:"kind"`
 	Consistency string `json:"consistency,omitempty"` // empty means linearizable
 	Key         string `json:"key,omitempty"`         // the prefix, for List
+	Source      string `json:"source,omitempty"`      // Copy and Rename
 	Value       uint64 `json:"value,omitempty"`
 	Size        int    `json:"size,omitempty"`
 	Expect      uint64 `json:"expect,omitempty"`
@@ -74,16 +86,20 @@ type Op struct {
 	Limit int      `json:"limit,omitempty"` // List: maximum number of keys, or 0 for all
 	Page  int      `json:"page,omitempty"`  // List: keys per page
 
-	Call       int64   `json:"call"`
-	Return     int64   `json:"return"`
-	Outcome    Outcome `json:"outcome"`
-	Version    uint64  `json:"version,omitempty"` // version written or read; on conflict, the current one
-	Got        uint64  `json:"got,omitempty"`     // ID of the value read
-	Shard      uint32  `json:"shard,omitempty"`
-	Items      []Item  `json:"items,omitempty"`
-	Corruption string  `json:"corruption,omitempty"` // describes a corrupted value
-	Err        string  `json:"err,omitempty"`
+	Call       int64    `json:"call"`
+	Return     int64    `json:"return"`
+	Outcome    Outcome  `json:"outcome"`
+	Version    uint64   `json:"version,omitempty"` // version written or read; on conflict, the current one
+	Got        uint64   `json:"got,omitempty"`     // ID of the value read
+	Pieces     []uint64 `json:"pieces,omitempty"`  // IDs of the puts and appends whose data a composed value holds
+	Shard      uint32   `json:"shard,omitempty"`
+	Items      []Item   `json:"items,omitempty"`
+	Corruption string   `json:"corruption,omitempty"` // describes a corrupted value
+	Err        string   `json:"err,omitempty"`
 }
+
+// Composed reports whether op's key has [ComposedPrefix].
+func (op *Op) Composed() bool { return strings.HasPrefix(op.Key, ComposedPrefix) }
 
 // Header describes the configuration of a run.
 type Header struct {
@@ -116,6 +132,7 @@ type End struct {
 	Crashes  []string          `json:"crashes,omitempty"` // unexpected process exits
 	Gets     map[string]uint64 `json:"gets"`              // completed workload gets, by transport
 	Counts   map[string]uint64 `json:"counts,omitempty"`
+	Leaked   uint64            `json:"leaked,omitempty"`  // records that remained after all keys were deleted
 	Stopped  bool              `json:"stopped,omitempty"` // interrupted by the user
 }
 
@@ -261,7 +278,7 @@ func (h *History) add(l line, first bool, ids map[uint64]bool) error {
 }
 
 var (
-	kinds    = []Kind{Get, Put, Add, Swap, Del, Drop, Many, List}
+	kinds    = []Kind{Get, Put, Add, Swap, Del, Drop, Many, List, Append, Copy, Rename}
 	outcomes = []Outcome{OK, Absent, Conflict, Fail, Unknown}
 	levels   = []string{"", "session", "stale"} // empty means linearizable
 )

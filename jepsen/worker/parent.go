@@ -151,6 +151,12 @@ func (w *Worker) Fill(f Fill) (int, error) {
 	return r.Count, err
 }
 
+// DeleteAll deletes every key. The deletions are not recorded in the history.
+func (w *Worker) DeleteAll() error {
+	_, err := w.call(request{DeleteAll: true})
+	return err
+}
+
 // Members returns the cluster's members, including removed ones.
 func (w *Worker) Members() ([]Member, error) {
 	r, err := w.call(request{Members: true})

@@ -27,17 +27,18 @@ type ClientConfig struct {
 
 // request is a message to a worker. It selects exactly one action.
 type request struct {
-	ID       uint64
-	Op       *history.Op
-	Client   int
-	Status   bool
-	Stats    bool
-	Transfer *Transfer
-	Fill     *Fill
-	Members  bool
-	Drain    *Drain
-	Moving   bool
-	Read     []uint32
+	ID        uint64
+	Op        *history.Op
+	Client    int
+	Status    bool
+	Stats     bool
+	Transfer  *Transfer
+	Fill      *Fill
+	DeleteAll bool
+	Members   bool
+	Drain     *Drain
+	Moving    bool
+	Read      []uint32
 }
 
 // Member describes a node as reported by the meta group leader.
@@ -83,6 +84,7 @@ type Replica struct {
 	ServedTerm uint64
 	Applied    uint64
 	First      uint64 // index of the log's first entry
+	Keys       uint64 // including chunks
 }
 
 // Status combines the status of all reachable nodes.

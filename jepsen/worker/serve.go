@@ -128,8 +128,9 @@ func (s *server) close() {
 }
 
 const (
-	transferTimeout = 500 * time.Millisecond
-	readTimeout     = 200 * time.Millisecond
+	transferTimeout  = 500 * time.Millisecond
+	readTimeout      = 200 * time.Millisecond
+	deleteAllTimeout = time.Minute
 )
 
 func (s *server) handle(ctx context.Context, req *request) response {
@@ -142,7 +143,13 @@ func (s *server) handle(ctx context.Context, req *request) response {
 		if req.Client >= len(s.clients) {
 			return response{Err: fmt.Sprintf("worker: there is no client %d", req.Client)}
 		}
-		run(ctx, s.clients[req.Client], req.Op)
+		if req.Op.Composed() {
+			req.Op.Call = Now()
+			RunComposed(ctx, s.clients[req.Client], req.Op)
+			req.Op.Return = Now()
+		} else {
+			run(ctx, s.clients[req.Client], req.Op)
+		}
 		r.Op = req.Op
 	case req.Status:
 		r.Status, err = s.status(ctx)
@@ -155,6 +162,8 @@ func (s *server) handle(ctx context.Context, req *request) response {
 		cancel()
 	case req.Fill != nil:
 		r.Count, err = fillShard(context.WithoutCancel(ctx), s.clients[0], *req.Fill)
+	case req.DeleteAll:
+		err = deleteAll(context.WithoutCancel(ctx), s.clients[0])
 	case req.Members:
 		r.Members, err = s.members(ctx)
 	case req.Drain != nil:
@@ -219,7 +228,7 @@ func (s *server) status(ctx context.Context) (*Status, error) {
 		for _, sh := range n.Status.GetShards() {
 			st.Replicas = append(st.Replicas, Replica{
 				Node: n.NodeID, Shard: sh.GetShard(), Leader: sh.GetLeaderNode(), Voters: sh.GetVoters(),
-				ServedTerm: sh.GetServedTerm(), Applied: sh.GetApplied(), First: sh.GetFirstIndex(),
+				ServedTerm: sh.GetServedTerm(), Applied: sh.GetApplied(), First: sh.GetFirstIndex(), Keys: sh.GetKeys(),
 			})
 		}
 	}
@@ -319,6 +328,24 @@ func fillShard(ctx context.Context, c store, f Fill) (int, error) {
 		return int(done.Load()), fmt.Errorf("write filler data to shard %d: %w", f.Shard, *first.Load())
 	}
 	return int(done.Load()), nil
+}
+
+func deleteAll(ctx context.Context, c *client.Client) error {
+	ctx, cancel := context.WithTimeout(ctx, deleteAllTimeout)
+	defer cancel()
+	var keys [][]byte
+	for item, err := range c.List(ctx, nil, client.KeysOnly()) {
+		if err != nil {
+			return err
+		}
+		keys = append(keys, item.Key)
+	}
+	for _, r := range c.DeleteMany(ctx, keys) {
+		if r.Err != nil && !errors.Is(r.Err, client.ErrNotFound) {
+			return r.Err
+		}
+	}
+	return nil
 }
 
 // store is the subset of *client.Client that operations use.

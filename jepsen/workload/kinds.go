@@ -47,7 +47,7 @@ func (w *Workload) onlyReads(p *Process) bool {
 
 // Names returns the names of all workloads.
 func Names() []string {
-	return []string{"register", "set", "session", "stale", "lock", "once", "list", "large"}
+	return []string{"register", "set", "session", "stale", "lock", "once", "list", "large", "compose"}
 }
 
 // New returns the named workload.
@@ -57,6 +57,10 @@ func New(name string, set Settings) (*Workload, error) {
 	switch name {
 	case "register", "large":
 		w.next = (*Workload).register
+	case "compose":
+		w.next = (*Workload).compose
+		prefix = history.ComposedPrefix
+		set.Keys = max(2, set.Keys)
 	case "set":
 		w.next, w.dirs = (*Workload).set, true
 		set.Keys = max(1, set.Keys/4)
@@ -198,6 +202,31 @@ func (w *Workload) register(p *Process) *history.Op {
 		return &history.Op{Kind: kind, Keys: w.pool.takeSome(p.Rng, 2+p.Rng.IntN(4))}
 	}
 	return w.on(p, kind)
+}
+
+var composeMix = []choice{
+	{40, history.Get}, {14, history.Put}, {18, history.Append}, {14, history.Copy}, {8, history.Rename}, {6, history.Del},
+}
+
+// compose generates an operation of the "compose" workload, in which values share chunks.
+func (w *Workload) compose(p *Process) *history.Op {
+	op := w.on(p, choose(p.Rng, composeMix))
+	if op.Kind != history.Copy && op.Kind != history.Rename {
+		return op
+	}
+	source, version := w.pool.take(p.Rng)
+	for source == p.key {
+		source, version = w.pool.take(p.Rng)
+	}
+	op.Source = source.Name
+	if p.Rng.IntN(2) == 0 {
+		op.Expect = version
+	}
+	if op.Kind == history.Rename {
+		// The checker sees the removal of the source as a write with an unknown outcome.
+		w.pool.observe(source, &history.Op{Outcome: history.Unknown})
+	}
+	return op
 }
 
 var onceMix = []choice{{25, history.Get}, {15, history.Put}, {40, history.Swap}, {8, history.Add}, {5, history.Del}, {7, history.Drop}}

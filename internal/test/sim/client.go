@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/jepsen/worker"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
 )
@@ -124,6 +125,10 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	a.opCtx = ctx
+	if op.Composed() {
+		worker.RunComposed(ctx, a.c, op)
+		return
+	}
 	key := []byte(op.Key)
 	var v client.Value
 	var err error

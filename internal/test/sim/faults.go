@@ -98,6 +98,9 @@ func (s *sim) timeStep() time.Duration {
 }
 
 func (s *sim) operation() *history.Op {
+	if s.run.Compose {
+		return s.composedOperation()
+	}
 	op := &history.Op{Key: s.keys[s.rnd.IntN(len(s.keys))]}
 	if s.chance(2) {
 		op.Key = s.keys[s.rnd.IntN(2)] // two hot keys create contention
@@ -434,17 +437,7 @@ func (s *sim) heal() {
 		if len(s.res.Violations) > 0 {
 			return
 		}
-		s.advance(tickInterval + time.Duration(s.rnd.IntN(1000)))
-		s.settle()
-		s.ticks()
-		s.drain()
-		// A simulated NIC handles only one event each time the clock advances. Large values need
-		// many READs, so advance the clock several more times.
-		for i := 0; s.run.Large && i < 4; i++ {
-			s.advance(300*time.Microsecond + time.Duration(s.rnd.IntN(1000)))
-			s.settle()
-			s.drain()
-		}
+		s.healthyTick()
 		left := !s.finishMoves()
 		for _, a := range s.clients {
 			if n := todo[a]; n > 0 && n < 2*len(s.keys)+1 && a.busy == nil && again[a] == 0 && !s.lastOpSucceeded(a) {
@@ -481,6 +474,21 @@ func (s *sim) heal() {
 			continue
 		}
 		s.violation("no progress: client %d completed %d of %d operations within %d ticks of removing all faults", a.id, todo[a], 2*len(s.keys), healBound)
+	}
+}
+
+// healthyTick lets one Raft tick pass without faults.
+func (s *sim) healthyTick() {
+	s.advance(tickInterval + time.Duration(s.rnd.IntN(1000)))
+	s.settle()
+	s.ticks()
+	s.drain()
+	// A simulated NIC handles only one event each time the clock advances. Large values need
+	// many READs, so advance the clock several more times.
+	for i := 0; s.run.Large && i < 4; i++ {
+		s.advance(300*time.Microsecond + time.Duration(s.rnd.IntN(1000)))
+		s.settle()
+		s.drain()
 	}
 }
 

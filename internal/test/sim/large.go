@@ -13,8 +13,13 @@ const (
 
 // sweep starts garbage-collecting chunks on a random node, unless it is already doing so.
 func (s *sim) sweep() {
-	n, ok := pick(s, s.live())
-	if !ok || n.boot.sweeping.Swap(true) {
+	if n, ok := pick(s, s.live()); ok {
+		s.sweepOn(n)
+	}
+}
+
+func (s *sim) sweepOn(n *node) {
+	if n.boot.sweeping.Swap(true) {
 		return
 	}
 	s.trace("node %d: sweep chunks", n.id)

@@ -32,3 +32,26 @@ func TestLargeValues(t *testing.T) {
 	}
 	require.NotZero(t, reads, "no large value was read")
 }
+
+// TestComposedValues races copies, renames, appends and deletes with faults and garbage collection.
+// It uses a quarter of the configured number of seeds.
+func TestComposedValues(t *testing.T) {
+	succeeded := map[history.Kind]int{}
+	for i := range uint64(max(2, *seedsFlag/4)) {
+		t.Run(fmt.Sprint("seed=", *fromFlag+i), func(t *testing.T) {
+			r := Run(t, *fromFlag+i, Options{Steps: *stepsFlag, Large: true, Compose: true})
+			t.Logf("hash %016x: %v", r.Hash, r.Counts)
+			require.Empty(t, r.Violations)
+			report := check.Analyze(r.History, check.Options{})
+			require.Equal(t, check.Pass, report.Verdict, "%v %v", report.Findings, report.Problems)
+			for _, op := range r.History.Ops {
+				if op.Outcome == history.OK {
+					succeeded[op.Kind]++
+				}
+			}
+		})
+	}
+	for _, kind := range composedKinds {
+		require.NotZero(t, succeeded[kind], "no %s succeeded", kind)
+	}
+}

@@ -10,7 +10,9 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/jepsen/worker"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // delayApply stops n from applying entries for a few hundred steps.
@@ -505,6 +507,10 @@ func (s *sim) write(n *node, key string, size int) bool {
 	}
 	s.trace("put(%s) value %d at node %d", key, op.Value, n.id)
 	req := &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: payload(op.Value, op.Size)}
+	if op.Composed() {
+		req.Value = worker.Value(op.Value, op.Size)
+		req.Attributes = layout.Attributes{Metadata: worker.ComposedMetadata(op)}.Encode()
+	}
 	var answer atomic.Pointer[kvdv1.WriteResponse]
 	var over atomic.Bool
 	go func() {

@@ -41,6 +41,8 @@ type Options struct {
 	ValueLog bool
 	// Large splits most values into chunks and garbage-collects them aggressively.
 	Large bool
+	// Compose builds values by copying, renaming and appending. It requires Large.
+	Compose bool
 	// Damage corrupts one node's stored data instead of injecting other faults. See Result.Damage.
 	Damage bool
 	// Focus names a scenario to repeat instead of injecting random faults. See focuses.
@@ -156,6 +158,9 @@ func Run(t *testing.T, seed uint64, opt Options) *Result {
 			s.faults()
 			s.heal()
 		}
+		if opt.Compose && len(res.Violations) == 0 {
+			s.checkComposed()
+		}
 		s.close()
 	})
 	return res
@@ -200,8 +205,12 @@ func newSim(seed uint64, opt Options, res *Result) *sim {
 		s.addActor(clientIDBase + 1 + i)
 	}
 	s.notifications = make([]uint64, len(s.clients))
+	prefix := ""
+	if opt.Compose {
+		prefix = history.ComposedPrefix
+	}
 	for i := range s.opt.keys {
-		s.keys = append(s.keys, fmt.Sprintf("key-%d", i))
+		s.keys = append(s.keys, fmt.Sprintf("%skey-%d", prefix, i))
 	}
 	for _, n := range s.nodes {
 		n.start()
@@ -243,6 +252,11 @@ func (s *sim) chooseParams() {
 	o.hiddenElections = s.seed%8 == 7
 	if s.run.Large {
 		o.sizes = []int{64, 9000, 20000}
+	}
+	if s.run.Compose {
+		// Every key must be known and must last until it is deleted.
+		o.ttl = false
+		o.grows = false
 	}
 	o.specialize(s.run)
 	if s.run.Steps == 0 {
@@ -400,69 +414,6 @@ func (s *sim) recordResult(a *actor, op *history.Op) {
 	s.trace("client %d: %s(%s) consistency %q value %d -> %s value %d version %d %s", a.id, op.Kind, op.Key, op.Consistency, op.Value, op.Outcome, op.Got, op.Version, op.Corruption)
 }
 
-// expiry tracks the expiration of one value.
-type expiry struct {
-	at      time.Time   // earliest time at which the value may appear expired
-	from    int64       // the same instant in logical time; 0 until reached
-	removal *history.Op // the delete that models the expiry; nil if the put failed or is in flight
-}
-
-// mayExpire models the expiry of the value written by op as a delete with an unknown outcome, which
-// may take effect at any time after the TTL, or never.
-func (s *sim) mayExpire(a *actor, op *history.Op) {
-	e := a.expiry
-	a.expiry = nil
-	if e == nil {
-		return
-	}
-	switch op.Outcome {
-	case history.OK:
-		e.removal = &history.Op{Kind: history.Drop, Expect: op.Version}
-	case history.Unknown:
-		e.removal = &history.Op{Kind: history.Del} // unconditional, since the put returned no version
-	default:
-		return
-	}
-	e.removal.Process = expirer
-	e.removal.Client = "expiry"
-	e.removal.Transport = "simnic"
-	e.removal.Outcome = history.Unknown
-	e.removal.Key, e.removal.Shard = op.Key, op.Shard
-}
-
-// markExpired assigns a logical time to each expiry that has become due.
-func (s *sim) markExpired() {
-	for _, e := range s.expiries {
-		if e.from == 0 && !time.Now().Before(e.at) {
-			s.logicalTime++
-			e.from = s.logicalTime
-		}
-	}
-}
-
-// removals returns a synthetic delete operation for each value whose TTL has elapsed.
-func (s *sim) removals() (list []*history.Op) {
-	for _, e := range s.expiries {
-		if e.removal == nil || e.from == 0 {
-			continue
-		}
-		e.removal.ID = uint64(len(s.ops) + len(list) + 1)
-		e.removal.Call = e.from
-		e.removal.Return = e.from
-		list = append(list, e.removal)
-	}
-	return list
-}
-
-// usesTTL reports whether values of key may have a TTL. Such keys get only puts and gets. A get
-// checks expiry on the reader's clock, but conditional writes and deletes use their proposal time,
-// so mixing them is not linearizable around the expiry. kvd does not guarantee linearizability in
-// that case.
-func (s *sim) usesTTL(key string) bool { return s.opt.ttl && (key[len(key)-1]-'0')%2 == 0 }
-
-// expirer is the process ID under which TTL expirations are recorded in the history.
-const expirer = 1000
-
 // call starts op on an idle client.
 func (s *sim) call(a *actor, op *history.Op) {
 	if a.busy != nil {
@@ -487,6 +438,9 @@ func (s *sim) call(a *actor, op *history.Op) {
 		if op.Expect == 0 {
 			op.Kind = map[history.Kind]history.Kind{history.Swap: history.Add, history.Drop: history.Del}[op.Kind]
 		}
+	}
+	if op.Source != "" && s.chance(2) {
+		op.Expect = a.versions[op.Source]
 	}
 	a.ttl = 0
 	if s.usesTTL(op.Key) && !s.healing && op.Kind == history.Put && !s.chance(4) {

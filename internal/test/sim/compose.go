@@ -1,0 +1,88 @@
+package sim
+
+import (
+	"slices"
+
+	"github.com/kvd-io/kvd/jepsen/history"
+)
+
+// composedKinds lists the operations of a run with Options.Compose, each as often as it is drawn.
+var composedKinds = []history.Kind{
+	history.Get, history.Get, history.Get, history.Get, history.Put, history.Put, history.Append, history.Append,
+	history.Copy, history.Copy, history.Rename, history.Del,
+}
+
+// composedOperation returns a random operation on composed values.
+func (s *sim) composedOperation() *history.Op {
+	order := s.rnd.Perm(len(s.keys))
+	op := &history.Op{Kind: composedKinds[s.rnd.IntN(len(composedKinds))], Key: s.keys[order[0]]}
+	if op.Kind == history.Copy || op.Kind == history.Rename {
+		op.Source = s.keys[order[1]]
+	}
+	return op
+}
+
+// checkComposed runs on a recovered cluster. It reads every value after the sweepers have had their
+// chance to delete too much, then deletes all keys and requires that no chunk remains.
+func (s *sim) checkComposed() {
+	for range 3 {
+		s.sweepAll()
+	}
+	for _, key := range s.keys {
+		s.complete(history.Get, key)
+	}
+	written := slices.Clone(s.keys)
+	for _, op := range s.ops {
+		if op.Kind.Stores() && !slices.Contains(written, op.Key) {
+			written = append(written, op.Key)
+		}
+	}
+	for _, key := range written {
+		s.complete(history.Del, key)
+	}
+	const rounds = 40
+	for range rounds {
+		if s.storedKeys() == 0 {
+			return
+		}
+		s.sweepAll()
+	}
+	s.violation("%d records remain after all keys were deleted and swept %d times", s.storedKeys(), rounds)
+}
+
+// complete repeats an operation until it has a definite result.
+func (s *sim) complete(kind history.Kind, key string) {
+	const attempts = 20
+	for i := range attempts {
+		a := s.clients[i%len(s.clients)]
+		op := &history.Op{Kind: kind, Key: key}
+		s.call(a, op)
+		s.settle()
+		for a.busy != nil {
+			s.healthyTick()
+		}
+		if op.Outcome == history.OK || op.Outcome == history.Absent {
+			return
+		}
+	}
+	s.violation("no progress: %s(%s) failed %d times on a healthy cluster", kind, key, attempts)
+}
+
+// sweepAll sweeps on every node and lets half of the grace period pass.
+func (s *sim) sweepAll() {
+	for _, n := range s.live() {
+		s.sweepOn(n)
+		s.settle()
+	}
+	for start := s.clock.Now(); s.clock.Now().Sub(start) < largeGrace/2; {
+		s.healthyTick()
+	}
+}
+
+// storedKeys counts the keys, including chunks, in all replicas.
+func (s *sim) storedKeys() (keys uint64) {
+	for _, n := range s.live() {
+		keys += n.boot.core.StoredKeys()
+	}
+	return keys
+}

@@ -1,0 +1,37 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+// collectTimeout is how long the cluster may take to delete the chunks of deleted values.
+const collectTimeout = time.Minute
+
+// countLeaks deletes every key and returns the number of records that the nodes still store once
+// they have had time to collect garbage.
+func (r *run) countLeaks(ctx context.Context) (uint64, error) {
+	if err := r.ctl.DeleteAll(); err != nil {
+		return 0, fmt.Errorf("delete all keys: %w", err)
+	}
+	ctx, cancel := context.WithTimeout(ctx, collectTimeout)
+	defer cancel()
+	for {
+		st, err := r.ctl.Status()
+		if err != nil {
+			return 0, fmt.Errorf("count the remaining chunks: %w", err)
+		}
+		var left uint64
+		for _, replica := range st.Replicas {
+			if replica.Shard != 0 {
+				left += replica.Keys
+			}
+		}
+		if left == 0 || !syncutil.Sleep(ctx, 100*time.Millisecond) {
+			return left, nil
+		}
+	}
+}
