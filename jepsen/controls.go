@@ -80,6 +80,7 @@ var controls = []control{
 	}},
 	{variant: "bucket-sum-ignored", sim: true},
 	{variant: "unfenced", sim: true},
+	{variant: "reference-ignored", sim: true},
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }
 

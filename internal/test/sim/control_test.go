@@ -45,6 +45,12 @@ var focusOf = map[chaos.Variant]string{
 	chaos.Unfenced:            "slow successor",
 }
 
+// optionsFor returns the kind of run that can expose a deliberate bug.
+func optionsFor(v chaos.Variant) Options {
+	sharesChunks := v == chaos.ReferenceIgnored
+	return Options{Steps: *stepsFlag, Focus: focusOf[v], Large: sharesChunks, Compose: sharesChunks}
+}
+
 func selectedVariants(t *testing.T) []chaos.Variant {
 	asked, err := chaos.Parse(*variantFlag)
 	require.NoError(t, err)
@@ -66,9 +72,9 @@ func TestControl(t *testing.T) {
 			began := time.Now()
 			for i := range *controlSeeds {
 				seed := *fromFlag + i
-				if what := violation(t, seed, focusOf[v]); what != "" {
+				if what := violation(t, seed, optionsFor(v)); what != "" {
 					restore()
-					require.Empty(t, violation(t, seed, focusOf[v]), "seed %d also fails without the variant", seed)
+					require.Empty(t, violation(t, seed, optionsFor(v)), "seed %d also fails without the variant", seed)
 					fmt.Printf("%s: caught by seed %d, attempt %d, after %v: %s\n", v, seed, i+1, time.Since(began).Round(time.Millisecond), what)
 					return
 				}
@@ -79,8 +85,8 @@ func TestControl(t *testing.T) {
 }
 
 // violation runs a seed and describes its violations. It returns "" if there are none.
-func violation(t *testing.T, seed uint64, focus string) string {
-	r := Run(t, seed, Options{Steps: *stepsFlag, Focus: focus})
+func violation(t *testing.T, seed uint64, opt Options) string {
+	r := Run(t, seed, opt)
 	if len(r.Violations) > 0 {
 		return strings.Join(r.Violations, "; ")
 	}
