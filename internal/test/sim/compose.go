@@ -55,10 +55,13 @@ func (s *sim) complete(kind history.Kind, key string) {
 	const attempts = 20
 	for i := range attempts {
 		a := s.clients[i%len(s.clients)]
+		for a.busy != nil { // sim.linger starts gets of its own
+			s.healthyTick()
+		}
 		op := &history.Op{Kind: kind, Key: key}
 		s.call(a, op)
 		s.settle()
-		for a.busy != nil {
+		for a.busy == op {
 			s.healthyTick()
 		}
 		if op.Outcome == history.OK || op.Outcome == history.Absent {
