@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -26,7 +27,7 @@ func (r *run) countLeaks(ctx context.Context) (uint64, error) {
 		}
 		var left uint64
 		for _, replica := range st.Replicas {
-			if replica.Shard != 0 {
+			if replica.Shard != 0 && slices.Contains(replica.Voters, replica.Node) {
 				left += replica.Keys
 			}
 		}

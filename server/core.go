@@ -179,13 +179,11 @@ func (c *Core) Move(ctx context.Context, shard uint32) error {
 	return c.n.reconciler.Step(ctx, sh)
 }
 
-// StoredKeys returns the number of keys, including chunks, in the local replicas.
-func (c *Core) StoredKeys() (keys uint64) {
-	for _, r := range c.n.replicas.All() {
-		stored, _ := r.Store.Meta() // a store that cannot be read has already failed the node
-		keys += stored.Keys
-	}
-	return keys
+// StoredKeys returns the number of keys, including chunks, in the local replica of a shard, which
+// must exist.
+func (c *Core) StoredKeys(shard uint32) (uint64, error) {
+	stored, err := c.n.replicas.Get(shard).Store.Meta()
+	return stored.Keys, err
 }
 
 // Evictions returns the number of values evicted from the arena.

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/raft"
 )
 
 // composedKinds lists the operations of a run with Options.Compose, each as often as it is drawn.
@@ -82,10 +83,24 @@ func (s *sim) sweepAll() {
 	}
 }
 
-// storedKeys counts the keys, including chunks, in all replicas.
-func (s *sim) storedKeys() (keys uint64) {
-	for _, n := range s.live() {
-		keys += n.boot.core.StoredKeys()
+// storedKeys counts the keys, including chunks, of all shards. It asks the leaders, because a node
+// may still have an outdated replica of a shard that has moved.
+func (s *sim) storedKeys() (total uint64) {
+	for shard := uint32(1); int(shard) <= s.opt.shards; shard++ {
+		var leader *node
+		elected := func() bool {
+			leader = s.leader(raft.GroupID(shard), nil)
+			return leader != nil
+		}
+		if !s.tickUntil(healBound, elected) {
+			s.violation("no progress: shard %d has no leader", shard)
+			continue
+		}
+		keys, err := leader.boot.core.StoredKeys(shard)
+		if err != nil {
+			s.violation("node %d: count the keys of shard %d: %v", leader.id, shard, err)
+		}
+		total += keys
 	}
-	return keys
+	return total
 }
