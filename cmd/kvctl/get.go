@@ -64,14 +64,14 @@ same process's writes, and a stale read may return any committed value.`,
 	return cmd
 }
 
-// openCurrent is like Client.Open, but also fetches the first chunk. If the opened version no
+// openCurrent is like Client.Open, but also reads the first byte. If the opened version no
 // longer exists, for example because the object was replaced in the origin, it opens the key again.
 func openCurrent(ctx context.Context, c *client.Client, key []byte, opts ...client.ReadOption) (*client.Reader, error) {
 	r, err := c.Open(ctx, key, opts...)
 	if err != nil {
 		return nil, err
 	}
-	if _, err = r.Read(nil); err == nil || errors.Is(err, io.EOF) { // buffers the first chunk
+	if _, err = r.ReadAt(make([]byte, 1), 0); err == nil || errors.Is(err, io.EOF) {
 		return r, nil
 	}
 	_ = r.Close()
