@@ -22,7 +22,8 @@ func IfSourceVersion(version uint64) WriteOption { return WriteOption{ifSourceVe
 // quota. Later writes to one key do not affect the other.
 //
 // The copy has the source's content type and metadata unless opts set them. All options but
-// [IfSourceVersion] apply to dst. Copying a key onto itself is a way to change its attributes.
+// [IfSourceVersion] apply to dst. Copying a key onto itself changes its attributes atomically: if
+// another write intervenes, Copy starts over instead of undoing that write.
 //
 // Copy reads src and then writes dst, each atomically. It returns [ErrNotFound] if src does not
 // exist, and otherwise the same errors as [Client.Put].
@@ -71,12 +72,16 @@ func (c *Client) copy(
 	ctx context.Context, src, dst []byte, opts []WriteOption, inherit func(Info) WriteOption,
 ) (from, to Info, err error) {
 	var version uint64
+	conditional := false
 	for _, o := range opts {
 		version = cmp.Or(o.ifSourceVersion, version)
+		conditional = conditional || o.precondition() != nil
 	}
 	if err := c.checkWritable(dst); err != nil {
 		return Info{}, Info{}, err
 	}
+	// A copy onto itself could otherwise replace a newer value with the one that it read.
+	guarded := bytes.Equal(src, dst) && !conditional && !c.cluster.Namespace().Immutable
 	copyOnce := func() error {
 		r, err := c.Open(ctx, src, WithConsistency(Linearizable))
 		if err != nil {
@@ -95,6 +100,9 @@ func (c *Client) copy(
 			o.ifSourceVersion = 0
 			all = append(all, o)
 		}
+		if guarded {
+			all = append(all, IfVersion(from.Version))
+		}
 		w, err := c.Create(ctx, dst, all...)
 		if err != nil {
 			return err
@@ -105,8 +113,11 @@ func (c *Client) copy(
 		return err
 	}
 	for {
+		err := copyOnce()
+		var conflict *ConflictError
+		overtaken := guarded && errors.As(err, &conflict) && !conflict.Source
 		// ErrChanged means that the source was replaced and collected before it could be shared.
-		if err := copyOnce(); !errors.Is(err, ErrChanged) {
+		if !overtaken && !errors.Is(err, ErrChanged) {
 			return from, to, err
 		}
 	}

@@ -158,6 +158,24 @@ func TestCopyFailuresChangeNothing(t *testing.T) {
 	})
 }
 
+func TestCopyOntoItselfKeepsConcurrentWrites(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		for i := range 10 {
+			c.store("key", randomValue(3000))
+			var wg sync.WaitGroup
+			wg.Go(func() {
+				if _, err := c.sdk.Copy(ctx, c.key, c.key, client.ContentType("a/b")); err != nil {
+					t.Error(err)
+				}
+			})
+			newer := fmt.Append(nil, i)
+			c.store("key", newer)
+			wg.Wait()
+			c.requireContents("key", newer)
+		}
+	})
+}
+
 // The reference keeps the chunks from the moment it is added, and ends if the copy never commits.
 func TestCopyOutlivesSourceOrItsClient(t *testing.T) {
 	withLargeValues(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
