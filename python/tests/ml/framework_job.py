@@ -46,8 +46,7 @@ class Case:
 
     @property
     def resumes_with_first_order(self):
-        is_affected = self.framework == "lightning" and "set_epoch" not in self.options
-        return is_affected and self.workers > 0 and self.save_after is None
+        return self.framework == "lightning" and self.workers > 0 and self.save_after is None
 
 
 def subsets(*names):
@@ -80,7 +79,6 @@ def all_cases():
     # Lightning can resume in mid-epoch only with a stateful loader.
     for sampler, workers in itertools.product(["stock", "kvd"], [0, 2]):
         yield Case("lightning", sampler, workers, (), END_OF_EPOCH, "python")
-    yield Case("lightning", "kvd", 2, ("set_epoch",), END_OF_EPOCH, "python")
     for workers in 0, 2:  # a checkpoint after the last step of an epoch must not lose the next one
         yield Case("lightning", "kvd", workers, ("stateful",), 6, "python")
     yield Case("lightning", "stock", 2, (), END_OF_EPOCH)
@@ -235,11 +233,6 @@ def train_lightning(case, dataset, directory, resume):
             if not resume and model.should_save(case, epoch_ended=False):
                 self.trainer.save_checkpoint(path)
 
-        def train_dataloader(self):
-            if "set_epoch" in case.options:
-                loader.sampler.set_epoch(self.current_epoch)
-            return loader
-
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), lr=0)
 
@@ -258,7 +251,7 @@ def train_lightning(case, dataset, directory, resume):
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-    ).fit(Module(), ckpt_path=path if resume else None)
+    ).fit(Module(), loader, ckpt_path=path if resume else None)
     return model
 
 
