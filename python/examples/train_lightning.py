@@ -6,6 +6,7 @@ again after an interruption, and it continues from its last checkpoint.
 
 import sys
 
+import fsspec
 import lightning
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -47,7 +48,10 @@ def main(namespace, directory):
         logger=CSVLogger(RUN, name="logs"),
         callbacks=ModelCheckpoint(f"{RUN}/checkpoints", every_n_train_steps=100, save_last=True),
     )
-    trainer.fit(Classifier(len(dataset.classes)), loader, ckpt_path="last")
+    # ckpt_path="last" finds only local files, and would silently start from the beginning.
+    last = f"{RUN}/checkpoints/last.ckpt"
+    checkpoint = last if fsspec.filesystem("kvd").exists(last) else None
+    trainer.fit(Classifier(len(dataset.classes)), loader, ckpt_path=checkpoint)
 
 
 if __name__ == "__main__":
