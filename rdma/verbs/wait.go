@@ -33,8 +33,12 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	now := start
 	spinEnd := start.Add(c.in.p.SpinTime)
 	var timeout <-chan time.Time
+	r := w.currentRail()
 	for !b.Completed() {
-		r := w.currentRail()
+		if next := w.currentRail(); next != r {
+			r.passRole()
+			r = next
+		}
 		left := spinEnd.Sub(now)
 		if limit > 0 {
 			if now.Sub(start) >= limit {
@@ -97,7 +101,13 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	if timeout != nil {
 		w.timer.Stop()
 	}
-	if r := w.currentRail(); r.batches.Load() > 0 {
+	r.passRole()
+}
+
+// passRole is called by a waiter that leaves the rail. Other waiters may have gone to sleep because
+// it was polling, so one of them must take over.
+func (r *rail) passRole() {
+	if r.batches.Load() > 0 {
 		r.handRole()
 	}
 }
