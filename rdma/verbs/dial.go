@@ -357,12 +357,14 @@ func (a *attempt) handshake(ctx context.Context, c *conn, remote rdma.Remote) (*
 		}
 		params.spec.pkeyIndex = index
 	}
+	// Create the key table before waiting. Once another rail works and a region has been added, a new
+	// table needs the keys of all the node's regions.
+	keys, complete := c.keysFor(a.remote.instance)
 	release, err := a.local.n.beginHandshake(ctx)
 	if err != nil {
 		return nil, err
 	}
 	defer release()
-	keys, complete := c.keysFor(a.remote.instance)
 	r, own, err := c.newRail(a.local.n, params, keys, rdma.Rail{
 		Device: a.local.device, Port: a.local.number, RemoteDevice: a.remote.device, RemotePort: a.remote.number,
 		BitsPerSecond: a.speed,
