@@ -129,11 +129,12 @@ func (l *Link) Bandwidth(ctx context.Context, d time.Duration) (bytes uint64, to
 	}
 	l.allocBuffer()
 	var batches [linkDepth]rdma.Batch
-	posted, completed := 0, 0
+	var posted, completed int
 	began := time.Now()
 	for {
 		for posted-completed < linkDepth && (posted == 0 || time.Since(began) < d) {
-			at, slot := l.places[posted%len(l.places)], posted%linkDepth
+			at := l.places[posted%len(l.places)]
+			slot := posted % linkDepth
 			b := &batches[slot]
 			b.Reset()
 			b.Reads = append(b.Reads[:0], rdma.Read{
