@@ -53,7 +53,7 @@ func (c *Client) Rename(ctx context.Context, src, dst []byte, opts ...WriteOptio
 		return Info{}, fmt.Errorf("rename: %w: keys of an immutable namespace cannot be deleted; copy the value instead", ErrInvalid)
 	}
 	from, info, err := c.copy(ctx, src, dst, opts, func(from Info) WriteOption {
-		return WriteOption{contentType: from.ContentType, metadata: from.Metadata, modTime: from.ModTime, expires: from.Expires}
+		return WriteOption{contentType: from.ContentType, metadata: from.Metadata, modTime: from.ModTime, expires: keptExpiry(from)}
 	})
 	if err != nil {
 		return Info{}, fmt.Errorf("rename: %w", err)
@@ -183,7 +183,7 @@ func (c *Client) openAppend(ctx context.Context, key []byte, opts []WriteOption)
 	if c.cluster.Namespace().Immutable {
 		return nil, fmt.Errorf("%w: values of an immutable namespace cannot change; write a new key", ErrInvalid)
 	}
-	kept := WriteOption{contentType: old.ContentType, metadata: old.Metadata, expires: old.Expires}
+	kept := WriteOption{contentType: old.ContentType, metadata: old.Metadata, expires: keptExpiry(old)}
 	w, err := c.Create(ctx, key, kept, o, IfVersion(old.Version))
 	if err != nil {
 		return nil, err
@@ -213,4 +213,13 @@ func (c *Client) explainChanged(ctx context.Context, key []byte, version uint64)
 		return fmt.Errorf("%w: the chunks of the current version (%d) are missing", ErrCorrupt, version)
 	}
 	return &ConflictError{Current: now.Version}
+}
+
+// keptExpiry returns the expiry time with which a write keeps that of an existing value. The zero
+// time would select the namespace's default TTL, so "never" is a time before the Unix epoch.
+func keptExpiry(old Info) time.Time {
+	if old.Expires.IsZero() {
+		return time.UnixMilli(-1)
+	}
+	return old.Expires
 }

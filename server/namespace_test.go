@@ -175,3 +175,28 @@ func TestReadsAfterRegionsAreReleased(t *testing.T) {
 	memory.SetQuota(0)
 	within(t, time.Minute, "reads are one-sided again", allOneSided)
 }
+
+func TestDefaultTTLSparesRenamedAndAppendedValues(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		a, _ := c.useNamespace(admin.NamespaceSpec{Name: "a"})
+		c.store("old", randomValue(3000))
+		_, err := a.UpdateNamespace(ctx, "a", admin.NamespaceUpdate{DefaultTTL: new(time.Hour)})
+		require.NoError(t, err)
+
+		info, err := c.sdk.Rename(ctx, []byte("old"), c.key)
+		require.NoError(t, err)
+		require.Zero(t, info.Expires)
+		info, err = c.sdk.Append(ctx, c.key, []byte("more"))
+		require.NoError(t, err)
+		require.Zero(t, info.Expires)
+		info, err = c.sdk.Stat(ctx, c.key)
+		require.NoError(t, err)
+		require.Zero(t, info.Expires)
+
+		_, err = c.sdk.Append(ctx, []byte("new"), []byte("more"))
+		require.NoError(t, err)
+		info, err = c.sdk.Stat(ctx, []byte("new"))
+		require.NoError(t, err)
+		require.NotZero(t, info.Expires)
+	})
+}

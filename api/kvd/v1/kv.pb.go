@@ -749,7 +749,7 @@ type PutRequest struct {
 	Attributes     []byte                 `protobuf:"bytes,7,opt,name=attributes,proto3" json:"attributes,omitempty"`                                  // See layout.Attributes.
 	ModifiedUnixMs int64                  `protobuf:"varint,8,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means the time of the log entry.
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                    // The value is the manifest of the caller's open upload, which this commits.
-	ExpiresUnixMs  int64                  `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`   // If set, it replaces the TTL. A rename passes the source's expiry.
+	ExpiresUnixMs  int64                  `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`   // If set, it replaces the TTL. A negative value means no expiry.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }

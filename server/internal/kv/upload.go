@@ -21,6 +21,11 @@ import (
 func (s *Service) BeginUpload(
 	ctx context.Context, p auth.Principal, req *kvdv1.BeginUploadRequest,
 ) (*kvdv1.UploadResponse, error) {
+	if parent := req.GetPartOf(); len(parent) > 0 {
+		if err := s.checkUploadID(parent); err != nil {
+			return nil, err
+		}
+	}
 	var id layout.ValueID
 	binary.BigEndian.PutUint32(id[:], s.ShardOf(req.GetKey()))
 	_, _ = rand.Read(id[4:]) // never fails

@@ -99,8 +99,8 @@ func (s *Service) checkPut(
 	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
 		op.ExpiresUnixMs = now + int64(min(ttl, maxTTLMs))
 	}
-	if req.GetExpiresUnixMs() > 0 {
-		op.ExpiresUnixMs = req.GetExpiresUnixMs()
+	if req.GetExpiresUnixMs() != 0 {
+		op.ExpiresUnixMs = max(req.GetExpiresUnixMs(), 0)
 	}
 	return ns, op, nil
 }
