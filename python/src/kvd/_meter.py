@@ -11,6 +11,7 @@ from ._connection import Connection, Op, Pool
 
 IDLE = -1
 WAIT, TRANSFORM, _SAMPLES = range(3)  # indices of the meter's words
+_SIZE = 4096
 
 
 class Meter:
@@ -23,7 +24,8 @@ class Meter:
     """
 
     def __init__(self, connection: Connection, rank: int) -> None:
-        slot, buffer = connection.buffer(4096)
+        slot, buffer = connection.buffer(_SIZE)
+        buffer.memory[:_SIZE] = bytes(_SIZE)  # it may hold the values of an earlier read
         names = {"job": _job_name(), "rank": rank, "thread": threading.get_native_id()}
         connection.call(Op.METER, args=names, slot=slot)
         self._connection = connection  # the agent samples the meter until it is closed

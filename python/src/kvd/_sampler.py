@@ -95,7 +95,7 @@ class Sampler(DistributedSampler[int]):
         self.epoch = 0
         self._rank = rank
         self._ranks = num_replicas
-        self._start = 0  # the position at which the next pass begins
+        self._restored: dict[int, int] = {}  # position by epoch; applies only to the next pass
         self._caller_sets_epoch = False
         self._latest: _Pass | None = None
 
@@ -119,7 +119,7 @@ class Sampler(DistributedSampler[int]):
         self._caller_sets_epoch = True
         if epoch != self.epoch:
             self.epoch = epoch
-            self._start = 0
+            self._latest = None
 
     def state_after(self, samples: int) -> dict[str, Any]:
         """Return the state from which `resume` continues. It is the same on all ranks.
@@ -131,7 +131,7 @@ class Sampler(DistributedSampler[int]):
         if samples < 0:
             raise InvalidError(f"samples must not be negative, got {samples}")
         if self._latest is None:
-            return self._state(self.epoch, self._start)
+            return self._state(self.epoch, self._start())
         if self._latest.sharded_by_accelerate:
             raise InvalidError(
                 "cannot save the position of a loader that accelerate has prepared; "
@@ -149,11 +149,10 @@ class Sampler(DistributedSampler[int]):
             if state[name] != value:
                 raise InvalidError(f"cannot resume: {name} changed from {state[name]} to {value}")
         self.epoch = state["epoch"]
-        self._start = state["position"]
+        self._restored = {state["epoch"]: state["position"]}
         self._latest = None
-        if self._start >= len(self.dataset):
+        if state["position"] >= len(self.dataset):
             self.epoch += 1
-            self._start = 0
 
     def _resume_loader(self, state: Mapping[str, Any]) -> None:
         """Like `resume`, for a loader that applies its state only when the next pass begins.
@@ -170,7 +169,10 @@ class Sampler(DistributedSampler[int]):
                 f"epoch {selected}; save the epoch in the checkpoint and continue from it"
             )
         self.epoch = selected
-        self._start = state["position"] if selected == state["epoch"] else 0
+
+    def _start(self) -> int:
+        """Return the position at which the next pass begins."""
+        return self._restored.get(self.epoch, 0)
 
     def _order(self) -> dict[str, Any]:
         """Return what determines the samples at each position of an epoch."""
@@ -199,8 +201,8 @@ class Sampler(DistributedSampler[int]):
         return Shard(len(self.dataset), seed, start, rank, ranks, self.drop_last)
 
     def _begin_pass(self) -> _Pass:
-        self._latest = _Pass(self.epoch, self._shard(self._start), _called_by_accelerate())
-        self._start = 0
+        self._latest = _Pass(self.epoch, self._shard(self._start()), _called_by_accelerate())
+        self._restored = {}
         return self._latest
 
     def _end_pass(self, finished: _Pass) -> None:
@@ -248,7 +250,7 @@ class _Iterator(Iterator[int]):
 
     def state_dict(self) -> dict[str, Any]:
         if self._pass is None:
-            return self._sampler._state(self._sampler.epoch, self._sampler._start)
+            return self._sampler._state(self._sampler.epoch, self._sampler._start())
         return self._sampler._state(self._pass.epoch, self._pass.shard.position_after(self._offset))
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -128,6 +128,26 @@ def test_resume_repeatedly_with_other_ranks(dataset):
     assert (sampler.epoch, len(list(sampler))) == (1, len(sampler))
 
 
+def test_resume_between_epochs():
+    old = Sampler(range(10))
+    old.set_epoch(0)
+    list(old)
+    after_last_step = old.state_after(10)
+    old.set_epoch(1)
+    before_first_step = old.state_after(0)
+    want = list(old)
+
+    new = Sampler(range(10))
+    new.resume(before_first_step)
+    assert list(new) == want
+
+    new.resume(after_last_step)
+    new.set_epoch(0)  # by a loop that has saved its own epoch
+    assert list(new) == []
+    new.set_epoch(1)
+    assert list(new) == want
+
+
 def test_resume_refuses_another_order(client, data, dataset):
     state = Sampler(dataset).state_after(0)
     for other in Sampler(dataset, seed=1), Sampler(kvd.torch.Dataset(client, reversed(data))):
@@ -227,6 +247,7 @@ def test_stats(key, data, monkeypatch, workers):
     monkeypatch.setenv("RANK", "3")
     monkeypatch.setenv("WORLD_SIZE", "4")
     with kvd.Client() as client:
+        client.get(min(data))  # leaves a used buffer behind
         dataset = kvd.torch.Dataset(client, key, lambda *_: time.sleep(0.005) or 0)
         list(DataLoader(dataset, 8, num_workers=workers))
         (stats,) = (loader for loader in client.stats().loaders if loader.job == key)
