@@ -99,6 +99,13 @@ def test_copy_from_an_origin(origin, key):
     assert fs.cat(f"default/{key}") == b"value"
 
 
+def test_copy_to_an_unknown_namespace(key):
+    fs = fsspec.filesystem("kvd")
+    fs.pipe(f"default/{key}/a", b"value")
+    with pytest.raises(FileNotFoundError, match="misspelled"):
+        fs.copy(f"default/{key}", f"misspelled/{key}", recursive=True)
+
+
 def test_move_between_namespaces(cluster, key):
     cluster.kvctl("namespace", "create", key)
     fs = fsspec.filesystem("kvd")

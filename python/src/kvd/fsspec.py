@@ -504,7 +504,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             try:
                 self.cp_file(source, target, **options)
             except FileNotFoundError:
-                if not ignore_missing:
+                if not ignore_missing or self.exists(source):  # the target's namespace is missing
                     raise
 
         self._in_order(copy_file, _Planner(self).plan("copy", path1, path2, recursive, maxdepth))
