@@ -74,7 +74,9 @@ func openCM(n *nic, p Provider, log *slog.Logger) error {
 	if n.padding, err = reserveInvalidOffset(n.ctx); err != nil {
 		return errors.Join(err, n.ctx.Close(), ch.Close())
 	}
-	n.events, n.link, n.release = n.ctx, l, l.close
+	n.events = n.ctx
+	n.link = l
+	n.release = l.close
 	l.running.Go(l.run)
 	return nil
 }
@@ -103,7 +105,8 @@ func (l *cmLink) close() error {
 	l.running.Wait()
 	l.mu.Lock()
 	listeners := l.mu.listeners
-	l.mu.listeners, l.mu.at = nil, nil
+	l.mu.listeners = nil
+	l.mu.at = nil
 	l.mu.Unlock()
 	var errs []error
 	for _, id := range listeners {

@@ -50,7 +50,8 @@ func (l *cmLink) listening() ([]netip.AddrPort, error) {
 			errs = append(errs, err, id.Close())
 			continue
 		}
-		ids, at = append(ids, id), append(at, id.LocalAddr())
+		ids = append(ids, id)
+		at = append(at, id.LocalAddr())
 	}
 	if len(at) == 0 {
 		return nil, fmt.Errorf("%w: verbs: failed to listen on any address of %s: %w", rdma.ErrUnsupported, l.n.name, errors.Join(errs...))
@@ -60,7 +61,8 @@ func (l *cmLink) listening() ([]netip.AddrPort, error) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.mu.listeners, l.mu.at = ids, at
+	l.mu.listeners = ids
+	l.mu.at = at
 	return at, nil
 }
 

@@ -127,7 +127,8 @@ func (exchange) prepare(r *rail, own side) (side, error) {
 	if err := r.postRecvs(); err != nil {
 		return side{}, err
 	}
-	own.qpn, own.psn = qp.Num(), randomPSN()
+	own.qpn = qp.Num()
+	own.psn = randomPSN()
 	r.psn = own.psn
 	return own, nil
 }

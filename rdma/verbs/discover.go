@@ -122,7 +122,8 @@ func (p Provider) Discover() Report {
 		return r
 	}
 	c := choose(p, views, cmAvailable())
-	r.Devices, r.Problems = c.devices, c.problems
+	r.Devices = c.devices
+	r.Problems = c.problems
 	for _, s := range c.rails {
 		r.Rails = append(r.Rails, s.String())
 	}
@@ -191,7 +192,8 @@ func inspectDevice(info ibv.DeviceInfo) deviceView {
 
 // query fills in v from an open device.
 func (v *deviceView) query(ctx *ibv.Context) {
-	if v.attr, v.err = ctx.QueryDevice(); v.err != nil {
+	v.attr, v.err = ctx.QueryDevice()
+	if v.err != nil {
 		return
 	}
 	v.ports = nil
@@ -202,10 +204,12 @@ func (v *deviceView) query(ctx *ibv.Context) {
 
 func inspectPort(ctx *ibv.Context, n int, info ibv.DeviceInfo) portView {
 	p := portView{number: n}
-	if p.attr, p.err = ctx.QueryPort(n); p.err != nil {
+	p.attr, p.err = ctx.QueryPort(n)
+	if p.err != nil {
 		return p
 	}
-	if p.gids, p.err = ctx.GIDs(n); p.err != nil {
+	p.gids, p.err = ctx.GIDs(n)
+	if p.err != nil {
 		return p
 	}
 	if info.Transport != ibv.TransportIWARP {
@@ -241,7 +245,8 @@ func describe(v deviceView) Device {
 			g := GID{Index: e.Index, Address: e.GID.String(), Type: e.Type.String(), Netdev: e.Netdev}
 			g.Rank, g.Verdict = gidRank(e, p.attr.LinkLayer)
 			if v.info.Transport == ibv.TransportIWARP {
-				g.Rank, g.Verdict = 1, "iWARP: connects to the address of "+e.Netdev
+				g.Rank = 1
+				g.Verdict = "iWARP: connects to the address of " + e.Netdev
 			}
 			out.GIDs = append(out.GIDs, g)
 		}

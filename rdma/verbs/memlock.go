@@ -32,7 +32,8 @@ func memlock() Memlock {
 	m := Memlock{Soft: -1, Hard: -1}
 	var lim unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_MEMLOCK, &lim); err == nil {
-		m.Soft, m.Hard = limitBytes(lim.Cur), limitBytes(lim.Max)
+		m.Soft = limitBytes(lim.Cur)
+		m.Hard = limitBytes(lim.Max)
 	}
 	if b, err := os.ReadFile("/proc/thread-self/status"); err == nil {
 		m.Pinned = statusField(string(b), "VmPin", 10) * 1024

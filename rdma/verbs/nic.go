@@ -229,7 +229,8 @@ func (f *deviceManager) rescan() {
 	if known == f.known && !dirty && (f.age < fullScanEvery || !f.hasUnused(views)) {
 		return
 	}
-	f.known, f.age = known, 0
+	f.known = known
+	f.age = 0
 	for i := range views {
 		name := views[i].info.Name
 		allowed, _ := f.p.allows(name)

@@ -64,7 +64,8 @@ func (l *workList) push(w *work) {
 func (l *workList) pop() *work {
 	w := l.first
 	if w != nil {
-		if l.first = w.link; l.first == nil {
+		l.first = w.link
+		if l.first == nil {
 			l.last = nil
 		}
 		w.link = nil
@@ -292,9 +293,11 @@ func (r *rail) nextRequestLocked(w *work, id uint64, room int) (wr ibv.ReadWR, o
 	}
 	target := dst
 	var copyOut slot
-	if wr.LKey, ok = r.direct(dst); !ok {
+	wr.LKey, ok = r.direct(dst)
+	if !ok {
 		n := r.n.link.maxReadLen(wr.RemoteAddr, min(len(dst), blockBytes))
-		if target, wr.LKey, ok = p.bounce.take(n, id, r.device.window.shares()); !ok {
+		target, wr.LKey, ok = p.bounce.take(n, id, r.device.window.shares())
+		if !ok {
 			return wr, false
 		}
 		copyOut = slot{dst: dst[:n], src: target}
@@ -350,7 +353,8 @@ func (r *rail) handlePolled(wcs []ibv.Completion) {
 // space.
 func (r *rail) retirePolled(done uint64) {
 	p := &r.post
-	retired, finished := r.poll.retired[:0], r.poll.finished[:0]
+	retired := r.poll.retired[:0]
+	finished := r.poll.finished[:0]
 	p.Lock()
 	if done <= p.doneID {
 		p.Unlock()
@@ -379,7 +383,8 @@ func (r *rail) retirePolled(done uint64) {
 		p.first++
 		p.doneID = at.last + 1
 		p.credit.inFlight -= at.bytes
-		if at.w.pieces--; at.w.pieces == 0 && at.w.posted() {
+		at.w.pieces--
+		if at.w.pieces == 0 && at.w.posted() {
 			finished = append(finished, at.w)
 			bytes += at.w.bytes
 		}
@@ -400,7 +405,8 @@ func (r *rail) retirePolled(done uint64) {
 		finished[i] = nil
 	}
 	clear(retired)
-	r.poll.retired, r.poll.finished = retired[:0], finished[:0]
+	r.poll.retired = retired[:0]
+	r.poll.finished = finished[:0]
 }
 
 // failedPolled handles a failed completion. Only the first failure has a meaningful status, because

@@ -94,7 +94,8 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 		case <-ctx.Done():
 		}
 		r.parked.Add(-1)
-		if now = time.Now(); granted {
+		now = time.Now()
+		if granted {
 			spinEnd = now.Add(c.in.p.SpinTime)
 		}
 	}
@@ -162,7 +163,8 @@ func (r *rail) tick() {
 	}
 	next := tick
 	if seen := r.completions.Load(); seen != r.ticks.seen {
-		r.ticks.seen, r.ticks.stalled = seen, time.Time{}
+		r.ticks.seen = seen
+		r.ticks.stalled = time.Time{}
 	} else {
 		if r.ticks.stalled.IsZero() {
 			r.ticks.stalled = now

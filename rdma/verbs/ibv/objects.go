@@ -176,7 +176,8 @@ func (c *Context) NewCQ(cfg CQConfig) (*CQ, error) {
 			return got || q.eventErrno != 0
 		}
 	}
-	q.channel, q.depth = channel, depth
+	q.channel = channel
+	q.depth = depth
 	q.h.Store(h)
 	c.children.Add(1)
 	live.cqs.Add(1)

@@ -141,7 +141,8 @@ type rawPort struct {
 }
 
 func (r rawPort) attr() PortAttr {
-	lanes, laneRate := widthLanes(r.activeWidth), laneBits(r.activeSpeed)
+	lanes := widthLanes(r.activeWidth)
+	laneRate := laneBits(r.activeSpeed)
 	return PortAttr{
 		State: PortState(r.state), PhysState: physStateName(r.physState), LinkLayer: LinkLayer(min(r.linkLayer, 3) % 3),
 		MaxMTU: MTU(r.maxMTU), ActiveMTU: MTU(r.activeMTU), LID: r.lid, SMLID: r.smLID, LMC: r.lmc, SMSL: r.smSL,

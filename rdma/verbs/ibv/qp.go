@@ -36,7 +36,8 @@ func (p *PD) newQP(cfg QPConfig, id *CMID) (*QP, error) {
 	var cmHandle uintptr
 	op := "ibv_create_qp"
 	if id != nil {
-		cmHandle, op = id.handle(), "rdma_create_qp"
+		cmHandle = id.handle()
+		op = "rdma_create_qp"
 	}
 	h, num, sendWR, errno := cCreateQP(cmHandle, p.handle(), cfg.SendCQ.handle(), cfg.RecvCQ.handle(), cfg.MaxSendWR, cfg.MaxRecvWR)
 	if errno != 0 {
@@ -235,7 +236,9 @@ func (q *QP) ToRTR(p RTRParams) error {
 		if p.FlowLabel > 1<<20-1 {
 			err = fmt.Errorf("ibv: flow label %#x does not fit in 20 bits", p.FlowLabel)
 		}
-		a.isGlobal, a.dgid, a.flowLabel = 1, p.DGID, p.FlowLabel
+		a.isGlobal = 1
+		a.dgid = p.DGID
+		a.flowLabel = p.FlowLabel
 		a.sgidIndex = byteOf(p.SGIDIndex, "GID index", 255, &err)
 		a.hopLimit = byteOf(p.HopLimit, "hop limit", 255, &err)
 		a.trafficClass = byteOf(p.TrafficClass, "traffic class", 255, &err)

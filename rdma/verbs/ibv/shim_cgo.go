@@ -114,7 +114,8 @@ func cQueryGID(h uintptr, port int, e *GIDEntry) errnoT {
 		return errno
 	}
 	e.GID = *(*GID)(unsafe.Pointer(&g.gid))
-	e.Type, e.Ifindex = GIDType(g._type), int(g.ifindex)
+	e.Type = GIDType(g._type)
+	e.Ifindex = int(g.ifindex)
 	return 0
 }
 
