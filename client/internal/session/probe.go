@@ -42,6 +42,10 @@ type ProbeResult struct {
 	Bytes   int           // size of each READ
 	P50     time.Duration
 	P99     time.Duration
+
+	// Rails lists the working rails of an RDMA connection, and RailErr says why others failed.
+	Rails   []rdma.Rail
+	RailErr error
 }
 
 // probeTwoSided is the ProbeResult.Reason for a namespace that disables one-sided reads.
@@ -102,6 +106,7 @@ func (c *Cluster) probeTransport(ctx context.Context, current *Session, i int, t
 	}
 	began := time.Now()
 	s := c.newSession(current.remote, current.stream)
+	callCtx := ctx // a silent rail can take longer to fail than a connection may take to open
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
 	defer cancel()
 	if err := s.handshake(ctx, i); err != nil {
@@ -125,6 +130,10 @@ func (c *Cluster) probeTransport(ctx context.Context, current *Session, i int, t
 		}
 		return nil
 	}()
+	if rails, ok := s.Conn.(rdma.Multirail); ok && err == nil {
+		result.RailErr = rails.AwaitRails(callCtx)
+		result.Rails = rails.Rails()
+	}
 	s.close()
 	if err != nil {
 		return unusable(classifyPath(err).String(), err.Error())

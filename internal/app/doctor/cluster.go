@@ -50,10 +50,15 @@ func nodeOf(e diag.NodeProbe) Node {
 		n.Error = e.Err.Error()
 	}
 	for _, t := range e.Results {
-		n.Paths = append(n.Paths, Path{
+		path := Path{
 			Transport: t.Transport, Usable: t.Usable, Reason: t.Reason, Detail: t.Detail, Confidential: t.Confidential,
 			ConnectNS: t.Connect.Nanoseconds(), Reads: t.Reads, ReadBytes: t.Bytes, P50NS: t.P50.Nanoseconds(), P99NS: t.P99.Nanoseconds(),
-		})
+			Rails: t.Rails,
+		}
+		if t.RailErr != nil {
+			path.RailError = t.RailErr.Error()
+		}
+		n.Paths = append(n.Paths, path)
 	}
 	return n
 }

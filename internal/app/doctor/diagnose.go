@@ -322,6 +322,8 @@ func (out *findings) node(h Host, v verbs.Report, n Node, req Requirements) {
 	chosen := slices.IndexFunc(n.Paths, func(p Path) bool { return p.Transport == n.Transport })
 	for i, p := range n.Paths {
 		switch {
+		case p.RailError != "":
+			out.add(Problem, area, remedy(p, h), "%d rails work, but others failed: %s", len(p.Rails), strings.ReplaceAll(p.RailError, "\n", "; "))
 		case isBenign(p.Reason):
 		case p.Reason == "unsupported" && p.Transport == "verbs" && !hasDevice(h, v) && !req.RequireRDMA:
 			// The missing device was already reported for the host.

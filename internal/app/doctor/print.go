@@ -230,6 +230,9 @@ func (p printer) cluster(c *Cluster) {
 					why = n.Reason
 				}
 			}
+			for _, r := range path.Rails {
+				why = strings.TrimSpace(fmt.Sprintf("%s\nrail %s:%d to %s:%d", why, r.Device, r.Port, r.RemoteDevice, r.RemotePort))
+			}
 			t.AppendRow(table.Row{n.ID, n.Address, yesNo(n.SameHost), by, yesNo(path.Usable), formatLatency(path.P50NS), formatLatency(path.P99NS), formatLatency(path.ConnectNS), yesNo(path.Confidential), why})
 		}
 	}

@@ -3,6 +3,7 @@ package doctor
 import (
 	"time"
 
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
@@ -147,6 +148,9 @@ type Path struct {
 	ReadBytes    int    `json:"read_bytes,omitempty"`
 	P50NS        int64  `json:"p50_ns,omitempty"`
 	P99NS        int64  `json:"p99_ns,omitempty"`
+	// Rails lists the working rails of an RDMA connection, and RailError says why others failed.
+	Rails     []rdma.Rail `json:"rails,omitempty"`
+	RailError string      `json:"rail_error,omitempty"`
 }
 
 // evaluate recomputes Findings and Healthy from the collected facts.
