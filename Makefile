@@ -156,14 +156,14 @@ GUEST = $(CURDIR)/bin/rdmaguest run --timeout 14m --mem 3072 \
 # The test timeout expires before the guest's, so that a hung test prints its goroutine stacks.
 GUEST_TEST_FLAGS = -tags rdmaguest -count=1 -p 1 -timeout 13m
 
-.PHONY: guest test-rdma rdma-smoke python-rdma bench-rdma
+.PHONY: guest test-rdma test-rails rdma-smoke python-rdma bench-rdma
 guest: build
 	$(GO) build -o bin/ ./internal/tools/rdmaguest ./jepsen
 	@bin/rdmaguest build
 	$(CC) -O2 -Wall -Wextra -Werror -o bin/threereads internal/tools/rdmaguest/testdata/threereads.c -libverbs
 
 test-rdma: guest ## test real verbs on software RDMA devices (needs Debian and QEMU)
-	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -skip '^TestRDMA(Speed|Python)' $(TEST_FLAGS) $(RDMA_PKGS)
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -skip '^Test(RDMASpeed|RDMAPython|RailsBy)' $(TEST_FLAGS) $(RDMA_PKGS)
 
 rdma-smoke: guest ## run the conformance suite and two cluster tests over Soft-RoCE
 	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -short -run '^(TestConformanceRoCE|TestRDMATree|TestRDMACache)$$' ./rdma/verbs ./internal/test/e2e
@@ -174,6 +174,10 @@ GUEST_PYTHON = --copy $(CURDIR)/python/src:/python \
 python-rdma: guest ## read from Python over Soft-RoCE (needs Debian's python3)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
 	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST) $(GUEST_PYTHON)' -run '^TestRDMAPython$$' ./internal/test/e2e
+
+test-rails: guest ## test pairing, striping and failover on four isolated Soft-RoCE rails
+	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST) $(GUEST_PYTHON) --device none' -run '^TestRailsBy' $(TEST_FLAGS) ./internal/test/e2e
 
 bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./internal/test/e2e
