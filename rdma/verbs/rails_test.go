@@ -234,7 +234,8 @@ func testStriping(t *testing.T, _ *fakeState) {
 	}
 	buf := make([]byte, size)
 	require.Equal(t, fakeDevices, railsUsed(func() { require.NoError(t, p.read(c, buf[:size-77], 13)) }))
-	require.Equal(t, 1, railsUsed(func() { require.NoError(t, p.read(c, buf[:minStripeBytes], 0)) }))
+	require.Equal(t, 4, railsUsed(func() { require.NoError(t, p.read(c, buf[:1<<20-4096], 0)) }))
+	require.Equal(t, 1, railsUsed(func() { require.NoError(t, p.read(c, buf[:stripeBytes], 0)) }))
 	require.Equal(t, fakeDevices, railsUsed(func() {
 		for range fakeDevices {
 			require.NoError(t, p.read(c, buf[:64], 0))

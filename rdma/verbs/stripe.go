@@ -8,9 +8,9 @@ import (
 )
 
 const (
-	// minStripeBytes is the least work for which another rail is worth the cost of waking a
+	// stripeBytes is roughly the least work for which another rail is worth the cost of waking a
 	// goroutine for it.
-	minStripeBytes = 256 << 10
+	stripeBytes = 256 << 10
 	// cutAlign is the granularity at which a READ is cut, counted from its start. It keeps short
 	// READs and the cache lines of aligned ones in one piece.
 	cutAlign = 4096
@@ -19,7 +19,8 @@ const (
 // stripeCount returns the number of rails to spread a batch over. A fence orders READs only within
 // a queue pair, so a batch that has one stays on one rail.
 func stripeCount(w *work, rails int) int {
-	n := min(int(w.bytes/minStripeBytes), rails)
+	// Round to the nearest count, because a chunk is just short of a power of two.
+	n := min(int((w.bytes+stripeBytes/2)/stripeBytes), rails)
 	if n < 2 || slices.ContainsFunc(w.reads, func(r rdma.Read) bool { return r.Fence }) {
 		return 1
 	}
