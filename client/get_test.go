@@ -43,12 +43,12 @@ func TestGetIntoNoAllocations(t *testing.T) {
 	})
 }
 
-func TestGetManyPacked(t *testing.T) {
-	runVirtual(t, "one-sided", func(t *testing.T) { testGetManyPacked(t, nil) })
-	runVirtual(t, "gRPC", func(t *testing.T) { testGetManyPacked(t, func(c *Config) { c.Transport = TransportGRPC }) })
+func TestGetManyIntoBuffer(t *testing.T) {
+	runVirtual(t, "one-sided", func(t *testing.T) { testGetManyIntoBuffer(t, nil) })
+	runVirtual(t, "gRPC", func(t *testing.T) { testGetManyIntoBuffer(t, func(c *Config) { c.Transport = TransportGRPC }) })
 }
 
-func testGetManyPacked(t *testing.T, edit func(*Config)) {
+func testGetManyIntoBuffer(t *testing.T, edit func(*Config)) {
 	f := start(t, clienttest.Options{Shards: 4}, netOptions{sync: true}, edit)
 	values := []string{"one", "", "three", "larger than the dst"}
 	var keys [][]byte
@@ -68,7 +68,7 @@ func testGetManyPacked(t *testing.T, edit func(*Config)) {
 
 // Large values are read straight into the caller's buffer, which need not be larger than their
 // total size.
-func TestGetManyPackedDirect(t *testing.T) {
+func TestGetManyIntoBufferDirect(t *testing.T) {
 	for name, net := range map[string]netOptions{"synchronous": {sync: true}, "asynchronous": {}} {
 		runVirtual(t, name, func(t *testing.T) {
 			f := start(t, clienttest.Options{}, net, nil)
@@ -100,7 +100,7 @@ func TestGetManyPackedDirect(t *testing.T) {
 
 // GetMany wastes no space in the destination if a value changes size between the index lookup
 // and the READ.
-func TestGetManyPackedResized(t *testing.T) {
+func TestGetManyIntoBufferResized(t *testing.T) {
 	for _, change := range []int{-1, 1} {
 		runVirtual(t, fmt.Sprint(change), func(t *testing.T) {
 			values := []string{strings.Repeat("a", session.MinDirectRead+change), strings.Repeat("b", session.MinDirectRead)}
@@ -129,7 +129,7 @@ func TestGetManyPackedResized(t *testing.T) {
 }
 
 // GetMany must not return while a READ can still write to the caller's memory.
-func TestGetManyPackedStalled(t *testing.T) {
+func TestGetManyIntoBufferStalled(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var stalled atomic.Pointer[rdma.Batch]
 		f := start(t, clienttest.Options{}, netOptions{run: func(_ *clienttest.Node, b *rdma.Batch, exec func() error, done func(error)) {
