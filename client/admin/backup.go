@@ -62,7 +62,9 @@ func (a *Client) OpenExport(ctx context.Context, shard uint32) (*Export, error) 
 	op := fmt.Sprintf("export shard %d", shard)
 	err := a.callLeader(ctx, op, shard, rpcTimeout, func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Backup.OpenExport(ctx, &kvdv1.OpenExportRequest{Shard: shard})
-		e.Shard, e.addr, e.id = resp.GetShard(), r.Addr, resp.GetExportId()
+		e.Shard = resp.GetShard()
+		e.addr = r.Addr
+		e.id = resp.GetExportId()
 		needsHold = resp.GetNeedsHold()
 		return conn.FromRPC(r.Addr, err)
 	})
@@ -92,7 +94,8 @@ func (e *Export) Next(ctx context.Context) ([]*kvdv1.BackupItem, error) {
 		if err == nil {
 			items := resp.GetItems()
 			if n := len(items); n > 0 {
-				e.ns, e.key = items[n-1].GetNamespaceId(), items[n-1].GetKey()
+				e.ns = items[n-1].GetNamespaceId()
+				e.key = items[n-1].GetKey()
 			}
 			return items, nil
 		}
@@ -146,7 +149,8 @@ func (m *Importer) Keys(ctx context.Context, all bool) (keys uint64, err error) 
 			return 0, err
 		}
 		e.Close(ctx)
-		if keys += e.Shard.GetKeys(); keys > 0 && !all {
+		keys += e.Shard.GetKeys()
+		if keys > 0 && !all {
 			break
 		}
 	}

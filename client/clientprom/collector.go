@@ -92,7 +92,8 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		count(d, n)
 	}
 	for _, p := range s.Peers {
-		node, is := strconv.FormatUint(p.NodeID, 10), 0.0
+		node := strconv.FormatUint(p.NodeID, 10)
+		is := 0.0
 		if p.Connected {
 			is = 1
 		}

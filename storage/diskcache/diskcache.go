@@ -175,7 +175,9 @@ func (c *Cache) Close() (err error) {
 	defer c.writeMu.Unlock()
 	segments := c.segments
 	c.mu.Lock()
-	c.closed, c.index, c.segments = true, nil, nil
+	c.closed = true
+	c.index = nil
+	c.segments = nil
 	c.mu.Unlock()
 	for _, s := range segments {
 		err = errors.Join(err, s.close())

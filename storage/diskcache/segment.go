@@ -87,7 +87,8 @@ func (s *segment) load() error {
 	if err != nil {
 		return err
 	}
-	s.dataSize, s.entries = info.Size(), make([]entry, len(b)/entrySize)
+	s.dataSize = info.Size()
+	s.entries = make([]entry, len(b)/entrySize)
 	for slot := range s.entries {
 		b, le := b[slot*entrySize:], binary.LittleEndian
 		e := entry{key: le.Uint64(b), checksum: le.Uint64(b[8:]), offset: le.Uint32(b[16:]), length: le.Uint32(b[20:])}

@@ -94,15 +94,19 @@ func DecodeManifest(b []byte) (Manifest, error) {
 	case len(b) == manifestSize && b[0] == manifestFormat:
 		m.Digest = [16]byte(b[29:])
 	case len(b) >= cachedSize && b[0] == cachedFormat && binary.LittleEndian.Uint64(b[29:]) != 0:
-		m.Generation, m.OriginVersion = binary.LittleEndian.Uint64(b[29:]), string(b[cachedSize:])
+		m.Generation = binary.LittleEndian.Uint64(b[29:])
+		m.OriginVersion = string(b[cachedSize:])
 	default:
 		return Manifest{}, errors.New("manifest is truncated or has an unsupported format")
 	}
-	size, chunkSize := binary.LittleEndian.Uint64(b[1:]), binary.LittleEndian.Uint32(b[9:])
+	size := binary.LittleEndian.Uint64(b[1:])
+	chunkSize := binary.LittleEndian.Uint32(b[9:])
 	if size > maxValueSize || chunkSize == 0 || chunkSize > MaxObjectSize {
 		return Manifest{}, fmt.Errorf("manifest has invalid size %d or chunk size %d", size, chunkSize)
 	}
-	m.Size, m.ChunkSize, m.ID = int64(size), int(chunkSize), ValueID(b[13:])
+	m.Size = int64(size)
+	m.ChunkSize = int(chunkSize)
+	m.ID = ValueID(b[13:])
 	return m, nil
 }
 

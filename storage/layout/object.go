@@ -122,7 +122,8 @@ func PeekHeader(b []byte) (h HeaderInfo, ok bool) {
 func (h *HeaderInfo) decode(b []byte) {
 	w := binary.LittleEndian.Uint64(b[24:])
 	h.State, h.Flags = State(b[0]), uint8(w)
-	h.KeyLen, h.ValueLen = int(uint16(w>>16)), int(uint32(w>>32))
+	h.KeyLen = int(uint16(w >> 16))
+	h.ValueLen = int(uint32(w >> 32))
 	h.Version = binary.LittleEndian.Uint64(b[8:])
 	h.Expiry = int64(binary.LittleEndian.Uint64(b[16:]))
 	w = binary.LittleEndian.Uint64(b[32:])
@@ -207,10 +208,12 @@ func (o *Object) Decode(b []byte, seed uint64, at Place) Verdict {
 		return Short
 	}
 	var h HeaderInfo
-	if h.decode(b); !h.plausible() {
+	h.decode(b)
+	if !h.plausible() {
 		return Torn
 	}
-	split, size := HeaderSize+h.KeyLen, h.Size()
+	split := HeaderSize + h.KeyLen
+	size := h.Size()
 	if size > len(b) {
 		return Short
 	}
@@ -218,7 +221,10 @@ func (o *Object) Decode(b []byte, seed uint64, at Place) Verdict {
 	if !VerifyObject(head, body, seed, at) {
 		return Torn
 	}
-	o.State, o.Flags, o.Version, o.Expiry = h.State, h.Flags, h.Version, h.Expiry
+	o.State = h.State
+	o.Flags = h.Flags
+	o.Version = h.Version
+	o.Expiry = h.Expiry
 	o.ModTime = h.ModTime
 	o.Key = head[HeaderSize:]
 	o.Value = body[:h.ValueLen:h.ValueLen]

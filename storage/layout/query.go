@@ -174,7 +174,8 @@ func (l *lookup) scan(b *Bucket, fp uint16) bool {
 		if s == 0 || s.Fingerprint() != fp {
 			continue
 		}
-		if l.objects++; l.objects > maxObjectReads {
+		l.objects++
+		if l.objects > maxObjectReads {
 			l.busy = true
 			return false
 		}

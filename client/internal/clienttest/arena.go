@@ -72,7 +72,8 @@ func newRealMemory(t testing.TB, n *Node, providers []rdma.Provider) *realMemory
 func (r *realMemory) register(id rdma.RegionID, m *rdma.Memory) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.attrs[id], r.lengths[id] = map[string][]byte{}, m.Size()
+	r.attrs[id] = map[string][]byte{}
+	r.lengths[id] = m.Size()
 	for name, d := range r.domains {
 		attr, err := d.Register(id, m)
 		if err != nil {

@@ -173,7 +173,10 @@ func (n *Node) getWeak(s uint32, req *kvdv1.GetRequest) (*kvdv1.GetResponse, err
 	if v != layout.Valid {
 		n.Cluster.T.Errorf("node %d: invalid object for %q at %v", n.ID, key, at)
 	}
-	resp.Found, resp.Value, resp.Version, resp.ExpiresUnixMs = true, bytes.Clone(o.Value), o.Version, o.Expiry
+	resp.Found = true
+	resp.Value = bytes.Clone(o.Value)
+	resp.Version = o.Version
+	resp.ExpiresUnixMs = o.Expiry
 	return resp, nil
 }
 
@@ -227,7 +230,8 @@ func (n *Node) Frame(frame *kvdv1.WriteFrame) *kvdv1.WriteResult {
 	}
 	if err != nil {
 		st := status.Convert(err)
-		r.Code, r.Message = uint32(st.Code()), st.Message()
+		r.Code = uint32(st.Code())
+		r.Message = st.Message()
 		for _, d := range st.Details() {
 			r.Detail = d.(*kvdv1.ErrorDetail)
 		}

@@ -31,7 +31,8 @@ func Serve(l *net.UnixListener) {
 	count := func(delta int) {
 		mu.Lock()
 		defer mu.Unlock()
-		if open += delta; open == 0 {
+		open += delta
+		if open == 0 {
 			idle.Reset(idleTimeout)
 		} else {
 			idle.Stop()

@@ -85,7 +85,8 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 	set.mu.Lock()
 	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.settings == s })
 	if i < 0 {
-		i, set.backends = len(set.backends), append(set.backends, startBackend(s, name))
+		i = len(set.backends)
+		set.backends = append(set.backends, startBackend(s, name))
 	}
 	b := set.backends[i]
 	b.refs++
@@ -127,7 +128,8 @@ func startBackend(s settings, name string) *backend {
 
 func (set *backendSet) release(b *backend) {
 	set.mu.Lock()
-	if b.refs--; b.refs > 0 {
+	b.refs--
+	if b.refs > 0 {
 		set.mu.Unlock()
 		return
 	}

@@ -62,7 +62,8 @@ func (q *request) read(r io.Reader) (err error) {
 	if _, err := io.ReadFull(r, q.header[:]); err != nil {
 		return err
 	}
-	q.op, q.consistency = op(q.header[0]), client.Consistency(q.header[1])
+	q.op = op(q.header[0])
+	q.consistency = client.Consistency(q.header[1])
 	q.slot = int(binary.NativeEndian.Uint16(q.header[2:]))
 	n := binary.NativeEndian.Uint32(q.header[4:])
 	if n == 0 || n > maxFields || q.slot >= numSlots {
@@ -85,7 +86,8 @@ func (q *request) read(r io.Reader) (err error) {
 	q.args, q.fields = q.data[:start], q.fields[:0]
 	for length := range slices.Chunk(q.lengths[4:], 4) {
 		end := start + binary.NativeEndian.Uint32(length)
-		q.fields, start = append(q.fields, q.data[start:end:end]), end
+		q.fields = append(q.fields, q.data[start:end:end])
+		start = end
 	}
 	return nil
 }

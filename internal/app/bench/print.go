@@ -39,7 +39,10 @@ func (r *Result) row() table.Row {
 	if r.Error != "" {
 		return table.Row{r.NodeID, r.path(), "failed", unknown, unknown, unknown, unknown, unknown}
 	}
-	bandwidth, ofLink, retransmits, congestion := unknown, unknown, unknown, unknown
+	bandwidth := unknown
+	ofLink := unknown
+	retransmits := unknown
+	congestion := unknown
 	if r.BitsPerSecond > 0 {
 		bandwidth = formatRate(r.BitsPerSecond)
 	}

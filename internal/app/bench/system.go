@@ -114,7 +114,8 @@ func (s system) tcpCounters() Counters {
 	for _, file := range []string{"proc/net/snmp", "proc/net/netstat"} {
 		// Each line of names is followed by a line of values.
 		for pair := range slices.Chunk(strings.Split(s.text(file), "\n"), 2) {
-			names, values := strings.Fields(pair[0]), strings.Fields(pair[len(pair)-1])
+			names := strings.Fields(pair[0])
+			values := strings.Fields(pair[len(pair)-1])
 			for i, name := range names[:min(len(names), len(values))] {
 				if name == "RetransSegs" || name == "TCPOFOQueue" || name == "InCEPkts" {
 					all[name], _ = strconv.ParseUint(values[i], 10, 64)

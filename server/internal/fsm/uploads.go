@@ -341,7 +341,8 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 		m, _ := layout.DecodeManifest(data) // validated before it was stored
 		return m
 	}
-	x, y := describe(v.Data, isManifest), describe(op.GetValue(), op.GetManifest())
+	x := describe(v.Data, isManifest)
+	y := describe(op.GetValue(), op.GetManifest())
 	return x.Size == y.Size && x.Digest == y.Digest && x.Digest != [16]byte{}
 }
 

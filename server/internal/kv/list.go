@@ -145,7 +145,8 @@ func (s *Service) fillPage(page *kvdv1.ListResponse, req *kvdv1.ListRequest, cur
 // commonPrefix returns the part of key up to and including the first delimiter after the request's
 // prefix, or nil if there is none.
 func commonPrefix(key []byte, req *kvdv1.ListRequest) []byte {
-	start, delimiter := len(req.GetPrefix()), req.GetDelimiter()
+	start := len(req.GetPrefix())
+	delimiter := req.GetDelimiter()
 	i := bytes.Index(key[start:], delimiter)
 	if len(delimiter) == 0 || i < 0 {
 		return nil

@@ -70,7 +70,8 @@ func (r *replica) loggedValues(f func(namespace uint32, holder []byte, m layout.
 			if proto.Unmarshal(raft.ProposalData(e), cmd) != nil {
 				continue
 			}
-			put, upload := cmd.GetPut(), cmd.GetUpload()
+			put := cmd.GetPut()
+			upload := cmd.GetUpload()
 			if m, err := layout.DecodeManifest(put.GetValue()); err == nil && put.GetManifest() {
 				f(put.GetNamespaceId(), m.ID[:], m)
 			}
