@@ -45,6 +45,8 @@ func newCables(t *testing.T, address func(host, rail int) string, nodePort func(
 	for name, value := range map[string]string{"accept_local": "1", "rp_filter": "0", "arp_ignore": "1"} {
 		require.NoError(t, os.WriteFile("/proc/sys/net/ipv4/conf/all/"+name, []byte(value), 0))
 	}
+	// With IPv6, a client could evade cable.silence by falling back to link-local GIDs.
+	require.NoError(t, os.WriteFile("/proc/sys/net/ipv6/conf/default/disable_ipv6", []byte("1"), 0))
 	run("ip rule add pref 100 lookup local")
 	run("ip rule del pref 0")
 	run("ip rule add pref 20 iif lo to 10.0.0.0/8 lookup 200")
