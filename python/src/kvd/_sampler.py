@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import traceback
 from collections.abc import Iterator, Mapping, Sized
@@ -10,7 +11,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.utils.data import DistributedSampler
+from torch.utils.data import ConcatDataset, DistributedSampler, Subset
 
 from ._errors import InvalidError
 
@@ -57,11 +58,11 @@ class Index(int):
 class Sampler(DistributedSampler[int]):
     """Shuffles a dataset, shards it by rank, and resumes in mid-epoch with any number of ranks.
 
-    It takes the arguments of `DistributedSampler` and yields the same indices. In addition:
+    It takes the arguments of `DistributedSampler` and yields the same indices. As with that class,
+    only `set_epoch` selects another order, so call it before each epoch. In addition:
 
     - The rank is looked up when an epoch starts, so the sampler can be created before the process
       group. If accelerate has prepared the loader, sharding is left to accelerate.
-    - Until `set_epoch` is first called, each complete pass selects the next epoch.
     - torchdata's `StatefulDataLoader` saves and restores its position. With PyTorch's loader, use
       `state_after` and `resume`.
     - A `kvd.torch.Dataset` reads ahead in the sampler's order.
@@ -95,9 +96,11 @@ class Sampler(DistributedSampler[int]):
         self.epoch = 0
         self._rank = rank
         self._ranks = num_replicas
-        self._restored: dict[int, int] = {}  # position by epoch; applies only to the next pass
+        # A pass changes neither epoch nor _restored, so ranks agree even if one makes an extra one.
+        self._restored: dict[int, int] = {}  # position by epoch
         self._caller_sets_epoch = False
-        self._latest: _Pass | None = None
+        self._needs_set_epoch = False
+        self._latest: _Pass | None = None  # of this epoch
 
     @property
     def rank(self) -> int:  # type: ignore[override]
@@ -117,6 +120,9 @@ class Sampler(DistributedSampler[int]):
     def set_epoch(self, epoch: int) -> None:
         """Select the order of an epoch. A restored position within that epoch is kept."""
         self._caller_sets_epoch = True
+        self._needs_set_epoch = False
+        if epoch not in self._restored:
+            self._restored = {}
         if epoch != self.epoch:
             self.epoch = epoch
             self._latest = None
@@ -131,25 +137,26 @@ class Sampler(DistributedSampler[int]):
         if samples < 0:
             raise InvalidError(f"samples must not be negative, got {samples}")
         if self._latest is None:
-            return self._state(self.epoch, self._start())
+            return self._initial_state()
         if self._latest.sharded_by_accelerate:
             raise InvalidError(
                 "cannot save the position of a loader that accelerate has prepared; "
                 "use its skip_first_batches or use_stateful_dataloader"
             )
-        return self._state(self._latest.epoch, self._latest.shard.position_after(samples))
+        return self._latest.state_after(samples)
 
     def resume(self, state: Mapping[str, Any]) -> None:
-        """Set `epoch` and make the next pass continue from `state`.
+        """Set `epoch`, and continue from `state` until `set_epoch` selects another epoch.
 
         Raises:
-            InvalidError: The state belongs to other keys, or to another seed.
+            InvalidError: The state belongs to other keys, another subset of them, or another seed.
         """
         for name, value in self._order().items():
             if state[name] != value:
                 raise InvalidError(f"cannot resume: {name} changed from {state[name]} to {value}")
         self.epoch = state["epoch"]
         self._restored = {state["epoch"]: state["position"]}
+        self._needs_set_epoch = False
         self._latest = None
         if state["position"] >= len(self.dataset):
             self.epoch += 1
@@ -176,11 +183,11 @@ class Sampler(DistributedSampler[int]):
 
     def _order(self) -> dict[str, Any]:
         """Return what determines the samples at each position of an epoch."""
-        keys = getattr(self.dataset, "digest", None)
+        keys = _digest(self.dataset)
         return {"size": len(self.dataset), "keys": keys, "seed": self.seed, "shuffle": self.shuffle}
 
-    def _state(self, epoch: int, position: int) -> dict[str, Any]:
-        return {"epoch": epoch, "position": position, **self._order()}
+    def _initial_state(self) -> dict[str, Any]:
+        return {"epoch": self.epoch, "position": self._start(), **self._order()}
 
     def _shard(self, start: int) -> Shard:
         rank, ranks = placement() or (0, 1)
@@ -201,22 +208,27 @@ class Sampler(DistributedSampler[int]):
         return Shard(len(self.dataset), seed, start, rank, ranks, self.drop_last)
 
     def _begin_pass(self) -> _Pass:
-        self._latest = _Pass(self.epoch, self._shard(self._start()), _called_by_accelerate())
-        self._restored = {}
+        start = self._start()
+        if self._needs_set_epoch:
+            raise InvalidError(
+                f"cannot begin another pass: it would skip the first {start} samples, as the "
+                f"resumed epoch {self.epoch} did; call set_epoch before each epoch"
+            )
+        self._needs_set_epoch = start > 0
+        self._latest = _Pass(self._initial_state(), self._shard(start), _called_by_accelerate())
         return self._latest
-
-    def _end_pass(self, finished: _Pass) -> None:
-        if not self._caller_sets_epoch:
-            self.epoch = finished.epoch + 1
 
 
 @dataclass(frozen=True)
 class _Pass:
     """One iteration over a sampler."""
 
-    epoch: int
+    initial_state: dict[str, Any]
     shard: Shard
     sharded_by_accelerate: bool
+
+    def state_after(self, samples: int) -> dict[str, Any]:
+        return {**self.initial_state, "position": self.shard.position_after(samples)}
 
 
 class _Iterator(Iterator[int]):
@@ -244,19 +256,30 @@ class _Iterator(Iterator[int]):
         index.shard = self._pass.shard
         index.offset = self._offset
         self._offset += 1
-        if self._offset == len(self._indices):  # a loop that counts its steps will not call again
-            self._sampler._end_pass(self._pass)
         return index
 
     def state_dict(self) -> dict[str, Any]:
         if self._pass is None:
-            return self._sampler._state(self._sampler.epoch, self._sampler._start())
-        return self._sampler._state(self._pass.epoch, self._pass.shard.position_after(self._offset))
+            return self._sampler._initial_state()
+        return self._pass.state_after(self._offset)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._sampler._resume_loader(state)
         self._pass = None
         self._offset = 0
+
+
+def _digest(dataset: Any) -> str | None:
+    """Identify a dataset's samples and their order, looking through PyTorch's wrappers."""
+    if isinstance(dataset, Subset):
+        indices = torch.as_tensor(dataset.indices, dtype=torch.int64, device="cpu")
+        contents = repr(_digest(dataset.dataset)).encode() + indices.numpy().tobytes()
+    elif isinstance(dataset, ConcatDataset):
+        parts = [_digest(part) for part in dataset.datasets]
+        contents = repr((parts, dataset.cumulative_sizes)).encode()
+    else:
+        return getattr(dataset, "digest", None)
+    return hashlib.sha256(contents).hexdigest()[:16]
 
 
 def placement() -> tuple[int, int] | None:

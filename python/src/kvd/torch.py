@@ -10,6 +10,7 @@ import array
 import contextlib
 import hashlib
 import io
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, BinaryIO, TypeVar, cast
@@ -175,7 +176,8 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
     """Pairs of image and class index, from keys of the form ROOT/CLASS/NAME.
 
     It replaces `torchvision.datasets.ImageFolder`, and has the same samples in the same order. A
-    directory that holds no file at all does not exist in kvd, so it is not a class.
+    directory that holds no file at all does not exist in kvd, so it is not a class, and the
+    classes after it have lower indices than in torchvision.
 
     Args:
         client: The client for the dataset's namespace.
@@ -202,7 +204,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
     def __init__(
         self,
         client: Client,
-        root: str = "",
+        root: str | os.PathLike[str] = "",
         transform: Callable[[Any], Any] | None = None,
         target_transform: Callable[[int], Any] | None = None,
         loader: Callable[[BinaryIO], Any] = _load_image,
@@ -210,12 +212,13 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         allow_empty: bool = False,
     ) -> None:
         _check_client(client)
+        root = os.fspath(root)
         self.root = root
         self.transform = transform
         self.target_transform = target_transform
         self.loader = loader
         self._prefix = f"{root.rstrip('/')}/" if root.rstrip("/") else ""
-        self._samples: list[tuple[str, int]] | None = None
+        self._samples: tuple[tuple[str, int], ...] | None = None
 
         files = [item for item in client.list(self._prefix) if "/" in item.key[len(self._prefix) :]]
         self.classes = sorted({self._class_of(item.key) for item in files})
@@ -239,12 +242,16 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         super().__init__(client, images)
 
     @property
-    def samples(self) -> list[tuple[str, int]]:
-        """The key and class index of each sample. Changing the list does not change the dataset."""
+    def samples(self) -> tuple[tuple[str, int], ...]:
+        """The key and class index of each sample.
+
+        Unlike torchvision's list, it is read-only. Select samples with `is_valid_file` or a
+        `Subset`, and change labels with `target_transform`.
+        """
         if self._samples is None:
             records = self._records.select(range(len(self._records)))
             keys = (decode_key(pinned_key(record)) for record in records)
-            self._samples = [(key, self._target_of(key)) for key in keys]
+            self._samples = tuple((key, self._target_of(key)) for key in keys)
         return self._samples
 
     imgs = samples

@@ -55,7 +55,7 @@ def subsets(*names):
 
 def all_cases():
     for workers, save_after in itertools.product([0, 2], [MID_EPOCH, END_OF_EPOCH]):
-        for options in subsets("stateful", "no_set_epoch"):
+        for options in subsets("stateful"):
             yield Case("ddp", "kvd", workers, options, save_after)
         yield Case("trainer", "stock", workers, (), save_after)
         yield Case("lightning", "kvd", workers, ("stateful",), save_after, "python")
@@ -143,8 +143,7 @@ def train_ddp(case, dataset, directory, resume):
         first_epoch, state = torch.load(path)
         (loader.load_state_dict if stateful else loader.sampler.resume)(state)
     for model.epoch in range(first_epoch, EPOCHS):
-        if "no_set_epoch" not in case.options:
-            loader.sampler.set_epoch(model.epoch)
+        loader.sampler.set_epoch(model.epoch)
         for step, batch in enumerate(loader, 1):
             replica(**batch)["loss"].backward()
             if not resume and model.should_save(case, epoch_ended=False):

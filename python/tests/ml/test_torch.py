@@ -9,7 +9,7 @@ import pytest
 import torch
 import torchvision
 from PIL import Image, UnidentifiedImageError
-from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset
+from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset, random_split
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import kvd
@@ -103,16 +103,46 @@ def test_order_matches_distributed_sampler(size, shuffle, drop_last):
 
 @pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
 @pytest.mark.parametrize("workers", [0, 2])
-def test_only_the_first_pass_resumes(dataset, kind, workers):
+def test_resume_survives_a_peek_and_ends_with_its_epoch(dataset, kind, workers):
     old, new = (kind(dataset, 10, sampler=Sampler(dataset), num_workers=workers) for _ in range(2))
     seen = flatten(itertools.islice(old, 4))
     if kind is DataLoader:
         new.sampler.resume(old.sampler.state_after(40))
     else:
         new.load_state_dict(old.state_dict())
-    passes = [flatten(itertools.islice(new, steps)) for steps in (7, 11, 11)]
+    next(iter(new))
     reference = Sampler(dataset)
-    assert [seen + passes[0], *passes[1:]] == [list(reference) for _ in range(3)]
+    for epoch in range(3):
+        new.sampler.set_epoch(epoch)
+        reference.set_epoch(epoch)
+        assert seen + flatten(new) == list(reference)
+        seen = []
+
+
+def test_resumed_pass_is_not_repeated_without_set_epoch():
+    sampler = Sampler(range(101))
+    list(sampler)
+    sampler.resume(sampler.state_after(32))
+    assert len(list(sampler)) == 69
+    with pytest.raises(kvd.InvalidError, match="call set_epoch"):
+        list(sampler)
+
+
+def test_extra_pass_on_one_rank():
+    first, second = (Sampler(range(101), 2, rank) for rank in range(2))
+    list(first)
+    for _ in range(2):
+        assert {*first, *second} == set(range(101))
+
+
+@pytest.mark.parametrize("samples", [0, 101])  # a signal handler may still have the old count
+def test_state_between_epochs(samples):
+    sampler = Sampler(range(101))
+    sampler.set_epoch(2)
+    list(sampler)
+    sampler.set_epoch(3)
+    state = sampler.state_after(samples)
+    assert (state["epoch"], state["position"]) == (3, 0)
 
 
 def test_resume_repeatedly_with_other_ranks(dataset):
@@ -153,6 +183,23 @@ def test_resume_refuses_another_order(client, data, dataset):
     for other in Sampler(dataset, seed=1), Sampler(kvd.torch.Dataset(client, reversed(data))):
         with pytest.raises(kvd.InvalidError, match="cannot resume"):
             other.resume(state)
+
+
+def test_resume_looks_through_wrappers(client, data, dataset):
+    def split(dataset, seed):
+        return random_split(dataset, [80, 21], torch.Generator().manual_seed(seed))[0]
+
+    changed = kvd.torch.Dataset(client, reversed(data))
+    state = Sampler(split(dataset, 0) + dataset).state_after(0)
+    Sampler(split(dataset, 0) + dataset).resume(state)
+    for other in (
+        split(dataset, 1) + dataset,
+        split(changed, 0) + dataset,
+        split(dataset, 0) + changed,
+        dataset + split(dataset, 0),
+    ):
+        with pytest.raises(kvd.InvalidError, match="keys changed"):
+            Sampler(other).resume(state)
 
 
 def test_stateful_loader_refuses_an_earlier_epoch(dataset):
@@ -200,7 +247,9 @@ def test_read_ahead(dataset, requested, stride):
 
 def test_wrong_predictions_are_not_used(dataset):
     sampler = Sampler(dataset)
-    first, second = list(sampler), list(sampler)
+    first = list(sampler)
+    sampler.set_epoch(1)
+    second = list(sampler)
     for batch in [first[i : i + 4] for i in range(0, 20, 4)] + [second[20:24], first[24:27]]:
         assert dataset.__getitems__(batch) == batch
     for wrapper in Subset(dataset, range(100, -1, -1)), ConcatDataset([dataset, dataset]):
@@ -278,6 +327,16 @@ def test_image_folder_matches_torchvision(cache, origin, images, options):
     assert ours.extensions == torchvision.datasets.folder.IMG_EXTENSIONS
     assert [(str(origin / key), target) for key, target in ours.imgs] == theirs.samples
     assert next(iter(DataLoader(ours, 99, collate_fn=list))) == list(theirs)
+
+
+def test_image_folder_samples_are_read_only(cache, origin, images):
+    dataset = kvd.torch.ImageFolder(cache, images.relative_to(origin))
+    with pytest.raises(TypeError):
+        del dataset.samples[0]
+    with pytest.raises(TypeError):
+        dataset.imgs[0] = dataset.imgs[1]
+    with pytest.raises(AttributeError):
+        dataset.samples = dataset.samples[1:]
 
 
 def test_image_folder_errors(client, key):
