@@ -22,14 +22,18 @@ func IfSourceVersion(version uint64) WriteOption { return WriteOption{ifSourceVe
 // quota. Later writes to one key do not affect the other.
 //
 // The copy has the source's content type and metadata unless opts set them. All options but
-// [IfSourceVersion] apply to dst. Copying a key onto itself changes its attributes atomically: if
-// another write intervenes, Copy starts over instead of undoing that write.
+// [IfSourceVersion] apply to dst. Copying a key onto itself changes its attributes atomically and
+// keeps its expiry time: if another write intervenes, Copy starts over instead of undoing that write.
 //
 // Copy reads src and then writes dst, each atomically. It returns [ErrNotFound] if src does not
 // exist, and otherwise the same errors as [Client.Put].
 func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption) (Info, error) {
 	_, info, err := c.copy(ctx, src, dst, opts, func(from Info) WriteOption {
-		return WriteOption{contentType: from.ContentType, metadata: from.Metadata}
+		kept := WriteOption{contentType: from.ContentType, metadata: from.Metadata}
+		if bytes.Equal(src, dst) {
+			kept.expires = keptExpiry(from)
+		}
+		return kept
 	})
 	if err != nil {
 		return Info{}, fmt.Errorf("copy: %w", err)

@@ -198,5 +198,12 @@ func TestDefaultTTLSparesRenamedAndAppendedValues(t *testing.T) {
 		info, err = c.sdk.Stat(ctx, []byte("new"))
 		require.NoError(t, err)
 		require.NotZero(t, info.Expires)
+
+		time.Sleep(time.Second)
+		_, err = c.sdk.Copy(ctx, []byte("new"), []byte("new"), client.ContentType("a/b"))
+		require.NoError(t, err)
+		edited, err := c.sdk.Stat(ctx, []byte("new"))
+		require.NoError(t, err)
+		require.Equal(t, info.Expires, edited.Expires, "changing attributes keeps the expiry time")
 	})
 }

@@ -166,5 +166,9 @@ func (c copier) copiedVersion(ctx context.Context, sdk *client.Client, src, dst 
 	if !same || c.rename && !to.ModTime.Equal(from.ModTime) {
 		return 0, nil
 	}
+	// A copy would start a new lifetime, so a destination that expires is not up to date.
+	if !c.rename && !to.Expires.IsZero() {
+		return 0, nil
+	}
 	return from.Version, nil
 }
