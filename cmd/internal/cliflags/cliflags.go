@@ -26,6 +26,8 @@ func ValueError(err error) error {
 		return errors.New("expected true or false")
 	case kind == "int":
 		return errors.New("expected an integer")
+	case kind == "uintSlice":
+		return errors.New("expected non-negative integers separated by commas")
 	case strings.HasPrefix(kind, "uint"):
 		bits, _ := strconv.Atoi(strings.TrimPrefix(kind, "uint")) // for example, "uint32"
 		return fmt.Errorf("expected an integer from 0 to %d", ^uint64(0)>>(64-bits))
