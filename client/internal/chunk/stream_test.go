@@ -155,10 +155,17 @@ func TestStreamsShareBudget(t *testing.T) {
 			}
 		}
 		for _, s := range streams {
-			require.NotEmpty(t, s.ahead)
+			require.NotZero(t, prefetches(s))
 		}
 		require.LessOrEqual(t, src.fetched(), 8*2*mib+4*mib, "no read-ahead is discarded")
 	})
+}
+
+// prefetches returns the number of a stream's prefetches, which its idle timer may be dropping.
+func prefetches(s *Stream) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.ahead)
 }
 
 func TestIdleStreamsReturnMemory(t *testing.T) {
@@ -169,8 +176,8 @@ func TestIdleStreamsReturnMemory(t *testing.T) {
 		require.Greater(t, src.budget.Used(), mib/2, "a pause alone costs nothing")
 
 		src.scan(second, 0, 4*mib, 64<<10)
-		require.Empty(t, first.ahead)
-		require.NotEmpty(t, second.ahead)
+		require.Zero(t, prefetches(first))
+		require.NotZero(t, prefetches(second))
 		time.Sleep(releaseAfter + 1)
 		require.Zero(t, src.budget.Used())
 		src.scan(first, 4*mib, 5*mib, 64<<10)
