@@ -23,6 +23,8 @@ type Client struct {
 
 	chunks    *chunk.Reader
 	readAhead *chunk.Budget // shared by all Readers
+
+	revision string // set in a view from At
 }
 
 // layerHolder lets package diag reach the layers.
@@ -30,7 +32,12 @@ type layerHolder = stack.Holder
 
 // Close closes all sessions and connections. In-flight calls fail with [ErrClosed],
 // [ErrUnavailable] or, for writes already sent, [ErrOutcomeUnknown].
-func (c *Client) Close() error { return c.cluster.Close() }
+func (c *Client) Close() error {
+	if c.revision != "" {
+		return nil // a view does not own the connections
+	}
+	return c.cluster.Close()
+}
 
 // ShardOf returns the key's shard, numbered from 1. The mapping never changes for a cluster.
 func (c *Client) ShardOf(key []byte) uint32 {

@@ -6,9 +6,9 @@ import (
 	"errors"
 	"iter"
 	"math"
+	"slices"
 	"time"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/object"
 )
 
@@ -30,11 +30,11 @@ const (
 // Pages hold only keys. Unless [KeysOnly] is set, the values are read as by [Client.GetMany], a few
 // MiB at a time, as the iteration reaches them.
 //
-// In a cache namespace, the first List of a prefix lists the origin and caches the listing in the
-// cluster. All clients then see that listing until [Client.Refresh] or [Client.Evict]. Caching a
-// listing can be slow, so a List with a [Delimiter] or a [Limit] below 1000 does not cache one. If
-// no listing is cached yet, such a List queries the origin directly, and its items have no version
-// or Handle.
+// In a cache namespace, List reads one revision, so the result is a snapshot. The first List of a
+// prefix lists the origin and adds the result to the current revision; all clients then see it until
+// [Client.Refresh] or [Client.Evict]. That can be slow, so a List with a [Delimiter] or a [Limit]
+// below 1000 instead queries the origin directly if the prefix is not listed. Its items then have no
+// Handle. Names that are not valid keys are always omitted; see [CountSkipped].
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
 	o.consistency = cmp.Or(o.consistency, c.cfg.Consistency)
@@ -52,11 +52,15 @@ func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) it
 func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield func(Item, error) bool) error {
 	left := cmp.Or(o.limit, math.MaxInt)
 	query := object.Query{Prefix: prefix, StartAfter: o.startAfter, Delimiter: o.delimiter, Limit: o.limit, Stale: o.consistency == Stale}
+	query.Skipped = o.skipped
 	for listed, err := range c.objects.List(ctx, query) {
 		if err != nil {
 			return err
 		}
-		page := itemsOf(listed)
+		page := make([]Item, len(listed))
+		for i, it := range listed {
+			page[i] = itemOf(it)
+		}
 		for len(page) > 0 {
 			items := nextBatch(page[:min(len(page), left)])
 			page = page[len(items):]
@@ -89,28 +93,18 @@ func nextBatch(items []Item) []Item {
 	return items
 }
 
-func itemsOf(listed []*kvdv1.ListResponse_Item) []Item {
-	items := make([]Item, len(listed))
-	for i, it := range listed {
-		items[i] = Item{
-			Key: it.GetKey(), Version: it.GetVersion(), Size: int64(it.GetSize()), IsPrefix: it.GetIsPrefix(),
-			Expires: expires(it.GetExpiresUnixMs()), ModTime: expires(it.GetModifiedUnixMs()), ETag: it.GetEtag(),
-			Handle: it.GetManifest(),
-		}
+func itemOf(it object.Item) Item {
+	return Item{
+		Key: it.Key, Version: it.Version, Size: it.Size, IsPrefix: it.IsPrefix,
+		Expires: expires(it.Expiry), ModTime: expires(it.ModTime), ETag: it.ETag, Handle: it.Handle,
 	}
-	return items
 }
 
 // readValues returns items with their current values, omitting keys that no longer exist. After an
 // error it returns the items that precede the failed one.
 func (c *Client) readValues(ctx context.Context, items []Item, opt ReadOption) ([]Item, error) {
-	var keys [][]byte
-	for _, it := range items {
-		if !it.IsPrefix {
-			keys = append(keys, it.Key)
-		}
-	}
-	results := c.GetMany(ctx, Items(keys...), nil, opt)
+	wanted := slices.DeleteFunc(slices.Clone(items), func(it Item) bool { return it.IsPrefix })
+	results := c.GetMany(ctx, wanted, nil, opt)
 	kept := items[:0]
 	for _, it := range items {
 		if !it.IsPrefix {
@@ -147,6 +141,7 @@ func mergeListOptions(opts []ListOption) ListOption {
 		if p.delimiter != nil {
 			o.delimiter = p.delimiter
 		}
+		o.skipped = cmp.Or(p.skipped, o.skipped)
 		if p.limit > 0 {
 			o.limit = p.limit
 		}

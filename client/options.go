@@ -7,7 +7,7 @@ type Value struct {
 	// Data is owned by the caller. After GetInto, it aliases the destination if the value fit.
 	Data []byte
 	// Version identifies the write that stored the value and increases with each write to the key.
-	// See IfVersion.
+	// See IfVersion. The version of an origin object is a hash, which has no order.
 	Version uint64
 	// Expires is the expiry time, or zero if the value does not expire.
 	Expires time.Time
@@ -81,6 +81,7 @@ type ListOption struct {
 	startAfter  []byte
 	delimiter   []byte
 	limit       int
+	skipped     *int64
 	consistency Consistency
 }
 
@@ -96,6 +97,11 @@ func Delimiter(d []byte) ListOption { return ListOption{delimiter: d} }
 
 // Limit ends the list after n items.
 func Limit(n int) ListOption { return ListOption{limit: n} }
+
+// CountSkipped adds to *n the number of names in an origin that the listing omits because they are
+// not valid keys. If the prefix lies inside a listed one, the number is that of the whole listing.
+// A view from [Client.At] counts none.
+func CountSkipped(n *int64) ListOption { return ListOption{skipped: n} }
 
 // ListConsistency overrides Config.Consistency for one List call.
 func ListConsistency(l Consistency) ListOption { return ListOption{consistency: l} }

@@ -10,12 +10,14 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
+	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/quota"
+	"github.com/kvd-io/kvd/server/internal/revision"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/sweeper"
 )
@@ -94,7 +96,7 @@ func (n *Node) openServices() {
 	n.openClusterServices()
 	n.openDataServices()
 	n.backend.Store(&grpcapi.Backend{
-		KV: n.kv, Cache: n.cache, Sessions: n.sessions, Topology: n.topology, Quotas: n.quotas,
+		KV: n.kv, Cache: n.cache, Revisions: n.revisions, Sessions: n.sessions, Topology: n.topology, Quotas: n.quotas,
 		Meta: n.metaClient, Registrar: n.registrar, Controller: n.controller,
 		Replicas: n.replicas, Snapshots: n.snapshots, Integrity: n.integrity, Host: n.host, Arena: n.arena,
 	})
@@ -137,16 +139,28 @@ func (n *Node) openDataServices() {
 		Replicas: n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
+	catalogs := &catalog.Store{
+		NodeID: n.members.NodeID(), Local: n.kv, ShardMap: n.shardMap, Dial: n.peers.ConnTo, UploadTTL: n.cfg.ChunkGrace,
+	}
 	n.cache = cache.New(cache.Config{
 		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Origins: n.cfg.Origins,
-		Namespaces: n.metaClient, Shards: n.kv, ShardMap: n.shardMap, Arena: n.arena, Disk: n.diskCache,
+		Namespaces: n.metaClient, Catalogs: catalogs, Arena: n.arena, Disk: n.diskCache,
 		Members: n.topology.Members, Dial: n.peers.ConnTo,
 		Limiter: n.limiter, Logger: n.log, Metrics: n.metrics.registry,
 	})
+	n.revisions = revision.New(revision.Config{
+		NodeID: n.members.NodeID(), HashSeed: n.members.Spec().GetHashSeed(), ScratchDir: n.diskCacheDir(),
+		Namespaces: n.namespaces, Directory: n.metaClient, Catalogs: catalogs, Cache: n.cache, Members: n.topology.Members,
+		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
+	})
+	cacheUsage := func(u *kvdv1.NamespaceUsage) {
+		n.cache.FillUsage(u)
+		n.revisions.FillUsage(u)
+	}
 	n.quotas = quota.New(quota.Config{
 		NodeID: n.members.NodeID(), Shards: int(n.members.Spec().GetShards()),
 		Namespaces: n.namespaces, Arena: n.arena, Replicas: n.replicas.All, Remove: n.kv.Remove,
-		Members: n.topology.Members, Dial: n.peers.ConnTo, CacheUsage: n.cache.FillUsage,
+		Members: n.topology.Members, Dial: n.peers.ConnTo, CacheUsage: cacheUsage,
 		Life: n.life, Clock: n.cfg.Clock,
 	})
 	n.metrics.registry.MustRegister(n.quotas)

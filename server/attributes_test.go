@@ -117,7 +117,7 @@ func TestOriginAttributes(t *testing.T) {
 		}
 
 		c.write("listed", 11)
-		_, err := c.sdk.Refresh(c.ctx, listed)
+		_, err := c.sdk.Refresh(c.ctx, listed, client.RefreshOptions{})
 		require.NoError(t, err)
 		changed := requireListed(t, c.sdk, listed)
 		require.NotEqual(t, browsed.ETag, changed.ETag)

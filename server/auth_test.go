@@ -177,13 +177,18 @@ var allowedCallers = map[string][]string{
 	kvdv1.Uploads_HoldValue_FullMethodName:      readers,
 	kvdv1.Uploads_Share_FullMethodName:          {whoAdmin, whoOperates, whoRoot}, // those who both read and write
 
-	kvdv1.Cache_Resolve_FullMethodName:    readers,
-	kvdv1.Cache_Fetch_FullMethodName:      readers,
-	kvdv1.Cache_Sync_FullMethodName:       writers,
-	kvdv1.Cache_Browse_FullMethodName:     readers,
-	kvdv1.Cache_ReportWarm_FullMethodName: readers,
-	kvdv1.Cache_SyncShard_FullMethodName:  {whoNode, whoForwards},
-	kvdv1.Cache_DropChunks_FullMethodName: {whoNode, whoForwards},
+	kvdv1.Cache_Describe_FullMethodName: readers,
+	kvdv1.Cache_Fetch_FullMethodName:    readers,
+	kvdv1.Cache_Browse_FullMethodName:   readers,
+	kvdv1.Cache_Maintain_FullMethodName: {whoNode, whoForwards},
+
+	kvdv1.Revisions_RunJob_FullMethodName:      writers,
+	kvdv1.Revisions_CancelJob_FullMethodName:   writers,
+	kvdv1.Revisions_Tag_FullMethodName:         writers,
+	kvdv1.Revisions_DeleteTag_FullMethodName:   writers,
+	kvdv1.Revisions_Lease_FullMethodName:       readers,
+	kvdv1.Revisions_ReadRecord_FullMethodName:  {whoNode, whoForwards},
+	kvdv1.Revisions_WriteRecord_FullMethodName: {whoNode, whoForwards},
 
 	kvdv1.Access_OpenSession_FullMethodName: append([]string{whoWrites}, readers...),
 	// These methods use a session opened by whoReads.
@@ -393,13 +398,15 @@ func callMethod(
 		_, err = uploads.Hold(ctx, &kvdv1.HoldUploadsRequest{Shard: 1})
 	case kvdv1.Uploads_FindReleased_FullMethodName:
 		_, err = uploads.FindReleased(ctx, &kvdv1.UploadSet{Shard: 1})
-	case kvdv1.Cache_Resolve_FullMethodName, kvdv1.Cache_Fetch_FullMethodName, kvdv1.Cache_Sync_FullMethodName,
-		kvdv1.Cache_Browse_FullMethodName, kvdv1.Cache_ReportWarm_FullMethodName, kvdv1.Cache_DropChunks_FullMethodName:
-		// SyncRequest can stand in for all of these request types, because each has the namespace
+	case kvdv1.Cache_Describe_FullMethodName, kvdv1.Cache_Fetch_FullMethodName, kvdv1.Cache_Browse_FullMethodName,
+		kvdv1.Cache_Maintain_FullMethodName, kvdv1.Revisions_RunJob_FullMethodName, kvdv1.Revisions_CancelJob_FullMethodName,
+		kvdv1.Revisions_Tag_FullMethodName, kvdv1.Revisions_DeleteTag_FullMethodName, kvdv1.Revisions_Lease_FullMethodName,
+		kvdv1.Revisions_ReadRecord_FullMethodName:
+		// LeaseRequest can stand in for all of these request types, because each has the namespace
 		// ID in protobuf field 1.
-		err = conn.Invoke(ctx, method, &kvdv1.SyncRequest{NamespaceId: namespace}, &kvdv1.CacheAck{})
-	case kvdv1.Cache_SyncShard_FullMethodName:
-		_, err = kvdv1.NewCacheClient(conn).SyncShard(ctx, &kvdv1.SyncShardRequest{})
+		err = conn.Invoke(ctx, method, &kvdv1.LeaseRequest{NamespaceId: namespace}, &kvdv1.LeaseResponse{})
+	case kvdv1.Revisions_WriteRecord_FullMethodName:
+		_, err = kvdv1.NewRevisionsClient(conn).WriteRecord(ctx, &kvdv1.WriteRecordRequest{})
 	case kvdv1.KV_Get_FullMethodName:
 		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: k})
 	case kvdv1.KV_List_FullMethodName:

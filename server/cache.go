@@ -17,12 +17,7 @@ func (n *Node) openDiskCache() error {
 	if len(n.cfg.Origins) == 0 {
 		return nil
 	}
-	dir := filepath.Join(n.cfg.DataDir, "cache")
-	if n.cfg.DiskCacheDir != "" {
-		// DiskCacheDir is not locked and may be shared by several nodes, so each node uses its own
-		// subdirectory.
-		dir = filepath.Join(n.cfg.DiskCacheDir, fmt.Sprintf("%s-%d", n.ClusterID(), n.members.NodeID()))
-	}
+	dir := n.diskCacheDir()
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return configError(fmt.Errorf("create the disk cache directory: %w; check --disk-cache-dir", err))
 	}
@@ -38,4 +33,13 @@ func (n *Node) openDiskCache() error {
 		MaxEntries: int(n.cfg.Memory.DiskCacheIndex() / diskcache.MemoryPerEntry), Logger: n.log,
 	})
 	return err
+}
+
+func (n *Node) diskCacheDir() string {
+	if n.cfg.DiskCacheDir == "" {
+		return filepath.Join(n.cfg.DataDir, "cache")
+	}
+	// DiskCacheDir is not locked and may be shared by several nodes, so each node uses its own
+	// subdirectory.
+	return filepath.Join(n.cfg.DiskCacheDir, fmt.Sprintf("%s-%d", n.ClusterID(), n.members.NodeID()))
 }

@@ -16,11 +16,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -54,10 +52,25 @@ func (d *faultyDriver) ReadAt(ctx context.Context, o origin.Object, p []byte, of
 	return d.after("read", d.Driver.ReadAt(ctx, o, p, off))
 }
 
+func (d *faultyDriver) ReadFirst(ctx context.Context, key string, n int) (origin.Object, []byte, error) {
+	d.requests.Add(1)
+	o, data, err := d.Driver.ReadFirst(ctx, key, n)
+	d.bytesRead.Add(int64(len(data)))
+	return o, data, d.after("read", err)
+}
+
+func (d *faultyDriver) ListDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return d.list(d.Driver.ListDir(ctx, prefix, after))
+}
+
 func (d *faultyDriver) List(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return d.list(d.Driver.List(ctx, prefix, after))
+}
+
+func (d *faultyDriver) list(objects iter.Seq2[origin.Object, error]) iter.Seq2[origin.Object, error] {
 	d.requests.Add(1)
 	return func(yield func(origin.Object, error) bool) {
-		d.Driver.List(ctx, prefix, after)(func(o origin.Object, err error) bool { return yield(o, d.after("list", err)) })
+		objects(func(o origin.Object, err error) bool { return yield(o, d.after("list", err)) })
 	}
 }
 
@@ -169,7 +182,7 @@ func (c *cacheFixture) names(prefix string, opts ...client.ListOption) string {
 	return strings.Join(names, " ")
 }
 
-func (c *cacheFixture) warm(opts client.WarmOptions) client.WarmProgress {
+func (c *cacheFixture) warm(opts client.WarmOptions) client.Job {
 	c.t.Helper()
 	p, err := c.sdk.Warm(c.ctx, nil, opts)
 	require.NoError(c.t, err)
@@ -228,13 +241,13 @@ func TestCacheConcurrentMisses(t *testing.T) {
 			wg.Go(func() { c.epoch(cl, keys...) })
 		}
 		wg.Wait()
-		require.EqualValues(t, 2*len(keys), c.driver.requests.Load(), "one stat and one read per object")
+		require.EqualValues(t, len(keys), c.driver.requests.Load(), "one request per object")
 		c.onOrigin(func(string) error { time.Sleep(time.Millisecond); return nil })
 		for range 8 {
 			wg.Go(func() { assert.Len(t, c.list("train/"), len(keys)) })
 		}
 		wg.Wait()
-		require.EqualValues(t, 2*len(keys)+1, c.driver.requests.Load(), "one listing")
+		require.EqualValues(t, len(keys)+1, c.driver.requests.Load(), "one listing")
 	})
 }
 
@@ -249,10 +262,8 @@ func TestCacheConfinesRequestsToOrigin(t *testing.T) {
 			require.ErrorIs(t, c.getErr(key), client.ErrInvalid, key)
 		}
 		require.ErrorIs(t, c.getErr("a"), client.ErrNotFound)
-		_, err = c.sdk.Warm(c.ctx, nil, client.WarmOptions{})
-		require.ErrorIs(t, err, client.ErrInvalid)
-		require.ErrorContains(t, err, `origin files: list "link"`)
-		require.Equal(t, "a/b link", c.names("", client.Limit(10)))
+		require.Equal(t, "a/b", c.names("", client.Limit(10)))
+		require.Contains(t, c.refresh("").SkippedExample, `origin files: list "link"`)
 		require.Equal(t, "a/b", c.names("a/"))
 	})
 }
@@ -261,19 +272,24 @@ func TestCacheCannotBePoisoned(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		keys := [][]byte{c.write("a", 10), c.write("b", 20)}
 		items := c.list("")
-		a, _ := layout.DecodeManifest(items[0].Handle)
-		forged, _ := layout.DecodeManifest(items[1].Handle)
-		forged.ID = a.ID
-		require.ErrorIs(t, c.sdk.GetMany(c.ctx, []client.Item{{Key: keys[1], Handle: forged.Encode()}}, nil)[0].Err, client.ErrInvalid)
-		require.ErrorIs(t, c.create("other").GetMany(c.ctx, items, nil)[0].Err, client.ErrInvalid)
+		for _, forge := range []func(*layout.Manifest){
+			func(m *layout.Manifest) { m.OriginVersion += "x" },
+			func(m *layout.Manifest) { m.Size-- },
+		} {
+			m, err := layout.DecodeManifest(items[1].Handle)
+			require.NoError(t, err)
+			forge(&m)
+			require.ErrorIs(t, c.sdk.GetMany(c.ctx, []client.Item{{Key: keys[1], Handle: m.Encode()}}, nil)[0].Err, client.ErrChanged)
+		}
+		require.Zero(t, c.nodes[0].diskCache.Stats().Entries, "only what the origin has is cached")
+		for _, key := range [][]byte{[]byte(layout.CatalogKey), layout.HeadKey(0, 1)} {
+			_, err := c.sdk.Put(c.ctx, key, nil)
+			require.ErrorIs(t, err, client.ErrInvalid)
+		}
 		for _, size := range []int{1, 2 << 20} {
 			_, err := c.sdk.Put(c.ctx, keys[0], make([]byte, size))
 			require.ErrorIs(t, err, client.ErrInvalid)
 		}
-		_, err := kvdv1.NewUploadsClient(c.conns[0]).PutChunk(c.ctx, &kvdv1.PutChunkRequest{
-			NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(), Id: []byte{3: 1, 15: 0},
-		})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 		c.epoch(c.sdk, keys...)
 	})
 }
@@ -300,32 +316,21 @@ func TestCacheNeverMixesVersions(t *testing.T) {
 	})
 }
 
-func TestCacheSlowFillDoesNotUndoInvalidation(t *testing.T) {
+func TestCacheSlowLookupDoesNotUndoInvalidation(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		for name, fill := range map[string]func(){
-			"stat": func() { _, _ = c.sdk.Stat(c.ctx, []byte("stat")) },
-			"list": func() { c.list("l") },
-		} {
-			key := c.write(name, 1)
-			observed, resume := make(chan struct{}), make(chan struct{})
-			c.onOrigin(func(string) error {
-				c.failOrigin(nil)
-				close(observed)
-				<-resume
-				return nil
-			})
-			var wg sync.WaitGroup
-			wg.Go(fill)
-			<-observed
-			c.write(name, 2)
-			_, err := c.sdk.Evict(c.ctx, key)
-			close(resume)
-			wg.Wait()
-			require.NoError(t, err)
-			info, err := c.sdk.Stat(c.ctx, key)
-			require.NoError(t, err)
-			require.EqualValues(t, 2, info.Size, name)
-		}
+		key := c.write("key", 1)
+		paused, resume := c.pauseOrigin()
+		var wg sync.WaitGroup
+		wg.Go(func() { _, _ = c.sdk.Stat(c.ctx, key) })
+		<-paused
+		c.write("key", 2)
+		_, err := c.sdk.Evict(c.ctx, key)
+		resume()
+		wg.Wait()
+		require.NoError(t, err)
+		info, err := c.sdk.Stat(c.ctx, key)
+		require.NoError(t, err)
+		require.EqualValues(t, 2, info.Size)
 	})
 }
 
@@ -336,7 +341,7 @@ func TestCachePinnedReads(t *testing.T) {
 		c.write("unchanged", 3)
 		items := c.list("")
 		keys := [][]byte{c.write("cached", 4), c.write("replaced", 5)}
-		_, err := c.sdk.Refresh(c.ctx, nil)
+		_, err := c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
 		require.NoError(t, err)
 		c.epoch(c.sdk, keys...)
 
@@ -363,100 +368,40 @@ func TestCacheListRefreshEvict(t *testing.T) {
 		require.NoError(t, os.Remove(filepath.Join(c.dir, "t/removed")))
 		require.Equal(t, "t/changed t/removed t/same v/x", c.names(""), "a recorded listing is stable")
 		require.ErrorIs(t, c.getErr("t/added"), client.ErrNotFound)
-		changes, err := c.sdk.Refresh(c.ctx, []byte("t/"))
-		require.NoError(t, err)
-		require.Equal(t, client.CacheChanges{Listed: 3, Added: 1, Changed: 1, Removed: 1}, changes)
+		c.refresh("t/")
 		require.Equal(t, client.ChunkStats{Memory: 2, Origin: 1}, c.epoch(c.sdk, keys...))
 
 		pinned := c.list("v/")
 		c.failOrigin(origin.ErrDenied)
-		changes, err = c.sdk.Evict(c.ctx, []byte("v/"))
+		evicted, err := c.sdk.Evict(c.ctx, []byte("v/"))
 		require.NoError(t, err)
-		require.Equal(t, client.CacheChanges{Removed: 1}, changes)
+		require.EqualValues(t, 1, evicted.Objects)
 		require.ErrorIs(t, c.sdk.GetMany(c.ctx, pinned, nil)[0].Err, client.ErrOriginDenied)
-		_, err = c.sdk.Refresh(c.ctx, nil)
+		_, err = c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
 		require.ErrorIs(t, err, client.ErrOriginDenied)
 		require.Equal(t, "t/added t/changed t/same", c.names("t/"))
 		c.failOrigin(nil)
 		require.Equal(t, "t/added t/changed t/same v/x", c.names(""))
-	})
-}
 
-// The keys are so long that the origin's listing is committed in several batches, and each batch
-// spans several pages of a shard's manifests.
-func TestCacheLargeListing(t *testing.T) {
-	testutil.Slow(t)
-	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		const files = 6000
-		key := func(i int) string { return fmt.Sprintf("%s%04d", strings.Repeat(strings.Repeat("d", 199)+"/", 4), i) }
-		for i := range files {
-			c.write(key(i), 0)
-		}
-		listed := 0
-		c.onOrigin(func(string) error {
-			if listed++; listed == files {
-				return origin.ErrDenied
-			}
-			return nil
-		})
-		_, err := c.sdk.Refresh(c.ctx, nil)
-		require.ErrorIs(t, err, client.ErrOriginDenied)
-		require.Equal(t, files, len(c.list("")), "an interrupted listing is not recorded")
-		require.Equal(t, 1, len(c.list("", client.Delimiter([]byte("/")))))
-
-		for i := 0; i < files; i += 10 {
-			require.NoError(t, os.Rename(filepath.Join(c.dir, key(i)), filepath.Join(c.dir, key(i)+"x")))
-		}
-		changes, err := c.sdk.Refresh(c.ctx, nil)
+		_, err = c.sdk.Evict(c.ctx, nil)
 		require.NoError(t, err)
-		require.Equal(t, client.CacheChanges{Listed: files, Added: files / 10, Removed: files / 10}, changes)
-		changes, err = c.sdk.Evict(c.ctx, nil)
-		require.NoError(t, err)
-		require.EqualValues(t, files, changes.Removed)
-
-		listed = 0
-		c.write("last", 1)
-		require.Equal(t, 2, len(c.list("", client.Delimiter([]byte("/")))))
-		require.Less(t, listed, files/10, "browsing skips over directories")
-	})
-}
-
-// descendingDriver is an origin driver that lists empty objects in descending key order. The keys
-// are long, so that a small number of objects fills a listing batch.
-type descendingDriver struct {
-	origin.Driver
-	objects int
-}
-
-func (d descendingDriver) List(context.Context, string, string) iter.Seq2[origin.Object, error] {
-	return func(yield func(origin.Object, error) bool) {
-		for i := d.objects; i > 0 && yield(origin.Object{Key: fmt.Sprintf("%01000d", i), Version: "1"}, nil); i-- {
-		}
-	}
-}
-
-func TestCacheUnorderedListing(t *testing.T) {
-	testutil.Slow(t)
-	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		const objects = 4000
-		c.driver.Driver = descendingDriver{c.driver.Driver, objects}
-		for range 2 { // the second listing is merged with existing manifests
-			_, err := c.sdk.Refresh(c.ctx, nil)
-			require.NoError(t, err)
-			require.Equal(t, objects, len(c.list("")))
-		}
+		c.epoch(c.sdk, c.write("t/unlisted", 7))
 	})
 }
 
 func TestCacheOriginErrors(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("key", 10)
-		for _, failing := range []string{"stat", "read"} {
+		for _, listed := range []bool{false, true} {
+			if listed {
+				c.failOrigin(nil)
+				c.refresh("")
+			}
 			for cause, want := range map[error]error{
 				origin.ErrDenied: client.ErrOriginDenied, origin.ErrUnavailable: client.ErrOriginUnavailable,
 				origin.ErrMisconfigured: client.ErrOrigin,
 			} {
-				c.onOrigin(func(op string) error { return map[string]error{failing: cause}[op] })
+				c.failOrigin(cause)
 				require.ErrorIs(t, c.getErr("key"), want)
 			}
 		}
@@ -475,15 +420,15 @@ func TestCacheOriginErrors(t *testing.T) {
 func TestCacheWarm(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		keys, size := c.writeSamples(100)
-		ctx, cancel := context.WithTimeout(c.ctx, 2*time.Second)
+		ctx, cancel := context.WithTimeout(c.ctx, 1800*time.Millisecond)
 		defer cancel()
 		first, err := c.sdk.Warm(ctx, nil, client.WarmOptions{BytesPerSecond: int64(size / 4)})
 		require.Error(t, err)
-		require.InDelta(t, size/2, first.Bytes, float64(size/4))
+		require.InDelta(t, size/4, first.Bytes, float64(size/5), "the latest heartbeat may be a second old")
+		time.Sleep(4 * time.Second) // the job continues without its client
+		again := c.warm(client.WarmOptions{})
 		total := int64(size)
-		require.Equal(t, client.WarmProgress{
-			Objects: 100, TotalObjects: 100, Bytes: total, TotalBytes: total, FetchedBytes: total - first.Bytes,
-		}, c.warm(client.WarmOptions{}))
+		require.Equal(t, []int64{100, total, total, 0}, []int64{again.Objects, again.Bytes, again.CachedBytes, again.FetchedBytes})
 
 		c.failOrigin(origin.ErrUnavailable)
 		c.stopNode(0)
@@ -510,7 +455,7 @@ func TestCacheWarm(t *testing.T) {
 func TestCacheFullTiers(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("big", 5<<20)
-		require.Positive(t, c.warm(client.WarmOptions{}).MissingBytes)
+		require.Less(t, c.warm(client.WarmOptions{}).CachedBytes, int64(5<<20))
 		c.epoch(c.sdk, key)
 	}, func(cfg *Config) { cfg.ArenaBytes, cfg.DiskCacheBytes = 4<<20, 1 })
 }
@@ -547,39 +492,20 @@ func TestCacheMembershipChanges(t *testing.T) {
 	})
 }
 
-func TestCacheBackupHoldsOnlySettings(t *testing.T) {
-	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		c.writeSamples(20)
-		c.warm(client.WarmOptions{})
-		_, err := c.put(c.keyOf(1, cacheShards), "replicated", nil)
-		require.NoError(t, err)
-		e := c.export(0, 1)
-		items, _ := c.readExport(0, e.GetExportId())
-		require.Len(t, items, 1)
-		require.EqualValues(t, 1, e.GetShard().GetKeys())
-		require.EqualValues(t, len(items[0].GetKey())+len("replicated"), e.GetShard().GetBytes())
-
-		restored := startCluster(t, 1, 1, func(cfg *Config) { cfg.Origins = c.cfgs[0].Origins })
-		_, err = restored.backup(0).ImportCluster(c.ctx, &kvdv1.ImportClusterRequest{
-			Namespaces: c.export(0, 0).GetCluster().GetNamespaces(),
-		})
-		require.NoError(t, err)
-		require.Equal(t, "files", restored.nodes[0].namespaces.ByName("data").GetOrigin())
-	})
-}
-
-// Recovery changes the cluster ID, which must not invalidate the manifests that it salvages.
+// Recovery changes the cluster ID, which must not invalidate the revisions that it salvages.
 func TestCacheAfterRecover(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(3)
 		c.warm(client.WarmOptions{})
+		_, err := c.sdk.Tag(c.ctx, "kept", "")
+		require.NoError(t, err)
 		c.stop()
 		old := c.cfgs[0].DataDir
 		c.cfgs[0].DataDir = t.TempDir()
-		_, err := Recover(c.ctx, []string{old}, c.cfgs[0].DataDir)
+		_, err = Recover(c.ctx, []string{old}, c.cfgs[0].DataDir)
 		require.NoError(t, err)
 		c.mustStart(0)
 		c.cfg.Endpoints = []string{c.nodes[0].Address()}
-		c.epoch(c.dial("data"), keys...)
+		c.epoch(c.at("kept"), keys...)
 	})
 }

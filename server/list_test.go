@@ -119,9 +119,10 @@ func TestListRequestsInCache(t *testing.T) {
 		c.writeSamples(20)
 		time.Sleep(time.Second) // let the client connect to every node
 		exists := func() { require.Equal(t, "train/0000", c.names("train/", client.Limit(1))) }
-		require.Equal(t, 1, c.listCalls(exists))
+		require.Zero(t, c.listCalls(exists))
+		require.EqualValues(t, 1, c.driver.requests.Load())
 		require.Len(t, c.list("train/"), 20)
-		require.Equal(t, 1, c.listCalls(exists))
-		require.Equal(t, 1, c.listCalls(func() { require.Len(t, c.list("train/"), 20) }))
+		require.Zero(t, c.listCalls(exists))
+		require.EqualValues(t, 2, c.driver.requests.Load(), "the index answers")
 	})
 }

@@ -28,6 +28,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/quota"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/revision"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/snapshot"
 	"github.com/kvd-io/kvd/server/internal/sweeper"
@@ -82,6 +83,7 @@ type Node struct {
 	sessions   *session.Manager
 	kv         *kv.Service
 	cache      *cache.Service
+	revisions  *revision.Service
 	quotas     *quota.Manager
 	sweeper    *sweeper.Sweeper
 	backend    atomic.Pointer[grpcapi.Backend] // nil until all of the above exist
@@ -242,6 +244,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(func(ctx context.Context) { session.WatchStaleMappings(ctx, n.members.Self(), n.cfg.Clock, n.log) })
 	n.life.Go(n.runExpiry)
 	n.life.Go(n.runSweeper)
+	n.life.Go(n.revisions.Run)
 	n.life.Go(n.runQuotas)
 	n.life.Go(n.runCollector)
 	n.life.Go(n.runCleaner)

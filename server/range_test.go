@@ -87,7 +87,8 @@ func TestSmallRangesOnDisk(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		const size, reads = 32 * layout.ChunkSize, 40
 		key, want := c.write("big", size), randomValue(size)
-		require.Zero(t, c.warm(client.WarmOptions{}).MissingBytes)
+		warmed := c.warm(client.WarmOptions{})
+		require.Equal(t, warmed.TotalBytes, warmed.CachedBytes)
 		disk := c.nodes[0].diskCache
 		before := disk.Stats().ReadBytes
 		s := readSmallRanges(t, c.sdk, key, want, reads)

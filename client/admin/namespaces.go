@@ -24,6 +24,8 @@ type NamespaceSpec struct {
 	// Origin, if set, makes the namespace a read-through cache. It names one of the origins
 	// configured on the nodes.
 	Origin string
+	// RefreshEvery makes a cache namespace refresh its listed prefixes periodically. Zero means never.
+	RefreshEvery time.Duration
 	// MemoryQuota limits the namespace's memory on each node, in bytes. Zero means no limit.
 	MemoryQuota uint64
 	// StorageQuota limits the total size of keys and values, in bytes and before replication. With
@@ -44,6 +46,7 @@ type Namespace struct {
 	OneSided                   bool
 	DefaultTTL                 time.Duration
 	Origin                     string
+	RefreshEvery               time.Duration
 	MemoryQuota, StorageQuota  uint64
 	Evict                      bool
 	DefaultConsistency         client.Consistency
@@ -66,7 +69,8 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 			Name: spec.Name, Immutable: spec.Immutable, TwoSidedOnly: spec.TwoSidedOnly,
 			DefaultTtlMs: uint64(spec.DefaultTTL / time.Millisecond), Origin: spec.Origin,
 			MemoryQuotaBytes: spec.MemoryQuota, StorageQuotaBytes: spec.StorageQuota, Evict: spec.Evict,
-			RequireTls: spec.RequireTLS, PlaintextReads: spec.PlaintextReads,
+			RefreshEveryMs: uint64(spec.RefreshEvery.Milliseconds()),
+			RequireTls:     spec.RequireTLS, PlaintextReads: spec.PlaintextReads,
 		})
 		if err != nil {
 			err = conn.FromRPC(r.Addr, err)
@@ -143,6 +147,7 @@ func (a *Client) Namespace(ctx context.Context, name string) (Namespace, error) 
 type NamespaceUpdate struct {
 	DefaultTTL                *time.Duration // applies to later writes
 	MemoryQuota, StorageQuota *uint64
+	RefreshEvery              *time.Duration
 }
 
 // UpdateNamespace changes a namespace's settings and returns the result.
@@ -150,6 +155,9 @@ func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUp
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	req := &kvdv1.UpdateNamespaceRequest{MemoryQuotaBytes: u.MemoryQuota, StorageQuotaBytes: u.StorageQuota}
+	if u.RefreshEvery != nil {
+		req.RefreshEveryMs = new(uint64(u.RefreshEvery.Milliseconds()))
+	}
 	if u.DefaultTTL != nil {
 		if *u.DefaultTTL < 0 {
 			return Namespace{}, fmt.Errorf("update namespace: %w: the TTL must not be negative", client.ErrInvalid)
@@ -191,7 +199,8 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		ID: n.GetId(), Name: n.GetName(), Immutable: n.GetImmutable(), OneSided: n.GetOneSided(),
 		DefaultTTL: time.Duration(n.GetDefaultTtlMs()) * time.Millisecond, Origin: n.GetOrigin(),
 		MemoryQuota: n.GetMemoryQuotaBytes(), StorageQuota: n.GetStorageQuotaBytes(), Evict: n.GetEvict(),
-		RequireTLS: n.GetRequireTls(), PlaintextReads: n.GetPlaintextReads(),
+		RefreshEvery: time.Duration(n.GetRefreshEveryMs()) * time.Millisecond,
+		RequireTLS:   n.GetRequireTls(), PlaintextReads: n.GetPlaintextReads(),
 	}
 	switch n.GetDefaultConsistency() {
 	case kvdv1.Consistency_CONSISTENCY_SESSION:

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -44,92 +45,134 @@ func (s *settings) printResult(cmd *cobra.Command, v any, format string, args ..
 	return err
 }
 
+func sizeText(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
+
+// explainJob adds to the error of a command whose job is still running.
+func explainJob(j client.Job, err error) error {
+	if err != nil && j.ID != "" && j.Finished.IsZero() {
+		return fmt.Errorf("%w; the job continues in the cluster: see kvctl jobs, or stop it with kvctl jobs --cancel %s", err, j.ID)
+	}
+	return err
+}
+
+// warnSkipped reports the names in an origin that are not valid keys.
+func warnSkipped(cmd *cobra.Command, skipped int64, example string) {
+	if skipped == 0 {
+		return
+	}
+	if example != "" {
+		example = "; for example: " + example
+	}
+	fmt.Fprintf(cmd.ErrOrStderr(), "warning: skipped %s in the origin that kvd cannot serve%s\n", plural(uint64(skipped), "name"), example)
+}
+
 func newWarm(s *settings) *cobra.Command {
 	var rate uint64
+	var opts client.WarmOptions
 	cmd := s.onPrefix(&cobra.Command{
 		Use:   "warm [PREFIX]",
 		Short: "Fetch objects from the origin into the cache",
 		Long: `Make all nodes fetch their share of the objects under PREFIX. Afterwards, they can be listed and
-read without the origin. Cached objects are skipped, so run the command again to resume it.
+read without the origin. Cached objects are skipped, and objects that cannot be read are counted.
+The job continues if the command is interrupted; see kvctl jobs.
 
 The origin is listed only once; run kvctl refresh first to include later changes. The command
 exits with code 8 if the objects do not all fit in the cache.`,
 		Example: `  kvctl -n imagenet warm train/
-  kvctl -n imagenet warm --rate 200MiB`,
+  kvctl -n imagenet warm --rate 200MiB
+  kvctl -n imagenet warm train/ --status`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
-		return s.warm(ctx, cmd, c, prefix, int64(min(rate, math.MaxInt64)))
+		opts.BytesPerSecond = int64(min(rate, math.MaxInt64))
+		return s.warm(ctx, cmd, c, prefix, opts)
 	})
 	cmd.Flags().Var((*cliflags.Bytes)(&rate), "rate", "maximum bytes per second that the whole cluster reads from the origin (default: unlimited)")
+	cmd.Flags().BoolVar(&opts.MeasureOnly, "status", false, "fetch nothing, and only report how much is cached")
 	return cmd
 }
 
-func (s *settings) warm(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte, rate int64) error {
+func (s *settings) warm(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte, opts client.WarmOptions) error {
 	bar := newProgress(cmd.ErrOrStderr(), "warm")
 	start := time.Now()
-	var last client.WarmProgress
-	p, err := c.Warm(ctx, prefix, client.WarmOptions{BytesPerSecond: rate, Progress: func(p client.WarmProgress) {
-		switch {
-		case p.TotalBytes == 0:
-			bar.note("listed %s", plural(uint64(p.TotalObjects), "object"))
-		case last.TotalBytes == 0:
-			bar.setTotal(uint64(p.TotalBytes))
-		default:
-			bar.add(uint64(p.Bytes - last.Bytes))
+	var shown int64 // a job that changes nodes starts counting again
+	sized := false
+	opts.Progress = func(j client.Job) {
+		if j.TotalBytes == 0 || opts.MeasureOnly {
+			bar.note("listed %s", plural(uint64(j.TotalObjects), "object"))
+			return
 		}
-		last = p
-	}})
-	bar.finish()
-	size := func(n int64) string { return humanize.IBytes(uint64(n)) }
-	switch {
-	case errors.Is(err, client.ErrChanged):
-		return fmt.Errorf("warm: %w; run kvctl refresh and then warm again", err)
-	case err != nil && p.Bytes > 0:
-		return fmt.Errorf("warming the cache stopped at %s of %s (run it again to resume): %w", size(p.Bytes), size(p.TotalBytes), err)
-	case err != nil:
-		return fmt.Errorf("warm the cache: %w", err)
-	case p.TotalObjects == 0:
-		return fmt.Errorf("warm: %w: origin %s has no objects with prefix %q; %s", client.ErrNotFound, c.Origin(), prefix, refreshHint)
-	case p.MissingBytes > 0:
-		return fmt.Errorf("warm: %w: %s of %s did not stay cached and will be read from the origin; raise --disk-cache "+
-			"or the storage quota, or warm again if a node failed", client.ErrExhausted, size(p.MissingBytes), size(p.TotalBytes))
+		if !sized {
+			sized = true
+			bar.setTotal(uint64(j.TotalBytes))
+		}
+		bar.add(uint64(max(j.Bytes-shown, 0)))
+		shown = max(shown, j.Bytes)
 	}
-	return s.printResult(cmd, p, "warmed %s (%s) in %v; fetched %s from the origin",
-		plural(uint64(p.Objects), "object"), size(p.Bytes), time.Since(start).Round(time.Millisecond), size(p.FetchedBytes))
+	j, err := c.Warm(ctx, prefix, opts)
+	bar.finish()
+	warnSkipped(cmd, j.Skipped, j.SkippedExample)
+	if errors.Is(err, client.ErrChanged) {
+		err = fmt.Errorf("%w; run kvctl refresh and then warm again", err)
+	}
+	switch {
+	case err != nil && j.Failed > 0 && !j.Finished.IsZero():
+		return fmt.Errorf("failed to fetch %d of %s, and warmed %s of %s; the first failure: %w",
+			j.Failed, plural(uint64(j.TotalObjects), "object"), sizeText(j.Bytes), sizeText(j.TotalBytes), err)
+	case err != nil:
+		return explainJob(j, err)
+	case j.TotalObjects == 0:
+		return fmt.Errorf("warm: %w: origin %s has no objects with prefix %q; %s", client.ErrNotFound, c.Origin(), prefix, refreshHint)
+	case opts.MeasureOnly:
+		return s.printResult(cmd, j, "%s of %s is cached (%s)", sizeText(j.CachedBytes), sizeText(j.TotalBytes), plural(uint64(j.TotalObjects), "object"))
+	case j.CachedBytes < j.TotalBytes:
+		return fmt.Errorf("warm: %w: %s of %s did not stay cached and will be read from the origin; raise --disk-cache "+
+			"or the storage quota, or warm again if a node failed", client.ErrExhausted, sizeText(j.TotalBytes-j.CachedBytes), sizeText(j.TotalBytes))
+	}
+	return s.printResult(cmd, j, "warmed %s (%s) in %v; fetched %s from the origin",
+		plural(uint64(j.Objects), "object"), sizeText(j.Bytes), time.Since(start).Round(time.Millisecond), sizeText(j.FetchedBytes))
 }
 
 const refreshHint = "if the origin has changed since it was listed, run kvctl refresh"
 
 func newRefresh(s *settings) *cobra.Command {
-	return s.onPrefix(&cobra.Command{
+	var opts client.RefreshOptions
+	cmd := s.onPrefix(&cobra.Command{
 		Use:   "refresh [PREFIX]",
-		Short: "Update the cache to reflect changes in the origin",
-		Long: `List the origin under PREFIX again, so that readers see added, replaced and deleted objects.
-Unchanged objects stay cached, and no data is fetched. Requires write permission.`,
+		Short: "List the origin again and create a revision",
+		Long: `List the origin under PREFIX again. If objects were added, replaced or deleted, the result becomes
+the current revision, all at once. Readers of an earlier revision are not affected. Unchanged objects
+stay cached, and no data is fetched. Requires write permission.`,
 		Example: `  kvctl -n imagenet refresh train/`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
-		r, err := c.Refresh(ctx, prefix)
+		bar := newProgress(cmd.ErrOrStderr(), "refresh")
+		opts.Progress = func(j client.Job) { bar.note("listed %s", plural(uint64(j.Objects), "object")) }
+		j, err := c.Refresh(ctx, prefix, opts)
+		bar.finish()
 		if err != nil {
-			return err
+			return explainJob(j, err)
 		}
-		return s.printResult(cmd, r, "listed %s: %d added, %d changed, %d removed",
-			plural(uint64(r.Listed), "object"), r.Added, r.Changed, r.Removed)
+		warnSkipped(cmd, j.Skipped, j.SkippedExample)
+		return s.printResult(cmd, j, "listed %s: %d added, %d changed, %d removed\nrevision %s",
+			plural(uint64(j.Objects), "object"), j.Added, j.Changed, j.Removed, cmp.Or(j.Revision, "none"))
 	})
+	cmd.Flags().BoolVar(&opts.Force, "force", false, "proceed even if more than half of the objects are gone")
+	return cmd
 }
 
 func newEvict(s *settings) *cobra.Command {
 	return s.onPrefix(&cobra.Command{
 		Use:   "evict PREFIX",
 		Short: "Remove objects from the cache",
-		Long: `Remove the objects under PREFIX from memory and disk, and forget their listing. The origin is not
-changed, and the next read fetches from it again. Requires write permission.`,
+		Long: `Remove the listed objects under PREFIX from memory and disk. Also remove their listing from the
+current revision, unless a shorter prefix is listed. The origin is not changed,
+and the next read fetches from it again. Requires write permission.`,
 		Example: `  kvctl -n imagenet evict train/
   kvctl -n imagenet evict ""   # everything`,
 		Args: exactArgs("PREFIX"),
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		r, err := c.Evict(ctx, prefix)
 		if err != nil {
-			return err
+			return explainJob(r, err)
 		}
-		return s.printResult(cmd, r, "evicted %s", plural(uint64(r.Removed), "object"))
+		return s.printResult(cmd, r, "evicted %s", plural(uint64(r.Objects), "object"))
 	})
 }

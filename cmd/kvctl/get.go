@@ -17,7 +17,7 @@ import (
 )
 
 func newGet(s *settings) *cobra.Command {
-	var file, consistency string
+	var file, consistency, revision string
 	cmd := &cobra.Command{
 		Use:   "get KEY",
 		Short: "Print a value",
@@ -38,14 +38,16 @@ same process's writes, and a stale read may return any committed value.`,
 			if err != nil {
 				return err
 			}
-			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), atRevision(revision, l, func(ctx context.Context, c *client.Client) error {
 				r, err := openCurrent(ctx, c, []byte(args[0]), client.WithConsistency(l))
 				if err == nil {
 					defer func() { _ = r.Close() }()
 					err = s.writeValue(cmd, args[0], r, file)
 				}
-				if errors.Is(err, client.ErrNotFound) && c.Origin() != "" {
+				if errors.Is(err, client.ErrNotFound) && c.Origin() != "" && revision == "" {
 					err = fmt.Errorf("%w in origin %s; %s", err, c.Origin(), refreshHint)
+				} else if errors.Is(err, client.ErrChanged) && c.Origin() != "" {
+					err = fmt.Errorf("%w; %s", err, refreshHint)
 				} else if errors.Is(err, client.ErrChanged) {
 					err = fmt.Errorf("%w; run the command again to read the new version", err)
 				}
@@ -56,11 +58,12 @@ same process's writes, and a stale read may return any committed value.`,
 					explainRead(cmd.ErrOrStderr(), c.Stats())
 				}
 				return nil
-			})
+			}))
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "write the value to this file, replacing it atomically")
 	addConsistencyFlag(cmd, &consistency)
+	addRevisionFlag(cmd, &revision)
 	return cmd
 }
 

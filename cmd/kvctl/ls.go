@@ -17,9 +17,9 @@ import (
 
 func newLs(s *settings) *cobra.Command {
 	var (
-		consistency, after, delimiter string
-		limit                         int
-		long                          bool
+		consistency, after, delimiter, revision string
+		limit                                   int
+		long                                    bool
 	)
 	cmd := &cobra.Command{
 		Use:   "ls [PREFIX]",
@@ -52,13 +52,15 @@ concurrent writes may or may not appear.`,
 				prefix = args[0]
 			}
 			opts := []client.ListOption{client.KeysOnly(), client.ListConsistency(l), client.Delimiter([]byte(delimiter))}
+			var skipped int64
+			opts = append(opts, client.CountSkipped(&skipped))
 			if limit > 0 {
 				opts = append(opts, client.Limit(limit))
 			}
 			if after != "" {
 				opts = append(opts, client.StartAfter([]byte(after)))
 			}
-			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), atRevision(revision, l, func(ctx context.Context, c *client.Client) error {
 				p := newListPrinter(cmd.OutOrStdout(), s.output, long)
 				for it, err := range c.List(ctx, []byte(prefix), opts...) {
 					if err != nil {
@@ -68,8 +70,10 @@ concurrent writes may or may not appear.`,
 						return err
 					}
 				}
-				return p.flush()
-			})
+				err := p.flush()
+				warnSkipped(cmd, skipped, "")
+				return err
+			}))
 		},
 	}
 	cmd.Flags().BoolVarP(&long, "long", "l", false, "also show the modification time and ETag")
@@ -77,6 +81,7 @@ concurrent writes may or may not appear.`,
 	cmd.Flags().StringVar(&after, "start-after", "", "list only keys after this one")
 	cmd.Flags().StringVarP(&delimiter, "delimiter", "d", "", "group keys into directories at this separator, such as /")
 	addConsistencyFlag(cmd, &consistency)
+	addRevisionFlag(cmd, &revision)
 	return cmd
 }
 

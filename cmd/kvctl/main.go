@@ -89,9 +89,9 @@ func exitCode(err error) int {
 		return exitDegraded
 	case errors.As(err, &usage), errors.Is(err, client.ErrInvalid):
 		return exitUsage
-	case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrUnknownNamespace):
+	case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrUnknownNamespace), errors.Is(err, client.ErrUnknownRevision):
 		return exitNotFound
-	case errors.Is(err, client.ErrConflict), errors.Is(err, client.ErrAlreadyExists):
+	case errors.Is(err, client.ErrConflict), errors.Is(err, client.ErrAlreadyExists), errors.Is(err, client.ErrMassRemoval):
 		return exitConflict
 	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied), errors.Is(err, client.ErrWrongCluster):
 		return exitDenied
@@ -187,7 +187,7 @@ Exit codes:
 	}
 	complete("transport", transports...)
 	complete("output", "table", "json")
-	root.AddCommand(newWarm(s), newRefresh(s), newEvict(s))
+	root.AddCommand(newWarm(s), newRefresh(s), newEvict(s), newRevisions(s), newTag(s), newDiff(s), newJobs(s))
 	root.AddCommand(newGet(s), newPut(s), newDel(s), newCp(s), newMv(s), newLs(s), newStat(s), newLoad(s), newDump(s),
 		newNamespace(s), newToken(s), newCert(s), newStatus(s), newDoctor(s), newBench(s), newBackup(s), newRestore(s), newShards(s), newTransfer(s), newExplain(s),
 		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newCluster(s))

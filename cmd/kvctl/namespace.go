@@ -68,10 +68,11 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 	return cmd
 }
 
-// addLimitFlags adds the quota and TTL flags that "namespace create" and "namespace set" share.
+// addLimitFlags adds the flags that "namespace create" and "namespace set" share.
 func addLimitFlags(cmd *cobra.Command, spec *admin.NamespaceSpec) {
 	f := cmd.Flags()
 	f.DurationVar(&spec.DefaultTTL, "default-ttl", 0, "default time to live of values (0: no expiration)")
+	f.DurationVar(&spec.RefreshEvery, "refresh-every", 0, "how often a cache namespace lists its listed prefixes again (0: never)")
 	f.Var((*cliflags.Bytes)(&spec.MemoryQuota), "memory-quota", "maximum memory that the namespace may use on each node (0: no limit)")
 	f.Var((*cliflags.Bytes)(&spec.StorageQuota), "storage-quota",
 		"limit on the data stored in the whole cluster, before replication (0: no limit)")
@@ -89,7 +90,7 @@ func newNamespaceSet(s *settings) *cobra.Command {
 	var spec admin.NamespaceSpec
 	cmd := &cobra.Command{
 		Use:   "set NAME",
-		Short: "Change a namespace's quotas or default TTL",
+		Short: "Change a namespace's quotas, default TTL or refresh interval",
 		Long: `Change the given settings and keep the others. Lowering the storage quota deletes keys only if
 the namespace was created with --evict.`,
 		Example: `  kvctl namespace set imagenet --memory-quota 32GiB
@@ -98,11 +99,12 @@ the namespace was created with --evict.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			update := admin.NamespaceUpdate{
 				DefaultTTL:   ifChanged(cmd, "default-ttl", &spec.DefaultTTL),
+				RefreshEvery: ifChanged(cmd, "refresh-every", &spec.RefreshEvery),
 				MemoryQuota:  ifChanged(cmd, "memory-quota", &spec.MemoryQuota),
 				StorageQuota: ifChanged(cmd, "storage-quota", &spec.StorageQuota),
 			}
 			if update == (admin.NamespaceUpdate{}) {
-				return usagef("nothing to change: expected --memory-quota, --storage-quota or --default-ttl")
+				return usagef("nothing to change: expected --memory-quota, --storage-quota, --default-ttl or --refresh-every")
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				ns, err := a.UpdateNamespace(ctx, args[0], update)
@@ -231,6 +233,7 @@ type namespaceJSON struct {
 	Immutable    bool       `json:"immutable"`
 	OneSided     bool       `json:"one_sided"`
 	DefaultTTL   string     `json:"default_ttl,omitempty"`
+	RefreshEvery string     `json:"refresh_every,omitempty"`
 	MemoryQuota  uint64     `json:"memory_quota_bytes,omitempty"`
 	StorageQuota uint64     `json:"storage_quota_bytes,omitempty"`
 	Evict        bool       `json:"evict"`
@@ -258,7 +261,7 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 			row := namespaceJSON{
 				ID: n.ID, Name: n.Name, Origin: n.Origin, Immutable: n.Immutable, OneSided: n.OneSided,
 				DefaultTTL: ttlText(n.DefaultTTL), MemoryQuota: n.MemoryQuota, StorageQuota: n.StorageQuota,
-				Evict: n.Evict, RequireTLS: n.RequireTLS, PlainReads: n.PlaintextReads,
+				Evict: n.Evict, RequireTLS: n.RequireTLS, PlainReads: n.PlaintextReads, RefreshEvery: ttlText(n.RefreshEvery),
 			}
 			if u, ok := usage[n.ID]; ok {
 				row.Usage = (*usageJSON)(&u)
@@ -296,6 +299,7 @@ func settingsText(n admin.Namespace) string {
 	}
 	add(n.Origin == "", "replicated")
 	add(n.Origin != "", "cache of "+n.Origin)
+	add(n.RefreshEvery > 0, "refreshed every "+ttlText(n.RefreshEvery))
 	add(n.Immutable, "immutable")
 	add(!n.OneSided, "two-sided only")
 	add(n.DefaultTTL > 0, "default TTL "+ttlText(n.DefaultTTL))

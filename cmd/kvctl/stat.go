@@ -16,7 +16,8 @@ import (
 )
 
 func newStat(s *settings) *cobra.Command {
-	return &cobra.Command{
+	var revision string
+	cmd := &cobra.Command{
 		Use:   "stat KEY",
 		Short: "Show a value's size, version and attributes",
 		Long: `Describe a value without downloading it. The ETag changes whenever the contents do. The digest is
@@ -25,7 +26,7 @@ appended to or uploaded in parts.`,
 		Example: `  kvctl stat model.bin`,
 		Args:    exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withClient(cmd.Context(), atRevision(revision, client.DefaultConsistency, func(ctx context.Context, c *client.Client) error {
 				key := []byte(args[0])
 				info, err := c.Stat(ctx, key)
 				if err != nil {
@@ -42,9 +43,11 @@ appended to or uploaded in parts.`,
 				}
 				printStat(cmd.OutOrStdout(), key, j)
 				return nil
-			})
+			}))
 		},
 	}
+	addRevisionFlag(cmd, &revision)
+	return cmd
 }
 
 func printStat(w io.Writer, key []byte, j listJSON) {

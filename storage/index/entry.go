@@ -3,6 +3,7 @@ package index
 import (
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"math/bits"
 
 	"github.com/zeebo/xxh3"
@@ -41,6 +42,9 @@ func (s Summary) Add(t Summary) Summary {
 	high, _ := bits.Add64(s.Hash[1], t.Hash[1], carry)
 	return Summary{s.Objects + t.Objects, s.Bytes + t.Bytes, [2]uint64{low, high}}
 }
+
+// Digest returns the hash as 32 hexadecimal digits.
+func (s Summary) Digest() string { return fmt.Sprintf("%016x%016x", s.Hash[1], s.Hash[0]) }
 
 // sub returns the summary of a set without its subset t.
 func (s Summary) sub(t Summary) Summary {

@@ -1,6 +1,13 @@
 package layout
 
-import "encoding/binary"
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"strconv"
+	"strings"
+
+	"github.com/zeebo/xxh3"
+)
 
 // A request to a node's cache may name at most MaxCacheBatch keys or chunks, and may load at most
 // MaxFetchBytes of chunks.
@@ -12,6 +19,39 @@ const (
 // LocalShard is the shard number of a node's chunk index, which holds the objects with FlagLocal.
 const LocalShard = 0
 
+// The only replicated values of a cache namespace are its catalog, the copy of its head and its
+// indexes. Their keys begin with a control character, which the key of an origin object cannot.
+const (
+	CatalogKey     = "\x00catalog"
+	HeadKeyPrefix  = "\x00head/"
+	IndexKeyPrefix = "\x00index/"
+)
+
+// HeadKey returns the key of a cache namespace's head in a cluster with the given hash seed and
+// number of shards. It is in the same shard as CatalogKey, so one log entry can write both.
+func HeadKey(seed uint64, shards uint32) []byte {
+	want := HashKey(seed, []byte(CatalogKey)).Shard(shards)
+	for n := int64(0); ; n++ {
+		key := strconv.AppendInt([]byte(HeadKeyPrefix), n, 10)
+		if HashKey(seed, key).Shard(shards) == want {
+			return key
+		}
+	}
+}
+
+// IndexKey returns the key of an index.
+func IndexKey(id uint64) []byte { return strconv.AppendUint([]byte(IndexKeyPrefix), id, 16) }
+
+// ParseIndexKey is the inverse of IndexKey.
+func ParseIndexKey(key []byte) (id uint64, ok bool) {
+	digits, ok := strings.CutPrefix(string(key), IndexKeyPrefix)
+	if !ok {
+		return 0, false
+	}
+	id, err := strconv.ParseUint(digits, 16, 64)
+	return id, err == nil
+}
+
 // CacheKey is the key of an origin object's chunk in a node's chunk index and disk tier.
 type CacheKey [24]byte
 
@@ -21,6 +61,87 @@ func MakeCacheKey(id ValueID, index int64) (k CacheKey) {
 	return k
 }
 
+// CacheScope names what nodes cache for one namespace. Its names are cryptographic hashes of
+// everything that determines the contents, so no request can store one object under another's name.
+type CacheScope struct {
+	// Seed is the cluster's hash seed, which unlike the cluster's ID survives quorum recovery.
+	Seed      uint64
+	Namespace uint32
+}
+
+// Kinds of names in a CacheScope.
+const (
+	objectName = iota
+	descriptionName
+)
+
+func (s CacheScope) name(kind, number uint64, key []byte, version string) ValueID {
+	b := make([]byte, 0, 256)
+	for _, n := range [...]uint64{kind, s.Seed, uint64(s.Namespace), ChunkSize, number, uint64(len(key))} {
+		b = binary.AppendUvarint(b, n)
+	}
+	b = append(b, key...)
+	b = append(b, version...)
+	sum := sha256.Sum256(b)
+	return ValueID(sum[:])
+}
+
+// Manifest returns the manifest of one version of an origin object. It does not depend on any
+// revision, so an unchanged object stays cached across refreshes.
+func (s CacheScope) Manifest(key []byte, version string, size int64) Manifest {
+	id := s.name(objectName, uint64(size), key, version)
+	return Manifest{Size: size, ChunkSize: ChunkSize, ID: id, InOrigin: true, OriginVersion: version}
+}
+
+// DescriptionID names the [Description] of an unlisted key after a number of invalidations.
+func (s CacheScope) DescriptionID(key []byte, invalidations uint64) ValueID {
+	return s.name(descriptionName, invalidations, key, "")
+}
+
+// Placement returns the hash that chooses the owner of a chunk. It does not depend on the object's
+// version, so the node that looks up an unlisted key is also the owner of its first chunk.
+func (s CacheScope) Placement(key []byte, index int64) KeyHash {
+	return KeyHash{Lo: mix(xxh3.HashSeed(key, s.Seed), mix(uint64(s.Namespace), uint64(index)))}
+}
+
 // Weight ranks a node for rendezvous hashing (Thaler and Ravishankar, 1998): the live node with the
 // highest weight owns the key.
 func (h KeyHash) Weight(node uint64) uint64 { return mix(h.Lo, mix(0, node)) }
+
+// Description is what the origin reported about a key that no listing covers. The key's owner
+// caches it like a chunk.
+type Description struct {
+	Size    int64
+	ModTime int64 // Unix milliseconds, or zero if unknown
+	Version string
+}
+
+const (
+	// DescriptionSize is the length of an encoded Description.
+	DescriptionSize   = 256
+	descriptionHeader = 17
+)
+
+// Encode returns d's size, time, version length and version, padded to DescriptionSize. It returns
+// false if the version is too long.
+func (d Description) Encode() ([]byte, bool) {
+	if len(d.Version) > DescriptionSize-descriptionHeader {
+		return nil, false
+	}
+	b := make([]byte, DescriptionSize)
+	binary.LittleEndian.PutUint64(b, uint64(d.Size))
+	binary.LittleEndian.PutUint64(b[8:], uint64(d.ModTime))
+	b[16] = byte(len(d.Version))
+	copy(b[descriptionHeader:], d.Version)
+	return b, true
+}
+
+// DecodeDescription is the inverse of Description.Encode.
+func DecodeDescription(b *[DescriptionSize]byte) Description {
+	version := b[descriptionHeader:]
+	return Description{
+		Size:    int64(binary.LittleEndian.Uint64(b[:])),
+		ModTime: int64(binary.LittleEndian.Uint64(b[8:])),
+		Version: string(version[:min(int(b[16]), len(version))]),
+	}
+}

@@ -23,7 +23,7 @@ const (
 	cachedFormat   = 2
 	composedFormat = 3
 	manifestSize   = 45
-	cachedSize     = 37 // size of an origin object's manifest, excluding its version string
+	cachedSize     = 29 // size of an origin object's manifest, excluding its version string
 	// maxValueSize keeps offset arithmetic from overflowing.
 	maxValueSize = 1 << 60
 )
@@ -50,12 +50,12 @@ type Manifest struct {
 	Extents   []Extent // nil for a plain value; set by Compose
 
 	// These fields are set only for an origin object.
-	Generation    uint64 // the shard's applied index before the origin was contacted
+	InOrigin      bool
 	OriginVersion string
 }
 
 // Cached reports whether m describes an origin object, whose chunks are not replicated.
-func (m Manifest) Cached() bool { return m.Generation != 0 }
+func (m Manifest) Cached() bool { return m.InOrigin }
 
 // Chunks returns the number of chunks of a plain value.
 func (m Manifest) Chunks() int64 { return (m.Size + int64(m.ChunkSize) - 1) / int64(m.ChunkSize) }
@@ -73,7 +73,7 @@ func (m Manifest) Encode() []byte {
 	b = append(b, m.ID[:]...)
 	if m.Cached() {
 		b[0] = cachedFormat
-		return append(binary.LittleEndian.AppendUint64(b, m.Generation), m.OriginVersion...)
+		return append(b, m.OriginVersion...)
 	}
 	b = append(b, m.Digest[:]...)
 	if m.Extents != nil {
@@ -93,8 +93,8 @@ func DecodeManifest(b []byte) (Manifest, error) {
 		return decodeComposed(b)
 	case len(b) == manifestSize && b[0] == manifestFormat:
 		m.Digest = [16]byte(b[29:])
-	case len(b) >= cachedSize && b[0] == cachedFormat && binary.LittleEndian.Uint64(b[29:]) != 0:
-		m.Generation = binary.LittleEndian.Uint64(b[29:])
+	case len(b) >= cachedSize && b[0] == cachedFormat:
+		m.InOrigin = true
 		m.OriginVersion = string(b[cachedSize:])
 	default:
 		return Manifest{}, errors.New("manifest is truncated or has an unsupported format")

@@ -1469,7 +1469,8 @@ type NamespaceInfo struct {
 	// Limit on the size of all keys and values in the cluster, not counting replication. For a cache
 	// namespace it limits the disk tier. Zero means no limit.
 	StorageQuotaBytes uint64 `protobuf:"varint,11,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3" json:"storage_quota_bytes,omitempty"`
-	Evict             bool   `protobuf:"varint,12,opt,name=evict,proto3" json:"evict,omitempty"` // At the storage quota, delete cold keys instead of rejecting writes.
+	Evict             bool   `protobuf:"varint,12,opt,name=evict,proto3" json:"evict,omitempty"`                                           // At the storage quota, delete cold keys instead of rejecting writes.
+	RefreshEveryMs    uint64 `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"` // How often a cache namespace lists its origin again; zero means never.
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1586,6 +1587,13 @@ func (x *NamespaceInfo) GetEvict() bool {
 		return x.Evict
 	}
 	return false
+}
+
+func (x *NamespaceInfo) GetRefreshEveryMs() uint64 {
+	if x != nil {
+		return x.RefreshEveryMs
+	}
+	return 0
 }
 
 var File_kvd_v1_access_proto protoreflect.FileDescriptor
@@ -1713,7 +1721,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xb0\x03\n" +
+	"intervalMs\"\xda\x03\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -1728,7 +1736,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06origin\x18\n" +
 	" \x01(\tR\x06origin\x12.\n" +
 	"\x13storage_quota_bytes\x18\v \x01(\x04R\x11storageQuotaBytes\x12\x14\n" +
-	"\x05evict\x18\f \x01(\bR\x05evict2\xc4\x02\n" +
+	"\x05evict\x18\f \x01(\bR\x05evict\x12(\n" +
+	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs2\xc4\x02\n" +
 	"\x06Access\x12A\n" +
 	"\vOpenSession\x12\x1a.kvd.v1.OpenSessionRequest\x1a\x14.kvd.v1.SessionEvent0\x01\x12:\n" +
 	"\aConnect\x12\x16.kvd.v1.ConnectRequest\x1a\x17.kvd.v1.ConnectResponse\x12:\n" +

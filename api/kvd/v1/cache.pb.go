@@ -79,9 +79,9 @@ type FetchRequest_Mode int32
 const (
 	FetchRequest_MODE_UNSPECIFIED FetchRequest_Mode = 0
 	FetchRequest_MODE_READ        FetchRequest_Mode = 1 // Cache the chunks and return them.
-	FetchRequest_MODE_READ_CACHED FetchRequest_Mode = 2 // Like MODE_READ, but fail instead of contacting the origin.
-	FetchRequest_MODE_WARM        FetchRequest_Mode = 3 // Cache the chunks without returning them.
+	FetchRequest_MODE_WARM        FetchRequest_Mode = 3 // Cache the chunks without returning them. Only for Maintain.
 	FetchRequest_MODE_LOCATE      FetchRequest_Mode = 4 // Only report the tiers.
+	FetchRequest_MODE_DROP        FetchRequest_Mode = 5 // Remove the chunks. Only for Maintain.
 )
 
 // Enum value maps for FetchRequest_Mode.
@@ -89,16 +89,16 @@ var (
 	FetchRequest_Mode_name = map[int32]string{
 		0: "MODE_UNSPECIFIED",
 		1: "MODE_READ",
-		2: "MODE_READ_CACHED",
 		3: "MODE_WARM",
 		4: "MODE_LOCATE",
+		5: "MODE_DROP",
 	}
 	FetchRequest_Mode_value = map[string]int32{
 		"MODE_UNSPECIFIED": 0,
 		"MODE_READ":        1,
-		"MODE_READ_CACHED": 2,
 		"MODE_WARM":        3,
 		"MODE_LOCATE":      4,
+		"MODE_DROP":        5,
 	}
 )
 
@@ -126,191 +126,33 @@ func (x FetchRequest_Mode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FetchRequest_Mode.Descriptor instead.
 func (FetchRequest_Mode) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2, 0}
 }
 
-type SyncRequest_Mode int32
-
-const (
-	SyncRequest_MODE_UNSPECIFIED SyncRequest_Mode = 0
-	SyncRequest_MODE_LIST        SyncRequest_Mode = 1 // List the origin, except for prefixes that are already listed.
-	SyncRequest_MODE_REFRESH     SyncRequest_Mode = 2 // Replace the recorded listing.
-	SyncRequest_MODE_EVICT       SyncRequest_Mode = 3 // Remove the listing, manifests and chunks.
-)
-
-// Enum value maps for SyncRequest_Mode.
-var (
-	SyncRequest_Mode_name = map[int32]string{
-		0: "MODE_UNSPECIFIED",
-		1: "MODE_LIST",
-		2: "MODE_REFRESH",
-		3: "MODE_EVICT",
-	}
-	SyncRequest_Mode_value = map[string]int32{
-		"MODE_UNSPECIFIED": 0,
-		"MODE_LIST":        1,
-		"MODE_REFRESH":     2,
-		"MODE_EVICT":       3,
-	}
-)
-
-func (x SyncRequest_Mode) Enum() *SyncRequest_Mode {
-	p := new(SyncRequest_Mode)
-	*p = x
-	return p
-}
-
-func (x SyncRequest_Mode) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (SyncRequest_Mode) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvd_v1_cache_proto_enumTypes[2].Descriptor()
-}
-
-func (SyncRequest_Mode) Type() protoreflect.EnumType {
-	return &file_kvd_v1_cache_proto_enumTypes[2]
-}
-
-func (x SyncRequest_Mode) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use SyncRequest_Mode.Descriptor instead.
-func (SyncRequest_Mode) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{5, 0}
-}
-
-type SyncShardRequest_Step int32
-
-const (
-	SyncShardRequest_STEP_UNSPECIFIED SyncShardRequest_Step = 0
-	SyncShardRequest_STEP_BEGIN       SyncShardRequest_Step = 1 // Return the shard's generation; see CacheOp.generation.
-	SyncShardRequest_STEP_INVALIDATE  SyncShardRequest_Step = 2 // Like STEP_BEGIN, but make earlier listings of the prefix fail.
-	SyncShardRequest_STEP_MERGE       SyncShardRequest_Step = 3 // Make a range of manifests match the objects.
-	SyncShardRequest_STEP_EVICT       SyncShardRequest_Step = 4 // Remove one page of manifests, and their chunks.
-)
-
-// Enum value maps for SyncShardRequest_Step.
-var (
-	SyncShardRequest_Step_name = map[int32]string{
-		0: "STEP_UNSPECIFIED",
-		1: "STEP_BEGIN",
-		2: "STEP_INVALIDATE",
-		3: "STEP_MERGE",
-		4: "STEP_EVICT",
-	}
-	SyncShardRequest_Step_value = map[string]int32{
-		"STEP_UNSPECIFIED": 0,
-		"STEP_BEGIN":       1,
-		"STEP_INVALIDATE":  2,
-		"STEP_MERGE":       3,
-		"STEP_EVICT":       4,
-	}
-)
-
-func (x SyncShardRequest_Step) Enum() *SyncShardRequest_Step {
-	p := new(SyncShardRequest_Step)
-	*p = x
-	return p
-}
-
-func (x SyncShardRequest_Step) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (SyncShardRequest_Step) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvd_v1_cache_proto_enumTypes[3].Descriptor()
-}
-
-func (SyncShardRequest_Step) Type() protoreflect.EnumType {
-	return &file_kvd_v1_cache_proto_enumTypes[3]
-}
-
-func (x SyncShardRequest_Step) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use SyncShardRequest_Step.Descriptor instead.
-func (SyncShardRequest_Step) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{9, 0}
-}
-
-type CacheOp_Action int32
-
-const (
-	CacheOp_ACTION_UNSPECIFIED CacheOp_Action = 0
-	// Apply the entries, unless the prefix was invalidated after the generation.
-	CacheOp_ACTION_FILL CacheOp_Action = 1
-	// Reject any later ACTION_FILL for this prefix that read the origin before this entry.
-	CacheOp_ACTION_INVALIDATE CacheOp_Action = 2
-	// Invalidate the prefix, mark it as not listed and apply the entries.
-	CacheOp_ACTION_EVICT CacheOp_Action = 3
-)
-
-// Enum value maps for CacheOp_Action.
-var (
-	CacheOp_Action_name = map[int32]string{
-		0: "ACTION_UNSPECIFIED",
-		1: "ACTION_FILL",
-		2: "ACTION_INVALIDATE",
-		3: "ACTION_EVICT",
-	}
-	CacheOp_Action_value = map[string]int32{
-		"ACTION_UNSPECIFIED": 0,
-		"ACTION_FILL":        1,
-		"ACTION_INVALIDATE":  2,
-		"ACTION_EVICT":       3,
-	}
-)
-
-func (x CacheOp_Action) Enum() *CacheOp_Action {
-	p := new(CacheOp_Action)
-	*p = x
-	return p
-}
-
-func (x CacheOp_Action) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (CacheOp_Action) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvd_v1_cache_proto_enumTypes[4].Descriptor()
-}
-
-func (CacheOp_Action) Type() protoreflect.EnumType {
-	return &file_kvd_v1_cache_proto_enumTypes[4]
-}
-
-func (x CacheOp_Action) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use CacheOp_Action.Descriptor instead.
-func (CacheOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{12, 0}
-}
-
-type CacheAck struct {
+type DescribeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Keys          []*DescribeRequest_Key `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	Invalidations uint64                 `protobuf:"varint,3,opt,name=invalidations,proto3" json:"invalidations,omitempty"` // From the namespace's head.
+	Read          bool                   `protobuf:"varint,4,opt,name=read,proto3" json:"read,omitempty"`                   // The client will read the objects, so fetch their first chunks too.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CacheAck) Reset() {
-	*x = CacheAck{}
+func (x *DescribeRequest) Reset() {
+	*x = DescribeRequest{}
 	mi := &file_kvd_v1_cache_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CacheAck) String() string {
+func (x *DescribeRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CacheAck) ProtoMessage() {}
+func (*DescribeRequest) ProtoMessage() {}
 
-func (x *CacheAck) ProtoReflect() protoreflect.Message {
+func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_cache_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -322,86 +164,62 @@ func (x *CacheAck) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CacheAck.ProtoReflect.Descriptor instead.
-func (*CacheAck) Descriptor() ([]byte, []int) {
+// Deprecated: Use DescribeRequest.ProtoReflect.Descriptor instead.
+func (*DescribeRequest) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{0}
 }
 
-type ResolveRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Keys          []*ResolveRequest_Key  `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ResolveRequest) Reset() {
-	*x = ResolveRequest{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[1]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ResolveRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ResolveRequest) ProtoMessage() {}
-
-func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[1]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
-func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{1}
-}
-
-func (x *ResolveRequest) GetNamespaceId() uint32 {
+func (x *DescribeRequest) GetNamespaceId() uint32 {
 	if x != nil {
 		return x.NamespaceId
 	}
 	return 0
 }
 
-func (x *ResolveRequest) GetKeys() []*ResolveRequest_Key {
+func (x *DescribeRequest) GetKeys() []*DescribeRequest_Key {
 	if x != nil {
 		return x.Keys
 	}
 	return nil
 }
 
-type ResolveResponse struct {
-	state         protoimpl.MessageState    `protogen:"open.v1"`
-	Done          bool                      `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
-	Results       []*ResolveResponse_Result `protobuf:"bytes,2,rep,name=results,proto3" json:"results,omitempty"` // In the order of the keys.
+func (x *DescribeRequest) GetInvalidations() uint64 {
+	if x != nil {
+		return x.Invalidations
+	}
+	return 0
+}
+
+func (x *DescribeRequest) GetRead() bool {
+	if x != nil {
+		return x.Read
+	}
+	return false
+}
+
+type DescribeResponse struct {
+	state         protoimpl.MessageState     `protogen:"open.v1"`
+	Done          bool                       `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
+	Results       []*DescribeResponse_Result `protobuf:"bytes,2,rep,name=results,proto3" json:"results,omitempty"` // In the order of the keys.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ResolveResponse) Reset() {
-	*x = ResolveResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[2]
+func (x *DescribeResponse) Reset() {
+	*x = DescribeResponse{}
+	mi := &file_kvd_v1_cache_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ResolveResponse) String() string {
+func (x *DescribeResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ResolveResponse) ProtoMessage() {}
+func (*DescribeResponse) ProtoMessage() {}
 
-func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[2]
+func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cache_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -412,19 +230,19 @@ func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ResolveResponse.ProtoReflect.Descriptor instead.
-func (*ResolveResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2}
+// Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
+func (*DescribeResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *ResolveResponse) GetDone() bool {
+func (x *DescribeResponse) GetDone() bool {
 	if x != nil {
 		return x.Done
 	}
 	return false
 }
 
-func (x *ResolveResponse) GetResults() []*ResolveResponse_Result {
+func (x *DescribeResponse) GetResults() []*DescribeResponse_Result {
 	if x != nil {
 		return x.Results
 	}
@@ -445,7 +263,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[3]
+	mi := &file_kvd_v1_cache_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -457,7 +275,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[3]
+	mi := &file_kvd_v1_cache_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -470,7 +288,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *FetchRequest) GetNamespaceId() uint32 {
@@ -516,7 +334,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[4]
+	mi := &file_kvd_v1_cache_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -528,7 +346,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[4]
+	mi := &file_kvd_v1_cache_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -541,7 +359,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *FetchResponse) GetDone() bool {
@@ -579,154 +397,18 @@ func (x *FetchResponse) GetData() []byte {
 	return nil
 }
 
-type SyncRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Prefix        []byte                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Mode          SyncRequest_Mode       `protobuf:"varint,3,opt,name=mode,proto3,enum=kvd.v1.SyncRequest_Mode" json:"mode,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SyncRequest) Reset() {
-	*x = SyncRequest{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SyncRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SyncRequest) ProtoMessage() {}
-
-func (x *SyncRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SyncRequest.ProtoReflect.Descriptor instead.
-func (*SyncRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *SyncRequest) GetNamespaceId() uint32 {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return 0
-}
-
-func (x *SyncRequest) GetPrefix() []byte {
-	if x != nil {
-		return x.Prefix
-	}
-	return nil
-}
-
-func (x *SyncRequest) GetMode() SyncRequest_Mode {
-	if x != nil {
-		return x.Mode
-	}
-	return SyncRequest_MODE_UNSPECIFIED
-}
-
-type SyncResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	Done  bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
-	// Numbers of objects.
-	Listed        int64 `protobuf:"varint,2,opt,name=listed,proto3" json:"listed,omitempty"`
-	Added         int64 `protobuf:"varint,3,opt,name=added,proto3" json:"added,omitempty"`
-	Changed       int64 `protobuf:"varint,4,opt,name=changed,proto3" json:"changed,omitempty"`
-	Removed       int64 `protobuf:"varint,5,opt,name=removed,proto3" json:"removed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SyncResponse) Reset() {
-	*x = SyncResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SyncResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SyncResponse) ProtoMessage() {}
-
-func (x *SyncResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SyncResponse.ProtoReflect.Descriptor instead.
-func (*SyncResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *SyncResponse) GetDone() bool {
-	if x != nil {
-		return x.Done
-	}
-	return false
-}
-
-func (x *SyncResponse) GetListed() int64 {
-	if x != nil {
-		return x.Listed
-	}
-	return 0
-}
-
-func (x *SyncResponse) GetAdded() int64 {
-	if x != nil {
-		return x.Added
-	}
-	return 0
-}
-
-func (x *SyncResponse) GetChanged() int64 {
-	if x != nil {
-		return x.Changed
-	}
-	return 0
-}
-
-func (x *SyncResponse) GetRemoved() int64 {
-	if x != nil {
-		return x.Removed
-	}
-	return 0
-}
-
 type BrowseResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Done          bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
-	Page          *ListResponse          `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
+	Items         []*ListResponse_Item   `protobuf:"bytes,2,rep,name=items,proto3" json:"items,omitempty"`
+	Skipped       int64                  `protobuf:"varint,3,opt,name=skipped,proto3" json:"skipped,omitempty"` // Names that are not valid keys, since the previous response.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BrowseResponse) Reset() {
 	*x = BrowseResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	mi := &file_kvd_v1_cache_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -738,7 +420,7 @@ func (x *BrowseResponse) String() string {
 func (*BrowseResponse) ProtoMessage() {}
 
 func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	mi := &file_kvd_v1_cache_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -751,7 +433,7 @@ func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseResponse.ProtoReflect.Descriptor instead.
 func (*BrowseResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *BrowseResponse) GetDone() bool {
@@ -761,473 +443,44 @@ func (x *BrowseResponse) GetDone() bool {
 	return false
 }
 
-func (x *BrowseResponse) GetPage() *ListResponse {
+func (x *BrowseResponse) GetItems() []*ListResponse_Item {
 	if x != nil {
-		return x.Page
+		return x.Items
 	}
 	return nil
 }
 
-type WarmReport struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	DoneBytes     int64                  `protobuf:"varint,2,opt,name=done_bytes,json=doneBytes,proto3" json:"done_bytes,omitempty"`
-	TotalBytes    int64                  `protobuf:"varint,3,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *WarmReport) Reset() {
-	*x = WarmReport{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[8]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *WarmReport) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*WarmReport) ProtoMessage() {}
-
-func (x *WarmReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[8]
+func (x *BrowseResponse) GetSkipped() int64 {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use WarmReport.ProtoReflect.Descriptor instead.
-func (*WarmReport) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{8}
-}
-
-func (x *WarmReport) GetNamespaceId() uint32 {
-	if x != nil {
-		return x.NamespaceId
+		return x.Skipped
 	}
 	return 0
 }
 
-func (x *WarmReport) GetDoneBytes() int64 {
-	if x != nil {
-		return x.DoneBytes
-	}
-	return 0
-}
-
-func (x *WarmReport) GetTotalBytes() int64 {
-	if x != nil {
-		return x.TotalBytes
-	}
-	return 0
-}
-
-type SyncShardRequest struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	Sync       *SyncRequest           `protobuf:"bytes,1,opt,name=sync,proto3" json:"sync,omitempty"`
-	Shard      uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
-	Step       SyncShardRequest_Step  `protobuf:"varint,3,opt,name=step,proto3,enum=kvd.v1.SyncShardRequest_Step" json:"step,omitempty"`
-	Generation uint64                 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The shard's objects in the key range (after, through], in order. An empty bound is unlimited.
-	Objects       []*SyncShardRequest_Object `protobuf:"bytes,5,rep,name=objects,proto3" json:"objects,omitempty"`
-	After         []byte                     `protobuf:"bytes,6,opt,name=after,proto3" json:"after,omitempty"`
-	Through       []byte                     `protobuf:"bytes,7,opt,name=through,proto3" json:"through,omitempty"`
-	Complete      bool                       `protobuf:"varint,8,opt,name=complete,proto3" json:"complete,omitempty"` // Mark the prefix as listed after the merge.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SyncShardRequest) Reset() {
-	*x = SyncShardRequest{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[9]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SyncShardRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SyncShardRequest) ProtoMessage() {}
-
-func (x *SyncShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[9]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SyncShardRequest.ProtoReflect.Descriptor instead.
-func (*SyncShardRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{9}
-}
-
-func (x *SyncShardRequest) GetSync() *SyncRequest {
-	if x != nil {
-		return x.Sync
-	}
-	return nil
-}
-
-func (x *SyncShardRequest) GetShard() uint32 {
-	if x != nil {
-		return x.Shard
-	}
-	return 0
-}
-
-func (x *SyncShardRequest) GetStep() SyncShardRequest_Step {
-	if x != nil {
-		return x.Step
-	}
-	return SyncShardRequest_STEP_UNSPECIFIED
-}
-
-func (x *SyncShardRequest) GetGeneration() uint64 {
-	if x != nil {
-		return x.Generation
-	}
-	return 0
-}
-
-func (x *SyncShardRequest) GetObjects() []*SyncShardRequest_Object {
-	if x != nil {
-		return x.Objects
-	}
-	return nil
-}
-
-func (x *SyncShardRequest) GetAfter() []byte {
-	if x != nil {
-		return x.After
-	}
-	return nil
-}
-
-func (x *SyncShardRequest) GetThrough() []byte {
-	if x != nil {
-		return x.Through
-	}
-	return nil
-}
-
-func (x *SyncShardRequest) GetComplete() bool {
-	if x != nil {
-		return x.Complete
-	}
-	return false
-}
-
-type SyncShardResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Generation    uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
-	Listed        bool                   `protobuf:"varint,2,opt,name=listed,proto3" json:"listed,omitempty"` // The prefix is already listed.
-	Stale         bool                   `protobuf:"varint,3,opt,name=stale,proto3" json:"stale,omitempty"`   // The prefix was invalidated after the request's generation.
-	Next          []byte                 `protobuf:"bytes,4,opt,name=next,proto3" json:"next,omitempty"`      // The lower bound for the next STEP_EVICT; empty after the last page.
-	Added         int64                  `protobuf:"varint,5,opt,name=added,proto3" json:"added,omitempty"`
-	Changed       int64                  `protobuf:"varint,6,opt,name=changed,proto3" json:"changed,omitempty"`
-	Removed       int64                  `protobuf:"varint,7,opt,name=removed,proto3" json:"removed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SyncShardResponse) Reset() {
-	*x = SyncShardResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[10]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SyncShardResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SyncShardResponse) ProtoMessage() {}
-
-func (x *SyncShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[10]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SyncShardResponse.ProtoReflect.Descriptor instead.
-func (*SyncShardResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{10}
-}
-
-func (x *SyncShardResponse) GetGeneration() uint64 {
-	if x != nil {
-		return x.Generation
-	}
-	return 0
-}
-
-func (x *SyncShardResponse) GetListed() bool {
-	if x != nil {
-		return x.Listed
-	}
-	return false
-}
-
-func (x *SyncShardResponse) GetStale() bool {
-	if x != nil {
-		return x.Stale
-	}
-	return false
-}
-
-func (x *SyncShardResponse) GetNext() []byte {
-	if x != nil {
-		return x.Next
-	}
-	return nil
-}
-
-func (x *SyncShardResponse) GetAdded() int64 {
-	if x != nil {
-		return x.Added
-	}
-	return 0
-}
-
-func (x *SyncShardResponse) GetChanged() int64 {
-	if x != nil {
-		return x.Changed
-	}
-	return 0
-}
-
-func (x *SyncShardResponse) GetRemoved() int64 {
-	if x != nil {
-		return x.Removed
-	}
-	return 0
-}
-
-type DropChunksRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Manifests     [][]byte               `protobuf:"bytes,2,rep,name=manifests,proto3" json:"manifests,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DropChunksRequest) Reset() {
-	*x = DropChunksRequest{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[11]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DropChunksRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DropChunksRequest) ProtoMessage() {}
-
-func (x *DropChunksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[11]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DropChunksRequest.ProtoReflect.Descriptor instead.
-func (*DropChunksRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{11}
-}
-
-func (x *DropChunksRequest) GetNamespaceId() uint32 {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return 0
-}
-
-func (x *DropChunksRequest) GetManifests() [][]byte {
-	if x != nil {
-		return x.Manifests
-	}
-	return nil
-}
-
-// CacheOp is the log entry that changes the manifests of a cache namespace.
-type CacheOp struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Action      CacheOp_Action         `protobuf:"varint,2,opt,name=action,proto3,enum=kvd.v1.CacheOp_Action" json:"action,omitempty"`
-	Prefix      []byte                 `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// The shard's applied index before the origin was contacted. Newer manifests are left unchanged.
-	Generation    uint64           `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`
-	Entries       []*CacheOp_Entry `protobuf:"bytes,5,rep,name=entries,proto3" json:"entries,omitempty"`
-	Complete      bool             `protobuf:"varint,6,opt,name=complete,proto3" json:"complete,omitempty"` // Mark the prefix as listed after the fill.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *CacheOp) Reset() {
-	*x = CacheOp{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[12]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *CacheOp) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*CacheOp) ProtoMessage() {}
-
-func (x *CacheOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[12]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use CacheOp.ProtoReflect.Descriptor instead.
-func (*CacheOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{12}
-}
-
-func (x *CacheOp) GetNamespaceId() uint32 {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return 0
-}
-
-func (x *CacheOp) GetAction() CacheOp_Action {
-	if x != nil {
-		return x.Action
-	}
-	return CacheOp_ACTION_UNSPECIFIED
-}
-
-func (x *CacheOp) GetPrefix() []byte {
-	if x != nil {
-		return x.Prefix
-	}
-	return nil
-}
-
-func (x *CacheOp) GetGeneration() uint64 {
-	if x != nil {
-		return x.Generation
-	}
-	return 0
-}
-
-func (x *CacheOp) GetEntries() []*CacheOp_Entry {
-	if x != nil {
-		return x.Entries
-	}
-	return nil
-}
-
-func (x *CacheOp) GetComplete() bool {
-	if x != nil {
-		return x.Complete
-	}
-	return false
-}
-
-// Invalidations is a shard's record of the latest invalidations in a namespace, oldest first.
-type Invalidations struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Entries       []*Invalidations_Entry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Invalidations) Reset() {
-	*x = Invalidations{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[13]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Invalidations) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Invalidations) ProtoMessage() {}
-
-func (x *Invalidations) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[13]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Invalidations.ProtoReflect.Descriptor instead.
-func (*Invalidations) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{13}
-}
-
-func (x *Invalidations) GetEntries() []*Invalidations_Entry {
-	if x != nil {
-		return x.Entries
-	}
-	return nil
-}
-
-type ResolveRequest_Key struct {
+type DescribeRequest_Key struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// A manifest version known to be outdated. If it is still stored, the node checks the origin.
-	StaleVersion  uint64 `protobuf:"varint,2,opt,name=stale_version,json=staleVersion,proto3" json:"stale_version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// A version known to be outdated. If it is the cached one, the node asks the origin again.
+	OutdatedVersion []byte `protobuf:"bytes,2,opt,name=outdated_version,json=outdatedVersion,proto3" json:"outdated_version,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
-func (x *ResolveRequest_Key) Reset() {
-	*x = ResolveRequest_Key{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[14]
+func (x *DescribeRequest_Key) Reset() {
+	*x = DescribeRequest_Key{}
+	mi := &file_kvd_v1_cache_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ResolveRequest_Key) String() string {
+func (x *DescribeRequest_Key) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ResolveRequest_Key) ProtoMessage() {}
+func (*DescribeRequest_Key) ProtoMessage() {}
 
-func (x *ResolveRequest_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[14]
+func (x *DescribeRequest_Key) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cache_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1238,50 +491,52 @@ func (x *ResolveRequest_Key) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ResolveRequest_Key.ProtoReflect.Descriptor instead.
-func (*ResolveRequest_Key) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{1, 0}
+// Deprecated: Use DescribeRequest_Key.ProtoReflect.Descriptor instead.
+func (*DescribeRequest_Key) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{0, 0}
 }
 
-func (x *ResolveRequest_Key) GetKey() []byte {
+func (x *DescribeRequest_Key) GetKey() []byte {
 	if x != nil {
 		return x.Key
 	}
 	return nil
 }
 
-func (x *ResolveRequest_Key) GetStaleVersion() uint64 {
+func (x *DescribeRequest_Key) GetOutdatedVersion() []byte {
 	if x != nil {
-		return x.StaleVersion
+		return x.OutdatedVersion
 	}
-	return 0
+	return nil
 }
 
-type ResolveResponse_Result struct {
+type DescribeResponse_Result struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	Manifest       []byte                 `protobuf:"bytes,1,opt,name=manifest,proto3" json:"manifest,omitempty"` // Empty if the object does not exist.
-	Version        uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`  // For a missing object, the shard's applied index.
-	Error          *ItemError             `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	Found          bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
+	Size           int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
+	Version        []byte                 `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
 	ModifiedUnixMs int64                  `protobuf:"varint,4,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
+	Data           []byte                 `protobuf:"bytes,5,opt,name=data,proto3" json:"data,omitempty"` // The whole object, if it is small and has just been read from the origin.
+	Error          *ItemError             `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
-func (x *ResolveResponse_Result) Reset() {
-	*x = ResolveResponse_Result{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[15]
+func (x *DescribeResponse_Result) Reset() {
+	*x = DescribeResponse_Result{}
+	mi := &file_kvd_v1_cache_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ResolveResponse_Result) String() string {
+func (x *DescribeResponse_Result) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ResolveResponse_Result) ProtoMessage() {}
+func (*DescribeResponse_Result) ProtoMessage() {}
 
-func (x *ResolveResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[15]
+func (x *DescribeResponse_Result) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cache_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1292,43 +547,58 @@ func (x *ResolveResponse_Result) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ResolveResponse_Result.ProtoReflect.Descriptor instead.
-func (*ResolveResponse_Result) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2, 0}
+// Deprecated: Use DescribeResponse_Result.ProtoReflect.Descriptor instead.
+func (*DescribeResponse_Result) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{1, 0}
 }
 
-func (x *ResolveResponse_Result) GetManifest() []byte {
+func (x *DescribeResponse_Result) GetFound() bool {
 	if x != nil {
-		return x.Manifest
+		return x.Found
 	}
-	return nil
+	return false
 }
 
-func (x *ResolveResponse_Result) GetVersion() uint64 {
+func (x *DescribeResponse_Result) GetSize() int64 {
 	if x != nil {
-		return x.Version
+		return x.Size
 	}
 	return 0
 }
 
-func (x *ResolveResponse_Result) GetError() *ItemError {
+func (x *DescribeResponse_Result) GetVersion() []byte {
 	if x != nil {
-		return x.Error
+		return x.Version
 	}
 	return nil
 }
 
-func (x *ResolveResponse_Result) GetModifiedUnixMs() int64 {
+func (x *DescribeResponse_Result) GetModifiedUnixMs() int64 {
 	if x != nil {
 		return x.ModifiedUnixMs
 	}
 	return 0
 }
 
+func (x *DescribeResponse_Result) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+func (x *DescribeResponse_Result) GetError() *ItemError {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
 type FetchRequest_Chunk struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Manifest      []byte                 `protobuf:"bytes,2,opt,name=manifest,proto3" json:"manifest,omitempty"`
+	Version       []byte                 `protobuf:"bytes,2,opt,name=version,proto3" json:"version,omitempty"`
+	Size          int64                  `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"` // Of the object.
 	Index         int64                  `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"`
 	Range         *ByteRange             `protobuf:"bytes,4,opt,name=range,proto3" json:"range,omitempty"` // The part to return, in the modes that return data. Unset means all.
 	unknownFields protoimpl.UnknownFields
@@ -1337,7 +607,7 @@ type FetchRequest_Chunk struct {
 
 func (x *FetchRequest_Chunk) Reset() {
 	*x = FetchRequest_Chunk{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[16]
+	mi := &file_kvd_v1_cache_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1349,7 +619,7 @@ func (x *FetchRequest_Chunk) String() string {
 func (*FetchRequest_Chunk) ProtoMessage() {}
 
 func (x *FetchRequest_Chunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[16]
+	mi := &file_kvd_v1_cache_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1362,7 +632,7 @@ func (x *FetchRequest_Chunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest_Chunk.ProtoReflect.Descriptor instead.
 func (*FetchRequest_Chunk) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2, 0}
 }
 
 func (x *FetchRequest_Chunk) GetKey() []byte {
@@ -1372,11 +642,18 @@ func (x *FetchRequest_Chunk) GetKey() []byte {
 	return nil
 }
 
-func (x *FetchRequest_Chunk) GetManifest() []byte {
+func (x *FetchRequest_Chunk) GetVersion() []byte {
 	if x != nil {
-		return x.Manifest
+		return x.Version
 	}
 	return nil
+}
+
+func (x *FetchRequest_Chunk) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
 }
 
 func (x *FetchRequest_Chunk) GetIndex() int64 {
@@ -1393,223 +670,46 @@ func (x *FetchRequest_Chunk) GetRange() *ByteRange {
 	return nil
 }
 
-type SyncShardRequest_Object struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Key            []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Size           int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
-	Version        []byte                 `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
-	ModifiedUnixMs int64                  `protobuf:"varint,4,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
-}
-
-func (x *SyncShardRequest_Object) Reset() {
-	*x = SyncShardRequest_Object{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[18]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SyncShardRequest_Object) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SyncShardRequest_Object) ProtoMessage() {}
-
-func (x *SyncShardRequest_Object) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[18]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SyncShardRequest_Object.ProtoReflect.Descriptor instead.
-func (*SyncShardRequest_Object) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{9, 0}
-}
-
-func (x *SyncShardRequest_Object) GetKey() []byte {
-	if x != nil {
-		return x.Key
-	}
-	return nil
-}
-
-func (x *SyncShardRequest_Object) GetSize() int64 {
-	if x != nil {
-		return x.Size
-	}
-	return 0
-}
-
-func (x *SyncShardRequest_Object) GetVersion() []byte {
-	if x != nil {
-		return x.Version
-	}
-	return nil
-}
-
-func (x *SyncShardRequest_Object) GetModifiedUnixMs() int64 {
-	if x != nil {
-		return x.ModifiedUnixMs
-	}
-	return 0
-}
-
-type CacheOp_Entry struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Key            []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Manifest       []byte                 `protobuf:"bytes,2,opt,name=manifest,proto3" json:"manifest,omitempty"`                                      // Empty deletes the key.
-	ModifiedUnixMs int64                  `protobuf:"varint,3,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // As reported by the origin, or zero if unknown.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
-}
-
-func (x *CacheOp_Entry) Reset() {
-	*x = CacheOp_Entry{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[19]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *CacheOp_Entry) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*CacheOp_Entry) ProtoMessage() {}
-
-func (x *CacheOp_Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[19]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use CacheOp_Entry.ProtoReflect.Descriptor instead.
-func (*CacheOp_Entry) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{12, 0}
-}
-
-func (x *CacheOp_Entry) GetKey() []byte {
-	if x != nil {
-		return x.Key
-	}
-	return nil
-}
-
-func (x *CacheOp_Entry) GetManifest() []byte {
-	if x != nil {
-		return x.Manifest
-	}
-	return nil
-}
-
-func (x *CacheOp_Entry) GetModifiedUnixMs() int64 {
-	if x != nil {
-		return x.ModifiedUnixMs
-	}
-	return 0
-}
-
-type Invalidations_Entry struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Invalidations_Entry) Reset() {
-	*x = Invalidations_Entry{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[20]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Invalidations_Entry) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Invalidations_Entry) ProtoMessage() {}
-
-func (x *Invalidations_Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[20]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Invalidations_Entry.ProtoReflect.Descriptor instead.
-func (*Invalidations_Entry) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{13, 0}
-}
-
-func (x *Invalidations_Entry) GetPrefix() []byte {
-	if x != nil {
-		return x.Prefix
-	}
-	return nil
-}
-
-func (x *Invalidations_Entry) GetIndex() uint64 {
-	if x != nil {
-		return x.Index
-	}
-	return 0
-}
-
 var File_kvd_v1_cache_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvd/v1/cache.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\"\n" +
-	"\n" +
-	"\bCacheAck\"\xa1\x01\n" +
-	"\x0eResolveRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12.\n" +
-	"\x04keys\x18\x02 \x03(\v2\x1a.kvd.v1.ResolveRequest.KeyR\x04keys\x1a<\n" +
+	"\x12kvd/v1/cache.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\"\xe3\x01\n" +
+	"\x0fDescribeRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12/\n" +
+	"\x04keys\x18\x02 \x03(\v2\x1b.kvd.v1.DescribeRequest.KeyR\x04keys\x12$\n" +
+	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\x12\x12\n" +
+	"\x04read\x18\x04 \x01(\bR\x04read\x1aB\n" +
 	"\x03Key\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key\x12#\n" +
-	"\rstale_version\x18\x02 \x01(\x04R\fstaleVersion\"\xf3\x01\n" +
-	"\x0fResolveResponse\x12\x12\n" +
-	"\x04done\x18\x01 \x01(\bR\x04done\x128\n" +
-	"\aresults\x18\x02 \x03(\v2\x1e.kvd.v1.ResolveResponse.ResultR\aresults\x1a\x91\x01\n" +
-	"\x06Result\x12\x1a\n" +
-	"\bmanifest\x18\x01 \x01(\fR\bmanifest\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\x12'\n" +
-	"\x05error\x18\x03 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\x12(\n" +
-	"\x10modified_unix_ms\x18\x04 \x01(\x03R\x0emodifiedUnixMs\"\x9a\x03\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12)\n" +
+	"\x10outdated_version\x18\x02 \x01(\fR\x0foutdatedVersion\"\x97\x02\n" +
+	"\x10DescribeResponse\x12\x12\n" +
+	"\x04done\x18\x01 \x01(\bR\x04done\x129\n" +
+	"\aresults\x18\x02 \x03(\v2\x1f.kvd.v1.DescribeResponse.ResultR\aresults\x1a\xb3\x01\n" +
+	"\x06Result\x12\x14\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\x12\x12\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\fR\aversion\x12(\n" +
+	"\x10modified_unix_ms\x18\x04 \x01(\x03R\x0emodifiedUnixMs\x12\x12\n" +
+	"\x04data\x18\x05 \x01(\fR\x04data\x12'\n" +
+	"\x05error\x18\x06 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\"\xa6\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
 	"\x06chunks\x18\x03 \x03(\v2\x1a.kvd.v1.FetchRequest.ChunkR\x06chunks\x12\x1e\n" +
-	"\btable_id\x18\x04 \x01(\x04H\x00R\atableId\x88\x01\x01\x1at\n" +
+	"\btable_id\x18\x04 \x01(\x04H\x00R\atableId\x88\x01\x01\x1a\x86\x01\n" +
 	"\x05Chunk\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key\x12\x1a\n" +
-	"\bmanifest\x18\x02 \x01(\fR\bmanifest\x12\x14\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\fR\aversion\x12\x12\n" +
+	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x03R\x05index\x12'\n" +
-	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\"a\n" +
+	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\"Z\n" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
-	"\tMODE_READ\x10\x01\x12\x14\n" +
-	"\x10MODE_READ_CACHED\x10\x02\x12\r\n" +
+	"\tMODE_READ\x10\x01\x12\r\n" +
 	"\tMODE_WARM\x10\x03\x12\x0f\n" +
-	"\vMODE_LOCATE\x10\x04B\v\n" +
+	"\vMODE_LOCATE\x10\x04\x12\r\n" +
+	"\tMODE_DROP\x10\x05B\v\n" +
 	"\t_table_id\"\x8e\x02\n" +
 	"\rFetchResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12(\n" +
@@ -1619,109 +719,21 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x04data\x18\x05 \x01(\fR\x04data\x1aL\n" +
 	"\vErrorsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12'\n" +
-	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.ItemErrorR\x05value:\x028\x01\"\xc5\x01\n" +
-	"\vSyncRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
-	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12,\n" +
-	"\x04mode\x18\x03 \x01(\x0e2\x18.kvd.v1.SyncRequest.ModeR\x04mode\"M\n" +
-	"\x04Mode\x12\x14\n" +
-	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
-	"\tMODE_LIST\x10\x01\x12\x10\n" +
-	"\fMODE_REFRESH\x10\x02\x12\x0e\n" +
-	"\n" +
-	"MODE_EVICT\x10\x03\"\x84\x01\n" +
-	"\fSyncResponse\x12\x12\n" +
-	"\x04done\x18\x01 \x01(\bR\x04done\x12\x16\n" +
-	"\x06listed\x18\x02 \x01(\x03R\x06listed\x12\x14\n" +
-	"\x05added\x18\x03 \x01(\x03R\x05added\x12\x18\n" +
-	"\achanged\x18\x04 \x01(\x03R\achanged\x12\x18\n" +
-	"\aremoved\x18\x05 \x01(\x03R\aremoved\"N\n" +
+	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.ItemErrorR\x05value:\x028\x01\"o\n" +
 	"\x0eBrowseResponse\x12\x12\n" +
-	"\x04done\x18\x01 \x01(\bR\x04done\x12(\n" +
-	"\x04page\x18\x02 \x01(\v2\x14.kvd.v1.ListResponseR\x04page\"o\n" +
-	"\n" +
-	"WarmReport\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1d\n" +
-	"\n" +
-	"done_bytes\x18\x02 \x01(\x03R\tdoneBytes\x12\x1f\n" +
-	"\vtotal_bytes\x18\x03 \x01(\x03R\n" +
-	"totalBytes\"\x82\x04\n" +
-	"\x10SyncShardRequest\x12'\n" +
-	"\x04sync\x18\x01 \x01(\v2\x13.kvd.v1.SyncRequestR\x04sync\x12\x14\n" +
-	"\x05shard\x18\x02 \x01(\rR\x05shard\x121\n" +
-	"\x04step\x18\x03 \x01(\x0e2\x1d.kvd.v1.SyncShardRequest.StepR\x04step\x12\x1e\n" +
-	"\n" +
-	"generation\x18\x04 \x01(\x04R\n" +
-	"generation\x129\n" +
-	"\aobjects\x18\x05 \x03(\v2\x1f.kvd.v1.SyncShardRequest.ObjectR\aobjects\x12\x14\n" +
-	"\x05after\x18\x06 \x01(\fR\x05after\x12\x18\n" +
-	"\athrough\x18\a \x01(\fR\athrough\x12\x1a\n" +
-	"\bcomplete\x18\b \x01(\bR\bcomplete\x1ar\n" +
-	"\x06Object\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key\x12\x12\n" +
-	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\fR\aversion\x12(\n" +
-	"\x10modified_unix_ms\x18\x04 \x01(\x03R\x0emodifiedUnixMs\"a\n" +
-	"\x04Step\x12\x14\n" +
-	"\x10STEP_UNSPECIFIED\x10\x00\x12\x0e\n" +
-	"\n" +
-	"STEP_BEGIN\x10\x01\x12\x13\n" +
-	"\x0fSTEP_INVALIDATE\x10\x02\x12\x0e\n" +
-	"\n" +
-	"STEP_MERGE\x10\x03\x12\x0e\n" +
-	"\n" +
-	"STEP_EVICT\x10\x04\"\xbf\x01\n" +
-	"\x11SyncShardResponse\x12\x1e\n" +
-	"\n" +
-	"generation\x18\x01 \x01(\x04R\n" +
-	"generation\x12\x16\n" +
-	"\x06listed\x18\x02 \x01(\bR\x06listed\x12\x14\n" +
-	"\x05stale\x18\x03 \x01(\bR\x05stale\x12\x12\n" +
-	"\x04next\x18\x04 \x01(\fR\x04next\x12\x14\n" +
-	"\x05added\x18\x05 \x01(\x03R\x05added\x12\x18\n" +
-	"\achanged\x18\x06 \x01(\x03R\achanged\x12\x18\n" +
-	"\aremoved\x18\a \x01(\x03R\aremoved\"T\n" +
-	"\x11DropChunksRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1c\n" +
-	"\tmanifests\x18\x02 \x03(\fR\tmanifests\"\x9e\x03\n" +
-	"\aCacheOp\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12.\n" +
-	"\x06action\x18\x02 \x01(\x0e2\x16.kvd.v1.CacheOp.ActionR\x06action\x12\x16\n" +
-	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x1e\n" +
-	"\n" +
-	"generation\x18\x04 \x01(\x04R\n" +
-	"generation\x12/\n" +
-	"\aentries\x18\x05 \x03(\v2\x15.kvd.v1.CacheOp.EntryR\aentries\x12\x1a\n" +
-	"\bcomplete\x18\x06 \x01(\bR\bcomplete\x1a_\n" +
-	"\x05Entry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key\x12\x1a\n" +
-	"\bmanifest\x18\x02 \x01(\fR\bmanifest\x12(\n" +
-	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\"Z\n" +
-	"\x06Action\x12\x16\n" +
-	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x0f\n" +
-	"\vACTION_FILL\x10\x01\x12\x15\n" +
-	"\x11ACTION_INVALIDATE\x10\x02\x12\x10\n" +
-	"\fACTION_EVICT\x10\x03\"}\n" +
-	"\rInvalidations\x125\n" +
-	"\aentries\x18\x01 \x03(\v2\x1b.kvd.v1.Invalidations.EntryR\aentries\x1a5\n" +
-	"\x05Entry\x12\x16\n" +
-	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
-	"\x05index\x18\x02 \x01(\x04R\x05index*M\n" +
+	"\x04done\x18\x01 \x01(\bR\x04done\x12/\n" +
+	"\x05items\x18\x02 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x18\n" +
+	"\askipped\x18\x03 \x01(\x03R\askipped*M\n" +
 	"\x04Tier\x12\x14\n" +
 	"\x10TIER_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vTIER_MEMORY\x10\x01\x12\r\n" +
 	"\tTIER_DISK\x10\x02\x12\x0f\n" +
-	"\vTIER_ORIGIN\x10\x032\x9c\x03\n" +
-	"\x05Cache\x12<\n" +
-	"\aResolve\x12\x16.kvd.v1.ResolveRequest\x1a\x17.kvd.v1.ResolveResponse0\x01\x126\n" +
-	"\x05Fetch\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse0\x01\x123\n" +
-	"\x04Sync\x12\x13.kvd.v1.SyncRequest\x1a\x14.kvd.v1.SyncResponse0\x01\x127\n" +
-	"\x06Browse\x12\x13.kvd.v1.ListRequest\x1a\x16.kvd.v1.BrowseResponse0\x01\x122\n" +
-	"\n" +
-	"ReportWarm\x12\x12.kvd.v1.WarmReport\x1a\x10.kvd.v1.CacheAck\x12@\n" +
-	"\tSyncShard\x12\x18.kvd.v1.SyncShardRequest\x1a\x19.kvd.v1.SyncShardResponse\x129\n" +
-	"\n" +
-	"DropChunks\x12\x19.kvd.v1.DropChunksRequest\x1a\x10.kvd.v1.CacheAckB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\vTIER_ORIGIN\x10\x032\xf4\x01\n" +
+	"\x05Cache\x12?\n" +
+	"\bDescribe\x12\x17.kvd.v1.DescribeRequest\x1a\x18.kvd.v1.DescribeResponse0\x01\x126\n" +
+	"\x05Fetch\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse0\x01\x127\n" +
+	"\x06Browse\x12\x13.kvd.v1.ListRequest\x1a\x16.kvd.v1.BrowseResponse0\x01\x129\n" +
+	"\bMaintain\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse0\x01B(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_cache_proto_rawDescOnce sync.Once
@@ -1735,79 +747,51 @@ func file_kvd_v1_cache_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_cache_proto_rawDescData
 }
 
-var file_kvd_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_kvd_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_kvd_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_kvd_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_kvd_v1_cache_proto_goTypes = []any{
 	(Tier)(0),                       // 0: kvd.v1.Tier
 	(FetchRequest_Mode)(0),          // 1: kvd.v1.FetchRequest.Mode
-	(SyncRequest_Mode)(0),           // 2: kvd.v1.SyncRequest.Mode
-	(SyncShardRequest_Step)(0),      // 3: kvd.v1.SyncShardRequest.Step
-	(CacheOp_Action)(0),             // 4: kvd.v1.CacheOp.Action
-	(*CacheAck)(nil),                // 5: kvd.v1.CacheAck
-	(*ResolveRequest)(nil),          // 6: kvd.v1.ResolveRequest
-	(*ResolveResponse)(nil),         // 7: kvd.v1.ResolveResponse
-	(*FetchRequest)(nil),            // 8: kvd.v1.FetchRequest
-	(*FetchResponse)(nil),           // 9: kvd.v1.FetchResponse
-	(*SyncRequest)(nil),             // 10: kvd.v1.SyncRequest
-	(*SyncResponse)(nil),            // 11: kvd.v1.SyncResponse
-	(*BrowseResponse)(nil),          // 12: kvd.v1.BrowseResponse
-	(*WarmReport)(nil),              // 13: kvd.v1.WarmReport
-	(*SyncShardRequest)(nil),        // 14: kvd.v1.SyncShardRequest
-	(*SyncShardResponse)(nil),       // 15: kvd.v1.SyncShardResponse
-	(*DropChunksRequest)(nil),       // 16: kvd.v1.DropChunksRequest
-	(*CacheOp)(nil),                 // 17: kvd.v1.CacheOp
-	(*Invalidations)(nil),           // 18: kvd.v1.Invalidations
-	(*ResolveRequest_Key)(nil),      // 19: kvd.v1.ResolveRequest.Key
-	(*ResolveResponse_Result)(nil),  // 20: kvd.v1.ResolveResponse.Result
-	(*FetchRequest_Chunk)(nil),      // 21: kvd.v1.FetchRequest.Chunk
-	nil,                             // 22: kvd.v1.FetchResponse.ErrorsEntry
-	(*SyncShardRequest_Object)(nil), // 23: kvd.v1.SyncShardRequest.Object
-	(*CacheOp_Entry)(nil),           // 24: kvd.v1.CacheOp.Entry
-	(*Invalidations_Entry)(nil),     // 25: kvd.v1.Invalidations.Entry
-	(*IndexTable)(nil),              // 26: kvd.v1.IndexTable
-	(*ListResponse)(nil),            // 27: kvd.v1.ListResponse
-	(*ItemError)(nil),               // 28: kvd.v1.ItemError
-	(*ByteRange)(nil),               // 29: kvd.v1.ByteRange
-	(*ListRequest)(nil),             // 30: kvd.v1.ListRequest
+	(*DescribeRequest)(nil),         // 2: kvd.v1.DescribeRequest
+	(*DescribeResponse)(nil),        // 3: kvd.v1.DescribeResponse
+	(*FetchRequest)(nil),            // 4: kvd.v1.FetchRequest
+	(*FetchResponse)(nil),           // 5: kvd.v1.FetchResponse
+	(*BrowseResponse)(nil),          // 6: kvd.v1.BrowseResponse
+	(*DescribeRequest_Key)(nil),     // 7: kvd.v1.DescribeRequest.Key
+	(*DescribeResponse_Result)(nil), // 8: kvd.v1.DescribeResponse.Result
+	(*FetchRequest_Chunk)(nil),      // 9: kvd.v1.FetchRequest.Chunk
+	nil,                             // 10: kvd.v1.FetchResponse.ErrorsEntry
+	(*IndexTable)(nil),              // 11: kvd.v1.IndexTable
+	(*ListResponse_Item)(nil),       // 12: kvd.v1.ListResponse.Item
+	(*ItemError)(nil),               // 13: kvd.v1.ItemError
+	(*ByteRange)(nil),               // 14: kvd.v1.ByteRange
+	(*ListRequest)(nil),             // 15: kvd.v1.ListRequest
 }
 var file_kvd_v1_cache_proto_depIdxs = []int32{
-	19, // 0: kvd.v1.ResolveRequest.keys:type_name -> kvd.v1.ResolveRequest.Key
-	20, // 1: kvd.v1.ResolveResponse.results:type_name -> kvd.v1.ResolveResponse.Result
+	7,  // 0: kvd.v1.DescribeRequest.keys:type_name -> kvd.v1.DescribeRequest.Key
+	8,  // 1: kvd.v1.DescribeResponse.results:type_name -> kvd.v1.DescribeResponse.Result
 	1,  // 2: kvd.v1.FetchRequest.mode:type_name -> kvd.v1.FetchRequest.Mode
-	21, // 3: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
-	26, // 4: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
+	9,  // 3: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
+	11, // 4: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
 	0,  // 5: kvd.v1.FetchResponse.tiers:type_name -> kvd.v1.Tier
-	22, // 6: kvd.v1.FetchResponse.errors:type_name -> kvd.v1.FetchResponse.ErrorsEntry
-	2,  // 7: kvd.v1.SyncRequest.mode:type_name -> kvd.v1.SyncRequest.Mode
-	27, // 8: kvd.v1.BrowseResponse.page:type_name -> kvd.v1.ListResponse
-	10, // 9: kvd.v1.SyncShardRequest.sync:type_name -> kvd.v1.SyncRequest
-	3,  // 10: kvd.v1.SyncShardRequest.step:type_name -> kvd.v1.SyncShardRequest.Step
-	23, // 11: kvd.v1.SyncShardRequest.objects:type_name -> kvd.v1.SyncShardRequest.Object
-	4,  // 12: kvd.v1.CacheOp.action:type_name -> kvd.v1.CacheOp.Action
-	24, // 13: kvd.v1.CacheOp.entries:type_name -> kvd.v1.CacheOp.Entry
-	25, // 14: kvd.v1.Invalidations.entries:type_name -> kvd.v1.Invalidations.Entry
-	28, // 15: kvd.v1.ResolveResponse.Result.error:type_name -> kvd.v1.ItemError
-	29, // 16: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
-	28, // 17: kvd.v1.FetchResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
-	6,  // 18: kvd.v1.Cache.Resolve:input_type -> kvd.v1.ResolveRequest
-	8,  // 19: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
-	10, // 20: kvd.v1.Cache.Sync:input_type -> kvd.v1.SyncRequest
-	30, // 21: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
-	13, // 22: kvd.v1.Cache.ReportWarm:input_type -> kvd.v1.WarmReport
-	14, // 23: kvd.v1.Cache.SyncShard:input_type -> kvd.v1.SyncShardRequest
-	16, // 24: kvd.v1.Cache.DropChunks:input_type -> kvd.v1.DropChunksRequest
-	7,  // 25: kvd.v1.Cache.Resolve:output_type -> kvd.v1.ResolveResponse
-	9,  // 26: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
-	11, // 27: kvd.v1.Cache.Sync:output_type -> kvd.v1.SyncResponse
-	12, // 28: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
-	5,  // 29: kvd.v1.Cache.ReportWarm:output_type -> kvd.v1.CacheAck
-	15, // 30: kvd.v1.Cache.SyncShard:output_type -> kvd.v1.SyncShardResponse
-	5,  // 31: kvd.v1.Cache.DropChunks:output_type -> kvd.v1.CacheAck
-	25, // [25:32] is the sub-list for method output_type
-	18, // [18:25] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	10, // 6: kvd.v1.FetchResponse.errors:type_name -> kvd.v1.FetchResponse.ErrorsEntry
+	12, // 7: kvd.v1.BrowseResponse.items:type_name -> kvd.v1.ListResponse.Item
+	13, // 8: kvd.v1.DescribeResponse.Result.error:type_name -> kvd.v1.ItemError
+	14, // 9: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
+	13, // 10: kvd.v1.FetchResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
+	2,  // 11: kvd.v1.Cache.Describe:input_type -> kvd.v1.DescribeRequest
+	4,  // 12: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
+	15, // 13: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
+	4,  // 14: kvd.v1.Cache.Maintain:input_type -> kvd.v1.FetchRequest
+	3,  // 15: kvd.v1.Cache.Describe:output_type -> kvd.v1.DescribeResponse
+	5,  // 16: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
+	6,  // 17: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
+	5,  // 18: kvd.v1.Cache.Maintain:output_type -> kvd.v1.FetchResponse
+	15, // [15:19] is the sub-list for method output_type
+	11, // [11:15] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cache_proto_init() }
@@ -1817,14 +801,14 @@ func file_kvd_v1_cache_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_kv_proto_init()
-	file_kvd_v1_cache_proto_msgTypes[3].OneofWrappers = []any{}
+	file_kvd_v1_cache_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cache_proto_rawDesc), len(file_kvd_v1_cache_proto_rawDesc)),
-			NumEnums:      5,
-			NumMessages:   21,
+			NumEnums:      2,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

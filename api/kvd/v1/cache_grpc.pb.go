@@ -19,13 +19,10 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Cache_Resolve_FullMethodName    = "/kvd.v1.Cache/Resolve"
-	Cache_Fetch_FullMethodName      = "/kvd.v1.Cache/Fetch"
-	Cache_Sync_FullMethodName       = "/kvd.v1.Cache/Sync"
-	Cache_Browse_FullMethodName     = "/kvd.v1.Cache/Browse"
-	Cache_ReportWarm_FullMethodName = "/kvd.v1.Cache/ReportWarm"
-	Cache_SyncShard_FullMethodName  = "/kvd.v1.Cache/SyncShard"
-	Cache_DropChunks_FullMethodName = "/kvd.v1.Cache/DropChunks"
+	Cache_Describe_FullMethodName = "/kvd.v1.Cache/Describe"
+	Cache_Fetch_FullMethodName    = "/kvd.v1.Cache/Fetch"
+	Cache_Browse_FullMethodName   = "/kvd.v1.Cache/Browse"
+	Cache_Maintain_FullMethodName = "/kvd.v1.Cache/Maintain"
 )
 
 // CacheClient is the client API for Cache service.
@@ -37,21 +34,15 @@ const (
 // Methods that may wait for the origin return a stream. The node sends a heartbeat several times per
 // second until it sends a response with done set, so a client can tell a slow origin from a hung node.
 type CacheClient interface {
-	// Resolve reads manifests linearizably and creates missing ones from the origin. The node must
-	// lead the keys' shards.
-	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ResolveResponse], error)
+	// Describe returns the sizes and versions of keys that no listing covers, from the node's cache
+	// or the origin.
+	Describe(ctx context.Context, in *DescribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DescribeResponse], error)
 	// Fetch reads chunks from the node's memory, its disk tier or the origin.
 	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error)
-	// Sync updates the manifests under a prefix in all shards. Its heartbeats report progress.
-	Sync(ctx context.Context, in *SyncRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SyncResponse], error)
-	// Browse returns one page of the origin's listing without recording it. It ignores the shards.
+	// Browse streams the origin's listing without recording it. It ignores the shards.
 	Browse(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BrowseResponse], error)
-	// ReportWarm publishes the progress of a warm-up in the node's metrics.
-	ReportWarm(ctx context.Context, in *WarmReport, opts ...grpc.CallOption) (*CacheAck, error)
-	// SyncShard performs one step of a Sync on a shard's leader. Only nodes may call it.
-	SyncShard(ctx context.Context, in *SyncShardRequest, opts ...grpc.CallOption) (*SyncShardResponse, error)
-	// DropChunks removes objects from the node's memory and disk tier. Only nodes may call it.
-	DropChunks(ctx context.Context, in *DropChunksRequest, opts ...grpc.CallOption) (*CacheAck, error)
+	// Maintain is like Fetch, for the modes that return no data. Only nodes may call it.
+	Maintain(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error)
 }
 
 type cacheClient struct {
@@ -62,13 +53,13 @@ func NewCacheClient(cc grpc.ClientConnInterface) CacheClient {
 	return &cacheClient{cc}
 }
 
-func (c *cacheClient) Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ResolveResponse], error) {
+func (c *cacheClient) Describe(ctx context.Context, in *DescribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DescribeResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Cache_ServiceDesc.Streams[0], Cache_Resolve_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Cache_ServiceDesc.Streams[0], Cache_Describe_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[ResolveRequest, ResolveResponse]{ClientStream: stream}
+	x := &grpc.GenericClientStream[DescribeRequest, DescribeResponse]{ClientStream: stream}
 	if err := x.ClientStream.SendMsg(in); err != nil {
 		return nil, err
 	}
@@ -79,7 +70,7 @@ func (c *cacheClient) Resolve(ctx context.Context, in *ResolveRequest, opts ...g
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Cache_ResolveClient = grpc.ServerStreamingClient[ResolveResponse]
+type Cache_DescribeClient = grpc.ServerStreamingClient[DescribeResponse]
 
 func (c *cacheClient) Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -100,28 +91,9 @@ func (c *cacheClient) Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Cache_FetchClient = grpc.ServerStreamingClient[FetchResponse]
 
-func (c *cacheClient) Sync(ctx context.Context, in *SyncRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SyncResponse], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Cache_ServiceDesc.Streams[2], Cache_Sync_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[SyncRequest, SyncResponse]{ClientStream: stream}
-	if err := x.ClientStream.SendMsg(in); err != nil {
-		return nil, err
-	}
-	if err := x.ClientStream.CloseSend(); err != nil {
-		return nil, err
-	}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Cache_SyncClient = grpc.ServerStreamingClient[SyncResponse]
-
 func (c *cacheClient) Browse(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BrowseResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Cache_ServiceDesc.Streams[3], Cache_Browse_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Cache_ServiceDesc.Streams[2], Cache_Browse_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -138,35 +110,24 @@ func (c *cacheClient) Browse(ctx context.Context, in *ListRequest, opts ...grpc.
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Cache_BrowseClient = grpc.ServerStreamingClient[BrowseResponse]
 
-func (c *cacheClient) ReportWarm(ctx context.Context, in *WarmReport, opts ...grpc.CallOption) (*CacheAck, error) {
+func (c *cacheClient) Maintain(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(CacheAck)
-	err := c.cc.Invoke(ctx, Cache_ReportWarm_FullMethodName, in, out, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Cache_ServiceDesc.Streams[3], Cache_Maintain_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	return out, nil
+	x := &grpc.GenericClientStream[FetchRequest, FetchResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
 }
 
-func (c *cacheClient) SyncShard(ctx context.Context, in *SyncShardRequest, opts ...grpc.CallOption) (*SyncShardResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(SyncShardResponse)
-	err := c.cc.Invoke(ctx, Cache_SyncShard_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *cacheClient) DropChunks(ctx context.Context, in *DropChunksRequest, opts ...grpc.CallOption) (*CacheAck, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(CacheAck)
-	err := c.cc.Invoke(ctx, Cache_DropChunks_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Cache_MaintainClient = grpc.ServerStreamingClient[FetchResponse]
 
 // CacheServer is the server API for Cache service.
 // All implementations must embed UnimplementedCacheServer
@@ -177,21 +138,15 @@ func (c *cacheClient) DropChunks(ctx context.Context, in *DropChunksRequest, opt
 // Methods that may wait for the origin return a stream. The node sends a heartbeat several times per
 // second until it sends a response with done set, so a client can tell a slow origin from a hung node.
 type CacheServer interface {
-	// Resolve reads manifests linearizably and creates missing ones from the origin. The node must
-	// lead the keys' shards.
-	Resolve(*ResolveRequest, grpc.ServerStreamingServer[ResolveResponse]) error
+	// Describe returns the sizes and versions of keys that no listing covers, from the node's cache
+	// or the origin.
+	Describe(*DescribeRequest, grpc.ServerStreamingServer[DescribeResponse]) error
 	// Fetch reads chunks from the node's memory, its disk tier or the origin.
 	Fetch(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error
-	// Sync updates the manifests under a prefix in all shards. Its heartbeats report progress.
-	Sync(*SyncRequest, grpc.ServerStreamingServer[SyncResponse]) error
-	// Browse returns one page of the origin's listing without recording it. It ignores the shards.
+	// Browse streams the origin's listing without recording it. It ignores the shards.
 	Browse(*ListRequest, grpc.ServerStreamingServer[BrowseResponse]) error
-	// ReportWarm publishes the progress of a warm-up in the node's metrics.
-	ReportWarm(context.Context, *WarmReport) (*CacheAck, error)
-	// SyncShard performs one step of a Sync on a shard's leader. Only nodes may call it.
-	SyncShard(context.Context, *SyncShardRequest) (*SyncShardResponse, error)
-	// DropChunks removes objects from the node's memory and disk tier. Only nodes may call it.
-	DropChunks(context.Context, *DropChunksRequest) (*CacheAck, error)
+	// Maintain is like Fetch, for the modes that return no data. Only nodes may call it.
+	Maintain(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error
 	mustEmbedUnimplementedCacheServer()
 }
 
@@ -202,26 +157,17 @@ type CacheServer interface {
 // pointer dereference when methods are called.
 type UnimplementedCacheServer struct{}
 
-func (UnimplementedCacheServer) Resolve(*ResolveRequest, grpc.ServerStreamingServer[ResolveResponse]) error {
-	return status.Error(codes.Unimplemented, "method Resolve not implemented")
+func (UnimplementedCacheServer) Describe(*DescribeRequest, grpc.ServerStreamingServer[DescribeResponse]) error {
+	return status.Error(codes.Unimplemented, "method Describe not implemented")
 }
 func (UnimplementedCacheServer) Fetch(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Fetch not implemented")
 }
-func (UnimplementedCacheServer) Sync(*SyncRequest, grpc.ServerStreamingServer[SyncResponse]) error {
-	return status.Error(codes.Unimplemented, "method Sync not implemented")
-}
 func (UnimplementedCacheServer) Browse(*ListRequest, grpc.ServerStreamingServer[BrowseResponse]) error {
 	return status.Error(codes.Unimplemented, "method Browse not implemented")
 }
-func (UnimplementedCacheServer) ReportWarm(context.Context, *WarmReport) (*CacheAck, error) {
-	return nil, status.Error(codes.Unimplemented, "method ReportWarm not implemented")
-}
-func (UnimplementedCacheServer) SyncShard(context.Context, *SyncShardRequest) (*SyncShardResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method SyncShard not implemented")
-}
-func (UnimplementedCacheServer) DropChunks(context.Context, *DropChunksRequest) (*CacheAck, error) {
-	return nil, status.Error(codes.Unimplemented, "method DropChunks not implemented")
+func (UnimplementedCacheServer) Maintain(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error {
+	return status.Error(codes.Unimplemented, "method Maintain not implemented")
 }
 func (UnimplementedCacheServer) mustEmbedUnimplementedCacheServer() {}
 func (UnimplementedCacheServer) testEmbeddedByValue()               {}
@@ -244,16 +190,16 @@ func RegisterCacheServer(s grpc.ServiceRegistrar, srv CacheServer) {
 	s.RegisterService(&Cache_ServiceDesc, srv)
 }
 
-func _Cache_Resolve_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(ResolveRequest)
+func _Cache_Describe_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(DescribeRequest)
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(CacheServer).Resolve(m, &grpc.GenericServerStream[ResolveRequest, ResolveResponse]{ServerStream: stream})
+	return srv.(CacheServer).Describe(m, &grpc.GenericServerStream[DescribeRequest, DescribeResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Cache_ResolveServer = grpc.ServerStreamingServer[ResolveResponse]
+type Cache_DescribeServer = grpc.ServerStreamingServer[DescribeResponse]
 
 func _Cache_Fetch_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(FetchRequest)
@@ -266,17 +212,6 @@ func _Cache_Fetch_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Cache_FetchServer = grpc.ServerStreamingServer[FetchResponse]
 
-func _Cache_Sync_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(SyncRequest)
-	if err := stream.RecvMsg(m); err != nil {
-		return err
-	}
-	return srv.(CacheServer).Sync(m, &grpc.GenericServerStream[SyncRequest, SyncResponse]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Cache_SyncServer = grpc.ServerStreamingServer[SyncResponse]
-
 func _Cache_Browse_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(ListRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -288,59 +223,16 @@ func _Cache_Browse_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Cache_BrowseServer = grpc.ServerStreamingServer[BrowseResponse]
 
-func _Cache_ReportWarm_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(WarmReport)
-	if err := dec(in); err != nil {
-		return nil, err
+func _Cache_Maintain_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(FetchRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
 	}
-	if interceptor == nil {
-		return srv.(CacheServer).ReportWarm(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Cache_ReportWarm_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CacheServer).ReportWarm(ctx, req.(*WarmReport))
-	}
-	return interceptor(ctx, in, info, handler)
+	return srv.(CacheServer).Maintain(m, &grpc.GenericServerStream[FetchRequest, FetchResponse]{ServerStream: stream})
 }
 
-func _Cache_SyncShard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(SyncShardRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CacheServer).SyncShard(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Cache_SyncShard_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CacheServer).SyncShard(ctx, req.(*SyncShardRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Cache_DropChunks_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(DropChunksRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CacheServer).DropChunks(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Cache_DropChunks_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CacheServer).DropChunks(ctx, req.(*DropChunksRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Cache_MaintainServer = grpc.ServerStreamingServer[FetchResponse]
 
 // Cache_ServiceDesc is the grpc.ServiceDesc for Cache service.
 // It's only intended for direct use with grpc.RegisterService,
@@ -348,24 +240,11 @@ func _Cache_DropChunks_Handler(srv interface{}, ctx context.Context, dec func(in
 var Cache_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "kvd.v1.Cache",
 	HandlerType: (*CacheServer)(nil),
-	Methods: []grpc.MethodDesc{
-		{
-			MethodName: "ReportWarm",
-			Handler:    _Cache_ReportWarm_Handler,
-		},
-		{
-			MethodName: "SyncShard",
-			Handler:    _Cache_SyncShard_Handler,
-		},
-		{
-			MethodName: "DropChunks",
-			Handler:    _Cache_DropChunks_Handler,
-		},
-	},
+	Methods:     []grpc.MethodDesc{},
 	Streams: []grpc.StreamDesc{
 		{
-			StreamName:    "Resolve",
-			Handler:       _Cache_Resolve_Handler,
+			StreamName:    "Describe",
+			Handler:       _Cache_Describe_Handler,
 			ServerStreams: true,
 		},
 		{
@@ -374,13 +253,13 @@ var Cache_ServiceDesc = grpc.ServiceDesc{
 			ServerStreams: true,
 		},
 		{
-			StreamName:    "Sync",
-			Handler:       _Cache_Sync_Handler,
+			StreamName:    "Browse",
+			Handler:       _Cache_Browse_Handler,
 			ServerStreams: true,
 		},
 		{
-			StreamName:    "Browse",
-			Handler:       _Cache_Browse_Handler,
+			StreamName:    "Maintain",
+			Handler:       _Cache_Maintain_Handler,
 			ServerStreams: true,
 		},
 	},

@@ -1235,6 +1235,7 @@ type CreateNamespaceRequest struct {
 	Origin            string                 `protobuf:"bytes,8,opt,name=origin,proto3" json:"origin,omitempty"`
 	StorageQuotaBytes uint64                 `protobuf:"varint,9,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3" json:"storage_quota_bytes,omitempty"`
 	Evict             bool                   `protobuf:"varint,10,opt,name=evict,proto3" json:"evict,omitempty"`
+	RefreshEveryMs    uint64                 `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1339,6 +1340,13 @@ func (x *CreateNamespaceRequest) GetEvict() bool {
 	return false
 }
 
+func (x *CreateNamespaceRequest) GetRefreshEveryMs() uint64 {
+	if x != nil {
+		return x.RefreshEveryMs
+	}
+	return 0
+}
+
 type CreateNamespaceResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Namespace     *NamespaceInfo         `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
@@ -1390,6 +1398,7 @@ type UpdateNamespaceRequest struct {
 	DefaultTtlMs      *uint64                `protobuf:"varint,2,opt,name=default_ttl_ms,json=defaultTtlMs,proto3,oneof" json:"default_ttl_ms,omitempty"`
 	MemoryQuotaBytes  *uint64                `protobuf:"varint,3,opt,name=memory_quota_bytes,json=memoryQuotaBytes,proto3,oneof" json:"memory_quota_bytes,omitempty"`
 	StorageQuotaBytes *uint64                `protobuf:"varint,4,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3,oneof" json:"storage_quota_bytes,omitempty"`
+	RefreshEveryMs    *uint64                `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3,oneof" json:"refresh_every_ms,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1448,6 +1457,13 @@ func (x *UpdateNamespaceRequest) GetMemoryQuotaBytes() uint64 {
 func (x *UpdateNamespaceRequest) GetStorageQuotaBytes() uint64 {
 	if x != nil && x.StorageQuotaBytes != nil {
 		return *x.StorageQuotaBytes
+	}
+	return 0
+}
+
+func (x *UpdateNamespaceRequest) GetRefreshEveryMs() uint64 {
+	if x != nil && x.RefreshEveryMs != nil {
+		return *x.RefreshEveryMs
 	}
 	return 0
 }
@@ -2573,7 +2589,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\vindex_bytes\x18\x05 \x01(\x04R\n" +
 	"indexBytes\x12\x18\n" +
 	"\aobjects\x18\x06 \x01(\x04R\aobjects\x12\x1c\n" +
-	"\tevictions\x18\a \x01(\x04R\tevictions\"\xec\x02\n" +
+	"\tevictions\x18\a \x01(\x04R\tevictions\"\x96\x03\n" +
 	"\x16CreateNamespaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\timmutable\x18\x02 \x01(\bR\timmutable\x12$\n" +
@@ -2586,17 +2602,20 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06origin\x18\b \x01(\tR\x06origin\x12.\n" +
 	"\x13storage_quota_bytes\x18\t \x01(\x04R\x11storageQuotaBytes\x12\x14\n" +
 	"\x05evict\x18\n" +
-	" \x01(\bR\x05evict\"N\n" +
+	" \x01(\bR\x05evict\x12(\n" +
+	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs\"N\n" +
 	"\x17CreateNamespaceResponse\x123\n" +
-	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\x90\x02\n" +
+	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xd4\x02\n" +
 	"\x16UpdateNamespaceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12)\n" +
 	"\x0edefault_ttl_ms\x18\x02 \x01(\x04H\x00R\fdefaultTtlMs\x88\x01\x01\x121\n" +
 	"\x12memory_quota_bytes\x18\x03 \x01(\x04H\x01R\x10memoryQuotaBytes\x88\x01\x01\x123\n" +
-	"\x13storage_quota_bytes\x18\x04 \x01(\x04H\x02R\x11storageQuotaBytes\x88\x01\x01B\x11\n" +
+	"\x13storage_quota_bytes\x18\x04 \x01(\x04H\x02R\x11storageQuotaBytes\x88\x01\x01\x12-\n" +
+	"\x10refresh_every_ms\x18\x14 \x01(\x04H\x03R\x0erefreshEveryMs\x88\x01\x01B\x11\n" +
 	"\x0f_default_ttl_msB\x15\n" +
 	"\x13_memory_quota_bytesB\x16\n" +
-	"\x14_storage_quota_bytes\"N\n" +
+	"\x14_storage_quota_bytesB\x13\n" +
+	"\x11_refresh_every_ms\"N\n" +
 	"\x17UpdateNamespaceResponse\x123\n" +
 	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"9\n" +
 	"\x14DropNamespaceRequest\x12!\n" +

@@ -164,6 +164,11 @@ const (
 	ErrorDetail_REASON_ORIGIN_DENIED        ErrorDetail_Reason = 51 // The origin rejected the node's credentials.
 	ErrorDetail_REASON_ORIGIN_MISCONFIGURED ErrorDetail_Reason = 52
 	ErrorDetail_REASON_ORIGIN_CHANGED       ErrorDetail_Reason = 53 // The origin no longer has the requested version.
+	ErrorDetail_REASON_UNKNOWN_REVISION     ErrorDetail_Reason = 60 // No revision has the requested ID or tag.
+	ErrorDetail_REASON_INVALID_TAG          ErrorDetail_Reason = 61
+	ErrorDetail_REASON_DAMAGED_INDEX        ErrorDetail_Reason = 62
+	ErrorDetail_REASON_MASS_REMOVAL         ErrorDetail_Reason = 63 // A refresh would remove most objects.
+	ErrorDetail_REASON_JOB_CANCELED         ErrorDetail_Reason = 64
 )
 
 // Enum value maps for ErrorDetail_Reason.
@@ -195,6 +200,11 @@ var (
 		51: "REASON_ORIGIN_DENIED",
 		52: "REASON_ORIGIN_MISCONFIGURED",
 		53: "REASON_ORIGIN_CHANGED",
+		60: "REASON_UNKNOWN_REVISION",
+		61: "REASON_INVALID_TAG",
+		62: "REASON_DAMAGED_INDEX",
+		63: "REASON_MASS_REMOVAL",
+		64: "REASON_JOB_CANCELED",
 	}
 	ErrorDetail_Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":          0,
@@ -223,6 +233,11 @@ var (
 		"REASON_ORIGIN_DENIED":        51,
 		"REASON_ORIGIN_MISCONFIGURED": 52,
 		"REASON_ORIGIN_CHANGED":       53,
+		"REASON_UNKNOWN_REVISION":     60,
+		"REASON_INVALID_TAG":          61,
+		"REASON_DAMAGED_INDEX":        62,
+		"REASON_MASS_REMOVAL":         63,
+		"REASON_JOB_CANCELED":         64,
 	}
 )
 
@@ -1357,8 +1372,6 @@ type ListResponse struct {
 	Applied map[uint32]uint64      `protobuf:"bytes,3,rep,name=applied,proto3" json:"applied,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // The applied index of each shard that the page covers.
 	// The start_after for the next page. It need not be one of the items.
 	LastKey []byte `protobuf:"bytes,4,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
-	// Set if the page may lack origin objects, because Cache.Sync has not listed the prefix yet.
-	Unlisted bool `protobuf:"varint,5,opt,name=unlisted,proto3" json:"unlisted,omitempty"`
 	// The requested shards that the page does not cover, such as those that another node leads.
 	Errors        map[uint32]*ItemError `protobuf:"bytes,6,rep,name=errors,proto3" json:"errors,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
@@ -1421,13 +1434,6 @@ func (x *ListResponse) GetLastKey() []byte {
 		return x.LastKey
 	}
 	return nil
-}
-
-func (x *ListResponse) GetUnlisted() bool {
-	if x != nil {
-		return x.Unlisted
-	}
-	return false
 }
 
 func (x *ListResponse) GetErrors() map[uint32]*ItemError {
@@ -1657,7 +1663,7 @@ type ListResponse_Item struct {
 	IsPrefix       bool                   `protobuf:"varint,6,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"` // The key is a common prefix, and no other field is set.
 	ModifiedUnixMs int64                  `protobuf:"varint,7,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
 	Etag           string                 `protobuf:"bytes,8,opt,name=etag,proto3" json:"etag,omitempty"`
-	Manifest       []byte                 `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"` // Set only for an origin object. See layout.Manifest.
+	OriginVersion  []byte                 `protobuf:"bytes,9,opt,name=origin_version,json=originVersion,proto3" json:"origin_version,omitempty"` // Set only by Cache.Browse.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1741,9 +1747,9 @@ func (x *ListResponse_Item) GetEtag() string {
 	return ""
 }
 
-func (x *ListResponse_Item) GetManifest() []byte {
+func (x *ListResponse_Item) GetOriginVersion() []byte {
 	if x != nil {
-		return x.Manifest
+		return x.OriginVersion
 	}
 	return nil
 }
@@ -1850,14 +1856,13 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"startAfter\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
 	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1c\n" +
-	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xf3\x04\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xe2\x04\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12;\n" +
 	"\aapplied\x18\x03 \x03(\v2!.kvd.v1.ListResponse.AppliedEntryR\aapplied\x12\x19\n" +
-	"\blast_key\x18\x04 \x01(\fR\alastKey\x12\x1a\n" +
-	"\bunlisted\x18\x05 \x01(\bR\bunlisted\x128\n" +
-	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\xe5\x01\n" +
+	"\blast_key\x18\x04 \x01(\fR\alastKey\x128\n" +
+	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\xf0\x01\n" +
 	"\x04Item\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x12\n" +
@@ -1865,8 +1870,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x0fexpires_unix_ms\x18\x05 \x01(\x03R\rexpiresUnixMs\x12\x1b\n" +
 	"\tis_prefix\x18\x06 \x01(\bR\bisPrefix\x12(\n" +
 	"\x10modified_unix_ms\x18\a \x01(\x03R\x0emodifiedUnixMs\x12\x12\n" +
-	"\x04etag\x18\b \x01(\tR\x04etag\x12\x1a\n" +
-	"\bmanifest\x18\x1e \x01(\fR\bmanifest\x1a:\n" +
+	"\x04etag\x18\b \x01(\tR\x04etag\x12%\n" +
+	"\x0eorigin_version\x18\t \x01(\fR\roriginVersion\x1a:\n" +
 	"\fAppliedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aL\n" +
@@ -1880,12 +1885,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"H\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xae\x06\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xaf\a\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\xa3\x05\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\xa4\x06\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -1913,7 +1918,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x19REASON_ORIGIN_UNAVAILABLE\x102\x12\x18\n" +
 	"\x14REASON_ORIGIN_DENIED\x103\x12\x1f\n" +
 	"\x1bREASON_ORIGIN_MISCONFIGURED\x104\x12\x19\n" +
-	"\x15REASON_ORIGIN_CHANGED\x105*x\n" +
+	"\x15REASON_ORIGIN_CHANGED\x105\x12\x1b\n" +
+	"\x17REASON_UNKNOWN_REVISION\x10<\x12\x16\n" +
+	"\x12REASON_INVALID_TAG\x10=\x12\x18\n" +
+	"\x14REASON_DAMAGED_INDEX\x10>\x12\x17\n" +
+	"\x13REASON_MASS_REMOVAL\x10?\x12\x17\n" +
+	"\x13REASON_JOB_CANCELED\x10@*x\n" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x17\n" +

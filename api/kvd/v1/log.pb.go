@@ -36,7 +36,7 @@ type Command struct {
 	//	*Command_OpenWriter
 	//	*Command_Expire
 	//	*Command_Checkpoint
-	//	*Command_Cache
+	//	*Command_Catalog
 	//	*Command_Upload
 	//	*Command_Sweep
 	//	*Command_Namespace
@@ -144,10 +144,10 @@ func (x *Command) GetCheckpoint() *CheckpointOp {
 	return nil
 }
 
-func (x *Command) GetCache() *CacheOp {
+func (x *Command) GetCatalog() *CatalogOp {
 	if x != nil {
-		if x, ok := x.Op.(*Command_Cache); ok {
-			return x.Cache
+		if x, ok := x.Op.(*Command_Catalog); ok {
+			return x.Catalog
 		}
 	}
 	return nil
@@ -231,8 +231,8 @@ type Command_Checkpoint struct {
 	Checkpoint *CheckpointOp `protobuf:"bytes,16,opt,name=checkpoint,proto3,oneof"`
 }
 
-type Command_Cache struct {
-	Cache *CacheOp `protobuf:"bytes,29,opt,name=cache,proto3,oneof"`
+type Command_Catalog struct {
+	Catalog *CatalogOp `protobuf:"bytes,28,opt,name=catalog,proto3,oneof"`
 }
 
 type Command_Upload struct {
@@ -269,7 +269,7 @@ func (*Command_Expire) isCommand_Op() {}
 
 func (*Command_Checkpoint) isCommand_Op() {}
 
-func (*Command_Cache) isCommand_Op() {}
+func (*Command_Catalog) isCommand_Op() {}
 
 func (*Command_Upload) isCommand_Op() {}
 
@@ -1340,7 +1340,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x12kvd/v1/cache.proto\x1a\x14kvd/v1/cluster.proto\x1a\x13kvd/v1/upload.proto\"\xe4\x04\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x13kvd/v1/upload.proto\"\xea\x04\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1352,8 +1352,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x06expire\x18\x05 \x01(\v2\x10.kvd.v1.ExpireOpH\x00R\x06expire\x126\n" +
 	"\n" +
 	"checkpoint\x18\x10 \x01(\v2\x14.kvd.v1.CheckpointOpH\x00R\n" +
-	"checkpoint\x12'\n" +
-	"\x05cache\x18\x1d \x01(\v2\x0f.kvd.v1.CacheOpH\x00R\x05cache\x12*\n" +
+	"checkpoint\x12-\n" +
+	"\acatalog\x18\x1c \x01(\v2\x11.kvd.v1.CatalogOpH\x00R\acatalog\x12*\n" +
 	"\x06upload\x18\x1e \x01(\v2\x10.kvd.v1.UploadOpH\x00R\x06upload\x12'\n" +
 	"\x05sweep\x18\x1f \x01(\v2\x0f.kvd.v1.SweepOpH\x00R\x05sweep\x123\n" +
 	"\tnamespace\x18\x06 \x01(\v2\x13.kvd.v1.NamespaceOpH\x00R\tnamespace\x12'\n" +
@@ -1469,7 +1469,7 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*ShardReport)(nil),            // 14: kvd.v1.ShardReport
 	(*ShardRecord)(nil),            // 15: kvd.v1.ShardRecord
 	(*ExpireOp_Key)(nil),           // 16: kvd.v1.ExpireOp.Key
-	(*CacheOp)(nil),                // 17: kvd.v1.CacheOp
+	(*CatalogOp)(nil),              // 17: kvd.v1.CatalogOp
 	(*UploadOp)(nil),               // 18: kvd.v1.UploadOp
 	(*SweepOp)(nil),                // 19: kvd.v1.SweepOp
 	(*Precondition)(nil),           // 20: kvd.v1.Precondition
@@ -1486,7 +1486,7 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	4,  // 2: kvd.v1.Command.open_writer:type_name -> kvd.v1.OpenWriterOp
 	5,  // 3: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
 	3,  // 4: kvd.v1.Command.checkpoint:type_name -> kvd.v1.CheckpointOp
-	17, // 5: kvd.v1.Command.cache:type_name -> kvd.v1.CacheOp
+	17, // 5: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
 	18, // 6: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
 	19, // 7: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
 	6,  // 8: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
@@ -1525,7 +1525,7 @@ func file_kvd_v1_log_proto_init() {
 	}
 	file_kvd_v1_kv_proto_init()
 	file_kvd_v1_access_proto_init()
-	file_kvd_v1_cache_proto_init()
+	file_kvd_v1_catalog_proto_init()
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_upload_proto_init()
 	file_kvd_v1_log_proto_msgTypes[0].OneofWrappers = []any{
@@ -1534,7 +1534,7 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_OpenWriter)(nil),
 		(*Command_Expire)(nil),
 		(*Command_Checkpoint)(nil),
-		(*Command_Cache)(nil),
+		(*Command_Catalog)(nil),
 		(*Command_Upload)(nil),
 		(*Command_Sweep)(nil),
 		(*Command_Namespace)(nil),

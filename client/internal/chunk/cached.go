@@ -28,23 +28,14 @@ type Chunk struct {
 // Len returns the chunk's length in bytes.
 func (c *Chunk) Len() int { return c.Manifest.ChunkLen(c.Index) }
 
-// Warm makes the owners of the chunks cache them, and sets the outcomes.
-func (r *Reader) Warm(ctx context.Context, chunks []Chunk) {
-	r.askOwners(ctx, kvdv1.FetchRequest_MODE_WARM, chunks)
-}
-
 // Locate sets the tier that would serve each chunk.
 func (r *Reader) Locate(ctx context.Context, chunks []Chunk) {
-	r.askOwners(ctx, kvdv1.FetchRequest_MODE_LOCATE, chunks)
-}
-
-func (r *Reader) askOwners(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []Chunk) {
 	parts := make([]part, len(chunks))
 	for i, c := range chunks {
 		span := layout.Span{ID: c.Manifest.ID, Index: c.Index, ChunkLen: c.Len()}
 		parts[i] = part{Span: span, valueKey: c.Key, manifest: c.Manifest}
 	}
-	r.fetchCached(ctx, mode, parts)
+	r.fetchCached(ctx, kvdv1.FetchRequest_MODE_LOCATE, parts)
 	for i := range parts {
 		chunks[i].Owner = parts[i].owner
 		chunks[i].Tier = parts[i].tier
@@ -52,17 +43,27 @@ func (r *Reader) askOwners(ctx context.Context, mode kvdv1.FetchRequest_Mode, ch
 	}
 }
 
+// Scope returns the names under which nodes cache the namespace's objects.
+func (r *Reader) Scope() layout.CacheScope {
+	return layout.CacheScope{Seed: r.cluster.Namespace().Seed, Namespace: r.cluster.Namespace().ID}
+}
+
+// place sets the fields that say where a part of a cached chunk is.
+func (r *Reader) place(p *part) {
+	p.cacheKey = layout.MakeCacheKey(p.ID, p.Index)
+	p.key = p.cacheKey[:]
+	p.hash = layout.HashKey(r.cluster.Namespace().Seed, p.key)
+	p.placement = r.Scope().Placement(p.valueKey, p.Index)
+	p.shard = layout.LocalShard
+}
+
 // fetchCached requests each part from the owner of its chunk. If that node fails, the next best
 // node is tried.
 func (r *Reader) fetchCached(ctx context.Context, mode kvdv1.FetchRequest_Mode, parts []part) {
 	pending := make([]*part, len(parts))
 	for i := range parts {
-		p := &parts[i]
-		p.cacheKey = layout.MakeCacheKey(p.ID, p.Index)
-		p.key = p.cacheKey[:]
-		p.hash = layout.HashKey(r.cluster.Namespace().Seed, p.key)
-		p.shard = layout.LocalShard
-		pending[i] = p
+		pending[i] = &parts[i]
+		r.place(pending[i])
 	}
 	retry := session.CacheRetry{Cluster: r.cluster}
 	for len(pending) > 0 {
@@ -88,9 +89,9 @@ func (r *Reader) fetchFromOwners(ctx context.Context, mode kvdv1.FetchRequest_Mo
 	if mode == kvdv1.FetchRequest_MODE_LOCATE {
 		maxBytes = math.MaxInt
 	}
-	batches := makeBatches(parts, maxBytes, func(p *part) *session.Node { return session.OwnerOf(nodes, p.hash, except) })
+	batches := makeBatches(parts, maxBytes, func(p *part) *session.Node { return session.OwnerOf(nodes, p.placement, except) })
 	inParallel(r, batches, func(b *batch[*session.Node]) {
-		if mode == kvdv1.FetchRequest_MODE_READ && b.node != nil {
+		if mode == kvdv1.FetchRequest_MODE_READ && b.node != nil && except == nil {
 			r.readFromOwner(ctx, b.node, b.parts)
 		} else {
 			r.fetch(ctx, b.node, mode, b.parts, nil)
@@ -118,13 +119,23 @@ func (r *Reader) readFromOwner(ctx context.Context, n *session.Node, parts []*pa
 			break
 		}
 	}
-	// The origin could not supply some chunks. If their owner has only just joined or restarted,
-	// the previous owner may still have them cached, so ask that node.
+	// Ask a second node for what the origin did not supply. The owner may have a stale or missing
+	// mount, or may have only just joined while the previous owner still has the chunk.
 	parts = slices.DeleteFunc(parts, func(p *part) bool {
 		return !errors.Is(p.err, conn.ErrOrigin) && !errors.Is(p.err, conn.ErrChanged)
 	})
-	if len(parts) > 0 {
-		r.fetchFromOwners(ctx, kvdv1.FetchRequest_MODE_READ_CACHED, parts, n)
+	if len(parts) == 0 {
+		return
+	}
+	firstErrors := make([]error, len(parts))
+	for i, p := range parts {
+		firstErrors[i] = p.err
+	}
+	r.fetchFromOwners(ctx, kvdv1.FetchRequest_MODE_READ, parts, n)
+	for i, p := range parts {
+		if p.err != nil {
+			p.err = firstErrors[i]
+		}
 	}
 }
 
@@ -148,7 +159,7 @@ func (r *Reader) fetch(ctx context.Context, n *session.Node, mode kvdv1.FetchReq
 	req := &kvdv1.FetchRequest{NamespaceId: r.cluster.Namespace().ID, Mode: mode, TableId: tableID}
 	var dsts [][]byte
 	for _, p := range parts {
-		wanted := &kvdv1.FetchRequest_Chunk{Key: p.valueKey, Manifest: p.manifest.Encode(), Index: p.Index}
+		wanted := &kvdv1.FetchRequest_Chunk{Key: p.valueKey, Version: []byte(p.manifest.OriginVersion), Size: p.manifest.Size, Index: p.Index}
 		if p.Length < p.ChunkLen && p.dst != nil {
 			wanted.Range = p.byteRange()
 		}
@@ -179,7 +190,6 @@ func (r *Reader) fetch(ctx context.Context, n *session.Node, mode kvdv1.FetchReq
 			if p.dst != nil {
 				r.count.addResponse(p.tier, p.Length)
 			}
-		case mode == kvdv1.FetchRequest_MODE_READ_CACHED: // keep the first attempt's error
 		case err != nil:
 			p.err = err
 		default:

@@ -42,7 +42,8 @@ type Reader struct {
 func NewReader(cluster *session.Cluster) *Reader { return &Reader{cluster: cluster} }
 
 // Read fills the ranges in parallel and sets their outcomes. It transfers only the blocks that they
-// overlap, and writes nothing to their destinations after it returns.
+// overlap, and writes nothing to their destinations after it returns. Either all or none of
+// the ranges must be of origin objects.
 func (r *Reader) Read(ctx context.Context, ranges []Range) {
 	parts := make([]part, 0, len(ranges))
 	for i := range ranges {
@@ -55,7 +56,7 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 		rg.Err = nil
 		rg.OneSided = true
 	}
-	if r.cluster.Namespace().Origin != "" {
+	if len(ranges) > 0 && ranges[0].Manifest.Cached() {
 		r.fetchCached(ctx, kvdv1.FetchRequest_MODE_READ, parts)
 	} else {
 		r.readReplicated(ctx, parts)
@@ -81,10 +82,11 @@ type part struct {
 	manifest *layout.Manifest
 	dst      []byte // nil if the request moves no data
 
-	key      []byte // of the chunk
-	cacheKey layout.CacheKey
-	hash     layout.KeyHash
-	shard    uint32 // whose index holds the key
+	key       []byte // of the chunk
+	cacheKey  layout.CacheKey
+	hash      layout.KeyHash
+	placement layout.KeyHash // chooses the owner of a cached chunk
+	shard     uint32         // whose index holds the key
 	lookup
 
 	tier     kvdv1.Tier // where the chunk was found; unspecified until the read succeeds

@@ -24,10 +24,11 @@ var errMalformed = errors.New("the node's cache response does not match the requ
 // CacheCall is one request to a node's Cache service. The request does not time out while the node
 // keeps sending heartbeats.
 type CacheCall struct {
-	ctx      context.Context
-	client   kvdv1.CacheClient
-	silence  time.Duration
-	watchdog *time.Timer
+	ctx       context.Context
+	client    kvdv1.CacheClient
+	revisions kvdv1.RevisionsClient
+	silence   time.Duration
+	watchdog  *time.Timer
 }
 
 // CallCache runs f and classifies its error. The call fails if the node sends nothing for the given
@@ -35,7 +36,7 @@ type CacheCall struct {
 func (r *Remote) CallCache(ctx context.Context, silence time.Duration, f func(*CacheCall) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	call := &CacheCall{ctx, r.Cache, silence, time.AfterFunc(silence, cancel)}
+	call := &CacheCall{ctx, r.Cache, r.Revisions, silence, time.AfterFunc(silence, cancel)}
 	defer call.watchdog.Stop()
 	err := f(call)
 	if err != nil && ctx.Err() != nil {
@@ -55,9 +56,9 @@ func receive[T interface{ GetDone() bool }](c *CacheCall, recv func() (T, error)
 	}
 }
 
-// Resolve fetches the manifests of the requested keys and returns one result per key.
-func (c *CacheCall) Resolve(req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, error) {
-	stream, err := c.client.Resolve(c.ctx, req)
+// Describe returns one result per key.
+func (c *CacheCall) Describe(req *kvdv1.DescribeRequest) (*kvdv1.DescribeResponse, error) {
+	stream, err := c.client.Describe(c.ctx, req)
 	if err != nil {
 		return nil, err
 	}
@@ -68,37 +69,45 @@ func (c *CacheCall) Resolve(req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, 
 	return resp, err
 }
 
-// Sync calls the Cache.Sync RPC and passes each response, including the final one, to the progress
-// callback.
-func (c *CacheCall) Sync(req *kvdv1.SyncRequest, progress func(*kvdv1.SyncResponse)) error {
-	stream, err := c.client.Sync(c.ctx, req)
+// Browse passes the pages of the origin's listing to yield until that returns false. The time that
+// yield takes does not count as silence.
+func (c *CacheCall) Browse(req *kvdv1.ListRequest, yield func(*kvdv1.BrowseResponse) bool) error {
+	stream, err := c.client.Browse(c.ctx, req)
 	if err != nil {
 		return err
 	}
-	_, err = receive(c, func() (*kvdv1.SyncResponse, error) {
+	for {
 		resp, err := stream.Recv()
-		if err == nil {
-			progress(resp)
+		if err != nil {
+			return err
+		}
+		c.watchdog.Stop()
+		if !yield(resp) || resp.GetDone() {
+			return nil
+		}
+		c.watchdog.Reset(c.silence)
+	}
+}
+
+// RunJob passes each state of a job, including the final one, to progress.
+func (c *CacheCall) RunJob(req *kvdv1.RunJobRequest, progress func(*kvdv1.Job)) error {
+	stream, err := c.revisions.RunJob(c.ctx, req)
+	if err != nil {
+		return err
+	}
+	_, err = receive(c, func() (*kvdv1.RunJobResponse, error) {
+		resp, err := stream.Recv()
+		if resp.GetJob() != nil {
+			progress(resp.GetJob())
 		}
 		return resp, err
 	})
 	return err
 }
 
-// Browse returns a page of the origin's listing.
-func (c *CacheCall) Browse(req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
-	stream, err := c.client.Browse(c.ctx, req)
-	if err != nil {
-		return nil, err
-	}
-	resp, err := receive(c, stream.Recv)
-	return resp.GetPage(), err
-}
-
-// ReportWarm sends the progress of a cache warm-up to the node, which exposes it as metrics.
-func (c *CacheCall) ReportWarm(req *kvdv1.WarmReport) error {
-	_, err := c.client.ReportWarm(c.ctx, req)
-	return err
+// Revisions makes a unary request to the node's Revisions service.
+func (c *CacheCall) Revisions(rpc func(context.Context, kvdv1.RevisionsClient) error) error {
+	return rpc(c.ctx, c.revisions)
 }
 
 // Fetch requests chunks. The response names the tier that served each one, and has no tiers if

@@ -33,6 +33,12 @@ var (
 	ErrOrigin            = errors.New("origin failed")
 	ErrOriginDenied      = fmt.Errorf("%w: access denied", ErrOrigin)
 	ErrOriginUnavailable = fmt.Errorf("%w: %w", ErrOrigin, ErrUnavailable)
+
+	ErrUnknownRevision = errors.New("unknown revision")
+	ErrNotListed       = fmt.Errorf("%w: not listed", ErrNotFound)
+	ErrInvalidTag      = fmt.Errorf("%w tag", ErrInvalid)
+	ErrDamagedIndex    = fmt.Errorf("%w listing", ErrCorrupt)
+	ErrMassRemoval     = errors.New("most objects would be removed")
 )
 
 // Retryable reports whether a call that failed with err is safe to repeat and may succeed.

@@ -52,6 +52,7 @@ type Remote struct {
 	KV        kvdv1.KVClient
 	Uploads   kvdv1.UploadsClient
 	Cache     kvdv1.CacheClient
+	Revisions kvdv1.RevisionsClient
 	Access    kvdv1.AccessClient
 	Cluster   kvdv1.ClusterClient
 	Operator  kvdv1.OperatorClient
@@ -113,6 +114,7 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 		KV: kvdv1.NewKVClient(bound), Access: kvdv1.NewAccessClient(bound), Cluster: kvdv1.NewClusterClient(bound),
 		Operator: kvdv1.NewOperatorClient(bound), Backup: kvdv1.NewBackupClient(bound), Integrity: kvdv1.NewIntegrityClient(bound),
 		Gossip: kvdv1.NewGossipClient(bound), Uploads: kvdv1.NewUploadsClient(bound), Cache: kvdv1.NewCacheClient(bound),
+		Revisions: kvdv1.NewRevisionsClient(bound),
 	}
 	p.mu.remotes[addr] = r
 	return r, nil

@@ -1,6 +1,7 @@
 package conn
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,6 +20,12 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_ORIGIN_DENIED:        ErrOriginDenied,
 	kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED: ErrOrigin,
 	kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED:       ErrChanged,
+
+	kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION: ErrUnknownRevision,
+	kvdv1.ErrorDetail_REASON_INVALID_TAG:      ErrInvalidTag,
+	kvdv1.ErrorDetail_REASON_DAMAGED_INDEX:    ErrDamagedIndex,
+	kvdv1.ErrorDetail_REASON_MASS_REMOVAL:     ErrMassRemoval,
+	kvdv1.ErrorDetail_REASON_JOB_CANCELED:     context.Canceled,
 
 	kvdv1.ErrorDetail_REASON_NOT_LEADER:        ErrUnavailable,
 	kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE: ErrUnknownNamespace,
@@ -70,6 +77,12 @@ func FromDetail(addr string, detail *kvdv1.ErrorDetail, message string) error {
 		Class: class, Detail: detail, Message: fmt.Sprintf("node at %s: %s", addr, message),
 		Ambiguous: errors.Is(class, ErrOutcomeUnknown), reported: message,
 	}
+}
+
+// FromJob classifies the error with which a job ended on a node.
+func FromJob(node uint64, e *kvdv1.ItemError) error {
+	class := cmp.Or(classes[e.GetDetail().GetReason()], ErrUnavailable)
+	return &Error{Class: class, Detail: e.GetDetail(), Message: fmt.Sprintf("node %d: %s", node, e.GetMessage())}
 }
 
 func fromCode(addr string, st *status.Status) error {

@@ -90,7 +90,6 @@ func readShards(
 func merge(pages []*kvdv1.ListResponse) *kvdv1.ListResponse {
 	merged := &kvdv1.ListResponse{}
 	for _, p := range pages {
-		merged.Unlisted = merged.Unlisted || p.GetUnlisted()
 		if p.GetMore() && (!merged.More || bytes.Compare(p.GetLastKey(), merged.LastKey) < 0) {
 			merged.More = true
 			merged.LastKey = p.GetLastKey()

@@ -62,7 +62,7 @@ func (ns *Namespace) GetMany(ctx context.Context, b *Batch, dst []byte, opts rea
 	pack := read.NewPacker(dst)
 	if len(b.keys) == 1 && !b.listed[0] { // a single get takes fewer round trips
 		r := &b.results[0]
-		r.Record, r.Err = ns.catalog.lookup(ctx, b.keys[0], slices.Clip(dst), opts)
+		r.Record, r.Err = ns.finder.lookup(ctx, b.keys[0], slices.Clip(dst), opts)
 		pack.Store(r)
 	} else {
 		ns.lookupBatch(ctx, b, pack, opts)
@@ -78,7 +78,7 @@ func (ns *Namespace) GetMany(ctx context.Context, b *Batch, dst []byte, opts rea
 // lookupBatch looks up the keys that were not added with a handle.
 func (ns *Namespace) lookupBatch(ctx context.Context, b *Batch, pack *read.Packer, opts read.Options) {
 	if !slices.Contains(b.listed, true) {
-		ns.catalog.lookupMany(ctx, b.keys, b.results, pack, opts)
+		ns.finder.lookupMany(ctx, b.keys, b.results, pack, opts)
 		return
 	}
 	var keys [][]byte
@@ -93,7 +93,7 @@ func (ns *Namespace) lookupBatch(ctx context.Context, b *Batch, pack *read.Packe
 		return
 	}
 	results := make([]read.Result, len(keys))
-	ns.catalog.lookupMany(ctx, keys, results, pack, opts)
+	ns.finder.lookupMany(ctx, keys, results, pack, opts)
 	for j, i := range positions {
 		b.results[i] = results[j]
 	}

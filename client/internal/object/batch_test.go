@@ -12,10 +12,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// store is a catalog and the chunks of its origin objects. The value of each version of an object is
+// store is a finder and the chunks of its origin objects. The value of each version of an object is
 // its origin version, and only the current version has chunks.
 type store struct {
-	Chunks
+	finder
 	recorded    map[string]string // the version in each key's record
 	current     map[string]string // the version in the origin
 	lookups     int
@@ -23,7 +23,7 @@ type store struct {
 }
 
 func manifestOf(version string) *layout.Manifest {
-	return &layout.Manifest{ID: layout.ValueID{1}, Size: int64(len(version)), ChunkSize: layout.ChunkSize, Generation: 1, OriginVersion: version}
+	return &layout.Manifest{ID: layout.ValueID{1}, Size: int64(len(version)), ChunkSize: layout.ChunkSize, InOrigin: true, OriginVersion: version}
 }
 
 func (s *store) lookup(_ context.Context, key, _ []byte, _ read.Options) (read.Record, error) {
@@ -41,7 +41,8 @@ func (s *store) lookupMany(ctx context.Context, keys [][]byte, results []read.Re
 	}
 }
 
-func (s *store) invalidate(_ context.Context, key []byte, _ uint64) {
+func (s *store) invalidate(_ context.Context, o *Object) {
+	key := o.Key
 	s.invalidated = append(s.invalidated, string(key))
 	if version, ok := s.current[string(key)]; ok {
 		s.recorded[string(key)] = version
@@ -69,7 +70,7 @@ func TestGetManyWhileObjectsChange(t *testing.T) {
 				recorded: map[string]string{"a": "same", "b": "old", "c": "old"},
 				current:  map[string]string{"a": "same", "b": "newer", "c": "newer"},
 			}
-			ns := &Namespace{catalog: s, chunks: s}
+			ns := &Namespace{finder: s, chunks: s}
 			b := NewBatch()
 			defer b.Release()
 			b.Add([]byte("b"), manifestOf("old").Encode(), 3)
@@ -95,7 +96,7 @@ func TestGetManyWhileObjectsChange(t *testing.T) {
 
 func TestListedItemsNeedNoLookup(t *testing.T) {
 	s := &store{current: map[string]string{"a": "same"}}
-	ns := &Namespace{catalog: s, chunks: s}
+	ns := &Namespace{finder: s, chunks: s}
 	b := NewBatch()
 	defer b.Release()
 	b.Add([]byte("a"), manifestOf("same").Encode(), 4)
@@ -109,7 +110,7 @@ func TestListedItemsNeedNoLookup(t *testing.T) {
 // Get must not retry forever if the current version has no chunks.
 func TestGetOfLostValue(t *testing.T) {
 	s := &store{recorded: map[string]string{"a": "lost"}}
-	ns := &Namespace{catalog: s, chunks: s}
+	ns := &Namespace{finder: s, chunks: s}
 	_, err := ns.Get(t.Context(), []byte("a"), nil, read.Options{})
 	require.ErrorIs(t, err, conn.ErrCorrupt)
 }

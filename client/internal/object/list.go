@@ -4,13 +4,15 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"fmt"
 	"iter"
-	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/listing"
+	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/revision"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/storage/index"
 )
 
 const (
@@ -28,102 +30,193 @@ type Query struct {
 	// requests; the caller must stop the iteration.
 	Limit int
 	Stale bool // any replica may answer
+	// Skipped, if not nil, is increased by the number of an origin's names that are not valid keys.
+	Skipped *int64
+}
+
+func (q Query) pageSize() int { return min(cmp.Or(q.Limit, listPageSize), listPageSize) }
+
+func (q Query) consistency() read.Consistency {
+	if q.Stale {
+		return read.Stale
+	}
+	return read.Linearizable
+}
+
+// An Item describes a listed key or common prefix.
+type Item struct {
+	Key             []byte
+	IsPrefix        bool
+	Version         uint64
+	Size            int64
+	Expiry, ModTime int64 // Unix milliseconds, or zero
+	ETag            string
+	Handle          []byte // set for an origin object; see Batch.Add
 }
 
 // Pages is a listing: a sequence of pages of items in key order, which ends after the first error.
-// The items have no values. In a cache namespace, an item's manifest is its handle; see Batch.Add.
-type Pages = iter.Seq2[[]*kvdv1.ListResponse_Item, error]
+type Pages = iter.Seq2[[]Item, error]
 
 // List lists the objects that q selects.
 func (ns *Namespace) List(ctx context.Context, q Query) Pages {
-	return func(yield func([]*kvdv1.ListResponse_Item, error) bool) {
-		req := &kvdv1.ListRequest{
-			NamespaceId: ns.cluster.Namespace().ID, Prefix: q.Prefix, StartAfter: q.StartAfter, Delimiter: q.Delimiter,
-			Limit:       uint32(min(cmp.Or(q.Limit, listPageSize), listPageSize)),
-			Consistency: kvdv1.Consistency_CONSISTENCY_LINEARIZABLE,
+	return func(yield func([]Item, error) bool) {
+		if err := ns.finder.list(ctx, q, func(page []Item) bool { return yield(page, nil) }); err != nil {
+			yield(nil, err)
 		}
-		if q.Stale {
-			req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
+	}
+}
+
+func (f *replicatedFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
+	req := &kvdv1.ListRequest{
+		NamespaceId: f.cluster.Namespace().ID, Prefix: q.Prefix, StartAfter: q.StartAfter, Delimiter: q.Delimiter,
+		Limit: uint32(q.pageSize()), Consistency: kvdv1.Consistency_CONSISTENCY_LINEARIZABLE,
+	}
+	if q.Stale {
+		req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
+	}
+	for {
+		page, err := readShards(ctx, f.cluster, req)
+		if err != nil {
+			return err
 		}
-		page, next, err := ns.firstPage(ctx, q, req)
-		for err == nil && !page.GetUnlisted() {
+		items := make([]Item, 0, len(page.GetItems()))
+		for _, it := range page.GetItems() {
 			// A common prefix can stand for keys on both sides of the start.
-			items := slices.DeleteFunc(page.GetItems(), func(it *kvdv1.ListResponse_Item) bool {
-				return bytes.Compare(it.GetKey(), req.GetStartAfter()) <= 0
-			})
-			if !yield(items, nil) || !page.GetMore() {
-				return
+			if bytes.Compare(it.GetKey(), req.GetStartAfter()) > 0 {
+				items = append(items, Item{
+					Key: it.GetKey(), IsPrefix: it.GetIsPrefix(), Version: it.GetVersion(), Size: int64(it.GetSize()),
+					Expiry: it.GetExpiresUnixMs(), ModTime: it.GetModifiedUnixMs(), ETag: it.GetEtag(),
+				})
 			}
-			req.StartAfter = page.GetLastKey()
-			page, err = next(ctx, req)
 		}
-		yield(nil, cmp.Or(err, errEvicted))
+		if !yield(items) || !page.GetMore() {
+			return nil
+		}
+		req.StartAfter = page.GetLastKey()
 	}
 }
 
-// firstPage returns the first page of a listing and the function that reads the others.
-func (ns *Namespace) firstPage(ctx context.Context, q Query, req *kvdv1.ListRequest) (*kvdv1.ListResponse, pageReader, error) {
-	page, err := ns.readShards(ctx, req)
-	if !page.GetUnlisted() {
-		return page, ns.readShards, err
-	}
-	// The cluster has not cached the origin's listing of the prefix.
-	if len(q.Delimiter) > 0 || q.Limit > 0 && q.Limit < minRecordedLimit {
-		page, err = ns.readOrigin(ctx, req)
-		return page, ns.readOrigin, err
-	}
-	req.Consistency = kvdv1.Consistency_CONSISTENCY_LINEARIZABLE // a stale replica may lack the listing
-	page, err = ns.recordListing(ctx, req)
-	return page, ns.readShards, err
-}
-
-// errEvicted ends a listing whose later pages are no longer in the cluster.
-var errEvicted = fmt.Errorf("list: %w: the prefix was evicted from the cache during the listing; restart the listing", conn.ErrChanged)
-
-// pageReader reads one page of a listing from the shards or from the origin.
-type pageReader func(context.Context, *kvdv1.ListRequest) (*kvdv1.ListResponse, error)
-
-func (ns *Namespace) readShards(ctx context.Context, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
-	ctx, cancel := ns.cluster.WithDeadline(ctx)
+func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
+	ctx, cancel := cluster.WithDeadline(ctx)
 	defer cancel()
-	return listing.ReadPage(ctx, listing.NewRouter(ns.cluster, req.GetConsistency()), req)
+	return listing.ReadPage(ctx, listing.NewRouter(cluster, req.GetConsistency()), req)
 }
 
-func (ns *Namespace) readOrigin(ctx context.Context, req *kvdv1.ListRequest) (page *kvdv1.ListResponse, err error) {
-	err = ns.cluster.CallOwner(ctx, "list", req.GetPrefix(), func(call *conn.CacheCall) (err error) {
-		page, err = call.Browse(req)
+func (f *originFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
+	if f.fixed == nil && (len(q.Delimiter) > 0 || q.Limit > 0 && q.Limit < minRecordedLimit) {
+		head, err := f.head(ctx, q.consistency())
+		if err != nil {
+			return err
+		}
+		if head.View().Covers(string(q.Prefix)) {
+			return f.listRevision(ctx, head.Snapshot, q, yield)
+		}
+		return f.browse(ctx, q, yield)
+	}
+	snapshot, err := f.listed(ctx, q.Prefix, q.consistency())
+	if err != nil {
 		return err
-	})
-	return page, err
+	}
+	return f.listRevision(ctx, snapshot, q, yield)
 }
 
-// recordListing caches the origin's listing of the request's prefix, and returns the requested page.
-func (ns *Namespace) recordListing(ctx context.Context, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
-	changes, err := ns.Sync(ctx, "list", kvdv1.SyncRequest_MODE_LIST, req.GetPrefix(), nil)
+// listed returns the revision from which to list a prefix. Unless the revision is fixed, it first
+// lists the origin if necessary. The result does not cover a prefix that has no objects.
+func (f *originFinder) listed(ctx context.Context, prefix []byte, consistency read.Consistency) (*revision.Snapshot, error) {
+	head, err := f.head(ctx, consistency)
+	switch {
+	case err != nil:
+		return nil, err
+	case f.fixed != nil && !head.View().Overlaps(string(prefix)):
+		return nil, notListed("list", prefix, f.fixed)
+	case f.fixed != nil || head.View().Covers(string(prefix)):
+		return head.Snapshot, nil
+	}
+	job, err := f.revisions.RunJob(ctx, "list", &kvdv1.Job{Kind: kvdv1.Job_KIND_LIST, Prefix: prefix}, nil)
 	if err != nil {
 		return nil, err
 	}
-	page, err := ns.readShards(ctx, req)
-	if page.GetUnlisted() && changes.GetListed() == 0 {
-		return &kvdv1.ListResponse{}, nil // the cluster does not cache an empty origin listing
+	if id := job.GetProgress().GetRevision(); id != "" {
+		return f.revisions.Open(ctx, id, read.Linearizable)
 	}
-	return page, err
+	return f.revisions.Empty(), nil
 }
 
-// Sync lists, refreshes or evicts a prefix of the origin, and returns the final counts. If progress
-// is not nil, it receives the number of objects listed so far.
-func (ns *Namespace) Sync(
-	ctx context.Context, op string, mode kvdv1.SyncRequest_Mode, prefix []byte, progress func(listed int64),
-) (*kvdv1.SyncResponse, error) {
-	req := &kvdv1.SyncRequest{NamespaceId: ns.cluster.Namespace().ID, Prefix: prefix, Mode: mode}
-	var latest *kvdv1.SyncResponse
-	err := ns.cluster.CallOwner(ctx, op, prefix, func(call *conn.CacheCall) error {
-		return call.Sync(req, func(r *kvdv1.SyncResponse) {
-			latest = r
-			if progress != nil {
-				progress(r.GetListed())
+func (f *originFinder) listRevision(ctx context.Context, snapshot *revision.Snapshot, q Query, yield func([]Item) bool) error {
+	prefix := string(q.Prefix)
+	if q.Skipped != nil && f.fixed == nil { // the counts are known only for the current revision
+		n, err := f.revisions.Skipped(ctx, q.Prefix, q.consistency())
+		if err != nil {
+			return err
+		}
+		*q.Skipped += n
+	}
+	last := string(q.StartAfter) // a repeated attempt continues after it
+	var page []Item
+	stopped := false
+	err := snapshot.Read(ctx, func(view index.View) error {
+		for e, err := range view.After(last).Directory(ctx, prefix, string(q.Delimiter)) {
+			if err != nil {
+				return err
 			}
+			common, isPrefix := index.CommonPrefix(e.Key, prefix, string(q.Delimiter))
+			switch {
+			case !isPrefix:
+				page = append(page, f.item(e))
+				last = e.Key
+			case common > last:
+				page = append(page, Item{Key: []byte(common), IsPrefix: true})
+				last = common
+			}
+			if len(page) == q.pageSize() {
+				stopped = !yield(page)
+				page = nil
+			}
+			if stopped {
+				break
+			}
+		}
+		return nil
+	})
+	if err == nil && !stopped {
+		yield(page)
+	}
+	return err
+}
+
+func (f *originFinder) item(e index.Entry) Item {
+	key := []byte(e.Key)
+	r := f.record(key, e)
+	return Item{Key: key, Version: r.Version, Size: e.Size, ModTime: e.ModTime, ETag: r.Manifest.ETag(), Handle: r.Manifest.Encode()}
+}
+
+// browse streams the origin's own listing. If the node fails, another continues after the last key.
+func (f *originFinder) browse(ctx context.Context, q Query, yield func([]Item) bool) error {
+	req := &kvdv1.ListRequest{
+		NamespaceId: f.cluster.Namespace().ID, Prefix: q.Prefix, StartAfter: q.StartAfter, Delimiter: q.Delimiter,
+	}
+	left := q.Limit
+	return f.cluster.CallOwner(ctx, "list", q.Prefix, func(call *conn.CacheCall) error {
+		req.Limit = uint32(min(left, 1<<30))
+		return call.Browse(req, func(resp *kvdv1.BrowseResponse) bool {
+			if q.Skipped != nil {
+				*q.Skipped += resp.GetSkipped()
+			}
+			var page []Item
+			for _, it := range resp.GetItems() {
+				req.StartAfter = bytes.Clone(it.GetKey())
+				if it.GetIsPrefix() {
+					page = append(page, Item{Key: it.GetKey(), IsPrefix: true})
+					continue
+				}
+				listed := f.item(index.Entry{
+					Key: string(it.GetKey()), Size: int64(it.GetSize()), ModTime: it.GetModifiedUnixMs(), Version: string(it.GetOriginVersion()),
+				})
+				listed.Handle = nil // no revision has this version, so reads use the current one
+				page = append(page, listed)
+			}
+			left = max(left-len(page), 0)
+			return yield(page)
 		})
 	})
-	return latest, err
 }

@@ -1,7 +1,7 @@
 // Package object defines what a key is in each kind of namespace, and reads whole values.
 //
 // In a replicated namespace, a key is its record in a shard. In a cache namespace, it is an object
-// of the origin, whose record is created on first use. Either way a lookup yields an [Object], which
+// of the origin, as a revision lists it or as a node has found it. Either way a lookup yields an [Object], which
 // holds a small value itself and the manifest of a large one.
 package object
 
@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
 )
 
@@ -32,44 +33,43 @@ func (o *Object) Size() int64 {
 	return int64(len(o.Data))
 }
 
-// Chunks moves the bytes of large values. It is implemented by chunk.Reader.
-type Chunks interface {
-	Read(ctx context.Context, ranges []chunk.Range)
-	Warm(ctx context.Context, chunks []chunk.Chunk)
-	Locate(ctx context.Context, chunks []chunk.Chunk)
-}
-
-// A catalog finds the records of one kind of namespace. Its lookups are like read.Reader.Get and
+// A finder finds the records of one kind of namespace. Its lookups are like read.Reader.Get and
 // read.Reader.GetMany.
-type catalog interface {
+type finder interface {
+	list(ctx context.Context, q Query, yield func([]Item) bool) error
+	// describe is like lookup, for a caller that may not read the value.
+	describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error)
 	lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error)
 	lookupMany(ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options)
 	// invalidate reports that the chunks of a version are gone, so that lookups stop returning it.
-	invalidate(ctx context.Context, key []byte, version uint64)
+	invalidate(ctx context.Context, o *Object)
 	// lost returns the error for a version whose chunks are gone although it is still current.
 	lost(o *Object) error
 }
 
+// A rangeReader moves the bytes of large values. It is implemented by chunk.Reader.
+type rangeReader interface {
+	Read(ctx context.Context, ranges []chunk.Range)
+}
+
 // A Namespace looks up and reads objects. It is safe for concurrent use.
 type Namespace struct {
-	cluster *session.Cluster
-	catalog catalog
-	chunks  Chunks
+	finder finder
+	chunks rangeReader
 }
 
 // NewNamespace returns the Namespace that the cluster was dialed for.
-func NewNamespace(cluster *session.Cluster, records *read.Reader, chunks Chunks) *Namespace {
-	ns := &Namespace{cluster: cluster, catalog: &replicatedCatalog{records: records}, chunks: chunks}
-	if cluster.Namespace().Origin != "" {
-		ns.catalog = &originCatalog{cluster: cluster, records: records}
+func NewNamespace(cluster *session.Cluster, records *read.Reader, chunks *chunk.Reader) *Namespace {
+	if cluster.Namespace().Origin == "" {
+		return &Namespace{finder: &replicatedFinder{cluster: cluster, records: records}, chunks: chunks}
 	}
-	return ns
+	return &Namespace{finder: &originFinder{cluster: cluster, chunks: chunks, revisions: revision.NewStore(cluster, records)}, chunks: chunks}
 }
 
 // Lookup returns the key's current object without reading any chunks, or conn.ErrNotFound. The
 // object refers to key.
 func (ns *Namespace) Lookup(ctx context.Context, key []byte, opts read.Options) (Object, error) {
-	record, err := ns.catalog.lookup(ctx, key, nil, opts)
+	record, err := ns.finder.describe(ctx, key, opts)
 	if err != nil {
 		return Object{}, err
 	}
@@ -80,14 +80,14 @@ func (ns *Namespace) Lookup(ctx context.Context, key []byte, opts read.Options) 
 // are gone, it makes sure that the next lookup finds the current version.
 func (ns *Namespace) NoteReadError(ctx context.Context, o *Object, err error) {
 	if errors.Is(err, conn.ErrChanged) {
-		ns.catalog.invalidate(ctx, o.Key, o.Version)
+		ns.finder.invalidate(ctx, o)
 	}
 }
 
 // Get returns the key's record with the whole value in Data, which is dst[:cap(dst)] if the value
 // fits. It starts over if the value is replaced and its chunks are removed during the read.
 func (ns *Namespace) Get(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
-	record, err := ns.catalog.lookup(ctx, key, dst, opts)
+	record, err := ns.finder.lookup(ctx, key, dst, opts)
 	if err != nil || record.Manifest == nil {
 		return record, err
 	}
@@ -121,13 +121,13 @@ func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (rea
 // successor returns the version that replaced one whose chunks are gone. It reads linearizably,
 // because a stale replica could keep returning the old manifest.
 func (ns *Namespace) successor(ctx context.Context, old *Object, dst []byte) (*Object, error) {
-	ns.catalog.invalidate(ctx, old.Key, old.Version)
-	record, err := ns.catalog.lookup(ctx, old.Key, dst, read.Options{Consistency: read.Linearizable})
+	ns.finder.invalidate(ctx, old)
+	record, err := ns.finder.lookup(ctx, old.Key, dst, read.Options{Consistency: read.Linearizable})
 	if err != nil {
 		return nil, err
 	}
 	if record.Version == old.Version {
-		return nil, ns.catalog.lost(old)
+		return nil, ns.finder.lost(old)
 	}
 	return &Object{Key: old.Key, Record: record}, nil
 }

@@ -2,145 +2,140 @@ package object
 
 import (
 	"context"
-	"errors"
+	"encoding/binary"
 	"fmt"
-	"slices"
-	"sync"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// originCatalog is the catalog of a cache namespace. Every record is the manifest of an origin
-// object. A key without a record may still exist in the origin, so the catalog then asks the
-// shard's leader to resolve the key, which creates the record.
-type originCatalog struct {
-	cluster *session.Cluster
-	records *read.Reader
+// originFinder finds the objects of a cache namespace. A key that a listing covers is what the
+// revision's index says. Any other key is what its owner last learned from the origin.
+type originFinder struct {
+	cluster   *session.Cluster
+	chunks    *chunk.Reader
+	revisions *revision.Store
+	fixed     *revision.Snapshot // nil to follow the head
 }
 
-// recordOptions replaces the gRPC fallback of a linearizable read by the Resolve RPC, which is also
-// linearizable but handles many keys at once and creates missing records.
-func recordOptions(opts read.Options) read.Options {
-	opts.OneSidedOnly = opts.Consistency == read.Linearizable
-	return opts
-}
-
-// inconclusive reports whether a key whose read failed with err must be resolved.
-func inconclusive(err error) bool {
-	return errors.Is(err, conn.ErrNotFound) || errors.Is(err, read.ErrNeedsRPC)
-}
-
-func (c *originCatalog) lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
-	record, err := c.records.Get(ctx, key, dst, recordOptions(opts))
-	if !inconclusive(err) {
-		return record, err
+// head returns the state in which to look up keys.
+func (f *originFinder) head(ctx context.Context, consistency read.Consistency) (*revision.Head, error) {
+	if f.fixed == nil {
+		return f.revisions.Head(ctx, consistency)
 	}
-	var result read.Result
-	c.resolve(ctx, []resolution{{key: key, result: &result}})
-	return result.Record, result.Err
+	f.fixed.Hold()
+	return &revision.Head{Snapshot: f.fixed}, nil
 }
 
-func (c *originCatalog) lookupMany(
-	ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options,
-) {
-	c.records.GetMany(ctx, keys, results, pack, recordOptions(opts))
-	var missing []resolution
+func (f *originFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
+	var results [1]read.Result
+	f.find(ctx, [][]byte{key}, results[:], opts, false)
+	return results[0].Record, results[0].Err
+}
+
+func (f *originFinder) lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
+	var results [1]read.Result
+	f.find(ctx, [][]byte{key}, results[:], opts, true)
+	record := results[0].Record
+	if record.Data != nil && len(record.Data) <= cap(dst) {
+		record.Data = append(dst[:0], record.Data...)
+	}
+	return record, results[0].Err
+}
+
+func (f *originFinder) lookupMany(ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options) {
+	f.find(ctx, keys, results, opts, true)
 	for i := range results {
-		if inconclusive(results[i].Err) {
-			missing = append(missing, resolution{key: keys[i], result: &results[i]})
-		}
-	}
-	c.resolve(ctx, missing)
-}
-
-// invalidate asks the leader to replace the record. If that fails, the next read tries again.
-func (c *originCatalog) invalidate(ctx context.Context, key []byte, version uint64) {
-	c.resolve(ctx, []resolution{{key: key, stale: version, result: new(read.Result)}})
-}
-
-func (c *originCatalog) lost(o *Object) error {
-	return fmt.Errorf("get: %w: origin %s no longer serves version %s; run kvctl refresh",
-		conn.ErrChanged, c.cluster.Namespace().Origin, o.Manifest.OriginVersion)
-}
-
-// resolution is a key whose record is requested from the shard's leader.
-type resolution struct {
-	key    []byte
-	stale  uint64 // version of a record that no longer matches the origin, or zero
-	result *read.Result
-}
-
-// resolve reads or creates records, with one request in flight per leader.
-func (c *originCatalog) resolve(ctx context.Context, pending []resolution) {
-	retry := session.CacheRetry{Cluster: c.cluster}
-	for len(pending) > 0 {
-		byLeader := map[*session.Node][]resolution{}
-		for _, r := range pending {
-			_, sh := c.cluster.HashKey(r.key)
-			n := c.cluster.Leader(sh, retry.Attempts)
-			byLeader[n] = append(byLeader[n], r)
-		}
-		var wg sync.WaitGroup
-		for n, keys := range byLeader {
-			wg.Go(func() {
-				for batch := range slices.Chunk(keys, layout.MaxCacheBatch) {
-					c.resolveAt(ctx, n, batch)
-				}
-			})
-		}
-		wg.Wait()
-		pending = slices.DeleteFunc(pending, func(r resolution) bool { return !c.cluster.NodeFailed(r.result.Err) })
-		if len(pending) == 0 {
-			return
-		}
-		if err := retry.Wait(ctx, "get", len(pending), pending[0].result.Err); err != nil {
-			for _, r := range pending {
-				r.result.Err = err
-			}
-			return
-		}
+		pack.Store(&results[i])
 	}
 }
 
-// resolveAt makes one attempt to resolve keys at the node n, which may be nil.
-func (c *originCatalog) resolveAt(ctx context.Context, n *session.Node, keys []resolution) {
-	req := &kvdv1.ResolveRequest{NamespaceId: c.cluster.Namespace().ID}
-	for _, r := range keys {
-		req.Keys = append(req.Keys, &kvdv1.ResolveRequest_Key{Key: r.key, StaleVersion: r.stale})
+// find looks up all keys in one revision. With willRead, a result may hold the object's contents in
+// place of its manifest.
+func (f *originFinder) find(ctx context.Context, keys [][]byte, results []read.Result, opts read.Options, willRead bool) {
+	head, err := f.head(ctx, opts.Consistency)
+	if err != nil {
+		for i := range results {
+			results[i] = read.Result{Err: err}
+		}
+		return
 	}
-	var resp *kvdv1.ResolveResponse
-	err := n.CallCache(ctx, func(call *conn.CacheCall) (err error) {
-		resp, err = call.Resolve(req)
+	names := make([]string, len(keys))
+	for i, key := range keys {
+		names[i] = string(key)
+	}
+	var entries []index.Entry
+	err = head.Read(ctx, func(view index.View) (err error) {
+		entries, err = view.Find(ctx, names)
 		return err
 	})
-	for i, r := range keys {
-		_, sh := c.cluster.HashKey(r.key)
-		if err != nil {
-			r.result.Err = err
-		} else {
-			r.result.Record, r.result.Err = resolved(n, sh, resp.GetResults()[i])
+
+	var unlisted []chunk.Unlisted
+	var positions []int
+	for i, key := range keys {
+		covered := head.View().Covers(names[i])
+		r := &results[i]
+		*r = read.Result{Err: f.cluster.CheckKey(key)}
+		switch {
+		case r.Err != nil:
+		case covered && err != nil:
+			r.Err = err
+		case covered && entries[i].Key == "":
+			r.Err = conn.ErrNotFound
+		case covered:
+			r.Record = f.record(key, entries[i])
+		case f.fixed != nil:
+			r.Err = notListed("get", key, f.fixed)
+		default:
+			unlisted = append(unlisted, chunk.Unlisted{Key: key})
+			positions = append(positions, i)
 		}
-		if c.cluster.NodeFailed(r.result.Err) {
-			sh.SetHint(conn.LeaderHint(r.result.Err))
-			c.cluster.RefreshRouteAsync(sh, sh.Route())
+	}
+	if len(unlisted) == 0 {
+		return
+	}
+	f.chunks.Describe(ctx, unlisted, head.Invalidations, willRead)
+	for j, u := range unlisted {
+		r := &results[positions[j]]
+		r.Err = u.Err
+		if u.Err != nil {
+			continue
+		}
+		r.Record = f.record(u.Key, index.Entry{Size: u.Size, ModTime: u.ModTime, Version: u.Version})
+		if u.Data != nil {
+			r.Data = u.Data
+			r.Manifest = nil
 		}
 	}
 }
 
-// resolved converts one result of a Resolve RPC.
-func resolved(n *session.Node, sh *session.Shard, r *kvdv1.ResolveResponse_Result) (read.Record, error) {
-	if e := r.GetError(); e != nil {
-		return read.Record{}, conn.Idempotent(conn.FromDetail(n.Addr(), e.GetDetail(), e.GetMessage()))
+func notListed(op string, name []byte, s *revision.Snapshot) error {
+	return fmt.Errorf("%s %q: %w in revision %s; kvctl revisions shows its prefixes", op, name, conn.ErrNotListed, s.ID)
+}
+
+func (f *originFinder) record(key []byte, e index.Entry) read.Record {
+	m := f.chunks.Scope().Manifest(key, e.Version, e.Size)
+	return read.Record{Manifest: &m, Version: versionOf(m.ID), ModTime: e.ModTime}
+}
+
+// versionOf derives the version of an origin object. It is not zero, and fits in a JSON number.
+func versionOf(id layout.ValueID) uint64 { return binary.LittleEndian.Uint64(id[:])>>11 | 1 }
+
+// invalidate makes the owner of an unlisted key ask the origin again. If that fails, the next read
+// tries again. A listed key keeps its version, because reads never change a revision.
+func (f *originFinder) invalidate(ctx context.Context, o *Object) {
+	head, err := f.head(ctx, read.Linearizable)
+	if err == nil && !head.View().Covers(string(o.Key)) {
+		f.chunks.Describe(ctx, []chunk.Unlisted{{Key: o.Key, OutdatedVersion: o.Manifest.OriginVersion}}, head.Invalidations, false)
 	}
-	sh.Observe(r.GetVersion())
-	if len(r.GetManifest()) == 0 {
-		return read.Record{}, conn.ErrNotFound
-	}
-	record := read.Record{Version: r.GetVersion(), ModTime: r.GetModifiedUnixMs()}
-	err := record.SetManifest(r.GetManifest())
-	return record, err
+}
+
+func (f *originFinder) lost(o *Object) error {
+	return fmt.Errorf("get %q: %w: origin %s no longer has the listed version; run kvctl refresh and read the new revision",
+		o.Key, conn.ErrChanged, f.cluster.Namespace().Origin)
 }

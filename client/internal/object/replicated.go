@@ -6,26 +6,32 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/session"
 )
 
-// replicatedCatalog is the catalog of a namespace whose shards hold the only copy of its keys.
-type replicatedCatalog struct {
+// replicatedFinder is the finder of a namespace whose shards hold the only copy of its keys.
+type replicatedFinder struct {
+	cluster *session.Cluster
 	records *read.Reader
 }
 
-func (c *replicatedCatalog) lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
-	return c.records.Get(ctx, key, dst, opts)
+func (f *replicatedFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
+	return f.records.Get(ctx, key, nil, opts)
 }
 
-func (c *replicatedCatalog) lookupMany(
+func (f *replicatedFinder) lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
+	return f.records.Get(ctx, key, dst, opts)
+}
+
+func (f *replicatedFinder) lookupMany(
 	ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options,
 ) {
-	c.records.GetMany(ctx, keys, results, pack, opts)
+	f.records.GetMany(ctx, keys, results, pack, opts)
 }
 
 // invalidate does nothing, because chunks are removed only after their record has been replaced.
-func (*replicatedCatalog) invalidate(context.Context, []byte, uint64) {}
+func (*replicatedFinder) invalidate(context.Context, *Object) {}
 
-func (*replicatedCatalog) lost(o *Object) error {
+func (*replicatedFinder) lost(o *Object) error {
 	return fmt.Errorf("get: %w: a chunk of the current version (%d) is missing", conn.ErrCorrupt, o.Version)
 }

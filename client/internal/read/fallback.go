@@ -14,11 +14,6 @@ import (
 // overGRPC performs the read as an RPC to the leader or, for weaker consistency, to any
 // sufficiently up-to-date replica. why is recorded as the fallback reason.
 func (r *readCall) overGRPC(why reason) error {
-	if r.OneSidedOnly {
-		r.count.fallbacks[why].Add(1)
-		r.count.gets[r.Consistency][session.ViaGRPC].Add(1)
-		return ErrNeedsRPC
-	}
 	r.ensureDeadline()
 	r.why = why
 	r.g = r.g.nextAttempt() // other gets must not wait for this attempt's batches

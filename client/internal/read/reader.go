@@ -9,7 +9,6 @@ package read
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"time"
@@ -38,12 +37,7 @@ type Options struct {
 	Attributes bool
 	// OmitValue allows the read to return Record.Omitted instead of Record.Data.
 	OmitValue bool
-	// OneSidedOnly makes the read fail with ErrNeedsRPC instead of falling back to gRPC.
-	OneSidedOnly bool
 }
-
-// ErrNeedsRPC means that a read with Options.OneSidedOnly could not be completed.
-var ErrNeedsRPC = errors.New("the key cannot be read with one-sided READs")
 
 // A Record is what a shard stores under a key: a value, or the manifest of a large value.
 type Record struct {

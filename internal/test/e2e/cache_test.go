@@ -25,12 +25,42 @@ func TestCacheDirectory(t *testing.T) {
 	require.Equal(t, "replaced", run("get", "01"))
 	require.Regexp(t, `"memory": ?1\b`, run("explain", "01", "-o", "json"))
 	require.Regexp(t, `"objects": ?60\b`, run("warm", "-o", "json"))
-	require.Regexp(t, `"removed": ?10\b`, run("evict", "1", "-o", "json"))
-	require.Regexp(t, `"added": ?10\b`, run("refresh", "-o", "json"))
+	require.Regexp(t, `"objects": ?10\b`, run("evict", "1", "-o", "json"))
+	require.Contains(t, run("warm", "1", "--status"), "0 B of ")
+	require.Contains(t, run("refresh"), "0 added, 0 changed, 0 removed")
 	c.kvctl(t, "-n", "data", "put", "01", "x").failed(t, 2)
 	c.kvctl(t, "-n", "data", "warm", "missing/").failed(t, 3)
 	c.kvctl(t, "warm").failed(t, 2)
 
 	c.readOneSided(t, overTransport("shm"))
 	c.killOwner(t, c.readOneSided(t, overTransport("tcp")))
+}
+
+func TestRevisionCommands(t *testing.T) {
+	c := newCachedDir(t, devcluster.Config{})
+	run := func(args ...string) string {
+		r := c.kvctl(t, append([]string{"-n", "data"}, args...)...)
+		require.Zero(t, r.code, r.stderr)
+		t.Logf("kvctl %v\n%.1000s", args, r.stdout)
+		return r.stdout
+	}
+	require.Contains(t, run("refresh"), "60 added")
+	run("tag", "run-42")
+	require.NoError(t, os.Rename(filepath.Join(c.origin, "01"), filepath.Join(c.origin, "new")))
+	require.Contains(t, run("refresh"), "1 added, 0 changed, 1 removed")
+	require.Equal(t, "removed  01\nadded    new\n", run("diff", "run-42"))
+	require.Contains(t, run("revisions"), "run-42")
+	require.Contains(t, run("jobs"), "refresh")
+	require.Contains(t, run("ls", "01", "--revision", "run-42"), "01")
+	c.kvctl(t, "-n", "data", "get", "new", "--revision", "run-42").failed(t, 3)
+	c.kvctl(t, "-n", "data", "ls", "--revision", "none").failed(t, 3, "kvctl revisions")
+	c.kvctl(t, "-n", "data", "tag", "not valid").failed(t, 2)
+
+	file := filepath.Join(tempDir(t), "backup")
+	run("backup", file)
+	run("namespace", "drop", "data", "--yes")
+	run("restore", file)
+	require.Equal(t, "removed  01\nadded    new\n", run("diff", "run-42"))
+	require.Equal(t, string(c.values[2]), run("get", "02", "--revision", "run-42"))
+	run("tag", "--delete", "run-42")
 }

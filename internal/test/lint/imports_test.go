@@ -24,9 +24,9 @@ var layers = map[string][]string{
 		"activity", "gossip", "placement",
 		"rpcerr", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
 		"repair", "salvage",
-		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "cache", "sweeper", "quota", "controller", "grpcapi",
+		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "catalog", "cache", "revision", "sweeper", "quota", "controller", "grpcapi",
 	},
-	"client": {"conn", "loccache", "writer", "session", "read", "write", "chunk", "listing", "upload", "object", "stack", "clienttest", "sessiontest"},
+	"client": {"conn", "loccache", "writer", "session", "read", "write", "chunk", "listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
 }
 
 // utilities may be imported by any package, so they import only each other.

@@ -1,25 +1,52 @@
 package cache
 
 import (
-	"cmp"
 	"context"
-	"strings"
-	"unicode"
+	"iter"
+	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-const (
-	// maxSkipped limits how many keys Browse reads and discards under a subdirectory that it has
-	// already reported. At the limit, Browse restarts the listing after that subdirectory, which
-	// costs another request to the origin.
-	maxSkipped = 256
-	// browseBytes estimates the memory needed for one page of Browse results.
-	browseBytes = 1 << 20
-)
+// browseBytes is the approximate size of one response of Browse.
+const browseBytes = 128 << 10
+
+// Lister lists an origin, as origin.Origin does.
+type Lister interface {
+	List(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error]
+	ListDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error]
+}
+
+// Origin returns the origin of a cache namespace, or a status error. It performs no authorization.
+func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Lister, error) {
+	st, err := s.store(ns)
+	if err != nil {
+		return nil, err
+	}
+	return lister{st}, nil
+}
+
+// lister adds a store's listings to its metrics.
+type lister struct{ st *store }
+
+func (l lister) List(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return l.observe(ctx, l.st.source.List(ctx, prefix, after))
+}
+
+func (l lister) ListDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return l.observe(ctx, l.st.source.ListDir(ctx, prefix, after))
+}
+
+func (l lister) observe(ctx context.Context, objects iter.Seq2[origin.Object, error]) iter.Seq2[origin.Object, error] {
+	return func(yield func(origin.Object, error) bool) {
+		watched := l.st.counts.pending.watch(l.st.counts.name, objects)
+		watched(func(o origin.Object, err error) bool { return yield(o, l.st.noteFailure(ctx, err)) })
+	}
+}
 
 // Browse implements kvdv1.CacheServer.
 func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer) error {
@@ -28,60 +55,71 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 	if err != nil {
 		return err
 	}
-	release, err := s.admit(ctx, 1, browseBytes)
+	release, err := s.admit(ctx, 1, 2*browseBytes)
 	if err != nil {
 		return err
 	}
 	defer release()
-	page := &kvdv1.ListResponse{LastKey: req.GetStartAfter()}
-	withHeartbeats(stream, nil, func() {
-		for restart := true; restart; {
-			restart, err = st.browse(ctx, req, page)
-		}
-	})
-	if err != nil {
-		return toStatus(err)
-	}
-	return stream.Send(&kvdv1.BrowseResponse{Done: true, Page: page})
+	shared := &sharedStream{Cache_BrowseServer: stream}
+	WithHeartbeats(shared, nil, func() { err = browse(ctx, lister{st}, req, shared.Send) })
+	return toStatus(err)
 }
 
-// browse appends the items after page.LastKey until the page is full or the listing ends. It also
-// returns early when it has skipped maxSkipped keys, so that the caller can start a new listing.
-func (st *store) browse(ctx context.Context, req *kvdv1.ListRequest, page *kvdv1.ListResponse) (restart bool, err error) {
+// sharedStream lets results and heartbeats be sent concurrently.
+type sharedStream struct {
+	kvdv1.Cache_BrowseServer
+	mu sync.Mutex
+}
+
+func (s *sharedStream) Send(resp *kvdv1.BrowseResponse) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.Cache_BrowseServer.Send(resp)
+}
+
+func browse(ctx context.Context, source Lister, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error) error {
 	prefix := string(req.GetPrefix())
 	delimiter := string(req.GetDelimiter())
-	skipped := 0
-	limit := min(cmp.Or(int(req.GetLimit()), layout.MaxCacheBatch), layout.MaxCacheBatch)
-	for o, err := range st.listOrigin(ctx, prefix, string(page.LastKey)) {
+	last := string(req.GetStartAfter())
+	list := source.List
+	if delimiter == "/" {
+		list = source.ListDir
+	}
+	resp := &kvdv1.BrowseResponse{}
+	var items uint32
+	size := 0
+	for o, err := range list(ctx, prefix, last) {
 		if err != nil {
-			return false, st.noteFailure(ctx, err)
+			return err
 		}
-		if origin.CheckKey(o.Key) != nil {
-			continue // skip invalid keys, which are unsafe for clients to use as file paths
-		}
-		if o.Key <= string(page.LastKey) {
-			skipped++
-			if skipped == maxSkipped {
-				return true, nil
-			}
+		if o.Err != nil {
+			resp.Skipped++
 			continue
 		}
 		item := &kvdv1.ListResponse_Item{
-			Key: []byte(o.Key), Size: uint64(o.Size), ModifiedUnixMs: modTime(o), Etag: layout.OriginETag(o.Version, o.Size),
+			Key: []byte(o.Key), Size: uint64(o.Size), ModifiedUnixMs: ModTime(o), OriginVersion: []byte(o.Version),
 		}
-		last := o.Key
-		if i := strings.Index(o.Key[len(prefix):], delimiter); delimiter != "" && i >= 0 {
-			common := o.Key[:len(prefix)+i+len(delimiter)]
+		if common, ok := index.CommonPrefix(o.Key, prefix, delimiter); ok {
+			if common == last || common <= string(req.GetStartAfter()) {
+				continue
+			}
+			last = common
 			item = &kvdv1.ListResponse_Item{Key: []byte(common), IsPrefix: true}
-			last = max(last, common+string(unicode.MaxRune))
 		}
-		page.Items = append(page.Items, item)
-		page.LastKey = []byte(last)
-		skipped = 0
-		page.More = len(page.Items) == limit
-		if page.More {
+		resp.Items = append(resp.Items, item)
+		size += len(item.Key) + len(item.OriginVersion)
+		items++
+		if items == req.GetLimit() {
 			break
 		}
+		if size >= browseBytes || len(resp.Items) == layout.MaxCacheBatch {
+			if err := send(resp); err != nil {
+				return err
+			}
+			resp = &kvdv1.BrowseResponse{}
+			size = 0
+		}
 	}
-	return false, nil
+	resp.Done = true
+	return send(resp)
 }

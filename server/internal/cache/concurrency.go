@@ -12,10 +12,10 @@ import (
 
 const heartbeatInterval = 250 * time.Millisecond
 
-// withHeartbeats runs the work function and, until it returns, periodically sends a heartbeat
+// WithHeartbeats runs the work function and, until it returns, periodically sends a heartbeat
 // message on the stream. The heartbeat function builds each message; if it is nil, the messages are
 // empty. The work function must not use the stream.
-func withHeartbeats[T any](stream grpc.ServerStreamingServer[T], heartbeat func() *T, work func()) {
+func WithHeartbeats[T any](stream grpc.ServerStreamingServer[T], heartbeat func() *T, work func()) {
 	if heartbeat == nil {
 		heartbeat = func() *T { return new(T) }
 	}
@@ -56,9 +56,8 @@ func parallel[T any](items []T, limit int, f func(T)) {
 	wg.Wait()
 }
 
-// flights deduplicates concurrent work on the same key. It differs from package singleflight in two
-// ways: one caller can do the work for several keys at once, and canceling that caller does not
-// fail the callers that wait for it.
+// flights deduplicates concurrent work on the same key. Unlike with package singleflight,
+// canceling the caller that does the work does not fail the callers that wait for it.
 type flights[K comparable] struct {
 	mu     sync.Mutex
 	active map[K]*flight

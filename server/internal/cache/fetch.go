@@ -1,13 +1,14 @@
 package cache
 
 import (
-	"bytes"
 	"context"
+	"time"
 
 	"google.golang.org/grpc/mem"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -16,8 +17,6 @@ import (
 
 // fetchDataField is the field number of FetchResponse.data.
 const fetchDataField = 5
-
-var errNotCached = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, "chunk is not cached")
 
 // Fetch implements kvdv1.CacheServer.
 func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer) error {
@@ -30,7 +29,10 @@ func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer)
 	if t := st.table(); req.TableId != nil && t != nil && t.GetTableId() != req.GetTableId() {
 		return stream.Send(&kvdv1.FetchResponse{Done: true, Table: t})
 	}
-	chunks, size, err := s.parseChunks(req)
+	if mode == kvdv1.FetchRequest_MODE_WARM || mode == kvdv1.FetchRequest_MODE_DROP {
+		return rpcerr.Invalid("only a job can warm or evict chunks")
+	}
+	chunks, size, err := st.parseChunks(req)
 	if err != nil {
 		return err
 	}
@@ -38,7 +40,7 @@ func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer)
 	if err != nil {
 		return err
 	}
-	if mode == kvdv1.FetchRequest_MODE_WARM || mode == kvdv1.FetchRequest_MODE_LOCATE {
+	if mode == kvdv1.FetchRequest_MODE_LOCATE {
 		defer release()
 		return stream.Send(st.serveAll(stream, mode, chunks))
 	}
@@ -64,19 +66,16 @@ func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer)
 }
 
 // parseChunks validates a request and returns its chunks and the memory needed to read them. It
-// recomputes the ID in each manifest, so that a client cannot make the node cache one object's
-// bytes under another object's ID.
-func (s *Service) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size int, err error) {
+// derives the chunks' keys itself, so that a client cannot make the node cache one object's bytes
+// under another object's key.
+func (st *store) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size int, err error) {
 	for _, r := range req.GetChunks() {
-		m, err := layout.DecodeManifest(r.GetManifest())
-		o := origin.Object{Key: string(r.GetKey()), Size: m.Size, Version: m.OriginVersion}
+		o := origin.Object{Key: string(r.GetKey()), Size: r.GetSize(), Version: string(r.GetVersion())}
+		m := st.scope.Manifest(r.GetKey(), o.Version, o.Size)
+		if r.GetIndex() < 0 || r.GetIndex() >= m.Chunks() || o.Version == "" {
+			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid size, version or chunk index", o.Key)
+		}
 		c := &chunk{key: layout.MakeCacheKey(m.ID, r.GetIndex()), object: o, offset: r.GetIndex() * int64(m.ChunkSize)}
-		if err != nil || !m.Cached() || r.GetIndex() < 0 || r.GetIndex() >= m.Chunks() {
-			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid manifest or chunk index", o.Key)
-		}
-		if !bytes.Equal(r.GetManifest(), s.manifest(req.GetNamespaceId(), o, m.Generation).Encode()) {
-			c.err = rpcerr.Invalid("the object manifest in the request does not belong to key %.256q in this namespace; list the key again to get its manifest", o.Key)
-		}
 		c.size = m.ChunkLen(r.GetIndex())
 		c.length = c.size
 		if part := r.GetRange(); part != nil {
@@ -86,7 +85,7 @@ func (s *Service) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size in
 			c.skip = int(part.GetOffset())
 			c.length = int(part.GetLength())
 		}
-		if req.GetMode() != kvdv1.FetchRequest_MODE_LOCATE {
+		if mode := req.GetMode(); mode != kvdv1.FetchRequest_MODE_LOCATE && mode != kvdv1.FetchRequest_MODE_DROP {
 			size += c.size // even a small range may require loading the whole chunk
 		}
 		chunks = append(chunks, c)
@@ -100,19 +99,19 @@ func (s *Service) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size in
 func (st *store) serveAll(
 	stream kvdv1.Cache_FetchServer, mode kvdv1.FetchRequest_Mode, chunks []*chunk,
 ) *kvdv1.FetchResponse {
-	withHeartbeats(stream, nil, func() {
-		parallel(chunks, maxOriginRequests, func(c *chunk) {
-			if c.err == nil {
-				c.err = st.serve(stream.Context(), mode, c)
-			}
-		})
-	})
+	var resp *kvdv1.FetchResponse
+	WithHeartbeats(stream, nil, func() { resp = st.respond(stream.Context(), mode, chunks) })
+	return resp
+}
+
+func (st *store) respond(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) *kvdv1.FetchResponse {
+	parallel(chunks, maxOriginRequests, func(c *chunk) { c.err = st.serve(ctx, mode, c) })
 	resp := &kvdv1.FetchResponse{Done: true, Table: st.table(), Errors: map[uint32]*kvdv1.ItemError{}}
 	for i, c := range chunks {
 		resp.Tiers = append(resp.Tiers, c.tier)
 		if c.err != nil {
 			clear(c.data) // the pooled buffer may hold another namespace's data
-			resp.Errors[uint32(i)] = itemError(c.err)
+			resp.Errors[uint32(i)] = ItemError(c.err)
 		} else if c.data != nil {
 			st.counts.countRead(c.tier, c.length)
 		}
@@ -124,14 +123,12 @@ func (st *store) serve(ctx context.Context, mode kvdv1.FetchRequest_Mode, c *chu
 	switch mode {
 	case kvdv1.FetchRequest_MODE_LOCATE:
 		c.tier = st.locate(c)
+	case kvdv1.FetchRequest_MODE_DROP:
+		st.drop(c.key)
 	case kvdv1.FetchRequest_MODE_WARM:
 		c.tier = st.locate(c)
 		if c.tier == kvdv1.Tier_TIER_ORIGIN {
 			c.inFull(func(whole *chunk) { err = st.load(ctx, whole) })
-		}
-	case kvdv1.FetchRequest_MODE_READ_CACHED:
-		if !st.readCached(c) {
-			err = errNotCached
 		}
 	default:
 		if !st.readCached(c) {
@@ -141,23 +138,63 @@ func (st *store) serve(ctx context.Context, mode kvdv1.FetchRequest_Mode, c *chu
 	return err
 }
 
-// DropChunks implements kvdv1.CacheServer.
-func (s *Service) DropChunks(_ context.Context, req *kvdv1.DropChunksRequest) (*kvdv1.CacheAck, error) {
-	s.mu.Lock()
-	st := s.mu.stores[req.GetNamespaceId()]
-	s.mu.Unlock()
-	for _, encoded := range req.GetManifests() {
-		m, err := layout.DecodeManifest(encoded)
-		if err != nil {
-			return nil, rpcerr.Invalid("%v", err)
-		}
-		for i := int64(0); i < m.Chunks() && s.cfg.Disk != nil; i++ {
-			key := layout.MakeCacheKey(m.ID, i)
-			s.cfg.Disk.Delete(uint64(req.GetNamespaceId()), key[:])
-			if st != nil {
-				st.dropFromMemory(key)
-			}
-		}
+// Maintain implements kvdv1.CacheServer.
+func (s *Service) Maintain(req *kvdv1.FetchRequest, stream kvdv1.Cache_MaintainServer) error {
+	var resp *kvdv1.FetchResponse
+	var err error
+	WithHeartbeats(stream, nil, func() { resp, err = s.maintain(stream.Context(), req) })
+	if err != nil {
+		return err
 	}
-	return &kvdv1.CacheAck{}, nil
+	return stream.Send(resp)
+}
+
+func (s *Service) maintain(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+	ns, err := s.cfg.Namespaces.NamespaceByID(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	st, err := s.store(ns)
+	if err != nil {
+		return nil, err
+	}
+	chunks, size, err := st.parseChunks(req)
+	if err != nil {
+		return nil, err
+	}
+	release, err := s.admit(ctx, len(chunks), size)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	return st.respond(ctx, req.GetMode(), chunks), nil
+}
+
+// maxSilence is how long MaintainAt waits for a heartbeat.
+const maxSilence = 5 * time.Second
+
+// MaintainAt calls Maintain on any node, including this one.
+func (s *Service) MaintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+	if node == s.cfg.NodeID {
+		return s.maintain(ctx, req)
+	}
+	cc, err := s.cfg.Dial(raft.NodeID(node))
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	watchdog := time.AfterFunc(maxSilence, cancel)
+	defer watchdog.Stop()
+	stream, err := kvdv1.NewCacheClient(cc).Maintain(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	for {
+		resp, err := stream.Recv()
+		if err != nil || resp.GetDone() {
+			return resp, err
+		}
+		watchdog.Reset(maxSilence)
+	}
 }

@@ -1,14 +1,12 @@
 package cache
 
 import (
-	"context"
 	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/diskcache"
 )
 
@@ -19,7 +17,6 @@ var tierLabels = [...]string{
 type metrics struct {
 	reads, readBytes, originBytes, originErrors *prometheus.CounterVec
 	originLatency                               prometheus.Histogram
-	warm                                        *prometheus.GaugeVec
 	pending                                     *pendingRequests
 }
 
@@ -41,9 +38,6 @@ func newMetrics(r prometheus.Registerer) *metrics {
 			Name: "kvd_origin_read_seconds", Help: "Latency of reading one chunk from an origin.",
 			Buckets: prometheus.ExponentialBuckets(100e-6, 2, 20),
 		}),
-		warm: f.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "kvd_cache_warm_bytes", Help: "Progress of the latest warm-up, by state: done or total. One node reports it.",
-		}, []string{"namespace", "state"}),
 	}
 }
 
@@ -74,7 +68,6 @@ type namespaceMetrics struct {
 	reads, readBytes          [len(tierLabels)]prometheus.Counter
 	originBytes, originErrors prometheus.Counter
 	originLatency             prometheus.Histogram
-	warmDone, warmTotal       prometheus.Gauge
 	// served counts the same bytes as the readBytes metric. Unlike the metric, it restarts from
 	// zero if the namespace is dropped and created again.
 	served [len(tierLabels)]atomic.Uint64
@@ -85,7 +78,6 @@ func (m *metrics) forNamespace(name string) *namespaceMetrics {
 		name: name, pending: m.pending,
 		originBytes: m.originBytes.WithLabelValues(name), originErrors: m.originErrors.WithLabelValues(name),
 		originLatency: m.originLatency,
-		warmDone:      m.warm.WithLabelValues(name, "done"), warmTotal: m.warm.WithLabelValues(name, "total"),
 	}
 	for tier, label := range tierLabels {
 		if label != "" {
@@ -115,15 +107,4 @@ func (s *Service) FillUsage(u *kvdv1.NamespaceUsage) {
 		u.OriginBytes = st.counts.served[kvdv1.Tier_TIER_ORIGIN].Load()
 		u.MissBytes = st.counts.served[kvdv1.Tier_TIER_DISK].Load() + u.OriginBytes
 	}
-}
-
-// ReportWarm implements kvdv1.CacheServer.
-func (s *Service) ReportWarm(ctx context.Context, req *kvdv1.WarmReport) (*kvdv1.CacheAck, error) {
-	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
-	if err != nil {
-		return nil, err
-	}
-	st.counts.warmDone.Set(float64(req.GetDoneBytes()))
-	st.counts.warmTotal.Set(float64(req.GetTotalBytes()))
-	return &kvdv1.CacheAck{}, nil
 }

@@ -1,26 +1,24 @@
 // Package cache serves namespaces that cache an origin, such as an S3 bucket or a directory.
 //
-// An object's manifest records its size and origin version and is replicated like any small value
-// (resolve.go, sync.go). Its chunks bypass Raft: a node keeps those that clients request from it in
-// its arena and disk tier (fetch.go, store.go). Clients choose that node by rendezvous hashing.
+// Chunks bypass Raft: a node keeps those that clients request from it in its arena and disk tier
+// (fetch.go, store.go). Clients choose that node by rendezvous hashing. They learn an object's size
+// and version from a revision's index or, if no listing covers the key, from the owner of its first
+// chunk (describe.go).
 //
 // # Invariants
 //
 //  1. Only a node's configuration defines origins. Requests supply a key, never a location.
 //  2. A chunk's key is derived here from everything that determines its contents, so it never names
 //     two byte strings, and any copy that passes its checksum is correct.
-//  3. Every origin read is conditional on the manifest's origin version. Only complete chunks are
-//     cached.
-//  4. A manifest is stored only if its key was not invalidated after its generation, which is the
-//     shard's applied index from before the origin was contacted. Otherwise a slow lookup could
-//     undo a refresh or an eviction.
-//  5. Fetching a chunk does not consult the shard, so a manifest from a listing fixes its version.
+//  3. A chunk is cached only under the size and version that the origin served it with, and only
+//     if it is complete. A request with invented ones fails and caches nothing.
+//  4. A description is cached under a count of invalidations that the catalog had reached before
+//     the origin was contacted. Otherwise a slow lookup could undo a refresh.
+//  5. Nothing here changes a catalog, and fetching a chunk does not consult one.
 package cache
 
 import (
 	"context"
-	"crypto/sha256"
-	"encoding/binary"
 	"errors"
 	"log/slog"
 	"sync"
@@ -35,7 +33,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
-	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/arena"
@@ -47,21 +45,13 @@ import (
 // maxOriginRequests limits the read and stat requests that a node has in flight to each origin.
 const maxOriginRequests = 128
 
-// Shards provides access to the shards that this node leads. kv.Service implements it.
-type Shards interface {
-	ShardOf(key []byte) uint32
-	ReadShard(ctx context.Context, shard uint32, read func(*fsm.Shard) error) error
-	ProposeCache(ctx context.Context, shard uint32, op *kvdv1.CacheOp) (fsm.CacheResult, uint64, error)
-}
-
 // Config configures a Service.
 type Config struct {
 	NodeID     uint64
 	Cluster    *kvdv1.ClusterSpec
 	Origins    []*origin.Origin
 	Namespaces auth.Namespaces
-	Shards     Shards
-	ShardMap   *meta.ShardMap
+	Catalogs   *catalog.Store
 	Arena      *arena.Arena
 	Disk       *diskcache.Cache // may be nil if the node has no origins
 	// Members lists the cluster's nodes, and Dial connects to one.
@@ -119,6 +109,12 @@ func (s *Service) open(ctx context.Context, want meta.Right, namespace uint32) (
 	if err != nil {
 		return nil, err
 	}
+	return s.store(ns)
+}
+
+// store returns this node's chunk store for a cache namespace.
+func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
+	namespace := ns.GetId()
 	if ns.GetOrigin() == "" {
 		return nil, rpcerr.Invalid("namespace %s has no origin", ns.GetName())
 	}
@@ -131,6 +127,7 @@ func (s *Service) open(ctx context.Context, want meta.Right, namespace uint32) (
 	if st == nil {
 		st = &store{
 			namespace: namespace, source: s.sources[ns.GetOrigin()], disk: s.cfg.Disk,
+			scope:  layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
 			memory: s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
 			counts: s.metrics.forNamespace(ns.GetName()), log: s.cfg.Logger,
 		}
@@ -179,38 +176,14 @@ func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
 	s.cfg.Disk.SetQuota(uint64(ns.GetId()), int64((ns.GetStorageQuotaBytes()+nodes-1)/nodes))
 }
 
-// manifest builds the manifest of an origin object. Its ID is a cryptographic hash, so that a
-// client cannot craft a request whose ID collides with another object's.
-func (s *Service) manifest(namespace uint32, o origin.Object, generation uint64) layout.Manifest {
-	// The hash seed distinguishes clusters and, unlike the cluster ID, survives quorum recovery.
-	b := binary.AppendUvarint(make([]byte, 0, 256), s.cfg.Cluster.GetHashSeed())
-	for _, n := range []uint64{uint64(namespace), generation, uint64(o.Size), layout.ChunkSize} {
-		b = binary.AppendUvarint(b, n)
-	}
-	for _, field := range []string{o.Key, o.Version} {
-		b = append(binary.AppendUvarint(b, uint64(len(field))), field...)
-	}
-	sum := sha256.Sum256(b)
-	return layout.Manifest{
-		Size: o.Size, ChunkSize: layout.ChunkSize, ID: layout.ValueID(sum[:]),
-		OriginVersion: o.Version, Generation: generation,
-	}
-}
-
-// modTime returns the object's modification time in Unix milliseconds, or 0 if the origin reported
+// ModTime returns the object's modification time in Unix milliseconds, or 0 if the origin reported
 // none that can be stored.
-func modTime(o origin.Object) int64 {
+func ModTime(o origin.Object) int64 {
 	ms := o.ModTime.UnixMilli()
 	if o.ModTime.IsZero() || ms < -layout.MaxModTime || ms > layout.MaxModTime {
 		return 0
 	}
 	return ms
-}
-
-// describes reports whether an encoded manifest has the object's size and version.
-func describes(manifest []byte, o origin.Object) bool {
-	m, err := layout.DecodeManifest(manifest)
-	return err == nil && m.Size == o.Size && m.OriginVersion == o.Version
 }
 
 var originReasons = map[error]kvdv1.ErrorDetail_Reason{
@@ -231,4 +204,5 @@ func toStatus(err error) error {
 	return err
 }
 
-func itemError(err error) *kvdv1.ItemError { return rpcerr.Item(toStatus(err)) }
+// ItemError converts a status error or an error from an origin.
+func ItemError(err error) *kvdv1.ItemError { return rpcerr.Item(toStatus(err)) }

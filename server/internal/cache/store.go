@@ -3,9 +3,9 @@ package cache
 import (
 	"context"
 	"errors"
-	"iter"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -19,6 +19,7 @@ import (
 // store holds the chunks that this node caches for one namespace.
 type store struct {
 	namespace uint32
+	scope     layout.CacheScope
 	source    *source
 	disk      *diskcache.Cache
 	memory    *arena.Shard
@@ -26,9 +27,10 @@ type store struct {
 	counts    *namespaceMetrics
 	log       *slog.Logger
 
-	loads    flights[layout.CacheKey]
-	fills    flights[string] // origin lookups in progress, by object key
-	listings flights[string] // Sync jobs in progress, by prefix
+	loads flights[layout.CacheKey]
+
+	invalidations atomic.Uint64 // the highest count that this node has seen in the catalog
+	absent        absentKeys
 }
 
 // chunk holds the state of one chunk requested by a Fetch call.
@@ -129,29 +131,22 @@ func (st *store) readOrigin(ctx context.Context, c *chunk) error {
 	if err != nil {
 		return st.noteFailure(ctx, err)
 	}
+	st.countOriginRead(start, c.size)
+	st.keep(c)
+	return nil
+}
+
+func (st *store) countOriginRead(start time.Time, bytes int) {
 	st.counts.originLatency.Observe(time.Since(start).Seconds())
-	st.counts.originBytes.Add(float64(c.size))
+	st.counts.originBytes.Add(float64(bytes))
+}
+
+// keep caches a whole chunk.
+func (st *store) keep(c *chunk) {
 	if err := st.disk.Put(uint64(st.namespace), c.key[:], c.data); err != nil {
 		st.log.Warn("failed to write a chunk to the disk cache", "err", err)
 	}
 	st.admit(c)
-	return nil
-}
-
-func (st *store) stat(ctx context.Context, key []byte) (origin.Object, error) {
-	if err := st.source.slots.Acquire(ctx, 1); err != nil {
-		return origin.Object{}, err
-	}
-	defer st.source.slots.Release(1)
-	done := st.counts.pending.begin(st.counts.name)
-	o, err := st.source.Stat(ctx, string(key))
-	done()
-	return o, st.noteFailure(ctx, err)
-}
-
-// listOrigin lists the objects that start with prefix and follow the key after.
-func (st *store) listOrigin(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
-	return st.counts.pending.watch(st.counts.name, st.source.List(ctx, prefix, after))
 }
 
 // noteFailure counts and logs err if the origin caused it. It always returns err.
@@ -173,7 +168,9 @@ func (st *store) admit(c *chunk) {
 	}
 }
 
-func (st *store) dropFromMemory(key layout.CacheKey) {
+// drop removes a chunk from both tiers.
+func (st *store) drop(key layout.CacheKey) {
+	st.disk.Delete(uint64(st.namespace), key[:])
 	st.memoryMu.Lock()
 	defer st.memoryMu.Unlock()
 	st.memory.Delete(key[:], layout.StateDeleted)

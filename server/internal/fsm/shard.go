@@ -158,7 +158,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 		return true
 	}
 	err = s.Store.ScanExcept(skip, func(namespace uint32, key []byte, v engine.Value) error {
-		usage.add(namespace, key, chargedSize(v, len(v.Data)), +1)
+		usage.add(namespace, key, int64(len(v.Data)), +1)
 		load(namespace).Put(arenaItem(key, v))
 		return nil
 	})
@@ -218,8 +218,8 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 			return nil, err
 		}
 		return s.once(b, now, op.Delete, func() (WriteResult, error) { return s.delete(b, index, now, op.Delete) })
-	case *kvdv1.Command_Cache:
-		return s.applyCache(b, index, op.Cache)
+	case *kvdv1.Command_Catalog:
+		return s.replaceCatalog(b, index, now, op.Catalog)
 	case *kvdv1.Command_Upload:
 		return s.applyUpload(b, now, op.Upload)
 	case *kvdv1.Command_Sweep:
@@ -328,7 +328,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	default:
 		sp.Skip(it.Key)
 	}
-	s.usage.add(op.GetNamespaceId(), op.GetKey(), chargedSize(v, len(v.Data)), +1)
+	s.usage.add(op.GetNamespaceId(), op.GetKey(), int64(len(v.Data)), +1)
 	if v.Expiry != 0 {
 		if err := b.PutAux(auxExpiry, expiryKey(v.Expiry, op.GetNamespaceId(), op.GetKey()),
 			binary.BigEndian.AppendUint64(nil, index)); err != nil {

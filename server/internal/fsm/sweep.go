@@ -113,6 +113,11 @@ func (s *Shard) ChunkUploads(start []byte, limit int) (ids [][]byte, next []byte
 	return chunkUploads(s.Store, start, limit)
 }
 
+// auxScanner is implemented by engine.Group and engine.Batch.
+type auxScanner interface {
+	ScanAux(kind byte, prefix, start []byte, f func(key, value []byte) (bool, error)) error
+}
+
 // chunkUploads seeks past the chunks of a large upload, so that its cost depends on the number of
 // uploads and not on their size.
 func chunkUploads(store auxScanner, start []byte, limit int) (ids [][]byte, next []byte, err error) {

@@ -298,7 +298,7 @@ func (s *Shard) releaseValue(b *engine.Batch, namespace uint32, key []byte) erro
 	if !ok {
 		return err
 	}
-	s.usage.add(namespace, key, chargedSize(v, size), -1)
+	s.usage.add(namespace, key, int64(size), -1)
 	id, rec, err := uploadOf(b, v)
 	if rec.GetState() != stateStored {
 		return err
@@ -307,14 +307,13 @@ func (s *Shard) releaseValue(b *engine.Batch, namespace uint32, key []byte) erro
 	return s.saveUpload(b, id[:], rec)
 }
 
-// uploadOf returns the upload that committed v. The record is nil if v is inline or describes an
-// origin object.
+// uploadOf returns the upload that committed v. The record is nil if v is inline.
 func uploadOf(r stateReader, v engine.Value) (layout.ValueID, *kvdv1.UploadRecord, error) {
 	if v.Flags&layout.FlagManifest == 0 {
 		return layout.ValueID{}, nil, nil
 	}
 	m, err := decodeManifest(v.Data)
-	if err != nil || m.Cached() {
+	if err != nil {
 		return layout.ValueID{}, nil, err
 	}
 	rec, err := loadUpload(r, auxUpload, m.ID[:])
@@ -346,11 +345,11 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 	return x.Size == y.Size && x.Digest == y.Digest && x.Digest != [16]byte{}
 }
 
-// ExportMeta returns a snapshot's metadata for a backup. The key and byte counts exclude chunks and
-// cache namespaces. hasUploads reports whether the snapshot may contain manifests of large values.
+// ExportMeta returns a snapshot's metadata for a backup. The key and byte counts exclude
+// chunks. hasUploads reports whether the snapshot may contain manifests of large values.
 func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasUploads bool, err error) {
 	m = snap.Meta()
-	err = errors.Join(uncountCached(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
+	err = errors.Join(snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
 		size, _ := binary.Uvarint(value)
 		m.Keys, m.Bytes = m.Keys-1, m.Bytes-size
 		return true, nil

@@ -98,15 +98,6 @@ func ValueSize(v engine.Value, stored int) int64 {
 	return int64(stored)
 }
 
-// chargedSize returns the bytes that are charged to the key of v: its stored size, or the size of
-// the origin object that it describes.
-func chargedSize(v engine.Value, stored int) int64 {
-	if IsCached(v) {
-		return ValueSize(v, stored)
-	}
-	return int64(stored)
-}
-
 // statWithManifest is like Stat, but includes the data of a manifest.
 func statWithManifest(r stateReader, namespace uint32, key []byte) (v engine.Value, stored int, ok bool, err error) {
 	v, stored, ok, err = r.Stat(namespace, key)
@@ -123,7 +114,7 @@ func (s *Shard) UsageOf(namespace uint32, key []byte) int64 {
 	if !ok {
 		return 0
 	}
-	bytes := int64(len(key)) + chargedSize(v, stored)
+	bytes := int64(len(key) + stored)
 	if _, rec, _ := uploadOf(s.Store, v); rec.GetReferences() == 0 {
 		bytes += rec.GetOwnBytes()
 	}

@@ -227,7 +227,7 @@ func (b *backupService) ReadExport(
 	return r, nil
 }
 
-// scanWithoutChunks is like snap.KeyValues but skips cache namespaces and the chunks of large
+// scanWithoutChunks is like snap.KeyValues but skips the chunks of large
 // values, which sort last in each namespace.
 func scanWithoutChunks(
 	snap *engine.Snapshot, after *engine.Position, f func(uint32, []byte, engine.Value) (bool, error),
@@ -235,7 +235,7 @@ func scanWithoutChunks(
 	for more := true; more && err == nil; {
 		more = false
 		err = snap.KeyValues(after, func(namespace uint32, key []byte, v engine.Value) (bool, error) {
-			if layout.IsChunkKey(key) || fsm.IsCached(v) {
+			if layout.IsChunkKey(key) {
 				after = &engine.Position{Namespace: namespace + 1}
 				more = true
 				return false, nil

@@ -45,6 +45,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/quota"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/revision"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/snapshot"
@@ -100,6 +101,7 @@ type Config struct {
 type Backend struct {
 	KV         *kv.Service
 	Cache      *cache.Service
+	Revisions  *revision.Service
 	Sessions   *session.Manager
 	Topology   *session.Topology
 	Quotas     *quota.Manager
@@ -202,6 +204,7 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterKVServer(r, kvService{Server: s})
 	kvdv1.RegisterUploadsServer(r, uploadService{Server: s})
 	s.registerBackend(r, &kvdv1.Cache_ServiceDesc, func(b *Backend) any { return b.Cache })
+	s.registerBackend(r, &kvdv1.Revisions_ServiceDesc, func(b *Backend) any { return b.Revisions })
 	s.registerBackend(r, &kvdv1.Access_ServiceDesc, func(b *Backend) any { return b.Sessions })
 	kvdv1.RegisterClusterServer(r, clusterService{Server: s})
 	kvdv1.RegisterOperatorServer(r, operatorService{Server: s})

@@ -63,8 +63,5 @@ func listItem(it engine.ListItem) *kvdv1.ListResponse_Item {
 	attributes, _ := layout.DecodeAttributes(v.Attributes)
 	item.Size = uint64(m.Size)
 	item.Etag = cmp.Or(attributes.ETag, m.ETag())
-	if m.Cached() {
-		item.Manifest = v.Data
-	}
 	return item
 }

@@ -64,7 +64,12 @@ func (s *Service) Import(
 		return nil, rpcerr.Invalid("import request has %d keys; the limit is %d", n, MaxImportItems)
 	}
 	var ops []*kvdv1.PutOp
+	var catalogs []*kvdv1.BackupItem
 	for _, it := range req.GetItems() {
+		if ns, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, it.GetNamespaceId()); err == nil && isCatalogItem(ns, it) {
+			catalogs = append(catalogs, it)
+			continue
+		}
 		ns, err := s.checkKey(ctx, p, meta.RightWrite, it)
 		if err := cmp.Or(err, s.checkContents(it)); err != nil {
 			return nil, err
@@ -86,6 +91,11 @@ func (s *Service) Import(
 	}
 	if err := puts.Wait(); err != nil {
 		return nil, err
+	}
+	for _, it := range catalogs {
+		if err := s.importCatalog(ctx, it, resp); err != nil {
+			return nil, err
+		}
 	}
 	return resp, nil
 }

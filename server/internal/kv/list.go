@@ -67,9 +67,6 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 		return nil, err
 	}
 	for _, c := range cursors {
-		// Check that the origin's listing of the prefix is fully cached both before and after
-		// reading the page, because a concurrent listing or eviction can change the answer.
-		resp.Unlisted = resp.Unlisted || c.unlisted || isUnlisted(c.replica, ns, req.GetPrefix())
 		if err := validateRead(c.replica, c.term); err != nil {
 			return nil, err
 		}
@@ -97,18 +94,6 @@ func listLimit(req *kvdv1.ListRequest) int {
 	return int(min(cmp.Or(req.GetLimit(), listDefaultLimit), listMaxLimit))
 }
 
-// isUnlisted reports whether the origin's listing of the prefix is not fully cached, so that the
-// shard may be missing some of the origin's objects.
-func isUnlisted(r *replica.Replica, ns *kvdv1.NamespaceInfo, prefix []byte) bool {
-	if ns.GetOrigin() == "" {
-		return false
-	}
-	listings, err := r.Listings(ns.GetId(), prefix)
-	// On error, report the prefix as not yet listed from the origin. The client then calls Sync,
-	// which returns the error.
-	return err != nil || !listings.Complete(prefix)
-}
-
 // fillPage merges the cursors' keys into the page. With a delimiter it seeks past each common
 // prefix, so the cost does not depend on the number of keys under the prefix.
 func (s *Service) fillPage(page *kvdv1.ListResponse, req *kvdv1.ListRequest, cursors []*cursor) error {
@@ -126,7 +111,7 @@ func (s *Service) fillPage(page *kvdv1.ListResponse, req *kvdv1.ListRequest, cur
 		case prefix == nil:
 			item := listItem(it)
 			page.Items = append(page.Items, item)
-			size += len(item.Key) + len(item.Manifest)
+			size += len(item.Key)
 		default:
 			page.LastKey = slices.Concat(prefix, maxSuffix)
 			if bytes.Compare(prefix, req.GetStartAfter()) > 0 {
@@ -158,7 +143,6 @@ func commonPrefix(key []byte, req *kvdv1.ListRequest) []byte {
 type cursor struct {
 	replica   *replica.Replica
 	term      uint64 // from readBarrier
-	unlisted  bool   // isUnlisted before the first read
 	namespace uint32
 	options   engine.ListOptions // of the last batch
 	maxBatch  int
@@ -183,7 +167,6 @@ func (s *Service) openCursor(ctx context.Context, ns *kvdv1.NamespaceInfo, req *
 	c := &cursor{
 		replica:   r,
 		term:      term,
-		unlisted:  isUnlisted(r, ns, req.GetPrefix()),
 		namespace: ns.GetId(),
 		maxBatch:  share + share/4 + 1,
 		options: engine.ListOptions{

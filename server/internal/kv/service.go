@@ -140,7 +140,9 @@ func (s *Service) checkKey(
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
 			"key is %d bytes long; it must be 1 to %d bytes", n, layout.MaxKeySize)
 	}
-	if want == meta.RightWrite && ns.GetOrigin() != "" {
+	_, isIndex := layout.ParseIndexKey(req.GetKey())
+	restoresIndex := isIndex && p.IsOperator()
+	if want == meta.RightWrite && ns.GetOrigin() != "" && !restoresIndex {
 		return nil, rpcerr.Invalid("namespace %s is a read-only cache of origin %s; change the object in the origin, then run kvctl refresh",
 			ns.GetName(), ns.GetOrigin())
 	}

@@ -133,9 +133,9 @@ func (s *Service) PutChunk(
 		return nil, err
 	}
 	defer release()
-	// Chunk keys are reserved, so checkKey would reject the real key. Pass the upload ID instead,
-	// since only authorization and the namespace are needed.
-	ns, err := s.checkKey(ctx, p, meta.RightWrite, &kvdv1.PutOp{NamespaceId: req.GetNamespaceId(), Key: req.GetId()})
+	// Chunk keys are reserved, so checkKey would reject the real key. Pass that of an index instead,
+	// which is the one kind of chunked value that every namespace can have.
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, &kvdv1.PutOp{NamespaceId: req.GetNamespaceId(), Key: layout.IndexKey(0)})
 	if err != nil {
 		return nil, err
 	}

@@ -93,6 +93,7 @@ func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	ns.DefaultTtlMs = 0
 	ns.MemoryQuotaBytes = 0
 	ns.StorageQuotaBytes = 0
+	ns.RefreshEveryMs = 0
 	return ns
 }
 

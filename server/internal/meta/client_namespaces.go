@@ -17,7 +17,7 @@ func (c *Client) CreateNamespace(
 ) (*kvdv1.CreateNamespaceResponse, error) {
 	ns := &kvdv1.NamespaceInfo{
 		Name: req.GetName(), Immutable: req.GetImmutable(), OneSided: !req.GetTwoSidedOnly(),
-		DefaultTtlMs: req.GetDefaultTtlMs(), Origin: req.GetOrigin(), Evict: req.GetEvict(),
+		DefaultTtlMs: req.GetDefaultTtlMs(), Origin: req.GetOrigin(), Evict: req.GetEvict(), RefreshEveryMs: req.GetRefreshEveryMs(),
 		MemoryQuotaBytes: req.GetMemoryQuotaBytes(), StorageQuotaBytes: req.GetStorageQuotaBytes(),
 		RequireTls: req.GetRequireTls(), PlaintextReads: req.GetPlaintextReads(),
 	}
@@ -72,6 +72,10 @@ func validateLimits(ns *kvdv1.NamespaceInfo) error {
 	case ns.GetOrigin() != "" && (ns.GetEvict() || ns.GetImmutable() || ns.GetDefaultTtlMs() > 0):
 		return rpcerr.Invalid("namespace %s: --evict, --immutable and --default-ttl cannot be used with an origin",
 			ns.GetName())
+	case ns.GetRefreshEveryMs() > 0 && ns.GetOrigin() == "":
+		return rpcerr.Invalid("namespace %s: --refresh-every requires an origin", ns.GetName())
+	case ns.GetRefreshEveryMs() > 0 && (ns.GetRefreshEveryMs() < 1000 || ns.GetRefreshEveryMs() > 1<<40):
+		return rpcerr.Invalid("namespace %s: --refresh-every must be between 1s and 30 years, or 0 for never", ns.GetName())
 	case ns.GetEvict() && ns.GetStorageQuotaBytes() == 0:
 		return rpcerr.Invalid("namespace %s: --evict requires a storage quota", ns.GetName())
 	}

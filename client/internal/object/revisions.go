@@ -1,0 +1,44 @@
+package object
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/revision"
+	"github.com/kvd-io/kvd/storage/index"
+)
+
+// Origin offers the operations that only a cache namespace has.
+type Origin struct {
+	*revision.Store
+	finder *originFinder
+}
+
+// Origin returns the operations of a cache namespace. For a replicated one, it returns an error
+// that names op.
+func (ns *Namespace) Origin(op string) (Origin, error) {
+	f, ok := ns.finder.(*originFinder)
+	if !ok {
+		return Origin{}, fmt.Errorf("%s: %w: the namespace has no origin", op, conn.ErrInvalid)
+	}
+	return Origin{Store: f.revisions, finder: f}, nil
+}
+
+// At returns a Namespace that reads only the given revision.
+func (o Origin) At(snapshot *revision.Snapshot) *Namespace {
+	snapshot.Hold()
+	f := *o.finder
+	f.fixed = snapshot
+	return &Namespace{finder: &f, chunks: f.chunks}
+}
+
+// Listed returns the revision that a listing of the prefix would read, listing the origin first if
+// necessary.
+func (o Origin) Listed(ctx context.Context, prefix []byte, consistency read.Consistency) (*revision.Snapshot, error) {
+	return o.finder.listed(ctx, prefix, consistency)
+}
+
+// Item converts an entry of an index.
+func (o Origin) Item(e index.Entry) Item { return o.finder.item(e) }

@@ -1,0 +1,112 @@
+package revision
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/storage/index"
+)
+
+// leaseInterval is how often a snapshot that is in use renews its lease, which lasts many hours.
+const leaseInterval = time.Hour
+
+// Snapshot reads one revision. It is safe for concurrent use.
+type Snapshot struct {
+	ID string // empty if nothing is listed
+
+	store     *Store
+	view      atomic.Pointer[index.View] // replaced only by one with the same entries
+	nextLease atomic.Int64               // from Cluster.Nanos
+}
+
+// View returns the revision's entries. Use it only to ask which keys it covers, and Read otherwise.
+func (s *Snapshot) View() index.View { return *s.view.Load() }
+
+// Read calls f with the revision's entries. If f fails because an index is damaged or gone, Read
+// calls it once more with the indexes that the catalog now has for the revision.
+func (s *Snapshot) Read(ctx context.Context, f func(index.View) error) error {
+	err := f(s.View())
+	if !errors.Is(err, index.ErrDamaged) {
+		return err
+	}
+	if c, readErr := s.store.Catalog(ctx, read.Linearizable); readErr == nil {
+		current, resolveErr := s.store.resolve(c, s.ID)
+		if resolveErr != nil {
+			return resolveErr
+		}
+		s.view.Store(current.view.Load())
+		err = f(s.View())
+	}
+	if errors.Is(err, index.ErrDamaged) {
+		return fmt.Errorf("read revision %s: %w: %v; run kvctl refresh to list the origin again", s.ID, conn.ErrDamagedIndex, err)
+	}
+	return err
+}
+
+// Hold keeps the revision from being collected for some hours. It is cheap and does not wait, so
+// call it on every use. A failure is ignored, because revisions are also retained without a lease.
+func (s *Snapshot) Hold() {
+	cluster := s.store.cluster
+	due := s.nextLease.Load()
+	now := cluster.Nanos()
+	if s.ID == "" || now < due || !s.nextLease.CompareAndSwap(due, now+int64(leaseInterval)) {
+		return
+	}
+	cluster.Go(func() {
+		req := &kvdv1.LeaseRequest{NamespaceId: cluster.Namespace().ID, Revision: s.ID}
+		_ = s.store.Call(cluster.Context(), "lease", func(ctx context.Context, c kvdv1.RevisionsClient) error {
+			_, err := c.Lease(ctx, req)
+			return err
+		})
+	})
+}
+
+// Call sends a request that changes the catalog, with retries.
+func (s *Store) Call(ctx context.Context, op string, rpc func(context.Context, kvdv1.RevisionsClient) error) error {
+	return s.cluster.CallOwner(ctx, op, nil, func(call *conn.CacheCall) error { return call.Revisions(rpc) })
+}
+
+// RunJob starts a job and waits for it to finish. It passes the job's states to progress, which may
+// be nil, and returns the last one that it has seen. The job's own failure is returned as an error.
+func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress func(*kvdv1.Job)) (*kvdv1.Job, error) {
+	want.Id = rand.Uint64() | 1
+	req := &kvdv1.RunJobRequest{NamespaceId: s.cluster.Namespace().ID, Job: want}
+	var latest *kvdv1.Job
+	for {
+		heartbeats := latest.GetHeartbeats()
+		err := s.cluster.CallOwner(ctx, op, want.Prefix, func(call *conn.CacheCall) error {
+			return call.RunJob(req, func(j *kvdv1.Job) {
+				latest = j
+				if progress != nil {
+					progress(j)
+				}
+			})
+		})
+		if err == nil {
+			break
+		}
+		// The time that CallOwner allows for failures includes the time for which the job ran.
+		if ctx.Err() != nil || !s.cluster.NodeFailed(err) || latest.GetHeartbeats() == heartbeats {
+			return latest, err
+		}
+	}
+	if err := JobError(latest); err != nil {
+		return latest, fmt.Errorf("%s: %w", op, err)
+	}
+	return latest, nil
+}
+
+// JobError returns the error that a job ended with, or nil.
+func JobError(j *kvdv1.Job) error {
+	if j.GetError() == nil {
+		return nil
+	}
+	return conn.FromJob(j.GetNode(), j.GetError())
+}

@@ -1,0 +1,147 @@
+package client
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/revision"
+)
+
+// Job is the state of a task that a node performs for a cache namespace. A job continues if its
+// client goes away, and another node takes it over if its node fails. Ending the context of the call
+// that started it therefore only stops the wait; see [Client.CancelJob].
+type Job struct {
+	ID       string    `json:"id"`
+	Kind     string    `json:"kind"` // list, refresh, warm, measure or evict
+	Prefix   string    `json:"prefix"`
+	Node     uint64    `json:"node"`
+	Started  time.Time `json:"started"`
+	Finished time.Time `json:"finished,omitzero"` // zero while the job is running
+	Err      error     `json:"-"`
+	// Revision is the revision that the job left as the current one or, for a warm-up, that it used.
+	Revision string `json:"revision"`
+
+	// Objects and Bytes count what has been listed, warmed or evicted so far.
+	Objects int64 `json:"objects"`
+	Bytes   int64 `json:"bytes"`
+	// Skipped counts the origin's names that are not valid keys, and SkippedExample explains one.
+	Skipped        int64  `json:"skipped"`
+	SkippedExample string `json:"skipped_example,omitempty"`
+
+	// A listing counts the objects that differ from the previous revision.
+	Added   int64 `json:"added"`
+	Changed int64 `json:"changed"`
+	Removed int64 `json:"removed"`
+
+	// The remaining fields describe a warm-up. While it lists the origin, only TotalObjects is set.
+	TotalObjects int64 `json:"total_objects"`
+	TotalBytes   int64 `json:"total_bytes"`
+	Failed       int64 `json:"failed"`        // objects that could not be fetched
+	FetchedBytes int64 `json:"fetched_bytes"` // the part of Bytes that was not cached already
+	CachedBytes  int64 `json:"cached_bytes"`  // the part of TotalBytes that was cached at the end
+}
+
+func jobOf(j *kvdv1.Job) Job {
+	if j == nil {
+		return Job{}
+	}
+	p := j.GetProgress()
+	return Job{
+		ID: fmt.Sprintf("%016x", j.GetId()), Kind: strings.ToLower(strings.TrimPrefix(j.GetKind().String(), "KIND_")),
+		Prefix: string(j.GetPrefix()), Node: j.GetNode(), Err: revision.JobError(j), Revision: p.GetRevision(),
+		Started: expires(j.GetStartedUnixMs()), Finished: expires(j.GetFinishedUnixMs()),
+		Objects: p.GetObjects(), Bytes: p.GetBytes(), Skipped: p.GetSkipped(), SkippedExample: p.GetSkippedExample(),
+		Added: p.GetAdded(), Changed: p.GetChanged(), Removed: p.GetRemoved(),
+		TotalObjects: p.GetTotalObjects(), TotalBytes: p.GetTotalBytes(), Failed: p.GetFailed(),
+		FetchedBytes: p.GetFetchedBytes(), CachedBytes: p.GetCachedBytes(),
+	}
+}
+
+func (c *Client) runJob(ctx context.Context, op string, want *kvdv1.Job, progress func(Job)) (Job, error) {
+	origin, err := c.objects.Origin(op)
+	if err != nil {
+		return Job{}, err
+	}
+	j, err := origin.RunJob(ctx, op, want, func(j *kvdv1.Job) {
+		if progress != nil {
+			progress(jobOf(j))
+		}
+	})
+	return jobOf(j), err
+}
+
+// RefreshOptions configures [Client.Refresh].
+type RefreshOptions struct {
+	// Force allows the refresh to remove more than half of the prefix's objects.
+	Force bool
+	// Progress, if set, is called several times per second and never concurrently. It must not block.
+	Progress func(Job)
+}
+
+// Refresh lists a prefix of a cache namespace's origin again. If anything has changed, it creates a
+// revision and makes it the current one, atomically. Once it returns, reads of the current revision
+// see every change that the origin had when it was called. Unchanged objects stay cached.
+//
+// It requires write permission. Without Force it returns [ErrMassRemoval] if most objects are gone.
+func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions) (Job, error) {
+	return c.runJob(ctx, "refresh", &kvdv1.Job{Kind: kvdv1.Job_KIND_REFRESH, Prefix: prefix, Force: opts.Force}, opts.Progress)
+}
+
+// Evict removes the listed objects under a prefix of a cache namespace from memory and disk. It also
+// removes the listings at or under the prefix from the current revision, unless a shorter prefix is
+// listed. It does not contact the origin. It requires write permission.
+func (c *Client) Evict(ctx context.Context, prefix []byte) (Job, error) {
+	return c.runJob(ctx, "evict", &kvdv1.Job{Kind: kvdv1.Job_KIND_EVICT, Prefix: prefix}, nil)
+}
+
+// WarmOptions configures [Client.Warm].
+type WarmOptions struct {
+	// BytesPerSecond limits the average rate at which the cluster reads the origin. Zero is unlimited.
+	BytesPerSecond int64
+	// MeasureOnly fetches nothing and only reports Job.CachedBytes.
+	MeasureOnly bool
+	// Progress is as in [RefreshOptions].
+	Progress func(Job)
+}
+
+// Warm makes the nodes fetch the current revision's objects with the prefix, in parallel. No data
+// passes through the caller, and cached chunks are skipped. Like [Client.List], it lists the origin
+// only if the prefix has not been listed.
+//
+// Warm continues past objects that cannot be read. It then returns their number in Job.Failed,
+// together with the first error.
+func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (Job, error) {
+	want := &kvdv1.Job{Kind: kvdv1.Job_KIND_WARM, Prefix: prefix, BytesPerSecond: opts.BytesPerSecond}
+	if opts.MeasureOnly {
+		want.Kind = kvdv1.Job_KIND_MEASURE
+	}
+	return c.runJob(ctx, "warm", want, opts.Progress)
+}
+
+// Jobs returns the running jobs of a cache namespace and those that finished last.
+func (c *Client) Jobs(ctx context.Context) ([]Job, error) {
+	catalog, err := c.catalog(ctx, "list jobs", read.Linearizable)
+	var jobs []Job
+	for _, j := range catalog.GetJobs() {
+		jobs = append(jobs, jobOf(j))
+	}
+	return jobs, err
+}
+
+// CancelJob stops a job, whose error then matches [context.Canceled]. It does nothing if the job has
+// finished. It requires write permission.
+func (c *Client) CancelJob(ctx context.Context, id string) error {
+	number, err := strconv.ParseUint(id, 16, 64)
+	if err != nil {
+		return fmt.Errorf("cancel job: %w: %q is not the ID of a job", ErrInvalid, id)
+	}
+	return c.changeCatalog(ctx, "cancel job", func(ctx context.Context, rpc kvdv1.RevisionsClient) error {
+		_, err := rpc.CancelJob(ctx, &kvdv1.CancelJobRequest{NamespaceId: c.cluster.Namespace().ID, Id: number})
+		return err
+	})
+}

@@ -1,0 +1,248 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// addRevisionFlag adds --revision to a command that reads.
+func addRevisionFlag(cmd *cobra.Command, revision *string) {
+	cmd.Flags().StringVar(revision, "revision", "", "read this revision of a cache namespace, by ID or tag (default: the current one)")
+}
+
+// atRevision adapts f so that it receives a view of the revision, if one is named.
+func atRevision(
+	revision string, consistency client.Consistency, f func(context.Context, *client.Client) error,
+) func(context.Context, *client.Client) error {
+	if revision == "" {
+		return f
+	}
+	return func(ctx context.Context, c *client.Client) error {
+		view, err := c.At(ctx, revision, client.WithConsistency(consistency))
+		if err != nil {
+			return err
+		}
+		return f(ctx, view)
+	}
+}
+
+func oneOrTwoArgs(first, second string) cobra.PositionalArgs {
+	return func(_ *cobra.Command, args []string) error {
+		if len(args) < 1 || len(args) > 2 {
+			return usagef("wrong number of arguments (%d): expected %s [%s]", len(args), first, second)
+		}
+		return nil
+	}
+}
+
+func age(t time.Time) string { return max(time.Since(t), 0).Round(time.Second).String() }
+
+func prefixText(prefix string) string {
+	if prefix == "" {
+		return "(all)"
+	}
+	return printableKey([]byte(prefix))
+}
+
+func newRevisions(s *settings) *cobra.Command {
+	var consistency string
+	cmd := &cobra.Command{
+		Use:   "revisions",
+		Short: "List the revisions of a cache namespace",
+		Long: `A revision is an immutable listing of some prefixes of the origin. The current one is marked with *.
+The second table shows when each of its prefixes was last listed.
+
+The current revision, tagged ones and those in use are kept. Others are kept for 30 days after they
+were last current, unless their listings take too much space.`,
+		Example: `  kvctl -n imagenet revisions`,
+		Args:    exactArgs(),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			l, err := parseConsistency(consistency)
+			if err != nil {
+				return err
+			}
+			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+				revisions, err := c.Revisions(ctx, client.WithConsistency(l))
+				if err != nil {
+					return err
+				}
+				listings, err := c.Listings(ctx, client.WithConsistency(l))
+				if err != nil {
+					return err
+				}
+				return s.printRevisions(cmd, revisions, listings)
+			})
+		},
+	}
+	addConsistencyFlag(cmd, &consistency)
+	return cmd
+}
+
+func (s *settings) printRevisions(cmd *cobra.Command, revisions []client.RevisionInfo, listings []client.ListingInfo) error {
+	out := cmd.OutOrStdout()
+	if s.output == "json" {
+		return printJSON(out, map[string]any{
+			"revisions": append([]client.RevisionInfo{}, revisions...), "listings": append([]client.ListingInfo{}, listings...),
+		})
+	}
+	t := newTable(out, "revision", "age", "objects", "size", "prefixes", "tags")
+	for _, r := range revisions {
+		if r.Current {
+			r.ID += " *"
+		}
+		var prefixes []string
+		for _, prefix := range r.Prefixes {
+			prefixes = append(prefixes, prefixText(prefix))
+		}
+		t.AppendRow([]any{
+			r.ID, age(r.Created), humanize.Comma(r.Objects), sizeText(r.Bytes), strings.Join(prefixes, "\n"), strings.Join(r.Tags, "\n"),
+		})
+	}
+	t.Render()
+	fmt.Fprintln(out) // execute reports write errors
+	t = newTable(out, "prefix", "listed", "skipped names")
+	for _, l := range listings {
+		t.AppendRow([]any{prefixText(l.Prefix), age(l.Listed) + " ago", l.Skipped})
+	}
+	t.Render()
+	return nil
+}
+
+func newTag(s *settings) *cobra.Command {
+	var remove bool
+	cmd := &cobra.Command{
+		Use:   "tag NAME [REVISION]",
+		Short: "Name a revision of a cache namespace",
+		Long: `Give a name to a revision, by default the current one, and keep the revision until the name is
+deleted. A tag preserves the listing, not the objects' contents. Requires write permission.`,
+		Example: `  kvctl -n imagenet tag run-42
+  kvctl -n imagenet tag --delete run-42`,
+		Args: oneOrTwoArgs("NAME", "REVISION"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			name := args[0]
+			if remove && len(args) > 1 {
+				return usagef("unexpected argument %q", args[1])
+			}
+			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+				if remove {
+					if err := c.DeleteTag(ctx, name); err != nil {
+						return err
+					}
+					return s.printResult(cmd, map[string]any{"tag": name, "deleted": true}, "deleted tag %s", name)
+				}
+				id, err := c.Tag(ctx, name, cmd.Flags().Arg(1))
+				if err != nil {
+					return err
+				}
+				return s.printResult(cmd, map[string]any{"tag": name, "revision": id}, "tagged revision %s as %s", id, name)
+			})
+		},
+	}
+	cmd.Flags().BoolVar(&remove, "delete", false, "delete the tag")
+	return cmd
+}
+
+func newDiff(s *settings) *cobra.Command {
+	var prefix string
+	cmd := &cobra.Command{
+		Use:   "diff FROM [TO]",
+		Short: "Show the objects that differ between two revisions",
+		Long: `Print each object that was added, changed or removed between two revisions, named by ID or tag. TO
+is the current revision by default. With -o json, print one object per line.`,
+		Example: `  kvctl -n imagenet diff run-42
+  kvctl -n imagenet diff run-41 run-42 --prefix train/`,
+		Args: oneOrTwoArgs("FROM", "TO"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+				for change, err := range c.Diff(ctx, args[0], cmd.Flags().Arg(1), []byte(prefix)) {
+					if err != nil {
+						return err
+					}
+					if err := s.printChange(cmd, change); err != nil {
+						return err
+					}
+				}
+				return nil
+			})
+		},
+	}
+	cmd.Flags().StringVar(&prefix, "prefix", "", "compare only the keys with this prefix")
+	return cmd
+}
+
+func (s *settings) printChange(cmd *cobra.Command, change client.Change) error {
+	kind := "changed"
+	if change.Old == nil {
+		kind = "added"
+	} else if change.New == nil {
+		kind = "removed"
+	}
+	if s.output == "json" {
+		return json.NewEncoder(cmd.OutOrStdout()).Encode(map[string]string{"change": kind, "key": string(change.Key)})
+	}
+	_, err := fmt.Fprintf(cmd.OutOrStdout(), "%-8s %s\n", kind, printableKey(change.Key))
+	return err
+}
+
+func newJobs(s *settings) *cobra.Command {
+	var cancel string
+	cmd := &cobra.Command{
+		Use:   "jobs",
+		Short: "Show or cancel the listings and warm-ups of a cache namespace",
+		Long: `Listings, warm-ups and evictions run on the nodes, and continue if the command that started them is
+interrupted. Canceling one requires write permission.`,
+		Example: `  kvctl -n imagenet jobs
+  kvctl -n imagenet jobs --cancel 5f3a9c0d12e47b61`,
+		Args: exactArgs(),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+				if cmd.Flags().Changed("cancel") {
+					if err := c.CancelJob(ctx, cancel); err != nil {
+						return err
+					}
+				}
+				jobs, err := c.Jobs(ctx)
+				if err != nil {
+					return err
+				}
+				return s.printJobs(cmd, jobs)
+			})
+		},
+	}
+	cmd.Flags().StringVar(&cancel, "cancel", "", "first stop the job with this `ID`")
+	return cmd
+}
+
+func (s *settings) printJobs(cmd *cobra.Command, jobs []client.Job) error {
+	type jobJSON struct {
+		client.Job
+		Error string `json:"error,omitempty"`
+	}
+	rows := []jobJSON{}
+	t := newTable(cmd.OutOrStdout(), "job", "kind", "prefix", "node", "age", "objects", "size", "state")
+	for _, j := range jobs {
+		row := jobJSON{Job: j}
+		state := "done"
+		if j.Err != nil {
+			row.Error = j.Err.Error()
+			state = row.Error
+		} else if j.Finished.IsZero() {
+			state = "running"
+		}
+		rows = append(rows, row)
+		t.AppendRow([]any{j.ID, j.Kind, prefixText(j.Prefix), j.Node, age(j.Started), humanize.Comma(j.Objects), sizeText(j.Bytes), state})
+	}
+	if s.output == "json" {
+		return printJSON(cmd.OutOrStdout(), rows)
+	}
+	t.Render()
+	return nil
+}

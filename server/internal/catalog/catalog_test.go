@@ -1,0 +1,104 @@
+package catalog
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+var start = time.Unix(1_700_000_000, 0)
+
+// list publishes a listing whose index, revision ID and order are all n.
+func list(c Catalog, n uint64, prefix string, refresh bool, indexBytes int64) {
+	listings, parts := c.Overlay(&kvdv1.Listing{Prefix: []byte(prefix), Order: n}, n, refresh)
+	for _, p := range parts {
+		if p.IndexBytes == 0 {
+			p.IndexBytes = indexBytes
+		}
+	}
+	c.Listings = listings
+	c.Publish(&kvdv1.Revision{Id: fmt.Sprint(n)}, parts, start)
+	c.Collect(start)
+}
+
+func headOf(c Catalog) string {
+	var parts []string
+	for _, p := range c.Head.Parts {
+		parts = append(parts, fmt.Sprintf("%s=%d", p.Prefix, p.Index))
+	}
+	return strings.Join(parts, " ")
+}
+
+func revisionsOf(c Catalog) string {
+	var ids []string
+	for _, r := range c.Revisions {
+		ids = append(ids, r.Id)
+	}
+	return strings.Join(ids, " ")
+}
+
+func TestOverlay(t *testing.T) {
+	c := New()
+	for _, step := range []struct {
+		order   uint64
+		prefix  string
+		refresh bool
+		want    string
+	}{
+		{1, "a/b/", false, "a/b/=1"},
+		{5, "a/", false, "a/=5 a/b/=1"}, // a first listing keeps what is listed
+		{6, "a/c/", false, "a/=5 a/b/=1"},
+		{3, "", true, "=3 a/=5 a/b/=3"}, // a refresh replaces only what started earlier
+		{2, "x/", true, "=3 a/=5 a/b/=3"},
+		{7, "a/", true, "=3 a/=7"},
+		{8, "", true, "=8"},
+	} {
+		list(c, step.order, step.prefix, step.refresh, 1)
+		require.Equal(t, step.want, headOf(c), "job %d", step.order)
+	}
+	list(c, 9, "a/", true, 1)
+	_, parts := c.Without([]byte("a/"))
+	require.Len(t, parts, 2, "the older entries of the parent must not reappear")
+	listings, parts := c.Without(nil)
+	require.Empty(t, listings)
+	require.Empty(t, parts)
+}
+
+func TestCollectByAge(t *testing.T) {
+	c := New()
+	for n := range uint64(4) {
+		list(c, n+1, "", true, 1)
+	}
+	_, err := c.Tag("kept", "1")
+	require.NoError(t, err)
+	c.Collect(start.Add(Retention))
+	require.Equal(t, "1 2 3 4", revisionsOf(c))
+	require.NoError(t, c.Lease("2", start.Add(Retention)))
+	c.Collect(start.Add(Retention + time.Hour))
+	require.Equal(t, "1 2 4", revisionsOf(c))
+	require.False(t, c.uses(3))
+	c.Collect(start.Add(Retention + LeaseDuration))
+	require.Equal(t, "1 4", revisionsOf(c))
+	require.True(t, c.uses(1))
+
+	c.Jobs = []*kvdv1.Job{{Attempt: 10}, {Attempt: 11, FinishedUnixMs: 1}}
+	require.True(t, c.uses(10), "a running job's index is not garbage")
+	require.False(t, c.uses(11))
+}
+
+func TestFirstListingsDisplaceNothing(t *testing.T) {
+	c := New()
+	for n := range uint64(7) {
+		list(c, n+1, "a/", true, minRetainedBytes)
+	}
+	require.Equal(t, "3 4 5 6 7", revisionsOf(c))
+	for n := uint64(8); len(c.Head.Parts) < 50; n++ {
+		list(c, n, fmt.Sprint(n, "/"), false, minRetainedBytes)
+	}
+	require.Len(t, c.Revisions, 5+49)
+}

@@ -1,0 +1,241 @@
+// Package revision runs the jobs of cache namespaces, which list the origin, publish revisions and
+// warm the cache, and serves the requests that change a catalog.
+//
+// A job is recorded in the catalog and runs on the node that received it (runner.go). That node
+// records a heartbeat with the job's progress every second. The leader of the catalog's shard takes
+// over jobs whose heartbeats stop, and starts periodic refreshes (supervisor.go).
+//
+// # Invariants
+//
+//  1. Only a job changes the head's revision, and it does so in the update that ends the job. Reads
+//     never do.
+//  2. That update first checks that the job is still running under the node's attempt, so a node
+//     that has been replaced publishes nothing.
+//  3. No job restarts or waits for another listing; catalog.Catalog.Overlay decides which one wins.
+package revision
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"golang.org/x/sync/semaphore"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/cache"
+	"github.com/kvd-io/kvd/server/internal/catalog"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// maxListings limits the listing jobs that a node works on at once, and thus their memory.
+	maxListings = 8
+	// reportInterval is how often RunJob reports to its client, which takes silence for a failure.
+	reportInterval = 250 * time.Millisecond
+)
+
+// Cache gives access to origins and cached chunks. cache.Service implements it.
+type Cache interface {
+	Origin(ns *kvdv1.NamespaceInfo) (cache.Lister, error)
+	// MaintainAt sends a request that returns no data to any node's cache.
+	MaintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error)
+}
+
+// Config configures a Service. All fields except Metrics are required.
+type Config struct {
+	NodeID   uint64
+	HashSeed uint64
+	// ScratchDir holds the unnamed files in which listings are sorted.
+	ScratchDir string
+
+	Namespaces *meta.Namespaces
+	Directory  auth.Namespaces
+	Catalogs   *catalog.Store
+	Cache      Cache
+	Members    func() ([]*kvdv1.Member, uint64)
+	Life       *lifecycle.State
+	Clock      clock.Clock
+	Logger     *slog.Logger
+	Metrics    prometheus.Registerer
+}
+
+// Service implements kvdv1.RevisionsServer.
+type Service struct {
+	kvdv1.UnimplementedRevisionsServer
+	cfg      Config
+	listings *semaphore.Weighted
+
+	warmBytes *prometheus.GaugeVec
+	ages      *prometheus.GaugeVec
+
+	mu struct {
+		sync.Mutex
+		runs    map[uint64]*run // by attempt
+		stopped bool
+	}
+	running sync.WaitGroup
+}
+
+// New returns a Service. The caller must call Run.
+func New(cfg Config) *Service {
+	cfg.Logger = logutil.RateLimited(cfg.Logger)
+	metrics := promauto.With(cfg.Metrics)
+	s := &Service{
+		cfg:      cfg,
+		listings: semaphore.NewWeighted(maxListings),
+		warmBytes: metrics.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "kvd_cache_warm_bytes", Help: "Progress of the latest warm-up, by state: done or total. One node reports it.",
+		}, []string{"namespace", "state"}),
+		ages: metrics.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "kvd_cache_listing_age_seconds", Help: "Age of the namespace's oldest listing. One node reports it.",
+		}, []string{"namespace"}),
+	}
+	s.mu.runs = map[uint64]*run{}
+	return s
+}
+
+func (s *Service) authorize(ctx context.Context, want meta.Right, namespace uint32) (*kvdv1.NamespaceInfo, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Directory, want, namespace)
+	if err != nil {
+		return nil, err
+	}
+	if ns.GetOrigin() == "" {
+		return nil, rpcerr.Invalid("namespace %s has no origin", ns.GetName())
+	}
+	return ns, nil
+}
+
+// update authorizes the caller and changes a catalog.
+func (s *Service) update(ctx context.Context, want meta.Right, namespace uint32, change func(catalog.Catalog) error) error {
+	if _, err := s.authorize(ctx, want, namespace); err != nil {
+		return err
+	}
+	_, err := s.cfg.Catalogs.Update(ctx, namespace, change)
+	return err
+}
+
+// RunJob implements kvdv1.RevisionsServer.
+func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJobServer) error {
+	ctx := stream.Context()
+	want := req.GetJob()
+	right := meta.RightWrite
+	switch want.GetKind() {
+	case kvdv1.Job_KIND_LIST, kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE:
+		right = meta.RightRead
+	}
+	ns, err := s.authorize(ctx, right, req.GetNamespaceId())
+	if err != nil {
+		return err
+	}
+	if err := checkJob(want); err != nil {
+		return err
+	}
+	if _, err := s.cfg.Cache.Origin(ns); err != nil {
+		return err
+	}
+	var mu sync.Mutex
+	var latest *kvdv1.Job
+	heartbeat := func() *kvdv1.RunJobResponse {
+		mu.Lock()
+		defer mu.Unlock()
+		return &kvdv1.RunJobResponse{Job: latest}
+	}
+	var finished *kvdv1.Job
+	cache.WithHeartbeats(stream, heartbeat, func() {
+		finished, err = s.await(ctx, ns, want, func(j *kvdv1.Job) {
+			mu.Lock()
+			defer mu.Unlock()
+			latest = j
+		})
+	})
+	if err != nil {
+		return err
+	}
+	return stream.Send(&kvdv1.RunJobResponse{Done: true, Job: finished})
+}
+
+func checkJob(j *kvdv1.Job) error {
+	if j.GetKind() < kvdv1.Job_KIND_LIST || j.GetKind() > kvdv1.Job_KIND_EVICT || j.GetId() == 0 || j.GetBytesPerSecond() < 0 {
+		return rpcerr.Invalid("the job has an unknown kind, no ID or a negative rate")
+	}
+	if err := origin.CheckPrefix(string(j.GetPrefix())); err != nil {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "prefix %.256q: %v", j.GetPrefix(), err)
+	}
+	return nil
+}
+
+// CancelJob implements kvdv1.RevisionsServer. The job's node notices at its next heartbeat.
+func (s *Service) CancelJob(ctx context.Context, req *kvdv1.CancelJobRequest) (*kvdv1.CancelJobResponse, error) {
+	return &kvdv1.CancelJobResponse{}, s.update(ctx, meta.RightWrite, req.GetNamespaceId(), func(c catalog.Catalog) error {
+		j := c.Job(req.GetId())
+		if j == nil {
+			return rpcerr.Invalid("job %016x does not exist; see kvctl jobs", req.GetId())
+		}
+		if j.FinishedUnixMs == 0 {
+			s.end(c, j, rpcerr.New(kvdv1.ErrorDetail_REASON_JOB_CANCELED, "job %016x was canceled", j.Id))
+		}
+		return nil
+	})
+}
+
+// Tag implements kvdv1.RevisionsServer.
+func (s *Service) Tag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagResponse, error) {
+	resp := &kvdv1.TagResponse{}
+	return resp, s.update(ctx, meta.RightWrite, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
+		resp.Revision, err = c.Tag(req.GetName(), req.GetRevision())
+		return err
+	})
+}
+
+// DeleteTag implements kvdv1.RevisionsServer.
+func (s *Service) DeleteTag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagResponse, error) {
+	resp := &kvdv1.TagResponse{}
+	return resp, s.update(ctx, meta.RightWrite, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
+		if resp.Revision != "" && c.Tags[req.GetName()] != resp.Revision {
+			return nil // an earlier attempt has deleted it
+		}
+		resp.Revision, err = c.DeleteTag(req.GetName())
+		return err
+	})
+}
+
+// Lease implements kvdv1.RevisionsServer.
+func (s *Service) Lease(ctx context.Context, req *kvdv1.LeaseRequest) (*kvdv1.LeaseResponse, error) {
+	return &kvdv1.LeaseResponse{}, s.update(ctx, meta.RightRead, req.GetNamespaceId(), func(c catalog.Catalog) error {
+		return c.Lease(req.GetRevision(), s.cfg.Clock.Now())
+	})
+}
+
+// ReadRecord implements kvdv1.RevisionsServer.
+func (s *Service) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+	return s.cfg.Catalogs.Local.ReadRecord(ctx, req)
+}
+
+// WriteRecord implements kvdv1.RevisionsServer.
+func (s *Service) WriteRecord(ctx context.Context, req *kvdv1.WriteRecordRequest) (*kvdv1.WriteResponse, error) {
+	return s.cfg.Catalogs.Local.WriteRecord(ctx, req)
+}
+
+// FillUsage sets the keys and bytes in a cache namespace's usage to those of its current revision.
+// Only the leader of the catalog's shard reports them, so that the nodes' shares add up.
+func (s *Service) FillUsage(u *kvdv1.NamespaceUsage) {
+	var current *kvdv1.Revision
+	if s.cfg.Catalogs.Leads() {
+		ctx, cancel := context.WithTimeout(s.cfg.Life.Context(), time.Second)
+		defer cancel()
+		if c, err := s.cfg.Catalogs.Peek(ctx, u.GetNamespaceId()); err == nil {
+			current = c.Current()
+		}
+	}
+	u.Keys = uint64(current.GetObjects())
+	u.StoredBytes = uint64(current.GetBytes())
+}

@@ -1,0 +1,162 @@
+package revision
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/catalog"
+)
+
+const (
+	superviseInterval = time.Second
+	// takeoverAfter is how long a job may go without a heartbeat. A wrong guess only wastes work.
+	takeoverAfter = 10 * time.Second
+	sweepInterval = time.Minute
+)
+
+// Run supervises jobs and deletes unused indexes until ctx is done. It then waits for the jobs on
+// this node to stop.
+func (s *Service) Run(ctx context.Context) {
+	var seen sightings
+	swept := time.Now()
+	for syncutil.Sleep(ctx, superviseInterval) {
+		namespaces := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return ns.GetOrigin() == "" })
+		seen = s.superviseAll(ctx, namespaces, seen)
+		if time.Since(swept) < sweepInterval {
+			continue
+		}
+		swept = time.Now()
+		for _, ns := range namespaces {
+			if err := s.cfg.Catalogs.Sweep(ctx, ns.GetId()); err != nil && ctx.Err() == nil {
+				s.cfg.Logger.Info("failed to delete unused indexes; will retry", "namespace", ns.GetName(), "err", err)
+			}
+		}
+	}
+	s.mu.Lock()
+	s.mu.stopped = true
+	s.mu.Unlock()
+	s.running.Wait()
+}
+
+// sightings records when this node first saw each running job's latest heartbeat. It uses only this
+// node's monotonic clock.
+type sightings map[heartbeat]time.Time
+
+type heartbeat struct{ attempt, number uint64 }
+
+func heartbeatOf(j *kvdv1.Job) heartbeat { return heartbeat{j.Attempt, j.Heartbeats} }
+
+// superviseAll maintains the catalogs if this node leads their shard, and returns the new sightings.
+func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, previous sightings) sightings {
+	if !s.cfg.Catalogs.Leads() {
+		s.ages.Reset()
+		s.warmBytes.Reset()
+		return nil
+	}
+	seen := sightings{}
+	for _, ns := range namespaces {
+		c, err := s.cfg.Catalogs.Peek(ctx, ns.GetId())
+		if err == nil {
+			for _, j := range c.Running() {
+				first, ok := previous[heartbeatOf(j)]
+				if !ok {
+					first = time.Now()
+				}
+				seen[heartbeatOf(j)] = first
+			}
+			s.setMetrics(ns, c)
+			err = s.supervise(ctx, ns, c, seen)
+		}
+		if err != nil && ctx.Err() == nil {
+			s.cfg.Logger.Info("failed to maintain the catalog; will retry", "namespace", ns.GetName(), "err", err)
+		}
+	}
+	return seen
+}
+
+func (s *Service) supervise(ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen sightings) error {
+	attempts := map[uint64]bool{}
+	newAttempt := func() uint64 {
+		attempt := newID()
+		attempts[attempt] = true
+		return attempt
+	}
+	maintain := func(c catalog.Catalog) error {
+		for _, j := range c.Running() {
+			if first, ok := seen[heartbeatOf(j)]; ok && time.Since(first) >= takeoverAfter {
+				j.Node = s.cfg.NodeID
+				j.Attempt = newAttempt()
+			}
+		}
+		for _, want := range s.beginPeriodicRefresh(ns, c) {
+			s.add(c, want, newAttempt())
+		}
+		c.Collect(s.cfg.Clock.Now())
+		return nil
+	}
+	// Try the changes on the local copy first, so that an idle shard stays asleep.
+	before := proto.Clone(peeked.Catalog)
+	if err := maintain(peeked); err != nil || proto.Equal(before, peeked.Catalog) {
+		return err
+	}
+	c, err := s.cfg.Catalogs.Update(ctx, ns.GetId(), maintain)
+	if err != nil {
+		return err
+	}
+	for _, j := range c.Running() {
+		if attempts[j.Attempt] {
+			s.launch(ns, j)
+		}
+	}
+	return nil
+}
+
+// beginPeriodicRefresh records the start of a periodic refresh if one is due, and returns the jobs
+// that it needs. A prefix whose previous refresh is still running is left to finish.
+func (s *Service) beginPeriodicRefresh(ns *kvdv1.NamespaceInfo, c catalog.Catalog) []*kvdv1.Job {
+	period := time.Duration(ns.GetRefreshEveryMs()) * time.Millisecond
+	now := s.cfg.Clock.Now()
+	if period == 0 || now.Sub(time.UnixMilli(c.PeriodicRefreshUnixMs)).Abs() < period {
+		return nil
+	}
+	c.PeriodicRefreshUnixMs = now.UnixMilli()
+	c.Invalidate()
+	var jobs []*kvdv1.Job
+	for _, root := range catalog.Roots(c.Listings) {
+		running := slices.ContainsFunc(c.Running(), func(j *kvdv1.Job) bool {
+			return j.Kind == kvdv1.Job_KIND_REFRESH && bytes.Equal(j.Prefix, root.Prefix)
+		})
+		if !running {
+			jobs = append(jobs, &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_REFRESH, Prefix: root.Prefix})
+		}
+	}
+	return jobs
+}
+
+func (s *Service) setMetrics(ns *kvdv1.NamespaceInfo, c catalog.Catalog) {
+	var oldest time.Duration
+	for _, l := range c.Listings {
+		oldest = max(oldest, s.cfg.Clock.Now().Sub(time.UnixMilli(l.StartedUnixMs)))
+	}
+	s.ages.WithLabelValues(ns.GetName()).Set(oldest.Seconds())
+
+	var warm *kvdv1.Job
+	for _, j := range c.Jobs {
+		if j.Kind == kvdv1.Job_KIND_WARM && j.Order > warm.GetOrder() {
+			warm = j
+		}
+	}
+	done := warm.GetProgress().GetBytes()
+	total := warm.GetProgress().GetTotalBytes()
+	if warm.GetFinishedUnixMs() != 0 {
+		total = done // a job that has failed is no longer warming
+	}
+	s.warmBytes.WithLabelValues(ns.GetName(), "done").Set(float64(done))
+	s.warmBytes.WithLabelValues(ns.GetName(), "total").Set(float64(total))
+}

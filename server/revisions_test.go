@@ -1,0 +1,453 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"iter"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func (c *cacheFixture) refresh(prefix string) client.Job {
+	c.t.Helper()
+	j, err := c.sdk.Refresh(c.ctx, []byte(prefix), client.RefreshOptions{})
+	require.NoError(c.t, err)
+	return j
+}
+
+func (c *cacheFixture) at(revision string) *client.Client {
+	c.t.Helper()
+	view, err := c.dial("data").At(c.ctx, revision)
+	require.NoError(c.t, err)
+	return view
+}
+
+func (c *cacheFixture) remove(key string) {
+	require.NoError(c.t, os.RemoveAll(filepath.Join(c.dir, key)))
+}
+
+func (c *cacheFixture) revisionIDs() (ids []string) {
+	revisions, err := c.sdk.Revisions(c.ctx)
+	require.NoError(c.t, err)
+	for _, r := range revisions {
+		ids = append(ids, r.ID)
+	}
+	return ids
+}
+
+func (c *cacheFixture) indexKeys() (keys [][]byte) {
+	for _, n := range c.nodes {
+		ids, err := n.kv.LedIndexes(n.namespaces.ByName("data").GetId())
+		require.NoError(c.t, err)
+		for _, id := range ids {
+			keys = append(keys, layout.IndexKey(id))
+		}
+	}
+	return keys
+}
+
+// pauseOrigin delays the next response of the origin, until resume is called.
+func (c *cacheFixture) pauseOrigin() (paused <-chan struct{}, resume func()) {
+	reached := make(chan struct{})
+	resumed := make(chan struct{})
+	c.onOrigin(func(string) error {
+		c.failOrigin(nil)
+		close(reached)
+		<-resumed
+		return nil
+	})
+	return reached, func() { close(resumed) }
+}
+
+func namesIn(t *testing.T, c *client.Client, prefix string) (string, error) {
+	var names []string
+	for it, err := range c.List(t.Context(), []byte(prefix), client.KeysOnly()) {
+		if err != nil {
+			return "", err
+		}
+		names = append(names, string(it.Key))
+	}
+	return strings.Join(names, " "), nil
+}
+
+func requireNames(t *testing.T, c *client.Client, prefix, want string) {
+	t.Helper()
+	got, err := namesIn(t, c, prefix)
+	require.NoError(t, err)
+	require.Equal(t, want, got)
+}
+
+func TestRevisionsAndTags(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		_, err := c.sdk.Tag(c.ctx, "early", "")
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		keys := [][]byte{c.write("t/cached", 1), c.write("t/changed", 2), c.write("t/same", 3)}
+		c.write("t/removed", 4)
+		first := c.refresh("t/").Revision
+		id, err := c.sdk.Tag(c.ctx, "run-1", "")
+		require.NoError(t, err)
+		require.Equal(t, first, id)
+		c.epoch(c.sdk, keys[0], keys[2])
+
+		c.write("t/added", 5)
+		c.write("t/cached", 6)
+		c.write("t/changed", 7)
+		c.remove("t/removed")
+		results := c.sdk.GetMany(c.ctx, client.Items(keys...), nil)
+		require.Equal(t, randomValue(1), results[0].Value.Data)
+		require.ErrorIs(t, results[1].Err, client.ErrChanged, "a read never moves on to a newer version")
+		require.Equal(t, []string{first}, c.revisionIDs())
+
+		second := c.refresh("t/")
+		require.Equal(t, []int64{4, 1, 2, 1}, []int64{second.Objects, second.Added, second.Changed, second.Removed})
+		require.Equal(t, client.ChunkStats{Memory: 1, Origin: 2}, c.epoch(c.sdk, keys...), "unchanged objects stay cached")
+		require.Equal(t, second.Revision, c.refresh("t/").Revision)
+		require.Len(t, c.indexKeys(), 2, "an unchanged listing stores nothing")
+		require.Equal(t, []string{second.Revision, first}, c.revisionIDs())
+
+		old := c.at("run-1")
+		require.Equal(t, first, old.Revision())
+		requireNames(t, old, "t/", "t/cached t/changed t/removed t/same")
+		results = old.GetMany(c.ctx, client.Items(keys[0], keys[1], []byte("t/added"), []byte("other")), nil)
+		require.Equal(t, randomValue(1), results[0].Value.Data)
+		require.ErrorIs(t, results[1].Err, client.ErrChanged)
+		require.ErrorIs(t, results[2].Err, client.ErrNotFound)
+		require.ErrorIs(t, results[3].Err, client.ErrNotListed)
+		_, err = namesIn(t, old, "v/")
+		require.ErrorIs(t, err, client.ErrNotListed)
+		require.NoError(t, old.Close())
+
+		listing, err := old.Listing(c.ctx, []byte("t/"))
+		require.NoError(t, err)
+		require.Equal(t, []int64{4, 10}, []int64{listing.Len(), listing.Size()})
+		items, err := listing.Items(c.ctx, []int64{3, 0})
+		require.NoError(t, err)
+		results = c.sdk.GetMany(c.ctx, items, nil)
+		require.Equal(t, [][]byte{randomValue(3), randomValue(1)}, [][]byte{results[0].Value.Data, results[1].Value.Data})
+		position, err := listing.Position(c.ctx, []byte("t/d"))
+		require.NoError(t, err)
+		require.EqualValues(t, 2, position)
+		_, err = listing.Items(c.ctx, []int64{4})
+		require.ErrorIs(t, err, client.ErrInvalid)
+
+		var changes []string
+		for change, err := range c.sdk.Diff(c.ctx, "run-1", "", nil) {
+			require.NoError(t, err)
+			changes = append(changes, fmt.Sprintf("%s %t %t", change.Key, change.Old != nil, change.New != nil))
+		}
+		require.Equal(t, []string{"t/added false true", "t/cached true true", "t/changed true true", "t/removed true false"}, changes)
+
+		_, err = c.sdk.Tag(c.ctx, "run-1", "")
+		require.ErrorIs(t, err, client.ErrAlreadyExists)
+		for _, name := range []string{"", "a b", "-a", "\xff", first, strings.Repeat("a", 65)} {
+			_, err = c.sdk.Tag(c.ctx, name, "")
+			require.ErrorIs(t, err, client.ErrInvalidTag, name)
+		}
+		require.NoError(t, c.sdk.DeleteTag(c.ctx, "run-1"))
+		require.ErrorIs(t, c.sdk.DeleteTag(c.ctx, "run-1"), client.ErrUnknownRevision)
+		_, err = c.sdk.At(c.ctx, "run-1")
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
+	})
+}
+
+func TestRevisionIDDependsOnlyOnTheOrigin(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.write("t/a/1", 1)
+		c.write("t/b/1", 2)
+		before := c.refresh("t/").Revision
+		c.write("t/a/2", 3)
+		layered := c.refresh("t/a/").Revision
+		require.NotEqual(t, before, layered)
+		requireNames(t, c.sdk, "t/", "t/a/1 t/a/2 t/b/1")
+
+		other := newCacheFixture(t, 1)
+		other.driver.Driver = c.driver.Driver
+		require.Equal(t, layered, other.refresh("t/").Revision)
+	})
+}
+
+func TestRevisionSurvivesMissingMount(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(10)
+		listed := c.refresh("").Revision
+		away := filepath.Join(t.TempDir(), "train")
+		require.NoError(t, os.Rename(filepath.Join(c.dir, "train"), away))
+		for _, r := range c.sdk.GetMany(c.ctx, client.Items(keys...), nil) {
+			require.ErrorIs(t, r.Err, client.ErrOrigin)
+		}
+		_, err := c.sdk.Warm(c.ctx, nil, client.WarmOptions{})
+		require.ErrorIs(t, err, client.ErrOrigin)
+		_, err = c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
+		require.ErrorIs(t, err, client.ErrMassRemoval)
+		require.Equal(t, []string{listed}, c.revisionIDs())
+		require.Len(t, c.list(""), 10)
+
+		j, err := c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{Force: true})
+		require.NoError(t, err)
+		require.EqualValues(t, 10, j.Removed)
+		require.Empty(t, c.list(""))
+		require.NoError(t, os.Rename(away, filepath.Join(c.dir, "train")))
+		c.epoch(c.at(listed), keys...)
+	})
+}
+
+func TestLaterListingWins(t *testing.T) {
+	for _, order := range [][2]string{{"t/", "t/a/"}, {"t/a/", "t/"}} {
+		withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+			key := c.write("t/a/1", 1)
+			paused, resume := c.pauseOrigin()
+			var slow sync.WaitGroup
+			slow.Go(func() { c.refresh(order[0]) })
+			<-paused
+			c.write("t/a/1", 2)
+			c.refresh(order[1])
+			resume()
+			slow.Wait()
+			require.EqualValues(t, 2, c.driver.requests.Load(), "neither job is restarted")
+			c.epoch(c.sdk, key)
+		})
+	}
+}
+
+func TestJobOutlivesClientAndNode(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		c.writeSamples(2000)
+		c.onOrigin(func(string) error { time.Sleep(5 * time.Millisecond); return nil })
+		ctx, cancel := context.WithTimeout(c.ctx, 8*time.Second)
+		defer cancel()
+		j, err := c.sdk.Refresh(ctx, []byte("train/"), client.RefreshOptions{})
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.EqualValues(t, 1000, j.Objects, "progress")
+		require.Empty(t, c.revisionIDs())
+		c.stopNode(slices.IndexFunc(c.nodes, func(n *Node) bool { return n.members.NodeID() == j.Node }))
+
+		time.Sleep(40 * time.Second)
+		jobs, err := c.sdk.Jobs(c.ctx)
+		require.NoError(t, err)
+		require.Len(t, jobs, 1)
+		require.NotEqual(t, j.Node, jobs[0].Node)
+		require.Equal(t, []string{jobs[0].Revision}, c.revisionIDs())
+		require.Len(t, c.list("train/"), 2000)
+	})
+}
+
+func TestCanceledJobPublishesNothing(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.write("a", 1)
+		paused, resume := c.pauseOrigin()
+		var waiter sync.WaitGroup
+		waiter.Go(func() {
+			_, err := c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
+			assert.ErrorIs(t, err, context.Canceled)
+		})
+		<-paused
+		jobs, err := c.sdk.Jobs(c.ctx)
+		require.NoError(t, err)
+		require.NoError(t, c.sdk.CancelJob(c.ctx, jobs[0].ID))
+		resume()
+		waiter.Wait()
+		time.Sleep(time.Second)
+		require.Empty(t, c.revisionIDs())
+	})
+}
+
+// generatedDriver lists 4 directories of 1500 empty objects, in a different order each time.
+type generatedDriver struct{ origin.Driver }
+
+func (generatedDriver) List(_ context.Context, prefix, _ string) iter.Seq2[origin.Object, error] {
+	keys := map[string]bool{}
+	for i := range 6000 {
+		keys[fmt.Sprintf("%d/%04d", i%4, i)] = true
+	}
+	return func(yield func(origin.Object, error) bool) {
+		for key := range keys {
+			if strings.HasPrefix(key, prefix) && !yield(origin.Object{Key: key, Version: "1"}, nil) {
+				return
+			}
+		}
+	}
+}
+
+func (generatedDriver) ListDir(context.Context, string, string) iter.Seq2[origin.Object, error] {
+	return func(yield func(origin.Object, error) bool) {
+		for i := 3; i >= 0 && yield(origin.Object{Key: fmt.Sprintf("%d/", i), IsDir: true}, nil); i-- {
+		}
+	}
+}
+
+func TestListingIsParallelAndToleratesDisorder(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.driver.Driver = generatedDriver{c.driver.Driver}
+		c.onOrigin(func(string) error { time.Sleep(time.Millisecond); return nil })
+		start := time.Now()
+		first := c.refresh("")
+		require.Less(t, time.Since(start), 3*time.Second, "in sequence it takes 6 s of virtual time")
+		require.EqualValues(t, 6000, first.Objects)
+		second := c.refresh("")
+		require.Equal(t, first.Revision, second.Revision)
+		require.Zero(t, second.Added+second.Changed+second.Removed)
+		require.Equal(t, "0/ 1/ 2/ 3/", c.names("", client.Delimiter([]byte("/"))))
+	})
+}
+
+func TestDirectoriesAreCheap(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		for _, key := range []string{"d/a/1", "d/a/2", "d/b/1", "d/c-1", "d/c-2"} {
+			c.write(key, 1)
+		}
+		check := func() {
+			slash := client.Delimiter([]byte("/"))
+			require.Equal(t, "d/a/ d/b/ d/c-1 d/c-2", c.names("d/", slash))
+			require.Equal(t, "d/b/ d/c-1", c.names("d/", slash, client.StartAfter([]byte("d/a/")), client.Limit(2)))
+			require.Equal(t, "d/b/1 d/c-", c.names("d/", client.Delimiter([]byte("-")), client.StartAfter([]byte("d/a/2"))))
+		}
+		check()
+		require.EqualValues(t, 3, c.driver.requests.Load())
+		require.Empty(t, c.revisionIDs())
+		c.refresh("d/")
+		c.failOrigin(origin.ErrUnavailable)
+		check()
+	})
+}
+
+func TestInvalidNamesAreSkippedAndCounted(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.write("d/good", 1)
+		c.write("d/Icon\r", 1)
+		for _, option := range []client.ListOption{client.Delimiter([]byte("/")), client.Limit(10), {}} {
+			var skipped int64
+			require.Equal(t, "d/good", c.names("d/", option, client.CountSkipped(&skipped)))
+			require.EqualValues(t, 1, skipped)
+		}
+		j := c.refresh("")
+		require.EqualValues(t, 1, j.Skipped)
+		require.Contains(t, j.SkippedExample, "Icon")
+		require.EqualValues(t, 1, c.warm(client.WarmOptions{}).Skipped)
+	})
+}
+
+func TestUnlistedKeys(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(20)
+		applied := func() (total uint64) {
+			for shard := range uint32(cacheShards) {
+				total += c.nodes[0].replicas.Get(shard + 1).AppliedIndex()
+			}
+			return total
+		}
+		time.Sleep(time.Second)
+		before := applied()
+		require.Equal(t, client.ChunkStats{Origin: 20}, c.epoch(c.sdk, keys...))
+		require.Equal(t, client.ChunkStats{Memory: 20}, c.epoch(c.sdk, keys...))
+		for range 50 {
+			require.ErrorIs(t, c.getErr("late"), client.ErrNotFound)
+		}
+		require.EqualValues(t, 21, c.driver.requests.Load())
+		require.Equal(t, before, applied(), "nothing is committed")
+
+		late := c.write("late", 1)
+		time.Sleep(6 * time.Second)
+		c.epoch(c.sdk, late)
+
+		// A client's own count of invalidations has no effect on later ones.
+		for _, conn := range c.conns {
+			req := &kvdv1.DescribeRequest{
+				NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(), Invalidations: 1 << 40,
+				Keys: []*kvdv1.DescribeRequest_Key{{Key: late}},
+			}
+			require.NoError(t, conn.Invoke(c.ctx, kvdv1.Cache_Describe_FullMethodName, req, &kvdv1.DescribeResponse{}))
+		}
+		c.write("late", 2)
+		c.refresh("train/")
+		c.epoch(c.sdk, late)
+	})
+}
+
+func TestSecondNodeIsAskedBeforeErrChanged(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		c.write("key", 1)
+		items := c.list("")
+		c.onOrigin(func(string) error { c.failOrigin(nil); return origin.ErrChanged })
+		require.NoError(t, c.sdk.GetMany(c.ctx, items, nil)[0].Err)
+	})
+}
+
+func TestWarmContinuesPastFailures(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		const size = 2*layout.ChunkSize + 1
+		keys := [][]byte{c.write("a", size), c.write("b", size), c.write("c", size)}
+		require.Zero(t, c.warm(client.WarmOptions{MeasureOnly: true}).CachedBytes)
+		c.remove("a")
+		j, err := c.sdk.Warm(c.ctx, nil, client.WarmOptions{})
+		require.ErrorIs(t, err, client.ErrChanged)
+		require.Equal(t, []int64{2, 1, 2 * size, 3 * size}, []int64{j.Objects, j.Failed, j.CachedBytes, j.TotalBytes})
+		require.Zero(t, c.epoch(c.sdk, keys[1:]...).Origin)
+	})
+}
+
+func TestRefreshEvery(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.write("t/a", 1)
+		require.Equal(t, "t/a", c.names("t/"))
+		_, err := c.admin.UpdateNamespace(c.ctx, "data", admin.NamespaceUpdate{RefreshEvery: new(10 * time.Second)})
+		require.NoError(t, err)
+		time.Sleep(5 * time.Second)
+		c.write("t/b", 1)
+		require.Equal(t, "t/a", c.names("t/"))
+		time.Sleep(10 * time.Second)
+		require.Equal(t, "t/a t/b", c.names("t/"))
+	})
+}
+
+func TestDamagedIndexIsRepairedByRefresh(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		key := c.write("t/a", 1)
+		id := c.refresh("t/").Revision
+		_, err := kvdv1.NewKVClient(c.conns[0]).Put(c.ctx, &kvdv1.PutRequest{
+			NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(), Key: c.indexKeys()[0], Value: []byte("garbage"),
+		})
+		require.NoError(t, err)
+		view := c.at(id)
+		_, err = view.Get(c.ctx, key)
+		require.ErrorIs(t, err, client.ErrDamagedIndex)
+		_, err = namesIn(t, view, "t/")
+		require.ErrorIs(t, err, client.ErrDamagedIndex)
+
+		require.Equal(t, id, c.refresh("t/").Revision)
+		c.epoch(view, key)
+		time.Sleep(65 * time.Second)
+		require.Len(t, c.indexKeys(), 1, "the replaced index is deleted")
+		c.epoch(c.at(id), key)
+	})
+}
+
+func TestRevisionIsReadableWithoutQuorum(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(10)
+		id := c.warm(client.WarmOptions{}).Revision
+		time.Sleep(time.Second)
+		c.stopNode(1)
+		c.stopNode(2)
+		time.Sleep(5 * time.Second)
+		_, err := c.dial("data").Get(c.ctx, keys[0])
+		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorContains(t, err, "read a revision by its ID")
+		view := c.at(id)
+		requireNames(t, view, "train/0001", "train/0001")
+		c.epoch(view, keys...)
+	})
+}

@@ -1,0 +1,42 @@
+package layout
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestCacheNamesCoverEveryInput(t *testing.T) {
+	scope := CacheScope{Seed: 1, Namespace: 1}
+	m := scope.Manifest([]byte("key"), "v", 1)
+	seen := map[ValueID]bool{}
+	for i, id := range []ValueID{
+		m.ID,
+		CacheScope{Seed: 2, Namespace: 1}.Manifest([]byte("key"), "v", 1).ID,
+		CacheScope{Seed: 1, Namespace: 2}.Manifest([]byte("key"), "v", 1).ID,
+		scope.Manifest([]byte("other"), "v", 1).ID,
+		scope.Manifest([]byte("key"), "w", 1).ID,
+		scope.Manifest([]byte("ke"), "yv", 1).ID,
+		scope.Manifest([]byte("key"), "v", 2).ID,
+		scope.Manifest([]byte("key"), "", 1).ID,
+		scope.DescriptionID([]byte("key"), 1),
+		scope.DescriptionID([]byte("key"), 2),
+	} {
+		require.False(t, seen[id], "name %d", i)
+		seen[id] = true
+	}
+	decoded, err := DecodeManifest(m.Encode())
+	require.NoError(t, err)
+	require.Equal(t, m, decoded)
+}
+
+func TestDescription(t *testing.T) {
+	d := Description{Size: 1 << 40, ModTime: -5, Version: strings.Repeat("v", DescriptionSize-descriptionHeader)}
+	b, ok := d.Encode()
+	require.True(t, ok)
+	require.Equal(t, d, DecodeDescription((*[DescriptionSize]byte)(b)))
+	d.Version += "v"
+	_, ok = d.Encode()
+	require.False(t, ok)
+}
