@@ -60,6 +60,9 @@ type Object struct {
 
 // A Driver makes a single attempt at each operation of [Origin]. It receives only valid keys and
 // non-empty ranges, wraps this package's errors, and is safe for concurrent use.
+//
+// Listings are the exception: a driver repeats a failed page itself, with [Retry]. Resuming after the
+// last key would lose entries in a store that lists out of order.
 type Driver interface {
 	Stat(ctx context.Context, key string) (Object, error)
 	List(ctx context.Context, prefix, after string) iter.Seq2[Object, error]
@@ -113,7 +116,7 @@ func CheckPrefix(prefix string) error {
 // if it is shorter. n must be positive. Unlike Stat followed by ReadAt, it takes one request.
 func (o *Origin) ReadFirst(ctx context.Context, key string, n int) (obj Object, data []byte, err error) {
 	if err = CheckKey(key); err == nil {
-		err = o.retry(ctx, func() (err error) {
+		err = Retry(ctx, func() (err error) {
 			obj, data, err = o.driver.ReadFirst(ctx, key, n)
 			return err
 		})
@@ -127,7 +130,7 @@ func (o *Origin) ReadFirst(ctx context.Context, key string, n int) (obj Object, 
 // Stat returns the current version of the object at key.
 func (o *Origin) Stat(ctx context.Context, key string) (obj Object, err error) {
 	if err = CheckKey(key); err == nil {
-		err = o.retry(ctx, func() (err error) {
+		err = Retry(ctx, func() (err error) {
 			obj, err = o.driver.Stat(ctx, key)
 			return err
 		})
@@ -144,7 +147,7 @@ func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) er
 		err = fmt.Errorf("%d bytes at offset %d exceed the object's size of %d: %w", len(p), off, obj.Size, fs.ErrInvalid)
 	}
 	if err == nil && len(p) > 0 {
-		err = o.retry(ctx, func() error { return o.driver.ReadAt(ctx, obj, p, off) })
+		err = Retry(ctx, func() error { return o.driver.ReadAt(ctx, obj, p, off) })
 	}
 	if errors.Is(err, ErrNotFound) {
 		err = fmt.Errorf("%w: the object was deleted", ErrChanged)
@@ -153,7 +156,7 @@ func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) er
 }
 
 // List yields the objects whose keys have the given prefix and are greater than the "after"
-// argument, in byte order. Among the objects with invalid keys, it skips those that are empty or
+// argument, in byte order if the store keeps that order. Among the objects with invalid keys, it skips those that are empty or
 // directory markers, and sets Err for the others. An error ends the sequence.
 func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return o.list(ctx, prefix, after, o.driver.List)
@@ -169,43 +172,34 @@ type listFunc func(ctx context.Context, prefix, after string) iter.Seq2[Object, 
 
 func (o *Origin) list(ctx context.Context, prefix, after string, list listFunc) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
-		last, done := after, false
-		attempt := func() error {
-			start := last
-			for obj, err := range list(ctx, prefix, start) {
-				if errors.Is(err, ErrUnavailable) && last != start {
-					return nil // the listing advanced, so continue it with a new set of retries
-				} else if err != nil {
-					return err
-				}
-				last = obj.Key
-				if obj.IsDir {
-					obj.Err = CheckKey(strings.TrimSuffix(obj.Key, "/"))
-				} else if obj.Err == nil {
-					if obj.Err = CheckKey(obj.Key); obj.Err != nil && (obj.Size == 0 || strings.HasSuffix(obj.Key, "/")) {
-						continue
-					}
-				}
-				if obj.Err = o.wrap("list", obj.Key, obj.Err); !yield(obj, nil) {
-					break
+		if err := CheckPrefix(prefix); err != nil {
+			yield(Object{}, o.wrap("list", prefix, err))
+			return
+		}
+		for obj, err := range list(ctx, prefix, after) {
+			if err != nil {
+				yield(Object{}, o.wrap("list", prefix, err))
+				return
+			}
+			if obj.IsDir {
+				obj.Err = CheckKey(strings.TrimSuffix(obj.Key, "/"))
+			} else if obj.Err == nil {
+				obj.Err = CheckKey(obj.Key)
+				if obj.Err != nil && (obj.Size == 0 || strings.HasSuffix(obj.Key, "/")) {
+					continue
 				}
 			}
-			done = true
-			return nil
-		}
-		err := CheckPrefix(prefix)
-		for err == nil && !done {
-			err = o.retry(ctx, attempt)
-		}
-		if err != nil {
-			yield(Object{}, o.wrap("list", prefix, err))
+			obj.Err = o.wrap("list", obj.Key, obj.Err)
+			if !yield(obj, nil) {
+				return
+			}
 		}
 	}
 }
 
-// retry calls the given function, and repeats it with jittered exponential backoff for as long as
+// Retry calls the given function, and repeats it with jittered exponential backoff for as long as
 // it returns ErrUnavailable.
-func (o *Origin) retry(ctx context.Context, attempt func() error) error {
+func Retry(ctx context.Context, attempt func() error) error {
 	start := time.Now()
 	for n := 0; ctx.Err() == nil; n++ {
 		err := attempt()

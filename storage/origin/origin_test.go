@@ -3,7 +3,6 @@ package origin
 import (
 	"context"
 	"io/fs"
-	"iter"
 	"os"
 	"path/filepath"
 	"slices"
@@ -145,8 +144,7 @@ func TestDirVersions(t *testing.T) {
 	require.ErrorIs(t, err, ErrMisconfigured)
 }
 
-// flaky is a Driver that fails a given number of Stat calls, and fails every listing after its
-// first object.
+// flaky is a Driver that fails a given number of Stat calls.
 type flaky struct {
 	Driver
 	failures int
@@ -159,18 +157,9 @@ func (f *flaky) Stat(ctx context.Context, key string) (Object, error) {
 	return f.Driver.Stat(ctx, key)
 }
 
-func (f *flaky) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return func(yield func(Object, error) bool) {
-		f.Driver.List(ctx, prefix, after)(func(obj Object, err error) bool {
-			return yield(obj, err) && yield(Object{}, ErrUnavailable)
-		})
-	}
-}
-
 func TestRetry(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		keys := strings.Split("abcdefghijk", "")
-		o, _ := tree(t, keys...)
+		o, _ := tree(t, "a")
 		f := &flaky{Driver: o.driver}
 		o.driver = f
 		stat := func(failures int, timeout time.Duration) error {
@@ -183,6 +172,5 @@ func TestRetry(t *testing.T) {
 		require.NoError(t, stat(maxRetries, time.Hour))
 		require.ErrorIs(t, stat(maxRetries+1, time.Hour), ErrUnavailable)
 		require.ErrorIs(t, stat(1, time.Millisecond), context.DeadlineExceeded)
-		require.Equal(t, keys, list(t, o, "", ""))
 	})
 }

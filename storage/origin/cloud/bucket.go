@@ -108,7 +108,12 @@ func (b *bucket) ListDir(ctx context.Context, prefix, after string) iter.Seq2[or
 func (b *bucket) list(ctx context.Context, prefix, delimiter, after string) iter.Seq2[origin.Object, error] {
 	return func(yield func(origin.Object, error) bool) {
 		for token := blob.FirstPageToken; len(token) > 0; {
-			page, next, err := b.listPage(ctx, token, listPageSize, prefix, delimiter, after)
+			var page []*blob.ListObject
+			var next []byte
+			err := origin.Retry(ctx, func() (err error) {
+				page, next, err = b.listPage(ctx, token, listPageSize, prefix, delimiter, after)
+				return err
+			})
 			if err != nil {
 				yield(origin.Object{}, err)
 				return

@@ -6,6 +6,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -221,4 +222,31 @@ func TestOpen(t *testing.T) {
 		require.ErrorIs(t, o.ReadAt(t.Context(), object, make([]byte, 4), 2), want)
 		require.NoError(t, o.Close())
 	}
+}
+
+func TestListRepeatsFailedPage(t *testing.T) {
+	var requests atomic.Int64
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		const page = `<ListBucketResult><Name>bucket</Name>%s<Contents><Key>%s</Key><Size>1</Size><ETag>7</ETag>` +
+			`<LastModified>2020-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>`
+		switch {
+		case requests.Add(1) == 2:
+			reject(503, "SlowDown")(w, r)
+		case r.URL.Query().Get("continuation-token") == "":
+			fmt.Fprintf(w, page, "<IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken>", "z")
+		default:
+			fmt.Fprintf(w, page, "", "a")
+		}
+	}))
+	defer server.Close()
+	isolate(t)
+	o, err := Open(t.Context(), "test", "s3://bucket?anonymous=true&endpoint="+server.URL)
+	require.NoError(t, err)
+	defer o.Close()
+	var keys []string
+	for obj, err := range o.List(t.Context(), "", "") {
+		require.NoError(t, err)
+		keys = append(keys, obj.Key)
+	}
+	require.Equal(t, []string{"z", "a"}, keys)
 }
