@@ -72,12 +72,13 @@ var allowed = map[string][]string{
 	"internal/ports":          nil,
 	"internal/app/web":        {"api/...", "client/...", "internal/app/health"},
 	"internal/tools":          nil,
+	"internal/tools/s3test":   {"internal/test/s3test"},
 	"internal/test":           {"..."},
 
 	"cmd":    {"..."},
-	"bench":  {"api/...", "client/...", "rdma/...", "internal/app/devcluster", "internal/ports", "internal/test/seaweed"},
+	"bench":  {"api/...", "client/...", "rdma/...", "internal/app/devcluster", "internal/ports", "internal/test/s3test", "internal/test/seaweed"},
 	"demo":   {"client/...", "internal/app/devcluster"},
-	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/ports", "internal/test/corrupt", "internal/test/faults"},
+	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/ports", "internal/test/corrupt", "internal/test/faults", "internal/test/s3test"},
 	"model":  nil,
 }
 

@@ -1,0 +1,172 @@
+package s3test
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/time/rate"
+)
+
+// Faults describe how a server misbehaves. The zero value is a healthy server without delays.
+type Faults struct {
+	// Latency delays each response. In JSON it is in nanoseconds.
+	Latency time.Duration
+	// BytesPerSecond limits the rate of each response, and thus of each connection.
+	BytesPerSecond int64
+	// RequestsPerSecond refuses the requests beyond that rate with 503 SlowDown. It allows bursts of
+	// a tenth of a second.
+	RequestsPerSecond int
+	// AccessKey denies the requests that are not signed with that access key ID.
+	AccessKey string
+
+	// Failure strikes one in Every requests, or all of them if Every is zero.
+	Failure Failure
+	Every   int
+
+	// Unordered lists keys in descending order. Each page then costs as much as the whole listing.
+	Unordered bool
+	// Omit names the elements that listings lack, such as "LastModified", "ETag", "Size" or "Key".
+	Omit []string
+}
+
+// A Failure is a way in which a request fails.
+type Failure string
+
+// The failures.
+const (
+	Unavailable Failure = "unavailable" // 503 SlowDown
+	Internal    Failure = "internal"    // 500 InternalError
+	Denied      Failure = "denied"      // 403 AccessDenied
+	Reset       Failure = "reset"       // the connection is reset instead of a response
+	Stall       Failure = "stall"       // no response until the faults are replaced
+	Trickle     Failure = "trickle"     // the body arrives at one byte in three seconds
+	Truncate    Failure = "truncate"    // the connection is closed in the middle of the body
+	Malformed   Failure = "malformed"   // status 200 with a proxy's HTML page
+)
+
+// An injector applies one setting of the faults.
+type injector struct {
+	Faults
+	limiter  *rate.Limiter
+	requests atomic.Int64
+	replaced chan struct{} // closed when other faults are set
+}
+
+func newInjector(f Faults) *injector {
+	return &injector{
+		Faults:   f,
+		limiter:  rate.NewLimiter(rate.Limit(f.RequestsPerSecond), max(f.RequestsPerSecond/10, 1)),
+		replaced: make(chan struct{}),
+	}
+}
+
+func (in *injector) admit() bool { return in.RequestsPerSecond == 0 || in.limiter.Allow() }
+
+// pick returns the failure of the next request, or "".
+func (in *injector) pick() Failure {
+	if in.Every > 0 && in.requests.Add(1)%int64(in.Every) != 0 {
+		return ""
+	}
+	return in.Failure
+}
+
+// wait sleeps until d has passed or the faults are replaced. It aborts the response if the client leaves.
+func (in *injector) wait(ctx context.Context, d time.Duration) {
+	if d <= 0 {
+		return
+	}
+	select {
+	case <-time.After(d):
+	case <-in.replaced:
+	case <-ctx.Done():
+		panic(http.ErrAbortHandler)
+	}
+}
+
+// inject either answers a request and returns false, or returns the writer for its response.
+func (in *injector) inject(failure Failure, w http.ResponseWriter, r *http.Request) (http.ResponseWriter, bool) {
+	if in.AccessKey != "" && !strings.Contains(r.Header.Get("Authorization"), "Credential="+in.AccessKey+"/") {
+		writeError(w, http.StatusForbidden, "InvalidAccessKeyId")
+		return nil, false
+	}
+	switch failure {
+	case Unavailable:
+		writeError(w, http.StatusServiceUnavailable, "SlowDown")
+	case Internal:
+		writeError(w, http.StatusInternalServerError, "InternalError")
+	case Denied:
+		writeError(w, http.StatusForbidden, "AccessDenied")
+	case Malformed:
+		fmt.Fprint(w, "<html><body>Please sign in</body></html>")
+	case Reset:
+		reset(w)
+	case Truncate:
+		return truncatingWriter{w}, true
+	case Trickle:
+		return &pacedWriter{ResponseWriter: w, ctx: r.Context(), faults: in, step: 1, interval: 3 * time.Second}, true
+	case Stall:
+		in.wait(r.Context(), 24*time.Hour)
+		return w, true
+	default:
+		if in.BytesPerSecond == 0 {
+			return w, true
+		}
+		// Steps of 5 ms keep the cost of timers and system calls low.
+		step := max(in.BytesPerSecond/200, 1)
+		interval := time.Duration(step) * time.Second / time.Duration(in.BytesPerSecond)
+		return &pacedWriter{ResponseWriter: w, ctx: r.Context(), faults: in, step: int(step), interval: interval}, true
+	}
+	return nil, false
+}
+
+func reset(w http.ResponseWriter) {
+	conn, _, err := http.NewResponseController(w).Hijack()
+	if err != nil {
+		panic(http.ErrAbortHandler)
+	}
+	if tcp, ok := conn.(*net.TCPConn); ok {
+		_ = tcp.SetLinger(0)
+	}
+	conn.Close()
+}
+
+// truncatingWriter sends half of the first write and closes the connection.
+type truncatingWriter struct{ http.ResponseWriter }
+
+func (w truncatingWriter) Write(p []byte) (int, error) {
+	_, _ = w.ResponseWriter.Write(p[:len(p)/2])
+	_ = http.NewResponseController(w.ResponseWriter).Flush()
+	panic(http.ErrAbortHandler)
+}
+
+// pacedWriter sends step bytes per interval. It waits before it sends, so that a response also ends
+// no sooner than the rate allows.
+type pacedWriter struct {
+	http.ResponseWriter
+	ctx      context.Context
+	faults   *injector
+	step     int
+	interval time.Duration
+	due      time.Time // when the bytes written so far may have been sent
+}
+
+func (w *pacedWriter) Write(p []byte) (written int, err error) {
+	if w.due.IsZero() {
+		w.due = time.Now()
+	}
+	for len(p) > 0 && err == nil {
+		n := min(len(p), w.step)
+		w.due = w.due.Add(w.interval * time.Duration(n) / time.Duration(w.step))
+		w.faults.wait(w.ctx, time.Until(w.due))
+		n, err = w.ResponseWriter.Write(p[:n])
+		_ = http.NewResponseController(w.ResponseWriter).Flush()
+		written += n
+		p = p[n:]
+	}
+	return written, err
+}

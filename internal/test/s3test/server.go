@@ -1,0 +1,217 @@
+// Package s3test is an S3 server for tests and benchmarks that injects faults.
+//
+// It serves GetObject, HeadObject, HeadBucket and ListObjects (both versions) with path-style
+// addressing, and does not verify signatures. Faults and counts belong to a [Server], and several
+// servers can share a [Bucket]. To break the origin for one node only, give each node its own server.
+//
+// Programs in other languages run internal/tools/s3test, and control it over HTTP: PUT /-/faults
+// takes [Faults] as JSON, and GET /-/counts returns [Counts].
+package s3test
+
+import (
+	"encoding/json"
+	"fmt"
+	"net"
+	"net/http"
+	"strconv"
+	"strings"
+	"sync"
+)
+
+// Counts are the totals since a server started.
+type Counts struct {
+	Gets, Heads, Lists int64 // requests received, including those that failed
+	Refused            int64 // requests over Faults.RequestsPerSecond
+	Failed             int64 // requests that suffered Faults.Failure
+	Bytes              int64 // object data in the responses that were sent completely
+	InFlight           int64 // requests being served now
+	MaxInFlight        int64
+}
+
+// Requests returns the number of requests received.
+func (c Counts) Requests() int64 { return c.Gets + c.Heads + c.Lists }
+
+// Server is a running S3 server. It is safe for concurrent use.
+type Server struct {
+	// URL is the endpoint, such as "http://127.0.0.1:1234".
+	URL string
+
+	buckets map[string]Bucket
+	http    *http.Server
+
+	mu     sync.Mutex
+	faults *injector
+	counts Counts
+}
+
+// Start serves the buckets, by name, on a free loopback port. It panics if there is none.
+func Start(buckets map[string]Bucket) *Server {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		panic(err)
+	}
+	return Serve(l, buckets)
+}
+
+// Serve is like Start, but uses the listener l.
+func Serve(l net.Listener, buckets map[string]Bucket) *Server {
+	s := &Server{URL: "http://" + l.Addr().String(), buckets: buckets, faults: newInjector(Faults{})}
+	s.http = &http.Server{Handler: s}
+	go s.http.Serve(l)
+	return s
+}
+
+// Close stops the server and closes its connections.
+func (s *Server) Close() { s.http.Close() }
+
+// BucketURL returns the URL by which kvd reads a bucket without credentials.
+func (s *Server) BucketURL(bucket string) string {
+	return "s3://" + bucket + "?anonymous=true&endpoint=" + s.URL
+}
+
+// SetFaults replaces the server's faults. Requests that are stalled or trickling continue at full speed.
+func (s *Server) SetFaults(f Faults) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	close(s.faults.replaced)
+	s.faults = newInjector(f)
+}
+
+// Counts returns the server's counters.
+func (s *Server) Counts() Counts {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.counts
+}
+
+func (s *Server) add(counter *int64, n int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	*counter += n
+	s.counts.MaxInFlight = max(s.counts.MaxInFlight, s.counts.InFlight)
+}
+
+// ServeHTTP implements http.Handler.
+func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	name, key, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
+	switch {
+	case name == "-":
+		s.control(w, r)
+		return
+	case r.Method == http.MethodHead:
+		s.add(&s.counts.Heads, 1)
+	case r.Method != http.MethodGet:
+		writeError(w, http.StatusNotImplemented, "NotImplemented")
+		return
+	case key == "":
+		s.add(&s.counts.Lists, 1)
+	default:
+		s.add(&s.counts.Gets, 1)
+	}
+	s.add(&s.counts.InFlight, 1)
+	defer s.add(&s.counts.InFlight, -1)
+
+	s.mu.Lock()
+	faults := s.faults
+	s.mu.Unlock()
+	admitted := faults.admit()
+	failure := faults.pick()
+	faults.wait(r.Context(), faults.Latency)
+	if !admitted {
+		s.add(&s.counts.Refused, 1)
+		writeError(w, http.StatusServiceUnavailable, "SlowDown")
+		return
+	}
+	if failure != "" {
+		s.add(&s.counts.Failed, 1)
+	}
+	w, ok := faults.inject(failure, w, r)
+	if !ok {
+		return
+	}
+	bucket := s.buckets[name]
+	switch {
+	case bucket == nil:
+		writeError(w, http.StatusNotFound, "NoSuchBucket")
+	case key != "":
+		s.add(&s.counts.Bytes, serveObject(w, r, bucket, key))
+	case r.Method == http.MethodGet:
+		serveListing(w, r.URL.Query(), name, bucket, faults.Faults)
+	}
+}
+
+func (s *Server) control(w http.ResponseWriter, r *http.Request) {
+	switch r.Method + " " + r.URL.Path {
+	case "GET /-/counts":
+		_ = json.NewEncoder(w).Encode(s.Counts())
+	case "PUT /-/faults":
+		var f Faults
+		decoder := json.NewDecoder(r.Body)
+		decoder.DisallowUnknownFields()
+		if err := decoder.Decode(&f); err != nil {
+			http.Error(w, err.Error(), http.StatusBadRequest)
+			return
+		}
+		s.SetFaults(f)
+	default:
+		http.NotFound(w, r)
+	}
+}
+
+func writeError(w http.ResponseWriter, status int, code string) {
+	w.Header().Set("Content-Type", "application/xml")
+	w.WriteHeader(status)
+	fmt.Fprintf(w, "<Error><Code>%s</Code><Message>%s</Message></Error>", code, http.StatusText(status))
+}
+
+// serveObject answers GetObject or HeadObject, and returns the bytes of data that it sent.
+func serveObject(w http.ResponseWriter, r *http.Request, bucket Bucket, key string) int64 {
+	obj, ok := bucket.Get(key)
+	if !ok {
+		writeError(w, http.StatusNotFound, "NoSuchKey")
+		return 0
+	}
+	if want := r.Header.Get("If-Match"); want != "" && strings.Trim(want, `"`) != obj.ETag {
+		writeError(w, http.StatusPreconditionFailed, "PreconditionFailed")
+		return 0
+	}
+	header := w.Header()
+	status := http.StatusOK
+	start, end := int64(0), obj.Size
+	if spec, ok := strings.CutPrefix(r.Header.Get("Range"), "bytes="); ok {
+		start, end = parseRange(spec, obj.Size)
+		if start >= end {
+			writeError(w, http.StatusRequestedRangeNotSatisfiable, "InvalidRange")
+			return 0
+		}
+		status = http.StatusPartialContent
+		header.Set("Content-Range", fmt.Sprintf("bytes %d-%d/%d", start, end-1, obj.Size))
+	}
+	header.Set("Accept-Ranges", "bytes")
+	header.Set("Content-Length", strconv.FormatInt(end-start, 10))
+	header.Set("Content-Type", "application/octet-stream")
+	header.Set("ETag", `"`+obj.ETag+`"`)
+	header.Set("Last-Modified", obj.ModTime.UTC().Format(http.TimeFormat))
+	w.WriteHeader(status)
+	if r.Method == http.MethodHead {
+		return 0
+	}
+	if err := obj.WriteRange(w, start, end-start); err != nil {
+		panic(http.ErrAbortHandler)
+	}
+	return end - start
+}
+
+// parseRange returns the half-open interval that "first-last", "first-" or "-count" selects.
+func parseRange(spec string, size int64) (start, end int64) {
+	first, last, _ := strings.Cut(spec, "-")
+	start, _ = strconv.ParseInt(first, 10, 64)
+	n, _ := strconv.ParseInt(last, 10, 64)
+	switch {
+	case first == "":
+		return max(size-n, 0), size
+	case last == "":
+		return start, size
+	}
+	return start, min(n+1, size)
+}

@@ -1,0 +1,33 @@
+// Command s3test runs the S3 server of package s3test for tests and benchmarks in other languages.
+// It prints its endpoint, and serves one bucket, named "bucket", until its standard input is closed.
+package main
+
+import (
+	"flag"
+	"fmt"
+	"io"
+	"os"
+
+	"github.com/kvd-io/kvd/internal/test/s3test"
+)
+
+func main() {
+	var generated s3test.Generated
+	var faults s3test.Faults
+	dir := flag.String("dir", "", "serve the files in this directory instead of generated objects")
+	flag.IntVar(&generated.Count, "count", 1, "number of generated objects")
+	flag.IntVar(&generated.PerDir, "per-dir", 0, "generated objects in each directory")
+	flag.Int64Var(&generated.Size, "size", 110<<10, "size of each generated object, in bytes")
+	flag.DurationVar(&faults.Latency, "latency", 0, "delay of each response")
+	flag.Int64Var(&faults.BytesPerSecond, "bandwidth", 0, "bytes per second on each connection")
+	flag.Parse()
+
+	var bucket s3test.Bucket = generated
+	if *dir != "" {
+		bucket = s3test.Dir(*dir)
+	}
+	server := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
+	server.SetFaults(faults)
+	fmt.Println(server.URL)
+	_, _ = io.Copy(io.Discard, os.Stdin)
+}
