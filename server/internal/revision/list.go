@@ -63,7 +63,7 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 		return nil, err
 	}
 	sorter := index.NewSorter(scratch, sortMemory)
-	err = walk(ctx, source, string(r.job.Prefix), func(objects []origin.Object) error {
+	visit := func(objects []origin.Object) error {
 		var listed index.Summary
 		for _, o := range objects {
 			if o.Err != nil {
@@ -84,8 +84,10 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 			p.Bytes += listed.Bytes
 		})
 		return nil
-	})
-	if err != nil {
+	}
+	// The sorter drops repeated keys, so only the counts start again.
+	restart := func() { r.note((*kvdv1.JobProgress).Reset) }
+	if err := walk(ctx, source, string(r.job.Prefix), visit, restart); err != nil {
 		return nil, err
 	}
 	built, err := sorter.Finish(ctx)

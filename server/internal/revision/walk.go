@@ -19,37 +19,68 @@ const (
 	// A prefix is split if its first page has keys in at least one and at most maxSampledDirs
 	// subdirectories. With more, they are so small that listing each would take more time.
 	maxSampledDirs = 16
+	// A first page can mislead. A walk may list spareDirs subdirectories, and maxSampledDirs more for
+	// each page of objects that it has found.
+	spareDirs = 1024
 )
 
 // walker lists a prefix in parallel by splitting it into subdirectories. Unlike ranges of keys,
 // prefixes divide the work correctly even if the store lists out of order.
 type walker struct {
 	origin cache.Lister
-	group  *errgroup.Group
+	group  *errgroup.Group // nil if the walker does not split
+	stop   context.CancelFunc
 
-	mu    sync.Mutex // serializes calls to visit
-	visit func([]origin.Object) error
+	mu       sync.Mutex // also serializes calls to visit
+	visit    func([]origin.Object) error
+	objects  int
+	dirs     int
+	wasteful bool // the walker has stopped because its directories are too small
 }
 
 // walk passes every object with the prefix to visit, in batches and in no particular order.
-func walk(ctx context.Context, o cache.Lister, prefix string, visit func([]origin.Object) error) error {
-	group, ctx := errgroup.WithContext(ctx)
+//
+// If most subdirectories turn out to be tiny, it calls restart and lists the whole prefix again
+// sequentially, which takes fewer requests.
+func walk(ctx context.Context, o cache.Lister, prefix string, visit func([]origin.Object) error, restart func()) error {
+	parallelCtx, stop := context.WithCancel(ctx)
+	defer stop()
+	group, parallelCtx := errgroup.WithContext(parallelCtx)
 	group.SetLimit(walkers)
-	w := &walker{origin: o, group: group, visit: visit}
-	group.Go(func() error { return w.list(ctx, prefix) })
-	return group.Wait()
+	parallel := &walker{origin: o, group: group, stop: stop, visit: visit}
+	group.Go(func() error { return parallel.list(parallelCtx, prefix) })
+	err := group.Wait()
+	if !parallel.wasteful {
+		return err
+	}
+	restart()
+	sequential := &walker{origin: o, visit: visit}
+	return sequential.list(ctx, prefix)
 }
 
 func (w *walker) deliver(objects []origin.Object) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	w.objects += len(objects)
 	return w.visit(objects)
+}
+
+// admitDir reports whether the walker may list another subdirectory, and stops it otherwise.
+func (w *walker) admitDir() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.dirs++
+	if w.dirs > spareDirs+w.objects*maxSampledDirs/sampleSize {
+		w.wasteful = true
+		w.stop()
+	}
+	return !w.wasteful
 }
 
 // list lists a prefix sequentially, unless its first page shows that it is worth splitting.
 func (w *walker) list(ctx context.Context, prefix string) error {
 	var page []origin.Object
-	first := true
+	maySplit := w.group != nil
 	split := false
 	for o, err := range w.origin.List(ctx, prefix, "") {
 		if err != nil {
@@ -59,7 +90,7 @@ func (w *walker) list(ctx context.Context, prefix string) error {
 		if len(page) < sampleSize {
 			continue
 		}
-		split = first && worthSplitting(prefix, page)
+		split = maySplit && worthSplitting(prefix, page)
 		if split {
 			break
 		}
@@ -67,7 +98,7 @@ func (w *walker) list(ctx context.Context, prefix string) error {
 			return err
 		}
 		page = page[:0]
-		first = false
+		maySplit = false
 	}
 	if split {
 		return w.split(ctx, prefix)
@@ -92,9 +123,12 @@ func (w *walker) split(ctx context.Context, prefix string) error {
 			return err
 		}
 		list := func() error { return w.list(ctx, o.Key) }
-		if !o.IsDir || o.Err != nil {
+		switch {
+		case !o.IsDir || o.Err != nil:
 			err = w.deliver([]origin.Object{o})
-		} else if !w.group.TryGo(list) {
+		case !w.admitDir():
+			return nil
+		case !w.group.TryGo(list):
 			err = list()
 		}
 		if err != nil {

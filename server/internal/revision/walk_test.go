@@ -1,0 +1,86 @@
+package revision
+
+import (
+	"context"
+	"fmt"
+	"iter"
+	"maps"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// sortedKeys is an origin that counts its listings.
+type sortedKeys struct {
+	keys     []string
+	listings atomic.Int64
+}
+
+func (s *sortedKeys) List(_ context.Context, prefix, _ string) iter.Seq2[origin.Object, error] {
+	return s.list(prefix, "")
+}
+
+func (s *sortedKeys) ListDir(_ context.Context, prefix, _ string) iter.Seq2[origin.Object, error] {
+	return s.list(prefix, "/")
+}
+
+func (s *sortedKeys) list(prefix, delimiter string) iter.Seq2[origin.Object, error] {
+	s.listings.Add(1)
+	return func(yield func(origin.Object, error) bool) {
+		first, _ := slices.BinarySearch(s.keys, prefix)
+		var previous origin.Object
+		for _, key := range s.keys[first:] {
+			if !strings.HasPrefix(key, prefix) {
+				return
+			}
+			o := origin.Object{Key: key}
+			if dir, ok := index.CommonPrefix(key, prefix, delimiter); ok {
+				o = origin.Object{Key: dir, IsDir: true}
+			}
+			if o.Key != previous.Key && !yield(o, nil) {
+				return
+			}
+			previous = o
+		}
+	}
+}
+
+func TestWalk(t *testing.T) {
+	dirs := func(name string, count, size int) (keys []string) {
+		for i := range count * size {
+			keys = append(keys, fmt.Sprintf("%s%05d/%05d", name, i/size, i%size))
+		}
+		return keys
+	}
+	for name, c := range map[string]struct {
+		keys                     []string
+		minListings, maxListings int64
+	}{
+		"large directories":           {dirs("a", 20, 1500), 22, 22},
+		"tiny directories":            {dirs("a", 10_000, 1), 1, 1},
+		"many small directories":      {dirs("a", 2*spareDirs, 100), 2 + 2*spareDirs, 2 + 2*spareDirs},
+		"tiny ones after a large one": {slices.Concat(dirs("a", 1, 1500), dirs("b", 20_000, 1)), 3, 2 * spareDirs},
+	} {
+		t.Run(name, func(t *testing.T) {
+			source := &sortedKeys{keys: c.keys}
+			visits := map[string]int{}
+			visit := func(objects []origin.Object) error {
+				for _, o := range objects {
+					visits[o.Key]++
+				}
+				return nil
+			}
+			require.NoError(t, walk(t.Context(), source, "", visit, func() { clear(visits) }))
+			require.Equal(t, c.keys, slices.Sorted(maps.Keys(visits)))
+			require.Equal(t, 1, slices.Max(slices.Collect(maps.Values(visits))))
+			require.GreaterOrEqual(t, source.listings.Load(), c.minListings)
+			require.LessOrEqual(t, source.listings.Load(), c.maxListings)
+		})
+	}
+}
