@@ -6,6 +6,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
@@ -17,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/app/backup"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // If a shard's export fails, backup discards the shard's partial output and exports it again,
@@ -33,7 +35,8 @@ func TestBackupExportLost(t *testing.T) {
 	s, err := backup.Verify(f, nil)
 	require.NoError(t, errors.Join(err, f.Close()))
 	require.Equal(t, uint64(45), s.End.GetKeys())
-	require.Equal(t, uint64(132), s.Shards[1].GetIndex(), "expected the index of the third export")
+	position := slices.Index(exportOrder(s.Cluster), 2)
+	require.Equal(t, uint64(132), s.Shards[position].GetIndex(), "expected the index of the third export")
 
 	n.failExports = 1
 	_, _, err = n.run(t, nil, "backup", "-")
@@ -193,6 +196,14 @@ func TestBackupToDirectory(t *testing.T) {
 	}
 	require.Zero(t, n.opens)
 	require.NoFileExists(t, dir+".partial")
+}
+
+func TestBackupExportsCatalogsFirst(t *testing.T) {
+	for seed := range uint64(20) {
+		order := exportOrder(&kvdv1.BackupCluster{HashSeed: seed, Shards: 4})
+		require.Equal(t, layout.HashKey(seed, []byte(layout.CatalogKey)).Shard(4), order[0])
+		require.ElementsMatch(t, []uint32{1, 2, 3, 4}, order)
+	}
 }
 
 func TestHasName(t *testing.T) {

@@ -22,8 +22,8 @@
 //	9 digest      BackupItem     follows the data; its value is their 128-bit xxh3 hash
 //	10 omitted    BackupItem     ends the data instead if the cluster's value was damaged
 //
-// Shards appear once each, in ascending order. A payload is at most 64 MiB, and a reader holds at
-// most two in memory.
+// Shards appear once each, in any order. A payload is at most 64 MiB, and a reader holds at most
+// two in memory.
 //
 // Increment Version for any change that an older reader could misinterpret, including new message
 // fields and record kinds.

@@ -232,8 +232,8 @@ func TestInvalidContent(t *testing.T) {
 		{"long key", "4097 bytes", func(x *Writer) error {
 			return errors.Join(x.BeginShard(&kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: 4098}), x.Items([]*kvdv1.BackupItem{item(1, strings.Repeat("k", 4097))}), x.EndShard())
 		}},
-		{"shards out of order", "follows shard 2", func(x *Writer) error {
-			return errors.Join(x.BeginShard(shard(2, 0)), x.EndShard(), x.BeginShard(shard(1, 0)), x.EndShard())
+		{"repeated shard", "shard 2 is invalid or repeated", func(x *Writer) error {
+			return errors.Join(x.BeginShard(shard(2, 0)), x.EndShard(), x.BeginShard(shard(2, 0)), x.EndShard())
 		}},
 		{"unterminated shard", "unexpected record", func(x *Writer) error {
 			err := errors.Join(x.BeginShard(shard(1, 0)))

@@ -38,7 +38,7 @@ type Reader struct {
 	// shard is the shard being read. The got field counts the keys and bytes read from it so far.
 	shard   *kvdv1.BackupShard
 	got     counts
-	last    uint32 // ID of the most recent shard
+	begun   map[uint32]bool // by shard
 	total   counts
 	lastNS  uint32
 	lastKey []byte
@@ -48,7 +48,7 @@ type Reader struct {
 
 // NewReader reads the preamble and validates it with CheckPreamble.
 func NewReader(r io.Reader) (*Reader, error) {
-	x := &Reader{r: r, hash: xxh3.New(), names: map[uint32]bool{}}
+	x := &Reader{r: r, hash: xxh3.New(), names: map[uint32]bool{}, begun: map[uint32]bool{}}
 	b := make([]byte, PreambleLen)
 	n, err := io.ReadFull(r, b)
 	if err != nil && !isEOF(err) {
@@ -252,10 +252,10 @@ func (x *Reader) addNamespaces(all []*kvdv1.NamespaceInfo) error {
 }
 
 func (x *Reader) begin(s *kvdv1.BackupShard) error {
-	if s.GetShard() <= x.last {
-		return corruptf("out of order: shard %d follows shard %d", s.GetShard(), x.last)
+	if s.GetShard() == 0 || x.begun[s.GetShard()] {
+		return corruptf("shard %d is invalid or repeated", s.GetShard())
 	}
-	x.last = s.GetShard()
+	x.begun[s.GetShard()] = true
 	x.shard = s
 	x.lastNS = 0
 	x.lastKey = nil

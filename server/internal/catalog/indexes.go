@@ -188,7 +188,7 @@ func (s *Store) Sweep(ctx context.Context, namespace uint32) error {
 		if err != nil {
 			return err
 		}
-		if c.Sequence == 0 { // no job has run, so a restore wrote the indexes and will write the catalog
+		if c.Sequence == 0 { // no job has run, so a restore wrote the indexes and may yet write the catalog
 			return nil
 		}
 		garbage = slices.DeleteFunc(garbage, c.uses)

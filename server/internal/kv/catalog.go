@@ -90,7 +90,6 @@ func isCatalogItem(ns *kvdv1.NamespaceInfo, it *kvdv1.BackupItem) bool {
 // to counts. It ignores the copy of the head, which is written together with the catalog.
 func (s *Service) importCatalog(ctx context.Context, it *kvdv1.BackupItem, counts *kvdv1.ImportResponse) error {
 	if string(it.GetKey()) != layout.CatalogKey {
-		counts.Identical++
 		return nil
 	}
 	var restored, current kvdv1.Catalog
