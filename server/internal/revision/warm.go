@@ -2,6 +2,7 @@ package revision
 
 import (
 	"context"
+	"errors"
 	"math"
 	"time"
 
@@ -153,17 +154,23 @@ func (w *warmer) located(_ context.Context, chunks []*chunk) error {
 }
 
 // evict removes the chunks of the listed objects with the job's prefix, and then their listings.
+//
+// A damaged index cannot name all its chunks, but its listing can still be removed. Newer data
+// eventually replaces the chunks that remain.
 func (s *Service) evict(ctx context.Context, r *run) error {
-	view, err := s.openPrefix(ctx, r)
-	if err == nil {
-		err = s.newFleet(r.ns).dropEverywhere(ctx, view)
+	view, dropErr := s.openPrefix(ctx, r)
+	if dropErr == nil {
+		dropErr = s.newFleet(r.ns).dropEverywhere(ctx, view)
 	}
-	if err != nil {
-		return err
+	if dropErr != nil && !errors.Is(dropErr, index.ErrDamaged) {
+		return dropErr
 	}
 	opened := newIndexes(s.cfg.Catalogs, r.ns)
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
 		listings, parts := c.Without(r.job.Prefix)
+		if dropErr != nil && catalog.Longest(parts, r.job.Prefix) != nil {
+			return dropErr // the damaged listing is that of a shorter prefix, and stays
+		}
 		revision, err := opened.identify(ctx, parts)
 		if err != nil {
 			return err
