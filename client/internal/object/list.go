@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"iter"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -114,6 +115,9 @@ func (f *originFinder) list(ctx context.Context, q Query, yield func([]Item) boo
 		return f.browse(ctx, q, yield)
 	}
 	snapshot, err := f.listed(ctx, q.Prefix, q.consistency())
+	if errors.Is(err, conn.ErrQuotaExceeded) { // the catalog has no room for another prefix
+		return f.browse(ctx, q, yield)
+	}
 	if err != nil {
 		return err
 	}
