@@ -153,9 +153,9 @@ func (n *Node) openDataServices() {
 		Namespaces: n.namespaces, Directory: n.metaClient, Catalogs: catalogs, Cache: n.cache, Members: n.topology.Members,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
-	cacheUsage := func(u *kvdv1.NamespaceUsage) {
+	cacheUsage := func(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
 		n.cache.FillUsage(u)
-		n.revisions.FillUsage(u)
+		n.revisions.FillUsage(ns, u)
 	}
 	n.quotas = quota.New(quota.Config{
 		NodeID: n.members.NodeID(), Shards: int(n.members.Spec().GetShards()),

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -18,6 +19,9 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -58,6 +62,13 @@ func (c *cacheFixture) indexKeys() (keys [][]byte) {
 		}
 	}
 	return keys
+}
+
+func (c *cacheFixture) damageIndex() {
+	_, err := kvdv1.NewKVClient(c.conns[0]).Put(c.ctx, &kvdv1.PutRequest{
+		NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(), Key: c.indexKeys()[0], Value: []byte("garbage"),
+	})
+	require.NoError(c.t, err)
 }
 
 // pauseOrigin delays the next response of the origin, until resume is called.
@@ -205,6 +216,28 @@ func TestRevisionSurvivesMissingMount(t *testing.T) {
 	})
 }
 
+func TestRevisionSurvivesMissingMountOnOneNode(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(30)
+		listed := c.refresh("train/").Revision
+		mountPoint, err := origin.OpenDir(t.TempDir())
+		require.NoError(t, err)
+		c.stopNode(2)
+		c.cfgs[2].Origins = []*origin.Origin{origin.New("files", mountPoint)}
+		require.NoError(t, c.start(2))
+		time.Sleep(5 * time.Second)
+		for i, r := range c.dial("data").GetMany(c.ctx, client.Items(keys...), nil) {
+			if r.Err != nil {
+				require.ErrorIs(t, r.Err, client.ErrOrigin)
+			} else {
+				require.Equal(t, randomValue(c.sizes[string(keys[i])]), r.Value.Data)
+			}
+		}
+		require.Equal(t, []string{listed}, c.revisionIDs())
+		require.Len(t, c.list("train/"), len(keys))
+	})
+}
+
 func TestLaterListingWins(t *testing.T) {
 	for _, order := range [][2]string{{"t/", "t/a/"}, {"t/a/", "t/"}} {
 		withCache(t, 1, func(t *testing.T, c *cacheFixture) {
@@ -301,6 +334,31 @@ func TestListingIsParallelAndToleratesDisorder(t *testing.T) {
 		require.Equal(t, first.Revision, second.Revision)
 		require.Zero(t, second.Added+second.Changed+second.Removed)
 		require.Equal(t, "0/ 1/ 2/ 3/", c.names("", client.Delimiter([]byte("/"))))
+	})
+}
+
+// A reader can name versions that no listing has issued. They must cost the origin no data and
+// displace nothing.
+func TestForgedVersionsAreNotCached(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		key := c.write("a", 100<<10)
+		other := c.create("other")
+		c.epoch(other, key)
+		genuine, err := layout.DecodeManifest(c.list("")[0].Handle)
+		require.NoError(t, err)
+		time.Sleep(time.Second)
+		before := c.nodes[0].diskCache.Stats()
+		for i := range 100 {
+			forged := genuine
+			forged.OriginVersion += fmt.Sprint(i)
+			forged.ID[0] = byte(i)
+			r := c.sdk.GetMany(c.ctx, []client.Item{{Key: key, Handle: forged.Encode()}}, nil)[0]
+			require.ErrorIs(t, r.Err, client.ErrChanged)
+		}
+		time.Sleep(time.Second)
+		require.Equal(t, before.Entries, c.nodes[0].diskCache.Stats().Entries)
+		require.Zero(t, counted(t, c.nodes[0], "kvd_origin_read_bytes_total", "data"))
+		require.Zero(t, c.epoch(other, key).Origin)
 	})
 }
 
@@ -417,12 +475,9 @@ func TestDamagedIndexIsRepairedByRefresh(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("t/a", 1)
 		id := c.refresh("t/").Revision
-		_, err := kvdv1.NewKVClient(c.conns[0]).Put(c.ctx, &kvdv1.PutRequest{
-			NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(), Key: c.indexKeys()[0], Value: []byte("garbage"),
-		})
-		require.NoError(t, err)
+		c.damageIndex()
 		view := c.at(id)
-		_, err = view.Get(c.ctx, key)
+		_, err := view.Get(c.ctx, key)
 		require.ErrorIs(t, err, client.ErrDamagedIndex)
 		_, err = namesIn(t, view, "t/")
 		require.ErrorIs(t, err, client.ErrDamagedIndex)
@@ -432,6 +487,150 @@ func TestDamagedIndexIsRepairedByRefresh(t *testing.T) {
 		time.Sleep(65 * time.Second)
 		require.Len(t, c.indexKeys(), 1, "the replaced index is deleted")
 		c.epoch(c.at(id), key)
+	})
+}
+
+func TestDamagedIndexCanBeEvicted(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		key := c.write("t/a/1", 1)
+		c.refresh("t/")
+		c.damageIndex()
+		_, err := c.sdk.Evict(c.ctx, []byte("t/a/"))
+		require.ErrorIs(t, err, client.ErrDamagedIndex)
+		_, err = c.sdk.Evict(c.ctx, []byte("t/"))
+		require.NoError(t, err)
+		c.epoch(c.sdk, key)
+	})
+}
+
+// aheadClock is the system's clock plus an offset.
+type aheadClock struct {
+	clock.Clock
+	offset atomic.Int64
+}
+
+func (c *aheadClock) Now() time.Time { return c.Clock.Now().Add(time.Duration(c.offset.Load())) }
+
+func TestUnusedRevisionIsCollected(t *testing.T) {
+	calendar := &aheadClock{Clock: clock.System}
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		key := c.write("t/kept", 1)
+		var ids []string
+		for i := range 4 {
+			c.write("t/changing", i+1)
+			ids = append(ids, c.refresh("t/").Revision)
+		}
+		unused, tagged, leased, current := ids[0], ids[1], ids[2], ids[3]
+		_, err := c.sdk.Tag(c.ctx, "run-1", tagged)
+		require.NoError(t, err)
+		idle := c.at(unused)
+		time.Sleep(time.Second)
+
+		calendar.offset.Store(int64(catalog.Retention - time.Hour))
+		c.at(leased)
+		time.Sleep(2 * time.Second)
+		require.Len(t, c.revisionIDs(), 4)
+		calendar.offset.Add(int64(2 * time.Hour))
+		time.Sleep(65 * time.Second)
+		require.Equal(t, []string{current, leased, tagged}, c.revisionIDs())
+		require.Len(t, c.indexKeys(), 3)
+
+		_, err = c.dial("data").At(c.ctx, unused)
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		_, err = idle.Get(c.ctx, key)
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		_, err = c.sdk.Tag(c.ctx, "late", unused)
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		c.epoch(c.at("run-1"), key)
+		c.epoch(c.at(leased), key)
+	}, func(cfg *Config) { cfg.Clock = calendar })
+}
+
+func TestRanksShareARevisionAcrossARefresh(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(10)
+		first, err := c.sdk.Listing(c.ctx, []byte("train/"))
+		require.NoError(t, err)
+		c.write("train/0000-added", 1) // shifts every later position
+		c.refresh("train/")
+		second, err := c.at(first.Revision()).Listing(c.ctx, []byte("train/"))
+		require.NoError(t, err)
+		require.Equal(t, first.Digest(), second.Digest())
+		ranks := []*client.Listing{first, second}
+		for position, key := range keys {
+			items, err := ranks[position%2].Items(c.ctx, []int64{int64(position)})
+			require.NoError(t, err)
+			require.Equal(t, key, items[0].Key)
+		}
+		alone, err := c.sdk.Listing(c.ctx, []byte("train/"))
+		require.NoError(t, err)
+		require.NotEqual(t, first.Digest(), alone.Digest())
+	})
+}
+
+func TestRefreshesOfAChildDoNotDelayAListing(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.writeSamples(100)
+		c.onOrigin(func(string) error { time.Sleep(100 * time.Millisecond); return nil })
+		var parent sync.WaitGroup
+		parent.Go(func() { c.refresh("train/") })
+		const refreshes = 3
+		for i := range refreshes {
+			time.Sleep(2500 * time.Millisecond)
+			c.write("train/child/1", i+1)
+			c.refresh("train/child/")
+		}
+		parent.Wait()
+		require.EqualValues(t, 1+refreshes, c.driver.requests.Load())
+		require.Len(t, c.list("train/"), 101)
+		c.epoch(c.sdk, []byte("train/child/1"))
+	})
+}
+
+func TestListContinuesWhenTheCatalogIsFull(t *testing.T) {
+	testutil.Slow(t)
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		for i := range catalog.MaxParts + 1 {
+			key := c.write(fmt.Sprintf("t/%d/a", i), 1)
+			require.Equal(t, string(key), c.names(fmt.Sprintf("t/%d/", i)))
+		}
+		_, err := c.sdk.Listing(c.ctx, fmt.Appendf(nil, "t/%d/", catalog.MaxParts))
+		require.ErrorIs(t, err, client.ErrQuotaExceeded)
+		require.EqualValues(t, catalog.MaxParts+1, c.refresh("t/").Objects)
+		c.write("v/a", 1)
+		c.refresh("v/")
+	})
+}
+
+func TestFailedRefreshIsReportedUntilOneSucceeds(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		status := func() *kvdv1.ListingStatus {
+			report, err := c.admin.Report(c.ctx)
+			require.NoError(t, err)
+			var all []*kvdv1.ListingStatus
+			for _, n := range report.Nodes {
+				all = append(all, n.Listings...)
+			}
+			require.Len(t, all, 1)
+			return all[0]
+		}
+		c.write("t/a", 1)
+		c.write("v/a", 1)
+		c.refresh("t/")
+		time.Sleep(3 * time.Second)
+		c.failOrigin(origin.ErrDenied)
+		_, err := c.sdk.Refresh(c.ctx, []byte("t/"), client.RefreshOptions{})
+		require.ErrorIs(t, err, client.ErrOriginDenied)
+		c.failOrigin(nil)
+		c.refresh("v/")
+		failed := status()
+		require.Contains(t, failed.RefreshError, "access denied")
+		require.Equal(t, "t/", string(failed.FailedPrefix))
+		require.GreaterOrEqual(t, failed.AgeMs, int64(3000))
+
+		c.refresh("t/")
+		require.Empty(t, status().RefreshError)
+		require.Less(t, status().AgeMs, int64(3000))
 	})
 }
 

@@ -48,6 +48,8 @@ type NodeReport struct {
 	// case.
 	Gossip   *kvdv1.LivenessResponse
 	NoGossip bool
+	// Listings covers the cache namespaces whose catalogs this node leads.
+	Listings []*kvdv1.ListingStatus
 }
 
 // Report collects each node's status, replicas and gossip view, along with the member list. Nodes
@@ -171,6 +173,7 @@ func (a *Client) fillReport(ctx context.Context, n *NodeReport) {
 	}
 	var wg sync.WaitGroup
 	wg.Go(func() { n.Replicas, n.ReplicasErr = fetchReplicas(ctx, r) })
+	wg.Go(func() { n.Listings = fetchListings(ctx, r) })
 	wg.Go(func() {
 		if l := fetchLiveness(ctx, r); l.GetEnabled() {
 			n.Gossip = l
@@ -184,6 +187,17 @@ func (a *Client) fillReport(ctx context.Context, n *NodeReport) {
 func fetchReplicas(ctx context.Context, r *conn.Remote) ([]*kvdv1.ShardReplica, error) {
 	resp, err := r.Operator.Shards(ctx, &kvdv1.ShardsRequest{})
 	return resp.GetReplicas(), conn.FromRPC(r.Addr, err)
+}
+
+// fetchListings returns nothing on error, because the request for the node's replicas reports that.
+func fetchListings(ctx context.Context, r *conn.Remote) (listings []*kvdv1.ListingStatus) {
+	resp, _ := r.Cluster.Usage(ctx, &kvdv1.UsageRequest{})
+	for _, u := range resp.GetNamespaces() {
+		if u.GetListings() != nil {
+			listings = append(listings, u.GetListings())
+		}
+	}
+	return listings
 }
 
 // fetchLiveness returns a node's gossip view, or nil on error, since gossip is only advisory.

@@ -250,6 +250,9 @@ type usageJSON struct {
 	ReadFromMemory uint64 `json:"memory_read_bytes"`
 	ReadFromDisk   uint64 `json:"disk_read_bytes"`
 	ReadFromOrigin uint64 `json:"origin_read_bytes"`
+
+	Listed       time.Time `json:"listed,omitzero"`
+	RefreshError string    `json:"refresh_error,omitempty"`
 }
 
 // printNamespaces prints each namespace's settings. If usage is not nil, it also prints the usage
@@ -281,7 +284,7 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 			u.StoredBytes = u.DiskTierBytes
 		}
 		t.AppendRow([]any{
-			n.Name, settingsText(n), humanize.Comma(int64(u.Keys)),
+			n.Name, settingsText(n), keysText(u),
 			humanize.IBytes(u.StoredBytes), humanize.IBytes(u.MemoryBytes), hitsText(u),
 		}[:len(header)])
 	}
@@ -309,6 +312,18 @@ func settingsText(n admin.Namespace) string {
 	add(n.RequireTLS, "TLS required")
 	add(n.PlaintextReads, "plaintext READs allowed")
 	return strings.Join(lines, "\n")
+}
+
+// keysText gives the number of keys and, for a cache namespace, how current that number is.
+func keysText(u admin.Usage) string {
+	text := humanize.Comma(int64(u.Keys))
+	if !u.Listed.IsZero() {
+		text += "\nlisted " + age(u.Listed) + " ago"
+	}
+	if u.RefreshError != "" {
+		text += "\nrefresh failed"
+	}
+	return text
 }
 
 func hitsText(u admin.Usage) string {

@@ -435,7 +435,8 @@ type Listing struct {
 	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	Order         uint64                 `protobuf:"varint,2,opt,name=order,proto3" json:"order,omitempty"` // See Job.order.
 	StartedUnixMs int64                  `protobuf:"varint,3,opt,name=started_unix_ms,json=startedUnixMs,proto3" json:"started_unix_ms,omitempty"`
-	Skipped       int64                  `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"` // The number of names that are not valid keys.
+	Skipped       int64                  `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"`                              // The number of names that are not valid keys.
+	RefreshError  string                 `protobuf:"bytes,5,opt,name=refresh_error,json=refreshError,proto3" json:"refresh_error,omitempty"` // Why the latest attempt to replace this listing failed, if it did.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -496,6 +497,13 @@ func (x *Listing) GetSkipped() int64 {
 		return x.Skipped
 	}
 	return 0
+}
+
+func (x *Listing) GetRefreshError() string {
+	if x != nil {
+		return x.RefreshError
+	}
+	return ""
 }
 
 // Job is a task that a node performs for a cache namespace. It outlives its client and its node.
@@ -892,12 +900,13 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\aobjects\x18\x04 \x01(\x03R\aobjects\x12\x14\n" +
 	"\x05bytes\x18\x05 \x01(\x03R\x05bytes\x12\x19\n" +
 	"\bhash_low\x18\x06 \x01(\x06R\ahashLow\x12\x1b\n" +
-	"\thash_high\x18\a \x01(\x06R\bhashHigh\"y\n" +
+	"\thash_high\x18\a \x01(\x06R\bhashHigh\"\x9e\x01\n" +
 	"\aListing\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05order\x18\x02 \x01(\x04R\x05order\x12&\n" +
 	"\x0fstarted_unix_ms\x18\x03 \x01(\x03R\rstartedUnixMs\x12\x18\n" +
-	"\askipped\x18\x04 \x01(\x03R\askipped\"\x93\x04\n" +
+	"\askipped\x18\x04 \x01(\x03R\askipped\x12#\n" +
+	"\rrefresh_error\x18\x05 \x01(\tR\frefreshError\"\x93\x04\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12$\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x10.kvd.v1.Job.KindR\x04kind\x12\x16\n" +

@@ -66,6 +66,8 @@ const (
 	ReplicaInactive     Code = "replica_inactive"
 	ReplicaLagging      Code = "replica_lagging"
 	TooFewShards        Code = "too_few_shards"
+	RefreshFailed       Code = "refresh_failed"
+	ListingOverdue      Code = "listing_overdue"
 )
 
 // Reason describes one condition that contributes to the verdict.
@@ -150,6 +152,7 @@ func Check(s admin.ClusterReport, l Limits) Report {
 		c.checkShards()
 		c.checkMembers()
 		c.checkUniformity()
+		c.checkListings()
 	}
 	c.finish()
 	return c.report

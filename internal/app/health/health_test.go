@@ -445,6 +445,21 @@ func TestCheck(t *testing.T) {
 				s.node(id).Status.SharedSettings = map[string]string{"auth": auth, "origin": "datasets"}
 			}
 		}, Degraded, []want{{Degraded, SettingsDiffer, nil, nil, []string{"--auth", "off on node 3; tokens on nodes 1, 2"}}}},
+		{"periodic refresh failed", func(s *fixture) {
+			failed := &kvdv1.ListingStatus{Namespace: "data", RefreshEveryMs: 1000, FailedPrefix: []byte("t/"), RefreshError: "access denied"}
+			s.node(1).Listings = []*kvdv1.ListingStatus{failed}
+			s.node(2).Listings = []*kvdv1.ListingStatus{failed}
+		}, Degraded, []want{{Degraded, RefreshFailed, nil, nil, []string{"access denied", `kvctl -n data refresh "t/"`}}}},
+		{"manual refresh failed", func(s *fixture) {
+			s.node(1).Listings = []*kvdv1.ListingStatus{{Namespace: "data", RefreshError: "access denied"}}
+		}, Healthy, []want{{Info, RefreshFailed, nil, nil, nil}}},
+		{"old listings", func(s *fixture) {
+			s.node(1).Listings = []*kvdv1.ListingStatus{
+				{Namespace: "manual", AgeMs: int64(120 * minute)},
+				{Namespace: "slow", AgeMs: int64(30 * minute), RefreshEveryMs: int64(minute)},
+				{Namespace: "stuck", AgeMs: int64(120 * minute), RefreshEveryMs: int64(minute)},
+			}
+		}, Degraded, []want{{Degraded, ListingOverdue, nil, nil, []string{"stuck", "2h0m0s ago"}}}},
 		{"a node has lost a transport", func(s *fixture) { s.node(3).Status.Transports = []string{"tcp"} }, Healthy,
 			[]want{{Info, TransportMissing, nil, nil, []string{"shm on node 3", "kvctl doctor"}}}},
 	} {

@@ -3,6 +3,7 @@ package catalog
 import (
 	"bytes"
 	"slices"
+	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
@@ -65,6 +66,7 @@ func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([
 		if Longest(listings, prefix).GetOrder() != listing.Order {
 			listings = append(listings, &kvdv1.Listing{
 				Prefix: prefix, Order: listing.Order, StartedUnixMs: listing.StartedUnixMs, Skipped: listing.Skipped,
+				RefreshError: listing.RefreshError,
 			})
 		}
 		if Longest(parts, prefix).GetIndex() == part.Index {
@@ -93,3 +95,21 @@ func (c Catalog) Without(prefix []byte) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
 
 // Skipped returns the number of names that the latest listing that covers a prefix has skipped.
 func (c Catalog) Skipped(prefix []byte) int64 { return Longest(c.Listings, prefix).GetSkipped() }
+
+// NoteFailedRefresh records an error on the listings that a refresh would have replaced. It stays
+// until another refresh replaces them.
+func (c Catalog) NoteFailedRefresh(j *kvdv1.Job) {
+	for _, l := range c.Listings {
+		if l.Order < j.Order && bytes.HasPrefix(l.Prefix, j.Prefix) {
+			l.RefreshError = j.GetError().GetMessage()
+		}
+	}
+}
+
+// Age returns the age of the oldest listing.
+func (c Catalog) Age(now time.Time) (oldest time.Duration) {
+	for _, l := range c.Listings {
+		oldest = max(oldest, now.Sub(time.UnixMilli(l.StartedUnixMs)))
+	}
+	return oldest
+}

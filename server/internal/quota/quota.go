@@ -46,7 +46,7 @@ type Config struct {
 	Members func() ([]*kvdv1.Member, uint64)
 	Dial    func(raft.NodeID) (grpc.ClientConnInterface, error)
 	// CacheUsage fills in the usage of a cache namespace's disk tier and origin.
-	CacheUsage func(*kvdv1.NamespaceUsage)
+	CacheUsage func(*kvdv1.NamespaceInfo, *kvdv1.NamespaceUsage)
 	Life       *lifecycle.State
 	Clock      clock.Clock
 }
@@ -144,7 +144,7 @@ func (m *Manager) Usage(ns *kvdv1.NamespaceInfo, exclude []uint32) *kvdv1.Namesp
 		}
 	}
 	if ns.GetOrigin() != "" {
-		m.cfg.CacheUsage(u)
+		m.cfg.CacheUsage(ns, u)
 	}
 	return u
 }

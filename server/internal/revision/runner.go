@@ -283,6 +283,9 @@ func (s *Service) finish(ctx context.Context, r *run, outcome error, effect func
 		}
 		j.Progress = r.snapshot()
 		s.end(c, j, outcome)
+		if outcome != nil && j.Kind == kvdv1.Job_KIND_REFRESH {
+			c.NoteFailedRefresh(j)
+		}
 		return nil
 	})
 	return err

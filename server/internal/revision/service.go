@@ -17,6 +17,7 @@ package revision
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -225,17 +226,28 @@ func (s *Service) WriteRecord(ctx context.Context, req *kvdv1.WriteRecordRequest
 	return s.cfg.Catalogs.Local.WriteRecord(ctx, req)
 }
 
-// FillUsage sets the keys and bytes in a cache namespace's usage to those of its current revision.
-// Only the leader of the catalog's shard reports them, so that the nodes' shares add up.
-func (s *Service) FillUsage(u *kvdv1.NamespaceUsage) {
-	var current *kvdv1.Revision
-	if s.cfg.Catalogs.Leads() {
-		ctx, cancel := context.WithTimeout(s.cfg.Life.Context(), time.Second)
-		defer cancel()
-		if c, err := s.cfg.Catalogs.Peek(ctx, u.GetNamespaceId()); err == nil {
-			current = c.Current()
-		}
+// FillUsage sets the keys and bytes in a cache namespace's usage to those of its current revision,
+// and adds the status of its listings. Only the leader of the catalog's shard reports them, so that
+// the nodes' shares add up.
+func (s *Service) FillUsage(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
+	u.Keys = 0
+	u.StoredBytes = 0
+	if !s.cfg.Catalogs.Leads() {
+		return
 	}
-	u.Keys = uint64(current.GetObjects())
-	u.StoredBytes = uint64(current.GetBytes())
+	ctx, cancel := context.WithTimeout(s.cfg.Life.Context(), time.Second)
+	defer cancel()
+	c, err := s.cfg.Catalogs.Peek(ctx, ns.GetId())
+	if err != nil || c.Current() == nil {
+		return
+	}
+	u.Keys = uint64(c.Current().Objects)
+	u.StoredBytes = uint64(c.Current().Bytes)
+	u.Listings = &kvdv1.ListingStatus{
+		Namespace: ns.GetName(), AgeMs: c.Age(s.cfg.Clock.Now()).Milliseconds(), RefreshEveryMs: int64(ns.GetRefreshEveryMs()),
+	}
+	if i := slices.IndexFunc(c.Listings, func(l *kvdv1.Listing) bool { return l.RefreshError != "" }); i >= 0 {
+		u.Listings.FailedPrefix = c.Listings[i].Prefix
+		u.Listings.RefreshError = c.Listings[i].RefreshError
+	}
 }

@@ -140,11 +140,7 @@ func (s *Service) beginPeriodicRefresh(ns *kvdv1.NamespaceInfo, c catalog.Catalo
 }
 
 func (s *Service) setMetrics(ns *kvdv1.NamespaceInfo, c catalog.Catalog) {
-	var oldest time.Duration
-	for _, l := range c.Listings {
-		oldest = max(oldest, s.cfg.Clock.Now().Sub(time.UnixMilli(l.StartedUnixMs)))
-	}
-	s.ages.WithLabelValues(ns.GetName()).Set(oldest.Seconds())
+	s.ages.WithLabelValues(ns.GetName()).Set(c.Age(s.cfg.Clock.Now()).Seconds())
 
 	var warm *kvdv1.Job
 	for _, j := range c.Jobs {
