@@ -217,7 +217,9 @@ func (f *flags) validate() error {
 func (f *flags) replicas() int { return cmp.Or(f.replication, min(f.nodes, 5)) }
 
 func (f *flags) settings() workload.Settings {
-	return workload.Settings{Keys: f.keys, Processes: f.concurrency, MinSize: f.minSize, MaxSize: f.maxSize, OpsPerKey: 200, UnknownsPerKey: 5}
+	return workload.Settings{
+		Keys: f.keys, Processes: f.concurrency, Nodes: f.nodes, MinSize: f.minSize, MaxSize: f.maxSize, OpsPerKey: 200, UnknownsPerKey: 5,
+	}
 }
 
 func (f *flags) run(cmd *cobra.Command) error {

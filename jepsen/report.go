@@ -20,7 +20,7 @@ import (
 // essential lists the operations that must succeed at least once in each workload.
 var essential = map[string][]string{
 	"set": {"add", "list"}, "session": {"session get"}, "stale": {"stale get"}, "lock": {"add", "drop"}, "once": {"swap"}, "list": {"list"},
-	"compose": {"append", "copy", "rename"},
+	"compose": {"append", "copy", "rename"}, "cache": {"refresh", "epoch", "unmount"},
 }
 
 // minCompletedPercent is the share of operations that must get a definite result.
@@ -35,9 +35,9 @@ func coverage(h *history.History) func(*check.Report) []string {
 		stored, read := 0, 0
 		for what, n := range done {
 			switch what {
-			case "put", "add", "swap", "append", "copy", "rename":
+			case "put", "add", "swap", "append", "copy", "rename", "rewrite":
 				stored += n
-			case "del", "drop":
+			case "del", "drop", "unmount":
 			default:
 				read += n
 			}
@@ -73,7 +73,8 @@ func succeeded(h *history.History) (done map[string]int, completed int) {
 	done = map[string]int{}
 	for _, op := range h.Ops {
 		shown := func(it history.Item) bool { return it.Got != 0 || it.Corruption != "" }
-		empty := (op.Kind == history.Many || op.Kind == history.List) && !slices.ContainsFunc(op.Items, shown)
+		hasItems := op.Kind == history.Many || op.Kind == history.List || op.Kind == history.Epoch
+		empty := hasItems && !slices.ContainsFunc(op.Items, shown)
 		if op.Outcome == history.OK && !empty {
 			done[strings.TrimSpace(op.Consistency+" "+string(op.Kind))]++
 		}

@@ -138,7 +138,7 @@ func (r *run) prepare(ctx context.Context) error {
 	cfg := env.Config{
 		Spare:     slices.ContainsFunc(r.kinds, nemesis.NeedsSpare),
 		OldBinary: f.upgradeFrom, Binary: f.programs.kvd, Self: f.programs.worker, Chaos: f.programs.chaos, Broken: f.broken, DataDir: r.data, LogDir: r.dir, Nodes: f.nodes, Shards: f.shards,
-		Namespaces: namespaces, Addrs: f.addresses, Clients: []string{"local", "remote"},
+		Namespaces: namespaces, Addrs: f.addresses, Clients: []string{"local", "remote"}, NodeArgs: map[uint64][]string{},
 		Args: []string{
 			"--tick", "50ms", "--arena-size", f.arena, "--max-region-size", "2MiB", "--block-cache-size", "16MiB", "--min-free-disk", nemesis.MinFreeDisk,
 			"--replication", strconv.Itoa(f.replicas()),
@@ -156,7 +156,10 @@ func (r *run) prepare(ctx context.Context) error {
 	if f.transport == "mixed" && f.nodes > 1 {
 		// Restrict the last node to TCP, so that some gets read the object over one transport and
 		// confirm the leader over another.
-		cfg.NodeArgs = map[uint64][]string{uint64(f.nodes): {"--transports", "tcp"}}
+		cfg.NodeArgs[uint64(f.nodes)] = []string{"--transports", "tcp"}
+	}
+	if err := r.mountOrigin(&cfg); err != nil {
+		return err
 	}
 	var err error
 	if r.env, err = env.New(cfg); err != nil {
@@ -417,7 +420,9 @@ func (r *run) startWorker(ctx context.Context, host string, clients []worker.Cli
 		cmd.Env = append(os.Environ(), "KVD_CHAOS_BREAK="+r.f.broken)
 	}
 	cmd.Stderr = logFile
-	cfg := worker.Config{Name: host, Endpoints: r.env.Endpoints(), Clients: clients, CallTimeout: r.f.opTimeout, DialTimeout: startTimeout}
+	cfg := worker.Config{
+		Name: host, Endpoints: r.env.Endpoints(), Clients: clients, Origin: r.origin(), CallTimeout: r.f.opTimeout, DialTimeout: startTimeout,
+	}
 	if r.f.transport == verbs {
 		// Software RDMA on an emulated CPU is slow to connect and to read.
 		cfg.ConnectTimeout = verbsConnectTimeout
@@ -667,8 +672,8 @@ func (r *run) processes() []*process {
 	for i := range r.f.concurrency {
 		p := &process{r: r, client: r.clients[i%len(r.clients)]}
 		p.state = workload.Process{ID: i, Rng: rand.New(rand.NewPCG(r.f.seed, uint64(1000+i)))}
-		if r.f.rate > 0 {
-			p.pace = time.Duration(float64(r.f.concurrency) / r.f.rate * float64(time.Second))
+		if rate := r.opsPerSecond(); rate > 0 {
+			p.pace = time.Duration(float64(r.f.concurrency) / rate * float64(time.Second))
 		}
 		out = append(out, p)
 	}

@@ -71,7 +71,8 @@ func Analyze(h *history.History, opt Options) *Report {
 	x.checkWeakReads()
 	x.locks()
 	x.checkComposed(h.Ops)
-	r := &Report{ByOutcome: map[string]int{}, ByConsistency: map[string]int{}, Keys: len(x.names), faults: h.Faults}
+	files := x.checkRevisions(h.Ops)
+	r := &Report{ByOutcome: map[string]int{}, ByConsistency: map[string]int{}, Keys: len(x.names) + files, faults: h.Faults}
 	for i, op := range h.Ops {
 		if i == 0 || op.Call < r.started {
 			r.started = op.Call
@@ -81,7 +82,7 @@ func Analyze(h *history.History, opt Options) *Report {
 			continue
 		}
 		r.Operations++
-		if !op.Kind.Writes() {
+		if !op.Kind.Writes() && !op.Kind.Cached() {
 			r.ByConsistency[cmp.Or(op.Consistency, "linearizable")]++
 		}
 	}

@@ -48,7 +48,7 @@ type watermark struct {
 
 func newIndex(h *history.History) *index {
 	x := &index{keys: map[string]*key{}, written: map[uint64]*history.Op{}}
-	ops := asRegisterOps(h.Ops)
+	ops := slices.DeleteFunc(asRegisterOps(h.Ops), func(op *history.Op) bool { return op.Kind.Cached() })
 	for _, op := range ops {
 		if op.Kind.Writes() {
 			if k := x.key(op.Key, op.Shard); k.first == 0 || op.Call < k.first {

@@ -21,6 +21,7 @@ const (
 	KindList         = "list"
 	KindCompose      = "composition" // wrong contents after a copy, rename or append
 	KindLeak         = "leak"        // chunks that no value uses
+	KindRevision     = "revision"    // a reader did not get exactly its revision
 )
 
 // Finding is one violation.

@@ -29,12 +29,24 @@ const (
 	Append Kind = "append"
 	Copy   Kind = "copy"   // copy Source, which must have version Expect unless that is 0
 	Rename Kind = "rename" // like Copy, and then delete Source
+
+	// These concern a cache namespace and its origin.
+	Rewrite Kind = "rewrite" // replace the origin's file Key by Value, or delete it if Value is 0
+	Unmount Kind = "unmount" // hide the origin from Node for a moment
+	Refresh Kind = "refresh" // list the origin, and then the resulting Revision
+	Epoch   Kind = "epoch"   // list Revision, or the current one if that is empty, and read Keys from it
 )
 
 // ComposedPrefix starts the keys whose values are built by Append, Copy and Rename.
 const ComposedPrefix = "compose/"
 
-// Writes reports whether the operation can modify a key.
+// OriginPrefix starts the keys of the files in the origin.
+const OriginPrefix = "train/"
+
+// Cached reports whether the operation concerns a cache namespace or its origin.
+func (k Kind) Cached() bool { return k == Rewrite || k == Unmount || k == Refresh || k == Epoch }
+
+// Writes reports whether the operation can modify a replicated key.
 func (k Kind) Writes() bool { return k.Stores() || k == Del || k == Drop }
 
 // Stores reports whether the operation stores a value when applied.
@@ -56,13 +68,14 @@ const (
 	Unknown  Outcome = "unknown"  // a write that may be applied at any time after its call
 )
 
-// Item is the result for one key of a List or Many.
+// Item is the result for one key of a List, Many or Epoch.
 type Item struct {
 	Key        string `json:"key"`
-	Got        uint64 `json:"got,omitempty"` // value ID; 0 if absent (Many only)
+	Got        uint64 `json:"got,omitempty"` // value ID; 0 if absent (not in a List)
 	Version    uint64 `json:"version,omitempty"`
 	Shard      uint32 `json:"shard,omitempty"`
-	Failed     bool   `json:"failed,omitempty"` // reading this key failed (Many only)
+	Failed     bool   `json:"failed,omitempty"`  // reading this key failed (not in a List)
+	Changed    bool   `json:"changed,omitempty"` // the listed version is gone (Epoch only)
 	Corruption string `json:"corruption,omitempty"`
 }
 
@@ -81,10 +94,17 @@ type Op struct {
 	Size        int    `json:"size,omitempty"`
 	Expect      uint64 `json:"expect,omitempty"`
 
-	Keys  []string `json:"keys,omitempty"`  // Many: keys to read
+	Keys  []string `json:"keys,omitempty"`  // Many and Epoch: keys to read
 	After string   `json:"after,omitempty"` // List: start after this key
 	Limit int      `json:"limit,omitempty"` // List: maximum number of keys, or 0 for all
 	Page  int      `json:"page,omitempty"`  // List: keys per page
+
+	Node     uint64 `json:"node,omitempty"`     // Unmount
+	Revision string `json:"revision,omitempty"` // Epoch: the ID to open
+	// Opened is the ID of the revision that a Refresh or Epoch has listed, and Listing the value ID
+	// of each of its keys.
+	Opened  string            `json:"opened,omitempty"`
+	Listing map[string]uint64 `json:"listing,omitempty"`
 
 	Call       int64    `json:"call"`
 	Return     int64    `json:"return"`
@@ -278,7 +298,7 @@ func (h *History) add(l line, first bool, ids map[uint64]bool) error {
 }
 
 var (
-	kinds    = []Kind{Get, Put, Add, Swap, Del, Drop, Many, List, Append, Copy, Rename}
+	kinds    = []Kind{Get, Put, Add, Swap, Del, Drop, Many, List, Append, Copy, Rename, Rewrite, Unmount, Refresh, Epoch}
 	outcomes = []Outcome{OK, Absent, Conflict, Fail, Unknown}
 	levels   = []string{"", "session", "stale"} // empty means linearizable
 )
@@ -299,6 +319,8 @@ func (op *Op) validate() error {
 		return fmt.Errorf("%s with consistency %q: only gets may specify a consistency level", op.Kind, op.Consistency)
 	case op.Return < op.Call:
 		return fmt.Errorf("return time %d is before call time %d", op.Return, op.Call)
+	case op.Kind.Cached():
+		return nil // these have no shards
 	case answered && op.Kind != Many && op.Kind != List && (op.Key == "" || op.Shard == 0):
 		return fmt.Errorf("outcome %q requires a key and a shard, got key %q of shard %d", op.Outcome, op.Key, op.Shard)
 	case len(op.Items) > 0 && op.Kind != Many && op.Kind != List:

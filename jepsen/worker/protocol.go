@@ -13,6 +13,7 @@ type Config struct {
 	Name        string
 	Endpoints   []string
 	Clients     []ClientConfig
+	Origin      Origin // if set, each client also connects to a cache namespace
 	CallTimeout time.Duration
 	DialTimeout time.Duration // for the first connection of each client
 	// ConnectTimeout and HedgeMin are passed to client.Config.

@@ -11,6 +11,7 @@ import (
 	"iter"
 	"log/slog"
 	"math"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -63,6 +64,7 @@ func Serve(ctx context.Context, in io.Reader, out io.Writer, log *slog.Logger) e
 type server struct {
 	cfg     Config
 	clients []*client.Client
+	caches  []*client.Client // one for each of the clients, if there is an origin
 	admin   *admin.Client
 	log     *slog.Logger
 
@@ -84,24 +86,37 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 		return err
 	}
 	for _, c := range s.cfg.Clients {
-		cl, err := s.dialOne(ctx, c, log)
+		cl, err := s.dialOne(ctx, c, "", log)
 		if err != nil {
 			return fmt.Errorf("connect client %s: %w", c.Name, err)
 		}
 		s.clients = append(s.clients, cl)
 	}
+	if s.cfg.Origin == "" {
+		return nil
+	}
+	if err := s.createCache(ctx); err != nil {
+		return err
+	}
+	for _, c := range s.cfg.Clients {
+		cl, err := s.dialOne(ctx, c, cacheName, log)
+		if err != nil {
+			return fmt.Errorf("connect client %s to the cache: %w", c.Name, err)
+		}
+		s.caches = append(s.caches, cl)
+	}
 	return nil
 }
 
 // dialOne retries until DialTimeout, because Dial fails fast if no node is listening yet.
-func (s *server) dialOne(ctx context.Context, c ClientConfig, log *slog.Logger) (*client.Client, error) {
+func (s *server) dialOne(ctx context.Context, c ClientConfig, namespace string, log *slog.Logger) (*client.Client, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
 	defer cancel()
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
 	for {
 		cl, err := client.Dial(ctx, client.Config{
-			Endpoints: s.cfg.Endpoints, Transport: c.Transport, ClientName: c.Name,
+			Endpoints: s.cfg.Endpoints, Transport: c.Transport, ClientName: c.Name, Namespace: namespace,
 			CallTimeout: s.cfg.CallTimeout, ConnectTimeout: s.cfg.ConnectTimeout, HedgeMin: s.cfg.HedgeMin, Logger: log.With("client", c.Name),
 		})
 		if err == nil || !errors.Is(err, client.ErrUnavailable) || ctx.Err() != nil {
@@ -116,7 +131,7 @@ func (s *server) dialOne(ctx context.Context, c ClientConfig, log *slog.Logger) 
 }
 
 func (s *server) close() {
-	for _, c := range s.clients {
+	for _, c := range slices.Concat(s.clients, s.caches) {
 		_ = c.Close()
 	}
 	if s.reader != nil {
@@ -143,11 +158,14 @@ func (s *server) handle(ctx context.Context, req *request) response {
 		if req.Client >= len(s.clients) {
 			return response{Err: fmt.Sprintf("worker: there is no client %d", req.Client)}
 		}
-		if req.Op.Composed() {
+		switch {
+		case req.Op.Kind.Cached():
+			s.cfg.Origin.run(ctx, s.caches[req.Client], req.Op)
+		case req.Op.Composed():
 			req.Op.Call = Now()
 			RunComposed(ctx, s.clients[req.Client], req.Op)
 			req.Op.Return = Now()
-		} else {
+		default:
 			run(ctx, s.clients[req.Client], req.Op)
 		}
 		r.Op = req.Op
@@ -189,7 +207,7 @@ func (s *server) read(ctx context.Context, shards []uint32) (map[string]uint64, 
 	s.rmu.Lock()
 	defer s.rmu.Unlock()
 	if s.reader == nil {
-		c, err := s.dialOne(ctx, ClientConfig{Name: s.cfg.Name + "-reader", Transport: "auto"}, s.log)
+		c, err := s.dialOne(ctx, ClientConfig{Name: s.cfg.Name + "-reader", Transport: "auto"}, "", s.log)
 		if err != nil {
 			return nil, err
 		}
@@ -260,7 +278,7 @@ func (s *server) moving(ctx context.Context) (int, error) {
 func (s *server) stats() *Stats {
 	st := &Stats{Gets: map[string]uint64{}, Fallbacks: map[string]uint64{}, Retries: map[string]uint64{},
 		Counts: map[string]uint64{}, Transports: map[string]string{}, Clients: len(s.clients)}
-	for i, c := range s.clients {
+	for _, c := range slices.Concat(s.clients, s.caches) {
 		one := c.Stats()
 		for _, g := range one.Gets {
 			st.Gets[g.Transport] += g.Count
@@ -278,7 +296,9 @@ func (s *server) stats() *Stats {
 		st.Counts["confirmations"] += one.Confirmations
 		st.Counts["write retries"] += one.WriteRetries
 		st.Counts["unknown outcomes"] += one.UnknownOutcomes
-		st.Transports[s.cfg.Clients[i].Name] = s.cfg.Clients[i].Transport
+	}
+	for _, c := range s.cfg.Clients {
+		st.Transports[c.Name] = c.Transport
 	}
 	return st
 }

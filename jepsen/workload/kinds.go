@@ -16,6 +16,7 @@ type Process struct {
 	Rng *rand.Rand
 
 	key *Key // key of the operation in flight, if it has exactly one
+	ops int  // generated so far by the cache workload
 	// State of the lock workload.
 	lock        *Key
 	token       uint64 // value that identifies this process as the holder
@@ -33,6 +34,7 @@ type Workload struct {
 	done      func(w *Workload, p *Process, op *history.Op)
 	dirs      bool
 	processes int
+	revisions revisions // of the cache workload
 }
 
 // One in readerEvery processes only reads, so that reads continue while the others are blocked
@@ -47,7 +49,7 @@ func (w *Workload) onlyReads(p *Process) bool {
 
 // Names returns the names of all workloads.
 func Names() []string {
-	return []string{"register", "set", "session", "stale", "lock", "once", "list", "large", "compose"}
+	return []string{"register", "set", "session", "stale", "lock", "once", "list", "large", "compose", "cache"}
 }
 
 // New returns the named workload.
@@ -61,6 +63,9 @@ func New(name string, set Settings) (*Workload, error) {
 		w.next = (*Workload).compose
 		prefix = history.ComposedPrefix
 		set.Keys = max(2, set.Keys)
+	case "cache":
+		w.next = (*Workload).cache
+		w.done = (*Workload).observeRevision
 	case "set":
 		w.next, w.dirs = (*Workload).set, true
 		set.Keys = max(1, set.Keys/4)
@@ -112,6 +117,8 @@ func (w *Workload) read(p *Process) *history.Op {
 		return w.atSession(p, history.Get)
 	case "stale":
 		return w.atStale(p, history.Get)
+	case "cache":
+		return w.epoch(p)
 	}
 	op := w.on(p, history.Get)
 	switch w.Name {
@@ -137,6 +144,12 @@ func (w *Workload) observe(p *Process, op *history.Op) {
 // that are still in use; each of the other keys is read by only one reader.
 func (w *Workload) Final(readers int) [][]*history.Op {
 	ops := make([][]*history.Op, readers)
+	if w.Name == "cache" {
+		for r := range readers {
+			ops[r] = w.finalEpoch()
+		}
+		return ops
+	}
 	all, active := w.pool.Names()
 	kind := history.Get
 	if w.dirs {

@@ -13,6 +13,7 @@ import (
 type Settings struct {
 	Keys             int // number of active keys
 	Processes        int // number of processes
+	Nodes            int // number of nodes
 	MinSize, MaxSize int // value size in bytes
 	// A key is replaced with a new one after OpsPerKey operations, or after UnknownsPerKey
 	// operations with an unknown outcome. The cost of checking its history grows steeply with both.

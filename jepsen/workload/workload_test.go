@@ -13,7 +13,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-var settings = Settings{Keys: 8, MinSize: 16, MaxSize: 4096, OpsPerKey: 200, UnknownsPerKey: 5}
+var settings = Settings{Keys: 8, Nodes: 3, MinSize: 16, MaxSize: 4096, OpsPerKey: 200, UnknownsPerKey: 5}
 
 func process(id int, seed uint64) *Process {
 	return &Process{ID: id, Rng: rand.New(rand.NewPCG(seed, uint64(id)))}
@@ -161,7 +161,7 @@ func TestReadOnlyProcesses(t *testing.T) {
 				p, wrote := process(id+7*processes, 1), false
 				for i := range 50 {
 					op := w.Next(p)
-					wrote = wrote || op.Kind.Writes()
+					wrote = wrote || op.Kind.Writes() || op.Kind == history.Rewrite || op.Kind == history.Refresh
 					op.Outcome, op.Version = history.OK, uint64(i+1)
 					w.Done(p, op)
 				}

@@ -1,0 +1,189 @@
+package worker
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/jepsen/history"
+)
+
+const (
+	// cacheName is the name of both the cache namespace and its origin.
+	cacheName = "cache"
+	// unmountTime is how long an Unmount hides the origin.
+	unmountTime = 300 * time.Millisecond
+)
+
+// Origin is the directory that holds the origin of the cache workload.
+//
+// Each node sees the files through its own symbolic link, which stands for a mount: an Unmount points
+// it at an empty directory. A file's modification time, in seconds, is the ID of its value, so a
+// listing shows which value it describes.
+type Origin string
+
+func (o Origin) path(name ...string) string { return filepath.Join(string(o), filepath.Join(name...)) }
+
+func (o Origin) mountPoint(node uint64) string { return o.path(fmt.Sprint("node", node)) }
+
+// Mount makes the files visible to a node, and returns the flags that the node needs.
+func (o Origin) Mount(node uint64) ([]string, error) {
+	err := errors.Join(os.MkdirAll(o.path("files", history.OriginPrefix), 0o700), os.MkdirAll(o.path("empty"), 0o700))
+	if err != nil {
+		return nil, err
+	}
+	return []string{"--origin", cacheName + "=file://" + o.mountPoint(node)}, o.point(node, "files")
+}
+
+func (o Origin) point(node uint64, target string) error {
+	link := o.mountPoint(node)
+	if err := os.Symlink(target, link+".new"); err != nil {
+		return err
+	}
+	return os.Rename(link+".new", link)
+}
+
+func (o Origin) unmountBriefly(ctx context.Context, node uint64) error {
+	if err := o.point(node, "empty"); err != nil {
+		return err
+	}
+	syncutil.Sleep(ctx, unmountTime)
+	return o.point(node, "files")
+}
+
+// rewrite replaces or deletes a file atomically.
+func (o Origin) rewrite(op *history.Op) error {
+	path := o.path("files", op.Key)
+	if op.Value == 0 {
+		if err := os.Remove(path); !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+		return nil
+	}
+	staged := o.path(fmt.Sprint("value", op.Value))
+	id := time.Unix(int64(op.Value), 0)
+	if err := os.WriteFile(staged, Value(op.Value, op.Size), 0o600); err != nil {
+		return err
+	}
+	if err := errors.Join(os.Chtimes(staged, id, id), os.MkdirAll(filepath.Dir(path), 0o700)); err != nil {
+		return err
+	}
+	return os.Rename(staged, path)
+}
+
+// createCache creates the cache namespace, unless another worker has done so.
+func (s *server) createCache(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
+	defer cancel()
+	for {
+		_, err := s.admin.CreateNamespace(ctx, admin.NamespaceSpec{Name: cacheName, Origin: cacheName})
+		if err == nil || errors.Is(err, client.ErrAlreadyExists) {
+			return nil
+		}
+		if !syncutil.Sleep(ctx, 50*time.Millisecond) {
+			return fmt.Errorf("create the cache namespace: %w", err)
+		}
+	}
+}
+
+// run executes an operation for which [history.Kind.Cached] is true, and fills in its result and
+// timestamps. An operation that fails keeps what it has observed.
+func (o Origin) run(ctx context.Context, c *client.Client, op *history.Op) {
+	op.Call = Now()
+	var err error
+	switch op.Kind {
+	case history.Rewrite:
+		err = o.rewrite(op)
+	case history.Unmount:
+		err = o.unmountBriefly(ctx, op.Node)
+	case history.Refresh:
+		err = refresh(ctx, c, op)
+	default:
+		err = epoch(ctx, c, op.Revision, op)
+	}
+	op.Return = Now()
+	op.Outcome = history.OK
+	if err != nil {
+		op.Outcome = history.Fail
+		op.Err = err.Error()
+	}
+	if errors.Is(err, client.ErrCorrupt) {
+		op.Corruption = err.Error()
+	}
+}
+
+func refresh(ctx context.Context, c *client.Client, op *history.Op) error {
+	job, err := c.Refresh(ctx, []byte(history.OriginPrefix), client.RefreshOptions{})
+	if err != nil {
+		return err
+	}
+	return epoch(ctx, c, job.Revision, op)
+}
+
+// epoch lists a revision and reads op.Keys from it.
+func epoch(ctx context.Context, c *client.Client, revision string, op *history.Op) error {
+	view, err := c.At(ctx, revision)
+	if err != nil {
+		return err
+	}
+	listed, err := listByPosition(ctx, view)
+	if err != nil {
+		return err
+	}
+	op.Opened = view.Revision()
+	op.Listing = map[string]uint64{}
+	byKey := map[string]client.Item{}
+	last := ""
+	for _, item := range listed {
+		key := string(item.Key)
+		if key <= last {
+			op.Corruption = fmt.Sprintf("the listing has %q after %q", key, last)
+		}
+		last = key
+		op.Listing[key] = uint64(item.ModTime.Unix())
+		byKey[key] = item
+	}
+
+	// Read half of the keys as listed items, and look the others up.
+	items := make([]client.Item, len(op.Keys))
+	for i, key := range op.Keys {
+		if i%2 == 0 {
+			items[i] = byKey[key]
+		}
+		items[i].Key = []byte(key)
+	}
+	var failures []error
+	for i, r := range view.GetMany(ctx, items, nil) {
+		it := history.Item{Key: op.Keys[i]}
+		switch {
+		case r.Err == nil:
+			it.Got, it.Corruption = Identify(r.Value.Data)
+		case errors.Is(r.Err, client.ErrChanged):
+			it.Changed = true
+		case !errors.Is(r.Err, client.ErrNotFound):
+			it.Failed = true
+			failures = append(failures, r.Err)
+		}
+		op.Items = append(op.Items, it)
+	}
+	return errors.Join(failures...)
+}
+
+func listByPosition(ctx context.Context, view *client.Client) ([]client.Item, error) {
+	listing, err := view.Listing(ctx, []byte(history.OriginPrefix))
+	if err != nil {
+		return nil, err
+	}
+	positions := make([]int64, listing.Len())
+	for i := range positions {
+		positions[i] = int64(i)
+	}
+	return listing.Items(ctx, positions)
+}
