@@ -67,7 +67,7 @@ func newEpoch() *cobra.Command {
 	fs := cmd.Flags()
 	fs.StringSliceVar(&o.scenarios, "scenarios", names, "scenarios to run")
 	fs.Var(&o.size, "size", "size of the dataset; the large and cold scenarios use a quarter of it")
-	fs.IntVar(&o.keys, "keys", 2_000_000, "number of keys in the scale scenario")
+	fs.IntVar(&o.keys, "keys", 2_000_000, "number of keys in the scale and listing scenarios")
 	fs.IntVar(&o.readers, "readers", 8, "number of reader processes")
 	fs.IntVar(&o.rounds, "rounds", 3, "number of epochs per comparison, not counting one warm-up epoch; the median is reported")
 	o.define(cmd)
@@ -160,7 +160,7 @@ func (o *epochBench) cacheFiles(ctx context.Context, d *dataset, args ...string)
 // batch holds about 3.5 MiB, but at most 256 samples.
 func (d *dataset) readers(source, method string, addresses ...string) readerConfig {
 	batch := min(max(32*maxSampleBytes/d.MaxSize, 2), 256)
-	return readerConfig{Source: source, Method: method, Addresses: addresses, Namespace: epochNamespace, Batch: batch, Data: d}
+	return readerConfig{Source: source, Method: method, Addresses: addresses, Namespace: epochNamespace, Batch: batch, Data: d, Keys: d.Files}
 }
 
 func (c *epochCluster) readers(transport, method string) readerConfig {
@@ -207,8 +207,8 @@ func (o *epochBench) shuffled(d *dataset, n int) func() []int {
 }
 
 // compare measures the sources in turn, round after round, and returns their median samples per
-// second.
-func (o *epochBench) compare(ctx context.Context, name string, readers, keys int, sources ...readerConfig) ([]float64, error) {
+// second. Sources with the same number of samples read them in the same order.
+func (o *epochBench) compare(ctx context.Context, readers int, sources ...readerConfig) ([]float64, error) {
 	pools := make([]readerPool, len(sources))
 	results := make([][]epochResult, len(sources))
 	for i, source := range sources {
@@ -218,11 +218,17 @@ func (o *epochBench) compare(ctx context.Context, name string, readers, keys int
 			return nil, err
 		}
 	}
-	next := o.shuffled(sources[0].Data, keys)
+	shufflers := map[int]func() []int{}
+	for _, source := range sources {
+		shufflers[source.Keys] = o.shuffled(source.Data, source.Keys)
+	}
 	for range 1 + o.rounds {
-		order := next()
-		for i := range pools {
-			r, err := pools[i].read(order)
+		orders := map[int][]int{}
+		for i, source := range sources {
+			if orders[source.Keys] == nil {
+				orders[source.Keys] = shufflers[source.Keys]()
+			}
+			r, err := pools[i].read(orders[source.Keys])
 			if err != nil {
 				return nil, err
 			}
@@ -233,7 +239,7 @@ func (o *epochBench) compare(ctx context.Context, name string, readers, keys int
 	for i, source := range sources {
 		rounds := results[i][1:]
 		slices.SortFunc(rounds, func(a, b epochResult) int { return cmp.Compare(a.took, b.took) })
-		o.record(strings.TrimSpace(name+": "+source.Source+" "+source.Method), rounds[len(rounds)/2])
+		o.record(strings.TrimSpace(source.Data.Name+": "+source.Source+" "+source.Method), rounds[len(rounds)/2])
 		rates = append(rates, rounds[len(rounds)/2].rate())
 	}
 	return rates, nil

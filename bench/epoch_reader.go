@@ -28,6 +28,7 @@ type readerConfig struct {
 	Namespace string
 	Batch     int
 	Data      *dataset
+	Keys      int // the number of samples, which may exceed Data.Files
 }
 
 type reader struct {

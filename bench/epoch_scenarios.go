@@ -32,6 +32,7 @@ var epochScenarios = []struct {
 	{"zipf", "skewed reads of a dataset four times the cache memory, compared with simulated LRU", (*epochBench).zipf},
 	{"cold", "16 readers of the same uncached S3 objects, compared with direct reads from S3", (*epochBench).cold},
 	{"scale", "compare a dataset of --keys 1 KiB samples with one of 20,000", (*epochBench).scale},
+	{"listing", "list --keys generated S3 objects with 30 ms per request, compared with one sequential lister", (*epochBench).listing},
 }
 
 func (o *epochBench) images() *dataset {
@@ -88,7 +89,7 @@ func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residen
 		c.readers("shm", ""), d.readers("files", "", o.root+"/"), c.readers("tcp", ""), d.readers("valkey", "", valkey),
 		c.readers("shm", "listed"), c.readers("tcp", "listed"), d.readers(floorSource, "", floor),
 	}
-	rates, err := o.compare(ctx, d.Name, o.readers, d.Files, sources...)
+	rates, err := o.compare(ctx, o.readers, sources...)
 	if err != nil {
 		return r, err
 	}
@@ -206,33 +207,34 @@ func (o *epochBench) cold(ctx context.Context) error {
 	return err
 }
 
+// scale gives each dataset its own cluster, so that their epochs can alternate.
 func (o *epochBench) scale(ctx context.Context) error {
-	c, err := o.cacheFiles(ctx, o.small("scale"))
-	if err != nil {
-		return err
-	}
-	measure := func(keys int) ([]float64, error) {
-		if _, err := o.warm(ctx, c); err != nil {
-			return nil, err
+	var sources []readerConfig
+	for _, keys := range []int{smallFiles, o.keys} {
+		c, err := o.cacheFiles(ctx, o.small(fmt.Sprint(keys, "-keys")))
+		if err != nil {
+			return err
 		}
-		return o.compare(ctx, fmt.Sprint(keys, " keys"), o.readers, keys, c.readers("shm", ""), c.readers("tcp", ""))
+		// Use symbolic links to one directory to avoid creating millions of files. kvd still caches
+		// every key separately.
+		for i := 1; i*smallFiles < keys; i++ {
+			if err := os.Symlink("0", filepath.Join(o.root, c.data.Name, fmt.Sprint(i))); err != nil {
+				return err
+			}
+		}
+		if _, err := o.warm(ctx, c); err != nil {
+			return err
+		}
+		for _, transport := range []string{"shm", "tcp"} {
+			source := c.readers(transport, "")
+			source.Keys = keys
+			sources = append(sources, source)
+		}
 	}
-	few, err := measure(smallFiles)
-	// Use symbolic links to one directory to avoid creating millions of files. kvd still caches
-	// every key separately.
-	for i := 1; i*smallFiles < o.keys && err == nil; i++ {
-		err = os.Symlink("0", filepath.Join(o.root, c.data.Name, fmt.Sprint(i)))
-	}
+	rates, err := o.compare(ctx, o.readers, sources...)
 	if err == nil {
-		_, err = c.sdk.Evict(ctx, []byte(c.data.Name+"/")) // discard the cached listing
-	}
-	if err != nil {
-		return err
-	}
-	many, err := measure(o.keys)
-	if err == nil {
-		o.target(atMost("scale: time per sample over shm", few[0]/many[0], 2, "of 20,000 keys"),
-			atMost("scale: time per sample over TCP", few[1]/many[1], 2, "of 20,000 keys"))
+		o.target(atMost("scale: time per sample over shm", rates[0]/rates[2], 1.5, "of 20,000 keys"),
+			atMost("scale: time per sample over TCP", rates[1]/rates[3], 1.5, "of 20,000 keys"))
 	}
 	return err
 }
