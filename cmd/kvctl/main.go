@@ -87,7 +87,7 @@ func exitCode(err error) int {
 		return exitProblems
 	case errors.Is(err, errDegraded):
 		return exitDegraded
-	case errors.As(err, &usage), errors.Is(err, client.ErrInvalid):
+	case errors.As(err, &usage), errors.Is(err, client.ErrInvalid), errors.Is(err, cliflags.ErrTLSRequired):
 		return exitUsage
 	case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrUnknownNamespace), errors.Is(err, client.ErrUnknownRevision):
 		return exitNotFound
@@ -120,7 +120,8 @@ type settings struct {
 	output         string
 	verbose        bool
 	waits          waitReporter
-	credentials
+	credentials    cliflags.Credentials
+	warnings       *slog.Logger // set by check
 }
 
 func newRoot() *cobra.Command {
@@ -172,7 +173,7 @@ Exit codes:
 	fs := root.PersistentFlags()
 	fs.SortFlags = false
 	root.Flags().SortFlags = false
-	fs.StringSliceVar(&s.endpoints, "endpoints", endpointsFromEnv(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
+	fs.StringSliceVar(&s.endpoints, "endpoints", cliflags.Endpoints(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 	fs.StringVarP(&s.namespace, "namespace", "n", "default", "namespace to use")
 	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
@@ -180,7 +181,7 @@ Exit codes:
 	fs.DurationVar(&s.timeout, "timeout", 10*time.Second, "timeout for the whole command; when transferring data or listing keys, for each request")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
-	cliflags.Group(fs, "Security", func() { s.addFlags(fs) })
+	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
 	fs.BoolVarP(&s.verbose, "verbose", "v", false, "print debug logs and read statistics to standard error")
 	complete := func(flag string, parts ...string) {
 		_ = root.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(parts, cobra.ShellCompDirectiveNoFileComp))
@@ -214,13 +215,6 @@ func flagError(cmd *cobra.Command, err error) error {
 	return usagef("%s: unknown flag for %s; usage: %s; put -- before an argument that starts with a dash", seen, cmd.CommandPath(), want)
 }
 
-func endpointsFromEnv() []string {
-	if e := os.Getenv("KVD_ENDPOINTS"); e != "" {
-		return strings.Split(e, ",")
-	}
-	return []string{"127.0.0.1:7400"}
-}
-
 func (s *settings) check(warn io.Writer) error {
 	switch s.output {
 	case "table", "json":
@@ -236,7 +230,8 @@ func (s *settings) check(warn io.Writer) error {
 	if s.connectTimeout <= 0 {
 		return usagef("--connect-timeout %v: must be positive", s.connectTimeout)
 	}
-	return s.load(warn)
+	s.warnings = newWarningLogger(warn)
+	return s.credentials.Load(s.warnings)
 }
 
 func (s *settings) config() client.Config {
@@ -244,7 +239,7 @@ func (s *settings) config() client.Config {
 		Endpoints: s.endpoints, Namespace: s.namespace, ClusterID: s.clusterID, Transport: s.transport, RequireRDMA: s.rdma,
 		DialTimeout: s.timeout, CallTimeout: s.timeout, ConnectTimeout: s.connectTimeout, Logger: s.warnings,
 	}
-	s.apply(&cfg)
+	s.credentials.Apply(&cfg)
 	if s.verbose {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	}

@@ -1,10 +1,11 @@
-package main
+package cliflags
 
 import (
 	"crypto/tls"
-	"io"
+	"errors"
 	"log/slog"
 	"os"
+	"strings"
 
 	"github.com/spf13/pflag"
 
@@ -12,8 +13,19 @@ import (
 	"github.com/kvd-io/kvd/client/diag"
 )
 
-// credentials holds the TLS and token flags.
-type credentials struct {
+// Endpoints returns the default for --endpoints.
+func Endpoints() []string {
+	if e := os.Getenv("KVD_ENDPOINTS"); e != "" {
+		return strings.Split(e, ",")
+	}
+	return []string{"127.0.0.1:7400"}
+}
+
+// ErrTLSRequired reports a conflict between the flags of [Credentials].
+var ErrTLSRequired = errors.New("--require-tls requires --tls or --ca")
+
+// Credentials holds the TLS and token flags of a client.
+type Credentials struct {
 	tls        bool
 	files      client.TLSFiles
 	requireTLS bool
@@ -23,11 +35,11 @@ type credentials struct {
 	token      string // from KVD_TOKEN
 	plainToken bool
 
-	loaded   *tls.Config  // set by load
-	warnings *slog.Logger // set by load
+	loaded *tls.Config // set by Load
 }
 
-func (c *credentials) addFlags(fs *pflag.FlagSet) {
+// Define adds the flags to fs.
+func (c *Credentials) Define(fs *pflag.FlagSet) {
 	fs.BoolVar(&c.tls, "tls", os.Getenv("KVD_TLS") == "1", "use TLS and verify servers with the system CAs (or set KVD_TLS=1)")
 	fs.StringVar(&c.files.CA, "ca", os.Getenv("KVD_CA"), "use TLS with this PEM CA bundle (KVD_CA)")
 	fs.StringVar(&c.files.Cert, "cert", os.Getenv("KVD_CERT"), "use TLS with this client certificate (KVD_CERT)")
@@ -40,20 +52,19 @@ func (c *credentials) addFlags(fs *pflag.FlagSet) {
 	c.token = os.Getenv("KVD_TOKEN")
 }
 
-// load reads the TLS files and warns about insecure file modes. A token file overrides KVD_TOKEN.
-func (c *credentials) load(warn io.Writer) error {
-	c.warnings = newWarningLogger(warn)
+// Load reads the TLS files and warns about insecure file modes. A token file overrides KVD_TOKEN.
+func (c *Credentials) Load(log *slog.Logger) error {
 	if c.tokenFile != "" {
 		c.token = ""
 	}
 	for _, file := range []string{c.tokenFile, c.files.Key} {
 		if why := diag.SecretFileWarning(file); file != "" && why != "" {
-			c.warnings.Warn(why)
+			log.Warn(why)
 		}
 	}
 	if !c.tls && c.files == (client.TLSFiles{}) {
 		if c.requireTLS {
-			return usagef("--require-tls requires --tls or --ca")
+			return ErrTLSRequired
 		}
 		return nil
 	}
@@ -62,7 +73,8 @@ func (c *credentials) load(warn io.Writer) error {
 	return err
 }
 
-func (c *credentials) apply(cfg *client.Config) {
+// Apply copies the loaded credentials to cfg.
+func (c *Credentials) Apply(cfg *client.Config) {
 	cfg.TLS = c.loaded
 	cfg.RequireTLS = c.requireTLS
 	cfg.AllowPlaintextReads = c.plainReads
