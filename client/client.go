@@ -50,3 +50,6 @@ func (c *Client) ShardOf(key []byte) uint32 {
 // Reads in a cache namespace may wait for the origin. Only the context's deadline limits that wait;
 // Config.CallTimeout applies only while no node responds.
 func (c *Client) Origin() string { return c.cluster.Namespace().Origin }
+
+// Writable reports whether the namespace accepts writes. The Client's token may still forbid them.
+func (c *Client) Writable() bool { return c.Origin() == "" }

@@ -10,6 +10,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
+// MaxKeySize is the length in bytes of the longest key.
+const MaxKeySize = layout.MaxKeySize
+
 // Limits on the attributes of a value, in bytes.
 const (
 	MaxContentTypeSize = layout.MaxContentTypeSize

@@ -46,16 +46,21 @@ func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Rea
 	if err != nil {
 		return nil, err
 	}
-	r := &Reader{space: c.space(), objects: c.objects, object: o, info: describe(&o)}
-	r.ctx, r.cancel = context.WithCancelCause(ctx)
-	if o.Manifest != nil {
-		r.stream = chunk.NewStream(r.ctx, c.chunks, c.readAhead, o.Key, o.Manifest)
-	}
+	r := c.newReader(ctx, o, describe(&o))
 	if m := r.manifest(); m != nil {
 		ns := c.cluster.Namespace()
 		upload.Hold(r.ctx, c.uploads(), &kvdv1.UploadRequest{NamespaceId: ns.ID, Key: o.Key, Id: m.ID[:]}, ns.ChunkGrace)
 	}
 	return r, nil
+}
+
+func (c *Client) newReader(ctx context.Context, o object.Object, info Info) *Reader {
+	r := &Reader{space: c.space(), objects: c.objects, object: o, info: info}
+	r.ctx, r.cancel = context.WithCancelCause(ctx)
+	if o.Manifest != nil {
+		r.stream = chunk.NewStream(r.ctx, c.chunks, c.readAhead, o.Key, o.Manifest)
+	}
+	return r
 }
 
 // manifest returns the manifest of a replicated large value, and nil for any other value.

@@ -8,8 +8,10 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -52,7 +54,7 @@ func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*
 
 // checkWritable fails early for a write that a node would reject.
 func (c *Client) checkWritable(key []byte) error {
-	if c.Origin() != "" {
+	if !c.Writable() {
 		return fmt.Errorf("%w: namespace %s is a read-only cache of origin %s; write to the origin or to a replicated namespace",
 			ErrInvalid, c.cfg.Namespace, c.Origin())
 	}
@@ -106,6 +108,40 @@ func (w *Writer) moveRange(r *Reader, off, n int64) error {
 	buf := make([]byte, min(n, moveBytes))
 	_, err := io.CopyBuffer(struct{ io.Writer }{w}, io.NewSectionReader(r, off, n), buf)
 	return w.abortOn(err)
+}
+
+// Rewind empties the Writer and returns a Reader of the bytes that it held, without making them
+// visible. It lets a caller revise what it has streamed, by passing the ranges to keep to
+// [Writer.CopyRange]. The Reader is valid until the Writer is closed or aborted, and its Info has
+// only a size. The caller must close it.
+//
+// The discarded bytes, rounded up to a chunk, count against the storage quota for as long as the
+// value exists. A Writer of a part cannot be rewound.
+func (w *Writer) Rewind() (*Reader, error) {
+	if w.err != nil {
+		return nil, w.err
+	}
+	if w.multipart != nil {
+		return nil, w.abortOn(fmt.Errorf("%w: cannot rewind a part; write it again", ErrInvalid))
+	}
+	o := object.Object{Key: w.key}
+	o.Data = w.inline
+	w.inline = nil
+	if w.upload != nil && w.upload.Size() > 0 {
+		m, err := w.upload.Rewind()
+		if err != nil {
+			return nil, w.abortOn(err)
+		}
+		o.Manifest = &m
+	}
+	return w.c.newReader(w.ctx, o, Info{Size: o.Size()}), nil
+}
+
+// SetModTime is like the option [ModTime], for a time that is not known when the Writer is created.
+// An invalid time aborts the Writer.
+func (w *Writer) SetModTime(t time.Time) {
+	w.opt.modTime = t
+	_ = w.abortOn(w.opt.checkAttributes()) // Close returns any error
 }
 
 // space identifies a namespace among all clusters.

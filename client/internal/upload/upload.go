@@ -79,6 +79,7 @@ type Upload struct {
 	extents    []layout.Extent
 	covered    int64 // written bytes in extents
 	sharedSize int64 // other bytes in extents
+	rewound    int64 // written bytes that precede the last Rewind
 	referenced map[layout.ValueID]bool
 	whole      layout.Manifest // the last value that was shared in full
 }
@@ -199,10 +200,43 @@ func (u *Upload) putChunk(index int64, data []byte) error {
 }
 
 // Size returns the length of the value so far.
-func (u *Upload) Size() int64 { return u.own.Size + int64(len(u.pending)) + u.sharedSize }
+func (u *Upload) Size() int64 { return u.own.Size + int64(len(u.pending)) - u.rewound + u.sharedSize }
 
 // Finish waits until every chunk is durable and returns the manifest to commit.
 func (u *Upload) Finish() (layout.Manifest, error) {
+	u.coverWritten()
+	m, err := u.drain()
+	switch {
+	case m.Size == u.own.Size && u.rewound == 0:
+		m.Digest = u.hash.Sum128().Bytes()
+	case m.Size == u.whole.Size:
+		m.Digest = u.whole.Digest
+	}
+	return m, err
+}
+
+// Rewind empties the value, and returns a manifest of what it held. The manifest can be read, and
+// passed to Share, for as long as the upload is open.
+func (u *Upload) Rewind() (layout.Manifest, error) {
+	u.coverWritten()
+	if u.pending != nil {
+		// Only the last chunk of an upload may be short, and more may follow.
+		padding := u.pending[len(u.pending):u.own.ChunkSize]
+		clear(padding)
+		u.pending = u.pending[:u.own.ChunkSize]
+	}
+	m, err := u.drain()
+	u.extents = nil
+	u.covered = u.own.Size
+	u.rewound = u.own.Size
+	u.sharedSize = 0
+	u.whole = layout.Manifest{}
+	u.referenced[u.own.ID] = true // an upload keeps its own chunks
+	return m, err
+}
+
+// drain waits until every chunk is durable and returns the manifest of u.extents.
+func (u *Upload) drain() (layout.Manifest, error) {
 	if u.pending != nil {
 		u.flush()
 	}
@@ -210,20 +244,12 @@ func (u *Upload) Finish() (layout.Manifest, error) {
 	if err := u.err(); err != nil {
 		return layout.Manifest{}, err
 	}
-	u.coverWritten()
 	for i := range u.extents {
 		if u.extents[i].ID == u.own.ID {
 			u.extents[i].UploadSize = u.own.Size
 		}
 	}
-	m, err := compose(u.own.ID, u.extents)
-	switch m.Size {
-	case u.own.Size:
-		m.Digest = u.hash.Sum128().Bytes()
-	case u.whole.Size:
-		m.Digest = u.whole.Digest
-	}
-	return m, err
+	return compose(u.own.ID, u.extents)
 }
 
 // Close cancels any chunk writes in flight and stops renewing the upload's TTL.
