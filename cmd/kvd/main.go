@@ -1,4 +1,5 @@
-// Command kvd runs a kvd node ("kvd start") or a local development cluster ("kvd dev").
+// Command kvd runs a kvd node ("kvd start"), a local development cluster ("kvd dev") or a file system
+// ("kvd mount").
 package main
 
 import (
@@ -103,6 +104,6 @@ Exit codes:
 	}
 	root.SetUsageFunc(cliflags.Usage)
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return flagError(err) })
-	root.AddCommand(newStart(), newDev(), newRecover(), newVersion())
+	root.AddCommand(newStart(), newDev(), newMount(), newRecover(), newVersion())
 	return root
 }

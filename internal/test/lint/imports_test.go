@@ -68,6 +68,7 @@ var allowed = map[string][]string{
 	"internal/app/devcluster": {"internal/memory", "internal/ports"},
 	"internal/app/doctor":     {"client/...", "rdma/..."},
 	"internal/app/health":     {"api/...", "client/..."},
+	"internal/app/mount":      {"client"},
 	"internal/memory":         nil,
 	"internal/ports":          nil,
 	"internal/app/web":        {"api/...", "client/...", "internal/app/health"},

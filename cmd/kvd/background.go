@@ -1,0 +1,112 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"syscall"
+)
+
+const (
+	// starterEnv tells a process that startInBackground is waiting at the other end of starterFD.
+	starterEnv = "_KVD_STARTER"
+	starterFD  = 3
+	// readyReport is what a process reports instead of an error message.
+	readyReport = "\n"
+)
+
+// startInBackground runs the current command again in its own session, and waits until that process is
+// ready or has failed. Go cannot fork without exec.
+func startInBackground(ctx context.Context, logFile, dir string, out io.Writer) error {
+	self, err := os.Executable()
+	if err != nil {
+		return fmt.Errorf("locate the kvd executable: %w", err)
+	}
+	log, err := openLog(logFile, dir)
+	if err != nil {
+		return fmt.Errorf("open the log: %w; choose another file with --log-file", err)
+	}
+	defer func() { _ = log.Close() }()
+	r, w, err := os.Pipe()
+	if err != nil {
+		return err
+	}
+	defer func() { _ = r.Close() }()
+	cmd := exec.Command(self, os.Args[1:]...)
+	cmd.Env = append(os.Environ(), starterEnv+"=1")
+	cmd.Stderr = log
+	cmd.ExtraFiles = []*os.File{w}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	err = cmd.Start()
+	_ = w.Close()
+	if err != nil {
+		return fmt.Errorf("start the background process: %w", err)
+	}
+	defer context.AfterFunc(ctx, func() { _ = cmd.Process.Signal(syscall.SIGTERM) })()
+	report, _ := io.ReadAll(r) // a failure counts as no report
+	if string(report) == readyReport {
+		fmt.Fprintf(out, "mounted %s; process %d logs to %s\n", dir, cmd.Process.Pid, log.Name())
+		return nil
+	}
+	err = cmd.Wait()
+	if len(report) == 0 {
+		return fmt.Errorf("the background process ended (%v); see %s", err, log.Name())
+	}
+	return errors.New(string(report))
+}
+
+// openLog opens the named file, or by default one that is named after the mount point.
+func openLog(name, dir string) (*os.File, error) {
+	if name == "" {
+		home, err := mountHome()
+		if err != nil {
+			return nil, err
+		}
+		abs, err := filepath.Abs(dir)
+		if err != nil {
+			return nil, err
+		}
+		name = filepath.Join(home, url.PathEscape(abs[1:])+".log")
+	}
+	return os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
+}
+
+// mountHome creates and returns the directory for the current user's logs and caches.
+func mountHome() (string, error) {
+	cache, err := os.UserCacheDir()
+	if err != nil {
+		return "", err
+	}
+	dir := filepath.Join(cache, "kvd", "mount")
+	return dir, os.MkdirAll(dir, 0o700)
+}
+
+// A starter is the connection to a process that waits in startInBackground.
+type starter struct{ pipe *os.File }
+
+// inheritedStarter returns nil unless this process was started by startInBackground.
+func inheritedStarter() *starter {
+	if os.Getenv(starterEnv) == "" {
+		return nil
+	}
+	syscall.CloseOnExec(starterFD)
+	return &starter{os.NewFile(starterFD, "starter")}
+}
+
+// report tells the starter, if any, the outcome of starting. Only the first call has an effect.
+func (s *starter) report(err error) {
+	if s == nil {
+		return
+	}
+	text := readyReport
+	if err != nil {
+		text = err.Error()
+	}
+	_, _ = s.pipe.WriteString(text) // the starter may be gone
+	_ = s.pipe.Close()
+}

@@ -1,0 +1,162 @@
+package main
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/spf13/pflag"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/app/web"
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server"
+)
+
+// embeddedOrigin is the name under which an embedded node knows its only origin.
+const embeddedOrigin = "source"
+
+// embeddedSettings configures the node that "kvd mount URL" runs in its own process.
+type embeddedSettings struct {
+	dir        string
+	diskBytes  uint64
+	memory     uint64
+	httpListen string
+}
+
+func (e *embeddedSettings) define(fs *pflag.FlagSet) {
+	fs.StringVar(&e.dir, "cache-dir", "", "directory that keeps the cache between mounts (default: one per URL in ~/.cache/kvd/mount)")
+	fs.Var(newBytes(&e.diskBytes, 0), "cache-size", "maximum size of the cache on disk (default: half of its volume)")
+	fs.Var(newBytes(&e.memory, 0), "memory", "memory of the node (default: the cgroup limit, or a quarter of the host's memory)")
+	fs.StringVar(&e.httpListen, "http-listen", "", "HTTP address for the status page and metrics (default: none)")
+}
+
+// An embeddedNode is a cluster of one node that only this process can reach. A port would let every
+// user of the host read the origin with this user's credentials.
+type embeddedNode struct {
+	*server.Node
+	client client.Config // connects to the namespace that caches the origin
+	web    *web.Server   // may be nil
+}
+
+// start runs a node that caches the origin at url. listed selects the namespace for revisions, which is
+// separate so that a listing from an earlier mount cannot freeze a mount that follows the origin.
+func (e *embeddedSettings) start(ctx context.Context, url string, listed bool) (*embeddedNode, error) {
+	s, err := e.nodeSettings(url)
+	if err != nil {
+		return nil, err
+	}
+	log, err := s.logger()
+	if err != nil {
+		return nil, err
+	}
+	cfg, err := s.config(log)
+	if err != nil {
+		return nil, err
+	}
+	cfg.Origins, err = openOrigins(ctx, []string{embeddedOrigin + "=" + url})
+	if err != nil {
+		return nil, err
+	}
+	pipes := bufconn.Listen(1 << 20)
+	cfg.Listen = func(string, string) (net.Listener, error) { return pipes, nil }
+	cfg.Dial = func(ctx context.Context, _ string) (net.Conn, error) { return pipes.DialContext(ctx) }
+	heapLimit := cfg.Memory.LimitHeap()
+	node, err := startWhenUnlocked(ctx, cfg)
+	if errors.Is(err, server.ErrLocked) {
+		return nil, fmt.Errorf("open the cache in %s: %w; give each mount its own --cache-dir", cfg.DataDir, server.ErrLocked)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("open the cache in %s: %w", cfg.DataDir, err)
+	}
+	memory.WatchHeap(ctx, heapLimit, node.ShedLoad)
+
+	n := &embeddedNode{Node: node, client: client.Config{Endpoints: []string{node.Address()}, Dialer: cfg.Dial, Namespace: "live"}}
+	if listed {
+		n.client.Namespace = "snapshots"
+	}
+	err = n.createNamespace(ctx)
+	if err == nil {
+		n.web, err = s.serveHTTP(cfg)
+	}
+	if err != nil {
+		return nil, errors.Join(err, n.stop(s.stopTimeout))
+	}
+	if n.web != nil {
+		n.web.SetNode(node)
+		node.RecordActivity()
+	}
+	return n, nil
+}
+
+// startWhenUnlocked gives an earlier mount time to stop its node, which umount does not wait for.
+func startWhenUnlocked(ctx context.Context, cfg server.Config) (*server.Node, error) {
+	deadline := time.Now().Add(5 * time.Second)
+	for {
+		node, err := server.Start(ctx, cfg)
+		if !errors.Is(err, server.ErrLocked) || time.Now().After(deadline) || !syncutil.Sleep(ctx, 100*time.Millisecond) {
+			return node, err
+		}
+	}
+}
+
+// nodeSettings returns the defaults of "kvd start", adapted to a node that serves one process.
+func (e *embeddedSettings) nodeSettings(url string) (*startSettings, error) {
+	s := &startSettings{}
+	s.define(pflag.NewFlagSet("", pflag.ContinueOnError))
+	s.DataDir = e.dir
+	if s.DataDir == "" {
+		home, err := mountHome()
+		if err != nil {
+			return nil, fmt.Errorf("create the cache directory: %w; choose one with --cache-dir", err)
+		}
+		sum := sha256.Sum256([]byte(url))
+		s.DataDir = filepath.Join(home, fmt.Sprintf("%x", sum[:8]))
+	}
+	if err := os.MkdirAll(s.DataDir, 0o700); err != nil {
+		return nil, fmt.Errorf("create the cache directory: %w; choose another with --cache-dir", err)
+	}
+	s.AdvertiseAddr = s.ListenAddr // only a name, since nothing listens there
+	s.Shards = 1
+	s.Replication = 1
+	s.DiskCacheBytes = e.diskBytes
+	s.sizes.Total = e.memory
+	s.httpListen = e.httpListen
+	s.transports = []string{"shm"}
+	s.logLevel = "warn"
+	return s, nil
+}
+
+func (n *embeddedNode) createNamespace(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	a, err := admin.Dial(n.client)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = a.Close() }()
+	_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: n.client.Namespace, Origin: embeddedOrigin})
+	if errors.Is(err, client.ErrAlreadyExists) {
+		return nil
+	}
+	return err
+}
+
+// stop shuts the node down. It runs after the mount has committed its last file, so this is where the
+// node must deliver anything that it still owes to the origin. A read-only cache owes nothing.
+func (n *embeddedNode) stop(timeout time.Duration) error {
+	if n.web != nil {
+		_ = n.web.Close()
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	defer cancel()
+	return n.Stop(ctx)
+}

@@ -1,0 +1,243 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/coreos/go-systemd/v22/daemon"
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/app/mount"
+)
+
+// mountSettings holds the settings of "kvd mount".
+type mountSettings struct {
+	fs           mount.Config
+	revision     string
+	snapshot     bool
+	stagingBytes uint64
+	background   bool
+	logFile      string
+	stopTimeout  time.Duration
+
+	cluster     client.Config
+	credentials cliflags.Credentials
+	embedded    embeddedSettings
+}
+
+func newMount() *cobra.Command {
+	s := &mountSettings{}
+	cmd := &cobra.Command{
+		Use:   "mount SOURCE DIRECTORY",
+		Short: "Mount a namespace or a bucket as a file system",
+		Long: `Mount SOURCE on DIRECTORY, so that any program can use it. SOURCE is one of:
+
+  NAMESPACE[/PREFIX]  a namespace of the cluster in --endpoints
+  URL                 s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or file:///DIR, cached on this host
+                      by an embedded node
+
+A written file becomes visible and durable when it is closed or synced. On SIGTERM or SIGINT, kvd
+waits for the files that are being written, and unmounts.`,
+		Example: `  kvd mount s3://bucket/prefix /mnt/data
+  kvd mount imagenet /mnt/imagenet --revision run-42
+  kvd mount checkpoints/run-42 /mnt/checkpoints --background`,
+		Args: func(_ *cobra.Command, args []string) error {
+			if len(args) != 2 {
+				return usageError{fmt.Errorf("wrong number of arguments (%d): expected SOURCE DIRECTORY", len(args))}
+			}
+			return nil
+		},
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := s.validate(cmd.Flags(), args[0]); err != nil {
+				return err
+			}
+			parent := inheritedStarter()
+			if s.background && parent == nil {
+				return startInBackground(cmd.Context(), s.logFile, args[1], cmd.ErrOrStderr())
+			}
+			err := s.run(cmd.Context(), args[0], args[1], func() { parent.report(nil) })
+			parent.report(err)
+			return err
+		},
+	}
+	s.define(cmd.Flags())
+	cmd.Flags().SortFlags = false
+	return cmd
+}
+
+func (s *mountSettings) define(fs *pflag.FlagSet) {
+	cliflags.Group(fs, "File system", func() {
+		fs.StringVar(&s.revision, "revision", "", "show this revision of a cache namespace, by ID or tag; the mount then never changes")
+		fs.BoolVar(&s.snapshot, "snapshot", false, "like --revision with the current revision, listing the origin first if necessary")
+		fs.BoolVar(&s.fs.ReadOnly, "read-only", false, "reject writes")
+		fs.DurationVar(&s.fs.TTL, "ttl", 0,
+			"how long stat may miss a change made elsewhere (default: 1s, or 1m if the namespace is a read-only cache)")
+		fs.BoolVar(&s.fs.AllowOther, "allow-other", false, "let other users read the mount, and the user in --owner write to it")
+		fs.Var(&ownerFlag{cfg: &s.fs}, "owner", "owner of all files, as UID:GID (default: the current user)")
+		fs.StringVar(&s.fs.StagingDir, "staging-dir", "", "directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
+		fs.Var(newBytes(&s.stagingBytes, 16<<30), "staging-size", "maximum space to use in --staging-dir")
+		fs.IntVar(&s.fs.MaxInodes, "max-inodes", 1_000_000, "number of files and directories to keep in memory")
+		fs.DurationVar(&s.fs.Timeout, "timeout", time.Minute, "how long a call waits for the cluster or the origin before it fails")
+	})
+	cliflags.Group(fs, "Process", func() {
+		fs.BoolVar(&s.background, "background", false, "return once the mount is ready, and serve it from a new process")
+		fs.StringVar(&s.logFile, "log-file", "", "file to which --background appends the log (default: a file in ~/.cache/kvd/mount)")
+		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "how long to wait for files that are being written when stopping")
+	})
+	cliflags.Group(fs, "Cluster", func() {
+		fs.StringSliceVar(&s.cluster.Endpoints, "endpoints", cliflags.Endpoints(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
+		fs.StringVar(&s.cluster.ClusterID, "cluster-id", "", "fail unless the cluster has this ID")
+		fs.StringVar(&s.cluster.Transport, "transport", client.TransportAuto, "read transport: auto, shm, verbs, tcp or grpc")
+		fs.BoolVar(&s.cluster.RequireRDMA, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
+		s.credentials.Define(fs)
+	})
+	cliflags.Group(fs, "Embedded node", func() { s.embedded.define(fs) })
+	s.fs.UID = uint32(os.Getuid())
+	s.fs.GID = uint32(os.Getgid())
+}
+
+// ownerFlag is a pflag.Value that sets the owner in a mount's configuration.
+type ownerFlag struct {
+	cfg  *mount.Config
+	text string
+}
+
+func (o *ownerFlag) String() string { return o.text }
+func (o *ownerFlag) Type() string   { return "ids" }
+
+func (o *ownerFlag) Set(text string) error {
+	o.text = text
+	if _, err := fmt.Sscanf(text+"\n", "%d:%d\n", &o.cfg.UID, &o.cfg.GID); err != nil {
+		return errors.New("expected UID:GID, such as 1000:1000")
+	}
+	return nil
+}
+
+func isURL(source string) bool { return strings.Contains(source, "://") }
+
+func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
+	var problem string
+	switch {
+	case s.snapshot && s.revision != "":
+		problem = "--snapshot and --revision are mutually exclusive"
+	case fs.Changed("revision") && s.revision == "":
+		problem = "--revision is empty; use --snapshot for the current revision"
+	case s.fs.TTL < 0 || s.fs.Timeout < 0 || s.fs.MaxInodes < 0:
+		problem = "--ttl, --timeout and --max-inodes must be positive"
+	case s.logFile != "" && !s.background:
+		problem = "--log-file requires --background"
+	case source == "" || strings.HasPrefix(source, "/"):
+		problem = fmt.Sprintf("source %q must be NAMESPACE[/PREFIX] or a URL such as s3://bucket/prefix or file:///dir", source)
+	case !isURL(source) && changed(fs, "cache-", "memory", "http-listen"):
+		problem = "--cache-dir, --cache-size, --memory and --http-listen apply only if the source is a URL"
+	default:
+		return errors.Join(rejectZeros(fs), validateDurations(fs))
+	}
+	return usageError{errors.New(problem)}
+}
+
+// run serves the mount until ctx is done or it is unmounted. It calls ready once programs can use it.
+func (s *mountSettings) run(ctx context.Context, source, dir string, ready func()) (err error) {
+	log := slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{ReplaceAttr: plainErrors}))
+	point, err := mount.Prepare(dir, log)
+	if err != nil {
+		return err
+	}
+	cfg := s.fs
+	cfg.Logger = log
+	cfg.StagingDir = cmp.Or(cfg.StagingDir, os.Getenv("TMPDIR"), "/var/tmp")
+	cfg.StagingBytes = int64(min(s.stagingBytes, math.MaxInt64))
+	cfg.Source, _, _ = strings.Cut(source, "?")
+
+	var dial client.Config
+	var nodeFailed <-chan error
+	if isURL(source) {
+		node, startErr := s.embedded.start(ctx, source, s.snapshot || s.revision != "")
+		if startErr != nil {
+			return startErr
+		}
+		defer func() { err = errors.Join(err, node.stop(s.stopTimeout)) }()
+		dial = node.client
+		nodeFailed = node.Fatal()
+	} else {
+		if err := s.credentials.Load(log); err != nil {
+			return usageError{err}
+		}
+		dial = s.cluster
+		s.credentials.Apply(&dial)
+		dial.Namespace, cfg.Prefix = splitSource(source)
+	}
+	host, _ := os.Hostname() // the name is only a label
+	dial.ClientName = fmt.Sprintf("mount %s:%s", host, point)
+	dial.CallTimeout = cfg.Timeout
+	dial.Logger = log
+	c, err := client.Dial(ctx, dial)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = c.Close() }()
+	cfg.Client, err = s.view(ctx, c, cfg.Prefix, isURL(source))
+	if err != nil {
+		return err
+	}
+
+	m, err := mount.Start(point, cfg)
+	if err != nil {
+		return err
+	}
+	log.Info("mounted", "source", cfg.Source, "path", point, "revision", cfg.Client.Revision(), "pid", os.Getpid())
+	if _, err := daemon.SdNotify(false, daemon.SdNotifyReady); err != nil {
+		log.Warn("failed to report readiness to systemd", "err", err)
+	}
+	ready()
+	select {
+	case <-ctx.Done():
+	case <-m.Done():
+	case err = <-nodeFailed:
+	}
+	log.Info("unmounting", "path", point)
+	stop, cancel := context.WithTimeout(context.Background(), s.stopTimeout)
+	defer cancel()
+	return errors.Join(err, m.Stop(stop))
+}
+
+// splitSource splits NAMESPACE[/PREFIX]. The prefix that it returns is empty or ends in a slash.
+func splitSource(source string) (namespace, prefix string) {
+	namespace, prefix, _ = strings.Cut(strings.TrimRight(source, "/")+"/", "/")
+	return namespace, prefix
+}
+
+// view returns the client that the mount reads. With refresh, a snapshot lists the origin even if it
+// has been listed before.
+func (s *mountSettings) view(ctx context.Context, c *client.Client, prefix string, refresh bool) (*client.Client, error) {
+	switch {
+	case !s.snapshot && s.revision == "":
+		return c, nil
+	case c.Origin() == "":
+		return nil, usageError{errors.New("--revision and --snapshot need a cache namespace; a replicated one has no revisions")}
+	case s.revision != "":
+		return c.At(ctx, s.revision)
+	case refresh:
+		if _, err := c.Refresh(ctx, []byte(prefix), client.RefreshOptions{Force: true}); err != nil {
+			return nil, err
+		}
+	}
+	listing, err := c.Listing(ctx, []byte(prefix))
+	if err != nil {
+		return nil, err
+	}
+	if listing.Len() == 0 {
+		return nil, fmt.Errorf("take a snapshot: the origin has no objects with the prefix %q", prefix)
+	}
+	return c.At(ctx, listing.Revision())
+}

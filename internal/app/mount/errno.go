@@ -1,0 +1,40 @@
+package mount
+
+import (
+	"errors"
+	"syscall"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// errnoOf returns the error number that a program sees for err, which must not be nil.
+func errnoOf(err error) syscall.Errno {
+	var conflict *client.ConflictError
+	switch {
+	case errors.Is(err, client.ErrNotFound):
+		return syscall.ENOENT
+	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied):
+		return syscall.EACCES
+	case errors.Is(err, client.ErrChanged):
+		return syscall.ESTALE
+	case errors.Is(err, client.ErrQuotaExceeded):
+		return syscall.EDQUOT
+	case errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrExhausted):
+		return syscall.ENOSPC
+	case errors.Is(err, client.ErrTooManyExtents):
+		return syscall.EFBIG
+	case errors.As(err, &conflict) && conflict.Immutable, errors.Is(err, client.ErrInvalid):
+		return syscall.EPERM // names are checked beforehand, so the namespace's rules forbid the call
+	case errors.Is(err, client.ErrConflict):
+		return syscall.EEXIST
+	}
+	// Pass on only the numbers that this package chooses, or that mean the same for the staging disk.
+	// One from a socket would mislead the program.
+	var errno syscall.Errno
+	errors.As(err, &errno)
+	switch errno {
+	case syscall.ENOSPC, syscall.EDQUOT, syscall.EFBIG, syscall.ESTALE, syscall.ENAMETOOLONG, syscall.ENOTEMPTY:
+		return errno
+	}
+	return syscall.EIO
+}

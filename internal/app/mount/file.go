@@ -1,0 +1,368 @@
+package mount
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"syscall"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// errReplaced means that the cluster no longer has the version that an inode stands for.
+var errReplaced = fmt.Errorf("%w: the file was replaced or removed; open it again", syscall.ESTALE)
+
+// A volume is what all files of a mount share.
+type volume struct {
+	tree    tree
+	inodes  *inodeTable
+	staging *stagingArea
+	// invalidate makes the kernel look a name up again. It does not wait.
+	invalidate func(link)
+}
+
+// unmark removes the marker that this mount wrote for a directory that is no longer empty, so that
+// other clients find only files.
+func (v *volume) unmark(dir *inode) {
+	if v.inodes.setMarked(dir, false) {
+		_ = v.tree.remove(v.inodes.key(dir)) // a leftover marker is harmless
+	}
+}
+
+// keepAfterRemoving writes a marker if dir would otherwise vanish with the given key or subdirectory.
+func (v *volume) keepAfterRemoving(dir *inode, key string) {
+	if dir.id == rootID {
+		return
+	}
+	// Ignore errors, so that files can be removed from a namespace that is full.
+	prefix := v.inodes.key(dir)
+	last, err := v.tree.holdsOnly(prefix, key)
+	if err == nil && last && v.tree.mark(prefix) == nil {
+		v.inodes.setMarked(dir, true)
+	}
+}
+
+// A file is the state of an open inode, which all of its handles share. It is safe for concurrent use.
+type file struct {
+	*volume
+	node *inode
+
+	mu      sync.RWMutex
+	base    *client.Reader // reads the committed contents; nil until it is needed
+	draft   *draft         // nil if there are no uncommitted changes
+	writers int            // handles that may write
+	// err is why a draft was discarded. All later calls return it, because a program that overlooks a
+	// failed write must not commit the rest.
+	err error
+}
+
+// adopt reports whether the file is still current, given a Reader that was opened on its key after
+// the given epoch, or nil if the key was absent. If so, it takes ownership of r.
+func (f *file) adopt(r *client.Reader, opened epoch) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	n := f.inodes.snapshot(f.node)
+	switch {
+	case f.err != nil:
+		return false
+	case r != nil && tagOf(r.Info().ETag) == n.tag:
+		if f.base == nil {
+			f.base = r
+			return true
+		}
+	case f.draft == nil && !n.unlinked && (n.changed <= opened || n.tag == 0):
+		return false
+	}
+	if r != nil {
+		_ = r.Close()
+	}
+	return true
+}
+
+// loadLocked opens f.base if necessary.
+func (f *file) loadLocked() error {
+	if f.err != nil || f.base != nil || f.draft != nil {
+		return f.err
+	}
+	r, err := f.tree.open(f.inodes.key(f.node))
+	if errors.Is(err, client.ErrNotFound) {
+		return errReplaced
+	}
+	if err != nil {
+		return err
+	}
+	if tagOf(r.Info().ETag) != f.inodes.snapshot(f.node).tag {
+		_ = r.Close()
+		return errReplaced
+	}
+	f.base = r
+	return nil
+}
+
+// read reads into p and returns the part that it filled, which is short only at the end of the file.
+func (f *file) read(p []byte, off int64) ([]byte, error) {
+	f.mu.RLock()
+	if f.base != nil && f.draft == nil && f.err == nil {
+		defer f.mu.RUnlock()
+		return f.readBaseLocked(p, off)
+	}
+	f.mu.RUnlock()
+
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if err := f.loadLocked(); err != nil {
+		return nil, err
+	}
+	if f.draft == nil {
+		return f.readBaseLocked(p, off)
+	}
+	if err := f.draft.rewindIfStreamed(off); err != nil {
+		return nil, f.discardLocked(err)
+	}
+	p = clip(p, off, f.draft.size)
+	_, err := f.draft.ReadAt(p, off)
+	return p, err
+}
+
+func (f *file) readBaseLocked(p []byte, off int64) ([]byte, error) {
+	p = clip(p, off, f.base.Size())
+	return p, f.tree.read(f.base, p, off)
+}
+
+// clip shortens a buffer for the bytes at off to the end of a file.
+func clip(p []byte, off, size int64) []byte { return p[:max(0, min(int64(len(p)), size-off))] }
+
+// create starts the draft of a new file.
+func (f *file) create(c condition) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.draft = newDraft(f.tree, f.staging, f.inodes.key(f.node), nil, c)
+	f.inodes.modified(f.node, 0)
+}
+
+// write writes p at off. appending means that the caller relies on off being the end of the file.
+func (f *file) write(p []byte, off int64, appending bool) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.modifyLocked(appending, func(d *draft) error { return d.write(p, off) })
+}
+
+// resize sets the size of the file to a function of its current size.
+func (f *file) resize(newSize func(current int64) int64) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	current := f.inodes.snapshot(f.node).size
+	size := newSize(current)
+	if size == current {
+		return f.err
+	}
+	return f.modifyLocked(false, func(d *draft) error { return d.truncate(size) })
+}
+
+func (f *file) modifyLocked(appending bool, modify func(*draft) error) error {
+	if err := f.loadLocked(); err != nil {
+		return err
+	}
+	if f.draft == nil {
+		key := ""
+		if !f.inodes.snapshot(f.node).unlinked {
+			key = f.inodes.key(f.node)
+		}
+		c := always
+		if appending || f.base.Size() > 0 {
+			c = ifUnchanged
+		}
+		f.draft = newDraft(f.tree, f.staging, key, f.base, c)
+	}
+	if err := modify(f.draft); err != nil {
+		return f.discardLocked(err)
+	}
+	f.inodes.modified(f.node, f.draft.size)
+	return nil
+}
+
+func (f *file) setModTime(unixMS int64) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.err != nil {
+		return f.err
+	}
+	if f.draft == nil && !f.inodes.snapshot(f.node).unlinked {
+		if err := f.tree.setModTime(f.inodes.key(f.node), unixMS); err != nil {
+			return err
+		}
+	}
+	f.inodes.setModTime(f.node, unixMS)
+	return nil
+}
+
+// commit makes any changes durable and visible.
+func (f *file) commit() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.commitLocked()
+}
+
+func (f *file) commitLocked() error {
+	n := f.inodes.snapshot(f.node)
+	if f.draft == nil || n.unlinked {
+		return f.err
+	}
+	info, err := f.draft.commit(n.modTime)
+	if err != nil {
+		return f.discardLocked(err)
+	}
+	f.closeLocked()
+	f.inodes.committed(f.node, tagOf(info.ETag))
+	// Open the new version before it can be replaced. After a failure, the next use tries again.
+	_ = f.loadLocked()
+	f.unmark(n.parent)
+	return nil
+}
+
+// discard drops any changes and returns the reason, or nil if there never were any to drop.
+func (f *file) discard(reason error) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.draft == nil {
+		return f.err
+	}
+	return f.discardLocked(reason)
+}
+
+func (f *file) discardLocked(reason error) error {
+	f.inodes.discarded(f.node)
+	f.invalidate(f.inodes.snapshot(f.node).link)
+	f.closeLocked()
+	f.err = fmt.Errorf("changes were not saved: %w", reason)
+	return f.err
+}
+
+func (f *file) addWriter() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.writers++
+}
+
+// removeWriter commits the changes that remain when the last writer is gone.
+func (f *file) removeWriter() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.writers--
+	if f.writers > 0 || f.draft == nil {
+		return nil
+	}
+	return f.commitLocked()
+}
+
+// commitIfNoWriter commits a change that was made by path, which no close will follow.
+func (f *file) commitIfNoWriter() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.writers > 0 {
+		return nil
+	}
+	return f.commitLocked()
+}
+
+func (f *file) closeLocked() {
+	if f.draft != nil {
+		f.draft.close()
+		f.draft = nil
+	}
+	if f.base != nil {
+		_ = f.base.Close()
+		f.base = nil
+	}
+}
+
+// A fileTable counts the references to open files. It is safe for concurrent use.
+type fileTable struct {
+	volume *volume
+
+	mu   sync.Mutex
+	open map[*inode]*countedFile
+	// recent keeps files open for a kernel that does not report when they are opened and closed.
+	recent [1024]*file
+	oldest int // index in recent
+}
+
+type countedFile struct {
+	file
+	refs     int
+	isRecent bool
+}
+
+// acquire returns the file of an inode. The caller must release it.
+func (t *fileTable) acquire(n *inode) *file {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	c := t.open[n]
+	if c == nil {
+		c = &countedFile{file: file{volume: t.volume, node: n}}
+		t.open[n] = c
+	}
+	c.refs++
+	return &c.file
+}
+
+// acquireBelow acquires the open files in a directory and its subdirectories.
+func (t *fileTable) acquireBelow(dir *inode) (files []*file) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for n, c := range t.open {
+		if t.volume.inodes.within(n, dir) {
+			c.refs++
+			files = append(files, &c.file)
+		}
+	}
+	return files
+}
+
+func (t *fileTable) release(f *file) {
+	t.mu.Lock()
+	c := t.open[f.node]
+	c.refs--
+	last := c.refs == 0
+	if last {
+		delete(t.open, f.node)
+	}
+	t.mu.Unlock()
+	if last {
+		f.closeLocked() // nothing else refers to f
+	}
+}
+
+// releaseLater is like release, but keeps f open until many other files have been passed to it.
+func (t *fileTable) releaseLater(f *file) {
+	t.mu.Lock()
+	if c := t.open[f.node]; !c.isRecent {
+		c.isRecent = true
+		f, t.recent[t.oldest] = t.recent[t.oldest], f
+		t.oldest = (t.oldest + 1) % len(t.recent)
+		if f != nil {
+			t.open[f.node].isRecent = false
+		}
+	}
+	t.mu.Unlock()
+	if f != nil {
+		t.release(f)
+	}
+}
+
+// lock locks distinct acquired files in a fixed order. It returns a function that unlocks and releases
+// them.
+func (t *fileTable) lock(files []*file) (unlock func()) {
+	slices.SortFunc(files, func(a, b *file) int { return cmp.Compare(a.node.id, b.node.id) })
+	for _, f := range files {
+		f.mu.Lock()
+	}
+	return func() {
+		for _, f := range files {
+			f.mu.Unlock()
+			t.release(f)
+		}
+	}
+}

@@ -1,0 +1,256 @@
+package mount
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/time/rate"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+const (
+	// maxRequest is the size of the largest read or write that the kernel sends.
+	maxRequest = 1 << 20
+	// preferredIO is st_blksize, by which libraries size their buffers. It lets them read a typical
+	// sample with one call.
+	preferredIO = 256 << 10
+	// forever is how long the kernel may cache what cannot change.
+	forever = 365 * 24 * time.Hour
+)
+
+// fileSystem answers the kernel's requests. It is safe for concurrent use.
+type fileSystem struct {
+	fuse.RawFileSystem // answers ENOSYS
+	*volume
+
+	cfg       Config
+	immutable bool          // the mount shows a revision
+	absentTTL time.Duration // how long the kernel may remember that a name does not exist
+	kernel    *fuse.Server
+	logBudget *rate.Limiter
+
+	files   fileTable
+	handles registry[handle]
+	dirs    registry[dirHandle]
+	retries retryTable
+
+	// renaming is held exclusively while a directory is renamed, and shared by the requests that could
+	// add a key or a draft to it.
+	renaming sync.RWMutex
+}
+
+func newFileSystem(cfg Config) *fileSystem {
+	fs := &fileSystem{
+		RawFileSystem: fuse.NewDefaultRawFileSystem(),
+		cfg:           cfg,
+		immutable:     cfg.Client.Revision() != "",
+		logBudget:     rate.NewLimiter(1, 100),
+	}
+	if fs.immutable {
+		fs.cfg.TTL = forever
+	}
+	if !cfg.Client.Writable() {
+		fs.absentTTL = fs.cfg.TTL
+	}
+	fs.volume = &volume{
+		tree:    tree{client: cfg.Client, timeout: cfg.Timeout},
+		inodes:  newInodeTable(cfg.Prefix),
+		staging: &stagingArea{dir: cfg.StagingDir, limit: cfg.StagingBytes},
+		// The kernel may hold the directory's lock until the current request is answered.
+		invalidate: func(l link) { go fs.kernel.EntryNotify(l.parent.id, l.name) },
+	}
+	fs.files = fileTable{volume: fs.volume, open: map[*inode]*countedFile{}}
+	return fs
+}
+
+func (fs *fileSystem) Init(kernel *fuse.Server) { fs.kernel = kernel }
+
+// status converts the result of an operation on n. Since a program sees only a number, it logs the
+// cause of any error that a local file system would not have had.
+func (fs *fileSystem) status(op string, n *inode, err error) fuse.Status {
+	if err == nil {
+		return fuse.OK
+	}
+	errno := errnoOf(err)
+	routine := errno == syscall.ENOENT || errno == syscall.ENOTEMPTY || errno == syscall.ENAMETOOLONG
+	if !routine && fs.logBudget.Allow() {
+		fs.cfg.Logger.Warn("failed to "+op, "key", fs.inodes.key(n), "err", err)
+	}
+	return fuse.Status(errno)
+}
+
+// locate returns the position and the key of a name in a directory.
+func (fs *fileSystem) locate(dirID uint64, name string) (link, string) {
+	l := link{fs.inodes.get(dirID), name}
+	return l, fs.inodes.key(l.parent) + name
+}
+
+func (fs *fileSystem) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
+	l, key := fs.locate(in.NodeId, name)
+	if len(name) > maxName || len(key) > client.MaxKeySize {
+		return fuse.Status(syscall.ENAMETOOLONG)
+	}
+	started := fs.inodes.now()
+	found, err := fs.find(thread(in.Pid), key)
+	if err != nil {
+		return fs.status("look up a name", l.parent, err)
+	}
+	if n := fs.inodes.observe(l, found, started); n != nil {
+		fs.fillEntry(out, n)
+	} else {
+		out.SetEntryTimeout(fs.absentTTL) // a node ID of zero means that the name does not exist
+	}
+	return fuse.OK
+}
+
+// find returns what the cluster has under a name, or nil.
+func (fs *fileSystem) find(caller thread, key string) (*attr, error) {
+	if info, ok := fs.retries.peek(caller, key); ok {
+		return new(fileAttr(info)), nil
+	}
+	found, err := fs.tree.lookup(key)
+	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrInvalid) {
+		return nil, nil
+	}
+	return &found, err
+}
+
+func (fs *fileSystem) Forget(id, lookups uint64) { fs.inodes.forget(id, lookups) }
+
+func (fs *fileSystem) fillEntry(out *fuse.EntryOut, n *inode) {
+	out.NodeId = n.id
+	out.SetEntryTimeout(fs.cfg.TTL)
+	out.SetAttrTimeout(forever) // a change from elsewhere arrives with a lookup
+	fs.fillAttr(&out.Attr, n)
+}
+
+func (fs *fileSystem) fillAttr(out *fuse.Attr, node *inode) {
+	n := fs.inodes.snapshot(node)
+	*out = fuse.Attr{
+		Ino: n.number, Size: uint64(n.size), Blocks: uint64(n.size+511) / 512, Blksize: preferredIO,
+		Mode: modeOf(n.attr), Owner: fuse.Owner{Uid: fs.cfg.UID, Gid: fs.cfg.GID},
+	}
+	// For a directory, one link tells programs such as find that the count is unknown.
+	if !n.unlinked {
+		out.Nlink = 1
+	}
+	t := time.UnixMilli(n.modTime)
+	out.SetTimes(&t, &t, &t)
+}
+
+func modeOf(a attr) uint32 {
+	if a.isDir {
+		return syscall.S_IFDIR | 0o755
+	}
+	return syscall.S_IFREG | 0o644
+}
+
+func (fs *fileSystem) GetAttr(_ <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
+	out.SetTimeout(forever)
+	fs.fillAttr(&out.Attr, fs.inodes.get(in.NodeId))
+	return fuse.OK
+}
+
+// SetAttr changes the size and the modification time. It accepts and ignores other attributes.
+func (fs *fileSystem) SetAttr(_ <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
+	n := fs.inodes.get(in.NodeId)
+	var err error
+	if size, ok := in.GetSize(); ok {
+		err = fs.truncate(n, in, int64(size))
+	} else if t, ok := in.GetMTime(); ok {
+		err = fs.setModTime(n, t.UnixMilli())
+	}
+	out.SetTimeout(forever)
+	fs.fillAttr(&out.Attr, n)
+	return fs.status("set attributes", n, err)
+}
+
+func (fs *fileSystem) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
+	if size > maxFileSize {
+		return syscall.EFBIG
+	}
+	newSize := func(int64) int64 { return size }
+	if id, ok := in.GetFh(); ok {
+		h := fs.handles.get(id)
+		h.noteChange(thread(in.Pid))
+		return h.file.resize(newSize)
+	}
+	fs.renaming.RLock()
+	defer fs.renaming.RUnlock()
+	f := fs.files.acquire(n)
+	defer fs.files.release(f)
+	if err := f.resize(newSize); err != nil {
+		return err
+	}
+	return f.commitIfNoWriter()
+}
+
+func (fs *fileSystem) setModTime(n *inode, unixMS int64) error {
+	if fs.inodes.snapshot(n).isDir {
+		fs.inodes.setModTime(n, unixMS)
+		return nil
+	}
+	f := fs.files.acquire(n)
+	defer fs.files.release(f)
+	return f.setModTime(unixMS)
+}
+
+// StatFs reports a large and empty volume. A namespace has no fixed capacity, and some programs refuse
+// to write unless they see free space.
+func (fs *fileSystem) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
+	const blockSize, blocks, files = 4096, 1 << 38, 1 << 40
+	*out = fuse.StatfsOut{
+		Bsize: blockSize, Frsize: blockSize, Blocks: blocks, Bfree: blocks, Bavail: blocks,
+		Files: files, Ffree: files, NameLen: maxName,
+	}
+	return fuse.OK
+}
+
+// Linux uses EPERM for a kind of file that a file system does not support.
+
+func (fs *fileSystem) Mknod(<-chan struct{}, *fuse.MknodIn, string, *fuse.EntryOut) fuse.Status {
+	return fuse.EPERM
+}
+
+func (fs *fileSystem) Link(<-chan struct{}, *fuse.LinkIn, string, *fuse.EntryOut) fuse.Status {
+	return fuse.EPERM
+}
+
+func (fs *fileSystem) Symlink(<-chan struct{}, *fuse.InHeader, string, string, *fuse.EntryOut) fuse.Status {
+	return fuse.EPERM
+}
+
+// limitInodes asks the kernel to forget inodes whenever there are too many, until ctx is done. Left to
+// itself, the kernel keeps them until the host runs short of memory.
+func (fs *fileSystem) limitInodes(ctx context.Context) {
+	const interval, batch = 100 * time.Millisecond, 4096
+	for syncutil.Sleep(ctx, interval) {
+		for excess := fs.inodes.len() - fs.cfg.MaxInodes; excess > 0; excess -= batch {
+			fs.evict(fs.inodes.sample(min(excess, batch)))
+		}
+	}
+}
+
+// evict asks the kernel to forget those of the inodes that are not in use.
+func (fs *fileSystem) evict(nodes []*inode) {
+	ids := make([]uint64, len(nodes))
+	for i, n := range nodes {
+		ids[i] = n.id
+	}
+	if fs.kernel.PruneNotify(ids) != fuse.ENOSYS {
+		return
+	}
+	// Before Linux 6.18, only names can be invalidated. Doing that to a directory would break getcwd
+	// for the processes inside it.
+	for _, node := range nodes {
+		if n := fs.inodes.snapshot(node); !n.isDir {
+			fs.kernel.EntryNotify(n.parent.id, n.name)
+		}
+	}
+}

@@ -1,0 +1,239 @@
+package mount
+
+import (
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// A dirHandle is an open directory. It holds one page of entries, however large the directory is. An
+// entry's offset is its position in the listing, so seeking back before the page lists again.
+type dirHandle struct {
+	node *inode
+
+	mu     sync.Mutex
+	cursor *cursor         // nil before the first read
+	local  map[string]bool // the names of files that were being written when the listing began
+	page   []entry
+	first  uint64 // the offset of page[0]
+	// listed and listedAt tell when the page was requested. They are zero for the first page, which
+	// does not come from the cluster.
+	listed   epoch
+	listedAt time.Time
+}
+
+func (fs *fileSystem) OpenDir(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+	out.Fh = fs.dirs.add(&dirHandle{node: fs.inodes.get(in.NodeId)})
+	if fs.immutable {
+		out.OpenFlags = fuse.FOPEN_CACHE_DIR | fuse.FOPEN_KEEP_CACHE
+	}
+	return fuse.OK
+}
+
+func (fs *fileSystem) ReleaseDir(in *fuse.ReleaseIn) { fs.dirs.remove(in.Fh) }
+
+// FsyncDir has nothing to do, because changes to directories are durable when they return.
+func (fs *fileSystem) FsyncDir(<-chan struct{}, *fuse.FsyncIn) fuse.Status { return fuse.OK }
+
+// restart begins a listing with the entries that the cluster does not know.
+func (fs *fileSystem) restart(d *dirHandle) {
+	d.cursor = &cursor{tree: fs.tree, dir: fs.inodes.key(d.node)}
+	d.local = map[string]bool{}
+	d.page = []entry{{".", attr{isDir: true}}, {"..", attr{isDir: true}}}
+	d.first = 0
+	d.listedAt = time.Time{}
+	for _, n := range fs.inodes.dirtyBelow(d.node) {
+		if n.parent == d.node && !d.local[n.name] {
+			d.local[n.name] = true
+			d.page = append(d.page, entry{n.name, n.attr})
+		}
+	}
+}
+
+// seek returns the entries of the page from an offset on. It returns none at the end of the directory.
+func (fs *fileSystem) seek(d *dirHandle, offset uint64) ([]entry, error) {
+	if d.cursor == nil || offset == 0 || offset < d.first {
+		fs.restart(d)
+	}
+	for offset >= d.first+uint64(len(d.page)) {
+		if d.cursor.done {
+			return nil, nil
+		}
+		listed := fs.inodes.now()
+		listedAt := time.Now()
+		page, hidden, err := d.cursor.next()
+		if err != nil {
+			return nil, err
+		}
+		if len(hidden) > 0 && fs.logBudget.Allow() {
+			fs.cfg.Logger.Warn("hiding keys whose names are not valid in a path or belong to a file; rename them with kvctl mv",
+				"count", len(hidden), "example", hidden[0])
+		}
+		d.first += uint64(len(d.page))
+		d.page = slices.DeleteFunc(page, func(e entry) bool { return d.local[e.name] })
+		d.listed = listed
+		d.listedAt = listedAt
+	}
+	return d.page[offset-d.first:], nil
+}
+
+// ReadDirPlus lists a directory along with the attributes of its entries, which saves a lookup for each.
+func (fs *fileSystem) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
+	d := fs.dirs.get(in.Fh)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	entries, err := fs.seek(d, in.Offset)
+	// Attributes from an outdated page could bring back a file that has been removed.
+	ttl := fs.cfg.TTL - time.Since(d.listedAt)
+	current := ttl > 0 && fs.inodes.snapshot(d.node).changed <= d.listed
+	for _, e := range entries {
+		l := link{d.node, e.name}
+		reply := out.AddDirLookupEntry(fuse.DirEntry{Name: e.name, Mode: modeOf(e.attr), Ino: fs.inodes.numberAt(l, e.attr)})
+		if reply == nil {
+			break
+		}
+		if current {
+			fs.fillEntry(reply, fs.inodes.observe(l, &e.attr, d.listed))
+			reply.SetEntryTimeout(ttl)
+		}
+	}
+	return fs.status("list", d.node, err)
+}
+
+func (fs *fileSystem) Mkdir(_ <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
+	fs.renaming.RLock()
+	defer fs.renaming.RUnlock()
+	l, key := fs.locate(in.NodeId, name)
+	if len(key) >= client.MaxKeySize {
+		return fuse.Status(syscall.ENAMETOOLONG)
+	}
+	if err := fs.tree.mark(key + "/"); err != nil {
+		return fs.status("make a directory", l.parent, err)
+	}
+	fs.unmark(l.parent)
+	fs.fillEntry(out, fs.inodes.create(l, true))
+	return fuse.OK
+}
+
+func (fs *fileSystem) Rmdir(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
+	fs.renaming.RLock()
+	defer fs.renaming.RUnlock()
+	l, key := fs.locate(in.NodeId, name)
+	err := fs.checkEmpty(l, key+"/")
+	if err == nil {
+		err = fs.remove(l, key+"/")
+	}
+	return fs.status("remove a directory", l.parent, err)
+}
+
+// checkEmpty returns ENOTEMPTY if there is a directory with entries at l.
+func (fs *fileSystem) checkEmpty(l link, dir string) error {
+	if n := fs.inodes.at(l); n != nil && len(fs.inodes.dirtyBelow(n)) > 0 {
+		return syscall.ENOTEMPTY
+	}
+	empty, err := fs.tree.holdsOnly(dir, dir)
+	if err == nil && !empty {
+		return syscall.ENOTEMPTY
+	}
+	return err
+}
+
+func (fs *fileSystem) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
+	fs.renaming.RLock()
+	defer fs.renaming.RUnlock()
+	l, key := fs.locate(in.NodeId, name)
+	// A concurrent commit must not bring the key back.
+	unlock := fs.files.lock(fs.acquireAt(l))
+	defer unlock()
+	return fs.status("remove a file", l.parent, fs.remove(l, key))
+}
+
+// acquireAt acquires the files that the kernel knows at the given positions.
+func (fs *fileSystem) acquireAt(links ...link) (files []*file) {
+	for _, l := range links {
+		if n := fs.inodes.at(l); n != nil {
+			files = append(files, fs.files.acquire(n))
+		}
+	}
+	return files
+}
+
+// remove removes the file or the empty directory at l.
+func (fs *fileSystem) remove(l link, key string) error {
+	fs.keepAfterRemoving(l.parent, key)
+	if err := fs.tree.remove(key); err != nil {
+		return err
+	}
+	fs.inodes.unlink(l)
+	return nil
+}
+
+func (fs *fileSystem) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
+	if in.Flags&^unix.RENAME_NOREPLACE != 0 {
+		return fuse.EINVAL
+	}
+	from := link{fs.inodes.get(in.NodeId), oldName}
+	to := link{fs.inodes.get(in.Newdir), newName}
+	n := fs.inodes.at(from)
+	if n == nil {
+		return fuse.Status(syscall.ESTALE) // the kernel looks the name up again and retries
+	}
+	if fs.inodes.snapshot(n).isDir {
+		return fs.status("rename", n, fs.renameDir(n, from, to))
+	}
+	var opts []client.WriteOption
+	if in.Flags&unix.RENAME_NOREPLACE != 0 {
+		opts = append(opts, client.IfAbsent())
+	}
+	return fs.status("rename", n, fs.renameFile(n, from, to, opts))
+}
+
+// renameFile first commits the file, because a draft belongs to one key.
+func (fs *fileSystem) renameFile(n *inode, from, to link, opts []client.WriteOption) error {
+	fs.renaming.RLock()
+	defer fs.renaming.RUnlock()
+	f := fs.files.acquire(n)
+	unlock := fs.files.lock(append(fs.acquireAt(to), f))
+	defer unlock()
+	if err := f.commitLocked(); err != nil {
+		return err
+	}
+	return fs.move(n, from, to, func(oldKey, newKey string) error { return fs.tree.rename(oldKey, newKey, opts...) })
+}
+
+func (fs *fileSystem) renameDir(n *inode, from, to link) error {
+	fs.renaming.Lock()
+	defer fs.renaming.Unlock()
+	if err := fs.checkEmpty(to, fs.inodes.key(to.parent)+to.name+"/"); err != nil {
+		return err
+	}
+	files := fs.files.acquireBelow(n)
+	unlock := fs.files.lock(files)
+	defer unlock()
+	for _, f := range files {
+		if err := f.commitLocked(); err != nil {
+			return err
+		}
+	}
+	return fs.move(n, from, to, func(oldDir, newKey string) error { return fs.tree.renameDir(oldDir, newKey+"/") })
+}
+
+// move calls rename with the key or prefix of n and the key for its new position, and records the result.
+func (fs *fileSystem) move(n *inode, from, to link, rename func(oldKey, newKey string) error) error {
+	oldKey := fs.inodes.key(n)
+	if from.parent != to.parent {
+		fs.keepAfterRemoving(from.parent, oldKey)
+	}
+	if err := rename(oldKey, fs.inodes.key(to.parent)+to.name); err != nil {
+		return err
+	}
+	fs.inodes.move(n, to)
+	fs.unmark(to.parent)
+	return nil
+}

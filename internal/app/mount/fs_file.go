@@ -1,0 +1,219 @@
+package mount
+
+import (
+	"errors"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// maxFileSize is the size in bytes of the largest file that can be written.
+const maxFileSize = 1 << 43
+
+func (fs *fileSystem) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+	if fs.immutable {
+		return fuse.ENOSYS // the kernel then opens files without asking, and reads without a handle
+	}
+	if wantsWrite(in.Flags) {
+		fs.renaming.RLock()
+		defer fs.renaming.RUnlock()
+	}
+	caller := thread(in.Pid)
+	f := fs.files.acquire(fs.inodes.get(in.NodeId))
+	current, err := fs.revalidate(f, caller)
+	if !current {
+		fs.files.release(f)
+		if err != nil {
+			return fs.status("open", f.node, err)
+		}
+		return fuse.Status(syscall.ESTALE) // the kernel looks the name up again and retries
+	}
+	h := newHandle(f, in.Flags, caller)
+	if in.Flags&syscall.O_TRUNC != 0 {
+		h.noteChange(caller)
+		if err := f.resize(func(int64) int64 { return 0 }); err != nil {
+			fs.release(h)
+			return fs.status("truncate", f.node, err)
+		}
+	}
+	fs.fillOpen(out, h)
+	return fuse.OK
+}
+
+// revalidate reports whether f is the current version of its key.
+func (fs *fileSystem) revalidate(f *file, caller thread) (bool, error) {
+	key := fs.inodes.key(f.node)
+	started := fs.inodes.now()
+	r := fs.retries.take(caller, key)
+	if r == nil {
+		var err error
+		r, err = fs.tree.open(key)
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
+			return false, err
+		}
+	}
+	current := f.adopt(r, started)
+	if !current && r != nil {
+		fs.retries.put(caller, key, r)
+	}
+	return current, nil
+}
+
+func (fs *fileSystem) fillOpen(out *fuse.OpenOut, h *handle) {
+	out.Fh = fs.handles.add(h)
+	out.OpenFlags = fuse.FOPEN_KEEP_CACHE // an inode changes only through this kernel
+	if !h.writable {
+		out.OpenFlags |= fuse.FOPEN_NOFLUSH
+	}
+}
+
+func (fs *fileSystem) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
+	fs.renaming.RLock()
+	defer fs.renaming.RUnlock()
+	l, key := fs.locate(in.NodeId, name)
+	if len(name) > maxName || len(key) > client.MaxKeySize {
+		return fuse.Status(syscall.ENAMETOOLONG)
+	}
+	c := always
+	if in.Flags&(syscall.O_EXCL|syscall.O_APPEND) != 0 {
+		c = ifAbsent
+	}
+	f := fs.files.acquire(fs.inodes.create(l, false))
+	f.create(c)
+	h := newHandle(f, in.Flags|syscall.O_CREAT, thread(in.Pid))
+	h.noteChange(thread(in.Pid))
+	fs.fillEntry(&out.EntryOut, f.node)
+	fs.fillOpen(&out.OpenOut, h)
+	return fuse.OK
+}
+
+func (fs *fileSystem) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
+	n := fs.inodes.get(in.NodeId)
+	f := fs.files.acquire(n)
+	data, err := f.read(buf[:in.Size], int64(in.Offset))
+	if fs.immutable && int64(len(data)) < fs.inodes.snapshot(n).size {
+		fs.files.releaseLater(f) // further reads are likely, and should continue the read-ahead
+	} else {
+		fs.files.release(f)
+	}
+	if err != nil {
+		return nil, fs.status("read", n, err)
+	}
+	return fuse.ReadResultData(data), fuse.OK
+}
+
+func (fs *fileSystem) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+	if in.Offset+uint64(len(data)) > maxFileSize {
+		return 0, fuse.Status(syscall.EFBIG)
+	}
+	h := fs.handles.get(in.Fh)
+	h.noteChange(thread(in.Pid))
+	if err := h.file.write(data, int64(in.Offset), h.appending); err != nil {
+		return 0, fs.status("write", h.file.node, err)
+	}
+	return uint32(len(data)), fuse.OK
+}
+
+// Fallocate extends a file. It reserves no space.
+func (fs *fileSystem) Fallocate(_ <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
+	end := int64(in.Offset + in.Length)
+	switch {
+	case in.Mode == unix.FALLOC_FL_KEEP_SIZE:
+		return fuse.OK
+	case in.Mode != 0:
+		return fuse.ENOTSUP
+	case end > maxFileSize:
+		return fuse.Status(syscall.EFBIG)
+	}
+	h := fs.handles.get(in.Fh)
+	h.noteChange(thread(in.Pid))
+	err := h.file.resize(func(size int64) int64 { return max(size, end) })
+	return fs.status("allocate", h.file.node, err)
+}
+
+func (fs *fileSystem) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
+	if fs.cfg.ReadOnly {
+		return fuse.ENOSYS // the kernel then stops asking
+	}
+	h := fs.handles.get(in.Fh)
+	return fs.status("close", h.file.node, h.flush(thread(in.Pid)))
+}
+
+func (fs *fileSystem) Fsync(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
+	f := fs.files.acquire(fs.inodes.get(in.NodeId))
+	defer fs.files.release(f)
+	return fs.status("sync", f.node, f.commit())
+}
+
+func (fs *fileSystem) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
+	if h := fs.handles.remove(in.Fh); h != nil {
+		fs.release(h)
+	}
+}
+
+func (fs *fileSystem) release(h *handle) {
+	fs.status("close", h.file.node, h.release()) // no program is waiting, so only the log has the error
+	fs.files.release(h.file)
+}
+
+// retryTimeout is how long a retryTable waits for the kernel to repeat an open.
+const retryTimeout = time.Second
+
+// A retryTable holds the version that an open found in place of the one that it asked for. The kernel
+// repeats the lookup and the open only once, so both must see that version, even if the key is being
+// overwritten continuously. It is safe for concurrent use.
+type retryTable struct {
+	mu      sync.Mutex
+	readers map[retry]*client.Reader
+}
+
+type retry struct {
+	caller thread
+	key    string
+}
+
+// put takes ownership of r.
+func (t *retryTable) put(caller thread, key string, r *client.Reader) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	id := retry{caller, key}
+	if t.readers == nil {
+		t.readers = map[retry]*client.Reader{}
+	}
+	if old := t.readers[id]; old != nil {
+		_ = old.Close()
+	}
+	t.readers[id] = r
+	time.AfterFunc(retryTimeout, func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		if t.readers[id] == r {
+			delete(t.readers, id)
+			_ = r.Close()
+		}
+	})
+}
+
+func (t *retryTable) peek(caller thread, key string) (client.Info, bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r := t.readers[retry{caller, key}]
+	if r == nil {
+		return client.Info{}, false
+	}
+	return r.Info(), true
+}
+
+// take removes and returns the Reader for a retry, or nil.
+func (t *retryTable) take(caller thread, key string) *client.Reader {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r := t.readers[retry{caller, key}]
+	delete(t.readers, retry{caller, key})
+	return r
+}

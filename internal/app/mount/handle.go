@@ -1,0 +1,145 @@
+package mount
+
+import (
+	"errors"
+	"sync"
+	"syscall"
+)
+
+var errKilled = errors.New("the writing process was killed")
+
+// A handle is the result of one call to open. It is safe for concurrent use.
+//
+// The kernel flushes a handle whenever any process closes any descriptor for it: after dup, when a
+// forked child exits, and when a writer is killed. Committing each time would publish partial files.
+// The kernel also reports when the last descriptor is gone, but close does not wait for that and cannot
+// return its errors. So a handle inspects the closing process to find the close that means "done".
+type handle struct {
+	file      *file
+	writable  bool
+	appending bool
+
+	mu       sync.Mutex
+	modified bool               // the file was changed through this handle
+	opener   process            // set if the handle is writable
+	users    map[thread]process // the threads that opened the handle or changed the file through it
+	// abandoned is set if a writer was killed while the opener lives on, and nothing was written since.
+	abandoned bool
+}
+
+// wantsWrite reports whether an open with the given flags can change the file.
+func wantsWrite(flags uint32) bool {
+	return flags&syscall.O_ACCMODE != syscall.O_RDONLY || flags&(syscall.O_TRUNC|syscall.O_CREAT) != 0
+}
+
+func newHandle(f *file, flags uint32, opener thread) *handle {
+	h := &handle{file: f, writable: wantsWrite(flags), appending: flags&syscall.O_APPEND != 0}
+	if h.writable {
+		h.opener = opener.process()
+		h.users = map[thread]process{opener: h.opener}
+		f.addWriter()
+	}
+	return h
+}
+
+// noteChange records that a thread is changing the file.
+func (h *handle) noteChange(by thread) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.modified = true
+	h.abandoned = false
+	if _, ok := h.users[by]; !ok {
+		h.users[by] = by.process()
+	}
+}
+
+func (h *handle) isUserLocked(p process) bool {
+	for _, user := range h.users {
+		if user == p {
+			return true
+		}
+	}
+	return false
+}
+
+// flush is called when a thread closes a descriptor.
+func (h *handle) flush(by thread) error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if !h.modified {
+		return nil
+	}
+	closer := by.process()
+	n := h.file.inodes.snapshot(h.file.node)
+	switch {
+	case closer == unknownProcess:
+		return h.finishLocked()
+	case !h.isUserLocked(closer):
+		return nil // it only inherited the descriptor
+	case !by.killed():
+		if closer.hasWritable(n.name, n.number) {
+			return nil
+		}
+		return h.finishLocked()
+	case h.appending:
+		// Appending leaves the old contents intact, and a log is most useful after a crash.
+		return h.file.commit()
+	case closer != h.opener && h.opener.hasWritable(n.name, n.number):
+		h.abandoned = true
+		return nil
+	}
+	return h.file.discard(errKilled)
+}
+
+func (h *handle) finishLocked() error {
+	if h.abandoned {
+		return h.file.discard(errKilled)
+	}
+	return h.file.commit()
+}
+
+// release is called after the last descriptor is closed and the last mapping is removed.
+func (h *handle) release() error {
+	if !h.writable {
+		return nil
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.abandoned {
+		_ = h.file.discard(errKilled) // there is nobody to tell
+	}
+	return h.file.removeWriter()
+}
+
+// A registry assigns the numbers by which the kernel refers to handles. It never assigns zero. It is
+// safe for concurrent use.
+type registry[T any] struct {
+	mu     sync.Mutex
+	values map[uint64]*T
+	last   uint64
+}
+
+func (r *registry[T]) add(v *T) uint64 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.values == nil {
+		r.values = map[uint64]*T{}
+	}
+	r.last++
+	r.values[r.last] = v
+	return r.last
+}
+
+func (r *registry[T]) get(id uint64) *T {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.values[id]
+}
+
+func (r *registry[T]) remove(id uint64) *T {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	v := r.values[id]
+	delete(r.values, id)
+	return v
+}

@@ -1,0 +1,332 @@
+package mount
+
+import (
+	"hash/maphash"
+	"math/rand/v2"
+	"sync"
+	"time"
+)
+
+// rootID is the node ID that FUSE assigns to the root directory.
+const rootID = 1
+
+// A link is the position of an inode in the tree.
+type link struct {
+	parent *inode
+	name   string
+}
+
+// An inode is a directory or a version of a file that the kernel knows. A change made through this
+// mount modifies an inode, as in a local file system. A change made elsewhere replaces it.
+//
+// The fields other than id and number are guarded by the table's mutex.
+type inode struct {
+	id     uint64 // the FUSE node ID, which is never reused
+	number uint64 // st_ino, which is the same if the kernel forgets the inode and looks it up again
+
+	link
+	attr
+	lookups  uint64 // the kernel's references
+	changed  epoch  // of the last local change to the file, or to the directory's entries
+	unlinked bool   // it was removed through this mount
+	marked   bool   // this mount wrote the directory's marker
+}
+
+// An epoch orders local changes and the start of requests to the cluster. It reveals that a response
+// may be older than what the table already holds.
+type epoch uint64
+
+// An inodeTable holds the inodes that the kernel knows. It is safe for concurrent use.
+type inodeTable struct {
+	prefix  string // of the root directory
+	started int64  // the time that a directory shows until this mount changes it
+
+	mu     sync.Mutex
+	byID   map[uint64]*inode
+	byLink map[link]*inode // omits inodes that were replaced or removed
+	dirty  map[*inode]bool // files with uncommitted changes
+	lastID uint64
+	epoch  epoch
+}
+
+func newInodeTable(prefix string) *inodeTable {
+	now := time.Now().UnixMilli()
+	root := &inode{id: rootID, number: rootID, attr: attr{isDir: true, modTime: now}}
+	return &inodeTable{
+		prefix: prefix, started: now, lastID: rootID,
+		byID: map[uint64]*inode{rootID: root}, byLink: map[link]*inode{}, dirty: map[*inode]bool{},
+	}
+}
+
+// get returns the inode with the given ID, to which the kernel must hold a reference.
+func (t *inodeTable) get(id uint64) *inode {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.byID[id]
+}
+
+// at returns the inode at l, or nil if the kernel knows none.
+func (t *inodeTable) at(l link) *inode {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.byLink[l]
+}
+
+// snapshot returns a copy of n whose fields can be read without locking.
+func (t *inodeTable) snapshot(n *inode) inode {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return *n
+}
+
+func (t *inodeTable) len() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.byID)
+}
+
+func (t *inodeTable) now() epoch {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.epoch
+}
+
+// key returns the key of a file or the prefix of a directory.
+func (t *inodeTable) key(n *inode) string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return string(t.appendKeyLocked(make([]byte, 0, 128), n))
+}
+
+func (t *inodeTable) appendKeyLocked(key []byte, n *inode) []byte {
+	if n.parent == nil {
+		return append(key, t.prefix...)
+	}
+	key = append(t.appendKeyLocked(key, n.parent), n.name...)
+	if n.isDir {
+		key = append(key, '/')
+	}
+	return key
+}
+
+// observe records what a request that started at the given epoch found at l, which is nil if there is
+// nothing. It returns the inode at l with a new reference for the kernel, or nil.
+func (t *inodeTable) observe(l link, found *attr, started epoch) *inode {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n := t.byLink[l]
+	switch {
+	case n != nil && (n.changed > started || t.dirty[n]):
+		// The local state is newer.
+	case found == nil && (n == nil || len(t.dirtyBelowLocked(n)) == 0):
+		delete(t.byLink, l)
+		return nil
+	case found == nil:
+		// The directory holds only files that are not committed yet.
+	case n == nil || n.isDir != found.isDir || n.tag != found.tag:
+		n = t.addLocked(l, *found, found.tag)
+	case !n.isDir:
+		n.modTime = found.modTime
+	}
+	n.lookups++
+	return n
+}
+
+// create adds an inode for a new file or directory, with a reference for the kernel.
+func (t *inodeTable) create(l link, isDir bool) *inode {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n := t.addLocked(l, attr{isDir: isDir}, rand.Uint64())
+	n.lookups = 1
+	n.marked = isDir
+	t.touchLocked(n)
+	t.touchLocked(l.parent)
+	return n
+}
+
+// numberOf derives an inode number from a position and from salt.
+func numberOf(l link, salt uint64) uint64 {
+	type identity struct {
+		parent, salt uint64
+		name         string
+	}
+	// Some programs keep inode numbers in signed integers.
+	return maphash.Comparable(hashSeed, identity{l.parent.number, salt, l.name}) >> 1
+}
+
+// numberAt returns the inode number that an entry of a directory has or will get.
+func (t *inodeTable) numberAt(l link, a attr) uint64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	switch n := t.byLink[l]; {
+	case l.name == ".." && l.parent.parent != nil:
+		return l.parent.parent.number
+	case l.name == "." || l.name == "..":
+		return l.parent.number
+	case n != nil && n.tag == a.tag:
+		return n.number
+	}
+	return numberOf(l, a.tag)
+}
+
+func (t *inodeTable) addLocked(l link, a attr, salt uint64) *inode {
+	t.lastID++
+	n := &inode{id: t.lastID, number: numberOf(l, salt), link: l, attr: a}
+	if a.isDir {
+		n.modTime = t.started
+	}
+	t.byID[n.id] = n
+	t.byLink[l] = n
+	return n
+}
+
+// touchLocked records a local change to n.
+func (t *inodeTable) touchLocked(n *inode) {
+	t.epoch++
+	n.changed = t.epoch
+	n.modTime = time.Now().UnixMilli()
+}
+
+// forget drops references of the kernel.
+func (t *inodeTable) forget(id, lookups uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n := t.byID[id]
+	if n == nil || id == rootID {
+		return
+	}
+	n.lookups -= lookups
+	if n.lookups == 0 {
+		delete(t.byID, id)
+		t.detachLocked(n)
+	}
+}
+
+func (t *inodeTable) detachLocked(n *inode) {
+	if t.byLink[n.link] == n {
+		delete(t.byLink, n.link)
+	}
+}
+
+// modified records an uncommitted change to a file's contents.
+func (t *inodeTable) modified(n *inode, size int64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.touchLocked(n)
+	n.size = size
+	if !n.unlinked {
+		t.dirty[n] = true
+	}
+}
+
+// committed records that the cluster has a file's contents.
+func (t *inodeTable) committed(n *inode, tag uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.epoch++
+	n.changed = t.epoch
+	n.parent.changed = t.epoch
+	n.tag = tag
+	delete(t.dirty, n)
+}
+
+// discarded records that a file's changes were dropped. The kernel has cached them, so the inode is
+// not used again.
+func (t *inodeTable) discarded(n *inode) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n.tag = 0
+	delete(t.dirty, n)
+	t.detachLocked(n)
+}
+
+func (t *inodeTable) setModTime(n *inode, unixMS int64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.touchLocked(n)
+	n.modTime = unixMS
+}
+
+// setMarked records whether this mount has a marker in dir, and returns the previous setting.
+func (t *inodeTable) setMarked(dir *inode, marked bool) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	was := dir.marked
+	dir.marked = marked
+	return was
+}
+
+// unlink removes the inode at l, if there is one.
+func (t *inodeTable) unlink(l link) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.unlinkLocked(l)
+}
+
+func (t *inodeTable) unlinkLocked(l link) {
+	t.touchLocked(l.parent)
+	if n := t.byLink[l]; n != nil {
+		n.unlinked = true
+		delete(t.dirty, n)
+		delete(t.byLink, l)
+	}
+}
+
+// move puts n in place of the inode at the given position.
+func (t *inodeTable) move(n *inode, to link) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.unlinkLocked(to)
+	t.touchLocked(n.parent)
+	t.detachLocked(n)
+	n.link = to
+	n.changed = t.epoch
+	t.byLink[to] = n
+}
+
+// dirtyBelow returns copies of the files with uncommitted changes in dir and its subdirectories.
+func (t *inodeTable) dirtyBelow(dir *inode) []inode {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.dirtyBelowLocked(dir)
+}
+
+func (t *inodeTable) dirtyBelowLocked(dir *inode) (files []inode) {
+	for n := range t.dirty {
+		if n.withinLocked(dir) {
+			files = append(files, *n)
+		}
+	}
+	return files
+}
+
+// within reports whether n is dir or lies below it.
+func (t *inodeTable) within(n, dir *inode) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return n.withinLocked(dir)
+}
+
+func (n *inode) withinLocked(dir *inode) bool {
+	for n != nil && n != dir {
+		n = n.parent
+	}
+	return n != nil
+}
+
+// sample returns up to count inodes other than the root, chosen arbitrarily. For shuffled epochs, that
+// is a better eviction policy than least recently used, which would never hit.
+func (t *inodeTable) sample(count int) []*inode {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	nodes := make([]*inode, 0, count)
+	for id, n := range t.byID {
+		if len(nodes) == count {
+			break
+		}
+		if id != rootID {
+			nodes = append(nodes, n)
+		}
+	}
+	return nodes
+}

@@ -1,0 +1,92 @@
+package mount
+
+import (
+	"fmt"
+	"os"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+)
+
+// inspectTimeout bounds a look at a process's descriptors. A process that closes a file during exec
+// holds a lock that some kernels need for that, so waiting would deadlock.
+const inspectTimeout = time.Second
+
+// A thread is the ID of the sender of a request. It is zero if the sender is the kernel or is outside
+// the mount's PID namespace.
+type thread uint32
+
+// A process is the ID of a thread group.
+type process uint32
+
+const unknownProcess process = 0
+
+// procField returns the value of a "name: value" line of a file in /proc, or "" if there is none.
+func procField(path, name string) string {
+	text, _ := os.ReadFile(path) // the process may be gone or hidden
+	for line := range strings.Lines(string(text)) {
+		if value, ok := strings.CutPrefix(line, name+":"); ok {
+			return strings.TrimSpace(value)
+		}
+	}
+	return ""
+}
+
+func (t thread) status(name string) string { return procField(fmt.Sprintf("/proc/%d/status", t), name) }
+
+func (t thread) process() process {
+	id, _ := strconv.ParseUint(t.status("Tgid"), 10, 32) // zero is unknownProcess
+	return process(id)
+}
+
+// killed reports whether the thread is exiting because of a signal.
+func (t thread) killed() bool {
+	// An exiting thread gives up its memory before it closes its files. Checking that first avoids
+	// reading stat, which blocks during exec.
+	if t.status("VmSize") != "" {
+		return false
+	}
+	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", t))
+	// The name in field 2 may contain spaces. See proc_pid_stat(5).
+	const exitCodeField = 52
+	fields := strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:]))
+	if len(fields) <= exitCodeField-3 {
+		return false
+	}
+	code, _ := strconv.ParseUint(fields[exitCodeField-3], 10, 32)
+	return syscall.WaitStatus(code).Signaled()
+}
+
+// hasWritable reports whether the process is known to have a descriptor for writing to the file with
+// the given name and inode number.
+func (p process) hasWritable(name string, number uint64) bool {
+	found := make(chan bool, 1)
+	go func() { found <- p.findWritable(name, number) }()
+	select {
+	case ok := <-found:
+		return ok
+	case <-time.After(inspectTimeout):
+		return false
+	}
+}
+
+func (p process) findWritable(name string, number uint64) bool {
+	dir := fmt.Sprintf("/proc/%d/", p)
+	descriptors, _ := os.ReadDir(dir + "fd")
+	for _, fd := range descriptors {
+		// Only the name is comparable, because the process may see the mount at another path. A call
+		// to stat could block on an unrelated file system.
+		target, _ := os.Readlink(dir + "fd/" + fd.Name())
+		if !strings.HasSuffix(target, "/"+name) {
+			continue
+		}
+		info := dir + "fdinfo/" + fd.Name()
+		flags, _ := strconv.ParseUint(procField(info, "flags"), 8, 32)
+		ino := procField(info, "ino") // absent before Linux 5.14
+		if flags&syscall.O_ACCMODE != syscall.O_RDONLY && (ino == "" || ino == strconv.FormatUint(number, 10)) {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,122 @@
+package mount
+
+import (
+	"fmt"
+	"os"
+	"slices"
+	"sort"
+	"sync/atomic"
+	"syscall"
+)
+
+// spanOverhead is the space that a range is charged in addition to its length, for partly used blocks.
+const spanOverhead = 4096
+
+// A stagingArea bounds the local disk space for writes that cannot be streamed. It is safe for
+// concurrent use.
+type stagingArea struct {
+	dir   string
+	limit int64
+	used  atomic.Int64
+}
+
+// charge accounts for n more bytes, or releases space if n is negative.
+func (a *stagingArea) charge(n int64) error {
+	if a.used.Add(n) > a.limit && n > 0 {
+		a.used.Add(-n)
+		return fmt.Errorf("%w: the staging area is limited to %d bytes; raise --staging-size", syscall.ENOSPC, a.limit)
+	}
+	return nil
+}
+
+// createFile returns a file without a name, so that a crash leaves nothing to clean up.
+func (a *stagingArea) createFile() (*os.File, error) {
+	f, err := os.CreateTemp(a.dir, "kvd-staging-")
+	if err != nil {
+		return nil, err
+	}
+	if err := os.Remove(f.Name()); err != nil {
+		_ = f.Close()
+		return nil, err
+	}
+	return f, nil
+}
+
+// A span is the range of bytes from start up to end.
+type span struct{ start, end int64 }
+
+func (s span) cost() int64 { return s.end - s.start + spanOverhead }
+
+// A stagingFile holds written ranges at their own offsets in a sparse local file.
+type stagingFile struct {
+	area    *stagingArea
+	file    *os.File // nil until the first write
+	spans   []span   // sorted, and neither overlapping nor adjacent
+	charged int64
+}
+
+func (s *stagingFile) empty() bool { return len(s.spans) == 0 }
+
+// from returns the spans that end after off.
+func (s *stagingFile) from(off int64) []span {
+	return s.spans[sort.Search(len(s.spans), func(i int) bool { return s.spans[i].end > off }):]
+}
+
+func (s *stagingFile) write(p []byte, off int64) error {
+	merged := span{off, off + int64(len(p))}
+	first := len(s.spans) - len(s.from(off-1))
+	last := first
+	var replaced int64
+	for ; last < len(s.spans) && s.spans[last].start <= merged.end; last++ {
+		merged.start = min(merged.start, s.spans[last].start)
+		merged.end = max(merged.end, s.spans[last].end)
+		replaced += s.spans[last].cost()
+	}
+	if err := s.charge(merged.cost() - replaced); err != nil {
+		return err
+	}
+	s.spans = slices.Replace(s.spans, first, last, merged)
+	if s.file == nil {
+		f, err := s.area.createFile()
+		if err != nil {
+			return err
+		}
+		s.file = f
+	}
+	_, err := s.file.WriteAt(p, off)
+	return err
+}
+
+func (s *stagingFile) charge(n int64) error {
+	err := s.area.charge(n)
+	if err == nil {
+		s.charged += n
+	}
+	return err
+}
+
+// truncate drops the bytes from size on.
+func (s *stagingFile) truncate(size int64) error {
+	dropped := s.from(size)
+	if len(dropped) == 0 {
+		return nil
+	}
+	var freed int64
+	for _, d := range dropped {
+		freed += d.cost()
+	}
+	s.spans = s.spans[:len(s.spans)-len(dropped)]
+	if kept := (span{dropped[0].start, size}); kept.start < kept.end {
+		s.spans = append(s.spans, kept)
+		freed -= kept.cost()
+	}
+	_ = s.charge(-freed) // releasing cannot fail
+	return s.file.Truncate(size)
+}
+
+func (s *stagingFile) close() {
+	_ = s.charge(-s.charged) // releasing cannot fail
+	if s.file != nil {
+		_ = s.file.Close() // its contents are no longer needed
+	}
+}
