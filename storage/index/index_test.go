@@ -213,11 +213,40 @@ func TestSorter(t *testing.T) {
 func TestCacheEvictsLeavesFirst(t *testing.T) {
 	c := NewCache(3)
 	for offset, level := range []int{1, 0, 0, 0} {
-		c.add(blockID{offset: int64(offset)}, &block{level: level, memory: 1})
+		c.add(blockID{offset: int64(offset)}, &block{level: level, memory: 1}, residentLeaf)
 	}
 	require.NotNil(t, c.get(blockID{offset: 0}))
 	require.Nil(t, c.get(blockID{offset: 1}))
-	require.Equal(t, 3, c.used)
+	require.Len(t, c.blocks, 3)
+}
+
+func TestCacheGrowsOnlyWhereThatHelps(t *testing.T) {
+	entries := samples(20_000)
+	data := encode(t, entries)
+	keys := make([]string, len(entries))
+	for i, e := range entries {
+		keys[i] = e.Key
+	}
+	findAll := func(v View) {
+		_, err := v.Find(t.Context(), keys)
+		require.NoError(t, err)
+	}
+	leafBytes := func(c *Cache) int { return c.used[passingLeaf] + c.used[residentLeaf] }
+
+	large := NewCache(2 * len(data))
+	source := sourceOf(data)
+	v := NewView(Part{"", NewReader(source, large)})
+	_, err := collect(v.All(t.Context()))
+	require.NoError(t, err)
+	require.Less(t, leafBytes(large), len(data)/10, "after a scan")
+	findAll(v)
+	calls := source.calls
+	findAll(v)
+	require.Equal(t, calls, source.calls, "an index that fits is read once")
+
+	small := NewCache(len(data) / 2)
+	findAll(NewView(Part{"", NewReader(sourceOf(data), small)}))
+	require.Less(t, leafBytes(small), len(data)/10, "after lookups in an index that does not fit")
 }
 
 func TestDamageIsDetected(t *testing.T) {

@@ -146,8 +146,8 @@ type edge struct {
 	child  int
 }
 
-// follow returns the blocks that the edges lead to.
-func (r *Reader) follow(ctx context.Context, edges []edge) ([]*block, error) {
+// follow returns the blocks that the edges lead to. It caches leaves in the given class.
+func (r *Reader) follow(ctx context.Context, edges []edge, leaves class) ([]*block, error) {
 	blocks := make([]*block, len(edges))
 	var missing []extent
 	waiting := map[extent][]int{}
@@ -171,7 +171,7 @@ func (r *Reader) follow(ctx context.Context, edges []edge) ([]*block, error) {
 			return nil, err
 		}
 		for j, b := range fetched {
-			r.cache.add(blockID{r.id, b.offset}, b)
+			r.cache.add(blockID{r.id, b.offset}, b, leaves)
 			for _, i := range waiting[missing[j]] {
 				blocks[i] = b
 			}
@@ -204,6 +204,7 @@ func (r *Reader) descend(ctx context.Context, searches []search) error {
 	for i := range searches {
 		searches[i].block = root
 	}
+	leaves := r.cache.lookupClass(root.offset) // the root is the last block
 	edges := make([]edge, len(searches))
 	for range root.level {
 		for i := range searches {
@@ -217,7 +218,7 @@ func (r *Reader) descend(ctx context.Context, searches []search) error {
 			s.before = s.before.Add(s.block.before[child])
 			edges[i] = edge{s.block, child}
 		}
-		blocks, err := r.follow(ctx, edges)
+		blocks, err := r.follow(ctx, edges, leaves)
 		if err != nil {
 			return err
 		}
@@ -315,7 +316,7 @@ func (s *scanner) visit(ctx context.Context, b *block) error {
 		for next++; b.level == 1 && next <= last && len(edges) < s.window; next++ {
 			edges = append(edges, edge{b, next})
 		}
-		blocks, err := s.reader.follow(ctx, edges)
+		blocks, err := s.reader.follow(ctx, edges, passingLeaf)
 		if err != nil {
 			return err
 		}

@@ -26,9 +26,9 @@ import (
 )
 
 const (
-	// blockCacheBytes holds the whole index of half a million keys, or the inner blocks of some
-	// fifteen million.
-	blockCacheBytes = 16 << 20
+	// blockCacheBytes holds the whole index of about four million keys. Of a larger index, the cache
+	// keeps little more than the inner blocks, which take about one byte per key.
+	blockCacheBytes = 128 << 20
 	// A Store forgets all its snapshots or open indexes when it has this many.
 	maxSnapshots = 64
 	maxIndexes   = 1024
