@@ -30,8 +30,12 @@ type revisions struct {
 func file(n int) string { return fmt.Sprintf("%sd%d/f%02d", history.OriginPrefix, n%3, n) }
 
 // cache generates an operation of the "cache" workload, which changes an origin under its readers.
+// The first ones create the files.
 func (w *Workload) cache(p *Process) *history.Op {
 	set := w.pool.set
+	if n := int(w.created.Add(1)); n <= set.Keys {
+		return w.pool.store(p.Rng, history.Rewrite, file(n-1))
+	}
 	// Only one process unmounts, so that only one node at a time lacks the origin.
 	p.ops++
 	if p.ID == 0 && p.ops%unmountEvery == 1 {

@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"github.com/kvd-io/kvd/jepsen/check"
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -34,7 +35,10 @@ type Workload struct {
 	done      func(w *Workload, p *Process, op *history.Op)
 	dirs      bool
 	processes int
-	revisions revisions // of the cache workload
+
+	// State of the cache workload.
+	created   atomic.Int64
+	revisions revisions
 }
 
 // One in readerEvery processes only reads, so that reads continue while the others are blocked
