@@ -1,32 +1,33 @@
 package main
 
 import (
-	"bytes"
 	"context"
+	"encoding/hex"
+	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"net/http"
-	"net/http/httptest"
 	"sort"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
 const (
 	listingDirs    = 1000
 	listingPage    = 1000
 	listingLatency = 30 * time.Millisecond
-	// sequentialPages is the number of pages from which the sequential lister's rate is measured.
-	sequentialPages = 100
+	// sequentialKeys is the number of keys over which the sequential lister's rate is measured.
+	sequentialKeys = 100 * listingPage
 )
 
-// generatedBucket answers S3's ListObjectsV2 for keys that it computes from their positions. They
-// are named like ImageNet's, and have random sizes and ETags.
+// generatedBucket is an s3test.Bucket that can only be listed. Its keys are named like ImageNet's,
+// and have random sizes, times and ETags, so that its index compresses no better than a real one.
 type generatedBucket struct{ keys int }
 
 func (b generatedBucket) key(position int) string {
@@ -37,74 +38,62 @@ func (b generatedBucket) key(position int) string {
 	return "train/n" + dir + "/n" + dir + "_" + file + ".JPEG"
 }
 
-// search returns the position of the first key that is not less than key.
-func (b generatedBucket) search(key string) int {
-	return sort.Search(b.keys, func(i int) bool { return b.key(i) >= key })
-}
+func (generatedBucket) Get(string) (s3test.Object, bool) { return s3test.Object{}, false }
 
-func (b generatedBucket) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	answerAt := time.Now().Add(listingLatency)
-	query := r.URL.Query()
-	prefix := query.Get("prefix")
-	next, _ := strconv.Atoi(query.Get("continuation-token")) // the first page has none
-	next = max(next, b.search(prefix), b.search(query.Get("start-after")+"\x00"))
-	end := b.search(prefix + "\xff")
-
-	var page bytes.Buffer
-	for n := 0; n < listingPage && next < end; n++ {
-		key := b.key(next)
-		if dir, _, ok := strings.Cut(key[len(prefix):], "/"); ok && query.Get("delimiter") == "/" {
-			fmt.Fprintf(&page, "<CommonPrefixes><Prefix>%s%s/</Prefix></CommonPrefixes>", prefix, dir)
-			next = b.search(prefix + dir + "/\xff")
-			continue
+func (b generatedBucket) List(from string) iter.Seq[s3test.Object] {
+	return func(yield func(s3test.Object) bool) {
+		first := sort.Search(b.keys, func(i int) bool { return b.key(i) >= from })
+		for i := first; i < b.keys; i++ {
+			key := b.key(i)
+			hash := xxh3.HashString128(key)
+			etag := hash.Bytes()
+			size := minSampleBytes + hash.Lo%(maxSampleBytes-minSampleBytes)
+			uploaded := time.Unix(1.7e9+int64(hash.Hi%3600), 0)
+			if !yield(s3test.Object{Key: key, Size: int64(size), ETag: hex.EncodeToString(etag[:]), ModTime: uploaded}) {
+				return
+			}
 		}
-		hash := xxh3.HashString128(key)
-		fmt.Fprintf(&page, "<Contents><Key>%s</Key><LastModified>2024-01-01T00:%02d:%02d.000Z</LastModified>"+
-			"<ETag>&quot;%016x%016x&quot;</ETag><Size>%d</Size><StorageClass>STANDARD</StorageClass></Contents>",
-			key, hash.Hi%60, hash.Lo%60, hash.Hi, hash.Lo, minSampleBytes+hash.Lo%(maxSampleBytes-minSampleBytes))
-		next++
 	}
-	time.Sleep(time.Until(answerAt))
-	fmt.Fprintf(w, "<ListBucketResult><Name>generated</Name><IsTruncated>%t</IsTruncated>", next < end)
-	if next < end {
-		fmt.Fprintf(w, "<NextContinuationToken>%d</NextContinuationToken>", next)
-	}
-	fmt.Fprintf(w, "%s</ListBucketResult>", &page)
 }
 
 // listSequentially requests one page after another. It does not even parse them, so no sequential
 // lister can be faster.
-func listSequentially(ctx context.Context, url string, pages int) (epochResult, error) {
+func listSequentially(ctx context.Context, url string, bucket generatedBucket) (epochResult, error) {
+	r := epochResult{}
 	start := time.Now()
-	for page := range pages {
-		req, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprint(url, "?continuation-token=", page*listingPage), nil)
+	for ; r.samples < min(sequentialKeys, bucket.keys); r.samples += listingPage {
+		req, err := http.NewRequestWithContext(ctx, http.MethodGet, url+"?list-type=2&start-after="+bucket.key(r.samples), nil)
 		if err != nil {
-			return epochResult{}, err
+			return r, err
 		}
 		resp, err := http.DefaultClient.Do(req)
 		if err != nil {
-			return epochResult{}, err
+			return r, err
 		}
 		_, err = io.Copy(io.Discard, resp.Body)
-		_ = resp.Body.Close()
-		if err != nil {
-			return epochResult{}, err
+		if err := errors.Join(err, resp.Body.Close()); err != nil {
+			return r, err
+		}
+		if resp.StatusCode != http.StatusOK {
+			return r, fmt.Errorf("list %s: %s", url, resp.Status)
 		}
 	}
-	return epochResult{samples: pages * listingPage, took: time.Since(start)}, nil
+	r.took = time.Since(start)
+	return r, nil
 }
 
 func (o *epochBench) listing(ctx context.Context) error {
 	bucket := generatedBucket{keys: o.keys - o.keys%listingDirs}
-	server := httptest.NewServer(bucket)
+	server := s3test.Start(map[string]s3test.Bucket{"generated": bucket})
+	server.SetFaults(s3test.Faults{Latency: listingLatency})
 	o.cleanup(server.Close)
-	sequential, err := listSequentially(ctx, server.URL, min(sequentialPages, bucket.keys/listingPage))
+	sequential, err := listSequentially(ctx, server.URL+"/generated", bucket)
 	if err != nil {
 		return err
 	}
 	o.record("listing: one sequential lister", sequential)
 
-	c, err := o.startCluster(ctx, nil, "s3://generated?anonymous=true&endpoint="+server.URL)
+	c, err := o.startCluster(ctx, nil, server.BucketURL("generated"))
 	if err != nil {
 		return err
 	}
