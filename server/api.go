@@ -149,7 +149,7 @@ func (n *Node) openDataServices() {
 		Limiter: n.limiter, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.revisions = revision.New(revision.Config{
-		NodeID: n.members.NodeID(), HashSeed: n.members.Spec().GetHashSeed(), ScratchDir: n.diskCacheDir(),
+		NodeID: n.members.NodeID(), HashSeed: n.members.Spec().GetHashSeed(), ScratchDir: n.cfg.DataDir,
 		Namespaces: n.namespaces, Directory: n.metaClient, Catalogs: catalogs, Cache: n.cache, Members: n.topology.Members,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})

@@ -1,45 +1,48 @@
 package server
 
 import (
-	"cmp"
 	"fmt"
 	"math"
-	"os"
 	"path/filepath"
-
-	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvd-io/kvd/storage/diskcache"
 )
 
-// openDiskCache opens the disk tier of cache namespaces if the node has an origin.
-func (n *Node) openDiskCache() error {
+// openDiskCache opens the disk tier of cache namespaces if the node has an origin. A drive that
+// does not work is reported by the health check instead of keeping the node from starting.
+func (n *Node) openDiskCache() {
 	if len(n.cfg.Origins) == 0 {
-		return nil
+		return
 	}
-	dir := n.diskCacheDir()
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return configError(fmt.Errorf("create the disk cache directory: %w; check --disk-cache-dir", err))
-	}
-	volume, err := vfs.Default.GetDiskUsage(dir)
-	if err != nil {
-		return fmt.Errorf("check the size of the disk cache's volume: %w", err)
-	}
-	n.diskCache, err = diskcache.Open(diskcache.Config{
-		Dir: dir, Capacity: int64(min(cmp.Or(n.cfg.DiskCacheBytes, volume.TotalBytes/2), math.MaxInt64)),
+	n.diskCache = diskcache.Open(diskcache.Config{
+		Dirs: n.diskCacheDirs(), Capacity: n.diskCacheCapacity,
 		// Evict cached chunks well before the disk is so full that the node rejects replicated
 		// writes.
 		MinFree:    4 * int64(n.cfg.MinFreeDisk),
-		MaxEntries: int(n.cfg.Memory.DiskCacheIndex() / diskcache.MemoryPerEntry), Logger: n.log,
+		MaxEntries: int(n.cfg.Memory.DiskCacheIndex() / diskcache.MemoryPerEntry),
+		QueueBytes: int(n.cfg.Memory.DiskCacheQueue()), Logger: n.log,
 	})
-	return err
 }
 
-func (n *Node) diskCacheDir() string {
-	if n.cfg.DiskCacheDir == "" {
-		return filepath.Join(n.cfg.DataDir, "cache")
+func (n *Node) diskCacheCapacity(volume int64) int64 {
+	switch {
+	case n.cfg.DiskCacheBytes != 0:
+		return int64(min(n.cfg.DiskCacheBytes, math.MaxInt64>>8)) // the sum over all drives must not overflow
+	case len(n.cfg.DiskCacheDirs) == 0:
+		return volume / 2
 	}
-	// DiskCacheDir is not locked and may be shared by several nodes, so each node uses its own
+	return volume / 5 * 4
+}
+
+func (n *Node) diskCacheDirs() []string {
+	if len(n.cfg.DiskCacheDirs) == 0 {
+		return []string{filepath.Join(n.cfg.DataDir, "cache")}
+	}
+	// The directories are not locked and may be shared by several nodes, so each node uses its own
 	// subdirectory.
-	return filepath.Join(n.cfg.DiskCacheDir, fmt.Sprintf("%s-%d", n.ClusterID(), n.members.NodeID()))
+	var dirs []string
+	for _, dir := range n.cfg.DiskCacheDirs {
+		dirs = append(dirs, filepath.Join(dir, fmt.Sprintf("%s-%d", n.ClusterID(), n.members.NodeID())))
+	}
+	return dirs
 }

@@ -475,6 +475,7 @@ func TestCacheMembershipChanges(t *testing.T) {
 		require.Zero(t, c.epoch(c.sdk, keys...).Origin, "the previous owners serve the new node's share")
 		c.failOrigin(nil)
 		fetched := c.epoch(c.sdk, keys...).Origin
+		time.Sleep(time.Second) // for the writes to finish
 		require.EqualValues(t, share(added), fetched)
 		require.InDelta(t, 30, fetched, 29)
 

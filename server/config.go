@@ -126,9 +126,11 @@ type Config struct {
 	// Origins are the object stores and directories that cache namespaces may read. All nodes must
 	// have the same ones. The caller closes them after Stop.
 	Origins []*origin.Origin
-	// DiskCacheDir holds the disk tier of cache namespaces. By default it is inside DataDir.
-	DiskCacheDir string
-	// DiskCacheBytes limits the disk tier. The default is half the size of its volume.
+	// DiskCacheDirs hold the disk tier of cache namespaces, one directory per drive. By default it
+	// is inside DataDir.
+	DiskCacheDirs []string
+	// DiskCacheBytes limits the disk tier in each directory. The default is 80% of the directory's
+	// volume, or half of it inside DataDir.
 	DiskCacheBytes uint64
 
 	// TickInterval is Raft's unit of time. The default is 100 ms.

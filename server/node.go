@@ -213,9 +213,7 @@ func (n *Node) open(context.Context) error {
 	if err := n.members.MarkOpened(); err != nil {
 		return err
 	}
-	if err := n.openDiskCache(); err != nil {
-		return err
-	}
+	n.openDiskCache()
 	n.registerStats()
 	n.openServices()
 	_, err := n.disk.Refresh()
@@ -338,7 +336,7 @@ func (n *Node) release() error {
 	errs = append(errs, exportErr)
 	n.life.Wait()
 	if n.diskCache != nil {
-		errs = append(errs, n.diskCache.Close())
+		n.diskCache.Close()
 	}
 	if n.arena != nil {
 		errs = append(errs, n.arena.Close())

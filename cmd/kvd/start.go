@@ -116,8 +116,10 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	})
 	cliflags.Group(fs, "Cache", func() {
 		fs.StringSliceVar(&s.origins, "origin", nil, originUsage+"; must be the same on all nodes")
-		fs.Var(newBytes(&s.DiskCacheBytes, 0), "disk-cache", "maximum size of the on-disk cache of origin objects (default: half of its volume)")
-		fs.StringVar(&s.DiskCacheDir, "disk-cache-dir", "", "directory for the on-disk cache of origin objects (default: inside --data-dir)")
+		fs.Var(newBytes(&s.DiskCacheBytes, 0), "disk-cache",
+			"maximum size of the on-disk cache in each directory (default: 80% of its volume, or half inside --data-dir)")
+		fs.StringSliceVar(&s.DiskCacheDirs, "disk-cache-dir", nil,
+			"directory for the on-disk cache of origin objects; repeat it for each drive (default: inside --data-dir)")
 	})
 	cliflags.Group(fs, "Raft", func() {
 		fs.Var(newBytes(&s.snapshotRate, 32<<20), snapshotRateFlag,

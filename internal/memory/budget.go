@@ -59,6 +59,9 @@ func (b Budget) LogCache() uint64 { return b.buffers() / 16 }
 // DiskCacheIndex returns the memory limit in bytes for the index of the on-disk cache.
 func (b Budget) DiskCacheIndex() uint64 { return b.Heap / 4 }
 
+// DiskCacheQueue limits the total size of the chunks that wait to be written to the on-disk cache.
+func (b Budget) DiskCacheQueue() uint64 { return b.buffers() / 8 }
+
 // StreamWindow limits the unread data of one incoming gRPC stream.
 func (b Budget) StreamWindow() uint64 { return min(b.Heap/256, 16*mib) }
 

@@ -1,60 +1,112 @@
 // Package diskcache is the disk tier of cache namespaces: a bounded store of immutable chunks that
-// can be fetched again if they are lost.
+// can be fetched again if they are lost. See docs/adr/0027-disk-tier.md.
 //
-// Chunks are appended to segments, each of which belongs to one namespace. Nothing is synced.
-// Instead, every read verifies a checksum that covers the chunk's ID and data, so whatever a crash
-// or a bad disk leaves behind is at worst a miss. Opening a cache reads only the index files.
-// As in memory, a chunk is followed by its block checksums, so part of it can be read and verified.
+// A Cache spreads chunks over drives. On each drive, one goroutine takes chunks from a bounded
+// queue and appends them to segments (write.go, segment.go), and makes room by evicting segments
+// (evict.go). An index in memory locates the chunks (index.go). Reads and writes bypass the page
+// cache where the file system allows it.
 //
-// Eviction removes the least recently used segment. This suits training jobs, which read a dataset
-// once per epoch in random order. If the dataset does not fit, LRU over single chunks would evict
-// most of them before their next read. A segment holds many chunks, so one from an earlier epoch is
-// read throughout the current epoch, whereas a new one is not read until the next. New segments are
-// therefore evicted first, and a stable part of the dataset stays cached.
+// # Invariants
+//
+//  1. Nothing is synced. A chunk is stored with its identity and checksums, so whatever a crash or
+//     a bad drive leaves behind is at worst a miss.
+//  2. A segment holds chunks of one namespace, so a read that is rounded outward to whole blocks
+//     returns no data of another.
+//  3. File system calls cannot be canceled, so none is made on a caller's goroutine or with a lock
+//     held. A drive that stalls or fails is taken out of use until it passes a probe (watchdog.go).
 package diskcache
 
 import (
 	"cmp"
+	"context"
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"log/slog"
-	"maps"
-	"os"
-	"slices"
+	"math"
 	"sync"
 	"sync/atomic"
+	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/zeebo/xxh3"
 
-	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // MemoryPerEntry is the approximate number of bytes of memory that a stored chunk takes.
-const MemoryPerEntry = 64
+const MemoryPerEntry = 23
 
-// ErrFull means that eviction cannot make room for a chunk.
-var ErrFull = errors.New("disk tier is full")
+// patience is the longest that Open, Close and reads wait for a drive.
+const patience = time.Second
+
+var (
+	// ErrFull means that eviction cannot make room for a chunk.
+	ErrFull = errors.New("disk tier is full")
+	// ErrNoDrive means that the drive for a chunk is out of use, or that all are.
+	ErrNoDrive = errors.New("cache drive is out of use")
+)
 
 // Config configures a Cache.
 type Config struct {
-	// Dir is created if necessary. Only one Cache may use it at a time.
-	Dir string
-	// Capacity bounds the total size of the files in bytes. With zero, nothing is stored.
-	Capacity int64
-	// MinFree is the number of bytes to leave free on the file system.
+	// Dirs holds one directory per drive. They are created if necessary. Only one Cache may use a
+	// directory at a time.
+	Dirs []string
+	// FS defaults to the operating system's file system.
+	FS vfs.FS
+	// Capacity returns the bound on the size of a directory's files, given the size of its volume.
+	// Both are in bytes.
+	Capacity func(volume int64) int64
+	// MinFree is the number of bytes to leave free on each volume.
 	MinFree int64
 	// MaxEntries bounds the number of chunks, and thus the memory that the index uses. The default
 	// is about four million.
 	MaxEntries int
-	// Logger receives disk errors. By default they are only counted.
+	// QueueBytes bounds the total size of the chunks that wait to be written, except that each
+	// drive accepts one chunk of any size. The default is 64 MiB.
+	QueueBytes int
+	// Owned returns a function that reports whether clients ask this node for the chunks with a
+	// placement, of which only the high 32 bits of Lo are set. Other chunks are duplicates, and are
+	// evicted first. By default there are none.
+	Owned func() func(placement layout.KeyHash) bool
+	// Logger receives faults of drives. By default they are only counted.
 	Logger *slog.Logger
+}
+
+// A Key identifies a chunk.
+type Key struct {
+	Namespace uint32
+	// ID must never name two different chunks of a namespace.
+	ID layout.CacheKey
+	// Placement and Index are the same for all versions of the chunk. Index tells apart the chunks
+	// that share a placement.
+	Placement layout.KeyHash
+	Index     int64
+	// Size is the chunk's length in bytes, at most layout.ChunkSize.
+	Size int
+}
+
+// An identity is a hash of a Key that is long enough to be unique.
+type identity [16]byte
+
+// hashedKey is a Key with the hashes that are derived from it.
+type hashedKey struct {
+	Key
+	identity    identity
+	fingerprint fingerprint
+}
+
+func (k Key) hash() hashedKey {
+	var b [8 + len(k.ID)]byte
+	binary.LittleEndian.PutUint32(b[0:], k.Namespace)
+	binary.LittleEndian.PutUint32(b[4:], uint32(k.Size))
+	copy(b[8:], k.ID[:])
+	h := xxh3.Hash128(b[:])
+	return hashedKey{Key: k, identity: h.Bytes(), fingerprint: makeFingerprint(k.Placement, k.Index, h.Lo)}
 }
 
 // Usage describes the chunks of a namespace.
 type Usage struct {
-	Bytes   int64 // total size of the chunks
+	Bytes   int64 // disk space of the chunks, including their checksums
 	Entries int
 }
 
@@ -63,345 +115,209 @@ type Stats struct {
 	Bytes   int64 // disk space used, including deleted chunks that are not reclaimed yet
 	Entries int
 
-	Hits, Misses uint64
-	ReadBytes    uint64 // bytes that hits read from the files
-	Evictions    uint64 // chunks removed to make room
-	Corruptions  uint64 // chunks that were unreadable or failed their checksum
-	WriteErrors  uint64
+	ReadBytes      uint64 // bytes that reads took from the drives
+	Evictions      uint64 // chunks removed to make room
+	Corruptions    uint64 // chunks that were unreadable or failed their checksum
+	AbandonedReads uint64 // reads that missed because their drive did not answer in time
+	DeclinedWrites uint64 // chunks not stored because all stored chunks were in use
+	DroppedWrites  uint64 // chunks not stored because a queue was full or a drive was out of use
 }
 
-type namespace struct {
-	id     uint64
-	usage  Usage
-	size   int64    // the sum of the namespace's segment sizes
-	quota  int64    // limit on the namespace's size, or zero for no limit
-	active *segment // receives appends; may be nil
+// shared is the state that the drives of a Cache have in common.
+type shared struct {
+	cfg      Config
+	start    time.Time
+	stop     chan struct{} // closed by Close
+	capacity atomic.Int64  // of all drives
+
+	readBytes, evictions, corruptions, abandonedReads, declinedWrites, droppedWrites atomic.Uint64
 }
 
-// A position identifies a chunk's entry within a segment. It has no pointers, so the garbage
-// collector does not have to scan Cache.index.
-type position struct{ segment, slot uint32 }
-
-// Cache stores chunks by namespace and ID. An ID is any byte string, and must never name two
-// different chunks. A Cache is safe for concurrent use and retains no slice passed to it.
+// Cache stores chunks. It is safe for concurrent use.
 type Cache struct {
-	cfg       Config
-	log       *slog.Logger
-	freeSpace func(dir string) (int64, error)
-
-	// writeMu serializes changes and is held during their I/O. It is acquired before mu.
-	writeMu     sync.Mutex
-	nextSegment uint32
-	closed      bool
-
-	// Writing these fields requires both writeMu and mu; reading them requires either one. mu is
-	// never held during I/O, so reads do not wait for writes.
-	mu         sync.RWMutex
-	index      map[uint64]position // by entry.key
-	segments   map[uint32]*segment
-	namespaces map[uint64]*namespace
-	size       int64 // the sum of the segments' sizes
-	slots      int   // entries in all segments, including deleted ones
-
-	clock                                             atomic.Uint64 // counts accesses, for LRU eviction
-	hits, misses, evictions, corruptions, writeErrors atomic.Uint64
-	readBytes                                         atomic.Uint64
+	*shared
+	drives    []*drive
+	closeOnce sync.Once
 }
 
-// Open opens the cache in cfg.Dir. It discards unreadable segments and evicts chunks until the
-// cache is within its configured limits.
-func Open(cfg Config) (*Cache, error) {
+// Open opens a cache. It waits briefly for the drives to load their indexes, and lets those that
+// need longer continue in the background. Drives reports the ones that cannot be used.
+func Open(cfg Config) *Cache {
+	cfg.FS = cmp.Or(cfg.FS, vfs.Default)
 	cfg.MaxEntries = cmp.Or(cfg.MaxEntries, 4<<20)
-	c := &Cache{
-		cfg:        cfg,
-		log:        logutil.RateLimited(cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))),
-		freeSpace:  freeSpace,
-		index:      map[uint64]position{},
-		segments:   map[uint32]*segment{},
-		namespaces: map[uint64]*namespace{},
+	cfg.QueueBytes = cmp.Or(cfg.QueueBytes, 64<<20)
+	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
+	c := &Cache{shared: &shared{cfg: cfg, start: time.Now(), stop: make(chan struct{})}}
+	for _, dir := range cfg.Dirs {
+		d := newDrive(c.shared, dir)
+		c.drives = append(c.drives, d)
+		go d.runWriter()
+		go d.runWatchdog()
 	}
-	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
-		return nil, fmt.Errorf("open disk tier: %w", err)
-	}
-	files, err := os.ReadDir(cfg.Dir)
-	if err != nil {
-		return nil, fmt.Errorf("open disk tier: %w", err)
-	}
-	owners := map[uint32]uint64{}
-	for _, f := range files {
-		var ns uint64
-		var number uint32
-		if _, err := fmt.Sscanf(f.Name(), segmentName, &ns, &number); err == nil {
-			owners[number] = ns
+	c.await(func(d *drive) <-chan struct{} { return d.opened })
+	return c
+}
+
+// Close writes the queued chunks and closes the files. It abandons drives that are out of use or do
+// not finish promptly. Afterwards, reads miss and nothing is stored.
+func (c *Cache) Close() {
+	c.closeOnce.Do(func() { close(c.stop) })
+	c.await(func(d *drive) <-chan struct{} { return d.closed })
+}
+
+// await waits for an event on each drive that is in use, until patience runs out.
+func (c *Cache) await(event func(*drive) <-chan struct{}) {
+	timeout := time.NewTimer(patience)
+	defer timeout.Stop()
+	for _, d := range c.drives {
+		if d.fault.Load() != nil {
+			continue
+		}
+		select {
+		case <-event(d):
+		case <-timeout.C:
+			return
 		}
 	}
-	// Access times are not stored on disk, so treat newer segments as more recently used.
-	for _, number := range slices.Sorted(maps.Keys(owners)) {
-		c.nextSegment = number + 1
-		if err := c.loadSegment(c.namespace(owners[number]), number); err != nil {
-			c.log.Warn("discarded an unreadable disk tier segment", "err", err)
-		}
-		c.enforceCapacity(0, 0)
-	}
-	return c, nil
 }
 
-func (c *Cache) loadSegment(ns *namespace, number uint32) error {
-	s, err := openSegment(c.cfg.Dir, ns, number, 0)
-	if err != nil {
-		return err
-	}
-	if err := s.load(); err != nil {
-		return errors.Join(err, s.remove())
-	}
-	c.segments[number] = s
-	c.accountLocked(ns, s.size(), len(s.entries))
-	for slot, e := range s.entries {
-		if _, duplicate := c.index[e.key]; duplicate || e == (entry{}) {
-			s.entries[slot] = entry{}
-		} else {
-			c.linkLocked(s, slot)
+// find returns the place of a chunk and marks the chunk as recently used. It searches all drives,
+// so chunks remain reachable when the set of drives changes.
+func (c *Cache) find(k *hashedKey) (place, bool) {
+	for _, d := range c.drives {
+		if p, ok := d.find(k); ok {
+			return p, true
 		}
 	}
-	if s.live == 0 {
-		c.removeSegment(s)
+	return place{}, false
+}
+
+// choose returns the drive for a new chunk, or nil if none is in use. It uses weighted rendezvous
+// hashing, so drives fill in proportion to their capacity and versions of a chunk share a drive.
+func (c *Cache) choose(k *hashedKey) (chosen *drive) {
+	best := 0.0
+	for _, d := range c.drives {
+		uniform := (float64(mix(k.fingerprint.lineage()^d.seed)>>12) + 0.5) / (1 << 52)
+		score := float64(d.capacity.Load()) / -math.Log(uniform)
+		if score > best && d.fault.Load() == nil {
+			chosen = d
+			best = score
+		}
 	}
-	return nil
+	return chosen
 }
 
-// Close closes the segment files. Afterwards, Get reports a miss and Put returns an error.
-func (c *Cache) Close() (err error) {
-	c.writeMu.Lock()
-	defer c.writeMu.Unlock()
-	segments := c.segments
-	c.mu.Lock()
-	c.closed = true
-	c.index = nil
-	c.segments = nil
-	c.mu.Unlock()
-	for _, s := range segments {
-		err = errors.Join(err, s.close())
+// Contains reports whether a chunk is stored or queued, without any I/O. It marks the chunk as
+// recently used, so that warming the rest of a dataset does not evict the part that is present.
+func (c *Cache) Contains(k Key) bool {
+	h := k.hash()
+	_, ok := c.find(&h)
+	return ok
+}
+
+// Put offers the cache a chunk that a read did not find. It copies data and returns without waiting
+// for a drive. The chunk is not stored if its drive's queue is full, or if storing it would evict
+// chunks that are still in use.
+func (c *Cache) Put(k Key, data []byte) {
+	h := k.hash()
+	if _, ok := c.find(&h); ok {
+		return
 	}
-	return err
+	d := c.choose(&h)
+	if d == nil {
+		c.droppedWrites.Add(1)
+		return
+	}
+	d.put(&h, data)
 }
 
-func hashID(ns uint64, id []byte) (key, salt uint64) {
-	// The namespace is not used as a seed, because XXH3 mixes seeds weakly with short inputs.
-	h := xxh3.Hash128(append(binary.LittleEndian.AppendUint64(make([]byte, 0, 128), ns), id...))
-	return h.Hi, h.Lo
-}
-
-// find returns the segment, slot and entry of a stored key. The segment is nil if the key is not
-// stored.
-func (c *Cache) find(key uint64) (s *segment, slot int, e entry) {
-	c.mu.RLock()
-	defer c.mu.RUnlock()
-	pos, ok := c.index[key]
+// Store stores a chunk, evicting others even if they are in use, and waits until it is written. It
+// returns [ErrFull], [ErrNoDrive] or ctx's error if the chunk may not be stored. It does not retain
+// data.
+func (c *Cache) Store(ctx context.Context, k Key, data []byte) error {
+	h := k.hash()
+	p, ok := c.find(&h)
+	if ok && p.queued == nil {
+		return nil
+	}
+	d := p.drive
 	if !ok {
-		return nil, 0, entry{}
+		d = c.choose(&h)
 	}
-	s = c.segments[pos.segment]
-	return s, int(pos.slot), s.entries[pos.slot]
+	if d == nil {
+		return ErrNoDrive
+	}
+	return d.store(ctx, &h, data)
 }
 
-func (c *Cache) touch(s *segment) { s.lastUsed.Store(c.clock.Add(1)) }
-
-// Contains reports whether a chunk is stored, without verifying it. It marks the chunk as recently
-// used, so that warming the rest of a dataset does not evict the part that is already present.
-func (c *Cache) Contains(ns uint64, id []byte) bool {
-	key, _ := hashID(ns, id)
-	s, _, _ := c.find(key)
-	if s != nil {
-		c.touch(s)
-	}
-	return s != nil
-}
-
-// Get reads a whole chunk into dst, which must have the chunk's length. See ReadAt.
-func (c *Cache) Get(ns uint64, id, dst []byte) bool { return c.ReadAt(ns, id, len(dst), dst, 0) }
-
-// ReadAt reads len(dst) bytes at offset off of a chunk, and reports whether it succeeded. The range
-// must lie within size, the chunk's length. Only the blocks that hold the range are read and
-// verified. A damaged chunk is deleted and reported as a miss. After a miss, dst is undefined.
-func (c *Cache) ReadAt(ns uint64, id []byte, size int, dst []byte, off int) bool {
-	key, salt := hashID(ns, id)
-	s, slot, e := c.find(key)
-	if s == nil || int(e.length) != size {
-		c.misses.Add(1)
-		return false
-	}
-	n, err := s.read(e, e.checksum^salt, dst, off)
-	if err == nil {
-		c.touch(s)
-		c.hits.Add(1)
-		c.readBytes.Add(uint64(n))
-		return true
-	}
-	c.misses.Add(1)
-	c.writeMu.Lock()
-	defer c.writeMu.Unlock()
-	// If the entry is already gone, the read failed because of a concurrent eviction or deletion,
-	// not corruption.
-	if c.deleteEntry(s, slot) {
-		c.corruptions.Add(1)
-		c.log.Warn("discarded a damaged chunk of the disk tier", "file", s.data.Name(), "offset", e.offset, "err", err)
-	}
-	return false
-}
-
-// Put stores a chunk, evicting others if necessary. It returns [ErrFull] or an I/O error if the
-// chunk was not stored; the cache remains usable.
-func (c *Cache) Put(ns uint64, id, data []byte) error {
-	key, salt := hashID(ns, id)
-	sums := make([]byte, layout.BlockSumsSize(len(data)))
-	e := entry{key: key, checksum: layout.PutBlockSums(sums, data) ^ salt, length: uint32(len(data))}
-
-	c.writeMu.Lock()
-	defer c.writeMu.Unlock()
-	if c.closed {
-		return os.ErrClosed
-	}
-	if s, slot, old := c.find(key); s != nil {
-		if old.checksum == e.checksum && old.length == e.length {
-			return nil
-		}
-		c.deleteEntry(s, slot) // the old entry is damaged or belongs to another ID with the same hash
-	}
-	s, err := c.reserve(c.namespace(ns), e.storedSize()+entrySize)
-	if err == nil {
-		err = c.appendChunk(s, e, data, sums)
-	}
-	if err != nil {
-		c.writeErrors.Add(1)
-		return fmt.Errorf("store chunk: %w", err)
-	}
-	return nil
-}
-
-// appendChunk writes a chunk, its block checksums and its index entry to segment s. The caller must
-// hold writeMu.
-func (c *Cache) appendChunk(s *segment, e entry, data, sums []byte) error {
-	e.offset = uint32(s.dataSize)
-	_, err := s.data.WriteAt(data, s.dataSize)
-	if err == nil {
-		_, err = s.data.WriteAt(sums, e.sumsOffset())
-	}
-	if err == nil {
-		err = s.writeEntry(len(s.entries), e)
-	}
-	if err != nil {
-		// The next Put starts a new segment, which also checks the free space.
-		s.ns.active = nil
-		_ = s.data.Truncate(s.dataSize)
-		if s.live == 0 {
-			c.removeSegment(s)
-		}
-		return err
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	s.entries = append(s.entries, e)
-	s.dataSize += e.storedSize()
-	c.accountLocked(s.ns, e.storedSize()+entrySize, 1)
-	c.linkLocked(s, len(s.entries)-1)
-	return nil
-}
-
-// Delete removes a chunk. Its space is reclaimed when its segment is empty or evicted.
-func (c *Cache) Delete(ns uint64, id []byte) {
-	key, _ := hashID(ns, id)
-	c.writeMu.Lock()
-	defer c.writeMu.Unlock()
-	if s, slot, _ := c.find(key); s != nil {
-		c.deleteEntry(s, slot)
+// Delete removes a chunk. Its space is reclaimed when the drive needs it.
+func (c *Cache) Delete(k Key) {
+	h := k.hash()
+	for _, d := range c.drives {
+		d.delete(&h)
 	}
 }
 
-// deleteEntry deletes a chunk's entry and reports whether it still existed. The caller must hold
-// writeMu.
-func (c *Cache) deleteEntry(s *segment, slot int) bool {
-	if c.closed || s.entries[slot] == (entry{}) {
-		return false
+// DropNamespace removes the chunks and the quota of a namespace in the background.
+func (c *Cache) DropNamespace(id uint32) {
+	for _, d := range c.drives {
+		d.updateNamespace(id, func(ns *namespace) { ns.dropped = true })
 	}
-	c.mu.Lock()
-	c.unlinkLocked(s, slot)
-	c.mu.Unlock()
-	if s.live == 0 {
-		c.removeSegment(s)
-	} else if err := s.writeEntry(slot, entry{}); err != nil {
-		c.writeErrors.Add(1) // the chunk reappears after a restart, which only wastes space
-	}
-	return true
 }
 
-// DropNamespace removes the chunks and the quota of a namespace.
-func (c *Cache) DropNamespace(ns uint64) {
-	c.writeMu.Lock()
-	defer c.writeMu.Unlock()
-	for _, s := range c.segments {
-		if s.ns.id == ns {
-			c.removeSegment(s)
-		}
+// SetQuota bounds the disk space of a namespace, and evicts the excess in the background. Zero
+// removes the bound. Quotas are not stored on disk.
+func (c *Cache) SetQuota(id uint32, bytes int64) {
+	for _, d := range c.drives {
+		d.updateNamespace(id, func(ns *namespace) { ns.quota = bytes })
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	delete(c.namespaces, ns)
 }
 
 // Namespaces returns the usage of each namespace that has chunks.
-func (c *Cache) Namespaces() map[uint64]Usage {
-	c.mu.RLock()
-	defer c.mu.RUnlock()
-	usage := map[uint64]Usage{}
-	for id, ns := range c.namespaces {
-		if ns.usage.Entries > 0 {
-			usage[id] = ns.usage
+func (c *Cache) Namespaces() map[uint32]Usage {
+	usage := map[uint32]Usage{}
+	for _, d := range c.drives {
+		d.mu.Lock()
+		for id, ns := range d.namespaces {
+			if ns.usage.Entries > 0 {
+				usage[id] = Usage{usage[id].Bytes + ns.usage.Bytes, usage[id].Entries + ns.usage.Entries}
+			}
 		}
+		d.mu.Unlock()
 	}
 	return usage
 }
 
+// DriveStatus describes one drive.
+type DriveStatus struct {
+	Dir      string
+	Capacity int64  // bytes; zero until the size of the volume is known
+	Bytes    int64  // disk space used
+	Fault    *Fault // nil if the drive is in use
+}
+
+// Drives returns the status of the drives, in the order of Config.Dirs.
+func (c *Cache) Drives() []DriveStatus {
+	var drives []DriveStatus
+	for _, d := range c.drives {
+		d.mu.Lock()
+		drives = append(drives, DriveStatus{Dir: d.dir, Capacity: d.capacity.Load(), Bytes: d.index.size, Fault: d.fault.Load()})
+		d.mu.Unlock()
+	}
+	return drives
+}
+
 // Stats returns the current statistics.
 func (c *Cache) Stats() Stats {
-	c.mu.RLock()
-	defer c.mu.RUnlock()
-	return Stats{
-		Bytes: c.size, Entries: len(c.index),
-		Hits: c.hits.Load(), Misses: c.misses.Load(), ReadBytes: c.readBytes.Load(), Evictions: c.evictions.Load(),
-		Corruptions: c.corruptions.Load(), WriteErrors: c.writeErrors.Load(),
+	s := Stats{
+		ReadBytes: c.readBytes.Load(), Evictions: c.evictions.Load(), Corruptions: c.corruptions.Load(),
+		AbandonedReads: c.abandonedReads.Load(), DeclinedWrites: c.declinedWrites.Load(), DroppedWrites: c.droppedWrites.Load(),
 	}
-}
-
-// namespace returns the state of a namespace, creating it if necessary. It requires writeMu.
-func (c *Cache) namespace(id uint64) *namespace {
-	if c.namespaces[id] == nil {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.namespaces[id] = &namespace{id: id}
+	for _, d := range c.Drives() {
+		s.Bytes += d.Bytes
 	}
-	return c.namespaces[id]
-}
-
-func (c *Cache) accountLocked(ns *namespace, size int64, slots int) {
-	ns.size += size
-	c.size += size
-	c.slots += slots
-}
-
-func (c *Cache) linkLocked(s *segment, slot int) {
-	e := s.entries[slot]
-	c.index[e.key] = position{s.number, uint32(slot)}
-	s.live++
-	s.ns.usage.Entries++
-	s.ns.usage.Bytes += int64(e.length)
-	c.touch(s)
-}
-
-func (c *Cache) unlinkLocked(s *segment, slot int) {
-	e := s.entries[slot]
-	delete(c.index, e.key)
-	s.entries[slot] = entry{}
-	s.live--
-	s.ns.usage.Entries--
-	s.ns.usage.Bytes -= int64(e.length)
+	for _, u := range c.Namespaces() {
+		s.Entries += u.Entries
+	}
+	return s
 }

@@ -6,131 +6,91 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"runtime"
 	"sync"
 	"testing"
+	"time"
 
-	"github.com/stretchr/testify/assert"
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-const (
-	chunkSize  = 64
-	recordSize = chunkSize + entrySize
-)
-
-func id(i int) []byte { return fmt.Append(nil, i) }
-
-func chunk(ns uint64, i int) []byte { return fmt.Appendf(nil, "%32d%32d", ns, i) }
-
-func open(t *testing.T, cfg Config) *Cache {
-	if cfg.Dir == "" {
-		cfg.Dir = t.TempDir()
-	}
-	c, err := Open(cfg)
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = c.Close() })
-	return c
-}
-
-// get reports whether chunk i is stored, and fails the test if the stored data is incorrect.
-func get(t *testing.T, c *Cache, ns uint64, i int) bool {
-	dst := make([]byte, chunkSize)
-	return c.Get(ns, id(i), dst) && assert.Equal(t, chunk(ns, i), dst)
-}
-
-func fill(t *testing.T, c *Cache, ns uint64, n int) {
-	for i := range n {
-		require.NoError(t, c.Put(ns, id(i), chunk(ns, i)))
-	}
-}
-
-func count(t *testing.T, c *Cache, ns uint64, n int) (hits int) {
-	for i := range n {
-		if get(t, c, ns, i) {
-			hits++
-		}
-	}
-	return hits
-}
-
-func diskUsage(t *testing.T, c *Cache) (size int64) {
-	files, err := os.ReadDir(c.cfg.Dir)
-	require.NoError(t, err)
-	for _, f := range files {
-		info, err := f.Info()
-		require.NoError(t, err)
-		size += info.Size()
-	}
-	return size
+// onDisk returns a configuration for one drive on the real file system.
+func onDisk(t *testing.T, capacity int64) Config {
+	return Config{Dirs: []string{t.TempDir()}, FS: vfs.Default, Capacity: chunks(capacity)}
 }
 
 func TestRestart(t *testing.T) {
-	c := open(t, Config{Capacity: 500 * recordSize})
-	for ns := range uint64(3) {
-		fill(t, c, ns, 100)
-	}
-	c.Delete(1, id(7))
-	c.DropNamespace(2)
+	run(t, onDisk(t, 500), func(t *testing.T, c *fixture) {
+		for ns := range uint32(3) {
+			c.store(keys(ns, 0, 20)...)
+		}
+		c.Delete(key(1, 7))
+		c.DropNamespace(2)
+		c.Put(key(0, 20), contents(key(0, 20)))
+		c.restart()
+		require.Equal(t, map[uint32]Usage{0: {21 * Alignment, 21}, 1: {19 * Alignment, 19}}, c.Namespaces())
+		require.Equal(t, 19, c.count(keys(1, 0, 20)))
+		require.False(t, c.Contains(key(1, 7)))
 
-	c = open(t, c.cfg) // without Close, as after a crash
-	require.Equal(t, map[uint64]Usage{0: {100 * chunkSize, 100}, 1: {99 * chunkSize, 99}}, c.Namespaces())
-	require.Equal(t, 99, count(t, c, 1, 100))
-	require.False(t, c.Contains(1, id(7)))
+		c.store(key(1, 7))
+		crashed := &fixture{Open(c.cfg), t}
+		require.True(t, crashed.get(key(1, 7)), "Store waits for the index file")
+		crashed.Close()
 
-	c = open(t, Config{Dir: c.cfg.Dir, Capacity: 50 * recordSize})
-	require.LessOrEqual(t, diskUsage(t, c), c.cfg.Capacity)
-	require.NoError(t, c.Close())
-	require.ErrorIs(t, c.Put(0, id(0), nil), os.ErrClosed)
+		c.Close()
+		require.ErrorIs(t, c.Store(t.Context(), key(0, 99), contents(key(0, 99))), ErrNoDrive)
+		require.False(t, c.get(key(0, 0)))
+		smaller := c.cfg
+		smaller.Capacity = chunks(20)
+		c.Cache = Open(smaller)
+		require.LessOrEqual(t, c.diskUsage(), int64(20*footprint))
+	})
 }
 
 func TestLimits(t *testing.T) {
-	for name, limit := range map[string]func(*Cache){
-		"capacity": func(c *Cache) { c.cfg.Capacity = 100 * recordSize },
-		"entries":  func(c *Cache) { c.cfg.MaxEntries = 100 },
-		"quota":    func(c *Cache) { c.SetQuota(1, 100*recordSize) },
-		"free space": func(c *Cache) {
-			c.cfg.MinFree = 1000
-			c.freeSpace = func(string) (int64, error) { return 1000 + 100*recordSize - c.size, nil }
-		},
+	for name, cfg := range map[string]Config{
+		"capacity": {Capacity: chunks(100)},
+		"entries":  {Capacity: chunks(320), MaxEntries: 100},
+		"quota":    {Capacity: chunks(320)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := open(t, Config{Capacity: 320 * recordSize})
-			limit(c)
-			fill(t, c, 1, 300)
-			require.InDelta(t, 90, count(t, c, 1, 300), 10)
-			require.Equal(t, diskUsage(t, c), c.Stats().Bytes)
-			require.ErrorIs(t, c.Put(1, id(-1), make([]byte, 320*recordSize)), ErrFull)
+			run(t, cfg, func(t *testing.T, c *fixture) {
+				if name == "quota" {
+					c.SetQuota(1, 100*footprint)
+					c.store(keys(2, 0, 200)...)
+					defer func() { require.Equal(t, 200, c.count(keys(2, 0, 200))) }()
+				}
+				c.store(keys(1, 0, 300)...)
+				require.InDelta(t, 98, c.count(keys(1, 0, 300)), 2)
+				require.Equal(t, c.diskUsage(), c.Stats().Bytes)
+			})
 		})
 	}
 }
 
-func TestQuotaSparesOtherNamespaces(t *testing.T) {
-	c := open(t, Config{Capacity: 200 * recordSize})
-	fill(t, c, 1, 100)
-	c.SetQuota(2, 100*recordSize)
-	fill(t, c, 2, 300)
-	require.Equal(t, 100, count(t, c, 1, 100))
+func TestChunkLargerThanCache(t *testing.T) {
+	run(t, Config{Capacity: chunks(10)}, func(t *testing.T, c *fixture) {
+		c.store(key(1, 0))
+		require.ErrorIs(t, c.Store(t.Context(), large(1), contents(large(1))), ErrFull)
+		require.True(t, c.get(key(1, 0)))
+	})
 }
 
-func TestFullDisk(t *testing.T) {
-	c := open(t, Config{Capacity: 1 << 20, MinFree: 1 << 20})
-	fill(t, c, 1, 10)
-	// Make the next Put fail after it has written its data, when it writes the index.
-	require.NoError(t, c.namespaces[1].active.index.Close())
-	require.Error(t, c.Put(1, id(10), chunk(1, 10)))
-	require.Equal(t, 10, count(t, c, 1, 11))
-	fill(t, c, 1, 20)
-	require.Equal(t, diskUsage(t, c), c.Stats().Bytes)
-
-	c.freeSpace = func(string) (int64, error) { return 0, nil }
-	c.Trim()
-	require.Zero(t, diskUsage(t, c))
-	require.ErrorIs(t, c.Put(1, id(0), chunk(1, 0)), ErrFull)
-	c.freeSpace = freeSpace
-	fill(t, c, 1, 10)
+func TestDrivesFillByCapacity(t *testing.T) {
+	fs := &faultFS{FS: vfs.NewMem(), sizes: map[string]int64{"a": 1000 * footprint, "b": 3000 * footprint, "c": 2000 * footprint}}
+	cfg := Config{Dirs: []string{"a", "b"}, FS: fs, Capacity: func(volume int64) int64 { return volume }}
+	run(t, cfg, func(t *testing.T, c *fixture) {
+		c.store(keys(1, 0, 2000)...)
+		require.InEpsilon(t, 500*footprint, c.Drives()[0].Bytes, 0.15)
+		c.Close()
+		cfg.Dirs = []string{"c", "b", "a"}
+		c.Cache = Open(cfg)
+		require.Equal(t, 2000, c.count(keys(1, 0, 2000)), "adding a drive loses nothing")
+	})
 }
 
 // Any damage causes misses at worst, and storing the chunks again repairs it.
@@ -146,118 +106,191 @@ func TestDamage(t *testing.T) {
 	}
 	for _, suffix := range []string{dataSuffix, indexSuffix} {
 		for _, damage := range damages {
-			c := open(t, Config{Capacity: 1 << 20})
-			fill(t, c, 1, 3)
-			name := filepath.Join(c.cfg.Dir, fmt.Sprintf(segmentName, 1, 0)+suffix)
-			b, err := os.ReadFile(name)
-			require.NoError(t, err)
-			require.NoError(t, os.Remove(name))
-			if b = damage(b); b != nil {
-				require.NoError(t, os.WriteFile(name, b, 0o600))
-			}
-			c = open(t, c.cfg)
-			require.Less(t, count(t, c, 1, 3), 3)
-			fill(t, c, 1, 3)
-			require.Equal(t, 3, count(t, open(t, c.cfg), 1, 3))
-		}
-	}
-}
-
-// Shuffled epochs must not thrash a cache that holds half of the dataset. LRU over single chunks
-// would reach a hit ratio of only 15%.
-func TestShuffledEpochs(t *testing.T) {
-	const fits = 1600
-	c, rng := open(t, Config{Capacity: fits * recordSize}), rand.New(rand.NewPCG(testutil.Seed(t), 0))
-	for dataset := range uint64(2) {
-		hits := 0
-		for range 3 {
-			hits = 0
-			for _, i := range rng.Perm(2 * fits) {
-				if get(t, c, dataset, i) {
-					hits++
-				} else {
-					require.NoError(t, c.Put(dataset, id(i), chunk(dataset, i)))
+			run(t, onDisk(t, 1000), func(t *testing.T, c *fixture) {
+				all := keys(1, 0, 3)
+				c.store(all...)
+				c.Close()
+				name := filepath.Join(c.cfg.Dirs[0], fmt.Sprintf(segmentName, 1, 0)+suffix)
+				b, err := os.ReadFile(name)
+				require.NoError(t, err)
+				require.NoError(t, os.Remove(name))
+				if b = damage(b); b != nil {
+					require.NoError(t, os.WriteFile(name, b, 0o600))
 				}
-			}
+				c.restart()
+				require.Less(t, c.count(all), 3)
+				c.store(all...)
+				c.restart()
+				require.Equal(t, 3, c.count(all))
+			})
 		}
-		require.Greater(t, hits, fits*6/10)
 	}
 }
 
 func TestConcurrentUse(t *testing.T) {
-	c, seed := open(t, Config{Capacity: 160 * recordSize}), testutil.Seed(t)
-	var wg sync.WaitGroup
-	for worker := range uint64(4) {
-		wg.Go(func() {
-			rng := rand.New(rand.NewPCG(seed, worker))
-			for range 1000 {
-				switch ns, i, op := rng.Uint64N(2), rng.IntN(200), rng.IntN(500); {
-				case op == 0:
-					c.DropNamespace(ns)
-				case op < 50:
-					c.Delete(ns, id(i))
-				case !get(t, c, ns, i):
-					assert.NoError(t, c.Put(ns, id(i), chunk(ns, i)))
+	seed := testutil.Seed(t)
+	run(t, Config{Capacity: chunks(160), Dirs: []string{"a"}}, func(t *testing.T, c *fixture) {
+		var wg sync.WaitGroup
+		for worker := range uint64(4) {
+			wg.Go(func() {
+				rng := rand.New(rand.NewPCG(seed, worker))
+				for range 1000 {
+					k := version(rng.Uint32N(2), rng.IntN(100), rng.IntN(2))
+					switch op := rng.IntN(500); {
+					case op == 0:
+						c.DropNamespace(k.Namespace)
+					case op < 50:
+						c.Delete(k)
+					case op < 100:
+						time.Sleep(100 * time.Millisecond)
+					case op < 150:
+						c.store(k)
+					case !c.get(k):
+						c.Put(k, contents(k))
+					}
+				}
+			})
+		}
+		wg.Wait()
+		settle()
+		require.Zero(t, c.Stats().Corruptions)
+		require.Equal(t, c.diskUsage(), c.Stats().Bytes)
+		before := c.Namespaces()
+		c.restart()
+		require.Equal(t, before, c.Namespaces())
+	})
+}
+
+func large(i int) Key {
+	k := key(1, i)
+	k.Size = 4*layout.BlockSize + 100
+	return k
+}
+
+func TestRead(t *testing.T) {
+	run(t, onDisk(t, 1<<14), func(t *testing.T, c *fixture) {
+		// Queued together, the chunks are packed, so they start at different offsets within a block.
+		var all []Key
+		for i, size := range []int{1, 5000, layout.BlockSize, layout.BlockSize + 1, 4*layout.BlockSize + 100, layout.ChunkSize} {
+			k := key(1, i)
+			k.Size = size
+			all = append(all, k)
+			c.Put(k, contents(k))
+			c.Put(key(2, i), bytes.Repeat([]byte("private!"), chunkSize/8))
+		}
+		check := func() {
+			for _, k := range all {
+				data := contents(k)
+				for _, r := range [][2]int{{0, k.Size}, {0, 1}, {k.Size - 1, 1}, {k.Size / 3, (k.Size + 1) / 2}} {
+					off, n := r[0], r[1]
+					buf := alignedBuffer(BufferSize(k.Size, off, n))
+					released := 0
+					e, ok := c.Read(t.Context(), k, off, n, buf, func() { released++ })
+					require.True(t, ok)
+					require.Equal(t, 1, released)
+					require.True(t, e.Verify(buf))
+					require.Equal(t, layout.ValueSum(data), e.Checksum)
+					require.Equal(t, data[off:][:n], buf[e.Offset+off-e.Start:][:n])
+					require.Less(t, e.Length, n+2*layout.BlockSize)
+					require.False(t, bytes.Contains(buf, []byte("private!")))
+
+					dst := make([]byte, n)
+					require.True(t, c.ReadAt(t.Context(), k, dst, off))
+					require.Equal(t, data[off:][:n], dst)
 				}
 			}
-		})
-	}
-	wg.Wait()
-	require.Zero(t, c.Stats().Corruptions)
-	require.Equal(t, diskUsage(t, c), c.Stats().Bytes)
-	require.Equal(t, c.Namespaces(), open(t, c.cfg).Namespaces())
-}
+		}
+		check()
+		c.restart()
+		check()
 
-func largeChunk(seed byte) []byte {
-	data := make([]byte, 4*layout.BlockSize+100)
-	_, _ = rand.NewChaCha8([32]byte{seed}).Read(data)
-	return data
-}
-
-func TestReadAt(t *testing.T) {
-	c, data := open(t, Config{Capacity: 64 << 20}), largeChunk(1)
-	require.NoError(t, c.Put(1, id(0), largeChunk(0)))
-	require.NoError(t, c.Put(1, id(1), data))
-	require.Equal(t, diskUsage(t, c), c.Stats().Bytes)
-	c = open(t, c.cfg)
-	sums := layout.BlockSumsSize(len(data))
-	for _, r := range []struct{ off, n, read int }{
-		{5, 2048, layout.BlockSize + sums},
-		{layout.BlockSize, layout.BlockSize, layout.BlockSize + sums},
-		{layout.BlockSize - 1, 2, 2*layout.BlockSize + sums},
-		{len(data) - 1, 1, 100 + sums},
-		{1, len(data) - 2, len(data)},
-		{0, len(data), len(data)},
-	} {
-		before, dst := c.Stats().ReadBytes, make([]byte, r.n)
-		require.True(t, c.ReadAt(1, id(1), len(data), dst, r.off))
-		require.Equal(t, data[r.off:][:r.n], dst)
-		require.EqualValues(t, r.read, c.Stats().ReadBytes-before)
-	}
+		before := c.Stats().ReadBytes
+		require.True(t, c.ReadAt(t.Context(), all[5], make([]byte, 10), 10*layout.BlockSize))
+		require.LessOrEqual(t, c.Stats().ReadBytes-before, uint64(layout.BlockSize+3*Alignment))
+	})
 }
 
 func TestReadAtDetectsDamage(t *testing.T) {
-	data := largeChunk(1)
+	k := large(0)
+	prefix := prefixSize(k.Size)
 	for name, damage := range map[string]func(file []byte){
-		"block":           func(file []byte) { file[layout.BlockSize-1] ^= 1 },
-		"block checksum":  func(file []byte) { file[len(data)] ^= 1 },
-		"misplaced block": func(file []byte) { copy(file, data[layout.BlockSize:][:layout.BlockSize]) },
-		"another chunk with its checksums": func(file []byte) {
-			copy(file, largeChunk(2))
-			layout.PutBlockSums(file[len(data):], file[:len(data)])
-		},
+		"block":           func(file []byte) { file[prefix+layout.BlockSize-1] ^= 1 },
+		"block checksum":  func(file []byte) { file[prefix-1] ^= 1 },
+		"checksum":        func(file []byte) { file[16] ^= 1 },
+		"misplaced block": func(file []byte) { copy(file[prefix:], contents(k)[layout.BlockSize:][:layout.BlockSize]) },
+		"another record":  func(file []byte) { encodeRecord(file, large(1).hash().identity, contents(large(1))) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := open(t, Config{Capacity: 64 << 20})
-			require.NoError(t, c.Put(1, id(0), data))
-			name := filepath.Join(c.cfg.Dir, fmt.Sprintf(segmentName, 1, 0)+dataSuffix)
-			file, err := os.ReadFile(name)
-			require.NoError(t, err)
-			damage(file)
-			require.NoError(t, os.WriteFile(name, file, 0o600))
-			require.False(t, c.ReadAt(1, id(0), len(data), make([]byte, 10), 0))
-			require.EqualValues(t, 1, c.Stats().Corruptions)
-			require.False(t, c.Contains(1, id(0)))
+			run(t, onDisk(t, 1000), func(t *testing.T, c *fixture) {
+				c.store(k)
+				name := filepath.Join(c.cfg.Dirs[0], fmt.Sprintf(segmentName, 1, 0)+dataSuffix)
+				file, err := os.ReadFile(name)
+				require.NoError(t, err)
+				damage(file)
+				require.NoError(t, os.WriteFile(name, file, 0o600))
+				require.False(t, c.ReadAt(t.Context(), k, make([]byte, 10), 0))
+				require.EqualValues(t, 1, c.Stats().Corruptions)
+				require.False(t, c.Contains(k))
+			})
 		})
+	}
+}
+
+// sparseDrive writes the files of a drive that holds n samples of 110 KiB. The data files are holes.
+func sparseDrive(tb testing.TB, n int) Config {
+	const sampleSize = 110 << 10
+	const perSegment = maxSegmentSize / sampleSize
+	dir := tb.TempDir()
+	for first := 0; first < n; first += perSegment {
+		entries := make([]entry, min(perSegment, n-first))
+		for i := range entries {
+			entries[i] = entry{fingerprint: key(1, first+i).hash().fingerprint, offset: uint32(i * sampleSize)}
+		}
+		path := filepath.Join(dir, fmt.Sprintf(segmentName, 1, first))
+		require.NoError(tb, os.WriteFile(path+indexSuffix, encodeEntries(entries), 0o600))
+		require.NoError(tb, os.WriteFile(path+dataSuffix, nil, 0o600))
+		require.NoError(tb, os.Truncate(path+dataSuffix, int64(len(entries))*sampleSize))
+	}
+	return Config{Dirs: []string{dir}, Capacity: func(int64) int64 { return 1 << 50 }, MaxEntries: n}
+}
+
+func liveHeap() float64 {
+	runtime.GC()
+	var m runtime.MemStats
+	runtime.ReadMemStats(&m)
+	return float64(m.HeapAlloc)
+}
+
+// openIndex opens a sparseDrive and returns the memory and time that it takes per entry.
+func openIndex(tb testing.TB, cfg Config) (bytes float64, elapsed time.Duration) {
+	n := cfg.MaxEntries
+	before := liveHeap()
+	start := time.Now()
+	c := Open(cfg)
+	<-c.drives[0].opened
+	elapsed = time.Since(start)
+	bytes = liveHeap() - before
+	require.Equal(tb, n, c.Stats().Entries)
+	for i := 0; i < n; i += 101 {
+		require.True(tb, c.Contains(key(1, i)))
+		require.False(tb, c.Contains(key(1, n+i)))
+	}
+	c.Close()
+	<-c.drives[0].closed
+	return bytes / float64(n), elapsed / time.Duration(n)
+}
+
+func TestMemoryPerEntry(t *testing.T) {
+	bytes, _ := openIndex(t, sparseDrive(t, 200_000))
+	require.LessOrEqual(t, bytes, float64(MemoryPerEntry))
+}
+
+// BenchmarkOpen opens a drive of 3.75 TB, an eighth of a 30 TB node.
+func BenchmarkOpen(b *testing.B) {
+	cfg := sparseDrive(b, 33_300_000)
+	for b.Loop() {
+		bytes, elapsed := openIndex(b, cfg)
+		b.ReportMetric(bytes, "B/entry")
+		b.ReportMetric(float64(elapsed), "ns/entry")
 	}
 }

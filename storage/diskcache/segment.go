@@ -2,159 +2,170 @@ package diskcache
 
 import (
 	"encoding/binary"
-	"errors"
-	"fmt"
-	"io"
-	"os"
-	"path/filepath"
+	"io/fs"
 	"slices"
 	"sync"
-	"sync/atomic"
+	"unsafe"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
+// A segment is a data file and an index file. All integers in them are little-endian.
+//
+// The data file holds records. It is written in batches, each padded with zeros to Alignment.
+//
+//	identity (16) | layout.ValueSum (8) | size (8) | block checksums | chunk
+//
+// The index file has one entry per record, so opening a drive reads no data file. It needs no
+// checksum: damage makes a record unreachable, or leads a read to the wrong identity.
+//
+//	fingerprint (8) | offset (4)
 const (
-	segmentName = "%016x-%08x" // namespace, segment number
+	segmentName = "%08x-%016x" // namespace, segment number
 	dataSuffix  = ".data"
 	indexSuffix = ".index"
 
-	entrySize = 24
-	// maxSegmentEntries bounds the time for which evicting a segment blocks readers.
-	maxSegmentEntries = 1 << 15
+	headerSize = 32
+	entrySize  = 12
 )
 
-// An entry locates a chunk in a data file. The index file stores the fields in this order, in
-// little-endian format. The zero entry marks a deleted chunk.
-//
-// An entry needs no checksum of its own: damage to any field makes the chunk's checksum fail or its
-// key unreachable.
-type entry struct {
-	key      uint64 // one half of the chunk ID's 128-bit hash
-	checksum uint64 // the data's layout.ValueSum, XORed with the other half of the chunk ID's hash
-	offset   uint32
-	length   uint32
+// Alignment is the alignment in bytes that direct I/O requires of addresses, offsets and lengths.
+const Alignment = 4096
+
+func alignUp(n int) int { return (n + Alignment - 1) &^ (Alignment - 1) }
+
+// alignedBuffer returns n bytes that start at a multiple of Alignment.
+func alignedBuffer(n int) []byte {
+	b := make([]byte, n+Alignment)
+	skip := int(-uintptr(unsafe.Pointer(&b[0])) % Alignment)
+	return b[skip : skip+n : skip+n]
 }
 
-// sumsOffset returns the position of the chunk's block checksums in the data file.
-func (e entry) sumsOffset() int64 { return int64(e.offset) + int64(e.length) }
+// prefixSize returns the offset of a chunk of the given size in its record.
+func prefixSize(size int) int { return headerSize + layout.BlockSumsSize(size) }
 
-// storedSize returns the size of the chunk and its block checksums.
-func (e entry) storedSize() int64 {
-	return int64(e.length) + int64(layout.BlockSumsSize(int(e.length)))
+// encodeRecord writes a record to the start of dst and returns its length.
+func encodeRecord(dst []byte, id identity, data []byte) int {
+	prefix := prefixSize(len(data))
+	copy(dst, id[:])
+	binary.LittleEndian.PutUint64(dst[16:], layout.PutBlockSums(dst[headerSize:prefix], data))
+	binary.LittleEndian.PutUint64(dst[24:], uint64(len(data)))
+	return prefix + copy(dst[prefix:], data)
 }
 
-// A segment is a data file and an index file with one entry per chunk. The data file holds the
-// chunks, each followed by its block checksums.
-type segment struct {
-	ns          *namespace
-	number      uint32
-	data, index *os.File
-	lastUsed    atomic.Uint64 // the value of Cache.clock at the last read or write
-
-	// The remaining fields follow the same locking rules as Cache.index.
-	entries  []entry // mirrors the index file
-	live     int     // entries that are not deleted
-	dataSize int64
+type header struct {
+	identity identity
+	checksum uint64
+	size     uint64
 }
 
-// size returns the disk space of the segment, including that of deleted chunks.
-func (s *segment) size() int64 { return s.dataSize + int64(len(s.entries))*entrySize }
-
-func openSegment(dir string, ns *namespace, number uint32, flag int) (_ *segment, err error) {
-	base := filepath.Join(dir, fmt.Sprintf(segmentName, ns.id, number))
-	s := &segment{ns: ns, number: number}
-	if s.data, err = os.OpenFile(base+dataSuffix, os.O_RDWR|flag, 0o600); err == nil {
-		s.index, err = os.OpenFile(base+indexSuffix, os.O_RDWR|flag, 0o600)
-	}
-	if err != nil {
-		// Neither file is of any use without the other.
-		_ = s.close()
-		_ = os.Remove(base + dataSuffix)
-		_ = os.Remove(base + indexSuffix)
-		return nil, err
-	}
-	return s, nil
+func decodeHeader(b []byte) header {
+	return header{identity(b), binary.LittleEndian.Uint64(b[16:]), binary.LittleEndian.Uint64(b[24:])}
 }
 
-// load reads the index file. It treats entries beyond the end of the data file as deleted.
-func (s *segment) load() error {
-	info, err := s.data.Stat()
-	if err != nil {
-		return err
-	}
-	b, err := io.ReadAll(io.LimitReader(s.index, maxSegmentEntries*entrySize))
-	if err != nil {
-		return err
-	}
-	s.dataSize = info.Size()
-	s.entries = make([]entry, len(b)/entrySize)
-	for slot := range s.entries {
-		b, le := b[slot*entrySize:], binary.LittleEndian
-		e := entry{key: le.Uint64(b), checksum: le.Uint64(b[8:]), offset: le.Uint32(b[16:]), length: le.Uint32(b[20:])}
-		if int64(e.offset)+e.storedSize() <= s.dataSize {
-			s.entries[slot] = e
-		}
-	}
-	return nil
+// A dataFile is a file that may be closed during reads, which vfs.File does not allow.
+type dataFile struct {
+	vfs.File
+	mu      sync.Mutex
+	readers int
+	closed  bool
 }
 
-var errChecksum = errors.New("checksum mismatch")
-
-// blockBuffers holds buffers for blocks of which a caller needs only a part.
-var blockBuffers = sync.Pool{New: func() any { return new([]byte) }}
-
-// read fills dst from offset off of e's chunk, whose layout.ValueSum must be sum. It returns the
-// number of bytes that it read from the file.
-func (s *segment) read(e entry, sum uint64, dst []byte, off int) (int, error) {
-	start, end := layout.BlockRange(int(e.length), off, len(dst))
-	if end-start == len(dst) {
-		return s.readBlocks(e, sum, dst, start)
+func (f *dataFile) ReadAt(p []byte, off int64) (int, error) {
+	f.mu.Lock()
+	if f.closed {
+		f.mu.Unlock()
+		return 0, fs.ErrClosed
 	}
-	buf := blockBuffers.Get().(*[]byte)
-	defer blockBuffers.Put(buf)
-	*buf = slices.Grow((*buf)[:0], end-start)
-	blocks := (*buf)[:end-start]
-	n, err := s.readBlocks(e, sum, blocks, start)
-	if err == nil {
-		copy(dst, blocks[off-start:])
+	f.readers++
+	f.mu.Unlock()
+	n, err := f.File.ReadAt(p, off)
+	f.mu.Lock()
+	f.readers--
+	last := f.closed && f.readers == 0
+	f.mu.Unlock()
+	if last {
+		_ = f.File.Close()
 	}
 	return n, err
 }
 
-// readBlocks is like read, for a range of whole blocks.
-func (s *segment) readBlocks(e entry, sum uint64, dst []byte, off int) (int, error) {
-	if _, err := s.data.ReadAt(dst, int64(e.offset)+int64(off)); err != nil {
-		return 0, err
+// Close closes the file, or leaves that to the last read in flight.
+func (f *dataFile) Close() error {
+	f.mu.Lock()
+	f.closed = true
+	idle := f.readers == 0
+	f.mu.Unlock()
+	if !idle || f.File == nil {
+		return nil
 	}
-	if len(dst) == int(e.length) {
-		if layout.ValueSum(dst) != sum {
-			return 0, errChecksum
+	return f.File.Close()
+}
+
+type segment struct {
+	ns     *namespace
+	number uint64 // increases with the time of creation
+	path   string // without a suffix
+	data   dataFile
+
+	// The remaining fields are protected by drive.mu.
+	position int     // in index.segments
+	entries  []entry // in the order of their offsets
+	live     int     // entries that are not deleted
+	saved    int     // the number of leading entries that match the index file
+	dataSize int64
+	accessed instant // the latest access to an entry
+	garbage  garbage // as of the last survey
+}
+
+func (s *segment) ref(slot int) ref { return ref(s.position<<slotBits | slot) }
+
+// seal ends appends to the segment.
+func (s *segment) seal() {
+	if i := slices.Index(s.ns.active[:], s); i >= 0 {
+		s.ns.active[i] = nil
+	}
+}
+
+// footprint returns the size of the segment's files.
+func (s *segment) footprint() int64 { return s.dataSize + int64(len(s.entries))*entrySize }
+
+// recordSize returns the size of a record and any padding that follows it.
+func (s *segment) recordSize(slot int) int64 {
+	end := s.dataSize
+	if slot+1 < len(s.entries) {
+		end = int64(s.entries[slot+1].offset)
+	}
+	return end - int64(s.entries[slot].offset)
+}
+
+func encodeEntries(entries []entry) []byte {
+	b := make([]byte, 0, len(entries)*entrySize)
+	for _, e := range entries {
+		b = binary.LittleEndian.AppendUint32(b, e.fingerprint.placement)
+		b = binary.LittleEndian.AppendUint32(b, e.fingerprint.tag)
+		b = binary.LittleEndian.AppendUint32(b, e.offset)
+	}
+	return b
+}
+
+// decodeEntries decodes an index file, up to the first entry whose offset is impossible.
+func decodeEntries(b []byte, dataSize int64, accessed instant) []entry {
+	entries := make([]entry, 0, len(b)/entrySize)
+	previous := int64(-1)
+	for ; len(b) >= entrySize; b = b[entrySize:] {
+		e := entry{
+			fingerprint: fingerprint{binary.LittleEndian.Uint32(b), binary.LittleEndian.Uint32(b[4:])},
+			offset:      binary.LittleEndian.Uint32(b[8:]),
+			accessed:    accessed,
 		}
-		return len(dst), nil
+		if int64(e.offset) <= previous || int64(e.offset) >= dataSize {
+			break
+		}
+		previous = int64(e.offset)
+		entries = append(entries, e)
 	}
-	sums := make([]byte, layout.BlockSumsSize(int(e.length)))
-	if _, err := s.data.ReadAt(sums, e.sumsOffset()); err != nil {
-		return 0, err
-	}
-	if layout.SumOfBlockSums(sums) != sum || !layout.VerifyBlocks(sums, dst, off) {
-		return 0, errChecksum
-	}
-	return len(dst) + len(sums), nil
-}
-
-func (s *segment) writeEntry(slot int, e entry) error {
-	var b [entrySize]byte
-	binary.LittleEndian.PutUint64(b[0:], e.key)
-	binary.LittleEndian.PutUint64(b[8:], e.checksum)
-	binary.LittleEndian.PutUint32(b[16:], e.offset)
-	binary.LittleEndian.PutUint32(b[20:], e.length)
-	_, err := s.index.WriteAt(b[:], int64(slot)*entrySize)
-	return err
-}
-
-func (s *segment) close() error { return errors.Join(s.data.Close(), s.index.Close()) }
-
-func (s *segment) remove() error {
-	return errors.Join(s.close(), os.Remove(s.index.Name()), os.Remove(s.data.Name()))
+	return entries
 }

@@ -103,12 +103,14 @@ func (st *store) describeExclusively(
 	ctx context.Context, id layout.CacheKey, key *kvdv1.DescribeRequest_Key, read bool,
 ) (layout.Description, []byte, error) {
 	var encoded [layout.DescriptionSize]byte
-	if st.readCached(wholeChunk(id, encoded[:])) {
+	named := origin.Object{Key: string(key.GetKey())}
+	cached := wholeChunk(id, named, encoded[:])
+	if st.readCached(ctx, cached) {
 		d := layout.DecodeDescription(&encoded)
 		if d.Version == "" || d.Version != string(key.GetOutdatedVersion()) {
 			return d, nil, nil
 		}
-		st.drop(id)
+		st.drop(cached)
 	}
 	if st.absent.contains(id) {
 		return layout.Description{}, nil, origin.ErrNotFound
@@ -122,13 +124,13 @@ func (st *store) describeExclusively(
 	}
 	d := layout.Description{Size: o.Size, ModTime: ModTime(o), Version: o.Version}
 	if b, ok := d.Encode(); ok {
-		st.keep(wholeChunk(id, b))
+		st.keep(wholeChunk(id, named, b))
 	}
 	return d, data, nil
 }
 
-func wholeChunk(key layout.CacheKey, data []byte) *chunk {
-	return &chunk{key: key, size: len(data), length: len(data), data: data}
+func wholeChunk(key layout.CacheKey, o origin.Object, data []byte) *chunk {
+	return &chunk{key: key, object: o, size: len(data), length: len(data), data: data}
 }
 
 // lookUp makes one request to the origin. If read is set, it also caches and returns the object's
@@ -151,7 +153,7 @@ func (st *store) lookUp(ctx context.Context, key []byte, read bool) (origin.Obje
 		return origin.Object{}, nil, st.noteFailure(ctx, err)
 	}
 	st.countOriginRead(start, len(data))
-	first := wholeChunk(layout.MakeCacheKey(st.scope.Manifest(key, o.Version, o.Size).ID, 0), data)
+	first := wholeChunk(layout.MakeCacheKey(st.scope.Manifest(key, o.Version, o.Size).ID, 0), o, data)
 	if len(data) > 0 && st.locate(first) == kvdv1.Tier_TIER_ORIGIN {
 		st.keep(first)
 	}

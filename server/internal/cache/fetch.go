@@ -124,14 +124,14 @@ func (st *store) serve(ctx context.Context, mode kvdv1.FetchRequest_Mode, c *chu
 	case kvdv1.FetchRequest_MODE_LOCATE:
 		c.tier = st.locate(c)
 	case kvdv1.FetchRequest_MODE_DROP:
-		st.drop(c.key)
+		st.drop(c)
 	case kvdv1.FetchRequest_MODE_WARM:
 		c.tier = st.locate(c)
 		if c.tier == kvdv1.Tier_TIER_ORIGIN {
-			c.inFull(func(whole *chunk) { err = st.load(ctx, whole) })
+			c.inFull(func(whole *chunk) { err = st.warm(ctx, whole) })
 		}
 	default:
-		if !st.readCached(c) {
+		if !st.readCached(ctx, c) {
 			c.inFull(func(whole *chunk) { err = st.load(ctx, whole) })
 		}
 	}

@@ -7,7 +7,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/storage/diskcache"
 )
 
 var tierLabels = [...]string{
@@ -39,26 +38,6 @@ func newMetrics(r prometheus.Registerer) *metrics {
 			Buckets: prometheus.ExponentialBuckets(100e-6, 2, 20),
 		}),
 	}
-}
-
-func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {
-	f, stats := promauto.With(r), disk.Stats
-	if disk == nil {
-		stats = func() diskcache.Stats { return diskcache.Stats{} }
-	}
-	counter := func(name, help string, value func() float64) {
-		f.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help}, value)
-	}
-	f.NewGaugeFunc(prometheus.GaugeOpts{Name: "kvd_cache_disk_bytes", Help: "Size of the disk tier."},
-		func() float64 { return float64(stats().Bytes) })
-	counter("kvd_cache_disk_read_bytes_total", "Bytes read from the disk tier's files to serve hits.",
-		func() float64 { return float64(stats().ReadBytes) })
-	counter("kvd_cache_disk_evictions_total", "Chunks evicted from the disk tier.",
-		func() float64 { return float64(stats().Evictions) })
-	counter("kvd_cache_disk_corruptions_total", "Damaged chunks found in the disk tier and discarded.",
-		func() float64 { return float64(stats().Corruptions) })
-	counter("kvd_cache_disk_write_errors_total", "Chunks that could not be written to the disk tier.",
-		func() float64 { return float64(stats().WriteErrors) })
 }
 
 // namespaceMetrics holds the series of one namespace.
@@ -99,7 +78,7 @@ func (n *namespaceMetrics) countRead(tier kvdv1.Tier, bytes int) {
 // sent to clients, so they exclude warm-ups.
 func (s *Service) FillUsage(u *kvdv1.NamespaceUsage) {
 	if s.cfg.Disk != nil {
-		u.DiskTierBytes = uint64(s.cfg.Disk.Namespaces()[uint64(u.GetNamespaceId())].Bytes)
+		u.DiskTierBytes = uint64(s.cfg.Disk.Namespaces()[u.GetNamespaceId()].Bytes)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

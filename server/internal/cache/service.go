@@ -151,11 +151,10 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 	if s.cfg.Disk == nil {
 		return
 	}
-	s.cfg.Disk.Trim()
 	for id := range s.cfg.Disk.Namespaces() {
-		if ns := namespaces.ByID(uint32(id)); ns != nil {
+		if ns := namespaces.ByID(id); ns != nil {
 			s.applyQuota(ns)
-		} else if namespaces.Dropped(uint32(id)) {
+		} else if namespaces.Dropped(id) {
 			s.cfg.Disk.DropNamespace(id)
 		}
 	}
@@ -173,7 +172,7 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
 	members, _ := s.cfg.Members()
 	nodes := uint64(max(len(members), 1))
-	s.cfg.Disk.SetQuota(uint64(ns.GetId()), int64((ns.GetStorageQuotaBytes()+nodes-1)/nodes))
+	s.cfg.Disk.SetQuota(ns.GetId(), int64((ns.GetStorageQuotaBytes()+nodes-1)/nodes))
 }
 
 // ModTime returns the object's modification time in Unix milliseconds, or 0 if the origin reported

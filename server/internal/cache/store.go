@@ -65,34 +65,34 @@ func (st *store) locate(c *chunk) kvdv1.Tier {
 	if _, ok := st.memory.Lookup(c.key[:]); ok {
 		return kvdv1.Tier_TIER_MEMORY
 	}
-	if st.disk.Contains(uint64(st.namespace), c.key[:]) {
+	if st.disk.Contains(st.diskKey(c)) {
 		return kvdv1.Tier_TIER_DISK
 	}
 	return kvdv1.Tier_TIER_ORIGIN
 }
 
 // readCached fills c.data from memory or disk and reports whether the chunk was there.
-func (st *store) readCached(c *chunk) bool {
+func (st *store) readCached(ctx context.Context, c *chunk) bool {
 	c.tier = kvdv1.Tier_TIER_ORIGIN
 	switch {
 	case st.memory.ReadAt(c.key[:], c.size, c.data, c.skip):
 		c.tier = kvdv1.Tier_TIER_MEMORY
 	case len(c.data) == c.size:
-		st.promote(c)
-	case !st.disk.Contains(uint64(st.namespace), c.key[:]):
+		st.promote(ctx, c)
+	case !st.disk.Contains(st.diskKey(c)):
 	case st.memory.ShouldLoad(c.key[:], c.size):
 		// Reading the rest of the chunk now makes later reads of it one-sided.
-		c.inFull(st.promote)
-	case st.disk.ReadAt(uint64(st.namespace), c.key[:], c.size, c.data, c.skip):
+		c.inFull(func(whole *chunk) { st.promote(ctx, whole) })
+	case st.disk.ReadAt(ctx, st.diskKey(c), c.data, c.skip):
 		c.tier = kvdv1.Tier_TIER_DISK
 	}
 	return c.tier != kvdv1.Tier_TIER_ORIGIN
 }
 
 // promote reads a whole chunk from the disk tier, if it is there, and offers it to the arena.
-func (st *store) promote(c *chunk) {
+func (st *store) promote(ctx context.Context, c *chunk) {
 	c.tier = kvdv1.Tier_TIER_ORIGIN
-	if st.disk.Get(uint64(st.namespace), c.key[:], c.data) {
+	if st.disk.ReadAt(ctx, st.diskKey(c), c.data, 0) {
 		c.tier = kvdv1.Tier_TIER_DISK
 		st.admit(c)
 	}
@@ -105,7 +105,7 @@ func (st *store) load(ctx context.Context, c *chunk) (err error) {
 	for {
 		f := st.loads.join(c.key)
 		if f == nil {
-			if !st.readCached(c) { // another caller may have cached the chunk in the meantime
+			if !st.readCached(ctx, c) { // another caller may have cached the chunk in the meantime
 				err = st.readOrigin(ctx, c)
 			}
 			st.loads.finish(ctx, c.key, c.data, err)
@@ -116,6 +116,16 @@ func (st *store) load(ctx context.Context, c *chunk) (err error) {
 			return err
 		}
 	}
+}
+
+// warm loads a whole chunk and waits until it is on disk.
+func (st *store) warm(ctx context.Context, c *chunk) error {
+	if err := st.load(ctx, c); err != nil {
+		return err
+	}
+	// A warm-up finds out what did not stay cached by locating the chunks afterwards.
+	_ = st.disk.Store(ctx, st.diskKey(c), c.data)
+	return ctx.Err()
 }
 
 // readOrigin reads a whole chunk from the origin and caches it.
@@ -143,9 +153,7 @@ func (st *store) countOriginRead(start time.Time, bytes int) {
 
 // keep caches a whole chunk.
 func (st *store) keep(c *chunk) {
-	if err := st.disk.Put(uint64(st.namespace), c.key[:], c.data); err != nil {
-		st.log.Warn("failed to write a chunk to the disk cache", "err", err)
-	}
+	st.disk.Put(st.diskKey(c), c.data)
 	st.admit(c)
 }
 
@@ -169,11 +177,11 @@ func (st *store) admit(c *chunk) {
 }
 
 // drop removes a chunk from both tiers.
-func (st *store) drop(key layout.CacheKey) {
-	st.disk.Delete(uint64(st.namespace), key[:])
+func (st *store) drop(c *chunk) {
+	st.disk.Delete(st.diskKey(c))
 	st.memoryMu.Lock()
 	defer st.memoryMu.Unlock()
-	st.memory.Delete(key[:], layout.StateDeleted)
+	st.memory.Delete(c.key[:], layout.StateDeleted)
 }
 
 // table returns the location in the arena of the hash table that indexes the namespace's chunks, or

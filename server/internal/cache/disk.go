@@ -1,0 +1,59 @@
+package cache
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	"github.com/kvd-io/kvd/storage/diskcache"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// diskKey returns the key of a chunk in the disk tier. A description is a chunk of an object that
+// has a key but no version.
+func (st *store) diskKey(c *chunk) diskcache.Key {
+	index := c.offset / layout.ChunkSize
+	k := diskcache.Key{
+		Namespace: st.namespace, ID: c.key, Size: c.size,
+		Placement: st.scope.Placement([]byte(c.object.Key), index), Index: index,
+	}
+	if c.object.Version == "" {
+		k.Index = -1 // otherwise it would count as a version of the first chunk
+	}
+	return k
+}
+
+func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {
+	f := promauto.With(r)
+	stats := disk.Stats
+	drives := disk.Drives
+	if disk == nil {
+		stats = func() diskcache.Stats { return diskcache.Stats{} }
+		drives = func() []diskcache.DriveStatus { return nil }
+	}
+	counter := func(name, help string, value func() uint64) {
+		f.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help}, func() float64 { return float64(value()) })
+	}
+	f.NewGaugeFunc(prometheus.GaugeOpts{Name: "kvd_cache_disk_bytes", Help: "Size of the disk tier."},
+		func() float64 { return float64(stats().Bytes) })
+	f.NewGaugeFunc(prometheus.GaugeOpts{Name: "kvd_cache_disk_faulty_drives", Help: "Cache drives that are out of use."},
+		func() (faulty float64) {
+			for _, d := range drives() {
+				if d.Fault != nil {
+					faulty++
+				}
+			}
+			return faulty
+		})
+	counter("kvd_cache_disk_read_bytes_total", "Bytes read from the disk tier's files to serve hits.",
+		func() uint64 { return stats().ReadBytes })
+	counter("kvd_cache_disk_evictions_total", "Chunks evicted from the disk tier.",
+		func() uint64 { return stats().Evictions })
+	counter("kvd_cache_disk_corruptions_total", "Damaged chunks found in the disk tier and discarded.",
+		func() uint64 { return stats().Corruptions })
+	counter("kvd_cache_disk_abandoned_reads_total", "Reads of the disk tier that missed because the drive did not answer in time.",
+		func() uint64 { return stats().AbandonedReads })
+	counter("kvd_cache_disk_declined_writes_total", "Chunks not written to the disk tier because it is full of chunks that are in use.",
+		func() uint64 { return stats().DeclinedWrites })
+	counter("kvd_cache_disk_dropped_writes_total", "Chunks not written to the disk tier because the drive could not keep up or was out of use.",
+		func() uint64 { return stats().DroppedWrites })
+}

@@ -1,0 +1,284 @@
+package diskcache
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/internal/logutil"
+)
+
+// A generation separates new chunks from those that have been copied forward. The latter tend to
+// fall out of use together, which frees whole segments.
+type generation int
+
+const (
+	young generation = iota
+	old
+	generations
+)
+
+// namespace is the state of a namespace on one drive. It is protected by drive.mu.
+type namespace struct {
+	id       uint32
+	usage    Usage
+	size     int64                 // the sum of the segments' footprints
+	quota    int64                 // limit on the size on all drives together, or zero for none
+	active   [generations]*segment // receive appends; may be nil
+	dropped  bool
+	reuse    reuseEstimator
+	declined instant // Put declines chunks before this time without asking the writer
+}
+
+// A drive stores chunks in one directory. Only its writer goroutine changes files and adds or
+// removes segments.
+type drive struct {
+	cache *shared
+	dir   string
+	seed  uint64
+	log   *slog.Logger
+
+	capacity  atomic.Int64
+	fault     atomic.Pointer[Fault] // nil while the drive is in use; set with mu held
+	monitor   monitor
+	readSlots chan struct{} // a semaphore
+	wake      chan struct{} // tells the writer that there is work
+	opened    chan struct{} // closed after the first attempt to load the index
+	closed    chan struct{} // closed when the writer has exited
+
+	// These fields belong to the writer.
+	limit       int64 // the capacity, less what the volume lacks of Config.MinFree
+	nextSegment uint64
+	buf         []byte // holds a batch
+	hand        int    // the position of the last segment that was surveyed
+	nextSurvey  instant
+
+	mu         sync.Mutex
+	index      index
+	namespaces map[uint32]*namespace
+	queue      queue
+}
+
+func newDrive(cache *shared, dir string) *drive {
+	return &drive{
+		cache: cache, dir: dir, seed: xxh3.HashString(dir), log: logutil.RateLimited(cache.cfg.Logger.With("dir", dir)),
+		readSlots: make(chan struct{}, maxReads), wake: make(chan struct{}, 1),
+		opened: make(chan struct{}), closed: make(chan struct{}),
+		index: newIndex(), namespaces: map[uint32]*namespace{}, queue: newQueue(cache.cfg.QueueBytes / len(cache.cfg.Dirs)),
+	}
+}
+
+// A place is where a chunk was found: in a drive's queue, or else in one of its segments.
+type place struct {
+	drive   *drive
+	queued  *write
+	segment *segment
+	slot    int
+	offset  int64
+}
+
+func (d *drive) find(k *hashedKey) (place, bool) {
+	if d.fault.Load() != nil {
+		return place{}, false
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	s, slot := d.index.find(k.Namespace, k.fingerprint)
+	if s == nil {
+		w := d.queue.writes[k.identity]
+		return place{drive: d, queued: w}, w != nil
+	}
+	s.accessed = d.cache.now()
+	s.entries[slot].accessed = s.accessed
+	return place{drive: d, segment: s, slot: slot, offset: int64(s.entries[slot].offset)}, true
+}
+
+func (d *drive) delete(k *hashedKey) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if w := d.queue.writes[k.identity]; w != nil {
+		d.queue.finish(w, nil)
+	}
+	if s, slot := d.index.find(k.Namespace, k.fingerprint); s != nil {
+		d.index.delete(s, slot)
+	}
+}
+
+// namespaceLocked returns the state of a namespace, creating it if necessary.
+func (d *drive) namespaceLocked(id uint32) *namespace {
+	if d.namespaces[id] == nil {
+		d.namespaces[id] = &namespace{id: id, declined: d.cache.now()}
+	}
+	return d.namespaces[id]
+}
+
+// updateNamespace changes a namespace. The writer acts on the change within tidyInterval.
+func (d *drive) updateNamespace(id uint32, update func(*namespace)) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	update(d.namespaceLocked(id))
+}
+
+// share returns the drive's part of a limit that applies to all drives together.
+func (d *drive) share(limit int64) int64 {
+	part := float64(d.capacity.Load()) / float64(max(d.cache.capacity.Load(), 1))
+	return int64(min(part*float64(limit), math.MaxInt64/2))
+}
+
+// checkSpace updates the drive's capacity and limit.
+func (d *drive) checkSpace() error {
+	cfg := &d.cache.cfg
+	return d.monitor.call(func() error {
+		volume, err := cfg.FS.GetDiskUsage(d.dir)
+		if err != nil {
+			return fmt.Errorf("check free space: %w", err)
+		}
+		capacity := cfg.Capacity(int64(min(volume.TotalBytes, math.MaxInt64/2)))
+		d.cache.capacity.Add(capacity - d.capacity.Swap(capacity))
+		spare := int64(min(volume.AvailBytes, math.MaxInt64/2)) - cfg.MinFree
+		d.limit = min(capacity, d.index.size+spare)
+		return nil
+	})
+}
+
+// load reads the index files into an empty index. It removes the segments that it cannot read or
+// has no memory for.
+func (d *drive) load() error {
+	fs := d.cache.cfg.FS
+	var names []string
+	err := d.monitor.call(func() (err error) {
+		if err := fs.MkdirAll(d.dir, 0o700); err != nil {
+			return err
+		}
+		names, err = fs.List(d.dir)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	if err := d.checkSpace(); err != nil {
+		return err
+	}
+	owners := map[uint64]uint32{}
+	for _, name := range names {
+		var ns uint32
+		var number uint64
+		if _, err := fmt.Sscanf(name, segmentName, &ns, &number); err == nil {
+			owners[number] = ns
+		}
+	}
+	// Access times are not stored, so all chunks count as read now.
+	now := d.cache.now()
+	for _, number := range slices.Sorted(maps.Keys(owners)) {
+		if d.stopping() {
+			return nil
+		}
+		d.nextSegment = number + 1
+		s := d.newSegment(owners[number], number)
+		if err := d.loadSegment(s, now); err != nil {
+			d.log.Warn("discarded a segment of the disk tier", "err", err)
+			if err := d.removeFiles(s); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (d *drive) newSegment(ns uint32, number uint64) *segment {
+	path := d.cache.cfg.FS.PathJoin(d.dir, fmt.Sprintf(segmentName, ns, number))
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return &segment{ns: d.namespaceLocked(ns), number: number, path: path, accessed: d.cache.now()}
+}
+
+func (d *drive) loadSegment(s *segment, accessed instant) error {
+	if d.index.count >= maxSegments || int64(d.index.slots) >= d.share(int64(d.cache.cfg.MaxEntries)) {
+		return errors.New("the index is full")
+	}
+	var entries []entry
+	var dataSize int64
+	err := d.monitor.call(func() error {
+		index, err := d.cache.cfg.FS.Open(s.path + indexSuffix)
+		if err != nil {
+			return err
+		}
+		defer index.Close()
+		b, err := io.ReadAll(io.LimitReader(index, maxSegmentEntries*entrySize))
+		if err != nil {
+			return err
+		}
+		s.data.File, err = d.cache.cfg.FS.Open(s.path + dataSuffix)
+		if err != nil {
+			return err
+		}
+		bypassPageCache(s.data.File)
+		info, err := s.data.Stat()
+		if err != nil {
+			return err
+		}
+		dataSize = info.Size()
+		entries = decodeEntries(b, dataSize, accessed)
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	s.accessed = accessed
+	s.saved = len(entries)
+	d.index.addSegment(s)
+	d.index.extend(s, entries, dataSize)
+	return nil
+}
+
+// unload empties the index and closes the files.
+func (d *drive) unload() {
+	for _, s := range d.segments() {
+		d.detach(s)
+		_ = d.monitor.call(s.data.Close)
+	}
+}
+
+// segments returns the drive's segments, oldest first.
+func (d *drive) segments() []*segment {
+	return slices.SortedFunc(d.index.all(), func(a, b *segment) int { return cmp.Compare(a.number, b.number) })
+}
+
+// detach removes a segment from the index and returns the number of chunks that it had. Concurrent
+// reads of them either complete or miss.
+func (d *drive) detach(s *segment) (chunks int) {
+	d.visit(s, func(slot int) {
+		if d.index.delete(s, slot) {
+			chunks++
+		}
+	})
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.index.removeSegment(s)
+	s.seal()
+	return chunks
+}
+
+// visit calls f for each slot of a segment with mu held. It releases mu often, so that reads do not
+// wait long.
+func (d *drive) visit(s *segment, f func(slot int)) {
+	const step = 256
+	for start := 0; start < len(s.entries); start += step {
+		d.mu.Lock()
+		for slot := start; slot < min(start+step, len(s.entries)); slot++ {
+			f(slot)
+		}
+		d.mu.Unlock()
+	}
+}

@@ -1,0 +1,292 @@
+package diskcache
+
+import (
+	"math"
+	"time"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Space is reclaimed a segment at a time, in this order:
+//
+//  1. Obsolete chunks: duplicates of what another node owns, and versions of a chunk other than the
+//     one that was read last. The other chunks of the segment are copied forward.
+//  2. The least recently used segment in which no chunk is in use (see reuseEstimator).
+//  3. Chunks that are not in use, again by copying the others forward.
+//  4. The least recently used segment, but only for a warm-up, to meet a limit, or to give a
+//     namespace as much space as the largest one has.
+//
+// Otherwise the new chunk is declined. A job reads each sample once per epoch, so replacing one
+// sample by another gains nothing, and in a fixed order LRU would evict each just before its next
+// read. Keeping what is stored makes the share that hits equal to the share that fits.
+//
+// The methods in this file run on the drive's writer goroutine.
+
+const (
+	// A segment is worth rewriting if this share of it is obsolete or not in use, respectively.
+	minObsoleteShare = 1.0 / 8
+	minUnusedShare   = 1.0 / 4
+
+	// surveyEntries is the number of entries to classify per eviction, or per surveyInterval while
+	// chunks are declined.
+	surveyEntries  = 1 << 15
+	surveyInterval = time.Second
+
+	// spareSegments is the number of positions in the index that are left for copying forward.
+	spareSegments = 2 * minSegments
+)
+
+// A class says how much a record is worth keeping.
+type class int
+
+const (
+	obsolete class = iota // includes deleted records
+	unused
+	inUse
+)
+
+// garbage holds the share of a segment that is in each class or a lower one.
+type garbage [inUse]float64
+
+var minGarbage = garbage{obsolete: minObsoleteShare, unused: minUnusedShare}
+
+// A demand is a request for space.
+type demand struct {
+	ns      *namespace // nil if only the drive's limits apply
+	size    int64
+	entries int
+	force   bool // whether to evict chunks that are in use
+}
+
+func (d *drive) quotaLocked(ns *namespace) int64 {
+	if ns == nil || ns.quota == 0 {
+		return math.MaxInt64
+	}
+	return d.share(ns.quota)
+}
+
+// makeRoom evicts until a demand is within the limits. It returns ErrFull if that is not possible
+// or not worthwhile. Other errors are faults of the drive.
+func (d *drive) makeRoom(want demand) error {
+	for {
+		d.mu.Lock()
+		quota := d.quotaLocked(want.ns)
+		d.mu.Unlock()
+		var scope *namespace // nil for all
+		switch {
+		case want.size > max(min(quota, d.limit), 0):
+			return ErrFull
+		case want.ns != nil && want.ns.size+want.size > quota:
+			scope = want.ns
+		case d.index.size+want.size > d.limit:
+		case int64(d.index.slots+want.entries) > d.share(int64(d.cache.cfg.MaxEntries)):
+		case d.index.count >= maxSegments-spareSegments:
+		default:
+			return nil
+		}
+		if err := d.reclaim(want, scope); err != nil {
+			return err
+		}
+		d.nextSurvey = d.cache.now()
+	}
+}
+
+// reclaim evicts one segment of a namespace, or of any if scope is nil.
+func (d *drive) reclaim(want demand, scope *namespace) error {
+	owned := func(layout.KeyHash) bool { return true }
+	if d.cache.cfg.Owned != nil {
+		owned = d.cache.cfg.Owned()
+	}
+	d.surveySome(owned)
+	for {
+		s, keep := d.chooseVictim(want, scope)
+		if s == nil {
+			return ErrFull
+		}
+		if keep != keepNone {
+			classes := d.survey(s, owned)
+			if s.garbage[keep-1] < minGarbage[keep-1] {
+				continue // the earlier survey was out of date
+			}
+			if err := d.copyForward(s, classes, keep); err != nil {
+				return err
+			}
+		}
+		d.cache.evictions.Add(uint64(d.detach(s)))
+		return d.removeFiles(s)
+	}
+}
+
+const keepNone = inUse + 1
+
+// chooseVictim returns the segment to evict, if any, and the lowest class of its records to keep.
+func (d *drive) chooseVictim(want demand, scope *namespace) (victim *segment, keep class) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	now := d.cache.now()
+	if s := d.mostGarbageLocked(scope, obsolete); s != nil {
+		return s, unused
+	}
+	if s := d.leastRecentLocked(scope, func(s *segment) bool { return !s.ns.reuse.inUse(s.accessed, now) }); s != nil {
+		return s, keepNone
+	}
+	if s := d.mostGarbageLocked(scope, unused); s != nil {
+		return s, inUse
+	}
+	all := func(*segment) bool { return true }
+	if want.force {
+		return d.leastRecentLocked(scope, all), keepNone
+	}
+	// A namespace that has never been read twice would gain nothing from a fair share.
+	if scope != nil || want.ns.reuse.gap == 0 {
+		return nil, keepNone
+	}
+	largest := want.ns
+	for _, ns := range d.namespaces {
+		if ns.size > largest.size {
+			largest = ns
+		}
+	}
+	s := d.leastRecentLocked(largest, all)
+	if s == nil || largest.size-s.footprint() < want.ns.size+s.footprint() {
+		return nil, keepNone
+	}
+	return s, keepNone
+}
+
+func (d *drive) mostGarbageLocked(scope *namespace, c class) (most *segment) {
+	for s := range d.index.all() {
+		if (scope == nil || s.ns == scope) && s.garbage[c] >= minGarbage[c] && (most == nil || s.garbage[c] > most.garbage[c]) {
+			most = s
+		}
+	}
+	return most
+}
+
+func (d *drive) leastRecentLocked(scope *namespace, eligible func(*segment) bool) (least *segment) {
+	for s := range d.index.all() {
+		if (scope == nil || s.ns == scope) && eligible(s) && (least == nil || s.usedBefore(least)) {
+			least = s
+		}
+	}
+	return least
+}
+
+func (s *segment) usedBefore(other *segment) bool {
+	if s.accessed == other.accessed {
+		return s.number < other.number
+	}
+	return other.accessed.since(s.accessed) > 0
+}
+
+// surveySome surveys the next few segments, if that is due.
+func (d *drive) surveySome(owned func(layout.KeyHash) bool) {
+	const interval = instant(surveyInterval / tick)
+	now := d.cache.now()
+	if wait := d.nextSurvey - now; wait > 0 && wait <= interval {
+		return
+	}
+	d.nextSurvey = now + interval
+	entries := 0
+	for i := 0; i < len(d.index.segments) && entries < surveyEntries; i++ {
+		d.hand = (d.hand + 1) % len(d.index.segments)
+		if s := d.index.segments[d.hand]; s != nil {
+			entries += len(d.survey(s, owned))
+		}
+	}
+}
+
+// survey classifies the records of a segment and updates its garbage.
+func (d *drive) survey(s *segment, owned func(layout.KeyHash) bool) []class {
+	now := d.cache.now()
+	classes := make([]class, len(s.entries))
+	var sizes [inUse + 1]float64
+	d.visit(s, func(slot int) {
+		e := &s.entries[slot]
+		switch {
+		case e.deleted() || !owned(layout.KeyHash{Lo: uint64(e.fingerprint.placement) << 32}) || d.supersededLocked(s, slot):
+			classes[slot] = obsolete
+		case !s.ns.reuse.inUse(e.accessed, now):
+			classes[slot] = unused
+		default:
+			classes[slot] = inUse
+		}
+		sizes[classes[slot]] += float64(s.recordSize(slot))
+	})
+	total := float64(max(s.dataSize, 1))
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	s.garbage = garbage{obsolete: sizes[obsolete] / total, unused: (sizes[obsolete] + sizes[unused]) / total}
+	return classes
+}
+
+// supersededLocked reports whether another version of a chunk was used more recently.
+func (d *drive) supersededLocked(s *segment, slot int) bool {
+	e := &s.entries[slot]
+	for other, otherSlot := range d.index.versions(s.ns.id, e.fingerprint) {
+		if other.entries[otherSlot].accessed.since(e.accessed) > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// copyForward moves the records of a segment whose class is at least keep to an active segment.
+// Until the old segment is removed, the drive exceeds its limit by their size.
+func (d *drive) copyForward(s *segment, classes []class, keep class) error {
+	d.mu.Lock()
+	s.seal()
+	d.mu.Unlock()
+	limits := d.segmentLimits(s.ns)
+	scratch := alignedBuffer(BufferSize(layout.ChunkSize, 0, layout.ChunkSize))
+	var b batch
+	var slots []int
+	flush := func() error {
+		if len(slots) == 0 {
+			return nil
+		}
+		err := d.append(s.ns, old, b, func(i int) bool { return !s.entries[slots[i]].deleted() })
+		b = batch{}
+		slots = nil
+		return err
+	}
+	for slot, c := range classes {
+		if d.fault.Load() != nil || d.stopping() {
+			break
+		}
+		if c < keep {
+			continue
+		}
+		d.mu.Lock()
+		e := s.entries[slot]
+		d.mu.Unlock()
+		record := d.readWhole(s, int64(e.offset), s.recordSize(slot), scratch)
+		if record == nil {
+			continue
+		}
+		if !limits.admitsBatch(len(slots)+1, b.size+len(record)) {
+			if err := flush(); err != nil {
+				return err
+			}
+		}
+		b.add(e.fingerprint, e.accessed, copy(d.buffer()[b.size:], record))
+		slots = append(slots, slot)
+	}
+	return flush()
+}
+
+// readWhole returns the record that takes at most size bytes at an offset, or nil if it is
+// unreadable. It does not verify the record, because a copy keeps its checksums.
+func (d *drive) readWhole(s *segment, offset, size int64, buf []byte) []byte {
+	n := int(min(size, int64(prefixSize(layout.ChunkSize)+layout.ChunkSize)))
+	var at int
+	err := d.monitor.call(func() (err error) {
+		at, err = s.readSpan(buf, offset, n)
+		return err
+	})
+	if err != nil || n < headerSize {
+		return nil
+	}
+	chunkSize := int(min(decodeHeader(buf[at:]).size, layout.ChunkSize))
+	return buf[at:][:min(n, prefixSize(chunkSize)+chunkSize)]
+}

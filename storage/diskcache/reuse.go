@@ -1,0 +1,83 @@
+package diskcache
+
+import "time"
+
+// An instant is a time in ticks since the Cache was opened. It wraps around, so instants that are
+// more than eight months apart may be misordered, which can only cause a poor choice of victim.
+type instant uint32
+
+const tick = 10 * time.Millisecond
+
+func (s *shared) now() instant { return instant(time.Since(s.start) / tick) }
+
+// since returns the number of ticks from u to t.
+func (t instant) since(u instant) int32 { return int32(t - u) }
+
+func later(t, u instant) instant {
+	if u.since(t) > 0 {
+		return u
+	}
+	return t
+}
+
+const (
+	reuseSlots = 4096
+	// maxTenureBits lets the table see an epoch of 2^34 reads.
+	maxTenureBits = 23
+	burstGap      = float64(time.Minute / tick)
+	maxReuseGap   = float64(24 * time.Hour / tick)
+)
+
+// reuseEstimator estimates how long a namespace's readers take to come back to a chunk, which for a
+// training job is the length of an epoch.
+//
+// It tracks a sample of the chunks, whether or not they are stored. Each slot keeps its chunk until
+// a number of others have hashed to it. That number depends on the slot, so the table observes
+// gaps of any length.
+type reuseEstimator struct {
+	slots *[reuseSlots]reuseSlot // allocated by the first read
+	gap   float64                // in ticks; zero until a chunk has been read twice
+}
+
+type reuseSlot struct {
+	tag      uint32
+	accessed instant
+	tenure   uint32 // collisions left before another chunk takes over the slot
+}
+
+// observe records a read.
+func (r *reuseEstimator) observe(f fingerprint, now instant) {
+	if r.slots == nil {
+		r.slots = new([reuseSlots]reuseSlot)
+	}
+	h := mix(uint64(f.placement)<<32 | uint64(f.tag))
+	i := h % reuseSlots
+	tag := uint32(h>>32) | 1
+	s := &r.slots[i]
+	if s.tag != tag && s.tenure > 0 {
+		s.tenure--
+		return
+	}
+	if s.tag == tag {
+		r.sample(float64(max(now.since(s.accessed), 1)))
+	}
+	*s = reuseSlot{tag: tag, accessed: now, tenure: 1<<(i%maxTenureBits) - 1}
+}
+
+// sample moves the estimate toward an observed gap. It rises quickly, though not on one outlier,
+// and falls slowly. Short gaps count for less, so bursts of reads of one chunk, as by the ranks of a
+// job or by a reader of small ranges, hardly affect it.
+func (r *reuseEstimator) sample(gap float64) {
+	if gap > r.gap {
+		r.gap = min(gap, 4*r.gap+1, maxReuseGap)
+	} else {
+		weight := min(gap/min(r.gap, burstGap), 1)
+		r.gap -= (r.gap - gap) * weight / 128
+	}
+}
+
+// inUse reports whether a chunk that was last read at the given time is likely to be read again.
+// The estimate follows the longer gaps, so the margin covers shuffled epochs too.
+func (r *reuseEstimator) inUse(accessed, now instant) bool {
+	return r.gap > 0 && float64(now.since(accessed)) <= 1.5*r.gap+1
+}

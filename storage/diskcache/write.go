@@ -1,0 +1,347 @@
+package diskcache
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+// The methods in this file run on the drive's writer goroutine.
+
+const (
+	// maxBatchSize bounds one write to a data file. It exceeds the size of the largest record.
+	maxBatchSize = 2 << 20
+
+	defaultSegmentSize = 64 << 20
+	maxSegmentSize     = 1 << 30
+	minSegments        = 32   // keeps one eviction from taking much of a small cache
+	preferredSegments  = 4096 // each takes a file descriptor
+
+	// tidyInterval is how often the writer applies limits and saves deletions.
+	tidyInterval = time.Second
+)
+
+// runWriter serves the drive until the cache is closed, and starts over after each fault.
+func (d *drive) runWriter() {
+	defer close(d.closed)
+	err := d.open()
+	close(d.opened)
+	delay := minProbeDelay
+	for {
+		if err == nil {
+			start := time.Now()
+			err = d.serve()
+			if time.Since(start) > maxProbeDelay {
+				delay = minProbeDelay
+			}
+		}
+		d.takeOutOfUse(err)
+		d.unload()
+		select {
+		case <-d.cache.stop:
+			return
+		case <-time.After(delay):
+		}
+		delay = min(2*delay, maxProbeDelay)
+		err = d.reopen()
+	}
+}
+
+func (d *drive) stopping() bool {
+	select {
+	case <-d.cache.stop:
+		return true
+	default:
+		return false
+	}
+}
+
+func (d *drive) open() error {
+	err := d.load()
+	if err == nil {
+		err = d.tidy()
+	}
+	if err != nil {
+		d.takeOutOfUse(err)
+	}
+	return err
+}
+
+// serve writes queued chunks until the drive has a fault or the cache is closed.
+func (d *drive) serve() error {
+	ticker := time.NewTicker(tidyInterval)
+	defer ticker.Stop()
+	for d.fault.Load() == nil {
+		var err error
+		select {
+		case <-d.wake:
+			err = d.writeQueued()
+		case <-ticker.C:
+			err = d.tidy()
+		case <-d.cache.stop:
+			return cmp.Or(d.writeQueued(), d.tidy(), fs.ErrClosed)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return d.fault.Load()
+}
+
+// tidy removes what is no longer wanted or no longer fits, and saves deletions.
+func (d *drive) tidy() error {
+	var empty, unsaved []*segment
+	var limited []*namespace
+	d.mu.Lock()
+	for s := range d.index.all() {
+		if s.live == 0 || s.ns.dropped {
+			empty = append(empty, s)
+		} else if s.saved < len(s.entries) {
+			unsaved = append(unsaved, s)
+		}
+	}
+	for id, ns := range d.namespaces {
+		if ns.dropped {
+			delete(d.namespaces, id)
+		} else if ns.quota > 0 {
+			limited = append(limited, ns)
+		}
+	}
+	d.mu.Unlock()
+
+	for _, s := range empty {
+		d.detach(s)
+		if err := d.removeFiles(s); err != nil {
+			return err
+		}
+	}
+	if err := d.checkSpace(); err != nil {
+		return err
+	}
+	for _, s := range unsaved {
+		if err := d.saveIndex(s); err != nil {
+			return err
+		}
+	}
+	for _, ns := range append(limited, nil) {
+		if err := d.makeRoom(demand{ns: ns, force: true}); err != nil && !errors.Is(err, ErrFull) {
+			return err
+		}
+	}
+	if d.limit <= 0 && d.capacity.Load() > 0 {
+		return errNoSpace
+	}
+	return nil
+}
+
+// A batch is a run of records in drive.buf that are written together.
+type batch struct {
+	size    int
+	entries []entry // with offsets relative to the batch
+}
+
+func (b *batch) add(f fingerprint, accessed instant, size int) {
+	b.entries = append(b.entries, entry{fingerprint: f, offset: uint32(b.size), accessed: accessed})
+	b.size += size
+}
+
+// segmentLimits bounds a segment, and thus a batch. Either may always hold one record.
+type segmentLimits struct {
+	size    int64
+	entries int
+}
+
+func (d *drive) segmentLimits(ns *namespace) segmentLimits {
+	d.mu.Lock()
+	space := min(d.limit, d.quotaLocked(ns))
+	d.mu.Unlock()
+	return segmentLimits{
+		size:    min(max(defaultSegmentSize, space/preferredSegments), space/minSegments, maxSegmentSize),
+		entries: int(min(d.share(int64(d.cache.cfg.MaxEntries))/minSegments, maxSegmentEntries)),
+	}
+}
+
+// admitsBatch reports whether a batch of n records and the given size is within the limits.
+func (l segmentLimits) admitsBatch(n, size int) bool {
+	return n == 1 || n <= l.entries && int64(size) <= min(l.size, maxBatchSize)
+}
+
+// writeQueued writes the chunks that are waiting in the queue.
+func (d *drive) writeQueued() error {
+	d.mu.Lock()
+	writes := d.queue.waiting
+	d.queue.waiting = nil
+	d.mu.Unlock()
+	slices.SortStableFunc(writes, func(a, b *write) int { return cmp.Compare(a.key.Namespace, b.key.Namespace) })
+	for len(writes) > 0 && d.fault.Load() == nil {
+		n, err := d.writeBatch(writes)
+		if err != nil {
+			return err
+		}
+		clear(writes[:n]) // the queue no longer accounts for their memory
+		writes = writes[n:]
+	}
+	return nil
+}
+
+// writeBatch writes or declines as many leading writes as fit in a batch, and returns their number.
+func (d *drive) writeBatch(writes []*write) (n int, err error) {
+	d.mu.Lock()
+	ns := d.namespaceLocked(writes[0].key.Namespace)
+	d.mu.Unlock()
+	limits := d.segmentLimits(ns)
+	size := 0
+	force := false
+	d.mu.Lock()
+	for _, w := range writes {
+		grown := size + prefixSize(len(w.data)) + len(w.data)
+		if w.key.Namespace != ns.id || !limits.admitsBatch(n+1, grown) {
+			break
+		}
+		size = grown
+		force = force || w.force
+		n++
+	}
+	d.mu.Unlock()
+	writes = writes[:n]
+
+	err = d.makeRoom(demand{ns: ns, size: int64(alignUp(size) + n*entrySize), entries: n, force: force})
+	if errors.Is(err, ErrFull) {
+		d.decline(ns, writes)
+		return n, nil
+	}
+	if err != nil {
+		return 0, err
+	}
+	var b batch
+	now := d.cache.now()
+	for _, w := range writes {
+		b.add(w.key.fingerprint, now, encodeRecord(d.buffer()[b.size:], w.key.identity, w.data))
+	}
+	if err := d.append(ns, young, b, func(i int) bool { return d.queue.unfinished(writes[i]) }); err != nil {
+		return 0, err
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, w := range writes {
+		// The chunk may have been deleted and queued again since it was indexed, which is harmless.
+		d.queue.finish(w, nil)
+	}
+	return n, nil
+}
+
+func (d *drive) decline(ns *namespace, writes []*write) {
+	d.cache.declinedWrites.Add(uint64(len(writes)))
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	ns.declined = d.cache.now() + 1
+	for _, w := range writes {
+		d.queue.finish(w, ErrFull)
+	}
+}
+
+func (d *drive) buffer() []byte {
+	if d.buf == nil {
+		d.buf = alignedBuffer(maxBatchSize)
+	}
+	return d.buf
+}
+
+// append writes a batch to an active segment and indexes its records. It calls wanted
+// with mu held, to leave out those whose chunks were deleted in the meantime.
+func (d *drive) append(ns *namespace, g generation, b batch, wanted func(i int) bool) error {
+	padded := d.buffer()[:alignUp(b.size)]
+	clear(padded[b.size:]) // the buffer may hold another namespace's data
+	s, err := d.activeSegment(ns, g, len(padded), len(b.entries))
+	if err != nil {
+		return err
+	}
+	err = d.monitor.call(func() error {
+		_, err := s.data.WriteAt(padded, s.dataSize)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	d.mu.Lock()
+	for i := range b.entries {
+		b.entries[i].offset += uint32(s.dataSize)
+		if !wanted(i) {
+			b.entries[i].fingerprint = fingerprint{}
+		}
+	}
+	d.index.extend(s, b.entries, s.dataSize+int64(len(padded)))
+	d.mu.Unlock()
+	return d.saveIndex(s)
+}
+
+// activeSegment returns a segment with room for a batch.
+func (d *drive) activeSegment(ns *namespace, g generation, size, entries int) (*segment, error) {
+	if s := ns.active[g]; s != nil {
+		limits := d.segmentLimits(ns)
+		if s.dataSize+int64(size) <= limits.size && len(s.entries)+entries <= limits.entries {
+			return s, nil
+		}
+		d.mu.Lock()
+		s.entries = slices.Clone(s.entries) // frees the spare capacity
+		d.mu.Unlock()
+	}
+	s := d.newSegment(ns.id, d.nextSegment)
+	d.nextSegment++
+	err := d.monitor.call(func() (err error) {
+		s.data.File, err = d.createDirect(s.path + dataSuffix)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.index.addSegment(s)
+	ns.active[g] = s
+	return s, nil
+}
+
+func (d *drive) createDirect(path string) (vfs.File, error) {
+	f, err := d.cache.cfg.FS.Create(path, vfs.WriteCategoryUnspecified)
+	if err != nil {
+		return nil, err
+	}
+	bypassPageCache(f)
+	return f, nil
+}
+
+// saveIndex brings a segment's index file up to date.
+func (d *drive) saveIndex(s *segment) error {
+	d.mu.Lock()
+	from := s.saved
+	encoded := encodeEntries(s.entries[from:])
+	s.saved = len(s.entries)
+	d.mu.Unlock()
+	return d.monitor.call(func() error {
+		f, err := d.cache.cfg.FS.OpenReadWrite(s.path+indexSuffix, vfs.WriteCategoryUnspecified)
+		if err != nil {
+			return err
+		}
+		_, err = f.WriteAt(encoded, int64(from)*entrySize)
+		return cmp.Or(err, f.Close())
+	})
+}
+
+// removeFiles removes the files of a segment that is not in the index.
+func (d *drive) removeFiles(s *segment) error {
+	return d.monitor.call(func() error {
+		_ = s.data.Close()
+		for _, suffix := range []string{indexSuffix, dataSuffix} {
+			if err := d.cache.cfg.FS.Remove(s.path + suffix); err != nil && !errors.Is(err, fs.ErrNotExist) {
+				return fmt.Errorf("remove a segment: %w", err)
+			}
+		}
+		return nil
+	})
+}
