@@ -29,6 +29,7 @@ func cmAvailable() error { return ibv.RDMACMAvailable() }
 //   - READ destinations must be remotely writable, so each rail isolates its bounce blocks in a
 //     separate protection domain.
 //   - Soft-iWARP does not distinguish a rejected READ from a lost connection; see accessError.
+//   - Soft-iWARP cannot fence a READ, so the rail waits for earlier READs before it posts one.
 //   - A disconnect is reported by an rdma_cm event rather than by completions.
 type cmLink struct {
 	n   *nic

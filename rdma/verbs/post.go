@@ -274,7 +274,7 @@ func (r *rail) postPieceLocked(w *work) (ok bool, err error) {
 }
 
 // nextRequestLocked returns a work request with the given ID for at most room bytes of the next
-// READ of w, and advances w past them. It returns false if nothing fits.
+// READ of w, and advances w past them. It returns false if nothing can be posted yet.
 func (r *rail) nextRequestLocked(w *work, id uint64, room int) (wr ibv.ReadWR, ok bool) {
 	p := &r.post
 	read := &w.reads[w.next]
@@ -288,7 +288,13 @@ func (r *rail) nextRequestLocked(w *work, id uint64, room int) (wr ibv.ReadWR, o
 	wr.ID = id
 	wr.RemoteAddr = w.regions[w.next].addr + read.Offset + uint64(w.offset)
 	wr.RKey = *r.keys.Get(read.Region)
-	if read.Fence && w.offset == 0 {
+	earlierInFlight := id > p.doneID
+	if read.Fence && w.offset == 0 && earlierInFlight {
+		if r.n.link.kind() == kindCM {
+			// Soft-iWARP ends the connection on a fenced READ. Wait as the device would: the
+			// completion of the earlier READs resumes the posting.
+			return wr, false
+		}
 		wr.Flags = ibv.WRFence
 	}
 	target := dst
