@@ -101,7 +101,7 @@ type HeaderInfo struct {
 }
 
 // Size returns the object's encoded size in bytes.
-func (h HeaderInfo) Size() int { return HeaderSize + h.KeyLen + h.ValueLen + h.AttributesLen }
+func (h *HeaderInfo) Size() int { return HeaderSize + h.KeyLen + h.ValueLen + h.AttributesLen }
 
 // plausible reports whether the key and value lengths are within their limits.
 func (h *HeaderInfo) plausible() bool {
@@ -256,6 +256,6 @@ func verifyHead(head []byte, valueSum, seed uint64, at Place) bool {
 }
 
 // Object returns the object that consists of h, key and value, and has no attributes.
-func (h HeaderInfo) Object(key, value []byte) Object {
+func (h *HeaderInfo) Object(key, value []byte) Object {
 	return Object{State: h.State, Flags: h.Flags, Version: h.Version, Expiry: h.Expiry, ModTime: h.ModTime, Key: key, Value: value}
 }

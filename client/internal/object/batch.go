@@ -45,7 +45,8 @@ var errForeignHandle = fmt.Errorf("get: %w: the item's Handle did not come from 
 func (b *Batch) Add(key, handle []byte, version uint64) {
 	b.keys = append(b.keys, key)
 	b.listed = append(b.listed, len(handle) > 0)
-	b.results = append(b.results, read.Result{})
+	// Release has zeroed the spare capacity.
+	b.results = slices.Grow(b.results, 1)[:len(b.results)+1]
 	if len(handle) == 0 {
 		return
 	}

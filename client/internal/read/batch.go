@@ -2,6 +2,7 @@ package read
 
 import (
 	"context"
+	"math/bits"
 	"runtime"
 	"slices"
 	"sync"
@@ -282,9 +283,9 @@ type readBatch struct {
 
 // A recordSet is a set of control records to read from one node.
 type recordSet struct {
-	slots []uint32
-	spans []span // the READs that cover the records; set by recordSet.plan
-	raw   []byte // concatenated records of all spans
+	slots []uint64 // one bit per slot
+	spans []span   // the READs that cover the records; set by recordSet.plan
+	raw   []byte   // concatenated records of all spans
 }
 
 // A span is one READ of consecutive control records, stored at raw[at:].
@@ -298,7 +299,7 @@ func (b *readBatch) post(prefer *readRequest) {
 	rd := b.reader
 	b.chain.Reset()
 	b.chain.Reads = b.chain.Reads[:0]
-	b.records.slots = b.records.slots[:0]
+	clear(b.records.slots)
 	for _, req := range b.requests {
 		if len(req.dst) > 0 {
 			b.chain.Reads = append(b.chain.Reads, rdma.Read{
@@ -310,7 +311,7 @@ func (b *readBatch) post(prefer *readRequest) {
 		}
 	}
 	rd.count.objectReads.Add(uint64(len(b.chain.Reads)))
-	rd.count.confirmations.Add(distinct(b.records.slots))
+	rd.count.confirmations.Add(b.records.count())
 	for _, req := range b.requests {
 		if !req.leader {
 			b.records.add(req.slot)
@@ -327,40 +328,44 @@ func (b *readBatch) post(prefer *readRequest) {
 	b.assignWatcher(prefer)
 }
 
-// distinct sorts slots and returns the number of distinct values.
-func distinct(slots []uint32) (n uint64) {
-	slices.Sort(slots)
-	for i, slot := range slots {
-		if i == 0 || slot != slots[i-1] {
-			n++
-		}
+func (rs *recordSet) add(slot uint32) {
+	word := int(slot / 64)
+	if missing := word + 1 - len(rs.slots); missing > 0 {
+		rs.slots = append(rs.slots, make([]uint64, missing)...)
+	}
+	rs.slots[word] |= 1 << (slot % 64)
+}
+
+// count returns the number of records in the set.
+func (rs *recordSet) count() (n uint64) {
+	for _, word := range rs.slots {
+		n += uint64(bits.OnesCount64(word))
 	}
 	return n
 }
 
-func (rs *recordSet) add(slot uint32) { rs.slots = append(rs.slots, slot) }
-
 // plan groups nearby control records into spans, each fetched by one READ. It returns the number of
 // bytes that the raw field must hold.
 func (rs *recordSet) plan() (total int) {
-	slices.Sort(rs.slots)
 	rs.spans = rs.spans[:0]
-	for _, slot := range rs.slots {
-		if n := len(rs.spans); n > 0 {
-			last := &rs.spans[n-1]
-			if end := last.first + last.count; slot < end+mergeGap {
-				if slot >= end {
-					total += int(slot-end+1) * layout.RecordSize
-					last.count = slot - last.first + 1
-				}
-				continue
-			}
+	for i, word := range rs.slots {
+		if word == 0 {
+			continue
 		}
-		rs.spans = append(rs.spans, span{first: slot, count: 1, at: total})
-		total += layout.RecordSize
+		// The slots of one word are never more than mergeGap apart.
+		first := uint32(i*64 + bits.TrailingZeros64(word))
+		end := uint32(i*64 + bits.Len64(word))
+		if n := len(rs.spans); n == 0 || first >= rs.spans[n-1].end()+mergeGap {
+			rs.spans = append(rs.spans, span{first: first, at: total})
+		}
+		last := &rs.spans[len(rs.spans)-1]
+		total += int(end-last.end()) * layout.RecordSize
+		last.count = end - last.first
 	}
 	return total
 }
+
+func (p *span) end() uint32 { return p.first + p.count }
 
 func (rs *recordSet) read(p span) rdma.Read {
 	return rdma.Read{

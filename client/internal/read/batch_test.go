@@ -245,8 +245,12 @@ func TestSpans(t *testing.T) {
 	}{
 		{[]uint32{5}, 1}, {[]uint32{5, 5, 5}, 1}, {[]uint32{0, 1, 2, 3}, 1}, {[]uint32{9, 3, 7}, 1},
 		{[]uint32{0, mergeGap}, 1}, {[]uint32{0, mergeGap + 1}, 2}, {[]uint32{4000, 0, 2000}, 3},
+		{[]uint32{0, 63, 64, 130, 191}, 2},
 	} {
-		f := &recordSet{slots: append([]uint32(nil), c.slots...)}
+		var f recordSet
+		for _, slot := range c.slots {
+			f.add(slot)
+		}
 		f.raw = make([]byte, f.plan())
 		require.Len(t, f.spans, c.spans, "%v", c.slots)
 		for _, p := range f.spans {

@@ -81,15 +81,25 @@ func (p *Packer) Reserve(r *Result, size int64) bool {
 	return true
 }
 
+// Copy is like Reserve, and fills the space with value.
+func (p *Packer) Copy(r *Result, value []byte) {
+	if p == nil {
+		// The compiler does not zero memory that the next statement overwrites.
+		data := make([]byte, len(value))
+		copy(data, value)
+		r.Data = data
+		return
+	}
+	if p.Reserve(r, int64(len(value))) {
+		copy(r.Data, value)
+	}
+}
+
 // Store moves the value of r, which was read without the Packer, into the Packer's memory. It does
 // nothing if r holds no value.
 func (p *Packer) Store(r *Result) {
-	if p == nil || r.Data == nil {
-		return
-	}
-	value := r.Data
-	if p.Reserve(r, int64(len(value))) {
-		copy(r.Data, value)
+	if p != nil && r.Data != nil {
+		p.Copy(r, r.Data)
 	}
 }
 

@@ -145,7 +145,7 @@ func (r *round) node(s *session.Session) *roundNode {
 	if i := slices.IndexFunc(r.nodes, func(n *roundNode) bool { return n.Session == s }); i >= 0 {
 		return r.nodes[i]
 	}
-	n := &roundNode{Chain: s.NewChain(), records: recordSet{slots: make([]uint32, 0, min(len(r.keys), len(r.byID)))}}
+	n := &roundNode{Chain: s.NewChain()}
 	r.nodes = append(r.nodes, n)
 	return n
 }
@@ -172,11 +172,15 @@ func (r *round) add(index int) {
 			r.useLeader(sh)
 		}
 	}
-	r.items = append(r.items, roundItem{index: index, sh: sh, hash: hash})
+	r.items = append(r.items, roundItem{})
+	it := &r.items[len(r.items)-1]
+	it.index = index
+	it.sh = sh
+	it.hash = hash
 	if sh.node == nil {
 		return
 	}
-	it, s := &r.items[len(r.items)-1], sh.node.Session
+	s := sh.node.Session
 	// Skip the known locations for shared memory, where reading the node's index is just as fast.
 	if !s.Sync {
 		loc, ok := r.locations.Get(hash, s.Epoch)
@@ -512,9 +516,7 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 	if res.Err != nil || res.Manifest != nil || it.state == itemVerified {
 		return
 	}
-	if r.pack.Reserve(res, int64(len(o.Value))) {
-		copy(res.Data, o.Value)
-	}
+	r.pack.Copy(res, o.Value)
 }
 
 // giveUp schedules a retry of a key that this batch could not read. The key joins a later batch if

@@ -40,8 +40,9 @@ const MinDirectRead = 16 << 10
 // matters to the read protocol.
 func AppendRead(reads []rdma.Read, r rdma.Read) []rdma.Read {
 	followsData := len(reads) > 0 && reads[len(reads)-1].Region != rdma.ControlRegion
-	r.Fence = r.Region == rdma.ControlRegion && followsData && !chaos.Broken(chaos.Unfenced)
-	return append(reads, r)
+	reads = append(reads, r)
+	reads[len(reads)-1].Fence = r.Region == rdma.ControlRegion && followsData && !chaos.Broken(chaos.Unfenced)
+	return reads
 }
 
 // A Chain is a batch of READs that one call posts to one node. They execute in any order, except
