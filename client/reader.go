@@ -134,21 +134,30 @@ func (r *Reader) Read(p []byte) (int, error) {
 }
 
 // WriteTo implements [io.WriterTo]. It passes chunks to w without copying them.
-func (r *Reader) WriteTo(w io.Writer) (n int64, err error) {
-	switch err := r.check(r.pos); {
+func (r *Reader) WriteTo(w io.Writer) (int64, error) {
+	n, err := r.WriteRange(w, r.pos, r.info.Size)
+	r.pos += n
+	return n, err
+}
+
+// WriteRange is like [Reader.WriteTo] for the n bytes at offset off, or as many as the value has.
+// It reads nothing beyond them and does not change the position.
+func (r *Reader) WriteRange(w io.Writer, off, n int64) (int64, error) {
+	switch err := r.check(off); {
 	case err == io.EOF:
 		return 0, nil
 	case err != nil:
 		return 0, err
+	case n < 0:
+		return 0, fmt.Errorf("%w: negative length %d", ErrInvalid, n)
 	}
+	end := off + min(n, r.info.Size-off)
 	if r.stream == nil {
-		n, err = bytes.NewReader(r.object.Data[r.pos:]).WriteTo(w)
-	} else {
-		n, err = r.stream.WriteTo(w, r.pos)
-		r.objects.NoteReadError(r.ctx, &r.object, err)
+		return bytes.NewReader(r.object.Data[off:end]).WriteTo(w)
 	}
-	r.pos += n
-	return n, err
+	written, err := r.stream.WriteRange(w, off, end)
+	r.objects.NoteReadError(r.ctx, &r.object, err)
+	return written, err
 }
 
 // Seek implements [io.Seeker]. Seeking past the end is allowed; reads then return [io.EOF].

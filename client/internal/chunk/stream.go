@@ -45,6 +45,7 @@ type Stream struct {
 
 	mu         sync.Mutex  // held during a read
 	next       int64       // offset at which the last read ended, or -1
+	stop       int64       // offset beyond which nothing is read ahead
 	sequential int64       // bytes read sequentially, not counting the first read
 	resident   bool        // one-sided READs served the latest bytes
 	ahead      []*prefetch // consecutive; the first may start before next
@@ -88,6 +89,7 @@ func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 		s.sequential += int64(len(p))
 	}
 	s.next = end
+	s.stop = s.manifest.Size
 	readAhead := s.sequential > 0 && !(s.resident && len(p) >= largeRead)
 	n := 0
 	for n < len(p) && ctx.Err() == nil { // if ctx is done, the direct read reports that
@@ -127,17 +129,17 @@ func (s *Stream) readDirect(ctx context.Context, p []byte, off int64) Range {
 	return request[0]
 }
 
-// WriteTo writes the value from off to its end to w, without copying the data that it has read
-// ahead. It returns the number of bytes written. In addition to the budget, it may use one chunk of
-// memory.
-func (s *Stream) WriteTo(w io.Writer, off int64) (int64, error) {
+// WriteRange writes the bytes from off up to end to w, without copying the data that it has read
+// ahead and without reading beyond end. It returns the number of bytes written. In addition to the
+// budget, it may use one chunk of memory.
+func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
 	pos := off
-	for pos < s.manifest.Size {
-		f := s.take(pos)
+	for pos < end {
+		f := s.take(pos, end)
 		<-f.done
 		err := f.request[0].Err
 		if err == nil {
-			data := f.request[0].Dst[pos-f.start:]
+			data := f.request[0].Dst[pos-f.start : min(end, f.end)-f.start]
 			var n int
 			n, err = w.Write(data)
 			pos += int64(n)
@@ -158,17 +160,18 @@ func (s *Stream) WriteTo(w io.Writer, off int64) (int64, error) {
 
 // take opens the window fully and removes the prefetch that holds the byte at pos. The stream is not
 // locked while the caller uses it, so a writer that blocks leaves the stream idle.
-func (s *Stream) take(pos int64) *prefetch {
+func (s *Stream) take(pos, stop int64) *prefetch {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.seekLocked(pos)
+	s.stop = stop
 	s.sequential = s.manifest.Size
 	var f *prefetch
 	if len(s.ahead) > 0 {
 		f = s.ahead[0]
 		s.ahead = slices.Delete(s.ahead, 0, 1)
 	} else {
-		f = s.start(pos, s.manifest.SpanAt(pos).Length, nil)
+		f = s.start(pos, s.spanLocked(pos).Length, nil)
 	}
 	s.next = f.end
 	s.extendLocked(f.end)
@@ -194,7 +197,7 @@ func (s *Stream) extendLocked(pos int64) {
 	if len(s.ahead) > 0 {
 		end = s.ahead[len(s.ahead)-1].end
 	}
-	if len(s.ahead) == 0 && end == s.manifest.Size {
+	if len(s.ahead) == 0 && end >= s.stop {
 		s.budget.leave(&s.member)
 		return
 	}
@@ -205,7 +208,7 @@ func (s *Stream) extendLocked(pos int64) {
 
 	wanted := max(minWindow, 2*min(s.sequential, int64(s.budget.limit)))
 	share := int64(s.budget.share(&s.member))
-	if min(wanted, share) <= end-pos || end == s.manifest.Size {
+	if min(wanted, share) <= end-pos || end >= s.stop {
 		return
 	}
 	limit := s.source.Parallelism()
@@ -213,10 +216,10 @@ func (s *Stream) extendLocked(pos int64) {
 		share = int64(s.budget.share(&s.member))
 	}
 	window := min(wanted, share)
-	for end-pos < window && end < s.manifest.Size && len(s.ahead) < limit {
+	for end-pos < window && end < s.stop && len(s.ahead) < limit {
 		// Half a window per prefetch lets one be consumed while the next is in flight. Ending at
 		// a block boundary keeps the next from fetching the same block.
-		span := s.manifest.SpanAt(end)
+		span := s.spanLocked(end)
 		size := max(layout.BlockSize, 1<<(bits.Len64(uint64(window))-1)/2)
 		size = min(span.Length, size-span.Offset%layout.BlockSize)
 		for !s.budget.reserve(bufferSize(size)) {
@@ -227,6 +230,13 @@ func (s *Stream) extendLocked(pos int64) {
 		s.ahead = append(s.ahead, s.start(end, size, s.budget))
 		end += int64(size)
 	}
+}
+
+// spanLocked returns the bytes from pos to the end of its chunk, or to s.stop if that is closer.
+func (s *Stream) spanLocked(pos int64) layout.Span {
+	span := s.manifest.SpanAt(pos)
+	span.Length = int(min(int64(span.Length), s.stop-pos))
+	return span
 }
 
 // bufferSize returns the memory that protoalias.Buffers uses for n bytes.

@@ -188,24 +188,43 @@ type writerFunc func([]byte) (int, error)
 
 func (f writerFunc) Write(p []byte) (int, error) { return f(p) }
 
-func TestWriteTo(t *testing.T) {
+func TestWriteRange(t *testing.T) {
 	for _, budget := range []int{1, 32 * mib} {
 		withSource(t, budget, func(t *testing.T, src *fakeSource) {
 			var out bytes.Buffer
-			n, err := src.open().WriteTo(writerFunc(func(p []byte) (int, error) {
+			n, err := src.open().WriteRange(writerFunc(func(p []byte) (int, error) {
 				if out.Len() == 0 {
 					time.Sleep(releaseAfter + 1)
 					require.Zero(t, src.budget.Used(), "a blocked writer keeps no read-ahead")
 				}
 				return out.Write(p)
-			}), 7)
+			}), 7, src.manifest.Size)
 			require.NoError(t, err)
 			require.EqualValues(t, out.Len(), n)
 			require.True(t, bytes.Equal(streamValue()[7:], out.Bytes()))
 
-			n, err = src.open().WriteTo(writerFunc(func([]byte) (int, error) { return 1, nil }), 0)
+			n, err = src.open().WriteRange(writerFunc(func([]byte) (int, error) { return 1, nil }), 0, src.manifest.Size)
 			require.ErrorIs(t, err, io.ErrShortWrite)
 			require.EqualValues(t, 1, n)
+		})
+	}
+}
+
+func TestWriteRangeStopsAtEnd(t *testing.T) {
+	for _, end := range []int{8, layout.ChunkSize, 5*mib + 3} {
+		withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+			var out bytes.Buffer
+			s := src.open()
+			_, err := s.WriteRange(&out, 7, int64(end))
+			require.NoError(t, err)
+			require.True(t, bytes.Equal(streamValue()[7:end], out.Bytes()))
+			require.Equal(t, end-7, src.fetched())
+
+			src.scan(s, end, end+mib, 4096)
+			out.Reset()
+			_, err = s.WriteRange(&out, int64(end+mib), int64(end+mib+1)) // shorter than what was read ahead
+			require.NoError(t, err)
+			require.Equal(t, streamValue()[end+mib:][:1], out.Bytes())
 		})
 	}
 }
