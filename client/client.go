@@ -6,6 +6,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/stack"
+	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/client/internal/writer"
 )
@@ -20,6 +21,8 @@ type Client struct {
 	objects *object.Namespace
 	writes  *write.Sender
 	bulk    *writer.Window // shared by large Puts, PutMany and all Writers
+
+	uploadSlots upload.Slots // shared by all Writers
 
 	chunks    *chunk.Reader
 	readAhead *chunk.Budget // shared by all Readers

@@ -8,6 +8,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/stack"
+	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/client/internal/writer"
 )
@@ -33,7 +34,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Client{cfg: cfg, cluster: cluster, bulk: writer.NewWindow()}
+	c := &Client{cfg: cfg, cluster: cluster, bulk: writer.NewWindow(), uploadSlots: upload.NewSlots()}
 	c.records = read.NewReader(cluster, read.Config{HedgeMin: cfg.HedgeMin, MaxLocations: cfg.MaxLocations})
 	c.chunks = chunk.NewReader(cluster)
 	c.readAhead = chunk.NewBudget(cfg.ReadAheadBytes)

@@ -184,7 +184,9 @@ func (w *Writer) prepare(n int64) (err error) {
 	return err
 }
 
-func (c *Client) uploads() upload.Cluster { return upload.Leaders{Cluster: c.cluster, Window: c.bulk} }
+func (c *Client) uploads() upload.Cluster {
+	return upload.Leaders{Cluster: c.cluster, Window: c.bulk, Shared: c.uploadSlots}
+}
 
 // ReadFrom implements [io.ReaderFrom]. An error from r aborts the Writer, so that a truncated value
 // cannot be committed.

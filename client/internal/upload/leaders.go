@@ -16,7 +16,11 @@ type Window interface {
 type Leaders struct {
 	Cluster *session.Cluster
 	Window  Window
+	Shared  Slots
 }
+
+// Slots implements Cluster.
+func (l Leaders) Slots() Slots { return l.Shared }
 
 // ShardOf implements Cluster.
 func (l Leaders) ShardOf(key []byte) uint32 {

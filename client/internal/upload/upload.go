@@ -20,8 +20,11 @@ import (
 )
 
 const (
-	// window is the number of chunks in flight.
+	// window is the number of chunks that one upload has in flight.
 	window = 12
+	// sharedWindow is the number that all uploads of a client have in flight. It exceeds the largest
+	// congestion window, so it limits only the memory of chunks that wait for their turn.
+	sharedWindow = 36
 	// fanOut is the number of shards that one operation contacts at a time.
 	fanOut = 16
 	// abortTimeout is short because the server discards the upload anyway once its TTL expires.
@@ -54,7 +57,15 @@ type Cluster interface {
 	// Call retries rpc until it reaches the shard's leader. It applies a default timeout if ctx has
 	// no deadline. A request that carries a chunk passes its size, for congestion control.
 	Call(ctx context.Context, shard uint32, chunkBytes int, rpc RPC) error
+	// Slots returns the limit that the upload shares with others.
+	Slots() Slots
 }
+
+// Slots limits the memory of a set of uploads. It has one element per chunk in flight.
+type Slots chan struct{}
+
+// NewSlots returns the Slots for one client.
+func NewSlots() Slots { return make(Slots, sharedWindow) }
 
 var buffers = sync.Pool{New: func() any { return new([layout.ChunkSize]byte) }}
 
@@ -66,10 +77,11 @@ type Upload struct {
 	partOf  []byte // nil unless this is a part
 	ttl     time.Duration
 
-	ctx   context.Context // canceled when the upload ends; its cause is the first error
-	fail  context.CancelCauseFunc
-	slots chan struct{} // one element per chunk in flight
-	puts  sync.WaitGroup
+	ctx    context.Context // canceled when the upload ends; its cause is the first error
+	fail   context.CancelCauseFunc
+	slots  chan struct{} // one element per chunk in flight
+	shared Slots
+	puts   sync.WaitGroup
 
 	own     layout.Manifest // covers the chunks sent so far
 	hash    *xxh3.Hasher    // of those chunks
@@ -97,6 +109,7 @@ func Begin(ctx context.Context, cluster Cluster, req *kvdv1.BeginUploadRequest, 
 		partOf:     req.GetPartOf(),
 		ttl:        time.Duration(resp.GetTtlMs()) * time.Millisecond,
 		slots:      make(chan struct{}, window),
+		shared:     cluster.Slots(),
 		own:        layout.Manifest{ID: layout.ValueID(resp.GetId()), ChunkSize: min(maxChunk, layout.ChunkSize)},
 		hash:       xxh3.New(),
 		referenced: map[layout.ValueID]bool{},
@@ -178,11 +191,18 @@ func (u *Upload) flush() {
 	u.own.Size += int64(len(data))
 	_, _ = u.hash.Write(data) // never fails
 	u.slots <- struct{}{}
+	select {
+	case u.shared <- struct{}{}:
+	case <-u.ctx.Done(): // the caller finds the cause in u.err
+		<-u.slots
+		return
+	}
 	u.puts.Go(func() {
 		if err := u.putChunk(index, data); err != nil {
 			u.fail(err)
 		}
 		buffers.Put((*[layout.ChunkSize]byte)(data[:layout.ChunkSize]))
+		<-u.shared
 		<-u.slots
 	})
 }

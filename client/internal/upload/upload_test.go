@@ -2,8 +2,10 @@ package upload
 
 import (
 	"context"
+	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
@@ -17,7 +19,10 @@ import (
 type stalledNode struct {
 	kvdv1.UploadsClient
 	chunks atomic.Int32
+	slots  Slots
 }
+
+func (n *stalledNode) Slots() Slots { return n.slots }
 
 func (*stalledNode) ShardOf([]byte) uint32 { return 1 }
 
@@ -45,7 +50,7 @@ func (n *stalledNode) PutChunk(ctx context.Context, _ *kvdv1.PutChunkRequest, _ 
 func TestStalledUpload(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		for _, chunks := range []int{1, 3 * window} {
-			node := &stalledNode{}
+			node := &stalledNode{slots: NewSlots()}
 			u, err := Begin(t.Context(), node, &kvdv1.BeginUploadRequest{}, 1)
 			require.NoError(t, err)
 			_, _ = u.Write(make([]byte, chunks))
@@ -54,5 +59,24 @@ func TestStalledUpload(t *testing.T) {
 			require.EqualValues(t, min(chunks, window), node.chunks.Load())
 			u.Close()
 		}
+	})
+}
+
+func TestUploadsShareSlots(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		node := &stalledNode{slots: NewSlots()}
+		var writers sync.WaitGroup
+		for range 2 * sharedWindow / window {
+			u, err := Begin(t.Context(), node, &kvdv1.BeginUploadRequest{}, 1)
+			require.NoError(t, err)
+			writers.Go(func() {
+				_, _ = u.Write(make([]byte, window))
+				_, _ = u.Finish() // waits for the upload to expire
+			})
+		}
+		synctest.Wait()
+		require.EqualValues(t, sharedWindow, node.chunks.Load())
+		writers.Wait()
+		require.Empty(t, node.slots)
 	})
 }
