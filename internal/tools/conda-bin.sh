@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Prints the path of PROGRAM. If it is not on PATH, installs the conda-forge PACKAGE, which may
-# include a version constraint, under ${XDG_CACHE_HOME:-~/.cache}/kvd first.
+# Prints the path of PROGRAM. If it is not on PATH, installs the conda-forge PACKAGEs, which may
+# include version constraints, under ${XDG_CACHE_HOME:-~/.cache}/kvd first.
 set -euo pipefail
 
-if [ $# -ne 2 ]; then
-	echo "usage: $0 PROGRAM PACKAGE" >&2
+if [ $# -lt 2 ]; then
+	echo "usage: $0 PROGRAM PACKAGE..." >&2
 	exit 2
 fi
-program=$1 package=$2
+program=$1 package=${*:2}
 command -v "$program" && exit
 
 prefix=${XDG_CACHE_HOME:-$HOME/.cache}/kvd/conda/${package//[^A-Za-z0-9.-]/_}
@@ -19,7 +19,7 @@ if [ ! -e "$prefix/.installed" ]; then
 	fi
 	echo "installing $package from conda-forge in $prefix" >&2
 	rm -rf "$prefix"
-	"$installer" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$package" >&2
+	"$installer" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "${@:2}" >&2
 	touch "$prefix/.installed"
 fi
 if [ ! -x "$prefix/bin/$program" ]; then
