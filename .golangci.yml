@@ -1,7 +1,7 @@
 version: "2"
 
 run:
-  build-tags: [deploy, e2e, rdmaguest, s3, spin]
+  build-tags: [conformance, deploy, e2e, rdmaguest, s3, spin]
 
 formatters:
   enable: [gofmt]
@@ -27,6 +27,12 @@ linters:
             - go.etcd.io/raft/v3
             - golang.org/x/sys
             - google.golang.org/protobuf
+        gateway: # Only kvd-s3 links versitygw and its dependencies.
+          list-mode: lax
+          files: ["$all", "!**/internal/app/s3gateway/**"]
+          deny:
+            - { pkg: github.com/versity/versitygw, desc: for the S3 gateway only }
+            - { pkg: github.com/gofiber, desc: for the S3 gateway only }
         production:
           list-mode: lax
           files: ["!$test", "!**/*test/**"]

@@ -71,6 +71,7 @@ var allowed = map[string][]string{
 	"internal/app/mount":      {"client"},
 	"internal/memory":         nil,
 	"internal/ports":          nil,
+	"internal/app/s3gateway":  {"client", "client/admin", "client/clientprom"},
 	"internal/app/web":        {"api/...", "client/...", "internal/app/health"},
 	"internal/tools":          nil,
 	"internal/tools/s3test":   {"internal/test/s3test"},

@@ -1,0 +1,111 @@
+// Command kvd-s3 serves a cluster's namespaces as S3 buckets. See docs/guides/s3.md.
+package main
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/app/s3gateway"
+)
+
+// Set by the linker.
+var version, commit = "dev", "unknown"
+
+func main() {
+	if err := newRoot().Execute(); err != nil {
+		fmt.Fprintln(os.Stderr, "kvd-s3:", err)
+		os.Exit(1)
+	}
+}
+
+func newRoot() *cobra.Command {
+	var s settings
+	root := &cobra.Command{
+		Use:   "kvd-s3",
+		Short: "Serve a cluster's namespaces as S3 buckets",
+		Long: `Serve a cluster's namespaces as S3 buckets, and print the variables that point S3 clients at them.
+The bucket NAMESPACE--at-REVISION is one revision of a cache namespace. Given a token, kvd-s3 accepts
+only the S3 credentials that derive from it.`,
+		Example:           "  kvd-s3 --endpoints node1:7400 --token-file job.token",
+		Version:           version + " (" + commit + ")",
+		Args:              cobra.NoArgs,
+		SilenceErrors:     true,
+		SilenceUsage:      true,
+		CompletionOptions: cobra.CompletionOptions{HiddenDefaultCmd: true},
+		RunE:              func(cmd *cobra.Command, _ []string) error { return s.serve(cmd.Context(), cmd.OutOrStdout()) },
+	}
+	root.SetUsageFunc(cliflags.Usage)
+	s.addFlags(root.Flags())
+	root.AddCommand(newCredentials())
+	return root
+}
+
+func newCredentials() *cobra.Command {
+	cfg := client.Config{Token: os.Getenv("KVD_TOKEN")}
+	var gatewayKeyFile string
+	cmd := &cobra.Command{
+		Use:   "credentials",
+		Short: "Print the S3 credentials for a token",
+		Long: `Print the S3 credentials for a token. They have the token's rights and end when it is revoked.
+With --gateway-key-file they are valid at every kvd-s3 that has the same key, and otherwise at those
+that have the same token. The cluster is not contacted.`,
+		Example: "  kvd-s3 credentials --token-file team.token --gateway-key-file gateway.key",
+		Args:    cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			keyring, err := loadKeyring(cfg, gatewayKeyFile)
+			if err != nil {
+				return err
+			}
+			credentials, ok := keyring.Credentials()
+			if !ok || keyring.Open() {
+				return errors.New("no token; pass --token-file or set KVD_TOKEN")
+			}
+			_, err = fmt.Fprintln(cmd.OutOrStdout(), "export", credentialVariables(credentials))
+			return err
+		},
+	}
+	cmd.Flags().StringVar(&cfg.TokenFile, "token-file", os.Getenv("KVD_TOKEN_FILE"), "file containing the token (KVD_TOKEN_FILE; or set KVD_TOKEN)")
+	cmd.Flags().StringVar(&gatewayKeyFile, "gateway-key-file", "", "file containing the key of a shared gateway")
+	return cmd
+}
+
+func credentialVariables(c s3gateway.Credentials) string {
+	return "AWS_ACCESS_KEY_ID=" + c.AccessKey + " AWS_SECRET_ACCESS_KEY=" + c.SecretKey
+}
+
+// loadKeyring returns the keyring for the token in cfg and the key in a file, if they are set.
+func loadKeyring(cfg client.Config, gatewayKeyFile string) (*s3gateway.Keyring, error) {
+	token, err := readSecret(cfg.TokenFile)
+	if err != nil {
+		return nil, fmt.Errorf("read token: %w", err)
+	}
+	key, err := readSecret(gatewayKeyFile)
+	if err != nil {
+		return nil, fmt.Errorf("read gateway key: %w", err)
+	}
+	return s3gateway.NewKeyring(cmp.Or(token, strings.TrimSpace(cfg.Token)), key)
+}
+
+// readSecret returns the contents of a file, or "" if path is empty. An empty file is an error,
+// because it would otherwise turn authentication off.
+func readSecret(path string) (string, error) {
+	if path == "" {
+		return "", nil
+	}
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return "", err
+	}
+	secret := strings.TrimSpace(string(data))
+	if secret == "" {
+		return "", fmt.Errorf("%s is empty", path)
+	}
+	return secret, nil
+}

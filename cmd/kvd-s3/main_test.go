@@ -1,0 +1,95 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+func TestMain(m *testing.M) {
+	for _, kv := range os.Environ() {
+		if name, _, _ := strings.Cut(kv, "="); strings.HasPrefix(name, "KVD_") && name != "KVD_UPDATE_DOCS" {
+			_ = os.Unsetenv(name)
+		}
+	}
+	os.Exit(m.Run())
+}
+
+func writeFile(t *testing.T, data string) string {
+	path := filepath.Join(t.TempDir(), "file")
+	require.NoError(t, os.WriteFile(path, []byte(data), 0o600))
+	return path
+}
+
+// start runs kvd-s3 until the test ends, and returns the first line that it prints or its error.
+func start(t *testing.T, args ...string) (string, error) {
+	ctx, cancel := context.WithCancel(t.Context())
+	r, w := io.Pipe()
+	root := newRoot()
+	root.SetArgs(args)
+	root.SetOut(w)
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		w.CloseWithError(root.ExecuteContext(ctx))
+	}()
+	t.Cleanup(func() {
+		cancel()
+		<-done
+	})
+	return bufio.NewReader(r).ReadString('\n')
+}
+
+func TestListenRequiresAuthentication(t *testing.T) {
+	_, err := start(t, "--listen=:0")
+	require.ErrorContains(t, err, "--allow-anonymous")
+	_, err = start(t, "--listen=:0", "--token-file", writeFile(t, "\n"), "--allow-anonymous")
+	require.ErrorContains(t, err, "is empty")
+	for _, flag := range []string{"--allow-anonymous", "--gateway-key-file=" + writeFile(t, strings.Repeat("k", 32))} {
+		_, err = start(t, "--listen=:0", flag)
+		require.NoError(t, err)
+	}
+}
+
+func TestServeTLS(t *testing.T) {
+	ca := testutil.NewCA(t, "ca")
+	cert, key := ca.Issue("s3", time.Now().Add(time.Hour), "127.0.0.1")
+	token := writeFile(t, admin.NewRootToken())
+	line, err := start(t, "--listen=127.0.0.1:0", "--token-file", token,
+		"--tls-cert", writeFile(t, string(cert)), "--tls-key", writeFile(t, string(key)))
+	require.NoError(t, err)
+	credentials, err := start(t, "credentials", "--token-file", token)
+	require.NoError(t, err)
+	require.Contains(t, line, strings.TrimPrefix(credentials, "export"))
+
+	url := strings.TrimPrefix(strings.Fields(line)[1], "AWS_ENDPOINT_URL=")
+	https := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.Client(nil, time.Time{}), DisableKeepAlives: true}}
+	resp, err := https.Get(url + "/default/key")
+	require.NoError(t, err)
+	defer resp.Body.Close()
+	require.NotNil(t, resp.TLS)
+	require.Equal(t, http.StatusForbidden, resp.StatusCode)
+}
+
+func TestReference(t *testing.T) {
+	const path = "../../docs/reference/kvd-s3.md"
+	want := cliflags.Reference(newRoot())
+	if os.Getenv("KVD_UPDATE_DOCS") == "1" {
+		require.NoError(t, os.WriteFile(path, []byte(want), 0o644))
+	}
+	got, err := os.ReadFile(path)
+	require.NoError(t, err)
+	require.Equal(t, want, string(got), "the reference is stale; rerun with KVD_UPDATE_DOCS=1")
+}

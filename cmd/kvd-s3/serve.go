@@ -1,0 +1,201 @@
+package main
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"os/signal"
+	"strconv"
+	"syscall"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"github.com/spf13/pflag"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/app/s3gateway"
+)
+
+// shutdownTimeout is less than the 30 s that Kubernetes allows by default.
+const shutdownTimeout = 25 * time.Second
+
+type settings struct {
+	listen, metricsListen string
+	tlsCert, tlsKey       string
+	exportFile            string
+	allowAnonymous        bool
+	maxRequests           int
+	gatewayKeyFile        string
+	credentials           cliflags.Credentials
+	client                client.Config
+}
+
+func (s *settings) addFlags(fs *pflag.FlagSet) {
+	fs.SortFlags = false
+	fs.StringVar(&s.listen, "listen", "127.0.0.1:7480", "address on which to serve S3")
+	fs.StringVar(&s.tlsCert, "tls-cert", "", "serve HTTPS with this PEM certificate, which is reloaded when it changes")
+	fs.StringVar(&s.tlsKey, "tls-key", "", "private key for --tls-cert")
+	fs.StringVar(&s.metricsListen, "http-listen", "", "address on which to serve /metrics and /healthz (default: none)")
+	fs.StringVar(&s.exportFile, "export-file", "", "write the export line, which contains the secret key, to this file instead of standard output")
+	fs.IntVar(&s.maxRequests, "max-requests", s3gateway.DefaultMaxRequests, "requests in progress beyond which clients are told to slow down")
+	cliflags.Group(fs, "Access", func() {
+		fs.StringVar(&s.gatewayKeyFile, "gateway-key-file", "", "file containing the key with which a shared gateway accepts credentials for any token")
+		fs.BoolVar(&s.allowAnonymous, "allow-anonymous", false, "listen beyond loopback although there is neither a token nor a gateway key")
+	})
+	cliflags.Group(fs, "Cluster", func() {
+		fs.StringSliceVar(&s.client.Endpoints, "endpoints", cliflags.Endpoints(), "addresses of one or more nodes (KVD_ENDPOINTS)")
+		fs.StringVar(&s.client.Transport, "transport", client.TransportAuto, "how to read values: auto, verbs, shm, tcp or grpc")
+		fs.BoolVar(&s.client.RequireRDMA, "require-rdma", false, "fail requests unless the nodes can be read through an RDMA device")
+		s.credentials.Define(fs)
+	})
+}
+
+// serve runs the gateway until ctx is done or the process is told to stop.
+func (s *settings) serve(ctx context.Context, stdout io.Writer) error {
+	ctx, stop := signal.NotifyContext(ctx, syscall.SIGINT, syscall.SIGTERM)
+	defer stop()
+	log := slog.New(slog.NewTextHandler(os.Stderr, nil))
+	registry := prometheus.NewRegistry()
+	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	cfg, err := s.config(log, registry)
+	if err != nil {
+		return err
+	}
+	listener, url, err := s.openListener(cfg.Keyring)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = listener.Close() }()
+	var metricsListener net.Listener
+	if s.metricsListen != "" {
+		metricsListener, err = net.Listen("tcp", s.metricsListen)
+		if err != nil {
+			return fmt.Errorf("%w; choose another --http-listen", err)
+		}
+		defer func() { _ = metricsListener.Close() }()
+	}
+	if err := s.export(stdout, url, cfg.Keyring); err != nil {
+		return err
+	}
+
+	gateway := s3gateway.New(cfg)
+	failed := make(chan error, 2)
+	go func() { failed <- gateway.Serve(listener) }()
+	if metricsListener != nil {
+		go func() { failed <- serveMetrics(metricsListener, registry) }()
+	}
+	log.Info("serving S3", "url", url, "endpoints", cfg.Client.Endpoints, "authenticated", !cfg.Keyring.Open())
+	select {
+	case err = <-failed:
+	case <-ctx.Done():
+	}
+	stop() // a second signal ends the process
+	shutdownCtx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
+	defer cancel()
+	if gateway.Shutdown(shutdownCtx) != nil {
+		log.Warn("stopped with requests in progress")
+	}
+	return err
+}
+
+func (s *settings) config(log *slog.Logger, registry *prometheus.Registry) (s3gateway.Config, error) {
+	cfg := s3gateway.Config{Client: s.client, MaxRequests: s.maxRequests, Logger: log, Registry: registry}
+	if s.maxRequests < 1 {
+		return cfg, errors.New("--max-requests must be positive")
+	}
+	if err := s.credentials.Load(log); err != nil {
+		return cfg, err
+	}
+	s.credentials.Apply(&cfg.Client)
+	cfg.Client.Logger = log
+	for _, file := range []string{s.gatewayKeyFile, s.tlsKey} {
+		if why := diag.SecretFileWarning(file); file != "" && why != "" {
+			log.Warn(why)
+		}
+	}
+	var err error
+	cfg.Keyring, err = loadKeyring(cfg.Client, s.gatewayKeyFile)
+	if err != nil {
+		return cfg, err
+	}
+	return cfg, cfg.Client.WithDefaults().Validate()
+}
+
+// openListener returns the listener for S3 requests and its URL.
+func (s *settings) openListener(keyring *s3gateway.Keyring) (net.Listener, string, error) {
+	tlsConfig, err := s.serverTLS()
+	if err != nil {
+		return nil, "", err
+	}
+	addr, err := net.ResolveTCPAddr("tcp", s.listen)
+	if err != nil {
+		return nil, "", fmt.Errorf("invalid --listen: %w", err)
+	}
+	if keyring.Open() && !addr.IP.IsLoopback() && !s.allowAnonymous {
+		return nil, "", fmt.Errorf("refusing to listen on %s without authentication: anyone who can connect could read and write "+
+			"every namespace; pass --token-file, --gateway-key-file or --allow-anonymous", s.listen)
+	}
+	l, err := net.ListenTCP("tcp", addr)
+	if err != nil {
+		return nil, "", fmt.Errorf("%w; choose another --listen", err)
+	}
+	host, _, _ := net.SplitHostPort(s.listen) // checked above
+	if addr.IP == nil || addr.IP.IsUnspecified() {
+		host = "127.0.0.1"
+	}
+	host = net.JoinHostPort(host, strconv.Itoa(l.Addr().(*net.TCPAddr).Port))
+	if tlsConfig == nil {
+		return l, "http://" + host, nil
+	}
+	return tls.NewListener(l, tlsConfig), "https://" + host, nil
+}
+
+func (s *settings) serverTLS() (*tls.Config, error) {
+	switch {
+	case s.tlsCert == "" && s.tlsKey == "":
+		return nil, nil
+	case s.tlsCert == "" || s.tlsKey == "":
+		return nil, errors.New("--tls-cert and --tls-key must be set together")
+	}
+	// The SDK's loader reloads the files when they change.
+	loader, err := client.LoadTLS(client.TLSFiles{Cert: s.tlsCert, Key: s.tlsKey})
+	if err != nil {
+		return nil, err
+	}
+	return &tls.Config{
+		MinVersion:     tls.VersionTLS12,
+		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return loader.GetClientCertificate(nil) },
+	}, nil
+}
+
+// export prints the shell command that points clients at the gateway.
+func (s *settings) export(stdout io.Writer, url string, keyring *s3gateway.Keyring) error {
+	line := "export AWS_ENDPOINT_URL=" + url + " AWS_REGION=" + s3gateway.Region
+	if credentials, ok := keyring.Credentials(); ok {
+		line += " " + credentialVariables(credentials)
+	}
+	if s.exportFile == "" {
+		_, err := fmt.Fprintln(stdout, line)
+		return err
+	}
+	// The group may read the file, because the containers of a pod share one.
+	return os.WriteFile(s.exportFile, []byte(line+"\n"), 0o640)
+}
+
+func serveMetrics(l net.Listener, registry *prometheus.Registry) error {
+	mux := http.NewServeMux()
+	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
+	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "ok\n") })
+	server := &http.Server{Handler: mux, ReadHeaderTimeout: 10 * time.Second}
+	return server.Serve(l)
+}

@@ -1,0 +1,200 @@
+package s3gateway
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"sync"
+	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/service/s3"
+	"github.com/aws/aws-sdk-go-v2/service/s3/types"
+	"github.com/versity/versitygw/backend"
+	"github.com/versity/versitygw/s3err"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// firstReadBytes is how much of a response is read before its status is chosen. A failure up to
+// there gives an error that clients retry; a later one can only close the connection.
+const firstReadBytes = 256 << 10
+
+var buffers = sync.Pool{New: func() any { return new([firstReadBytes]byte) }}
+
+// buffer returns memory that is valid until r is closed.
+func (r *request) buffer() []byte {
+	buf := buffers.Get().(*[firstReadBytes]byte)
+	r.onClose(func() { buffers.Put(buf) })
+	return buf[:]
+}
+
+func (r *request) stat(bucket, key string) (client.Info, error) {
+	c, err := r.bucket(bucket)
+	if err != nil {
+		return client.Info{}, err
+	}
+	return c.Stat(r.ctx, []byte(key))
+}
+
+// open returns a Reader that is closed with r.
+func (r *request) open(bucket, key string) (*client.Reader, error) {
+	c, err := r.bucket(bucket)
+	if err != nil {
+		return nil, err
+	}
+	reader, err := c.Open(r.ctx, []byte(key))
+	if err == nil {
+		r.onClose(func() { _ = reader.Close() })
+	}
+	return reader, err
+}
+
+// A selection is the part of an object that a request asks for.
+type selection struct {
+	offset, length int64
+	contentRange   *string // nil for the whole object
+}
+
+// selectBytes applies a request's conditions and range to an object. Every object consists of one
+// part, however it was uploaded.
+func selectBytes(info client.Info, conditions backend.PreConditions, byteRange string, part *int32) (selection, error) {
+	if err := checkConditions(info, conditions); err != nil {
+		return selection{}, err
+	}
+	if part != nil {
+		if *part != 1 {
+			return selection{}, s3err.GetInvalidPartNumberRangeErr(1, *part)
+		}
+		if info.Size > 0 {
+			byteRange = "bytes=0-"
+		}
+	}
+	offset, length, partial, err := backend.ParseObjectRange(info.Size, byteRange)
+	s := selection{offset: offset, length: length}
+	if partial {
+		s.contentRange = aws.String(fmt.Sprintf("bytes %d-%d/%d", offset, offset+length-1, info.Size))
+	}
+	return s, err
+}
+
+func checkConditions(info client.Info, conditions backend.PreConditions) error {
+	if t := conditions.IfUnmodeSince; t != nil {
+		// versitygw's comparison is strict, but an object is unmodified since its own time.
+		conditions.IfUnmodeSince = aws.Time(t.Add(time.Nanosecond))
+	}
+	return backend.EvaluatePreconditions(info.ETag, httpTime(info.ModTime), conditions)
+}
+
+func (bucketBackend) HeadObject(ctx context.Context, in *s3.HeadObjectInput) (*s3.HeadObjectOutput, error) {
+	info, err := requestOf(ctx).stat(*in.Bucket, *in.Key)
+	if err != nil {
+		return nil, err
+	}
+	s, err := selectBytes(info, backend.PreConditions{
+		IfMatch: in.IfMatch, IfNoneMatch: in.IfNoneMatch, IfModSince: in.IfModifiedSince, IfUnmodeSince: in.IfUnmodifiedSince,
+	}, aws.ToString(in.Range), in.PartNumber)
+	if err != nil {
+		return nil, err
+	}
+	o := describe(info, s)
+	return &s3.HeadObjectOutput{
+		AcceptRanges: o.AcceptRanges, ContentLength: o.ContentLength, ContentRange: o.ContentRange,
+		ETag: o.ETag, LastModified: o.LastModified, StorageClass: o.StorageClass, ContentType: o.ContentType, Metadata: o.Metadata,
+		CacheControl: o.CacheControl, ContentDisposition: o.ContentDisposition, ContentEncoding: o.ContentEncoding,
+		ContentLanguage: o.ContentLanguage, ExpiresString: o.ExpiresString, WebsiteRedirectLocation: o.WebsiteRedirectLocation,
+	}, nil
+}
+
+// GetObjectTagging reports that an object has no tags. The AWS CLI asks before it copies a large one.
+func (bucketBackend) GetObjectTagging(ctx context.Context, bucket, key, _ string) (map[string]string, error) {
+	_, err := requestOf(ctx).stat(bucket, key)
+	return nil, err
+}
+
+func (bucketBackend) GetObject(ctx context.Context, in *s3.GetObjectInput) (*s3.GetObjectOutput, error) {
+	r := requestOf(ctx)
+	reader, err := r.open(*in.Bucket, *in.Key)
+	if err != nil {
+		return nil, err
+	}
+	s, err := selectBytes(reader.Info(), backend.PreConditions{
+		IfMatch: in.IfMatch, IfNoneMatch: in.IfNoneMatch, IfModSince: in.IfModifiedSince, IfUnmodeSince: in.IfUnmodifiedSince,
+	}, aws.ToString(in.Range), in.PartNumber)
+	if err != nil {
+		return nil, err
+	}
+	first := r.buffer()[:min(s.length, firstReadBytes)]
+	if _, err := reader.ReadAt(first, s.offset); err != nil {
+		return nil, err
+	}
+	out := describe(reader.Info(), s)
+	out.Body = &download{request: r, reader: reader, selection: s, first: first}
+	return out, nil
+}
+
+func describe(info client.Info, s selection) *s3.GetObjectOutput {
+	header := func(name string) *string { return backend.GetPtrFromString(info.Metadata[name]) }
+	return &s3.GetObjectOutput{
+		AcceptRanges:       aws.String("bytes"),
+		ContentLength:      &s.length,
+		ContentRange:       s.contentRange,
+		ETag:               quote(info.ETag),
+		LastModified:       aws.Time(httpTime(info.ModTime)),
+		StorageClass:       types.StorageClassStandard,
+		ContentType:        aws.String(cmp.Or(info.ContentType, defaultContentType)),
+		Metadata:           userMetadata(info),
+		CacheControl:       header("Cache-Control"),
+		ContentDisposition: header("Content-Disposition"),
+		ContentEncoding:    header("Content-Encoding"),
+		ContentLanguage:    header("Content-Language"),
+		ExpiresString:      header("Expires"),
+
+		WebsiteRedirectLocation: header(redirectHeader),
+	}
+}
+
+// A download is the body of a response to GetObject. If WriteTo fails, the HTTP server closes the
+// connection, and the client finds the body shorter than its Content-Length.
+type download struct {
+	io.ReadCloser // nil: the HTTP server prefers WriteTo
+	request       *request
+	reader        *client.Reader
+	selection
+	first []byte // the start of the selection
+
+	dst     io.Writer
+	sendErr error // the client's fault, not the cluster's
+}
+
+// WriteTo implements io.WriterTo.
+func (d *download) WriteTo(w io.Writer) (int64, error) {
+	d.dst = w
+	n, err := d.Write(d.first)
+	sent := int64(n)
+	if err != nil || sent == d.length {
+		return sent, err
+	}
+	rest, err := d.reader.WriteRange(d, d.offset+sent, d.length-sent)
+	if err != nil && d.sendErr == nil {
+		d.request.metrics.interrupted.Inc()
+		d.request.log.Warn("response interrupted", "sent_bytes", sent+rest, "error", cmp.Or(context.Cause(d.request.ctx), err))
+	}
+	return sent + rest, err
+}
+
+// Write sends p to the client.
+func (d *download) Write(p []byte) (int, error) {
+	r := d.request
+	r.watchdog.Stop()
+	defer r.watchdog.Reset(r.stallTimeout)
+	_ = r.conn.SetWriteDeadline(time.Now().Add(sendTimeout)) // fails only if the write will
+	n, err := d.dst.Write(p)
+	d.sendErr = err
+	r.metrics.sent.Add(float64(n))
+	return n, err
+}
+
+// Close implements io.Closer. The request owns the Reader.
+func (d *download) Close() error { return nil }

@@ -1,0 +1,281 @@
+package s3gateway
+
+import (
+	"context"
+	"errors"
+	"io"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/service/s3"
+	"github.com/aws/aws-sdk-go-v2/service/s3/types"
+	"github.com/versity/versitygw/backend"
+	"github.com/versity/versitygw/s3api/middlewares"
+	"github.com/versity/versitygw/s3api/utils"
+	"github.com/versity/versitygw/s3err"
+	"github.com/versity/versitygw/s3response"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+const (
+	// copyTimeout replaces the stall timeout for a copy, whose progress the gateway cannot see.
+	copyTimeout = 15 * time.Minute
+	// maxDeletes is the number of keys that one DeleteObjects may have, as in S3.
+	maxDeletes = 1000
+)
+
+func (bucketBackend) PutObject(ctx context.Context, in s3response.PutObjectInput) (out s3response.PutObjectOutput, err error) {
+	r := requestOf(ctx)
+	w, err := r.create(*in.Bucket, *in.Key, attributesOf(r.http, in.Metadata))
+	if err != nil {
+		return out, err
+	}
+	if err := r.receive(w, in.Body, *in.ContentLength); err != nil {
+		return out, err
+	}
+	out = s3response.PutObjectOutput{ETag: *quote(w.Info().ETag), Size: in.ContentLength}
+	if in.ChecksumAlgorithm != "" {
+		out.ChecksumType = types.ChecksumTypeFullObject
+	}
+	return out, nil
+}
+
+// create returns a Writer that commits only if the request's conditions hold. Unless the Writer is
+// closed first, it is aborted when r is closed.
+func (r *request) create(bucket, key string, opts []client.WriteOption) (*client.Writer, error) {
+	c, err := r.bucket(bucket)
+	if err != nil {
+		return nil, err
+	}
+	condition, err := r.writeCondition(c, key)
+	if err != nil {
+		return nil, err
+	}
+	w, err := c.Create(r.ctx, []byte(key), append(opts, condition)...)
+	if err == nil {
+		r.onClose(w.Abort)
+	}
+	return w, err
+}
+
+// writeCondition translates If-Match and If-None-Match into a precondition that the cluster checks
+// atomically with the write.
+func (r *request) writeCondition(c *client.Client, key string) (client.WriteOption, error) {
+	ifMatch, ifNoneMatch := utils.ParsePreconditionMatchHeaders(r.http)
+	switch {
+	case ifNoneMatch != nil:
+		return client.IfAbsent(), backend.EvaluateObjectPutPreconditions("", ifMatch, ifNoneMatch, false)
+	case ifMatch == nil:
+		return client.WriteOption{}, nil
+	}
+	info, err := c.Stat(r.ctx, []byte(key), client.WithConsistency(client.Linearizable))
+	if err == nil && *ifMatch != "*" {
+		err = backend.EvaluateObjectPutPreconditions(info.ETag, ifMatch, nil, true)
+	}
+	return client.IfVersion(info.Version), err
+}
+
+// receive copies an upload's body to w. It commits only if the body has the declared length and
+// matches every checksum and signature, which the readers verify when they reach its end.
+func (r *request) receive(w *client.Writer, body io.Reader, length int64) error {
+	trailer, _ := body.(middlewares.ChecksumReader)
+	algorithm, sums, err := utils.ParseChecksumHeadersAndSdkAlgo(r.http)
+	if err != nil {
+		return err
+	}
+	sum := sums[algorithm]
+	if sum != "" {
+		body, err = utils.NewHashReader(body, sum, hashType(algorithm))
+		if err != nil {
+			return err
+		}
+	}
+	n, err := io.CopyBuffer(struct{ io.Writer }{w}, upload{r, body}, r.buffer())
+	if err != nil {
+		return err
+	}
+	if n != length {
+		return errIncompleteBody
+	}
+	if err := w.Close(); err != nil {
+		return err
+	}
+	// Clients take the checksum of a part from the response, to repeat it in CompleteMultipartUpload.
+	if trailer != nil && trailer.Checksum() != "" {
+		algorithm = types.ChecksumAlgorithm(trailer.Algorithm())
+		sum = trailer.Checksum()
+	}
+	if sum != "" {
+		r.http.Set("X-Amz-Checksum-"+string(hashType(algorithm)), sum)
+	}
+	return nil
+}
+
+func hashType(algorithm types.ChecksumAlgorithm) utils.HashType {
+	return utils.HashType(strings.ToLower(string(algorithm)))
+}
+
+// An upload reads object data from the client.
+type upload struct {
+	request *request
+	body    io.Reader
+}
+
+func (u upload) Read(p []byte) (int, error) {
+	r := u.request
+	r.watchdog.Stop()
+	defer r.watchdog.Reset(r.stallTimeout)
+	_ = r.conn.SetReadDeadline(time.Now().Add(receiveTimeout)) // fails only if the read will
+	n, err := u.body.Read(p)
+	r.metrics.received.Add(float64(n))
+	_, explained := errors.AsType[s3err.S3Error](err)
+	switch {
+	case err == nil || err == io.EOF || explained:
+		return n, err
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		return n, errRequestTimeout
+	}
+	return n, errIncompleteBody
+}
+
+// A source is the object that a copy reads.
+type source struct {
+	*client.Reader
+	bucket, key string
+}
+
+func (r *request) openSource(header string, conditions backend.PreConditions) (source, error) {
+	bucket, key, version, err := backend.ParseCopySource(header)
+	if err != nil {
+		return source{}, err
+	}
+	if err := checkVersion(version); err != nil {
+		return source{}, err
+	}
+	reader, err := r.open(bucket, key)
+	if err != nil {
+		return source{}, err
+	}
+	err = checkConditions(reader.Info(), conditions)
+	if errors.Is(err, s3err.GetAPIError(s3err.ErrNotModified)) {
+		err = s3err.GetAPIError(s3err.ErrPreconditionFailed) // clients would take 304 for success
+	}
+	return source{reader, bucket, key}, err
+}
+
+// copy fills w with a range of src and commits it. Within a namespace, no data moves.
+func (r *request) copy(w *client.Writer, src source, offset, length int64) error {
+	r.watchdog.Reset(copyTimeout)
+	if err := w.CopyRange(src.Reader, offset, length); err != nil {
+		return err
+	}
+	return w.Close()
+}
+
+func (bucketBackend) CopyObject(ctx context.Context, in s3response.CopyObjectInput) (out s3response.CopyObjectOutput, err error) {
+	r := requestOf(ctx)
+	src, err := r.openSource(*in.CopySource, backend.PreConditions{
+		IfMatch: in.CopySourceIfMatch, IfNoneMatch: in.CopySourceIfNoneMatch,
+		IfModSince: in.CopySourceIfModifiedSince, IfUnmodeSince: in.CopySourceIfUnmodifiedSince,
+	})
+	if err != nil {
+		return out, err
+	}
+	replace := in.MetadataDirective == types.MetadataDirectiveReplace
+	delete(src.Info().Metadata, redirectHeader) // S3 does not copy it
+	opts := []client.WriteOption{client.ContentType(src.Info().ContentType), client.Metadata(src.Info().Metadata)}
+	if replace {
+		opts = attributesOf(r.http, in.Metadata)
+	}
+	if src.bucket == *in.Bucket && src.key == *in.Key {
+		if !replace {
+			return out, s3err.GetAPIError(s3err.ErrInvalidCopyDest)
+		}
+		// Changing the attributes must not bring back contents that were overwritten meanwhile.
+		opts = append(opts, client.IfVersion(src.Info().Version))
+	}
+	w, err := r.create(*in.Bucket, *in.Key, opts)
+	if err != nil {
+		return out, err
+	}
+	if err := r.copy(w, src, 0, src.Size()); err != nil {
+		return out, err
+	}
+	out.CopyObjectResult = &s3response.CopyObjectResult{ETag: quote(w.Info().ETag), LastModified: aws.Time(httpTime(time.Now()))}
+	return out, nil
+}
+
+func (bucketBackend) DeleteObject(ctx context.Context, in *s3.DeleteObjectInput) (*s3.DeleteObjectOutput, error) {
+	r := requestOf(ctx)
+	c, err := r.bucket(*in.Bucket)
+	if err != nil {
+		return nil, err
+	}
+	err = r.delete(c, *in.Key, backend.ObjectDeletePreconditions{
+		IfMatch: in.IfMatch, IfMatchLastModTime: in.IfMatchLastModifiedTime, IfMatchSize: in.IfMatchSize,
+	})
+	return &s3.DeleteObjectOutput{}, ignoreNotFound(err)
+}
+
+func (r *request) delete(c *client.Client, key string, conditions backend.ObjectDeletePreconditions) error {
+	if conditions == (backend.ObjectDeletePreconditions{}) {
+		_, err := c.Delete(r.ctx, []byte(key))
+		return err
+	}
+	info, err := c.Stat(r.ctx, []byte(key), client.WithConsistency(client.Linearizable))
+	if err != nil {
+		return err
+	}
+	if aws.ToString(conditions.IfMatch) == "*" {
+		conditions.IfMatch = nil
+	}
+	if err := backend.EvaluateObjectDeletePreconditions(info.ETag, info.ModTime, info.Size, conditions); err != nil {
+		return err
+	}
+	_, err = c.Delete(r.ctx, []byte(key), client.IfVersion(info.Version))
+	return err
+}
+
+func ignoreNotFound(err error) error {
+	if errors.Is(err, client.ErrNotFound) {
+		return nil
+	}
+	return err
+}
+
+func (bucketBackend) DeleteObjects(ctx context.Context, in *s3.DeleteObjectsInput) (out s3response.DeleteResult, err error) {
+	r := requestOf(ctx)
+	objects := in.Delete.Objects
+	if len(objects) > maxDeletes {
+		return out, s3err.GetAPIError(s3err.ErrMalformedXML)
+	}
+	keys := make([][]byte, len(objects))
+	for i, o := range objects {
+		if o.ETag != nil || o.Size != nil || o.LastModifiedTime != nil {
+			return out, notImplemented("A condition in DeleteObjects")
+		}
+		if err := checkVersion(aws.ToString(o.VersionId)); err != nil {
+			return out, err
+		}
+		keys[i] = []byte(aws.ToString(o.Key))
+	}
+	c, err := r.bucket(*in.Bucket)
+	if err != nil {
+		return out, err
+	}
+	for i, result := range c.DeleteMany(r.ctx, keys) {
+		if ignoreNotFound(result.Err) == nil {
+			out.Deleted = append(out.Deleted, types.DeletedObject{Key: objects[i].Key})
+			continue
+		}
+		failure := toS3Error(result.Err).BaseError()
+		if failure.HTTPStatusCode >= 500 || errors.Is(result.Err, client.ErrUnknownNamespace) {
+			return s3response.DeleteResult{}, result.Err // clients retry requests, but not single keys
+		}
+		out.Error = append(out.Error, types.Error{Key: objects[i].Key, Code: &failure.Code, Message: &failure.Description})
+	}
+	return out, nil
+}
