@@ -64,7 +64,7 @@ func newCommand() *cobra.Command {
 	fs.StringVar(&f.w.Consistency, "consistency", "linearizable", "consistency level of kvd reads: linearizable, session, stale, or immutable for an immutable namespace")
 	f.define(cmd)
 	cmd.AddCommand(newOps(), newLoad(), newEpoch(), newFailover(), newRolling(), newJoin(), newIdle(), newScale(), newRestart(),
-		newFloorNode(), newClientCommand("load-client", runLoadClient), newClientCommand("epoch-reader", runReader),
+		newS3(), newFloorNode(), newClientCommand("load-client", runLoadClient), newClientCommand("epoch-reader", runReader),
 		newClientCommand("scale-reader", runScaleReader))
 	return cmd
 }

@@ -15,7 +15,13 @@ from matplotlib.ticker import LogLocator, NullLocator
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs/performance"
-SECTIONS = {"ops": "Small operations", "load": "Bulk data", "epoch": "Epochs", "python": "Python"}
+SECTIONS = {
+    "ops": "Small operations",
+    "load": "Bulk data",
+    "epoch": "Epochs",
+    "s3": "S3 endpoint",
+    "python": "Python",
+}
 HEADLINES = [  # section, result name, label in the README
     ("ops", "shm GetInto, 1 caller", "1 KiB get, shared memory"),
     ("ops", "TCP get, linearizable, 16 processes", "1 KiB linearizable get, TCP, 16 processes"),
