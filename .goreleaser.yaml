@@ -20,6 +20,10 @@ builds:
     id: kvctl
     binary: kvctl
     main: ./cmd/kvctl
+  - <<: *build
+    id: kvd-s3
+    binary: kvd-s3
+    main: ./cmd/kvd-s3
 
 archives:
   - wrap_in_directory: true

@@ -43,9 +43,9 @@ help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
 
 .PHONY: build
-build: ## bin/kvd and bin/kvctl
+build: ## bin/kvd, bin/kvctl and bin/kvd-s3
 	@GO='$(GO)' rdma/verbs/ibv/probe.sh
-	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl
+	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3
 
 .PHONY: demo
 demo: build ## start three nodes, store and cache a directory, kill a node and verify every byte
@@ -100,6 +100,17 @@ e2e-smoke: build ## run the fast subset of e2e
 test-s3: build ## test cache namespaces against SeaweedFS, installing it from conda-forge if needed
 	@weed=$$(internal/tools/conda-bin.sh weed seaweedfs) && PATH="$$PATH:$${weed%/*}" \
 		$(GOTEST) -tags e2e,s3 -count=1 -run '^TestS3' $(TEST_FLAGS) ./internal/test/e2e
+
+.PHONY: test-s3-protocol test-s3-clients
+test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
+	@$(GOTEST) -tags conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./internal/app/s3gateway
+
+# MosaicML Streaming requires older versions of packages that the other tests use, but works without them.
+test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3
+	$(VENV)/uv pip install --python $(VENV)/python --no-deps mosaicml-streaming
+	@set -e; for tool in 'aws awscli' 's5cmd s5cmd' 'rclone rclone' 'duckdb duckdb-cli duckdb-extension-httpfs'; do \
+		program=$$(internal/tools/conda-bin.sh $$tool); PATH=$$PATH:$${program%/*}; \
+	done; cd python && $(VENV)/pytest s3clients $(PYTEST_FLAGS)
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
 	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
@@ -184,13 +195,14 @@ bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 
 # bench ignores the status of each section, so that a missed target or a failure does not lose the
 # other results. report.py fails if the results are incomplete.
-BENCH_SECTIONS ?= ops load epoch python
+BENCH_SECTIONS ?= ops load epoch s3 python
 BENCH_TIMEOUT  ?= 30m
 BENCH_RUN       = timeout --foreground --signal INT $(BENCH_TIMEOUT)
 BENCH_GO        = $(BENCH_RUN) bin/bench $1 --kvd-bin bin/kvd -o json $2 >docs/performance/$1.json
 bench_ops       = $(call BENCH_GO,ops,$(OPS_ARGS))
 bench_load      = $(call BENCH_GO,load,$(LOAD_ARGS))
 bench_epoch     = $(call BENCH_GO,epoch,$(EPOCH_ARGS))
+bench_s3        = $(call BENCH_GO,s3,$(S3_ARGS))
 bench_python    = $(BENCH_RUN) $(VENV)/python python/tools/bench.py --json docs/performance/python.json $(PYTHON_ARGS)
 
 .PHONY: bench bench-report bench-smoke bench-life

@@ -110,6 +110,12 @@ func testPods(t *testing.T) {
 	requireRead(t, allowed, "-n imagenet sample", sample, "shm")
 	requireRead(t, k.startPod(trainer), "-n imagenet sample", sample, "tcp")
 
+	run(t, "kubectl", "apply", "-f", repo+"/deploy/helm/s3-sidecar-pod.yaml")
+	sidecar := get[pod](t, "pod", "s3-trainer")
+	sidecar.Spec.Containers = sidecar.Spec.InitContainers // the job's image is not available here
+	sidecar.Spec.InitContainers = nil
+	await(t, k.startPod(sidecar).sh("grep AWS_SECRET_ACCESS_KEY /run/kvd-s3/env")...)
+
 	// In this rolling update, every pod gets a new address and the first one also loses its volume.
 	for i := len(nodes) - 1; i >= 0; i-- {
 		nodes[i].stop(t)

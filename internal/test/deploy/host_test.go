@@ -23,7 +23,7 @@ func TestArchive(t *testing.T) {
 	dir := t.TempDir()
 	run(t, "sh", "-c", `tar -xf *.tar.gz --strip-components=1 -C "$0"`, dir)
 	require.Contains(t, run(t, dir+"/kvd", "version"), "verbs built in")
-	for _, file := range []string{"kvctl", "LICENSE", "completions/zsh/_kvctl", "systemd/kvd.service"} {
+	for _, file := range []string{"kvctl", "kvd-s3", "LICENSE", "completions/zsh/_kvctl", "systemd/kvd.service"} {
 		require.FileExists(t, filepath.Join(dir, file))
 	}
 }
