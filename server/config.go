@@ -179,9 +179,10 @@ type Config struct {
 	Dial   func(ctx context.Context, addr string) (net.Conn, error)
 	Lookup func(ctx context.Context, host string) ([]string, error)
 
-	FS     vfs.FS // file system of the storage engine
-	Clock  clock.Clock
-	Logger *slog.Logger
+	FS          vfs.FS // file system of the storage engine
+	DiskCacheFS vfs.FS // file system of the disk tier
+	Clock       clock.Clock
+	Logger      *slog.Logger
 }
 
 func (c Config) withDefaults() Config {

@@ -38,6 +38,7 @@ func (n *Node) runMaintenance(ctx context.Context) {
 		n.replicas.SweepStaged()
 		n.snapshots.Sweep()
 		n.cache.Reconcile(n.namespaces)
+		n.registerCacheCapacity()
 	})
 }
 

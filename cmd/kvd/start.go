@@ -375,7 +375,11 @@ func plainErrors(_ []string, a slog.Attr) slog.Attr {
 func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	cfg := s.Config
 	cfg.Logger, cfg.Version = log, version
-	budget, err := memory.Plan(s.sizes, memory.Default(1))
+	sizes := s.sizes
+	if len(s.origins) > 0 {
+		sizes.DiskCache = cfg.DiskCacheCapacity()
+	}
+	budget, err := memory.Plan(sizes, memory.Default(1))
 	if err != nil {
 		return cfg, usageError{err}
 	}

@@ -28,6 +28,14 @@ groups:
           summary: "{{ $labels.instance }} rejects writes because its disk is full."
           description: Free disk space or delete keys.
 
+      - alert: KvdCacheDriveOutOfUse
+        expr: kvd_cache_disk_faulty_drives > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has taken a cache drive out of use."
+          description: Run kvctl health for the drive and the cause.
+
       - alert: KvdReplicasDamaged
         expr: kvd_replicas_damaged > 0
         for: 1m

@@ -49,6 +49,19 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'kvd_cache_disk_faulty_drives{job="kvd", instance="a"}', values: 0+0x9 1+0x20}
+    alert_rule_test:
+      - {alertname: KvdCacheDriveOutOfUse, eval_time: 12m}
+      - alertname: KvdCacheDriveOutOfUse
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvd, instance: a}
+            exp_annotations:
+              summary: a has taken a cache drive out of use.
+              description: Run kvctl health for the drive and the cause.
+
+  - interval: 1m
+    input_series:
       - {series: 'kvd_replicas_damaged{job="kvd", instance="a"}', values: 0+0x9 2+0x20}
     alert_rule_test:
       - {alertname: KvdReplicasDamaged, eval_time: 9m}

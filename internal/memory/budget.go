@@ -21,7 +21,7 @@ const (
 
 // Budget holds a node's memory limits in bytes.
 type Budget struct {
-	// Total is at least Arena + Engine + Heap + Reserve.
+	// Total is at least Arena + Engine + Heap + LargeIndex + Reserve.
 	Total uint64
 	// Arena is the registered memory for one-sided reads.
 	Arena uint64
@@ -30,6 +30,9 @@ type Budget struct {
 	Engine uint64
 	// Heap is the memory managed by the Go runtime.
 	Heap uint64
+	// LargeIndex is added to the heap if the index of the on-disk cache needs more than a quarter
+	// of it.
+	LargeIndex uint64
 	// Reserve covers the executable, page tables, socket buffers and a minimal page cache.
 	Reserve uint64
 
@@ -57,7 +60,7 @@ func (b Budget) RaftBacklog() uint64 { return b.buffers() / 4 }
 func (b Budget) LogCache() uint64 { return b.buffers() / 16 }
 
 // DiskCacheIndex returns the memory limit in bytes for the index of the on-disk cache.
-func (b Budget) DiskCacheIndex() uint64 { return b.Heap / 4 }
+func (b Budget) DiskCacheIndex() uint64 { return b.Heap/4 + b.LargeIndex }
 
 // DiskCacheQueue limits the total size of the chunks that wait to be written to the on-disk cache.
 func (b Budget) DiskCacheQueue() uint64 { return b.buffers() / 8 }
@@ -68,6 +71,8 @@ func (b Budget) StreamWindow() uint64 { return min(b.Heap/256, 16*mib) }
 // Settings are the sizes that the user chose, in bytes. Plan derives those that are zero.
 type Settings struct {
 	Total, Arena, BlockCache uint64
+	// DiskCache is the capacity of the on-disk cache, or zero if there is none.
+	DiskCache uint64
 }
 
 // Plan divides s.Total, or defaultTotal if that is zero, among the components. By default, the
@@ -88,7 +93,11 @@ func Plan(s Settings, defaultTotal uint64) (Budget, error) {
 	b.Engine = engineBytes(b.MemTable, b.BlockCache)
 	b.Heap = working - engineBytes(b.MemTable, 2*b.MemTable)
 
-	overhead := b.Engine + b.Heap + b.Reserve
+	// One byte of index per 4 KiB of disk suffices for chunks that average 92 KiB or more.
+	index := min(s.DiskCache/4096, total/10)
+	b.LargeIndex = index - min(index, b.DiskCacheIndex())
+
+	overhead := b.Engine + b.Heap + b.LargeIndex + b.Reserve
 	if s.Total == 0 && s.Arena != 0 {
 		b.Total = overhead + s.Arena
 	}

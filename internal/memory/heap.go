@@ -20,7 +20,7 @@ func (b Budget) LimitHeap() uint64 {
 		debug.SetGCPercent(gcPercent)
 	}
 	if os.Getenv("GOMEMLIMIT") == "" {
-		limit := b.Heap
+		limit := b.Heap + b.LargeIndex
 		if engineOnHeap {
 			limit += b.Engine
 		}

@@ -8,6 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/storage/diskcache"
+
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -43,6 +45,19 @@ func TestPlanWithExplicitSizes(t *testing.T) {
 		_, err := Plan(s, gib)
 		require.ErrorContains(t, err, "--memory", "%+v", s)
 	}
+}
+
+func TestPlanIndexesLargeDiskCache(t *testing.T) {
+	base, err := Plan(Settings{Total: 64 * gib}, Min)
+	require.NoError(t, err)
+	small, err := Plan(Settings{Total: 64 * gib, DiskCache: 2e12}, Min)
+	require.NoError(t, err)
+	require.Equal(t, base, small)
+
+	large, err := Plan(Settings{Total: 64 * gib, DiskCache: 30e12}, Min)
+	require.NoError(t, err)
+	require.Greater(t, large.DiskCacheIndex()/diskcache.MemoryPerEntry*(110<<10), uint64(30e12))
+	require.InDelta(t, base.Arena, large.Arena+large.LargeIndex, 2*mib)
 }
 
 func TestDefaultTotal(t *testing.T) {

@@ -22,7 +22,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"log/slog"
-	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -195,11 +194,12 @@ func (c *Cache) find(k *hashedKey) (place, bool) {
 // choose returns the drive for a new chunk, or nil if none is in use. It uses weighted rendezvous
 // hashing, so drives fill in proportion to their capacity and versions of a chunk share a drive.
 func (c *Cache) choose(k *hashedKey) (chosen *drive) {
+	h := layout.KeyHash{Lo: mix(k.fingerprint.lineage())}
 	best := 0.0
 	for _, d := range c.drives {
-		uniform := (float64(mix(k.fingerprint.lineage()^d.seed)>>12) + 0.5) / (1 << 52)
-		score := float64(d.capacity.Load()) / -math.Log(uniform)
-		if score > best && d.fault.Load() == nil {
+		capacity := d.capacity.Load()
+		score := h.Score(d.seed, uint64(capacity))
+		if score > best && capacity > 0 && d.fault.Load() == nil {
 			chosen = d
 			best = score
 		}

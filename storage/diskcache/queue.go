@@ -3,6 +3,7 @@ package diskcache
 import (
 	"bytes"
 	"context"
+	"errors"
 )
 
 // A write is a chunk in a queue.
@@ -112,10 +113,13 @@ func (d *drive) store(ctx context.Context, k *hashedKey, data []byte) error {
 		if queued != nil {
 			select {
 			case <-queued.done:
-				return queued.err
 			case <-ctx.Done():
 				return ctx.Err()
 			}
+			if queued != w && errors.Is(queued.err, ErrFull) {
+				continue // the writer may have declined another caller's write before it was forced
+			}
+			return queued.err
 		}
 		if shrunk == nil {
 			return ErrNoDrive

@@ -3,6 +3,7 @@ package layout
 import (
 	"crypto/sha256"
 	"encoding/binary"
+	"math"
 	"strconv"
 	"strings"
 
@@ -104,9 +105,15 @@ func (s CacheScope) Placement(key []byte, index int64) KeyHash {
 	return KeyHash{Lo: mix(xxh3.HashSeed(key, s.Seed), mix(uint64(s.Namespace), uint64(index)))}
 }
 
-// Weight ranks a node for rendezvous hashing (Thaler and Ravishankar, 1998): the live node with the
-// highest weight owns the key.
-func (h KeyHash) Weight(node uint64) uint64 { return mix(h.Lo, mix(0, node)) }
+// Score ranks a node for weighted rendezvous hashing (Schindelhauer and Schomaker, 2005): the live
+// node with the highest score owns the key. The score is positive, and a node's share of the keys
+// is proportional to its weight, of which zero counts as one.
+//
+// Only the high 32 bits of Lo matter, so that the disk tier's index need not keep more.
+func (h KeyHash) Score(id, weight uint64) float64 {
+	uniform := (float64(mix(h.Lo>>32, mix(0, id))>>12) + 0.5) / (1 << 52)
+	return float64(max(weight, 1)) / -math.Log(uniform)
+}
 
 // Description is what the origin reported about a key that no listing covers. The key's owner
 // caches it like a chunk.

@@ -441,9 +441,13 @@ func (x *Topology) GetRoutes() []*Route {
 }
 
 type Member struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Address       string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"` // gRPC host:port
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	NodeId  uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Address string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"` // gRPC host:port
+	// These two fields determine which chunks of cache namespaces the node owns. A node that replaces
+	// another inherits its cache_id, and the share of chunks is proportional to cache_weight.
+	CacheId       uint64 `protobuf:"varint,3,opt,name=cache_id,json=cacheId,proto3" json:"cache_id,omitempty"`
+	CacheWeight   uint64 `protobuf:"varint,4,opt,name=cache_weight,json=cacheWeight,proto3" json:"cache_weight,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -490,6 +494,20 @@ func (x *Member) GetAddress() string {
 		return x.Address
 	}
 	return ""
+}
+
+func (x *Member) GetCacheId() uint64 {
+	if x != nil {
+		return x.CacheId
+	}
+	return 0
+}
+
+func (x *Member) GetCacheWeight() uint64 {
+	if x != nil {
+		return x.CacheWeight
+	}
+	return 0
 }
 
 type SessionClosing struct {
@@ -1641,10 +1659,12 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\bTopology\x12(\n" +
 	"\amembers\x18\x01 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x02 \x01(\x04R\x0emembersVersion\x12%\n" +
-	"\x06routes\x18\x03 \x03(\v2\r.kvd.v1.RouteR\x06routes\";\n" +
+	"\x06routes\x18\x03 \x03(\v2\r.kvd.v1.RouteR\x06routes\"y\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
-	"\aaddress\x18\x02 \x01(\tR\aaddress\"(\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x19\n" +
+	"\bcache_id\x18\x03 \x01(\x04R\acacheId\x12!\n" +
+	"\fcache_weight\x18\x04 \x01(\x04R\vcacheWeight\"(\n" +
 	"\x0eSessionClosing\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\"c\n" +
 	"\x0eConnectRequest\x12\x1d\n" +

@@ -63,7 +63,7 @@ func (c *Cluster) dialFirst(ctx context.Context) error {
 	for round := 0; ; round++ {
 		s, failures := c.dialRound(ctx, c.RPCTimeout(round))
 		if s != nil {
-			c.addNode(s.NodeID, s.remote.Addr, s)
+			c.addNode(&kvdv1.Member{NodeId: s.NodeID, Address: s.remote.Addr}, s)
 			return nil
 		}
 		// Keep the previous errors if ctx interrupted this attempt, because they show the real

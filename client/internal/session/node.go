@@ -20,10 +20,11 @@ type Node struct {
 	ID           uint64
 	ctx          context.Context // canceled when the node is removed or the Cluster closes
 	cancel       context.CancelFunc
-	sess         atomic.Pointer[Session] // nil while disconnected
-	unresponsive atomic.Bool             // recent calls timed out
-	silentSince  atomic.Int64            // time of the first of consecutive timeouts, or zero
-	avoidUntil   atomic.Int64            // until this time, chunks are requested from other nodes
+	sess         atomic.Pointer[Session]      // nil while disconnected
+	member       atomic.Pointer[kvdv1.Member] // from the newest member list
+	unresponsive atomic.Bool                  // recent calls timed out
+	silentSince  atomic.Int64                 // time of the first of consecutive timeouts, or zero
+	avoidUntil   atomic.Int64                 // until this time, chunks are requested from other nodes
 	mu           struct {
 		sync.Mutex
 		addr        string // last working or advertised address
@@ -377,15 +378,15 @@ func (n *Node) setErr(err error) {
 func (c *Cluster) addMembers(members []*kvdv1.Member) {
 	for _, m := range members {
 		if m.GetNodeId() != 0 && m.GetAddress() != "" {
-			c.addNode(m.GetNodeId(), m.GetAddress(), nil)
+			c.addNode(m, nil)
 		}
 	}
 }
 
 // addNode registers a node and starts maintaining its session. If the caller passes an open
 // session, reads can use it as soon as addNode returns.
-func (c *Cluster) addNode(id uint64, addr string, first *Session) {
-	n := c.newNode(id, addr)
+func (c *Cluster) addNode(m *kvdv1.Member, first *Session) {
+	n := c.newNode(m)
 	if n == nil {
 		return
 	}
@@ -399,18 +400,24 @@ func (c *Cluster) addNode(id uint64, addr string, first *Session) {
 }
 
 // newNode registers a node. It returns nil if the node is already known or the Cluster is closed.
-func (c *Cluster) newNode(id uint64, addr string) *Node {
+func (c *Cluster) newNode(m *kvdv1.Member) *Node {
+	id := m.GetNodeId()
+	addr := m.GetAddress()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	old := *c.nodes.Load()
 	if n := old[id]; n != nil {
 		n.updateAddress(addr)
+		if n.member.Load().GetCacheWeight() == 0 {
+			n.member.Store(m)
+		}
 		return nil
 	}
 	if c.mu.closed {
 		return nil
 	}
 	n := &Node{c: c, ID: id, tried: make(chan struct{})}
+	n.member.Store(m)
 	n.ctx, n.cancel = context.WithCancel(c.ctx)
 	n.mu.addr, n.mu.loggedAt = addr, map[string]time.Time{}
 	nodes := make(map[uint64]*Node, len(old)+1)

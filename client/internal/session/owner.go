@@ -1,6 +1,7 @@
 package session
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -31,13 +32,20 @@ func (c *Cluster) Owners(ctx context.Context) []*Node {
 	return live
 }
 
+// Score ranks the node as an owner of the key with hash h. The highest score wins.
+func (n *Node) Score(h layout.KeyHash) float64 {
+	m := n.member.Load()
+	return h.Score(cmp.Or(m.GetCacheId(), n.ID), m.GetCacheWeight())
+}
+
 // OwnerOf uses rendezvous hashing to choose the node that caches the key with hash h. It never
 // chooses the node passed as except, and returns nil if there is no other candidate.
 func OwnerOf(nodes []*Node, h layout.KeyHash, except *Node) (owner *Node) {
-	var best uint64
+	best := 0.0
 	for _, n := range nodes {
-		if w := h.Weight(n.ID); w >= best && n != except {
-			owner, best = n, w
+		if score := n.Score(h); score > best && n != except {
+			owner = n
+			best = score
 		}
 	}
 	return owner

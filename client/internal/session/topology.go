@@ -110,6 +110,11 @@ func (c *Cluster) applyMembers(members []*kvdv1.Member, version uint64) {
 			m.newest = max(m.newest, id)
 		}
 		c.removeNonMembers(members)
+		for _, x := range members {
+			if n := (*c.nodes.Load())[x.GetNodeId()]; n != nil {
+				n.member.Store(x)
+			}
+		}
 	case m.version != 0:
 		// This list may be outdated, so do not let it restore removed nodes. Node IDs only
 		// increase, so an unknown ID up to m.newest must belong to a removed node.

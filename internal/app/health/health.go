@@ -47,6 +47,7 @@ const (
 	NodeRebuilding      Code = "node_rebuilding"
 	EndpointUnknown     Code = "endpoint_unknown"
 	ReadOnly            Code = "read_only"
+	CacheDrive          Code = "cache_drive"
 	VersionSkew         Code = "version_skew"
 	SettingsDiffer      Code = "settings_differ"
 	TransportMissing    Code = "transport_missing"

@@ -299,6 +299,9 @@ func TestCheck(t *testing.T) {
 		{"leader low on disk space", func(s *fixture) {
 			s.node(2).Status.ReadOnly, s.node(2).Status.ReadOnlyReason = true, "/d has 3 MiB free"
 		}, Unavailable, []want{{Unavailable, ReadOnly, []uint64{2}, []uint32{2}, []string{"shard 2: /d has 3 MiB free"}}}},
+		{"stalled cache drive", func(s *fixture) {
+			s.node(2).Status.CacheDrives = []*kvdv1.CacheDrive{{Dir: "/a"}, {Dir: "/b", Fault: "stalled", Cause: "no answer"}}
+		}, Degraded, []want{{Degraded, CacheDrive, []uint64{2}, nil, []string{"/b, which is stalled (no answer)", "thaw"}}}},
 		{"follower low on disk space", func(s *fixture) { s.lead(1, 2, 1, 2, 3); s.node(2).Status.ReadOnly = true }, Degraded,
 			[]want{{Degraded, ReadOnly, []uint64{2}, nil, []string{"leads no shards", "disk space"}}}},
 		{"node starting", func(s *fixture) {

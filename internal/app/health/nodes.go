@@ -166,6 +166,7 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	if st.GetReadOnly() {
 		c.checkReadOnly(n, subject)
 	}
+	c.checkDrives(n, subject)
 	if n.NoGossip && n.ReplicasErr == nil && c.anyGossip() {
 		c.add(Info, GossipDisabled, id, fmt.Sprintf(
 			"%s has gossip disabled, unlike other nodes; start it with --gossip-listen", subject))

@@ -4,6 +4,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -20,6 +21,23 @@ func (st *store) diskKey(c *chunk) diskcache.Key {
 		k.Index = -1 // otherwise it would count as a version of the first chunk
 	}
 	return k
+}
+
+// Drives returns the status of the node's cache drives.
+func (s *Service) Drives() []*kvdv1.CacheDrive {
+	if s.cfg.Disk == nil {
+		return nil
+	}
+	var drives []*kvdv1.CacheDrive
+	for _, d := range s.cfg.Disk.Drives() {
+		drive := &kvdv1.CacheDrive{Dir: d.Dir, CapacityBytes: uint64(d.Capacity), UsedBytes: uint64(d.Bytes)}
+		if d.Fault != nil {
+			drive.Fault = string(d.Fault.Kind)
+			drive.Cause = d.Fault.Error()
+		}
+		drives = append(drives, drive)
+	}
+	return drives
 }
 
 func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {

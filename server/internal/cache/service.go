@@ -21,6 +21,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"math"
 	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -171,8 +172,18 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 // applyQuota limits a namespace's disk tier to this node's share of its storage quota.
 func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
 	members, _ := s.cfg.Members()
-	nodes := uint64(max(len(members), 1))
-	s.cfg.Disk.SetQuota(ns.GetId(), int64((ns.GetStorageQuotaBytes()+nodes-1)/nodes))
+	var own, total float64
+	for _, m := range members {
+		total += float64(m.GetCacheWeight())
+		if m.GetNodeId() == s.cfg.NodeID {
+			own = float64(m.GetCacheWeight())
+		}
+	}
+	quota := float64(ns.GetStorageQuotaBytes())
+	if own > 0 {
+		quota *= own / total
+	}
+	s.cfg.Disk.SetQuota(ns.GetId(), int64(math.Ceil(min(quota, math.MaxInt64/2))))
 }
 
 // ModTime returns the object's modification time in Unix milliseconds, or 0 if the origin reported

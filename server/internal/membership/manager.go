@@ -71,6 +71,8 @@ type Manager struct {
 	address   string
 	transport *peer.Transport
 
+	cacheBytes atomic.Uint64
+
 	identityMu sync.Mutex // serializes changes to identity and its file
 	identity   atomic.Pointer[datadir.Identity]
 	candidate  atomic.Pointer[kvdv1.Candidate] // nil unless the node may bootstrap a cluster
@@ -168,6 +170,10 @@ func (m *Manager) Self() *kvdv1.Identity {
 	return self
 }
 
+// SetCacheBytes sets the capacity for cached chunks that the node registers. Zero keeps the
+// registered one.
+func (m *Manager) SetCacheBytes(n uint64) { m.cacheBytes.Store(n) }
+
 // record returns the registry record that describes this node's current configuration. A failure
 // domain (such as the zone or rack) that is not configured keeps its registered value, so that
 // accidentally omitting a flag does not cause replicas to move.
@@ -176,7 +182,7 @@ func (m *Manager) record() *kvdv1.NodeRecord {
 	registered := m.Node(self.GetNodeId())
 	r := &kvdv1.NodeRecord{
 		NodeId: self.GetNodeId(), Incarnation: self.GetIncarnation(), Address: m.address, Version: m.cfg.Version,
-		Host: cmp.Or(m.cfg.Host, registered.GetHost()),
+		Host: cmp.Or(m.cfg.Host, registered.GetHost()), CacheBytes: cmp.Or(m.cacheBytes.Load(), registered.GetCacheBytes()),
 	}
 	if !m.cfg.NoZone {
 		r.Zone = cmp.Or(m.cfg.Zone, registered.GetZone())

@@ -245,8 +245,8 @@ func (r *Registrar) Announce(ctx context.Context, req *kvdv1.AnnounceRequest) (*
 	})
 }
 
-// Run keeps this node's address, version and failure domains current in the registry until ctx
-// ends.
+// Run keeps this node's address, version, cache capacity and failure domains current in the
+// registry until ctx ends.
 func (r *Registrar) Run(ctx context.Context) {
 	log := logutil.RateLimited(r.members.log)
 	for ctx.Err() == nil {
@@ -276,7 +276,7 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 	want := m.record()
 	have := m.Node(m.NodeID())
 	current := have.GetAddress() == want.GetAddress() && have.GetVersion() == want.GetVersion() &&
-		sameFailureDomains(have, want)
+		have.GetCacheBytes() == want.GetCacheBytes() && sameFailureDomains(have, want)
 	if current || have == nil || removed(have) || m.cfg.Life.Conflicted() {
 		return nil
 	}

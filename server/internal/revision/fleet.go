@@ -57,14 +57,14 @@ func (s *Service) newFleet(ns *kvdv1.NamespaceInfo) *fleet {
 }
 
 // live returns the nodes that have not failed recently.
-func (f *fleet) live() []uint64 {
+func (f *fleet) live() []*kvdv1.Member {
 	members, _ := f.members()
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	var nodes []uint64
+	var nodes []*kvdv1.Member
 	for _, m := range members {
 		if at, failed := f.failed[m.GetNodeId()]; !failed || time.Since(at) > failurePenalty {
-			nodes = append(nodes, m.GetNodeId())
+			nodes = append(nodes, m)
 		}
 	}
 	return nodes
@@ -73,13 +73,13 @@ func (f *fleet) live() []uint64 {
 func (f *fleet) parallelism() int { return requestsPerNode * max(len(f.live()), 1) }
 
 // owner returns the node that clients ask for a chunk, or zero if there are no nodes.
-func (f *fleet) owner(nodes []uint64, c *chunk) (owner uint64) {
+func (f *fleet) owner(nodes []*kvdv1.Member, c *chunk) (owner uint64) {
 	placement := f.scope.Placement([]byte(c.object.Key), c.index)
-	var best uint64
+	best := 0.0
 	for _, node := range nodes {
-		if weight := placement.Weight(node); weight >= best {
-			owner = node
-			best = weight
+		if score := placement.Score(node.GetCacheId(), node.GetCacheWeight()); score > best {
+			owner = node.GetNodeId()
+			best = score
 		}
 	}
 	return owner
@@ -231,7 +231,7 @@ func (f *fleet) dropEverywhere(ctx context.Context, view index.View) error {
 			for i, c := range b.chunks {
 				copies[i] = new(*c)
 			}
-			wg.Go(func() { f.request(ctx, node, kvdv1.FetchRequest_MODE_DROP, copies) })
+			wg.Go(func() { f.request(ctx, node.GetNodeId(), kvdv1.FetchRequest_MODE_DROP, copies) })
 		}
 		wg.Wait()
 		b = batch{}

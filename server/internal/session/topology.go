@@ -233,12 +233,14 @@ func (t *Topology) Route(number, namespace uint32) *kvdv1.Route {
 // index is 0 if the list comes from the cluster's bootstrap spec.
 func (t *Topology) Members() (ms []*kvdv1.Member, version uint64) {
 	nodes, index := t.members.Nodes()
+	shares := meta.CacheShares(nodes)
 	for _, m := range nodes {
 		if m.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 			continue
 		}
 		if addr, ok := t.members.AddressOf(m.GetNodeId()); ok {
-			ms = append(ms, &kvdv1.Member{NodeId: m.GetNodeId(), Address: addr})
+			share := shares[m.GetNodeId()]
+			ms = append(ms, &kvdv1.Member{NodeId: m.GetNodeId(), Address: addr, CacheId: share.ID, CacheWeight: share.Weight})
 		}
 	}
 	return ms, index

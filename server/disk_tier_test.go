@@ -1,0 +1,123 @@
+package server
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/app/health"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+func TestCacheRebuiltNodeKeepsShare(t *testing.T) {
+	for name, keepDrive := range map[string]bool{"drive lost": false, "drive kept": true} {
+		t.Run(name, func(t *testing.T) {
+			drive := t.TempDir()
+			withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+				keys, _ := c.writeSamples(200)
+				c.warm(client.WarmOptions{})
+				lost := c.nodes[2].diskCache.Stats().Entries
+				c.stopNode(2)
+				require.NoError(t, os.RemoveAll(c.cfgs[2].DataDir))
+				require.NoError(t, c.start(2))
+				time.Sleep(time.Minute)
+				require.EqualValues(t, 4, c.nodes[2].members.NodeID())
+				if keepDrive {
+					lost = 0
+				}
+				require.EqualValues(t, lost, c.epoch(c.sdk, keys...).Origin)
+			}, func(cfg *Config) {
+				if keepDrive {
+					cfg.DiskCacheDirs = []string{drive}
+				}
+			})
+		})
+	}
+}
+
+func TestCacheSharesFollowCapacity(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		time.Sleep(2 * time.Second) // for the nodes to register their capacities
+		keys, _ := c.writeSamples(300)
+		c.warm(client.WarmOptions{})
+		require.InDelta(t, 200, c.nodes[0].diskCache.Stats().Entries, 40)
+		require.Zero(t, c.epoch(c.dial("data"), keys...).Origin, "clients and warm-ups agree on the owners")
+
+		time.Sleep(2 * time.Second)
+		scope := c.cacheScope("data")
+		owned := 0
+		for _, key := range keys {
+			if c.nodes[0].ownedChunks()(scope.Placement(key, 0)) {
+				owned++
+			}
+		}
+		require.Equal(t, c.nodes[0].diskCache.Stats().Entries, owned, "and so does the disk tier")
+	}, func(cfg *Config) {
+		cfg.ArenaBytes = 32 << 20
+		cfg.DiskCacheBytes = 100 << 20
+		if founderID(cfg) == 1 {
+			cfg.DiskCacheBytes *= 4
+		}
+	})
+}
+
+func (c *cacheFixture) cacheScope(namespace string) layout.CacheScope {
+	n := c.nodes[0]
+	return layout.CacheScope{Seed: n.members.Spec().GetHashSeed(), Namespace: n.namespaces.ByName(namespace).GetId()}
+}
+
+// frozenFS blocks the creation of files under a directory named "frozen" while thawed is set.
+type frozenFS struct {
+	vfs.FS
+	thawed atomic.Pointer[chan struct{}]
+}
+
+func (fs *frozenFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+	if thawed := fs.thawed.Load(); thawed != nil && strings.Contains(name, "/frozen/") {
+		<-*thawed
+	}
+	return fs.FS.Create(name, category)
+}
+
+func TestCacheFrozenDrive(t *testing.T) {
+	fs := &frozenFS{FS: vfs.Default}
+	dirs := []string{filepath.Join(t.TempDir(), "frozen"), t.TempDir()}
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(40)
+		thawed := make(chan struct{})
+		fs.thawed.Store(&thawed)
+		driveReasons := func() (texts []string) {
+			report, err := c.admin.Report(c.ctx)
+			require.NoError(t, err)
+			for _, r := range health.Check(report, health.Limits{}).Reasons {
+				if r.Code == health.CacheDrive {
+					texts = append(texts, r.Text)
+				}
+			}
+			return texts
+		}
+
+		start := time.Now()
+		c.epoch(c.sdk, keys...)
+		require.Less(t, time.Since(start), time.Second)
+		time.Sleep(10 * time.Second)
+		reasons := driveReasons()
+		require.Len(t, reasons, 1)
+		require.Contains(t, reasons[0], dirs[0])
+		require.Contains(t, reasons[0], "stalled")
+
+		close(thawed)
+		time.Sleep(10 * time.Second)
+		require.Empty(t, driveReasons())
+	}, func(cfg *Config) {
+		cfg.DiskCacheFS = fs
+		cfg.DiskCacheDirs = dirs
+	})
+}

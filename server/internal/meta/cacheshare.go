@@ -1,0 +1,44 @@
+package meta
+
+import (
+	"cmp"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// A CacheShare determines which chunks of cache namespaces a node owns. See layout.KeyHash.Score.
+type CacheShare struct {
+	// ID is that of the first node in a line of replacements. A rebuilt node therefore takes over
+	// its predecessor's chunks, and the chunks of the other nodes stay where they are.
+	ID     uint64
+	Weight uint64
+}
+
+// CacheShares returns the shares by node ID. The records must be sorted by node ID and include
+// removed nodes.
+func CacheShares(nodes []*kvdv1.NodeRecord) map[uint64]CacheShare {
+	// Until a node has reported its capacity, assume that it is like the others.
+	var total, known uint64
+	for _, n := range nodes {
+		if n.GetCacheBytes() != 0 && n.GetState() != Removed {
+			total += n.GetCacheBytes()
+			known++
+		}
+	}
+	typical := max(total/max(known, 1), minCacheWeight+1)
+
+	shares := make(map[uint64]CacheShare, len(nodes))
+	inherited := map[uint64]uint64{}
+	for _, n := range nodes {
+		id := n.GetNodeId()
+		share := CacheShare{ID: cmp.Or(inherited[id], id), Weight: cmp.Or(n.GetCacheBytes(), typical)}
+		if by := n.GetReplacedBy(); by != 0 && inherited[by] == 0 {
+			inherited[by] = share.ID
+			share.Weight = minCacheWeight // loses every chunk to its successor
+		}
+		shares[id] = share
+	}
+	return shares
+}
+
+const minCacheWeight = 1
