@@ -241,6 +241,8 @@ func (f *flags) skipReason(kind string) string {
 		return "requires more than one replica"
 	case nemesis.NeedsSpare(kind) && len(f.addresses) > 0:
 		return "--addresses has no address for a spare node"
+	case nemesis.NeedsCache(kind) && f.workload != "cache":
+		return "requires the cache workload"
 	case kind == nemesis.Upgrade && f.upgradeFrom == "":
 		return "requires --upgrade-from"
 	}

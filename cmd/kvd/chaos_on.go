@@ -42,5 +42,6 @@ func (s *chaosSettings) setup(cfg *server.Config) (stop func(), err error) {
 		return nil, err
 	}
 	cfg.FS, cfg.Clock = l.Disk, l.Clock
+	cfg.DiskCacheFS = l.Drive
 	return func() { _ = l.Close() }, nil
 }

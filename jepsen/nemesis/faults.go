@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/app/health"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
@@ -51,6 +52,7 @@ type Control interface {
 	Members() ([]worker.Member, error)
 	Drain(worker.Drain) error
 	Moving() (int, error)
+	Health() ([]health.Reason, error)
 	Read(shards []uint32) (map[string]uint64, error)
 }
 
@@ -229,6 +231,8 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 		return r.failSync(ctx, e, n, f)
 	case DiskFull:
 		return r.diskFull(ctx, e, n, f)
+	case DriveHang, DriveSlow, DriveFull, DriveFail, DriveWrong:
+		return r.drive(ctx, e, n, f)
 	case ClockJump:
 		return r.clockJump(ctx, e, n, f)
 	case Halves:

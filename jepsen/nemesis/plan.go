@@ -39,6 +39,12 @@ const (
 	Drain          = "drain"           // drain and restart each node in turn
 	Replace        = "replace"         // kill a node permanently and replace it
 
+	DriveHang  = "drive-hang"  // block all calls to the cache drive
+	DriveSlow  = "drive-slow"  // delay them
+	DriveFull  = "drive-full"  // leave no space on the cache drive
+	DriveFail  = "drive-fail"  // fail all calls to it
+	DriveWrong = "drive-wrong" // flip bits in what it reads
+
 	BitFlip      = "bit-flip"      // flip a bit in one of a node's files
 	Truncate     = "truncate"      // truncate one of a node's files
 	Rollback     = "rollback"      // restore an older copy of a node's directory
@@ -46,11 +52,13 @@ const (
 	AddressReuse = "address-reuse" // run another cluster at a node's address
 )
 
-// Fault kinds by requirement: chaosKinds need the chaos build tag, networkKinds need network
-// namespaces, memberKinds need a spare node, and damageKinds need more than one replica per shard.
+// Fault kinds by requirement: chaosKinds need the chaos build tag, driveKinds need that and a cache
+// namespace, networkKinds need network namespaces, memberKinds need a spare node, and damageKinds
+// need more than one replica per shard.
 var (
 	processKinds = []string{Kill, KillAll, Stop, Transfer, Snapshot, Compaction, Tiny, OOM, Grow, RollingRestart, Upgrade}
 	chaosKinds   = []string{SlowDisk, StallSync, FailSync, DiskFull, ClockJump}
+	driveKinds   = []string{DriveHang, DriveSlow, DriveFull, DriveFail, DriveWrong}
 	networkKinds = []string{Halves, Ring, Bridge, OneWay, IsolateLeader, ClientLeader, Flap}
 	memberKinds  = []string{Churn, Moves, Drain, Replace}
 	damageKinds  = []string{BitFlip, Truncate, Rollback, Wipe, AddressReuse}
@@ -58,11 +66,14 @@ var (
 
 // Kinds returns all fault kinds.
 func Kinds() []string {
-	return slices.Concat(processKinds, chaosKinds, networkKinds, memberKinds, damageKinds)
+	return slices.Concat(processKinds, chaosKinds, driveKinds, networkKinds, memberKinds, damageKinds)
 }
 
 // NeedsChaos reports whether a fault needs a kvd built with the chaos tag.
-func NeedsChaos(kind string) bool { return slices.Contains(chaosKinds, kind) }
+func NeedsChaos(kind string) bool { return slices.Contains(chaosKinds, kind) || NeedsCache(kind) }
+
+// NeedsCache reports whether a fault needs a workload with a cache namespace.
+func NeedsCache(kind string) bool { return slices.Contains(driveKinds, kind) }
 
 // NeedsSpare reports whether a fault needs a spare node.
 func NeedsSpare(kind string) bool { return slices.Contains(memberKinds, kind) }
@@ -84,7 +95,7 @@ func NeedsReplicas(kind string) bool {
 }
 
 // ParseKinds parses a comma-separated list of fault kinds and groups. The groups are all, none,
-// process, disk (which includes clock faults), network, membership and damage.
+// process, disk (which includes clock faults), drive, network, membership and damage.
 func ParseKinds(s string) ([]string, error) {
 	var out []string
 	for _, name := range strings.Split(s, ",") {
@@ -96,6 +107,8 @@ func ParseKinds(s string) ([]string, error) {
 			out = append(out, processKinds...)
 		case name == "disk":
 			out = append(out, chaosKinds...)
+		case name == "drive":
+			out = append(out, driveKinds...)
 		case name == "network":
 			out = append(out, networkKinds...)
 		case name == "membership":
@@ -106,7 +119,7 @@ func ParseKinds(s string) ([]string, error) {
 		case slices.Contains(Kinds(), name):
 			out = append(out, name)
 		default:
-			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, network, membership, damage or a subset of %s", name, strings.Join(Kinds(), ","))
+			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, drive, network, membership, damage or a subset of %s", name, strings.Join(Kinds(), ","))
 		}
 	}
 	slices.Sort(out)
@@ -147,6 +160,8 @@ var span = map[string][2]time.Duration{
 	ClientLeader: {2 * time.Second, 5 * time.Second}, Flap: {2 * time.Second, 5 * time.Second},
 	Churn: {time.Second, 4 * time.Second}, Moves: {4 * time.Second, 8 * time.Second},
 	Compaction: {2 * time.Second, 4 * time.Second},
+	// For drive faults, the duration starts when health reports them.
+	DriveHang: lagSpan, DriveSlow: lagSpan, DriveFull: lagSpan, DriveFail: lagSpan, DriveWrong: lagSpan,
 	// For damage faults, the duration is how long a second node lags before the damage is done.
 	BitFlip: lagSpan, Truncate: lagSpan, Rollback: lagSpan, Wipe: lagSpan, AddressReuse: lagSpan,
 	// These durations are the downtime per node.
@@ -176,7 +191,7 @@ type Lanes [3][]Event
 // lanes.
 var LaneNames = [3]string{"process", "network", "members"}
 
-var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
+var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds, driveKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
 
 // Plan returns the fault schedule for a seed. Faults overlap across lanes but not within one, and a
 // lane uses each of its kinds before repeating any. The node count excludes the spare node. All

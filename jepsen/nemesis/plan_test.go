@@ -26,7 +26,7 @@ func TestSeedsGiveTheSamePlan(t *testing.T) {
 }
 
 func TestPlanCoversEveryKind(t *testing.T) {
-	lanes := Plan(7, Kinds(), 6*time.Minute, 5, 1)
+	lanes := Plan(7, Kinds(), 8*time.Minute, 5, 1)
 	require.NotEmpty(t, lanes[0])
 	require.NotEmpty(t, lanes[1])
 	require.NotEmpty(t, lanes[2])
@@ -36,7 +36,7 @@ func TestPlanCoversEveryKind(t *testing.T) {
 		for _, e := range lanes[i] {
 			require.Contains(t, class, e.Kind)
 			require.GreaterOrEqual(t, e.At, end, "faults of one lane do not overlap")
-			require.Less(t, e.At, 6*time.Minute)
+			require.Less(t, e.At, 8*time.Minute)
 			require.GreaterOrEqual(t, e.For, span[e.Kind][0])
 			require.LessOrEqual(t, e.For, span[e.Kind][1])
 			require.ElementsMatch(t, []uint64{1, 2, 3, 4, 5, 6}, e.Order, "the order must include the spare")

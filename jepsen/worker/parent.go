@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/app/health"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -173,6 +174,12 @@ func (w *Worker) Drain(d Drain) error {
 func (w *Worker) Moving() (int, error) {
 	r, err := w.call(request{Moving: true})
 	return r.Count, err
+}
+
+// Health returns the reasons that kvctl health would print.
+func (w *Worker) Health() ([]health.Reason, error) {
+	r, err := w.call(request{Health: true})
+	return r.Reasons, err
 }
 
 // Read gets one key from each shard with a dedicated client and a short timeout. It returns the

@@ -5,6 +5,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/internal/app/health"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -39,6 +40,7 @@ type request struct {
 	Members   bool
 	Drain     *Drain
 	Moving    bool
+	Health    bool
 	Read      []uint32
 }
 
@@ -115,6 +117,7 @@ type response struct {
 	Stats   *Stats
 	Count   int
 	Members []Member
+	Reasons []health.Reason
 	Gets    map[string]uint64
 	Err     string
 }

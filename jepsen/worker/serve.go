@@ -19,6 +19,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/app/health"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -190,6 +191,8 @@ func (s *server) handle(ctx context.Context, req *request) response {
 		} else {
 			err = s.admin.Drain(ctx, d.Node, admin.DrainOptions{Undo: d.Undo})
 		}
+	case req.Health:
+		r.Reasons, err = s.health(ctx)
 	case req.Moving:
 		r.Count, err = s.moving(ctx)
 	case req.Read != nil:
@@ -261,6 +264,14 @@ func (s *server) members(ctx context.Context) ([]Member, error) {
 		out = append(out, Member{m.GetNode().GetNodeId(), m.GetNode().GetAddress(), state, m.GetLive(), int(m.GetReplicas())})
 	}
 	return out, err
+}
+
+func (s *server) health(ctx context.Context) ([]health.Reason, error) {
+	report, err := s.admin.Report(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return health.Check(report, health.DefaultLimits).Reasons, nil
 }
 
 // moving counts the replica moves that are planned or in flight, ignoring leadership transfers.

@@ -30,7 +30,21 @@ type Config struct {
 	Left int64 `json:"left,omitempty"`
 	// Shift is the offset added to the clock.
 	Shift time.Duration `json:"shift,omitempty"`
+	// Drive affects the disk tier's drives, which the other faults do not.
+	Drive DriveFault `json:"drive,omitempty"`
 }
+
+// A DriveFault is a fault of a cache drive.
+type DriveFault string
+
+// The faults of a cache drive.
+const (
+	DriveHung   DriveFault = "hung"   // calls block
+	DriveSlow   DriveFault = "slow"   // calls are delayed
+	DriveFull   DriveFault = "full"   // no space is free
+	DriveBroken DriveFault = "broken" // calls return EIO
+	DriveWrong  DriveFault = "wrong"  // reads flip bits
+)
 
 // State counts the faults injected since the process started.
 type State struct {

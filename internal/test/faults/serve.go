@@ -36,9 +36,10 @@ func (c *Clock) Now() time.Time {
 	return c.Clock.Now().Add(shift)
 }
 
-// Listener applies fault requests to its Disk and Clock.
+// Listener applies fault requests to its Disk, Drive and Clock.
 type Listener struct {
 	Disk  *Disk
+	Drive *Drive
 	Clock *Clock
 
 	l  net.Listener
@@ -59,7 +60,7 @@ func Listen(path string) (*Listener, error) {
 	if err != nil {
 		return nil, fmt.Errorf("faults: open control socket: %w", err)
 	}
-	s := &Listener{Disk: NewDisk(vfs.Default), Clock: &Clock{Clock: clock.System}, l: l}
+	s := &Listener{Disk: NewDisk(vfs.Default), Drive: NewDrive(vfs.Default), Clock: &Clock{Clock: clock.System}, l: l}
 	s.mu.conns = map[net.Conn]struct{}{}
 	s.wg.Go(s.accept)
 	return s, nil
@@ -114,6 +115,7 @@ func (s *Listener) serve(conn net.Conn) {
 
 func (s *Listener) configure(cfg Config) State {
 	s.Disk.configure(cfg)
+	s.Drive.configure(cfg.Drive)
 	s.Clock.shift.Store(int64(cfg.Shift))
 	d := s.Disk
 	return State{
