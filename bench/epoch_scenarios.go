@@ -29,6 +29,7 @@ var epochScenarios = []struct {
 		return o.otherSize(ctx, "3 MiB", o.dataset("large", o.size/4, 3*mib, 3*mib))
 	}},
 	{"overflow", "three epochs over a dataset four times the size of the cache memory", (*epochBench).overflow},
+	{"fit", "share of hits when the disk tier holds 80% of a dataset of 16 MiB shards", (*epochBench).fit},
 	{"zipf", "skewed reads of a dataset four times the cache memory, compared with simulated LRU", (*epochBench).zipf},
 	{"cold", "16 readers of the same uncached S3 objects, compared with direct reads from S3", (*epochBench).cold},
 	{"scale", "compare a dataset of --keys 1 KiB samples with one of 20,000", (*epochBench).scale},
