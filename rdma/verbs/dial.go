@@ -160,6 +160,11 @@ func (d *railDialer) run(ctx context.Context) {
 // redial tries to open the missing rails.
 func (d *railDialer) redial(ctx context.Context) {
 	before := d.working()
+	usable := indexesOf(infosOf(d.c.in.devices.ports()), portInfo.usable)
+	if len(usable) <= before {
+		// The missing links are this host's, and may never be cabled. Leave the node alone.
+		return
+	}
 	err := d.refresh(ctx)
 	if err == nil {
 		err = d.fill(ctx)

@@ -31,6 +31,7 @@ var fakeTests = []struct {
 	{"NoRailWorks", testNoRailWorks},
 	{"RailLostAndRegained", testRailLostAndRegained},
 	{"RailReplaced", testRailReplaced},
+	{"NoSparePort", testNoSparePort},
 	{"StaleOffers", testStaleOffers},
 	{"Striping", testStriping},
 	{"NUMA", testNUMA},
@@ -192,6 +193,24 @@ func testRailReplaced(t *testing.T, fake *fakeState) {
 	for _, r := range c.Rails() {
 		require.NotZero(t, r.Bytes, r.Device)
 	}
+}
+
+// A client that has no port for another rail does not keep asking the node for its ports.
+func testNoSparePort(t *testing.T, _ *fakeState) {
+	p := newPair(t, Provider{}, Provider{Devices: []string{"fake5"}}, 4096)
+	c, _ := p.connect()
+	offers := 0
+	accept := func(context.Context, []byte) ([]byte, error) {
+		offers++
+		return nil, rdma.ErrTimeout
+	}
+	d := &railDialer{c: c, remote: rdma.Remote{Accept: accept}, slots: []*attempt{{}, nil}, goal: 2}
+	d.redial(t.Context())
+	require.Zero(t, offers)
+
+	d.slots[0] = nil
+	d.redial(t.Context())
+	require.Equal(t, 1, offers)
 }
 
 // A delayed offer cannot displace a newer rail, and a token works only for its own session.
