@@ -18,8 +18,9 @@ func diagnose(h Host, v verbs.Report, c *Cluster, req Requirements) []Finding {
 	out.devices(h, v, req)
 	if v.Usable {
 		out.ports(h, v)
-		out.memory(h, v, req)
+		out.memlock(h, v, req)
 	}
+	out.arena(h, req)
 	out.hugePages(h, req)
 	if c != nil {
 		out.cluster(h, v, c, req)
@@ -256,8 +257,8 @@ func interfaceMTU(h Host, name string) int {
 	return 0
 }
 
-// memory compares the memlock limit with the amount of memory that a node would pin.
-func (out *findings) memory(h Host, v verbs.Report, req Requirements) {
+// memlock compares the memlock limit with the amount of memory that a node would pin.
+func (out *findings) memlock(h Host, v verbs.Report, req Requirements) {
 	soft := v.Memlock.Soft
 	used, iwarp := 0, false
 	for _, d := range v.Devices {
@@ -276,6 +277,13 @@ func (out *findings) memory(h Host, v verbs.Report, req Requirements) {
 		out.add(Notice, "memory", advice, "RLIMIT_MEMLOCK is %s, enough for a few client connections but not for a node", humanize.IBytes(uint64(soft)))
 	case need > uint64(soft):
 		out.add(Problem, "memory", advice, "RLIMIT_MEMLOCK is %s, but %s are needed (arena size %s, device count %d)", humanize.IBytes(uint64(soft)), humanize.IBytes(need), humanize.IBytes(req.ArenaBytes), used)
+	}
+}
+
+func (out *findings) arena(h Host, req Requirements) {
+	if h.MemoryBytes > 0 && req.ArenaBytes > h.MemoryBytes {
+		out.add(Problem, "memory", "give the node a smaller --memory", "an arena of %s does not fit in this host's %s of memory",
+			humanize.IBytes(req.ArenaBytes), humanize.IBytes(h.MemoryBytes))
 	}
 }
 

@@ -70,6 +70,10 @@ func TestDiagnoseHost(t *testing.T) {
 			want: []want{{Notice, "devices", "PCI 0000:81:00.0", "modprobe mlx5_ib ib_uverbs"}},
 		},
 		"healthy": {base: roce},
+		"arena larger than the host": {
+			base: roce, change: func(h *Host, _ *verbs.Report) { h.MemoryBytes = 64 << 30 }, req: Requirements{ArenaBytes: 1 << 40},
+			want: []want{{Problem, "memory", "does not fit in this host's 64 GiB", "--memory"}},
+		},
 		"no headers at build": {
 			base: func() (Host, verbs.Report) { return broken(roce()) },
 			change: func(_ *Host, v *verbs.Report) {

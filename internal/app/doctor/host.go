@@ -67,6 +67,7 @@ func (s sources) collect() Host {
 	}
 	h.Adapters = s.adapters()
 	h.CgroupRDMA = s.cgroupLimits()
+	h.MemoryBytes = s.memoryBytes()
 	h.HugePages = s.hugePages()
 	h.NUMA = s.numa()
 	for _, name := range s.names("sys/class/net") {
@@ -240,6 +241,12 @@ func (s sources) hugePages() []HugePages {
 	}
 	slices.SortFunc(out, func(a, b HugePages) int { return int(a.Bytes>>10) - int(b.Bytes>>10) })
 	return out
+}
+
+func (s sources) memoryBytes() uint64 {
+	total := field(s.text("proc/meminfo"), "MemTotal")
+	kib, _ := strconv.ParseUint(strings.TrimSuffix(total, " kB"), 10, 64)
+	return kib << 10
 }
 
 func (s sources) numa() []NUMANode {

@@ -63,11 +63,12 @@ type Host struct {
 	Adapters    []Adapter    `json:"adapters"` // PCI devices that may support RDMA
 	CgroupRDMA  []string     `json:"cgroup_rdma_limits,omitempty"`
 
-	HugePages  []HugePages `json:"huge_pages"`
-	THP        string      `json:"transparent_huge_pages"`        // always, madvise or never
-	THPShared  string      `json:"transparent_huge_pages_shared"` // the mode for shared memory
-	NUMA       []NUMANode  `json:"numa_nodes"`
-	Interfaces []Interface `json:"interfaces"` // network interfaces that are up
+	MemoryBytes uint64      `json:"memory_bytes"` // physical memory, or 0 if unknown
+	HugePages   []HugePages `json:"huge_pages"`
+	THP         string      `json:"transparent_huge_pages"`        // always, madvise or never
+	THPShared   string      `json:"transparent_huge_pages_shared"` // the mode for shared memory
+	NUMA        []NUMANode  `json:"numa_nodes"`
+	Interfaces  []Interface `json:"interfaces"` // network interfaces that are up
 }
 
 // DeviceFile describes an RDMA character device.
