@@ -130,7 +130,7 @@ func (o *epochBench) startCluster(ctx context.Context, d *dataset, origin string
 	}
 	c := &epochCluster{data: d}
 	spec := admin.NamespaceSpec{Name: epochNamespace, Origin: "bench"}
-	args = append(args, "--origin=bench="+origin)
+	args = append(args, "--store=bench="+origin)
 	if c.Cluster, err = o.start(ctx, dir, kvdNodes, kvdShards, args...); err != nil {
 		return nil, err
 	}

@@ -71,7 +71,7 @@ func (o *scale) run(cmd *cobra.Command) error {
 		if err := writeScaleDataset(origin); err != nil {
 			return err
 		}
-		c, err := o.start(ctx, r.dir, o.nodes, o.shards, "--memory", "4GiB", "--origin", "local=file://"+origin)
+		c, err := o.start(ctx, r.dir, o.nodes, o.shards, "--memory", "4GiB", "--store", "local=file://"+origin)
 		if err != nil {
 			return err
 		}

@@ -108,9 +108,7 @@ func Example_cache() {
 	check(os.Mkdir(filepath.Join(dir, "train"), 0o755))
 	check(os.WriteFile(filepath.Join(dir, "train", "1.txt"), []byte("cat"), 0o644))
 	check(os.WriteFile(filepath.Join(dir, "train", "2.txt"), []byte("dog"), 0o644))
-	driver, err := origin.OpenDir(dir)
-	check(err)
-	endpoint, stop := startNode(origin.New("datasets", driver))
+	endpoint, stop := startNode(origin.DirStore("datasets", dir))
 	defer stop()
 
 	ctx := context.Background()
@@ -177,11 +175,11 @@ func Example_streaming() {
 }
 
 // startNode runs a single-node cluster in this process.
-func startNode(origins ...*origin.Origin) (endpoint string, stop func()) {
+func startNode(stores ...origin.Store) (endpoint string, stop func()) {
 	dir, err := os.MkdirTemp("", "kvd-example")
 	check(err)
 	node, err := server.Start(context.Background(), server.Config{
-		DataDir: dir, ListenAddr: "127.0.0.1:0", Shards: 1, Origins: origins,
+		DataDir: dir, ListenAddr: "127.0.0.1:0", Shards: 1, Stores: stores,
 		ArenaBytes: 64 << 20, MinFreeDisk: 1, Logger: slog.New(slog.DiscardHandler),
 	})
 	check(err)

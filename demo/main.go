@@ -84,7 +84,7 @@ func run(ctx context.Context, s settings) (err error) {
 	defer cancel()
 	cluster, err := devcluster.Start(startCtx, devcluster.Config{
 		Binary: s.kvd, Dir: dir, Nodes: nodes, Shards: shards, Hosts: s.hosts,
-		Args: []string{"--shm-dir", filepath.Join(dir, "shm"), "--origin", demoOrigin + "=file://" + tree},
+		Args: []string{"--shm-dir", filepath.Join(dir, "shm"), "--store", demoOrigin + "=file://" + tree},
 	})
 	if err != nil {
 		return err

@@ -2,6 +2,7 @@ package server
 
 import (
 	"cmp"
+	"context"
 	"log/slog"
 	"slices"
 	"strconv"
@@ -76,17 +77,17 @@ func (n *Node) newAPI() *grpcapi.Server {
 }
 
 // sharedSettings returns the settings that must be the same on all nodes, by flag name. It lists
-// only the names of origins, because nodes may mount a directory at different paths.
+// only the names of stores, because nodes may mount a directory at different paths.
 func (c Config) sharedSettings() map[string]string {
-	var origins []string
-	for _, o := range c.Origins {
-		origins = append(origins, o.Name())
+	var stores []string
+	for _, s := range c.Stores {
+		stores = append(stores, s.Name)
 	}
-	slices.Sort(origins)
+	slices.Sort(stores)
 	return map[string]string{
 		"auth":            string(cmp.Or(c.Auth.Mode, AuthOff)),
 		"max-inline-size": strconv.Itoa(c.MaxInlineBytes),
-		"origin":          cmp.Or(strings.Join(origins, ","), "none"),
+		"store":           cmp.Or(strings.Join(stores, ","), "none"),
 	}
 }
 
@@ -105,7 +106,7 @@ func (n *Node) openServices() {
 func (n *Node) openClusterServices() {
 	n.metaClient = &meta.Client{
 		Group: n.host.Group(0), Machine: n.meta, Namespaces: n.namespaces, Tokens: n.tokens,
-		CheckOrigin: func(name string) error { return cache.CheckOrigin(n.members.NodeID(), n.cfg.Origins, name) },
+		CheckOrigin: func(ctx context.Context, name string) error { return n.cache.CheckOrigin(ctx, name) },
 		Dial:        n.peers.ConnTo, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
 	}
 	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
@@ -143,7 +144,7 @@ func (n *Node) openDataServices() {
 		NodeID: n.members.NodeID(), Local: n.kv, ShardMap: n.shardMap, Dial: n.peers.ConnTo, UploadTTL: n.cfg.ChunkGrace,
 	}
 	n.cache = cache.New(cache.Config{
-		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Origins: n.cfg.Origins,
+		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Stores: n.cfg.Stores, OriginBytes: n.cfg.Memory.OriginReads(),
 		Namespaces: n.metaClient, Catalogs: catalogs, Arena: n.arena, Disk: n.diskCache,
 		Members: n.topology.Members, Dial: n.peers.ConnTo,
 		Limiter: n.limiter, Logger: n.log, Metrics: n.metrics.registry,

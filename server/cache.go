@@ -21,10 +21,10 @@ import (
 // maxDriveBytes keeps sums of capacities from overflowing.
 const maxDriveBytes = math.MaxInt64 >> 13
 
-// openDiskCache opens the disk tier of cache namespaces if the node has an origin. A drive that
+// openDiskCache opens the disk tier of cache namespaces if the node has a store. A drive that
 // does not work is reported by the health check instead of keeping the node from starting.
 func (n *Node) openDiskCache() {
-	if len(n.cfg.Origins) == 0 {
+	if len(n.cfg.Stores) == 0 {
 		return
 	}
 	n.diskCache = diskcache.Open(diskcache.Config{

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"iter"
 	"os"
 	"path/filepath"
 	"strings"
@@ -46,42 +45,36 @@ func (d *faultyDriver) Stat(ctx context.Context, key string) (origin.Object, err
 	return o, d.after("stat", err)
 }
 
-func (d *faultyDriver) ReadAt(ctx context.Context, o origin.Object, p []byte, off int64) error {
+func (d *faultyDriver) Read(ctx context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
 	d.requests.Add(1)
-	d.bytesRead.Add(int64(len(p)))
-	return d.after("read", d.Driver.ReadAt(ctx, o, p, off))
+	o, body, err := d.Driver.Read(ctx, r)
+	d.bytesRead.Add(max(min(r.Length, o.Size-r.Offset), 0))
+	return o, body, d.after("read", err)
 }
 
-func (d *faultyDriver) ReadFirst(ctx context.Context, key string, n int) (origin.Object, []byte, error) {
+// List counts a listing as one request, and calls the hook for each object.
+func (d *faultyDriver) List(ctx context.Context, q origin.Query) (origin.Page, error) {
 	d.requests.Add(1)
-	o, data, err := d.Driver.ReadFirst(ctx, key, n)
-	d.bytesRead.Add(int64(len(data)))
-	return o, data, d.after("read", err)
+	return d.page(d.Driver.List(ctx, q))
 }
 
-func (d *faultyDriver) ListDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
-	return d.list(d.Driver.ListDir(ctx, prefix, after))
-}
-
-func (d *faultyDriver) List(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
-	return d.list(d.Driver.List(ctx, prefix, after))
-}
-
-func (d *faultyDriver) list(objects iter.Seq2[origin.Object, error]) iter.Seq2[origin.Object, error] {
-	d.requests.Add(1)
-	return func(yield func(origin.Object, error) bool) {
-		objects(func(o origin.Object, err error) bool { return yield(o, d.after("list", err)) })
+func (d *faultyDriver) page(page origin.Page, err error) (origin.Page, error) {
+	for range page.Objects {
+		err = d.after("list", err)
 	}
+	if next := page.Next; next != nil {
+		page.Next = func(ctx context.Context) (origin.Page, error) { return d.page(next(ctx)) }
+	}
+	return page, err
 }
 
-// cacheFixture is a cluster whose namespace "data" caches a directory. All nodes share one Origin,
+// cacheFixture is a cluster whose namespace "data" caches a directory. All nodes share one driver,
 // so its statistics are cluster totals. A file's contents are determined by its size.
 type cacheFixture struct {
 	*testCluster
 	ctx    context.Context
 	dir    string
 	driver *faultyDriver
-	origin *origin.Origin
 	cfg    client.Config
 	admin  *admin.Client
 	sdk    *client.Client
@@ -92,13 +85,12 @@ const cacheShards = 3
 
 func newCacheFixture(t *testing.T, nodes int, change ...func(*Config)) *cacheFixture {
 	c := &cacheFixture{ctx: t.Context(), dir: t.TempDir(), sizes: map[string]int{}}
-	dir, err := origin.OpenDir(c.dir)
+	dir, err := origin.DirStore("files", c.dir).Open("")
 	require.NoError(t, err)
 	c.driver = &faultyDriver{Driver: dir}
-	c.origin = origin.New("files", c.driver)
-	t.Cleanup(func() { require.NoError(t, c.origin.Close()) })
+	store := origin.Store{Name: "files", Open: func(string) (origin.Driver, error) { return c.driver, nil }}
 	c.testCluster = startCluster(t, nodes, cacheShards,
-		append(change, func(cfg *Config) { cfg.Origins = []*origin.Origin{c.origin} })...)
+		append(change, func(cfg *Config) { cfg.Stores = append(cfg.Stores, store) })...)
 	for shard := range uint32(cacheShards) {
 		c.leaderOf(shard + 1)
 	}
@@ -110,6 +102,7 @@ func newCacheFixture(t *testing.T, nodes int, change ...func(*Config)) *cacheFix
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, c.admin.Close()) })
 	c.sdk = c.create("data")
+	c.driver.requests.Store(0) // creating the namespace has checked the origin
 	return c
 }
 
@@ -150,6 +143,12 @@ func (c *cacheFixture) writeSamples(n int) (keys [][]byte, bytes uint64) {
 func (c *cacheFixture) onOrigin(hook func(op string) error) { c.driver.hook.Store(&hook) }
 
 func (c *cacheFixture) failOrigin(err error) { c.onOrigin(func(string) error { return err }) }
+
+// restoreOrigin ends a failure, and gives the nodes time to notice.
+func (c *cacheFixture) restoreOrigin() {
+	c.failOrigin(nil)
+	time.Sleep(6 * time.Second)
+}
 
 // epoch reads the keys and checks that they have their latest contents. It returns how many chunks
 // came from each cache tier.
@@ -356,6 +355,7 @@ func TestCachePinnedReads(t *testing.T) {
 
 func TestCacheListRefreshEvict(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		c.write("v/x", 3)
 		require.Empty(t, c.list("t/"))
 		keys := [][]byte{c.write("t/changed", 1), c.write("t/same", 2), c.write("v/x", 3)}
 		c.write("t/removed", 4)
@@ -394,7 +394,6 @@ func TestCacheOriginErrors(t *testing.T) {
 		key := c.write("key", 10)
 		for _, listed := range []bool{false, true} {
 			if listed {
-				c.failOrigin(nil)
 				c.refresh("")
 			}
 			for cause, want := range map[error]error{
@@ -403,6 +402,7 @@ func TestCacheOriginErrors(t *testing.T) {
 			} {
 				c.failOrigin(cause)
 				require.ErrorIs(t, c.getErr("key"), want)
+				c.restoreOrigin()
 			}
 		}
 		require.EqualValues(t, 6, counted(t, c.nodes[0], "kvd_origin_errors_total", "data"))
@@ -468,12 +468,12 @@ func TestCacheMembershipChanges(t *testing.T) {
 		require.Equal(t, 100, share(0)+share(1)+share(2), "one copy")
 
 		added := c.grow(c.nodes[0].Address())
-		c.cfgs[added].Origins = c.cfgs[0].Origins
+		c.cfgs[added].Stores = c.cfgs[0].Stores
 		require.NoError(t, c.start(added))
 		time.Sleep(2 * time.Second)
 		c.failOrigin(origin.ErrUnavailable)
 		require.Zero(t, c.epoch(c.sdk, keys...).Origin, "the previous owners serve the new node's share")
-		c.failOrigin(nil)
+		c.restoreOrigin()
 		fetched := c.epoch(c.sdk, keys...).Origin
 		time.Sleep(time.Second) // for the writes to finish
 		require.EqualValues(t, share(added), fetched)

@@ -123,9 +123,9 @@ type Config struct {
 	// default is 1 minute.
 	ChunkGrace time.Duration
 
-	// Origins are the object stores and directories that cache namespaces may read. All nodes must
-	// have the same ones. The caller closes them after Stop.
-	Origins []*origin.Origin
+	// Stores are the object stores and directory trees in which the origins of cache namespaces can be.
+	// All nodes must have the same names, and the same data under them.
+	Stores []origin.Store
 	// DiskCacheDirs hold the disk tier of cache namespaces, one directory per drive. By default it
 	// is inside DataDir.
 	DiskCacheDirs []string

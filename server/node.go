@@ -62,7 +62,7 @@ type Node struct {
 	dir       *datadir.Dir
 	engine    *engine.Engine
 	arena     *arena.Arena
-	diskCache *diskcache.Cache // nil if no origins are configured
+	diskCache *diskcache.Cache // nil if no stores are configured
 
 	// The Raft groups and the meta group's replicated state.
 	host       *raft.Host
@@ -335,6 +335,9 @@ func (n *Node) release() error {
 	exportErr := n.export.Close()
 	errs = append(errs, exportErr)
 	n.life.Wait()
+	if n.cache != nil {
+		n.cache.Close()
+	}
 	if n.diskCache != nil {
 		n.diskCache.Close()
 	}

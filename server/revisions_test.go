@@ -3,7 +3,7 @@ package server
 import (
 	"context"
 	"fmt"
-	"iter"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -202,6 +202,9 @@ func TestRevisionSurvivesMissingMount(t *testing.T) {
 		}
 		_, err := c.sdk.Warm(c.ctx, nil, client.WarmOptions{})
 		require.ErrorIs(t, err, client.ErrOrigin)
+		_, err = c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{Force: true})
+		require.ErrorIs(t, err, client.ErrOrigin)
+		require.NoError(t, os.Mkdir(filepath.Join(c.dir, "train"), 0o700)) // a mount point inside the origin
 		_, err = c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
 		require.ErrorIs(t, err, client.ErrMassRemoval)
 		require.Equal(t, []string{listed}, c.revisionIDs())
@@ -211,6 +214,7 @@ func TestRevisionSurvivesMissingMount(t *testing.T) {
 		require.NoError(t, err)
 		require.EqualValues(t, 10, j.Removed)
 		require.Empty(t, c.list(""))
+		require.NoError(t, os.Remove(filepath.Join(c.dir, "train")))
 		require.NoError(t, os.Rename(away, filepath.Join(c.dir, "train")))
 		c.epoch(c.at(listed), keys...)
 	})
@@ -220,10 +224,8 @@ func TestRevisionSurvivesMissingMountOnOneNode(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(30)
 		listed := c.refresh("train/").Revision
-		mountPoint, err := origin.OpenDir(t.TempDir())
-		require.NoError(t, err)
 		c.stopNode(2)
-		c.cfgs[2].Origins = []*origin.Origin{origin.New("files", mountPoint)}
+		c.cfgs[2].Stores = []origin.Store{origin.DirStore("files", t.TempDir())}
 		require.NoError(t, c.start(2))
 		time.Sleep(5 * time.Second)
 		for i, r := range c.dial("data").GetMany(c.ctx, client.Items(keys...), nil) {
@@ -301,25 +303,29 @@ func TestCanceledJobPublishesNothing(t *testing.T) {
 // generatedDriver lists 4 directories of 1500 empty objects, in a different order each time.
 type generatedDriver struct{ origin.Driver }
 
-func (generatedDriver) List(_ context.Context, prefix, _ string) iter.Seq2[origin.Object, error] {
-	keys := map[string]bool{}
-	for i := range 6000 {
-		keys[fmt.Sprintf("%d/%04d", i%4, i)] = true
+func (generatedDriver) List(_ context.Context, q origin.Query) (origin.Page, error) {
+	if q.Shallow {
+		var page origin.Page
+		for i := 3; i >= 0; i-- {
+			page.Objects = append(page.Objects, origin.Object{Key: fmt.Sprintf("%d/", i), IsDir: true})
+		}
+		return page, nil
 	}
-	return func(yield func(origin.Object, error) bool) {
-		for key := range keys {
-			if strings.HasPrefix(key, prefix) && !yield(origin.Object{Key: key, Version: "1"}, nil) {
-				return
-			}
+	var objects []origin.Object
+	for _, i := range rand.Perm(6000) {
+		if key := fmt.Sprintf("%d/%04d", i%4, i); strings.HasPrefix(key, q.Prefix) {
+			objects = append(objects, origin.Object{Key: key, Version: "1"})
 		}
 	}
+	return paginate(objects), nil
 }
 
-func (generatedDriver) ListDir(context.Context, string, string) iter.Seq2[origin.Object, error] {
-	return func(yield func(origin.Object, error) bool) {
-		for i := 3; i >= 0 && yield(origin.Object{Key: fmt.Sprintf("%d/", i), IsDir: true}, nil); i-- {
-		}
+func paginate(objects []origin.Object) origin.Page {
+	if len(objects) <= 1000 {
+		return origin.Page{Objects: objects}
 	}
+	next := func(context.Context) (origin.Page, error) { return paginate(objects[1000:]), nil }
+	return origin.Page{Objects: objects[:1000], Next: next}
 }
 
 func TestListingIsParallelAndToleratesDisorder(t *testing.T) {

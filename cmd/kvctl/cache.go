@@ -27,7 +27,7 @@ func (s *settings) onPrefix(
 		return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 			if c.Origin() == "" {
 				return usagef("%s: namespace %s has no origin; select a cache namespace with -n, "+
-					"or create one with kvctl namespace create NAME --origin ORIGIN", cmd.Name(), s.namespace)
+					"or create one with kvctl namespace create NAME --origin STORE/PATH", cmd.Name(), s.namespace)
 			}
 			return run(ctx, cmd, c, []byte(cmd.Flags().Arg(0)))
 		})

@@ -35,7 +35,7 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 		Use:   "create NAME",
 		Short: "Create a namespace",
 		Example: `  kvctl namespace create embeddings
-  kvctl namespace create imagenet --origin datasets
+  kvctl namespace create imagenet --origin datasets/imagenet
   kvctl namespace create samples --immutable
   kvctl namespace create features --storage-quota 500GiB --evict
   kvctl namespace create scratch --default-ttl 24h
@@ -60,7 +60,7 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 	}
 	cmd.Flags().BoolVar(&spec.Immutable, "immutable", false, "forbid overwriting existing keys")
 	cmd.Flags().BoolVar(&spec.TwoSidedOnly, "two-sided-only", false, "disable one-sided READs and serve all reads over gRPC")
-	cmd.Flags().StringVar(&spec.Origin, "origin", "", "make the namespace a cache of the origin with this `name`, as defined by kvd start --origin")
+	cmd.Flags().StringVar(&spec.Origin, "origin", "", "make the namespace a cache of this `origin`: the name of a store from kvd start --store, optionally followed by /BUCKET/PREFIX or /DIR")
 	cmd.Flags().BoolVar(&spec.Evict, "evict", false, "when the storage quota is reached, delete cold keys instead of rejecting writes")
 	addLimitFlags(cmd, &spec)
 	cmd.Flags().BoolVar(&spec.RequireTLS, "require-tls", false, "reject requests without TLS, and disable unencrypted READs over the network (the verbs transport, or tcp without TLS)")

@@ -24,7 +24,7 @@ type devSettings struct {
 	shards       int
 	memory       uint64
 	hosts        []string
-	origins      []string
+	stores       []string
 	nodeArgs     []string
 	startTimeout time.Duration
 }
@@ -37,7 +37,7 @@ func newDev() *cobra.Command {
 		Long: `Start a cluster of kvd processes on loopback, with data in a temporary directory, and run
 until interrupted.`,
 		Example: `  kvd dev
-  kvd dev --origin datasets=s3://bucket/prefix
+  kvd dev --store datasets=s3://bucket/prefix
 
   # Use software RDMA on an interface that has three addresses.
   rdma link add rxe0 type rxe netdev eth1
@@ -49,7 +49,8 @@ until interrupted.`,
 	}
 	fs := cmd.Flags()
 	fs.SortFlags = false
-	fs.StringSliceVar(&s.origins, "origin", nil, originUsage)
+	fs.StringSliceVar(&s.stores, "store", nil, storeUsage)
+	fs.SetNormalizeFunc(renameOriginFlag)
 	fs.IntVar(&s.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
 	fs.IntVar(&s.shards, "shards", 8, "number of shards")
 	fs.Var(newBytes(&s.memory, 0), "memory", "memory per node (default: a share of the cgroup limit or the host's memory)")
@@ -83,7 +84,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	} else if err := os.MkdirAll(dir, 0o700); err != nil {
 		return usageError{fmt.Errorf("--dir: create the data directory: %w", err)}
 	}
-	if err := s.passOrigins(ctx); err != nil {
+	if err := s.passStores(); err != nil {
 		return err
 	}
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.
@@ -103,31 +104,34 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		defer cancel()
 		err = errors.Join(err, c.Stop(stop))
 	}()
-	printHints(out, c, self, s.origins)
+	printHints(out, c, self, s.stores)
 	<-ctx.Done()
 	fmt.Fprintln(errOut, "stopping")
 	return nil
 }
 
-// passOrigins validates the origins and adds them to the nodes' arguments.
-func (s *devSettings) passOrigins(ctx context.Context) error {
-	for _, o := range s.origins {
-		s.nodeArgs = append(s.nodeArgs, "--origin", o)
+// passStores validates the stores and adds them to the nodes' arguments.
+func (s *devSettings) passStores() error {
+	for _, store := range s.stores {
+		s.nodeArgs = append(s.nodeArgs, "--store", store)
 	}
-	origins, err := openOrigins(ctx, s.origins)
-	closeOrigins(origins)
+	_, err := parseStores(s.stores)
 	return err
 }
 
-func printHints(out io.Writer, c *devcluster.Cluster, self string, origins []string) {
+func printHints(out io.Writer, c *devcluster.Cluster, self string, stores []string) {
 	kvctl := filepath.Join(filepath.Dir(self), "kvctl")
 	if _, err := os.Stat(kvctl); err != nil {
 		kvctl = "kvctl"
 	}
 	cacheHints := ""
-	if len(origins) > 0 {
-		name, _, _ := strings.Cut(origins[0], "=")
-		cacheHints = fmt.Sprintf("  %[1]s namespace create %[2]s --origin %[2]s\n  %[1]s -n %[2]s ls --limit 10\n", kvctl, name)
+	if len(stores) > 0 {
+		name, url, _ := strings.Cut(stores[0], "=")
+		origin := name
+		if root, _, _ := strings.Cut(url, "?"); strings.HasSuffix(root, "://") {
+			origin += "/BUCKET"
+		}
+		cacheHints = fmt.Sprintf("  %[1]s namespace create %[2]s --origin %[3]s\n  %[1]s -n %[2]s ls --limit 10\n", kvctl, name, origin)
 	}
 	endpoints := strings.Join(c.Endpoints(), ",")
 	fmt.Fprintf(out, `

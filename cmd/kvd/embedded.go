@@ -62,7 +62,7 @@ func (e *embeddedSettings) start(ctx context.Context, url string, listed bool) (
 	if err != nil {
 		return nil, err
 	}
-	cfg.Origins, err = openOrigins(ctx, []string{embeddedOrigin + "=" + url})
+	cfg.Stores, err = parseStores([]string{embeddedOrigin + "=" + url})
 	if err != nil {
 		return nil, err
 	}

@@ -41,7 +41,7 @@ var defaultTransports = []string{"shm", "verbs", "tcp"}
 type startSettings struct {
 	server.Config
 
-	origins      []string
+	stores       []string
 	file         string
 	maxValue     uint64
 	sizes        memory.Settings
@@ -115,7 +115,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"reject writes when free disk space falls below this size")
 	})
 	cliflags.Group(fs, "Cache", func() {
-		fs.StringSliceVar(&s.origins, "origin", nil, originUsage+"; must be the same on all nodes")
+		fs.StringSliceVar(&s.stores, "store", nil, storeUsage+"; must be the same on all nodes")
 		fs.Var(newBytes(&s.DiskCacheBytes, 0), "disk-cache",
 			"maximum size of the on-disk cache in each directory (default: 80% of its volume, or half inside --data-dir)")
 		fs.StringSliceVar(&s.DiskCacheDirs, "disk-cache-dir", nil,
@@ -191,6 +191,7 @@ file (shards: 64). Flags override the environment, which overrides the file.`,
 	}
 	s.define(cmd.Flags())
 	cmd.Flags().SortFlags = false
+	cmd.Flags().SetNormalizeFunc(renameOriginFlag)
 	return cmd
 }
 
@@ -222,12 +223,11 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if err != nil {
 		return err
 	}
-	// Open the origins before logging the configuration, so that a URL with credentials is rejected
+	// Parse the stores before logging the configuration, so that a URL with credentials is rejected
 	// instead of logged.
-	if cfg.Origins, err = openOrigins(ctx, s.origins); err != nil {
+	if cfg.Stores, err = parseStores(s.stores); err != nil {
 		return err
 	}
-	defer closeOrigins(cfg.Origins)
 	clearFixedDefaults(&cfg, fs)
 	stopChaos, err := s.chaos.setup(&cfg)
 	if err != nil {
@@ -376,7 +376,7 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	cfg := s.Config
 	cfg.Logger, cfg.Version = log, version
 	sizes := s.sizes
-	if len(s.origins) > 0 {
+	if len(s.stores) > 0 {
 		sizes.DiskCache = cfg.DiskCacheCapacity()
 	}
 	budget, err := memory.Plan(sizes, memory.Default(1))

@@ -38,7 +38,7 @@ on_each_node=(srun --overlap --gres=none --propagate=NONE --ntasks="${#hosts[@]}
 "${on_each_node[@]}" mkdir -m 700 "$scratch"
 "${on_each_node[@]}" --output='kvd-%j-%N.log' sh -c 'exec kvd start --advertise "$SLURMD_NODENAME" "$@"' sh \
 	--listen :7400 --join "$endpoints" --bootstrap-expect "${#seeds[@]}" --credentials "$certs/node" \
-	--data-dir "$scratch/data" --shm-dir "$scratch/shm" --memory "$memory" --origin "dataset=$origin" &
+	--data-dir "$scratch/data" --shm-dir "$scratch/shm" --memory "$memory" --store "dataset=$origin" &
 cluster=$!
 
 cleanup() {

@@ -13,7 +13,7 @@ shm-dir: /run/kvd
 #credentials: /etc/kvd/credentials
 
 #memory: 64GiB
-#origin: ["datasets=s3://my-bucket"]
+#store: ["datasets=s3://my-bucket"]
 
 # Users on this host that may read over shared memory.
 #shm-uids: [1000]

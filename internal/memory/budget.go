@@ -49,6 +49,9 @@ func (b Budget) buffers() uint64 { return min(b.Heap, 2048*mib) }
 // copies of each payload.
 func (b Budget) Requests() uint64 { return b.buffers() / 8 }
 
+// OriginReads limits the total bytes in flight from origins. One origin can use half of it.
+func (b Budget) OriginReads() uint64 { return b.Heap / 4 }
+
 // PeerQueues returns the limit on the total bytes of messages queued for all peers.
 func (b Budget) PeerQueues() uint64 { return b.buffers() / 4 }
 

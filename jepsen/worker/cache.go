@@ -39,7 +39,7 @@ func (o Origin) Mount(node uint64) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	return []string{"--origin", cacheName + "=file://" + o.mountPoint(node)}, o.point(node, "files")
+	return []string{"--store", cacheName + "=file://" + o.mountPoint(node)}, o.point(node, "files")
 }
 
 func (o Origin) point(node uint64, target string) error {

@@ -13,7 +13,7 @@ def origin(tmp_path_factory):
 
 @pytest.fixture(scope="session", autouse=True)
 def cluster(origin):
-    origins = f"--origin=files=file://{origin}", f"--origin=broken=file://{origin}/removed"
+    origins = f"--store=files=file://{origin}", f"--store=broken=file://{origin}/removed"
     (origin / "removed").mkdir()
     with dev_cluster("--shards=4", *origins) as cluster:
         for name, source in ("cache", "files"), ("broken", "broken"):

@@ -107,7 +107,7 @@ def main():
         print(f"Training on {samples:,} local Fashion-MNIST files: {RANKS} ranks, 2 workers each")
         local = list(train("train_local.py", directory))
         print("Training again through a cache namespace that starts empty")
-        with dev_cluster(f"--origin=datasets=file://{directory}") as cluster:
+        with dev_cluster(f"--store=datasets=file://{directory}") as cluster:
             cluster.kvctl("namespace", "create", "fashion", "--origin=datasets")
             cached = train_with_failures(cluster)
     report({"local files": local, "kvd": cached}, samples // SAMPLES_PER_STEP)

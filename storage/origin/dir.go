@@ -8,116 +8,262 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"iter"
 	"os"
-	"path"
 	"path/filepath"
-	"slices"
-	"strings"
+	"sync"
 	"time"
 
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/storage/layout"
 )
+
+// maxFileCalls limits the threads that one origin's file system can block.
+const maxFileCalls = 128
+
+// DirStore returns a store of the regular files under a directory, which need not exist yet. An
+// origin in it follows only symbolic links that stay inside the origin.
+//
+// A file's version is derived from its size and mtime, which are the same in every mount of a network
+// file system. Change detection is only as good as those timestamps and the mount's attribute cache.
+func DirStore(name, dir string) Store { return dirStore(name, dir, false) }
+
+// StrictDirStore is like DirStore, but versions also depend on the inode number and ctime. They then
+// change even if a file is replaced by one with the same size and mtime. All nodes must see the same
+// values, which rules out most FUSE file systems.
+func StrictDirStore(name, dir string) Store { return dirStore(name, dir, true) }
+
+func dirStore(name, dir string, strict bool) Store {
+	return Store{Name: name, Open: func(path string) (Driver, error) {
+		abs, err := filepath.Abs(dir)
+		if err != nil {
+			return nil, err
+		}
+		return &dirDriver{store: abs, path: path, strict: strict, calls: make(chan struct{}, maxFileCalls)}, nil
+	}}
+}
 
 // dirDriver opens its directory for each operation, so that it follows a file system that is
 // remounted or a directory that is replaced while the node runs.
-type dirDriver struct{ path string }
-
-// OpenDir returns a driver for the regular files under a directory, which need not exist yet. It
-// follows only symbolic links that stay inside the directory.
-//
-// A file's version is derived from its inode number, size, mtime and ctime. Change detection is
-// therefore only as good as the file system's timestamps and, on NFS, its attribute cache.
-func OpenDir(dir string) (Driver, error) {
-	abs, err := filepath.Abs(dir)
-	if err != nil {
-		return nil, err
-	}
-	return dirDriver{abs}, nil
+type dirDriver struct {
+	store  string // absolute
+	path   string // of the origin in the store; may be empty
+	strict bool
+	calls  chan struct{} // a semaphore
 }
 
-func (dirDriver) Close() error { return nil }
+func (*dirDriver) Close() error { return nil }
 
-func (d dirDriver) openRoot() (*os.Root, error) {
-	root, err := os.OpenRoot(d.path)
+// call runs f on another goroutine, and abandons it if ctx is done first, because file system calls
+// cannot be canceled. f must therefore own everything that it changes.
+func call[T any](ctx context.Context, d *dirDriver, f func() (T, error)) (T, error) {
+	var none, result T
+	select {
+	case d.calls <- struct{}{}:
+	case <-ctx.Done():
+		return none, ctx.Err()
+	}
+	done := make(chan error, 1)
+	go func() {
+		defer func() { <-d.calls }()
+		done <- syncutil.Catch(func() (err error) {
+			result, err = f()
+			return err
+		})
+	}()
+	select {
+	case err := <-done:
+		return result, err
+	case <-ctx.Done():
+		return none, ctx.Err()
+	}
+}
+
+func (d *dirDriver) dir() string { return filepath.Join(d.store, d.path) }
+
+func (d *dirDriver) openRoot() (*os.Root, error) {
+	root, err := os.OpenRoot(d.store + "/.") // the suffix keeps it from opening a FIFO
 	if err = classifyFileError(err); errors.Is(err, ErrNotFound) || errors.Is(err, ErrInvalidKey) {
-		err = fmt.Errorf("%w: %s is not a directory; mount it on every node", ErrMisconfigured, d.path)
+		return nil, fmt.Errorf("%w: %s is not a directory; mount it on every node", ErrMisconfigured, d.store)
 	}
-	return root, err
-}
-
-func (d dirDriver) Stat(_ context.Context, key string) (Object, error) {
-	root, err := d.openRoot()
-	if err != nil {
-		return Object{}, err
+	if err != nil || d.path == "" {
+		return root, err
 	}
 	defer root.Close()
-	return statPath(root, key)
+	sub, err := follow(root, d.path, func(name string) (*os.Root, error) { return root.OpenRoot(name + "/.") })
+	switch {
+	case errors.Is(err, ErrNotFound):
+		return nil, fmt.Errorf("%w: %s is not a directory; check its spelling, and mount it on every node", ErrMisconfigured, d.dir())
+	case errors.Is(err, ErrInvalidKey):
+		return nil, fmt.Errorf("%w: %s leads outside the store; define a store that contains its target", ErrMisconfigured, d.dir())
+	}
+	return sub, err
 }
 
-// open opens the file at key. It tries openBeneath first and falls back to os.Root if that fails,
-// so that errors are the same on all systems.
-func (d dirDriver) open(key string) (*os.File, error) {
-	if fd, err := openBeneath(d.path, key); err == nil {
-		return os.NewFile(uintptr(fd), key), nil
-	}
+var errEmptyDir = errors.New("is empty; mount it on every node, or add files to it")
+
+// checkMounted fails if the origin's directory is empty, as a mount point is without its file
+// system. Call it before reporting that something does not exist.
+func (d *dirDriver) checkMounted() error {
 	root, err := d.openRoot()
-	if err != nil {
-		return nil, err
-	}
-	defer root.Close()
-	return openFile(root, key)
-}
-
-func (d dirDriver) ReadFirst(_ context.Context, key string, n int) (Object, []byte, error) {
-	f, err := d.open(key)
-	if err != nil {
-		return Object{}, nil, err
-	}
-	defer f.Close()
-	obj, err := statFile(f, key)
-	if err != nil {
-		return Object{}, nil, err
-	}
-	data := make([]byte, min(int64(n), obj.Size))
-	return obj, data, readVersion(f, obj, data, 0)
-}
-
-func (d dirDriver) ReadAt(_ context.Context, obj Object, p []byte, off int64) error {
-	f, err := d.open(obj.Key)
-	if errors.Is(err, ErrNotFound) && d.isEmpty() {
-		// This is what a mount point looks like without its file system.
-		return fmt.Errorf("%w: %s is empty; mount it on every node", ErrMisconfigured, d.path)
-	}
 	if err != nil {
 		return err
 	}
-	defer f.Close()
-	if err := checkVersion(f, obj); err != nil {
-		return err
-	}
-	return readVersion(f, obj, p, off)
-}
-
-func (d dirDriver) isEmpty() bool {
-	root, err := os.Open(d.path)
-	if err != nil {
-		return false
-	}
 	defer root.Close()
-	_, err = root.Readdirnames(1)
-	return errors.Is(err, io.EOF)
-}
-
-// readVersion reads from a file that had obj's version when it was last checked.
-func readVersion(f *os.File, obj Object, p []byte, off int64) error {
-	if _, err := f.ReadAt(p, off); errors.Is(err, io.EOF) {
-		return ErrChanged
-	} else if err != nil {
+	dir, err := root.Open(".")
+	if err != nil {
 		return classifyFileError(err)
 	}
-	return checkVersion(f, obj) // a writer may have modified the file in place during the read
+	defer dir.Close()
+	if _, err = dir.Readdirnames(1); errors.Is(err, io.EOF) {
+		return fmt.Errorf("%w: %s %w", ErrMisconfigured, d.dir(), errEmptyDir)
+	}
+	return classifyFileError(err)
+}
+
+// open returns a descriptor of the file at key. It tries openBeneath first and falls back to os.Root
+// if that fails, so that errors are the same on all systems. It avoids os.File where it can, because
+// registering a FUSE file with the runtime's poller is a call that can hang the whole process.
+func (d *dirDriver) open(key string) (fd int, err error) {
+	if fd, err := openBeneath(d.store, d.path, key); err == nil {
+		return fd, nil
+	}
+	root, err := d.openRoot()
+	if err != nil {
+		return -1, err
+	}
+	defer root.Close()
+	f, err := openRegular(root, key)
+	if errors.Is(err, ErrNotFound) {
+		if err := d.checkMounted(); err != nil {
+			return -1, err
+		}
+	}
+	if err != nil {
+		return -1, err
+	}
+	defer f.Close()
+	fd, err = unix.FcntlInt(f.Fd(), unix.F_DUPFD_CLOEXEC, 0)
+	return fd, classifyFileError(err)
+}
+
+func (d *dirDriver) Stat(ctx context.Context, key string) (Object, error) {
+	return call(ctx, d, func() (Object, error) {
+		// Opening the file makes an NFS client revalidate its cached attributes.
+		fd, err := d.open(key)
+		if err != nil {
+			return Object{}, err
+		}
+		defer unix.Close(fd)
+		return d.statFile(fd, key)
+	})
+}
+
+func (d *dirDriver) Read(ctx context.Context, r Range) (Object, io.ReadCloser, error) {
+	reader := &fileReader{ctx: ctx, driver: d, rest: r}
+	if err := reader.advance(); err != nil {
+		return Object{}, nil, err
+	}
+	return reader.piece.object, reader, nil
+}
+
+// A piece is a part of one version of a file. It is not read into the caller's buffer, because an
+// abandoned read may complete at any time.
+type piece struct {
+	object Object
+	buf    *[layout.ChunkSize]byte
+	data   []byte // in buf
+}
+
+var pieceBuffers = sync.Pool{New: func() any { return new([layout.ChunkSize]byte) }}
+
+// readPiece reads the start of a range.
+func (d *dirDriver) readPiece(r Range) (piece, error) {
+	fd, err := d.open(r.Key)
+	if err != nil {
+		return piece{}, err
+	}
+	defer unix.Close(fd)
+	obj, err := d.statFile(fd, r.Key)
+	if err != nil {
+		return piece{}, err
+	}
+	if r.Version != "" && r.Version != obj.Version {
+		return piece{}, ErrChanged
+	}
+	buf := pieceBuffers.Get().(*[layout.ChunkSize]byte)
+	data := buf[:max(min(layout.ChunkSize, r.Length, obj.Size-r.Offset), 0)]
+	for done := 0; done < len(data); {
+		n, err := unix.Pread(fd, data[done:], r.Offset+int64(done))
+		switch {
+		case errors.Is(err, unix.EINTR):
+		case err != nil:
+			return piece{}, classifyFileError(err)
+		case n == 0:
+			return piece{}, ErrChanged
+		default:
+			done += n
+		}
+	}
+	// A writer may have modified the file in place during the read.
+	after, err := d.statFile(fd, r.Key)
+	if err == nil && after.Version != obj.Version {
+		err = ErrChanged
+	}
+	return piece{obj, buf, data}, err
+}
+
+// fileReader reads a range piece by piece. It holds no descriptor, since closing one can hang too.
+type fileReader struct {
+	ctx    context.Context
+	driver *dirDriver
+	piece  piece
+	rest   Range // follows the piece
+}
+
+func (r *fileReader) advance() error {
+	rest := r.rest
+	next, err := call(r.ctx, r.driver, func() (piece, error) { return r.driver.readPiece(rest) })
+	if errors.Is(err, ErrNotFound) && rest.Version != "" {
+		return fmt.Errorf("%w: the object was deleted", ErrChanged)
+	}
+	if err != nil {
+		return err
+	}
+	r.piece = next
+	r.rest.Version = next.object.Version
+	r.rest.Offset += int64(len(next.data))
+	r.rest.Length = min(rest.Length-int64(len(next.data)), next.object.Size-r.rest.Offset)
+	return nil
+}
+
+func (r *fileReader) Read(p []byte) (int, error) {
+	if len(r.piece.data) == 0 {
+		if r.rest.Length <= 0 {
+			return 0, io.EOF
+		}
+		r.releasePiece()
+		if err := r.advance(); err != nil {
+			return 0, err
+		}
+	}
+	n := copy(p, r.piece.data)
+	r.piece.data = r.piece.data[n:]
+	return n, nil
+}
+
+func (r *fileReader) releasePiece() {
+	if r.piece.buf != nil {
+		pieceBuffers.Put(r.piece.buf)
+	}
+	r.piece = piece{}
+}
+
+func (r *fileReader) Close() error {
+	r.releasePiece()
+	return nil
 }
 
 // follow calls op, a method of root. os.Root rejects all absolute symbolic links, so after such an
@@ -147,49 +293,39 @@ func openFile(root *os.Root, name string) (*os.File, error) {
 var (
 	errNotRegular = fmt.Errorf("%w: not a regular file", ErrNotFound)
 	errEscapes    = fmt.Errorf("%w: a symbolic link does not lead to a file inside the origin; "+
-		"remove it, or define an origin that also contains its target", ErrInvalidKey)
+		"remove it, or use an origin that also contains its target", ErrInvalidKey)
 )
 
-func statPath(root *os.Root, key string) (Object, error) {
-	// Check the type first, because opening a device can have side effects.
-	if info, err := follow(root, key, root.Stat); err != nil {
-		return Object{}, err
-	} else if !info.Mode().IsRegular() {
-		return Object{}, errNotRegular
-	}
-	// Opening the file makes an NFS client revalidate its cached attributes.
-	f, err := openFile(root, key)
+func openRegular(root *os.Root, key string) (*os.File, error) {
+	info, err := follow(root, key, root.Stat)
 	if err != nil {
-		return Object{}, err
+		return nil, err
 	}
-	defer f.Close()
-	return statFile(f, key)
+	if !info.Mode().IsRegular() {
+		return nil, errNotRegular
+	}
+	return openFile(root, key)
 }
 
-func statFile(f *os.File, key string) (Object, error) {
+func (d *dirDriver) statFile(fd int, key string) (Object, error) {
 	var st unix.Stat_t
-	if err := unix.Fstat(int(f.Fd()), &st); err != nil {
+	if err := unix.Fstat(fd, &st); err != nil {
 		return Object{}, classifyFileError(err)
 	}
-	return fileObject(key, &st)
+	return d.object(key, &st)
 }
 
-func checkVersion(f *os.File, want Object) error {
-	got, err := statFile(f, want.Key)
-	if err == nil && (got.Version != want.Version || got.Size != want.Size) {
-		return ErrChanged
-	}
-	return err
-}
-
-func fileObject(key string, st *unix.Stat_t) (Object, error) {
+func (d *dirDriver) object(key string, st *unix.Stat_t) (Object, error) {
 	if st.Mode&unix.S_IFMT != unix.S_IFREG {
 		return Object{}, errNotRegular
 	}
-	// The version omits the device number, because it differs between the clients of a network file
-	// system. The fields are hashed to keep the version short, since every manifest stores it.
+	fields := []int64{st.Size, st.Mtim.Nano(), int64(st.Ino), st.Ctim.Nano()}
+	if !d.strict {
+		fields = fields[:2]
+	}
+	// The fields are hashed to keep the version short, since every entry of an index stores it.
 	b := make([]byte, 0, 32)
-	for _, v := range [...]int64{int64(st.Ino), st.Size, st.Mtim.Nano(), st.Ctim.Nano()} {
+	for _, v := range fields {
 		b = binary.LittleEndian.AppendUint64(b, uint64(v))
 	}
 	sum := xxh3.Hash128(b).Bytes()
@@ -214,134 +350,5 @@ func classifyFileError(err error) error {
 	case errors.Is(errno, fs.ErrPermission):
 		return fmt.Errorf("%w: grant read access to the user that runs kvd", ErrDenied)
 	}
-	return fmt.Errorf("%w: %w", ErrUnavailable, errno)
-}
-
-func (d dirDriver) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return d.list(ctx, walker{prefix: prefix, after: after, recursive: true})
-}
-
-func (d dirDriver) ListDir(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return d.list(ctx, walker{prefix: prefix, after: after})
-}
-
-func (d dirDriver) list(ctx context.Context, template walker) iter.Seq2[Object, error] {
-	return func(yield func(Object, error) bool) {
-		root, err := d.openRoot()
-		if err == nil {
-			defer root.Close()
-			w := template
-			w.root = root
-			w.yield = yield
-			dir, _ := path.Split(w.prefix)
-			err = w.walk(ctx, dir, w.ancestors(dir))
-		}
-		if err != nil && !errors.Is(err, fs.SkipAll) && !errors.Is(err, ErrNotFound) {
-			yield(Object{}, err)
-		}
-	}
-}
-
-// A walker lists a tree in key order. That differs from the order of fs.WalkDir, which visits "a/b"
-// before "a.txt".
-type walker struct {
-	root          *os.Root
-	prefix, after string
-	recursive     bool
-	yield         func(Object, error) bool
-}
-
-// ancestors describes the directories above dir, so that a cycle of symbolic links is cut at the
-// same place wherever a walk starts.
-func (w *walker) ancestors(dir string) []fs.FileInfo {
-	var infos []fs.FileInfo
-	parent := ""
-	for element := range strings.SplitAfterSeq(dir, "/") {
-		if element == "" {
-			break
-		}
-		if info, err := follow(w.root, parent+".", w.root.Stat); err == nil {
-			infos = append(infos, info)
-		}
-		parent += element
-	}
-	return infos
-}
-
-// walk lists the files under dir, a path that is either "" or ends in a slash. It returns
-// fs.SkipAll if the consumer stops.
-func (w *walker) walk(ctx context.Context, dir string, ancestors []fs.FileInfo) error {
-	f, err := openFile(w.root, dir+".")
-	if err != nil {
-		return fmt.Errorf("list directory %q: %w", dir, err)
-	}
-	defer f.Close()
-	info, err := f.Stat()
-	if err != nil {
-		return classifyFileError(err)
-	}
-	if slices.ContainsFunc(ancestors, func(a fs.FileInfo) bool { return os.SameFile(a, info) }) {
-		return nil // a cycle of symbolic links
-	}
-	children, err := w.children(ctx, f, dir)
-	if err != nil {
-		return err
-	}
-	for _, child := range children {
-		if child.IsDir && w.recursive {
-			if err := w.walk(ctx, child.Key, append(ancestors, info)); err != nil && !errors.Is(err, ErrNotFound) {
-				return err
-			}
-		} else if child.Key > w.after && !w.yield(child, nil) {
-			return fs.SkipAll
-		}
-	}
-	return nil
-}
-
-// children returns the sorted entries of dir that may belong to the listing.
-func (w *walker) children(ctx context.Context, f *os.File, dir string) ([]Object, error) {
-	names, err := f.Readdirnames(0)
-	if err != nil {
-		return nil, classifyFileError(err)
-	}
-	var children []Object
-	for _, name := range names {
-		if err := ctx.Err(); err != nil {
-			return nil, err
-		}
-		key := dir + name
-		// Skip entries outside the requested range. '0' follows '/' in ASCII, so key+"0" sorts
-		// after every path below key. Also skip lost+found, which only root can read.
-		if !strings.HasPrefix(key, w.prefix) || key+"0" <= w.after || key == "lost+found" {
-			continue
-		}
-		if child, err := w.stat(f, name, key); err == nil {
-			children = append(children, child)
-		} else if errors.Is(err, ErrInvalidKey) {
-			children = append(children, Object{Key: key, Err: err})
-		} else if !errors.Is(err, ErrNotFound) {
-			return nil, fmt.Errorf("file %q: %w", key, err)
-		}
-	}
-	slices.SortFunc(children, func(a, b Object) int { return strings.Compare(a.Key, b.Key) })
-	return children, nil
-}
-
-// stat describes an entry of dir. The key of a subdirectory ends in a slash.
-func (w *walker) stat(dir *os.File, name, key string) (Object, error) {
-	var st unix.Stat_t
-	if err := unix.Fstatat(int(dir.Fd()), name, &st, unix.AT_SYMLINK_NOFOLLOW); err != nil {
-		return Object{}, classifyFileError(err)
-	}
-	switch st.Mode & unix.S_IFMT {
-	case unix.S_IFDIR:
-		return Object{Key: key + "/", IsDir: true}, nil
-	case unix.S_IFLNK:
-		if info, err := follow(w.root, key, w.root.Stat); err == nil && info.IsDir() {
-			return Object{Key: key + "/", IsDir: true}, nil
-		}
-		return statPath(w.root, key)
-	}
-	return fileObject(key, &st)
+	return fmt.Errorf("%w: %w; check the mount on the node", ErrUnavailable, errno)
 }

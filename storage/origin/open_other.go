@@ -4,4 +4,4 @@ package origin
 
 import "errors"
 
-func openBeneath(string, string) (fd int, err error) { return -1, errors.ErrUnsupported }
+func openBeneath(_, _, _ string) (fd int, err error) { return -1, errors.ErrUnsupported }

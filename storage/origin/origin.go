@@ -1,220 +1,276 @@
 // Package origin reads the external stores that cache namespaces are filled from.
 //
-// An [Origin] adds key validation, retries and statistics to a [Driver]. This package has the
-// driver for directories. The drivers for object stores are in package cloud, so that only the kvd
-// binary links their SDKs.
+// An origin can be slow, hang, lie or fail, also on one node only. An [Origin] keeps that from
+// affecting anything else. Around a [Driver], which makes single attempts, it puts
+//
+//   - a share of the node's memory for data in flight (memory.go),
+//   - a limit on requests that follows what the origin can take (throttle.go),
+//   - a timeout for each attempt, and retries for a few seconds (attempt.go), and
+//   - a monitor that fails requests at once during an outage, and detects its end (monitor.go).
+//
+// It does not wait out an outage, because only the caller can turn to another node.
+//
+// This package has the driver for directories. The drivers for object stores are in package cloud,
+// so that only the kvd binary links their libraries.
 package origin
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"iter"
-	"math/rand/v2"
+	"slices"
 	"strings"
-	"time"
-
-	"github.com/kvd-io/kvd/internal/syncutil"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Errors from an Origin wrap one of these or the context's error. Their messages name the origin
-// and contain no credentials, so they may be sent to clients.
-var (
-	// ErrNotFound means that the key names no object.
-	ErrNotFound = errors.New("object not found")
-	// ErrChanged means that the requested version of an object was replaced or deleted.
-	ErrChanged = errors.New("object changed")
-	// ErrInvalidKey means that a key is not canonical or leads outside the origin.
-	ErrInvalidKey = errors.New("invalid key")
-	// ErrDenied means that the node's credentials are missing, wrong, expired or insufficient.
-	ErrDenied = errors.New("access denied")
-	// ErrMisconfigured means that the bucket or directory is not at the configured location, or that
-	// the store does not support the request.
-	ErrMisconfigured = errors.New("misconfigured")
-	// ErrUnavailable means that the store is unreachable, overloaded or failing. It is the only
-	// error that an Origin retries.
-	ErrUnavailable = errors.New("unavailable")
-)
-
-// Retries back off for two to three seconds in total. retryWindow ends them earlier when the
-// attempts themselves are slow.
-const (
-	maxRetries     = 6
-	initialBackoff = 50 * time.Millisecond
-	retryWindow    = 15 * time.Second
-)
-
-// Object describes one version of an object.
-type Object struct {
-	Key     string // relative to the origin
-	Size    int64  // in bytes
-	Version string // opaque; changes whenever the content does
-	ModTime time.Time
-	// IsDir is set only by ListDir, for a subdirectory. Its key ends in a slash.
-	IsDir bool
-	// Err is set only in listings, for an entry that cannot be read. It wraps ErrInvalidKey.
-	Err error
-}
-
-// A Driver makes a single attempt at each operation of [Origin]. It receives only valid keys and
-// non-empty ranges, wraps this package's errors, and is safe for concurrent use.
-//
-// Listings are the exception: a driver repeats a failed page itself, with [Retry]. Resuming after the
-// last key would lose entries in a store that lists out of order.
-type Driver interface {
-	Stat(ctx context.Context, key string) (Object, error)
-	List(ctx context.Context, prefix, after string) iter.Seq2[Object, error]
-	ListDir(ctx context.Context, prefix, after string) iter.Seq2[Object, error]
-	ReadFirst(ctx context.Context, key string, n int) (Object, []byte, error)
-	ReadAt(ctx context.Context, obj Object, p []byte, off int64) error
-	Close() error
-}
-
-// Origin is a named, read-only store. It is safe for concurrent use.
+// Origin is a bucket, prefix or directory in a store. It is safe for concurrent use. Its methods
+// never use a caller's buffer after they have returned.
 type Origin struct {
-	name   string
-	driver Driver
+	name     string
+	driver   Driver
+	memory   *share
+	throttle *throttle
+	monitor  *monitor
 }
 
-// New returns an origin that reads through driver d. Closing the origin closes d.
-func New(name string, d Driver) *Origin { return &Origin{name: name, driver: d} }
+// Open returns the origin with the given name, which has the form STORE or STORE/PATH. It performs
+// no I/O. The origins of a node share one Memory.
+func Open(stores []Store, name string, memory *Memory) (*Origin, error) {
+	driver, err := openDriver(stores, name)
+	if err != nil {
+		return nil, fmt.Errorf("origin %.256s: %w: %w", name, ErrMisconfigured, err)
+	}
+	return &Origin{name: name, driver: driver, memory: newShare(memory), throttle: newThrottle(), monitor: newMonitor()}, nil
+}
 
-// Name returns the name by which namespaces refer to the origin.
+func openDriver(stores []Store, name string) (Driver, error) {
+	storeName, path, _ := strings.Cut(strings.TrimSuffix(name, "/"), "/")
+	var defined []string
+	for _, s := range stores {
+		defined = append(defined, s.Name)
+	}
+	known := "this node has no stores"
+	if len(defined) > 0 {
+		known = "this node's stores are " + strings.Join(defined, ", ")
+	}
+	i := slices.Index(defined, storeName)
+	switch {
+	case storeName == "" || strings.HasSuffix(storeName, ":"):
+		return nil, fmt.Errorf("use STORE or STORE/PATH instead of a URL or an absolute path; %s", known)
+	case i < 0:
+		return nil, fmt.Errorf("the store is not defined (%s); start every node with --store %.64s=URL", known, storeName)
+	case path != "" && CheckKey(path) != nil:
+		return nil, errors.New(`the path must not have control characters or empty, "." or ".." elements`)
+	}
+	return stores[i].Open(path)
+}
+
+// Name returns the name that was passed to Open.
 func (o *Origin) Name() string { return o.name }
 
-// Close closes the driver.
-func (o *Origin) Close() error { return o.driver.Close() }
+// Close stops the origin's background work. It does not wait for file system calls that hang.
+func (o *Origin) Close() error {
+	o.monitor.close()
+	return o.driver.Close()
+}
 
-// CheckKey returns [ErrInvalidKey] unless key is a canonical relative path. File systems and HTTP
-// servers normalize other paths, which could then alias another key or escape the origin.
-func CheckKey(key string) error {
-	if key == "." || !fs.ValidPath(key) || strings.ContainsFunc(key, func(r rune) bool { return r < ' ' }) {
-		return fmt.Errorf(`%w: use a relative UTF-8 path without control characters `+
-			`and without empty, "." or ".." elements`, ErrInvalidKey)
+// Reserve waits until the origin may have n more bytes of data in flight. Call it before allocating
+// the buffers for a read, and call release once when they are free.
+func (o *Origin) Reserve(ctx context.Context, n int) (release func(), err error) {
+	return o.memory.reserve(ctx, int64(n))
+}
+
+// Fault returns the reason why this node cannot use the origin at present, or nil.
+func (o *Origin) Fault() *Fault { return o.monitor.fault() }
+
+// Limits returns the current limits on requests.
+func (o *Origin) Limits() Limits { return o.throttle.limits() }
+
+// Stat returns the current version of the object at key.
+func (o *Origin) Stat(ctx context.Context, key string) (Object, error) {
+	var obj Object
+	err := o.request(ctx, key, func(ctx context.Context) (err error) {
+		obj, err = o.driver.Stat(ctx, key)
+		return err
+	})
+	return obj, o.wrap("stat", key, err)
+}
+
+// ReadAt fills p with the bytes of obj that start at offset off. It uses one request, and resumes it if
+// it breaks. The range must lie within obj.Size. It returns [ErrChanged] if obj.Version is no longer
+// current. After an error, p is undefined.
+func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) error {
+	if off < 0 || off > obj.Size || int64(len(p)) > obj.Size-off {
+		return o.wrap("read", obj.Key,
+			fmt.Errorf("%d bytes at offset %d exceed the object's size of %d: %w", len(p), off, obj.Size, fs.ErrInvalid))
 	}
-	if len(key) > layout.MaxKeySize {
-		return fmt.Errorf("%w: use a path of at most %d bytes", ErrInvalidKey, layout.MaxKeySize)
+	if len(p) == 0 {
+		return nil
 	}
-	// Some S3 servers treat a backslash as a separator.
-	if strings.Contains(key, `\`) {
-		return CheckKey(strings.ReplaceAll(key, `\`, "/"))
+	t := &transfer{object: obj, offset: off, rest: p}
+	err := o.request(ctx, obj.Key, func(ctx context.Context) error { return t.resume(ctx, o.driver) })
+	return o.wrap("read", obj.Key, err)
+}
+
+// ReadFirst returns the current version of the object at key and its first n bytes, or all of them
+// if it is shorter. n must be positive. Unlike Stat followed by ReadAt, it takes one request. It calls
+// alloc at most once, for a buffer of the given size.
+func (o *Origin) ReadFirst(ctx context.Context, key string, n int, alloc func(size int) []byte) (Object, []byte, error) {
+	var t *transfer
+	var data []byte
+	err := o.request(ctx, key, func(ctx context.Context) error {
+		if t != nil {
+			return t.resume(ctx, o.driver)
+		}
+		obj, body, err := o.driver.Read(ctx, Range{Key: key, Length: int64(n)})
+		if err != nil {
+			return err
+		}
+		defer body.Close()
+		if size := int(min(int64(n), obj.Size)); size > 0 {
+			data = alloc(size)[:size]
+		}
+		t = &transfer{object: obj, rest: data}
+		return t.fill(ctx, body)
+	})
+	if err != nil {
+		return Object{}, nil, o.wrap("read", key, err)
+	}
+	return t.object, data, nil
+}
+
+// A transfer is the state of a read that lasts across attempts.
+type transfer struct {
+	object Object
+	offset int64  // in the object, of the next byte
+	rest   []byte // receives the bytes that are still missing
+}
+
+// resume requests the bytes that are still missing.
+func (t *transfer) resume(ctx context.Context, driver Driver) error {
+	obj, body, err := driver.Read(ctx, Range{Key: t.object.Key, Version: t.object.Version, Offset: t.offset, Length: int64(len(t.rest))})
+	if errors.Is(err, ErrNotFound) {
+		return fmt.Errorf("%w: the object was deleted", ErrChanged)
+	}
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	// Some proxies and S3-compatible stores ignore conditions.
+	if obj.Version != t.object.Version || obj.Size != t.object.Size {
+		return ErrChanged
+	}
+	return t.fill(ctx, body)
+}
+
+var errTruncated = fmt.Errorf("%w: the response was truncated", ErrUnavailable)
+
+func (t *transfer) fill(ctx context.Context, body io.Reader) error {
+	watchdog := watchdogOf(ctx)
+	for len(t.rest) > 0 {
+		n, err := body.Read(t.rest)
+		t.rest = t.rest[n:]
+		t.offset += int64(n)
+		watchdog.received(n)
+		switch {
+		case len(t.rest) == 0:
+		case errors.Is(err, io.EOF):
+			return errTruncated
+		case err != nil:
+			return err
+		}
 	}
 	return nil
 }
 
-// CheckPrefix returns [ErrInvalidKey] unless a valid key can begin with prefix.
-func CheckPrefix(prefix string) error {
-	if CheckKey(prefix) == nil {
-		return nil
-	}
-	return CheckKey(prefix + "x")
-}
-
-// ReadFirst returns the current version of the object at key and its first n bytes, or all of them
-// if it is shorter. n must be positive. Unlike Stat followed by ReadAt, it takes one request.
-func (o *Origin) ReadFirst(ctx context.Context, key string, n int) (obj Object, data []byte, err error) {
-	if err = CheckKey(key); err == nil {
-		err = Retry(ctx, func() (err error) {
-			obj, data, err = o.driver.ReadFirst(ctx, key, n)
-			return err
-		})
-	}
-	if err != nil {
-		return Object{}, nil, o.wrap("read", key, err)
-	}
-	return obj, data, nil
-}
-
-// Stat returns the current version of the object at key.
-func (o *Origin) Stat(ctx context.Context, key string) (obj Object, err error) {
-	if err = CheckKey(key); err == nil {
-		err = Retry(ctx, func() (err error) {
-			obj, err = o.driver.Stat(ctx, key)
-			return err
-		})
-	}
-	return obj, o.wrap("stat", key, err)
-}
-
-// ReadAt fills p with the bytes of obj that start at the given offset. The range must lie within
-// obj.Size. It returns [ErrChanged] if obj.Version is no longer current. After an error, p is
-// undefined.
-func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) error {
-	err := CheckKey(obj.Key)
-	if err == nil && (off < 0 || off > obj.Size || int64(len(p)) > obj.Size-off) {
-		err = fmt.Errorf("%d bytes at offset %d exceed the object's size of %d: %w", len(p), off, obj.Size, fs.ErrInvalid)
-	}
-	if err == nil && len(p) > 0 {
-		err = Retry(ctx, func() error { return o.driver.ReadAt(ctx, obj, p, off) })
-	}
-	if errors.Is(err, ErrNotFound) {
-		err = fmt.Errorf("%w: the object was deleted", ErrChanged)
-	}
-	return o.wrap("read", obj.Key, err)
-}
-
-// List yields the objects whose keys have the given prefix and are greater than the "after"
-// argument, in byte order if the store keeps that order. Among the objects with invalid keys, it skips those that are empty or
-// directory markers, and sets Err for the others. An error ends the sequence.
+// List yields the objects whose keys have the given prefix and are greater than after, in byte order
+// if the store keeps that order. It requests each page only when it is needed. It skips directory
+// markers, and sets Err for the other objects with invalid keys. An error ends the sequence.
 func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return o.list(ctx, prefix, after, o.driver.List)
+	return o.list(ctx, Query{Prefix: prefix, After: after})
 }
 
 // ListDir is like List, but in place of the keys that have a slash after the prefix it yields their
 // subdirectories. Its cost does not depend on what they contain.
 func (o *Origin) ListDir(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return o.list(ctx, prefix, after, o.driver.ListDir)
+	return o.list(ctx, Query{Prefix: prefix, After: after, Shallow: true})
 }
 
-type listFunc func(ctx context.Context, prefix, after string) iter.Seq2[Object, error]
-
-func (o *Origin) list(ctx context.Context, prefix, after string, list listFunc) iter.Seq2[Object, error] {
+func (o *Origin) list(ctx context.Context, q Query) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
-		if err := CheckPrefix(prefix); err != nil {
-			yield(Object{}, o.wrap("list", prefix, err))
+		if err := CheckPrefix(q.Prefix); err != nil {
+			yield(Object{}, o.wrap("list", q.Prefix, err))
 			return
 		}
-		for obj, err := range list(ctx, prefix, after) {
+		next := func(ctx context.Context) (Page, error) { return o.driver.List(ctx, q) }
+		for next != nil {
+			page, err := o.requestPage(ctx, next)
 			if err != nil {
-				yield(Object{}, o.wrap("list", prefix, err))
+				yield(Object{}, o.wrap("list", q.Prefix, err))
 				return
 			}
-			if obj.IsDir {
-				obj.Err = CheckKey(strings.TrimSuffix(obj.Key, "/"))
-			} else if obj.Err == nil {
-				obj.Err = CheckKey(obj.Key)
-				if obj.Err != nil && (obj.Size == 0 || strings.HasSuffix(obj.Key, "/")) {
-					continue
+			for _, obj := range page.Objects {
+				if obj, ok := o.checkEntry(obj); ok && !yield(obj, nil) {
+					return
 				}
 			}
-			obj.Err = o.wrap("list", obj.Key, obj.Err)
-			if !yield(obj, nil) {
-				return
-			}
+			next = page.Next
 		}
 	}
 }
 
-// Retry calls the given function, and repeats it with jittered exponential backoff for as long as
-// it returns ErrUnavailable.
-func Retry(ctx context.Context, attempt func() error) error {
-	start := time.Now()
-	for n := 0; ctx.Err() == nil; n++ {
-		err := attempt()
-		if err != nil && ctx.Err() != nil {
+// checkEntry sets the Err of a listed object, and reports whether it belongs in the listing.
+func (o *Origin) checkEntry(obj Object) (Object, bool) {
+	if obj.IsDir {
+		obj.Err = CheckKey(strings.TrimSuffix(obj.Key, "/"))
+	} else if obj.Err == nil {
+		if strings.HasSuffix(obj.Key, "/") {
+			return Object{}, false
+		}
+		obj.Err = CheckKey(obj.Key)
+	}
+	obj.Err = o.wrap("list", obj.Key, obj.Err)
+	return obj, true
+}
+
+// Check verifies that the origin exists and can be listed, and that an object can be read if it
+// finds one near the top. It accepts an empty directory, which may be filled later.
+func (o *Origin) Check(ctx context.Context) error {
+	const maxDepth, maxEntries = 8, 16
+	var readErr error
+	prefix := ""
+	for depth := range maxDepth {
+		subdirectory := ""
+		entries := 0
+		for obj, err := range o.ListDir(ctx, prefix, "") {
+			switch {
+			case err != nil && depth == 0 && !errors.Is(err, errEmptyDir):
+				return err
+			case err != nil || obj.Err != nil:
+			case obj.IsDir:
+				subdirectory = obj.Key
+			default:
+				_, _, readErr = o.ReadFirst(ctx, obj.Key, 1, func(size int) []byte { return make([]byte, size) })
+				if !errors.Is(readErr, ErrDenied) && IsFault(readErr) {
+					return readErr
+				}
+				if !IsFault(readErr) {
+					return ctx.Err()
+				}
+			}
+			entries++
+			if entries == maxEntries {
+				break
+			}
+		}
+		if subdirectory == "" {
 			break
 		}
-		if !errors.Is(err, ErrUnavailable) || n == maxRetries || time.Since(start) > retryWindow {
-			return err
-		}
-		backoff := initialBackoff << n
-		if !syncutil.Sleep(ctx, backoff/2+rand.N(backoff/2)) {
-			return fmt.Errorf("%w (%w)", err, ctx.Err())
-		}
+		prefix = subdirectory
 	}
-	return ctx.Err()
+	return readErr
 }
 
 // wrap adds the origin's name, the operation and the key to err.

@@ -1,12 +1,15 @@
 package origin
 
 import (
+	"bytes"
 	"context"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -24,13 +27,20 @@ func tree(t *testing.T, keys ...string) (*Origin, string) {
 		require.NoError(t, os.MkdirAll(filepath.Dir(name), 0o700))
 		require.NoError(t, os.WriteFile(name, []byte(key), 0o600))
 	}
-	d, err := OpenDir(dir)
-	require.NoError(t, err)
-	return New("test", d), dir
+	return open(t, DirStore("test", dir), "test"), dir
 }
 
-// list returns the keys that the origin lists. Keys of unreadable entries are prefixed with "!".
-func list(t *testing.T, o *Origin, prefix, after string) []string {
+func open(t *testing.T, store Store, name string) *Origin {
+	o, err := Open([]Store{store}, name, NewMemory(1<<20))
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, o.Close()) })
+	return o
+}
+
+func allocate(size int) []byte { return make([]byte, size) }
+
+// listKeys returns the keys that the origin lists. Keys of unreadable entries are prefixed with "!".
+func listKeys(t *testing.T, o *Origin, prefix, after string) []string {
 	keys := []string{}
 	for obj, err := range o.List(t.Context(), prefix, after) {
 		require.NoError(t, err)
@@ -60,7 +70,7 @@ func TestDirList(t *testing.T) {
 	for _, prefix := range []string{"", "a", "a/", "a/b", "a/b/c", "b/", "none/"} {
 		for _, after := range append([]string{"", "a", "a/", "a/b"}, keys...) {
 			want := slices.DeleteFunc(slices.Clone(keys), func(k string) bool { return k <= after || !strings.HasPrefix(k, prefix) })
-			require.Equal(t, want, list(t, o, prefix, after), "prefix %q, after %q", prefix, after)
+			require.Equal(t, want, listKeys(t, o, prefix, after), "prefix %q, after %q", prefix, after)
 		}
 	}
 }
@@ -68,7 +78,7 @@ func TestDirList(t *testing.T) {
 func TestDirListDirAndReadFirst(t *testing.T) {
 	o, dir := tree(t, "a.txt", "a/b/c", "a/d", "b")
 	require.NoError(t, os.Symlink("..", filepath.Join(dir, "a/cycle")))
-	require.Equal(t, []string{"a/b/c", "a/d"}, list(t, o, "a/", ""))
+	require.Equal(t, []string{"a/b/c", "a/d"}, listKeys(t, o, "a/", ""))
 	var keys []string
 	for obj, err := range o.ListDir(t.Context(), "a", "") {
 		require.NoError(t, err)
@@ -80,12 +90,12 @@ func TestDirListDirAndReadFirst(t *testing.T) {
 	want, err := o.Stat(t.Context(), "a.txt")
 	require.NoError(t, err)
 	for n, first := range map[int]string{2: "a.", 9: "a.txt"} {
-		obj, data, err := o.ReadFirst(t.Context(), "a.txt", n)
+		obj, data, err := o.ReadFirst(t.Context(), "a.txt", n, allocate)
 		require.NoError(t, err)
 		require.Equal(t, want, obj)
 		require.Equal(t, first, string(data))
 	}
-	_, _, err = o.ReadFirst(t.Context(), "a", 1)
+	_, _, err = o.ReadFirst(t.Context(), "a", 1, allocate)
 	require.ErrorIs(t, err, ErrNotFound)
 }
 
@@ -101,7 +111,7 @@ func TestDirConfinement(t *testing.T) {
 	require.NoError(t, unix.Mkfifo(filepath.Join(dir, "fifo"), 0o600))
 	require.Equal(t, []string{
 		"!absolute", "alias/file", "d/file", "!escape", "inside", "inside-dir/file", "link", "!loop", "!tab\t", "!up",
-	}, list(t, o, "", ""))
+	}, listKeys(t, o, "", ""))
 	var err error
 	for _, err = range o.List(t.Context(), "up/", "") {
 	}
@@ -128,7 +138,7 @@ func TestDirVersions(t *testing.T) {
 	require.Equal(t, "ld", string(p))
 	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 2), fs.ErrInvalid)
 
-	require.NoError(t, os.Chtimes(dir+"/new", obj.ModTime, obj.ModTime))
+	require.NoError(t, os.Chtimes(dir+"/new", obj.ModTime, obj.ModTime.Add(time.Nanosecond)))
 	require.NoError(t, os.Rename(dir+"/new", dir+"/old"))
 	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrChanged)
 	require.NoError(t, os.Remove(dir+"/old"))
@@ -137,6 +147,11 @@ func TestDirVersions(t *testing.T) {
 	// A missing directory must not look like an empty one, or a refresh would drop the dataset.
 	require.NoError(t, os.Remove(dir+"/other"))
 	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrMisconfigured, "an empty mount point")
+	_, err = o.Stat(t.Context(), "old")
+	require.ErrorIs(t, err, ErrMisconfigured)
+	for _, err = range o.ListDir(t.Context(), "sub/", "") {
+	}
+	require.ErrorIs(t, err, ErrMisconfigured)
 	require.NoError(t, os.Remove(dir))
 	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrMisconfigured)
 	for _, err = range o.List(t.Context(), "", "") {
@@ -144,33 +159,92 @@ func TestDirVersions(t *testing.T) {
 	require.ErrorIs(t, err, ErrMisconfigured)
 }
 
-// flaky is a Driver that fails a given number of Stat calls.
-type flaky struct {
-	Driver
-	failures int
-}
-
-func (f *flaky) Stat(ctx context.Context, key string) (Object, error) {
-	if f.failures--; f.failures >= 0 {
-		return Object{}, ErrUnavailable
+func TestDirStore(t *testing.T) {
+	_, dir := tree(t, "a/b/key", "a/other", "../secret/key")
+	for name, target := range map[string]string{
+		"out": "../secret", "in": filepath.Join(dir, "a/b"), "a/b/sibling": "../other", "a/b/absolute": filepath.Join(dir, "a/b/key"),
+	} {
+		require.NoError(t, os.Symlink(target, filepath.Join(dir, name)))
 	}
-	return f.Driver.Stat(ctx, key)
+	require.NoError(t, os.Mkdir(filepath.Join(dir, "empty"), 0o700))
+	require.NoError(t, unix.Mkfifo(filepath.Join(dir, "fifo"), 0o600))
+	store := DirStore("s", dir)
+	for _, name := range []string{"s/a/b", "s/a/b/", "s/in"} {
+		o := open(t, store, name)
+		require.NoError(t, o.Check(t.Context()))
+		require.Equal(t, []string{"absolute", "key", "!sibling"}, listKeys(t, o, "", ""), "a link cannot reach another origin")
+		_, err := o.Stat(t.Context(), "sibling")
+		require.ErrorIs(t, err, ErrInvalidKey)
+	}
+	require.NoError(t, open(t, store, "s/empty").Check(t.Context()))
+	for _, name := range []string{"s/typo", "s/out", "s/a/other", "s/fifo"} {
+		o := open(t, store, name)
+		require.ErrorIs(t, o.Check(t.Context()), ErrMisconfigured, name)
+		_, err := o.Stat(t.Context(), "key")
+		require.ErrorIs(t, err, ErrMisconfigured, name)
+	}
+	for _, name := range []string{"", "other", "s/../secret", "s//a", "s/a/./b", "/etc", "file:///etc", "s3://bucket", "s?endpoint=x"} {
+		_, err := Open([]Store{store}, name, NewMemory(0))
+		require.ErrorIs(t, err, ErrMisconfigured, name)
+	}
 }
 
-func TestRetry(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		o, _ := tree(t, "a")
-		f := &flaky{Driver: o.driver}
-		o.driver = f
-		stat := func(failures int, timeout time.Duration) error {
-			ctx, cancel := context.WithTimeout(t.Context(), timeout)
-			defer cancel()
-			f.failures = failures
-			_, err := o.Stat(ctx, "a")
-			return err
+// Copies stand in for two nodes' mounts of the same data: inodes and ctimes differ.
+func TestDirVersionsAcrossMounts(t *testing.T) {
+	_, first := tree(t, "key")
+	_, second := tree(t, "key")
+	for _, dir := range []string{first, second} {
+		require.NoError(t, os.Chtimes(dir+"/key", time.Unix(1, 2), time.Unix(1, 2)))
+	}
+	for newStore, want := range map[*func(string, string) Store]error{new(DirStore): nil, new(StrictDirStore): ErrChanged} {
+		obj, err := open(t, (*newStore)("s", first), "s").Stat(t.Context(), "key")
+		require.NoError(t, err)
+		require.ErrorIs(t, open(t, (*newStore)("s", second), "s").ReadAt(t.Context(), obj, make([]byte, 3), 0), want)
+	}
+}
+
+func TestDirLargeFileAndListing(t *testing.T) {
+	var keys []string
+	for i := range dirPageSize + 1 {
+		keys = append(keys, fmt.Sprintf("%d/%04d", i/600, i))
+	}
+	o, dir := tree(t, keys...)
+	require.Equal(t, keys, listKeys(t, o, "", ""))
+
+	data := bytes.Repeat([]byte("1234567"), 400_000)
+	require.NoError(t, os.WriteFile(dir+"/large", data, 0o600))
+	obj, got, err := o.ReadFirst(t.Context(), "large", 4<<20, allocate)
+	require.NoError(t, err)
+	require.True(t, bytes.Equal(data, got))
+	require.NoError(t, o.ReadAt(t.Context(), obj, got[:2<<20], 5))
+	require.True(t, bytes.Equal(data[5:][:2<<20], got[:2<<20]))
+
+	// The file system disappears between two pages.
+	for obj, err = range o.List(t.Context(), "", "") {
+		if obj.Key == keys[0] {
+			require.NoError(t, os.Rename(dir, dir+".away"))
+			require.NoError(t, os.Mkdir(dir, 0o700))
 		}
-		require.NoError(t, stat(maxRetries, time.Hour))
-		require.ErrorIs(t, stat(maxRetries+1, time.Hour), ErrUnavailable)
-		require.ErrorIs(t, stat(1, time.Millisecond), context.DeadlineExceeded)
+	}
+	require.ErrorIs(t, err, ErrMisconfigured)
+}
+
+func TestFileCallsAreAbandonedAndBounded(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		d := &dirDriver{calls: make(chan struct{}, 2)}
+		hung := make(chan struct{})
+		defer close(hung)
+		var started atomic.Int64
+		for range 3 {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			_, err := call(ctx, d, func() (int, error) {
+				started.Add(1)
+				<-hung
+				return 1, nil
+			})
+			cancel()
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+		}
+		require.EqualValues(t, 2, started.Load())
 	})
 }

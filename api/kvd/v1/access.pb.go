@@ -1482,7 +1482,7 @@ type NamespaceInfo struct {
 	// Rejects plaintext RPCs and, unless plaintext_reads is set, unencrypted one-sided reads.
 	RequireTls     bool `protobuf:"varint,8,opt,name=require_tls,json=requireTls,proto3" json:"require_tls,omitempty"`
 	PlaintextReads bool `protobuf:"varint,9,opt,name=plaintext_reads,json=plaintextReads,proto3" json:"plaintext_reads,omitempty"`
-	// The name of the origin that a cache namespace reads from. Empty for a replicated namespace.
+	// The origin of a cache namespace, as STORE or STORE/PATH. Empty for a replicated namespace.
 	Origin string `protobuf:"bytes,10,opt,name=origin,proto3" json:"origin,omitempty"`
 	// Limit on the size of all keys and values in the cluster, not counting replication. For a cache
 	// namespace it limits the disk tier. Zero means no limit.

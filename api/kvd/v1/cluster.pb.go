@@ -841,6 +841,7 @@ type StatusResponse struct {
 	// a rolling restart can change them.
 	SharedSettings map[string]string `protobuf:"bytes,18,rep,name=shared_settings,json=sharedSettings,proto3" json:"shared_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	CacheDrives    []*CacheDrive     `protobuf:"bytes,40,rep,name=cache_drives,json=cacheDrives,proto3" json:"cache_drives,omitempty"`
+	OriginFaults   []*OriginFault    `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1015,6 +1016,82 @@ func (x *StatusResponse) GetCacheDrives() []*CacheDrive {
 	return nil
 }
 
+func (x *StatusResponse) GetOriginFaults() []*OriginFault {
+	if x != nil {
+		return x.OriginFaults
+	}
+	return nil
+}
+
+// OriginFault describes an origin that a node cannot use at present.
+type OriginFault struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Namespace     string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Origin        string                 `protobuf:"bytes,2,opt,name=origin,proto3" json:"origin,omitempty"`
+	Cause         string                 `protobuf:"bytes,3,opt,name=cause,proto3" json:"cause,omitempty"`                              // Human-readable, with a remedy.
+	DurationMs    uint64                 `protobuf:"varint,4,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"` // Time since the origin last answered.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OriginFault) Reset() {
+	*x = OriginFault{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OriginFault) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OriginFault) ProtoMessage() {}
+
+func (x *OriginFault) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OriginFault.ProtoReflect.Descriptor instead.
+func (*OriginFault) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *OriginFault) GetNamespace() string {
+	if x != nil {
+		return x.Namespace
+	}
+	return ""
+}
+
+func (x *OriginFault) GetOrigin() string {
+	if x != nil {
+		return x.Origin
+	}
+	return ""
+}
+
+func (x *OriginFault) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *OriginFault) GetDurationMs() uint64 {
+	if x != nil {
+		return x.DurationMs
+	}
+	return 0
+}
+
 // CacheDrive describes one directory of a node's disk tier.
 type CacheDrive struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1030,7 +1107,7 @@ type CacheDrive struct {
 
 func (x *CacheDrive) Reset() {
 	*x = CacheDrive{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1042,7 +1119,7 @@ func (x *CacheDrive) String() string {
 func (*CacheDrive) ProtoMessage() {}
 
 func (x *CacheDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1055,7 +1132,7 @@ func (x *CacheDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheDrive.ProtoReflect.Descriptor instead.
 func (*CacheDrive) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CacheDrive) GetDir() string {
@@ -1113,7 +1190,7 @@ type ShardStatus struct {
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1125,7 +1202,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1138,7 +1215,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ShardStatus) GetShard() uint32 {
@@ -1240,7 +1317,7 @@ type ArenaStatus struct {
 
 func (x *ArenaStatus) Reset() {
 	*x = ArenaStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1252,7 +1329,7 @@ func (x *ArenaStatus) String() string {
 func (*ArenaStatus) ProtoMessage() {}
 
 func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1265,7 +1342,7 @@ func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArenaStatus.ProtoReflect.Descriptor instead.
 func (*ArenaStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ArenaStatus) GetLimitBytes() uint64 {
@@ -1336,7 +1413,7 @@ type CreateNamespaceRequest struct {
 
 func (x *CreateNamespaceRequest) Reset() {
 	*x = CreateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1348,7 +1425,7 @@ func (x *CreateNamespaceRequest) String() string {
 func (*CreateNamespaceRequest) ProtoMessage() {}
 
 func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1361,7 +1438,7 @@ func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CreateNamespaceRequest) GetName() string {
@@ -1450,7 +1527,7 @@ type CreateNamespaceResponse struct {
 
 func (x *CreateNamespaceResponse) Reset() {
 	*x = CreateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1462,7 +1539,7 @@ func (x *CreateNamespaceResponse) String() string {
 func (*CreateNamespaceResponse) ProtoMessage() {}
 
 func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1475,7 +1552,7 @@ func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CreateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -1499,7 +1576,7 @@ type UpdateNamespaceRequest struct {
 
 func (x *UpdateNamespaceRequest) Reset() {
 	*x = UpdateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1511,7 +1588,7 @@ func (x *UpdateNamespaceRequest) String() string {
 func (*UpdateNamespaceRequest) ProtoMessage() {}
 
 func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1524,7 +1601,7 @@ func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *UpdateNamespaceRequest) GetNamespaceId() uint32 {
@@ -1571,7 +1648,7 @@ type UpdateNamespaceResponse struct {
 
 func (x *UpdateNamespaceResponse) Reset() {
 	*x = UpdateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1583,7 +1660,7 @@ func (x *UpdateNamespaceResponse) String() string {
 func (*UpdateNamespaceResponse) ProtoMessage() {}
 
 func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1596,7 +1673,7 @@ func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *UpdateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -1616,7 +1693,7 @@ type DropNamespaceRequest struct {
 
 func (x *DropNamespaceRequest) Reset() {
 	*x = DropNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1628,7 +1705,7 @@ func (x *DropNamespaceRequest) String() string {
 func (*DropNamespaceRequest) ProtoMessage() {}
 
 func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1641,7 +1718,7 @@ func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*DropNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DropNamespaceRequest) GetNamespaceId() uint32 {
@@ -1659,7 +1736,7 @@ type DropNamespaceResponse struct {
 
 func (x *DropNamespaceResponse) Reset() {
 	*x = DropNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1671,7 +1748,7 @@ func (x *DropNamespaceResponse) String() string {
 func (*DropNamespaceResponse) ProtoMessage() {}
 
 func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1684,7 +1761,7 @@ func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*DropNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 type UsageRequest struct {
@@ -1696,7 +1773,7 @@ type UsageRequest struct {
 
 func (x *UsageRequest) Reset() {
 	*x = UsageRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1708,7 +1785,7 @@ func (x *UsageRequest) String() string {
 func (*UsageRequest) ProtoMessage() {}
 
 func (x *UsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1721,7 +1798,7 @@ func (x *UsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageRequest.ProtoReflect.Descriptor instead.
 func (*UsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *UsageRequest) GetExcludeShards() []uint32 {
@@ -1740,7 +1817,7 @@ type UsageResponse struct {
 
 func (x *UsageResponse) Reset() {
 	*x = UsageResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1752,7 +1829,7 @@ func (x *UsageResponse) String() string {
 func (*UsageResponse) ProtoMessage() {}
 
 func (x *UsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1765,7 +1842,7 @@ func (x *UsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageResponse.ProtoReflect.Descriptor instead.
 func (*UsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *UsageResponse) GetNamespaces() []*NamespaceUsage {
@@ -1795,7 +1872,7 @@ type NamespaceUsage struct {
 
 func (x *NamespaceUsage) Reset() {
 	*x = NamespaceUsage{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1807,7 +1884,7 @@ func (x *NamespaceUsage) String() string {
 func (*NamespaceUsage) ProtoMessage() {}
 
 func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1820,7 +1897,7 @@ func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceUsage.ProtoReflect.Descriptor instead.
 func (*NamespaceUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *NamespaceUsage) GetNamespaceId() uint32 {
@@ -1908,7 +1985,7 @@ type ListingStatus struct {
 
 func (x *ListingStatus) Reset() {
 	*x = ListingStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1920,7 +1997,7 @@ func (x *ListingStatus) String() string {
 func (*ListingStatus) ProtoMessage() {}
 
 func (x *ListingStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1933,7 +2010,7 @@ func (x *ListingStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListingStatus.ProtoReflect.Descriptor instead.
 func (*ListingStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListingStatus) GetNamespace() string {
@@ -1979,7 +2056,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1991,7 +2068,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2004,7 +2081,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 type ListNamespacesResponse struct {
@@ -2016,7 +2093,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2028,7 +2105,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2041,7 +2118,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
@@ -2061,7 +2138,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2073,7 +2150,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2086,7 +2163,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -2111,7 +2188,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2123,7 +2200,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2136,7 +2213,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
@@ -2153,7 +2230,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2165,7 +2242,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2178,7 +2255,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Grant) GetNamespace() string {
@@ -2223,7 +2300,7 @@ type TokenInfo struct {
 
 func (x *TokenInfo) Reset() {
 	*x = TokenInfo{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2235,7 +2312,7 @@ func (x *TokenInfo) String() string {
 func (*TokenInfo) ProtoMessage() {}
 
 func (x *TokenInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2248,7 +2325,7 @@ func (x *TokenInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenInfo.ProtoReflect.Descriptor instead.
 func (*TokenInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *TokenInfo) GetId() string {
@@ -2299,7 +2376,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2311,7 +2388,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2324,7 +2401,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CreateTokenRequest) GetId() string {
@@ -2371,7 +2448,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2383,7 +2460,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2396,7 +2473,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CreateTokenResponse) GetToken() *TokenInfo {
@@ -2414,7 +2491,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2426,7 +2503,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2439,7 +2516,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 type ListTokensResponse struct {
@@ -2451,7 +2528,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2463,7 +2540,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2476,7 +2553,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -2495,7 +2572,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2507,7 +2584,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2520,7 +2597,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -2538,7 +2615,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2550,7 +2627,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2563,7 +2640,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 type RotateKeysRequest struct {
@@ -2575,7 +2652,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2587,7 +2664,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2600,7 +2677,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -2619,7 +2696,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2631,7 +2708,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2644,7 +2721,7 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
@@ -2714,7 +2791,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xcf\x06\n" +
+	"\rStatusRequest\"\x89\a\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2740,10 +2817,17 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\vreplication\x18\x10 \x01(\rR\vreplication\x12-\n" +
 	"\x12target_replication\x18\x11 \x01(\rR\x11targetReplication\x12S\n" +
 	"\x0fshared_settings\x18\x12 \x03(\v2*.kvd.v1.StatusResponse.SharedSettingsEntryR\x0esharedSettings\x125\n" +
-	"\fcache_drives\x18( \x03(\v2\x12.kvd.v1.CacheDriveR\vcacheDrives\x1aA\n" +
+	"\fcache_drives\x18( \x03(\v2\x12.kvd.v1.CacheDriveR\vcacheDrives\x128\n" +
+	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x90\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"z\n" +
+	"\vOriginFault\x12\x1c\n" +
+	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x16\n" +
+	"\x06origin\x18\x02 \x01(\tR\x06origin\x12\x14\n" +
+	"\x05cause\x18\x03 \x01(\tR\x05cause\x12\x1f\n" +
+	"\vduration_ms\x18\x04 \x01(\x04R\n" +
+	"durationMs\"\x90\x01\n" +
 	"\n" +
 	"CacheDrive\x12\x10\n" +
 	"\x03dir\x18\x01 \x01(\tR\x03dir\x12%\n" +
@@ -2913,7 +2997,7 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                  // 0: kvd.v1.NodeState
 	(*NodeRecord)(nil),              // 1: kvd.v1.NodeRecord
@@ -2929,91 +3013,93 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*PlannedMove)(nil),             // 11: kvd.v1.PlannedMove
 	(*StatusRequest)(nil),           // 12: kvd.v1.StatusRequest
 	(*StatusResponse)(nil),          // 13: kvd.v1.StatusResponse
-	(*CacheDrive)(nil),              // 14: kvd.v1.CacheDrive
-	(*ShardStatus)(nil),             // 15: kvd.v1.ShardStatus
-	(*ArenaStatus)(nil),             // 16: kvd.v1.ArenaStatus
-	(*CreateNamespaceRequest)(nil),  // 17: kvd.v1.CreateNamespaceRequest
-	(*CreateNamespaceResponse)(nil), // 18: kvd.v1.CreateNamespaceResponse
-	(*UpdateNamespaceRequest)(nil),  // 19: kvd.v1.UpdateNamespaceRequest
-	(*UpdateNamespaceResponse)(nil), // 20: kvd.v1.UpdateNamespaceResponse
-	(*DropNamespaceRequest)(nil),    // 21: kvd.v1.DropNamespaceRequest
-	(*DropNamespaceResponse)(nil),   // 22: kvd.v1.DropNamespaceResponse
-	(*UsageRequest)(nil),            // 23: kvd.v1.UsageRequest
-	(*UsageResponse)(nil),           // 24: kvd.v1.UsageResponse
-	(*NamespaceUsage)(nil),          // 25: kvd.v1.NamespaceUsage
-	(*ListingStatus)(nil),           // 26: kvd.v1.ListingStatus
-	(*ListNamespacesRequest)(nil),   // 27: kvd.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 28: kvd.v1.ListNamespacesResponse
-	(*TransferLeaderRequest)(nil),   // 29: kvd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),  // 30: kvd.v1.TransferLeaderResponse
-	(*Grant)(nil),                   // 31: kvd.v1.Grant
-	(*TokenInfo)(nil),               // 32: kvd.v1.TokenInfo
-	(*CreateTokenRequest)(nil),      // 33: kvd.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 34: kvd.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 35: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 36: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),      // 37: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 38: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),       // 39: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),      // 40: kvd.v1.RotateKeysResponse
-	nil,                             // 41: kvd.v1.StatusResponse.SharedSettingsEntry
-	(*Member)(nil),                  // 42: kvd.v1.Member
-	(*NamespaceInfo)(nil),           // 43: kvd.v1.NamespaceInfo
+	(*OriginFault)(nil),             // 14: kvd.v1.OriginFault
+	(*CacheDrive)(nil),              // 15: kvd.v1.CacheDrive
+	(*ShardStatus)(nil),             // 16: kvd.v1.ShardStatus
+	(*ArenaStatus)(nil),             // 17: kvd.v1.ArenaStatus
+	(*CreateNamespaceRequest)(nil),  // 18: kvd.v1.CreateNamespaceRequest
+	(*CreateNamespaceResponse)(nil), // 19: kvd.v1.CreateNamespaceResponse
+	(*UpdateNamespaceRequest)(nil),  // 20: kvd.v1.UpdateNamespaceRequest
+	(*UpdateNamespaceResponse)(nil), // 21: kvd.v1.UpdateNamespaceResponse
+	(*DropNamespaceRequest)(nil),    // 22: kvd.v1.DropNamespaceRequest
+	(*DropNamespaceResponse)(nil),   // 23: kvd.v1.DropNamespaceResponse
+	(*UsageRequest)(nil),            // 24: kvd.v1.UsageRequest
+	(*UsageResponse)(nil),           // 25: kvd.v1.UsageResponse
+	(*NamespaceUsage)(nil),          // 26: kvd.v1.NamespaceUsage
+	(*ListingStatus)(nil),           // 27: kvd.v1.ListingStatus
+	(*ListNamespacesRequest)(nil),   // 28: kvd.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 29: kvd.v1.ListNamespacesResponse
+	(*TransferLeaderRequest)(nil),   // 30: kvd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 31: kvd.v1.TransferLeaderResponse
+	(*Grant)(nil),                   // 32: kvd.v1.Grant
+	(*TokenInfo)(nil),               // 33: kvd.v1.TokenInfo
+	(*CreateTokenRequest)(nil),      // 34: kvd.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 35: kvd.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 36: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 37: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),      // 38: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 39: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),       // 40: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),      // 41: kvd.v1.RotateKeysResponse
+	nil,                             // 42: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*Member)(nil),                  // 43: kvd.v1.Member
+	(*NamespaceInfo)(nil),           // 44: kvd.v1.NamespaceInfo
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
 	4,  // 1: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
 	1,  // 2: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
 	11, // 3: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	42, // 4: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	15, // 5: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardStatus
-	16, // 6: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	41, // 7: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
-	14, // 8: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
-	43, // 9: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	43, // 10: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	25, // 11: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	26, // 12: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
-	43, // 13: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	31, // 14: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	31, // 15: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	32, // 16: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	32, // 17: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 18: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	17, // 19: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	27, // 20: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	19, // 21: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	21, // 22: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	23, // 23: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	29, // 24: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	33, // 25: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	35, // 26: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	37, // 27: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	39, // 28: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 29: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 30: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 31: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 32: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 33: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	18, // 34: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	28, // 35: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	20, // 36: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	22, // 37: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	24, // 38: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	30, // 39: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	34, // 40: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	36, // 41: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	38, // 42: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	40, // 43: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 44: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 45: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 46: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 47: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	33, // [33:48] is the sub-list for method output_type
-	18, // [18:33] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	43, // 4: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	16, // 5: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardStatus
+	17, // 6: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
+	42, // 7: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	15, // 8: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
+	14, // 9: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
+	44, // 10: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	44, // 11: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	26, // 12: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	27, // 13: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
+	44, // 14: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	32, // 15: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	32, // 16: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	33, // 17: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	33, // 18: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	12, // 19: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	18, // 20: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	28, // 21: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	20, // 22: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	22, // 23: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	24, // 24: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	30, // 25: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	34, // 26: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	36, // 27: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	38, // 28: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	40, // 29: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	2,  // 30: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	5,  // 31: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	7,  // 32: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	9,  // 33: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	13, // 34: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	19, // 35: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	29, // 36: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	21, // 37: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	23, // 38: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	25, // 39: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	31, // 40: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	35, // 41: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	37, // 42: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	39, // 43: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	41, // 44: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	3,  // 45: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	6,  // 46: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	8,  // 47: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	10, // 48: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	34, // [34:49] is the sub-list for method output_type
+	19, // [19:34] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3023,14 +3109,14 @@ func file_kvd_v1_cluster_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_cluster_proto_msgTypes[3].OneofWrappers = []any{}
-	file_kvd_v1_cluster_proto_msgTypes[18].OneofWrappers = []any{}
+	file_kvd_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   41,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -18,11 +18,11 @@ credentialsSecret: ""
 # Run without TLS and tokens instead. Anyone who can reach a pod then has full access.
 insecure: false
 
-# Origins by name, such as `datasets: s3://my-bucket`. Mount a file:// origin with extraVolumes.
-origins: {}
-# A secret with environment variables for the origins, such as AWS_ACCESS_KEY_ID.
-originSecret: ""
-# An existing service account, for access to origins through workload identity.
+# Stores by name, such as `datasets: s3://my-bucket`. Mount a file:// store with extraVolumes.
+stores: {}
+# A secret with environment variables for the stores, such as AWS_ACCESS_KEY_ID.
+storeSecret: ""
+# An existing service account, for access to stores through workload identity.
 serviceAccountName: ""
 
 rdma:

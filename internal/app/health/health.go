@@ -48,6 +48,7 @@ const (
 	EndpointUnknown     Code = "endpoint_unknown"
 	ReadOnly            Code = "read_only"
 	CacheDrive          Code = "cache_drive"
+	OriginFailing       Code = "origin_failing"
 	VersionSkew         Code = "version_skew"
 	SettingsDiffer      Code = "settings_differ"
 	TransportMissing    Code = "transport_missing"
@@ -153,6 +154,7 @@ func Check(s admin.ClusterReport, l Limits) Report {
 		c.checkShards()
 		c.checkMembers()
 		c.checkUniformity()
+		c.checkOrigins()
 		c.checkListings()
 	}
 	c.finish()

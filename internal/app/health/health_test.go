@@ -445,7 +445,7 @@ func TestCheck(t *testing.T) {
 		{"upgrade past the limit", func(s *fixture) { s.node(3).Status.Version = "1.1" }, Degraded, []want{{Degraded, VersionSkew, nil, nil, []string{"1h0m0s ago", "upgrade"}}}},
 		{"a node has different settings", func(s *fixture) {
 			for id, auth := range map[uint64]string{1: "tokens", 2: "tokens", 3: "off"} {
-				s.node(id).Status.SharedSettings = map[string]string{"auth": auth, "origin": "datasets"}
+				s.node(id).Status.SharedSettings = map[string]string{"auth": auth, "store": "datasets"}
 			}
 		}, Degraded, []want{{Degraded, SettingsDiffer, nil, nil, []string{"--auth", "off on node 3; tokens on nodes 1, 2"}}}},
 		{"periodic refresh failed", func(s *fixture) {

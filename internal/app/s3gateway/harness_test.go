@@ -48,10 +48,10 @@ func startCluster(t *testing.T, tokens bool) *cluster {
 	c := &cluster{objects: &s3test.Memory{}}
 	c.origin = s3test.Start(map[string]s3test.Bucket{"data": c.objects})
 	t.Cleanup(c.origin.Close)
-	source, err := cloud.Open(t.Context(), "origin", c.origin.BucketURL("data"))
+	store, err := cloud.NewStore("origin", c.origin.BucketURL("data"))
 	require.NoError(t, err)
 	cfg := server.Config{
-		DataDir: t.TempDir(), ListenAddr: "127.0.0.1:0", Shards: 2, Origins: []*origin.Origin{source},
+		DataDir: t.TempDir(), ListenAddr: "127.0.0.1:0", Shards: 2, Stores: []origin.Store{store},
 		ArenaBytes: 256 * mib, MinFreeDisk: 1, Logger: slog.New(slog.DiscardHandler),
 	}
 	if tokens {

@@ -62,7 +62,7 @@ func newS3Fixture(t *testing.T) *s3Fixture {
 		"images": seaweed.Bucket + "/root?profile=right", "locked": seaweed.Bucket + "/root?profile=wrong", "typo": "none?profile=right",
 	}
 	for name, location := range origins {
-		cfg.Args = append(cfg.Args, fmt.Sprintf("--origin=%s=s3://%s&endpoint=%s", name, location, proxy.URL))
+		cfg.Args = append(cfg.Args, fmt.Sprintf("--store=%s=s3://%s&endpoint=%s", name, location, proxy.URL))
 	}
 	f.cluster = newCluster(t, cfg)
 	for name := range origins {

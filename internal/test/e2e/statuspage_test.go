@@ -28,7 +28,7 @@ func newDatasetCluster(t testing.TB) *cluster {
 	for i := range datasetSamples {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, fmt.Sprint(i)), make([]byte, 100<<10), 0o600))
 	}
-	c := newCluster(t, devcluster.Config{Args: []string{"--origin", "files=file://" + dir}})
+	c := newCluster(t, devcluster.Config{Args: []string{"--store", "files=file://" + dir}})
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "train", Origin: "files"})

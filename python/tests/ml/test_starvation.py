@@ -58,7 +58,7 @@ def watched(monkeypatch):
         monkeypatch.setenv("AWS_REGION", "us-east-1")
         for name in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":
             monkeypatch.setenv(name, "test")
-        with dev_cluster("--shards=4", "--origin=bucket=s3://bucket") as cluster:
+        with dev_cluster("--shards=4", "--store=bucket=s3://bucket") as cluster:
             cluster.kvctl("namespace", "create", "train", "--origin=bucket")
             monkeypatch.setenv("KVD_JOB", "resnet")
             yield cluster

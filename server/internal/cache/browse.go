@@ -27,25 +27,7 @@ func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Lister, error) {
 	if err != nil {
 		return nil, err
 	}
-	return lister{st}, nil
-}
-
-// lister adds a store's listings to its metrics.
-type lister struct{ st *store }
-
-func (l lister) List(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
-	return l.observe(ctx, l.st.source.List(ctx, prefix, after))
-}
-
-func (l lister) ListDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
-	return l.observe(ctx, l.st.source.ListDir(ctx, prefix, after))
-}
-
-func (l lister) observe(ctx context.Context, objects iter.Seq2[origin.Object, error]) iter.Seq2[origin.Object, error] {
-	return func(yield func(origin.Object, error) bool) {
-		watched := l.st.counts.pending.watch(l.st.counts.name, objects)
-		watched(func(o origin.Object, err error) bool { return yield(o, l.st.noteFailure(ctx, err)) })
-	}
+	return st.source, nil
 }
 
 // Browse implements kvdv1.CacheServer.
@@ -61,7 +43,7 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 	}
 	defer release()
 	shared := &sharedStream{Cache_BrowseServer: stream}
-	WithHeartbeats(shared, nil, func() { err = browse(ctx, lister{st}, req, shared.Send) })
+	WithHeartbeats(shared, nil, func() { err = browse(ctx, st.source, req, shared.Send) })
 	return toStatus(err)
 }
 

@@ -136,23 +136,14 @@ func wholeChunk(key layout.CacheKey, o origin.Object, data []byte) *chunk {
 // lookUp makes one request to the origin. If read is set, it also caches and returns the object's
 // first chunk.
 func (st *store) lookUp(ctx context.Context, key []byte, read bool) (origin.Object, []byte, error) {
-	if err := st.source.slots.Acquire(ctx, 1); err != nil {
+	if !read {
+		o, err := st.source.stat(ctx, string(key))
+		return o, nil, err
+	}
+	o, data, err := st.source.readFirst(ctx, string(key), layout.ChunkSize, func(size int) []byte { return make([]byte, size) })
+	if err != nil {
 		return origin.Object{}, nil, err
 	}
-	defer st.source.slots.Release(1)
-	done := st.counts.pending.begin(st.counts.name)
-	if !read {
-		o, err := st.source.Stat(ctx, string(key))
-		done()
-		return o, nil, st.noteFailure(ctx, err)
-	}
-	start := time.Now()
-	o, data, err := st.source.ReadFirst(ctx, string(key), layout.ChunkSize)
-	done()
-	if err != nil {
-		return origin.Object{}, nil, st.noteFailure(ctx, err)
-	}
-	st.countOriginRead(start, len(data))
 	first := wholeChunk(layout.MakeCacheKey(st.scope.Manifest(key, o.Version, o.Size).ID, 0), o, data)
 	if len(data) > 0 && st.locate(first) == kvdv1.Tier_TIER_ORIGIN {
 		st.keep(first)

@@ -7,7 +7,7 @@
 //
 // # Invariants
 //
-//  1. Only a node's configuration defines origins. Requests supply a key, never a location.
+//  1. Only a node's configuration defines stores. Requests supply a key, never an endpoint.
 //  2. A chunk's key is derived here from everything that determines its contents, so it never names
 //     two byte strings, and any copy that passes its checksum is correct.
 //  3. A chunk is cached only under the size and version that the origin served it with, and only
@@ -25,9 +25,7 @@ import (
 	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/logutil"
@@ -43,32 +41,34 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// maxOriginRequests limits the read and stat requests that a node has in flight to each origin.
+// maxOriginRequests limits the goroutines of one request.
 const maxOriginRequests = 128
 
 // Config configures a Service.
 type Config struct {
 	NodeID     uint64
 	Cluster    *kvdv1.ClusterSpec
-	Origins    []*origin.Origin
+	Stores     []origin.Store
 	Namespaces auth.Namespaces
 	Catalogs   *catalog.Store
 	Arena      *arena.Arena
-	Disk       *diskcache.Cache // may be nil if the node has no origins
+	Disk       *diskcache.Cache // may be nil if the node has no stores
 	// Members lists the cluster's nodes, and Dial connects to one.
 	Members func() ([]*kvdv1.Member, uint64)
 	Dial    func(raft.NodeID) (grpc.ClientConnInterface, error)
 	Limiter *admission.Limiter
-	Logger  *slog.Logger
-	Metrics prometheus.Registerer
+	// OriginBytes limits the data in flight from all origins.
+	OriginBytes uint64
+	Logger      *slog.Logger
+	Metrics     prometheus.Registerer
 }
 
 // Service implements kvdv1.CacheServer.
 type Service struct {
 	kvdv1.UnimplementedCacheServer
-	cfg     Config
-	sources map[string]*source
-	metrics *metrics
+	cfg          Config
+	originMemory *origin.Memory
+	metrics      *metrics
 
 	mu struct {
 		sync.Mutex
@@ -76,32 +76,13 @@ type Service struct {
 	}
 }
 
-// source wraps an origin and limits the number of concurrent requests to it.
-type source struct {
-	*origin.Origin
-	slots *semaphore.Weighted
-}
-
 // New returns a Service.
 func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
-	s := &Service{cfg: cfg, sources: map[string]*source{}, metrics: newMetrics(cfg.Metrics)}
+	s := &Service{cfg: cfg, originMemory: origin.NewMemory(int64(cfg.OriginBytes)), metrics: newMetrics(cfg.Metrics)}
 	s.mu.stores = map[uint32]*store{}
-	for _, o := range cfg.Origins {
-		s.sources[o.Name()] = &source{o, semaphore.NewWeighted(maxOriginRequests)}
-	}
 	registerDiskMetrics(cfg.Metrics, cfg.Disk)
 	return s
-}
-
-// CheckOrigin returns a status error unless the given node's origins include the named one.
-func CheckOrigin(node uint64, origins []*origin.Origin, name string) error {
-	for _, o := range origins {
-		if o.Name() == name {
-			return nil
-		}
-	}
-	return rpcerr.Invalid("origin %q is not defined on node %d; start every node with --origin %[1]s=URL", name, node)
 }
 
 // open authorizes the caller and returns this node's chunk store for a cache namespace.
@@ -119,18 +100,20 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	if ns.GetOrigin() == "" {
 		return nil, rpcerr.Invalid("namespace %s has no origin", ns.GetName())
 	}
-	if err := CheckOrigin(s.cfg.NodeID, s.cfg.Origins, ns.GetOrigin()); err != nil {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "%s", status.Convert(err).Message())
-	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	st := s.mu.stores[namespace]
 	if st == nil {
+		o, err := origin.Open(s.cfg.Stores, ns.GetOrigin(), s.originMemory)
+		if err != nil {
+			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
+		}
+		counts := s.metrics.forNamespace(ns.GetName())
 		st = &store{
-			namespace: namespace, source: s.sources[ns.GetOrigin()], disk: s.cfg.Disk,
+			namespace: namespace, source: &source{o, counts, s.cfg.Logger}, disk: s.cfg.Disk,
 			scope:  layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
 			memory: s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
-			counts: s.metrics.forNamespace(ns.GetName()), log: s.cfg.Logger,
+			counts: counts, log: s.cfg.Logger,
 		}
 		s.applyQuota(ns)
 		s.mu.stores[namespace] = st
@@ -164,6 +147,7 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 	for id, st := range s.mu.stores {
 		if namespaces.Dropped(id) {
 			st.close()
+			st.source.origin.Close()
 			delete(s.mu.stores, id)
 		}
 	}

@@ -2,11 +2,9 @@ package cache
 
 import (
 	"context"
-	"errors"
 	"log/slog"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/protoalias"
@@ -130,41 +128,17 @@ func (st *store) warm(ctx context.Context, c *chunk) error {
 
 // readOrigin reads a whole chunk from the origin and caches it.
 func (st *store) readOrigin(ctx context.Context, c *chunk) error {
-	if err := st.source.slots.Acquire(ctx, 1); err != nil {
+	if err := st.source.readAt(ctx, c.object, c.data, c.offset); err != nil {
 		return err
 	}
-	defer st.source.slots.Release(1)
-	start := time.Now()
-	done := st.counts.pending.begin(st.counts.name)
-	err := st.source.ReadAt(ctx, c.object, c.data, c.offset)
-	done()
-	if err != nil {
-		return st.noteFailure(ctx, err)
-	}
-	st.countOriginRead(start, c.size)
 	st.keep(c)
 	return nil
-}
-
-func (st *store) countOriginRead(start time.Time, bytes int) {
-	st.counts.originLatency.Observe(time.Since(start).Seconds())
-	st.counts.originBytes.Add(float64(bytes))
 }
 
 // keep caches a whole chunk.
 func (st *store) keep(c *chunk) {
 	st.disk.Put(st.diskKey(c), c.data)
 	st.admit(c)
-}
-
-// noteFailure counts and logs err if the origin caused it. It always returns err.
-func (st *store) noteFailure(ctx context.Context, err error) error {
-	if ctx.Err() == nil &&
-		(errors.Is(err, origin.ErrUnavailable) || errors.Is(err, origin.ErrDenied) || errors.Is(err, origin.ErrMisconfigured)) {
-		st.counts.originErrors.Inc()
-		st.log.Warn("origin request failed", "err", err)
-	}
-	return err
 }
 
 // admit tries to cache a chunk in memory. The arena's admission policy may reject it.

@@ -51,6 +51,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	resp.ReadOnlyReason = s.cfg.Disk.ReadOnlyReason()
 	resp.ReadOnly = resp.ReadOnlyReason != ""
 	resp.CacheDrives = s.backend().Cache.Drives()
+	resp.OriginFaults = s.backend().Cache.OriginFaults()
 	resp.ShardCount = spec.GetShards()
 	resp.Replication = uint32(s.backend().Controller.Replication())
 	resp.TargetReplication = max(spec.GetReplication(), spec.GetTargetReplication())

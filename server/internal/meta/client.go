@@ -55,7 +55,7 @@ type Client struct {
 	// TLSEnabled reports whether this node can serve namespaces that require TLS.
 	TLSEnabled bool
 	// CheckOrigin, which is optional, returns a status error unless the named origin is usable.
-	CheckOrigin func(name string) error
+	CheckOrigin func(ctx context.Context, name string) error
 
 	Life   *lifecycle.State
 	Clock  clock.Clock

@@ -24,6 +24,13 @@ func (c *Client) CreateNamespace(
 	if err := c.validateNamespace(ns); err != nil {
 		return nil, err
 	}
+	// That a namespace exists is the more useful error. A restore skips this check, so that it does not
+	// depend on any origin.
+	if ns.GetOrigin() != "" && c.CheckOrigin != nil && c.Namespaces.ByName(ns.GetName()) == nil {
+		if err := c.CheckOrigin(ctx, ns.GetOrigin()); err != nil {
+			return nil, err
+		}
+	}
 	var resp *kvdv1.CreateNamespaceResponse
 	responseLost := false // an earlier attempt may have created the namespace
 	err := c.AtLeader(ctx, func(ctx context.Context) (err error) {
@@ -55,10 +62,7 @@ func (c *Client) validateNamespace(ns *kvdv1.NamespaceInfo) error {
 	case ns.GetRequireTls() && !c.TLSEnabled:
 		return rpcerr.Invalid("namespace %s requires TLS; set --tls-cert and --tls-key on every node first", name)
 	}
-	if err := validateLimits(ns); err != nil || ns.GetOrigin() == "" || c.CheckOrigin == nil {
-		return err
-	}
-	return c.CheckOrigin(ns.GetOrigin())
+	return validateLimits(ns)
 }
 
 func validateLimits(ns *kvdv1.NamespaceInfo) error {

@@ -1,10 +1,17 @@
 package cloud
 
 import (
+	"bytes"
+	"context"
+	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"path"
+	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -13,10 +20,11 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// These tests use fake S3 and GCS servers. To test against a real S3 server, run "make test-s3".
+// These tests use scripted responses and package s3test. To test against a real S3 server, run "make test-s3".
 
 const (
 	secret  = "hunter2"
@@ -25,7 +33,7 @@ const (
 
 var object = origin.Object{Key: "key", Size: int64(len(content)), Version: "7"}
 
-func isolate(t *testing.T) {
+func isolate(t testing.TB) {
 	for _, v := range os.Environ() {
 		if name, _, _ := strings.Cut(v, "="); strings.HasPrefix(name, "AWS_") {
 			t.Setenv(name, "")
@@ -36,24 +44,51 @@ func isolate(t *testing.T) {
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
 }
 
-// forEachProvider runs the test function for S3 and for GCS, with a bucket whose requests go to the
+func useEndpoint(t testing.TB, server *httptest.Server) {
+	isolate(t)
+	t.Setenv("AWS_ACCESS_KEY_ID", secret)
+	t.Setenv("AWS_SECRET_ACCESS_KEY", secret)
+	t.Setenv("AWS_ENDPOINT_URL", server.URL)
+	t.Setenv("STORAGE_EMULATOR_HOST", server.Listener.Addr().String())
+}
+
+// open returns an origin in a store named "test".
+func open(t *testing.T, url, name string) *origin.Origin {
+	store, err := NewStore("test", url)
+	require.NoError(t, err)
+	o, err := origin.Open([]origin.Store{store}, name, origin.NewMemory(0))
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, o.Close()) })
+	return o
+}
+
+func openDriver(t testing.TB, scheme string) origin.Driver {
+	store, err := NewStore("test", scheme+"://bucket")
+	require.NoError(t, err)
+	d, err := store.Open("prefix")
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, d.Close()) })
+	return d
+}
+
+func allocate(size int) []byte { return make([]byte, size) }
+
+// forEachProvider runs the test function for S3 and for GCS, with an origin whose requests go to the
 // given handler.
-func forEachProvider(t *testing.T, name string, handler http.HandlerFunc, test func(*testing.T, *bucket)) {
+func forEachProvider(t *testing.T, name string, handler http.HandlerFunc, test func(*testing.T, *origin.Origin)) {
 	for _, scheme := range []string{"s3", "gs"} {
 		t.Run(name+"/"+scheme, func(t *testing.T) {
 			server := httptest.NewServer(handler)
 			defer server.Close()
-			isolate(t)
-			t.Setenv("AWS_ACCESS_KEY_ID", secret)
-			t.Setenv("AWS_SECRET_ACCESS_KEY", secret)
-			t.Setenv("AWS_ENDPOINT_URL", server.URL)
-			t.Setenv("STORAGE_EMULATOR_HOST", server.Listener.Addr().String())
-			d, err := openDriver(t.Context(), scheme+"://bucket/prefix")
-			require.NoError(t, err)
-			defer d.Close()
-			test(t, d.(*bucket))
+			useEndpoint(t, server)
+			test(t, open(t, scheme+"://bucket/prefix", "test"))
 		})
 	}
+}
+
+// forEachDriver is like forEachProvider, but for single attempts.
+func forEachDriver(t *testing.T, name string, handler http.HandlerFunc, test func(*testing.T, origin.Driver)) {
+	forEachProvider(t, name, handler, func(t *testing.T, _ *origin.Origin) { test(t, openDriver(t, path.Base(t.Name()))) })
 }
 
 func reject(status int, code string) http.HandlerFunc {
@@ -88,49 +123,52 @@ func TestReadAt(t *testing.T) {
 		want    error
 	}{
 		"conditional": {func(w http.ResponseWriter, r *http.Request) {
-			assert.Equal(t, "/bucket/prefix/key", r.URL.Path)
 			assert.Equal(t, "bytes=2-5", r.Header.Get("Range"))
-			assert.Contains(t, r.Header.Get("If-Match")+r.Header.Get("X-Goog-If-Generation-Match"), "7")
+			assert.Contains(t, r.Header.Get("If-Match")+r.URL.Query().Get("ifGenerationMatch"), "7")
 			serve("7", "2345")(w, r)
 		}, nil},
 		"denied":            {reject(403, "AccessDenied"), origin.ErrDenied},
-		"deleted":           {reject(404, "NoSuchKey"), origin.ErrNotFound},
+		"deleted":           {reject(404, "NoSuchKey"), origin.ErrChanged},
 		"replaced":          {reject(412, "PreconditionFailed"), origin.ErrChanged},
-		"throttled":         {reject(429, ""), origin.ErrUnavailable},
-		"overloaded":        {reject(503, "SlowDown"), origin.ErrUnavailable},
 		"redirected":        {reject(307, "TemporaryRedirect"), origin.ErrMisconfigured},
 		"condition ignored": {serve("8", "2345"), origin.ErrChanged},
-		"truncated":         {serve("7", "23"), origin.ErrUnavailable},
-		"stalled header":    {func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }, origin.ErrUnavailable},
-		"stalled body": {func(w http.ResponseWriter, r *http.Request) {
-			serve("7", "23")(w, r)
-			<-r.Context().Done()
-		}, origin.ErrUnavailable},
+		"range ignored": {func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("ETag", `"7"`)
+			w.Header().Set("X-Goog-Generation", "7")
+			fmt.Fprint(w, content)
+		}, origin.ErrMisconfigured},
 	} {
-		forEachProvider(t, name, func(w http.ResponseWriter, r *http.Request) {
-			if r.Header.Get("Range") != "bytes=2-5" { // reject the GCS client's attempt to resume the download
-				reject(503, "")(w, r)
-			} else {
-				c.handler(w, r)
-			}
-		}, func(t *testing.T, b *bucket) {
-			if strings.HasPrefix(name, "stalled") {
-				b.stallTimeout = 30 * time.Millisecond
-			}
+		forEachProvider(t, name, c.handler, func(t *testing.T, o *origin.Origin) {
 			p := make([]byte, 4)
-			err := b.ReadAt(t.Context(), object, p, 2)
+			err := o.ReadAt(t.Context(), object, p, 2)
 			require.ErrorIs(t, err, c.want)
 			require.NotContains(t, fmt.Sprint(err), secret)
 			require.True(t, err != nil || string(p) == "2345")
 		})
 	}
-	forEachProvider(t, "range ignored", func(w http.ResponseWriter, _ *http.Request) {
-		w.Header().Set("ETag", `"7"`)
-		w.Header().Set("X-Goog-Generation", "7")
-		fmt.Fprint(w, content)
-	}, func(t *testing.T, b *bucket) {
-		require.Error(t, b.ReadAt(t.Context(), object, make([]byte, 4), 2))
-	})
+}
+
+func TestRetriedErrors(t *testing.T) {
+	for name, c := range map[string]struct {
+		handler    http.HandlerFunc
+		overloaded bool
+	}{
+		"throttled":  {reject(429, ""), true},
+		"overloaded": {reject(503, "SlowDown"), true},
+		"failed":     {reject(500, "InternalError"), false},
+		"truncated":  {serve("7", "23"), false},
+	} {
+		forEachDriver(t, name, c.handler, func(t *testing.T, d origin.Driver) {
+			_, body, err := d.Read(t.Context(), origin.Range{Key: "key", Offset: 2, Length: 4})
+			if err == nil {
+				defer body.Close()
+				_, err = io.ReadAll(body)
+			}
+			require.ErrorIs(t, err, origin.ErrUnavailable)
+			require.Equal(t, c.overloaded, errors.Is(err, origin.ErrOverloaded))
+			require.NotContains(t, err.Error(), secret)
+		})
+	}
 }
 
 func TestReadFirst(t *testing.T) {
@@ -139,16 +177,16 @@ func TestReadFirst(t *testing.T) {
 		w.Header().Set("ETag", `"7"`)
 		w.Header().Set("X-Goog-Generation", "7")
 		http.ServeContent(w, r, "", time.Unix(1, 0), strings.NewReader(content))
-	}, func(t *testing.T, b *bucket) {
+	}, func(t *testing.T, b *origin.Origin) {
 		for _, n := range []int{4, 100} {
-			obj, data, err := b.ReadFirst(t.Context(), "key", n)
+			obj, data, err := b.ReadFirst(t.Context(), "key", n, allocate)
 			require.NoError(t, err)
 			require.Equal(t, object, origin.Object{Key: obj.Key, Size: obj.Size, Version: obj.Version})
 			require.Equal(t, content[:min(n, len(content))], string(data))
 		}
 	})
-	forEachProvider(t, "missing", reject(404, "NoSuchKey"), func(t *testing.T, b *bucket) {
-		_, _, err := b.ReadFirst(t.Context(), "key", 4)
+	forEachProvider(t, "missing", reject(404, "NoSuchKey"), func(t *testing.T, b *origin.Origin) {
+		_, _, err := b.ReadFirst(t.Context(), "key", 4, allocate)
 		require.ErrorIs(t, err, origin.ErrNotFound)
 	})
 }
@@ -161,16 +199,16 @@ func TestStatAndList(t *testing.T) {
 			w.Header().Set("ETag", `"7"`)
 			w.Header().Set("Content-Length", "10")
 		case "/bucket":
-			fmt.Fprint(w, `<ListBucketResult><Contents><Key>prefix/key</Key><Size>10</Size><ETag>"7"</ETag>`+
+			fmt.Fprint(w, `<ListBucketResult><IsTruncated>false</IsTruncated><Contents><Key>prefix/key</Key><Size>10</Size><ETag>"7"</ETag>`+
 				`<LastModified>2020-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>`)
 		case "/storage/v1/b/bucket/o/prefix/key":
 			fmt.Fprint(w, gcsObject)
 		case "/storage/v1/b/bucket/o":
-			fmt.Fprintf(w, `{"items": [%s]}`, gcsObject)
+			fmt.Fprintf(w, `{"kind": "storage#objects", "items": [%s]}`, gcsObject)
 		default:
 			http.NotFound(w, r)
 		}
-	}, func(t *testing.T, b *bucket) {
+	}, func(t *testing.T, b *origin.Origin) {
 		var got []origin.Object
 		collect := func(obj origin.Object, err error) bool {
 			obj.ModTime = time.Time{}
@@ -184,9 +222,8 @@ func TestStatAndList(t *testing.T) {
 		_, err := b.Stat(t.Context(), "other")
 		require.ErrorIs(t, err, origin.ErrNotFound)
 	})
-	forEachProvider(t, "no bucket", reject(404, "NoSuchBucket"), func(t *testing.T, b *bucket) {
-		_, err := b.Stat(t.Context(), "key")
-		require.ErrorIs(t, err, origin.ErrMisconfigured)
+	forEachProvider(t, "no bucket", reject(404, "NoSuchBucket"), func(t *testing.T, b *origin.Origin) {
+		require.ErrorIs(t, b.Check(t.Context()), origin.ErrMisconfigured)
 	})
 }
 
@@ -194,59 +231,252 @@ func TestStatAndList(t *testing.T) {
 func TestListRejectsOtherResponses(t *testing.T) {
 	for name, body := range map[string]string{"empty": "", "HTML": "<html><body>Login</body></html>"} {
 		handler := func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(body)) }
-		forEachProvider(t, name, handler, func(t *testing.T, b *bucket) {
-			var listErr error
-			for _, err := range b.List(t.Context(), "", "") {
-				listErr = err
-			}
-			require.ErrorIs(t, listErr, origin.ErrUnavailable)
+		forEachDriver(t, name, handler, func(t *testing.T, d origin.Driver) {
+			_, err := d.List(t.Context(), origin.Query{})
+			require.ErrorIs(t, err, origin.ErrUnavailable)
 		})
 	}
 }
 
-func TestOpen(t *testing.T) {
+func TestNewStore(t *testing.T) {
 	isolate(t)
 	for _, u := range []string{
-		"", "relative", "file://relative", "http://host/", "s3://", "s3://b/a/../c", "s3://id:hunter2@b", "s3://id:hunter2/x@b",
-		"s3://b?secret=hunter2", "gs://b?key=hunter2", "s3://b?endpoint=http://id:hunter2@host", "s3://b?endpoint=host:9000",
+		"", "relative", "file://relative", "http://host/", "s3:x", "s3:///b", "s3://b:1", "s3://b/a/../c", "s3://id:hunter2@b",
+		"s3://id:hunter2/x@b", "s3://b?secret=hunter2", "gs://b?key=hunter2", "s3://b?endpoint=http://id:hunter2@host",
+		"s3://b?endpoint=host:9000", "s3://b?profile=missing",
 	} {
-		_, err := Open(t.Context(), "test", u)
-		require.ErrorIs(t, err, origin.ErrMisconfigured, u)
+		_, err := NewStore("test", u)
+		require.Error(t, err, u)
 		require.NotContains(t, err.Error(), secret)
 	}
 	server := httptest.NewServer(serve("7", "2345"))
 	defer server.Close()
 	for parameter, want := range map[string]error{"": origin.ErrDenied, "&anonymous=true": nil} {
-		o, err := Open(t.Context(), "test", "s3://bucket?endpoint="+server.URL+parameter)
-		require.NoError(t, err)
+		o := open(t, "s3://bucket?endpoint="+server.URL+parameter, "test")
 		require.ErrorIs(t, o.ReadAt(t.Context(), object, make([]byte, 4), 2), want)
-		require.NoError(t, o.Close())
 	}
 }
 
-func TestListRepeatsFailedPage(t *testing.T) {
-	var requests atomic.Int64
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		const page = `<ListBucketResult><Name>bucket</Name>%s<Contents><Key>%s</Key><Size>1</Size><ETag>7</ETag>` +
-			`<LastModified>2020-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>`
-		switch {
-		case requests.Add(1) == 2:
-			reject(503, "SlowDown")(w, r)
-		case r.URL.Query().Get("continuation-token") == "":
-			fmt.Fprintf(w, page, "<IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken>", "z")
-		default:
-			fmt.Fprintf(w, page, "", "a")
-		}
-	}))
-	defer server.Close()
+func startS3(t *testing.T, keys ...string) *s3test.Server {
 	isolate(t)
-	o, err := Open(t.Context(), "test", "s3://bucket?anonymous=true&endpoint="+server.URL)
-	require.NoError(t, err)
-	defer o.Close()
-	var keys []string
-	for obj, err := range o.List(t.Context(), "", "") {
-		require.NoError(t, err)
+	bucket := &s3test.Memory{}
+	for _, key := range keys {
+		bucket.Put(key, []byte(key))
+	}
+	bucket.Put("empty/file", nil)
+	s := s3test.Start(map[string]s3test.Bucket{
+		"bucket": bucket, "unused": &s3test.Memory{}, "many": s3test.Generated{Count: 2500, Size: 300_000},
+	})
+	t.Cleanup(s.Close)
+	return s
+}
+
+func listKeys(ctx context.Context, o *origin.Origin) (keys []string, err error) {
+	for obj, err := range o.List(ctx, "", "") {
+		if err != nil {
+			return nil, err
+		}
 		keys = append(keys, obj.Key)
 	}
-	require.Equal(t, []string{"z", "a"}, keys)
+	return keys, nil
+}
+
+func TestStoreOfManyBuckets(t *testing.T) {
+	s := startS3(t, "train/a/1", "train2/1")
+	endpoint := s.BucketURL("")
+	for _, name := range []string{"test/bucket", "test/bucket/train", "test/bucket/train/", "test/bucket/empty", "test/unused"} {
+		require.NoError(t, open(t, endpoint, name).Check(t.Context()), name)
+	}
+	for name, want := range map[string]string{"test/buckt": "does not exist", "test/bucket/trai": `no object with the prefix "trai/"`} {
+		require.ErrorContains(t, open(t, endpoint, name).Check(t.Context()), want)
+	}
+	for _, o := range []*origin.Origin{open(t, endpoint, "test/bucket/train"), open(t, s.BucketURL("bucket"), "test/train")} {
+		keys, err := listKeys(t.Context(), o)
+		require.NoError(t, err)
+		require.Equal(t, []string{"a/1"}, keys)
+	}
+	store, err := NewStore("test", endpoint)
+	require.NoError(t, err)
+	for _, name := range []string{"test", "test/arn:aws:s3:us-east-1:1:accesspoint/x", "test/b?endpoint=x", "test/host@b", "test/b/../c"} {
+		_, err := origin.Open([]origin.Store{store}, name, origin.NewMemory(0))
+		require.ErrorIs(t, err, origin.ErrMisconfigured, name)
+	}
+}
+
+var awkwardKeys = []string{" a b ", "%2F%2e%2e", "a+b&c=d?e#f", "a..b/..c", `a\b`, "a__0x2f__b", "ü<>\"'\x7f\uFFFE"}
+
+func TestKeysAreUnchanged(t *testing.T) {
+	var stored []string
+	for _, key := range awkwardKeys {
+		stored = append(stored, "p/"+key)
+	}
+	o := open(t, startS3(t, stored...).BucketURL("bucket/p"), "test")
+	keys, err := listKeys(t.Context(), o)
+	require.NoError(t, err)
+	require.ElementsMatch(t, awkwardKeys, keys)
+	for _, key := range awkwardKeys {
+		_, data, err := o.ReadFirst(t.Context(), key, 100, allocate)
+		require.NoError(t, err)
+		require.Equal(t, "p/"+key, string(data))
+	}
+
+	var path string
+	forEachProvider(t, "path", func(w http.ResponseWriter, r *http.Request) {
+		path = r.URL.Path
+		http.NotFound(w, r)
+	}, func(t *testing.T, o *origin.Origin) {
+		for _, key := range awkwardKeys {
+			_, _, err := o.ReadFirst(t.Context(), key, 1, allocate)
+			require.ErrorIs(t, err, origin.ErrNotFound)
+			require.True(t, strings.HasSuffix(path, "/prefix/"+key), path)
+		}
+	})
+}
+
+func TestEmptyObject(t *testing.T) {
+	obj, data, err := open(t, startS3(t).BucketURL("bucket"), "test").ReadFirst(t.Context(), "empty/file", 10, allocate)
+	require.NoError(t, err)
+	require.Zero(t, obj.Size)
+	require.Empty(t, data)
+}
+
+func TestTransientFaults(t *testing.T) {
+	s := startS3(t)
+	o := open(t, s.BucketURL("many"), "test")
+	want, _ := s3test.Generated{Count: 1, Size: 300_000}.Get("0000000000")
+	for _, failure := range []s3test.Failure{s3test.Unavailable, s3test.Internal, s3test.Reset, s3test.Truncate, s3test.Malformed} {
+		s.SetFaults(s3test.Faults{Failure: failure, Every: 2, Unordered: true})
+		for range 2 {
+			_, data, err := o.ReadFirst(t.Context(), want.Key, 1<<20, allocate)
+			require.NoError(t, err, failure)
+			require.True(t, bytes.Equal(want.Bytes(), data), failure)
+		}
+		keys, err := listKeys(t.Context(), o)
+		require.NoError(t, err, failure)
+		slices.Sort(keys)
+		require.Len(t, keys, 2500, failure)
+		require.Len(t, slices.Compact(keys), 2500, failure)
+	}
+}
+
+func TestIncompleteListings(t *testing.T) {
+	s := startS3(t)
+	store, err := NewStore("test", s.BucketURL("many"))
+	require.NoError(t, err)
+	d, err := store.Open("")
+	require.NoError(t, err)
+	defer d.Close()
+	for element, want := range map[string]error{
+		"LastModified": nil, "Name": nil, "IsTruncated": nil,
+		"Key": origin.ErrUnavailable, "Size": origin.ErrUnavailable, "ETag": origin.ErrUnavailable,
+		"NextContinuationToken": origin.ErrUnavailable,
+	} {
+		s.SetFaults(s3test.Faults{Omit: []string{element}})
+		page, err := d.List(t.Context(), origin.Query{})
+		require.ErrorIs(t, err, want, element)
+		require.Equal(t, err == nil, page.Next != nil, element)
+	}
+}
+
+func TestCursorDetectsCycles(t *testing.T) {
+	var at cursor
+	var err error
+	for i := 0; i < 100 && err == nil; i++ {
+		at, err = at.advance(fmt.Sprint(min(i, 10+i%7)))
+	}
+	require.ErrorContains(t, err, "repeats")
+}
+
+func TestChangedCredentials(t *testing.T) {
+	s := startS3(t, "key")
+	file := filepath.Join(t.TempDir(), "credentials")
+	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", file)
+	rotate := func(id string) {
+		require.NoError(t, os.WriteFile(file, []byte("[default]\naws_access_key_id="+id+"\naws_secret_access_key=x\n"), 0o600))
+		s.SetFaults(s3test.Faults{AccessKey: id})
+	}
+	rotate("OLD")
+	o := open(t, "s3://bucket?endpoint="+s.URL, "test")
+	_, err := o.Stat(t.Context(), "key")
+	require.NoError(t, err)
+	rotate("NEW")
+	require.Eventually(t, func() bool {
+		_, err := o.Stat(t.Context(), "key")
+		return err == nil
+	}, 30*time.Second, 50*time.Millisecond)
+}
+
+func TestBucketInAnotherRegion(t *testing.T) {
+	var misdirected atomic.Int64
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if strings.Contains(r.Header.Get("Authorization"), "/eu-west-1/") {
+			serve("7", "2345")(w, r)
+			return
+		}
+		misdirected.Add(1)
+		w.Header().Set("X-Amz-Bucket-Region", "eu-west-1")
+		reject(301, "PermanentRedirect")(w, r)
+	}))
+	defer server.Close()
+	useEndpoint(t, server)
+	o := open(t, "s3://", "test/bucket")
+	for range 2 {
+		require.NoError(t, o.ReadAt(t.Context(), object, make([]byte, 4), 2))
+	}
+	require.EqualValues(t, 1, misdirected.Load())
+}
+
+// FuzzResponse checks that no response makes a driver panic, return an error of no class, or accept
+// an object that cannot be read.
+func FuzzResponse(f *testing.F) {
+	f.Add(200, "", `<ListBucketResult><IsTruncated>false</IsTruncated><EncodingType>url</EncodingType><Contents><Key>prefix/a</Key>`+
+		`<Size>1</Size><ETag>1</ETag></Contents><CommonPrefixes><Prefix>prefix/b/</Prefix></CommonPrefixes></ListBucketResult>`)
+	f.Add(200, "", `<ListBucketResult><IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken><Contents/></ListBucketResult>`)
+	f.Add(200, "", `{"kind": "storage#objects", "prefixes": ["prefix/b/"], "items": [null, {"name": "prefix/a", "size": "1", "generation": "7"}]}`)
+	f.Add(206, "ETag: 7\nX-Goog-Generation: 7\nContent-Range: bytes 0-3/10\nLast-Modified: Mon, 01 Jan 2024 00:00:00 GMT", "0123")
+	f.Add(301, "X-Amz-Bucket-Region: eu-west-1", "<Error><Code>PermanentRedirect</Code></Error>")
+	f.Add(416, "Content-Range: bytes */0", "")
+	var respond atomic.Pointer[http.HandlerFunc]
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { (*respond.Load())(w, r) }))
+	defer server.Close()
+	useEndpoint(f, server)
+	drivers := []origin.Driver{openDriver(f, "s3"), openDriver(f, "gs")}
+
+	f.Fuzz(func(t *testing.T, status int, header, body string) {
+		respond.Store(new(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			for line := range strings.Lines(header) {
+				name, value, _ := strings.Cut(line, ":")
+				w.Header().Set(name, strings.TrimSpace(value))
+			}
+			w.WriteHeader(min(max(status, 200), 599))
+			fmt.Fprint(w, body)
+		})))
+		check := func(obj origin.Object, err error) {
+			if err == nil {
+				require.NoError(t, checkObject(obj))
+			} else if !errors.Is(err, origin.ErrNotFound) && !errors.Is(err, origin.ErrChanged) {
+				require.True(t, origin.IsFault(err), "%v", err)
+			}
+		}
+		for _, d := range drivers {
+			check(d.Stat(t.Context(), "key"))
+			obj, r, err := d.Read(t.Context(), origin.Range{Key: "key", Length: 4})
+			check(obj, err)
+			if err == nil {
+				n, err := io.Copy(io.Discard, r)
+				check(obj, err)
+				require.LessOrEqual(t, n, int64(4))
+				r.Close()
+			}
+			page, err := d.List(t.Context(), origin.Query{Shallow: true})
+			check(origin.Object{}, err)
+			for _, obj := range page.Objects {
+				check(obj, nil)
+			}
+			if err == nil && page.Next != nil {
+				_, err = page.Next(t.Context())
+				require.Error(t, err, "the token repeats")
+			}
+		}
+	})
 }

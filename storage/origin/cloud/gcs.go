@@ -2,117 +2,193 @@ package cloud
 
 import (
 	"context"
-	"errors"
+	"encoding/json"
 	"net/http"
 	"net/url"
 	"os"
+	"slices"
 	"strconv"
+	"strings"
+	"time"
 
-	"cloud.google.com/go/storage"
-	"gocloud.dev/blob/gcsblob"
-	"gocloud.dev/gcp"
 	"golang.org/x/oauth2"
-	"google.golang.org/api/googleapi"
-	"google.golang.org/api/option"
+	"golang.org/x/oauth2/google"
 
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-func (b *bucket) openGCS(ctx context.Context, name string, query url.Values) error {
-	anonymous, err := takeBool(query, "anonymous", os.Getenv("STORAGE_EMULATOR_HOST") != "")
+const gcsScope = "https://www.googleapis.com/auth/devstorage.read_only"
+
+func newGCS(query url.Values) (func(bucket string) api, error) {
+	if err := checkParameters(query, "anonymous"); err != nil {
+		return nil, err
+	}
+	endpoint := "https://storage.googleapis.com"
+	emulator := os.Getenv("STORAGE_EMULATOR_HOST")
+	if strings.Contains(emulator, "://") {
+		endpoint = strings.TrimSuffix(emulator, "/")
+	} else if emulator != "" {
+		endpoint = "http://" + emulator
+	}
+	anonymous, err := boolParameter(query, "anonymous", emulator != "")
 	if err != nil {
-		return err
+		return nil, err
 	}
-	if len(query) > 0 {
-		return errors.New("unknown query parameter; gs:// URLs accept only the parameter \"anonymous\"")
-	}
-	httpClient := b.httpClient(http.DefaultTransport.(*http.Transport).Clone())
-	if !anonymous {
-		// Requests for OAuth tokens ignore the context of the read that triggers them, so they need
-		// their own timeout.
-		tokenClient := &http.Client{Timeout: b.stallTimeout}
-		creds, err := gcp.DefaultCredentials(context.WithValue(ctx, oauth2.HTTPClient, tokenClient))
-		if err != nil {
-			return errNoCredentials
+	tokens := &reloadable[oauth2.TokenSource]{load: func() (oauth2.TokenSource, error) {
+		// Requests for tokens ignore the context of the read that triggers them, so they need their
+		// own timeout.
+		ctx := context.WithValue(context.Background(), oauth2.HTTPClient, &http.Client{Timeout: credentialsTimeout})
+		return google.DefaultTokenSource(ctx, gcsScope)
+	}}
+	return func(bucket string) api {
+		return &gcsBucket{
+			objects: endpoint + "/storage/v1/b/" + bucket + "/o", anonymous: anonymous, tokens: tokens,
+			http: newHTTPClient(http.DefaultTransport.(*http.Transport).Clone()),
 		}
-		httpClient.Transport = &oauth2.Transport{Base: b.transport, Source: gcsCredentials{creds.TokenSource}}
+	}, nil
+}
+
+// gcsBucket uses the JSON API, https://cloud.google.com/storage/docs/json_api/v1/objects. Versions
+// are generation numbers.
+type gcsBucket struct {
+	objects   string // the URL of the bucket's objects
+	anonymous bool
+	tokens    *reloadable[oauth2.TokenSource]
+	http      httpClient
+}
+
+func (b *gcsBucket) close()             { b.http.close() }
+func (b *gcsBucket) reloadCredentials() { b.tokens.reload() }
+
+func (b *gcsBucket) authorize(req *http.Request) error {
+	if b.anonymous {
+		return nil
 	}
-	b.provider = gcsProvider{}
-	// Without this option, gcsblob uses http.DefaultClient for an emulator.
-	opts := &gcsblob.Options{ClientOptions: []option.ClientOption{option.WithHTTPClient(httpClient)}}
-	if b.blob, err = gcsblob.OpenBucket(ctx, &gcp.HTTPClient{Client: *httpClient}, name, opts); err != nil {
+	source, err := b.tokens.get()
+	if err != nil {
+		return errNoCredentials
+	}
+	token, err := source.Token()
+	if err != nil {
+		return errNoCredentials
+	}
+	token.SetAuthHeader(req)
+	return nil
+}
+
+// do requests the object at key or, if key is empty, the listing. The caller closes the body.
+func (b *gcsBucket) do(ctx context.Context, key string, query url.Values, header http.Header) (*http.Response, error) {
+	address := b.objects
+	if key != "" {
+		address += "/" + strings.ReplaceAll(url.QueryEscape(key), "+", "%20")
+	}
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address+"?"+query.Encode(), nil)
+	if err != nil {
+		return nil, transportError(err)
+	}
+	req.Header = header
+	if err := b.authorize(req); err != nil {
+		return nil, err
+	}
+	resp, err := b.http.Do(req)
+	if err != nil {
+		return nil, transportError(err)
+	}
+	if resp.StatusCode >= http.StatusMultipleChoices {
+		discard(resp.Body)
+		return nil, statusError(resp.StatusCode, "")
+	}
+	return resp, nil
+}
+
+func (b *gcsBucket) getJSON(ctx context.Context, key string, query url.Values, result any) error {
+	resp, err := b.do(ctx, key, query, http.Header{})
+	if err != nil {
 		return err
 	}
-	var client *storage.Client
-	if b.blob.As(&client) {
-		client.SetRetry(storage.WithPolicy(storage.RetryNever)) // origin.Origin does the retrying
+	defer discard(resp.Body)
+	if err := json.NewDecoder(resp.Body).Decode(result); err != nil {
+		return transportError(err)
 	}
 	return nil
 }
 
-// gcsCredentials wraps a token source so that a failure to obtain credentials is not reported as a
-// GCS failure.
-type gcsCredentials struct{ chain oauth2.TokenSource }
+const gcsObjectFields = "name,size,generation,updated"
 
-func (c gcsCredentials) Token() (*oauth2.Token, error) {
-	token, err := c.chain.Token()
+type gcsObject struct {
+	Name       string
+	Size       json.Number
+	Generation json.Number
+	Updated    string
+}
+
+func (o gcsObject) convert() origin.Object {
+	size, err := o.Size.Int64()
 	if err != nil {
-		return nil, errNoCredentials
+		size = -1
 	}
-	return token, nil
+	modTime, _ := time.Parse(time.RFC3339, o.Updated) // it is optional
+	return origin.Object{Key: o.Name, Size: size, Version: o.Generation.String(), ModTime: modTime}
 }
 
-// gcsProvider uses GCS generation numbers as object versions.
-type gcsProvider struct{}
-
-func (gcsProvider) version(response asFunc) string {
-	var attrs storage.ObjectAttrs
-	if !response(&attrs) || attrs.Generation == 0 {
-		return ""
-	}
-	return strconv.FormatInt(attrs.Generation, 10)
+func (b *gcsBucket) head(ctx context.Context, key string) (origin.Object, error) {
+	var obj gcsObject
+	err := b.getJSON(ctx, key, url.Values{"fields": {gcsObjectFields}}, &obj)
+	return obj.convert(), err
 }
 
-func (gcsProvider) startAfter(request asFunc, key string) {
-	var query *storage.Query
-	if request(&query) {
-		query.StartOffset = key
+func (b *gcsBucket) get(ctx context.Context, r origin.Range) (download, error) {
+	query := url.Values{"alt": {"media"}}
+	if r.Version != "" {
+		if _, err := strconv.ParseInt(r.Version, 10, 64); err != nil {
+			return download{}, origin.ErrChanged // the requested version is not a generation number
+		}
+		query.Set("ifGenerationMatch", r.Version)
 	}
-}
-
-func (gcsProvider) requireVersion(request asFunc, version string) error {
-	var handle **storage.ObjectHandle
-	if !request(&handle) {
-		return nil
-	}
-	// Keep GCS from decompressing gzip-encoded objects, because sizes and ranges refer to the stored
-	// bytes.
-	*handle = (*handle).ReadCompressed(true)
-	if version == "" {
-		return nil
-	}
-	generation, err := strconv.ParseInt(version, 10, 64)
+	// Keep GCS from decompressing gzip-encoded objects, because sizes and ranges refer to the stored bytes.
+	resp, err := b.do(ctx, r.Key, query, http.Header{"Range": {rangeHeader(r)}, "Accept-Encoding": {"gzip"}})
 	if err != nil {
-		return origin.ErrChanged // the requested version is not a GCS generation number
+		return download{}, err
 	}
-	*handle = (*handle).If(storage.Conditions{GenerationMatch: generation})
-	return nil
+	modTime, _ := http.ParseTime(resp.Header.Get("Last-Modified")) // it is optional
+	return download{
+		object:       origin.Object{Size: resp.ContentLength, Version: resp.Header.Get("X-Goog-Generation"), ModTime: modTime},
+		contentRange: resp.Header.Get("Content-Range"), body: resp.Body,
+	}, nil
 }
 
-func (gcsProvider) served(reader asFunc) (version string, offset int64) {
-	var r *storage.Reader
-	if !reader(&r) {
-		return "", 0
+func (b *gcsBucket) list(ctx context.Context, q origin.Query, token string, limit int) ([]origin.Object, string, error) {
+	query := url.Values{
+		"prefix": {q.Prefix}, "maxResults": {strconv.Itoa(limit)},
+		"fields": {"kind,nextPageToken,prefixes,items(" + gcsObjectFields + ")"},
 	}
-	return strconv.FormatInt(r.Attrs.Generation, 10), r.Attrs.StartOffset
-}
-
-func (gcsProvider) status(err error) (status int, code string) {
-	if errors.Is(err, storage.ErrObjectNotExist) || errors.Is(err, storage.ErrBucketNotExist) {
-		return http.StatusNotFound, ""
+	if q.Shallow {
+		query.Set("delimiter", "/")
 	}
-	if e, ok := errors.AsType[*googleapi.Error](err); ok {
-		return e.Code, ""
+	if q.After != "" {
+		query.Set("startOffset", q.After)
 	}
-	return 0, ""
+	if token != "" {
+		query.Set("pageToken", token)
+	}
+	var page struct {
+		Kind, NextPageToken string
+		Prefixes            []string
+		Items               []gcsObject
+	}
+	if err := b.getJSON(ctx, "", query, &page); err != nil {
+		return nil, "", err
+	}
+	if page.Kind != "storage#objects" {
+		return nil, "", malformed("the response is not a listing")
+	}
+	objects := make([]origin.Object, 0, len(page.Items)+len(page.Prefixes))
+	for _, item := range page.Items {
+		objects = append(objects, item.convert())
+	}
+	for _, prefix := range page.Prefixes {
+		objects = append(objects, origin.Object{Key: prefix, IsDir: true})
+	}
+	slices.SortFunc(objects, compareKeys)
+	return objects, page.NextPageToken, nil
 }

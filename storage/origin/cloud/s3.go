@@ -5,144 +5,235 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"net/url"
-	"strconv"
+	"regexp"
+	"slices"
 	"strings"
+	"sync/atomic"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
+	"github.com/aws/aws-sdk-go-v2/config"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 	"github.com/aws/smithy-go"
-	"github.com/aws/smithy-go/middleware"
-	gcaws "gocloud.dev/aws"
-	"gocloud.dev/blob/s3blob"
+	"github.com/aws/smithy-go/logging"
+
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
-func (b *bucket) openS3(ctx context.Context, name string, query url.Values) error {
+func newS3(query url.Values) (func(bucket string) api, error) {
+	if err := checkParameters(query, "anonymous", "endpoint", "profile", "region", "use_path_style"); err != nil {
+		return nil, err
+	}
 	endpoint := query.Get("endpoint")
-	query.Del("endpoint")
 	if u, err := url.Parse(endpoint); err != nil || endpoint != "" && u.Scheme != "http" && u.Scheme != "https" {
-		return errors.New("the endpoint must be an http:// or https:// URL")
+		return nil, errors.New("the endpoint must be an http:// or https:// URL")
 	} else if u.User != nil {
-		return errCredentials
+		return nil, errCredentials
 	}
-	pathStyle, err := takeBool(query, "use_path_style", true)
+	pathStyle, err := boolParameter(query, "use_path_style", true)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	cfg, err := gcaws.V2ConfigFromURLParams(ctx, query)
+	anonymous, err := boolParameter(query, "anonymous", false)
 	if err != nil {
-		return err
+		return nil, err
+	}
+	configs := &reloadable[aws.Config]{load: func() (aws.Config, error) {
+		return config.LoadDefaultConfig(context.Background(), config.WithLogger(logging.Nop{}),
+			config.WithRegion(query.Get("region")), config.WithSharedConfigProfile(query.Get("profile")))
+	}}
+	cfg, err := configs.get()
+	if err != nil {
+		return nil, fmt.Errorf("load the AWS configuration: %w", err)
 	}
 	base, ok := cfg.HTTPClient.(*awshttp.BuildableClient) // this client trusts the CAs in AWS_CA_BUNDLE
 	if !ok {
 		base = awshttp.NewBuildableClient()
 	}
-	client := s3.NewFromConfig(cfg, func(o *s3.Options) {
-		if endpoint != "" {
-			o.BaseEndpoint = &endpoint
-		}
-		// Self-hosted stores rarely have a DNS name for each bucket.
-		o.UsePathStyle = pathStyle && o.BaseEndpoint != nil
-		o.Region = cmp.Or(o.Region, "us-east-1")
-		o.HTTPClient = b.httpClient(base.GetTransport())
-		o.Retryer = aws.NopRetryer{} // origin.Origin does the retrying
-		o.APIOptions = append(o.APIOptions, rejectInvalidListings)
-		o.ResponseChecksumValidation = aws.ResponseChecksumValidationWhenRequired
-		if o.Credentials != nil && !aws.IsCredentialsProvider(o.Credentials, aws.AnonymousCredentials{}) {
-			o.Credentials = s3Credentials{o.Credentials}
-		}
-	})
-	b.provider = s3Provider{}
-	b.blob, err = s3blob.OpenBucket(ctx, client, name, nil)
-	return err
+	return func(bucket string) api {
+		b := &s3Bucket{name: bucket, configs: configs, http: newHTTPClient(base.GetTransport())}
+		b.client.Store(s3.NewFromConfig(cfg, func(o *s3.Options) {
+			if endpoint != "" {
+				o.BaseEndpoint = &endpoint
+			}
+			// Self-hosted stores rarely have a DNS name for each bucket.
+			o.UsePathStyle = pathStyle && o.BaseEndpoint != nil
+			o.Region = cmp.Or(o.Region, "us-east-1")
+			o.HTTPClient = b.http
+			o.Retryer = aws.NopRetryer{} // origin.Origin does the retrying
+			o.ResponseChecksumValidation = aws.ResponseChecksumValidationWhenRequired
+			o.Credentials = aws.CredentialsProviderFunc(b.credentials)
+			if anonymous {
+				o.Credentials = aws.AnonymousCredentials{}
+			}
+		}))
+		return b
+	}, nil
 }
 
-// rejectInvalidListings fails a listing whose response is not an S3 listing. The SDK parses an empty
-// body or a proxy's HTML page as an empty bucket, and a refresh would then remove every object.
-func rejectInvalidListings(stack *middleware.Stack) error {
-	check := func(
-		ctx context.Context, in middleware.InitializeInput, next middleware.InitializeHandler,
-	) (middleware.InitializeOutput, middleware.Metadata, error) {
-		out, metadata, err := next.HandleInitialize(ctx, in)
-		page, ok := out.Result.(*s3.ListObjectsV2Output)
-		if err == nil && ok && page.Name == nil && page.IsTruncated == nil && len(page.Contents) == 0 {
-			err = errors.New("the response is not a listing")
-		}
-		return out, metadata, err
-	}
-	return stack.Initialize.Add(middleware.InitializeMiddlewareFunc("rejectInvalidListings", check), middleware.After)
+// s3Bucket uses ETags as versions, without the quotes, which some stores omit in listings.
+type s3Bucket struct {
+	name    string
+	configs *reloadable[aws.Config]
+	http    httpClient
+	client  atomic.Pointer[s3.Client]
 }
 
-// takeBool removes a Boolean parameter from the URL query and returns its value.
-func takeBool(query url.Values, name string, fallback bool) (bool, error) {
-	if !query.Has(name) {
-		return fallback, nil
+func (b *s3Bucket) close()             { b.http.close() }
+func (b *s3Bucket) reloadCredentials() { b.configs.reload() }
+
+func (b *s3Bucket) credentials(ctx context.Context) (aws.Credentials, error) {
+	cfg, err := b.configs.get()
+	if err != nil || cfg.Credentials == nil {
+		return aws.Credentials{}, errNoCredentials
 	}
-	v, err := strconv.ParseBool(query.Get(name))
+	creds, err := cfg.Credentials.Retrieve(ctx)
 	if err != nil {
-		return false, fmt.Errorf("the parameter %s must be true or false", name)
-	}
-	query.Del(name)
-	return v, nil
-}
-
-// s3Credentials wraps a credentials provider so that a failure to obtain credentials is not
-// reported as an S3 failure.
-type s3Credentials struct{ chain aws.CredentialsProvider }
-
-func (c s3Credentials) Retrieve(ctx context.Context) (aws.Credentials, error) {
-	creds, err := c.chain.Retrieve(ctx)
-	if err != nil {
-		return creds, errNoCredentials
+		return aws.Credentials{}, errNoCredentials
 	}
 	return creds, nil
 }
 
-// s3Provider uses ETags as versions, without the quotes, which some stores omit in listings.
-type s3Provider struct{}
+var validRegion = regexp.MustCompile(`^[a-z0-9-]{1,32}$`)
 
-func unquote(etag *string) string { return strings.Trim(aws.ToString(etag), `"`) }
-
-func (s3Provider) version(response asFunc) string {
-	if entry := new(types.Object); response(entry) {
-		return unquote(entry.ETag)
+// do runs a request and converts its error. The buckets of a store can be in different regions, so
+// if S3 answers that this one is in another, do switches to it.
+func (b *s3Bucket) do(request func(*s3.Client) error) error {
+	client := b.client.Load()
+	err := request(client)
+	if e, ok := errors.AsType[*awshttp.ResponseError](err); ok && e.Response != nil && e.Response.Response != nil {
+		region := e.Response.Header.Get("X-Amz-Bucket-Region")
+		misdirected := e.HTTPStatusCode() == http.StatusMovedPermanently || e.HTTPStatusCode() == http.StatusBadRequest
+		if misdirected && validRegion.MatchString(region) && region != client.Options().Region {
+			client = s3.New(client.Options(), func(o *s3.Options) { o.Region = region })
+			b.client.Store(client)
+			err = request(client)
+		}
 	}
-	var head s3.HeadObjectOutput
-	response(&head)
-	return unquote(head.ETag)
+	return s3Error(err)
 }
 
-func (s3Provider) startAfter(request asFunc, key string) {
-	var in *s3.ListObjectsV2Input
-	if request(&in) && in.ContinuationToken == nil {
-		in.StartAfter = &key
+func s3Error(err error) error {
+	if err == nil {
+		return nil
 	}
-}
-
-func (s3Provider) requireVersion(request asFunc, version string) error {
-	var in *s3.GetObjectInput
-	if request(&in) && version != "" {
-		in.IfMatch = aws.String(`"` + version + `"`)
+	if errors.Is(err, errNoCredentials) {
+		return errNoCredentials
 	}
-	return nil
-}
-
-func (s3Provider) served(reader asFunc) (version string, offset int64) {
-	var out s3.GetObjectOutput
-	reader(&out)
-	// A response without a range starts at offset zero.
-	_, _ = fmt.Sscanf(aws.ToString(out.ContentRange), "bytes %d-", &offset)
-	return unquote(out.ETag), offset
-}
-
-func (s3Provider) status(err error) (status int, code string) {
-	if e, ok := errors.AsType[*awshttp.ResponseError](err); ok {
-		status = e.HTTPStatusCode()
+	response, ok := errors.AsType[*awshttp.ResponseError](err)
+	if !ok || response.HTTPStatusCode() < http.StatusMultipleChoices {
+		return transportError(err)
 	}
+	code := ""
 	if e, ok := errors.AsType[smithy.APIError](err); ok {
 		code = e.ErrorCode()
 	}
-	return status, code
+	return statusError(response.HTTPStatusCode(), code)
 }
+
+func unquote(etag *string) string { return strings.Trim(aws.ToString(etag), `"`) }
+
+func sizeOf(size *int64) int64 {
+	if size == nil {
+		return -1
+	}
+	return *size
+}
+
+func (b *s3Bucket) head(ctx context.Context, key string) (origin.Object, error) {
+	var out *s3.HeadObjectOutput
+	err := b.do(func(c *s3.Client) (err error) {
+		out, err = c.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &b.name, Key: &key})
+		return err
+	})
+	if err != nil {
+		return origin.Object{}, err
+	}
+	return origin.Object{Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified)}, nil
+}
+
+func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {
+	in := &s3.GetObjectInput{Bucket: &b.name, Key: &r.Key, Range: new(rangeHeader(r))}
+	if strings.ContainsFunc(r.Version, func(c rune) bool { return c < ' ' || c == 0x7f }) {
+		return download{}, origin.ErrChanged // no object has this version, and a header cannot carry it
+	}
+	if r.Version != "" {
+		in.IfMatch = new(`"` + r.Version + `"`)
+	}
+	var out *s3.GetObjectOutput
+	err := b.do(func(c *s3.Client) (err error) {
+		out, err = c.GetObject(ctx, in)
+		return err
+	})
+	if err != nil {
+		return download{}, err
+	}
+	return download{
+		object:       origin.Object{Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified)},
+		contentRange: aws.ToString(out.ContentRange), body: out.Body,
+	}, nil
+}
+
+func (b *s3Bucket) list(ctx context.Context, q origin.Query, token string, limit int) ([]origin.Object, string, error) {
+	// XML cannot represent all keys, so ask for them to be URL-encoded.
+	in := &s3.ListObjectsV2Input{Bucket: &b.name, Prefix: &q.Prefix, MaxKeys: new(int32(limit)), EncodingType: types.EncodingTypeUrl}
+	if q.Shallow {
+		in.Delimiter = new("/")
+	}
+	if token != "" {
+		in.ContinuationToken = &token
+	} else if q.After != "" {
+		in.StartAfter = &q.After
+	}
+	var out *s3.ListObjectsV2Output
+	err := b.do(func(c *s3.Client) (err error) {
+		out, err = c.ListObjectsV2(ctx, in)
+		return err
+	})
+	if err != nil {
+		return nil, "", err
+	}
+	next := aws.ToString(out.NextContinuationToken)
+	switch {
+	case out.IsTruncated == nil && next == "":
+		// The SDK parses an empty body or a proxy's HTML page as an empty bucket.
+		return nil, "", malformed("the response is not a complete listing")
+	case aws.ToBool(out.IsTruncated) && next == "":
+		return nil, "", malformed("the listing is truncated but has no continuation token")
+	case out.IsTruncated != nil && !*out.IsTruncated:
+		next = ""
+	}
+	objects, err := s3Entries(out)
+	return objects, next, err
+}
+
+// s3Entries returns the objects and subdirectories of a page. S3 lists them separately.
+func s3Entries(out *s3.ListObjectsV2Output) ([]origin.Object, error) {
+	objects := make([]origin.Object, 0, len(out.Contents)+len(out.CommonPrefixes))
+	for _, e := range out.Contents {
+		objects = append(objects, origin.Object{
+			Key: aws.ToString(e.Key), Size: sizeOf(e.Size), Version: unquote(e.ETag), ModTime: aws.ToTime(e.LastModified),
+		})
+	}
+	for _, e := range out.CommonPrefixes {
+		objects = append(objects, origin.Object{Key: aws.ToString(e.Prefix), IsDir: true})
+	}
+	if out.EncodingType == types.EncodingTypeUrl {
+		for i := range objects {
+			key, err := url.QueryUnescape(objects[i].Key)
+			if err != nil {
+				return nil, malformed("the listing has a key that is not URL-encoded")
+			}
+			objects[i].Key = key
+		}
+	}
+	if len(out.CommonPrefixes) > 0 {
+		slices.SortFunc(objects, compareKeys)
+	}
+	return objects, nil
+}
+
+func compareKeys(a, b origin.Object) int { return strings.Compare(a.Key, b.Key) }

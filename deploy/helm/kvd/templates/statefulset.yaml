@@ -91,8 +91,8 @@ spec:
             {{- if .Values.rdma.resource }}
             - --require-rdma
             {{- end }}
-            {{- range $name, $url := .Values.origins }}
-            - {{ printf "--origin=%s=%s" $name $url | quote }}
+            {{- range $name, $url := .Values.stores }}
+            - {{ printf "--store=%s=%s" $name $url | quote }}
             {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
@@ -110,7 +110,7 @@ spec:
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
-          {{- with .Values.originSecret }}
+          {{- with .Values.storeSecret }}
           envFrom:
             - secretRef: { name: {{ quote . }} }
           {{- end }}

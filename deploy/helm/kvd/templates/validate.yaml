@@ -41,9 +41,9 @@
   {{- end }}
 {{- end }}
 
-{{- range $name, $url := .origins }}
+{{- range $name, $url := .stores }}
   {{- if not (regexMatch "^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$" $name) }}
-    {{- fail (printf "origins.%s has an invalid name; use lowercase letters, digits and hyphens" $name) }}
+    {{- fail (printf "stores.%s has an invalid name; use lowercase letters, digits and hyphens" $name) }}
   {{- end }}
   {{- $mounted := false }}
   {{- range $.Values.extraVolumeMounts }}
@@ -52,7 +52,7 @@
     {{- $mounted = or $mounted (hasPrefix $mount $dir) (hasPrefix $dir $mount) }}
   {{- end }}
   {{- if and (hasPrefix "file:" $url) (not $mounted) }}
-    {{- fail (printf "origins.%s is a directory that is not mounted; add it to extraVolumes and extraVolumeMounts" $name) }}
+    {{- fail (printf "stores.%s is a directory that is not mounted; add it to extraVolumes and extraVolumeMounts" $name) }}
   {{- end }}
 {{- end }}
 {{- range .extraArgs }}

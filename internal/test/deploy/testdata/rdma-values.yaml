@@ -3,8 +3,8 @@ imagePullSecrets: [{ name: registry }]
 credentialsSecret: credentials
 cpu: 500m
 storage: { size: 2Ti, className: local-nvme }
-origins: { datasets: "s3://bucket/prefix?region=us-east-1" }
-originSecret: aws
+stores: { datasets: "s3://bucket/prefix?region=us-east-1" }
+storeSecret: aws
 serviceAccountName: default
 rdma: { resource: rdma/hca }
 hostNetwork: true

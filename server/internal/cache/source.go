@@ -1,0 +1,146 @@
+package cache
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"iter"
+	"log/slog"
+	"slices"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// checkTimeout limits CheckOrigin, so that its error reaches the caller before the caller's deadline.
+const checkTimeout = 8 * time.Second
+
+// source is a namespace's origin, with metrics and logs. Namespaces never share one, so that each has
+// its own limits and outages.
+type source struct {
+	origin *origin.Origin
+	counts *namespaceMetrics
+	log    *slog.Logger
+}
+
+// reserve waits until the origin may have n more bytes in flight.
+func (s *source) reserve(ctx context.Context, n int) (release func(), err error) {
+	defer s.counts.pending.begin(s.counts.name)()
+	return s.origin.Reserve(ctx, n)
+}
+
+func (s *source) stat(ctx context.Context, key string) (origin.Object, error) {
+	defer s.counts.pending.begin(s.counts.name)()
+	obj, err := s.origin.Stat(ctx, key)
+	return obj, s.noteFailure(ctx, err)
+}
+
+func (s *source) readAt(ctx context.Context, obj origin.Object, p []byte, off int64) error {
+	defer s.counts.pending.begin(s.counts.name)()
+	start := time.Now()
+	if err := s.origin.ReadAt(ctx, obj, p, off); err != nil {
+		return s.noteFailure(ctx, err)
+	}
+	s.countRead(start, len(p))
+	return nil
+}
+
+func (s *source) readFirst(ctx context.Context, key string, n int, alloc func(size int) []byte) (origin.Object, []byte, error) {
+	defer s.counts.pending.begin(s.counts.name)()
+	start := time.Now()
+	obj, data, err := s.origin.ReadFirst(ctx, key, n, alloc)
+	if err != nil {
+		return origin.Object{}, nil, s.noteFailure(ctx, err)
+	}
+	s.countRead(start, len(data))
+	return obj, data, nil
+}
+
+// List implements Lister.
+func (s *source) List(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return s.observe(ctx, s.origin.List(ctx, prefix, after))
+}
+
+// ListDir implements Lister.
+func (s *source) ListDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return s.observe(ctx, s.origin.ListDir(ctx, prefix, after))
+}
+
+func (s *source) observe(ctx context.Context, objects iter.Seq2[origin.Object, error]) iter.Seq2[origin.Object, error] {
+	return func(yield func(origin.Object, error) bool) {
+		watched := s.counts.pending.watch(s.counts.name, objects)
+		watched(func(o origin.Object, err error) bool { return yield(o, s.noteFailure(ctx, err)) })
+	}
+}
+
+func (s *source) countRead(start time.Time, bytes int) {
+	s.counts.originLatency.Observe(time.Since(start).Seconds())
+	s.counts.originBytes.Add(float64(bytes))
+}
+
+// noteFailure counts and logs err if the origin caused it. It always returns err.
+func (s *source) noteFailure(ctx context.Context, err error) error {
+	if err == nil || ctx.Err() != nil || !origin.IsFault(err) {
+		return err
+	}
+	s.counts.originErrors.Inc()
+	if stack := syncutil.PanicStack(err); stack != "" {
+		s.log.Error("origin request panicked", "err", err, "stack", stack)
+	} else {
+		s.log.Warn("origin request failed", "err", err)
+	}
+	return err
+}
+
+// CheckOrigin returns a status error unless this node can read the named origin.
+func (s *Service) CheckOrigin(ctx context.Context, name string) error {
+	o, err := origin.Open(s.cfg.Stores, name, s.originMemory)
+	if err != nil {
+		return rpcerr.Invalid("node %d: %v", s.cfg.NodeID, err)
+	}
+	defer o.Close()
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+	err = o.Check(ctx)
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, origin.ErrDenied):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_DENIED, "node %d: %v", s.cfg.NodeID, err)
+	case origin.IsFault(err):
+		// Not REASON_ORIGIN_UNAVAILABLE: callers would retry, and a wrong endpoint looks the same.
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
+		"node %d: origin %s was not listed within %v; check the network or mount between the node and the origin",
+		s.cfg.NodeID, name, checkTimeout)
+}
+
+// OriginFaults describes the origins that this node cannot use at present, by namespace.
+func (s *Service) OriginFaults() []*kvdv1.OriginFault {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var faults []*kvdv1.OriginFault
+	for _, st := range s.mu.stores {
+		if f := st.source.origin.Fault(); f != nil {
+			faults = append(faults, &kvdv1.OriginFault{
+				Namespace: st.source.counts.name, Origin: st.source.origin.Name(),
+				Cause: ItemError(f.Err).GetMessage(), DurationMs: uint64(f.Duration.Milliseconds()),
+			})
+		}
+	}
+	slices.SortFunc(faults, func(a, b *kvdv1.OriginFault) int { return cmp.Compare(a.Namespace, b.Namespace) })
+	return faults
+}
+
+// Close closes the origins. Call it when no request or job is running.
+func (s *Service) Close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, st := range s.mu.stores {
+		st.source.origin.Close()
+	}
+}

@@ -1,0 +1,194 @@
+package origin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+const (
+	// An attempt has stalled if it receives less than progressBytes in stallTimeout. The total time
+	// is not limited, so a slow transfer still completes.
+	stallTimeout  = 10 * time.Second
+	progressBytes = 64 << 10
+	// listTimeout is longer, because a store may have to skip many deleted keys to fill a page.
+	listTimeout = time.Minute
+
+	// A request fails once it has had minAttempts and been failing for outageAfter.
+	minAttempts    = 4
+	initialBackoff = 50 * time.Millisecond
+	maxBackoff     = time.Second
+)
+
+var errStalled = fmt.Errorf("%w: no response; check the network or mount between the node and the origin", ErrUnavailable)
+
+// An operation is a call of a driver.
+type operation struct {
+	call    func(context.Context) error
+	timeout time.Duration
+}
+
+// request makes a request about one object.
+func (o *Origin) request(ctx context.Context, key string, call func(context.Context) error) error {
+	if err := CheckKey(key); err != nil {
+		return err
+	}
+	probe := func(ctx context.Context) error {
+		_, body, err := o.driver.Read(ctx, Range{Key: key, Length: progressBytes})
+		if err != nil {
+			return err
+		}
+		defer body.Close()
+		_, err = io.Copy(io.Discard, body)
+		return err
+	}
+	return o.retry(ctx, operation{call, stallTimeout}, operation{probe, stallTimeout})
+}
+
+// requestPage requests a page of a listing.
+func (o *Origin) requestPage(ctx context.Context, fetch func(context.Context) (Page, error)) (Page, error) {
+	var page Page
+	call := func(ctx context.Context) (err error) {
+		page, err = fetch(ctx)
+		return err
+	}
+	probe := func(ctx context.Context) error {
+		_, err := fetch(ctx)
+		return err
+	}
+	err := o.retry(ctx, operation{call, listTimeout}, operation{probe, listTimeout})
+	return page, err
+}
+
+type patienceKey struct{}
+
+// WithPatience returns a context whose requests are retried through an outage for as long as wait
+// returns true. Its argument is how long the request has been failing. It is for callers that would
+// lose work by failing, such as a long listing.
+func WithPatience(ctx context.Context, wait func(failing time.Duration) bool) context.Context {
+	return context.WithValue(ctx, patienceKey{}, wait)
+}
+
+// retry repeats op, with jittered exponential backoff, while the origin is briefly unavailable. The
+// probe tests whether op would succeed, and may run after retry has returned.
+func (o *Origin) retry(ctx context.Context, op, probe operation) error {
+	var firstFailure time.Time
+	backoff := initialBackoff
+	for attempts := 1; ; attempts++ {
+		err := o.attempt(ctx, op, probe)
+		if !errors.Is(err, ErrUnavailable) {
+			return err
+		}
+		if attempts == 1 {
+			firstFailure = time.Now()
+		}
+		failing := time.Since(firstFailure)
+		if o.monitor.outage(probe) != nil || attempts >= minAttempts && failing >= outageAfter {
+			wait, patient := ctx.Value(patienceKey{}).(func(time.Duration) bool)
+			if !patient || !wait(failing) {
+				return err
+			}
+		}
+		if !syncutil.Sleep(ctx, backoff/2+rand.N(backoff/2)) {
+			return fmt.Errorf("%w (%w)", err, ctx.Err())
+		}
+		backoff = min(2*backoff, maxBackoff)
+	}
+}
+
+// attempt waits for its turn, runs op once, and reports the outcome to the throttle and the monitor.
+func (o *Origin) attempt(ctx context.Context, op, probe operation) error {
+	if err := o.monitor.outage(probe); err != nil {
+		return err
+	}
+	ticket, err := o.throttle.acquire(ctx)
+	if err != nil {
+		return err
+	}
+	// An outage may have begun in the meantime. This check empties the queue.
+	if err := o.monitor.outage(probe); err != nil {
+		o.throttle.release(ticket, context.Canceled, 0)
+		return err
+	}
+	o.monitor.begin()
+	latency, err := op.run(ctx, o.monitor.progress)
+	if o.monitor.end(err, probe) {
+		o.throttle.reset()
+	}
+	o.throttle.release(ticket, err, latency)
+	return err
+}
+
+// run calls the operation under a watchdog. It returns the time to the first byte of data or, if
+// there was none, to the end.
+func (op operation) run(ctx context.Context, onProgress func()) (time.Duration, error) {
+	if err := ctx.Err(); err != nil {
+		return 0, err
+	}
+	attemptCtx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	w := &watchdog{timer: time.AfterFunc(op.timeout, cancel), timeout: op.timeout, onProgress: onProgress}
+	defer w.stop()
+	start := time.Now()
+	err := syncutil.Catch(func() error { return op.call(context.WithValue(attemptCtx, watchdogKey{}, w)) })
+	switch {
+	case err == nil:
+	case syncutil.PanicStack(err) != "":
+		err = fmt.Errorf("%w: %w", ErrMisconfigured, err)
+	case ctx.Err() != nil:
+		err = ctx.Err()
+	case attemptCtx.Err() != nil:
+		err = errStalled
+	}
+	if w.firstByte.IsZero() {
+		return time.Since(start), err
+	}
+	return w.firstByte.Sub(start), err
+}
+
+// A watchdog cancels an attempt that makes no progress.
+type watchdog struct {
+	timer      *time.Timer
+	timeout    time.Duration
+	onProgress func()
+	stopped    atomic.Bool
+
+	firstByte time.Time
+	bytes     int // received since the last progress
+}
+
+type watchdogKey struct{}
+
+// watchdogOf returns the watchdog of an attempt's context.
+func watchdogOf(ctx context.Context) *watchdog { return ctx.Value(watchdogKey{}).(*watchdog) }
+
+func (w *watchdog) stop() {
+	w.stopped.Store(true)
+	w.timer.Stop()
+}
+
+// progress restarts the timeout. Any goroutine may call it.
+func (w *watchdog) progress() {
+	if !w.stopped.Load() {
+		w.timer.Reset(w.timeout)
+		w.onProgress()
+	}
+}
+
+// received counts n bytes of data. Only the attempt's goroutine may call it.
+func (w *watchdog) received(n int) {
+	if w.firstByte.IsZero() {
+		w.firstByte = time.Now()
+	}
+	w.bytes += n
+	if w.bytes >= progressBytes {
+		w.bytes = 0
+		w.progress()
+	}
+}

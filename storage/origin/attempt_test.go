@@ -1,0 +1,238 @@
+package origin
+
+import (
+	"context"
+	"io"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/time/rate"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+// scripted is a driver whose objects have one byte, and whose reads end as a function decides.
+type scripted struct {
+	Driver
+	respond  atomic.Pointer[func(ctx context.Context, key string) error]
+	requests atomic.Int64
+}
+
+func (d *scripted) set(respond func(ctx context.Context, key string) error) {
+	d.respond.Store(&respond)
+}
+
+func (d *scripted) fail(err error) { d.set(func(context.Context, string) error { return err }) }
+
+func (d *scripted) hang() {
+	d.set(func(ctx context.Context, _ string) error {
+		<-ctx.Done()
+		return ctx.Err()
+	})
+}
+
+func (d *scripted) Read(ctx context.Context, r Range) (Object, io.ReadCloser, error) {
+	d.requests.Add(1)
+	return Object{Key: r.Key, Size: 1}, io.NopCloser(strings.NewReader("x")), (*d.respond.Load())(ctx, r.Key)
+}
+
+func (*scripted) Close() error { return nil }
+
+func (d *scripted) open(t *testing.T) *Origin {
+	return open(t, Store{Name: "s", Open: func(string) (Driver, error) { return d, nil }}, "s")
+}
+
+func withScripted(t *testing.T, test func(*testing.T, *scripted, *Origin)) {
+	testutil.Bubble(t, func(t *testing.T) {
+		d := &scripted{}
+		test(t, d, d.open(t))
+	})
+}
+
+func read(ctx context.Context, o *Origin, key string) error {
+	return o.ReadAt(ctx, Object{Key: key, Size: 1}, make([]byte, 1), 0)
+}
+
+// timeRead returns how long a read takes to end with the given error.
+func timeRead(t *testing.T, o *Origin, key string, want error) time.Duration {
+	start := time.Now()
+	assert.ErrorIs(t, read(t.Context(), o, key), want)
+	return time.Since(start)
+}
+
+func TestOutage(t *testing.T) {
+	withScripted(t, func(t *testing.T, d *scripted, o *Origin) {
+		d.fail(ErrOverloaded)
+		time.AfterFunc(time.Second, func() { d.fail(nil) })
+		timeRead(t, o, "a", nil)
+		require.Nil(t, o.Fault())
+
+		d.fail(ErrOverloaded)
+		require.InDelta(t, outageAfter, timeRead(t, o, "a", ErrUnavailable), float64(maxBackoff))
+		require.ErrorIs(t, o.Fault().Err, ErrOverloaded)
+		before := d.requests.Load()
+		require.Zero(t, timeRead(t, o, "b", ErrUnavailable))
+		require.Equal(t, before, d.requests.Load())
+
+		time.AfterFunc(time.Minute, func() { d.fail(nil) })
+		require.NoError(t, read(WithPatience(t.Context(), func(time.Duration) bool { return true }), o, "a"))
+		require.Nil(t, o.Fault())
+		require.GreaterOrEqual(t, o.Limits().Concurrency, initialConcurrency)
+	})
+}
+
+func TestFaultEndsWithoutCallers(t *testing.T) {
+	for _, cause := range []error{ErrUnavailable, ErrDenied, ErrMisconfigured} {
+		withScripted(t, func(t *testing.T, d *scripted, o *Origin) {
+			d.fail(cause)
+			timeRead(t, o, "a", cause)
+			time.Sleep(time.Minute)
+			require.ErrorIs(t, o.Fault().Err, cause)
+			d.fail(nil)
+			time.Sleep(2 * idleProbeInterval)
+			require.Nil(t, o.Fault())
+		})
+	}
+}
+
+func TestHungOrigin(t *testing.T) {
+	withScripted(t, func(t *testing.T, d *scripted, o *Origin) {
+		d.hang()
+		var readers sync.WaitGroup
+		for range 10 * initialConcurrency {
+			readers.Go(func() { assert.Equal(t, stallTimeout, timeRead(t, o, "a", ErrUnavailable)) })
+		}
+		time.Sleep(hungAfter)
+		require.ErrorIs(t, o.Fault().Err, errStalled)
+		readers.Wait()
+		require.EqualValues(t, initialConcurrency, d.requests.Load())
+	})
+	// Callers that give up before the timeout must not hide it.
+	withScripted(t, func(t *testing.T, d *scripted, o *Origin) {
+		d.hang()
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		require.ErrorIs(t, read(ctx, o, "a"), context.DeadlineExceeded)
+		time.Sleep(outageAfter)
+		require.Zero(t, timeRead(t, o, "a", ErrUnavailable))
+	})
+}
+
+func TestBadObjectDoesNotBlockOthers(t *testing.T) {
+	withScripted(t, func(t *testing.T, d *scripted, o *Origin) {
+		d.set(func(_ context.Context, key string) error { return map[string]error{"bad": ErrUnavailable}[key] })
+		timeRead(t, o, "bad", ErrUnavailable)
+		_ = read(t.Context(), o, "good")
+		time.Sleep(2 * probeInterval)
+		timeRead(t, o, "good", nil)
+	})
+}
+
+func TestPanicFailsOneRequest(t *testing.T) {
+	withScripted(t, func(t *testing.T, d *scripted, o *Origin) {
+		d.set(func(context.Context, string) error { panic("bug") })
+		for range 2 * initialConcurrency {
+			require.Contains(t, syncutil.PanicStack(read(t.Context(), o, "a")), "TestPanicFailsOneRequest")
+		}
+		time.Sleep(time.Minute) // the probes panic too
+		d.fail(nil)
+		timeRead(t, o, "a", nil)
+	})
+}
+
+func TestPriorities(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		s := newShare(NewMemory(0))
+		release, err := s.reserve(t.Context(), 1)
+		require.NoError(t, err)
+		var order []byte
+		for _, p := range []Priority{Warm, ReadAhead, Demand} {
+			for range 16 {
+				go func() {
+					release, _ := s.reserve(WithPriority(t.Context(), p), 1)
+					order = append(order, "drw"[p])
+					release()
+				}()
+			}
+		}
+		synctest.Wait()
+		release()
+		synctest.Wait()
+		require.Equal(t, "dddrdddddddrdddw"+"dddrrrrrrrrrrrrw"+"rrwwwwwwwwwwwwww", string(order))
+	})
+}
+
+func TestHungOriginsLeaveMemory(t *testing.T) {
+	pool := NewMemory(64)
+	canceled, cancel := context.WithCancel(t.Context())
+	cancel()
+	for _, want := range []int64{32, 16, 8, 4, 2, 1, 1, 1} {
+		s := newShare(pool)
+		for err := error(nil); err == nil; {
+			_, err = s.reserve(canceled, 1)
+		}
+		require.Equal(t, want, s.held)
+	}
+}
+
+// simulate makes n reads through each of three nodes, 256 at a time, of an origin with a latency of
+// 30 ms. It returns the rate of reads and the share of requests that were refused.
+func simulate(t *testing.T, n int64, refuse func() bool) (perSecond, refused float64) {
+	d := &scripted{}
+	d.set(func(context.Context, string) error {
+		refused := refuse()
+		time.Sleep(30 * time.Millisecond)
+		return map[bool]error{true: ErrOverloaded}[refused]
+	})
+	start := time.Now()
+	var readers sync.WaitGroup
+	for range 3 {
+		o := d.open(t)
+		var started atomic.Int64
+		for range 256 {
+			readers.Go(func() {
+				for started.Add(1) <= n {
+					for read(t.Context(), o, "a") != nil {
+						time.Sleep(time.Second)
+					}
+				}
+			})
+		}
+	}
+	readers.Wait()
+	perSecond = float64(3*n) / time.Since(start).Seconds()
+	refused = 1 - float64(3*n)/float64(d.requests.Load())
+	t.Logf("%.0f reads/s, %.1f%% refused", perSecond, 100*refused)
+	return perSecond, refused
+}
+
+func TestThrottle(t *testing.T) {
+	t.Run("grows", func(t *testing.T) {
+		testutil.Bubble(t, func(t *testing.T) {
+			perSecond, _ := simulate(t, 3000, func() bool { return false })
+			require.Greater(t, perSecond, 15_000.0)
+		})
+	})
+	t.Run("finds a rate limit", func(t *testing.T) {
+		testutil.Bubble(t, func(t *testing.T) {
+			limiter := rate.NewLimiter(300, 30)
+			perSecond, refused := simulate(t, 3000, func() bool { return !limiter.Allow() })
+			require.Greater(t, perSecond, 220.0)
+			require.Less(t, refused, 0.07)
+		})
+	})
+	t.Run("is not starved by random refusals", func(t *testing.T) {
+		testutil.Bubble(t, func(t *testing.T) {
+			var requests atomic.Int64
+			perSecond, _ := simulate(t, 10_000, func() bool { return requests.Add(1)%10 == 0 })
+			require.Greater(t, perSecond, 1000.0)
+		})
+	})
+}

@@ -1,0 +1,156 @@
+package cloud
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"regexp"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	maxIdleConns = 1024
+	// The libraries read these bodies into memory.
+	maxErrorBytes   = 64 << 10
+	maxListingBytes = 16 << 20
+
+	// credentialsTimeout limits a request to a provider of credentials.
+	credentialsTimeout = 5 * time.Second
+	// reloadInterval limits how often rejected credentials are loaded again.
+	reloadInterval = time.Second
+)
+
+// httpClient has one origin's connections.
+type httpClient struct{ transport *http.Transport }
+
+func newHTTPClient(t *http.Transport) httpClient {
+	t.MaxConnsPerHost = 0
+	t.MaxIdleConns = maxIdleConns
+	t.MaxIdleConnsPerHost = maxIdleConns
+	t.DisableCompression = true
+	// Stores limit the bandwidth of each connection, and HTTP/2 would use only one.
+	t.Protocols = &http.Protocols{}
+	t.Protocols.SetHTTP1(true)
+	if t.TLSClientConfig != nil {
+		t.TLSClientConfig.NextProtos = nil
+	}
+	return httpClient{t}
+}
+
+// Do sends a request. It does not follow redirects, which could make a node fetch from an address that
+// its operator did not configure.
+func (c httpClient) Do(req *http.Request) (*http.Response, error) {
+	resp, err := c.transport.RoundTrip(req)
+	if err != nil {
+		return nil, &url.Error{Op: req.Method, URL: req.URL.Host, Err: err}
+	}
+	if resp.StatusCode >= http.StatusMultipleChoices {
+		resp.Body = http.MaxBytesReader(nil, resp.Body, maxErrorBytes)
+	} else if req.Header.Get("Range") == "" {
+		resp.Body = http.MaxBytesReader(nil, resp.Body, maxListingBytes)
+	}
+	return resp, nil
+}
+
+func (c httpClient) close() { c.transport.CloseIdleConnections() }
+
+func rangeHeader(r origin.Range) string {
+	return fmt.Sprintf("bytes=%d-%d", r.Offset, r.Offset+r.Length-1)
+}
+
+// reloadable holds a source of credentials, which reads its files only when it is created. It is
+// shared by the origins of a store.
+type reloadable[T any] struct {
+	load func() (T, error)
+
+	mu     sync.Mutex
+	source T
+	err    error
+	loaded time.Time
+	stale  bool
+}
+
+func (r *reloadable[T]) get() (T, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.loaded.IsZero() || r.stale {
+		r.source, r.err = r.load()
+		r.loaded = time.Now()
+		r.stale = false
+	}
+	return r.source, r.err
+}
+
+func (r *reloadable[T]) reload() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.stale = time.Since(r.loaded) >= reloadInterval
+}
+
+var (
+	errNoBucket = fmt.Errorf("%w: the bucket does not exist; check its spelling, and the endpoint in the node's --store flag",
+		origin.ErrMisconfigured)
+	errNoCredentials = fmt.Errorf("%w: failed to obtain credentials; configure them in the node's "+
+		"environment, or add ?anonymous=true to the URL of a public bucket", origin.ErrDenied)
+	errBadRequest = fmt.Errorf("%w", origin.ErrMisconfigured)
+	errRange      = fmt.Errorf("%w", origin.ErrChanged)
+)
+
+// transportError converts an error that has no HTTP status. It drops a library's own message, because
+// stores echo access keys, session tokens and signatures in their responses.
+func transportError(err error) error {
+	const remedy = "check the store and the network between it and the node"
+	if op, ok := errors.AsType[*net.OpError](err); ok {
+		return fmt.Errorf("%w: %v; %s", origin.ErrUnavailable, op, remedy)
+	}
+	if urlErr, ok := errors.AsType[*url.Error](err); ok {
+		return fmt.Errorf("%w: %.200s; %s", origin.ErrUnavailable, urlErr.Err.Error(), remedy)
+	}
+	if errors.Is(err, io.ErrUnexpectedEOF) {
+		return fmt.Errorf("%w: the response was truncated; %s", origin.ErrUnavailable, remedy)
+	}
+	return malformed("the response is malformed")
+}
+
+var validCode = regexp.MustCompile(`^[A-Za-z]{1,40}$`)
+
+// statusError converts an HTTP status and the provider's error code, which may be empty.
+func statusError(status int, code string) error {
+	response := fmt.Sprint("HTTP ", status)
+	if validCode.MatchString(code) {
+		response += " " + code
+	}
+	const misconfigured = "%w (%s): check the region and endpoint parameters of the node's --store flag"
+	switch {
+	case code == "NoSuchBucket":
+		return errNoBucket
+	case status == http.StatusNotFound:
+		return origin.ErrNotFound
+	case status == http.StatusPreconditionFailed:
+		return origin.ErrChanged
+	case status == http.StatusRequestedRangeNotSatisfiable:
+		return errRange
+	case status == http.StatusUnauthorized, status == http.StatusForbidden,
+		code == "ExpiredToken", code == "InvalidToken", code == "TokenRefreshRequired":
+		return fmt.Errorf("%w (%s): check the node's credentials and their permissions", origin.ErrDenied, response)
+	case status == http.StatusServiceUnavailable, status == http.StatusTooManyRequests:
+		return fmt.Errorf("%w (%s); check the store's status and its limit on requests", origin.ErrOverloaded, response)
+	case status >= http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout":
+		return fmt.Errorf("%w (%s); check the store's status", origin.ErrUnavailable, response)
+	case status == http.StatusBadRequest:
+		return fmt.Errorf(misconfigured, errBadRequest, response)
+	}
+	return fmt.Errorf(misconfigured, origin.ErrMisconfigured, response)
+}
+
+// discard reads the rest of a body before closing it, so that the connection can be reused.
+func discard(body io.ReadCloser) {
+	_, _ = io.Copy(io.Discard, body)
+	body.Close()
+}

@@ -1,0 +1,187 @@
+package origin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path"
+	"slices"
+	"strings"
+
+	"golang.org/x/sys/unix"
+)
+
+const dirPageSize = 1000
+
+// A level is a directory on the path of a walk.
+type level struct {
+	info    fs.FileInfo // to detect cycles of symbolic links
+	pending []Object    // its sorted entries that are still to be listed; never modified
+}
+
+// A walker fills one page. It lists a tree in key order, which differs from the order of fs.WalkDir:
+// that visits "a/b" before "a.txt".
+type walker struct {
+	driver   *dirDriver
+	query    Query
+	root     *os.Root
+	progress func()
+	levels   []level // from the origin's directory down
+}
+
+func (d *dirDriver) List(ctx context.Context, q Query) (Page, error) { return d.listPage(ctx, q, nil) }
+
+// listPage continues a walk at the given levels, or starts one if there are none.
+func (d *dirDriver) listPage(ctx context.Context, q Query, levels []level) (Page, error) {
+	return call(ctx, d, func() (Page, error) {
+		root, err := d.openRoot()
+		if err != nil {
+			return Page{}, err
+		}
+		defer root.Close()
+		w := &walker{driver: d, query: q, root: root, progress: watchdogOf(ctx).progress, levels: slices.Clone(levels)}
+		objects, err := w.walk(ctx)
+		if err != nil {
+			return Page{}, err
+		}
+		// Entries that vanish are skipped, which is right only if the file system is still there.
+		if err := d.checkMounted(); err != nil {
+			return Page{}, err
+		}
+		page := Page{Objects: objects}
+		if len(w.levels) > 0 {
+			page.Next = func(ctx context.Context) (Page, error) { return d.listPage(ctx, q, w.levels) }
+		}
+		return page, nil
+	})
+}
+
+func (w *walker) walk(ctx context.Context) ([]Object, error) {
+	if len(w.levels) == 0 {
+		dir, _ := path.Split(w.query.Prefix)
+		w.addAncestors(dir)
+		if err := w.enter(ctx, dir); err != nil {
+			return nil, err
+		}
+	}
+	var objects []Object
+	for len(w.levels) > 0 {
+		top := &w.levels[len(w.levels)-1]
+		if len(top.pending) == 0 {
+			w.levels = w.levels[:len(w.levels)-1]
+			continue
+		}
+		if len(objects) == dirPageSize {
+			break
+		}
+		child := top.pending[0]
+		top.pending = top.pending[1:]
+		if child.IsDir && !w.query.Shallow {
+			if err := w.enter(ctx, child.Key); err != nil {
+				return nil, err
+			}
+		} else if child.Key > w.query.After {
+			objects = append(objects, child)
+		}
+	}
+	return objects, nil
+}
+
+// addAncestors adds the directories above dir, so that a cycle of symbolic links is cut at the same
+// place wherever a walk starts.
+func (w *walker) addAncestors(dir string) {
+	parent := ""
+	for element := range strings.SplitAfterSeq(dir, "/") {
+		if element == "" {
+			break
+		}
+		if info, err := follow(w.root, parent+".", w.root.Stat); err == nil {
+			w.levels = append(w.levels, level{info: info})
+		}
+		parent += element
+	}
+}
+
+// enter adds a level for dir, a path that is either "" or ends in a slash, if it exists.
+func (w *walker) enter(ctx context.Context, dir string) error {
+	f, err := openFile(w.root, dir+".")
+	if errors.Is(err, ErrNotFound) {
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("list directory %q: %w", dir, err)
+	}
+	defer f.Close()
+	info, err := f.Stat()
+	if err != nil {
+		return classifyFileError(err)
+	}
+	if slices.ContainsFunc(w.levels, func(l level) bool { return os.SameFile(l.info, info) }) {
+		return nil // a cycle of symbolic links
+	}
+	var children []Object
+	for {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		names, err := f.Readdirnames(128)
+		if errors.Is(err, io.EOF) || errors.Is(err, fs.ErrNotExist) {
+			break
+		}
+		if err != nil {
+			return classifyFileError(err)
+		}
+		if children, err = w.appendChildren(children, f, dir, names); err != nil {
+			return err
+		}
+		w.progress()
+	}
+	slices.SortFunc(children, func(a, b Object) int { return strings.Compare(a.Key, b.Key) })
+	w.levels = append(w.levels, level{info, children})
+	return nil
+}
+
+// appendChildren appends the named entries of dir that may belong to the listing.
+func (w *walker) appendChildren(children []Object, f *os.File, dir string, names []string) ([]Object, error) {
+	for _, name := range names {
+		key := dir + name
+		// Skip entries outside the requested range. '0' follows '/' in ASCII, so key+"0" sorts
+		// after every path below key. Also skip lost+found, which only root can read.
+		if !strings.HasPrefix(key, w.query.Prefix) || key+"0" <= w.query.After || key == "lost+found" {
+			continue
+		}
+		if child, err := w.stat(f, name, key); err == nil {
+			children = append(children, child)
+		} else if errors.Is(err, ErrInvalidKey) {
+			children = append(children, Object{Key: key, Err: err})
+		} else if !errors.Is(err, ErrNotFound) {
+			return nil, fmt.Errorf("file %q: %w", key, err)
+		}
+	}
+	return children, nil
+}
+
+// stat describes an entry of dir. The key of a subdirectory ends in a slash.
+func (w *walker) stat(dir *os.File, name, key string) (Object, error) {
+	var st unix.Stat_t
+	if err := unix.Fstatat(int(dir.Fd()), name, &st, unix.AT_SYMLINK_NOFOLLOW); err != nil {
+		return Object{}, classifyFileError(err)
+	}
+	if st.Mode&unix.S_IFMT == unix.S_IFLNK {
+		// The first call confines the link to the origin. Should it change before the second, the
+		// listing shows a wrong size and time, but reads are confined again.
+		if _, err := follow(w.root, key, w.root.Stat); err != nil {
+			return Object{}, err
+		}
+		if err := unix.Fstatat(int(dir.Fd()), name, &st, 0); err != nil {
+			return Object{}, classifyFileError(err)
+		}
+	}
+	if st.Mode&unix.S_IFMT == unix.S_IFDIR {
+		return Object{Key: key + "/", IsDir: true}, nil
+	}
+	return w.driver.object(key, &st)
+}

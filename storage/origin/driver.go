@@ -1,0 +1,120 @@
+package origin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Errors from an Origin wrap one of these or the context's error. Their messages name the origin
+// and contain no credentials, so they may be sent to clients.
+var (
+	// ErrNotFound means that the key names no object.
+	ErrNotFound = errors.New("object not found")
+	// ErrChanged means that the requested version of an object was replaced or deleted.
+	ErrChanged = errors.New("object changed")
+	// ErrInvalidKey means that a key is not canonical or leads outside the origin.
+	ErrInvalidKey = errors.New("invalid key")
+	// ErrDenied means that the node's credentials are missing, wrong, expired or insufficient.
+	ErrDenied = errors.New("access denied")
+	// ErrMisconfigured means that the bucket or directory is not at the configured location, or that
+	// the store does not support the request.
+	ErrMisconfigured = errors.New("misconfigured")
+	// ErrUnavailable means that the store is unreachable, overloaded or failing. It is the only
+	// error that an Origin retries.
+	ErrUnavailable = errors.New("unavailable")
+	// ErrOverloaded is the case of ErrUnavailable in which the store asks for fewer requests.
+	ErrOverloaded = fmt.Errorf("%w: overloaded", ErrUnavailable)
+)
+
+// IsFault reports whether err means that the origin could not answer, as opposed to an answer such
+// as ErrNotFound. Another node might succeed.
+func IsFault(err error) bool {
+	return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDenied) || errors.Is(err, ErrMisconfigured)
+}
+
+// Object describes one version of an object.
+type Object struct {
+	Key     string // relative to the origin
+	Size    int64  // in bytes
+	Version string // opaque; changes whenever the content does
+	ModTime time.Time
+	// IsDir is set only by ListDir, for a subdirectory. Its key ends in a slash.
+	IsDir bool
+	// Err is set only in listings, for an entry that cannot be read. It wraps ErrInvalidKey.
+	Err error
+}
+
+// A Store is a node's definition of where origins can be: an endpoint with credentials, or a
+// directory tree.
+type Store struct {
+	Name string
+	// Open returns a driver that is confined to a path in the store, which is empty or a valid key.
+	// It performs no I/O, so a node can serve cached data during an outage.
+	Open func(path string) (Driver, error)
+}
+
+// A Driver makes single attempts at requests to one origin. It receives only valid keys, wraps this
+// package's errors, returns promptly when the context is done, and is safe for concurrent use.
+type Driver interface {
+	Stat(ctx context.Context, key string) (Object, error)
+	// Read describes an object and returns its bytes from r.Offset to the end of the range or of the
+	// object. The context also applies to the reader.
+	Read(ctx context.Context, r Range) (Object, io.ReadCloser, error)
+	// List returns the first page of a listing.
+	List(ctx context.Context, q Query) (Page, error)
+	Close() error
+}
+
+// Range selects bytes of an object. Length is positive.
+type Range struct {
+	Key            string
+	Version        string // if not empty, the read fails with ErrChanged for any other version
+	Offset, Length int64
+}
+
+// Query selects the keys that have a prefix and are greater than After.
+type Query struct {
+	Prefix, After string
+	// Shallow replaces the keys that have a slash after the prefix with their subdirectories.
+	Shallow bool
+}
+
+// Page is a part of a listing. It may be empty even if more follow.
+type Page struct {
+	Objects []Object
+	// Next returns the following page, and can be repeated if it fails. It is nil on the last page.
+	// Resuming after the last key instead would lose entries in a store that lists out of order.
+	Next func(context.Context) (Page, error)
+}
+
+// CheckKey returns [ErrInvalidKey] unless key is a canonical relative path. File systems and HTTP
+// servers normalize other paths, which could then alias another key or escape the origin.
+func CheckKey(key string) error {
+	if key == "." || !fs.ValidPath(key) || strings.ContainsFunc(key, func(r rune) bool { return r < ' ' }) {
+		return fmt.Errorf(`%w: use a relative UTF-8 path without control characters `+
+			`and without empty, "." or ".." elements`, ErrInvalidKey)
+	}
+	if len(key) > layout.MaxKeySize {
+		return fmt.Errorf("%w: use a path of at most %d bytes", ErrInvalidKey, layout.MaxKeySize)
+	}
+	// Some S3 servers treat a backslash as a separator.
+	if strings.Contains(key, `\`) {
+		return CheckKey(strings.ReplaceAll(key, `\`, "/"))
+	}
+	return nil
+}
+
+// CheckPrefix returns [ErrInvalidKey] unless a valid key can begin with prefix.
+func CheckPrefix(prefix string) error {
+	if CheckKey(prefix) == nil {
+		return nil
+	}
+	return CheckKey(prefix + "x")
+}

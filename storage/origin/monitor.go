@@ -1,0 +1,176 @@
+package origin
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+const (
+	// outageAfter is how long an origin must fail, without any answer, to have a fault.
+	outageAfter = 3 * time.Second
+	// hungAfter is the same for requests that have neither failed nor been answered.
+	hungAfter = 5 * time.Second
+
+	// A failing origin is probed every probeInterval while it has callers, and every
+	// idleProbeInterval after that. Its failure is forgotten when it has had none for forgetAfter.
+	probeInterval     = 500 * time.Millisecond
+	idleProbeInterval = 5 * time.Second
+	forgetAfter       = 10 * time.Minute
+)
+
+// Fault describes why a node cannot use an origin.
+type Fault struct {
+	Err      error         // names the cause and a remedy
+	Duration time.Duration // since the origin stopped answering
+}
+
+// A monitor tracks whether an origin answers. During an outage, requests fail without being sent, so
+// that their callers turn to other nodes, and the monitor probes the origin in their place. It
+// probes with the latest request, so that one bad object cannot prolong an outage for the others.
+type monitor struct {
+	ctx    context.Context // of the probes
+	cancel context.CancelFunc
+	prober syncutil.Group
+
+	mu       sync.Mutex
+	inFlight int
+	// silentSince is when the origin last answered or, if that is later, when it was first asked
+	// after being idle. It is meaningful only if inFlight > 0 or failure != nil.
+	silentSince time.Time
+	failure     error // the latest since the last answer
+	probe       operation
+	wanted      time.Time // when probe was set
+	probing     bool
+	recovered   bool // an outage has ended, and end has not reported that yet
+}
+
+func newMonitor() *monitor {
+	ctx, cancel := context.WithCancel(context.Background())
+	return &monitor{ctx: ctx, cancel: cancel}
+}
+
+func (m *monitor) close() {
+	m.cancel()
+	m.prober.Close()
+}
+
+func (m *monitor) fault() *Fault {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	silence := time.Since(m.silentSince)
+	switch {
+	case m.failure != nil && silence >= outageAfter:
+		return &Fault{m.failure, silence}
+	case m.inFlight > 0 && silence >= hungAfter:
+		return &Fault{errStalled, silence}
+	}
+	return nil
+}
+
+// outage returns the cause of the current outage, if there is one, and then adopts the probe.
+// Failures that are not retried, such as ErrDenied, cost callers no time and are not an outage.
+func (m *monitor) outage(probe operation) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if !m.inOutageLocked() {
+		return nil
+	}
+	m.probe = probe
+	m.wanted = time.Now()
+	return m.failure
+}
+
+func (m *monitor) inOutageLocked() bool {
+	return errors.Is(m.failure, ErrUnavailable) && time.Since(m.silentSince) >= outageAfter
+}
+
+// begin records the start of an attempt.
+func (m *monitor) begin() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.inFlight == 0 && m.failure == nil {
+		m.silentSince = time.Now()
+	}
+	m.inFlight++
+}
+
+// progress records that the origin has answered or delivered data.
+func (m *monitor) progress() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.progressLocked()
+}
+
+func (m *monitor) progressLocked() {
+	m.recovered = m.recovered || m.inOutageLocked()
+	m.failure = nil
+	m.silentSince = time.Now()
+}
+
+// end records the outcome of an attempt. It returns true once after each outage.
+func (m *monitor) end(err error, probe operation) (recovered bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.inFlight--
+	abandoned := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
+	switch {
+	case IsFault(err):
+		m.failLocked(err, probe)
+	case !abandoned:
+		m.progressLocked()
+	case m.failure == nil && time.Since(m.silentSince) >= time.Second:
+		// Callers with short deadlines never see an attempt time out. Let a probe find out.
+		m.failLocked(errStalled, probe)
+	}
+	recovered = m.recovered
+	m.recovered = false
+	return recovered
+}
+
+func (m *monitor) failLocked(err error, probe operation) {
+	m.failure = err
+	m.probe = probe
+	m.wanted = time.Now()
+	if !m.probing {
+		m.probing = m.prober.Go(m.probeWhileFailing)
+	}
+}
+
+func (m *monitor) probeWhileFailing() {
+	var probed time.Time
+	for syncutil.Sleep(m.ctx, probeInterval) {
+		m.mu.Lock()
+		idle := time.Since(m.wanted)
+		if idle >= forgetAfter {
+			m.failure = nil
+		}
+		m.probing = m.failure != nil
+		done := !m.probing
+		due := time.Since(m.silentSince) >= probeInterval && (idle < idleProbeInterval || time.Since(probed) >= idleProbeInterval)
+		probe := m.probe
+		m.mu.Unlock()
+		if done {
+			return
+		}
+		if due {
+			probed = time.Now()
+			m.runProbe(probe)
+		}
+	}
+}
+
+func (m *monitor) runProbe(probe operation) {
+	start := time.Now()
+	_, err := probe.run(m.ctx, m.progress)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if !IsFault(err) {
+		m.progressLocked()
+	} else if !m.silentSince.After(start) {
+		m.failure = err
+	}
+}
