@@ -42,6 +42,9 @@ func (c *Client) Close() error {
 	return c.cluster.Close()
 }
 
+// ClusterID returns the ID of the cluster that the Client is bound to.
+func (c *Client) ClusterID() string { return c.cluster.ID() }
+
 // ShardOf returns the key's shard, numbered from 1. The mapping never changes for a cluster.
 func (c *Client) ShardOf(key []byte) uint32 {
 	_, sh := c.cluster.HashKey(key)
