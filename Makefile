@@ -137,6 +137,7 @@ $(VENV)/uv:
 	$(VENV)/pip install --quiet uv
 
 python-env-%: build | $(VENV)/uv
+	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd .
 
 .PHONY: demo-train python-smoke test-python bench-python
@@ -144,7 +145,7 @@ demo-train: python-env-demo ## train a PyTorch model through a cache namespace, 
 	$(VENV)/python -u python/tools/demo.py
 
 python-smoke: python-env-core ## lint and test the Python package, except what needs PyTorch
-	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_sampler|_readahead'
+	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_sampler|_job'
 	cd python && $(VENV)/pytest --ignore tests/ml $(PYTEST_FLAGS)
 
 test-python: python-smoke python-env-test ## also test it with PyTorch, the training frameworks and libraries that use fsspec

@@ -114,8 +114,7 @@ def test_large_batch_is_one_sided(client, key):
     eventually(read_over_shm)
 
 
-def test_list(client, key, monkeypatch):
-    monkeypatch.setattr("kvd._client._LIST_PAGE", 2)
+def test_list(client, key):
     client.put_many((key.encode() + name, name) for name in [b"a", b"b/1", b"b/2", b"c", b"\xfe"])
 
     def names(**options):

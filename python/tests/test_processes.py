@@ -15,7 +15,7 @@ import pytest
 
 import kvd
 from cluster import eventually, running
-from kvd._connection import Connection, Op
+from kvd._connection import Connection, Op, Scope
 
 FORK = multiprocessing.get_context("fork")
 
@@ -129,6 +129,16 @@ def test_reads_survive_the_agent(client, data, during_next_call):
     assert reader.read() == first
 
 
+def test_long_listing_survives_the_agent(client, key):
+    keys = [f"{key}/{i:04}".ljust(1000, "x") for i in range(1500)]  # more than the socket holds
+    client.put_many(dict.fromkeys(keys, b""))
+    items = client.list(key)
+    first = next(items)
+    assert next(client.list(key)) == first  # abandons its request
+    kill(client.stats().agent_pid)
+    assert [info.key for info in [first, *items]] == keys
+
+
 def test_interrupted_write_is_not_resent(client, key, during_next_call):
     agent = client.stats().agent_pid
     pause(agent)
@@ -201,7 +211,7 @@ def test_concurrent_restart_starts_one_agent(client, data):
 
 def test_malformed_requests_do_not_affect_other_clients(client, data):
     agent = client.stats().agent_pid
-    for request in (200,), (Op.READ,), (Op.COMMIT,), (Op.HELLO,), (Op.GET, [], None, 0, 99):
+    for request in (200,), (Op.READ,), (Op.COMMIT,), (Op.HELLO,), (Op.GET, [], None, Scope(), 99):
         with pytest.raises(kvd.Error):
             client._pool.run(Connection.call, *request)
     assert verify(client, data) == agent

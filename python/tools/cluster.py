@@ -1,12 +1,14 @@
 """Local servers for the tests, the demo and the benchmark. Run `make build` first."""
 
 import contextlib
+import json
 import os
 import random
 import signal
 import socket
 import subprocess
 import time
+import urllib.request
 from pathlib import Path
 
 BIN = Path(__file__).resolve().parents[2] / "bin"
@@ -43,6 +45,30 @@ def free_port():
 def unused_host():
     """Return a loopback address on which a server can use fixed ports."""
     return "127." + ".".join(str(random.SystemRandom().randint(1, 254)) for _ in range(3))
+
+
+class S3:
+    """An S3 server that injects faults. The Go package internal/test/s3test describes them."""
+
+    def __init__(self, process):
+        self._endpoint = process.stdout.readline().strip()
+        self.url = f"s3://bucket?anonymous=true&endpoint={self._endpoint}"
+
+    def set_faults(self, **faults):
+        url, body = f"{self._endpoint}/-/faults", json.dumps(faults).encode()
+        urllib.request.urlopen(urllib.request.Request(url, body, method="PUT")).close()
+
+    def requests(self):
+        """Return the number of requests so far."""
+        with urllib.request.urlopen(f"{self._endpoint}/-/counts") as response:
+            counts = json.load(response)
+        return counts["Gets"] + counts["Heads"] + counts["Lists"]
+
+
+@contextlib.contextmanager
+def s3_server(*args):
+    with running(BIN / "s3test", *args, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        yield S3(process)
 
 
 class Cluster:

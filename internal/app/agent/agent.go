@@ -4,7 +4,10 @@ package agent
 
 import (
 	"errors"
+	"fmt"
 	"net"
+	"os"
+	"runtime/debug"
 	"sync"
 	"time"
 )
@@ -50,9 +53,18 @@ func Serve(l *net.UnixListener) {
 		count(1)
 		wg.Go(func() {
 			defer count(-1)
+			defer reportPanic()
 			if sock, err := newSocket(c); err == nil {
 				serveConn(sock, &backends)
 			}
 		})
+	}
+}
+
+// reportPanic confines a bug to the connection that triggered it. The agent's other connections may
+// hold checkpoints that are half written.
+func reportPanic() {
+	if p := recover(); p != nil {
+		_, _ = fmt.Fprintf(os.Stderr, "kvd-agent: closed a connection after a panic: %v\n%s", p, debug.Stack())
 	}
 }

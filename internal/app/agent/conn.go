@@ -21,7 +21,6 @@ const disconnectInterval = 200 * time.Millisecond
 
 // conn is the state of one connection. Only the goroutine that serves the connection accesses it.
 type conn struct {
-	ctx      context.Context // canceled when the client disconnects
 	sock     *socket
 	backends *backendSet
 	req      request
@@ -32,6 +31,8 @@ type conn struct {
 	// was restarted. The current backend then lacks the versions that the client has seen, which
 	// session consistency depends on.
 	sessionLost bool
+	client      *client.Client // the backend's client, or its view of the request's revision
+	lastListing prefixListing
 
 	buffers [numSlots]buffer
 	readers *readerTable // set by the opHello request
@@ -40,30 +41,56 @@ type conn struct {
 	closeMeter func() // set by the opMeter request
 }
 
-var handlers = [...]func(*conn) error{
+// A handler executes the connection's request. Its context ends when the client disconnects.
+type handler func(*conn, context.Context) error
+
+// The operations that are not bounded here take time in proportion to the amount of data, or outlive
+// their request. Each of their steps has a timeout.
+var handlers = [...]handler{
 	opHello:     (*conn).hello,
 	opMap:       (*conn).mapBuffer,
-	opGet:       (*conn).get,
-	opGetListed: (*conn).getListed,
-	opPut:       (*conn).put,
-	opDelete:    (*conn).delete,
+	opGet:       bounded((*conn).get),
+	opGetListed: bounded((*conn).getListed),
+	opGetAt:     bounded((*conn).getAt),
+	opPut:       bounded((*conn).put),
+	opDelete:    bounded((*conn).delete),
+	opCopy:      bounded((*conn).copy),
+	opStat:      bounded((*conn).stat),
+	opOpen:      bounded((*conn).open),
+	opRead:      bounded((*conn).read),
+	opResolve:   bounded((*conn).resolve),
+	opRevisions: bounded((*conn).revisions),
+	opTag:       bounded((*conn).tag),
+	opDeleteTag: bounded((*conn).deleteTag),
 	opList:      (*conn).list,
-	opStat:      (*conn).stat,
-	opOpen:      (*conn).open,
-	opRead:      (*conn).read,
+	opListing:   (*conn).listing,
+	opDiff:      (*conn).diff,
+	opJob:       (*conn).job,
 	opClose:     (*conn).closeReader,
 	opCreate:    (*conn).create,
+	opAppend:    (*conn).openAppend,
 	opWrite:     (*conn).write,
 	opCommit:    (*conn).commit,
 	opStats:     (*conn).stats,
 	opMeter:     (*conn).meter,
-	opCopy:      (*conn).copy,
-	opAppend:    (*conn).openAppend,
+}
+
+// bounded makes the request's timeout the deadline of h.
+func bounded(h handler) handler {
+	return func(c *conn, ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, c.req.timeout)
+		defer cancel()
+		return h(c, ctx)
+	}
 }
 
 func serveConn(sock *socket, backends *backendSet) {
-	ctx, cancel := context.WithCancel(context.Background())
+	c := &conn{sock: sock, backends: backends}
+	defer c.close()
 	var watcher sync.WaitGroup
+	defer watcher.Wait()
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
 	watcher.Go(func() {
 		for syncutil.Sleep(ctx, disconnectInterval) {
 			if sock.disconnected() {
@@ -71,19 +98,15 @@ func serveConn(sock *socket, backends *backendSet) {
 			}
 		}
 	})
-	c := &conn{ctx: ctx, sock: sock, backends: backends}
 	for in := bufio.NewReaderSize(sock, 16<<10); c.req.read(in) == nil; {
-		if c.handle() != nil {
+		if c.handle(ctx) != nil {
 			break
 		}
 	}
-	cancel()
-	watcher.Wait()
-	c.close()
 }
 
 // handle executes the request and responds. An error ends the connection.
-func (c *conn) handle() error {
+func (c *conn) handle(ctx context.Context) error {
 	if int(c.req.op) >= len(handlers) || (c.req.op == opHello) != (c.backend == nil) {
 		return errMalformed
 	}
@@ -91,7 +114,34 @@ func (c *conn) handle() error {
 		c.req.consistency = client.Linearizable
 	}
 	c.resp.reset()
-	c.resp.Error = newFailure(handlers[c.req.op](c))
+	err := c.selectRevision(ctx)
+	if err == nil {
+		err = handlers[c.req.op](c, ctx)
+	}
+	c.resp.Error = newFailure(err)
+	return c.respond()
+}
+
+// selectRevision makes c.client read the revision that the request names.
+func (c *conn) selectRevision(ctx context.Context) error {
+	if c.backend == nil || c.client.Revision() == string(c.req.revision) {
+		return nil
+	}
+	if len(c.req.revision) == 0 {
+		c.client = c.backend.client
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, c.req.timeout)
+	defer cancel()
+	view, err := c.backend.client.At(ctx, string(c.req.revision))
+	if err != nil {
+		return err
+	}
+	c.client = view
+	return nil
+}
+
+func (c *conn) respond() error {
 	if c.backend != nil {
 		c.resp.Logs = c.backend.logs.drain()
 	}
@@ -100,6 +150,14 @@ func (c *conn) handle() error {
 		return err
 	}
 	return c.sock.send(out, nil)
+}
+
+// sendPart sends what has been added to the response, and begins its next part. It blocks while the
+// client is not reading.
+func (c *conn) sendPart() error {
+	defer c.resp.reset()
+	c.resp.More = true
+	return c.respond()
 }
 
 func (c *conn) close() {
@@ -117,8 +175,8 @@ func (c *conn) close() {
 	}
 }
 
-// hello connects to the cluster and responds with the backend's ID.
-func (c *conn) hello() (err error) {
+// hello connects to the cluster and responds with the backend's ID and facts about the namespace.
+func (c *conn) hello(ctx context.Context) (err error) {
 	var args struct {
 		Settings      settings
 		Name, Session string
@@ -127,18 +185,19 @@ func (c *conn) hello() (err error) {
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	if c.backend, err = c.backends.acquire(c.ctx, args.Settings, args.Name); err != nil {
+	if c.backend, err = c.backends.acquire(ctx, args.Settings, args.Name); err != nil {
 		return err
 	}
+	c.client = c.backend.client
 	c.readers = c.backend.readers.acquire(args.Owner)
 	c.sessionLost = args.Session != "" && args.Session != c.backend.id
-	c.resp.Result = c.backend.id
+	c.resp.Result = map[string]string{"backend": c.backend.id, "cluster": c.client.ClusterID(), "origin": c.client.Origin()}
 	return nil
 }
 
 // mapBuffer allocates a new shared buffer in the slot that the request names. It sends one extra
 // byte before the response. On success, the buffer's file descriptor is attached to that byte.
-func (c *conn) mapBuffer() error {
+func (c *conn) mapBuffer(context.Context) error {
 	var size, fd int
 	err := c.req.decodeArgs(&size)
 	if err == nil {
@@ -154,7 +213,7 @@ func (c *conn) mapBuffer() error {
 }
 
 // stats responds with the fields of the Python class kvd.Stats.
-func (c *conn) stats() error {
+func (c *conn) stats(context.Context) error {
 	s := c.backend.client.Stats()
 	gets, peers := map[string]uint64{}, []map[string]any{}
 	for _, g := range s.Gets {

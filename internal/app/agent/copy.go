@@ -2,11 +2,15 @@
 
 package agent
 
-import "github.com/kvd-io/kvd/client"
+import (
+	"context"
+
+	"github.com/kvd-io/kvd/client"
+)
 
 // copy copies or renames the key in the request's first field to the key in the second, and
 // responds with the new version.
-func (c *conn) copy() error {
+func (c *conn) copy(ctx context.Context) error {
 	var args struct {
 		Rename          bool
 		IfSourceVersion uint64 `json:"if_source_version"`
@@ -23,7 +27,7 @@ func (c *conn) copy() error {
 	if args.Rename {
 		call = c.backend.client.Rename
 	}
-	info, err := call(c.ctx, c.req.field(0), c.req.field(1), opts...)
+	info, err := call(ctx, c.req.field(0), c.req.field(1), opts...)
 	c.resp.Result = info.Version
 	c.resp.recordKey(0, err)
 	return nil
@@ -31,13 +35,13 @@ func (c *conn) copy() error {
 
 // openAppend is like create, but the value starts with the key's current contents. It responds with
 // their length.
-func (c *conn) openAppend() error {
+func (c *conn) openAppend(ctx context.Context) error {
 	c.closeFile()
 	opts, err := c.req.writeOptions()
 	if err != nil {
 		return err
 	}
-	c.writer, err = c.backend.client.OpenAppend(c.ctx, c.req.field(0), opts...)
+	c.writer, err = c.backend.client.OpenAppend(ctx, c.req.field(0), opts...)
 	if err != nil {
 		return err
 	}

@@ -2,6 +2,8 @@
 
 package agent
 
+import "context"
+
 // closeFile aborts the connection's writer, if it has one.
 func (c *conn) closeFile() {
 	if c.writer != nil {
@@ -11,17 +13,17 @@ func (c *conn) closeFile() {
 }
 
 // create opens a key for writing.
-func (c *conn) create() error {
+func (c *conn) create(ctx context.Context) error {
 	c.closeFile()
 	opts, err := c.req.writeOptions()
 	if err == nil {
-		c.writer, err = c.backend.client.Create(c.ctx, c.req.field(0), opts...)
+		c.writer, err = c.backend.client.Create(ctx, c.req.field(0), opts...)
 	}
 	return err
 }
 
 // write appends the data in the request to the value being written.
-func (c *conn) write() error {
+func (c *conn) write(context.Context) error {
 	if c.writer == nil {
 		return errMalformed
 	}
@@ -30,7 +32,7 @@ func (c *conn) write() error {
 }
 
 // commit publishes the value being written and returns its version.
-func (c *conn) commit() error {
+func (c *conn) commit(context.Context) error {
 	if c.writer == nil {
 		return errMalformed
 	}

@@ -3,6 +3,7 @@
 package agent
 
 import (
+	"context"
 	"encoding/binary"
 	"encoding/json"
 	"errors"
@@ -14,23 +15,23 @@ import (
 
 // get reads the values of the requested keys into a shared buffer. The response body holds each
 // value's start and end offset in that buffer.
-func (c *conn) get() error {
-	c.resp.appendReads(c.getMany(client.Items(c.req.fields...)))
+func (c *conn) get(ctx context.Context) error {
+	c.resp.appendReads(c.getMany(ctx, client.Items(c.req.fields...)))
 	return nil
 }
 
 // getMany reads items into the request's shared buffer.
-func (c *conn) getMany(items []client.Item) []client.Result {
+func (c *conn) getMany(ctx context.Context, items []client.Item) []client.Result {
 	dst := c.buffers[c.req.slot].mem
 	if dst == nil {
 		dst = []byte{} // the values must not be allocated, since the peer could not see them
 	}
-	return c.backend.client.GetMany(c.ctx, items, dst, client.WithConsistency(c.req.consistency))
+	return c.client.GetMany(ctx, items, dst, client.WithConsistency(c.req.consistency))
 }
 
 // getListed is like get but reads the object versions that a listing returned. Each request field
 // holds the length of a client.Item.Handle (16 bits, big-endian), the handle, and then the key.
-func (c *conn) getListed() error {
+func (c *conn) getListed(ctx context.Context) error {
 	items := make([]client.Item, len(c.req.fields))
 	for i, field := range c.req.fields {
 		if len(field) < 2 || len(field)-2 < int(binary.BigEndian.Uint16(field)) {
@@ -40,15 +41,52 @@ func (c *conn) getListed() error {
 		c.req.fields[i] = field[end:]
 		items[i] = client.Item{Handle: field[2:end], Key: field[end:]}
 	}
-	results := c.getMany(items)
+	c.resp.appendReads(c.getVersions(ctx, items))
+	return nil
+}
+
+// getAt is like getListed for positions in a listing. The request's fields are the listing's prefix
+// and the positions, as 64-bit integers. After the offsets, the response body holds the keys, each
+// followed by a zero byte.
+func (c *conn) getAt(ctx context.Context) error {
+	positions := make([]int64, len(c.req.field(1))/8)
+	if len(positions) > maxFields {
+		return errMalformed
+	}
+	for i := range positions {
+		positions[i] = int64(binary.NativeEndian.Uint64(c.req.field(1)[8*i:]))
+	}
+	listing, err := c.openListing(ctx, c.req.field(0))
+	if err != nil {
+		return err
+	}
+	items, err := listing.Items(ctx, positions)
+	if err != nil {
+		return err
+	}
+	c.resp.appendReads(c.getVersions(ctx, items))
+	for _, item := range items {
+		c.resp.appendKey(item.Key)
+	}
+	return nil
+}
+
+// getVersions is getMany for a dataset, whose user needs another remedy if an object has changed.
+func (c *conn) getVersions(ctx context.Context, items []client.Item) []client.Result {
+	results := c.getMany(ctx, items)
 	for i := range results {
 		if err := results[i].Err; errors.Is(err, client.ErrChanged) {
 			results[i].Err = fmt.Errorf("%w; run kvctl -n %s refresh PREFIX, then create the dataset again",
 				err, c.backend.settings.Namespace)
 		}
 	}
-	c.resp.appendReads(results)
-	return nil
+	return results
+}
+
+// appendKey appends a key of a cache namespace, which cannot contain the zero byte that ends it.
+func (r *response) appendKey(key []byte) {
+	r.buf = append(r.buf, key...)
+	r.buf = append(r.buf, 0)
 }
 
 func (r *response) appendReads(results []client.Result) {
@@ -74,7 +112,7 @@ func (q *request) writeOptions() ([]client.WriteOption, error) {
 
 // put stores the request's fields, which alternate between keys and values. The response body holds
 // the new versions.
-func (c *conn) put() error {
+func (c *conn) put(ctx context.Context) error {
 	opts, err := c.req.writeOptions()
 	if err != nil {
 		return err
@@ -83,15 +121,15 @@ func (c *conn) put() error {
 	for i := range entries {
 		entries[i] = client.Entry{Key: c.req.fields[2*i], Value: c.req.fields[2*i+1]}
 	}
-	c.resp.appendWrites(c.backend.client.PutMany(c.ctx, entries, opts...))
+	c.resp.appendWrites(c.backend.client.PutMany(ctx, entries, opts...))
 	return nil
 }
 
 // delete removes the requested keys. The response body holds one version per key.
-func (c *conn) delete() error {
+func (c *conn) delete(ctx context.Context) error {
 	opts, err := c.req.writeOptions()
 	if err == nil {
-		c.resp.appendWrites(c.backend.client.DeleteMany(c.ctx, c.req.fields, opts...))
+		c.resp.appendWrites(c.backend.client.DeleteMany(ctx, c.req.fields, opts...))
 	}
 	return err
 }
@@ -103,28 +141,9 @@ func (r *response) appendWrites(results []client.WriteResult) {
 	}
 }
 
-// list returns one page of items. The request's fields are the prefix, the key to start after and
-// the delimiter.
-func (c *conn) list() error {
-	var limit int
-	if err := c.req.decodeArgs(&limit); err != nil {
-		return err
-	}
-	items := c.backend.client.List(c.ctx, c.req.field(0),
-		client.StartAfter(c.req.field(1)), client.Delimiter(c.req.field(2)),
-		client.KeysOnly(), client.Limit(limit), client.ListConsistency(c.req.consistency))
-	for item, err := range items {
-		if err != nil {
-			return err
-		}
-		c.resp.appendItem(item, nil)
-	}
-	return nil
-}
-
 // stat responds with the metadata of one key.
-func (c *conn) stat() error {
-	info, err := c.backend.client.Stat(c.ctx, c.req.field(0), client.WithConsistency(c.req.consistency))
+func (c *conn) stat(ctx context.Context) error {
+	info, err := c.client.Stat(ctx, c.req.field(0), client.WithConsistency(c.req.consistency))
 	if err == nil {
 		c.resp.appendInfo(c.req.field(0), info)
 	}

@@ -201,7 +201,7 @@ func (s *meterSet) runReports(ctx context.Context, c *client.Client) {
 
 // meter turns the buffer in the request's slot into a meter, which is sampled until the connection
 // is closed.
-func (c *conn) meter() error {
+func (c *conn) meter(context.Context) error {
 	var id threadID
 	if err := c.req.decodeArgs(&id); err != nil {
 		return err

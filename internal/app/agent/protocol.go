@@ -3,12 +3,15 @@
 package agent
 
 import (
+	"bytes"
+	"context"
 	"encoding/binary"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"slices"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 )
@@ -34,11 +37,23 @@ const (
 	opMeter
 	opCopy
 	opAppend
+	opGetAt
+	opListing
+	opResolve
+	opRevisions
+	opTag
+	opDeleteTag
+	opDiff
+	opJob
 )
 
 const (
-	headerSize = 8
-	numSlots   = 4
+	requestHeaderSize  = 32
+	responseHeaderSize = 8
+	numSlots           = 4
+	// partSize is the size of the body at which a response of unlimited length is continued in
+	// another part.
+	partSize = 256 << 10
 	// The Python package splits calls into requests that stay well below these limits.
 	maxFields       = 1 << 16
 	maxRequestBytes = 256 << 20
@@ -51,10 +66,12 @@ type request struct {
 	op          op
 	consistency client.Consistency
 	slot        int
+	timeout     time.Duration
+	revision    []byte // the ID of the revision to read; empty for the current state
 	args        []byte // the operation's arguments, encoded as JSON
 	fields      [][]byte
 
-	header        [headerSize]byte
+	header        [requestHeaderSize]byte
 	lengths, data []byte
 }
 
@@ -66,7 +83,9 @@ func (q *request) read(r io.Reader) (err error) {
 	q.consistency = client.Consistency(q.header[1])
 	q.slot = int(binary.NativeEndian.Uint16(q.header[2:]))
 	n := binary.NativeEndian.Uint32(q.header[4:])
-	if n == 0 || n > maxFields || q.slot >= numSlots {
+	q.timeout = time.Duration(binary.NativeEndian.Uint64(q.header[8:]))
+	q.revision = bytes.TrimRight(q.header[16:], "\x00")
+	if n == 0 || n > maxFields || q.slot >= numSlots || q.timeout <= 0 {
 		return errMalformed
 	}
 	if q.lengths, err = readInto(q.lengths, r, 4*int(n)); err != nil {
@@ -123,9 +142,12 @@ type response struct {
 	Error    *failure    `json:"error,omitempty"`    // the whole request failed
 	Failures []*failure  `json:"failures,omitempty"` // individual keys failed
 	Logs     []logRecord `json:"logs,omitempty"`
+	More     bool        `json:"more,omitempty"` // another part of the response follows
 }
 
-func (r *response) reset() { *r = response{buf: append(r.buf[:0], make([]byte, headerSize)...)} }
+func (r *response) reset() {
+	*r = response{buf: append(r.buf[:0], make([]byte, responseHeaderSize)...)}
+}
 
 // append adds 64-bit integers to the body.
 func (r *response) append(values ...uint64) {
@@ -143,8 +165,8 @@ func (r *response) recordKey(index int, err error) {
 }
 
 func (r *response) encode() ([]byte, error) {
-	binary.NativeEndian.PutUint32(r.buf, uint32(len(r.buf)-headerSize))
-	if r.Result == nil && r.Error == nil && r.Failures == nil && r.Logs == nil {
+	binary.NativeEndian.PutUint32(r.buf, uint32(len(r.buf)-responseHeaderSize))
+	if r.Result == nil && r.Error == nil && r.Failures == nil && r.Logs == nil && !r.More {
 		return r.buf, nil
 	}
 	trailer, err := json.Marshal(r)
@@ -172,6 +194,12 @@ var exceptions = []struct {
 	{client.ErrOriginUnavailable, "OriginUnavailableError"},
 	{client.ErrOrigin, "OriginError"},
 	{client.ErrTooSmall, "TooSmallError"},
+	{client.ErrUnknownRevision, "UnknownRevisionError"},
+	{client.ErrNotListed, "NotListedError"},
+	{client.ErrInvalidTag, "InvalidTagError"},
+	{client.ErrDamagedIndex, "DamagedIndexError"},
+	{client.ErrMassRemoval, "MassRemovalError"},
+	{client.ErrAlreadyExists, "AlreadyExistsError"},
 	{client.ErrNotFound, "NotFoundError"},
 	{client.ErrConflict, "ConflictError"},
 	{client.ErrChanged, "ChangedError"},
@@ -183,6 +211,7 @@ var exceptions = []struct {
 	{client.ErrCorrupt, "CorruptError"},
 	{client.ErrExhausted, "ExhaustedError"},
 	{client.ErrReadOnly, "ExhaustedError"},
+	{context.DeadlineExceeded, "TimedOutError"},
 	{client.ErrUnavailable, "UnavailableError"},
 }
 

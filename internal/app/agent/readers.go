@@ -90,16 +90,21 @@ func (ts *readerTables) release(t *readerTable) {
 }
 
 // open opens a key for reading under the handle in the request, and responds with its metadata.
-func (c *conn) open() error {
+func (c *conn) open(ctx context.Context) error {
 	var handle uint64
 	if err := c.req.decodeArgs(&handle); err != nil {
 		return err
 	}
-	// The reader outlives this connection, which may cancel only the lookup.
-	ctx, cancel := context.WithCancel(context.Background())
-	detach := context.AfterFunc(c.ctx, cancel)
-	r, err := c.backend.client.Open(ctx, c.req.field(0), client.WithConsistency(c.req.consistency))
-	detach()
+	// The reader outlives this request, which may cancel only the lookup.
+	lifetime, cancel := context.WithCancel(context.Background())
+	detach := context.AfterFunc(ctx, cancel)
+	r, err := c.client.Open(lifetime, c.req.field(0), client.WithConsistency(c.req.consistency))
+	if !detach() {
+		if err == nil {
+			_ = r.Close() // never fails
+		}
+		err = fmt.Errorf("open: %w", ctx.Err())
+	}
 	if err != nil {
 		cancel()
 		c.resp.recordKey(0, err)
@@ -112,7 +117,7 @@ func (c *conn) open() error {
 
 // read reads a byte range of an open value to the start of a shared buffer. If the handle is
 // unknown, because the file was opened by another agent or before a fork, the result is "reopen".
-func (c *conn) read() error {
+func (c *conn) read(ctx context.Context) error {
 	var args struct {
 		Handle       uint64
 		Offset, Size int64
@@ -127,7 +132,7 @@ func (c *conn) read() error {
 		c.resp.Result = "reopen"
 		return nil
 	}
-	_, err = r.ReadAtContext(c.ctx, mem[:args.Size], args.Offset)
+	_, err = r.ReadAtContext(ctx, mem[:args.Size], args.Offset)
 	if errors.Is(err, client.ErrChanged) {
 		return fmt.Errorf("%w; open the key again", err)
 	}
@@ -135,7 +140,7 @@ func (c *conn) read() error {
 }
 
 // closeReader closes the reader with the handle in the request, if there is one.
-func (c *conn) closeReader() error {
+func (c *conn) closeReader(context.Context) error {
 	var handle uint64
 	if err := c.req.decodeArgs(&handle); err != nil {
 		return err

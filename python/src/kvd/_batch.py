@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 from ._buffer import SharedBuffer
-from ._connection import COPY_SLOT, MAX_KEYS, SPAN, Connection, Op, Pool
+from ._connection import COPY_SLOT, MAX_KEYS, SPAN, Connection, Op, Pool, Scope
 from ._errors import AgentError, NotFoundError, from_failure
 from ._files import Reader
 
@@ -40,21 +40,25 @@ def batched(
 
 
 class Fetcher:
-    """Reads batches of keys with one set of options."""
+    """Reads batches of keys with one set of options.
 
-    _op = Op.GET
+    Subclasses may name values by something other than keys, and return more than their bytes.
+    """
 
-    def __init__(self, pool: Pool, level: int, default: Any = RAISE, views: bool = False) -> None:
+    _can_stream = True
+    """Whether a large value can be read as a file, which takes a key but no version."""
+
+    def __init__(self, pool: Pool, scope: Scope, default: Any = RAISE, views: bool = False) -> None:
         self._pool = pool
-        self._level = level
+        self._scope = scope
         self._default = default
         self._views = views
 
-    def fetch(self, keys: list[bytes]) -> list[Any]:
+    def fetch(self, keys: list[Any]) -> list[Any]:
         values, failures = self._pool.run(self._exchange, keys)
         return self.resolve(keys, values, failures) if failures else values
 
-    def fetch_all(self, keys: Iterable[bytes]) -> list[Any]:
+    def fetch_all(self, keys: Iterable[Any]) -> list[Any]:
         """Like `fetch`, for more keys than one request can hold."""
         values = []
         for batch in batched(keys, MAX_KEYS):
@@ -62,10 +66,10 @@ class Fetcher:
         return values
 
     def prefetch(
-        self, batches: Iterable[list[bytes]], depth: int
-    ) -> Iterator[tuple[list[bytes], list[Any]]]:
+        self, batches: Iterable[list[Any]], depth: int
+    ) -> Iterator[tuple[list[Any], list[Any]]]:
         """Yield each batch and its values while the agent reads up to `depth` further batches."""
-        pending: deque[tuple[list[bytes], Connection, tuple[int, SharedBuffer]]] = deque()
+        pending: deque[tuple[list[Any], Connection, tuple[int, SharedBuffer]]] = deque()
         try:
             for keys in batches:
                 pending.append((keys, *self._pool.begin(self._request, keys)))
@@ -78,50 +82,59 @@ class Fetcher:
                 connection.close()
 
     def _collect(
-        self, keys: list[bytes], connection: Connection, target: tuple[int, SharedBuffer]
+        self, keys: list[Any], connection: Connection, target: tuple[int, SharedBuffer]
     ) -> list[Any]:
         try:
             if connection.closed:  # this process was forked after the request was sent
                 return self.fetch(keys)
-            values, failures = self._receive(connection, *target)
+            values, failures = self._receive(connection, keys, *target)
         except AgentError:
             return self.fetch(keys)
         finally:
             self._pool.release(connection)
         return self.resolve(keys, values, failures) if failures else values
 
-    def _exchange(self, connection: Connection, keys: list[bytes]) -> tuple[list[Any], Any]:
-        return self._receive(connection, *self._request(connection, keys))
+    def _exchange(self, connection: Connection, keys: list[Any]) -> tuple[list[Any], Any]:
+        return self._receive(connection, keys, *self._request(connection, keys))
 
-    def _request(self, connection: Connection, keys: list[bytes]) -> tuple[int, SharedBuffer]:
+    def _request(self, connection: Connection, keys: list[Any]) -> tuple[int, SharedBuffer]:
         slot, buffer = connection.buffer(self._pool.buffer_size)
-        connection.send(self._op, keys, None, self._level, slot)
+        self._send(connection, keys, slot)
         return slot, buffer
 
+    def _send(self, connection: Connection, keys: list[Any], slot: int) -> None:
+        connection.send(Op.GET, keys, None, self._scope, slot)
+
     def _receive(
-        self, connection: Connection, slot: int, buffer: SharedBuffer
+        self, connection: Connection, keys: list[Any], slot: int, buffer: SharedBuffer
     ) -> tuple[list[Any], Any]:
         body, trailer = connection.receive()
-        spans = SPAN.iter_unpack(body)
+        spans_end = len(keys) * SPAN.size
+        spans = SPAN.iter_unpack(body[:spans_end])
         memory = buffer.lease() if self._views and slot != COPY_SLOT else buffer.memory
         values: list[Any] = [memory[start:end] for start, end in spans]
         if self._views and slot == COPY_SLOT:
             values = [memoryview(bytearray(value)) for value in values]
-        return values, trailer.get("failures")
+        return self._results(keys, values, body[spans_end:]), trailer.get("failures")
 
-    def resolve(self, keys: list[bytes], values: list[Any], failures: list[Any]) -> list[Any]:
+    def _results(self, keys: list[Any], values: list[Any], rest: bytes) -> list[Any]:
+        """Return what `fetch` does. `rest` is the response's body after the spans."""
+        return values
+
+    def resolve(self, keys: list[Any], values: list[Any], failures: list[Any]) -> list[Any]:
         """Replace the placeholders for failed keys in `values`, or raise the first error."""
-        space = sum(map(len, values))
+        space = sum(map(self._size, values))
         overflow: dict[int, int] = {}  # sizes of the values that did not fit, by key index
         for failure in failures:
             index = failure["index"]
-            if failure["class"] == "NotFoundError" and self._default is not RAISE:
+            if (
+                failure["class"] in ("NotFoundError", "NotListedError")
+                and self._default is not RAISE
+            ):
                 values[index] = self._default
             elif failure["class"] != "TooSmallError":
-                raise from_failure(failure, self._key(keys[index]))
-            elif failure["size"] > MAX_BUFFER // 8 and self._op == Op.GET:
-                # Stream large values. Reads of a specific version cannot be streamed, because the
-                # agent's OPEN request takes no version.
+                raise from_failure(failure, self._key(keys[index], values[index]))
+            elif failure["size"] > MAX_BUFFER // 8 and self._can_stream:
                 values[index] = self._stream(keys[index])
             else:
                 overflow[index] = failure["size"]
@@ -133,12 +146,15 @@ class Fetcher:
                 values[index] = value
         return values
 
-    def _key(self, field: bytes) -> bytes:
-        return field
+    def _key(self, key: bytes, result: Any) -> bytes:
+        return key
+
+    def _size(self, result: Any) -> int:
+        return len(result)
 
     def _stream(self, key: bytes) -> Any:
         try:
-            reader = Reader(self._pool, key, self._level)
+            reader = Reader(self._pool, key, self._scope)
         except NotFoundError:
             if self._default is RAISE:
                 raise
@@ -149,20 +165,3 @@ class Fetcher:
             view = memoryview(bytearray(reader.size))
             reader.readinto(view)
             return view
-
-
-class PinnedFetcher(Fetcher):
-    """A fetcher that takes the results of `pack_pinned` in place of keys."""
-
-    _op = Op.GET_LISTED
-
-    def _key(self, field: bytes) -> bytes:
-        return pinned_key(field)
-
-
-def pack_pinned(key: bytes, pin: bytes) -> bytes:
-    return len(pin).to_bytes(2, "big") + pin + key
-
-
-def pinned_key(record: bytes) -> bytes:
-    return record[2 + (record[0] << 8 | record[1]) :]

@@ -3,27 +3,35 @@
 from __future__ import annotations
 
 import builtins
+import copy
+import functools
 import itertools
+import logging
 import operator
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from ._batch import RAISE, Fetcher, batched
-from ._connection import MAX_KEYS, Connection, Fields, Op, Pool
-from ._errors import Error, InvalidError, NotFoundError, from_failure
+from ._connection import MAX_KEYS, Connection, Fields, Op, Pool, Scope
+from ._errors import AgentError, Error, InvalidError, NotFoundError, from_failure
 from ._files import Reader, Writer, describe
 from ._into import IntoFetcher, Tensor, writable_bytes
 from ._types import (
+    Change,
     Consistency,
     Duration,
     Info,
+    Job,
     Key,
     LoaderStats,
     Peer,
+    Revision,
     Stats,
     Transport,
+    decode_changes,
     decode_items,
+    decode_revision,
     encode_consistency,
     encode_duration,
     encode_key,
@@ -42,7 +50,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _PUT_BYTES = 32 << 20  # maximum size of a put request; larger values are streamed
-_LIST_PAGE = 1 << 16
 
 
 class Client:
@@ -57,7 +64,10 @@ class Client:
         namespace: The namespace to use.
         endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS, or else 127.0.0.1:7400).
         consistency: The guarantee of reads that do not specify one.
-        timeout: Seconds to wait for the connection, and for each request of a call.
+        revision: The ID or tag of a revision of a cache namespace. See `at`.
+        timeout: Seconds to wait for the connection, and for each request of a call. A call makes
+            one request for each batch of keys, or for each few MiB of a large value. A listing
+            may take longer for as long as it makes progress.
         transport: How values are read. Fallbacks are reported to the logger "kvd".
         require_rdma: Fail unless every reachable node can be read through an RDMA device.
         cluster_id: Fail unless the cluster has this ID.
@@ -76,6 +86,7 @@ class Client:
         UnavailableError: No node could be reached.
         DeniedError: The token was rejected.
         UnknownNamespaceError: The namespace does not exist.
+        UnknownRevisionError: The revision does not exist.
     """
 
     def __init__(
@@ -84,6 +95,7 @@ class Client:
         *,
         endpoints: str | Iterable[str] | None = None,
         consistency: Consistency = "linearizable",
+        revision: str | None = None,
         timeout: Duration = 30,
         transport: Transport = "auto",
         require_rdma: bool = False,
@@ -132,12 +144,16 @@ class Client:
                 raise TypeError(f"{name} must be {kind.__name__}, not {type(value).__name__}")
         self.namespace = namespace
         self._endpoints = settings["endpoints"]
-        self._default_level = encode_consistency(consistency)
+        self._scope = Scope(encode_consistency(consistency))
+        self._is_view = False
         self._pool = Pool(settings)
         self._pool.run(lambda connection: None)  # connect now to report errors early
+        if revision is not None:
+            self._scope = self.at(revision)._scope
 
     def __repr__(self) -> str:
-        return f"kvd.Client({self.namespace!r}, endpoints={self._endpoints!r})"
+        revision = f", revision={self.revision!r}" if self.revision else ""
+        return f"kvd.Client({self.namespace!r}, endpoints={self._endpoints!r}{revision})"
 
     def __enter__(self) -> Self:
         return self
@@ -146,8 +162,9 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Release the client's connections. Views and copies of the client stay valid."""
-        self._pool.close()
+        """Release the client's connections. Memory views and pickled copies stay valid."""
+        if not self._is_view:
+            self._pool.close()
 
     @overload
     def get(self, key: Key, *, consistency: Consistency | None = None) -> bytes: ...
@@ -159,10 +176,10 @@ class Client:
         Raises:
             NotFoundError: The key does not exist and no `default` is given.
         """
-        pool, key, level = self._pool, encode_key(key), self._level(consistency)
-        value, failures = pool.run(Connection.get, key, level, pool.buffer_size)
+        pool, key, scope = self._pool, encode_key(key), self._scope_for(consistency)
+        value, failures = pool.run(Connection.get, key, scope, pool.buffer_size)
         if failures:
-            return Fetcher(pool, level, default).resolve([key], [value], failures)[0]
+            return Fetcher(pool, scope, default).resolve([key], [value], failures)[0]
         return value
 
     @overload
@@ -177,7 +194,9 @@ class Client:
         self, keys: Iterable[Key], default: Any = RAISE, *, consistency: Consistency | None = None
     ) -> builtins.list[Any]:
         """Like `get` for each key, but batched. The result is not a snapshot."""
-        return Fetcher(self._pool, self._level(consistency), default).fetch_all(encode_keys(keys))
+        return Fetcher(self._pool, self._scope_for(consistency), default).fetch_all(
+            encode_keys(keys)
+        )
 
     def get_views(
         self, keys: Iterable[Key], *, consistency: Consistency | None = None
@@ -188,7 +207,7 @@ class Client:
         is referenced, so views never become invalid. Drop them promptly: while three batches are
         leased, further batches are copied. Writing to a view does not change the stored value.
         """
-        fetcher = Fetcher(self._pool, self._level(consistency), views=True)
+        fetcher = Fetcher(self._pool, self._scope_for(consistency), views=True)
         return fetcher.fetch_all(encode_keys(keys))
 
     def get_into(
@@ -218,7 +237,7 @@ class Client:
             NotFoundError: A key does not exist.
             InvalidError: `out` is too small, not contiguous, or on a GPU.
         """
-        fetcher = IntoFetcher(self._pool, self._level(consistency))
+        fetcher = IntoFetcher(self._pool, self._scope_for(consistency))
         return fetcher.fill(encode_keys(keys), writable_bytes(out))
 
     def prefetch(
@@ -232,7 +251,7 @@ class Client:
         """Yield the values of `keys` in order, reading `depth` batches ahead in the background."""
         require_positive(batch_size=batch_size, depth=depth)
         batches = batched(encode_keys(keys), min(batch_size, MAX_KEYS))
-        fetcher = Fetcher(self._pool, self._level(consistency))
+        fetcher = Fetcher(self._pool, self._scope_for(consistency))
         return (value for _, values in fetcher.prefetch(batches, depth) for value in values)
 
     def put(
@@ -361,7 +380,7 @@ class Client:
 
     def stat(self, key: Key, *, consistency: Consistency | None = None) -> Info:
         """Describe the value of `key`, or raise `NotFoundError`."""
-        return self._pool.run(describe, Op.STAT, encode_key(key), self._level(consistency))
+        return self._pool.run(describe, Op.STAT, encode_key(key), self._scope_for(consistency))
 
     def list(
         self,
@@ -372,22 +391,33 @@ class Client:
         limit: int | None = None,
         consistency: Consistency | None = None,
     ) -> Iterator[Info]:
-        """Yield the keys that start with `prefix`, in byte order. The result is not a snapshot.
+        """Yield the keys that start with `prefix`, in byte order.
 
         With a `delimiter`, keys that contain it after the prefix are grouped like directories.
+
+        In a replicated namespace, the result is not a snapshot. In a cache namespace it comes from
+        one revision, to which the prefix is first added if necessary. With a `delimiter` or a
+        `limit` below 1000, a prefix that no revision lists is read from the origin instead.
         """
         fields = [encode_key(prefix), encode_key(start_after), encode_key(delimiter)]
-        page_size = min(operator.index(limit or _LIST_PAGE), _LIST_PAGE)
-        level = self._level(consistency)
+        args = {"limit": operator.index(limit or 0)}
+        scope = self._scope_for(consistency)
 
         def items() -> Iterator[Info]:
             while True:
-                body, _ = self._pool.run(Connection.call, Op.LIST, fields, page_size, level)
-                page = list(decode_items(body))
-                yield from page
-                if len(page) < page_size:
+                last = None
+                try:
+                    for body, trailer in self._pool.stream(Op.LIST, fields, args, scope):
+                        if skipped := trailer.get("result"):
+                            warn_of_skipped_names(self.namespace, skipped)
+                        for last in decode_items(body):
+                            yield last
                     return
-                fields[1] = encode_key(page[-1].key)
+                except AgentError:
+                    # Another request could find that the current revision has changed.
+                    if last is None or (self.origin and not self.revision):
+                        raise
+                    fields[1] = encode_key(last.key)
 
         return itertools.islice(items(), limit)
 
@@ -431,7 +461,112 @@ class Client:
             raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
         if (ttl, if_version, content_type, metadata) != (None, None, None, None):
             raise InvalidError("ttl, if_version, content_type and metadata apply only to writes")
-        return Reader(self._pool, encode_key(key), self._level(consistency))
+        return Reader(self._pool, encode_key(key), self._scope_for(consistency))
+
+    @property
+    def origin(self) -> str | None:
+        """The name of the origin that the namespace caches, or None if it is replicated."""
+        return self._pool.origin or None
+
+    @property
+    def revision(self) -> str | None:
+        """The ID of the revision that this client reads, or None if it follows the current one."""
+        return self._scope.revision.decode() or None
+
+    def at(self, revision: str = "") -> Client:
+        """Return a client that reads one revision, given by its ID or tag, or the current one.
+
+        It sees that revision's keys and versions whatever happens to the origin. An object that
+        is neither cached nor in the origin at that version raises `ChangedError`, and a key
+        outside the listed prefixes raises `NotListedError`.
+
+        The result shares this client's connections, so closing it does nothing.
+
+        Raises:
+            UnknownRevisionError: There is no such revision.
+        """
+        return self._view(revision=self._call(Op.RESOLVE, revision).encode())
+
+    def revisions(self) -> builtins.list[Revision]:
+        """Return the revisions of a cache namespace, starting with the current one."""
+        return list(map(decode_revision, self._call(Op.REVISIONS)))
+
+    def tag(self, name: str, revision: str | None = None) -> str:
+        """Name a revision, which keeps it from being collected, and return its ID.
+
+        The default is the revision that this client reads.
+
+        Raises:
+            AlreadyExistsError: The tag names another revision. Tags do not move.
+            InvalidTagError: `name` is not a valid tag.
+        """
+        return str(self._call(Op.TAG, name, revision or self._scope.revision))
+
+    def delete_tag(self, name: str) -> None:
+        """Remove a tag, or raise `UnknownRevisionError`."""
+        self._call(Op.DELETE_TAG, name)
+
+    def diff(self, old: str, new: str | None = None, *, prefix: Key = "") -> Iterator[Change]:
+        """Yield the objects that differ between two revisions, in the order of their keys.
+
+        `new` defaults to the revision that this client reads.
+        """
+        fields = [encode_key(old), encode_key(new or self._scope.revision), encode_key(prefix)]
+        parts = self._pool.stream(Op.DIFF, fields, None, self._scope)
+        return (change for body, _ in parts for change in decode_changes(body))
+
+    def refresh(
+        self,
+        prefix: Key = "",
+        *,
+        force: bool = False,
+        progress: Callable[[Job], object] | None = None,
+        timeout: Duration | None = None,
+    ) -> Job:
+        """List `prefix` in the origin again and, if anything has changed, create a revision.
+
+        A node does the work, and continues if the call is interrupted or times out.
+
+        Args:
+            prefix: The keys to list.
+            force: Allow removing more than half of the prefix's objects.
+            progress: Is called with the job's state, a few times per second.
+            timeout: Seconds to wait. By default the call waits until the job has finished.
+
+        Raises:
+            MassRemovalError: Most objects are gone and `force` is not set. Nothing has changed.
+        """
+        return self._run_job(prefix, {"kind": "refresh", "force": bool(force)}, progress, timeout)
+
+    def warm(
+        self,
+        prefix: Key = "",
+        *,
+        bytes_per_second: int | None = None,
+        measure_only: bool = False,
+        progress: Callable[[Job], object] | None = None,
+        timeout: Duration | None = None,
+    ) -> Job:
+        """Make the nodes fetch the current revision's objects under `prefix`.
+
+        It continues past objects that cannot be read, and then raises the first error.
+
+        Args:
+            prefix: The keys to fetch. They are listed first if necessary.
+            bytes_per_second: Limits the rate at which the cluster reads the origin.
+            measure_only: Fetch nothing, and only report `cached_bytes`.
+            progress, timeout: As for `refresh`.
+
+        Raises:
+            InvalidError: This client reads a revision that is not the current one.
+        """
+        if self.revision and self.revision != self.at().revision:
+            raise InvalidError(f"cannot warm revision {self.revision}: it is not the current one")
+        args: dict[str, Any] = {"kind": "measure" if measure_only else "warm"}
+        if bytes_per_second is not None:
+            require_positive(bytes_per_second=bytes_per_second)
+            args["bytes_per_second"] = operator.index(bytes_per_second)
+        return self._run_job(prefix, args, progress, timeout)
 
     def stats(self) -> Stats:
         """Return counters, the transport in use for each node, and the times of data loaders."""
@@ -441,8 +576,38 @@ class Client:
         loaders = [LoaderStats(**loader) for loader in fields.pop("loaders")]
         return Stats(peers=peers, loaders=loaders, **fields)
 
-    def _level(self, consistency: Consistency | None) -> int:
-        return self._default_level if consistency is None else encode_consistency(consistency)
+    def _scope_for(self, consistency: Consistency | None) -> Scope:
+        if consistency is None:
+            return self._scope
+        return self._scope._replace(level=encode_consistency(consistency))
+
+    def _view(self, **changes: Any) -> Client:
+        """Return a client with the same connections and another `Scope`."""
+        view = copy.copy(self)
+        view._scope = self._scope._replace(**changes)
+        view._is_view = True
+        return view
+
+    def _call(self, op: int, *names: Key) -> Any:
+        """Return the result of a request about revisions."""
+        scope = self._scope._replace(revision=b"")
+        _, trailer = self._pool.run(Connection.call, op, list(map(encode_key, names)), None, scope)
+        return trailer.get("result")
+
+    def _run_job(
+        self,
+        prefix: Key,
+        args: dict[str, Any],
+        progress: Callable[[Job], object] | None,
+        timeout: Duration | None,
+    ) -> Job:
+        if timeout is not None:
+            args["wait"] = encode_duration("timeout", timeout)
+        for _, trailer in self._pool.stream(Op.JOB, [encode_key(prefix)], args, Scope()):
+            job = Job(**trailer["result"])
+            if progress:
+                progress(job)
+        return job
 
     def _put(
         self, pairs: Sequence[tuple[bytes, bytes | memoryview]], options: dict[str, Any]
@@ -487,6 +652,16 @@ class Client:
         for failure in trailer.get("failures", ()):
             results[failure["index"]] = from_failure(failure, keys[failure["index"]])
         return results
+
+
+@functools.lru_cache(maxsize=64)  # so that walking a tree does not warn once per directory
+def warn_of_skipped_names(namespace: str, count: int) -> None:
+    logging.getLogger("kvd").warning(
+        "the listing of namespace %r omits %d names in the origin that are not valid keys; "
+        "kvctl refresh shows an example",
+        namespace,
+        count,
+    )
 
 
 def _unwrap(result: int | Error) -> int:

@@ -13,8 +13,8 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 from . import _agent
 from ._buffer import SharedBuffer
@@ -40,7 +40,7 @@ _MAX_IDLE = 32
 _SPIN_SECONDS = 60e-6
 _HEADER = struct.Struct("II")
 SPAN = struct.Struct("QQ")
-_ONE_KEY = struct.Struct("BBHIII")
+_ONE_KEY = struct.Struct("BBHIq16sII")
 _NO_SIGPIPE = int(socket.MSG_NOSIGNAL)
 _LOG_LEVELS = {"WARN": logging.WARNING, "ERROR": logging.ERROR}
 
@@ -70,7 +70,22 @@ class Op:
 
     HELLO, MAP, GET, GET_LISTED, PUT, DELETE, LIST, STAT = range(8)
     OPEN, READ, CLOSE, CREATE, WRITE, COMMIT, STATS, METER = range(8, 16)
-    COPY, APPEND = range(16, 18)
+    COPY, APPEND, GET_AT, LISTING, RESOLVE, REVISIONS, TAG, DELETE_TAG = range(16, 24)
+    DIFF, JOB = range(24, 26)
+
+
+class Scope(NamedTuple):
+    """Which state of a namespace a request reads, and how long it may take."""
+
+    level: int = 0
+    """The consistency, from `encode_consistency`."""
+    revision: bytes = b""
+    """The ID of a revision, or empty for the current state."""
+    timeout_ns: int = 0
+    """Zero selects the client's timeout."""
+
+
+_DEFAULT_SCOPE = Scope()
 
 
 class Connection:
@@ -84,11 +99,13 @@ class Connection:
     response can never be mistaken for that of another request."""
 
     def __init__(self, timeout_ns: int) -> None:
+        self._timeout_ns = timeout_ns
         self._timeout = math.ceil(timeout_ns / 1e9)  # whole seconds tolerate scheduling delays
         self._socket = _new_socket(self._timeout)
         self._poller = select.poll()
         self._poller.register(self._socket, select.POLLIN)
         self._spin = True
+        self._surplus = b""  # the start of the next part of a response
         self._buffers: dict[int, SharedBuffer] = {}
         self._close_socket = weakref.finalize(self, self._socket.close)
         self._close_socket.atexit = False  # atexit handlers may still need the socket
@@ -106,15 +123,22 @@ class Connection:
         self._buffers.clear()
 
     def call(
-        self, op: int, fields: Fields = (), args: object = None, level: int = 0, slot: int = 0
+        self,
+        op: int,
+        fields: Fields = (),
+        args: object = None,
+        scope: Scope = _DEFAULT_SCOPE,
+        slot: int = 0,
     ) -> Response:
-        self.send(op, fields, args, level, slot)
+        self.send(op, fields, args, scope, slot)
         return self.receive()
 
-    def get(self, key: bytes, level: int, buffer_size: int) -> tuple[bytes, Any]:
+    def get(self, key: bytes, scope: Scope, buffer_size: int) -> tuple[bytes, Any]:
         """Return one value and the failures, without the overhead of a batch."""
         slot, buffer = self.buffer(buffer_size)
-        self._write(_ONE_KEY.pack(Op.GET, level, slot, 2, 0, len(key)) + key)
+        level, revision, timeout = scope
+        timeout = timeout or self._timeout_ns
+        self._write(_ONE_KEY.pack(Op.GET, level, slot, 2, timeout, revision, 0, len(key)) + key)
         body, trailer = self.receive()
         start, end = SPAN.unpack(body)
         return buffer.memory[start:end], trailer.get("failures")
@@ -128,11 +152,18 @@ class Connection:
             raise OutcomeUnknownError(f"the write may have been applied: {error}") from error
 
     def send(
-        self, op: int, fields: Fields = (), args: object = None, level: int = 0, slot: int = 0
+        self,
+        op: int,
+        fields: Fields = (),
+        args: object = None,
+        scope: Scope = _DEFAULT_SCOPE,
+        slot: int = 0,
     ) -> None:
         fields = (b"" if args is None else json.dumps(args).encode(), *fields)
         count = len(fields)
-        header = struct.pack(f"BBHI{count}I", op, level, slot, count, *map(len, fields))
+        timeout = scope.timeout_ns or self._timeout_ns
+        fixed = op, scope.level, slot, count, timeout, scope.revision
+        header = struct.pack(f"BBHIq16s{count}I", *fixed, *map(len, fields))
         self._write(b"".join((header, *fields)))
 
     def _write(self, request: bytes) -> None:
@@ -145,21 +176,25 @@ class Connection:
             raise AgentError("the kvd-agent helper process exited") from error
 
     def receive(self) -> Response:
-        data = self._await_response()
+        """Return the response, or its next part."""
+        data = self._surplus or self._await_response()
         if len(data) < 8:
             data += self._read(8 - len(data))
         body_size, trailer_size = _HEADER.unpack_from(data)
-        if missing := 8 + body_size + trailer_size - len(data):
-            data += self._read(missing)
-        self.ready = True
+        size = 8 + body_size + trailer_size
+        if len(data) < size:
+            data += self._read(size - len(data))
+        self._surplus = data[size:]
         if not trailer_size:
+            self.ready = True
             return data[8:], {}
-        trailer = json.loads(data[-trailer_size:])
+        trailer = json.loads(data[8 + body_size : size])
+        self.ready = "more" not in trailer
         for record in trailer.get("logs", ()):
             _emit(**record)
         if "error" in trailer:
             raise from_failure(trailer["error"])
-        return data[8:-trailer_size], trailer
+        return data[8 : 8 + body_size], trailer
 
     def _await_response(self) -> bytes:
         """Return the first bytes of the response.
@@ -180,7 +215,7 @@ class Connection:
                 if data := self._socket.recv(limit, flags):
                     return data
             except BlockingIOError:
-                self._check_agent()  # a batch or a large value can outlast the timeout
+                self._check_agent()  # a listing or a job can outlast the timeout
                 continue
             except ConnectionError:
                 pass
@@ -244,6 +279,9 @@ class Pool:
     def __init__(self, settings: dict[str, Any]) -> None:
         self._settings = settings
         self._id = os.urandom(16).hex()
+        self.timeout_ns: int = settings["timeout"]
+        self.cluster = ""  # the cluster's ID
+        self.origin = ""  # the name of the namespace's origin, if it has one
         self._session = ""
         self._closed = False
         self._idle: list[Connection] = []
@@ -287,6 +325,23 @@ class Pool:
                 _log.info("reconnecting: %s", error)
                 self._idle = []  # the idle connections use the same failed agent
 
+    def stream(self, op: int, fields: Fields, args: object, scope: Scope) -> Iterator[Response]:
+        """Yield the parts of a response. Closing the iterator cancels the request.
+
+        Raises:
+            AgentError: The agent exited or this process was forked after the first part.
+        """
+        connection, part = self.begin(Connection.call, op, fields, args, scope)
+        try:
+            while "more" in part[1]:
+                yield part
+                if connection.closed:
+                    raise AgentError("cannot continue an iteration that the parent process began")
+                part = connection.receive()
+        finally:
+            self.release(connection)
+        yield part
+
     def release(self, connection: Connection) -> None:
         if connection.ready and not self._closed and len(self._idle) < _MAX_IDLE:
             self._idle.append(connection)
@@ -323,12 +378,14 @@ class Pool:
         name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
         hello = {"settings": self._settings, "session": self._session, "name": name}
         hello["owner"] = f"{self._id}/{os.getpid()}"
-        connection = Connection(self._settings["timeout"])
+        connection = Connection(self.timeout_ns)
         try:
             _, trailer = connection.call(Op.HELLO, args=hello)
         except BaseException:
             connection.close()
             raise
-        connection.backend = trailer["result"]
+        connection.backend = trailer["result"]["backend"]
+        self.cluster = trailer["result"]["cluster"]
+        self.origin = trailer["result"]["origin"]
         self._session = self._session or connection.backend
         return connection

@@ -14,6 +14,26 @@ class NotFoundError(Error, KeyError):
         return Exception.__str__(self)  # KeyError would quote the message
 
 
+class NotListedError(NotFoundError):
+    """The key or prefix is outside the prefixes that the revision lists."""
+
+
+class UnknownRevisionError(Error):
+    """No revision has this ID or tag. It may have been collected."""
+
+
+class RevisionMismatchError(Error):
+    """The ranks of a job created their datasets from different revisions."""
+
+
+class MassRemovalError(Error):
+    """A refresh without `force` would have removed more than half of the prefix's objects."""
+
+
+class AlreadyExistsError(Error):
+    """The tag already names another revision."""
+
+
 class ConflictError(Error):
     """A condition failed, or an immutable key has a different value."""
 
@@ -30,6 +50,10 @@ class ChangedError(Error):
 
 class UnavailableError(Error, ConnectionError):
     """The request had no effect and may succeed later."""
+
+
+class TimedOutError(UnavailableError, TimeoutError):
+    """The request did not finish within its timeout."""
 
 
 class AgentError(UnavailableError):
@@ -52,6 +76,10 @@ class InvalidError(Error, ValueError):
     """An argument or setting is invalid, or the client is closed."""
 
 
+class InvalidTagError(InvalidError):
+    """The name cannot be used as a tag."""
+
+
 class UnknownNamespaceError(Error):
     """The namespace does not exist."""
 
@@ -66,6 +94,10 @@ class IncompatibleError(Error):
 
 class CorruptError(Error):
     """A node detected data corruption."""
+
+
+class DamagedIndexError(CorruptError):
+    """A revision's listing cannot be read. A refresh replaces it."""
 
 
 class OriginError(Error):
@@ -87,6 +119,7 @@ class TransformError(Error):
 def from_failure(failure: dict[str, Any], key: bytes | None = None) -> Error:
     """Return the exception for a failure that the agent reported."""
     message = failure["message"].replace("Config.Token", "token=")  # the Go SDK's name for it
+    message = message.replace("run kvctl refresh --force", "refresh with force=True")
     if key is not None:
         message = f"key {key[:200].decode(errors='backslashreplace')!r}: {message}"
     error: Error = globals()[failure["class"]](message)

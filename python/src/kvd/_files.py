@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from ._connection import Connection, Op, Pool
+from ._connection import Connection, Op, Pool, Scope
 from ._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
 from ._types import Info, decode_items, decode_key, encode_value
 
@@ -27,9 +27,9 @@ _WRITE_BLOCK = 1 << 20
 _handles = itertools.count(1)
 
 
-def describe(connection: Connection, op: int, key: bytes, level: int, handle: int = 0) -> Info:
+def describe(connection: Connection, op: int, key: bytes, scope: Scope, handle: int = 0) -> Info:
     """Run a STAT or OPEN request."""
-    body, trailer = connection.call(op, [key], handle, level)
+    body, trailer = connection.call(op, [key], handle, scope)
     if "failures" in trailer:
         raise from_failure(trailer["failures"][0], key)
     return next(decode_items(body))
@@ -42,13 +42,13 @@ class _RawReader(io.RawIOBase):
     needed = 0
     """The offset up to which the caller needs data. The buffered reader asks for more."""
 
-    def __init__(self, pool: Pool, key: bytes, level: int) -> None:
-        self._pool, self._key, self._level = pool, key, level
+    def __init__(self, pool: Pool, key: bytes, scope: Scope) -> None:
+        self._pool, self._key, self._scope = pool, key, scope
         self._position = 0
         self._sequential = 0  # bytes read since the last seek
         self._handle = next(_handles)
         self._pid = 0  # of the process that has opened the handle
-        self.info = pool.run(describe, Op.OPEN, key, level, self._handle)
+        self.info = pool.run(describe, Op.OPEN, key, scope, self._handle)
         self._pid = os.getpid()
         self.name = self.info.key
 
@@ -98,7 +98,7 @@ class _RawReader(io.RawIOBase):
         """Open the value again after a fork or an agent exit."""
         handle = next(_handles)  # the file's own handle must never name another version
         with contextlib.suppress(NotFoundError):
-            if describe(connection, Op.OPEN, self._key, self._level, handle) == self.info:
+            if describe(connection, Op.OPEN, self._key, self._scope, handle) == self.info:
                 self._handle = handle
                 self._pid = os.getpid()
                 return
@@ -124,8 +124,8 @@ class Reader(io.BufferedReader):
     info: Info
     size: int
 
-    def __init__(self, pool: Pool, key: bytes, level: int) -> None:
-        self._raw = _RawReader(pool, key, level)
+    def __init__(self, pool: Pool, key: bytes, scope: Scope) -> None:
+        self._raw = _RawReader(pool, key, scope)
         super().__init__(self._raw, buffer_size=256 << 10)
         self.info = self._raw.info
         self.size = self.info.size

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ._batch import Fetcher, batched
-from ._connection import Pool
+from ._connection import Pool, Scope
 from ._errors import InvalidError
 from ._files import Reader
 from ._types import decode_key, holds_objects
@@ -57,8 +57,8 @@ def _tensor_bytes(tensor: Any) -> memoryview:
 class IntoFetcher(Fetcher):
     """Copies values from the agent's shared memory to a destination, with no copy in between."""
 
-    def __init__(self, pool: Pool, level: int) -> None:
-        super().__init__(pool, level, views=True)
+    def __init__(self, pool: Pool, scope: Scope) -> None:
+        super().__init__(pool, scope, views=True)
 
     def fill(self, keys: Iterable[bytes], out: memoryview) -> list[int]:
         """Store the values back to back in `out`, and return their sizes."""
@@ -74,7 +74,7 @@ class IntoFetcher(Fetcher):
         """Leave a large value to `fill`, which knows where it belongs."""
 
     def _read_large(self, key: bytes, out: memoryview) -> int:
-        with Reader(self._pool, key, self._level) as reader:
+        with Reader(self._pool, key, self._scope) as reader:
             return reader.readinto(_reserve(key, reader.size, out))
 
 

@@ -3,48 +3,56 @@
 from __future__ import annotations
 
 import itertools
-import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
 
-from ._batch import Fetcher, batched
 from ._connection import MAX_KEYS
-from ._sampler import Index, Shard
+from ._order import Index
+from ._sources import Sample, Source
 
-_SAMPLES_AHEAD = 64  # at least one batch is always read ahead
-_MIN_REQUEST = 32
+# A stream reads a batch ahead, or _SAMPLES_AHEAD if that is more, but no more than _BYTES_AHEAD.
+_SAMPLES_AHEAD = 64
+_BYTES_AHEAD = 64 << 20
 
 
 class _Stream(NamedTuple):
-    """The batches that are expected next, and the values of their samples."""
+    """The batches that are expected next, and their samples."""
 
     batches: Iterator[list[int]]
-    values: Iterator[memoryview]
+    samples: Iterator[Sample]
+
+
+class _Usage:
+    """The mean size of the latest samples, in bytes."""
+
+    sample_size = 1
 
 
 class ReadAhead:
     """Reads batches, and starts on the next ones as soon as it can predict them.
 
-    Loaders deal out consecutive batches of a sampler's shard to ranks and workers in turn, so the
+    Loaders deal out consecutive batches of a sampler's order to ranks and workers in turn, so the
     batches that one process reads are a constant stride apart. Like a kernel's read-ahead, this
     class detects the stride instead of being told. A prediction is used only if it equals the batch
     that is requested, so a wrong one wastes reads but never returns the wrong sample.
     """
 
-    def __init__(self, fetcher: Fetcher, records: Callable[[Iterable[int]], list[bytes]]) -> None:
-        self._fetcher = fetcher
-        self._records = records
-        self._offset = 0  # of the previous batch in its shard
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._offset = 0  # of the previous batch in its order
         self._stride = 0  # between the previous two batches
+        self._usage = _Usage()  # shared with the stream, which must not refer back to this object
         # Holds at most one stream. A read takes it out, so threads never share it and a read that
         # fails discards it.
         self._streams: list[_Stream] = []
 
     def __reduce__(self) -> tuple[object, ...]:
-        return ReadAhead, (self._fetcher, self._records)
+        return ReadAhead, (self._source,)
 
-    def read(self, indices: Sequence[int], first: Index) -> list[memoryview]:
-        """Return the values of a batch whose first index is `first`."""
+    def read(self, indices: Sequence[int]) -> list[Sample]:
+        first = indices[0] if len(indices) else None
+        if not isinstance(first, Index) or first.order.dataset_size != len(self._source):
+            return self._source.fetcher.fetch_all(self._source.select(indices))
         stride = first.offset - self._offset
         is_regular = stride == self._stride and stride >= len(indices)
         self._offset = first.offset
@@ -52,13 +60,15 @@ class ReadAhead:
 
         stream = self._take(indices)
         if stream is None and is_regular:
-            self._streams[:] = [self._predict(first.shard, first.offset, stride, len(indices))]
+            self._streams[:] = [self._predict(first, stride, len(indices))]
             stream = self._take(indices)
         if stream is None:
-            return self._fetcher.fetch_all(self._records(indices))
-        values = list(itertools.islice(stream.values, len(indices)))
-        self._streams[:] = [stream]
-        return values
+            samples = self._source.fetcher.fetch_all(self._source.select(indices))
+        else:
+            samples = list(itertools.islice(stream.samples, len(indices)))
+            self._streams[:] = [stream]
+        self._usage.sample_size = 1 + sum(len(value) for _, value in samples) // len(samples)
+        return samples
 
     def _take(self, indices: Sequence[int]) -> _Stream | None:
         """Remove the stream, and return it if its next batch is `indices`."""
@@ -68,13 +78,24 @@ class ReadAhead:
             return None
         return stream if next(stream.batches, None) == list(indices) else None
 
-    def _predict(self, shard: Shard, offset: int, stride: int, batch_size: int) -> _Stream:
-        order = shard.indices()
-        starts = range(offset, len(order), stride)
-        expected, upcoming = itertools.tee(order[i : i + batch_size].tolist() for i in starts)
-        request_size = min(max(batch_size, _MIN_REQUEST), MAX_KEYS)
-        requests = map(
-            self._records, batched(itertools.chain.from_iterable(upcoming), request_size)
-        )
-        responses = self._fetcher.prefetch(requests, math.ceil(_SAMPLES_AHEAD / request_size))
-        return _Stream(expected, (value for _, values in responses for value in values))
+    def _predict(self, first: Index, stride: int, batch_size: int) -> _Stream:
+        batches = (first.order.read(i, batch_size) for i in itertools.count(first.offset, stride))
+        expected, upcoming = itertools.tee(itertools.takewhile(len, batches))
+        depth = 1 if batch_size >= _SAMPLES_AHEAD else 2
+        max_samples = min(max(batch_size, _SAMPLES_AHEAD // depth), MAX_KEYS)
+        indices = itertools.chain.from_iterable(upcoming)
+        requests = _requests(self._source, indices, self._usage, max_samples, _BYTES_AHEAD // depth)
+        responses = self._source.fetcher.prefetch(requests, depth)
+        return _Stream(expected, (sample for _, samples in responses for sample in samples))
+
+
+def _requests(
+    source: Source, indices: Iterator[int], usage: _Usage, max_samples: int, max_bytes: int
+) -> Iterator[list[Any]]:
+    """Divide `indices` into requests, each of which has at least one sample."""
+    while True:
+        count = max(1, min(max_samples, max_bytes // usage.sample_size))
+        request = source.select(itertools.islice(indices, count))
+        if not request:
+            return
+        yield request

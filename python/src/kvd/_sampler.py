@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import abc
 import hashlib
 import os
 import traceback
@@ -14,6 +15,7 @@ import torch.distributed as dist
 from torch.utils.data import ConcatDataset, DistributedSampler, Subset
 
 from ._errors import InvalidError
+from ._order import Index, Order, Version
 
 
 @dataclass(frozen=True)
@@ -48,11 +50,20 @@ class Shard:
         return self.size if samples >= len(self) else self.start + samples * self.ranks
 
 
-class Index(int):
-    """An index that tells a dataset where it comes from, so that the dataset can read ahead."""
+class Revisioned(abc.ABC):
+    """A dataset that may read a revision, as far as its sampler is concerned."""
 
-    shard: Shard
-    offset: int  # within shard.indices()
+    @property
+    @abc.abstractmethod
+    def revision(self) -> str | None: ...
+
+    @abc.abstractmethod
+    def _version(self) -> Version:
+        """Return what the dataset's copies in workers need in order to have its samples."""
+
+    @abc.abstractmethod
+    def _return_to(self, revision: str | None, digest: str) -> None:
+        """Switch to `revision`, if that is allowed and gives the dataset this digest."""
 
 
 class Sampler(DistributedSampler[int]):
@@ -65,7 +76,7 @@ class Sampler(DistributedSampler[int]):
       group. If accelerate has prepared the loader, sharding is left to accelerate.
     - torchdata's `StatefulDataLoader` saves and restores its position. With PyTorch's loader, use
       `state_after` and `resume`.
-    - A `kvd.torch.Dataset` reads ahead in the sampler's order.
+    - A `kvd.torch.Dataset` reads ahead in the sampler's order, and resumes on its revision.
 
     Args:
         dataset: Any dataset that has a length.
@@ -101,6 +112,7 @@ class Sampler(DistributedSampler[int]):
         self._caller_sets_epoch = False
         self._needs_set_epoch = False
         self._latest: _Pass | None = None  # of this epoch
+        self._size_at_len: int | None = None  # the dataset's, when __len__ was last called
 
     @property
     def rank(self) -> int:  # type: ignore[override]
@@ -112,6 +124,7 @@ class Sampler(DistributedSampler[int]):
 
     def __len__(self) -> int:
         """Return the number of samples that this rank gets in a whole epoch."""
+        self._size_at_len = len(self.dataset)
         return len(self._shard(0))
 
     def __iter__(self) -> Iterator[int]:
@@ -148,12 +161,21 @@ class Sampler(DistributedSampler[int]):
     def resume(self, state: Mapping[str, Any]) -> None:
         """Set `epoch`, and continue from `state` until `set_epoch` selects another epoch.
 
+        If the origin has been refreshed since, a `kvd.torch.Dataset` returns to the state's
+        revision, which may change its length.
+
         Raises:
             InvalidError: The state belongs to other keys, another subset of them, or another seed.
+            UnknownRevisionError: The state's revision has been collected.
         """
+        if isinstance(self.dataset, Revisioned):
+            self.dataset._return_to(state["revisions"][0], state["keys"])
         for name, value in self._order().items():
             if state[name] != value:
-                raise InvalidError(f"cannot resume: {name} changed from {state[name]} to {value}")
+                advice = advise_revisions(state["revisions"], _revisions(self.dataset))
+                raise InvalidError(
+                    f"cannot resume: {name} changed from {state[name]} to {value}{advice}"
+                )
         self.epoch = state["epoch"]
         self._restored = {state["epoch"]: state["position"]}
         self._needs_set_epoch = False
@@ -166,6 +188,13 @@ class Sampler(DistributedSampler[int]):
 
         The caller may have selected an epoch since it gave the state to the loader.
         """
+        # Lightning, for one, ends each epoch after the length that it saw before it resumed.
+        if self._size_at_len is not None and self._size_at_len < state["size"]:
+            advice = advise_revisions(state["revisions"], _revisions(self.dataset))
+            raise InvalidError(
+                f"cannot resume: the loader has reported the length of {self._size_at_len} "
+                f"samples, but the state has {state['size']}{advice}"
+            )
         selected = self.epoch
         self.resume(state)
         if not self._caller_sets_epoch:
@@ -187,7 +216,8 @@ class Sampler(DistributedSampler[int]):
         return {"size": len(self.dataset), "keys": keys, "seed": self.seed, "shuffle": self.shuffle}
 
     def _initial_state(self) -> dict[str, Any]:
-        return {"epoch": self.epoch, "position": self._start(), **self._order()}
+        where = {"epoch": self.epoch, "position": self._start()}
+        return {**where, "revisions": _revisions(self.dataset), **self._order()}
 
     def _shard(self, start: int) -> Shard:
         rank, ranks = placement() or (0, 1)
@@ -243,18 +273,17 @@ class _Iterator(Iterator[int]):
     def __init__(self, sampler: Sampler) -> None:
         self._sampler = sampler
         self._pass: _Pass | None = None
-        self._indices = memoryview(b"")
+        self._indices: Iterator[Index] = iter(())
         self._offset = 0
 
     def __next__(self) -> int:
         if self._pass is None:
             self._pass = self._sampler._begin_pass()
-            self._indices = memoryview(self._pass.shard.indices().numpy().data)
-        if self._offset == len(self._indices):
-            raise StopIteration
-        index = Index(self._indices[self._offset])
-        index.shard = self._pass.shard
-        index.offset = self._offset
+            dataset = self._sampler.dataset
+            version = dataset._version() if isinstance(dataset, Revisioned) else None
+            indices = self._pass.shard.indices().numpy().data
+            self._indices = iter(Order(indices, len(dataset), version))
+        index = next(self._indices)
         self._offset += 1
         return index
 
@@ -280,6 +309,24 @@ def _digest(dataset: Any) -> str | None:
     else:
         return getattr(dataset, "digest", None)
     return hashlib.sha256(contents).hexdigest()[:16]
+
+
+def _revisions(dataset: Any) -> list[str | None]:
+    """Return the revision of each dataset inside PyTorch's wrappers."""
+    if isinstance(dataset, Subset):
+        return _revisions(dataset.dataset)
+    if isinstance(dataset, ConcatDataset):
+        return [revision for part in dataset.datasets for revision in _revisions(part)]
+    return [dataset.revision if isinstance(dataset, Revisioned) else None]
+
+
+def advise_revisions(saved: list[str | None], current: list[str | None]) -> str:
+    """Return the end of a message that says how to resume from the `saved` revisions."""
+    if saved == current or not any(saved):
+        return ""
+    if len(saved) == 1:
+        return f"; create the dataset with revision={saved[0]!r}"
+    return f"; create the datasets with the revisions {saved}, in this order"
 
 
 def placement() -> tuple[int, int] | None:

@@ -35,7 +35,7 @@ class Info:
     size: int
     """The length of the value in bytes."""
     version: int
-    """Increases with each write to the key. Listings of a cache namespace may report 0."""
+    """Increases with each write to the key. In a cache namespace it is a hash, without order."""
     expires: datetime | None
     is_prefix: bool
     """Whether `key` is a common prefix in a listing with a delimiter."""
@@ -49,6 +49,66 @@ class Info:
     """As given when the value was written. Listings do not report it."""
     metadata: dict[str, str] | None = None
     """As given when the value was written. Listings do not report it."""
+
+
+@dataclass(frozen=True)
+class Revision:
+    """An immutable listing of some prefixes of a cache namespace's origin."""
+
+    id: str
+    is_current: bool
+    tags: list[str]
+    prefixes: list[str]
+    created: datetime
+    objects: int
+    bytes: int
+    """The total size of the objects."""
+    index_bytes: int
+    """The size of one replica of the listing itself, which revisions may share."""
+
+    @property
+    def age(self) -> timedelta:
+        return datetime.now(timezone.utc) - self.created
+
+
+@dataclass(frozen=True)
+class Change:
+    """A difference between two revisions."""
+
+    key: str
+    old: Info | None
+    """None if the object was added."""
+    new: Info | None
+    """None if the object was removed."""
+
+
+@dataclass(frozen=True)
+class Job:
+    """The progress or result of `Client.refresh` or `Client.warm`."""
+
+    id: str
+    revision: str
+    """The current revision after a refresh, or the one that was warmed."""
+    objects: int
+    """How many objects have been listed or warmed."""
+    bytes: int
+    skipped: int
+    """Names in the origin that are not valid keys."""
+
+    # A refresh counts the objects that differ from the previous revision.
+    added: int
+    changed: int
+    removed: int
+
+    # The remaining fields describe a warm-up.
+    total_objects: int
+    total_bytes: int
+    failed: int
+    """Objects that could not be fetched."""
+    fetched_bytes: int
+    """The part of `bytes` that was not cached already."""
+    cached_bytes: int
+    """The part of `total_bytes` that was cached at the end."""
 
 
 @dataclass(frozen=True)
@@ -211,6 +271,17 @@ def decode_items(body: bytes) -> Iterator[Info]:
             info.content_type = attributes.get("content_type")
             info.metadata = attributes.get("metadata")
         yield info
+
+
+def decode_revision(fields: dict[str, Any]) -> Revision:
+    created = datetime.fromtimestamp(fields.pop("created") / 1000, timezone.utc)
+    return Revision(created=created, **fields)
+
+
+def decode_changes(body: bytes) -> Iterator[Change]:
+    items = decode_items(body)
+    for old, new in zip(items, items, strict=True):  # an absent item has no key
+        yield Change(old.key or new.key, old if old.key else None, new if new.key else None)
 
 
 def _decode_time(unix_ms: int) -> datetime | None:

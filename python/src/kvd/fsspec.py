@@ -8,6 +8,7 @@ import errno
 import inspect
 import itertools
 import os
+import re
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +20,15 @@ from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
 
 from ._client import Client
-from ._errors import ConflictError, Error, InvalidError, NotFoundError, UnknownNamespaceError
+from ._errors import (
+    ConflictError,
+    Error,
+    InvalidError,
+    NotFoundError,
+    NotListedError,
+    UnknownNamespaceError,
+    UnknownRevisionError,
+)
 from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, WriteFile
 from ._types import Info, write_options
 
@@ -50,6 +59,9 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     As in object stores, a directory exists while it contains a file. A directory made with
     `mkdir` is visible only to this process until a file is written in it. Listings are not cached.
+
+    `kvd://namespace@revision/key` reads one revision of a cache namespace, given by its ID or tag.
+    The option `revision` does the same for all paths.
 
     Args:
         batch_size: The number of files that bulk operations transfer at the same time.
@@ -85,15 +97,22 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     @contextlib.contextmanager
     def _resolve(self, path: str) -> Iterator[tuple[Client, str]]:
         """Yield the client and key for `path`, and translate errors to `OSError`."""
-        namespace, _, key = self._strip_protocol(path).partition("/")
-        if not namespace:
+        top, _, key = self._strip_protocol(path).partition("/")
+        if not top:
             raise FileNotFoundError(errno.ENOENT, "expected kvd://namespace/key", path)
         try:
-            if namespace not in self._clients:
-                self._clients[namespace] = Client(namespace, **self._options)
-            yield self._clients[namespace], key
+            yield self._client(top), key
         except (NotFoundError, UnknownNamespaceError) as error:
             raise FileNotFoundError(errno.ENOENT, str(error), path) from error
+
+    def _client(self, top: str) -> Client:
+        """Return the client for the first component of a path."""
+        if top not in self._clients:
+            namespace, _, revision = top.partition("@")
+            self._clients[top] = (
+                self._client(namespace).at(revision) if revision else Client(top, **self._options)
+            )
+        return self._clients[top]
 
     def _map(self, call: Callable[..., T], *arguments: Iterable[Any]) -> list[T]:
         """Like `map`, but make up to `batch_size` calls at the same time."""
@@ -107,12 +126,20 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if not path:
             return _directory(path)
         with self._resolve(path) as (client, key):
-            try:
-                if key:
-                    return _details(client, client.stat(key))
-            except NotFoundError:
-                if path not in self._empty_directories and not any(client.list(key + "/", limit=1)):
-                    raise
+            if not key:
+                return _directory(path)
+            if client.origin and not client.revision:
+                # A listing of "d/" does not cover the key "d", so stat would ask the origin.
+                with contextlib.suppress(NotListedError, UnknownRevisionError):
+                    return self._info(client.at(), path, key)
+            return self._info(client, path, key)
+
+    def _info(self, client: Client, path: str, key: str) -> Details:
+        try:
+            return _details(path, client.stat(key))
+        except NotFoundError:
+            if path not in self._empty_directories and not any(client.list(key + "/", limit=1)):
+                raise
         return _directory(path)
 
     def modified(self, path: str, **_: Any) -> datetime:
@@ -206,7 +233,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """Return the entries below `root` whose relative names start with `prefix`."""
         with self._resolve(root) as (client, key):
             items = client.list((key and key + "/") + prefix, delimiter=delimiter)
-            entries = [_details(client, item) for item in items]
+            entries = [_details(root, item) for item in items]
         found = {
             name: _directory(name)
             for name in self._empty_directories.copy()
@@ -239,6 +266,14 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if on_error == "omit":
             on_error = _raise_unless_missing
         yield from super().walk(path, maxdepth, topdown, on_error, **options)
+
+    def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
+        # The base class lists the whole directory that holds the first wildcard. A recursive
+        # pattern is left to it, because its listing is kept and should be that of a directory.
+        literal, *wildcards = re.split(r"[*?[]", self._strip_protocol(path), maxsplit=1)
+        if wildcards and "**" not in str(path):
+            options["prefix"] = literal.rpartition("/")[2]
+        return super().glob(path, maxdepth, **options)
 
     def find(
         self,
@@ -328,7 +363,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 return ReadFile(
                     self,
                     reader,
-                    _details(client, reader.info),
+                    _details(self._strip_protocol(path), reader.info),
                     block_size=block_size or self.default_block_size,
                     cache_type=cache_type,
                     cache_options=None if cache_type == "none" else cache_options,
@@ -391,11 +426,12 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         paths = self.expand_path(path, recursive=recursive)
         if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
             return self.cat_file(paths[0], start, end)
+        parents = {parent for name in paths for parent in _ancestors(name)}
+        # expand_path includes directories.
+        paths = [name for name in paths if name not in parents or self.isfile(name)]
         contents = dict(zip(paths, self.cat_ranges(paths, start, end), strict=True))
-        failed = [name for name in paths if isinstance(contents[name], Exception)]
-        parents = {parent for name in paths for parent in _ancestors(name)} if failed else set()
-        for name in failed:
-            if on_error == "omit" or name in parents:  # expand_path includes directories
+        for name in [name for name in paths if isinstance(contents[name], Exception)]:
+            if on_error == "omit":
                 del contents[name]
             elif on_error == "raise":
                 raise contents[name]
@@ -669,8 +705,9 @@ def _raise_unless_missing(error: OSError) -> None:
         raise error
 
 
-def _details(client: Client, info: Info) -> Details:
-    name = f"{client.namespace}/{info.key}"
+def _details(path: str, info: Info) -> Details:
+    """Describe an entry of the namespace that `path` is in."""
+    name = f"{path.partition('/')[0]}/{info.key}"
     if info.is_prefix:
         return _directory(name.rstrip("/"))
     details = {

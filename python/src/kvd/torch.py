@@ -6,25 +6,33 @@ any other. `Sampler` adds read-ahead and resuming in mid-epoch.
 
 from __future__ import annotations
 
-import array
 import contextlib
-import hashlib
+import contextvars
+import functools
 import io
+import itertools
+import operator
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import pickle
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, BinaryIO, TypeVar, cast
 
 import torch.utils.data
 from torch.utils.data._utils.collate import default_collate_fn_map
 
-from ._batch import PinnedFetcher, pack_pinned, pinned_key
 from ._client import Client
-from ._errors import NotFoundError, TransformError
+from ._errors import ChangedError, InvalidError, NotFoundError, TransformError
+from ._images import Images
+from ._job import Claim
 from ._meter import TRANSFORM, WAIT, Meter
+from ._order import Index, Version
+from ._outage import OutagePolicy
 from ._readahead import ReadAhead
-from ._sampler import Index, Sampler, placement
-from ._types import Info, Key, decode_key, encode_key
+from ._sampler import Revisioned, Sampler, advise_revisions, placement
+from ._sources import KeyList, Listing, Sample, Source
+from ._types import Duration, Info, Key, decode_key, encode_key
 
 __all__ = ["Dataset", "ImageFolder", "Sampler"]
 
@@ -36,54 +44,44 @@ default_collate_fn_map.setdefault(memoryview, lambda views, **_: list(map(bytes,
 ForkingPickler.register(memoryview, lambda view: (bytes, (view.tobytes(),)))
 
 
-class _Records:
-    """The keys of a dataset, each with what identifies its listed version.
+@dataclass
+class _Batch:
+    """A batch that a subclass's `__getitem__` is working through."""
 
-    They are packed into one byte string. With a list, reference counting would gradually copy them
-    into every forked worker.
-    """
-
-    def __init__(self, items: Iterable[Key | Info]) -> None:
-        self._offsets = array.array("Q", [0])
-        packed = bytearray()
-        digest = hashlib.sha256()
-        for item in items:
-            key, pin = (item.key, item.pin) if isinstance(item, Info) else (item, b"")
-            packed += pack_pinned(encode_key(key), pin)
-            digest.update(encode_key(key) + b"\0")
-            self._offsets.append(len(packed))
-        self._packed = bytes(packed)
-        self.digest = digest.hexdigest()[:16]
-
-    def __len__(self) -> int:
-        return len(self._offsets) - 1
-
-    def select(self, indices: Iterable[int]) -> list[bytes]:
-        packed, offsets = self._packed, self._offsets
-        checked = map(range(len(self)).__getitem__, indices)  # resolves negative indices
-        return [packed[offsets[i] : offsets[i + 1]] for i in checked]
+    dataset: Dataset[Any]
+    indices: Sequence[int]
+    samples: dict[int, Sample] | None = None  # read once the subclass asks for the first index
 
 
-class Dataset(torch.utils.data.Dataset[T]):
+_current_batch = contextvars.ContextVar[_Batch | None]("kvd_batch", default=None)
+
+
+class Dataset(torch.utils.data.Dataset[T], Revisioned):
     """A map-style dataset that fetches each batch with one call.
 
-    It reports the time that it waits for kvd and the time that it spends in `transform`; see
-    `Stats.loaders`.
+    In a cache namespace, the dataset of a prefix reads one revision and keeps no copy of its keys.
+    All ranks of a process group use the revision that the first of them found for that prefix. A
+    rank that created its dataset before the group existed raises `RevisionMismatchError` when it
+    next uses the dataset, if its samples are not the same.
+
+    The dataset reports the time that it waits for kvd and the time that it spends in `transform`;
+    see `Stats.loaders`.
 
     Args:
         client: The client for the dataset's namespace.
         keys: A prefix to list, or an iterable of keys or results of `Client.list`.
         transform: Makes a sample from a key and its value. By default, the value is the sample. If
             it raises an exception, the dataset raises a `TransformError` that names the key.
+        revision: The ID or tag of the revision to read. The default is the client's, if it has one.
+        timeout: Seconds to wait for an origin or cluster that is unavailable. Meanwhile the dataset
+            retries, and logs the reason to the logger "kvd".
         views: Pass values to `transform` as `memoryview` instead of `bytes`, which saves a copy.
             See `Client.get_views`.
 
     Raises:
         NotFoundError: No key has the prefix.
+        UnknownRevisionError: The revision does not exist.
     """
-
-    digest: str
-    """Identifies the keys and their order."""
 
     def __init__(
         self,
@@ -91,27 +89,87 @@ class Dataset(torch.utils.data.Dataset[T]):
         keys: Key | Iterable[Key | Info] = "",
         transform: Callable[[str, Any], T] | None = None,
         *,
+        revision: str | None = None,
+        timeout: Duration = 600,
         views: bool = False,
     ) -> None:
-        _check_client(client)
-        is_prefix = isinstance(keys, str | bytes)
-        self._records = _Records(client.list(keys) if isinstance(keys, str | bytes) else keys)
-        if is_prefix and not self._records:
-            raise NotFoundError(f"no keys start with {keys!r} in namespace {client.namespace!r}")
-        self.digest = self._records.digest
+        if not isinstance(client, Client):
+            raise TypeError(f"client must be a kvd.Client, not {type(client).__name__}")
         self._pool = client._pool
-        self._fetcher = PinnedFetcher(client._pool, client._default_level, views=True)
-        self._read_ahead = ReadAhead(self._fetcher, self._records.select)
         self._transform = transform
         self._views = views
+        self._id = os.urandom(8)
         self._parent_rank = 0
+        self._claim: Claim | None = None
+        self._restored: Mapping[str, Any] | None = None  # a state that is yet to be checked
+        self._outages = OutagePolicy(client, timeout)
+        client = client._view(timeout_ns=self._outages.attempt_ns)
+        if revision:
+            client = self._outages.run(client.at, revision)
+        self._has_fixed_revision = client.revision is not None
+        if isinstance(keys, str | bytes):
+            source = self._outages.run(self._open_prefix, client, encode_key(keys))
+        else:
+            source = self._outages.run(self._open_keys, KeyList(client, keys))
+        self._use(self._outages.run(self._select, source))
+        if isinstance(keys, str | bytes) and not source:
+            raise NotFoundError(f"no keys start with {keys!r} in namespace {client.namespace!r}")
+
+    def _open_prefix(self, client: Client, prefix: bytes) -> Source:
+        if not client.origin:
+            # A mount stores an empty directory as an empty value whose key ends in a slash.
+            items = client.list(prefix)
+            return KeyList(client, (i for i in items if i.size or not i.key.endswith("/")))
+        listing = Listing(client, prefix)
+        if self._has_fixed_revision or not listing:
+            return listing
+        claim = Claim(listing)
+        decision = claim.settle()
+        if decision is None:
+            self._claim = claim
+            return listing
+        return listing if decision.revision == listing.revision else listing.at(decision.revision)
+
+    def _open_keys(self, keys: KeyList) -> Source:
+        """Tie `keys` to the job's revision, if they are all under one listed prefix."""
+        if keys.revision:
+            return keys.at(keys.revision)
+        prefix = keys.listed_prefix()
+        if prefix is None:
+            return keys
+        if keys.has_versions:  # the caller has listed them, so it is too late to choose
+            self._claim = Claim(Listing(keys.client, prefix))
+            self._claim.check()
+            return keys
+        revision = self._open_prefix(keys.client, prefix).revision
+        return keys.at(revision) if revision else keys
+
+    def _select(self, source: Source) -> Source:
+        """Return the keys of `source` that are samples, in the dataset's order."""
+        return source
+
+    def _use(self, source: Source) -> None:
+        self._source = source
+        self._read_ahead = ReadAhead(source)
+
+    @property
+    def revision(self) -> str | None:
+        """The ID of the revision that the dataset reads, if it reads one."""
+        return self._source.revision
+
+    @property
+    def digest(self) -> str:
+        """Identifies the keys and their order and, in a revision, their versions."""
+        return self._source.digest
 
     def __getstate__(self) -> dict[str, Any]:
         # A worker that is not forked has no process group, so it cannot look up its rank.
         return {**vars(self), "_parent_rank": self._rank()}
 
     def __len__(self) -> int:
-        return len(self._records)
+        if self._claim:
+            self._claim.check()
+        return len(self._source)
 
     def __getitem__(self, index: int) -> T:
         return self._load([index])[0]
@@ -119,26 +177,90 @@ class Dataset(torch.utils.data.Dataset[T]):
     def __getitems__(self, indices: Sequence[int]) -> list[T]:
         if type(self).__getitem__ is Dataset.__getitem__:
             return self._load(indices)
-        with self._measure(TRANSFORM):  # a subclass's override is its transform
-            return [self[index] for index in indices]
+        token = _current_batch.set(_Batch(self, indices))
+        try:
+            with self._measure(TRANSFORM):  # a subclass's override is its transform
+                return [self[index] for index in indices]
+        finally:
+            _current_batch.reset(token)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what torchdata's `StatefulDataLoader` saves about the dataset."""
+        return dict(self._restored or {"revision": self.revision, "digest": self.digest})
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Raise `InvalidError` unless the dataset has the samples that it had in `state`.
+
+        A worker does so with its first batch, which may tell it to return to another revision.
+        """
+        self._restored = state
+        if torch.utils.data.get_worker_info() is None:
+            self._check_restored()
+
+    def _check_restored(self) -> None:
+        state = self._restored
+        if state and state["digest"] != self.digest:
+            advice = advise_revisions([state["revision"]], [self.revision])
+            raise InvalidError(f"cannot resume: the dataset's samples have changed{advice}")
+        self._restored = None
+
+    def _version(self) -> Version:
+        return Version(self._id, self.revision, self.digest)
+
+    def _return_to(self, revision: str | None, digest: str) -> None:
+        if not revision or not self.revision or self._has_fixed_revision or digest == self.digest:
+            return
+        methods = "__getitem__", "__getitems__", "__len__"
+        if any(getattr(type(self), name) is not getattr(Dataset, name) for name in methods):
+            return  # the subclass may keep labels by index, which would belong to other samples
+        source = self._outages.run(lambda: self._select(self._source.at(revision)))
+        if source.digest == digest:
+            self._claim = None  # all ranks resume from one state
+            self._use(source)
+
+    def _follow(self, version: Version | None) -> None:
+        """Make a worker read the sampler's revision. Loaders start workers before they resume."""
+        if version and version.dataset == self._id and version.digest != self.digest:
+            self._return_to(version.revision, version.digest)
+            self._restored = {"revision": version.revision, "digest": version.digest}
 
     def _load(self, indices: Sequence[int]) -> list[T]:
-        records = self._records.select(indices)
         with self._measure(WAIT) as meter:
-            first = indices[0] if records else None
-            if isinstance(first, Index) and first.shard.size == len(self._records):
-                values = self._read_ahead.read(indices, first)
-            else:
-                values = self._fetcher.fetch_all(records)
+            values = self._take_from_batch(indices) or self._read(indices)
             meter.enter(TRANSFORM)
-            samples = list(map(self._convert, records, values))
+            samples = list(itertools.starmap(self._convert, values))
             meter.count(len(samples))
         return samples
 
-    def _convert(self, record: bytes, view: memoryview) -> T:
+    def _read(self, indices: Sequence[int]) -> list[Sample]:
+        first = indices[0] if len(indices) else None
+        if isinstance(first, Index) and torch.utils.data.get_worker_info() is not None:
+            self._follow(first.order.version)
+        if self._claim:
+            self._claim.check()
+        self._check_restored()
+        return self._outages.run(self._read_ahead.read, indices)
+
+    def _take_from_batch(self, indices: Sequence[int]) -> list[Sample]:
+        """Return the sample that a subclass asks for, if it can be read with its whole batch."""
+        batch = _current_batch.get()
+        if batch is None or batch.dataset is not self or len(indices) != 1:
+            return []
+        index = operator.index(indices[0])
+        if batch.samples is None:
+            batch.samples = {}
+            if indices[0] is batch.indices[0]:  # otherwise the subclass translates its indices
+                # The subclass may handle the error of one sample, so let that sample raise it.
+                with contextlib.suppress(IndexError, NotFoundError, ChangedError):
+                    positions = map(operator.index, batch.indices)
+                    batch.samples = dict(zip(positions, self._read(batch.indices), strict=True))
+        sample = batch.samples.pop(index, None)
+        return [sample] if sample else []
+
+    def _convert(self, encoded_key: bytes, view: memoryview) -> T:
         # Copying one value at a time keeps it in the CPU cache for the transform.
         data = view if self._views else view.tobytes()
-        key = decode_key(pinned_key(record))
+        key = decode_key(encoded_key)
         try:
             return self._make_sample(key, data)
         except Exception as error:
@@ -161,11 +283,6 @@ class Dataset(torch.utils.data.Dataset[T]):
             meter.enter(previous)
 
 
-def _check_client(client: Client) -> None:
-    if not isinstance(client, Client):
-        raise TypeError(f"client must be a kvd.Client, not {type(client).__name__}")
-
-
 def _load_image(file: BinaryIO) -> Any:
     from PIL import Image  # only ImageFolder needs Pillow
 
@@ -179,6 +296,8 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
     directory that holds no file at all does not exist in kvd, so it is not a class, and the
     classes after it have lower indices than in torchvision.
 
+    To select the images, it reads through all keys once, but keeps only the ranges that it selects.
+
     Args:
         client: The client for the dataset's namespace.
         root: The directory that contains one directory for each class.
@@ -188,6 +307,9 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
             returns an RGB image from Pillow.
         is_valid_file: Selects the samples by key. The default selects the `extensions`.
         allow_empty: Accept classes that have no valid file.
+        all_files: Take every file in the class directories as an image. In a cache namespace, no
+            key is then read in advance, and the images of a class are in the order of their keys.
+        revision, timeout: As for `Dataset`.
 
     Raises:
         FileNotFoundError: There are no classes, or a class has no valid file.
@@ -198,8 +320,6 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
     classes: list[str]
     """The sorted names of the classes."""
     class_to_idx: dict[str, int]
-    targets: list[int]
-    """The class index of each sample."""
 
     def __init__(
         self,
@@ -210,57 +330,80 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         loader: Callable[[BinaryIO], Any] = _load_image,
         is_valid_file: Callable[[str], bool] | None = None,
         allow_empty: bool = False,
+        *,
+        all_files: bool = False,
+        revision: str | None = None,
+        timeout: Duration = 600,
     ) -> None:
-        _check_client(client)
+        if all_files and is_valid_file:
+            raise InvalidError("all_files and is_valid_file are mutually exclusive")
         root = os.fspath(root)
         self.root = root
         self.transform = transform
         self.target_transform = target_transform
         self.loader = loader
         self._prefix = f"{root.rstrip('/')}/" if root.rstrip("/") else ""
+        self._is_valid_file = is_valid_file
+        self._all_files = all_files
+        self._allow_empty = allow_empty
         self._samples: tuple[tuple[str, int], ...] | None = None
+        self.classes = []
+        super().__init__(client, self._prefix, revision=revision, timeout=timeout)
 
-        files = [item for item in client.list(self._prefix) if "/" in item.key[len(self._prefix) :]]
-        self.classes = sorted({self._class_of(item.key) for item in files})
-        self.class_to_idx = {name: index for index, name in enumerate(self.classes)}
-        where = f"{root!r} of namespace {client.namespace!r}"
-        if not self.classes:
+    def __getstate__(self) -> dict[str, Any]:
+        state = super().__getstate__()
+        try:
+            pickle.dumps(self._is_valid_file)
+        except (pickle.PicklingError, AttributeError, TypeError):
+            # Only a change of revision needs the function again, so a lambda is allowed.
+            state |= {"_is_valid_file": None, "_has_fixed_revision": True}
+        return state
+
+    def _select(self, source: Source) -> Source:
+        is_valid_file = self._is_valid_file or (lambda key: key.lower().endswith(self.extensions))
+        images = Images(source, self._prefix, None if self._all_files else is_valid_file)
+        where = f"{self.root!r} of namespace {source.client.namespace!r}"
+        if not images.class_sizes:
             raise FileNotFoundError(f"found no class directories in {where}")
-
-        is_valid_file = is_valid_file or (lambda key: key.lower().endswith(self.extensions))
-        images = [item for item in files if is_valid_file(item.key)]
-        # torchvision sorts by class, then directory, then name. That is not the order of the keys.
-        images.sort(key=lambda item: (self._class_of(item.key), item.key.rpartition("/")))
-        self.targets = [self._target_of(item.key) for item in images]
-        targets = set(self.targets)
-        empty = [name for index, name in enumerate(self.classes) if index not in targets]
-        if empty and not allow_empty:
+        empty = [name for name, size in images.class_sizes.items() if not size]
+        if empty and not self._allow_empty:
             raise FileNotFoundError(
                 f"found no valid file for the classes {', '.join(empty)} in {where}; "
                 "pass allow_empty=True to keep them, or is_valid_file to accept other files"
             )
-        super().__init__(client, images)
+        return images
+
+    def _use(self, source: Source) -> None:
+        super()._use(source)
+        self._class_sizes = cast(Images, source).class_sizes
+        self._samples = None
+        vars(self).pop("targets", None)
+        if self.classes != list(self._class_sizes):
+            self.classes = list(self._class_sizes)
+            self.class_to_idx = {name: index for index, name in enumerate(self.classes)}
+
+    @functools.cached_property
+    def targets(self) -> list[int]:
+        """The class index of each sample."""
+        sizes = enumerate(self._class_sizes.values())
+        return [target for target, size in sizes for _ in range(size)]
 
     @property
     def samples(self) -> tuple[tuple[str, int], ...]:
-        """The key and class index of each sample.
+        """The key and class index of each sample. Using it copies all keys into memory.
 
         Unlike torchvision's list, it is read-only. Select samples with `is_valid_file` or a
         `Subset`, and change labels with `target_transform`.
         """
         if self._samples is None:
-            records = self._records.select(range(len(self._records)))
-            keys = (decode_key(pinned_key(record)) for record in records)
+            keys = self._outages.run(lambda: list(self._source.keys()))
             self._samples = tuple((key, self._target_of(key)) for key in keys)
         return self._samples
 
     imgs = samples
 
-    def _class_of(self, key: str) -> str:
-        return key[len(self._prefix) :].partition("/")[0]
-
     def _target_of(self, key: str) -> int:
-        return self.class_to_idx[self._class_of(key)]
+        return self.class_to_idx[key[len(self._prefix) :].partition("/")[0]]
 
     def _make_sample(self, key: str, data: Any) -> tuple[Any, Any]:
         image = self.loader(io.BytesIO(data))

@@ -12,6 +12,7 @@ import pytest
 
 import framework_job
 import kvd
+import refresh_job
 from cluster import running
 from framework_job import BATCH_SIZE, CASES, EPOCHS
 
@@ -21,6 +22,23 @@ LAUNCHERS = {
     "torchrun": f"{TORCHRUN} --nproc-per-node={RANKS}".split(),
     "python": [],  # Lightning starts the other rank
 }
+
+
+def run_job(launcher, directory, *script):
+    env = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    with (directory / "log").open("w") as log:
+        output = {"stdout": log, "stderr": subprocess.STDOUT}
+        command = sys.executable, *LAUNCHERS[launcher], *script
+        with running(*command, stop=signal.SIGTERM, env=env, **output) as job:
+            job.wait()
+
+
+@pytest.fixture(scope="module")
+def refreshed(tmp_path_factory, origin):
+    """The output of a job whose origin is refreshed while it runs."""
+    directory = tmp_path_factory.mktemp("refresh")
+    run_job("torchrun", directory, refresh_job.__file__, origin, directory)
+    return directory
 
 
 @pytest.fixture(scope="module")
@@ -33,13 +51,7 @@ def launch(tmp_path_factory):
     @functools.cache
     def run(launcher):
         directory = tmp_path_factory.mktemp(launcher)
-        script = framework_job.__file__, launcher, prefix, directory
-        env = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-        with (directory / "log").open("w") as log:
-            output = {"stdout": log, "stderr": subprocess.STDOUT}
-            command = sys.executable, *LAUNCHERS[launcher], *script
-            with running(*command, stop=signal.SIGTERM, env=env, **output) as job:
-                job.wait()
+        run_job(launcher, directory, framework_job.__file__, launcher, prefix, directory)
         return directory
 
     return run
@@ -48,7 +60,22 @@ def launch(tmp_path_factory):
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_every_sample_once_per_epoch(launch, case):
-    directory = launch(case.launcher)
+    check_samples(launch(case.launcher), case)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("case", refresh_job.CASES, ids=str)
+def test_refresh_changes_nothing_for_a_job(refreshed, case):
+    check_samples(refreshed, case)
+
+
+@pytest.mark.timeout(900)
+def test_refresh_before_the_group_exists(refreshed):
+    (report,) = (refreshed / "early").glob("mismatch*")
+    assert "the ranks disagree" in report.read_text()
+
+
+def check_samples(directory, case):
     files = [directory / str(case) / f"rank{rank}.json" for rank in range(RANKS)]
     assert all(file.exists() for file in files), (directory / "log").read_text()[-5000:]
     ranks = [json.loads(file.read_text()) for file in files]

@@ -1,4 +1,5 @@
 import copy
+import io
 import itertools
 import os
 import pickle
@@ -35,6 +36,7 @@ def dataset(client, key, data):
 
 
 def test_dataset(client, key, data):
+    client.put(f"{key}/empty-directory/", b"")
     dataset = kvd.torch.Dataset(client, key)
     assert list(dataset) == list(data.values())
     assert dataset[-1] == kvd.torch.Dataset(client, [max(data)])[0] == data[max(data)]
@@ -245,6 +247,48 @@ def test_read_ahead(dataset, requested, stride):
     assert len(requested) == len(flatten(batches))
 
 
+def test_read_ahead_is_limited_in_bytes(dataset, data, requested, monkeypatch):
+    monkeypatch.setattr("kvd._readahead._BYTES_AHEAD", 9 * len(data[min(data)]))
+    order = list(Sampler(dataset))
+    for i in range(0, 100, 2):
+        assert dataset.__getitems__(order[i : i + 2]) == order[i : i + 2]
+        assert len(requested) <= i + 4 + 9  # the request in use may hold two more samples
+        assert len(requested) > i + 2 or not 4 <= i < 98
+
+
+class Negated(kvd.torch.Dataset):
+    def __getitem__(self, index):
+        try:
+            return -super().__getitem__(index)
+        except kvd.NotFoundError:
+            return 1
+
+
+def test_subclass_reads_each_sample_once(client, key, data, requested):
+    dataset = Negated(client, key, index_of)
+    sampler = Sampler(dataset)
+    assert flatten(DataLoader(dataset, 8, sampler=sampler)) == [-i for i in sampler]
+    assert len(requested) == len(data)
+    client.delete(list(data)[20])
+    assert flatten(DataLoader(dataset, 8)) == [1 if i == 20 else -i for i in range(101)]
+
+
+def test_workers_read_ahead_without_computing_the_order(dataset, requested):
+    def start_worker(_):
+        del torch.randperm
+
+    loader = DataLoader(
+        dataset,
+        2,
+        sampler=Sampler(dataset),
+        collate_fn=lambda _: len(requested),
+        num_workers=1,
+        worker_init_fn=start_worker,
+        multiprocessing_context="fork",
+    )
+    assert list(loader)[3] >= 64
+
+
 def test_wrong_predictions_are_not_used(dataset):
     sampler = Sampler(dataset)
     first = list(sampler)
@@ -327,6 +371,16 @@ def test_image_folder_matches_torchvision(cache, origin, images, options):
     assert ours.extensions == torchvision.datasets.folder.IMG_EXTENSIONS
     assert [(str(origin / key), target) for key, target in ours.imgs] == theirs.samples
     assert next(iter(DataLoader(ours, 99, collate_fn=list))) == list(theirs)
+
+
+def test_image_folder_of_all_files(cache, origin, images, monkeypatch):
+    theirs = torchvision.datasets.ImageFolder(images, is_valid_file=lambda _: True)
+    with monkeypatch.context() as patch:
+        patch.delattr("kvd._images._scan")
+        ours = kvd.torch.ImageFolder(cache, images.name, loader=io.BytesIO.read, all_files=True)
+    assert (ours.classes, ours.targets) == (theirs.classes, theirs.targets)
+    assert {(str(origin / key), target) for key, target in ours.samples} == set(theirs.samples)
+    assert list(ours) == [((origin / key).read_bytes(), target) for key, target in ours.samples]
 
 
 def test_image_folder_samples_are_read_only(cache, origin, images):

@@ -1,0 +1,168 @@
+//go:build linux
+
+package agent
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+// list responds with the items of one listing. The request's fields are the prefix, the key to start
+// after and the delimiter. The result is the number of an origin's names that are not valid keys.
+func (c *conn) list(ctx context.Context) error {
+	var args struct {
+		Limit    int
+		KeysOnly bool `json:"keys_only"` // encode the items with appendKey
+	}
+	if err := c.req.decodeArgs(&args); err != nil {
+		return err
+	}
+	var skipped int64
+	opts := []client.ListOption{
+		client.StartAfter(c.req.field(1)), client.Delimiter(c.req.field(2)), client.KeysOnly(),
+		client.Limit(args.Limit), client.ListConsistency(c.req.consistency),
+	}
+	if args.Limit == 0 {
+		opts = append(opts, client.CountSkipped(&skipped))
+	}
+	ctx, dog := watchListing(ctx, c.backend.client, string(c.req.field(0)), c.req.timeout)
+	defer dog.stop()
+	for item, err := range c.client.List(ctx, c.req.field(0), opts...) {
+		if err != nil {
+			return dog.explain(err)
+		}
+		if args.KeysOnly {
+			c.resp.appendKey(item.Key)
+		} else {
+			c.resp.appendItem(item, nil)
+		}
+		dog.items.Add(1)
+		if len(c.resp.buf) < partSize {
+			continue
+		}
+		dog.paused.Store(true)
+		if err := c.sendPart(); err != nil {
+			return err
+		}
+		dog.items.Add(1)
+		dog.paused.Store(false)
+	}
+	c.resp.Result = skipped
+	return nil
+}
+
+// listing describes the listing of the prefix in the request's first field. The response body holds
+// the position of the key in each further field.
+func (c *conn) listing(ctx context.Context) error {
+	if len(c.req.fields) == 0 {
+		return errMalformed
+	}
+	prefix := c.req.field(0)
+	ctx, dog := watchListing(ctx, c.backend.client, string(prefix), c.req.timeout)
+	defer dog.stop()
+	listing, err := c.openListing(ctx, prefix)
+	if err != nil {
+		return dog.explain(err)
+	}
+	for _, key := range c.req.fields[1:] {
+		position, err := listing.Position(ctx, key)
+		if err != nil {
+			return dog.explain(err)
+		}
+		c.resp.append(uint64(position))
+		dog.items.Add(1)
+	}
+	var skipped int64
+	for _, err := range c.client.List(ctx, prefix,
+		client.KeysOnly(), client.Limit(1), client.CountSkipped(&skipped), client.ListConsistency(c.req.consistency)) {
+		if err != nil {
+			return dog.explain(err)
+		}
+	}
+	c.resp.Result = map[string]any{
+		"revision": listing.Revision(), "length": listing.Len(), "digest": listing.Digest(), "skipped": skipped,
+	}
+	return nil
+}
+
+// prefixListing is the listing of a prefix in one revision.
+type prefixListing struct {
+	*client.Listing
+	prefix string
+}
+
+// openListing returns the listing of prefix in the request's revision. It keeps the last one,
+// because a dataset names the same listing in each of its requests.
+func (c *conn) openListing(ctx context.Context, prefix []byte) (*client.Listing, error) {
+	last := c.lastListing
+	if last.Listing != nil && last.prefix == string(prefix) && last.Revision() != "" && last.Revision() == c.client.Revision() {
+		return last.Listing, nil
+	}
+	listing, err := c.client.Listing(ctx, prefix, client.WithConsistency(c.req.consistency))
+	if err != nil {
+		return nil, err
+	}
+	c.lastListing = prefixListing{listing, string(prefix)}
+	return listing, nil
+}
+
+// A watchdog cancels a listing that makes no progress. A deadline would not do, because a listing
+// may have any length, and may first have to wait for a job that lists the origin.
+type watchdog struct {
+	items  atomic.Int64 // increases while the listing makes progress
+	paused atomic.Bool  // set while the listing waits for its client
+
+	ctx    context.Context
+	cancel context.CancelCauseFunc
+}
+
+// watchListing returns a context that ends once neither the watchdog's items nor a job that lists
+// the prefix have advanced for one to two times the timeout. The caller must stop the watchdog.
+func watchListing(ctx context.Context, c *client.Client, prefix string, timeout time.Duration) (context.Context, *watchdog) {
+	w := &watchdog{}
+	w.ctx, w.cancel = context.WithCancelCause(ctx)
+	go func() {
+		var items, listed int64
+		for syncutil.Sleep(w.ctx, timeout) {
+			if n := w.items.Load(); n != items || w.paused.Load() {
+				items = n
+				continue
+			}
+			n := listedByJobs(w.ctx, c, prefix, timeout)
+			if n == 0 || n == listed {
+				w.cancel(fmt.Errorf("list %q: %w: no progress for %v; kvctl health shows whether a node or the origin is failing",
+					prefix, context.DeadlineExceeded, timeout))
+			}
+			listed = n
+		}
+	}()
+	return w.ctx, w
+}
+
+// listedByJobs returns the number of objects found by the jobs that are listing the prefix, or were
+// less than the timeout ago. It returns zero if that is unknown.
+func listedByJobs(ctx context.Context, c *client.Client, prefix string, timeout time.Duration) int64 {
+	ctx, cancel := context.WithTimeout(ctx, min(timeout, time.Second))
+	defer cancel()
+	jobs, _ := c.Jobs(ctx)
+	var objects int64
+	for _, job := range jobs {
+		isRecent := job.Finished.IsZero() || time.Since(job.Finished) < timeout
+		if isRecent && strings.HasPrefix(prefix, job.Prefix) {
+			objects += job.Objects + job.TotalObjects
+		}
+	}
+	return objects
+}
+
+func (w *watchdog) stop() { w.cancel(nil) }
+
+// explain returns the reason for which the watchdog canceled the listing, or else err.
+func (w *watchdog) explain(err error) error { return cmp.Or(context.Cause(w.ctx), err) }

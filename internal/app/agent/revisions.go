@@ -1,0 +1,117 @@
+//go:build linux
+
+package agent
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// resolve responds with the ID of the revision that the request's first field names.
+func (c *conn) resolve(ctx context.Context) error {
+	view, err := c.client.At(ctx, string(c.req.field(0)), client.WithConsistency(c.req.consistency))
+	if err != nil {
+		return err
+	}
+	c.resp.Result = view.Revision()
+	return nil
+}
+
+// revisions responds with the fields of the Python class kvd.Revision for each revision.
+func (c *conn) revisions(ctx context.Context) error {
+	infos, err := c.client.Revisions(ctx, client.WithConsistency(c.req.consistency))
+	revisions := []map[string]any{}
+	for _, r := range infos {
+		revisions = append(revisions, map[string]any{
+			"id": r.ID, "is_current": r.Current, "tags": r.Tags, "prefixes": append([]string{}, r.Prefixes...),
+			"created": r.Created.UnixMilli(), "objects": r.Objects, "bytes": r.Bytes, "index_bytes": r.IndexBytes,
+		})
+	}
+	c.resp.Result = revisions
+	return err
+}
+
+// tag gives the name in the request's first field to the revision in the second, and responds with
+// the revision's ID.
+func (c *conn) tag(ctx context.Context) error {
+	id, err := c.client.Tag(ctx, string(c.req.field(0)), string(c.req.field(1)))
+	c.resp.Result = id
+	return err
+}
+
+func (c *conn) deleteTag(ctx context.Context) error {
+	return c.client.DeleteTag(ctx, string(c.req.field(0)))
+}
+
+// diff responds with two items for each change, the old one and the new one. An absent item has an
+// empty key. The request's fields are the names of two revisions and a prefix.
+func (c *conn) diff(ctx context.Context) error {
+	for change, err := range c.client.Diff(ctx, string(c.req.field(0)), string(c.req.field(1)), c.req.field(2)) {
+		if err != nil {
+			return err
+		}
+		c.resp.appendItem(*cmp.Or(change.Old, &client.Item{}), nil)
+		c.resp.appendItem(*cmp.Or(change.New, &client.Item{}), nil)
+		if len(c.resp.buf) < partSize {
+			continue
+		}
+		if err := c.sendPart(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// job runs a job on the prefix in the request's first field. The result of each part of the response
+// is the job's latest state.
+func (c *conn) job(ctx context.Context) error {
+	var args struct {
+		Kind           string
+		Force          bool
+		BytesPerSecond int64         `json:"bytes_per_second"`
+		Wait           time.Duration // zero to wait until the job has finished
+	}
+	if err := c.req.decodeArgs(&args); err != nil {
+		return err
+	}
+	if args.Wait != 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, args.Wait)
+		defer cancel()
+	}
+	progress := func(job client.Job) {
+		c.resp.Result = jobFields(job)
+		_ = c.sendPart() // if the client has disconnected, ctx ends
+	}
+	var job client.Job
+	var err error
+	switch prefix := c.req.field(0); args.Kind {
+	case "refresh":
+		job, err = c.client.Refresh(ctx, prefix, client.RefreshOptions{Force: args.Force, Progress: progress})
+	case "warm", "measure":
+		job, err = c.client.Warm(ctx, prefix, client.WarmOptions{
+			BytesPerSecond: args.BytesPerSecond, MeasureOnly: args.Kind == "measure", Progress: progress,
+		})
+	default:
+		return errMalformed
+	}
+	if err != nil && ctx.Err() != nil && job.ID != "" {
+		return fmt.Errorf("%s: %w; job %s continues, see kvctl jobs", args.Kind, ctx.Err(), job.ID)
+	}
+	c.resp.Result = jobFields(job)
+	return err
+}
+
+// jobFields returns the fields of the Python class kvd.Job.
+func jobFields(j client.Job) map[string]any {
+	return map[string]any{
+		"id": j.ID, "revision": j.Revision, "objects": j.Objects, "bytes": j.Bytes, "skipped": j.Skipped,
+		"added": j.Added, "changed": j.Changed, "removed": j.Removed,
+		"total_objects": j.TotalObjects, "total_bytes": j.TotalBytes, "failed": j.Failed,
+		"fetched_bytes": j.FetchedBytes, "cached_bytes": j.CachedBytes,
+	}
+}

@@ -1,0 +1,62 @@
+"""How a dataset waits for an origin or a cluster that is unavailable."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from ._client import Client
+from ._errors import AgentError, UnavailableError
+from ._types import Duration, encode_duration
+
+T = TypeVar("T")
+
+_LOG_SECONDS = 30  # between the warnings about one outage
+_FIRST_PAUSE, _MAX_PAUSE = 0.1, 5.0
+
+_log = logging.getLogger("kvd")
+
+
+class OutagePolicy:
+    """Repeats a read until it succeeds or a timeout has passed.
+
+    One request with the whole timeout would wait just as well, but could not say why.
+    """
+
+    def __init__(self, client: Client, timeout: Duration) -> None:
+        timeout_ns = encode_duration("timeout", timeout)
+        self.attempt_ns = min(timeout_ns, client._pool.timeout_ns)
+        """The timeout for the requests of one attempt."""
+        self._timeout = timeout_ns / 1e9
+        self._namespace = client.namespace
+
+    def run(self, read: Callable[..., T], *args: Any) -> T:
+        since = None  # when the outage began
+        next_log = 0.0
+        pause = _FIRST_PAUSE
+        while True:
+            start = time.monotonic()
+            try:
+                result = read(*args)
+                break
+            except AgentError:
+                raise  # a local failure, which has already been retried
+            except UnavailableError as error:
+                now = time.monotonic()
+                if since is None:  # a long listing may have made progress before it failed
+                    since = max(start, now - self.attempt_ns / 1e9)
+                left = since + self._timeout - now
+                if left <= 0:
+                    raise
+                if now >= next_log:
+                    message = "waiting up to %.0f s more for namespace %r: %s"
+                    _log.warning(message, left, self._namespace, error)
+                    next_log = now + _LOG_SECONDS
+            time.sleep(min(pause, left))
+            pause = min(2 * pause, _MAX_PAUSE)
+        if since is not None:
+            waited = time.monotonic() - since
+            _log.warning("namespace %r is available again after %.0f s", self._namespace, waited)
+        return result

@@ -1,0 +1,195 @@
+"""The numbered keys that a dataset reads."""
+
+from __future__ import annotations
+
+import abc
+import array
+import copy
+import hashlib
+import os
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from ._batch import Fetcher, batched
+from ._client import Client, warn_of_skipped_names
+from ._connection import MAX_KEYS, Connection, Op
+from ._types import Info, Key, decode_key, encode_key
+
+Sample = tuple[bytes, memoryview]  # key and value
+
+
+class Source(abc.ABC):
+    """An immutable sequence of keys."""
+
+    client: Client
+    digest: str
+    """Identifies the keys, their order and, where they are fixed, their versions."""
+    fetcher: Fetcher
+    """Reads the results of `select`, and returns a `Sample` for each."""
+
+    @property
+    def revision(self) -> str | None:
+        return self.client.revision
+
+    @abc.abstractmethod
+    def __len__(self) -> int: ...
+
+    @abc.abstractmethod
+    def select(self, indices: Iterable[int]) -> list[Any]:
+        """Return what names these samples to `fetcher`, or raise `IndexError`."""
+
+    @abc.abstractmethod
+    def keys(self) -> Iterator[str]: ...
+
+    @abc.abstractmethod
+    def at(self, revision: str) -> Source:
+        """Return the same prefix or keys in another revision."""
+
+    def _checked(self, indices: Iterable[int]) -> Iterator[int]:
+        return map(range(len(self)).__getitem__, indices)  # also resolves negative indices
+
+
+class Listing(Source):
+    """The keys with a prefix in one revision. The agent looks them up by position.
+
+    The revision is the client's, or else the current one after the prefix has been listed.
+    """
+
+    def __init__(self, client: Client, prefix: bytes) -> None:
+        _, trailer = client._pool.run(Connection.call, Op.LISTING, [prefix], None, client._scope)
+        result = trailer["result"]
+        if result["skipped"]:
+            warn_of_skipped_names(client.namespace, result["skipped"])
+        self.client = client._view(revision=result["revision"].encode())
+        self.prefix = prefix
+        self.digest = result["digest"]
+        self.fetcher = _PositionFetcher(self.client, prefix)
+        self._length: int = result["length"]
+
+    def __len__(self) -> int:
+        return self._length
+
+    def select(self, indices: Iterable[int]) -> list[int]:
+        return list(self._checked(indices))
+
+    def keys(self) -> Iterator[str]:
+        if not self._length:
+            return
+        pool, scope = self.client._pool, self.client._scope
+        for body, _ in pool.stream(Op.LIST, [self.prefix], {"keys_only": True}, scope):
+            yield from decode_key(body).split("\0")[:-1]
+
+    def at(self, revision: str) -> Listing:
+        return Listing(self.client.at(revision), self.prefix)
+
+    def positions(self, keys: Iterable[Key]) -> list[int]:
+        """Return, for each key, the number of keys in the listing that are less."""
+        pool, scope = self.client._pool, self.client._scope
+        positions: list[int] = []
+        for batch in batched(map(encode_key, keys), MAX_KEYS):
+            body, _ = pool.run(Connection.call, Op.LISTING, [self.prefix, *batch], None, scope)
+            positions += memoryview(body).cast("q")
+        return positions
+
+
+class KeyList(Source):
+    """Keys that the caller has chosen, each with what identifies its listed version, if anything.
+
+    They are packed into one byte string. With a list, reference counting would gradually copy them
+    into every forked worker.
+    """
+
+    def __init__(self, client: Client, items: Iterable[Key | Info]) -> None:
+        self._offsets = array.array("Q", [0])
+        self.has_versions = False
+        packed = bytearray()
+        digest = hashlib.sha256()
+        for item in items:
+            key = encode_key(item.key if isinstance(item, Info) else item)
+            pin = item.pin if isinstance(item, Info) else b""
+            packed += len(pin).to_bytes(2, "big") + pin + key
+            digest.update(key + b"\0")
+            if isinstance(item, Info) and pin:
+                self.has_versions = True
+                digest.update(item.etag.encode() + b"\0")
+            self._offsets.append(len(packed))
+        self._packed = bytes(packed)
+        self._keys_digest = digest.hexdigest()[:16]
+        self._bind(client)
+
+    def _bind(self, client: Client) -> None:
+        self.client = client
+        self.fetcher = _RecordFetcher(client)
+        self.digest = self._keys_digest
+
+    def __len__(self) -> int:
+        return len(self._offsets) - 1
+
+    def select(self, indices: Iterable[int]) -> list[bytes]:
+        packed, offsets = self._packed, self._offsets
+        return [packed[offsets[i] : offsets[i + 1]] for i in self._checked(indices)]
+
+    def keys(self) -> Iterator[str]:
+        return map(decode_key, self._encoded_keys())
+
+    def at(self, revision: str) -> KeyList:
+        other = copy.copy(self)
+        other._bind(self.client.at(revision))
+        if not self.has_versions and len(self):
+            other.digest += "-" + Listing(other.client, self._common_prefix()).digest
+        return other
+
+    def listed_prefix(self) -> bytes | None:
+        """Return the prefix that the current revision lists and all keys have, if there is one."""
+        if not self.client.origin or not len(self):
+            return None
+        common = self._common_prefix()
+        current = (revision for revision in self.client.revisions() if revision.is_current)
+        prefixes = (encode_key(prefix) for revision in current for prefix in revision.prefixes)
+        return next(filter(common.startswith, prefixes), None)
+
+    def _common_prefix(self) -> bytes:
+        extremes = [min(self._encoded_keys()), max(self._encoded_keys())]
+        return os.path.commonprefix(extremes) or b""  # noqa: RUF071 (it need not be a directory)
+
+    def _encoded_keys(self) -> Iterator[bytes]:
+        for indices in batched(range(len(self)), MAX_KEYS):
+            yield from map(_record_key, self.select(indices))
+
+
+def _record_key(record: bytes) -> bytes:
+    return record[2 + (record[0] << 8 | record[1]) :]
+
+
+class _SampleFetcher(Fetcher):
+    _can_stream = False
+
+    def __init__(self, client: Client) -> None:
+        super().__init__(client._pool, client._scope, views=True)
+
+    def _key(self, key: Any, result: Sample) -> bytes:
+        return result[0]
+
+    def _size(self, result: Sample) -> int:
+        return len(result[1])
+
+
+class _RecordFetcher(_SampleFetcher):
+    def _send(self, connection: Connection, keys: list[bytes], slot: int) -> None:
+        connection.send(Op.GET_LISTED, keys, None, self._scope, slot)
+
+    def _results(self, keys: list[bytes], values: list[Any], rest: bytes) -> list[Sample]:
+        return list(zip(map(_record_key, keys), values, strict=True))
+
+
+class _PositionFetcher(_SampleFetcher):
+    def __init__(self, client: Client, prefix: bytes) -> None:
+        super().__init__(client)
+        self._prefix = prefix
+
+    def _send(self, connection: Connection, keys: list[int], slot: int) -> None:
+        positions = array.array("q", keys).tobytes()
+        connection.send(Op.GET_AT, [self._prefix, positions], None, self._scope, slot)
+
+    def _results(self, keys: list[int], values: list[Any], rest: bytes) -> list[Sample]:
+        return list(zip(rest.split(b"\0")[:-1], values, strict=True))

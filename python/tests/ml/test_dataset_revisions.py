@@ -1,0 +1,242 @@
+"""Datasets in one process, while their origin changes or fails."""
+
+import io
+import itertools
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch.distributed as dist
+from torch.utils.data import DataLoader, Subset
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import kvd
+import kvd.torch
+from cluster import eventually
+from kvd.torch import Dataset, ImageFolder, Sampler
+
+pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
+
+OLD = list(range(100, 201))
+
+
+def number(_, value):
+    return int(value)
+
+
+def flatten(batches):
+    return [int(sample) for batch in batches for sample in batch]
+
+
+@pytest.fixture
+def prefix(cache, key, write):
+    write({f"b/{i}.png": b"%d" % i for i in OLD})
+    cache.warm(key + "/")
+    return key + "/"
+
+
+@pytest.fixture
+def grow(cache, prefix, write):
+    """A function that adds objects, which move all others to new positions."""
+
+    def grow():
+        write({f"a/{i}.png": b"%d" % i for i in range(12)})
+        cache.refresh(prefix)
+
+    return grow
+
+
+@pytest.fixture
+def join_group():
+    """A function that starts a process group. Its only process plays all the ranks."""
+    yield lambda: dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    if dist.is_initialized():
+        dist.destroy_process_group()
+
+
+def test_dataset_keeps_its_revision_and_no_keys(cache, prefix, grow):
+    dataset = Dataset(cache, prefix, number)
+    tag = "run-" + prefix[:-1]
+    cache.tag(tag)
+    grow()
+    for old in dataset, Dataset(cache, prefix, number, revision=tag):
+        assert (old.revision, list(old), old[-1]) == (dataset.revision, OLD, 200)
+    assert len(Dataset(cache.at(tag), prefix)) == len(Dataset(cache, prefix)) - 12
+    assert len(pickle.dumps(dataset)) < len(OLD) * len(prefix)
+    with pytest.raises(kvd.UnknownRevisionError):
+        Dataset(cache, prefix, revision="misspelled")
+    with pytest.raises(kvd.NotFoundError):
+        Dataset(cache, "misspelled/")
+
+
+def test_chosen_keys_keep_their_revision(cache, prefix, write):
+    dataset = Dataset(cache, [f"{prefix}b/101.png", f"{prefix}b/100.png"], number)
+    state = Sampler(dataset).state_after(0)
+    write({"b/100.png": b"7"})
+    cache.refresh(prefix)
+    assert list(dataset) == [101, 100]
+    dataset = Dataset(cache, [f"{prefix}b/101.png", f"{prefix}b/100.png"], number)
+    assert list(dataset) == [101, 7]
+    Sampler(dataset).resume(state)
+    assert list(dataset) == [101, 100]
+
+
+def test_overwritten_origin_is_never_mixed_in(cache, key, write):
+    write({f"{i:02}": b"1" for i in range(20)})
+    assert list(Subset(Dataset(cache, key + "/", number), range(10))) == [1] * 10
+    write({f"{i:02}": b"22" for i in range(20)})
+    with pytest.raises(kvd.ChangedError):
+        cache.get_many(f"{key}/{i:02}" for i in range(20))
+    with pytest.raises(kvd.ChangedError, match=f"{key}/10"):
+        list(Dataset(cache, key + "/", number))
+
+
+def test_job_adopts_the_first_revision(cache, prefix, grow, join_group):
+    join_group()
+    first = Dataset(cache, prefix, number)
+    grow()
+    assert list(Dataset(cache, prefix, number)) == OLD
+    assert Dataset(cache, [f"{prefix}b/100.png"]).revision == first.revision
+    assert ImageFolder(cache, prefix).classes == ["b"]
+    with pytest.raises(kvd.RevisionMismatchError):
+        Dataset(cache, cache.list(prefix))
+    assert len(Dataset(cache.at(), prefix)) == 113
+
+
+@pytest.mark.parametrize("method", [None, "fork", "spawn"])
+def test_mismatch_is_found_once_the_group_exists(cache, prefix, grow, join_group, method):
+    first = Dataset(cache, prefix)
+    grow()
+    second = Subset(Dataset(cache, prefix), range(50))  # which hides it from the sampler
+    join_group()
+    assert len(first) == len(OLD)
+    loader = DataLoader(second, num_workers=int(bool(method)), multiprocessing_context=method)
+    with pytest.raises(kvd.RevisionMismatchError, match=first.revision):
+        next(iter(loader))
+
+
+def test_listing_another_prefix_is_no_mismatch(cache, prefix, origin, join_group):
+    first = Dataset(cache, prefix)
+    (origin / f"{prefix[:-1]}-other").touch()
+    cache.refresh(f"{prefix[:-1]}-other")
+    second = Dataset(cache, prefix)
+    join_group()
+    assert first.revision != second.revision
+    assert len(first) == len(second)
+
+
+@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
+@pytest.mark.parametrize("workers", [0, 2])
+def test_resume_returns_to_its_revision(cache, prefix, grow, kind, workers):
+    def make_loader():
+        dataset = Dataset(cache, prefix, number)
+        options = {"num_workers": workers, "persistent_workers": workers > 0}
+        return kind(dataset, 10, sampler=Sampler(dataset), **options)
+
+    seen, state = [], None
+    for _ in range(2):  # the second state is saved by a loader that has changed its revision
+        loader = make_loader()
+        if state:
+            (loader.sampler.resume if kind is DataLoader else loader.load_state_dict)(state)
+        seen += flatten(itertools.islice(loader, 1))
+        state = loader.sampler.state_after(10) if kind is DataLoader else loader.state_dict()
+        grow()
+    loader = make_loader()
+    (loader.sampler.resume if kind is DataLoader else loader.load_state_dict)(state)
+    assert sorted(seen + flatten(loader)) == OLD
+    loader.sampler.set_epoch(1)
+    assert sorted(flatten(loader)) == OLD
+
+
+def test_image_folder_returns_to_its_classes(cache, prefix, grow):
+    state = Sampler(ImageFolder(cache, prefix)).state_after(0)
+    grow()
+    dataset = ImageFolder(cache, prefix, int, loader=io.BytesIO.read, is_valid_file=lambda _: True)
+    assert (dataset.classes, dataset.targets[-1]) == (["a", "b"], 1)
+    Sampler(dataset).resume(state)
+    assert (dataset.classes, dataset.targets[-1]) == (["b"], 0)
+    assert list(pickle.loads(pickle.dumps(dataset))) == [(i, 0) for i in OLD]
+
+
+class Labeled(Dataset):
+    def __getitem__(self, index):
+        return super().__getitem__(index), index
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda *args, **options: Subset(Dataset(*args, **options), range(50)),
+        lambda *args, **options: Dataset(*args, **options) + Dataset(*args, **options),
+        lambda client, prefix, **options: Dataset(client.at(), prefix, **options),
+        Labeled,
+    ],
+)
+def test_resume_names_the_revision_that_it_cannot_return_to(cache, prefix, grow, make):
+    state = Sampler(make(cache, prefix)).state_after(0)
+    revision = cache.at().revision
+    grow()
+    with pytest.raises(kvd.InvalidError, match=f"create the dataset.*{revision}"):
+        Sampler(make(cache, prefix)).resume(state)
+    Sampler(make(cache, prefix, revision=revision)).resume(state)
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_stateful_loader_with_another_sampler(cache, prefix, grow, workers):
+    old = StatefulDataLoader(Dataset(cache, prefix, number), 10, num_workers=workers)
+    next(iter(old))
+    grow()
+    new = StatefulDataLoader(Dataset(cache, prefix, number), 10, num_workers=workers)
+    new.load_state_dict(old.state_dict())
+    with pytest.raises(kvd.InvalidError, match=f"revision='{old.dataset.revision}'"):
+        next(iter(new))
+
+
+def test_loader_never_outgrows_the_length_that_it_reported(cache, prefix, write):
+    old = Dataset(cache, prefix)
+    state = StatefulDataLoader(old, sampler=Sampler(old)).state_dict()
+    write({"b/100.png": None})
+    cache.refresh(prefix)
+    new = Dataset(cache, prefix)
+    loader = StatefulDataLoader(new, sampler=Sampler(new))
+    assert len(loader) == 100
+    loader.load_state_dict(state)
+    with pytest.raises(kvd.InvalidError, match=f"revision='{old.revision}'"):
+        iter(loader)
+
+
+@pytest.mark.parametrize("failure", ["unavailable", "reset", "stall"])
+def test_epoch_waits_out_an_outage(s3, key, write, caplog, failure):
+    numbers = list(range(200))  # more than are read ahead when the outage begins
+    write({str(i): b"%d" % i for i in numbers})
+    dataset = Dataset(kvd.Client("s3", timeout=1), key + "/", number)
+    batches = iter(DataLoader(dataset, 4, sampler=Sampler(dataset)))
+    seen = flatten(itertools.islice(batches, 4))
+    s3.set_faults(Failure=failure)
+
+    def recover():
+        eventually(lambda: "waiting up to" in caplog.text, timeout=20)
+        s3.set_faults()
+
+    with ThreadPoolExecutor() as threads:
+        recovery = threads.submit(recover)
+        assert sorted(seen + flatten(batches)) == numbers
+        recovery.result()
+    assert "origin" in caplog.text
+    assert "available again" in caplog.text
+
+
+def test_wait_is_limited(s3, key, write):
+    write({"a": b"a"})
+    dataset = Dataset(kvd.Client("s3"), key + "/", timeout=1)
+    s3.set_faults(Failure="stall")
+    with pytest.raises(kvd.UnavailableError):
+        dataset[0]
+
+
+def test_denied_origin_fails_at_once(s3, key, write):
+    write({"a": b"a"})
+    dataset = Dataset(kvd.Client("s3"), key + "/")
+    s3.set_faults(Failure="denied")
+    with pytest.raises(kvd.OriginDeniedError):
+        dataset[0]

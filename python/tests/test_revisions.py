@@ -1,0 +1,140 @@
+import pickle
+from datetime import timedelta
+
+import fsspec
+import pytest
+
+import kvd
+
+
+@pytest.fixture
+def versions(cache, key, write):
+    """Two revisions of the prefix `key`. All objects of the first one but "cold" are cached."""
+    write({"same": b"same", "changed": b"old", "removed": b"removed", "cold": b"old"})
+    old = cache.refresh(key + "/").revision
+    cache.get_many(f"{key}/{name}" for name in ("same", "changed", "removed"))
+    write({"changed": b"newer", "removed": None, "cold": b"newer", "d/added": b"added"})
+    job = cache.refresh(key + "/")
+    assert (job.objects, job.added, job.changed, job.removed) == (4, 1, 2, 1)
+    return old, job.revision
+
+
+def test_read_at_a_revision(cache, key, versions):
+    old, new = versions
+    assert (cache.revision, cache.at().revision) == (None, new)
+    for client in cache.at(old), pickle.loads(pickle.dumps(kvd.Client("cache", revision=old))):
+        assert client.revision == old
+        names = [info.key.removeprefix(key) for info in client.list(key + "/")]
+        assert names == ["/changed", "/cold", "/removed", "/same"]
+        changed = f"{key}/changed"
+        assert client.get(changed) == client.open(changed).read() == b"old"
+        assert cache.get(changed) == b"newer"
+        assert client.stat(changed).size == 3
+        assert client.get_many([changed, f"{key}/d/added", "other"], None) == [b"old", None, None]
+        with pytest.raises(kvd.ChangedError):
+            client.get(f"{key}/cold")
+        with pytest.raises(kvd.NotListedError):
+            client.get("other")
+        with pytest.raises(kvd.InvalidError, match="not the current"):
+            client.warm(key + "/")
+        client.close()
+    assert cache.get(f"{key}/same") == b"same"
+
+
+def test_tags(cache, key, versions):
+    old, new = versions
+    tag = f"run-{key}"
+    assert cache.at(old).tag(tag) == cache.tag(tag, old) == cache.at(tag).revision == old
+    with pytest.raises(kvd.AlreadyExistsError):
+        cache.tag(tag)
+    with pytest.raises(kvd.InvalidTagError):
+        cache.tag("not a tag")
+
+    current, previous, *_ = cache.revisions()
+    assert (current.id, current.is_current, previous.id, previous.tags) == (new, True, old, [tag])
+    assert key + "/" in current.prefixes
+    assert current.bytes - previous.bytes == 2
+    assert timedelta(0) <= current.age <= previous.age < timedelta(hours=1)
+
+    cache.delete_tag(tag)
+    for call in cache.at, cache.delete_tag, lambda name: kvd.Client("cache", revision=name):
+        with pytest.raises(kvd.UnknownRevisionError):
+            call(tag)
+
+
+def test_diff(cache, key, versions):
+    changes = [
+        (change.key.removeprefix(key), *(info and info.size for info in (change.old, change.new)))
+        for change in cache.diff(versions[0])
+    ]
+    assert changes == [
+        ("/changed", 3, 5),
+        ("/cold", 3, 5),
+        ("/d/added", None, 5),
+        ("/removed", 7, None),
+    ]
+    assert [c.key for c in cache.diff(*versions, prefix=f"{key}/d/")] == [f"{key}/d/added"]
+
+
+def test_listing_is_a_snapshot(cache, key, write):
+    names = [f"{i:04}".ljust(250, "x") for i in range(3000)]  # several parts of a response
+    write({"first": b""})
+    empty = cache.refresh(key + "/").revision
+    write(dict.fromkeys(names, b"") | {"first": None})
+    cache.refresh(key + "/", force=True)
+    assert len(list(cache.diff(empty))) == len(names) + 1
+    items = cache.list(key + "/")
+    first = next(items)
+    write({names[-1]: None})
+    cache.refresh(key + "/")
+    assert [info.key for info in [first, *items]] == [f"{key}/{name}" for name in names]
+
+
+def test_mass_removal(cache, key, write):
+    write({"a": b"", "b": b"", "c": b""})
+    cache.refresh(key + "/")
+    write({"a": None, "b": None})
+    with pytest.raises(kvd.MassRemovalError, match="force=True"):
+        cache.refresh(key + "/")
+    assert cache.refresh(key + "/", force=True).removed == 2
+
+
+def test_warm(cache, key, write):
+    write({"a": bytes(1000), "b": bytes(500)})
+    assert cache.warm(key + "/", measure_only=True).cached_bytes == 0
+    states = []
+    job = cache.warm(key + "/", bytes_per_second=1 << 30, progress=states.append)
+    assert (job.objects, job.fetched_bytes, job.cached_bytes) == (2, 1500, 1500)
+    assert states[-1] == job
+
+
+def test_replicated_namespace(client):
+    assert client.origin is None
+    for call in client.at, client.revisions, client.refresh, client.warm:
+        with pytest.raises(kvd.InvalidError, match="no origin"):
+            call()
+
+
+def test_invalid_names_are_counted(key, write, caplog):
+    write({"Icon\r": b"", "image": b""})
+    fs = fsspec.filesystem("kvd")
+    assert fs.ls(f"s3/{key}") == [f"s3/{key}/image"]
+    assert "omits 1 names" in caplog.text
+    assert kvd.Client("s3").warm(key + "/").skipped == 1
+
+
+def test_fsspec(key, versions):
+    old, _ = versions
+    for fs, root in (
+        (fsspec.filesystem("kvd", revision=old), f"cache/{key}"),
+        (fsspec.filesystem("kvd"), f"cache@{old}/{key}"),
+    ):
+        paths = [f"{root}/{name}" for name in ("changed", "cold", "removed", "same")]
+        assert fs.ls(root) == fs.find(root) == fs.glob(f"kvd://{root}/*") == paths
+        assert fs.cat([paths[0], paths[2]]) == {paths[0]: b"old", paths[2]: b"removed"}
+        assert fs.isdir(root)
+        assert not fs.exists(f"{root}/d")
+    with fsspec.open(f"kvd://cache@{old}/{key}/changed") as file:
+        assert file.read() == b"old"
+    with pytest.raises(kvd.UnknownRevisionError):
+        fs.exists(f"cache@misspelled/{key}")
