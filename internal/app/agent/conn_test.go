@@ -1,0 +1,144 @@
+//go:build linux
+
+package agent
+
+import (
+	"context"
+	"encoding/binary"
+	"encoding/json"
+	"io"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// FuzzRequests sends arbitrary bytes after a valid hello, to a replicated namespace or to a cache.
+// They must not cause a panic, outlast their connection or affect the next one.
+func FuzzRequests(f *testing.F) {
+	endpoint := startNode(f)
+	var backends backendSet
+	hellos := map[bool][]byte{}
+	var listed client.Item
+	var revision string
+	for isCache, namespace := range map[bool]string{false: "default", true: "cache"} {
+		s := settings{Endpoints: endpoint, Namespace: namespace, Timeout: testutil.WaitTimeout}
+		b, err := backends.acquire(f.Context(), s, "fuzz") // keeps the backend between connections
+		require.NoError(f, err)
+		f.Cleanup(func() { backends.release(b) })
+		args, err := json.Marshal(map[string]any{"settings": s})
+		require.NoError(f, err)
+		hellos[isCache] = encodeRequest(opHello, "", string(args))
+		if isCache {
+			listing, err := b.client.Listing(f.Context(), []byte("d/"))
+			require.NoError(f, err)
+			items, err := listing.Items(f.Context(), []int64{0})
+			require.NoError(f, err)
+			listed = items[0]
+			revision = listing.Revision()
+		}
+	}
+	for _, seed := range seedRequests(listed, revision) {
+		f.Add(false, seed)
+		f.Add(true, seed)
+	}
+
+	f.Fuzz(func(t *testing.T, isCache bool, requests []byte) {
+		exchange(t, &backends, slices.Concat(hellos[isCache], requests))
+		out := exchange(t, &backends, slices.Concat(hellos[isCache], encodeRequest(opStats, "", "")))
+		require.Contains(t, string(out), `"agent_pid"`)
+	})
+}
+
+// seedRequests returns sequences of requests that together use every operation.
+func seedRequests(listed client.Item, revision string) [][]byte {
+	mapped := func(requests ...[]byte) []byte {
+		return slices.Concat(encodeRequest(opMap, "", "4096"), slices.Concat(requests...))
+	}
+	record := slices.Concat(binary.BigEndian.AppendUint16(nil, uint16(len(listed.Handle))), listed.Handle, listed.Key)
+	return [][]byte{
+		mapped(encodeRequest(opPut, "", `{"ttl":0,"metadata":{"a":"b"}}`, "d/a", "value"), encodeRequest(opGet, "", "", "d/a", "d/b")),
+		mapped(encodeRequest(opGet, revision, "", "d/a"), encodeRequest(opStat, "", "", "d/a")),
+		mapped(encodeRequest(opGetListed, "", "", string(record))),
+		mapped(encodeRequest(opGetAt, revision, "", "d/", string(make([]byte, 16)))),
+		mapped(encodeRequest(opOpen, "", "1", "d/a"), encodeRequest(opRead, "", `{"handle":1,"offset":1,"size":2}`), encodeRequest(opClose, "", "1")),
+		mapped(encodeRequest(opMeter, "", `{"job":"j","rank":1,"thread":2}`), mapped(), encodeRequest(opStats, "", "")),
+		slices.Concat(encodeRequest(opCreate, "", "{}", "w"), encodeRequest(opWrite, "", "", "data"), encodeRequest(opCommit, "", "")),
+		slices.Concat(encodeRequest(opAppend, "", "{}", "w"), encodeRequest(opWrite, "", "", "more")),
+		slices.Concat(encodeRequest(opCopy, "", `{"rename":true}`, "w", "x"), encodeRequest(opDelete, "", `{"if_version":3}`, "x")),
+		slices.Concat(encodeRequest(opList, "", `{"limit":5}`, "d", "", "/"), encodeRequest(opList, revision, `{"keys_only":true}`, "d/")),
+		slices.Concat(encodeRequest(opListing, "", "", "d/", "d/b"), encodeRequest(opDiff, "", "", revision, "", "d")),
+		slices.Concat(encodeRequest(opTag, "", "", "t", revision), encodeRequest(opResolve, "", "", "t"), encodeRequest(opDeleteTag, "", "", "t")),
+		slices.Concat(encodeRequest(opJob, "", `{"kind":"refresh","wait":1000000000}`, "d/"), encodeRequest(opRevisions, "", "")),
+		encodeRequest(opJob, "", `{"kind":"warm","bytes_per_second":1000000}`, "d/"),
+	}
+}
+
+// encodeRequest returns a request whose first field is its arguments.
+func encodeRequest(o op, revision string, fields ...string) []byte {
+	out := make([]byte, requestHeaderSize)
+	out[0] = byte(o)
+	binary.NativeEndian.PutUint32(out[4:], uint32(len(fields)))
+	binary.NativeEndian.PutUint64(out[8:], uint64(time.Minute))
+	copy(out[16:], revision)
+	for _, field := range fields {
+		out = binary.NativeEndian.AppendUint32(out, uint32(len(field)))
+	}
+	for _, field := range fields {
+		out = append(out, field...)
+	}
+	return out
+}
+
+// exchange serves a connection that sends input and then closes its end, and returns the responses.
+// Unlike Serve, it does not recover from a panic.
+func exchange(t *testing.T, backends *backendSet, input []byte) []byte {
+	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	require.NoError(t, err)
+	peer := &socket{fd: fds[1]}
+	defer peer.close()
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { serveConn(&socket{fd: fds[0]}, backends) })
+	wg.Go(func() {
+		_ = peer.send(input, nil) // the agent closes the connection after a malformed request
+		_ = unix.Shutdown(peer.fd, unix.SHUT_WR)
+	})
+	hung := time.AfterFunc(testutil.WaitTimeout, func() { panic("a request outlasted its connection") })
+	defer hung.Stop()
+	out, _ := io.ReadAll(peer)
+	return out
+}
+
+// startNode starts a cluster of one node with the cache namespace "cache", and returns its address.
+func startNode(t testing.TB) string {
+	dir := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(dir, "d"), 0o755))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "d", "a"), []byte("value"), 0o644))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "d", "b"), make([]byte, 2<<20), 0o644))
+	node, err := server.Start(context.Background(), server.Config{
+		DataDir: t.TempDir(), ListenAddr: "127.0.0.1:0", Shards: 1, Stores: []origin.Store{origin.DirStore("files", dir)},
+		ArenaBytes: 64 << 20, MinFreeDisk: 1, Logger: slog.New(slog.DiscardHandler),
+	})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, node.Stop(context.Background())) })
+
+	operator, err := admin.Dial(client.Config{Endpoints: []string{node.Address()}, CallTimeout: testutil.WaitTimeout})
+	require.NoError(t, err)
+	defer operator.Close()
+	_, err = operator.CreateNamespace(t.Context(), admin.NamespaceSpec{Name: "cache", Origin: "files"})
+	require.NoError(t, err)
+	return node.Address()
+}
