@@ -22,6 +22,7 @@ from pathlib import Path
 
 from torch.utils.data import DataLoader
 
+import bench_listing
 import stores
 
 SMALL, LARGE = 1 << 10, 110 << 10
@@ -175,12 +176,20 @@ def main():
     parser.add_argument("--samples", type=int, default=2048, help="number of values of each size")
     parser.add_argument("--seconds", type=float, default=0.1, help="minimum duration of a round")
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument(
+        "--keys", type=int, default=bench_listing.MANY_KEYS, help="size of the largest dataset"
+    )
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
     args = parser.parse_args()
     if args.samples < 256 or args.rounds < 1 or args.seconds <= 0:
         parser.error("--samples must be at least 256, and --rounds and --seconds must be positive")
+    if args.keys < bench_listing.FEW_KEYS:
+        parser.error(f"--keys must be at least {bench_listing.FEW_KEYS}")
     warnings.filterwarnings("ignore", "This DataLoader will create")
     multiprocessing.set_forkserver_preload(["torch", "s3fs", "redis"])
+
+    print(f"listing {args.keys:,} keys", flush=True)
+    listing_bounds = bench_listing.measure(args.keys)
 
     small, large = generate("s", args.samples, SMALL), generate("l", args.samples, LARGE)
     with (
@@ -200,6 +209,7 @@ def main():
         os.sync()
         print("measuring", flush=True)
         report = make_report(measure(steps, args), args, environment.versions)
+        report["bounds"] += listing_bounds
         print_report(report)
         if args.json:
             args.json.write_text(json.dumps(report, indent=2) + "\n")
