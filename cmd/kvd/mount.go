@@ -153,6 +153,9 @@ func (s *mountSettings) run(ctx context.Context, source, dir string, ready func(
 	if err != nil {
 		return err
 	}
+	if origin, ok := strings.CutPrefix(source, "file://"); ok && nested(origin, point.String()) {
+		return usageError{fmt.Errorf("a mount of %s on %s would read from itself; choose a mount point elsewhere", origin, point)}
+	}
 	cfg := s.fs
 	cfg.Logger = log
 	cfg.StagingDir = cmp.Or(cfg.StagingDir, os.Getenv("TMPDIR"), "/var/tmp")
@@ -209,6 +212,13 @@ func (s *mountSettings) run(ctx context.Context, source, dir string, ready func(
 	stop, cancel := context.WithTimeout(context.Background(), s.stopTimeout)
 	defer cancel()
 	return errors.Join(err, m.Stop(stop))
+}
+
+// nested reports whether one of two absolute paths lies in the other.
+func nested(a, b string) bool {
+	a = strings.TrimRight(a, "/") + "/"
+	b = strings.TrimRight(b, "/") + "/"
+	return strings.HasPrefix(a, b) || strings.HasPrefix(b, a)
 }
 
 // splitSource splits NAMESPACE[/PREFIX]. The prefix that it returns is empty or ends in a slash.

@@ -166,15 +166,14 @@ func (f *file) modifyLocked(appending bool, modify func(*draft) error) error {
 		return err
 	}
 	if f.draft == nil {
-		key := ""
-		if !f.inodes.snapshot(f.node).unlinked {
-			key = f.inodes.key(f.node)
-		}
 		c := always
 		if appending || f.base.Size() > 0 {
 			c = ifUnchanged
 		}
-		f.draft = newDraft(f.tree, f.staging, key, f.base, c)
+		f.draft = newDraft(f.tree, f.staging, f.inodes.key(f.node), f.base, c)
+	}
+	if f.inodes.snapshot(f.node).unlinked {
+		f.draft.key = ""
 	}
 	if err := modify(f.draft); err != nil {
 		return f.discardLocked(err)

@@ -2,6 +2,8 @@ package mount
 
 import (
 	"errors"
+	"maps"
+	"slices"
 	"sync"
 	"syscall"
 )
@@ -134,6 +136,12 @@ func (r *registry[T]) get(id uint64) *T {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.values[id]
+}
+
+func (r *registry[T]) all() []*T {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Collect(maps.Values(r.values))
 }
 
 func (r *registry[T]) remove(id uint64) *T {

@@ -126,7 +126,8 @@ func mountOptions(point Point, cfg Config) *fuse.MountOptions {
 func (m *Mount) Done() <-chan struct{} { return m.done }
 
 // Stop waits until programs have finished the files that they are writing or ctx is done, and then
-// unmounts. It returns an error that names the unfinished files, which keep their previous contents.
+// unmounts. It commits the files that are being appended to, as if their writers had been killed. It
+// returns an error that names any other unfinished files, which keep their previous contents.
 //
 // Files that are still open can be read until the Client is closed.
 func (m *Mount) Stop(ctx context.Context) error {
@@ -142,6 +143,11 @@ func (m *Mount) Stop(ctx context.Context) error {
 	default:
 		if device, ok := m.point.deviceNumber(); ok && device == m.device {
 			err = m.point.detach()
+		}
+	}
+	for _, h := range m.fs.handles.all() {
+		if h.appending {
+			err = errors.Join(err, h.file.commit())
 		}
 	}
 	if unfinished := m.unfinished(); len(unfinished) > 0 {
