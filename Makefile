@@ -112,6 +112,17 @@ test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against k
 		program=$$(internal/tools/conda-bin.sh $$tool); PATH=$$PATH:$${program%/*}; \
 	done; cd python && $(VENV)/pytest s3clients $(PYTEST_FLAGS)
 
+.PHONY: mount-smoke test-mount
+mount-smoke: build ## test kvd mount through the kernel, with faults (needs root and fuse3)
+	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/mount
+
+CARGO_ROOT = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/cargo
+
+test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo and rsync)
+	@cargo=$$(internal/tools/conda-bin.sh cargo rust) && PATH="$${cargo%/*}:$$PATH" \
+		cargo install --quiet --root $(CARGO_ROOT) fsx@0.3.2 pjdfstest@0.2.2
+	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) ./internal/test/mount
+
 chaos: ## inject disk faults and check that deliberately broken variants are caught
 	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
 	@$(GOTEST) -tags chaos -count=1 $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...

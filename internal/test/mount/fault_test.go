@@ -1,0 +1,247 @@
+//go:build e2e
+
+package mount
+
+import (
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+func TestKilledWriter(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	const dies = `sh -c 'printf partial; kill -KILL $$'`
+	for _, tt := range []struct{ name, script, want string }{
+		{"opened the file", `sh -c 'exec >f; printf partial; kill -KILL $$'`, "old"},
+		{"streamed", `sh -c 'exec >f; printf %5000000s x; kill -TERM $$'`, "old"},
+		{"child of the opener", `sh -c 'exec >f; "$@"; true' - ` + dies, "old"},
+		{"outlived by another writer", `{ ` + dies + ` || printf ' rest'; } >f`, "partial rest"},
+		{"appended", dies + ` >>f`, "oldpartial"},
+		{"exited without closing", `sh -c 'exec >f; printf new; exit 1'`, "new"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			ns.put("f", "old")
+			shell(t, m.dir, tt.script+" || true")
+			require.Equal(t, tt.want, readFile(t, m.path("f")))
+			require.Equal(t, tt.want, ns.stored("f"))
+		})
+	}
+}
+
+func TestKilledMount(t *testing.T) {
+	ns := newNamespace(t)
+	ns.put("f", "old")
+	staging := tempDir(t)
+	m := ns.mount("--staging-dir", staging)
+	f := m.create("f", random(5*mib))
+	_, err := f.WriteAt([]byte("staged"), 0)
+	require.NoError(t, err)
+	m.stop(syscall.SIGKILL)
+	require.ErrorIs(t, f.Close(), syscall.ENOTCONN)
+	require.Empty(t, shell(t, staging, "ls -A"))
+
+	again := start(t, m.dir, nil, ns.name, ns.endpoints())
+	require.Equal(t, "old", readFile(t, again.path("f")))
+	require.Zero(t, again.stop(syscall.SIGTERM))
+	require.False(t, isMounted(t, m.dir))
+}
+
+func TestFullStaging(t *testing.T) {
+	smallDisk := tempDir(t)
+	require.NoError(t, syscall.Mount("tmpfs", smallDisk, "tmpfs", 0, "size=1m"))
+	for _, limit := range []string{"--staging-size=1MiB", "--staging-dir=" + smallDisk} {
+		ns := newNamespace(t)
+		ns.put("f", "old")
+		m := ns.mount(limit)
+		f := m.create("f", "new")
+		_, err := f.WriteAt([]byte(random(2*mib)), 100)
+		require.ErrorIs(t, err, syscall.ENOSPC)
+		require.ErrorIs(t, f.Close(), syscall.ENOSPC)
+		require.Equal(t, "old", readFile(t, m.path("f")))
+
+		f = m.create("f", "")
+		_, err = f.WriteAt([]byte(random(mib/2)), 100)
+		require.NoError(t, err, "the space was not released")
+		require.NoError(t, f.Close())
+	}
+}
+
+func TestRevokedToken(t *testing.T) {
+	root := admin.NewRootToken()
+	rootFile := filepath.Join(tempDir(t), "root")
+	require.NoError(t, os.WriteFile(rootFile, []byte(root), 0o600))
+	c := ownCluster(t, 1, "--auth=tokens", "--auth-root-token-file", rootFile)
+	c.token = root
+	ns := c.namespace(t, admin.NamespaceSpec{})
+	ns.put("f", "old")
+	text, token, err := c.admin(t).CreateToken(t.Context(), admin.TokenSpec{
+		Name: "job", Grants: []admin.Grant{{Namespace: ns.name, Read: true, Write: true}},
+	})
+	require.NoError(t, err)
+	t.Setenv("KVD_TOKEN", text)
+	m := ns.mount("--timeout=5s")
+	f := m.create("f", random(3*mib))
+
+	require.NoError(t, c.admin(t).RevokeToken(t.Context(), token.ID))
+	require.ErrorIs(t, f.Close(), syscall.EACCES)
+	require.Equal(t, "old", ns.stored("f"))
+	testutil.Eventually(t, "reads are denied", func() bool {
+		_, err := os.ReadFile(m.path("f"))
+		return os.IsPermission(err)
+	})
+	require.Zero(t, m.stop(syscall.SIGTERM))
+}
+
+func TestLostCluster(t *testing.T) {
+	c := ownCluster(t, 1, "--chunk-grace=2s")
+	ns := c.namespace(t, admin.NamespaceSpec{})
+	ns.put("small", "old")
+	ns.put("large", "old")
+	m := ns.mount("--timeout=1s")
+	small := m.create("small", "new")
+	large := m.create("large", random(3*mib+1))
+
+	require.NoError(t, c.Node(1).Kill())
+	require.ErrorIs(t, small.Close(), syscall.EIO)
+	require.ErrorIs(t, large.Close(), syscall.EIO)
+	_, err := os.ReadFile(m.path("small"))
+	require.ErrorIs(t, err, syscall.EIO)
+	_, err = os.ReadDir(m.dir)
+	require.ErrorIs(t, err, syscall.EIO)
+
+	require.NoError(t, c.Node(1).Start())
+	for _, name := range []string{"small", "large"} {
+		testutil.Eventually(t, "the mount recovers", func() bool {
+			data, _ := os.ReadFile(m.path(name))
+			return string(data) == "old"
+		})
+	}
+}
+
+func TestNodeKilledDuringRead(t *testing.T) {
+	c := ownCluster(t, 3)
+	replicated := c.namespace(t, admin.NamespaceSpec{})
+	cache := c.namespace(t, admin.NamespaceSpec{Origin: "files"})
+	data := random(24 * mib)
+	for i := range 20 {
+		replicated.put(fmt.Sprint(i), data[:1000+i])
+		writeFile(t, filepath.Join(c.origin, fmt.Sprint(i)), data[:1000+i])
+	}
+	replicated.put("large", data)
+	writeFile(t, filepath.Join(c.origin, "large"), data)
+	mounts := []*mounted{replicated.mount(), cache.mount(), cache.mount("--snapshot")}
+	var files []*os.File
+	for _, m := range mounts {
+		f, err := os.Open(m.path("large"))
+		require.NoError(t, err)
+		defer func() { _ = f.Close() }()
+		_, err = io.CopyN(io.Discard, f, mib)
+		require.NoError(t, err)
+		files = append(files, f)
+	}
+
+	require.NoError(t, c.Node(1).Kill())
+	for i, m := range mounts {
+		rest, err := io.ReadAll(files[i])
+		require.NoError(t, err)
+		requireSame(t, data[mib:], string(rest))
+		for j := range 20 {
+			requireSame(t, data[:1000+j], readFile(t, m.path(fmt.Sprint(j))))
+		}
+	}
+}
+
+func TestStop(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount("--stop-timeout=1m")
+	f := m.create("f", "finished")
+	require.NoError(t, m.cmd.Process.Signal(syscall.SIGTERM))
+	m.awaitLog("waiting for programs")
+	require.NoError(t, f.Close())
+	require.Zero(t, m.stop(syscall.SIGTERM))
+	require.False(t, isMounted(t, m.dir))
+
+	m = ns.mount("--stop-timeout=100ms")
+	f = m.create("f", "unfinished")
+	log, err := os.OpenFile(m.path("log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
+	require.NoError(t, err)
+	defer func() { _ = log.Close() }()
+	_, err = log.WriteString("line")
+	require.NoError(t, err)
+	require.Equal(t, 1, m.stop(syscall.SIGTERM))
+	require.Equal(t, "line", ns.stored("log"))
+	require.Contains(t, m.log(), `still open: ["f"]`)
+	require.False(t, isMounted(t, m.dir))
+	require.Error(t, f.Close())
+	require.Equal(t, "finished", ns.stored("f"))
+}
+
+func TestBackground(t *testing.T) {
+	ns := newNamespace(t)
+	ns.put("f", "value")
+	dir := tempDir(t)
+	mount := func(source, dir string) (string, error) {
+		cmd := exec.Command(kvdBin, "mount", source, dir, ns.endpoints(), "--background")
+		cmd.Env = append(os.Environ(), "XDG_CACHE_HOME="+tempDir(t))
+		out, err := cmd.CombinedOutput()
+		return string(out), err
+	}
+	refused := func(source, dir, message string) {
+		out, err := mount(source, dir)
+		require.Error(t, err)
+		require.Contains(t, out, message)
+	}
+	refused("no-such-namespace", dir, "no-such-namespace")
+	refused("file:///no/such/origin", dir, "origin")
+	refused("file://"+filepath.Dir(dir), dir, "would read from itself")
+	refused(ns.name, dir+"/missing", "create the directory")
+	out, err := mount(ns.name, dir)
+	require.NoError(t, err, out)
+	require.Equal(t, "value", readFile(t, dir+"/f"))
+	refused(ns.name, dir, "already mounted")
+	shell(t, "/", "umount "+dir)
+
+	withoutDevice := fmt.Sprintf("! unshare --mount sh -c 'mount -t tmpfs none /dev; %s mount %s %s'", kvdBin, ns.name, dir)
+	require.Contains(t, shell(t, "/", withoutDevice), "modprobe fuse")
+}
+
+func TestUnprivilegedUser(t *testing.T) {
+	// Give the user a device of its own, in case only root may open that of the host.
+	devices := tempDir(t)
+	shell(t, devices, "mount -t tmpfs none .; cd $PWD; mknod -m 666 fuse c 10 229; mount --bind fuse /dev/fuse")
+	defer func() { _ = syscall.Unmount("/dev/fuse", syscall.MNT_DETACH) }()
+
+	const nobody = 65534
+	user := &syscall.Credential{Uid: nobody, Gid: nobody}
+	ns := newNamespace(t)
+	dir := tempDir(t)
+	require.NoError(t, os.Chown(dir, nobody, nobody))
+	start(t, dir, user, ns.name, ns.endpoints()).stop(syscall.SIGKILL)
+	m := start(t, dir, user, ns.name, ns.endpoints())
+	cmd := exec.Command("sh", "-c", `echo mine >$0; sh -c 'exec >$0; echo partial; kill -KILL $$' $0; true`, m.path("f"))
+	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: user}
+	require.NoError(t, cmd.Run())
+	require.Equal(t, "mine\n", ns.stored("f"))
+	require.Zero(t, m.stop(syscall.SIGTERM))
+	require.False(t, isMounted(t, dir))
+}
+
+func TestInheritedDescriptor(t *testing.T) {
+	ns := newNamespace(t)
+	ns.put("f", "value")
+	dir := tempDir(t)
+	script := `exec 5<>/dev/fuse; mount -i -t fuse -o fd=5,rootmode=40000,user_id=0,group_id=0 kvd %[1]s
+		setpriv --reuid=65534 %[2]s mount %[3]s /dev/fd/5 %[4]s 2>/dev/null &
+		exec 5<&-; cat %[1]s/f; umount %[1]s; wait $!`
+	require.Equal(t, "value", shell(t, "/", fmt.Sprintf(script, dir, kvdBin, ns.name, ns.endpoints())))
+}

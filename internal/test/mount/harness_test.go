@@ -1,0 +1,288 @@
+//go:build e2e
+
+package mount
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/app/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+const (
+	isolatedEnv = "KVD_MOUNT_TEST_DIR"
+	mib         = 1 << 20
+	// absent is what stored returns for a key that does not exist.
+	absent = "<absent>"
+)
+
+var (
+	workDir = os.Getenv(isolatedEnv)
+	kvdBin  = filepath.Join(workDir, "kvd")
+)
+
+func TestMain(m *testing.M) {
+	if workDir != "" {
+		os.Exit(m.Run())
+	}
+	if err := runIsolated(); err != nil {
+		fmt.Fprintln(os.Stderr, "mount tests:", err)
+		os.Exit(1)
+	}
+}
+
+// runIsolated runs the tests again as the first process of new mount and PID namespaces. When that
+// process ends, so does everything that it started and mounted.
+func runIsolated() error {
+	dir, err := os.MkdirTemp("", "kvd-mount-")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	// Copy the binary to where an unprivileged user can run it.
+	binary, err := os.ReadFile(cmp.Or(os.Getenv("KVD_BIN"), "../../../bin/kvd"))
+	if err != nil {
+		return fmt.Errorf("%w; run make build", err)
+	}
+	if err := errors.Join(os.Chmod(dir, 0o755), os.WriteFile(filepath.Join(dir, "kvd"), binary, 0o755)); err != nil {
+		return err
+	}
+	cmd := exec.Command("unshare", append([]string{"--mount", "--pid", "--kill-child", "--mount-proc"}, os.Args...)...)
+	cmd.Env = append(os.Environ(), isolatedEnv+"="+dir)
+	cmd.Stdout = os.Stdout
+	cmd.Stderr = os.Stderr
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	return cmd.Run()
+}
+
+func tempDir(t testing.TB) string {
+	dir, err := os.MkdirTemp(workDir, "")
+	require.NoError(t, err)
+	require.NoError(t, os.Chmod(dir, 0o755))
+	return dir
+}
+
+// A cluster has a store named "files", which is the directory origin.
+type cluster struct {
+	*devcluster.Cluster
+	origin string
+	token  string // of the operator, if the cluster has tokens
+}
+
+func startCluster(t testing.TB, nodes int, args ...string) *cluster {
+	dir := tempDir(t)
+	c := &cluster{origin: filepath.Join(dir, "origin")}
+	writeFile(t, filepath.Join(c.origin, "README"), "an origin must not be empty")
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	var err error
+	c.Cluster, err = devcluster.Start(ctx, devcluster.Config{
+		Binary: kvdBin, Dir: dir, Nodes: nodes, Shards: 4,
+		Args: append([]string{
+			"--arena-size=256MiB", "--min-free-disk=16MiB", "--shm-dir", filepath.Join(dir, "shm"),
+			"--replication", fmt.Sprint(nodes), "--store=files=file://" + c.origin,
+		}, args...),
+	})
+	require.NoError(t, err)
+	return c
+}
+
+// ownCluster starts a cluster that the test may damage.
+func ownCluster(t testing.TB, nodes int, args ...string) *cluster {
+	c := startCluster(t, nodes, args...)
+	t.Cleanup(func() { _ = c.Kill() })
+	return c
+}
+
+var shared struct {
+	sync.Once
+	*cluster
+}
+
+func sharedCluster(t testing.TB) *cluster {
+	shared.Do(func() { shared.cluster = startCluster(t, 1) })
+	require.NotNil(t, shared.cluster)
+	return shared.cluster
+}
+
+func (c *cluster) config() client.Config {
+	return client.Config{Endpoints: c.Endpoints(), Token: c.token, CallTimeout: time.Minute}
+}
+
+func (c *cluster) admin(t testing.TB) *admin.Client {
+	a, err := admin.Dial(c.config())
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = a.Close() })
+	return a
+}
+
+// A namespace gives a test a view of the cluster that does not pass through a mount.
+type namespace struct {
+	*client.Client
+	t       testing.TB
+	cluster *cluster
+	name    string
+}
+
+func (c *cluster) namespace(t testing.TB, spec admin.NamespaceSpec) *namespace {
+	spec.Name = fmt.Sprint("n", rand.Uint32())
+	_, err := c.admin(t).CreateNamespace(t.Context(), spec)
+	require.NoError(t, err)
+	cfg := c.config()
+	cfg.Namespace = spec.Name
+	ns := &namespace{t: t, cluster: c, name: spec.Name}
+	testutil.Eventually(t, "the namespace exists", func() bool {
+		ns.Client, err = client.Dial(t.Context(), cfg)
+		return err == nil
+	})
+	t.Cleanup(func() { _ = ns.Close() })
+	return ns
+}
+
+func newNamespace(t testing.TB) *namespace {
+	return sharedCluster(t).namespace(t, admin.NamespaceSpec{})
+}
+
+func (ns *namespace) put(key, value string) {
+	_, err := ns.Put(ns.t.Context(), []byte(key), []byte(value))
+	require.NoError(ns.t, err)
+}
+
+func (ns *namespace) stored(key string) string {
+	v, err := ns.Get(ns.t.Context(), []byte(key))
+	if errors.Is(err, client.ErrNotFound) {
+		return absent
+	}
+	require.NoError(ns.t, err)
+	return string(v.Data)
+}
+
+func (ns *namespace) keys() (keys []string) {
+	for item, err := range ns.List(ns.t.Context(), nil, client.KeysOnly()) {
+		require.NoError(ns.t, err)
+		keys = append(keys, string(item.Key))
+	}
+	return keys
+}
+
+func (ns *namespace) endpoints() string {
+	return "--endpoints=" + strings.Join(ns.cluster.Endpoints(), ",")
+}
+
+func (ns *namespace) mount(args ...string) *mounted {
+	return start(ns.t, tempDir(ns.t), nil, ns.name, append(args, ns.endpoints())...)
+}
+
+// mounted is a running kvd mount.
+type mounted struct {
+	t       testing.TB
+	dir     string
+	cmd     *exec.Cmd
+	logFile string
+	exited  chan struct{}
+}
+
+// start mounts source on dir. user is nil for root.
+func start(t testing.TB, dir string, user *syscall.Credential, source string, args ...string) *mounted {
+	m := &mounted{t: t, dir: dir, logFile: filepath.Join(tempDir(t), "log"), exited: make(chan struct{})}
+	log, err := os.Create(m.logFile)
+	require.NoError(t, err)
+	defer func() { _ = log.Close() }()
+	m.cmd = exec.Command(kvdBin, append([]string{"mount", source, dir}, args...)...)
+	m.cmd.Stderr = log
+	m.cmd.SysProcAttr = &syscall.SysProcAttr{Credential: user}
+	require.NoError(t, m.cmd.Start())
+	go func() {
+		_ = m.cmd.Wait() // stop returns the exit code
+		close(m.exited)
+	}()
+	t.Cleanup(func() {
+		m.stop(syscall.SIGKILL)
+		_ = syscall.Unmount(dir, syscall.MNT_DETACH)
+		if strings.Contains(m.log(), "panic") || strings.Contains(m.log(), "DATA RACE") || t.Failed() {
+			t.Errorf("log of the mount:\n%.8000s", m.log())
+		}
+	})
+	m.awaitLog("msg=mounted")
+	return m
+}
+
+func (m *mounted) path(name string) string { return filepath.Join(m.dir, name) }
+func (m *mounted) log() string             { return readFile(m.t, m.logFile) }
+
+func (m *mounted) awaitLog(text string) {
+	testutil.Eventually(m.t, "the log has "+text, func() bool { return strings.Contains(m.log(), text) })
+}
+
+// stop sends a signal and returns the exit code.
+func (m *mounted) stop(s syscall.Signal) int {
+	_ = m.cmd.Process.Signal(s) // it may have exited
+	<-m.exited
+	return m.cmd.ProcessState.ExitCode()
+}
+
+// create opens a file for replacement and writes to it.
+func (m *mounted) create(name, data string) *os.File {
+	f, err := os.Create(m.path(name))
+	require.NoError(m.t, err)
+	m.t.Cleanup(func() { _ = f.Close() })
+	_, err = f.WriteString(data)
+	require.NoError(m.t, err)
+	return f
+}
+
+func isMounted(t testing.TB, dir string) bool {
+	return strings.Contains(readFile(t, "/proc/self/mountinfo"), " "+dir+" ")
+}
+
+// shell runs a bash script in dir and returns its output.
+func shell(t testing.TB, dir, script string) string {
+	t.Helper()
+	cmd := exec.Command("bash", "-ec", script)
+	cmd.Dir = dir
+	out, err := cmd.CombinedOutput()
+	require.NoError(t, err, "%s\n%s", script, out)
+	return string(out)
+}
+
+func readFile(t testing.TB, path string) string {
+	t.Helper()
+	data, err := os.ReadFile(path)
+	require.NoError(t, err)
+	return string(data)
+}
+
+func writeFile(t testing.TB, path, data string) {
+	t.Helper()
+	require.NoError(t, os.MkdirAll(filepath.Dir(path), 0o755))
+	require.NoError(t, os.WriteFile(path, []byte(data), 0o644))
+}
+
+func random(n int) string {
+	data := make([]byte, n)
+	_, _ = rand.NewChaCha8([32]byte{byte(n), byte(n >> 8), byte(n >> 16), byte(n >> 24)}).Read(data)
+	return string(data)
+}
+
+// requireSame compares large values without printing them.
+func requireSame(t testing.TB, want, got string) {
+	t.Helper()
+	require.Equal(t, len(want), len(got), "length")
+	require.True(t, want == got, "the contents differ")
+}

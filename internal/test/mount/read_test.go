@@ -1,0 +1,182 @@
+//go:build e2e
+
+package mount
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+func TestOpenFileKeepsItsVersion(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount("--ttl=1h")
+	old := random(5 * mib)
+	ns.put("f", old)
+	f, err := os.Open(m.path("f"))
+	require.NoError(t, err)
+	defer func() { _ = f.Close() }()
+	mapped, err := syscall.Mmap(int(f.Fd()), 0, len(old), syscall.PROT_READ, syscall.MAP_SHARED)
+	require.NoError(t, err)
+	defer func() { _ = syscall.Munmap(mapped) }()
+	require.Equal(t, old[0], mapped[0])
+
+	ns.put("f", random(6*mib))
+	requireSame(t, random(6*mib), readFile(t, m.path("f")))
+	requireSame(t, old, string(mapped))
+
+	_, err = ns.Delete(t.Context(), []byte("f"))
+	require.NoError(t, err)
+	_, err = os.Open(m.path("f"))
+	require.ErrorIs(t, err, syscall.ENOENT)
+	rest, err := io.ReadAll(f)
+	require.NoError(t, err)
+	requireSame(t, old, string(rest))
+}
+
+func TestOpenDuringOverwrites(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	version := func(i int64) string { return strings.Repeat(fmt.Sprintf("%8d", i), 1000+int(i%7)) }
+	ns.put("f", version(0))
+	var acknowledged atomic.Int64
+	var readers sync.WaitGroup
+	const last = 200
+	for range 3 {
+		readers.Go(func() {
+			for oldest := int64(0); oldest < last; oldest = acknowledged.Load() {
+				data, err := os.ReadFile(m.path("f"))
+				var got int64
+				_, _ = fmt.Sscan(string(data), &got)
+				if !assert.NoError(t, err) || !assert.True(t, got >= oldest && string(data) == version(got), "read %d after %d", got, oldest) {
+					return
+				}
+			}
+		})
+	}
+	for i := range int64(last) {
+		ns.put("f", version(i+1))
+		acknowledged.Store(i + 1)
+	}
+	readers.Wait()
+}
+
+func TestNamesThatAreNotPaths(t *testing.T) {
+	ns := newNamespace(t)
+	for _, key := range []string{"a", "a.txt", "a/hidden", "b//c", "b/./c", "b/../c", "b/ok", "b/nul\x00", "/abs", "c/", strings.Repeat("n", 256)} {
+		ns.put(key, "x")
+	}
+	m := ns.mount()
+	require.Equal(t, "a f\na.txt f\nb d\nb/ok f\nc d\n", shell(t, m.dir, `find . -mindepth 1 -printf '%P %y\n' | LC_ALL=C sort`))
+	require.Contains(t, m.log(), "hiding keys")
+	_, err := os.Stat(m.path("a/hidden"))
+	require.ErrorIs(t, err, syscall.ENOTDIR)
+
+	sub := start(t, tempDir(t), nil, ns.name+"/a", ns.endpoints(), "--read-only")
+	require.Equal(t, "x", readFile(t, sub.path("hidden")))
+	require.ErrorIs(t, os.Remove(sub.path("hidden")), syscall.EROFS)
+}
+
+func TestRevision(t *testing.T) {
+	c := sharedCluster(t)
+	ns := c.namespace(t, admin.NamespaceSpec{Origin: "files"})
+	origin := filepath.Join(c.origin, ns.name)
+	writeFile(t, origin+"/d/large", random(3*mib))
+	writeFile(t, origin+"/d/cached", "old")
+	writeFile(t, origin+"/d/lost", "old")
+	fixed := start(t, tempDir(t), nil, ns.name+"/"+ns.name, ns.endpoints(), "--snapshot")
+	head := start(t, tempDir(t), nil, ns.name+"/"+ns.name, ns.endpoints())
+	require.Equal(t, "old", readFile(t, head.path("d/cached")))
+
+	writeFile(t, origin+"/d/cached", "newer")
+	writeFile(t, origin+"/d/lost", "newer")
+	writeFile(t, origin+"/added", "newer")
+	_, err := ns.Refresh(t.Context(), []byte(ns.name+"/"), client.RefreshOptions{})
+	require.NoError(t, err)
+
+	require.Equal(t, "newer", readFile(t, head.path("d/cached")))
+	require.Equal(t, "newer", readFile(t, head.path("added")))
+	require.ErrorIs(t, os.WriteFile(head.path("new"), nil, 0o644), syscall.EROFS)
+	require.Equal(t, "d\n", shell(t, fixed.dir, "ls"))
+	require.Equal(t, "old", readFile(t, fixed.path("d/cached")))
+	requireSame(t, random(3*mib), readFile(t, fixed.path("d/large")))
+	_, err = os.ReadFile(fixed.path("d/lost"))
+	require.ErrorIs(t, err, syscall.ESTALE)
+
+	// The kernel serves what it has seen of a revision without the mount's process.
+	require.NoError(t, fixed.cmd.Process.Signal(syscall.SIGSTOP))
+	require.Equal(t, "old", shell(t, "/", "timeout -s KILL 30 dd status=none if="+fixed.path("d/cached")))
+}
+
+func TestEmbeddedNodeKeepsItsCache(t *testing.T) {
+	bucket := &s3test.Memory{}
+	bucket.Put("dir/large", []byte(random(3*mib)))
+	origin := s3test.Start(map[string]s3test.Bucket{"b": bucket})
+	defer origin.Close()
+	cache := "--cache-dir=" + tempDir(t)
+	mount := func(args ...string) *mounted {
+		return start(t, tempDir(t), nil, origin.BucketURL("b"), append(args, cache, "--memory=512MiB")...)
+	}
+	m := mount("--snapshot")
+	requireSame(t, random(3*mib), readFile(t, m.path("dir/large")))
+	require.Zero(t, m.stop(syscall.SIGTERM))
+
+	gets := origin.Counts().Gets
+	bucket.Put("added", nil)
+	m = mount("--snapshot")
+	require.Equal(t, "added\ndir\n", shell(t, m.dir, "ls"))
+	requireSame(t, random(3*mib), readFile(t, m.path("dir/large")))
+	require.Equal(t, gets, origin.Counts().Gets)
+	require.NoError(t, syscall.Unmount(m.dir, 0))
+
+	bucket.Put("later", nil)
+	m = mount()
+	require.Equal(t, "added\ndir\nlater\n", shell(t, m.dir, "ls"))
+	requireSame(t, random(3*mib), readFile(t, m.path("dir/large")))
+}
+
+func TestStatusPageShowsMount(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	testutil.Eventually(t, "the status page names the mount", func() bool {
+		resp, err := http.Get(ns.cluster.Node(1).StatusPage() + "api/status")
+		require.NoError(t, err)
+		defer func() { _ = resp.Body.Close() }()
+		body, err := io.ReadAll(resp.Body)
+		require.NoError(t, err)
+		return strings.Contains(string(body), ":"+m.dir)
+	})
+}
+
+// TestMemoryIsBounded walks far more names than the mount may keep. Set KVD_MOUNT_NAMES for more.
+func TestMemoryIsBounded(t *testing.T) {
+	testutil.Slow(t)
+	names := 1_000_000
+	_, _ = fmt.Sscan(os.Getenv("KVD_MOUNT_NAMES"), &names)
+	origin := s3test.Start(map[string]s3test.Bucket{"b": s3test.Generated{Count: names, PerDir: 2500, Size: 10}})
+	defer origin.Close()
+	ns := ownCluster(t, 1, "--store=many="+origin.BucketURL("b")).namespace(t, admin.NamespaceSpec{Origin: "many"})
+	m := ns.mount("--snapshot", fmt.Sprint("--max-inodes=", names/10))
+	require.Equal(t, fmt.Sprintln(names), shell(t, m.dir, "find . -type f | wc -l"))
+
+	var peakKiB int
+	_, err := fmt.Sscan(shell(t, "/", fmt.Sprintf("awk '/VmHWM/ { print $2 }' /proc/%d/status", m.cmd.Process.Pid)), &peakKiB)
+	require.NoError(t, err)
+	t.Logf("peak memory for %d names: %d MiB", names, peakKiB>>10)
+	require.Less(t, peakKiB<<10, 150*mib+names*60) // keeping a name takes over 200 bytes
+}

@@ -1,0 +1,194 @@
+//go:build e2e
+
+package mount
+
+import (
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+func TestCommitsAtCloseAndSync(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	ns.put("f", "old")
+	f := m.create("f", random(3*mib))
+	requireSame(t, random(3*mib), readFile(t, m.path("f")))
+
+	duplicate, err := syscall.Dup(int(f.Fd()))
+	require.NoError(t, err)
+	require.NoError(t, syscall.Close(duplicate))
+	shell(t, m.dir, "true") // a child closes the descriptors that it inherits
+	require.Equal(t, "old", ns.stored("f"))
+
+	require.NoError(t, f.Sync())
+	requireSame(t, random(3*mib), ns.stored("f"))
+	_, err = f.WriteString("more")
+	require.NoError(t, err)
+	requireSame(t, random(3*mib), ns.stored("f"))
+	require.NoError(t, f.Close())
+	requireSame(t, random(3*mib)+"more", ns.stored("f"))
+
+	// The shell closes a descriptor right after it opens a file for redirection.
+	require.Equal(t, "3145732\n", shell(t, m.dir, "exec 3>&1; { stat -c %s "+ns.mount().path("f")+" >&3; echo new; } >f; : >empty"))
+	require.Equal(t, "new\n", ns.stored("f"))
+	require.Equal(t, "", ns.stored("empty"))
+}
+
+func TestLargeFilesNeedLittleStaging(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount("--staging-size=64KiB")
+	data := random(20 * mib)
+
+	// Like safetensors, set the size first. Like zip, go back to fill in a header.
+	f := m.create("f", "")
+	require.NoError(t, f.Truncate(int64(len(data))))
+	_, err := f.WriteString("......" + data[6:10*mib])
+	require.NoError(t, err)
+	_, err = f.WriteAt([]byte(data[:6]), 0)
+	require.NoError(t, err)
+	_, err = f.WriteString(data[10*mib:])
+	require.NoError(t, err)
+	require.NoError(t, f.Close())
+	requireSame(t, data, ns.stored("f"))
+
+	shell(t, m.dir, "head -c 2M /dev/zero >>f; printf patch | dd of=f bs=1 seek=9M conv=notrunc; truncate -s 21M f")
+	requireSame(t, data[:9*mib]+"patch"+data[9*mib+5:]+string(make([]byte, mib)), ns.stored("f"))
+}
+
+// TestRandomChanges checks what other clients see, for files large enough to be streamed and shared. fsx
+// checks only what the mount itself returns, and mostly from the kernel's cache.
+func TestRandomChanges(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
+	source := []byte(random(12 * mib))
+	var want []byte
+	resize := func(size int) { want = append(want, make([]byte, max(0, size-len(want)))...)[:size] }
+	f := m.create("f", "")
+	for range 150 {
+		off := rng.IntN(len(want) + 1000)
+		data := source[rng.IntN(mib):][:1+rng.IntN([]int{100, 100_000, 3 * mib, 10 * mib}[rng.IntN(4)])]
+		switch op := rng.IntN(10); {
+		case op == 0 || len(want) > 30*mib:
+			resize(off * rng.IntN(2))
+			require.NoError(t, f.Truncate(int64(len(want))))
+		case op < 3:
+			require.NoError(t, f.Sync())
+			requireSame(t, string(want), ns.stored("f"))
+		case op == 3:
+			require.NoError(t, unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED))
+			got, err := io.ReadAll(io.NewSectionReader(f, 0, 1<<40))
+			require.NoError(t, err)
+			requireSame(t, string(want), string(got))
+		default:
+			if op < 8 {
+				off = len(want)
+			}
+			resize(max(len(want), off+len(data)))
+			copy(want[off:], data)
+			_, err := f.WriteAt(data, int64(off))
+			require.NoError(t, err)
+		}
+	}
+	require.NoError(t, f.Close())
+	requireSame(t, string(want), ns.stored("f"))
+}
+
+func TestMappingOutlivesDescriptor(t *testing.T) {
+	ns := newNamespace(t)
+	f := ns.mount().create("f", "old")
+	mapped, err := syscall.Mmap(int(f.Fd()), 0, 3, syscall.PROT_WRITE|syscall.PROT_READ, syscall.MAP_SHARED)
+	require.NoError(t, err)
+	require.NoError(t, f.Close())
+	copy(mapped, "one")
+	require.NoError(t, unix.Msync(mapped, unix.MS_SYNC))
+	require.Equal(t, "one", ns.stored("f"))
+	copy(mapped, "two")
+	require.NoError(t, syscall.Munmap(mapped))
+	testutil.Eventually(t, "munmap commits", func() bool { return ns.stored("f") == "two" })
+}
+
+func TestDirectories(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount("--ttl=1ns")
+	shell(t, m.dir, "mkdir -p a/b/empty; echo 1 >a/b/f; touch -d @1000.5 a/b/f; chmod 600 a/b/f")
+	require.Equal(t, []string{"a/b/empty/", "a/b/f"}, ns.keys())
+
+	open := m.create("a/open", "before")
+	require.Equal(t, "b\nopen\n", shell(t, m.dir, "ls a"))
+	require.NoError(t, os.Rename(m.path("a"), m.path("z")))
+	_, err := open.WriteString(" after")
+	require.NoError(t, err)
+	require.NoError(t, open.Close())
+	require.Equal(t, []string{"z/b/empty/", "z/b/f", "z/open"}, ns.keys())
+	require.Equal(t, "before after", ns.stored("z/open"))
+	info, err := os.Stat(ns.mount().path("z/b/f"))
+	require.NoError(t, err)
+	require.Equal(t, time.UnixMilli(1000_500), info.ModTime())
+
+	require.ErrorIs(t, syscall.Rmdir(m.path("z")), syscall.ENOTEMPTY)
+	shell(t, m.dir, "rmdir z/b/empty; mv z/b/f z/open")
+	require.Equal(t, []string{"z/b/", "z/open"}, ns.keys())
+
+	removed := m.create("z/b/removed", random(2*mib))
+	require.ErrorIs(t, syscall.Rmdir(m.path("z/b")), syscall.ENOTEMPTY)
+	shell(t, m.dir, "rm -r z")
+	require.NoError(t, removed.Close())
+	require.Empty(t, ns.keys())
+}
+
+func TestWritersOnTwoMounts(t *testing.T) {
+	ns := newNamespace(t)
+	a, b := ns.mount(), ns.mount()
+	// race has both mounts open the file and write to it, and returns the error of the second to close.
+	race := func(name string, flags int) error {
+		var files []*os.File
+		for i, m := range []*mounted{a, b} {
+			f, err := os.OpenFile(m.path(name), os.O_WRONLY|flags, 0o644)
+			require.NoError(t, err)
+			_, err = fmt.Fprint(f, i)
+			require.NoError(t, err)
+			files = append(files, f)
+		}
+		require.NoError(t, files[0].Close())
+		return files[1].Close()
+	}
+	require.ErrorIs(t, race("f", os.O_CREATE|os.O_EXCL), syscall.EEXIST)
+	require.Equal(t, "0", readFile(t, b.path("f")))
+	require.ErrorIs(t, race("f", os.O_APPEND), syscall.ESTALE)
+	require.Equal(t, "00", readFile(t, b.path("f")))
+	require.NoError(t, race("f", os.O_TRUNC))
+	require.Equal(t, "1", readFile(t, a.path("f")))
+}
+
+func TestErrorNumbers(t *testing.T) {
+	m := newNamespace(t).mount("--staging-size=1MiB")
+	shell(t, m.dir, "touch f g; df .; flock f sh -c '! flock -n f true'")
+	f := m.path("f")
+	require.ErrorIs(t, os.Symlink("f", m.path("link")), syscall.EPERM)
+	require.ErrorIs(t, os.Link(f, m.path("link")), syscall.EPERM)
+	require.ErrorIs(t, syscall.Mkfifo(m.path("fifo"), 0o600), syscall.EPERM)
+	require.ErrorIs(t, syscall.Setxattr(f, "user.a", nil, 0), syscall.EOPNOTSUPP)
+	require.ErrorIs(t, unix.Renameat2(unix.AT_FDCWD, f, unix.AT_FDCWD, m.path("g"), unix.RENAME_EXCHANGE), syscall.EINVAL)
+	require.ErrorIs(t, os.Mkdir(m.path(strings.Repeat("n", 256)), 0o755), syscall.ENAMETOOLONG)
+	require.ErrorIs(t, os.Truncate(f, 1<<40), syscall.EFBIG)
+
+	immutable := sharedCluster(t).namespace(t, admin.NamespaceSpec{Immutable: true})
+	m = immutable.mount()
+	shell(t, m.dir, "mkdir d; echo first >d/f")
+	require.ErrorIs(t, os.WriteFile(m.path("d/f"), []byte("second"), 0o644), syscall.EPERM)
+	require.ErrorIs(t, syscall.Unlink(m.path("d/f")), syscall.EPERM)
+	require.Equal(t, "first\n", readFile(t, m.path("d/f")))
+}
