@@ -65,6 +65,7 @@ func newCommand() *cobra.Command {
 	f.define(cmd)
 	cmd.AddCommand(newOps(), newLoad(), newEpoch(), newFailover(), newRolling(), newJoin(), newIdle(), newScale(), newRestart(),
 		newS3(), newFloorNode(), newClientCommand("load-client", runLoadClient), newClientCommand("epoch-reader", runReader),
+		newMount(), newClientCommand("mount-reader", runMountReader),
 		newClientCommand("scale-reader", runScaleReader))
 	return cmd
 }
