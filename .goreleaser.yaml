@@ -43,9 +43,10 @@ nfpms:
     section: database
     dependencies: [libc6, passwd]
     # kvd loads the RDMA libraries at run time and works without them.
-    recommends: [libibverbs1, librdmacm1, ibverbs-providers, ca-certificates]
+    recommends: [libibverbs1, librdmacm1, ibverbs-providers, ca-certificates, fuse3]
     contents:
       - { src: deploy/systemd/kvd.service, dst: /usr/lib/systemd/system/kvd.service }
+      - { src: deploy/systemd/kvd-mount@.service, dst: /usr/lib/systemd/system/kvd-mount@.service }
       - { src: deploy/systemd/kvd.yaml, dst: /etc/kvd/kvd.yaml, type: config|noreplace }
       - { src: artifacts/completions/bash/*, dst: /usr/share/bash-completion/completions/ }
       - { src: artifacts/completions/zsh/*, dst: /usr/share/zsh/vendor-completions/ }

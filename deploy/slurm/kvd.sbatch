@@ -4,6 +4,7 @@
 #   sbatch --nodes 4 kvd.sbatch s3://my-bucket/imagenet python train.py
 #
 # The command finds the cluster through its environment and the dataset in the namespace "dataset".
+# With MOUNT=1, it also finds the dataset as files in $DATASET_DIR, which needs FUSE on the nodes.
 # kvd and kvctl must be on PATH, and all nodes must share the working directory.
 #
 #SBATCH --job-name=kvd
@@ -41,7 +42,12 @@ on_each_node=(srun --overlap --gres=none --propagate=NONE --ntasks="${#hosts[@]}
 	--data-dir "$scratch/data" --shm-dir "$scratch/shm" --memory "$memory" --store "dataset=$origin" &
 cluster=$!
 
+mounts=
 cleanup() {
+	if [ -n "$mounts" ]; then
+		"${on_each_node[@]}" fusermount3 -u -z "$DATASET_DIR" || kill "$mounts" || true
+		wait "$mounts" || true
+	fi
 	rm -rf "$certs"
 	kill "$cluster" 2>/dev/null || true
 	wait "$cluster" || true
@@ -58,5 +64,20 @@ until kvctl namespace ls >/dev/null 2>&1; do
 	sleep 1
 done
 kvctl namespace create dataset --origin dataset
+
+if [ "${MOUNT:-0}" = 1 ]; then
+	export DATASET_DIR=$scratch/dataset
+	"${on_each_node[@]}" mkdir "$DATASET_DIR"
+	# Nothing refreshes this cluster, so all nodes get the same snapshot.
+	"${on_each_node[@]}" --kill-on-bad-exit --output='kvd-%j-%N-mount.log' kvd mount dataset "$DATASET_DIR" --snapshot &
+	mounts=$!
+	until "${on_each_node[@]}" mountpoint -q "$DATASET_DIR" 2>/dev/null; do
+		if ! kill -0 "$mounts" 2>/dev/null; then
+			echo "kvd failed to mount; see kvd-$SLURM_JOB_ID-*-mount.log" >&2
+			exit 1
+		fi
+		sleep 1
+	done
+fi
 
 srun --overlap --propagate=NONE "$@"
