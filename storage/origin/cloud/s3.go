@@ -190,7 +190,7 @@ func (b *s3Bucket) list(ctx context.Context, q origin.Query, token string, limit
 	}
 	var out *s3.ListObjectsV2Output
 	err := b.do(func(c *s3.Client) (err error) {
-		out, err = c.ListObjectsV2(ctx, in)
+		out, err = listObjects(ctx, c, in)
 		return err
 	})
 	if err != nil {
