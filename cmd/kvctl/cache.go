@@ -151,8 +151,8 @@ stay cached, and no data is fetched. Requires write permission.`,
 			return explainJob(j, err)
 		}
 		warnSkipped(cmd, j.Skipped, j.SkippedExample)
-		return s.printResult(cmd, j, "listed %s: %d added, %d changed, %d removed\nrevision %s",
-			plural(uint64(j.Objects), "object"), j.Added, j.Changed, j.Removed, cmp.Or(j.Revision, "none"))
+		return s.printResult(cmd, j, "listed %s: %s added, %s changed, %s removed\nrevision %s", plural(uint64(j.Objects), "object"),
+			humanize.Comma(j.Added), humanize.Comma(j.Changed), humanize.Comma(j.Removed), cmp.Or(j.Revision, "none"))
 	})
 	cmd.Flags().BoolVar(&opts.Force, "force", false, "proceed even if more than half of the objects are gone")
 	return cmd
