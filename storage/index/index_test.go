@@ -294,3 +294,23 @@ func FuzzReader(f *testing.F) {
 		}
 	})
 }
+
+// BenchmarkFind looks up random keys in an index that is cached, in batches of 256.
+func BenchmarkFind(b *testing.B) {
+	for _, n := range []int{20_000, 2_000_000} {
+		b.Run(fmt.Sprint(n), func(b *testing.B) {
+			entries := samples(n)
+			v := NewView(Part{"", NewReader(sourceOf(encode(b, entries)), NewCache(128<<20))})
+			keys := make([]string, 1<<18)
+			for i := range keys {
+				keys[i] = strings.Clone(entries[rand.N(n)].Key)
+			}
+			_, err := v.Find(b.Context(), keys)
+			require.NoError(b, err)
+			for i := 0; b.Loop(); i += 256 {
+				_, _ = v.Find(b.Context(), keys[i%len(keys):][:256])
+			}
+			b.ReportMetric(float64(b.Elapsed())/float64(256*b.N), "ns/key")
+		})
+	}
+}
