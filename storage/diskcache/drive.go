@@ -61,6 +61,7 @@ type drive struct {
 	buf         []byte // holds a batch
 	hand        int    // the position of the last segment that was surveyed
 	nextSurvey  instant
+	savedGaps   []byte // the contents of the file gapsName
 
 	mu         sync.Mutex
 	index      index
@@ -191,6 +192,7 @@ func (d *drive) load() error {
 			}
 		}
 	}
+	d.loadGaps()
 	return nil
 }
 

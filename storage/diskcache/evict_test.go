@@ -54,6 +54,16 @@ func TestShareThatFitsHits(t *testing.T) {
 	}
 }
 
+func TestHitsAfterRestart(t *testing.T) {
+	run(t, Config{Capacity: chunks(fits)}, func(t *testing.T, c *fixture) {
+		all := keys(1, 0, 400)
+		c.epoch(all)
+		c.epoch(all)
+		c.restart()
+		require.Greater(t, c.epoch(all), 0.78)
+	})
+}
+
 // Eight ranks that read each chunk at about the same time must not make an epoch look short.
 func TestRepeatedReads(t *testing.T) {
 	run(t, Config{Capacity: chunks(fits)}, func(t *testing.T, c *fixture) {

@@ -123,13 +123,16 @@ func (c *fixture) epoch(ks []Key) float64 {
 	return float64(hits) / float64(len(ks))
 }
 
-// files returns the files of the first drive.
+// files returns the segment files of the first drive.
 func (c *fixture) files() map[string]fs.FileInfo {
 	dir := c.cfg.Dirs[0]
 	names, err := c.cfg.FS.List(dir)
 	require.NoError(c.t, err)
 	files := map[string]fs.FileInfo{}
 	for _, name := range names {
+		if name == gapsName {
+			continue
+		}
 		path := c.cfg.FS.PathJoin(dir, name)
 		files[path], err = c.cfg.FS.Stat(path)
 		require.NoError(c.t, err)

@@ -1,6 +1,17 @@
 package diskcache
 
-import "time"
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"io"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
 
 // An instant is a time in ticks since the Cache was opened. It wraps around, so instants that are
 // more than eight months apart may be misordered, which can only cause a poor choice of victim.
@@ -80,4 +91,62 @@ func (r *reuseEstimator) sample(gap float64) {
 // The estimate follows the longer gaps, so the margin covers shuffled epochs too.
 func (r *reuseEstimator) inUse(accessed, now instant) bool {
 	return r.gap > 0 && float64(now.since(accessed)) <= 1.5*r.gap+1
+}
+
+// The file named gapsName holds the estimates across restarts. Otherwise the first epoch afterwards
+// would evict each chunk just before its next read. Damage to it only causes a poor estimate.
+//
+// It holds a namespace ID (4 bytes) and a level (1 byte) per namespace. The gap is 2^(level/4)
+// ticks, which is coarse enough that the file rarely changes.
+const (
+	gapsName    = "gaps"
+	gapSize     = 5
+	maxGapsSize = 1 << 20
+)
+
+// saveGaps writes the estimates if they have changed.
+func (d *drive) saveGaps() error {
+	var b []byte
+	d.mu.Lock()
+	for _, id := range slices.Sorted(maps.Keys(d.namespaces)) {
+		if gap := d.namespaces[id].reuse.gap; gap > 0 {
+			b = binary.LittleEndian.AppendUint32(b, id)
+			b = append(b, byte(math.Round(4*math.Log2(gap))))
+		}
+	}
+	d.mu.Unlock()
+	if bytes.Equal(b, d.savedGaps) {
+		return nil
+	}
+	d.savedGaps = bytes.Clone(b)
+	fs := d.cache.cfg.FS
+	return d.monitor.call(func() error {
+		f, err := fs.Create(fs.PathJoin(d.dir, gapsName), vfs.WriteCategoryUnspecified)
+		if err != nil {
+			return err
+		}
+		_, err = f.Write(b)
+		return cmp.Or(err, f.Close())
+	})
+}
+
+// loadGaps restores the estimates of the namespaces that have segments but no estimate.
+func (d *drive) loadGaps() {
+	fs := d.cache.cfg.FS
+	d.savedGaps = nil
+	_ = d.monitor.call(func() error {
+		f, err := fs.Open(fs.PathJoin(d.dir, gapsName))
+		if err != nil {
+			return err
+		}
+		d.savedGaps, err = io.ReadAll(io.LimitReader(f, maxGapsSize))
+		return cmp.Or(err, f.Close())
+	})
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for b := d.savedGaps; len(b) >= gapSize; b = b[gapSize:] {
+		if ns := d.namespaces[binary.LittleEndian.Uint32(b)]; ns != nil && ns.reuse.gap == 0 {
+			ns.reuse.gap = min(math.Exp2(float64(b[4])/4), maxReuseGap)
+		}
+	}
 }

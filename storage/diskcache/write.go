@@ -136,7 +136,7 @@ func (d *drive) tidy() error {
 	if d.limit <= 0 && d.capacity.Load() > 0 {
 		return errNoSpace
 	}
-	return nil
+	return d.saveGaps()
 }
 
 // A batch is a run of records in drive.buf that are written together.
