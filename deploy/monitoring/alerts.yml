@@ -34,7 +34,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has taken a cache drive out of use."
-          description: Run kvctl health for the drive and the cause.
+          description: Run kvctl cluster health for the drive and the cause.
 
       - alert: KvdReplicasDamaged
         expr: kvd_replicas_damaged > 0

@@ -58,7 +58,7 @@ tests:
           - exp_labels: {severity: warning, job: kvd, instance: a}
             exp_annotations:
               summary: a has taken a cache drive out of use.
-              description: Run kvctl health for the drive and the cause.
+              description: Run kvctl cluster health for the drive and the cause.
 
   - interval: 1m
     input_series:

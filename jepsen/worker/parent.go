@@ -176,7 +176,7 @@ func (w *Worker) Moving() (int, error) {
 	return r.Count, err
 }
 
-// Health returns the reasons that kvctl health would print.
+// Health returns the reasons that kvctl cluster health would print.
 func (w *Worker) Health() ([]health.Reason, error) {
 	r, err := w.call(request{Health: true})
 	return r.Reasons, err
