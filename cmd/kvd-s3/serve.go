@@ -180,7 +180,11 @@ func (s *settings) serverTLS() (*tls.Config, error) {
 
 // export prints the shell command that points clients at the gateway.
 func (s *settings) export(stdout io.Writer, url string, keyring *s3gateway.Keyring) error {
-	line := "export AWS_ENDPOINT_URL=" + url + " AWS_REGION=" + s3gateway.Region
+	// boto3 reads only AWS_DEFAULT_REGION, and most other clients only AWS_REGION.
+	line := fmt.Sprintf("export AWS_ENDPOINT_URL=%s AWS_REGION=%s AWS_DEFAULT_REGION=%[2]s", url, s3gateway.Region)
+	if s.tlsCert == "" {
+		line += " AWS_ALLOW_HTTP=true" // for clients built on Rust's object_store
+	}
 	if credentials, ok := keyring.Credentials(); ok {
 		line += " " + credentialVariables(credentials)
 	}

@@ -21,7 +21,8 @@ def run_python(directory, code, *args):
     """Run a library in its own process, because most read the environment only once."""
     script = directory / "job.py"
     script.write_text(textwrap.dedent(code))
-    run(sys.executable, script, *args, cwd=directory, env={**os.environ, "HOME": str(directory)})
+    env = {**os.environ, "HOME": str(directory), "TMPDIR": str(directory)}
+    run(sys.executable, script, *args, cwd=directory, env=env)
 
 
 def contents(directory):
@@ -127,7 +128,9 @@ def test_s3torchconnector(prefix, tmp_path):
     run_python(tmp_path, code, f"s3://data/{prefix}")
 
 
-def test_litdata(prefix, tmp_path):
+def test_litdata(request, gateway, prefix, tmp_path):
+    if gateway.startswith("http:"):
+        request.applymarker(pytest.mark.xfail(reason="LitData refuses HTTP before it connects"))
     code = """
         import sys, litdata
 
