@@ -27,12 +27,16 @@ def cluster(tmp_path_factory):
 
     kvctl("token", "generate", "--file=root")
     flags = f"--data-dir=data --listen={endpoint} --shards=2 --auth=tokens --memory=1GiB"
-    with running(BIN / "kvd", "start", *flags.split(), "--auth-root-token-file=root", cwd=directory):
+    with running(
+        BIN / "kvd", "start", *flags.split(), "--auth-root-token-file=root", cwd=directory
+    ):
         root = "--token-file=root"
         eventually(lambda: kvctl(root, "namespace", "ls"), ignore=subprocess.CalledProcessError)
         kvctl(root, "namespace", "create", "data")
         (directory / "job").touch(0o600)
-        (directory / "job").write_text(kvctl(root, "token", "create", "job", "--grant=data:read,write"))
+        (directory / "job").write_text(
+            kvctl(root, "token", "create", "job", "--grant=data:read,write")
+        )
         yield directory, endpoint
 
 

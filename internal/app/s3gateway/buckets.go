@@ -59,7 +59,10 @@ func checkBucket(r *request, name string) error {
 	}
 	// The client may have been dialed before its namespace was dropped or its token revoked.
 	namespaces, err := r.clients.namespaces(r.ctx, r.token)
-	if err == nil && !slices.ContainsFunc(namespaces, func(ns admin.Namespace) bool { return ns.Name == name }) {
+	switch {
+	case client.Retryable(err): // this needs a quorum, but the reads that follow may not
+		return nil
+	case err == nil && !slices.ContainsFunc(namespaces, func(ns admin.Namespace) bool { return ns.Name == name }):
 		return client.ErrUnknownNamespace
 	}
 	return err

@@ -64,6 +64,15 @@ func TestSharedGateway(t *testing.T) {
 	link, err := http.NewRequestWithContext(ctx, "GET", presigned.URL, nil)
 	require.NoError(t, err)
 
+	// A link that allows one upload cannot be turned into a copy.
+	upload, err := s3.NewPresignClient(root.Client).PresignPutObject(ctx, &s3.PutObjectInput{Bucket: aws.String("mine"), Key: aws.String("stolen")})
+	require.NoError(t, err)
+	altered, err := http.NewRequestWithContext(ctx, "PUT", upload.URL, nil)
+	require.NoError(t, err)
+	altered.Header.Set("X-Amz-Copy-Source", "store/key")
+	_, body := send(t, altered)
+	require.Contains(t, body, codeElement("AccessDenied"))
+
 	// Revocation ends all access, including to what the gateway has cached.
 	view := "/cache--at-" + refresh.Revision
 	requests := []*http.Request{link}
