@@ -51,14 +51,23 @@ func (p *Provider) socketPath(cfg rdma.TargetConfig, private bool) (path, stale 
 	if err := checkSocketPath(path); err != nil {
 		return "", "", err
 	}
-	mode := os.FileMode(0o711)
-	if private {
-		mode = 0o700
-	}
-	if err := os.MkdirAll(filepath.Dir(path), mode); err != nil {
+	if err := prepareDir(filepath.Dir(path), private); err != nil {
 		return "", "", fmt.Errorf("shm: cannot use socket directory: %w", err)
 	}
 	return path, stale, nil
+}
+
+// prepareDir creates dir and, if other users may connect, lets them reach a socket in it. Who may
+// connect is decided by the socket's mode and the peer's user ID, which every start sets anew.
+func prepareDir(dir string, private bool) error {
+	if err := os.MkdirAll(dir, 0o711); err != nil || private {
+		return err
+	}
+	info, err := os.Stat(dir)
+	if err != nil || info.Mode()&0o011 != 0 { // access for only a group is the operator's choice
+		return err
+	}
+	return os.Chmod(dir, info.Mode()|0o011)
 }
 
 // dirCandidates is the number of candidate names for the default directory.
