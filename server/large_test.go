@@ -267,3 +267,31 @@ func TestLargeValueExportHold(t *testing.T) {
 		require.ErrorIs(t, err, admin.ErrExportLost)
 	})
 }
+
+// A writer that keeps replacing a manifest without chunks must not make every export start over.
+func TestExportReportsManifestWithoutChunks(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		commit := func() layout.Manifest {
+			begun, err := kvdv1.NewUploadsClient(c.conns[0]).Begin(ctx, &kvdv1.BeginUploadRequest{NamespaceId: 1, Key: c.key})
+			require.NoError(t, err)
+			m := layout.Manifest{Size: 5000, ChunkSize: testChunkSize, ID: layout.ValueID(begun.GetId())}
+			_, err = c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: c.key, Value: m.Encode(), Manifest: true})
+			require.NoError(t, err)
+			return m
+		}
+		m := commit()
+		a, err := admin.Dial(c.cfg)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, a.Close()) }()
+		importer, err := a.NewImporter(ctx)
+		require.NoError(t, err)
+		e, err := a.OpenExport(ctx, c.shardOf(c.key))
+		require.NoError(t, err)
+		defer e.Close(ctx)
+		commit()
+		items, err := e.Next(ctx)
+		require.NoError(t, err)
+		_, err = e.Span(ctx, importer.Cluster(), items[0], m.SpanAt(0))
+		require.ErrorIs(t, err, client.ErrCorrupt)
+	})
+}

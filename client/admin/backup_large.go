@@ -1,7 +1,6 @@
 package admin
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -69,14 +68,12 @@ func (e *Export) hold(ctx context.Context) bool {
 // the value is damaged, so that a new export would fail in the same way.
 func (e *Export) Span(ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.BackupItem, span layout.Span) ([]byte, error) {
 	op := fmt.Sprintf("export key %q", it.GetKey())
-	get := func(key []byte) (resp *kvdv1.GetResponse, err error) {
-		err = e.a.callLeader(ctx, op, shardOf(c, key), pageTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
-			resp, err = r.KV.Get(ctx, &kvdv1.GetRequest{NamespaceId: it.GetNamespaceId(), Key: key})
-			return conn.FromRPC(r.Addr, err)
-		})
-		return resp, err
-	}
-	chunk, err := get(layout.ChunkKey(span.ID, span.Index))
+	chunkKey := layout.ChunkKey(span.ID, span.Index)
+	var chunk *kvdv1.GetResponse
+	err := e.a.callLeader(ctx, op, shardOf(c, chunkKey), pageTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
+		chunk, err = r.KV.Get(ctx, &kvdv1.GetRequest{NamespaceId: it.GetNamespaceId(), Key: chunkKey})
+		return conn.FromRPC(r.Addr, err)
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -86,12 +83,21 @@ func (e *Export) Span(ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.Bac
 		}
 		return chunk.GetValue()[span.Offset:][:span.Length], nil
 	}
-	current, err := get(it.GetKey())
+	// The cluster collects no chunk of a value that can still be held, even if its key has changed.
+	m, err := layout.DecodeManifest(it.GetValue())
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w: %w", op, client.ErrCorrupt, err)
+	}
+	var held *kvdv1.UploadResponse
+	err = e.a.callLeader(ctx, op, shardOf(c, it.GetKey()), rpcTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
+		held, err = r.Uploads.HoldValue(ctx, &kvdv1.UploadRequest{NamespaceId: it.GetNamespaceId(), Key: it.GetKey(), Id: m.ID[:]})
+		return conn.FromRPC(r.Addr, err)
+	})
 	if err != nil {
 		return nil, err
 	}
-	if bytes.Equal(current.GetManifest(), it.GetValue()) {
-		return nil, fmt.Errorf("%s: %w: a chunk of its current value is missing", op, client.ErrCorrupt)
+	if held.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		return nil, fmt.Errorf("%s: %w: one of its chunks was never stored or is lost", op, client.ErrCorrupt)
 	}
 	return nil, fmt.Errorf("%s: a chunk is missing: %w", op, ErrExportLost)
 }
