@@ -32,6 +32,8 @@ const (
 	// values has been applied. Raft logs can be truncated only after a flush, and Pebble would
 	// rarely flush by itself, because its memtable holds only small pointers to these values.
 	flushSegments = 4
+	// planBytes limits the keys that one scan remembers for later calls to Collect.
+	planBytes = 32 << 20
 )
 
 // collector holds the state of garbage collection.
@@ -47,6 +49,9 @@ type collector struct {
 	// damaged or belong to a staged snapshot. The segment is skipped until that count changes.
 	stuck    vlog.Refs
 	selected map[uint64]bool // segments that the previous Collect chose for compaction
+	// plan holds, by segment, the keys that pointed into it at the last scan of the state store.
+	plan  map[uint64][][]byte
+	scans int // for tests
 }
 
 // CollectOptions configures Engine.Collect.
@@ -196,6 +201,7 @@ func (e *Engine) victims(lowDisk bool) ([]*segmentUse, error) {
 func (e *Engine) compact(ctx context.Context, o CollectOptions) error {
 	victims, err := e.victims(o.LowDisk)
 	if err != nil || len(victims) == 0 {
+		e.gc.plan = nil
 		return err
 	}
 	budget := min(passSegments*e.cfg.SegmentBytes, e.freeBytes()/2)
@@ -218,12 +224,17 @@ func (e *Engine) compact(ctx context.Context, o CollectOptions) error {
 		return err
 	}
 	e.cfg.Logger.Info("engine: compacting the value log", "segments", len(sources))
+	scanned, err := e.planRelocation(ctx, sources, victims)
+	if err != nil {
+		return err
+	}
 	if err := e.relocate(ctx, sources); err != nil {
 		return err
 	}
 	stuck := vlog.Refs{}
 	for _, s := range e.values.Segments() {
-		if s.Refs > 0 && (sources[s.Number] || e.gc.stuck[s.Number] == s.Refs) {
+		// An old plan lacks the values of snapshots that were installed since.
+		if s.Refs > 0 && (scanned && sources[s.Number] || e.gc.stuck[s.Number] == s.Refs) {
 			stuck[s.Number] = s.Refs
 		}
 	}
@@ -254,34 +265,89 @@ type relocation struct {
 	from, to vlog.Pointer
 }
 
-// relocate moves all values out of the given segments. It uses its own writer, so that it does not
-// delay log appends and a full disk does not fail the engine.
-func (e *Engine) relocate(ctx context.Context, sources map[uint64]bool) error {
-	var (
-		moves []relocation
-		buf   []byte
-	)
-	w := e.values.NewWriter()
-	// These reads need no vlog.Hold, because only Collect deletes segments and this code runs
-	// within it.
-	err := e.iterateAll(e.state, func(raw, b []byte) (err error) {
-		from := valuePointer(raw, b)
-		if !sources[from.Segment] {
-			return ctx.Err()
+// planRelocation makes sure that the plan covers the sources, and reports whether that took a scan of
+// the state store. A scan also plans the other victims, so that it serves many calls to Collect.
+func (e *Engine) planRelocation(ctx context.Context, sources map[uint64]bool, victims []*segmentUse) (scanned bool, err error) {
+	for number := range sources {
+		scanned = scanned || e.gc.plan[number] == nil
+	}
+	if !scanned {
+		return false, nil
+	}
+	e.gc.scans++
+	plan := map[uint64][][]byte{}
+	var later []uint64 // emptiest first
+	for _, u := range victims {
+		if !u.Writing {
+			plan[u.Number] = [][]byte{}
 		}
-		if buf, err = e.values.Read(buf[:0], from); errors.Is(err, vlog.ErrCorrupt) {
+		if !u.Writing && !sources[u.Number] {
+			later = append(later, u.Number)
+		}
+	}
+	size := 0
+	err = e.iterateAll(e.state, func(raw, b []byte) error {
+		if number := valuePointer(raw, b).Segment; plan[number] != nil {
+			plan[number] = append(plan[number], bytes.Clone(raw))
+			size += len(raw)
+		}
+		for size > planBytes && len(later) > 0 {
+			fullest := later[len(later)-1]
+			later = later[:len(later)-1]
+			for _, key := range plan[fullest] {
+				size -= len(key)
+			}
+			delete(plan, fullest)
+		}
+		return ctx.Err()
+	})
+	if err == nil {
+		e.gc.plan = plan
+	}
+	return true, err
+}
+
+// copyValues appends to w the values that the plan lists for a segment and that are still in it.
+// Its reads need no vlog.Hold, because only Collect deletes segments.
+func (e *Engine) copyValues(ctx context.Context, w *vlog.Writer, segment uint64) (moves []relocation, err error) {
+	var buf []byte
+	for _, raw := range e.gc.plan[segment] {
+		s, _, err := e.Group(binary.BigEndian.Uint64(raw)).getValue(raw, false)
+		if err = cmp.Or(err, ctx.Err()); err != nil {
+			return moves, err
+		}
+		if s.ptr.Segment != segment {
+			continue
+		}
+		if buf, err = e.values.Read(buf[:0], s.ptr); errors.Is(err, vlog.ErrCorrupt) {
 			e.cfg.Logger.Error("engine: cannot relocate a damaged value", "err", e.payloadError(describeKey(raw), err))
-			return nil
+			continue
 		} else if err != nil {
-			return e.payloadError(describeKey(raw), err)
+			return moves, e.payloadError(describeKey(raw), err)
 		}
 		to, err := w.Append(buf)
 		if err != nil {
-			return pathError(e.valuesPath(), err)
+			return moves, pathError(e.valuesPath(), err)
 		}
-		moves = append(moves, relocation{bytes.Clone(raw), from, to})
-		return ctx.Err()
-	})
+		moves = append(moves, relocation{raw, s.ptr, to})
+	}
+	return moves, nil
+}
+
+// relocate moves the planned values out of the given segments. It uses its own writer, so that it
+// does not delay log appends and a full disk does not fail the engine.
+func (e *Engine) relocate(ctx context.Context, sources map[uint64]bool) (err error) {
+	var moves []relocation
+	w := e.values.NewWriter()
+	for _, segment := range slices.Sorted(maps.Keys(sources)) {
+		var copied []relocation
+		copied, err = e.copyValues(ctx, w, segment)
+		moves = append(moves, copied...)
+		delete(e.gc.plan, segment)
+		if err != nil {
+			break
+		}
+	}
 	err = cmp.Or(err, pathError(e.valuesPath(), w.Seal()))
 	var unused vlog.Refs
 	for _, m := range moves {

@@ -334,6 +334,24 @@ func TestPayloadIsWrittenOnce(t *testing.T) {
 	require.Zero(t, r.Metrics().ValueBytes)
 }
 
+func TestCompactionScansStateOnce(t *testing.T) {
+	r := openReplica(t, memfs.New())
+	const keys = 20 * passSegments
+	for i := range keys {
+		r.set(fmt.Sprint(i), payload("v"))
+		r.set("churn", payload("1"))
+		r.set("churn", payload("2"))
+	}
+	want := r.contents()
+	for range 10 {
+		require.NoError(t, r.collectOnce(false))
+	}
+	require.Greater(t, r.Metrics().RelocatedBytes, uint64(3*passSegments*r.cfg.SegmentBytes), "it takes several passes")
+	require.LessOrEqual(t, r.gc.scans, 2, "the segment that was still open may need a scan of its own")
+	require.Equal(t, want, r.contents())
+	r.requireExactRefs()
+}
+
 func TestRelocationYieldsToConcurrentWrites(t *testing.T) {
 	var onCopy func()
 	r := sparseReplica(t, inject(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
