@@ -118,33 +118,50 @@ func (g *Group) applyMore() {
 	}
 }
 
-// applyEntries applies committed entries to the state machine. Consecutive normal entries are
-// applied together; each configuration change is applied separately.
+// applyEntries applies committed entries to the state machine, unless the replica is damaged.
 func (g *Group) applyEntries(t *applyTask) {
 	if g.h.failed() {
 		return
 	}
+	apply := g.applyBatch
+	if g.damaged.Load() {
+		apply = g.skipEntries
+	}
+	err := apply(t)
+	if err != nil && g.h.isDamage(err) {
+		g.markDamaged(err)
+		err = g.skipEntries(t)
+	}
+	if err != nil {
+		g.h.fail(g, err)
+		return
+	}
+	g.kick()
+}
+
+// applyBatch applies consecutive normal entries of one term together, and each configuration change
+// separately.
+func (g *Group) applyBatch(t *applyTask) (err error) {
 	start := g.h.cfg.Clock.Now()
 	b := &appliedBatch{entries: t.entries, values: make([]any, len(t.entries)), responses: t.responses}
 	from := 0
 	for i, e := range t.entries {
-		if e.GetType() == raftpb.EntryNormal {
+		if !isConfChange(e) && e.GetTerm() == t.entries[from].GetTerm() {
 			continue
 		}
 		if err := g.applyRun(b, from, i); err != nil {
-			g.h.fail(g, err)
-			return
+			return err
 		}
-		var err error
-		if b.values[i], err = g.applyConf(e); err != nil {
-			g.h.fail(g, err)
-			return
+		from = i
+		if isConfChange(e) {
+			if b.values[i], err = g.applyConf(e); err != nil {
+				return err
+			}
+			from++
 		}
-		from = i + 1
 	}
 	if err := g.applyRun(b, from, len(t.entries)); err != nil {
-		g.h.fail(g, err)
-		return
+		return err
 	}
 	last := t.entries[len(t.entries)-1]
 	b.index = last.GetIndex()
@@ -158,7 +175,7 @@ func (g *Group) applyEntries(t *applyTask) {
 		f(g.id, len(t.entries), took)
 	}
 	g.inbox.addApplied(b)
-	g.kick()
+	return nil
 }
 
 // applyRun applies the normal entries [from, to) of b.
@@ -195,32 +212,42 @@ func (g *Group) applyRun(b *appliedBatch, from, to int) error {
 	return nil
 }
 
-// applyConf applies a configuration change. It publishes the new configuration ID to clients before
-// the change takes effect in etcd/raft. Every replica skips a change that is invalid for the
-// current configuration; the validation error becomes the entry's result.
+// applyConf applies a configuration change. If the change is invalid, the validation error becomes
+// the entry's result.
 func (g *Group) applyConf(e *raftpb.Entry) (result any, err error) {
 	old := g.storage.appliedState()
 	if e.GetIndex() <= old.Index {
 		return nil, nil // already covered by an installed snapshot
 	}
-	cc, err := decodeConfChange(e)
+	conf, result, err := g.switchConf(old.Conf, e)
 	if err != nil {
-		return nil, fmt.Errorf("raft: group %d: entry %d: decode configuration change: %w", g.id, e.GetIndex(), err)
-	}
-	g.sm.BeginConfig(e.GetIndex())
-	conf, refused := afterConfChange(old.Conf, cc)
-	if refused != nil {
-		conf = old.Conf
-		result = fmt.Errorf("raft: group %d: %w: %w", g.id, ErrConfChangeRefused, refused)
-	} else if err := g.changeConf(e.GetIndex(), cc, conf); err != nil {
 		return nil, err
 	}
-	g.config.Store(&config{e.GetIndex(), conf, g.h.cfg.Clock.Now()})
 	if err := g.sm.ApplyConfig(e.GetIndex(), e.GetTerm(), conf); err != nil {
 		return nil, fmt.Errorf("raft: group %d: apply the configuration of entry %d: %w", g.id, e.GetIndex(), err)
 	}
 	g.storage.setAppliedState(AppliedState{Index: e.GetIndex(), Term: e.GetTerm(), ConfigID: e.GetIndex(), Conf: conf})
 	return result, nil
+}
+
+// switchConf puts the configuration change e into effect without storing it. It publishes the new
+// configuration ID to clients before the change takes effect in etcd/raft. Every replica skips a
+// change that is invalid for the old configuration.
+func (g *Group) switchConf(old *raftpb.ConfState, e *raftpb.Entry) (conf *raftpb.ConfState, result any, err error) {
+	cc, err := decodeConfChange(e)
+	if err != nil {
+		return nil, nil, fmt.Errorf("raft: group %d: entry %d: decode configuration change: %w", g.id, e.GetIndex(), err)
+	}
+	g.sm.BeginConfig(e.GetIndex())
+	conf, refused := afterConfChange(old, cc)
+	if refused != nil {
+		conf = old
+		result = fmt.Errorf("raft: group %d: %w: %w", g.id, ErrConfChangeRefused, refused)
+	} else if err := g.changeConf(e.GetIndex(), cc, conf); err != nil {
+		return nil, nil, err
+	}
+	g.config.Store(&config{e.GetIndex(), conf, g.h.cfg.Clock.Now()})
+	return conf, result, nil
 }
 
 // changeConf applies the configuration change at the given log index to etcd/raft and checks that

@@ -60,19 +60,24 @@ type throttledStorage struct {
 
 func (s throttledStorage) Entries(lo, hi, maxBytes uint64) ([]*raftpb.Entry, error) {
 	g, b := s.g, &s.g.h.backlog
-	// Throttle only a leader's reads for its followers. The core also reads entries to apply them
-	// (while building a Ready) and before it campaigns, and those reads must return entries.
-	if b.limit == 0 || g.mu.core.inReady || g.core.BasicStatus().RaftState != etcdraft.StateLeader {
-		return s.coreStorage.Entries(lo, hi, maxBytes)
+	if b.limit == 0 || !g.readsForFollowerLocked() {
+		return g.readEntriesLocked(lo, hi, maxBytes)
 	}
 	if b.loaded.Load() > b.limit/loadedShare || g.repeatsProbeLocked() {
 		return nil, nil
 	}
-	entries, err := s.coreStorage.Entries(lo, hi, maxBytes)
+	entries, err := g.readEntriesLocked(lo, hi, maxBytes)
 	size := dataBytes(entries)
 	b.loaded.Add(size)
 	g.mu.core.loaded += size
 	return entries, err
+}
+
+// readsForFollowerLocked reports whether the core is reading entries in order to send them. It also
+// reads them to apply them (while building a Ready) and before it campaigns, and those reads must
+// return entries.
+func (g *Group) readsForFollowerLocked() bool {
+	return !g.mu.core.inReady && g.core.BasicStatus().RaftState == etcdraft.StateLeader
 }
 
 // repeatsProbeLocked reports whether the core is handling a heartbeat response from a follower in

@@ -64,6 +64,13 @@ type Config struct {
 	// DiskLow, if set, reports whether the log's disk is low on space, in which case no extra log
 	// entries are retained for lagging followers. DiskLow must not block.
 	DiskLow func() bool
+	// DiskAdmits, if set, reports whether the log has room for an append of the given size after the
+	// bytes that are queued. Other appends are dropped, so that a follower falls behind instead of
+	// filling its disk. Group 0 is exempt. DiskAdmits must not block.
+	DiskAdmits func(size, queued int64) bool
+	// IsDamage, if set, reports whether an error from a state machine or from reading entries means
+	// that stored data is damaged. Such an error does not stop the host; see damage.go.
+	IsDamage func(error) bool
 
 	// CommitDelay is how long a new commit index may wait to be piggybacked on another message.
 	// Reads from followers can lag by this much. Zero sends it immediately.
@@ -93,6 +100,9 @@ type Hooks struct {
 	OnFatal func(g GroupID, err error)
 	// OnDiverged is called after a replica has halted itself with ErrDiverged.
 	OnDiverged func(g GroupID, err error)
+	// OnDamaged is called once for a replica that is damaged. Unlike the other hooks, it may be
+	// called under the group's lock.
+	OnDamaged func(g GroupID, err error)
 	// OnLogSync is called after each log batch is written, with the number of groups in it.
 	OnLogSync func(groups int, synced bool, took time.Duration)
 	// OnApply is called after each batch of entries is applied.

@@ -17,6 +17,9 @@ import (
 type GroupConfig struct {
 	ID           GroupID
 	StateMachine StateMachine
+	// InDoubt means that the last write to the log was unreadable and may have been acknowledged.
+	// It must be set on every start until Status.InDoubt is false. See doubt.go.
+	InDoubt bool
 }
 
 // Group is this node's replica of a Raft group. It is safe for concurrent use.
@@ -46,6 +49,9 @@ type Group struct {
 	wantTruncate atomic.Bool
 	removed      atomic.Bool           // set by RemoveGroup; later errors are ignored
 	halted       atomic.Pointer[error] // see Halt
+	inDoubt      atomic.Bool           // see doubt.go; cleared only while mu is held
+	damaged      atomic.Bool           // see damage.go
+	recovered    EntryID               // the last committed entry at startup
 	logSize      logSize
 	holds        logHolds
 
@@ -60,6 +66,7 @@ type Group struct {
 		quiesce   quiesceState
 		lastSeen  map[NodeID]uint64 // leader only: tick of each peer's last message
 		joined    map[NodeID]uint64 // leader only: log index at which each new peer joined
+		ends      logEnds           // while in doubt
 		stopped   error             // non-nil once the group has stopped
 	}
 	core *etcdraft.RawNode // guarded by mu
@@ -102,9 +109,9 @@ type config struct {
 }
 
 func openGroup(h *Host, gc GroupConfig) (*Group, error) {
-	st, err := gc.StateMachine.Open()
-	if err != nil {
-		return nil, fmt.Errorf("raft: group %d: open state: %w", gc.ID, err)
+	st, stateErr := gc.StateMachine.Open()
+	if stateErr != nil && (st.Index == 0 || !h.isDamage(stateErr)) {
+		return nil, fmt.Errorf("raft: group %d: open state: %w", gc.ID, stateErr)
 	}
 	if st.Conf == nil {
 		st.Conf = &raftpb.ConfState{}
@@ -128,6 +135,15 @@ func openGroup(h *Host, gc GroupConfig) (*Group, error) {
 	g.mu.waiters = make(map[uint64]*Proposal)
 	g.mu.lastSeen = make(map[NodeID]uint64)
 	g.mu.joined = make(map[NodeID]uint64)
+	g.mu.ends = logEnds{}
+	g.inDoubt.Store(gc.InDoubt)
+	g.recovered.Index = ls.Hard.GetCommit()
+	if g.recovered.Term, err = g.storage.Term(g.recovered.Index); err != nil {
+		return nil, fmt.Errorf("raft: group %d: read term of entry %d: %w", gc.ID, g.recovered.Index, err)
+	}
+	if stateErr != nil {
+		g.markDamaged(stateErr)
+	}
 	g.mu.core.term = ls.Hard.GetTerm()
 	g.mu.core.last = ls.Last
 	g.mu.core.ticks = uint64(h.cfg.ElectionTicks) + 1
@@ -256,11 +272,18 @@ func (g *Group) Step(m *raftpb.Message) {
 	g.kick()
 }
 
-// enqueue adds a message to the inbox. It returns false if the inbox is full or the host has
-// reached Config.MaxBacklogBytes.
+// fitsOnDisk reports whether the log has room for entries after all those that are queued.
+func (g *Group) fitsOnDisk(entries []*raftpb.Entry) bool {
+	admits := g.h.cfg.DiskAdmits
+	size := dataBytes(entries)
+	return size == 0 || admits == nil || g.id == 0 || admits(size, g.h.backlog.bytes.Load())
+}
+
+// enqueue adds a message to the inbox. It returns false if the inbox or the disk is full, or if the
+// host has reached Config.MaxBacklogBytes.
 func (g *Group) enqueue(gm GroupMessage) bool {
 	entries := gm.Message.GetEntries()
-	if !g.h.backlog.admits(entries...) || !g.inbox.addMessage(gm, g.h.cfg.MaxInboxMessages) {
+	if !g.h.backlog.admits(entries...) || !g.fitsOnDisk(entries) || !g.inbox.addMessage(gm, g.h.cfg.MaxInboxMessages) {
 		g.h.count.droppedFull.Add(1)
 		return false
 	}

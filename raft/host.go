@@ -300,7 +300,7 @@ func (h *Host) tick() {
 	for chunk := range slices.Chunk(h.groupList(), groupsPerPass) {
 		p := h.newPass()
 		for _, g := range chunk {
-			stepDown := stalled && g.role.Load().Leading
+			stepDown := (stalled || g.damaged.Load()) && g.role.Load().Leading
 			if g.quiesced.Load() != 0 {
 				if !stepDown && !out.affect(g) {
 					if out.ticks%truncateEveryTicks == 0 {

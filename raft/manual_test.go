@@ -44,6 +44,7 @@ type manualNode struct {
 	fatalErr error // the error passed to OnFatal
 	m        *manualCluster
 	runs     uint64
+	inDoubt  bool // see GroupConfig.InDoubt
 }
 
 type packet struct {
@@ -117,7 +118,7 @@ func (n *manualNode) start() error {
 		return err
 	}
 	for _, g := range n.m.groups {
-		if _, err := h.AddGroup(GroupConfig{ID: g, StateMachine: n.sms[g]}); err != nil {
+		if _, err := h.AddGroup(GroupConfig{ID: g, StateMachine: n.sms[g], InDoubt: n.inDoubt}); err != nil {
 			return err
 		}
 	}

@@ -45,7 +45,8 @@ type Entry struct {
 // Apply, ApplyConfig and InstallSnapshot never run concurrently with each other. SetTerm and
 // SetServing may run concurrently with them, are called under the group's lock, and must not block.
 type StateMachine interface {
-	// Open returns the current applied state. It is called before any other method.
+	// Open returns the current applied state. It is called before any other method. If the state
+	// is damaged (see Config.IsDamage) but its position is known, Open returns both.
 	Open() (AppliedState, error)
 	// SetTerm publishes a new term before any message or log write of that term is dispatched.
 	// Terms never decrease.
@@ -65,7 +66,8 @@ type StateMachine interface {
 	// the arena and then in the engine. results[i] is returned to the proposer of entries[i]; an
 	// entry that was already applied is skipped and has a nil result.
 	//
-	// An error stops the host.
+	// The entries up to through all have the term throughTerm. An error stops the host, unless it
+	// is damage; see Config.IsDamage.
 	Apply(entries []Entry, through, throughTerm uint64) (results []any, err error)
 	// InstallSnapshot durably replaces the state with a received snapshot and returns the new
 	// applied state. data is the opaque payload set by the transport.
@@ -108,7 +110,8 @@ type LogStore interface {
 	// Entries returns the entries in [lo, hi), limited to about maxBytes but at least one. The
 	// caller must not modify them.
 	Entries(g GroupID, lo, hi, maxBytes uint64) ([]*raftpb.Entry, error)
-	// Term returns the term of an entry in (Truncated, Last].
+	// Term returns the term of an entry in (Truncated, Last]. It may succeed although the entry's
+	// data is damaged, but only if the entry is not a configuration change.
 	Term(g GroupID, index uint64) (uint64, error)
 }
 

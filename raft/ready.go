@@ -118,7 +118,10 @@ func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 		g.h.log.Warn("raft: message dropped", "group", uint64(g.id), "err", err)
 		g.dropSnapshot(m)
 		return nil
+	case g.abstainsLocked(m):
+		return nil
 	}
+	g.resolveDoubtLocked(m)
 	if c := &g.mu.core; c.leadTerm != 0 && m.GetTerm() == c.leadTerm {
 		g.mu.lastSeen[NodeID(m.GetFrom())] = c.ticks
 	}
@@ -192,7 +195,7 @@ func (g *Group) proposeLocked(all []*Proposal) {
 		if w.completed { // the caller has already abandoned this proposal
 			continue
 		}
-		if g.mu.core.leadTerm == 0 {
+		if g.mu.core.leadTerm == 0 || g.damaged.Load() {
 			w.complete(outcome{err: ErrNotLeader})
 			continue
 		}
@@ -336,6 +339,7 @@ func (g *Group) changeLeadTermLocked(leadTerm uint64) {
 			c.serving = leadTerm
 			g.sm.SetServing(leadTerm)
 		}
+		g.inDoubt.Store(false)
 		g.h.count.leaderStarts.Add(1)
 		g.h.log.Debug("raft: became leader", "group", uint64(g.id), "term", leadTerm)
 		g.publishProgressLocked()

@@ -17,6 +17,7 @@ type Status struct {
 	Leading    bool
 	Quiesced   bool  // the replica is idle and has stopped ticking
 	Halted     error // the reason passed to Halt, or nil
+	InDoubt    bool  // see GroupConfig.InDoubt
 	Commit     uint64
 	Applied    uint64
 	FirstIndex uint64 // first index in the log
@@ -48,7 +49,7 @@ func (g *Group) Status() Status {
 	conf := g.config.Load()
 	s := Status{
 		ID: g.id, Quiesced: g.quiesced.Load() != 0, Leader: r.Leader, Term: r.Term, Leading: r.Leading,
-		Commit: g.commit.Load(), Applied: g.applied.Load(),
+		Commit: g.commit.Load(), Applied: g.applied.Load(), InDoubt: g.inDoubt.Load(),
 		ConfigID: conf.id, Conf: conf.conf, ConfigSince: conf.since,
 	}
 	s.FirstIndex, s.LastIndex = g.storage.bounds()

@@ -165,8 +165,8 @@ func (n *logHolds) positions(followers []FollowerProgress) (all []uint64) {
 }
 
 // TrimLog allows the log to be truncated up to index even if LogRetainEntries and LogRetainBytes
-// would keep those entries. Entries that are not durably applied or that an active follower needs
-// are still kept. The log is truncated in the background.
+// would keep those entries. Entries that are not durably applied are still kept, and so are those
+// that an active follower needs, unless a snapshot is smaller. The log is truncated in the background.
 func (g *Group) TrimLog(index uint64) { g.trimIndex.Store(index) }
 
 // considerTruncation schedules a truncation if the log exceeds the retention limits. Truncation
@@ -202,9 +202,9 @@ func (g *Group) truncationIndex(durable, first, last, stateBytes uint64) uint64 
 		if at+1 < first {
 			continue // the entries that this follower needs are already truncated
 		}
-		trim = min(trim, at)
-		if at < cut && g.logSize.after(at) <= stateBytes {
-			cut = at
+		if at < max(cut, trim) && g.logSize.after(at) <= stateBytes {
+			cut = min(cut, at)
+			trim = min(trim, at)
 		}
 	}
 	return min(max(cut, trim), durable)

@@ -86,17 +86,17 @@ func checkAppend(m *raftpb.Message) error {
 }
 
 // checkHistoryLocked returns ErrDiverged if an append proves that the leader's log lacks this
-// replica's last applied entry. Terms never decrease along a log, so no earlier entry may have a
+// replica's last committed entry. Terms never decrease along a log, so no earlier entry may have a
 // higher term than that one, and no later entry a lower term.
 func (g *Group) checkHistoryLocked(m *raftpb.Message) error {
 	if m.GetTerm() < g.mu.core.term {
 		return nil
 	}
-	applied := g.storage.appliedState()
+	committed := g.lastCommitted()
 	check := func(index, term uint64) error {
-		if index <= applied.Index && term > applied.Term || index >= applied.Index && term < applied.Term {
-			return fmt.Errorf("%w: node %d applied entry %d of term %d, but its leader, node %d, has entry %d of term %d",
-				ErrDiverged, g.h.cfg.NodeID, applied.Index, applied.Term, m.GetFrom(), index, term)
+		if index <= committed.Index && term > committed.Term || index >= committed.Index && term < committed.Term {
+			return fmt.Errorf("%w: node %d committed entry %d of term %d, but its leader, node %d, has entry %d of term %d",
+				ErrDiverged, g.h.cfg.NodeID, committed.Index, committed.Term, m.GetFrom(), index, term)
 		}
 		return nil
 	}

@@ -316,7 +316,8 @@ func (g *Group) pendingTransfereeLocked() NodeID {
 }
 
 // shedLeadershipLocked transfers leadership to the most up-to-date follower. A leader with a
-// stalled disk needs this: it cannot apply entries, yet its heartbeats prevent an election.
+// stalled disk or damaged data needs this: it cannot apply entries, yet its heartbeats prevent an
+// election.
 func (g *Group) shedLeadershipLocked() {
 	if g.mu.core.leadTerm == 0 {
 		return
