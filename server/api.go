@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/catalog"
@@ -65,10 +66,10 @@ func (n *Node) newAPI() *grpcapi.Server {
 	return grpcapi.New(grpcapi.Config{
 		Auth: &auth.Authenticator{
 			Config: n.cfg.Auth, Credentials: n.creds, Tokens: n.tokens, PeerHosts: n.members.Hosts,
-			Life: n.life, Clock: n.cfg.Clock,
+			Life: n.life, Clock: n.members.Clock(),
 		},
 		Backend: n.backend.Load, Limiter: n.limiter, Members: n.members, Gossip: n.gossip,
-		Disk: n.disk, Exporter: n.export, Activity: &n.metrics.activity,
+		Disk: n.disk, Stalls: &n.stalls, Exporter: n.export, Activity: &n.metrics.activity,
 		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
 		Version:           n.cfg.Version, MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes,
 		SharedSettings: n.cfg.sharedSettings(),
@@ -107,7 +108,7 @@ func (n *Node) openClusterServices() {
 	n.metaClient = &meta.Client{
 		Group: n.host.Group(0), Machine: n.meta, Namespaces: n.namespaces, Tokens: n.tokens,
 		CheckOrigin: func(ctx context.Context, name string) error { return n.cache.CheckOrigin(ctx, name) },
-		Dial:        n.peers.ConnTo, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
+		Dial:        n.peers.ConnTo, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.members.Clock(), Logger: n.log,
 	}
 	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
 	n.controller = controller.New(controller.Config{
@@ -138,7 +139,7 @@ func (n *Node) openDataServices() {
 			return n.quotas.Check(ns, size, replaced)
 		},
 		Replicas: n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
-		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
+		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})
 	catalogs := &catalog.Store{
 		NodeID: n.members.NodeID(), Local: n.kv, ShardMap: n.shardMap, Dial: n.peers.ConnTo, UploadTTL: n.cfg.ChunkGrace,
@@ -152,7 +153,7 @@ func (n *Node) openDataServices() {
 	n.revisions = revision.New(revision.Config{
 		NodeID: n.members.NodeID(), HashSeed: n.members.Spec().GetHashSeed(), ScratchDir: n.cfg.DataDir,
 		Namespaces: n.namespaces, Directory: n.metaClient, Catalogs: catalogs, Cache: n.cache, Members: n.topology.Members,
-		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
+		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})
 	cacheUsage := func(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
 		n.cache.FillUsage(u)
@@ -161,14 +162,15 @@ func (n *Node) openDataServices() {
 	n.quotas = quota.New(quota.Config{
 		NodeID: n.members.NodeID(), Shards: int(n.members.Spec().GetShards()),
 		Namespaces: n.namespaces, Arena: n.arena, Replicas: n.replicas.All, Remove: n.kv.Remove,
-		Members: n.topology.Members, Dial: n.peers.ConnTo, CacheUsage: cacheUsage,
+		MetaLeader: func() raft.NodeID { return n.host.Group(0).Status().Leader },
+		Dial:       n.peers.ConnTo, CacheUsage: cacheUsage,
 		Life: n.life, Clock: n.cfg.Clock,
 	})
 	n.metrics.registry.MustRegister(n.quotas)
 	n.sweeper = sweeper.New(sweeper.RaftCluster{
 		Self: n.members.NodeID(), Replicas: n.replicas, KV: n.kv, Shards: n.shardMap, Dial: n.peers.ConnTo,
-		Life: n.life, Clock: n.cfg.Clock,
-	}, n.cfg.Clock, n.cfg.ChunkGrace)
+		Life: n.life, Clock: n.members.Clock(),
+	}, n.members.Clock(), n.cfg.ChunkGrace)
 }
 
 // ShedLoad frees the memory held by client writes that have not been admitted yet, and briefly

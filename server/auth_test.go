@@ -241,6 +241,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Peer_Announce_FullMethodName:         {whoNode, whoForwards},
 	kvdv1.Peer_Replica_FullMethodName:          {whoNode, whoForwards},
 	kvdv1.Peer_GetReplicaStats_FullMethodName:  {whoNode, whoForwards},
+	kvdv1.Peer_ExchangeUsage_FullMethodName:    {whoNode, whoForwards},
 	kvdv1.Peer_Configuration_FullMethodName:    {whoNode, whoForwards},
 	kvdv1.Uploads_FindReleased_FullMethodName:  {whoNode, whoForwards},
 	kvdv1.Peer_Join_FullMethodName:             {whoNode, whoForwards},
@@ -461,6 +462,8 @@ func callMethod(
 		_, err = nodes.Replica(ctx, &kvdv1.ReplicaRequest{})
 	case kvdv1.Peer_GetReplicaStats_FullMethodName:
 		_, err = nodes.GetReplicaStats(ctx, &kvdv1.GetReplicaStatsRequest{})
+	case kvdv1.Peer_ExchangeUsage_FullMethodName:
+		_, err = nodes.ExchangeUsage(ctx, &kvdv1.ExchangeUsageRequest{})
 	case kvdv1.Peer_Configuration_FullMethodName:
 		_, err = nodes.Configuration(ctx, &kvdv1.ConfigurationRequest{})
 	case kvdv1.Peer_Announce_FullMethodName:

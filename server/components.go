@@ -2,6 +2,7 @@ package server
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"time"
 
@@ -165,8 +166,11 @@ func (n *Node) newHost(messages messageSender, seed uint64, onLeaderChange func(
 		MaxMessageBytes:  min(perGroup, 1<<20),
 		CommitDelay:      commitDelay,
 		LogRetainEntries: n.cfg.LogRetainEntries, LogRetainBytes: n.cfg.LogRetainBytes,
-		DiskLow: func() bool { return n.disk.ReadOnlyReason() != "" },
+		DiskLow:    func() bool { return n.disk.ReadOnlyReason() != "" },
+		DiskAdmits: n.disk.AdmitsAppend,
+		IsDamage:   func(err error) bool { return errors.Is(err, engine.ErrCorrupt) },
 		Hooks: raft.Hooks{
+			OnDamaged: func(_ raft.GroupID, err error) { n.corruption.Raise(err) },
 			OnLeaderChange: func(g raft.GroupID, leader raft.NodeID, term uint64) {
 				n.metrics.elections.Inc()
 				onLeaderChange()

@@ -79,8 +79,9 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 		})
 	}
 	openGroups := func() error { return n.openGroups(coreTransport{&cfg}, cfg.Seed) }
+	recordBoot := func() error { return n.members.RecordBoot(n.engine) }
 	loadBoots := func() error { return n.members.LoadBoots(n.cfg.FS, n.cfg.DataDir) }
-	for _, step := range []func() error{loadBoots, n.openTransports, openStorage, openGroups, n.members.RecordBoot} {
+	for _, step := range []func() error{loadBoots, n.openTransports, openStorage, recordBoot, openGroups} {
 		if err := step(); err != nil {
 			_ = n.release() // the original error is more useful
 			return nil, err
@@ -97,16 +98,23 @@ func (c *Core) Register(r grpc.ServiceRegistrar) {
 }
 
 // Admit runs the checks that this node applies before it accepts a Raft stream from the given node.
-func (c *Core) Admit(from *Core) error {
+// It returns the function that receives the sender's Progress.
+func (c *Core) Admit(from *Core) (advance func(progress uint64), err error) {
 	id := from.n.members.Self()
 	if err := c.n.members.CheckPeer(id, c.n.members.Self().GetIncarnation()); err != nil {
-		return err
+		return nil, err
 	}
 	return c.n.members.RecordPeerBoot(id)
 }
 
+// Progress returns the progress of the node's log.
+func (c *Core) Progress() uint64 { return c.n.members.Progress() }
+
+// SaveProgress durably stores how far the node has seen its peers get.
+func (c *Core) SaveProgress() error { return c.n.members.SaveProgress() }
+
 // Scrub verifies the checksums of all stored data.
-func (c *Core) Scrub(ctx context.Context) error { return c.n.engine.Scrub(ctx) }
+func (c *Core) Scrub(ctx context.Context) error { return c.n.engine.Scrub(ctx, nil) }
 
 // Hash returns the applied index of the local replica of a shard and the hash of its state.
 func (c *Core) Hash(ctx context.Context, shard uint32) (applied, hash uint64, err error) {

@@ -15,6 +15,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/app/health"
 	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/proposal"
@@ -217,5 +218,60 @@ func TestFullDiskRecoversAfterDeletes(t *testing.T) {
 		})
 		_, err := c.put("key", value, nil)
 		require.NoError(t, err)
+	})
+}
+
+// Leaders do not know how much space their followers have.
+func TestSmallFollowerRecoversAfterDeletes(t *testing.T) {
+	const room = 6 << 20
+	virtual(t, func(t *testing.T) {
+		c := damageFixture{testCluster: startCluster(t, 3, 2, func(cfg *Config) {
+			cfg.DisableBalancing = false
+			cfg.ChunkGrace = time.Second
+			if founderID(cfg) == 3 {
+				withFakeDisk(cfg, testMinFree/2+room)
+			}
+		})}
+		c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: client.TransportGRPC}
+		sdk, err := client.Dial(t.Context(), c.cfg)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, sdk.Close()) }()
+		small := c.nodes[2]
+		eventually(t, "the other nodes lead", func() bool { return c.leaderOf(1) != 2 && c.leaderOf(2) != 2 })
+		for i := range 14 {
+			_, err := sdk.Put(t.Context(), fmt.Append(nil, i), randomValue(2<<20))
+			require.NoError(t, err)
+		}
+		require.False(t, small.disk.CanBorrow(2<<20))
+		require.True(t, small.disk.CanBorrow(0), "the node must keep space to recover with")
+		require.Contains(t, fmt.Sprint(c.awaitHealth(health.Degraded, health.ReadOnly)), c.cfgs[2].DataDir)
+
+		for i := range 14 {
+			_, err := sdk.Delete(t.Context(), fmt.Append(nil, i))
+			require.NoError(t, err)
+		}
+		within(t, 2*time.Minute, "the node catches up and frees its disk", func() bool {
+			<-time.After(time.Second)
+			for _, r := range small.replicas.All() {
+				if r.AppliedIndex() < c.nodes[0].replicas.Get(r.Number).AppliedIndex() {
+					return false
+				}
+			}
+			return small.disk.CanBorrow(room / 2)
+		})
+	})
+}
+
+func TestHealthNamesFullDiskOfStoppedNode(t *testing.T) {
+	withDamage(t, func(t *testing.T, c damageFixture) {
+		c.stopNode(2)
+		stop, err := ReportFullDisk(c.cfgs[2], 64<<20)
+		require.NoError(t, err)
+		require.Contains(t, fmt.Sprint(c.awaitHealth(health.Degraded, health.DiskFull)), c.cfgs[2].DataDir)
+		slices.Reverse(c.cfg.Endpoints)
+		c.requireValue("x", "old")
+		stop()
+		c.mustStart(2)
+		c.awaitHealth(health.Healthy, "")
 	})
 }

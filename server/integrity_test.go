@@ -93,6 +93,18 @@ func (c damageFixture) copyData(i int) string {
 	return dir
 }
 
+// crash stops a node without letting it transfer leadership or flush its state.
+func (c damageFixture) crash(i int) {
+	dir := c.copyData(i)
+	n := c.nodes[i]
+	n.stopOnce.Do(func() {
+		n.life.StopStreams()
+		require.NoError(c.t, n.release())
+	})
+	c.stopNode(i)
+	c.cfgs[i].DataDir = dir
+}
+
 // flip corrupts the given text in the files of node i that match the pattern.
 func (c damageFixture) flip(i int, pattern string, text []byte) {
 	paths, err := filepath.Glob(filepath.Join(c.cfgs[i].DataDir, pattern))
@@ -168,9 +180,75 @@ func TestRolledBackNodeDoesNotVote(t *testing.T) {
 	})
 }
 
-// If a node's data directory is rolled back to a copy taken since the node last started, its peers
-// cannot detect the rollback. The replicas then diverge, which must halt the shard.
+// The copy is from the node's latest start, but the lagging node has seen it get further.
+func TestRestoredVolumeSnapshotDoesNotVote(t *testing.T) {
+	withDamage(t, func(t *testing.T, c damageFixture) {
+		old := c.copyData(2)
+		c.write("x", "seen")
+		c.crash(1)
+		c.write("x", "new")
+		c.stop()
+		c.cfgs[2].DataDir = old
+		c.requireNoQuorumThenRepair()
+		c.requireValue("x", "new")
+	})
+}
+
+// breakLastWrite leaves nodes 1 and 3 as after a power failure that followed an acknowledged write,
+// which node 2 lacks and node 3 cannot read. It starts nodes 2 and 3.
+func (c damageFixture) breakLastWrite() {
+	c.stopNode(1)
+	c.write("x", "old")
+	older := c.copyData(2)
+	c.write("x", "the last write")
+	c.cfgs[0].DataDir, c.cfgs[2].DataDir = c.copyData(0), c.copyData(2)
+	c.stop()
+	require.NoError(c.t, os.Rename(filepath.Join(older, "SYNCED"), filepath.Join(c.cfgs[2].DataDir, "SYNCED")))
+	segments, err := filepath.Glob(filepath.Join(c.cfgs[2].DataDir, "log/wal/*.log"))
+	require.NoError(c.t, err)
+	for _, path := range segments {
+		b, err := os.ReadFile(path)
+		require.NoError(c.t, err)
+		if at := bytes.Index(b, []byte("the last write")); at >= 0 {
+			require.NoError(c.t, os.WriteFile(path, b[:at], 0o600))
+		}
+	}
+	c.mustStart(1, 2)
+	<-time.After(10 * time.Second)
+	c.awaitHealth(health.Unavailable, health.LogInDoubt)
+}
+
+func TestBrokenLastWriteWaitsForPeers(t *testing.T) {
+	withDamage(t, func(t *testing.T, c damageFixture) {
+		c.breakLastWrite()
+		c.stopNode(2)
+		c.mustStart(2)
+		<-time.After(10 * time.Second)
+		c.awaitHealth(health.Unavailable, health.LogInDoubt)
+		c.mustStart(0)
+		c.requireValue("x", "the last write")
+		c.stopWhenDamaged(2) // node 1 remembers that the write was synced
+	})
+}
+
+func TestOperatorAcceptsLossOfLastWrite(t *testing.T) {
+	withDamage(t, func(t *testing.T, c damageFixture) {
+		c.breakLastWrite()
+		c.stopNode(2)
+		c.removeFiles(2, "TORN")
+		c.mustStart(2)
+		c.requireValue("x", "old")
+	})
+}
+
+// No running node knows of the rollback, so the shard goes on without the lost writes. When the node
+// that has them returns, neither entries nor a snapshot may replace them.
 func TestUnnoticedRollbackHaltsShard(t *testing.T) {
+	testUnnoticedRollback(t, false)
+	testUnnoticedRollback(t, true)
+}
+
+func testUnnoticedRollback(t *testing.T, truncate bool) {
 	withDamage(t, func(t *testing.T, c damageFixture) {
 		c.stopNode(1)
 		c.write("x", "old")
@@ -186,9 +264,90 @@ func TestUnnoticedRollbackHaltsShard(t *testing.T) {
 			c.stopNode(i)
 			c.mustStart(i)
 		}
-		c.write("x", "conflicting")
+		for range 10 {
+			c.write("x", "conflicting")
+		}
+		for _, n := range c.nodes[1:] {
+			if g := n.replicas.Get(1).Raft; truncate {
+				last := g.Status().LastIndex
+				eventually(t, "the log is truncated", func() bool {
+					require.NoError(t, n.engine.Flush())
+					g.TrimLog(last)
+					return g.Status().FirstIndex > last
+				})
+			}
+		}
 		c.mustStart(0)
+		c.stopWhenDamaged(2) // node 1 has seen it get further
+		eventually(t, "the replica is halted", func() bool { return c.nodes[0].replicas.Get(1).Raft.Status().Halted != nil })
+		v, _, err := c.nodes[0].engine.Group(1).Get(1, []byte("x"))
+		require.NoError(t, err)
+		require.Equal(t, "new", string(v.Data))
 		c.awaitHealth(health.Unavailable, health.Diverged)
+	})
+}
+
+// stopWhenDamaged waits until node i asks to be rebuilt.
+func (c damageFixture) stopWhenDamaged(i int) {
+	eventually(c.t, "the node fails", func() bool { return IsDamage(c.nodes[i].life.Err()) })
+	require.ErrorIs(c.t, c.nodes[i].Stop(c.t.Context()), ErrRestart)
+	c.stopNode(i)
+}
+
+// One node is damaged while another is being rebuilt, so the third holds the only intact copy.
+func TestDamagedNodeStepsAside(t *testing.T) {
+	for _, c := range []struct {
+		name, pattern  string
+		size           int
+		flushed, crash bool
+	}{
+		{"a leader cannot send a snapshot", "values/*.vlog", 200_000, true, false},
+		{"a restarted node cannot replay its log", "values/*.vlog", 200_000, false, true},
+		{"a restarted node cannot load a value", "values/*.vlog", 10_000, true, true},
+		{"a restarted node cannot read a table", "state/*.sst", 5000, true, true},
+	} {
+		t.Log(c.name)
+		withDamage(t, func(t *testing.T, f damageFixture) {
+			value := randomValue(c.size)
+			f.write("a", string(randomValue(5001))) // see TestCorruptLeaderIsRebuilt
+			f.write("b", string(value))
+			f.write("c", string(randomValue(5002)))
+			damaged := f.leaderOf(1)
+			wiped := (damaged + 1) % 3
+			if c.flushed {
+				require.NoError(t, f.nodes[damaged].engine.Flush())
+			}
+			f.stopNode(wiped)
+			f.removeFiles(wiped, "")
+			if c.crash {
+				f.crash(damaged)
+			}
+			f.flip(damaged, c.pattern, value[100:120])
+			if c.crash {
+				f.mustStart(damaged)
+				f.requireValue("b", string(value))
+				f.write("x", "new")
+			}
+			f.mustStart(wiped)
+			f.stopWhenDamaged(damaged)
+			f.mustStart(damaged)
+			f.awaitRebuilt(damaged, uint64(damaged+1))
+			f.requireValue("b", string(value))
+			require.Empty(t, f.verify())
+		})
+	}
+}
+
+func TestScrubberFindsUnreadDamage(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := damageFixture{testCluster: startCluster(t, 1, 1)}
+		value := randomValue(100_000)
+		c.write("large", string(value))
+		c.flip(0, "values/*.vlog", value[:20])
+		<-time.After(9 * time.Minute)
+		require.NoError(t, c.nodes[0].life.Damage())
+		<-time.After(2 * time.Minute)
+		require.ErrorIs(t, c.nodes[0].life.Damage(), engine.ErrCorrupt)
 	})
 }
 

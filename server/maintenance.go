@@ -36,6 +36,7 @@ func (n *Node) runMaintenance(ctx context.Context) {
 			}
 		}
 		n.replicas.SweepStaged()
+		n.replicas.SettleDoubt()
 		n.snapshots.Sweep()
 		n.cache.Reconcile(n.namespaces)
 		n.registerCacheCapacity()

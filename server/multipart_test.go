@@ -3,12 +3,15 @@ package server
 import (
 	"context"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 func (c *largeFixture) putPart(m *client.Multipart, number int, data []byte) client.Part {
@@ -88,12 +91,38 @@ func TestMultipart(t *testing.T) {
 	})
 }
 
+func TestAttributesCountAgainstQuota(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		_, err := c.cluster(0).CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: "small", StorageQuotaBytes: 1 << 20})
+		require.NoError(t, err)
+		c.cfg.Namespace = "small"
+		sdk := c.dial()
+		_, err = sdk.Put(ctx, []byte("filler"), randomValue(1<<20-2500))
+		require.NoError(t, err)
+		metadata := client.Metadata(map[string]string{"note": strings.Repeat("x", 1000)})
+		for range 3 { // overwriting frees the old attributes
+			_, err = sdk.Put(ctx, []byte("a"), nil, metadata)
+			require.NoError(t, err)
+		}
+		m, err := sdk.CreateMultipart(ctx, []byte("b"), metadata)
+		require.NoError(t, err)
+		_, err = sdk.CreateMultipart(ctx, []byte("c"), metadata)
+		require.ErrorIs(t, err, client.ErrQuotaExceeded)
+		_, err = sdk.Put(ctx, []byte("c"), nil, metadata)
+		require.ErrorIs(t, err, client.ErrQuotaExceeded)
+		require.NoError(t, m.Abort(ctx))
+		_, err = sdk.Put(ctx, []byte("c"), nil, metadata)
+		require.NoError(t, err)
+	})
+}
+
 func TestMultipartAbort(t *testing.T) {
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		m, err := c.sdk.CreateMultipart(ctx, c.key)
 		require.NoError(t, err)
 		part := c.putPart(m, 1, randomValue(2500))
-		require.EqualValues(t, 2500, c.defaultUsage().Bytes, "parts count against the quota")
+		manifest := layout.Manifest{}.Encode()
+		require.EqualValues(t, len(c.key)+2500+len(manifest), c.defaultUsage().Bytes, "parts count against the quota")
 		for _, number := range []int{0, client.MaxParts + 1} {
 			_, err = m.PutPart(ctx, number, nil)
 			require.ErrorIs(t, err, client.ErrInvalidPart)

@@ -52,6 +52,7 @@ type Node struct {
 	limiter    *admission.Limiter
 	disk       *datadir.DiskMonitor
 	corruption *integrity.Alarm
+	stalls     lifecycle.Stalls
 	members    *membership.Manager
 	gossip     *membership.Gossip
 	peers      *peer.Transport
@@ -204,10 +205,10 @@ func (n *Node) open(context.Context) error {
 	if err := n.openStorage(storageOptions{}); err != nil {
 		return err
 	}
-	if err := n.openGroups(n.peers, 0); err != nil {
+	if err := n.members.RecordBoot(n.engine); err != nil {
 		return err
 	}
-	if err := n.members.RecordBoot(); err != nil {
+	if err := n.openGroups(n.peers, 0); err != nil {
 		return err
 	}
 	if err := n.members.MarkOpened(); err != nil {
@@ -233,6 +234,8 @@ func (n *Node) serve(ctx context.Context) error {
 	}
 	n.host.Start()
 	n.members.ConnectPeers()
+	n.life.Go(n.members.KeepProgress)
+	n.life.Go(n.stalls.Run)
 	n.life.Go(n.registrar.Run)
 	if err := n.registrar.AwaitRegistered(ctx, n.registry); err != nil {
 		return err
@@ -247,6 +250,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(n.runCollector)
 	n.life.Go(n.runCleaner)
 	n.life.Go(n.integrity.Run)
+	n.life.Go(n.integrity.RunScrubber)
 	n.life.Go(n.topology.Run)
 	n.life.Go(n.export.Run)
 	n.life.Go(n.reconciler.Run)

@@ -3,8 +3,12 @@ package server
 import (
 	"context"
 	"errors"
+	"fmt"
+
+	"github.com/dustin/go-humanize"
 
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/repair"
 	"github.com/kvd-io/kvd/server/internal/salvage"
 )
@@ -24,6 +28,26 @@ type RecoveryReport = salvage.Report
 // destination is given, Recover only reports what it would do.
 func Recover(ctx context.Context, dirs []string, into string) (*RecoveryReport, error) {
 	return salvage.Run(ctx, dirs, into)
+}
+
+// ReportFullDisk tells whoever connects to a stopped node that it waits for the given number of free
+// bytes, until stop is called.
+func ReportFullDisk(cfg Config, needed uint64) (stop func(), err error) {
+	cfg = cfg.withDefaults()
+	creds, err := loadCredentials(cfg)
+	if err != nil {
+		return nil, err
+	}
+	l, err := cfg.Listen("tcp", cfg.ListenAddr)
+	if err != nil {
+		return nil, fmt.Errorf("listen on %s: %w", cfg.ListenAddr, err)
+	}
+	dir := cfg.DataDir
+	if cfg.Auth.Mode == AuthTokens { // the tokens are on the disk, so callers cannot be checked
+		dir = "its data directory"
+	}
+	message := fmt.Sprintf("the disk of %s is full; free %s or enlarge it, and the node resumes by itself", dir, humanize.IBytes(needed))
+	return grpcapi.ServeFullDisk(l, creds.Transport(), message), nil
 }
 
 // markIfDamaged marks the data directory for repair if the given error indicates damaged data. It

@@ -11,6 +11,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server"
 )
 
 const (
@@ -20,19 +21,24 @@ const (
 )
 
 // awaitDiskSpace handles the error that stopped a node. If the error means that the disk holding
-// dir is full, it waits for free space and then returns errRestart. It returns nil if ctx ends
-// during the wait. Other errors are returned unchanged.
+// the data directory is full, it waits for free space and then returns errRestart. It returns nil if
+// ctx ends during the wait. Other errors are returned unchanged.
 //
 // The node restarts instead of retrying the write, because the kernel may have dropped the pages of
 // a failed sync. Everything that the node acknowledged is intact.
-func awaitDiskSpace(ctx context.Context, err error, dir string, log *slog.Logger) error {
+func awaitDiskSpace(ctx context.Context, err error, cfg server.Config, log *slog.Logger) error {
 	if !errors.Is(err, syscall.ENOSPC) {
 		return err
 	}
 	log.Error("the disk is full; the node will resume when space is freed",
-		"directory", dir, "needed", humanize.IBytes(resumeBytes), "err", err)
+		"directory", cfg.DataDir, "needed", humanize.IBytes(resumeBytes), "err", err)
+	if stop, err := server.ReportFullDisk(cfg, resumeBytes); err != nil {
+		log.Warn("failed to report the full disk to health checks", "err", err)
+	} else {
+		defer stop()
+	}
 	for syncutil.Sleep(ctx, diskPollInterval) {
-		if usage, err := vfs.Default.GetDiskUsage(dir); err != nil || usage.AvailBytes >= resumeBytes {
+		if usage, err := vfs.Default.GetDiskUsage(cfg.DataDir); err != nil || usage.AvailBytes >= resumeBytes {
 			return errRestart
 		}
 	}

@@ -260,14 +260,14 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		log.Info("stopped while starting", "err", err)
 		return nil
 	case err != nil:
-		return awaitDiskSpace(ctx, err, cfg.DataDir, log)
+		return awaitDiskSpace(ctx, err, cfg, log)
 	}
 	if httpServer != nil {
 		httpServer.SetNode(node)
 	}
 	node.RecordActivity()
 	memory.WatchHeap(ctx, heapLimit, node.ShedLoad)
-	return awaitDiskSpace(ctx, s.serve(ctx, node, log), cfg.DataDir, log)
+	return awaitDiskSpace(ctx, s.serve(ctx, node, log), cfg, log)
 }
 
 // serve waits until ctx is done or the node fails, then shuts the node down.

@@ -50,8 +50,8 @@ type Config struct {
 	// OnFatal is called once, on its own goroutine, when a write fails (see ErrFailed). It may call
 	// Close.
 	OnFatal func(err error)
-	// OnCorruption is called whenever a read, a compaction or Scrub finds damaged data on disk. It
-	// must not block.
+	// OnCorruption is called whenever a read, a compaction or Scrub finds damaged data on disk. If it
+	// is set, a damaged table of the state store does not make Open fail. It must not block.
 	OnCorruption func(err error)
 	// Salvage makes Open ignore a damaged format file and discard the damaged end of a WAL segment
 	// or MANIFEST instead of returning ErrCorrupt. This can lose synced writes.
@@ -155,7 +155,9 @@ type Engine struct {
 
 	background backgroundErrors
 
-	logCached atomic.Int64 // total bytes of cached log entries in all groups
+	logCached atomic.Int64  // total bytes of cached log entries in all groups
+	progress  atomic.Uint64 // see LogProgress
+	torn      atomic.Bool   // see TornLog
 
 	mu struct {
 		sync.Mutex
@@ -196,7 +198,7 @@ func Open(cfg Config) (_ *Engine, err error) {
 	if e.cfg.Salvage {
 		err = e.marks.forget(func(string) bool { return true })
 	} else {
-		err = cmp.Or(e.marks.verifyPresent(), e.marks.verify(true))
+		err = e.verifyFiles()
 	}
 	if err != nil {
 		return nil, err
@@ -220,6 +222,7 @@ func Open(cfg Config) (_ *Engine, err error) {
 		return nil, err
 	}
 	e.marks.opened.Store(true)
+	e.progress.Store(nextSeqNum(e.log))
 	// In salvage mode the engine is only read, so it does not need reference counts.
 	if err := e.recoverRefs(); err != nil && !e.cfg.Salvage {
 		return nil, fmt.Errorf("open %s: %w", e.cfg.Dir, err)

@@ -304,13 +304,15 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 // Scan calls f for every key-value pair in a consistent view of the group, ordered by namespace and
 // key, until f returns an error. The slices are valid only until f returns.
 func (g *Group) Scan(f func(namespace uint32, key []byte, v Value) error) error {
-	return g.ScanExcept(func(uint32, []byte, int) bool { return false }, f)
+	return g.ScanExcept(func(uint32, []byte, Value, int) bool { return false }, f)
 }
 
 // ScanExcept is like Scan, but can omit large values without reading them. Before it reads a value
-// from the value log, it calls the skip function and omits the pair if that returns true.
+// from the value log, it calls skip with the value's metadata and size, and omits the pair if that
+// returns true.
 func (g *Group) ScanExcept(
-	skip func(namespace uint32, key []byte, size int) bool, f func(namespace uint32, key []byte, v Value) error,
+	skip func(namespace uint32, key []byte, v Value, size int) bool,
+	f func(namespace uint32, key []byte, v Value) error,
 ) error {
 	if err := g.e.usable(); err != nil {
 		return err
@@ -321,7 +323,7 @@ func (g *Group) ScanExcept(
 	upper := appendGroup(nil, g.id, stateKV+1)
 	return g.iterate(lower, upper, func(raw, b []byte) (bool, error) {
 		p := valuePointer(raw, b)
-		if !p.IsZero() && skip(binary.BigEndian.Uint32(raw[groupLen+1:]), raw[kvPrefixLen:], int(p.Length)) {
+		if !p.IsZero() && skip(binary.BigEndian.Uint32(raw[groupLen+1:]), raw[kvPrefixLen:], decodeHeader(b), int(p.Length)) {
 			return true, nil
 		}
 		v, err := g.e.borrow(&buf, raw, b)

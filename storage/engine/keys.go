@@ -15,6 +15,7 @@ const (
 	logHard  = 0x01 // no suffix; the value is a raftpb.HardState
 	logTrunc = 0x02 // no suffix; the value is the truncated index and its term
 	logEntry = 0x03 // suffix: big-endian index; the value is a raftpb.Entry
+	logNote  = 0x04 // no suffix, and only in group 0; the value is opaque
 
 	// Key kinds in the state store.
 	stateMeta = 0x01 // no suffix; the value is a Meta

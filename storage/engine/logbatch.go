@@ -267,6 +267,7 @@ func (b *LogBatch) Commit(sync bool) error {
 	}
 	err := b.e.commit(b.b, o)
 	if err == nil && sync {
+		b.e.advanceProgress(b.b)
 		b.e.cfg.OnSync(time.Since(began))
 	}
 	for _, p := range b.pending {

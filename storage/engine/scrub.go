@@ -1,9 +1,11 @@
 package engine
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"syscall"
 
@@ -20,36 +22,78 @@ func (e *Engine) report(err error) error {
 	return err
 }
 
+// scrubPageBytes is how much Scrub verifies with one iterator, which keeps garbage from being
+// deleted while it is open.
+const scrubPageBytes = 4 << 20
+
 // Scrub reads all live data from the file system, bypassing the block cache, and returns ErrCorrupt
 // at the first checksum mismatch. It may run concurrently with everything except Close.
-func (e *Engine) Scrub(ctx context.Context) error {
+//
+// If pace is not nil, Scrub calls it with the size of each table or page that it has read. pace may
+// sleep: Scrub holds no resources meanwhile.
+func (e *Engine) Scrub(ctx context.Context, pace func(bytes int64)) error {
 	if err := e.usable(); err != nil {
 		return err
+	}
+	if pace == nil {
+		pace = func(int64) {}
 	}
 	if err := e.marks.verify(false); err != nil {
 		return e.report(err)
 	}
-	if err := e.scrubTables(ctx, e.log, logDir); err != nil {
+	if err := e.scrubTables(ctx, e.log, logDir, pace); err != nil {
 		return err
 	}
-	if err := e.scrubTables(ctx, e.state, stateDir); err != nil {
+	if err := e.scrubTables(ctx, e.state, stateDir, pace); err != nil {
 		return err
 	}
-	defer e.values.Hold().Release()
 	var buf []byte
-	err := e.iterateAll(e.state, func(raw, b []byte) error {
-		_, err := e.inline(&buf, raw, b)
-		return errors.Join(err, ctx.Err())
+	err := e.scrubPairs(ctx, e.state, pace, func(raw, b []byte) (int, error) {
+		value, err := e.inline(&buf, raw, b)
+		return len(value), err
 	})
 	if err != nil {
 		return err
 	}
-	return e.iterateAll(e.log, func(raw, b []byte) (err error) {
-		if raw[groupLen] == logEntry {
-			_, err = e.loadEntry(raw, b)
+	return e.scrubPairs(ctx, e.log, pace, func(raw, b []byte) (int, error) {
+		if raw[groupLen] != logEntry {
+			return len(b), nil
 		}
-		return errors.Join(err, ctx.Err())
+		entry, err := e.loadEntry(raw, b)
+		return len(entry.GetData()), e.report(err)
 	})
+}
+
+// scrubPairs calls verify, which returns the number of bytes that it read, for each pair in db.
+func (e *Engine) scrubPairs(ctx context.Context, db *pebble.DB, pace func(int64), verify func(raw, b []byte) (int, error)) error {
+	end := appendGroup(nil, math.MaxUint64, groupEnd)
+	for next := []byte{0}; next != nil; {
+		from := next
+		next = nil
+		var read int64
+		hold := e.values.Hold()
+		err := e.iterate(db, from, end, func(raw, b []byte) (bool, error) {
+			if read >= scrubPageBytes {
+				next = bytes.Clone(raw)
+				return false, nil
+			}
+			if len(raw) <= groupLen {
+				return false, e.report(corrupt(describeKey(raw), errors.New("key too short")))
+			}
+			n, err := verify(raw, b)
+			read += int64(len(raw) + n)
+			return true, err
+		})
+		hold.Release()
+		if err != nil {
+			return err
+		}
+		pace(read)
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // liveTables returns the file names of db's tables.
@@ -62,7 +106,7 @@ func liveTables(db *pebble.DB) (names []string, err error) {
 	return slices.Compact(names), err
 }
 
-func (e *Engine) scrubTables(ctx context.Context, db *pebble.DB, store string) error {
+func (e *Engine) scrubTables(ctx context.Context, db *pebble.DB, store string, pace func(int64)) error {
 	names, err := liveTables(db)
 	if err != nil {
 		return storeError(store, err)
@@ -80,6 +124,9 @@ func (e *Engine) scrubTables(ctx context.Context, db *pebble.DB, store string) e
 			if live, _ := liveTables(db); slices.Contains(live, name) {
 				return e.report(damaged(path, err))
 			}
+		}
+		if info, err := e.fs.Stat(path); err == nil {
+			pace(info.Size())
 		}
 	}
 	return nil

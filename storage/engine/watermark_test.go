@@ -70,6 +70,53 @@ func TestWALDamageAfterCrash(t *testing.T) {
 }
 
 // Without its watermarks, the engine cannot tell whether its log is complete.
+func TestTornLog(t *testing.T) {
+	mem := memfs.New()
+	e := openChecked(t, testConfig(mem))
+	for i := range uint64(3) {
+		appendData(t, e, i+1, fmt.Appendf(nil, "entry number %d", i+1))
+	}
+	synced := int(e.marks.wal.Load().length)
+	progress := e.LogProgress()
+	appendData(t, e, 4, []byte("last entry"))
+	end := int(e.marks.wal.Load().length)
+	// reopen edits the WAL after a power failure.
+	reopen := func(edit func([]byte)) (*Engine, vfs.FS) {
+		crashed := mem.CrashClone(vfs.CrashCloneCfg{})
+		editLast(t, crashed, "data/log/wal", ".log", edit)
+		reopened, err := Open(testConfig(crashed))
+		require.NoError(t, err)
+		return reopened, crashed
+	}
+
+	intact, _ := reopen(func([]byte) {})
+	require.False(t, intact.TornLog())
+	require.Equal(t, e.LogProgress(), intact.LogProgress())
+	require.NoError(t, intact.Close())
+
+	for at := synced; at < end; at++ {
+		damaged, _ := reopen(func(b []byte) { b[at] ^= 1 })
+		require.True(t, damaged.TornLog(), "byte %d of the commit", at-synced)
+		require.Equal(t, progress, damaged.LogProgress())
+		require.NoError(t, damaged.Close())
+	}
+
+	damaged, crashed := reopen(func(b []byte) { clear(b[synced+30 : end]) })
+	restart := func() {
+		require.NoError(t, damaged.Close())
+		var err error
+		damaged, err = Open(testConfig(crashed))
+		require.NoError(t, err)
+		require.Equal(t, progress, damaged.LogProgress())
+	}
+	restart()
+	require.True(t, damaged.TornLog(), "a restart does not settle it")
+	require.NoError(t, damaged.ClearTornLog())
+	restart()
+	require.False(t, damaged.TornLog())
+	require.NoError(t, damaged.Close())
+}
+
 func TestOpenDetectsLostFiles(t *testing.T) {
 	for name, damage := range map[string]func(vfs.FS) error{
 		"watermarks removed": func(fs vfs.FS) error { return fs.Remove("data/" + watermarkFile) },
@@ -110,11 +157,11 @@ func TestScrub(t *testing.T) {
 		require.NoError(t, e.Flush())
 		require.NoError(t, e.log.Flush())
 		appendData(t, e, 2, []byte("small"))
-		require.NoError(t, e.Scrub(t.Context())) // also fills the block cache
+		require.NoError(t, e.Scrub(t.Context(), nil)) // also fills the block cache
 		require.False(t, reported.Load())
 
 		editLast(t, mem, "data/"+dir, part, func(b []byte) { b[20] ^= 1 })
-		require.ErrorIs(t, e.Scrub(t.Context()), ErrCorrupt, dir)
+		require.ErrorIs(t, e.Scrub(t.Context(), nil), ErrCorrupt, dir)
 		require.True(t, reported.Load(), dir)
 		require.NoError(t, e.Close())
 	}

@@ -840,10 +840,19 @@ type StatusResponse struct {
 	// The settings that all nodes must share, by flag name. Nodes start even if they differ, so that
 	// a rolling restart can change them.
 	SharedSettings map[string]string `protobuf:"bytes,18,rep,name=shared_settings,json=sharedSettings,proto3" json:"shared_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	CacheDrives    []*CacheDrive     `protobuf:"bytes,40,rep,name=cache_drives,json=cacheDrives,proto3" json:"cache_drives,omitempty"`
-	OriginFaults   []*OriginFault    `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// How far the node's clock is ahead of the cluster's, or zero if they agree.
+	ClockSkewMs int64 `protobuf:"varint,31,opt,name=clock_skew_ms,json=clockSkewMs,proto3" json:"clock_skew_ms,omitempty"`
+	// Whether the node hears too few clocks to tell if its own or its peers' are wrong.
+	ClockUndecided bool `protobuf:"varint,32,opt,name=clock_undecided,json=clockUndecided,proto3" json:"clock_undecided,omitempty"`
+	// The share of the last seconds, from 0 to 1, for which the process was repeatedly not scheduled.
+	StalledShare float64 `protobuf:"fixed64,33,opt,name=stalled_share,json=stalledShare,proto3" json:"stalled_share,omitempty"`
+	// The shards in which the node cannot vote freely, because the last write to its log was
+	// unreadable at startup and its peers have not shown yet that they do not need it.
+	ShardsInDoubt []uint32       `protobuf:"varint,34,rep,packed,name=shards_in_doubt,json=shardsInDoubt,proto3" json:"shards_in_doubt,omitempty"`
+	CacheDrives   []*CacheDrive  `protobuf:"bytes,40,rep,name=cache_drives,json=cacheDrives,proto3" json:"cache_drives,omitempty"`
+	OriginFaults  []*OriginFault `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -1005,6 +1014,34 @@ func (x *StatusResponse) GetTargetReplication() uint32 {
 func (x *StatusResponse) GetSharedSettings() map[string]string {
 	if x != nil {
 		return x.SharedSettings
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetClockSkewMs() int64 {
+	if x != nil {
+		return x.ClockSkewMs
+	}
+	return 0
+}
+
+func (x *StatusResponse) GetClockUndecided() bool {
+	if x != nil {
+		return x.ClockUndecided
+	}
+	return false
+}
+
+func (x *StatusResponse) GetStalledShare() float64 {
+	if x != nil {
+		return x.StalledShare
+	}
+	return 0
+}
+
+func (x *StatusResponse) GetShardsInDoubt() []uint32 {
+	if x != nil {
+		return x.ShardsInDoubt
 	}
 	return nil
 }
@@ -1766,7 +1803,6 @@ func (*DropNamespaceResponse) Descriptor() ([]byte, []int) {
 
 type UsageRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	ExcludeShards []uint32               `protobuf:"varint,1,rep,packed,name=exclude_shards,json=excludeShards,proto3" json:"exclude_shards,omitempty"` // Shards to omit from keys and stored_bytes.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1799,13 +1835,6 @@ func (x *UsageRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use UsageRequest.ProtoReflect.Descriptor instead.
 func (*UsageRequest) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
-}
-
-func (x *UsageRequest) GetExcludeShards() []uint32 {
-	if x != nil {
-		return x.ExcludeShards
-	}
-	return nil
 }
 
 type UsageResponse struct {
@@ -2791,7 +2820,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\x89\a\n" +
+	"\rStatusRequest\"\xa3\b\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2816,7 +2845,11 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"shardCount\x12 \n" +
 	"\vreplication\x18\x10 \x01(\rR\vreplication\x12-\n" +
 	"\x12target_replication\x18\x11 \x01(\rR\x11targetReplication\x12S\n" +
-	"\x0fshared_settings\x18\x12 \x03(\v2*.kvd.v1.StatusResponse.SharedSettingsEntryR\x0esharedSettings\x125\n" +
+	"\x0fshared_settings\x18\x12 \x03(\v2*.kvd.v1.StatusResponse.SharedSettingsEntryR\x0esharedSettings\x12\"\n" +
+	"\rclock_skew_ms\x18\x1f \x01(\x03R\vclockSkewMs\x12'\n" +
+	"\x0fclock_undecided\x18  \x01(\bR\x0eclockUndecided\x12#\n" +
+	"\rstalled_share\x18! \x01(\x01R\fstalledShare\x12&\n" +
+	"\x0fshards_in_doubt\x18\" \x03(\rR\rshardsInDoubt\x125\n" +
 	"\fcache_drives\x18( \x03(\v2\x12.kvd.v1.CacheDriveR\vcacheDrives\x128\n" +
 	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
@@ -2895,9 +2928,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"9\n" +
 	"\x14DropNamespaceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x17\n" +
-	"\x15DropNamespaceResponse\"5\n" +
-	"\fUsageRequest\x12%\n" +
-	"\x0eexclude_shards\x18\x01 \x03(\rR\rexcludeShards\"G\n" +
+	"\x15DropNamespaceResponse\"\x0e\n" +
+	"\fUsageRequest\"G\n" +
 	"\rUsageResponse\x126\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x16.kvd.v1.NamespaceUsageR\n" +

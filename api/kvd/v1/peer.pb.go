@@ -118,9 +118,12 @@ func (x *Identity) GetBoots() *BootHistory {
 // BootHistory lists the latest starts of a data directory. Peers use it to detect that a directory
 // was replaced by an older copy.
 type BootHistory struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Count         uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`                            // Total number of starts.
-	BootIds       []uint64               `protobuf:"fixed64,2,rep,packed,name=boot_ids,json=bootIds,proto3" json:"boot_ids,omitempty"` // Newest first.
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Count   uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`                            // Total number of starts.
+	BootIds []uint64               `protobuf:"fixed64,2,rep,packed,name=boot_ids,json=bootIds,proto3" json:"boot_ids,omitempty"` // Newest first.
+	// For each boot ID, how much of its log progress survived until the next start; see
+	// Stamp.progress. The first element is unused.
+	Progress      []uint64 `protobuf:"varint,3,rep,packed,name=progress,proto3" json:"progress,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -169,6 +172,119 @@ func (x *BootHistory) GetBootIds() []uint64 {
 	return nil
 }
 
+func (x *BootHistory) GetProgress() []uint64 {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
+// Sighting is how far one node has seen another get.
+type Sighting struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	BootCount     uint64                 `protobuf:"varint,1,opt,name=boot_count,json=bootCount,proto3" json:"boot_count,omitempty"`
+	BootId        uint64                 `protobuf:"fixed64,2,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"`
+	Progress      uint64                 `protobuf:"varint,3,opt,name=progress,proto3" json:"progress,omitempty"` // Within that boot; see Stamp.progress.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Sighting) Reset() {
+	*x = Sighting{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Sighting) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Sighting) ProtoMessage() {}
+
+func (x *Sighting) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Sighting.ProtoReflect.Descriptor instead.
+func (*Sighting) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Sighting) GetBootCount() uint64 {
+	if x != nil {
+		return x.BootCount
+	}
+	return 0
+}
+
+func (x *Sighting) GetBootId() uint64 {
+	if x != nil {
+		return x.BootId
+	}
+	return 0
+}
+
+func (x *Sighting) GetProgress() uint64 {
+	if x != nil {
+		return x.Progress
+	}
+	return 0
+}
+
+// Sightings is what a node stores about its peers.
+type Sightings struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ByNode        map[uint64]*Sighting   `protobuf:"bytes,1,rep,name=by_node,json=byNode,proto3" json:"by_node,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Sightings) Reset() {
+	*x = Sightings{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Sightings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Sightings) ProtoMessage() {}
+
+func (x *Sightings) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Sightings.ProtoReflect.Descriptor instead.
+func (*Sightings) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Sightings) GetByNode() map[uint64]*Sighting {
+	if x != nil {
+		return x.ByNode
+	}
+	return nil
+}
+
 type HelloRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	From  *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"` // cluster_id is empty if the caller has not joined a cluster.
@@ -180,7 +296,7 @@ type HelloRequest struct {
 
 func (x *HelloRequest) Reset() {
 	*x = HelloRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[2]
+	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -192,7 +308,7 @@ func (x *HelloRequest) String() string {
 func (*HelloRequest) ProtoMessage() {}
 
 func (x *HelloRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[2]
+	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -205,7 +321,7 @@ func (x *HelloRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloRequest.ProtoReflect.Descriptor instead.
 func (*HelloRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *HelloRequest) GetFrom() *Identity {
@@ -226,9 +342,9 @@ type HelloResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Self  *Identity              `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
 	// Boot IDs of other processes that are sending Raft messages under the caller's node ID.
-	OtherBoots []uint64     `protobuf:"fixed64,4,rep,packed,name=other_boots,json=otherBoots,proto3" json:"other_boots,omitempty"`
-	LastBoot   *BootHistory `protobuf:"bytes,20,opt,name=last_boot,json=lastBoot,proto3" json:"last_boot,omitempty"` // The caller's latest start that this node has seen.
-	Damaged    bool         `protobuf:"varint,21,opt,name=damaged,proto3" json:"damaged,omitempty"`                  // Whether this node has found damage in its data directory.
+	OtherBoots []uint64  `protobuf:"fixed64,4,rep,packed,name=other_boots,json=otherBoots,proto3" json:"other_boots,omitempty"`
+	LastSeen   *Sighting `protobuf:"bytes,22,opt,name=last_seen,json=lastSeen,proto3" json:"last_seen,omitempty"` // How far this node has seen the caller get.
+	Damaged    bool      `protobuf:"varint,21,opt,name=damaged,proto3" json:"damaged,omitempty"`                  // Whether this node has found damage in its data directory.
 	// This node's copy of the registry, as of the meta group's log index nodes_index.
 	Nodes      []*NodeRecord `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	NodesIndex uint64        `protobuf:"varint,6,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"`
@@ -240,7 +356,7 @@ type HelloResponse struct {
 
 func (x *HelloResponse) Reset() {
 	*x = HelloResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[3]
+	mi := &file_kvd_v1_peer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -252,7 +368,7 @@ func (x *HelloResponse) String() string {
 func (*HelloResponse) ProtoMessage() {}
 
 func (x *HelloResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[3]
+	mi := &file_kvd_v1_peer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -265,7 +381,7 @@ func (x *HelloResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloResponse.ProtoReflect.Descriptor instead.
 func (*HelloResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *HelloResponse) GetSelf() *Identity {
@@ -282,9 +398,9 @@ func (x *HelloResponse) GetOtherBoots() []uint64 {
 	return nil
 }
 
-func (x *HelloResponse) GetLastBoot() *BootHistory {
+func (x *HelloResponse) GetLastSeen() *Sighting {
 	if x != nil {
-		return x.LastBoot
+		return x.LastSeen
 	}
 	return nil
 }
@@ -339,7 +455,7 @@ type ClusterSpec struct {
 
 func (x *ClusterSpec) Reset() {
 	*x = ClusterSpec{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[4]
+	mi := &file_kvd_v1_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -351,7 +467,7 @@ func (x *ClusterSpec) String() string {
 func (*ClusterSpec) ProtoMessage() {}
 
 func (x *ClusterSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[4]
+	mi := &file_kvd_v1_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -364,7 +480,7 @@ func (x *ClusterSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterSpec.ProtoReflect.Descriptor instead.
 func (*ClusterSpec) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ClusterSpec) GetFormat() uint32 {
@@ -443,13 +559,14 @@ type RaftBatch struct {
 	ToIncarnation uint64                 `protobuf:"varint,2,opt,name=to_incarnation,json=toIncarnation,proto3" json:"to_incarnation,omitempty"` // Set only in the first batch.
 	Messages      []*GroupMessage        `protobuf:"bytes,3,rep,name=messages,proto3" json:"messages,omitempty"`
 	Heartbeat     *NodeHeartbeat         `protobuf:"bytes,4,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"` // Processed before the messages.
+	Stamp         *Stamp                 `protobuf:"bytes,5,opt,name=stamp,proto3" json:"stamp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RaftBatch) Reset() {
 	*x = RaftBatch{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[5]
+	mi := &file_kvd_v1_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -461,7 +578,7 @@ func (x *RaftBatch) String() string {
 func (*RaftBatch) ProtoMessage() {}
 
 func (x *RaftBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[5]
+	mi := &file_kvd_v1_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -474,7 +591,7 @@ func (x *RaftBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaftBatch.ProtoReflect.Descriptor instead.
 func (*RaftBatch) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RaftBatch) GetFrom() *Identity {
@@ -505,6 +622,68 @@ func (x *RaftBatch) GetHeartbeat() *NodeHeartbeat {
 	return nil
 }
 
+func (x *RaftBatch) GetStamp() *Stamp {
+	if x != nil {
+		return x.Stamp
+	}
+	return nil
+}
+
+// Stamp describes the sender of a batch.
+type Stamp struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A number that grows with each synced write to the sender's log, and that no crash can lower.
+	// Zero if it is unchanged.
+	Progress      uint64 `protobuf:"varint,1,opt,name=progress,proto3" json:"progress,omitempty"`
+	ClockUnixMs   int64  `protobuf:"varint,2,opt,name=clock_unix_ms,json=clockUnixMs,proto3" json:"clock_unix_ms,omitempty"` // The sender's wall clock. Set about once per second.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Stamp) Reset() {
+	*x = Stamp{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Stamp) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Stamp) ProtoMessage() {}
+
+func (x *Stamp) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Stamp.ProtoReflect.Descriptor instead.
+func (*Stamp) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Stamp) GetProgress() uint64 {
+	if x != nil {
+		return x.Progress
+	}
+	return 0
+}
+
+func (x *Stamp) GetClockUnixMs() int64 {
+	if x != nil {
+		return x.ClockUnixMs
+	}
+	return 0
+}
+
 // NodeHeartbeat signals that the sender is alive. It replaces the Raft heartbeats of quiesced
 // groups.
 type NodeHeartbeat struct {
@@ -516,7 +695,7 @@ type NodeHeartbeat struct {
 
 func (x *NodeHeartbeat) Reset() {
 	*x = NodeHeartbeat{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[6]
+	mi := &file_kvd_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -528,7 +707,7 @@ func (x *NodeHeartbeat) String() string {
 func (*NodeHeartbeat) ProtoMessage() {}
 
 func (x *NodeHeartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[6]
+	mi := &file_kvd_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -541,7 +720,7 @@ func (x *NodeHeartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHeartbeat.ProtoReflect.Descriptor instead.
 func (*NodeHeartbeat) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *NodeHeartbeat) GetBoot() uint64 {
@@ -564,7 +743,7 @@ type GroupMessage struct {
 
 func (x *GroupMessage) Reset() {
 	*x = GroupMessage{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[7]
+	mi := &file_kvd_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -576,7 +755,7 @@ func (x *GroupMessage) String() string {
 func (*GroupMessage) ProtoMessage() {}
 
 func (x *GroupMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[7]
+	mi := &file_kvd_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -589,7 +768,7 @@ func (x *GroupMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMessage.ProtoReflect.Descriptor instead.
 func (*GroupMessage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GroupMessage) GetGroup() uint64 {
@@ -621,7 +800,7 @@ type RaftAck struct {
 
 func (x *RaftAck) Reset() {
 	*x = RaftAck{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	mi := &file_kvd_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -633,7 +812,7 @@ func (x *RaftAck) String() string {
 func (*RaftAck) ProtoMessage() {}
 
 func (x *RaftAck) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	mi := &file_kvd_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -646,7 +825,7 @@ func (x *RaftAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaftAck.ProtoReflect.Descriptor instead.
 func (*RaftAck) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 type SnapshotChunk struct {
@@ -660,7 +839,7 @@ type SnapshotChunk struct {
 
 func (x *SnapshotChunk) Reset() {
 	*x = SnapshotChunk{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[9]
+	mi := &file_kvd_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -672,7 +851,7 @@ func (x *SnapshotChunk) String() string {
 func (*SnapshotChunk) ProtoMessage() {}
 
 func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[9]
+	mi := &file_kvd_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -685,7 +864,7 @@ func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotChunk.ProtoReflect.Descriptor instead.
 func (*SnapshotChunk) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SnapshotChunk) GetHeader() *SnapshotHeader {
@@ -720,15 +899,18 @@ type SnapshotHeader struct {
 	// items, which allows a transfer to resume.
 	SnapshotId uint64 `protobuf:"varint,7,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"`
 	// The count and checksum of the items that earlier streams delivered.
-	ResumeItems   uint64 `protobuf:"varint,8,opt,name=resume_items,json=resumeItems,proto3" json:"resume_items,omitempty"`
-	ResumeSum     uint64 `protobuf:"fixed64,9,opt,name=resume_sum,json=resumeSum,proto3" json:"resume_sum,omitempty"`
+	ResumeItems uint64 `protobuf:"varint,8,opt,name=resume_items,json=resumeItems,proto3" json:"resume_items,omitempty"`
+	ResumeSum   uint64 `protobuf:"fixed64,9,opt,name=resume_sum,json=resumeSum,proto3" json:"resume_sum,omitempty"`
+	// The last entry of each recent term before the snapshot's, oldest first. The receiver uses them
+	// to check that the snapshot extends its own history.
+	TermEnds      []*EntryID `protobuf:"bytes,10,rep,name=term_ends,json=termEnds,proto3" json:"term_ends,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[10]
+	mi := &file_kvd_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -740,7 +922,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[10]
+	mi := &file_kvd_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -753,7 +935,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SnapshotHeader) GetFrom() *Identity {
@@ -812,6 +994,65 @@ func (x *SnapshotHeader) GetResumeSum() uint64 {
 	return 0
 }
 
+func (x *SnapshotHeader) GetTermEnds() []*EntryID {
+	if x != nil {
+		return x.TermEnds
+	}
+	return nil
+}
+
+type EntryID struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	Term          uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EntryID) Reset() {
+	*x = EntryID{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EntryID) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EntryID) ProtoMessage() {}
+
+func (x *EntryID) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EntryID.ProtoReflect.Descriptor instead.
+func (*EntryID) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *EntryID) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *EntryID) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
 type SnapshotItem struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // The engine key without the group's prefix.
@@ -822,7 +1063,7 @@ type SnapshotItem struct {
 
 func (x *SnapshotItem) Reset() {
 	*x = SnapshotItem{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[11]
+	mi := &file_kvd_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -834,7 +1075,7 @@ func (x *SnapshotItem) String() string {
 func (*SnapshotItem) ProtoMessage() {}
 
 func (x *SnapshotItem) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[11]
+	mi := &file_kvd_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -847,7 +1088,7 @@ func (x *SnapshotItem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotItem.ProtoReflect.Descriptor instead.
 func (*SnapshotItem) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SnapshotItem) GetKey() []byte {
@@ -875,7 +1116,7 @@ type SnapshotTrailer struct {
 
 func (x *SnapshotTrailer) Reset() {
 	*x = SnapshotTrailer{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[12]
+	mi := &file_kvd_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -887,7 +1128,7 @@ func (x *SnapshotTrailer) String() string {
 func (*SnapshotTrailer) ProtoMessage() {}
 
 func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[12]
+	mi := &file_kvd_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -900,7 +1141,7 @@ func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotTrailer.ProtoReflect.Descriptor instead.
 func (*SnapshotTrailer) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SnapshotTrailer) GetItems() uint64 {
@@ -927,7 +1168,7 @@ type SnapshotAck struct {
 
 func (x *SnapshotAck) Reset() {
 	*x = SnapshotAck{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[13]
+	mi := &file_kvd_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -939,7 +1180,7 @@ func (x *SnapshotAck) String() string {
 func (*SnapshotAck) ProtoMessage() {}
 
 func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[13]
+	mi := &file_kvd_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -952,7 +1193,7 @@ func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotAck.ProtoReflect.Descriptor instead.
 func (*SnapshotAck) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SnapshotAck) GetInstalled() bool {
@@ -981,7 +1222,7 @@ type SnapshotProgressRequest struct {
 
 func (x *SnapshotProgressRequest) Reset() {
 	*x = SnapshotProgressRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	mi := &file_kvd_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -993,7 +1234,7 @@ func (x *SnapshotProgressRequest) String() string {
 func (*SnapshotProgressRequest) ProtoMessage() {}
 
 func (x *SnapshotProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	mi := &file_kvd_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1006,7 +1247,7 @@ func (x *SnapshotProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgressRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotProgressRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SnapshotProgressRequest) GetFrom() *Identity {
@@ -1048,7 +1289,7 @@ type SnapshotProgressResponse struct {
 
 func (x *SnapshotProgressResponse) Reset() {
 	*x = SnapshotProgressResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[15]
+	mi := &file_kvd_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1060,7 +1301,7 @@ func (x *SnapshotProgressResponse) String() string {
 func (*SnapshotProgressResponse) ProtoMessage() {}
 
 func (x *SnapshotProgressResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[15]
+	mi := &file_kvd_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1073,7 +1314,7 @@ func (x *SnapshotProgressResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgressResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotProgressResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SnapshotProgressResponse) GetItems() uint64 {
@@ -1111,7 +1352,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[16]
+	mi := &file_kvd_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1123,7 +1364,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[16]
+	mi := &file_kvd_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1136,7 +1377,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *JoinRequest) GetNode() *NodeRecord {
@@ -1187,7 +1428,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	mi := &file_kvd_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1199,7 +1440,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	mi := &file_kvd_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1212,7 +1453,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *JoinResponse) GetSpec() *ClusterSpec {
@@ -1264,7 +1505,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[18]
+	mi := &file_kvd_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1276,7 +1517,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[18]
+	mi := &file_kvd_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1289,7 +1530,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Candidate) GetNode() *NodeRecord {
@@ -1322,7 +1563,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[19]
+	mi := &file_kvd_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1334,7 +1575,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[19]
+	mi := &file_kvd_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1347,7 +1588,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeRecord {
@@ -1365,7 +1606,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[20]
+	mi := &file_kvd_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1377,7 +1618,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[20]
+	mi := &file_kvd_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1390,7 +1631,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 type ReplicaRequest struct {
@@ -1409,7 +1650,7 @@ type ReplicaRequest struct {
 
 func (x *ReplicaRequest) Reset() {
 	*x = ReplicaRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[21]
+	mi := &file_kvd_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1421,7 +1662,7 @@ func (x *ReplicaRequest) String() string {
 func (*ReplicaRequest) ProtoMessage() {}
 
 func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[21]
+	mi := &file_kvd_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1434,7 +1675,7 @@ func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaRequest.ProtoReflect.Descriptor instead.
 func (*ReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ReplicaRequest) GetFrom() *Identity {
@@ -1490,7 +1731,7 @@ type ReplicaResponse struct {
 
 func (x *ReplicaResponse) Reset() {
 	*x = ReplicaResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[22]
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1502,7 +1743,7 @@ func (x *ReplicaResponse) String() string {
 func (*ReplicaResponse) ProtoMessage() {}
 
 func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[22]
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1515,7 +1756,7 @@ func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaResponse.ProtoReflect.Descriptor instead.
 func (*ReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReplicaResponse) GetExists() bool {
@@ -1549,7 +1790,7 @@ type GetReplicaStatsRequest struct {
 
 func (x *GetReplicaStatsRequest) Reset() {
 	*x = GetReplicaStatsRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[23]
+	mi := &file_kvd_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1561,7 +1802,7 @@ func (x *GetReplicaStatsRequest) String() string {
 func (*GetReplicaStatsRequest) ProtoMessage() {}
 
 func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[23]
+	mi := &file_kvd_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1574,7 +1815,7 @@ func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *GetReplicaStatsRequest) GetFrom() *Identity {
@@ -1606,7 +1847,7 @@ type GetReplicaStatsResponse struct {
 
 func (x *GetReplicaStatsResponse) Reset() {
 	*x = GetReplicaStatsResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[24]
+	mi := &file_kvd_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1618,7 +1859,7 @@ func (x *GetReplicaStatsResponse) String() string {
 func (*GetReplicaStatsResponse) ProtoMessage() {}
 
 func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[24]
+	mi := &file_kvd_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1631,7 +1872,7 @@ func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetReplicaStatsResponse) GetReplicas() []*ReplicaStats {
@@ -1680,7 +1921,7 @@ type ConfigurationRequest struct {
 
 func (x *ConfigurationRequest) Reset() {
 	*x = ConfigurationRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[25]
+	mi := &file_kvd_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1692,7 +1933,7 @@ func (x *ConfigurationRequest) String() string {
 func (*ConfigurationRequest) ProtoMessage() {}
 
 func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[25]
+	mi := &file_kvd_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1705,7 +1946,7 @@ func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationRequest.ProtoReflect.Descriptor instead.
 func (*ConfigurationRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ConfigurationRequest) GetFrom() *Identity {
@@ -1740,7 +1981,7 @@ type ConfigurationResponse struct {
 
 func (x *ConfigurationResponse) Reset() {
 	*x = ConfigurationResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1752,7 +1993,7 @@ func (x *ConfigurationResponse) String() string {
 func (*ConfigurationResponse) ProtoMessage() {}
 
 func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1765,7 +2006,7 @@ func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationResponse.ProtoReflect.Descriptor instead.
 func (*ConfigurationResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ConfigurationResponse) GetSelf() *Identity {
@@ -1793,7 +2034,7 @@ type ReplicaStats struct {
 
 func (x *ReplicaStats) Reset() {
 	*x = ReplicaStats{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	mi := &file_kvd_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1805,7 +2046,7 @@ func (x *ReplicaStats) String() string {
 func (*ReplicaStats) ProtoMessage() {}
 
 func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	mi := &file_kvd_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1818,7 +2059,7 @@ func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStats.ProtoReflect.Descriptor instead.
 func (*ReplicaStats) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReplicaStats) GetReport() *ShardReport {
@@ -1842,6 +2083,155 @@ func (x *ReplicaStats) GetBytes() uint64 {
 	return 0
 }
 
+type ExchangeUsageRequest struct {
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Leading       map[uint32]*StoredBytes `protobuf:"bytes,1,rep,name=leading,proto3" json:"leading,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // By shard.
+	ExcludeShards []uint32                `protobuf:"varint,2,rep,packed,name=exclude_shards,json=excludeShards,proto3" json:"exclude_shards,omitempty"`                                   // Those that the caller has replicas of.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExchangeUsageRequest) Reset() {
+	*x = ExchangeUsageRequest{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExchangeUsageRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExchangeUsageRequest) ProtoMessage() {}
+
+func (x *ExchangeUsageRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExchangeUsageRequest.ProtoReflect.Descriptor instead.
+func (*ExchangeUsageRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *ExchangeUsageRequest) GetLeading() map[uint32]*StoredBytes {
+	if x != nil {
+		return x.Leading
+	}
+	return nil
+}
+
+func (x *ExchangeUsageRequest) GetExcludeShards() []uint32 {
+	if x != nil {
+		return x.ExcludeShards
+	}
+	return nil
+}
+
+type ExchangeUsageResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Others        *StoredBytes           `protobuf:"bytes,1,opt,name=others,proto3" json:"others,omitempty"` // The sum over all shards but the excluded ones.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExchangeUsageResponse) Reset() {
+	*x = ExchangeUsageResponse{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExchangeUsageResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExchangeUsageResponse) ProtoMessage() {}
+
+func (x *ExchangeUsageResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExchangeUsageResponse.ProtoReflect.Descriptor instead.
+func (*ExchangeUsageResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *ExchangeUsageResponse) GetOthers() *StoredBytes {
+	if x != nil {
+		return x.Others
+	}
+	return nil
+}
+
+// StoredBytes is what counts against storage quotas, by namespace ID.
+type StoredBytes struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Physical      map[uint32]int64       `protobuf:"bytes,1,rep,name=physical,proto3" json:"physical,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	Logical       map[uint32]int64       `protobuf:"bytes,2,rep,name=logical,proto3" json:"logical,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // Counts shared chunks once per value.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StoredBytes) Reset() {
+	*x = StoredBytes{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoredBytes) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoredBytes) ProtoMessage() {}
+
+func (x *StoredBytes) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoredBytes.ProtoReflect.Descriptor instead.
+func (*StoredBytes) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *StoredBytes) GetPhysical() map[uint32]int64 {
+	if x != nil {
+		return x.Physical
+	}
+	return nil
+}
+
+func (x *StoredBytes) GetLogical() map[uint32]int64 {
+	if x != nil {
+		return x.Logical
+	}
+	return nil
+}
+
 var File_kvd_v1_peer_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_peer_proto_rawDesc = "" +
@@ -1855,18 +2245,29 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\aboot_id\x18\x04 \x01(\x04R\x06bootId\x12\x1a\n" +
 	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12!\n" +
 	"\fmin_protocol\x18\x06 \x01(\rR\vminProtocol\x12)\n" +
-	"\x05boots\x18\a \x01(\v2\x13.kvd.v1.BootHistoryR\x05boots\">\n" +
+	"\x05boots\x18\a \x01(\v2\x13.kvd.v1.BootHistoryR\x05boots\"Z\n" +
 	"\vBootHistory\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x19\n" +
-	"\bboot_ids\x18\x02 \x03(\x06R\abootIds\"`\n" +
+	"\bboot_ids\x18\x02 \x03(\x06R\abootIds\x12\x1a\n" +
+	"\bprogress\x18\x03 \x03(\x04R\bprogress\"^\n" +
+	"\bSighting\x12\x1d\n" +
+	"\n" +
+	"boot_count\x18\x01 \x01(\x04R\tbootCount\x12\x17\n" +
+	"\aboot_id\x18\x02 \x01(\x06R\x06bootId\x12\x1a\n" +
+	"\bprogress\x18\x03 \x01(\x04R\bprogress\"\x90\x01\n" +
+	"\tSightings\x126\n" +
+	"\aby_node\x18\x01 \x03(\v2\x1d.kvd.v1.Sightings.ByNodeEntryR\x06byNode\x1aK\n" +
+	"\vByNodeEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12&\n" +
+	"\x05value\x18\x02 \x01(\v2\x10.kvd.v1.SightingR\x05value:\x028\x01\"`\n" +
 	"\fHelloRequest\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12*\n" +
-	"\x06record\x18\x03 \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\x99\x02\n" +
+	"\x06record\x18\x03 \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\x96\x02\n" +
 	"\rHelloResponse\x12$\n" +
 	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12\x1f\n" +
 	"\vother_boots\x18\x04 \x03(\x06R\n" +
-	"otherBoots\x120\n" +
-	"\tlast_boot\x18\x14 \x01(\v2\x13.kvd.v1.BootHistoryR\blastBoot\x12\x18\n" +
+	"otherBoots\x12-\n" +
+	"\tlast_seen\x18\x16 \x01(\v2\x10.kvd.v1.SightingR\blastSeen\x12\x18\n" +
 	"\adamaged\x18\x15 \x01(\bR\adamaged\x12(\n" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12\x1f\n" +
 	"\vnodes_index\x18\x06 \x01(\x04R\n" +
@@ -1884,12 +2285,16 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x12target_replication\x18\b \x01(\rR\x11targetReplication\x12#\n" +
 	"\rgossip_secret\x18\t \x01(\tR\fgossipSecret\x12%\n" +
 	"\x0erecovered_from\x18\n" +
-	" \x01(\tR\rrecoveredFrom\"\xbf\x01\n" +
+	" \x01(\tR\rrecoveredFrom\"\xe4\x01\n" +
 	"\tRaftBatch\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
 	"\x0eto_incarnation\x18\x02 \x01(\x04R\rtoIncarnation\x120\n" +
 	"\bmessages\x18\x03 \x03(\v2\x14.kvd.v1.GroupMessageR\bmessages\x123\n" +
-	"\theartbeat\x18\x04 \x01(\v2\x15.kvd.v1.NodeHeartbeatR\theartbeat\"#\n" +
+	"\theartbeat\x18\x04 \x01(\v2\x15.kvd.v1.NodeHeartbeatR\theartbeat\x12#\n" +
+	"\x05stamp\x18\x05 \x01(\v2\r.kvd.v1.StampR\x05stamp\"G\n" +
+	"\x05Stamp\x12\x1a\n" +
+	"\bprogress\x18\x01 \x01(\x04R\bprogress\x12\"\n" +
+	"\rclock_unix_ms\x18\x02 \x01(\x03R\vclockUnixMs\"#\n" +
 	"\rNodeHeartbeat\x12\x12\n" +
 	"\x04boot\x18\x01 \x01(\x06R\x04boot\"X\n" +
 	"\fGroupMessage\x12\x14\n" +
@@ -1900,7 +2305,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\rSnapshotChunk\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.SnapshotHeaderR\x06header\x12*\n" +
 	"\x05items\x18\x02 \x03(\v2\x14.kvd.v1.SnapshotItemR\x05items\x121\n" +
-	"\atrailer\x18\x03 \x01(\v2\x17.kvd.v1.SnapshotTrailerR\atrailer\"\x88\x02\n" +
+	"\atrailer\x18\x03 \x01(\v2\x17.kvd.v1.SnapshotTrailerR\atrailer\"\xb6\x02\n" +
 	"\x0eSnapshotHeader\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
 	"\x0eto_incarnation\x18\x02 \x01(\x04R\rtoIncarnation\x12\x14\n" +
@@ -1911,7 +2316,12 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"snapshotId\x12!\n" +
 	"\fresume_items\x18\b \x01(\x04R\vresumeItems\x12\x1d\n" +
 	"\n" +
-	"resume_sum\x18\t \x01(\x06R\tresumeSum\"6\n" +
+	"resume_sum\x18\t \x01(\x06R\tresumeSum\x12,\n" +
+	"\tterm_ends\x18\n" +
+	" \x03(\v2\x0f.kvd.v1.EntryIDR\btermEnds\"3\n" +
+	"\aEntryID\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
+	"\x04term\x18\x02 \x01(\x04R\x04term\"6\n" +
 	"\fSnapshotItem\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\"9\n" +
@@ -1983,7 +2393,24 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\fReplicaStats\x12+\n" +
 	"\x06report\x18\x01 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\x12\x1b\n" +
 	"\tis_leader\x18\x02 \x01(\bR\bisLeader\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes2\xcb\x04\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xd3\x01\n" +
+	"\x14ExchangeUsageRequest\x12C\n" +
+	"\aleading\x18\x01 \x03(\v2).kvd.v1.ExchangeUsageRequest.LeadingEntryR\aleading\x12%\n" +
+	"\x0eexclude_shards\x18\x02 \x03(\rR\rexcludeShards\x1aO\n" +
+	"\fLeadingEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12)\n" +
+	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.StoredBytesR\x05value:\x028\x01\"D\n" +
+	"\x15ExchangeUsageResponse\x12+\n" +
+	"\x06others\x18\x01 \x01(\v2\x13.kvd.v1.StoredBytesR\x06others\"\x81\x02\n" +
+	"\vStoredBytes\x12=\n" +
+	"\bphysical\x18\x01 \x03(\v2!.kvd.v1.StoredBytes.PhysicalEntryR\bphysical\x12:\n" +
+	"\alogical\x18\x02 \x03(\v2 .kvd.v1.StoredBytes.LogicalEntryR\alogical\x1a;\n" +
+	"\rPhysicalEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a:\n" +
+	"\fLogicalEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x012\x99\x05\n" +
 	"\x04Peer\x124\n" +
 	"\x05Hello\x12\x14.kvd.v1.HelloRequest\x1a\x15.kvd.v1.HelloResponse\x12,\n" +
 	"\x04Raft\x12\x11.kvd.v1.RaftBatch\x1a\x0f.kvd.v1.RaftAck(\x01\x128\n" +
@@ -1993,7 +2420,8 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\bAnnounce\x12\x17.kvd.v1.AnnounceRequest\x1a\x18.kvd.v1.AnnounceResponse\x12:\n" +
 	"\aReplica\x12\x16.kvd.v1.ReplicaRequest\x1a\x17.kvd.v1.ReplicaResponse\x12R\n" +
 	"\x0fGetReplicaStats\x12\x1e.kvd.v1.GetReplicaStatsRequest\x1a\x1f.kvd.v1.GetReplicaStatsResponse\x12L\n" +
-	"\rConfiguration\x12\x1c.kvd.v1.ConfigurationRequest\x1a\x1d.kvd.v1.ConfigurationResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\rConfiguration\x12\x1c.kvd.v1.ConfigurationRequest\x1a\x1d.kvd.v1.ConfigurationResponse\x12L\n" +
+	"\rExchangeUsage\x12\x1c.kvd.v1.ExchangeUsageRequest\x1a\x1d.kvd.v1.ExchangeUsageResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_peer_proto_rawDescOnce sync.Once
@@ -2007,94 +2435,116 @@ func file_kvd_v1_peer_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_peer_proto_rawDescData
 }
 
-var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_kvd_v1_peer_proto_goTypes = []any{
 	(*Identity)(nil),                 // 0: kvd.v1.Identity
 	(*BootHistory)(nil),              // 1: kvd.v1.BootHistory
-	(*HelloRequest)(nil),             // 2: kvd.v1.HelloRequest
-	(*HelloResponse)(nil),            // 3: kvd.v1.HelloResponse
-	(*ClusterSpec)(nil),              // 4: kvd.v1.ClusterSpec
-	(*RaftBatch)(nil),                // 5: kvd.v1.RaftBatch
-	(*NodeHeartbeat)(nil),            // 6: kvd.v1.NodeHeartbeat
-	(*GroupMessage)(nil),             // 7: kvd.v1.GroupMessage
-	(*RaftAck)(nil),                  // 8: kvd.v1.RaftAck
-	(*SnapshotChunk)(nil),            // 9: kvd.v1.SnapshotChunk
-	(*SnapshotHeader)(nil),           // 10: kvd.v1.SnapshotHeader
-	(*SnapshotItem)(nil),             // 11: kvd.v1.SnapshotItem
-	(*SnapshotTrailer)(nil),          // 12: kvd.v1.SnapshotTrailer
-	(*SnapshotAck)(nil),              // 13: kvd.v1.SnapshotAck
-	(*SnapshotProgressRequest)(nil),  // 14: kvd.v1.SnapshotProgressRequest
-	(*SnapshotProgressResponse)(nil), // 15: kvd.v1.SnapshotProgressResponse
-	(*JoinRequest)(nil),              // 16: kvd.v1.JoinRequest
-	(*JoinResponse)(nil),             // 17: kvd.v1.JoinResponse
-	(*Candidate)(nil),                // 18: kvd.v1.Candidate
-	(*AnnounceRequest)(nil),          // 19: kvd.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),         // 20: kvd.v1.AnnounceResponse
-	(*ReplicaRequest)(nil),           // 21: kvd.v1.ReplicaRequest
-	(*ReplicaResponse)(nil),          // 22: kvd.v1.ReplicaResponse
-	(*GetReplicaStatsRequest)(nil),   // 23: kvd.v1.GetReplicaStatsRequest
-	(*GetReplicaStatsResponse)(nil),  // 24: kvd.v1.GetReplicaStatsResponse
-	(*ConfigurationRequest)(nil),     // 25: kvd.v1.ConfigurationRequest
-	(*ConfigurationResponse)(nil),    // 26: kvd.v1.ConfigurationResponse
-	(*ReplicaStats)(nil),             // 27: kvd.v1.ReplicaStats
-	(*NodeRecord)(nil),               // 28: kvd.v1.NodeRecord
-	(*ShardReport)(nil),              // 29: kvd.v1.ShardReport
+	(*Sighting)(nil),                 // 2: kvd.v1.Sighting
+	(*Sightings)(nil),                // 3: kvd.v1.Sightings
+	(*HelloRequest)(nil),             // 4: kvd.v1.HelloRequest
+	(*HelloResponse)(nil),            // 5: kvd.v1.HelloResponse
+	(*ClusterSpec)(nil),              // 6: kvd.v1.ClusterSpec
+	(*RaftBatch)(nil),                // 7: kvd.v1.RaftBatch
+	(*Stamp)(nil),                    // 8: kvd.v1.Stamp
+	(*NodeHeartbeat)(nil),            // 9: kvd.v1.NodeHeartbeat
+	(*GroupMessage)(nil),             // 10: kvd.v1.GroupMessage
+	(*RaftAck)(nil),                  // 11: kvd.v1.RaftAck
+	(*SnapshotChunk)(nil),            // 12: kvd.v1.SnapshotChunk
+	(*SnapshotHeader)(nil),           // 13: kvd.v1.SnapshotHeader
+	(*EntryID)(nil),                  // 14: kvd.v1.EntryID
+	(*SnapshotItem)(nil),             // 15: kvd.v1.SnapshotItem
+	(*SnapshotTrailer)(nil),          // 16: kvd.v1.SnapshotTrailer
+	(*SnapshotAck)(nil),              // 17: kvd.v1.SnapshotAck
+	(*SnapshotProgressRequest)(nil),  // 18: kvd.v1.SnapshotProgressRequest
+	(*SnapshotProgressResponse)(nil), // 19: kvd.v1.SnapshotProgressResponse
+	(*JoinRequest)(nil),              // 20: kvd.v1.JoinRequest
+	(*JoinResponse)(nil),             // 21: kvd.v1.JoinResponse
+	(*Candidate)(nil),                // 22: kvd.v1.Candidate
+	(*AnnounceRequest)(nil),          // 23: kvd.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),         // 24: kvd.v1.AnnounceResponse
+	(*ReplicaRequest)(nil),           // 25: kvd.v1.ReplicaRequest
+	(*ReplicaResponse)(nil),          // 26: kvd.v1.ReplicaResponse
+	(*GetReplicaStatsRequest)(nil),   // 27: kvd.v1.GetReplicaStatsRequest
+	(*GetReplicaStatsResponse)(nil),  // 28: kvd.v1.GetReplicaStatsResponse
+	(*ConfigurationRequest)(nil),     // 29: kvd.v1.ConfigurationRequest
+	(*ConfigurationResponse)(nil),    // 30: kvd.v1.ConfigurationResponse
+	(*ReplicaStats)(nil),             // 31: kvd.v1.ReplicaStats
+	(*ExchangeUsageRequest)(nil),     // 32: kvd.v1.ExchangeUsageRequest
+	(*ExchangeUsageResponse)(nil),    // 33: kvd.v1.ExchangeUsageResponse
+	(*StoredBytes)(nil),              // 34: kvd.v1.StoredBytes
+	nil,                              // 35: kvd.v1.Sightings.ByNodeEntry
+	nil,                              // 36: kvd.v1.ExchangeUsageRequest.LeadingEntry
+	nil,                              // 37: kvd.v1.StoredBytes.PhysicalEntry
+	nil,                              // 38: kvd.v1.StoredBytes.LogicalEntry
+	(*NodeRecord)(nil),               // 39: kvd.v1.NodeRecord
+	(*ShardReport)(nil),              // 40: kvd.v1.ShardReport
 }
 var file_kvd_v1_peer_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Identity.boots:type_name -> kvd.v1.BootHistory
-	0,  // 1: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
-	28, // 2: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
-	0,  // 3: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
-	1,  // 4: kvd.v1.HelloResponse.last_boot:type_name -> kvd.v1.BootHistory
-	28, // 5: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
-	28, // 6: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
-	28, // 7: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
-	0,  // 8: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
-	7,  // 9: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
-	6,  // 10: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
-	10, // 11: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
-	11, // 12: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
-	12, // 13: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
-	0,  // 14: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
-	0,  // 15: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
-	28, // 16: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
-	0,  // 17: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
-	4,  // 18: kvd.v1.JoinResponse.spec:type_name -> kvd.v1.ClusterSpec
-	28, // 19: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
-	18, // 20: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
-	28, // 21: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
-	28, // 22: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
-	0,  // 23: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
-	0,  // 24: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
-	27, // 25: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
-	0,  // 26: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
-	0,  // 27: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
-	0,  // 28: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
-	29, // 29: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	29, // 30: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
-	2,  // 31: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
-	5,  // 32: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
-	9,  // 33: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
-	14, // 34: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
-	16, // 35: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
-	19, // 36: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
-	21, // 37: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	23, // 38: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
-	25, // 39: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
-	3,  // 40: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
-	8,  // 41: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
-	13, // 42: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
-	15, // 43: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
-	17, // 44: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
-	20, // 45: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
-	22, // 46: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	24, // 47: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
-	26, // 48: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
-	40, // [40:49] is the sub-list for method output_type
-	31, // [31:40] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	35, // 1: kvd.v1.Sightings.by_node:type_name -> kvd.v1.Sightings.ByNodeEntry
+	0,  // 2: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
+	39, // 3: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
+	0,  // 4: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
+	2,  // 5: kvd.v1.HelloResponse.last_seen:type_name -> kvd.v1.Sighting
+	39, // 6: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
+	39, // 7: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
+	39, // 8: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
+	0,  // 9: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
+	10, // 10: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
+	9,  // 11: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
+	8,  // 12: kvd.v1.RaftBatch.stamp:type_name -> kvd.v1.Stamp
+	13, // 13: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
+	15, // 14: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
+	16, // 15: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
+	0,  // 16: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
+	14, // 17: kvd.v1.SnapshotHeader.term_ends:type_name -> kvd.v1.EntryID
+	0,  // 18: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
+	39, // 19: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
+	0,  // 20: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
+	6,  // 21: kvd.v1.JoinResponse.spec:type_name -> kvd.v1.ClusterSpec
+	39, // 22: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
+	22, // 23: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
+	39, // 24: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
+	39, // 25: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
+	0,  // 26: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
+	0,  // 27: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
+	31, // 28: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
+	0,  // 29: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
+	0,  // 30: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
+	0,  // 31: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
+	40, // 32: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
+	40, // 33: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
+	36, // 34: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
+	34, // 35: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
+	37, // 36: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
+	38, // 37: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
+	2,  // 38: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
+	34, // 39: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
+	4,  // 40: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
+	7,  // 41: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
+	12, // 42: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
+	18, // 43: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
+	20, // 44: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
+	23, // 45: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
+	25, // 46: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
+	27, // 47: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
+	29, // 48: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
+	32, // 49: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
+	5,  // 50: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
+	11, // 51: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
+	17, // 52: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
+	19, // 53: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
+	21, // 54: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
+	24, // 55: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
+	26, // 56: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
+	28, // 57: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
+	30, // 58: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
+	33, // 59: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
+	50, // [50:60] is the sub-list for method output_type
+	40, // [40:50] is the sub-list for method input_type
+	40, // [40:40] is the sub-list for extension type_name
+	40, // [40:40] is the sub-list for extension extendee
+	0,  // [0:40] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_peer_proto_init() }
@@ -2105,14 +2555,14 @@ func file_kvd_v1_peer_proto_init() {
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_log_proto_init()
-	file_kvd_v1_peer_proto_msgTypes[24].OneofWrappers = []any{}
+	file_kvd_v1_peer_proto_msgTypes[28].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_peer_proto_rawDesc), len(file_kvd_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

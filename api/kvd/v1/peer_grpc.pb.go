@@ -28,6 +28,7 @@ const (
 	Peer_Replica_FullMethodName          = "/kvd.v1.Peer/Replica"
 	Peer_GetReplicaStats_FullMethodName  = "/kvd.v1.Peer/GetReplicaStats"
 	Peer_Configuration_FullMethodName    = "/kvd.v1.Peer/Configuration"
+	Peer_ExchangeUsage_FullMethodName    = "/kvd.v1.Peer/ExchangeUsage"
 )
 
 // PeerClient is the client API for Peer service.
@@ -60,6 +61,9 @@ type PeerClient interface {
 	// Configuration returns a shard's committed Raft configuration. Only the shard's leader serves
 	// it. A node calls it to confirm that it may delete its replica.
 	Configuration(ctx context.Context, in *ConfigurationRequest, opts ...grpc.CallOption) (*ConfigurationResponse, error)
+	// ExchangeUsage reports the usage of the shards that the caller leads and returns that of the
+	// other shards. Nodes call it on the meta group leader while a storage quota is set.
+	ExchangeUsage(ctx context.Context, in *ExchangeUsageRequest, opts ...grpc.CallOption) (*ExchangeUsageResponse, error)
 }
 
 type peerClient struct {
@@ -166,6 +170,16 @@ func (c *peerClient) Configuration(ctx context.Context, in *ConfigurationRequest
 	return out, nil
 }
 
+func (c *peerClient) ExchangeUsage(ctx context.Context, in *ExchangeUsageRequest, opts ...grpc.CallOption) (*ExchangeUsageResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ExchangeUsageResponse)
+	err := c.cc.Invoke(ctx, Peer_ExchangeUsage_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // PeerServer is the server API for Peer service.
 // All implementations must embed UnimplementedPeerServer
 // for forward compatibility.
@@ -196,6 +210,9 @@ type PeerServer interface {
 	// Configuration returns a shard's committed Raft configuration. Only the shard's leader serves
 	// it. A node calls it to confirm that it may delete its replica.
 	Configuration(context.Context, *ConfigurationRequest) (*ConfigurationResponse, error)
+	// ExchangeUsage reports the usage of the shards that the caller leads and returns that of the
+	// other shards. Nodes call it on the meta group leader while a storage quota is set.
+	ExchangeUsage(context.Context, *ExchangeUsageRequest) (*ExchangeUsageResponse, error)
 	mustEmbedUnimplementedPeerServer()
 }
 
@@ -232,6 +249,9 @@ func (UnimplementedPeerServer) GetReplicaStats(context.Context, *GetReplicaStats
 }
 func (UnimplementedPeerServer) Configuration(context.Context, *ConfigurationRequest) (*ConfigurationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Configuration not implemented")
+}
+func (UnimplementedPeerServer) ExchangeUsage(context.Context, *ExchangeUsageRequest) (*ExchangeUsageResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ExchangeUsage not implemented")
 }
 func (UnimplementedPeerServer) mustEmbedUnimplementedPeerServer() {}
 func (UnimplementedPeerServer) testEmbeddedByValue()              {}
@@ -394,6 +414,24 @@ func _Peer_Configuration_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Peer_ExchangeUsage_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ExchangeUsageRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).ExchangeUsage(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_ExchangeUsage_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).ExchangeUsage(ctx, req.(*ExchangeUsageRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Peer_ServiceDesc is the grpc.ServiceDesc for Peer service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -428,6 +466,10 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Configuration",
 			Handler:    _Peer_Configuration_Handler,
+		},
+		{
+			MethodName: "ExchangeUsage",
+			Handler:    _Peer_ExchangeUsage_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

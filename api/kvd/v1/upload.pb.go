@@ -1075,13 +1075,14 @@ type UploadRecord struct {
 	State       UploadRecord_State     `protobuf:"varint,6,opt,name=state,proto3,enum=kvd.v1.UploadRecord_State" json:"state,omitempty"`
 	// When an open upload expires or a replaced one retires. Zero until the sweeper has started the
 	// grace period of a replaced upload.
-	DeadlineUnixMs int64      `protobuf:"varint,5,opt,name=deadline_unix_ms,json=deadlineUnixMs,proto3" json:"deadline_unix_ms,omitempty"`
-	References     int64      `protobuf:"varint,7,opt,name=references,proto3" json:"references,omitempty"`             // The number of other uploads that hold a reference to this one.
-	OwnBytes       int64      `protobuf:"varint,8,opt,name=own_bytes,json=ownBytes,proto3" json:"own_bytes,omitempty"` // The size of its own chunks. Set when it is committed.
-	Size           int64      `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`                         // The size of its value, or of the parts of an open multipart upload.
-	Multipart      *Multipart `protobuf:"bytes,10,opt,name=multipart,proto3" json:"multipart,omitempty"`               // Set while it is an open multipart upload.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	DeadlineUnixMs    int64      `protobuf:"varint,5,opt,name=deadline_unix_ms,json=deadlineUnixMs,proto3" json:"deadline_unix_ms,omitempty"`
+	References        int64      `protobuf:"varint,7,opt,name=references,proto3" json:"references,omitempty"`                                           // The number of other uploads that hold a reference to this one.
+	OwnBytes          int64      `protobuf:"varint,8,opt,name=own_bytes,json=ownBytes,proto3" json:"own_bytes,omitempty"`                               // The size of its own chunks. Set when it is committed.
+	Size              int64      `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`                                                       // The size of its value, or of the parts of an open multipart upload.
+	Multipart         *Multipart `protobuf:"bytes,10,opt,name=multipart,proto3" json:"multipart,omitempty"`                                             // Set while it is an open multipart upload.
+	PartManifestBytes int64      `protobuf:"varint,11,opt,name=part_manifest_bytes,json=partManifestBytes,proto3" json:"part_manifest_bytes,omitempty"` // The size of the manifests of its parts.
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *UploadRecord) Reset() {
@@ -1175,6 +1176,13 @@ func (x *UploadRecord) GetMultipart() *Multipart {
 		return x.Multipart
 	}
 	return nil
+}
+
+func (x *UploadRecord) GetPartManifestBytes() int64 {
+	if x != nil {
+		return x.PartManifestBytes
+	}
+	return 0
 }
 
 // Reference states that one upload uses the chunks of another.
@@ -1569,7 +1577,7 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\x03ids\x18\x02 \x03(\fR\x03ids\"E\n" +
 	"\x0fReleasedUploads\x12\x18\n" +
 	"\aretired\x18\x01 \x03(\fR\aretired\x12\x18\n" +
-	"\adeleted\x18\x02 \x03(\fR\adeleted\"\x8f\x03\n" +
+	"\adeleted\x18\x02 \x03(\fR\adeleted\"\xbf\x03\n" +
 	"\fUploadRecord\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1582,7 +1590,8 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\town_bytes\x18\b \x01(\x03R\bownBytes\x12\x12\n" +
 	"\x04size\x18\t \x01(\x03R\x04size\x12/\n" +
 	"\tmultipart\x18\n" +
-	" \x01(\v2\x11.kvd.v1.MultipartR\tmultipart\"P\n" +
+	" \x01(\v2\x11.kvd.v1.MultipartR\tmultipart\x12.\n" +
+	"\x13part_manifest_bytes\x18\v \x01(\x03R\x11partManifestBytes\"P\n" +
 	"\x05State\x12\x0e\n" +
 	"\n" +
 	"STATE_OPEN\x10\x00\x12\x10\n" +

@@ -179,6 +179,12 @@ func TestCheck(t *testing.T) {
 		reasons []want // the complete list, in order
 	}{
 		{"healthy", func(*fixture) {}, Healthy, nil},
+		{"slow node", func(s *fixture) {
+			s.node(2).Status.StalledShare = 0.95
+			s.node(3).Status.StalledShare = 0.2
+		}, Degraded, []want{{Degraded, NodeSlow, []uint64{2}, nil, []string{"only 5% of the time", "CPU limit"}}}},
+		{"wrong clock", func(s *fixture) { s.node(2).Status.ClockSkewMs = -90_000 },
+			Degraded, []want{{Degraded, ClockSkew, []uint64{2}, nil, []string{"behind the other nodes'", "synchronize"}}}},
 		{"one node down after failover", func(s *fixture) {
 			s.node(1).Gossip = gossip(3, kvdv1.LivenessState_LIVENESS_STATE_DEAD)
 			s.kill(3)

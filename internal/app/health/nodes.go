@@ -63,12 +63,23 @@ func (c *checker) checkNodes() {
 // checkUnreachable reports a node that did not respond.
 func (c *checker) checkUnreachable(n admin.NodeReport) {
 	m := c.members[n.NodeID]
+	subject := fmt.Sprintf("node %d at %s", n.NodeID, n.Address)
+	nodes := []uint64{n.NodeID}
+	if n.NodeID == 0 {
+		subject, nodes = "the node at "+n.Address, nil
+	}
+	if errors.Is(n.Err, client.ErrReadOnly) {
+		c.add(Degraded, DiskFull, nodes, fmt.Sprintf("%s has stopped: %s", subject, shortError(n)))
+		return
+	}
 	level, remedy := Degraded, "start it or check the network"
 	switch {
 	case strings.Contains(n.Err.Error(), "x509: "): // gRPC reports handshake errors only as text
 		remedy = "replace its certificate, for example with kvctl cert node --renew"
 	case errors.Is(n.Err, client.ErrDenied):
 		remedy = "check that its TLS settings and root token match those of the other nodes"
+	case m.GetLive():
+		remedy = "check the network from this host, and whether the node is paused or short of CPU"
 	}
 	// Stopping a fully drained node does not degrade the cluster.
 	state := m.GetNode().GetState()
@@ -77,15 +88,7 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 		level = Info
 		remedy = fmt.Sprintf("it is drained, so no data is affected; restart it and run kvctl drain %d --undo, or remove it with kvctl decommission %d", n.NodeID, n.NodeID)
 	}
-	subject := fmt.Sprintf("node %d at %s", n.NodeID, n.Address)
-	if n.NodeID == 0 {
-		subject = "the node at " + n.Address
-	}
 	text := fmt.Sprintf("%s is unreachable (%s)%s; %s", subject, shortError(n), c.peerView(n.NodeID, m), remedy)
-	var nodes []uint64
-	if n.NodeID != 0 {
-		nodes = []uint64{n.NodeID}
-	}
 	c.add(level, NodeUnreachable, nodes, text)
 	// Operators remove a lost node by decommissioning it, so even an unreachable node can have a
 	// drain in progress. Report that drain if it is blocked or overdue.
@@ -146,6 +149,7 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	if n.NodeID == 0 {
 		subject, id = "the node at "+n.Address, nil
 	}
+	c.checkHost(st, subject, id)
 	state := c.members[n.NodeID].GetNode().GetState()
 	switch {
 	case st.GetDamage() != "":

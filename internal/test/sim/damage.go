@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/test/memfs"
 	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -25,15 +26,17 @@ const (
 	truncation   = "truncation"
 	rollback     = "rollback"
 	liveRollback = "rollback within one start"
-	wipe         = "wipe"
-	addressReuse = "address reuse"
+	// unseenRollback restores a copy that was taken just as the lagging node stopped.
+	unseenRollback = "rollback that the lagging node has not seen"
+	wipe           = "wipe"
+	addressReuse   = "address reuse"
 )
 
 // damageKinds is the list from which a seed picks the kind of damage. Kinds are repeated to make
 // them more likely.
 var damageKinds = slices.Concat(
 	slices.Repeat([]string{bitFlip, bitFlip, liveBitFlip, truncation, truncation}, 4),
-	[]string{rollback, rollback, liveRollback, wipe, addressReuse})
+	[]string{rollback, unseenRollback, liveRollback, wipe, addressReuse})
 
 // Damage describes what Options.Damage did to a node.
 type Damage struct {
@@ -41,9 +44,11 @@ type Damage struct {
 	File string // type of the damaged file, or empty if the whole directory is affected
 	// Detected is the error with which the node was taken out of service, or nil.
 	Detected error
-	// Undetectable is set if kvd is not expected to detect the damage; see
+	// Undetectable is set if neither the damaged nor the lagging node can know of the damage; see
 	// docs/guides/integrity.md.
 	Undetectable bool
+	// Halted is set if a replica found that its history differs from its leader's.
+	Halted bool
 }
 
 // damageRun runs the data corruption scenario, which replaces the random faults. It commits writes
@@ -70,9 +75,13 @@ func (s *sim) damageRun() {
 	}
 	s.settle()
 	s.randomSteps(s.rnd.IntN(400))
-	if d.Kind == liveRollback {
+	if d.Kind == liveRollback || d.Kind == unseenRollback {
 		old = image(victim.mem, true)
 	}
+	if d.Kind == liveRollback {
+		s.writeAll()
+	}
+	s.exchangeProgress()
 
 	lagging.crash(false)
 	s.writeAll()
@@ -114,8 +123,8 @@ func (s *sim) damage(n *node, old *memfs.FS) {
 		n.crash(!powerFailed)
 	}
 	switch d.Kind {
-	case rollback, liveRollback:
-		n.mem, d.Undetectable = old, d.Kind == liveRollback
+	case rollback, liveRollback, unseenRollback:
+		n.mem, d.Undetectable = old, d.Kind == unseenRollback
 	case wipe:
 		n.mem = memfs.New()
 	case addressReuse:
@@ -125,7 +134,7 @@ func (s *sim) damage(n *node, old *memfs.FS) {
 		n.foreign.ClusterId = strings.Repeat("f", len(s.spec.GetClusterId()))
 	default:
 		name, at := s.damageFile(n.mem, wal)
-		d.Undetectable = powerFailed && name == wal.name && (d.Kind == truncation || at >= wal.lastCommit)
+		d.Undetectable = powerFailed && name == wal.name && d.Kind == truncation && wal.leavesNoTrace(at)
 	}
 	s.recordFault(d.Kind, "node %d, %s, power failed: %v", n.id, d.File, powerFailed)
 	n.damaged = true
@@ -197,10 +206,28 @@ func (s *sim) restart(n *node) {
 			if from == to || from.boot == nil || to.boot == nil {
 				continue
 			}
-			if err := to.boot.core.Admit(from.boot.core); err != nil {
+			advance, err := to.boot.core.Admit(from.boot.core)
+			if err != nil {
 				s.trace("node %d rejects node %d", to.id, from.id)
 				s.rejected(from, to, err)
+				continue
 			}
+			to.boot.advance[from.boot] = advance
+		}
+	}
+}
+
+// exchangeProgress stands in for the stamps on Raft streams, and for the task that stores them.
+func (s *sim) exchangeProgress() {
+	s.settle()
+	for _, n := range s.live() {
+		for _, from := range s.live() {
+			if advance := n.boot.advance[from.boot]; advance != nil {
+				advance(from.boot.core.Progress())
+			}
+		}
+		if err := n.boot.core.SaveProgress(); err != nil {
+			s.violation("node %d: save progress: %v", n.id, err)
 		}
 	}
 }
@@ -224,6 +251,9 @@ func (s *sim) rejected(from, to *node, err error) {
 // fail handles an error that stops a node. The simulation fails unless the error reports injected
 // damage.
 func (n *node) fail(err error) {
+	if d := n.s.res.Damage; d != nil && errors.Is(err, raft.ErrDiverged) {
+		d.Halted = true
+	}
 	if !n.damaged || !server.IsDamage(err) {
 		n.s.violation("node %d failed: %v", n.id, err)
 	} else {

@@ -39,8 +39,12 @@ func damageOutcome(t *testing.T, seed uint64, r *Result) string {
 	}
 	d, report := r.Damage, check.Analyze(r.History, check.Options{})
 	switch intact := len(r.Violations) == 0 && report.Verdict == check.Pass; {
+	case d.Undetectable && !intact && d.Halted:
+		return "undetectable, shard halted later"
+	case d.Undetectable && !intact && d.Detected != nil:
+		return "undetectable, writes lost, rollback found later"
 	case d.Undetectable && !intact:
-		return "undetectable, writes lost"
+		return "undetectable, writes lost silently"
 	case !intact:
 		t.Errorf("%s\nseed %d: %+v: %v %v %v\nreplay: go test ./internal/test/sim -run TestDamage -seed %[2]d",
 			strings.Join(r.Tail, "\n"), seed, *d, report.Findings, report.Problems, r.Violations)

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"sync"
 
@@ -67,9 +68,13 @@ func (d *disk) failed() *memfs.FS {
 
 // walExtent describes the WAL segment that was synced last.
 type walExtent struct {
-	name               string
-	lastCommit, synced int // the last sync covered the bytes in [lastCommit, synced)
+	name   string
+	synced int
+	ends   []int // of each sync
 }
+
+// leavesNoTrace reports whether cutting the segment at the given offset removes commits whole.
+func (w walExtent) leavesNoTrace(at int) bool { return slices.Contains(w.ends, at) }
 
 func (d *disk) lastWAL() walExtent {
 	d.mu.Lock()
@@ -121,9 +126,10 @@ func (d *disk) ReuseForWrite(oldname, newname string, c vfs.DiskWriteCategory) (
 
 type file struct {
 	vfs.File
-	d               *disk
-	name            string
-	written, synced int
+	d       *disk
+	name    string
+	written int
+	ends    []int // of each sync
 }
 
 func (f *file) Write(p []byte) (int, error) {
@@ -151,8 +157,8 @@ func (f *file) SyncData() error {
 	f.d.step()
 	if strings.Contains(f.name, "/wal/") {
 		f.d.mu.Lock()
-		f.d.mu.wal = walExtent{f.name, f.synced, f.written}
-		f.synced = f.written
+		f.ends = append(f.ends, f.written)
+		f.d.mu.wal = walExtent{f.name, f.written, f.ends}
 		f.d.mu.Unlock()
 	}
 	return f.File.SyncData()

@@ -55,8 +55,9 @@ type boot struct {
 	service     *service
 	ctx         context.Context
 	cancel      context.CancelFunc
-	dead        atomic.Bool // the process has crashed; its output is discarded
-	reading     bool        // a read RPC is in flight; see isRead
+	dead        atomic.Bool                     // the process has crashed; its output is discarded
+	advance     map[*boot]func(progress uint64) // of the processes that were admitted; see sim.restart
+	reading     bool                            // a read RPC is in flight; see isRead
 	doneReading atomic.Bool
 	moving      []atomic.Bool // per shard, whether a reconciler step is running
 	sweeping    atomic.Bool   // whether garbage collection of chunks is running
@@ -89,7 +90,7 @@ func (p provider) Name() string { return p.name }
 // start boots the node from its disk.
 func (n *node) start() {
 	s := n.s
-	b := &boot{n: n, service: newService(), moving: make([]atomic.Bool, s.opt.shards+1)}
+	b := &boot{n: n, service: newService(), advance: map[*boot]func(uint64){}, moving: make([]atomic.Bool, s.opt.shards+1)}
 	b.ctx, b.cancel = context.WithCancel(context.Background())
 	b.disk = newDisk(n.mem, b)
 	cfg := server.CoreConfig{

@@ -30,8 +30,9 @@ func (c *Controller) GetReplicaStats(
 func (c *Controller) localStats() *kvdv1.GetReplicaStatsResponse {
 	resp := &kvdv1.GetReplicaStatsResponse{
 		Self: c.cfg.Members.Self(),
-		// A stopping node counts as read-only, so that leadership is not transferred back to it.
-		ReadOnly: c.cfg.Disk.ReadOnlyReason() != "" || c.cfg.Life.Proposals.Closed(),
+		// A stopping or damaged node counts as read-only, so that leadership is not transferred back
+		// to it.
+		ReadOnly: c.cfg.Disk.ReadOnlyReason() != "" || c.cfg.Life.Proposals.Closed() || c.cfg.Life.Damage() != nil,
 		LowDisk:  c.cfg.Disk.Low(),
 	}
 	if c.cfg.Arena.RecordsLeft() == 0 {

@@ -14,13 +14,17 @@ import (
 // enough to write deletes to the Raft log and flush them.
 const maxDeleteReserve = 32 << 20
 
+// maxDeleteBytes is the size up to which a follower assumes that an append may consist of deletes.
+const maxDeleteBytes = 16 << 10
+
 // DiskMonitor tracks free disk space so that a node can shed load before the disk fills up. Its
 // thresholds are multiples of the configured minimum:
 //
 //	above 1.5   writes resume and new replicas are accepted
 //	below 1.25  leadership should move to other nodes
 //	below 1     writes are rejected, except for deletes, which free space
-//	below 0.5   deletes are rejected too, but only with less than maxDeleteReserve left
+//	below 0.5   followers refuse large appends; deletes and small appends are rejected only with
+//	            less than maxDeleteReserve left
 type DiskMonitor struct {
 	fs      vfs.FS
 	path    string
@@ -30,11 +34,14 @@ type DiskMonitor struct {
 	readOnly  atomic.Pointer[string] // why writes are rejected, or nil if they are accepted
 	critical  atomic.Bool
 	low       atomic.Bool
+	logRoom   atomic.Int64
 }
 
 // NewDiskMonitor returns a monitor that keeps minFree bytes free on the disk that holds path.
 func NewDiskMonitor(fs vfs.FS, path string, minFree uint64) *DiskMonitor {
-	return &DiskMonitor{fs: fs, path: path, minFree: minFree}
+	d := &DiskMonitor{fs: fs, path: path, minFree: minFree}
+	d.logRoom.Store(math.MaxInt64)
+	return d
 }
 
 // Refresh measures free space and reports whether the node entered or left read-only mode.
@@ -45,6 +52,7 @@ func (d *DiskMonitor) Refresh() (changed bool, err error) {
 	if err != nil {
 		return false, fmt.Errorf("check free space of %s: %w", d.path, err)
 	}
+	d.logRoom.Store(int64(min(free-min(free, d.minFree/2), math.MaxInt64)))
 	d.critical.Store(free < d.deleteReserve())
 	d.low.Store(free < d.minFree+d.minFree/4 || d.low.Load() && free <= d.resumeThreshold())
 	wasReadOnly := d.readOnly.Load() != nil
@@ -76,6 +84,13 @@ func (d *DiskMonitor) Low() bool { return d.low.Load() }
 
 // Critical reports whether disk space is so low that even deletes must be rejected.
 func (d *DiskMonitor) Critical() bool { return d.critical.Load() }
+
+// AdmitsAppend reports whether a follower may append size bytes to its log, after the bytes that
+// are queued. Its leader does not know of this disk, and would otherwise fill it and leave no space
+// to recover with.
+func (d *DiskMonitor) AdmitsAppend(size, queued int64) bool {
+	return size+queued <= d.logRoom.Load() || size <= maxDeleteBytes && !d.Critical()
+}
 
 // FullReason returns why the disk cannot take a new replica, or "" if it can. It measures free
 // space on every call, because a snapshot can fill the disk between two calls of Refresh.

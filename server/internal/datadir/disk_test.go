@@ -87,3 +87,18 @@ func TestDiskMonitorOnHost(t *testing.T) {
 	_, err = NewDiskMonitor(vfs.Default, filepath.Join(t.TempDir(), "missing"), 1).Refresh()
 	require.Error(t, err)
 }
+
+func TestAdmitsAppend(t *testing.T) {
+	disk := &fakeDisk{}
+	d := NewDiskMonitor(disk, "/data", 200*mib)
+	admits := func(freeMiB uint64, size, queued int64) bool {
+		disk.free = freeMiB * mib
+		_, err := d.Refresh()
+		require.NoError(t, err)
+		return d.AdmitsAppend(size, queued)
+	}
+	require.True(t, admits(110, mib, 9*mib))
+	require.False(t, admits(110, mib, 10*mib))
+	require.True(t, admits(40, 100, 0), "deletes commit for as long as leaders accept them")
+	require.False(t, admits(20, 100, 0))
+}

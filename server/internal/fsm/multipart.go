@@ -56,9 +56,10 @@ func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, er
 	if err != nil {
 		return WriteResult{}, err
 	}
+	var oldPart *kvdv1.Part
 	var old layout.Manifest
 	if replaces {
-		if _, old, err = decodePart(value); err != nil {
+		if oldPart, old, err = decodePart(value); err != nil {
 			return WriteResult{}, err
 		}
 		if old.ID == m.ID { // a retry
@@ -80,6 +81,7 @@ func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, er
 		return WriteResult{}, err
 	}
 	parent.Size += m.Size - old.Size
+	parent.PartManifestBytes += int64(len(op.GetPart().GetManifest()) - len(oldPart.GetManifest()))
 	parent.DeadlineUnixMs = max(parent.DeadlineUnixMs, op.GetDeadlineUnixMs())
 	if err := s.saveUpload(b, op.GetPartOf(), parent); err != nil {
 		return WriteResult{}, err

@@ -129,10 +129,12 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	}
 	loads := map[uint32]*arena.Load{}
 	defer func() {
+		if err == nil {
+			return
+		}
+		s.Retire() // the replica may still vote, but its memory does not match its state
 		for _, l := range loads {
-			if err != nil {
-				l.Abort()
-			}
+			l.Abort()
 		}
 	}()
 	// Reload every namespace that is already in the arena, so that a namespace that has no keys in
@@ -149,16 +151,16 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	var usage usageTable
 	// Only the leader keeps values of layout.BulkSize or more in memory, and a replica is never the
 	// leader while it loads.
-	skip := func(namespace uint32, key []byte, size int) bool {
+	skip := func(namespace uint32, key []byte, v engine.Value, size int) bool {
 		if size < layout.BulkSize {
 			return false
 		}
-		usage.add(namespace, key, int64(size), +1)
+		usage.add(namespace, key, chargedSize(v, size), +1)
 		load(namespace).Skip(key)
 		return true
 	}
 	err = s.Store.ScanExcept(skip, func(namespace uint32, key []byte, v engine.Value) error {
-		usage.add(namespace, key, int64(len(v.Data)), +1)
+		usage.add(namespace, key, chargedSize(v, len(v.Data)), +1)
 		load(namespace).Put(arenaItem(key, v))
 		return nil
 	})
@@ -282,7 +284,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	// in the engine. Skip this shortcut when tests inject the EngineAhead bug, which leaves the
 	// arena stale and is meant to affect only readers.
 	if sp := s.Space(op.GetNamespaceId()); sp != nil && !chaos.Broken(chaos.EngineAhead) {
-		if h, ok := sp.Header(op.GetKey()); ok {
+		if h, ok := sp.Header(op.GetKey()); ok && h.AttributesLen == 0 {
 			b.Assume(op.GetNamespaceId(), op.GetKey(), engine.Value{Version: h.Version, Expiry: h.Expiry, Flags: h.Flags}, h.ValueLen)
 		}
 	}
@@ -328,7 +330,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	default:
 		sp.Skip(it.Key)
 	}
-	s.usage.add(op.GetNamespaceId(), op.GetKey(), int64(len(v.Data)), +1)
+	s.usage.add(op.GetNamespaceId(), op.GetKey(), chargedSize(v, len(v.Data)), +1)
 	if v.Expiry != 0 {
 		if err := b.PutAux(auxExpiry, expiryKey(v.Expiry, op.GetNamespaceId(), op.GetKey()),
 			binary.BigEndian.AppendUint64(nil, index)); err != nil {

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -54,7 +55,7 @@ type Applier interface {
 	// Validate returns engine.ErrCorrupt if Load would reject the snapshot item.
 	Validate(it engine.Item) error
 	// ApplyCommand updates in-memory state immediately and adds the command's writes to b. It must
-	// be deterministic. An error stops the node.
+	// be deterministic. An error stops the replica.
 	ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (result any, err error)
 }
 
@@ -95,8 +96,12 @@ func (m *StateMachine) reloadLocked() (raft.AppliedState, error) {
 		return raft.AppliedState{}, fmt.Errorf("%w: group %d has no Raft configuration; its state store is empty",
 			engine.ErrCorrupt, m.ID)
 	}
+	state := raft.AppliedState{Index: meta.Applied, Term: meta.AppliedTerm, ConfigID: meta.ConfigID, Conf: meta.Conf}
 	if err := m.applier.Load(meta); err != nil {
-		return raft.AppliedState{}, fmt.Errorf("load the state of group %d: %w", m.ID, err)
+		if m.ID == 0 {
+			state = raft.AppliedState{} // a node can run without a shard's state, but not without this
+		}
+		return state, fmt.Errorf("load the state of group %d: %w", m.ID, err)
 	}
 	m.meta = meta
 	if m.Record != nil {
@@ -105,7 +110,7 @@ func (m *StateMachine) reloadLocked() (raft.AppliedState, error) {
 	}
 	m.maxVisible.Store(meta.Applied)
 	m.publishApplied(meta.Applied)
-	return raft.AppliedState{Index: meta.Applied, Term: meta.AppliedTerm, ConfigID: meta.ConfigID, Conf: meta.Conf}, nil
+	return state, nil
 }
 
 // SetTerm implements raft.StateMachine.
@@ -203,7 +208,7 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 // commitLocked commits a batch whose entries are already published in the arena. The package
 // comment explains the order of its steps.
 func (m *StateMachine) commitLocked(b *engine.Batch, meta engine.Meta) error {
-	if err := b.SetMeta(meta); err != nil {
+	if err := cmp.Or(recordTermEnd(b, m.meta, meta), b.SetMeta(meta)); err != nil {
 		b.Discard()
 		return fmt.Errorf("write metadata of group %d: %w", m.ID, err)
 	}

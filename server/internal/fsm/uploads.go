@@ -298,7 +298,7 @@ func (s *Shard) releaseValue(b *engine.Batch, namespace uint32, key []byte) erro
 	if !ok {
 		return err
 	}
-	s.usage.add(namespace, key, int64(size), -1)
+	s.usage.add(namespace, key, chargedSize(v, size), -1)
 	id, rec, err := uploadOf(b, v)
 	if rec.GetState() != stateStored {
 		return err

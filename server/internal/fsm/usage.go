@@ -13,7 +13,7 @@ import (
 // unshared value therefore reduces the usage before its chunks are collected.
 type Usage struct {
 	Keys  int64
-	Bytes int64 // size of the keys, inline values, manifests and charged chunks
+	Bytes int64 // size of the keys, inline values, attributes, manifests and charged chunks
 	// LogicalBytes is like Bytes, but counts the whole size of each large value instead of chunks.
 	LogicalBytes int64
 	Chunks       int64 // number of chunks that this shard holds; Keys excludes them
@@ -25,6 +25,9 @@ type usageTable struct {
 	mu          sync.Mutex
 	byNamespace map[uint32]Usage
 }
+
+// chargedSize returns the bytes that a value with the given stored size counts for, without chunks.
+func chargedSize(v engine.Value, stored int) int64 { return int64(stored + len(v.Attributes)) }
 
 // add updates the usage for one key whose value has the given chargedSize. The sign is +1 if the
 // key is being stored and -1 if it is being removed.
@@ -45,6 +48,11 @@ func (t *usageTable) addUpload(rec *kvdv1.UploadRecord, sign int64) {
 	}
 	if rec.State == stateOpen || rec.State == stateStored {
 		u.LogicalBytes = rec.Size
+	}
+	if rec.Multipart != nil {
+		metadata := int64(len(rec.Key)+len(rec.Multipart.GetAttributes())) + rec.PartManifestBytes
+		u.Bytes += metadata
+		u.LogicalBytes += metadata
 	}
 	t.update(rec.NamespaceId, u, sign)
 }
@@ -114,7 +122,7 @@ func (s *Shard) UsageOf(namespace uint32, key []byte) int64 {
 	if !ok {
 		return 0
 	}
-	bytes := int64(len(key) + stored)
+	bytes := int64(len(key)) + chargedSize(v, stored)
 	if _, rec, _ := uploadOf(s.Store, v); rec.GetReferences() == 0 {
 		bytes += rec.GetOwnBytes()
 	}

@@ -41,6 +41,13 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	if err := s.cfg.Life.Damage(); err != nil {
 		resp.Damage = err.Error()
 	}
+	skew, undecided := s.cfg.Members.Clock().Skew()
+	resp.ClockSkewMs = skew.Milliseconds()
+	resp.ClockUndecided = undecided
+	resp.StalledShare = s.cfg.Stalls.Share()
+	if s.cfg.Life.Hosting() {
+		resp.ShardsInDoubt = s.backend().Replicas.InDoubt()
+	}
 	if !ready {
 		return resp, nil
 	}
@@ -93,14 +100,11 @@ func (s clusterService) ListNamespaces(
 }
 
 // Usage returns usage statistics for the namespaces in which the caller has any permission.
-func (s clusterService) Usage(ctx context.Context, req *kvdv1.UsageRequest) (*kvdv1.UsageResponse, error) {
-	if n := len(req.GetExcludeShards()); n > int(s.cfg.Members.Spec().GetShards()) {
-		return nil, rpcerr.Invalid("usage request excludes %d shards, more than the cluster has", n)
-	}
+func (s clusterService) Usage(ctx context.Context, _ *kvdv1.UsageRequest) (*kvdv1.UsageResponse, error) {
 	resp := &kvdv1.UsageResponse{}
 	for _, ns := range s.backend().Meta.Namespaces.List() {
 		if auth.FromContext(ctx).Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName()) {
-			resp.Namespaces = append(resp.Namespaces, s.backend().Quotas.Usage(ns, req.GetExcludeShards()))
+			resp.Namespaces = append(resp.Namespaces, s.backend().Quotas.Usage(ns))
 		}
 	}
 	return resp, nil

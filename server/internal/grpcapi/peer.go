@@ -65,6 +65,12 @@ func (s peerService) GetReplicaStats(
 	return s.backend().Controller.GetReplicaStats(ctx, req)
 }
 
+func (s peerService) ExchangeUsage(
+	ctx context.Context, req *kvdv1.ExchangeUsageRequest,
+) (*kvdv1.ExchangeUsageResponse, error) {
+	return s.backend().Quotas.ExchangeUsage(ctx, req)
+}
+
 // gossipService implements kvdv1.GossipServer.
 type gossipService struct {
 	kvdv1.UnimplementedGossipServer

@@ -123,6 +123,7 @@ var rules = map[string]rule{
 	kvdv1.Peer_Replica_FullMethodName:          {audience: peers},
 	kvdv1.Peer_GetReplicaStats_FullMethodName:  {audience: peers},
 	kvdv1.Peer_Configuration_FullMethodName:    {audience: peers},
+	kvdv1.Peer_ExchangeUsage_FullMethodName:    {audience: peers},
 	kvdv1.Peer_Join_FullMethodName:             {audience: joiners, duringStartup: true, audited: true},
 
 	kvdv1.Monitor_Activity_FullMethodName: {audience: operators, forwardable: true},

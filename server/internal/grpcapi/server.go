@@ -79,6 +79,7 @@ type Config struct {
 	Gossip   *membership.Gossip
 	Exporter *session.Exporter
 	Disk     *datadir.DiskMonitor
+	Stalls   *lifecycle.Stalls
 
 	// StreamWindowBytes limits how much data a client may send on a stream before the server reads
 	// it. The default is peer.WindowBytes.

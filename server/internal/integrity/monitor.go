@@ -2,8 +2,8 @@
 // the RPCs that search for them.
 //
 // Corruption stops the node, so that it is rebuilt from its peers. While a quorum depends on the
-// node, however, it keeps running. That is safe because a failed checksum does not make it forget a
-// vote or an entry.
+// node, however, it keeps running as a follower. That is safe because a failed checksum does not
+// make it forget a vote or an entry.
 //
 // Divergence means that replicas have committed different histories. Either may hold the only copy
 // of an acknowledged write, so they are halted and kept until an operator chooses one.
@@ -20,6 +20,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
@@ -71,7 +72,8 @@ type Config struct {
 // Monitor implements kvdv1.IntegrityServer. It is safe for concurrent use.
 type Monitor struct {
 	kvdv1.UnimplementedIntegrityServer
-	cfg Config
+	cfg      Config
+	scrubbed prometheus.Counter
 
 	mu       sync.Mutex
 	diverged map[uint32]string // why each shard's replica was halted; stored in divergedFile
@@ -87,6 +89,9 @@ func Open(cfg Config) (*Monitor, error) {
 	for shard, reason := range m.diverged {
 		m.stopReplica(shard, reason)
 	}
+	m.scrubbed = promauto.With(cfg.Metrics).NewCounter(prometheus.CounterOpts{
+		Name: "kvd_scrubs_total", Help: "Background passes that verified all of this node's data and found no damage.",
+	})
 	cfg.Metrics.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "kvd_replicas_damaged", Help: "Local replicas that have diverged or are in a damaged data directory.",
 	}, m.damagedReplicas))
@@ -104,27 +109,61 @@ func (m *Monitor) damagedReplicas() float64 {
 
 func (m *Monitor) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, divergedFile) }
 
-// Run waits until corruption is reported. It then stops the node with a fatal error, as soon as the
-// other nodes are able to rebuild it.
+// Run waits until corruption is reported. From then on it hands the node's leaderships to undamaged
+// nodes, and stops the node with a fatal error as soon as the others are able to rebuild it.
 func (m *Monitor) Run(ctx context.Context) {
+	var cause error
 	select {
 	case <-ctx.Done():
-	case err := <-m.cfg.Alarm.first:
-		m.cfg.Logger.Error("found corrupt data; this node will be rebuilt once its peers have a quorum without it", "err", err)
-		for !m.replaceable(ctx) {
-			if !syncutil.Sleep(ctx, retryInterval) {
-				return
-			}
+		return
+	case cause = <-m.cfg.Alarm.first:
+	}
+	m.cfg.Logger.Error("found corrupt data; this node will be rebuilt once its peers have a quorum without it", "err", cause)
+	for {
+		peers := m.cfg.Members.HelloAll(ctx)
+		if m.replaceable(peers) {
+			m.cfg.Life.Fail(cause)
+			return
 		}
-		m.cfg.Life.Fail(err)
+		m.handOver(ctx, peers)
+		if !syncutil.Sleep(ctx, retryInterval) {
+			return
+		}
+	}
+}
+
+// groups returns all local groups, including the meta group.
+func (m *Monitor) groups() []*raft.Group {
+	metaGroup, _ := m.cfg.Replicas.Group(0)
+	groups := []*raft.Group{metaGroup}
+	for _, r := range m.cfg.Replicas.All() {
+		groups = append(groups, r.Raft)
+	}
+	return groups
+}
+
+// handOver transfers each leadership to an undamaged voter, if one is up to date. A leader serves
+// reads and snapshots from its own copy, so a damaged one fails requests and blocks the rebuilding
+// of other nodes.
+func (m *Monitor) handOver(ctx context.Context, peers map[uint64]*kvdv1.HelloResponse) {
+	var transfers sync.WaitGroup
+	defer transfers.Wait()
+	for _, g := range m.groups() {
+		st := g.Status()
+		st.Followers = slices.DeleteFunc(slices.Clone(st.Followers), func(f raft.FollowerProgress) bool {
+			peer := peers[uint64(f.Node)]
+			return peer == nil || peer.GetDamaged() || !replica.CaughtUp(st, uint64(f.Node))
+		})
+		if to := replica.BestFollower(st); to != 0 {
+			transfers.Go(func() { _ = g.TransferLeader(ctx, to) }) // Run tries again
+		}
 	}
 }
 
 // replaceable reports whether every local group has a quorum of other, undamaged nodes. A node
 // marks itself as damaged before it queries its peers, so two damaged nodes cannot each count the
 // other toward a quorum.
-func (m *Monitor) replaceable(ctx context.Context) bool {
-	peers := m.cfg.Members.HelloAll(ctx)
+func (m *Monitor) replaceable(peers map[uint64]*kvdv1.HelloResponse) bool {
 	unusable := func(id uint64) bool {
 		return peers[id] == nil || peers[id].GetDamaged() || !m.cfg.Members.Connected(id)
 	}
@@ -135,8 +174,7 @@ func (m *Monitor) replaceable(ctx context.Context) bool {
 		st := g.Status()
 		return st.Halted != nil || !hasQuorum(st.Conf.GetVoters()) || !hasQuorum(st.Conf.GetVotersOutgoing())
 	}
-	metaGroup, _ := m.cfg.Replicas.Group(0)
-	return !needed(metaGroup) && !slices.ContainsFunc(m.cfg.Replicas.All(), func(r *replica.Replica) bool { return needed(r.Raft) })
+	return !slices.ContainsFunc(m.groups(), needed)
 }
 
 // ReportDivergence halts a group in which Raft found conflicting histories, on this node and on all

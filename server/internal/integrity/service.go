@@ -21,7 +21,7 @@ const (
 
 // Scrub implements kvdv1.IntegrityServer.
 func (m *Monitor) Scrub(ctx context.Context, _ *kvdv1.ScrubRequest) (*kvdv1.ScrubResponse, error) {
-	switch err := m.cfg.Engine.Scrub(ctx); {
+	switch err := m.cfg.Engine.Scrub(ctx, nil); {
 	case errors.Is(err, engine.ErrCorrupt):
 		return &kvdv1.ScrubResponse{Damage: err.Error()}, nil
 	case err != nil:

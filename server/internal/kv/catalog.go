@@ -47,7 +47,7 @@ func (s *Service) WriteRecord(ctx context.Context, req *kvdv1.WriteRecordRequest
 		return nil, rpcerr.Invalid("command %T does not write a catalog or an index", cmd.GetOp())
 	}
 	if op := proto.CloneOf(cmd.GetUpload()); op != nil {
-		op.DeadlineUnixMs = cmd.LeaderUnixMs + s.cfg.UploadTTL.Milliseconds()
+		op.DeadlineUnixMs = s.deadlineMs(s.cfg.UploadTTL.Milliseconds())
 		cmd.Op = &kvdv1.Command_Upload{Upload: op}
 	}
 	return s.writeShard(ctx, req.GetShard(), cmd)

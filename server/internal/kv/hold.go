@@ -67,7 +67,7 @@ func (s *Service) HoldValue(
 	if !fsm.Readable(rec, ns.GetId(), req.GetKey()) {
 		return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED}, nil
 	}
-	now := s.nowMs()
+	now := s.deadlineMs(0)
 	ttl := s.cfg.UploadTTL.Milliseconds()
 	remaining := ttl
 	if rec.GetDeadlineUnixMs() != 0 {

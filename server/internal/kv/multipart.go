@@ -37,7 +37,7 @@ func (s *Service) CommitPart(
 	case m.Size > layout.MaxPartSize:
 		return nil, rpcerr.Invalid("part %d has %d bytes; the limit is %d", number, m.Size, int64(layout.MaxPartSize))
 	}
-	if err := s.cfg.CheckQuota(ns, m.OwnBytes(), 0); err != nil {
+	if err := s.cfg.CheckQuota(ns, m.OwnBytes()+int64(len(req.GetPart().GetManifest())), 0); err != nil {
 		return nil, err
 	}
 	op := &kvdv1.UploadOp{

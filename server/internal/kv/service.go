@@ -170,4 +170,8 @@ func (s *Service) location(l arena.Location) *kvdv1.Location {
 
 func (s *Service) nowMs() int64 { return s.cfg.Clock.Now().UnixMilli() }
 
+// deadlineMs returns the time at which ttlMs milliseconds have passed on every clock that may be
+// right; see clock.Cluster.
+func (s *Service) deadlineMs(ttlMs int64) int64 { return clock.Latest(s.cfg.Clock).UnixMilli() + ttlMs }
+
 func (s *Service) expired(expiryMs int64) bool { return expiryMs != 0 && expiryMs <= s.nowMs() }

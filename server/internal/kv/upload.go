@@ -38,6 +38,13 @@ func (s *Service) BeginUpload(
 	if _, err := layout.DecodeAttributes(req.GetMultipart().GetAttributes()); err != nil {
 		return nil, rpcerr.Invalid("%v", err)
 	}
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.cfg.CheckQuota(ns, int64(len(req.GetKey())+len(req.GetMultipart().GetAttributes())), 0); err != nil {
+		return nil, err
+	}
 	op.Multipart = &kvdv1.Multipart{Attributes: req.GetMultipart().GetAttributes(), CreatedUnixMs: s.nowMs()}
 	return s.updateUpload(ctx, p, req, op, multipartTTL)
 }
@@ -111,7 +118,7 @@ func (s *Service) proposeUpload(
 	ctx context.Context, shard uint32, op *kvdv1.UploadOp, ttl time.Duration,
 ) (*kvdv1.UploadResponse, error) {
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.UploadFormat, Op: &kvdv1.Command_Upload{Upload: op}}
-	op.DeadlineUnixMs = cmd.LeaderUnixMs + ttl.Milliseconds()
+	op.DeadlineUnixMs = s.deadlineMs(ttl.Milliseconds())
 	w, err := s.writeShard(ctx, shard, cmd)
 	if err != nil {
 		return nil, err

@@ -27,7 +27,7 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 	}
 	defer release()
 	now := s.nowMs()
-	ns, op, err := s.checkPut(ctx, p, req, now)
+	ns, op, err := s.checkPut(ctx, p, req)
 	if err != nil {
 		return nil, err
 	}
@@ -51,7 +51,7 @@ func (s *Service) StartPut(
 			release()
 		}
 	}()
-	ns, op, err := s.checkPut(ctx, p, req, now)
+	ns, op, err := s.checkPut(ctx, p, req)
 	if err != nil {
 		return nil, err
 	}
@@ -72,7 +72,7 @@ func (s *Service) StartPut(
 // checkPut authorizes and validates a put request, and returns its namespace and the PutOp to
 // propose.
 func (s *Service) checkPut(
-	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, now int64,
+	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest,
 ) (*kvdv1.NamespaceInfo, *kvdv1.PutOp, error) {
 	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
 	if err != nil {
@@ -97,7 +97,7 @@ func (s *Service) checkPut(
 		Attributes: req.GetAttributes(), ModifiedUnixMs: req.GetModifiedUnixMs(),
 	}
 	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
-		op.ExpiresUnixMs = now + int64(min(ttl, maxTTLMs))
+		op.ExpiresUnixMs = s.deadlineMs(int64(min(ttl, maxTTLMs)))
 	}
 	if req.GetExpiresUnixMs() != 0 {
 		op.ExpiresUnixMs = max(req.GetExpiresUnixMs(), 0)
@@ -187,7 +187,7 @@ func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) err
 	if r == nil || r.ServedTerm() == 0 {
 		return nil
 	}
-	size := int64(len(req.GetValue()))
+	size := int64(len(req.GetValue()) + len(req.GetAttributes()))
 	if req.GetManifest() {
 		m, _ := layout.DecodeManifest(req.GetValue()) // validated by checkContents
 		size += m.OwnBytes()

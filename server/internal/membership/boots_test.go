@@ -12,7 +12,7 @@ func TestRolledBack(t *testing.T) {
 	boots := func(count uint64, ids ...uint64) *kvdv1.BootHistory {
 		return &kvdv1.BootHistory{Count: count, BootIds: ids}
 	}
-	seen := boots(2, 20)
+	seen := &kvdv1.Sighting{BootCount: 2, BootId: 20, Progress: 7}
 	require.False(t, rolledBack(boots(1, 10), nil), "never seen")
 	require.False(t, rolledBack(boots(2, 20, 10), seen), "same start")
 	require.False(t, rolledBack(boots(4, 40, 30, 20), seen), "restarted while the peer was away")
@@ -20,4 +20,12 @@ func TestRolledBack(t *testing.T) {
 	require.True(t, rolledBack(nil, seen), "history lost")
 	require.True(t, rolledBack(boots(1, 10), seen), "older copy")
 	require.True(t, rolledBack(boots(3, 31, 21, 10), seen), "older copy that has restarted")
+
+	survived := func(progress uint64) *kvdv1.BootHistory {
+		history := boots(4, 40, 30, 20)
+		history.Progress = []uint64{0, 100, progress}
+		return history
+	}
+	require.False(t, rolledBack(survived(7), seen), "crashed right after it was seen")
+	require.True(t, rolledBack(survived(6), seen), "copy of the same start, which has made other progress since")
 }

@@ -21,6 +21,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
@@ -117,7 +118,7 @@ func (n *node) listen() error {
 	n.SetAddress(n.addr)
 	n.gossip = NewGossip(n.Manager, GossipConfig{})
 	n.registrar = NewRegistrar(n.Manager, n.gossip, fakeMeta{n.Manager})
-	server := grpc.NewServer(grpc.WaitForHandlers(true),
+	server := grpc.NewServer(grpc.WaitForHandlers(true), grpc.ForceServerCodecV2(protoalias.Codec),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}))
 	kvdv1.RegisterPeerServer(server, service{Manager: n.Manager, registrar: n.registrar})
 	n.stop = sync.OnceFunc(func() {

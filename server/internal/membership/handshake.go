@@ -76,7 +76,7 @@ func (m *Manager) Hello(_ context.Context, req *kvdv1.HelloRequest) (*kvdv1.Hell
 	if resp.GetSelf().GetClusterId() != "" {
 		m.noteAddress(from, req.GetRecord())
 		resp.Nodes, resp.NodesIndex = m.Nodes()
-		resp.LastBoot = m.boots.lastSeen(from.GetNodeId())
+		resp.LastSeen = m.boots.lastSeen(from.GetNodeId())
 		resp.OtherBoots = m.inbound.otherBoots(from.GetNodeId(), from.GetBootId())
 	}
 	return resp, nil

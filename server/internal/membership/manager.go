@@ -14,6 +14,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/peer"
@@ -54,7 +55,7 @@ type Config struct {
 	// BootID identifies this process. See RandomID.
 	BootID uint64
 	// Transport configures the connections to other nodes. The Manager supplies Self, Record,
-	// Resolve and OnStreamEnd.
+	// Resolve, Progress, Now and OnStreamEnd.
 	Transport peer.Config
 
 	Life   *lifecycle.State
@@ -87,12 +88,17 @@ type Manager struct {
 	outbound sync.Map // node ID to *outboundState
 	inbound  *inboundStreams
 	boots    bootLog
+	clock    *clock.Cluster
 }
 
 // New returns a Manager that has no node identity yet. Load or Join assigns one.
 func New(cfg Config) *Manager {
 	m := &Manager{cfg: cfg, log: cfg.Logger, inbound: newInboundStreams(cfg.Clock.Now)}
+	m.boots.progressed = syncutil.NewSignal()
+	m.clock = clock.NewCluster(cfg.Clock)
 	t := cfg.Transport
+	t.Progress = m.Progress
+	t.Now = cfg.Clock.Now
 	t.Self = m.Self
 	t.Record = m.Node
 	t.Resolve = m.resolve
@@ -103,6 +109,10 @@ func New(cfg Config) *Manager {
 
 // Transport returns the connections to the other members. The caller of New must close it.
 func (m *Manager) Transport() *peer.Transport { return m.transport }
+
+// Clock returns the time that the members agree on. Whatever deletes data or revokes access at a
+// stored time must use it instead of the local clock.
+func (m *Manager) Clock() *clock.Cluster { return m.clock }
 
 // Load reads the node's identity and its cached copy of the node registry from dir. It writes
 // nothing.

@@ -53,7 +53,13 @@ func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) er
 	done := make(chan error, 1)
 	// Returning from the handler ends the stream, which unblocks this goroutine.
 	m.cfg.Life.Go(func(context.Context) {
-		done <- peer.Receive(s, id, m.NodeID(), h(), func() { stream.touch(m.cfg.Clock.Now()) })
+		done <- peer.Receive(s, id, m.NodeID(), h(), func(st peer.Stamp) {
+			stream.touch(m.cfg.Clock.Now())
+			stream.advance(st.Progress)
+			if !st.Clock.IsZero() {
+				m.clock.Observe(id, st.Clock)
+			}
+		})
 	})
 	select {
 	case err := <-done:
@@ -94,7 +100,7 @@ func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation
 	if stream == nil {
 		return nil, DuplicateStatus(id)
 	}
-	if err := m.RecordPeerBoot(from); err != nil {
+	if stream.advance, err = m.RecordPeerBoot(from); err != nil {
 		m.inbound.remove(id, stream)
 		return nil, err
 	}
@@ -199,6 +205,7 @@ type inboundStream struct {
 	bootID   uint64
 	evicted  chan struct{} // closed when another process takes over the sender's node ID
 	lastSeen atomic.Pointer[time.Time]
+	advance  func(progress uint64) // see RecordPeerBoot
 }
 
 func (s *inboundStream) touch(now time.Time) { s.lastSeen.Store(&now) }

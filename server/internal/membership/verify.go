@@ -79,6 +79,7 @@ func (m *Manager) logConfigChanges() {
 func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusive bool, err error) {
 	evidence, conclusive = m.probeOwnAddress(ctx)
 	var rollback error
+	var witnesses []*kvdv1.HelloResponse
 	for _, p := range m.Peers() {
 		if p.Address == m.address {
 			continue // this node now listens at that peer's former address
@@ -105,7 +106,9 @@ func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusi
 			evidence = reportedBy(p)
 		}
 		rollback = cmp.Or(rollback, m.checkNotRolledBack(resp))
+		witnesses = append(witnesses, resp)
 	}
+	m.boots.setWitnesses(witnesses)
 	if evidence == "" && rollback != nil {
 		return "", false, rollback
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -71,7 +72,7 @@ func (c *Client) createToken(ctx context.Context, req *kvdv1.CreateTokenRequest)
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
 			"cluster has reached its limit of %d tokens; revoke unused ones", maxTokens)
 	}
-	now := c.Clock.Now().UnixMilli()
+	now := clock.Latest(c.Clock).UnixMilli()
 	info := &kvdv1.TokenInfo{Id: req.GetId(), Name: req.GetName(), CreatedUnixMs: now, Grants: req.GetGrants()}
 	if req.GetTtlMs() > 0 {
 		info.ExpiresUnixMs = now + int64(req.GetTtlMs())

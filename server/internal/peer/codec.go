@@ -20,6 +20,9 @@ import (
 const (
 	messagesField  = 3 // RaftBatch.messages
 	heartbeatField = 4 // RaftBatch.heartbeat
+	stampField     = 5 // RaftBatch.stamp
+	progressField  = 1 // Stamp.progress
+	clockField     = 2 // Stamp.clock_unix_ms
 	groupField     = 1 // GroupMessage.group
 	messageField   = 2 // GroupMessage.message
 	quiesceField   = 3 // GroupMessage.quiesce

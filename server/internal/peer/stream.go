@@ -73,18 +73,28 @@ func (t *Transport) stream(ctx context.Context, l *link) error {
 	if err := s.Send(hello); err != nil {
 		return <-ended
 	}
+	return t.pump(ctx, l, s, ended)
+}
+
+// pump sends the messages that are queued on l until the stream ends.
+func (t *Transport) pump(ctx context.Context, l *link, s grpc.ClientStream, ended <-chan error) error {
+	ticker := time.NewTicker(clockInterval)
+	defer ticker.Stop()
+	stamps := stamper{cfg: &t.cfg, clockDue: true}
 	for {
+		for batch := stamps.add(l.take()); batch != nil; batch = stamps.add(l.take()) {
+			if err := s.SendMsg(batch); err != nil {
+				return <-ended
+			}
+		}
 		select {
 		case <-l.wake:
+		case <-ticker.C:
+			stamps.clockDue = true
 		case err := <-ended:
 			return err
 		case <-ctx.Done():
 			return ctx.Err()
-		}
-		for batch := l.take(); batch != nil; batch = l.take() {
-			if err := s.SendMsg(batch); err != nil {
-				return <-ended
-			}
 		}
 	}
 }
@@ -98,15 +108,18 @@ type Handler interface {
 // Receive passes the messages of an incoming stream to h until the stream ends, and calls onBatch
 // for every batch. The caller must have read the first batch and verified the sender's identity.
 // The server must use protoalias.Codec.
-func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()) error {
+func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func(Stamp)) error {
 	var (
 		encoded [][]byte
 		hb      *kvdv1.NodeHeartbeat
+		stamp   Stamp
 	)
 	split := protoalias.FieldFunc(func(number protowire.Number, b []byte) error {
 		switch number {
 		case messagesField:
 			encoded = append(encoded, b)
+		case stampField:
+			return stamp.decode(b)
 		case heartbeatField:
 			hb = &kvdv1.NodeHeartbeat{}
 			return proto.Unmarshal(b, hb)
@@ -115,7 +128,7 @@ func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()
 	})
 	for {
 		clear(encoded)
-		encoded, hb = encoded[:0], nil
+		encoded, hb, stamp = encoded[:0], nil, Stamp{}
 		err := s.RecvMsg(split)
 		if errors.Is(err, io.EOF) {
 			return s.SendAndClose(&kvdv1.RaftAck{})
@@ -123,7 +136,7 @@ func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()
 		if err != nil {
 			return err
 		}
-		onBatch()
+		onBatch(stamp)
 		if hb != nil {
 			h.Heartbeat(raft.NodeID(from), raft.NodeHeartbeat{Boot: hb.GetBoot()})
 		}

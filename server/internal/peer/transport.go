@@ -34,6 +34,9 @@ type Config struct {
 	Record func(id uint64) *kvdv1.NodeRecord
 	// Resolve returns the current address of a node.
 	Resolve func(raft.NodeID) (addr string, ok bool)
+	// Progress and Now, if set, return what streams tell the receiver about this node; see Stamp.
+	Progress func() uint64
+	Now      func() time.Time
 
 	// OnUnreachable is called when messages to a node may have been lost. It must not block.
 	OnUnreachable func(raft.NodeID)

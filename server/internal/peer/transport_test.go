@@ -60,7 +60,7 @@ func startReceiver(t *testing.T, network *memnet.Network) *receiver {
 	return r
 }
 
-func (r *receiver) Raft(s kvdv1.Peer_RaftServer) error        { return Receive(s, 1, 2, r, func() {}) }
+func (r *receiver) Raft(s kvdv1.Peer_RaftServer) error        { return Receive(s, 1, 2, r, func(Stamp) {}) }
 func (r *receiver) Step(msgs []raft.GroupMessage)             { r.messages <- msgs }
 func (r *receiver) Heartbeat(raft.NodeID, raft.NodeHeartbeat) {}
 

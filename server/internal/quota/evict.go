@@ -137,7 +137,7 @@ func (m *Manager) sample(replicas []*replica.Replica, namespace uint32, end []by
 		for _, it := range items {
 			keys = append(keys, candidate{
 				replica: r, key: &kvdv1.ExpireOp_Key{NamespaceId: namespace, Key: it.Key, Version: it.Value.Version},
-				bytes: int64(len(it.Key)) + fsm.ValueSize(it.Value, it.Size),
+				bytes: int64(len(it.Key)+len(it.Value.Attributes)) + fsm.ValueSize(it.Value, it.Size),
 				rank:  space.Rank(it.Key), written: float64(it.Value.Version) / float64(r.AppliedIndex()),
 			})
 		}

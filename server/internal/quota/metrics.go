@@ -31,7 +31,7 @@ func (m *Manager) Collect(ch chan<- prometheus.Metric) {
 	}
 	defer m.cfg.Life.Requests.Leave()
 	for _, ns := range m.cfg.Namespaces.List() {
-		u := m.Usage(ns, nil)
+		u := m.Usage(ns)
 		for d, value := range map[*prometheus.Desc]uint64{
 			memoryDesc: u.GetMemoryBytes(), storedDesc: u.GetStoredBytes(), diskDesc: u.GetDiskTierBytes(),
 			memoryQuotaDesc: ns.GetMemoryQuotaBytes(), storageQuotaDesc: ns.GetStorageQuotaBytes(),

@@ -1,7 +1,7 @@
 // Package quota tracks how much each namespace stores, enforces storage quotas and deletes the data
 // of dropped namespaces.
 //
-// A node's view of the usage is current for the shards that it replicates, and up to one Interval
+// A node's view of the usage is current for the shards that it replicates, and up to two Intervals
 // old for the others. Quotas are checked before a write is proposed, so concurrent writes can
 // exceed them. Keys are deleted only by log entries that name their versions, so all replicas agree
 // and a newer write is never removed.
@@ -11,13 +11,11 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/dustin/go-humanize"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
@@ -42,9 +40,9 @@ type Config struct {
 	Replicas   func() []*replica.Replica
 	// Remove deletes the keys in op by committing it to a shard that this node leads.
 	Remove func(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error
-	// Members lists the cluster's nodes, and Dial connects to one.
-	Members func() ([]*kvdv1.Member, uint64)
-	Dial    func(raft.NodeID) (grpc.ClientConnInterface, error)
+	// MetaLeader returns the node that sums up the usage, or 0 if there is none.
+	MetaLeader func() raft.NodeID
+	Dial       func(raft.NodeID) (grpc.ClientConnInterface, error)
 	// CacheUsage fills in the usage of a cache namespace's disk tier and origin.
 	CacheUsage func(*kvdv1.NamespaceInfo, *kvdv1.NamespaceUsage)
 	Life       *lifecycle.State
@@ -56,13 +54,14 @@ type Manager struct {
 	cfg     Config
 	view    atomic.Pointer[view]
 	cursors map[cursorKey][]byte // the last key examined for deletion
+	ledger  ledger
 }
 
 // view holds what is needed to compute cluster-wide usage: the local replicas, and the usage of all
 // other shards as of the last Reconcile.
 type view struct {
 	local  []*replica.Replica
-	remote map[uint32]fsm.Usage // of all other shards, by namespace
+	remote *kvdv1.StoredBytes // of all other shards
 }
 
 // New returns a Manager.
@@ -94,14 +93,13 @@ func usageIn(replicas []*replica.Replica, namespace uint32) (sum fsm.Usage) {
 func (m *Manager) clusterBytes(ns *kvdv1.NamespaceInfo) int64 {
 	v := m.view.Load()
 	local := usageIn(v.local, ns.GetId())
-	remote := v.remote[ns.GetId()]
-	stored := local.Bytes + remote.Bytes
+	stored := local.Bytes + v.remote.GetPhysical()[ns.GetId()]
 	if !ns.GetEvict() {
 		return stored
 	}
 	// Shared chunks stay charged until the grace period of their last value is over. Eviction must
 	// not keep deleting keys while it waits for that.
-	return min(stored, local.LogicalBytes+remote.LogicalBytes)
+	return min(stored, local.LogicalBytes+v.remote.GetLogical()[ns.GetId()])
 }
 
 func (m *Manager) leading() []*replica.Replica {
@@ -129,19 +127,17 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 	return nil
 }
 
-// Usage returns this node's share of a namespace's usage, without the keys of the excluded shards.
-func (m *Manager) Usage(ns *kvdv1.NamespaceInfo, exclude []uint32) *kvdv1.NamespaceUsage {
+// Usage returns this node's share of a namespace's usage.
+func (m *Manager) Usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
 	st := m.cfg.Arena.OpenNamespace(ns.GetId()).Stats()
 	u := &kvdv1.NamespaceUsage{
 		NamespaceId: ns.GetId(), MemoryBytes: st.UsedBytes, HitBytes: st.HitBytes, MissBytes: st.MissBytes,
 	}
 	for _, r := range m.leading() {
-		if !slices.Contains(exclude, r.Number) {
-			stored := r.Usage(ns.GetId())
-			u.Keys += uint64(stored.Keys)
-			u.StoredBytes += uint64(stored.Bytes)
-			u.LogicalBytes += uint64(stored.LogicalBytes)
-		}
+		stored := r.Usage(ns.GetId())
+		u.Keys += uint64(stored.Keys)
+		u.StoredBytes += uint64(stored.Bytes)
+		u.LogicalBytes += uint64(stored.LogicalBytes)
 	}
 	if ns.GetOrigin() != "" {
 		m.cfg.CacheUsage(ns, u)
@@ -154,8 +150,8 @@ func (m *Manager) Usage(ns *kvdv1.NamespaceInfo, exclude []uint32) *kvdv1.Namesp
 func (m *Manager) Reconcile(ctx context.Context) (err error) {
 	limited := slices.DeleteFunc(m.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return limit(ns) == 0 })
 	v := &view{local: m.cfg.Replicas()}
-	if len(limited) > 0 && len(v.local) < m.cfg.Shards {
-		v.remote = m.pollPeers(ctx, v.local)
+	if len(limited) > 0 {
+		v.remote = m.exchange(ctx, limited, v.local)
 	}
 	m.view.Store(v)
 	for _, ns := range limited {
@@ -164,38 +160,4 @@ func (m *Manager) Reconcile(ctx context.Context) (err error) {
 		}
 	}
 	return errors.Join(err, m.purge(ctx))
-}
-
-// pollPeers asks other nodes how many bytes each namespace stores in the shards that have no local
-// replica. A shard without a reachable leader counts as empty, so an outage never causes rejections
-// or evictions.
-func (m *Manager) pollPeers(ctx context.Context, local []*replica.Replica) map[uint32]fsm.Usage {
-	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1"), Interval)
-	defer cancel()
-	req := &kvdv1.UsageRequest{}
-	for _, r := range local {
-		req.ExcludeShards = append(req.ExcludeShards, r.Number)
-	}
-	members, _ := m.cfg.Members()
-	responses := make([]*kvdv1.UsageResponse, len(members))
-	var wg sync.WaitGroup
-	for i, member := range members {
-		if member.GetNodeId() == m.cfg.NodeID {
-			continue
-		}
-		if conn, err := m.cfg.Dial(raft.NodeID(member.GetNodeId())); err == nil {
-			wg.Go(func() { responses[i], _ = kvdv1.NewClusterClient(conn).Usage(ctx, req) })
-		}
-	}
-	wg.Wait()
-	usage := map[uint32]fsm.Usage{}
-	for _, resp := range responses {
-		for _, u := range resp.GetNamespaces() {
-			sum := usage[u.GetNamespaceId()]
-			sum.Bytes += int64(u.GetStoredBytes())
-			sum.LogicalBytes += int64(u.GetLogicalBytes())
-			usage[u.GetNamespaceId()] = sum
-		}
-	}
-	return usage
 }

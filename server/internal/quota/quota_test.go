@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
@@ -27,8 +28,8 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// fixture is the Manager of node 1, the only voter of shard 1. It also answers the Usage RPC for
-// node 2, which leads shard 2. It must be used in a bubble.
+// fixture is the Manager of node 1, the only voter of shard 1. It also answers for node 2, which
+// leads the meta group and shard 2. It must be used in a bubble.
 type fixture struct {
 	*Manager
 	raft.Transport
@@ -46,10 +47,11 @@ func (f *fixture) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc
 		<-ctx.Done()
 		return ctx.Err()
 	}
-	if !slices.Equal(req.(*kvdv1.UsageRequest).GetExcludeShards(), []uint32{1}) {
+	if !slices.Equal(req.(*kvdv1.ExchangeUsageRequest).GetExcludeShards(), []uint32{1}) {
 		f.t.Error("the request must exclude the local shard, which would otherwise count twice")
 	}
-	resp.(*kvdv1.UsageResponse).Namespaces = []*kvdv1.NamespaceUsage{{NamespaceId: 1, StoredBytes: uint64(f.remote), LogicalBytes: uint64(f.remote)}}
+	remote := map[uint32]int64{1: int64(f.remote)}
+	resp.(*kvdv1.ExchangeUsageResponse).Others = &kvdv1.StoredBytes{Physical: remote, Logical: remote}
 	return nil
 }
 
@@ -77,9 +79,9 @@ func newFixture(t *testing.T) *fixture {
 	testutil.Eventually(t, "leadership", func() bool { return f.shard.ServedTerm() != 0 })
 	f.Manager = New(Config{
 		NodeID: 1, Shards: 2, Namespaces: meta.NewNamespaces(a), Arena: a, Life: lifecycle.New(log), Clock: clock.System,
-		Replicas: func() []*replica.Replica { return []*replica.Replica{f.shard} },
-		Members:  func() ([]*kvdv1.Member, uint64) { return []*kvdv1.Member{{NodeId: 1}, {NodeId: 2}}, 0 },
-		Dial:     func(raft.NodeID) (grpc.ClientConnInterface, error) { return f, nil },
+		Replicas:   func() []*replica.Replica { return []*replica.Replica{f.shard} },
+		MetaLeader: func() raft.NodeID { return 2 },
+		Dial:       func(raft.NodeID) (grpc.ClientConnInterface, error) { return f, nil },
 		Remove: func(_ context.Context, _ *replica.Replica, op *kvdv1.ExpireOp) error {
 			return f.submit(&kvdv1.Command{Op: &kvdv1.Command_Expire{Expire: op}})
 		},
@@ -141,4 +143,19 @@ func TestCheck(t *testing.T) {
 			require.Equal(t, tc.want, rpcerr.ReasonOf(f.Check(ns, tc.size, tc.replaced)), name)
 		}
 	})
+}
+
+func TestLedger(t *testing.T) {
+	var l ledger
+	start := time.Unix(0, 0)
+	exchange := func(at time.Duration, shard uint32, bytes int64, exclude ...uint32) int64 {
+		leading := map[uint32]*kvdv1.StoredBytes{shard: {Physical: map[uint32]int64{7: bytes}}}
+		return l.exchange(&kvdv1.ExchangeUsageRequest{Leading: leading, ExcludeShards: exclude}, start.Add(at)).GetPhysical()[7]
+	}
+	require.Zero(t, exchange(0, 1, 100, 1))
+	require.EqualValues(t, 100, exchange(0, 2, 20, 2))
+	require.EqualValues(t, 20, exchange(0, 3, 3, 1, 3))
+	require.EqualValues(t, 23, exchange(Interval, 1, 500, 1))
+	require.EqualValues(t, 503, exchange(Interval, 2, 20, 2), "a report replaces the shard's previous one")
+	require.EqualValues(t, 500, exchange(reportTTL+Interval, 2, 20, 2), "a silent shard counts as empty")
 }

@@ -94,6 +94,9 @@ func (m *Manager) openAll() error {
 	if err := m.recoverCatalogLocked(); err != nil {
 		return err
 	}
+	if m.cfg.Engine.TornLog() {
+		m.cfg.Logger.Warn("the last write to the log is unreadable; this node votes only once its peers have shown where their logs end")
+	}
 	// Control records are allocated in shard order, so one RDMA read can fetch the control records
 	// of adjacent shards.
 	groups := []uint64{0}
@@ -103,7 +106,7 @@ func (m *Manager) openAll() error {
 	if err := m.initStores(groups); err != nil {
 		return err
 	}
-	if _, err := m.cfg.Host.AddGroup(raft.GroupConfig{ID: 0, StateMachine: m.cfg.Meta}); err != nil {
+	if _, err := m.cfg.Host.AddGroup(raft.GroupConfig{ID: 0, StateMachine: m.cfg.Meta, InDoubt: m.cfg.Engine.TornLog()}); err != nil {
 		return fmt.Errorf("open meta group: %w", err)
 	}
 	for _, shard := range groups[1:] {
@@ -158,6 +161,30 @@ func (m *Manager) SweepStaged() {
 	}
 }
 
+// InDoubt returns the groups whose replicas may have lost the last write to the log; see
+// raft.GroupConfig.InDoubt.
+func (m *Manager) InDoubt() (groups []uint32) {
+	for g := range m.groups {
+		if g.Status().InDoubt {
+			groups = append(groups, uint32(g.ID()))
+		}
+	}
+	return groups
+}
+
+// SettleDoubt keeps later starts from doubting the log once no replica does. It must be called
+// periodically.
+func (m *Manager) SettleDoubt() {
+	if !m.cfg.Engine.TornLog() || len(m.InDoubt()) > 0 {
+		return
+	}
+	if err := m.cfg.Engine.ClearTornLog(); err != nil {
+		m.cfg.Logger.Warn("failed to record that the log is complete; will retry", "err", err)
+		return
+	}
+	m.cfg.Logger.Info("the unreadable write at the end of the log held nothing that is still needed")
+}
+
 // TransferLeadership transfers leadership of each group that this node leads to the most up-to-date
 // active voter; see BestFollower. It returns when all transfers have finished or ctx is done.
 func (m *Manager) TransferLeadership(ctx context.Context) {
@@ -204,7 +231,9 @@ func (m *Manager) openLocked(shard uint32, createdAt uint64) error {
 		Number: shard, HashSeed: m.cfg.Identity.Spec.GetHashSeed(), NumShards: m.cfg.Identity.Spec.GetShards(),
 		Store: m.cfg.Engine.Group(uint64(shard)), Arena: m.cfg.Arena, Record: record, OnChange: m.cfg.OnChange,
 	})
-	r.Raft, err = m.cfg.Host.AddGroup(raft.GroupConfig{ID: raft.GroupID(shard), StateMachine: r.StateMachine})
+	r.Raft, err = m.cfg.Host.AddGroup(raft.GroupConfig{
+		ID: raft.GroupID(shard), StateMachine: r.StateMachine, InDoubt: createdAt == 0 && m.cfg.Engine.TornLog(),
+	})
 	if err != nil {
 		record.Retire()
 		return fmt.Errorf("open shard %d: %w", shard, err)

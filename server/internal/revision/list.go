@@ -10,6 +10,7 @@ import (
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -47,7 +48,7 @@ func (s *Service) list(ctx context.Context, r *run) error {
 		if revision == nil {
 			return err
 		}
-		c.Publish(revision, parts, s.cfg.Clock.Now())
+		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
 		c.Collect(s.cfg.Clock.Now())
 		return c.CheckSize()
 	})

@@ -212,7 +212,7 @@ func (s *Service) DeleteTag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.
 // Lease implements kvdv1.RevisionsServer.
 func (s *Service) Lease(ctx context.Context, req *kvdv1.LeaseRequest) (*kvdv1.LeaseResponse, error) {
 	return &kvdv1.LeaseResponse{}, s.update(ctx, meta.RightRead, req.GetNamespaceId(), func(c catalog.Catalog) error {
-		return c.Lease(req.GetRevision(), s.cfg.Clock.Now())
+		return c.Lease(req.GetRevision(), clock.Latest(s.cfg.Clock))
 	})
 }
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -179,7 +180,7 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 			parts = c.PartsOf(existing)
 		}
 		c.Listings = listings
-		c.Publish(revision, parts, s.cfg.Clock.Now())
+		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
 		c.Collect(s.cfg.Clock.Now())
 		r.note(func(p *kvdv1.JobProgress) {
 			p.Revision = revision.Id

@@ -77,7 +77,7 @@ func (r *replica) copyReadable(to *engine.Group) error {
 		}
 		return b.Commit()
 	}
-	errs := []error{from.ScanExcept(func(namespace uint32, key []byte, _ int) bool {
+	errs := []error{from.ScanExcept(func(namespace uint32, key []byte, _ engine.Value, _ int) bool {
 		_, _, err := from.Get(namespace, key)
 		return errors.Is(err, engine.ErrCorrupt)
 	}, func(namespace uint32, key []byte, v engine.Value) error {

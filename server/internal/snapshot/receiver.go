@@ -209,6 +209,13 @@ func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 	if md.GetTerm() != m.GetTerm() && group.Status().LastIndex == 0 {
 		return errOldTerm // reject the snapshot now, because Raft would drop it after the transfer
 	}
+	var termEnds []raft.EntryID
+	for _, e := range h.GetTermEnds() {
+		termEnds = append(termEnds, raft.EntryID{Index: e.GetIndex(), Term: e.GetTerm()})
+	}
+	if err := group.CheckSnapshot(m, termEnds); err != nil {
+		return rejection(err.Error())
+	}
 	s, err := r.admit(rpc.Context(), sm, newTransferID(h.GetFrom(), h.GetSnapshotId()), r.shrinks(sm, m))
 	if err != nil {
 		return err

@@ -40,6 +40,8 @@ const (
 	// maxSenders is the number of nodes that stallTimeout assumes may be sending snapshots to one
 	// receiver at the same time.
 	maxSenders = 32
+	// maxTermEnds is the number of terms for which a receiver can check a snapshot's history.
+	maxTermEnds = 16 << 10
 )
 
 // stallTimeout returns how long a receiver may accept no data before its stream is canceled; a
@@ -288,10 +290,14 @@ func (s *Sender) header(o *outgoing, m *raftpb.Message, from position) (*kvdv1.S
 	if err != nil {
 		return nil, fmt.Errorf("encode snapshot message: %w", err)
 	}
+	termEnds, err := fsm.TermEnds(o.snap, maxTermEnds)
+	if err != nil {
+		return nil, err
+	}
 	return &kvdv1.SnapshotHeader{
 		From: s.cfg.Members.Self(), ToIncarnation: s.cfg.Members.Node(uint64(o.to)).GetIncarnation(),
 		Group: o.sm.ID, Message: raw, Format: streamFormat,
-		SnapshotId: o.id, ResumeItems: from.Items, ResumeSum: from.Sum,
+		SnapshotId: o.id, ResumeItems: from.Items, ResumeSum: from.Sum, TermEnds: termEnds,
 	}, nil
 }
 

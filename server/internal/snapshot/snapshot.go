@@ -48,6 +48,7 @@ const (
 // Group is the part of a raft.Group that is needed for snapshot transfers.
 type Group interface {
 	Status() raft.Status
+	CheckSnapshot(m *raftpb.Message, termEnds []raft.EntryID) error
 	Step(*raftpb.Message)
 	KeepLog(to raft.NodeID, index uint64)
 	ReleaseLog(to raft.NodeID, delivered bool)

@@ -159,9 +159,11 @@ func snapMessage() *raftpb.Message {
 	}
 }
 
-func (n *testNode) Status() raft.Status                  { return n.status }
-func (n *testNode) Step(m *raftpb.Message)               { n.stepped <- m }
-func (n *testNode) KeepLog(raft.NodeID, uint64)          { n.logHolds.Add(1) }
+func (n *testNode) Status() raft.Status                                 { return n.status }
+func (n *testNode) Step(m *raftpb.Message)                              { n.stepped <- m }
+func (n *testNode) KeepLog(raft.NodeID, uint64)                         { n.logHolds.Add(1) }
+func (n *testNode) CheckSnapshot(*raftpb.Message, []raft.EntryID) error { return nil }
+
 func (n *testNode) ReleaseLog(raft.NodeID, bool)         { n.logHolds.Add(-1) }
 func (n *testNode) Self() *kvdv1.Identity                { return &kvdv1.Identity{NodeId: n.id} }
 func (n *testNode) Node(id uint64) *kvdv1.NodeRecord     { return &kvdv1.NodeRecord{Incarnation: id} }

@@ -107,7 +107,9 @@ func (s *Sweeper) sweepRecords(ctx context.Context, shards map[uint32]Shard) (mo
 		}
 		due, next, err := shards[n].DueUploads(s.clock.Now().UnixMilli(), s.nextRecord[n], pageSize)
 		if err == nil && len(due) > 0 {
-			err = s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Due: due, GraceMs: s.grace.Milliseconds()})
+			// The grace period counts from the earliest time that it may be.
+			uncertainty := clock.Latest(s.clock).Sub(s.clock.Now())
+			err = s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Due: due, GraceMs: (s.grace + max(uncertainty, 0)).Milliseconds()})
 			more = more || next != nil
 		}
 		s.nextRecord[n] = next

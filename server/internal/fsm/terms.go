@@ -1,0 +1,36 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"fmt"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// auxTermEnd is the kind of the records that identify a group's history once its log has been
+// truncated: term -> index of its last entry. Every group has them, so no Applier may use the kind.
+const auxTermEnd = 0xf0
+
+// recordTermEnd notes the end of a term if the batch that takes the state from old to next starts
+// a new one. Raft passes the entries of each term separately, so all replicas write the same
+// records.
+func recordTermEnd(b *engine.Batch, old, next engine.Meta) error {
+	if next.AppliedTerm == old.AppliedTerm {
+		return nil
+	}
+	return b.PutAux(auxTermEnd, binary.BigEndian.AppendUint64(nil, old.AppliedTerm), binary.BigEndian.AppendUint64(nil, old.Applied))
+}
+
+// TermEnds returns the last entry of each of the latest terms before the snapshot's own, oldest
+// first. See raft.Group.CheckSnapshot.
+func TermEnds(snap *engine.Snapshot, limit int) (ends []*kvdv1.EntryID, err error) {
+	err = snap.Aux(auxTermEnd, func(term, index []byte) (bool, error) {
+		if len(term) != 8 || len(index) != 8 {
+			return false, fmt.Errorf("%w: malformed record of the end of term %x", engine.ErrCorrupt, term)
+		}
+		ends = append(ends, &kvdv1.EntryID{Index: binary.BigEndian.Uint64(index), Term: binary.BigEndian.Uint64(term)})
+		return true, nil
+	})
+	return ends[max(len(ends)-limit, 0):], err
+}

@@ -1,0 +1,34 @@
+package grpcapi
+
+import (
+	"net"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// ServeFullDisk takes the place of a node that has stopped because its disk is full, until stop is
+// called. It fails every request with the given message, so that health can tell the node from a
+// dead one. It authenticates nobody.
+func ServeFullDisk(l net.Listener, creds credentials.TransportCredentials, message string) (stop func()) {
+	s := grpc.NewServer(grpc.Creds(creds), grpc.ConnectionTimeout(handshakeTimeout),
+		grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+			reason := kvdv1.ErrorDetail_REASON_NOT_READY // sends a client to another node
+			if method, _ := grpc.MethodFromServerStream(stream); method == kvdv1.Cluster_Status_FullMethodName {
+				reason = kvdv1.ErrorDetail_REASON_READ_ONLY
+			}
+			return rpcerr.New(reason, "%s", message)
+		}))
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		_ = s.Serve(l) // the node is down either way
+	}()
+	return func() {
+		s.Stop()
+		<-done
+	}
+}

@@ -1,0 +1,38 @@
+package integrity
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+const (
+	// scrubBytesPerSecond is about 1% of an NVMe drive, and covers 1.3 TiB per day.
+	scrubBytesPerSecond = 16 << 20
+	// scrubDelay keeps the first pass from competing with the node's recovery after a start.
+	scrubDelay    = 10 * time.Minute
+	scrubInterval = 24 * time.Hour
+)
+
+// RunScrubber verifies all stored data once per day, at a limited rate, so that damage to rarely read
+// values is repaired before a second copy fails. It returns when it finds damage, which the engine
+// reports to the Alarm, or when ctx is done.
+func (m *Monitor) RunScrubber(ctx context.Context) {
+	pace := func(bytes int64) { syncutil.Sleep(ctx, time.Duration(bytes)*time.Second/scrubBytesPerSecond) }
+	for wait := scrubDelay; syncutil.Sleep(ctx, wait); {
+		start := time.Now()
+		switch err := m.cfg.Engine.Scrub(ctx, pace); {
+		case err == nil:
+			m.scrubbed.Inc()
+			wait = scrubInterval - time.Since(start)
+		case errors.Is(err, engine.ErrCorrupt) || ctx.Err() != nil:
+			return
+		default:
+			m.cfg.Logger.Warn("failed to verify stored data; will retry", "err", err)
+			wait = scrubDelay
+		}
+	}
+}
