@@ -181,10 +181,10 @@ func TestStopAfterFailureDuringReplicaRemoval(t *testing.T) {
 	eventually(t, "node 2 leads its shards", func() bool {
 		return n.shard(2).ServedTerm() != 0 && n.shard(4).ServedTerm() != 0
 	})
-	// An invalid command fails the Raft host, as a log write error would.
+	// A command from a newer version fails the Raft host, as a log write error would.
 	ctx, cancel := context.WithTimeout(context.Background(), testutil.WaitTimeout)
 	defer cancel()
-	_, _, err := proposal.Submit(ctx, n.life, 2, n.shard(2).Raft, &kvdv1.Command{})
+	_, _, err := proposal.Submit(ctx, n.life, 2, n.shard(2).Raft, &kvdv1.Command{Format: 1000})
 	require.Error(t, err)
 	require.Error(t, <-n.Fatal())
 
