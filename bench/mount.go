@@ -80,7 +80,9 @@ func (o *mountBench) run(cmd *cobra.Command) error {
 		defer func() { err = errors.Join(err, c.Kill()) }()
 		defer bed.close()
 		bed.endpoints = c.Endpoints()
-		if err := createNamespace(ctx, bed.endpoints, admin.NamespaceSpec{Name: mountNamespace, Origin: "local"}); err != nil {
+		creating, cancel := context.WithTimeout(ctx, readyTimeout)
+		defer cancel()
+		if err := createNamespace(creating, bed.endpoints, admin.NamespaceSpec{Name: mountNamespace, Origin: "local"}); err != nil {
 			return err
 		}
 		r.report.Columns = []string{"workload", "system", "MiB/s", "lowest", "highest"}
