@@ -23,6 +23,7 @@ type Config struct {
 	Slots    int    // number of control records; default 4096
 
 	LimitBytes     uint64        // limit on the total size of all regions; default 1 GiB
+	StagingBytes   uint64        // the part of LimitBytes that is set aside for slots; see Namespace.NewSlot
 	MinRegionBytes uint64        // size of a namespace's first region; default 2 MiB
 	MaxRegionBytes uint64        // default and maximum: layout.MaxRegionSize
 	ReuseDelay     time.Duration // wait before freed pages are reused; default 10 s
@@ -89,6 +90,8 @@ func (c Config) Validate() error {
 			c.MaxRegionBytes, pageSize, c.MinRegionBytes, uint64(layout.MaxRegionSize))
 	case c.LimitBytes < pageSize:
 		return fmt.Errorf("arena: LimitBytes is %d: want at least one page of %d", c.LimitBytes, pageSize)
+	case c.StagingBytes > c.LimitBytes/2:
+		return fmt.Errorf("arena: StagingBytes is %d: want at most half of LimitBytes (%d)", c.StagingBytes, c.LimitBytes)
 	case c.ReuseDelay < 0:
 		return fmt.Errorf("arena: ReuseDelay is %v: want a positive duration", c.ReuseDelay)
 	}
@@ -101,7 +104,8 @@ type Arena struct {
 	cfg     Config
 	control *controlTable
 
-	registered atomic.Uint64 // total bytes of all regions; at most cfg.LimitBytes
+	registered atomic.Uint64 // total bytes of the regions for objects; at most objectLimit
+	staged     atomic.Uint64 // total bytes of the staging regions; at most cfg.StagingBytes
 	accesses   atomic.Uint32 // number of reads and writes; the clock of the admission policy
 	tables     atomic.Uint64 // number of table IDs issued
 
@@ -145,6 +149,12 @@ func (a *Arena) Close() error {
 	return err
 }
 
+// objectLimit returns the limit on the total size of the regions that hold objects and tables.
+func (a *Arena) objectLimit() uint64 { return a.cfg.LimitBytes - a.cfg.StagingBytes }
+
+// StagingBytes returns the limit on the total size of all slots.
+func (a *Arena) StagingBytes() uint64 { return a.cfg.StagingBytes }
+
 // ControlMemory returns the control table, which is region 0 of every protection domain.
 func (a *Arena) ControlMemory() *rdma.Memory { return a.control.mem }
 
@@ -187,6 +197,7 @@ func (a *Arena) Tick() {
 	for _, n := range all {
 		n.enforceQuota(now)
 		n.rebalance(now, all)
+		n.shareStaging(now, all)
 	}
 	for _, n := range all {
 		n.tick(now)

@@ -43,8 +43,8 @@ func (n *Namespace) regionSize(pages, count int) uint64 {
 		size = min(max((total/16+hugePage/2)/hugePage*hugePage, cfg.MinRegionBytes), cfg.MaxRegionBytes)
 	}
 	size = max(size, need, min(uint64(count)*need, cfg.LimitBytes/8, 8*hugePage, cfg.MaxRegionBytes)/hugePage*hugePage)
-	available := remaining(cfg.LimitBytes, n.a.registered.Load())
-	if quota := n.quota.Load(); quota > 0 {
+	available := remaining(n.a.objectLimit(), n.a.registered.Load())
+	if quota := n.objectQuota(); quota > 0 {
 		available = min(available, remaining(quota, total))
 	}
 	size = min(size, available>>pageShift<<pageShift)
@@ -110,7 +110,7 @@ func (n *Namespace) reserve(pages, count int) uint64 {
 		if size == 0 {
 			return 0
 		}
-		if used+size <= n.a.cfg.LimitBytes && n.a.registered.CompareAndSwap(used, used+size) {
+		if used+size <= n.a.objectLimit() && n.a.registered.CompareAndSwap(used, used+size) {
 			return size
 		}
 	}

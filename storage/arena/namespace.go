@@ -20,13 +20,15 @@ type Namespace struct {
 	id uint32
 
 	quota      atomic.Uint64 // limit in bytes on the total size of regions, or 0 for none
-	registered atomic.Uint64 // total bytes of all regions
+	registered atomic.Uint64 // total bytes of the regions for objects
+	staged     atomic.Uint64 // total bytes of the staging regions
 	list       sync.Map      // rdma.RegionID to *rdma.Memory; see Regions
 	growMu     sync.Mutex    // serializes adding and releasing regions; acquired before mu
+	staging    staging
 
 	mu struct {
 		sync.Mutex
-		regions []*region // indexed by ID-1; nil once released, as IDs are never reused
+		regions []*region // indexed by ID-1; nil if released or for staging, as IDs are never reused
 		runs    runIndex  // indexed like regions; kept current by indexLocked
 		added   uint64    // number of regions ever added
 		shards  map[uint32]*Shard
@@ -70,6 +72,15 @@ func newNamespace(a *Arena, id uint32) *Namespace {
 // SetQuota limits the total size of the namespace's regions. Zero removes the limit. Tick releases
 // the regions that exceed it.
 func (n *Namespace) SetQuota(bytes uint64) { n.quota.Store(bytes) }
+
+// objectQuota returns what the staging regions leave of the quota, or 0 if there is no quota.
+func (n *Namespace) objectQuota() uint64 {
+	quota := n.quota.Load()
+	if quota == 0 {
+		return 0
+	}
+	return max(remaining(quota, n.staged.Load()), 1)
+}
 
 // Regions returns a copy of the namespace's region map. Each region's memory is valid until
 // OnRegionRemoved returns for it.
@@ -262,6 +273,7 @@ func (n *Namespace) tick(now time.Time) {
 	}
 	n.mu.Unlock()
 	n.releaseRegions(now)
+	n.releaseStaging(now)
 }
 
 func (n *Namespace) free() error {
@@ -275,6 +287,14 @@ func (n *Namespace) free() error {
 			err = errors.Join(err, c.mem.Free())
 		}
 	}
+	n.staging.mu.Lock()
+	defer n.staging.mu.Unlock()
+	for _, c := range n.staging.regions {
+		if c.empty() { // otherwise a stalled drive may still write to it
+			err = errors.Join(err, c.mem.Free())
+		}
+	}
+	n.staging.regions = nil
 	n.mu.regions = nil
 	n.mu.runs = runIndex{}
 	n.list.Clear()

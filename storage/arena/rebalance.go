@@ -100,8 +100,8 @@ func (n *Namespace) rebalance(now time.Time, all []*Namespace) {
 // shares.
 func (n *Namespace) takeRegions(now time.Time, all []*Namespace, want uint64, cold uint32, reread bool) (got uint64) {
 	size := n.registered.Load()
-	limit := n.a.cfg.LimitBytes
-	if quota := n.quota.Load(); quota > 0 {
+	limit := n.a.objectLimit()
+	if quota := n.objectQuota(); quota > 0 {
 		want = min(want, remaining(quota, size))
 	}
 	want = remaining(want, remaining(limit, n.a.registered.Load()))
@@ -133,7 +133,7 @@ func (n *Namespace) takeRegions(now time.Time, all []*Namespace, want uint64, co
 
 // enforceQuota releases the coldest regions of a namespace whose quota was lowered.
 func (n *Namespace) enforceQuota(now time.Time) {
-	quota := n.quota.Load()
+	quota := n.objectQuota()
 	if quota == 0 || n.registered.Load() <= quota {
 		return
 	}

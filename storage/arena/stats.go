@@ -55,7 +55,7 @@ func (n *Namespace) Stats() Stats {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	st := n.mu.stats.stats()
-	st.RegisteredBytes = n.registered.Load()
+	st.RegisteredBytes = n.registered.Load() + n.staged.Load()
 	st.UsedBytes = uint64(n.mu.heldPages-n.mu.emptyPages) << pageShift
 	for _, s := range n.mu.shards {
 		st.IndexBytes += s.indexBytesLocked()
