@@ -142,7 +142,8 @@ type Config struct {
 	MaxLocations int
 
 	// ReadAheadBytes limits the memory that all open Readers together use to read ahead. The default
-	// is 32 MiB. One Reader uses up to 2 MiB per node, and at least 8 MiB, if the limit allows.
+	// is 128 MiB. A quarter of it is enough for data that the nodes have. The rest is used only to hide
+	// the latency of an origin.
 	ReadAheadBytes int
 
 	// Dialer, if set, opens the network connections for gRPC.
@@ -189,7 +190,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.StallTimeout, 3*time.Second)
 	setDefault(&c.HedgeMin, time.Millisecond)
 	setDefault(&c.MaxLocations, 1<<22)
-	setDefault(&c.ReadAheadBytes, 32<<20)
+	setDefault(&c.ReadAheadBytes, 128<<20)
 	if c.Jitter == nil {
 		c.Jitter = func(uint64) float64 { return rand.Float64() }
 	}

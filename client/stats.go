@@ -23,6 +23,11 @@ type Stats struct {
 	// ChunkBytes counts the bytes that nodes sent for reads of chunks, including checksums, headers
 	// and index buckets, but not the transport's framing.
 	ChunkBytes uint64
+	// ChunkRPCBytes is the part of ChunkBytes that gRPC carried instead of one-sided READs.
+	ChunkRPCBytes uint64
+	// StagingFailures counts the chunks that were requested again over gRPC, because the memory in
+	// which a node had put them could not be read or failed its checksum.
+	StagingFailures uint64
 
 	Hedges    uint64            // extra control record READs caused by a slow voter
 	Retries   map[string]uint64 // retried one-sided attempts, by reason
@@ -47,13 +52,15 @@ type Stats struct {
 type ChunkStats struct {
 	OneSided uint64 // from a node's memory with one-sided READs
 	Memory   uint64 // from a node's memory over gRPC
-	Disk     uint64
+	Disk     uint64 // from a node's disk, by either means; see Stats.ChunkRPCBytes
 	Origin   uint64 // from the origin, including reads that shared another client's fetch
 }
 
 func (s *Stats) addChunks(c chunk.Stats) {
 	s.Chunks = ChunkStats{OneSided: c.OneSided, Memory: c.Memory, Disk: c.Disk, Origin: c.Origin}
 	s.ChunkBytes = c.Bytes
+	s.ChunkRPCBytes = c.RPCBytes
+	s.StagingFailures = c.StagingFailures
 	s.ObjectReads += c.ObjectReads
 	s.BucketReads += c.BucketReads
 	s.RecordReads += c.RecordReads
@@ -125,6 +132,8 @@ func (s Stats) Sub(earlier Stats) Stats {
 	d.Chunks.Disk -= earlier.Chunks.Disk
 	d.Chunks.Origin -= earlier.Chunks.Origin
 	d.ChunkBytes -= earlier.ChunkBytes
+	d.ChunkRPCBytes -= earlier.ChunkRPCBytes
+	d.StagingFailures -= earlier.StagingFailures
 	d.Hedges -= earlier.Hedges
 	d.Writes -= earlier.Writes
 	d.WriteRetries -= earlier.WriteRetries

@@ -146,7 +146,7 @@ func (n *Node) openDataServices() {
 	}
 	n.cache = cache.New(cache.Config{
 		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Stores: n.cfg.Stores, OriginBytes: n.cfg.Memory.OriginReads(),
-		Namespaces: n.metaClient, Catalogs: catalogs, Arena: n.arena, Disk: n.diskCache,
+		Namespaces: n.metaClient, Catalogs: catalogs, Replicas: n.kv, Arena: n.arena, Disk: n.diskCache,
 		Members: n.topology.Members, Dial: n.peers.ConnTo,
 		Limiter: n.limiter, Logger: n.log, Metrics: n.metrics.registry,
 	})

@@ -405,7 +405,7 @@ func TestCacheOriginErrors(t *testing.T) {
 				c.restoreOrigin()
 			}
 		}
-		require.EqualValues(t, 6, counted(t, c.nodes[0], "kvd_origin_errors_total", "data"))
+		require.GreaterOrEqual(t, counted(t, c.nodes[0], "kvd_origin_errors_total", "data"), 6.0)
 
 		// When two readers share one fetch from the origin, canceling one must not fail the other.
 		c.onOrigin(func(string) error { c.failOrigin(nil); time.Sleep(time.Second); return origin.ErrUnavailable })

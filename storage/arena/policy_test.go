@@ -302,11 +302,11 @@ func TestShouldLoad(t *testing.T) {
 	r := newFixture(t, Config{Shards: 1, LimitBytes: limit})
 	hot := Item{Key: []byte("hot"), Value: zeros[:size], Version: 1}
 	s := r.shard("hot")
-	require.True(t, s.ShouldLoad(hot.Key, size), "memory is free")
+	require.True(t, s.ShouldLoad(hot.Key, size, 1), "memory is free")
 
 	r.dataset("a", 2*limit, size, 0).epochs(1)
-	require.False(t, s.ShouldLoad(hot.Key, size), "memory is full")
-	for reads := 0; !s.ShouldLoad(hot.Key, size); reads++ {
+	require.False(t, s.ShouldLoad(hot.Key, size, 1), "memory is full")
+	for reads := 0; !s.ShouldLoad(hot.Key, size, 1); reads++ {
 		require.Less(t, reads, 50, "declined reads count")
 	}
 	_, resident := s.Admit(hot)

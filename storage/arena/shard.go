@@ -59,13 +59,13 @@ func (s *Shard) Put(it Item) (loc Location, resident bool) { return s.put(it, fa
 // the item only if that is likely to raise the hit ratio.
 func (s *Shard) Admit(it Item) (loc Location, resident bool) { return s.put(it, true) }
 
-// ShouldLoad reports whether a caller that needs one checksum block of a value that is not in memory
-// should load all of it and call Admit. If not, the read counts toward the key's later admission, as
-// if Admit had declined the value.
+// ShouldLoad reports whether a caller that needs length bytes of a value that is not in memory
+// should load and verify all of it and call Admit. If not, the read counts toward the key's later
+// admission, as if Admit had declined the value.
 //
-// If memory is full, a value of n blocks gets only one chance in n to replace another. On average,
-// loading whole values then at most doubles the bytes that small reads take from the disk.
-func (s *Shard) ShouldLoad(key []byte, size int) bool {
+// If memory is full, a read of one nth of a value gets only one chance in n to replace another. On
+// average, loading whole values then at most doubles the bytes that small reads take from the disk.
+func (s *Shard) ShouldLoad(key []byte, size, length int) bool {
 	n := s.n
 	req := request{class: layout.ClassFor(layout.StoredSize(len(key), size)), key: uint32(s.hash(key).Hi >> 32), miss: true}
 	n.mu.Lock()
@@ -75,12 +75,13 @@ func (s *Shard) ShouldLoad(key []byte, size int) bool {
 		return true
 	}
 	victim, ok := n.victimLocked(p)
-	blocks := max(1, size/layout.BlockSize)
-	if !ok || n.randomLocked(blocks) == 0 && n.admitsLocked(req, victim) {
+	odds := max(1, size/max(length, layout.BlockSize))
+	if !ok || n.randomLocked(odds) == 0 && n.admitsLocked(req, victim) {
 		return true
 	}
 	n.accessLocked()
 	n.recordShortageLocked(req)
+	n.mu.stats.MissBytes += uint64(length)
 	return false
 }
 

@@ -17,6 +17,10 @@ const (
 	MaxFetchBytes = 4 << 20
 )
 
+// RunChunks is the length of a run: the neighboring chunks of an origin object that have the same
+// owner, which can therefore read them from the origin with one request.
+const RunChunks = MaxFetchBytes / ChunkSize
+
 // LocalShard is the shard number of a node's chunk index, which holds the objects with FlagLocal.
 const LocalShard = 0
 
@@ -99,10 +103,10 @@ func (s CacheScope) DescriptionID(key []byte, invalidations uint64) ValueID {
 	return s.name(descriptionName, invalidations, key, "")
 }
 
-// Placement returns the hash that chooses the owner of a chunk. It does not depend on the object's
+// Placement returns the hash that chooses the owner of a chunk's run. It does not depend on the object's
 // version, so the node that looks up an unlisted key is also the owner of its first chunk.
 func (s CacheScope) Placement(key []byte, index int64) KeyHash {
-	return KeyHash{Lo: mix(xxh3.HashSeed(key, s.Seed), mix(uint64(s.Namespace), uint64(index)))}
+	return KeyHash{Lo: mix(xxh3.HashSeed(key, s.Seed), mix(uint64(s.Namespace), uint64(index/RunChunks)))}
 }
 
 // Score ranks a node for weighted rendezvous hashing (Schindelhauer and Schomaker, 2005): the live

@@ -82,6 +82,9 @@ const (
 	FetchRequest_MODE_WARM        FetchRequest_Mode = 3 // Cache the chunks without returning them. Only for Maintain.
 	FetchRequest_MODE_LOCATE      FetchRequest_Mode = 4 // Only report the tiers.
 	FetchRequest_MODE_DROP        FetchRequest_Mode = 5 // Remove the chunks. Only for Maintain.
+	// Return replicated chunks from the node's replicas, in any namespace. A chunk's key is its
+	// layout.ChunkKey and its size is its own.
+	FetchRequest_MODE_READ_REPLICATED FetchRequest_Mode = 6
 )
 
 // Enum value maps for FetchRequest_Mode.
@@ -92,13 +95,15 @@ var (
 		3: "MODE_WARM",
 		4: "MODE_LOCATE",
 		5: "MODE_DROP",
+		6: "MODE_READ_REPLICATED",
 	}
 	FetchRequest_Mode_value = map[string]int32{
-		"MODE_UNSPECIFIED": 0,
-		"MODE_READ":        1,
-		"MODE_WARM":        3,
-		"MODE_LOCATE":      4,
-		"MODE_DROP":        5,
+		"MODE_UNSPECIFIED":     0,
+		"MODE_READ":            1,
+		"MODE_WARM":            3,
+		"MODE_LOCATE":          4,
+		"MODE_DROP":            5,
+		"MODE_READ_REPLICATED": 6,
 	}
 )
 
@@ -127,6 +132,61 @@ func (x FetchRequest_Mode) Number() protoreflect.EnumNumber {
 // Deprecated: Use FetchRequest_Mode.Descriptor instead.
 func (FetchRequest_Mode) EnumDescriptor() ([]byte, []int) {
 	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2, 0}
+}
+
+// Delivery says where the client finds the bytes of a chunk.
+type FetchResponse_Delivery int32
+
+const (
+	FetchResponse_DELIVERY_UNSPECIFIED FetchResponse_Delivery = 0 // Nowhere: the chunk failed, or the mode returns no data.
+	FetchResponse_DELIVERY_INLINE      FetchResponse_Delivery = 1 // The range is in the data that follows this response.
+	FetchResponse_DELIVERY_OBJECT      FetchResponse_Delivery = 2 // The address is that of the chunk's object in the arena.
+	// The address is that of the blocks that hold the range; see layout.BlockRange. The node has not
+	// verified them and may overwrite them at any time.
+	FetchResponse_DELIVERY_SLOT FetchResponse_Delivery = 3
+)
+
+// Enum value maps for FetchResponse_Delivery.
+var (
+	FetchResponse_Delivery_name = map[int32]string{
+		0: "DELIVERY_UNSPECIFIED",
+		1: "DELIVERY_INLINE",
+		2: "DELIVERY_OBJECT",
+		3: "DELIVERY_SLOT",
+	}
+	FetchResponse_Delivery_value = map[string]int32{
+		"DELIVERY_UNSPECIFIED": 0,
+		"DELIVERY_INLINE":      1,
+		"DELIVERY_OBJECT":      2,
+		"DELIVERY_SLOT":        3,
+	}
+)
+
+func (x FetchResponse_Delivery) Enum() *FetchResponse_Delivery {
+	p := new(FetchResponse_Delivery)
+	*p = x
+	return p
+}
+
+func (x FetchResponse_Delivery) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (FetchResponse_Delivery) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvd_v1_cache_proto_enumTypes[2].Descriptor()
+}
+
+func (FetchResponse_Delivery) Type() protoreflect.EnumType {
+	return &file_kvd_v1_cache_proto_enumTypes[2]
+}
+
+func (x FetchResponse_Delivery) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use FetchResponse_Delivery.Descriptor instead.
+func (FetchResponse_Delivery) EnumDescriptor() ([]byte, []int) {
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3, 0}
 }
 
 type DescribeRequest struct {
@@ -254,9 +314,10 @@ type FetchRequest struct {
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Mode        FetchRequest_Mode      `protobuf:"varint,2,opt,name=mode,proto3,enum=kvd.v1.FetchRequest_Mode" json:"mode,omitempty"`
 	Chunks      []*FetchRequest_Chunk  `protobuf:"bytes,3,rep,name=chunks,proto3" json:"chunks,omitempty"`
-	// The chunk index that the client searched. If it is outdated, the node returns only the current
-	// one, so that the client can repeat its one-sided lookup.
-	TableId       *uint64 `protobuf:"varint,4,opt,name=table_id,json=tableId,proto3,oneof" json:"table_id,omitempty"`
+	// The client can use one-sided READs, so the node may return addresses instead of data.
+	OneSided bool `protobuf:"varint,5,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"`
+	// No caller is waiting for these chunks yet, so other requests to the origin may go first.
+	ReadAhead     bool `protobuf:"varint,6,opt,name=read_ahead,json=readAhead,proto3" json:"read_ahead,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -312,21 +373,27 @@ func (x *FetchRequest) GetChunks() []*FetchRequest_Chunk {
 	return nil
 }
 
-func (x *FetchRequest) GetTableId() uint64 {
-	if x != nil && x.TableId != nil {
-		return *x.TableId
+func (x *FetchRequest) GetOneSided() bool {
+	if x != nil {
+		return x.OneSided
 	}
-	return 0
+	return false
+}
+
+func (x *FetchRequest) GetReadAhead() bool {
+	if x != nil {
+		return x.ReadAhead
+	}
+	return false
 }
 
 type FetchResponse struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Done   bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
-	Table  *IndexTable            `protobuf:"bytes,2,opt,name=table,proto3" json:"table,omitempty"`                                                                              // The node's chunk index, if it has one.
-	Tiers  []Tier                 `protobuf:"varint,3,rep,packed,name=tiers,proto3,enum=kvd.v1.Tier" json:"tiers,omitempty"`                                                     // In the order of the chunks.
-	Errors map[uint32]*ItemError  `protobuf:"bytes,4,rep,name=errors,proto3" json:"errors,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // By position in the request.
-	// The concatenated ranges, with zeros for those that failed. It is the only field of the message
-	// that follows the tiers, so neither side has to copy it into a contiguous buffer.
+	state   protoimpl.MessageState  `protogen:"open.v1"`
+	Done    bool                    `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`  // Every chunk of the request has its result now.
+	Table   *IndexTable             `protobuf:"bytes,2,opt,name=table,proto3" json:"table,omitempty"` // The node's chunk index, if it has one.
+	Results []*FetchResponse_Result `protobuf:"bytes,6,rep,name=results,proto3" json:"results,omitempty"`
+	// The concatenated ranges of the inline results. It is the only field of a separate message that
+	// follows them, so neither side has to copy it into a contiguous buffer.
 	Data          []byte `protobuf:"bytes,5,opt,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -376,16 +443,9 @@ func (x *FetchResponse) GetTable() *IndexTable {
 	return nil
 }
 
-func (x *FetchResponse) GetTiers() []Tier {
+func (x *FetchResponse) GetResults() []*FetchResponse_Result {
 	if x != nil {
-		return x.Tiers
-	}
-	return nil
-}
-
-func (x *FetchResponse) GetErrors() map[uint32]*ItemError {
-	if x != nil {
-		return x.Errors
+		return x.Results
 	}
 	return nil
 }
@@ -516,7 +576,6 @@ type DescribeResponse_Result struct {
 	Size           int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
 	Version        []byte                 `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
 	ModifiedUnixMs int64                  `protobuf:"varint,4,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
-	Data           []byte                 `protobuf:"bytes,5,opt,name=data,proto3" json:"data,omitempty"` // The whole object, if it is small and has just been read from the origin.
 	Error          *ItemError             `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -578,13 +637,6 @@ func (x *DescribeResponse_Result) GetModifiedUnixMs() int64 {
 		return x.ModifiedUnixMs
 	}
 	return 0
-}
-
-func (x *DescribeResponse_Result) GetData() []byte {
-	if x != nil {
-		return x.Data
-	}
-	return nil
 }
 
 func (x *DescribeResponse_Result) GetError() *ItemError {
@@ -670,6 +722,107 @@ func (x *FetchRequest_Chunk) GetRange() *ByteRange {
 	return nil
 }
 
+type FetchResponse_Result struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Position uint32                 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"` // Of the chunk in the request.
+	Tier     Tier                   `protobuf:"varint,2,opt,name=tier,proto3,enum=kvd.v1.Tier" json:"tier,omitempty"`
+	Error    *ItemError             `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	Delivery FetchResponse_Delivery `protobuf:"varint,4,opt,name=delivery,proto3,enum=kvd.v1.FetchResponse_Delivery" json:"delivery,omitempty"`
+	Region   uint32                 `protobuf:"varint,5,opt,name=region,proto3" json:"region,omitempty"`
+	Offset   uint64                 `protobuf:"varint,6,opt,name=offset,proto3" json:"offset,omitempty"`
+	// For a slot: the chunk's layout.ValueSum and, unless the range is all of it, its block checksums.
+	Checksum       uint64 `protobuf:"fixed64,7,opt,name=checksum,proto3" json:"checksum,omitempty"`
+	BlockChecksums []byte `protobuf:"bytes,8,opt,name=block_checksums,json=blockChecksums,proto3" json:"block_checksums,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *FetchResponse_Result) Reset() {
+	*x = FetchResponse_Result{}
+	mi := &file_kvd_v1_cache_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FetchResponse_Result) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FetchResponse_Result) ProtoMessage() {}
+
+func (x *FetchResponse_Result) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cache_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FetchResponse_Result.ProtoReflect.Descriptor instead.
+func (*FetchResponse_Result) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3, 0}
+}
+
+func (x *FetchResponse_Result) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *FetchResponse_Result) GetTier() Tier {
+	if x != nil {
+		return x.Tier
+	}
+	return Tier_TIER_UNSPECIFIED
+}
+
+func (x *FetchResponse_Result) GetError() *ItemError {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
+func (x *FetchResponse_Result) GetDelivery() FetchResponse_Delivery {
+	if x != nil {
+		return x.Delivery
+	}
+	return FetchResponse_DELIVERY_UNSPECIFIED
+}
+
+func (x *FetchResponse_Result) GetRegion() uint32 {
+	if x != nil {
+		return x.Region
+	}
+	return 0
+}
+
+func (x *FetchResponse_Result) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *FetchResponse_Result) GetChecksum() uint64 {
+	if x != nil {
+		return x.Checksum
+	}
+	return 0
+}
+
+func (x *FetchResponse_Result) GetBlockChecksums() []byte {
+	if x != nil {
+		return x.BlockChecksums
+	}
+	return nil
+}
+
 var File_kvd_v1_cache_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cache_proto_rawDesc = "" +
@@ -682,44 +835,55 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x04read\x18\x04 \x01(\bR\x04read\x1aB\n" +
 	"\x03Key\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12)\n" +
-	"\x10outdated_version\x18\x02 \x01(\fR\x0foutdatedVersion\"\x97\x02\n" +
+	"\x10outdated_version\x18\x02 \x01(\fR\x0foutdatedVersion\"\x83\x02\n" +
 	"\x10DescribeResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x129\n" +
-	"\aresults\x18\x02 \x03(\v2\x1f.kvd.v1.DescribeResponse.ResultR\aresults\x1a\xb3\x01\n" +
+	"\aresults\x18\x02 \x03(\v2\x1f.kvd.v1.DescribeResponse.ResultR\aresults\x1a\x9f\x01\n" +
 	"\x06Result\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\fR\aversion\x12(\n" +
-	"\x10modified_unix_ms\x18\x04 \x01(\x03R\x0emodifiedUnixMs\x12\x12\n" +
-	"\x04data\x18\x05 \x01(\fR\x04data\x12'\n" +
-	"\x05error\x18\x06 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\"\xa6\x03\n" +
+	"\x10modified_unix_ms\x18\x04 \x01(\x03R\x0emodifiedUnixMs\x12'\n" +
+	"\x05error\x18\x06 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\"\xcf\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
-	"\x06chunks\x18\x03 \x03(\v2\x1a.kvd.v1.FetchRequest.ChunkR\x06chunks\x12\x1e\n" +
-	"\btable_id\x18\x04 \x01(\x04H\x00R\atableId\x88\x01\x01\x1a\x86\x01\n" +
+	"\x06chunks\x18\x03 \x03(\v2\x1a.kvd.v1.FetchRequest.ChunkR\x06chunks\x12\x1b\n" +
+	"\tone_sided\x18\x05 \x01(\bR\boneSided\x12\x1d\n" +
+	"\n" +
+	"read_ahead\x18\x06 \x01(\bR\treadAhead\x1a\x86\x01\n" +
 	"\x05Chunk\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\fR\aversion\x12\x12\n" +
 	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x03R\x05index\x12'\n" +
-	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\"Z\n" +
+	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\"t\n" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tMODE_READ\x10\x01\x12\r\n" +
 	"\tMODE_WARM\x10\x03\x12\x0f\n" +
 	"\vMODE_LOCATE\x10\x04\x12\r\n" +
-	"\tMODE_DROP\x10\x05B\v\n" +
-	"\t_table_id\"\x8e\x02\n" +
+	"\tMODE_DROP\x10\x05\x12\x18\n" +
+	"\x14MODE_READ_REPLICATED\x10\x06\"\x9f\x04\n" +
 	"\rFetchResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12(\n" +
-	"\x05table\x18\x02 \x01(\v2\x12.kvd.v1.IndexTableR\x05table\x12\"\n" +
-	"\x05tiers\x18\x03 \x03(\x0e2\f.kvd.v1.TierR\x05tiers\x129\n" +
-	"\x06errors\x18\x04 \x03(\v2!.kvd.v1.FetchResponse.ErrorsEntryR\x06errors\x12\x12\n" +
-	"\x04data\x18\x05 \x01(\fR\x04data\x1aL\n" +
-	"\vErrorsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\rR\x03key\x12'\n" +
-	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.ItemErrorR\x05value:\x028\x01\"o\n" +
+	"\x05table\x18\x02 \x01(\v2\x12.kvd.v1.IndexTableR\x05table\x126\n" +
+	"\aresults\x18\x06 \x03(\v2\x1c.kvd.v1.FetchResponse.ResultR\aresults\x12\x12\n" +
+	"\x04data\x18\x05 \x01(\fR\x04data\x1a\xa0\x02\n" +
+	"\x06Result\x12\x1a\n" +
+	"\bposition\x18\x01 \x01(\rR\bposition\x12 \n" +
+	"\x04tier\x18\x02 \x01(\x0e2\f.kvd.v1.TierR\x04tier\x12'\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\x12:\n" +
+	"\bdelivery\x18\x04 \x01(\x0e2\x1e.kvd.v1.FetchResponse.DeliveryR\bdelivery\x12\x16\n" +
+	"\x06region\x18\x05 \x01(\rR\x06region\x12\x16\n" +
+	"\x06offset\x18\x06 \x01(\x04R\x06offset\x12\x1a\n" +
+	"\bchecksum\x18\a \x01(\x06R\bchecksum\x12'\n" +
+	"\x0fblock_checksums\x18\b \x01(\fR\x0eblockChecksums\"a\n" +
+	"\bDelivery\x12\x18\n" +
+	"\x14DELIVERY_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fDELIVERY_INLINE\x10\x01\x12\x13\n" +
+	"\x0fDELIVERY_OBJECT\x10\x02\x12\x11\n" +
+	"\rDELIVERY_SLOT\x10\x03\"o\n" +
 	"\x0eBrowseResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12/\n" +
 	"\x05items\x18\x02 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x18\n" +
@@ -728,10 +892,10 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x10TIER_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vTIER_MEMORY\x10\x01\x12\r\n" +
 	"\tTIER_DISK\x10\x02\x12\x0f\n" +
-	"\vTIER_ORIGIN\x10\x032\xf4\x01\n" +
+	"\vTIER_ORIGIN\x10\x032\xf6\x01\n" +
 	"\x05Cache\x12?\n" +
-	"\bDescribe\x12\x17.kvd.v1.DescribeRequest\x1a\x18.kvd.v1.DescribeResponse0\x01\x126\n" +
-	"\x05Fetch\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse0\x01\x127\n" +
+	"\bDescribe\x12\x17.kvd.v1.DescribeRequest\x1a\x18.kvd.v1.DescribeResponse0\x01\x128\n" +
+	"\x05Fetch\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse(\x010\x01\x127\n" +
 	"\x06Browse\x12\x13.kvd.v1.ListRequest\x1a\x16.kvd.v1.BrowseResponse0\x01\x129\n" +
 	"\bMaintain\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse0\x01B(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
@@ -747,51 +911,53 @@ func file_kvd_v1_cache_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_cache_proto_rawDescData
 }
 
-var file_kvd_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_kvd_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_kvd_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_kvd_v1_cache_proto_goTypes = []any{
 	(Tier)(0),                       // 0: kvd.v1.Tier
 	(FetchRequest_Mode)(0),          // 1: kvd.v1.FetchRequest.Mode
-	(*DescribeRequest)(nil),         // 2: kvd.v1.DescribeRequest
-	(*DescribeResponse)(nil),        // 3: kvd.v1.DescribeResponse
-	(*FetchRequest)(nil),            // 4: kvd.v1.FetchRequest
-	(*FetchResponse)(nil),           // 5: kvd.v1.FetchResponse
-	(*BrowseResponse)(nil),          // 6: kvd.v1.BrowseResponse
-	(*DescribeRequest_Key)(nil),     // 7: kvd.v1.DescribeRequest.Key
-	(*DescribeResponse_Result)(nil), // 8: kvd.v1.DescribeResponse.Result
-	(*FetchRequest_Chunk)(nil),      // 9: kvd.v1.FetchRequest.Chunk
-	nil,                             // 10: kvd.v1.FetchResponse.ErrorsEntry
-	(*IndexTable)(nil),              // 11: kvd.v1.IndexTable
-	(*ListResponse_Item)(nil),       // 12: kvd.v1.ListResponse.Item
-	(*ItemError)(nil),               // 13: kvd.v1.ItemError
-	(*ByteRange)(nil),               // 14: kvd.v1.ByteRange
-	(*ListRequest)(nil),             // 15: kvd.v1.ListRequest
+	(FetchResponse_Delivery)(0),     // 2: kvd.v1.FetchResponse.Delivery
+	(*DescribeRequest)(nil),         // 3: kvd.v1.DescribeRequest
+	(*DescribeResponse)(nil),        // 4: kvd.v1.DescribeResponse
+	(*FetchRequest)(nil),            // 5: kvd.v1.FetchRequest
+	(*FetchResponse)(nil),           // 6: kvd.v1.FetchResponse
+	(*BrowseResponse)(nil),          // 7: kvd.v1.BrowseResponse
+	(*DescribeRequest_Key)(nil),     // 8: kvd.v1.DescribeRequest.Key
+	(*DescribeResponse_Result)(nil), // 9: kvd.v1.DescribeResponse.Result
+	(*FetchRequest_Chunk)(nil),      // 10: kvd.v1.FetchRequest.Chunk
+	(*FetchResponse_Result)(nil),    // 11: kvd.v1.FetchResponse.Result
+	(*IndexTable)(nil),              // 12: kvd.v1.IndexTable
+	(*ListResponse_Item)(nil),       // 13: kvd.v1.ListResponse.Item
+	(*ItemError)(nil),               // 14: kvd.v1.ItemError
+	(*ByteRange)(nil),               // 15: kvd.v1.ByteRange
+	(*ListRequest)(nil),             // 16: kvd.v1.ListRequest
 }
 var file_kvd_v1_cache_proto_depIdxs = []int32{
-	7,  // 0: kvd.v1.DescribeRequest.keys:type_name -> kvd.v1.DescribeRequest.Key
-	8,  // 1: kvd.v1.DescribeResponse.results:type_name -> kvd.v1.DescribeResponse.Result
+	8,  // 0: kvd.v1.DescribeRequest.keys:type_name -> kvd.v1.DescribeRequest.Key
+	9,  // 1: kvd.v1.DescribeResponse.results:type_name -> kvd.v1.DescribeResponse.Result
 	1,  // 2: kvd.v1.FetchRequest.mode:type_name -> kvd.v1.FetchRequest.Mode
-	9,  // 3: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
-	11, // 4: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
-	0,  // 5: kvd.v1.FetchResponse.tiers:type_name -> kvd.v1.Tier
-	10, // 6: kvd.v1.FetchResponse.errors:type_name -> kvd.v1.FetchResponse.ErrorsEntry
-	12, // 7: kvd.v1.BrowseResponse.items:type_name -> kvd.v1.ListResponse.Item
-	13, // 8: kvd.v1.DescribeResponse.Result.error:type_name -> kvd.v1.ItemError
-	14, // 9: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
-	13, // 10: kvd.v1.FetchResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
-	2,  // 11: kvd.v1.Cache.Describe:input_type -> kvd.v1.DescribeRequest
-	4,  // 12: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
-	15, // 13: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
-	4,  // 14: kvd.v1.Cache.Maintain:input_type -> kvd.v1.FetchRequest
-	3,  // 15: kvd.v1.Cache.Describe:output_type -> kvd.v1.DescribeResponse
-	5,  // 16: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
-	6,  // 17: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
-	5,  // 18: kvd.v1.Cache.Maintain:output_type -> kvd.v1.FetchResponse
-	15, // [15:19] is the sub-list for method output_type
-	11, // [11:15] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	10, // 3: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
+	12, // 4: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
+	11, // 5: kvd.v1.FetchResponse.results:type_name -> kvd.v1.FetchResponse.Result
+	13, // 6: kvd.v1.BrowseResponse.items:type_name -> kvd.v1.ListResponse.Item
+	14, // 7: kvd.v1.DescribeResponse.Result.error:type_name -> kvd.v1.ItemError
+	15, // 8: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
+	0,  // 9: kvd.v1.FetchResponse.Result.tier:type_name -> kvd.v1.Tier
+	14, // 10: kvd.v1.FetchResponse.Result.error:type_name -> kvd.v1.ItemError
+	2,  // 11: kvd.v1.FetchResponse.Result.delivery:type_name -> kvd.v1.FetchResponse.Delivery
+	3,  // 12: kvd.v1.Cache.Describe:input_type -> kvd.v1.DescribeRequest
+	5,  // 13: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
+	16, // 14: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
+	5,  // 15: kvd.v1.Cache.Maintain:input_type -> kvd.v1.FetchRequest
+	4,  // 16: kvd.v1.Cache.Describe:output_type -> kvd.v1.DescribeResponse
+	6,  // 17: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
+	7,  // 18: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
+	6,  // 19: kvd.v1.Cache.Maintain:output_type -> kvd.v1.FetchResponse
+	16, // [16:20] is the sub-list for method output_type
+	12, // [12:16] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cache_proto_init() }
@@ -801,13 +967,12 @@ func file_kvd_v1_cache_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_kv_proto_init()
-	file_kvd_v1_cache_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cache_proto_rawDesc), len(file_kvd_v1_cache_proto_rawDesc)),
-			NumEnums:      2,
+			NumEnums:      3,
 			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,

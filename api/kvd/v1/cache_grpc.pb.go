@@ -37,11 +37,15 @@ type CacheClient interface {
 	// Describe returns the sizes and versions of keys that no listing covers, from the node's cache
 	// or the origin.
 	Describe(ctx context.Context, in *DescribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DescribeResponse], error)
-	// Fetch reads chunks from the node's memory, its disk tier or the origin.
-	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error)
+	// Fetch reads chunks from the node's memory, its disks or the origin. A stream carries one request
+	// at a time. The next request, or the end of the stream, releases the slots of the previous one.
+	//
+	// The node answers at once for the chunks that it has, and for the others as they arrive.
+	Fetch(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FetchRequest, FetchResponse], error)
 	// Browse streams the origin's listing without recording it. It ignores the shards.
 	Browse(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BrowseResponse], error)
-	// Maintain is like Fetch, for the modes that return no data. Only nodes may call it.
+	// Maintain is like Fetch, for the modes that return no data. It sends all results in its last
+	// response. Only nodes may call it.
 	Maintain(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error)
 }
 
@@ -72,24 +76,18 @@ func (c *cacheClient) Describe(ctx context.Context, in *DescribeRequest, opts ..
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Cache_DescribeClient = grpc.ServerStreamingClient[DescribeResponse]
 
-func (c *cacheClient) Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error) {
+func (c *cacheClient) Fetch(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FetchRequest, FetchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Cache_ServiceDesc.Streams[1], Cache_Fetch_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
 	x := &grpc.GenericClientStream[FetchRequest, FetchResponse]{ClientStream: stream}
-	if err := x.ClientStream.SendMsg(in); err != nil {
-		return nil, err
-	}
-	if err := x.ClientStream.CloseSend(); err != nil {
-		return nil, err
-	}
 	return x, nil
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Cache_FetchClient = grpc.ServerStreamingClient[FetchResponse]
+type Cache_FetchClient = grpc.BidiStreamingClient[FetchRequest, FetchResponse]
 
 func (c *cacheClient) Browse(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BrowseResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -141,11 +139,15 @@ type CacheServer interface {
 	// Describe returns the sizes and versions of keys that no listing covers, from the node's cache
 	// or the origin.
 	Describe(*DescribeRequest, grpc.ServerStreamingServer[DescribeResponse]) error
-	// Fetch reads chunks from the node's memory, its disk tier or the origin.
-	Fetch(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error
+	// Fetch reads chunks from the node's memory, its disks or the origin. A stream carries one request
+	// at a time. The next request, or the end of the stream, releases the slots of the previous one.
+	//
+	// The node answers at once for the chunks that it has, and for the others as they arrive.
+	Fetch(grpc.BidiStreamingServer[FetchRequest, FetchResponse]) error
 	// Browse streams the origin's listing without recording it. It ignores the shards.
 	Browse(*ListRequest, grpc.ServerStreamingServer[BrowseResponse]) error
-	// Maintain is like Fetch, for the modes that return no data. Only nodes may call it.
+	// Maintain is like Fetch, for the modes that return no data. It sends all results in its last
+	// response. Only nodes may call it.
 	Maintain(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error
 	mustEmbedUnimplementedCacheServer()
 }
@@ -160,7 +162,7 @@ type UnimplementedCacheServer struct{}
 func (UnimplementedCacheServer) Describe(*DescribeRequest, grpc.ServerStreamingServer[DescribeResponse]) error {
 	return status.Error(codes.Unimplemented, "method Describe not implemented")
 }
-func (UnimplementedCacheServer) Fetch(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error {
+func (UnimplementedCacheServer) Fetch(grpc.BidiStreamingServer[FetchRequest, FetchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Fetch not implemented")
 }
 func (UnimplementedCacheServer) Browse(*ListRequest, grpc.ServerStreamingServer[BrowseResponse]) error {
@@ -202,15 +204,11 @@ func _Cache_Describe_Handler(srv interface{}, stream grpc.ServerStream) error {
 type Cache_DescribeServer = grpc.ServerStreamingServer[DescribeResponse]
 
 func _Cache_Fetch_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(FetchRequest)
-	if err := stream.RecvMsg(m); err != nil {
-		return err
-	}
-	return srv.(CacheServer).Fetch(m, &grpc.GenericServerStream[FetchRequest, FetchResponse]{ServerStream: stream})
+	return srv.(CacheServer).Fetch(&grpc.GenericServerStream[FetchRequest, FetchResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Cache_FetchServer = grpc.ServerStreamingServer[FetchResponse]
+type Cache_FetchServer = grpc.BidiStreamingServer[FetchRequest, FetchResponse]
 
 func _Cache_Browse_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(ListRequest)
@@ -251,6 +249,7 @@ var Cache_ServiceDesc = grpc.ServiceDesc{
 			StreamName:    "Fetch",
 			Handler:       _Cache_Fetch_Handler,
 			ServerStreams: true,
+			ClientStreams: true,
 		},
 		{
 			StreamName:    "Browse",

@@ -13,7 +13,9 @@ import (
 const (
 	// minRequests is the number of requests that one call keeps in flight in a small cluster.
 	minRequests = 8
-	// batchBytes limits the total size of the chunks in one request to a node.
+	// waitingFactor is how many times more requests it keeps in flight while they wait for the origin.
+	waitingFactor = 8
+	// batchBytes limits the total size of the chunks in one request to a node, unless they are one run.
 	batchBytes = layout.MaxFetchBytes / 2
 )
 
@@ -24,18 +26,23 @@ type Range struct {
 	Manifest *layout.Manifest
 	Offset   int64
 	Dst      []byte
+	// ReadAhead lets other requests to the origin go first.
+	ReadAhead bool
 
 	// Err is the outcome. It matches conn.ErrChanged if a chunk no longer exists. After an error,
 	// the contents of Dst are undefined.
 	Err error
-	// OneSided reports whether one-sided READs served the whole range.
-	OneSided bool
+	// Resident reports whether one-sided READs found the whole range in memory, and Cold whether any
+	// of it came from the origin.
+	Resident, Cold bool
 }
 
 // Reader reads the chunks of one namespace. It is safe for concurrent use.
 type Reader struct {
 	cluster *session.Cluster
 	count   counters
+
+	futileLookups atomic.Int64 // see maxFutileLookups
 }
 
 // NewReader returns a Reader for the cluster's namespace.
@@ -50,14 +57,15 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 		rg := &ranges[i]
 		dst := rg.Dst
 		for span := range rg.Manifest.Spans(rg.Offset, int64(len(dst))) {
-			parts = append(parts, part{Span: span, request: i, valueKey: rg.Key, manifest: rg.Manifest, dst: dst[:span.Length]})
+			parts = append(parts, part{Span: span, request: i, valueKey: rg.Key, manifest: rg.Manifest, dst: dst[:span.Length], ahead: rg.ReadAhead})
 			dst = dst[span.Length:]
 		}
 		rg.Err = nil
-		rg.OneSided = true
+		rg.Resident = true
+		rg.Cold = false
 	}
 	if len(ranges) > 0 && ranges[0].Manifest.Cached() {
-		r.fetchCached(ctx, kvdv1.FetchRequest_MODE_READ, parts)
+		r.callOwners(ctx, parts, batchBytes, r.readFromOwner)
 	} else {
 		r.readReplicated(ctx, parts)
 	}
@@ -67,7 +75,8 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 		if rg.Err == nil {
 			rg.Err = p.err
 		}
-		rg.OneSided = rg.OneSided && p.oneSided
+		rg.Resident = rg.Resident && p.resident
+		rg.Cold = rg.Cold || p.tier == kvdv1.Tier_TIER_ORIGIN
 	}
 }
 
@@ -81,6 +90,7 @@ type part struct {
 	valueKey []byte
 	manifest *layout.Manifest
 	dst      []byte // nil if the request moves no data
+	ahead    bool   // see Range.ReadAhead
 
 	key       []byte // of the chunk
 	cacheKey  layout.CacheKey
@@ -90,9 +100,12 @@ type part struct {
 	lookup
 
 	tier     kvdv1.Tier // where the chunk was found; unspecified until the read succeeds
-	owner    uint64     // ID of the node that answered a Fetch
-	oneSided bool
+	resident bool       // one-sided READs found the chunk in memory
 	err      error
+
+	node      *session.Node   // the owner that was asked last
+	asked     []*session.Node // owners that have returned an error from the origin
+	originErr error           // the most telling of those errors
 }
 
 func (p *part) succeeded() bool { return p.tier != kvdv1.Tier_TIER_UNSPECIFIED }
@@ -105,31 +118,50 @@ type batch[Node any] struct {
 }
 
 // makeBatches groups parts by the node that nodeOf returns. The chunks of a batch add up to at most
-// maxBytes, unless there is only one.
-func makeBatches[Node comparable](parts []*part, maxBytes int, nodeOf func(*part) Node) []*batch[Node] {
+// maxBytes, unless there is only one or they form a run, which is never divided.
+func makeBatches[Node comparable](parts []*part, maxBytes int, nodeOf func(run []*part) Node) []*batch[Node] {
 	var batches []*batch[Node]
 	open := map[Node]*batch[Node]{}
-	for _, p := range parts {
-		node := nodeOf(p)
+	for len(parts) > 0 {
+		run, bytes := firstRun(parts)
+		parts = parts[len(run):]
+		node := nodeOf(run)
 		b := open[node]
-		if b == nil || len(b.parts) == layout.MaxCacheBatch || p.ChunkLen > maxBytes-b.bytes {
+		if b == nil || len(b.parts)+len(run) > layout.MaxCacheBatch || bytes > maxBytes-b.bytes {
 			b = &batch[Node]{node: node}
 			open[node] = b
 			batches = append(batches, b)
 		}
-		b.parts = append(b.parts, p)
-		b.bytes += p.ChunkLen
+		b.parts = append(b.parts, run...)
+		b.bytes += bytes
 	}
 	return batches
 }
 
-// inParallel calls f for every item, on up to r.Parallelism goroutines including the caller's.
+// firstRun returns the leading parts that one request to the origin can fetch, and the size of their
+// chunks. A part of a replicated chunk is a run by itself.
+func firstRun(parts []*part) (run []*part, bytes int) {
+	n := 1
+	bytes = parts[0].ChunkLen
+	for ; n < len(parts); n++ {
+		p := parts[n]
+		if p.shard != layout.LocalShard || p.ID != parts[0].ID || p.Index != parts[n-1].Index+1 || p.Index%layout.RunChunks == 0 {
+			break
+		}
+		bytes += p.ChunkLen
+	}
+	return parts[:n], bytes
+}
+
+// inParallel calls f for every item, r.Parallelism at a time. A call that reports that it is waiting
+// for the origin lets another start, so the number in flight grows with the origin's latency. It must
+// do so on its own goroutine.
 //
 // If the items do not all start at once, it begins at a random one. Otherwise the ranks of a job
 // that load the same checkpoint would all ask the same few nodes at any moment.
-func inParallel[T any](r *Reader, items []T, f func(T)) {
+func inParallel[T any](r *Reader, items []T, f func(item T, waiting func())) {
 	if len(items) == 1 {
-		f(items[0])
+		f(items[0], func() {})
 		return
 	}
 	workers := min(r.Parallelism(), len(items))
@@ -137,13 +169,32 @@ func inParallel[T any](r *Reader, items []T, f func(T)) {
 	if workers < len(items) {
 		first = int(r.cluster.Config().Jitter(0) * float64(len(items)))
 	}
-	var started atomic.Int64
-	work := func() {
-		for i := int(started.Add(1)); i <= len(items); i = int(started.Add(1)) {
-			f(items[(first+i-1)%len(items)])
-		}
-	}
+	var started, spare atomic.Int64
+	spare.Store(int64(workers * (waitingFactor - 1)))
 	var wg sync.WaitGroup
+	var work func()
+	work = func() {
+		replaced := false
+		waiting := func() {
+			if replaced {
+				return
+			}
+			replaced = spare.Add(-1) >= 0
+			if replaced {
+				wg.Go(work)
+			} else {
+				spare.Add(1)
+			}
+		}
+		for !replaced {
+			i := int(started.Add(1)) - 1
+			if i >= len(items) {
+				return
+			}
+			f(items[(first+i)%len(items)], waiting)
+		}
+		spare.Add(1)
+	}
 	for range workers - 1 {
 		wg.Go(work)
 	}

@@ -113,7 +113,7 @@ func TestReadFetchesOnlyOverlappedBlocks(t *testing.T) {
 				before := f.reader.Stats().Bytes
 				rg := f.read(off, end-off)
 				require.NoError(t, rg.Err)
-				require.True(t, rg.OneSided)
+				require.True(t, rg.Resident)
 				blocks := 0
 				for s := range f.manifest.Spans(int64(off), int64(end-off)) {
 					from, to := layout.BlockRange(s.ChunkLen, s.Offset, s.Length)
@@ -184,7 +184,7 @@ func TestReadRejectsWrongBlocks(t *testing.T) {
 				rg := f.read(block, n)
 				require.True(t, changed)
 				require.NoError(t, rg.Err)
-				require.False(t, rg.OneSided)
+				require.False(t, rg.Resident)
 			})
 		}
 	}
@@ -192,7 +192,7 @@ func TestReadRejectsWrongBlocks(t *testing.T) {
 
 func TestReadFollowsMovedIndex(t *testing.T) {
 	withFixture(t, "new table", func(t *testing.T, f *fixture) {
-		require.True(t, f.read(0, 10).OneSided)
+		require.True(t, f.read(0, 10).Resident)
 		// The old table and object stay intact, but the node no longer vouches for them.
 		at, mem := f.object(0)
 		layout.EncodeObject(mem, f.Seed, at, layout.Object{Key: []byte(f.key(0)), Value: randomBytes(2, chunkSize)})
@@ -202,7 +202,7 @@ func TestReadFollowsMovedIndex(t *testing.T) {
 		f.Nodes[0].MakeTable(1)
 		f.Mu.Unlock()
 		f.Put(f.key(0), string(f.value[:chunkSize]))
-		require.True(t, f.read(0, 10).OneSided)
+		require.True(t, f.read(0, 10).Resident)
 	})
 }
 

@@ -32,8 +32,9 @@ func (r *Reader) readReplicated(ctx context.Context, parts []part) {
 
 	// Once a part has failed, skip the rest of its range. Each could take a whole CallTimeout.
 	failed := make([]atomic.Bool, parts[len(parts)-1].request+1)
-	inParallel(r, pending, func(p *part) {
+	inParallel(r, pending, func(p *part, _ func()) {
 		if failed[p.request].Load() {
+			p.err = nil // the range has a more telling error
 			return
 		}
 		p.err = r.getFromReplicas(ctx, p, fallback)
@@ -43,8 +44,8 @@ func (r *Reader) readReplicated(ctx context.Context, parts []part) {
 	})
 }
 
-// readFromLeaders reads the parts that are in the memory of their leaders. It returns the reason to
-// report for reading the others over gRPC.
+// readFromLeaders reads the parts that their leaders can supply with one-sided READs. It returns the
+// reason to report for reading the others over gRPC.
 func (r *Reader) readFromLeaders(ctx context.Context, parts []*part) (fallback string) {
 	if r.cluster.Config().Transport == session.TransportGRPC {
 		return "configured"
@@ -53,16 +54,15 @@ func (r *Reader) readFromLeaders(ctx context.Context, parts []*part) (fallback s
 		return "two_sided_namespace"
 	}
 	r.awaitRoutes(ctx, parts)
-	batches := makeBatches(parts, batchBytes, func(p *part) *session.Session {
-		if rt := r.cluster.Shard(p.shard).Route(); rt != nil {
+	batches := makeBatches(parts, batchBytes, func(run []*part) *session.Session {
+		if rt := r.cluster.Shard(run[0].shard).Route(); rt != nil {
 			return rt.Leader
 		}
 		return nil
 	})
-	inParallel(r, batches, func(b *batch[*session.Session]) {
+	inParallel(r, batches, func(b *batch[*session.Session], _ func()) {
 		if readable(b.node) && ctx.Err() == nil {
-			outdated := r.readFromLeader(ctx, b.node, b.parts)
-			r.readFromLeader(ctx, b.node, outdated)
+			r.readFromLeader(ctx, b.node, b.parts)
 		}
 	})
 	return "chunk"
@@ -88,12 +88,30 @@ func (r *Reader) awaitRoutes(ctx context.Context, parts []*part) {
 	}
 }
 
-// readFromLeader makes one attempt at the parts. It returns those whose index table has turned out
+// readFromLeader reads the parts that are in the leader's memory, and then asks it to stage the rest.
+// It leaves alone those that fail. It modifies the slice.
+func (r *Reader) readFromLeader(ctx context.Context, s *session.Session, parts []*part) {
+	n := s.Node()
+	if n == nil || n.Slow() {
+		return
+	}
+	ctx, stop := n.Watch(ctx)
+	defer func() { _ = stop() }() // another replica is asked in any case
+	outdated := r.readResident(ctx, s, parts)
+	r.readResident(ctx, s, outdated)
+	parts = slices.DeleteFunc(parts, (*part).succeeded)
+	if ctx.Err() == nil && worthStaging(s, parts) {
+		unread := r.fetch(ctx, n, s, kvdv1.FetchRequest_MODE_READ_REPLICATED, parts, func() {})
+		r.count.stagingFailures.Add(uint64(len(unread)))
+	}
+}
+
+// readResident makes one attempt at the parts. It returns those whose index table has turned out
 // to be outdated; another attempt will fetch the current one.
 //
 // Each shard's control record is read together with the buckets. If its layout generation is still
 // that of the table, the node does not reuse any address found there within session.AddressTTL.
-func (r *Reader) readFromLeader(ctx context.Context, s *session.Session, parts []*part) (outdated []*part) {
+func (r *Reader) readResident(ctx context.Context, s *session.Session, parts []*part) (outdated []*part) {
 	if len(parts) == 0 {
 		return nil
 	}
@@ -227,7 +245,7 @@ func (r *Reader) callAnyReplica(ctx context.Context, sh *session.Shard, rpc sess
 	backoff := r.cluster.NewBackoff(sh.ID)
 	var last error
 	for round := 0; ; round++ {
-		for _, n := range r.cluster.Replicas(sh, 0, true) {
+		for _, n := range slowLast(r.cluster.Replicas(sh, 0, true)) {
 			if ctx.Err() != nil {
 				break
 			}
@@ -243,4 +261,17 @@ func (r *Reader) callAnyReplica(ctx context.Context, sh *session.Shard, rpc sess
 			return r.cluster.AbortError(ctx, "get", "reading chunks", last)
 		}
 	}
+}
+
+// slowLast returns the nodes in their order, except that the slow ones come last.
+func slowLast(nodes []*session.Node) []*session.Node {
+	var prompt, slow []*session.Node
+	for _, n := range nodes {
+		if n.Slow() {
+			slow = append(slow, n)
+		} else {
+			prompt = append(prompt, n)
+		}
+	}
+	return append(prompt, slow...)
 }

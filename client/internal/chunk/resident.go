@@ -22,11 +22,24 @@ type lookup struct {
 	table  *layout.Table
 	bucket uint32       // the next bucket to read
 	line   []byte       // the latest bucket
-	place  layout.Place // of the chunk's object
+	place  layout.Place // of the chunk's object, or of the part's blocks if they are in a slot
+	// answer is the result that the address came from, or nil if it came from the index.
+	answer *kvdv1.FetchResponse_Result
 
 	head   []byte // the object's header and key
 	sums   []byte // its block checksums; nil if pieces[0] is the whole chunk
 	pieces [3]piece
+}
+
+func (l *lookup) inSlot() bool { return l.answer.GetDelivery() == kvdv1.FetchResponse_DELIVERY_SLOT }
+
+// extent returns the number of bytes from p.place on that must be readable.
+func (p *part) extent() int {
+	if p.inSlot() {
+		start, end := layout.BlockRange(p.ChunkLen, p.Offset, p.Length)
+		return end - start
+	}
+	return layout.StoredSize(len(p.key), p.ChunkLen)
 }
 
 // A piece is a run of whole blocks that one READ fetches.
@@ -92,7 +105,8 @@ func (a attempt) locate(ctx context.Context, parts []*part) []*part {
 			i := slices.IndexFunc(b.Slots[:], func(s layout.Slot) bool { return s != 0 && s.Fingerprint() == p.hash.Fingerprint() })
 			if i >= 0 {
 				p.place = b.Slots[i].Place()
-				if a.Readable(ctx, p.place) >= uint64(layout.StoredSize(len(p.key), p.ChunkLen)) {
+				p.answer = nil
+				if a.Readable(ctx, p.place) >= uint64(p.extent()) {
 					found = append(found, p)
 				}
 			} else if bucket, ok := p.table.Next(b.Chain); ok {
@@ -105,7 +119,7 @@ func (a attempt) locate(ctx context.Context, parts []*part) []*part {
 	return found
 }
 
-// read fetches and verifies parts that locate has found.
+// read fetches and verifies parts whose addresses are known.
 func (a attempt) read(ctx context.Context, parts []*part) {
 	for len(parts) > 0 {
 		a.ResetScratch()
@@ -117,13 +131,11 @@ func (a attempt) read(ctx context.Context, parts []*part) {
 		if !a.run(ctx) {
 			return
 		}
-		// If this process was paused since the lookup, an address may now lie inside a value,
-		// whose writer could have imitated the whole object.
-		if a.reader.cluster.Nanos()-a.began >= int64(session.AddressTTL) {
-			return
-		}
+		// If this process was paused since the lookup, an object's address may now lie inside a value,
+		// whose writer could have imitated the whole object. A slot's checksum comes from the node.
+		fresh := a.reader.cluster.Nanos()-a.began < int64(session.AddressTTL)
 		for _, p := range parts[:n] {
-			if p.verify(a.reader.cluster.Namespace().Seed) {
+			if p.inSlot() && p.verifySlot() || !p.inSlot() && fresh && p.verifyObject(a.reader.cluster.Namespace().Seed) {
 				a.accept(p)
 			}
 		}
@@ -131,47 +143,69 @@ func (a attempt) read(ctx context.Context, parts []*part) {
 	}
 }
 
-// addReads adds the READs of a part. Blocks that lie entirely within the part go straight to its
-// destination. Those at its edges go to scratch memory, because only whole blocks can be verified.
+// addReads adds the READs of a part.
 func (a attempt) addReads(p *part) {
-	headSize := layout.ObjectSize(len(p.key), 0)
-	valueAt := func(offset int) layout.Place {
-		return layout.Place{Region: p.place.Region, Offset: p.place.Offset + uint64(headSize+offset)}
-	}
 	start, end := layout.BlockRange(p.ChunkLen, p.Offset, p.Length)
-	innerStart, innerEnd := start, end
-	if start < p.Offset {
-		innerStart += layout.BlockSize
-	}
-	if partEnd := p.Offset + p.Length; partEnd < end {
-		innerEnd = partEnd - partEnd%layout.BlockSize
-	}
-	direct := innerEnd-innerStart >= session.MinDirectRead
 	p.sums = nil
 	p.pieces = [3]piece{}
-	if !direct && end-start == p.ChunkLen {
+	if p.inSlot() {
+		p.sums = p.answer.GetBlockChecksums()
+		a.addBlocks(p, p.place)
+		return
+	}
+	headSize := layout.ObjectSize(len(p.key), 0)
+	if innerStart, innerEnd := p.innerBlocks(); innerEnd == innerStart && end-start == p.ChunkLen {
 		object := a.Add(p.place, headSize+p.ChunkLen)
 		p.head = object[:headSize]
 		p.pieces[0].data = object[headSize:]
 		return
 	}
 	p.head = a.Add(p.place, headSize)
-	if direct {
-		inner := p.dst[innerStart-p.Offset : innerEnd-p.Offset]
-		a.AddInto(valueAt(innerStart), inner, true)
-		p.pieces[0] = piece{offset: innerStart, data: inner, direct: true}
-		p.pieces[1] = piece{offset: start, data: a.Add(valueAt(start), innerStart-start)}
-		p.pieces[2] = piece{offset: innerEnd, data: a.Add(valueAt(innerEnd), end-innerEnd)}
-	} else {
-		p.pieces[0] = piece{offset: start, data: a.Add(valueAt(start), end-start)}
-	}
+	a.addBlocks(p, advance(p.place, headSize+start))
 	if p.Length < p.ChunkLen {
-		p.sums = a.Add(valueAt(p.ChunkLen), layout.BlockSumsSize(p.ChunkLen))
+		p.sums = a.Add(advance(p.place, headSize+p.ChunkLen), layout.BlockSumsSize(p.ChunkLen))
 	}
 }
 
-// verify reports whether the bytes that were read belong to the live object of the part's chunk.
-func (p *part) verify(seed uint64) bool {
+func advance(at layout.Place, bytes int) layout.Place {
+	return layout.Place{Region: at.Region, Offset: at.Offset + uint64(bytes)}
+}
+
+// innerBlocks returns the range of the blocks that lie entirely within the part. It is empty if they
+// are not worth a READ of their own.
+func (p *part) innerBlocks() (start, end int) {
+	start, end = layout.BlockRange(p.ChunkLen, p.Offset, p.Length)
+	if start < p.Offset {
+		start += layout.BlockSize
+	}
+	if partEnd := p.Offset + p.Length; partEnd < end {
+		end = partEnd - partEnd%layout.BlockSize
+	}
+	if end-start < session.MinDirectRead {
+		return 0, 0
+	}
+	return start, end
+}
+
+// addBlocks adds the READs of a part's blocks, the first of which is at the given address. The inner
+// blocks go straight to its destination. Those at its edges go to scratch memory, because only whole
+// blocks can be verified.
+func (a attempt) addBlocks(p *part, at layout.Place) {
+	start, end := layout.BlockRange(p.ChunkLen, p.Offset, p.Length)
+	innerStart, innerEnd := p.innerBlocks()
+	if innerStart == innerEnd {
+		p.pieces[0] = piece{offset: start, data: a.Add(at, end-start)}
+		return
+	}
+	inner := p.dst[innerStart-p.Offset : innerEnd-p.Offset]
+	a.AddInto(advance(at, innerStart-start), inner, true)
+	p.pieces[0] = piece{offset: innerStart, data: inner, direct: true}
+	p.pieces[1] = piece{offset: start, data: a.Add(at, innerStart-start)}
+	p.pieces[2] = piece{offset: innerEnd, data: a.Add(advance(at, innerEnd-start), end-innerEnd)}
+}
+
+// verifyObject reports whether the bytes that were read belong to the live object of the part's chunk.
+func (p *part) verifyObject(seed uint64) bool {
 	h, _ := layout.PeekHeader(p.head)
 	if h.State != layout.StateLive || h.ValueLen != p.ChunkLen || string(p.head[layout.HeaderSize:]) != string(p.key) {
 		return false
@@ -179,12 +213,24 @@ func (p *part) verify(seed uint64) bool {
 	if p.sums == nil {
 		return layout.VerifyObject(p.head, p.pieces[0].data, seed, p.place)
 	}
+	return p.verifyPieces() && layout.VerifyBlockSums(p.head, p.sums, seed, p.place)
+}
+
+// verifySlot reports whether the bytes that were read match the checksums in the node's answer.
+func (p *part) verifySlot() bool {
+	if data := p.pieces[0].data; len(data) == p.ChunkLen {
+		return layout.ValueSum(data) == p.answer.GetChecksum()
+	}
+	return p.verifyPieces() && layout.SumOfBlockSums(p.sums) == p.answer.GetChecksum()
+}
+
+func (p *part) verifyPieces() bool {
 	for _, pc := range p.pieces {
 		if !layout.VerifyBlocks(p.sums, pc.data, pc.offset) {
 			return false
 		}
 	}
-	return layout.VerifyBlockSums(p.head, p.sums, seed, p.place)
+	return true
 }
 
 // accept completes a verified part.
@@ -195,9 +241,14 @@ func (a attempt) accept(p *part) {
 			copy(p.dst[from-p.Offset:], pc.data[from-pc.offset:])
 		}
 	}
-	p.tier = kvdv1.Tier_TIER_MEMORY
-	p.oneSided = true
 	p.err = nil
+	if tier := p.answer.GetTier(); tier == kvdv1.Tier_TIER_DISK || tier == kvdv1.Tier_TIER_ORIGIN {
+		p.tier = tier
+		a.reader.count.addTier(tier)
+		return
+	}
+	p.tier = kvdv1.Tier_TIER_MEMORY
+	p.resident = true
 	a.reader.count.oneSided.Add(1)
 	a.Session.NoteRead(p.hash.Tag(p.shard), p.Length)
 }

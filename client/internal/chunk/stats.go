@@ -8,24 +8,34 @@ import (
 
 // Stats holds a Reader's cumulative counters.
 type Stats struct {
-	// Successful reads of a chunk or of part of one, by source. All but OneSided used gRPC.
+	// Successful reads of a chunk or of part of one, by source. OneSided and Memory are both
+	// memory hits, of which the latter used gRPC.
 	OneSided, Memory, Disk, Origin uint64
 	// Bytes counts what the nodes sent: data, checksums, headers, index buckets and control
 	// records, but not the framing of the transport.
 	Bytes uint64
+	// RPCBytes is the part of Bytes that gRPC carried.
+	RPCBytes uint64
+	// StagingFailures counts the chunks that could not be read at the address that a node returned.
+	StagingFailures uint64
 	// READs posted. Those that fetch the pieces of one object count as one.
 	ObjectReads, BucketReads, RecordReads uint64
 }
 
 type counters struct {
 	oneSided, memory, disk, origin        atomic.Uint64
-	bytes                                 atomic.Uint64
+	bytes, rpcBytes, stagingFailures      atomic.Uint64
 	objectReads, bucketReads, recordReads atomic.Uint64
 }
 
 // addResponse counts n bytes of a chunk that were received over gRPC.
 func (c *counters) addResponse(tier kvdv1.Tier, n int) {
 	c.bytes.Add(uint64(n))
+	c.rpcBytes.Add(uint64(n))
+	c.addTier(tier)
+}
+
+func (c *counters) addTier(tier kvdv1.Tier) {
 	switch tier {
 	case kvdv1.Tier_TIER_MEMORY:
 		c.memory.Add(1)
@@ -40,13 +50,15 @@ func (c *counters) addResponse(tier kvdv1.Tier, n int) {
 func (r *Reader) Stats() Stats {
 	c := &r.count
 	return Stats{
-		OneSided:    c.oneSided.Load(),
-		Memory:      c.memory.Load(),
-		Disk:        c.disk.Load(),
-		Origin:      c.origin.Load(),
-		Bytes:       c.bytes.Load(),
-		ObjectReads: c.objectReads.Load(),
-		BucketReads: c.bucketReads.Load(),
-		RecordReads: c.recordReads.Load(),
+		OneSided:        c.oneSided.Load(),
+		Memory:          c.memory.Load(),
+		Disk:            c.disk.Load(),
+		Origin:          c.origin.Load(),
+		Bytes:           c.bytes.Load(),
+		RPCBytes:        c.rpcBytes.Load(),
+		StagingFailures: c.stagingFailures.Load(),
+		ObjectReads:     c.objectReads.Load(),
+		BucketReads:     c.bucketReads.Load(),
+		RecordReads:     c.recordReads.Load(),
 	}
 }

@@ -19,6 +19,13 @@ const (
 	// largeRead is the size from which a read is parallel enough by itself. If the value is in
 	// memory, reading ahead of it would only add a copy.
 	largeRead = 4 << 20
+	// The window is warmGrowth times the bytes read sequentially. For data from the origin it is
+	// coldGrowth times, because each step then takes tens of milliseconds.
+	warmGrowth = 2
+	coldGrowth = 16
+	// warmShare is the inverse of the part of its share that a stream uses for cached data. More
+	// would not be faster.
+	warmShare = 4
 )
 
 // Source reads ranges of values. *Reader implements it.
@@ -33,7 +40,11 @@ type Source interface {
 // Bytes that have not been read ahead go straight into the caller's buffer, so a stream works
 // without any memory of its own. The first read after a seek fetches only what it asks for. From
 // the second on, the window, which is how far the stream reads ahead, is twice the number of bytes
-// read since. It is limited by the stream's share of the Budget and by Source.Parallelism chunks.
+// read since. It is limited by the stream's share of the Budget and by Source.Parallelism prefetches.
+// Each is at most a chunk or, for an origin object, a run of chunks, so the window reaches all nodes.
+//
+// While the data comes from the origin, the window opens faster, and the number of prefetches grows
+// whenever the reader has to wait, until it covers the origin's latency.
 type Stream struct {
 	ctx      context.Context
 	source   Source
@@ -47,12 +58,14 @@ type Stream struct {
 	next       int64       // offset at which the last read ended, or -1
 	stop       int64       // offset beyond which nothing is read ahead
 	sequential int64       // bytes read sequentially, not counting the first read
-	resident   bool        // one-sided READs served the latest bytes
+	resident   bool        // the latest bytes were in a node's memory
+	coldUntil  int64       // the bytes before this offset are expected to come from the origin
+	extra      int         // prefetches allowed in addition to Source.Parallelism while cold
 	ahead      []*prefetch // consecutive; the first may start before next
 	idle       *time.Timer // drops the read-ahead
 }
 
-// A prefetch is a range within one chunk that is being read in the background.
+// A prefetch is a range within one chunk, or one run of chunks, that is being read in the background.
 type prefetch struct {
 	request [1]Range // valid once done is closed
 	start   int64
@@ -119,8 +132,21 @@ func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 		s.resetLocked()
 		return n, rg.Err
 	}
-	s.resident = rg.OneSided
+	s.observeLocked(&rg, false)
 	return len(p), nil
+}
+
+// observeLocked adapts the read-ahead to a range that has been read, and that the reader may have had
+// to wait for.
+func (s *Stream) observeLocked(rg *Range, waited bool) {
+	s.resident = rg.Resident
+	// Others who read the same value make a part of it cached, so one hit does not end a cold read.
+	if rg.Cold {
+		s.coldUntil = rg.Offset + int64(len(rg.Dst)) + int64(s.source.Parallelism())*layout.MaxFetchBytes
+	}
+	if rg.Cold && waited {
+		s.extra += 2
+	}
 }
 
 func (s *Stream) readDirect(ctx context.Context, p []byte, off int64) Range {
@@ -136,9 +162,13 @@ func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
 	pos := off
 	for pos < end {
 		f := s.take(pos, end)
+		waited := !f.ready()
 		<-f.done
 		err := f.request[0].Err
 		if err == nil {
+			s.mu.Lock()
+			s.observeLocked(&f.request[0], waited)
+			s.mu.Unlock()
 			data := f.request[0].Dst[pos-f.start : min(end, f.end)-f.start]
 			var n int
 			n, err = w.Write(data)
@@ -206,22 +236,37 @@ func (s *Stream) extendLocked(pos int64) {
 	}
 	s.idle.Reset(releaseAfter)
 
-	wanted := max(minWindow, 2*min(s.sequential, int64(s.budget.limit)))
-	share := int64(s.budget.share(&s.member))
-	if min(wanted, share) <= end-pos || end >= s.stop {
+	unit := int64(layout.ChunkSize) // the largest prefetch
+	if s.manifest.Cached() {
+		unit *= layout.RunChunks
+	}
+	growth := int64(warmGrowth)
+	limit := s.source.Parallelism()
+	divisor := warmShare
+	if pos < s.coldUntil {
+		growth = coldGrowth
+		limit += s.extra
+		divisor = 1
+	}
+	share := func() int64 { return int64(s.budget.share(&s.member) / divisor) }
+	wanted := min(max(minWindow, growth*min(s.sequential, int64(s.budget.limit))), int64(limit)*unit)
+	window := min(wanted, share())
+	if window <= end-pos || end >= s.stop {
 		return
 	}
-	limit := s.source.Parallelism()
-	for share < min(wanted, int64(limit)*layout.ChunkSize) && s.budget.evictIdle(&s.member) {
-		share = int64(s.budget.share(&s.member))
+	for window < wanted && s.budget.evictIdle(&s.member) {
+		window = min(wanted, share())
 	}
-	window := min(wanted, share)
 	for end-pos < window && end < s.stop && len(s.ahead) < limit {
 		// Half a window per prefetch lets one be consumed while the next is in flight. Ending at
 		// a block boundary keeps the next from fetching the same block.
 		span := s.spanLocked(end)
 		size := max(layout.BlockSize, 1<<(bits.Len64(uint64(window))-1)/2)
-		size = min(span.Length, size-span.Offset%layout.BlockSize)
+		if s.manifest.Cached() && size > layout.ChunkSize {
+			size = int(min(unit-end%unit, s.stop-end))
+		} else {
+			size = min(span.Length, size-span.Offset%layout.BlockSize)
+		}
 		for !s.budget.reserve(bufferSize(size)) {
 			if !s.budget.evictIdle(&s.member) {
 				return
@@ -250,7 +295,7 @@ func (s *Stream) start(off int64, size int, budget *Budget) *prefetch {
 		start: off, end: off + int64(size), done: make(chan struct{}), cancel: cancel,
 		buf: protoalias.Buffers.Get(size), budget: budget,
 	}
-	f.request[0] = Range{Key: s.key, Manifest: s.manifest, Offset: off, Dst: *f.buf}
+	f.request[0] = Range{Key: s.key, Manifest: s.manifest, Offset: off, Dst: *f.buf, ReadAhead: budget != nil}
 	f.users.Store(2)
 	s.running.Go(func() {
 		s.source.Read(ctx, f.request[:])
@@ -258,6 +303,15 @@ func (s *Stream) start(off int64, size int, budget *Budget) *prefetch {
 		close(f.done)
 	})
 	return f
+}
+
+func (f *prefetch) ready() bool {
+	select {
+	case <-f.done:
+		return true
+	default:
+		return false
+	}
 }
 
 // release ends one use of f. The first cancels the read, and the second frees the memory.
@@ -276,6 +330,7 @@ func (f *prefetch) release() {
 // is done first.
 func (s *Stream) awaitLocked(ctx context.Context, pos int64) ([]byte, error) {
 	f := s.ahead[0]
+	waited := !f.ready()
 	select {
 	case <-f.done:
 	case <-ctx.Done():
@@ -286,7 +341,7 @@ func (s *Stream) awaitLocked(ctx context.Context, pos int64) ([]byte, error) {
 		s.resetLocked() // the next read tries again
 		return nil, rg.Err
 	}
-	s.resident = rg.OneSided
+	s.observeLocked(rg, waited)
 	return rg.Dst[pos-f.start:], nil
 }
 
@@ -303,6 +358,7 @@ func (s *Stream) dropBeforeLocked(pos int64) {
 func (s *Stream) resetLocked() {
 	s.dropBeforeLocked(s.manifest.Size)
 	s.sequential = 0
+	s.extra = 0
 	if s.idle != nil {
 		s.idle.Stop()
 		s.idle = nil

@@ -2,6 +2,7 @@ package chunk
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -24,21 +25,24 @@ var streamValue = sync.OnceValue(func() []byte { return randomBytes(3, 24*mib) }
 
 // fakeSource serves streamValue after a delay and records the requests.
 type fakeSource struct {
-	t        *testing.T
-	budget   *Budget
-	manifest layout.Manifest
+	t           *testing.T
+	budget      *Budget
+	manifest    layout.Manifest
+	parallelism int
 
 	mu       sync.Mutex
 	oneSided bool
+	cold     bool
 	delay    time.Duration
 	err      error
 	requests []Range
 }
 
+// withSource runs a test with a budget of which the given number of bytes is for cached data.
 func withSource(t *testing.T, budget int, test func(*testing.T, *fakeSource)) {
 	testutil.Bubble(t, func(t *testing.T) {
 		m := layout.Manifest{Size: int64(len(streamValue())), ChunkSize: layout.ChunkSize}
-		src := &fakeSource{t: t, budget: NewBudget(budget), manifest: m, delay: time.Microsecond}
+		src := &fakeSource{t: t, budget: NewBudget(warmShare * budget), manifest: m, delay: time.Microsecond}
 		t.Cleanup(func() {
 			require.Zero(t, src.budget.Used())
 			require.Zero(t, src.budget.members.Len())
@@ -47,13 +51,14 @@ func withSource(t *testing.T, budget int, test func(*testing.T, *fakeSource)) {
 	})
 }
 
-func (f *fakeSource) Parallelism() int { return minRequests }
+func (f *fakeSource) Parallelism() int { return cmp.Or(f.parallelism, minRequests) }
 
 func (f *fakeSource) Read(ctx context.Context, ranges []Range) {
 	rg := &ranges[0]
 	f.mu.Lock()
 	f.requests = append(f.requests, *rg)
-	rg.OneSided = f.oneSided
+	rg.Resident = f.oneSided
+	rg.Cold = f.cold
 	rg.Err = f.err
 	delay := f.delay
 	f.mu.Unlock()
@@ -128,6 +133,51 @@ func TestWindowGrows(t *testing.T) {
 			}
 		}
 		require.Zero(t, src.budget.Used())
+	})
+}
+
+func TestColdReadsCoverLatency(t *testing.T) {
+	const latency, run = 100 * time.Millisecond, layout.RunChunks * layout.ChunkSize
+	reads := map[string]func(*fakeSource, *Stream){
+		"ReadAt": func(src *fakeSource, s *Stream) { src.scan(s, 0, len(streamValue()), 256<<10) },
+		"WriteTo": func(src *fakeSource, s *Stream) {
+			var out bytes.Buffer
+			_, err := s.WriteRange(&out, 0, src.manifest.Size)
+			require.NoError(src.t, err)
+			require.True(src.t, bytes.Equal(streamValue(), out.Bytes()))
+		},
+	}
+	for name, read := range reads {
+		withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+			src.cold = true
+			src.manifest.InOrigin = true
+			src.delay = latency
+			src.parallelism = 2
+			start := time.Now()
+			read(src, src.open())
+			require.LessOrEqual(t, time.Since(start), 4*latency, "%s: two chunks at a time would take 12 round trips", name)
+			require.Equal(t, len(streamValue()), src.fetched())
+			runs := 0
+			for _, rg := range src.requests {
+				if len(rg.Dst) == run && rg.Offset%run == 0 {
+					runs++
+				}
+			}
+			require.GreaterOrEqual(t, runs, 4, name)
+		})
+	}
+}
+
+// Readers that keep pace with each other would otherwise all wait for the same node or two.
+func TestWindowSpansSeveralOwners(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+		src.manifest.InOrigin = true
+		src.parallelism = 4
+		_, err := src.open().WriteRange(writerFunc(func([]byte) (int, error) {
+			require.GreaterOrEqual(t, src.fetched(), src.parallelism*layout.RunChunks*layout.ChunkSize, "one run per request")
+			return 0, io.ErrClosedPipe
+		}), 0, src.manifest.Size)
+		require.ErrorIs(t, err, io.ErrClosedPipe)
 	})
 }
 

@@ -27,6 +27,7 @@ type CacheCall struct {
 	ctx       context.Context
 	client    kvdv1.CacheClient
 	revisions kvdv1.RevisionsClient
+	fetches   *fetchStreams
 	silence   time.Duration
 	watchdog  *time.Timer
 }
@@ -36,7 +37,7 @@ type CacheCall struct {
 func (r *Remote) CallCache(ctx context.Context, silence time.Duration, f func(*CacheCall) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	call := &CacheCall{ctx, r.Cache, r.Revisions, silence, time.AfterFunc(silence, cancel)}
+	call := &CacheCall{ctx, r.Cache, r.Revisions, &r.fetches, silence, time.AfterFunc(silence, cancel)}
 	defer call.watchdog.Stop()
 	err := f(call)
 	if err != nil && ctx.Err() != nil {
@@ -108,26 +109,6 @@ func (c *CacheCall) RunJob(req *kvdv1.RunJobRequest, progress func(*kvdv1.Job)) 
 // Revisions makes a unary request to the node's Revisions service.
 func (c *CacheCall) Revisions(rpc func(context.Context, kvdv1.RevisionsClient) error) error {
 	return rpc(c.ctx, c.revisions)
-}
-
-// Fetch requests chunks. The response names the tier that served each one, and has no tiers if
-// req.TableId is outdated. If req.Mode returns data, the parts slice must hold a destination for
-// every chunk, with the length of its range.
-func (c *CacheCall) Fetch(req *kvdv1.FetchRequest, parts [][]byte) (*kvdv1.FetchResponse, error) {
-	stream, err := c.client.Fetch(c.ctx, req, scatterOption)
-	if err != nil {
-		return nil, err
-	}
-	resp, err := receive(c, stream.Recv)
-	switch n := len(resp.GetTiers()); {
-	case err != nil || n == 0 && req.TableId != nil:
-	case n != len(req.GetChunks()):
-		err = errMalformed
-	case len(parts) > 0:
-		c.watchdog.Reset(c.silence + time.Duration(totalSize(parts))*time.Second/minFetchRate)
-		err = stream.RecvMsg(parts)
-	}
-	return resp, err
 }
 
 func totalSize(parts [][]byte) (n int) {

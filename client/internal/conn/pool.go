@@ -15,10 +15,13 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/experimental"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/protoalias"
@@ -60,8 +63,16 @@ type Remote struct {
 	Gossip    kvdv1.GossipClient
 	Integrity kvdv1.IntegrityClient
 
-	cc    grpc.ClientConnInterface
-	reach reachability
+	cc      grpc.ClientConnInterface
+	reach   reachability
+	fetches fetchStreams
+}
+
+// Ping makes a request that costs the node almost nothing, and reports whether it was answered.
+func (r *Remote) Ping(ctx context.Context) bool {
+	_, err := healthpb.NewHealthClient(r.cc).Check(ctx, &healthpb.HealthCheckRequest{})
+	code := status.Code(err)
+	return code != codes.Unavailable && code != codes.DeadlineExceeded && code != codes.Canceled
 }
 
 // Pool holds one lazily opened connection per address. It is safe for concurrent use.

@@ -34,18 +34,14 @@ func (f *originFinder) head(ctx context.Context, consistency read.Consistency) (
 
 func (f *originFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
 	var results [1]read.Result
-	f.find(ctx, [][]byte{key}, results[:], opts, false)
+	f.find(ctx, [][]byte{key}, results[:], opts, !opts.OmitValue)
 	return results[0].Record, results[0].Err
 }
 
-func (f *originFinder) lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
+func (f *originFinder) lookup(ctx context.Context, key, _ []byte, opts read.Options) (read.Record, error) {
 	var results [1]read.Result
 	f.find(ctx, [][]byte{key}, results[:], opts, true)
-	record := results[0].Record
-	if record.Data != nil && len(record.Data) <= cap(dst) {
-		record.Data = append(dst[:0], record.Data...)
-	}
-	return record, results[0].Err
+	return results[0].Record, results[0].Err
 }
 
 func (f *originFinder) lookupMany(ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options) {
@@ -55,8 +51,8 @@ func (f *originFinder) lookupMany(ctx context.Context, keys [][]byte, results []
 	}
 }
 
-// find looks up all keys in one revision. With willRead, a result may hold the object's contents in
-// place of its manifest.
+// find looks up all keys in one revision. With willRead, a node that has to ask the origin about a
+// key reads its first chunk with the same request.
 func (f *originFinder) find(ctx context.Context, keys [][]byte, results []read.Result, opts read.Options, willRead bool) {
 	head, err := f.head(ctx, opts.Consistency)
 	if err != nil {
@@ -107,10 +103,6 @@ func (f *originFinder) find(ctx context.Context, keys [][]byte, results []read.R
 			continue
 		}
 		r.Record = f.record(u.Key, index.Entry{Size: u.Size, ModTime: u.ModTime, Version: u.Version})
-		if u.Data != nil {
-			r.Data = u.Data
-			r.Manifest = nil
-		}
 	}
 }
 

@@ -25,6 +25,7 @@ type Node struct {
 	unresponsive atomic.Bool                  // recent calls timed out
 	silentSince  atomic.Int64                 // time of the first of consecutive timeouts, or zero
 	avoidUntil   atomic.Int64                 // until this time, chunks are requested from other nodes
+	pace         pace
 	mu           struct {
 		sync.Mutex
 		addr        string // last working or advertised address

@@ -24,7 +24,7 @@ func (c *Cluster) Owners(ctx context.Context) []*Node {
 		// Wait for the first attempt to connect to n. Otherwise a new Cluster would see only the
 		// node that it dialed as live, and would fetch every chunk from that node.
 		n.AwaitFirstAttempt(ctx)
-		return n.sess.Load() == nil || n.avoidUntil.Load() > c.steady.Nanos()
+		return n.sess.Load() == nil || n.avoidUntil.Load() > c.steady.Nanos() || n.Slow()
 	})
 	if len(live) == 0 {
 		return all

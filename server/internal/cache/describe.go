@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -19,8 +18,6 @@ const (
 	// absenceTTL is how long a node remembers that the origin lacks a key.
 	absenceTTL = 5 * time.Second
 	maxAbsent  = 1 << 14
-	// maxDescribeData limits the contents in one response. Clients fetch the rest from the cache.
-	maxDescribeData = layout.MaxFetchBytes / 2
 )
 
 // Describe implements kvdv1.CacheServer.
@@ -30,30 +27,25 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 	if err != nil {
 		return err
 	}
-	release, err := s.admit(ctx, len(req.GetKeys()), proto.Size(req)+maxDescribeData)
+	release, err := s.admit(ctx, len(req.GetKeys()), proto.Size(req))
 	if err != nil {
 		return err
 	}
-	defer release()
+	release() // an origin that hangs must not hold the node's resources
 	resp := &kvdv1.DescribeResponse{Done: true, Results: make([]*kvdv1.DescribeResponse_Result, len(req.GetKeys()))}
 	positions := make([]int, len(req.GetKeys()))
 	for i := range positions {
 		positions[i] = i
 	}
-	var attached atomic.Int64
 	WithHeartbeats(stream, nil, func() {
 		if err = s.catchUp(ctx, st, req.GetInvalidations()); err != nil {
 			return
 		}
 		parallel(positions, maxOriginRequests, func(i int) {
-			d, data, err := st.describe(ctx, req.GetKeys()[i], req.GetRead())
+			d, err := st.describe(ctx, req.GetKeys()[i], req.GetRead())
 			result := &kvdv1.DescribeResponse_Result{Found: err == nil, Size: d.Size, Version: []byte(d.Version), ModifiedUnixMs: d.ModTime}
 			if err != nil && !errors.Is(err, origin.ErrNotFound) {
 				result.Error = ItemError(err)
-			}
-			if len(data) > 0 && int64(len(data)) == d.Size && attached.Add(d.Size) <= maxDescribeData {
-				result.Data = data
-				st.counts.countRead(kvdv1.Tier_TIER_ORIGIN, len(data))
 			}
 			resp.Results[i] = result
 		})
@@ -82,73 +74,61 @@ func (s *Service) catchUp(ctx context.Context, st *store, claimed uint64) error 
 	}
 }
 
-// describe returns the description of a key, and the first chunk if it has just read that from the
-// origin. Concurrent callers share one request to the origin.
-func (st *store) describe(ctx context.Context, key *kvdv1.DescribeRequest_Key, read bool) (layout.Description, []byte, error) {
+// describe returns the description of a key. Concurrent callers share one request to the origin.
+func (st *store) describe(ctx context.Context, key *kvdv1.DescribeRequest_Key, read bool) (layout.Description, error) {
 	id := layout.MakeCacheKey(st.scope.DescriptionID(key.GetKey(), st.invalidations.Load()), 0)
 	for {
-		if f := st.loads.join(id); f != nil {
-			if _, err := f.wait(ctx); err != nil {
-				return layout.Description{}, nil, err
-			}
-			continue
+		f, started := st.loads.join(id)
+		if started {
+			d, err := st.describeExclusively(ctx, id, key, read)
+			f.publish(ctx, blocks{}, err)
+			st.loads.end(id, f)
+			return d, err
 		}
-		d, data, err := st.describeExclusively(ctx, id, key, read)
-		st.loads.finish(ctx, id, nil, err)
-		return d, data, err
+		if _, err := f.wait(ctx); err != nil {
+			return layout.Description{}, err
+		}
 	}
 }
 
 func (st *store) describeExclusively(
 	ctx context.Context, id layout.CacheKey, key *kvdv1.DescribeRequest_Key, read bool,
-) (layout.Description, []byte, error) {
-	var encoded [layout.DescriptionSize]byte
-	named := origin.Object{Key: string(key.GetKey())}
-	cached := wholeChunk(id, named, encoded[:])
-	if st.readCached(ctx, cached) {
-		d := layout.DecodeDescription(&encoded)
+) (layout.Description, error) {
+	c := &chunk{key: id, object: origin.Object{Key: string(key.GetKey())}, size: layout.DescriptionSize, length: layout.DescriptionSize}
+	if st.readCached(ctx, c, &reply{}) {
+		d := layout.DecodeDescription((*[layout.DescriptionSize]byte)(*c.inline))
 		if d.Version == "" || d.Version != string(key.GetOutdatedVersion()) {
-			return d, nil, nil
+			return d, nil
 		}
-		st.drop(cached)
+		st.drop(c)
 	}
 	if st.absent.contains(id) {
-		return layout.Description{}, nil, origin.ErrNotFound
+		return layout.Description{}, origin.ErrNotFound
 	}
-	o, data, err := st.lookUp(ctx, key.GetKey(), read)
+	o, first, err := st.lookUp(ctx, c.object.Key, read)
 	if errors.Is(err, origin.ErrNotFound) {
 		st.absent.add(id)
 	}
 	if err != nil {
-		return layout.Description{}, nil, err
+		return layout.Description{}, err
+	}
+	if len(first) > 0 {
+		st.expectRead(ctx, o, first)
 	}
 	d := layout.Description{Size: o.Size, ModTime: ModTime(o), Version: o.Version}
 	if b, ok := d.Encode(); ok {
-		st.keep(wholeChunk(id, named, b))
+		st.keep(c, b)
 	}
-	return d, data, nil
+	return d, nil
 }
 
-func wholeChunk(key layout.CacheKey, o origin.Object, data []byte) *chunk {
-	return &chunk{key: key, object: o, size: len(data), length: len(data), data: data}
-}
-
-// lookUp makes one request to the origin. If read is set, it also caches and returns the object's
-// first chunk.
-func (st *store) lookUp(ctx context.Context, key []byte, read bool) (origin.Object, []byte, error) {
+// lookUp makes one request to the origin. If read is set, it also returns the object's first chunk.
+func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Object, []byte, error) {
 	if !read {
-		o, err := st.source.stat(ctx, string(key))
+		o, err := st.source.stat(ctx, key)
 		return o, nil, err
 	}
-	o, data, err := st.source.readFirst(ctx, string(key), layout.ChunkSize, func(size int) []byte { return make([]byte, size) })
-	if err != nil {
-		return origin.Object{}, nil, err
-	}
-	first := wholeChunk(layout.MakeCacheKey(st.scope.Manifest(key, o.Version, o.Size).ID, 0), o, data)
-	if len(data) > 0 && st.locate(first) == kvdv1.Tier_TIER_ORIGIN {
-		st.keep(first)
-	}
-	return o, data, nil
+	return st.source.readFirst(ctx, key, layout.ChunkSize, func(size int) []byte { return make([]byte, size) })
 }
 
 // absentKeys remembers the keys that the origin has recently lacked. It forgets all when it is full.

@@ -6,16 +6,14 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/storage/diskcache"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // diskKey returns the key of a chunk in the disk tier. A description is a chunk of an object that
 // has a key but no version.
 func (st *store) diskKey(c *chunk) diskcache.Key {
-	index := c.offset / layout.ChunkSize
 	k := diskcache.Key{
 		Namespace: st.namespace, ID: c.key, Size: c.size,
-		Placement: st.scope.Placement([]byte(c.object.Key), index), Index: index,
+		Placement: st.scope.Placement([]byte(c.object.Key), c.index), Index: c.index,
 	}
 	if c.object.Version == "" {
 		k.Index = -1 // otherwise it would count as a version of the first chunk

@@ -2,37 +2,99 @@ package cache
 
 import (
 	"context"
+	"errors"
+	"io"
+	"slices"
+	"sync"
 	"time"
 
-	"google.golang.org/grpc/mem"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// fetchDataField is the field number of FetchResponse.data.
-const fetchDataField = 5
+const (
+	// maxDiskReads limits the concurrent disk reads of one request.
+	maxDiskReads = 32
+	// gatherTime is how long a result waits for others to share its response.
+	gatherTime = 5 * time.Millisecond
+)
+
+// A chunk is one item of a FetchRequest.
+type chunk struct {
+	key          layout.CacheKey
+	object       origin.Object
+	index        int64
+	size         int
+	skip, length int // the requested range
+
+	result  kvdv1.FetchResponse_Result
+	inline  *[]byte // the range, from protoalias.Buffers, if the delivery is inline
+	release func()  // if set, returns the inline bytes to admission control
+}
+
+func (c *chunk) fail(err error) { c.result.Error = ItemError(err) }
+
+// answered reports whether the chunk has its result.
+func (c *chunk) answered() bool {
+	return c.result.GetTier() != kvdv1.Tier_TIER_UNSPECIFIED || c.result.GetError() != nil
+}
 
 // Fetch implements kvdv1.CacheServer.
-func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer) error {
+func (s *Service) Fetch(stream kvdv1.Cache_FetchServer) error {
+	held := &heldSlots{shares: s.shares, token: auth.FromContext(stream.Context()).Account().TokenID}
+	defer held.release()
+	for {
+		req, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		held.release()
+		if err := s.fetch(stream, req, held); err != nil {
+			return err
+		}
+	}
+}
+
+func (s *Service) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, held *heldSlots) error {
 	ctx := stream.Context()
-	mode := req.GetMode()
-	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, req.GetNamespaceId())
 	if err != nil {
 		return err
 	}
-	if t := st.table(); req.TableId != nil && t != nil && t.GetTableId() != req.GetTableId() {
-		return stream.Send(&kvdv1.FetchResponse{Done: true, Table: t})
+	r := &reply{memory: s.cfg.Arena.OpenNamespace(ns.GetId()), oneSided: req.GetOneSided() && ns.GetOneSided(), held: held}
+	if req.GetMode() == kvdv1.FetchRequest_MODE_READ_REPLICATED {
+		return s.fetchReplicated(stream, req, r)
 	}
-	if mode == kvdv1.FetchRequest_MODE_WARM || mode == kvdv1.FetchRequest_MODE_DROP {
-		return rpcerr.Invalid("only a job can warm or evict chunks")
+	st, err := s.store(ns)
+	if err != nil {
+		return err
 	}
-	chunks, size, err := st.parseChunks(req)
+	switch req.GetMode() {
+	case kvdv1.FetchRequest_MODE_READ:
+		return s.fetchCached(stream, st, req, r)
+	case kvdv1.FetchRequest_MODE_LOCATE:
+		resp, err := s.inspect(ctx, st, req)
+		if err != nil {
+			return err
+		}
+		return stream.Send(resp)
+	}
+	return rpcerr.Invalid("only a job can warm or evict chunks")
+}
+
+// fetchCached serves a request with MODE_READ. Admission control covers it only until the hits have
+// been sent, so that an origin that hangs cannot hold the node's resources.
+func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kvdv1.FetchRequest, r *reply) error {
+	ctx := stream.Context()
+	chunks, size, err := parseChunks(req, st.identify)
 	if err != nil {
 		return err
 	}
@@ -40,47 +102,99 @@ func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer)
 	if err != nil {
 		return err
 	}
-	if mode == kvdv1.FetchRequest_MODE_LOCATE {
-		defer release()
-		return stream.Send(st.serveAll(stream, mode, chunks))
+	release = sync.OnceFunc(release)
+	defer release()
+	parallel(chunks, maxDiskReads, func(c *chunk) { st.readCached(ctx, c, r) })
+	respond := func(chunks []*chunk, done bool) error {
+		defer release() // the stream makes its own reservation for queued data
+		for _, c := range chunks {
+			st.counts.countRead(c)
+			if c.release != nil {
+				defer c.release()
+			}
+		}
+		return send(stream, &kvdv1.FetchResponse{Done: done, Table: st.table()}, chunks)
 	}
-	total := 0
-	for _, c := range chunks {
-		total += c.length
+	misses := slices.DeleteFunc(slices.Clone(chunks), (*chunk).answered)
+	if len(misses) == 0 {
+		return respond(chunks, true)
 	}
-	buf := protoalias.Buffers.Get(total)
-	data := mem.NewBuffer(buf, protoalias.Buffers)
-	rest := *buf
-	for _, c := range chunks {
-		c.data = rest[:c.length]
-		rest = rest[c.length:]
+	hits := slices.DeleteFunc(chunks, func(c *chunk) bool { return !c.answered() })
+
+	if req.GetReadAhead() {
+		ctx = origin.WithPriority(ctx, origin.ReadAhead)
 	}
-	err = stream.Send(st.serveAll(stream, mode, chunks))
-	release() // the stream makes its own memory reservation for queued data
-	if err != nil {
-		data.Free()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	arrivals := make(chan *chunk, len(misses))
+	account := auth.FromContext(ctx).Account()
+	go func() {
+		defer close(arrivals)
+		st.load(ctx, misses, readDemand{st, r}, func(c *chunk) {
+			admitInline(s.cfg.Limiter, account, c)
+			arrivals <- c
+		})
+	}()
+	return gather(hits, arrivals, func(chunks []*chunk, done bool) error {
+		err := respond(chunks, done)
+		if err != nil {
+			cancel()
+		}
 		return err
-	}
-	// gRPC returns the buffer to the pool once it has been sent.
-	return stream.SendMsg(protoalias.AppendField(nil, fetchDataField, mem.BufferSlice{data}))
+	})
 }
 
-// parseChunks validates a request and returns its chunks and the memory needed to read them. It
-// derives the chunks' keys itself, so that a client cannot make the node cache one object's bytes
-// under another object's key.
-func (st *store) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size int, err error) {
-	for _, r := range req.GetChunks() {
-		o := origin.Object{Key: string(r.GetKey()), Size: r.GetSize(), Version: string(r.GetVersion())}
-		m := st.scope.Manifest(r.GetKey(), o.Version, o.Size)
-		if r.GetIndex() < 0 || r.GetIndex() >= m.Chunks() || o.Version == "" {
-			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid size, version or chunk index", o.Key)
+// gather passes the ready chunks, and those that arrive until the channel is closed, to respond. It
+// also calls respond without chunks, as a heartbeat. It returns the first error only at the end, so
+// that no work outlives the request.
+func gather(ready []*chunk, arrivals <-chan *chunk, respond func(chunks []*chunk, done bool) error) (err error) {
+	timer := time.NewTimer(gatherTime)
+	defer timer.Stop()
+	idle := false // the timer is set for a heartbeat
+	for open := true; open; {
+		var c *chunk
+		select {
+		case c, open = <-arrivals:
+		case <-timer.C:
 		}
-		c := &chunk{key: layout.MakeCacheKey(m.ID, r.GetIndex()), object: o, offset: r.GetIndex() * int64(m.ChunkSize)}
-		c.size = m.ChunkLen(r.GetIndex())
+		if c != nil {
+			ready = append(ready, c)
+			if idle {
+				timer.Reset(gatherTime)
+				idle = false
+			}
+			continue
+		}
+		if failure := respond(ready, !open); err == nil {
+			err = failure
+		}
+		ready = nil
+		timer.Reset(heartbeatInterval)
+		idle = true
+	}
+	return err
+}
+
+// parseChunks validates a request and returns its chunks and the memory needed to read them. The
+// identify function sets a chunk's size and identity, or returns false if they are invalid.
+func parseChunks(
+	req *kvdv1.FetchRequest, identify func(*chunk, *kvdv1.FetchRequest_Chunk) bool,
+) (chunks []*chunk, size int, err error) {
+	if n := len(req.GetChunks()); n > layout.MaxCacheBatch {
+		return nil, 0, rpcerr.Invalid("cache request has %d items; the limit is %d", n, layout.MaxCacheBatch)
+	}
+	all := make([]chunk, len(req.GetChunks()))
+	chunks = make([]*chunk, len(all))
+	for i, wanted := range req.GetChunks() {
+		c := &all[i]
+		c.result.Position = uint32(i)
+		if !identify(c, wanted) {
+			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid size, version or chunk index", wanted.GetKey())
+		}
 		c.length = c.size
-		if part := r.GetRange(); part != nil {
+		if part := wanted.GetRange(); part != nil {
 			if part.GetLength() == 0 || uint64(part.GetOffset())+uint64(part.GetLength()) > uint64(c.size) {
-				return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the range is empty or exceeds the chunk", o.Key)
+				return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the range is empty or exceeds the chunk", wanted.GetKey())
 			}
 			c.skip = int(part.GetOffset())
 			c.length = int(part.GetLength())
@@ -88,7 +202,7 @@ func (st *store) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size int
 		if mode := req.GetMode(); mode != kvdv1.FetchRequest_MODE_LOCATE && mode != kvdv1.FetchRequest_MODE_DROP {
 			size += c.size // even a small range may require loading the whole chunk
 		}
-		chunks = append(chunks, c)
+		chunks[i] = c
 	}
 	if size > layout.MaxFetchBytes {
 		return nil, 0, rpcerr.Invalid("chunk fetch request for %d bytes exceeds the limit of %d", size, layout.MaxFetchBytes)
@@ -96,46 +210,30 @@ func (st *store) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size int
 	return chunks, size, nil
 }
 
-func (st *store) serveAll(
-	stream kvdv1.Cache_FetchServer, mode kvdv1.FetchRequest_Mode, chunks []*chunk,
-) *kvdv1.FetchResponse {
-	var resp *kvdv1.FetchResponse
-	WithHeartbeats(stream, nil, func() { resp = st.respond(stream.Context(), mode, chunks) })
-	return resp
-}
-
-func (st *store) respond(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) *kvdv1.FetchResponse {
-	parallel(chunks, maxOriginRequests, func(c *chunk) { c.err = st.serve(ctx, mode, c) })
-	resp := &kvdv1.FetchResponse{Done: true, Table: st.table(), Errors: map[uint32]*kvdv1.ItemError{}}
-	for i, c := range chunks {
-		resp.Tiers = append(resp.Tiers, c.tier)
-		if c.err != nil {
-			clear(c.data) // the pooled buffer may hold another namespace's data
-			resp.Errors[uint32(i)] = ItemError(c.err)
-		} else if c.data != nil {
-			st.counts.countRead(c.tier, c.length)
+// inspect serves a request in a mode that returns no data.
+func (s *Service) inspect(ctx context.Context, st *store, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+	chunks, _, err := parseChunks(req, st.identify)
+	if err != nil {
+		return nil, err
+	}
+	release, err := s.admit(ctx, len(chunks), 0)
+	if err != nil {
+		return nil, err
+	}
+	resp := &kvdv1.FetchResponse{Done: true, Table: st.table()}
+	for _, c := range chunks {
+		resp.Results = append(resp.Results, &c.result)
+		if req.GetMode() == kvdv1.FetchRequest_MODE_DROP {
+			st.drop(c)
+		} else {
+			c.result.Tier = st.locate(c)
 		}
 	}
-	return resp
-}
-
-func (st *store) serve(ctx context.Context, mode kvdv1.FetchRequest_Mode, c *chunk) (err error) {
-	switch mode {
-	case kvdv1.FetchRequest_MODE_LOCATE:
-		c.tier = st.locate(c)
-	case kvdv1.FetchRequest_MODE_DROP:
-		st.drop(c)
-	case kvdv1.FetchRequest_MODE_WARM:
-		c.tier = st.locate(c)
-		if c.tier == kvdv1.Tier_TIER_ORIGIN {
-			c.inFull(func(whole *chunk) { err = st.warm(ctx, whole) })
-		}
-	default:
-		if !st.readCached(ctx, c) {
-			c.inFull(func(whole *chunk) { err = st.load(ctx, whole) })
-		}
+	release()
+	if req.GetMode() == kvdv1.FetchRequest_MODE_WARM {
+		st.warm(ctx, chunks)
 	}
-	return err
+	return resp, nil
 }
 
 // Maintain implements kvdv1.CacheServer.
@@ -158,16 +256,7 @@ func (s *Service) maintain(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1
 	if err != nil {
 		return nil, err
 	}
-	chunks, size, err := st.parseChunks(req)
-	if err != nil {
-		return nil, err
-	}
-	release, err := s.admit(ctx, len(chunks), size)
-	if err != nil {
-		return nil, err
-	}
-	defer release()
-	return st.respond(ctx, req.GetMode(), chunks), nil
+	return s.inspect(ctx, st, req)
 }
 
 // maxSilence is how long MaintainAt waits for a heartbeat.

@@ -14,9 +14,9 @@ var tierLabels = [...]string{
 }
 
 type metrics struct {
-	reads, readBytes, originBytes, originErrors *prometheus.CounterVec
-	originLatency                               prometheus.Histogram
-	pending                                     *pendingRequests
+	reads, readBytes, inlineBytes, originBytes, originErrors *prometheus.CounterVec
+	originLatency                                            prometheus.Histogram
+	pending                                                  *pendingRequests
 }
 
 func newMetrics(r prometheus.Registerer) *metrics {
@@ -29,8 +29,9 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	return &metrics{
 		pending: pending,
 		reads: counter("kvd_cache_reads_total",
-			"Chunks sent to clients, by tier: memory, disk or origin. One-sided reads are not included.", "tier"),
+			"Chunks sent to clients, by tier: memory, disk or origin. Chunks that clients find in memory by themselves are not included.", "tier"),
 		readBytes:    counter("kvd_cache_read_bytes_total", "Total size of the chunks counted by kvd_cache_reads_total.", "tier"),
+		inlineBytes:  counter("kvd_cache_grpc_bytes_total", "The part of kvd_cache_read_bytes_total that gRPC carried instead of one-sided READs."),
 		originBytes:  counter("kvd_origin_read_bytes_total", "Bytes read from the origin, including by warm-ups."),
 		originErrors: counter("kvd_origin_errors_total", "Origin requests that failed after all retries."),
 		originLatency: f.NewHistogram(prometheus.HistogramOpts{
@@ -45,6 +46,7 @@ type namespaceMetrics struct {
 	name                      string
 	pending                   *pendingRequests
 	reads, readBytes          [len(tierLabels)]prometheus.Counter
+	inlineBytes               prometheus.Counter
 	originBytes, originErrors prometheus.Counter
 	originLatency             prometheus.Histogram
 	// served counts the same bytes as the readBytes metric. Unlike the metric, it restarts from
@@ -54,7 +56,7 @@ type namespaceMetrics struct {
 
 func (m *metrics) forNamespace(name string) *namespaceMetrics {
 	n := &namespaceMetrics{
-		name: name, pending: m.pending,
+		name: name, pending: m.pending, inlineBytes: m.inlineBytes.WithLabelValues(name),
 		originBytes: m.originBytes.WithLabelValues(name), originErrors: m.originErrors.WithLabelValues(name),
 		originLatency: m.originLatency,
 	}
@@ -67,10 +69,17 @@ func (m *metrics) forNamespace(name string) *namespaceMetrics {
 	return n
 }
 
-func (n *namespaceMetrics) countRead(tier kvdv1.Tier, bytes int) {
+func (n *namespaceMetrics) countRead(c *chunk) {
+	if c.result.GetError() != nil {
+		return
+	}
+	tier := c.result.GetTier()
 	n.reads[tier].Inc()
-	n.readBytes[tier].Add(float64(bytes))
-	n.served[tier].Add(uint64(bytes))
+	n.readBytes[tier].Add(float64(c.length))
+	n.served[tier].Add(uint64(c.length))
+	if c.inline != nil {
+		n.inlineBytes.Add(float64(c.length))
+	}
 }
 
 // FillUsage sets three fields of u for a cache namespace: the size of its disk tier, the bytes

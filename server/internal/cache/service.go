@@ -5,6 +5,9 @@
 // and version from a revision's index or, if no listing covers the key, from the owner of its first
 // chunk (describe.go).
 //
+// A chunk that is not in the arena reaches the client through a slot of registered memory, which the
+// client reads with a one-sided READ (reply.go). That includes replicated chunks (replicated.go).
+//
 // # Invariants
 //
 //  1. Only a node's configuration defines stores. Requests supply a key, never an endpoint.
@@ -15,9 +18,15 @@
 //  4. A description is cached under a count of invalidations that the catalog had reached before
 //     the origin was contacted. Otherwise a slow lookup could undo a refresh.
 //  5. Nothing here changes a catalog, and fetching a chunk does not consult one.
+//  6. A slot is never reused during disk or origin I/O. At any other time that is safe, because the
+//     client takes the checksum from the response and not from the slot.
+//  7. Bytes from the disk tier are verified before they enter the arena or a response.
+//  8. A request holds nothing of the node's admission limits but its stream while it waits for an
+//     origin.
 package cache
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -44,6 +53,9 @@ import (
 // maxOriginRequests limits the goroutines of one request.
 const maxOriginRequests = 128
 
+// defaultOriginBytes is Config.OriginBytes for a node without a memory budget.
+const defaultOriginBytes = 256 << 20
+
 // Config configures a Service.
 type Config struct {
 	NodeID     uint64
@@ -51,6 +63,7 @@ type Config struct {
 	Stores     []origin.Store
 	Namespaces auth.Namespaces
 	Catalogs   *catalog.Store
+	Replicas   Replicas
 	Arena      *arena.Arena
 	Disk       *diskcache.Cache // may be nil if the node has no stores
 	// Members lists the cluster's nodes, and Dial connects to one.
@@ -69,6 +82,7 @@ type Service struct {
 	cfg          Config
 	originMemory *origin.Memory
 	metrics      *metrics
+	shares       *slotShares
 
 	mu struct {
 		sync.Mutex
@@ -79,7 +93,9 @@ type Service struct {
 // New returns a Service.
 func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
+	cfg.OriginBytes = cmp.Or(cfg.OriginBytes, defaultOriginBytes)
 	s := &Service{cfg: cfg, originMemory: origin.NewMemory(int64(cfg.OriginBytes)), metrics: newMetrics(cfg.Metrics)}
+	s.shares = &slotShares{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}}
 	s.mu.stores = map[uint32]*store{}
 	registerDiskMetrics(cfg.Metrics, cfg.Disk)
 	return s
@@ -145,6 +161,7 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for id, st := range s.mu.stores {
+		st.keepUnclaimed()
 		if namespaces.Dropped(id) {
 			st.close()
 			st.source.origin.Close()

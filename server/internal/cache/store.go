@@ -7,7 +7,6 @@ import (
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -25,37 +24,25 @@ type store struct {
 	counts    *namespaceMetrics
 	log       *slog.Logger
 
-	loads flights[layout.CacheKey]
+	loads     flights
+	unclaimed unclaimedChunks
 
 	invalidations atomic.Uint64 // the highest count that this node has seen in the catalog
 	absent        absentKeys
 }
 
-// chunk holds the state of one chunk requested by a Fetch call.
-type chunk struct {
-	key    layout.CacheKey
-	object origin.Object
-	offset int64 // of the chunk within the object
-	size   int
-
-	skip, length int    // the requested range of the chunk
-	data         []byte // receives that range; nil if the request returns no data
-	tier         kvdv1.Tier
-	err          error
-}
-
-// inFull calls read with a request for all of c's chunk, and then gives c its range and the tier.
-func (c *chunk) inFull(read func(whole *chunk)) {
-	if len(c.data) == c.size {
-		read(c)
-		return
+// identify derives a chunk's key from a request, so that a client cannot make the node cache one
+// object's bytes under another object's key. It returns false if the request is invalid.
+func (st *store) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
+	c.object = origin.Object{Key: string(wanted.GetKey()), Size: wanted.GetSize(), Version: string(wanted.GetVersion())}
+	c.index = wanted.GetIndex()
+	m := st.scope.Manifest(wanted.GetKey(), c.object.Version, c.object.Size)
+	if c.index < 0 || c.index >= m.Chunks() || c.object.Version == "" {
+		return false
 	}
-	buf := protoalias.Buffers.Get(c.size)
-	defer protoalias.Buffers.Put(buf)
-	whole := &chunk{key: c.key, object: c.object, offset: c.offset, size: c.size, length: c.size, data: *buf}
-	read(whole)
-	copy(c.data, whole.data[c.skip:])
-	c.tier = whole.tier
+	c.key = layout.MakeCacheKey(m.ID, c.index)
+	c.size = m.ChunkLen(c.index)
+	return true
 }
 
 // locate returns the tier that would serve a chunk.
@@ -69,85 +56,98 @@ func (st *store) locate(c *chunk) kvdv1.Tier {
 	return kvdv1.Tier_TIER_ORIGIN
 }
 
-// readCached fills c.data from memory or disk and reports whether the chunk was there.
-func (st *store) readCached(ctx context.Context, c *chunk) bool {
-	c.tier = kvdv1.Tier_TIER_ORIGIN
+// readCached answers for a chunk if it is in memory or on disk.
+func (st *store) readCached(ctx context.Context, c *chunk, r *reply) bool {
 	switch {
-	case st.memory.ReadAt(c.key[:], c.size, c.data, c.skip):
-		c.tier = kvdv1.Tier_TIER_MEMORY
-	case len(c.data) == c.size:
-		st.promote(ctx, c)
-	case !st.disk.Contains(st.diskKey(c)):
-	case st.memory.ShouldLoad(c.key[:], c.size):
-		// Reading the rest of the chunk now makes later reads of it one-sided.
-		c.inFull(func(whole *chunk) { st.promote(ctx, whole) })
-	case st.disk.ReadAt(ctx, st.diskKey(c), c.data, c.skip):
-		c.tier = kvdv1.Tier_TIER_DISK
+	case st.readMemory(c, r):
+		c.result.Tier = kvdv1.Tier_TIER_MEMORY
+	case st.readDisk(ctx, c, r):
+		c.result.Tier = kvdv1.Tier_TIER_DISK
 	}
-	return c.tier != kvdv1.Tier_TIER_ORIGIN
+	return c.answered()
 }
 
-// promote reads a whole chunk from the disk tier, if it is there, and offers it to the arena.
-func (st *store) promote(ctx context.Context, c *chunk) {
-	c.tier = kvdv1.Tier_TIER_ORIGIN
-	if st.disk.ReadAt(ctx, st.diskKey(c), c.data, 0) {
-		c.tier = kvdv1.Tier_TIER_DISK
-		st.admit(c)
+func (st *store) readMemory(c *chunk, r *reply) bool {
+	at, ok := st.memory.Lookup(c.key[:])
+	if !ok {
+		return false
 	}
-}
-
-// load reads a whole chunk that the caller did not find in the cache. Concurrent callers share one
-// read of the origin.
-func (st *store) load(ctx context.Context, c *chunk) (err error) {
-	c.tier = kvdv1.Tier_TIER_ORIGIN
-	for {
-		f := st.loads.join(c.key)
-		if f == nil {
-			if !st.readCached(ctx, c) { // another caller may have cached the chunk in the meantime
-				err = st.readOrigin(ctx, c)
-			}
-			st.loads.finish(ctx, c.key, c.data, err)
-			return err
-		}
-		if data, err := f.wait(ctx); data != nil || err != nil {
-			copy(c.data, data)
-			return err
-		}
+	if r.oneSided {
+		r.deliverObject(c, at.Place) // the client will report the read
+		return true
 	}
+	return r.deliverInline(c, func(dst []byte) bool { return st.memory.ReadAt(c.key[:], c.size, dst, c.skip) })
 }
 
-// warm loads a whole chunk and waits until it is on disk.
-func (st *store) warm(ctx context.Context, c *chunk) error {
-	if err := st.load(ctx, c); err != nil {
-		return err
+func (st *store) readDisk(ctx context.Context, c *chunk, r *reply) bool {
+	key := st.diskKey(c)
+	if !st.disk.Contains(key) {
+		return false
 	}
-	// A warm-up finds out what did not stay cached by locating the chunks afterwards.
-	_ = st.disk.Store(ctx, st.diskKey(c), c.data)
-	return ctx.Err()
-}
-
-// readOrigin reads a whole chunk from the origin and caches it.
-func (st *store) readOrigin(ctx context.Context, c *chunk) error {
-	if err := st.source.readAt(ctx, c.object, c.data, c.offset); err != nil {
-		return err
+	if st.memory.ShouldLoad(c.key[:], c.size, c.length) {
+		return st.promote(ctx, c, r)
 	}
-	st.keep(c)
-	return nil
+	slot := r.newSlot(diskcache.BufferSize(c.size, c.skip, c.length))
+	if slot == nil {
+		return r.deliverInline(c, func(dst []byte) bool { return st.disk.ReadAt(ctx, key, dst, c.skip) })
+	}
+	slot.retain() // for the drive, which may write to it after Read has given up
+	e, ok := st.disk.Read(ctx, key, c.skip, c.length, slot.data, slot.release)
+	if !ok {
+		slot.release()
+		return false
+	}
+	r.deliverSlot(c, blocks{buf: slot, at: e.Offset, start: e.Start, length: e.Length, checksum: e.Checksum, blockSums: e.BlockSums})
+	return true
 }
 
-// keep caches a whole chunk.
-func (st *store) keep(c *chunk) {
-	st.disk.Put(st.diskKey(c), c.data)
-	st.admit(c)
+// promote reads a whole chunk from the disk tier and offers it to the arena. It must verify the chunk
+// first, or the arena would give damaged bytes a valid checksum.
+func (st *store) promote(ctx context.Context, c *chunk, r *reply) bool {
+	buf := newHeapBuffer(c.size)
+	if !st.disk.ReadAt(ctx, st.diskKey(c), buf.data, 0) {
+		buf.release()
+		return false
+	}
+	if at, ok := st.admit(c, buf.data); ok && r.oneSided {
+		buf.release()
+		r.deliverObject(c, at)
+	} else {
+		r.deliver(c, hashChunk(buf, 0, c.size))
+	}
+	return true
 }
 
-// admit tries to cache a chunk in memory. The arena's admission policy may reject it.
-func (st *store) admit(c *chunk) {
+// readOrigin reads a range of an object into a new buffer, which is a slot if possible.
+func (st *store) readOrigin(ctx context.Context, o origin.Object, off int64, n int, d demand) (*buffer, error) {
+	release, err := st.source.reserve(ctx, n)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	buf := d.newBuffer(n)
+	if err := st.source.readAt(ctx, o, buf.data, off); err != nil {
+		buf.release()
+		return nil, err
+	}
+	return buf, nil
+}
+
+// keep offers a whole chunk to both tiers. It does not wait for the disk.
+func (st *store) keep(c *chunk, data []byte) {
+	st.disk.Put(st.diskKey(c), data)
+	st.admit(c, data)
+}
+
+// admit tries to cache a verified chunk in memory. The arena's admission policy may reject it.
+func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
 	st.memoryMu.Lock()
 	defer st.memoryMu.Unlock()
-	if _, ok := st.memory.Lookup(c.key[:]); !ok {
-		st.memory.Admit(arena.Item{Key: c.key[:], Value: c.data, Flags: layout.FlagLocal})
+	at, ok := st.memory.Lookup(c.key[:])
+	if !ok {
+		at, ok = st.memory.Admit(arena.Item{Key: c.key[:], Value: data, Flags: layout.FlagLocal})
 	}
+	return at.Place, ok
 }
 
 // drop removes a chunk from both tiers.

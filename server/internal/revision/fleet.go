@@ -205,15 +205,16 @@ func (f *fleet) request(ctx context.Context, node uint64, mode kvdv1.FetchReques
 		syncutil.Sleep(ctx, 100*time.Millisecond)
 		return false
 	}
-	if err != nil || len(resp.GetTiers()) != len(chunks) {
+	if err != nil || len(resp.GetResults()) != len(chunks) {
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		f.failed[node] = time.Now()
 		return false
 	}
 	for i, c := range chunks {
-		c.tier = resp.GetTiers()[i]
-		if failure := resp.GetErrors()[uint32(i)]; failure != nil {
+		result := resp.GetResults()[i]
+		c.tier = result.GetTier()
+		if failure := result.GetError(); failure != nil {
 			c.err = statusOf(failure)
 		}
 	}

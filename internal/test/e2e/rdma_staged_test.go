@@ -1,0 +1,57 @@
+//go:build rdmaguest
+
+package e2e
+
+import (
+	"bytes"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// TestRDMALargerThanMemory reads a dataset that does not fit in memory over verbs, first from the origin
+// and then from the disk tier.
+func TestRDMALargerThanMemory(t *testing.T) {
+	const arenaSize, samples, sampleSize = 16 << 20, 320, 110 << 10
+	cfg := rdmaConfig(t)
+	cfg.Nodes = 1
+	cfg.Hosts = cfg.Hosts[:1]
+	cfg.Args = append(cfg.Args, fmt.Sprint("--arena-size=", arenaSize))
+	c := newCachedDir(t, cfg)
+	pool := make([]byte, sampleSize+samples)
+	_, _ = rand.NewChaCha8([32]byte{1}).Read(pool)
+	var keys [][]byte
+	values := map[string][]byte{}
+	for i := range samples {
+		key := fmt.Sprint("sample", i)
+		values[key] = pool[i:][:sampleSize]
+		require.NoError(t, os.WriteFile(filepath.Join(c.origin, key), values[key], 0o600))
+		keys = append(keys, []byte(key))
+	}
+	cl := c.dial(t, func(cfg *client.Config) { overVerbs(cfg); cfg.Namespace = "data" })
+	epoch := func() client.Stats {
+		before := cl.Stats()
+		for batch := range slices.Chunk(keys, 4) {
+			ctx, cancel := withTimeout(waitTimeout)
+			for i, r := range cl.GetMany(ctx, client.Items(batch...), nil) {
+				require.NoError(t, r.Err)
+				require.True(t, bytes.Equal(values[string(batch[i])], r.Value.Data), "contents of %s", batch[i])
+			}
+			cancel()
+		}
+		s := cl.Stats().Sub(before)
+		t.Logf("%+v; gRPC carried %d of %d bytes", s.Chunks, s.ChunkRPCBytes, s.ChunkBytes)
+		require.Less(t, s.ChunkRPCBytes, uint64(samples*sampleSize/20))
+		require.Equal(t, "verbs", s.Peers[0].Transport)
+		return s
+	}
+	require.EqualValues(t, samples, epoch().Chunks.Origin)
+	require.Greater(t, epoch().Chunks.Disk, uint64(samples/2))
+}

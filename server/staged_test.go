@@ -1,0 +1,457 @@
+package server
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/shm"
+	"github.com/kvd-io/kvd/rdma/simnic"
+	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// twoSlotArena has room for two slots of about slotSample bytes.
+	twoSlotArena = 16 << 20
+	slotSample   = 900 << 10
+	// slotExpiry is longer than a node keeps a slot for a client.
+	slotExpiry = 1100 * time.Millisecond
+)
+
+// stagedFixture is one node with a simulated NIC that delays and tears READs.
+type stagedFixture struct {
+	*cacheFixture
+	fabric *simnic.Fabric
+}
+
+func withStaging(t *testing.T, f func(*testing.T, *stagedFixture)) {
+	virtual(t, func(t *testing.T) {
+		short := simnic.Range{Max: time.Millisecond}
+		// With clock.System itself the fabric would spin, which stops virtual time.
+		timers := struct{ clock.Clock }{clock.System}
+		fabric, err := simnic.New(simnic.Config{Clock: timers, Delay: short, TearOneIn: 1, Pause: short})
+		require.NoError(t, err)
+		t.Cleanup(fabric.Close)
+		c := newCacheFixture(t, 1, func(cfg *Config) {
+			cfg.Providers = []rdma.Provider{fabric.Host("node")}
+			cfg.ArenaBytes = twoSlotArena
+		})
+		c.cfg.Transport = "simnic"
+		c.cfg.Providers = []rdma.Provider{fabric.Host("client")}
+		c.sdk = c.dial("data")
+		f(t, &stagedFixture{c, fabric})
+	})
+}
+
+// overflow warms twice as many samples as fit in memory, and returns some that are only on disk.
+func (c *cacheFixture) overflow() (onDisk [][]byte) {
+	var keys [][]byte
+	for i := range 2 * twoSlotArena / slotSample {
+		keys = append(keys, c.write(fmt.Sprintf("s/%02d", i), slotSample+i))
+	}
+	c.warm(client.WarmOptions{})
+	for _, key := range keys {
+		if c.epoch(c.sdk, key).Disk == 1 {
+			onDisk = append(onDisk, key)
+		}
+	}
+	require.GreaterOrEqual(c.t, len(onDisk), len(keys)/2)
+	return onDisk
+}
+
+// statsOf returns the counters of the reads that f makes with the fixture's client.
+func (c *cacheFixture) statsOf(f func()) client.Stats {
+	before := c.sdk.Stats()
+	f()
+	return c.sdk.Stats().Sub(before)
+}
+
+// readsFrom returns the number of chunks that a node reports having served from a tier.
+func readsFrom(t *testing.T, n *Node, tier string) (sum float64) {
+	families, err := n.metrics.registry.Gather()
+	require.NoError(t, err)
+	for _, f := range families {
+		for _, m := range f.GetMetric() {
+			if f.GetName() == "kvd_cache_reads_total" && m.GetLabel()[1].GetValue() == tier {
+				sum += m.GetCounter().GetValue()
+			}
+		}
+	}
+	return sum
+}
+
+func TestStagedReads(t *testing.T) {
+	for _, transport := range []string{"shm", "tcp"} {
+		t.Run(transport, func(t *testing.T) {
+			t.Parallel()
+			providers := []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}}
+			c := newCacheFixture(t, 1, func(cfg *Config) {
+				cfg.Providers = providers
+				cfg.ArenaBytes = twoSlotArena
+			})
+			c.cfg.Transport = transport
+			c.cfg.Providers = providers
+			c.sdk = c.dial("data")
+			cold := c.statsOf(func() { c.epoch(c.sdk, c.write("unlisted", 100<<10)) })
+			require.Equal(t, client.ChunkStats{Origin: 1}, cold.Chunks)
+			require.Zero(t, cold.ChunkRPCBytes)
+			onDisk := c.overflow()
+			s := c.statsOf(func() { c.epoch(c.sdk, onDisk[0]) })
+			require.Equal(t, client.ChunkStats{Disk: 1}, s.Chunks)
+			require.Zero(t, s.ChunkRPCBytes)
+		})
+	}
+}
+
+func TestStagedTiers(t *testing.T) {
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		key := c.write("cold", slotSample)
+		c.refresh("")
+		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
+		require.Equal(t, client.ChunkStats{OneSided: 1}, c.epoch(c.sdk, key))
+		_, err := c.sdk.Evict(c.ctx, nil)
+		require.NoError(t, err)
+		onDisk := c.overflow()
+		node := c.nodes[0]
+		require.EqualValues(t, 1, readsFrom(t, node, "origin"))
+		require.EqualValues(t, len(onDisk), readsFrom(t, node, "disk"))
+		require.Zero(t, counted(t, node, "kvd_cache_grpc_bytes_total", "data"))
+
+		const block = layout.BlockSize
+		for i, r := range [][2]int{{0, block / 2}, {1, 3 * block}, {block, 2 * block}, {block - 1, block}, {slotSample - block, block}} {
+			want := randomValue(c.sizes[string(onDisk[i])])[r[0]:][:r[1]]
+			reader, err := c.sdk.Open(c.ctx, onDisk[i])
+			require.NoError(t, err)
+			got := make([]byte, len(want))
+			s := c.statsOf(func() { _, err = reader.ReadAt(got, int64(r[0])) })
+			require.NoError(t, err)
+			require.True(t, bytes.Equal(want, got), r)
+			require.Zero(t, s.ChunkRPCBytes, r)
+			require.Less(t, s.ChunkBytes, uint64(len(want)+2*block), r)
+			require.NoError(t, reader.Close())
+		}
+	})
+}
+
+func TestStagedReplicatedChunks(t *testing.T) {
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		c.sdk = c.dial("default")
+		const values = 2 * twoSlotArena / layout.ChunkSize / 2
+		value := func(i int) []byte { return randomValue(2*layout.ChunkSize - i) }
+		for i := range values {
+			_, err := c.sdk.Put(c.ctx, []byte{byte(i)}, value(i))
+			require.NoError(t, err)
+		}
+		s := c.statsOf(func() {
+			for i := range values {
+				got, err := c.sdk.Get(c.ctx, []byte{byte(i)})
+				require.NoError(t, err)
+				require.True(t, bytes.Equal(value(i), got.Data))
+			}
+		})
+		require.GreaterOrEqual(t, s.Chunks.Disk, uint64(values))
+		require.Zero(t, s.ChunkRPCBytes)
+	})
+}
+
+func TestStagedReadsExceedSlots(t *testing.T) {
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		onDisk := c.overflow()
+		s := c.statsOf(func() { c.epoch(c.sdk, onDisk...) })
+		require.NotZero(t, s.ChunkRPCBytes, "what finds no slot goes inline")
+		require.Less(t, s.ChunkRPCBytes, uint64(len(onDisk)*slotSample))
+		require.Zero(t, s.StagingFailures, "no slot is taken from a prompt client")
+	})
+}
+
+// readLate starts to read a key, and runs meanwhile after the node has answered but before the READ.
+func (c *stagedFixture) readLate(key []byte, meanwhile func()) (client.Stats, error) {
+	items := c.list(string(key)) // a listed item needs no lookup
+	before := c.sdk.Stats()
+	release := c.fabric.Hold("node")
+	defer release()
+	var result client.Result
+	var wg sync.WaitGroup
+	wg.Go(func() { result = c.sdk.GetMany(c.ctx, items, nil)[0] })
+	time.Sleep(50 * time.Millisecond)
+	meanwhile()
+	release()
+	wg.Wait()
+	if result.Err == nil {
+		require.True(c.t, bytes.Equal(randomValue(c.sizes[string(key)]), result.Value.Data))
+	}
+	return c.sdk.Stats().Sub(before), result.Err
+}
+
+// stage sends a Fetch request like that of a client with one-sided READs, and never releases its slots.
+func (c *cacheFixture) stage(namespace string, item client.Item) *kvdv1.FetchResponse_Result {
+	m, err := layout.DecodeManifest(item.Handle)
+	require.NoError(c.t, err)
+	stream, err := kvdv1.NewCacheClient(c.conns[0]).Fetch(c.ctx)
+	require.NoError(c.t, err)
+	require.NoError(c.t, stream.Send(&kvdv1.FetchRequest{
+		NamespaceId: c.nodes[0].namespaces.ByName(namespace).GetId(), Mode: kvdv1.FetchRequest_MODE_READ, OneSided: true,
+		Chunks: []*kvdv1.FetchRequest_Chunk{{Key: item.Key, Version: []byte(m.OriginVersion), Size: m.Size}},
+	}))
+	for {
+		resp, err := stream.Recv()
+		require.NoError(c.t, err)
+		if len(resp.GetResults()) > 0 {
+			return resp.GetResults()[0]
+		}
+	}
+}
+
+// skipLookups reads enough disk hits that the client's next READ is that of a slot.
+func (c *stagedFixture) skipLookups(onDisk [][]byte) {
+	for _, key := range onDisk[:10] {
+		c.epoch(c.sdk, key)
+	}
+}
+
+func TestStagedSlotIsOverwritten(t *testing.T) {
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		onDisk := c.overflow()
+		others := []client.Item{c.list(string(onDisk[11]))[0], c.list(string(onDisk[12]))[0]}
+		c.skipLookups(onDisk)
+		s, err := c.readLate(onDisk[10], func() {
+			time.Sleep(slotExpiry)
+			for _, item := range others {
+				require.Equal(t, kvdv1.FetchResponse_DELIVERY_SLOT, c.stage("data", item).GetDelivery())
+			}
+		})
+		require.NoError(t, err)
+		require.EqualValues(t, 1, s.StagingFailures)
+		require.Equal(t, client.ChunkStats{Disk: 1}, s.Chunks)
+	})
+}
+
+func TestStagedChunkIsEvicted(t *testing.T) {
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		onDisk := c.overflow()
+		c.cfg.Transport = client.TransportGRPC
+		operator := c.dial("data")
+		c.skipLookups(onDisk)
+		s, err := c.readLate(onDisk[10], func() {
+			_, err := operator.Evict(c.ctx, nil)
+			require.NoError(t, err)
+		})
+		require.NoError(t, err)
+		require.LessOrEqual(t, s.StagingFailures, uint64(1))
+	})
+}
+
+func TestStagedNamespaceIsDropped(t *testing.T) {
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		onDisk := c.overflow()
+		memory := c.nodes[0].arena.Namespace(c.nodes[0].namespaces.ByName("data").GetId())
+		c.skipLookups(onDisk)
+		_, err := c.readLate(onDisk[10], func() { require.NoError(t, c.admin.DropNamespace(c.ctx, "data")) })
+		if err != nil {
+			require.ErrorIs(t, err, client.ErrUnknownNamespace)
+		}
+		time.Sleep(3 * c.nodes[0].cfg.MemoryReuseDelay)
+		require.Empty(t, memory.Regions())
+	})
+}
+
+// damageDiskTier changes some bytes of every sample in the disk tier.
+func (c *cacheFixture) damageDiskTier() {
+	require.NoError(c.t, filepath.WalkDir(filepath.Join(c.cfgs[0].DataDir, "cache"), func(path string, d fs.DirEntry, err error) error {
+		if err != nil || d.IsDir() {
+			return err
+		}
+		data, err := os.ReadFile(path)
+		if err != nil || len(data) < slotSample {
+			return err
+		}
+		for i := slotSample / 7; i < len(data); i += slotSample / 3 {
+			data[i]++
+		}
+		return os.WriteFile(path, data, 0o600)
+	}))
+}
+
+func TestStagedSegmentIsCorrupt(t *testing.T) {
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		onDisk := c.overflow()
+		c.damageDiskTier()
+		s := c.statsOf(func() { c.epoch(c.sdk, onDisk[0]) })
+		require.EqualValues(t, 1, s.StagingFailures, "the node does not hash what it stages")
+		require.Equal(t, client.ChunkStats{Origin: 1}, s.Chunks)
+		require.EqualValues(t, 1, c.nodes[0].diskCache.Stats().Corruptions)
+		require.Zero(t, c.statsOf(func() { c.epoch(c.sdk, onDisk[0]) }).StagingFailures, "the damaged entry is gone")
+
+		// With free memory the node admits what it reads, which must not give damage a valid checksum.
+		c.stopNode(0)
+		c.mustStart(0)
+		c.sdk = c.dial("data")
+		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, onDisk[1]))
+		require.Equal(t, client.ChunkStats{OneSided: 1}, c.epoch(c.sdk, onDisk[1]))
+	})
+}
+
+func TestStagedMissWaitsForOrigin(t *testing.T) {
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		onDisk := c.overflow()
+		listed := c.write("s/new", slotSample-1)
+		c.refresh("")
+		paused, resume := c.pauseOrigin()
+		waiter := c.dial("data")
+		var wg sync.WaitGroup
+		for range 4 {
+			wg.Go(func() { c.epoch(waiter, listed) })
+		}
+		<-paused
+		time.Sleep(10*slotExpiry + time.Millisecond)
+		require.Zero(t, c.nodes[0].limiter.InUse().Bytes)
+		require.Zero(t, c.nodes[0].limiter.InUse().Requests)
+		for _, key := range onDisk {
+			require.Zero(t, c.statsOf(func() { c.epoch(c.sdk, key) }).ChunkRPCBytes, "the waiting readers share one slot")
+		}
+		resume()
+		wg.Wait()
+		require.Zero(t, waiter.Stats().StagingFailures+waiter.Stats().ChunkRPCBytes, "a slot does not expire during I/O")
+	})
+}
+
+func TestTwoSidedNamespaceIsNotStaged(t *testing.T) {
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "private", Origin: "files", TwoSidedOnly: true})
+		require.NoError(t, err)
+		c.write("key", slotSample)
+		item := c.list("")[0]
+		require.Equal(t, kvdv1.FetchResponse_DELIVERY_SLOT, c.stage("data", item).GetDelivery())
+		require.Equal(t, kvdv1.FetchResponse_DELIVERY_INLINE, c.stage("private", item).GetDelivery())
+	})
+}
+
+func TestColdReadsKeepOriginBusy(t *testing.T) {
+	const runs, latency = 12, time.Second
+	const size = runs * layout.RunChunks * layout.ChunkSize
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		c.write("get", size)
+		c.write("stream", size)
+		c.refresh("")
+		c.onOrigin(func(string) error { time.Sleep(latency); return nil })
+
+		start, before := time.Now(), c.driver.requests.Load()
+		c.epoch(c.sdk, []byte("get"))
+		require.EqualValues(t, runs, c.driver.requests.Load()-before, "neighbors share a request")
+		require.Less(t, time.Since(start), 2*latency, "all requests wait at once")
+
+		start = time.Now()
+		r, err := c.sdk.Open(c.ctx, []byte("stream"))
+		require.NoError(t, err)
+		n, err := io.Copy(io.Discard, r)
+		require.NoError(t, err)
+		require.EqualValues(t, size, n)
+		require.NoError(t, r.Close())
+		require.Less(t, time.Since(start), 4*latency)
+		require.EqualValues(t, 2*size, c.driver.bytesRead.Load())
+	})
+}
+
+func TestReadsSurviveOneNodeWithoutOrigin(t *testing.T) {
+	for _, fault := range []error{origin.ErrUnavailable, origin.ErrDenied} {
+		dir := t.TempDir()
+		var drivers []*faultyDriver
+		withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+			c.dir = dir
+			keys, _ := c.writeSamples(40)
+			_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "own", Origin: "own"})
+			require.NoError(t, err)
+			c.sdk = c.dial("own")
+			fail := func(string) error { return fault }
+			drivers[2].hook.Store(&fail)
+			c.epoch(c.sdk, keys[:20]...) // not listed
+			drivers[2].hook.Store(nil)
+			c.restoreOrigin()
+			c.refresh("")
+			drivers[2].hook.Store(&fail)
+			require.EqualValues(t, 20, c.epoch(c.sdk, keys[20:]...).Origin, "listed")
+			require.NotZero(t, counted(t, c.nodes[2], "kvd_origin_errors_total", "own"))
+		}, func(cfg *Config) {
+			files, err := origin.DirStore("own", dir).Open("")
+			require.NoError(t, err)
+			d := &faultyDriver{Driver: files}
+			drivers = append(drivers, d)
+			cfg.Stores = append(cfg.Stores, origin.Store{Name: "own", Open: func(string) (origin.Driver, error) { return d, nil }})
+		})
+	}
+}
+
+// stallingConn stops receiving while stalled is set, like a connection to a node that does not run.
+type stallingConn struct {
+	net.Conn
+	stalled *atomic.Bool
+}
+
+func (c stallingConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	for c.stalled.Load() {
+		time.Sleep(10 * time.Millisecond)
+	}
+	return n, err
+}
+
+func TestReadsAvoidSlowNode(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		c.writeSamples(60)
+		c.warm(client.WarmOptions{})
+		items := c.list("")
+		var stalled atomic.Bool
+		defer stalled.Store(false)
+		slow := c.nodes[2]
+		c.cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
+			conn, err := testDial(ctx, addr)
+			if err == nil && addr == slow.Address() {
+				conn = stallingConn{conn, &stalled}
+			}
+			return conn, err
+		}
+		c.sdk = c.dial("data")
+		served := func() float64 { return counted(t, slow, "kvd_cache_reads_total", "data") }
+		epoch := func() time.Duration {
+			start := time.Now()
+			for _, r := range c.sdk.GetMany(c.ctx, items, nil) {
+				assert.NoError(t, r.Err)
+			}
+			return time.Since(start)
+		}
+		epoch()
+		var lost time.Duration
+		for range 10 {
+			stalled.Store(true)
+			lost += epoch()
+			time.Sleep(time.Second)
+			stalled.Store(false)
+			time.Sleep(100 * time.Millisecond)
+		}
+		require.Less(t, lost, 1500*time.Millisecond, "after the second pause, the node is avoided")
+
+		time.Sleep(6 * time.Second)
+		before := served()
+		epoch()
+		require.Greater(t, served(), before, "a node that has recovered is used again")
+	})
+}
