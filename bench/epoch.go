@@ -30,12 +30,13 @@ type epochBench struct {
 	scenarios             []string
 	size                  byteSize
 	keys, readers, rounds int
+	python                string
 
 	*benchRun
 	rng         *rand.Rand
-	root        string   // the origin directory
-	residentTCP float64  // samples per second over TCP, as measured by the "resident" scenario
-	cleanups    []func() // run when the current scenario ends
+	root        string      // the origin directory
+	residentTCP epochResult // as measured by the "resident" scenario
+	cleanups    []func()    // run when the current scenario ends
 }
 
 func newEpoch() *cobra.Command {
@@ -49,7 +50,7 @@ func newEpoch() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "epoch",
 		Short:   "Measure training epochs against local files, Valkey and S3",
-		Long:    long + "\nvalkey-server and weed (SeaweedFS) are taken from PATH or installed from conda-forge.",
+		Long:    long + "\nvalkey-server, s5cmd and weed (SeaweedFS) are taken from PATH or installed from conda-forge.\nfio must be on PATH.",
 		Example: "  go run ./bench epoch --scenarios resident,overflow --size 512MiB",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -66,10 +67,11 @@ func newEpoch() *cobra.Command {
 	}
 	fs := cmd.Flags()
 	fs.StringSliceVar(&o.scenarios, "scenarios", names, "scenarios to run")
-	fs.Var(&o.size, "size", "size of the dataset; the large and cold scenarios use a quarter of it")
+	fs.Var(&o.size, "size", "size of the dataset; the large, cold, first and slow scenarios use a quarter of it, and object half")
 	fs.IntVar(&o.keys, "keys", 2_000_000, "number of keys in the scale and listing scenarios")
 	fs.IntVar(&o.readers, "readers", 8, "number of reader processes")
 	fs.IntVar(&o.rounds, "rounds", 3, "number of epochs per comparison, not counting one warm-up epoch; the median is reported")
+	fs.StringVar(&o.python, "python", "python/.venv/bin/python", "interpreter with the packages kvd and boto3, for the object scenario")
 	o.define(cmd)
 	return cmd
 }
@@ -78,7 +80,7 @@ func (o *epochBench) measure(ctx context.Context, r *benchRun) (err error) {
 	o.benchRun = r
 	o.rng = rand.New(rand.NewPCG(o.seed, 0))
 	o.root = filepath.Join(r.dir, "origin")
-	r.report.Columns = []string{"measurement", "samples", "samples/s", "MiB/s", "one-sided chunks per sample"}
+	r.report.Columns = []string{"measurement", "samples", "samples/s", "MiB/s", "one-sided chunks per sample", "server CPU s/GiB", "reader CPU s/GiB"}
 	if o.binary, err = kvdBinary(ctx, o.binary, r.dir); err != nil {
 		return err
 	}
@@ -108,7 +110,7 @@ func (o *epochBench) tempDir() (string, error) {
 
 func (o *epochBench) record(name string, r epochResult) {
 	o.logf("%s: %.2f s", name, r.took.Seconds())
-	o.report.row(name, r.samples, int(r.rate()), int(float64(r.bytes)/mib/r.took.Seconds()), r.hitPercent()/100)
+	o.report.row(name, r.samples, int(r.rate()), int(r.bandwidth()/mib), r.hitPercent()/100, r.perGiB(r.serverCPU), r.perGiB(r.readerCPU))
 }
 
 func (o *epochBench) dataset(name string, total byteSize, minSize, maxSize int) *dataset {
@@ -120,6 +122,15 @@ type epochCluster struct {
 	*devcluster.Cluster
 	sdk  *client.Client
 	data *dataset
+
+	namespaces int // added by newNamespace
+}
+
+func (c *epochCluster) pids() (pids []int) {
+	for _, n := range c.Nodes() {
+		pids = append(pids, n.PID())
+	}
+	return pids
 }
 
 // startCluster starts nodes that cache the given origin URL.
@@ -164,7 +175,9 @@ func (d *dataset) readers(source, method string, addresses ...string) readerConf
 }
 
 func (c *epochCluster) readers(transport, method string) readerConfig {
-	return c.data.readers(transport, method, c.Endpoints()...)
+	source := c.data.readers(transport, method, c.Endpoints()...)
+	source.servers = c.pids()
+	return source
 }
 
 // findServer makes a program available on PATH, installing it from conda-forge if necessary.
@@ -206,9 +219,9 @@ func (o *epochBench) shuffled(d *dataset, n int) func() []int {
 	}
 }
 
-// compare measures the sources in turn, round after round, and returns their median samples per
-// second. Sources with the same number of samples read them in the same order.
-func (o *epochBench) compare(ctx context.Context, readers int, sources ...readerConfig) ([]float64, error) {
+// compare measures the sources in turn, round after round, and returns their median epochs.
+// Sources with the same number of samples read them in the same order.
+func (o *epochBench) compare(ctx context.Context, readers int, sources ...readerConfig) ([]epochResult, error) {
 	pools := make([]readerPool, len(sources))
 	results := make([][]epochResult, len(sources))
 	for i, source := range sources {
@@ -235,14 +248,14 @@ func (o *epochBench) compare(ctx context.Context, readers int, sources ...reader
 			results[i] = append(results[i], r)
 		}
 	}
-	var rates []float64
+	var medians []epochResult
 	for i, source := range sources {
 		rounds := results[i][1:]
 		slices.SortFunc(rounds, func(a, b epochResult) int { return cmp.Compare(a.took, b.took) })
 		o.record(strings.TrimSpace(source.Data.Name+": "+source.Source+" "+source.Method), rounds[len(rounds)/2])
-		rates = append(rates, rounds[len(rounds)/2].rate())
+		medians = append(medians, rounds[len(rounds)/2])
 	}
-	return rates, nil
+	return medians, nil
 }
 
 // passes runs one epoch for each sample order, reusing the same reader processes. It returns the

@@ -13,14 +13,14 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
 )
 
 // A reader is a process that simulates a data loader's worker. Whatever the source, it reads a
 // batch into memory that it reuses and then verifies every byte. It receives a readerConfig and
-// then lists of samples on standard input, and answers each list with its count of one-sided chunk
-// reads.
+// then lists of samples on standard input, and answers each list with its readCounts.
 type readerConfig struct {
 	Source    string   // files, valkey, s3, or a kvd transport
 	Method    string   // listed, or empty for the source's default
@@ -29,6 +29,8 @@ type readerConfig struct {
 	Batch     int
 	Data      *dataset
 	Keys      int // the number of samples, which may exceed Data.Files
+
+	servers []int // processes whose CPU time is reported
 }
 
 type reader struct {
@@ -54,18 +56,30 @@ func runReader(ctx context.Context, in *gob.Decoder, out *gob.Encoder) error {
 	if err != nil {
 		return err
 	}
-	return serveRequests(in, out, func(samples []int) (uint64, error) {
-		before := r.oneSided()
+	return serveRequests(in, out, func(samples []int) (readCounts, error) {
+		before := r.stats()
 		err := r.readAll(ctx, samples, read)
-		return r.oneSided() - before, err
+		s := r.stats().Sub(before)
+		return readCounts{OneSided: s.Chunks.OneSided, RPCBytes: s.ChunkRPCBytes}, err
 	})
 }
 
-func (r *reader) oneSided() uint64 {
+// readCounts says how kvd served some samples.
+type readCounts struct {
+	OneSided uint64 // chunks that one-sided READs found in memory
+	RPCBytes uint64 // data that gRPC carried
+}
+
+func (c *readCounts) add(other readCounts) {
+	c.OneSided += other.OneSided
+	c.RPCBytes += other.RPCBytes
+}
+
+func (r *reader) stats() client.Stats {
 	if r.sdk == nil {
-		return 0
+		return client.Stats{}
 	}
-	return r.sdk.Stats().Chunks.OneSided
+	return r.sdk.Stats()
 }
 
 func (r *reader) readAll(ctx context.Context, samples []int, read func(context.Context) error) error {
@@ -92,8 +106,11 @@ func (r *reader) readAll(ctx context.Context, samples []int, read func(context.C
 // connect returns a function that reads r.keys and either fills or replaces r.values.
 func (r *reader) connect(ctx context.Context) (read func(context.Context) error, err error) {
 	switch r.Source {
-	case "files", "s3":
+	case "files":
 		return r.readStreams, nil
+	case "s3":
+		http.DefaultTransport = &http.Transport{MaxIdleConnsPerHost: r.Batch}
+		return r.readConcurrently, nil
 	case floorSource:
 		return r.connectFloor()
 	case "valkey":
@@ -135,17 +152,29 @@ func (r *reader) readKVD(ctx context.Context) error {
 }
 
 func (r *reader) readStreams(context.Context) error {
-	for n, key := range r.keys {
-		stream, err := r.open(r.Addresses[0] + string(key))
-		if err != nil {
-			return err
-		}
-		_, err = io.ReadFull(stream, r.values[n])
-		if err = errors.Join(err, stream.Close()); err != nil {
+	for n := range r.keys {
+		if err := r.readStream(n); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+func (r *reader) readConcurrently(context.Context) error {
+	var g errgroup.Group
+	for n := range r.keys {
+		g.Go(func() error { return r.readStream(n) })
+	}
+	return g.Wait()
+}
+
+func (r *reader) readStream(n int) error {
+	stream, err := r.open(r.Addresses[0] + string(r.keys[n]))
+	if err != nil {
+		return err
+	}
+	_, err = io.ReadFull(stream, r.values[n])
+	return errors.Join(err, stream.Close())
 }
 
 func (r *reader) open(name string) (io.ReadCloser, error) {
@@ -190,28 +219,51 @@ func (p *readerPool) start(ctx context.Context, n int) error {
 // epochResult describes one pass over a list of samples.
 type epochResult struct {
 	samples, bytes int
-	oneSided       uint64
-	took           time.Duration
+	readCounts
+	took, serverCPU, readerCPU time.Duration
+}
+
+func (r *epochResult) add(other epochResult) {
+	r.samples += other.samples
+	r.bytes += other.bytes
+	r.readCounts.add(other.readCounts)
+	r.took += other.took
+	r.serverCPU += other.serverCPU
+	r.readerCPU += other.readerCPU
+}
+
+// bandwidth returns bytes per second.
+func (r epochResult) bandwidth() float64 { return float64(r.bytes) / r.took.Seconds() }
+
+// perGiB returns the seconds of cpu per GiB read.
+func (r epochResult) perGiB(cpu time.Duration) float64 {
+	return cpu.Seconds() / float64(max(r.bytes, 1)) * (1 << 30)
 }
 
 func (r epochResult) rate() float64 { return float64(r.samples) / r.took.Seconds() }
 
 // hitPercent returns the percentage of samples served by one-sided reads. It assumes that each
 // sample consists of one chunk.
-func (r epochResult) hitPercent() float64 { return 100 * float64(r.oneSided) / float64(r.samples) }
+func (r epochResult) hitPercent() float64 { return 100 * float64(r.OneSided) / float64(r.samples) }
 
 // read gives each reader a consecutive share of samples and waits for all of them.
 func (p *readerPool) read(samples []int) (epochResult, error) {
 	r := epochResult{samples: len(samples), bytes: p.Data.totalSize(samples)}
+	serversBefore, _ := cpuTime(p.servers)
+	readersBefore, _ := cpuTime(p.pids())
 	start := time.Now()
 	n := len(p.clientGroup)
-	counts, err := callClients[uint64](p.clientGroup, func(i int) any { return samples[i*len(samples)/n : (i+1)*len(samples)/n] })
+	counts, err := callClients[readCounts](p.clientGroup, func(i int) any { return samples[i*len(samples)/n : (i+1)*len(samples)/n] })
 	if err != nil {
 		return r, fmt.Errorf("%s: %w", p.Source, err)
 	}
 	r.took = time.Since(start)
+	serversAfter, _ := cpuTime(p.servers)
+	readersAfter, _ := cpuTime(p.pids())
+	r.serverCPU = serversAfter - serversBefore
+	r.readerCPU = readersAfter - readersBefore
 	for _, count := range counts {
-		r.oneSided += count
+		r.readCounts.add(count)
 	}
 	return r, nil
 }
