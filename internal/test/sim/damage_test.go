@@ -19,7 +19,7 @@ func TestDamage(t *testing.T) {
 	}
 	outcomes := map[string]map[string]int{}
 	for seed := from; seed < from+uint64(seeds); seed++ {
-		r := Run(t, seed, Options{Damage: true, ValueLog: true})
+		r := Run(t, seed, withTrace(t, Options{Damage: true, ValueLog: true}))
 		outcome := damageOutcome(t, seed, r)
 		for _, row := range []string{"total", "kind " + r.Damage.Kind, "file data/" + r.Damage.File} {
 			if outcomes[row] == nil {

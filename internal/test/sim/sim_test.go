@@ -81,14 +81,20 @@ var regressionSeeds = []struct {
 
 func runSeed(t *testing.T, seed uint64) *Result { return runWith(t, seed, Options{}) }
 
-func runWith(t *testing.T, seed uint64, opt Options) *Result {
-	opt.Steps = *stepsFlag
+// withTrace makes a run write its events to the file named by -events, if any.
+func withTrace(t *testing.T, opt Options) Options {
 	if *traceFlag != "" {
 		f, err := os.Create(*traceFlag)
 		require.NoError(t, err)
-		defer func() { require.NoError(t, f.Close()) }()
+		t.Cleanup(func() { require.NoError(t, f.Close()) })
 		opt.Trace = f
 	}
+	return opt
+}
+
+func runWith(t *testing.T, seed uint64, opt Options) *Result {
+	opt = withTrace(t, opt)
+	opt.Steps = *stepsFlag
 	began := time.Now()
 	r := Run(t, seed, opt)
 	ran := time.Since(began)
