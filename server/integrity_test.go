@@ -304,7 +304,6 @@ func TestDamagedNodeStepsAside(t *testing.T) {
 		{"a leader cannot send a snapshot", "values/*.vlog", 200_000, true, false},
 		{"a restarted node cannot replay its log", "values/*.vlog", 200_000, false, true},
 		{"a restarted node cannot load a value", "values/*.vlog", 10_000, true, true},
-		{"a restarted node cannot read a table", "state/*.sst", 5000, true, true},
 	} {
 		t.Log(c.name)
 		withDamage(t, func(t *testing.T, f damageFixture) {

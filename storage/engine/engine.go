@@ -50,8 +50,8 @@ type Config struct {
 	// OnFatal is called once, on its own goroutine, when a write fails (see ErrFailed). It may call
 	// Close.
 	OnFatal func(err error)
-	// OnCorruption is called whenever a read, a compaction or Scrub finds damaged data on disk. If it
-	// is set, a damaged table of the state store does not make Open fail. It must not block.
+	// OnCorruption is called whenever a read, a compaction or Scrub finds damaged data on disk. It
+	// must not block.
 	OnCorruption func(err error)
 	// Salvage makes Open ignore a damaged format file and discard the damaged end of a WAL segment
 	// or MANIFEST instead of returning ErrCorrupt. This can lose synced writes.

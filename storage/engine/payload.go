@@ -161,9 +161,6 @@ func (ps entryPayloads) keep(after, through uint64, dropped *vlog.Refs) entryPay
 	return ps
 }
 
-// unknownRefs is a reference count that releases never bring to zero.
-const unknownRefs = 1 << 40
-
 // recoverRefs restores the value log's reference counts by scanning the Raft logs and the applied
 // state. Data is synced before a pointer to it is stored, so a dangling pointer is always
 // corruption and never a torn write.
@@ -188,23 +185,10 @@ func (e *Engine) recoverRefs() error {
 		}
 		return add(p.ptr)
 	})
-	if err != nil {
-		return err
+	if err == nil {
+		err = e.iterateAll(e.state, func(raw, b []byte) error { return add(valuePointer(raw, b)) })
 	}
-	var dangling error
-	err = e.iterateAll(e.state, func(raw, b []byte) error {
-		dangling = add(valuePointer(raw, b))
-		return dangling
-	})
-	if dangling == nil && errors.Is(err, ErrCorrupt) && e.cfg.OnCorruption != nil {
-		// The logs and the other tables are still usable. The pointers that were not read could be
-		// in any segment, so none may be deleted.
-		e.cfg.OnCorruption(err)
-		refs = vlog.Refs{}
-		for number := range sizes {
-			refs[number] = unknownRefs
-		}
-	} else if err != nil {
+	if err != nil {
 		return err
 	}
 	return e.values.Retain(refs)
