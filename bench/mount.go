@@ -261,23 +261,35 @@ func runDLIO(ctx context.Context, bed *mountTestbed) error {
 	if err != nil {
 		return err
 	}
-	if err := run(m.dir, false); err != nil {
-		return err
+	// DLIO itself needs much of a small machine's CPU, which the result for local files shows.
+	var utilization []float64
+	for _, root := range []string{bed.origin, m.dir} {
+		if err := run(root, false); err != nil {
+			return err
+		}
+		percent, err := readUtilization(filepath.Join(output, "summary.json"))
+		if err != nil {
+			return err
+		}
+		utilization = append(utilization, percent)
 	}
-	text, err := os.ReadFile(filepath.Join(output, "summary.json"))
+	bed.target(measured("DLIO: accelerator utilization with "+localFiles, utilization[0], "%"),
+		atLeast("DLIO: accelerator utilization", utilization[1], 85, "%"))
+	return nil
+}
+
+func readUtilization(summaryFile string) (percent float64, err error) {
+	text, err := os.ReadFile(summaryFile)
 	if err != nil {
-		return err
+		return 0, err
 	}
 	var summary struct {
 		Metric struct {
 			Utilization float64 `json:"train_au_mean_percentage"`
 		}
 	}
-	if err := json.Unmarshal(text, &summary); err != nil {
-		return err
-	}
-	bed.target(atLeast("DLIO: accelerator utilization", summary.Metric.Utilization, 85, "%"))
-	return nil
+	err = json.Unmarshal(text, &summary)
+	return summary.Metric.Utilization, err
 }
 
 // runQuietly runs a program, and returns its output only if it fails.
