@@ -1,9 +1,13 @@
 package main
 
 import (
+	"os"
 	"path/filepath"
+	"slices"
 
-	"github.com/kvd-io/kvd/jepsen/env"
+	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/jepsen/nemesis"
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
@@ -20,18 +24,40 @@ func (r *run) origin() worker.Origin {
 }
 
 // mountOrigin gives each node, and the spare, its own view of the origin.
-func (r *run) mountOrigin(cfg *env.Config) error {
+func (r *run) mountOrigin() error {
 	if r.origin() == "" {
 		return nil
 	}
-	for node := uint64(1); node <= uint64(cfg.Nodes+1); node++ {
-		flags, err := r.origin().Mount(node)
+	r.origins = map[uint64]*s3test.Server{}
+	for _, n := range r.env.Nodes {
+		dir, err := r.origin().Mount(n.ID)
 		if err != nil {
 			return err
 		}
-		cfg.NodeArgs[node] = append(cfg.NodeArgs[node], flags...)
+		url := "file://" + dir
+		if slices.ContainsFunc(r.kinds, nemesis.NeedsS3) {
+			l, err := n.ListenLocal()
+			if err != nil {
+				return err
+			}
+			r.origins[n.ID] = s3test.Serve(l, map[string]s3test.Bucket{"origin": mountedBucket{s3test.Dir(r.origin().Files()), dir}})
+			url = r.origins[n.ID].BucketURL("origin")
+		}
+		n.AddFlags("--store", worker.CacheName+"="+url)
 	}
 	return nil
+}
+
+// mountedBucket serves the origin's files while a node's mount is present.
+type mountedBucket struct {
+	s3test.Dir
+	mountPoint string
+}
+
+// Exists implements s3test.Removable.
+func (b mountedBucket) Exists() bool {
+	_, err := os.Stat(filepath.Join(b.mountPoint, history.OriginPrefix))
+	return err == nil
 }
 
 // opsPerSecond returns the rate of all processes together, or 0 for no limit.

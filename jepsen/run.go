@@ -57,7 +57,8 @@ type run struct {
 	load *workload.Workload
 
 	env     *env.Env
-	workers []*worker.Worker // one per client host
+	origins map[uint64]*s3test.Server // by node; empty unless there are origin faults
+	workers []*worker.Worker          // one per client host
 	ctl     *worker.Worker
 	clients []clientRef
 	rec     *history.Recorder
@@ -158,11 +159,11 @@ func (r *run) prepare(ctx context.Context) error {
 		// confirm the leader over another.
 		cfg.NodeArgs[uint64(f.nodes)] = []string{"--transports", "tcp"}
 	}
-	if err := r.mountOrigin(&cfg); err != nil {
-		return err
-	}
 	var err error
 	if r.env, err = env.New(cfg); err != nil {
+		return err
+	}
+	if err := r.mountOrigin(); err != nil {
 		return err
 	}
 	if err := r.planFaults(); err != nil {
@@ -526,7 +527,7 @@ func (r *run) execute(ctx context.Context) *history.End {
 		goal.record(f)
 	}
 	n := &nemesis.Runner{
-		Env: r.env, Ctl: r.ctl, Record: record, Logf: r.logf, Shards: r.f.shards, Gets: r.gets,
+		Env: r.env, Ctl: r.ctl, Record: record, Logf: r.logf, Shards: r.f.shards, Gets: r.gets, Origins: r.origins,
 	}
 	if r.f.testsChunks() {
 		n.InlineLimit = largeInlineLimit
@@ -778,6 +779,9 @@ func (r *run) close() error {
 	}
 	if r.env != nil {
 		errs = append(errs, r.env.Close())
+	}
+	for _, s := range r.origins {
+		s.Close()
 	}
 	if r.data != "" && !r.f.keepData {
 		errs = append(errs, os.RemoveAll(r.data))

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -297,4 +298,16 @@ func (n *Node) LogSize() int64 {
 func (n *Node) Logged(text string, from int64) bool {
 	b, err := os.ReadFile(n.LogFile)
 	return err == nil && int64(len(b)) > from && bytes.Contains(b[from:], []byte(text))
+}
+
+// AddFlags adds flags for kvd start. Call it before the node first starts.
+func (n *Node) AddFlags(flags ...string) { n.args = append(n.args, flags...) }
+
+// ListenLocal listens on a loopback port that the node can reach whatever the state of the network.
+func (n *Node) ListenLocal() (l net.Listener, err error) {
+	err = n.Host.thread.do(func() error {
+		l, err = net.Listen("tcp", "127.0.0.1:0")
+		return err
+	})
+	return l, err
 }

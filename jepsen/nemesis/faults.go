@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/app/health"
+	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
@@ -31,6 +32,8 @@ type Runner struct {
 	InlineLimit int
 	// Gets, if set, returns the number of completed gets by transport.
 	Gets func() map[string]uint64
+	// Origins holds the S3 server of each node, by ID. Only origin faults need it.
+	Origins map[uint64]*s3test.Server
 
 	fills uint64 // makes filler keys unique; only process faults use it, one at a time
 	// quiet, while set, keeps new process and network faults from starting. See await.
@@ -233,6 +236,8 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 		return r.diskFull(ctx, e, n, f)
 	case DriveHang, DriveSlow, DriveFull, DriveFail, DriveWrong:
 		return r.drive(ctx, e, n, f)
+	case OriginHang, OriginReset, OriginDeny, OriginGarble, OriginOutage:
+		return r.origin(ctx, e, n, f)
 	case ClockJump:
 		return r.clockJump(ctx, e, n, f)
 	case Halves:

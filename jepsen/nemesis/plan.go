@@ -45,6 +45,12 @@ const (
 	DriveFail  = "drive-fail"  // fail all calls to it
 	DriveWrong = "drive-wrong" // flip bits in what it reads
 
+	OriginHang   = "origin-hang"   // leave a node's requests to the origin unanswered
+	OriginReset  = "origin-reset"  // reset its connections to the origin
+	OriginDeny   = "origin-deny"   // reject its credentials
+	OriginGarble = "origin-garble" // answer it with a proxy's page
+	OriginOutage = "origin-outage" // refuse the requests of all nodes
+
 	BitFlip      = "bit-flip"      // flip a bit in one of a node's files
 	Truncate     = "truncate"      // truncate one of a node's files
 	Rollback     = "rollback"      // restore an older copy of a node's directory
@@ -59,6 +65,7 @@ var (
 	processKinds = []string{Kill, KillAll, Stop, Transfer, Snapshot, Compaction, Tiny, OOM, Grow, RollingRestart, Upgrade}
 	chaosKinds   = []string{SlowDisk, StallSync, FailSync, DiskFull, ClockJump}
 	driveKinds   = []string{DriveHang, DriveSlow, DriveFull, DriveFail, DriveWrong}
+	originKinds  = []string{OriginHang, OriginReset, OriginDeny, OriginGarble, OriginOutage}
 	networkKinds = []string{Halves, Ring, Bridge, OneWay, IsolateLeader, ClientLeader, Flap}
 	memberKinds  = []string{Churn, Moves, Drain, Replace}
 	damageKinds  = []string{BitFlip, Truncate, Rollback, Wipe, AddressReuse}
@@ -66,14 +73,19 @@ var (
 
 // Kinds returns all fault kinds.
 func Kinds() []string {
-	return slices.Concat(processKinds, chaosKinds, driveKinds, networkKinds, memberKinds, damageKinds)
+	return slices.Concat(processKinds, chaosKinds, driveKinds, originKinds, networkKinds, memberKinds, damageKinds)
 }
 
 // NeedsChaos reports whether a fault needs a kvd built with the chaos tag.
-func NeedsChaos(kind string) bool { return slices.Contains(chaosKinds, kind) || NeedsCache(kind) }
+func NeedsChaos(kind string) bool {
+	return slices.Contains(chaosKinds, kind) || slices.Contains(driveKinds, kind)
+}
 
 // NeedsCache reports whether a fault needs a workload with a cache namespace.
-func NeedsCache(kind string) bool { return slices.Contains(driveKinds, kind) }
+func NeedsCache(kind string) bool { return slices.Contains(driveKinds, kind) || NeedsS3(kind) }
+
+// NeedsS3 reports whether a fault needs the cache namespace's origin to be an S3 server.
+func NeedsS3(kind string) bool { return slices.Contains(originKinds, kind) }
 
 // NeedsSpare reports whether a fault needs a spare node.
 func NeedsSpare(kind string) bool { return slices.Contains(memberKinds, kind) }
@@ -95,7 +107,7 @@ func NeedsReplicas(kind string) bool {
 }
 
 // ParseKinds parses a comma-separated list of fault kinds and groups. The groups are all, none,
-// process, disk (which includes clock faults), drive, network, membership and damage.
+// process, disk (which includes clock faults), drive, origin, network, membership and damage.
 func ParseKinds(s string) ([]string, error) {
 	var out []string
 	for _, name := range strings.Split(s, ",") {
@@ -109,6 +121,8 @@ func ParseKinds(s string) ([]string, error) {
 			out = append(out, chaosKinds...)
 		case name == "drive":
 			out = append(out, driveKinds...)
+		case name == "origin":
+			out = append(out, originKinds...)
 		case name == "network":
 			out = append(out, networkKinds...)
 		case name == "membership":
@@ -119,7 +133,7 @@ func ParseKinds(s string) ([]string, error) {
 		case slices.Contains(Kinds(), name):
 			out = append(out, name)
 		default:
-			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, drive, network, membership, damage or a subset of %s", name, strings.Join(Kinds(), ","))
+			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, drive, origin, network, membership, damage or a subset of %s", name, strings.Join(Kinds(), ","))
 		}
 	}
 	slices.Sort(out)
@@ -160,8 +174,9 @@ var span = map[string][2]time.Duration{
 	ClientLeader: {2 * time.Second, 5 * time.Second}, Flap: {2 * time.Second, 5 * time.Second},
 	Churn: {time.Second, 4 * time.Second}, Moves: {4 * time.Second, 8 * time.Second},
 	Compaction: {2 * time.Second, 4 * time.Second},
-	// For drive faults, the duration starts when health reports them.
+	// For drive and origin faults, the duration starts when health reports them.
 	DriveHang: lagSpan, DriveSlow: lagSpan, DriveFull: lagSpan, DriveFail: lagSpan, DriveWrong: lagSpan,
+	OriginHang: lagSpan, OriginReset: lagSpan, OriginDeny: lagSpan, OriginGarble: lagSpan, OriginOutage: lagSpan,
 	// For damage faults, the duration is how long a second node lags before the damage is done.
 	BitFlip: lagSpan, Truncate: lagSpan, Rollback: lagSpan, Wipe: lagSpan, AddressReuse: lagSpan,
 	// These durations are the downtime per node.
@@ -191,7 +206,7 @@ type Lanes [3][]Event
 // lanes.
 var LaneNames = [3]string{"process", "network", "members"}
 
-var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds, driveKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
+var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds, driveKinds, originKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
 
 // Plan returns the fault schedule for a seed. Faults overlap across lanes but not within one, and a
 // lane uses each of its kinds before repeating any. The node count excludes the spare node. All

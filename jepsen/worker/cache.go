@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// cacheName is the name of both the cache namespace and its origin.
-	cacheName = "cache"
+	// CacheName is the name of both the cache namespace and its store.
+	CacheName = "cache"
 	// unmountTime is how long an Unmount hides the origin.
 	unmountTime = 300 * time.Millisecond
 )
@@ -33,13 +33,16 @@ func (o Origin) path(name ...string) string { return filepath.Join(string(o), fi
 
 func (o Origin) mountPoint(node uint64) string { return o.path(fmt.Sprint("node", node)) }
 
-// Mount makes the files visible to a node, and returns the flags that the node needs.
-func (o Origin) Mount(node uint64) ([]string, error) {
+// Files returns the directory that the nodes mount.
+func (o Origin) Files() string { return o.path("files") }
+
+// Mount makes the files visible to a node, and returns the directory in which it sees them.
+func (o Origin) Mount(node uint64) (string, error) {
 	err := errors.Join(os.MkdirAll(o.path("files", history.OriginPrefix), 0o700), os.MkdirAll(o.path("empty"), 0o700))
 	if err != nil {
-		return nil, err
+		return "", err
 	}
-	return []string{"--store", cacheName + "=file://" + o.mountPoint(node)}, o.point(node, "files")
+	return o.mountPoint(node), o.point(node, "files")
 }
 
 func (o Origin) point(node uint64, target string) error {
@@ -83,7 +86,7 @@ func (s *server) createCache(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
 	defer cancel()
 	for {
-		_, err := s.admin.CreateNamespace(ctx, admin.NamespaceSpec{Name: cacheName, Origin: cacheName})
+		_, err := s.admin.CreateNamespace(ctx, admin.NamespaceSpec{Name: CacheName, Origin: CacheName})
 		if err == nil || errors.Is(err, client.ErrAlreadyExists) {
 			return nil
 		}

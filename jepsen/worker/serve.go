@@ -100,7 +100,7 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 		return err
 	}
 	for _, c := range s.cfg.Clients {
-		cl, err := s.dialOne(ctx, c, cacheName, log)
+		cl, err := s.dialOne(ctx, c, CacheName, log)
 		if err != nil {
 			return fmt.Errorf("connect client %s to the cache: %w", c.Name, err)
 		}

@@ -27,6 +27,12 @@ type Bucket interface {
 	List(from string) iter.Seq[Object]
 }
 
+// A Removable bucket is answered with NoSuchBucket while it does not exist.
+type Removable interface {
+	Bucket
+	Exists() bool
+}
+
 // Object is one version of an object.
 type Object struct {
 	Key     string

@@ -130,8 +130,9 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	bucket := s.buckets[name]
+	removable, ok := bucket.(Removable)
 	switch {
-	case bucket == nil:
+	case bucket == nil, ok && !removable.Exists():
 		writeError(w, http.StatusNotFound, "NoSuchBucket")
 	case key != "":
 		s.add(&s.counts.Bytes, serveObject(w, r, bucket, key))
