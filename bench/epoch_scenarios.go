@@ -38,6 +38,9 @@ var epochScenarios = []struct {
 	{"cold", "16 readers of the same uncached S3 objects, compared with direct reads from S3", (*epochBench).cold},
 	{"scale", "compare a dataset of --keys 1 KiB samples with one of 20,000", (*epochBench).scale},
 	{"listing", "list --keys generated S3 objects with 30 ms per request, compared with one sequential lister", (*epochBench).listing},
+	{"hung", "32 MiB puts beside 64 readers of a hung origin, compared with an idle cluster", (*epochBench).hung},
+	{"outage", "a cold epoch through an outage of the origin that lasts a minute", (*epochBench).outage},
+	{"limited", "warm a dataset from an origin that accepts 300 requests per second", (*epochBench).limited},
 }
 
 func (o *epochBench) images() *dataset {
