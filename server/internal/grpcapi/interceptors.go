@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
@@ -211,12 +213,30 @@ func (s *Server) interceptUnary(
 			}
 			defer release()
 		}
-		resp, err := handler(auth.NewContext(ctx, p), req)
+		var resp any
+		err = s.contain(info.FullMethod, func() (err error) {
+			resp, err = handler(auth.NewContext(ctx, p), req)
+			return err
+		})
 		if err != nil {
 			return nil, err
 		}
 		return s.queueResponse(ctx, r, p, resp)
 	})
+}
+
+// contain runs a handler, and turns a panic into the failure of its request. The handlers that deliver
+// Raft messages and snapshots are the exception: they may leave replicated state half changed.
+func (s *Server) contain(method string, handler func() error) error {
+	if method == kvdv1.Peer_Raft_FullMethodName || method == kvdv1.Peer_Snapshot_FullMethodName {
+		return handler()
+	}
+	err := syncutil.Catch(handler)
+	if stack := syncutil.PanicStack(err); stack != "" {
+		s.panicLog.Error("request panicked", "method", method, "err", err, "stack", stack)
+		return status.Error(codes.Internal, err.Error())
+	}
+	return err
 }
 
 // track runs one unary request, records its metrics and makes shutdown wait for it.
@@ -262,7 +282,8 @@ func (s *Server) interceptStream(
 	ctx, stop := s.cfg.Auth.Watch(auth.NewContext(ss.Context(), p), p)
 	defer stop()
 	stream := &serverStream{ServerStream: ss, ctx: ctx, rule: r}
-	if err = handler(srv, stream); r.audited {
+	err = s.contain(info.FullMethod, func() error { return handler(srv, stream) })
+	if r.audited {
 		s.audit(ctx, p, info.FullMethod, stream.request, err)
 	}
 	if tokenRevoked(ctx) {

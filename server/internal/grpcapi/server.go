@@ -122,8 +122,8 @@ type Server struct {
 	started time.Time
 	grpc    *grpc.Server // nil until Serve
 
-	unauthenticated  *connlimit.Set // see maxUnauthenticated
-	authLog, shedLog *slog.Logger
+	unauthenticated            *connlimit.Set // see maxUnauthenticated
+	authLog, shedLog, panicLog *slog.Logger
 
 	requests     *prometheus.CounterVec
 	latency      *prometheus.HistogramVec
@@ -139,6 +139,7 @@ func New(cfg Config) *Server {
 		started:         cfg.Clock.Now(),
 		unauthenticated: connlimit.NewSet(maxUnauthenticated),
 		authLog:         logutil.RateLimited(cfg.Logger),
+		panicLog:        logutil.RateLimited(cfg.Logger),
 		shedLog:         logutil.RateLimited(cfg.Logger),
 		sheds: metrics.NewCounter(prometheus.CounterOpts{
 			Name: "kvd_memory_pressure_total", Help: "Times the node shed client requests because its heap was nearly full.",

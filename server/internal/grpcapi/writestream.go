@@ -218,7 +218,14 @@ func (w *writeStream) start(sw *streamedWrite, p auth.Principal, frame *kvdv1.Wr
 	// Deletes, and the puts for which StartPut may block, get their own goroutine.
 	put := frame.GetPut()
 	if ns := w.srv.backend().Meta.Namespaces.ByID(put.GetNamespaceId()); ns == nil || ns.GetStorageQuotaBytes() != 0 {
-		life.Go(func(context.Context) { done(w.execute(p, frame, sw.deadline)) })
+		life.Go(func(context.Context) {
+			var resp *kvdv1.WriteResponse
+			err := w.srv.contain(kvdv1.KV_Write_FullMethodName, func() (err error) {
+				resp, err = w.execute(p, frame, sw.deadline)
+				return err
+			})
+			done(resp, err)
+		})
 		return nil
 	}
 	proposal, err := w.srv.backend().KV.StartPut(w.ctx, p, put, batch, done)
