@@ -17,8 +17,9 @@ const (
 	// is not limited, so a slow transfer still completes.
 	stallTimeout  = 10 * time.Second
 	progressBytes = 64 << 10
-	// listTimeout is longer, because a store may have to skip many deleted keys to fill a page.
-	listTimeout = time.Minute
+	// Some stores take much longer to fill a page of a listing. The timeout for that starts at
+	// stallTimeout and doubles whenever a page exceeds it, at most maxListDoublings times.
+	maxListDoublings = 3
 
 	// A request fails once it has had minAttempts and been failing for outageAfter.
 	minAttempts    = 4
@@ -53,6 +54,7 @@ func (o *Origin) request(ctx context.Context, key string, call func(context.Cont
 
 // requestPage requests a page of a listing.
 func (o *Origin) requestPage(ctx context.Context, fetch func(context.Context) (Page, error)) (Page, error) {
+	doublings := min(o.listStalls.Load(), maxListDoublings)
 	var page Page
 	call := func(ctx context.Context) (err error) {
 		page, err = fetch(ctx)
@@ -62,7 +64,10 @@ func (o *Origin) requestPage(ctx context.Context, fetch func(context.Context) (P
 		_, err := fetch(ctx)
 		return err
 	}
-	err := o.retry(ctx, operation{call, listTimeout}, operation{probe, listTimeout})
+	err := o.retry(ctx, operation{call, stallTimeout << doublings}, operation{probe, stallTimeout << maxListDoublings})
+	if errors.Is(err, errStalled) {
+		o.listStalls.CompareAndSwap(doublings, doublings+1)
+	}
 	return page, err
 }
 

@@ -16,7 +16,8 @@ const (
 	hungAfter = 5 * time.Second
 
 	// A failing origin is probed every probeInterval while it has callers, and every
-	// idleProbeInterval after that. Its failure is forgotten when it has had none for forgetAfter.
+	// idleProbeInterval if it has none or a probe hangs. Its failure is forgotten when it has had no
+	// callers for forgetAfter.
 	probeInterval     = 500 * time.Millisecond
 	idleProbeInterval = 5 * time.Second
 	forgetAfter       = 10 * time.Minute
@@ -45,6 +46,7 @@ type monitor struct {
 	probe       operation
 	wanted      time.Time // when probe was set
 	probing     bool
+	probes      int  // in flight
 	recovered   bool // an outage has ended, and end has not reported that yet
 }
 
@@ -150,7 +152,8 @@ func (m *monitor) probeWhileFailing() {
 		}
 		m.probing = m.failure != nil
 		done := !m.probing
-		due := time.Since(m.silentSince) >= probeInterval && (idle < idleProbeInterval || time.Since(probed) >= idleProbeInterval)
+		prompt := idle < idleProbeInterval && m.probes == 0
+		due := time.Since(m.silentSince) >= probeInterval && (prompt || time.Since(probed) >= idleProbeInterval)
 		probe := m.probe
 		m.mu.Unlock()
 		if done {
@@ -158,19 +161,23 @@ func (m *monitor) probeWhileFailing() {
 		}
 		if due {
 			probed = time.Now()
-			m.runProbe(probe)
+			m.prober.Go(func() { m.runProbe(probe) })
 		}
 	}
 }
 
 func (m *monitor) runProbe(probe operation) {
+	m.mu.Lock()
+	m.probes++
+	m.mu.Unlock()
 	start := time.Now()
 	_, err := probe.run(m.ctx, m.progress)
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	m.probes--
 	if !IsFault(err) {
 		m.progressLocked()
-	} else if !m.silentSince.After(start) {
+	} else if m.failure != nil && !m.silentSince.After(start) {
 		m.failure = err
 	}
 }

@@ -23,6 +23,7 @@ import (
 	"iter"
 	"slices"
 	"strings"
+	"sync/atomic"
 )
 
 // Origin is a bucket, prefix or directory in a store. It is safe for concurrent use. Its methods
@@ -33,6 +34,8 @@ type Origin struct {
 	memory   *share
 	throttle *throttle
 	monitor  *monitor
+
+	listStalls atomic.Int64 // see maxListDoublings
 }
 
 // Open returns the origin with the given name, which has the form STORE or STORE/PATH. It performs

@@ -82,12 +82,18 @@ func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress
 	for {
 		heartbeats := latest.GetHeartbeats()
 		err := s.cluster.CallOwner(ctx, op, want.Prefix, func(call *conn.CacheCall) error {
-			return call.RunJob(req, func(j *kvdv1.Job) {
+			err := call.RunJob(req, func(j *kvdv1.Job) {
 				latest = j
 				if progress != nil {
 					progress(j)
 				}
 			})
+			if err != nil || latest.GetProgress().GetRevision() != 0 || !errors.Is(JobError(latest), conn.ErrOrigin) {
+				return err
+			}
+			// The node could not list the origin. A new job on another node may succeed.
+			want.Id = rand.Uint64() | 1
+			return JobError(latest)
 		})
 		if err == nil {
 			break

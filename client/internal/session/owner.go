@@ -74,26 +74,53 @@ func (n *Node) CallCache(ctx context.Context, f func(*conn.CacheCall) error) err
 	return err
 }
 
+// maxOriginOwners is the number of nodes that CallOwner asks if they cannot use the origin.
+const maxOriginOwners = 3
+
 // CallOwner sends a cache request, with retries, to the node chosen by hashing name. All clients
-// therefore use the same node for the same name.
+// therefore use the same node for the same name. If that node cannot use the origin, the next ones are
+// asked. If the origin is unavailable to them too, CallOwner waits for it.
 func (c *Cluster) CallOwner(ctx context.Context, op string, name []byte, f func(*conn.CacheCall) error) error {
 	h := layout.HashKey(c.Namespace().Seed, name)
+	var asked []*Node
+	var outage error // the latest ErrOriginUnavailable
+	recoverable := false
 	for retry := (CacheRetry{Cluster: c}); ; {
-		switch err := OwnerOf(c.Owners(ctx), h, nil).CallCache(ctx, f); {
+		owners := slices.DeleteFunc(slices.Clone(c.Owners(ctx)), func(n *Node) bool { return slices.Contains(asked, n) })
+		owner := OwnerOf(owners, h, nil)
+		err := owner.CallCache(ctx, f)
+		switch {
 		case err == nil:
 			return nil
+		case errors.Is(err, conn.ErrOrigin):
+			if errors.Is(err, conn.ErrOriginUnavailable) {
+				outage = err
+				recoverable = true
+			}
+			asked = append(asked, owner)
+			if len(owners) > 1 && len(asked) < maxOriginOwners {
+				continue
+			}
+			if !recoverable {
+				return fmt.Errorf("%s: %w", op, err)
+			}
 		case !c.NodeFailed(err):
 			return fmt.Errorf("%s: %w", op, err)
-		default:
-			if err := retry.Wait(ctx, op, 1, err); err != nil {
-				return err
-			}
+		}
+		asked = nil
+		recoverable = false
+		err = retry.Wait(ctx, op, 1, err)
+		if outage != nil && errors.Is(err, context.DeadlineExceeded) {
+			return fmt.Errorf("%s: %w (%w)", op, outage, context.DeadlineExceeded)
+		}
+		if err != nil {
+			return err
 		}
 	}
 }
 
 // NodeFailed reports whether a cache request failed because of the node and should be retried.
-// Origin errors are final, because the node has already retried them.
+// Origin errors are not the node's failures: it still serves what it has cached.
 func (c *Cluster) NodeFailed(err error) bool {
 	if errors.Is(err, conn.ErrWrongCluster) {
 		return !c.Permanent(err)

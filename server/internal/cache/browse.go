@@ -37,13 +37,15 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 	if err != nil {
 		return err
 	}
-	release, err := s.admit(ctx, 1, 2*browseBytes)
-	if err != nil {
-		return err
-	}
-	defer release()
 	shared := &sharedStream{Cache_BrowseServer: stream}
-	WithHeartbeats(shared, nil, func() { err = browse(ctx, st.source, req, shared.Send) })
+	WithHeartbeats(shared, nil, func() {
+		// Charge the origin instead of the node, because the request may wait for a long time.
+		var release func()
+		if release, err = st.source.reserve(ctx, 2*browseBytes); err == nil {
+			defer release()
+			err = browse(ctx, st.source, req, shared.Send)
+		}
+	})
 	return toStatus(err)
 }
 

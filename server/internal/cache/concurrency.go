@@ -28,11 +28,13 @@ func WithHeartbeats[T any](stream grpc.ServerStreamingServer[T], heartbeat func(
 		}
 	})
 	mu.Unlock()
+	defer func() {
+		mu.Lock()
+		defer mu.Unlock()
+		timer.Stop()
+		timer = nil
+	}()
 	work()
-	mu.Lock()
-	defer mu.Unlock()
-	timer.Stop()
-	timer = nil
 }
 
 // parallel calls f for each item concurrently. The limit parameter is the maximum number of

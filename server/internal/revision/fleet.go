@@ -1,9 +1,12 @@
 package revision
 
 import (
+	"cmp"
 	"context"
 	"iter"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -17,6 +20,8 @@ import (
 
 const (
 	requestsPerNode = 4
+	// maxOwners is the number of nodes that are asked for a chunk if they cannot use the origin.
+	maxOwners = 3
 	// failurePenalty is how long the chunks of a node that has failed go to the next best node.
 	failurePenalty = 10 * time.Second
 )
@@ -44,6 +49,8 @@ type fleet struct {
 	cache   Cache
 	scope   layout.CacheScope
 	members func() ([]*kvdv1.Member, uint64)
+
+	fetches atomic.Int64 // chunks read from the origin
 
 	mu     sync.Mutex
 	failed map[uint64]time.Time // by node
@@ -137,7 +144,7 @@ func (f *fleet) sendToOwners(
 		chunks := b.chunks
 		*b = batch{}
 		group.Go(func() error {
-			if err := f.send(ctx, mode, chunks); err != nil {
+			if err := f.deliver(ctx, mode, chunks); err != nil {
 				return err
 			}
 			return done(ctx, chunks)
@@ -165,8 +172,11 @@ func (f *fleet) sendToOwners(
 	return group.Wait()
 }
 
-// send sets the outcomes of the chunks. Those of a node that fails go to their next owners.
+// send sets the outcomes of the chunks. Those of a node that fails, or that cannot use the origin, go
+// to their next owners.
 func (f *fleet) send(ctx context.Context, mode kvdv1.FetchRequest_Mode, pending []*chunk) error {
+	asked := map[*chunk][]uint64{}
+	outages := map[*chunk]error{} // a node that may recover outweighs one that has been denied
 	for len(pending) > 0 {
 		if err := ctx.Err(); err != nil {
 			return err
@@ -176,17 +186,33 @@ func (f *fleet) send(ctx context.Context, mode kvdv1.FetchRequest_Mode, pending 
 			syncutil.Sleep(ctx, time.Second)
 			continue
 		}
-		node := f.owner(nodes, pending[0])
-		var owned, others []*chunk
+		byOwner := map[uint64][]*chunk{}
 		for _, c := range pending {
-			if f.owner(nodes, c) == node {
-				owned = append(owned, c)
-			} else {
-				others = append(others, c)
+			untried := slices.DeleteFunc(slices.Clone(nodes), func(m *kvdv1.Member) bool { return slices.Contains(asked[c], m.GetNodeId()) })
+			if len(untried) == 0 || len(asked[c]) == maxOwners {
+				c.err = cmp.Or(outages[c], c.err)
+				continue
 			}
+			node := f.owner(untried, c)
+			byOwner[node] = append(byOwner[node], c)
 		}
-		if f.request(ctx, node, mode, owned) {
-			pending = others
+		pending = nil
+		for node, owned := range byOwner {
+			if !f.request(ctx, node, mode, owned) {
+				pending = append(pending, owned...)
+				continue
+			}
+			for _, c := range owned {
+				if originUnavailable(c) {
+					outages[c] = c.err
+				}
+				if originFailed(c) {
+					asked[c] = append(asked[c], node)
+					pending = append(pending, c)
+				} else if c.err == nil && c.tier == kvdv1.Tier_TIER_ORIGIN {
+					f.fetches.Add(1)
+				}
+			}
 		}
 	}
 	return nil
@@ -213,6 +239,7 @@ func (f *fleet) request(ctx context.Context, node uint64, mode kvdv1.FetchReques
 	}
 	for i, c := range chunks {
 		result := resp.GetResults()[i]
+		c.err = nil
 		c.tier = result.GetTier()
 		if failure := result.GetError(); failure != nil {
 			c.err = statusOf(failure)

@@ -8,6 +8,10 @@ import (
 	"io"
 	"os"
 	"slices"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
@@ -23,10 +27,11 @@ const sortMemory = 8 << 20
 
 // list lists the origin into a local index, and then publishes it.
 func (s *Service) list(ctx context.Context, r *run) error {
-	if err := s.listings.Acquire(ctx, 1); err != nil {
+	slots := s.listingSlots(r.ns.GetId())
+	if err := slots.Acquire(ctx, 1); err != nil {
 		return err
 	}
-	defer s.listings.Release(1)
+	defer slots.Release(1)
 	scratch, err := os.CreateTemp(s.cfg.ScratchDir, "listing-")
 	if err != nil {
 		return scratchError(err)
@@ -54,6 +59,17 @@ func (s *Service) list(ctx context.Context, r *run) error {
 	})
 }
 
+// listingSlots returns the limit on a namespace's listings. Namespaces do not share one, because a hung
+// origin would occupy it.
+func (s *Service) listingSlots(namespace uint32) *semaphore.Weighted {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.mu.listings[namespace] == nil {
+		s.mu.listings[namespace] = semaphore.NewWeighted(maxListings)
+	}
+	return s.mu.listings[namespace]
+}
+
 func scratchError(err error) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY, "sort the listing: %v; check the volume of the node's disk cache", err)
 }
@@ -64,7 +80,13 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 		return nil, err
 	}
 	sorter := index.NewSorter(scratch, sortMemory)
+	// Wait out an outage for as long as it would take to list everything again. Then the client
+	// tries another node.
+	start := time.Now()
+	var invested atomic.Int64
+	ctx = origin.WithPatience(ctx, func(failing time.Duration) bool { return failing < min(time.Duration(invested.Load()), maxOutage) })
 	visit := func(objects []origin.Object) error {
+		invested.Store(int64(time.Since(start)))
 		var listed index.Summary
 		for _, o := range objects {
 			if o.Err != nil {

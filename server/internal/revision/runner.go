@@ -227,17 +227,7 @@ func (s *Service) execute(ctx context.Context, r *run) {
 		cancel()
 	})
 
-	var err error
-	switch r.job.Kind {
-	case kvdv1.Job_KIND_LIST, kvdv1.Job_KIND_REFRESH:
-		err = s.list(ctx, r)
-	case kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE:
-		err = s.warm(ctx, r)
-	case kvdv1.Job_KIND_EVICT:
-		err = s.evict(ctx, r)
-	default:
-		err = rpcerr.Invalid("node %d does not know jobs of kind %d; upgrade it", s.cfg.NodeID, r.job.Kind)
-	}
+	err := syncutil.Catch(func() error { return s.perform(ctx, r) })
 	if err == nil || errors.Is(err, errReplaced) || ctx.Err() != nil {
 		return
 	}
@@ -246,8 +236,24 @@ func (s *Service) execute(ctx context.Context, r *run) {
 		log.Warn("job lost contact with a shard; it will be restarted", "err", err)
 		return
 	}
+	if stack := syncutil.PanicStack(err); stack != "" {
+		log = log.With("stack", stack)
+	}
 	log.Warn("job failed", "err", err)
 	_ = s.finish(ctx, r, err, nil) // if this fails, the job is restarted
+}
+
+func (s *Service) perform(ctx context.Context, r *run) error {
+	switch r.job.Kind {
+	case kvdv1.Job_KIND_LIST, kvdv1.Job_KIND_REFRESH:
+		return s.list(ctx, r)
+	case kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE:
+		return s.warm(ctx, r)
+	case kvdv1.Job_KIND_EVICT:
+		return s.evict(ctx, r)
+	default:
+		return rpcerr.Invalid("node %d does not know jobs of kind %d; upgrade it", s.cfg.NodeID, r.job.Kind)
+	}
 }
 
 // sendHeartbeats returns when the run must stop.

@@ -38,8 +38,8 @@ import (
 )
 
 const (
-	// maxListings limits the listing jobs that a node works on at once, and thus their memory.
-	maxListings = 8
+	// maxListings limits the listing jobs of a namespace that a node works on at once, and thus their memory.
+	maxListings = 4
 	// reportInterval is how often RunJob reports to its client, which takes silence for a failure.
 	reportInterval = 250 * time.Millisecond
 )
@@ -72,16 +72,16 @@ type Config struct {
 // Service implements kvdv1.RevisionsServer.
 type Service struct {
 	kvdv1.UnimplementedRevisionsServer
-	cfg      Config
-	listings *semaphore.Weighted
+	cfg Config
 
 	warmBytes *prometheus.GaugeVec
 	ages      *prometheus.GaugeVec
 
 	mu struct {
 		sync.Mutex
-		runs    map[uint64]*run // by attempt
-		stopped bool
+		runs     map[uint64]*run                // by attempt
+		listings map[uint32]*semaphore.Weighted // by namespace
+		stopped  bool
 	}
 	running sync.WaitGroup
 }
@@ -91,8 +91,7 @@ func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	metrics := promauto.With(cfg.Metrics)
 	s := &Service{
-		cfg:      cfg,
-		listings: semaphore.NewWeighted(maxListings),
+		cfg: cfg,
 		warmBytes: metrics.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "kvd_cache_warm_bytes", Help: "Progress of the latest warm-up, by state: done or total. One node reports it.",
 		}, []string{"namespace", "state"}),
@@ -101,6 +100,7 @@ func New(cfg Config) *Service {
 		}, []string{"namespace"}),
 	}
 	s.mu.runs = map[uint64]*run{}
+	s.mu.listings = map[uint32]*semaphore.Weighted{}
 	return s
 }
 

@@ -6,6 +6,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -48,7 +49,7 @@ func walk(ctx context.Context, o cache.Lister, prefix string, visit func([]origi
 	group, parallelCtx := errgroup.WithContext(parallelCtx)
 	group.SetLimit(walkers)
 	parallel := &walker{origin: o, group: group, stop: stop, visit: visit}
-	group.Go(func() error { return parallel.list(parallelCtx, prefix) })
+	group.Go(parallel.task(parallelCtx, prefix))
 	err := group.Wait()
 	if !parallel.wasteful {
 		return err
@@ -56,6 +57,13 @@ func walk(ctx context.Context, o cache.Lister, prefix string, visit func([]origi
 	restart()
 	sequential := &walker{origin: o, visit: visit}
 	return sequential.list(ctx, prefix)
+}
+
+// task returns a function that lists a prefix, and that can run on its own goroutine.
+func (w *walker) task(ctx context.Context, prefix string) func() error {
+	return func() error {
+		return syncutil.Catch(func() error { return w.list(ctx, prefix) })
+	}
 }
 
 func (w *walker) deliver(objects []origin.Object) error {
@@ -122,7 +130,7 @@ func (w *walker) split(ctx context.Context, prefix string) error {
 		if err != nil {
 			return err
 		}
-		list := func() error { return w.list(ctx, o.Key) }
+		list := w.task(ctx, o.Key)
 		switch {
 		case !o.IsDir || o.Err != nil:
 			err = w.deliver([]origin.Object{o})

@@ -1,0 +1,52 @@
+package revision
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+const (
+	// maxOutage is how long a job waits for an origin that is unavailable.
+	maxOutage = 10 * time.Minute
+	// maxRounds is how often a chunk is requested from all nodes while other chunks are being fetched.
+	maxRounds = 5
+)
+
+func originUnavailable(c *chunk) bool {
+	return rpcerr.ReasonOf(c.err) == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE
+}
+
+// originFailed reports whether the chunk's node could not use the origin, in which case another may.
+func originFailed(c *chunk) bool {
+	reason := rpcerr.ReasonOf(c.err)
+	return originUnavailable(c) || reason == kvdv1.ErrorDetail_REASON_ORIGIN_DENIED || reason == kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED
+}
+
+// deliver is like send, but waits out an outage of the origin. It fails if that lasts too long.
+func (f *fleet) deliver(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) error {
+	lastFetch := time.Now()
+	fetches := f.fetches.Load()
+	for rounds := 0; rounds < maxRounds; {
+		if err := f.send(ctx, mode, chunks); err != nil {
+			return err
+		}
+		chunks = slices.DeleteFunc(slices.Clone(chunks), func(c *chunk) bool { return !originUnavailable(c) })
+		if len(chunks) == 0 {
+			break
+		}
+		if n := f.fetches.Load(); n != fetches {
+			fetches = n
+			lastFetch = time.Now()
+			rounds++
+		} else if time.Since(lastFetch) > maxOutage {
+			return chunks[0].err
+		}
+		syncutil.Sleep(ctx, min(time.Second+time.Since(lastFetch)/10, 10*time.Second))
+	}
+	return nil
+}

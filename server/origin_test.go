@@ -1,0 +1,218 @@
+package server
+
+import (
+	"context"
+	"io"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// sickDriver is one node's view of a directory. While it has a fault, every request runs that instead.
+type sickDriver struct {
+	origin.Driver
+	fault *atomic.Pointer[func(context.Context) error]
+}
+
+func (d sickDriver) Read(ctx context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
+	if fault := d.fault.Load(); fault != nil {
+		return origin.Object{}, nil, (*fault)(ctx)
+	}
+	return d.Driver.Read(ctx, r)
+}
+
+func (d sickDriver) List(ctx context.Context, q origin.Query) (origin.Page, error) {
+	if fault := d.fault.Load(); fault != nil {
+		return origin.Page{}, (*fault)(ctx)
+	}
+	return d.Driver.List(ctx, q)
+}
+
+// sickFixture adds a namespace "sick" whose origin has the same files as that of "data", but can be
+// broken on each node.
+type sickFixture struct {
+	*cacheFixture
+	sick   *client.Client
+	faults [3]atomic.Pointer[func(context.Context) error]
+}
+
+func withSickOrigin(t *testing.T, test func(*testing.T, *sickFixture)) {
+	f := &sickFixture{}
+	nodes := 0
+	addStore := func(cfg *Config) {
+		fault := &f.faults[nodes]
+		nodes++
+		cfg.Stores = append(cfg.Stores, origin.Store{Name: "sick", Open: func(path string) (origin.Driver, error) {
+			d, err := origin.DirStore("sick", f.dir).Open(path)
+			return sickDriver{d, fault}, err
+		}})
+	}
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		f.cacheFixture = c
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "sick", Origin: "sick"})
+		require.NoError(t, err)
+		f.sick = c.dial("sick")
+		test(t, f)
+	}, addStore)
+}
+
+func (f *sickFixture) breakAll(fault func(context.Context) error) {
+	for i := range f.faults {
+		f.faults[i].Store(&fault)
+	}
+}
+
+func (f *sickFixture) heal() {
+	for i := range f.faults {
+		f.faults[i].Store(nil)
+	}
+}
+
+// reporting returns the indexes of the nodes that report a fault of the origin.
+func (f *sickFixture) reporting() (nodes []int) {
+	for i, n := range f.nodes {
+		for _, fault := range n.cache.OriginFaults() {
+			require.Equal(f.t, "sick", fault.Namespace)
+			nodes = append(nodes, i)
+		}
+	}
+	return nodes
+}
+
+func hang(ctx context.Context) error {
+	<-ctx.Done()
+	return ctx.Err()
+}
+
+func TestOriginFailsOnOneNode(t *testing.T) {
+	for name, fault := range map[string]func(context.Context) error{
+		"hung":        hang,
+		"unavailable": func(context.Context) error { return origin.ErrUnavailable },
+		"denied":      func(context.Context) error { return origin.ErrDenied },
+		"panics":      func(context.Context) error { panic("bug") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withSickOrigin(t, func(t *testing.T, f *sickFixture) {
+				ctx, cancel := context.WithTimeout(f.ctx, time.Hour)
+				defer cancel()
+				f.ctx = ctx
+				keys, _ := f.writeSamples(30)
+				f.faults[2].Store(&fault)
+				for _, prefix := range []string{"t", "tr", "tra", "trai", "train", "train/", "train/0", "train/00"} { // on various nodes
+					for _, err := range f.sick.List(ctx, []byte(prefix), client.Limit(1)) {
+						require.NoError(t, err)
+					}
+				}
+				f.epoch(f.sick, keys[:10]...)
+				for _, prefix := range []string{"train/00", "train/0", "train/", "train", "trai", "tra", "tr", "t"} {
+					_, err := f.sick.Refresh(ctx, []byte(prefix), client.RefreshOptions{})
+					require.NoError(t, err)
+				}
+				f.epoch(f.sick, keys[:20]...)
+				job, err := f.sick.Warm(ctx, []byte("train/"), client.WarmOptions{})
+				require.NoError(t, err)
+				require.EqualValues(t, len(keys), job.Objects)
+
+				time.Sleep(5 * time.Second)
+				require.Equal(t, []int{2}, f.reporting())
+				f.heal()
+				time.Sleep(10 * time.Second)
+				require.Empty(t, f.reporting())
+			})
+		})
+	}
+}
+
+func TestOriginOutageIsWaitedOut(t *testing.T) {
+	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
+		keys, _ := f.writeSamples(30)
+		f.write("other/key", 1)
+		_, err := f.sick.Refresh(f.ctx, []byte("train/"), client.RefreshOptions{})
+		require.NoError(t, err)
+		f.breakAll(func(context.Context) error { return origin.ErrOverloaded })
+
+		short, cancel := context.WithTimeout(f.ctx, 15*time.Second)
+		defer cancel()
+		_, err = f.sick.Listing(short, []byte("other/"))
+		require.ErrorIs(t, err, client.ErrOriginUnavailable)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+
+		f.ctx, cancel = context.WithTimeout(f.ctx, time.Hour)
+		defer cancel()
+		var calls sync.WaitGroup
+		var warmErr, listErr error
+		calls.Go(func() { f.epoch(f.sick, keys...) })
+		calls.Go(func() { _, warmErr = f.sick.Warm(f.ctx, []byte("train/"), client.WarmOptions{}) })
+		calls.Go(func() { _, listErr = f.sick.Listing(f.ctx, []byte("other/")) })
+		time.Sleep(time.Minute)
+		require.Len(t, f.reporting(), 3)
+		f.heal()
+		calls.Wait()
+		require.NoError(t, warmErr)
+		require.NoError(t, listErr)
+	})
+}
+
+func TestHungOriginAffectsNothingElse(t *testing.T) {
+	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
+		keys, _ := f.writeSamples(64)
+		for _, key := range keys {
+			require.NoError(t, os.Truncate(filepath.Join(f.dir, string(key)), 8<<20))
+		}
+		small := f.write("small/key", 10)
+		_, err := f.sick.Refresh(f.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		writer := f.dial("default")
+		f.breakAll(hang)
+		var readers sync.WaitGroup
+		defer readers.Wait()
+		reading, cancel := context.WithTimeout(f.ctx, time.Hour)
+		defer cancel()
+		buf := make([]byte, 8<<20) // nothing is ever written to it
+		for _, key := range keys {
+			readers.Go(func() { f.sick.GetMany(reading, client.Items(key), buf) })
+			readers.Go(func() { _, _ = f.sick.Refresh(reading, key, client.RefreshOptions{}) })
+		}
+		time.Sleep(2 * time.Second)
+
+		start := time.Now()
+		_, err = writer.Put(f.ctx, []byte("checkpoint"), make([]byte, 4<<20))
+		require.NoError(t, err)
+		require.Len(t, f.list("small/"), 1)
+		f.epoch(f.sdk, small)
+		require.Less(t, time.Since(start), time.Second)
+		f.stopNode(0)
+		require.Less(t, time.Since(start), 7*time.Second, "the origin's requests have not timed out yet")
+	})
+}
+
+func TestCreateNamespaceChecksOrigin(t *testing.T) {
+	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
+		f.write("train/key", 10)
+		create := func(name, origin string) error {
+			_, err := f.admin.CreateNamespace(f.ctx, admin.NamespaceSpec{Name: name, Origin: origin})
+			return err
+		}
+		require.NoError(t, create("train", "sick/train"))
+		v, err := f.dial("train").Get(f.ctx, []byte("key"))
+		require.NoError(t, err)
+		require.Len(t, v.Data, 10)
+
+		require.ErrorContains(t, create("typo", "sick/trian"), "check its spelling")
+		for _, name := range []string{"none", "sick/..", "file:///etc", "s3://bucket?endpoint=http://host"} {
+			require.ErrorIs(t, create("invalid", name), client.ErrInvalid, name)
+		}
+		f.breakAll(hang)
+		require.ErrorContains(t, create("hung", "sick/train"), "was not listed within")
+		require.ErrorIs(t, create("train", "sick/train"), client.ErrAlreadyExists)
+	})
+}
