@@ -88,7 +88,7 @@ func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress
 					progress(j)
 				}
 			})
-			if err != nil || latest.GetProgress().GetRevision() != 0 || !errors.Is(JobError(latest), conn.ErrOrigin) {
+			if err != nil || latest.GetProgress().GetRevision() != "" || !errors.Is(JobError(latest), conn.ErrOrigin) {
 				return err
 			}
 			// The node could not list the origin. A new job on another node may succeed.
