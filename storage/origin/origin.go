@@ -239,7 +239,7 @@ func (o *Origin) checkEntry(obj Object) (Object, bool) {
 }
 
 // Check verifies that the origin exists and can be listed, and that an object can be read if it
-// finds one near the top. It accepts an empty directory, which may be filled later.
+// finds one near the top in time. It accepts an empty directory, which may be filled later.
 func (o *Origin) Check(ctx context.Context) error {
 	const maxDepth, maxEntries = 8, 16
 	var readErr error
@@ -260,7 +260,7 @@ func (o *Origin) Check(ctx context.Context) error {
 					return readErr
 				}
 				if !IsFault(readErr) {
-					return ctx.Err()
+					return nil
 				}
 			}
 			entries++

@@ -43,6 +43,9 @@ func (r *Remote) CallCache(ctx context.Context, silence time.Duration, f func(*C
 	if err != nil && ctx.Err() != nil {
 		return timedOut(r.Addr)
 	}
+	if errors.Is(err, ErrOrigin) { // the outcome of a job, which is already converted
+		return err
+	}
 	return FromRPC(r.Addr, err)
 }
 

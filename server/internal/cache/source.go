@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// checkTimeout limits CheckOrigin, so that its error reaches the caller before the caller's deadline.
-const checkTimeout = 8 * time.Second
+// checkTimeout limits CheckOrigin, so that its error reaches a caller that waits for meta.Timeout.
+const checkTimeout = 4 * time.Second
 
 // source is a namespace's origin, with metrics and logs. Namespaces never share one, so that each has
 // its own limits and outages.
