@@ -50,7 +50,6 @@ until interrupted.`,
 	fs := cmd.Flags()
 	fs.SortFlags = false
 	fs.StringSliceVar(&s.stores, "store", nil, storeUsage)
-	fs.SetNormalizeFunc(renameOriginFlag)
 	fs.IntVar(&s.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
 	fs.IntVar(&s.shards, "shards", 8, "number of shards")
 	fs.Var(newBytes(&s.memory, 0), "memory", "memory per node (default: a share of the cgroup limit or the host's memory)")

@@ -191,7 +191,6 @@ file (shards: 64). Flags override the environment, which overrides the file.`,
 	}
 	s.define(cmd.Flags())
 	cmd.Flags().SortFlags = false
-	cmd.Flags().SetNormalizeFunc(renameOriginFlag)
 	return cmd
 }
 

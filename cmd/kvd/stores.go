@@ -7,8 +7,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/spf13/pflag"
-
 	"github.com/kvd-io/kvd/storage/origin"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
@@ -37,12 +35,4 @@ func parseStores(specs []string) ([]origin.Store, error) {
 		stores = append(stores, store)
 	}
 	return stores, nil
-}
-
-// renameOriginFlag accepts the former name of --store.
-func renameOriginFlag(_ *pflag.FlagSet, name string) pflag.NormalizedName {
-	if name == "origin" {
-		return "store"
-	}
-	return pflag.NormalizedName(name)
 }
