@@ -112,10 +112,12 @@ func TestOriginFailsOnOneNode(t *testing.T) {
 						require.NoError(t, err)
 					}
 				}
+				f.epoch(f.sick, keys[:10]...)
 				for _, prefix := range []string{"train/00", "train/0", "train/", "train", "trai", "tra", "tr", "t"} {
 					_, err := f.sick.Refresh(ctx, []byte(prefix), client.RefreshOptions{})
 					require.NoError(t, err)
 				}
+				f.epoch(f.sick, keys[:20]...)
 				job, err := f.sick.Warm(ctx, []byte("train/"), client.WarmOptions{})
 				require.NoError(t, err)
 				require.EqualValues(t, len(keys), job.Objects)
@@ -132,7 +134,7 @@ func TestOriginFailsOnOneNode(t *testing.T) {
 
 func TestOriginOutageIsWaitedOut(t *testing.T) {
 	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
-		f.writeSamples(30)
+		keys, _ := f.writeSamples(30)
 		f.write("other/key", 1)
 		_, err := f.sick.Refresh(f.ctx, []byte("train/"), client.RefreshOptions{})
 		require.NoError(t, err)
@@ -148,6 +150,7 @@ func TestOriginOutageIsWaitedOut(t *testing.T) {
 		defer cancel()
 		var calls sync.WaitGroup
 		var warmErr, listErr error
+		calls.Go(func() { f.epoch(f.sick, keys...) })
 		calls.Go(func() { _, warmErr = f.sick.Warm(f.ctx, []byte("train/"), client.WarmOptions{}) })
 		calls.Go(func() { _, listErr = f.sick.Listing(f.ctx, []byte("other/")) })
 		time.Sleep(time.Minute)
