@@ -53,6 +53,9 @@ type Namespace struct {
 	RequireTLS, PlaintextReads bool
 }
 
+// originCheckTime is how long the nodes may take to check the origin of a new namespace.
+const originCheckTime = 8 * time.Second
+
 // CreateNamespace creates a namespace. It returns [client.ErrAlreadyExists] if the name is taken
 // and [client.ErrOutcomeUnknown] if the result could not be determined.
 func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Namespace, error) {
@@ -64,7 +67,11 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 	defer cancel()
 	ambiguous := false
 	var created *kvdv1.NamespaceInfo
-	err := a.callMeta(ctx, "create namespace", func(ctx context.Context, r *conn.Remote) error {
+	limit := a.cfg.ConnectTimeout
+	if spec.Origin != "" {
+		limit += originCheckTime
+	}
+	err := a.callLeader(ctx, "create namespace", 0, limit, func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{
 			Name: spec.Name, Immutable: spec.Immutable, TwoSidedOnly: spec.TwoSidedOnly,
 			DefaultTtlMs: uint64(spec.DefaultTTL / time.Millisecond), Origin: spec.Origin,
