@@ -20,7 +20,11 @@ func (e *PanicError) Error() string {
 // it must not be used around changes to replicated state.
 func Catch(f func() error) (err error) {
 	defer func() {
-		if value := recover(); value != nil {
+		switch value := recover().(type) {
+		case nil:
+		case *PanicError: // passed on from another goroutine
+			err = value
+		default:
 			err = &PanicError{Value: value, Stack: string(debug.Stack())}
 		}
 	}()

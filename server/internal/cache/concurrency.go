@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 const heartbeatInterval = 250 * time.Millisecond
@@ -39,19 +41,29 @@ func WithHeartbeats[T any](stream grpc.ServerStreamingServer[T], heartbeat func(
 
 // parallel calls f for each item concurrently. The limit parameter is the maximum number of
 // goroutines, including the caller's. The goroutines start one after another while items remain, so
-// few are started if f is fast.
+// few are started if f is fast. If f panics, parallel does so on the caller's goroutine, at the end.
 func parallel[T any](items []T, limit int, f func(T)) {
 	var next atomic.Int64
 	var wg sync.WaitGroup
+	var panicked atomic.Pointer[error]
 	var work func(spare int)
 	work = func(spare int) {
 		if spare > 0 && int(next.Load())+1 < len(items) {
 			wg.Go(func() { work(spare - 1) })
 		}
 		for i := next.Add(1); int(i) <= len(items); i = next.Add(1) {
-			f(items[i-1])
+			err := syncutil.Catch(func() error {
+				f(items[i-1])
+				return nil
+			})
+			if err != nil {
+				panicked.Store(&err)
+			}
 		}
 	}
 	work(limit - 1)
 	wg.Wait()
+	if err := panicked.Load(); err != nil {
+		panic(*err)
+	}
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
@@ -128,14 +129,21 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 	defer cancel()
 	arrivals := make(chan *chunk, len(misses))
 	account := auth.FromContext(ctx).Account()
+	var panicked error // valid once arrivals is closed
 	go func() {
 		defer close(arrivals)
-		st.load(ctx, misses, readDemand{st, r}, func(c *chunk) {
-			admitInline(s.cfg.Limiter, account, c)
-			arrivals <- c
+		panicked = syncutil.Catch(func() error {
+			st.load(ctx, misses, readDemand{st, r}, func(c *chunk) {
+				admitInline(s.cfg.Limiter, account, c)
+				arrivals <- c
+			})
+			return nil
 		})
 	}()
 	return gather(hits, arrivals, func(chunks []*chunk, done bool) error {
+		if done && panicked != nil {
+			panic(panicked) // on the handler's goroutine, where it fails only this request
+		}
 		err := respond(chunks, done)
 		if err != nil {
 			cancel()

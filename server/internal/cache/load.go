@@ -121,6 +121,16 @@ func (st *store) loadRun(ctx context.Context, run []*chunk, d demand, done func(
 			own = append(own, c)
 		}
 	}
+	// After a panic, end the remaining flights, so that other callers do not wait for them forever.
+	published, ended := 0, 0
+	defer func() {
+		for _, c := range own[published:] {
+			flights[c].publish(ctx, blocks{}, nil)
+		}
+		for _, c := range own[ended:] {
+			st.loads.end(c.key, flights[c])
+		}
+	}()
 	answer := func(c *chunk, b blocks, err error) {
 		c.result.Tier = kvdv1.Tier_TIER_ORIGIN
 		if err != nil {
@@ -141,10 +151,12 @@ func (st *store) loadRun(ctx context.Context, run []*chunk, d demand, done func(
 				buf.retain()
 			}
 			flights[c].publish(ctx, b, err)
+			published++
 			if err == nil {
 				d.keep(ctx, c, b.bytes())
 			}
 			st.loads.end(c.key, flights[c])
+			ended++
 			answer(c, b, err)
 		}
 		if err == nil {
