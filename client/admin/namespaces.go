@@ -71,7 +71,7 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 	if spec.Origin != "" {
 		limit += originCheckTime
 	}
-	err := a.callLeader(ctx, "create namespace", 0, limit, func(ctx context.Context, r *conn.Remote) error {
+	err := a.callAnyNode(ctx, "create namespace", 0, limit, func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{
 			Name: spec.Name, Immutable: spec.Immutable, TwoSidedOnly: spec.TwoSidedOnly,
 			DefaultTtlMs: uint64(spec.DefaultTTL / time.Millisecond), Origin: spec.Origin,

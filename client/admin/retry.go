@@ -33,12 +33,13 @@ func (a *Client) OnWait(f func(WaitInfo)) { a.onWait = f }
 
 // callMeta calls callAnyNode for a request served by the meta group leader.
 func (a *Client) callMeta(ctx context.Context, op string, f rpcFunc) error {
-	return a.callAnyNode(ctx, op, 0, f)
+	return a.callAnyNode(ctx, op, 0, a.cfg.ConnectTimeout, f)
 }
 
 // callAnyNode tries f on each node in turn, following hints to the shard's leader, until it
-// succeeds, fails permanently or ctx is done. It does not retry an ErrOutcomeUnknown.
-func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, f rpcFunc) error {
+// succeeds, fails permanently or ctx is done. Each attempt is bounded by the time limit. It does not
+// retry an ErrOutcomeUnknown.
+func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, limit time.Duration, f rpcFunc) error {
 	pause := a.cfg.RetryMin
 	began := time.Now()
 	// last holds each address's latest error. An error caused by ctx does not replace an earlier
@@ -53,7 +54,7 @@ func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, f rpc
 			hinted = ""
 		}
 		for _, addr := range addrs {
-			err := a.callAndDiagnose(ctx, addr, shard, f)
+			err := a.callAndDiagnose(ctx, addr, shard, limit, f)
 			if err == nil {
 				return nil
 			}
@@ -266,9 +267,9 @@ func (a *Client) newBackoff(id uint64) *conn.Backoff {
 // callAndDiagnose calls f at addr and returns ErrNoLeader if the node is responsive but the shard's
 // leader is not. A node waiting for a leader times out just as a hung node does, so a slow call
 // triggers a status request to distinguish the two.
-func (a *Client) callAndDiagnose(ctx context.Context, addr string, shard uint32, f rpcFunc) error {
+func (a *Client) callAndDiagnose(ctx context.Context, addr string, shard uint32, limit time.Duration, f rpcFunc) error {
 	var status *kvdv1.StatusResponse // set only if the call is slow and the node responds
-	err := a.call(ctx, addr, func(ctx context.Context, r *conn.Remote) error {
+	err := a.callWithTimeout(ctx, addr, limit, func(ctx context.Context, r *conn.Remote) error {
 		statusCtx, cancel := context.WithCancel(ctx)
 		var wg sync.WaitGroup
 		wg.Go(func() {
