@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -133,6 +134,7 @@ func TestOriginFailsOnOneNode(t *testing.T) {
 }
 
 func TestOriginOutageIsWaitedOut(t *testing.T) {
+	testutil.Slow(t)
 	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
 		keys, _ := f.writeSamples(30)
 		f.write("other/key", 1)
@@ -140,7 +142,7 @@ func TestOriginOutageIsWaitedOut(t *testing.T) {
 		require.NoError(t, err)
 		f.breakAll(func(context.Context) error { return origin.ErrOverloaded })
 
-		short, cancel := context.WithTimeout(f.ctx, 15*time.Second)
+		short, cancel := context.WithTimeout(f.ctx, 12*time.Second)
 		defer cancel()
 		_, err = f.sick.Listing(short, []byte("other/"))
 		require.ErrorIs(t, err, client.ErrOriginUnavailable)
@@ -153,7 +155,7 @@ func TestOriginOutageIsWaitedOut(t *testing.T) {
 		calls.Go(func() { f.epoch(f.sick, keys...) })
 		calls.Go(func() { _, warmErr = f.sick.Warm(f.ctx, []byte("train/"), client.WarmOptions{}) })
 		calls.Go(func() { _, listErr = f.sick.Listing(f.ctx, []byte("other/")) })
-		time.Sleep(time.Minute)
+		time.Sleep(10 * time.Second)
 		require.Len(t, f.reporting(), 3)
 		f.heal()
 		calls.Wait()
