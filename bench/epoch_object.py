@@ -19,7 +19,7 @@ def with_boto3(endpoint, bucket, key, path):
 def with_kvd(endpoints, namespace, key):
     import kvd
 
-    with kvd.Client(endpoints.split(","), namespace=namespace) as client:
+    with kvd.Client(namespace, endpoints=endpoints.split(",")) as client:
         client.stats()  # connects
         yield
         size = 0
