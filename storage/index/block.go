@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	format = 1
+	format = 2
 
 	// A block ends with the record that takes it to blockSize.
 	blockSize    = 4 << 10
@@ -19,7 +19,11 @@ const (
 	maxLevel     = 64
 	// maxFieldSize limits keys and versions, so that any two records fit in a block.
 	maxFieldSize = 8 << 10
+	// restartInterval is the number of entries from one restart point to the next.
+	restartInterval = 16
 
+	restartSize  = 2
+	trailerSize  = 2 // the number of restart offsets, and the level
 	checksumSize = 8
 	footerSize   = 16 + checksumSize
 )
@@ -58,6 +62,7 @@ func malformed(offset int64) error {
 // blockBuilder encodes the records of one block.
 type blockBuilder struct {
 	buf      []byte
+	restarts []byte // encoded
 	records  int
 	first    string
 	last     string
@@ -65,9 +70,8 @@ type blockBuilder struct {
 	summary  Summary
 }
 
-func (b *blockBuilder) addKey(level int, key string) {
+func (b *blockBuilder) addKey(key string) {
 	if b.records == 0 {
-		b.buf = append(b.buf, byte(level))
 		b.first = key
 	}
 	shared := 0
@@ -82,7 +86,12 @@ func (b *blockBuilder) addKey(level int, key string) {
 }
 
 func (b *blockBuilder) addEntry(e Entry) {
-	b.addKey(0, e.Key)
+	if b.records > 0 && b.records%restartInterval == 0 {
+		b.restarts = binary.LittleEndian.AppendUint16(b.restarts, uint16(len(b.buf)))
+		b.last = ""
+		b.lastTime = 0
+	}
+	b.addKey(e.Key)
 	b.buf = binary.AppendUvarint(b.buf, uint64(e.Size))
 	b.buf = binary.AppendVarint(b.buf, e.ModTime-b.lastTime)
 	b.buf = appendVersion(b.buf, e.Version)
@@ -90,8 +99,8 @@ func (b *blockBuilder) addEntry(e Entry) {
 	b.summary = b.summary.Add(e.summary())
 }
 
-func (b *blockBuilder) addChild(level int, c child) {
-	b.addKey(level, c.first)
+func (b *blockBuilder) addChild(c child) {
+	b.addKey(c.first)
 	for _, n := range []int64{c.offset, int64(c.length), c.summary.Objects, c.summary.Bytes} {
 		b.buf = binary.AppendUvarint(b.buf, uint64(n))
 	}
@@ -99,6 +108,12 @@ func (b *blockBuilder) addChild(level int, c child) {
 		b.buf = binary.LittleEndian.AppendUint64(b.buf, word)
 	}
 	b.summary = b.summary.Add(c.summary)
+}
+
+// finish returns the block without its checksum. The builder must be reset afterward.
+func (b *blockBuilder) finish(level int) []byte {
+	payload := append(b.buf, b.restarts...)
+	return append(payload, byte(len(b.restarts)/restartSize), byte(level))
 }
 
 // full requires two records, so that each level is smaller than the one below.
@@ -194,19 +209,58 @@ func (d *decoder) nextKey() bool {
 // leafCursor steps through the entries of a leaf without allocating them.
 type leafCursor struct {
 	decoder
+	position               int64 // of the next entry in the leaf
 	size, modTime          int64
 	versionHex, versionEnd []byte
 }
 
-// reset moves the cursor to before the first entry of a leaf.
-func (c *leafCursor) reset(leaf *block) {
-	*c = leafCursor{decoder: decoder{rest: leaf.records, key: c.key[:0]}}
+// seek moves the cursor to before the entry at a restart point of a leaf.
+func (c *leafCursor) seek(leaf *block, restart int) {
+	*c = leafCursor{decoder: decoder{rest: leaf.records, key: c.key[:0]}, position: int64(restart) * restartInterval}
+	if restart > 0 {
+		offset := binary.LittleEndian.Uint16(leaf.restarts[(restart-1)*restartSize:])
+		c.bytes(int64(offset))
+	}
+}
+
+// seekKey moves the cursor to the first entry whose key is at least key. It returns false if there
+// is none.
+func (c *leafCursor) seekKey(leaf *block, key string) bool {
+	restart := sort.Search(leaf.lastRestart(), func(i int) bool {
+		c.seek(leaf, i+1)
+		return !c.nextKey() || string(c.key) > key
+	})
+	c.seek(leaf, restart)
+	for c.next() {
+		if string(c.key) >= key {
+			return true
+		}
+	}
+	return false
+}
+
+// seekPosition moves the cursor to the leaf's nth entry. It returns false if there is none.
+func (c *leafCursor) seekPosition(leaf *block, n int64) bool {
+	if n < 0 || n/restartInterval > int64(leaf.lastRestart()) {
+		return false
+	}
+	c.seek(leaf, int(n/restartInterval))
+	for c.next() {
+		if c.position > n {
+			return true
+		}
+	}
+	return false
 }
 
 func (c *leafCursor) next() bool {
 	if !c.nextKey() {
 		return false
 	}
+	if c.position%restartInterval == 0 {
+		c.modTime = 0
+	}
+	c.position++
 	c.size = c.count()
 	c.modTime += c.delta()
 	header := c.count()
@@ -230,6 +284,8 @@ type block struct {
 	level  int
 	// records holds the entries of a leaf. They stay encoded, because most lookups need only one.
 	records []byte
+	// restarts holds the offsets in records of the restart points after the first.
+	restarts []byte
 	// children holds the records of an inner block, and before[i] summarizes children[:i].
 	children []child
 	before   []Summary
@@ -244,13 +300,19 @@ func decodeBlock(stored []byte, offset int64) (*block, error) {
 	if err != nil {
 		return nil, err
 	}
-	b := &block{offset: offset, level: int(payload[0]), memory: len(stored)}
+	trailer := len(payload) - trailerSize
+	if trailer < 0 || int(payload[trailer])*restartSize > trailer {
+		return nil, malformed(offset)
+	}
+	end := trailer - int(payload[trailer])*restartSize
+	b := &block{offset: offset, level: int(payload[trailer+1]), memory: len(stored)}
 	if b.level == 0 {
-		b.records = payload[1:]
+		b.records = payload[:end]
+		b.restarts = payload[end:trailer]
 		return b, nil
 	}
 	var total Summary
-	d := decoder{rest: payload[1:]}
+	d := decoder{rest: payload[:end]}
 	for d.nextKey() {
 		c := child{first: string(d.key)}
 		c.offset = d.count()
@@ -268,6 +330,8 @@ func decodeBlock(stored []byte, offset int64) (*block, error) {
 	}
 	return b, nil
 }
+
+func (b *block) lastRestart() int { return len(b.restarts) / restartSize }
 
 // childForKey returns the position of the only child that can hold key.
 func (b *block) childForKey(key string) int {

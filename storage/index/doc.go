@@ -11,10 +11,10 @@
 // # Format
 //
 // An index is a sequence of blocks, children before their parents, followed by a footer. Each ends
-// with the XXH3 hash of its other bytes, seeded with its offset. Integers are varints, except in
-// the footer and in hashes, where they are little-endian.
+// with the XXH3 hash of its other bytes, seeded with its offset. Integers are varints, except
+// where a size in bytes is given; those are little-endian.
 //
-//	block   = level:byte {record} checksum:8
+//	block   = {record} {restart:2} restarts:1 level:1 checksum:8
 //	record  = shared suffix-length suffix (entry | child)
 //	entry   = size time-delta version                       at level 0
 //	child   = offset length objects bytes hash:16           above level 0
@@ -24,4 +24,7 @@
 // A record stores only the part of its key that differs from the previous key in the block. The key
 // of a child is the first key below it. A version's leading hexadecimal digits are packed two to a
 // byte, which halves an S3 ETag.
+//
+// Every 16th entry of a leaf is a restart point, as in LevelDB: it has its whole key and time, so a
+// lookup can start decoding there. The leaf ends with the offsets of those after the first.
 package index

@@ -109,7 +109,11 @@ func TestRoundTrip(t *testing.T) {
 	for i, version := range []string{"", "a", "ab", "abc", "AB", "0123-17", "17000000000000001", "\xff\x00"} {
 		versions = append(versions, Entry{Key: fmt.Sprint(i), Version: version, ModTime: int64(3 - i)})
 	}
-	for _, entries := range [][]Entry{nil, versions, samples(20_000)} {
+	var tiny []Entry // as many restart points as a leaf can have
+	for i := range 2000 {
+		tiny = append(tiny, Entry{Key: string(rune(1 + i))})
+	}
+	for _, entries := range [][]Entry{nil, versions, tiny, samples(20_000)} {
 		checkView(t, viewOf(sourceOf(encode(t, entries))), entries)
 	}
 }
@@ -264,12 +268,13 @@ func TestDamageIsDetected(t *testing.T) {
 // FuzzReader reads an index whose two blocks have arbitrary contents but valid checksums.
 func FuzzReader(f *testing.F) {
 	var leaf, root blockBuilder
-	for _, e := range samples(3) {
+	for _, e := range samples(2*restartInterval + 1) {
 		leaf.addEntry(e)
 	}
-	root.addChild(1, child{extent{0, len(leaf.buf) + checksumSize}, leaf.first, leaf.summary})
-	f.Add(leaf.buf, root.buf, leaf.last)
-	f.Add([]byte{}, leaf.buf, "train/")
+	encoded := leaf.finish(0)
+	root.addChild(child{extent{0, len(encoded) + checksumSize}, leaf.first, leaf.summary})
+	f.Add(encoded, root.finish(1), leaf.last)
+	f.Add([]byte{}, encoded, "train/")
 	f.Fuzz(func(t *testing.T, leaf, root []byte, key string) {
 		data := seal(bytes.Clone(leaf), 0)
 		footer := binary.LittleEndian.AppendUint64(nil, uint64(len(data)))

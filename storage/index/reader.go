@@ -247,14 +247,16 @@ func (r *Reader) find(ctx context.Context, searches []search) error {
 }
 
 func (s *search) finish(c *leafCursor) error {
-	c.reset(s.block)
-	for position := s.before.Objects; c.next(); position++ {
-		if s.key == "" && position == s.position || s.key != "" && string(c.key) == s.key {
-			*s.result = c.entry()
-			return nil
-		}
+	var found bool
+	if s.key != "" {
+		found = c.seekKey(s.block, s.key) && string(c.key) == s.key
+	} else {
+		found = c.seekPosition(s.block, s.position-s.before.Objects)
 	}
-	if c.failed || s.key == "" {
+	switch {
+	case found:
+		*s.result = c.entry()
+	case c.failed || s.key == "":
 		return malformed(s.block.offset)
 	}
 	return nil
@@ -271,7 +273,7 @@ func (r *Reader) before(ctx context.Context, key string) (Summary, error) {
 	}
 	total := searches[0].before
 	var c leafCursor
-	c.reset(searches[0].block)
+	c.seek(searches[0].block, 0)
 	for c.next() && string(c.key) < key {
 		total = total.Add(c.entry().summary())
 	}
@@ -332,12 +334,8 @@ func (s *scanner) visit(ctx context.Context, b *block) error {
 
 func (s *scanner) visitLeaf(leaf *block) error {
 	var c leafCursor
-	c.reset(leaf)
-	for !s.done && c.next() {
-		if string(c.key) < s.start {
-			continue
-		}
-		if string(c.key) <= s.last {
+	for more := c.seekKey(leaf, s.start); more && !s.done; more = c.next() {
+		if string(c.key) < s.start || string(c.key) <= s.last {
 			return malformed(leaf.offset)
 		}
 		e := c.entry()

@@ -40,14 +40,14 @@ func (w *Writer) Add(e Entry) error {
 // flush writes the current block of a level and adds it to its parent.
 func (w *Writer) flush(level int) error {
 	b := w.levels[level]
-	at, err := w.write(b.buf)
+	at, err := w.write(b.finish(level))
 	if err != nil {
 		return err
 	}
 	if level+1 == len(w.levels) {
 		w.levels = append(w.levels, &blockBuilder{})
 	}
-	w.levels[level+1].addChild(level+1, child{extent: at, first: b.first, summary: b.summary})
+	w.levels[level+1].addChild(child{extent: at, first: b.first, summary: b.summary})
 	*b = blockBuilder{buf: b.buf[:0]}
 	return nil
 }
@@ -70,12 +70,9 @@ func (w *Writer) Close() error {
 			return err
 		}
 	}
-	top := w.levels[len(w.levels)-1]
-	if top.records == 0 {
-		top.buf = []byte{0} // an empty leaf
-	}
-	w.summary = top.summary
-	root, err := w.write(top.buf)
+	top := len(w.levels) - 1
+	w.summary = w.levels[top].summary
+	root, err := w.write(w.levels[top].finish(top))
 	if err != nil {
 		return err
 	}
