@@ -4,10 +4,12 @@ package e2e
 
 import (
 	"bytes"
+	"context"
 	"crypto/rand"
 	"fmt"
 	"io"
 	"maps"
+	"math"
 	"net/http"
 	"net/url"
 	"os"
@@ -17,6 +19,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -30,7 +33,7 @@ import (
 const wrongSecret = "wrong-secret-key"
 
 // s3Fixture is a cluster that reaches SeaweedFS through a proxy, which counts response bytes and
-// can inject faults. Each configured S3 origin is cached by a namespace with the origin's name.
+// can inject faults. The namespace "images" caches the store of that name. The other stores are unusable.
 type s3Fixture struct {
 	*cluster
 	s3     *seaweed.Server
@@ -65,9 +68,8 @@ func newS3Fixture(t *testing.T) *s3Fixture {
 		cfg.Args = append(cfg.Args, fmt.Sprintf("--store=%s=s3://%s&endpoint=%s", name, location, proxy.URL))
 	}
 	f.cluster = newCluster(t, cfg)
-	for name := range origins {
-		f.mustRun(t, "namespace", "create", name, "--origin", name)
-	}
+	f.upload(t, "first", 1) // an origin must not be empty
+	f.mustRun(t, "namespace", "create", "images", "--origin", "images")
 	return f
 }
 
@@ -130,10 +132,10 @@ func (f *s3Fixture) testReplaced(t *testing.T) {
 	_, err = r.ReadAt(p, layout.ChunkSize+7)
 	require.NoError(t, err)
 	require.Equal(t, old[layout.ChunkSize+7:][:len(p)], p)
-	require.EqualValues(t, layout.ChunkSize, f.served.Load()-before, "a range read fetches only its chunk")
+	require.EqualValues(t, 2*layout.ChunkSize, f.served.Load()-before, "Open fetches the first chunk, and a range read only its own")
 
 	current := f.upload(t, "replaced", len(old))
-	_, err = r.ReadAt(p, 0)
+	_, err = r.ReadAt(p, 2*layout.ChunkSize)
 	require.ErrorIs(t, err, client.ErrChanged)
 	wantObject(t, c, "replaced", current)
 
@@ -152,18 +154,19 @@ func (f *s3Fixture) testBadRequests(t *testing.T) {
 		_, err := c.Get(t.Context(), []byte(key))
 		require.ErrorIs(t, err, want, key)
 	}
-	wantObject(t, c, "missing", f.upload(t, "missing", 10))
+	added := f.upload(t, "missing", 10)
+	require.Eventually(t, func() bool {
+		_, err := c.Stat(t.Context(), []byte("missing"))
+		return err == nil
+	}, 20*time.Second, 100*time.Millisecond, "nodes remember an absence for only a few seconds")
+	wantObject(t, c, "missing", added)
 
-	for name, want := range map[string]error{"locked": client.ErrOriginDenied, "typo": client.ErrOrigin} {
-		c := f.open(t, name)
-		_, getErr := c.Get(t.Context(), []byte("missing"))
-		_, warmErr := c.Warm(t.Context(), nil, client.WarmOptions{})
-		for _, err := range []error{getErr, warmErr} {
-			t.Log(err)
-			require.ErrorIs(t, err, want)
-			require.ErrorContains(t, err, name)
-			require.NotRegexp(t, seaweed.AccessKey+"|"+seaweed.SecretKey+"|"+wrongSecret, err.Error())
-		}
+	for name, want := range map[string]string{"locked": "access denied", "typo": "misconfigured"} {
+		r := f.kvctl(t, "namespace", "create", name, "--origin", name)
+		require.NotZero(t, r.code)
+		require.Contains(t, r.text(), "origin "+name)
+		require.Contains(t, r.text(), want)
+		require.NotRegexp(t, seaweed.AccessKey+"|"+seaweed.SecretKey+"|"+wrongSecret, r.text())
 	}
 }
 
@@ -192,18 +195,19 @@ func halfBody(stall bool) func(*http.Response) {
 }
 
 func (f *s3Fixture) testFaults(t *testing.T) {
+	const all = math.MaxInt64
 	for name, tc := range map[string]struct {
 		fault     func(*http.Response)
-		responses int64 // how many responses to damage; the first one answers the request for the object's metadata
+		responses int64 // how many responses to damage
 		want      error
 	}{
-		"expired":           {s3Error(400, "ExpiredToken"), 100, client.ErrOriginDenied},
-		"redirected":        {s3Error(307, "TemporaryRedirect"), 100, client.ErrOrigin},
+		"expired":           {s3Error(400, "ExpiredToken"), all, client.ErrOriginDenied},
+		"redirected":        {s3Error(307, "TemporaryRedirect"), all, client.ErrOrigin},
 		"briefly throttled": {s3Error(503, "SlowDown"), 3, nil},
-		"throttled":         {s3Error(503, "SlowDown"), 100, client.ErrOriginUnavailable},
-		"truncated once":    {halfBody(false), 2, nil},
-		"truncated":         {halfBody(false), 100, client.ErrOriginUnavailable},
-		"stalled once":      {halfBody(true), 2, nil},
+		"throttled":         {s3Error(503, "SlowDown"), all, client.ErrOriginUnavailable},
+		"truncated once":    {halfBody(false), 1, nil},
+		"truncated":         {halfBody(false), all, client.ErrOriginUnavailable},
+		"stalled once":      {halfBody(true), 1, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, data := f.open(t, "images"), f.upload(t, name, 100<<10)
@@ -213,7 +217,10 @@ func (f *s3Fixture) testFaults(t *testing.T) {
 					tc.fault(resp)
 				}
 			}))
-			_, err := c.Get(t.Context(), []byte(name))
+			// A read waits out an outage until its deadline. This one allows for a stalled attempt.
+			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+			defer cancel()
+			_, err := c.Get(ctx, []byte(name))
 			f.fault.Store(nil)
 			require.ErrorIs(t, err, tc.want)
 			require.NotContains(t, fmt.Sprint(err), seaweed.AccessKey)
