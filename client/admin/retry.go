@@ -96,6 +96,9 @@ func (a *Client) permanent(addr string, err error) bool {
 	if errors.Is(err, client.ErrWrongCluster) {
 		return slices.Contains(a.cfg.Endpoints, addr)
 	}
+	if errors.Is(err, client.ErrOrigin) {
+		return !errors.Is(err, client.ErrUnavailable)
+	}
 	return conn.Permanent(err) && !errors.Is(err, client.ErrIncompatible)
 }
 
