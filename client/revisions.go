@@ -56,7 +56,8 @@ type Listing struct {
 }
 
 // Listing opens the listing of a prefix in a cache namespace. Like [Client.List], it first lists the
-// origin if the current revision does not cover the prefix, unless c is a view of one revision.
+// origin if the current revision does not cover the prefix. If c is a view of one revision, Listing
+// instead returns [ErrNotListed], even if that revision lists a part of the prefix.
 //
 // To open the same listing in another process, pass its Revision to [Client.At].
 func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption) (*Listing, error) {
