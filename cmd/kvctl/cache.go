@@ -151,6 +151,9 @@ stay cached, and no data is fetched. Requires write permission.`,
 			return explainJob(j, err)
 		}
 		warnSkipped(cmd, j.Skipped, j.SkippedExample)
+		if j.Objects == 0 && j.Removed == 0 {
+			fmt.Fprintf(cmd.ErrOrStderr(), "warning: origin %s has no objects with prefix %q\n", c.Origin(), prefix)
+		}
 		return s.printResult(cmd, j, "listed %s: %s added, %s changed, %s removed\nrevision %s", plural(uint64(j.Objects), "object"),
 			humanize.Comma(j.Added), humanize.Comma(j.Changed), humanize.Comma(j.Removed), cmp.Or(j.Revision, "none"))
 	})

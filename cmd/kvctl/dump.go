@@ -2,6 +2,7 @@ package main
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -16,12 +17,15 @@ import (
 )
 
 func newDump(s *settings) *cobra.Command {
-	return &cobra.Command{
+	var revision string
+	cmd := &cobra.Command{
 		Use:   "dump PREFIX DIR",
 		Short: "Write the values under a prefix to files",
 		Long: `Write each value to a file in DIR, in parallel. The file name is the key, minus the part of
 PREFIX up to its last slash. A file is replaced atomically once its digest has been verified.
 Files that already match are kept, so a second run resumes the first.
+
+In a cache namespace, all values come from one revision, even if it is refreshed meanwhile.
 
 Nothing is written outside DIR. Keys that are not plain relative paths are reported as failed.`,
 		Example: `  kvctl dump train/ ./train
@@ -39,6 +43,11 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 			defer func() { _ = root.Close() }()
 			found := false
 			err = s.runJob(cmd, "dumped", func(j *job) error {
+				view, err := dumpSource(j.ctx, j.client, revision, prefix)
+				if err != nil {
+					return err
+				}
+				j.client = view
 				d := &dumper{job: j, root: root}
 				return j.forEachKey(prefix, func(it client.Item) error {
 					found = true
@@ -52,6 +61,31 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 			return err
 		},
 	}
+	addRevisionFlag(cmd, &revision)
+	return cmd
+}
+
+// dumpSource returns the client from which to dump a prefix. In a cache namespace, that is a view
+// of a revision that lists the whole prefix.
+func dumpSource(ctx context.Context, c *client.Client, revision, prefix string) (*client.Client, error) {
+	if revision != "" {
+		view, err := c.At(ctx, revision)
+		if err != nil {
+			return nil, err
+		}
+		c = view
+	}
+	if c.Origin() == "" {
+		return c, nil
+	}
+	listing, err := c.Listing(ctx, []byte(prefix))
+	if err != nil {
+		return nil, err
+	}
+	if listing.Len() == 0 {
+		return nil, fmt.Errorf("%w: no key starts with %q", client.ErrNotFound, prefix)
+	}
+	return c.At(ctx, listing.Revision())
 }
 
 // dumper writes values to files. It opens them through an os.Root, so that symbolic links cannot

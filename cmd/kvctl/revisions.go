@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -15,7 +16,22 @@ import (
 
 // addRevisionFlag adds --revision to a command that reads.
 func addRevisionFlag(cmd *cobra.Command, revision *string) {
-	cmd.Flags().StringVar(revision, "revision", "", "read this revision of a cache namespace, by ID or tag (default: the current one)")
+	cmd.Flags().Var((*revisionName)(revision), "revision", "read this revision of a cache namespace, by ID or tag (default: the current one)")
+}
+
+// revisionName is the value of --revision. It rejects an empty name, so that a script with an unset
+// variable does not read the current revision.
+type revisionName string
+
+func (r *revisionName) String() string { return string(*r) }
+func (r *revisionName) Type() string   { return "string" }
+
+func (r *revisionName) Set(name string) error {
+	if name == "" {
+		return errors.New("expected a revision's ID or tag")
+	}
+	*r = revisionName(name)
+	return nil
 }
 
 // atRevision adapts f so that it receives a view of the revision, if one is named.

@@ -55,7 +55,14 @@ func TestRevisionCommands(t *testing.T) {
 	require.Contains(t, run("ls", "01", "--revision", "run-42"), "01")
 	c.kvctl(t, "-n", "data", "get", "new", "--revision", "run-42").failed(t, 3)
 	c.kvctl(t, "-n", "data", "ls", "--revision", "none").failed(t, 3, "kvctl revisions")
+	c.kvctl(t, "-n", "data", "ls", "--revision", "").failed(t, 2, "ID or tag")
 	c.kvctl(t, "-n", "data", "tag", "not valid").failed(t, 2)
+	c.kvctl(t, "namespace", "create", "typo", "--origin", "files/misspelled").failed(t, 1, "check its spelling")
+
+	dir := tempDir(t)
+	require.Contains(t, run("dump", "n", dir), "dumped 1 key")
+	require.Contains(t, c.kvctl(t, "-n", "data", "dump", "n", dir, "--revision", "run-42").stderr, "no key starts with")
+	require.Contains(t, c.kvctl(t, "-n", "data", "refresh", "typo/").stderr, "no objects")
 
 	file := filepath.Join(tempDir(t), "backup")
 	run("backup", file)
