@@ -106,6 +106,8 @@ def test_warm(cache, key, write):
     job = cache.warm(key + "/", bytes_per_second=1 << 30, progress=states.append)
     assert (job.objects, job.fetched_bytes, job.cached_bytes) == (2, 1500, 1500)
     assert states[-1] == job
+    with pytest.raises(kvd.NotFoundError):
+        cache.warm("misspelled/")
 
 
 def test_replicated_namespace(client):
@@ -138,3 +140,13 @@ def test_fsspec(key, versions):
         assert file.read() == b"old"
     with pytest.raises(kvd.UnknownRevisionError):
         fs.exists(f"cache@misspelled/{key}")
+
+
+def test_fsspec_does_not_take_an_unlisted_directory_for_empty(cache, key, write):
+    write({"train/a": b"", "val/a": b""})
+    root = f"cache@{cache.refresh(f'{key}/train/').revision}/{key}"
+    fs = fsspec.filesystem("kvd")
+    for call in fs.find, fs.du, lambda path: fs.glob(path + "/*"), lambda path: list(fs.walk(path)):
+        with pytest.raises(FileNotFoundError, match="not listed"):
+            call(f"{root}/val")
+    assert fs.find(f"{root}/train/missing") == []

@@ -210,6 +210,7 @@ var exceptions = []struct {
 	{client.ErrIncompatible, "IncompatibleError"},
 	{client.ErrCorrupt, "CorruptError"},
 	{client.ErrExhausted, "ExhaustedError"},
+	{client.ErrQuotaExceeded, "ExhaustedError"},
 	{client.ErrReadOnly, "ExhaustedError"},
 	{context.DeadlineExceeded, "TimedOutError"},
 	{client.ErrUnavailable, "UnavailableError"},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+import contextlib
 import copy
 import functools
 import itertools
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from ._batch import RAISE, Fetcher, batched
 from ._connection import MAX_KEYS, Connection, Fields, Op, Pool, Scope
-from ._errors import AgentError, Error, InvalidError, NotFoundError, from_failure
+from ._errors import AgentError, Error, ExhaustedError, InvalidError, NotFoundError, from_failure
 from ._files import Reader, Writer, describe
 from ._into import IntoFetcher, Tensor, writable_bytes
 from ._types import (
@@ -401,21 +402,30 @@ class Client:
         """
         fields = [encode_key(prefix), encode_key(start_after), encode_key(delimiter)]
         args = {"limit": operator.index(limit or 0)}
-        scope = self._scope_for(consistency)
 
         def items() -> Iterator[Info]:
+            scope = self._scope_for(consistency)
+            if self.origin and not self.revision and not delimiter and limit is None:
+                # Choose the revision first, so that a dataset of the items knows which it reads.
+                with contextlib.suppress(ExhaustedError):  # the revision has too many prefixes
+                    listing = self._open_listing(fields[0], scope)
+                    if not listing["length"]:
+                        return
+                    scope = scope._replace(revision=listing["revision"].encode())
+            revision = scope.revision.decode() or None
             while True:
                 last = None
                 try:
                     for body, trailer in self._pool.stream(Op.LIST, fields, args, scope):
                         if skipped := trailer.get("result"):
-                            warn_of_skipped_names(self.namespace, skipped)
+                            _warn_of_skipped_names(self.namespace, skipped)
                         for last in decode_items(body):
+                            last.revision = revision
                             yield last
                     return
                 except AgentError:
                     # Another request could find that the current revision has changed.
-                    if last is None or (self.origin and not self.revision):
+                    if last is None or (self.origin and not revision):
                         raise
                     fields[1] = encode_key(last.key)
 
@@ -559,6 +569,7 @@ class Client:
 
         Raises:
             InvalidError: This client reads a revision that is not the current one.
+            NotFoundError: No key has the prefix.
         """
         if self.revision and self.revision != self.at().revision:
             raise InvalidError(f"cannot warm revision {self.revision}: it is not the current one")
@@ -566,7 +577,10 @@ class Client:
         if bytes_per_second is not None:
             require_positive(bytes_per_second=bytes_per_second)
             args["bytes_per_second"] = operator.index(bytes_per_second)
-        return self._run_job(prefix, args, progress, timeout)
+        job = self._run_job(prefix, args, progress, timeout)
+        if not job.total_objects:
+            raise NotFoundError(f"no keys start with {prefix!r} in namespace {self.namespace!r}")
+        return job
 
     def stats(self) -> Stats:
         """Return counters, the transport in use for each node, and the times of data loaders."""
@@ -587,6 +601,14 @@ class Client:
         view._scope = self._scope._replace(**changes)
         view._is_view = True
         return view
+
+    def _open_listing(self, prefix: bytes, scope: Scope) -> dict[str, Any]:
+        """Return the revision, length and digest of a prefix, listing it first if necessary."""
+        _, trailer = self._pool.run(Connection.call, Op.LISTING, [prefix], None, scope)
+        listing: dict[str, Any] = trailer["result"]
+        if listing["skipped"]:
+            _warn_of_skipped_names(self.namespace, listing["skipped"])
+        return listing
 
     def _call(self, op: int, *names: Key) -> Any:
         """Return the result of a request about revisions."""
@@ -655,7 +677,7 @@ class Client:
 
 
 @functools.lru_cache(maxsize=64)  # so that walking a tree does not warn once per directory
-def warn_of_skipped_names(namespace: str, count: int) -> None:
+def _warn_of_skipped_names(namespace: str, count: int) -> None:
     logging.getLogger("kvd").warning(
         "the listing of namespace %r omits %d names in the origin that are not valid keys; "
         "kvctl refresh shows an example",

@@ -11,8 +11,9 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from ._batch import Fetcher, batched
-from ._client import Client, warn_of_skipped_names
+from ._client import Client
 from ._connection import MAX_KEYS, Connection, Op
+from ._errors import InvalidError, NotListedError
 from ._types import Info, Key, decode_key, encode_key
 
 Sample = tuple[bytes, memoryview]  # key and value
@@ -56,10 +57,7 @@ class Listing(Source):
     """
 
     def __init__(self, client: Client, prefix: bytes) -> None:
-        _, trailer = client._pool.run(Connection.call, Op.LISTING, [prefix], None, client._scope)
-        result = trailer["result"]
-        if result["skipped"]:
-            warn_of_skipped_names(client.namespace, result["skipped"])
+        result = client._open_listing(prefix, client._scope)
         self.client = client._view(revision=result["revision"].encode())
         self.prefix = prefix
         self.digest = result["digest"]
@@ -101,7 +99,7 @@ class KeyList(Source):
 
     def __init__(self, client: Client, items: Iterable[Key | Info]) -> None:
         self._offsets = array.array("Q", [0])
-        self.has_versions = False
+        self._listed_in: set[str | None] = set()  # the revisions that the versions come from
         packed = bytearray()
         digest = hashlib.sha256()
         for item in items:
@@ -110,12 +108,32 @@ class KeyList(Source):
             packed += len(pin).to_bytes(2, "big") + pin + key
             digest.update(key + b"\0")
             if isinstance(item, Info) and pin:
-                self.has_versions = True
+                self._listed_in.add(item.revision)
                 digest.update(item.etag.encode() + b"\0")
             self._offsets.append(len(packed))
         self._packed = bytes(packed)
         self._keys_digest = digest.hexdigest()[:16]
         self._bind(client)
+
+    @property
+    def has_versions(self) -> bool:
+        return bool(self._listed_in)
+
+    @property
+    def listed_revision(self) -> str | None:
+        """The revision that all versions come from, if there is one."""
+        return next(iter(self._listed_in)) if len(self._listed_in) == 1 else None
+
+    def check_versions(self) -> None:
+        """Raise `InvalidError` if the versions were listed from other objects than the client's."""
+        for other in self._listed_in - {self.revision}:
+            source = self.client.at(other or "")
+            for change in source.diff(self.revision or "", prefix=self._common_prefix()):
+                raise InvalidError(
+                    f"the keys were listed in revision {source.revision}, which differs from "
+                    f"{self.revision} at {change.key!r}; list them with "
+                    f"client.at({self.revision!r}).list()"
+                )
 
     def _bind(self, client: Client) -> None:
         self.client = client
@@ -136,16 +154,22 @@ class KeyList(Source):
         other = copy.copy(self)
         other._bind(self.client.at(revision))
         if not self.has_versions and len(self):
-            other.digest += "-" + Listing(other.client, self._common_prefix()).digest
+            try:
+                versions = Listing(other.client, self._common_prefix()).digest
+            except NotListedError:  # the keys span several listed prefixes
+                versions = str(other.revision)
+            other.digest += "-" + versions
         return other
 
     def listed_prefix(self) -> bytes | None:
-        """Return the prefix that the current revision lists and all keys have, if there is one."""
+        """Return the prefix that all keys have and their revision, or the current one, lists."""
         if not self.client.origin or not len(self):
             return None
         common = self._common_prefix()
-        current = (revision for revision in self.client.revisions() if revision.is_current)
-        prefixes = (encode_key(prefix) for revision in current for prefix in revision.prefixes)
+        listed = self.listed_revision
+        known = self.client.revisions()
+        revisions = (r for r in known if (r.id == listed if listed else r.is_current))
+        prefixes = (encode_key(prefix) for revision in revisions for prefix in revision.prefixes)
         return next(filter(common.startswith, prefixes), None)
 
     def _common_prefix(self) -> bytes:

@@ -49,6 +49,8 @@ class Info:
     """As given when the value was written. Listings do not report it."""
     metadata: dict[str, str] | None = None
     """As given when the value was written. Listings do not report it."""
+    revision: str | None = field(default=None, compare=False)
+    """The ID of the revision that `Client.list` read, if it is known."""
 
 
 @dataclass(frozen=True)

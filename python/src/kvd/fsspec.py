@@ -294,7 +294,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 found[root] = _directory(root)
             elif not prefix:
                 found[root] = self.info(root)
-        except FileNotFoundError:
+        except FileNotFoundError as error:
+            _raise_unless_missing(error)
             found = {}
         names = sorted(name for name in found if withdirs or found[name]["type"] == "file")
         return {name: found[name] for name in names} if detail else names
@@ -701,7 +702,8 @@ def _ancestors(path: str) -> Iterator[str]:
 
 
 def _raise_unless_missing(error: OSError) -> None:
-    if not isinstance(error, FileNotFoundError):
+    # A directory that a revision does not list is unknown, rather than missing.
+    if not isinstance(error, FileNotFoundError) or isinstance(error.__cause__, NotListedError):
         raise error
 
 

@@ -81,6 +81,8 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
     Raises:
         NotFoundError: No key has the prefix.
         UnknownRevisionError: The revision does not exist.
+        NotListedError: The revision does not list the whole prefix.
+        InvalidError: `keys` are results of `Client.list` that do not match the revision.
     """
 
     def __init__(
@@ -133,11 +135,14 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
     def _open_keys(self, keys: KeyList) -> Source:
         """Tie `keys` to the job's revision, if they are all under one listed prefix."""
         if keys.revision:
+            keys.check_versions()
             return keys.at(keys.revision)
         prefix = keys.listed_prefix()
         if prefix is None:
             return keys
         if keys.has_versions:  # the caller has listed them, so it is too late to choose
+            if keys.listed_revision:
+                keys = keys.at(keys.listed_revision)
             self._claim = Claim(Listing(keys.client, prefix))
             self._claim.check()
             return keys

@@ -81,6 +81,39 @@ def test_chosen_keys_keep_their_revision(cache, prefix, write):
     assert list(dataset) == [101, 100]
 
 
+def test_listed_keys_keep_their_revision(cache, prefix, grow, join_group):
+    join_group()
+    old, revision = list(cache.list(prefix)), cache.at().revision
+    grow()  # after one rank has listed the keys, but before it creates its dataset
+    dataset = Dataset(cache, old, number)
+    assert (dataset.revision, list(dataset)) == (revision, OLD)
+    with pytest.raises(kvd.RevisionMismatchError):
+        Dataset(cache, cache.list(prefix))
+
+
+def test_listed_keys_must_match_the_revision(cache, prefix, grow):
+    state = Sampler(Dataset(cache, cache.list(prefix))).state_after(0)
+    old = cache.at()
+    grow()
+    with pytest.raises(kvd.InvalidError, match=f"revision='{old.revision}'"):
+        Sampler(Dataset(cache, cache.list(prefix))).resume(state)
+    with pytest.raises(kvd.InvalidError, match=f"client.at.'{old.revision}'"):
+        Dataset(cache, cache.list(prefix), revision=old.revision)
+    Sampler(Dataset(old, old.list(prefix))).resume(state)
+    assert list(Dataset(old, cache.list(prefix + "b/"), number)) == OLD  # which has not changed
+
+
+def test_revision_must_list_the_whole_prefix(cache, key, write):
+    write({"a/1.png": b"1", "b/2.png": b"2", "c/3.png": b"3"})
+    cache.refresh(f"{key}/a/")
+    revision = cache.refresh(f"{key}/b/").revision
+    for kind in Dataset, ImageFolder:
+        with pytest.raises(kvd.NotListedError, match="list all of"):
+            kind(cache, key + "/", revision=revision)
+    keys = [f"{key}/a/1.png", f"{key}/b/2.png"]
+    assert list(Dataset(cache, keys, number, revision=revision)) == [1, 2]
+
+
 def test_overwritten_origin_is_never_mixed_in(cache, key, write):
     write({f"{i:02}": b"1" for i in range(20)})
     assert list(Subset(Dataset(cache, key + "/", number), range(10))) == [1] * 10
