@@ -92,6 +92,9 @@ func (s *sim) damageRun() {
 	s.readAll()
 
 	s.restart(witness)
+	if d.Undetectable {
+		s.tickUntil(10*electionTicks, func() bool { return d.Halted }) // until the leader reaches the witness
+	}
 	if b := victim.boot; b != nil {
 		if err := b.core.Scrub(b.ctx); err != nil {
 			victim.fail(err)
