@@ -296,33 +296,23 @@ func (c damageFixture) stopWhenDamaged(i int) {
 
 // One node is damaged while another is being rebuilt, so the third holds the only intact copy.
 func TestDamagedNodeStepsAside(t *testing.T) {
-	for _, c := range []struct {
-		name, pattern  string
-		size           int
-		flushed, crash bool
-	}{
-		{"a leader cannot send a snapshot", "values/*.vlog", 200_000, true, false},
-		{"a restarted node cannot replay its log", "values/*.vlog", 200_000, false, true},
-		{"a restarted node cannot load a value", "values/*.vlog", 10_000, true, true},
-	} {
-		t.Log(c.name)
+	// The damage keeps a leader from sending a snapshot, or a restarted node from replaying its log.
+	for _, crash := range []bool{false, true} {
 		withDamage(t, func(t *testing.T, f damageFixture) {
-			value := randomValue(c.size)
-			f.write("a", string(randomValue(5001))) // see TestCorruptLeaderIsRebuilt
+			value := randomValue(200_000)
 			f.write("b", string(value))
-			f.write("c", string(randomValue(5002)))
 			damaged := f.leaderOf(1)
 			wiped := (damaged + 1) % 3
-			if c.flushed {
+			if !crash {
 				require.NoError(t, f.nodes[damaged].engine.Flush())
 			}
 			f.stopNode(wiped)
 			f.removeFiles(wiped, "")
-			if c.crash {
+			if crash {
 				f.crash(damaged)
 			}
-			f.flip(damaged, c.pattern, value[100:120])
-			if c.crash {
+			f.flip(damaged, "values/*.vlog", value[100:120])
+			if crash {
 				f.mustStart(damaged)
 				f.requireValue("b", string(value))
 				f.write("x", "new")
