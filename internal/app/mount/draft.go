@@ -1,7 +1,6 @@
 package mount
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -50,7 +49,7 @@ type draft struct {
 
 	size    int64
 	staged  stagingFile
-	writer  *client.Writer // nil until it is needed
+	writer  *writer // nil until it is needed
 	base    *client.Reader
 	baseLen int64 // the number of leading bytes of base that are part of the file
 	rewound bool  // base came from writer, and belongs to the draft
@@ -109,12 +108,8 @@ func (d *draft) begin(appending bool) error {
 		}
 		opts = append(opts, client.IfVersion(current.Version))
 	}
-	open := d.tree.client.Create
-	if appending {
-		open = d.tree.client.OpenAppend
-	}
 	var err error
-	d.writer, err = open(context.Background(), []byte(d.key), opts...)
+	d.writer, err = d.tree.create(d.key, appending, opts...)
 	return d.explain(err)
 }
 

@@ -1,6 +1,7 @@
 package mount
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -72,6 +73,10 @@ func (t tree) context() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), t.timeout)
 }
 
+func (t tree) timeoutError() error {
+	return fmt.Errorf("no response within %v: %w", t.timeout, context.DeadlineExceeded)
+}
+
 // lookup describes the file with the given key or else the directory of that name.
 func (t tree) lookup(key string) (attr, error) {
 	info, err := t.stat(key)
@@ -103,7 +108,7 @@ func (t tree) open(key string) (*client.Reader, error) {
 	if err == nil {
 		_ = r.Close()
 	}
-	return nil, fmt.Errorf("no response within %v: %w", t.timeout, context.DeadlineExceeded)
+	return nil, t.timeoutError()
 }
 
 // read fills p from r, which must have that many bytes at off.
@@ -186,8 +191,9 @@ func (t tree) renameDir(from, to string) error {
 	g, ctx := errgroup.WithContext(context.Background())
 	g.SetLimit(parallelRenames)
 	for item, err := range t.client.List(ctx, []byte(from), client.KeysOnly()) {
-		if err != nil {
-			return errors.Join(g.Wait(), err)
+		// The listing yields the rest of its page even after a rename has failed.
+		if err := cmp.Or(err, ctx.Err()); err != nil {
+			return cmp.Or(g.Wait(), err)
 		}
 		key := string(item.Key)
 		g.Go(func() error {

@@ -8,11 +8,13 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -103,18 +105,21 @@ func TestRevokedToken(t *testing.T) {
 }
 
 func TestLostCluster(t *testing.T) {
-	c := ownCluster(t, 1, "--chunk-grace=2s")
+	c := ownCluster(t, 1, "--chunk-grace=1h") // which must not become the timeout of a write
 	ns := c.namespace(t, admin.NamespaceSpec{})
 	ns.put("small", "old")
 	ns.put("large", "old")
 	m := ns.mount("--timeout=1s")
 	small := m.create("small", "new")
 	large := m.create("large", random(3*mib+1))
+	streaming := m.create("streaming", random(3*mib))
 
 	require.NoError(t, c.Node(1).Kill())
+	_, err := streaming.WriteString(random(20 * mib))
+	require.ErrorIs(t, err, syscall.EIO)
 	require.ErrorIs(t, small.Close(), syscall.EIO)
 	require.ErrorIs(t, large.Close(), syscall.EIO)
-	_, err := os.ReadFile(m.path("small"))
+	_, err = os.ReadFile(m.path("small"))
 	require.ErrorIs(t, err, syscall.EIO)
 	_, err = os.ReadDir(m.dir)
 	require.ErrorIs(t, err, syscall.EIO)
@@ -126,6 +131,26 @@ func TestLostCluster(t *testing.T) {
 			return string(data) == "old"
 		})
 	}
+}
+
+func TestDirectoryRenameStopsAtFirstFailure(t *testing.T) {
+	ns := newNamespace(t)
+	// The first key would be too long in the new directory.
+	var long string
+	for len(long) < client.MaxKeySize-200 {
+		long += strings.Repeat("a", 99) + "/"
+	}
+	ns.put("d/"+long+"f", "x")
+	const files = 300
+	for i := range files {
+		ns.put(fmt.Sprint("d/f", i), "x")
+	}
+	m := ns.mount()
+	require.ErrorIs(t, os.Rename(m.path("d"), m.path(strings.Repeat("n", 255))), syscall.ENAMETOOLONG)
+	remaining, err := os.ReadDir(m.path("d"))
+	require.NoError(t, err)
+	require.Greater(t, len(remaining), files/2, "without a cluster, each further rename would wait for the timeout")
+	require.Len(t, ns.keys(), files+1)
 }
 
 func TestNodeKilledDuringRead(t *testing.T) {
