@@ -72,7 +72,9 @@ func (f *file) adopt(r *client.Reader, opened epoch) bool {
 			f.base = r
 			return true
 		}
-	case f.draft == nil && !n.unlinked && (n.changed <= opened || n.tag == 0):
+	case f.draft == nil && f.base == nil:
+		return false // nothing holds the contents, so reads would fail
+	case f.draft == nil && !n.unlinked && n.changed <= opened:
 		return false
 	}
 	if r != nil {
@@ -153,6 +155,23 @@ func (f *file) write(p []byte, off int64, appending bool) error {
 func (f *file) resize(newSize func(current int64) int64) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	return f.resizeLocked(newSize)
+}
+
+// truncate sets the size for a caller that has no handle to close. It commits the change, unless that
+// would also publish the unfinished changes of a writer.
+func (f *file) truncate(size int64) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	unfinished := f.draft != nil
+	err := f.resizeLocked(func(int64) int64 { return size })
+	if err != nil || unfinished {
+		return err
+	}
+	return f.commitLocked()
+}
+
+func (f *file) resizeLocked(newSize func(current int64) int64) error {
 	current := f.inodes.snapshot(f.node).size
 	size := newSize(current)
 	if size == current {
@@ -162,8 +181,11 @@ func (f *file) resize(newSize func(current int64) int64) error {
 }
 
 func (f *file) modifyLocked(appending bool, modify func(*draft) error) error {
+	if f.err != nil {
+		return f.err
+	}
 	if err := f.loadLocked(); err != nil {
-		return err
+		return f.discardLocked(err)
 	}
 	if f.draft == nil {
 		c := always
@@ -251,16 +273,6 @@ func (f *file) removeWriter() error {
 	defer f.mu.Unlock()
 	f.writers--
 	if f.writers > 0 || f.draft == nil {
-		return nil
-	}
-	return f.commitLocked()
-}
-
-// commitIfNoWriter commits a change that was made by path, which no close will follow.
-func (f *file) commitIfNoWriter() error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.writers > 0 {
 		return nil
 	}
 	return f.commitLocked()

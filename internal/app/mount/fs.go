@@ -78,7 +78,7 @@ func (fs *fileSystem) status(op string, n *inode, err error) fuse.Status {
 		return fuse.OK
 	}
 	errno := errnoOf(err)
-	routine := errno == syscall.ENOENT || errno == syscall.ENOTEMPTY || errno == syscall.ENAMETOOLONG
+	routine := errno == syscall.ENOENT || errno == syscall.ENOTEMPTY || errno == syscall.ENAMETOOLONG || errors.Is(err, errLookUpAgain)
 	if !routine && fs.logBudget.Allow() {
 		fs.cfg.Logger.Warn("failed to "+op, "key", fs.inodes.key(n), "err", err)
 	}
@@ -175,20 +175,19 @@ func (fs *fileSystem) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
 	if size > maxFileSize {
 		return syscall.EFBIG
 	}
-	newSize := func(int64) int64 { return size }
 	if id, ok := in.GetFh(); ok {
 		h := fs.handles.get(id)
 		h.noteChange(thread(in.Pid))
-		return h.file.resize(newSize)
+		return h.file.resize(func(int64) int64 { return size })
 	}
 	fs.renaming.RLock()
 	defer fs.renaming.RUnlock()
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
-	if err := f.resize(newSize); err != nil {
+	if err := fs.revalidate(f, thread(in.Pid)); err != nil {
 		return err
 	}
-	return f.commitIfNoWriter()
+	return f.truncate(size)
 }
 
 func (fs *fileSystem) setModTime(n *inode, unixMS int64) error {
@@ -196,6 +195,8 @@ func (fs *fileSystem) setModTime(n *inode, unixMS int64) error {
 		fs.inodes.setModTime(n, unixMS)
 		return nil
 	}
+	fs.renaming.RLock()
+	defer fs.renaming.RUnlock()
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
 	return f.setModTime(unixMS)

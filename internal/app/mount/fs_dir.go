@@ -182,7 +182,7 @@ func (fs *fileSystem) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newN
 	to := link{fs.inodes.get(in.Newdir), newName}
 	n := fs.inodes.at(from)
 	if n == nil {
-		return fuse.Status(syscall.ESTALE) // the kernel looks the name up again and retries
+		return fs.status("rename", from.parent, errLookUpAgain)
 	}
 	if fs.inodes.snapshot(n).isDir {
 		return fs.status("rename", n, fs.renameDir(n, from, to))

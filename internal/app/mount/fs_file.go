@@ -2,6 +2,7 @@ package mount
 
 import (
 	"errors"
+	"fmt"
 	"sync"
 	"syscall"
 	"time"
@@ -15,6 +16,9 @@ import (
 // maxFileSize is the size in bytes of the largest file that can be written.
 const maxFileSize = 1 << 43
 
+// errLookUpAgain makes the kernel look a name up again and repeat the request, once.
+var errLookUpAgain = fmt.Errorf("%w: the name refers to another file now", syscall.ESTALE)
+
 func (fs *fileSystem) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	if fs.immutable {
 		return fuse.ENOSYS // the kernel then opens files without asking, and reads without a handle
@@ -25,13 +29,9 @@ func (fs *fileSystem) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut
 	}
 	caller := thread(in.Pid)
 	f := fs.files.acquire(fs.inodes.get(in.NodeId))
-	current, err := fs.revalidate(f, caller)
-	if !current {
+	if err := fs.revalidate(f, caller); err != nil {
 		fs.files.release(f)
-		if err != nil {
-			return fs.status("open", f.node, err)
-		}
-		return fuse.Status(syscall.ESTALE) // the kernel looks the name up again and retries
+		return fs.status("open", f.node, err)
 	}
 	h := newHandle(f, in.Flags, caller)
 	if in.Flags&syscall.O_TRUNC != 0 {
@@ -45,8 +45,8 @@ func (fs *fileSystem) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut
 	return fuse.OK
 }
 
-// revalidate reports whether f is the current version of its key.
-func (fs *fileSystem) revalidate(f *file, caller thread) (bool, error) {
+// revalidate returns errLookUpAgain unless f is the current version of its key.
+func (fs *fileSystem) revalidate(f *file, caller thread) error {
 	key := fs.inodes.key(f.node)
 	started := fs.inodes.now()
 	r := fs.retries.take(caller, key)
@@ -54,14 +54,16 @@ func (fs *fileSystem) revalidate(f *file, caller thread) (bool, error) {
 		var err error
 		r, err = fs.tree.open(key)
 		if err != nil && !errors.Is(err, client.ErrNotFound) {
-			return false, err
+			return err
 		}
 	}
-	current := f.adopt(r, started)
-	if !current && r != nil {
+	if f.adopt(r, started) {
+		return nil
+	}
+	if r != nil {
 		fs.retries.put(caller, key, r)
 	}
-	return current, nil
+	return errLookUpAgain
 }
 
 func (fs *fileSystem) fillOpen(out *fuse.OpenOut, h *handle) {

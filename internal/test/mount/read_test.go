@@ -16,6 +16,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
@@ -74,6 +75,38 @@ func TestOpenDuringOverwrites(t *testing.T) {
 		acknowledged.Store(i + 1)
 	}
 	readers.Wait()
+}
+
+func TestOpenDuringLocalReplacement(t *testing.T) {
+	m := newNamespace(t).mount()
+	replace := func(i int) {
+		writeFile(t, m.path("tmp"), fmt.Sprint(i))
+		require.NoError(t, os.Rename(m.path("tmp"), m.path("f")))
+	}
+	// O_PATH stands in for an open that has found the name but has not reached the mount yet.
+	replace(0)
+	found, err := unix.Open(m.path("f"), unix.O_PATH, 0)
+	require.NoError(t, err)
+	defer func() { _ = unix.Close(found) }()
+	replace(1)
+	_, err = os.Open(fmt.Sprint("/proc/self/fd/", found))
+	require.ErrorIs(t, err, syscall.ESTALE, "the open must be repeated, since reads would fail")
+
+	var done atomic.Bool
+	var reader sync.WaitGroup
+	defer reader.Wait()
+	defer done.Store(true)
+	reader.Go(func() {
+		for !done.Load() {
+			data, err := os.ReadFile(m.path("f"))
+			if !assert.NoError(t, err) || !assert.NotEmpty(t, data) {
+				return
+			}
+		}
+	})
+	for i := range 200 {
+		replace(i)
+	}
 }
 
 func TestNamesThatAreNotPaths(t *testing.T) {

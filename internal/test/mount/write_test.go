@@ -46,6 +46,27 @@ func TestCommitsAtCloseAndSync(t *testing.T) {
 	require.Equal(t, "", ns.stored("empty"))
 }
 
+func TestTruncateByPath(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount("--ttl=1h")
+	writeFile(t, m.path("f"), "old")
+	ns.put("f", "replaced")
+	require.NoError(t, os.Truncate(m.path("f"), int64(len("old"))))
+	require.Equal(t, "rep", ns.stored("f"))
+
+	f, err := os.OpenFile(m.path("f"), os.O_WRONLY, 0)
+	require.NoError(t, err)
+	require.NoError(t, os.Truncate(m.path("f"), 2))
+	require.Equal(t, "re", ns.stored("f"))
+
+	_, err = f.WriteString("unfinished")
+	require.NoError(t, err)
+	require.NoError(t, os.Truncate(m.path("f"), 5))
+	require.Equal(t, "re", ns.stored("f"))
+	require.NoError(t, f.Close())
+	require.Equal(t, "unfin", ns.stored("f"))
+}
+
 func TestLargeFilesNeedLittleStaging(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.mount("--staging-size=64KiB")
