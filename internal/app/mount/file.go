@@ -48,6 +48,9 @@ func (v *volume) keepAfterRemoving(dir *inode, key string) {
 type file struct {
 	*volume
 	node *inode
+	// awaited holds the processes whose close did not commit the draft because they had another
+	// descriptor. It has its own lock, so that closing an inherited descriptor never waits for a write.
+	awaited sync.Map
 
 	mu      sync.RWMutex
 	base    *client.Reader // reads the committed contents; nil until it is needed
@@ -243,6 +246,22 @@ func (f *file) commitLocked() error {
 	return nil
 }
 
+// postponeCommit leaves the commit to a later close by p, which may be that of another handle.
+func (f *file) postponeCommit(p process) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.draft != nil {
+		f.awaited.Store(p, nil)
+	}
+	return f.err
+}
+
+// awaits reports whether the commit was left to p.
+func (f *file) awaits(p process) bool {
+	_, ok := f.awaited.Load(p)
+	return ok
+}
+
 // discard drops any changes and returns the reason, or nil if there never were any to drop.
 func (f *file) discard(reason error) error {
 	f.mu.Lock()
@@ -282,6 +301,7 @@ func (f *file) closeLocked() {
 	if f.draft != nil {
 		f.draft.close()
 		f.draft = nil
+		f.awaited.Clear()
 	}
 	if f.base != nil {
 		_ = f.base.Close()

@@ -25,7 +25,7 @@ type handle struct {
 	modified bool               // the file was changed through this handle
 	opener   process            // set if the handle is writable
 	users    map[thread]process // the threads that opened the handle or changed the file through it
-	// abandoned is set if a writer was killed while the opener lives on, and nothing was written since.
+	// abandoned is set if a writer was killed while another user lives on, and nothing was written since.
 	abandoned bool
 }
 
@@ -55,49 +55,61 @@ func (h *handle) noteChange(by thread) {
 	}
 }
 
-func (h *handle) isUserLocked(p process) bool {
-	for _, user := range h.users {
-		if user == p {
-			return true
-		}
-	}
-	return false
-}
+// usersLocked returns the processes that opened the handle or changed the file through it.
+func (h *handle) usersLocked() []process { return slices.Compact(slices.Sorted(maps.Values(h.users))) }
 
 // flush is called when a thread closes a descriptor.
 func (h *handle) flush(by thread) error {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if !h.modified {
+	if !h.writable {
 		return nil
 	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
 	closer := by.process()
-	n := h.file.inodes.snapshot(h.file.node)
+	// The closer is not responsible for a descriptor that it only inherited.
+	responsible := h.modified && (closer == unknownProcess || slices.Contains(h.usersLocked(), closer))
 	switch {
-	case closer == unknownProcess:
-		return h.finishLocked()
-	case !h.isUserLocked(closer):
-		return nil // it only inherited the descriptor
-	case !by.killed():
-		if closer.hasWritable(n.name, n.number) {
-			return nil
-		}
-		return h.finishLocked()
+	case !responsible && !h.file.awaits(closer):
+		return nil
+	case closer == unknownProcess || !by.killed():
+		return h.closedLocked(closer)
+	case responsible:
+		return h.killedLocked(closer)
+	}
+	return nil
+}
+
+// closedLocked finishes the file if a process has closed its last descriptor for writing.
+func (h *handle) closedLocked(closer process) error {
+	last := closer == unknownProcess || !h.isOpenIn(closer)
+	switch {
+	case last && h.abandoned:
+		return h.file.discard(errKilled)
+	case last:
+		return h.file.commit()
+	case h.abandoned:
+		return nil
+	}
+	return h.file.postponeCommit(closer)
+}
+
+// killedLocked discards the changes of a killed process, unless another user may complete them.
+func (h *handle) killedLocked(killed process) error {
+	switch {
 	case h.appending:
 		// Appending leaves the old contents intact, and a log is most useful after a crash.
 		return h.file.commit()
-	case closer != h.opener && h.opener.hasWritable(n.name, n.number):
+	case killed != h.opener && slices.ContainsFunc(h.usersLocked(), h.isOpenIn):
 		h.abandoned = true
 		return nil
 	}
 	return h.file.discard(errKilled)
 }
 
-func (h *handle) finishLocked() error {
-	if h.abandoned {
-		return h.file.discard(errKilled)
-	}
-	return h.file.commit()
+// isOpenIn reports whether p is known to have a descriptor for writing to the file.
+func (h *handle) isOpenIn(p process) bool {
+	n := h.file.inodes.snapshot(h.file.node)
+	return p.hasWritable(n.name, n.number)
 }
 
 // release is called after the last descriptor is closed and the last mapping is removed.

@@ -78,7 +78,8 @@ func (p process) findWritable(name string, number uint64) bool {
 		// Only the name is comparable, because the process may see the mount at another path. A call
 		// to stat could block on an unrelated file system.
 		target, _ := os.Readlink(dir + "fd/" + fd.Name())
-		if !strings.HasSuffix(target, "/"+name) {
+		// The kernel calls a file deleted once its name has been invalidated, even if it still exists.
+		if !strings.HasSuffix(target, "/"+name) && !strings.HasSuffix(target, "/"+name+" (deleted)") {
 			continue
 		}
 		info := dir + "fdinfo/" + fd.Name()

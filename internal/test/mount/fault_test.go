@@ -40,6 +40,22 @@ func TestKilledWriter(t *testing.T) {
 	}
 }
 
+// A launcher opens a job's output and closes its own descriptor. The job then loses a worker.
+func TestKilledWorkerOfLaunchedWriter(t *testing.T) {
+	ns := newNamespace(t)
+	out := ns.mount().create("out", "")
+	job := exec.Command("sh", "-ec", `read start; printf job; sh -c 'printf " worker"; kill -KILL $$' || printf ' done'`)
+	job.Stdout = out
+	start, err := job.StdinPipe()
+	require.NoError(t, err)
+	require.NoError(t, job.Start())
+	require.NoError(t, out.Close())
+	_, err = fmt.Fprintln(start)
+	require.NoError(t, err)
+	require.NoError(t, job.Wait())
+	require.Equal(t, "job worker done", ns.stored("out"))
+}
+
 func TestKilledMount(t *testing.T) {
 	ns := newNamespace(t)
 	ns.put("f", "old")

@@ -46,6 +46,29 @@ func TestCommitsAtCloseAndSync(t *testing.T) {
 	require.Equal(t, "", ns.stored("empty"))
 }
 
+func TestCommitsAtCloseOfAnotherHandle(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	// write changes a file through one handle, closes it, and returns another that it has not used.
+	write := func() *os.File {
+		ns.put("f", "old")
+		unused, err := os.OpenFile(m.path("f"), os.O_RDWR, 0)
+		require.NoError(t, err)
+		f, err := os.OpenFile(m.path("f"), os.O_WRONLY|os.O_APPEND, 0)
+		require.NoError(t, err)
+		_, err = f.WriteString(" new")
+		require.NoError(t, err)
+		require.NoError(t, f.Close())
+		return unused
+	}
+	require.NoError(t, write().Close())
+	require.Equal(t, "old new", ns.stored("f"))
+
+	unused := write()
+	ns.put("f", "replaced")
+	require.ErrorIs(t, unused.Close(), syscall.ESTALE)
+}
+
 func TestTruncateByPath(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.mount("--ttl=1h")
