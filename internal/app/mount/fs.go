@@ -22,6 +22,8 @@ const (
 	preferredIO = 256 << 10
 	// forever is how long the kernel may cache what cannot change.
 	forever = 365 * 24 * time.Hour
+	// revisionUseInterval is well below the hours for which using a revision keeps it.
+	revisionUseInterval = 10 * time.Minute
 )
 
 // fileSystem answers the kernel's requests. It is safe for concurrent use.
@@ -225,6 +227,14 @@ func (fs *fileSystem) Link(<-chan struct{}, *fuse.LinkIn, string, *fuse.EntryOut
 
 func (fs *fileSystem) Symlink(<-chan struct{}, *fuse.InHeader, string, string, *fuse.EntryOut) fuse.Status {
 	return fuse.EPERM
+}
+
+// keepRevision uses the revision regularly until ctx is done. The cluster collects one that has no tag
+// and is not used, and it does not see the reads that the kernel answers.
+func (fs *fileSystem) keepRevision(ctx context.Context) {
+	for syncutil.Sleep(ctx, revisionUseInterval) {
+		_, _ = fs.tree.list(fs.cfg.Prefix, "", 1) // the next round tries again
+	}
 }
 
 // limitInodes asks the kernel to forget inodes whenever there are too many, until ctx is done. Left to

@@ -77,6 +77,9 @@ func Start(point Point, cfg Config) (*Mount, error) {
 	m.device, _ = point.deviceNumber()
 	ctx, cancel := context.WithCancel(context.Background())
 	go fs.limitInodes(ctx)
+	if fs.immutable {
+		go fs.keepRevision(ctx)
+	}
 	go func() {
 		server.Serve()
 		cancel()

@@ -132,9 +132,6 @@ func (t tree) list(dir, after string, limit int) ([]client.Item, error) {
 		opts = append(opts, client.StartAfter([]byte(after)))
 	}
 	for item, err := range t.client.List(ctx, []byte(dir), opts...) {
-		if errors.Is(err, client.ErrNotListed) {
-			break
-		}
 		if err != nil {
 			return nil, err
 		}

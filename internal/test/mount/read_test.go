@@ -7,6 +7,7 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -150,6 +151,15 @@ func TestRevision(t *testing.T) {
 	requireSame(t, random(3*mib), readFile(t, fixed.path("d/large")))
 	_, err = os.ReadFile(fixed.path("d/lost"))
 	require.ErrorIs(t, err, syscall.ESTALE)
+
+	// A prefix that the revision does not list is not an empty dataset.
+	revision, err := ns.At(t.Context(), "")
+	require.NoError(t, err)
+	unlisted := exec.Command(kvdBin, "mount", ns.name+"/unlisted", tempDir(t), ns.endpoints(), "--revision", revision.Revision(), "--background")
+	unlisted.Env = append(os.Environ(), "XDG_CACHE_HOME="+tempDir(t))
+	out, err := unlisted.CombinedOutput()
+	require.Error(t, err)
+	require.Contains(t, string(out), "not listed")
 
 	// The kernel serves what it has seen of a revision without the mount's process.
 	require.NoError(t, fixed.cmd.Process.Signal(syscall.SIGSTOP))
