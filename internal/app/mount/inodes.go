@@ -47,6 +47,8 @@ type inodeTable struct {
 	dirty  map[*inode]bool // files with uncommitted changes
 	lastID uint64
 	epoch  epoch
+	// changedAt is when the epoch began. It is zero before the first local change.
+	changedAt time.Time
 }
 
 func newInodeTable(prefix string) *inodeTable {
@@ -182,9 +184,21 @@ func (t *inodeTable) addLocked(l link, a attr, salt uint64) *inode {
 
 // touchLocked records a local change to n.
 func (t *inodeTable) touchLocked(n *inode) {
-	t.epoch++
+	t.advanceLocked()
 	n.changed = t.epoch
-	n.modTime = time.Now().UnixMilli()
+	n.modTime = t.changedAt.UnixMilli()
+}
+
+func (t *inodeTable) advanceLocked() {
+	t.epoch++
+	t.changedAt = time.Now()
+}
+
+// settled reports whether everything is committed, and nothing has changed for the given time.
+func (t *inodeTable) settled(d time.Duration) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.dirty) == 0 && time.Since(t.changedAt) >= d
 }
 
 // forget drops references of the kernel.
@@ -223,7 +237,7 @@ func (t *inodeTable) modified(n *inode, size int64) {
 func (t *inodeTable) committed(n *inode, tag uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.epoch++
+	t.advanceLocked()
 	n.changed = t.epoch
 	n.parent.changed = t.epoch
 	n.tag = tag

@@ -17,6 +17,10 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
+// settleTime is how long a mount that is stopping stays after the last change. The program has yet to get
+// the result of its close, and may go on to rename the file or to write the next one.
+const settleTime = time.Second
+
 // Config configures a mount. All fields are required unless they say otherwise.
 type Config struct {
 	// Client selects the namespace. If it is a view of a revision, the mount never changes, and the
@@ -137,8 +141,7 @@ func (m *Mount) Stop(ctx context.Context) error {
 	if unfinished := m.unfinished(); len(unfinished) > 0 {
 		m.fs.cfg.Logger.Info("waiting for programs to close files", "keys", unfinished)
 	}
-	// Stay mounted in the meantime, because a program may go on to rename its file.
-	for len(m.unfinished()) > 0 && syncutil.Sleep(ctx, 50*time.Millisecond) {
+	for !m.fs.inodes.settled(settleTime) && syncutil.Sleep(ctx, 50*time.Millisecond) {
 	}
 	var err error
 	select {

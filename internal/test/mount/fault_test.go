@@ -205,10 +205,11 @@ func TestNodeKilledDuringRead(t *testing.T) {
 func TestStop(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.mount("--stop-timeout=1m")
-	f := m.create("f", "finished")
+	f := m.create("tmp", "finished")
 	require.NoError(t, m.cmd.Process.Signal(syscall.SIGTERM))
 	m.awaitLog("waiting for programs")
 	require.NoError(t, f.Close())
+	require.NoError(t, os.Rename(m.path("tmp"), m.path("f")))
 	require.Zero(t, m.stop(syscall.SIGTERM))
 	require.False(t, isMounted(t, m.dir))
 

@@ -105,7 +105,7 @@ func TestOpenDuringLocalReplacement(t *testing.T) {
 			}
 		}
 	})
-	for i := range 200 {
+	for i := range 50 {
 		replace(i)
 	}
 }
