@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/app/mount"
 	"github.com/kvd-io/kvd/internal/app/web"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -49,10 +50,13 @@ type embeddedNode struct {
 
 // start runs a node that caches the origin at url. listed selects the namespace for revisions, which is
 // separate so that a listing from an earlier mount cannot freeze a mount that follows the origin.
-func (e *embeddedSettings) start(ctx context.Context, url string, listed bool) (*embeddedNode, error) {
+func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Point, listed bool) (*embeddedNode, error) {
 	s, err := e.nodeSettings(url)
 	if err != nil {
 		return nil, err
+	}
+	if point.Covers(s.DataDir) {
+		return nil, usageError{fmt.Errorf("open the cache in %s: it is inside the mount point; choose another with --cache-dir", s.DataDir)}
 	}
 	log, err := s.logger()
 	if err != nil {

@@ -153,7 +153,7 @@ func (s *mountSettings) run(ctx context.Context, source, dir string, ready func(
 	if err != nil {
 		return err
 	}
-	if origin, ok := strings.CutPrefix(source, "file://"); ok && nested(origin, point.String()) {
+	if origin, ok := strings.CutPrefix(source, "file://"); ok && (nested(origin, point.String()) || point.Covers(origin)) {
 		return usageError{fmt.Errorf("a mount of %s on %s would read from itself; choose a mount point elsewhere", origin, point)}
 	}
 	cfg := s.fs
@@ -165,7 +165,7 @@ func (s *mountSettings) run(ctx context.Context, source, dir string, ready func(
 	var dial client.Config
 	var nodeFailed <-chan error
 	if isURL(source) {
-		node, startErr := s.embedded.start(ctx, source, s.snapshot || s.revision != "")
+		node, startErr := s.embedded.start(ctx, source, point, s.snapshot || s.revision != "")
 		if startErr != nil {
 			return startErr
 		}

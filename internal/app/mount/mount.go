@@ -70,7 +70,7 @@ func Start(point Point, cfg Config) (*Mount, error) {
 	cfg.TTL = cmp.Or(cfg.TTL, time.Minute)
 	cfg.ReadOnly = cfg.ReadOnly || !cfg.Client.Writable() || cfg.Client.Revision() != ""
 	fs := newFileSystem(cfg)
-	if err := fs.check(); err != nil {
+	if err := fs.check(point); err != nil {
 		return nil, err
 	}
 	server, err := fuse.NewServer(fs, point.path, mountOptions(point, cfg))
@@ -94,12 +94,15 @@ func Start(point Point, cfg Config) (*Mount, error) {
 }
 
 // check reports the problems that would otherwise appear only as an error number in some program.
-func (fs *fileSystem) check() error {
+func (fs *fileSystem) check(point Point) error {
 	if _, err := fs.tree.list(fs.cfg.Prefix, "", 1); err != nil {
 		return fmt.Errorf("read %s: %w", fs.cfg.Source, err)
 	}
 	if fs.cfg.ReadOnly {
 		return nil
+	}
+	if point.Covers(fs.cfg.StagingDir) {
+		return fmt.Errorf("use the staging directory: %s is inside the mount point; choose another with --staging-dir", fs.cfg.StagingDir)
 	}
 	f, err := fs.staging.createFile()
 	if err != nil {

@@ -82,6 +82,13 @@ func checkDevice() error {
 // String returns the absolute path.
 func (p Point) String() string { return p.path }
 
+// Covers reports whether a mount on p would hide an existing path. A process that used such a path would
+// wait for itself, and could not even be killed.
+func (p Point) Covers(path string) bool {
+	resolved, err := resolve(path)
+	return err == nil && strings.HasPrefix(resolved.path+"/", strings.TrimSuffix(p.path, "/")+"/")
+}
+
 func (p Point) inherited() bool { return filepath.Dir(p.path) == "/dev/fd" }
 
 // explain adds a remedy to a failure to mount.

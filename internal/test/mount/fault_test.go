@@ -232,14 +232,14 @@ func TestBackground(t *testing.T) {
 	ns := newNamespace(t)
 	ns.put("f", "value")
 	dir := tempDir(t)
-	mount := func(source, dir string) (string, error) {
-		cmd := exec.Command(kvdBin, "mount", source, dir, ns.endpoints(), "--background")
+	mount := func(source, dir string, args ...string) (string, error) {
+		cmd := exec.Command(kvdBin, append([]string{"mount", source, dir, ns.endpoints(), "--background"}, args...)...)
 		cmd.Env = append(os.Environ(), "XDG_CACHE_HOME="+tempDir(t))
 		out, err := cmd.CombinedOutput()
 		return string(out), err
 	}
-	refused := func(source, dir, message string) {
-		out, err := mount(source, dir)
+	refused := func(source, dir, message string, args ...string) {
+		out, err := mount(source, dir, args...)
 		require.Error(t, err)
 		require.Contains(t, out, message)
 	}
@@ -247,6 +247,8 @@ func TestBackground(t *testing.T) {
 	refused("file:///no/such/origin", dir, "origin")
 	refused("file://"+filepath.Dir(dir), dir, "would read from itself")
 	refused(ns.name, dir+"/missing", "create the directory")
+	refused(ns.name, dir, "inside the mount point", "--staging-dir", dir)
+	refused("file://"+tempDir(t), dir, "inside the mount point", "--cache-dir", dir+"/cache")
 	out, err := mount(ns.name, dir)
 	require.NoError(t, err, out)
 	require.Equal(t, "value", readFile(t, dir+"/f"))
