@@ -26,8 +26,8 @@ type rule struct {
 	forwardable bool
 	// audited marks an administrative action, which is logged with its principal.
 	audited bool
-	// unaryLike marks a streaming RPC that acts like a slow unary call: the server sends only
-	// heartbeats followed by one result.
+	// unaryLike marks a streaming RPC that answers requests with bounded data, as a unary call does.
+	// Its queued responses are charged to admission control.
 	unaryLike bool
 	// duringStartup means that the method is served even before the node is ready.
 	duringStartup bool
