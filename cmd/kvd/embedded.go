@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -87,7 +88,7 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 	if listed {
 		n.client.Namespace = "snapshots"
 	}
-	err = n.createNamespace(ctx)
+	err = n.createNamespace(ctx, url)
 	if err == nil {
 		n.web, err = s.serveHTTP(cfg)
 	}
@@ -139,7 +140,7 @@ func (e *embeddedSettings) nodeSettings(url string) (*startSettings, error) {
 	return s, nil
 }
 
-func (n *embeddedNode) createNamespace(ctx context.Context) error {
+func (n *embeddedNode) createNamespace(ctx context.Context, url string) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	a, err := admin.Dial(n.client)
@@ -148,8 +149,13 @@ func (n *embeddedNode) createNamespace(ctx context.Context) error {
 	}
 	defer func() { _ = a.Close() }()
 	_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: n.client.Namespace, Origin: embeddedOrigin})
-	if errors.Is(err, client.ErrAlreadyExists) {
+	if err == nil || errors.Is(err, client.ErrAlreadyExists) {
 		return nil
+	}
+	// The user named only the URL. The namespace, the node and its address would mislead.
+	if _, cause, ok := strings.Cut(err.Error(), "origin "+embeddedOrigin+": "); ok {
+		location, _, _ := strings.Cut(url, "?")
+		return fmt.Errorf("read the origin %s: %s", location, cause)
 	}
 	return err
 }

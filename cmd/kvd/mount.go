@@ -136,7 +136,7 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 		problem = "--ttl, --timeout and --max-inodes must be positive"
 	case s.logFile != "" && !s.background:
 		problem = "--log-file requires --background"
-	case source == "" || strings.HasPrefix(source, "/"):
+	case source == "" || strings.HasPrefix(source, "/") || strings.HasPrefix(source, "."):
 		problem = fmt.Sprintf("source %q must be NAMESPACE[/PREFIX] or a URL such as s3://bucket/prefix or file:///dir", source)
 	case !isURL(source) && changed(fs, "cache-", "memory", "http-listen"):
 		problem = "--cache-dir, --cache-size, --memory and --http-listen apply only if the source is a URL"

@@ -244,7 +244,8 @@ func TestBackground(t *testing.T) {
 		require.Contains(t, out, message)
 	}
 	refused("no-such-namespace", dir, "no-such-namespace")
-	refused("file:///no/such/origin", dir, "origin")
+	refused("file:///no/such/origin", dir, "read the origin file:///no/such/origin: ")
+	refused("./data", dir, "file:///dir")
 	refused("file://"+filepath.Dir(dir), dir, "would read from itself")
 	refused(ns.name, dir+"/missing", "create the directory")
 	refused(ns.name, dir, "inside the mount point", "--staging-dir", dir)
