@@ -163,6 +163,9 @@ func (k *Keyring) authenticate(c fiber.Ctx, op *operation) (token, error) {
 	utils.ContextKeyAccount.Set(c, caller.Account)
 	utils.ContextKeyIsRoot.Set(c, false)
 	utils.ContextKeyParsedAcl.Set(c, auth.ACL{})
+	if op.upload {
+		utils.ContextKeyBodyReader.Set(c, encodedBody(c))
+	}
 
 	var err error
 	switch {
@@ -213,10 +216,7 @@ func decodeUnverified(c fiber.Ctx, op *operation) error {
 	if !op.upload {
 		return nil
 	}
-	body := c.Request().BodyStream()
-	if body == nil {
-		body = http.NoBody
-	}
+	body := utils.ContextKeyBodyReader.Get(c).(io.Reader)
 	payload := c.Get("X-Amz-Content-Sha256")
 	var err error
 	switch {

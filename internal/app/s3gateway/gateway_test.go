@@ -170,6 +170,15 @@ func TestRejectedRequestsChangeNothing(t *testing.T) {
 		unsigned := put()
 		unsigned.Header.Del("Authorization")
 		chunks := fmt.Appendf(nil, "%x\r\n%s\r\n0\r\nx-amz-checksum-crc32:%s\r\n\r\n", size, data, crc(nil))
+		chunked := func(payload string, body []byte, headers ...string) *http.Request {
+			headers = append(headers, "X-Amz-Content-Sha256", payload, "X-Amz-Decoded-Content-Length", fmt.Sprint(size))
+			return e.request(now, "PUT", "/store/key", body, headers...)
+		}
+		const signedChunks, unsignedChunks = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD", "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
+		forgedChunk := fmt.Appendf(nil, "%x;chunk-signature=%064d\r\n%s", size, 0, data)
+		longTrailer := fmt.Appendf(nil, "%x\r\n%s\r\n0\r\n%s\r\n\r\n", size, data, strings.Repeat(" ", 100<<10))
+		copying := put()
+		copying.Header.Set("X-Amz-Copy-Source", "store/other")
 
 		for _, c := range []struct {
 			name, code string
@@ -185,9 +194,10 @@ func TestRejectedRequestsChangeNothing(t *testing.T) {
 			{name: "truncated", code: "IncompleteBody", req: put(), cut: 1},
 			{name: "wrong MD5", code: "BadDigest", req: put("Content-Md5", base64.StdEncoding.EncodeToString(make([]byte, 16)))},
 			{name: "wrong CRC", code: "BadDigest", req: put("X-Amz-Checksum-Crc32", crc(nil))},
-			{name: "wrong trailer", code: "BadDigest", req: e.request(now, "PUT", "/store/key", chunks,
-				"X-Amz-Content-Sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER", "X-Amz-Trailer", "x-amz-checksum-crc32",
-				"X-Amz-Decoded-Content-Length", fmt.Sprint(size))},
+			{name: "wrong trailer", code: "BadDigest", req: chunked(unsignedChunks, chunks, "X-Amz-Trailer", "x-amz-checksum-crc32")},
+			{name: "long trailer", code: "IncompleteBody", req: chunked(unsignedChunks, longTrailer)},
+			{name: "replayed with a forged last chunk", code: "IncompleteBody", req: chunked(signedChunks, forgedChunk)},
+			{name: "replayed as a copy", code: "AccessDenied", req: copying},
 			{name: "condition", code: "PreconditionFailed", req: put("If-None-Match", "*")},
 			{name: "invalid range", code: "InvalidRange", req: e.request(now, "GET", "/store/key", nil, "Range", "bytes=3-")},
 			{name: "append", code: "NotImplemented", req: put("X-Amz-Write-Offset-Bytes", "3")},

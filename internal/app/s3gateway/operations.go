@@ -41,6 +41,7 @@ var (
 	readParams = []string{
 		"partNumber", "versionId", "response-cache-control", "response-content-disposition", "response-content-encoding",
 		"response-content-language", "response-content-type", "response-expires",
+		"x-amz-checksum-mode", // in presigned URLs; there are no checksums to return
 	}
 	// commonParams and the parameters that start with X-Amz- do not affect the operation.
 	commonParams = []string{"x-id", "AWSAccessKeyId", "Signature", "Expires"}

@@ -98,7 +98,7 @@ func (r *request) receive(w *client.Writer, body io.Reader, length int64) error 
 		return err
 	}
 	if n != length {
-		return errIncompleteBody
+		return s3err.GetAPIError(s3err.ErrContentLengthMismatch)
 	}
 	if err := w.Close(); err != nil {
 		return err
