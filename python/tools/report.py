@@ -74,11 +74,6 @@ def result(bound):
     return f"{cell(bound['seen'])} {bound['unit']}".replace(" %", "%")
 
 
-def requirement(bound):
-    text = bound["want"].replace(">=", "≥").replace("<=", "≤")
-    return text if bound["met"] else f"{text}, **missed**"
-
-
 def table(columns, rows):
     lines = [columns, ["---"] * len(columns), *rows]
     return "\n".join(f"| {' | '.join(map(cell, line))} |" for line in lines)
@@ -101,10 +96,6 @@ def chart(bounds):
         if spread := bound.get("range"):
             legend["range of rounds"] = axes.hlines(y, *spread, color="black", linewidth=1)
             extent += spread
-        if bound["want"]:
-            required = float(bound["want"].removeprefix(">="))
-            (legend["required"],) = axes.plot(required, y, "kD", markersize=5, mfc="white")
-            extent.append(required)
     axes.axvline(1, color="black", linewidth=0.8, zorder=1)
     axes.set(xlim=(min(extent) / 1.2, max(extent) * 1.2), ylim=(len(bounds) - 0.5, -0.5))
     axes.set(xlabel="Throughput relative to the baseline", axisbelow=True)
@@ -133,8 +124,8 @@ def render_section(section, report):
     yield bullets(f"**Failed:** {failure}" for failure in report["failures"])
     yield "Settings: " + "; ".join(f"{k} `{v}`" for k, v in report["settings"].items()) + "."
     yield "<details><summary>All measurements</summary>"
-    rows = [(b["name"], result(b), requirement(b)) for b in report["bounds"] or []]
-    yield table(["Measurement", "Result", "Required"], rows)
+    rows = [(b["name"], result(b)) for b in report["bounds"] or []]
+    yield table(["Measurement", "Result"], rows)
     if report["rows"]:
         yield table(report["columns"], report["rows"])
     yield bullets(report["notes"])
@@ -150,12 +141,12 @@ def render_runs(reports):
 
 def render_losses(reports):
     rows = [
-        (SECTIONS[section], bound["name"], result(bound), requirement(bound))
+        (SECTIONS[section], bound["name"], result(bound))
         for section, report in reports.items()
-        for bound in report.get("bounds") or []
-        if not bound["met"] or (is_speed_ratio(bound) and category(bound) == SLOWER)
+        for bound in speed_ratios(report)
+        if category(bound) == SLOWER
     ]
-    return table(["Section", "Measurement", "Result", "Required"], rows)
+    return table(["Section", "Measurement", "Result"], rows)
 
 
 def render_headlines(reports):
