@@ -35,6 +35,8 @@ type Range struct {
 	// Resident reports whether one-sided READs found the whole range in memory, and Cold whether any
 	// of it came from the origin.
 	Resident, Cold bool
+	// Local reports whether the whole range was copied from shared memory, without waiting for a node.
+	Local bool
 }
 
 // Reader reads the chunks of one namespace. It is safe for concurrent use.
@@ -62,6 +64,7 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 		}
 		rg.Err = nil
 		rg.Resident = true
+		rg.Local = true
 		rg.Cold = false
 	}
 	if len(ranges) > 0 && ranges[0].Manifest.Cached() {
@@ -76,6 +79,7 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 			rg.Err = p.err
 		}
 		rg.Resident = rg.Resident && p.resident
+		rg.Local = rg.Local && p.local
 		rg.Cold = rg.Cold || p.tier == kvdv1.Tier_TIER_ORIGIN
 	}
 }
@@ -101,6 +105,7 @@ type part struct {
 
 	tier     kvdv1.Tier // where the chunk was found; unspecified until the read succeeds
 	resident bool       // one-sided READs found the chunk in memory
+	local    bool       // see Range.Local
 	err      error
 
 	node      *session.Node   // the owner that was asked last

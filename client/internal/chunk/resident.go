@@ -249,6 +249,7 @@ func (a attempt) accept(p *part) {
 	}
 	p.tier = kvdv1.Tier_TIER_MEMORY
 	p.resident = true
+	p.local = a.Session.Sync && p.answer == nil
 	a.reader.count.oneSided.Add(1)
 	a.Session.NoteRead(p.hash.Tag(p.shard), p.Length)
 }

@@ -59,6 +59,7 @@ type Stream struct {
 	stop       int64       // offset beyond which nothing is read ahead
 	sequential int64       // bytes read sequentially, not counting the first read
 	resident   bool        // the latest bytes were in a node's memory
+	local      bool        // the latest bytes were in shared memory
 	coldUntil  int64       // the bytes before this offset are expected to come from the origin
 	extra      int         // prefetches allowed in addition to Source.Parallelism while cold
 	ahead      []*prefetch // consecutive; the first may start before next
@@ -140,6 +141,7 @@ func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 // to wait for.
 func (s *Stream) observeLocked(rg *Range, waited bool) {
 	s.resident = rg.Resident
+	s.local = rg.Local
 	// Others who read the same value make a part of it cached, so one hit does not end a cold read.
 	if rg.Cold {
 		s.coldUntil = rg.Offset + int64(len(rg.Dst)) + int64(s.source.Parallelism())*layout.MaxFetchBytes
@@ -161,7 +163,10 @@ func (s *Stream) readDirect(ctx context.Context, p []byte, off int64) Range {
 func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
 	pos := off
 	for pos < end {
-		f := s.take(pos, end)
+		f := s.readLocal(pos, end)
+		if f == nil {
+			f = s.take(pos, end)
+		}
 		waited := !f.ready()
 		<-f.done
 		err := f.request[0].Err
@@ -186,6 +191,24 @@ func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
 		}
 	}
 	return pos - off, nil
+}
+
+// readLocal reads from pos to the end of its chunk on the caller's goroutine, if the previous read
+// found its bytes in shared memory and nothing has been read ahead. Otherwise it returns nil.
+//
+// Such a read has no latency to hide, and it costs a third less CPU time if the bytes are still in
+// the core's cache when they are written.
+func (s *Stream) readLocal(pos, stop int64) *prefetch {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.local || len(s.ahead) > 0 || pos < s.coldUntil {
+		return nil
+	}
+	s.stop = stop
+	f, read := s.newPrefetch(pos, s.spanLocked(pos).Length, nil)
+	s.next = f.end
+	read()
+	return f
 }
 
 // take opens the window fully and removes the prefetch that holds the byte at pos. The stream is not
@@ -290,19 +313,25 @@ func bufferSize(n int) int { return 1 << bits.Len(uint(n-1)) }
 // start begins reading size bytes at off. If budget is not nil, the caller has reserved their memory
 // there.
 func (s *Stream) start(off int64, size int, budget *Budget) *prefetch {
+	f, read := s.newPrefetch(off, size, budget)
+	s.running.Go(read)
+	return f
+}
+
+// newPrefetch is like start, but leaves it to the caller to call read.
+func (s *Stream) newPrefetch(off int64, size int, budget *Budget) (f *prefetch, read func()) {
 	ctx, cancel := context.WithCancel(s.ctx)
-	f := &prefetch{
+	f = &prefetch{
 		start: off, end: off + int64(size), done: make(chan struct{}), cancel: cancel,
 		buf: protoalias.Buffers.Get(size), budget: budget,
 	}
 	f.request[0] = Range{Key: s.key, Manifest: s.manifest, Offset: off, Dst: *f.buf, ReadAhead: budget != nil}
 	f.users.Store(2)
-	s.running.Go(func() {
+	return f, func() {
 		s.source.Read(ctx, f.request[:])
 		f.release()
 		close(f.done)
-	})
-	return f
+	}
 }
 
 func (f *prefetch) ready() bool {

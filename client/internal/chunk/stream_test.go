@@ -32,6 +32,7 @@ type fakeSource struct {
 
 	mu       sync.Mutex
 	oneSided bool
+	local    bool
 	cold     bool
 	delay    time.Duration
 	err      error
@@ -58,6 +59,7 @@ func (f *fakeSource) Read(ctx context.Context, ranges []Range) {
 	f.mu.Lock()
 	f.requests = append(f.requests, *rg)
 	rg.Resident = f.oneSided
+	rg.Local = f.local
 	rg.Cold = f.cold
 	rg.Err = f.err
 	delay := f.delay
@@ -258,6 +260,28 @@ func TestWriteRange(t *testing.T) {
 			require.EqualValues(t, 1, n)
 		})
 	}
+}
+
+func TestWriteRangeReadsAheadOnceDataIsRemote(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+		const first, localEnd = 4096, 3 * layout.ChunkSize
+		src.local = true
+		s := src.open()
+		src.scan(s, 0, first, first)
+		var out bytes.Buffer
+		_, err := s.WriteRange(writerFunc(func(p []byte) (int, error) {
+			switch pos := first + out.Len() + len(p); {
+			case pos <= localEnd:
+				require.Equal(t, pos, src.fetched())
+				src.set(func() { src.local = pos < localEnd })
+			case pos == localEnd+2*layout.ChunkSize:
+				require.Greater(t, src.fetched(), pos)
+			}
+			return out.Write(p)
+		}), first, src.manifest.Size)
+		require.NoError(t, err)
+		require.True(t, bytes.Equal(streamValue()[first:], out.Bytes()))
+	})
 }
 
 func TestWriteRangeStopsAtEnd(t *testing.T) {
