@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"os/signal"
+	"runtime"
 	"strconv"
 	"syscall"
 	"time"
@@ -26,8 +27,13 @@ import (
 	"github.com/kvd-io/kvd/internal/app/s3gateway"
 )
 
-// shutdownTimeout is less than the 30 s that Kubernetes allows by default.
-const shutdownTimeout = 25 * time.Second
+const (
+	// shutdownTimeout is less than the 30 s that Kubernetes allows by default.
+	shutdownTimeout = 25 * time.Second
+	// ballastBytes is the least that is allocated between garbage collections. Each small object is
+	// a new allocation, and the live heap is so small that one would start every 30 requests.
+	ballastBytes = 32 << 20
+)
 
 type settings struct {
 	listen, metricsListen string
@@ -64,6 +70,8 @@ func (s *settings) addFlags(fs *pflag.FlagSet) {
 func (s *settings) serve(ctx context.Context, stdout io.Writer) error {
 	ctx, stop := signal.NotifyContext(ctx, syscall.SIGINT, syscall.SIGTERM)
 	defer stop()
+	ballast := make([]byte, ballastBytes) // never touched, so it takes no memory itself
+	defer runtime.KeepAlive(ballast)
 	log := slog.New(slog.NewTextHandler(os.Stderr, nil))
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
