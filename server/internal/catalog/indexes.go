@@ -87,8 +87,8 @@ func applied(outcome kvdv1.WriteOutcome, err error) error {
 	return err
 }
 
-// OpenIndex returns the source of a stored index. If the index or one of its chunks is missing, the
-// source's errors wrap index.ErrDamaged.
+// OpenIndex returns the source of a stored index. If the index or one of its chunks is missing or
+// corrupt, the source's errors wrap index.ErrDamaged.
 func (s *Store) OpenIndex(namespace uint32, id uint64) index.Source {
 	return &source{store: s, namespace: namespace, id: id}
 }
@@ -166,6 +166,9 @@ func (s *source) chunk(ctx context.Context, key []byte) ([]byte, error) {
 func (s *source) get(ctx context.Context, key []byte) (*kvdv1.GetResponse, error) {
 	for _, c := range []kvdv1.Consistency{kvdv1.Consistency_CONSISTENCY_STALE, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE} {
 		resp, err := s.store.get(ctx, &kvdv1.GetRequest{NamespaceId: s.namespace, Key: key, Consistency: c})
+		if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_CORRUPT {
+			return nil, fmt.Errorf("%w: %s", index.ErrDamaged, rpcerr.Item(err).GetMessage())
+		}
 		if err != nil || resp.GetFound() {
 			return resp, err
 		}

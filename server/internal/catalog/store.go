@@ -165,6 +165,10 @@ func (s *Store) call(ctx context.Context, shard uint32, try attempt) error {
 		switch rpcerr.ReasonOf(err) {
 		case kvdv1.ErrorDetail_REASON_READ_ONLY, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT:
 			return err
+		case kvdv1.ErrorDetail_REASON_CORRUPT:
+			if len(s.ShardMap.Observed(shard).GetVoters()) == 1 { // otherwise another replica can answer
+				return err
+			}
 		}
 		if err == nil {
 			return nil

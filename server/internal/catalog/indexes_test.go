@@ -1,0 +1,29 @@
+package catalog
+
+import (
+	"context"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/index"
+)
+
+type corruptRecords struct{ Records }
+
+func (corruptRecords) ShardOf([]byte) uint32 { return 1 }
+
+func (corruptRecords) ReadRecord(context.Context, *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT, "wrong checksum")
+}
+
+// A refresh replaces a damaged index, but would wait forever for one that seems to be unavailable.
+func TestCorruptIndexIsDamaged(t *testing.T) {
+	spec := &kvdv1.ClusterSpec{Replication: 1, Nodes: []*kvdv1.NodeRecord{{NodeId: 1}}}
+	s := &Store{NodeID: 1, Local: corruptRecords{}, ShardMap: meta.NewShardMap(spec, func() {})}
+	_, err := s.OpenIndex(1, 1).Size(t.Context())
+	require.ErrorIs(t, err, index.ErrDamaged)
+}
