@@ -260,14 +260,21 @@ func (p *publication) reuseOrUpload(ctx context.Context, existing, fresh []*kvdv
 	return fresh, nil
 }
 
+func readAll(ctx context.Context, view index.View) error {
+	for _, err := range view.All(ctx) {
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // verify reports whether all entries of the parts that have the job's prefix can be read.
 func (p *publication) verify(ctx context.Context, parts []*kvdv1.IndexPart) (bool, error) {
 	for _, part := range parts {
 		if _, known := p.readable[part.Index]; !known {
 			view := p.indexes.view([]*kvdv1.IndexPart{part}).Prefix(string(p.run.job.Prefix))
-			var err error
-			for _, err = range view.All(ctx) {
-			}
+			err := readAll(ctx, view)
 			if err != nil && !errors.Is(err, index.ErrDamaged) {
 				return false, fmt.Errorf("check the previous index: %w", err)
 			}
