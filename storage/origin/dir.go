@@ -105,19 +105,15 @@ func (d *dirDriver) openRoot() (*os.Root, error) {
 var errEmptyDir = errors.New("is empty; mount it on every node, or add files to it")
 
 // checkMounted fails if the origin's directory is empty, as a mount point is without its file
-// system. Call it before reporting that something does not exist.
-func (d *dirDriver) checkMounted() error {
-	root, err := d.openRoot()
-	if err != nil {
-		return err
-	}
-	defer root.Close()
+// system. Call it before reporting that something does not exist in root. Opening the directory
+// again would not do, because the mount may have returned in the meantime.
+func (d *dirDriver) checkMounted(root *os.Root) error {
 	dir, err := root.Open(".")
-	if err != nil {
-		return classifyFileError(err)
+	if err == nil {
+		defer dir.Close()
+		_, err = dir.Readdirnames(1)
 	}
-	defer dir.Close()
-	if _, err = dir.Readdirnames(1); errors.Is(err, io.EOF) {
+	if errors.Is(err, io.EOF) || errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("%w: %s %w", ErrMisconfigured, d.dir(), errEmptyDir)
 	}
 	return classifyFileError(err)
@@ -137,7 +133,7 @@ func (d *dirDriver) open(key string) (fd int, err error) {
 	defer root.Close()
 	f, err := openRegular(root, key)
 	if errors.Is(err, ErrNotFound) {
-		if err := d.checkMounted(); err != nil {
+		if err := d.checkMounted(root); err != nil {
 			return -1, err
 		}
 	}

@@ -48,7 +48,7 @@ func (d *dirDriver) listPage(ctx context.Context, q Query, levels []level) (Page
 			return Page{}, err
 		}
 		// Entries that vanish are skipped, which is right only if the file system is still there.
-		if err := d.checkMounted(); err != nil {
+		if err := d.checkMounted(root); err != nil {
 			return Page{}, err
 		}
 		page := Page{Objects: objects}

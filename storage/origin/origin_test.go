@@ -159,6 +159,20 @@ func TestDirVersions(t *testing.T) {
 	require.ErrorIs(t, err, ErrMisconfigured)
 }
 
+func TestMountThatReturnsDuringACall(t *testing.T) {
+	o, dir := tree(t, "a")
+	require.NoError(t, os.Rename(dir, dir+"-data"))
+	require.NoError(t, os.Mkdir(dir, 0o700))
+	driver := o.driver.(*dirDriver)
+	mountPoint, err := driver.openRoot()
+	require.NoError(t, err)
+	defer mountPoint.Close()
+
+	require.NoError(t, os.Rename(dir, dir+"-covered"))
+	require.NoError(t, os.Rename(dir+"-data", dir))
+	require.ErrorIs(t, driver.checkMounted(mountPoint), ErrMisconfigured)
+}
+
 func TestDirStore(t *testing.T) {
 	_, dir := tree(t, "a/b/key", "a/other", "../secret/key")
 	for name, target := range map[string]string{
