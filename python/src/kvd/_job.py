@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from ._errors import RevisionMismatchError
+from ._errors import NotListedError, RevisionMismatchError
 from ._sources import Listing
 from ._types import decode_key
 
@@ -64,6 +64,25 @@ class Claim:
                 f"{self._revision}, but rank {decision.rank} listed {decision.revision}; restart "
                 "the job, or give all ranks the same revision="
             )
+
+
+def common_revision(listings: list[Listing]) -> str:
+    """Return a revision that has all of `listings`, on which the job decided one by one."""
+    revisions = dict.fromkeys(listing.revision for listing in listings if listing.revision)
+    for revision in revisions:
+        if all(_is_in(listing, revision) for listing in listings):
+            return revision
+    raise RevisionMismatchError(
+        f"the job reads the prefixes of these keys in the revisions {', '.join(revisions)}; "
+        "restart the job, or give the dataset a revision="
+    )
+
+
+def _is_in(listing: Listing, revision: str) -> bool:
+    try:
+        return listing.revision == revision or listing.at(revision).digest == listing.digest
+    except NotListedError:
+        return False
 
 
 _claims: weakref.WeakSet[Claim] = weakref.WeakSet()

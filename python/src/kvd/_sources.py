@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 import array
+import bisect
 import copy
 import hashlib
 import os
@@ -161,16 +162,24 @@ class KeyList(Source):
             other.digest += "-" + versions
         return other
 
-    def listed_prefix(self) -> bytes | None:
-        """Return the prefix that all keys have and their revision, or the current one, lists."""
+    def listings(self) -> list[Listing]:
+        """Return the listings that hold the keys, in their revision or else the current one.
+
+        The result is empty if a key is not under a listed prefix.
+        """
         if not self.client.origin or not len(self):
-            return None
-        common = self._common_prefix()
+            return []
         listed = self.listed_revision
         known = self.client.revisions()
-        revisions = (r for r in known if (r.id == listed if listed else r.is_current))
-        prefixes = (encode_key(prefix) for revision in revisions for prefix in revision.prefixes)
-        return next(filter(common.startswith, prefixes), None)
+        revision = next((r for r in known if (r.id == listed if listed else r.is_current)), None)
+        if revision is None:
+            return []
+        prefixes = sorted(map(encode_key, revision.prefixes))
+        used = {_prefix_of(key, prefixes) for key in self._encoded_keys()}
+        if None in used:
+            return []
+        client = self.client.at(revision.id)
+        return [Listing(client, prefix) for prefix in prefixes if prefix in used]
 
     def _common_prefix(self) -> bytes:
         extremes = [min(self._encoded_keys()), max(self._encoded_keys())]
@@ -179,6 +188,12 @@ class KeyList(Source):
     def _encoded_keys(self) -> Iterator[bytes]:
         for indices in batched(range(len(self)), MAX_KEYS):
             yield from map(_record_key, self.select(indices))
+
+
+def _prefix_of(key: bytes, prefixes: list[bytes]) -> bytes | None:
+    """Return the prefix that `key` has. The prefixes are sorted, and none begins with another."""
+    i = bisect.bisect_right(prefixes, key) - 1
+    return prefixes[i] if i >= 0 and key.startswith(prefixes[i]) else None
 
 
 def _record_key(record: bytes) -> bytes:

@@ -25,7 +25,7 @@ from torch.utils.data._utils.collate import default_collate_fn_map
 from ._client import Client
 from ._errors import ChangedError, InvalidError, NotFoundError, TransformError
 from ._images import Images
-from ._job import Claim
+from ._job import Claim, common_revision
 from ._meter import TRANSFORM, WAIT, Meter
 from ._order import Index, Version
 from ._outage import OutagePolicy
@@ -102,7 +102,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
         self._views = views
         self._id = os.urandom(8)
         self._parent_rank = 0
-        self._claim: Claim | None = None
+        self._claims: list[Claim] = []
         self._restored: Mapping[str, Any] | None = None  # a state that is yet to be checked
         self._outages = OutagePolicy(client, timeout)
         client = client._view(timeout_ns=self._outages.attempt_ns)
@@ -123,31 +123,34 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
             items = client.list(prefix)
             return KeyList(client, (i for i in items if i.size or not i.key.endswith("/")))
         listing = Listing(client, prefix)
-        if self._has_fixed_revision or not listing:
-            return listing
+        return listing if self._has_fixed_revision or not listing else self._agree_on(listing)
+
+    def _agree_on(self, listing: Listing) -> Listing:
+        """Return the job's listing of the same prefix, or `listing` until there is a job."""
         claim = Claim(listing)
         decision = claim.settle()
         if decision is None:
-            self._claim = claim
+            self._claims.append(claim)
             return listing
         return listing if decision.revision == listing.revision else listing.at(decision.revision)
 
     def _open_keys(self, keys: KeyList) -> Source:
-        """Tie `keys` to the job's revision, if they are all under one listed prefix."""
+        """Tie `keys` to the job's revision, if they are all under listed prefixes."""
         if keys.revision:
             keys.check_versions()
             return keys.at(keys.revision)
-        prefix = keys.listed_prefix()
-        if prefix is None:
+        listings = keys.listings()
+        if not listings:
             return keys
         if keys.has_versions:  # the caller has listed them, so it is too late to choose
-            if keys.listed_revision:
-                keys = keys.at(keys.listed_revision)
-            self._claim = Claim(Listing(keys.client, prefix))
-            self._claim.check()
-            return keys
-        revision = self._open_prefix(keys.client, prefix).revision
-        return keys.at(revision) if revision else keys
+            self._claims = list(map(Claim, listings))
+            self._check_claims()
+            return keys.at(keys.listed_revision) if keys.listed_revision else keys
+        return keys.at(common_revision(list(map(self._agree_on, listings))))
+
+    def _check_claims(self) -> None:
+        for claim in self._claims:
+            claim.check()
 
     def _select(self, source: Source) -> Source:
         """Return the keys of `source` that are samples, in the dataset's order."""
@@ -172,8 +175,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
         return {**vars(self), "_parent_rank": self._rank()}
 
     def __len__(self) -> int:
-        if self._claim:
-            self._claim.check()
+        self._check_claims()
         return len(self._source)
 
     def __getitem__(self, index: int) -> T:
@@ -220,7 +222,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
             return  # the subclass may keep labels by index, which would belong to other samples
         source = self._outages.run(lambda: self._select(self._source.at(revision)))
         if source.digest == digest:
-            self._claim = None  # all ranks resume from one state
+            self._claims = []  # all ranks resume from one state
             self._use(source)
 
     def _follow(self, version: Version | None) -> None:
@@ -241,8 +243,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
         first = indices[0] if len(indices) else None
         if isinstance(first, Index) and torch.utils.data.get_worker_info() is not None:
             self._follow(first.order.version)
-        if self._claim:
-            self._claim.check()
+        self._check_claims()
         self._check_restored()
         return self._outages.run(self._read_ahead.read, indices)
 

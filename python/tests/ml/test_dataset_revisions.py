@@ -114,6 +114,25 @@ def test_revision_must_list_the_whole_prefix(cache, key, write):
     assert list(Dataset(cache, keys, number, revision=revision)) == [1, 2]
 
 
+def test_keys_under_several_prefixes_keep_their_revision(cache, key, write, join_group):
+    join_group()
+    write({"a/1": b"1", "b/1": b"2"})
+    cache.warm(f"{key}/a/")
+    Dataset(cache, f"{key}/a/")  # the job decides on a revision that lacks b/
+    cache.warm(f"{key}/b/")
+    keys = [f"{key}/a/1", f"{key}/b/1"]
+    dataset = Dataset(cache, keys, number)
+    write({"b/1": b"33"})
+    cache.refresh(f"{key}/b/")
+    assert list(dataset) == list(Dataset(cache, keys, number)) == [1, 2]
+
+    write({"a/1": b"44", "c/1": b"5"})
+    cache.refresh(f"{key}/a/")
+    cache.refresh(f"{key}/c/")
+    with pytest.raises(kvd.RevisionMismatchError):
+        Dataset(cache, [f"{key}/a/1", f"{key}/c/1"])
+
+
 def test_overwritten_origin_is_never_mixed_in(cache, key, write):
     write({f"{i:02}": b"1" for i in range(20)})
     assert list(Subset(Dataset(cache, key + "/", number), range(10))) == [1] * 10
