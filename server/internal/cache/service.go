@@ -32,6 +32,7 @@ import (
 	"log/slog"
 	"math"
 	"sync"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
@@ -202,11 +203,14 @@ var originReasons = map[error]kvdv1.ErrorDetail_Reason{
 	origin.ErrChanged:       kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED,
 	origin.ErrDenied:        kvdv1.ErrorDetail_REASON_ORIGIN_DENIED,
 	origin.ErrMisconfigured: kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
-	origin.ErrUnavailable:   kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE,
 }
 
 // toStatus converts an origin error to a status error and returns other errors unchanged.
 func toStatus(err error) error {
+	if errors.Is(err, origin.ErrUnavailable) {
+		// Requests fail at once during an outage, so prompt retries would keep the nodes busy.
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, time.Second, "%v", err)
+	}
 	for class, reason := range originReasons {
 		if errors.Is(err, class) {
 			return rpcerr.New(reason, "%v", err)
