@@ -13,6 +13,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -81,6 +82,22 @@ func TestServeTLS(t *testing.T) {
 	defer resp.Body.Close()
 	require.NotNil(t, resp.TLS)
 	require.Equal(t, http.StatusForbidden, resp.StatusCode)
+}
+
+func TestExportFileIsPrivate(t *testing.T) {
+	path := writeFile(t, "an older and longer line")
+	require.NoError(t, os.Chmod(path, 0o666))
+	require.NoError(t, writeSecret(path, "secret"))
+	info, err := os.Stat(path)
+	require.NoError(t, err)
+	require.EqualValues(t, 0o640, info.Mode().Perm())
+	require.EqualValues(t, len("secret"), info.Size())
+}
+
+func TestCheckCluster(t *testing.T) {
+	s := settings{gatewayKeyFile: "gateway.key"}
+	err := s.checkCluster(t.Context(), client.Config{Endpoints: []string{"127.0.0.1:1"}, CallTimeout: time.Second})
+	require.ErrorContains(t, err, "127.0.0.1:1")
 }
 
 func TestReference(t *testing.T) {

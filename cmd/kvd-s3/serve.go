@@ -22,6 +22,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/app/s3gateway"
@@ -103,6 +104,12 @@ func (s *settings) serve(ctx context.Context, stdout io.Writer) error {
 		go func() { failed <- serveMetrics(metricsListener, registry) }()
 	}
 	log.Info("serving S3", "url", url, "endpoints", cfg.Client.Endpoints, "authenticated", !cfg.Keyring.Open())
+	go func() {
+		// Only a warning, because a sidecar may start before the cluster does.
+		if err := s.checkCluster(ctx, cfg.Client); err != nil && ctx.Err() == nil {
+			log.Warn("cannot use the cluster; if this lasts, check --endpoints, --ca and --token-file", "error", err)
+		}
+	}()
 	select {
 	case err = <-failed:
 	case <-ctx.Done():
@@ -137,6 +144,21 @@ func (s *settings) config(log *slog.Logger, registry *prometheus.Registry) (s3ga
 		return cfg, err
 	}
 	return cfg, cfg.Client.WithDefaults().Validate()
+}
+
+// checkCluster returns why requests would fail. Clients often cannot tell: their first request is
+// a HEAD, whose response has no message.
+func (s *settings) checkCluster(ctx context.Context, cfg client.Config) error {
+	a, err := admin.Dial(cfg)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = a.Close() }()
+	_, err = a.Namespaces(ctx)
+	if s.gatewayKeyFile != "" && errors.Is(err, client.ErrDenied) {
+		return nil // callers bring their own tokens
+	}
+	return err
 }
 
 // openListener returns the listener for S3 requests and its URL.
@@ -200,8 +222,23 @@ func (s *settings) export(stdout io.Writer, url string, keyring *s3gateway.Keyri
 		_, err := fmt.Fprintln(stdout, line)
 		return err
 	}
-	// The group may read the file, because the containers of a pod share one.
-	return os.WriteFile(s.exportFile, []byte(line+"\n"), 0o640)
+	if err := writeSecret(s.exportFile, line+"\n"); err != nil {
+		return fmt.Errorf("write --export-file: %w", err)
+	}
+	return nil
+}
+
+// writeSecret writes a file that only its owner and its group can read, even if it exists already.
+// The group may, because the containers of a pod share one.
+func writeSecret(path, secret string) error {
+	const mode = 0o640
+	info, err := os.Stat(path)
+	if err == nil && info.Mode().IsRegular() && info.Mode().Perm()&0o007 != 0 {
+		if err := os.Chmod(path, info.Mode().Perm()&mode); err != nil {
+			return err
+		}
+	}
+	return os.WriteFile(path, []byte(secret), mode)
 }
 
 func serveMetrics(l net.Listener, registry *prometheus.Registry) error {
