@@ -36,6 +36,9 @@ func (bucketBackend) ListBuckets(ctx context.Context, in s3response.ListBucketsI
 		if !strings.HasPrefix(ns.Name, in.Prefix) || ns.Name <= in.ContinuationToken {
 			continue
 		}
+		if strings.Contains(ns.Name, revisionSeparator) {
+			continue // as a bucket, this name means a revision
+		}
 		if len(buckets) > 0 && len(buckets) == int(in.MaxBuckets) {
 			out.ContinuationToken = buckets[len(buckets)-1].Name
 			break

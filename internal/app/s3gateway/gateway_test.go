@@ -143,6 +143,30 @@ func TestObjects(t *testing.T) {
 		}))
 	})
 
+	t.Run("batch delete", func(t *testing.T) {
+		for quiet, reported := range map[bool]int{false: 1, true: 0} {
+			require.NoError(t, e.put("store", "doomed", nil))
+			out, err := e.DeleteObjects(ctx, &s3.DeleteObjectsInput{
+				Bucket: store, Delete: &types.Delete{Objects: []types.ObjectIdentifier{{Key: aws.String("doomed")}}, Quiet: &quiet},
+			})
+			require.NoError(t, err)
+			require.Len(t, out.Deleted, reported)
+			_, err = e.get("store", "doomed")
+			requireCode(t, "NoSuchKey", err)
+		}
+	})
+
+	t.Run("listed buckets exist", func(t *testing.T) {
+		c.create(t, admin.NamespaceSpec{Name: "look--at-this"})
+		out, err := e.ListBuckets(ctx, &s3.ListBucketsInput{})
+		require.NoError(t, err)
+		require.NotEmpty(t, out.Buckets)
+		for _, b := range out.Buckets {
+			_, err := e.HeadBucket(ctx, &s3.HeadBucketInput{Bucket: b.Name})
+			require.NoError(t, err, *b.Name)
+		}
+	})
+
 	t.Run("namespace recreated", func(t *testing.T) {
 		c.create(t, admin.NamespaceSpec{Name: "again"})
 		require.NoError(t, e.put("again", "key", []byte("old")))

@@ -2,6 +2,7 @@ package s3gateway
 
 import (
 	"context"
+	"encoding/xml"
 	"errors"
 	"io"
 	"os"
@@ -262,13 +263,19 @@ func (bucketBackend) DeleteObjects(ctx context.Context, in *s3.DeleteObjectsInpu
 		}
 		keys[i] = []byte(aws.ToString(o.Key))
 	}
+	var options struct{ Quiet bool } // versitygw does not pass it on
+	if xml.Unmarshal(r.http.BodyRaw(), &options) != nil {
+		return out, s3err.GetAPIError(s3err.ErrMalformedXML)
+	}
 	c, err := r.bucket(*in.Bucket)
 	if err != nil {
 		return out, err
 	}
 	for i, result := range c.DeleteMany(r.ctx, keys) {
 		if ignoreNotFound(result.Err) == nil {
-			out.Deleted = append(out.Deleted, types.DeletedObject{Key: objects[i].Key})
+			if !options.Quiet {
+				out.Deleted = append(out.Deleted, types.DeletedObject{Key: objects[i].Key})
+			}
 			continue
 		}
 		failure := toS3Error(result.Err).BaseError()
