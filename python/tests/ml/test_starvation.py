@@ -37,7 +37,9 @@ class Origin(http.server.BaseHTTPRequestHandler):
         if "list-type" in self.path:
             self.send_response(200)
             self.end_headers()
-            self.wfile.write(b"<ListBucketResult></ListBucketResult>")
+            # A namespace cannot be created on an empty origin.
+            entry = b"<Contents><Key>0</Key><Size>1</Size><ETag>1</ETag></Contents>"
+            self.wfile.write(b"<ListBucketResult>" + entry + b"</ListBucketResult>")
             return
         self.do_HEAD()
         self.wfile.write(b"x")
