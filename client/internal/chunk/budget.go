@@ -101,11 +101,11 @@ func (b *Budget) busy(m *member) {
 	}
 }
 
-// reserve takes n bytes, or returns false if they are not free.
-func (b *Budget) reserve(n int) bool {
+// reserve takes n bytes, or returns false if all streams together would then hold more than limit.
+func (b *Budget) reserve(n, limit int) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.used+n > b.limit {
+	if b.used+n > limit {
 		return false
 	}
 	b.used += n

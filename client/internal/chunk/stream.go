@@ -23,7 +23,7 @@ const (
 	// coldGrowth times, because each step then takes tens of milliseconds.
 	warmGrowth = 2
 	coldGrowth = 16
-	// warmShare is the inverse of the part of its share that a stream uses for cached data. More
+	// warmShare is the inverse of the part of the budget that streams use for cached data. More
 	// would not be faster.
 	warmShare = 4
 )
@@ -290,7 +290,7 @@ func (s *Stream) extendLocked(pos int64) {
 		} else {
 			size = min(span.Length, size-span.Offset%layout.BlockSize)
 		}
-		for !s.budget.reserve(bufferSize(size)) {
+		for !s.budget.reserve(bufferSize(size), s.budget.limit/divisor) {
 			if !s.budget.evictIdle(&s.member) {
 				return
 			}
