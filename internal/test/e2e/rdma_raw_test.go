@@ -95,6 +95,9 @@ func (c *rawClient) connect() (rdma.Conn, error) {
 	ctx, cancel := c.withTimeout()
 	defer cancel()
 	return rdma.Connect(ctx, c.in, rdma.Remote{Accept: func(ctx context.Context, offer []byte) ([]byte, error) {
+		// Rails are opened with the connection's own context, which lacks the token.
+		token, _ := metadata.FromOutgoingContext(c.ctx)
+		ctx = metadata.NewOutgoingContext(ctx, token)
 		r, err := c.access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: c.opened.GetSessionId(), Transport: "verbs", Offer: offer})
 		return r.GetAnswer(), err
 	}})
