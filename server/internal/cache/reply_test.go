@@ -2,6 +2,7 @@ package cache
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -36,6 +37,7 @@ func TestTokensShareSlots(t *testing.T) {
 		time.Sleep(holdTime + 1)
 		require.Equal(t, slots/2, stage("greedy"))
 		time.Sleep(holdTime + 1)
+		synctest.Wait() // for the timers that release the slots
 		require.Empty(t, shares.held)
 	})
 }
