@@ -216,12 +216,14 @@ func TestMemoryIsBounded(t *testing.T) {
 	ns := ownCluster(t, 1, "--store=many="+origin.BucketURL("b")).namespace(t, admin.NamespaceSpec{Origin: "many"})
 	_, err := ns.Listing(t.Context(), nil) // this can take longer than a mount is given to start
 	require.NoError(t, err)
-	m := ns.mount("--snapshot", fmt.Sprint("--max-inodes=", names/10))
+	m := ns.mount("--snapshot", "--max-inodes=100000")
 	require.Equal(t, fmt.Sprintln(names), shell(t, m.dir, "find . -type f | wc -l"))
 
 	var peakKiB int
 	_, err = fmt.Sscan(shell(t, "/", fmt.Sprintf("awk '/VmHWM/ { print $2 }' /proc/%d/status", m.cmd.Process.Pid)), &peakKiB)
 	require.NoError(t, err)
 	t.Logf("peak memory for %d names: %d MiB", names, peakKiB>>10)
-	require.Less(t, peakKiB<<10, 150*mib+names*60) // keeping a name takes over 200 bytes
+	// The peak includes the pages of the index that the mount has read from the node's shared memory,
+	// 35 bytes per name. Keeping a name would take over 200.
+	require.Less(t, peakKiB<<10, 150*mib+names*60)
 }
