@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"sort"
+	"strings"
 
 	"github.com/zeebo/xxh3"
 )
@@ -74,10 +75,7 @@ func (b *blockBuilder) addKey(key string) {
 	if b.records == 0 {
 		b.first = key
 	}
-	shared := 0
-	for shared < min(len(key), len(b.last)) && key[shared] == b.last[shared] {
-		shared++
-	}
+	shared := sharedLength(key, b.last)
 	b.buf = binary.AppendUvarint(b.buf, uint64(shared))
 	b.buf = binary.AppendUvarint(b.buf, uint64(len(key)-shared))
 	b.buf = append(b.buf, key[shared:]...)
@@ -289,11 +287,15 @@ type block struct {
 	// children holds the records of an inner block, and before[i] summarizes children[:i].
 	children []child
 	before   []Summary
-	memory   int // approximate bytes in use
+	// All first keys of the children start with prefix, and abbreviated[i] stands for the rest of
+	// children[i].first. Searching these few cache lines is faster than following the keys.
+	prefix      string
+	abbreviated []uint64
+	memory      int // approximate bytes in use
 }
 
-// childMemory is the size of an element of block.children and one of block.before.
-const childMemory = 96
+// childMemory is the size of an element each of block.children, block.before and block.abbreviated.
+const childMemory = 104
 
 func decodeBlock(stored []byte, offset int64) (*block, error) {
 	payload, err := unseal(stored, offset)
@@ -328,14 +330,46 @@ func decodeBlock(stored []byte, offset int64) (*block, error) {
 	if d.failed || len(b.children) == 0 || b.level > maxLevel {
 		return nil, malformed(offset)
 	}
+	b.prefix = b.children[0].first
+	for _, c := range b.children {
+		b.prefix = b.prefix[:sharedLength(b.prefix, c.first)]
+	}
+	b.abbreviated = make([]uint64, len(b.children))
+	for i, c := range b.children {
+		b.abbreviated[i] = abbreviate(c.first[len(b.prefix):])
+	}
 	return b, nil
+}
+
+// sharedLength returns the length of the common prefix of a and b.
+func sharedLength(a, b string) int {
+	n := 0
+	for n < min(len(a), len(b)) && a[n] == b[n] {
+		n++
+	}
+	return n
+}
+
+// abbreviate maps keys to numbers so that a < b implies abbreviate(a) <= abbreviate(b), like Pebble's
+// AbbreviatedKey.
+func abbreviate(key string) uint64 {
+	var head [8]byte
+	copy(head[:], key)
+	return binary.BigEndian.Uint64(head[:])
 }
 
 func (b *block) lastRestart() int { return len(b.restarts) / restartSize }
 
 // childForKey returns the position of the only child that can hold key.
 func (b *block) childForKey(key string) int {
-	after := sort.Search(len(b.children), func(i int) bool { return b.children[i].first > key })
+	rest, hasPrefix := strings.CutPrefix(key, b.prefix)
+	short := abbreviate(rest)
+	after := sort.Search(len(b.children), func(i int) bool {
+		if hasPrefix && b.abbreviated[i] != short {
+			return b.abbreviated[i] > short
+		}
+		return b.children[i].first > key
+	})
 	return max(after-1, 0)
 }
 
