@@ -214,8 +214,10 @@ func TestCacheReadThrough(t *testing.T) {
 	require.NoError(t, r.Close())
 
 	require.EqualValues(t, 1, c.epoch(c.sdk, keys...).Origin)
-	eventually(t, "a new client reads every chunk one-sidedly", func() bool {
-		return c.epoch(c.dial("data"), keys...) == client.ChunkStats{OneSided: 5}
+	// A client learns where a node's index is from its first response, so its first epoch may need one.
+	other := c.dial("data")
+	eventually(t, "another client reads every chunk one-sidedly", func() bool {
+		return c.epoch(other, keys...) == client.ChunkStats{OneSided: 5}
 	})
 
 	results := c.sdk.GetMany(c.ctx, client.Items(keys[2], []byte("missing")), nil)
