@@ -25,7 +25,9 @@ GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg --hide-summary skipped \
 
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
 PKGS        ?= ./...
-RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/... ./storage/...
+RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/internal/... ./storage/...
+# All tests of package server take over five minutes under the race detector, so race runs only these.
+RACE_SERVER ?= ^Test(ThreeNodes|Cache|Stag|Revision)
 NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/app/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
 RDMA_PKGS   ?= ./rdma/verbs/... ./internal/app/doctor ./internal/test/e2e
@@ -79,6 +81,7 @@ test-full: ## run fast and slow tests with random seeds
 
 race: ## run the fast tests of the concurrent core under the race detector
 	@CGO_ENABLED=1 $(GOTEST) -race -short $(TEST_FLAGS) $(RACE_PKGS)
+	@CGO_ENABLED=1 $(GOTEST) -race -short -run '$(RACE_SERVER)' $(TEST_FLAGS) ./server
 
 race-full: ## run fast and slow tests under the race detector
 	@CGO_ENABLED=1 $(GOTEST) -race $(TEST_FLAGS) $(PKGS)
