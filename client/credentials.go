@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
@@ -50,13 +51,14 @@ func LoadTLS(f TLSFiles) (*tls.Config, error) {
 
 // FromEnv fills the unset fields of cfg from environment variables:
 //
-//   - KVD_ENDPOINTS is a comma-separated list of endpoints.
+//   - KVD_ENDPOINTS is a comma-separated list of endpoints. The default is 127.0.0.1:7400, where
+//     "kvd dev" listens.
 //   - KVD_TOKEN or KVD_TOKEN_FILE provides the token.
 //   - KVD_CA, KVD_CERT, KVD_KEY and KVD_SERVER_NAME enable TLS; see [TLSFiles].
 //   - KVD_TLS=1 enables TLS with the system's root certificates.
 func FromEnv(cfg Config) (Config, error) {
-	if e := os.Getenv("KVD_ENDPOINTS"); len(cfg.Endpoints) == 0 && e != "" {
-		cfg.Endpoints = strings.Split(e, ",")
+	if len(cfg.Endpoints) == 0 {
+		cfg.Endpoints = strings.Split(cmp.Or(os.Getenv("KVD_ENDPOINTS"), "127.0.0.1:7400"), ",")
 	}
 	if cfg.Token == "" && cfg.TokenFile == "" {
 		cfg.Token = os.Getenv("KVD_TOKEN")

@@ -6,20 +6,27 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
+// defaultDevPort is the port of the endpoint that clients use if they are given none.
+const defaultDevPort = 7400
+
 type devSettings struct {
 	dir          string
-	keep         bool
+	temporary    bool
+	port         int
 	nodes        int
 	shards       int
 	memory       uint64
@@ -34,30 +41,38 @@ func newDev() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run a local development cluster",
-		Long: `Start a cluster of kvd processes on loopback, with data in a temporary directory, and run
-until interrupted.`,
+		Long: `Start a cluster of kvd processes on loopback, and run until interrupted. The first node listens
+on port 7400, where clients look for it by default. The data is kept in --dir, so the same command
+starts the same cluster again. The cluster has no authentication: all users of the host can use it.`,
 		Example: `  kvd dev
   kvd dev --store datasets=s3://bucket/prefix
+
+  # Run a second cluster for a test, and delete it afterwards.
+  kvd dev --temporary
 
   # Use software RDMA on an interface that has three addresses.
   rdma link add rxe0 type rxe netdev eth1
   kvd dev --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --node-arg=--require-rdma`,
 		Args: noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if s.temporary && !cmd.Flags().Changed("port") {
+				s.port = 0
+			}
 			return s.run(cmd.Context(), cmd.OutOrStdout(), cmd.ErrOrStderr())
 		},
 	}
 	fs := cmd.Flags()
 	fs.SortFlags = false
 	fs.StringSliceVar(&s.stores, "store", nil, storeUsage)
+	fs.StringVar(&s.dir, "dir", "", "directory that keeps the data (default: ~/.local/share/kvd/dev)")
+	fs.IntVar(&s.port, "port", defaultDevPort, "port of the first node, or 0 for free ports; each further node's is 10 higher")
+	fs.BoolVar(&s.temporary, "temporary", false, "use free ports and a new directory, and delete all data on exit")
 	fs.IntVar(&s.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
 	fs.IntVar(&s.shards, "shards", 8, "number of shards")
 	fs.Var(newBytes(&s.memory, 0), "memory", "memory per node (default: a share of the cgroup limit or the host's memory)")
 	fs.StringSliceVar(&s.hosts, "hosts", nil, "local IP addresses, one per node (default: loopback)")
 	fs.StringArrayVar(&s.nodeArgs, "node-arg", nil, "extra argument for kvd start on every node (repeatable)")
 	fs.DurationVar(&s.startTimeout, "start-timeout", time.Minute, "how long to wait for the nodes to start")
-	fs.StringVar(&s.dir, "dir", "", "data directory (default: a temporary directory)")
-	fs.BoolVar(&s.keep, "keep", false, "keep the temporary directory on exit")
 	return cmd
 }
 
@@ -68,33 +83,35 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	if n := len(s.hosts); n != 0 && n != s.nodes {
 		return usageError{fmt.Errorf("--hosts lists %d addresses for %d nodes: expected one per node", n, s.nodes)}
 	}
+	if s.temporary && s.dir != "" {
+		return usageError{errors.New("--temporary deletes its directory, so it cannot be used with --dir")}
+	}
 	self, err := os.Executable()
 	if err != nil {
 		return fmt.Errorf("locate the kvd executable: %w", err)
 	}
-	dir := s.dir
-	if dir == "" {
-		if dir, err = os.MkdirTemp("", "kvd-dev-"); err != nil {
-			return fmt.Errorf("create temporary directory: %w", err)
-		}
-		if !s.keep {
-			defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-		}
-	} else if err := os.MkdirAll(dir, 0o700); err != nil {
-		return usageError{fmt.Errorf("--dir: create the data directory: %w", err)}
-	}
 	if err := s.passStores(); err != nil {
 		return err
+	}
+	dir, err := s.openDir()
+	if err != nil {
+		return err
+	}
+	if s.temporary {
+		defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 	}
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	start, cancel := context.WithTimeout(ctx, s.startTimeout)
 	defer cancel()
-	fmt.Fprintf(errOut, "starting %d nodes with %d shards in %s\n", s.nodes, s.shards, dir)
+	fmt.Fprintf(errOut, "starting %d nodes\n", s.nodes)
 	c, err := devcluster.Start(start, devcluster.Config{
-		Binary: self, Dir: dir, Nodes: s.nodes, Shards: s.shards, Hosts: s.hosts, Memory: s.memory,
+		Binary: self, Dir: dir, Nodes: s.nodes, Shards: s.shards, Hosts: s.hosts, Port: s.port, Memory: s.memory,
 		Args: append([]string{"--shm-dir", filepath.Join(dir, "shm"), "--replication", fmt.Sprint(min(s.nodes, 3))}, s.nodeArgs...),
 	})
+	if errors.Is(err, syscall.EADDRINUSE) {
+		return usageError{fmt.Errorf("%w; stop the cluster that is running, or start a second one with --temporary, or with --port and --dir", err)}
+	}
 	if err != nil {
 		return err
 	}
@@ -103,7 +120,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		defer cancel()
 		err = errors.Join(err, c.Stop(stop))
 	}()
-	printHints(out, c, self, s.stores)
+	s.printHints(out, c, self, dir)
 	<-ctx.Done()
 	fmt.Fprintln(errOut, "stopping")
 	return nil
@@ -118,30 +135,61 @@ func (s *devSettings) passStores() error {
 	return err
 }
 
-func printHints(out io.Writer, c *devcluster.Cluster, self string, stores []string) {
-	kvctl := filepath.Join(filepath.Dir(self), "kvctl")
-	if _, err := os.Stat(kvctl); err != nil {
-		kvctl = "kvctl"
+// openDir creates the cluster's directory if necessary, and returns its absolute path.
+func (s *devSettings) openDir() (string, error) {
+	if s.temporary {
+		return os.MkdirTemp("", "kvd-dev-")
 	}
-	cacheHints := ""
-	if len(stores) > 0 {
-		name, url, _ := strings.Cut(stores[0], "=")
+	dir := s.dir
+	if dir == "" {
+		home, err := dataHome()
+		if err != nil {
+			return "", usageError{fmt.Errorf("choose the data directory: %w; name one with --dir", err)}
+		}
+		dir = filepath.Join(home, "kvd", "dev")
+	}
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return "", usageError{fmt.Errorf("create the data directory: %w; name another with --dir", err)}
+	}
+	if n := devcluster.NodesIn(dir); n != 0 && n != s.nodes {
+		return "", usageError{fmt.Errorf("%s holds a cluster of another size; pass --nodes %d, or name another directory with --dir", dir, n)}
+	}
+	return filepath.Abs(dir)
+}
+
+// dataHome returns the user's directory for application data. Unlike the cache directory, it is not
+// emptied by tools that free disk space.
+func dataHome() (string, error) {
+	if dir := os.Getenv("XDG_DATA_HOME"); dir != "" {
+		return dir, nil
+	}
+	home, err := os.UserHomeDir()
+	return filepath.Join(home, ".local", "share"), err
+}
+
+func (s *devSettings) printHints(out io.Writer, c *devcluster.Cluster, self, dir string) {
+	kvctl := "kvctl"
+	if _, err := exec.LookPath(kvctl); err != nil {
+		kvctl = filepath.Join(filepath.Dir(self), kvctl)
+	}
+	fmt.Fprint(out, "\nThe cluster is up. In another terminal, try:\n\n")
+	if found := cliflags.Endpoints(); !slices.Contains(c.Endpoints(), found[0]) {
+		fmt.Fprintf(out, "  export KVD_ENDPOINTS=%s\n", strings.Join(c.Endpoints(), ","))
+	}
+	if len(s.stores) > 0 {
+		name, url, _ := strings.Cut(s.stores[0], "=")
 		origin := name
 		if root, _, _ := strings.Cut(url, "?"); strings.HasSuffix(root, "://") {
 			origin += "/BUCKET"
 		}
-		cacheHints = fmt.Sprintf("  %[1]s namespace create %[2]s --origin %[3]s\n  %[1]s -n %[2]s ls --limit 10\n", kvctl, name, origin)
+		fmt.Fprintf(out, "  %[1]s namespace create %[2]s --origin %[3]s\n  %[1]s -n %[2]s ls --limit 10\n", kvctl, name, origin)
+	} else {
+		fmt.Fprintf(out, "  %[1]s put greeting hello\n  %[1]s get greeting\n", kvctl)
 	}
-	endpoints := strings.Join(c.Endpoints(), ",")
-	fmt.Fprintf(out, `
-The cluster is up. In another terminal, try:
-
-  export KVD_ENDPOINTS=%[2]s
-%[4]s  %[1]s put greeting hello
-  %[1]s get greeting
-  %[1]s status
-
-Status page: %[3]s
-Press Ctrl-C to stop.
-`, kvctl, endpoints, c.Node(1).StatusPage(), cacheHints)
+	fmt.Fprintf(out, "\nStatus page: %s\n", c.Node(1).StatusPage())
+	if s.temporary {
+		fmt.Fprintf(out, "Press Ctrl-C to stop. That DELETES all data, which is in %s.\n", dir)
+	} else {
+		fmt.Fprintf(out, "Press Ctrl-C to stop. The data is kept in %s.\n", dir)
+	}
 }

@@ -95,7 +95,8 @@ def dev_cluster(*args):
     """Run `kvd dev` and point this process and its children at it."""
     for name in [name for name in os.environ if name.startswith("KVD_")]:
         del os.environ[name]
-    with running(BIN / "kvd", "dev", *args, stop=signal.SIGTERM, stdout=subprocess.PIPE) as process:
+    command = BIN / "kvd", "dev", "--temporary", *args
+    with running(*command, stop=signal.SIGTERM, stdout=subprocess.PIPE) as process:
         cluster = Cluster(process)
         os.environ["KVD_ENDPOINTS"] = cluster.endpoints
         yield cluster

@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -26,6 +27,9 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
+// PortStride is the distance between the ports of consecutive nodes if Config.Port is set.
+const PortStride = 10
+
 // Config describes a local cluster.
 type Config struct {
 	Binary string // path of the kvd executable
@@ -35,6 +39,9 @@ type Config struct {
 	// Hosts lists one local IP address per node, in ID order. The default is loopback. Distinct
 	// addresses on an RDMA device give each node its own GID.
 	Hosts []string
+	// Port is the gRPC port of node 1. Each further node's is PortStride higher, and a node also uses
+	// the three ports after its own. If Port is 0, the nodes use free ports, as do all that join later.
+	Port int
 	// Memory is each node's memory budget in bytes. By default, the available memory is split
 	// evenly among the nodes and the calling process. That default is not applied if Args sets the
 	// arena size.
@@ -95,7 +102,7 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 		cfg.Env = append([]string{fmt.Sprint("KVD_MEMORY=", cfg.Memory)}, cfg.Env...)
 	}
 	c := &Cluster{cfg: cfg}
-	addrs, err := freeAddrs(cfg)
+	addrs, err := chooseAddrs(cfg)
 	if err != nil {
 		return nil, err
 	}
@@ -122,12 +129,21 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	return c, nil
 }
 
+// NodesIn returns the number of nodes that an earlier cluster has left in dir.
+func NodesIn(dir string) int {
+	for n := 0; ; n++ {
+		if _, err := os.Stat(dataDir(dir, uint64(n+1))); err != nil {
+			return n
+		}
+	}
+}
+
+func dataDir(dir string, id uint64) string { return filepath.Join(dir, fmt.Sprintf("node%d", id)) }
+
 // Join adds a node and waits until it is serving. It assumes that the cluster assigns the next
 // sequential node ID, which is true only if this Cluster started every other member.
 func (c *Cluster) Join(ctx context.Context, extra ...string) (*Node, error) {
-	one := c.cfg
-	one.Nodes, one.Hosts = 1, nil
-	addrs, err := freeAddrs(one)
+	addrs, err := chooseAddrs(Config{Nodes: 1})
 	if err != nil {
 		return nil, err
 	}
@@ -142,7 +158,7 @@ func (c *Cluster) addNode(a nodeAddrs, args []string) *Node {
 	id := uint64(len(c.nodes) + 1)
 	n := &Node{
 		ID: id, cfg: &c.cfg, Address: a.grpc, TCP: a.tcp, Metrics: fmt.Sprintf("http://%s/metrics", a.metrics),
-		DataDir: filepath.Join(c.cfg.Dir, fmt.Sprintf("node%d", id)),
+		DataDir: dataDir(c.cfg.Dir, id),
 		LogFile: filepath.Join(c.cfg.Dir, fmt.Sprintf("node%d.log", id)),
 	}
 	n.args = append([]string{
@@ -156,20 +172,42 @@ func (c *Cluster) addNode(a nodeAddrs, args []string) *Node {
 // nodeAddrs holds the listen addresses of one node.
 type nodeAddrs struct{ grpc, tcp, gossip, metrics string }
 
-func freeAddrs(cfg Config) ([]nodeAddrs, error) {
+func chooseAddrs(cfg Config) ([]nodeAddrs, error) {
 	out := make([]nodeAddrs, cfg.Nodes)
 	for i := range out {
 		host := "127.0.0.1"
 		if len(cfg.Hosts) > 0 {
 			host = cfg.Hosts[i]
 		}
-		addrs, err := ports.TakeAddrs(host, 4)
+		var addrs []string
+		var err error
+		if cfg.Port == 0 {
+			addrs, err = ports.TakeAddrs(host, 4)
+		} else {
+			addrs, err = fixedAddrs(host, cfg.Port+i*PortStride, 4)
+		}
 		if err != nil {
-			return nil, fmt.Errorf("devcluster: allocate ports for node %d: %w", i+1, err)
+			return nil, fmt.Errorf("choose the ports of node %d: %w", i+1, err)
 		}
 		out[i] = nodeAddrs{grpc: addrs[0], tcp: addrs[1], gossip: addrs[2], metrics: addrs[3]}
 	}
 	return out, nil
+}
+
+// fixedAddrs returns n consecutive addresses, or an error if one is in use. Without that check, a
+// node of another cluster could answer the health check of a node that failed to listen.
+func fixedAddrs(host string, first, n int) ([]string, error) {
+	var addrs []string
+	for port := first; port < first+n; port++ {
+		addr := net.JoinHostPort(host, strconv.Itoa(port))
+		l, err := net.Listen("tcp", addr)
+		if err != nil {
+			return nil, err
+		}
+		_ = l.Close()
+		addrs = append(addrs, addr)
+	}
+	return addrs, nil
 }
 
 // Endpoints returns the gRPC addresses of all nodes, including stopped ones.
