@@ -11,7 +11,7 @@ import (
 )
 
 // Two nodes are compatible if each supports the other's minimum protocol version. See
-// docs/guides/upgrades.md.
+// CONTRIBUTING.md.
 const (
 	// Protocol is the newest version of peer messages and log entries that this build supports.
 	Protocol = 8
