@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"iter"
 	"math/rand/v2"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -39,6 +40,7 @@ type Object struct {
 	Size    int64
 	ETag    string // without quotes
 	ModTime time.Time
+	Header  http.Header // the content type and the metadata; may be nil
 	// WriteRange writes n bytes of this version, starting at offset off. Listings may leave it nil.
 	WriteRange func(w io.Writer, off, n int64) error
 }
@@ -51,8 +53,12 @@ func (o Object) Bytes() []byte {
 	return b.Bytes()
 }
 
-// Memory is a bucket whose objects can be changed. The zero value is empty.
+// Memory is a bucket whose objects can be changed, also by requests. The zero value is empty.
 type Memory struct {
+	changing sync.Mutex // held during a change and its watcher; guards the next two fields
+	uploads  map[string]*upload
+	watcher  func(key string)
+
 	mu      sync.Mutex
 	objects []Object // sorted by key
 }
@@ -61,30 +67,63 @@ func (m *Memory) searchLocked(key string) (int, bool) {
 	return slices.BinarySearchFunc(m.objects, key, func(o Object, key string) int { return strings.Compare(o.Key, key) })
 }
 
+// Watch calls f after each change, and before the next. f may read the bucket but not change it.
+func (m *Memory) Watch(f func(key string)) {
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	m.watcher = f
+}
+
 // Put creates or replaces an object. It keeps data. As in S3, the ETag depends only on the contents.
 func (m *Memory) Put(key string, data []byte) {
-	obj := Object{
-		Key: key, Size: int64(len(data)), ETag: fmt.Sprintf("%x", xxh3.Hash128(data).Bytes()), ModTime: time.Now(),
+	obj := objectOf(key, data)
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	m.store(obj)
+}
+
+// Delete removes an object, if it exists.
+func (m *Memory) Delete(key string) {
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	m.remove(key)
+}
+
+func etagOf(data []byte) string { return fmt.Sprintf("%x", xxh3.Hash128(data).Bytes()) }
+
+func objectOf(key string, data []byte) Object {
+	return Object{
+		Key: key, Size: int64(len(data)), ETag: etagOf(data), ModTime: time.Now(),
 		WriteRange: func(w io.Writer, off, n int64) error {
 			_, err := w.Write(data[off : off+n])
 			return err
 		},
 	}
+}
+
+// store and remove require m.changing.
+func (m *Memory) store(obj Object) {
 	m.mu.Lock()
-	defer m.mu.Unlock()
-	if i, ok := m.searchLocked(key); ok {
+	if i, ok := m.searchLocked(obj.Key); ok {
 		m.objects[i] = obj
 	} else {
 		m.objects = slices.Insert(m.objects, i, obj)
 	}
+	m.mu.Unlock()
+	if m.watcher != nil {
+		m.watcher(obj.Key)
+	}
 }
 
-// Delete removes an object, if it exists.
-func (m *Memory) Delete(key string) {
+func (m *Memory) remove(key string) {
 	m.mu.Lock()
-	defer m.mu.Unlock()
-	if i, ok := m.searchLocked(key); ok {
+	i, found := m.searchLocked(key)
+	if found {
 		m.objects = slices.Delete(m.objects, i, i+1)
+	}
+	m.mu.Unlock()
+	if found && m.watcher != nil {
+		m.watcher(key)
 	}
 }
 

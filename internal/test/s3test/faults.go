@@ -3,9 +3,11 @@ package s3test
 import (
 	"context"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -16,13 +18,18 @@ import (
 type Faults struct {
 	// Latency delays each response. In JSON it is in nanoseconds.
 	Latency time.Duration
-	// BytesPerSecond limits the rate of each response, and thus of each connection.
+	// BytesPerSecond limits the rate of each request and response, and thus of each connection.
 	BytesPerSecond int64
 	// RequestsPerSecond refuses the requests beyond that rate with 503 SlowDown. It allows bursts of
 	// a tenth of a second.
 	RequestsPerSecond int
 	// AccessKey denies the requests that are not signed with that access key ID.
 	AccessKey string
+
+	// ReadOnly denies all writes, and Full those that bring data.
+	ReadOnly, Full bool
+	// IgnoreConditions makes writes unconditional, as some S3-compatible stores do.
+	IgnoreConditions bool
 
 	// Failure strikes one in Every requests, or all of them if Every is zero.
 	Failure Failure
@@ -47,6 +54,10 @@ const (
 	Trickle     Failure = "trickle"     // the body arrives at one byte in three seconds
 	Truncate    Failure = "truncate"    // the connection is closed in the middle of the body
 	Malformed   Failure = "malformed"   // status 200 with a proxy's HTML page
+
+	// These strike only writes. The connection is closed, but the write takes effect.
+	LostResponse Failure = "lost-response" // at once
+	Late         Failure = "late"          // when the faults are replaced
 )
 
 // An injector applies one setting of the faults.
@@ -55,6 +66,46 @@ type injector struct {
 	limiter  *rate.Limiter
 	requests atomic.Int64
 	replaced chan struct{} // closed when other faults are set
+
+	mu        sync.Mutex
+	postponed []func()
+	ended     bool
+}
+
+// postpone runs a write when the faults are replaced.
+func (in *injector) postpone(write func()) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if in.ended {
+		write()
+		return
+	}
+	in.postponed = append(in.postponed, write)
+}
+
+// end releases the requests that the faults hold back.
+func (in *injector) end() {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	in.ended = true
+	close(in.replaced)
+	for _, write := range in.postponed {
+		write()
+	}
+}
+
+// receive returns the body of a request, no sooner than the rate allows.
+func (in *injector) receive(r *http.Request) []byte {
+	start := time.Now()
+	body := make([]byte, max(r.ContentLength, 0))
+	if _, err := io.ReadFull(r.Body, body); err != nil || r.ContentLength < 0 {
+		panic(http.ErrAbortHandler)
+	}
+	if in.BytesPerSecond > 0 {
+		duration := time.Duration(len(body)) * time.Second / time.Duration(in.BytesPerSecond)
+		in.wait(r.Context(), duration-time.Since(start))
+	}
+	return body
 }
 
 func newInjector(f Faults) *injector {

@@ -1,8 +1,9 @@
 // Package s3test is an S3 server for tests and benchmarks that injects faults.
 //
 // It serves GetObject, HeadObject, HeadBucket and ListObjects (both versions) with path-style
-// addressing, and does not verify signatures. Faults and counts belong to a [Server], and several
-// servers can share a [Bucket]. To break the origin for one node only, give each node its own server.
+// addressing, and does not verify signatures. A [Memory] bucket also accepts conditional writes and
+// deletes, and multipart uploads. Faults and counts belong to a [Server], and several servers can share
+// a [Bucket]. To break the origin for one node only, give each node its own server.
 //
 // Programs in other languages run internal/tools/s3test, and control it over HTTP: PUT /-/faults
 // takes [Faults] as JSON, and GET /-/counts returns [Counts].
@@ -11,6 +12,7 @@ package s3test
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net"
 	"net/http"
 	"strconv"
@@ -21,6 +23,10 @@ import (
 // Counts are the totals since a server started.
 type Counts struct {
 	Gets, Heads, Lists int64 // requests received, including those that failed
+	Puts, Deletes      int64 // a completed upload is a put
+	Parts, Copies      int64 // parts that were sent, and that were copied
+	Uploads, Aborts    int64
+	BytesIn            int64 // in the bodies of requests
 	Refused            int64 // requests over Faults.RequestsPerSecond
 	Failed             int64 // requests that suffered Faults.Failure
 	Bytes              int64 // object data in the responses that were sent completely
@@ -29,7 +35,9 @@ type Counts struct {
 }
 
 // Requests returns the number of requests received.
-func (c Counts) Requests() int64 { return c.Gets + c.Heads + c.Lists }
+func (c Counts) Requests() int64 {
+	return c.Gets + c.Heads + c.Lists + c.Puts + c.Deletes + c.Parts + c.Copies + c.Uploads + c.Aborts
+}
 
 // Server is a running S3 server. It is safe for concurrent use.
 type Server struct {
@@ -72,9 +80,10 @@ func (s *Server) BucketURL(bucket string) string {
 // SetFaults replaces the server's faults. Requests that are stalled or trickling continue at full speed.
 func (s *Server) SetFaults(f Faults) {
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	close(s.faults.replaced)
+	previous := s.faults
 	s.faults = newInjector(f)
+	s.mu.Unlock()
+	previous.end()
 }
 
 // Counts returns the server's counters.
@@ -91,23 +100,38 @@ func (s *Server) add(counter *int64, n int64) {
 	s.counts.MaxInFlight = max(s.counts.MaxInFlight, s.counts.InFlight)
 }
 
+// counter returns the count that a request belongs to.
+func (s *Server) counter(r *http.Request, key string) *int64 {
+	inUpload := r.URL.Query().Has("uploadId")
+	switch {
+	case r.Method == http.MethodHead:
+		return &s.counts.Heads
+	case r.Method == http.MethodGet && key == "":
+		return &s.counts.Lists
+	case r.Method == http.MethodGet:
+		return &s.counts.Gets
+	case r.Method == http.MethodDelete && inUpload:
+		return &s.counts.Aborts
+	case r.Method == http.MethodDelete:
+		return &s.counts.Deletes
+	case r.Header.Get("X-Amz-Copy-Source") != "":
+		return &s.counts.Copies
+	case r.Method == http.MethodPut && inUpload:
+		return &s.counts.Parts
+	case r.Method == http.MethodPost && !inUpload:
+		return &s.counts.Uploads
+	}
+	return &s.counts.Puts
+}
+
 // ServeHTTP implements http.Handler.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	name, key, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
-	switch {
-	case name == "-":
+	if name == "-" {
 		s.control(w, r)
 		return
-	case r.Method == http.MethodHead:
-		s.add(&s.counts.Heads, 1)
-	case r.Method != http.MethodGet:
-		writeError(w, http.StatusNotImplemented, "NotImplemented")
-		return
-	case key == "":
-		s.add(&s.counts.Lists, 1)
-	default:
-		s.add(&s.counts.Gets, 1)
 	}
+	s.add(s.counter(r, key), 1)
 	s.add(&s.counts.InFlight, 1)
 	defer s.add(&s.counts.InFlight, -1)
 
@@ -116,6 +140,12 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.mu.Unlock()
 	admitted := faults.admit()
 	failure := faults.pick()
+	isWrite := r.Method != http.MethodGet && r.Method != http.MethodHead
+	var body []byte
+	if isWrite {
+		body = faults.receive(r)
+		s.add(&s.counts.BytesIn, int64(len(body)))
+	}
 	faults.wait(r.Context(), faults.Latency)
 	if !admitted {
 		s.add(&s.counts.Refused, 1)
@@ -134,6 +164,8 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case bucket == nil, ok && !removable.Exists():
 		writeError(w, http.StatusNotFound, "NoSuchBucket")
+	case isWrite:
+		s.serveWrite(w, writeRequest{r.Method, name, key, r.URL.Query(), r.Header, body}, faults, failure)
 	case key != "":
 		s.add(&s.counts.Bytes, serveObject(w, r, bucket, key))
 	case r.Method == http.MethodGet:
@@ -193,6 +225,7 @@ func serveObject(w http.ResponseWriter, r *http.Request, bucket Bucket, key stri
 	header.Set("Content-Type", "application/octet-stream")
 	header.Set("ETag", `"`+obj.ETag+`"`)
 	header.Set("Last-Modified", obj.ModTime.UTC().Format(http.TimeFormat))
+	maps.Copy(header, obj.Header)
 	w.WriteHeader(status)
 	if r.Method == http.MethodHead {
 		return 0

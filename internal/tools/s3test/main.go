@@ -15,6 +15,7 @@ func main() {
 	var generated s3test.Generated
 	var faults s3test.Faults
 	dir := flag.String("dir", "", "serve the files in this directory instead of generated objects")
+	writable := flag.Bool("writable", false, "serve a bucket in memory that is empty and accepts writes")
 	flag.IntVar(&generated.Count, "count", 1, "number of generated objects")
 	flag.IntVar(&generated.PerDir, "per-dir", 0, "generated objects in each directory")
 	flag.Int64Var(&generated.Size, "size", 110<<10, "size of each generated object, in bytes")
@@ -25,6 +26,9 @@ func main() {
 	var bucket s3test.Bucket = generated
 	if *dir != "" {
 		bucket = s3test.Dir(*dir)
+	}
+	if *writable {
+		bucket = &s3test.Memory{}
 	}
 	server := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
 	server.SetFaults(faults)

@@ -1,0 +1,257 @@
+package s3test
+
+import (
+	"crypto/rand"
+	"encoding/base64"
+	"encoding/binary"
+	"encoding/xml"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+)
+
+// minPartSize is the least that S3 accepts for a part that is not the last.
+const minPartSize = 5 << 20
+
+// An upload is a multipart upload that has not ended.
+type upload struct {
+	key    string
+	header http.Header
+	parts  map[int]Object
+}
+
+// A writeRequest is a request to change a bucket that has been received completely.
+type writeRequest struct {
+	method, bucket, key string
+	query               url.Values
+	header              http.Header
+	body                []byte
+}
+
+// A reply is the response to a writeRequest.
+type reply struct {
+	status int
+	code   string // of the error
+	etag   string
+	body   string
+}
+
+var (
+	noSuchKey          = reply{status: http.StatusNotFound, code: "NoSuchKey"}
+	noSuchUpload       = reply{status: http.StatusNotFound, code: "NoSuchUpload"}
+	preconditionFailed = reply{status: http.StatusPreconditionFailed, code: "PreconditionFailed"}
+	notImplemented     = reply{status: http.StatusNotImplemented, code: "NotImplemented"}
+)
+
+func (r reply) send(w http.ResponseWriter) {
+	if r.code != "" {
+		writeError(w, r.status, r.code)
+		return
+	}
+	if r.etag != "" {
+		w.Header().Set("ETag", `"`+r.etag+`"`)
+	}
+	w.WriteHeader(r.status)
+	_, _ = io.WriteString(w, r.body)
+}
+
+// serveWrite answers a request that changes a bucket.
+func (s *Server) serveWrite(w http.ResponseWriter, req writeRequest, faults *injector, failure Failure) {
+	m, writable := s.buckets[req.bucket].(interface{ apply(writeRequest) reply })
+	if faults.IgnoreConditions {
+		req.header.Del("If-Match")
+		req.header.Del("If-None-Match")
+	}
+	switch {
+	case !writable, faults.ReadOnly:
+		writeError(w, http.StatusForbidden, "AccessDenied")
+	case faults.Full && req.method == http.MethodPut:
+		writeError(w, http.StatusInsufficientStorage, "XMinioStorageFull")
+	case !req.isIntact():
+		writeError(w, http.StatusBadRequest, "BadDigest")
+	case failure == Late:
+		faults.postpone(func() { m.apply(req) })
+		panic(http.ErrAbortHandler)
+	case failure == LostResponse:
+		m.apply(req)
+		panic(http.ErrAbortHandler)
+	default:
+		m.apply(req).send(w)
+	}
+}
+
+func (r writeRequest) isIntact() bool {
+	want := r.header.Get("X-Amz-Checksum-Crc32")
+	if want == "" || r.method != http.MethodPut {
+		return true
+	}
+	return want == base64.StdEncoding.EncodeToString(binary.BigEndian.AppendUint32(nil, crc32.ChecksumIEEE(r.body)))
+}
+
+// attributes returns the headers that are stored with an object.
+func (r writeRequest) attributes() http.Header {
+	stored := http.Header{}
+	for name, values := range r.header {
+		if name == "Content-Type" || strings.HasPrefix(name, "X-Amz-Meta-") {
+			stored[name] = values
+		}
+	}
+	return stored
+}
+
+func (m *Memory) apply(r writeRequest) reply {
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	switch {
+	case r.key == "":
+		return notImplemented
+	case r.query.Has("uploadId"):
+		return m.applyToUpload(r)
+	case r.method == http.MethodPost && r.query.Has("uploads"):
+		id := rand.Text()
+		if m.uploads == nil {
+			m.uploads = map[string]*upload{}
+		}
+		m.uploads[id] = &upload{key: r.key, header: r.attributes(), parts: map[int]Object{}}
+		return reply{status: http.StatusOK, body: "<InitiateMultipartUploadResult><UploadId>" + id + "</UploadId></InitiateMultipartUploadResult>"}
+	case r.method == http.MethodPost, r.header.Get("X-Amz-Copy-Source") != "":
+		return notImplemented
+	}
+	if refusal, ok := m.checkConditions(r); !ok {
+		return refusal
+	}
+	if r.method == http.MethodDelete {
+		m.remove(r.key)
+		return reply{status: http.StatusNoContent}
+	}
+	obj := objectOf(r.key, r.body)
+	obj.Header = r.attributes()
+	m.store(obj)
+	return reply{status: http.StatusOK, etag: obj.ETag}
+}
+
+func (m *Memory) checkConditions(r writeRequest) (refusal reply, ok bool) {
+	current, exists := m.Get(r.key)
+	want := strings.Trim(r.header.Get("If-Match"), `"`)
+	switch {
+	case want != "" && !exists:
+		return noSuchKey, false
+	case want != "" && want != current.ETag, r.header.Get("If-None-Match") == "*" && exists:
+		return preconditionFailed, false
+	}
+	return reply{}, true
+}
+
+func (m *Memory) applyToUpload(r writeRequest) reply {
+	id := r.query.Get("uploadId")
+	u := m.uploads[id]
+	switch {
+	case u == nil || u.key != r.key:
+		return noSuchUpload
+	case r.method == http.MethodDelete:
+		delete(m.uploads, id)
+		return reply{status: http.StatusNoContent}
+	case r.method == http.MethodPost:
+		return m.complete(r, id)
+	}
+	number, _ := strconv.Atoi(r.query.Get("partNumber"))
+	if r.header.Get("X-Amz-Copy-Source") != "" {
+		return m.copyPart(r, u, number)
+	}
+	u.parts[number] = objectOf("", r.body)
+	return reply{status: http.StatusOK, etag: u.parts[number].ETag}
+}
+
+func (m *Memory) copyPart(r writeRequest, u *upload, number int) reply {
+	path, _ := url.PathUnescape(r.header.Get("X-Amz-Copy-Source"))
+	source, ok := m.Get(strings.TrimPrefix(path, r.bucket+"/"))
+	if !ok {
+		return noSuchKey
+	}
+	if want := r.header.Get("X-Amz-Copy-Source-If-Match"); want != "" && strings.Trim(want, `"`) != source.ETag {
+		return preconditionFailed
+	}
+	start, end := int64(0), source.Size
+	if spec, ok := strings.CutPrefix(r.header.Get("X-Amz-Copy-Source-Range"), "bytes="); ok {
+		start, end = parseRange(spec, source.Size)
+	}
+	part := Object{
+		Size: end - start, ETag: etagOf(fmt.Append(nil, source.ETag, start, end)),
+		WriteRange: func(w io.Writer, off, n int64) error { return source.WriteRange(w, start+off, n) },
+	}
+	u.parts[number] = part
+	return reply{status: http.StatusOK, body: `<CopyPartResult><ETag>"` + part.ETag + `"</ETag></CopyPartResult>`}
+}
+
+func (m *Memory) complete(r writeRequest, id string) reply {
+	var listed struct {
+		Part []struct {
+			PartNumber int
+			ETag       string
+		}
+	}
+	if err := xml.Unmarshal(r.body, &listed); err != nil || len(listed.Part) == 0 {
+		return reply{status: http.StatusBadRequest, code: "MalformedXML"}
+	}
+	u := m.uploads[id]
+	var parts []Object
+	for i, p := range listed.Part {
+		part, ok := u.parts[p.PartNumber]
+		switch {
+		case !ok || part.ETag != strings.Trim(p.ETag, `"`):
+			return reply{status: http.StatusBadRequest, code: "InvalidPart"}
+		case i > 0 && p.PartNumber <= listed.Part[i-1].PartNumber:
+			return reply{status: http.StatusBadRequest, code: "InvalidPartOrder"}
+		case i < len(listed.Part)-1 && part.Size < minPartSize:
+			return reply{status: http.StatusBadRequest, code: "EntityTooSmall"}
+		}
+		parts = append(parts, part)
+	}
+	if refusal, ok := m.checkConditions(r); !ok {
+		return refusal
+	}
+	obj := concatenate(r.key, parts)
+	obj.Header = u.header
+	m.store(obj)
+	delete(m.uploads, id)
+	return reply{status: http.StatusOK, body: `<CompleteMultipartUploadResult><ETag>"` + obj.ETag + `"</ETag></CompleteMultipartUploadResult>`}
+}
+
+// concatenate returns an object that shares the data of its parts.
+func concatenate(key string, parts []Object) Object {
+	obj := objectOf(key, nil)
+	var etags []byte
+	for _, p := range parts {
+		obj.Size += p.Size
+		etags = append(etags, p.ETag...)
+	}
+	obj.ETag = fmt.Sprint(etagOf(etags), "-", len(parts))
+	obj.WriteRange = func(w io.Writer, off, n int64) error {
+		for _, p := range parts {
+			if length := min(n, p.Size-off); length > 0 {
+				if err := p.WriteRange(w, off, length); err != nil {
+					return err
+				}
+				n -= length
+			}
+			off = max(off-p.Size, 0)
+		}
+		return nil
+	}
+	return obj
+}
+
+// Uploads returns the keys of the multipart uploads that were neither completed nor aborted.
+func (m *Memory) Uploads() []string {
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	var keys []string
+	for _, u := range m.uploads {
+		keys = append(keys, u.key)
+	}
+	return keys
+}
