@@ -80,21 +80,28 @@ func WithPatience(ctx context.Context, wait func(failing time.Duration) bool) co
 	return context.WithValue(ctx, patienceKey{}, wait)
 }
 
-// retry repeats op, with jittered exponential backoff, while the origin is briefly unavailable. The
-// probe tests whether op would succeed, and may run after retry has returned.
+// retry repeats op while the origin is briefly unavailable. The probe tests whether op would succeed,
+// and may run after retry has returned.
 func (o *Origin) retry(ctx context.Context, op, probe operation) error {
+	attempt := func() error { return o.attempt(ctx, op, probe) }
+	return repeat(ctx, attempt, func() bool { return o.monitor.outage(probe) != nil })
+}
+
+// repeat makes attempts, with jittered exponential backoff, for as long as they fail with
+// ErrUnavailable and no outage has begun. It never repeats a write whose outcome is unknown.
+func repeat(ctx context.Context, attempt func() error, inOutage func() bool) error {
 	var firstFailure time.Time
 	backoff := initialBackoff
 	for attempts := 1; ; attempts++ {
-		err := o.attempt(ctx, op, probe)
-		if !errors.Is(err, ErrUnavailable) {
+		err := attempt()
+		if !errors.Is(err, ErrUnavailable) || errors.Is(err, ErrUncertain) {
 			return err
 		}
 		if attempts == 1 {
 			firstFailure = time.Now()
 		}
 		failing := time.Since(firstFailure)
-		if o.monitor.outage(probe) != nil || attempts >= minAttempts && failing >= outageAfter {
+		if inOutage() || attempts >= minAttempts && failing >= outageAfter {
 			wait, patient := ctx.Value(patienceKey{}).(func(time.Duration) bool)
 			if !patient || !wait(failing) {
 				return err

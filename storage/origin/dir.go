@@ -83,11 +83,16 @@ func call[T any](ctx context.Context, d *dirDriver, f func() (T, error)) (T, err
 
 func (d *dirDriver) dir() string { return filepath.Join(d.store, d.path) }
 
-func (d *dirDriver) openRoot() (*os.Root, error) {
+func (d *dirDriver) openStore() (*os.Root, error) {
 	root, err := os.OpenRoot(d.store + "/.") // the suffix keeps it from opening a FIFO
 	if err = classifyFileError(err); errors.Is(err, ErrNotFound) || errors.Is(err, ErrInvalidKey) {
 		return nil, fmt.Errorf("%w: %s is not a directory; mount it on every node", ErrMisconfigured, d.store)
 	}
+	return root, err
+}
+
+func (d *dirDriver) openRoot() (*os.Root, error) {
+	root, err := d.openStore()
 	if err != nil || d.path == "" {
 		return root, err
 	}

@@ -26,6 +26,8 @@ var (
 	// ErrMisconfigured means that the bucket or directory is not at the configured location, or that
 	// the store does not support the request.
 	ErrMisconfigured = errors.New("misconfigured")
+	// ErrEmpty is the case of ErrMisconfigured in which no key in a bucket has the origin's prefix.
+	ErrEmpty = fmt.Errorf("%w", ErrMisconfigured)
 	// ErrUnavailable means that the store is unreachable, overloaded or failing. It is the only
 	// error that an Origin retries.
 	ErrUnavailable = errors.New("unavailable")
@@ -69,6 +71,7 @@ type Driver interface {
 	Read(ctx context.Context, r Range) (Object, io.ReadCloser, error)
 	// List returns the first page of a listing.
 	List(ctx context.Context, q Query) (Page, error)
+	Writer
 	Close() error
 }
 

@@ -86,6 +86,12 @@ func (m *monitor) outage(probe operation) error {
 	return m.failure
 }
 
+func (m *monitor) inOutage() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.inOutageLocked()
+}
+
 func (m *monitor) inOutageLocked() bool {
 	return errors.Is(m.failure, ErrUnavailable) && time.Since(m.silentSince) >= outageAfter
 }

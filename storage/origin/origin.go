@@ -1,4 +1,4 @@
-// Package origin reads the external stores that cache namespaces are filled from.
+// Package origin reads and writes the external stores that cache namespaces are filled from.
 //
 // An origin can be slow, hang, lie or fail, also on one node only. An [Origin] keeps that from
 // affecting anything else. Around a [Driver], which makes single attempts, it puts
@@ -8,7 +8,9 @@
 //   - a timeout for each attempt, and retries for a few seconds (attempt.go), and
 //   - a monitor that fails requests at once during an outage, and detects its end (monitor.go).
 //
-// It does not wait out an outage, because only the caller can turn to another node.
+// Writes (write.go) are conditional, and tell the caller when their outcome is unknown.
+//
+// An Origin does not wait out an outage, because only the caller can turn to another node.
 //
 // This package has the driver for directories. The drivers for object stores are in package cloud,
 // so that only the kvd binary links their libraries.
@@ -35,6 +37,9 @@ type Origin struct {
 	throttle *throttle
 	monitor  *monitor
 
+	writeThrottle *throttle // apart, so that long uploads do not keep reads waiting
+	mayBeEmpty    bool
+
 	listStalls atomic.Int64 // see maxListDoublings
 }
 
@@ -45,7 +50,10 @@ func Open(stores []Store, name string, memory *Memory) (*Origin, error) {
 	if err != nil {
 		return nil, fmt.Errorf("origin %.256s: %w: %w", name, ErrMisconfigured, err)
 	}
-	return &Origin{name: name, driver: driver, memory: newShare(memory), throttle: newThrottle(), monitor: newMonitor()}, nil
+	return &Origin{
+		name: name, driver: driver, memory: newShare(memory),
+		throttle: newThrottle(), writeThrottle: newThrottle(), monitor: newMonitor(),
+	}, nil
 }
 
 func openDriver(stores []Store, name string) (Driver, error) {
@@ -207,7 +215,13 @@ func (o *Origin) list(ctx context.Context, q Query) iter.Seq2[Object, error] {
 			yield(Object{}, o.wrap("list", q.Prefix, err))
 			return
 		}
-		next := func(ctx context.Context) (Page, error) { return o.driver.List(ctx, q) }
+		next := func(ctx context.Context) (Page, error) {
+			page, err := o.driver.List(ctx, q)
+			if o.mayBeEmpty && errors.Is(err, ErrEmpty) {
+				return Page{}, nil
+			}
+			return page, err
+		}
 		for next != nil {
 			page, err := o.requestPage(ctx, next)
 			if err != nil {
@@ -226,6 +240,9 @@ func (o *Origin) list(ctx context.Context, q Query) iter.Seq2[Object, error] {
 
 // checkEntry sets the Err of a listed object, and reports whether it belongs in the listing.
 func (o *Origin) checkEntry(obj Object) (Object, bool) {
+	if isStaged(obj.Key) {
+		return Object{}, false
+	}
 	if obj.IsDir {
 		obj.Err = CheckKey(strings.TrimSuffix(obj.Key, "/"))
 	} else if obj.Err == nil {

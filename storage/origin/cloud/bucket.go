@@ -21,10 +21,11 @@ const (
 // An api makes requests to one bucket. Its keys are those of the bucket, byte for byte. It returns
 // origin errors, and leaves it to the bucket to check the responses. A size that a response lacks is -1.
 type api interface {
-	head(ctx context.Context, key string) (origin.Object, error)
+	head(ctx context.Context, key string) (obj origin.Object, writeID string, err error)
 	get(ctx context.Context, r origin.Range) (download, error)
 	// list returns a page and the token of the next, which is empty after the last.
 	list(ctx context.Context, q origin.Query, token string, limit int) (objects []origin.Object, next string, err error)
+	writeAPI
 	// reloadCredentials is called when the store has rejected them.
 	reloadCredentials()
 	close()
@@ -74,9 +75,13 @@ func checkObject(obj origin.Object) error {
 }
 
 func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
-	var obj origin.Object
-	err := b.authorized(func() (err error) {
-		obj, err = b.api.head(ctx, b.prefix+key)
+	obj, _, err := b.Inspect(ctx, key)
+	return obj, err
+}
+
+func (b *bucket) Inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error) {
+	err = b.authorized(func() (err error) {
+		obj, writeID, err = b.api.head(ctx, b.prefix+key)
 		if errors.Is(err, errBadRequest) {
 			// The response to a HEAD request has no error code, which tells an expired token from
 			// other bad requests.
@@ -87,13 +92,13 @@ func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
 		return err
 	})
 	if err != nil {
-		return origin.Object{}, err
+		return origin.Object{}, "", err
 	}
 	if obj.Version == "" { // a proxy may have answered, with an empty page
-		return origin.Object{}, malformed("the response has no ETag or generation")
+		return origin.Object{}, "", malformed("the response has no ETag or generation")
 	}
 	obj.Key = key
-	return obj, checkObject(obj)
+	return obj, writeID, checkObject(obj)
 }
 
 func (b *bucket) Read(ctx context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
@@ -199,7 +204,7 @@ func (b *bucket) listPage(ctx context.Context, q origin.Query, at cursor) (origi
 		return origin.Page{}, err
 	case len(listed) == 0 && token == "" && at.pages == 0 && b.prefix != "" && q.Prefix == "" && q.After == "":
 		return origin.Page{}, fmt.Errorf("%w: the bucket has no object with the prefix %q; check its spelling, or upload one",
-			origin.ErrMisconfigured, b.prefix)
+			origin.ErrEmpty, b.prefix)
 	}
 	page := origin.Page{Objects: listed[:0]}
 	for _, obj := range listed {

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-const gcsScope = "https://www.googleapis.com/auth/devstorage.read_only"
+const gcsScope = "https://www.googleapis.com/auth/devstorage.read_write"
 
 func newGCS(query url.Values) (func(bucket string) api, error) {
 	if err := checkParameters(query, "anonymous"); err != nil {
@@ -42,8 +42,8 @@ func newGCS(query url.Values) (func(bucket string) api, error) {
 	}}
 	return func(bucket string) api {
 		return &gcsBucket{
-			objects: endpoint + "/storage/v1/b/" + bucket + "/o", anonymous: anonymous, tokens: tokens,
-			http: newHTTPClient(http.DefaultTransport.(*http.Transport).Clone()),
+			objects: endpoint + "/storage/v1/b/" + bucket + "/o", uploads: endpoint + "/upload/storage/v1/b/" + bucket + "/o",
+			anonymous: anonymous, tokens: tokens, http: newHTTPClient(http.DefaultTransport.(*http.Transport).Clone()),
 		}
 	}, nil
 }
@@ -52,6 +52,7 @@ func newGCS(query url.Values) (func(bucket string) api, error) {
 // are generation numbers.
 type gcsBucket struct {
 	objects   string // the URL of the bucket's objects
+	uploads   string // the URL to which objects are sent
 	anonymous bool
 	tokens    *reloadable[oauth2.TokenSource]
 	http      httpClient
@@ -76,17 +77,26 @@ func (b *gcsBucket) authorize(req *http.Request) error {
 	return nil
 }
 
+// address returns the URL of the object at key or, if key is empty, of the listing.
+func (b *gcsBucket) address(key string) string {
+	if key == "" {
+		return b.objects
+	}
+	return b.objects + "/" + strings.ReplaceAll(url.QueryEscape(key), "+", "%20")
+}
+
 // do requests the object at key or, if key is empty, the listing. The caller closes the body.
 func (b *gcsBucket) do(ctx context.Context, key string, query url.Values, header http.Header) (*http.Response, error) {
-	address := b.objects
-	if key != "" {
-		address += "/" + strings.ReplaceAll(url.QueryEscape(key), "+", "%20")
-	}
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address+"?"+query.Encode(), nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, b.address(key)+"?"+query.Encode(), nil)
 	if err != nil {
 		return nil, transportError(err)
 	}
 	req.Header = header
+	return b.send(req)
+}
+
+// send sends a request and converts its error. The caller closes the body.
+func (b *gcsBucket) send(req *http.Request) (*http.Response, error) {
 	if err := b.authorize(req); err != nil {
 		return nil, err
 	}
@@ -120,6 +130,7 @@ type gcsObject struct {
 	Size       json.Number
 	Generation json.Number
 	Updated    string
+	Metadata   map[string]string
 }
 
 func (o gcsObject) convert() origin.Object {
@@ -131,10 +142,10 @@ func (o gcsObject) convert() origin.Object {
 	return origin.Object{Key: o.Name, Size: size, Version: o.Generation.String(), ModTime: modTime}
 }
 
-func (b *gcsBucket) head(ctx context.Context, key string) (origin.Object, error) {
+func (b *gcsBucket) head(ctx context.Context, key string) (origin.Object, string, error) {
 	var obj gcsObject
-	err := b.getJSON(ctx, key, url.Values{"fields": {gcsObjectFields}}, &obj)
-	return obj.convert(), err
+	err := b.getJSON(ctx, key, url.Values{"fields": {gcsObjectFields + ",metadata"}}, &obj)
+	return obj.convert(), obj.Metadata[writeIDKey], err
 }
 
 func (b *gcsBucket) get(ctx context.Context, r origin.Range) (download, error) {

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/url"
 	"regexp"
+	"strings"
 	"sync"
 	"time"
 
@@ -107,7 +108,11 @@ var (
 func transportError(err error) error {
 	const remedy = "check the store and the network between it and the node"
 	if op, ok := errors.AsType[*net.OpError](err); ok {
-		return fmt.Errorf("%w: %v; %s", origin.ErrUnavailable, op, remedy)
+		converted := fmt.Errorf("%w: %v; %s", origin.ErrUnavailable, op, remedy)
+		if op.Op == "dial" {
+			return origin.Refused(converted)
+		}
+		return converted
 	}
 	if urlErr, ok := errors.AsType[*url.Error](err); ok {
 		return fmt.Errorf("%w: %.200s; %s", origin.ErrUnavailable, urlErr.Err.Error(), remedy)
@@ -118,7 +123,10 @@ func transportError(err error) error {
 	return malformed("the response is malformed")
 }
 
-var validCode = regexp.MustCompile(`^[A-Za-z]{1,40}$`)
+var (
+	validCode         = regexp.MustCompile(`^[A-Za-z]{1,40}$`)
+	validMetadataName = regexp.MustCompile(`^[A-Za-z0-9._-]+$`)
+)
 
 // statusError converts an HTTP status and the provider's error code, which may be empty.
 func statusError(status int, code string) error {
@@ -130,6 +138,17 @@ func statusError(status int, code string) error {
 	switch {
 	case code == "NoSuchBucket":
 		return errNoBucket
+	case code == "NoSuchUpload", code == "InvalidPart":
+		return origin.ErrNoUpload
+	case status == http.StatusInsufficientStorage, strings.HasSuffix(code, "QuotaExceeded"):
+		return fmt.Errorf("%w (%s): free some space in the store, or raise the bucket's quota", origin.ErrFull, response)
+	case code == "BadDigest", code == "XAmzContentChecksumMismatch", code == "IncompleteBody":
+		return origin.Refused(fmt.Errorf("%w (%s): the data was damaged on its way; check the network", origin.ErrUnavailable, response))
+	case code == "ConditionalRequestConflict", code == "OperationAborted":
+		return origin.Refused(fmt.Errorf("%w (%s); check whether another program writes the key", origin.ErrUnavailable, response))
+	case code == "KeyTooLongError", code == "XMinioInvalidObjectName", code == "XMinioObjectExistsAsDirectory",
+		code == "ExistingObjectIsDirectory", code == "ExistingObjectIsFile":
+		return fmt.Errorf("%w (%s): the store cannot hold an object with this name; use another", origin.ErrInvalidKey, response)
 	case status == http.StatusNotFound:
 		return origin.ErrNotFound
 	case status == http.StatusPreconditionFailed:
@@ -140,7 +159,12 @@ func statusError(status int, code string) error {
 		code == "ExpiredToken", code == "InvalidToken", code == "TokenRefreshRequired":
 		return fmt.Errorf("%w (%s): check the node's credentials and their permissions", origin.ErrDenied, response)
 	case status == http.StatusServiceUnavailable, status == http.StatusTooManyRequests:
-		return fmt.Errorf("%w (%s); check the store's status and its limit on requests", origin.ErrOverloaded, response)
+		err := fmt.Errorf("%w (%s); check the store's status and its limit on requests", origin.ErrOverloaded, response)
+		// A proxy also answers 503 if it has lost the store's response.
+		if code == "SlowDown" || status == http.StatusTooManyRequests {
+			return origin.Refused(err)
+		}
+		return err
 	case status >= http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout":
 		return fmt.Errorf("%w (%s); check the store's status", origin.ErrUnavailable, response)
 	case status == http.StatusBadRequest:

@@ -64,6 +64,7 @@ func newS3(query url.Values) (func(bucket string) api, error) {
 			o.Region = cmp.Or(o.Region, "us-east-1")
 			o.HTTPClient = b.http
 			o.Retryer = aws.NopRetryer{} // origin.Origin does the retrying
+			o.RequestChecksumCalculation = aws.RequestChecksumCalculationWhenRequired
 			o.ResponseChecksumValidation = aws.ResponseChecksumValidationWhenRequired
 			o.Credentials = aws.CredentialsProviderFunc(b.credentials)
 			if anonymous {
@@ -143,16 +144,17 @@ func sizeOf(size *int64) int64 {
 	return *size
 }
 
-func (b *s3Bucket) head(ctx context.Context, key string) (origin.Object, error) {
+func (b *s3Bucket) head(ctx context.Context, key string) (origin.Object, string, error) {
 	var out *s3.HeadObjectOutput
 	err := b.do(func(c *s3.Client) (err error) {
 		out, err = c.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &b.name, Key: &key})
 		return err
 	})
 	if err != nil {
-		return origin.Object{}, err
+		return origin.Object{}, "", err
 	}
-	return origin.Object{Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified)}, nil
+	obj := origin.Object{Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified)}
+	return obj, out.Metadata[writeIDKey], nil
 }
 
 func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {
@@ -161,7 +163,7 @@ func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {
 		return download{}, origin.ErrChanged // no object has this version, and a header cannot carry it
 	}
 	if r.Version != "" {
-		in.IfMatch = new(`"` + r.Version + `"`)
+		in.IfMatch = quote(r.Version)
 	}
 	var out *s3.GetObjectOutput
 	err := b.do(func(c *s3.Client) (err error) {

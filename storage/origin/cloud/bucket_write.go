@@ -1,0 +1,123 @@
+package cloud
+
+import (
+	"context"
+	"encoding/base64"
+	"encoding/binary"
+	"errors"
+	"strings"
+
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// writeIDKey is the name of the metadata entry that holds origin.Write.ID.
+const writeIDKey = "kvd-write"
+
+// maxMetadataBytes is the limit of S3, less the entry for the write's ID.
+const maxMetadataBytes = 2048 - len(writeIDKey) - 128
+
+// A writeAPI is the half of an api that changes a bucket. Its methods are those of origin.Writer.
+type writeAPI interface {
+	put(ctx context.Context, w origin.Write, data *origin.Payload) (version string, err error)
+	delete(ctx context.Context, key, version string) error
+	// createUpload may keep parts under the prefix staging.
+	createUpload(ctx context.Context, w origin.Write, staging string) (id string, err error)
+	putPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (tag string, err error)
+	copyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error)
+	complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (version string, err error)
+	abort(ctx context.Context, u origin.Upload) error
+}
+
+func (*bucket) Prepare(context.Context) error { return nil }
+
+// absolute returns w as the api sends it. It drops the attributes that a store would reject, since
+// they would keep the object out of the origin forever.
+func (b *bucket) absolute(w origin.Write) origin.Write {
+	w.Key = b.prefix + w.Key
+	if w.ContentType == "" || !isPrintable(w.ContentType) {
+		w.ContentType = "application/octet-stream"
+	}
+	metadata := map[string]string{}
+	size := 0
+	for name, value := range w.Metadata {
+		if validMetadataName.MatchString(name) && isPrintable(value) {
+			metadata[strings.ToLower(name)] = value
+			size += len(name) + len(value)
+		}
+	}
+	if size > maxMetadataBytes {
+		clear(metadata)
+	}
+	metadata[writeIDKey] = w.ID
+	w.Metadata = metadata
+	return w
+}
+
+func isPrintable(s string) bool {
+	return !strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' })
+}
+
+func (b *bucket) absoluteUpload(u origin.Upload) origin.Upload {
+	return origin.Upload{Key: b.prefix + u.Key, ID: u.ID}
+}
+
+// receipt runs a request that returns a version, an upload's ID or a part's tag.
+func (b *bucket) receipt(request func() (string, error)) (string, error) {
+	var receipt string
+	err := b.authorized(func() (err error) {
+		receipt, err = request()
+		return err
+	})
+	if err == nil && receipt == "" { // a proxy may have answered
+		err = malformed("the response does not confirm the write")
+	}
+	return receipt, err
+}
+
+func (b *bucket) Put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
+	return b.receipt(func() (string, error) { return b.api.put(ctx, b.absolute(w), data) })
+}
+
+func (b *bucket) Delete(ctx context.Context, key, version string) error {
+	return b.authorized(func() error { return b.api.delete(ctx, b.prefix+key, version) })
+}
+
+func (b *bucket) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
+	return b.receipt(func() (string, error) { return b.api.createUpload(ctx, b.absolute(w), b.prefix+origin.StagingDir+"/") })
+}
+
+func (b *bucket) PutPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (string, error) {
+	tag, err := b.receipt(func() (string, error) { return b.api.putPart(ctx, b.absoluteUpload(u), p, data) })
+	return tag, uploadError(err)
+}
+
+func (b *bucket) CopyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error) {
+	source.Key = b.prefix + source.Key
+	var parts []origin.Part
+	err := b.authorized(func() (err error) {
+		parts, err = b.api.copyParts(ctx, b.absoluteUpload(u), source, progress)
+		return err
+	})
+	return parts, err
+}
+
+func (b *bucket) Complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (string, error) {
+	return b.receipt(func() (string, error) { return b.api.complete(ctx, b.absolute(w), b.absoluteUpload(u), parts) })
+}
+
+func (b *bucket) Abort(ctx context.Context, u origin.Upload) error {
+	return uploadError(b.authorized(func() error { return b.api.abort(ctx, b.absoluteUpload(u)) }))
+}
+
+// uploadError converts the error of a request in which only the upload can be missing.
+func uploadError(err error) error {
+	if errors.Is(err, origin.ErrNotFound) {
+		return origin.ErrNoUpload
+	}
+	return err
+}
+
+// encodeChecksum formats a CRC-32 as S3 and GCS do.
+func encodeChecksum(sum uint32) string {
+	return base64.StdEncoding.EncodeToString(binary.BigEndian.AppendUint32(nil, sum))
+}

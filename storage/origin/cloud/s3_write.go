@@ -1,0 +1,179 @@
+package cloud
+
+import (
+	"context"
+	"hash/crc32"
+	"net/http"
+	"strings"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/aws/middleware"
+	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
+	"github.com/aws/aws-sdk-go-v2/service/s3"
+	"github.com/aws/aws-sdk-go-v2/service/s3/types"
+	"github.com/aws/smithy-go/encoding/httpbinding"
+	smithyhttp "github.com/aws/smithy-go/transport/http"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// copyConcurrency is the number of parts of one object that are copied at a time.
+const copyConcurrency = 16
+
+// unsignedPayload saves a pass of SHA-256 over the data. The signature covers its CRC-32 instead.
+var unsignedPayload = s3.WithAPIOptions(v4.SwapComputePayloadSHA256ForUnsignedPayloadMiddleware)
+
+func quote(etag string) *string { return new(`"` + etag + `"`) }
+
+// conditions returns the If-Match and If-None-Match headers of a write.
+func conditions(w origin.Write) (ifMatch, ifNoneMatch *string) {
+	if w.Replaces == "" {
+		return nil, new("*")
+	}
+	return quote(w.Replaces), nil
+}
+
+func (b *s3Bucket) put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
+	in := s3.PutObjectInput{
+		Bucket: &b.name, Key: &w.Key, ContentType: &w.ContentType, Metadata: w.Metadata,
+		ContentLength: new(data.Size()), ChecksumCRC32: new(encodeChecksum(data.Checksum(crc32.IEEETable))),
+	}
+	in.IfMatch, in.IfNoneMatch = conditions(w)
+	var out *s3.PutObjectOutput
+	err := b.do(func(c *s3.Client) (err error) {
+		in.Body = data.Open()
+		out, err = c.PutObject(ctx, &in, unsignedPayload)
+		return err
+	})
+	if err != nil {
+		return "", err
+	}
+	return unquote(out.ETag), nil
+}
+
+func (b *s3Bucket) delete(ctx context.Context, key, version string) error {
+	var out *s3.DeleteObjectOutput
+	err := b.do(func(c *s3.Client) (err error) {
+		out, err = c.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &b.name, Key: &key, IfMatch: quote(version)})
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	// The SDK takes a proxy's page for success.
+	response, ok := middleware.GetRawResponse(out.ResultMetadata).(*smithyhttp.Response)
+	if !ok || response.StatusCode != http.StatusNoContent && response.ContentLength != 0 {
+		return malformed("the response does not confirm the deletion")
+	}
+	return nil
+}
+
+func (b *s3Bucket) createUpload(ctx context.Context, w origin.Write, _ string) (string, error) {
+	var out *s3.CreateMultipartUploadOutput
+	err := b.do(func(c *s3.Client) (err error) {
+		out, err = c.CreateMultipartUpload(ctx, &s3.CreateMultipartUploadInput{
+			Bucket: &b.name, Key: &w.Key, ContentType: &w.ContentType, Metadata: w.Metadata,
+			ChecksumAlgorithm: types.ChecksumAlgorithmCrc32,
+		})
+		return err
+	})
+	if err != nil {
+		return "", err
+	}
+	return aws.ToString(out.UploadId), nil
+}
+
+// partTag joins what complete must repeat about a part. The checksum may be empty.
+func partTag(etag *string, checksum string) string {
+	if unquote(etag) == "" {
+		return ""
+	}
+	return checksum + " " + unquote(etag)
+}
+
+func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (string, error) {
+	checksum := encodeChecksum(data.Checksum(crc32.IEEETable))
+	var out *s3.UploadPartOutput
+	err := b.do(func(c *s3.Client) (err error) {
+		out, err = c.UploadPart(ctx, &s3.UploadPartInput{
+			Bucket: &b.name, Key: &u.Key, UploadId: &u.ID, PartNumber: new(int32(p.Number)),
+			Body: data.Open(), ContentLength: new(data.Size()), ChecksumCRC32: &checksum,
+		}, unsignedPayload)
+		return err
+	})
+	if err != nil {
+		return "", err
+	}
+	return partTag(out.ETag, checksum), nil
+}
+
+func (b *s3Bucket) copyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error) {
+	size := origin.PartSize(source.Size)
+	parts := make([]origin.Part, (source.Size+size-1)/size)
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(copyConcurrency)
+	for i := range parts {
+		p := &parts[i]
+		p.Number = i + 1
+		p.Offset = int64(i) * size
+		group.Go(func() (err error) {
+			p.Tag, err = b.copyPart(ctx, u, p.Number, origin.Range{
+				Key: source.Key, Version: source.Version, Offset: p.Offset, Length: min(size, source.Size-p.Offset),
+			})
+			progress()
+			return err
+		})
+	}
+	return parts, group.Wait()
+}
+
+func (b *s3Bucket) copyPart(ctx context.Context, u origin.Upload, number int, source origin.Range) (string, error) {
+	var out *s3.UploadPartCopyOutput
+	err := b.do(func(c *s3.Client) (err error) {
+		out, err = c.UploadPartCopy(ctx, &s3.UploadPartCopyInput{
+			Bucket: &b.name, Key: &u.Key, UploadId: &u.ID, PartNumber: new(int32(number)),
+			CopySource:        new(httpbinding.EscapePath(b.name+"/"+source.Key, false)),
+			CopySourceIfMatch: quote(source.Version), CopySourceRange: new(rangeHeader(source)),
+		})
+		return err
+	})
+	if err != nil {
+		return "", err
+	}
+	if out.CopyPartResult == nil || unquote(out.CopyPartResult.ETag) == "" {
+		return "", malformed("the response does not confirm the copy")
+	}
+	return partTag(out.CopyPartResult.ETag, aws.ToString(out.CopyPartResult.ChecksumCRC32)), nil
+}
+
+func (b *s3Bucket) complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (string, error) {
+	completed := make([]types.CompletedPart, len(parts))
+	for i, p := range parts {
+		checksum, etag, _ := strings.Cut(p.Tag, " ")
+		completed[i] = types.CompletedPart{PartNumber: new(int32(p.Number)), ETag: quote(etag)}
+		if checksum != "" {
+			completed[i].ChecksumCRC32 = &checksum
+		}
+	}
+	in := s3.CompleteMultipartUploadInput{
+		Bucket: &b.name, Key: &u.Key, UploadId: &u.ID, MultipartUpload: &types.CompletedMultipartUpload{Parts: completed},
+	}
+	in.IfMatch, in.IfNoneMatch = conditions(w)
+	var out *s3.CompleteMultipartUploadOutput
+	err := b.do(func(c *s3.Client) (err error) {
+		out, err = c.CompleteMultipartUpload(ctx, &in)
+		return err
+	})
+	if err != nil {
+		return "", err
+	}
+	return unquote(out.ETag), nil
+}
+
+func (b *s3Bucket) abort(ctx context.Context, u origin.Upload) error {
+	return b.do(func(c *s3.Client) error {
+		_, err := c.AbortMultipartUpload(ctx, &s3.AbortMultipartUploadInput{Bucket: &b.name, Key: &u.Key, UploadId: &u.ID})
+		return err
+	})
+}

@@ -1,0 +1,366 @@
+package origin
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path"
+	"strconv"
+	"strings"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// An object is written to a file in StagingDir, synced, and renamed into place. An upload is such a
+// file, and its parts are written at their offsets. A file system has no conditional rename, so the
+// version is checked just before.
+
+// writeIDAttribute is the extended attribute that holds a file's stamp and the ID of its write.
+// Without extended attributes, a write that is repeated after it took effect is a conflict.
+const writeIDAttribute = "user.kvd.write"
+
+// stamp identifies a file's contents. It invalidates the attribute, which survives if another program
+// overwrites the file in place.
+func stamp(f *os.File) (string, error) {
+	info, err := f.Stat()
+	if err != nil {
+		return "", err
+	}
+	return fmt.Sprintf("%d %d.%09d ", info.Size(), info.ModTime().Unix(), info.ModTime().Nanosecond()), nil
+}
+
+// inRoot runs f like call, with the origin's directory, and converts the errors of the file system.
+func inRoot[T any](ctx context.Context, d *dirDriver, f func(*os.Root) (T, error)) (T, error) {
+	return call(ctx, d, func() (result T, err error) {
+		root, err := d.openRoot()
+		if err != nil {
+			return result, err
+		}
+		defer root.Close()
+		if err := d.checkMounted(root); err != nil {
+			return result, err
+		}
+		result, err = f(root)
+		return result, classifyWriteError(err)
+	})
+}
+
+// classifyWriteError converts an error of package os, and returns others unchanged.
+func classifyWriteError(err error) error {
+	_, isPathError := errors.AsType[*fs.PathError](err)
+	_, isLinkError := errors.AsType[*os.LinkError](err)
+	errno, _ := errors.AsType[unix.Errno](err)
+	switch {
+	case !isPathError && !isLinkError:
+		return err
+	case errno == unix.ENOSPC, errno == unix.EDQUOT, errno == unix.EFBIG:
+		return fmt.Errorf("%w: %w; free some space or raise the quota", ErrFull, errno)
+	case errno == unix.EROFS, errors.Is(errno, fs.ErrPermission):
+		return fmt.Errorf("%w: %w; grant write access to the user that runs kvd", ErrDenied, errno)
+	case errno == unix.ENOTDIR, errno == unix.EISDIR, errors.Is(errno, fs.ErrExist):
+		return fmt.Errorf("%w: a file and a directory cannot have the same name; remove one of them", ErrInvalidKey)
+	case errno == unix.EXDEV:
+		return fmt.Errorf("%w: the path is on another file system than the origin; give it its own namespace", ErrInvalidKey)
+	}
+	return classifyFileError(err)
+}
+
+func (d *dirDriver) Prepare(ctx context.Context) error {
+	_, err := call(ctx, d, func() (struct{}, error) {
+		store, err := d.openStore()
+		if err != nil {
+			return struct{}{}, err
+		}
+		defer store.Close()
+		// The directory stays, so that an origin without objects differs from a missing mount.
+		staging := path.Join(d.path, StagingDir)
+		if err := store.MkdirAll(staging, 0o777); err != nil {
+			return struct{}{}, classifyWriteError(err)
+		}
+		return struct{}{}, classifyWriteError(syncAncestors(store, staging))
+	})
+	return err
+}
+
+// syncAncestors makes the presence or absence of name durable. It skips directories that are gone.
+func syncAncestors(root *os.Root, name string) error {
+	for name != "." {
+		name = path.Dir(name)
+		dir, err := root.Open(name + "/.")
+		if errors.Is(err, fs.ErrNotExist) {
+			continue
+		}
+		if err != nil {
+			return err
+		}
+		err = dir.Sync()
+		dir.Close()
+		// Some network file systems cannot sync a directory, and do not need to.
+		if err != nil && !errors.Is(err, unix.EINVAL) && !errors.Is(err, errors.ErrUnsupported) {
+			return err
+		}
+	}
+	return nil
+}
+
+// settle syncs a change that is already visible, so any failure leaves its outcome unknown.
+func settle(root *os.Root, key string) error {
+	if err := syncAncestors(root, key); err != nil {
+		return fmt.Errorf("%w: %v; check the mount on the node", ErrUnavailable, err)
+	}
+	return nil
+}
+
+func (d *dirDriver) Inspect(ctx context.Context, key string) (Object, string, error) {
+	type inspection struct {
+		object  Object
+		writeID string
+	}
+	found, err := inRoot(ctx, d, func(root *os.Root) (inspection, error) {
+		f, err := openRegular(root, key)
+		if err != nil {
+			return inspection{}, err
+		}
+		defer f.Close()
+		obj, err := d.statFile(int(f.Fd()), key)
+		if err != nil {
+			return inspection{}, err
+		}
+		current, err := stamp(f)
+		if err != nil {
+			return inspection{}, err
+		}
+		var attribute [256]byte
+		n, err := unix.Fgetxattr(int(f.Fd()), writeIDAttribute, attribute[:])
+		if err != nil {
+			return inspection{object: obj}, nil
+		}
+		id, valid := strings.CutPrefix(string(attribute[:n]), current)
+		if !valid {
+			return inspection{object: obj}, nil
+		}
+		// The writer may have crashed before it synced the name.
+		return inspection{obj, id}, settle(root, key)
+	})
+	return found.object, found.writeID, err
+}
+
+// checkVersion returns ErrChanged unless key has the version, or is absent and the version is empty.
+func (d *dirDriver) checkVersion(root *os.Root, key, version string) error {
+	var current Object
+	f, err := openRegular(root, key)
+	if err == nil {
+		defer f.Close()
+		current, err = d.statFile(int(f.Fd()), key)
+	}
+	if err != nil && !errors.Is(err, ErrNotFound) {
+		return err
+	}
+	if current.Version != version {
+		return ErrChanged
+	}
+	return nil
+}
+
+func stagedName(uploadID string) string { return StagingDir + "/" + path.Base(uploadID) }
+
+func createStaged(root *os.Root, uploadID string) (*os.File, error) {
+	if err := root.MkdirAll(StagingDir, 0o777); err != nil {
+		return nil, err
+	}
+	return root.OpenFile(stagedName(uploadID), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o666)
+}
+
+func openStaged(root *os.Root, uploadID string) (*os.File, error) {
+	f, err := root.OpenFile(stagedName(uploadID), os.O_WRONLY, 0)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, ErrNoUpload
+	}
+	return f, err
+}
+
+// writeAt writes a payload to f and syncs it.
+func writeAt(f *os.File, data *Payload, off int64) error {
+	buf := pieceBuffers.Get().(*[layout.ChunkSize]byte)
+	defer pieceBuffers.Put(buf)
+	if _, err := io.CopyBuffer(io.NewOffsetWriter(f, off), data.Open(), buf[:]); err != nil {
+		return err
+	}
+	return f.Sync()
+}
+
+// install renames f, the synced file of an upload, to w.Key, and returns its version.
+func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uploadID string, w Write) (string, error) {
+	contents, err := stamp(f)
+	if err != nil {
+		return "", err
+	}
+	if unix.Fsetxattr(int(f.Fd()), writeIDAttribute, []byte(contents+w.ID), 0) == nil {
+		if err := f.Sync(); err != nil {
+			return "", err
+		}
+	}
+	if err := root.MkdirAll(path.Dir(w.Key), 0o777); err != nil {
+		return "", err
+	}
+	if err := d.checkVersion(root, w.Key, w.Replaces); err != nil {
+		return "", err
+	}
+	if err := ctx.Err(); err != nil {
+		return "", err
+	}
+	if err := root.Rename(stagedName(uploadID), w.Key); err != nil {
+		return "", err
+	}
+	if err := settle(root, w.Key); err != nil {
+		return "", err
+	}
+	obj, err := d.statFile(int(f.Fd()), w.Key)
+	return obj.Version, err
+}
+
+func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, error) {
+	return inRoot(ctx, d, func(root *os.Root) (string, error) {
+		id := rand.Text()
+		f, err := createStaged(root, id)
+		if err != nil {
+			return "", err
+		}
+		defer root.Remove(stagedName(id))
+		defer f.Close()
+		if err := writeAt(f, data, 0); err != nil {
+			return "", err
+		}
+		return d.install(ctx, root, f, id, w)
+	})
+}
+
+func (d *dirDriver) Delete(ctx context.Context, key, version string) error {
+	_, err := inRoot(ctx, d, func(root *os.Root) (struct{}, error) {
+		if err := d.checkVersion(root, key, version); err != nil {
+			return struct{}{}, err
+		}
+		if err := ctx.Err(); err != nil {
+			return struct{}{}, err
+		}
+		if err := root.Remove(key); err != nil {
+			return struct{}{}, err
+		}
+		removeEmptyAncestors(root, key)
+		return struct{}{}, settle(root, key)
+	})
+	return err
+}
+
+// removeEmptyAncestors makes a directory disappear with its last object, as it does in a bucket.
+func removeEmptyAncestors(root *os.Root, key string) {
+	for dir := path.Dir(key); dir != "." && dir != StagingDir; dir = path.Dir(dir) {
+		info, err := root.Lstat(dir)
+		if err != nil || !info.IsDir() || root.Remove(dir) != nil {
+			return
+		}
+	}
+}
+
+func (d *dirDriver) CreateUpload(ctx context.Context, _ Write) (string, error) {
+	return inRoot(ctx, d, func(root *os.Root) (string, error) {
+		id := rand.Text()
+		f, err := createStaged(root, id)
+		if err != nil {
+			return "", err
+		}
+		return id, f.Close()
+	})
+}
+
+// PutPart returns the offset of the part's end as its tag.
+func (d *dirDriver) PutPart(ctx context.Context, u Upload, p Part, data *Payload) (string, error) {
+	return inRoot(ctx, d, func(root *os.Root) (string, error) {
+		f, err := openStaged(root, u.ID)
+		if err != nil {
+			return "", err
+		}
+		defer f.Close()
+		return strconv.FormatInt(p.Offset+data.Size(), 10), writeAt(f, data, p.Offset)
+	})
+}
+
+func (d *dirDriver) CopyParts(ctx context.Context, u Upload, source Object, progress func()) ([]Part, error) {
+	return inRoot(ctx, d, func(root *os.Root) ([]Part, error) {
+		from, err := openRegular(root, source.Key)
+		if err != nil {
+			return nil, err
+		}
+		defer from.Close()
+		to, err := openStaged(root, u.ID)
+		if err != nil {
+			return nil, err
+		}
+		defer to.Close()
+		// The kernel copies, and shares the blocks where the file system can.
+		for rest := source.Size; rest > 0; rest -= PartSize(0) {
+			_, err := io.CopyN(to, from, min(rest, PartSize(0)))
+			if errors.Is(err, io.EOF) {
+				return nil, ErrChanged
+			}
+			if err != nil {
+				return nil, err
+			}
+			if err := to.Sync(); err != nil {
+				return nil, err
+			}
+			if err := ctx.Err(); err != nil {
+				return nil, err
+			}
+			progress()
+		}
+		copied, err := d.statFile(int(from.Fd()), source.Key)
+		if err == nil && copied.Version != source.Version {
+			err = ErrChanged
+		}
+		return []Part{{Number: 1, Tag: strconv.FormatInt(source.Size, 10)}}, err
+	})
+}
+
+func (d *dirDriver) Complete(ctx context.Context, w Write, u Upload, parts []Part) (string, error) {
+	// A missing part would leave a hole that reads as zeros.
+	var end int64
+	for _, p := range parts {
+		next, err := strconv.ParseInt(p.Tag, 10, 64)
+		if err != nil || p.Offset != end {
+			return "", ErrNoUpload
+		}
+		end = next
+	}
+	return inRoot(ctx, d, func(root *os.Root) (string, error) {
+		f, err := openStaged(root, u.ID)
+		if err != nil {
+			return "", err
+		}
+		defer f.Close()
+		info, err := f.Stat()
+		if err != nil {
+			return "", err
+		}
+		if info.Size() != end {
+			return "", ErrNoUpload
+		}
+		return d.install(ctx, root, f, u.ID, w)
+	})
+}
+
+func (d *dirDriver) Abort(ctx context.Context, u Upload) error {
+	_, err := inRoot(ctx, d, func(root *os.Root) (struct{}, error) {
+		return struct{}{}, root.Remove(stagedName(u.ID))
+	})
+	if errors.Is(err, ErrNotFound) {
+		return ErrNoUpload
+	}
+	return err
+}

@@ -1,0 +1,349 @@
+package origin
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+)
+
+// Errors from writes can also wrap one of these.
+var (
+	// ErrConflict means that the origin does not have the version that a write was to replace. The
+	// error is a [*ConflictError].
+	ErrConflict = errors.New("the object was changed outside kvd")
+	// ErrFull means that the store has no space left, or that a quota is exhausted.
+	ErrFull = errors.New("out of space")
+	// ErrNoUpload means that an upload has ended or lacks a part. Start another.
+	ErrNoUpload = errors.New("the upload is incomplete or has expired")
+	// ErrUncertain means that a write was sent and may have taken effect, or still may. After any
+	// other error it has not and will not.
+	ErrUncertain = errors.New("outcome unknown")
+)
+
+// A ConflictError describes what an origin has in place of the expected version.
+type ConflictError struct {
+	Current Object // its Version is empty if the key does not exist
+	WriteID string // of the write that made Current, if kvd did
+}
+
+func (e *ConflictError) Error() string {
+	if e.Current.Version == "" {
+		return "the object was deleted outside kvd"
+	}
+	return ErrConflict.Error()
+}
+
+// Is reports whether target is ErrConflict.
+func (*ConflictError) Is(target error) bool { return target == ErrConflict }
+
+// A Write describes a new version of an object.
+type Write struct {
+	Key string
+	// ID is unique to this value of the key, and the same in every attempt to write it. It is stored
+	// with the object, and has at most 128 bytes of printable ASCII.
+	ID string
+	// Replaces is the version that the origin must have. If it is empty, the key must not exist.
+	Replaces string
+	// ContentType and Metadata are stored as far as the store can represent them.
+	ContentType string
+	Metadata    map[string]string
+}
+
+// An Upload collects the parts of an object, which stay invisible until it is completed. Any node can
+// continue an upload that another has created.
+type Upload struct{ Key, ID string }
+
+// A Part is a range of an upload.
+type Part struct {
+	Number int    // from 1
+	Offset int64  // in the object
+	Tag    string // the store's receipt
+}
+
+// A Writer is the half of a [Driver] that changes an origin. If a condition does not hold, it returns
+// [ErrChanged]. It marks an [ErrUnavailable] with [Refused] if the request certainly had no effect.
+type Writer interface {
+	// Prepare creates what must exist before the first write.
+	Prepare(ctx context.Context) error
+	// Inspect is like Stat, but also returns the ID of the write that made the version, if it has one.
+	Inspect(ctx context.Context, key string) (obj Object, writeID string, err error)
+	Put(ctx context.Context, w Write, data *Payload) (version string, err error)
+	Delete(ctx context.Context, key, version string) error
+
+	CreateUpload(ctx context.Context, w Write) (id string, err error)
+	PutPart(ctx context.Context, u Upload, p Part, data *Payload) (tag string, err error)
+	// CopyParts calls progress whenever it has copied a part.
+	CopyParts(ctx context.Context, u Upload, source Object, progress func()) ([]Part, error)
+	Complete(ctx context.Context, w Write, u Upload, parts []Part) (version string, err error)
+	Abort(ctx context.Context, u Upload) error
+}
+
+type refusal struct{ error }
+
+func (r refusal) Unwrap() error { return r.error }
+
+// Refused marks the error of a request that certainly had no effect.
+func Refused(err error) error { return refusal{err} }
+
+const (
+	// StagingDir is the directory of an origin that holds unfinished uploads, in stores that have no
+	// other place for them. Listings omit it.
+	StagingDir = ".kvd-uploads"
+
+	// The limits of S3, which are the lowest.
+	maxWriteKeyBytes = 1024
+	maxParts         = 10000
+
+	// A write has stalled if it makes no progress in writeTimeout, which includes the time that the
+	// store takes to make the data durable. Completing an upload gets partTimeout more for each part.
+	writeTimeout = 30 * time.Second
+	partTimeout  = 100 * time.Millisecond
+)
+
+func isStaged(key string) bool {
+	return strings.HasPrefix(key, StagingDir+"/") || strings.Contains(key, "/"+StagingDir+"/")
+}
+
+// CheckWriteKey returns [ErrInvalidKey] unless an object can be written at key.
+func CheckWriteKey(key string) error {
+	switch {
+	case len(key) > maxWriteKeyBytes:
+		return fmt.Errorf("%w: use a path of at most %d bytes", ErrInvalidKey, maxWriteKeyBytes)
+	case isStaged(key + "/"):
+		return fmt.Errorf("%w: the name %s is reserved; use another", ErrInvalidKey, StagingDir)
+	}
+	return CheckKey(key)
+}
+
+// PartSize returns the size in bytes of all but the last part of an object. It is a multiple of 1 MiB.
+func PartSize(objectSize int64) int64 {
+	const mib = 1 << 20
+	return max(16, (objectSize+maxParts*mib-1)/(maxParts*mib)) * mib
+}
+
+// OpenWritable is like Open, for an origin that kvd also writes. Such an origin may have no objects.
+func OpenWritable(stores []Store, name string, memory *Memory) (*Origin, error) {
+	o, err := Open(stores, name, memory)
+	if err != nil {
+		return nil, err
+	}
+	o.mayBeEmpty = true
+	return o, nil
+}
+
+// CheckWritable verifies that objects can be written, deleted, listed and read. It creates the
+// origin's directory if necessary.
+func (o *Origin) CheckWritable(ctx context.Context) error {
+	if err := o.stage(ctx, o.driver.Prepare); err != nil {
+		return o.wrap("create", "", err)
+	}
+	id := rand.Text()
+	probe, err := o.put(ctx, Write{Key: StagingDir + "/probe-" + id, ID: id}, [][]byte{[]byte(id)})
+	if err != nil {
+		return fmt.Errorf("origin %s: write a test object: %w", o.name, err)
+	}
+	if err := o.delete(ctx, probe.Key, probe.Version); err != nil {
+		return o.wrap("delete", probe.Key, err)
+	}
+	return o.Check(ctx)
+}
+
+// Inspect is like Stat, but also returns the ID of the Write that made the current version. The ID is
+// empty if another program did.
+func (o *Origin) Inspect(ctx context.Context, key string) (obj Object, writeID string, err error) {
+	obj, writeID, err = o.inspect(ctx, key)
+	return obj, writeID, o.wrap("stat", key, err)
+}
+
+func (o *Origin) inspect(ctx context.Context, key string) (obj Object, writeID string, err error) {
+	err = o.request(ctx, key, func(ctx context.Context) (err error) {
+		obj, writeID, err = o.driver.Inspect(ctx, key)
+		return err
+	})
+	return obj, writeID, err
+}
+
+// Put writes an object that consists of the slices in data, and returns its key and version. If the
+// origin already has the result of w, it succeeds without writing, so it can be repeated after
+// [ErrUncertain] or a crash.
+func (o *Origin) Put(ctx context.Context, w Write, data ...[]byte) (Object, error) {
+	if err := CheckWriteKey(w.Key); err != nil {
+		return Object{}, o.wrap("write", w.Key, err)
+	}
+	obj, err := o.put(ctx, w, data)
+	return obj, o.wrap("write", w.Key, err)
+}
+
+func (o *Origin) put(ctx context.Context, w Write, data [][]byte) (Object, error) {
+	return o.publish(ctx, change{
+		key: w.Key, replaces: w.Replaces, timeout: writeTimeout, done: w.made,
+		send: func(ctx context.Context) (string, error) {
+			payload := newPayload(ctx, data)
+			defer payload.revoke()
+			return o.driver.Put(ctx, w, payload)
+		},
+	})
+}
+
+func (w Write) made(_ Object, writeID string) bool { return writeID != "" && writeID == w.ID }
+
+// Complete is like Put for an object that consists of the parts of an upload, in order.
+func (o *Origin) Complete(ctx context.Context, w Write, u Upload, parts []Part) (Object, error) {
+	obj, err := o.publish(ctx, change{
+		key: w.Key, replaces: w.Replaces, timeout: writeTimeout + time.Duration(len(parts))*partTimeout, done: w.made,
+		send: func(ctx context.Context) (string, error) { return o.driver.Complete(ctx, w, u, parts) },
+	})
+	return obj, o.wrap("write", w.Key, err)
+}
+
+// Delete deletes the given version of an object. It succeeds if the key does not exist.
+func (o *Origin) Delete(ctx context.Context, key, version string) error {
+	return o.wrap("delete", key, o.delete(ctx, key, version))
+}
+
+func (o *Origin) delete(ctx context.Context, key, version string) error {
+	_, err := o.publish(ctx, change{
+		key: key, replaces: version, timeout: writeTimeout,
+		done: func(current Object, _ string) bool { return current.Version == "" },
+		send: func(ctx context.Context) (string, error) { return "", o.driver.Delete(ctx, key, version) },
+	})
+	return err
+}
+
+// A change is a conditional request whose effect is visible in the origin.
+type change struct {
+	key, replaces string
+	timeout       time.Duration
+	// done reports whether the key's current state is the result of the change.
+	done func(current Object, writeID string) bool
+	send func(context.Context) (version string, err error)
+}
+
+// errRaced means that the object changed between its inspection and a conditional request.
+var errRaced = fmt.Errorf("%w: the store rejects a condition that appears to hold; "+
+	"check whether another program keeps writing the key", ErrUnavailable)
+
+// publish makes a change. Each attempt inspects the key first. That recognizes an earlier attempt
+// whose response was lost, and protects other writers in a store that ignores conditions, except for
+// the moment between the two requests.
+func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
+	result := Object{Key: c.key}
+	attempt := func() error {
+		current, writeID, err := o.inspect(ctx, c.key)
+		if errors.Is(err, ErrNotFound) && c.replaces != "" {
+			// S3 answers the same if the whole bucket is missing, except in a listing.
+			_, err = o.requestPage(ctx, func(ctx context.Context) (Page, error) {
+				return o.driver.List(ctx, Query{Prefix: c.key, Shallow: true})
+			})
+		}
+		switch {
+		case err != nil && !errors.Is(err, ErrNotFound):
+			return err
+		case c.done(current, writeID):
+			result.Version = current.Version
+			return nil
+		case current.Version != c.replaces:
+			return &ConflictError{Current: current, WriteID: writeID}
+		}
+		result.Version, err = o.send(ctx, c)
+		return err
+	}
+	if err := repeat(ctx, attempt, o.monitor.inOutage); err != nil {
+		return Object{}, err
+	}
+	return result, nil
+}
+
+// send sends a change once, and tells an unknown outcome from a failure.
+func (o *Origin) send(ctx context.Context, c change) (version string, err error) {
+	sent := false
+	err = o.attemptWrite(ctx, operation{timeout: c.timeout, call: func(ctx context.Context) (err error) {
+		sent = true
+		version, err = c.send(ctx)
+		return err
+	}})
+	_, refused := errors.AsType[refusal](err)
+	switch {
+	case err == nil, !sent, refused:
+		return version, err
+	case errors.Is(err, ErrChanged), errors.Is(err, ErrNotFound):
+		return "", errRaced
+	case errors.Is(err, ErrUnavailable):
+		return "", fmt.Errorf("%w: %w", ErrUncertain, err)
+	case ctx.Err() != nil && errors.Is(err, ctx.Err()):
+		return "", fmt.Errorf("%w: %w: %w", ErrUncertain, ErrUnavailable, err)
+	}
+	return "", err
+}
+
+// attemptWrite waits for its turn and runs op once. It does not tell the monitor, because an origin
+// that rejects writes may still serve reads.
+func (o *Origin) attemptWrite(ctx context.Context, op operation) error {
+	ticket, err := o.writeThrottle.acquire(ctx)
+	if err != nil {
+		return err
+	}
+	latency, err := op.run(ctx, func() {})
+	o.writeThrottle.release(ticket, err, latency)
+	return err
+}
+
+// stage makes a write request that has no visible effect, and can therefore be repeated freely.
+func (o *Origin) stage(ctx context.Context, call func(context.Context) error) error {
+	return repeat(ctx, func() error { return o.attemptWrite(ctx, operation{call, writeTimeout}) }, o.monitor.inOutage)
+}
+
+// CreateUpload starts an upload for w, whose condition is checked only by Complete. End it with
+// Complete or Abort.
+func (o *Origin) CreateUpload(ctx context.Context, w Write) (Upload, error) {
+	if err := CheckWriteKey(w.Key); err != nil {
+		return Upload{}, o.wrap("upload", w.Key, err)
+	}
+	u := Upload{Key: w.Key}
+	err := o.stage(ctx, func(ctx context.Context) (err error) {
+		u.ID, err = o.driver.CreateUpload(ctx, w)
+		return err
+	})
+	return u, o.wrap("upload", w.Key, err)
+}
+
+// PutPart uploads a part that consists of the slices in data, and returns p with its Tag. A part can
+// be uploaded again with the same bytes. All parts but the last must have at least 5 MiB.
+func (o *Origin) PutPart(ctx context.Context, u Upload, p Part, data ...[]byte) (Part, error) {
+	err := o.stage(ctx, func(ctx context.Context) (err error) {
+		payload := newPayload(ctx, data)
+		defer payload.revoke()
+		p.Tag, err = o.driver.PutPart(ctx, u, p, payload)
+		return err
+	})
+	return p, o.wrap("upload", u.Key, err)
+}
+
+// CopyParts fills an upload with a copy of source, an object in the origin that is not empty. It
+// returns [ErrChanged] if source.Version is no longer current.
+func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part, error) {
+	if err := CheckKey(source.Key); err != nil {
+		return nil, o.wrap("copy", source.Key, err)
+	}
+	var parts []Part
+	err := o.stage(ctx, func(ctx context.Context) (err error) {
+		parts, err = o.driver.CopyParts(ctx, u, source, watchdogOf(ctx).progress)
+		return err
+	})
+	if errors.Is(err, ErrNotFound) {
+		err = fmt.Errorf("%w: the object was deleted", ErrChanged)
+	}
+	return parts, o.wrap("copy", source.Key, err)
+}
+
+// Abort discards the parts of an upload. It succeeds if the upload has already ended.
+func (o *Origin) Abort(ctx context.Context, u Upload) error {
+	err := o.stage(ctx, func(ctx context.Context) error { return o.driver.Abort(ctx, u) })
+	if errors.Is(err, ErrNoUpload) {
+		return nil
+	}
+	return o.wrap("abort the upload of", u.Key, err)
+}
