@@ -67,7 +67,7 @@ func newEpoch() *cobra.Command {
 	}
 	fs := cmd.Flags()
 	fs.StringSliceVar(&o.scenarios, "scenarios", names, "scenarios to run")
-	fs.Var(&o.size, "size", "size of the dataset; the large, cold, first and slow scenarios use a quarter of it, and object half")
+	fs.Var(&o.size, "size", "size of the dataset; the large, cold, first and slow scenarios use a quarter of it, and direct and object half")
 	fs.IntVar(&o.keys, "keys", 2_000_000, "number of keys in the scale and listing scenarios")
 	fs.IntVar(&o.readers, "readers", 8, "number of reader processes")
 	fs.IntVar(&o.rounds, "rounds", 3, "number of epochs per comparison, not counting one warm-up epoch; the median is reported")

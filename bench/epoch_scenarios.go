@@ -21,6 +21,7 @@ var epochScenarios = []struct {
 	name, summary string
 	run           func(*epochBench, context.Context) error
 }{
+	{"direct", "first and later epochs, in memory and not, compared with reading an origin like S3", (*epochBench).direct},
 	{"resident", "compare cache warming with cp, and in-memory epochs with local files and Valkey", (*epochBench).resident},
 	{"small", "like resident, with 1 KiB samples", func(o *epochBench, ctx context.Context) error {
 		return o.otherSize(ctx, "1 KiB", o.small("small"))

@@ -130,15 +130,17 @@ func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body fun
 	return nil
 }
 
-// bound is a performance target and its measured value. It is charted as a throughput ratio if Unit
-// is "of BASELINE" and Want is not an upper limit. A name that starts with "floor: " marks a
-// reference measurement made without kvd.
+// bound is a measured value and its performance target, if it has one. It is charted as a throughput
+// ratio if Unit is "of BASELINE" and it is not a Cost. A name that starts with "floor: " marks a
+// reference measurement made without kvd. The JSON encoding is published, so it omits the target.
 type bound struct {
 	Name string  `json:"name"`
-	Want string  `json:"want"`
+	Want string  `json:"-"`
 	Seen float64 `json:"seen"`
 	Unit string  `json:"unit"`
-	Met  bool    `json:"met"`
+	Met  bool    `json:"-"`
+	// Cost says that lower values are better.
+	Cost bool `json:"cost,omitempty"`
 	// Range holds the lowest and highest value of the rounds, if known.
 	Range []float64 `json:"range,omitempty"`
 }
@@ -149,11 +151,11 @@ func measured(name string, seen float64, unit string) bound {
 }
 
 func atMost(name string, seen, limit float64, unit string) bound {
-	return bound{name, fmt.Sprintf("<= %g", limit), seen, unit, seen <= limit, nil}
+	return bound{Name: name, Want: fmt.Sprintf("<= %g", limit), Seen: seen, Unit: unit, Met: seen <= limit, Cost: true}
 }
 
 func atLeast(name string, seen, limit float64, unit string) bound {
-	return bound{name, fmt.Sprintf(">= %g", limit), seen, unit, seen >= limit, nil}
+	return bound{Name: name, Want: fmt.Sprintf(">= %g", limit), Seen: seen, Unit: unit, Met: seen >= limit}
 }
 
 // runReport is the result of a subcommand. python/tools/report.py renders its JSON encoding.

@@ -122,19 +122,22 @@ def measure(steps, args):
     rounds = [
         {case: rate(step, args.seconds) for case, step in steps.items()} for _ in range(args.rounds)
     ]
-    return {case: statistics.median(rates[case] for rates in rounds) for case in steps}
+    return {case: [rates[case] for rates in rounds] for case in steps}
 
 
 def ratios(rates):
+    """Compare the stores round by round, so that slow changes in machine speed cancel out."""
     for name, workload, store, peer, target in RATIOS:
         baseline = rates.get((peer, EPOCH if workload == EPOCH_VIEWS else workload))
         if baseline and (store, workload) in rates:
-            seen = rates[store, workload] / baseline
+            rounds = [a / b for a, b in zip(rates[store, workload], baseline, strict=True)]
+            seen = statistics.median(rounds)
             want, met = (f">= {target}", seen >= target) if target else ("", True)
             yield {
                 "name": name,
                 "seen": seen,
                 "unit": f"of {PEERS[peer]}",
+                "range": [min(rounds), max(rounds)],
                 "want": want,
                 "met": met,
             }
@@ -145,7 +148,7 @@ def make_report(rates, args, versions):
     settings = {name: str(getattr(args, name)) for name in ("samples", "seconds", "rounds")}
     settings |= {"shards": str(stores.SHARDS), "python": platform.python_version()}
     packages = {name: metadata.version(name) for name in PACKAGES}
-    rounded = {case: round(rate) for case, rate in rates.items()}
+    rounded = {case: round(statistics.median(rounds)) for case, rounds in rates.items()}
     return {
         "settings": settings | versions | packages,
         "columns": ["store", *COLUMNS],
@@ -212,6 +215,8 @@ def main():
         report["bounds"] += listing_bounds
         print_report(report)
         if args.json:
+            for bound in report["bounds"]:  # the file is published, so it omits the targets
+                del bound["want"], bound["met"]
             args.json.write_text(json.dumps(report, indent=2) + "\n")
 
 

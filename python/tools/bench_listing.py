@@ -68,7 +68,7 @@ def worker_mib(dataset):
 
 def bound(name, seen, unit, limit=None):
     want, met = (f"<= {limit}", seen <= limit) if limit else ("", True)
-    return {"name": name, "seen": seen, "unit": unit, "want": want, "met": met}
+    return {"name": name, "seen": seen, "unit": unit, "cost": True, "want": want, "met": met}
 
 
 def measure(keys):

@@ -1,7 +1,8 @@
 """Renders the benchmark results in docs/performance/*.json.
 
-It writes a chart next to each result and replaces the marked regions of docs/performance.md and
-README.md. The output depends only on the results, whose format is runReport in bench/run.go.
+It writes a chart next to each result and the summary chart that README.md shows, and replaces the
+marked regions of docs/performance.md. The output depends only on the results, whose format is
+runReport in bench/run.go.
 """
 
 import json
@@ -16,23 +17,28 @@ from matplotlib.ticker import LogLocator, NullLocator
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs/performance"
 SECTIONS = {
-    "ops": "Small operations",
-    "load": "Bulk data",
     "epoch": "Epochs",
-    "s3": "S3 endpoint",
     "python": "Python",
+    "mount": "Mount",
+    "s3": "S3 endpoint",
+    "load": "Bulk data",
+    "ops": "Small operations",
 }
-HEADLINES = [  # section, result name, label in the README
-    ("ops", "shm GetInto, 1 caller", "1 KiB get, shared memory"),
-    ("ops", "TCP get, linearizable, 16 processes", "1 KiB linearizable get, TCP, 16 processes"),
-    ("ops", "TCP GetMany of 256, 16 processes", "The same in batches of 256"),
-    ("ops", "durable put, 1 caller", "Durable put, 1 caller"),
-    ("ops", "durable put, 256 callers", "Durable put, 256 callers"),
-    ("load", "write samples", "Replicated bulk load"),
-    ("epoch", "resident epoch over shm", "Epoch of 110 KiB samples, shared memory"),
-    ("epoch", "resident epoch over TCP", "The same over TCP"),
-    ("python", "DataLoader epoch, shm", "PyTorch epoch, shared memory"),
-]
+DIRECT = "reading S3 directly"
+DOWNLOAD, UPLOAD = "boto3's download_file", "boto3's upload_file"
+SUMMARY = {  # label: section, name and baseline of the result
+    "First epoch": ("epoch", "direct: first epoch", DIRECT),
+    "Later epoch, shared memory": ("epoch", "direct: later epoch, shm", DIRECT),
+    "Later epoch, TCP": ("epoch", "direct: later epoch, TCP", DIRECT),
+    "Data 4 times memory, shared memory": ("epoch", "direct: larger than memory, shm", DIRECT),
+    "Data 4 times memory, TCP": ("epoch", "direct: larger than memory, TCP", DIRECT),
+    "Load a model, first time": ("epoch", "cold object through Python's open", DOWNLOAD),
+    "Load a checkpoint after a restart": ("load", "read a checkpoint back", DOWNLOAD),
+    "Save a checkpoint": ("load", "save a checkpoint from Python", UPLOAD),
+    "Save it and wait for the bucket": ("load", "save and flush a checkpoint", UPLOAD),
+    "Cached epoch, shared memory": ("epoch", "resident epoch over shm", "the page cache"),
+    "Cached epoch, TCP": ("epoch", "resident epoch over TCP", "Valkey"),
+}
 FASTER, SLOWER, FLOOR = "kvd is faster", "kvd is slower", "floor, without kvd"
 COLORS = {FASTER: "#2b7bba", SLOWER: "#e08214", FLOOR: "#aaaaaa"}
 TIMES = "\N{MULTIPLICATION SIGN}"
@@ -47,7 +53,7 @@ def load(section):
 
 
 def is_speed_ratio(bound):
-    return bound["unit"].startswith("of ") and not bound["want"].startswith("<=")
+    return bound["unit"].startswith("of ") and not bound.get("cost")
 
 
 def speed_ratios(report):
@@ -74,6 +80,10 @@ def result(bound):
     return f"{cell(bound['seen'])} {bound['unit']}".replace(" %", "%")
 
 
+def spread(bound):
+    return " to ".join(map(cell, bound.get("range", [])))
+
+
 def table(columns, rows):
     lines = [columns, ["---"] * len(columns), *rows]
     return "\n".join(f"| {' | '.join(map(cell, line))} |" for line in lines)
@@ -93,9 +103,9 @@ def chart(bounds):
         kind = category(bound)
         legend[kind] = axes.barh(y, bound["seen"] - 1, left=1, height=0.6, color=COLORS[kind])
         extent.append(bound["seen"])
-        if spread := bound.get("range"):
-            legend["range of rounds"] = axes.hlines(y, *spread, color="black", linewidth=1)
-            extent += spread
+        if ends := bound.get("range"):
+            legend["range of rounds"] = axes.hlines(y, *ends, color="black", linewidth=1)
+            extent += ends
     axes.axvline(1, color="black", linewidth=0.8, zorder=1)
     axes.set(xlim=(min(extent) / 1.2, max(extent) * 1.2), ylim=(len(bounds) - 0.5, -0.5))
     axes.set(xlabel="Throughput relative to the baseline", axisbelow=True)
@@ -124,8 +134,8 @@ def render_section(section, report):
     yield bullets(f"**Failed:** {failure}" for failure in report["failures"])
     yield "Settings: " + "; ".join(f"{k} `{v}`" for k, v in report["settings"].items()) + "."
     yield "<details><summary>All measurements</summary>"
-    rows = [(b["name"], result(b)) for b in report["bounds"] or []]
-    yield table(["Measurement", "Result"], rows)
+    rows = [(b["name"], result(b), spread(b)) for b in report["bounds"] or []]
+    yield table(["Measurement", "Result", "Range of rounds"], rows)
     if report["rows"]:
         yield table(report["columns"], report["rows"])
     yield bullets(report["notes"])
@@ -141,20 +151,34 @@ def render_runs(reports):
 
 def render_losses(reports):
     rows = [
-        (SECTIONS[section], bound["name"], result(bound))
+        (SECTIONS[section], bound["name"], result(bound), spread(bound))
         for section, report in reports.items()
         for bound in speed_ratios(report)
         if category(bound) == SLOWER
     ]
-    return table(["Section", "Measurement", "Result"], rows)
+    return table(["Section", "Measurement", "Result", "Range of rounds"], rows)
 
 
-def render_headlines(reports):
-    rows = []
-    for section, name, label in HEADLINES:
-        results = (result(b) for b in speed_ratios(reports[section]) if b["name"] == name)
-        rows.append((label, next(results, "not measured")))
-    return table(["Operation", "Throughput"], rows)
+def summarize(reports):
+    """Return the results in SUMMARY that exist, by label."""
+    ratios = {
+        (section, bound["name"], bound["unit"].removeprefix("of ")): bound
+        for section, report in reports.items()
+        for bound in speed_ratios(report)
+    }
+    return {label: ratios[key] for label, key in SUMMARY.items() if key in ratios}
+
+
+def render_summary(summary):
+    """Write the summary chart and return its paragraphs."""
+    labeled = [bound | {"name": label} for label, bound in summary.items()]
+    chart(labeled).savefig(RESULTS / "summary.svg", metadata={"Date": None})
+    rows = [
+        (label, result(bound), spread(bound)) if bound else (label, "not measured", "")
+        for label, bound in zip(SUMMARY, map(summary.get, SUMMARY), strict=True)
+    ]
+    image = "![Throughput of kvd relative to the alternatives](performance/summary.svg)"
+    return f"{image}\n\n{table(['Task', 'Throughput', 'Range of rounds'], rows)}"
 
 
 def replace_regions(path, regions):
@@ -167,10 +191,13 @@ def main():
     reports = {section: load(section) for section in SECTIONS}
     regions = {s: "\n\n".join(filter(None, render_section(s, r))) for s, r in reports.items()}
     regions |= {"runs": render_runs(reports), "losses": render_losses(reports)}
+    summary = summarize(reports)
+    regions["summary"] = render_summary(summary)
     replace_regions(ROOT / "docs/performance.md", regions)
-    replace_regions(ROOT / "README.md", {"headlines": render_headlines(reports)})
-    if failed := [section for section, r in reports.items() if not r or r["failures"]]:
-        sys.exit(f"the report is incomplete because benchmarks failed: {', '.join(failed)}")
+    failed = [section for section, r in reports.items() if not r or r["failures"]]
+    failed += [label for label in SUMMARY if label not in summary]
+    if failed:
+        sys.exit(f"the report is incomplete; these failed or are missing: {'; '.join(failed)}")
 
 
 if __name__ == "__main__":
