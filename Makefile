@@ -213,19 +213,19 @@ bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 BENCH_SECTIONS ?= ops load epoch s3 mount python
 BENCH_TIMEOUT  ?= 30m
 BENCH_RUN       = timeout --foreground --signal INT $(BENCH_TIMEOUT)
+# In a mount namespace of its own, which only root can create, a killed run leaves no mounts behind.
+BENCH_UNSHARE   = $(if $(filter 0,$(shell id -u)),unshare --mount)
 BENCH_GO        = $(BENCH_RUN) bin/bench $1 --kvd-bin bin/kvd -o json $2 >docs/performance/$1.json
 bench_ops       = $(call BENCH_GO,ops,$(OPS_ARGS))
 bench_load      = $(call BENCH_GO,load,$(LOAD_ARGS))
 bench_epoch     = $(call BENCH_GO,epoch,$(EPOCH_ARGS))
 bench_s3        = $(call BENCH_GO,s3,$(S3_ARGS))
-# In a mount namespace of its own, which only root can create, a killed run leaves no mounts behind.
-BENCH_UNSHARE   = $(if $(filter 0,$(shell id -u)),unshare --mount)
+bench_mount     = $(BENCH_UNSHARE) $(call BENCH_GO,mount,$(MOUNT_ARGS))
 bench_python    = $(BENCH_RUN) $(VENV)/python python/tools/bench.py --json docs/performance/python.json $(PYTHON_ARGS)
 
 .PHONY: bench bench-report bench-smoke bench-life
 bench: python-env-bench ## run the benchmarks and regenerate docs/performance.md (see bench/README.md)
 	$(GO) build -buildvcs=false -o bin/ ./bench
-bench_mount     = $(BENCH_UNSHARE) $(call BENCH_GO,mount,$(MOUNT_ARGS))
 	mkdir -p docs/performance && rm -f $(BENCH_SECTIONS:%=docs/performance/%.json)
 	-$(foreach section,$(BENCH_SECTIONS),$(bench_$(section));)
 	$(VENV)/python python/tools/report.py
