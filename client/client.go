@@ -47,7 +47,7 @@ func (c *Client) ClusterID() string { return c.cluster.ID() }
 
 // ShardOf returns the key's shard, numbered from 1. The mapping never changes for a cluster.
 func (c *Client) ShardOf(key []byte) uint32 {
-	_, sh := c.cluster.HashKey(key)
+	_, sh := c.cluster.HashKey(c.storedKey(key))
 	return sh.ID
 }
 
@@ -58,4 +58,4 @@ func (c *Client) ShardOf(key []byte) uint32 {
 func (c *Client) Origin() string { return c.cluster.Namespace().Origin }
 
 // Writable reports whether the namespace accepts writes. The Client's token may still forbid them.
-func (c *Client) Writable() bool { return c.Origin() == "" }
+func (c *Client) Writable() bool { return c.Origin() == "" || c.WritesBack() }

@@ -99,7 +99,7 @@ func (c *Client) copy(
 		if version != 0 && from.Version != version {
 			return &ConflictError{Current: from.Version, Source: true}
 		}
-		all := []WriteOption{inherit(from)}
+		all := []WriteOption{inherit(from), {sourceKey: src}}
 		for _, o := range opts {
 			o.ifSourceVersion = 0
 			all = append(all, o)

@@ -50,13 +50,23 @@ var (
 	// ErrPartTooLarge means that a part exceeds MaxPartSize. It wraps ErrInvalid.
 	ErrPartTooLarge = upload.ErrPartTooLarge
 	// ErrOrigin means that a node could not use a cache namespace's origin. Unless the error also
-	// matches ErrOriginDenied or ErrOriginUnavailable, the origin is misconfigured.
+	// matches one of the next four, the origin is misconfigured.
 	ErrOrigin = conn.ErrOrigin
 	// ErrOriginDenied means that the origin rejected the node's credentials. It wraps ErrOrigin.
 	ErrOriginDenied = conn.ErrOriginDenied
 	// ErrOriginUnavailable means that the origin is unreachable, throttling or failing. It wraps
 	// ErrOrigin and ErrUnavailable.
 	ErrOriginUnavailable = conn.ErrOriginUnavailable
+	// ErrOriginConflict means that someone else has changed a key in the origin while the cluster had
+	// a dirty change of it. See [Client.Resolve]. It wraps ErrOrigin.
+	ErrOriginConflict = conn.ErrOriginConflict
+	// ErrOriginFull means that the origin has no space for a write. It wraps ErrOrigin.
+	ErrOriginFull = conn.ErrOriginFull
+	// ErrDirtyLimit means that a write timed out waiting for earlier ones to reach the origin. It had no
+	// effect. It wraps ErrExhausted.
+	ErrDirtyLimit = conn.ErrDirtyLimit
+	// ErrDirty means that a namespace was not dropped, because its origin lacks some of its writes.
+	ErrDirty = conn.ErrDirty
 	// ErrUnknownRevision means that no revision has the given ID or tag. It may have been collected.
 	ErrUnknownRevision = conn.ErrUnknownRevision
 	// ErrNotListed means that a key or prefix is outside the prefixes that a revision lists. It wraps

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -37,10 +38,13 @@ type Info struct {
 	// differences, not deliberate ones. It is zero if it is unknown, as in a cache namespace.
 	Digest [16]byte
 
-	// ContentType and Metadata are as set by [ContentType] and [Metadata]. They are empty in a cache
-	// namespace.
+	// ContentType and Metadata are as set by [ContentType] and [Metadata]. They are empty for an
+	// object that was read from an origin.
 	ContentType string
 	Metadata    map[string]string
+
+	// Dirty means that the origin does not have this value yet. See [Client.WritesBack].
+	Dirty bool
 }
 
 // ContentType stores a media type, such as "image/jpeg", with the value. It must be UTF-8 without
@@ -83,14 +87,20 @@ func unixMillis(t time.Time) int64 {
 // Stat describes a key's value. It transfers no value larger than 32 KiB and loads none from disk. It
 // returns the same errors as [Client.Get].
 func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (Info, error) {
-	read := c.readOptions(opts)
-	read.Attributes = true
-	read.OmitValue = true
-	o, err := c.objects.Lookup(ctx, key, read)
+	options := c.readOptions(opts)
+	options.Attributes = true
+	options.OmitValue = true
+	o, err := c.objects.Lookup(ctx, key, options)
 	if err != nil {
 		return Info{}, err
 	}
-	return describe(&o), nil
+	return c.describe(ctx, &o, options.Consistency)
+}
+
+func (c *Client) describe(ctx context.Context, o *object.Object, consistency read.Consistency) (info Info, err error) {
+	info = describe(o)
+	info.Dirty, err = c.objects.Dirty(ctx, o, consistency)
+	return info, err
 }
 
 func describe(o *object.Object) Info {

@@ -85,11 +85,16 @@ type RefreshOptions struct {
 
 // Refresh lists a prefix of a cache namespace's origin again. If anything has changed, it creates a
 // revision and makes it the current one, atomically. Once it returns, reads of the current revision
-// see every change that the origin had when it was called. Unchanged objects stay cached.
+// see every change that the origin had when it was called. Unchanged objects stay cached, and dirty
+// writes and deletes keep hiding what the origin has.
 //
 // It requires write permission. Without Force it returns [ErrMassRemoval] if most objects are gone.
 func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions) (Job, error) {
-	return c.runJob(ctx, "refresh", &kvdv1.Job{Kind: kvdv1.Job_KIND_REFRESH, Prefix: prefix, Force: opts.Force}, opts.Progress)
+	job, err := c.runJob(ctx, "refresh", &kvdv1.Job{Kind: kvdv1.Job_KIND_REFRESH, Prefix: prefix, Force: opts.Force}, opts.Progress)
+	if err != nil {
+		return job, err
+	}
+	return job, c.prune(ctx, prefix)
 }
 
 // Evict removes the listed objects under a prefix of a cache namespace from memory and disk. It also

@@ -35,6 +35,9 @@ const (
 // [Client.Refresh] or [Client.Evict]. That can be slow, so a List with a [Delimiter] or a [Limit]
 // below 1000 instead queries the origin directly if the prefix is not listed. Its items then have no
 // Handle. Names that are not valid keys are always omitted; see [CountSkipped].
+//
+// If the namespace [Client.WritesBack], List shows its writes and deletes on top of the current revision,
+// or of the origin itself if the prefix is not listed. It then creates no revision and is no snapshot.
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
 	o.consistency = cmp.Or(o.consistency, c.cfg.Consistency)
@@ -96,7 +99,7 @@ func nextBatch(items []Item) []Item {
 func itemOf(it object.Item) Item {
 	return Item{
 		Key: it.Key, Version: it.Version, Size: it.Size, IsPrefix: it.IsPrefix,
-		Expires: expires(it.Expiry), ModTime: expires(it.ModTime), ETag: it.ETag, Handle: it.Handle,
+		Expires: expires(it.Expiry), ModTime: expires(it.ModTime), ETag: it.ETag, Handle: it.Handle, Dirty: it.Dirty,
 	}
 }
 

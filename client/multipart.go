@@ -27,6 +27,7 @@ const (
 // gets no new part for seven days is aborted. Until then its parts count against the storage quota.
 type Multipart struct {
 	c      *Client
+	key    []byte
 	upload upload.Multipart
 	err    error // set if the name is malformed
 }
@@ -73,15 +74,16 @@ func (c *Client) Multipart(key []byte, id string) *Multipart {
 	}
 	raw, err := hex.DecodeString(id)
 	copy(m.upload.ID[:], raw)
-	if err != nil || len(raw) != len(m.upload.ID) || m.upload.ID.Shard() != m.upload.Cluster.ShardOf(key) {
+	if err != nil || len(raw) != len(m.upload.ID) || m.upload.ID.Shard() != c.ShardOf(key) {
 		m.err = ErrNoSuchUpload
 	}
 	return m
 }
 
 func (c *Client) newMultipart(key []byte) *Multipart {
-	return &Multipart{c: c, upload: upload.Multipart{
-		Cluster: c.uploads(), Namespace: c.cluster.Namespace().ID, Key: bytes.Clone(key),
+	key = bytes.Clone(key)
+	return &Multipart{c: c, key: key, upload: upload.Multipart{
+		Cluster: c.uploads(), Namespace: c.cluster.Namespace().ID, Key: c.storedKey(key),
 	}}
 }
 
@@ -89,13 +91,16 @@ func (c *Client) newMultipart(key []byte) *Multipart {
 // and then age. It asks every shard.
 func (c *Client) ListMultiparts(ctx context.Context, prefix []byte) ([]MultipartInfo, error) {
 	ns := c.cluster.Namespace()
-	uploads, err := upload.ListMultiparts(ctx, c.uploads(), ns.ID, ns.Shards, prefix)
+	uploads, err := upload.ListMultiparts(ctx, c.uploads(), ns.ID, ns.Shards, c.storedKey(prefix))
 	if err != nil {
 		return nil, fmt.Errorf("list multipart uploads: %w", err)
 	}
 	infos := make([]MultipartInfo, len(uploads))
 	for i, u := range uploads {
 		infos[i] = MultipartInfo{Key: u.GetKey(), ID: hex.EncodeToString(u.GetId()), Created: time.UnixMilli(u.GetCreatedUnixMs())}
+		if c.WritesBack() {
+			infos[i].Key = layout.WrittenName(u.GetKey())
+		}
 	}
 	return infos, nil
 }
@@ -186,16 +191,16 @@ func (m *Multipart) complete(ctx context.Context, parts []Part, opts []WriteOpti
 	if err != nil {
 		return Info{}, err
 	}
-	version, err := m.c.put(ctx, m.upload.Key, manifest.Encode(), true, o)
+	version, err := m.c.put(ctx, m.key, manifest.Encode(), true, o)
 	if errors.Is(err, upload.ErrExpired) {
 		return Info{}, ErrNoSuchUpload
 	}
-	return Info{Size: manifest.Size, Version: version, ETag: manifest.ETag(), Digest: manifest.Digest}, err
+	return Info{Size: manifest.Size, Version: version, ETag: manifest.ETag(), Digest: manifest.Digest, Dirty: m.c.WritesBack()}, err
 }
 
 // completed describes the key's value if this upload wrote it, and returns ErrNoSuchUpload if not.
 func (m *Multipart) completed(ctx context.Context) (Info, error) {
-	r, err := m.c.Open(ctx, m.upload.Key, WithConsistency(Linearizable))
+	r, err := m.c.Open(ctx, m.key, WithConsistency(Linearizable))
 	if errors.Is(err, ErrNotFound) || errors.Is(err, ErrDenied) {
 		return Info{}, ErrNoSuchUpload
 	}

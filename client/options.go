@@ -41,6 +41,7 @@ type WriteOption struct {
 
 	ifSourceVersion uint64
 	expires         time.Time // inherited from an existing value; replaces ttl
+	sourceKey       []byte    // the key that Copy or Rename read
 }
 
 // IfAbsent makes a put fail with [ErrConflict] if the key exists.
@@ -67,6 +68,7 @@ type Item struct {
 	// may not be the one that was listed.
 	ModTime time.Time
 	ETag    string
+	Dirty   bool // as in [Info]
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See [Delimiter].
 	IsPrefix bool
 	// Handle makes [Client.GetMany] and [Client.Prefetch] read this version of an origin object and

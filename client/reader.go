@@ -46,10 +46,14 @@ func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Rea
 	if err != nil {
 		return nil, err
 	}
-	r := c.newReader(ctx, o, describe(&o))
+	info, err := c.describe(ctx, &o, c.readOptions(opts).Consistency)
+	if err != nil {
+		return nil, err
+	}
+	r := c.newReader(ctx, o, info)
 	if m := r.manifest(); m != nil {
 		ns := c.cluster.Namespace()
-		upload.Hold(r.ctx, c.uploads(), &kvdv1.UploadRequest{NamespaceId: ns.ID, Key: o.Key, Id: m.ID[:]}, ns.ChunkGrace)
+		upload.Hold(r.ctx, c.uploads(), &kvdv1.UploadRequest{NamespaceId: ns.ID, Key: c.storedKey(o.Key), Id: m.ID[:]}, ns.ChunkGrace)
 	}
 	return r, nil
 }

@@ -21,7 +21,7 @@ import (
 func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption) (version uint64, err error) {
 	o, err := mergeWriteOptions(opts)
 	if err == nil {
-		err = c.cluster.CheckKey(key)
+		err = c.checkWritable(key)
 	}
 	if err != nil {
 		return 0, fmt.Errorf("put: %w", err)
@@ -37,7 +37,7 @@ func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption
 
 func (c *Client) newPut(key, value []byte, manifest bool, o WriteOption) *kvdv1.PutRequest {
 	return &kvdv1.PutRequest{
-		NamespaceId: c.cluster.Namespace().ID, Key: key, Value: value, Manifest: manifest,
+		NamespaceId: c.cluster.Namespace().ID, Key: c.storedKey(key), Value: value, Manifest: manifest,
 		Precondition: o.precondition(), TtlMs: uint64((o.ttl + time.Millisecond - 1) / time.Millisecond),
 		Attributes: o.attributes().Encode(), ModifiedUnixMs: unixMillis(o.modTime), ExpiresUnixMs: unixMillis(o.expires),
 	}
@@ -46,7 +46,16 @@ func (c *Client) newPut(key, value []byte, manifest bool, o WriteOption) *kvdv1.
 // put writes either an inline value or, if the manifest parameter is true, the manifest of a large
 // value whose chunks have been uploaded.
 func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o WriteOption) (uint64, error) {
-	resp, err := c.writes.Put(ctx, c.newPut(key, value, manifest, o), o.bulk)
+	req := c.newPut(key, value, manifest, o)
+	if c.WritesBack() && o.sourceKey != nil {
+		req.SourceKey = c.storedKey(o.sourceKey)
+	}
+	var err error
+	req.Precondition, err = c.precondition(ctx, key, o)
+	if err != nil {
+		return 0, fmt.Errorf("put: %w", err)
+	}
+	resp, err := c.writes.Put(ctx, req, o.bulk)
 	if err != nil {
 		return 0, err
 	}
@@ -66,12 +75,16 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 	case o.contentType != "" || o.metadata != nil || !o.modTime.IsZero():
 		err = fmt.Errorf("%w: ContentType, Metadata and ModTime cannot be used with Delete", ErrInvalid)
 	default:
-		err = c.cluster.CheckKey(key)
+		err = c.checkWritable(key)
 	}
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}
-	req := &kvdv1.DeleteRequest{NamespaceId: c.cluster.Namespace().ID, Key: key, Precondition: o.precondition()}
+	req := &kvdv1.DeleteRequest{NamespaceId: c.cluster.Namespace().ID, Key: c.storedKey(key)}
+	req.Precondition, err = c.withUnwrittenVersion(ctx, key, o.precondition())
+	if err != nil {
+		return 0, fmt.Errorf("delete: %w", err)
+	}
 	resp, err := c.writes.Delete(ctx, req)
 	if err != nil {
 		return 0, err
@@ -92,6 +105,9 @@ func mergeWriteOptions(opts []WriteOption) (WriteOption, error) {
 			o.expires = p.expires
 		}
 		o.ifSourceVersion = max(o.ifSourceVersion, p.ifSourceVersion)
+		if p.sourceKey != nil {
+			o.sourceKey = p.sourceKey
+		}
 		o.contentType = cmp.Or(p.contentType, o.contentType)
 		if p.metadata != nil {
 			o.metadata = maps.Clone(p.metadata) // a Writer uses it after the call has returned

@@ -54,9 +54,12 @@ func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*
 
 // checkWritable fails early for a write that a node would reject.
 func (c *Client) checkWritable(key []byte) error {
+	if c.revision != "" {
+		return fmt.Errorf("%w: revision %s is read-only; write to the namespace without naming a revision", ErrInvalid, c.revision)
+	}
 	if !c.Writable() {
-		return fmt.Errorf("%w: namespace %s is a read-only cache of origin %s; write to the origin or to a replicated namespace",
-			ErrInvalid, c.cfg.Namespace, c.Origin())
+		return fmt.Errorf("%w: namespace %s is a read-only cache of origin %s; change the object in the origin and run "+
+			"kvctl refresh, or create a namespace with --writable", ErrInvalid, c.cfg.Namespace, c.Origin())
 	}
 	return c.cluster.CheckKey(key)
 }
@@ -169,11 +172,16 @@ func (w *Writer) prepare(n int64) (err error) {
 	if w.upload != nil {
 		return nil
 	}
+	precondition, err := w.c.precondition(w.ctx, w.key, w.opt)
+	if err != nil {
+		return fmt.Errorf("put: %w", err)
+	}
+	key := w.c.storedKey(w.key)
 	w.upload, err = upload.Begin(w.ctx, w.c.uploads(), &kvdv1.BeginUploadRequest{
-		NamespaceId: w.c.cluster.Namespace().ID, Key: w.key, Precondition: w.opt.precondition(),
+		NamespaceId: w.c.cluster.Namespace().ID, Key: key, Precondition: precondition,
 	}, w.c.inlineLimit())
 	if conflict := (*upload.ConflictError)(nil); errors.As(err, &conflict) {
-		_, sh := w.c.cluster.HashKey(w.key)
+		_, sh := w.c.cluster.HashKey(key)
 		sh.Observe(conflict.Applied)
 		return fmt.Errorf("put: %w", &ConflictError{Current: conflict.Version})
 	}
@@ -209,6 +217,7 @@ func (w *Writer) Close() error {
 		w.upload.Close()
 	}
 	w.info = info
+	w.info.Dirty = w.c.WritesBack()
 	w.inline = nil
 	w.err = fs.ErrClosed
 	return nil

@@ -24,6 +24,12 @@ type NamespaceSpec struct {
 	// Origin, if set, makes the namespace a read-through cache. It names one of the origins
 	// configured on the nodes.
 	Origin string
+	// Writable makes a namespace with an Origin accept writes and repeat them there. See
+	// [client.Client.WritesBack].
+	Writable bool
+	// DirtyLimit is the size in bytes of the writes that the origin may lack before further ones wait.
+	// Values that the origin has stay replicated in the rest of that space. Zero means 64 GiB.
+	DirtyLimit uint64
 	// RefreshEvery makes a cache namespace refresh its listed prefixes periodically. Zero means never.
 	RefreshEvery time.Duration
 	// MemoryQuota limits the namespace's memory on each node, in bytes. Zero means no limit.
@@ -46,6 +52,8 @@ type Namespace struct {
 	OneSided                   bool
 	DefaultTTL                 time.Duration
 	Origin                     string
+	Writable                   bool
+	DirtyLimit                 uint64
 	RefreshEvery               time.Duration
 	MemoryQuota, StorageQuota  uint64
 	Evict                      bool
@@ -76,6 +84,7 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 			Name: spec.Name, Immutable: spec.Immutable, TwoSidedOnly: spec.TwoSidedOnly,
 			DefaultTtlMs: uint64(spec.DefaultTTL / time.Millisecond), Origin: spec.Origin,
 			MemoryQuotaBytes: spec.MemoryQuota, StorageQuotaBytes: spec.StorageQuota, Evict: spec.Evict,
+			Writable: spec.Writable, DirtyLimitBytes: spec.DirtyLimit,
 			RefreshEveryMs: uint64(spec.RefreshEvery.Milliseconds()),
 			RequireTls:     spec.RequireTLS, PlaintextReads: spec.PlaintextReads,
 		})
@@ -110,6 +119,7 @@ func (a *Client) matchExistingNamespace(ctx context.Context, spec NamespaceSpec,
 		if n.Name == spec.Name && n.Immutable == spec.Immutable && n.OneSided == !spec.TwoSidedOnly &&
 			n.DefaultTTL == spec.DefaultTTL.Truncate(time.Millisecond) && n.Origin == spec.Origin &&
 			n.MemoryQuota == spec.MemoryQuota && n.StorageQuota == spec.StorageQuota && n.Evict == spec.Evict &&
+			n.Writable == spec.Writable && n.DirtyLimit == spec.DirtyLimit &&
 			n.RequireTLS == spec.RequireTLS && n.PlaintextReads == spec.PlaintextReads {
 			return n, nil
 		}
@@ -155,13 +165,14 @@ type NamespaceUpdate struct {
 	DefaultTTL                *time.Duration // applies to later writes
 	MemoryQuota, StorageQuota *uint64
 	RefreshEvery              *time.Duration
+	DirtyLimit                *uint64
 }
 
 // UpdateNamespace changes a namespace's settings and returns the result.
 func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUpdate) (Namespace, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	req := &kvdv1.UpdateNamespaceRequest{MemoryQuotaBytes: u.MemoryQuota, StorageQuotaBytes: u.StorageQuota}
+	req := &kvdv1.UpdateNamespaceRequest{MemoryQuotaBytes: u.MemoryQuota, StorageQuotaBytes: u.StorageQuota, DirtyLimitBytes: u.DirtyLimit}
 	if u.RefreshEvery != nil {
 		req.RefreshEveryMs = new(uint64(u.RefreshEvery.Milliseconds()))
 	}
@@ -187,8 +198,17 @@ func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUp
 
 // DropNamespace permanently deletes a namespace and its keys, but never the objects in its origin.
 // The name can be reused at once. Nodes close its sessions and free its memory and disk space in
-// the background.
+// the background. It returns [client.ErrDirty] if the origin lacks some of the namespace's writes.
 func (a *Client) DropNamespace(ctx context.Context, name string) error {
+	return a.dropNamespace(ctx, name, false)
+}
+
+// ForceDropNamespace is like [Client.DropNamespace], but discards the writes that the origin lacks.
+func (a *Client) ForceDropNamespace(ctx context.Context, name string) error {
+	return a.dropNamespace(ctx, name, true)
+}
+
+func (a *Client) dropNamespace(ctx context.Context, name string, force bool) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	ns, err := a.Namespace(ctx, name)
@@ -196,7 +216,7 @@ func (a *Client) DropNamespace(ctx context.Context, name string) error {
 		return err
 	}
 	return a.callMeta(ctx, "drop namespace", func(ctx context.Context, r *conn.Remote) error {
-		_, err := r.Cluster.DropNamespace(ctx, &kvdv1.DropNamespaceRequest{NamespaceId: ns.ID})
+		_, err := r.Cluster.DropNamespace(ctx, &kvdv1.DropNamespaceRequest{NamespaceId: ns.ID, Force: force})
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	})
 }
@@ -206,6 +226,7 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		ID: n.GetId(), Name: n.GetName(), Immutable: n.GetImmutable(), OneSided: n.GetOneSided(),
 		DefaultTTL: time.Duration(n.GetDefaultTtlMs()) * time.Millisecond, Origin: n.GetOrigin(),
 		MemoryQuota: n.GetMemoryQuotaBytes(), StorageQuota: n.GetStorageQuotaBytes(), Evict: n.GetEvict(),
+		Writable: n.GetWritable(), DirtyLimit: n.GetDirtyLimitBytes(),
 		RefreshEvery: time.Duration(n.GetRefreshEveryMs()) * time.Millisecond,
 		RequireTLS:   n.GetRequireTls(), PlaintextReads: n.GetPlaintextReads(),
 	}

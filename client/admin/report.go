@@ -50,6 +50,8 @@ type NodeReport struct {
 	NoGossip bool
 	// Listings covers the cache namespaces whose catalogs this node leads.
 	Listings []*kvdv1.ListingStatus
+	// Backlogs covers the writable namespaces whose upload queues this node leads.
+	Backlogs []*kvdv1.Backlog
 }
 
 // Report collects each node's status, replicas and gossip view, along with the member list. Nodes
@@ -173,7 +175,7 @@ func (a *Client) fillReport(ctx context.Context, n *NodeReport) {
 	}
 	var wg sync.WaitGroup
 	wg.Go(func() { n.Replicas, n.ReplicasErr = fetchReplicas(ctx, r) })
-	wg.Go(func() { n.Listings = fetchListings(ctx, r) })
+	wg.Go(func() { n.Listings, n.Backlogs = fetchOrigins(ctx, r) })
 	wg.Go(func() {
 		if l := fetchLiveness(ctx, r); l.GetEnabled() {
 			n.Gossip = l
@@ -189,15 +191,18 @@ func fetchReplicas(ctx context.Context, r *conn.Remote) ([]*kvdv1.ShardReplica, 
 	return resp.GetReplicas(), conn.FromRPC(r.Addr, err)
 }
 
-// fetchListings returns nothing on error, because the request for the node's replicas reports that.
-func fetchListings(ctx context.Context, r *conn.Remote) (listings []*kvdv1.ListingStatus) {
+// fetchOrigins returns nothing on error, because the request for the node's replicas reports that.
+func fetchOrigins(ctx context.Context, r *conn.Remote) (listings []*kvdv1.ListingStatus, backlogs []*kvdv1.Backlog) {
 	resp, _ := r.Cluster.Usage(ctx, &kvdv1.UsageRequest{})
 	for _, u := range resp.GetNamespaces() {
 		if u.GetListings() != nil {
 			listings = append(listings, u.GetListings())
 		}
+		if u.GetBacklog() != nil {
+			backlogs = append(backlogs, u.GetBacklog())
+		}
 	}
-	return listings
+	return listings, backlogs
 }
 
 // fetchLiveness returns a node's gossip view, or nil on error, since gossip is only advisory.

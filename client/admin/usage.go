@@ -7,6 +7,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
@@ -23,6 +24,8 @@ type Usage struct {
 	Listed time.Time
 	// RefreshError explains a failed refresh that no successful one has followed.
 	RefreshError string
+	// Backlog is set for a writable namespace with an origin, if the node that leads its queue responded.
+	Backlog *client.Backlog
 }
 
 // Usage returns the usage of each namespace by ID. Nodes that did not respond are left out of the
@@ -66,8 +69,37 @@ func (a *Client) Usage(ctx context.Context) (usage map[uint32]Usage, missing []s
 				u.Listed = time.Now().Add(-time.Duration(l.GetAgeMs()) * time.Millisecond)
 				u.RefreshError = l.GetRefreshError()
 			}
+			if b := share.GetBacklog(); b != nil {
+				u.Backlog = new(conn.BacklogOf(b))
+			}
 			usage[share.GetNamespaceId()] = u
 		}
 	}
 	return usage, missing, nil
+}
+
+// Backlogs returns the dirty writes and deletes of each writable namespace that has an origin, by name.
+// It fails if one of them has no quorum.
+func (a *Client) Backlogs(ctx context.Context) (map[string]client.Backlog, error) {
+	ctx, cancel := a.withDeadline(ctx)
+	defer cancel()
+	namespaces, err := a.Namespaces(ctx)
+	if err != nil {
+		return nil, err
+	}
+	backlogs := map[string]client.Backlog{}
+	for _, ns := range namespaces {
+		if !ns.Writable {
+			continue
+		}
+		err := a.callMeta(ctx, "get the backlog of namespace "+ns.Name, func(ctx context.Context, r *conn.Remote) error {
+			b, err := r.WriteBack.GetBacklog(ctx, &kvdv1.BacklogRequest{NamespaceId: ns.ID})
+			backlogs[ns.Name] = conn.BacklogOf(b)
+			return conn.FromRPC(r.Addr, err)
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return backlogs, nil
 }

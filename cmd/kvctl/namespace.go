@@ -9,6 +9,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
@@ -253,6 +254,8 @@ type usageJSON struct {
 
 	Listed       time.Time `json:"listed,omitzero"`
 	RefreshError string    `json:"refresh_error,omitempty"`
+
+	Backlog *client.Backlog `json:"backlog,omitempty"`
 }
 
 // printNamespaces prints each namespace's settings. If usage is not nil, it also prints the usage

@@ -24,7 +24,7 @@ const RunChunks = MaxFetchBytes / ChunkSize
 // LocalShard is the shard number of a node's chunk index, which holds the objects with FlagLocal.
 const LocalShard = 0
 
-// The only replicated values of a cache namespace are its catalog, the copy of its head and its
+// The only replicated values of a read-only cache namespace are its catalog, the copy of its head and its
 // indexes. Their keys begin with a control character, which the key of an origin object cannot.
 const (
 	CatalogKey     = "\x00catalog"

@@ -41,9 +41,13 @@ const (
 // the fingerprint.
 type KeyHash struct{ Lo, Hi uint64 }
 
-// HashKey returns the 128-bit XXH3 hash of key with the cluster's seed.
+// HashKey returns the 128-bit XXH3 hash of key with the cluster's seed. All written keys of a
+// namespace have the same Lo; see WrittenPrefix.
 func HashKey(seed uint64, key []byte) KeyHash {
 	h := xxh3.Hash128Seed(key, seed)
+	if IsWrittenKey(key) {
+		h.Lo = xxh3.HashSeed(key[:writtenHeaderSize], seed)
+	}
 	return KeyHash{Lo: h.Lo, Hi: h.Hi}
 }
 

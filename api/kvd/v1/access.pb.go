@@ -214,6 +214,7 @@ type SessionOpened struct {
 	Members        []*Member              `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
 	MembersVersion uint64                 `protobuf:"varint,16,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"` // See Topology.members.
 	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`                                        // See NamespaceInfo.origin.
+	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                                   // See NamespaceInfo.writable.
 	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"`     // How long a replaced value stays readable without a hold.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -366,6 +367,13 @@ func (x *SessionOpened) GetOrigin() string {
 		return x.Origin
 	}
 	return ""
+}
+
+func (x *SessionOpened) GetWritable() bool {
+	if x != nil {
+		return x.Writable
+	}
+	return false
 }
 
 func (x *SessionOpened) GetChunkGraceMs() uint64 {
@@ -1487,8 +1495,10 @@ type NamespaceInfo struct {
 	// Limit on the size of all keys and values in the cluster, not counting replication. For a cache
 	// namespace it limits the disk tier. Zero means no limit.
 	StorageQuotaBytes uint64 `protobuf:"varint,11,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3" json:"storage_quota_bytes,omitempty"`
-	Evict             bool   `protobuf:"varint,12,opt,name=evict,proto3" json:"evict,omitempty"`                                           // At the storage quota, delete cold keys instead of rejecting writes.
-	RefreshEveryMs    uint64 `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"` // How often a cache namespace lists its origin again; zero means never.
+	Evict             bool   `protobuf:"varint,12,opt,name=evict,proto3" json:"evict,omitempty"`                                              // At the storage quota, delete cold keys instead of rejecting writes.
+	RefreshEveryMs    uint64 `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"`    // How often a cache namespace lists its origin again; zero means never.
+	Writable          bool   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                                        // A namespace with an origin accepts writes, and repeats them in the origin.
+	DirtyLimitBytes   uint64 `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3" json:"dirty_limit_bytes,omitempty"` // Limit on the writes that the origin lacks; zero means the default.
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1614,6 +1624,20 @@ func (x *NamespaceInfo) GetRefreshEveryMs() uint64 {
 	return 0
 }
 
+func (x *NamespaceInfo) GetWritable() bool {
+	if x != nil {
+		return x.Writable
+	}
+	return false
+}
+
+func (x *NamespaceInfo) GetDirtyLimitBytes() uint64 {
+	if x != nil {
+		return x.DirtyLimitBytes
+	}
+	return 0
+}
+
 var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
@@ -1631,7 +1655,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\xd1\x04\n" +
+	"\x05event\"\xed\x04\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1654,7 +1678,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"transports\x12(\n" +
 	"\amembers\x18\x0f \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x10 \x01(\x04R\x0emembersVersion\x12\x16\n" +
-	"\x06origin\x18\x14 \x01(\tR\x06origin\x12$\n" +
+	"\x06origin\x18\x14 \x01(\tR\x06origin\x12\x1a\n" +
+	"\bwritable\x18\x15 \x01(\bR\bwritable\x12$\n" +
 	"\x0echunk_grace_ms\x18( \x01(\x04R\fchunkGraceMs\"\x84\x01\n" +
 	"\bTopology\x12(\n" +
 	"\amembers\x18\x01 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
@@ -1741,7 +1766,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xda\x03\n" +
+	"intervalMs\"\xa2\x04\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -1757,7 +1782,9 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	" \x01(\tR\x06origin\x12.\n" +
 	"\x13storage_quota_bytes\x18\v \x01(\x04R\x11storageQuotaBytes\x12\x14\n" +
 	"\x05evict\x18\f \x01(\bR\x05evict\x12(\n" +
-	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs2\xc4\x02\n" +
+	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs\x12\x1a\n" +
+	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
+	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes2\xc4\x02\n" +
 	"\x06Access\x12A\n" +
 	"\vOpenSession\x12\x1a.kvd.v1.OpenSessionRequest\x1a\x14.kvd.v1.SessionEvent0\x01\x12:\n" +
 	"\aConnect\x12\x16.kvd.v1.ConnectRequest\x1a\x17.kvd.v1.ConnectResponse\x12:\n" +

@@ -437,6 +437,7 @@ type Listing struct {
 	StartedUnixMs int64                  `protobuf:"varint,3,opt,name=started_unix_ms,json=startedUnixMs,proto3" json:"started_unix_ms,omitempty"`
 	Skipped       int64                  `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"`                              // The number of names that are not valid keys.
 	RefreshError  string                 `protobuf:"bytes,5,opt,name=refresh_error,json=refreshError,proto3" json:"refresh_error,omitempty"` // Why the latest attempt to replace this listing failed, if it did.
+	Watermark     uint64                 `protobuf:"varint,6,opt,name=watermark,proto3" json:"watermark,omitempty"`                          // See Job.watermark.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -506,6 +507,13 @@ func (x *Listing) GetRefreshError() string {
 	return ""
 }
 
+func (x *Listing) GetWatermark() uint64 {
+	if x != nil {
+		return x.Watermark
+	}
+	return 0
+}
+
 // Job is a task that a node performs for a cache namespace. It outlives its client and its node.
 type Job struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -525,8 +533,11 @@ type Job struct {
 	FinishedUnixMs int64        `protobuf:"varint,11,opt,name=finished_unix_ms,json=finishedUnixMs,proto3" json:"finished_unix_ms,omitempty"` // Zero while the job is running.
 	Error          *ItemError   `protobuf:"bytes,12,opt,name=error,proto3" json:"error,omitempty"`
 	Progress       *JobProgress `protobuf:"bytes,13,opt,name=progress,proto3" json:"progress,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The namespace's watermark before the job got its order; see layout.WatermarkKey. Its listing and
+	// all later ones reflect the writes up to there.
+	Watermark     uint64 `protobuf:"varint,14,opt,name=watermark,proto3" json:"watermark,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
@@ -648,6 +659,13 @@ func (x *Job) GetProgress() *JobProgress {
 		return x.Progress
 	}
 	return nil
+}
+
+func (x *Job) GetWatermark() uint64 {
+	if x != nil {
+		return x.Watermark
+	}
+	return 0
 }
 
 type JobProgress struct {
@@ -900,13 +918,14 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\aobjects\x18\x04 \x01(\x03R\aobjects\x12\x14\n" +
 	"\x05bytes\x18\x05 \x01(\x03R\x05bytes\x12\x19\n" +
 	"\bhash_low\x18\x06 \x01(\x06R\ahashLow\x12\x1b\n" +
-	"\thash_high\x18\a \x01(\x06R\bhashHigh\"\x9e\x01\n" +
+	"\thash_high\x18\a \x01(\x06R\bhashHigh\"\xbc\x01\n" +
 	"\aListing\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05order\x18\x02 \x01(\x04R\x05order\x12&\n" +
 	"\x0fstarted_unix_ms\x18\x03 \x01(\x03R\rstartedUnixMs\x12\x18\n" +
 	"\askipped\x18\x04 \x01(\x03R\askipped\x12#\n" +
-	"\rrefresh_error\x18\x05 \x01(\tR\frefreshError\"\x93\x04\n" +
+	"\rrefresh_error\x18\x05 \x01(\tR\frefreshError\x12\x1c\n" +
+	"\twatermark\x18\x06 \x01(\x04R\twatermark\"\xb1\x04\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12$\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x10.kvd.v1.Job.KindR\x04kind\x12\x16\n" +
@@ -923,7 +942,8 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	" \x01(\x03R\rstartedUnixMs\x12(\n" +
 	"\x10finished_unix_ms\x18\v \x01(\x03R\x0efinishedUnixMs\x12'\n" +
 	"\x05error\x18\f \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\x12/\n" +
-	"\bprogress\x18\r \x01(\v2\x13.kvd.v1.JobProgressR\bprogress\"n\n" +
+	"\bprogress\x18\r \x01(\v2\x13.kvd.v1.JobProgressR\bprogress\x12\x1c\n" +
+	"\twatermark\x18\x0e \x01(\x04R\twatermark\"n\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tKIND_LIST\x10\x01\x12\x10\n" +

@@ -1444,6 +1444,8 @@ type CreateNamespaceRequest struct {
 	StorageQuotaBytes uint64                 `protobuf:"varint,9,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3" json:"storage_quota_bytes,omitempty"`
 	Evict             bool                   `protobuf:"varint,10,opt,name=evict,proto3" json:"evict,omitempty"`
 	RefreshEveryMs    uint64                 `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"`
+	Writable          bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`
+	DirtyLimitBytes   uint64                 `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3" json:"dirty_limit_bytes,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1555,6 +1557,20 @@ func (x *CreateNamespaceRequest) GetRefreshEveryMs() uint64 {
 	return 0
 }
 
+func (x *CreateNamespaceRequest) GetWritable() bool {
+	if x != nil {
+		return x.Writable
+	}
+	return false
+}
+
+func (x *CreateNamespaceRequest) GetDirtyLimitBytes() uint64 {
+	if x != nil {
+		return x.DirtyLimitBytes
+	}
+	return 0
+}
+
 type CreateNamespaceResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Namespace     *NamespaceInfo         `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
@@ -1607,6 +1623,7 @@ type UpdateNamespaceRequest struct {
 	MemoryQuotaBytes  *uint64                `protobuf:"varint,3,opt,name=memory_quota_bytes,json=memoryQuotaBytes,proto3,oneof" json:"memory_quota_bytes,omitempty"`
 	StorageQuotaBytes *uint64                `protobuf:"varint,4,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3,oneof" json:"storage_quota_bytes,omitempty"`
 	RefreshEveryMs    *uint64                `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3,oneof" json:"refresh_every_ms,omitempty"`
+	DirtyLimitBytes   *uint64                `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3,oneof" json:"dirty_limit_bytes,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1676,6 +1693,13 @@ func (x *UpdateNamespaceRequest) GetRefreshEveryMs() uint64 {
 	return 0
 }
 
+func (x *UpdateNamespaceRequest) GetDirtyLimitBytes() uint64 {
+	if x != nil && x.DirtyLimitBytes != nil {
+		return *x.DirtyLimitBytes
+	}
+	return 0
+}
+
 type UpdateNamespaceResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Namespace     *NamespaceInfo         `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
@@ -1724,6 +1748,7 @@ type DropNamespaceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// IDs are never reused, so a retry cannot drop a new namespace that has the same name.
 	NamespaceId   uint32 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Force         bool   `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"` // Drop it even if its origin lacks some of its writes.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1763,6 +1788,13 @@ func (x *DropNamespaceRequest) GetNamespaceId() uint32 {
 		return x.NamespaceId
 	}
 	return 0
+}
+
+func (x *DropNamespaceRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
 }
 
 type DropNamespaceResponse struct {
@@ -1895,6 +1927,7 @@ type NamespaceUsage struct {
 	OriginBytes   uint64         `protobuf:"varint,8,opt,name=origin_bytes,json=originBytes,proto3" json:"origin_bytes,omitempty"`         // The part of miss_bytes that was not on disk either.
 	LogicalBytes  uint64         `protobuf:"varint,40,opt,name=logical_bytes,json=logicalBytes,proto3" json:"logical_bytes,omitempty"`     // Like stored_bytes, but counts shared bytes once for each value.
 	Listings      *ListingStatus `protobuf:"bytes,25,opt,name=listings,proto3" json:"listings,omitempty"`                                  // Set by one node, if a cache namespace has listed a prefix.
+	Backlog       *Backlog       `protobuf:"bytes,26,opt,name=backlog,proto3" json:"backlog,omitempty"`                                    // Set by one node, if the namespace is writable and has an origin.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1995,6 +2028,13 @@ func (x *NamespaceUsage) GetLogicalBytes() uint64 {
 func (x *NamespaceUsage) GetListings() *ListingStatus {
 	if x != nil {
 		return x.Listings
+	}
+	return nil
+}
+
+func (x *NamespaceUsage) GetBacklog() *Backlog {
+	if x != nil {
+		return x.Backlog
 	}
 	return nil
 }
@@ -2764,7 +2804,7 @@ var File_kvd_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\"\xa7\x03\n" +
+	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x16kvd/v1/writeback.proto\"\xa7\x03\n" +
 	"\n" +
 	"NodeRecord\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
@@ -2897,7 +2937,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\vindex_bytes\x18\x05 \x01(\x04R\n" +
 	"indexBytes\x12\x18\n" +
 	"\aobjects\x18\x06 \x01(\x04R\aobjects\x12\x1c\n" +
-	"\tevictions\x18\a \x01(\x04R\tevictions\"\x96\x03\n" +
+	"\tevictions\x18\a \x01(\x04R\tevictions\"\xde\x03\n" +
 	"\x16CreateNamespaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\timmutable\x18\x02 \x01(\bR\timmutable\x12$\n" +
@@ -2911,29 +2951,34 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x13storage_quota_bytes\x18\t \x01(\x04R\x11storageQuotaBytes\x12\x14\n" +
 	"\x05evict\x18\n" +
 	" \x01(\bR\x05evict\x12(\n" +
-	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs\"N\n" +
+	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs\x12\x1a\n" +
+	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
+	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\"N\n" +
 	"\x17CreateNamespaceResponse\x123\n" +
-	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xd4\x02\n" +
+	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\x9b\x03\n" +
 	"\x16UpdateNamespaceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12)\n" +
 	"\x0edefault_ttl_ms\x18\x02 \x01(\x04H\x00R\fdefaultTtlMs\x88\x01\x01\x121\n" +
 	"\x12memory_quota_bytes\x18\x03 \x01(\x04H\x01R\x10memoryQuotaBytes\x88\x01\x01\x123\n" +
 	"\x13storage_quota_bytes\x18\x04 \x01(\x04H\x02R\x11storageQuotaBytes\x88\x01\x01\x12-\n" +
-	"\x10refresh_every_ms\x18\x14 \x01(\x04H\x03R\x0erefreshEveryMs\x88\x01\x01B\x11\n" +
+	"\x10refresh_every_ms\x18\x14 \x01(\x04H\x03R\x0erefreshEveryMs\x88\x01\x01\x12/\n" +
+	"\x11dirty_limit_bytes\x18\x16 \x01(\x04H\x04R\x0fdirtyLimitBytes\x88\x01\x01B\x11\n" +
 	"\x0f_default_ttl_msB\x15\n" +
 	"\x13_memory_quota_bytesB\x16\n" +
 	"\x14_storage_quota_bytesB\x13\n" +
-	"\x11_refresh_every_ms\"N\n" +
+	"\x11_refresh_every_msB\x14\n" +
+	"\x12_dirty_limit_bytes\"N\n" +
 	"\x17UpdateNamespaceResponse\x123\n" +
-	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"9\n" +
+	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"O\n" +
 	"\x14DropNamespaceRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x17\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\"\x17\n" +
 	"\x15DropNamespaceResponse\"\x0e\n" +
 	"\fUsageRequest\"G\n" +
 	"\rUsageResponse\x126\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x16.kvd.v1.NamespaceUsageR\n" +
-	"namespaces\"\xec\x02\n" +
+	"namespaces\"\x97\x03\n" +
 	"\x0eNamespaceUsage\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x04R\x04keys\x12!\n" +
@@ -2945,7 +2990,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x0fdisk_tier_bytes\x18\a \x01(\x04R\rdiskTierBytes\x12!\n" +
 	"\forigin_bytes\x18\b \x01(\x04R\voriginBytes\x12#\n" +
 	"\rlogical_bytes\x18( \x01(\x04R\flogicalBytes\x121\n" +
-	"\blistings\x18\x19 \x01(\v2\x15.kvd.v1.ListingStatusR\blistings\"\xb8\x01\n" +
+	"\blistings\x18\x19 \x01(\v2\x15.kvd.v1.ListingStatusR\blistings\x12)\n" +
+	"\abacklog\x18\x1a \x01(\v2\x0f.kvd.v1.BacklogR\abacklog\"\xb8\x01\n" +
 	"\rListingStatus\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x15\n" +
 	"\x06age_ms\x18\x02 \x01(\x03R\x05ageMs\x12(\n" +
@@ -3076,6 +3122,7 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	nil,                             // 42: kvd.v1.StatusResponse.SharedSettingsEntry
 	(*Member)(nil),                  // 43: kvd.v1.Member
 	(*NamespaceInfo)(nil),           // 44: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 45: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
@@ -3092,46 +3139,47 @@ var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	44, // 11: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
 	26, // 12: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
 	27, // 13: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
-	44, // 14: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	32, // 15: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	32, // 16: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	33, // 17: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	33, // 18: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 19: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	18, // 20: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	28, // 21: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	20, // 22: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	22, // 23: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	24, // 24: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	30, // 25: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	34, // 26: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	36, // 27: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	38, // 28: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	40, // 29: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 30: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 31: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 32: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 33: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 34: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	19, // 35: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	29, // 36: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	21, // 37: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	23, // 38: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	25, // 39: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	31, // 40: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	35, // 41: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	37, // 42: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	39, // 43: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	41, // 44: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 45: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 46: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 47: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 48: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	34, // [34:49] is the sub-list for method output_type
-	19, // [19:34] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	45, // 14: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	44, // 15: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	32, // 16: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	32, // 17: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	33, // 18: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	33, // 19: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	12, // 20: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	18, // 21: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	28, // 22: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	20, // 23: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	22, // 24: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	24, // 25: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	30, // 26: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	34, // 27: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	36, // 28: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	38, // 29: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	40, // 30: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	2,  // 31: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	5,  // 32: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	7,  // 33: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	9,  // 34: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	13, // 35: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	19, // 36: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	29, // 37: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	21, // 38: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	23, // 39: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	25, // 40: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	31, // 41: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	35, // 42: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	37, // 43: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	39, // 44: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	41, // 45: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	3,  // 46: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	6,  // 47: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	8,  // 48: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	10, // 49: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	35, // [35:50] is the sub-list for method output_type
+	20, // [20:35] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3140,6 +3188,7 @@ func file_kvd_v1_cluster_proto_init() {
 		return
 	}
 	file_kvd_v1_access_proto_init()
+	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_cluster_proto_msgTypes[3].OneofWrappers = []any{}
 	file_kvd_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}

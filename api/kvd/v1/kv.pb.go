@@ -169,6 +169,10 @@ const (
 	ErrorDetail_REASON_DAMAGED_INDEX        ErrorDetail_Reason = 62
 	ErrorDetail_REASON_MASS_REMOVAL         ErrorDetail_Reason = 63 // A refresh would remove most objects.
 	ErrorDetail_REASON_JOB_CANCELED         ErrorDetail_Reason = 64
+	ErrorDetail_REASON_ORIGIN_CONFLICT      ErrorDetail_Reason = 70 // Someone else has changed a written key in the origin.
+	ErrorDetail_REASON_ORIGIN_FULL          ErrorDetail_Reason = 71
+	ErrorDetail_REASON_DIRTY_LIMIT          ErrorDetail_Reason = 72 // Too much is waiting for the origin; back off and retry.
+	ErrorDetail_REASON_DIRTY                ErrorDetail_Reason = 73 // The request would lose writes that the origin does not have.
 )
 
 // Enum value maps for ErrorDetail_Reason.
@@ -205,6 +209,10 @@ var (
 		62: "REASON_DAMAGED_INDEX",
 		63: "REASON_MASS_REMOVAL",
 		64: "REASON_JOB_CANCELED",
+		70: "REASON_ORIGIN_CONFLICT",
+		71: "REASON_ORIGIN_FULL",
+		72: "REASON_DIRTY_LIMIT",
+		73: "REASON_DIRTY",
 	}
 	ErrorDetail_Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":          0,
@@ -238,6 +246,10 @@ var (
 		"REASON_DAMAGED_INDEX":        62,
 		"REASON_MASS_REMOVAL":         63,
 		"REASON_JOB_CANCELED":         64,
+		"REASON_ORIGIN_CONFLICT":      70,
+		"REASON_ORIGIN_FULL":          71,
+		"REASON_DIRTY_LIMIT":          72,
+		"REASON_DIRTY":                73,
 	}
 )
 
@@ -639,13 +651,16 @@ func (x *Location) GetLength() uint32 {
 	return 0
 }
 
-// Precondition makes a write conditional. At most one field may be set.
+// Precondition makes a write conditional. At most one of its first two fields may be set.
 type Precondition struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	IfAbsent      bool                   `protobuf:"varint,1,opt,name=if_absent,json=ifAbsent,proto3" json:"if_absent,omitempty"`
-	IfVersion     uint64                 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3" json:"if_version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	IfAbsent  bool                   `protobuf:"varint,1,opt,name=if_absent,json=ifAbsent,proto3" json:"if_absent,omitempty"`
+	IfVersion uint64                 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3" json:"if_version,omitempty"`
+	// For a layout.WrittenKey, the version that the client saw. It applies if the key has no record, in
+	// which case it is that of the origin's object. Zero means that there is none.
+	UnwrittenVersion uint64 `protobuf:"varint,3,opt,name=unwritten_version,json=unwrittenVersion,proto3" json:"unwritten_version,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Precondition) Reset() {
@@ -688,6 +703,13 @@ func (x *Precondition) GetIfAbsent() bool {
 func (x *Precondition) GetIfVersion() uint64 {
 	if x != nil {
 		return x.IfVersion
+	}
+	return 0
+}
+
+func (x *Precondition) GetUnwrittenVersion() uint64 {
+	if x != nil {
+		return x.UnwrittenVersion
 	}
 	return 0
 }
@@ -763,10 +785,12 @@ type PutRequest struct {
 	Writer         *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
 	Attributes     []byte                 `protobuf:"bytes,7,opt,name=attributes,proto3" json:"attributes,omitempty"`                                  // See layout.Attributes.
 	ModifiedUnixMs int64                  `protobuf:"varint,8,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means the time of the log entry.
-	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                    // The value is the manifest of the caller's open upload, which this commits.
-	ExpiresUnixMs  int64                  `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`   // If set, it replaces the TTL. A negative value means no expiry.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The layout.WrittenKey that the value was copied from, if any. The origin may then copy it too.
+	SourceKey     []byte `protobuf:"bytes,9,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
+	Manifest      bool   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of the caller's open upload, which this commits.
+	ExpiresUnixMs int64  `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // If set, it replaces the TTL. A negative value means no expiry.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PutRequest) Reset() {
@@ -853,6 +877,13 @@ func (x *PutRequest) GetModifiedUnixMs() int64 {
 		return x.ModifiedUnixMs
 	}
 	return 0
+}
+
+func (x *PutRequest) GetSourceKey() []byte {
+	if x != nil {
+		return x.SourceKey
+	}
+	return nil
 }
 
 func (x *PutRequest) GetManifest() bool {
@@ -1664,6 +1695,7 @@ type ListResponse_Item struct {
 	ModifiedUnixMs int64                  `protobuf:"varint,7,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
 	Etag           string                 `protobuf:"bytes,8,opt,name=etag,proto3" json:"etag,omitempty"`
 	OriginVersion  []byte                 `protobuf:"bytes,9,opt,name=origin_version,json=originVersion,proto3" json:"origin_version,omitempty"` // Set only by Cache.Browse.
+	Deleted        bool                   `protobuf:"varint,10,opt,name=deleted,proto3" json:"deleted,omitempty"`                                // The key has a tombstone, or the common prefix has nothing else.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1754,6 +1786,13 @@ func (x *ListResponse_Item) GetOriginVersion() []byte {
 	return nil
 }
 
+func (x *ListResponse_Item) GetDeleted() bool {
+	if x != nil {
+		return x.Deleted
+	}
+	return false
+}
+
 var File_kvd_v1_kv_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_kv_proto_rawDesc = "" +
@@ -1796,16 +1835,17 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"layout_gen\x18\x02 \x01(\x04R\tlayoutGen\x12\x16\n" +
 	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x16\n" +
-	"\x06length\x18\x05 \x01(\rR\x06length\"J\n" +
+	"\x06length\x18\x05 \x01(\rR\x06length\"w\n" +
 	"\fPrecondition\x12\x1b\n" +
 	"\tif_absent\x18\x01 \x01(\bR\bifAbsent\x12\x1d\n" +
 	"\n" +
-	"if_version\x18\x02 \x01(\x04R\tifVersion\"g\n" +
+	"if_version\x18\x02 \x01(\x04R\tifVersion\x12+\n" +
+	"\x11unwritten_version\x18\x03 \x01(\x04R\x10unwrittenVersion\"g\n" +
 	"\vWriterStamp\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
-	"ackedBelow\"\xe3\x02\n" +
+	"ackedBelow\"\x82\x03\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1817,7 +1857,9 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12(\n" +
-	"\x10modified_unix_ms\x18\b \x01(\x03R\x0emodifiedUnixMs\x12\x1a\n" +
+	"\x10modified_unix_ms\x18\b \x01(\x03R\x0emodifiedUnixMs\x12\x1d\n" +
+	"\n" +
+	"source_key\x18\t \x01(\fR\tsourceKey\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12&\n" +
 	"\x0fexpires_unix_ms\x18( \x01(\x03R\rexpiresUnixMs\"\xab\x01\n" +
 	"\rDeleteRequest\x12!\n" +
@@ -1856,13 +1898,13 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"startAfter\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
 	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1c\n" +
-	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xe2\x04\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xfc\x04\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12;\n" +
 	"\aapplied\x18\x03 \x03(\v2!.kvd.v1.ListResponse.AppliedEntryR\aapplied\x12\x19\n" +
 	"\blast_key\x18\x04 \x01(\fR\alastKey\x128\n" +
-	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\xf0\x01\n" +
+	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\x8a\x02\n" +
 	"\x04Item\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x12\n" +
@@ -1871,7 +1913,9 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\tis_prefix\x18\x06 \x01(\bR\bisPrefix\x12(\n" +
 	"\x10modified_unix_ms\x18\a \x01(\x03R\x0emodifiedUnixMs\x12\x12\n" +
 	"\x04etag\x18\b \x01(\tR\x04etag\x12%\n" +
-	"\x0eorigin_version\x18\t \x01(\fR\roriginVersion\x1a:\n" +
+	"\x0eorigin_version\x18\t \x01(\fR\roriginVersion\x12\x18\n" +
+	"\adeleted\x18\n" +
+	" \x01(\bR\adeleted\x1a:\n" +
 	"\fAppliedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aL\n" +
@@ -1885,12 +1929,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"H\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xaf\a\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\x8d\b\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\xa4\x06\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\x82\a\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -1923,7 +1967,11 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x12REASON_INVALID_TAG\x10=\x12\x18\n" +
 	"\x14REASON_DAMAGED_INDEX\x10>\x12\x17\n" +
 	"\x13REASON_MASS_REMOVAL\x10?\x12\x17\n" +
-	"\x13REASON_JOB_CANCELED\x10@*x\n" +
+	"\x13REASON_JOB_CANCELED\x10@\x12\x1a\n" +
+	"\x16REASON_ORIGIN_CONFLICT\x10F\x12\x16\n" +
+	"\x12REASON_ORIGIN_FULL\x10G\x12\x16\n" +
+	"\x12REASON_DIRTY_LIMIT\x10H\x12\x10\n" +
+	"\fREASON_DIRTY\x10I*x\n" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x17\n" +

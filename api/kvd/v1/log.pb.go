@@ -39,6 +39,7 @@ type Command struct {
 	//	*Command_Catalog
 	//	*Command_Upload
 	//	*Command_Sweep
+	//	*Command_WriteBack
 	//	*Command_Namespace
 	//	*Command_Token
 	//	*Command_Node
@@ -171,6 +172,15 @@ func (x *Command) GetSweep() *SweepOp {
 	return nil
 }
 
+func (x *Command) GetWriteBack() *WriteBackOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_WriteBack); ok {
+			return x.WriteBack
+		}
+	}
+	return nil
+}
+
 func (x *Command) GetNamespace() *NamespaceOp {
 	if x != nil {
 		if x, ok := x.Op.(*Command_Namespace); ok {
@@ -243,6 +253,10 @@ type Command_Sweep struct {
 	Sweep *SweepOp `protobuf:"bytes,31,opt,name=sweep,proto3,oneof"`
 }
 
+type Command_WriteBack struct {
+	WriteBack *WriteBackOp `protobuf:"bytes,32,opt,name=write_back,json=writeBack,proto3,oneof"`
+}
+
 type Command_Namespace struct {
 	Namespace *NamespaceOp `protobuf:"bytes,6,opt,name=namespace,proto3,oneof"` // Meta group only.
 }
@@ -275,6 +289,8 @@ func (*Command_Upload) isCommand_Op() {}
 
 func (*Command_Sweep) isCommand_Op() {}
 
+func (*Command_WriteBack) isCommand_Op() {}
+
 func (*Command_Namespace) isCommand_Op() {}
 
 func (*Command_Token) isCommand_Op() {}
@@ -295,6 +311,8 @@ type PutOp struct {
 	Owner          string                 `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`                                             // The caller's token ID, which must match the writer's owner.
 	Attributes     []byte                 `protobuf:"bytes,9,opt,name=attributes,proto3" json:"attributes,omitempty"`                                   // See layout.Attributes.
 	ModifiedUnixMs int64                  `protobuf:"varint,10,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means Command.leader_unix_ms.
+	Arrival        *Arrival               `protobuf:"bytes,11,opt,name=arrival,proto3" json:"arrival,omitempty"`                                        // Set for a layout.WrittenKey.
+	SourceKey      []byte                 `protobuf:"bytes,12,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`                   // See PutRequest.source_key.
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -400,6 +418,20 @@ func (x *PutOp) GetModifiedUnixMs() int64 {
 	return 0
 }
 
+func (x *PutOp) GetArrival() *Arrival {
+	if x != nil {
+		return x.Arrival
+	}
+	return nil
+}
+
+func (x *PutOp) GetSourceKey() []byte {
+	if x != nil {
+		return x.SourceKey
+	}
+	return nil
+}
+
 func (x *PutOp) GetManifest() bool {
 	if x != nil {
 		return x.Manifest
@@ -414,7 +446,8 @@ type DeleteOp struct {
 	Precondition  *Precondition          `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"`
 	Writer        *WriterStamp           `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
 	Immutable     bool                   `protobuf:"varint,5,opt,name=immutable,proto3" json:"immutable,omitempty"`
-	Owner         string                 `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"` // See PutOp.owner.
+	Owner         string                 `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"`     // See PutOp.owner.
+	Arrival       *Arrival               `protobuf:"bytes,7,opt,name=arrival,proto3" json:"arrival,omitempty"` // Set for a layout.WrittenKey.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -489,6 +522,13 @@ func (x *DeleteOp) GetOwner() string {
 		return x.Owner
 	}
 	return ""
+}
+
+func (x *DeleteOp) GetArrival() *Arrival {
+	if x != nil {
+		return x.Arrival
+	}
+	return nil
 }
 
 // CheckpointOp makes each replica retain a view of its state, so that replicas can be compared.
@@ -1340,7 +1380,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x13kvd/v1/upload.proto\"\xea\x04\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\xa0\x05\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1355,12 +1395,14 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"checkpoint\x12-\n" +
 	"\acatalog\x18\x1c \x01(\v2\x11.kvd.v1.CatalogOpH\x00R\acatalog\x12*\n" +
 	"\x06upload\x18\x1e \x01(\v2\x10.kvd.v1.UploadOpH\x00R\x06upload\x12'\n" +
-	"\x05sweep\x18\x1f \x01(\v2\x0f.kvd.v1.SweepOpH\x00R\x05sweep\x123\n" +
+	"\x05sweep\x18\x1f \x01(\v2\x0f.kvd.v1.SweepOpH\x00R\x05sweep\x124\n" +
+	"\n" +
+	"write_back\x18  \x01(\v2\x13.kvd.v1.WriteBackOpH\x00R\twriteBack\x123\n" +
 	"\tnamespace\x18\x06 \x01(\v2\x13.kvd.v1.NamespaceOpH\x00R\tnamespace\x12'\n" +
 	"\x05token\x18\a \x01(\v2\x0f.kvd.v1.TokenOpH\x00R\x05token\x12$\n" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shardB\x04\n" +
-	"\x02op\"\xfb\x02\n" +
+	"\x02op\"\xc5\x03\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1374,15 +1416,19 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"attributes\x18\t \x01(\fR\n" +
 	"attributes\x12(\n" +
 	"\x10modified_unix_ms\x18\n" +
-	" \x01(\x03R\x0emodifiedUnixMs\x12\x1a\n" +
-	"\bmanifest\x18\x1e \x01(\bR\bmanifest\"\xda\x01\n" +
+	" \x01(\x03R\x0emodifiedUnixMs\x12)\n" +
+	"\aarrival\x18\v \x01(\v2\x0f.kvd.v1.ArrivalR\aarrival\x12\x1d\n" +
+	"\n" +
+	"source_key\x18\f \x01(\fR\tsourceKey\x12\x1a\n" +
+	"\bmanifest\x18\x1e \x01(\bR\bmanifest\"\x85\x02\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
 	"\fprecondition\x18\x03 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12+\n" +
 	"\x06writer\x18\x04 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1c\n" +
 	"\timmutable\x18\x05 \x01(\bR\timmutable\x12\x14\n" +
-	"\x05owner\x18\x06 \x01(\tR\x05owner\"\x0e\n" +
+	"\x05owner\x18\x06 \x01(\tR\x05owner\x12)\n" +
+	"\aarrival\x18\a \x01(\v2\x0f.kvd.v1.ArrivalR\aarrival\"\x0e\n" +
 	"\fCheckpointOp\"$\n" +
 	"\fOpenWriterOp\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\"\xf6\x01\n" +
@@ -1472,13 +1518,15 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*CatalogOp)(nil),              // 17: kvd.v1.CatalogOp
 	(*UploadOp)(nil),               // 18: kvd.v1.UploadOp
 	(*SweepOp)(nil),                // 19: kvd.v1.SweepOp
-	(*Precondition)(nil),           // 20: kvd.v1.Precondition
-	(*WriterStamp)(nil),            // 21: kvd.v1.WriterStamp
-	(*NamespaceInfo)(nil),          // 22: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 23: kvd.v1.UpdateNamespaceRequest
-	(*TokenInfo)(nil),              // 24: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 25: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 26: kvd.v1.NodeState
+	(*WriteBackOp)(nil),            // 20: kvd.v1.WriteBackOp
+	(*Precondition)(nil),           // 21: kvd.v1.Precondition
+	(*WriterStamp)(nil),            // 22: kvd.v1.WriterStamp
+	(*Arrival)(nil),                // 23: kvd.v1.Arrival
+	(*NamespaceInfo)(nil),          // 24: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 25: kvd.v1.UpdateNamespaceRequest
+	(*TokenInfo)(nil),              // 26: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 27: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 28: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1489,33 +1537,36 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	17, // 5: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
 	18, // 6: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
 	19, // 7: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
-	6,  // 8: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
-	7,  // 9: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
-	10, // 10: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
-	12, // 11: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
-	20, // 12: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
-	21, // 13: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
-	20, // 14: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	21, // 15: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	16, // 16: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	22, // 17: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	23, // 18: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	8,  // 19: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	9,  // 20: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	24, // 21: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	25, // 22: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	25, // 23: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	11, // 24: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	26, // 25: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	13, // 26: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	14, // 27: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	13, // 28: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	14, // 29: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	30, // [30:30] is the sub-list for method output_type
-	30, // [30:30] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	20, // 8: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
+	6,  // 9: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
+	7,  // 10: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
+	10, // 11: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
+	12, // 12: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
+	21, // 13: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
+	22, // 14: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
+	23, // 15: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
+	21, // 16: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	22, // 17: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	23, // 18: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
+	16, // 19: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	24, // 20: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	25, // 21: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	8,  // 22: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	9,  // 23: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	26, // 24: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	27, // 25: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	27, // 26: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	11, // 27: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	28, // 28: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	13, // 29: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	14, // 30: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	13, // 31: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	14, // 32: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	33, // [33:33] is the sub-list for method output_type
+	33, // [33:33] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -1528,6 +1579,7 @@ func file_kvd_v1_log_proto_init() {
 	file_kvd_v1_catalog_proto_init()
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_upload_proto_init()
+	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_log_proto_msgTypes[0].OneofWrappers = []any{
 		(*Command_Put)(nil),
 		(*Command_Delete)(nil),
@@ -1537,6 +1589,7 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_Catalog)(nil),
 		(*Command_Upload)(nil),
 		(*Command_Sweep)(nil),
+		(*Command_WriteBack)(nil),
 		(*Command_Namespace)(nil),
 		(*Command_Token)(nil),
 		(*Command_Node)(nil),

@@ -1081,6 +1081,7 @@ type UploadRecord struct {
 	Size              int64      `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`                                                       // The size of its value, or of the parts of an open multipart upload.
 	Multipart         *Multipart `protobuf:"bytes,10,opt,name=multipart,proto3" json:"multipart,omitempty"`                                             // Set while it is an open multipart upload.
 	PartManifestBytes int64      `protobuf:"varint,11,opt,name=part_manifest_bytes,json=partManifestBytes,proto3" json:"part_manifest_bytes,omitempty"` // The size of the manifests of its parts.
+	Queued            bool       `protobuf:"varint,12,opt,name=queued,proto3" json:"queued,omitempty"`                                                  // Its value is in an upload queue, so it does not retire.
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1183,6 +1184,13 @@ func (x *UploadRecord) GetPartManifestBytes() int64 {
 		return x.PartManifestBytes
 	}
 	return 0
+}
+
+func (x *UploadRecord) GetQueued() bool {
+	if x != nil {
+		return x.Queued
+	}
+	return false
 }
 
 // Reference states that one upload uses the chunks of another.
@@ -1577,7 +1585,7 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\x03ids\x18\x02 \x03(\fR\x03ids\"E\n" +
 	"\x0fReleasedUploads\x12\x18\n" +
 	"\aretired\x18\x01 \x03(\fR\aretired\x12\x18\n" +
-	"\adeleted\x18\x02 \x03(\fR\adeleted\"\xbf\x03\n" +
+	"\adeleted\x18\x02 \x03(\fR\adeleted\"\xd7\x03\n" +
 	"\fUploadRecord\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1591,7 +1599,8 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\x04size\x18\t \x01(\x03R\x04size\x12/\n" +
 	"\tmultipart\x18\n" +
 	" \x01(\v2\x11.kvd.v1.MultipartR\tmultipart\x12.\n" +
-	"\x13part_manifest_bytes\x18\v \x01(\x03R\x11partManifestBytes\"P\n" +
+	"\x13part_manifest_bytes\x18\v \x01(\x03R\x11partManifestBytes\x12\x16\n" +
+	"\x06queued\x18\f \x01(\bR\x06queued\"P\n" +
 	"\x05State\x12\x0e\n" +
 	"\n" +
 	"STATE_OPEN\x10\x00\x12\x10\n" +

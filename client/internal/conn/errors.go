@@ -33,6 +33,10 @@ var (
 	ErrOrigin            = errors.New("origin failed")
 	ErrOriginDenied      = fmt.Errorf("%w: access denied", ErrOrigin)
 	ErrOriginUnavailable = fmt.Errorf("%w: %w", ErrOrigin, ErrUnavailable)
+	ErrOriginConflict    = fmt.Errorf("%w: changed by someone else", ErrOrigin)
+	ErrOriginFull        = fmt.Errorf("%w: full", ErrOrigin)
+	ErrDirtyLimit        = fmt.Errorf("%w: dirty limit", ErrExhausted)
+	ErrDirty             = errors.New("the origin lacks some writes")
 
 	ErrUnknownRevision = errors.New("unknown revision")
 	ErrNotListed       = fmt.Errorf("%w: not listed", ErrNotFound)
@@ -104,7 +108,7 @@ func MayHaveApplied(err error) bool {
 func Permanent(err error) bool {
 	for _, class := range []error{
 		ErrInvalid, ErrDenied, ErrUnknownNamespace, ErrWrongCluster, ErrIncompatible, ErrCorrupt, ErrAlreadyExists,
-		ErrQuotaExceeded,
+		ErrQuotaExceeded, ErrDirty,
 	} {
 		if errors.Is(err, class) {
 			return true

@@ -56,6 +56,7 @@ type Remote struct {
 	Uploads   kvdv1.UploadsClient
 	Cache     kvdv1.CacheClient
 	Revisions kvdv1.RevisionsClient
+	WriteBack kvdv1.WriteBackClient
 	Access    kvdv1.AccessClient
 	Cluster   kvdv1.ClusterClient
 	Operator  kvdv1.OperatorClient
@@ -126,6 +127,7 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 		Operator: kvdv1.NewOperatorClient(bound), Backup: kvdv1.NewBackupClient(bound), Integrity: kvdv1.NewIntegrityClient(bound),
 		Gossip: kvdv1.NewGossipClient(bound), Uploads: kvdv1.NewUploadsClient(bound), Cache: kvdv1.NewCacheClient(bound),
 		Revisions: kvdv1.NewRevisionsClient(bound),
+		WriteBack: kvdv1.NewWriteBackClient(bound),
 	}
 	p.mu.remotes[addr] = r
 	return r, nil

@@ -20,6 +20,10 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_ORIGIN_DENIED:        ErrOriginDenied,
 	kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED: ErrOrigin,
 	kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED:       ErrChanged,
+	kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:      ErrOriginConflict,
+	kvdv1.ErrorDetail_REASON_ORIGIN_FULL:          ErrOriginFull,
+	kvdv1.ErrorDetail_REASON_DIRTY_LIMIT:          ErrDirtyLimit,
+	kvdv1.ErrorDetail_REASON_DIRTY:                ErrDirty,
 
 	kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION: ErrUnknownRevision,
 	kvdv1.ErrorDetail_REASON_INVALID_TAG:      ErrInvalidTag,

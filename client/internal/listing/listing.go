@@ -31,13 +31,15 @@ type Router interface {
 	PrepareRetry(ctx context.Context, failed map[uint32]error) error
 }
 
-// ReadPage returns the next page of all shards, ignoring req.Shards. The page may have more than
+// ReadPage returns the next page of req.Shards, or of all shards if that is empty. It may have more than
 // req.Limit items, since each node sends that many. Shards that fail are requested again, grouped by
 // their new routes.
 func ReadPage(ctx context.Context, r Router, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
-	pending := make([]uint32, r.Shards())
-	for i := range pending {
-		pending[i] = uint32(i + 1)
+	pending := req.GetShards()
+	if len(pending) == 0 {
+		for i := range r.Shards() {
+			pending = append(pending, i+1)
+		}
 	}
 	var all []*kvdv1.ListResponse
 	for {

@@ -44,6 +44,18 @@ func (q Query) consistency() read.Consistency {
 	return read.Linearizable
 }
 
+// request returns the request for the first page of a namespace's records.
+func (q Query) request(namespace uint32) *kvdv1.ListRequest {
+	req := &kvdv1.ListRequest{
+		NamespaceId: namespace, Prefix: q.Prefix, StartAfter: q.StartAfter, Delimiter: q.Delimiter,
+		Limit: uint32(q.pageSize()), Consistency: kvdv1.Consistency_CONSISTENCY_LINEARIZABLE,
+	}
+	if q.Stale {
+		req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
+	}
+	return req
+}
+
 // An Item describes a listed key or common prefix.
 type Item struct {
 	Key             []byte
@@ -53,6 +65,7 @@ type Item struct {
 	Expiry, ModTime int64 // Unix milliseconds, or zero
 	ETag            string
 	Handle          []byte // set for an origin object; see Batch.Add
+	Dirty           bool   // see Namespace.Dirty
 }
 
 // Pages is a listing: a sequence of pages of items in key order, which ends after the first error.
@@ -68,13 +81,7 @@ func (ns *Namespace) List(ctx context.Context, q Query) Pages {
 }
 
 func (f *replicatedFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
-	req := &kvdv1.ListRequest{
-		NamespaceId: f.cluster.Namespace().ID, Prefix: q.Prefix, StartAfter: q.StartAfter, Delimiter: q.Delimiter,
-		Limit: uint32(q.pageSize()), Consistency: kvdv1.Consistency_CONSISTENCY_LINEARIZABLE,
-	}
-	if q.Stale {
-		req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
-	}
+	req := q.request(f.cluster.Namespace().ID)
 	for {
 		page, err := readShards(ctx, f.cluster, req)
 		if err != nil {
@@ -84,10 +91,7 @@ func (f *replicatedFinder) list(ctx context.Context, q Query, yield func([]Item)
 		for _, it := range page.GetItems() {
 			// A common prefix can stand for keys on both sides of the start.
 			if bytes.Compare(it.GetKey(), req.GetStartAfter()) > 0 {
-				items = append(items, Item{
-					Key: it.GetKey(), IsPrefix: it.GetIsPrefix(), Version: it.GetVersion(), Size: int64(it.GetSize()),
-					Expiry: it.GetExpiresUnixMs(), ModTime: it.GetModifiedUnixMs(), ETag: it.GetEtag(),
-				})
+				items = append(items, listedItem(it))
 			}
 		}
 		if !yield(items) || !page.GetMore() {
@@ -105,14 +109,7 @@ func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRe
 
 func (f *originFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
 	if f.fixed == nil && (len(q.Delimiter) > 0 || q.Limit > 0 && q.Limit < minRecordedLimit) {
-		head, err := f.head(ctx, q.consistency())
-		if err != nil {
-			return err
-		}
-		if head.View().Covers(string(q.Prefix)) {
-			return f.listRevision(ctx, head.Snapshot, q, yield)
-		}
-		return f.browse(ctx, q, yield)
+		return f.listCurrent(ctx, q, yield)
 	}
 	snapshot, err := f.listed(ctx, q.Prefix, q.consistency())
 	if errors.Is(err, conn.ErrQuotaExceeded) { // the catalog has no room for another prefix
@@ -122,6 +119,18 @@ func (f *originFinder) list(ctx context.Context, q Query, yield func([]Item) boo
 		return err
 	}
 	return f.listRevision(ctx, snapshot, q, yield)
+}
+
+// listCurrent lists the head's revision if that covers the prefix, and otherwise the origin.
+func (f *originFinder) listCurrent(ctx context.Context, q Query, yield func([]Item) bool) error {
+	head, err := f.head(ctx, q.consistency())
+	if err != nil {
+		return err
+	}
+	if head.View().Covers(string(q.Prefix)) {
+		return f.listRevision(ctx, head.Snapshot, q, yield)
+	}
+	return f.browse(ctx, q, yield)
 }
 
 // listed returns the revision from which to list a prefix. Unless the revision is fixed, it first

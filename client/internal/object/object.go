@@ -1,8 +1,9 @@
 // Package object defines what a key is in each kind of namespace, and reads whole values.
 //
 // In a replicated namespace, a key is its record in a shard. In a cache namespace, it is an object
-// of the origin, as a revision lists it or as a node has found it. Either way a lookup yields an [Object], which
-// holds a small value itself and the manifest of a large one.
+// of the origin, as a revision lists it or as a node has found it. A writable cache namespace lays
+// records over those objects. In each case a lookup yields an [Object], which holds a small value itself
+// and the manifest of a large one.
 package object
 
 import (
@@ -55,6 +56,7 @@ type rangeReader interface {
 // A Namespace looks up and reads objects. It is safe for concurrent use.
 type Namespace struct {
 	finder finder
+	origin *originFinder // nil in a replicated namespace
 	chunks rangeReader
 }
 
@@ -63,7 +65,11 @@ func NewNamespace(cluster *session.Cluster, records *read.Reader, chunks *chunk.
 	if cluster.Namespace().Origin == "" {
 		return &Namespace{finder: &replicatedFinder{cluster: cluster, records: records}, chunks: chunks}
 	}
-	return &Namespace{finder: &originFinder{cluster: cluster, chunks: chunks, revisions: revision.NewStore(cluster, records)}, chunks: chunks}
+	origin := &originFinder{cluster: cluster, chunks: chunks, revisions: revision.NewStore(cluster, records)}
+	if cluster.Namespace().WritesBack {
+		return &Namespace{finder: &writableFinder{cluster: cluster, records: records, origin: origin}, origin: origin, chunks: chunks}
+	}
+	return &Namespace{finder: origin, origin: origin, chunks: chunks}
 }
 
 // Lookup returns the key's current object without reading any chunks, or conn.ErrNotFound. The
@@ -126,7 +132,8 @@ func (ns *Namespace) successor(ctx context.Context, old *Object, dst []byte) (*O
 	if err != nil {
 		return nil, err
 	}
-	if record.Version == old.Version {
+	// Eviction keeps a value's version, but replaces its manifest.
+	if record.Version == old.Version && record.Manifest != nil && record.Manifest.ID == old.Manifest.ID {
 		return nil, ns.finder.lost(old)
 	}
 	return &Object{Key: old.Key, Record: record}, nil

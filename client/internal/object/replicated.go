@@ -32,6 +32,8 @@ func (f *replicatedFinder) lookupMany(
 // invalidate does nothing, because chunks are removed only after their record has been replaced.
 func (*replicatedFinder) invalidate(context.Context, *Object) {}
 
-func (*replicatedFinder) lost(o *Object) error {
+func (*replicatedFinder) lost(o *Object) error { return missingChunk(o) }
+
+func missingChunk(o *Object) error {
 	return fmt.Errorf("get: %w: a chunk of the current version (%d) is missing", conn.ErrCorrupt, o.Version)
 }

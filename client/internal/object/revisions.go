@@ -19,11 +19,10 @@ type Origin struct {
 // Origin returns the operations of a cache namespace. For a replicated one, it returns an error
 // that names op.
 func (ns *Namespace) Origin(op string) (Origin, error) {
-	f, ok := ns.finder.(*originFinder)
-	if !ok {
+	if ns.origin == nil {
 		return Origin{}, fmt.Errorf("%s: %w: the namespace has no origin", op, conn.ErrInvalid)
 	}
-	return Origin{Store: f.revisions, finder: f}, nil
+	return Origin{Store: ns.origin.revisions, finder: ns.origin}, nil
 }
 
 // At returns a Namespace that reads only the given revision.
@@ -31,7 +30,7 @@ func (o Origin) At(snapshot *revision.Snapshot) *Namespace {
 	snapshot.Hold()
 	f := *o.finder
 	f.fixed = snapshot
-	return &Namespace{finder: &f, chunks: f.chunks}
+	return &Namespace{finder: &f, origin: &f, chunks: f.chunks}
 }
 
 // Listed returns the revision that a listing of the prefix would read, listing the origin first if

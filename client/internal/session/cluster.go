@@ -89,6 +89,7 @@ type Cluster struct {
 type Namespace struct {
 	ID         uint32
 	Origin     string // empty for a replicated namespace
+	WritesBack bool   // has an origin and is writable
 	Immutable  bool
 	OneSided   bool
 	Seed       uint64

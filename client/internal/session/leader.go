@@ -42,7 +42,10 @@ func (l *LeaderCall) Run(ctx context.Context, f RPC) error {
 		if err == nil {
 			return nil
 		}
-		l.last = err
+		// An attempt that the deadline cut short says less than the refusal before it.
+		if !conn.Overloaded(l.last) || ctx.Err() == nil {
+			l.last = err
+		}
 		if ctx.Err() != nil {
 			l.Shard.hint.CompareAndSwap(l.lastNode, 0) // the next call should try another node
 			continue

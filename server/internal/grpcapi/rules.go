@@ -76,6 +76,12 @@ var rules = map[string]rule{
 	kvdv1.Revisions_ReadRecord_FullMethodName:  {audience: peers},
 	kvdv1.Revisions_WriteRecord_FullMethodName: {audience: peers},
 
+	kvdv1.WriteBack_GetBacklog_FullMethodName: {audience: clients, forwardable: true},
+	kvdv1.WriteBack_Resolve_FullMethodName:    {audience: clients, audited: true},
+	kvdv1.WriteBack_Prune_FullMethodName:      {audience: clients},
+	kvdv1.WriteBack_Evict_FullMethodName:      {audience: peers},
+	kvdv1.WriteBack_SendPart_FullMethodName:   {audience: peers},
+
 	kvdv1.Access_OpenSession_FullMethodName: {audience: clients},
 	kvdv1.Access_Connect_FullMethodName:     {audience: clients},
 	kvdv1.Access_Regions_FullMethodName:     {audience: clients},

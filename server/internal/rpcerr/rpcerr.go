@@ -23,6 +23,10 @@ var codeOf = map[kvdv1.ErrorDetail_Reason]codes.Code{
 	kvdv1.ErrorDetail_REASON_ORIGIN_DENIED:        codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED: codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED:       codes.Aborted,
+	kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:      codes.FailedPrecondition,
+	kvdv1.ErrorDetail_REASON_ORIGIN_FULL:          codes.FailedPrecondition,
+	kvdv1.ErrorDetail_REASON_DIRTY_LIMIT:          codes.ResourceExhausted,
+	kvdv1.ErrorDetail_REASON_DIRTY:                codes.FailedPrecondition,
 
 	kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION: codes.NotFound,
 	kvdv1.ErrorDetail_REASON_INVALID_TAG:      codes.InvalidArgument,

@@ -1,0 +1,241 @@
+package object
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// writableFinder finds the objects of a writable namespace that has an origin. A key is its written
+// record if it has one, and otherwise what the origin's finder says.
+//
+// A record is removed only after the head has come to say the same or something newer. Records are
+// therefore always read before the head.
+type writableFinder struct {
+	cluster *session.Cluster
+	records *read.Reader
+	origin  *originFinder
+}
+
+func (f *writableFinder) writtenKey(name []byte) []byte {
+	return layout.WrittenKey(f.cluster.Namespace().ID, name)
+}
+
+// consultOrigin interprets the result of reading a key's record, and reports whether the origin decides.
+func (f *writableFinder) consultOrigin(key []byte, r *read.Result) bool {
+	if err := f.cluster.CheckKey(key); err != nil {
+		r.Err = err
+		return false
+	}
+	if r.Err == nil && r.Manifest != nil && r.Manifest.IsTombstone() {
+		*r = read.Result{Err: conn.ErrNotFound}
+		return false
+	}
+	isDirectoryMarker := bytes.HasSuffix(key, []byte("/")) // these exist only in the cluster
+	return errors.Is(r.Err, conn.ErrNotFound) && !isDirectoryMarker
+}
+
+func (f *writableFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
+	var r read.Result
+	r.Record, r.Err = f.records.Get(ctx, f.writtenKey(key), nil, opts)
+	if f.consultOrigin(key, &r) {
+		return f.origin.describe(ctx, key, opts)
+	}
+	return r.Record, r.Err
+}
+
+func (f *writableFinder) lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
+	var r read.Result
+	r.Record, r.Err = f.records.Get(ctx, f.writtenKey(key), dst, opts)
+	if f.consultOrigin(key, &r) {
+		return f.origin.lookup(ctx, key, dst, opts)
+	}
+	return r.Record, r.Err
+}
+
+func (f *writableFinder) lookupMany(ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options) {
+	written := make([][]byte, len(keys))
+	for i, key := range keys {
+		if len(key) > 0 { // otherwise the read must fail instead of finding the watermark
+			written[i] = f.writtenKey(key)
+		}
+	}
+	f.records.GetMany(ctx, written, results, pack, opts)
+	var rest [][]byte
+	var positions []int
+	for i, key := range keys {
+		if f.consultOrigin(key, &results[i]) {
+			rest = append(rest, key)
+			positions = append(positions, i)
+		}
+	}
+	if len(rest) == 0 {
+		return
+	}
+	found := make([]read.Result, len(rest))
+	f.origin.lookupMany(ctx, rest, found, pack, opts)
+	for j, i := range positions {
+		results[i] = found[j]
+	}
+}
+
+func (f *writableFinder) invalidate(ctx context.Context, o *Object) {
+	if o.Manifest.Cached() {
+		f.origin.invalidate(ctx, o)
+	}
+}
+
+func (f *writableFinder) lost(o *Object) error {
+	if o.Manifest.Cached() {
+		return f.origin.lost(o)
+	}
+	return missingChunk(o)
+}
+
+// watermark returns the version up to which all written keys are clean.
+func (f *writableFinder) watermark(ctx context.Context, consistency read.Consistency) (uint64, error) {
+	record, err := f.records.Get(ctx, layout.WatermarkKey(f.cluster.Namespace().ID), nil, read.Options{Consistency: consistency})
+	if err != nil && !errors.Is(err, conn.ErrNotFound) {
+		return 0, fmt.Errorf("check whether the origin has the value: %w", err)
+	}
+	return layout.DecodeWatermark(record.Data), nil
+}
+
+// Dirty reports whether an object was written to the namespace and has not reached its origin yet.
+func (ns *Namespace) Dirty(ctx context.Context, o *Object, consistency read.Consistency) (bool, error) {
+	f, ok := ns.finder.(*writableFinder)
+	if !ok || o.Manifest != nil && o.Manifest.Cached() {
+		return false, nil
+	}
+	watermark, err := f.watermark(ctx, consistency)
+	return o.Version > watermark, err
+}
+
+// An overlay is one page of written keys.
+type overlay struct {
+	items []overlayItem
+	// last is the end of the range that the page covers, or nil if it covers all remaining keys.
+	last []byte
+}
+
+type overlayItem struct {
+	Item
+	// deleted is set for a tombstone, and for a common prefix under which there are only tombstones.
+	deleted bool
+}
+
+func (f *writableFinder) readOverlay(ctx context.Context, q Query) (overlay, error) {
+	req := q.request(f.cluster.Namespace().ID)
+	req.Prefix = f.writtenKey(q.Prefix)
+	req.StartAfter = f.writtenKey(q.StartAfter)
+	req.Limit = listPageSize // each page restarts the origin's listing, so avoid pages of only tombstones
+	_, shard := f.cluster.HashKey(req.Prefix)
+	req.Shards = []uint32{shard.ID}
+	page, err := readShards(ctx, f.cluster, req)
+	if err != nil {
+		return overlay{}, err
+	}
+	var o overlay
+	if len(page.GetItems()) == 0 {
+		return o, nil
+	}
+	watermark, err := f.watermark(ctx, q.consistency())
+	for _, it := range page.GetItems() {
+		item := overlayItem{Item: listedItem(it), deleted: it.GetDeleted()}
+		item.Key = layout.WrittenName(item.Key)
+		item.Dirty = item.Version > watermark
+		o.items = append(o.items, item)
+	}
+	if page.GetMore() {
+		o.last = o.items[len(o.items)-1].Key
+	}
+	return o, err
+}
+
+// list lays each page of written keys over a new listing of the origin, which begins after the page
+// was read. It creates no revision, because a job that polls for checkpoints would create many.
+func (f *writableFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
+	for {
+		written, err := f.readOverlay(ctx, q)
+		if err != nil {
+			return err
+		}
+		more, err := f.merge(ctx, q, written, yield)
+		if err != nil || !more || written.last == nil {
+			return err
+		}
+		q.StartAfter = written.last
+	}
+}
+
+// merge yields the items in the range of an overlay. It reports whether the caller wants more.
+func (f *writableFinder) merge(ctx context.Context, q Query, written overlay, yield func([]Item) bool) (more bool, err error) {
+	var merged []Item
+	pending := written.items
+	takeWritten := func() {
+		if !pending[0].deleted {
+			merged = append(merged, pending[0].Item)
+		}
+		pending = pending[1:]
+	}
+	more = true
+	below := q
+	if q.Limit > 0 && len(pending) > 0 {
+		below.Limit = 0 // written keys may hide any number of items
+	}
+	listErr := f.origin.listCurrent(ctx, below, func(page []Item) bool {
+		for _, it := range page {
+			if written.last != nil && bytes.Compare(it.Key, written.last) > 0 {
+				return false
+			}
+			for len(pending) > 0 && bytes.Compare(pending[0].Key, it.Key) < 0 {
+				takeWritten()
+			}
+			if len(pending) == 0 || !bytes.Equal(pending[0].Key, it.Key) {
+				merged = append(merged, it)
+				continue
+			}
+			if pending[0].deleted && it.IsPrefix {
+				pending[0].deleted, err = f.isEmpty(ctx, q, it.Key)
+				if err != nil {
+					return false
+				}
+			}
+			takeWritten()
+		}
+		more = yield(merged)
+		merged = nil
+		return more
+	})
+	if err := errors.Join(err, listErr); err != nil || !more {
+		return false, err
+	}
+	for len(pending) > 0 {
+		takeWritten()
+	}
+	return yield(merged), nil
+}
+
+// isEmpty reports whether no key has the prefix.
+func (f *writableFinder) isEmpty(ctx context.Context, q Query, prefix []byte) (bool, error) {
+	empty := true
+	err := f.list(ctx, Query{Prefix: prefix, Delimiter: q.Delimiter, Limit: 1, Stale: q.Stale}, func(page []Item) bool {
+		empty = len(page) == 0
+		return empty
+	})
+	return empty, err
+}
+
+func listedItem(it *kvdv1.ListResponse_Item) Item {
+	return Item{
+		Key: it.GetKey(), IsPrefix: it.GetIsPrefix(), Version: it.GetVersion(), Size: int64(it.GetSize()),
+		Expiry: it.GetExpiresUnixMs(), ModTime: it.GetModifiedUnixMs(), ETag: it.GetEtag(),
+	}
+}
