@@ -114,6 +114,8 @@ func (l importLeaders) ShardOf(key []byte) uint32 { return shardOf(l.cluster, ke
 // Slots shares nothing, because the caller limits the number of imports.
 func (importLeaders) Slots() upload.Slots { return upload.NewSlots() }
 
+func (importLeaders) CallTimeout() time.Duration { return pageTimeout }
+
 func (l importLeaders) Call(ctx context.Context, shard uint32, _ int, rpc upload.RPC) error {
 	return l.a.callLeader(ctx, l.op, shard, pageTimeout, rpc)
 }

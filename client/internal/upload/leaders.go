@@ -2,6 +2,7 @@ package upload
 
 import (
 	"context"
+	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
@@ -21,6 +22,9 @@ type Leaders struct {
 
 // Slots implements Cluster.
 func (l Leaders) Slots() Slots { return l.Shared }
+
+// CallTimeout implements Cluster.
+func (l Leaders) CallTimeout() time.Duration { return l.Cluster.Config().CallTimeout }
 
 // ShardOf implements Cluster.
 func (l Leaders) ShardOf(key []byte) uint32 {

@@ -57,6 +57,8 @@ type Cluster interface {
 	// Call retries rpc until it reaches the shard's leader. It applies a default timeout if ctx has
 	// no deadline. A request that carries a chunk passes its size, for congestion control.
 	Call(ctx context.Context, shard uint32, chunkBytes int, rpc RPC) error
+	// CallTimeout returns that default timeout.
+	CallTimeout() time.Duration
 	// Slots returns the limit that the upload shares with others.
 	Slots() Slots
 }
@@ -208,8 +210,9 @@ func (u *Upload) flush() {
 }
 
 func (u *Upload) putChunk(index int64, data []byte) error {
-	// The whole upload fails if one chunk does, so keep retrying for the upload's full TTL.
-	ctx, cancel := context.WithTimeout(u.ctx, u.ttl)
+	// The whole upload fails if one chunk does, so keep retrying for the upload's full TTL. A short
+	// TTL is no reason to give up sooner than other calls, because the upload is renewed meanwhile.
+	ctx, cancel := context.WithTimeout(u.ctx, max(u.ttl, u.cluster.CallTimeout()))
 	defer cancel()
 	req := &kvdv1.PutChunkRequest{NamespaceId: u.target.NamespaceId, Id: u.target.Id, Index: index, Data: data}
 	resp, err := call(ctx, u.cluster, u.cluster.ShardOf(layout.ChunkKey(u.own.ID, index)), kvdv1.UploadsClient.PutChunk, req)

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
@@ -23,6 +24,8 @@ type stalledNode struct {
 }
 
 func (n *stalledNode) Slots() Slots { return n.slots }
+
+func (*stalledNode) CallTimeout() time.Duration { return 10 * time.Second }
 
 func (*stalledNode) ShardOf([]byte) uint32 { return 1 }
 
@@ -78,5 +81,37 @@ func TestUploadsShareSlots(t *testing.T) {
 		require.EqualValues(t, sharedWindow, node.chunks.Load())
 		writers.Wait()
 		require.Empty(t, node.slots)
+	})
+}
+
+// electingNode renews uploads, but needs longer than their TTL to store a chunk.
+type electingNode struct{ stalledNode }
+
+func (n *electingNode) Call(ctx context.Context, _ uint32, _ int, rpc RPC) error {
+	return rpc(ctx, &conn.Remote{Uploads: n})
+}
+
+func (*electingNode) Renew(context.Context, *kvdv1.UploadRequest, ...grpc.CallOption) (*kvdv1.UploadResponse, error) {
+	return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}, nil
+}
+
+func (*electingNode) PutChunk(ctx context.Context, _ *kvdv1.PutChunkRequest, _ ...grpc.CallOption) (*kvdv1.WriteResponse, error) {
+	select {
+	case <-time.After(3 * time.Second):
+		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}, nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+func TestChunkOutlastsElection(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		u, err := Begin(t.Context(), &electingNode{stalledNode{slots: NewSlots()}}, &kvdv1.BeginUploadRequest{}, 1)
+		require.NoError(t, err)
+		defer u.Close()
+		_, err = u.Write([]byte("x"))
+		require.NoError(t, err)
+		_, err = u.Finish()
+		require.NoError(t, err)
 	})
 }
