@@ -203,7 +203,8 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 	n.replicas, err = replica.Open(replica.Config{
 		FS: n.cfg.FS, Dir: n.cfg.DataDir,
 		Identity: n.members.Identity(), Engine: n.engine, Arena: n.arena, Host: n.host, Meta: n.meta,
-		OnChange: routesChanged.Notify,
+		OnChange:     routesChanged.Notify,
+		OnUnreadable: n.corruption.Raise,
 		OnRemove: func() {
 			n.snapshots.Sweep()
 			n.integrity.ForgetRemoved()

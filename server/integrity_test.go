@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/app/health"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // damageFixture is a cluster of three nodes and one shard, in virtual time.
@@ -323,6 +324,61 @@ func TestDamagedNodeStepsAside(t *testing.T) {
 			f.awaitRebuilt(damaged, uint64(damaged+1))
 			f.requireValue("b", string(value))
 			require.Empty(t, f.verify())
+		})
+	}
+}
+
+// A node starts with damage in shard 2, while shard 1 has no quorum without it.
+func TestDamagedNodeStartsWithIntactShards(t *testing.T) {
+	small := randomValue(5000)
+	large := randomValue(100_000)
+	for name, c := range map[string]struct {
+		damage func(f damageFixture)
+		votes  bool // in shard 2
+	}{
+		"state table": {func(f damageFixture) { f.flip(2, "state/*.sst", small[100:120]) }, true},
+		"value log":   {func(f damageFixture) { f.removeFiles(2, "values") }, true},
+		"log table":   {func(f damageFixture) { f.flip(2, "log/*.sst", small[100:120]) }, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			virtual(t, func(t *testing.T) {
+				f := damageFixture{startCluster(t, 3, 2), client.Config{Dialer: testDial, Transport: client.TransportGRPC}}
+				f.cfg.Endpoints = []string{f.nodes[1].Address()}
+				keys := map[uint32][]string{} // by shard, in order
+				for i := 0; len(keys[1]) < 20 || len(keys[2]) < 20; i++ {
+					key := fmt.Sprintf("k%03d", i)
+					shard := layout.HashKey(f.nodes[0].members.Spec().GetHashSeed(), []byte(key)).Shard(2)
+					keys[shard] = append(keys[shard], key)
+					// This padding keeps the groups' records out of each other's table blocks.
+					f.write(key, string(randomValue(5001+i)))
+				}
+				f.write(keys[2][10], string(large))
+				f.write(keys[2][11], string(small))
+				f.awaitHealth(health.Healthy, "")
+				<-time.After(time.Second)
+				f.stop()
+				c.damage(f)
+
+				f.mustStart(1, 2)
+				f.write(keys[1][0], "new")
+				f.requireValue(keys[1][0], "new")
+				verdict := health.Unavailable
+				if c.votes {
+					verdict = health.Degraded
+					f.write(keys[2][0], "new")
+				}
+				f.awaitHealth(verdict, health.NodeDamaged)
+				require.NoError(t, f.nodes[2].life.Err())
+
+				f.mustStart(0)
+				f.stopWhenDamaged(2)
+				f.mustStart(2)
+				f.awaitRebuilt(2, 3)
+				f.requireValue(keys[1][0], "new")
+				f.requireValue(keys[2][10], string(large))
+				f.requireValue(keys[2][11], string(small))
+				require.Empty(t, f.verify())
+			})
 		})
 	}
 }

@@ -45,6 +45,7 @@ type collector struct {
 	reclaimed     atomic.Uint64
 
 	sync.Mutex // serializes Collect and guards the fields below
+	census     census
 	// stuck holds, by segment, the referenced bytes that compaction could not move because they are
 	// damaged or belong to a staged snapshot. The segment is skipped until that count changes.
 	stuck    vlog.Refs
@@ -65,7 +66,8 @@ type CollectOptions struct {
 
 // Collect performs one round of garbage collection and should be called about once per second. It
 // moves the live values out of mostly unused segments and deletes unreferenced segments. It may run
-// concurrently with everything except Close.
+// concurrently with everything except Close. The first call scans the state store, and if it finds
+// damage, nothing is collected.
 func (e *Engine) Collect(ctx context.Context, o CollectOptions) error {
 	e.gc.Lock()
 	defer e.gc.Unlock()
@@ -75,6 +77,9 @@ func (e *Engine) Collect(ctx context.Context, o CollectOptions) error {
 	// Drain the write buffers into Pebble, so that the Raft logs of idle groups can be truncated
 	// after Pebble's next flush.
 	if err := e.drain(); err != nil {
+		return err
+	}
+	if err := e.finishCensus(ctx); err != nil || e.gc.census.damage != nil {
 		return err
 	}
 	// Delete unreferenced segments first, because compaction needs free space.

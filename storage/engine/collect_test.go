@@ -121,6 +121,7 @@ func (r replica) stage(from replica, st *Staging) {
 
 // requireExactRefs checks the reference counts against the stored pointers.
 func (r replica) requireExactRefs() {
+	require.NoError(r.t, r.finishCensus(r.t.Context()))
 	want, got := vlog.Refs{}, vlog.Refs{}
 	maps.Copy(want, r.groupRefs(1))
 	require.NoError(r.t, r.iterateAll(r.log, func(key, b []byte) error {
@@ -435,6 +436,23 @@ func TestRecoveredStagingHoldsSegments(t *testing.T) {
 	require.Zero(t, r.Metrics().ValueBytes)
 }
 
+// The references are counted as of Open, whatever happens to the state before the first Collect.
+func TestWritesBeforeCensus(t *testing.T) {
+	for name, change := range map[string]func(replica){
+		"overwrite": func(r replica) { r.set("a", payload("n")) },
+		"destroy":   func(r replica) { require.NoError(t, r.Group(1).Destroy()) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			mem := memfs.New()
+			require.NoError(t, sparseReplica(t, mem).Flush())
+			r := openReplica(t, mem.CrashClone(vfs.CrashCloneCfg{}))
+			change(r)
+			require.NoError(t, r.Flush())
+			r.requireExactRefs()
+		})
+	}
+}
+
 func TestStagingRejectsPointers(t *testing.T) {
 	st, err := openReplica(t, vfs.NewMem()).NewStaging(1)
 	require.NoError(t, err)
@@ -452,8 +470,21 @@ func TestDamagedPayload(t *testing.T) {
 		if truncated {
 			require.NoError(t, fsutil.WriteFile(image, path, make([]byte, 4000)))
 		}
-		_, err := Open(payloadConfig(image))
-		require.ErrorIs(t, err, ErrCorrupt)
+		var reported error
+		cfg := payloadConfig(image)
+		cfg.OnCorruption = func(err error) { reported = err }
+		damaged := replica{open(t, cfg), t}
+		damaged.collect()
+		require.ErrorIs(t, reported, ErrCorrupt)
+		// The engine still takes writes, but no longer knows which segments are unused.
+		damaged.set("a", payload("n"))
+		damaged.set("b", "")
+		damaged.collect()
+		require.Zero(t, damaged.Metrics().ReclaimedBytes)
+		v, _, err := damaged.Group(1).Get(1, []byte("a"))
+		require.NoError(t, err)
+		require.Equal(t, payload("n"), string(v.Data))
+		require.NoError(t, damaged.Close())
 	}
 
 	f, err := mem.OpenReadWrite(path, vfs.WriteCategoryUnspecified)

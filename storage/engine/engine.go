@@ -171,7 +171,8 @@ type Engine struct {
 type failure struct{ err error }
 
 // Open opens or creates the Raft log and state databases in cfg.Dir. It returns ErrCorrupt or
-// ErrFormat if their contents are unusable.
+// ErrFormat if their contents are unusable. Damage within a table or the value log affects only
+// some groups, so it goes to cfg.OnCorruption instead, and fails the reads that meet it.
 func Open(cfg Config) (_ *Engine, err error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -223,8 +224,8 @@ func Open(cfg Config) (_ *Engine, err error) {
 	}
 	e.marks.opened.Store(true)
 	e.progress.Store(nextSeqNum(e.log))
-	// In salvage mode the engine is only read, so it does not need reference counts.
-	if err := e.recoverRefs(); err != nil && !e.cfg.Salvage {
+	// In salvage mode the engine is only read, so it can do without reference counts.
+	if err := e.beginCensus(); err != nil && !e.cfg.Salvage {
 		return nil, fmt.Errorf("open %s: %w", e.cfg.Dir, err)
 	}
 	return e, nil
@@ -249,7 +250,7 @@ func (e *Engine) Close() error {
 }
 
 func (e *Engine) closeStores() error {
-	var errs []error
+	errs := []error{e.gc.census.close()}
 	if e.state != nil {
 		errs = append(errs, closeStore(e.state))
 	}

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"slices"
 
 	"github.com/kvd-io/kvd/storage/vlog"
@@ -159,39 +158,6 @@ func (ps entryPayloads) keep(after, through uint64, dropped *vlog.Refs) entryPay
 		dropped.Add(ps[len(ps)-1].ptr)
 	}
 	return ps
-}
-
-// recoverRefs restores the value log's reference counts by scanning the Raft logs and the applied
-// state. Data is synced before a pointer to it is stored, so a dangling pointer is always
-// corruption and never a torn write.
-func (e *Engine) recoverRefs() error {
-	sizes := map[uint64]int64{}
-	for _, s := range e.values.Segments() {
-		sizes[s.Number] = s.Size
-	}
-	var refs vlog.Refs
-	add := func(p vlog.Pointer) error {
-		if int64(p.Offset)+int64(p.Length) > sizes[p.Segment] {
-			return corrupt(e.valuesPath(), fmt.Errorf("segment %d is missing or truncated", p.Segment))
-		}
-		refs.Add(p)
-		return nil
-	}
-	err := e.iterateAll(e.log, func(key, b []byte) error {
-		p, ok := decodeEntryPayload(key, b)
-		if ok {
-			g := e.logGroup(binary.BigEndian.Uint64(key))
-			g.mu.payloads = append(g.mu.payloads, p)
-		}
-		return add(p.ptr)
-	})
-	if err == nil {
-		err = e.iterateAll(e.state, func(raw, b []byte) error { return add(valuePointer(raw, b)) })
-	}
-	if err != nil {
-		return err
-	}
-	return e.values.Retain(refs)
 }
 
 // groupRefs returns the value log references held by a group's state, which is about to be deleted.

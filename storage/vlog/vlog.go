@@ -4,8 +4,8 @@
 // so a pointer can also address part of an earlier payload without copying it.
 //
 // The log counts the referenced bytes of each segment in memory. After Open, the caller restores
-// the counts from the pointers that it has stored. A segment that has no references and no Writer
-// is dead and can never be referenced again.
+// the counts from the pointers that it had stored, and can use the log meanwhile. From then on, a
+// segment that has no references and no Writer is dead and can never be referenced again.
 package vlog
 
 import (
@@ -41,6 +41,7 @@ type Log struct {
 		newest   uint64 // highest segment number assigned
 		releases uint64 // logical clock that advances whenever a segment becomes unused
 		holds    map[*Hold]struct{}
+		restored bool // before Restore, the counts are changes since Open and may be negative
 	}
 }
 
@@ -109,11 +110,32 @@ func (l *Log) missing(n uint64) error {
 	return fmt.Errorf("%w %s: file is missing", ErrCorrupt, l.path(n))
 }
 
-// Retain adds references. Except during recovery, the segments must already be referenced. If a
-// segment does not exist, Retain adds nothing and returns ErrCorrupt.
+// Restore adds the references that were stored when the log was opened. Until it has succeeded, no
+// segment is deleted. It fails like Retain.
+func (l *Log) Restore(refs Refs) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if err := l.retainLocked(refs); err != nil {
+		return err
+	}
+	l.mu.restored = true
+	// Existing holds may cover payloads that were released in the meantime.
+	l.mu.releases++
+	for _, s := range l.mu.segments {
+		s.releasedAt = l.mu.releases
+	}
+	return nil
+}
+
+// Retain adds references. After Restore, the segments must already be referenced. If a segment does
+// not exist, Retain adds nothing and returns ErrCorrupt.
 func (l *Log) Retain(refs Refs) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	return l.retainLocked(refs)
+}
+
+func (l *Log) retainLocked(refs Refs) error {
 	for n := range refs {
 		if l.mu.segments[n] == nil {
 			return l.missing(n)
@@ -135,8 +157,11 @@ func (l *Log) Release(refs Refs) {
 	defer l.mu.Unlock()
 	for n, bytes := range refs {
 		s := l.mu.segments[n]
-		if s == nil || s.refs < bytes {
+		if l.mu.restored && (s == nil || s.refs < bytes) {
 			panic(fmt.Sprintf("vlog: release of %d unreferenced bytes in segment %d", bytes, n))
+		}
+		if s == nil {
+			continue // the file is missing, so Restore will fail
 		}
 		s.refs -= bytes
 		if s.refs == 0 {
@@ -181,7 +206,7 @@ func (h *Hold) Release() {
 type Segment struct {
 	Number  uint64
 	Size    int64
-	Refs    int64 // referenced bytes; overlapping pointers are each counted
+	Refs    int64 // referenced bytes, after Restore; overlapping pointers are each counted
 	Writing bool  // a Writer still has the segment open
 }
 
@@ -234,6 +259,9 @@ func (l *Log) Purge(persist func() error) (freed int64, err error) {
 func (l *Log) purgeable() (dead []uint64, hasNewest bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if !l.mu.restored {
+		return nil, false
+	}
 	var newest uint64 // unlike mu.newest, this excludes files that are still being created
 	for n := range l.mu.segments {
 		newest = max(newest, n)

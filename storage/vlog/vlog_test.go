@@ -2,6 +2,7 @@ package vlog
 
 import (
 	"io"
+	"maps"
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -13,6 +14,7 @@ import (
 func open(t *testing.T, fs vfs.FS) *Log {
 	l, err := Open(fs, "values", 100)
 	require.NoError(t, err)
+	require.NoError(t, l.Restore(nil))
 	return l
 }
 
@@ -54,6 +56,28 @@ func TestNumbersAreNotReused(t *testing.T) {
 	second, _ := write(t, l, "new")
 	require.Greater(t, second.Segment, first.Segment)
 	require.ErrorIs(t, l.Retain(refs), ErrCorrupt)
+}
+
+func TestUseBeforeRestore(t *testing.T) {
+	fs := vfs.NewMem()
+	l := open(t, fs)
+	_, released := write(t, l, "released")
+	kept, stored := write(t, l, "kept")
+	maps.Copy(stored, released)
+
+	l, err := Open(fs, "values", 100)
+	require.NoError(t, err)
+	hold := l.Hold()
+	l.Release(released)
+	require.Zero(t, purge(t, l))
+	require.ErrorIs(t, l.Restore(Refs{9: 1}), ErrCorrupt)
+	require.Zero(t, purge(t, l))
+	require.NoError(t, l.Restore(stored))
+	require.Zero(t, purge(t, l))
+	hold.Release()
+	require.Equal(t, len("released"), purge(t, l))
+	_, err = l.Read(nil, kept)
+	require.NoError(t, err)
 }
 
 func TestHoldCoversOnlyItsView(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/storage/engine"
 )
 
 const (
@@ -169,6 +170,9 @@ func (m *Manager) verifyCatalog(c catalog) error {
 	}
 	for shard := uint32(1); shard <= shards; shard++ {
 		stored, err := m.cfg.Engine.Group(uint64(shard)).Meta()
+		if errors.Is(err, engine.ErrCorrupt) && c[shard] == stateOpen {
+			continue // openAll keeps the replica closed
+		}
 		if err != nil {
 			return err
 		}

@@ -57,6 +57,8 @@ type Config struct {
 	OnChange func()
 	// OnRemove is called after a replica is closed and before its data is deleted.
 	OnRemove func()
+	// OnUnreadable is called by Open for each replica that is too damaged to be opened.
+	OnUnreadable func(error)
 
 	Members Members
 	Disk    Disk
@@ -69,6 +71,8 @@ type Config struct {
 type Manager struct {
 	cfg      Config
 	replicas atomic.Pointer[map[uint32]*Replica] // copy-on-write, under mu
+	// unreadable holds the shards whose stored replicas stay closed. Only Open modifies it.
+	unreadable map[uint32]bool
 
 	// mu is held for the whole creation or removal of a replica, including disk I/O.
 	mu struct {
@@ -78,9 +82,10 @@ type Manager struct {
 }
 
 // Open adds the meta group and all stored replicas to cfg.Host. It returns datadir.ErrInvalid if
-// replica state has been lost.
+// replica state has been lost. A shard's replica that is merely unreadable stays closed, because
+// quorums may need the others.
 func Open(cfg Config) (*Manager, error) {
-	m := &Manager{cfg: cfg}
+	m := &Manager{cfg: cfg, unreadable: map[uint32]bool{}}
 	m.replicas.Store(&map[uint32]*Replica{})
 	if err := m.openAll(); err != nil {
 		return nil, err
@@ -101,7 +106,12 @@ func (m *Manager) openAll() error {
 	// of adjacent shards.
 	groups := []uint64{0}
 	for _, shard := range slices.Sorted(maps.Keys(m.mu.catalog)) {
-		groups = append(groups, uint64(shard))
+		// This also reads the metadata of the replica's state.
+		if _, err := m.cfg.Engine.OpenLog(uint64(shard)); errors.Is(err, engine.ErrCorrupt) {
+			m.keepClosed(shard, err)
+		} else {
+			groups = append(groups, uint64(shard))
+		}
 	}
 	if err := m.initStores(groups); err != nil {
 		return err
@@ -110,11 +120,21 @@ func (m *Manager) openAll() error {
 		return fmt.Errorf("open meta group: %w", err)
 	}
 	for _, shard := range groups[1:] {
-		if err := m.openLocked(uint32(shard), 0); err != nil {
+		if err := m.openLocked(uint32(shard), 0); errors.Is(err, engine.ErrCorrupt) {
+			m.keepClosed(uint32(shard), err)
+		} else if err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// keepClosed gives up a replica whose configuration, vote or position in the log is unreadable. To
+// its peers, the replica is down.
+func (m *Manager) keepClosed(shard uint32, cause error) {
+	m.unreadable[shard] = true
+	m.cfg.Logger.Error("replica is unreadable and stays closed", "shard", shard, "err", cause)
+	m.cfg.OnUnreadable(cause)
 }
 
 // Get returns the local replica of a shard, or nil.
@@ -175,7 +195,7 @@ func (m *Manager) InDoubt() (groups []uint32) {
 // SettleDoubt keeps later starts from doubting the log once no replica does. It must be called
 // periodically.
 func (m *Manager) SettleDoubt() {
-	if !m.cfg.Engine.TornLog() || len(m.InDoubt()) > 0 {
+	if !m.cfg.Engine.TornLog() || len(m.InDoubt()) > 0 || len(m.unreadable) > 0 {
 		return
 	}
 	if err := m.cfg.Engine.ClearTornLog(); err != nil {
@@ -336,6 +356,10 @@ func (m *Manager) Replica(_ context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.
 // ensureEmpty creates an empty replica, replacing any existing one, unless the requesting leader's
 // term or configuration is stale.
 func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
+	if m.unreadable[shard] {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT,
+			"cannot replace the unreadable replica of shard %d on node %d; wait until the node is rebuilt", shard, m.cfg.Identity.NodeID)
+	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if r := m.Get(shard); r != nil {
