@@ -138,6 +138,9 @@ func (n *Node) openDataServices() {
 		CheckQuota: func(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 			return n.quotas.Check(ns, size, replaced)
 		},
+		CheckChunk: func(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
+			return n.quotas.CheckChunk(ns, uploadBytes)
+		},
 		Replicas: n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
 		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})

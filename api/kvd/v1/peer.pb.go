@@ -2184,6 +2184,7 @@ type StoredBytes struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Physical      map[uint32]int64       `protobuf:"bytes,1,rep,name=physical,proto3" json:"physical,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	Logical       map[uint32]int64       `protobuf:"bytes,2,rep,name=logical,proto3" json:"logical,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // Counts shared chunks once per value.
+	Chunks        map[uint32]int64       `protobuf:"bytes,3,rep,name=chunks,proto3" json:"chunks,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`   // The chunks in the shards, whether or not a value needs them.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2228,6 +2229,13 @@ func (x *StoredBytes) GetPhysical() map[uint32]int64 {
 func (x *StoredBytes) GetLogical() map[uint32]int64 {
 	if x != nil {
 		return x.Logical
+	}
+	return nil
+}
+
+func (x *StoredBytes) GetChunks() map[uint32]int64 {
+	if x != nil {
+		return x.Chunks
 	}
 	return nil
 }
@@ -2401,14 +2409,18 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.StoredBytesR\x05value:\x028\x01\"D\n" +
 	"\x15ExchangeUsageResponse\x12+\n" +
-	"\x06others\x18\x01 \x01(\v2\x13.kvd.v1.StoredBytesR\x06others\"\x81\x02\n" +
+	"\x06others\x18\x01 \x01(\v2\x13.kvd.v1.StoredBytesR\x06others\"\xf5\x02\n" +
 	"\vStoredBytes\x12=\n" +
 	"\bphysical\x18\x01 \x03(\v2!.kvd.v1.StoredBytes.PhysicalEntryR\bphysical\x12:\n" +
-	"\alogical\x18\x02 \x03(\v2 .kvd.v1.StoredBytes.LogicalEntryR\alogical\x1a;\n" +
+	"\alogical\x18\x02 \x03(\v2 .kvd.v1.StoredBytes.LogicalEntryR\alogical\x127\n" +
+	"\x06chunks\x18\x03 \x03(\v2\x1f.kvd.v1.StoredBytes.ChunksEntryR\x06chunks\x1a;\n" +
 	"\rPhysicalEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a:\n" +
 	"\fLogicalEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a9\n" +
+	"\vChunksEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x012\x99\x05\n" +
 	"\x04Peer\x124\n" +
@@ -2435,7 +2447,7 @@ func file_kvd_v1_peer_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_peer_proto_rawDescData
 }
 
-var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_kvd_v1_peer_proto_goTypes = []any{
 	(*Identity)(nil),                 // 0: kvd.v1.Identity
 	(*BootHistory)(nil),              // 1: kvd.v1.BootHistory
@@ -2476,19 +2488,20 @@ var file_kvd_v1_peer_proto_goTypes = []any{
 	nil,                              // 36: kvd.v1.ExchangeUsageRequest.LeadingEntry
 	nil,                              // 37: kvd.v1.StoredBytes.PhysicalEntry
 	nil,                              // 38: kvd.v1.StoredBytes.LogicalEntry
-	(*NodeRecord)(nil),               // 39: kvd.v1.NodeRecord
-	(*ShardReport)(nil),              // 40: kvd.v1.ShardReport
+	nil,                              // 39: kvd.v1.StoredBytes.ChunksEntry
+	(*NodeRecord)(nil),               // 40: kvd.v1.NodeRecord
+	(*ShardReport)(nil),              // 41: kvd.v1.ShardReport
 }
 var file_kvd_v1_peer_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Identity.boots:type_name -> kvd.v1.BootHistory
 	35, // 1: kvd.v1.Sightings.by_node:type_name -> kvd.v1.Sightings.ByNodeEntry
 	0,  // 2: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
-	39, // 3: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
+	40, // 3: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
 	0,  // 4: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
 	2,  // 5: kvd.v1.HelloResponse.last_seen:type_name -> kvd.v1.Sighting
-	39, // 6: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
-	39, // 7: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
-	39, // 8: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
+	40, // 6: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
+	40, // 7: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
+	40, // 8: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
 	0,  // 9: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
 	10, // 10: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
 	9,  // 11: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
@@ -2499,52 +2512,53 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	0,  // 16: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
 	14, // 17: kvd.v1.SnapshotHeader.term_ends:type_name -> kvd.v1.EntryID
 	0,  // 18: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
-	39, // 19: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
+	40, // 19: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
 	0,  // 20: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
 	6,  // 21: kvd.v1.JoinResponse.spec:type_name -> kvd.v1.ClusterSpec
-	39, // 22: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
+	40, // 22: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
 	22, // 23: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
-	39, // 24: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
-	39, // 25: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
+	40, // 24: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
+	40, // 25: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
 	0,  // 26: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
 	0,  // 27: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
 	31, // 28: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
 	0,  // 29: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
 	0,  // 30: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
 	0,  // 31: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
-	40, // 32: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	40, // 33: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
+	41, // 32: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
+	41, // 33: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
 	36, // 34: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
 	34, // 35: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
 	37, // 36: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
 	38, // 37: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
-	2,  // 38: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
-	34, // 39: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
-	4,  // 40: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
-	7,  // 41: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
-	12, // 42: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
-	18, // 43: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
-	20, // 44: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
-	23, // 45: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
-	25, // 46: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	27, // 47: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
-	29, // 48: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
-	32, // 49: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
-	5,  // 50: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
-	11, // 51: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
-	17, // 52: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
-	19, // 53: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
-	21, // 54: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
-	24, // 55: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
-	26, // 56: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	28, // 57: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
-	30, // 58: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
-	33, // 59: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
-	50, // [50:60] is the sub-list for method output_type
-	40, // [40:50] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	39, // 38: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
+	2,  // 39: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
+	34, // 40: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
+	4,  // 41: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
+	7,  // 42: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
+	12, // 43: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
+	18, // 44: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
+	20, // 45: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
+	23, // 46: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
+	25, // 47: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
+	27, // 48: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
+	29, // 49: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
+	32, // 50: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
+	5,  // 51: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
+	11, // 52: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
+	17, // 53: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
+	19, // 54: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
+	21, // 55: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
+	24, // 56: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
+	26, // 57: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
+	28, // 58: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
+	30, // 59: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
+	33, // 60: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
+	51, // [51:61] is the sub-list for method output_type
+	41, // [41:51] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_peer_proto_init() }
@@ -2562,7 +2576,7 @@ func file_kvd_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_peer_proto_rawDesc), len(file_kvd_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   39,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -17,6 +17,9 @@ type Usage struct {
 	// LogicalBytes is like Bytes, but counts the whole size of each large value instead of chunks.
 	LogicalBytes int64
 	Chunks       int64 // number of chunks that this shard holds; Keys excludes them
+	// ChunkBytes is their size, whether or not a value needs them. Unlike Bytes, it does not depend
+	// on what a client has put in a manifest.
+	ChunkBytes int64
 }
 
 // usageTable holds a shard's usage by namespace. It is derived from the stored keys and upload
@@ -33,7 +36,7 @@ func chargedSize(v engine.Value, stored int) int64 { return int64(stored + len(v
 // key is being stored and -1 if it is being removed.
 func (t *usageTable) add(namespace uint32, key []byte, size, sign int64) {
 	if layout.IsChunkKey(key) {
-		t.update(namespace, Usage{Chunks: 1}, sign)
+		t.update(namespace, Usage{Chunks: 1, ChunkBytes: int64(len(key)) + size}, sign)
 		return
 	}
 	bytes := int64(len(key)) + size
@@ -79,6 +82,7 @@ func (t *usageTable) update(namespace uint32, change Usage, sign int64) {
 	u.Bytes += sign * change.Bytes
 	u.LogicalBytes += sign * change.LogicalBytes
 	u.Chunks += sign * change.Chunks
+	u.ChunkBytes += sign * change.ChunkBytes
 	t.byNamespace[namespace] = u
 }
 

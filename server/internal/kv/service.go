@@ -70,6 +70,8 @@ type Config struct {
 	// CheckQuota returns an error if a write would exceed the namespace's storage quota. Its
 	// arguments are the sizes in bytes of the new data and of the data that the write replaces.
 	CheckQuota func(ns *kvdv1.NamespaceInfo, size, replaced int64) error
+	// CheckChunk is like CheckQuota for a chunk that makes its upload at least uploadBytes long.
+	CheckChunk func(ns *kvdv1.NamespaceInfo, uploadBytes int64) error
 
 	Replicas   Replicas
 	Namespaces auth.Namespaces

@@ -152,7 +152,7 @@ func (s *Service) PutChunk(
 	// Reject an upload that will exceed the quota now rather than when it is committed. Earlier
 	// chunks are at least as large as this one, which gives a lower bound on the upload's size.
 	if ns.GetStorageQuotaBytes() > 0 {
-		if err := s.cfg.CheckQuota(ns, (req.GetIndex()+1)*int64(len(req.GetData())), 0); err != nil {
+		if err := s.cfg.CheckChunk(ns, (req.GetIndex()+1)*int64(len(req.GetData()))); err != nil {
 			return nil, err
 		}
 	}

@@ -27,7 +27,7 @@ type report struct {
 }
 
 func newStoredBytes() *kvdv1.StoredBytes {
-	return &kvdv1.StoredBytes{Physical: map[uint32]int64{}, Logical: map[uint32]int64{}}
+	return &kvdv1.StoredBytes{Physical: map[uint32]int64{}, Logical: map[uint32]int64{}, Chunks: map[uint32]int64{}}
 }
 
 func (l *ledger) exchange(req *kvdv1.ExchangeUsageRequest, now time.Time) *kvdv1.StoredBytes {
@@ -54,6 +54,9 @@ func (l *ledger) exchange(req *kvdv1.ExchangeUsageRequest, now time.Time) *kvdv1
 		for namespace, n := range r.bytes.GetLogical() {
 			sum.Logical[namespace] += n
 		}
+		for namespace, n := range r.bytes.GetChunks() {
+			sum.Chunks[namespace] += n
+		}
 	}
 	return sum
 }
@@ -77,6 +80,7 @@ func (m *Manager) exchange(ctx context.Context, namespaces []*kvdv1.NamespaceInf
 			u := r.Usage(ns.GetId())
 			bytes.Physical[ns.GetId()] = u.Bytes
 			bytes.Logical[ns.GetId()] = u.LogicalBytes
+			bytes.Chunks[ns.GetId()] = u.ChunkBytes
 		}
 		req.Leading[r.Number] = bytes
 	}

@@ -31,6 +31,9 @@ import (
 // Interval is how often Reconcile should be called.
 const Interval = time.Second
 
+// minChunkHeadroom lets a namespace with a small quota replace its values quickly; see CheckChunk.
+const minChunkHeadroom = 16 << 30
+
 // Config configures a Manager. All fields are required.
 type Config struct {
 	NodeID     uint64
@@ -85,6 +88,7 @@ func usageIn(replicas []*replica.Replica, namespace uint32) (sum fsm.Usage) {
 		u := r.Usage(namespace)
 		sum.Bytes += u.Bytes
 		sum.LogicalBytes += u.LogicalBytes
+		sum.ChunkBytes += u.ChunkBytes
 	}
 	return sum
 }
@@ -125,6 +129,28 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 			"namespace %s is evicting keys to meet its storage quota; retry later", ns.GetName())
 	}
 	return nil
+}
+
+// CheckChunk returns a status error if the namespace cannot store a chunk that makes its upload at
+// least uploadBytes long.
+//
+// A value is charged what its manifest says, and only from its commit to its deletion. So that no
+// client can fill the disks with chunks that it never commits or understates, the chunks that are
+// really stored have a limit too. It leaves room for uploads in progress and for garbage.
+func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
+	quota := limit(ns)
+	if err := m.Check(ns, uploadBytes, 0); err != nil || quota == 0 {
+		return err
+	}
+	v := m.view.Load()
+	stored := usageIn(v.local, ns.GetId()).ChunkBytes + v.remote.GetChunks()[ns.GetId()]
+	if stored < quota+max(2*quota, minChunkHeadroom) {
+		return nil
+	}
+	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval,
+		"namespace %s stores %s including unfinished uploads and deleted values, far above its %s storage quota; "+
+			"retry later or run kvctl namespace set %[1]s --storage-quota SIZE",
+		ns.GetName(), humanize.IBytes(uint64(stored)), humanize.IBytes(uint64(quota)))
 }
 
 // Usage returns this node's share of a namespace's usage.

@@ -1,6 +1,7 @@
 package quota
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -26,6 +27,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // fixture is the Manager of node 1, the only voter of shard 1. It also answers for node 2, which
@@ -38,6 +40,8 @@ type fixture struct {
 	shard  *replica.Replica
 	meta   *engine.Group
 	remote int // bytes of namespace 1 in shard 2, or hung
+	// remoteChunks is the size of its chunks there.
+	remoteChunks int64
 }
 
 const hung = -1
@@ -51,7 +55,9 @@ func (f *fixture) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc
 		f.t.Error("the request must exclude the local shard, which would otherwise count twice")
 	}
 	remote := map[uint32]int64{1: int64(f.remote)}
-	resp.(*kvdv1.ExchangeUsageResponse).Others = &kvdv1.StoredBytes{Physical: remote, Logical: remote}
+	resp.(*kvdv1.ExchangeUsageResponse).Others = &kvdv1.StoredBytes{
+		Physical: remote, Logical: remote, Chunks: map[uint32]int64{1: f.remoteChunks},
+	}
 	return nil
 }
 
@@ -142,6 +148,27 @@ func TestCheck(t *testing.T) {
 			ns := &kvdv1.NamespaceInfo{Id: 1, StorageQuotaBytes: 1000, Evict: tc.evict, Origin: tc.origin}
 			require.Equal(t, tc.want, rpcerr.ReasonOf(f.Check(ns, tc.size, tc.replaced)), name)
 		}
+	})
+}
+
+func TestChunksWithoutManifestAreLimited(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := newFixture(t)
+		ns := &kvdv1.NamespaceInfo{Id: 1, StorageQuotaBytes: 1000}
+		f.create(&kvdv1.NamespaceInfo{StorageQuotaBytes: 1000})
+		f.remoteChunks = minChunkHeadroom
+		require.NoError(t, f.Reconcile(t.Context()))
+		require.Equal(t, kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED, rpcerr.ReasonOf(f.CheckChunk(ns, 1001)))
+		ids := [][]byte{bytes.Repeat([]byte{1}, 16), bytes.Repeat([]byte{2}, 16)}
+		for _, id := range ids {
+			require.NoError(t, f.CheckChunk(ns, 500))
+			op := &kvdv1.PutOp{NamespaceId: 1, Key: layout.ChunkKey(layout.ValueID(id), 0), Value: make([]byte, 500)}
+			require.NoError(t, f.submit(&kvdv1.Command{Op: &kvdv1.Command_Put{Put: op}}))
+		}
+		require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, rpcerr.ReasonOf(f.CheckChunk(ns, 500)))
+
+		require.NoError(t, f.submit(&kvdv1.Command{Op: &kvdv1.Command_Sweep{Sweep: &kvdv1.SweepOp{Released: ids}}}))
+		require.NoError(t, f.CheckChunk(ns, 500))
 	})
 }
 
