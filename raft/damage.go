@@ -8,7 +8,11 @@ import (
 // A replica is damaged if its state or the data of one of its entries is unreadable. Its term, its
 // vote and the index and term of each entry are intact, so it can still vote and acknowledge
 // entries, and a quorum may depend on that. It follows configuration changes, but applies nothing
-// else, hands over leadership and stands for no election.
+// else and accepts no proposal.
+//
+// It refuses a transfer of leadership. It does stand for election, because its log may be the only
+// one among the running replicas that can win. As leader, it only replicates that log to a follower
+// and hands over.
 
 // isDamage reports whether a replica can continue as a damaged one after err.
 func (h *Host) isDamage(err error) bool { return h.cfg.IsDamage != nil && h.cfg.IsDamage(err) }

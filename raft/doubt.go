@@ -65,9 +65,6 @@ func (g *Group) completeLocked(last EntryID) bool {
 
 // mayLeadLocked reports whether the replica may stand for election.
 func (g *Group) mayLeadLocked() bool {
-	if g.damaged.Load() {
-		return false
-	}
 	if !g.inDoubt.Load() {
 		return true
 	}
@@ -89,7 +86,7 @@ func (g *Group) abstainsLocked(m *raftpb.Message) bool {
 	case raftpb.MsgPreVoteResp:
 		return !m.GetReject() && !g.mayLeadLocked()
 	case raftpb.MsgTimeoutNow:
-		return !g.mayLeadLocked()
+		return g.damaged.Load() || !g.mayLeadLocked()
 	}
 	return false
 }

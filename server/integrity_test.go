@@ -356,6 +356,9 @@ func TestDamagedNodeStartsWithIntactShards(t *testing.T) {
 				f.write(keys[2][11], string(small))
 				f.awaitHealth(health.Healthy, "")
 				<-time.After(time.Second)
+				// Only node 3 can tell node 2 of the last write.
+				f.stopNode(1)
+				f.write(keys[2][1], "missed")
 				f.stop()
 				c.damage(f)
 
@@ -366,6 +369,7 @@ func TestDamagedNodeStartsWithIntactShards(t *testing.T) {
 				if c.votes {
 					verdict = health.Degraded
 					f.write(keys[2][0], "new")
+					f.requireValue(keys[2][1], "missed")
 				}
 				f.awaitHealth(verdict, health.NodeDamaged)
 				require.NoError(t, f.nodes[2].life.Err())
