@@ -171,6 +171,8 @@ bench-python: python-env-bench ## compare reads from Python with Valkey, files, 
 .PHONY: jepsen jepsen-smoke
 jepsen: ## check histories of real processes under faults (one hour; run as root)
 	$(GO) run ./jepsen --workload all --transport all --nemesis all --rate 2500 --concurrency 24 --time $(JEPSEN_TIME) $(JEPSEN_ARGS)
+	@# The cache workload's few runs above do not reach every drive and origin fault.
+	$(GO) run ./jepsen --workload cache --nemesis drive,origin,network --concurrency 24 --time 30s --until-seen 5m $(JEPSEN_ARGS)
 
 jepsen-smoke: build ## run every Jepsen workload for a few seconds
 	$(GO) run ./jepsen --workload all --transport mixed --nemesis $(SMOKE_FAULTS) --seed $(SMOKE_SEED) --time 5s --tempo 4 --kvd-bin bin/kvd $(JEPSEN_ARGS)

@@ -392,7 +392,7 @@ func TestWorstVerdict(t *testing.T) {
 	require.Equal(t, verdictError{check.Broken}, worst(rows(check.Pass, check.Broken)))
 	require.Equal(t, verdictError{check.Undecided}, worst(rows(check.Undecided, check.Broken)))
 	require.Equal(t, verdictError{check.Violation}, worst(rows(check.Undecided, check.Violation, check.Pass)))
-	require.Equal(t, []string{"oom", "stop"}, unseen([]*outcome{
+	require.Equal(t, []string{"stop"}, unseen([]*outcome{
 		{h: &history.History{Faults: []history.Fault{{Kind: "kill", Seen: true}, {Kind: "stop"}, {Kind: "oom", Interrupted: true}}}},
 		{h: &history.History{Faults: []history.Fault{{Kind: "kill"}}}},
 	}))

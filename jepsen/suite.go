@@ -131,12 +131,15 @@ func worst(rows []*outcome) error {
 	return err
 }
 
-// unseen returns the fault kinds that were injected but had no observable effect in any run.
+// unseen returns the fault kinds that were injected but had no observable effect in any run. A fault
+// that the end of its run cut short proves nothing either way.
 func unseen(rows []*outcome) []string {
 	seen := map[string]bool{}
 	for _, o := range rows {
 		for _, f := range o.h.Faults {
-			seen[f.Kind] = seen[f.Kind] || f.Seen
+			if !f.Interrupted {
+				seen[f.Kind] = seen[f.Kind] || f.Seen
+			}
 		}
 	}
 	var out []string

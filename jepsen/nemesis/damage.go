@@ -74,7 +74,7 @@ func (r *Runner) expose(ctx context.Context, e Event, n, lagging *env.Node, f *h
 		return r.reuseAddress(ctx, n, lagging, f)
 	}
 	from := n.LogSize()
-	r.damaged = n
+	r.damaged.Store(n)
 	if err := errors.Join(killNodes(r.Env.Nodes...), tamper(e, n, f), lagging.Start(), n.Start()); err != nil {
 		return err
 	}
@@ -127,7 +127,7 @@ func (r *Runner) reuseAddress(ctx context.Context, n, lagging *env.Node, f *hist
 
 // awaitRebuild waits until the cluster has replaced the damaged node automatically.
 func (r *Runner) awaitRebuild(ctx context.Context, f *history.Fault) error {
-	n := r.damaged
+	n := r.damaged.Load()
 	if n == nil {
 		return nil
 	}
@@ -141,8 +141,8 @@ func (r *Runner) awaitRebuild(ctx context.Context, f *history.Fault) error {
 	if err != nil {
 		return err
 	}
-	r.damaged = nil
 	n.Joined(0)
+	r.damaged.Store(nil)
 	return r.awaitJoin(ctx, n, f)
 }
 

@@ -41,8 +41,8 @@ type Runner struct {
 	// exclusive is read-locked by process and network faults. Runner.damage write-locks it to
 	// suspend them.
 	exclusive sync.RWMutex
-	damaged   *env.Node // the node awaiting a rebuild, if any; only membership and damage faults use it
-	net       network   // overrides Env's network in tests
+	damaged   atomic.Pointer[env.Node] // the node awaiting a rebuild, if any
+	net       network                  // overrides Env's network in tests
 	// timeout, if nonzero, overrides effectTimeout and noQuorum in tests.
 	timeout time.Duration
 }
@@ -206,6 +206,10 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 	n := r.Env.Node(id)
 	if slices.Contains(laneKinds[0], e.Kind) && e.Kind != KillAll && e.Kind != RollingRestart && e.Kind != Upgrade {
 		defer n.Claim()()
+	}
+	if NeedsCache(e.Kind) && (r.damaged.Load() == n || n.Member() == 0 || n.Leaving()) {
+		f.Detail += "the node is changing its ID, so health cannot be checked"
+		return nil
 	}
 	switch e.Kind {
 	case Kill:
