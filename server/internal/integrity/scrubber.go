@@ -10,20 +10,28 @@ import (
 )
 
 const (
-	// scrubBytesPerSecond is about 1% of an NVMe drive, and covers 1.3 TiB per day.
-	scrubBytesPerSecond = 16 << 20
+	// minScrubRate, in bytes per second, is about 1% of an NVMe drive, and covers 1.3 TiB per day.
+	minScrubRate = 16 << 20
 	// scrubDelay keeps the first pass from competing with the node's recovery after a start.
 	scrubDelay    = 10 * time.Minute
 	scrubInterval = 24 * time.Hour
 )
 
+// scrubRate returns the bytes per second at which a pass ends within scrubInterval. Each start of the
+// node begins a new pass, so the end of a longer one might never be read.
+func scrubRate(m engine.Metrics) float64 {
+	read := 2*(m.LogBytes+m.StateBytes) + m.ValueBytes // tables are read as files and as pairs
+	return max(minScrubRate, float64(read)/scrubInterval.Seconds())
+}
+
 // RunScrubber verifies all stored data once per day, at a limited rate, so that damage to rarely read
 // values is repaired before a second copy fails. It returns when it finds damage, which the engine
 // reports to the Alarm, or when ctx is done.
 func (m *Monitor) RunScrubber(ctx context.Context) {
-	pace := func(bytes int64) { syncutil.Sleep(ctx, time.Duration(bytes)*time.Second/scrubBytesPerSecond) }
 	for wait := scrubDelay; syncutil.Sleep(ctx, wait); {
 		start := time.Now()
+		rate := scrubRate(m.cfg.Engine.Metrics())
+		pace := func(bytes int64) { syncutil.Sleep(ctx, time.Duration(float64(bytes)/rate*float64(time.Second))) }
 		switch err := m.cfg.Engine.Scrub(ctx, pace); {
 		case err == nil:
 			m.scrubbed.Inc()
