@@ -202,7 +202,7 @@ func (m *Manager) SettleDoubt() {
 		m.cfg.Logger.Warn("failed to record that the log is complete; will retry", "err", err)
 		return
 	}
-	m.cfg.Logger.Info("the unreadable write at the end of the log held nothing that is still needed")
+	m.cfg.Logger.Info("no other replica has the unreadable write at the end of the log, or it has been replicated again")
 }
 
 // TransferLeadership transfers leadership of each group that this node leads to the most up-to-date
