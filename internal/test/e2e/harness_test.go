@@ -417,7 +417,7 @@ func (c *cluster) kvctlIn(t testing.TB, stdin []byte, args ...string) result {
 func kvctl(t testing.TB, stdin []byte, args ...string) result {
 	t.Helper()
 	if inGuest() {
-		args = append([]string{"--timeout", "60s"}, args...)
+		args = append([]string{"--timeout", "60s", "--connect-timeout", "20s"}, args...)
 	}
 	return command{bin: kvctlBin, args: args, stdin: stdin}.run(t)
 }

@@ -11,7 +11,7 @@ import (
 // TestRDMABench checks that kvctl bench measures the default path and the rail over verbs.
 func TestRDMABench(t *testing.T) {
 	t.Setenv("KVD_RDMA_DEVICES", guestEnv(t, "KVD_GUEST_RXE"))
-	out, report := rdmaNodes(t).runBench(t, "--nodes", "1", "--connect-timeout", "30s")
+	out, report := rdmaNodes(t).runBench(t, "--nodes", "1")
 	require.Zero(t, out.code)
 	require.Contains(t, out.stdout, "emulated in software")
 	require.Len(t, report.Results, 2)
