@@ -31,7 +31,7 @@ func writeLarge(t *testing.T, cl *client.Client) (digest xxh3.Uint128) {
 // read over the given transport.
 func readLarge(t *testing.T, cl *client.Client, transport string, digest xxh3.Uint128) {
 	await(t, "every chunk is read over "+transport, func() error {
-		before := getsVia(cl.Stats(), transport)
+		before := cl.Stats()
 		r, err := cl.Open(t.Context(), []byte("large"))
 		require.NoError(t, err)
 		defer func() { require.NoError(t, r.Close()) }()
@@ -39,8 +39,10 @@ func readLarge(t *testing.T, cl *client.Client, transport string, digest xxh3.Ui
 		_, err = io.Copy(hash, r)
 		require.NoError(t, err)
 		require.Equal(t, digest, hash.Sum128())
-		if n := getsVia(cl.Stats(), transport) - before; n < 1+largeChunks {
-			return fmt.Errorf("only %d gets", n)
+		s := cl.Stats().Sub(before)
+		oneSided := s.Chunks.OneSided >= largeChunks && s.ChunkRPCBytes == 0
+		if gets := getsVia(s, transport); gets == 0 || oneSided == (transport == client.TransportGRPC) {
+			return fmt.Errorf("%d gets, chunks %+v, %d bytes over gRPC", gets, s.Chunks, s.ChunkRPCBytes)
 		}
 		return nil
 	})
