@@ -398,3 +398,28 @@ func TestLimits(t *testing.T) {
 	_, _, err := r.domain.Accept(context.Background(), rdma.Peer{}, encodeOffer())
 	require.ErrorIs(t, err, rdma.ErrExhausted)
 }
+
+// The socket may sample a file's pages late, which only a batch without a fence permits.
+func TestFenceOrdersLargeReads(t *testing.T) {
+	const size = 64 << 10
+	r := newRig(t, Provider{}, 4096)
+	m, err := rdma.AllocMemory("kvd-tcp-fence", size, rdma.MemoryOptions{Shareable: runtime.GOOS == "linux"})
+	require.NoError(t, err)
+	attr, err := r.domain.Register(2, m)
+	require.NoError(t, err)
+	require.NoError(t, r.conn.AddRegion(2, size, attr))
+
+	release := holdRole(r.conn)
+	b := newBatch(rdma.Read{Region: 2, Dst: make([]byte, size)}, rdma.Read{Region: 1, Dst: make([]byte, 8), Fence: true})
+	before := r.target.Stats().Reads
+	r.conn.Post(b)
+	testutil.Eventually(t, "the target executes both READs", func() bool { return r.target.Stats().Reads == before+2 })
+	for i := range m.Bytes() {
+		m.Bytes()[i] = 1
+	}
+	release()
+	require.NoError(t, await(t, b))
+	require.Equal(t, make([]byte, size), b.Reads[0].Dst)
+	require.NoError(t, r.domain.Deregister(2))
+	require.NoError(t, m.Free())
+}

@@ -19,7 +19,7 @@ type domain struct {
 	// the write lock to wait for copies in progress.
 	memory struct {
 		sync.RWMutex
-		regions map[rdma.RegionID][]byte
+		regions map[rdma.RegionID]exposed
 	}
 
 	mu struct {
@@ -27,6 +27,12 @@ type domain struct {
 		closed    bool
 		endpoints map[*endpoint]struct{}
 	}
+}
+
+// exposed is the memory of a region.
+type exposed struct {
+	bytes []byte
+	fd    int // of the file that backs it, or -1
 }
 
 // Register exposes m as the region with the given ID.
@@ -46,7 +52,7 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	if _, ok := d.memory.regions[id]; ok {
 		return nil, fmt.Errorf("tcp: region %d of domain %q is already registered", id, d.name)
 	}
-	d.memory.regions[id] = b
+	d.memory.regions[id] = exposed{bytes: b, fd: m.FD()}
 	return encodeAttr(id, uint64(len(b))), nil
 }
 
@@ -65,11 +71,11 @@ func (d *domain) Deregister(id rdma.RegionID) error {
 // while the read lock is held.
 func (d *domain) spanRLocked(id rdma.RegionID, offset, length uint64) []byte {
 	region, ok := d.memory.regions[id]
-	size := uint64(len(region))
+	size := uint64(len(region.bytes))
 	if !ok || offset > size || length > size-offset {
 		return nil
 	}
-	return region[offset : offset+length : offset+length]
+	return region.bytes[offset : offset+length : offset+length]
 }
 
 // Accept implements rdma.Domain. The answer holds a single-use token that expires after the accept

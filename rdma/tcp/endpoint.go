@@ -112,6 +112,10 @@ func (ep *endpoint) serve(nc net.Conn) {
 		t.log.Warn("connection closed", "client", ep.peer.Name, "session", ep.peer.Session, "err", err)
 		sendBye(nc, s.out, codeProtocol)
 	}
+	if sock, ok := nc.(*net.TCPConn); ok {
+		// Unsent responses may refer to exposed pages, whose later contents the client must not see.
+		_ = sock.SetLinger(0)
+	}
 	_ = nc.Close()
 	t.live.Add(-1)
 	ep.end()

@@ -1,6 +1,7 @@
 package tcp
 
 import (
+	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -84,9 +85,13 @@ func (s *sender) queue(w *work, query []byte) (flusher bool, err error) {
 		s.mu.entries = append(s.mu.entries, entry{w: w, seq: s.mu.seq, count: 1, query: true, last: true})
 		s.mu.seq++
 	} else {
+		var flags uint8
+		if !slices.ContainsFunc(reads, func(r rdma.Read) bool { return r.Fence }) {
+			flags = flagUnordered
+		}
 		for from := 0; from < len(reads); from += maxFrameReads {
 			n := min(len(reads)-from, maxFrameReads)
-			s.mu.buf = appendReads(s.mu.buf, s.mu.seq, reads[from:from+n])
+			s.mu.buf = appendReads(s.mu.buf, s.mu.seq, flags, reads[from:from+n])
 			s.mu.entries = append(s.mu.entries, entry{w: w, seq: s.mu.seq, from: from, count: n, last: from+n == len(reads)})
 			s.mu.seq++
 		}

@@ -206,7 +206,7 @@ func (s *session) serveReads() bool {
 			// load its data before the kernel has loaded the data of this READ.
 			if runtime.GOARCH == "amd64" && s.vec != nil && left >= minDirect && !needsChecksum(id) {
 				n = min(left, maxDirect)
-				s.sendSegment(src[s.done:s.done+n], n == left)
+				s.sendSegment(src[s.done:s.done+n], n == left, s.fileAt(id, offset+s.done))
 			} else {
 				s.segment(src[s.done:s.done+n], n == left, needsChecksum(id))
 			}
@@ -222,17 +222,37 @@ func (s *session) serveReads() bool {
 	return true
 }
 
+// A fileOffset is a position in an open file. If fd is negative, there is no file.
+type fileOffset struct {
+	fd     int
+	offset uint64
+}
+
+// fileAt returns the file whose pages may be sent in place of a region's bytes. A socket reads such
+// pages when it transmits them, so a request that depends on the order of its READs gets no file.
+func (s *session) fileAt(id rdma.RegionID, offset uint64) fileOffset {
+	if s.req.flags&flagUnordered == 0 {
+		return fileOffset{fd: -1}
+	}
+	return fileOffset{s.ep.d.memory.regions[id].fd, offset}
+}
+
 // sendSegment sends the pending output and a data frame without copying src first. It never blocks:
-// what the socket does not accept is copied to the output, so src is fully read before the next
-// READ.
-func (s *session) sendSegment(src []byte, last bool) {
+// what the socket does not accept is copied to the output. Unless there is a file that holds src, src
+// is therefore fully read before the next READ.
+func (s *session) sendSegment(src []byte, last bool, file fileOffset) {
 	h := response{kind: kindData, index: uint16(s.next), seq: s.req.seq, length: uint32(len(src))}
 	if last {
 		h.code = codeLast
 	}
 	s.out = append(s.out, make([]byte, responseHeaderSize)...)
 	h.put(s.out[len(s.out)-responseHeaderSize:])
-	n := s.vec.tryWrite(s.out, src)
+	var n int
+	if file.fd >= 0 {
+		n = s.vec.trySendFile(s.out, file, len(src))
+	} else {
+		n = s.vec.tryWrite(s.out, src)
+	}
 	s.sent += n
 	s.ep.d.t.bytes.Add(uint64(n))
 

@@ -276,7 +276,7 @@ func (t *target) take(tok token) *endpoint {
 // NewDomain implements rdma.Target.
 func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	d := &domain{t: t, name: name}
-	d.memory.regions = make(map[rdma.RegionID][]byte)
+	d.memory.regions = make(map[rdma.RegionID]exposed)
 	d.mu.endpoints = make(map[*endpoint]struct{})
 	t.mu.Lock()
 	defer t.mu.Unlock()

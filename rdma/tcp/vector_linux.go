@@ -62,6 +62,29 @@ func (v *vectorIO) tryWrite(a, b []byte) int {
 	return int(v.n)
 }
 
+// trySendFile is like tryWrite, but the second buffer is n bytes of a file. The socket refers to the
+// file's pages instead of copying them.
+func (v *vectorIO) trySendFile(a []byte, file fileOffset, n int) (sent int) {
+	_ = v.raw.Write(func(sock uintptr) bool {
+		sent = transferred(unix.RawSyscall6(unix.SYS_SENDTO,
+			sock, uintptr(unsafe.Pointer(unsafe.SliceData(a))), uintptr(len(a)), unix.MSG_MORE|unix.MSG_NOSIGNAL, 0, 0))
+		if sent == len(a) {
+			sent += transferred(unix.RawSyscall6(unix.SYS_SENDFILE,
+				sock, uintptr(file.fd), uintptr(unsafe.Pointer(&file.offset)), uintptr(n), 0, 0))
+		}
+		return true
+	})
+	return sent
+}
+
+// transferred returns the number of bytes that a system call has moved.
+func transferred(n, _ uintptr, errno unix.Errno) int {
+	if errno != 0 {
+		return 0
+	}
+	return int(n)
+}
+
 func (v *vectorIO) prepare(trap uintptr, a, b []byte) {
 	v.trap, v.iov[0].Base, v.iov[1].Base = trap, unsafe.SliceData(a), unsafe.SliceData(b)
 	v.iov[0].SetLen(len(a))

@@ -11,7 +11,7 @@ import (
 )
 
 // protocolVersion is the version of the wire format, including the handshake.
-const protocolVersion = 3
+const protocolVersion = 4
 
 const (
 	requestHeaderSize  = 20
@@ -40,6 +40,10 @@ const (
 	kindBye         = 0x84 // the target ends the connection
 )
 
+// flagUnordered marks the request frames of a batch that has no fence. The target may sample their
+// memory at any time before the client has received it.
+const flagUnordered = 0x01
+
 // codeLast marks the final data frame of a READ.
 const codeLast = 0x01
 
@@ -60,6 +64,7 @@ func checksum(b []byte) uint32 { return uint32(xxh3.Hash(b)) }
 // request is a decoded request frame. Its body points into the buffer that it was parsed from.
 type request struct {
 	kind  uint8
+	flags uint8
 	count int // number of READs; 1 for a query
 	seq   uint32
 	body  []byte
@@ -80,7 +85,7 @@ func (r *request) query() (query []byte, limit uint64) {
 
 // appendReads appends a request frame for the given READs to dst. The caller must pass at most
 // maxFrameReads READs of at most math.MaxUint32 bytes each.
-func appendReads(dst []byte, seq uint32, reads []rdma.Read) []byte {
+func appendReads(dst []byte, seq uint32, flags uint8, reads []rdma.Read) []byte {
 	start := len(dst)
 	dst = append(dst, make([]byte, requestHeaderSize)...)
 	for i := range reads {
@@ -89,7 +94,7 @@ func appendReads(dst []byte, seq uint32, reads []rdma.Read) []byte {
 		dst = binary.LittleEndian.AppendUint32(dst, uint32(r.Region))
 		dst = binary.LittleEndian.AppendUint32(dst, uint32(len(r.Dst)))
 	}
-	sealRequest(dst[start:], kindRead, len(reads), seq)
+	sealRequest(dst[start:], kindRead, flags, len(reads), seq)
 	return dst
 }
 
@@ -100,14 +105,15 @@ func appendQuery(dst []byte, seq uint32, limit uint32, query []byte) []byte {
 	dst = binary.LittleEndian.AppendUint32(dst, limit)
 	dst = binary.LittleEndian.AppendUint32(dst, 0)
 	dst = append(dst, query...)
-	sealRequest(dst[start:], kindQuery, 1, seq)
+	sealRequest(dst[start:], kindQuery, 0, 1, seq)
 	return dst
 }
 
 // sealRequest writes the header of a frame whose body is in place.
-func sealRequest(frame []byte, kind uint8, count int, seq uint32) {
+func sealRequest(frame []byte, kind, flags uint8, count int, seq uint32) {
 	body := frame[requestHeaderSize:]
-	frame[0], frame[1] = kind, 0
+	frame[0] = kind
+	frame[1] = flags
 	binary.LittleEndian.PutUint16(frame[2:], uint16(count))
 	binary.LittleEndian.PutUint32(frame[4:], uint32(len(body)))
 	binary.LittleEndian.PutUint32(frame[8:], seq)
@@ -124,11 +130,11 @@ func parseRequest(b []byte) (r request, size int, err error) {
 	if got, want := binary.LittleEndian.Uint32(b[16:]), checksum(b[:16]); got != want {
 		return request{}, 0, fmt.Errorf("%w: request header checksum %#x, want %#x", errProtocol, got, want)
 	}
-	r = request{kind: b[0], count: int(binary.LittleEndian.Uint16(b[2:])), seq: binary.LittleEndian.Uint32(b[8:])}
+	r = request{kind: b[0], flags: b[1], count: int(binary.LittleEndian.Uint16(b[2:])), seq: binary.LittleEndian.Uint32(b[8:])}
 	length := uint64(binary.LittleEndian.Uint32(b[4:]))
 	switch {
-	case b[1] != 0:
-		err = fmt.Errorf("%w: request flags %#x, want 0", errProtocol, b[1])
+	case r.flags&^flagUnordered != 0:
+		err = fmt.Errorf("%w: unknown request flags %#x", errProtocol, r.flags)
 	case r.kind == kindRead && (r.count == 0 || r.count > maxFrameReads || length != uint64(r.count)*descriptorSize):
 		err = fmt.Errorf("%w: request has %d READs in %d bytes, want 1 to %d READs encoded in %d bytes each", errProtocol, r.count, length, maxFrameReads, descriptorSize)
 	case r.kind == kindQuery && (r.count != 1 || length < queryPrefixSize || length > queryPrefixSize+maxQueryBytes):

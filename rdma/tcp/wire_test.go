@@ -17,7 +17,7 @@ func TestRequestRoundTrip(t *testing.T) {
 		{Region: 1, Offset: 8, Dst: make([]byte, 64)},
 		{Region: 1<<32 - 1, Offset: 1<<64 - 1, Dst: make([]byte, 1)},
 	}
-	b := appendReads(nil, 77, reads)
+	b := appendReads(nil, 77, 0, reads)
 	b = appendQuery(b, 78, 1000, []byte("who?"))
 	r, size, err := parseRequest(b)
 	require.NoError(t, err)
@@ -39,7 +39,7 @@ func TestRequestRoundTrip(t *testing.T) {
 
 // The request parser reports a truncated frame as incomplete and detects any single flipped bit.
 func TestRequestCorruption(t *testing.T) {
-	good := appendReads(nil, 1, []rdma.Read{{Region: 1, Offset: 8, Dst: make([]byte, 64)}})
+	good := appendReads(nil, 1, 0, []rdma.Read{{Region: 1, Offset: 8, Dst: make([]byte, 64)}})
 	for n := range len(good) {
 		_, size, err := parseRequest(good[:n])
 		require.NoError(t, err)
@@ -69,7 +69,7 @@ func TestResponseCorruption(t *testing.T) {
 }
 
 func FuzzParseRequest(f *testing.F) {
-	f.Add(appendReads(nil, 1, []rdma.Read{{Region: 1, Dst: make([]byte, 8)}}))
+	f.Add(appendReads(nil, 1, 0, []rdma.Read{{Region: 1, Dst: make([]byte, 8)}}))
 	f.Add(appendQuery(nil, 1, 10, []byte("q")))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		// Also parse the input with its checksums corrected, since random input almost never has
@@ -100,7 +100,7 @@ func sealed(b []byte) []byte {
 		return b
 	}
 	r := int(b[2]) | int(b[3])<<8
-	sealRequest(b, b[0], r, 5)
+	sealRequest(b, b[0], 0, r, 5)
 	return b
 }
 
@@ -327,7 +327,7 @@ func TestSessionSplits(t *testing.T) {
 			reads[i] = rdma.Read{Region: 1, Offset: uint64(rnd.IntN(1<<20 - n)), Dst: make([]byte, n)}
 			want = append(want, r.memory.Bytes()[reads[i].Offset:][:n]...)
 		}
-		stream = appendReads(stream, seq, reads)
+		stream = appendReads(stream, seq, 0, reads)
 	}
 	for _, piece := range []int{1, 3, 19, 20, 21, 500, len(stream)} {
 		var got []byte
@@ -363,11 +363,11 @@ func payloads(t *testing.T, stream []byte) (out []byte) {
 // FuzzSession checks that any input produces valid frames or a protocol error.
 func FuzzSession(f *testing.F) {
 	region, query, _ := queryExample(f)
-	f.Add(appendReads(nil, 5, []rdma.Read{{Region: exampleRegion, Offset: 64, Dst: make([]byte, 64)}}))
+	f.Add(appendReads(nil, 5, 0, []rdma.Read{{Region: exampleRegion, Offset: 64, Dst: make([]byte, 64)}}))
 	f.Add(appendQuery(nil, 5, 100, query))
 	t := &target{p: Provider{}.withDefaults()}
 	d := &domain{t: t}
-	d.memory.regions = map[rdma.RegionID][]byte{exampleRegion: region}
+	d.memory.regions = map[rdma.RegionID]exposed{exampleRegion: {bytes: region, fd: -1}}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		s := newSession(&endpoint{d: d}, nil)
 		s.w = copy(s.in, sealed(b))
