@@ -1,12 +1,15 @@
 package index
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"iter"
 	"slices"
 	"sort"
 	"strings"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // Part makes an index answer for the keys with a prefix. The index may hold other keys too.
@@ -80,20 +83,31 @@ func (v View) readerFor(key string) *Reader {
 // Find returns the entry of each key, or the zero Entry if it has none.
 func (v View) Find(ctx context.Context, keys []string) ([]Entry, error) {
 	entries := make([]Entry, len(keys))
-	searches := map[*Reader][]search{}
+	searches := searchPool.Get(len(keys))
+	defer searchPool.Put(searches)
 	for i, key := range keys {
 		if r := v.readerFor(key); r != nil && key != "" {
-			searches[r] = append(searches[r], search{key: key, result: &entries[i]})
+			*searches = append(*searches, search{reader: r, key: key, result: &entries[i]})
 		}
 	}
-	return entries, findAll(ctx, searches)
+	return entries, findAll(ctx, *searches)
 }
 
-func findAll(ctx context.Context, searches map[*Reader][]search) error {
-	for r, batch := range searches {
-		if err := r.find(ctx, batch); err != nil {
+var searchPool syncutil.SlicePool[search]
+
+// findAll performs the searches, those of one index together. It reorders them.
+func findAll(ctx context.Context, searches []search) error {
+	slices.SortStableFunc(searches, func(a, b search) int { return cmp.Compare(a.reader.id, b.reader.id) })
+	for len(searches) > 0 {
+		r := searches[0].reader
+		n := 1
+		for n < len(searches) && searches[n].reader == r {
+			n++
+		}
+		if err := r.find(ctx, searches[:n]); err != nil {
 			return err
 		}
+		searches = searches[n:]
 	}
 	return nil
 }
@@ -177,13 +191,14 @@ func (v View) Array(ctx context.Context) (Array, error) {
 // At returns the entries at the given positions, which must be less than a.Summary.Objects.
 func (a Array) At(ctx context.Context, positions []int64) ([]Entry, error) {
 	entries := make([]Entry, len(positions))
-	searches := map[*Reader][]search{}
+	searches := searchPool.Get(len(positions))
+	defer searchPool.Put(searches)
 	for i, position := range positions {
 		if position < 0 || position >= a.Summary.Objects {
 			return nil, fmt.Errorf("position %d is outside a listing of %d objects", position, a.Summary.Objects)
 		}
 		r := a.runs[sort.Search(len(a.runs), func(j int) bool { return a.runs[j].end > position })]
-		searches[r.reader] = append(searches[r.reader], search{position: position + r.shift, result: &entries[i]})
+		*searches = append(*searches, search{reader: r.reader, position: position + r.shift, result: &entries[i]})
 	}
-	return entries, findAll(ctx, searches)
+	return entries, findAll(ctx, *searches)
 }

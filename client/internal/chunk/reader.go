@@ -7,6 +7,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -54,7 +55,9 @@ func NewReader(cluster *session.Cluster) *Reader { return &Reader{cluster: clust
 // overlap, and writes nothing to their destinations after it returns. Either all or none of
 // the ranges must be of origin objects.
 func (r *Reader) Read(ctx context.Context, ranges []Range) {
-	parts := make([]part, 0, len(ranges))
+	pooled := partPool.Get(len(ranges))
+	defer partPool.Put(pooled)
+	parts := *pooled
 	for i := range ranges {
 		rg := &ranges[i]
 		dst := rg.Dst
@@ -67,6 +70,7 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 		rg.Local = true
 		rg.Cold = false
 	}
+	*pooled = parts
 	if len(ranges) > 0 && ranges[0].Manifest.Cached() {
 		r.callOwners(ctx, parts, batchBytes, r.readFromOwner)
 	} else {
@@ -86,6 +90,10 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 
 // Parallelism returns the number of requests that keeps all nodes busy.
 func (r *Reader) Parallelism() int { return max(minRequests, 2*len(r.cluster.Nodes())) }
+
+// partPool exists because parts are large: allocating them takes several percent of an epoch over
+// shared memory.
+var partPool syncutil.SlicePool[part]
 
 // A part is the share of a request that lies in one chunk.
 type part struct {

@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // maxRereads limits how many keys of a batch are read again at once after they have changed.
@@ -100,22 +101,26 @@ func (ns *Namespace) lookupBatch(ctx context.Context, b *Batch, pack *read.Packe
 	}
 }
 
+var rangePool syncutil.SlicePool[chunk.Range]
+
 // readChunks reads the value of each result that holds a manifest.
 func (ns *Namespace) readChunks(ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer) {
-	var ranges []chunk.Range
+	pooled := rangePool.Get(0)
+	defer rangePool.Put(pooled)
+	ranges := *pooled
 	var owners []*read.Result
 	for i := range results {
 		r := &results[i]
 		if r.Err != nil || r.Manifest == nil || !pack.Reserve(r, r.Manifest.Size) {
 			continue
 		}
-		if ranges == nil {
-			ranges = make([]chunk.Range, 0, len(results)-i)
+		if owners == nil {
 			owners = make([]*read.Result, 0, len(results)-i)
 		}
 		ranges = append(ranges, chunk.Range{Key: keys[i], Manifest: r.Manifest, Dst: r.Data})
 		owners = append(owners, r)
 	}
+	*pooled = ranges
 	if len(ranges) == 0 {
 		return
 	}
