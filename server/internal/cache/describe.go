@@ -80,12 +80,15 @@ func (st *store) describe(ctx context.Context, key *kvdv1.DescribeRequest_Key, r
 	for {
 		f, started := st.loads.join(id)
 		if started {
+			defer f.leave()
+			defer st.loads.end(id, f)
 			d, err := st.describeExclusively(ctx, id, key, read)
 			f.publish(ctx, blocks{}, err)
-			st.loads.end(id, f)
 			return d, err
 		}
-		if _, err := f.wait(ctx); err != nil {
+		_, err := f.wait(ctx)
+		f.leave()
+		if err != nil {
 			return layout.Description{}, err
 		}
 	}

@@ -22,10 +22,12 @@ type flight struct {
 	chunk blocks // holds a reference to its buffer, if any, until the last user leaves
 	err   error
 	users atomic.Int32
+
+	published, ended bool // used only by the caller that has started the flight
 }
 
 // join returns the flight for a key, and whether the caller has just started it. If so, it must call
-// publish and then end. Otherwise it must call wait.
+// end. In either case it must call leave last.
 func (g *flights) join(key layout.CacheKey) (f *flight, started bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -52,29 +54,33 @@ func (f *flight) publish(ctx context.Context, chunk blocks, err error) {
 	if ctx.Err() == nil {
 		f.err = err
 	}
+	f.published = true
 	close(f.done)
 }
 
-// end makes later callers start a new flight.
+// end makes later callers start a new flight. If no outcome was published, those who wait try again.
+// Further calls do nothing, so one can be deferred in case of a panic.
 func (g *flights) end(key layout.CacheKey, f *flight) {
+	if f.ended {
+		return
+	}
+	f.ended = true
 	g.mu.Lock()
 	delete(g.active, key)
 	g.mu.Unlock()
-	f.leave()
+	if !f.published {
+		close(f.done)
+	}
 }
 
-// wait returns the outcome. The caller must release the chunk's buffer, if there is one.
+// wait returns the outcome. The chunk is valid until the caller leaves.
 func (f *flight) wait(ctx context.Context) (blocks, error) {
-	defer f.leave()
 	select {
 	case <-f.done:
+		return f.chunk, f.err
 	case <-ctx.Done():
 		return blocks{}, ctx.Err()
 	}
-	if f.chunk.buf != nil {
-		f.chunk.buf.retain()
-	}
-	return f.chunk, f.err
 }
 
 func (f *flight) leave() {

@@ -109,58 +109,44 @@ func (st *store) loadRun(ctx context.Context, run []*chunk, d demand, done func(
 	var own, shared []*chunk
 	for _, c := range run {
 		f, started := st.loads.join(c.key)
+		defer f.leave()
 		flights[c] = f
-		switch {
-		case !started:
+		if !started {
 			shared = append(shared, c)
-		case d.cached(ctx, c): // a flight has ended since the caller looked
-			f.publish(ctx, blocks{}, nil)
+			continue
+		}
+		defer st.loads.end(c.key, f)
+		if d.cached(ctx, c) { // a flight has ended since the caller looked
 			st.loads.end(c.key, f)
 			done(c)
-		default:
+		} else {
 			own = append(own, c)
 		}
 	}
-	// After a panic, end the remaining flights, so that other callers do not wait for them forever.
-	published, ended := 0, 0
-	defer func() {
-		for _, c := range own[published:] {
-			flights[c].publish(ctx, blocks{}, nil)
-		}
-		for _, c := range own[ended:] {
-			st.loads.end(c.key, flights[c])
-		}
-	}()
 	answer := func(c *chunk, b blocks, err error) {
 		c.result.Tier = kvdv1.Tier_TIER_ORIGIN
 		if err != nil {
 			c.fail(err)
 		} else {
+			b.buf.retain()
 			d.deliver(c, b)
 		}
 		done(c)
 	}
 	for _, neighbors := range splitRuns(own) {
-		first := neighbors[0]
-		size := (len(neighbors)-1)*layout.ChunkSize + neighbors[len(neighbors)-1].size
-		buf, err := st.readOrigin(ctx, first.object, first.index*layout.ChunkSize, size, d)
-		for i, c := range neighbors {
-			var b blocks
-			if err == nil {
-				b = hashChunk(buf, i*layout.ChunkSize, c.size)
-				buf.retain()
-			}
-			flights[c].publish(ctx, b, err)
-			published++
-			if err == nil {
-				d.keep(ctx, c, b.bytes())
-			}
+		err := st.readOrigin(ctx, neighbors, d, func(c *chunk, b blocks) {
+			flights[c].publish(ctx, b, nil)
+			d.keep(ctx, c, b.bytes())
 			st.loads.end(c.key, flights[c])
-			ended++
-			answer(c, b, err)
-		}
+			answer(c, b, nil)
+		})
 		if err == nil {
-			buf.release()
+			continue
+		}
+		for _, c := range neighbors {
+			flights[c].publish(ctx, blocks{}, err)
+			st.loads.end(c.key, flights[c])
+			answer(c, blocks{}, err)
 		}
 	}
 	for _, c := range shared {
@@ -251,8 +237,9 @@ func (st *store) expectRead(ctx context.Context, o origin.Object, data []byte) {
 // claim caches a chunk and ends its flight, if it is unclaimed.
 func (st *store) claim(ctx context.Context, key layout.CacheKey, d demand) {
 	if u, ok := st.unclaimed.take(key); ok {
+		defer u.flight.leave()
+		defer st.loads.end(key, u.flight)
 		d.keep(ctx, u.chunk, u.flight.chunk.bytes())
-		st.loads.end(key, u.flight)
 	}
 }
 

@@ -118,19 +118,25 @@ func (st *store) promote(ctx context.Context, c *chunk, r *reply) bool {
 	return true
 }
 
-// readOrigin reads a range of an object into a new buffer, which is a slot if possible.
-func (st *store) readOrigin(ctx context.Context, o origin.Object, off int64, n int, d demand) (*buffer, error) {
-	release, err := st.source.reserve(ctx, n)
+// readOrigin reads neighboring chunks with one request, into a slot if possible, and passes each to
+// use. Their buffer counts toward the origin's share of memory until the last call has returned.
+func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d demand, use func(*chunk, blocks)) error {
+	first := neighbors[0]
+	size := (len(neighbors)-1)*layout.ChunkSize + neighbors[len(neighbors)-1].size
+	release, err := st.source.reserve(ctx, size)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer release()
-	buf := d.newBuffer(n)
-	if err := st.source.readAt(ctx, o, buf.data, off); err != nil {
-		buf.release()
-		return nil, err
+	buf := d.newBuffer(size)
+	defer buf.release()
+	if err := st.source.readAt(ctx, first.object, buf.data, first.index*layout.ChunkSize); err != nil {
+		return err
 	}
-	return buf, nil
+	for i, c := range neighbors {
+		use(c, hashChunk(buf, i*layout.ChunkSize, c.size))
+	}
+	return nil
 }
 
 // keep offers a whole chunk to both tiers. It does not wait for the disk.
