@@ -16,8 +16,8 @@ import (
 const (
 	// fetchDataField is the field number of FetchResponse.data.
 	fetchDataField = 5
-	// holdTime is how long a slot is kept for a client that does not release it. A client that reads
-	// it later finds a wrong checksum and asks again.
+	// holdTime is how long a request's slots are kept after the latest was filled, if the client does
+	// not release them. A client that reads one later finds a wrong checksum and asks again.
 	holdTime = time.Second
 )
 
@@ -66,10 +66,9 @@ type heldSlots struct {
 func (h *heldSlots) add(b blocks) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	switch {
-	case h.expiry == nil:
+	if h.expiry == nil {
 		h.expiry = time.AfterFunc(holdTime, h.release)
-	case len(h.buffers) == 0:
+	} else {
 		h.expiry.Reset(holdTime)
 	}
 	h.buffers = append(h.buffers, b.buf)
@@ -121,6 +120,7 @@ func (*reply) deliverObject(c *chunk, at layout.Place) {
 // deliverSlot answers with the address of blocks in a slot, which need not be verified. It takes over
 // the caller's reference.
 func (r *reply) deliverSlot(c *chunk, b blocks) {
+	held := b // the slot also keeps the blocks that the client has not asked for
 	b = b.narrow(c)
 	place := b.buf.slot.Place()
 	c.result.Delivery = kvdv1.FetchResponse_DELIVERY_SLOT
@@ -130,7 +130,7 @@ func (r *reply) deliverSlot(c *chunk, b blocks) {
 	if c.length < c.size {
 		c.result.BlockChecksums = b.blockSums
 	}
-	r.held.add(b)
+	r.held.add(held)
 }
 
 // deliverInline answers with the bytes that fill stores, unless it returns false.
