@@ -159,16 +159,25 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 			s.cfg.Disk.DropNamespace(id)
 		}
 	}
+	for _, st := range s.closeDropped(namespaces) {
+		st.keepUnclaimed() // without s.mu, which every request needs, because the arena may have to grow
+	}
+}
+
+// closeDropped closes the stores of dropped namespaces and returns the others.
+func (s *Service) closeDropped(namespaces *meta.Namespaces) (open []*store) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for id, st := range s.mu.stores {
-		st.keepUnclaimed()
-		if namespaces.Dropped(id) {
-			st.close()
-			st.source.origin.Close()
-			delete(s.mu.stores, id)
+		if !namespaces.Dropped(id) {
+			open = append(open, st)
+			continue
 		}
+		st.close()
+		st.source.origin.Close()
+		delete(s.mu.stores, id)
 	}
+	return open
 }
 
 // applyQuota limits a namespace's disk tier to this node's share of its storage quota.
