@@ -137,7 +137,11 @@ func TestStagedTiers(t *testing.T) {
 		require.Zero(t, counted(t, node, "kvd_cache_grpc_bytes_total", "data"))
 
 		const block = layout.BlockSize
-		for i, r := range [][2]int{{0, block / 2}, {1, 3 * block}, {block, 2 * block}, {block - 1, block}, {slotSample - block, block}} {
+		ranges := [][2]int{
+			{0, block / 2}, {1, 3 * block}, {block, 2 * block}, {block - 1, block}, {slotSample - block, block},
+			{128, slotSample - 128}, // all blocks, but not all bytes
+		}
+		for i, r := range ranges {
 			want := randomValue(c.sizes[string(onDisk[i])])[r[0]:][:r[1]]
 			reader, err := c.sdk.Open(c.ctx, onDisk[i])
 			require.NoError(t, err)

@@ -190,6 +190,7 @@ func TestRead(t *testing.T) {
 					require.Equal(t, 1, released)
 					require.True(t, e.Verify(buf))
 					require.Equal(t, layout.ValueSum(data), e.Checksum)
+					require.Len(t, e.BlockSums, layout.BlockSumsSize(k.Size))
 					require.Equal(t, data[off:][:n], buf[e.Offset+off-e.Start:][:n])
 					require.Less(t, e.Length, n+2*layout.BlockSize)
 					require.False(t, bytes.Contains(buf, []byte("private!")))

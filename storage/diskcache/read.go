@@ -22,7 +22,7 @@ type Extent struct {
 	Start          int // their offset in the chunk
 	// Checksum is the chunk's layout.ValueSum.
 	Checksum uint64
-	// BlockSums holds the chunk's block checksums, or is nil if the extent is the whole chunk. It
+	// BlockSums holds the chunk's block checksums, or is empty if the chunk is a single block. It
 	// does not alias the buffer.
 	BlockSums []byte
 }
@@ -30,7 +30,7 @@ type Extent struct {
 // Verify reports whether the blocks in buf match their checksums.
 func (e Extent) Verify(buf []byte) bool {
 	blocks := buf[e.Offset:][:e.Length]
-	if e.BlockSums == nil {
+	if len(e.BlockSums) == 0 {
 		return layout.ValueSum(blocks) == e.Checksum
 	}
 	return layout.SumOfBlockSums(e.BlockSums) == e.Checksum && layout.VerifyBlocks(e.BlockSums, blocks, e.Start)
@@ -189,9 +189,7 @@ func (p place) readRecord(k *hashedKey, start, end int, buf []byte) (Extent, err
 		return Extent{}, errDamaged
 	}
 	e := Extent{Offset: at + prefix, Length: end - start, Start: start, Checksum: h.checksum}
-	if e.Length < k.Size {
-		e.BlockSums = bytes.Clone(buf[at+headerSize : at+prefix])
-	}
+	e.BlockSums = bytes.Clone(buf[at+headerSize : at+prefix])
 	if start > 0 {
 		used := spanSize(prefix)
 		at, err = p.readSpan(buf[used:], p.offset+int64(prefix+start), e.Length)
@@ -234,9 +232,7 @@ func (p place) discard(cause error) {
 // read is like Cache.Read for a chunk that is not written yet.
 func (w *write) read(start, end int, buf []byte) Extent {
 	sums := make([]byte, layout.BlockSumsSize(len(w.data)))
-	e := Extent{Length: copy(buf, w.data[start:end]), Start: start, Checksum: layout.PutBlockSums(sums, w.data)}
-	if e.Length < len(w.data) {
-		e.BlockSums = sums
-	}
-	return e
+	checksum := layout.PutBlockSums(sums, w.data)
+	length := copy(buf, w.data[start:end])
+	return Extent{Length: length, Start: start, Checksum: checksum, BlockSums: sums}
 }

@@ -69,7 +69,7 @@ type blocks struct {
 	length int
 
 	checksum  uint64 // the chunk's layout.ValueSum
-	blockSums []byte // the chunk's block checksums; may be nil if the blocks are all of it
+	blockSums []byte // the chunk's block checksums
 }
 
 // hashChunk returns the blocks of the whole chunk at the given position in buf.
