@@ -164,6 +164,23 @@ func TestOriginOutageIsWaitedOut(t *testing.T) {
 	})
 }
 
+func TestOutageWhileOneNodeIsDenied(t *testing.T) {
+	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
+		keys, _ := f.writeSamples(12)
+		ctx, cancel := context.WithTimeout(f.ctx, time.Minute)
+		defer cancel()
+		f.ctx = ctx
+		denied := func(context.Context) error { return origin.ErrDenied }
+		f.breakAll(func(context.Context) error { return origin.ErrUnavailable })
+		f.faults[2].Store(&denied)
+		var reads sync.WaitGroup
+		reads.Go(func() { f.epoch(f.sick, keys...) })
+		time.Sleep(20 * time.Second)
+		f.faults[0].Store(nil)
+		reads.Wait()
+	})
+}
+
 func TestHungOriginAffectsNothingElse(t *testing.T) {
 	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
 		keys, _ := f.writeSamples(64)

@@ -125,8 +125,7 @@ func (r *Reader) nextStep(p *part, owners int) step {
 	default:
 		return finish
 	}
-	// A node that has reached the origin knows more than one that has not.
-	if p.originErr == nil || errors.Is(p.originErr, conn.ErrOriginUnavailable) {
+	if len(p.asked) == 0 || outranks(p.err, p.originErr) {
 		p.originErr = p.err
 	}
 	p.asked = append(p.asked, p.node)
@@ -139,6 +138,16 @@ func (r *Reader) nextStep(p *part, owners int) step {
 		return retryLater
 	}
 	return finish
+}
+
+// outranks reports whether one owner's error from the origin is more telling than another's. A node
+// that found the object changed has reached the origin. One that reports an outage may succeed later,
+// even if others are denied access or lack a mount.
+func outranks(err, other error) bool {
+	if errors.Is(other, conn.ErrChanged) {
+		return false
+	}
+	return errors.Is(err, conn.ErrChanged) || errors.Is(err, conn.ErrOriginUnavailable)
 }
 
 // giveUp ends a part's retries for the given reason.
