@@ -459,3 +459,53 @@ func TestReadsAvoidSlowNode(t *testing.T) {
 		require.Greater(t, served(), before, "a node that has recovered is used again")
 	})
 }
+
+// laggingConn delays what it receives by the number of nanoseconds in lag.
+type laggingConn struct {
+	net.Conn
+	lag *atomic.Int64
+}
+
+func (c laggingConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	time.Sleep(time.Duration(c.lag.Load()))
+	return n, err
+}
+
+func TestSlowNodeIsLastResort(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		c.writeSamples(20)
+		c.warm(client.WarmOptions{})
+		items := c.list("")
+		var lag atomic.Int64
+		defer lag.Store(0)
+		slow := c.nodes[2].Address()
+		partitioned, partition := context.WithCancel(c.ctx)
+		defer partition()
+		c.cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
+			conn, err := testDial(ctx, addr)
+			if err != nil {
+				return nil, err
+			}
+			if addr == slow {
+				return laggingConn{conn, &lag}, nil
+			}
+			context.AfterFunc(partitioned, func() { _ = conn.Close() })
+			return conn, nil
+		}
+		c.sdk = c.dial("data")
+		epoch := func() {
+			for _, r := range c.sdk.GetMany(c.ctx, items, nil) {
+				require.NoError(t, r.Err)
+			}
+		}
+		epoch()
+		lag.Store(int64(600 * time.Millisecond))
+		for range 3 { // until the node has relapsed
+			epoch()
+			time.Sleep(3 * time.Second)
+		}
+		partition()
+		epoch()
+	})
+}

@@ -20,17 +20,26 @@ const ownerPenalty = 5 * time.Second
 // this set, a chunk may be fetched from the origin twice, but results remain correct.
 func (c *Cluster) Owners(ctx context.Context) []*Node {
 	all := c.Nodes()
-	live := slices.DeleteFunc(slices.Clone(all), func(n *Node) bool {
-		// Wait for the first attempt to connect to n. Otherwise a new Cluster would see only the
-		// node that it dialed as live, and would fetch every chunk from that node.
+	for _, n := range all {
+		// Otherwise a new Cluster would see only the node that it dialed as live, and would fetch
+		// every chunk from that node.
 		n.AwaitFirstAttempt(ctx)
-		return n.sess.Load() == nil || n.avoidUntil.Load() > c.steady.Nanos() || n.Slow()
-	})
-	if len(live) == 0 {
-		return all
 	}
-	return live
+	for _, eligible := range [...]func(*Node) bool{(*Node).prompt, (*Node).usable} {
+		owners := slices.DeleteFunc(slices.Clone(all), func(n *Node) bool { return !eligible(n) })
+		if len(owners) > 0 {
+			return owners
+		}
+	}
+	return all
 }
+
+// usable reports whether the node is connected and has not failed recently.
+func (n *Node) usable() bool {
+	return n.sess.Load() != nil && n.avoidUntil.Load() <= n.c.steady.Nanos()
+}
+
+func (n *Node) prompt() bool { return n.usable() && !n.Slow() }
 
 // Score ranks the node as an owner of the key with hash h. The highest score wins.
 func (n *Node) Score(h layout.KeyHash) float64 {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -55,14 +56,15 @@ func (n *Node) Slow() bool {
 }
 
 // Watch returns a context for a request that another node could serve too. It is canceled if the node
-// turns out to be slow. The caller must call stop, which returns ErrSlow in that case.
+// turns out to be slow while another is not. The caller must call stop, which returns ErrSlow in that
+// case.
 //
 // A request that is late may just be waiting for the origin. Sending a second one at once, as hedging
 // usually does, would then double the origin's load, so the node is probed first.
 func (n *Node) Watch(ctx context.Context) (_ context.Context, stop func() error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	timer := time.AfterFunc(lateAfter, func() {
-		for !n.Slow() {
+		for !n.Slow() || !slices.ContainsFunc(n.c.Nodes(), (*Node).prompt) {
 			n.compare()
 			if !syncutil.Sleep(ctx, lateAfter/2) {
 				return
