@@ -25,6 +25,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -260,7 +261,8 @@ func TestStagedChunkIsEvicted(t *testing.T) {
 			require.NoError(t, err)
 		})
 		require.NoError(t, err)
-		require.LessOrEqual(t, s.StagingFailures, uint64(1))
+		require.Zero(t, s.StagingFailures, "the slot outlives the chunk")
+		require.Equal(t, client.ChunkStats{Disk: 1}, s.Chunks)
 	})
 }
 
@@ -346,6 +348,23 @@ func TestTwoSidedNamespaceIsNotStaged(t *testing.T) {
 		item := c.list("")[0]
 		require.Equal(t, kvdv1.FetchResponse_DELIVERY_SLOT, c.stage("data", item).GetDelivery())
 		require.Equal(t, kvdv1.FetchResponse_DELIVERY_INLINE, c.stage("private", item).GetDelivery())
+	})
+}
+
+func TestFetchAuthorizesEachRequest(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		g := startAuthCluster(t, 1, 1)
+		granted := g.namespace("a")
+		other := g.namespace("b")
+		stream, err := kvdv1.NewCacheClient(g.conns[0]).Fetch(as(t.Context(), g.token(0, "a:read")))
+		require.NoError(t, err)
+		fetch := func(namespace uint32) error {
+			require.NoError(t, stream.Send(&kvdv1.FetchRequest{NamespaceId: namespace, Mode: kvdv1.FetchRequest_MODE_READ_REPLICATED}))
+			_, err := stream.Recv()
+			return err
+		}
+		require.NoError(t, fetch(granted))
+		require.Equal(t, kvdv1.ErrorDetail_REASON_DENIED, rpcerr.ReasonOf(fetch(other)))
 	})
 }
 
