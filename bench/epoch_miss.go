@@ -301,6 +301,10 @@ func (o *epochBench) slowNode(ctx context.Context) error {
 		o.record("slow node: "+name, total)
 		return total, nil
 	}
+	// The first epoch also connects and maps regions, which would lower the reference.
+	if _, err := pool.read(o.rng.Perm(d.Files)); err != nil {
+		return err
+	}
 	healthy, err := epochs("healthy", duration/3)
 	if err != nil {
 		return err
