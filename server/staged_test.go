@@ -353,7 +353,7 @@ func TestTwoSidedNamespaceIsNotStaged(t *testing.T) {
 
 func TestFetchAuthorizesEachRequest(t *testing.T) {
 	virtual(t, func(t *testing.T) {
-		g := startAuthCluster(t, 1, 1)
+		g := startAuthCluster(t, 1, 1, func(cfg *Config) { cfg.Auth.AllowPlaintext = true })
 		granted := g.namespace("a")
 		other := g.namespace("b")
 		stream, err := kvdv1.NewCacheClient(g.conns[0]).Fetch(as(t.Context(), g.token(0, "a:read")))
