@@ -212,7 +212,7 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 	if err := d.checkVersion(root, w.Key, w.Replaces); err != nil {
 		return "", err
 	}
-	if err := ctx.Err(); err != nil {
+	if err := expired(ctx); err != nil {
 		return "", err
 	}
 	if err := root.Rename(stagedName(uploadID), w.Key); err != nil {
@@ -246,7 +246,7 @@ func (d *dirDriver) Delete(ctx context.Context, key, version string) error {
 		if err := d.checkVersion(root, key, version); err != nil {
 			return struct{}{}, err
 		}
-		if err := ctx.Err(); err != nil {
+		if err := expired(ctx); err != nil {
 			return struct{}{}, err
 		}
 		if err := root.Remove(key); err != nil {
@@ -315,7 +315,7 @@ func (d *dirDriver) CopyParts(ctx context.Context, u Upload, source Object, prog
 			if err := to.Sync(); err != nil {
 				return nil, err
 			}
-			if err := ctx.Err(); err != nil {
+			if err := expired(ctx); err != nil {
 				return nil, err
 			}
 			progress()

@@ -11,6 +11,7 @@ import (
 // file system call may go on reading after the attempt, when the caller has reused its buffers. Such
 // reads fail, so they cannot send wrong bytes.
 type Payload struct {
+	ctx      context.Context // of the attempt
 	size     int64
 	progress func()
 
@@ -20,7 +21,7 @@ type Payload struct {
 }
 
 func newPayload(ctx context.Context, slices [][]byte) *Payload {
-	p := &Payload{slices: slices, progress: watchdogOf(ctx).progress}
+	p := &Payload{ctx: ctx, slices: slices, progress: watchdogOf(ctx).progress}
 	for _, s := range slices {
 		p.size += int64(len(s))
 	}
@@ -54,6 +55,9 @@ func (p *Payload) ReadAt(b []byte, off int64) (int, error) {
 	defer p.mu.Unlock()
 	if p.revoked {
 		return 0, context.Canceled
+	}
+	if err := expired(p.ctx); err != nil {
+		return 0, err
 	}
 	p.progress()
 	n := 0

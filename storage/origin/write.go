@@ -261,6 +261,9 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 func (o *Origin) send(ctx context.Context, c change) (version string, err error) {
 	sent := false
 	err = o.attemptWrite(ctx, operation{timeout: c.timeout, call: func(ctx context.Context) (err error) {
+		if err := expired(ctx); err != nil {
+			return err
+		}
 		sent = true
 		version, err = c.send(ctx)
 		return err
@@ -273,10 +276,19 @@ func (o *Origin) send(ctx context.Context, c change) (version string, err error)
 		return "", errRaced
 	case errors.Is(err, ErrUnavailable):
 		return "", fmt.Errorf("%w: %w", ErrUncertain, err)
-	case ctx.Err() != nil && errors.Is(err, ctx.Err()):
+	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
 		return "", fmt.Errorf("%w: %w: %w", ErrUncertain, ErrUnavailable, err)
 	}
 	return "", err
+}
+
+// expired is like ctx.Err, but reads the clock. A process that resumes after a pause runs for a moment
+// before its timers fire, and must not use that moment to send a write that is overdue.
+func expired(ctx context.Context) error {
+	if deadline, ok := ctx.Deadline(); ok && !time.Now().Before(deadline) {
+		return context.DeadlineExceeded
+	}
+	return ctx.Err()
 }
 
 // attemptWrite waits for its turn and runs op once. It does not tell the monitor, because an origin
@@ -333,10 +345,21 @@ func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part
 		parts, err = o.driver.CopyParts(ctx, u, source, watchdogOf(ctx).progress)
 		return err
 	})
+	if err == nil {
+		err = o.checkUnchanged(ctx, source) // the store may have ignored the condition
+	}
 	if errors.Is(err, ErrNotFound) {
 		err = fmt.Errorf("%w: the object was deleted", ErrChanged)
 	}
 	return parts, o.wrap("copy", source.Key, err)
+}
+
+func (o *Origin) checkUnchanged(ctx context.Context, obj Object) error {
+	current, _, err := o.inspect(ctx, obj.Key)
+	if err == nil && current.Version != obj.Version {
+		return ErrChanged
+	}
+	return err
 }
 
 // Abort discards the parts of an upload. It succeeds if the upload has already ended.

@@ -28,7 +28,7 @@ type Counts struct {
 	Uploads, Aborts    int64
 	BytesIn            int64 // in the bodies of requests
 	Refused            int64 // requests over Faults.RequestsPerSecond
-	Failed             int64 // requests that suffered Faults.Failure
+	Failed             int64 // requests that suffered Faults.Failure, ReadOnly or Full
 	Bytes              int64 // object data in the responses that were sent completely
 	InFlight           int64 // requests being served now
 	MaxInFlight        int64
@@ -152,7 +152,10 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusServiceUnavailable, "SlowDown")
 		return
 	}
-	if failure != "" {
+	if !isWrite && (failure == LostResponse || failure == Late) {
+		failure = ""
+	}
+	if failure != "" || isWrite && faults.ReadOnly || r.Method == http.MethodPut && faults.Full {
 		s.add(&s.counts.Failed, 1)
 	}
 	w, ok := faults.inject(failure, w, r)

@@ -65,6 +65,7 @@ func (s *Server) serveWrite(w http.ResponseWriter, req writeRequest, faults *inj
 	if faults.IgnoreConditions {
 		req.header.Del("If-Match")
 		req.header.Del("If-None-Match")
+		req.header.Del("X-Amz-Copy-Source-If-Match")
 	}
 	switch {
 	case !writable, faults.ReadOnly:

@@ -26,10 +26,16 @@ const (
 	Bucket    = "datasets"
 	AccessKey = "test-access-key"
 	SecretKey = "test-secret-key"
+
+	// Unlike the first, these credentials may write.
+	WriterAccessKey = "test-writer-key"
+	WriterSecretKey = "test-writer-secret"
 )
 
 const identities = `{"identities": [
 	{"name": "anonymous", "actions": ["Admin", "Read", "Write", "List"]},
+	{"name": "writer", "actions": ["Read", "Write", "List"],
+	 "credentials": [{"accessKey": "` + WriterAccessKey + `", "secretKey": "` + WriterSecretKey + `"}]},
 	{"name": "kvd", "actions": ["Read", "List"],
 	 "credentials": [{"accessKey": "` + AccessKey + `", "secretKey": "` + SecretKey + `"}]}]}`
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"hash/crc32"
 	"net/http"
-	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/aws/middleware"
@@ -74,7 +73,6 @@ func (b *s3Bucket) createUpload(ctx context.Context, w origin.Write, _ string) (
 	err := b.do(func(c *s3.Client) (err error) {
 		out, err = c.CreateMultipartUpload(ctx, &s3.CreateMultipartUploadInput{
 			Bucket: &b.name, Key: &w.Key, ContentType: &w.ContentType, Metadata: w.Metadata,
-			ChecksumAlgorithm: types.ChecksumAlgorithmCrc32,
 		})
 		return err
 	})
@@ -84,14 +82,8 @@ func (b *s3Bucket) createUpload(ctx context.Context, w origin.Write, _ string) (
 	return aws.ToString(out.UploadId), nil
 }
 
-// partTag joins what complete must repeat about a part. The checksum may be empty.
-func partTag(etag *string, checksum string) string {
-	if unquote(etag) == "" {
-		return ""
-	}
-	return checksum + " " + unquote(etag)
-}
-
+// putPart has the store verify a checksum. The upload does not declare one, because MinIO would then
+// refuse to copy parts into it.
 func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (string, error) {
 	checksum := encodeChecksum(data.Checksum(crc32.IEEETable))
 	var out *s3.UploadPartOutput
@@ -105,7 +97,7 @@ func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, 
 	if err != nil {
 		return "", err
 	}
-	return partTag(out.ETag, checksum), nil
+	return unquote(out.ETag), nil
 }
 
 func (b *s3Bucket) copyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error) {
@@ -144,17 +136,13 @@ func (b *s3Bucket) copyPart(ctx context.Context, u origin.Upload, number int, so
 	if out.CopyPartResult == nil || unquote(out.CopyPartResult.ETag) == "" {
 		return "", malformed("the response does not confirm the copy")
 	}
-	return partTag(out.CopyPartResult.ETag, aws.ToString(out.CopyPartResult.ChecksumCRC32)), nil
+	return unquote(out.CopyPartResult.ETag), nil
 }
 
 func (b *s3Bucket) complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (string, error) {
 	completed := make([]types.CompletedPart, len(parts))
 	for i, p := range parts {
-		checksum, etag, _ := strings.Cut(p.Tag, " ")
-		completed[i] = types.CompletedPart{PartNumber: new(int32(p.Number)), ETag: quote(etag)}
-		if checksum != "" {
-			completed[i].ChecksumCRC32 = &checksum
-		}
+		completed[i] = types.CompletedPart{PartNumber: new(int32(p.Number)), ETag: quote(p.Tag)}
 	}
 	in := s3.CompleteMultipartUploadInput{
 		Bucket: &b.name, Key: &u.Key, UploadId: &u.ID, MultipartUpload: &types.CompletedMultipartUpload{Parts: completed},

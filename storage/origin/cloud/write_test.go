@@ -32,6 +32,14 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
+const oddKey = "run 1/a+b%é"
+
+func randomBytes(n int) []byte {
+	data := make([]byte, n)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
+	return data
+}
+
 func openWritable(t *testing.T, url string) *origin.Origin {
 	store, err := NewStore("test", url)
 	require.NoError(t, err)
@@ -60,6 +68,7 @@ func TestWritesToS3(t *testing.T) {
 		s, bucket := startWritableS3(t)
 		s.SetFaults(s3test.Faults{IgnoreConditions: ignore})
 		testWrites(t, s.BucketURL("bucket"))
+		testCopy(t, s.BucketURL("bucket"))
 		assert.Empty(t, bucket.Uploads())
 		assert.Empty(t, slices.Collect(bucket.List("")))
 	}
@@ -68,6 +77,7 @@ func TestWritesToS3(t *testing.T) {
 func TestWritesToGCS(t *testing.T) {
 	bucket := startGCS(t)
 	testWrites(t, "gs://bucket")
+	testCopy(t, "gs://bucket")
 	assert.Empty(t, bucket.objects)
 }
 
@@ -75,11 +85,39 @@ func TestWritesToDirectory(t *testing.T) {
 	for _, parameters := range []string{"", "?strict=true"} {
 		dir := t.TempDir()
 		testWrites(t, dir+parameters)
+		testCopy(t, dir+parameters)
 		left, err := fs.Glob(os.DirFS(dir), "runs/*")
 		require.NoError(t, err)
 		assert.Equal(t, []string{"runs/" + origin.StagingDir}, left)
 		assert.NoError(t, os.Remove(filepath.Join(dir, left[0])), "no upload is left")
 	}
+}
+
+// testCopy checks copies inside a store. It leaves the store empty.
+func testCopy(t *testing.T, url string) {
+	ctx := t.Context()
+	o := openWritable(t, url)
+	require.NoError(t, o.CheckWritable(ctx))
+	data := randomBytes(17<<20 + 3)
+	source, err := o.Put(ctx, origin.Write{Key: oddKey, ID: "source"}, data)
+	require.NoError(t, err)
+	source.Size = int64(len(data))
+
+	w := origin.Write{Key: "copy", ID: "copy"}
+	upload, err := o.CreateUpload(ctx, w)
+	require.NoError(t, err)
+	_, err = o.CopyParts(ctx, upload, origin.Object{Key: oddKey, Size: source.Size, Version: "7777"})
+	require.ErrorIs(t, err, origin.ErrChanged)
+	parts, err := o.CopyParts(ctx, upload, source)
+	require.NoError(t, err)
+	copied, err := o.Complete(ctx, w, upload, parts)
+	require.NoError(t, err)
+	assert.True(t, bytes.Equal(data, readAll(t, o, "copy")))
+	current, writeID, err := o.Inspect(ctx, "copy")
+	require.NoError(t, err)
+	assert.Equal(t, []string{copied.Version, w.ID}, []string{current.Version, writeID})
+	require.NoError(t, o.Delete(ctx, source.Key, source.Version))
+	require.NoError(t, o.Delete(ctx, copied.Key, copied.Version))
 }
 
 // testWrites checks what every store must do. It leaves the store empty.
@@ -89,7 +127,7 @@ func testWrites(t *testing.T, url string) {
 	other := openWritable(t, url)
 	require.NoError(t, o.CheckWritable(ctx))
 
-	const key = "run 1/a+b%é"
+	const key = oddKey
 	first := origin.Write{Key: key, ID: "first", ContentType: "text/plain", Metadata: map[string]string{"step": "1", "bad name": "\n"}}
 	v1, err := o.Put(ctx, first, []byte("on"), nil, []byte("e"))
 	require.NoError(t, err)
@@ -104,8 +142,7 @@ func testWrites(t *testing.T, url string) {
 	assert.Equal(t, "first", conflict.WriteID)
 	assert.Equal(t, "one", string(readAll(t, o, key)))
 
-	data := make([]byte, 17<<20+3)
-	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
+	data := randomBytes(6 << 20)
 	second := origin.Write{Key: key, ID: "second", Replaces: v1.Version}
 	upload, err := o.CreateUpload(ctx, second)
 	require.NoError(t, err)
@@ -124,20 +161,6 @@ func testWrites(t *testing.T, url string) {
 	require.NoError(t, o.Abort(ctx, upload))
 	assert.True(t, bytes.Equal(data, readAll(t, o, key)))
 
-	copied := origin.Write{Key: "copy", ID: "third"}
-	upload, err = o.CreateUpload(ctx, copied)
-	require.NoError(t, err)
-	_, err = o.CopyParts(ctx, upload, origin.Object{Key: key, Size: 3, Version: v1.Version})
-	require.ErrorIs(t, err, origin.ErrChanged)
-	parts, err := o.CopyParts(ctx, upload, origin.Object{Key: key, Size: int64(len(data)), Version: v2.Version})
-	require.NoError(t, err)
-	v3, err := o.Complete(ctx, copied, upload, parts)
-	require.NoError(t, err)
-	assert.True(t, bytes.Equal(data, readAll(t, o, "copy")))
-	current, writeID, err := o.Inspect(ctx, "copy")
-	require.NoError(t, err)
-	assert.Equal(t, []string{v3.Version, "third"}, []string{current.Version, writeID})
-
 	aborted := origin.Write{Key: "aborted", ID: "fourth"}
 	upload, err = o.CreateUpload(ctx, aborted)
 	require.NoError(t, err)
@@ -147,14 +170,14 @@ func testWrites(t *testing.T, url string) {
 	_, err = o.Complete(ctx, aborted, upload, []origin.Part{part})
 	require.ErrorIs(t, err, origin.ErrNoUpload)
 
-	empty, err := o.Put(ctx, origin.Write{Key: "copy", ID: "fifth", Replaces: v3.Version})
+	empty, err := o.Put(ctx, origin.Write{Key: "empty", ID: "fifth"})
 	require.NoError(t, err)
-	assert.Empty(t, readAll(t, o, "copy"))
+	assert.Empty(t, readAll(t, o, "empty"))
 
 	require.ErrorIs(t, o.Delete(ctx, key, v1.Version), origin.ErrConflict)
 	require.NoError(t, o.Delete(ctx, key, v2.Version))
 	require.NoError(t, o.Delete(ctx, key, v2.Version))
-	require.NoError(t, o.Delete(ctx, "copy", empty.Version))
+	require.NoError(t, o.Delete(ctx, "empty", empty.Version))
 	_, err = o.Put(ctx, origin.Write{Key: key, ID: "sixth", Replaces: v2.Version})
 	require.ErrorIs(t, err, origin.ErrConflict)
 	keys, err = listKeys(ctx, o)

@@ -1,0 +1,104 @@
+// Package minio runs MinIO on loopback, as a real S3 server for tests.
+package minio
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"net/http"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
+
+	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+// The server has one bucket. Anyone may read it, and these credentials may do anything.
+const (
+	Bucket    = "datasets"
+	AccessKey = "test-writer-key"
+	SecretKey = "test-writer-secret"
+)
+
+const publicPolicy = `{"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Principal": "*",
+	"Action": ["s3:GetObject", "s3:ListBucket"], "Resource": ["arn:aws:s3:::` + Bucket + `", "arn:aws:s3:::` + Bucket + `/*"]}]}`
+
+// Server is a running MinIO process.
+type Server struct {
+	Endpoint string // http://HOST:PORT
+	// Stop kills the process and waits for it. It is idempotent.
+	Stop func()
+}
+
+// Start runs the minio program from PATH with its data in dir, and waits until Bucket exists.
+func Start(ctx context.Context, dir string) (*Server, error) {
+	port, err := ports.Take("127.0.0.1", 1)
+	if err != nil {
+		return nil, err
+	}
+	address := fmt.Sprint("127.0.0.1:", port[0])
+	cmd := exec.Command("minio", "server", "--quiet", "--address", address, filepath.Join(dir, "data"))
+	var log bytes.Buffer
+	cmd.Stderr = &log
+	cmd.Env = []string{
+		"HOME=" + dir, "MINIO_ROOT_USER=" + AccessKey, "MINIO_ROOT_PASSWORD=" + SecretKey, "MINIO_BROWSER=off", "MINIO_UPDATE=off",
+	}
+	if err := cmd.Start(); err != nil {
+		return nil, fmt.Errorf("start MinIO: %w; make test-s3 installs it", err)
+	}
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	exited := make(chan struct{})
+	go func() {
+		_ = cmd.Wait()
+		cancel()
+		close(exited)
+	}()
+	s := &Server{Endpoint: "http://" + address, Stop: func() {
+		_ = cmd.Process.Kill()
+		<-exited
+	}}
+	for syncutil.Sleep(ctx, 100*time.Millisecond) {
+		_ = s.put(ctx, "/"+Bucket, "") // creates the bucket unless it exists
+		if err = s.put(ctx, "/"+Bucket+"?policy", publicPolicy); err == nil {
+			return s, nil
+		}
+	}
+	s.Stop()
+	return nil, fmt.Errorf("start MinIO: %v; log:\n%.2000s", err, log.Bytes())
+}
+
+// SetQuota limits the bucket to the given size in bytes. Zero removes the limit.
+func (s *Server) SetQuota(ctx context.Context, size int64) error {
+	return s.put(ctx, "/minio/admin/v3/set-bucket-quota?bucket="+Bucket, fmt.Sprintf(`{"size": %d, "quota": %[1]d, "quotatype": "hard"}`, size))
+}
+
+func (s *Server) put(ctx context.Context, path, body string) error {
+	req, err := http.NewRequestWithContext(ctx, http.MethodPut, s.Endpoint+path, strings.NewReader(body))
+	if err != nil {
+		return err
+	}
+	sum := fmt.Sprintf("%x", sha256.Sum256([]byte(body)))
+	req.Header.Set("X-Amz-Content-Sha256", sum)
+	credentials := aws.Credentials{AccessKeyID: AccessKey, SecretAccessKey: SecretKey}
+	if err := v4.NewSigner().SignHTTP(ctx, credentials, req, sum, "s3", "us-east-1", time.Now()); err != nil {
+		return err
+	}
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	message, err := io.ReadAll(resp.Body)
+	if resp.StatusCode >= http.StatusMultipleChoices {
+		return fmt.Errorf("put %s: %s: %s", path, resp.Status, message)
+	}
+	return err
+}
