@@ -92,15 +92,23 @@ func (n *Node) collect(ctx context.Context) error {
 }
 
 func (n *Node) checkDisk() {
-	changed, err := n.disk.Refresh()
-	switch reason := n.disk.ReadOnlyReason(); {
-	case err != nil:
+	if err := n.refreshDisk(); err != nil {
 		n.log.Error("failed to check free disk space", "err", err)
-	case changed && reason != "":
+	}
+}
+
+// refreshDisk measures the free space, and logs if the node stops or resumes accepting writes.
+func (n *Node) refreshDisk() error {
+	changed, err := n.disk.Refresh()
+	if !changed {
+		return err
+	}
+	if reason := n.disk.ReadOnlyReason(); reason != "" {
 		n.log.Error("rejecting writes because disk space is low", "reason", reason)
-	case changed:
+	} else {
 		n.log.Info("disk space recovered; accepting writes")
 	}
+	return nil
 }
 
 func every(ctx context.Context, c clock.Clock, interval time.Duration, f func()) {

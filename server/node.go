@@ -217,8 +217,7 @@ func (n *Node) open(context.Context) error {
 	n.openDiskCache()
 	n.registerStats()
 	n.openServices()
-	_, err := n.disk.Refresh()
-	return err
+	return n.refreshDisk()
 }
 
 // serve starts Raft and the background tasks.
