@@ -19,7 +19,10 @@ const (
 	// spans several election timeouts.
 	exposure = 2500 * time.Millisecond
 
+	servingLog = "node is serving"
+	joiningLog = "waiting to join"
 	damagedLog = "data is damaged"
+	corruptLog = "found corrupt data"
 	foreignLog = "a node of another cluster"
 )
 
@@ -74,18 +77,25 @@ func (r *Runner) expose(ctx context.Context, e Event, n, lagging *env.Node, f *h
 		return r.reuseAddress(ctx, n, lagging, f)
 	}
 	from := n.LogSize()
+	laggingFrom := lagging.LogSize()
 	r.damaged.Store(n)
 	if err := errors.Join(killNodes(r.Env.Nodes...), tamper(e, n, f), lagging.Start(), n.Start()); err != nil {
 		return err
 	}
+	// On a busy host, starting can take longer than the exposure.
+	r.until(ctx, func() bool {
+		started := n.Logged(servingLog, from) || n.Logged(joiningLog, from) || n.Logged(damagedLog, from)
+		return started && lagging.Logged(servingLog, laggingFrom)
+	})
 	pause(ctx, exposure)
-	f.Seen = e.Kind == Wipe || n.Logged(damagedLog, from)
-	if f.Seen {
+	if e.Kind == Wipe || n.Logged(damagedLog, from) {
+		f.Seen = true
 		return nil
 	}
-	// The damage is harmless or has not been read yet. Wipe the node, so that the damage cannot
-	// surface while the next fault damages a second node.
-	f.Detail += "not detected, so the node was wiped; "
+	// The damage is harmless, has not been read yet, or is kept for the sake of a quorum. Wipe the
+	// node, so that the damage cannot surface while the next fault damages a second node.
+	f.Seen = n.Logged(corruptLog, from)
+	f.Detail += "the node kept its data, so it was wiped; "
 	return errors.Join(killNodes(n), os.RemoveAll(n.DataDir))
 }
 
