@@ -167,6 +167,47 @@ func large(i int) Key {
 	return k
 }
 
+func TestReadMany(t *testing.T) {
+	cfg := onDisk(t, 1<<14)
+	cfg.Dirs = append(cfg.Dirs, t.TempDir())
+	run(t, cfg, func(t *testing.T, c *fixture) {
+		const stored = 3 * maxSpans
+		released := 0
+		reads := make([]Read, stored+1)
+		for i := range reads {
+			k := large(i)
+			if i < stored {
+				c.store(k)
+			}
+			off := i % 3 * layout.BlockSize
+			buf := alignedBuffer(BufferSize(k.Size, off, 100))
+			reads[i] = Read{Key: k, Offset: off, Length: 100, Buf: buf, Release: func() { released++ }}
+		}
+		c.ReadMany(t.Context(), reads)
+		require.Equal(t, len(reads), released)
+		require.False(t, reads[stored].Found)
+		for _, r := range reads[:stored] {
+			require.True(t, r.Found)
+			require.True(t, r.Extent.Verify(r.Buf))
+			require.Equal(t, contents(r.Key)[r.Offset:][:100], r.Buf[r.Extent.Offset:][:100])
+		}
+
+		// The buffers still hold valid chunks, so a short read must not go unnoticed.
+		for _, dir := range cfg.Dirs {
+			paths, err := filepath.Glob(filepath.Join(dir, "*"+dataSuffix))
+			require.NoError(t, err)
+			for _, path := range paths {
+				require.NoError(t, os.Truncate(path, 0))
+			}
+		}
+		c.ReadMany(t.Context(), reads)
+		for _, r := range reads {
+			require.False(t, r.Found)
+		}
+		require.EqualValues(t, stored, c.Stats().Corruptions)
+	})
+}
+
 func TestRead(t *testing.T) {
 	run(t, onDisk(t, 1<<14), func(t *testing.T, c *fixture) {
 		// Queued together, the chunks are packed, so they start at different offsets within a block.
@@ -185,8 +226,10 @@ func TestRead(t *testing.T) {
 					off, n := r[0], r[1]
 					buf := alignedBuffer(BufferSize(k.Size, off, n))
 					released := 0
-					e, ok := c.Read(t.Context(), k, off, n, buf, func() { released++ })
-					require.True(t, ok)
+					reads := []Read{{Key: k, Offset: off, Length: n, Buf: buf, Release: func() { released++ }}}
+					c.ReadMany(t.Context(), reads)
+					require.True(t, reads[0].Found)
+					e := reads[0].Extent
 					require.Equal(t, 1, released)
 					require.True(t, e.Verify(buf))
 					require.Equal(t, layout.ValueSum(data), e.Checksum)

@@ -72,7 +72,7 @@ type drive struct {
 func newDrive(cache *shared, dir string) *drive {
 	return &drive{
 		cache: cache, dir: dir, seed: xxh3.HashString(dir), log: logutil.RateLimited(cache.cfg.Logger.With("dir", dir)),
-		readSlots: make(chan struct{}, maxReads), wake: make(chan struct{}, 1),
+		readSlots: make(chan struct{}, maxBatches), wake: make(chan struct{}, 1),
 		opened: make(chan struct{}), closed: make(chan struct{}),
 		index: newIndex(), namespaces: map[uint32]*namespace{}, queue: newQueue(cache.cfg.QueueBytes / len(cache.cfg.Dirs)),
 	}
@@ -219,11 +219,11 @@ func (d *drive) loadSegment(s *segment, accessed instant) error {
 		if err != nil {
 			return err
 		}
-		s.data.File, err = d.cache.cfg.FS.Open(s.path + dataSuffix)
+		data, err := d.cache.cfg.FS.Open(s.path + dataSuffix)
 		if err != nil {
 			return err
 		}
-		bypassPageCache(s.data.File)
+		s.data.init(d.cache.cfg.FS, data)
 		info, err := s.data.Stat()
 		if err != nil {
 			return err

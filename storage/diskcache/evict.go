@@ -279,11 +279,12 @@ func (d *drive) copyForward(s *segment, classes []class, keep class) error {
 // unreadable. It does not verify the record, because a copy keeps its checksums.
 func (d *drive) readWhole(s *segment, offset, size int64, buf []byte) []byte {
 	n := int(min(size, int64(prefixSize(layout.ChunkSize)+layout.ChunkSize)))
-	var at int
-	err := d.monitor.call(func() (err error) {
-		at, err = s.readSpan(buf, offset, n)
-		return err
+	record := newSpan(&s.data, buf, offset, n)
+	err := d.monitor.call(func() error {
+		readSpans([]*span{&record})
+		return record.err
 	})
+	at := record.at
 	if err != nil || n < headerSize {
 		return nil
 	}

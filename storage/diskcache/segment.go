@@ -2,7 +2,6 @@ package diskcache
 
 import (
 	"encoding/binary"
-	"io/fs"
 	"slices"
 	"sync"
 	"unsafe"
@@ -68,20 +67,31 @@ func decodeHeader(b []byte) header {
 // A dataFile is a file that may be closed during reads, which vfs.File does not allow.
 type dataFile struct {
 	vfs.File
+	async bool // the file may be read with readAtOnce
+
 	mu      sync.Mutex
 	readers int
 	closed  bool
 }
 
-func (f *dataFile) ReadAt(p []byte, off int64) (int, error) {
+// init sets the file, which was opened in fsys, and turns on direct I/O.
+func (f *dataFile) init(fsys vfs.FS, file vfs.File) {
+	f.File = file
+	// Another FS may wrap the file's methods, which reading from its descriptor would bypass.
+	f.async = bypassPageCache(file) && fsys == vfs.Default && canReadAtOnce()
+}
+
+// acquire keeps the file open until release is called. It returns false if the file is closed.
+func (f *dataFile) acquire() bool {
 	f.mu.Lock()
-	if f.closed {
-		f.mu.Unlock()
-		return 0, fs.ErrClosed
+	defer f.mu.Unlock()
+	if !f.closed {
+		f.readers++
 	}
-	f.readers++
-	f.mu.Unlock()
-	n, err := f.File.ReadAt(p, off)
+	return !f.closed
+}
+
+func (f *dataFile) release() {
 	f.mu.Lock()
 	f.readers--
 	last := f.closed && f.readers == 0
@@ -89,7 +99,6 @@ func (f *dataFile) ReadAt(p []byte, off int64) (int, error) {
 	if last {
 		_ = f.File.Close()
 	}
-	return n, err
 }
 
 // Close closes the file, or leaves that to the last read in flight.

@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"syscall"
 	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
 const (
@@ -72,7 +74,7 @@ func classify(err error) *Fault {
 
 // monitor observes the file system calls of a drive.
 type monitor struct {
-	overdue atomic.Int64 // abandoned reads that have not returned
+	overdue atomic.Int64 // abandoned batches of reads that have not returned
 
 	mu         sync.Mutex
 	calls, bad int   // finished calls in this round, and the slow or failed ones among them
@@ -87,7 +89,7 @@ func (m *monitor) call(f func() error) error {
 	start := time.Now()
 	err := f()
 	m.setBusy(false)
-	m.finished(time.Since(start))
+	m.finished(1, time.Since(start))
 	return err
 }
 
@@ -98,12 +100,13 @@ func (m *monitor) setBusy(busy bool) {
 	m.stuck = false
 }
 
-func (m *monitor) finished(elapsed time.Duration) {
+// finished records calls that ran concurrently.
+func (m *monitor) finished(calls int, elapsed time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.calls++
+	m.calls += calls
 	if elapsed > slowCall {
-		m.bad++
+		m.bad += calls
 		m.cause = errSlow
 	}
 }
@@ -205,10 +208,11 @@ func (d *drive) probe() error {
 		if err := fsys.MkdirAll(d.dir, 0o700); err != nil {
 			return err
 		}
-		f, err := d.createDirect(path)
+		f, err := fsys.Create(path, vfs.WriteCategoryUnspecified)
 		if err != nil {
 			return err
 		}
+		bypassPageCache(f)
 		_, err = f.WriteAt(want, 0)
 		if err == nil {
 			_, err = f.ReadAt(got, 0)

@@ -181,8 +181,9 @@ func TestAbandonedRead(t *testing.T) {
 		var released atomic.Int32
 		start := time.Now()
 		for range 2 {
-			_, ok := c.Read(t.Context(), k, 0, k.Size, alignedBuffer(BufferSize(k.Size, 0, k.Size)), func() { released.Add(1) })
-			require.False(t, ok)
+			reads := []Read{{Key: k, Length: k.Size, Buf: alignedBuffer(BufferSize(k.Size, 0, k.Size)), Release: func() { released.Add(1) }}}
+			c.ReadMany(t.Context(), reads)
+			require.False(t, reads[0].Found)
 		}
 		require.Equal(t, patience, time.Since(start), "only the first read waits")
 		require.EqualValues(t, 1, released.Load(), "the drive still has the first buffer")

@@ -293,8 +293,11 @@ func (d *drive) activeSegment(ns *namespace, g generation, size, entries int) (*
 	}
 	s := d.newSegment(ns.id, d.nextSegment)
 	d.nextSegment++
-	err := d.monitor.call(func() (err error) {
-		s.data.File, err = d.createDirect(s.path + dataSuffix)
+	err := d.monitor.call(func() error {
+		data, err := d.cache.cfg.FS.Create(s.path+dataSuffix, vfs.WriteCategoryUnspecified)
+		if err == nil {
+			s.data.init(d.cache.cfg.FS, data)
+		}
 		return err
 	})
 	if err != nil {
@@ -305,15 +308,6 @@ func (d *drive) activeSegment(ns *namespace, g generation, size, entries int) (*
 	d.index.addSegment(s)
 	ns.active[g] = s
 	return s, nil
-}
-
-func (d *drive) createDirect(path string) (vfs.File, error) {
-	f, err := d.cache.cfg.FS.Create(path, vfs.WriteCategoryUnspecified)
-	if err != nil {
-		return nil, err
-	}
-	bypassPageCache(f)
-	return f, nil
 }
 
 // saveIndex brings a segment's index file up to date.

@@ -98,7 +98,8 @@ func (st *store) describeExclusively(
 	ctx context.Context, id layout.CacheKey, key *kvdv1.DescribeRequest_Key, read bool,
 ) (layout.Description, error) {
 	c := &chunk{key: id, object: origin.Object{Key: string(key.GetKey())}, size: layout.DescriptionSize, length: layout.DescriptionSize}
-	if st.readCached(ctx, c, &reply{}) {
+	st.readCached(ctx, []*chunk{c}, &reply{})
+	if c.answered() {
 		d := layout.DecodeDescription((*[layout.DescriptionSize]byte)(*c.inline))
 		if d.Version == "" || d.Version != string(key.GetOutdatedVersion()) {
 			return d, nil

@@ -105,7 +105,7 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 	}
 	release = sync.OnceFunc(release)
 	defer release()
-	parallel(chunks, maxDiskReads, func(c *chunk) { st.readCached(ctx, c, r) })
+	st.readCached(ctx, chunks, r)
 	respond := func(chunks []*chunk, done bool) error {
 		defer release() // the stream makes its own reservation for queued data
 		for _, c := range chunks {

@@ -27,7 +27,8 @@ type readDemand struct {
 }
 
 func (d readDemand) cached(ctx context.Context, c *chunk) bool {
-	return d.store.readCached(ctx, c, d.reply)
+	d.store.readCached(ctx, []*chunk{c}, d.reply)
+	return c.answered()
 }
 
 func (d readDemand) newBuffer(size int) *buffer {

@@ -3,6 +3,7 @@ package cache
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -56,15 +57,31 @@ func (st *store) locate(c *chunk) kvdv1.Tier {
 	return kvdv1.Tier_TIER_ORIGIN
 }
 
-// readCached answers for a chunk if it is in memory or on disk.
-func (st *store) readCached(ctx context.Context, c *chunk, r *reply) bool {
-	switch {
-	case st.readMemory(c, r):
-		c.result.Tier = kvdv1.Tier_TIER_MEMORY
-	case st.readDisk(ctx, c, r):
-		c.result.Tier = kvdv1.Tier_TIER_DISK
+// readCached answers for the chunks that are in memory or on disk.
+func (st *store) readCached(ctx context.Context, chunks []*chunk, r *reply) {
+	var staged []stagedRead
+	var reads []func()
+	for _, c := range chunks {
+		if st.readMemory(c, r) {
+			c.result.Tier = kvdv1.Tier_TIER_MEMORY
+			continue
+		}
+		key := st.diskKey(c)
+		if !st.disk.Contains(key) {
+			continue
+		}
+		if st.memory.ShouldLoad(c.key[:], c.size, c.length) {
+			reads = append(reads, func() { st.promote(ctx, c, r) })
+		} else if slot := r.newSlot(diskcache.BufferSize(c.size, c.skip, c.length)); slot != nil {
+			staged = append(staged, stagedRead{c, key, slot})
+		} else {
+			reads = append(reads, func() { st.readInline(ctx, c, r) })
+		}
 	}
-	return c.answered()
+	if len(staged) > 0 {
+		reads = slices.Insert(reads, 0, func() { st.stage(ctx, staged, r) })
+	}
+	parallel(reads, maxDiskReads, func(read func()) { read() })
 }
 
 func (st *store) readMemory(c *chunk, r *reply) bool {
@@ -79,43 +96,54 @@ func (st *store) readMemory(c *chunk, r *reply) bool {
 	return r.deliverInline(c, func(dst []byte) bool { return st.memory.ReadAt(c.key[:], c.size, dst, c.skip) })
 }
 
-func (st *store) readDisk(ctx context.Context, c *chunk, r *reply) bool {
-	key := st.diskKey(c)
-	if !st.disk.Contains(key) {
-		return false
+// A stagedRead is a chunk that is to be read from the disk tier into a slot.
+type stagedRead struct {
+	chunk *chunk
+	key   diskcache.Key
+	slot  *buffer
+}
+
+// stage reads chunks into their slots, without verifying them. It takes over the references to those.
+func (st *store) stage(ctx context.Context, staged []stagedRead, r *reply) {
+	reads := make([]diskcache.Read, len(staged))
+	for i, s := range staged {
+		s.slot.retain() // for the drive, which may write to it after ReadMany has given up
+		reads[i] = diskcache.Read{Key: s.key, Offset: s.chunk.skip, Length: s.chunk.length, Buf: s.slot.data, Release: s.slot.release}
 	}
-	if st.memory.ShouldLoad(c.key[:], c.size, c.length) {
-		return st.promote(ctx, c, r)
+	st.disk.ReadMany(ctx, reads)
+	for i, s := range staged {
+		if !reads[i].Found {
+			s.slot.release()
+			continue
+		}
+		e := reads[i].Extent
+		s.chunk.result.Tier = kvdv1.Tier_TIER_DISK
+		r.deliverSlot(s.chunk, blocks{buf: s.slot, at: e.Offset, start: e.Start, length: e.Length, checksum: e.Checksum, blockSums: e.BlockSums})
 	}
-	slot := r.newSlot(diskcache.BufferSize(c.size, c.skip, c.length))
-	if slot == nil {
-		return r.deliverInline(c, func(dst []byte) bool { return st.disk.ReadAt(ctx, key, dst, c.skip) })
+}
+
+// readInline answers with verified bytes from the disk tier.
+func (st *store) readInline(ctx context.Context, c *chunk, r *reply) {
+	if r.deliverInline(c, func(dst []byte) bool { return st.disk.ReadAt(ctx, st.diskKey(c), dst, c.skip) }) {
+		c.result.Tier = kvdv1.Tier_TIER_DISK
 	}
-	slot.retain() // for the drive, which may write to it after Read has given up
-	e, ok := st.disk.Read(ctx, key, c.skip, c.length, slot.data, slot.release)
-	if !ok {
-		slot.release()
-		return false
-	}
-	r.deliverSlot(c, blocks{buf: slot, at: e.Offset, start: e.Start, length: e.Length, checksum: e.Checksum, blockSums: e.BlockSums})
-	return true
 }
 
 // promote reads a whole chunk from the disk tier and offers it to the arena. It must verify the chunk
 // first, or the arena would give damaged bytes a valid checksum.
-func (st *store) promote(ctx context.Context, c *chunk, r *reply) bool {
+func (st *store) promote(ctx context.Context, c *chunk, r *reply) {
 	buf := newHeapBuffer(c.size)
 	if !st.disk.ReadAt(ctx, st.diskKey(c), buf.data, 0) {
 		buf.release()
-		return false
+		return
 	}
+	c.result.Tier = kvdv1.Tier_TIER_DISK
 	if at, ok := st.admit(c, buf.data); ok && r.oneSided {
 		buf.release()
 		r.deliverObject(c, at)
 	} else {
 		r.deliver(c, hashChunk(buf, 0, c.size))
 	}
-	return true
 }
 
 // readOrigin reads neighboring chunks with one request, into a slot if possible, and passes each to

@@ -43,11 +43,11 @@ func TestSlotOutlivesAbandonedDiskRead(t *testing.T) {
 		c.key = layout.MakeCacheKey(layout.ValueID{1}, 0)
 		require.NoError(t, disk.Store(t.Context(), st.diskKey(c), data))
 
-		hit := st.readDisk(t.Context(), c, &reply{memory: memory, oneSided: true, held: &heldSlots{}})
+		st.readCached(t.Context(), []*chunk{c}, &reply{memory: memory, oneSided: true, held: &heldSlots{}})
 		early := memory.NewSlot(staging)
 		close(thawed)
 		synctest.Wait()
-		require.False(t, hit)
+		require.False(t, c.answered())
 		require.Nil(t, early, "the drive may still write to the slot")
 		late := memory.NewSlot(staging)
 		require.NotNil(t, late, "the slot is freed when the read returns")
