@@ -11,6 +11,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/zeebo/xxh3"
 
@@ -52,6 +53,7 @@ type drive struct {
 	monitor   monitor
 	readSlots chan struct{} // a semaphore
 	wake      chan struct{} // tells the writer that there is work
+	linger    *time.Timer   // does the same, later
 	opened    chan struct{} // closed after the first attempt to load the index
 	closed    chan struct{} // closed when the writer has exited
 
@@ -72,7 +74,7 @@ type drive struct {
 func newDrive(cache *shared, dir string) *drive {
 	return &drive{
 		cache: cache, dir: dir, seed: xxh3.HashString(dir), log: logutil.RateLimited(cache.cfg.Logger.With("dir", dir)),
-		readSlots: make(chan struct{}, maxBatches), wake: make(chan struct{}, 1),
+		readSlots: make(chan struct{}, maxBatches), wake: make(chan struct{}, 1), linger: time.NewTimer(lingerTime),
 		opened: make(chan struct{}), closed: make(chan struct{}),
 		index: newIndex(), namespaces: map[uint32]*namespace{}, queue: newQueue(cache.cfg.QueueBytes / len(cache.cfg.Dirs)),
 	}
@@ -96,7 +98,11 @@ func (d *drive) find(k *hashedKey) (place, bool) {
 	s, slot := d.index.find(k.Namespace, k.fingerprint)
 	if s == nil {
 		w := d.queue.writes[k.identity]
-		return place{drive: d, queued: w}, w != nil
+		if w == nil {
+			return place{}, false
+		}
+		w.found = true
+		return place{drive: d, queued: w}, true
 	}
 	s.accessed = d.cache.now()
 	s.entries[slot].accessed = s.accessed

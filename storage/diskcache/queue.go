@@ -1,22 +1,41 @@
 package diskcache
 
 import (
-	"bytes"
 	"context"
 	"errors"
+	"math/bits"
+	"sync"
+	"time"
 )
 
 // A write is a chunk in a queue.
 type write struct {
-	key   hashedKey
-	data  []byte        // immutable
-	force bool          // whether to evict chunks that are in use; protected by drive.mu
-	done  chan struct{} // closed after err is set
-	err   error
+	key    hashedKey
+	data   []byte        // immutable until the write is recycled
+	pooled *[]byte       // holds data
+	found  bool          // whether a reader may be using data; protected by drive.mu
+	force  bool          // whether to evict chunks that are in use; protected by drive.mu
+	done   chan struct{} // closed after err is set
+	err    error
 }
 
-// writeOverhead approximates the memory that a write takes in addition to its data.
-const writeOverhead = 384
+const (
+	// writeOverhead approximates the memory that a write takes in addition to its data.
+	writeOverhead = 384
+	// Chunks that nobody waits for stay queued for lingerTime, or until they add up to lingerBytes.
+	// Extending a file costs about as much CPU time for one sample as for ten.
+	lingerTime  = 20 * time.Millisecond
+	lingerBytes = maxBatchSize / 2
+)
+
+// writeBuffers[i] holds buffers of 2^i bytes. Without them the heap would grow at the rate of the
+// origin, and faulting in that memory costs more than copying to it.
+var writeBuffers [32]sync.Pool
+
+func writeClass(size int) int { return bits.Len(uint(max(size, 1) - 1)) }
+
+// writeMemory returns the memory that a queued chunk of the given size takes.
+func writeMemory(size int) int { return 1<<writeClass(size) + writeOverhead }
 
 // queue holds the chunks that a drive has accepted but not written. It is protected by drive.mu.
 type queue struct {
@@ -24,12 +43,13 @@ type queue struct {
 	bytes   int
 	writes  map[identity]*write // all unfinished writes
 	waiting []*write            // those that the writer has not taken yet, and finished ones
+	fresh   int                 // the bytes of data queued since the writer last took writes
 	shrunk  chan struct{}       // closed when a write finishes; nil if nobody waits for that
 }
 
 func newQueue(limit int) queue { return queue{limit: limit, writes: map[identity]*write{}} }
 
-func (q *queue) hasRoom(size int) bool { return q.bytes == 0 || q.bytes+size+writeOverhead <= q.limit }
+func (q *queue) hasRoom(size int) bool { return q.bytes == 0 || q.bytes+writeMemory(size) <= q.limit }
 
 func (q *queue) unfinished(w *write) bool { return q.writes[w.key.identity] == w }
 
@@ -39,7 +59,7 @@ func (q *queue) finish(w *write, err error) {
 		return
 	}
 	delete(q.writes, w.key.identity)
-	q.bytes -= len(w.data) + writeOverhead
+	q.bytes -= writeMemory(len(w.data))
 	w.err = err
 	close(w.done)
 	if q.shrunk != nil {
@@ -60,6 +80,7 @@ func (d *drive) enqueue(w *write) (queued *write, shrunk <-chan struct{}) {
 	}
 	if same := q.writes[w.key.identity]; same != nil {
 		same.force = same.force || w.force
+		d.scheduleLocked(same)
 		return same, nil
 	}
 	if !q.hasRoom(len(w.data)) {
@@ -70,16 +91,39 @@ func (d *drive) enqueue(w *write) (queued *write, shrunk <-chan struct{}) {
 	}
 	q.writes[w.key.identity] = w
 	q.waiting = append(q.waiting, w)
-	q.bytes += len(w.data) + writeOverhead
-	select {
-	case d.wake <- struct{}{}:
-	default:
-	}
+	q.bytes += writeMemory(len(w.data))
+	q.fresh += len(w.data)
+	d.scheduleLocked(w)
 	return w, nil
 }
 
+// scheduleLocked makes sure that the writer takes a queued write in time.
+func (d *drive) scheduleLocked(w *write) {
+	q := &d.queue
+	if w.force || q.fresh >= lingerBytes || q.bytes >= q.limit/2 {
+		select {
+		case d.wake <- struct{}{}:
+		default:
+		}
+	} else if len(q.waiting) == 1 {
+		d.linger.Reset(lingerTime)
+	}
+}
+
 func newWrite(k *hashedKey, data []byte) *write {
-	return &write{key: *k, data: bytes.Clone(data), done: make(chan struct{})}
+	class := writeClass(len(data))
+	pooled, _ := writeBuffers[class].Get().(*[]byte)
+	if pooled == nil {
+		pooled = new(make([]byte, 1<<class))
+	}
+	return &write{key: *k, data: append((*pooled)[:0], data...), pooled: pooled, done: make(chan struct{})}
+}
+
+// recycle frees the data of a finished write. Only the writer may call it, with drive.mu held.
+func (w *write) recycle() {
+	if !w.found {
+		writeBuffers[writeClass(len(w.data))].Put(w.pooled)
+	}
 }
 
 func (d *drive) put(k *hashedKey, data []byte) {

@@ -81,6 +81,8 @@ func (d *drive) serve() error {
 		select {
 		case <-d.wake:
 			err = d.writeQueued()
+		case <-d.linger.C:
+			err = d.writeQueued()
 		case <-ticker.C:
 			err = d.tidy()
 		case <-d.cache.stop:
@@ -176,6 +178,7 @@ func (d *drive) writeQueued() error {
 	d.mu.Lock()
 	writes := d.queue.waiting
 	d.queue.waiting = nil
+	d.queue.fresh = 0
 	d.mu.Unlock()
 	slices.SortStableFunc(writes, func(a, b *write) int { return cmp.Compare(a.key.Namespace, b.key.Namespace) })
 	for len(writes) > 0 && d.fault.Load() == nil {
@@ -231,6 +234,7 @@ func (d *drive) writeBatch(writes []*write) (n int, err error) {
 	for _, w := range writes {
 		// The chunk may have been deleted and queued again since it was indexed, which is harmless.
 		d.queue.finish(w, nil)
+		w.recycle()
 	}
 	return n, nil
 }
@@ -242,6 +246,7 @@ func (d *drive) decline(ns *namespace, writes []*write) {
 	ns.declined = d.cache.now() + 1
 	for _, w := range writes {
 		d.queue.finish(w, ErrFull)
+		w.recycle()
 	}
 }
 
