@@ -126,7 +126,8 @@ func (n *Node) openDataServices() {
 		OnReads: func(namespace uint32, keys []uint64, bytes uint64) bool {
 			return n.arena.OpenNamespace(namespace).RecordReads(keys, bytes)
 		},
-		Members: n.members, Namespaces: n.metaClient, Exporter: n.export, Topology: n.topology,
+		ChunkTable: func(namespace uint32) *kvdv1.IndexTable { return n.cache.Table(namespace) },
+		Members:    n.members, Namespaces: n.metaClient, Exporter: n.export, Topology: n.topology,
 		Life: n.life, Logger: n.log,
 	})
 	n.members.OnConflict(func() { n.sessions.EvictAll("another process has this node's identity") })

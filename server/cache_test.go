@@ -214,11 +214,7 @@ func TestCacheReadThrough(t *testing.T) {
 	require.NoError(t, r.Close())
 
 	require.EqualValues(t, 1, c.epoch(c.sdk, keys...).Origin)
-	// A client learns where a node's index is from its first response, so its first epoch may need one.
-	other := c.dial("data")
-	eventually(t, "another client reads every chunk one-sidedly", func() bool {
-		return c.epoch(other, keys...) == client.ChunkStats{OneSided: 5}
-	})
+	require.Equal(t, client.ChunkStats{OneSided: 5}, c.epoch(c.dial("data"), keys...), "a new client needs no RPC")
 
 	results := c.sdk.GetMany(c.ctx, client.Items(keys[2], []byte("missing")), nil)
 	require.Equal(t, randomValue(100), results[0].Value.Data)

@@ -216,6 +216,7 @@ type SessionOpened struct {
 	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`                                        // See NamespaceInfo.origin.
 	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                                   // See NamespaceInfo.writable.
 	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"`     // How long a replaced value stays readable without a hold.
+	ChunkTable     *IndexTable            `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`              // See FetchResponse.table.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -381,6 +382,13 @@ func (x *SessionOpened) GetChunkGraceMs() uint64 {
 		return x.ChunkGraceMs
 	}
 	return 0
+}
+
+func (x *SessionOpened) GetChunkTable() *IndexTable {
+	if x != nil {
+		return x.ChunkTable
+	}
+	return nil
 }
 
 // Topology carries the changes since the session opened or since the previous Topology event. The
@@ -1655,7 +1663,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\xed\x04\n" +
+	"\x05event\"\xa2\x05\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1680,7 +1688,9 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x0fmembers_version\x18\x10 \x01(\x04R\x0emembersVersion\x12\x16\n" +
 	"\x06origin\x18\x14 \x01(\tR\x06origin\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12$\n" +
-	"\x0echunk_grace_ms\x18( \x01(\x04R\fchunkGraceMs\"\x84\x01\n" +
+	"\x0echunk_grace_ms\x18( \x01(\x04R\fchunkGraceMs\x123\n" +
+	"\vchunk_table\x18) \x01(\v2\x12.kvd.v1.IndexTableR\n" +
+	"chunkTable\"\x84\x01\n" +
 	"\bTopology\x12(\n" +
 	"\amembers\x18\x01 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x02 \x01(\x04R\x0emembersVersion\x12%\n" +
@@ -1834,31 +1844,32 @@ var file_kvd_v1_access_proto_depIdxs = []int32{
 	5,  // 1: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
 	3,  // 2: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
 	4,  // 3: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
-	4,  // 4: kvd.v1.Topology.members:type_name -> kvd.v1.Member
-	13, // 5: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
-	10, // 6: kvd.v1.RegionsResponse.regions:type_name -> kvd.v1.Region
-	13, // 7: kvd.v1.RoutesResponse.routes:type_name -> kvd.v1.Route
-	4,  // 8: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
-	14, // 9: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
-	15, // 10: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
-	18, // 11: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
-	17, // 12: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
-	21, // 13: kvd.v1.NamespaceInfo.default_consistency:type_name -> kvd.v1.Consistency
-	0,  // 14: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	6,  // 15: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	8,  // 16: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	11, // 17: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	16, // 18: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
-	1,  // 19: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	7,  // 20: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	9,  // 21: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	12, // 22: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	19, // 23: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
-	19, // [19:24] is the sub-list for method output_type
-	14, // [14:19] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	15, // 4: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
+	4,  // 5: kvd.v1.Topology.members:type_name -> kvd.v1.Member
+	13, // 6: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
+	10, // 7: kvd.v1.RegionsResponse.regions:type_name -> kvd.v1.Region
+	13, // 8: kvd.v1.RoutesResponse.routes:type_name -> kvd.v1.Route
+	4,  // 9: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
+	14, // 10: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
+	15, // 11: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
+	18, // 12: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
+	17, // 13: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
+	21, // 14: kvd.v1.NamespaceInfo.default_consistency:type_name -> kvd.v1.Consistency
+	0,  // 15: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	6,  // 16: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	8,  // 17: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	11, // 18: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	16, // 19: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	1,  // 20: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	7,  // 21: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	9,  // 22: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	12, // 23: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	19, // 24: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	20, // [20:25] is the sub-list for method output_type
+	15, // [15:20] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }

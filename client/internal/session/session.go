@@ -228,6 +228,7 @@ func (c *Cluster) newSession(r *conn.Remote, st *stream) *Session {
 		remote: r, stream: st, broken: make(chan struct{}), reads: newReadLog(),
 	}
 	s.replicas = make([]Replica, c.Namespace().Shards+1)
+	s.ChunkTable.Store(st.opened.GetChunkTable())
 	return s
 }
 

@@ -138,6 +138,17 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	return st, nil
 }
 
+// Table returns the index of the chunks that this node has in memory for a namespace, or nil.
+func (s *Service) Table(namespace uint32) *kvdv1.IndexTable {
+	s.mu.Lock()
+	st := s.mu.stores[namespace]
+	s.mu.Unlock()
+	if st == nil {
+		return nil
+	}
+	return st.table()
+}
+
 // admit applies admission control to a batch request with the given item count and size in bytes.
 func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), err error) {
 	if items > layout.MaxCacheBatch {

@@ -44,6 +44,8 @@ type Config struct {
 	// layout.KeyTag values and the total bytes read. It returns whether the namespace has spare
 	// memory.
 	OnReads func(namespace uint32, keys []uint64, bytes uint64) (spare bool)
+	// ChunkTable, if set, returns the index of the chunks that the node caches for a namespace, or nil.
+	ChunkTable func(namespace uint32) *kvdv1.IndexTable
 
 	Members    Membership
 	Namespaces auth.Namespaces
@@ -157,6 +159,9 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		MaxKeyBytes: layout.MaxKeySize, MaxInlineBytes: uint32(m.cfg.MaxInlineBytes),
 		ChunkGraceMs: uint64(m.cfg.ChunkGrace.Milliseconds()),
 		HostId:       m.cfg.HostID, Transports: m.transportsFor(s), Members: members, MembersVersion: version,
+	}
+	if m.cfg.ChunkTable != nil && opened.GetOneSided() {
+		opened.ChunkTable = m.cfg.ChunkTable(ns.GetId())
 	}
 	if err := stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Opened{Opened: opened}}); err != nil {
 		return err
