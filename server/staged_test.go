@@ -166,15 +166,28 @@ func TestStagedReplicatedChunks(t *testing.T) {
 			_, err := c.sdk.Put(c.ctx, []byte{byte(i)}, value(i))
 			require.NoError(t, err)
 		}
+		var onDisk []int
 		s := c.statsOf(func() {
 			for i := range values {
+				before := c.sdk.Stats().Chunks.Disk
 				got, err := c.sdk.Get(c.ctx, []byte{byte(i)})
 				require.NoError(t, err)
 				require.True(t, bytes.Equal(value(i), got.Data))
+				if c.sdk.Stats().Chunks.Disk == before+2 {
+					onDisk = append(onDisk, i)
+				}
 			}
 		})
 		require.GreaterOrEqual(t, s.Chunks.Disk, uint64(values))
 		require.Zero(t, s.ChunkRPCBytes)
+
+		damageFiles(t, c.cfgs[0].DataDir, ".vlog")
+		s = c.statsOf(func() {
+			_, err := c.sdk.Get(c.ctx, []byte{byte(onDisk[len(onDisk)-1])})
+			require.Error(t, err)
+		})
+		require.NotZero(t, s.StagingFailures, "the node does not hash what it stages")
+		eventually(t, "the node learns of the damage", func() bool { return c.nodes[0].life.Damage() != nil })
 	})
 }
 
@@ -280,10 +293,10 @@ func TestStagedNamespaceIsDropped(t *testing.T) {
 	})
 }
 
-// damageDiskTier changes some bytes of every sample in the disk tier.
-func (c *cacheFixture) damageDiskTier() {
-	require.NoError(c.t, filepath.WalkDir(filepath.Join(c.cfgs[0].DataDir, "cache"), func(path string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() {
+// damageFiles changes some bytes of every sample in the files that have the given extension.
+func damageFiles(t *testing.T, dir, extension string) {
+	require.NoError(t, filepath.WalkDir(dir, func(path string, _ fs.DirEntry, err error) error {
+		if err != nil || filepath.Ext(path) != extension {
 			return err
 		}
 		data, err := os.ReadFile(path)
@@ -300,7 +313,7 @@ func (c *cacheFixture) damageDiskTier() {
 func TestStagedSegmentIsCorrupt(t *testing.T) {
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
-		c.damageDiskTier()
+		damageFiles(t, c.cfgs[0].DataDir, ".data")
 		s := c.statsOf(func() { c.epoch(c.sdk, onDisk[0]) })
 		require.EqualValues(t, 1, s.StagingFailures, "the node does not hash what it stages")
 		require.Equal(t, client.ChunkStats{Origin: 1}, s.Chunks)

@@ -79,6 +79,21 @@ func (e *Engine) load(dst, raw []byte, s storedValue) (v Value, err error) {
 	return v, nil
 }
 
+// ReadUnverified reads a key's data straight into dst, and returns the XXH3 hash that it should have.
+// It returns false unless the data is in the value log, is readable and has the length of dst. In that
+// case, or if the hash turns out to differ, call Get, which reports errors and damage.
+func (g *Group) ReadUnverified(namespace uint32, key, dst []byte) (hash uint64, ok bool) {
+	if g.e.usable() != nil {
+		return 0, false
+	}
+	defer g.e.values.Hold().Release()
+	s, ok, _ := g.getValue(appendKVKey(nil, g.id, namespace, key), false)
+	if !ok || s.ptr.IsZero() || s.size != len(dst) {
+		return 0, false
+	}
+	return s.ptr.Sum, g.e.values.ReadUnverified(dst, s.ptr) == nil
+}
+
 // borrow decodes a stored value without making a private copy. The result's Data aliases b or *buf,
 // which is reused between calls.
 func (e *Engine) borrow(buf *[]byte, raw, b []byte) (Value, error) {

@@ -83,27 +83,42 @@ func (l *Log) path(n uint64) string { return l.fs.PathJoin(l.dir, fmt.Sprintf("%
 
 // Read appends the verified payload at p to dst. The caller must have a reference or a Hold.
 func (l *Log) Read(dst []byte, p Pointer) ([]byte, error) {
-	// Opening the file costs little compared with the read, and keeps the number of descriptors
-	// independent of the size of the log.
-	path := l.path(p.Segment)
-	f, err := l.fs.Open(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, l.missing(p.Segment)
-	}
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = f.Close() }() // the file was only read, so the error does not matter
 	start := len(dst)
 	dst = slices.Grow(dst, int(p.Length))[:start+int(p.Length)]
-	n, err := f.ReadAt(dst[start:], int64(p.Offset))
-	if err != nil && !errors.Is(err, io.EOF) {
+	if err := l.ReadUnverified(dst[start:], p); err != nil {
 		return nil, err
 	}
-	if n != int(p.Length) || xxh3.Hash(dst[start:]) != p.Sum {
-		return nil, fmt.Errorf("%w %s: checksum mismatch in %d bytes at offset %d", ErrCorrupt, path, p.Length, p.Offset)
+	if xxh3.Hash(dst[start:]) != p.Sum {
+		return nil, l.mismatch(p)
 	}
 	return dst, nil
+}
+
+// ReadUnverified is like Read, but fills dst, which has the length of the payload, and leaves it to the
+// caller to check p.Sum.
+func (l *Log) ReadUnverified(dst []byte, p Pointer) error {
+	// Opening the file costs little compared with the read, and keeps the number of descriptors
+	// independent of the size of the log.
+	f, err := l.fs.Open(l.path(p.Segment))
+	if errors.Is(err, fs.ErrNotExist) {
+		return l.missing(p.Segment)
+	}
+	if err != nil {
+		return err
+	}
+	defer func() { _ = f.Close() }() // the file was only read, so the error does not matter
+	n, err := f.ReadAt(dst, int64(p.Offset))
+	if err != nil && !errors.Is(err, io.EOF) {
+		return err
+	}
+	if n != int(p.Length) {
+		return l.mismatch(p)
+	}
+	return nil
+}
+
+func (l *Log) mismatch(p Pointer) error {
+	return fmt.Errorf("%w %s: checksum mismatch in %d bytes at offset %d", ErrCorrupt, l.path(p.Segment), p.Length, p.Offset)
 }
 
 func (l *Log) missing(n uint64) error {

@@ -733,8 +733,10 @@ type FetchResponse_Result struct {
 	// For a slot: the chunk's layout.ValueSum and, unless the range is all of it, its block checksums.
 	Checksum       uint64 `protobuf:"fixed64,7,opt,name=checksum,proto3" json:"checksum,omitempty"`
 	BlockChecksums []byte `protobuf:"bytes,8,opt,name=block_checksums,json=blockChecksums,proto3" json:"block_checksums,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// For a slot with a whole chunk from the value log, instead of those: the XXH3 hash of the chunk.
+	Hash          *uint64 `protobuf:"fixed64,9,opt,name=hash,proto3,oneof" json:"hash,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchResponse_Result) Reset() {
@@ -823,6 +825,13 @@ func (x *FetchResponse_Result) GetBlockChecksums() []byte {
 	return nil
 }
 
+func (x *FetchResponse_Result) GetHash() uint64 {
+	if x != nil && x.Hash != nil {
+		return *x.Hash
+	}
+	return 0
+}
+
 var File_kvd_v1_cache_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cache_proto_rawDesc = "" +
@@ -864,12 +873,12 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\tMODE_WARM\x10\x03\x12\x0f\n" +
 	"\vMODE_LOCATE\x10\x04\x12\r\n" +
 	"\tMODE_DROP\x10\x05\x12\x18\n" +
-	"\x14MODE_READ_REPLICATED\x10\x06\"\x9f\x04\n" +
+	"\x14MODE_READ_REPLICATED\x10\x06\"\xc1\x04\n" +
 	"\rFetchResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12(\n" +
 	"\x05table\x18\x02 \x01(\v2\x12.kvd.v1.IndexTableR\x05table\x126\n" +
 	"\aresults\x18\x06 \x03(\v2\x1c.kvd.v1.FetchResponse.ResultR\aresults\x12\x12\n" +
-	"\x04data\x18\x05 \x01(\fR\x04data\x1a\xa0\x02\n" +
+	"\x04data\x18\x05 \x01(\fR\x04data\x1a\xc2\x02\n" +
 	"\x06Result\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x12 \n" +
 	"\x04tier\x18\x02 \x01(\x0e2\f.kvd.v1.TierR\x04tier\x12'\n" +
@@ -878,7 +887,9 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x06region\x18\x05 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x06 \x01(\x04R\x06offset\x12\x1a\n" +
 	"\bchecksum\x18\a \x01(\x06R\bchecksum\x12'\n" +
-	"\x0fblock_checksums\x18\b \x01(\fR\x0eblockChecksums\"a\n" +
+	"\x0fblock_checksums\x18\b \x01(\fR\x0eblockChecksums\x12\x17\n" +
+	"\x04hash\x18\t \x01(\x06H\x00R\x04hash\x88\x01\x01B\a\n" +
+	"\x05_hash\"a\n" +
 	"\bDelivery\x12\x18\n" +
 	"\x14DELIVERY_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fDELIVERY_INLINE\x10\x01\x12\x13\n" +
@@ -967,6 +978,7 @@ func file_kvd_v1_cache_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_kv_proto_init()
+	file_kvd_v1_cache_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

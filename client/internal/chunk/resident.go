@@ -4,6 +4,8 @@ import (
 	"context"
 	"slices"
 
+	"github.com/zeebo/xxh3"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -219,6 +221,9 @@ func (p *part) verifyObject(seed uint64) bool {
 // verifySlot reports whether the bytes that were read match the checksums in the node's answer.
 func (p *part) verifySlot() bool {
 	if data := p.pieces[0].data; len(data) == p.ChunkLen {
+		if p.answer.Hash != nil {
+			return xxh3.Hash(data) == p.answer.GetHash()
+		}
 		return layout.ValueSum(data) == p.answer.GetChecksum()
 	}
 	return p.verifyPieces() && layout.SumOfBlockSums(p.sums) == p.answer.GetChecksum()

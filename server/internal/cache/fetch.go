@@ -72,7 +72,7 @@ func (s *Service) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest,
 	}
 	r := &reply{memory: s.cfg.Arena.OpenNamespace(ns.GetId()), oneSided: req.GetOneSided() && ns.GetOneSided(), held: held}
 	if req.GetMode() == kvdv1.FetchRequest_MODE_READ_REPLICATED {
-		return s.fetchReplicated(stream, req, r)
+		return s.fetchReplicated(stream, ns, req, r)
 	}
 	st, err := s.store(ns)
 	if err != nil {

@@ -12,10 +12,11 @@ import (
 // Replicas reads replicated values. *kv.Service implements it.
 type Replicas interface {
 	Get(ctx context.Context, p auth.Principal, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error)
+	StageChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, key, dst []byte) (hash uint64, ok bool)
 }
 
 // fetchReplicated serves a request with MODE_READ_REPLICATED.
-func (s *Service) fetchReplicated(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, r *reply) error {
+func (s *Service) fetchReplicated(stream kvdv1.Cache_FetchServer, ns *kvdv1.NamespaceInfo, req *kvdv1.FetchRequest, r *reply) error {
 	ctx := stream.Context()
 	chunks, size, err := parseChunks(req, func(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 		c.size = int(wanted.GetSize())
@@ -31,6 +32,9 @@ func (s *Service) fetchReplicated(stream kvdv1.Cache_FetchServer, req *kvdv1.Fet
 	defer release()
 	parallel(chunks, maxDiskReads, func(c *chunk) {
 		key := req.GetChunks()[c.result.GetPosition()].GetKey()
+		if s.stageReplicated(ctx, ns, key, c, r) {
+			return
+		}
 		if err := s.readReplicated(ctx, req.GetNamespaceId(), key, c, r); err != nil {
 			c.fail(err)
 		}
@@ -38,8 +42,29 @@ func (s *Service) fetchReplicated(stream kvdv1.Cache_FetchServer, req *kvdv1.Fet
 	return send(stream, &kvdv1.FetchResponse{Done: true}, chunks)
 }
 
-// readReplicated reads a chunk from the node's replica, however stale, because chunks never change.
-// Unlike a cached chunk, it is verified here: damage to a replica must be noticed and repaired.
+// stageReplicated reads a chunk from the value log straight into a slot, if the client wants all of it.
+// A client that finds it damaged gets it from the replica, which then notices the damage.
+func (s *Service) stageReplicated(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte, c *chunk, r *reply) bool {
+	if c.length < c.size {
+		return false // the value log has no block checksums
+	}
+	slot := r.newSlot(c.size)
+	if slot == nil {
+		return false
+	}
+	hash, ok := s.cfg.Replicas.StageChunk(ctx, ns, key, slot.data)
+	if !ok {
+		slot.release()
+		return false
+	}
+	c.result.Tier = kvdv1.Tier_TIER_DISK
+	c.result.Hash = &hash
+	r.deliverSlot(c, blocks{buf: slot, length: c.size})
+	return true
+}
+
+// readReplicated reads and verifies a chunk of the node's replica, however stale, because chunks
+// never change.
 func (s *Service) readReplicated(ctx context.Context, namespace uint32, key []byte, c *chunk, r *reply) error {
 	req := &kvdv1.GetRequest{NamespaceId: namespace, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE, Fallback: "chunk"}
 	resp, err := s.cfg.Replicas.Get(ctx, auth.FromContext(ctx), req)

@@ -96,6 +96,30 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	return resp, nil
 }
 
+// StageChunk reads a whole chunk from this node's replica into dst, without verifying it, and returns
+// the XXH3 hash that it should have. The caller must have authorized the read. It returns false if
+// the chunk is in memory, should be loaded into memory or cannot be read; Get handles all of those.
+func (s *Service) StageChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, key, dst []byte) (hash uint64, ok bool) {
+	r, err := s.replica(s.ShardOf(key))
+	if err != nil || awaitIndex(ctx, r, 0) != nil {
+		return 0, false
+	}
+	if r.KeepsInMemory(len(dst)) {
+		space := r.Space(ns.GetId())
+		if space == nil {
+			return 0, false
+		}
+		if _, resident := space.Lookup(key); resident || space.ShouldLoad(key, len(dst), len(dst)) {
+			return 0, false
+		}
+	}
+	hash, ok = r.Store.ReadUnverified(ns.GetId(), key, dst)
+	if ok {
+		s.getBytes.WithLabelValues(ns.GetName()).Add(float64(len(dst)))
+	}
+	return hash, ok
+}
+
 // getResidentRange serves a request for part of a chunk from the arena, which is possible because
 // chunks never change. It returns nil for any other request, or if the chunk is not in memory.
 func (s *Service) getResidentRange(r *replica.Replica, req *kvdv1.GetRequest) *kvdv1.GetResponse {
