@@ -27,7 +27,8 @@ import (
 // faultyDriver calls a hook after each operation of a real driver. The hook can delay or fail it.
 type faultyDriver struct {
 	origin.Driver
-	hook atomic.Pointer[func(op string) error]
+	hook   atomic.Pointer[func(op string) error]
+	onRead atomic.Pointer[func(origin.Range)] // runs before a read
 
 	requests, bytesRead atomic.Int64
 }
@@ -47,6 +48,9 @@ func (d *faultyDriver) Stat(ctx context.Context, key string) (origin.Object, err
 
 func (d *faultyDriver) Read(ctx context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
 	d.requests.Add(1)
+	if onRead := d.onRead.Load(); onRead != nil {
+		(*onRead)(r)
+	}
 	o, body, err := d.Driver.Read(ctx, r)
 	d.bytesRead.Add(max(min(r.Length, o.Size-r.Offset), 0))
 	return o, body, d.after("read", err)

@@ -450,6 +450,66 @@ func (c stallingConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// Readers that start together must not all wait for the owner of the first chunk.
+func TestReadersOfOneFileUseAllNodes(t *testing.T) {
+	const readers, size = 4, 16 * layout.RunChunks * layout.ChunkSize
+	reads := map[string]func(*client.Client, context.Context, []byte) (int64, error){
+		"get": func(sdk *client.Client, ctx context.Context, key []byte) (int64, error) {
+			v, err := sdk.Get(ctx, key)
+			return int64(len(v.Data)), err
+		},
+		"stream": func(sdk *client.Client, ctx context.Context, key []byte) (int64, error) {
+			r, err := sdk.Open(ctx, key)
+			if err != nil {
+				return 0, err
+			}
+			defer r.Close()
+			return r.WriteTo(io.Discard)
+		},
+	}
+	for name, read := range reads {
+		t.Run(name, func(t *testing.T) {
+			withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+				key := c.write("model", size)
+				c.refresh("")
+				var first atomic.Bool
+				release := make(chan struct{})
+				c.driver.onRead.Store(new(func(r origin.Range) {
+					if r.Offset == 0 {
+						first.Store(true)
+						<-release
+					}
+				}))
+				var wg sync.WaitGroup
+				for range readers {
+					sdk := c.dial("data")
+					wg.Go(func() {
+						n, err := read(sdk, c.ctx, key)
+						assert.NoError(t, err)
+						assert.EqualValues(t, size, n)
+					})
+				}
+				time.Sleep(time.Second)
+				busy := 0
+				served := 0.0
+				for _, n := range c.nodes {
+					chunks := counted(t, n, "kvd_cache_reads_total", "data")
+					served += chunks
+					if chunks > 0 {
+						busy++
+					}
+				}
+				close(release)
+				wg.Wait()
+				require.True(t, first.Load())
+				require.GreaterOrEqual(t, served, float64(readers*6*layout.RunChunks), "chunks served before the first one")
+				require.Greater(t, busy, 1)
+				require.EqualValues(t, size, c.driver.bytesRead.Load(), "the readers share the origin's requests")
+			})
+		})
+	}
+}
+
 func TestReadsAvoidSlowNode(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(60)
