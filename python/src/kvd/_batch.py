@@ -66,14 +66,14 @@ class Fetcher:
         return values
 
     def prefetch(
-        self, batches: Iterable[list[Any]], depth: int
+        self, batches: Iterable[list[Any]], depth: Callable[[], int]
     ) -> Iterator[tuple[list[Any], list[Any]]]:
-        """Yield each batch and its values while the agent reads up to `depth` further batches."""
+        """Yield each batch and its values while the agent reads up to `depth()` more batches."""
         pending: deque[tuple[list[Any], Connection, tuple[int, SharedBuffer]]] = deque()
         try:
             for keys in batches:
                 pending.append((keys, *self._pool.begin(self._request, keys)))
-                if len(pending) > depth:
+                if len(pending) > depth():
                     yield pending[0][0], self._collect(*pending.popleft())
             while pending:
                 yield pending[0][0], self._collect(*pending.popleft())

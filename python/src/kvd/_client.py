@@ -253,7 +253,8 @@ class Client:
         require_positive(batch_size=batch_size, depth=depth)
         batches = batched(encode_keys(keys), min(batch_size, MAX_KEYS))
         fetcher = Fetcher(self._pool, self._scope_for(consistency))
-        return (value for _, values in fetcher.prefetch(batches, depth) for value in values)
+        responses = fetcher.prefetch(batches, lambda: depth)
+        return (value for _, values in responses for value in values)
 
     def put(
         self,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -13,6 +14,10 @@ from ._sources import Sample, Source
 # A stream reads a batch ahead, or _SAMPLES_AHEAD if that is more, but no more than _BYTES_AHEAD.
 _SAMPLES_AHEAD = 64
 _BYTES_AHEAD = 64 << 20
+# Whenever it waits for _STALL_SECONDS, it doubles the requests in flight, up to _MAX_DEPTH. That is
+# longer than cached samples take, and shorter than a request to an object store.
+_STALL_SECONDS = 0.01
+_MAX_DEPTH = 16
 
 
 class _Stream(NamedTuple):
@@ -85,8 +90,23 @@ class ReadAhead:
         max_samples = min(max(batch_size, _SAMPLES_AHEAD // depth), MAX_KEYS)
         indices = itertools.chain.from_iterable(upcoming)
         requests = _requests(self._source, indices, self._usage, max_samples, _BYTES_AHEAD // depth)
-        responses = self._source.fetcher.prefetch(requests, depth)
-        return _Stream(expected, (sample for _, samples in responses for sample in samples))
+        return _Stream(expected, _samples(self._source, requests, self._usage, depth, max_samples))
+
+
+def _samples(
+    source: Source, requests: Iterator[list[Any]], usage: _Usage, depth: int, max_samples: int
+) -> Iterator[Sample]:
+    """Yield the samples of `requests`, with enough of those in flight to cover their latency."""
+    responses = source.fetcher.prefetch(requests, lambda: depth)
+    while True:
+        start = time.monotonic()
+        response = next(responses, None)
+        if response is None:
+            return
+        if time.monotonic() - start >= _STALL_SECONDS:
+            affordable = _BYTES_AHEAD // (max_samples * usage.sample_size)
+            depth = max(depth, min(2 * depth, affordable, _MAX_DEPTH))
+        yield from response[1]
 
 
 def _requests(

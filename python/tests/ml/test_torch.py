@@ -256,6 +256,17 @@ def test_read_ahead_is_limited_in_bytes(dataset, data, requested, monkeypatch):
         assert len(requested) > i + 2 or not 4 <= i < 98
 
 
+@pytest.mark.parametrize(("stall", "depth"), [(0, 8), (60, 2)])
+def test_read_ahead_grows_while_it_waits(dataset, requested, monkeypatch, stall, depth):
+    monkeypatch.setattr("kvd._readahead._SAMPLES_AHEAD", 4)
+    monkeypatch.setattr("kvd._readahead._MAX_DEPTH", 8)
+    monkeypatch.setattr("kvd._readahead._STALL_SECONDS", stall)
+    order = list(Sampler(dataset))
+    for i in range(0, 20, 2):
+        assert dataset.__getitems__(order[i : i + 2]) == order[i : i + 2]
+    assert len(requested) == 20 + 2 * depth
+
+
 class Negated(kvd.torch.Dataset):
     def __getitem__(self, index):
         try:
