@@ -12,9 +12,14 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/kvd-io/kvd/client"
 )
+
+// A dump of a cache namespace may have to wait for the origin, so it gets windowBytes for each node, up
+// to maxDumpWindows times.
+const maxDumpWindows = 8
 
 func newDump(s *settings) *cobra.Command {
 	var revision string
@@ -48,6 +53,9 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 					return err
 				}
 				j.client = view
+				if view.Origin() != "" {
+					j.window = semaphore.NewWeighted(windowBytes * int64(min(max(len(view.Stats().Peers), 1), maxDumpWindows)))
+				}
 				d := &dumper{job: j, root: root}
 				return j.forEachKey(prefix, func(it client.Item) error {
 					found = true
