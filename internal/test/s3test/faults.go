@@ -206,18 +206,41 @@ type pacedWriter struct {
 	due      time.Time // when the bytes written so far may have been sent
 }
 
-func (w *pacedWriter) Write(p []byte) (written int, err error) {
+// await waits until n more bytes may have been sent.
+func (w *pacedWriter) await(n int) {
 	if w.due.IsZero() {
 		w.due = time.Now()
 	}
+	w.due = w.due.Add(w.interval * time.Duration(n) / time.Duration(w.step))
+	w.faults.wait(w.ctx, time.Until(w.due))
+}
+
+func (w *pacedWriter) Write(p []byte) (written int, err error) {
 	for len(p) > 0 && err == nil {
 		n := min(len(p), w.step)
-		w.due = w.due.Add(w.interval * time.Duration(n) / time.Duration(w.step))
-		w.faults.wait(w.ctx, time.Until(w.due))
+		w.await(n)
 		n, err = w.ResponseWriter.Write(p[:n])
 		_ = http.NewResponseController(w.ResponseWriter).Flush()
 		written += n
 		p = p[n:]
+	}
+	return written, err
+}
+
+// ReadFrom lets io.CopyN send a file with sendfile, in whole steps. Otherwise the server would take
+// about as much CPU time as the clients that a benchmark compares.
+func (w *pacedWriter) ReadFrom(r io.Reader) (written int64, err error) {
+	limited, ok := r.(*io.LimitedReader)
+	if !ok {
+		return io.Copy(struct{ io.Writer }{w}, r)
+	}
+	for limited.N > 0 && err == nil {
+		n := min(limited.N, int64(w.step))
+		w.await(int(n))
+		n, err = io.CopyN(w.ResponseWriter, limited.R, n)
+		_ = http.NewResponseController(w.ResponseWriter).Flush()
+		written += n
+		limited.N -= n
 	}
 	return written, err
 }
