@@ -81,6 +81,7 @@ type s3Bucket struct {
 	configs *reloadable[aws.Config]
 	http    httpClient
 	client  atomic.Pointer[s3.Client]
+	getter  atomic.Pointer[s3Getter] // of the latest client that was used to read
 }
 
 func (b *s3Bucket) close()             { b.http.close() }
@@ -165,18 +166,17 @@ func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {
 	if r.Version != "" {
 		in.IfMatch = quote(r.Version)
 	}
-	var out *s3.GetObjectOutput
+	var d download
 	err := b.do(func(c *s3.Client) (err error) {
-		out, err = c.GetObject(ctx, in)
+		g := b.getter.Load()
+		if g == nil || g.client != c {
+			g = newS3Getter(ctx, c, b.name)
+			b.getter.Store(g)
+		}
+		d, err = g.get(ctx, in)
 		return err
 	})
-	if err != nil {
-		return download{}, err
-	}
-	return download{
-		object:       origin.Object{Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified)},
-		contentRange: aws.ToString(out.ContentRange), body: out.Body,
-	}, nil
+	return d, err
 }
 
 func (b *s3Bucket) list(ctx context.Context, q origin.Query, token string, limit int) ([]origin.Object, string, error) {
