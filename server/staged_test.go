@@ -353,6 +353,27 @@ func TestStagedMissWaitsForOrigin(t *testing.T) {
 	})
 }
 
+func TestHungOriginHoldsNoSlots(t *testing.T) {
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		onDisk := c.overflow()
+		var missing [][]byte
+		for i := range 4 {
+			missing = append(missing, c.write(fmt.Sprint("s/new", i), slotSample-1-i))
+		}
+		c.refresh("")
+		resume := make(chan struct{})
+		c.driver.onRead.Store(new(func(origin.Range) { <-resume }))
+		waiter := c.dial("data")
+		var wg sync.WaitGroup
+		wg.Go(func() { c.epoch(waiter, missing...) })
+		time.Sleep(slotExpiry)
+		s := c.statsOf(func() { c.epoch(c.sdk, onDisk[0]) })
+		close(resume)
+		wg.Wait()
+		require.Zero(t, s.ChunkRPCBytes)
+	})
+}
+
 func TestTwoSidedNamespaceIsNotStaged(t *testing.T) {
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "private", Origin: "files", TwoSidedOnly: true})

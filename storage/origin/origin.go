@@ -109,18 +109,26 @@ func (o *Origin) Stat(ctx context.Context, key string) (Object, error) {
 	return obj, o.wrap("stat", key, err)
 }
 
-// ReadAt fills p with the bytes of obj that start at offset off. It uses one request, and resumes it if
-// it breaks. The range must lie within obj.Size. It returns [ErrChanged] if obj.Version is no longer
-// current. After an error, p is undefined.
+// ReadAt is like ReadRange with the buffer p.
 func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) error {
-	if off < 0 || off > obj.Size || int64(len(p)) > obj.Size-off {
+	return o.ReadRange(ctx, obj, off, len(p), func() []byte { return p })
+}
+
+// ReadRange reads the n bytes of obj that start at offset off. It uses one request, and resumes it if
+// it breaks. The range must lie within obj.Size. It returns [ErrChanged] if obj.Version is no longer
+// current.
+//
+// It calls alloc at most once, for a buffer of n bytes, and only when the origin has answered. So a
+// request that waits holds no buffer. After an error, the buffer's contents are undefined.
+func (o *Origin) ReadRange(ctx context.Context, obj Object, off int64, n int, alloc func() []byte) error {
+	if off < 0 || off > obj.Size || int64(n) > obj.Size-off {
 		return o.wrap("read", obj.Key,
-			fmt.Errorf("%d bytes at offset %d exceed the object's size of %d: %w", len(p), off, obj.Size, fs.ErrInvalid))
+			fmt.Errorf("%d bytes at offset %d exceed the object's size of %d: %w", n, off, obj.Size, fs.ErrInvalid))
 	}
-	if len(p) == 0 {
+	if n == 0 {
 		return nil
 	}
-	t := &transfer{object: obj, offset: off, rest: p}
+	t := &transfer{object: obj, offset: off, missing: n, alloc: alloc}
 	err := o.request(ctx, obj.Key, func(ctx context.Context) error { return t.resume(ctx, o.driver) })
 	return o.wrap("read", obj.Key, err)
 }
@@ -143,7 +151,7 @@ func (o *Origin) ReadFirst(ctx context.Context, key string, n int, alloc func(si
 		if size := int(min(int64(n), obj.Size)); size > 0 {
 			data = alloc(size)[:size]
 		}
-		t = &transfer{object: obj, rest: data}
+		t = &transfer{object: obj, missing: len(data), buf: data}
 		return t.fill(ctx, body)
 	})
 	if err != nil {
@@ -154,14 +162,16 @@ func (o *Origin) ReadFirst(ctx context.Context, key string, n int, alloc func(si
 
 // A transfer is the state of a read that lasts across attempts.
 type transfer struct {
-	object Object
-	offset int64  // in the object, of the next byte
-	rest   []byte // receives the bytes that are still missing
+	object  Object
+	offset  int64  // in the object, of the next byte
+	missing int    // bytes at the end of buf
+	buf     []byte // nil until alloc has been called
+	alloc   func() []byte
 }
 
 // resume requests the bytes that are still missing.
 func (t *transfer) resume(ctx context.Context, driver Driver) error {
-	obj, body, err := driver.Read(ctx, Range{Key: t.object.Key, Version: t.object.Version, Offset: t.offset, Length: int64(len(t.rest))})
+	obj, body, err := driver.Read(ctx, Range{Key: t.object.Key, Version: t.object.Version, Offset: t.offset, Length: int64(t.missing)})
 	if errors.Is(err, ErrNotFound) {
 		return fmt.Errorf("%w: the object was deleted", ErrChanged)
 	}
@@ -173,6 +183,9 @@ func (t *transfer) resume(ctx context.Context, driver Driver) error {
 	if obj.Version != t.object.Version || obj.Size != t.object.Size {
 		return ErrChanged
 	}
+	if t.buf == nil {
+		t.buf = t.alloc()
+	}
 	return t.fill(ctx, body)
 }
 
@@ -180,13 +193,13 @@ var errTruncated = fmt.Errorf("%w: the response was truncated", ErrUnavailable)
 
 func (t *transfer) fill(ctx context.Context, body io.Reader) error {
 	watchdog := watchdogOf(ctx)
-	for len(t.rest) > 0 {
-		n, err := body.Read(t.rest)
-		t.rest = t.rest[n:]
+	for t.missing > 0 {
+		n, err := body.Read(t.buf[len(t.buf)-t.missing:])
+		t.missing -= n
 		t.offset += int64(n)
 		watchdog.received(n)
 		switch {
-		case len(t.rest) == 0:
+		case t.missing == 0:
 		case errors.Is(err, io.EOF):
 			return errTruncated
 		case err != nil:

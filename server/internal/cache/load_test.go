@@ -117,7 +117,7 @@ func TestLoadsWaitForSlowTiers(t *testing.T) {
 }
 
 func TestPanicEndsFlights(t *testing.T) {
-	for _, failing := range []string{"cached", "newBuffer", "keep"} {
+	for _, failing := range []string{"cached", "keep"} {
 		t.Run(failing, func(t *testing.T) {
 			testutil.Bubble(t, func(t *testing.T) {
 				f := newLoadFixture(t)

@@ -38,13 +38,13 @@ func (s *source) stat(ctx context.Context, key string) (origin.Object, error) {
 	return obj, s.noteFailure(ctx, err)
 }
 
-func (s *source) readAt(ctx context.Context, obj origin.Object, p []byte, off int64) error {
+func (s *source) readRange(ctx context.Context, obj origin.Object, off int64, n int, alloc func() []byte) error {
 	defer s.counts.pending.begin(s.counts.name)()
 	start := time.Now()
-	if err := s.origin.ReadAt(ctx, obj, p, off); err != nil {
+	if err := s.origin.ReadRange(ctx, obj, off, n, alloc); err != nil {
 		return s.noteFailure(ctx, err)
 	}
-	s.countRead(start, len(p))
+	s.countRead(start, n)
 	return nil
 }
 

@@ -156,9 +156,16 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d demand, u
 		return err
 	}
 	defer release()
-	buf := d.newBuffer(size)
-	defer buf.release()
-	if err := st.source.readAt(ctx, first.object, buf.data, first.index*layout.ChunkSize); err != nil {
+	// Slots are scarce, so an origin that is slow to answer must not hold any.
+	var buf *buffer
+	err = st.source.readRange(ctx, first.object, first.index*layout.ChunkSize, size, func() []byte {
+		buf = d.newBuffer(size)
+		return buf.data
+	})
+	if buf != nil {
+		defer buf.release()
+	}
+	if err != nil {
 		return err
 	}
 	for i, c := range neighbors {
