@@ -171,7 +171,27 @@ func (o *epochBench) coldEpochs(ctx context.Context) error {
 		}
 		o.target(atLeast("first epoch, "+method, r.rate()/copied.rate(), 1.3, "of s5cmd"))
 	}
-	return nil
+	// Nodes skip writes that their drives cannot keep up with, which s5cmd cannot do.
+	stored, err := c.diskTierBytes(ctx)
+	if err == nil {
+		o.target(atLeast("first epochs: bytes stored on disk", 100*float64(stored)/float64(c.namespaces*copied.bytes), 99, "%"))
+	}
+	return err
+}
+
+// diskTierBytes returns the size of the nodes' disk tiers, once their queues have had time to drain.
+func (c *epochCluster) diskTierBytes(ctx context.Context) (total uint64, err error) {
+	syncutil.Sleep(ctx, 250*time.Millisecond)
+	a, err := admin.Dial(client.Config{Endpoints: c.Endpoints()})
+	if err != nil {
+		return 0, err
+	}
+	defer a.Close()
+	usage, _, err := a.Usage(ctx)
+	for _, u := range usage {
+		total += u.DiskTierBytes
+	}
+	return total, err
 }
 
 // onePass reads the samples with new reader processes, which together keep 512 in flight.
