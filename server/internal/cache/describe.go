@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -109,15 +110,12 @@ func (st *store) describeExclusively(
 	if st.absent.contains(id) {
 		return layout.Description{}, origin.ErrNotFound
 	}
-	o, first, err := st.lookUp(ctx, c.object.Key, read)
+	o, err := st.lookUp(ctx, c.object.Key, read)
 	if errors.Is(err, origin.ErrNotFound) {
 		st.absent.add(id)
 	}
 	if err != nil {
 		return layout.Description{}, err
-	}
-	if len(first) > 0 {
-		st.expectRead(ctx, o, first)
 	}
 	d := layout.Description{Size: o.Size, ModTime: ModTime(o), Version: o.Version}
 	if b, ok := d.Encode(); ok {
@@ -126,13 +124,43 @@ func (st *store) describeExclusively(
 	return d, nil
 }
 
-// lookUp makes one request to the origin. If read is set, it also returns the object's first chunk.
-func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Object, []byte, error) {
+// lookUp makes one request to the origin. If read is set, that also fetches the object's first chunk.
+func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Object, error) {
 	if !read {
-		o, err := st.source.stat(ctx, key)
-		return o, nil, err
+		return st.source.stat(ctx, key)
 	}
-	return st.source.readFirst(ctx, key, layout.ChunkSize, func(size int) []byte { return make([]byte, size) })
+	release, err := st.source.reserve(ctx, st.firstChunks.estimate())
+	if err != nil {
+		return origin.Object{}, err
+	}
+	defer release()
+	var first *buffer
+	o, _, err := st.source.readFirst(ctx, key, layout.ChunkSize, func(size int) []byte {
+		st.firstChunks.observe(size)
+		first = newHeapBuffer(size)
+		return first.data
+	})
+	if first != nil {
+		defer first.release()
+		if err == nil {
+			st.expectRead(ctx, o, first)
+		}
+	}
+	return o, err
+}
+
+// A sizeEstimator predicts the size of an object's first chunk, for which memory must be reserved
+// before it is known. Reserving a whole chunk would leave few requests for small samples in flight.
+// The estimate starts at a whole chunk, falls slowly and rises at once.
+type sizeEstimator struct {
+	margin atomic.Int64 // by which the estimate is below layout.ChunkSize
+}
+
+func (e *sizeEstimator) estimate() int { return layout.ChunkSize - int(e.margin.Load()) }
+
+func (e *sizeEstimator) observe(size int) {
+	estimate := max(size, e.estimate()-e.estimate()/16)
+	e.margin.Store(int64(layout.ChunkSize - estimate))
 }
 
 // absentKeys remembers the keys that the origin has recently lacked. It forgets all when it is full.

@@ -218,10 +218,10 @@ func (u *unclaimedChunks) overdue() (keys []layout.CacheKey) {
 }
 
 // expectRead holds the first chunk of an object, which a client is about to fetch.
-func (st *store) expectRead(ctx context.Context, o origin.Object, data []byte) {
+func (st *store) expectRead(ctx context.Context, o origin.Object, buf *buffer) {
 	c := &chunk{}
 	wanted := &kvdv1.FetchRequest_Chunk{Key: []byte(o.Key), Version: []byte(o.Version), Size: o.Size}
-	if !st.identify(c, wanted) || c.size != len(data) || st.locate(c) != kvdv1.Tier_TIER_ORIGIN {
+	if !st.identify(c, wanted) || c.size != len(buf.data) || st.locate(c) != kvdv1.Tier_TIER_ORIGIN {
 		return
 	}
 	f, started := st.loads.join(c.key)
@@ -229,7 +229,7 @@ func (st *store) expectRead(ctx context.Context, o origin.Object, data []byte) {
 		f.leave()
 		return
 	}
-	f.publish(ctx, hashChunk(newBuffer(data), 0, c.size), nil)
+	f.publish(ctx, hashChunk(buf, 0, c.size), nil)
 	if !st.unclaimed.add(c, f) {
 		st.claim(ctx, c.key, readDemand{store: st})
 	}

@@ -25,8 +25,9 @@ type store struct {
 	counts    *namespaceMetrics
 	log       *slog.Logger
 
-	loads     flights
-	unclaimed unclaimedChunks
+	loads       flights
+	unclaimed   unclaimedChunks
+	firstChunks sizeEstimator
 
 	invalidations atomic.Uint64 // the highest count that this node has seen in the catalog
 	absent        absentKeys
