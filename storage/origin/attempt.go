@@ -54,20 +54,21 @@ func (o *Origin) request(ctx context.Context, key string, call func(context.Cont
 
 // requestPage requests a page of a listing.
 func (o *Origin) requestPage(ctx context.Context, fetch func(context.Context) (Page, error)) (Page, error) {
-	doublings := min(o.listStalls.Load(), maxListDoublings)
 	var page Page
-	call := func(ctx context.Context) (err error) {
-		page, err = fetch(ctx)
+	call := func(attemptCtx context.Context) (err error) {
+		doublings := min(o.listStalls.Load(), maxListDoublings)
+		watchdogOf(attemptCtx).setTimeout(stallTimeout << doublings)
+		page, err = fetch(attemptCtx)
+		if stalled := attemptCtx.Err() != nil && ctx.Err() == nil; stalled {
+			o.listStalls.CompareAndSwap(doublings, doublings+1)
+		}
 		return err
 	}
 	probe := func(ctx context.Context) error {
 		_, err := fetch(ctx)
 		return err
 	}
-	err := o.retry(ctx, operation{call, stallTimeout << doublings}, operation{probe, stallTimeout << maxListDoublings})
-	if errors.Is(err, errStalled) {
-		o.listStalls.CompareAndSwap(doublings, doublings+1)
-	}
+	err := o.retry(ctx, operation{call, stallTimeout}, operation{probe, stallTimeout << maxListDoublings})
 	return page, err
 }
 
@@ -183,6 +184,12 @@ func watchdogOf(ctx context.Context) *watchdog { return ctx.Value(watchdogKey{})
 func (w *watchdog) stop() {
 	w.stopped.Store(true)
 	w.timer.Stop()
+}
+
+// setTimeout replaces the timeout. Call it before the attempt starts other goroutines.
+func (w *watchdog) setTimeout(timeout time.Duration) {
+	w.timeout = timeout
+	w.timer.Reset(timeout)
 }
 
 // progress restarts the timeout. Any goroutine may call it.

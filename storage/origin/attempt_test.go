@@ -135,6 +135,17 @@ func TestBadObjectDoesNotBlockOthers(t *testing.T) {
 	})
 }
 
+func TestPatientListingOutlastsSlowPage(t *testing.T) {
+	withScripted(t, func(t *testing.T, _ *scripted, o *Origin) {
+		ctx := WithPatience(t.Context(), func(failing time.Duration) bool { return failing < 10*time.Minute })
+		_, err := o.requestPage(ctx, func(ctx context.Context) (Page, error) {
+			syncutil.Sleep(ctx, 3*stallTimeout)
+			return Page{}, ctx.Err()
+		})
+		require.NoError(t, err)
+	})
+}
+
 func TestPanicFailsOneRequest(t *testing.T) {
 	withScripted(t, func(t *testing.T, d *scripted, o *Origin) {
 		d.set(func(context.Context, string) error { panic("bug") })
