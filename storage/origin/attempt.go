@@ -41,15 +41,30 @@ func (o *Origin) request(ctx context.Context, key string, call func(context.Cont
 		return err
 	}
 	probe := func(ctx context.Context) error {
-		_, body, err := o.driver.Read(ctx, Range{Key: key, Length: progressBytes})
-		if err != nil {
-			return err
+		err := o.readStart(ctx, key)
+		// A store may reject one key only. That is no fault if it still serves another.
+		rejected := IsFault(err) && !errors.Is(err, ErrUnavailable)
+		if served := o.served.Load(); rejected && served != nil {
+			return o.readStart(ctx, *served)
 		}
-		defer body.Close()
-		_, err = io.Copy(io.Discard, body)
 		return err
 	}
-	return o.retry(ctx, operation{call, stallTimeout}, operation{probe, stallTimeout})
+	err := o.retry(ctx, operation{call, stallTimeout}, operation{probe, stallTimeout})
+	if err == nil {
+		o.served.Store(&key)
+	}
+	return err
+}
+
+// readStart makes one attempt to read the start of an object, and discards the data.
+func (o *Origin) readStart(ctx context.Context, key string) error {
+	_, body, err := o.driver.Read(ctx, Range{Key: key, Length: progressBytes})
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	_, err = io.Copy(io.Discard, body)
+	return err
 }
 
 // requestPage requests a page of a listing.

@@ -135,6 +135,21 @@ func TestBadObjectDoesNotBlockOthers(t *testing.T) {
 	})
 }
 
+func TestDeniedKeyIsNoFault(t *testing.T) {
+	withScripted(t, func(t *testing.T, d *scripted, o *Origin) {
+		d.set(func(_ context.Context, key string) error { return map[string]error{"private": ErrDenied}[key] })
+		timeRead(t, o, "public", nil)
+		timeRead(t, o, "private", ErrDenied)
+		time.Sleep(time.Minute)
+		require.Nil(t, o.Fault())
+
+		d.fail(ErrDenied)
+		timeRead(t, o, "private", ErrDenied)
+		time.Sleep(time.Minute)
+		require.NotNil(t, o.Fault())
+	})
+}
+
 func TestPatientListingOutlastsSlowPage(t *testing.T) {
 	withScripted(t, func(t *testing.T, _ *scripted, o *Origin) {
 		ctx := WithPatience(t.Context(), func(failing time.Duration) bool { return failing < 10*time.Minute })

@@ -40,7 +40,8 @@ type Origin struct {
 	writeThrottle *throttle // apart, so that long uploads do not keep reads waiting
 	mayBeEmpty    bool
 
-	listStalls atomic.Int64 // see maxListDoublings
+	listStalls atomic.Int64           // see maxListDoublings
+	served     atomic.Pointer[string] // the key of the latest request that succeeded
 }
 
 // Open returns the origin with the given name, which has the form STORE or STORE/PATH. It performs
