@@ -67,11 +67,11 @@ func (b *gcsBucket) authorize(req *http.Request) error {
 	}
 	source, err := b.tokens.get()
 	if err != nil {
-		return errNoCredentials
+		return b.tokens.outcome(err)
 	}
 	token, err := source.Token()
-	if err != nil {
-		return errNoCredentials
+	if err := b.tokens.outcome(err); err != nil {
+		return err
 	}
 	token.SetAuthHeader(req)
 	return nil

@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/storage/origin"
@@ -68,7 +69,8 @@ func rangeHeader(r origin.Range) string {
 // reloadable holds a source of credentials, which reads its files only when it is created. It is
 // shared by the origins of a store.
 type reloadable[T any] struct {
-	load func() (T, error)
+	load   func() (T, error)
+	worked atomic.Bool // whether any source has provided credentials
 
 	mu     sync.Mutex
 	source T
@@ -94,11 +96,27 @@ func (r *reloadable[T]) reload() {
 	r.stale = time.Since(r.loaded) >= reloadInterval
 }
 
+// outcome converts the error of an attempt to obtain credentials, which may be nil. A provider that has
+// worked before is configured correctly, so its failure is an outage that readers should wait out.
+func (r *reloadable[T]) outcome(err error) error {
+	switch {
+	case err == nil:
+		r.worked.Store(true)
+		return nil
+	case r.worked.Load():
+		r.reload()
+		return errNoRenewal
+	}
+	return errNoCredentials
+}
+
 var (
 	errNoBucket = fmt.Errorf("%w: the bucket does not exist; check its spelling, and the endpoint in the node's --store flag",
 		origin.ErrMisconfigured)
 	errNoCredentials = fmt.Errorf("%w: failed to obtain credentials; configure them in the node's "+
 		"environment, or add ?anonymous=true to the URL of a public bucket", origin.ErrDenied)
+	errNoRenewal = fmt.Errorf("%w: failed to renew the credentials; check their provider, such as the "+
+		"metadata service, or log in again on the node", origin.ErrUnavailable)
 	errBadRequest = fmt.Errorf("%w", origin.ErrMisconfigured)
 	errRange      = fmt.Errorf("%w", origin.ErrChanged)
 )

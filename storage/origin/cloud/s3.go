@@ -90,13 +90,13 @@ func (b *s3Bucket) reloadCredentials() { b.configs.reload() }
 func (b *s3Bucket) credentials(ctx context.Context) (aws.Credentials, error) {
 	cfg, err := b.configs.get()
 	if err != nil || cfg.Credentials == nil {
-		return aws.Credentials{}, errNoCredentials
+		return aws.Credentials{}, b.configs.outcome(errNoCredentials)
 	}
 	creds, err := cfg.Credentials.Retrieve(ctx)
-	if err != nil {
-		return aws.Credentials{}, errNoCredentials
+	if ctx.Err() != nil {
+		return aws.Credentials{}, ctx.Err()
 	}
-	return creds, nil
+	return creds, b.configs.outcome(err)
 }
 
 var validRegion = regexp.MustCompile(`^[a-z0-9-]{1,32}$`)
@@ -122,8 +122,10 @@ func s3Error(err error) error {
 	if err == nil {
 		return nil
 	}
-	if errors.Is(err, errNoCredentials) {
-		return errNoCredentials
+	for _, own := range []error{errNoCredentials, errNoRenewal} {
+		if errors.Is(err, own) {
+			return own
+		}
 	}
 	response, ok := errors.AsType[*awshttp.ResponseError](err)
 	if !ok || response.HTTPStatusCode() < http.StatusMultipleChoices {
