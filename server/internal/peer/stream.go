@@ -128,7 +128,9 @@ func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func(S
 	})
 	for {
 		clear(encoded)
-		encoded, hb, stamp = encoded[:0], nil, Stamp{}
+		encoded = encoded[:0]
+		hb = nil
+		stamp = Stamp{}
 		err := s.RecvMsg(split)
 		if errors.Is(err, io.EOF) {
 			return s.SendAndClose(&kvdv1.RaftAck{})
