@@ -98,6 +98,11 @@ func Analyze(h *history.History, opt Options) *Report {
 		}
 	}
 	r.Findings = x.findings
+	for _, f := range h.Faults {
+		if f.WrongHealth != "" {
+			r.Findings = append(r.Findings, Finding{Kind: KindHealth, Key: f.Kind, Text: f.WrongHealth})
+		}
+	}
 	if h.End == nil {
 		r.Problems = append(r.Problems, "the history has no end record: the run was aborted")
 	} else {

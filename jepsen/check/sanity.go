@@ -22,6 +22,7 @@ const (
 	KindCompose      = "composition" // wrong contents after a copy, rename or append
 	KindLeak         = "leak"        // chunks that no value uses
 	KindRevision     = "revision"    // a reader did not get exactly its revision
+	KindHealth       = "health"      // the health report did not match a fault
 )
 
 // Finding is one violation.

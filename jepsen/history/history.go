@@ -140,6 +140,8 @@ type Fault struct {
 	Seen        bool     `json:"seen"`                  // the fault's effect was observed
 	Interrupted bool     `json:"interrupted,omitempty"` // the run ended before the effect was observed
 	Detail      string   `json:"detail,omitempty"`
+	// WrongHealth describes how the health report failed to match the fault, if it did.
+	WrongHealth string `json:"wrong_health,omitempty"`
 	// Gets counts, by transport, the gets that were served for a paused leader's shards before a
 	// new leader could be elected.
 	Gets map[string]uint64 `json:"gets,omitempty"`

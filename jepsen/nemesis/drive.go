@@ -41,7 +41,7 @@ func (r *Runner) drive(ctx context.Context, e Event, n *env.Node, f *history.Fau
 			return err
 		}
 		if !r.awaitHealth(ctx, driveTimeout, reports(driveFaults[kind].report)) {
-			return fmt.Errorf("nemesis: health does not report node %d's cache drive as %s", n.ID, driveFaults[kind].report)
+			return fmt.Errorf("%w: it does not show node %d's cache drive as %s", errWrongHealth, n.ID, driveFaults[kind].report)
 		}
 		return nil
 	}
@@ -64,7 +64,7 @@ func (r *Runner) drive(ctx context.Context, e Event, n *env.Node, f *history.Fau
 	}
 	recovered := r.awaitHealth(ctx, driveTimeout, func(reasons []health.Reason) bool { return !reports("")(reasons) })
 	if !recovered && ctx.Err() == nil {
-		return fmt.Errorf("nemesis: node %d's cache drive does not return to use", n.ID)
+		return fmt.Errorf("%w: node %d's cache drive does not return to use", errWrongHealth, n.ID)
 	}
 	f.Seen = true
 	return nil

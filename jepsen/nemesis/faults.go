@@ -124,7 +124,7 @@ func (r *Runner) injectWithRetry(ctx context.Context, e Event) history.Fault {
 		f.Interrupted = !f.Seen && ctx.Err() != nil
 		f.Detail = before + f.Detail
 		// Membership faults are not retried here, because they have their own retry loops.
-		if f.Seen || f.Interrupted || try == attempts || NeedsSpare(e.Kind) || errors.Is(err, errNoQuorum) {
+		if f.Seen || f.Interrupted || f.WrongHealth != "" || try == attempts || NeedsSpare(e.Kind) || errors.Is(err, errNoQuorum) {
 			return f
 		}
 		before = fmt.Sprintf("%s; nodes %v, had no observed effect and was retried: ", f.Detail, f.Nodes)
@@ -239,9 +239,9 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 	case DiskFull:
 		return r.diskFull(ctx, e, n, f)
 	case DriveHang, DriveSlow, DriveFull, DriveFail, DriveWrong:
-		return r.drive(ctx, e, n, f)
+		return checkHealth(ctx, n, f, func() error { return r.drive(ctx, e, n, f) })
 	case OriginHang, OriginReset, OriginDeny, OriginGarble, OriginOutage:
-		return r.origin(ctx, e, n, f)
+		return checkHealth(ctx, n, f, func() error { return r.origin(ctx, e, n, f) })
 	case ClockJump:
 		return r.clockJump(ctx, e, n, f)
 	case Halves:

@@ -54,21 +54,26 @@ func (r *Runner) origin(ctx context.Context, e Event, n *env.Node, f *history.Fa
 	failedBefore := failed()
 	began := time.Now()
 	set(s3test.Faults{Failure: fault.failure})
-	reported := r.awaitHealth(ctx, originTimeout, func(reasons []health.Reason) bool { return reports(reasons, fault.report) })
+	shown := func(reasons []health.Reason) bool { return reports(reasons, fault.report) }
+	reported := r.awaitHealth(ctx, originTimeout, shown)
+	struck := failed() != failedBefore
+	if !reported && struck { // the first request may have failed only now
+		reported = r.awaitHealth(ctx, originTimeout, shown)
+	}
 	if reported {
 		f.Detail += fmt.Sprintf("reported after %.1f s", time.Since(began).Seconds())
 		pause(ctx, e.For)
 	}
 	set(s3test.Faults{})
 	if !reported {
-		if ctx.Err() != nil || failed() == failedBefore {
+		if ctx.Err() != nil || !struck {
 			return nil // the fault has had no effect
 		}
-		return fmt.Errorf("nemesis: health does not report %s on node %d", e.Kind, n.ID)
+		return fmt.Errorf("%w: it does not show %s on node %d", errWrongHealth, e.Kind, n.ID)
 	}
 	recovered := r.awaitHealth(ctx, originTimeout, func(reasons []health.Reason) bool { return !reports(reasons, fault.report) })
 	if !recovered && ctx.Err() == nil {
-		return fmt.Errorf("nemesis: health still reports %s on node %d after it has ended", e.Kind, n.ID)
+		return fmt.Errorf("%w: it still shows %s on node %d after it has ended", errWrongHealth, e.Kind, n.ID)
 	}
 	f.Seen = true
 	return nil
