@@ -462,6 +462,9 @@ func TestBroken(t *testing.T) {
 	s := good()
 	require.Equal(t, Pass, Analyze(&s.h, Options{}).Verdict)
 	require.Equal(t, Broken, Analyze(&s.h, Options{Coverage: func(*Report) []string { return []string{"nothing was tested"} }}).Verdict)
+	misreported := good()
+	misreported.h.Faults = []history.Fault{{Kind: "drive-hang", WrongHealth: "the drive is not shown"}}
+	require.Equal(t, Violation, Analyze(&misreported.h, Options{}).Verdict)
 	// A violation takes precedence over an invalid run.
 	s.op(2, 5, 6, none())
 	s.h.End = nil
