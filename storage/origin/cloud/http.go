@@ -115,8 +115,8 @@ var (
 		origin.ErrMisconfigured)
 	errNoCredentials = fmt.Errorf("%w: failed to obtain credentials; configure them in the node's "+
 		"environment, or add ?anonymous=true to the URL of a public bucket", origin.ErrDenied)
-	errNoRenewal = fmt.Errorf("%w: failed to renew the credentials; check their provider, such as the "+
-		"metadata service, or log in again on the node", origin.ErrUnavailable)
+	errNoRenewal = origin.Refused(fmt.Errorf("%w: failed to renew the credentials; check their provider, such as the "+
+		"metadata service, or log in again on the node", origin.ErrUnavailable))
 	errBadRequest = fmt.Errorf("%w", origin.ErrMisconfigured)
 	errRange      = fmt.Errorf("%w", origin.ErrChanged)
 )
