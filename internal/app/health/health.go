@@ -74,6 +74,10 @@ const (
 	TooFewShards        Code = "too_few_shards"
 	RefreshFailed       Code = "refresh_failed"
 	ListingOverdue      Code = "listing_overdue"
+	UploadConflict      Code = "upload_conflict"
+	UploadBlocked       Code = "upload_blocked"
+	UploadOverdue       Code = "upload_overdue"
+	DirtyLimitReached   Code = "dirty_limit_reached"
 )
 
 // Reason describes one condition that contributes to the verdict.
@@ -160,6 +164,7 @@ func Check(s admin.ClusterReport, l Limits) Report {
 		c.checkUniformity()
 		c.checkOrigins()
 		c.checkListings()
+		c.checkBacklogs()
 	}
 	c.finish()
 	return c.report

@@ -469,6 +469,24 @@ func TestCheck(t *testing.T) {
 				{Namespace: "stuck", AgeMs: int64(120 * minute), RefreshEveryMs: int64(minute)},
 			}
 		}, Degraded, []want{{Degraded, ListingOverdue, nil, nil, []string{"stuck", "2h0m0s ago"}}}},
+		{"writes are not reaching their origins", func(s *fixture) {
+			failure := func(reason kvdv1.ErrorDetail_Reason) *kvdv1.ItemError {
+				return &kvdv1.ItemError{Detail: &kvdv1.ErrorDetail{Reason: reason}, Message: "the cause"}
+			}
+			outage := failure(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE)
+			s.node(1).Backlogs = []*kvdv1.Backlog{
+				{Namespace: "busy", Changes: 1, Bytes: 1, LimitBytes: 2, AgeMs: 60_000},
+				{Namespace: "hiccup", Changes: 1, LimitBytes: 2, AgeMs: 1000, Error: outage},
+				{Namespace: "contested", Changes: 1, LimitBytes: 2, Error: failure(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT)},
+				{Namespace: "down", Changes: 1, LimitBytes: 2, AgeMs: 60_000, Error: outage},
+				{Namespace: "slow", Changes: 1, Bytes: 2, LimitBytes: 2, AgeMs: 7200_000},
+			}
+		}, Degraded, []want{
+			{Degraded, UploadConflict, nil, nil, []string{"contested", "the cause"}},
+			{Degraded, UploadBlocked, nil, nil, []string{"down", "the cause"}},
+			{Degraded, UploadOverdue, nil, nil, []string{"slow", "2h0m0s ago"}},
+			{Info, DirtyLimitReached, nil, nil, []string{"slow", "--dirty-limit"}},
+		}},
 		{"a node has lost a transport", func(s *fixture) { s.node(3).Status.Transports = []string{"tcp"} }, Healthy,
 			[]want{{Info, TransportMissing, nil, nil, []string{"shm on node 3", "kvctl doctor"}}}},
 	} {
