@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/revision"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/sweeper"
+	"github.com/kvd-io/kvd/server/internal/writeback"
 )
 
 type (
@@ -98,7 +99,8 @@ func (n *Node) openServices() {
 	n.openClusterServices()
 	n.openDataServices()
 	n.backend.Store(&grpcapi.Backend{
-		KV: n.kv, Cache: n.cache, Revisions: n.revisions, Sessions: n.sessions, Topology: n.topology, Quotas: n.quotas,
+		KV: n.kv, Cache: n.cache, Revisions: n.revisions, WriteBack: n.writeBack,
+		Sessions: n.sessions, Topology: n.topology, Quotas: n.quotas,
 		Meta: n.metaClient, Registrar: n.registrar, Controller: n.controller,
 		Replicas: n.replicas, Snapshots: n.snapshots, Integrity: n.integrity, Host: n.host, Arena: n.arena,
 	})
@@ -107,7 +109,7 @@ func (n *Node) openServices() {
 func (n *Node) openClusterServices() {
 	n.metaClient = &meta.Client{
 		Group: n.host.Group(0), Machine: n.meta, Namespaces: n.namespaces, Tokens: n.tokens,
-		CheckOrigin: func(ctx context.Context, name string) error { return n.cache.CheckOrigin(ctx, name) },
+		CheckOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error { return n.cache.CheckOrigin(ctx, ns) },
 		Dial:        n.peers.ConnTo, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.members.Clock(), Logger: n.log,
 	}
 	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
@@ -159,9 +161,17 @@ func (n *Node) openDataServices() {
 		Namespaces: n.namespaces, Directory: n.metaClient, Catalogs: catalogs, Cache: n.cache, Members: n.topology.Members,
 		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})
+	n.writeBack = writeback.New(writeback.Config{
+		NodeID: n.members.NodeID(), HashSeed: n.members.Spec().GetHashSeed(), RequestLifetime: n.cfg.OriginRequestLifetime,
+		Namespaces: n.namespaces, Directory: n.metaClient, Shards: n.kv, Replica: n.replicas.Get, Catalogs: catalogs, Cache: n.cache,
+		Nodes: n.connectedNodes, Dial: n.peers.ConnTo, DiskAvailable: n.disk.Available,
+		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
+	})
+	n.metrics.registry.MustRegister(n.writeBack)
 	cacheUsage := func(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
 		n.cache.FillUsage(u)
 		n.revisions.FillUsage(ns, u)
+		u.Backlog = n.writeBack.LedBacklog(ns)
 	}
 	n.quotas = quota.New(quota.Config{
 		NodeID: n.members.NodeID(), Shards: int(n.members.Spec().GetShards()),
@@ -175,6 +185,27 @@ func (n *Node) openDataServices() {
 		Self: n.members.NodeID(), Replicas: n.replicas, KV: n.kv, Shards: n.shardMap, Dial: n.peers.ConnTo,
 		Life: n.life, Clock: n.members.Clock(),
 	}, n.members.Clock(), n.cfg.ChunkGrace)
+}
+
+// connectedNodes returns the IDs of this node and of the members that it is connected to.
+func (n *Node) connectedNodes() []uint64 {
+	ids := []uint64{n.members.NodeID()}
+	members, _ := n.topology.Members()
+	for _, m := range members {
+		if m.GetNodeId() != ids[0] && n.members.Connected(m.GetNodeId()) {
+			ids = append(ids, m.GetNodeId())
+		}
+	}
+	return ids
+}
+
+// Flush waits until the origins of all writable namespaces have the writes that were acknowledged before
+// the call. It passes what it still waits for to progress, several times per second. It returns the
+// backlogs that are left because ctx is done, because they need an operator, or because there is no quorum.
+//
+// Stop does not wait for origins, so call Flush first if the cluster may not come back.
+func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
+	return n.writeBack.Flush(ctx, progress)
 }
 
 // ShedLoad frees the memory held by client writes that have not been admitted yet, and briefly

@@ -122,6 +122,9 @@ type Config struct {
 	// ChunkGrace is how long the chunks of a replaced value or of an abandoned upload are kept. The
 	// default is 1 minute.
 	ChunkGrace time.Duration
+	// OriginRequestLifetime is how long after a node has given up on a write an origin may still apply
+	// it. The key's next change waits that long. The default is one minute.
+	OriginRequestLifetime time.Duration
 
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can be.
 	// All nodes must have the same names, and the same data under them.
@@ -198,6 +201,7 @@ func (c Config) withDefaults() Config {
 	c.MaxInlineBytes = cmp.Or(c.MaxInlineBytes, 1<<20)
 	c.MinFreeDisk = cmp.Or(c.MinFreeDisk, 256<<20)
 	c.WriterTTL = cmp.Or(c.WriterTTL, time.Hour)
+	c.OriginRequestLifetime = cmp.Or(c.OriginRequestLifetime, time.Minute)
 	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)
 	c.TickInterval = cmp.Or(c.TickInterval, 100*time.Millisecond)
 	c.ElectionTicks = cmp.Or(c.ElectionTicks, 10)
@@ -289,6 +293,8 @@ func (c Config) validateLimits() error {
 		return fmt.Errorf("--shards %d must be between 1 and %d", c.Shards, datadir.MaxShards)
 	case c.Replication%2 == 0 || c.Replication > datadir.MaxReplication:
 		return fmt.Errorf("--replication %d must be 1, 3, 5 or 7", c.Replication)
+	case c.OriginRequestLifetime < 0:
+		return fmt.Errorf("origin request lifetime %v must not be negative", c.OriginRequestLifetime)
 	case c.ChunkGrace != 0 && c.ChunkGrace < time.Millisecond:
 		return fmt.Errorf("chunk grace period %v must be at least 1ms", c.ChunkGrace)
 	case c.MaxInlineBytes < 0 || c.MaxInlineBytes > MaxInlineLimit:

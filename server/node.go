@@ -32,6 +32,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/snapshot"
 	"github.com/kvd-io/kvd/server/internal/sweeper"
+	"github.com/kvd-io/kvd/server/internal/writeback"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -85,6 +86,7 @@ type Node struct {
 	kv         *kv.Service
 	cache      *cache.Service
 	revisions  *revision.Service
+	writeBack  *writeback.Service
 	quotas     *quota.Manager
 	sweeper    *sweeper.Sweeper
 	backend    atomic.Pointer[grpcapi.Backend] // nil until all of the above exist
@@ -245,6 +247,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(n.runExpiry)
 	n.life.Go(n.runSweeper)
 	n.life.Go(n.revisions.Run)
+	n.life.Go(n.writeBack.Run)
 	n.life.Go(n.runQuotas)
 	n.life.Go(n.runCollector)
 	n.life.Go(n.runCleaner)
@@ -339,6 +342,7 @@ func (n *Node) release() error {
 	errs = append(errs, exportErr)
 	n.life.Wait()
 	if n.cache != nil {
+		n.writeBack.Close()
 		n.cache.Close()
 	}
 	if n.diskCache != nil {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,6 +20,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/app/doctor"
 	"github.com/kvd-io/kvd/internal/memory"
@@ -57,6 +59,7 @@ type startSettings struct {
 	logLevel     string
 	logFormat    string
 	stopTimeout  time.Duration
+	flushTimeout time.Duration
 	chaos        chaosSettings
 }
 
@@ -120,6 +123,10 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"maximum size of the on-disk cache in each directory (default: 80% of its volume, or half inside --data-dir)")
 		fs.StringSliceVar(&s.DiskCacheDirs, "disk-cache-dir", nil,
 			"directory for the on-disk cache of origin objects; repeat it for each drive (default: inside --data-dir)")
+		fs.DurationVar(&s.flushTimeout, "flush-timeout", 10*time.Second,
+			"how long to wait before shutdown for the origins of writable namespaces to get all writes")
+		fs.DurationVar(&s.OriginRequestLifetime, "origin-request-lifetime", time.Minute,
+			"how long an origin may take to apply a write that got no answer; the key's next change waits that long")
 	})
 	cliflags.Group(fs, "Raft", func() {
 		fs.Var(newBytes(&s.snapshotRate, 32<<20), snapshotRateFlag,
@@ -278,6 +285,7 @@ func (s *startSettings) serve(ctx context.Context, node *server.Node, log *slog.
 	case err = <-node.Fatal():
 	case <-ctx.Done():
 		log.Info("stopping")
+		s.flush(node, log)
 	}
 	stop, cancel := context.WithTimeout(context.Background(), s.stopTimeout)
 	defer cancel()
@@ -293,6 +301,27 @@ func (s *startSettings) serve(ctx context.Context, node *server.Node, log *slog.
 	}
 	log.Info("stopped")
 	return err
+}
+
+// flush gives the origins time to get what the cluster has acknowledged, and logs what they still lack. A
+// node cannot know whether the others are stopping too, so every node waits.
+func (s *startSettings) flush(node *server.Node, log *slog.Logger) {
+	ctx, cancel := context.WithTimeout(context.Background(), s.flushTimeout)
+	defer cancel()
+	describe := func(b *kvdv1.Backlog) *slog.Logger {
+		return log.With("namespace", b.GetNamespace(), "changes", b.GetChanges(), "bytes", b.GetBytes())
+	}
+	var logged time.Time
+	left := node.Flush(ctx, func(b *kvdv1.Backlog) {
+		if time.Since(logged) >= 5*time.Second {
+			logged = time.Now()
+			describe(b).Info("waiting for the origin before shutdown")
+		}
+	})
+	for _, b := range left {
+		describe(b).Warn("stopping although the origin lacks some writes; keep the data directories, "+
+			"and the upload continues whenever a quorum is running", "cause", cmp.Or(b.GetError().GetMessage(), "--flush-timeout or no quorum"))
+	}
 }
 
 // logEffective logs the final value of every setting.

@@ -1086,7 +1086,7 @@ type WriteBackOp_Step struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Action        WriteBackOp_Action     `protobuf:"varint,1,opt,name=action,proto3,enum=kvd.v1.WriteBackOp_Action" json:"action,omitempty"`
 	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"` // Of the change, or the version to evict or forget.
-	Key           []byte                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`      // To evict or forget.
+	Key           []byte                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`      // To forget.
 	Origin        *OriginState           `protobuf:"bytes,4,opt,name=origin,proto3" json:"origin,omitempty"`
 	UploadId      string                 `protobuf:"bytes,5,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -24,7 +24,8 @@ var layers = map[string][]string{
 		"activity", "gossip", "placement",
 		"rpcerr", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
 		"repair", "salvage",
-		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "catalog", "cache", "revision", "sweeper", "quota", "controller", "grpcapi",
+		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "catalog", "cache", "revision", "writeback",
+		"sweeper", "quota", "controller", "grpcapi",
 	},
 	"client": {"conn", "loccache", "writer", "session", "read", "write", "chunk", "listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
 }

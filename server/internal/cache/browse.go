@@ -46,7 +46,7 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 			err = browse(ctx, st.source, req, shared.Send)
 		}
 	})
-	return toStatus(err)
+	return ToStatus(err)
 }
 
 // sharedStream lets results and heartbeats be sent concurrently.

@@ -121,9 +121,9 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	defer s.mu.Unlock()
 	st := s.mu.stores[namespace]
 	if st == nil {
-		o, err := origin.Open(s.cfg.Stores, ns.GetOrigin(), s.originMemory)
+		o, err := s.OpenOrigin(ns)
 		if err != nil {
-			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
+			return nil, err
 		}
 		counts := s.metrics.forNamespace(ns.GetName())
 		st = &store{
@@ -147,6 +147,20 @@ func (s *Service) Table(namespace uint32) *kvdv1.IndexTable {
 		return nil
 	}
 	return st.table()
+}
+
+// OpenOrigin returns a new connection to a namespace's origin, which the caller must close, or a status
+// error. It performs no I/O.
+func (s *Service) OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
+	open := origin.Open
+	if ns.GetWritable() {
+		open = origin.OpenWritable
+	}
+	o, err := open(s.cfg.Stores, ns.GetOrigin(), s.originMemory)
+	if err != nil {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
+	}
+	return o, nil
 }
 
 // admit applies admission control to a batch request with the given item count and size in bytes.
@@ -222,11 +236,12 @@ var originReasons = map[error]kvdv1.ErrorDetail_Reason{
 	origin.ErrInvalidKey:    kvdv1.ErrorDetail_REASON_INVALID_KEY,
 	origin.ErrChanged:       kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED,
 	origin.ErrDenied:        kvdv1.ErrorDetail_REASON_ORIGIN_DENIED,
+	origin.ErrFull:          kvdv1.ErrorDetail_REASON_ORIGIN_FULL,
 	origin.ErrMisconfigured: kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
 }
 
-// toStatus converts an origin error to a status error and returns other errors unchanged.
-func toStatus(err error) error {
+// ToStatus converts an origin error to a status error and returns other errors unchanged.
+func ToStatus(err error) error {
 	if errors.Is(err, origin.ErrUnavailable) {
 		// Requests fail at once during an outage, so prompt retries would keep the nodes busy.
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, time.Second, "%v", err)
@@ -240,4 +255,4 @@ func toStatus(err error) error {
 }
 
 // ItemError converts a status error or an error from an origin.
-func ItemError(err error) *kvdv1.ItemError { return rpcerr.Item(toStatus(err)) }
+func ItemError(err error) *kvdv1.ItemError { return rpcerr.Item(ToStatus(err)) }

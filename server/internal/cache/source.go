@@ -95,28 +95,34 @@ func (s *source) noteFailure(ctx context.Context, err error) error {
 	return err
 }
 
-// CheckOrigin returns a status error unless this node can read the named origin.
-func (s *Service) CheckOrigin(ctx context.Context, name string) error {
-	o, err := origin.Open(s.cfg.Stores, name, s.originMemory)
+// CheckOrigin returns a status error unless this node can use the origin of a new namespace.
+func (s *Service) CheckOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	o, err := s.OpenOrigin(ns)
 	if err != nil {
-		return rpcerr.Invalid("node %d: %v", s.cfg.NodeID, err)
+		return rpcerr.Invalid("%s", rpcerr.Item(err).GetMessage())
 	}
 	defer o.Close()
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
-	err = o.Check(ctx)
+	check := o.Check
+	if ns.GetWritable() {
+		check = o.CheckWritable
+	}
+	err = check(ctx)
 	switch {
 	case err == nil:
 		return nil
 	case errors.Is(err, origin.ErrDenied):
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_DENIED, "node %d: %v", s.cfg.NodeID, err)
+	case errors.Is(err, origin.ErrFull):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "node %d: %v", s.cfg.NodeID, err)
 	case origin.IsFault(err):
 		// Not REASON_ORIGIN_UNAVAILABLE: callers would retry, and a wrong endpoint looks the same.
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
 		"node %d: origin %s was not listed within %v; check the network or mount between the node and the origin",
-		s.cfg.NodeID, name, checkTimeout)
+		s.cfg.NodeID, ns.GetOrigin(), checkTimeout)
 }
 
 // OriginFaults describes the origins that this node cannot use at present, by namespace.

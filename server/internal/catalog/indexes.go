@@ -162,18 +162,15 @@ func (s *source) chunk(ctx context.Context, key []byte) ([]byte, error) {
 	return c.data, nil
 }
 
-// get reads an immutable value from any replica. Only the leader can confirm that it is missing.
 func (s *source) get(ctx context.Context, key []byte) (*kvdv1.GetResponse, error) {
-	for _, c := range []kvdv1.Consistency{kvdv1.Consistency_CONSISTENCY_STALE, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE} {
-		resp, err := s.store.get(ctx, &kvdv1.GetRequest{NamespaceId: s.namespace, Key: key, Consistency: c})
-		if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_CORRUPT {
-			return nil, fmt.Errorf("%w: %s", index.ErrDamaged, rpcerr.Item(err).GetMessage())
-		}
-		if err != nil || resp.GetFound() {
-			return resp, err
-		}
+	resp, err := s.store.getImmutable(ctx, s.namespace, key)
+	switch {
+	case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_CORRUPT:
+		return nil, fmt.Errorf("%w: %s", index.ErrDamaged, rpcerr.Item(err).GetMessage())
+	case err == nil && !resp.GetFound():
+		return nil, fmt.Errorf("%w: it is missing or incomplete", index.ErrDamaged)
 	}
-	return nil, fmt.Errorf("%w: it is missing or incomplete", index.ErrDamaged)
+	return resp, err
 }
 
 // Sweep deletes the unused indexes of a namespace from the shards that this node leads.

@@ -66,7 +66,7 @@ func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([
 		if Longest(listings, prefix).GetOrder() != listing.Order {
 			listings = append(listings, &kvdv1.Listing{
 				Prefix: prefix, Order: listing.Order, StartedUnixMs: listing.StartedUnixMs, Skipped: listing.Skipped,
-				RefreshError: listing.RefreshError,
+				RefreshError: listing.RefreshError, Watermark: listing.Watermark,
 			})
 		}
 		if Longest(parts, prefix).GetIndex() == part.Index {

@@ -124,13 +124,44 @@ func (c Catalog) CheckSize() error {
 	return nil
 }
 
+// Watermark returns the log index up to which the origin has a namespace's writes, or zero if it takes none.
+func (s *Store) Watermark(ctx context.Context, ns *kvdv1.NamespaceInfo) (uint64, error) {
+	if !ns.GetWritable() {
+		return 0, nil
+	}
+	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: layout.WatermarkKey(ns.GetId())})
+	return layout.DecodeWatermark(stored.GetValue()), err
+}
+
+// Deleted reports whether a key of a writable namespace has a tombstone. The answer may be outdated.
+func (s *Store) Deleted(ctx context.Context, namespace uint32, name string) (bool, error) {
+	key := layout.WrittenKey(namespace, []byte(name))
+	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
+	return bytes.Equal(stored.GetManifest(), layout.Tombstone().Encode()), err
+}
+
+// ReadChunk returns a replicated chunk, or nil if it does not exist.
+func (s *Store) ReadChunk(ctx context.Context, namespace uint32, id layout.ValueID, index int64) ([]byte, error) {
+	stored, err := s.getImmutable(ctx, namespace, layout.ChunkKey(id, index))
+	return stored.GetValue(), err
+}
+
+// getImmutable reads a value from any replica. Only the leader can confirm that it is missing.
+func (s *Store) getImmutable(ctx context.Context, namespace uint32, key []byte) (*kvdv1.GetResponse, error) {
+	resp, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
+	if err != nil || resp.GetFound() {
+		return resp, err
+	}
+	return s.get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_LINEARIZABLE})
+}
+
 func (s *Store) get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
 	var resp *kvdv1.GetResponse
-	err := s.call(ctx, s.Local.ShardOf(req.GetKey()), func(ctx context.Context, peer kvdv1.RevisionsClient) (err error) {
+	err := s.AtLeader(ctx, s.Local.ShardOf(req.GetKey()), func(ctx context.Context, peer grpc.ClientConnInterface) (err error) {
 		if peer == nil {
 			resp, err = s.Local.ReadRecord(ctx, req)
 		} else {
-			resp, err = peer.ReadRecord(ctx, req)
+			resp, err = kvdv1.NewRevisionsClient(peer).ReadRecord(ctx, req)
 		}
 		return err
 	})
@@ -141,22 +172,22 @@ func (s *Store) get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespo
 func (s *Store) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (kvdv1.WriteOutcome, error) {
 	req := &kvdv1.WriteRecordRequest{Shard: s.Local.ShardOf(key), Command: cmd}
 	var resp *kvdv1.WriteResponse
-	err := s.call(ctx, req.Shard, func(ctx context.Context, peer kvdv1.RevisionsClient) (err error) {
+	err := s.AtLeader(ctx, req.Shard, func(ctx context.Context, peer grpc.ClientConnInterface) (err error) {
 		if peer == nil {
 			resp, err = s.Local.WriteRecord(ctx, req)
 		} else {
-			resp, err = peer.WriteRecord(ctx, req)
+			resp, err = kvdv1.NewRevisionsClient(peer).WriteRecord(ctx, req)
 		}
 		return err
 	})
 	return resp.GetOutcome(), err
 }
 
-// An attempt sends a request to a peer, or serves it on this node if peer is nil.
-type attempt func(ctx context.Context, peer kvdv1.RevisionsClient) error
+// An Attempt sends a request to a peer, or serves it on this node if peer is nil.
+type Attempt func(ctx context.Context, peer grpc.ClientConnInterface) error
 
-// call tries this node, and then follows hints or tries the shard's voters until one succeeds.
-func (s *Store) call(ctx context.Context, shard uint32, try attempt) error {
+// AtLeader tries this node, and then follows hints or tries the shard's voters until one succeeds.
+func (s *Store) AtLeader(ctx context.Context, shard uint32, try Attempt) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	node := s.NodeID
@@ -185,7 +216,7 @@ func (s *Store) call(ctx context.Context, shard uint32, try attempt) error {
 	}
 }
 
-func (s *Store) callNode(ctx context.Context, node uint64, try attempt) error {
+func (s *Store) callNode(ctx context.Context, node uint64, try Attempt) error {
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
 	if err := ctx.Err(); err != nil {
@@ -198,5 +229,5 @@ func (s *Store) callNode(ctx context.Context, node uint64, try attempt) error {
 	if err != nil {
 		return err
 	}
-	return try(ctx, kvdv1.NewRevisionsClient(cc))
+	return try(ctx, cc)
 }

@@ -29,4 +29,9 @@
 // A large value is uploaded in chunks, and an UploadRecord tracks the upload. The upload is open
 // until its manifest is stored under the key, and live while the key holds that manifest. After a
 // further grace period the UploadRecord is deleted, which lets package sweeper delete the chunks.
+//
+// # Write-back
+//
+// The entry that changes a key of a namespace with an origin also adds the change to an upload queue.
+// See writeback.go.
 package fsm

@@ -173,6 +173,9 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	if err = usage.addUploads(s.Store); err != nil {
 		return err
 	}
+	if err = usage.addChanges(s.Store); err != nil {
+		return err
+	}
 	s.usage.set(usage.byNamespace)
 	for id, l := range loads {
 		l.Commit()
@@ -190,6 +193,8 @@ func (s *Shard) Validate(it engine.Item) error {
 		return checkWriterRecord(it)
 	case auxUpload, auxChunk, auxHold, auxReference, auxMultipart, auxPart:
 		return checkUploadItem(it)
+	case auxChange, auxClean:
+		return checkQueueItem(it)
 	}
 	return nil
 }
@@ -226,6 +231,8 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 		return s.applyUpload(b, now, op.Upload)
 	case *kvdv1.Command_Sweep:
 		return nil, s.sweep(b, index, now, op.Sweep)
+	case *kvdv1.Command_WriteBack:
+		return s.applyWriteBack(b, index, op.WriteBack)
 	case *kvdv1.Command_OpenWriter:
 		return index, s.writers.open(b, index, now, op.OpenWriter.GetOwner())
 	case *kvdv1.Command_Expire:
@@ -258,13 +265,28 @@ func (s *Shard) once(b *engine.Batch, now int64, op sequencedWrite, write func()
 	return r, s.writers.record(b, w, now, r)
 }
 
-// currentValue returns the metadata of key's value, without its data. The value is live if it has
+// conditionalWrite is an operation whose outcome depends on a key's value.
+type conditionalWrite interface {
+	GetNamespaceId() uint32
+	GetKey() []byte
+	GetPrecondition() *kvdv1.Precondition
+}
+
+// currentValue returns the metadata of the key's value, without its data. The value is live if it has
 // not expired by the given time. That time comes from the log entry, so all replicas agree even
 // before an expired value is removed.
-func currentValue(
-	b *engine.Batch, namespace uint32, key []byte, now int64,
-) (old engine.Value, stored, live bool, err error) {
-	old, _, stored, err = b.Stat(namespace, key)
+//
+// A written key is live unless it has a tombstone. If it is not stored, it is what the client found in
+// the origin.
+func currentValue(b *engine.Batch, op conditionalWrite, now int64) (old engine.Value, stored, live bool, err error) {
+	if layout.IsWrittenKey(op.GetKey()) {
+		old, _, stored, err = statWithManifest(b, op.GetNamespaceId(), op.GetKey())
+		if !stored {
+			old.Version = op.GetPrecondition().GetUnwrittenVersion()
+		}
+		return old, stored, old.Version != 0 && !IsTombstone(old), err
+	}
+	old, _, stored, err = b.Stat(op.GetNamespaceId(), op.GetKey())
 	return old, stored, stored && (old.Expiry == 0 || old.Expiry > now), err
 }
 
@@ -288,7 +310,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 			b.Assume(op.GetNamespaceId(), op.GetKey(), engine.Value{Version: h.Version, Expiry: h.Expiry, Flags: h.Flags}, h.ValueLen)
 		}
 	}
-	old, stored, live, err := currentValue(b, op.GetNamespaceId(), op.GetKey(), now)
+	old, stored, live, err := currentValue(b, op, now)
 	if err != nil {
 		return WriteResult{}, err
 	}
@@ -309,6 +331,12 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		// Rewriting an immutable key with the same value is a successful no-op.
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: old.Version}, nil
 	}
+	v := newValue(op, index, now)
+	if layout.IsWrittenKey(op.GetKey()) {
+		if err := s.enqueuePut(b, now, op, v); err != nil {
+			return WriteResult{}, err
+		}
+	}
 	if stored {
 		if err := s.releaseValue(b, op.GetNamespaceId(), op.GetKey()); err != nil {
 			return WriteResult{}, err
@@ -317,11 +345,15 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 			return WriteResult{}, err
 		}
 	}
-	v := newValue(op, index, now)
+	return s.store(b, index, op.GetNamespaceId(), op.GetKey(), v)
+}
+
+// store publishes and stores v. The caller must have released the key's previous value.
+func (s *Shard) store(b *engine.Batch, index uint64, namespace uint32, key []byte, v engine.Value) (WriteResult, error) {
 	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
-	s.lastWrite[s.stripe(op.GetKey())] = index
-	sp := s.openSpace(op.GetNamespaceId())
-	it := arenaItem(op.GetKey(), v)
+	s.lastWrite[s.stripe(key)] = index
+	sp := s.openSpace(namespace)
+	it := arenaItem(key, v)
 	switch {
 	case chaos.Enabled && chaos.Broken(chaos.EngineAhead):
 		chaos.Later(s.StateMachine, func() { sp.Put(it) })
@@ -330,18 +362,18 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	default:
 		sp.Skip(it.Key)
 	}
-	s.usage.add(op.GetNamespaceId(), op.GetKey(), chargedSize(v, len(v.Data)), +1)
+	s.usage.add(namespace, key, chargedSize(v, len(v.Data)), +1)
 	if v.Expiry != 0 {
-		if err := b.PutAux(auxExpiry, expiryKey(v.Expiry, op.GetNamespaceId(), op.GetKey()),
+		if err := b.PutAux(auxExpiry, expiryKey(v.Expiry, namespace, key),
 			binary.BigEndian.AppendUint64(nil, index)); err != nil {
 			return WriteResult{}, err
 		}
 	}
-	return r, b.Put(op.GetNamespaceId(), op.GetKey(), v)
+	return r, b.Put(namespace, key, v)
 }
 
 func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) (WriteResult, error) {
-	old, _, live, err := currentValue(b, op.GetNamespaceId(), op.GetKey(), now)
+	old, _, live, err := currentValue(b, op, now)
 	if err != nil {
 		return WriteResult{}, err
 	}
@@ -359,12 +391,20 @@ func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.Delet
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: old.Version}, nil
 	}
 	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
+	if layout.IsWrittenKey(op.GetKey()) {
+		return r, s.deleteWritten(b, index, now, op)
+	}
 	return r, s.remove(b, index, op.GetNamespaceId(), op.GetKey(), old.Expiry, layout.StateDeleted)
 }
 
 func (s *Shard) remove(
 	b *engine.Batch, index uint64, namespace uint32, key []byte, expiry int64, state layout.State,
 ) error {
+	if layout.IsWrittenKey(key) {
+		if err := s.dropWritten(b, namespace, key); err != nil {
+			return err
+		}
+	}
 	if err := s.releaseValue(b, namespace, key); err != nil {
 		return err
 	}

@@ -31,6 +31,8 @@ type StateMachine struct {
 	// value to the arena.
 	applyMu sync.Mutex
 	meta    engine.Meta // guarded by applyMu
+	// applyingTerm is the term of the entry that is being applied. Guarded by applyMu.
+	applyingTerm uint64
 
 	applied atomic.Uint64 // lower bound on the index that engine reads observe
 	// maxVisible is an upper bound on the index that engine reads observe. It advances before each
@@ -60,7 +62,7 @@ type Applier interface {
 }
 
 // entryFormat is the newest command format that this version can apply.
-const entryFormat = UploadFormat
+const entryFormat = WriteBackFormat
 
 // New returns the state machine of the Raft group with the given ID. Its state is loaded from the
 // engine later, when Raft calls Open.
@@ -189,6 +191,7 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 			b = m.Store.NewBatch()
 			continue
 		}
+		m.applyingTerm = e.Term
 		b.SetSource(e.Index, e.Term, e.Data)
 		r, err := m.applier.ApplyCommand(b, e.Index, cmd)
 		if err != nil {

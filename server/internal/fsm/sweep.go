@@ -42,7 +42,7 @@ func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepO
 // uploads that are open or replaced, so no clock can affect a stored value.
 func uploadDue(r stateReader, rec *kvdv1.UploadRecord, now int64) (bool, error) {
 	switch {
-	case rec.State == stateStored || rec.State == stateRetired || rec.DeadlineUnixMs > now:
+	case rec.State == stateStored || rec.State == stateRetired || rec.Queued || rec.DeadlineUnixMs > now:
 		return false, nil
 	case rec.State == stateOpen || rec.DeadlineUnixMs == 0:
 		return true, nil

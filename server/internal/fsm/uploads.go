@@ -44,6 +44,9 @@ const (
 // UploadFormat is the Command.Format of entries that involve chunks or manifests.
 const UploadFormat = 2
 
+// WriteBackFormat is the Command.Format of entries that involve written keys.
+const WriteBackFormat = 3
+
 var (
 	uploadApplied  = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}
 	uploadClosed   = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED}
@@ -176,7 +179,7 @@ func (s *Shard) applyUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (Wri
 }
 
 func (s *Shard) beginUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (WriteResult, error) {
-	old, _, live, err := currentValue(b, op.GetNamespaceId(), op.GetKey(), now)
+	old, _, live, err := currentValue(b, op, now)
 	if err != nil || conflicts(op.GetPrecondition(), old, live) {
 		r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}
 		if live {
@@ -280,6 +283,7 @@ func (s *Shard) commitUpload(b *engine.Batch, index uint64, now int64, op *kvdv1
 	rec.DeadlineUnixMs = 0
 	rec.Size = m.Size
 	rec.OwnBytes = m.OwnBytes()
+	rec.Queued = layout.IsWrittenKey(op.GetKey())
 	return r, s.saveUpload(b, m.ID[:], rec)
 }
 
@@ -346,10 +350,10 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 }
 
 // ExportMeta returns a snapshot's metadata for a backup. The key and byte counts exclude
-// chunks. hasUploads reports whether the snapshot may contain manifests of large values.
+// chunks and written keys. hasUploads reports whether the snapshot may contain manifests of large values.
 func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasUploads bool, err error) {
 	m = snap.Meta()
-	err = errors.Join(snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
+	err = errors.Join(withoutWritten(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
 		size, _ := binary.Uvarint(value)
 		m.Keys, m.Bytes = m.Keys-1, m.Bytes-size
 		return true, nil

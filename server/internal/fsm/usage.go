@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"encoding/binary"
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -20,6 +21,9 @@ type Usage struct {
 	// ChunkBytes is their size, whether or not a value needs them. Unlike Bytes, it does not depend
 	// on what a client has put in a manifest.
 	ChunkBytes int64
+
+	// The size of an upload queue, and of the values that have left it and can be evicted.
+	DirtyChanges, DirtyBytes, CleanBytes int64
 }
 
 // usageTable holds a shard's usage by namespace. It is derived from the stored keys and upload
@@ -71,6 +75,32 @@ func (t *usageTable) addUploads(store *engine.Group) error {
 	})
 }
 
+// addChange is like add for a record of kind auxChange or auxClean.
+func (t *usageTable) addChange(namespace uint32, kind byte, c *kvdv1.Change, sign int64) {
+	u := Usage{DirtyChanges: 1, DirtyBytes: c.Size}
+	if kind == auxClean {
+		u = Usage{CleanBytes: c.Size}
+	}
+	t.update(namespace, u, sign)
+}
+
+func (t *usageTable) addChanges(store *engine.Group) error {
+	for _, kind := range []byte{auxChange, auxClean} {
+		err := store.ScanAux(kind, nil, nil, func(key, value []byte) (bool, error) {
+			c := &kvdv1.Change{}
+			if err := decodeRecord(value, c); err != nil {
+				return false, err
+			}
+			t.addChange(binary.BigEndian.Uint32(key), kind, c, +1)
+			return true, nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 func (t *usageTable) update(namespace uint32, change Usage, sign int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -83,6 +113,9 @@ func (t *usageTable) update(namespace uint32, change Usage, sign int64) {
 	u.LogicalBytes += sign * change.LogicalBytes
 	u.Chunks += sign * change.Chunks
 	u.ChunkBytes += sign * change.ChunkBytes
+	u.DirtyChanges += sign * change.DirtyChanges
+	u.DirtyBytes += sign * change.DirtyBytes
+	u.CleanBytes += sign * change.CleanBytes
 	t.byNamespace[namespace] = u
 }
 

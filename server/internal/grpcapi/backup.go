@@ -228,7 +228,8 @@ func (b *backupService) ReadExport(
 }
 
 // scanWithoutChunks is like snap.KeyValues but skips the chunks of large
-// values, which sort last in each namespace.
+// values, which sort last in each namespace. It also skips written keys: they belong in the origin, where
+// a restore would repeat them out of order and over newer data.
 func scanWithoutChunks(
 	snap *engine.Snapshot, after *engine.Position, f func(uint32, []byte, engine.Value) (bool, error),
 ) (err error) {
@@ -239,6 +240,9 @@ func scanWithoutChunks(
 				after = &engine.Position{Namespace: namespace + 1}
 				more = true
 				return false, nil
+			}
+			if layout.IsWrittenKey(key) {
+				return true, nil
 			}
 			return f(namespace, key, v)
 		})

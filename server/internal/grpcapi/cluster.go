@@ -140,6 +140,11 @@ func (s clusterService) UpdateNamespace(
 func (s clusterService) DropNamespace(
 	ctx context.Context, req *kvdv1.DropNamespaceRequest,
 ) (*kvdv1.DropNamespaceResponse, error) {
+	if !req.GetForce() {
+		if err := s.backend().WriteBack.CheckClean(ctx, req.GetNamespaceId()); err != nil {
+			return nil, err
+		}
+	}
 	return s.backend().Meta.DropNamespace(ctx, req)
 }
 

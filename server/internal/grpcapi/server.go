@@ -49,6 +49,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/snapshot"
+	"github.com/kvd-io/kvd/server/internal/writeback"
 	"github.com/kvd-io/kvd/storage/arena"
 )
 
@@ -103,6 +104,7 @@ type Backend struct {
 	KV         *kv.Service
 	Cache      *cache.Service
 	Revisions  *revision.Service
+	WriteBack  *writeback.Service
 	Sessions   *session.Manager
 	Topology   *session.Topology
 	Quotas     *quota.Manager
@@ -207,6 +209,7 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterUploadsServer(r, uploadService{Server: s})
 	s.registerBackend(r, &kvdv1.Cache_ServiceDesc, func(b *Backend) any { return b.Cache })
 	s.registerBackend(r, &kvdv1.Revisions_ServiceDesc, func(b *Backend) any { return b.Revisions })
+	s.registerBackend(r, &kvdv1.WriteBack_ServiceDesc, func(b *Backend) any { return b.WriteBack })
 	s.registerBackend(r, &kvdv1.Access_ServiceDesc, func(b *Backend) any { return b.Sessions })
 	kvdv1.RegisterClusterServer(r, clusterService{Server: s})
 	kvdv1.RegisterOperatorServer(r, operatorService{Server: s})

@@ -62,6 +62,7 @@ func listItem(it engine.ListItem) *kvdv1.ListResponse_Item {
 	m, _ := layout.DecodeManifest(v.Data)
 	attributes, _ := layout.DecodeAttributes(v.Attributes)
 	item.Size = uint64(m.Size)
+	item.Deleted = m.IsTombstone()
 	item.Etag = cmp.Or(attributes.ETag, m.ETag())
 	return item
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -73,6 +74,9 @@ func (s *Service) Import(
 		ns, err := s.checkKey(ctx, p, meta.RightWrite, it)
 		if err := cmp.Or(err, s.checkContents(it)); err != nil {
 			return nil, err
+		}
+		if layout.IsWrittenKey(it.GetKey()) {
+			return nil, rpcerr.Invalid("a backup cannot contain the written keys of a namespace with an origin")
 		}
 		if _, err := checkAttributes(it); err != nil {
 			return nil, err

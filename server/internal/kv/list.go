@@ -115,7 +115,11 @@ func (s *Service) fillPage(page *kvdv1.ListResponse, req *kvdv1.ListRequest, cur
 		default:
 			page.LastKey = slices.Concat(prefix, maxSuffix)
 			if bytes.Compare(prefix, req.GetStartAfter()) > 0 {
-				page.Items = append(page.Items, &kvdv1.ListResponse_Item{Key: prefix, IsPrefix: true})
+				item, err := pending[0].prefixItem(prefix)
+				if err != nil {
+					return err
+				}
+				page.Items = append(page.Items, item)
 				size += len(prefix)
 			}
 		}

@@ -142,17 +142,28 @@ func (s *Service) checkKey(
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
 			"key is %d bytes long; it must be 1 to %d bytes", n, layout.MaxKeySize)
 	}
+	if want == meta.RightWrite && layout.IsWrittenKey(req.GetKey()) {
+		return ns, checkWrittenKey(ns, req.GetKey())
+	}
 	_, isIndex := layout.ParseIndexKey(req.GetKey())
 	restoresIndex := isIndex && p.IsOperator()
 	if want == meta.RightWrite && ns.GetOrigin() != "" && !restoresIndex {
-		return nil, rpcerr.Invalid("namespace %s is a read-only cache of origin %s; change the object in the origin, then run kvctl refresh",
-			ns.GetName(), ns.GetOrigin())
+		return nil, errReadOnlyCache(ns)
 	}
 	if want == meta.RightWrite && layout.IsChunkKey(req.GetKey()) {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
 			"keys that start with %d 0xff bytes are reserved", len(layout.ChunkPrefix))
 	}
 	return ns, nil
+}
+
+// errReadOnlyCache rejects a write to a namespace with an origin, other than that of a written key.
+func errReadOnlyCache(ns *kvdv1.NamespaceInfo) error {
+	if ns.GetWritable() {
+		return rpcerr.Invalid("namespace %s writes to origin %s, which needs the keys that the SDK derives; use the SDK", ns.GetName(), ns.GetOrigin())
+	}
+	return rpcerr.Invalid("namespace %s is a read-only cache of origin %s; change the object in the origin, then run kvctl refresh",
+		ns.GetName(), ns.GetOrigin())
 }
 
 func (s *Service) replica(shard uint32) (*replica.Replica, error) {

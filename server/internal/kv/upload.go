@@ -32,15 +32,18 @@ func (s *Service) BeginUpload(
 	op := &kvdv1.UploadOp{
 		Action: kvdv1.UploadOp_ACTION_BEGIN, Id: id[:], Precondition: req.GetPrecondition(), PartOf: req.GetPartOf(),
 	}
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkDirtyLimit(ns, req.GetKey()); err != nil {
+		return nil, err
+	}
 	if req.GetMultipart() == nil {
 		return s.updateUpload(ctx, p, req, op, s.cfg.UploadTTL)
 	}
 	if _, err := layout.DecodeAttributes(req.GetMultipart().GetAttributes()); err != nil {
 		return nil, rpcerr.Invalid("%v", err)
-	}
-	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
-	if err != nil {
-		return nil, err
 	}
 	if err := s.cfg.CheckQuota(ns, int64(len(req.GetKey())+len(req.GetMultipart().GetAttributes())), 0); err != nil {
 		return nil, err
@@ -140,11 +143,12 @@ func (s *Service) PutChunk(
 		return nil, err
 	}
 	defer release()
-	// Chunk keys are reserved, so checkKey would reject the real key. Pass that of an index instead,
-	// which is the one kind of chunked value that every namespace can have.
-	ns, err := s.checkKey(ctx, p, meta.RightWrite, &kvdv1.PutOp{NamespaceId: req.GetNamespaceId(), Key: layout.IndexKey(0)})
+	ns, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
+	}
+	if ns.GetOrigin() != "" && !ns.GetWritable() && !p.IsOperator() { // an operator may be restoring an index
+		return nil, errReadOnlyCache(ns)
 	}
 	if err := cmp.Or(s.checkUploadID(req.GetId()), s.checkValue(req.GetData())); err != nil {
 		return nil, err

@@ -102,6 +102,11 @@ func (s *Service) checkPut(
 	if req.GetExpiresUnixMs() != 0 {
 		op.ExpiresUnixMs = max(req.GetExpiresUnixMs(), 0)
 	}
+	if layout.IsWrittenKey(op.GetKey()) {
+		op.Arrival = s.arrival(op.GetKey())
+		op.SourceKey = req.GetSourceKey()
+		return ns, op, s.checkWrittenPut(ns, op)
+	}
 	return ns, op, nil
 }
 
@@ -109,6 +114,9 @@ func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
 	cmd := &kvdv1.Command{LeaderUnixMs: nowMs, Op: &kvdv1.Command_Put{Put: op}}
 	if op.GetManifest() || layout.IsChunkKey(op.GetKey()) {
 		cmd.Format = fsm.UploadFormat
+	}
+	if layout.IsWrittenKey(op.GetKey()) {
+		cmd.Format = fsm.WriteBackFormat
 	}
 	return cmd
 }
@@ -152,7 +160,12 @@ func (s *Service) Delete(
 		NamespaceId: ns.GetId(), Key: req.GetKey(),
 		Precondition: req.GetPrecondition(), Writer: req.GetWriter(), Immutable: ns.GetImmutable(), Owner: p.ID(),
 	}
-	return s.write(ctx, req.GetKey(), &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}})
+	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}}
+	if layout.IsWrittenKey(op.GetKey()) {
+		op.Arrival = s.arrival(op.GetKey())
+		cmd.Format = fsm.WriteBackFormat
+	}
+	return s.write(ctx, req.GetKey(), cmd)
 }
 
 // OpenWriter allocates a writer ID, which lets a shard deduplicate the retried writes of principal

@@ -54,8 +54,8 @@ type Client struct {
 	Dial func(raft.NodeID) (grpc.ClientConnInterface, error)
 	// TLSEnabled reports whether this node can serve namespaces that require TLS.
 	TLSEnabled bool
-	// CheckOrigin, which is optional, returns a status error unless the named origin is usable.
-	CheckOrigin func(ctx context.Context, name string) error
+	// CheckOrigin, which is optional, returns a status error unless a namespace's origin is usable.
+	CheckOrigin func(context.Context, *kvdv1.NamespaceInfo) error
 
 	Life   *lifecycle.State
 	Clock  clock.Clock

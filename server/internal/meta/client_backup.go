@@ -94,6 +94,7 @@ func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	ns.MemoryQuotaBytes = 0
 	ns.StorageQuotaBytes = 0
 	ns.RefreshEveryMs = 0
+	ns.DirtyLimitBytes = 0
 	return ns
 }
 

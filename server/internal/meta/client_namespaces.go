@@ -19,6 +19,7 @@ func (c *Client) CreateNamespace(
 		Name: req.GetName(), Immutable: req.GetImmutable(), OneSided: !req.GetTwoSidedOnly(),
 		DefaultTtlMs: req.GetDefaultTtlMs(), Origin: req.GetOrigin(), Evict: req.GetEvict(), RefreshEveryMs: req.GetRefreshEveryMs(),
 		MemoryQuotaBytes: req.GetMemoryQuotaBytes(), StorageQuotaBytes: req.GetStorageQuotaBytes(),
+		Writable: req.GetWritable(), DirtyLimitBytes: req.GetDirtyLimitBytes(),
 		RequireTls: req.GetRequireTls(), PlaintextReads: req.GetPlaintextReads(),
 	}
 	if err := c.validateNamespace(ns); err != nil {
@@ -27,7 +28,7 @@ func (c *Client) CreateNamespace(
 	// That a namespace exists is the more useful error. A restore skips this check, so that it does not
 	// depend on any origin.
 	if ns.GetOrigin() != "" && c.CheckOrigin != nil && c.Namespaces.ByName(ns.GetName()) == nil {
-		if err := c.CheckOrigin(ctx, ns.GetOrigin()); err != nil {
+		if err := c.CheckOrigin(ctx, ns); err != nil {
 			return nil, err
 		}
 	}
@@ -76,6 +77,13 @@ func validateLimits(ns *kvdv1.NamespaceInfo) error {
 	case ns.GetOrigin() != "" && (ns.GetEvict() || ns.GetImmutable() || ns.GetDefaultTtlMs() > 0):
 		return rpcerr.Invalid("namespace %s: --evict, --immutable and --default-ttl cannot be used with an origin",
 			ns.GetName())
+	case ns.GetWritable() && ns.GetOrigin() == "":
+		return rpcerr.Invalid("namespace %s: --writable requires an origin; a namespace without one always accepts writes", ns.GetName())
+	case ns.GetDirtyLimitBytes() > 0 && !ns.GetWritable():
+		return rpcerr.Invalid("namespace %s: --dirty-limit requires --writable", ns.GetName())
+	case ns.GetDirtyLimitBytes() > 0 && ns.GetDirtyLimitBytes() < minQuotaBytes:
+		return rpcerr.Invalid("namespace %s: a dirty limit of %d bytes is too small; use at least 1MiB, or 0 for the default",
+			ns.GetName(), ns.GetDirtyLimitBytes())
 	case ns.GetRefreshEveryMs() > 0 && ns.GetOrigin() == "":
 		return rpcerr.Invalid("namespace %s: --refresh-every requires an origin", ns.GetName())
 	case ns.GetRefreshEveryMs() > 0 && (ns.GetRefreshEveryMs() < 1000 || ns.GetRefreshEveryMs() > 1<<40):

@@ -27,6 +27,14 @@ const (
 	minQuotaBytes = 1 << 20
 )
 
+// defaultDirtyLimit holds a few checkpoints of a mid-sized model.
+const defaultDirtyLimit = 64 << 30
+
+// DirtyLimit returns the size in bytes of a writable namespace's upload queue at which writes wait.
+func DirtyLimit(ns *kvdv1.NamespaceInfo) int64 {
+	return int64(min(cmp.Or(ns.GetDirtyLimitBytes(), defaultDirtyLimit), 1<<60))
+}
+
 // MaxNamespaceName is the maximum length of a namespace name, in bytes.
 const MaxNamespaceName = 63
 
@@ -142,6 +150,7 @@ func withUpdate(ns *kvdv1.NamespaceInfo, req *kvdv1.UpdateNamespaceRequest) *kvd
 	ns.DefaultTtlMs = *cmp.Or(req.DefaultTtlMs, &ns.DefaultTtlMs)
 	ns.MemoryQuotaBytes = *cmp.Or(req.MemoryQuotaBytes, &ns.MemoryQuotaBytes)
 	ns.RefreshEveryMs = *cmp.Or(req.RefreshEveryMs, &ns.RefreshEveryMs)
+	ns.DirtyLimitBytes = *cmp.Or(req.DirtyLimitBytes, &ns.DirtyLimitBytes)
 	ns.StorageQuotaBytes = *cmp.Or(req.StorageQuotaBytes, &ns.StorageQuotaBytes)
 	return ns
 }

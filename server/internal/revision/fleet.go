@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -80,16 +81,8 @@ func (f *fleet) live() []*kvdv1.Member {
 func (f *fleet) parallelism() int { return requestsPerNode * max(len(f.live()), 1) }
 
 // owner returns the node that clients ask for a chunk, or zero if there are no nodes.
-func (f *fleet) owner(nodes []*kvdv1.Member, c *chunk) (owner uint64) {
-	placement := f.scope.Placement([]byte(c.object.Key), c.index)
-	best := 0.0
-	for _, node := range nodes {
-		if score := placement.Score(node.GetCacheId(), node.GetCacheWeight()); score > best {
-			owner = node.GetNodeId()
-			best = score
-		}
-	}
-	return owner
+func (f *fleet) owner(nodes []*kvdv1.Member, c *chunk) uint64 {
+	return cache.Owner(nodes, f.scope.Placement([]byte(c.object.Key), c.index))
 }
 
 func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {

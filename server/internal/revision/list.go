@@ -148,6 +148,7 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 	}
 	finished := &kvdv1.Listing{
 		Prefix: job.Prefix, Order: job.Order, StartedUnixMs: job.StartedUnixMs, Skipped: p.run.snapshot().Skipped,
+		Watermark: job.Watermark,
 	}
 	listings, parts := c.Overlay(finished, job.Attempt, job.Kind == kvdv1.Job_KIND_REFRESH)
 	if max(len(listings), len(parts)) > catalog.MaxParts {
@@ -205,12 +206,41 @@ func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) 
 		progress.Changed = n.changed
 		progress.Removed = n.removed
 	})
+	if 2*n.removed > n.before && p.run.ns.GetWritable() {
+		deleted, err := p.countDeleted(ctx, before, after)
+		if err != nil && !errors.Is(err, index.ErrDamaged) {
+			return err
+		}
+		n.removed -= deleted
+		n.before -= deleted
+	}
 	if 2*n.removed > n.before && !p.run.job.Force {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_MASS_REMOVAL, "the origin no longer has %d of the %d objects with prefix %q; "+
 			"check that it is complete and mounted, or run kvctl refresh --force", n.removed, n.before, prefix)
 	}
 	p.compared = true
 	return nil
+}
+
+// countDeleted counts the removed objects that were deleted through the namespace. They are no sign of a
+// missing mount.
+func (p *publication) countDeleted(ctx context.Context, before, after index.View) (n int64, err error) {
+	for change, err := range index.Diff(ctx, before, after) {
+		if err != nil {
+			return n, err
+		}
+		if change.New.Key != "" {
+			continue
+		}
+		deleted, err := p.store.Deleted(ctx, p.run.ns.GetId(), change.Old.Key)
+		if err != nil {
+			return n, err
+		}
+		if deleted {
+			n++
+		}
+	}
+	return n, nil
 }
 
 // changes holds numbers of objects.

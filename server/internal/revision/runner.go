@@ -70,10 +70,14 @@ func (s *Service) finished(attempt uint64) <-chan struct{} {
 
 // start records a job and runs it on this node, unless an existing one serves the request.
 func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv1.Job) (*kvdv1.Job, error) {
+	watermark, err := s.cfg.Catalogs.Watermark(ctx, ns)
+	if err != nil {
+		return nil, err
+	}
 	attempt := newID()
 	var j *kvdv1.Job
 	// Once the job is recorded it must be launched, even if its client has gone.
-	_, err := s.cfg.Catalogs.Update(context.WithoutCancel(ctx), ns.GetId(), func(c catalog.Catalog) error {
+	_, err = s.cfg.Catalogs.Update(context.WithoutCancel(ctx), ns.GetId(), func(c catalog.Catalog) error {
 		j = s.existing(c, want)
 		if j != nil {
 			return nil
@@ -82,7 +86,7 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
 				"namespace %s is running its limit of %d jobs; see kvctl jobs", ns.GetName(), maxRunningJobs)
 		}
-		j = s.add(c, want, attempt)
+		j = s.add(c, want, attempt, watermark)
 		return nil
 	})
 	if err != nil {
@@ -121,10 +125,10 @@ func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job) *kvdv1.Job {
 }
 
 // add records a job that this node will run.
-func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt uint64) *kvdv1.Job {
+func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt, watermark uint64) *kvdv1.Job {
 	j := &kvdv1.Job{
 		Id: want.Id, Kind: want.Kind, Prefix: want.Prefix, Force: want.Force, BytesPerSecond: want.BytesPerSecond,
-		Order: c.Next(), Node: s.cfg.NodeID, Attempt: attempt, StartedUnixMs: s.cfg.Clock.Now().UnixMilli(),
+		Order: c.Next(), Node: s.cfg.NodeID, Attempt: attempt, Watermark: watermark, StartedUnixMs: s.cfg.Clock.Now().UnixMilli(),
 	}
 	c.Jobs = append(c.Jobs, j)
 	if j.Kind == kvdv1.Job_KIND_REFRESH || j.Kind == kvdv1.Job_KIND_EVICT {

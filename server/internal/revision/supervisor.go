@@ -87,6 +87,7 @@ func (s *Service) supervise(ctx context.Context, ns *kvdv1.NamespaceInfo, peeked
 		attempts[attempt] = true
 		return attempt
 	}
+	var watermark uint64
 	maintain := func(c catalog.Catalog) error {
 		for _, j := range c.Running() {
 			if first, ok := seen[heartbeatOf(j)]; ok && time.Since(first) >= takeoverAfter {
@@ -95,7 +96,7 @@ func (s *Service) supervise(ctx context.Context, ns *kvdv1.NamespaceInfo, peeked
 			}
 		}
 		for _, want := range s.beginPeriodicRefresh(ns, c) {
-			s.add(c, want, newAttempt())
+			s.add(c, want, newAttempt(), watermark)
 		}
 		c.Collect(s.cfg.Clock.Now())
 		return nil
@@ -103,6 +104,10 @@ func (s *Service) supervise(ctx context.Context, ns *kvdv1.NamespaceInfo, peeked
 	// Try the changes on the local copy first, so that an idle shard stays asleep.
 	before := proto.Clone(peeked.Catalog)
 	if err := maintain(peeked); err != nil || proto.Equal(before, peeked.Catalog) {
+		return err
+	}
+	watermark, err := s.cfg.Catalogs.Watermark(ctx, ns)
+	if err != nil {
 		return err
 	}
 	c, err := s.cfg.Catalogs.Update(ctx, ns.GetId(), maintain)

@@ -154,7 +154,8 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	opened := &kvdv1.SessionOpened{
 		SessionId: []byte(s.id), ClusterId: spec.GetClusterId(), NodeId: m.cfg.Members.NodeID(),
 		BootId:      m.cfg.BootID,
-		NamespaceId: ns.GetId(), Origin: ns.GetOrigin(), Immutable: ns.GetImmutable(), OneSided: ns.GetOneSided() && s.canRead,
+		NamespaceId: ns.GetId(), Origin: ns.GetOrigin(), Writable: ns.GetWritable(),
+		Immutable: ns.GetImmutable(), OneSided: ns.GetOneSided() && s.canRead,
 		Shards: spec.GetShards(), HashSeed: spec.GetHashSeed(), LayoutVersion: layout.Version,
 		MaxKeyBytes: layout.MaxKeySize, MaxInlineBytes: uint32(m.cfg.MaxInlineBytes),
 		ChunkGraceMs: uint64(m.cfg.ChunkGrace.Milliseconds()),

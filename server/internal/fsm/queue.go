@@ -1,0 +1,177 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Kinds of auxiliary records for written keys (see layout.WrittenKey), shown as in uploads.go.
+const (
+	auxChange     = 'q' // namespace ID | log index -> Change
+	auxSuperseded = 's' // namespace ID | log index -> data of a queued value that its key no longer has
+	auxClean      = 'k' // namespace ID | log index -> Change whose value the key and the origin both have
+	auxOrigin     = 'o' // written key -> OriginState
+
+	changeKeyLen = 4 + 8
+)
+
+func changeKey(namespace uint32, index uint64) []byte {
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint32(nil, namespace), index)
+}
+
+func decodeRecord(value []byte, record proto.Message) error {
+	if err := proto.Unmarshal(value, record); err != nil {
+		return fmt.Errorf("%w: decode %s record: %w", engine.ErrCorrupt, proto.MessageName(record).Name(), err)
+	}
+	return nil
+}
+
+// loadChange returns a record of kind auxChange or auxClean, or nil if there is none.
+func loadChange(r stateReader, kind byte, namespace uint32, index uint64) (*kvdv1.Change, error) {
+	value, ok, err := r.GetAux(kind, changeKey(namespace, index))
+	if !ok {
+		return nil, err
+	}
+	c := &kvdv1.Change{}
+	if err := decodeRecord(value, c); err != nil {
+		return nil, err
+	}
+	return c, nil
+}
+
+// loadOriginState returns nil if the cluster has not learned the key's state yet.
+func loadOriginState(r stateReader, key []byte) (*kvdv1.OriginState, error) {
+	value, ok, err := r.GetAux(auxOrigin, key)
+	if !ok {
+		return nil, err
+	}
+	state := &kvdv1.OriginState{}
+	if err := decodeRecord(value, state); err != nil {
+		return nil, err
+	}
+	return state, nil
+}
+
+// scanChanges calls f for a namespace's records of kind auxChange or auxClean, from the given index on,
+// until it returns false.
+func scanChanges(r auxScanner, kind byte, namespace uint32, from uint64, f func(*kvdv1.Change) bool) error {
+	start := changeKey(namespace, from)
+	return r.ScanAux(kind, start[:4], start, func(_, value []byte) (bool, error) {
+		c := &kvdv1.Change{}
+		if err := decodeRecord(value, c); err != nil {
+			return false, err
+		}
+		return f(c), nil
+	})
+}
+
+func loadWatermark(r stateReader, namespace uint32) (uint64, error) {
+	v, _, err := r.Get(namespace, layout.WatermarkKey(namespace))
+	return layout.DecodeWatermark(v.Data), err
+}
+
+// checkQueueItem validates a snapshot item of kind auxChange or auxClean.
+func checkQueueItem(it engine.Item) error {
+	if len(it.Key) != changeKeyLen {
+		return fmt.Errorf("%w: queue record of kind %q has a key of %d bytes", engine.ErrCorrupt, it.Aux, len(it.Key))
+	}
+	return decodeRecord(it.Value, &kvdv1.Change{})
+}
+
+// IsTombstone reports whether v, which must include the data of a manifest, marks a deleted written key.
+func IsTombstone(v engine.Value) bool {
+	m, ok := manifestOf(v)
+	return ok && m.IsTombstone()
+}
+
+// IsPlaceholder is like IsTombstone, but is also true for a stub.
+func IsPlaceholder(v engine.Value) bool {
+	m, ok := manifestOf(v)
+	return ok && m.Cached()
+}
+
+func manifestOf(v engine.Value) (m layout.Manifest, ok bool) {
+	if v.Flags&layout.FlagManifest == 0 {
+		return m, false
+	}
+	m, err := layout.DecodeManifest(v.Data)
+	return m, err == nil
+}
+
+// A Queue reads the write-back state of one namespace from a replica's engine. Reads are independent of
+// each other, and may be stale.
+type Queue struct {
+	shard     *Shard
+	namespace uint32
+}
+
+// Queue returns the upload queue of a namespace whose written keys are in this shard.
+func (s *Shard) Queue(namespace uint32) Queue { return Queue{s, namespace} }
+
+// Watermark returns a log index at or below which no change is queued.
+func (q Queue) Watermark() (uint64, error) { return loadWatermark(q.shard.Store, q.namespace) }
+
+// Scan calls f for the queued changes with at least the given index, in order, until it returns false.
+func (q Queue) Scan(from uint64, f func(*kvdv1.Change) bool) error {
+	// Starting at the watermark skips what the engine still has of the finished changes.
+	watermark, err := q.Watermark()
+	if err != nil {
+		return err
+	}
+	return scanChanges(q.shard.Store, auxChange, q.namespace, max(from, watermark), f)
+}
+
+// ScanClean is like Scan for the finished changes whose values can be evicted.
+func (q Queue) ScanClean(f func(*kvdv1.Change) bool) error {
+	return scanChanges(q.shard.Store, auxClean, q.namespace, 0, f)
+}
+
+// Change returns a queued change, or nil.
+func (q Queue) Change(index uint64) (*kvdv1.Change, error) {
+	return loadChange(q.shard.Store, auxChange, q.namespace, index)
+}
+
+// ChangesOf returns the queued changes of a written key, newest first.
+func (q Queue) ChangesOf(key []byte) ([]*kvdv1.Change, error) {
+	return changesOf(q.shard.Store, q.namespace, key)
+}
+
+func changesOf(r stateReader, namespace uint32, key []byte) (changes []*kvdv1.Change, err error) {
+	v, _, _, err := r.Stat(namespace, key)
+	if err != nil {
+		return nil, err
+	}
+	for index := v.Version; ; {
+		c, err := loadChange(r, auxChange, namespace, index)
+		if c == nil {
+			return changes, err
+		}
+		changes = append(changes, c)
+		index = c.Previous
+	}
+}
+
+// OriginState returns what the origin had under a written key, or nil if that is not known yet.
+func (q Queue) OriginState(key []byte) (*kvdv1.OriginState, error) {
+	return loadOriginState(q.shard.Store, key)
+}
+
+// Data returns the inline value or the manifest that a queued write stored.
+func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
+	// The key is read first, because the data moves from there to the other record.
+	v, _, err := q.shard.Store.Get(q.namespace, c.Key)
+	if err != nil || v.Version == c.Index {
+		return v.Data, err
+	}
+	data, ok, err := q.shard.Store.GetAux(auxSuperseded, changeKey(q.namespace, c.Index))
+	if err == nil && !ok {
+		err = fmt.Errorf("read the value of change %d: it is no longer queued", c.Index)
+	}
+	return data, err
+}

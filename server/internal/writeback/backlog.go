@@ -1,0 +1,215 @@
+package writeback
+
+import (
+	"bytes"
+	"context"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// maxWait is how long GetBacklog waits for a backlog to become empty.
+	maxWait = 200 * time.Millisecond
+	// leaderTimeout is how long a node looks for the leader of a queue.
+	leaderTimeout = 3 * time.Second
+)
+
+// GetBacklog implements kvdv1.WriteBackServer.
+func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
+	ns, err := s.authorize(ctx, meta.RightRead|meta.RightWrite, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	return s.backlog(ctx, ns, req)
+}
+
+func (s *Service) backlog(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
+	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns))
+	if err != nil {
+		return nil, err
+	}
+	queue := r.Queue(ns.GetId())
+	through := req.GetThrough()
+	if through == 0 && len(req.GetPrefix()) == 0 {
+		return s.wholeBacklog(ns, r)
+	}
+	if through == 0 {
+		prefix := layout.WrittenKey(ns.GetId(), req.GetPrefix())
+		err = queue.Scan(0, func(c *kvdv1.Change) bool {
+			if bytes.HasPrefix(c.Key, prefix) {
+				through = c.Index
+			}
+			return true
+		})
+	}
+	if err == nil && req.GetWait() {
+		err = awaitWatermark(ctx, r.Shard, queue, through)
+	}
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: through, LimitBytes: meta.DirtyLimit(ns)}
+	err = queue.Scan(0, func(c *kvdv1.Change) bool {
+		if c.Index > through {
+			return false
+		}
+		b.Changes++
+		b.Bytes += c.Size
+		b.AgeMs = max(b.AgeMs, s.ageMs(c))
+		return true
+	})
+	return s.complete(ns, r, b, err)
+}
+
+// awaitWatermark waits for up to maxWait until the changes up to an index have left a queue.
+func awaitWatermark(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, index uint64) error {
+	ctx, cancel := context.WithTimeout(ctx, maxWait)
+	defer cancel()
+	for ctx.Err() == nil {
+		applied := shard.AppliedIndex()
+		if watermark, err := queue.Watermark(); err != nil || watermark >= index {
+			return err
+		}
+		_ = shard.WaitApplied(ctx, applied+1) // fails only if ctx is done
+	}
+	return nil
+}
+
+// wholeBacklog describes a replica's queue without reading more than its first change.
+func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kvdv1.Backlog, error) {
+	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: r.AppliedIndex(), LimitBytes: meta.DirtyLimit(ns)}
+	usage := r.Usage(ns.GetId())
+	b.Changes = usage.DirtyChanges
+	b.Bytes = usage.DirtyBytes
+	err := r.Queue(ns.GetId()).Scan(0, func(oldest *kvdv1.Change) bool {
+		b.AgeMs = s.ageMs(oldest)
+		b.Changes = max(b.Changes, 1) // the usage changes before readers see that a value is clean
+		return false
+	})
+	return s.complete(ns, r, b, err)
+}
+
+// complete adds what the uploader knows to a backlog that was read from r with the given outcome.
+func (s *Service) complete(ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog, err error) (*kvdv1.Backlog, error) {
+	switch {
+	case err != nil:
+		return nil, rpcerr.FromEngine(err)
+	case r.Retired(): // a partly deleted replica would seem to have uploaded everything
+		return nil, rpcerr.NoReplica(r.Number)
+	case s.cfg.Namespaces.Dropped(ns.GetId()): // and so would a dropped namespace
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "namespace %s was dropped", ns.GetName())
+	case b.Changes == 0:
+		return b, nil
+	}
+	if _, err := s.origin(ns); err != nil {
+		b.Error = rpcerr.Item(err)
+	} else if l := s.leaderOf(ns.GetId()); l != nil {
+		l.uploader.describe(b)
+	}
+	return b, nil
+}
+
+func (s *Service) ageMs(c *kvdv1.Change) int64 { return max(s.cfg.Clock.Now().UnixMilli()-c.UnixMs, 0) }
+
+// LedBacklog returns a namespace's backlog if this node leads its queue, and nil otherwise. It does not
+// wake an idle shard.
+func (s *Service) LedBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
+	r := s.localReplica(ns)
+	if r == nil || r.ServedTerm() == 0 {
+		return nil
+	}
+	b, _ := s.wholeBacklog(ns, r) // a replica that cannot be read reports that itself
+	return b
+}
+
+// askLeader returns a backlog from whichever node leads its queue.
+func (s *Service) askLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest) (b *kvdv1.Backlog, err error) {
+	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
+	defer cancel()
+	err = s.cfg.Catalogs.AtLeader(ctx, s.shardOf(ns), func(ctx context.Context, peer grpc.ClientConnInterface) (err error) {
+		if peer == nil {
+			b, err = s.backlog(ctx, ns, req)
+		} else {
+			b, err = kvdv1.NewWriteBackClient(peer).GetBacklog(ctx, req)
+		}
+		return err
+	})
+	return b, err
+}
+
+// CheckClean returns a status error unless the origin has all writes to a namespace.
+func (s *Service) CheckClean(ctx context.Context, namespace uint32) error {
+	ns := s.cfg.Namespaces.ByID(namespace)
+	if !ns.GetWritable() {
+		return nil
+	}
+	b, err := s.askLeader(ctx, ns, &kvdv1.BacklogRequest{NamespaceId: namespace})
+	if err != nil || b.GetChanges() == 0 {
+		return err
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY,
+		"origin %s lacks %d changes (%s) of namespace %s; run kvctl -n %[4]s flush first, or add --force to lose them",
+		ns.GetOrigin(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), ns.GetName())
+}
+
+// Flush waits until the origins have all writes that were acknowledged before the call, and passes what it
+// still waits for to progress. It returns the backlogs that are left because ctx is done, because they
+// need an operator, or because their shard has no leader.
+func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
+	for _, ns := range s.cfg.Namespaces.List() {
+		if !ns.GetWritable() {
+			continue
+		}
+		if b := s.flush(ctx, ns, progress); b.GetChanges() > 0 {
+			left = append(left, b)
+		}
+	}
+	return left
+}
+
+func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress func(*kvdv1.Backlog)) (last *kvdv1.Backlog) {
+	req := &kvdv1.BacklogRequest{NamespaceId: ns.GetId()}
+	for {
+		b, err := s.askLeader(ctx, ns, req)
+		if err != nil {
+			// The leader may have stopped because it was done. This node's replica knows best then.
+			if r := s.localReplica(ns); r != nil && (last == nil || ctx.Err() == nil) {
+				last, _ = s.wholeBacklog(ns, r)
+			}
+			return last
+		}
+		last = b
+		if b.GetChanges() == 0 || needsOperator(b.GetError()) {
+			return b
+		}
+		progress(b)
+		req.Through = b.GetThrough()
+		req.Wait = true
+	}
+}
+
+// blockedReason returns the label under which metrics report an error.
+func blockedReason(e *kvdv1.ItemError) string {
+	switch e.GetDetail().GetReason() {
+	case kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:
+		return "conflict"
+	case kvdv1.ErrorDetail_REASON_ORIGIN_DENIED:
+		return "denied"
+	case kvdv1.ErrorDetail_REASON_ORIGIN_FULL:
+		return "full"
+	case kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, kvdv1.ErrorDetail_REASON_CORRUPT, kvdv1.ErrorDetail_REASON_DAMAGED_INDEX:
+		return "other"
+	}
+	return "unavailable"
+}
+
+func needsOperator(e *kvdv1.ItemError) bool { return e != nil && blockedReason(e) != "unavailable" }

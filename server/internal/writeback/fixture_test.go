@@ -1,0 +1,389 @@
+package writeback
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"fmt"
+	"log/slog"
+	"maps"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/memfs"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	lifetime = time.Minute
+	// largeSize needs three parts.
+	largeSize = 40 << 20
+)
+
+// An object's version is its contents, as in S3, where equal bytes have equal ETags. The contents of a
+// large value are its name, and each of its parts stands for all of them.
+type object struct {
+	contents, writeID string
+	modTime           time.Time
+}
+
+// A world is a real shard, for which the test plays Raft, and a fake origin. It runs in virtual time.
+type world struct {
+	t     *testing.T
+	shard *fsm.Shard
+
+	mu      sync.Mutex
+	term    uint64
+	large   map[layout.ValueID]string
+	objects map[string]object
+	uploads map[string]bool // the open ones
+	created int
+	// strays are the requests of crashed leaders that have not arrived. Each is tried after every change.
+	strays    []stray
+	onChange  func(objects map[string]object)
+	fault     func(op, key string) error // called without mu
+	partsSent int
+
+	uploader *uploader
+	stop     func()
+	// The leader crashes at the crashAt-th point. There is one before and after each call that it makes.
+	points, crashAt int
+}
+
+type stray struct {
+	sent  time.Time
+	apply func() error
+}
+
+func inWorld(t *testing.T, f func(*world)) {
+	synctest.Test(t, func(t *testing.T) {
+		eng, err := engine.Open(engine.Config{Dir: "data", FS: memfs.New(), CacheBytes: 1 << 20, DisableWALPrefill: true})
+		require.NoError(t, err)
+		defer eng.Close()
+		memory, err := arena.New(arena.Config{HashSeed: 1, BootID: 1, Shards: 1, Slots: 8, LimitBytes: 8 << 20})
+		require.NoError(t, err)
+		defer memory.Close()
+		record, err := memory.NewRecord(1, 1, 1)
+		require.NoError(t, err)
+		b := eng.Group(1).NewBatch()
+		require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}}}))
+		require.NoError(t, b.Commit())
+		w := &world{
+			t: t, term: 1, large: map[layout.ValueID]string{}, objects: map[string]object{}, uploads: map[string]bool{}, stop: func() {},
+			shard: fsm.NewShard(fsm.ShardConfig{Number: 1, HashSeed: 1, NumShards: 1, Store: eng.Group(1), Arena: memory, Record: record}),
+		}
+		_, err = w.shard.Open()
+		require.NoError(t, err)
+		defer func() { w.stop() }()
+		f(w)
+	})
+}
+
+func (w *world) apply(cmd *kvdv1.Command) fsm.WriteResult {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	cmd.LeaderUnixMs = time.Now().UnixMilli()
+	data, err := proto.Marshal(cmd)
+	assert.NoError(w.t, err)
+	index := w.shard.AppliedIndex() + 1
+	results, err := w.shard.Apply([]raft.Entry{{Index: index, Term: w.term, Data: data}}, index, w.term)
+	assert.NoError(w.t, err)
+	return results[0].(fsm.WriteResult)
+}
+
+func written(name string) []byte { return layout.WrittenKey(1, []byte(name)) }
+
+func (w *world) put(name, contents string, arrival ...*kvdv1.Arrival) {
+	op := &kvdv1.PutOp{NamespaceId: 1, Key: written(name), Value: []byte(contents)}
+	if len(arrival) > 0 {
+		op.Arrival = arrival[0]
+	}
+	w.apply(&kvdv1.Command{Op: &kvdv1.Command_Put{Put: op}})
+}
+
+// putLarge writes a large value, as a copy of source unless that is empty.
+func (w *world) putLarge(name, contents, source string) {
+	m := layout.Manifest{Size: largeSize, ChunkSize: layout.ChunkSize, Digest: layout.Digest([]byte(contents))}
+	binary.BigEndian.PutUint64(m.ID[8:], w.shard.AppliedIndex())
+	w.mu.Lock()
+	w.large[m.ID] = contents
+	w.mu.Unlock()
+	begin := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_BEGIN, Id: m.ID[:], NamespaceId: 1, Key: written(name)}
+	w.apply(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: begin}})
+	op := &kvdv1.PutOp{NamespaceId: 1, Key: written(name), Value: m.Encode(), Manifest: true, SourceKey: written(source)}
+	require.NotZero(w.t, w.apply(&kvdv1.Command{Op: &kvdv1.Command_Put{Put: op}}).Version)
+}
+
+func (w *world) delete(name string) {
+	op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written(name), Precondition: &kvdv1.Precondition{UnwrittenVersion: 1}}
+	require.NotZero(w.t, w.apply(&kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}}).Version)
+}
+
+// elect stops the uploader and starts one in a new term.
+func (w *world) elect() {
+	w.stop()
+	ctx, cancel := context.WithCancel(context.Background())
+	w.mu.Lock()
+	w.term++
+	n := &node{world: w, term: w.term, crash: cancel}
+	w.mu.Unlock()
+	counter := prometheus.NewCounter(prometheus.CounterOpts{Name: "test"})
+	u := newUploader(uploaderConfig{
+		scope: layout.CacheScope{Seed: 1, Namespace: 1}, name: "runs", shard: w.shard, origin: n, cluster: n,
+		clock: clock.System, log: slog.New(slog.DiscardHandler), uploadedBytes: counter, conflicts: counter,
+	})
+	var wg sync.WaitGroup
+	wg.Go(func() { u.run(ctx) })
+	w.uploader = u
+	w.stop = func() {
+		cancel()
+		wg.Wait()
+	}
+}
+
+// settle lets the uploader do all that it can.
+func (w *world) settle() {
+	time.Sleep(10 * lifetime)
+	synctest.Wait()
+}
+
+func (w *world) backlog() *kvdv1.Backlog {
+	u := w.shard.Usage(1)
+	b := &kvdv1.Backlog{Through: w.shard.AppliedIndex(), Changes: u.DirtyChanges, Bytes: u.DirtyBytes}
+	w.uploader.describe(b)
+	return b
+}
+
+func (w *world) contents() map[string]string {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	all := map[string]string{}
+	for key, o := range w.objects {
+		all[key] = o.contents
+	}
+	return all
+}
+
+// outside changes the origin as another program would.
+func (w *world) outside(key, contents string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.objects[key] = object{contents: contents, modTime: time.Now()}
+}
+
+func (w *world) setFault(f func(op, key string) error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.fault = f
+}
+
+// change is a conditional request as the origin sees it. Empty contents delete. It requires mu.
+func (w *world) change(write origin.Write, contents string) error {
+	if current := w.objects[write.Key]; current.contents != write.Replaces {
+		return &origin.ConflictError{Current: origin.Object{Version: current.contents}}
+	}
+	w.objects[write.Key] = object{contents, write.ID, time.Now()}
+	if contents == "" {
+		delete(w.objects, write.Key)
+	}
+	if w.onChange != nil {
+		w.onChange(maps.Clone(w.objects))
+	}
+	return nil
+}
+
+// A node is one leader's connection to the log and the origin. It implements Cluster and Origin.
+type node struct {
+	*world
+	term    uint64
+	crash   context.CancelFunc
+	crashed bool // guarded by mu
+}
+
+var errCrashed = fmt.Errorf("%w: %w: crashed", origin.ErrUncertain, origin.ErrUnavailable)
+
+// point reports whether the node is dead, and whether it has died just now.
+func (n *node) point() (dead, now bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.crashed {
+		return true, false
+	}
+	n.points++
+	if n.points == n.crashAt {
+		n.crashed = true
+		n.crash()
+	}
+	return n.crashed, n.crashed
+}
+
+// request performs a request to the origin. One that the crash interrupts may still arrive later.
+func (n *node) request(op, key string, apply func() error) error {
+	dead, now := n.point()
+	n.mu.Lock()
+	fault := n.fault
+	if now && op == "change" {
+		n.strays = append(n.strays, stray{time.Now(), apply})
+	}
+	n.mu.Unlock()
+	if dead {
+		return errCrashed
+	}
+	if fault != nil {
+		if err := fault(op, key); err != nil {
+			return err
+		}
+	}
+	n.mu.Lock()
+	err := apply()
+	for _, s := range n.strays {
+		if op == "change" && time.Since(s.sent) < lifetime {
+			_ = s.apply()
+		}
+	}
+	n.mu.Unlock()
+	if dead, _ := n.point(); dead {
+		return errCrashed
+	}
+	return err
+}
+
+func (n *node) Commit(_ context.Context, steps ...*kvdv1.WriteBackOp_Step) error {
+	if dead, _ := n.point(); dead {
+		return errCrashed
+	}
+	op := &kvdv1.WriteBackOp{NamespaceId: 1, Term: n.term, Steps: steps, SettledUnixMs: time.Now().Add(lifetime).UnixMilli()}
+	n.apply(&kvdv1.Command{Op: &kvdv1.Command_WriteBack{WriteBack: op}})
+	if dead, _ := n.point(); dead {
+		return errCrashed
+	}
+	return nil
+}
+
+func (n *node) Describe(_ context.Context, key string) (d layout.Description, err error) {
+	err = n.request("describe", key, func() error {
+		if o, ok := n.objects[key]; ok {
+			d = layout.Description{Version: o.contents, ModTime: o.modTime.UnixMilli()}
+		}
+		return nil
+	})
+	return d, err
+}
+
+func (*node) Read(context.Context, layout.Manifest) ([][]byte, error) { panic("no value has one part") }
+
+func (*node) Reserve(context.Context, int) (func(), error) { return func() {}, nil }
+
+func (n *node) Inspect(_ context.Context, key string) (obj origin.Object, writeID string, err error) {
+	err = n.request("inspect", key, func() error {
+		o, ok := n.objects[key]
+		if !ok {
+			return origin.ErrNotFound
+		}
+		obj = origin.Object{Version: o.contents}
+		writeID = o.writeID
+		return nil
+	})
+	return obj, writeID, err
+}
+
+// publish inspects the key before it sends a request, as origin.Origin does.
+func (n *node) publish(ctx context.Context, w origin.Write, contents string, apply func() error) (origin.Object, error) {
+	current, writeID, err := inspect(ctx, n, w.Key)
+	switch {
+	case err != nil:
+		return origin.Object{}, err
+	case contents == "" && len(current.Version) == 0, contents != "" && writeID == w.ID:
+		return origin.Object{Version: contents}, nil
+	}
+	return origin.Object{Version: contents}, n.request("change", w.Key, apply)
+}
+
+func (n *node) Put(ctx context.Context, w origin.Write, data ...[]byte) (origin.Object, error) {
+	contents := string(bytes.Join(data, nil))
+	return n.publish(ctx, w, contents, func() error { return n.change(w, contents) })
+}
+
+func (n *node) Delete(ctx context.Context, key, version string) error {
+	w := origin.Write{Key: key, Replaces: version}
+	_, err := n.publish(ctx, w, "", func() error { return n.change(w, "") })
+	return err
+}
+
+func (n *node) CreateUpload(_ context.Context, w origin.Write) (u origin.Upload, err error) {
+	err = n.request("create", w.Key, func() error {
+		n.created++
+		u = origin.Upload{Key: w.Key, ID: fmt.Sprint(n.created)}
+		n.uploads[u.ID] = false
+		return nil
+	})
+	return u, err
+}
+
+// addPart requires mu.
+func (n *node) addPart(u origin.Upload) error {
+	if _, open := n.uploads[u.ID]; !open {
+		return origin.ErrNoUpload
+	}
+	n.uploads[u.ID] = true
+	return nil
+}
+
+func (n *node) SendPart(_ context.Context, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error) {
+	err := n.request("part", u.Key, func() error {
+		assert.Equal(n.t, p.Offset, m.Extents[0].Offset)
+		p.Tag = n.large[m.Extents[0].ID]
+		n.partsSent++
+		return n.addPart(u)
+	})
+	return p, err
+}
+
+func (n *node) CopyParts(_ context.Context, u origin.Upload, source origin.Object) ([]origin.Part, error) {
+	parts := []origin.Part{{Tag: source.Version}, {Tag: source.Version}, {Tag: source.Version}}
+	return parts, n.request("copy", u.Key, func() error {
+		if n.objects[source.Key].contents != source.Version {
+			return origin.ErrChanged
+		}
+		return n.addPart(u)
+	})
+}
+
+func (n *node) Complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (origin.Object, error) {
+	assert.Len(n.t, parts, 3)
+	for _, p := range parts {
+		assert.NotEmpty(n.t, p.Tag)
+	}
+	return n.publish(ctx, w, parts[0].Tag, func() error {
+		if !n.uploads[u.ID] {
+			return origin.ErrNoUpload
+		}
+		err := n.change(w, parts[0].Tag)
+		if err == nil {
+			delete(n.uploads, u.ID)
+		}
+		return err
+	})
+}
+
+func (n *node) Abort(_ context.Context, u origin.Upload) error {
+	return n.request("abort", u.Key, func() error {
+		delete(n.uploads, u.ID)
+		return nil
+	})
+}

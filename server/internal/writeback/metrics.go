@@ -1,0 +1,43 @@
+package writeback
+
+import "github.com/prometheus/client_golang/prometheus"
+
+func newDesc(name, help string, labels ...string) *prometheus.Desc {
+	return prometheus.NewDesc(name, help+" One node reports it.", append([]string{"namespace"}, labels...), nil)
+}
+
+var (
+	dirtyBytes   = newDesc("kvd_writeback_dirty_bytes", "Size of the writes that the origin does not have yet.")
+	dirtyChanges = newDesc("kvd_writeback_dirty_changes", "Writes and deletes that the origin does not have yet.")
+	dirtyLimit   = newDesc("kvd_writeback_dirty_limit_bytes", "Dirty bytes at which writes wait for the origin.")
+	oldestAge    = newDesc("kvd_writeback_oldest_age_seconds", "Age of the oldest write or delete that the origin does not have yet.")
+	blocked      = newDesc("kvd_writeback_blocked",
+		"1 while a write or delete fails in the origin, by reason: conflict, denied, full, unavailable or other.", "reason")
+)
+
+// Describe implements prometheus.Collector.
+func (s *Service) Describe(ch chan<- *prometheus.Desc) {
+	for _, d := range []*prometheus.Desc{dirtyBytes, dirtyChanges, dirtyLimit, oldestAge, blocked} {
+		ch <- d
+	}
+}
+
+// Collect implements prometheus.Collector.
+func (s *Service) Collect(ch chan<- prometheus.Metric) {
+	for _, ns := range s.cfg.Namespaces.List() {
+		b := s.LedBacklog(ns)
+		if b == nil {
+			continue
+		}
+		gauge := func(d *prometheus.Desc, value float64, labels ...string) {
+			ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, value, append([]string{ns.GetName()}, labels...)...)
+		}
+		gauge(dirtyBytes, float64(b.Bytes))
+		gauge(dirtyChanges, float64(b.Changes))
+		gauge(dirtyLimit, float64(b.LimitBytes))
+		gauge(oldestAge, float64(b.AgeMs)/1000)
+		if b.Error != nil {
+			gauge(blocked, 1, blockedReason(b.Error))
+		}
+	}
+}

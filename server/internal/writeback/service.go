@@ -1,0 +1,332 @@
+// Package writeback repeats the writes and deletes of writable namespaces in their origins.
+//
+// Package fsm queues a change in the log entry that commits it. The leader of that shard runs an
+// uploader (uploader.go), with a task for each of the oldest changes (task.go). Any node may send the
+// parts of a large value (parts.go). The leader also evicts clean values, and removes the records that
+// a revision has made obsolete (space.go).
+//
+// # Invariants
+//
+//  1. A task sends a request with a visible effect only after every change that was committed before its
+//     own arrived, and the previous change of its key, have left the queue.
+//  2. A change leaves the queue only once the origin has it, or when an operator discards it.
+//  3. Such a request is conditional on the logged state of the origin, and is logged before it is sent.
+//     Only the leader of the current term can log anything.
+//  4. If a request may still be on its way when its change leaves the queue, the key's next change waits
+//     for Config.RequestLifetime. Conditions alone would not stop it, because versions repeat.
+//  5. A multipart upload is logged before it gets parts, and has ended before its change leaves the queue.
+//  6. A record is removed only if reads that do not find it see the same state of the origin or a newer one.
+package writeback
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/cache"
+	"github.com/kvd-io/kvd/server/internal/catalog"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// electInterval is how often a node checks which queues it leads.
+	electInterval = 200 * time.Millisecond
+	// diskInterval is how often it checks that its disk has room for the clean values.
+	diskInterval = 5 * time.Second
+	// abandonTimeout limits the time for aborting the uploads of a dropped namespace.
+	abandonTimeout = 10 * time.Second
+)
+
+// Shards gives access to this node's replicas. kv.Service implements it.
+type Shards interface {
+	ShardOf(key []byte) uint32
+	// Barrier returns the replica of a shard that this node leads, once it has every acknowledged write.
+	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
+}
+
+// Cache gives access to origins. cache.Service implements it.
+type Cache interface {
+	OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error)
+	DescribeAtOwner(ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64) (layout.Description, error)
+}
+
+// Config configures a Service. All fields except Metrics are required.
+type Config struct {
+	NodeID   uint64
+	HashSeed uint64
+	// RequestLifetime is how long after its sender has given up an origin may still apply a request.
+	RequestLifetime time.Duration
+
+	Namespaces *meta.Namespaces
+	Directory  auth.Namespaces
+	Shards     Shards
+	// Replica returns this node's replica of a shard, or nil.
+	Replica  func(shard uint32) *replica.Replica
+	Catalogs *catalog.Store
+	Cache    Cache
+	// Nodes returns the IDs of this node and of those that it is connected to.
+	Nodes func() []uint64
+	Dial  func(raft.NodeID) (grpc.ClientConnInterface, error)
+	// DiskAvailable returns how many more bytes this node can store.
+	DiskAvailable func() uint64
+
+	Life    *lifecycle.State
+	Clock   clock.Clock
+	Logger  *slog.Logger
+	Metrics prometheus.Registerer
+}
+
+// Service implements kvdv1.WriteBackServer.
+type Service struct {
+	kvdv1.UnimplementedWriteBackServer
+	cfg Config
+
+	uploadedBytes *prometheus.CounterVec
+	conflicts     *prometheus.CounterVec
+
+	mu struct {
+		sync.Mutex
+		// Both are by namespace ID. The origins are not those of the cache, so that uploads do not take
+		// the share of memory that reads have.
+		leaders map[uint32]*leader
+		origins map[uint32]*origin.Origin
+	}
+	running sync.WaitGroup
+}
+
+// New returns a Service. The caller must call Run, and then Close.
+func New(cfg Config) *Service {
+	cfg.Logger = logutil.RateLimited(cfg.Logger)
+	metrics := promauto.With(cfg.Metrics)
+	s := &Service{
+		cfg: cfg,
+		uploadedBytes: metrics.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_writeback_uploaded_bytes_total", Help: "Size of the writes that reached the origin while this node led their queue.",
+		}, []string{"namespace"}),
+		conflicts: metrics.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_writeback_conflicts_total", Help: "Writes and deletes that found their key changed in the origin.",
+		}, []string{"namespace"}),
+	}
+	s.mu.leaders = map[uint32]*leader{}
+	s.mu.origins = map[uint32]*origin.Origin{}
+	return s
+}
+
+// Run works off the queues that this node leads until ctx is done.
+func (s *Service) Run(ctx context.Context) {
+	defer s.running.Wait()
+	s.running.Go(func() {
+		for syncutil.Sleep(ctx, diskInterval) {
+			s.makeRoom(ctx)
+		}
+	})
+	for syncutil.Sleep(ctx, electInterval) {
+		s.retireLeaders()
+		for _, ns := range s.cfg.Namespaces.List() {
+			if r := s.localReplica(ns); r != nil && s.leaderOf(ns.GetId()) == nil {
+				s.lead(ctx, ns, r)
+			}
+		}
+	}
+}
+
+// Close closes the origins. Call it when Run has returned and no request is running.
+func (s *Service) Close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, o := range s.mu.origins {
+		o.Close()
+	}
+}
+
+// retireLeaders stops the work of past terms and of dropped namespaces.
+func (s *Service) retireLeaders() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for id, l := range s.mu.leaders {
+		if l.replica.Retired() || l.replica.ServedTerm() != l.term || s.cfg.Namespaces.Dropped(id) {
+			l.stop()
+		}
+	}
+	for id, o := range s.mu.origins {
+		if s.cfg.Namespaces.Dropped(id) && s.mu.leaders[id] == nil {
+			o.Close()
+			delete(s.mu.origins, id)
+		}
+	}
+}
+
+// lead starts the work on a namespace's queue, if r leads its shard.
+func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.Replica) {
+	term := r.ServedTerm()
+	if term == 0 || r.Retired() {
+		return
+	}
+	o, err := s.origin(ns)
+	if err != nil {
+		return // backlogs report it
+	}
+	l := &leader{cfg: &s.cfg, node: s, ns: ns, replica: r, term: term, senders: newSenders(s.cfg.NodeID, s.cfg.Nodes)}
+	l.ctx, l.stop = context.WithCancel(ctx)
+	l.uploader = newUploader(uploaderConfig{
+		scope: layout.CacheScope{Seed: s.cfg.HashSeed, Namespace: ns.GetId()}, name: ns.GetName(),
+		shard: r.Shard, origin: o, cluster: l, clock: s.cfg.Clock, log: s.cfg.Logger.With("namespace", ns.GetName()),
+		uploadedBytes: s.uploadedBytes.WithLabelValues(ns.GetName()), conflicts: s.conflicts.WithLabelValues(ns.GetName()),
+	})
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.mu.leaders[ns.GetId()] = l
+	s.running.Go(func() { l.tidy(l.ctx) })
+	s.running.Go(func() {
+		l.uploader.run(l.ctx)
+		if s.cfg.Namespaces.Dropped(ns.GetId()) {
+			ctx, cancel := context.WithTimeout(ctx, abandonTimeout)
+			defer cancel()
+			l.uploader.abandon(ctx)
+		}
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		delete(s.mu.leaders, ns.GetId())
+	})
+}
+
+func (s *Service) leaderOf(namespace uint32) *leader {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.mu.leaders[namespace]
+}
+
+// origin returns a namespace's origin, or a status error.
+func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if o := s.mu.origins[ns.GetId()]; o != nil {
+		return o, nil
+	}
+	o, err := s.cfg.Cache.OpenOrigin(ns)
+	if err != nil {
+		return nil, err
+	}
+	s.mu.origins[ns.GetId()] = o
+	return o, nil
+}
+
+func (s *Service) shardOf(ns *kvdv1.NamespaceInfo) uint32 {
+	return s.cfg.Shards.ShardOf(layout.WatermarkKey(ns.GetId()))
+}
+
+// localReplica returns this node's replica of a namespace's queue, or nil if it has none.
+func (s *Service) localReplica(ns *kvdv1.NamespaceInfo) *replica.Replica {
+	if !ns.GetWritable() {
+		return nil
+	}
+	return s.cfg.Replica(s.shardOf(ns))
+}
+
+// makeRoom keeps each namespace's clean values from taking more space than this node has left.
+func (s *Service) makeRoom(ctx context.Context) {
+	writable := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return !ns.GetWritable() })
+	for _, ns := range writable {
+		available := s.cfg.DiskAvailable()
+		if available >= uint64(meta.DirtyLimit(ns)) {
+			continue
+		}
+		req := &kvdv1.EvictRequest{NamespaceId: ns.GetId(), KeepBytes: int64(available)}
+		err := s.cfg.Catalogs.AtLeader(ctx, s.shardOf(ns), func(ctx context.Context, peer grpc.ClientConnInterface) (err error) {
+			if peer == nil {
+				_, err = s.Evict(ctx, req)
+			} else {
+				_, err = kvdv1.NewWriteBackClient(peer).Evict(ctx, req)
+			}
+			return err
+		})
+		if err != nil && ctx.Err() == nil {
+			s.cfg.Logger.Info("failed to evict uploaded values; will retry", "namespace", ns.GetName(), "err", err)
+		}
+	}
+}
+
+func (s *Service) authorize(ctx context.Context, want meta.Right, namespace uint32) (*kvdv1.NamespaceInfo, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Directory, want, namespace)
+	if err == nil && !ns.GetWritable() {
+		return nil, rpcerr.Invalid("namespace %s does not write to an origin", ns.GetName())
+	}
+	return ns, err
+}
+
+// asLeader calls f if this node works on a namespace's queue, and otherwise redirects the caller.
+func (s *Service) asLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, f func(context.Context, *leader) error) error {
+	r := s.localReplica(ns)
+	if r == nil {
+		return rpcerr.NoReplica(s.shardOf(ns))
+	}
+	l := s.leaderOf(ns.GetId())
+	if l == nil || l.term != r.ServedTerm() {
+		return rpcerr.NotLeader(r.Number, r.Raft)
+	}
+	ctx, cancel := l.bind(ctx)
+	defer cancel()
+	err := f(ctx, l)
+	if err != nil && l.ctx.Err() != nil {
+		return rpcerr.NotLeader(r.Number, r.Raft)
+	}
+	return cache.ToStatus(err)
+}
+
+// Resolve implements kvdv1.WriteBackServer.
+func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, error) {
+	ns, err := s.authorize(ctx, meta.RightAdmin, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	key := layout.WrittenKey(ns.GetId(), req.GetKey())
+	resp := &kvdv1.ResolveResponse{}
+	return resp, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
+		t := l.uploader.blocked(key)
+		resp.Found = t != nil
+		switch {
+		case t == nil:
+			return nil
+		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_OVERWRITE:
+			return l.uploader.overwrite(ctx, t)
+		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_DISCARD:
+			return l.uploader.discard(ctx, key)
+		}
+		return rpcerr.Invalid("unknown resolution %d; overwrite or discard", req.GetResolution())
+	})
+}
+
+// Prune implements kvdv1.WriteBackServer.
+func (s *Service) Prune(ctx context.Context, req *kvdv1.PruneRequest) (*kvdv1.PruneResponse, error) {
+	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	return &kvdv1.PruneResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error { return l.prune(ctx, req.GetPrefix()) })
+}
+
+// Evict implements kvdv1.WriteBackServer.
+func (s *Service) Evict(ctx context.Context, req *kvdv1.EvictRequest) (*kvdv1.EvictResponse, error) {
+	ns, err := s.cfg.Directory.NamespaceByID(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	return &kvdv1.EvictResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error { return l.evict(ctx, req.GetKeepBytes()) })
+}

@@ -1,0 +1,277 @@
+package writeback
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// maxTasks is how far an uploader looks ahead in its queue.
+	maxTasks = 256
+	// maxStaging is the number of values whose parts are uploaded at the same time.
+	maxStaging = 16
+
+	minRetryDelay = 100 * time.Millisecond
+	maxRetryDelay = 2 * time.Second
+)
+
+// Origin is the part of origin.Origin that an uploader uses.
+type Origin interface {
+	Reserve(ctx context.Context, n int) (release func(), err error)
+	Inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error)
+	Put(ctx context.Context, w origin.Write, data ...[]byte) (origin.Object, error)
+	Delete(ctx context.Context, key, version string) error
+	CreateUpload(ctx context.Context, w origin.Write) (origin.Upload, error)
+	CopyParts(ctx context.Context, u origin.Upload, source origin.Object) ([]origin.Part, error)
+	Complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (origin.Object, error)
+	Abort(ctx context.Context, u origin.Upload) error
+}
+
+// Cluster is what an uploader needs from the nodes.
+type Cluster interface {
+	// Commit returns nil once the steps have been applied in the uploader's term.
+	Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error
+	// Describe returns the object that reads of a key without a written record see. Its version is
+	// empty if there is none.
+	Describe(ctx context.Context, key string) (layout.Description, error)
+	// Read returns the bytes of a large value.
+	Read(ctx context.Context, m layout.Manifest) ([][]byte, error)
+	// SendPart has some node upload the bytes of m as a part. It limits the parts in flight.
+	SendPart(ctx context.Context, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error)
+}
+
+// uploaderConfig configures an uploader. All fields are required.
+type uploaderConfig struct {
+	scope   layout.CacheScope
+	name    string // of the namespace
+	shard   *fsm.Shard
+	origin  Origin
+	cluster Cluster
+	clock   clock.Clock
+	log     *slog.Logger
+
+	uploadedBytes, conflicts prometheus.Counter
+}
+
+// An uploader works off one namespace's queue during one term of its shard's leader. It runs a task for
+// each of the oldest changes, and keeps nothing that its successor cannot rebuild from the log.
+type uploader struct {
+	uploaderConfig
+	queue    fsm.Queue
+	staging  *semaphore.Weighted
+	discards chan discardRequest
+
+	mu    sync.Mutex
+	tasks []*task // in order of their changes
+}
+
+type discardRequest struct {
+	ctx    context.Context
+	key    []byte
+	result chan<- error
+}
+
+func newUploader(cfg uploaderConfig) *uploader {
+	return &uploader{
+		uploaderConfig: cfg, queue: cfg.shard.Queue(cfg.scope.Namespace),
+		staging: semaphore.NewWeighted(maxStaging), discards: make(chan discardRequest),
+	}
+}
+
+// run uploads changes until ctx is done.
+func (u *uploader) run(ctx context.Context) {
+	for ctx.Err() == nil {
+		working, stop := context.WithCancel(ctx)
+		var wg sync.WaitGroup
+		wg.Go(func() { u.dispatch(working, &wg) })
+		var discard discardRequest
+		select {
+		case discard = <-u.discards:
+		case <-ctx.Done():
+		}
+		stop()
+		wg.Wait()
+		// No task may be sending a change while it is discarded. The others start over, as they would
+		// under a new leader.
+		if discard.result != nil {
+			discard.result <- u.discardStopped(discard.ctx, discard.key)
+		}
+	}
+}
+
+// dispatch starts the tasks of the queued changes, and of those that follow, until ctx is done.
+func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
+	u.mu.Lock()
+	u.tasks = nil
+	u.mu.Unlock()
+	slots := semaphore.NewWeighted(maxTasks)
+	for next := uint64(0); ctx.Err() == nil; {
+		applied := u.shard.AppliedIndex()
+		changes, err := u.read(next)
+		if err != nil {
+			u.log.Warn("failed to read the upload queue; will retry", "err", err)
+			syncutil.Sleep(ctx, maxRetryDelay)
+			continue
+		}
+		if len(changes) == 0 {
+			_ = u.shard.WaitApplied(ctx, applied+1) // fails only if ctx is done
+		}
+		for _, c := range changes {
+			if slots.Acquire(ctx, 1) != nil {
+				return
+			}
+			next = c.Index + 1
+			t := u.add(c)
+			wg.Go(func() {
+				defer slots.Release(1)
+				if t.run(ctx) {
+					u.remove(t)
+				}
+			})
+		}
+	}
+}
+
+func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
+	if u.shard.Usage(u.scope.Namespace).DirtyChanges == 0 {
+		return nil, nil // most of the shard's entries are about other keys
+	}
+	err = u.queue.Scan(from, func(c *kvdv1.Change) bool {
+		changes = append(changes, c)
+		return len(changes) < maxTasks
+	})
+	return changes, err
+}
+
+// add creates the task of a change. Every earlier change that is still queued has one.
+func (u *uploader) add(c *kvdv1.Change) *task {
+	t := &task{uploaderConfig: &u.uploaderConfig, queue: u.queue, staging: u.staging, change: c, done: make(chan struct{})}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	for _, earlier := range u.tasks {
+		if earlier.change.Index <= c.After || earlier.change.Index == c.Previous {
+			t.predecessors = append(t.predecessors, earlier.done)
+		}
+		if earlier.change.Index == c.SourceIndex {
+			t.source = earlier.done
+		}
+	}
+	u.tasks = append(u.tasks, t)
+	return t
+}
+
+func (u *uploader) remove(t *task) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.tasks = slices.DeleteFunc(u.tasks, func(other *task) bool { return other == t })
+	close(t.done)
+}
+
+func (u *uploader) currentTasks() []*task {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return slices.Clone(u.tasks)
+}
+
+// describe adds the progress and the first failure of the tasks in a backlog to it.
+func (u *uploader) describe(b *kvdv1.Backlog) {
+	for _, t := range u.currentTasks() {
+		if t.change.Index > b.Through {
+			break
+		}
+		b.SentBytes = min(b.SentBytes+t.sent.Load(), b.Bytes)
+		if f := t.failure.Load(); f != nil && b.Error == nil {
+			b.BlockedKey = []byte(t.key())
+			b.Error = f.err
+			b.ErrorAgeMs = time.Since(f.began).Milliseconds()
+		}
+	}
+}
+
+// blocked returns the oldest task of a written key that is failing, or nil.
+func (u *uploader) blocked(key []byte) *task {
+	for _, t := range u.currentTasks() {
+		if string(t.change.Key) == string(key) && t.failure.Load() != nil {
+			return t
+		}
+	}
+	return nil
+}
+
+// overwrite lets a task replace what the origin has now.
+func (u *uploader) overwrite(ctx context.Context, t *task) error {
+	current, _, err := inspect(ctx, u.origin, t.key())
+	if err != nil {
+		return err
+	}
+	err = u.cluster.Commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_OVERWRITE, Index: t.change.Index, Origin: current})
+	if err == nil {
+		t.failure.Store(nil)
+	}
+	return err
+}
+
+// discard drops the queued changes of a written key. ctx must be done once run has returned.
+func (u *uploader) discard(ctx context.Context, key []byte) error {
+	result := make(chan error, 1)
+	select {
+	case u.discards <- discardRequest{ctx, key, result}:
+		return <-result
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
+	u.mu.Lock()
+	u.tasks = nil
+	u.mu.Unlock()
+	changes, err := u.queue.ChangesOf(key)
+	if err != nil {
+		return err
+	}
+	name := string(layout.WrittenName(key))
+	for _, c := range changes {
+		if c.UploadId == "" {
+			continue
+		}
+		// Credentials that cannot abort an upload must not keep the queue blocked.
+		if err := u.origin.Abort(ctx, origin.Upload{Key: name, ID: c.UploadId}); err != nil {
+			u.log.Warn("failed to abort the upload of a discarded value; its parts remain in the origin", "err", err)
+		}
+	}
+	current, _, err := inspect(ctx, u.origin, name)
+	if err != nil {
+		return err
+	}
+	var steps []*kvdv1.WriteBackOp_Step
+	for _, c := range changes {
+		steps = append(steps, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: c.Index, Origin: current})
+	}
+	return u.cluster.Commit(ctx, steps...)
+}
+
+// abandon aborts the uploads that the tasks had open when run returned. Call it if no successor will.
+func (u *uploader) abandon(ctx context.Context) {
+	for _, t := range u.currentTasks() {
+		if t.upload.ID == "" {
+			continue
+		}
+		if err := u.origin.Abort(ctx, t.upload); err != nil {
+			u.log.Warn("failed to abort an upload of a dropped namespace; its parts remain in the origin", "err", err)
+		}
+	}
+}

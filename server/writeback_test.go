@@ -1,0 +1,381 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// refusingDriver fails the requests that change an origin while an error is set.
+type refusingDriver struct {
+	origin.Driver
+	refusal *atomic.Pointer[error]
+	parts   *atomic.Int64
+}
+
+func (d refusingDriver) refuse() error {
+	if err := d.refusal.Load(); err != nil {
+		return origin.Refused(*err)
+	}
+	return nil
+}
+
+func (d refusingDriver) Put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
+	if err := d.refuse(); err != nil {
+		return "", err
+	}
+	return d.Driver.Put(ctx, w, data)
+}
+
+func (d refusingDriver) PutPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (string, error) {
+	if err := d.refuse(); err != nil {
+		return "", err
+	}
+	d.parts.Add(1)
+	return d.Driver.PutPart(ctx, u, p, data)
+}
+
+// writableFixture adds the namespace "runs", which writes back to the directory of a cacheFixture.
+type writableFixture struct {
+	*cacheFixture
+	runs    *client.Client
+	refusal atomic.Pointer[error]
+	parts   atomic.Int64
+}
+
+func newWritableFixture(t *testing.T, nodes int, dirtyLimit uint64) *writableFixture {
+	w := &writableFixture{}
+	w.cacheFixture = newCacheFixture(t, nodes, func(cfg *Config) {
+		cfg.Stores = append(cfg.Stores, origin.Store{Name: "writable", Open: func(string) (origin.Driver, error) {
+			dir, err := origin.DirStore("writable", w.dir).Open("")
+			return refusingDriver{dir, &w.refusal, &w.parts}, err
+		}})
+	})
+	_, err := w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Name: "runs", Origin: "writable", Writable: true, DirtyLimit: dirtyLimit})
+	require.NoError(t, err)
+	w.runs = w.dial("runs")
+	return w
+}
+
+func withWritable(t *testing.T, nodes int, dirtyLimit uint64, f func(*testing.T, *writableFixture)) {
+	virtual(t, func(t *testing.T) { f(t, newWritableFixture(t, nodes, dirtyLimit)) })
+}
+
+func (w *writableFixture) store(key string, value []byte, opts ...client.WriteOption) uint64 {
+	version, err := w.runs.Put(w.ctx, []byte(key), value, opts...)
+	require.NoError(w.t, err)
+	return version
+}
+
+func (w *writableFixture) remove(keys ...string) {
+	for _, key := range keys {
+		_, err := w.runs.Delete(w.ctx, []byte(key))
+		require.NoError(w.t, err)
+	}
+}
+
+func (w *writableFixture) flush() { require.NoError(w.t, w.runs.Flush(w.ctx, nil, nil)) }
+
+func (w *writableFixture) requireValue(key string, want []byte) {
+	v, err := w.runs.Get(w.ctx, []byte(key))
+	require.NoError(w.t, err)
+	require.True(w.t, string(want) == string(v.Data), "%s has other contents", key)
+}
+
+func (w *writableFixture) info(key string) client.Info {
+	info, err := w.runs.Stat(w.ctx, []byte(key))
+	require.NoError(w.t, err)
+	return info
+}
+
+// names lists the namespace. Dirty keys end in an asterisk.
+func (w *writableFixture) names(prefix string, opts ...client.ListOption) (names []string) {
+	for item, err := range w.runs.List(w.ctx, []byte(prefix), append(opts, client.KeysOnly())...) {
+		require.NoError(w.t, err)
+		name := string(item.Key)
+		if item.Dirty {
+			name += "*"
+		}
+		names = append(names, name)
+	}
+	return names
+}
+
+func (w *writableFixture) requireOrigin(want map[string][]byte) {
+	got := 0
+	require.NoError(w.t, fs.WalkDir(os.DirFS(w.dir), ".", func(path string, d fs.DirEntry, err error) error {
+		if err != nil || d.IsDir() {
+			return err
+		}
+		data, err := os.ReadFile(filepath.Join(w.dir, path))
+		require.Contains(w.t, want, path)
+		require.True(w.t, string(want[path]) == string(data), "%s has other contents in the origin", path)
+		got++
+		return err
+	}))
+	require.Len(w.t, want, got)
+}
+
+// record returns the manifest under a written key, and whether the key has a record at all.
+func (w *writableFixture) record(key string) (m layout.Manifest, found bool) {
+	ns := w.nodes[0].namespaces.ByName("runs")
+	stored := layout.WrittenKey(ns.GetId(), []byte(key))
+	resp, err := w.nodes[w.leaderOf(w.shardOf(stored))].kv.ReadRecord(w.ctx, &kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: stored})
+	require.NoError(w.t, err)
+	m, _ = layout.DecodeManifest(resp.GetManifest())
+	return m, resp.GetFound()
+}
+
+// This test runs in real time, so that its reads are one-sided.
+func TestWriteBack(t *testing.T) {
+	w := newWritableFixture(t, 3, 0)
+	require.True(t, w.runs.WritesBack())
+	large := randomValue(17 << 20)
+	w.store("step-1/model.tmp", large)
+	_, err := w.runs.Rename(w.ctx, []byte("step-1/model.tmp"), []byte("step-1/model"))
+	require.NoError(t, err)
+	upload, err := w.runs.CreateMultipart(w.ctx, []byte("step-1/parts"))
+	require.NoError(t, err)
+	part, err := upload.PutPart(w.ctx, 1, []byte("part"))
+	require.NoError(t, err)
+	open, err := w.runs.ListMultiparts(w.ctx, []byte("step-1/"))
+	require.NoError(t, err)
+	require.Equal(t, "step-1/parts", string(open[0].Key))
+	_, err = w.runs.Multipart([]byte("step-1/parts"), upload.ID()).Complete(w.ctx, []client.Part{part})
+	require.NoError(t, err)
+	w.store("empty/", nil)
+	w.store("latest", []byte("1"))
+	w.flush()
+	w.requireOrigin(map[string][]byte{"step-1/model": large, "step-1/parts": []byte("part"), "latest": []byte("1")})
+	require.EqualValues(t, 2, w.parts.Load(), "the rename sent no bytes")
+	require.Equal(t, []string{"empty/", "latest", "step-1/model", "step-1/parts"}, w.names(""))
+
+	// Eviction changes where a value is read from, and nothing else.
+	w.requireValue("latest", []byte("1"))
+	before := w.info("latest")
+	require.False(t, before.Dirty)
+	reader, err := w.runs.Open(w.ctx, []byte("step-1/model"))
+	require.NoError(t, err)
+	defer reader.Close()
+	_, err = w.admin.UpdateNamespace(w.ctx, "runs", admin.NamespaceUpdate{DirtyLimit: new(uint64(1 << 20))})
+	require.NoError(t, err)
+	w.store("pushes-out", large[:2<<20])
+	within(t, 20*time.Second, "eviction", func() bool {
+		m, _ := w.record("latest")
+		return m.Cached()
+	})
+	after := w.info("latest")
+	after.Digest = before.Digest
+	require.Equal(t, before, after)
+	w.requireValue("latest", []byte("1"))
+	w.requireValue("step-1/model", large)
+	read, err := io.ReadAll(reader)
+	require.NoError(t, err)
+	require.True(t, string(large) == string(read))
+
+	w.store("latest", []byte("22"), client.IfVersion(before.Version))
+	w.remove("step-1/model", "step-1/parts", "pushes-out", "empty/")
+	w.flush()
+	w.requireOrigin(map[string][]byte{"latest": []byte("22")})
+}
+
+func TestWritesOverlayTheOrigin(t *testing.T) {
+	for _, listed := range []bool{false, true} {
+		withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+			for _, key := range []string{"gone/a", "gone/deep/b", "half/a", "half/b", "kept", "replaced"} {
+				w.write(key, 10)
+			}
+			revision := ""
+			if listed {
+				job, err := w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+				require.NoError(t, err)
+				revision = job.Revision
+			}
+			w.refusal.Store(&origin.ErrUnavailable)
+			_, err := w.runs.Put(w.ctx, []byte("replaced"), nil, client.IfAbsent())
+			require.ErrorIs(t, err, client.ErrConflict)
+			w.store("replaced", []byte("new"), client.IfVersion(w.info("replaced").Version))
+			w.store("new/a", []byte("a"), client.IfAbsent())
+			w.remove("gone/a", "gone/deep/b", "half/a")
+			_, err = w.runs.Delete(w.ctx, []byte("never"))
+			require.ErrorIs(t, err, client.ErrNotFound)
+			_, err = w.runs.Append(w.ctx, []byte("half/b"), []byte("+"))
+			require.NoError(t, err)
+
+			require.True(t, w.info("replaced").Dirty)
+			require.Equal(t, []string{"half/b*", "kept", "new/a*", "replaced*"}, w.names(""))
+			require.Equal(t, []string{"half/", "kept", "new/", "replaced*"}, w.names("", client.Delimiter([]byte("/"))))
+			require.Equal(t, []string{"half/b*"}, w.names("", client.Limit(1)))
+			require.Equal(t, []string{"replaced*"}, w.names("", client.StartAfter([]byte("new/a"))))
+			results := w.runs.GetMany(w.ctx, client.Items([]byte("replaced"), []byte("gone/a"), []byte("kept"), nil), make([]byte, 13))
+			require.Equal(t, "new", string(results[0].Value.Data))
+			require.ErrorIs(t, results[1].Err, client.ErrNotFound)
+			require.Equal(t, randomValue(10), results[2].Value.Data)
+			require.ErrorIs(t, results[3].Err, client.ErrInvalid)
+			if listed {
+				view, err := w.runs.At(w.ctx, revision)
+				require.NoError(t, err)
+				_, err = view.Get(w.ctx, []byte("gone/a"))
+				require.NoError(t, err)
+				_, err = view.Put(w.ctx, []byte("k"), nil)
+				require.ErrorIs(t, err, client.ErrInvalid)
+			}
+
+			w.refusal.Store(nil)
+			w.flush()
+			w.remove("kept")
+			w.flush()
+			w.requireOrigin(map[string][]byte{"half/b": append(randomValue(10), '+'), "new/a": []byte("a"), "replaced": []byte("new")})
+
+			// A refresh shows outside changes to clean keys. It does not take our deletes for a lost mount.
+			w.write("replaced", 20)
+			w.write("gone/a", 30)
+			_, err = w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+			require.NoError(t, err)
+			w.requireValue("replaced", randomValue(20))
+			require.Equal(t, []string{"gone/a", "half/b", "new/a", "replaced"}, w.names(""))
+			_, found := w.record("kept")
+			require.False(t, found, "the tombstone is no longer needed")
+			_, found = w.record("new/a")
+			require.True(t, found, "a value that the listing confirms stays replicated")
+			w.store("replaced", []byte("again"))
+			w.flush()
+		})
+	}
+}
+
+func TestManyWrittenKeys(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		w.refusal.Store(&origin.ErrDenied)
+		w.store("blocker", nil)
+		var entries []client.Entry
+		want := []string{"blocker*"}
+		for i := range 1100 {
+			key := fmt.Sprintf("k/%04d", i)
+			entries = append(entries, client.Entry{Key: []byte(key)})
+			want = append(want, key+"*")
+			if i%333 == 0 {
+				want = append(want, string(w.write(key+"-theirs", 1)))
+			}
+		}
+		for _, r := range w.runs.PutMany(w.ctx, entries) {
+			require.NoError(t, r.Err)
+		}
+		require.Equal(t, want, w.names(""))
+		require.Equal(t, want[1:], w.names("k/", client.Delimiter([]byte("/"))))
+	})
+}
+
+func TestInvalidWritesToAnOrigin(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		for _, key := range []string{"../up", "a//b", "/", "marker/", strings.Repeat("k", 2000), origin.StagingDir + "/k"} {
+			_, err := w.runs.Put(w.ctx, []byte(key), []byte("x"))
+			require.ErrorIs(t, err, client.ErrInvalid, key)
+		}
+		_, err := w.runs.Put(w.ctx, []byte("k"), nil, client.TTL(time.Hour))
+		require.ErrorIs(t, err, client.ErrInvalid)
+		_, err = w.dial("default").Put(w.ctx, layout.WrittenKey(1, []byte("k")), nil)
+		require.ErrorIs(t, err, client.ErrInvalid)
+		_, err = w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Name: "other", Writable: true})
+		require.ErrorIs(t, err, client.ErrInvalid)
+		w.refusal.Store(&origin.ErrDenied)
+		_, err = w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Name: "other", Origin: "writable", Writable: true})
+		require.ErrorIs(t, err, client.ErrOriginDenied)
+	})
+}
+
+func TestBlockedUploadsLoseNothing(t *testing.T) {
+	withWritable(t, 3, 1<<20, func(t *testing.T, w *writableFixture) {
+		value := randomValue(600 << 10)
+		w.store("done/k", nil)
+		w.flush()
+		w.refusal.Store(&origin.ErrUnavailable)
+		w.store("a", value)
+		w.store("b", value)
+		_, err := w.runs.Put(w.ctx, []byte("c"), value)
+		require.ErrorIs(t, err, client.ErrDirtyLimit)
+		require.ErrorContains(t, err, "origin writable")
+		_, err = w.runs.Put(w.ctx, []byte("c"), randomValue(2<<20))
+		require.ErrorIs(t, err, client.ErrDirtyLimit)
+		require.NoError(t, w.runs.Flush(w.ctx, []byte("done/"), nil))
+		brief, cancel := context.WithTimeout(w.ctx, 10*time.Second)
+		defer cancel()
+		require.ErrorIs(t, w.runs.Flush(brief, nil, nil), client.ErrOriginUnavailable)
+
+		for cause, want := range map[error]error{origin.ErrDenied: client.ErrOriginDenied, origin.ErrFull: client.ErrOriginFull} {
+			w.refusal.Store(&cause)
+			require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), want)
+		}
+		require.ErrorIs(t, w.admin.DropNamespace(w.ctx, "runs"), client.ErrDirty)
+		backlogs, err := w.admin.Backlogs(w.ctx)
+		require.NoError(t, err)
+		require.EqualValues(t, 2*len(value), backlogs["runs"].Bytes)
+		require.Equal(t, "a", backlogs["runs"].BlockedKey)
+		leader := w.leaderOf(w.runs.ShardOf([]byte("a")))
+		require.Len(t, w.nodes[(leader+1)%3].Flush(w.ctx, func(*kvdv1.Backlog) {}), 1)
+
+		// The next leader continues, and a write that waits at the limit succeeds then.
+		w.stopNode(leader)
+		w.refusal.Store(nil)
+		w.store("c", value)
+		require.Empty(t, w.nodes[(leader+1)%3].Flush(w.ctx, func(*kvdv1.Backlog) {}))
+		w.requireOrigin(map[string][]byte{"done/k": nil, "a": value, "b": value, "c": value})
+
+		require.NoError(t, w.start(leader))
+		w.refusal.Store(&origin.ErrDenied)
+		w.store("lost", randomValue(2<<20))
+		id := w.nodes[0].namespaces.ByName("runs").GetId()
+		require.NoError(t, w.admin.ForceDropNamespace(w.ctx, "runs"))
+		within(t, time.Minute, "the queue to be deleted", func() bool {
+			return !slices.ContainsFunc(w.nodes[leader].replicas.All(), func(r *replica.Replica) bool { return r.Usage(id) != fsm.Usage{} })
+		})
+	})
+}
+
+func TestOutsideChangesBlockTheQueue(t *testing.T) {
+	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
+		for _, key := range []string{"ours", "theirs"} {
+			w.write(key, 10)
+			w.requireValue(key, randomValue(10))
+			w.write(key, 20) // the cluster still knows the first version
+			w.store(key, []byte("written"))
+		}
+		w.store("marker", nil)
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+		_, err := w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict, "a refresh decides nothing")
+		w.requireValue("ours", []byte("written"))
+
+		require.ErrorIs(t, w.runs.Resolve(w.ctx, []byte("marker"), client.Discard), client.ErrNotFound)
+		require.NoError(t, w.runs.Resolve(w.ctx, []byte("ours"), client.Overwrite))
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+		require.NoError(t, w.runs.Resolve(w.ctx, []byte("theirs"), client.Discard))
+		w.flush()
+		w.requireValue("theirs", randomValue(20))
+
+		w.store("ours/below-a-file", nil)
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+		require.NoError(t, w.runs.Resolve(w.ctx, []byte("ours/below-a-file"), client.Discard))
+		w.flush()
+		w.requireOrigin(map[string][]byte{"ours": []byte("written"), "theirs": randomValue(20), "marker": nil})
+	})
+}
