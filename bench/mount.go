@@ -243,7 +243,7 @@ func runDLIO(ctx context.Context, bed *mountTestbed) error {
 		args := []string{"workload=unet3d_h100", "hydra.run.dir=" + output}
 		for _, setting := range []string{
 			fmt.Sprint("workflow.generate_data=", generate), fmt.Sprint("workflow.train=", !generate), "workflow.checkpoint=False",
-			"dataset.data_folder=" + filepath.Join(root, "dlio"), "dataset.num_files_train=1920", "dataset.num_files_eval=1",
+			"dataset.data_folder=" + filepath.Join(root, "dlio"), "dataset.num_files_train=480", "dataset.num_files_eval=1",
 			"dataset.record_length=322957", "dataset.record_length_stdev=0", "dataset.record_length_resize=4096",
 			"reader.batch_size=24", "reader.read_threads=2", "train.epochs=2", "train.computation_time=0.04755",
 			"checkpoint.checkpoint_folder=" + filepath.Join(output, "checkpoints"),
@@ -268,7 +268,7 @@ func runDLIO(ctx context.Context, bed *mountTestbed) error {
 	}
 	// DLIO itself needs much of a small machine's CPU, which the result for local files shows.
 	for _, system := range []mountedSystem{{name: localFiles, dir: bed.origin}, revision, head} {
-		if err := run(system.dir, false); err != nil {
+		if err := errors.Join(system.dropPages(), run(system.dir, false)); err != nil {
 			return err
 		}
 		u, err := readUtilization(filepath.Join(output, "summary.json"))
