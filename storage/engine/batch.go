@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"unsafe"
 
 	"github.com/kvd-io/kvd/storage/vlog"
 )
@@ -109,6 +110,9 @@ func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 		return Value{}, false, nil
 	case ok && k.written:
 		s, err := decodeStored(raw, k.raw)
+		if err == nil {
+			err = b.syncAppends()
+		}
 		if err != nil {
 			return Value{}, false, err
 		}
@@ -199,7 +203,7 @@ func (b *Batch) SetSource(index, term uint64, data []byte) { b.source = source{i
 // Otherwise it returns a zero pointer.
 func (b *Batch) sharePayload(data []byte) (vlog.Pointer, error) {
 	src := &b.source
-	at := bytes.Index(src.rest, data)
+	at := locate(src.rest, data)
 	if at < 0 {
 		return vlog.Pointer{}, nil
 	}
@@ -214,6 +218,16 @@ func (b *Batch) sharePayload(data []byte) (vlog.Pointer, error) {
 	p := entry.Slice(int(entry.Length)-len(src.rest)+at, data)
 	src.rest = src.rest[at+len(data):]
 	return p, b.g.e.values.Retain(vlog.Refs{p.Segment: int64(p.Length)})
+}
+
+// locate returns an offset at which whole contains part, or -1. A decoded value usually aliases its
+// entry, which saves a search that can take several passes over both.
+func locate(whole, part []byte) int {
+	at := uintptr(unsafe.Pointer(unsafe.SliceData(part))) - uintptr(unsafe.Pointer(unsafe.SliceData(whole)))
+	if len(part) <= len(whole) && at <= uintptr(len(whole)-len(part)) {
+		return int(at)
+	}
+	return bytes.Index(whole, part)
 }
 
 // encode returns the bytes that Pebble stores for v. If v's data is in the value log, encode also
@@ -432,10 +446,8 @@ func (b *Batch) Commit() error {
 		return nil
 	}
 	e := b.g.e
-	if b.needSync {
-		if err := e.checkAppend(e.appender.Sync()); err != nil {
-			return err
-		}
+	if err := b.syncAppends(); err != nil {
+		return err
 	}
 	if full := b.g.buffer(b); full || b.added != nil || b.dropped != nil {
 		if err := b.g.drain(); err != nil {
@@ -456,6 +468,15 @@ func (b *Batch) Commit() error {
 	b.added = nil
 	e.values.Release(b.dropped)
 	return nil
+}
+
+// syncAppends makes what the batch has appended to the value log durable and readable.
+func (b *Batch) syncAppends() error {
+	if !b.needSync {
+		return nil
+	}
+	b.needSync = false
+	return b.g.e.checkAppend(b.g.e.appender.Sync())
 }
 
 // Discard drops an uncommitted batch.

@@ -528,8 +528,12 @@ func TestValueLogWriteFails(t *testing.T) {
 
 		full.Store(true)
 		b := r.NewLogBatch()
-		require.ErrorIs(t, b.Append(1, []*raftpb.Entry{entry(5, 1, payload("c"))}), ErrFailed)
-		require.ErrorIs(t, b.Commit(true), ErrFailed)
+		err := b.Append(1, []*raftpb.Entry{entry(5, 1, payload("c"))})
+		if err == nil {
+			err = b.Commit(true)
+		}
+		require.ErrorIs(t, err, ErrFailed)
+		require.ErrorIs(t, r.NewLogBatch().Commit(true), ErrFailed)
 	}
 }
 

@@ -1,13 +1,17 @@
 package vlog
 
 import (
+	"bytes"
+	"errors"
 	"io"
 	"maps"
+	"math/rand/v2"
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/test/memfs"
 )
 
@@ -108,4 +112,73 @@ func TestPurgeWaitsForPersist(t *testing.T) {
 	})
 	require.NoError(t, err)
 	require.EqualValues(t, 1, freed, "a release during persist may not be durable")
+}
+
+// pickyFS accepts the flag for direct I/O, like a drive with large sectors, but no direct write.
+type pickyFS struct{ vfs.FS }
+
+func (fs pickyFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
+	f, err := fs.FS.Create(name, c)
+	return pickyFile{f}, err
+}
+
+type pickyFile struct{ vfs.File }
+
+func (f pickyFile) Write(p []byte) (int, error) {
+	// A misaligned address makes the kernel reject a direct write.
+	p = append(make([]byte, 1, len(p)+1), p...)[1:]
+	return f.File.Write(p)
+}
+
+func TestSyncedPayloadsAreReadable(t *testing.T) {
+	for name, fs := range map[string]vfs.FS{"memory": vfs.NewMem(), "disk": vfs.Default, "misaligned": pickyFS{vfs.Default}} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			l, err := Open(fs, dir, 3*fsutil.BufferSize)
+			require.NoError(t, err)
+			w := l.NewWriter()
+			rng := rand.NewChaCha8([32]byte{})
+			payloads := map[Pointer][]byte{}
+			check := func(l *Log) {
+				for p, want := range payloads {
+					got, err := l.Read(nil, p)
+					require.NoError(t, err)
+					require.True(t, bytes.Equal(want, got))
+				}
+			}
+			for _, sizes := range [][]int{{1}, {fsutil.Alignment}, {fsutil.BufferSize}, {5000, fsutil.BufferSize - 5001}, {}, {7, fsutil.BufferSize + 1, 9}, {3}} {
+				for _, size := range sizes {
+					data := make([]byte, size)
+					_, _ = rng.Read(data)
+					p, err := w.Append(data)
+					require.NoError(t, err)
+					payloads[p] = data
+				}
+				require.NoError(t, w.Sync())
+				check(l)
+			}
+			require.NoError(t, w.Seal())
+			reopened, err := Open(fs, dir, 3*fsutil.BufferSize)
+			require.NoError(t, err)
+			check(reopened)
+			for i, s := range reopened.Segments() {
+				require.Equal(t, s.Size, l.Segments()[i].Size)
+			}
+		})
+	}
+}
+
+func TestDirectWriteLeavesSyncedBlocksAlone(t *testing.T) {
+	l, err := Open(vfs.Default, t.TempDir(), 1<<20)
+	require.NoError(t, err)
+	w := l.NewWriter()
+	_, err = w.Append([]byte("first"))
+	require.NoError(t, errors.Join(err, w.Sync()))
+	direct := w.file.direct
+	second, err := w.Append([]byte("second"))
+	require.NoError(t, errors.Join(err, w.Seal()))
+	if !direct {
+		t.Skip("the temporary directory does not support direct I/O")
+	}
+	require.EqualValues(t, fsutil.Alignment, second.Offset)
 }
