@@ -57,3 +57,29 @@ func Parts(s mem.BufferSlice) [][]byte {
 	}
 	return parts
 }
+
+// Lend returns a Codec that does not copy a field whose value is the contents of b. It gives gRPC a
+// reference to b instead, because gRPC may still be sending after a call has returned. The caller
+// must hold its own reference during the call, and must never modify b or the message's other large
+// fields.
+func Lend(b mem.Buffer) encoding.CodecV2 { return lender{Codec, b} }
+
+type lender struct {
+	encoding.CodecV2
+	lent mem.Buffer
+}
+
+func (l lender) Marshal(v any) (mem.BufferSlice, error) {
+	encoded, err := Marshal(v.(proto.Message))
+	if err != nil {
+		return nil, err
+	}
+	lent := l.lent.ReadOnlyData()
+	for i, part := range Parts(encoded) {
+		if len(part) == len(lent) && &part[0] == &lent[0] {
+			l.lent.Ref()
+			encoded[i] = l.lent
+		}
+	}
+	return encoded, nil
+}

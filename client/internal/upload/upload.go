@@ -12,9 +12,11 @@ import (
 
 	"github.com/zeebo/xxh3"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -68,8 +70,6 @@ type Slots chan struct{}
 
 // NewSlots returns the Slots for one client.
 func NewSlots() Slots { return make(Slots, sharedWindow) }
-
-var buffers = sync.Pool{New: func() any { return new([layout.ChunkSize]byte) }}
 
 // Upload builds one large value, or one part of a multipart upload. It is not safe for concurrent
 // use.
@@ -141,10 +141,11 @@ func begin(ctx context.Context, cluster Cluster, req *kvdv1.BeginUploadRequest) 
 func call[Req, Resp any](
 	ctx context.Context, cluster Cluster, shard uint32,
 	method func(kvdv1.UploadsClient, context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,
+	opts ...grpc.CallOption,
 ) (resp Resp, err error) {
 	chunk, _ := any(req).(*kvdv1.PutChunkRequest)
 	err = cluster.Call(ctx, shard, len(chunk.GetData()), func(ctx context.Context, r *conn.Remote) (err error) {
-		resp, err = method(r.Uploads, ctx, req)
+		resp, err = method(r.Uploads, ctx, req, opts...)
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	})
 	return resp, err
@@ -165,7 +166,7 @@ func (u *Upload) renew() {
 func (u *Upload) Write(p []byte) (n int, err error) {
 	for n < len(p) && u.ctx.Err() == nil {
 		if u.pending == nil {
-			u.pending = buffers.Get().(*[layout.ChunkSize]byte)[:0]
+			u.pending = (*protoalias.Buffers.Get(layout.ChunkSize))[:0]
 		}
 		take := min(len(p)-n, u.own.ChunkSize-len(u.pending))
 		u.pending = append(u.pending, p[n:n+take]...)
@@ -200,22 +201,24 @@ func (u *Upload) flush() {
 		return
 	}
 	u.puts.Go(func() {
-		if err := u.putChunk(index, data); err != nil {
+		chunk := mem.NewBuffer(&data, protoalias.Buffers)
+		if err := u.putChunk(index, chunk); err != nil {
 			u.fail(err)
 		}
-		buffers.Put((*[layout.ChunkSize]byte)(data[:layout.ChunkSize]))
+		chunk.Free()
 		<-u.shared
 		<-u.slots
 	})
 }
 
-func (u *Upload) putChunk(index int64, data []byte) error {
+func (u *Upload) putChunk(index int64, chunk mem.Buffer) error {
 	// The whole upload fails if one chunk does, so keep retrying for the upload's full TTL. A short
 	// TTL is no reason to give up sooner than other calls, because the upload is renewed meanwhile.
 	ctx, cancel := context.WithTimeout(u.ctx, max(u.ttl, u.cluster.CallTimeout()))
 	defer cancel()
-	req := &kvdv1.PutChunkRequest{NamespaceId: u.target.NamespaceId, Id: u.target.Id, Index: index, Data: data}
-	resp, err := call(ctx, u.cluster, u.cluster.ShardOf(layout.ChunkKey(u.own.ID, index)), kvdv1.UploadsClient.PutChunk, req)
+	req := &kvdv1.PutChunkRequest{NamespaceId: u.target.NamespaceId, Id: u.target.Id, Index: index, Data: chunk.ReadOnlyData()}
+	shard := u.cluster.ShardOf(layout.ChunkKey(u.own.ID, index))
+	resp, err := call(ctx, u.cluster, shard, kvdv1.UploadsClient.PutChunk, req, grpc.ForceCodecV2(protoalias.Lend(chunk)))
 	if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 		return fmt.Errorf("%w: chunk %d already exists with different contents", conn.ErrCorrupt, index)
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/experimental"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
@@ -174,6 +175,7 @@ func (s *Server) Serve(l net.Listener) {
 		// A large write buffer lets value chunks be sent with few system calls. A connection holds
 		// the buffer only while it writes.
 		grpc.WriteBufferSize(256<<10),
+		experimental.BufferPool(protoalias.Buffers),
 		grpc.MaxHeaderListSize(maxHeaderBytes),
 		grpc.MaxConcurrentStreams(maxStreams),
 		grpc.ConnectionTimeout(handshakeTimeout),
