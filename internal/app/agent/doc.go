@@ -21,6 +21,7 @@
 // A response of unlimited length, such as a listing, consists of several parts in the format above.
 // All but the last have "more" in their trailer.
 //
-// Values are returned in shared memory. A connection has several buffers, each in a numbered slot.
-// The agent writes to a buffer only while it executes a request that names the buffer's slot.
+// Values are returned, and files are written, in shared memory. A connection has several buffers,
+// each in a numbered slot. The agent uses a buffer only while it executes a request that names the
+// buffer's slot.
 package agent

@@ -22,12 +22,15 @@ func (c *conn) create(ctx context.Context) error {
 	return err
 }
 
-// write appends the data in the request to the value being written.
+// write appends the start of a shared buffer to the value being written.
 func (c *conn) write(context.Context) error {
-	if c.writer == nil {
+	var size int
+	err := c.req.decodeArgs(&size)
+	mem := c.buffers[c.req.slot].mem
+	if err != nil || c.writer == nil || size < 0 || size > len(mem) {
 		return errMalformed
 	}
-	_, err := c.writer.Write(c.req.field(0))
+	_, err = c.writer.Write(mem[:size])
 	return err
 }
 

@@ -1,4 +1,4 @@
-"""Memory that the agent reads values into."""
+"""Memory that the agent reads values into, and takes the contents of files from."""
 
 import ctypes
 import mmap

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from ._buffer import SharedBuffer
 from ._connection import Connection, Op, Pool, Scope
 from ._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
 from ._types import Info, decode_items, decode_key, encode_value
@@ -154,13 +155,15 @@ class Writer(io.BufferedIOBase):
     """The version of the value, once the file is closed."""
 
     _connection: Connection | None = None  # None once committed or aborted
+    _buffer: SharedBuffer | None = None
+    _slot = 0
 
     def __init__(
         self, pool: Pool, key: bytes, options: dict[str, Any], append: bool = False
     ) -> None:
         self.name = decode_key(key)
         self._pool = pool
-        self._pending = bytearray()
+        self._pending = 0  # bytes in the shared buffer that the agent has not taken yet
         self._error: BaseException | None = None
         self.mode = "ab" if append else "wb"
         op = Op.APPEND if append else Op.CREATE
@@ -176,11 +179,16 @@ class Writer(io.BufferedIOBase):
     def write(self, data: Buffer, /) -> int:
         view = encode_value(data)
         with self._use_connection() as connection:
-            for start in range(0, len(view), _WRITE_BLOCK):
-                self._pending += view[start : start + _WRITE_BLOCK]
-                if len(self._pending) >= _WRITE_BLOCK:
-                    connection.call(Op.WRITE, [self._pending])
-                    self._pending.clear()
+            rest = view
+            while rest:
+                if not self._buffer:
+                    self._slot, self._buffer = connection.buffer(_WRITE_BLOCK)
+                size = min(len(rest), _WRITE_BLOCK - self._pending)
+                self._buffer.memory[self._pending : self._pending + size] = rest[:size]
+                self._pending += size
+                rest = rest[size:]
+                if self._pending == _WRITE_BLOCK:
+                    self._send_pending(connection)
             self._position += len(view)
         return len(view)
 
@@ -192,6 +200,7 @@ class Writer(io.BufferedIOBase):
     def abort(self) -> None:
         """Close the file and discard its contents, unless they are already committed."""
         connection, self._connection = self._connection, None
+        self._buffer = None
         if connection:
             connection.close()
         super().close()
@@ -208,10 +217,15 @@ class Writer(io.BufferedIOBase):
             logging.getLogger("kvd").warning("discarding %r: the file was not closed", self.name)
         self.abort()
 
+    def _send_pending(self, connection: Connection) -> None:
+        if self._pending:
+            connection.call(Op.WRITE, args=self._pending, slot=self._slot)
+            self._pending = 0
+
     def _commit(self) -> None:
         try:
             with self._use_connection() as connection:
-                connection.call(Op.WRITE, [self._pending])
+                self._send_pending(connection)
                 _, trailer = connection.mutate(Op.COMMIT)
             self.version, self._connection = trailer["result"], None
             self._pool.release(connection)
