@@ -49,7 +49,7 @@ func newLoad() *cobra.Command {
 		Long: `Runs these scenarios on three local nodes with incompressible data:
 
   samples  write 55-165 KiB values in shuffled order; compare with the disk limit
-  floor    send the samples over gRPC to three files, without kvd
+  floor    send as many bytes over TCP to three files, without kvd
   large    stream one value in and out; compare with the disk limit
   reclaim  delete what samples and large wrote; measure the disk space left in use
   read     read a resident value over shared memory; compare with copy + xxh3;
@@ -116,7 +116,7 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 		o.withCluster(ctx, "default", o.nodeFlags, o.measureWrites)
 	}
 	if o.selected("floor") {
-		o.recordFailure("floor", o.measureFloor(ctx))
+		o.recordFailure("floor", o.measureFloor())
 	}
 	if o.selected("read") {
 		o.withCluster(ctx, "read", o.nodeFlags, o.measureRead, fmt.Sprintf("--memory=%d", 2*o.read+1<<30))
@@ -187,7 +187,8 @@ func (o *loadBench) measureWrites(ctx context.Context, c *loadCluster) error {
 		if err != nil {
 			return err
 		}
-		o.target(atLeast("write samples", u.share, 0.5, "of the disk limit"),
+		o.target(atLeast("write samples", u.share, 0.6, "of the disk limit"),
+			atMost("samples: CPU, all nodes", u.nodeCPU, 8, "s per GiB"),
 			atMost("samples: disk writes, all nodes", u.amplification, 4.5, "bytes per byte"))
 	}
 	if o.selected("large") {
@@ -199,7 +200,8 @@ func (o *loadBench) measureWrites(ctx context.Context, c *loadCluster) error {
 		if err != nil {
 			return err
 		}
-		o.target(atLeast("write one large value", w.share, 0.6, "of the disk limit"),
+		o.target(atLeast("write one large value", w.share, 0.7, "of the disk limit"),
+			atMost("large: CPU, all nodes", w.nodeCPU, 8, "s per GiB"),
 			atMost("large: client heap while streaming", max(w.heap, r.heap), 256, "MiB"))
 	}
 	if o.selected("reclaim") {

@@ -1,66 +1,85 @@
 package main
 
 import (
-	"context"
+	"cmp"
 	"errors"
 	"io"
-	"math/rand/v2"
 	"net"
+	"os"
 	"runtime"
-	"runtime/debug"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/zeebo/xxh3"
-	"google.golang.org/grpc"
-	"google.golang.org/protobuf/types/known/wrapperspb"
+	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/internal/fsutil"
 )
 
-// measureFloor measures the work that any store must do to replicate the samples over gRPC: each
-// replica receives, hashes and writes every byte once. There is no Raft, index or in-memory copy.
-func (o *loadBench) measureFloor(ctx context.Context) error {
-	defer debug.SetGCPercent(debug.SetGCPercent(400)) // match the kvd server's GC setting
-	took, err := diskLimit(o.benchRun.dir, func(w io.Writer) error { return o.sendSamples(ctx, w) })
+// measureFloor measures the work that any store must do to replicate the samples: each replica
+// receives, hashes and writes every byte once. There is no gRPC, Raft, index or copy in memory, and
+// nothing is copied outside the kernel.
+func (o *loadBench) measureFloor() error {
+	self := []int{os.Getpid()}
+	before, _ := cpuTime(self)
+	took, err := fillPerNode(o.benchRun.dir, func(path string) error {
+		return overLoopback(
+			func(w io.Writer) error { return o.data.writeTo(w, o.samples) },
+			func(r io.Reader) error { return writeDirect(path, r) })
+	})
 	if err != nil {
 		return err
 	}
-	o.target(measured("floor: samples over gRPC to three files", o.limit[o.samples].Seconds()/took.Seconds(), "of the disk limit"))
+	after, _ := cpuTime(self)
+	const name = "floor: bytes over TCP to three files"
+	o.target(measured(name, o.limit[o.samples].Seconds()/took.Seconds(), "of the disk limit"),
+		measured(name+", CPU with the senders", (after-before).Seconds()/o.samples.gib(), "s per GiB"))
 	return nil
 }
 
-// sendSamples passes the samples to w through a gRPC stream on the loopback interface.
-func (o *loadBench) sendSamples(ctx context.Context, w io.Writer) error {
+// overLoopback connects send to receive with a TCP connection.
+func overLoopback(send func(io.Writer) error, receive func(io.Reader) error) error {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return err
 	}
-	send := func(_ any, s grpc.ServerStream) (err error) {
-		const size = (minSampleBytes + maxSampleBytes) / 2
-		rng := rand.New(rand.NewPCG(o.seed, 0))
-		for left := int(o.samples); left > 0 && err == nil; left -= size {
-			err = s.SendMsg(wrapperspb.Bytes(o.data.slice(rng, min(left, size))))
-		}
-		return err
-	}
-	srv := grpc.NewServer(grpc.UnknownServiceHandler(send), grpc.ForceServerCodecV2(protoalias.Codec), grpc.WriteBufferSize(256<<10))
-	defer srv.Stop()
-	go func() { _ = srv.Serve(l) }() // if Serve fails, the client stream below returns an error
-
-	cc, err := floorDial(l.Addr().String())
+	defer l.Close()
+	out, err := net.Dial("tcp", l.Addr().String())
 	if err != nil {
 		return err
 	}
-	defer cc.Close()
-	s, err := cc.NewStream(ctx, &floorStream, floorMethod, grpc.ForceCodecV2(protoalias.Codec))
-	for err == nil {
-		var sample wrapperspb.BytesValue
-		if err = s.RecvMsg(&sample); err == nil {
-			runtime.KeepAlive(xxh3.Hash(sample.GetValue()))
-			_, err = w.Write(sample.GetValue())
+	in, err := l.Accept()
+	if err != nil {
+		return errors.Join(err, out.Close())
+	}
+	var g errgroup.Group
+	g.Go(func() error { return errors.Join(send(out), out.Close()) })
+	g.Go(func() error { return errors.Join(receive(in), in.Close()) })
+	return g.Wait()
+}
+
+// writeDirect hashes the bytes of r and writes them to a new file with direct I/O. Like the disk
+// limit, it syncs every 16 MiB.
+func writeDirect(path string, r io.Reader) error {
+	f, err := vfs.Default.Create(path, vfs.WriteCategoryUnspecified)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	fsutil.SetDirect(f, true)
+	w := &syncingFile{f: f}
+	buffer := fsutil.NewBuffer()
+	defer runtime.KeepAlive(buffer)
+	buf := buffer.Bytes
+	for {
+		n, readErr := io.ReadFull(r, buf)
+		runtime.KeepAlive(xxh3.Hash(buf[:n]))
+		padded := (n + fsutil.Alignment - 1) / fsutil.Alignment * fsutil.Alignment
+		_, err := w.Write(buf[:padded])
+		if errors.Is(readErr, io.EOF) || errors.Is(readErr, io.ErrUnexpectedEOF) {
+			return cmp.Or(err, f.Sync())
+		}
+		if err := cmp.Or(readErr, err); err != nil {
+			return err
 		}
 	}
-	if errors.Is(err, io.EOF) {
-		return nil
-	}
-	return err
 }

@@ -34,6 +34,7 @@ func (d randomData) writeTo(w io.Writer, size byteSize) (err error) {
 type phaseUsage struct {
 	share         float64 // throughput as a fraction of a baseline, such as raw disk speed
 	amplification float64 // bytes that all nodes wrote to disk per byte transferred
+	nodeCPU       float64 // seconds that all nodes used per GiB transferred
 	heap          float64 // peak client heap in MiB
 	rss           []int   // peak RSS of each node since it started, in MiB
 }
@@ -69,13 +70,14 @@ func (o *loadBench) phase(c *loadCluster, name string, size byteSize, limit time
 	start := time.Now()
 	err = f()
 	took := time.Since(start)
-	nodeCPU, _ := cpuTime(nodes)
 	clientCPU, _ := cpuTime(self)
 	u.heap = peakHeap()
 	if err != nil {
 		return u, fmt.Errorf("%s: %w", name, err)
 	}
 	written, err := settledWrites(nodes, written0)
+	nodeCPU, _ := cpuTime(nodes) // includes the work of followers that lagged
+	u.nodeCPU = (nodeCPU - nodeCPU0).Seconds() / size.gib()
 	for _, pid := range nodes {
 		rss, rssErr := peakRSS(pid)
 		u.rss = append(u.rss, rss)
@@ -108,7 +110,10 @@ func settledWrites(pids []int, last uint64) (uint64, error) {
 
 // syncingFile syncs a file after every 16 MiB.
 type syncingFile struct {
-	f        *os.File
+	f interface {
+		io.Writer
+		Sync() error
+	}
 	unsynced int
 }
 
@@ -123,6 +128,17 @@ func (s *syncingFile) Write(p []byte) (int, error) {
 
 // diskLimit returns the time needed to fill and sync one file per node concurrently.
 func diskLimit(dir string, fill func(io.Writer) error) (time.Duration, error) {
+	return fillPerNode(dir, func(path string) error {
+		f, err := os.Create(path)
+		if err != nil {
+			return err
+		}
+		return errors.Join(fill(&syncingFile{f: f}), f.Sync(), f.Close())
+	})
+}
+
+// fillPerNode calls fill concurrently with one temporary path per node, and returns the time taken.
+func fillPerNode(dir string, fill func(path string) error) (time.Duration, error) {
 	dir = filepath.Join(dir, "disk-limit")
 	if err := errors.Join(os.Mkdir(dir, 0o700), syncDisk(dir)); err != nil {
 		return 0, err
@@ -130,14 +146,8 @@ func diskLimit(dir string, fill func(io.Writer) error) (time.Duration, error) {
 	defer os.RemoveAll(dir)
 	var g errgroup.Group
 	start := time.Now()
-	for range kvdNodes {
-		g.Go(func() error {
-			f, err := os.CreateTemp(dir, "")
-			if err != nil {
-				return err
-			}
-			return errors.Join(fill(&syncingFile{f: f}), f.Sync(), f.Close())
-		})
+	for i := range kvdNodes {
+		g.Go(func() error { return fill(filepath.Join(dir, fmt.Sprint(i))) })
 	}
 	err := g.Wait()
 	return time.Since(start), err

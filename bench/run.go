@@ -269,6 +269,7 @@ func loadAverage() string {
 // byteSize is a flag value such as 64MiB.
 type byteSize uint64
 
+func (b *byteSize) gib() float64   { return float64(*b) / (1 << 30) }
 func (b *byteSize) String() string { return strings.ReplaceAll(humanize.IBytes(uint64(*b)), " ", "") }
 func (b *byteSize) Type() string   { return "size" }
 func (b *byteSize) Set(s string) error {
