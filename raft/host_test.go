@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -669,4 +670,21 @@ func TestFollowerStall(t *testing.T) {
 		open()
 		testutil.Eventually(t, "follower to catch up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
 	})
+}
+
+// The buffer of a proposal is reused at once, which is safe only while etcd/raft copies the data.
+func TestLogDoesNotAliasProposals(t *testing.T) {
+	m := newManual(t, 1, 1, nil)
+	m.elect(1, 0)
+	g := m.nodes[1].group(0)
+	want := strings.Repeat("x", minPooledBytes)
+	w := g.newProposal([]byte(want))
+	buffer := w.entry.GetData()
+	w.enqueue()
+	g.kick()
+	require.Nil(t, w.entry.GetData())
+	clear(buffer)
+	m.settle()
+	require.Len(t, m.nodes[1].sms[0].entries(), 1)
+	require.Equal(t, want, m.nodes[1].sms[0].entries()[0].Data)
 }

@@ -240,6 +240,7 @@ func (g *Group) stepProposalsLocked(ws []*Proposal) error {
 				continue
 			}
 			w.term = g.mu.core.leadTerm
+			w.dropData()
 			g.mu.waiters[w.id] = w
 		}
 	case len(ws) == 1:

@@ -1,12 +1,13 @@
 package raft
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"maps"
+	"math/bits"
 	"slices"
+	"sync"
 	"sync/atomic"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -42,7 +43,7 @@ func header(b []byte) (id uint64, node NodeID, ok bool) {
 type Proposal struct {
 	g     *Group
 	id    uint64
-	entry *raftpb.Entry // owned by etcd/raft once proposed
+	entry *raftpb.Entry // has no data once proposed; see Proposal.dropData
 	conf  *raftpb.ConfChangeV2
 	// The outcome goes to notify if it is set, and otherwise to done, which is buffered.
 	notify func(result any, index uint64, err error)
@@ -61,9 +62,43 @@ func (g *Group) initProposal(w *Proposal, data [][]byte) *Proposal {
 	w.g, w.id = g, g.h.ids.Add(1)
 	var header [headerBytes]byte
 	putHeader(header[:], w.id, g.h.cfg.NodeID)
-	b := bytes.Join(append(append(make([][]byte, 0, 4), header[:]), data...), nil)
+	size := headerBytes
+	for _, part := range data {
+		size += len(part)
+	}
+	b := append(allocProposal(size), header[:]...)
+	for _, part := range data {
+		b = append(b, part...)
+	}
 	w.entry = &raftpb.Entry{Type: raftpb.EntryNormal.Enum(), Data: b}
 	return w
+}
+
+// minPooledBytes is the size of the smallest proposal whose buffer is reused.
+const minPooledBytes = 16 << 10
+
+// proposalBuffers[i] holds buffers with a capacity of 1<<i.
+var proposalBuffers [bits.UintSize]sync.Pool
+
+// allocProposal returns an empty buffer with room for size bytes.
+func allocProposal(size int) []byte {
+	if size < minPooledBytes {
+		return make([]byte, 0, size)
+	}
+	class := bits.Len(uint(size - 1))
+	if b, ok := proposalBuffers[class].Get().(*[]byte); ok {
+		return *b
+	}
+	return make([]byte, 0, 1<<class)
+}
+
+// dropData frees the data of a proposal that etcd/raft has accepted, which it does by copying it.
+func (w *Proposal) dropData() {
+	data := w.entry.Data
+	w.entry.Data = nil
+	if w.conf == nil && len(data) >= minPooledBytes {
+		proposalBuffers[bits.Len(uint(cap(data)-1))].Put(new(data[:0]))
+	}
 }
 
 func (g *Group) newConfProposal(cc *raftpb.ConfChangeV2) (*Proposal, error) {
