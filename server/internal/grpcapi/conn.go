@@ -38,6 +38,7 @@ var errUnauthenticatedData = errors.New("connection sent too much data without a
 // gRPC has no option for.
 type conn struct {
 	net.Conn
+	in        readBuffer // used once the connection is authenticated
 	responses responseQueue
 
 	unauthenticated *connlimit.Set
@@ -58,7 +59,7 @@ type connCredentials struct {
 
 func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	c := &conn{
-		Conn: raw, unauthenticated: cc.srv.unauthenticated, closed: make(chan struct{}),
+		Conn: raw, in: readBuffer{source: raw}, unauthenticated: cc.srv.unauthenticated, closed: make(chan struct{}),
 		budget: rate.NewLimiter(unauthenticatedBytesPerSecond, unauthenticatedBurstBytes),
 	}
 	c.responses.onStall = func() {
@@ -114,7 +115,7 @@ func (c *conn) trust() {
 
 func (c *conn) Read(p []byte) (int, error) {
 	if c.trusted.Load() {
-		return c.Conn.Read(p)
+		return c.in.Read(p)
 	}
 	n, err := c.Conn.Read(p[:min(len(p), unauthenticatedReadBytes)])
 	if c.budget.AllowN(time.Now(), n) {

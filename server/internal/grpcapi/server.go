@@ -175,6 +175,7 @@ func (s *Server) Serve(l net.Listener) {
 		// A large write buffer lets value chunks be sent with few system calls. A connection holds
 		// the buffer only while it writes.
 		grpc.WriteBufferSize(256<<10),
+		grpc.ReadBufferSize(0), // conn has its own
 		experimental.BufferPool(protoalias.Buffers),
 		grpc.MaxHeaderListSize(maxHeaderBytes),
 		grpc.MaxConcurrentStreams(maxStreams),

@@ -1,0 +1,55 @@
+package grpcapi
+
+import (
+	"io"
+
+	"github.com/kvd-io/kvd/internal/protoalias"
+)
+
+const (
+	smallReadBytes = 16 << 10
+	largeReadBytes = 256 << 10
+)
+
+// readBuffer buffers the reads of a connection. Bulk data needs large reads, or system calls and
+// acknowledgments cost more than copying it, but a node has too many connections to give each a
+// large buffer. A readBuffer therefore borrows one only for as long as its reads fill their buffer.
+type readBuffer struct {
+	source io.Reader
+	buf    *[]byte // from protoalias.Buffers; nil before the first read
+	unread []byte  // the end of the last read
+	filled bool    // the last read filled buf
+	err    error   // returned once unread is empty
+}
+
+func (b *readBuffer) Read(p []byte) (int, error) {
+	if len(b.unread) == 0 && b.err == nil {
+		b.fill()
+	}
+	if len(b.unread) == 0 {
+		err := b.err
+		b.err = nil // a deadline may be extended
+		return 0, err
+	}
+	n := copy(p, b.unread)
+	b.unread = b.unread[n:]
+	return n, nil
+}
+
+func (b *readBuffer) fill() {
+	size := smallReadBytes
+	if b.filled {
+		size = largeReadBytes
+	}
+	if b.buf != nil && len(*b.buf) != size {
+		protoalias.Buffers.Put(b.buf)
+		b.buf = nil
+	}
+	if b.buf == nil {
+		b.buf = protoalias.Buffers.Get(size)
+	}
+	n, err := b.source.Read(*b.buf)
+	b.unread = (*b.buf)[:n]
+	b.filled = n == size
+	b.err = err
+}
