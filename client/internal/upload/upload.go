@@ -22,8 +22,9 @@ import (
 )
 
 const (
-	// window is the number of chunks that one upload has in flight.
-	window = 12
+	// window is the number of chunks that one upload has in flight. The more there are, the more
+	// of them share a node's log sync.
+	window = 32
 	// sharedWindow is the number that all uploads of a client have in flight. It exceeds the largest
 	// congestion window, so it limits only the memory of chunks that wait for their turn.
 	sharedWindow = 36

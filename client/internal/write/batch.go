@@ -29,10 +29,11 @@ const (
 const maxShardWrites = 256
 
 // Small puts to one shard are sent together as a writeRun, which the leader replicates in one Raft
-// append.
+// append and applies in one batch.
 const (
 	maxRunWrites     = 32
-	maxRunValueBytes = 8 << 10
+	maxRunBytes      = 768 << 10 // a run takes no further put once it has this size
+	maxRunValueBytes = 256 << 10
 )
 
 // An Entry is one write of a Batch. Value is nil for a delete.
@@ -83,6 +84,8 @@ type writeRun struct {
 	done    sync.WaitGroup
 }
 
+func (r *writeRun) full() bool { return len(r.indexes) == maxRunWrites || r.bytes >= maxRunBytes }
+
 // planRuns divides the entries into writeRuns by shard. An entry gets its own writeRun unless it is small,
 // or if an earlier entry has the same key.
 func (s *Sender) planRuns(b *Batch) (runs []*writeRun) {
@@ -91,7 +94,7 @@ func (s *Sender) planRuns(b *Batch) (runs []*writeRun) {
 	for i, e := range b.Entries {
 		hash, sh := s.cluster.HashKey(e.Key)
 		r, after := open[sh], latest[hash]
-		if alone := after != nil || !s.small(b, e); alone || r == nil || len(r.indexes) == maxRunWrites {
+		if alone := after != nil || !s.small(b, e); alone || r == nil || r.full() {
 			r = &writeRun{sh: sh, after: after}
 			runs = append(runs, r)
 			if !alone {

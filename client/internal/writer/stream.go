@@ -30,7 +30,7 @@ const (
 	// and a blocked caller could not react to its context.
 	maxDirectBytes = 60 << 10
 	// maxMessageBytes is the size at which the sender stops adding frames to a gRPC message.
-	maxMessageBytes = 128 << 10
+	maxMessageBytes = 1 << 20
 	// frameOverhead is an upper bound on a frame's size excluding its key and value.
 	frameOverhead = 128
 	framesField   = 1 // protobuf field number of WriteFrames.frames
