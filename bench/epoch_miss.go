@@ -25,10 +25,13 @@ import (
 
 const originBucket = "bucket"
 
-// startOrigin serves a bucket with the latency and the bandwidth per connection of S3.
+// likeS3 holds the latency and the bandwidth per connection of S3.
+var likeS3 = s3test.Faults{Latency: 30 * time.Millisecond, BytesPerSecond: 90e6}
+
+// startOrigin serves a bucket that behaves like S3.
 func (o *epochBench) startOrigin(bucket s3test.Bucket) *s3test.Server {
 	s := s3test.Start(map[string]s3test.Bucket{originBucket: bucket})
-	s.SetFaults(s3test.Faults{Latency: 30 * time.Millisecond, BytesPerSecond: 90e6})
+	s.SetFaults(likeS3)
 	o.cleanup(s.Close)
 	return s
 }

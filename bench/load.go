@@ -25,7 +25,7 @@ const (
 	minSampleBytes, maxSampleBytes = 55 << 10, 165 << 10
 )
 
-var loadScenarios = []string{"samples", "floor", "large", "reclaim", "read", "rename", "memory"}
+var loadScenarios = []string{"samples", "floor", "large", "reclaim", "read", "rename", "memory", "checkpoint"}
 
 // loadBench measures the bulk data path against the limits of the machine.
 type loadBench struct {
@@ -33,6 +33,8 @@ type loadBench struct {
 	scenarios                    []string
 	shards                       int
 	samples, large, read, memory byteSize
+	checkpoint                   byteSize
+	python                       string
 	grace                        time.Duration
 	cgroup                       string
 
@@ -42,7 +44,7 @@ type loadBench struct {
 }
 
 func newLoad() *cobra.Command {
-	o := &loadBench{samples: 2 << 30, large: 4<<30 + 1, read: 1 << 30, memory: 1 << 30, limit: map[byteSize]time.Duration{}}
+	o := &loadBench{samples: 2 << 30, large: 4<<30 + 1, read: 1 << 30, memory: 1 << 30, checkpoint: 2 << 30, limit: map[byteSize]time.Duration{}}
 	cmd := &cobra.Command{
 		Use:   "load",
 		Short: "Measure bulk writes, large reads, memory use and space reclamation",
@@ -56,6 +58,9 @@ func newLoad() *cobra.Command {
            then count the bytes that random 2 KiB reads of it move
   rename   rename a value of the same size; compare with writing it
   memory   write the samples and the large value to nodes with a memory budget
+  checkpoint
+           save a file from Python, flush it to an origin like S3 and read it
+           back in a new process; compare with boto3
 
 The disk limit is three writers that append the same bytes and sync every 16 MiB.`,
 		Example: `  go run ./bench load
@@ -68,6 +73,7 @@ The disk limit is three writers that append the same bytes and sync every 16 MiB
 			return o.run(cmd, map[string]string{
 				"shards": fmt.Sprint(o.shards), "chunk-grace": o.grace.String(),
 				"samples": o.samples.String(), "large": o.large.String(), "read": o.read.String(), "memory": o.memory.String(),
+				"checkpoint": o.checkpoint.String(),
 			}, o.measure)
 		},
 	}
@@ -77,6 +83,8 @@ The disk limit is three writers that append the same bytes and sync every 16 MiB
 	fs.Var(&o.large, "large", "size of the large value")
 	fs.Var(&o.read, "read", "size of the value in the read and rename scenarios")
 	fs.Var(&o.memory, "memory", "memory budget per node in the memory scenario")
+	fs.Var(&o.checkpoint, "checkpoint", "size of the checkpoint")
+	fs.StringVar(&o.python, "python", "python/.venv/bin/python", "interpreter with the packages kvd and boto3, for the checkpoint scenario")
 	fs.StringVar(&o.cgroup, "cgroup", "", "enforce --memory with a cgroup per node under this directory (default: only check peak RSS)")
 	fs.DurationVar(&o.grace, "chunk-grace", 15*time.Second, "how long the chunks of deleted values are kept; shorter than kvd's default to save time")
 	fs.IntVar(&o.shards, "shards", kvdShards, "number of shards")
@@ -93,8 +101,8 @@ func (o *loadBench) validate() error {
 	if o.selected("read") && o.read <= mib {
 		return errors.New("--read must exceed 1MiB, so that the value is stored as chunks")
 	}
-	if min(o.samples, o.large, o.read, o.memory) < mib {
-		return errors.New("--samples, --large, --read and --memory must be at least 1MiB")
+	if min(o.samples, o.large, o.read, o.memory, o.checkpoint) < mib {
+		return errors.New("--samples, --large, --read, --memory and --checkpoint must be at least 1MiB")
 	}
 	if o.selected("floor") || o.selected("reclaim") && !o.selected("large") {
 		o.scenarios = append(slices.Clone(o.scenarios), "samples") // the selected scenarios depend on "samples"
@@ -123,6 +131,9 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 	}
 	if o.selected("rename") {
 		o.withCluster(ctx, "rename", o.nodeFlags, o.measureRename)
+	}
+	if o.selected("checkpoint") {
+		o.recordFailure("checkpoint", o.measureCheckpoint(ctx))
 	}
 	if o.selected("memory") {
 		f := o.nodeFlags

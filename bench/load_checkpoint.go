@@ -1,0 +1,128 @@
+package main
+
+import (
+	"context"
+	_ "embed"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+
+	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/s3test"
+)
+
+//go:embed load_checkpoint.py
+var checkpointScript string
+
+const (
+	checkpointNamespace = "runs"
+	checkpointKey       = "step-100/model.pt"
+)
+
+// checkpointTimes holds the seconds that one client takes for each step.
+type checkpointTimes struct{ save, flush, read float64 }
+
+// measureCheckpoint compares a Python job that saves and restores a checkpoint through kvd with one
+// that uses boto3. Both restore it in a new process, like a restarted job.
+func (o *loadBench) measureCheckpoint(ctx context.Context) error {
+	path := filepath.Join(o.benchRun.dir, "checkpoint.pt")
+	f, err := os.Create(path)
+	if err != nil {
+		return err
+	}
+	defer os.Remove(path)
+	if err := errors.Join(o.data.writeTo(f, o.checkpoint), f.Sync(), f.Close()); err != nil {
+		return err
+	}
+	bucket := new(s3test.Memory)
+	s3 := s3test.Start(map[string]s3test.Bucket{originBucket: bucket})
+	defer s3.Close()
+	s3.SetFaults(likeS3)
+
+	boto, err := o.checkpointWithBoto3(ctx, s3.URL, path)
+	if err != nil {
+		return fmt.Errorf("%w; --python needs the packages kvd and boto3", err)
+	}
+	bucket.Delete(checkpointKey)
+	o.withCluster(ctx, "checkpoint", o.nodeFlags, func(ctx context.Context, c *loadCluster) error {
+		kvd, err := o.checkpointWithKvd(ctx, c, path)
+		if err != nil {
+			return err
+		}
+		const upload = "of boto3's upload_file"
+		o.target(measured("save a checkpoint from Python", boto.save/kvd.save, upload),
+			atLeast("flush a checkpoint", boto.save/kvd.flush, 1, upload),
+			measured("save and flush a checkpoint", boto.save/(kvd.save+kvd.flush), upload),
+			atLeast("read a checkpoint back", boto.read/kvd.read, 5, "of boto3's download_file"))
+		o.report.Notes = append(o.report.Notes, fmt.Sprintf(
+			"checkpoint: kvd saves in %.2f s, flushes in %.2f s and reads in %.2f s; boto3 uploads in %.2f s and downloads in %.2f s",
+			kvd.save, kvd.flush, kvd.read, boto.save, boto.read))
+		return o.verifyCheckpoint(bucket)
+	}, "--store=bench="+s3.BucketURL(originBucket))
+	return nil
+}
+
+func (o *loadBench) checkpointWithBoto3(ctx context.Context, endpoint, path string) (t checkpointTimes, err error) {
+	o.logf("checkpoint: boto3")
+	if err := o.runPython(ctx, checkpointScript, []string{"boto3", endpoint, originBucket, checkpointKey, path}, &t.save); err != nil {
+		return t, err
+	}
+	download := path + ".download"
+	defer os.Remove(download)
+	t.read, err = o.readCheckpoint(ctx, "boto3", endpoint, originBucket, checkpointKey, download)
+	return t, err
+}
+
+func (o *loadBench) checkpointWithKvd(ctx context.Context, c *loadCluster, path string) (t checkpointTimes, err error) {
+	if err := createNamespace(ctx, c.Endpoints(), admin.NamespaceSpec{Name: checkpointNamespace, Origin: "bench", Writable: true}); err != nil {
+		return t, err
+	}
+	o.logf("checkpoint: kvd")
+	endpoints := strings.Join(c.Endpoints(), ",")
+	if err := o.runPython(ctx, checkpointScript, []string{"kvd", endpoints, checkpointNamespace, checkpointKey, path}, &t.save, &t.flush); err != nil {
+		return t, err
+	}
+	t.read, err = o.readCheckpoint(ctx, "kvd", endpoints, checkpointNamespace, checkpointKey)
+	return t, err
+}
+
+// readCheckpoint runs objectScript and returns the seconds that its read took.
+func (o *loadBench) readCheckpoint(ctx context.Context, args ...string) (seconds float64, err error) {
+	var size float64
+	err = o.runPython(ctx, objectScript, args, &size, &seconds)
+	if err == nil && size != float64(o.checkpoint) {
+		err = fmt.Errorf("read the checkpoint with %s: got %.0f bytes, want %d", args[0], size, o.checkpoint)
+	}
+	return seconds, err
+}
+
+// runPython runs a script and stores the first numbers that it prints in results.
+func (o *loadBench) runPython(ctx context.Context, script string, args []string, results ...any) error {
+	out, _, err := runProgram(exec.CommandContext(ctx, o.python, append([]string{"-c", script}, args...)...))
+	if err == nil {
+		_, err = fmt.Sscan(string(out), results...)
+	}
+	return err
+}
+
+// verifyCheckpoint checks that the origin has the checkpoint's bytes.
+func (o *loadBench) verifyCheckpoint(bucket s3test.Bucket) error {
+	obj, ok := bucket.Get(checkpointKey)
+	if !ok {
+		return errors.New("verify the checkpoint: the origin does not have it after a flush")
+	}
+	got := xxh3.New()
+	want := xxh3.New()
+	if err := errors.Join(obj.WriteRange(got, 0, obj.Size), o.data.writeTo(want, o.checkpoint)); err != nil {
+		return err
+	}
+	if got.Sum128() != want.Sum128() {
+		return errors.New("verify the checkpoint: the origin has other bytes")
+	}
+	return nil
+}
