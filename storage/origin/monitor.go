@@ -26,7 +26,7 @@ const (
 // Fault describes why a node cannot use an origin.
 type Fault struct {
 	Err      error         // names the cause and a remedy
-	Duration time.Duration // since the origin stopped answering
+	Duration time.Duration // since the origin began to fail
 }
 
 // A monitor tracks whether an origin answers. During an outage, requests fail without being sent, so
@@ -48,6 +48,7 @@ type monitor struct {
 	probing     bool
 	probes      int  // in flight
 	recovered   bool // an outage has ended, and end has not reported that yet
+	losses      lossRate
 }
 
 func newMonitor() *monitor {
@@ -70,7 +71,7 @@ func (m *monitor) fault() *Fault {
 	case m.inFlight > 0 && silence >= hungAfter:
 		return &Fault{errStalled, silence}
 	}
-	return nil
+	return m.losses.fault(time.Now())
 }
 
 // outage returns the cause of the current outage, if there is one, and then adopts the probe.
@@ -128,8 +129,10 @@ func (m *monitor) end(err error, probe operation) (recovered bool) {
 	switch {
 	case IsFault(err):
 		m.failLocked(err, probe)
+		m.losses.record(err, time.Now())
 	case !abandoned:
 		m.progressLocked()
+		m.losses.record(nil, time.Now())
 	case m.failure == nil && time.Since(m.silentSince) >= time.Second:
 		// Callers with short deadlines never see an attempt time out. Let a probe find out.
 		m.failLocked(errStalled, probe)
