@@ -159,8 +159,10 @@ func (b *gcsBucket) complete(ctx context.Context, w origin.Write, u origin.Uploa
 	if err != nil {
 		return "", uploadError(err)
 	}
-	// The object is written, whether or not its parts can be removed.
-	_ = b.abort(ctx, u)
+	// While the parts exist, a delayed request could compose them again. The caller must return to them.
+	if err := b.abort(ctx, u); err != nil {
+		return "", fmt.Errorf("%w: remove the parts: %v", origin.ErrUnavailable, err)
+	}
 	return version, nil
 }
 
