@@ -99,7 +99,8 @@ func nextBatch(items []Item) []Item {
 func itemOf(it object.Item) Item {
 	return Item{
 		Key: it.Key, Version: it.Version, Size: it.Size, IsPrefix: it.IsPrefix,
-		Expires: expires(it.Expiry), ModTime: expires(it.ModTime), ETag: it.ETag, Handle: it.Handle, Dirty: it.Dirty,
+		Expires: expires(it.Expiry), ModTime: expires(it.ModTime), ETag: it.ETag, Handle: it.Handle,
+		Dirty: it.Dirty, Written: it.Written,
 	}
 }
 

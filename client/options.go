@@ -69,6 +69,9 @@ type Item struct {
 	ModTime time.Time
 	ETag    string
 	Dirty   bool // as in [Info]
+	// Written means that the value was written through a namespace that [Client.WritesBack], and not
+	// just found in its origin. The versions of such values increase in the order of their writes.
+	Written bool
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See [Delimiter].
 	IsPrefix bool
 	// Handle makes [Client.GetMany] and [Client.Prefetch] read this version of an origin object and

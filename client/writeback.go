@@ -1,9 +1,11 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -92,6 +94,29 @@ func (c *Client) backlog(ctx context.Context, op string, req *kvdv1.BacklogReque
 		return err
 	})
 	return b, err
+}
+
+// ListInWriteOrder returns the keys under prefix, without values, from the oldest to the newest. It is
+// meant for a namespace that [Client.WritesBack]: copying them one by one in this order, or deleting them
+// in the reverse, never leaves the origin with a marker that lacks the files written before it.
+//
+// Objects that the cluster knows only from the origin come first, by modification time. That is coarse,
+// so within one time the smaller objects, which markers are, count as newer.
+func (c *Client) ListInWriteOrder(ctx context.Context, prefix []byte) ([]Item, error) {
+	var listed, written []Item
+	for item, err := range c.List(ctx, prefix, KeysOnly()) {
+		switch {
+		case err != nil:
+			return nil, err
+		case !item.Written:
+			listed = append(listed, item)
+		default:
+			written = append(written, item)
+		}
+	}
+	slices.SortStableFunc(listed, func(a, b Item) int { return cmp.Or(a.ModTime.Compare(b.ModTime), cmp.Compare(b.Size, a.Size)) })
+	slices.SortStableFunc(written, func(a, b Item) int { return cmp.Compare(a.Version, b.Version) })
+	return append(listed, written...), nil
 }
 
 // A Resolution decides a conflict between a dirty change and the origin.

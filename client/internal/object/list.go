@@ -65,6 +65,7 @@ type Item struct {
 	Expiry, ModTime int64 // Unix milliseconds, or zero
 	ETag            string
 	Handle          []byte // set for an origin object; see Batch.Add
+	Written         bool   // through a namespace that writes back
 	Dirty           bool   // see Namespace.Dirty
 }
 

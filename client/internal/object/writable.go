@@ -150,6 +150,7 @@ func (f *writableFinder) readOverlay(ctx context.Context, q Query) (overlay, err
 	for _, it := range page.GetItems() {
 		item := overlayItem{Item: listedItem(it), deleted: it.GetDeleted()}
 		item.Key = layout.WrittenName(item.Key)
+		item.Written = true
 		item.Dirty = item.Version > watermark
 		o.items = append(o.items, item)
 	}
