@@ -116,7 +116,7 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
 			"%s; make room for the name in the origin, or run %s --discard", cache.ItemError(err).GetMessage(), resolve)
 	case errors.Is(err, origin.ErrFull):
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v; free space in the origin, and the upload will resume", err)
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v, and the upload will resume", err)
 	}
 	return cache.ItemError(err)
 }
