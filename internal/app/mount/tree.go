@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"hash/maphash"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -185,6 +186,9 @@ func (t tree) rename(from, to string, opts ...client.WriteOption) error {
 
 // renameDir renames each key in a directory. After an error, each key is in at least one of the two.
 func (t tree) renameDir(from, to string) error {
+	if t.client.WritesBack() {
+		return t.renameDirInOrder(from, to)
+	}
 	g, ctx := errgroup.WithContext(context.Background())
 	g.SetLimit(parallelRenames)
 	for item, err := range t.client.List(ctx, []byte(from), client.KeysOnly()) {
@@ -202,6 +206,51 @@ func (t tree) renameDir(from, to string) error {
 		})
 	}
 	return g.Wait()
+}
+
+// renameDirInOrder is like renameDir, but keeps both directories valid in the origin, where a program
+// may take the file that was written last to mean that the others exist.
+func (t tree) renameDirInOrder(from, to string) error {
+	items, err := t.client.ListInWriteOrder(context.Background(), []byte(from))
+	if err != nil {
+		return err
+	}
+	for _, item := range items {
+		if err := t.copyItem(item, to+string(item.Key[len(from):])); err != nil {
+			return err
+		}
+	}
+	for _, item := range slices.Backward(items) {
+		if err := t.removeItem(item); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// copyItem copies a listed key with its time, unless it has been deleted since.
+func (t tree) copyItem(item client.Item, to string) error {
+	if len(to) > client.MaxKeySize {
+		return syscall.ENAMETOOLONG
+	}
+	ctx, cancel := t.context()
+	defer cancel()
+	_, err := t.client.Copy(ctx, item.Key, []byte(to), client.ModTime(item.ModTime))
+	if errors.Is(err, client.ErrNotFound) {
+		return nil
+	}
+	return err
+}
+
+// removeItem deletes a listed key, unless it has changed since.
+func (t tree) removeItem(item client.Item) error {
+	ctx, cancel := t.context()
+	defer cancel()
+	_, err := t.client.Delete(ctx, item.Key, client.IfVersion(item.Version))
+	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrConflict) {
+		return nil
+	}
+	return err
 }
 
 // A cursor reads a directory one page at a time.
