@@ -93,6 +93,14 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 		}
 		found := false
 		err = s.runJob(cmd, verb, func(j *job) error {
+			if j.client.WritesBack() {
+				items, err := j.client.ListInWriteOrder(j.ctx, []byte(src))
+				if err != nil {
+					return err
+				}
+				found = len(items) > 0
+				return c.inOrder(j, items, src, dst)
+			}
 			return j.forEachKey(src, func(it client.Item) error {
 				found = true
 				target := append([]byte(dst), it.Key[len(src):]...)
@@ -122,6 +130,29 @@ func (c copier) copy(ctx context.Context, sdk *client.Client, src, dst []byte) (
 		return sdk.Rename(ctx, src, dst, c.opts...)
 	}
 	return sdk.Copy(ctx, src, dst, c.opts...)
+}
+
+// inOrder copies or renames the items of Client.ListInWriteOrder. It stops at the first error, because
+// a later item may mark the earlier ones as complete.
+func (c copier) inOrder(j *job, items []client.Item, src, dst string) error {
+	for _, it := range items {
+		one := copier{opts: c.opts, modifies: c.modifies}
+		if c.rename {
+			one.opts = append(slices.Clip(c.opts), client.ModTime(it.ModTime))
+		}
+		err := one.resume(j.ctx, j.client, it.Key, append([]byte(dst), it.Key[len(src):]...))
+		if err != nil && !errors.Is(err, errUnchanged) {
+			return fmt.Errorf("%q: %w", it.Key, err)
+		}
+		if !c.rename {
+			j.record(string(it.Key), it.Size, err)
+			j.progress.add(uint64(it.Size))
+		}
+	}
+	if c.rename {
+		return deleteNewestFirst(j, items)
+	}
+	return nil
 }
 
 // resume is like copy, but recognizes a destination that an interrupted run has written. With

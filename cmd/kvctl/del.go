@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -22,7 +23,8 @@ func newDel(s *settings) *cobra.Command {
 		Long: `Delete a key and print the version of the deletion. The exit code is 3 if it does not exist.
 
 With --prefix or --all, delete the matching keys in parallel and print their number. This is not
-atomic, and keys written meanwhile may remain.`,
+atomic, and keys written meanwhile may remain. In a writable cache namespace, they are deleted one
+at a time from the newest, so that a marker leaves the origin before its shards.`,
 		Example: `  kvctl del greeting
   kvctl del counter --if-version 41
   kvctl del --prefix train/`,
@@ -63,7 +65,30 @@ atomic, and keys written meanwhile may remain.`,
 	return cmd
 }
 
+// deleteNewestFirst deletes the items of Client.ListInWriteOrder, except those that have changed since.
+func deleteNewestFirst(j *job, items []client.Item) error {
+	for _, it := range slices.Backward(items) {
+		_, err := j.client.Delete(j.ctx, it.Key, client.IfVersion(it.Version))
+		switch {
+		case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrConflict):
+			err = skipError("changed since it was listed")
+		case err != nil:
+			return fmt.Errorf("%q: %w", it.Key, err)
+		}
+		j.record(string(it.Key), it.Size, err)
+		j.progress.add(uint64(it.Size))
+	}
+	return nil
+}
+
 func deletePrefix(j *job, prefix string) error {
+	if j.client.WritesBack() {
+		items, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix))
+		if err != nil {
+			return err
+		}
+		return deleteNewestFirst(j, items)
+	}
 	const batchSize = 4096
 	var keys [][]byte
 	var sizes []int64

@@ -65,6 +65,7 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 				if err := d.awaitEmpty(cmd.Context(), cmd, a); err != nil {
 					return err
 				}
+				s.warnOfBacklogs(cmd.Context(), cmd.ErrOrStderr(), a)
 				return s.printNodeState(cmd, d.node, "drained")
 			})
 		},
@@ -112,6 +113,7 @@ under a new ID with an empty data directory.` + waitHelp,
 				if err := d.awaitEmpty(cmd.Context(), cmd, a); err != nil {
 					return err
 				}
+				s.warnOfBacklogs(cmd.Context(), cmd.ErrOrStderr(), a)
 				return s.printNodeState(cmd, d.node, "removed")
 			})
 		},

@@ -30,7 +30,7 @@ func newDump(s *settings) *cobra.Command {
 PREFIX up to its last slash. A file is replaced atomically once its digest has been verified.
 Files that already match are kept, so a second run resumes the first.
 
-In a cache namespace, all values come from one revision, even if it is refreshed meanwhile.
+In a read-only cache namespace, all values come from one revision, even if it is refreshed meanwhile.
 
 Nothing is written outside DIR. Keys that are not plain relative paths are reported as failed.`,
 		Example: `  kvctl dump train/ ./train
@@ -38,6 +38,10 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 		Args: exactArgs("PREFIX", "DIR"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			prefix, dir := args[0], args[1]
+			if isURL(dir) {
+				return usagef("dump writes to a local directory, and %s is a URL. To write to a bucket, create a namespace with "+
+					"kvctl namespace create NAME --origin STORE/PATH --writable, and load the dumped files into that", withoutQuery(dir))
+			}
 			if err := os.MkdirAll(dir, 0o777); err != nil {
 				return usageError{err}
 			}
@@ -73,8 +77,8 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 	return cmd
 }
 
-// dumpSource returns the client from which to dump a prefix. In a cache namespace, that is a view
-// of a revision that lists the whole prefix.
+// dumpSource returns the client from which to dump a prefix. In a read-only cache namespace, that
+// is a view of a revision that lists the whole prefix.
 func dumpSource(ctx context.Context, c *client.Client, revision, prefix string) (*client.Client, error) {
 	if revision != "" {
 		view, err := c.At(ctx, revision)
@@ -83,7 +87,7 @@ func dumpSource(ctx context.Context, c *client.Client, revision, prefix string) 
 		}
 		c = view
 	}
-	if c.Origin() == "" {
+	if c.Writable() {
 		return c, nil
 	}
 	listing, err := c.Listing(ctx, []byte(prefix))

@@ -61,7 +61,7 @@ concurrent writes may or may not appear.`,
 				opts = append(opts, client.StartAfter([]byte(after)))
 			}
 			return s.withStreamingClient(cmd.Context(), atRevision(revision, l, func(ctx context.Context, c *client.Client) error {
-				p := newListPrinter(cmd.OutOrStdout(), s.output, long)
+				p := newListPrinter(cmd.OutOrStdout(), s.output, long, c.WritesBack())
 				for it, err := range c.List(ctx, []byte(prefix), opts...) {
 					if err != nil {
 						return fmt.Errorf("ls %q: %w", prefix, err)
@@ -76,7 +76,7 @@ concurrent writes may or may not appear.`,
 			}))
 		},
 	}
-	cmd.Flags().BoolVarP(&long, "long", "l", false, "also show the modification time and ETag")
+	cmd.Flags().BoolVarP(&long, "long", "l", false, "also show the modification time, the ETag, and whether a written value is uploaded")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys to list (default: all)")
 	cmd.Flags().StringVar(&after, "start-after", "", "list only keys after this one")
 	cmd.Flags().StringVarP(&delimiter, "delimiter", "d", "", "group keys into directories at this separator, such as /")
@@ -87,39 +87,43 @@ concurrent writes may or may not appear.`,
 
 // listPrinter streams a listing in bounded memory.
 type listPrinter struct {
-	json *json.Encoder
-	tab  *tabwriter.Writer
-	long bool
-	n    int
+	json       *json.Encoder
+	tab        *tabwriter.Writer
+	long       bool
+	writesBack bool
+	n          int
 }
 
 const listPage = 500 // rows buffered to compute column widths
 
-func newListPrinter(w io.Writer, output string, long bool) *listPrinter {
+func newListPrinter(w io.Writer, output string, long, writesBack bool) *listPrinter {
 	if output == "json" {
-		return &listPrinter{json: json.NewEncoder(w)}
+		return &listPrinter{json: json.NewEncoder(w), writesBack: writesBack}
 	}
-	p := &listPrinter{tab: tabwriter.NewWriter(w, 0, 4, 2, ' ', 0), long: long}
-	p.row("KEY", "SIZE", "VERSION", "MODIFIED", "ETAG", "EXPIRES")
+	p := &listPrinter{tab: tabwriter.NewWriter(w, 0, 4, 2, ' ', 0), long: long, writesBack: writesBack}
+	p.row("KEY", "SIZE", "VERSION", "MODIFIED", "ETAG", "EXPIRES", "UPLOADED")
 	return p
 }
 
-func (p *listPrinter) row(key, size, version, modified, etag, expires string) {
+func (p *listPrinter) row(key, size, version, modified, etag, expires, uploaded string) {
 	cells := []string{key, size, version, expires}
-	if p.long {
+	switch {
+	case p.long && p.writesBack: // such values cannot expire
+		cells = []string{key, size, version, modified, etag, uploaded}
+	case p.long:
 		cells = []string{key, size, version, modified, etag, expires}
 	}
 	_, _ = fmt.Fprintln(p.tab, strings.Join(cells, "\t")) // flush reports write errors
 }
 
 func (p *listPrinter) item(it client.Item) error {
-	switch j := itemJSON(it); {
+	switch j := itemJSON(it, p.writesBack); {
 	case p.json != nil:
 		return p.json.Encode(j)
 	case it.IsPrefix:
-		p.row(printableKey(it.Key), "-", "-", "-", "-", "")
+		p.row(printableKey(it.Key), "-", "-", "-", "-", "", "-")
 	default:
-		p.row(printableKey(it.Key), humanize.IBytes(uint64(it.Size)), fmt.Sprint(it.Version), j.Modified, j.ETag, j.Expires)
+		p.row(printableKey(it.Key), humanize.IBytes(uint64(it.Size)), fmt.Sprint(it.Version), j.Modified, j.ETag, j.Expires, j.uploadedText())
 	}
 	p.n++
 	if p.n%listPage == 0 {
@@ -144,6 +148,7 @@ type listJSON struct {
 	IsPrefix  bool   `json:"is_prefix,omitempty"`
 	Modified  string `json:"modified,omitempty"`
 	ETag      string `json:"etag,omitempty"`
+	Uploaded  *bool  `json:"uploaded,omitempty"` // nil unless the namespace writes back
 
 	// These are set only by kvctl stat.
 	Digest      string            `json:"digest,omitempty"`
@@ -153,8 +158,18 @@ type listJSON struct {
 
 const rfc3339Milli = "2006-01-02T15:04:05.000Z07:00"
 
-func itemJSON(it client.Item) listJSON {
+func (j listJSON) uploadedText() string {
+	if j.Uploaded != nil && *j.Uploaded {
+		return "yes"
+	}
+	return "no"
+}
+
+func itemJSON(it client.Item, writesBack bool) listJSON {
 	j := listJSON{Key: keyJSON(string(it.Key)), KeyBase64: keyBase64(it.Key), Size: it.Size, Version: it.Version, IsPrefix: it.IsPrefix, ETag: it.ETag}
+	if writesBack && !it.IsPrefix {
+		j.Uploaded = new(!it.Dirty)
+	}
 	if !it.ModTime.IsZero() {
 		j.Modified = it.ModTime.Format(rfc3339Milli)
 	}

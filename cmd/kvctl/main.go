@@ -91,13 +91,15 @@ func exitCode(err error) int {
 		return exitUsage
 	case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrUnknownNamespace), errors.Is(err, client.ErrUnknownRevision):
 		return exitNotFound
-	case errors.Is(err, client.ErrConflict), errors.Is(err, client.ErrAlreadyExists), errors.Is(err, client.ErrMassRemoval):
+	case errors.Is(err, client.ErrConflict), errors.Is(err, client.ErrAlreadyExists), errors.Is(err, client.ErrMassRemoval),
+		errors.Is(err, client.ErrOriginConflict), errors.Is(err, client.ErrDirty):
 		return exitConflict
 	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied), errors.Is(err, client.ErrWrongCluster):
 		return exitDenied
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		return exitUnknown
-	case errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrQuotaExceeded):
+	case errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrQuotaExceeded),
+		errors.Is(err, client.ErrOriginFull):
 		return exitExhausted
 	case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrIncompatible), errors.Is(err, context.DeadlineExceeded):
 		return exitUnavailable
@@ -188,7 +190,7 @@ Exit codes:
 	}
 	complete("transport", transports...)
 	complete("output", "table", "json")
-	root.AddCommand(newWarm(s), newRefresh(s), newEvict(s), newRevisions(s), newTag(s), newDiff(s), newJobs(s))
+	root.AddCommand(newWarm(s), newRefresh(s), newEvict(s), newFlush(s), newResolve(s), newRevisions(s), newTag(s), newDiff(s), newJobs(s))
 	root.AddCommand(newGet(s), newPut(s), newDel(s), newCp(s), newMv(s), newLs(s), newStat(s), newLoad(s), newDump(s),
 		newNamespace(s), newToken(s), newCert(s), newStatus(s), newDoctor(s), newBench(s), newBackup(s), newRestore(s), newShards(s), newTransfer(s), newExplain(s),
 		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newCluster(s))

@@ -37,6 +37,7 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 		Short: "Create a namespace",
 		Example: `  kvctl namespace create embeddings
   kvctl namespace create imagenet --origin datasets/imagenet
+  kvctl namespace create runs --origin checkpoints --writable
   kvctl namespace create samples --immutable
   kvctl namespace create features --storage-quota 500GiB --evict
   kvctl namespace create scratch --default-ttl 24h
@@ -46,6 +47,9 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 			spec.Name = args[0]
 			if spec.DefaultTTL < 0 {
 				return usagef("--default-ttl %v: must not be negative", spec.DefaultTTL)
+			}
+			if spec.Writable && spec.Origin == "" {
+				return usagef("--writable requires --origin; a namespace without an origin is always writable")
 			}
 			if spec.PlaintextReads && !spec.RequireTLS {
 				return usagef("--plaintext-reads requires --require-tls")
@@ -62,6 +66,7 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 	cmd.Flags().BoolVar(&spec.Immutable, "immutable", false, "forbid overwriting existing keys")
 	cmd.Flags().BoolVar(&spec.TwoSidedOnly, "two-sided-only", false, "disable one-sided READs and serve all reads over gRPC")
 	cmd.Flags().StringVar(&spec.Origin, "origin", "", "make the namespace a cache of this `origin`: the name of a store from kvd start --store, optionally followed by /BUCKET/PREFIX or /DIR")
+	cmd.Flags().BoolVar(&spec.Writable, "writable", false, "accept writes and deletes in a namespace with --origin, and repeat them there in the background")
 	cmd.Flags().BoolVar(&spec.Evict, "evict", false, "when the storage quota is reached, delete cold keys instead of rejecting writes")
 	addLimitFlags(cmd, &spec)
 	cmd.Flags().BoolVar(&spec.RequireTLS, "require-tls", false, "reject requests without TLS, and disable unencrypted READs over the network (the verbs transport, or tcp without TLS)")
@@ -74,6 +79,7 @@ func addLimitFlags(cmd *cobra.Command, spec *admin.NamespaceSpec) {
 	f := cmd.Flags()
 	f.DurationVar(&spec.DefaultTTL, "default-ttl", 0, "default time to live of values (0: no expiration)")
 	f.DurationVar(&spec.RefreshEvery, "refresh-every", 0, "how often a cache namespace lists its listed prefixes again (0: never)")
+	f.Var((*cliflags.Bytes)(&spec.DirtyLimit), "dirty-limit", "how much written data the origin may lack before writes wait for it (0: 64 GiB)")
 	f.Var((*cliflags.Bytes)(&spec.MemoryQuota), "memory-quota", "maximum memory that the namespace may use on each node (0: no limit)")
 	f.Var((*cliflags.Bytes)(&spec.StorageQuota), "storage-quota",
 		"limit on the data stored in the whole cluster, before replication (0: no limit)")
@@ -91,7 +97,7 @@ func newNamespaceSet(s *settings) *cobra.Command {
 	var spec admin.NamespaceSpec
 	cmd := &cobra.Command{
 		Use:   "set NAME",
-		Short: "Change a namespace's quotas, default TTL or refresh interval",
+		Short: "Change a namespace's limits, default TTL or refresh interval",
 		Long: `Change the given settings and keep the others. Lowering the storage quota deletes keys only if
 the namespace was created with --evict.`,
 		Example: `  kvctl namespace set imagenet --memory-quota 32GiB
@@ -103,9 +109,10 @@ the namespace was created with --evict.`,
 				RefreshEvery: ifChanged(cmd, "refresh-every", &spec.RefreshEvery),
 				MemoryQuota:  ifChanged(cmd, "memory-quota", &spec.MemoryQuota),
 				StorageQuota: ifChanged(cmd, "storage-quota", &spec.StorageQuota),
+				DirtyLimit:   ifChanged(cmd, "dirty-limit", &spec.DirtyLimit),
 			}
 			if update == (admin.NamespaceUpdate{}) {
-				return usagef("nothing to change: expected --memory-quota, --storage-quota, --default-ttl or --refresh-every")
+				return usagef("nothing to change: expected --memory-quota, --storage-quota, --dirty-limit, --default-ttl or --refresh-every")
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				ns, err := a.UpdateNamespace(ctx, args[0], update)
@@ -121,13 +128,15 @@ the namespace was created with --evict.`,
 }
 
 func newNamespaceDrop(s *settings) *cobra.Command {
-	var yes bool
+	var yes, force bool
 	cmd := &cobra.Command{
 		Use:   "drop NAME",
 		Short: "Delete a namespace and all its keys",
 		Long: `Permanently delete a namespace. Its memory and disk space are freed in the background. Objects
 in its origin are not affected. Tokens refer to namespaces by name, so they also apply to a new
-namespace with the same name.`,
+namespace with the same name.
+
+The exit code is 4 if the origin lacks some of the namespace's writes. Run kvctl flush first.`,
 		Example: `  kvctl namespace drop scratch --yes`,
 		Args:    exactArgs("NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -135,7 +144,11 @@ namespace with the same name.`,
 				return err
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				if err := a.DropNamespace(ctx, args[0]); err != nil {
+				drop := a.DropNamespace
+				if force {
+					drop = a.ForceDropNamespace
+				}
+				if err := drop(ctx, args[0]); err != nil {
 					return err
 				}
 				if s.output == "json" {
@@ -147,6 +160,7 @@ namespace with the same name.`,
 		},
 	}
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
+	cmd.Flags().BoolVar(&force, "force", false, "discard the writes that the origin does not have yet")
 	return cmd
 }
 
@@ -204,8 +218,8 @@ func newNamespaceLs(s *settings) *cobra.Command {
 		Use:   "ls",
 		Short: "List namespaces with their usage and hit ratios",
 		Long: `Sizes are totals for the cluster. STORED counts each key and value once, regardless of
-replication; for a namespace with an origin it is the size of the disk tier. READ FROM breaks down
-the bytes read since the nodes started by where they were found.`,
+replication; for a namespace with an origin it is the size of the disk tier and of any written
+values. READ FROM breaks down the bytes read since the nodes started by where they were found.`,
 		Example: `  kvctl namespace ls -o json`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -231,6 +245,8 @@ type namespaceJSON struct {
 	ID           uint32     `json:"id"`
 	Name         string     `json:"name"`
 	Origin       string     `json:"origin,omitempty"`
+	Writable     bool       `json:"writable,omitempty"`
+	DirtyLimit   uint64     `json:"dirty_limit_bytes,omitempty"`
 	Immutable    bool       `json:"immutable"`
 	OneSided     bool       `json:"one_sided"`
 	DefaultTTL   string     `json:"default_ttl,omitempty"`
@@ -268,6 +284,7 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 				ID: n.ID, Name: n.Name, Origin: n.Origin, Immutable: n.Immutable, OneSided: n.OneSided,
 				DefaultTTL: ttlText(n.DefaultTTL), MemoryQuota: n.MemoryQuota, StorageQuota: n.StorageQuota,
 				Evict: n.Evict, RequireTLS: n.RequireTLS, PlainReads: n.PlaintextReads, RefreshEvery: ttlText(n.RefreshEvery),
+				Writable: n.Writable, DirtyLimit: n.DirtyLimit,
 			}
 			if u, ok := usage[n.ID]; ok {
 				row.Usage = (*usageJSON)(&u)
@@ -283,12 +300,15 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 	t := newTable(cmd.OutOrStdout(), header...)
 	for _, n := range all {
 		u := usage[n.ID]
-		if n.Origin != "" {
+		switch {
+		case n.Writable:
+			u.StoredBytes += u.DiskTierBytes
+		case n.Origin != "":
 			u.StoredBytes = u.DiskTierBytes
 		}
 		t.AppendRow([]any{
 			n.Name, settingsText(n), keysText(u),
-			humanize.IBytes(u.StoredBytes), humanize.IBytes(u.MemoryBytes), hitsText(u),
+			storedText(u), humanize.IBytes(u.MemoryBytes), hitsText(u),
 		}[:len(header)])
 	}
 	t.Render()
@@ -305,6 +325,8 @@ func settingsText(n admin.Namespace) string {
 	}
 	add(n.Origin == "", "replicated")
 	add(n.Origin != "", "cache of "+n.Origin)
+	add(n.Writable, "writable")
+	add(n.DirtyLimit > 0, "dirty limit "+humanize.IBytes(n.DirtyLimit))
 	add(n.RefreshEvery > 0, "refreshed every "+ttlText(n.RefreshEvery))
 	add(n.Immutable, "immutable")
 	add(!n.OneSided, "two-sided only")
@@ -325,6 +347,15 @@ func keysText(u admin.Usage) string {
 	}
 	if u.RefreshError != "" {
 		text += "\nrefresh failed"
+	}
+	return text
+}
+
+// storedText gives the stored size and, for a writable cache namespace, what the origin lacks.
+func storedText(u admin.Usage) string {
+	text := humanize.IBytes(u.StoredBytes)
+	if b := u.Backlog; b != nil && b.Changes > 0 {
+		text += fmt.Sprintf("\nto upload: %s\noldest: %v", backlogText(*b), b.Age.Round(time.Second))
 	}
 	return text
 }

@@ -22,7 +22,8 @@ func newStat(s *settings) *cobra.Command {
 		Short: "Show a value's size, version and attributes",
 		Long: `Describe a value without downloading it. The ETag changes whenever the contents do. The digest is
 XXH3-128, as printed by xxh128sum. It is unknown for an origin object, and for a value that was
-appended to or uploaded in parts.`,
+appended to or uploaded in parts. In a writable cache namespace, "uploaded" tells whether the origin
+has the value.`,
 		Example: `  kvctl stat model.bin`,
 		Args:    exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -32,7 +33,9 @@ appended to or uploaded in parts.`,
 				if err != nil {
 					return fmt.Errorf("stat %q: %w", key, err)
 				}
-				j := itemJSON(client.Item{Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires, ModTime: info.ModTime, ETag: info.ETag})
+				j := itemJSON(client.Item{
+					Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires, ModTime: info.ModTime, ETag: info.ETag, Dirty: info.Dirty,
+				}, c.WritesBack())
 				j.ContentType = info.ContentType
 				j.Metadata = info.Metadata
 				if hasDigest(info) {
@@ -59,6 +62,9 @@ func printStat(w io.Writer, key []byte, j listJSON) {
 	line("expires", cmp.Or(j.Expires, "never"))
 	line("etag", j.ETag)
 	line("digest", cmp.Or(j.Digest, "unknown"))
+	if j.Uploaded != nil {
+		line("uploaded", j.uploadedText())
+	}
 	if j.ContentType != "" {
 		line("type", j.ContentType)
 	}

@@ -1,0 +1,150 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+)
+
+func newFlush(s *settings) *cobra.Command {
+	var wait time.Duration
+	cmd := s.onPrefix(&cobra.Command{
+		Use:   "flush [PREFIX]",
+		Short: "Wait until the origin has the writes to a namespace",
+		Long: `Wait until the origin has every write and delete under PREFIX that has been acknowledged. Nodes
+upload them whether or not this command runs, so interrupting it loses nothing.
+
+The command waits through an outage of the origin. It fails if the origin has a conflicting change
+(exit code 4), denies access (6) or is full (8), and if --wait expires (5).`,
+		Example: `  kvctl -n runs flush
+  kvctl -n runs flush run-42/ --wait 10m`,
+	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
+		if wait < 0 {
+			return usagef("--wait %v: must not be negative", wait)
+		}
+		if !c.WritesBack() {
+			return usagef("flush: namespace %s is read-only; select one that was created with --writable", s.namespace)
+		}
+		if wait > 0 {
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithTimeout(ctx, wait)
+			defer cancel()
+		}
+		return s.flush(ctx, cmd, c, prefix)
+	})
+	cmd.Flags().DurationVar(&wait, "wait", 0, "how long to wait (default: no limit)")
+	return cmd
+}
+
+func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
+	start := time.Now()
+	p := &flushProgress{bar: newProgress(cmd.ErrOrStderr(), "flush")}
+	err := c.Flush(ctx, prefix, p.update)
+	p.bar.finish()
+	if err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		err = fmt.Errorf("%w: --wait expired: %v", client.ErrUnavailable, err) // whatever the origin's last error was
+	}
+	if err != nil && p.left.Changes > 0 {
+		return fmt.Errorf("%w; the cluster keeps the %s that the origin lacks", err, backlogText(p.left))
+	}
+	if err != nil {
+		return err
+	}
+	result := map[string]any{"origin": c.Origin(), "changes": p.first.Changes, "bytes": p.first.Bytes}
+	if p.first.Changes == 0 {
+		return s.printResult(cmd, result, "origin %s is up to date", c.Origin())
+	}
+	return s.printResult(cmd, result, "flushed %s to origin %s in %v", backlogText(p.first), c.Origin(), time.Since(start).Round(time.Millisecond))
+}
+
+// flushProgress shows the backlogs that a flush reports.
+type flushProgress struct {
+	bar         *progress
+	first, left client.Backlog
+	shown       int64 // bytes; an upload that starts again does not move the bar back
+	warned      time.Time
+}
+
+func (p *flushProgress) update(b client.Backlog) {
+	if p.first.Changes == 0 && b.Changes > 0 {
+		p.first = b
+		p.bar.setTotal(uint64(b.Bytes))
+	}
+	p.left = b
+	if client.Retryable(b.Err) && time.Since(p.warned) >= 6*progressInterval {
+		p.warned = time.Now()
+		p.bar.warn(fmt.Errorf("waiting: %w", b.Err))
+	}
+	p.bar.note("%s left", plural(uint64(b.Changes), "change"))
+	done := max(p.first.Bytes-(b.Bytes-b.SentBytes), p.shown)
+	p.bar.add(uint64(done - p.shown))
+	p.shown = done
+}
+
+func backlogText(b client.Backlog) string {
+	return fmt.Sprintf("%s (%s)", plural(uint64(b.Changes), "change"), sizeText(b.Bytes))
+}
+
+// warnOfBacklogs tells an operator who is about to stop nodes what only the cluster has.
+func (s *settings) warnOfBacklogs(ctx context.Context, out io.Writer, a *admin.Client) {
+	ctx, cancel := context.WithTimeout(ctx, s.timeout)
+	defer cancel()
+	backlogs, _ := a.Backlogs(ctx) // the warning is a courtesy
+	for _, name := range slices.Sorted(maps.Keys(backlogs)) {
+		if b := backlogs[name]; b.Changes > 0 {
+			fmt.Fprintf(out, "warning: the origin of namespace %s lacks %s; run kvctl -n %[1]s flush before you stop the other nodes\n", name, backlogText(b))
+		}
+	}
+}
+
+func newResolve(s *settings) *cobra.Command {
+	var overwrite, discard bool
+	cmd := &cobra.Command{
+		Use:   "resolve KEY --overwrite | --discard",
+		Short: "Decide a conflict between a write and the origin",
+		Long: `If another program changes a key in the origin, the cluster does not upload its own write or delete
+of that key, nor any later one. kvctl flush and kvctl cluster health name the key.
+
+One of the two versions is lost. To keep both, first copy the one that you give up. The later changes
+then go ahead, even a marker whose shard you have discarded, and the deletion of older checkpoints.
+Requires admin permission on the namespace.`,
+		Example: `  kvctl -n runs resolve run-42/latest --overwrite
+
+  kvctl -n runs get run-42/latest --file latest.ours
+  kvctl -n runs resolve run-42/latest --discard`,
+		Args: exactArgs("KEY"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if overwrite == discard {
+				return usagef("choose --overwrite to keep the cluster's version, or --discard to keep the origin's")
+			}
+			resolution := client.Overwrite
+			kept := "cluster"
+			if discard {
+				resolution = client.Discard
+				kept = "origin"
+			}
+			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+				if !c.WritesBack() {
+					return usagef("resolve: namespace %s does not write to an origin; select one with -n", s.namespace)
+				}
+				key := []byte(args[0])
+				if err := c.Resolve(ctx, key, resolution); err != nil {
+					return err
+				}
+				return s.printResult(cmd, map[string]any{"key": keyJSON(args[0]), "kept": kept}, "kept the %s's version of %s", kept, printableKey(key))
+			})
+		},
+	}
+	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "keep the cluster's version, and replace the origin's")
+	cmd.Flags().BoolVar(&discard, "discard", false, "keep the origin's version, and drop the cluster's")
+	return cmd
+}
