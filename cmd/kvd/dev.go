@@ -16,6 +16,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
@@ -43,7 +44,9 @@ func newDev() *cobra.Command {
 		Short: "Run a local development cluster",
 		Long: `Start a cluster of kvd processes on loopback, and run until interrupted. The first node listens
 on port 7400, where clients look for it by default. The data is kept in --dir, so the same command
-starts the same cluster again. The cluster has no authentication: all users of the host can use it.`,
+starts the same cluster again. The cluster has no authentication: all users of the host can use it.
+
+Before it stops, it waits for writable namespaces to reach their origins.`,
 		Example: `  kvd dev
   kvd dev --store datasets=s3://bucket/prefix
 
@@ -97,9 +100,12 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	if err != nil {
 		return err
 	}
-	if s.temporary {
-		defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	}
+	discard := s.temporary
+	defer func() {
+		if discard {
+			err = errors.Join(err, os.RemoveAll(dir))
+		}
+	}()
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	start, cancel := context.WithTimeout(ctx, s.startTimeout)
@@ -123,6 +129,13 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	s.printHints(out, c, self, dir)
 	<-ctx.Done()
 	fmt.Fprintln(errOut, "stopping")
+	if len(s.stores) == 0 {
+		return nil
+	}
+	if err := flushCluster(client.Config{Endpoints: c.Endpoints()}, errOut); err != nil {
+		discard = false
+		return fmt.Errorf("%w\nThe data is kept. To continue any uploads, run kvd dev --dir %s with the same --store flags", err, dir)
+	}
 	return nil
 }
 

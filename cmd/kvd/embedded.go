@@ -32,9 +32,11 @@ type embeddedSettings struct {
 	diskBytes  uint64
 	memory     uint64
 	httpListen string
+	writable   bool
 }
 
 func (e *embeddedSettings) define(fs *pflag.FlagSet) {
+	fs.BoolVar(&e.writable, "writable", false, "accept writes, upload them in the background, and wait for the uploads before exiting")
 	fs.StringVar(&e.dir, "cache-dir", "", "directory that keeps the cache between mounts (default: one per URL in ~/.cache/kvd/mount)")
 	fs.Var(newBytes(&e.diskBytes, 0), "cache-size", "maximum size of the cache on disk (default: half of its volume)")
 	fs.Var(newBytes(&e.memory, 0), "memory", "memory of the node (default: the cgroup limit, or a quarter of the host's memory)")
@@ -46,7 +48,8 @@ func (e *embeddedSettings) define(fs *pflag.FlagSet) {
 type embeddedNode struct {
 	*server.Node
 	client client.Config // connects to the namespace that caches the origin
-	web    *web.Server   // may be nil
+	dir    string
+	web    *web.Server // may be nil
 }
 
 // start runs a node that caches the origin at url. listed selects the namespace for revisions, which is
@@ -77,18 +80,21 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 	heapLimit := cfg.Memory.LimitHeap()
 	node, err := startWhenUnlocked(ctx, cfg)
 	if errors.Is(err, server.ErrLocked) {
-		return nil, fmt.Errorf("open the cache in %s: %w; give each mount its own --cache-dir", cfg.DataDir, server.ErrLocked)
+		return nil, fmt.Errorf("open the cache in %s: %w; an earlier mount may still be uploading, and concurrent mounts each need their own --cache-dir", cfg.DataDir, server.ErrLocked)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("open the cache in %s: %w", cfg.DataDir, err)
 	}
 	memory.WatchHeap(ctx, heapLimit, node.ShedLoad)
 
-	n := &embeddedNode{Node: node, client: client.Config{Endpoints: []string{node.Address()}, Dialer: cfg.Dial, Namespace: "live"}}
+	n := &embeddedNode{Node: node, dir: cfg.DataDir, client: client.Config{Endpoints: []string{node.Address()}, Dialer: cfg.Dial, Namespace: "live"}}
 	if listed {
 		n.client.Namespace = "snapshots"
 	}
-	err = n.createNamespace(ctx, url)
+	if e.writable {
+		n.client.Namespace = "writable"
+	}
+	err = n.createNamespace(ctx, url, e.writable)
 	if err == nil {
 		n.web, err = s.serveHTTP(cfg)
 	}
@@ -140,7 +146,7 @@ func (e *embeddedSettings) nodeSettings(url string) (*startSettings, error) {
 	return s, nil
 }
 
-func (n *embeddedNode) createNamespace(ctx context.Context, url string) error {
+func (n *embeddedNode) createNamespace(ctx context.Context, url string, writable bool) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	a, err := admin.Dial(n.client)
@@ -148,20 +154,31 @@ func (n *embeddedNode) createNamespace(ctx context.Context, url string) error {
 		return err
 	}
 	defer func() { _ = a.Close() }()
-	_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: n.client.Namespace, Origin: embeddedOrigin})
+	_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: n.client.Namespace, Origin: embeddedOrigin, Writable: writable})
 	if err == nil || errors.Is(err, client.ErrAlreadyExists) {
 		return nil
 	}
 	// The user named only the URL. The namespace, the node and its address would mislead.
 	if _, cause, ok := strings.Cut(err.Error(), "origin "+embeddedOrigin+": "); ok {
 		location, _, _ := strings.Cut(url, "?")
-		return fmt.Errorf("read the origin %s: %s", location, cause)
+		verb := "read"
+		if writable {
+			verb = "write to"
+		}
+		return fmt.Errorf("%s the origin %s: %s", verb, location, cause)
 	}
 	return err
 }
 
-// stop shuts the node down. It runs after the mount has committed its last file, so this is where the
-// node must deliver anything that it still owes to the origin. A read-only cache owes nothing.
+// flush waits for the origin to have what this mount or an earlier one has written. Call it after the
+// mount has committed its last file.
+func (n *embeddedNode) flush() error {
+	if err := flushCluster(n.client, os.Stderr); err != nil {
+		return fmt.Errorf("%w\nThe data is kept in %s. To continue the upload, mount the same URL with that --cache-dir", err, n.dir)
+	}
+	return nil
+}
+
 func (n *embeddedNode) stop(timeout time.Duration) error {
 	if n.web != nil {
 		_ = n.web.Close()

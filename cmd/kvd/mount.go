@@ -47,8 +47,12 @@ func newMount() *cobra.Command {
                       by an embedded node
 
 A written file becomes visible and durable when it is closed or synced. On SIGTERM or SIGINT, kvd
-waits for the files that are being written, and unmounts.`,
+waits for the files that are being written, and unmounts.
+
+The mount of a URL is read-only without --writable. With it, a file reaches the origin some time after
+it was closed, and kvd exits only once all have. umount does not wait for that, so wait for the process.`,
 		Example: `  kvd mount s3://bucket/prefix /mnt/data
+  kvd mount s3://bucket/runs /mnt/runs --writable
   kvd mount imagenet /mnt/imagenet --revision run-42
   kvd mount checkpoints/run-42 /mnt/checkpoints --background`,
 		Args: func(_ *cobra.Command, args []string) error {
@@ -132,14 +136,16 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 		problem = "--snapshot and --revision are mutually exclusive"
 	case fs.Changed("revision") && s.revision == "":
 		problem = "--revision is empty; use --snapshot for the current revision"
+	case s.embedded.writable && (s.fs.ReadOnly || s.snapshot || s.revision != ""):
+		problem = "--writable cannot be combined with --read-only, --snapshot or --revision"
 	case s.fs.TTL < 0 || s.fs.Timeout < 0 || s.fs.MaxInodes < 0:
 		problem = "--ttl, --timeout and --max-inodes must be positive"
 	case s.logFile != "" && !s.background:
 		problem = "--log-file requires --background"
 	case source == "" || strings.HasPrefix(source, "/") || strings.HasPrefix(source, "."):
 		problem = fmt.Sprintf("source %q must be NAMESPACE[/PREFIX] or a URL such as s3://bucket/prefix or file:///dir", source)
-	case !isURL(source) && changed(fs, "cache-", "memory", "http-listen"):
-		problem = "--cache-dir, --cache-size, --memory and --http-listen apply only if the source is a URL"
+	case !isURL(source) && changed(fs, "cache-", "memory", "http-listen", "writable"):
+		problem = "--writable, --cache-dir, --cache-size, --memory and --http-listen apply only if the source is a URL"
 	default:
 		return errors.Join(rejectZeros(fs), validateDurations(fs))
 	}
@@ -169,7 +175,7 @@ func (s *mountSettings) run(ctx context.Context, source, dir string, ready func(
 		if startErr != nil {
 			return startErr
 		}
-		defer func() { err = errors.Join(err, node.stop(s.stopTimeout)) }()
+		defer func() { err = errors.Join(err, node.flush(), node.stop(s.stopTimeout)) }()
 		dial = node.client
 		nodeFailed = node.Fatal()
 	} else {

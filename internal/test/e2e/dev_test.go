@@ -11,9 +11,11 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -71,4 +73,20 @@ func TestDevAnnouncesDeletion(t *testing.T) {
 	require.DirExists(t, announcement[1])
 	stop()
 	require.NoDirExists(t, announcement[1])
+}
+
+func TestDevFlushesBeforeItStops(t *testing.T) {
+	bucket := &s3test.Memory{}
+	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
+	defer origin.Close()
+	hints, stop := startDev(t, "--temporary", "--store=s3="+origin.BucketURL("bucket"))
+	endpoints := "--endpoints=" + regexp.MustCompile(`KVD_ENDPOINTS=(.*)`).FindStringSubmatch(hints)[1]
+	create := kvctl(t, nil, endpoints, "namespace", "create", "runs", "--origin=s3", "--writable")
+	require.Zero(t, create.code, create.text())
+	origin.SetFaults(s3test.Faults{Latency: time.Second})
+	put := kvctl(t, nil, endpoints, "-n", "runs", "put", "model.pt", "weights")
+	require.Zero(t, put.code, put.text())
+	stop()
+	_, uploaded := bucket.Get("model.pt")
+	require.True(t, uploaded)
 }

@@ -1,0 +1,88 @@
+//go:build e2e
+
+package mount
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/s3test"
+)
+
+func TestWritesReachTheOrigin(t *testing.T) {
+	c := sharedCluster(t)
+	origin := filepath.Join(c.origin, "written")
+	writeFile(t, filepath.Join(origin, "1/model"), "old")
+	writeFile(t, filepath.Join(origin, "log"), "one\n")
+	ns := c.namespace(t, admin.NamespaceSpec{Origin: "files/written", Writable: true})
+	m := ns.mount()
+	model := random(20 * mib)
+	writeFile(t, m.path("2.tmp/model"), model)
+	shell(t, m.dir, "mv 2.tmp 2; cp 1/model first; rm -r 1; echo two >>log; touch log; mkdir empty")
+	const files = "find . -type f | sort | xargs"
+	require.Equal(t, "./2/model ./first ./log\n", shell(t, m.dir, files))
+
+	require.NoError(t, ns.Flush(t.Context(), nil, nil))
+	require.Equal(t, "./2/model ./first ./log\n", shell(t, origin, files))
+	require.Equal(t, "oldone\ntwo\n", shell(t, origin, "cat first log"))
+	requireSame(t, model, readFile(t, filepath.Join(origin, "2/model")))
+	require.DirExists(t, m.path("empty"))
+}
+
+func TestCheckpointDuringAnOutage(t *testing.T) {
+	bucket := &s3test.Memory{}
+	bucket.Put("README", []byte("runs"))
+	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
+	defer origin.Close()
+	ns := ownCluster(t, 1, "--store=s3="+origin.BucketURL("bucket")).namespace(t, admin.NamespaceSpec{Origin: "s3", Writable: true})
+	_, err := ns.Refresh(t.Context(), nil, client.RefreshOptions{})
+	require.NoError(t, err)
+	m := ns.mount("--timeout=10s")
+	var changed []string
+	bucket.Watch(func(key string) { changed = append(changed, key) })
+
+	origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+	shell(t, m.dir, "mkdir tmp; echo 1 >tmp/shard; echo 2 >tmp/.done; mv tmp 1; ls 1")
+	origin.SetFaults(s3test.Faults{})
+	require.NoError(t, ns.Flush(t.Context(), nil, nil))
+	bucket.Watch(nil)
+	require.Equal(t, []string{"tmp/shard", "tmp/.done", "1/shard", "1/.done", "tmp/.done", "tmp/shard"}, slices.Compact(changed))
+}
+
+func TestEmbeddedNodeFlushesBeforeItExits(t *testing.T) {
+	bucket := &s3test.Memory{}
+	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
+	defer origin.Close()
+	cache := tempDir(t)
+	mount := func() *mounted {
+		return start(t, tempDir(t), nil, origin.BucketURL("bucket"), "--writable", "--cache-dir", cache, "--memory=1GiB")
+	}
+
+	m := mount()
+	origin.SetFaults(s3test.Faults{ReadOnly: true})
+	require.NoError(t, os.WriteFile(m.path("model"), []byte("weights"), 0o644))
+	require.Equal(t, 1, m.stop(syscall.SIGTERM))
+	require.Contains(t, m.log(), "not uploaded: 1 change (7 B)")
+	require.Contains(t, m.log(), "kept in "+cache)
+
+	m = mount()
+	require.Equal(t, "weights", readFile(t, m.path("model")))
+	require.NoError(t, os.WriteFile(m.path("latest"), []byte("model"), 0o644))
+	origin.SetFaults(s3test.Faults{Latency: 500 * time.Millisecond})
+	require.NoError(t, syscall.Unmount(m.dir, 0))
+	<-m.exited
+	require.Zero(t, m.cmd.ProcessState.ExitCode())
+	for key, want := range map[string]string{"model": "weights", "latest": "model"} {
+		obj, ok := bucket.Get(key)
+		require.True(t, ok, key)
+		require.Equal(t, want, string(obj.Bytes()))
+	}
+}
