@@ -54,7 +54,7 @@ def main():
     loader = DataLoader(
         dataset, BATCH_SIZE, sampler=sampler, num_workers=2, multiprocessing_context="fork"
     )
-    trainer, checkpoints = Trainer(), kvd.Client()
+    trainer, checkpoints = Trainer(), kvd.Client("runs")
     parts = {"model": trainer.model, "optimizer": trainer.optimizer}
 
     with contextlib.suppress(kvd.NotFoundError), checkpoints.open("fashion.pt") as file:
@@ -71,6 +71,7 @@ def main():
                 state = {name: part.state_dict() for name, part in parts.items()}
                 with checkpoints.open("fashion.pt", "wb") as file:  # replaced atomically
                     torch.save((step, position, state), file)
+    checkpoints.flush()  # the nodes have been uploading in the background
 
 
 if __name__ == "__main__":

@@ -18,6 +18,13 @@ def s3_origin(origin):
         yield server
 
 
+@pytest.fixture(scope="session")
+def writable_s3():
+    """The store "writable", an empty bucket."""
+    with s3_server("-writable") as server:
+        yield server
+
+
 @pytest.fixture
 def s3(s3_origin):
     yield s3_origin
@@ -43,10 +50,11 @@ def write(origin, key):
 
 
 @pytest.fixture(scope="session", autouse=True)
-def cluster(origin, s3_origin):
+def cluster(origin, s3_origin, writable_s3):
     origins = f"--store=files=file://{origin}", f"--store=broken=file://{origin}/removed"
     (origin / "removed").mkdir()
-    with dev_cluster("--shards=4", *origins, f"--store=s3={s3_origin.url}") as cluster:
+    buckets = f"--store=s3={s3_origin.url}", f"--store=writable={writable_s3.url}"
+    with dev_cluster("--shards=4", *origins, *buckets) as cluster:
         for name, source in ("cache", "files"), ("broken", "broken"), ("s3", "s3"):
             cluster.kvctl("namespace", "create", name, "--origin", source)
         (origin / "removed").rmdir()

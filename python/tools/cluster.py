@@ -7,6 +7,7 @@ import random
 import signal
 import socket
 import subprocess
+import tempfile
 import time
 import urllib.request
 from pathlib import Path
@@ -73,6 +74,7 @@ def s3_server(*args):
 
 class Cluster:
     def __init__(self, process):
+        self._process = process
         hint = next((line for line in process.stdout if "KVD_ENDPOINTS=" in line), None)
         if hint is None:
             raise RuntimeError("kvd dev failed to start")
@@ -89,6 +91,13 @@ class Cluster:
     def kill_node(self):
         os.kill(self.pids.pop(), signal.SIGKILL)
 
+    def kill(self):
+        """Kill all nodes, and kvd dev, so that nothing is flushed."""
+        self._process.kill()
+        while self.pids:
+            with contextlib.suppress(ProcessLookupError):
+                self.kill_node()
+
 
 @contextlib.contextmanager
 def dev_cluster(*args):
@@ -96,7 +105,16 @@ def dev_cluster(*args):
     for name in [name for name in os.environ if name.startswith("KVD_")]:
         del os.environ[name]
     command = BIN / "kvd", "dev", "--temporary", *args
-    with running(*command, stop=signal.SIGTERM, stdout=subprocess.PIPE) as process:
+    with (
+        # kvd dev keeps its data if too many nodes are dead to tell whether all is uploaded.
+        tempfile.TemporaryDirectory() as scratch,
+        running(
+            *command,
+            stop=signal.SIGTERM,
+            stdout=subprocess.PIPE,
+            env={**os.environ, "TMPDIR": scratch},
+        ) as process,
+    ):
         cluster = Cluster(process)
         os.environ["KVD_ENDPOINTS"] = cluster.endpoints
         yield cluster

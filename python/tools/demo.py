@@ -1,4 +1,7 @@
-"""Runs examples/train.py through a node failure and a restart, and checks every loss."""
+"""Runs examples/train.py through failures, including the loss of the cluster.
+
+Every loss must equal that of training on local files.
+"""
 
 import contextlib
 import gzip
@@ -16,7 +19,7 @@ EXAMPLES = Path(__file__).resolve().parents[1] / "examples"
 DEBIAN_DATASET = Path("/usr/share/datasets/fashion-mnist")
 DATASET_URL = "https://github.com/zalandoresearch/fashion-mnist/raw/master/data/fashion"
 PIXELS, RANKS, SAMPLES_PER_STEP = 28 * 28, 2, 200
-KILL_NODE_STEP, KILL_JOB_STEP = 80, 170
+KILL_NODE_STEP, KILL_JOB_STEP, KILL_CLUSTER_STEP = 80, 170, 520
 
 
 def read_dataset_file(name):
@@ -73,20 +76,52 @@ def train(script, *args):
             sys.exit(f"{script} failed")
 
 
-def train_with_failures(cluster):
-    steps = []
+@contextlib.contextmanager
+def new_cluster(directory):
+    """Start an empty cluster whose origins are in `directory`."""
+    os.makedirs(f"{directory}/runs", exist_ok=True)
+    stores = f"--store=datasets=file://{directory}/data", f"--store=runs=file://{directory}/runs"
+    with dev_cluster(*stores) as cluster:
+        cluster.kvctl("namespace", "create", "fashion", "--origin=datasets")
+        cluster.kvctl("namespace", "create", "runs", "--origin=runs", "--writable")
+        yield cluster
+
+
+def resume(source):
+    """Start the job again, and yield its steps."""
     with contextlib.closing(train("train.py")) as job:
-        while len(steps) < KILL_JOB_STEP:
-            steps.append(next(job))
-            if len(steps) == KILL_NODE_STEP:
+        first = next(job)
+        if first["step"] == 1:
+            sys.exit("the job did not resume from its checkpoint")
+        print(f"  step {first['step']:.0f}: resumed from the checkpoint in {source}")
+        yield first
+        yield from job
+
+
+def run_until(job, last):
+    """Yield a job's steps up to the given one, and kill the job."""
+    with contextlib.closing(job):
+        for step in job:
+            yield step
+            if step["step"] == last:
+                return
+
+
+def train_with_failures(directory):
+    steps = []
+    with new_cluster(directory) as cluster:
+        for step in run_until(train("train.py"), KILL_JOB_STEP):
+            steps.append(step)
+            if step["step"] == KILL_NODE_STEP:
                 cluster.kill_node()
                 print(f"  step {KILL_NODE_STEP}: killed one of the three nodes")
-    print(f"  step {KILL_JOB_STEP}: killed the training job")
-    resumed = list(train("train.py"))
-    if resumed[0]["step"] == 1:
-        sys.exit("the job did not resume from its checkpoint")
-    print(f"  step {resumed[0]['step']:.0f}: resumed from the checkpoint in kvd")
-    return steps + resumed
+        print(f"  step {KILL_JOB_STEP}: killed the training job")
+        steps += run_until(resume("kvd"), KILL_CLUSTER_STEP)
+        cluster.kill()
+    print(f"  step {KILL_CLUSTER_STEP}: killed the job and all nodes, and deleted their data")
+    with new_cluster(directory):
+        steps += resume("the origin, through a new cluster")
+    return steps
 
 
 def report(runs, steps_per_epoch):
@@ -103,13 +138,11 @@ def report(runs, steps_per_epoch):
 
 def main():
     with tempfile.TemporaryDirectory(prefix="kvd-demo-") as directory:
-        samples = write_images(directory)
+        samples = write_images(f"{directory}/data")
         print(f"Training on {samples:,} local Fashion-MNIST files: {RANKS} ranks, 2 workers each")
-        local = list(train("train_local.py", directory))
+        local = list(train("train_local.py", f"{directory}/data"))
         print("Training again through a cache namespace that starts empty")
-        with dev_cluster(f"--store=datasets=file://{directory}") as cluster:
-            cluster.kvctl("namespace", "create", "fashion", "--origin=datasets")
-            cached = train_with_failures(cluster)
+        cached = train_with_failures(directory)
     report({"local files": local, "kvd": cached}, samples // SAMPLES_PER_STEP)
     expected, actual = ({(s["step"], s["loss"]) for s in run} for run in (local, cached))
     if expected != actual:

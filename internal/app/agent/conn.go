@@ -66,6 +66,7 @@ var handlers = [...]handler{
 	opListing:   (*conn).listing,
 	opDiff:      (*conn).diff,
 	opJob:       (*conn).job,
+	opFlush:     (*conn).flush,
 	opClose:     (*conn).closeReader,
 	opCreate:    (*conn).create,
 	opAppend:    (*conn).openAppend,
@@ -191,7 +192,9 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	c.client = c.backend.client
 	c.readers = c.backend.readers.acquire(args.Owner)
 	c.sessionLost = args.Session != "" && args.Session != c.backend.id
-	c.resp.Result = map[string]string{"backend": c.backend.id, "cluster": c.client.ClusterID(), "origin": c.client.Origin()}
+	c.resp.Result = map[string]any{
+		"backend": c.backend.id, "cluster": c.client.ClusterID(), "origin": c.client.Origin(), "writes_back": c.client.WritesBack(),
+	}
 	return nil
 }
 

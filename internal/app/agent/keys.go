@@ -163,19 +163,26 @@ func (r *response) appendInfo(key []byte, info client.Info) {
 		encoded, _ = json.Marshal(attributes{info.ContentType, info.Metadata}) // strings always encode
 	}
 	r.appendItem(client.Item{
-		Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires, ModTime: info.ModTime, ETag: info.ETag,
+		Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires, ModTime: info.ModTime, ETag: info.ETag, Dirty: info.Dirty,
 	}, encoded)
 }
 
 // appendItem appends item to the response in the encoding of the Python class kvd.Info. Its
 // attributes are JSON, or empty if there are none.
 func (r *response) appendItem(item client.Item, attributes []byte) {
-	var isPrefix uint64
+	const isPrefix, isDirty, isWritten = 1, 2, 4
+	var flags uint64
 	if item.IsPrefix {
-		isPrefix = 1
+		flags |= isPrefix
+	}
+	if item.Dirty {
+		flags |= isDirty
+	}
+	if item.Written {
+		flags |= isWritten
 	}
 	r.append(uint64(len(item.Key)), uint64(len(item.Handle)), uint64(len(item.ETag)), uint64(len(attributes)))
-	r.append(uint64(item.Size), item.Version, isPrefix, unixMillis(item.Expires), unixMillis(item.ModTime))
+	r.append(uint64(item.Size), item.Version, flags, unixMillis(item.Expires), unixMillis(item.ModTime))
 	r.buf = append(r.buf, item.Key...)
 	r.buf = append(r.buf, item.Handle...)
 	r.buf = append(r.buf, item.ETag...)

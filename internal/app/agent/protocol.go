@@ -45,6 +45,7 @@ const (
 	opDeleteTag
 	opDiff
 	opJob
+	opFlush
 )
 
 const (
@@ -190,6 +191,9 @@ var exceptions = []struct {
 }{
 	{client.ErrOutcomeUnknown, "OutcomeUnknownError"},
 	{client.ErrSourceRemains, "OutcomeUnknownError"},
+	{client.ErrDirtyLimit, "DirtyLimitError"},
+	{client.ErrOriginConflict, "OriginConflictError"},
+	{client.ErrOriginFull, "OriginFullError"},
 	{client.ErrOriginDenied, "OriginDeniedError"},
 	{client.ErrOriginUnavailable, "OriginUnavailableError"},
 	{client.ErrOrigin, "OriginError"},

@@ -16,6 +16,7 @@ from ._errors import (
     CorruptError,
     DamagedIndexError,
     DeniedError,
+    DirtyLimitError,
     Error,
     ExhaustedError,
     IncompatibleError,
@@ -24,8 +25,10 @@ from ._errors import (
     MassRemovalError,
     NotFoundError,
     NotListedError,
+    OriginConflictError,
     OriginDeniedError,
     OriginError,
+    OriginFullError,
     OriginUnavailableError,
     OutcomeUnknownError,
     RevisionMismatchError,
@@ -38,6 +41,7 @@ from ._errors import (
 )
 from ._files import Reader, Writer
 from ._types import (
+    Backlog,
     Change,
     Consistency,
     Info,
@@ -53,6 +57,7 @@ from ._types import (
 __all__ = [
     "AgentError",
     "AlreadyExistsError",
+    "Backlog",
     "Change",
     "ChangedError",
     "Client",
@@ -61,6 +66,7 @@ __all__ = [
     "CorruptError",
     "DamagedIndexError",
     "DeniedError",
+    "DirtyLimitError",
     "Error",
     "ExhaustedError",
     "IncompatibleError",
@@ -73,8 +79,10 @@ __all__ = [
     "MassRemovalError",
     "NotFoundError",
     "NotListedError",
+    "OriginConflictError",
     "OriginDeniedError",
     "OriginError",
+    "OriginFullError",
     "OriginUnavailableError",
     "OutcomeUnknownError",
     "Peer",

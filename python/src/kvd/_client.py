@@ -19,6 +19,7 @@ from ._errors import AgentError, Error, ExhaustedError, InvalidError, NotFoundEr
 from ._files import Reader, Writer, describe
 from ._into import IntoFetcher, Tensor, writable_bytes
 from ._types import (
+    Backlog,
     Change,
     Consistency,
     Duration,
@@ -397,16 +398,16 @@ class Client:
 
         With a `delimiter`, keys that contain it after the prefix are grouped like directories.
 
-        In a replicated namespace, the result is not a snapshot. In a cache namespace it comes from
-        one revision, to which the prefix is first added if necessary. With a `delimiter` or a
-        `limit` below 1000, a prefix that no revision lists is read from the origin instead.
+        In a writable namespace, the result is not a snapshot. In a read-only cache namespace it
+        comes from one revision, to which the prefix is first added if necessary. With a `delimiter`
+        or a `limit` below 1000, a prefix that no revision lists is read from the origin instead.
         """
         fields = [encode_key(prefix), encode_key(start_after), encode_key(delimiter)]
         args = {"limit": operator.index(limit or 0)}
 
         def items() -> Iterator[Info]:
             scope = self._scope_for(consistency)
-            if self.origin and not self.revision and not delimiter and limit is None:
+            if self._follows_revisions and not delimiter and limit is None:
                 # Choose the revision first, so that a dataset of the items knows which it reads.
                 with contextlib.suppress(ExhaustedError):  # the revision has too many prefixes
                     listing = self._open_listing(fields[0], scope)
@@ -426,7 +427,7 @@ class Client:
                     return
                 except AgentError:
                     # Another request could find that the current revision has changed.
-                    if last is None or (self.origin and not revision):
+                    if last is None or (self._follows_revisions and not revision):
                         raise
                     fields[1] = encode_key(last.key)
 
@@ -478,6 +479,36 @@ class Client:
     def origin(self) -> str | None:
         """The name of the origin that the namespace caches, or None if it is replicated."""
         return self._pool.origin or None
+
+    @property
+    def _follows_revisions(self) -> bool:
+        """Whether this client sees exactly the current revision."""
+        return bool(self.origin) and not self.revision and not self._pool.writes_back
+
+    def flush(
+        self,
+        prefix: Key = "",
+        *,
+        progress: Callable[[Backlog], object] | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Wait until the origin has every write and delete under `prefix` that has returned.
+
+        That includes those of other clients. The nodes upload them whether or not anybody waits,
+        and keep them if this call fails. Except in a writable cache namespace, it returns at once.
+
+        Args:
+            prefix: The keys to wait for.
+            progress: Is called with what is left, a few times per second.
+            timeout: Seconds to wait. By default the call also waits out an outage of the origin.
+
+        Raises:
+            OriginConflictError, OriginDeniedError, OriginFullError: An operator has to act.
+        """
+        args = {} if timeout is None else {"wait": encode_duration("timeout", timeout)}
+        for _, trailer in self._pool.stream(Op.FLUSH, [encode_key(prefix)], args, Scope()):
+            if progress and "result" in trailer:
+                progress(Backlog(**trailer["result"]))
 
     @property
     def revision(self) -> str | None:

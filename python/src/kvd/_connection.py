@@ -71,7 +71,7 @@ class Op:
     HELLO, MAP, GET, GET_LISTED, PUT, DELETE, LIST, STAT = range(8)
     OPEN, READ, CLOSE, CREATE, WRITE, COMMIT, STATS, METER = range(8, 16)
     COPY, APPEND, GET_AT, LISTING, RESOLVE, REVISIONS, TAG, DELETE_TAG = range(16, 24)
-    DIFF, JOB = range(24, 26)
+    DIFF, JOB, FLUSH = range(24, 27)
 
 
 class Scope(NamedTuple):
@@ -282,6 +282,7 @@ class Pool:
         self.timeout_ns: int = settings["timeout"]
         self.cluster = ""  # the cluster's ID
         self.origin = ""  # the name of the namespace's origin, if it has one
+        self.writes_back = False
         self._session = ""
         self._closed = False
         self._idle: list[Connection] = []
@@ -387,5 +388,6 @@ class Pool:
         connection.backend = trailer["result"]["backend"]
         self.cluster = trailer["result"]["cluster"]
         self.origin = trailer["result"]["origin"]
+        self.writes_back = trailer["result"]["writes_back"]
         self._session = self._session or connection.backend
         return connection

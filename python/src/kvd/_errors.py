@@ -68,6 +68,10 @@ class ExhaustedError(Error):
     """Memory, disk space or a quota is exhausted. The request had no effect."""
 
 
+class DirtyLimitError(ExhaustedError):
+    """A write timed out waiting for earlier ones to reach the origin. It had no effect."""
+
+
 class DeniedError(Error, PermissionError):
     """Authentication failed, or the token lacks permission."""
 
@@ -101,11 +105,19 @@ class DamagedIndexError(CorruptError):
 
 
 class OriginError(Error):
-    """A node could not read from the origin of a cache namespace."""
+    """A node could not read or write the origin of a cache namespace."""
 
 
 class OriginDeniedError(OriginError):
     """The origin rejected the node's credentials."""
+
+
+class OriginConflictError(OriginError):
+    """Another program changed a key that is waiting to be uploaded. See `kvctl resolve`."""
+
+
+class OriginFullError(OriginError):
+    """The origin has no space left. The cluster keeps the writes and retries them."""
 
 
 class OriginUnavailableError(OriginError, UnavailableError):

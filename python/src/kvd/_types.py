@@ -24,6 +24,7 @@ Transport = Literal["auto", "shm", "verbs", "tcp", "grpc"]
 
 _LEVELS = {"linearizable": 1, "session": 2, "stale": 3}
 _ITEM = struct.Struct("7Q2q")
+_IS_PREFIX, _IS_DIRTY, _IS_WRITTEN = 1, 2, 4  # the flags of an item
 
 
 @dataclass(slots=True)
@@ -51,6 +52,10 @@ class Info:
     """As given when the value was written. Listings do not report it."""
     revision: str | None = field(default=None, compare=False)
     """The ID of the revision that `Client.list` read, if it is known."""
+    dirty: bool = field(default=False, compare=False)
+    """Whether the value was written to a cache namespace and is not in the origin yet."""
+    written: bool = field(default=False, compare=False, repr=False)
+    """In a listing: whether it was written to a cache namespace, which orders its version."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +116,20 @@ class Job:
     """The part of `bytes` that was not cached already."""
     cached_bytes: int
     """The part of `total_bytes` that was cached at the end."""
+
+
+@dataclass(frozen=True)
+class Backlog:
+    """The writes and deletes that `Client.flush` is still waiting for."""
+
+    changes: int
+    bytes: int
+    sent_bytes: int
+    """The part of `bytes` that has been sent ahead, as parts of large values."""
+    age_seconds: float
+    """The age of the oldest change."""
+    error: str | None
+    """Why the uploads are failing, if they are."""
 
 
 @dataclass(frozen=True)
@@ -250,7 +269,7 @@ def _check_text(name: str, text: object) -> None:
 def decode_items(body: bytes) -> Iterator[Info]:
     end = 0
     while end < len(body):
-        key_size, pin_size, etag_size, json_size, size, version, is_prefix, expires, modified = (
+        key_size, pin_size, etag_size, json_size, size, version, flags, expires, modified = (
             _ITEM.unpack_from(body, end)
         )
         key_start = end + _ITEM.size
@@ -263,10 +282,12 @@ def decode_items(body: bytes) -> Iterator[Info]:
             size,
             version,
             _decode_time(expires),
-            bool(is_prefix),
+            bool(flags & _IS_PREFIX),
             body[pin_start:etag_start],
             _decode_time(modified),
             body[etag_start:json_start].decode(),
+            dirty=bool(flags & _IS_DIRTY),
+            written=bool(flags & _IS_WRITTEN),
         )
         if json_size:
             attributes = json.loads(body[json_start:end])

@@ -119,6 +119,11 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         with ThreadPoolExecutor(self.batch_size) as threads:
             return list(threads.map(call, *arguments))
 
+    def flush(self, path: str, **options: Any) -> None:
+        """Wait until the origin has what was written under `path`. See `kvd.Client.flush`."""
+        with self._resolve(path) as (client, key):
+            client.flush(key, **options)
+
     # Metadata
 
     def info(self, path: str, **_: Any) -> Details:
@@ -128,7 +133,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         with self._resolve(path) as (client, key):
             if not key:
                 return _directory(path)
-            if client.origin and not client.revision:
+            if client._follows_revisions:
                 # A listing of "d/" does not cover the key "d", so stat would ask the origin.
                 with contextlib.suppress(NotListedError, UnknownRevisionError):
                     return self._info(client.at(), path, key)
@@ -580,6 +585,10 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 raise InvalidError(f"cannot move {count} files to {target!r}; move them one by one")
         # The sources include directories, which disappear as their files move.
         sources = self._strip_protocol([source for source, _ in pairs])
+        targets = self._strip_protocol([target for _, target in pairs])
+        if len(pairs) > 1 and self._writes_back(sources + targets) and not {*sources} & {*targets}:
+            self._move_in_write_order(dict(zip(sources, targets, strict=True)))
+            return
         directories = {parent for source in sources for parent in _ancestors(source)}
 
         def move(source: str, target: str) -> None:
@@ -591,6 +600,25 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
         self._in_order(move, pairs)
         self._empty_directories.difference_update(sources)
+
+    def _writes_back(self, paths: list[str]) -> bool:
+        """Report whether the paths are all in one writable cache namespace."""
+        with self._resolve(paths[0]) as (client, _):
+            return client._pool.writes_back and self._same_namespace(min(paths), max(paths))
+
+    def _move_in_write_order(self, targets: dict[str, str]) -> None:
+        """Move files so that the origin never has a marker without the files written before it."""
+        namespace = next(iter(targets)).partition("/")[0]
+        with self._resolve(namespace) as (client, _):
+            files = _oldest_first(client, [source.partition("/")[2] for source in targets])
+            for file in files:
+                target = targets[f"{namespace}/{file.key}"]
+                client.copy(file.key, self._key(target))
+                self._file_created(target)
+            for file in reversed(files):
+                with contextlib.suppress(ConflictError):  # keep a source that was overwritten
+                    client.delete(file.key, if_version=file.version)
+        self._empty_directories.difference_update(targets)
 
     def _move_file(self, source: str, target: str) -> None:
         if source == target:
@@ -656,7 +684,11 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _delete(self, paths: Collection[str]) -> None:
         for namespace, keys in _by_namespace(paths):
             with self._resolve(namespace) as (client, _):
-                client.delete_many(keys)
+                if client._pool.writes_back and len(keys) > 1:
+                    for file in reversed(_oldest_first(client, keys)):
+                        client.delete(file.key)
+                else:
+                    client.delete_many(keys)
         self._empty_directories.difference_update(paths)
 
 
@@ -692,6 +724,16 @@ def _by_namespace(paths: Iterable[str]) -> Iterator[tuple[str, list[str]]]:
     parts = sorted(path.partition("/") for path in paths)
     for namespace, group in itertools.groupby(parts, lambda part: part[0]):
         yield namespace, [key for _, _, key in group if key]
+
+
+def _oldest_first(client: Client, keys: list[str]) -> list[Info]:
+    """Describe the keys that exist, in the order of the Go SDK's `ListInWriteOrder`."""
+    wanted = set(keys)
+    prefix = os.path.commonprefix(keys)  # noqa: RUF071 (it need not be a directory)
+    files = [info for info in client.list(prefix) if info.key in wanted]
+    listed = [info for info in files if not info.written]
+    listed.sort(key=lambda info: (info.modified.timestamp() if info.modified else 0, -info.size))
+    return listed + sorted((info for info in files if info.written), key=lambda info: info.version)
 
 
 def _ancestors(path: str) -> Iterator[str]:

@@ -1,0 +1,119 @@
+"""Namespaces that write back to their origin."""
+
+import fsspec
+import pytest
+
+import kvd
+
+
+@pytest.fixture
+def runs(cluster, key):
+    """A client of a new namespace whose origin is the directory `key`."""
+    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=files/{key}", "--writable")
+    with kvd.Client(f"n{key}") as client:
+        yield client
+
+
+@pytest.fixture
+def remote(cluster, writable_s3, key):
+    """A client of a new namespace in `writable_s3`."""
+    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=writable/{key}", "--writable")
+    with kvd.Client(f"n{key}", timeout=3) as client:
+        yield client
+    writable_s3.set_faults()
+
+
+def test_flush(runs, origin, key):
+    model = bytes(range(256)) * 20_000
+    with runs.open("step-1/model.tmp", "wb") as file:
+        file.write(model)
+    runs.rename("step-1/model.tmp", "step-1/model.pt")
+    runs.put("latest", b"1")
+    assert [info.key for info in runs.list()] == ["latest", "step-1/model.pt"]
+
+    reports = []
+    runs.flush(progress=reports.append)
+    assert reports[-1].changes == 0
+    assert [path.name for path in (origin / key / "step-1").iterdir()] == ["model.pt"]
+    assert (origin / key / "step-1/model.pt").read_bytes() == model
+    assert not runs.stat("latest").dirty
+
+
+def test_flush_without_an_origin_returns(client, cache):
+    client.flush()
+    cache.flush()
+
+
+def test_fsspec_sees_writes_on_top_of_a_revision(runs, write, origin, key):
+    write({"d/old": b"old", "d/kept": b"kept"})
+    runs.refresh()
+    fs, root = fsspec.filesystem("kvd"), runs.namespace
+    fs.pipe(f"{root}/d/new", b"new")
+    fs.rm(f"{root}/d/old")
+    assert fs.exists(f"{root}/d/new")
+    assert not fs.exists(f"{root}/d/old")
+    assert fs.find(root) == [f"{root}/d/kept", f"{root}/d/new"]
+    fs.flush(f"kvd://{root}/d")
+    assert sorted(path.name for path in (origin / key / "d").iterdir()) == ["kept", "new"]
+
+
+def test_fsspec_keeps_the_order_of_writes(runs, monkeypatch):
+    fs, root, calls = fsspec.filesystem("kvd"), runs.namespace, []
+    for name in "b", "a", ".metadata":
+        runs.put(f"tmp/{name}", b"data")
+
+    def record(method):
+        def call(client, key, *args, **options):
+            calls.append(key)
+            return method(client, key, *args, **options)
+
+        monkeypatch.setattr(kvd.Client, method.__name__, call)
+
+    record(kvd.Client.copy)
+    record(kvd.Client.delete)
+    fs.mv(f"{root}/tmp", f"{root}/done", recursive=True)
+    assert calls == ["tmp/b", "tmp/a", "tmp/.metadata", "tmp/.metadata", "tmp/a", "tmp/b"]
+    fs.rm(f"{root}/done", recursive=True)
+    assert calls[6:] == ["done/.metadata", "done/a", "done/b"]
+    assert not any(runs.list())
+
+
+def test_conflict(cluster, runs, write, origin, key):
+    runs.put("latest", b"1")
+    runs.flush()
+    write({"latest": b"theirs"})
+    runs.put("latest", b"2")
+    with pytest.raises(kvd.OriginConflictError, match="latest"):
+        runs.flush()
+    assert (origin / key / "latest").read_bytes() == b"theirs"
+    assert runs.get("latest") == b"2"
+    cluster.kvctl("-n", runs.namespace, "resolve", "latest", "--overwrite")
+    runs.flush()
+    assert (origin / key / "latest").read_bytes() == b"2"
+
+
+@pytest.mark.parametrize(
+    ("faults", "error"),
+    [
+        ({"ReadOnly": True}, kvd.OriginDeniedError),
+        ({"Full": True}, kvd.OriginFullError),
+        ({"Failure": "unavailable"}, kvd.TimedOutError),
+    ],
+)
+def test_failing_origin_loses_nothing(remote, writable_s3, faults, error):
+    writable_s3.set_faults(**faults)
+    remote.put("model", b"weights")
+    with pytest.raises(error):
+        remote.flush(timeout=1 if error is kvd.TimedOutError else 60)
+    assert remote.stat("model").dirty
+    writable_s3.set_faults()
+    remote.flush(timeout=60)
+    assert not remote.stat("model").dirty
+
+
+def test_dirty_limit(cluster, remote, writable_s3):
+    cluster.kvctl("namespace", "set", remote.namespace, "--dirty-limit=1MiB")
+    writable_s3.set_faults(Full=True)
+    with pytest.raises(kvd.DirtyLimitError):
+        for i in range(100):
+            remote.put(str(i), bytes(300_000))
