@@ -36,7 +36,7 @@ func (r *request) list(bucket string, q listQuery) (page, error) {
 	if err != nil || q.limit == 0 {
 		return page{}, err
 	}
-	if c.Origin() == "" || c.Revision() != "" {
+	if c.Writable() || c.Revision() != "" {
 		return readPage(r.ctx, c, q)
 	}
 	// Recording a large prefix takes longer than a client waits for a page. The first page starts
