@@ -52,6 +52,24 @@ groups:
           summary: "Namespace {{ $labels.namespace }} cannot read from its origin."
           description: Check the origin's availability and the nodes' credentials.
 
+      - alert: KvdUploadsBlocked
+        expr: max by (job, namespace, reason) (kvd_writeback_blocked{reason!="unavailable"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Namespace {{ $labels.namespace }} cannot write to its origin: {{ $labels.reason }}."
+          description: kvctl cluster health shows the key and the remedy. Writes fail at the dirty limit.
+
+      - alert: KvdUploadsBehind
+        expr: |
+          max by (job, namespace) (kvd_writeback_oldest_age_seconds) > 900
+            or max by (job, namespace) (kvd_writeback_dirty_bytes / kvd_writeback_dirty_limit_bytes) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The origin of namespace {{ $labels.namespace }} is falling behind its writes."
+          description: Only the cluster has them. kvctl flush shows what is left, and any error.
+
       - alert: KvdNodeDown
         expr: up{job=~".*kvd.*"} == 0
         for: 5m

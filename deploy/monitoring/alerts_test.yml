@@ -227,3 +227,36 @@ tests:
             exp_annotations:
               summary: The certificate of a expires within a week.
               description: Replace the certificate file. No restart is needed.
+
+  - interval: 1m
+    input_series:
+      - {series: 'kvd_writeback_blocked{job="kvd", instance="a", namespace="runs", reason="unavailable"}', values: 1+0x9 stale}
+      - {series: 'kvd_writeback_blocked{job="kvd", instance="a", namespace="runs", reason="conflict"}', values: _x10 1+0x10}
+    alert_rule_test:
+      - {alertname: KvdUploadsBlocked, eval_time: 9m}
+      - alertname: KvdUploadsBlocked
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvd, namespace: runs, reason: conflict}
+            exp_annotations:
+              summary: "Namespace runs cannot write to its origin: conflict."
+              description: kvctl cluster health shows the key and the remedy. Writes fail at the dirty limit.
+
+  - interval: 1m
+    input_series:
+      - {series: 'kvd_writeback_oldest_age_seconds{job="kvd", instance="a", namespace="old"}', values: 0+60x30}
+      - {series: 'kvd_writeback_dirty_bytes{job="kvd", instance="a", namespace="large"}', values: 0+5x30}
+      - {series: 'kvd_writeback_dirty_limit_bytes{job="kvd", instance="a", namespace="large"}', values: 100+0x30}
+    alert_rule_test:
+      - {alertname: KvdUploadsBehind, eval_time: 20m}
+      - alertname: KvdUploadsBehind
+        eval_time: 23m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvd, namespace: old}
+            exp_annotations:
+              summary: The origin of namespace old is falling behind its writes.
+              description: Only the cluster has them. kvctl flush shows what is left, and any error.
+          - exp_labels: {severity: warning, job: kvd, namespace: large}
+            exp_annotations:
+              summary: The origin of namespace large is falling behind its writes.
+              description: Only the cluster has them. kvctl flush shows what is left, and any error.

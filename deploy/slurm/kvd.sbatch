@@ -5,6 +5,8 @@
 #
 # The command finds the cluster through its environment and the dataset in the namespace "dataset".
 # With MOUNT=1, it also finds the dataset as files in $DATASET_DIR, which needs FUSE on the nodes.
+# With CHECKPOINTS=s3://my-bucket/runs, what it writes to the namespace "checkpoints" goes to that
+# origin, and the job ends only once it is there.
 # kvd and kvctl must be on PATH, and all nodes must share the working directory.
 #
 #SBATCH --job-name=kvd
@@ -18,6 +20,10 @@ if [ $# -lt 2 ]; then
 fi
 origin=$1
 shift
+stores=(--store "dataset=$origin")
+if [ -n "${CHECKPOINTS:-}" ]; then
+	stores+=(--store "checkpoints=$CHECKPOINTS")
+fi
 
 # Set a memory budget, or kvd would size itself to the memory limit of the whole job.
 memory=${CACHE_MEMORY:-16GiB}
@@ -39,18 +45,28 @@ on_each_node=(srun --overlap --gres=none --propagate=NONE --ntasks="${#hosts[@]}
 "${on_each_node[@]}" mkdir -m 700 "$scratch"
 "${on_each_node[@]}" --output='kvd-%j-%N.log' sh -c 'exec kvd start --advertise "$SLURMD_NODENAME" "$@"' sh \
 	--listen :7400 --join "$endpoints" --bootstrap-expect "${#seeds[@]}" --credentials "$certs/node" \
-	--data-dir "$scratch/data" --shm-dir "$scratch/shm" --memory "$memory" --store "dataset=$origin" &
+	--data-dir "$scratch/data" --shm-dir "$scratch/shm" --memory "$memory" "${stores[@]}" &
 cluster=$!
 
 mounts=
+writable=
 cleanup() {
+	flushed=1
 	if [ -n "$mounts" ]; then
 		"${on_each_node[@]}" fusermount3 -u -z "$DATASET_DIR" || kill "$mounts" || true
 		wait "$mounts" || true
 	fi
-	rm -rf "$certs"
+	# This also runs if the command has failed, when its last checkpoint matters most.
+	if [ -n "$writable" ] && ! kvctl -n checkpoints flush --wait "${FLUSH_WAIT:-30m}"; then
+		flushed=
+	fi
 	kill "$cluster" 2>/dev/null || true
 	wait "$cluster" || true
+	if [ -z "$flushed" ]; then
+		echo "some checkpoints did not reach their origin; the nodes' data is kept in $scratch on ${hosts[*]}, and their certificates in $certs" >&2
+		exit 1
+	fi
+	rm -rf "$certs"
 	"${on_each_node[@]}" rm -rf "$scratch"
 }
 trap cleanup EXIT
@@ -64,6 +80,10 @@ until kvctl namespace ls >/dev/null 2>&1; do
 	sleep 1
 done
 kvctl namespace create dataset --origin dataset
+if [ -n "${CHECKPOINTS:-}" ]; then
+	kvctl namespace create checkpoints --origin checkpoints --writable
+	writable=1
+fi
 
 if [ "${MOUNT:-0}" = 1 ]; then
 	export DATASET_DIR=$scratch/dataset
@@ -80,4 +100,9 @@ if [ "${MOUNT:-0}" = 1 ]; then
 	done
 fi
 
-srun --overlap --propagate=NONE "$@"
+# At the time limit Slurm stops the nodes too. To flush first, submit with --signal=B:USR1@600, which
+# ends the command ten minutes earlier.
+srun --overlap --propagate=NONE "$@" &
+job=$!
+trap 'kill "$job"; wait "$job"' USR1
+wait "$job"

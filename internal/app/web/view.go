@@ -84,6 +84,9 @@ type namespaceView struct {
 	StorageQuota uint64             `json:"storageQuota"`
 	WarmDone     float64            `json:"warmDone"`
 	WarmTotal    float64            `json:"warmTotal"`
+	Dirty        float64            `json:"dirty"` // written, and not yet in the origin
+	DirtyChanges float64            `json:"dirtyChanges"`
+	DirtyAge     float64            `json:"dirtyAge"` // of the oldest, in seconds
 	Clients      int                `json:"clients"`
 	Fallbacks    int                `json:"fallbacks"` // clients using a fallback transport
 
@@ -143,6 +146,12 @@ func (ns *namespaceView) add(s *kvdv1.Series) {
 		if isCache := ns.Origin != ""; isCache == (s.GetName() == "kvd_namespace_disk_tier_bytes") {
 			ns.Stored += current(s)
 		}
+	case "kvd_writeback_dirty_bytes":
+		ns.Dirty = max(ns.Dirty, current(s))
+	case "kvd_writeback_dirty_changes":
+		ns.DirtyChanges = max(ns.DirtyChanges, current(s))
+	case "kvd_writeback_oldest_age_seconds":
+		ns.DirtyAge = max(ns.DirtyAge, current(s))
 	case "kvd_cache_warm_bytes":
 		if s.GetLabels()["state"] == "done" {
 			ns.WarmDone += current(s)

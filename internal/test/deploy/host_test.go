@@ -62,6 +62,7 @@ func TestPackageUnderSystemd(t *testing.T) {
 func TestSlurm(t *testing.T) {
 	net, home, sample := newNetwork(t), t.TempDir(), rand.Text()
 	writeFile(t, home+"/dataset/sample", sample)
+	run(t, "mkdir", home+"/runs")
 	run(t, "cp", repo+"/deploy/slurm/kvd.sbatch", "testdata/slurm.conf", home)
 	run(t, "chown", "-R", "1000", home)
 	var hosts []*container
@@ -75,10 +76,12 @@ func TestSlurm(t *testing.T) {
 	background(t, hosts[0].sh("slurmctld -D")...)
 	await(t, hosts[0].sh(`test "$(sinfo -h -r -t idle -o %D)" = 3`)...)
 
-	_, err := try(hosts[0].sh(`cd /home; CACHE_MEMORY=1GiB setpriv --reuid=1000 --regid=1000 --clear-groups \
-		sbatch --wait --nodes 3 --output job.log kvd.sbatch file:///home/dataset kvctl -n dataset get sample`)...)
+	_, err := try(hosts[0].sh(`cd /home; CACHE_MEMORY=1GiB CHECKPOINTS=file:///home/runs setpriv --reuid=1000 --regid=1000 --clear-groups \
+		sbatch --wait --nodes 3 --output job.log kvd.sbatch file:///home/dataset \
+		sh -c 'kvctl -n dataset get sample && kvctl -n checkpoints put saved --file dataset/sample'`)...)
 	require.NoError(t, err, run(t, "sh", "-c", `tail "$0"/*.log || true`, home))
 	require.Equal(t, 3, strings.Count(run(t, "cat", home+"/job.log"), sample))
+	require.Equal(t, sample, run(t, "cat", home+"/runs/saved"))
 	for _, h := range hosts {
 		require.Empty(t, run(t, h.sh("find /home /tmp -type d -name '*kvd-*'")...), "the job must clean up")
 	}

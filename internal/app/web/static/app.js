@@ -62,6 +62,7 @@ const NAMESPACE_COLUMNS = [
   ["Source", "", sources],
   ["In memory", "", (ns) => usage(ns.memory, ns.memoryQuota)],
   ["Stored", "", (ns) => usage(ns.stored, ns.storageQuota)],
+  ["Not uploaded", "", (ns) => ns.dirtyChanges && [bytes(ns.dirty), muted(` oldest ${count(ns.dirtyAge)} s`)]],
   ["Warm-up", "", (ns) => ns.warmTotal && usage(ns.warmDone, ns.warmTotal)],
 ];
 const RANK_COLUMNS = [
