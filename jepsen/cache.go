@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"os"
 	"path/filepath"
 	"slices"
@@ -62,8 +63,11 @@ func (b mountedBucket) Exists() bool {
 
 // opsPerSecond returns the rate of all processes together, or 0 for no limit.
 func (r *run) opsPerSecond() float64 {
-	if r.origin() != "" && (r.f.rate == 0 || r.f.rate > maxCacheRate) {
-		return maxCacheRate
+	switch {
+	case r.origin() != "":
+		return min(cmp.Or(r.f.rate, maxCacheRate), maxCacheRate)
+	case r.f.writesBack():
+		return min(cmp.Or(r.f.rate, maxCheckpointRate), maxCheckpointRate)
 	}
 	return r.f.rate
 }

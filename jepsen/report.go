@@ -21,6 +21,7 @@ import (
 var essential = map[string][]string{
 	"set": {"add", "list"}, "session": {"session get"}, "stale": {"stale get"}, "lock": {"add", "drop"}, "once": {"swap"}, "list": {"list"},
 	"compose": {"append", "copy", "rename"}, "cache": {"refresh", "epoch", "unmount"},
+	"checkpoint": {"save", "move", "flush", "load", "survey", "arrive"},
 }
 
 // minCompletedPercent is the share of operations that must get a definite result.
@@ -35,9 +36,9 @@ func coverage(h *history.History) func(*check.Report) []string {
 		stored, read := 0, 0
 		for what, n := range done {
 			switch what {
-			case "put", "add", "swap", "append", "copy", "rename", "rewrite":
+			case "put", "add", "swap", "append", "copy", "rename", "rewrite", "save", "move":
 				stored += n
-			case "del", "drop", "unmount":
+			case "del", "drop", "unmount", "erase", "flush", "relist", "arrive":
 			default:
 				read += n
 			}
@@ -147,6 +148,9 @@ func neverSeen(h *history.History) []string {
 func requiredTransports(h history.Header) []string {
 	if h.Workload == "list" || h.Workload == "set" {
 		return nil // these workloads mostly call List, which always uses gRPC
+	}
+	if h.Workload == "checkpoint" {
+		return nil // it reads too little
 	}
 	switch h.Settings["transport"] {
 	case "mixed":

@@ -58,7 +58,7 @@ type run struct {
 	load *workload.Workload
 
 	env     *env.Env
-	origins map[uint64]*s3test.Server // by node; empty unless there are origin faults
+	origins map[uint64]*s3test.Server // by node; empty unless the origin is an S3 server
 	workers []*worker.Worker          // one per client host
 	ctl     *worker.Worker
 	clients []clientRef
@@ -173,6 +173,9 @@ func (r *run) prepare(ctx context.Context) error {
 	if r.rec, err = history.Create(filepath.Join(r.dir, "history.jsonl"), r.header(namespaces)); err != nil {
 		return err
 	}
+	if err := r.serveBucket(); err != nil {
+		return err
+	}
 	return r.startCluster(ctx)
 }
 
@@ -245,6 +248,8 @@ func (f *flags) skipReason(kind string) string {
 		return "--addresses has no address for a spare node"
 	case nemesis.NeedsCache(kind) && f.workload != "cache":
 		return "requires the cache workload"
+	case nemesis.NeedsWriteBack(kind) && !f.writesBack():
+		return "requires the checkpoint workload"
 	case kind == nemesis.Upgrade && f.upgradeFrom == "":
 		return "requires --upgrade-from"
 	}
@@ -425,7 +430,8 @@ func (r *run) startWorker(ctx context.Context, host string, clients []worker.Cli
 	}
 	cmd.Stderr = logFile
 	cfg := worker.Config{
-		Name: host, Endpoints: r.env.Endpoints(), Clients: clients, Origin: r.origin(), CallTimeout: r.f.opTimeout, DialTimeout: startTimeout,
+		Name: host, Endpoints: r.env.Endpoints(), Clients: clients, Origin: r.origin(), WriteBack: r.f.writesBack(),
+		CallTimeout: r.f.opTimeout, DialTimeout: startTimeout,
 	}
 	if r.f.transport == verbs {
 		// Software RDMA on an emulated CPU is slow to connect and to read.
@@ -555,7 +561,7 @@ func (r *run) execute(ctx context.Context) *history.End {
 	}
 	heal, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	if err := errors.Join(herr, r.env.VerifyCuts(), n.Settle(heal), r.awaitProgress(heal), r.awaitNodes(heal)); err != nil {
+	if err := errors.Join(herr, r.env.VerifyCuts(), n.Settle(heal), r.awaitProgress(heal), r.awaitNodes(heal), r.flush(heal, procs[0])); err != nil {
 		end.Progress = err.Error()
 	} else {
 		took := time.Since(began)
@@ -571,45 +577,6 @@ func (r *run) execute(ctx context.Context) *history.End {
 	}
 	r.collectStats(end)
 	return end
-}
-
-// A goal stops a run once its minimum duration has elapsed and every fault kind has had an
-// observable effect.
-type goal struct {
-	mu     sync.Mutex
-	unseen map[string]bool
-	enough bool // the minimum duration has elapsed
-	stop   func()
-}
-
-func newGoal(kinds []string, stop func()) *goal {
-	g := &goal{unseen: map[string]bool{}, stop: stop}
-	for _, k := range kinds {
-		g.unseen[k] = true
-	}
-	return g
-}
-
-func (g *goal) record(f history.Fault) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if f.Seen {
-		delete(g.unseen, f.Kind)
-	}
-	g.endIfReached()
-}
-
-func (g *goal) longEnough() {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.enough = true
-	g.endIfReached()
-}
-
-func (g *goal) endIfReached() {
-	if g.enough && len(g.unseen) == 0 {
-		g.stop()
-	}
 }
 
 // gets returns the number of completed gets by transport.

@@ -63,7 +63,7 @@ func (x *index) checkRevisions(ops []*history.Op) int {
 
 	firstReader := map[string]*history.Op{} // by revision
 	for _, op := range ops {
-		if op.Kind.Cached() && op.Corruption != "" {
+		if op.Kind.Cached() && !op.Kind.WritesBack() && op.Corruption != "" {
 			x.report(KindTorn, op, op.Opened, "operation %d found corruption: %s", op.ID, op.Corruption)
 		}
 		if op.Opened == "" {

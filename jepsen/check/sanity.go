@@ -20,6 +20,8 @@ const (
 	KindLock         = "lock"
 	KindList         = "list"
 	KindCompose      = "composition" // wrong contents after a copy, rename or append
+	KindWriteBack    = "write-back"  // a reader or the origin missed an acknowledged change
+	KindCheckpoint   = "checkpoint"  // the origin showed an incomplete checkpoint
 	KindLeak         = "leak"        // chunks that no value uses
 	KindRevision     = "revision"    // a reader did not get exactly its revision
 	KindHealth       = "health"      // the health report did not match a fault

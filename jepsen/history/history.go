@@ -35,6 +35,16 @@ const (
 	Unmount Kind = "unmount" // hide the origin from Node for a moment
 	Refresh Kind = "refresh" // list the origin, and then the resulting Revision
 	Epoch   Kind = "epoch"   // list Revision, or the current one if that is empty, and read Keys from it
+
+	// These concern a namespace that writes back to its origin.
+	Save   Kind = "save"
+	Move   Kind = "move" // rename Source, which holds Value
+	Erase  Kind = "erase"
+	Flush  Kind = "flush" // wait for the origin to have the keys with the prefix Key
+	Load   Kind = "load"
+	Survey Kind = "survey" // list the Keys with the prefix Key
+	Relist Kind = "relist" // refresh, after which reads of uploaded keys can go through the revision
+	Arrive Kind = "arrive" // recorded by the origin: it now has Got at Key, or nothing if that is 0
 )
 
 // ComposedPrefix starts the keys whose values are built by Append, Copy and Rename.
@@ -44,10 +54,19 @@ const ComposedPrefix = "compose/"
 const OriginPrefix = "train/"
 
 // Cached reports whether the operation concerns a cache namespace or its origin.
-func (k Kind) Cached() bool { return k == Rewrite || k == Unmount || k == Refresh || k == Epoch }
+func (k Kind) Cached() bool {
+	return k == Rewrite || k == Unmount || k == Refresh || k == Epoch || k.WritesBack()
+}
+
+// WritesBack reports whether the operation concerns a writable cache namespace or its origin.
+func (k Kind) WritesBack() bool {
+	return k == Save || k == Move || k == Erase || k == Flush || k == Load || k == Survey || k == Relist || k == Arrive
+}
 
 // Writes reports whether the operation can modify a replicated key.
-func (k Kind) Writes() bool { return k.Stores() || k == Del || k == Drop }
+func (k Kind) Writes() bool {
+	return k.Stores() || k == Del || k == Drop || k == Save || k == Move || k == Erase
+}
 
 // Stores reports whether the operation stores a value when applied.
 func (k Kind) Stores() bool { return k == Put || k == Add || k == Swap || k.Derives() }
@@ -89,12 +108,12 @@ type Op struct {
 	Kind        Kind   `json:"kind"`
 	Consistency string `json:"consistency,omitempty"` // empty means linearizable
 	Key         string `json:"key,omitempty"`         // the prefix, for List
-	Source      string `json:"source,omitempty"`      // Copy and Rename
+	Source      string `json:"source,omitempty"`      // Copy, Rename and Move
 	Value       uint64 `json:"value,omitempty"`
 	Size        int    `json:"size,omitempty"`
 	Expect      uint64 `json:"expect,omitempty"`
 
-	Keys  []string `json:"keys,omitempty"`  // Many and Epoch: keys to read
+	Keys  []string `json:"keys,omitempty"`  // Many and Epoch: keys to read; Survey: keys found
 	After string   `json:"after,omitempty"` // List: start after this key
 	Limit int      `json:"limit,omitempty"` // List: maximum number of keys, or 0 for all
 	Page  int      `json:"page,omitempty"`  // List: keys per page
@@ -300,7 +319,10 @@ func (h *History) add(l line, first bool, ids map[uint64]bool) error {
 }
 
 var (
-	kinds    = []Kind{Get, Put, Add, Swap, Del, Drop, Many, List, Append, Copy, Rename, Rewrite, Unmount, Refresh, Epoch}
+	kinds = []Kind{
+		Get, Put, Add, Swap, Del, Drop, Many, List, Append, Copy, Rename, Rewrite, Unmount, Refresh, Epoch,
+		Save, Move, Erase, Flush, Load, Survey, Relist, Arrive,
+	}
 	outcomes = []Outcome{OK, Absent, Conflict, Fail, Unknown}
 	levels   = []string{"", "session", "stale"} // empty means linearizable
 )

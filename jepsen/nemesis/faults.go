@@ -32,7 +32,7 @@ type Runner struct {
 	InlineLimit int
 	// Gets, if set, returns the number of completed gets by transport.
 	Gets func() map[string]uint64
-	// Origins holds the S3 server of each node, by ID. Only origin faults need it.
+	// Origins holds the S3 server of each node, by ID. Only origin and upload faults need it.
 	Origins map[uint64]*s3test.Server
 
 	fills uint64 // makes filler keys unique; only process faults use it, one at a time
@@ -242,6 +242,8 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 		return checkHealth(ctx, n, f, func() error { return r.drive(ctx, e, n, f) })
 	case OriginHang, OriginReset, OriginDeny, OriginGarble, OriginOutage:
 		return checkHealth(ctx, n, f, func() error { return r.origin(ctx, e, n, f) })
+	case UploadFail, UploadRefuse, UploadLost, UploadLate:
+		return r.upload(ctx, e, f)
 	case ClockJump:
 		return r.clockJump(ctx, e, n, f)
 	case Halves:

@@ -51,6 +51,11 @@ const (
 	OriginGarble = "origin-garble" // answer it with a proxy's page
 	OriginOutage = "origin-outage" // refuse the requests of all nodes
 
+	UploadFail   = "upload-fail"   // leave requests to a writable origin unanswered, or fail some
+	UploadRefuse = "upload-refuse" // make it read-only or full
+	UploadLost   = "upload-lost"   // apply some writes, but lose their responses
+	UploadLate   = "upload-late"   // lose the responses first, and apply the writes when the fault ends
+
 	BitFlip      = "bit-flip"      // flip a bit in one of a node's files
 	Truncate     = "truncate"      // truncate one of a node's files
 	Rollback     = "rollback"      // restore an older copy of a node's directory
@@ -66,6 +71,7 @@ var (
 	chaosKinds   = []string{SlowDisk, StallSync, FailSync, DiskFull, ClockJump}
 	driveKinds   = []string{DriveHang, DriveSlow, DriveFull, DriveFail, DriveWrong}
 	originKinds  = []string{OriginHang, OriginReset, OriginDeny, OriginGarble, OriginOutage}
+	uploadKinds  = []string{UploadFail, UploadRefuse, UploadLost, UploadLate}
 	networkKinds = []string{Halves, Ring, Bridge, OneWay, IsolateLeader, ClientLeader, Flap}
 	memberKinds  = []string{Churn, Moves, Drain, Replace}
 	damageKinds  = []string{BitFlip, Truncate, Rollback, Wipe, AddressReuse}
@@ -73,7 +79,7 @@ var (
 
 // Kinds returns all fault kinds.
 func Kinds() []string {
-	return slices.Concat(processKinds, chaosKinds, driveKinds, originKinds, networkKinds, memberKinds, damageKinds)
+	return slices.Concat(processKinds, chaosKinds, driveKinds, originKinds, uploadKinds, networkKinds, memberKinds, damageKinds)
 }
 
 // NeedsChaos reports whether a fault needs a kvd built with the chaos tag.
@@ -86,6 +92,9 @@ func NeedsCache(kind string) bool { return slices.Contains(driveKinds, kind) || 
 
 // NeedsS3 reports whether a fault needs the cache namespace's origin to be an S3 server.
 func NeedsS3(kind string) bool { return slices.Contains(originKinds, kind) }
+
+// NeedsWriteBack reports whether a fault needs a workload that writes to an origin.
+func NeedsWriteBack(kind string) bool { return slices.Contains(uploadKinds, kind) }
 
 // NeedsSpare reports whether a fault needs a spare node.
 func NeedsSpare(kind string) bool { return slices.Contains(memberKinds, kind) }
@@ -107,7 +116,7 @@ func NeedsReplicas(kind string) bool {
 }
 
 // ParseKinds parses a comma-separated list of fault kinds and groups. The groups are all, none,
-// process, disk (which includes clock faults), drive, origin, network, membership and damage.
+// process, disk (which includes clock faults), drive, origin, upload, network, membership and damage.
 func ParseKinds(s string) ([]string, error) {
 	var out []string
 	for _, name := range strings.Split(s, ",") {
@@ -123,6 +132,8 @@ func ParseKinds(s string) ([]string, error) {
 			out = append(out, driveKinds...)
 		case name == "origin":
 			out = append(out, originKinds...)
+		case name == "upload":
+			out = append(out, uploadKinds...)
 		case name == "network":
 			out = append(out, networkKinds...)
 		case name == "membership":
@@ -133,7 +144,7 @@ func ParseKinds(s string) ([]string, error) {
 		case slices.Contains(Kinds(), name):
 			out = append(out, name)
 		default:
-			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, drive, origin, network, membership, damage or a subset of %s", name, strings.Join(Kinds(), ","))
+			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, drive, origin, upload, network, membership, damage or a subset of %s", name, strings.Join(Kinds(), ","))
 		}
 	}
 	slices.Sort(out)
@@ -177,6 +188,7 @@ var span = map[string][2]time.Duration{
 	// For drive and origin faults, the duration starts when health reports them.
 	DriveHang: lagSpan, DriveSlow: lagSpan, DriveFull: lagSpan, DriveFail: lagSpan, DriveWrong: lagSpan,
 	OriginHang: lagSpan, OriginReset: lagSpan, OriginDeny: lagSpan, OriginGarble: lagSpan, OriginOutage: lagSpan,
+	UploadFail: lagSpan, UploadRefuse: lagSpan, UploadLost: lagSpan, UploadLate: lagSpan,
 	// For damage faults, the duration is how long a second node lags before the damage is done.
 	BitFlip: lagSpan, Truncate: lagSpan, Rollback: lagSpan, Wipe: lagSpan, AddressReuse: lagSpan,
 	// These durations are the downtime per node.
@@ -206,7 +218,7 @@ type Lanes [3][]Event
 // lanes.
 var LaneNames = [3]string{"process", "network", "members"}
 
-var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds, driveKinds, originKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
+var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds, driveKinds, originKinds, uploadKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
 
 // Plan returns the fault schedule for a seed. Faults overlap across lanes but not within one, and a
 // lane uses each of its kinds before repeating any. The node count excludes the spare node. All

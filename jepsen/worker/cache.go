@@ -85,8 +85,13 @@ func (o Origin) rewrite(op *history.Op) error {
 func (s *server) createCache(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
 	defer cancel()
+	spec := admin.NamespaceSpec{Name: CacheName, Origin: CacheName}
+	if s.cfg.WriteBack {
+		spec.Writable = true
+		spec.DirtyLimit = dirtyLimit
+	}
 	for {
-		_, err := s.admin.CreateNamespace(ctx, admin.NamespaceSpec{Name: CacheName, Origin: CacheName})
+		_, err := s.admin.CreateNamespace(ctx, spec)
 		if err == nil || errors.Is(err, client.ErrAlreadyExists) {
 			return nil
 		}

@@ -15,6 +15,7 @@ type Config struct {
 	Endpoints   []string
 	Clients     []ClientConfig
 	Origin      Origin // if set, each client also connects to a cache namespace
+	WriteBack   bool   // likewise, for a writable one
 	CallTimeout time.Duration
 	DialTimeout time.Duration // for the first connection of each client
 	// ConnectTimeout and HedgeMin are passed to client.Config.

@@ -93,7 +93,7 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 		}
 		s.clients = append(s.clients, cl)
 	}
-	if s.cfg.Origin == "" {
+	if s.cfg.Origin == "" && !s.cfg.WriteBack {
 		return nil
 	}
 	if err := s.createCache(ctx); err != nil {
@@ -160,6 +160,8 @@ func (s *server) handle(ctx context.Context, req *request) response {
 			return response{Err: fmt.Sprintf("worker: there is no client %d", req.Client)}
 		}
 		switch {
+		case req.Op.Kind.WritesBack():
+			runWriteBack(ctx, s.caches[req.Client], req.Op)
 		case req.Op.Kind.Cached():
 			s.cfg.Origin.run(ctx, s.caches[req.Client], req.Op)
 		case req.Op.Composed():

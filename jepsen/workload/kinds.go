@@ -18,6 +18,7 @@ type Process struct {
 
 	key *Key // key of the operation in flight, if it has exactly one
 	ops int  // generated so far by the cache workload
+	job job  // of the checkpoint workload
 	// State of the lock workload.
 	lock        *Key
 	token       uint64 // value that identifies this process as the holder
@@ -39,6 +40,8 @@ type Workload struct {
 	// State of the cache workload.
 	created   atomic.Int64
 	revisions revisions
+
+	saved savedKeys // by the checkpoint workload
 }
 
 // One in readerEvery processes only reads, so that reads continue while the others are blocked
@@ -53,7 +56,7 @@ func (w *Workload) onlyReads(p *Process) bool {
 
 // Names returns the names of all workloads.
 func Names() []string {
-	return []string{"register", "set", "session", "stale", "lock", "once", "list", "large", "compose", "cache"}
+	return []string{"register", "set", "session", "stale", "lock", "once", "list", "large", "compose", "cache", "checkpoint"}
 }
 
 // New returns the named workload.
@@ -70,6 +73,9 @@ func New(name string, set Settings) (*Workload, error) {
 	case "cache":
 		w.next = (*Workload).cache
 		w.done = (*Workload).observeRevision
+	case "checkpoint":
+		w.next = (*Workload).checkpoint
+		w.done = (*Workload).observeCheckpoint
 	case "set":
 		w.next, w.dirs = (*Workload).set, true
 		set.Keys = max(1, set.Keys/4)
@@ -123,6 +129,8 @@ func (w *Workload) read(p *Process) *history.Op {
 		return w.atStale(p, history.Get)
 	case "cache":
 		return w.epoch(p)
+	case "checkpoint":
+		return w.restore(p)
 	}
 	op := w.on(p, history.Get)
 	switch w.Name {
@@ -151,6 +159,12 @@ func (w *Workload) Final(readers int) [][]*history.Op {
 	if w.Name == "cache" {
 		for r := range readers {
 			ops[r] = w.finalEpoch()
+		}
+		return ops
+	}
+	if w.Name == "checkpoint" {
+		for r := range readers {
+			ops[r] = w.finalRestore(r, readers)
 		}
 		return ops
 	}

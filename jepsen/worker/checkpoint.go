@@ -1,0 +1,58 @@
+package worker
+
+import (
+	"context"
+	"errors"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/jepsen/history"
+)
+
+// dirtyLimit is less than the checkpoints that the jobs keep, so that uploaded values are evicted.
+const dirtyLimit = 16 << 20
+
+// runWriteBack executes an operation for which [history.Kind.WritesBack] is true, and fills in its
+// result and timestamps.
+func runWriteBack(ctx context.Context, c *client.Client, op *history.Op) {
+	key := []byte(op.Key)
+	op.Call = Now()
+	var err error
+	switch op.Kind {
+	case history.Save:
+		_, err = c.Put(ctx, key, Value(op.Value, op.Size))
+	case history.Move:
+		_, err = c.Rename(ctx, []byte(op.Source), key)
+	case history.Erase:
+		if _, err = c.Delete(ctx, key); errors.Is(err, client.ErrNotFound) {
+			err = nil // an earlier attempt has deleted it
+		}
+	case history.Flush:
+		err = c.Flush(ctx, key, nil)
+	case history.Relist:
+		_, err = c.Refresh(ctx, []byte(history.CheckpointPrefix), client.RefreshOptions{Force: true})
+	case history.Load:
+		err = get(ctx, c, op)
+	case history.Survey:
+		err = survey(ctx, c, op)
+	}
+	op.Return = Now()
+	op.Outcome = Classify(op.Kind, err)
+	if op.Kind == history.Move && err != nil {
+		op.Outcome = history.Unknown // it has two steps
+	}
+	if err != nil && op.Outcome != history.Absent {
+		op.Err = err.Error()
+	}
+}
+
+func survey(ctx context.Context, c *client.Client, op *history.Op) error {
+	var keys []string
+	for item, err := range c.List(ctx, []byte(op.Key), client.KeysOnly()) {
+		if err != nil {
+			return err
+		}
+		keys = append(keys, string(item.Key))
+	}
+	op.Keys = keys
+	return nil
+}
