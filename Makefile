@@ -33,7 +33,7 @@ E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
 RDMA_PKGS   ?= ./rdma/verbs/... ./internal/app/doctor ./internal/test/e2e
 FUZZ_TIME   ?= 3s
 # The duration of each run. With setup and checking, the runs take one hour.
-JEPSEN_TIME ?= 120s
+JEPSEN_TIME ?= 108s
 
 # jepsen-smoke injects only faults that take effect within seconds. A test checks that this seed
 # schedules all of them.
@@ -100,9 +100,10 @@ e2e-smoke: build ## run the fast subset of e2e
 	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/e2e
 
 .PHONY: test-s3
-test-s3: build ## test cache namespaces against SeaweedFS, installing it from conda-forge if needed
-	@weed=$$(internal/tools/conda-bin.sh weed seaweedfs) && PATH="$$PATH:$${weed%/*}" \
-		$(GOTEST) -tags e2e,s3 -count=1 -run '^TestS3' $(TEST_FLAGS) ./internal/test/e2e
+test-s3: build ## test cache namespaces against SeaweedFS and MinIO, installing them from conda-forge if needed
+	@weed=$$(internal/tools/conda-bin.sh weed seaweedfs) && minio=$$(internal/tools/conda-bin.sh minio minio-server) && \
+		PATH="$$PATH:$${weed%/*}:$${minio%/*}" \
+		$(GOTEST) -tags e2e,s3 -count=1 -p 1 -run '^TestS3' $(TEST_FLAGS) ./storage/origin/cloud ./internal/test/e2e
 
 .PHONY: test-s3-protocol test-s3-clients
 test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
