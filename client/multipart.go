@@ -83,7 +83,7 @@ func (c *Client) Multipart(key []byte, id string) *Multipart {
 func (c *Client) newMultipart(key []byte) *Multipart {
 	key = bytes.Clone(key)
 	return &Multipart{c: c, key: key, upload: upload.Multipart{
-		Cluster: c.uploads(), Namespace: c.cluster.Namespace().ID, Key: c.storedKey(key),
+		Cluster: c.uploads(), Namespace: c.cluster.Namespace().ID, Key: c.cluster.StoredKey(key),
 	}}
 }
 
@@ -91,7 +91,7 @@ func (c *Client) newMultipart(key []byte) *Multipart {
 // and then age. It asks every shard.
 func (c *Client) ListMultiparts(ctx context.Context, prefix []byte) ([]MultipartInfo, error) {
 	ns := c.cluster.Namespace()
-	uploads, err := upload.ListMultiparts(ctx, c.uploads(), ns.ID, ns.Shards, c.storedKey(prefix))
+	uploads, err := upload.ListMultiparts(ctx, c.uploads(), ns.ID, ns.Shards, c.cluster.StoredKey(prefix))
 	if err != nil {
 		return nil, fmt.Errorf("list multipart uploads: %w", err)
 	}

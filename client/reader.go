@@ -53,7 +53,7 @@ func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Rea
 	r := c.newReader(ctx, o, info)
 	if m := r.manifest(); m != nil {
 		ns := c.cluster.Namespace()
-		upload.Hold(r.ctx, c.uploads(), &kvdv1.UploadRequest{NamespaceId: ns.ID, Key: c.storedKey(o.Key), Id: m.ID[:]}, ns.ChunkGrace)
+		upload.Hold(r.ctx, c.uploads(), &kvdv1.UploadRequest{NamespaceId: ns.ID, Key: c.cluster.StoredKey(o.Key), Id: m.ID[:]}, ns.ChunkGrace)
 	}
 	return r, nil
 }

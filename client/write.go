@@ -37,7 +37,7 @@ func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption
 
 func (c *Client) newPut(key, value []byte, manifest bool, o WriteOption) *kvdv1.PutRequest {
 	return &kvdv1.PutRequest{
-		NamespaceId: c.cluster.Namespace().ID, Key: c.storedKey(key), Value: value, Manifest: manifest,
+		NamespaceId: c.cluster.Namespace().ID, Key: c.cluster.StoredKey(key), Value: value, Manifest: manifest,
 		Precondition: o.precondition(), TtlMs: uint64((o.ttl + time.Millisecond - 1) / time.Millisecond),
 		Attributes: o.attributes().Encode(), ModifiedUnixMs: unixMillis(o.modTime), ExpiresUnixMs: unixMillis(o.expires),
 	}
@@ -48,7 +48,7 @@ func (c *Client) newPut(key, value []byte, manifest bool, o WriteOption) *kvdv1.
 func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o WriteOption) (uint64, error) {
 	req := c.newPut(key, value, manifest, o)
 	if c.WritesBack() && o.sourceKey != nil {
-		req.SourceKey = c.storedKey(o.sourceKey)
+		req.SourceKey = c.cluster.StoredKey(o.sourceKey)
 	}
 	var err error
 	req.Precondition, err = c.precondition(ctx, key, o)
@@ -80,7 +80,7 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}
-	req := &kvdv1.DeleteRequest{NamespaceId: c.cluster.Namespace().ID, Key: c.storedKey(key)}
+	req := &kvdv1.DeleteRequest{NamespaceId: c.cluster.Namespace().ID, Key: c.cluster.StoredKey(key)}
 	req.Precondition, err = c.withUnwrittenVersion(ctx, key, o.precondition())
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)

@@ -174,14 +174,6 @@ func (c *Client) callQueue(ctx context.Context, op string, rpc func(context.Cont
 	return errors.Join(err, originErr)
 }
 
-// storedKey returns the key under which a write to key is stored.
-func (c *Client) storedKey(key []byte) []byte {
-	if !c.WritesBack() {
-		return key
-	}
-	return layout.WrittenKey(c.cluster.Namespace().ID, key)
-}
-
 // precondition returns the condition of a put.
 func (c *Client) precondition(ctx context.Context, key []byte, o WriteOption) (*kvdv1.Precondition, error) {
 	p := o.precondition()

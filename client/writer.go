@@ -176,7 +176,7 @@ func (w *Writer) prepare(n int64) (err error) {
 	if err != nil {
 		return fmt.Errorf("put: %w", err)
 	}
-	key := w.c.storedKey(w.key)
+	key := w.c.cluster.StoredKey(w.key)
 	w.upload, err = upload.Begin(w.ctx, w.c.uploads(), &kvdv1.BeginUploadRequest{
 		NamespaceId: w.c.cluster.Namespace().ID, Key: key, Precondition: precondition,
 	}, w.c.inlineLimit())

@@ -148,7 +148,8 @@ func (n *Node) openDataServices() {
 		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})
 	catalogs := &catalog.Store{
-		NodeID: n.members.NodeID(), Local: n.kv, ShardMap: n.shardMap, Dial: n.peers.ConnTo, UploadTTL: n.cfg.ChunkGrace,
+		NodeID: n.members.NodeID(), ClusterID: n.members.Spec().GetClusterId(),
+		Local: n.kv, ShardMap: n.shardMap, Dial: n.peers.ConnTo, UploadTTL: n.cfg.ChunkGrace,
 	}
 	n.cache = cache.New(cache.Config{
 		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Stores: n.cfg.Stores, OriginBytes: n.cfg.Memory.OriginReads(),

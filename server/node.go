@@ -287,6 +287,7 @@ func (n *Node) Stop(ctx context.Context) (err error) {
 
 func (n *Node) drain(ctx context.Context) {
 	n.life.Drain()
+	n.writeBack.Drain()
 	var leaving sync.WaitGroup
 	defer leaving.Wait()
 	leaving.Go(func() { n.gossip.Leave(ctx) })

@@ -29,9 +29,13 @@ type refusingDriver struct {
 	origin.Driver
 	refusal *atomic.Pointer[error]
 	parts   *atomic.Int64
+	broken  *atomic.Bool // on this node only
 }
 
 func (d refusingDriver) refuse() error {
+	if d.broken.Load() {
+		return origin.ErrDenied
+	}
 	if err := d.refusal.Load(); err != nil {
 		return origin.Refused(*err)
 	}
@@ -59,14 +63,16 @@ type writableFixture struct {
 	runs    *client.Client
 	refusal atomic.Pointer[error]
 	parts   atomic.Int64
+	broken  [3]atomic.Bool // by node
 }
 
 func newWritableFixture(t *testing.T, nodes int, dirtyLimit uint64) *writableFixture {
 	w := &writableFixture{}
 	w.cacheFixture = newCacheFixture(t, nodes, func(cfg *Config) {
+		broken := &w.broken[max(founderID(cfg), 1)-1]
 		cfg.Stores = append(cfg.Stores, origin.Store{Name: "writable", Open: func(string) (origin.Driver, error) {
 			dir, err := origin.DirStore("writable", w.dir).Open("")
-			return refusingDriver{dir, &w.refusal, &w.parts}, err
+			return refusingDriver{dir, &w.refusal, &w.parts, broken}, err
 		}})
 	})
 	_, err := w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Name: "runs", Origin: "writable", Writable: true, DirtyLimit: dirtyLimit})
@@ -377,5 +383,39 @@ func TestOutsideChangesBlockTheQueue(t *testing.T) {
 		require.NoError(t, w.runs.Resolve(w.ctx, []byte("ours/below-a-file"), client.Discard))
 		w.flush()
 		w.requireOrigin(map[string][]byte{"ours": []byte("written"), "theirs": randomValue(20), "marker": nil})
+	})
+}
+
+func TestLeaderThatCannotWriteHandsOver(t *testing.T) {
+	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
+		w.broken[w.leaderOf(w.runs.ShardOf([]byte("k")))].Store(true)
+		w.store("k", []byte("value"))
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginDenied)
+		within(t, time.Minute, "another node to upload", func() bool { return !w.info("k").Dirty })
+		w.requireOrigin(map[string][]byte{"k": []byte("value")})
+	})
+}
+
+func TestRotationLeavesNoTombstones(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		var entries []client.Entry
+		var keys [][]byte
+		for i := range 1000 {
+			keys = append(keys, fmt.Appendf(nil, "step-%d/", i)) // directory markers need no files
+			entries = append(entries, client.Entry{Key: keys[i]})
+		}
+		for _, r := range slices.Concat(w.runs.PutMany(w.ctx, entries), w.runs.DeleteMany(w.ctx, keys)) {
+			require.NoError(t, r.Err)
+		}
+		old := string(w.write("old", 10))
+		w.remove(old) // its owner has cached the description now
+		w.flush()
+		time.Sleep(70 * time.Second)
+		for _, key := range []string{"step-0/", old} {
+			_, found := w.record(key)
+			require.False(t, found)
+			_, err := w.runs.Stat(w.ctx, []byte(key))
+			require.ErrorIs(t, err, client.ErrNotFound)
+		}
 	})
 }

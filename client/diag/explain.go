@@ -55,7 +55,8 @@ func Explain(ctx context.Context, c *client.Client, key []byte) (Explanation, er
 	}
 	ctx, cancel := cluster.WithDeadline(ctx)
 	defer cancel()
-	hash, sh := cluster.HashKey(key)
+	stored := cluster.StoredKey(key)
+	hash, sh := cluster.HashKey(stored)
 	x := Explanation{Namespace: cluster.Config().Namespace, Key: key, Shard: sh.ID}
 	nodes := cluster.Nodes()
 	responses := make([]ReplicaExplanation, len(nodes))
@@ -71,7 +72,7 @@ func Explain(ctx context.Context, c *client.Client, key []byte) (Explanation, er
 			}
 			a.Err = n.Try(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) (err error) {
 				a.Node, err = r.Operator.Explain(ctx, &kvdv1.ExplainRequest{
-					NamespaceId: cluster.Namespace().ID, Key: key,
+					NamespaceId: cluster.Namespace().ID, Key: stored,
 				})
 				return conn.FromRPC(r.Addr, err)
 			})
@@ -132,7 +133,7 @@ func Locate(ctx context.Context, c *client.Client, key []byte) (Residency, error
 	if err != nil {
 		return Residency{}, err
 	}
-	if o.Manifest == nil {
+	if o.Manifest == nil || !o.Manifest.Cached() {
 		return Residency{}, fmt.Errorf("locate: %w: the key is not an origin object", client.ErrInvalid)
 	}
 	chunks := make([]chunk.Chunk, o.Manifest.Chunks())

@@ -96,9 +96,12 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 	}
 	j.Origin = c.Origin()
 	if j.Origin != "" {
-		if r, err := diag.Locate(ctx, c, key); err == nil {
+		switch r, err := diag.Locate(ctx, c, key); {
+		case err == nil:
 			j.Chunks = &r
-		} else if !errors.Is(err, client.ErrNotFound) {
+		case c.WritesBack() && errors.Is(err, client.ErrInvalid):
+			j.Origin = "" // the value was written to the namespace, and is still replicated
+		case !errors.Is(err, client.ErrNotFound):
 			return fmt.Errorf("explain %q: %w", key, err)
 		}
 	}

@@ -140,15 +140,21 @@ func (o *Origin) CheckWritable(ctx context.Context) error {
 	if err := o.stage(ctx, o.driver.Prepare); err != nil {
 		return o.wrap("create", "", err)
 	}
+	if err := o.ProbeWrite(ctx); err != nil {
+		return err
+	}
+	return o.Check(ctx)
+}
+
+// ProbeWrite writes and deletes a hidden object. Unlike CheckWritable, it fails if the origin's directory
+// is missing.
+func (o *Origin) ProbeWrite(ctx context.Context) error {
 	id := rand.Text()
 	probe, err := o.put(ctx, Write{Key: StagingDir + "/probe-" + id, ID: id}, [][]byte{[]byte(id)})
 	if err != nil {
 		return fmt.Errorf("origin %s: write a test object: %w", o.name, err)
 	}
-	if err := o.delete(ctx, probe.Key, probe.Version); err != nil {
-		return o.wrap("delete", probe.Key, err)
-	}
-	return o.Check(ctx)
+	return o.wrap("delete", probe.Key, o.delete(ctx, probe.Key, probe.Version))
 }
 
 // Inspect is like Stat, but also returns the ID of the Write that made the current version. The ID is

@@ -90,8 +90,10 @@ type Catalog struct {
 	Jobs                  []*Job                 `protobuf:"bytes,6,rep,name=jobs,proto3" json:"jobs,omitempty"`                                                                              // The running and the latest finished jobs, oldest first.
 	Sequence              uint64                 `protobuf:"varint,7,opt,name=sequence,proto3" json:"sequence,omitempty"`                                                                     // The last number given to a job or part.
 	PeriodicRefreshUnixMs int64                  `protobuf:"varint,8,opt,name=periodic_refresh_unix_ms,json=periodicRefreshUnixMs,proto3" json:"periodic_refresh_unix_ms,omitempty"`          // When the last periodic refresh began.
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// The cluster whose log the watermarks refer to. After a restore or a recovery it is another one.
+	WatermarkClusterId string `protobuf:"bytes,9,opt,name=watermark_cluster_id,json=watermarkClusterId,proto3" json:"watermark_cluster_id,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Catalog) Reset() {
@@ -178,6 +180,13 @@ func (x *Catalog) GetPeriodicRefreshUnixMs() int64 {
 		return x.PeriodicRefreshUnixMs
 	}
 	return 0
+}
+
+func (x *Catalog) GetWatermarkClusterId() string {
+	if x != nil {
+		return x.WatermarkClusterId
+	}
+	return ""
 }
 
 // Head is the part of a Catalog that every read needs. A copy is the value of layout.HeadKey.
@@ -881,7 +890,7 @@ var File_kvd_v1_catalog_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xe5\x03\n" +
+	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x97\x04\n" +
 	"\aCatalog\x12 \n" +
 	"\x04head\x18\x01 \x01(\v2\f.kvd.v1.HeadR\x04head\x12.\n" +
 	"\trevisions\x18\x02 \x03(\v2\x10.kvd.v1.RevisionR\trevisions\x120\n" +
@@ -890,7 +899,8 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\blistings\x18\x05 \x03(\v2\x0f.kvd.v1.ListingR\blistings\x12\x1f\n" +
 	"\x04jobs\x18\x06 \x03(\v2\v.kvd.v1.JobR\x04jobs\x12\x1a\n" +
 	"\bsequence\x18\a \x01(\x04R\bsequence\x127\n" +
-	"\x18periodic_refresh_unix_ms\x18\b \x01(\x03R\x15periodicRefreshUnixMs\x1aK\n" +
+	"\x18periodic_refresh_unix_ms\x18\b \x01(\x03R\x15periodicRefreshUnixMs\x120\n" +
+	"\x14watermark_cluster_id\x18\t \x01(\tR\x12watermarkClusterId\x1aK\n" +
 	"\n" +
 	"PartsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12'\n" +

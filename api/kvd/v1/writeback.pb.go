@@ -137,7 +137,7 @@ func (x WriteBackOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteBackOp_Action.Descriptor instead.
 func (WriteBackOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14, 0}
 }
 
 type BacklogRequest struct {
@@ -736,6 +736,86 @@ func (x *SendPartResponse) GetTag() string {
 	return ""
 }
 
+type ProbeOriginRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProbeOriginRequest) Reset() {
+	*x = ProbeOriginRequest{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProbeOriginRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProbeOriginRequest) ProtoMessage() {}
+
+func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProbeOriginRequest.ProtoReflect.Descriptor instead.
+func (*ProbeOriginRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ProbeOriginRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+type ProbeOriginResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProbeOriginResponse) Reset() {
+	*x = ProbeOriginResponse{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProbeOriginResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProbeOriginResponse) ProtoMessage() {}
+
+func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProbeOriginResponse.ProtoReflect.Descriptor instead.
+func (*ProbeOriginResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
+}
+
 // Change is a write or delete in an upload queue.
 type Change struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -761,7 +841,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -773,7 +853,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -786,7 +866,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Change) GetIndex() uint64 {
@@ -895,7 +975,7 @@ type OriginState struct {
 
 func (x *OriginState) Reset() {
 	*x = OriginState{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -907,7 +987,7 @@ func (x *OriginState) String() string {
 func (*OriginState) ProtoMessage() {}
 
 func (x *OriginState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -920,7 +1000,7 @@ func (x *OriginState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginState.ProtoReflect.Descriptor instead.
 func (*OriginState) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *OriginState) GetVersion() []byte {
@@ -972,7 +1052,7 @@ type WriteBackOp struct {
 
 func (x *WriteBackOp) Reset() {
 	*x = WriteBackOp{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -984,7 +1064,7 @@ func (x *WriteBackOp) String() string {
 func (*WriteBackOp) ProtoMessage() {}
 
 func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -997,7 +1077,7 @@ func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp.ProtoReflect.Descriptor instead.
 func (*WriteBackOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WriteBackOp) GetNamespaceId() uint32 {
@@ -1039,7 +1119,7 @@ type Arrival struct {
 
 func (x *Arrival) Reset() {
 	*x = Arrival{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1051,7 +1131,7 @@ func (x *Arrival) String() string {
 func (*Arrival) ProtoMessage() {}
 
 func (x *Arrival) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1064,7 +1144,7 @@ func (x *Arrival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arrival.ProtoReflect.Descriptor instead.
 func (*Arrival) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Arrival) GetTerm() uint64 {
@@ -1095,7 +1175,7 @@ type WriteBackOp_Step struct {
 
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1107,7 +1187,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1120,7 +1200,7 @@ func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Step.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14, 0}
 }
 
 func (x *WriteBackOp_Step) GetAction() WriteBackOp_Action {
@@ -1214,7 +1294,10 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06offset\x18\x05 \x01(\x03R\x06offset\x12\x1a\n" +
 	"\bmanifest\x18\x06 \x01(\fR\bmanifest\"$\n" +
 	"\x10SendPartResponse\x12\x10\n" +
-	"\x03tag\x18\x01 \x01(\tR\x03tag\"\xdd\x02\n" +
+	"\x03tag\x18\x01 \x01(\tR\x03tag\"7\n" +
+	"\x12ProbeOriginRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x15\n" +
+	"\x13ProbeOriginResponse\"\xdd\x02\n" +
 	"\x06Change\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x17\n" +
 	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x10\n" +
@@ -1263,14 +1346,15 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\rACTION_FORGET\x10\t\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xa9\x02\n" +
+	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xeb\x02\n" +
 	"\tWriteBack\x125\n" +
 	"\n" +
 	"GetBacklog\x12\x16.kvd.v1.BacklogRequest\x1a\x0f.kvd.v1.Backlog\x12:\n" +
 	"\aResolve\x12\x16.kvd.v1.ResolveRequest\x1a\x17.kvd.v1.ResolveResponse\x124\n" +
 	"\x05Prune\x12\x14.kvd.v1.PruneRequest\x1a\x15.kvd.v1.PruneResponse\x124\n" +
 	"\x05Evict\x12\x14.kvd.v1.EvictRequest\x1a\x15.kvd.v1.EvictResponse\x12=\n" +
-	"\bSendPart\x12\x17.kvd.v1.SendPartRequest\x1a\x18.kvd.v1.SendPartResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\bSendPart\x12\x17.kvd.v1.SendPartRequest\x1a\x18.kvd.v1.SendPartResponse\x12@\n" +
+	"\x05Probe\x12\x1a.kvd.v1.ProbeOriginRequest\x1a\x1b.kvd.v1.ProbeOriginResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_writeback_proto_rawDescOnce sync.Once
@@ -1285,7 +1369,7 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_kvd_v1_writeback_proto_goTypes = []any{
 	(ResolveRequest_Resolution)(0), // 0: kvd.v1.ResolveRequest.Resolution
 	(WriteBackOp_Action)(0),        // 1: kvd.v1.WriteBackOp.Action
@@ -1299,31 +1383,35 @@ var file_kvd_v1_writeback_proto_goTypes = []any{
 	(*EvictResponse)(nil),          // 9: kvd.v1.EvictResponse
 	(*SendPartRequest)(nil),        // 10: kvd.v1.SendPartRequest
 	(*SendPartResponse)(nil),       // 11: kvd.v1.SendPartResponse
-	(*Change)(nil),                 // 12: kvd.v1.Change
-	(*OriginState)(nil),            // 13: kvd.v1.OriginState
-	(*WriteBackOp)(nil),            // 14: kvd.v1.WriteBackOp
-	(*Arrival)(nil),                // 15: kvd.v1.Arrival
-	(*WriteBackOp_Step)(nil),       // 16: kvd.v1.WriteBackOp.Step
-	(*ItemError)(nil),              // 17: kvd.v1.ItemError
+	(*ProbeOriginRequest)(nil),     // 12: kvd.v1.ProbeOriginRequest
+	(*ProbeOriginResponse)(nil),    // 13: kvd.v1.ProbeOriginResponse
+	(*Change)(nil),                 // 14: kvd.v1.Change
+	(*OriginState)(nil),            // 15: kvd.v1.OriginState
+	(*WriteBackOp)(nil),            // 16: kvd.v1.WriteBackOp
+	(*Arrival)(nil),                // 17: kvd.v1.Arrival
+	(*WriteBackOp_Step)(nil),       // 18: kvd.v1.WriteBackOp.Step
+	(*ItemError)(nil),              // 19: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	17, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	19, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
 	0,  // 1: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	16, // 2: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	18, // 2: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
 	1,  // 3: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	13, // 4: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	15, // 4: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
 	2,  // 5: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
 	4,  // 6: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
 	6,  // 7: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
 	8,  // 8: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
 	10, // 9: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	3,  // 10: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	5,  // 11: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	7,  // 12: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	9,  // 13: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	11, // 14: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	10, // [10:15] is the sub-list for method output_type
-	5,  // [5:10] is the sub-list for method input_type
+	12, // 10: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	3,  // 11: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	5,  // 12: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	7,  // 13: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
+	9,  // 14: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	11, // 15: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	13, // 16: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	11, // [11:17] is the sub-list for method output_type
+	5,  // [5:11] is the sub-list for method input_type
 	5,  // [5:5] is the sub-list for extension type_name
 	5,  // [5:5] is the sub-list for extension extendee
 	0,  // [0:5] is the sub-list for field type_name
@@ -1341,7 +1429,7 @@ func file_kvd_v1_writeback_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   15,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

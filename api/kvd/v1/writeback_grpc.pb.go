@@ -24,6 +24,7 @@ const (
 	WriteBack_Prune_FullMethodName      = "/kvd.v1.WriteBack/Prune"
 	WriteBack_Evict_FullMethodName      = "/kvd.v1.WriteBack/Evict"
 	WriteBack_SendPart_FullMethodName   = "/kvd.v1.WriteBack/SendPart"
+	WriteBack_Probe_FullMethodName      = "/kvd.v1.WriteBack/Probe"
 )
 
 // WriteBackClient is the client API for WriteBack service.
@@ -31,8 +32,8 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // WriteBack observes and steers the upload queues of writable namespaces that have an origin. Except
-// for SendPart, requests must be sent to the leader of the shard that has the namespace's written keys.
-// All are safe to retry.
+// for SendPart and Probe, requests must be sent to the leader of the shard that has the namespace's
+// written keys. All are safe to retry.
 type WriteBackClient interface {
 	// GetBacklog describes the changes that the origin does not have yet, linearizably.
 	GetBacklog(ctx context.Context, in *BacklogRequest, opts ...grpc.CallOption) (*Backlog, error)
@@ -44,6 +45,8 @@ type WriteBackClient interface {
 	Evict(ctx context.Context, in *EvictRequest, opts ...grpc.CallOption) (*EvictResponse, error)
 	// SendPart reads a range of a value and uploads it to the origin. Only nodes may call it.
 	SendPart(ctx context.Context, in *SendPartRequest, opts ...grpc.CallOption) (*SendPartResponse, error)
+	// Probe fails unless the node can write to the origin. Only nodes may call it.
+	Probe(ctx context.Context, in *ProbeOriginRequest, opts ...grpc.CallOption) (*ProbeOriginResponse, error)
 }
 
 type writeBackClient struct {
@@ -104,13 +107,23 @@ func (c *writeBackClient) SendPart(ctx context.Context, in *SendPartRequest, opt
 	return out, nil
 }
 
+func (c *writeBackClient) Probe(ctx context.Context, in *ProbeOriginRequest, opts ...grpc.CallOption) (*ProbeOriginResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ProbeOriginResponse)
+	err := c.cc.Invoke(ctx, WriteBack_Probe_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // WriteBackServer is the server API for WriteBack service.
 // All implementations must embed UnimplementedWriteBackServer
 // for forward compatibility.
 //
 // WriteBack observes and steers the upload queues of writable namespaces that have an origin. Except
-// for SendPart, requests must be sent to the leader of the shard that has the namespace's written keys.
-// All are safe to retry.
+// for SendPart and Probe, requests must be sent to the leader of the shard that has the namespace's
+// written keys. All are safe to retry.
 type WriteBackServer interface {
 	// GetBacklog describes the changes that the origin does not have yet, linearizably.
 	GetBacklog(context.Context, *BacklogRequest) (*Backlog, error)
@@ -122,6 +135,8 @@ type WriteBackServer interface {
 	Evict(context.Context, *EvictRequest) (*EvictResponse, error)
 	// SendPart reads a range of a value and uploads it to the origin. Only nodes may call it.
 	SendPart(context.Context, *SendPartRequest) (*SendPartResponse, error)
+	// Probe fails unless the node can write to the origin. Only nodes may call it.
+	Probe(context.Context, *ProbeOriginRequest) (*ProbeOriginResponse, error)
 	mustEmbedUnimplementedWriteBackServer()
 }
 
@@ -146,6 +161,9 @@ func (UnimplementedWriteBackServer) Evict(context.Context, *EvictRequest) (*Evic
 }
 func (UnimplementedWriteBackServer) SendPart(context.Context, *SendPartRequest) (*SendPartResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SendPart not implemented")
+}
+func (UnimplementedWriteBackServer) Probe(context.Context, *ProbeOriginRequest) (*ProbeOriginResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Probe not implemented")
 }
 func (UnimplementedWriteBackServer) mustEmbedUnimplementedWriteBackServer() {}
 func (UnimplementedWriteBackServer) testEmbeddedByValue()                   {}
@@ -258,6 +276,24 @@ func _WriteBack_SendPart_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _WriteBack_Probe_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ProbeOriginRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WriteBackServer).Probe(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: WriteBack_Probe_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WriteBackServer).Probe(ctx, req.(*ProbeOriginRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // WriteBack_ServiceDesc is the grpc.ServiceDesc for WriteBack service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -284,6 +320,10 @@ var WriteBack_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SendPart",
 			Handler:    _WriteBack_SendPart_Handler,
+		},
+		{
+			MethodName: "Probe",
+			Handler:    _WriteBack_Probe_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -24,10 +24,6 @@ type writableFinder struct {
 	origin  *originFinder
 }
 
-func (f *writableFinder) writtenKey(name []byte) []byte {
-	return layout.WrittenKey(f.cluster.Namespace().ID, name)
-}
-
 // consultOrigin interprets the result of reading a key's record, and reports whether the origin decides.
 func (f *writableFinder) consultOrigin(key []byte, r *read.Result) bool {
 	if err := f.cluster.CheckKey(key); err != nil {
@@ -44,7 +40,7 @@ func (f *writableFinder) consultOrigin(key []byte, r *read.Result) bool {
 
 func (f *writableFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
 	var r read.Result
-	r.Record, r.Err = f.records.Get(ctx, f.writtenKey(key), nil, opts)
+	r.Record, r.Err = f.records.Get(ctx, f.cluster.StoredKey(key), nil, opts)
 	if f.consultOrigin(key, &r) {
 		return f.origin.describe(ctx, key, opts)
 	}
@@ -53,7 +49,7 @@ func (f *writableFinder) describe(ctx context.Context, key []byte, opts read.Opt
 
 func (f *writableFinder) lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
 	var r read.Result
-	r.Record, r.Err = f.records.Get(ctx, f.writtenKey(key), dst, opts)
+	r.Record, r.Err = f.records.Get(ctx, f.cluster.StoredKey(key), dst, opts)
 	if f.consultOrigin(key, &r) {
 		return f.origin.lookup(ctx, key, dst, opts)
 	}
@@ -64,7 +60,7 @@ func (f *writableFinder) lookupMany(ctx context.Context, keys [][]byte, results 
 	written := make([][]byte, len(keys))
 	for i, key := range keys {
 		if len(key) > 0 { // otherwise the read must fail instead of finding the watermark
-			written[i] = f.writtenKey(key)
+			written[i] = f.cluster.StoredKey(key)
 		}
 	}
 	f.records.GetMany(ctx, written, results, pack, opts)
@@ -133,8 +129,8 @@ type overlayItem struct {
 
 func (f *writableFinder) readOverlay(ctx context.Context, q Query) (overlay, error) {
 	req := q.request(f.cluster.Namespace().ID)
-	req.Prefix = f.writtenKey(q.Prefix)
-	req.StartAfter = f.writtenKey(q.StartAfter)
+	req.Prefix = f.cluster.StoredKey(q.Prefix)
+	req.StartAfter = f.cluster.StoredKey(q.StartAfter)
 	req.Limit = listPageSize // each page restarts the origin's listing, so avoid pages of only tombstones
 	_, shard := f.cluster.HashKey(req.Prefix)
 	req.Shards = []uint32{shard.ID}

@@ -134,6 +134,14 @@ func (c *Cluster) HashKey(key []byte) (layout.KeyHash, *Shard) {
 	return h, &ns.shardState[h.Shard(ns.Shards)]
 }
 
+// StoredKey returns the key under which a write to key is stored.
+func (c *Cluster) StoredKey(key []byte) []byte {
+	if ns := c.Namespace(); ns.WritesBack {
+		return layout.WrittenKey(ns.ID, key)
+	}
+	return key
+}
+
 // CheckKey returns conn.ErrInvalid if applications cannot use the key.
 func (c *Cluster) CheckKey(key []byte) error {
 	switch limit := c.Namespace().maxKey; {

@@ -265,6 +265,27 @@ func (c Catalog) Running() []*kvdv1.Job {
 	return slices.DeleteFunc(slices.Clone(c.Jobs), func(j *kvdv1.Job) bool { return j.FinishedUnixMs != 0 })
 }
 
+// claimWatermarks records which cluster has added watermarks. They all come from jobs.
+func (c Catalog) claimWatermarks(cluster string) {
+	if slices.ContainsFunc(c.Jobs, func(j *kvdv1.Job) bool { return j.Watermark != 0 }) {
+		c.WatermarkClusterId = cluster
+	}
+}
+
+// dropForeignWatermarks resets the watermarks from before a restore or a recovery. The log has restarted
+// since, so they would claim that the listings reflect writes that are newer than they are.
+func (c Catalog) dropForeignWatermarks(cluster string) {
+	if c.WatermarkClusterId == cluster {
+		return
+	}
+	for _, l := range c.Listings {
+		l.Watermark = 0
+	}
+	for _, j := range c.Jobs {
+		j.Watermark = 0
+	}
+}
+
 // uses reports whether a revision or a running job names an index.
 func (c Catalog) uses(index uint64) bool {
 	for _, p := range c.Parts {

@@ -102,3 +102,15 @@ func TestFirstListingsDisplaceNothing(t *testing.T) {
 	}
 	require.Len(t, c.Revisions, 5+49)
 }
+
+func TestWatermarksDoNotSurviveARestore(t *testing.T) {
+	c := New()
+	c.Jobs = []*kvdv1.Job{{Watermark: 7}}
+	c.Listings = []*kvdv1.Listing{{Watermark: 7}}
+	c.claimWatermarks("old")
+	c.dropForeignWatermarks("old")
+	require.EqualValues(t, 7, c.Listings[0].Watermark)
+	c.dropForeignWatermarks("new")
+	require.Zero(t, c.Listings[0].Watermark)
+	require.Zero(t, c.Jobs[0].Watermark)
+}

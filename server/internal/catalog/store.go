@@ -38,10 +38,11 @@ type Records interface {
 // Store reads and writes catalogs and indexes, whichever nodes hold them. It performs no
 // authorization, and returns status errors. All fields are required. It is safe for concurrent use.
 type Store struct {
-	NodeID   uint64
-	Local    Records
-	ShardMap *meta.ShardMap
-	Dial     func(raft.NodeID) (grpc.ClientConnInterface, error)
+	NodeID    uint64
+	ClusterID string
+	Local     Records
+	ShardMap  *meta.ShardMap
+	Dial      func(raft.NodeID) (grpc.ClientConnInterface, error)
 	// UploadTTL is how long an upload stays open without being renewed.
 	UploadTTL time.Duration
 }
@@ -70,6 +71,7 @@ func (s *Store) read(ctx context.Context, namespace uint32, consistency kvdv1.Co
 	if err := (proto.UnmarshalOptions{Merge: true}).Unmarshal(stored.GetValue(), c.Catalog); err != nil {
 		return Catalog{}, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT, "decode the namespace's catalog: %v", err)
 	}
+	c.dropForeignWatermarks(s.ClusterID)
 	return c, stored, nil
 }
 
@@ -93,6 +95,7 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 		if err := change(c); err != nil {
 			return Catalog{}, err
 		}
+		c.claimWatermarks(s.ClusterID)
 		op := &kvdv1.CatalogOp{NamespaceId: namespace, IfVersion: stored.GetVersion()}
 		if op.Catalog, err = encoding.Marshal(c.Catalog); err != nil {
 			return Catalog{}, err

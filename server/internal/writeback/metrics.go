@@ -24,6 +24,11 @@ func (s *Service) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector.
 func (s *Service) Collect(ch chan<- prometheus.Metric) {
+	// Count as a request, so that shutdown does not close the engine during the scrape.
+	if !s.cfg.Life.Ready() || !s.cfg.Life.Requests.Enter() {
+		return
+	}
+	defer s.cfg.Life.Requests.Leave()
 	for _, ns := range s.cfg.Namespaces.List() {
 		b := s.LedBacklog(ns)
 		if b == nil {

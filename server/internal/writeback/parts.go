@@ -124,10 +124,9 @@ func (s *Service) sendPartFrom(ctx context.Context, node uint64, req *kvdv1.Send
 
 // SendPart implements kvdv1.WriteBackServer.
 func (s *Service) SendPart(ctx context.Context, req *kvdv1.SendPartRequest) (*kvdv1.SendPartResponse, error) {
-	// Shutdown must not wait for the origin. The leader sends the part itself instead.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(s.cfg.Life.Context(), cancel)()
+	defer context.AfterFunc(s.accepting, cancel)()
 	tag, err := s.sendPart(ctx, req)
 	return &kvdv1.SendPartResponse{Tag: tag}, cache.ToStatus(err)
 }

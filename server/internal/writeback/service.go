@@ -3,7 +3,8 @@
 // Package fsm queues a change in the log entry that commits it. The leader of that shard runs an
 // uploader (uploader.go), with a task for each of the oldest changes (task.go). Any node may send the
 // parts of a large value (parts.go). The leader also evicts clean values, and removes the records that
-// a revision has made obsolete (space.go).
+// a revision has made obsolete (space.go). If it cannot write to the origin but another node can, it steps
+// down (handover.go).
 //
 // # Invariants
 //
@@ -109,6 +110,9 @@ type Service struct {
 		origins map[uint32]*origin.Origin
 	}
 	running sync.WaitGroup
+	// accepting is done once this node takes no more parts from others.
+	accepting     context.Context
+	stopAccepting context.CancelFunc
 }
 
 // New returns a Service. The caller must call Run, and then Close.
@@ -124,6 +128,7 @@ func New(cfg Config) *Service {
 			Name: "kvd_writeback_conflicts_total", Help: "Writes and deletes that found their key changed in the origin.",
 		}, []string{"namespace"}),
 	}
+	s.accepting, s.stopAccepting = context.WithCancel(cfg.Life.Context())
 	s.mu.leaders = map[uint32]*leader{}
 	s.mu.origins = map[uint32]*origin.Origin{}
 	return s
@@ -137,6 +142,11 @@ func (s *Service) Run(ctx context.Context) {
 			s.makeRoom(ctx)
 		}
 	})
+	s.running.Go(func() {
+		for syncutil.Sleep(ctx, handOverAfter) {
+			s.handOver(ctx)
+		}
+	})
 	for syncutil.Sleep(ctx, electInterval) {
 		s.retireLeaders()
 		for _, ns := range s.cfg.Namespaces.List() {
@@ -146,6 +156,10 @@ func (s *Service) Run(ctx context.Context) {
 		}
 	}
 }
+
+// Drain fails the parts that this node sends for others, so that its shutdown does not wait for an origin.
+// Their leaders send them instead.
+func (s *Service) Drain() { s.stopAccepting() }
 
 // Close closes the origins. Call it when Run has returned and no request is running.
 func (s *Service) Close() {

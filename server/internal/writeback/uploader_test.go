@@ -22,7 +22,11 @@ import (
 // The origin must pass through exactly the acknowledged states, in order, wherever the leader crashes and
 // whenever its last request arrives.
 func TestCrashAtEveryPoint(t *testing.T) {
-	for crashAt, done := 1, false; !done && !t.Failed(); crashAt++ {
+	stride := 1
+	if testing.Short() {
+		stride = 7
+	}
+	for crashAt, done := 1, false; !done && !t.Failed(); crashAt += stride {
 		inWorld(t, func(w *world) {
 			state := map[string]string{}
 			var want []map[string]string
