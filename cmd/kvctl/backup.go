@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -125,10 +126,17 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 		return err
 	}
 	var b *backupRun
+	var backlogs map[string]client.Backlog
 	err = s.withSteps(cmd, func(ctx, first context.Context, a *admin.Client) (err error) {
 		b = &backupRun{admin: a, out: out, progress: newProgress(cmd.ErrOrStderr(), "backup")}
 		defer b.progress.finish()
-		return b.run(ctx, first)
+		if err := b.run(ctx, first); err != nil {
+			return err
+		}
+		if slices.ContainsFunc(b.cluster.GetNamespaces(), (*kvdv1.NamespaceInfo).GetWritable) {
+			backlogs, _ = a.Backlogs(ctx) // a missing warning must not cost the backup
+		}
+		return nil
 	})
 	if err != nil && cmd.Context().Err() != nil {
 		err = fmt.Errorf("%w: the backup written to standard output is incomplete", errInterrupted)
@@ -141,6 +149,12 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 	}
 	if err := s.printBackup(cmd, file, b, time.Since(start)); err != nil {
 		return err
+	}
+	for _, name := range slices.Sorted(maps.Keys(backlogs)) {
+		if n := backlogs[name].Changes; n > 0 {
+			fmt.Fprintf(cmd.ErrOrStderr(), "warning: neither the backup nor the origin has the last %s of namespace %s; run kvctl -n %[2]s flush\n",
+				plural(uint64(n), "change"), name)
+		}
 	}
 	return omittedError("backup: saved", b.omitted)
 }
