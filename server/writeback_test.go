@@ -419,3 +419,24 @@ func TestRotationLeavesNoTombstones(t *testing.T) {
 		}
 	})
 }
+
+func TestBackupOmitsWrittenKeys(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		w.store("small", []byte("x"))
+		w.store("large", randomValue(2<<20))
+		w.flush()
+		_, err := w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		backup := kvdv1.NewBackupClient(w.conns[0])
+		var keys int
+		for shard := range uint32(cacheShards) {
+			export, err := backup.OpenExport(w.ctx, &kvdv1.OpenExportRequest{Shard: shard + 1})
+			require.NoError(t, err)
+			page, err := backup.ReadExport(w.ctx, &kvdv1.ReadExportRequest{ExportId: export.GetExportId()})
+			require.NoError(t, err)
+			require.Len(t, page.GetItems(), int(export.GetShard().GetKeys()))
+			keys += len(page.GetItems())
+		}
+		require.Equal(t, 3, keys, "the catalog, its head and one index")
+	})
+}

@@ -319,7 +319,7 @@ func (s *startSettings) flush(node *server.Node, log *slog.Logger) {
 		}
 	})
 	for _, b := range left {
-		describe(b).Warn("stopping although the origin lacks some writes; keep the data directories, "+
+		describe(b).Warn("stopping although the origin may lack some writes; keep the data directories, "+
 			"and the upload continues whenever a quorum is running", "cause", cmp.Or(b.GetError().GetMessage(), "--flush-timeout or no quorum"))
 	}
 }

@@ -98,6 +98,10 @@ func (s CacheScope) Manifest(key []byte, version string, size int64) Manifest {
 	return Manifest{Size: size, ChunkSize: ChunkSize, ID: id, InOrigin: true, OriginVersion: version}
 }
 
+// ObjectVersion returns the version that clients report for the origin object with this ID. It is not
+// zero, and fits in a JSON number.
+func (id ValueID) ObjectVersion() uint64 { return binary.LittleEndian.Uint64(id[:])>>11 | 1 }
+
 // DescriptionID names the [Description] of an unlisted key after a number of invalidations.
 func (s CacheScope) DescriptionID(key []byte, invalidations uint64) ValueID {
 	return s.name(descriptionName, invalidations, key, "")

@@ -831,12 +831,14 @@ type Change struct {
 	After    uint64 `protobuf:"varint,8,opt,name=after,proto3" json:"after,omitempty"`
 	Previous uint64 `protobuf:"varint,9,opt,name=previous,proto3" json:"previous,omitempty"`
 	// Another written key that had the same contents, and its version then.
-	SourceKey     []byte `protobuf:"bytes,10,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
-	SourceIndex   uint64 `protobuf:"varint,11,opt,name=source_index,json=sourceIndex,proto3" json:"source_index,omitempty"`
-	UploadId      string `protobuf:"bytes,12,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"` // The multipart upload that was last created for it in the origin.
-	Attempts      uint32 `protobuf:"varint,13,opt,name=attempts,proto3" json:"attempts,omitempty"`                // Requests that were sent to make it visible and may have had that effect.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SourceKey   []byte `protobuf:"bytes,10,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
+	SourceIndex uint64 `protobuf:"varint,11,opt,name=source_index,json=sourceIndex,proto3" json:"source_index,omitempty"`
+	UploadId    string `protobuf:"bytes,12,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"` // The multipart upload that was last created for it in the origin.
+	Attempts    uint32 `protobuf:"varint,13,opt,name=attempts,proto3" json:"attempts,omitempty"`                // Requests that were sent to make it visible and may have had that effect.
+	// If the key had no record, the version that the writer saw; see Precondition.unwritten_version.
+	UnwrittenVersion uint64 `protobuf:"varint,14,opt,name=unwritten_version,json=unwrittenVersion,proto3" json:"unwritten_version,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Change) Reset() {
@@ -956,6 +958,13 @@ func (x *Change) GetUploadId() string {
 func (x *Change) GetAttempts() uint32 {
 	if x != nil {
 		return x.Attempts
+	}
+	return 0
+}
+
+func (x *Change) GetUnwrittenVersion() uint64 {
+	if x != nil {
+		return x.UnwrittenVersion
 	}
 	return 0
 }
@@ -1297,7 +1306,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x03tag\x18\x01 \x01(\tR\x03tag\"7\n" +
 	"\x12ProbeOriginRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x15\n" +
-	"\x13ProbeOriginResponse\"\xdd\x02\n" +
+	"\x13ProbeOriginResponse\"\x8a\x03\n" +
 	"\x06Change\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x17\n" +
 	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x10\n" +
@@ -1315,7 +1324,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	" \x01(\fR\tsourceKey\x12!\n" +
 	"\fsource_index\x18\v \x01(\x04R\vsourceIndex\x12\x1b\n" +
 	"\tupload_id\x18\f \x01(\tR\buploadId\x12\x1a\n" +
-	"\battempts\x18\r \x01(\rR\battempts\"\xb2\x01\n" +
+	"\battempts\x18\r \x01(\rR\battempts\x12+\n" +
+	"\x11unwritten_version\x18\x0e \x01(\x04R\x10unwrittenVersion\"\xb2\x01\n" +
 	"\vOriginState\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\fR\aversion\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12(\n" +

@@ -2,7 +2,6 @@ package object
 
 import (
 	"context"
-	"encoding/binary"
 	"fmt"
 
 	"github.com/kvd-io/kvd/client/internal/chunk"
@@ -11,7 +10,6 @@ import (
 	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/index"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // originFinder finds the objects of a cache namespace. A key that a listing covers is what the
@@ -112,11 +110,8 @@ func notListed(op string, name []byte, s *revision.Snapshot) error {
 
 func (f *originFinder) record(key []byte, e index.Entry) read.Record {
 	m := f.chunks.Scope().Manifest(key, e.Version, e.Size)
-	return read.Record{Manifest: &m, Version: versionOf(m.ID), ModTime: e.ModTime}
+	return read.Record{Manifest: &m, Version: m.ID.ObjectVersion(), ModTime: e.ModTime}
 }
-
-// versionOf derives the version of an origin object. It is not zero, and fits in a JSON number.
-func versionOf(id layout.ValueID) uint64 { return binary.LittleEndian.Uint64(id[:])>>11 | 1 }
 
 // invalidate makes the owner of an unlisted key ask the origin again. If that fails, the next read
 // tries again. A listed key keeps its version, because reads never change a revision.

@@ -34,8 +34,7 @@ func (c *checker) checkBacklog(b *kvdv1.Backlog) {
 	state := fmt.Sprintf("the origin of namespace %s lacks %d changes (%s), the oldest from %s ago",
 		b.GetNamespace(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), formatDuration(age))
 	reason := b.GetError().GetDetail().GetReason()
-	mayPass := reason == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE || reason == kvdv1.ErrorDetail_REASON_NOT_READY ||
-		reason == kvdv1.ErrorDetail_REASON_NOT_LEADER
+	mayPass := reason == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE || reason == kvdv1.ErrorDetail_REASON_NOT_READY
 	switch {
 	case reason == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:
 		c.add(Degraded, UploadConflict, nil, state+": "+b.GetError().GetMessage())

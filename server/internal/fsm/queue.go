@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
 
 	"google.golang.org/protobuf/proto"
@@ -137,11 +138,7 @@ func (q Queue) Change(index uint64) (*kvdv1.Change, error) {
 	return loadChange(q.shard.Store, auxChange, q.namespace, index)
 }
 
-// ChangesOf returns the queued changes of a written key, newest first.
-func (q Queue) ChangesOf(key []byte) ([]*kvdv1.Change, error) {
-	return changesOf(q.shard.Store, q.namespace, key)
-}
-
+// changesOf returns the queued changes of a written key, newest first.
 func changesOf(r stateReader, namespace uint32, key []byte) (changes []*kvdv1.Change, err error) {
 	v, _, _, err := r.Stat(namespace, key)
 	if err != nil {
@@ -162,6 +159,9 @@ func (q Queue) OriginState(key []byte) (*kvdv1.OriginState, error) {
 	return loadOriginState(q.shard.Store, key)
 }
 
+// ErrValueLost means that a queued write has no data, because a recovery could not read it.
+var ErrValueLost = errors.New("the value was lost")
+
 // Data returns the inline value or the manifest that a queued write stored.
 func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 	// The key is read first, because the data moves from there to the other record.
@@ -171,7 +171,7 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 	}
 	data, ok, err := q.shard.Store.GetAux(auxSuperseded, changeKey(q.namespace, c.Index))
 	if err == nil && !ok {
-		err = fmt.Errorf("read the value of change %d: it is no longer queued", c.Index)
+		err = ErrValueLost
 	}
 	return data, err
 }

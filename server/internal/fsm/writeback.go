@@ -22,10 +22,6 @@ import (
 
 // enqueuePut queues a put that is about to store v.
 func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine.Value) error {
-	_, _, stored, err := b.Stat(op.GetNamespaceId(), op.GetKey())
-	if err != nil {
-		return err
-	}
 	c := &kvdv1.Change{Index: v.Version, UnixMs: now, Key: op.GetKey(), Size: int64(len(v.Data)), Attributes: v.Attributes}
 	if m, ok := manifestOf(v); ok {
 		c.Size = m.Size
@@ -39,36 +35,45 @@ func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine
 			c.SourceIndex = source.Version
 		}
 	}
-	// The writer has found no object in the origin, and does not mean to replace one.
-	if !stored && op.GetPrecondition().GetIfAbsent() {
-		if err := putRecord(b, auxOrigin, c.Key, &kvdv1.OriginState{}); err != nil {
-			return err
-		}
-	}
-	return s.enqueue(b, op.GetNamespaceId(), c, op.GetArrival())
+	return s.enqueue(b, op, c)
 }
 
 // deleteWritten replaces a written key's value, which may exist only in the origin, by a tombstone.
 func (s *Shard) deleteWritten(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) error {
 	c := &kvdv1.Change{Index: index, UnixMs: now, Key: op.GetKey(), Delete: true}
-	if err := s.enqueue(b, op.GetNamespaceId(), c, op.GetArrival()); err != nil {
+	if err := s.enqueue(b, op, c); err != nil {
 		return err
 	}
 	tombstone := engine.Value{Data: layout.Tombstone().Encode(), Flags: layout.FlagManifest, Version: index, ModTime: now}
 	return s.replace(b, index, op.GetNamespaceId(), op.GetKey(), tombstone)
 }
 
-// enqueue adds a change to the queue. Its key must still have the previous value.
-func (s *Shard) enqueue(b *engine.Batch, namespace uint32, c *kvdv1.Change, arrival *kvdv1.Arrival) error {
+// queuedWrite is a put or delete of a written key.
+type queuedWrite interface {
+	conditionalWrite
+	GetArrival() *kvdv1.Arrival
+}
+
+// enqueue adds the change that op makes to the queue. Its key must still have the previous value.
+func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change) error {
+	namespace := op.GetNamespaceId()
 	// What was committed only after the write had arrived was concurrent with it. Another term's leader
 	// may have acknowledged more than this node knew, so then the change waits for everything.
 	c.After = c.Index - 1
-	if arrival.GetTerm() == s.applyingTerm {
-		c.After = min(c.After, arrival.GetCommit())
+	if op.GetArrival().GetTerm() == s.applyingTerm {
+		c.After = min(c.After, op.GetArrival().GetCommit())
 	}
-	old, _, _, err := b.Stat(namespace, c.Key)
+	old, _, stored, err := b.Stat(namespace, c.Key)
 	if err != nil {
 		return err
+	}
+	if !stored {
+		c.UnwrittenVersion = op.GetPrecondition().GetUnwrittenVersion()
+	}
+	if !stored && op.GetPrecondition().GetIfAbsent() { // the writer does not mean to replace any object
+		if err := putRecord(b, auxOrigin, c.Key, &kvdv1.OriginState{}); err != nil {
+			return err
+		}
 	}
 	previous, err := loadChange(b, auxChange, namespace, old.Version)
 	switch {
@@ -246,8 +251,8 @@ func (s *Shard) discard(b *engine.Batch, index uint64, namespace uint32, c *kvdv
 	if err := errors.Join(s.dequeue(b, namespace, c), putRecord(b, auxOrigin, c.Key, state)); err != nil {
 		return err
 	}
-	current, _, _, err := b.Stat(namespace, c.Key)
-	if err != nil || current.Version != c.Index {
+	current, _, stored, err := b.Stat(namespace, c.Key) // a recovery can have lost the record
+	if err != nil || stored && current.Version != c.Index {
 		return err
 	}
 	v := s.placeholder(namespace, c.Key, state)
@@ -318,7 +323,8 @@ func (s *Shard) advanceWatermark(b *engine.Batch, index uint64, namespace uint32
 	if err != nil || watermark == old {
 		return err
 	}
-	return s.replace(b, index, namespace, layout.WatermarkKey(namespace), engine.Value{Data: layout.EncodeWatermark(watermark), Version: index})
+	v := engine.Value{Data: layout.EncodeWatermark(watermark), Version: index}
+	return s.replace(b, index, namespace, layout.WatermarkKey(namespace), v)
 }
 
 // withoutWritten subtracts a snapshot's written keys from the counts in m.

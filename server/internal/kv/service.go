@@ -160,7 +160,8 @@ func (s *Service) checkKey(
 // errReadOnlyCache rejects a write to a namespace with an origin, other than that of a written key.
 func errReadOnlyCache(ns *kvdv1.NamespaceInfo) error {
 	if ns.GetWritable() {
-		return rpcerr.Invalid("namespace %s writes to origin %s, which needs the keys that the SDK derives; use the SDK", ns.GetName(), ns.GetOrigin())
+		return rpcerr.Invalid("namespace %s writes to origin %s, which needs the keys that the SDK derives; use the SDK",
+			ns.GetName(), ns.GetOrigin())
 	}
 	return rpcerr.Invalid("namespace %s is a read-only cache of origin %s; change the object in the origin, then run kvctl refresh",
 		ns.GetName(), ns.GetOrigin())

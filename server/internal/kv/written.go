@@ -105,7 +105,9 @@ func (c *cursor) prefixItem(prefix []byte) (item *kvdv1.ListResponse_Item, err e
 
 // onlyTombstones reports whether all keys with a prefix are deleted.
 func (c *cursor) onlyTombstones(prefix []byte) (bool, error) {
-	options := engine.ListOptions{Prefix: prefix, KeysOnly: true, KeepFlags: layout.FlagManifest, Limit: listDefaultLimit, MaxBytes: listMaxBytes}
+	options := engine.ListOptions{
+		Prefix: prefix, KeysOnly: true, KeepFlags: layout.FlagManifest, Limit: listDefaultLimit, MaxBytes: listMaxBytes,
+	}
 	for {
 		items, more, err := c.replica.Store.List(c.namespace, options)
 		if err != nil {

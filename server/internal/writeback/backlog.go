@@ -2,6 +2,7 @@ package writeback
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"time"
 
@@ -146,11 +147,15 @@ func (s *Service) askLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, req *k
 	return b, err
 }
 
-// CheckClean returns a status error unless the origin has all writes to a namespace.
+// CheckClean returns a status error unless the origin has all writes to a namespace. It does not stop
+// further writes.
 func (s *Service) CheckClean(ctx context.Context, namespace uint32) error {
-	ns := s.cfg.Namespaces.ByID(namespace)
-	if !ns.GetWritable() {
+	ns, err := s.cfg.Directory.NamespaceByID(ctx, namespace)
+	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE {
 		return nil
+	}
+	if err != nil || !ns.GetWritable() {
+		return err
 	}
 	b, err := s.askLeader(ctx, ns, &kvdv1.BacklogRequest{NamespaceId: namespace})
 	if err != nil || b.GetChanges() == 0 {
@@ -163,13 +168,13 @@ func (s *Service) CheckClean(ctx context.Context, namespace uint32) error {
 
 // Flush waits until the origins have all writes that were acknowledged before the call, and passes what it
 // still waits for to progress. It returns the backlogs that are left because ctx is done, because they
-// need an operator, or because their shard has no leader.
+// need an operator, or because their shard has no leader. A backlog of unknown size has only an error.
 func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
 	for _, ns := range s.cfg.Namespaces.List() {
 		if !ns.GetWritable() {
 			continue
 		}
-		if b := s.flush(ctx, ns, progress); b.GetChanges() > 0 {
+		if b := s.flush(ctx, ns, progress); b.GetChanges() > 0 || b.GetError() != nil {
 			left = append(left, b)
 		}
 	}
@@ -185,7 +190,7 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 			if r := s.localReplica(ns); r != nil && (last == nil || ctx.Err() == nil) {
 				last, _ = s.wholeBacklog(ns, r)
 			}
-			return last
+			return cmp.Or(last, &kvdv1.Backlog{Namespace: ns.GetName(), Error: rpcerr.Item(err)})
 		}
 		last = b
 		if b.GetChanges() == 0 || needsOperator(b.GetError()) {

@@ -130,7 +130,8 @@ func (w *world) putLarge(name, contents, source string) {
 }
 
 func (w *world) delete(name string) {
-	op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written(name), Precondition: &kvdv1.Precondition{UnwrittenVersion: 1}}
+	seen := layout.CacheScope{Seed: 1, Namespace: 1}.Manifest([]byte(name), w.contents()[name], 0).ID.ObjectVersion()
+	op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written(name), Precondition: &kvdv1.Precondition{UnwrittenVersion: seen}}
 	require.NotZero(w.t, w.apply(&kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}}).Version)
 }
 

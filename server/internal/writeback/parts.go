@@ -2,6 +2,7 @@ package writeback
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cache"
+	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -171,8 +173,7 @@ func (s *Service) read(ctx context.Context, namespace uint32, m layout.Manifest)
 			case err != nil:
 				return err
 			case len(chunk) != span.ChunkLen:
-				return rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT,
-					"chunk %d of the value is missing; drop the write with kvctl resolve --discard", span.Index)
+				return fmt.Errorf("%w: chunk %d is missing", fsm.ErrValueLost, span.Index)
 			}
 			data[i] = chunk[span.Offset:][:span.Length]
 			if 2*span.Length < span.ChunkLen { // do not keep much more memory than was reserved

@@ -105,7 +105,8 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 	}
 }
 
-// explain adds a remedy to the errors that retrying will not end.
+// explain adds a remedy to the errors that retrying will not end. The others get one of two reasons,
+// by which clients and health checks know to wait.
 func (t *task) explain(err error) *kvdv1.ItemError {
 	resolve := fmt.Sprintf("kvctl -n %s resolve %q", t.name, t.key())
 	switch {
@@ -117,8 +118,15 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 			"%s; make room for the name in the origin, or run %s --discard", cache.ItemError(err).GetMessage(), resolve)
 	case errors.Is(err, origin.ErrFull):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v, and the upload will resume", err)
+	case errors.Is(err, fsm.ErrValueLost):
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT, "upload %q: %v; run %s --discard, but first copy whatever the "+
+			"later changes delete or replace in the origin, because they will then proceed without it", t.key(), err, resolve)
 	}
-	return cache.ItemError(err)
+	item := cache.ItemError(err)
+	if !needsOperator(item) && item.GetDetail().GetReason() != kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE {
+		item.Detail = &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY}
+	}
+	return item
 }
 
 // prepare does what has no visible effect, and therefore need not wait for earlier changes.
@@ -146,15 +154,22 @@ func (t *task) expected(ctx context.Context) (*kvdv1.OriginState, error) {
 		return nil, err
 	}
 	state := &kvdv1.OriginState{Version: []byte(d.Version), Size: d.Size, ModifiedUnixMs: d.ModTime}
-	// The cluster may not have looked until now. The writer cannot have meant to replace an object that
-	// is newer than the write, so expecting none turns that into a conflict.
-	if d.ModTime > t.change.UnixMs && d.ModTime < t.clock.Now().Add(maxClockLead).UnixMilli() {
-		state = &kvdv1.OriginState{}
+	if !t.meansToReplace(d) {
+		state = &kvdv1.OriginState{} // expecting no object makes this one a conflict
 	}
 	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_LEARN, Origin: state}); err != nil {
 		return nil, err
 	}
 	return t.queue.OriginState(t.change.Key)
+}
+
+// meansToReplace reports whether the writer can have known of an object. The cluster may have learned of
+// it only after the write.
+func (t *task) meansToReplace(d layout.Description) bool {
+	if seen := t.change.UnwrittenVersion; seen != 0 {
+		return seen == t.scope.Manifest([]byte(t.key()), d.Version, d.Size).ID.ObjectVersion()
+	}
+	return d.ModTime <= t.change.UnixMs || d.ModTime > t.clock.Now().Add(maxClockLead).UnixMilli()
 }
 
 // landed returns the version that an earlier attempt at c has made in the origin, or "".
@@ -335,13 +350,16 @@ func (t *task) publish(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if version != "" {
-		err = t.abortLogged(ctx)
-	} else {
+	if version == "" {
 		version, err = t.send(ctx)
+		if err != nil {
+			return err
+		}
 	}
-	if err != nil {
-		return err
+	if c.Attempts > 0 { // the object may have come from an earlier upload than the logged one
+		if err := t.abortLogged(ctx); err != nil {
+			return err
+		}
 	}
 	return t.finish(ctx, version)
 }

@@ -1,6 +1,7 @@
 package writeback
 
 import (
+	"bytes"
 	"context"
 	"log/slog"
 	"slices"
@@ -204,7 +205,7 @@ func (u *uploader) describe(b *kvdv1.Backlog) {
 // blocked returns the oldest task of a written key that is failing, or nil.
 func (u *uploader) blocked(key []byte) *task {
 	for _, t := range u.currentTasks() {
-		if string(t.change.Key) == string(key) && t.failure.Load() != nil {
+		if bytes.Equal(t.change.Key, key) && t.failure.Load() != nil {
 			return t
 		}
 	}
@@ -239,7 +240,13 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	u.mu.Lock()
 	u.tasks = nil
 	u.mu.Unlock()
-	changes, err := u.queue.ChangesOf(key)
+	var changes []*kvdv1.Change
+	err := u.queue.Scan(0, func(c *kvdv1.Change) bool {
+		if bytes.Equal(c.Key, key) {
+			changes = append(changes, c)
+		}
+		return true
+	})
 	if err != nil {
 		return err
 	}

@@ -26,7 +26,8 @@ func TestCrashAtEveryPoint(t *testing.T) {
 	if testing.Short() {
 		stride = 7
 	}
-	for crashAt, done := 1, false; !done && !t.Failed(); crashAt += stride {
+	done := false
+	for crashAt := 1; !done && !t.Failed(); crashAt += stride {
 		inWorld(t, func(w *world) {
 			state := map[string]string{}
 			var want []map[string]string
@@ -199,6 +200,35 @@ func TestObjectsThatTheClusterHasNotSeen(t *testing.T) {
 		w.settle()
 		require.Equal(w.t, map[string]string{"older": "ours", "newer": "theirs"}, w.contents())
 		require.Equal(w.t, kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, w.backlog().Error.Detail.Reason)
+	})
+}
+
+func TestDeleteRemovesOnlyTheVersionThatItSaw(t *testing.T) {
+	inWorld(t, func(w *world) {
+		for _, key := range []string{"same", "changed"} {
+			w.outside(key, "seen")
+			w.delete(key)
+		}
+		w.outside("changed", "theirs") // too soon for its time to tell
+		w.elect()
+		w.settle()
+		require.Equal(w.t, map[string]string{"changed": "theirs"}, w.contents())
+		require.Equal(w.t, kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, w.backlog().Error.Detail.Reason)
+	})
+}
+
+func TestLostValueCanBeDiscarded(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.put("lost", "x")
+		w.put("later", "y")
+		b := w.shard.Store.NewBatch() // as a recovery from a damaged replica would
+		require.NoError(w.t, errors.Join(b.Delete(1, written("lost")), b.Commit()))
+		w.elect()
+		w.settle()
+		require.Equal(w.t, kvdv1.ErrorDetail_REASON_CORRUPT, w.backlog().Error.Detail.Reason)
+		require.NoError(w.t, w.uploader.discard(w.t.Context(), written("lost")))
+		w.settle()
+		require.Equal(w.t, map[string]string{"later": "y"}, w.contents())
 	})
 }
 
