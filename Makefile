@@ -50,7 +50,7 @@ build: ## bin/kvd, bin/kvctl and bin/kvd-s3
 	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3
 
 .PHONY: demo
-demo: build ## start three nodes, store and cache a directory, kill a node and verify every byte
+demo: build ## cache files from a slow bucket, save a checkpoint to it and kill a node
 	$(GO) run ./demo $(DEMO_ARGS)
 
 .PHONY: test check check-full

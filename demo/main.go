@@ -1,10 +1,10 @@
-// Command demo starts a local cluster and shows that it loses nothing when a node is killed.
+// Command demo shows what kvd does for a training job.
 //
-// It stores a directory tree, verifies every file with linearizable one-sided gets while it kills a
-// leader, and measures get latency. It then reads the tree through a cache namespace: cold, warm,
-// and while it kills a node. It fails if any checksum differs. Run it with
+// It puts three local nodes in front of a simulated S3 bucket that holds real files. It reads the
+// files without kvd and through it, saves a checkpoint that reaches the bucket, and kills a node
+// before the next has. It fails if any byte differs. Run it with
 //
-//	make demo DEMO_ARGS='--tree /data/small --transport tcp'
+//	make demo DEMO_ARGS='--tree /data/small --transport tcp --counters'
 //
 // To use software RDMA on an interface that has three addresses:
 //
@@ -26,35 +26,41 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/app/devcluster"
+	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
 const (
-	nodes  = 3
-	shards = 8
-	// callers is the number of goroutines that store and verify files.
-	callers = 8
-	// warmValues and warmGets size the latency measurement.
-	warmValues = 10_000
-	warmGets   = 1_000_000
+	nodes = 3
 
-	startTimeout = time.Minute
-	stopTimeout  = 20 * time.Second
+	// Each of these names a bucket, its store and the namespace that caches it.
+	datasetName     = "dataset"
+	checkpointsName = "checkpoints"
+
+	// timeout only keeps a broken demo from hanging.
+	timeout = 10 * time.Minute
 )
+
+// likeS3 gives the simulated buckets the latency of S3 and its bandwidth per connection.
+var likeS3 = s3test.Faults{Latency: 30 * time.Millisecond, BytesPerSecond: 90e6}
 
 type settings struct {
 	kvd       string
 	tree      string
 	transport string
 	hosts     []string
+	counters  bool
 }
 
 func main() {
 	var s settings
 	pflag.StringVar(&s.kvd, "kvd-bin", "bin/kvd", "path of the kvd executable")
-	pflag.StringVar(&s.tree, "tree", "", "directory whose files are stored and verified (default: Go's source tree)")
+	pflag.StringVar(&s.tree, "tree", "", "directory whose files are the dataset (default: Go's source tree)")
 	pflag.StringVar(&s.transport, "transport", "auto", "read transport: auto, shm, verbs or tcp")
 	pflag.StringSliceVar(&s.hosts, "hosts", nil, "local IP addresses, one for each of the three nodes (default: loopback)")
+	pflag.BoolVar(&s.counters, "counters", false, "also print the read protocol's counters for each epoch")
 	pflag.Parse()
 
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.
@@ -69,6 +75,8 @@ func main() {
 }
 
 func run(ctx context.Context, s settings) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
 	tree, err := findTree(s.tree)
 	if err != nil {
 		return err
@@ -79,26 +87,61 @@ func run(ctx context.Context, s settings) (err error) {
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 
-	fmt.Fprintf(os.Stderr, "starting %d nodes with %d shards in %s\n", nodes, shards, dir)
-	startCtx, cancel := context.WithTimeout(ctx, startTimeout)
-	defer cancel()
-	cluster, err := devcluster.Start(startCtx, devcluster.Config{
-		Binary: s.kvd, Dir: dir, Nodes: nodes, Shards: shards, Hosts: s.hosts,
-		Args: []string{"--shm-dir", filepath.Join(dir, "shm"), "--store", demoOrigin + "=file://" + tree},
+	fmt.Fprintln(os.Stderr, "starting the nodes and listing the files")
+	saved := &s3test.Memory{}
+	s3 := s3test.Start(map[string]s3test.Bucket{datasetName: s3test.Dir(tree), checkpointsName: saved})
+	defer s3.Close()
+	s3.SetFaults(likeS3)
+	cluster, err := devcluster.Start(ctx, devcluster.Config{
+		Binary: s.kvd, Dir: dir, Nodes: nodes, Hosts: s.hosts,
+		Args: []string{
+			"--shm-dir", filepath.Join(dir, "shm"),
+			"--store", datasetName + "=" + s3.BucketURL(datasetName),
+			"--store", checkpointsName + "=" + s3.BucketURL(checkpointsName),
+		},
 	})
 	if err != nil {
 		return err
 	}
-	defer func() {
-		stopCtx, cancel := context.WithTimeout(context.Background(), stopTimeout)
-		defer cancel()
-		err = errors.Join(err, cluster.Stop(stopCtx))
-	}()
-	d := &demo{cluster: cluster, tree: tree, transport: s.transport, out: os.Stdout, errOut: os.Stderr}
-	return d.run(ctx)
+	defer func() { err = errors.Join(err, cluster.Kill()) }()
+
+	cfg := client.Config{Endpoints: cluster.Endpoints(), Transport: s.transport, CallTimeout: 30 * time.Second}
+	reader, err := openNamespace(ctx, cfg, admin.NamespaceSpec{Name: datasetName, Origin: datasetName})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = reader.Close() }()
+	writer, err := openNamespace(ctx, cfg, admin.NamespaceSpec{Name: checkpointsName, Origin: checkpointsName, Writable: true})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = writer.Close() }()
+	data, err := listDataset(ctx, reader, tree)
+	if err != nil {
+		return err
+	}
+	st := &story{
+		out: os.Stdout, counters: s.counters, s3: s3, victim: cluster.Node(1),
+		data: data, reader: reader, writer: writer, saved: saved,
+	}
+	return st.tell(ctx)
 }
 
-// findTree returns the absolute path of the directory to store, which defaults to Go's source tree.
+// openNamespace creates a namespace and returns a client of it.
+func openNamespace(ctx context.Context, cfg client.Config, spec admin.NamespaceSpec) (*client.Client, error) {
+	a, err := admin.Dial(cfg)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = a.Close() }()
+	if _, err := a.CreateNamespace(ctx, spec); err != nil {
+		return nil, err
+	}
+	cfg.Namespace = spec.Name
+	return client.Dial(ctx, cfg)
+}
+
+// findTree returns the absolute path of the dataset's directory, which defaults to Go's source tree.
 func findTree(dir string) (string, error) {
 	if dir == "" {
 		root, err := exec.Command("go", "env", "GOROOT").Output()
@@ -110,7 +153,7 @@ func findTree(dir string) (string, error) {
 	// Some distributions link GOROOT/src to another directory, which a walk would not enter.
 	dir, err := filepath.EvalSymlinks(dir)
 	if err != nil {
-		return "", fmt.Errorf("open the directory to store: %w; check --tree", err)
+		return "", fmt.Errorf("open the dataset's directory: %w; check --tree", err)
 	}
 	return filepath.Abs(dir)
 }
