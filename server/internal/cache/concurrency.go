@@ -1,6 +1,7 @@
 package cache
 
 import (
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -49,7 +50,10 @@ func parallel[T any](items []T, limit int, f func(T)) {
 	var work func(spare int)
 	work = func(spare int) {
 		if spare > 0 && int(next.Load())+1 < len(items) {
-			wg.Go(func() { work(spare - 1) })
+			wg.Go(func() {
+				growStack()
+				work(spare - 1)
+			})
 		}
 		for i := next.Add(1); int(i) <= len(items); i = next.Add(1) {
 			err := syncutil.Catch(func() error {
@@ -66,4 +70,13 @@ func parallel[T any](items []T, limit int, f func(T)) {
 	if err := panicked.Load(); err != nil {
 		panic(*err)
 	}
+}
+
+// growStack gives a new goroutine the stack that a request to an origin needs. Growing it on demand
+// takes several steps, each of which has to adjust every frame.
+//
+//go:noinline
+func growStack() {
+	var frame [10 << 10]byte
+	runtime.KeepAlive(&frame)
 }

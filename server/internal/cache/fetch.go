@@ -21,7 +21,7 @@ import (
 const (
 	// maxDiskReads limits the concurrent disk reads of one request.
 	maxDiskReads = 32
-	// gatherTime is how long a result waits for others to share its response.
+	// gatherTime is how long hits wait for the misses of their request.
 	gatherTime = 5 * time.Millisecond
 )
 
@@ -128,10 +128,11 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	arrivals := make(chan *chunk, len(misses))
+	loaded := make(chan struct{})
 	account := auth.FromContext(ctx).Account()
-	var panicked error // valid once arrivals is closed
+	var panicked error // valid once loaded is closed
 	go func() {
-		defer close(arrivals)
+		defer close(loaded)
 		panicked = syncutil.Catch(func() error {
 			st.load(ctx, misses, readDemand{st, r}, func(c *chunk) {
 				admitInline(s.cfg.Limiter, account, c)
@@ -140,7 +141,7 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 			return nil
 		})
 	}()
-	return gather(hits, arrivals, func(chunks []*chunk, done bool) error {
+	return gather(hits, arrivals, loaded, func(chunks []*chunk, done bool) error {
 		if done && panicked != nil {
 			panic(panicked) // on the handler's goroutine, where it fails only this request
 		}
@@ -152,33 +153,29 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 	})
 }
 
-// gather passes the ready chunks, and those that arrive until the channel is closed, to respond. It
-// also calls respond without chunks, as a heartbeat. It returns the first error only at the end, so
-// that no work outlives the request.
-func gather(ready []*chunk, arrivals <-chan *chunk, respond func(chunks []*chunk, done bool) error) (err error) {
+// gather passes the ready chunks, and those that arrive until loaded is closed, to respond. It
+// returns the first error only at the end, so that no work outlives the request.
+//
+// The first response tells the client that the node is waiting for the origin. Later arrivals travel
+// with the heartbeats or the last response: the client waits for all of them anyway, and a response
+// costs both sides about as much CPU time as a sample.
+func gather(ready []*chunk, arrivals <-chan *chunk, loaded <-chan struct{}, respond func(chunks []*chunk, done bool) error) (err error) {
 	timer := time.NewTimer(gatherTime)
 	defer timer.Stop()
-	idle := false // the timer is set for a heartbeat
-	for open := true; open; {
-		var c *chunk
+	for done := false; !done; {
 		select {
-		case c, open = <-arrivals:
+		case <-loaded:
+			done = true
 		case <-timer.C:
 		}
-		if c != nil {
-			ready = append(ready, c)
-			if idle {
-				timer.Reset(gatherTime)
-				idle = false
-			}
-			continue
+		for range len(arrivals) {
+			ready = append(ready, <-arrivals)
 		}
-		if failure := respond(ready, !open); err == nil {
+		if failure := respond(ready, done); err == nil {
 			err = failure
 		}
 		ready = nil
 		timer.Reset(heartbeatInterval)
-		idle = true
 	}
 	return err
 }
