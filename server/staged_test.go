@@ -471,6 +471,17 @@ func (c stallingConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
+func TestColdReadsFillMemoryAfterwards(t *testing.T) {
+	const chunks = 24
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		key := c.write("model", chunks*layout.ChunkSize)
+		c.refresh("")
+		require.Equal(t, client.ChunkStats{Origin: chunks}, c.epoch(c.sdk, key))
+		time.Sleep(time.Second)
+		require.Equal(t, client.ChunkStats{Memory: chunks}, c.epoch(c.sdk, key))
+	}, func(cfg *Config) { cfg.ArenaBytes = 128 << 20 })
+}
+
 // Readers that start together must not all wait for the owner of the first chunk.
 func TestReadersOfOneFileUseAllNodes(t *testing.T) {
 	const readers, size = 4, 16 * layout.RunChunks * layout.ChunkSize

@@ -14,6 +14,14 @@ func (n *Namespace) OpenLocal() *Shard {
 	return n.mu.shards[layout.LocalShard]
 }
 
+// HasSpareMemory reports whether the namespace has not run out of memory, so that an item evicts
+// nothing but may have to be written to pages that are not populated yet.
+func (s *Shard) HasSpareMemory() bool {
+	s.n.mu.Lock()
+	defer s.n.mu.Unlock()
+	return s.n.mu.history == nil
+}
+
 // ReadAt copies len(dst) bytes at offset off of the key's value to dst, and records the read for the
 // eviction policy. It returns false unless the value is in memory and has exactly size bytes. The
 // range must lie within that size.

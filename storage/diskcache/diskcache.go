@@ -217,18 +217,18 @@ func (c *Cache) Contains(k Key) bool {
 
 // Put offers the cache a chunk that a read did not find. It copies data and returns without waiting
 // for a drive. The chunk is not stored if its drive's queue is full, or if storing it would evict
-// chunks that are still in use.
-func (c *Cache) Put(k Key, data []byte) {
+// chunks that are still in use. Put returns false if it knows that already.
+func (c *Cache) Put(k Key, data []byte) bool {
 	h := k.hash()
 	if _, ok := c.find(&h); ok {
-		return
+		return true
 	}
 	d := c.choose(&h)
 	if d == nil {
 		c.droppedWrites.Add(1)
-		return
+		return false
 	}
-	d.put(&h, data)
+	return d.put(&h, data)
 }
 
 // Store stores a chunk, evicting others even if they are in use, and waits until it is written. It

@@ -126,7 +126,7 @@ func (w *write) recycle() {
 	}
 }
 
-func (d *drive) put(k *hashedKey, data []byte) {
+func (d *drive) put(k *hashedKey, data []byte) bool {
 	now := d.cache.now()
 	d.mu.Lock()
 	ns := d.namespaceLocked(k.Namespace)
@@ -138,7 +138,7 @@ func (d *drive) put(k *hashedKey, data []byte) {
 	// Most chunks of a dataset that does not fit are turned away, so do that before copying them.
 	if declined {
 		d.cache.declinedWrites.Add(1)
-		return
+		return false
 	}
 	var queued *write
 	if hasRoom {
@@ -147,6 +147,7 @@ func (d *drive) put(k *hashedKey, data []byte) {
 	if queued == nil {
 		d.cache.droppedWrites.Add(1)
 	}
+	return queued != nil
 }
 
 func (d *drive) store(ctx context.Context, k *hashedKey, data []byte) error {

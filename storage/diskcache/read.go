@@ -71,7 +71,7 @@ func (c *Cache) ReadMany(ctx context.Context, reads []Read) {
 		r := &reads[i]
 		r.Found = false
 		h := r.Key.hash()
-		p, ok := c.find(&h)
+		p, ok := c.use(&h)
 		if !ok {
 			r.Release()
 		} else if record := p.prepare(&h, r); record != nil {
@@ -81,13 +81,19 @@ func (c *Cache) ReadMany(ctx context.Context, reads []Read) {
 	readRecords(ctx, records)
 }
 
+// use is like find, and counts a read toward the estimate of how long chunks stay in use.
+func (c *Cache) use(k *hashedKey) (place, bool) {
+	p, ok := c.find(k)
+	if ok {
+		p.drive.mu.Lock()
+		defer p.drive.mu.Unlock()
+		p.drive.namespaceLocked(k.Namespace).reuse.observe(k.fingerprint, c.now())
+	}
+	return p, ok
+}
+
 // prepare returns what has to be read from the drive for r, or nil if it has served r from the queue.
 func (p place) prepare(k *hashedKey, r *Read) *recordRead {
-	d := p.drive
-	d.mu.Lock()
-	d.namespaceLocked(k.Namespace).reuse.observe(k.fingerprint, d.cache.now())
-	d.mu.Unlock()
-
 	start, end := layout.BlockRange(k.Size, r.Offset, r.Length)
 	if p.queued == nil {
 		return newRecordRead(p, k, r, start, end)
@@ -130,10 +136,19 @@ var buffers [32]sync.Pool
 // succeeded. It deletes a damaged chunk. It waits no longer than ReadMany, and does not retain dst.
 func (c *Cache) ReadAt(ctx context.Context, k Key, dst []byte, off int) bool {
 	h := k.hash()
+	p, ok := c.use(&h)
+	return ok && p.readVerified(ctx, &h, dst, off)
+}
+
+// Peek is like ReadAt for a whole chunk that no client has asked for. It does not count as a repeated
+// read.
+func (c *Cache) Peek(ctx context.Context, k Key, dst []byte) bool {
+	h := k.hash()
 	p, ok := c.find(&h)
-	if !ok {
-		return false
-	}
+	return ok && p.readVerified(ctx, &h, dst, 0)
+}
+
+func (p place) readVerified(ctx context.Context, k *hashedKey, dst []byte, off int) bool {
 	start, end := layout.BlockRange(k.Size, off, len(dst))
 	class := bits.Len(uint(max(end-start, 1) - 1))
 	buf, _ := buffers[class].Get().(*[]byte)
@@ -141,8 +156,8 @@ func (c *Cache) ReadAt(ctx context.Context, k Key, dst []byte, off int) bool {
 		b := alignedBuffer(1<<class + 4*Alignment)
 		buf = &b
 	}
-	r := &Read{Key: k, Offset: off, Length: len(dst), Buf: *buf, Release: func() {}}
-	if record := p.prepare(&h, r); record != nil {
+	r := &Read{Key: k.Key, Offset: off, Length: len(dst), Buf: *buf, Release: func() {}}
+	if record := p.prepare(k, r); record != nil {
 		readRecords(ctx, []*recordRead{record})
 	}
 	if !r.Found {

@@ -119,7 +119,8 @@ func (st *store) describeExclusively(
 	}
 	d := layout.Description{Size: o.Size, ModTime: ModTime(o), Version: o.Version}
 	if b, ok := d.Encode(); ok {
-		st.keep(c, b)
+		st.disk.Put(st.diskKey(c), b)
+		st.admit(c, b)
 	}
 	return d, nil
 }

@@ -84,6 +84,7 @@ type Service struct {
 	originMemory *origin.Memory
 	metrics      *metrics
 	shares       *slotShares
+	backfill     backfill
 
 	mu struct {
 		sync.Mutex
@@ -97,6 +98,11 @@ func New(cfg Config) *Service {
 	cfg.OriginBytes = cmp.Or(cfg.OriginBytes, defaultOriginBytes)
 	s := &Service{cfg: cfg, originMemory: origin.NewMemory(int64(cfg.OriginBytes)), metrics: newMetrics(cfg.Metrics)}
 	s.shares = &slotShares{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}}
+	s.backfill.load = func(key diskcache.Key) {
+		if st := s.openStore(key.Namespace); st != nil {
+			st.fillSpareMemory(key)
+		}
+	}
 	s.mu.stores = map[uint32]*store{}
 	registerDiskMetrics(cfg.Metrics, cfg.Disk)
 	return s
@@ -128,9 +134,9 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		counts := s.metrics.forNamespace(ns.GetName())
 		st = &store{
 			namespace: namespace, source: &source{o, counts, s.cfg.Logger}, disk: s.cfg.Disk,
-			scope:  layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
-			memory: s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
-			counts: counts, log: s.cfg.Logger,
+			scope:    layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
+			memory:   s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
+			backfill: &s.backfill, counts: counts, log: s.cfg.Logger,
 		}
 		s.applyQuota(ns)
 		s.mu.stores[namespace] = st
@@ -140,13 +146,18 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 
 // Table returns the index of the chunks that this node has in memory for a namespace, or nil.
 func (s *Service) Table(namespace uint32) *kvdv1.IndexTable {
-	s.mu.Lock()
-	st := s.mu.stores[namespace]
-	s.mu.Unlock()
+	st := s.openStore(namespace)
 	if st == nil {
 		return nil
 	}
 	return st.table()
+}
+
+// openStore returns the chunk store of a namespace, or nil if it is not open.
+func (s *Service) openStore(namespace uint32) *store {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.mu.stores[namespace]
 }
 
 // OpenOrigin returns a new connection to a namespace's origin, which the caller must close, or a status

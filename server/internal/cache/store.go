@@ -22,6 +22,7 @@ type store struct {
 	disk      *diskcache.Cache
 	memory    *arena.Shard
 	memoryMu  sync.Mutex // serializes writes to the arena
+	backfill  *backfill  // shared by the node's stores
 	counts    *namespaceMetrics
 	log       *slog.Logger
 
@@ -175,10 +176,26 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d demand, u
 	return nil
 }
 
-// keep offers a whole chunk to both tiers. It does not wait for the disk.
+// keep offers a whole chunk to both tiers. It does not wait for the disk, and may leave it to the
+// backfill to fill spare memory.
 func (st *store) keep(c *chunk, data []byte) {
-	st.disk.Put(st.diskKey(c), data)
-	st.admit(c, data)
+	key := st.diskKey(c)
+	queued := st.disk.Put(key, data)
+	if !queued || !st.memory.HasSpareMemory() || !st.backfill.postpone(key) {
+		st.admit(c, data)
+	}
+}
+
+// fillSpareMemory copies a chunk from the disk tier to the arena, unless that has become full.
+func (st *store) fillSpareMemory(key diskcache.Key) {
+	if _, ok := st.memory.Lookup(key.ID[:]); ok || !st.memory.HasSpareMemory() {
+		return
+	}
+	buf := newHeapBuffer(key.Size)
+	defer buf.release()
+	if st.disk.Peek(context.Background(), key, buf.data) {
+		st.admit(&chunk{key: key.ID}, buf.data)
+	}
 }
 
 // admit tries to cache a verified chunk in memory. The arena's admission policy may reject it.
