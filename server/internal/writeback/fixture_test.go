@@ -21,6 +21,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/memfs"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/storage/arena"
@@ -71,7 +72,7 @@ type stray struct {
 }
 
 func inWorld(t *testing.T, f func(*world)) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		eng, err := engine.Open(engine.Config{Dir: "data", FS: memfs.New(), CacheBytes: 1 << 20, DisableWALPrefill: true})
 		require.NoError(t, err)
 		defer eng.Close()

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -266,7 +267,7 @@ func TestObsolete(t *testing.T) {
 }
 
 func TestSendersShareThePartsAndAvoidAFailedNode(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		s := newSenders(1, func() []uint64 { return []uint64{1, 2, 3} })
 		var sent [4]atomic.Int64
 		send := func(parts int, broken uint64) {
