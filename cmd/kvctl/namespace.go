@@ -218,8 +218,8 @@ func newNamespaceLs(s *settings) *cobra.Command {
 		Use:   "ls",
 		Short: "List namespaces with their usage and hit ratios",
 		Long: `Sizes are totals for the cluster. STORED counts each key and value once, regardless of
-replication; for a namespace with an origin it is the size of the disk tier and of any written
-values. READ FROM breaks down the bytes read since the nodes started by where they were found.`,
+replication; for a namespace with an origin it is the size of the disk tier, and what is left to
+upload. READ FROM breaks down the bytes read since the nodes started by where they were found.`,
 		Example: `  kvctl namespace ls -o json`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -300,10 +300,7 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 	t := newTable(cmd.OutOrStdout(), header...)
 	for _, n := range all {
 		u := usage[n.ID]
-		switch {
-		case n.Writable:
-			u.StoredBytes += u.DiskTierBytes
-		case n.Origin != "":
+		if n.Origin != "" {
 			u.StoredBytes = u.DiskTierBytes
 		}
 		t.AppendRow([]any{
