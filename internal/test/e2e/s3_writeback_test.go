@@ -6,7 +6,6 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
-	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -81,13 +80,8 @@ func (b realBucket) startCluster(t *testing.T, reader string) *cluster {
 	c := newCluster(t, devcluster.Config{
 		Env: []string{"AWS_SHARED_CREDENTIALS_FILE=" + file}, Args: []string{"--store=bucket=" + url + "profile=writer", "--store=reader=" + url + reader},
 	})
-	// SeaweedFS can take many seconds for a write soon after it has started.
-	await(t, "the namespace is created", func() error {
-		if r := c.kvctl(t, "namespace", "create", "runs", "--origin", "bucket/runs", "--writable"); r.code != 0 {
-			return errors.New(r.text())
-		}
-		return nil
-	})
+	r := c.kvctl(t, "namespace", "create", "runs", "--origin", "bucket/runs", "--writable")
+	require.Zero(t, r.code, r.text())
 	return c
 }
 
@@ -95,7 +89,13 @@ func TestS3WriteBackToSeaweedFS(t *testing.T) {
 	s, err := seaweed.Start(t.Context(), tempDir(t))
 	require.NoError(t, err)
 	t.Cleanup(s.Stop)
-	testWriteBack(t, realBucket{seaweed.Bucket, s.Endpoint, seaweed.WriterAccessKey, seaweed.WriterSecretKey}, "profile=reader", nil)
+	bucket := realBucket{seaweed.Bucket, s.Endpoint, seaweed.WriterAccessKey, seaweed.WriterSecretKey}
+	// For some seconds after it has started, SeaweedFS holds back such writes.
+	_, err = bucket.sdk().PutObject(t.Context(), &s3.PutObjectInput{
+		Bucket: &bucket.name, Key: new("warm/up"), Body: strings.NewReader("data"), IfNoneMatch: new("*"),
+	})
+	require.NoError(t, err)
+	testWriteBack(t, bucket, "profile=reader", nil)
 }
 
 func TestS3WriteBackToMinIO(t *testing.T) {
