@@ -22,6 +22,9 @@ var durationLimits = map[string]struct{ min, max time.Duration }{
 	"tick":               {time.Millisecond, 10 * time.Second},
 	"fence-delay":        {time.Nanosecond, 10 * time.Minute},
 	"stop-timeout":       {time.Nanosecond, week},
+	"flush-timeout":      {time.Nanosecond, week},
+
+	"origin-request-lifetime": {100 * time.Millisecond, time.Hour},
 
 	"rdma-accept-timeout":  {time.Millisecond, time.Hour},
 	"rdma-rescan-interval": {time.Millisecond, time.Hour},
