@@ -13,18 +13,18 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// readmeBlock returns the README code block that follows the marker <!-- test: NAME -->.
-func readmeBlock(t testing.TB, name string) string {
+// guideBlock returns the code block of a guide that follows the marker <!-- test: NAME -->.
+func guideBlock(t testing.TB, guide, name string) string {
 	t.Helper()
-	b, err := os.ReadFile(filepath.Join(moduleRoot, "README.md"))
+	b, err := os.ReadFile(filepath.Join(moduleRoot, "docs/guides", guide))
 	require.NoError(t, err)
 	m := regexp.MustCompile("(?s)<!-- test: " + regexp.QuoteMeta(name) + " -->\n```[a-z]+\n(.*?)```\n").FindSubmatch(b)
-	require.NotNil(t, m, "README.md has no block marked %q", name)
+	require.NotNil(t, m, "%s has no block marked %q", guide, name)
 	return string(m[1])
 }
 
-// runReadme runs a program with the PATH and KVD_ENDPOINTS that the README assumes.
-func (c *cluster) runReadme(t testing.TB, dir, name string, args ...string) result {
+// runExample runs a program with the PATH and KVD_ENDPOINTS that the guide assumes.
+func (c *cluster) runExample(t testing.TB, dir, name string, args ...string) result {
 	t.Helper()
 	path, err := exec.LookPath(name)
 	require.NoError(t, err)
@@ -35,11 +35,11 @@ func (c *cluster) runReadme(t testing.TB, dir, name string, args ...string) resu
 	return r
 }
 
-// TestReadmeKvctl runs the README's kvctl example and checks each line's output against its
+// TestGuideKvctl runs the guide's kvctl example and checks each line's output against its
 // comment.
-func TestReadmeKvctl(t *testing.T) {
+func TestGuideKvctl(t *testing.T) {
 	c := sharedNodes(t)
-	block := readmeBlock(t, "kvctl")
+	block := guideBlock(t, "bulk-data.md", "kvctl")
 	dir := tempDir(t)
 	// Print a marker after each command to separate the outputs.
 	const mark = "=== line done"
@@ -49,7 +49,7 @@ func TestReadmeKvctl(t *testing.T) {
 	for _, line := range lines {
 		script.WriteString(line + "\necho; echo '" + mark + "'\n")
 	}
-	r := c.runReadme(t, dir, "bash", "-c", script.String())
+	r := c.runExample(t, dir, "bash", "-c", script.String())
 	require.Zero(t, r.code, "%s\n%s", r.stdout, r.stderr)
 	outputs := strings.Split(r.stdout, "\n"+mark+"\n")
 	require.Len(t, outputs, len(lines)+1)
@@ -67,7 +67,7 @@ func TestReadmeKvctl(t *testing.T) {
 			what := strings.Fields(comment[2:])[0]
 			require.Contains(t, r.stderr, what, line)
 		default:
-			require.Empty(t, comment, "cannot verify this README comment: %s", line)
+			require.Empty(t, comment, "cannot verify this comment: %s", line)
 			if strings.HasPrefix(command, "kvctl put") {
 				require.Regexp(t, `^\d+$|^exit code`, out, line)
 			}
@@ -75,7 +75,7 @@ func TestReadmeKvctl(t *testing.T) {
 		}
 		claims++
 	}
-	require.GreaterOrEqual(t, claims, 4, "too few README lines state their expected output")
+	require.GreaterOrEqual(t, claims, 4, "too few lines state their expected output")
 	require.Contains(t, outputs[indexOf(t, lines, "kvctl ls blobs/")], "blobs/random")
 	require.Contains(t, outputs[indexOf(t, lines, "kvctl status")], "serving")
 }
@@ -87,18 +87,18 @@ func indexOf(t testing.TB, lines []string, line string) int {
 			return i
 		}
 	}
-	t.Fatalf("the README has no line %q", line)
+	t.Fatalf("the guide has no line %q", line)
 	return 0
 }
 
-// TestReadmeSDK compiles and runs the README's program.
-func TestReadmeSDK(t *testing.T) {
+// TestGuideSDK compiles and runs the guide's program.
+func TestGuideSDK(t *testing.T) {
 	c := sharedNodes(t)
 	root, err := filepath.Abs(moduleRoot)
 	require.NoError(t, err)
 	file := filepath.Join(tempDir(t), "main.go")
-	require.NoError(t, os.WriteFile(file, []byte(readmeBlock(t, "sdk")), 0o600))
-	r := c.runReadme(t, root, "go", "run", file)
+	require.NoError(t, os.WriteFile(file, []byte(guideBlock(t, "go.md", "sdk")), 0o600))
+	r := c.runExample(t, root, "go", "run", file)
 	require.Zero(t, r.code, r.text())
 	require.Regexp(t, `^step 42, version \d+\n$`, r.stdout)
 }
