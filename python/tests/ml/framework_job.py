@@ -1,12 +1,13 @@
-"""The training job of test_frameworks.py. Usage: framework_job.py LAUNCHER PREFIX DIRECTORY.
+"""The training job of test_frameworks.py. Usage: framework_job.py PREFIX DIRECTORY CASE...
 
-Importing the frameworks takes much longer than training, so one launch runs all the cases of its
-launcher. Each case trains for three epochs and saves a checkpoint on the way. It then resumes from
-that checkpoint with new objects. Each rank writes the sample IDs that its model saw to DIRECTORY.
+Importing the frameworks takes much longer than training, so one launch runs many cases. Each case
+trains for three epochs and saves a checkpoint on the way. It then resumes from that checkpoint with
+new objects. Each rank writes the sample IDs that its model saw to DIRECTORY.
 """
 
 import itertools
 import json
+import os
 import sys
 import warnings
 from dataclasses import dataclass
@@ -163,7 +164,7 @@ def train_accelerate(case, dataset, directory, resume):
     from accelerate import Accelerator, DataLoaderConfiguration
 
     # Only accelerate's own sampler may depend on the ranks having the same seed.
-    torch.manual_seed(resume if case.sampler == "stock" else dist.get_rank())
+    torch.manual_seed(resume if case.sampler == "stock" else int(os.environ["RANK"]))
     config = DataLoaderConfiguration(data_seed=0, **accelerate_settings(case))
     accelerator = Accelerator(cpu=True, dataloader_config=config)
     loader = accelerator.prepare(make_loader(case, dataset))
@@ -254,11 +255,11 @@ def train_lightning(case, dataset, directory, resume):
     return model
 
 
-def main(launcher, prefix, directory):
+def main(prefix, directory, *names):
     warnings.simplefilter("ignore")
     client = kvd.Client()
     for case in CASES:
-        if case.launcher != launcher:
+        if str(case) not in names:
             continue
         train, models = globals()[f"train_{case.framework}"], []
         output = Path(directory, str(case))

@@ -42,8 +42,10 @@ def refreshed(tmp_path_factory, origin):
 
 
 @pytest.fixture(scope="module")
-def launch(tmp_path_factory):
-    """Return a function that runs all the cases of a launcher, once, and returns their output."""
+def launch(request, tmp_path_factory):
+    """Return a function that runs a launcher's selected cases, once, and returns their output."""
+    tests = (test for test in request.session.items if "launch" in test.fixturenames)
+    selected = [test.callspec.params["case"] for test in tests]
     prefix = uuid.uuid4().hex
     keys = [f"{prefix}/{i:03}" for i in range(SAMPLES)]
     kvd.Client().put_many({key: key.encode() * 30 for key in keys})
@@ -51,7 +53,8 @@ def launch(tmp_path_factory):
     @functools.cache
     def run(launcher):
         directory = tmp_path_factory.mktemp(launcher)
-        run_job(launcher, directory, framework_job.__file__, launcher, prefix, directory)
+        names = [str(case) for case in selected if case.launcher == launcher]
+        run_job(launcher, directory, framework_job.__file__, prefix, directory, *names)
         return directory
 
     return run
