@@ -155,13 +155,18 @@ python-env-%: build | $(VENV)/uv
 	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd .
 
-.PHONY: demo-train python-smoke test-python bench-python
+.PHONY: demo-train python-smoke training-smoke test-python bench-python
 demo-train: python-env-demo ## train a PyTorch model through a cache namespace, with failures
 	$(VENV)/python -u python/tools/demo.py
 
 python-smoke: python-env-core ## lint and test the Python package, except what needs PyTorch
 	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_sampler|_job'
 	cd python && $(VENV)/pytest --ignore tests/ml $(PYTEST_FLAGS)
+
+training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3, and a two-rank job under accelerate (needs root)
+	cd python && $(VENV)/pytest 's3clients/test_clients.py::test_boto3[sidecar-http]'
+	cd python && $(VENV)/pytest 'tests/ml/test_tutorial.py::test_tutorial[bucket]' \
+		'tests/ml/test_frameworks.py::test_every_sample_once_per_epoch[torchrun-accelerate-kvd-2_workers-step_2]'
 
 test-python: python-smoke python-env-test ## also test it with PyTorch, the training frameworks and libraries that use fsspec
 	cd python && $(VENV)/mypy && $(VENV)/pytest tests/ml $(PYTEST_FLAGS)
@@ -254,10 +259,12 @@ IMAGE  ?= kvd:$(VERSION)
 DOCKER ?= docker
 
 .PHONY: release image test-deploy
-release: ## build an archive, a .deb and checksums in artifacts/release (needs the verbs headers)
+release: | $(VENV)/uv ## build an archive, a .deb, a wheel and checksums in artifacts/release (needs the verbs headers)
 	@GO='$(GO)' rdma/verbs/ibv/probe.sh
 	@goreleaser=$$(internal/tools/conda-bin.sh goreleaser goreleaser=2) && \
 		RELEASE_VERSION=$(RELEASE_VERSION) COMMIT=$(COMMIT) "$$goreleaser" release --snapshot --clean
+	GO='$(GO)' $(VENV)/uv build --wheel --python $(VENV)/python --out-dir artifacts/release python
+	cd artifacts/release && sha256sum *.whl >>SHA256SUMS
 
 image: ## build the container image and tag it IMAGE
 	$(DOCKER) build -f deploy/Dockerfile --build-arg VERSION=$(VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE) .

@@ -45,7 +45,7 @@ jobs:
         with: { init-shell: none }
       - run: |
           sudo apt-get update
-          sudo apt-get install -y libibverbs-dev librdmacm-dev
+          sudo apt-get install -y libibverbs-dev librdmacm-dev python3-venv
       - run: make release image
       - uses: actions/upload-artifact@v4
         with:
@@ -53,6 +53,7 @@ jobs:
           path: |
             artifacts/release/*.deb
             artifacts/release/*.tar.gz
+            artifacts/release/*.whl
             artifacts/release/SHA256SUMS
 
   publish:

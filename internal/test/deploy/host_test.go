@@ -4,6 +4,8 @@ package deploy
 
 import (
 	"crypto/rand"
+	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -19,7 +21,7 @@ func TestWorkflow(t *testing.T) { run(t, "actionlint", repo+"/.github/workflows/
 
 func TestArchive(t *testing.T) {
 	t.Chdir(repo + "/artifacts/release")
-	require.Len(t, strings.Split(run(t, "sha256sum", "--check", "SHA256SUMS"), "\n"), 2)
+	require.Len(t, strings.Split(run(t, "sha256sum", "--check", "SHA256SUMS"), "\n"), 3)
 	dir := t.TempDir()
 	run(t, "sh", "-c", `tar -xf *.tar.gz --strip-components=1 -C "$0"`, dir)
 	require.Contains(t, run(t, dir+"/kvd", "version"), "verbs built in")
@@ -57,6 +59,27 @@ func TestPackageUnderSystemd(t *testing.T) {
 	sh(`echo "memory: 1" >>/etc/kvd/kvd.yaml; ! systemctl restart kvd`)
 	require.Equal(t, "failed", sh("systemctl show -P SubState kvd"), "a bad setting must not cause a restart loop")
 	require.NotEmpty(t, sh("dpkg --purge kvd >/dev/null; ls /var/lib/kvd"), "removal must keep the data")
+}
+
+// TestTutorial follows the tutorial as a user who has only the package and the wheel.
+func TestTutorial(t *testing.T) {
+	source, err := filepath.Abs(repo)
+	require.NoError(t, err)
+	host := newNetwork(t).start(container{
+		image: "tutorial", dnsName: "laptop", user: "1000:1000", entrypoint: []string{"sleep", "infinity"},
+		mounts: []mount{
+			kernelFS("tmpfs", "/dev/shm", "mode=1777"),
+			bind(os.Getenv("KVD_TEST_TORCH"), "/opt/torch", true),
+			bind(source+"/docs/guides", "/src/docs/guides", true),
+			bind(source+"/python/tools", "/src/python/tools", true),
+		},
+	})
+	await(t, host.sh("! command -v go")...)
+	// The container has no FUSE device. The command has its own timeouts, which exceed those of run.
+	command := host.sh(`export PYTHONPATH=/opt/torch PATH=/opt/env/bin:/opt/torch/bin:$PATH
+		python /src/python/tools/tutorial.py --no-fuse`)
+	out, err := exec.Command(command[0], command[1:]...).CombinedOutput()
+	require.NoError(t, err, "%s", out)
 }
 
 func TestSlurm(t *testing.T) {

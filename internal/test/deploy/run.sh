@@ -50,6 +50,13 @@ build=(buildah build --quiet --layers --pull-never)
 "${build[@]}" -t kvd -f "$root/deploy/Dockerfile" \
 	--build-arg BASE=localhost/base --build-arg BINARIES=localhost/binaries "$root/deploy"
 "${build[@]}" -t host -f "$root/internal/test/deploy/testdata/host.Dockerfile" "$release"
+"${build[@]}" -t tutorial -f "$root/internal/test/deploy/testdata/tutorial.Dockerfile" "$release"
+
+# PyTorch takes gigabytes, so it is installed once and mounted instead of being part of an image.
+export KVD_TEST_TORCH=$cache/torch
+"$root/python/.venv/bin/uv" pip install --quiet --python "$root/python/.venv/bin/python" --python-version 3.11 \
+	--target "$KVD_TEST_TORCH" torch numpy pillow
+sed -i '1s|.*|#!/usr/bin/env python|' "$KVD_TEST_TORCH/bin/torchrun"
 
 PATH=$(echo "$release"/kvctl_linux_*):$PATH
 unshare --net --pid --mount-proc --kill-child bash -ec '
