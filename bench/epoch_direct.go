@@ -4,8 +4,10 @@ import (
 	"context"
 	"fmt"
 	"syscall"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
@@ -68,7 +70,7 @@ func (o *epochBench) direct(ctx context.Context) error {
 			return err
 		}
 		record(first, r)
-		syscall.Sync() // keep the writes of the first epoch out of the others
+		cold.settle(ctx)
 		for i, name := range names {
 			if r, err = pools[i].read(order); err != nil {
 				return err
@@ -80,6 +82,20 @@ func (o *epochBench) direct(ctx context.Context) error {
 		o.target(results.ratio("direct", name, baseline, 0))
 	}
 	return nil
+}
+
+// settle waits until the nodes have stored a first epoch and loaded it into memory. They do that
+// after it ends, which would slow down whatever is measured next.
+func (c *epochCluster) settle(ctx context.Context) {
+	const interval, attempts = time.Second, 30
+	for range attempts {
+		before, _ := cpuTime(c.pids())
+		syncutil.Sleep(ctx, interval)
+		if after, _ := cpuTime(c.pids()); after-before <= interval/5 {
+			break
+		}
+	}
+	syscall.Sync()
 }
 
 // startWarmed starts nodes that have cached the whole dataset.
