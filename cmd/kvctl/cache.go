@@ -176,6 +176,10 @@ and the next read fetches from it again. Requires write permission.`,
 		if err != nil {
 			return explainJob(r, err)
 		}
+		if r.Objects == 0 {
+			fmt.Fprintf(cmd.ErrOrStderr(), "no listed object starts with %q; to evict objects that were read "+
+				"without a listing, run kvctl refresh %[1]q and evict again\n", prefix)
+		}
 		return s.printResult(cmd, r, "evicted %s", plural(uint64(r.Objects), "object"))
 	})
 }

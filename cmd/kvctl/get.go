@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"github.com/zeebo/xxh3"
 
@@ -39,11 +40,8 @@ same process's writes, and a stale read may return any committed value.`,
 				return err
 			}
 			return s.withStreamingClient(cmd.Context(), atRevision(revision, l, func(ctx context.Context, c *client.Client) error {
-				r, err := openCurrent(ctx, c, []byte(args[0]), client.WithConsistency(l))
-				if err == nil {
-					defer func() { _ = r.Close() }()
-					err = s.writeValue(cmd, args[0], r, file)
-				}
+				open := func() (*client.Reader, error) { return c.Open(ctx, []byte(args[0]), client.WithConsistency(l)) }
+				err := readCurrent(open, func(r *client.Reader) error { return s.writeValue(cmd, args[0], r, file) })
 				if errors.Is(err, client.ErrNotFound) && c.Origin() != "" && revision == "" {
 					err = fmt.Errorf("%w in origin %s; %s", err, c.Origin(), refreshHint)
 				} else if errors.Is(err, client.ErrChanged) && c.Origin() != "" {
@@ -67,21 +65,21 @@ same process's writes, and a stale read may return any committed value.`,
 	return cmd
 }
 
-// openCurrent is like Client.Open, but also reads the first byte. If the opened version no
-// longer exists, for example because the object was replaced in the origin, it opens the key again.
-func openCurrent(ctx context.Context, c *client.Client, key []byte, opts ...client.ReadOption) (*client.Reader, error) {
-	r, err := c.Open(ctx, key, opts...)
-	if err != nil {
-		return nil, err
+// readCurrent opens a value and passes it to read. If that version is gone before its first byte has
+// been read, for example because the object was replaced in the origin, it starts over once.
+func readCurrent[R io.ReadSeekCloser](open func() (R, error), read func(R) error) error {
+	for retried := false; ; retried = true {
+		r, err := open()
+		if err != nil {
+			return err
+		}
+		err = read(r)
+		position, _ := r.Seek(0, io.SeekCurrent) // never fails
+		_ = r.Close()
+		if retried || position > 0 || !errors.Is(err, client.ErrChanged) {
+			return err
+		}
 	}
-	if _, err = r.ReadAt(make([]byte, 1), 0); err == nil || errors.Is(err, io.EOF) {
-		return r, nil
-	}
-	_ = r.Close()
-	if errors.Is(err, client.ErrChanged) {
-		return c.Open(ctx, key, opts...)
-	}
-	return nil, err
 }
 
 // hasDigest reports whether the value has a digest to verify. Objects from an origin have none.
@@ -140,18 +138,23 @@ func parseConsistency(name string) (client.Consistency, error) {
 	return l, nil
 }
 
+// explainRead says how a value was read. For one that is stored as chunks, the gets in st only found
+// its version, and may have taken another path than its data.
 func explainRead(w io.Writer, st client.Stats) {
+	subject := ""
+	if n := st.Chunks; n != (client.ChunkStats{}) {
+		subject = "lookup "
+		fmt.Fprintf(w, "data: %s by one-sided READs, %s over gRPC\n",
+			humanize.IBytes(st.ChunkBytes-st.ChunkRPCBytes), humanize.IBytes(st.ChunkRPCBytes))
+		fmt.Fprintf(w, "chunks: %d from memory, %d from disk, %d from the origin\n", n.OneSided+n.Memory, n.Disk, n.Origin)
+	}
 	for _, g := range st.Gets {
-		fmt.Fprintf(w, "served via %s (%s), using %s, %s, %s, %s, %s\n",
+		fmt.Fprintf(w, "%sserved via %s (%s), using %s, %s, %s, %s, %s\n", subject,
 			g.Transport, g.Consistency, plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "index bucket READ"), plural(uint64(st.RecordReads), "control record READ"),
 			plural(uint64(st.Queries), "server-side lookup"), plural(uint64(st.Confirmations), "leadership check"))
 	}
-	if n := st.Chunks; n != (client.ChunkStats{}) {
-		fmt.Fprintf(w, "chunks: %d from memory (%d of them by one-sided READs), %d from disk, %d from the origin\n",
-			n.OneSided+n.Memory, n.OneSided, n.Disk, n.Origin)
-	}
 	for reason, n := range st.Fallbacks {
-		fmt.Fprintf(w, "fell back to gRPC %s: %s\n", plural(uint64(n), "time"), reason)
+		fmt.Fprintf(w, "%sfell back to gRPC %s: %s\n", subject, plural(uint64(n), "time"), reason)
 	}
 }
 

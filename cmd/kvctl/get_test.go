@@ -1,14 +1,74 @@
 package main
 
 import (
+	"io"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
 )
 
 func TestCheckFileRejectsDevice(t *testing.T) {
 	require.ErrorContains(t, checkFile(os.DevNull), "not a regular file")
 	require.NoError(t, checkFile(filepath.Join(t.TempDir(), "new")))
+}
+
+type stringFile struct{ *strings.Reader }
+
+func (stringFile) Close() error { return nil }
+
+func TestReadCurrent(t *testing.T) {
+	for name, tt := range map[string]struct {
+		gone   int   // versions that disappear
+		after  int64 // bytes that are read of each of those
+		output string
+		err    error
+	}{
+		"unchanged":         {output: "first"},
+		"replaced":          {gone: 1, output: "second"},
+		"replaced twice":    {gone: 2, err: client.ErrChanged},
+		"replaced mid-read": {gone: 1, after: 2, output: "fi", err: client.ErrChanged},
+	} {
+		t.Run(name, func(t *testing.T) {
+			versions := []string{"first", "second", "third"}
+			opened := 0
+			open := func() (stringFile, error) {
+				opened++
+				return stringFile{strings.NewReader(versions[opened-1])}, nil
+			}
+			var output strings.Builder
+			err := readCurrent(open, func(f stringFile) error {
+				if opened > tt.gone {
+					_, err := f.WriteTo(&output)
+					return err
+				}
+				_, err := io.CopyN(&output, f, tt.after)
+				require.NoError(t, err)
+				return client.ErrChanged
+			})
+			require.ErrorIs(t, err, tt.err)
+			require.Equal(t, tt.output, output.String())
+		})
+	}
+}
+
+func TestExplainReadSeparatesDataFromLookup(t *testing.T) {
+	st := client.Stats{Gets: []client.GetCount{{Transport: "grpc", Count: 1}}, Fallbacks: map[string]uint64{"no_table": 1}}
+	var small, large strings.Builder
+	explainRead(&small, st)
+	require.Regexp(t, `^served via grpc .*\nfell back to gRPC 1 time: no_table\n$`, small.String())
+
+	st.Chunks.Origin = 3
+	st.ChunkBytes = 3 << 20
+	st.ChunkRPCBytes = 1 << 20
+	explainRead(&large, st)
+	require.Regexp(t, `^data: 2.0 MiB by one-sided READs, 1.0 MiB over gRPC
+chunks: 0 from memory, 0 from disk, 3 from the origin
+lookup served via grpc .*
+lookup fell back to gRPC 1 time: no_table
+$`, large.String())
 }
