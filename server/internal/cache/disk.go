@@ -60,7 +60,7 @@ func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {
 			}
 			return faulty
 		})
-	counter("kvd_cache_disk_read_bytes_total", "Bytes read from the disk tier's files to serve hits.",
+	counter("kvd_cache_disk_read_bytes_total", "Bytes read from the disk tier's files, to serve hits or to fill spare memory.",
 		func() uint64 { return stats().ReadBytes })
 	counter("kvd_cache_disk_evictions_total", "Chunks evicted from the disk tier.",
 		func() uint64 { return stats().Evictions })
