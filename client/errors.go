@@ -91,6 +91,7 @@ var (
 	// ErrCorrupt means that a node detected data corruption.
 	ErrCorrupt = conn.ErrCorrupt
 	// ErrReadOnly means that the shard's leader rejects writes because its disk is full or failing.
+	// If the shard has other replicas, a write first waits up to ten seconds for one to take over.
 	// It wraps ErrUnavailable.
 	ErrReadOnly = conn.ErrReadOnly
 	// ErrNoLeader means that an admin request reached a node but the shard had no responsive

@@ -164,6 +164,29 @@ func TestFullDiskShedsLeadership(t *testing.T) {
 	})
 }
 
+// A put whose chunks and commit meet a full leader succeeds once leadership has moved.
+func TestPutOutlastsFullLeader(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 3, 3, func(cfg *Config) { withFakeDisk(cfg, 1<<40) })
+		sdk, err := client.Dial(t.Context(), client.Config{
+			Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: client.TransportGRPC,
+		})
+		require.NoError(t, err)
+		defer func() { require.NoError(t, sdk.Close()) }()
+		for _, size := range []int{10, 4 << 20} {
+			restore := fillDisk(t, c.nodes[c.leaderOf(1)])
+			_, err = sdk.Put(t.Context(), []byte(c.keyOf(1, 3)), randomValue(size))
+			require.NoError(t, err)
+			restore()
+		}
+		for _, n := range c.nodes {
+			fillDisk(t, n)
+		}
+		_, err = sdk.Put(t.Context(), []byte(c.keyOf(1, 3)), randomValue(4<<20))
+		require.ErrorIs(t, err, client.ErrReadOnly)
+	})
+}
+
 // Because deletes reclaim disk space, a node accepts them until its free space falls to half of
 // MinFreeDisk.
 func TestFullDiskAllowsDeletes(t *testing.T) {

@@ -24,7 +24,7 @@ func (c *Cluster) AbortError(ctx context.Context, op, why string, last error) er
 		return fmt.Errorf("%s: %w", op, conn.ErrClosed)
 	case errors.Is(err, context.Canceled):
 		return fmt.Errorf("%s: %w", op, err)
-	case errors.Is(last, conn.ErrDirtyLimit):
+	case errors.Is(last, conn.ErrDirtyLimit), errors.Is(last, conn.ErrReadOnly):
 		return fmt.Errorf("%s: %w", op, last)
 	case last != nil:
 		return fmt.Errorf("%s: %w (%s): %w: %v", op, conn.ErrUnavailable, why, context.DeadlineExceeded, last)

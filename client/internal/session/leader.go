@@ -11,6 +11,9 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
+// handoverTimeout is how long a call waits for a leader with a full disk to be replaced.
+const handoverTimeout = 10 * time.Second
+
 // RPC makes one attempt at an RPC to n.
 type RPC = func(ctx context.Context, n *Node, r *conn.Remote) error
 
@@ -33,6 +36,7 @@ type LeaderCall struct {
 func (l *LeaderCall) Run(ctx context.Context, f RPC) error {
 	backoff := l.Cluster.NewBackoff(l.Shard.ID)
 	hinted := 0
+	var firstReadOnly time.Time
 	for {
 		// Check before every attempt: a write sent after the deadline could still be applied.
 		if l.Cluster.ctx.Err() != nil || ctx.Err() != nil {
@@ -43,7 +47,8 @@ func (l *LeaderCall) Run(ctx context.Context, f RPC) error {
 			return nil
 		}
 		// An attempt that the deadline cut short says less than the refusal before it.
-		if !conn.Overloaded(l.last) || ctx.Err() == nil {
+		refused := conn.Overloaded(l.last) || errors.Is(l.last, conn.ErrReadOnly)
+		if !refused || ctx.Err() == nil {
 			l.last = err
 		}
 		if ctx.Err() != nil {
@@ -54,6 +59,16 @@ func (l *LeaderCall) Run(ctx context.Context, f RPC) error {
 			// The node is applying backpressure, so the route is still valid.
 			l.Cluster.Pause(ctx, conn.RetryAfter(err)+cmp.Or(l.Overload, backoff).Next())
 			continue
+		}
+		if errors.Is(err, conn.ErrReadOnly) && conn.RetryAfter(err) > 0 {
+			// Another replica may take over, after which this node redirects the call.
+			if firstReadOnly.IsZero() {
+				firstReadOnly = time.Now()
+			}
+			if time.Since(firstReadOnly) < handoverTimeout {
+				l.Cluster.Pause(ctx, conn.RetryAfter(err))
+				continue
+			}
 		}
 		if l.Cluster.Permanent(err) || errors.Is(err, conn.ErrOutcomeUnknown) || errors.Is(err, conn.ErrReadOnly) ||
 			errors.Is(err, conn.ErrExhausted) {

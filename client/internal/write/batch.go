@@ -115,8 +115,8 @@ func (s *Sender) WriteMany(ctx context.Context, b *Batch) []Result {
 		results = make([]Result, len(b.Entries))
 		window  = semaphore.NewWeighted(maxBatchBytes)
 		shards  = map[*session.Shard]*semaphore.Weighted{}
-		// down holds the errors of shards that timed out. Their remaining writes fail immediately
-		// instead of waiting for a full CallTimeout each.
+		// down holds, for each shard that timed out or is read-only, the error with which its
+		// remaining writes fail immediately instead of waiting for a full CallTimeout each.
 		down sync.Map
 		wg   sync.WaitGroup
 	)
@@ -138,14 +138,16 @@ func (s *Sender) WriteMany(ctx context.Context, b *Batch) []Result {
 			if r.after != nil {
 				r.after.done.Wait()
 			}
-			if cause, ok := down.Load(r.sh); ok {
-				failWrites(results, r.indexes,
-					fmt.Errorf("%w: not sent because another write to shard %d failed: %v", conn.ErrUnavailable, r.sh.ID, cause))
+			if err, ok := down.Load(r.sh); ok {
+				failWrites(results, r.indexes, err.(error))
 				return
 			}
 			s.writeRun(ctx, b, r, results)
 			for _, i := range r.indexes {
-				if err := results[i].Err; errors.Is(err, context.DeadlineExceeded) || errors.Is(err, conn.ErrOutcomeUnknown) {
+				switch err := results[i].Err; {
+				case errors.Is(err, context.DeadlineExceeded), errors.Is(err, conn.ErrOutcomeUnknown):
+					down.Store(r.sh, fmt.Errorf("%w: not sent because another write to shard %d failed: %v", conn.ErrUnavailable, r.sh.ID, err))
+				case errors.Is(err, conn.ErrReadOnly):
 					down.Store(r.sh, err)
 				}
 			}

@@ -210,6 +210,59 @@ func TestFollowsLeader(t *testing.T) {
 	})
 }
 
+// A write waits for a leader with a full disk to be replaced, but not for long.
+func TestFullLeader(t *testing.T) {
+	const never = time.Hour
+	for _, c := range []struct {
+		name               string
+		retryAfterMs       uint32
+		handover, deadline time.Duration
+		took               time.Duration
+		err                error
+	}{
+		{"replaced", 1000, 2500 * time.Millisecond, time.Minute, 3 * time.Second, nil},
+		{"not replaced", 1000, never, time.Minute, 10 * time.Second, conn.ErrReadOnly},
+		{"short deadline", 1000, never, 1500 * time.Millisecond, 1500 * time.Millisecond, conn.ErrReadOnly},
+		{"only replica", 0, never, time.Minute, 0, conn.ErrReadOnly},
+	} {
+		runVirtual(t, c.name, func(t *testing.T) {
+			f := start(t, clienttest.Options{}, nil)
+			f.onPutDo(func(*clienttest.Node, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+				return nil, clienttest.FailWith(codes.ResourceExhausted,
+					&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY, RetryAfterMs: c.retryAfterMs})
+			})
+			handover := time.AfterFunc(c.handover, func() {
+				f.Locked(func() {
+					f.OnPut = nil
+					f.Elect(1, 2, 6)
+				})
+			})
+			defer handover.Stop()
+			began := time.Now()
+			_, err := f.put(ctxFor(t, c.deadline), []byte("a"), []byte("1"))
+			require.ErrorIs(t, err, c.err)
+			require.InDelta(t, c.took.Seconds(), time.Since(began).Seconds(), 0.6)
+		})
+	}
+}
+
+// A batch waits for a full leader once, not once per write.
+func TestBatchSkipsFullShard(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := start(t, clienttest.Options{}, nil)
+		writes := 0
+		results := f.c.WriteMany(t.Context(), &Batch{
+			Entries: []Entry{{Key: []byte("a")}, {Key: []byte("a")}},
+			Write: func(Entry) (uint64, error) {
+				writes++
+				return 0, conn.ErrReadOnly
+			},
+		})
+		require.Equal(t, 1, writes)
+		require.ErrorIs(t, results[1].Err, conn.ErrReadOnly)
+	})
+}
+
 // Canceling an in-flight write makes its outcome unknown.
 func TestCanceledWrite(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {

@@ -275,8 +275,17 @@ func (s *Service) writableGroup(shard uint32, cmd *kvdv1.Command) (*raft.Group, 
 		// Only a leader reports its full disk. On a follower, Submit redirects the client to the
 		// leader, which may have space.
 		if reason := s.cfg.Disk.ReadOnlyReason(); reason != "" && r.Raft.Status().Leading {
-			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_READ_ONLY, time.Second, "%s", reason)
+			return nil, readOnlyError(reason, len(r.Raft.Status().Conf.Voters))
 		}
 	}
 	return r.Raft, nil
+}
+
+// readOnlyError returns the error with which a leader that is low on disk space rejects a write. It
+// asks the client to retry only if the shard has another voter, which may take over.
+func readOnlyError(reason string, voters int) error {
+	if voters == 1 {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY, "%s", reason)
+	}
+	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_READ_ONLY, time.Second, "%s", reason)
 }
