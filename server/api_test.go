@@ -38,6 +38,7 @@ func TestStatusReportsReplication(t *testing.T) {
 			st.GetShardCount(), st.GetReplication(), st.GetTargetReplication(),
 		})
 		require.Empty(t, st.GetReadOnlyReason())
+		require.Empty(t, st.GetNoRoomReason())
 		require.False(t, st.GetReadOnly())
 		before := replica()
 
@@ -63,6 +64,7 @@ func TestStatusReportsReplication(t *testing.T) {
 		st = status()
 		require.True(t, st.GetReadOnly())
 		require.Equal(t, c.nodes[0].disk.ReadOnlyReason(), st.GetReadOnlyReason())
+		require.Contains(t, st.GetNoRoomReason(), "a new replica needs")
 	})
 }
 

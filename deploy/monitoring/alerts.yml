@@ -26,7 +26,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} rejects writes because its disk is full."
-          description: Free disk space or delete keys.
+          description: Free disk space, enlarge the volume or lower --min-free-disk.
 
       - alert: KvdCacheDriveOutOfUse
         expr: kvd_cache_disk_faulty_drives > 0

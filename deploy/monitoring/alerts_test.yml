@@ -45,7 +45,7 @@ tests:
           - exp_labels: {severity: critical, job: kvd, instance: a}
             exp_annotations:
               summary: a rejects writes because its disk is full.
-              description: Free disk space or delete keys.
+              description: Free disk space, enlarge the volume or lower --min-free-disk.
 
   - interval: 1m
     input_series:

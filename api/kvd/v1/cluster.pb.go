@@ -848,7 +848,9 @@ type StatusResponse struct {
 	StalledShare float64 `protobuf:"fixed64,33,opt,name=stalled_share,json=stalledShare,proto3" json:"stalled_share,omitempty"`
 	// The shards in which the node cannot vote freely, because the last write to its log was
 	// unreadable at startup and its peers have not shown yet that they do not need it.
-	ShardsInDoubt []uint32       `protobuf:"varint,34,rep,packed,name=shards_in_doubt,json=shardsInDoubt,proto3" json:"shards_in_doubt,omitempty"`
+	ShardsInDoubt []uint32 `protobuf:"varint,34,rep,packed,name=shards_in_doubt,json=shardsInDoubt,proto3" json:"shards_in_doubt,omitempty"`
+	// Why the node's disk cannot take a new replica or a snapshot, with a remedy; empty if it can.
+	NoRoomReason  string         `protobuf:"bytes,35,opt,name=no_room_reason,json=noRoomReason,proto3" json:"no_room_reason,omitempty"`
 	CacheDrives   []*CacheDrive  `protobuf:"bytes,40,rep,name=cache_drives,json=cacheDrives,proto3" json:"cache_drives,omitempty"`
 	OriginFaults  []*OriginFault `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1044,6 +1046,13 @@ func (x *StatusResponse) GetShardsInDoubt() []uint32 {
 		return x.ShardsInDoubt
 	}
 	return nil
+}
+
+func (x *StatusResponse) GetNoRoomReason() string {
+	if x != nil {
+		return x.NoRoomReason
+	}
+	return ""
 }
 
 func (x *StatusResponse) GetCacheDrives() []*CacheDrive {
@@ -2860,7 +2869,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xa3\b\n" +
+	"\rStatusRequest\"\xc9\b\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2889,7 +2898,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rclock_skew_ms\x18\x1f \x01(\x03R\vclockSkewMs\x12'\n" +
 	"\x0fclock_undecided\x18  \x01(\bR\x0eclockUndecided\x12#\n" +
 	"\rstalled_share\x18! \x01(\x01R\fstalledShare\x12&\n" +
-	"\x0fshards_in_doubt\x18\" \x03(\rR\rshardsInDoubt\x125\n" +
+	"\x0fshards_in_doubt\x18\" \x03(\rR\rshardsInDoubt\x12$\n" +
+	"\x0eno_room_reason\x18# \x01(\tR\fnoRoomReason\x125\n" +
 	"\fcache_drives\x18( \x03(\v2\x12.kvd.v1.CacheDriveR\vcacheDrives\x128\n" +
 	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +

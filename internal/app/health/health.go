@@ -50,6 +50,7 @@ const (
 	CacheDrive          Code = "cache_drive"
 	OriginFailing       Code = "origin_failing"
 	DiskFull            Code = "disk_full"
+	NoRoom              Code = "no_room"
 	NodeSlow            Code = "node_slow"
 	ClockSkew           Code = "clock_skew"
 	LogInDoubt          Code = "log_in_doubt"

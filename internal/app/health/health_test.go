@@ -302,6 +302,16 @@ func TestCheck(t *testing.T) {
 		{"apply lag", func(s *fixture) { s.replica(2, 1).Applied = 1 }, Degraded, []want{{Degraded, ReplicaLagging, []uint64{2}, []uint32{1}, []string{"49999"}}}},
 		{"voter receiving a snapshot", func(s *fixture) { s.progress(1, 3).Snapshot, s.progress(1, 3).Match = true, 0 }, Degraded,
 			[]want{{Degraded, ReplicaLagging, []uint64{3}, []uint32{1}, []string{"snapshot"}}}},
+		{"no room for a snapshot", func(s *fixture) {
+			s.progress(1, 3).Snapshot = true
+			s.node(3).Status.NoRoomReason = "enlarge /d"
+		}, Degraded, []want{{Degraded, NoRoom, []uint64{3}, nil, []string{"node 3 at", "cannot catch up: enlarge /d"}}}},
+		{"no room for a rebuild", func(s *fixture) {
+			s.join(4).Status.NoRoomReason = "enlarge /d"
+			s.member(3).Node.ReplacedBy = 4
+		}, Degraded, []want{{Degraded, NoRoom, []uint64{4}, nil, []string{"enlarge /d"}}, {Degraded, NodeRebuilding, []uint64{3}, nil, nil}}},
+		{"no room and no need for it", func(s *fixture) { s.node(3).Status.NoRoomReason = "enlarge /d" },
+			Healthy, []want{{Info, NoRoom, []uint64{3}, nil, []string{"enlarge /d"}}}},
 		{"leader low on disk space", func(s *fixture) {
 			s.node(2).Status.ReadOnly, s.node(2).Status.ReadOnlyReason = true, "/d has 3 MiB free"
 		}, Unavailable, []want{{Unavailable, ReadOnly, []uint64{2}, []uint32{2}, []string{"shard 2: /d has 3 MiB free"}}}},

@@ -33,7 +33,8 @@ func (c *checker) checkHost(st *kvdv1.StatusResponse, subject string, nodes []ui
 	if shards := st.GetShardsInDoubt(); len(shards) > 0 {
 		c.add(Degraded, LogInDoubt, nodes, fmt.Sprintf(
 			"%s could not read the last write to its log, so it votes in %s only once it has heard from the other replicas; "+
-				"start them, or if one is lost for good, accept that this write may be lost: delete the file TORN in the node's data directory and restart it",
+				"start them; only if one is lost for good, delete the file TORN in this node's data directory and restart it, "+
+				"which can lose an acknowledged write, and never start the lost node with its old data again",
 			subject, FormatShards(shards)), shards...)
 	}
 }

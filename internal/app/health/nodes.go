@@ -170,6 +170,7 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	if st.GetReadOnly() {
 		c.checkReadOnly(n, subject)
 	}
+	c.checkRoom(n, subject)
 	c.checkDrives(n, subject)
 	if n.NoGossip && n.ReplicasErr == nil && c.anyGossip() {
 		c.add(Info, GossipDisabled, id, fmt.Sprintf(
@@ -253,6 +254,40 @@ func (c *checker) checkReadOnly(n admin.NodeReport, subject string) {
 		return
 	}
 	c.add(Unavailable, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s is rejecting writes to %s: %s", subject, FormatShards(leads), reason), leads...)
+}
+
+// checkRoom reports a node whose disk cannot take a replica. That degrades the cluster only if the
+// node is waiting for one.
+func (c *checker) checkRoom(n admin.NodeReport, subject string) {
+	reason := n.Status.GetNoRoomReason()
+	switch {
+	case reason == "":
+	case c.awaitsReplica(n.NodeID):
+		c.add(Degraded, NoRoom, []uint64{n.NodeID}, fmt.Sprintf("%s cannot catch up: %s", subject, reason))
+	case !n.Status.GetReadOnly():
+		c.add(Info, NoRoom, []uint64{n.NodeID}, fmt.Sprintf("%s cannot take more replicas: %s", subject, reason))
+	}
+}
+
+// awaitsReplica reports whether a node needs a copy of a data shard, because it replaces another
+// node, is a learner or has fallen behind its leader's log.
+func (c *checker) awaitsReplica(node uint64) bool {
+	for _, m := range c.cluster.Members {
+		if m.GetNode().GetReplacedBy() == node && m.GetReplicas() > 0 {
+			return true
+		}
+	}
+	waits := func(f *kvdv1.ReplicaProgress) bool {
+		return f.GetNodeId() == node && (f.GetSnapshot() || f.GetLearner())
+	}
+	for _, n := range c.cluster.Nodes {
+		for _, r := range n.Replicas {
+			if r.GetShard() != 0 && slices.ContainsFunc(r.GetFollowers(), waits) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // checkLifecycle reports a node that is joining, draining or decommissioning.

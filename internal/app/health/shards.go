@@ -133,8 +133,12 @@ func (c *checker) checkShard(shard uint32, all []replica, replication uint32, be
 	spare := spareVoters(best.ShardReplica, active)
 	switch {
 	case spare < 0:
-		c.addShard(level, NoQuorum, shard, missing, fmt.Sprintf("the leader (node %d) has lost contact with %s (voters %s) and has no quorum; %s; start %s or check the network to node %d",
-			best.node, formatNodes(missing), ranges(voters), impact, formatNodes(missing), best.node))
+		remedy := fmt.Sprintf("check the network to node %d", best.node)
+		if down := c.stopped(missing); len(down) > 0 {
+			remedy = fmt.Sprintf("start %s or %s", formatNodes(down), remedy)
+		}
+		c.addShard(level, NoQuorum, shard, missing, fmt.Sprintf("the leader (node %d) has lost contact with %s (voters %s) and has no quorum; %s; %s",
+			best.node, formatNodes(missing), ranges(voters), impact, remedy))
 		return false
 	case shard != 0 && best.GetServedTerm() != best.GetTerm():
 		c.addShard(level, NotServing, shard, []uint64{best.node}, fmt.Sprintf("node %d was elected leader but is still applying committed entries; check its log if this persists", best.node))
@@ -173,16 +177,35 @@ func (c *checker) reportNoLeader(shard uint32, best replica, all []replica) {
 		}
 	}
 	absent := without(voters, reachable)
-	if named := best.GetLeaderNode(); slices.Contains(absent, named) {
+	quorum := spareVoters(best.ShardReplica, reachable) >= 0
+	certain := slices.DeleteFunc(slices.Clone(reachable), func(id uint64) bool {
+		return slices.Contains(c.status(id).GetShardsInDoubt(), shard)
+	})
+	if quorum && len(absent) > 0 && spareVoters(best.ShardReplica, certain) < 0 {
+		inDoubt := without(reachable, certain)
+		remedy := "see docs/guides/integrity.md"
+		if down := c.stopped(absent); len(down) > 0 {
+			remedy = fmt.Sprintf("start %s, or %s if the data is lost", formatNodes(down), remedy)
+		}
+		c.addShard(level, LogInDoubt, shard, inDoubt, fmt.Sprintf("no leader, because %s could not read the last write to the log and must hear from %s before voting; %s; %s",
+			formatNodes(inDoubt), formatNodes(absent), impact, remedy))
+		return
+	}
+	if named := best.GetLeaderNode(); slices.Contains(absent, named) && !c.lost(named) {
 		c.addShard(level, NoLeader, shard, absent, fmt.Sprintf("the leader according to %s is node %d, which is unreachable; %s; wait for voters %s to elect a new leader, start node %d or check the network",
 			formatNodes(nodesOf(all)), named, impact, ranges(voters), named))
 		return
 	}
-	if spareVoters(best.ShardReplica, reachable) < 0 {
-		// Starting a damaged node does not help, because it cannot vote.
-		remedy := "see kvd recover"
-		if down := slices.DeleteFunc(slices.Clone(absent), c.damaged); len(down) > 0 {
+	if !quorum {
+		intact := slices.DeleteFunc(slices.Clone(absent), c.lost)
+		var remedy string
+		switch down := c.stopped(absent); {
+		case len(down) > 0:
 			remedy = fmt.Sprintf("start %s, or see kvd recover if the data is lost", formatNodes(down))
+		case spareVoters(best.ShardReplica, union(reachable, intact)) >= 0:
+			remedy = fmt.Sprintf("wait for %s to load the shard, and check the node logs if this persists", formatNodes(intact))
+		default:
+			remedy = fmt.Sprintf("the data of %s is damaged or gone; see kvd recover", formatNodes(without(absent, intact)))
 		}
 		c.addShard(level, NoQuorum, shard, absent, fmt.Sprintf("no leader and no quorum (voters %s; reachable: %s); %s; %s",
 			ranges(voters), formatNodes(reachable), impact, remedy))
@@ -192,14 +215,32 @@ func (c *checker) reportNoLeader(shard uint32, best replica, all []replica) {
 		ranges(voters), formatNodes(reachable), impact))
 }
 
-// damaged reports whether a member is running with damaged data. It matches by address, because a
-// node that has set its data aside has no ID.
-func (c *checker) damaged(node uint64) bool {
+// status returns a node's status, or nil if it did not respond.
+func (c *checker) status(node uint64) *kvdv1.StatusResponse {
+	if n := c.nodes[node]; n != nil && n.Err == nil {
+		return n.Status
+	}
+	return nil
+}
+
+// stopped returns those of the nodes that it would help to start.
+func (c *checker) stopped(nodes []uint64) []uint64 {
+	return slices.DeleteFunc(slices.Clone(nodes), func(id uint64) bool { return c.status(id) != nil || c.lost(id) })
+}
+
+// lost reports whether a member's data is damaged or gone: the member has been replaced, or the node
+// at its address is damaged or has another ID. A node that was emptied or has set its data aside has
+// no ID until it joins again.
+func (c *checker) lost(node uint64) bool {
+	if c.members[node].GetNode().GetReplacedBy() != 0 {
+		return true
+	}
 	for _, observer := range c.cluster.Nodes {
 		for _, m := range observer.Status.GetMembers() {
 			if m.GetNodeId() == node {
 				return slices.ContainsFunc(c.cluster.Nodes, func(n admin.NodeReport) bool {
-					return n.Status.GetDamage() != "" && n.Status.GetAddress() == m.GetAddress()
+					st := n.Status
+					return st != nil && st.GetAddress() == m.GetAddress() && (st.GetDamage() != "" || st.GetNodeId() != node)
 				})
 			}
 		}
@@ -287,6 +328,8 @@ func (c *checker) checkLag(shard uint32, best replica, all []replica, active []u
 			}
 		}
 		switch {
+		case o.GetSnapshot() && shard != 0 && c.status(o.GetNodeId()).GetNoRoomReason() != "":
+			// Waiting would not help. checkRoom reports the cause.
 		case o.GetSnapshot():
 			l := of(o.GetNodeId())
 			l.snapshot = append(l.snapshot, shard)

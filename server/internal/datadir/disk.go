@@ -60,12 +60,10 @@ func (d *DiskMonitor) Refresh() (changed bool, err error) {
 		d.readOnly.Store(nil)
 		return wasReadOnly, nil
 	}
-	remedy := "free disk space or delete keys"
-	if d.Critical() {
-		remedy = "free disk space"
+	reason := d.shortage(free, "writes need")
+	if !d.Critical() {
+		reason += "; deleting keys helps if they are what fills the disk"
 	}
-	reason := fmt.Sprintf("the disk of %s has %d MiB left, but writes need %d MiB; %s to resume writes",
-		d.path, free>>20, d.resumeThreshold()>>20, remedy)
 	d.readOnly.Store(&reason)
 	return !wasReadOnly, nil
 }
@@ -102,8 +100,14 @@ func (d *DiskMonitor) FullReason() string {
 	case free > d.resumeThreshold():
 		return ""
 	}
-	return fmt.Sprintf("the disk of %s has %d MiB left, but a new replica needs more than %d MiB; free disk space",
-		d.path, free>>20, d.resumeThreshold()>>20)
+	return d.shortage(free, "a new replica needs")
+}
+
+// shortage explains that free is not above the resume threshold, and what to do about it.
+func (d *DiskMonitor) shortage(free uint64, need string) string {
+	return fmt.Sprintf("the disk of %s has %d MiB left, but %s more than %d MiB (1.5 times --min-free-disk); "+
+		"free disk space, enlarge the volume or restart the node with a lower --min-free-disk",
+		d.path, free>>20, need, d.resumeThreshold()>>20)
 }
 
 // Available returns how many bytes new replicas may use. If free space cannot be measured,

@@ -49,12 +49,12 @@ func TestDiskMonitorThresholds(t *testing.T) {
 			[]bool{d.Low(), d.ReadOnlyReason() != "", d.Critical(), changed}, "%+v", step)
 	}
 	require.Regexp(t, "/data.* 0 MiB.* 150 MiB", d.ReadOnlyReason())
-	require.NotContains(t, d.ReadOnlyReason(), "delete", "deletes are rejected too")
+	require.NotContains(t, d.ReadOnlyReason(), "delet", "deletes are rejected too")
 
 	disk.free = 40 * mib
 	_, err := d.Refresh()
 	require.NoError(t, err)
-	require.Regexp(t, " 40 MiB.*delete", d.ReadOnlyReason())
+	require.Regexp(t, " 40 MiB.*enlarge the volume.*deleting keys", d.ReadOnlyReason())
 }
 
 func TestDiskMonitorReplicaSpace(t *testing.T) {
@@ -67,7 +67,7 @@ func TestDiskMonitorReplicaSpace(t *testing.T) {
 		require.Empty(t, d.ReadOnlyReason(), "only Refresh changes the mode")
 	}
 	disk.free = 20 * mib
-	require.Regexp(t, "/data.* 20 MiB.* 150 MiB", d.FullReason())
+	require.Regexp(t, `/data.* 20 MiB.* 150 MiB \(1.5 times --min-free-disk\).*enlarge the volume`, d.FullReason())
 
 	disk.err = os.ErrNotExist
 	require.Empty(t, d.FullReason())

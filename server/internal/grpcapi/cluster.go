@@ -57,6 +57,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	resp.SharedSettings = s.cfg.SharedSettings
 	resp.ReadOnlyReason = s.cfg.Disk.ReadOnlyReason()
 	resp.ReadOnly = resp.ReadOnlyReason != ""
+	resp.NoRoomReason = s.cfg.Disk.FullReason()
 	resp.CacheDrives = s.backend().Cache.Drives()
 	resp.OriginFaults = s.backend().Cache.OriginFaults()
 	resp.ShardCount = spec.GetShards()

@@ -1,0 +1,71 @@
+package health
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// leaderless returns a cluster in which no shard has a leader.
+func leaderless() *fixture {
+	s := healthyCluster()
+	for _, n := range s.Nodes {
+		n.Status.Address = n.Address
+		for _, m := range s.Nodes {
+			n.Status.Members = append(n.Status.Members, &kvdv1.Member{NodeId: m.NodeID, Address: m.Address})
+		}
+		for _, r := range n.Replicas {
+			r.Leading = false
+			r.LeaderNode = 0
+			r.Followers = nil
+		}
+	}
+	return s
+}
+
+func TestLogInDoubtIsFirstReason(t *testing.T) {
+	s := leaderless()
+	s.kill(1)
+	s.node(3).Status.ShardsInDoubt = []uint32{0, 1, 2, 3, 4}
+	reasons := Check(s.ClusterReport, Limits{}).Reasons
+	require.Equal(t, LogInDoubt, reasons[0].Code)
+	require.Equal(t, Unavailable, reasons[0].Level)
+	require.Regexp(t, "node 3 could not read.*start node 1", reasons[0].Text)
+	var all string
+	for _, r := range reasons {
+		all += r.Text + "\n"
+	}
+	require.NotContains(t, all, "despite a quorum")
+	require.Regexp(t, "TORN.*lose an acknowledged write.*never start the lost node", all)
+}
+
+func TestNoQuorumRemedy(t *testing.T) {
+	const gone = "the data of nodes 2, 3 is damaged or gone; see kvd recover"
+	for _, c := range []struct {
+		name   string
+		change func(s *fixture, id uint64)
+		remedy string
+	}{
+		{"stopped", (*fixture).kill, "start nodes 2, 3, or see kvd recover"},
+		{"starting", func(*fixture, uint64) {}, "wait for nodes 2, 3"},
+		{"damaged", func(s *fixture, id uint64) { s.node(id).Status.Damage = "bad checksum" }, gone},
+		{"emptied", func(s *fixture, id uint64) { s.node(id).Status.NodeId = 0 }, gone},
+		{"replaced", func(s *fixture, id uint64) {
+			s.kill(id)
+			s.member(id).Node.ReplacedBy = id + 2
+		}, gone},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			s := leaderless()
+			for _, id := range []uint64{2, 3} {
+				s.node(id).Replicas = nil
+				c.change(s, id)
+			}
+			first := Check(s.ClusterReport, Limits{}).Reasons[0]
+			require.Equal(t, NoQuorum, first.Code)
+			require.Contains(t, first.Text, c.remedy)
+		})
+	}
+}
