@@ -113,7 +113,10 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	fmt.Fprintf(errOut, "starting %d nodes\n", s.nodes)
 	c, err := devcluster.Start(start, devcluster.Config{
 		Binary: self, Dir: dir, Nodes: s.nodes, Shards: s.shards, Hosts: s.hosts, Port: s.port, Memory: s.memory,
-		Args: append([]string{"--shm-dir", filepath.Join(dir, "shm"), "--replication", fmt.Sprint(min(s.nodes, 3))}, s.nodeArgs...),
+		Args: append([]string{
+			"--shm-dir", filepath.Join(dir, "shm"), "--replication", fmt.Sprint(min(s.nodes, 3)),
+			"--flush-timeout", "1s", // this process flushes before it stops the nodes
+		}, s.nodeArgs...),
 	})
 	if errors.Is(err, syscall.EADDRINUSE) {
 		return usageError{fmt.Errorf("%w; stop the cluster that is running, or start a second one with --temporary, or with --port and --dir", err)}
@@ -132,7 +135,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	if len(s.stores) == 0 {
 		return nil
 	}
-	if err := flushCluster(client.Config{Endpoints: c.Endpoints()}, errOut); err != nil {
+	if err := flushCluster(ctx, client.Config{Endpoints: c.Endpoints()}, errOut); err != nil {
 		discard = false
 		return fmt.Errorf("%w\nThe data is kept. To continue any uploads, run kvd dev --dir %s with the same --store flags", err, dir)
 	}

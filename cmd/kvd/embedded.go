@@ -172,8 +172,8 @@ func (n *embeddedNode) createNamespace(ctx context.Context, url string, writable
 
 // flush waits for the origin to have what this mount or an earlier one has written. Call it after the
 // mount has committed its last file.
-func (n *embeddedNode) flush() error {
-	if err := flushCluster(n.client, os.Stderr); err != nil {
+func (n *embeddedNode) flush(running context.Context) error {
+	if err := flushCluster(running, n.client, os.Stderr); err != nil {
 		return fmt.Errorf("%w\nThe data is kept in %s. To continue the upload, mount the same URL with that --cache-dir", err, n.dir)
 	}
 	return nil

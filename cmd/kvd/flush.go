@@ -6,13 +6,17 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"os"
+	"os/signal"
 	"slices"
+	"syscall"
 	"time"
 
 	"github.com/dustin/go-humanize"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 const (
@@ -23,19 +27,44 @@ const (
 	flushPatience = 90 * time.Second
 	// flushReportInterval is the time between its messages.
 	flushReportInterval = 5 * time.Second
+	// echoTime is how long signals count as copies of the first, such as those that a wrapper forwards.
+	echoTime = 500 * time.Millisecond
 )
 
+var errInterrupted = errors.New("interrupted")
+
+// untilSecondSignal returns a context that ends if SIGINT or SIGTERM arrives after running has ended.
+func untilSecondSignal(running context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(context.Background())
+	release := context.AfterFunc(running, func() {
+		if !syncutil.Sleep(ctx, echoTime) {
+			return
+		}
+		signaled, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
+		defer stop()
+		<-signaled.Done()
+		cancel(errInterrupted)
+	})
+	return ctx, func() {
+		release()
+		cancel(nil)
+	}
+}
+
 // flushCluster waits for the origins of a cluster that is about to stop, for as long as they make
-// progress. After an error, the cluster may hold the only copy of some writes.
-func flushCluster(cfg client.Config, out io.Writer) error {
+// progress. After an error, the cluster may hold the only copy of some writes. running is the context
+// that the first signal ends; a second one ends the wait.
+func flushCluster(running context.Context, cfg client.Config, out io.Writer) error {
+	ctx, stop := untilSecondSignal(running)
+	defer stop()
 	a, err := admin.Dial(cfg)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = a.Close() }()
-	ctx, cancel := context.WithTimeout(context.Background(), backlogTimeout)
+	asking, cancel := context.WithTimeout(ctx, backlogTimeout)
 	defer cancel()
-	backlogs, err := a.Backlogs(ctx)
+	backlogs, err := a.Backlogs(asking)
 	if err != nil {
 		return fmt.Errorf("check for writes that an origin lacks: %w", err)
 	}
@@ -43,16 +72,16 @@ func flushCluster(cfg client.Config, out io.Writer) error {
 	for _, name := range slices.Sorted(maps.Keys(backlogs)) {
 		if backlogs[name].Changes > 0 {
 			cfg.Namespace = name
-			errs = append(errs, flushNamespace(cfg, backlogs[name], out))
+			errs = append(errs, flushNamespace(ctx, cfg, backlogs[name], out))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-func flushNamespace(cfg client.Config, left client.Backlog, out io.Writer) error {
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	stalled := time.AfterFunc(flushPatience, cancel)
+func flushNamespace(ctx context.Context, cfg client.Config, left client.Backlog, out io.Writer) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	stalled := time.AfterFunc(flushPatience, func() { cancel(fmt.Errorf("no progress for %v", flushPatience)) })
 	defer stalled.Stop()
 	var reported time.Time
 	progress := func(b client.Backlog) {
@@ -62,7 +91,10 @@ func flushNamespace(cfg client.Config, left client.Backlog, out io.Writer) error
 		left = b
 		if b.Changes > 0 && time.Since(reported) >= flushReportInterval {
 			reported = time.Now()
-			fmt.Fprintf(out, "uploading to the origin: %s left\n", backlogText(b))
+			fmt.Fprintf(out, "uploading to the origin: %s left; a second Ctrl-C or SIGTERM stops and keeps the data\n", backlogText(b))
+			if b.Err != nil {
+				fmt.Fprintf(out, "the upload is failing: %v\n", b.Err)
+			}
 		}
 	}
 	c, err := client.Dial(ctx, cfg)
@@ -74,7 +106,7 @@ func flushNamespace(cfg client.Config, left client.Backlog, out io.Writer) error
 		return nil
 	}
 	if ctx.Err() != nil {
-		err = errors.Join(fmt.Errorf("no progress for %v", flushPatience), left.Err)
+		err = errors.Join(context.Cause(ctx), left.Err)
 	}
 	return fmt.Errorf("not uploaded: %s of namespace %s: %w", backlogText(left), cfg.Namespace, err)
 }

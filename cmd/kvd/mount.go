@@ -175,7 +175,7 @@ func (s *mountSettings) run(ctx context.Context, source, dir string, ready func(
 		if startErr != nil {
 			return startErr
 		}
-		defer func() { err = errors.Join(err, node.flush(), node.stop(s.stopTimeout)) }()
+		defer func() { err = errors.Join(err, node.flush(ctx), node.stop(s.stopTimeout)) }()
 		dial = node.client
 		nodeFailed = node.Fatal()
 	} else {
