@@ -15,6 +15,9 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 )
 
+// answerInterval is the longest time between two reports of a healthy cluster during a flush.
+const answerInterval = time.Second
+
 func newFlush(s *settings) *cobra.Command {
 	var wait time.Duration
 	cmd := s.onPrefix(&cobra.Command{
@@ -51,6 +54,10 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 	err := c.Flush(ctx, prefix, p.update)
 	p.bar.finish()
 	if err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		if p.left.Err == nil && time.Since(p.updated) < answerInterval {
+			// The request that the deadline cut short says nothing about its node.
+			err = fmt.Errorf("origin %s is slow or does not answer", c.Origin())
+		}
 		err = fmt.Errorf("%w: --wait expired: %v", client.ErrUnavailable, err) // whatever the origin's last error was
 	}
 	if err != nil && p.left.Changes > 0 {
@@ -72,6 +79,7 @@ type flushProgress struct {
 	first, left client.Backlog
 	shown       int64 // bytes; an upload that starts again does not move the bar back
 	warned      time.Time
+	updated     time.Time
 }
 
 func (p *flushProgress) update(b client.Backlog) {
@@ -80,6 +88,7 @@ func (p *flushProgress) update(b client.Backlog) {
 		p.bar.setTotal(uint64(b.Bytes))
 	}
 	p.left = b
+	p.updated = time.Now()
 	if client.Retryable(b.Err) && time.Since(p.warned) >= 6*progressInterval {
 		p.warned = time.Now()
 		p.bar.warn(fmt.Errorf("waiting: %w", b.Err))

@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -78,6 +79,12 @@ func TestKvctlWriteBack(t *testing.T) {
 	for _, key := range []string{"1/shard", "1/.done", "tmp/.done", "tmp/shard", "1/.done", "1/shard"} {
 		require.Equal(t, "runs/"+key, <-changed)
 	}
+
+	origin.SetFaults(s3test.Faults{Latency: 4 * time.Second})
+	run("put", "slow", "x")
+	try("flush", "--wait=1s").failed(t, 5, "origin s3/runs", "1 change")
+	origin.SetFaults(s3test.Faults{})
+	run("flush")
 
 	origin.SetFaults(s3test.Faults{ReadOnly: true})
 	run("del", "a")
