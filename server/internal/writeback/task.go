@@ -50,6 +50,8 @@ type task struct {
 type failure struct {
 	err   *kvdv1.ItemError
 	began time.Time
+	// invalidKey means that the origin cannot store the key, whatever version it has.
+	invalidKey bool
 }
 
 func (t *task) key() string { return string(layout.WrittenName(t.change.Key)) }
@@ -91,7 +93,7 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 		if ctx.Err() != nil {
 			return false
 		}
-		f := &failure{err: t.explain(err), began: began}
+		f := &failure{err: t.explain(err), began: began, invalidKey: isInvalidKey(err)}
 		reason := f.err.GetDetail().GetReason()
 		if last := t.failure.Swap(f); last == nil || last.err.GetDetail().GetReason() != reason {
 			t.log.Warn("failed to write to the origin; will retry", "key", t.key(), "err", f.err.GetMessage())
@@ -105,6 +107,10 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 	}
 }
 
+func isInvalidKey(err error) bool {
+	return errors.Is(err, origin.ErrInvalidKey) || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_INVALID_KEY
+}
+
 // explain adds a remedy to the errors that retrying will not end. The others get one of two reasons,
 // by which clients and health checks know to wait.
 func (t *task) explain(err error) *kvdv1.ItemError {
@@ -113,7 +119,7 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 	case errors.Is(err, origin.ErrConflict):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
 			"%v; run %s with --overwrite to replace the origin's version, or with --discard to keep it", err, resolve)
-	case errors.Is(err, origin.ErrInvalidKey), rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_INVALID_KEY:
+	case isInvalidKey(err):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
 			"%s; make room for the name in the origin, or run %s --discard", cache.ItemError(err).GetMessage(), resolve)
 	case errors.Is(err, origin.ErrFull):

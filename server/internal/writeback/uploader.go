@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -214,6 +215,9 @@ func (u *uploader) blocked(key []byte) *task {
 
 // overwrite lets a task replace what the origin has now.
 func (u *uploader) overwrite(ctx context.Context, t *task) error {
+	if f := t.failure.Load(); f != nil && f.invalidKey {
+		return rpcerr.Invalid("overwriting cannot help: %s", f.err.GetMessage())
+	}
 	current, _, err := inspect(ctx, u.origin, t.key())
 	if err != nil {
 		return err

@@ -294,3 +294,21 @@ func TestSendersShareThePartsAndAvoidAFailedNode(t *testing.T) {
 		require.EqualValues(t, 100, sent[1].Load()+sent[2].Load())
 	})
 }
+
+func TestOverwriteRefusesAKeyThatTheOriginCannotStore(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.setFault(func(op, _ string) error {
+			if op == "change" {
+				return origin.ErrInvalidKey
+			}
+			return nil
+		})
+		w.put("file/below", "x")
+		w.elect()
+		w.settle()
+		blocked := w.uploader.blocked(written("file/below"))
+		require.ErrorContains(w.t, w.uploader.overwrite(context.Background(), blocked), "--discard")
+		require.NoError(w.t, w.uploader.discard(context.Background(), written("file/below")))
+		require.Zero(w.t, w.backlog().Changes)
+	})
+}
