@@ -110,6 +110,7 @@ func (n *Node) openClusterServices() {
 	n.metaClient = &meta.Client{
 		Group: n.host.Group(0), Machine: n.meta, Namespaces: n.namespaces, Tokens: n.tokens,
 		CheckOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error { return n.cache.CheckOrigin(ctx, ns) },
+		MarkOrigin:  func(ctx context.Context, ns *kvdv1.NamespaceInfo) error { return n.cache.MarkOrigin(ctx, ns) },
 		Dial:        n.peers.ConnTo, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.members.Clock(), Logger: n.log,
 	}
 	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)

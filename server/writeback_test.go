@@ -128,6 +128,9 @@ func (w *writableFixture) names(prefix string, opts ...client.ListOption) (names
 func (w *writableFixture) requireOrigin(want map[string][]byte) {
 	got := 0
 	require.NoError(w.t, fs.WalkDir(os.DirFS(w.dir), ".", func(path string, d fs.DirEntry, err error) error {
+		if path == origin.MarkDir {
+			return fs.SkipDir
+		}
 		if err != nil || d.IsDir() {
 			return err
 		}
@@ -392,6 +395,21 @@ func TestLeaderThatCannotWriteHandsOver(t *testing.T) {
 		w.store("k", []byte("value"))
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginDenied)
 		within(t, time.Minute, "another node to upload", func() bool { return !w.info("k").Dirty })
+		w.requireOrigin(map[string][]byte{"k": []byte("value")})
+	})
+}
+
+func TestUploadsNeedTheMark(t *testing.T) {
+	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
+		marks, err := filepath.Glob(filepath.Join(w.dir, origin.MarkDir, "*"))
+		require.NoError(t, err)
+		require.Len(t, marks, 1)
+		require.NoError(t, os.Remove(marks[0]))
+		w.store("k", []byte("value"))
+		require.ErrorContains(t, w.runs.Flush(w.ctx, nil, nil), filepath.Base(marks[0]))
+		w.requireOrigin(nil)
+		require.NoError(t, os.WriteFile(marks[0], nil, 0o600))
+		w.flush()
 		w.requireOrigin(map[string][]byte{"k": []byte("value")})
 	})
 }

@@ -39,6 +39,7 @@ type Origin struct {
 
 	writeThrottle *throttle // apart, so that long uploads do not keep reads waiting
 	mayBeEmpty    bool
+	mark          mark
 
 	listStalls atomic.Int64           // see maxListDoublings
 	served     atomic.Pointer[string] // the key of the latest request that succeeded
@@ -254,7 +255,7 @@ func (o *Origin) list(ctx context.Context, q Query) iter.Seq2[Object, error] {
 
 // checkEntry sets the Err of a listed object, and reports whether it belongs in the listing.
 func (o *Origin) checkEntry(obj Object) (Object, bool) {
-	if isStaged(obj.Key) {
+	if isHidden(obj.Key) {
 		return Object{}, false
 	}
 	if obj.IsDir {

@@ -103,8 +103,10 @@ const (
 	partTimeout  = 100 * time.Millisecond
 )
 
-func isStaged(key string) bool {
-	return strings.HasPrefix(key, StagingDir+"/") || strings.Contains(key, "/"+StagingDir+"/")
+func isHidden(key string) bool { return inDir(key, StagingDir) || inDir(key, MarkDir) }
+
+func inDir(key, dir string) bool {
+	return strings.HasPrefix(key, dir+"/") || strings.Contains(key, "/"+dir+"/")
 }
 
 // CheckWriteKey returns [ErrInvalidKey] unless an object can be written at key.
@@ -112,8 +114,8 @@ func CheckWriteKey(key string) error {
 	switch {
 	case len(key) > maxWriteKeyBytes:
 		return fmt.Errorf("%w: use a path of at most %d bytes", ErrInvalidKey, maxWriteKeyBytes)
-	case isStaged(key + "/"):
-		return fmt.Errorf("%w: the name %s is reserved; use another", ErrInvalidKey, StagingDir)
+	case isHidden(key + "/"):
+		return fmt.Errorf("%w: the names %s and %s are reserved; use another", ErrInvalidKey, StagingDir, MarkDir)
 	}
 	return CheckKey(key)
 }
@@ -165,6 +167,9 @@ func (o *Origin) Inspect(ctx context.Context, key string) (obj Object, writeID s
 }
 
 func (o *Origin) inspect(ctx context.Context, key string) (obj Object, writeID string, err error) {
+	if err := o.checkMark(ctx); err != nil {
+		return Object{}, "", err
+	}
 	err = o.request(ctx, key, func(ctx context.Context) (err error) {
 		obj, writeID, err = o.driver.Inspect(ctx, key)
 		return err
@@ -311,6 +316,9 @@ func (o *Origin) attemptWrite(ctx context.Context, op operation) error {
 
 // stage makes a write request that has no visible effect, and can therefore be repeated freely.
 func (o *Origin) stage(ctx context.Context, call func(context.Context) error) error {
+	if err := o.checkMark(ctx); err != nil {
+		return err
+	}
 	return repeat(ctx, func() error { return o.attemptWrite(ctx, operation{call, writeTimeout}) }, o.monitor.inOutage)
 }
 

@@ -51,7 +51,9 @@ func (b realBucket) requireHolds(t *testing.T, want map[string][]byte) {
 	require.NoError(t, err)
 	var keys []string
 	for _, obj := range listing.Contents {
-		keys = append(keys, strings.TrimPrefix(aws.ToString(obj.Key), "runs/"))
+		if key := strings.TrimPrefix(aws.ToString(obj.Key), "runs/"); !strings.HasPrefix(key, ".kvd-namespaces/") {
+			keys = append(keys, key)
+		}
 	}
 	require.ElementsMatch(t, slices.Collect(maps.Keys(want)), keys)
 	for key, data := range want {

@@ -27,7 +27,7 @@ func TestWritesReachTheOrigin(t *testing.T) {
 	model := random(20 * mib)
 	writeFile(t, m.path("2.tmp/model"), model)
 	shell(t, m.dir, "mv 2.tmp 2; cp 1/model first; rm -r 1; echo two >>log; touch log; mkdir empty")
-	const files = "find . -type f | sort | xargs"
+	const files = "find . -type f -not -path './.kvd-namespaces/*' | sort | xargs"
 	require.Equal(t, "./2/model ./first ./log\n", shell(t, m.dir, files))
 
 	require.NoError(t, ns.Flush(t.Context(), nil, nil))

@@ -3,7 +3,9 @@ package cache
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
+	"fmt"
 	"iter"
 	"log/slog"
 	"slices"
@@ -17,6 +19,16 @@ import (
 
 // checkTimeout limits CheckOrigin, so that its error reaches a caller that waits for meta.Timeout.
 const checkTimeout = 4 * time.Second
+
+// checkTime returns how long a new namespace's origin gets. The first write to a store can take long, for
+// example to allocate a volume, so it gets the caller's time, less a second for the answer.
+func checkTime(ctx context.Context, ns *kvdv1.NamespaceInfo) time.Duration {
+	deadline, ok := ctx.Deadline()
+	if !ok || !ns.GetWritable() {
+		return checkTimeout
+	}
+	return max(checkTimeout, time.Until(deadline)-time.Second)
+}
 
 // source is a namespace's origin, with metrics and logs. Namespaces never share one, so that each has
 // its own limits and outages.
@@ -102,7 +114,8 @@ func (s *Service) CheckOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) erro
 		return rpcerr.Invalid("%s", rpcerr.Item(err).GetMessage())
 	}
 	defer o.Close()
-	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	timeout := checkTime(ctx, ns)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	check := o.Check
 	if ns.GetWritable() {
@@ -122,7 +135,31 @@ func (s *Service) CheckOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) erro
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
 		"node %d: origin %s was not listed within %v; check the network or mount between the node and the origin",
-		s.cfg.NodeID, ns.GetOrigin(), checkTimeout)
+		s.cfg.NodeID, ns.GetOrigin(), timeout.Round(time.Second))
+}
+
+// MarkOrigin makes the place that this node sees the origin of a writable namespace that has just been
+// created. Only one node may call it. It returns a status error.
+func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	o, err := s.OpenOrigin(ns)
+	if err != nil {
+		return err
+	}
+	defer o.Close()
+	// The namespace exists even if the caller has given up.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), checkTime(ctx, ns))
+	defer cancel()
+	if err := o.Mark(ctx, s.MarkID(ns)); err != nil {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
+			"node %d: %v; namespace %s exists but may be unable to upload, so drop it and create it again", s.cfg.NodeID, err, ns.GetName())
+	}
+	return nil
+}
+
+// MarkID returns the ID of the mark in a writable namespace's origin. Hashing keeps the seed secret.
+func (s *Service) MarkID(ns *kvdv1.NamespaceInfo) string {
+	sum := sha256.Sum256(fmt.Append(nil, "mark ", s.cfg.Cluster.GetHashSeed(), ns.GetId()))
+	return fmt.Sprintf("%s-%x", ns.GetName(), sum[:8])
 }
 
 // OriginFaults describes the origins that this node cannot use at present, by namespace.

@@ -56,6 +56,8 @@ type Client struct {
 	TLSEnabled bool
 	// CheckOrigin, which is optional, returns a status error unless a namespace's origin is usable.
 	CheckOrigin func(context.Context, *kvdv1.NamespaceInfo) error
+	// MarkOrigin, which is optional, is called on one node when a writable namespace has been created.
+	MarkOrigin func(context.Context, *kvdv1.NamespaceInfo) error
 
 	Life   *lifecycle.State
 	Clock  clock.Clock

@@ -49,6 +49,11 @@ func (c *Client) CreateNamespace(
 	case err != nil:
 		return nil, err
 	}
+	if ns.GetWritable() && c.MarkOrigin != nil && !IsForwarded(ctx) {
+		if err := c.MarkOrigin(ctx, resp.GetNamespace()); err != nil {
+			return nil, err
+		}
+	}
 	_ = c.awaitNamespace(ctx, ns.GetName()) // a timeout is harmless: the creation is committed
 	return resp, nil
 }

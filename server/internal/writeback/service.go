@@ -17,6 +17,7 @@
 //     for Config.RequestLifetime. Conditions alone would not stop it, because versions repeat.
 //  5. A multipart upload is logged before it gets parts, and has ended before its change leaves the queue.
 //  6. A record is removed only if reads that do not find it see the same state of the origin or a newer one.
+//  7. A node inspects and changes an origin only if it has just seen the namespace's mark there.
 package writeback
 
 import (
@@ -65,6 +66,7 @@ type Shards interface {
 // Cache gives access to origins. cache.Service implements it.
 type Cache interface {
 	OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error)
+	MarkID(ns *kvdv1.NamespaceInfo) string
 	DescribeAtOwner(ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64) (layout.Description, error)
 }
 
@@ -238,6 +240,7 @@ func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	if err != nil {
 		return nil, err
 	}
+	o.RequireMark(s.cfg.Cache.MarkID(ns))
 	s.mu.origins[ns.GetId()] = o
 	return o, nil
 }
