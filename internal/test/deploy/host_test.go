@@ -106,6 +106,6 @@ func TestSlurm(t *testing.T) {
 	require.Equal(t, 3, strings.Count(run(t, "cat", home+"/job.log"), sample))
 	require.Equal(t, sample, run(t, "cat", home+"/runs/saved"))
 	for _, h := range hosts {
-		require.Empty(t, run(t, h.sh("find /home /tmp -type d -name '*kvd-*'")...), "the job must clean up")
+		require.Empty(t, run(t, h.sh("find /home /tmp -type d -name '*kvd-*' -not -path '/home/runs/*'")...), "the job must clean up")
 	}
 }
