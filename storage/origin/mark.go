@@ -28,7 +28,7 @@ type mark struct {
 // Mark creates the mark with the given ID. It can be repeated.
 func (o *Origin) Mark(ctx context.Context, id string) error {
 	w := Write{Key: MarkDir + "/" + id, ID: id}
-	_, err := o.put(ctx, w, [][]byte{[]byte("kvd uploads to this location only while this object exists.\n")})
+	_, err := o.put(ctx, w, []byte("kvd uploads to this location only while this object exists.\n"))
 	return o.wrap("write", w.Key, err)
 }
 

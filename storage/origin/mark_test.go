@@ -21,13 +21,13 @@ func TestWritesRequireTheMark(t *testing.T) {
 
 	wrong, _ := tree(t, MarkDir+"/another")
 	wrong.RequireMark("id")
-	_, err := wrong.Put(ctx, Write{Key: "shard", ID: "1"})
+	_, err := wrong.Put(ctx, Write{Key: "shard", ID: "1"}, nil)
 	require.ErrorIs(t, err, ErrMisconfigured)
 	require.ErrorContains(t, err, MarkDir+"/id")
 	_, _, err = wrong.Inspect(ctx, "old")
 	require.ErrorIs(t, err, ErrMisconfigured, "an absent key would pass for a finished delete")
 	require.ErrorIs(t, wrong.Delete(ctx, "old", "version"), ErrMisconfigured)
-	_, err = wrong.PutPart(ctx, Upload{Key: "shard", ID: "1"}, Part{Number: 1})
+	_, err = wrong.PutPart(ctx, Upload{Key: "shard", ID: "1"}, Part{Number: 1}, nil)
 	require.ErrorIs(t, err, ErrMisconfigured)
 	require.ErrorIs(t, wrong.ProbeWrite(ctx), ErrMisconfigured)
 

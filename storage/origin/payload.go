@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"bytes"
 	"context"
 	"hash/crc32"
 	"io"
@@ -12,20 +13,15 @@ import (
 // reads fail, so they cannot send wrong bytes.
 type Payload struct {
 	ctx      context.Context // of the attempt
-	size     int64
+	data     []byte
 	progress func()
 
 	mu      sync.Mutex
-	slices  [][]byte
 	revoked bool
 }
 
-func newPayload(ctx context.Context, slices [][]byte) *Payload {
-	p := &Payload{ctx: ctx, slices: slices, progress: watchdogOf(ctx).progress}
-	for _, s := range slices {
-		p.size += int64(len(s))
-	}
-	return p
+func newPayload(ctx context.Context, data []byte) *Payload {
+	return &Payload{ctx: ctx, data: data, progress: watchdogOf(ctx).progress}
 }
 
 func (p *Payload) revoke() {
@@ -35,19 +31,13 @@ func (p *Payload) revoke() {
 }
 
 // Size returns the number of bytes.
-func (p *Payload) Size() int64 { return p.size }
+func (p *Payload) Size() int64 { return int64(len(p.data)) }
 
 // Checksum returns the CRC-32 of the bytes. Call it only on the attempt's goroutine.
-func (p *Payload) Checksum(table *crc32.Table) uint32 {
-	var sum uint32
-	for _, s := range p.slices {
-		sum = crc32.Update(sum, table, s)
-	}
-	return sum
-}
+func (p *Payload) Checksum(table *crc32.Table) uint32 { return crc32.Checksum(p.data, table) }
 
 // Open returns a reader of the bytes. Reading counts as progress of the attempt.
-func (p *Payload) Open() *io.SectionReader { return io.NewSectionReader(p, 0, p.size) }
+func (p *Payload) Open() *io.SectionReader { return io.NewSectionReader(p, 0, p.Size()) }
 
 // ReadAt implements io.ReaderAt.
 func (p *Payload) ReadAt(b []byte, off int64) (int, error) {
@@ -60,14 +50,5 @@ func (p *Payload) ReadAt(b []byte, off int64) (int, error) {
 		return 0, err
 	}
 	p.progress()
-	n := 0
-	for _, s := range p.slices {
-		skipped := min(off, int64(len(s)))
-		off -= skipped
-		n += copy(b[n:], s[skipped:])
-		if n == len(b) {
-			return n, nil
-		}
-	}
-	return n, io.EOF
+	return bytes.NewReader(p.data).ReadAt(b, off)
 }

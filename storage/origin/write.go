@@ -152,7 +152,7 @@ func (o *Origin) CheckWritable(ctx context.Context) error {
 // is missing.
 func (o *Origin) ProbeWrite(ctx context.Context) error {
 	id := rand.Text()
-	probe, err := o.put(ctx, Write{Key: StagingDir + "/probe-" + id, ID: id}, [][]byte{[]byte(id)})
+	probe, err := o.put(ctx, Write{Key: StagingDir + "/probe-" + id, ID: id}, []byte(id))
 	if err != nil {
 		return fmt.Errorf("origin %s: write a test object: %w", o.name, err)
 	}
@@ -177,10 +177,10 @@ func (o *Origin) inspect(ctx context.Context, key string) (obj Object, writeID s
 	return obj, writeID, err
 }
 
-// Put writes an object that consists of the slices in data, and returns its key and version. If the
+// Put writes an object, and returns its key and version. If the
 // origin already has the result of w, it succeeds without writing, so it can be repeated after
 // [ErrUncertain] or a crash.
-func (o *Origin) Put(ctx context.Context, w Write, data ...[]byte) (Object, error) {
+func (o *Origin) Put(ctx context.Context, w Write, data []byte) (Object, error) {
 	if err := CheckWriteKey(w.Key); err != nil {
 		return Object{}, o.wrap("write", w.Key, err)
 	}
@@ -188,7 +188,7 @@ func (o *Origin) Put(ctx context.Context, w Write, data ...[]byte) (Object, erro
 	return obj, o.wrap("write", w.Key, err)
 }
 
-func (o *Origin) put(ctx context.Context, w Write, data [][]byte) (Object, error) {
+func (o *Origin) put(ctx context.Context, w Write, data []byte) (Object, error) {
 	return o.publish(ctx, change{
 		key: w.Key, replaces: w.Replaces, timeout: writeTimeout, done: w.made,
 		send: func(ctx context.Context) (string, error) {
@@ -336,9 +336,9 @@ func (o *Origin) CreateUpload(ctx context.Context, w Write) (Upload, error) {
 	return u, o.wrap("upload", w.Key, err)
 }
 
-// PutPart uploads a part that consists of the slices in data, and returns p with its Tag. A part can
+// PutPart uploads a part, and returns p with its Tag. A part can
 // be uploaded again with the same bytes. All parts but the last must have at least 5 MiB.
-func (o *Origin) PutPart(ctx context.Context, u Upload, p Part, data ...[]byte) (Part, error) {
+func (o *Origin) PutPart(ctx context.Context, u Upload, p Part, data []byte) (Part, error) {
 	err := o.stage(ctx, func(ctx context.Context) (err error) {
 		payload := newPayload(ctx, data)
 		defer payload.revoke()

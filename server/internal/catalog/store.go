@@ -31,6 +31,7 @@ type Records interface {
 	ShardOf(key []byte) uint32
 	Leads(key []byte) bool
 	ReadRecord(context.Context, *kvdv1.GetRequest) (*kvdv1.GetResponse, error)
+	ReadIntact(namespace uint32, key, dst []byte) bool
 	WriteRecord(context.Context, *kvdv1.WriteRecordRequest) (*kvdv1.WriteResponse, error)
 	LedIndexes(namespace uint32) ([]uint64, error)
 }
@@ -143,10 +144,19 @@ func (s *Store) Deleted(ctx context.Context, namespace uint32, name string) (boo
 	return bytes.Equal(stored.GetManifest(), layout.Tombstone().Encode()), err
 }
 
-// ReadChunk returns a replicated chunk, or nil if it does not exist.
-func (s *Store) ReadChunk(ctx context.Context, namespace uint32, id layout.ValueID, index int64) ([]byte, error) {
-	stored, err := s.getImmutable(ctx, namespace, layout.ChunkKey(id, index))
-	return stored.GetValue(), err
+// ReadSpan reads part of a replicated chunk into dst, which has the span's length. It returns false if
+// the chunk does not exist.
+func (s *Store) ReadSpan(ctx context.Context, namespace uint32, span layout.Span, dst []byte) (bool, error) {
+	key := layout.ChunkKey(span.ID, span.Index)
+	if span.Length == span.ChunkLen && s.Local.ReadIntact(namespace, key, dst) {
+		return true, nil
+	}
+	stored, err := s.getImmutable(ctx, namespace, key)
+	if err != nil || len(stored.GetValue()) != span.ChunkLen {
+		return false, err
+	}
+	copy(dst, stored.GetValue()[span.Offset:])
+	return true, nil
 }
 
 // getImmutable reads a value from any replica. Only the leader can confirm that it is missing.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 
+	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -37,6 +38,17 @@ func (s *Service) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1
 		return &kvdv1.GetResponse{Found: true, Version: v.Version, Manifest: v.Data}, nil
 	}
 	return &kvdv1.GetResponse{Found: ok, Version: v.Version, Value: v.Data}, nil
+}
+
+// ReadIntact reads a chunk straight into dst, and reports whether this node has it in the value log,
+// undamaged and of that length. If not, ReadRecord finds out why.
+func (s *Service) ReadIntact(namespace uint32, key, dst []byte) bool {
+	r, err := s.replica(s.ShardOf(key))
+	if err != nil {
+		return false
+	}
+	hash, ok := r.Store.ReadUnverified(namespace, key, dst)
+	return ok && xxh3.Hash(dst) == hash
 }
 
 // WriteRecord commits a command in a shard that this node leads. It sets the command's time and

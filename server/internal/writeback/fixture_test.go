@@ -1,7 +1,6 @@
 package writeback
 
 import (
-	"bytes"
 	"context"
 	"encoding/binary"
 	"fmt"
@@ -287,7 +286,7 @@ func (n *node) Describe(_ context.Context, key string) (d layout.Description, er
 	return d, err
 }
 
-func (*node) Read(context.Context, layout.Manifest) ([][]byte, error) { panic("no value has one part") }
+func (*node) Read(context.Context, layout.Manifest) ([]byte, error) { panic("no value has one part") }
 
 func (*node) Reserve(context.Context, int) (func(), error) { return func() {}, nil }
 
@@ -316,8 +315,8 @@ func (n *node) publish(ctx context.Context, w origin.Write, contents string, app
 	return origin.Object{Version: contents}, n.request("change", w.Key, apply)
 }
 
-func (n *node) Put(ctx context.Context, w origin.Write, data ...[]byte) (origin.Object, error) {
-	contents := string(bytes.Join(data, nil))
+func (n *node) Put(ctx context.Context, w origin.Write, data []byte) (origin.Object, error) {
+	contents := string(data)
 	return n.publish(ctx, w, contents, func() error { return n.change(w, contents) })
 }
 

@@ -21,7 +21,7 @@ const indexCacheBytes = 1 << 20
 
 // nodeWork is the work that a leader leaves to its node. Service implements it.
 type nodeWork interface {
-	read(ctx context.Context, namespace uint32, m layout.Manifest) ([][]byte, error)
+	read(ctx context.Context, namespace uint32, m layout.Manifest, dst []byte) error
 	sendPartFrom(ctx context.Context, node uint64, req *kvdv1.SendPartRequest, size int64) (tag string, err error)
 }
 
@@ -98,8 +98,10 @@ func (l *leader) viewOf(c catalog.Catalog) index.View {
 }
 
 // Read implements Cluster.
-func (l *leader) Read(ctx context.Context, m layout.Manifest) ([][]byte, error) {
-	return l.node.read(ctx, l.ns.GetId(), m)
+func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
+	data := make([]byte, m.Size)
+	err := l.node.read(ctx, l.ns.GetId(), m, data)
+	return data, err
 }
 
 // SendPart implements Cluster.

@@ -3,13 +3,13 @@ package writeback
 import (
 	"context"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cache"
@@ -151,36 +151,31 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 		return "", err
 	}
 	defer release()
-	data, err := s.read(ctx, ns.GetId(), m)
-	if err != nil {
+	data := protoalias.Buffers.Get(int(m.Size))
+	defer protoalias.Buffers.Put(data)
+	if err := s.read(ctx, ns.GetId(), m, *data); err != nil {
 		return "", err
 	}
 	upload := origin.Upload{Key: req.GetKey(), ID: req.GetUploadId()}
-	part, err := o.PutPart(ctx, upload, origin.Part{Number: int(req.GetNumber()), Offset: req.GetOffset()}, data...)
+	part, err := o.PutPart(ctx, upload, origin.Part{Number: int(req.GetNumber()), Offset: req.GetOffset()}, *data)
 	return part.Tag, err
 }
 
-// read returns the bytes of a large value, from this node's replicas where it has them.
-func (s *Service) read(ctx context.Context, namespace uint32, m layout.Manifest) ([][]byte, error) {
-	spans := slices.Collect(m.Spans(0, m.Size))
-	data := make([][]byte, len(spans))
+// read fills dst with a large value, from this node's replicas where it has them.
+func (s *Service) read(ctx context.Context, namespace uint32, m layout.Manifest, dst []byte) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(chunkReads)
-	for i, span := range spans {
+	rest := dst
+	for span := range m.Spans(0, m.Size) {
+		piece := rest[:span.Length]
+		rest = rest[span.Length:]
 		g.Go(func() error {
-			chunk, err := s.cfg.Catalogs.ReadChunk(ctx, namespace, span.ID, span.Index)
-			switch {
-			case err != nil:
-				return err
-			case len(chunk) != span.ChunkLen:
+			found, err := s.cfg.Catalogs.ReadSpan(ctx, namespace, span, piece)
+			if err == nil && !found {
 				return fmt.Errorf("%w: chunk %d is missing", fsm.ErrValueLost, span.Index)
 			}
-			data[i] = chunk[span.Offset:][:span.Length]
-			if 2*span.Length < span.ChunkLen { // do not keep much more memory than was reserved
-				data[i] = slices.Clone(data[i])
-			}
-			return nil
+			return err
 		})
 	}
-	return data, g.Wait()
+	return g.Wait()
 }

@@ -419,16 +419,16 @@ func (t *task) put(ctx context.Context, w origin.Write) (obj origin.Object, err 
 		return origin.Object{}, err
 	}
 	err = t.attempt(ctx, func() (err error) {
-		obj, err = t.origin.Put(ctx, w, data...)
+		obj, err = t.origin.Put(ctx, w, data)
 		return err
 	})
 	return obj, err
 }
 
-func (t *task) readValue(ctx context.Context) ([][]byte, error) {
+func (t *task) readValue(ctx context.Context) ([]byte, error) {
 	if len(t.change.ValueId) == 0 {
 		data, err := t.queue.Data(t.change)
-		return [][]byte{data}, err
+		return data, err
 	}
 	m, err := t.manifest()
 	if err != nil {

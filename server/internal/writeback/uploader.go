@@ -34,7 +34,7 @@ const (
 type Origin interface {
 	Reserve(ctx context.Context, n int) (release func(), err error)
 	Inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error)
-	Put(ctx context.Context, w origin.Write, data ...[]byte) (origin.Object, error)
+	Put(ctx context.Context, w origin.Write, data []byte) (origin.Object, error)
 	Delete(ctx context.Context, key, version string) error
 	CreateUpload(ctx context.Context, w origin.Write) (origin.Upload, error)
 	CopyParts(ctx context.Context, u origin.Upload, source origin.Object) ([]origin.Part, error)
@@ -50,7 +50,7 @@ type Cluster interface {
 	// empty if there is none.
 	Describe(ctx context.Context, key string) (layout.Description, error)
 	// Read returns the bytes of a large value.
-	Read(ctx context.Context, m layout.Manifest) ([][]byte, error)
+	Read(ctx context.Context, m layout.Manifest) ([]byte, error)
 	// SendPart has some node upload the bytes of m as a part. It limits the parts in flight.
 	SendPart(ctx context.Context, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error)
 }

@@ -129,7 +129,7 @@ func testWrites(t *testing.T, url string) {
 
 	const key = oddKey
 	first := origin.Write{Key: key, ID: "first", ContentType: "text/plain", Metadata: map[string]string{"step": "1", "bad name": "\n"}}
-	v1, err := o.Put(ctx, first, []byte("on"), nil, []byte("e"))
+	v1, err := o.Put(ctx, first, []byte("one"))
 	require.NoError(t, err)
 	again, err := other.Put(ctx, first, []byte("one"))
 	require.NoError(t, err)
@@ -148,7 +148,7 @@ func testWrites(t *testing.T, url string) {
 	require.NoError(t, err)
 	tail, err := other.PutPart(ctx, upload, origin.Part{Number: 2, Offset: 5 << 20}, data[5<<20:])
 	require.NoError(t, err)
-	head, err := o.PutPart(ctx, upload, origin.Part{Number: 1}, data[:1<<20], data[1<<20:5<<20])
+	head, err := o.PutPart(ctx, upload, origin.Part{Number: 1}, data[:5<<20])
 	require.NoError(t, err)
 	keys, err := listKeys(ctx, o)
 	require.NoError(t, err)
@@ -170,7 +170,7 @@ func testWrites(t *testing.T, url string) {
 	_, err = o.Complete(ctx, aborted, upload, []origin.Part{part})
 	require.ErrorIs(t, err, origin.ErrNoUpload)
 
-	empty, err := o.Put(ctx, origin.Write{Key: "empty", ID: "fifth"})
+	empty, err := o.Put(ctx, origin.Write{Key: "empty", ID: "fifth"}, nil)
 	require.NoError(t, err)
 	assert.Empty(t, readAll(t, o, "empty"))
 
@@ -178,7 +178,7 @@ func testWrites(t *testing.T, url string) {
 	require.NoError(t, o.Delete(ctx, key, v2.Version))
 	require.NoError(t, o.Delete(ctx, key, v2.Version))
 	require.NoError(t, o.Delete(ctx, "empty", empty.Version))
-	_, err = o.Put(ctx, origin.Write{Key: key, ID: "sixth", Replaces: v2.Version})
+	_, err = o.Put(ctx, origin.Write{Key: key, ID: "sixth", Replaces: v2.Version}, nil)
 	require.ErrorIs(t, err, origin.ErrConflict)
 	keys, err = listKeys(ctx, o)
 	require.NoError(t, err)
@@ -269,7 +269,7 @@ func TestDirectoryWrites(t *testing.T) {
 	runs := filepath.Join(dir, "runs")
 	o := openWritable(t, dir)
 	require.NoError(t, os.Mkdir(runs, 0o777))
-	_, err := o.Put(ctx, origin.Write{Key: "a/b", ID: "1"})
+	_, err := o.Put(ctx, origin.Write{Key: "a/b", ID: "1"}, nil)
 	require.ErrorIs(t, err, origin.ErrMisconfigured, "an empty directory may be a mount point")
 	require.NoError(t, o.CheckWritable(ctx))
 
@@ -279,7 +279,7 @@ func TestDirectoryWrites(t *testing.T) {
 	outside := t.TempDir()
 	require.NoError(t, os.Symlink(outside, filepath.Join(runs, "link")))
 	for _, key := range []string{"a", "a/b/c", "link/x", origin.StagingDir + "/x", strings.Repeat("x", 300)} {
-		_, err = o.Put(ctx, origin.Write{Key: key, ID: "2"})
+		_, err = o.Put(ctx, origin.Write{Key: key, ID: "2"}, nil)
 		require.ErrorIs(t, err, origin.ErrInvalidKey, key)
 	}
 	assert.NoFileExists(t, filepath.Join(outside, "x"))
