@@ -6,22 +6,8 @@ import (
 	"sync"
 	"unsafe"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
 	"golang.org/x/sys/unix"
 )
-
-// bypassPageCache turns on direct I/O and reports whether the file system supports it. If not, I/O
-// stays buffered.
-func bypassPageCache(f vfs.File) bool {
-	if f.Fd() == vfs.InvalidFd {
-		return false
-	}
-	flags, err := unix.FcntlInt(f.Fd(), unix.F_GETFL, 0)
-	if err == nil {
-		_, err = unix.FcntlInt(f.Fd(), unix.F_SETFL, flags|unix.O_DIRECT)
-	}
-	return err == nil
-}
 
 // An aioContext reads many spans with two system calls and one wakeup, using Linux's native
 // asynchronous I/O. Unlike io_uring, that is allowed by the default seccomp profiles of containers.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -78,7 +79,7 @@ type dataFile struct {
 func (f *dataFile) init(fsys vfs.FS, file vfs.File) {
 	f.File = file
 	// Another FS may wrap the file's methods, which reading from its descriptor would bypass.
-	f.async = bypassPageCache(file) && fsys == vfs.Default && canReadAtOnce()
+	f.async = fsutil.SetDirect(file, true) && fsys == vfs.Default && canReadAtOnce()
 }
 
 // acquire keeps the file open until release is called. It returns false if the file is closed.

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kvd-io/kvd/internal/fsutil"
 )
 
 const (
@@ -212,7 +214,7 @@ func (d *drive) probe() error {
 		if err != nil {
 			return err
 		}
-		bypassPageCache(f)
+		fsutil.SetDirect(f, true)
 		_, err = f.WriteAt(want, 0)
 		if err == nil {
 			_, err = f.ReadAt(got, 0)
