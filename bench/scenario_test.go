@@ -272,7 +272,9 @@ func TestRunReport(t *testing.T) {
 	require.NoError(t, r.write(&doc, "json"))
 	var back runReport
 	require.NoError(t, json.Unmarshal(doc.Bytes(), &back))
-	require.Equal(t, r.Bounds, back.Bounds)
+	for i, b := range r.Bounds {
+		require.Equal(t, bound{Name: b.Name, Seen: b.Seen, Unit: b.Unit, Cost: b.Cost}, back.Bounds[i], "targets are not published")
+	}
 }
 
 func TestScenarioFlags(t *testing.T) {
