@@ -190,6 +190,13 @@ var allowedCallers = map[string][]string{
 	kvdv1.Revisions_ReadRecord_FullMethodName:  {whoNode, whoForwards},
 	kvdv1.Revisions_WriteRecord_FullMethodName: {whoNode, whoForwards},
 
+	kvdv1.WriteBack_GetBacklog_FullMethodName: append([]string{whoWrites, whoForwards}, readers...),
+	kvdv1.WriteBack_Prune_FullMethodName:      writers,
+	kvdv1.WriteBack_Resolve_FullMethodName:    {whoAdmin, whoOperates, whoRoot},
+	kvdv1.WriteBack_Evict_FullMethodName:      {whoNode, whoForwards},
+	kvdv1.WriteBack_Probe_FullMethodName:      {whoNode, whoForwards},
+	kvdv1.WriteBack_SendPart_FullMethodName:   {whoNode, whoForwards},
+
 	kvdv1.Access_OpenSession_FullMethodName: append([]string{whoWrites}, readers...),
 	// These methods use a session opened by whoReads.
 	kvdv1.Access_Connect_FullMethodName:     {whoReads},
@@ -402,7 +409,9 @@ func callMethod(
 	case kvdv1.Cache_Describe_FullMethodName, kvdv1.Cache_Fetch_FullMethodName, kvdv1.Cache_Browse_FullMethodName,
 		kvdv1.Cache_Maintain_FullMethodName, kvdv1.Revisions_RunJob_FullMethodName, kvdv1.Revisions_CancelJob_FullMethodName,
 		kvdv1.Revisions_Tag_FullMethodName, kvdv1.Revisions_DeleteTag_FullMethodName, kvdv1.Revisions_Lease_FullMethodName,
-		kvdv1.Revisions_ReadRecord_FullMethodName:
+		kvdv1.Revisions_ReadRecord_FullMethodName, kvdv1.WriteBack_GetBacklog_FullMethodName, kvdv1.WriteBack_Prune_FullMethodName,
+		kvdv1.WriteBack_Resolve_FullMethodName, kvdv1.WriteBack_Evict_FullMethodName, kvdv1.WriteBack_Probe_FullMethodName,
+		kvdv1.WriteBack_SendPart_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
 		// ID in protobuf field 1.
 		err = conn.Invoke(ctx, method, &kvdv1.LeaseRequest{NamespaceId: namespace}, &kvdv1.LeaseResponse{})
