@@ -148,6 +148,7 @@ func TestObsoleteChunksGoFirst(t *testing.T) {
 				wanted = append(wanted, version(1, i, i%2))
 			}
 			c.epoch(wanted)
+			c.epoch(wanted) // a batch is declined if no segment is obsolete enough yet
 			check(t, c, wanted)
 		})
 	})
