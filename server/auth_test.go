@@ -177,7 +177,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Uploads_HoldValue_FullMethodName:      readers,
 	kvdv1.Uploads_Share_FullMethodName:          {whoAdmin, whoOperates, whoRoot}, // those who both read and write
 
-	kvdv1.Cache_Describe_FullMethodName: readers,
+	kvdv1.Cache_Describe_FullMethodName: append([]string{whoForwards}, readers...),
 	kvdv1.Cache_Fetch_FullMethodName:    readers,
 	kvdv1.Cache_Browse_FullMethodName:   readers,
 	kvdv1.Cache_Maintain_FullMethodName: {whoNode, whoForwards},
