@@ -42,13 +42,15 @@ func (l *LeaderCall) Run(ctx context.Context, f RPC) error {
 		if l.Cluster.ctx.Err() != nil || ctx.Err() != nil {
 			return l.Cluster.AbortError(ctx, l.Op, "shard "+fmt.Sprint(l.Shard.ID), l.last)
 		}
+		began := time.Now()
 		err := l.Try(ctx, f)
 		if err == nil {
 			return nil
 		}
 		// An attempt that the deadline cut short says less than the refusal before it.
+		cutShort := ctx.Err() != nil || deadlineReached(ctx, time.Since(began))
 		refused := conn.Overloaded(l.last) || errors.Is(l.last, conn.ErrReadOnly)
-		if !refused || ctx.Err() == nil {
+		if !cutShort || !refused {
 			l.last = err
 		}
 		if ctx.Err() != nil {
