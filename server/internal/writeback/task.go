@@ -1,9 +1,9 @@
 package writeback
 
 import (
+	"bytes"
 	"context"
 	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"strings"
@@ -161,7 +161,10 @@ func (t *task) expected(ctx context.Context) (*kvdv1.OriginState, error) {
 	}
 	state := &kvdv1.OriginState{Version: []byte(d.Version), Size: d.Size, ModifiedUnixMs: d.ModTime}
 	if !t.meansToReplace(d) {
-		state = &kvdv1.OriginState{} // expecting no object makes this one a conflict
+		state, err = t.earlierWrite(ctx)
+		if err != nil {
+			return nil, err
+		}
 	}
 	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_LEARN, Origin: state}); err != nil {
 		return nil, err
@@ -176,6 +179,22 @@ func (t *task) meansToReplace(d layout.Description) bool {
 		return seen == t.scope.Manifest([]byte(t.key()), d.Version, d.Size).ID.ObjectVersion()
 	}
 	return d.ModTime <= t.change.UnixMs || d.ModTime > t.clock.Now().Add(maxClockLead).UnixMilli()
+}
+
+// earlierWrite returns the key's state in the origin if an earlier change has made it, and this change can
+// have followed it. That change's record may have been pruned after the writer saw it, or its time may
+// look wrong to the writer's clock. Any other object gets the empty state, which makes it a conflict.
+func (t *task) earlierWrite(ctx context.Context) (*kvdv1.OriginState, error) {
+	current, writeID, err := inspect(ctx, t.origin, t.key())
+	if err != nil {
+		return nil, err
+	}
+	index, own := t.indexOf(writeID)
+	seen := t.change.UnwrittenVersion
+	if own && index < t.change.Index && (seen == 0 || seen == index) {
+		return current, nil
+	}
+	return &kvdv1.OriginState{}, nil
 }
 
 // landed returns the version that an earlier attempt at c has made in the origin, or "".
@@ -204,11 +223,27 @@ func inspect(ctx context.Context, o Origin, key string) (*kvdv1.OriginState, str
 
 // write describes the change to the origin, without a condition.
 func (t *task) write() origin.Write {
-	// The ID must differ between clusters, and between changes that get the same index before and after
-	// a recovery from quorum loss. Hashing keeps the seed secret.
-	id := sha256.Sum256(fmt.Append(nil, t.scope.Seed, t.scope.Namespace, t.change.Index, t.change.UnixMs))
+	id := fmt.Sprintf(writeIDFormat, t.keyTag(), t.change.Index, t.change.UnixMs)
 	attributes, _ := layout.DecodeAttributes(t.change.Attributes) // validated before they were stored
-	return origin.Write{Key: t.key(), ID: hex.EncodeToString(id[:16]), ContentType: attributes.ContentType, Metadata: attributes.Metadata}
+	return origin.Write{Key: t.key(), ID: id, ContentType: attributes.ContentType, Metadata: attributes.Metadata}
+}
+
+// writeIDFormat joins a key's tag and a change's index and time. The time tells apart changes that get the
+// same index before and after a recovery from quorum loss.
+const writeIDFormat = "%x-%d-%d"
+
+// keyTag identifies the key, its namespace and the cluster. Hashing keeps the seed secret.
+func (t *task) keyTag() []byte {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%d %d %s", t.scope.Seed, t.scope.Namespace, t.key()))
+	return sum[:16]
+}
+
+// indexOf returns the index of the change with a write ID, and whether that was a change of this key.
+func (t *task) indexOf(writeID string) (index uint64, own bool) {
+	var tag []byte
+	var unixMs int64
+	_, err := fmt.Sscanf(writeID, writeIDFormat, &tag, &index, &unixMs)
+	return index, err == nil && bytes.Equal(tag, t.keyTag())
 }
 
 func (t *task) multipart() bool {

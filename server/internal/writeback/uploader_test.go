@@ -218,6 +218,50 @@ func TestDeleteRemovesOnlyTheVersionThatItSaw(t *testing.T) {
 	})
 }
 
+func TestPrunedWriteIsNoOutsideChange(t *testing.T) {
+	deleteSeen := func(w *world, seen uint64) {
+		op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written("k"), Precondition: &kvdv1.Precondition{UnwrittenVersion: seen}}
+		w.apply(&kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}})
+	}
+	for name, c := range map[string]struct {
+		change   func(w *world, version uint64)
+		contents string
+		conflict bool
+	}{
+		"delete after a lookup that saw the record": {change: deleteSeen},
+		"put by a clock that is behind": {contents: "second", change: func(w *world, _ uint64) {
+			first := w.objects["k"]
+			first.modTime = time.Now().Add(10 * time.Second)
+			w.objects["k"] = first
+			w.put("k", "second")
+		}},
+		"delete of another version": {contents: "first", conflict: true, change: func(w *world, version uint64) {
+			deleteSeen(w, version-1)
+		}},
+		"delete after an outside change": {contents: "theirs", conflict: true, change: func(w *world, version uint64) {
+			w.outside("k", "theirs")
+			deleteSeen(w, version)
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(w *world) {
+				w.put("k", "first")
+				version := w.shard.AppliedIndex()
+				w.elect()
+				w.settle()
+				forget := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FORGET, Key: written("k"), Index: version}
+				require.NoError(w.t, w.uploader.cluster.Commit(w.t.Context(), forget))
+				w.stop()
+				c.change(w, version)
+				w.elect()
+				w.settle()
+				require.Equal(w.t, c.contents, w.contents()["k"])
+				require.Equal(w.t, c.conflict, w.backlog().Error != nil)
+			})
+		})
+	}
+}
+
 func TestLostValueCanBeDiscarded(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.put("lost", "x")
