@@ -280,6 +280,31 @@ func TestJobOutlivesClientAndNode(t *testing.T) {
 	})
 }
 
+func TestJobsShareHeartbeats(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		const jobs, seconds = 50, 5
+		c.write("a", 1)
+		resumed := make(chan struct{})
+		c.onOrigin(func(string) error { <-resumed; return nil })
+		var waiters sync.WaitGroup
+		defer waiters.Wait()
+		defer close(resumed)
+		for range jobs {
+			waiters.Go(func() { c.refresh("") })
+		}
+		catalogIndex := func() uint64 {
+			req := &kvdv1.GetRequest{NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(), Key: []byte(layout.CatalogKey)}
+			resp, err := c.nodes[0].kv.ReadRecord(c.ctx, req)
+			require.NoError(t, err)
+			return resp.GetVersion()
+		}
+		time.Sleep(2 * time.Second)
+		before := catalogIndex()
+		time.Sleep(seconds * time.Second)
+		require.InDelta(t, seconds, catalogIndex()-before, 1, "log entries")
+	})
+}
+
 func TestCanceledJobPublishesNothing(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		c.write("a", 1)

@@ -174,6 +174,7 @@ func shorten(message string) string {
 type run struct {
 	ns   *kvdv1.NamespaceInfo
 	job  *kvdv1.Job // as it was when the attempt began
+	stop context.CancelFunc
 	done chan struct{}
 
 	mu       sync.Mutex
@@ -205,15 +206,17 @@ func (r *run) claim(c catalog.Catalog) (*kvdv1.Job, error) {
 // launch runs a job that the catalog assigns to this node. If the node stops first, the job stays
 // in the catalog for another node to take over.
 func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job) {
-	r := &run{ns: ns, job: proto.CloneOf(j), done: make(chan struct{}), progress: &kvdv1.JobProgress{}}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.stopped {
 		return
 	}
+	ctx, stop := context.WithCancel(s.cfg.Life.Context())
+	r := &run{ns: ns, job: proto.CloneOf(j), stop: stop, done: make(chan struct{}), progress: &kvdv1.JobProgress{}}
 	s.mu.runs[j.Attempt] = r
 	s.running.Go(func() {
-		s.execute(s.cfg.Life.Context(), r)
+		defer stop()
+		s.execute(ctx, r)
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		delete(s.mu.runs, r.job.Attempt)
@@ -222,15 +225,6 @@ func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job) {
 }
 
 func (s *Service) execute(ctx context.Context, r *run) {
-	ctx, cancel := context.WithCancel(ctx)
-	var heartbeats sync.WaitGroup
-	defer heartbeats.Wait()
-	defer cancel()
-	heartbeats.Go(func() {
-		s.sendHeartbeats(ctx, r)
-		cancel()
-	})
-
 	err := syncutil.Catch(func() error { return s.perform(ctx, r) })
 	if err == nil || errors.Is(err, errReplaced) || ctx.Err() != nil {
 		return
@@ -260,22 +254,52 @@ func (s *Service) perform(ctx context.Context, r *run) error {
 	}
 }
 
-// sendHeartbeats returns when the run must stop.
-func (s *Service) sendHeartbeats(ctx context.Context, r *run) {
-	for syncutil.Sleep(ctx, heartbeatInterval) && !s.cfg.Namespaces.Dropped(r.ns.GetId()) {
-		_, err := s.cfg.Catalogs.Update(ctx, r.ns.GetId(), func(c catalog.Catalog) error {
+// sendHeartbeats shows that this node's runs are alive, until ctx is done. The runs of a namespace share
+// one update. With one each, many jobs would keep each other from changing the catalog, and so from ending.
+func (s *Service) sendHeartbeats(ctx context.Context) {
+	for syncutil.Sleep(ctx, heartbeatInterval) {
+		var wg sync.WaitGroup
+		for namespace, runs := range s.runsByNamespace() {
+			wg.Go(func() {
+				for _, r := range s.beat(ctx, namespace, runs) {
+					r.stop()
+				}
+			})
+		}
+		wg.Wait()
+	}
+}
+
+func (s *Service) runsByNamespace() map[uint32][]*run {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	runs := map[uint32][]*run{}
+	for _, r := range s.mu.runs {
+		runs[r.ns.GetId()] = append(runs[r.ns.GetId()], r)
+	}
+	return runs
+}
+
+// beat records a heartbeat and the progress of each run, and returns those that must stop.
+func (s *Service) beat(ctx context.Context, namespace uint32, runs []*run) (obsolete []*run) {
+	if s.cfg.Namespaces.Dropped(namespace) {
+		return runs
+	}
+	// If the update fails, the next one makes up for it.
+	_, _ = s.cfg.Catalogs.Update(ctx, namespace, func(c catalog.Catalog) error {
+		obsolete = nil
+		for _, r := range runs {
 			j, err := r.claim(c)
 			if err != nil {
-				return err
+				obsolete = append(obsolete, r)
+				continue
 			}
 			j.Heartbeats++
 			j.Progress = r.snapshot()
-			return nil
-		})
-		if errors.Is(err, errReplaced) {
-			return
 		}
-	}
+		return nil
+	})
+	return obsolete
 }
 
 // finish ends the run's job with the given outcome. If effect is not nil, it is applied in the same

@@ -23,6 +23,7 @@ const (
 // Run supervises jobs and deletes unused indexes until ctx is done. It then waits for the jobs on
 // this node to stop.
 func (s *Service) Run(ctx context.Context) {
+	s.running.Go(func() { s.sendHeartbeats(ctx) })
 	var seen sightings
 	swept := time.Now()
 	for syncutil.Sleep(ctx, superviseInterval) {
