@@ -81,8 +81,10 @@ func (o *epochBench) disk(ctx context.Context) error {
 		atLeast("disk: bytes moved by one-sided READs", 100*(1-float64(shm.RPCBytes)/float64(shm.bytes)), 95, "%"))
 	if o.residentTCP.bytes > 0 {
 		resident := o.residentTCP.perGiB(o.residentTCP.serverCPU)
-		o.target(atMost("disk: node CPU per GiB over shm", shm.perGiB(shm.serverCPU)/resident, 1, "of a resident epoch over TCP"),
-			measured("floor: fio's CPU per GiB", drive.perGiB(drive.readerCPU)/resident, "of a resident epoch over TCP"))
+		const unit = "of a resident epoch over TCP"
+		floor := measured("floor: fio's CPU per GiB", drive.perGiB(drive.readerCPU)/resident, unit)
+		floor.Cost = true
+		o.target(atMost("disk: node CPU per GiB over shm", shm.perGiB(shm.serverCPU)/resident, 1, unit), floor)
 	}
 	return nil
 }
