@@ -109,6 +109,10 @@ def main():
     parser.add_argument("--s3", metavar="PROGRAM", help="use a bucket served by this s3test")
     parser.add_argument("--no-fuse", action="store_true", help="skip the steps that need FUSE")
     args = parser.parse_args()
+    blocks = BLOCK.findall(TUTORIAL.read_text())
+    # Otherwise a change of the tutorial's form could leave nothing to run, or no use for --s3.
+    if not any(language == "console" and DIRECTORY_URL in block for _, language, block in blocks):
+        sys.exit(f"{TUTORIAL} has no console block that names {DIRECTORY_URL}")
     for name in list(os.environ):
         if name.startswith(("KVD_", "AWS_", "XDG_")) or name.upper().endswith("_PROXY"):
             del os.environ[name]
@@ -117,7 +121,7 @@ def main():
         os.environ["HOME"] = home
         os.chdir(home)
         bucket = Bucket(stack, args.s3) if args.s3 else None
-        for marker, language, block in BLOCK.findall(TUTORIAL.read_text()):
+        for marker, language, block in blocks:
             if marker.startswith("file: "):
                 Path(marker.removeprefix("file: ")).write_text(block)
             if language != "console" or (args.no_fuse and marker == "test: needs FUSE"):
