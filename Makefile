@@ -263,7 +263,8 @@ release: | $(VENV)/uv ## build an archive, a .deb, a wheel and checksums in arti
 	@GO='$(GO)' rdma/verbs/ibv/probe.sh
 	@goreleaser=$$(internal/tools/conda-bin.sh goreleaser goreleaser=2) && \
 		RELEASE_VERSION=$(RELEASE_VERSION) COMMIT=$(COMMIT) "$$goreleaser" release --snapshot --clean
-	GO='$(GO)' $(VENV)/uv build --wheel --python $(VENV)/python --out-dir artifacts/release python
+	GO='$(GO)' RELEASE_VERSION=$(RELEASE_VERSION) \
+		$(VENV)/uv build --wheel --python $(VENV)/python --out-dir artifacts/release python
 	cd artifacts/release && sha256sum *.whl >>SHA256SUMS
 
 image: ## build the container image and tag it IMAGE

@@ -1,13 +1,20 @@
-"""Build hook that compiles the Go agent into the wheel."""
+"""Sets the wheel's version, and compiles the Go agent into it."""
 
 import os
 import platform
+import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+
+def package_version():
+    """Return the version of `make release`, in which what git adds to a tag is a local version."""
+    release = os.environ.get("RELEASE_VERSION", "0.0.0")
+    return re.sub(r"-(?=\d+-g|g|dirty)", "+", release, count=1)
 
 
 class AgentHook(BuildHookInterface):
