@@ -137,7 +137,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	}
 	if err := flushCluster(ctx, client.Config{Endpoints: c.Endpoints()}, errOut); err != nil {
 		discard = false
-		return fmt.Errorf("%w\nThe data is kept. To continue any uploads, run kvd dev --dir %s with the same --store flags", err, dir)
+		return fmt.Errorf("%w\nThe data is kept. To continue any uploads, run kvd dev --dir %s --nodes %d with the same --store flags", err, dir, s.nodes)
 	}
 	return nil
 }

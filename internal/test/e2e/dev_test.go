@@ -19,30 +19,43 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// startDev runs "kvd dev" until stop is called, and returns what it printed when the cluster was up.
-func startDev(t *testing.T, args ...string) (hints string, stop func()) {
+// A devProcess is a running "kvd dev".
+type devProcess struct {
+	cmd   *exec.Cmd
+	log   string // the file that receives its output
+	hints string // what it had printed when the cluster was up
+}
+
+// startDev runs "kvd dev" until it is stopped or the test ends.
+func startDev(t *testing.T, args ...string) *devProcess {
 	t.Helper()
 	out, err := os.Create(filepath.Join(t.TempDir(), "output"))
 	require.NoError(t, err)
 	defer func() { _ = out.Close() }()
-	cmd := exec.Command(kvdBin, append([]string{"dev"}, args...)...)
-	cmd.Stdout = out
-	cmd.Stderr = out
-	require.NoError(t, cmd.Start())
-	stop = func() {
-		if cmd.ProcessState == nil {
-			require.NoError(t, cmd.Process.Signal(os.Interrupt))
-			require.NoError(t, cmd.Wait())
-		}
-	}
-	t.Cleanup(stop)
+	d := &devProcess{cmd: exec.Command(kvdBin, append([]string{"dev"}, args...)...), log: out.Name()}
+	d.cmd.Stdout = out
+	d.cmd.Stderr = out
+	require.NoError(t, d.cmd.Start())
+	t.Cleanup(func() { d.stop(t) })
 	testutil.Eventually(t, "kvd dev to start", func() bool {
-		text, _ := os.ReadFile(out.Name())
-		hints = string(text)
-		return strings.Contains(hints, "Ctrl-C") || strings.Contains(hints, "kvd: ")
+		d.hints = d.output()
+		return strings.Contains(d.hints, "Ctrl-C") || strings.Contains(d.hints, "kvd: ")
 	})
-	require.Contains(t, hints, "The cluster is up")
-	return hints, stop
+	require.Contains(t, d.hints, "The cluster is up")
+	return d
+}
+
+func (d *devProcess) output() string {
+	text, _ := os.ReadFile(d.log)
+	return string(text)
+}
+
+func (d *devProcess) stop(t *testing.T) {
+	t.Helper()
+	if d.cmd.ProcessState == nil {
+		require.NoError(t, d.cmd.Process.Signal(os.Interrupt))
+		require.NoError(t, d.cmd.Wait(), d.output())
+	}
 }
 
 func TestDevKeepsDataAndPorts(t *testing.T) {
@@ -53,12 +66,12 @@ func TestDevKeepsDataAndPorts(t *testing.T) {
 	hosts := "--hosts=" + strings.Join([]string{host, host, host}, ",")
 	endpoint := "--endpoints=" + host + ":7400"
 
-	hints, stop := startDev(t, hosts)
-	require.Contains(t, hints, "kept in "+filepath.Join(home, "kvd/dev"))
+	dev := startDev(t, hosts)
+	require.Contains(t, dev.hints, "kept in "+filepath.Join(home, "kvd/dev"))
 	put := kvctl(t, nil, endpoint, "put", "model.pt", "weights")
 	require.Zero(t, put.code, put.text())
 	command{bin: kvdBin, args: []string{"dev", hosts}}.run(t).startFailed(t, 2, host+":7400", "--temporary")
-	stop()
+	dev.stop(t)
 
 	command{bin: kvdBin, args: []string{"dev", "--nodes=1"}}.run(t).startFailed(t, 2, "--nodes 3")
 	startDev(t, hosts)
@@ -66,27 +79,55 @@ func TestDevKeepsDataAndPorts(t *testing.T) {
 }
 
 func TestDevAnnouncesDeletion(t *testing.T) {
-	hints, stop := startDev(t, "--temporary", "--nodes=1")
-	require.Contains(t, hints, "export KVD_ENDPOINTS=")
-	announcement := regexp.MustCompile(`DELETES all data, which is in (.*)\.\n`).FindStringSubmatch(hints)
-	require.NotNil(t, announcement, hints)
+	dev := startDev(t, "--temporary", "--nodes=1")
+	require.Contains(t, dev.hints, "export KVD_ENDPOINTS=")
+	announcement := regexp.MustCompile(`DELETES all data, which is in (.*)\.\n`).FindStringSubmatch(dev.hints)
+	require.NotNil(t, announcement, dev.hints)
 	require.DirExists(t, announcement[1])
-	stop()
+	dev.stop(t)
 	require.NoDirExists(t, announcement[1])
+}
+
+// startDevWithBacklog starts a temporary cluster, and writes model.pt once its origin has the given faults.
+func startDevWithBacklog(t *testing.T, origin *s3test.Server, faults s3test.Faults) *devProcess {
+	t.Helper()
+	t.Setenv("TMPDIR", tempDir(t))
+	dev := startDev(t, "--temporary", "--store=s3="+origin.BucketURL("bucket"))
+	endpoints := "--endpoints=" + regexp.MustCompile(`KVD_ENDPOINTS=(.*)`).FindStringSubmatch(dev.hints)[1]
+	create := kvctl(t, nil, endpoints, "namespace", "create", "runs", "--origin=s3", "--writable")
+	require.Zero(t, create.code, create.text())
+	origin.SetFaults(faults)
+	put := kvctl(t, nil, endpoints, "-n", "runs", "put", "model.pt", "weights")
+	require.Zero(t, put.code, put.text())
+	return dev
 }
 
 func TestDevFlushesBeforeItStops(t *testing.T) {
 	bucket := &s3test.Memory{}
 	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
 	defer origin.Close()
-	hints, stop := startDev(t, "--temporary", "--store=s3="+origin.BucketURL("bucket"))
-	endpoints := "--endpoints=" + regexp.MustCompile(`KVD_ENDPOINTS=(.*)`).FindStringSubmatch(hints)[1]
-	create := kvctl(t, nil, endpoints, "namespace", "create", "runs", "--origin=s3", "--writable")
-	require.Zero(t, create.code, create.text())
-	origin.SetFaults(s3test.Faults{Latency: time.Second})
-	put := kvctl(t, nil, endpoints, "-n", "runs", "put", "model.pt", "weights")
-	require.Zero(t, put.code, put.text())
-	stop()
+	dev := startDevWithBacklog(t, origin, s3test.Faults{Latency: time.Second})
+	dev.stop(t)
+	_, uploaded := bucket.Get("model.pt")
+	require.True(t, uploaded)
+}
+
+func TestTemporaryDevKeepsWhatTheOriginLacks(t *testing.T) {
+	bucket := &s3test.Memory{}
+	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
+	defer origin.Close()
+	dev := startDevWithBacklog(t, origin, s3test.Faults{Failure: s3test.Unavailable})
+	require.NoError(t, dev.cmd.Process.Signal(os.Interrupt))
+	testutil.Eventually(t, "the flush to begin", func() bool { return strings.Contains(dev.output(), "uploading") })
+	time.Sleep(time.Second) // an earlier signal would count as a copy of the first
+	require.NoError(t, dev.cmd.Process.Signal(os.Interrupt))
+	require.Error(t, dev.cmd.Wait())
+	remedy := regexp.MustCompile(`run kvd dev (.*) with the same --store flags`).FindStringSubmatch(dev.output())
+	require.NotNil(t, remedy, dev.output())
+
+	origin.SetFaults(s3test.Faults{})
+	args := append(strings.Fields(remedy[1]), "--port=0", "--store=s3="+origin.BucketURL("bucket"))
+	startDev(t, args...).stop(t)
 	_, uploaded := bucket.Get("model.pt")
 	require.True(t, uploaded)
 }
