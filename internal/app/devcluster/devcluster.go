@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -56,7 +57,7 @@ type Config struct {
 	TLS *tls.Config
 }
 
-// Cluster is a set of local nodes whose IDs start at 1.
+// Cluster is a set of local nodes whose IDs start at 1. They are killed if this process exits first.
 type Cluster struct {
 	cfg   Config
 	nodes []*Node
@@ -268,8 +269,9 @@ func (n *Node) Start(extra ...string) error {
 	cmd.Env = append(inheritedEnv(), n.cfg.Env...)
 	cmd.Stdout, cmd.Stderr = out, out
 	// Use a separate process group so that Ctrl-C reaches only the parent, which stops the nodes.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	if err := cmd.Start(); err != nil {
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
+	exited, err := startBound(cmd)
+	if err != nil {
 		return fmt.Errorf("devcluster: start node %d: %w", n.ID, err)
 	}
 	done := make(chan struct{})
@@ -277,13 +279,29 @@ func (n *Node) Start(extra ...string) error {
 	n.mu.done = done
 	n.mu.err = nil
 	go func() {
-		err := cmd.Wait()
+		err := <-exited
 		n.mu.Lock()
 		n.mu.cmd, n.mu.err = nil, err
 		n.mu.Unlock()
 		close(done)
 	}()
 	return nil
+}
+
+// startBound starts cmd and returns a channel for the result of its Wait. Linux sends Pdeathsig when the
+// thread that started a process ends, so that thread is kept until the process has exited.
+func startBound(cmd *exec.Cmd) (exited <-chan error, err error) {
+	results := make(chan error, 2)
+	go func() {
+		runtime.LockOSThread()
+		defer runtime.UnlockOSThread()
+		err := cmd.Start()
+		results <- err
+		if err == nil {
+			results <- cmd.Wait()
+		}
+	}()
+	return results, <-results
 }
 
 // StatusPage returns the URL of the node's status page, with a trailing slash.
