@@ -61,6 +61,7 @@ type Error struct {
 	// overloaded node: the connection was refused, the host name does not exist or TLS negotiation
 	// failed.
 	Misconfigured bool
+	Refused       bool // nothing listens at the address
 
 	reported string // the node's own message, without its address
 }

@@ -115,7 +115,8 @@ func fromCode(addr string, st *status.Status) error {
 				addr)
 		}
 		err := fail(ErrUnavailable, "node at %s cannot be reached: %s", addr, shortDialError(msg))
-		err.Misconfigured = containsAny(msg, "connection refused", "no such host", "handshake failed: tls:")
+		err.Refused = strings.Contains(msg, "connection refused")
+		err.Misconfigured = err.Refused || containsAny(msg, "no such host", "handshake failed: tls:")
 		return err
 	case codes.Unimplemented:
 		return fail(ErrIncompatible, "server at %s is not a kvd node or does not support this RPC (%s)", addr, msg)

@@ -71,10 +71,19 @@ func (c *Cluster) dialFirst(ctx context.Context) error {
 		if last == nil || ctx.Err() == nil {
 			last = conn.Join(failures)
 		}
+		if !slices.ContainsFunc(failures, mayBeListening) {
+			return fmt.Errorf("%w; check the endpoints (KVD_ENDPOINTS) and that the nodes are running; kvd dev starts a local cluster", last)
+		}
 		if !slices.ContainsFunc(failures, temporary) || !syncutil.Sleep(ctx, backoff.Next()) {
 			return last
 		}
 	}
+}
+
+// mayBeListening reports whether a failure leaves open that a program listens at its endpoint.
+func mayBeListening(err error) bool {
+	e, ok := errors.AsType[*conn.Error](err)
+	return !ok || !e.Refused
 }
 
 // dialRound tries each endpoint once, with staggered starts. It returns the first session that
