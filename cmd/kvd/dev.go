@@ -17,12 +17,15 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
 // defaultDevPort is the port of the endpoint that clients use if they are given none.
 const defaultDevPort = 7400
+
+const secondClusterRemedy = "stop the cluster that is running, or start a second one with --temporary, or with --port and --dir"
 
 type devSettings struct {
 	dir          string
@@ -100,6 +103,11 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	if err != nil {
 		return err
 	}
+	lock, err := lockDir(dir)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = lock.Close() }()
 	discard := s.temporary
 	defer func() {
 		if discard {
@@ -119,7 +127,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		}, s.nodeArgs...),
 	})
 	if errors.Is(err, syscall.EADDRINUSE) {
-		return usageError{fmt.Errorf("%w; stop the cluster that is running, or start a second one with --temporary, or with --port and --dir", err)}
+		return usageError{fmt.Errorf("%w; %s", err, secondClusterRemedy)}
 	}
 	if err != nil {
 		return err
@@ -129,13 +137,17 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		defer cancel()
 		err = errors.Join(err, c.Stop(stop))
 	}()
+	cluster := client.Config{Endpoints: c.Endpoints()}
+	if err := s.checkStores(start, cluster); err != nil {
+		fmt.Fprintf(errOut, "warning: %v\n", err)
+	}
 	s.printHints(out, c, self, dir)
 	<-ctx.Done()
 	fmt.Fprintln(errOut, "stopping")
 	if len(s.stores) == 0 {
 		return nil
 	}
-	if err := flushCluster(ctx, client.Config{Endpoints: c.Endpoints()}, errOut); err != nil {
+	if err := flushCluster(ctx, cluster, errOut); err != nil {
 		discard = false
 		return fmt.Errorf("%w\nThe data is kept. To continue any uploads, run kvd dev --dir %s --nodes %d with the same --store flags", err, dir, s.nodes)
 	}
@@ -149,6 +161,44 @@ func (s *devSettings) passStores() error {
 	}
 	_, err := parseStores(s.stores)
 	return err
+}
+
+// checkStores returns an error if a namespace from an earlier run needs a store that this run lacks.
+func (s *devSettings) checkStores(ctx context.Context, cluster client.Config) error {
+	a, err := admin.Dial(cluster)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = a.Close() }()
+	namespaces, err := a.Namespaces(ctx)
+	if err != nil {
+		return err
+	}
+	for _, ns := range namespaces {
+		store, _, _ := strings.Cut(ns.Origin, "/")
+		defines := func(spec string) bool { return strings.HasPrefix(spec, store+"=") }
+		if store != "" && !slices.ContainsFunc(s.stores, defines) {
+			return fmt.Errorf("namespace %s cannot reach its origin; start kvd dev again with --store %s=URL, as before", ns.Name, store)
+		}
+	}
+	return nil
+}
+
+// lockDir keeps other runs of kvd dev out of dir until the returned file is closed.
+func lockDir(dir string) (*os.File, error) {
+	f, err := os.Open(dir)
+	if err != nil {
+		return nil, err
+	}
+	err = syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
+	if err == nil {
+		return f, nil
+	}
+	_ = f.Close()
+	if errors.Is(err, syscall.EWOULDBLOCK) {
+		return nil, usageError{fmt.Errorf("%s is in use; %s", dir, secondClusterRemedy)}
+	}
+	return nil, fmt.Errorf("lock %s: %w", dir, err)
 }
 
 // openDir creates the cluster's directory if necessary, and returns its absolute path.

@@ -70,12 +70,28 @@ func TestDevKeepsDataAndPorts(t *testing.T) {
 	require.Contains(t, dev.hints, "kept in "+filepath.Join(home, "kvd/dev"))
 	put := kvctl(t, nil, endpoint, "put", "model.pt", "weights")
 	require.Zero(t, put.code, put.text())
-	command{bin: kvdBin, args: []string{"dev", hosts}}.run(t).startFailed(t, 2, host+":7400", "--temporary")
+	command{bin: kvdBin, args: []string{"dev", hosts, "--dir", tempDir(t)}}.run(t).startFailed(t, 2, host+":7400", "--temporary")
+	command{bin: kvdBin, args: []string{"dev", "--port=0"}}.run(t).startFailed(t, 2, "kvd/dev is in use", "--temporary")
 	dev.stop(t)
 
 	command{bin: kvdBin, args: []string{"dev", "--nodes=1"}}.run(t).startFailed(t, 2, "--nodes 3")
 	startDev(t, hosts)
 	require.Equal(t, "weights", kvctl(t, nil, endpoint, "get", "model.pt").stdout)
+}
+
+func TestDevRestartsAfterItIsKilled(t *testing.T) {
+	args := []string{"--dir", tempDir(t), "--port=0", "--nodes=1"}
+	dev := startDev(t, append(args, "--store=files=file://"+tempDir(t))...)
+	endpoint := regexp.MustCompile(`KVD_ENDPOINTS=(.*)`).FindStringSubmatch(dev.hints)[1]
+	create := kvctl(t, nil, "--endpoints", endpoint, "namespace", "create", "runs", "--origin=files", "--writable")
+	require.Zero(t, create.code, create.text())
+	require.NoError(t, dev.cmd.Process.Kill())
+	require.Error(t, dev.cmd.Wait())
+	testutil.Eventually(t, "the node to exit", func() bool {
+		return strings.Contains(kvctl(t, nil, "--endpoints", endpoint, "get", "k").text(), "kvd dev starts a local cluster")
+	})
+
+	require.Contains(t, startDev(t, args...).hints, "namespace runs cannot reach its origin; start kvd dev again with --store files=URL")
 }
 
 func TestDevAnnouncesDeletion(t *testing.T) {
