@@ -215,11 +215,13 @@ func (s *settings) printRotated(cmd *cobra.Command, nodes []admin.RotateResult) 
 
 func newNamespaceLs(s *settings) *cobra.Command {
 	return &cobra.Command{
-		Use:   "ls",
-		Short: "List namespaces with their usage and hit ratios",
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List namespaces with their usage and hit ratios",
 		Long: `Sizes are totals for the cluster. STORED counts each key and value once, regardless of
-replication; for a namespace with an origin it is the size of the disk tier, and what is left to
-upload. READ FROM breaks down the bytes read since the nodes started by where they were found.`,
+replication. For a namespace with an origin, KEYS counts the origin's objects as of the last
+listing, and STORED is the size of the disk tier and what is left to upload. READ FROM breaks down
+the bytes read since the nodes started by where they were found.`,
 		Example: `  kvctl namespace ls -o json`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -304,7 +306,7 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 			u.StoredBytes = u.DiskTierBytes
 		}
 		t.AppendRow([]any{
-			n.Name, settingsText(n), keysText(u),
+			n.Name, settingsText(n), keysText(n, u),
 			storedText(u), humanize.IBytes(u.MemoryBytes), hitsText(u),
 		}[:len(header)])
 	}
@@ -337,7 +339,10 @@ func settingsText(n admin.Namespace) string {
 }
 
 // keysText gives the number of keys and, for a cache namespace, how current that number is.
-func keysText(u admin.Usage) string {
+func keysText(n admin.Namespace, u admin.Usage) string {
+	if n.Origin != "" && u.Listed.IsZero() {
+		return "not listed"
+	}
 	text := humanize.Comma(int64(u.Keys))
 	if !u.Listed.IsZero() {
 		text += "\nlisted " + age(u.Listed) + " ago"
