@@ -2,6 +2,7 @@ package sweeper
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -56,14 +57,24 @@ func (c RaftCluster) Propose(ctx context.Context, shard uint32, op *kvdv1.SweepO
 	return err
 }
 
-// FindReleased implements Cluster. It tries this node, then the leader that this node knows of, and
-// then every voter.
-func (c RaftCluster) FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
-	released, err := c.findAt(ctx, c.Self, uploads)
-	hint := []uint64{rpcerr.DetailOf(err).GetLeaderNode()}
-	for _, node := range append(hint, c.Shards.Observed(uploads.GetShard()).GetVoters()...) {
-		if err != nil && node != 0 && node != c.Self {
-			released, err = c.findAt(ctx, node, uploads)
+// FindReleased implements Cluster. It asks this node, then the shard's voters, and any leader that one of
+// them names, because the shard map may lag behind a move.
+func (c RaftCluster) FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (released *kvdv1.ReleasedUploads, err error) {
+	pending := append([]uint64{c.Self}, c.Shards.Observed(uploads.GetShard()).GetVoters()...)
+	asked := map[uint64]bool{}
+	for len(pending) > 0 {
+		node := pending[0]
+		pending = pending[1:]
+		if asked[node] {
+			continue
+		}
+		asked[node] = true
+		released, err = c.findAt(ctx, node, uploads)
+		if err == nil {
+			break
+		}
+		if leader := rpcerr.DetailOf(err).GetLeaderNode(); leader != 0 {
+			pending = slices.Insert(pending, 0, leader)
 		}
 	}
 	return released, err
