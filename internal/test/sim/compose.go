@@ -41,7 +41,8 @@ func (s *sim) checkComposed() {
 	for _, key := range written {
 		s.complete(history.Del, key)
 	}
-	const rounds = 40
+	// A deadline may come from a clock that is seconds ahead, and a round takes half a grace period.
+	const rounds = 2000
 	for range rounds {
 		if s.storedKeys() == 0 {
 			return
