@@ -124,7 +124,7 @@ func TestPopulate(t *testing.T) {
 	m, err := AllocMemory("populated", 3*HugePageSize+4096, MemoryOptions{Shareable: true})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, m.Free()) }()
-	if unix.Madvise(m.Bytes()[:0], unix.MADV_POPULATE_WRITE) != nil {
+	if unix.Madvise(m.Bytes()[HugePageSize:HugePageSize+1], unix.MADV_POPULATE_WRITE) != nil {
 		t.Skip("MADV_POPULATE_WRITE needs Linux 5.14")
 	}
 	allocated := func() int64 {
