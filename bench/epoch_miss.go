@@ -240,43 +240,50 @@ func (o *epochBench) coldObject(ctx context.Context) error {
 		r.readerCPU = time.Duration(cpu * float64(time.Second))
 		return r, err
 	}
-	cold := func(name string, read func(namespace string) (epochResult, error)) (epochResult, error) {
-		return o.median(name, func() (epochResult, error) {
-			namespace, err := c.newNamespace(ctx)
-			if err != nil {
-				return epochResult{}, err
-			}
-			syscall.Sync()
-			before, _ := cpuTime(c.pids())
-			r, err := read(namespace)
-			after, _ := cpuTime(c.pids())
-			r.serverCPU = after - before
-			if err == nil && int64(r.bytes) != bucket.Size {
-				err = fmt.Errorf("read %d bytes, want %d", r.bytes, bucket.Size)
-			}
-			return r, err
+	cold := func(read func(namespace string) (epochResult, error)) (epochResult, error) {
+		namespace, err := c.newNamespace(ctx)
+		if err != nil {
+			return epochResult{}, err
+		}
+		defer c.settle(ctx)
+		before, _ := cpuTime(c.pids())
+		r, err := read(namespace)
+		after, _ := cpuTime(c.pids())
+		r.serverCPU = after - before
+		if err == nil && int64(r.bytes) != bucket.Size {
+			err = fmt.Errorf("read %d bytes, want %d", r.bytes, bucket.Size)
+		}
+		return r, err
+	}
+	var opened, streamed []float64 // throughput relative to boto3's, by round
+	for round := 1; round <= o.rounds; round++ {
+		boto, err := python("boto3", s3.URL, originBucket, key, filepath.Join(dir, "object"))
+		if err != nil {
+			return err
+		}
+		syscall.Sync()
+		open, err := cold(func(namespace string) (epochResult, error) {
+			return python("kvd", strings.Join(c.Endpoints(), ","), namespace, key)
 		})
+		if err != nil {
+			return err
+		}
+		stream, err := cold(func(namespace string) (epochResult, error) {
+			return streamObject(ctx, client.Config{Endpoints: c.Endpoints(), Namespace: namespace}, key)
+		})
+		if err != nil {
+			return err
+		}
+		o.record(fmt.Sprint("object: boto3, round ", round), boto)
+		o.record(fmt.Sprint("object: Python's open, round ", round), open)
+		o.record(fmt.Sprint("object: Go's Reader.WriteTo, round ", round), stream)
+		opened = append(opened, open.bandwidth()/boto.bandwidth())
+		streamed = append(streamed, stream.bandwidth()/boto.bandwidth())
 	}
-	boto, err := o.median("object: boto3", func() (epochResult, error) {
-		return python("boto3", s3.URL, originBucket, key, filepath.Join(dir, "object"))
-	})
-	if err != nil {
-		return err
-	}
-	opened, err := cold("object: Python's open", func(namespace string) (epochResult, error) {
-		return python("kvd", strings.Join(c.Endpoints(), ","), namespace, key)
-	})
-	if err != nil {
-		return err
-	}
-	streamed, err := cold("object: Go's Reader.WriteTo", func(namespace string) (epochResult, error) {
-		return streamObject(ctx, client.Config{Endpoints: c.Endpoints(), Namespace: namespace}, key)
-	})
-	if err == nil {
-		o.target(atLeast("cold object through Python's open", opened.bandwidth()/boto.bandwidth(), 1, "of boto3's download_file"),
-			measured("cold object through Go's Reader", streamed.bandwidth()/boto.bandwidth(), "of boto3's download_file"))
-	}
-	return err
+	const baseline = "boto3's download_file"
+	o.target(medianRatio("cold object through Python's open", opened, baseline, 1),
+		medianRatio("cold object through Go's Reader", streamed, baseline, 0))
+	return nil
 }
 
 func streamObject(ctx context.Context, cfg client.Config, key string) (epochResult, error) {

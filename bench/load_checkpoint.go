@@ -22,6 +22,7 @@ var checkpointScript string
 const (
 	checkpointNamespace = "runs"
 	checkpointKey       = "step-100/model.pt"
+	checkpointRounds    = 3
 )
 
 // checkpointTimes holds the seconds that one client takes for each step.
@@ -44,26 +45,37 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 	defer s3.Close()
 	s3.SetFaults(likeS3)
 
-	boto, err := o.checkpointWithBoto3(ctx, s3.URL, path)
-	if err != nil {
-		return fmt.Errorf("%w; --python needs the packages kvd and boto3", err)
-	}
-	bucket.Delete(checkpointKey)
-	o.withCluster(ctx, "checkpoint", o.nodeFlags, func(ctx context.Context, c *loadCluster) error {
-		kvd, err := o.checkpointWithKvd(ctx, c, path)
+	var save, flush, both, read []float64 // kvd's throughput relative to boto3's, by round
+	for range checkpointRounds {
+		bucket.Delete(checkpointKey)
+		boto, err := o.checkpointWithBoto3(ctx, s3.URL, path)
 		if err != nil {
-			return err
+			return fmt.Errorf("%w; --python needs the packages kvd and boto3", err)
 		}
-		const upload = "of boto3's upload_file"
-		o.target(measured("save a checkpoint from Python", boto.save/kvd.save, upload),
-			atLeast("flush a checkpoint", boto.save/kvd.flush, 1, upload),
-			measured("save and flush a checkpoint", boto.save/(kvd.save+kvd.flush), upload),
-			atLeast("read a checkpoint back", boto.read/kvd.read, 5, "of boto3's download_file"))
-		o.report.Notes = append(o.report.Notes, fmt.Sprintf(
-			"checkpoint: kvd saves in %.2f s, flushes in %.2f s and reads in %.2f s; boto3 uploads in %.2f s and downloads in %.2f s",
-			kvd.save, kvd.flush, kvd.read, boto.save, boto.read))
-		return o.verifyCheckpoint(bucket)
-	}, "--store=bench="+s3.BucketURL(originBucket))
+		bucket.Delete(checkpointKey)
+		o.withCluster(ctx, "checkpoint", o.nodeFlags, func(ctx context.Context, c *loadCluster) error {
+			kvd, err := o.checkpointWithKvd(ctx, c, path)
+			if err != nil {
+				return err
+			}
+			save = append(save, boto.save/kvd.save)
+			flush = append(flush, boto.save/kvd.flush)
+			both = append(both, boto.save/(kvd.save+kvd.flush))
+			read = append(read, boto.read/kvd.read)
+			o.report.Notes = append(o.report.Notes, fmt.Sprintf(
+				"checkpoint: kvd saves in %.2f s, flushes in %.2f s and reads in %.2f s; boto3 uploads in %.2f s and downloads in %.2f s",
+				kvd.save, kvd.flush, kvd.read, boto.save, boto.read))
+			return o.verifyCheckpoint(bucket)
+		}, "--store=bench="+s3.BucketURL(originBucket))
+	}
+	if len(save) == 0 {
+		return nil // withCluster has recorded the failures
+	}
+	const upload = "boto3's upload_file"
+	o.target(medianRatio("save a checkpoint from Python", save, upload, 0),
+		medianRatio("flush a checkpoint", flush, upload, 1),
+		medianRatio("save and flush a checkpoint", both, upload, 0),
+		medianRatio("read a checkpoint back", read, "boto3's download_file", 5))
 	return nil
 }
 

@@ -110,13 +110,18 @@ func (s rates) report(r *benchRun, workload, system string) {
 	r.report.row(workload, system, median(s[system]), slices.Min(s[system]), slices.Max(s[system]))
 }
 
-// ratio returns the median of the ratios of the rounds, which must reach want unless that is zero.
+// ratio compares a system with a baseline round by round; see medianRatio.
 func (s rates) ratio(workload, system, baseline string, want float64) bound {
 	var ratios []float64
 	for i, rate := range s[system] {
 		ratios = append(ratios, rate/s[baseline][i])
 	}
-	b := measured(workload+": "+system, median(ratios), "of "+baseline)
+	return medianRatio(workload+": "+system, ratios, baseline, want)
+}
+
+// medianRatio returns the median and range of ratios. The median must reach want unless that is zero.
+func medianRatio(name string, ratios []float64, baseline string, want float64) bound {
+	b := measured(name, median(ratios), "of "+baseline)
 	if want > 0 {
 		b = atLeast(b.Name, b.Seen, want, b.Unit)
 	}
