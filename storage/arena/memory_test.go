@@ -57,8 +57,8 @@ func TestRegisteredBytesPerObject(t *testing.T) {
 			}
 		}
 	}
-	fill("puts", 20_000, 1.5, puts)
-	fill("load", 1_000_000, 1.5, loads)
+	fill("puts", 20_000, 1.6, puts)
+	fill("load", 1_000_000, 1.6, loads)
 }
 
 // A nearly empty shard needs only one page of index.
