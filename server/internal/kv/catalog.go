@@ -40,12 +40,15 @@ func (s *Service) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1
 	return &kvdv1.GetResponse{Found: ok, Version: v.Version, Value: v.Data}, nil
 }
 
-// ReadIntact reads a chunk straight into dst, and reports whether this node has it in the value log,
-// undamaged and of that length. If not, ReadRecord finds out why.
+// ReadIntact reads a chunk straight into dst, and reports whether this node has it in memory or the
+// value log, undamaged and of that length. If not, ReadRecord finds out why.
 func (s *Service) ReadIntact(namespace uint32, key, dst []byte) bool {
 	r, err := s.replica(s.ShardOf(key))
 	if err != nil {
 		return false
+	}
+	if space := r.Space(namespace); space != nil && space.ReadAt(key, len(dst), dst, 0) {
+		return true
 	}
 	hash, ok := r.Store.ReadUnverified(namespace, key, dst)
 	return ok && xxh3.Hash(dst) == hash
