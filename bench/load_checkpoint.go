@@ -1,19 +1,26 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	_ "embed"
 	"errors"
 	"fmt"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
+	"runtime/debug"
 	"strings"
+	"time"
 
 	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 //go:embed load_checkpoint.py
@@ -45,14 +52,27 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 	defer s3.Close()
 	s3.SetFaults(likeS3)
 
-	var save, flush, both, read []float64 // kvd's throughput relative to boto3's, by round
-	for range checkpointRounds {
+	// The origin reuses its memory, so that no upload pays for the first touch of its pages. In a virtual
+	// machine that can cost more than the upload itself, and the cost varies.
+	defer debug.SetGCPercent(debug.SetGCPercent(-1))
+	emptyOrigin := func() {
 		bucket.Delete(checkpointKey)
+		runtime.GC()
+	}
+	var save, flush, both, read, floor []float64 // throughput relative to boto3's, by round
+	for range checkpointRounds {
+		emptyOrigin()
 		boto, err := o.checkpointWithBoto3(ctx, s3.URL, path)
 		if err != nil {
 			return fmt.Errorf("%w; --python needs the packages kvd and boto3", err)
 		}
-		bucket.Delete(checkpointKey)
+		emptyOrigin()
+		plain, err := putParts(ctx, s3.URL+"/"+originBucket+"/"+checkpointKey, int64(o.checkpoint))
+		if err != nil {
+			return err
+		}
+		floor = append(floor, boto.save/plain.Seconds())
+		emptyOrigin()
 		o.withCluster(ctx, "checkpoint", o.nodeFlags, func(ctx context.Context, c *loadCluster) error {
 			kvd, err := o.checkpointWithKvd(ctx, c, path)
 			if err != nil {
@@ -74,9 +94,41 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 	const upload = "boto3's upload_file"
 	o.target(medianRatio("save a checkpoint from Python", save, upload, 0),
 		medianRatio("flush a checkpoint", flush, upload, 1),
+		medianRatio("floor: plain PUTs from one buffer", floor, upload, 0),
 		medianRatio("save and flush a checkpoint", both, upload, 0),
 		medianRatio("read a checkpoint back", read, "boto3's download_file", 5))
 	return nil
+}
+
+// putParts returns the time that it takes to send size bytes to an object's URL, in as many requests at
+// once as three nodes make. Each part replaces the previous one.
+func putParts(ctx context.Context, url string, size int64) (time.Duration, error) {
+	const connections = 24
+	part := make([]byte, origin.PartSize(size))
+	transport := &http.Transport{MaxIdleConnsPerHost: connections}
+	defer transport.CloseIdleConnections()
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(connections)
+	start := time.Now()
+	for sent := int64(0); sent < size; sent += int64(len(part)) {
+		g.Go(func() error {
+			req, err := http.NewRequestWithContext(ctx, http.MethodPut, url, bytes.NewReader(part))
+			if err != nil {
+				return err
+			}
+			resp, err := transport.RoundTrip(req)
+			if err != nil {
+				return err
+			}
+			defer resp.Body.Close()
+			if resp.StatusCode != http.StatusOK {
+				return fmt.Errorf("put %s: %s", url, resp.Status)
+			}
+			return nil
+		})
+	}
+	err := g.Wait()
+	return time.Since(start), err
 }
 
 func (o *loadBench) checkpointWithBoto3(ctx context.Context, endpoint, path string) (t checkpointTimes, err error) {
