@@ -134,5 +134,7 @@ func testPods(t *testing.T) {
 func requireRead(t *testing.T, c *container, args, want, transport string) {
 	t.Helper()
 	require.Equal(t, want, await(t, c.sh("kvctl get "+args)...))
-	await(t, c.sh("kvctl get -v "+args+" 2>&1 | grep 'served via "+transport+"'")...)
+	explain := "kvctl get -v " + args + " 2>&1"
+	require.Contains(t, run(t, c.sh(explain)...), "node is read over "+transport)
+	await(t, c.sh(explain+" | grep 'one-sided READs, 0 B over gRPC'")...)
 }
