@@ -20,7 +20,6 @@ import (
 
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/s3test"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 //go:embed load_checkpoint.py
@@ -103,14 +102,14 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 // putParts returns the time that it takes to send size bytes to an object's URL, in as many requests at
 // once as three nodes make. Each part replaces the previous one.
 func putParts(ctx context.Context, url string, size int64) (time.Duration, error) {
-	const connections = 24
-	part := make([]byte, origin.PartSize(size))
+	const connections, partSize = 24, 16 * mib
+	part := make([]byte, partSize)
 	transport := &http.Transport{MaxIdleConnsPerHost: connections}
 	defer transport.CloseIdleConnections()
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(connections)
 	start := time.Now()
-	for sent := int64(0); sent < size; sent += int64(len(part)) {
+	for sent := int64(0); sent < size; sent += partSize {
 		g.Go(func() error {
 			req, err := http.NewRequestWithContext(ctx, http.MethodPut, url, bytes.NewReader(part))
 			if err != nil {
