@@ -57,7 +57,7 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				ns, err := a.CreateNamespace(ctx, spec)
 				if err != nil {
-					return fmt.Errorf("create namespace %q: %w", spec.Name, err)
+					return err
 				}
 				return s.printNamespaces(cmd, []admin.Namespace{ns}, nil)
 			})

@@ -91,7 +91,7 @@ func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file st
 	return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 		text, token, err := a.CreateToken(ctx, spec)
 		if err != nil {
-			return fmt.Errorf("create token %q: %w", spec.Name, err)
+			return err
 		}
 		if file != "" || s.output != "json" {
 			if _, err := fmt.Fprintln(out, text); err != nil {
