@@ -63,7 +63,7 @@ func startInBackground(ctx context.Context, logFile, dir string, out io.Writer) 
 // openLog opens the named file, or by default one that is named after the mount point.
 func openLog(name, dir string) (*os.File, error) {
 	if name == "" {
-		home, err := mountHome()
+		home, err := logHome()
 		if err != nil {
 			return nil, err
 		}
@@ -76,8 +76,8 @@ func openLog(name, dir string) (*os.File, error) {
 	return os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 }
 
-// mountHome creates and returns the directory for the current user's logs and caches.
-func mountHome() (string, error) {
+// logHome creates and returns the directory for the logs of the current user's mounts.
+func logHome() (string, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		return "", err

@@ -37,7 +37,7 @@ type embeddedSettings struct {
 
 func (e *embeddedSettings) define(fs *pflag.FlagSet) {
 	fs.BoolVar(&e.writable, "writable", false, "accept writes, upload them in the background, and wait for the uploads before exiting")
-	fs.StringVar(&e.dir, "cache-dir", "", "directory that keeps the cache between mounts (default: one per URL in ~/.cache/kvd/mount)")
+	fs.StringVar(&e.dir, "cache-dir", "", "directory that keeps the cache between mounts (default: one per URL in ~/.cache/kvd/mount, or with --writable in ~/.local/share/kvd/mount)")
 	fs.Var(newBytes(&e.diskBytes, 0), "cache-size", "maximum size of the cache on disk (default: half of its volume)")
 	fs.Var(newBytes(&e.memory, 0), "memory", "memory of the node (default: the cgroup limit, or a quarter of the host's memory)")
 	fs.StringVar(&e.httpListen, "http-listen", "", "HTTP address for the status page and metrics (default: none)")
@@ -125,12 +125,11 @@ func (e *embeddedSettings) nodeSettings(url string) (*startSettings, error) {
 	s.define(pflag.NewFlagSet("", pflag.ContinueOnError))
 	s.DataDir = e.dir
 	if s.DataDir == "" {
-		home, err := mountHome()
+		dir, err := e.defaultDir(url)
 		if err != nil {
 			return nil, fmt.Errorf("create the cache directory: %w; choose one with --cache-dir", err)
 		}
-		sum := sha256.Sum256([]byte(url))
-		s.DataDir = filepath.Join(home, fmt.Sprintf("%x", sum[:8]))
+		s.DataDir = dir
 	}
 	if err := os.MkdirAll(s.DataDir, 0o700); err != nil {
 		return nil, fmt.Errorf("create the cache directory: %w; choose another with --cache-dir", err)
@@ -144,6 +143,21 @@ func (e *embeddedSettings) nodeSettings(url string) (*startSettings, error) {
 	s.transports = []string{"shm"}
 	s.logLevel = "warn"
 	return s, nil
+}
+
+// defaultDir returns the node's directory for url. That of a writable mount holds the only copy of
+// what has not been uploaded, so it must not be where users and tools delete files to free space.
+func (e *embeddedSettings) defaultDir(url string) (string, error) {
+	userDir := os.UserCacheDir
+	if e.writable {
+		userDir = dataHome
+	}
+	home, err := userDir()
+	if err != nil {
+		return "", err
+	}
+	sum := sha256.Sum256([]byte(url))
+	return filepath.Join(home, "kvd", "mount", fmt.Sprintf("%x", sum[:8])), nil
 }
 
 func (n *embeddedNode) createNamespace(ctx context.Context, url string, writable bool) error {

@@ -61,9 +61,11 @@ func TestEmbeddedNodeFlushesBeforeItExits(t *testing.T) {
 	bucket := &s3test.Memory{}
 	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
 	defer origin.Close()
-	cache := tempDir(t)
+	data := tempDir(t)
+	t.Setenv("XDG_DATA_HOME", data)
 	mount := func() *mounted {
-		return start(t, tempDir(t), nil, origin.BucketURL("bucket"), "--writable", "--cache-dir", cache, "--memory=1GiB")
+		t.Setenv("XDG_CACHE_HOME", tempDir(t)) // as if the user had emptied ~/.cache
+		return start(t, tempDir(t), nil, origin.BucketURL("bucket"), "--writable", "--memory=1GiB")
 	}
 
 	m := mount()
@@ -71,7 +73,7 @@ func TestEmbeddedNodeFlushesBeforeItExits(t *testing.T) {
 	require.NoError(t, os.WriteFile(m.path("model"), []byte("weights"), 0o644))
 	require.Equal(t, 1, m.stop(syscall.SIGTERM))
 	require.Contains(t, m.log(), "not uploaded: 1 change (7 B)")
-	require.Contains(t, m.log(), "kept in "+cache)
+	require.Contains(t, m.log(), "kept in "+data)
 
 	m = mount()
 	require.Equal(t, "weights", readFile(t, m.path("model")))
