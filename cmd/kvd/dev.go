@@ -32,7 +32,6 @@ type devSettings struct {
 	temporary    bool
 	port         int
 	nodes        int
-	shards       int
 	memory       uint64
 	hosts        []string
 	stores       []string
@@ -74,7 +73,6 @@ Before it stops, it waits for writable namespaces to reach their origins.`,
 	fs.IntVar(&s.port, "port", defaultDevPort, "port of the first node, or 0 for free ports; each further node's is 10 higher")
 	fs.BoolVar(&s.temporary, "temporary", false, "use free ports and a new directory, and delete all data on exit")
 	fs.IntVar(&s.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
-	fs.IntVar(&s.shards, "shards", 8, "number of shards")
 	fs.Var(newBytes(&s.memory, 0), "memory", "memory per node (default: a share of the cgroup limit or the host's memory)")
 	fs.StringSliceVar(&s.hosts, "hosts", nil, "local IP addresses, one per node (default: loopback)")
 	fs.StringArrayVar(&s.nodeArgs, "node-arg", nil, "extra argument for kvd start on every node (repeatable)")
@@ -120,7 +118,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	defer cancel()
 	fmt.Fprintf(errOut, "starting %d nodes\n", s.nodes)
 	c, err := devcluster.Start(start, devcluster.Config{
-		Binary: self, Dir: dir, Nodes: s.nodes, Shards: s.shards, Hosts: s.hosts, Port: s.port, Memory: s.memory,
+		Binary: self, Dir: dir, Nodes: s.nodes, Hosts: s.hosts, Port: s.port, Memory: s.memory,
 		Args: append([]string{
 			"--shm-dir", filepath.Join(dir, "shm"), "--replication", fmt.Sprint(min(s.nodes, 3)),
 			"--flush-timeout", "1s", // this process flushes before it stops the nodes

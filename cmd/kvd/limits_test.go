@@ -89,7 +89,7 @@ func TestInvalidFlagValues(t *testing.T) {
 		"--election-ticks 1.5":  {"start", "--election-ticks", "1.5"},
 		"--huge-pages maybe":    {"start", "--huge-pages=maybe"},
 		"--arena-size -1":       {"start", "--arena-size", "-1"},
-		"--shards x":            {"dev", "--shards", "x"},
+		"--nodes x":             {"dev", "--nodes", "x"},
 		`KVD_SHARDS="-1"`:       {"env", "KVD_SHARDS", "-1"},
 		`KVD_WRITER_TTL="soon"`: {"env", "KVD_WRITER_TTL", "soon"},
 	} {

@@ -54,7 +54,7 @@ def cluster(origin, s3_origin, writable_s3):
     origins = f"--store=files=file://{origin}", f"--store=broken=file://{origin}/removed"
     (origin / "removed").mkdir()
     buckets = f"--store=s3={s3_origin.url}", f"--store=writable={writable_s3.url}"
-    with dev_cluster("--shards=4", *origins, *buckets) as cluster:
+    with dev_cluster(*origins, *buckets) as cluster:
         for name, source in ("cache", "files"), ("broken", "broken"), ("s3", "s3"):
             cluster.kvctl("namespace", "create", name, "--origin", source)
         (origin / "removed").rmdir()

@@ -40,7 +40,7 @@ class Environment:
 
     @functools.cached_property
     def cluster(self):
-        flags = f"--shards={SHARDS}", f"--store=files=file://{self.files}"
+        flags = f"--node-arg=--shards={SHARDS}", f"--store=files=file://{self.files}"
         return self.stack.enter_context(dev_cluster(*flags))
 
     @functools.cached_property
