@@ -1,37 +1,16 @@
-//go:build e2e || rdmaguest
+//go:build e2e
 
 package e2e
 
 import (
-	"encoding/json"
-	"os"
-	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/app/bench"
 	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
-// runBench runs kvctl bench and returns its output and report. It checks that no key remains.
-func (c *cluster) runBench(t *testing.T, args ...string) (result, bench.Report) {
-	t.Helper()
-	file := filepath.Join(tempDir(t), "report.json")
-	out := c.kvctl(t, append([]string{"bench", "--duration", "100ms", "--report", file}, args...)...)
-	t.Logf("kvctl bench %v:\n%s", args, out.text())
-	encoded, err := os.ReadFile(file)
-	require.NoError(t, err)
-	var report bench.Report
-	require.NoError(t, json.Unmarshal(encoded, &report))
-	require.NotContains(t, c.kvctl(t, "ls").stdout, "kvctl-bench")
-	return out, report
-}
-
 func TestBenchWithoutRDMA(t *testing.T) {
-	if inGuest() {
-		t.Skip("this host has RDMA devices")
-	}
 	c := newCluster(t, devcluster.Config{})
 	for i, step := range []struct{ transport, says string }{{"shm", "through shared memory"}, {"tcp", "over TCP, not RDMA"}} {
 		out, report := c.runBench(t, "--transport", step.transport)
