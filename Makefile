@@ -184,11 +184,11 @@ jepsen-smoke: build ## run every Jepsen workload for a few seconds
 	$(GO) run ./jepsen --workload all --transport mixed --nemesis $(SMOKE_FAULTS) --seed $(SMOKE_SEED) --time 5s --tempo 4 --kvd-bin bin/kvd $(JEPSEN_ARGS)
 
 # GUEST runs a test binary in a QEMU guest that has software RDMA devices.
-GUEST = $(CURDIR)/bin/rdmaguest run --timeout 14m --mem 3072 \
+GUEST = $(CURDIR)/bin/rdmaguest run --timeout 26m --mem 3072 \
 	$(foreach p,kvd kvctl jepsen threereads,--copy $(CURDIR)/bin/$p:/usr/bin/$p) \
 	--copy $(shell $(GO) env GOROOT)/src/encoding:/tree
 # The test timeout expires before the guest's, so that a hung test prints its goroutine stacks.
-GUEST_TEST_FLAGS = -tags rdmaguest -count=1 -p 1 -timeout 13m
+GUEST_TEST_FLAGS = -tags rdmaguest -count=1 -p 1 -timeout 25m
 
 .PHONY: guest test-rdma test-rails rdma-smoke python-rdma bench-rdma
 guest: build

@@ -17,10 +17,10 @@ import (
 func TestRDMAJepsen(t *testing.T) {
 	testutil.Slow(t)
 	dir := tempDir(t)
-	r := command{bin: "/usr/bin/jepsen", limit: 3 * time.Minute, args: []string{
+	r := command{bin: "/usr/bin/jepsen", limit: 4 * time.Minute, args: []string{
 		"--workload", "register", "--transport", "verbs", "--addresses", strings.Join(rxeAddrs(t)[:3], ","),
 		"--node-flags", "--tick=200ms,--rdma-devices=" + guestEnv(t, "KVD_GUEST_RXE"),
-		"--nemesis", "kill,stop,transfer", "--time", "16s", "--seed", "28", "--op-timeout", "10s",
+		"--nemesis", "kill,stop,transfer", "--time", "16s", "--until-seen", "90s", "--seed", "28", "--op-timeout", "10s",
 		"--shards", "4", "--concurrency", "6", "--rate", "60", "--keys", "6", "--max-size", "16384",
 		"--kvd-bin", kvdBin, "--artifacts", dir, "--data-dir", dir,
 	}}.run(t)
