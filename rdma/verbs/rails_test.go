@@ -1,4 +1,4 @@
-//go:build !rdmaguest
+//go:build cgo && !rdmaguest
 
 package verbs
 
