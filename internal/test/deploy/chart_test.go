@@ -134,7 +134,9 @@ func testPods(t *testing.T) {
 func requireRead(t *testing.T, c *container, args, want, transport string) {
 	t.Helper()
 	require.Equal(t, want, await(t, c.sh("kvctl get "+args)...))
-	explain := "kvctl get -v " + args + " 2>&1"
+	explain := "kvctl get -v " + args + " 2>&1 >/dev/null"
 	require.Contains(t, run(t, c.sh(explain)...), "node is read over "+transport)
-	await(t, c.sh(explain+" | grep 'one-sided READs, 0 B over gRPC'")...)
+	// kvctl reports the path of a small stored value in one way, and that of chunks in another.
+	oneSided := "^served via " + transport + "|^data: .* 0 B over gRPC"
+	await(t, c.sh(explain+" | grep -E '"+oneSided+"'")...)
 }
