@@ -53,7 +53,7 @@ type Config struct {
 	NodeArgs map[uint64][]string
 	// Env is added to every node's environment.
 	Env []string
-	// TLS configures the health check connections. If nil, they use plaintext.
+	// TLS is how a client trusts the nodes. Set it if Args enables TLS.
 	TLS *tls.Config
 }
 
@@ -68,7 +68,7 @@ type Node struct {
 	ID      uint64
 	Address string // host:port of the gRPC server
 	TCP     string // host:port of the TCP read transport
-	Metrics string // http://HOST:PORT/metrics
+	Metrics string // URL of the metrics
 	DataDir string
 	LogFile string
 
@@ -157,8 +157,12 @@ func (c *Cluster) Join(ctx context.Context, extra ...string) (*Node, error) {
 
 func (c *Cluster) addNode(a nodeAddrs, args []string) *Node {
 	id := uint64(len(c.nodes) + 1)
+	scheme := "http"
+	if c.cfg.TLS != nil {
+		scheme = "https"
+	}
 	n := &Node{
-		ID: id, cfg: &c.cfg, Address: a.grpc, TCP: a.tcp, Metrics: fmt.Sprintf("http://%s/metrics", a.metrics),
+		ID: id, cfg: &c.cfg, Address: a.grpc, TCP: a.tcp, Metrics: fmt.Sprintf("%s://%s/metrics", scheme, a.metrics),
 		DataDir: dataDir(c.cfg.Dir, id),
 		LogFile: filepath.Join(c.cfg.Dir, fmt.Sprintf("node%d.log", id)),
 	}

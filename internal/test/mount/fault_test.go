@@ -95,19 +95,14 @@ func TestFullStaging(t *testing.T) {
 }
 
 func TestRevokedToken(t *testing.T) {
-	root := admin.NewRootToken()
-	rootFile := filepath.Join(tempDir(t), "root")
-	require.NoError(t, os.WriteFile(rootFile, []byte(root), 0o600))
-	c := ownCluster(t, 1, "--auth=tokens", "--auth-root-token-file", rootFile)
-	c.token = root
+	c := sharedCluster(t)
 	ns := c.namespace(t, admin.NamespaceSpec{})
 	ns.put("f", "old")
 	text, token, err := c.admin(t).CreateToken(t.Context(), admin.TokenSpec{
 		Name: "job", Grants: []admin.Grant{{Namespace: ns.name, Read: true, Write: true}},
 	})
 	require.NoError(t, err)
-	t.Setenv("KVD_TOKEN", text)
-	m := ns.mount("--timeout=5s")
+	m := ns.mount("--timeout=5s", "--token-file", tokenFile(t, text))
 	f := m.create("f", random(3*mib))
 
 	require.NoError(t, c.admin(t).RevokeToken(t.Context(), token.ID))

@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -22,6 +23,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/app/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testcreds"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -35,16 +37,37 @@ const (
 var (
 	workDir = os.Getenv(isolatedEnv)
 	kvdBin  = filepath.Join(workDir, "kvd")
+	// creds secures every cluster.
+	creds *testcreds.Set
 )
 
 func TestMain(m *testing.M) {
-	if workDir != "" {
+	var err error
+	if workDir == "" {
+		err = runIsolated()
+	} else if err = createCredentials(); err == nil {
 		os.Exit(m.Run())
 	}
-	if err := runIsolated(); err != nil {
+	if err != nil {
 		fmt.Fprintln(os.Stderr, "mount tests:", err)
 		os.Exit(1)
 	}
+}
+
+// createCredentials sets creds, and exports the CA and the root token to the programs that tests run.
+func createCredentials() (err error) {
+	// Tests that run this binary again must not replace the files of their parent.
+	creds, err = testcreds.Create(filepath.Join(workDir, fmt.Sprint("credentials-", os.Getpid())))
+	if err != nil {
+		return err
+	}
+	for _, variable := range creds.Env(creds.RootToken) {
+		name, value, _ := strings.Cut(variable, "=")
+		if err := os.Setenv(name, value); err != nil {
+			return err
+		}
+	}
+	return os.Unsetenv("KVD_TOKEN_FILE") // which would take precedence
 }
 
 // runIsolated runs the tests again as the first process of new mount and PID namespaces. When that
@@ -78,11 +101,10 @@ func tempDir(t testing.TB) string {
 	return dir
 }
 
-// A cluster has a store named "files", which is the directory origin.
+// A cluster uses TLS and tokens. It has a store named "files", which is the directory origin.
 type cluster struct {
 	*devcluster.Cluster
 	origin string
-	token  string // of the operator, if the cluster has tokens
 }
 
 func startCluster(t testing.TB, nodes int, args ...string) *cluster {
@@ -93,11 +115,11 @@ func startCluster(t testing.TB, nodes int, args ...string) *cluster {
 	defer cancel()
 	var err error
 	c.Cluster, err = devcluster.Start(ctx, devcluster.Config{
-		Binary: kvdBin, Dir: dir, Nodes: nodes, Shards: 4,
-		Args: append([]string{
+		Binary: kvdBin, Dir: dir, Nodes: nodes, Shards: 4, TLS: creds.TLS(),
+		Args: slices.Concat(creds.NodeArgs(), []string{
 			"--arena-size=256MiB", "--min-free-disk=16MiB", "--shm-dir", filepath.Join(dir, "shm"),
 			"--replication", fmt.Sprint(nodes), "--store=files=file://" + c.origin,
-		}, args...),
+		}, args),
 	})
 	require.NoError(t, err)
 	return c
@@ -122,7 +144,9 @@ func sharedCluster(t testing.TB) *cluster {
 }
 
 func (c *cluster) config() client.Config {
-	return client.Config{Endpoints: c.Endpoints(), Token: c.token, CallTimeout: time.Minute}
+	cfg := creds.Operator(c.Endpoints())
+	cfg.CallTimeout = time.Minute
+	return cfg
 }
 
 func (c *cluster) admin(t testing.TB) *admin.Client {
@@ -138,21 +162,32 @@ type namespace struct {
 	t       testing.TB
 	cluster *cluster
 	name    string
+	// tokenFile holds a token with only the rights that a job needs in the namespace.
+	tokenFile string
 }
 
 func (c *cluster) namespace(t testing.TB, spec admin.NamespaceSpec) *namespace {
 	spec.Name = fmt.Sprint("n", rand.Uint32())
-	_, err := c.admin(t).CreateNamespace(t.Context(), spec)
+	operator := c.admin(t)
+	_, err := operator.CreateNamespace(t.Context(), spec)
+	require.NoError(t, err)
+	token, err := testcreds.JobToken(t.Context(), operator, spec)
 	require.NoError(t, err)
 	cfg := c.config()
 	cfg.Namespace = spec.Name
-	ns := &namespace{t: t, cluster: c, name: spec.Name}
+	ns := &namespace{t: t, cluster: c, name: spec.Name, tokenFile: tokenFile(t, token)}
 	testutil.Eventually(t, "the namespace exists", func() bool {
 		ns.Client, err = client.Dial(t.Context(), cfg)
 		return err == nil
 	})
 	t.Cleanup(func() { _ = ns.Close() })
 	return ns
+}
+
+func tokenFile(t testing.TB, token string) string {
+	path := filepath.Join(tempDir(t), "token")
+	require.NoError(t, os.WriteFile(path, []byte(token), 0o600))
+	return path
 }
 
 func newNamespace(t testing.TB) *namespace {
@@ -185,7 +220,9 @@ func (ns *namespace) endpoints() string {
 	return "--endpoints=" + strings.Join(ns.cluster.Endpoints(), ",")
 }
 
+// mount mounts the namespace with a job's token, unless args names another.
 func (ns *namespace) mount(args ...string) *mounted {
+	args = append([]string{"--token-file", ns.tokenFile}, args...)
 	return start(ns.t, tempDir(ns.t), nil, ns.name, append(args, ns.endpoints())...)
 }
 

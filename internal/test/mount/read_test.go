@@ -5,7 +5,6 @@ package mount
 import (
 	"fmt"
 	"io"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -197,7 +196,7 @@ func TestStatusPageShowsMount(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.mount()
 	testutil.Eventually(t, "the status page names the mount", func() bool {
-		resp, err := http.Get(ns.cluster.Node(1).StatusPage() + "api/status")
+		resp, err := creds.HTTPClient().Get(ns.cluster.Node(1).StatusPage() + "api/status")
 		require.NoError(t, err)
 		defer func() { _ = resp.Body.Close() }()
 		body, err := io.ReadAll(resp.Body)
