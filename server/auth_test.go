@@ -145,7 +145,7 @@ const (
 	whoOperates       = "*:admin"
 	whoRoot           = "root"
 	whoNode           = "node"
-	whoForwards       = "forwarding node"
+	whoForwards       = "anonymous, claiming to forward"
 )
 
 var (
@@ -158,7 +158,8 @@ var (
 	}, known...)
 )
 
-// allowedCallers lists the callers that each method must accept.
+// allowedCallers lists the callers that each method must accept. Nodes may call all methods,
+// but cannot use the session of a client.
 var allowedCallers = map[string][]string{
 	kvdv1.KV_Get_FullMethodName:           readers,
 	kvdv1.KV_List_FullMethodName:          readers,
@@ -177,25 +178,25 @@ var allowedCallers = map[string][]string{
 	kvdv1.Uploads_HoldValue_FullMethodName:      readers,
 	kvdv1.Uploads_Share_FullMethodName:          {whoAdmin, whoOperates, whoRoot}, // those who both read and write
 
-	kvdv1.Cache_Describe_FullMethodName: append([]string{whoForwards}, readers...),
+	kvdv1.Cache_Describe_FullMethodName: readers,
 	kvdv1.Cache_Fetch_FullMethodName:    readers,
 	kvdv1.Cache_Browse_FullMethodName:   readers,
-	kvdv1.Cache_Maintain_FullMethodName: {whoNode, whoForwards},
+	kvdv1.Cache_Maintain_FullMethodName: {whoNode},
 
 	kvdv1.Revisions_RunJob_FullMethodName:      writers,
 	kvdv1.Revisions_CancelJob_FullMethodName:   writers,
 	kvdv1.Revisions_Tag_FullMethodName:         writers,
 	kvdv1.Revisions_DeleteTag_FullMethodName:   writers,
 	kvdv1.Revisions_Lease_FullMethodName:       readers,
-	kvdv1.Revisions_ReadRecord_FullMethodName:  {whoNode, whoForwards},
-	kvdv1.Revisions_WriteRecord_FullMethodName: {whoNode, whoForwards},
+	kvdv1.Revisions_ReadRecord_FullMethodName:  {whoNode},
+	kvdv1.Revisions_WriteRecord_FullMethodName: {whoNode},
 
-	kvdv1.WriteBack_GetBacklog_FullMethodName: append([]string{whoWrites, whoForwards}, readers...),
+	kvdv1.WriteBack_GetBacklog_FullMethodName: append([]string{whoWrites}, readers...),
 	kvdv1.WriteBack_Prune_FullMethodName:      writers,
 	kvdv1.WriteBack_Resolve_FullMethodName:    {whoAdmin, whoOperates, whoRoot},
-	kvdv1.WriteBack_Evict_FullMethodName:      {whoNode, whoForwards},
-	kvdv1.WriteBack_Probe_FullMethodName:      {whoNode, whoForwards},
-	kvdv1.WriteBack_SendPart_FullMethodName:   {whoNode, whoForwards},
+	kvdv1.WriteBack_Evict_FullMethodName:      {whoNode},
+	kvdv1.WriteBack_Probe_FullMethodName:      {whoNode},
+	kvdv1.WriteBack_SendPart_FullMethodName:   {whoNode},
 
 	kvdv1.Access_OpenSession_FullMethodName: append([]string{whoWrites}, readers...),
 	// These methods use a session opened by whoReads.
@@ -204,20 +205,20 @@ var allowedCallers = map[string][]string{
 	kvdv1.Access_ReportReads_FullMethodName: {whoReads},
 	kvdv1.Access_Routes_FullMethodName:      {whoReads},
 
-	kvdv1.Cluster_Status_FullMethodName:          append([]string{whoForwards}, known...),
-	kvdv1.Cluster_ListNamespaces_FullMethodName:  append([]string{whoForwards}, known...),
-	kvdv1.Cluster_CreateNamespace_FullMethodName: append([]string{whoForwards}, operators...),
-	kvdv1.Cluster_Usage_FullMethodName:           append([]string{whoForwards}, known...),
-	kvdv1.Cluster_UpdateNamespace_FullMethodName: append([]string{whoForwards}, operators...),
-	kvdv1.Cluster_DropNamespace_FullMethodName:   append([]string{whoForwards}, operators...),
-	kvdv1.Cluster_TransferLeader_FullMethodName:  append([]string{whoForwards}, operators...),
-	kvdv1.Cluster_CreateToken_FullMethodName:     append([]string{whoForwards}, operators...),
-	kvdv1.Cluster_ListTokens_FullMethodName:      append([]string{whoForwards}, operators...),
-	kvdv1.Cluster_RevokeToken_FullMethodName:     append([]string{whoForwards}, operators...),
-	kvdv1.Cluster_Members_FullMethodName:         append([]string{whoForwards}, operators...),
-	kvdv1.Cluster_Drain_FullMethodName:           append([]string{whoForwards}, operators...),
-	kvdv1.Cluster_Decommission_FullMethodName:    append([]string{whoForwards}, operators...),
-	kvdv1.Cluster_Rebalance_FullMethodName:       append([]string{whoForwards}, operators...),
+	kvdv1.Cluster_Status_FullMethodName:          known,
+	kvdv1.Cluster_ListNamespaces_FullMethodName:  known,
+	kvdv1.Cluster_CreateNamespace_FullMethodName: operators,
+	kvdv1.Cluster_Usage_FullMethodName:           known,
+	kvdv1.Cluster_UpdateNamespace_FullMethodName: operators,
+	kvdv1.Cluster_DropNamespace_FullMethodName:   operators,
+	kvdv1.Cluster_TransferLeader_FullMethodName:  operators,
+	kvdv1.Cluster_CreateToken_FullMethodName:     operators,
+	kvdv1.Cluster_ListTokens_FullMethodName:      operators,
+	kvdv1.Cluster_RevokeToken_FullMethodName:     operators,
+	kvdv1.Cluster_Members_FullMethodName:         operators,
+	kvdv1.Cluster_Drain_FullMethodName:           operators,
+	kvdv1.Cluster_Decommission_FullMethodName:    operators,
+	kvdv1.Cluster_Rebalance_FullMethodName:       operators,
 	kvdv1.Cluster_RotateKeys_FullMethodName:      {whoAdmin, whoOperates, whoRoot},
 
 	kvdv1.Backup_OpenExport_FullMethodName:    operators,
@@ -227,31 +228,31 @@ var allowedCallers = map[string][]string{
 	kvdv1.Backup_Import_FullMethodName:        operators,
 	kvdv1.Backup_ImportCluster_FullMethodName: operators,
 
-	kvdv1.Operator_Shards_FullMethodName:  append([]string{whoForwards}, operators...),
+	kvdv1.Operator_Shards_FullMethodName:  operators,
 	kvdv1.Operator_Explain_FullMethodName: readers,
 
 	kvdv1.Integrity_Scrub_FullMethodName:      operators,
 	kvdv1.Integrity_Checkpoint_FullMethodName: operators,
 	kvdv1.Integrity_Hash_FullMethodName:       operators,
-	kvdv1.Integrity_Halt_FullMethodName:       append([]string{whoForwards}, operators...),
+	kvdv1.Integrity_Halt_FullMethodName:       operators,
 
-	kvdv1.Gossip_Contact_FullMethodName:  {whoNode, whoForwards},
-	kvdv1.Gossip_Liveness_FullMethodName: append([]string{whoForwards}, operators...),
+	kvdv1.Gossip_Contact_FullMethodName:  {whoNode},
+	kvdv1.Gossip_Liveness_FullMethodName: operators,
 
-	kvdv1.Monitor_Activity_FullMethodName: append([]string{whoForwards}, operators...),
+	kvdv1.Monitor_Activity_FullMethodName: operators,
 	kvdv1.Relay_Tunnel_FullMethodName:     known,
 
-	kvdv1.Peer_Hello_FullMethodName:            {whoNode, whoForwards},
-	kvdv1.Peer_Raft_FullMethodName:             {whoNode, whoForwards},
-	kvdv1.Peer_Snapshot_FullMethodName:         {whoNode, whoForwards},
-	kvdv1.Peer_SnapshotProgress_FullMethodName: {whoNode, whoForwards},
-	kvdv1.Peer_Announce_FullMethodName:         {whoNode, whoForwards},
-	kvdv1.Peer_Replica_FullMethodName:          {whoNode, whoForwards},
-	kvdv1.Peer_GetReplicaStats_FullMethodName:  {whoNode, whoForwards},
-	kvdv1.Peer_ExchangeUsage_FullMethodName:    {whoNode, whoForwards},
-	kvdv1.Peer_Configuration_FullMethodName:    {whoNode, whoForwards},
-	kvdv1.Uploads_FindReleased_FullMethodName:  {whoNode, whoForwards},
-	kvdv1.Peer_Join_FullMethodName:             {whoNode, whoForwards},
+	kvdv1.Peer_Hello_FullMethodName:            {whoNode},
+	kvdv1.Peer_Raft_FullMethodName:             {whoNode},
+	kvdv1.Peer_Snapshot_FullMethodName:         {whoNode},
+	kvdv1.Peer_SnapshotProgress_FullMethodName: {whoNode},
+	kvdv1.Peer_Announce_FullMethodName:         {whoNode},
+	kvdv1.Peer_Replica_FullMethodName:          {whoNode},
+	kvdv1.Peer_GetReplicaStats_FullMethodName:  {whoNode},
+	kvdv1.Peer_ExchangeUsage_FullMethodName:    {whoNode},
+	kvdv1.Peer_Configuration_FullMethodName:    {whoNode},
+	kvdv1.Uploads_FindReleased_FullMethodName:  {whoNode},
+	kvdv1.Peer_Join_FullMethodName:             {whoNode},
 
 	healthpb.Health_Check_FullMethodName: everyone,
 	healthpb.Health_Watch_FullMethodName: everyone,
@@ -296,7 +297,7 @@ func TestAuthorization(t *testing.T) {
 		needsSession := slices.Equal(allowed, []string{whoReads})
 		for _, who := range everyone {
 			ctx := as(testContext(t), tokens[who])
-			if who == whoNode || who == whoForwards {
+			if who == whoNode {
 				ctx = metadata.AppendToOutgoingContext(ctx, auth.PeerProofKey, g.nodes[0].creds.PeerProof)
 			}
 			if who == whoForwards {
@@ -312,22 +313,21 @@ func TestAuthorization(t *testing.T) {
 				rejected := reason == kvdv1.ErrorDetail_REASON_DENIED ||
 					reason == kvdv1.ErrorDetail_REASON_UNAUTHENTICATED ||
 					reason == kvdv1.ErrorDetail_REASON_SESSION_CLOSED
-				require.Equal(t, slices.Contains(allowed, who), !rejected, "%s as %s: %v", method, who, err)
+				accepted := slices.Contains(allowed, who) || (who == whoNode && !needsSession)
+				require.Equal(t, accepted, !rejected, "%s as %s: %v", method, who, err)
 				if !rejected {
 					continue
 				}
 				want := kvdv1.ErrorDetail_REASON_DENIED
 				switch {
 				case slices.Contains([]string{
-					whoAnonymous, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards,
+					whoAnonymous, whoWrong, whoGarbled, whoExpired, whoRevoked, whoForwards,
 				}, who) && !slices.Contains(allowed, whoNode):
 					want = kvdv1.ErrorDetail_REASON_UNAUTHENTICATED
 				case needsSession:
 					want = kvdv1.ErrorDetail_REASON_SESSION_CLOSED
 				}
-				if who != whoForwards {
-					requireReason(t, err, want, method, who)
-				}
+				requireReason(t, err, want, method, who)
 				require.NotContains(t, err.Error(), key)
 				if token := tokens[who]; len(token) > 20 {
 					require.NotContains(t, err.Error(), token[len(token)-20:], "the error contains the secret")

@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -96,11 +97,15 @@ func TestPeersWithTLS(t *testing.T) {
 		requireReason(t, hello(nodes.Client(clients, later, "127.0.0.1")), kvdv1.ErrorDetail_REASON_DENIED)
 		requireReason(t, hello(nodes.Client(nodes, later, "client.example")), kvdv1.ErrorDetail_REASON_DENIED)
 		require.Error(t, hello(nodes.Client(others, later, "127.0.0.1")))
-		// Forwarded requests need no token, so a client must not be able to forge one.
+		// Nodes need no token, so a client must not be able to pass for one.
 		conn := dialTLS(t, c.nodes[0].Address(), nodes.Client(clients, later, "127.0.0.1"))
-		ctx := metadata.AppendToOutgoingContext(testContext(t), meta.ForwardedKey, "1")
+		ctx := metadata.AppendToOutgoingContext(testContext(t), auth.PeerProofKey, "")
 		_, err := kvdv1.NewClusterClient(conn).ListTokens(ctx, &kvdv1.ListTokensRequest{})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED)
+		// Nor does it become one by accident, if it was given a node's certificate.
+		conn = dialTLS(t, c.nodes[0].Address(), nodes.Client(nodes, later, "127.0.0.1"))
+		_, err = kvdv1.NewClusterClient(conn).ListTokens(testContext(t), &kvdv1.ListTokensRequest{})
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
 	})
 }
 

@@ -68,13 +68,14 @@ func (c Credentials) Transport() credentials.TransportCredentials {
 	return c.TLS.creds()
 }
 
-// DialOptions returns the options that authenticate this node to its peers.
+// DialOptions returns the options that authenticate this node to its peers. They mark every RPC on
+// the connection as a node's, so that no caller has to.
 func (c Credentials) DialOptions() []grpc.DialOption {
-	opts := []grpc.DialOption{grpc.WithTransportCredentials(c.Transport())}
-	if c.TLS == nil && c.PeerProof != "" {
-		opts = append(opts, grpc.WithPerRPCCredentials(peerProof(c.PeerProof)))
+	var proof peerProof // empty with TLS, where the certificate is the proof
+	if c.TLS == nil {
+		proof = peerProof(c.PeerProof)
 	}
-	return opts
+	return []grpc.DialOption{grpc.WithTransportCredentials(c.Transport()), grpc.WithPerRPCCredentials(proof)}
 }
 
 // peerProof implements credentials.PerRPCCredentials.
@@ -117,10 +118,11 @@ func (a *Authenticator) Client(ctx context.Context) (Principal, error) {
 	return Principal{Token: token, Secure: conn.tls != nil}, err
 }
 
-// ClientOrForwarder is like Client, but also accepts another node that is forwarding a client
-// request which it has already authorized.
-func (a *Authenticator) ClientOrForwarder(ctx context.Context) (Principal, error) {
-	if a.Config.Mode == ModeTokens && header(ctx, AuthorizationKey) == "" && meta.IsForwarded(ctx) {
+// ClientOrPeer is like Client, but also accepts a node. A caller counts as a node only if it claims
+// to be one, so that a client that was given a node's certificate still needs a token.
+func (a *Authenticator) ClientOrPeer(ctx context.Context) (Principal, error) {
+	claimsPeer := len(metadata.ValueFromIncomingContext(ctx, PeerProofKey)) > 0
+	if a.Config.Mode == ModeTokens && header(ctx, AuthorizationKey) == "" && claimsPeer {
 		return a.Peer(ctx)
 	}
 	return a.Client(ctx)

@@ -64,10 +64,7 @@ func (s *Server) identify(ctx context.Context, r rule) (auth.Principal, error) {
 	case peers:
 		return s.cfg.Auth.Peer(ctx)
 	case clients, operators:
-		if r.forwardable {
-			return s.cfg.Auth.ClientOrForwarder(ctx)
-		}
-		return s.cfg.Auth.Client(ctx)
+		return s.cfg.Auth.ClientOrPeer(ctx)
 	}
 	return auth.Principal{}, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "cannot authorize the request: this method has no access rule defined on the server")
 }

@@ -7,7 +7,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// audience is the kind of caller that may call a method.
+// audience is the kind of caller that may call a method. Nodes may call all methods: one that can
+// send Raft messages can change anything.
 type audience uint8
 
 const (
@@ -21,9 +22,6 @@ const (
 // rule describes how the interceptors treat a method.
 type rule struct {
 	audience audience
-	// forwardable means that another node may call the method on behalf of a client that it has
-	// already authorized.
-	forwardable bool
 	// audited marks an administrative action, which is logged with its principal.
 	audited bool
 	// unaryLike marks a streaming RPC that answers requests with bounded data, as a unary call does.
@@ -63,7 +61,7 @@ var rules = map[string]rule{
 	kvdv1.Uploads_Hold_FullMethodName:           {audience: operators},
 	kvdv1.Uploads_FindReleased_FullMethodName:   {audience: peers},
 
-	kvdv1.Cache_Describe_FullMethodName: {audience: clients, forwardable: true, unaryLike: true},
+	kvdv1.Cache_Describe_FullMethodName: {audience: clients, unaryLike: true},
 	kvdv1.Cache_Fetch_FullMethodName:    {audience: clients, unaryLike: true},
 	kvdv1.Cache_Browse_FullMethodName:   {audience: clients},
 	kvdv1.Cache_Maintain_FullMethodName: {audience: peers},
@@ -76,7 +74,7 @@ var rules = map[string]rule{
 	kvdv1.Revisions_ReadRecord_FullMethodName:  {audience: peers},
 	kvdv1.Revisions_WriteRecord_FullMethodName: {audience: peers},
 
-	kvdv1.WriteBack_GetBacklog_FullMethodName: {audience: clients, forwardable: true},
+	kvdv1.WriteBack_GetBacklog_FullMethodName: {audience: clients},
 	kvdv1.WriteBack_Resolve_FullMethodName:    {audience: clients, audited: true},
 	kvdv1.WriteBack_Prune_FullMethodName:      {audience: clients},
 	kvdv1.WriteBack_Evict_FullMethodName:      {audience: peers},
@@ -89,21 +87,21 @@ var rules = map[string]rule{
 	kvdv1.Access_ReportReads_FullMethodName: {audience: clients},
 	kvdv1.Access_Routes_FullMethodName:      {audience: clients},
 
-	kvdv1.Cluster_Status_FullMethodName:          {audience: clients, forwardable: true, duringStartup: true},
+	kvdv1.Cluster_Status_FullMethodName:          {audience: clients, duringStartup: true},
 	kvdv1.Cluster_RotateKeys_FullMethodName:      {audience: clients, audited: true},
-	kvdv1.Cluster_ListNamespaces_FullMethodName:  {audience: clients, forwardable: true},
-	kvdv1.Cluster_CreateNamespace_FullMethodName: {audience: operators, forwardable: true, audited: true},
-	kvdv1.Cluster_UpdateNamespace_FullMethodName: {audience: operators, forwardable: true, audited: true},
-	kvdv1.Cluster_DropNamespace_FullMethodName:   {audience: operators, forwardable: true, audited: true},
-	kvdv1.Cluster_Usage_FullMethodName:           {audience: clients, forwardable: true},
-	kvdv1.Cluster_TransferLeader_FullMethodName:  {audience: operators, forwardable: true, audited: true},
-	kvdv1.Cluster_CreateToken_FullMethodName:     {audience: operators, forwardable: true, audited: true},
-	kvdv1.Cluster_ListTokens_FullMethodName:      {audience: operators, forwardable: true},
-	kvdv1.Cluster_RevokeToken_FullMethodName:     {audience: operators, forwardable: true, audited: true},
-	kvdv1.Cluster_Members_FullMethodName:         {audience: operators, forwardable: true},
-	kvdv1.Cluster_Drain_FullMethodName:           {audience: operators, forwardable: true, audited: true},
-	kvdv1.Cluster_Decommission_FullMethodName:    {audience: operators, forwardable: true, audited: true},
-	kvdv1.Cluster_Rebalance_FullMethodName:       {audience: operators, forwardable: true, audited: true},
+	kvdv1.Cluster_ListNamespaces_FullMethodName:  {audience: clients},
+	kvdv1.Cluster_CreateNamespace_FullMethodName: {audience: operators, audited: true},
+	kvdv1.Cluster_UpdateNamespace_FullMethodName: {audience: operators, audited: true},
+	kvdv1.Cluster_DropNamespace_FullMethodName:   {audience: operators, audited: true},
+	kvdv1.Cluster_Usage_FullMethodName:           {audience: clients},
+	kvdv1.Cluster_TransferLeader_FullMethodName:  {audience: operators, audited: true},
+	kvdv1.Cluster_CreateToken_FullMethodName:     {audience: operators, audited: true},
+	kvdv1.Cluster_ListTokens_FullMethodName:      {audience: operators},
+	kvdv1.Cluster_RevokeToken_FullMethodName:     {audience: operators, audited: true},
+	kvdv1.Cluster_Members_FullMethodName:         {audience: operators},
+	kvdv1.Cluster_Drain_FullMethodName:           {audience: operators, audited: true},
+	kvdv1.Cluster_Decommission_FullMethodName:    {audience: operators, audited: true},
+	kvdv1.Cluster_Rebalance_FullMethodName:       {audience: operators, audited: true},
 
 	kvdv1.Backup_OpenExport_FullMethodName:    {audience: operators, audited: true},
 	kvdv1.Backup_CloseExport_FullMethodName:   {audience: operators},
@@ -111,16 +109,16 @@ var rules = map[string]rule{
 	kvdv1.Backup_ReadExport_FullMethodName:    {audience: operators, selfAdmitting: true},
 	kvdv1.Backup_Import_FullMethodName:        {audience: operators, selfAdmitting: true},
 
-	kvdv1.Operator_Shards_FullMethodName:  {audience: operators, forwardable: true},
+	kvdv1.Operator_Shards_FullMethodName:  {audience: operators},
 	kvdv1.Operator_Explain_FullMethodName: {audience: clients, selfAdmitting: true},
 
 	kvdv1.Integrity_Scrub_FullMethodName:      {audience: operators},
 	kvdv1.Integrity_Checkpoint_FullMethodName: {audience: operators},
 	kvdv1.Integrity_Hash_FullMethodName:       {audience: operators},
-	kvdv1.Integrity_Halt_FullMethodName:       {audience: operators, forwardable: true, audited: true},
+	kvdv1.Integrity_Halt_FullMethodName:       {audience: operators, audited: true},
 
 	kvdv1.Gossip_Contact_FullMethodName:  {audience: peers, duringStartup: true},
-	kvdv1.Gossip_Liveness_FullMethodName: {audience: operators, forwardable: true, duringStartup: true},
+	kvdv1.Gossip_Liveness_FullMethodName: {audience: operators, duringStartup: true},
 
 	kvdv1.Peer_Hello_FullMethodName:            {audience: peers, duringStartup: true},
 	kvdv1.Peer_Raft_FullMethodName:             {audience: peers, duringStartup: true},
@@ -133,7 +131,7 @@ var rules = map[string]rule{
 	kvdv1.Peer_ExchangeUsage_FullMethodName:    {audience: peers},
 	kvdv1.Peer_Join_FullMethodName:             {audience: joiners, duringStartup: true, audited: true},
 
-	kvdv1.Monitor_Activity_FullMethodName: {audience: operators, forwardable: true},
+	kvdv1.Monitor_Activity_FullMethodName: {audience: operators},
 	kvdv1.Relay_Tunnel_FullMethodName:     {audience: clients},
 
 	healthpb.Health_Check_FullMethodName: {audience: anyone, duringStartup: true},

@@ -22,7 +22,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -30,7 +29,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
-	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -206,7 +204,6 @@ func (m *Monitor) sendHalt(ctx context.Context, req *kvdv1.HaltRequest) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, haltTimeout)
 	defer cancel()
-	ctx = metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1") // Halt accepts a peer only with this header
 	_, err = kvdv1.NewIntegrityClient(conn).Halt(ctx, req, grpc.WaitForReady(true))
 	return err
 }
