@@ -203,7 +203,8 @@ func (n *Node) connectedNodes() []uint64 {
 
 // Flush waits until the origins of all writable namespaces have the writes that were acknowledged before
 // the call. It passes what it still waits for to progress, several times per second. It returns the
-// backlogs that are left because ctx is done, because they need an operator, or because there is no quorum.
+// backlogs that are left because ctx is done or because they need an operator. If no leader answered
+// and this node has no replica of the queue, a backlog has an error but no size.
 //
 // Stop does not wait for origins, so call Flush first if the cluster may not come back.
 func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
@@ -40,12 +41,13 @@ import (
 
 // Node is a running kvd node. It only holds the components, each of which owns its state.
 type Node struct {
-	cfg      Config
-	log      *slog.Logger
-	bootID   uint64
-	life     *lifecycle.State
-	metrics  *metrics
-	stopOnce sync.Once
+	cfg       Config
+	log       *slog.Logger
+	bootID    uint64
+	life      *lifecycle.State
+	metrics   *metrics
+	drainOnce sync.Once
+	stopOnce  sync.Once
 
 	// These components exist from the start, because the node needs them to join a cluster.
 	creds      auth.Credentials
@@ -276,13 +278,23 @@ func (n *Node) Stop(ctx context.Context) (err error) {
 	n.stopOnce.Do(func() {
 		// A damaged node must stop voting at once, so it skips the graceful shutdown steps.
 		if err = n.markIfDamaged(n.life.Err()); err == nil {
-			n.drain(ctx)
+			n.drainOnce.Do(func() { n.drain(ctx) })
 		} else {
 			n.life.StopStreams()
 		}
 		err = errors.Join(err, n.release())
 	})
 	return err
+}
+
+// Leave does the part of Stop that needs the other nodes: it transfers leadership and stops serving.
+// It returns the backlogs that the remaining nodes, if there are any, cannot upload. The caller must
+// still call Stop.
+func (n *Node) Leave(ctx context.Context) (stranded []*kvdv1.Backlog) {
+	if n.life.Err() == nil {
+		n.drainOnce.Do(func() { n.drain(ctx) })
+	}
+	return n.writeBack.Stranded(ctx)
 }
 
 func (n *Node) drain(ctx context.Context) {

@@ -389,6 +389,21 @@ func TestOutsideChangesBlockTheQueue(t *testing.T) {
 	})
 }
 
+// A write that is acknowledged after the flushes is reported by the nodes that leave no quorum.
+func TestLeaveReportsStrandedWrites(t *testing.T) {
+	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
+		w.refusal.Store(&origin.ErrUnavailable)
+		w.store("late", []byte("weights"))
+		time.Sleep(time.Second) // for the followers to apply it
+		require.Empty(t, w.nodes[0].Leave(w.ctx))
+		for _, n := range w.nodes[1:] {
+			stranded := n.Leave(w.ctx)
+			require.Len(t, stranded, 1)
+			require.EqualValues(t, 1, stranded[0].GetChanges())
+		}
+	})
+}
+
 func TestLeaderThatCannotWriteHandsOver(t *testing.T) {
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
 		w.broken[w.leaderOf(w.runs.ShardOf([]byte("k")))].Store(true)

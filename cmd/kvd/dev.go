@@ -133,7 +133,16 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	defer func() {
 		stop, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 		defer cancel()
-		err = errors.Join(err, c.Stop(stop))
+		stopErr := c.Stop(stop)
+		var exit *exec.ExitError
+		dirty := errors.As(stopErr, &exit) && exit.ExitCode() == exitDirty
+		switch {
+		case !dirty:
+			err = errors.Join(err, stopErr)
+		case err == nil: // otherwise the flush has said so
+			discard = false
+			err = s.dataKept(dir, errors.New("some writes arrived too late to be uploaded"))
+		}
 	}()
 	cluster := client.Config{Endpoints: c.Endpoints()}
 	if err := s.checkStores(start, cluster); err != nil {
@@ -147,9 +156,15 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	}
 	if err := flushCluster(ctx, cluster, errOut); err != nil {
 		discard = false
-		return fmt.Errorf("%w\nThe data is kept. To continue any uploads, run kvd dev --dir %s --nodes %d with the same --store flags", err, dir, s.nodes)
+		return s.dataKept(dir, err)
 	}
 	return nil
+}
+
+// dataKept adds the remedy to an error that has left writes in dir.
+func (s *devSettings) dataKept(dir string, err error) error {
+	return fmt.Errorf("%w\nThe data is kept. To continue any uploads, "+
+		"run kvd dev --dir %s --nodes %d with the same --store flags", err, dir, s.nodes)
 }
 
 // passStores validates the stores and adds them to the nodes' arguments.

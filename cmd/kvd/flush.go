@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,11 +10,13 @@ import (
 	"os"
 	"os/signal"
 	"slices"
+	"strings"
 	"syscall"
 	"time"
 
 	"github.com/dustin/go-humanize"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -31,7 +34,27 @@ const (
 	echoTime = 500 * time.Millisecond
 )
 
-var errInterrupted = errors.New("interrupted")
+var (
+	errInterrupted = errors.New("interrupted")
+	errNotUploaded = errors.New("keep the data directories; the uploads continue whenever a quorum is running")
+)
+
+// notUploaded returns an errNotUploaded that describes the backlogs, or nil if there are none.
+func notUploaded(left []*kvdv1.Backlog) error {
+	if len(left) == 0 {
+		return nil
+	}
+	var lines strings.Builder
+	for _, b := range left {
+		amount := "an unknown number of changes"
+		if b.GetChanges() > 0 {
+			amount = backlogText(client.Backlog{Changes: b.GetChanges(), Bytes: b.GetBytes()})
+		}
+		cause := cmp.Or(b.GetError().GetMessage(), "the upload takes longer than --flush-timeout")
+		fmt.Fprintf(&lines, "not uploaded: %s of namespace %s: %s\n", amount, b.GetNamespace(), cause)
+	}
+	return fmt.Errorf("%s%w", &lines, errNotUploaded)
+}
 
 // untilSecondSignal returns a context that ends if SIGINT or SIGTERM arrives after running has ended.
 func untilSecondSignal(running context.Context) (context.Context, context.CancelFunc) {

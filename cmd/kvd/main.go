@@ -29,6 +29,7 @@ const (
 	exitUsage   = 2 // invalid flags, environment or configuration file
 	exitRefused = 3 // the cluster rejected this node
 	exitData    = 4 // the data directory is locked, corrupt or read-only
+	exitDirty   = 5 // the node has stopped, but an origin may lack some writes
 )
 
 func main() {
@@ -75,6 +76,8 @@ func exitCode(err error) int {
 		return exitRefused
 	case errors.Is(err, server.ErrLocked), errors.Is(err, server.ErrDataDir), isEngineError(err), errors.Is(err, raft.ErrLogLost):
 		return exitData
+	case errors.Is(err, errNotUploaded):
+		return exitDirty
 	}
 	return exitFailed
 }
@@ -91,7 +94,8 @@ Exit codes:
   1  other error
   2  invalid usage or configuration
   3  node rejected by the cluster
-  4  data directory unusable`,
+  4  data directory unusable
+  5  node stopped, but an origin may lack some writes`,
 		SilenceUsage:  true,
 		SilenceErrors: true,
 		Args: func(_ *cobra.Command, args []string) error {

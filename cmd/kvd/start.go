@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -183,8 +182,8 @@ func newStart() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "start",
 		Short: "Run a node",
-		Long: `Run a node. On SIGTERM or SIGINT, the node transfers leadership, finishes in-flight requests
-and exits.
+		Long: `Run a node. On SIGTERM or SIGINT, the node waits for the uploads of writable namespaces, transfers
+leadership, finishes in-flight requests and exits. A second signal ends the wait for the uploads.
 
 Every flag can also be set in the environment (KVD_DATA_DIR for --data-dir) or in the --config
 file (shards: 64). Flags override the environment, which overrides the file.`,
@@ -281,14 +280,18 @@ func (s *startSettings) serve(ctx context.Context, node *server.Node, log *slog.
 	if _, err := daemon.SdNotify(false, daemon.SdNotifyReady); err != nil {
 		log.Warn("failed to report readiness to systemd", "err", err)
 	}
+	var left []*kvdv1.Backlog
 	select {
 	case err = <-node.Fatal():
 	case <-ctx.Done():
 		log.Info("stopping")
-		s.flush(node, log)
+		left = s.flush(ctx, node, log)
 	}
 	stop, cancel := context.WithTimeout(context.Background(), s.stopTimeout)
 	defer cancel()
+	if err == nil && len(left) == 0 {
+		left = node.Leave(stop)
+	}
 	stopErr := node.Stop(stop)
 	switch {
 	case err == nil:
@@ -300,28 +303,24 @@ func (s *startSettings) serve(ctx context.Context, node *server.Node, log *slog.
 		log.Warn("failed to shut down cleanly", "err", stopErr)
 	}
 	log.Info("stopped")
-	return err
+	return errors.Join(err, notUploaded(left))
 }
 
-// flush gives the origins time to get what the cluster has acknowledged, and logs what they still lack. A
-// node cannot know whether the others are stopping too, so every node waits.
-func (s *startSettings) flush(node *server.Node, log *slog.Logger) {
-	ctx, cancel := context.WithTimeout(context.Background(), s.flushTimeout)
+// flush gives the origins time to get what the cluster has acknowledged, and returns what they still
+// lack. running is the context that the first signal has ended; a second one ends the wait.
+func (s *startSettings) flush(running context.Context, node *server.Node, log *slog.Logger) []*kvdv1.Backlog {
+	ctx, stop := untilSecondSignal(running)
+	defer stop()
+	ctx, cancel := context.WithTimeout(ctx, s.flushTimeout)
 	defer cancel()
-	describe := func(b *kvdv1.Backlog) *slog.Logger {
-		return log.With("namespace", b.GetNamespace(), "changes", b.GetChanges(), "bytes", b.GetBytes())
-	}
 	var logged time.Time
-	left := node.Flush(ctx, func(b *kvdv1.Backlog) {
-		if time.Since(logged) >= 5*time.Second {
+	return node.Flush(ctx, func(b *kvdv1.Backlog) {
+		if time.Since(logged) >= flushReportInterval {
 			logged = time.Now()
-			describe(b).Info("waiting for the origin before shutdown")
+			log.Info("waiting for the origin before shutdown",
+				"namespace", b.GetNamespace(), "changes", b.GetChanges(), "bytes", b.GetBytes())
 		}
 	})
-	for _, b := range left {
-		describe(b).Warn("stopping although the origin may lack some writes; keep the data directories, "+
-			"and the upload continues whenever a quorum is running", "cause", cmp.Or(b.GetError().GetMessage(), "--flush-timeout or no quorum"))
-	}
 }
 
 // logEffective logs the final value of every setting.

@@ -2,7 +2,6 @@ package writeback
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"time"
 
@@ -164,42 +163,6 @@ func (s *Service) CheckClean(ctx context.Context, namespace uint32) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY,
 		"origin %s lacks %d changes (%s) of namespace %s; run kvctl -n %[4]s flush first, or add --force to lose them",
 		ns.GetOrigin(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), ns.GetName())
-}
-
-// Flush waits until the origins have all writes that were acknowledged before the call, and passes what it
-// still waits for to progress. It returns the backlogs that are left because ctx is done, because they
-// need an operator, or because their shard has no leader. A backlog of unknown size has only an error.
-func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
-	for _, ns := range s.cfg.Namespaces.List() {
-		if !ns.GetWritable() {
-			continue
-		}
-		if b := s.flush(ctx, ns, progress); b.GetChanges() > 0 || b.GetError() != nil {
-			left = append(left, b)
-		}
-	}
-	return left
-}
-
-func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress func(*kvdv1.Backlog)) (last *kvdv1.Backlog) {
-	req := &kvdv1.BacklogRequest{NamespaceId: ns.GetId()}
-	for {
-		b, err := s.askLeader(ctx, ns, req)
-		if err != nil {
-			// The leader may have stopped because it was done. This node's replica knows best then.
-			if r := s.localReplica(ns); r != nil && (last == nil || ctx.Err() == nil) {
-				last, _ = s.wholeBacklog(ns, r)
-			}
-			return cmp.Or(last, &kvdv1.Backlog{Namespace: ns.GetName(), Error: rpcerr.Item(err)})
-		}
-		last = b
-		if b.GetChanges() == 0 || needsOperator(b.GetError()) {
-			return b
-		}
-		progress(b)
-		req.Through = b.GetThrough()
-		req.Wait = true
-	}
 }
 
 // blockedReason returns the label under which metrics report an error.

@@ -1,0 +1,127 @@
+package writeback
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// linger is how long a node stays after its flush. Nodes that were told to stop at about the same
+// time need a quorum to learn that they are done, too.
+const linger = time.Second
+
+// Flush waits until the origins have all writes that were acknowledged before the call, and passes
+// what it still waits for to progress, one call at a time. It returns the backlogs that are left
+// because ctx is done or because they need an operator. A backlog of unknown size has only an error.
+func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
+	var reporting sync.Mutex
+	report := func(b *kvdv1.Backlog) {
+		reporting.Lock()
+		defer reporting.Unlock()
+		progress(b)
+	}
+	return s.collectBacklogs(func(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
+		b := s.flush(ctx, ns, report)
+		if len(s.cfg.Nodes()) > 1 {
+			syncutil.Sleep(ctx, linger)
+		}
+		return b
+	})
+}
+
+// flush returns what is left of a namespace's backlog, or nil.
+func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress func(*kvdv1.Backlog)) *kvdv1.Backlog {
+	req := &kvdv1.BacklogRequest{NamespaceId: ns.GetId()}
+	left := &kvdv1.Backlog{Namespace: ns.GetName()}
+	for !s.cfg.Namespaces.Dropped(ns.GetId()) {
+		b, err := s.askLeader(ctx, ns, req)
+		if err == nil {
+			if b.GetChanges() == 0 {
+				return nil
+			}
+			left = b
+			req.Through = b.GetThrough()
+			req.Wait = true
+		} else {
+			// The others may have stopped because they were done. If this replica merely lags, the node
+			// that acknowledged the missing changes has them, and reports them when it stops.
+			local := s.localBacklog(ns)
+			if local != nil && local.GetThrough() >= req.GetThrough() {
+				if local.GetChanges() == 0 {
+					return nil
+				}
+				left.Changes = local.GetChanges()
+				left.Bytes = local.GetBytes()
+			}
+			if ctx.Err() == nil || !req.GetWait() { // otherwise the leader's last answer says more
+				left.Error = rpcerr.Item(err)
+			}
+			syncutil.Sleep(ctx, maxWait)
+		}
+		if ctx.Err() != nil || needsOperator(left.GetError()) {
+			return left
+		}
+		progress(left)
+	}
+	return nil
+}
+
+// Stranded returns the backlogs that this node's replicas have and that no other node works on. Call
+// it once this node answers no more requests. Of several nodes that stop, the last then gets no
+// answer, so that writes that were acknowledged during their flushes do not go unreported.
+func (s *Service) Stranded(ctx context.Context) []*kvdv1.Backlog {
+	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
+	defer cancel()
+	return s.collectBacklogs(func(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
+		local := s.localBacklog(ns)
+		if local.GetChanges() == 0 {
+			return nil
+		}
+		shard := s.shardOf(ns)
+		err := s.cfg.Catalogs.AtLeader(ctx, shard, func(ctx context.Context, peer grpc.ClientConnInterface) error {
+			if peer == nil {
+				return rpcerr.ErrShuttingDown
+			}
+			_, err := kvdv1.NewWriteBackClient(peer).GetBacklog(ctx, &kvdv1.BacklogRequest{NamespaceId: ns.GetId()})
+			return err
+		})
+		if err == nil {
+			return nil
+		}
+		local.Error = rpcerr.Item(rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "no quorum is left to upload them"))
+		return local
+	})
+}
+
+// localBacklog returns the backlog in this node's replica of a queue, which may lag. It returns nil
+// if there is no such replica, or if it is still empty or cannot be read.
+func (s *Service) localBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
+	r := s.localReplica(ns)
+	if r == nil || r.AppliedIndex() == 0 {
+		return nil
+	}
+	b, _ := s.wholeBacklog(ns, r)
+	return b
+}
+
+// collectBacklogs calls f for all writable namespaces concurrently, so that none uses up the time of
+// the others. It returns the results that are not nil.
+func (s *Service) collectBacklogs(f func(*kvdv1.NamespaceInfo) *kvdv1.Backlog) []*kvdv1.Backlog {
+	namespaces := s.cfg.Namespaces.List()
+	backlogs := make([]*kvdv1.Backlog, len(namespaces))
+	var wg sync.WaitGroup
+	for i, ns := range namespaces {
+		if ns.GetWritable() {
+			wg.Go(func() { backlogs[i] = f(ns) })
+		}
+	}
+	wg.Wait()
+	return slices.DeleteFunc(backlogs, func(b *kvdv1.Backlog) bool { return b == nil })
+}
