@@ -15,6 +15,8 @@ func errnoOf(err error) syscall.Errno {
 		return syscall.ENOENT
 	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied):
 		return syscall.EACCES
+	case errors.Is(err, errLinkName), errors.Is(err, errIntoItself):
+		return syscall.EINVAL
 	case errors.Is(err, client.ErrChanged):
 		return syscall.ESTALE
 	case errors.Is(err, client.ErrQuotaExceeded):

@@ -27,7 +27,7 @@ type volume struct {
 // other clients find only files.
 func (v *volume) unmark(dir *inode) {
 	if v.inodes.setMarked(dir, false) {
-		_ = v.tree.remove(v.inodes.key(dir)) // a leftover marker is harmless
+		_, _ = v.tree.remove(v.inodes.key(dir)) // a leftover marker is harmless
 	}
 }
 

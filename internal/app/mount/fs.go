@@ -128,8 +128,31 @@ func (fs *fileSystem) Forget(id, lookups uint64) { fs.inodes.forget(id, lookups)
 func (fs *fileSystem) fillEntry(out *fuse.EntryOut, n *inode) {
 	out.NodeId = n.id
 	out.SetEntryTimeout(fs.cfg.TTL)
-	out.SetAttrTimeout(forever) // a change from elsewhere arrives with a lookup
+	out.SetAttrTimeout(fs.attrTTL(n))
 	fs.fillAttr(&out.Attr, n)
+}
+
+// attrTTL returns how much longer the attributes of an inode are valid. A directory's start out expired,
+// so that only a program that asks for them pays for finding its time.
+func (fs *fileSystem) attrTTL(node *inode) time.Duration {
+	n := fs.inodes.snapshot(node)
+	if !n.isDir || n.unlinked {
+		return forever // a change from elsewhere arrives with a lookup
+	}
+	return max(fs.cfg.TTL-time.Since(n.timed), 0)
+}
+
+// refreshAttr renews the attributes of an inode if they have expired.
+func (fs *fileSystem) refreshAttr(n *inode) error {
+	if fs.attrTTL(n) > 0 {
+		return nil
+	}
+	started := time.Now()
+	unixMS, err := fs.tree.dirTime(fs.inodes.key(n))
+	if err == nil {
+		fs.inodes.observeDirTime(n, unixMS, started)
+	}
+	return err
 }
 
 func (fs *fileSystem) fillAttr(out *fuse.Attr, node *inode) {
@@ -147,16 +170,21 @@ func (fs *fileSystem) fillAttr(out *fuse.Attr, node *inode) {
 }
 
 func modeOf(a attr) uint32 {
-	if a.isDir {
+	switch {
+	case a.isDir:
 		return syscall.S_IFDIR | 0o755
+	case a.isLink:
+		return syscall.S_IFLNK | 0o777
 	}
 	return syscall.S_IFREG | 0o644
 }
 
 func (fs *fileSystem) GetAttr(_ <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
-	out.SetTimeout(forever)
-	fs.fillAttr(&out.Attr, fs.inodes.get(in.NodeId))
-	return fuse.OK
+	n := fs.inodes.get(in.NodeId)
+	err := fs.refreshAttr(n)
+	out.SetTimeout(fs.attrTTL(n))
+	fs.fillAttr(&out.Attr, n)
+	return fs.status("get attributes", n, err)
 }
 
 // SetAttr changes the size and the modification time. It accepts and ignores other attributes.
@@ -168,7 +196,7 @@ func (fs *fileSystem) SetAttr(_ <-chan struct{}, in *fuse.SetAttrIn, out *fuse.A
 	} else if t, ok := in.GetMTime(); ok {
 		err = fs.setModTime(n, t.UnixMilli())
 	}
-	out.SetTimeout(forever)
+	out.SetTimeout(fs.attrTTL(n))
 	fs.fillAttr(&out.Attr, n)
 	return fs.status("set attributes", n, err)
 }
@@ -222,10 +250,6 @@ func (fs *fileSystem) Mknod(<-chan struct{}, *fuse.MknodIn, string, *fuse.EntryO
 }
 
 func (fs *fileSystem) Link(<-chan struct{}, *fuse.LinkIn, string, *fuse.EntryOut) fuse.Status {
-	return fuse.EPERM
-}
-
-func (fs *fileSystem) Symlink(<-chan struct{}, *fuse.InHeader, string, string, *fuse.EntryOut) fuse.Status {
 	return fuse.EPERM
 }
 

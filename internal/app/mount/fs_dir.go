@@ -1,7 +1,9 @@
 package mount
 
 import (
+	"errors"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -11,6 +13,9 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 )
+
+// errIntoItself is the kernel's own check, which does not know that a directory can have two names.
+var errIntoItself = errors.New("a directory cannot be moved into itself")
 
 // A dirHandle is an open directory. It holds one page of entries, however large the directory is. An
 // entry's offset is its position in the listing, so seeking back before the page lists again.
@@ -72,7 +77,7 @@ func (fs *fileSystem) seek(d *dirHandle, offset uint64) ([]entry, error) {
 			return nil, err
 		}
 		if len(hidden) > 0 && fs.logBudget.Allow() {
-			fs.cfg.Logger.Warn("hiding keys whose names are not valid in a path or belong to a file; rename them with kvctl mv",
+			fs.cfg.Logger.Warn("hiding keys whose names are not valid in a path; rename them with kvctl mv",
 				"count", len(hidden), "example", hidden[0])
 		}
 		d.first += uint64(len(d.page))
@@ -124,19 +129,33 @@ func (fs *fileSystem) Mkdir(_ <-chan struct{}, in *fuse.MkdirIn, name string, ou
 func (fs *fileSystem) Rmdir(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
 	fs.renaming.RLock()
 	defer fs.renaming.RUnlock()
-	l, key := fs.locate(in.NodeId, name)
-	err := fs.checkEmpty(l, key+"/")
+	l := link{fs.inodes.get(in.NodeId), name}
+	err := fs.checkEmpty(l)
 	if err == nil {
-		err = fs.remove(l, key+"/")
+		err = fs.remove(l, attr{isDir: true})
 	}
 	return fs.status("remove a directory", l.parent, err)
 }
 
+// keyOf returns the key or prefix of something of the given kind at l.
+func (fs *fileSystem) keyOf(l link, kind attr) string {
+	return string(kind.appendKey([]byte(fs.inodes.key(l.parent)), l.name))
+}
+
+// keyAt returns the key or prefix of the inode at l, or else that of something of the given kind.
+func (fs *fileSystem) keyAt(l link, kind attr) string {
+	if n := fs.inodes.at(l); n != nil {
+		return fs.inodes.key(n)
+	}
+	return fs.keyOf(l, kind)
+}
+
 // checkEmpty returns ENOTEMPTY if there is a directory with entries at l.
-func (fs *fileSystem) checkEmpty(l link, dir string) error {
+func (fs *fileSystem) checkEmpty(l link) error {
 	if n := fs.inodes.at(l); n != nil && len(fs.inodes.dirtyBelow(n)) > 0 {
 		return syscall.ENOTEMPTY
 	}
+	dir := fs.keyAt(l, attr{isDir: true})
 	empty, err := fs.tree.holdsOnly(dir, dir)
 	if err == nil && !empty {
 		return syscall.ENOTEMPTY
@@ -147,11 +166,11 @@ func (fs *fileSystem) checkEmpty(l link, dir string) error {
 func (fs *fileSystem) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
 	fs.renaming.RLock()
 	defer fs.renaming.RUnlock()
-	l, key := fs.locate(in.NodeId, name)
+	l := link{fs.inodes.get(in.NodeId), name}
 	// A concurrent commit must not bring the key back.
 	unlock := fs.files.lock(fs.acquireAt(l))
 	defer unlock()
-	return fs.status("remove a file", l.parent, fs.remove(l, key))
+	return fs.status("remove a file", l.parent, fs.remove(l, attr{}))
 }
 
 // acquireAt acquires the files that the kernel knows at the given positions.
@@ -164,11 +183,16 @@ func (fs *fileSystem) acquireAt(links ...link) (files []*file) {
 	return files
 }
 
-// remove removes the file or the empty directory at l.
-func (fs *fileSystem) remove(l link, key string) error {
+// remove removes the file, the link or the empty directory at l.
+func (fs *fileSystem) remove(l link, kind attr) error {
+	key := fs.keyAt(l, kind)
 	fs.keepAfterRemoving(l.parent, key)
-	if err := fs.tree.remove(key); err != nil {
+	found, err := fs.tree.remove(key)
+	if err != nil {
 		return err
+	}
+	if n := fs.inodes.at(l); !found && !kind.isDir && n != nil && !fs.inodes.isDirty(n) {
+		return errLookUpAgain // another host may have replaced a file by a link, or the reverse
 	}
 	fs.inodes.unlink(l)
 	return nil
@@ -186,6 +210,9 @@ func (fs *fileSystem) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newN
 	}
 	if fs.inodes.snapshot(n).isDir {
 		return fs.status("rename", n, fs.renameDir(n, from, to))
+	}
+	if strings.HasSuffix(newName, linkSuffix) {
+		return fs.status("rename", n, errLinkName)
 	}
 	var opts []client.WriteOption
 	if in.Flags&unix.RENAME_NOREPLACE != 0 {
@@ -210,7 +237,7 @@ func (fs *fileSystem) renameFile(n *inode, from, to link, opts []client.WriteOpt
 func (fs *fileSystem) renameDir(n *inode, from, to link) error {
 	fs.renaming.Lock()
 	defer fs.renaming.Unlock()
-	if err := fs.checkEmpty(to, fs.inodes.key(to.parent)+to.name+"/"); err != nil {
+	if err := fs.checkEmpty(to); err != nil {
 		return err
 	}
 	files := fs.files.acquireBelow(n)
@@ -221,17 +248,31 @@ func (fs *fileSystem) renameDir(n *inode, from, to link) error {
 			return err
 		}
 	}
-	return fs.move(n, from, to, func(oldDir, newKey string) error { return fs.tree.renameDir(oldDir, newKey+"/") })
+	return fs.move(n, from, to, fs.tree.renameDir)
 }
 
-// move calls rename with the key or prefix of n and the key for its new position, and records the result.
+// move calls rename with the keys or prefixes of n at its old and new positions, and records the result.
 func (fs *fileSystem) move(n *inode, from, to link, rename func(oldKey, newKey string) error) error {
 	oldKey := fs.inodes.key(n)
 	if from.parent != to.parent {
 		fs.keepAfterRemoving(from.parent, oldKey)
 	}
-	if err := rename(oldKey, fs.inodes.key(to.parent)+to.name); err != nil {
+	kind := fs.inodes.snapshot(n).attr
+	kind.isAlias = false
+	newKey := fs.keyOf(to, kind)
+	if kind.isDir && strings.HasPrefix(newKey, oldKey) {
+		return errIntoItself
+	}
+	replacedKey := fs.keyAt(to, kind)
+	if err := rename(oldKey, newKey); err != nil {
 		return err
+	}
+	// A link and a file have different keys. While both exist, the name is the file's, so it changes in
+	// one step whichever replaces the other.
+	if replacedKey != newKey {
+		if _, err := fs.tree.remove(replacedKey); err != nil {
+			return err
+		}
 	}
 	fs.inodes.move(n, to)
 	fs.unmark(to.parent)

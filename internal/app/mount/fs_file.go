@@ -3,6 +3,7 @@ package mount
 import (
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -80,6 +81,9 @@ func (fs *fileSystem) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, 
 	l, key := fs.locate(in.NodeId, name)
 	if len(name) > maxName || len(key) > client.MaxKeySize {
 		return fuse.Status(syscall.ENAMETOOLONG)
+	}
+	if strings.HasSuffix(name, linkSuffix) {
+		return fs.status("create a file", l.parent, errLinkName)
 	}
 	c := always
 	if in.Flags&(syscall.O_EXCL|syscall.O_APPEND) != 0 {

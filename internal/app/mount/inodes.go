@@ -1,6 +1,7 @@
 package mount
 
 import (
+	"cmp"
 	"hash/maphash"
 	"math/rand/v2"
 	"sync"
@@ -30,6 +31,8 @@ type inode struct {
 	changed  epoch  // of the last local change to the file, or to the directory's entries
 	unlinked bool   // it was removed through this mount
 	marked   bool   // this mount wrote the directory's marker
+	// timed is when a directory's time was last derived from its keys or changed through this mount.
+	timed time.Time
 }
 
 // An epoch orders local changes and the start of requests to the cluster. It reveals that a response
@@ -39,7 +42,7 @@ type epoch uint64
 // An inodeTable holds the inodes that the kernel knows. It is safe for concurrent use.
 type inodeTable struct {
 	prefix  string // of the root directory
-	started int64  // the time that a directory shows until this mount changes it
+	started int64  // the time of a directory that has no keys
 
 	mu     sync.Mutex
 	byID   map[uint64]*inode
@@ -104,11 +107,7 @@ func (t *inodeTable) appendKeyLocked(key []byte, n *inode) []byte {
 	if n.parent == nil {
 		return append(key, t.prefix...)
 	}
-	key = append(t.appendKeyLocked(key, n.parent), n.name...)
-	if n.isDir {
-		key = append(key, '/')
-	}
-	return key
+	return n.appendKey(t.appendKeyLocked(key, n.parent), n.name)
 }
 
 // observe records what a request that started at the given epoch found at l, which is nil if there is
@@ -125,7 +124,7 @@ func (t *inodeTable) observe(l link, found *attr, started epoch) *inode {
 		return nil
 	case found == nil:
 		// The directory holds only files that are not committed yet.
-	case n == nil || n.isDir != found.isDir || n.tag != found.tag:
+	case n == nil || !n.sameKind(*found) || n.tag != found.tag:
 		n = t.addLocked(l, *found, found.tag)
 	case !n.isDir:
 		n.modTime = found.modTime
@@ -143,6 +142,16 @@ func (t *inodeTable) create(l link, isDir bool) *inode {
 	n.marked = isDir
 	t.touchLocked(n)
 	t.touchLocked(l.parent)
+	return n
+}
+
+// createLink is like create, for a symbolic link that the cluster has.
+func (t *inodeTable) createLink(l link, a attr) *inode {
+	n := t.create(l, false)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n.attr = a
+	l.parent.modTime = a.modTime
 	return n
 }
 
@@ -187,6 +196,7 @@ func (t *inodeTable) touchLocked(n *inode) {
 	t.advanceLocked()
 	n.changed = t.epoch
 	n.modTime = t.changedAt.UnixMilli()
+	n.timed = t.changedAt
 }
 
 func (t *inodeTable) advanceLocked() {
@@ -240,6 +250,7 @@ func (t *inodeTable) committed(n *inode, tag uint64) {
 	t.advanceLocked()
 	n.changed = t.epoch
 	n.parent.changed = t.epoch
+	n.parent.modTime = max(n.parent.modTime, n.modTime)
 	n.tag = tag
 	delete(t.dirty, n)
 }
@@ -259,6 +270,24 @@ func (t *inodeTable) setModTime(n *inode, unixMS int64) {
 	defer t.mu.Unlock()
 	t.touchLocked(n)
 	n.modTime = unixMS
+}
+
+// observeDirTime records the result of a call to tree.dirTime that started at the given time.
+func (t *inodeTable) observeDirTime(dir *inode, unixMS int64, started time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if dir.timed.After(started) {
+		return
+	}
+	dir.timed = started
+	dir.modTime = cmp.Or(unixMS, dir.modTime)
+}
+
+// isDirty reports whether a file has uncommitted changes.
+func (t *inodeTable) isDirty(n *inode) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.dirty[n]
 }
 
 // setMarked records whether this mount has a marker in dir, and returns the previous setting.
@@ -294,6 +323,7 @@ func (t *inodeTable) move(n *inode, to link) {
 	t.touchLocked(n.parent)
 	t.detachLocked(n)
 	n.link = to
+	n.isAlias = false
 	n.changed = t.epoch
 	t.byLink[to] = n
 }

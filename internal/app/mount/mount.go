@@ -119,6 +119,7 @@ func mountOptions(point Point, cfg Config) *fuse.MountOptions {
 		DisableXAttrs: true, DisableSplice: true,
 		// The contents of an inode change only through this kernel, which need not check for that.
 		ExplicitDataCacheControl: true,
+		EnableSymlinkCaching:     cfg.Client.Revision() != "",
 		// Truncation is part of the open, so that it is not committed by itself.
 		ExtraCapabilities: fuse.CAP_ATOMIC_O_TRUNC,
 		Logger:            slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelWarn),

@@ -23,16 +23,47 @@ const (
 	pageSize = 1000
 	// parallelRenames is the number of keys of a directory that are renamed at a time.
 	parallelRenames = 32
+	// timeSample is the number of keys of a listing that determine a directory's time.
+	timeSample = 256
+
+	// linkSuffix ends the key of a symbolic link, whose value is the target. rclone uses the same.
+	linkSuffix = ".rclonelink"
+	// maxTarget is the length in bytes of the longest target that Linux accepts.
+	maxTarget = 4095
+	// aliasSuffix ends the second name of a directory, under which it is listed if a file has the first.
+	aliasSuffix = ".kvd-dir"
 )
 
 var hashSeed = maphash.MakeSeed()
 
-// attr describes a directory or one version of a file.
+// attr describes a directory, or one version of a file or a symbolic link.
 type attr struct {
 	isDir   bool
+	isAlias bool // the directory is known by its second name
+	isLink  bool
 	tag     uint64 // identifies a file's contents; zero if they are not in the cluster
 	size    int64
 	modTime int64 // in Unix milliseconds
+}
+
+// sameKind reports whether a and b map a name to the same key.
+func (a attr) sameKind(b attr) bool {
+	return a.isDir == b.isDir && a.isAlias == b.isAlias && a.isLink == b.isLink
+}
+
+// appendKey appends the part of a key or prefix that stands for a name with these attributes.
+func (a attr) appendKey(key []byte, name string) []byte {
+	if a.isAlias {
+		name = strings.TrimSuffix(name, aliasSuffix)
+	}
+	key = append(key, name...)
+	switch {
+	case a.isDir:
+		return append(key, '/')
+	case a.isLink:
+		return append(key, linkSuffix...)
+	}
+	return key
 }
 
 // tagOf hashes an ETag. Unlike a version, an ETag survives a rename and a change of the time.
@@ -44,6 +75,10 @@ func fileAttr(info client.Info) attr {
 		a.modTime = info.ModTime.UnixMilli()
 	}
 	return a
+}
+
+func itemAttr(item client.Item) attr {
+	return fileAttr(client.Info{Size: item.Size, ModTime: item.ModTime, ETag: item.ETag})
 }
 
 // storedTime converts Unix milliseconds for the SDK, to which the epoch itself would mean "now".
@@ -64,7 +99,11 @@ type entry struct {
 //
 // A file is a key. A directory is a prefix that is empty or ends in a slash, and exists while some key
 // starts with it. An empty directory therefore needs a marker: an empty value whose key is the prefix.
-// If a name is both a key and a directory, it is a file, so that finding a file takes no listing.
+// A symbolic link is a key that ends in linkSuffix, so that a listing reveals it.
+//
+// Several keys can claim one name. It goes to the file, or else to the directory, so that finding a file
+// takes no listing. The others stay visible: a directory under its alias, and a link as a regular file
+// that is named like its key.
 type tree struct {
 	client  *client.Client
 	timeout time.Duration // for each request
@@ -78,17 +117,51 @@ func (t tree) timeoutError() error {
 	return fmt.Errorf("no response within %v: %w", t.timeout, context.DeadlineExceeded)
 }
 
-// lookup describes the file with the given key or else the directory of that name.
-func (t tree) lookup(key string) (attr, error) {
-	info, err := t.stat(key)
+// lookup describes what a path refers to.
+func (t tree) lookup(path string) (attr, error) {
+	info, err := t.stat(path)
 	if !errors.Is(err, client.ErrNotFound) {
 		return fileAttr(info), err
 	}
-	items, err := t.list(key+"/", "", 1)
-	if err == nil && len(items) == 0 {
+	if found, err := t.hasDir(path + "/"); found || err != nil {
+		return attr{isDir: true}, err
+	}
+	name := path[strings.LastIndexByte(path, '/')+1:]
+	if first, ok := strings.CutSuffix(name, aliasSuffix); ok && validName(first) {
+		if found, err := t.hasDir(strings.TrimSuffix(path, aliasSuffix) + "/"); found || err != nil {
+			return attr{isDir: true, isAlias: true}, err
+		}
+	}
+	info, err = t.stat(path + linkSuffix)
+	if err == nil && !validLink(name, info.Size) {
 		return attr{}, client.ErrNotFound
 	}
-	return attr{isDir: true}, err
+	link := fileAttr(info)
+	link.isLink = true
+	return link, err
+}
+
+func (t tree) hasDir(dir string) (bool, error) {
+	items, err := t.list(dir, "", 1)
+	return len(items) > 0, err
+}
+
+// dirTime returns the newest modification time among the first entries of a directory and the first keys
+// below it, in Unix milliseconds. It returns zero if there are none.
+func (t tree) dirTime(dir string) (int64, error) {
+	items, err := t.list(dir, "", timeSample)
+	if err != nil {
+		return 0, err
+	}
+	if slices.ContainsFunc(items, func(item client.Item) bool { return item.IsPrefix }) {
+		nested, err := t.listKeys(dir, client.Limit(timeSample))
+		if err != nil {
+			return 0, err
+		}
+		items = append(items, nested...)
+	}
+	newest := slices.MaxFunc(append(items, client.Item{}), func(a, b client.Item) int { return a.ModTime.Compare(b.ModTime) })
+	return itemAttr(newest).modTime, nil
 }
 
 func (t tree) stat(key string) (client.Info, error) {
@@ -122,17 +195,21 @@ func (t tree) read(r *client.Reader, p []byte, off int64) error {
 
 // list returns up to limit keys and subdirectories of dir that follow the key after.
 func (t tree) list(dir, after string, limit int) ([]client.Item, error) {
+	opts := []client.ListOption{client.Delimiter([]byte("/")), client.Limit(limit)}
+	if after != "" {
+		opts = append(opts, client.StartAfter([]byte(after)))
+	}
+	return t.listKeys(dir, opts...)
+}
+
+func (t tree) listKeys(dir string, opts ...client.ListOption) ([]client.Item, error) {
 	if len(dir) > client.MaxKeySize {
 		return nil, nil
 	}
 	ctx, cancel := t.context()
 	defer cancel()
 	var items []client.Item
-	opts := []client.ListOption{client.KeysOnly(), client.Delimiter([]byte("/")), client.Limit(limit)}
-	if after != "" {
-		opts = append(opts, client.StartAfter([]byte(after)))
-	}
-	for item, err := range t.client.List(ctx, []byte(dir), opts...) {
+	for item, err := range t.client.List(ctx, []byte(dir), append(opts, client.KeysOnly())...) {
 		if err != nil {
 			return nil, err
 		}
@@ -155,15 +232,42 @@ func (t tree) mark(dir string) error {
 	return err
 }
 
-// remove deletes a file or a marker, if it exists.
-func (t tree) remove(key string) error {
+// remove deletes a key, and reports whether it existed.
+func (t tree) remove(key string) (found bool, err error) {
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err := t.client.Delete(ctx, []byte(key))
+	_, err = t.client.Delete(ctx, []byte(key))
 	if errors.Is(err, client.ErrNotFound) {
-		return nil
+		return false, nil
 	}
-	return err
+	return err == nil, err
+}
+
+// writeLink stores a symbolic link. It returns client.ErrConflict if there is one already.
+func (t tree) writeLink(key, target string) (attr, error) {
+	w, err := t.create(key, false, client.IfAbsent())
+	if err != nil {
+		return attr{}, err
+	}
+	defer w.Abort()
+	now := time.Now()
+	w.SetModTime(now)
+	_, _ = w.Write([]byte(target)) // Close returns any error
+	if err := w.Close(); err != nil {
+		return attr{}, err
+	}
+	return attr{isLink: true, tag: tagOf(w.Info().ETag), size: int64(len(target)), modTime: now.UnixMilli()}, nil
+}
+
+// readLink returns the current target of a symbolic link.
+func (t tree) readLink(key string) ([]byte, error) {
+	ctx, cancel := t.context()
+	defer cancel()
+	v, err := t.client.Get(ctx, []byte(key))
+	if err == nil && !validTarget(int64(len(v.Data))) {
+		return nil, client.ErrNotFound // the key is a regular file now
+	}
+	return v.Data, err
 }
 
 // setModTime changes the modification time of a file.
@@ -259,42 +363,100 @@ type cursor struct {
 	dir   string
 	after string // the last key that was listed
 	done  bool
-	// files holds the listed files whose names are prefixes of the latest name. Only those can still
-	// be followed by a directory of the same name.
+	// files holds the listed keys that are prefixes of the latest one. Only those can still be followed
+	// by a directory or a link of the same name.
 	files []string
 }
 
 // next returns the next entries, which may be none even if c.done is false. It also returns the keys
-// and prefixes that cannot be shown.
+// and prefixes that cannot be shown. After an error, it can be called again.
 func (c *cursor) next() (entries []entry, hidden []string, err error) {
 	items, err := c.tree.list(c.dir, c.after, pageSize)
 	if err != nil {
 		return nil, nil, err
 	}
-	c.done = len(items) < pageSize
-	for _, item := range items {
-		c.after = string(item.Key)
-		if c.after == c.dir {
+	advanced := *c
+	advanced.files = slices.Clone(c.files)
+	advanced.done = len(items) < pageSize
+	for i, item := range items {
+		key := string(item.Key)
+		advanced.after = key
+		if key == c.dir {
 			continue // the marker
 		}
-		// Do not let an inode's name retain the whole key.
-		name := strings.Clone(strings.TrimSuffix(c.after[len(c.dir):], "/"))
-		for len(c.files) > 0 && !strings.HasPrefix(name, c.files[len(c.files)-1]) {
-			c.files = c.files[:len(c.files)-1]
-		}
+		e, err := advanced.entryOf(item, items[i:])
 		switch {
-		case !validName(name), len(c.files) > 0 && c.files[len(c.files)-1] == name:
-			hidden = append(hidden, c.after)
-		case item.IsPrefix:
-			entries = append(entries, entry{name, attr{isDir: true}})
+		case err != nil:
+			return nil, nil, err
+		case validName(e.name):
+			e.name = strings.Clone(e.name) // do not let an inode's name retain the whole key
+			entries = append(entries, e)
 		default:
-			c.files = append(c.files, name)
-			entries = append(entries, entry{name, fileAttr(client.Info{Size: item.Size, ModTime: item.ModTime, ETag: item.ETag})})
+			hidden = append(hidden, key)
 		}
 	}
+	*c = advanced
 	return entries, hidden, nil
+}
+
+// entryOf names the item c.after as tree.lookup would, or returns an invalid name. rest holds the page
+// from that item on.
+func (c *cursor) entryOf(item client.Item, rest []client.Item) (entry, error) {
+	key := c.after
+	for len(c.files) > 0 && !strings.HasPrefix(key, c.files[len(c.files)-1]) {
+		c.files = c.files[:len(c.files)-1]
+	}
+	if item.IsPrefix {
+		return c.dirEntry(strings.TrimSuffix(key, "/"))
+	}
+	c.files = append(c.files, key)
+	file := entry{key[len(c.dir):], itemAttr(item)}
+	name, isLink := strings.CutSuffix(file.name, linkSuffix)
+	if !isLink || !validLink(name, item.Size) || slices.Contains(c.files, c.dir+name) {
+		return file, nil
+	}
+	if taken, err := c.dirFollows(c.dir+name+"/", rest); taken || err != nil {
+		return file, err
+	}
+	link := entry{name, file.attr}
+	link.isLink = true
+	return link, nil
+}
+
+func (c *cursor) dirEntry(path string) (entry, error) {
+	name := path[len(c.dir):]
+	if !slices.Contains(c.files, path) {
+		return entry{name, attr{isDir: true}}, nil
+	}
+	found, err := c.tree.lookup(path + aliasSuffix)
+	switch {
+	case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrInvalid):
+		return entry{}, nil
+	case err != nil || !found.isAlias:
+		return entry{}, err
+	}
+	return entry{name + aliasSuffix, found}, nil
+}
+
+// dirFollows reports whether the rest of the listing has a directory. It makes a request only if the
+// page ends too early to tell.
+func (c *cursor) dirFollows(dir string, rest []client.Item) (bool, error) {
+	i, found := slices.BinarySearchFunc(rest, dir, func(item client.Item, dir string) int {
+		return strings.Compare(string(item.Key), dir)
+	})
+	if i < len(rest) || c.done {
+		return found, nil
+	}
+	return c.tree.hasDir(dir)
 }
 
 func validName(name string) bool {
 	return name != "" && name != "." && name != ".." && len(name) <= maxName && !strings.Contains(name, "\x00")
 }
+
+// validLink reports whether a value of the given size can be a symbolic link with that name.
+func validLink(name string, size int64) bool {
+	return validName(name) && !strings.HasSuffix(name, linkSuffix) && validTarget(size)
+}
+
+func validTarget(size int64) bool { return size > 0 && size <= maxTarget }

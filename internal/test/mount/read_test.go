@@ -115,7 +115,7 @@ func TestNamesThatAreNotPaths(t *testing.T) {
 		ns.put(key, "x")
 	}
 	m := ns.mount()
-	require.Equal(t, "a f\na.txt f\nb d\nb/ok f\nc d\n", shell(t, m.dir, `find . -mindepth 1 -printf '%P %y\n' | LC_ALL=C sort`))
+	require.Equal(t, "a f\na.kvd-dir d\na.kvd-dir/hidden f\na.txt f\nb d\nb/ok f\nc d\n", describeTree(t, m.dir))
 	require.Contains(t, m.log(), "hiding keys")
 	_, err := os.Stat(m.path("a/hidden"))
 	require.ErrorIs(t, err, syscall.ENOTDIR)

@@ -221,7 +221,6 @@ func TestErrorNumbers(t *testing.T) {
 	m := newNamespace(t).mount("--staging-size=1MiB")
 	shell(t, m.dir, "touch f g; df .; flock f sh -c '! flock -n f true'")
 	f := m.path("f")
-	require.ErrorIs(t, os.Symlink("f", m.path("link")), syscall.EPERM)
 	require.ErrorIs(t, os.Link(f, m.path("link")), syscall.EPERM)
 	require.ErrorIs(t, syscall.Mkfifo(m.path("fifo"), 0o600), syscall.EPERM)
 	require.ErrorIs(t, syscall.Setxattr(f, "user.a", nil, 0), syscall.EOPNOTSUPP)

@@ -1,0 +1,46 @@
+package mount
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"syscall"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// errLinkName refuses a file that would come back as a symbolic link with another name.
+var errLinkName = fmt.Errorf("keys that end in %s stand for symbolic links; choose another name", linkSuffix)
+
+func (fs *fileSystem) Symlink(_ <-chan struct{}, in *fuse.InHeader, target, name string, out *fuse.EntryOut) fuse.Status {
+	fs.renaming.RLock()
+	defer fs.renaming.RUnlock()
+	l := link{fs.inodes.get(in.NodeId), name}
+	key := fs.keyOf(l, attr{isLink: true})
+	if len(key) > client.MaxKeySize {
+		return fuse.Status(syscall.ENAMETOOLONG)
+	}
+	if strings.HasSuffix(name, linkSuffix) {
+		return fs.status("make a link", l.parent, errLinkName)
+	}
+	written, err := fs.tree.writeLink(key, target)
+	if err != nil {
+		return fs.status("make a link", l.parent, err)
+	}
+	fs.unmark(l.parent)
+	fs.fillEntry(out, fs.inodes.createLink(l, written))
+	return fuse.OK
+}
+
+// Readlink returns the current target, so that opening a file through a link is as up to date as opening
+// it by its name. Only at a revision does the kernel cache targets.
+func (fs *fileSystem) Readlink(_ <-chan struct{}, in *fuse.InHeader) ([]byte, fuse.Status) {
+	n := fs.inodes.get(in.NodeId)
+	target, err := fs.tree.readLink(fs.inodes.key(n))
+	if errors.Is(err, client.ErrNotFound) {
+		err = errLookUpAgain
+	}
+	return target, fs.status("read a link", n, err)
+}
