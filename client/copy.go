@@ -62,7 +62,7 @@ func (c *Client) Rename(ctx context.Context, src, dst []byte, opts ...WriteOptio
 	if err != nil {
 		return Info{}, fmt.Errorf("rename: %w", err)
 	}
-	_, err = c.Delete(ctx, src, IfVersion(from.Version))
+	_, err = c.Delete(ctx, src, IfUnchanged(from.Version))
 	if err != nil && !errors.Is(err, ErrConflict) {
 		// Do not wrap the cause, which may claim that the call had no effect.
 		return info, fmt.Errorf("rename: %w (%v); delete the source or rename it again", ErrSourceRemains, err)
@@ -105,7 +105,7 @@ func (c *Client) copy(
 			all = append(all, o)
 		}
 		if guarded {
-			all = append(all, IfVersion(from.Version))
+			all = append(all, IfUnchanged(from.Version))
 		}
 		w, err := c.Create(ctx, dst, all...)
 		if err != nil {
@@ -152,7 +152,8 @@ func (c *Client) Append(ctx context.Context, key, data []byte, opts ...WriteOpti
 }
 
 // OpenAppend is like [Client.Create], but the Writer starts with the key's current value, if any.
-// It fails with [ErrConflict], at the latest in Close, if the key is written to in the meantime.
+// It fails with [ErrConflict], at the latest in Close, if the key is written to in the meantime. The
+// value becomes a log; see [AsLog].
 //
 // The value keeps its content type, metadata and expiry time unless opts set them. The bytes of a
 // large value are not moved, except that a run of small appends is rewritten as one piece from time
@@ -175,7 +176,7 @@ func (c *Client) openAppend(ctx context.Context, key []byte, opts []WriteOption)
 	case errors.Is(err, ErrNotFound) && o.ifVersion != 0:
 		return nil, &ConflictError{}
 	case errors.Is(err, ErrNotFound):
-		return c.Create(ctx, key, o, IfAbsent())
+		return c.Create(ctx, key, AsLog(true), o, IfUnchanged(0))
 	case err != nil:
 		return nil, err
 	}
@@ -188,7 +189,7 @@ func (c *Client) openAppend(ctx context.Context, key []byte, opts []WriteOption)
 		return nil, fmt.Errorf("%w: values of an immutable namespace cannot change; write a new key", ErrInvalid)
 	}
 	kept := WriteOption{contentType: old.ContentType, metadata: old.Metadata, expires: keptExpiry(old)}
-	w, err := c.Create(ctx, key, kept, o, IfVersion(old.Version))
+	w, err := c.Create(ctx, key, kept, AsLog(true), o, IfUnchanged(old.Version))
 	if err != nil {
 		return nil, err
 	}

@@ -32,6 +32,8 @@ func WithConsistency(l Consistency) ReadOption { return ReadOption{consistency: 
 type WriteOption struct {
 	ifAbsent  bool
 	ifVersion uint64
+	explicit  bool  // the condition also applies to an origin
+	log       *bool // nil selects the call's default
 	ttl       time.Duration
 	bulk      bool // the write is subject to congestion control (Client.bulk)
 
@@ -44,14 +46,30 @@ type WriteOption struct {
 	sourceKey       []byte    // the key that Copy or Rename read
 }
 
-// IfAbsent makes a put fail with [ErrConflict] if the key exists.
-func IfAbsent() WriteOption { return WriteOption{ifAbsent: true} }
+// IfAbsent makes a put fail with [ErrConflict] if the key exists. It is IfVersion(0).
+func IfAbsent() WriteOption { return IfVersion(0) }
 
-// IfVersion makes a write fail with [ErrConflict] unless the key has the given version.
-// IfVersion(0) is equivalent to IfAbsent.
+// IfVersion makes a write fail with [ErrConflict] unless the key has the given version, or is absent if
+// that is zero. In a namespace that [Client.WritesBack], the upload has the same condition: if another
+// program has changed or deleted the object in the origin, uploads stop until [Client.Resolve].
 func IfVersion(version uint64) WriteOption {
+	o := IfUnchanged(version)
+	o.explicit = true
+	return o
+}
+
+// IfUnchanged is like [IfVersion], but only guards against the cluster's other clients. An origin gets
+// the write as if it had no condition. Use it for the steps of a read-modify-write.
+func IfUnchanged(version uint64) WriteOption {
 	return WriteOption{ifVersion: version, ifAbsent: version == 0}
 }
+
+// AsLog sets whether a value is a log, which by default only those of [Client.Append] and
+// [Client.OpenAppend] are. It matters only in a namespace that [Client.WritesBack].
+//
+// The origin gets the newest version of a log about every 30 seconds, and at once for a flush or a
+// later delete. Later puts of other keys do not wait for it.
+func AsLog(log bool) WriteOption { return WriteOption{log: &log} }
 
 // TTL sets the value's time to live, rounded up to a millisecond. Zero selects the namespace's
 // default. Expiry depends on clocks and is not linearizable.

@@ -40,6 +40,7 @@ func (c *Client) newPut(key, value []byte, manifest bool, o WriteOption) *kvdv1.
 		NamespaceId: c.cluster.Namespace().ID, Key: c.cluster.StoredKey(key), Value: value, Manifest: manifest,
 		Precondition: o.precondition(), TtlMs: uint64((o.ttl + time.Millisecond - 1) / time.Millisecond),
 		Attributes: o.attributes().Encode(), ModifiedUnixMs: unixMillis(o.modTime), ExpiresUnixMs: unixMillis(o.expires),
+		Log: o.log != nil && *o.log,
 	}
 }
 
@@ -97,6 +98,8 @@ func mergeWriteOptions(opts []WriteOption) (WriteOption, error) {
 	for _, p := range opts {
 		o.ifAbsent = o.ifAbsent || p.ifAbsent
 		o.ifVersion = max(o.ifVersion, p.ifVersion)
+		o.explicit = o.explicit || p.explicit
+		o.log = cmp.Or(p.log, o.log)
 		o.bulk = o.bulk || p.bulk
 		if p.ttl != 0 {
 			o.ttl = p.ttl
@@ -131,7 +134,7 @@ func (o WriteOption) precondition() *kvdv1.Precondition {
 	if !o.ifAbsent && o.ifVersion == 0 {
 		return nil
 	}
-	return &kvdv1.Precondition{IfAbsent: o.ifAbsent, IfVersion: o.ifVersion}
+	return &kvdv1.Precondition{IfAbsent: o.ifAbsent, IfVersion: o.ifVersion, ClusterOnly: !o.explicit}
 }
 
 // inlineLimit returns the size in bytes of the largest value that is not split into chunks.

@@ -19,8 +19,9 @@ import (
 //
 // A write or delete in such a namespace returns once a quorum has it, and is dirty until the cluster
 // has repeated it in the origin. It takes effect there only after all that were acknowledged before it
-// began. Keys must be relative paths, and values cannot expire. At the namespace's dirty limit, writes
-// wait for the origin and then fail with [ErrDirtyLimit].
+// began, except for logs (see [AsLog]). It replaces whatever the origin has, unless it has a condition,
+// appends, or has waited for more than ten minutes. Keys must be relative paths, and values cannot
+// expire. At the namespace's dirty limit, writes wait for the origin and then fail with [ErrDirtyLimit].
 func (c *Client) WritesBack() bool { return c.cluster.Namespace().WritesBack && c.revision == "" }
 
 // Backlog describes writes and deletes that the origin does not have yet. Its fields are:
@@ -32,6 +33,11 @@ func (c *Client) WritesBack() bool { return c.cluster.Namespace().WritesBack && 
 //	Limit      int64         // the namespace's dirty limit, in bytes
 //	BlockedKey string        // the key of the oldest change that is failing
 //	Err        error         // why it fails, or nil
+//
+// Two more describe the namespace's whole life:
+//
+//	Replaced     int64  // objects of other programs that it has overwritten or deleted in the origin
+//	LastReplaced string // the key of the latest
 type Backlog = conn.Backlog
 
 // Backlog describes all dirty writes and deletes. It is zero unless [Client.WritesBack].
@@ -130,8 +136,8 @@ const (
 	Discard = Resolution(kvdv1.ResolveRequest_RESOLUTION_DISCARD)
 )
 
-// Resolve unblocks a key that [Backlog] reports. It returns [ErrNotFound] if the key is not blocked, and
-// requires admin permission on the namespace.
+// Resolve unblocks a key that [Backlog] reports, even while the origin is down. It returns [ErrNotFound] if
+// the key has no dirty change, and requires admin permission on the namespace.
 func (c *Client) Resolve(ctx context.Context, key []byte, r Resolution) error {
 	req := &kvdv1.ResolveRequest{NamespaceId: c.cluster.Namespace().ID, Key: key, Resolution: kvdv1.ResolveRequest_Resolution(r)}
 	var resp *kvdv1.ResolveResponse
@@ -140,7 +146,7 @@ func (c *Client) Resolve(ctx context.Context, key []byte, r Resolution) error {
 		return err
 	})
 	if err == nil && !resp.GetFound() {
-		return fmt.Errorf("resolve %q: %w: the key has no conflict; kvctl flush shows which key is blocked", key, ErrNotFound)
+		return fmt.Errorf("resolve %q: %w: the key has no change to upload; kvctl flush shows which key is blocked", key, ErrNotFound)
 	}
 	return err
 }
@@ -193,5 +199,7 @@ func (c *Client) withUnwrittenVersion(ctx context.Context, key []byte, p *kvdv1.
 	if err != nil && !errors.Is(err, ErrNotFound) {
 		return nil, err
 	}
-	return &kvdv1.Precondition{IfAbsent: p.GetIfAbsent(), IfVersion: p.GetIfVersion(), UnwrittenVersion: o.Version}, nil
+	p = cmp.Or(p, &kvdv1.Precondition{})
+	p.UnwrittenVersion = o.Version
+	return p, nil
 }

@@ -37,7 +37,7 @@ func (d refusingDriver) refuse() error {
 		return origin.ErrDenied
 	}
 	if err := d.refusal.Load(); err != nil {
-		return origin.Refused(*err)
+		return origin.Answered(*err)
 	}
 	return nil
 }
@@ -359,13 +359,14 @@ func TestBlockedUploadsLoseNothing(t *testing.T) {
 	})
 }
 
-func TestOutsideChangesBlockTheQueue(t *testing.T) {
+func TestOutsideChangesBlockConditionalWrites(t *testing.T) {
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
 		for _, key := range []string{"ours", "theirs"} {
 			w.write(key, 10)
 			w.requireValue(key, randomValue(10))
+			seen := w.info(key).Version
 			w.write(key, 20) // the cluster still knows the first version
-			w.store(key, []byte("written"))
+			w.store(key, []byte("written"), client.IfVersion(seen))
 		}
 		w.store("marker", nil)
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
@@ -374,7 +375,7 @@ func TestOutsideChangesBlockTheQueue(t *testing.T) {
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict, "a refresh decides nothing")
 		w.requireValue("ours", []byte("written"))
 
-		require.ErrorIs(t, w.runs.Resolve(w.ctx, []byte("marker"), client.Discard), client.ErrNotFound)
+		require.ErrorIs(t, w.runs.Resolve(w.ctx, []byte("clean"), client.Discard), client.ErrNotFound)
 		require.NoError(t, w.runs.Resolve(w.ctx, []byte("ours"), client.Overwrite))
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
 		require.NoError(t, w.runs.Resolve(w.ctx, []byte("theirs"), client.Discard))
@@ -401,6 +402,59 @@ func TestLeaveReportsStrandedWrites(t *testing.T) {
 			require.Len(t, stranded, 1)
 			require.EqualValues(t, 1, stranded[0].GetChanges())
 		}
+	})
+}
+
+func TestOrdinaryOutsideChangesNeedNoOperator(t *testing.T) {
+	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
+		for _, key := range []string{"replaced", "renamed", "expired", "log"} {
+			w.store(key, []byte("first"))
+		}
+		w.flush()
+		w.write("replaced", 10)
+		w.write("renamed", 10)
+		require.NoError(t, os.Remove(filepath.Join(w.dir, "expired")))
+		require.NoError(t, os.Remove(filepath.Join(w.dir, "log")))
+
+		w.store("replaced", []byte("second"))
+		w.store("expired", []byte("second"))
+		_, err := w.runs.Append(w.ctx, []byte("log"), []byte(" second"))
+		require.NoError(t, err)
+		_, err = w.runs.Rename(w.ctx, []byte("renamed"), []byte("moved"))
+		require.NoError(t, err)
+		w.flush()
+		w.requireOrigin(map[string][]byte{
+			"replaced": []byte("second"),
+			"expired":  []byte("second"),
+			"log":      []byte("first second"),
+			"moved":    []byte("first"),
+		})
+		b, err := w.runs.Backlog(w.ctx)
+		require.NoError(t, err)
+		require.EqualValues(t, 2, b.Replaced)
+		require.Equal(t, "renamed", b.LastReplaced)
+	})
+}
+
+func TestSharedBytesAreDirtyOnce(t *testing.T) {
+	const size = 3 << 20
+	withWritable(t, 1, 2*size, func(t *testing.T, w *writableFixture) {
+		w.refusal.Store(&origin.ErrUnavailable)
+		log := randomValue(size)
+		w.store("0", log)
+		for i := range 10 {
+			_, err := w.runs.Append(w.ctx, fmt.Append(nil, i), []byte("line"))
+			require.NoError(t, err)
+			log = append(log, "line"...)
+			_, err = w.runs.Rename(w.ctx, fmt.Append(nil, i), fmt.Append(nil, i+1))
+			require.NoError(t, err)
+		}
+		b, err := w.runs.Backlog(w.ctx)
+		require.NoError(t, err)
+		require.InEpsilon(t, size, b.Bytes, 0.01)
+		w.refusal.Store(nil)
+		w.flush()
+		w.requireOrigin(map[string][]byte{"10": log})
 	})
 }
 

@@ -164,7 +164,7 @@ func (c copier) resume(ctx context.Context, sdk *client.Client, src, dst []byte)
 	case version == 0:
 		_, err = c.copy(ctx, sdk, src, dst)
 	case c.rename:
-		_, err = sdk.Delete(ctx, src, client.IfVersion(version))
+		_, err = sdk.Delete(ctx, src, client.IfUnchanged(version))
 	default:
 		err = errUnchanged
 	}

@@ -68,7 +68,7 @@ at a time from the newest, so that a marker leaves the origin before its shards.
 // deleteNewestFirst deletes the items of Client.ListInWriteOrder, except those that have changed since.
 func deleteNewestFirst(j *job, items []client.Item) error {
 	for _, it := range slices.Backward(items) {
-		_, err := j.client.Delete(j.ctx, it.Key, client.IfVersion(it.Version))
+		_, err := j.client.Delete(j.ctx, it.Key, client.IfUnchanged(it.Version))
 		switch {
 		case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrConflict):
 			err = skipError("changed since it was listed")

@@ -66,6 +66,10 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 	if err != nil {
 		return err
 	}
+	if p.left.Replaced > 0 {
+		fmt.Fprintf(cmd.ErrOrStderr(), "note: namespace %s has so far replaced %s that other programs wrote, most recently %s\n",
+			s.namespace, plural(uint64(p.left.Replaced), "object"), printableKey([]byte(p.left.LastReplaced)))
+	}
 	result := map[string]any{"origin": c.Origin(), "changes": p.first.Changes, "bytes": p.first.Bytes}
 	if p.first.Changes == 0 {
 		return s.printResult(cmd, result, "origin %s is up to date", c.Origin())
@@ -120,8 +124,10 @@ func newResolve(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "resolve KEY --overwrite | --discard",
 		Short: "Decide a conflict between a write and the origin",
-		Long: `If another program changes a key in the origin, the cluster does not upload its own write or delete
-of that key, nor any later one. kvctl flush and kvctl cluster health name the key.
+		Long: `A write or delete normally replaces whatever the origin has. It stops at another program's change only
+if it has a condition, appends to the object, or has waited for more than ten minutes. Later changes then
+wait too, and kvctl flush and kvctl cluster health name the key. This command ends that, even while the
+origin is down. --discard also drops a write that the origin rejects for another reason.
 
 One of the two versions is lost. To keep both, first copy the one that you give up. The later changes
 then go ahead, even a marker whose shard you have discarded, and the deletion of older checkpoints.

@@ -359,6 +359,9 @@ func storedText(u admin.Usage) string {
 	if b := u.Backlog; b != nil && b.Changes > 0 {
 		text += fmt.Sprintf("\nto upload: %s\noldest: %v", backlogText(*b), b.Age.Round(time.Second))
 	}
+	if b := u.Backlog; b != nil && b.Replaced > 0 {
+		text += "\nreplaced: " + plural(uint64(b.Replaced), "outside object")
+	}
 	return text
 }
 

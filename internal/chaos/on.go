@@ -28,6 +28,8 @@ var names = [variants]string{
 	OldTermAcknowledged: "old-term-acknowledged", ConfigIgnored: "config-ignored", EmptyReplicaVotes: "empty-replica-votes", OverwriteReversed: "overwrite-reversed",
 	EvictUnmarked: "evict-unmarked", LayoutGenIgnored: "layout-gen-ignored", BucketSumIgnored: "bucket-sum-ignored",
 	ChecksumIgnored: "checksum-ignored", Unfenced: "unfenced", ReferenceIgnored: "reference-ignored",
+	UploadUnordered: "upload-unordered", KeyUnordered: "key-unordered", MergedAcross: "merged-across",
+	LogUnordered: "log-unordered", DeleteBeforeLog: "delete-before-log", LateRequestIgnored: "late-request-ignored",
 }
 
 var active atomic.Uint32 // bit set of enabled variants

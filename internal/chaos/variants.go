@@ -54,5 +54,17 @@ const (
 	Unfenced
 	// ReferenceIgnored collects the chunks of a replaced value even though a copy refers to them.
 	ReferenceIgnored
+	// UploadUnordered sends a change to the origin without waiting for the earlier ones of other keys.
+	UploadUnordered
+	// KeyUnordered lets a put overtake an earlier log of the same key.
+	KeyUnordered
+	// MergedAcross merges two changes of a key although another key's change lies between them.
+	MergedAcross
+	// LogUnordered uploads a log without waiting for the changes that preceded it.
+	LogUnordered
+	// DeleteBeforeLog sends a delete to the origin without waiting for earlier logs.
+	DeleteBeforeLog
+	// LateRequestIgnored changes a key while an unanswered request may still undo that.
+	LateRequestIgnored
 	variants // number of variants
 )

@@ -79,10 +79,10 @@ def test_fsspec_keeps_the_order_of_writes(runs, monkeypatch):
 
 
 def test_conflict(cluster, runs, write, origin, key):
-    runs.put("latest", b"1")
+    version = runs.put("latest", b"1")
     runs.flush()
     write({"latest": b"theirs"})
-    runs.put("latest", b"2")
+    runs.put("latest", b"2", if_version=version)
     with pytest.raises(kvd.OriginConflictError, match="latest"):
         runs.flush()
     assert (origin / key / "latest").read_bytes() == b"theirs"

@@ -26,7 +26,7 @@ func TestWritesRequireTheMark(t *testing.T) {
 	require.ErrorContains(t, err, MarkDir+"/id")
 	_, _, err = wrong.Inspect(ctx, "old")
 	require.ErrorIs(t, err, ErrMisconfigured, "an absent key would pass for a finished delete")
-	require.ErrorIs(t, wrong.Delete(ctx, "old", "version"), ErrMisconfigured)
+	require.ErrorIs(t, wrong.Delete(ctx, Write{Key: "old", Replaces: "version"}), ErrMisconfigured)
 	_, err = wrong.PutPart(ctx, Upload{Key: "shard", ID: "1"}, Part{Number: 1}, nil)
 	require.ErrorIs(t, err, ErrMisconfigured)
 	require.ErrorIs(t, wrong.ProbeWrite(ctx), ErrMisconfigured)

@@ -18,8 +18,8 @@ var (
 	ErrFull = errors.New("out of space")
 	// ErrNoUpload means that an upload has ended or lacks a part. Start another.
 	ErrNoUpload = errors.New("the upload is incomplete or has expired")
-	// ErrUncertain means that a write was sent and may have taken effect, or still may. After any
-	// other error it has not and will not.
+	// ErrUncertain means that a write was sent and may still take effect. After any other error the
+	// store is done with it, so Inspect shows whether it has.
 	ErrUncertain = errors.New("outcome unknown")
 )
 
@@ -47,6 +47,10 @@ type Write struct {
 	ID string
 	// Replaces is the version that the origin must have. If it is empty, the key must not exist.
 	Replaces string
+	// Approve, if set, takes the place of Replaces. It is called before each request with what the key
+	// has, whose Version is empty if that is nothing, and the ID of the write that made it. If it returns
+	// nil, the request is conditional on that version. Otherwise the write fails with its error.
+	Approve func(current Object, writeID string) error
 	// ContentType and Metadata are stored as far as the store can represent them.
 	ContentType string
 	Metadata    map[string]string
@@ -64,7 +68,7 @@ type Part struct {
 }
 
 // A Writer is the half of a [Driver] that changes an origin. If a condition does not hold, it returns
-// [ErrChanged]. It marks an [ErrUnavailable] with [Refused] if the request certainly had no effect.
+// [ErrChanged]. It marks an [ErrUnavailable] with [Answered] if the request cannot take effect later.
 type Writer interface {
 	// Prepare creates what must exist before the first write.
 	Prepare(ctx context.Context) error
@@ -81,12 +85,13 @@ type Writer interface {
 	Abort(ctx context.Context, u Upload) error
 }
 
-type refusal struct{ error }
+type answer struct{ error }
 
-func (r refusal) Unwrap() error { return r.error }
+func (a answer) Unwrap() error { return a.error }
 
-// Refused marks the error of a request that certainly had no effect.
-func Refused(err error) error { return refusal{err} }
+// Answered marks the error of a request that cannot take effect later, because the store itself has
+// answered it or it was never sent.
+func Answered(err error) error { return answer{err} }
 
 const (
 	// StagingDir is the directory of an origin that holds unfinished uploads, in stores that have no
@@ -156,7 +161,7 @@ func (o *Origin) ProbeWrite(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("origin %s: write a test object: %w", o.name, err)
 	}
-	return o.wrap("delete", probe.Key, o.delete(ctx, probe.Key, probe.Version))
+	return o.wrap("delete", probe.Key, o.delete(ctx, Write{Key: probe.Key, Replaces: probe.Version}))
 }
 
 // Inspect is like Stat, but also returns the ID of the Write that made the current version. The ID is
@@ -190,8 +195,10 @@ func (o *Origin) Put(ctx context.Context, w Write, data []byte) (Object, error) 
 
 func (o *Origin) put(ctx context.Context, w Write, data []byte) (Object, error) {
 	return o.publish(ctx, change{
-		key: w.Key, replaces: w.Replaces, timeout: writeTimeout, done: w.made,
-		send: func(ctx context.Context) (string, error) {
+		Write:   w,
+		timeout: writeTimeout,
+		done:    w.made,
+		send: func(ctx context.Context, w Write) (string, error) {
 			payload := newPayload(ctx, data)
 			defer payload.revoke()
 			return o.driver.Put(ctx, w, payload)
@@ -201,36 +208,63 @@ func (o *Origin) put(ctx context.Context, w Write, data []byte) (Object, error) 
 
 func (w Write) made(_ Object, writeID string) bool { return writeID != "" && writeID == w.ID }
 
-// Complete is like Put for an object that consists of the parts of an upload, in order.
+// Complete is like Put for an object that consists of the parts of an upload, in order. If it succeeds,
+// the upload has ended.
 func (o *Origin) Complete(ctx context.Context, w Write, u Upload, parts []Part) (Object, error) {
+	completed := false
 	obj, err := o.publish(ctx, change{
-		key: w.Key, replaces: w.Replaces, timeout: writeTimeout + time.Duration(len(parts))*partTimeout, done: w.made,
-		send: func(ctx context.Context) (string, error) { return o.driver.Complete(ctx, w, u, parts) },
+		Write:   w,
+		timeout: writeTimeout + time.Duration(len(parts))*partTimeout,
+		done:    w.made,
+		send: func(ctx context.Context, w Write) (string, error) {
+			version, err := o.driver.Complete(ctx, w, u, parts)
+			completed = err == nil
+			return version, err
+		},
 	})
+	if err == nil && !completed { // the object may have come from another upload
+		return obj, o.Abort(ctx, u)
+	}
 	return obj, o.wrap("write", w.Key, err)
 }
 
-// Delete deletes the given version of an object. It succeeds if the key does not exist.
-func (o *Origin) Delete(ctx context.Context, key, version string) error {
-	return o.wrap("delete", key, o.delete(ctx, key, version))
+// Delete deletes w.Key under w's condition. It succeeds if the key does not exist.
+func (o *Origin) Delete(ctx context.Context, w Write) error {
+	return o.wrap("delete", w.Key, o.delete(ctx, w))
 }
 
-func (o *Origin) delete(ctx context.Context, key, version string) error {
+func (o *Origin) delete(ctx context.Context, w Write) error {
 	_, err := o.publish(ctx, change{
-		key: key, replaces: version, timeout: writeTimeout,
-		done: func(current Object, _ string) bool { return current.Version == "" },
-		send: func(ctx context.Context) (string, error) { return "", o.driver.Delete(ctx, key, version) },
+		Write:   w,
+		timeout: writeTimeout,
+		done:    func(current Object, _ string) bool { return current.Version == "" },
+		send: func(ctx context.Context, w Write) (string, error) {
+			return "", o.driver.Delete(ctx, w.Key, w.Replaces)
+		},
+		deletes: true,
 	})
 	return err
 }
 
 // A change is a conditional request whose effect is visible in the origin.
 type change struct {
-	key, replaces string
-	timeout       time.Duration
+	Write
+	timeout time.Duration
+	deletes bool
 	// done reports whether the key's current state is the result of the change.
 	done func(current Object, writeID string) bool
-	send func(context.Context) (version string, err error)
+	send func(context.Context, Write) (version string, err error)
+}
+
+// approve returns nil if w may replace the key's current state.
+func (w Write) approve(current Object, writeID string) error {
+	if w.Approve != nil {
+		return w.Approve(current, writeID)
+	}
+	if current.Version != w.Replaces {
+		return &ConflictError{Current: current, WriteID: writeID}
+	}
+	return nil
 }
 
 // errRaced means that the object changed between its inspection and a conditional request.
@@ -241,25 +275,28 @@ var errRaced = fmt.Errorf("%w: the store rejects a condition that appears to hol
 // whose response was lost, and protects other writers in a store that ignores conditions, except for
 // the moment between the two requests.
 func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
-	result := Object{Key: c.key}
+	result := Object{Key: c.Key}
 	attempt := func() error {
-		current, writeID, err := o.inspect(ctx, c.key)
-		if errors.Is(err, ErrNotFound) && c.replaces != "" {
+		current, writeID, err := o.inspect(ctx, c.Key)
+		if errors.Is(err, ErrNotFound) && (c.deletes || c.Replaces != "") {
 			// S3 answers the same if the whole bucket is missing, except in a listing.
 			_, err = o.requestPage(ctx, func(ctx context.Context) (Page, error) {
-				return o.driver.List(ctx, Query{Prefix: c.key, Shallow: true})
+				return o.driver.List(ctx, Query{Prefix: c.Key, Shallow: true})
 			})
 		}
-		switch {
-		case err != nil && !errors.Is(err, ErrNotFound):
+		if err != nil && !errors.Is(err, ErrNotFound) {
 			return err
-		case c.done(current, writeID):
+		}
+		if c.done(current, writeID) {
 			result.Version = current.Version
 			return nil
-		case current.Version != c.replaces:
-			return &ConflictError{Current: current, WriteID: writeID}
 		}
-		result.Version, err = o.send(ctx, c)
+		if err := c.approve(current, writeID); err != nil {
+			return err
+		}
+		request := c
+		request.Replaces = current.Version
+		result.Version, err = o.send(ctx, request)
 		return err
 	}
 	if err := repeat(ctx, attempt, o.monitor.inOutage); err != nil {
@@ -276,12 +313,12 @@ func (o *Origin) send(ctx context.Context, c change) (version string, err error)
 			return err
 		}
 		sent = true
-		version, err = c.send(ctx)
+		version, err = c.send(ctx, c.Write)
 		return err
 	}})
-	_, refused := errors.AsType[refusal](err)
+	_, answered := errors.AsType[answer](err)
 	switch {
-	case err == nil, !sent, refused:
+	case err == nil, !sent, answered:
 		return version, err
 	case errors.Is(err, ErrChanged), errors.Is(err, ErrNotFound):
 		return "", errRaced

@@ -659,8 +659,10 @@ type Precondition struct {
 	// For a layout.WrittenKey, the version that the client saw. It applies if the key has no record, in
 	// which case it is that of the origin's object. Zero means that there is none.
 	UnwrittenVersion uint64 `protobuf:"varint,3,opt,name=unwritten_version,json=unwrittenVersion,proto3" json:"unwritten_version,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The condition only guards against the cluster's other clients. An origin is not asked to meet it.
+	ClusterOnly   bool `protobuf:"varint,4,opt,name=cluster_only,json=clusterOnly,proto3" json:"cluster_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Precondition) Reset() {
@@ -712,6 +714,13 @@ func (x *Precondition) GetUnwrittenVersion() uint64 {
 		return x.UnwrittenVersion
 	}
 	return 0
+}
+
+func (x *Precondition) GetClusterOnly() bool {
+	if x != nil {
+		return x.ClusterOnly
+	}
+	return false
 }
 
 // WriterStamp identifies a write so that it is applied at most once across retries.
@@ -787,6 +796,7 @@ type PutRequest struct {
 	ModifiedUnixMs int64                  `protobuf:"varint,8,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means the time of the log entry.
 	// The layout.WrittenKey that the value was copied from, if any. The origin may then copy it too.
 	SourceKey     []byte `protobuf:"bytes,9,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
+	Log           bool   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                            // The value of a layout.WrittenKey was appended to. See Change.log.
 	Manifest      bool   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of the caller's open upload, which this commits.
 	ExpiresUnixMs int64  `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // If set, it replaces the TTL. A negative value means no expiry.
 	unknownFields protoimpl.UnknownFields
@@ -884,6 +894,13 @@ func (x *PutRequest) GetSourceKey() []byte {
 		return x.SourceKey
 	}
 	return nil
+}
+
+func (x *PutRequest) GetLog() bool {
+	if x != nil {
+		return x.Log
+	}
+	return false
 }
 
 func (x *PutRequest) GetManifest() bool {
@@ -1835,17 +1852,18 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"layout_gen\x18\x02 \x01(\x04R\tlayoutGen\x12\x16\n" +
 	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x16\n" +
-	"\x06length\x18\x05 \x01(\rR\x06length\"w\n" +
+	"\x06length\x18\x05 \x01(\rR\x06length\"\x9a\x01\n" +
 	"\fPrecondition\x12\x1b\n" +
 	"\tif_absent\x18\x01 \x01(\bR\bifAbsent\x12\x1d\n" +
 	"\n" +
 	"if_version\x18\x02 \x01(\x04R\tifVersion\x12+\n" +
-	"\x11unwritten_version\x18\x03 \x01(\x04R\x10unwrittenVersion\"g\n" +
+	"\x11unwritten_version\x18\x03 \x01(\x04R\x10unwrittenVersion\x12!\n" +
+	"\fcluster_only\x18\x04 \x01(\bR\vclusterOnly\"g\n" +
 	"\vWriterStamp\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
-	"ackedBelow\"\x82\x03\n" +
+	"ackedBelow\"\x94\x03\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1859,7 +1877,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"attributes\x12(\n" +
 	"\x10modified_unix_ms\x18\b \x01(\x03R\x0emodifiedUnixMs\x12\x1d\n" +
 	"\n" +
-	"source_key\x18\t \x01(\fR\tsourceKey\x12\x1a\n" +
+	"source_key\x18\t \x01(\fR\tsourceKey\x12\x10\n" +
+	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12&\n" +
 	"\x0fexpires_unix_ms\x18( \x01(\x03R\rexpiresUnixMs\"\xab\x01\n" +
 	"\rDeleteRequest\x12!\n" +

@@ -313,6 +313,7 @@ type PutOp struct {
 	ModifiedUnixMs int64                  `protobuf:"varint,10,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means Command.leader_unix_ms.
 	Arrival        *Arrival               `protobuf:"bytes,11,opt,name=arrival,proto3" json:"arrival,omitempty"`                                        // Set for a layout.WrittenKey.
 	SourceKey      []byte                 `protobuf:"bytes,12,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`                   // See PutRequest.source_key.
+	Log            bool                   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                               // See PutRequest.log.
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -430,6 +431,13 @@ func (x *PutOp) GetSourceKey() []byte {
 		return x.SourceKey
 	}
 	return nil
+}
+
+func (x *PutOp) GetLog() bool {
+	if x != nil {
+		return x.Log
+	}
+	return false
 }
 
 func (x *PutOp) GetManifest() bool {
@@ -1402,7 +1410,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05token\x18\a \x01(\v2\x0f.kvd.v1.TokenOpH\x00R\x05token\x12$\n" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shardB\x04\n" +
-	"\x02op\"\xc5\x03\n" +
+	"\x02op\"\xd7\x03\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1419,7 +1427,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	" \x01(\x03R\x0emodifiedUnixMs\x12)\n" +
 	"\aarrival\x18\v \x01(\v2\x0f.kvd.v1.ArrivalR\aarrival\x12\x1d\n" +
 	"\n" +
-	"source_key\x18\f \x01(\fR\tsourceKey\x12\x1a\n" +
+	"source_key\x18\f \x01(\fR\tsourceKey\x12\x10\n" +
+	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\"\x85\x02\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +

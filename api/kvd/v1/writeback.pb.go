@@ -70,34 +70,89 @@ func (ResolveRequest_Resolution) EnumDescriptor() ([]byte, []int) {
 	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{2, 0}
 }
 
+// Condition says which objects in the origin the change may replace.
+type Change_Condition int32
+
+const (
+	Change_CONDITION_UNTIL_STALE   Change_Condition = 0 // Any, until it has waited so long that it is treated like an append.
+	Change_CONDITION_KNOWN_OR_GONE Change_Condition = 1 // Only the version that the cluster knew, if there is one at all.
+	Change_CONDITION_KNOWN         Change_Condition = 2 // Only that version, which must still exist.
+	Change_CONDITION_NONE          Change_Condition = 3 // Any, because an operator said so.
+)
+
+// Enum value maps for Change_Condition.
+var (
+	Change_Condition_name = map[int32]string{
+		0: "CONDITION_UNTIL_STALE",
+		1: "CONDITION_KNOWN_OR_GONE",
+		2: "CONDITION_KNOWN",
+		3: "CONDITION_NONE",
+	}
+	Change_Condition_value = map[string]int32{
+		"CONDITION_UNTIL_STALE":   0,
+		"CONDITION_KNOWN_OR_GONE": 1,
+		"CONDITION_KNOWN":         2,
+		"CONDITION_NONE":          3,
+	}
+)
+
+func (x Change_Condition) Enum() *Change_Condition {
+	p := new(Change_Condition)
+	*p = x
+	return p
+}
+
+func (x Change_Condition) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Change_Condition) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvd_v1_writeback_proto_enumTypes[1].Descriptor()
+}
+
+func (Change_Condition) Type() protoreflect.EnumType {
+	return &file_kvd_v1_writeback_proto_enumTypes[1]
+}
+
+func (x Change_Condition) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Change_Condition.Descriptor instead.
+func (Change_Condition) EnumDescriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12, 0}
+}
+
 type WriteBackOp_Action int32
 
 const (
 	WriteBackOp_ACTION_UNSPECIFIED WriteBackOp_Action = 0
-	WriteBackOp_ACTION_LEARN       WriteBackOp_Action = 1 // Set the key's origin state unless it has one.
-	WriteBackOp_ACTION_OVERWRITE   WriteBackOp_Action = 2 // Set the key's origin state.
-	WriteBackOp_ACTION_STAGE       WriteBackOp_Action = 3 // Set the change's upload ID.
-	WriteBackOp_ACTION_ATTEMPT     WriteBackOp_Action = 4 // A request is about to be sent.
-	WriteBackOp_ACTION_REFUSED     WriteBackOp_Action = 5 // That request had no effect, and will have none.
-	WriteBackOp_ACTION_FINISH      WriteBackOp_Action = 6 // The origin has the change.
-	WriteBackOp_ACTION_DISCARD     WriteBackOp_Action = 7 // The origin will not get the change.
-	WriteBackOp_ACTION_EVICT       WriteBackOp_Action = 8 // Replace a clean value by a stub.
-	WriteBackOp_ACTION_FORGET      WriteBackOp_Action = 9 // Remove a clean key's record.
+	WriteBackOp_ACTION_LEARN       WriteBackOp_Action = 1  // Set the key's origin state unless it has one.
+	WriteBackOp_ACTION_OVERWRITE   WriteBackOp_Action = 2  // Remove the change's condition.
+	WriteBackOp_ACTION_STAGE       WriteBackOp_Action = 3  // Set the change's upload ID.
+	WriteBackOp_ACTION_ATTEMPT     WriteBackOp_Action = 4  // A request to replace the given origin state is about to be sent.
+	WriteBackOp_ACTION_ANSWERED    WriteBackOp_Action = 5  // That request has failed, and cannot take effect later.
+	WriteBackOp_ACTION_FINISH      WriteBackOp_Action = 6  // The origin has the change.
+	WriteBackOp_ACTION_DISCARD     WriteBackOp_Action = 7  // The origin will not get the change. The origin state is optional.
+	WriteBackOp_ACTION_EVICT       WriteBackOp_Action = 8  // Replace a clean value by a stub.
+	WriteBackOp_ACTION_FORGET      WriteBackOp_Action = 9  // Remove a clean key's record.
+	WriteBackOp_ACTION_SEAL        WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
 )
 
 // Enum value maps for WriteBackOp_Action.
 var (
 	WriteBackOp_Action_name = map[int32]string{
-		0: "ACTION_UNSPECIFIED",
-		1: "ACTION_LEARN",
-		2: "ACTION_OVERWRITE",
-		3: "ACTION_STAGE",
-		4: "ACTION_ATTEMPT",
-		5: "ACTION_REFUSED",
-		6: "ACTION_FINISH",
-		7: "ACTION_DISCARD",
-		8: "ACTION_EVICT",
-		9: "ACTION_FORGET",
+		0:  "ACTION_UNSPECIFIED",
+		1:  "ACTION_LEARN",
+		2:  "ACTION_OVERWRITE",
+		3:  "ACTION_STAGE",
+		4:  "ACTION_ATTEMPT",
+		5:  "ACTION_ANSWERED",
+		6:  "ACTION_FINISH",
+		7:  "ACTION_DISCARD",
+		8:  "ACTION_EVICT",
+		9:  "ACTION_FORGET",
+		10: "ACTION_SEAL",
 	}
 	WriteBackOp_Action_value = map[string]int32{
 		"ACTION_UNSPECIFIED": 0,
@@ -105,11 +160,12 @@ var (
 		"ACTION_OVERWRITE":   2,
 		"ACTION_STAGE":       3,
 		"ACTION_ATTEMPT":     4,
-		"ACTION_REFUSED":     5,
+		"ACTION_ANSWERED":    5,
 		"ACTION_FINISH":      6,
 		"ACTION_DISCARD":     7,
 		"ACTION_EVICT":       8,
 		"ACTION_FORGET":      9,
+		"ACTION_SEAL":        10,
 	}
 )
 
@@ -124,11 +180,11 @@ func (x WriteBackOp_Action) String() string {
 }
 
 func (WriteBackOp_Action) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvd_v1_writeback_proto_enumTypes[1].Descriptor()
+	return file_kvd_v1_writeback_proto_enumTypes[2].Descriptor()
 }
 
 func (WriteBackOp_Action) Type() protoreflect.EnumType {
-	return &file_kvd_v1_writeback_proto_enumTypes[1]
+	return &file_kvd_v1_writeback_proto_enumTypes[2]
 }
 
 func (x WriteBackOp_Action) Number() protoreflect.EnumNumber {
@@ -137,7 +193,7 @@ func (x WriteBackOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteBackOp_Action.Descriptor instead.
 func (WriteBackOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16, 0}
 }
 
 type BacklogRequest struct {
@@ -145,9 +201,11 @@ type BacklogRequest struct {
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// The backlog ends with the change that has the log index "through" or, if that is zero, with the
 	// last change of a key that has the prefix.
-	Through       uint64 `protobuf:"varint,2,opt,name=through,proto3" json:"through,omitempty"`
-	Prefix        []byte `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Wait          bool   `protobuf:"varint,4,opt,name=wait,proto3" json:"wait,omitempty"` // Delay the response by a fraction of a second, unless the backlog becomes empty.
+	Through uint64 `protobuf:"varint,2,opt,name=through,proto3" json:"through,omitempty"`
+	Prefix  []byte `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// Upload the backlog's logs now, and delay the response by a fraction of a second unless the backlog
+	// becomes empty.
+	Wait          bool `protobuf:"varint,4,opt,name=wait,proto3" json:"wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -221,9 +279,10 @@ type Backlog struct {
 	AgeMs      int64                  `protobuf:"varint,6,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`             // Of the oldest change.
 	LimitBytes int64                  `protobuf:"varint,7,opt,name=limit_bytes,json=limitBytes,proto3" json:"limit_bytes,omitempty"`
 	// The oldest change whose latest try failed, and how long ago that try began.
-	BlockedKey    []byte     `protobuf:"bytes,8,opt,name=blocked_key,json=blockedKey,proto3" json:"blocked_key,omitempty"`
-	Error         *ItemError `protobuf:"bytes,9,opt,name=error,proto3" json:"error,omitempty"`
-	ErrorAgeMs    int64      `protobuf:"varint,10,opt,name=error_age_ms,json=errorAgeMs,proto3" json:"error_age_ms,omitempty"`
+	BlockedKey    []byte        `protobuf:"bytes,8,opt,name=blocked_key,json=blockedKey,proto3" json:"blocked_key,omitempty"`
+	Error         *ItemError    `protobuf:"bytes,9,opt,name=error,proto3" json:"error,omitempty"`
+	ErrorAgeMs    int64         `protobuf:"varint,10,opt,name=error_age_ms,json=errorAgeMs,proto3" json:"error_age_ms,omitempty"`
+	Replacements  *Replacements `protobuf:"bytes,11,opt,name=replacements,proto3" json:"replacements,omitempty"` // Of the whole namespace.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -328,6 +387,13 @@ func (x *Backlog) GetErrorAgeMs() int64 {
 	return 0
 }
 
+func (x *Backlog) GetReplacements() *Replacements {
+	if x != nil {
+		return x.Replacements
+	}
+	return nil
+}
+
 type ResolveRequest struct {
 	state         protoimpl.MessageState    `protogen:"open.v1"`
 	NamespaceId   uint32                    `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -390,7 +456,7 @@ func (x *ResolveRequest) GetResolution() ResolveRequest_Resolution {
 
 type ResolveResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Found         bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"` // The key was blocked.
+	Found         bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"` // The key had a queued change.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -818,27 +884,33 @@ func (*ProbeOriginResponse) Descriptor() ([]byte, []int) {
 
 // Change is a write or delete in an upload queue.
 type Change struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	Index      uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"` // Of its log entry, and thus the version that it gave the key.
-	UnixMs     int64                  `protobuf:"varint,2,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
-	Key        []byte                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"` // See layout.WrittenKey.
-	Delete     bool                   `protobuf:"varint,4,opt,name=delete,proto3" json:"delete,omitempty"`
-	Size       int64                  `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"`
-	Attributes []byte                 `protobuf:"bytes,6,opt,name=attributes,proto3" json:"attributes,omitempty"`
-	ValueId    []byte                 `protobuf:"bytes,7,opt,name=value_id,json=valueId,proto3" json:"value_id,omitempty"` // The upload that committed the value. Empty if the value is inline.
-	// The change must wait for those with an index of at most "after", and for the previous change
-	// of its key, if that was still queued.
-	After    uint64 `protobuf:"varint,8,opt,name=after,proto3" json:"after,omitempty"`
-	Previous uint64 `protobuf:"varint,9,opt,name=previous,proto3" json:"previous,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// These belong to the first write that the change stands for.
+	Index     uint64           `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"` // Of its log entry. It is the position in the queue.
+	UnixMs    int64            `protobuf:"varint,2,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
+	Key       []byte           `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"` // See layout.WrittenKey.
+	Delete    bool             `protobuf:"varint,4,opt,name=delete,proto3" json:"delete,omitempty"`
+	Log       bool             `protobuf:"varint,15,opt,name=log,proto3" json:"log,omitempty"` // Its upload is deferred, and puts of other keys do not wait for it.
+	Condition Change_Condition `protobuf:"varint,16,opt,name=condition,proto3,enum=kvd.v1.Change_Condition" json:"condition,omitempty"`
+	// These belong to the last write, which differs if others were merged into the change.
+	Version    uint64           `protobuf:"varint,17,opt,name=version,proto3" json:"version,omitempty"` // The index of its log entry.
+	Size       int64            `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"`
+	Attributes []byte           `protobuf:"bytes,6,opt,name=attributes,proto3" json:"attributes,omitempty"`
+	ValueId    []byte           `protobuf:"bytes,7,opt,name=value_id,json=valueId,proto3" json:"value_id,omitempty"` // The upload that committed the value. Empty if the value is inline.
+	Chunks     []*Change_Chunks `protobuf:"bytes,18,rep,name=chunks,proto3" json:"chunks,omitempty"`
+	// The value is inline, and is not stored because the next change's value begins with it.
+	IsPrefix bool `protobuf:"varint,19,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"`
 	// Another written key that had the same contents, and its version then.
-	SourceKey   []byte `protobuf:"bytes,10,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
-	SourceIndex uint64 `protobuf:"varint,11,opt,name=source_index,json=sourceIndex,proto3" json:"source_index,omitempty"`
-	UploadId    string `protobuf:"bytes,12,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"` // The multipart upload that was last created for it in the origin.
-	Attempts    uint32 `protobuf:"varint,13,opt,name=attempts,proto3" json:"attempts,omitempty"`                // Requests that were sent to make it visible and may have had that effect.
-	// If the key had no record, the version that the writer saw; see Precondition.unwritten_version.
-	UnwrittenVersion uint64 `protobuf:"varint,14,opt,name=unwritten_version,json=unwrittenVersion,proto3" json:"unwritten_version,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	SourceKey       []byte `protobuf:"bytes,10,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
+	SourceIndex     uint64 `protobuf:"varint,11,opt,name=source_index,json=sourceIndex,proto3" json:"source_index,omitempty"`
+	After           uint64 `protobuf:"varint,8,opt,name=after,proto3" json:"after,omitempty"`                                             // The changes up to this index were committed before it arrived.
+	Next            uint64 `protobuf:"varint,9,opt,name=next,proto3" json:"next,omitempty"`                                               // The index of the key's next change, if it has one.
+	Sealed          bool   `protobuf:"varint,14,opt,name=sealed,proto3" json:"sealed,omitempty"`                                          // Its upload has begun, so nothing more is merged into it.
+	UploadId        string `protobuf:"bytes,12,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`                       // The multipart upload that was last created for it in the origin.
+	Attempts        uint32 `protobuf:"varint,13,opt,name=attempts,proto3" json:"attempts,omitempty"`                                      // Requests to make it visible, from the first that got no error as its answer.
+	ReplacesOutside bool   `protobuf:"varint,20,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // One of them was to replace another program's object.
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Change) Reset() {
@@ -899,6 +971,27 @@ func (x *Change) GetDelete() bool {
 	return false
 }
 
+func (x *Change) GetLog() bool {
+	if x != nil {
+		return x.Log
+	}
+	return false
+}
+
+func (x *Change) GetCondition() Change_Condition {
+	if x != nil {
+		return x.Condition
+	}
+	return Change_CONDITION_UNTIL_STALE
+}
+
+func (x *Change) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
 func (x *Change) GetSize() int64 {
 	if x != nil {
 		return x.Size
@@ -920,18 +1013,18 @@ func (x *Change) GetValueId() []byte {
 	return nil
 }
 
-func (x *Change) GetAfter() uint64 {
+func (x *Change) GetChunks() []*Change_Chunks {
 	if x != nil {
-		return x.After
+		return x.Chunks
 	}
-	return 0
+	return nil
 }
 
-func (x *Change) GetPrevious() uint64 {
+func (x *Change) GetIsPrefix() bool {
 	if x != nil {
-		return x.Previous
+		return x.IsPrefix
 	}
-	return 0
+	return false
 }
 
 func (x *Change) GetSourceKey() []byte {
@@ -948,6 +1041,27 @@ func (x *Change) GetSourceIndex() uint64 {
 	return 0
 }
 
+func (x *Change) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+func (x *Change) GetNext() uint64 {
+	if x != nil {
+		return x.Next
+	}
+	return 0
+}
+
+func (x *Change) GetSealed() bool {
+	if x != nil {
+		return x.Sealed
+	}
+	return false
+}
+
 func (x *Change) GetUploadId() string {
 	if x != nil {
 		return x.UploadId
@@ -962,29 +1076,136 @@ func (x *Change) GetAttempts() uint32 {
 	return 0
 }
 
-func (x *Change) GetUnwrittenVersion() uint64 {
+func (x *Change) GetReplacesOutside() bool {
 	if x != nil {
-		return x.UnwrittenVersion
+		return x.ReplacesOutside
+	}
+	return false
+}
+
+// KeyChanges locates the queued changes of one key, which Change.next links.
+type KeyChanges struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	First         uint64                 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
+	Last          uint64                 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyChanges) Reset() {
+	*x = KeyChanges{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyChanges) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyChanges) ProtoMessage() {}
+
+func (x *KeyChanges) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyChanges.ProtoReflect.Descriptor instead.
+func (*KeyChanges) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *KeyChanges) GetFirst() uint64 {
+	if x != nil {
+		return x.First
 	}
 	return 0
+}
+
+func (x *KeyChanges) GetLast() uint64 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
+// Replacements counts the objects of other programs that a namespace has overwritten or deleted.
+type Replacements struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Objects       int64                  `protobuf:"varint,1,opt,name=objects,proto3" json:"objects,omitempty"`
+	LastKey       []byte                 `protobuf:"bytes,2,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Replacements) Reset() {
+	*x = Replacements{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Replacements) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Replacements) ProtoMessage() {}
+
+func (x *Replacements) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Replacements.ProtoReflect.Descriptor instead.
+func (*Replacements) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *Replacements) GetObjects() int64 {
+	if x != nil {
+		return x.Objects
+	}
+	return 0
+}
+
+func (x *Replacements) GetLastKey() []byte {
+	if x != nil {
+		return x.LastKey
+	}
+	return nil
 }
 
 // OriginState is what the origin had under a written key when the cluster last knew.
 type OriginState struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	Version        []byte                 `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"` // Empty if there was no object.
+	Version        []byte                 `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"` // Empty if there was no object, or if it is known only as "seen".
 	Size           int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
 	ModifiedUnixMs int64                  `protobuf:"varint,3,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
-	Index          uint64                 `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"` // The change that made this version, or zero if someone else did.
+	Index          uint64                 `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"` // The Change.version that made this version, or zero if someone else did.
 	// Until this time, the origin may still apply a request that was sent for an earlier change.
-	UnsettledUntilUnixMs int64 `protobuf:"varint,5,opt,name=unsettled_until_unix_ms,json=unsettledUntilUnixMs,proto3" json:"unsettled_until_unix_ms,omitempty"`
+	UnsettledUntilUnixMs int64  `protobuf:"varint,5,opt,name=unsettled_until_unix_ms,json=unsettledUntilUnixMs,proto3" json:"unsettled_until_unix_ms,omitempty"`
+	Seen                 uint64 `protobuf:"varint,6,opt,name=seen,proto3" json:"seen,omitempty"` // The Precondition.unwritten_version of the key's first change.
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
 
 func (x *OriginState) Reset() {
 	*x = OriginState{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -996,7 +1217,7 @@ func (x *OriginState) String() string {
 func (*OriginState) ProtoMessage() {}
 
 func (x *OriginState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1009,7 +1230,7 @@ func (x *OriginState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginState.ProtoReflect.Descriptor instead.
 func (*OriginState) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *OriginState) GetVersion() []byte {
@@ -1047,6 +1268,13 @@ func (x *OriginState) GetUnsettledUntilUnixMs() int64 {
 	return 0
 }
 
+func (x *OriginState) GetSeen() uint64 {
+	if x != nil {
+		return x.Seen
+	}
+	return 0
+}
+
 // WriteBackOp is the log entry with which a leader records its work on a queue.
 type WriteBackOp struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
@@ -1061,7 +1289,7 @@ type WriteBackOp struct {
 
 func (x *WriteBackOp) Reset() {
 	*x = WriteBackOp{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1073,7 +1301,7 @@ func (x *WriteBackOp) String() string {
 func (*WriteBackOp) ProtoMessage() {}
 
 func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1086,7 +1314,7 @@ func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp.ProtoReflect.Descriptor instead.
 func (*WriteBackOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WriteBackOp) GetNamespaceId() uint32 {
@@ -1128,7 +1356,7 @@ type Arrival struct {
 
 func (x *Arrival) Reset() {
 	*x = Arrival{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1140,7 +1368,7 @@ func (x *Arrival) String() string {
 func (*Arrival) ProtoMessage() {}
 
 func (x *Arrival) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1153,7 +1381,7 @@ func (x *Arrival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arrival.ProtoReflect.Descriptor instead.
 func (*Arrival) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Arrival) GetTerm() uint64 {
@@ -1170,21 +1398,75 @@ func (x *Arrival) GetCommit() uint64 {
 	return 0
 }
 
-// A step does nothing if its change or version no longer exists.
-type WriteBackOp_Step struct {
+// Chunks names an upload whose chunks a value uses.
+type Change_Chunks struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Action        WriteBackOp_Action     `protobuf:"varint,1,opt,name=action,proto3,enum=kvd.v1.WriteBackOp_Action" json:"action,omitempty"`
-	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"` // Of the change, or the version to evict or forget.
-	Key           []byte                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`      // To forget.
-	Origin        *OriginState           `protobuf:"bytes,4,opt,name=origin,proto3" json:"origin,omitempty"`
-	UploadId      string                 `protobuf:"bytes,5,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
+	UploadId      []byte                 `protobuf:"bytes,1,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
+	Bytes         int64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"` // In all of the upload's chunks.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
+func (x *Change_Chunks) Reset() {
+	*x = Change_Chunks{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Change_Chunks) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Change_Chunks) ProtoMessage() {}
+
+func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Change_Chunks.ProtoReflect.Descriptor instead.
+func (*Change_Chunks) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12, 0}
+}
+
+func (x *Change_Chunks) GetUploadId() []byte {
+	if x != nil {
+		return x.UploadId
+	}
+	return nil
+}
+
+func (x *Change_Chunks) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+// A step does nothing if its change or version no longer exists.
+type WriteBackOp_Step struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Action          WriteBackOp_Action     `protobuf:"varint,1,opt,name=action,proto3,enum=kvd.v1.WriteBackOp_Action" json:"action,omitempty"`
+	Index           uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"` // Of the change, or the version to evict or forget.
+	Key             []byte                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`      // To forget.
+	Origin          *OriginState           `protobuf:"bytes,4,opt,name=origin,proto3" json:"origin,omitempty"`
+	UploadId        string                 `protobuf:"bytes,5,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
+	ReplacesOutside bool                   `protobuf:"varint,6,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // Of an attempt.
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1196,7 +1478,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1209,7 +1491,7 @@ func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Step.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16, 0}
 }
 
 func (x *WriteBackOp_Step) GetAction() WriteBackOp_Action {
@@ -1247,6 +1529,13 @@ func (x *WriteBackOp_Step) GetUploadId() string {
 	return ""
 }
 
+func (x *WriteBackOp_Step) GetReplacesOutside() bool {
+	if x != nil {
+		return x.ReplacesOutside
+	}
+	return false
+}
+
 var File_kvd_v1_writeback_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_writeback_proto_rawDesc = "" +
@@ -1256,7 +1545,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x12\n" +
-	"\x04wait\x18\x04 \x01(\bR\x04wait\"\xb4\x02\n" +
+	"\x04wait\x18\x04 \x01(\bR\x04wait\"\xee\x02\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -1272,7 +1561,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x05error\x18\t \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\x12 \n" +
 	"\ferror_age_ms\x18\n" +
 	" \x01(\x03R\n" +
-	"errorAgeMs\"\xe4\x01\n" +
+	"errorAgeMs\x128\n" +
+	"\freplacements\x18\v \x01(\v2\x14.kvd.v1.ReplacementsR\freplacements\"\xe4\x01\n" +
 	"\x0eResolveRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12A\n" +
@@ -1306,54 +1596,79 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x03tag\x18\x01 \x01(\tR\x03tag\"7\n" +
 	"\x12ProbeOriginRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x15\n" +
-	"\x13ProbeOriginResponse\"\x8a\x03\n" +
+	"\x13ProbeOriginResponse\"\xf3\x05\n" +
 	"\x06Change\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x17\n" +
 	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\fR\x03key\x12\x16\n" +
-	"\x06delete\x18\x04 \x01(\bR\x06delete\x12\x12\n" +
+	"\x06delete\x18\x04 \x01(\bR\x06delete\x12\x10\n" +
+	"\x03log\x18\x0f \x01(\bR\x03log\x126\n" +
+	"\tcondition\x18\x10 \x01(\x0e2\x18.kvd.v1.Change.ConditionR\tcondition\x12\x18\n" +
+	"\aversion\x18\x11 \x01(\x04R\aversion\x12\x12\n" +
 	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x1e\n" +
 	"\n" +
 	"attributes\x18\x06 \x01(\fR\n" +
 	"attributes\x12\x19\n" +
-	"\bvalue_id\x18\a \x01(\fR\avalueId\x12\x14\n" +
-	"\x05after\x18\b \x01(\x04R\x05after\x12\x1a\n" +
-	"\bprevious\x18\t \x01(\x04R\bprevious\x12\x1d\n" +
+	"\bvalue_id\x18\a \x01(\fR\avalueId\x12-\n" +
+	"\x06chunks\x18\x12 \x03(\v2\x15.kvd.v1.Change.ChunksR\x06chunks\x12\x1b\n" +
+	"\tis_prefix\x18\x13 \x01(\bR\bisPrefix\x12\x1d\n" +
 	"\n" +
 	"source_key\x18\n" +
 	" \x01(\fR\tsourceKey\x12!\n" +
-	"\fsource_index\x18\v \x01(\x04R\vsourceIndex\x12\x1b\n" +
+	"\fsource_index\x18\v \x01(\x04R\vsourceIndex\x12\x14\n" +
+	"\x05after\x18\b \x01(\x04R\x05after\x12\x12\n" +
+	"\x04next\x18\t \x01(\x04R\x04next\x12\x16\n" +
+	"\x06sealed\x18\x0e \x01(\bR\x06sealed\x12\x1b\n" +
 	"\tupload_id\x18\f \x01(\tR\buploadId\x12\x1a\n" +
-	"\battempts\x18\r \x01(\rR\battempts\x12+\n" +
-	"\x11unwritten_version\x18\x0e \x01(\x04R\x10unwrittenVersion\"\xb2\x01\n" +
+	"\battempts\x18\r \x01(\rR\battempts\x12)\n" +
+	"\x10replaces_outside\x18\x14 \x01(\bR\x0freplacesOutside\x1a;\n" +
+	"\x06Chunks\x12\x1b\n" +
+	"\tupload_id\x18\x01 \x01(\fR\buploadId\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"l\n" +
+	"\tCondition\x12\x19\n" +
+	"\x15CONDITION_UNTIL_STALE\x10\x00\x12\x1b\n" +
+	"\x17CONDITION_KNOWN_OR_GONE\x10\x01\x12\x13\n" +
+	"\x0fCONDITION_KNOWN\x10\x02\x12\x12\n" +
+	"\x0eCONDITION_NONE\x10\x03\"6\n" +
+	"\n" +
+	"KeyChanges\x12\x14\n" +
+	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x12\n" +
+	"\x04last\x18\x02 \x01(\x04R\x04last\"C\n" +
+	"\fReplacements\x12\x18\n" +
+	"\aobjects\x18\x01 \x01(\x03R\aobjects\x12\x19\n" +
+	"\blast_key\x18\x02 \x01(\fR\alastKey\"\xc6\x01\n" +
 	"\vOriginState\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\fR\aversion\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12(\n" +
 	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x125\n" +
-	"\x17unsettled_until_unix_ms\x18\x05 \x01(\x03R\x14unsettledUntilUnixMs\"\x9c\x04\n" +
+	"\x17unsettled_until_unix_ms\x18\x05 \x01(\x03R\x14unsettledUntilUnixMs\x12\x12\n" +
+	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xd9\x04\n" +
 	"\vWriteBackOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12&\n" +
 	"\x0fsettled_unix_ms\x18\x03 \x01(\x03R\rsettledUnixMs\x12.\n" +
-	"\x05steps\x18\x04 \x03(\v2\x18.kvd.v1.WriteBackOp.StepR\x05steps\x1a\xac\x01\n" +
+	"\x05steps\x18\x04 \x03(\v2\x18.kvd.v1.WriteBackOp.StepR\x05steps\x1a\xd7\x01\n" +
 	"\x04Step\x122\n" +
 	"\x06action\x18\x01 \x01(\x0e2\x1a.kvd.v1.WriteBackOp.ActionR\x06action\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\fR\x03key\x12+\n" +
 	"\x06origin\x18\x04 \x01(\v2\x13.kvd.v1.OriginStateR\x06origin\x12\x1b\n" +
-	"\tupload_id\x18\x05 \x01(\tR\buploadId\"\xce\x01\n" +
+	"\tupload_id\x18\x05 \x01(\tR\buploadId\x12)\n" +
+	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\"\xe0\x01\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_LEARN\x10\x01\x12\x14\n" +
 	"\x10ACTION_OVERWRITE\x10\x02\x12\x10\n" +
 	"\fACTION_STAGE\x10\x03\x12\x12\n" +
-	"\x0eACTION_ATTEMPT\x10\x04\x12\x12\n" +
-	"\x0eACTION_REFUSED\x10\x05\x12\x11\n" +
+	"\x0eACTION_ATTEMPT\x10\x04\x12\x13\n" +
+	"\x0fACTION_ANSWERED\x10\x05\x12\x11\n" +
 	"\rACTION_FINISH\x10\x06\x12\x12\n" +
 	"\x0eACTION_DISCARD\x10\a\x12\x10\n" +
 	"\fACTION_EVICT\x10\b\x12\x11\n" +
-	"\rACTION_FORGET\x10\t\"5\n" +
+	"\rACTION_FORGET\x10\t\x12\x0f\n" +
+	"\vACTION_SEAL\x10\n" +
+	"\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
 	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xeb\x02\n" +
@@ -1378,53 +1693,60 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_writeback_proto_rawDescData
 }
 
-var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_kvd_v1_writeback_proto_goTypes = []any{
 	(ResolveRequest_Resolution)(0), // 0: kvd.v1.ResolveRequest.Resolution
-	(WriteBackOp_Action)(0),        // 1: kvd.v1.WriteBackOp.Action
-	(*BacklogRequest)(nil),         // 2: kvd.v1.BacklogRequest
-	(*Backlog)(nil),                // 3: kvd.v1.Backlog
-	(*ResolveRequest)(nil),         // 4: kvd.v1.ResolveRequest
-	(*ResolveResponse)(nil),        // 5: kvd.v1.ResolveResponse
-	(*PruneRequest)(nil),           // 6: kvd.v1.PruneRequest
-	(*PruneResponse)(nil),          // 7: kvd.v1.PruneResponse
-	(*EvictRequest)(nil),           // 8: kvd.v1.EvictRequest
-	(*EvictResponse)(nil),          // 9: kvd.v1.EvictResponse
-	(*SendPartRequest)(nil),        // 10: kvd.v1.SendPartRequest
-	(*SendPartResponse)(nil),       // 11: kvd.v1.SendPartResponse
-	(*ProbeOriginRequest)(nil),     // 12: kvd.v1.ProbeOriginRequest
-	(*ProbeOriginResponse)(nil),    // 13: kvd.v1.ProbeOriginResponse
-	(*Change)(nil),                 // 14: kvd.v1.Change
-	(*OriginState)(nil),            // 15: kvd.v1.OriginState
-	(*WriteBackOp)(nil),            // 16: kvd.v1.WriteBackOp
-	(*Arrival)(nil),                // 17: kvd.v1.Arrival
-	(*WriteBackOp_Step)(nil),       // 18: kvd.v1.WriteBackOp.Step
-	(*ItemError)(nil),              // 19: kvd.v1.ItemError
+	(Change_Condition)(0),          // 1: kvd.v1.Change.Condition
+	(WriteBackOp_Action)(0),        // 2: kvd.v1.WriteBackOp.Action
+	(*BacklogRequest)(nil),         // 3: kvd.v1.BacklogRequest
+	(*Backlog)(nil),                // 4: kvd.v1.Backlog
+	(*ResolveRequest)(nil),         // 5: kvd.v1.ResolveRequest
+	(*ResolveResponse)(nil),        // 6: kvd.v1.ResolveResponse
+	(*PruneRequest)(nil),           // 7: kvd.v1.PruneRequest
+	(*PruneResponse)(nil),          // 8: kvd.v1.PruneResponse
+	(*EvictRequest)(nil),           // 9: kvd.v1.EvictRequest
+	(*EvictResponse)(nil),          // 10: kvd.v1.EvictResponse
+	(*SendPartRequest)(nil),        // 11: kvd.v1.SendPartRequest
+	(*SendPartResponse)(nil),       // 12: kvd.v1.SendPartResponse
+	(*ProbeOriginRequest)(nil),     // 13: kvd.v1.ProbeOriginRequest
+	(*ProbeOriginResponse)(nil),    // 14: kvd.v1.ProbeOriginResponse
+	(*Change)(nil),                 // 15: kvd.v1.Change
+	(*KeyChanges)(nil),             // 16: kvd.v1.KeyChanges
+	(*Replacements)(nil),           // 17: kvd.v1.Replacements
+	(*OriginState)(nil),            // 18: kvd.v1.OriginState
+	(*WriteBackOp)(nil),            // 19: kvd.v1.WriteBackOp
+	(*Arrival)(nil),                // 20: kvd.v1.Arrival
+	(*Change_Chunks)(nil),          // 21: kvd.v1.Change.Chunks
+	(*WriteBackOp_Step)(nil),       // 22: kvd.v1.WriteBackOp.Step
+	(*ItemError)(nil),              // 23: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	19, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
-	0,  // 1: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	18, // 2: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	1,  // 3: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	15, // 4: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	2,  // 5: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	4,  // 6: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	6,  // 7: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
-	8,  // 8: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	10, // 9: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	12, // 10: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	3,  // 11: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	5,  // 12: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	7,  // 13: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	9,  // 14: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	11, // 15: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	13, // 16: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	11, // [11:17] is the sub-list for method output_type
-	5,  // [5:11] is the sub-list for method input_type
-	5,  // [5:5] is the sub-list for extension type_name
-	5,  // [5:5] is the sub-list for extension extendee
-	0,  // [0:5] is the sub-list for field type_name
+	23, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	17, // 1: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
+	0,  // 2: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
+	1,  // 3: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
+	21, // 4: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	22, // 5: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	2,  // 6: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
+	18, // 7: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	3,  // 8: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	5,  // 9: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	7,  // 10: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
+	9,  // 11: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	11, // 12: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	13, // 13: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 14: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	6,  // 15: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	8,  // 16: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
+	10, // 17: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	12, // 18: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	14, // 19: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	14, // [14:20] is the sub-list for method output_type
+	8,  // [8:14] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }
@@ -1438,8 +1760,8 @@ func file_kvd_v1_writeback_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   17,
+			NumEnums:      3,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

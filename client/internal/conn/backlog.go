@@ -16,6 +16,9 @@ type Backlog struct {
 	Limit      int64         `json:"limit_bytes"`
 	BlockedKey string        `json:"blocked_key,omitempty"`
 	Err        error         `json:"-"`
+
+	Replaced     int64  `json:"replaced_objects"`
+	LastReplaced string `json:"last_replaced_key,omitempty"`
 }
 
 // BacklogOf converts a node's report, which may be nil.
@@ -23,6 +26,7 @@ func BacklogOf(b *kvdv1.Backlog) Backlog {
 	backlog := Backlog{
 		Changes: b.GetChanges(), Bytes: b.GetBytes(), SentBytes: b.GetSentBytes(), Limit: b.GetLimitBytes(),
 		Age: time.Duration(b.GetAgeMs()) * time.Millisecond, BlockedKey: string(b.GetBlockedKey()),
+		Replaced: b.GetReplacements().GetObjects(), LastReplaced: string(b.GetReplacements().GetLastKey()),
 	}
 	if e := b.GetError(); e != nil {
 		backlog.Err = &Error{Class: cmp.Or(classes[e.GetDetail().GetReason()], ErrUnavailable), Detail: e.GetDetail(), Message: e.GetMessage()}

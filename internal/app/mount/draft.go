@@ -45,6 +45,7 @@ type draft struct {
 	tree      tree
 	key       string // empty if the file has no name and will never be committed
 	condition condition
+	log       bool        // the file was written with O_APPEND
 	original  client.Info // of the version that was opened, unless it was truncated to nothing
 
 	size    int64
@@ -94,6 +95,7 @@ func (d *draft) write(p []byte, off int64) error {
 // begin creates the Writer, which starts with the original contents if appending is set.
 func (d *draft) begin(appending bool) error {
 	opts := []client.WriteOption{client.ContentType(d.original.ContentType), client.Metadata(d.original.Metadata)}
+	opts = append(opts, client.AsLog(d.log))
 	switch d.condition {
 	case ifAbsent:
 		opts = append(opts, client.IfAbsent())
@@ -106,7 +108,7 @@ func (d *draft) begin(appending bool) error {
 		if err != nil {
 			return err
 		}
-		opts = append(opts, client.IfVersion(current.Version))
+		opts = append(opts, client.IfUnchanged(current.Version))
 	}
 	var err error
 	d.writer, err = d.tree.create(d.key, appending, opts...)

@@ -200,6 +200,7 @@ func (f *file) modifyLocked(appending bool, modify func(*draft) error) error {
 	if f.inodes.snapshot(f.node).unlinked {
 		f.draft.key = ""
 	}
+	f.draft.log = f.draft.log || appending
 	if err := modify(f.draft); err != nil {
 		return f.discardLocked(err)
 	}

@@ -228,7 +228,7 @@ func (t tree) holdsOnly(dir, key string) (bool, error) {
 func (t tree) mark(dir string) error {
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err := t.client.Put(ctx, []byte(dir), nil, client.IfAbsent())
+	_, err := t.client.Put(ctx, []byte(dir), nil, client.IfUnchanged(0))
 	return err
 }
 
@@ -350,7 +350,7 @@ func (t tree) copyItem(item client.Item, to string) error {
 func (t tree) removeItem(item client.Item) error {
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err := t.client.Delete(ctx, item.Key, client.IfVersion(item.Version))
+	_, err := t.client.Delete(ctx, item.Key, client.IfUnchanged(item.Version))
 	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrConflict) {
 		return nil
 	}

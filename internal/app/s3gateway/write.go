@@ -196,7 +196,7 @@ func (bucketBackend) CopyObject(ctx context.Context, in s3response.CopyObjectInp
 			return out, s3err.GetAPIError(s3err.ErrInvalidCopyDest)
 		}
 		// Changing the attributes must not bring back contents that were overwritten meanwhile.
-		opts = append(opts, client.IfVersion(src.Info().Version))
+		opts = append(opts, client.IfUnchanged(src.Info().Version))
 	}
 	w, err := r.create(*in.Bucket, *in.Key, opts)
 	if err != nil {

@@ -143,13 +143,23 @@ func testWriteBack(t *testing.T, bucket realBucket, reader string, setQuota func
 	run("flush")
 	bucket.requireHolds(t, want)
 
-	theirs := maps.Clone(want)
-	theirs["latest"] = []byte("theirs")
-	bucket.put(t, "latest", theirs["latest"])
+	bucket.put(t, "latest", []byte("theirs"))
 	put("latest", 12)
-	c.kvctl(t, "-n", "runs", "flush").failed(t, 4, "latest", "resolve")
+	run("flush")
+	bucket.requireHolds(t, want)
+
+	bucket.put(t, "lock", []byte("theirs"))
+	run("refresh")
+	run("del", "lock")
+	run("flush")
+	theirs := maps.Clone(want)
+	theirs["lock"] = []byte("theirs")
+	bucket.put(t, "lock", theirs["lock"])
+	run("put", "lock", "ours", "--if-absent")
+	c.kvctl(t, "-n", "runs", "flush").failed(t, 4, "lock", "resolve")
 	bucket.requireHolds(t, theirs)
-	run("resolve", "latest", "--overwrite")
+	run("resolve", "lock", "--overwrite")
+	want["lock"] = []byte("ours")
 
 	if setQuota != nil {
 		setQuota(1 << 10)

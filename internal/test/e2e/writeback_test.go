@@ -5,6 +5,7 @@ package e2e
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -58,8 +59,10 @@ func TestKvctlWriteBack(t *testing.T) {
 	require.Contains(t, run("stat", "a", "-o", "json"), `"uploaded": true`)
 
 	for key, resolution := range map[string]struct{ flag, want string }{"a": {"--overwrite", "ours"}, "b": {"--discard", "theirs"}} {
+		version := strings.TrimSpace(run("put", key, "first"))
+		run("flush")
 		bucket.Put("runs/"+key, []byte("theirs"))
-		run("put", key, "ours")
+		run("put", key, "ours", "--if-version", version)
 		try("flush").failed(t, 4, "resolve")
 		try("resolve", key).failed(t, 2, "--overwrite")
 		run("resolve", key, resolution.flag)
@@ -67,6 +70,12 @@ func TestKvctlWriteBack(t *testing.T) {
 		require.Equal(t, resolution.want, stored(key))
 		require.Equal(t, resolution.want, run("get", key))
 	}
+
+	bucket.Put("runs/a", []byte("theirs"))
+	run("put", "a", "unconditional")
+	run("flush")
+	require.Equal(t, "unconditional", stored("a"))
+	require.Contains(t, run("namespace", "ls"), "2 outside objects")
 
 	run("put", "tmp/shard", "weights")
 	run("put", "tmp/.done", "")

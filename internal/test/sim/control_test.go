@@ -27,7 +27,11 @@ const checkTimeout = 5 * time.Second
 // rareVariants lists the deliberate bugs (see internal/chaos) that the simulator does not reliably
 // trigger within a few hundred seeds. They run only when -variant names them; "make chaos" checks
 // them with jepsen --control.
-var rareVariants = []string{"overwrite-reversed", "snapshot-unannounced"}
+var rareVariants = []string{
+	"overwrite-reversed", "snapshot-unannounced",
+	// The simulator has no writable namespaces.
+	"upload-unordered", "key-unordered", "merged-across", "log-unordered", "delete-before-log", "late-request-ignored",
+}
 
 // focusOf maps each deliberate bug that random faults rarely expose to a scenario that does.
 var focusOf = map[chaos.Variant]string{

@@ -14,10 +14,12 @@ import (
 
 // Kinds of auxiliary records for written keys (see layout.WrittenKey), shown as in uploads.go.
 const (
-	auxChange     = 'q' // namespace ID | log index -> Change
-	auxSuperseded = 's' // namespace ID | log index -> data of a queued value that its key no longer has
-	auxClean      = 'k' // namespace ID | log index -> Change whose value the key and the origin both have
-	auxOrigin     = 'o' // written key -> OriginState
+	auxChange       = 'q' // namespace ID | log index -> Change
+	auxSuperseded   = 's' // namespace ID | version -> data of a queued value that its key no longer has
+	auxClean        = 'k' // namespace ID | version -> Change whose value the key and the origin both have
+	auxKeyChanges   = 'e' // written key that has queued changes -> KeyChanges
+	auxOrigin       = 'o' // written key -> OriginState
+	auxReplacements = 'n' // watermark key -> Replacements
 
 	changeKeyLen = 4 + 8
 )
@@ -57,6 +59,34 @@ func loadOriginState(r stateReader, key []byte) (*kvdv1.OriginState, error) {
 		return nil, err
 	}
 	return state, nil
+}
+
+// loadRecord decodes a record. It leaves the message empty if there is none.
+func loadRecord(r stateReader, kind byte, key []byte, record proto.Message) error {
+	value, _, err := r.GetAux(kind, key)
+	if err != nil {
+		return err
+	}
+	return decodeRecord(value, record)
+}
+
+func loadKeyChanges(r stateReader, key []byte) (*kvdv1.KeyChanges, error) {
+	ends := &kvdv1.KeyChanges{}
+	return ends, loadRecord(r, auxKeyChanges, key, ends)
+}
+
+func updateKeyChanges(b *engine.Batch, key []byte, update func(*kvdv1.KeyChanges)) error {
+	ends, err := loadKeyChanges(b, key)
+	if err != nil {
+		return err
+	}
+	update(ends)
+	return putRecord(b, auxKeyChanges, key, ends)
+}
+
+func loadReplacements(r stateReader, namespace uint32) (*kvdv1.Replacements, error) {
+	replacements := &kvdv1.Replacements{}
+	return replacements, loadRecord(r, auxReplacements, layout.WatermarkKey(namespace), replacements)
 }
 
 // scanChanges calls f for a namespace's records of kind auxChange or auxClean, from the given index on,
@@ -138,20 +168,29 @@ func (q Queue) Change(index uint64) (*kvdv1.Change, error) {
 	return loadChange(q.shard.Store, auxChange, q.namespace, index)
 }
 
-// changesOf returns the queued changes of a written key, newest first.
+// ChangesOf returns the queued changes of a written key, oldest first.
+func (q Queue) ChangesOf(key []byte) ([]*kvdv1.Change, error) {
+	return changesOf(q.shard.Store, q.namespace, key)
+}
+
 func changesOf(r stateReader, namespace uint32, key []byte) (changes []*kvdv1.Change, err error) {
-	v, _, _, err := r.Stat(namespace, key)
+	ends, err := loadKeyChanges(r, key)
 	if err != nil {
 		return nil, err
 	}
-	for index := v.Version; ; {
+	for index := ends.First; ; {
 		c, err := loadChange(r, auxChange, namespace, index)
 		if c == nil {
 			return changes, err
 		}
 		changes = append(changes, c)
-		index = c.Previous
+		index = c.Next
 	}
+}
+
+// Replacements counts the objects of other programs that finished changes have replaced.
+func (q Queue) Replacements() (*kvdv1.Replacements, error) {
+	return loadReplacements(q.shard.Store, q.namespace)
 }
 
 // OriginState returns what the origin had under a written key, or nil if that is not known yet.
@@ -162,16 +201,39 @@ func (q Queue) OriginState(key []byte) (*kvdv1.OriginState, error) {
 // ErrValueLost means that a queued write has no data, because a recovery could not read it.
 var ErrValueLost = errors.New("the value was lost")
 
-// Data returns the inline value or the manifest that a queued write stored.
+// Data returns the inline value or the manifest of a sealed write.
 func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
+	for holder := c; ; {
+		index := holder.Next
+		if !holder.IsPrefix {
+			data, ok, err := q.storedData(holder)
+			switch {
+			case err != nil:
+				return nil, err
+			case ok && isInline(c):
+				return data[:c.Size], nil
+			case ok:
+				return data, nil
+			}
+			index = holder.Index // the key has been appended to since the holder was read
+		}
+		current, err := q.Change(index)
+		if err != nil {
+			return nil, err
+		}
+		if current == nil || proto.Equal(current, holder) {
+			return nil, ErrValueLost
+		}
+		holder = current
+	}
+}
+
+// storedData returns the data of a change's version, if that is stored by itself.
+func (q Queue) storedData(c *kvdv1.Change) (data []byte, ok bool, err error) {
 	// The key is read first, because the data moves from there to the other record.
 	v, _, err := q.shard.Store.Get(q.namespace, c.Key)
-	if err != nil || v.Version == c.Index {
-		return v.Data, err
+	if err != nil || v.Version == c.Version {
+		return v.Data, err == nil, err
 	}
-	data, ok, err := q.shard.Store.GetAux(auxSuperseded, changeKey(q.namespace, c.Index))
-	if err == nil && !ok {
-		err = ErrValueLost
-	}
-	return data, err
+	return q.shard.Store.GetAux(auxSuperseded, changeKey(q.namespace, c.Version))
 }

@@ -176,7 +176,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	if err = usage.addChanges(s.Store); err != nil {
 		return err
 	}
-	s.usage.set(usage.byNamespace)
+	s.usage.set(&usage)
 	for id, l := range loads {
 		l.Commit()
 		delete(loads, id)

@@ -22,7 +22,8 @@ type Usage struct {
 	// on what a client has put in a manifest.
 	ChunkBytes int64
 
-	// The size of an upload queue, and of the values that have left it and can be evicted.
+	// The size of an upload queue, and of the values that have left it and can be evicted. Bytes that
+	// several queued changes share count once.
 	DirtyChanges, DirtyBytes, CleanBytes int64
 }
 
@@ -31,6 +32,8 @@ type Usage struct {
 type usageTable struct {
 	mu          sync.Mutex
 	byNamespace map[uint32]Usage
+	// queuedChunks counts the queued changes that use each upload's chunks. Guarded by the apply lock.
+	queuedChunks map[string]int64
 }
 
 // chargedSize returns the bytes that a value with the given stored size counts for, without chunks.
@@ -77,11 +80,34 @@ func (t *usageTable) addUploads(store *engine.Group) error {
 
 // addChange is like add for a record of kind auxChange or auxClean.
 func (t *usageTable) addChange(namespace uint32, kind byte, c *kvdv1.Change, sign int64) {
-	u := Usage{DirtyChanges: 1, DirtyBytes: c.Size}
 	if kind == auxClean {
-		u = Usage{CleanBytes: c.Size}
+		t.update(namespace, Usage{CleanBytes: c.Size}, sign)
+		return
+	}
+	u := Usage{DirtyChanges: 1}
+	if isInline(c) && !c.IsPrefix {
+		u.DirtyBytes = c.Size
+	}
+	for _, chunks := range c.Chunks {
+		if t.countChunks(string(chunks.UploadId), sign) {
+			u.DirtyBytes += chunks.Bytes
+		}
 	}
 	t.update(namespace, u, sign)
+}
+
+// countChunks adds or removes a user of an upload's chunks, and reports whether it is the only one.
+func (t *usageTable) countChunks(id string, sign int64) (only bool) {
+	if t.queuedChunks == nil {
+		t.queuedChunks = map[string]int64{}
+	}
+	before := t.queuedChunks[id]
+	after := before + sign
+	t.queuedChunks[id] = after
+	if after == 0 {
+		delete(t.queuedChunks, id)
+	}
+	return before == 0 || after == 0
 }
 
 func (t *usageTable) addChanges(store *engine.Group) error {
@@ -119,10 +145,12 @@ func (t *usageTable) update(namespace uint32, change Usage, sign int64) {
 	t.byNamespace[namespace] = u
 }
 
-func (t *usageTable) set(byNamespace map[uint32]Usage) {
+// set replaces the table's contents with those of another, which must not be used again.
+func (t *usageTable) set(other *usageTable) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.byNamespace = byNamespace
+	t.byNamespace = other.byNamespace
+	t.queuedChunks = other.queuedChunks
 }
 
 // Usage returns the shard's usage for a namespace.

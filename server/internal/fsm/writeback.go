@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -11,21 +12,31 @@ import (
 )
 
 // The entry that changes a written key also queues a Change, which package writeback repeats in the
-// origin. This file applies both kinds of entries; queue.go has the records.
+// origin. This file applies both kinds of entries; merge.go combines changes, and queue.go has the
+// records. A change that is not a log is called ordered.
 //
 // Invariants:
 //
 //  1. A queued write keeps its data, whatever happens to its key: inline data moves to an auxSuperseded
-//     record, and the upload of a large value does not retire.
+//     record or is a prefix of the next change's, and the upload of a large value does not retire.
 //  2. A key that has a queued change or an origin state has a record, if only a tombstone.
 //  3. No queued change has an index at or below the watermark.
+//  4. The changes of a key leave the queue in order, and only the first can be sealed.
 
 // enqueuePut queues a put that is about to store v.
 func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine.Value) error {
-	c := &kvdv1.Change{Index: v.Version, UnixMs: now, Key: op.GetKey(), Size: int64(len(v.Data)), Attributes: v.Attributes}
+	c := &kvdv1.Change{
+		Index:      v.Version,
+		UnixMs:     now,
+		Key:        op.GetKey(),
+		Log:        op.GetLog(),
+		Size:       int64(len(v.Data)),
+		Attributes: v.Attributes,
+	}
 	if m, ok := manifestOf(v); ok {
 		c.Size = m.Size
 		c.ValueId = m.ID[:]
+		c.Chunks = chunksOf(m)
 		source, _, _, err := statWithManifest(b, op.GetNamespaceId(), op.GetSourceKey())
 		if err != nil {
 			return err
@@ -35,13 +46,25 @@ func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine
 			c.SourceIndex = source.Version
 		}
 	}
-	return s.enqueue(b, op, c)
+	return s.enqueue(b, op, c, v.Data)
+}
+
+// chunksOf returns the distinct uploads that hold a large value's bytes.
+func chunksOf(m layout.Manifest) (chunks []*kvdv1.Change_Chunks) {
+	seen := map[layout.ValueID]bool{}
+	for _, e := range m.Slice(0, m.Size) {
+		if !seen[e.ID] {
+			seen[e.ID] = true
+			chunks = append(chunks, &kvdv1.Change_Chunks{UploadId: e.ID[:], Bytes: e.UploadSize})
+		}
+	}
+	return chunks
 }
 
 // deleteWritten replaces a written key's value, which may exist only in the origin, by a tombstone.
 func (s *Shard) deleteWritten(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) error {
 	c := &kvdv1.Change{Index: index, UnixMs: now, Key: op.GetKey(), Delete: true}
-	if err := s.enqueue(b, op, c); err != nil {
+	if err := s.enqueue(b, op, c, nil); err != nil {
 		return err
 	}
 	tombstone := engine.Value{Data: layout.Tombstone().Encode(), Flags: layout.FlagManifest, Version: index, ModTime: now}
@@ -54,9 +77,12 @@ type queuedWrite interface {
 	GetArrival() *kvdv1.Arrival
 }
 
-// enqueue adds the change that op makes to the queue. Its key must still have the previous value.
-func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change) error {
+// enqueue adds the change that op makes to the queue. Its key must still have the previous value. data is
+// what the key is about to store.
+func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data []byte) error {
 	namespace := op.GetNamespaceId()
+	c.Version = c.Index
+	c.Condition = conditionOf(op.GetPrecondition(), c.Log)
 	// What was committed only after the write had arrived was concurrent with it. Another term's leader
 	// may have acknowledged more than this node knew, so then the change waits for everything.
 	c.After = c.Index - 1
@@ -67,46 +93,76 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change) error 
 	if err != nil {
 		return err
 	}
-	if !stored {
-		c.UnwrittenVersion = op.GetPrecondition().GetUnwrittenVersion()
-	}
-	if !stored && op.GetPrecondition().GetIfAbsent() { // the writer does not mean to replace any object
-		if err := putRecord(b, auxOrigin, c.Key, &kvdv1.OriginState{}); err != nil {
+	if p := op.GetPrecondition(); !stored && p != nil { // the writer has looked the key up
+		if err := putRecord(b, auxOrigin, c.Key, &kvdv1.OriginState{Seen: p.GetUnwrittenVersion()}); err != nil {
 			return err
 		}
 	}
-	previous, err := loadChange(b, auxChange, namespace, old.Version)
-	switch {
-	case err != nil:
-	case previous == nil:
-		err = s.dropClean(b, namespace, old.Version)
-	default:
-		c.Previous = old.Version
-		err = supersede(b, namespace, previous)
-	}
+	ends, err := loadKeyChanges(b, c.Key)
 	if err != nil {
 		return err
 	}
+	last, err := loadChange(b, auxChange, namespace, ends.Last)
+	switch {
+	case err != nil:
+		return err
+	case last != nil:
+		return s.follow(b, namespace, last, c, data)
+	}
+	return errors.Join(
+		s.dropClean(b, namespace, old.Version),
+		putRecord(b, auxKeyChanges, c.Key, &kvdv1.KeyChanges{First: c.Index, Last: c.Index}),
+		s.saveChange(b, namespace, c),
+	)
+}
+
+// conditionOf returns the condition with which the origin gets a write.
+func conditionOf(p *kvdv1.Precondition, log bool) kvdv1.Change_Condition {
+	switch {
+	case !p.GetIfAbsent() && p.GetIfVersion() == 0:
+		return kvdv1.Change_CONDITION_UNTIL_STALE
+	case !p.GetClusterOnly():
+		return kvdv1.Change_CONDITION_KNOWN
+	case log:
+		return kvdv1.Change_CONDITION_KNOWN_OR_GONE
+	}
+	return kvdv1.Change_CONDITION_UNTIL_STALE
+}
+
+// saveChange stores a new or modified change, and updates its namespace's usage.
+func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
+	old, err := loadChange(b, auxChange, namespace, c.Index)
+	if err != nil {
+		return err
+	}
+	// In this order, a concurrent reader of the usage never sees too little.
 	s.usage.addChange(namespace, auxChange, c, +1)
+	if old != nil {
+		s.usage.addChange(namespace, auxChange, old, -1)
+	}
 	return putRecord(b, auxChange, changeKey(namespace, c.Index), c)
 }
 
-// supersede saves the data of a queued change whose key is about to get another value.
-func supersede(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
-	if c.Delete {
-		return nil
-	}
-	v, _, err := b.Get(namespace, c.Key)
-	if err != nil {
-		return err
-	}
-	return b.PutAux(auxSuperseded, changeKey(namespace, c.Index), v.Data)
+// deleteChange undoes saveChange. c must be as it was saved.
+func (s *Shard) deleteChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
+	s.usage.addChange(namespace, auxChange, c, -1)
+	return b.DeleteAux(auxChange, changeKey(namespace, c.Index))
 }
 
+// dequeue removes the first change of a key.
 func (s *Shard) dequeue(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
-	s.usage.addChange(namespace, auxChange, c, -1)
-	key := changeKey(namespace, c.Index)
-	if err := errors.Join(b.DeleteAux(auxChange, key), b.DeleteAux(auxSuperseded, key)); err != nil || len(c.ValueId) == 0 {
+	if err := errors.Join(s.deleteChange(b, namespace, c), s.releaseData(b, namespace, c)); err != nil {
+		return err
+	}
+	if c.Next == 0 {
+		return b.DeleteAux(auxKeyChanges, c.Key)
+	}
+	return updateKeyChanges(b, c.Key, func(ends *kvdv1.KeyChanges) { ends.First = c.Next })
+}
+
+// releaseData stops keeping a change's data for the queue.
+func (s *Shard) releaseData(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
+	if err := b.DeleteAux(auxSuperseded, changeKey(namespace, c.Version)); err != nil || len(c.ValueId) == 0 {
 		return err
 	}
 	rec, err := loadUpload(b, auxUpload, c.ValueId)
@@ -152,7 +208,7 @@ func (s *Shard) dropWritten(b *engine.Batch, namespace uint32, key []byte) error
 			return err
 		}
 	}
-	return errors.Join(s.dropClean(b, namespace, v.Version), b.DeleteAux(auxOrigin, key))
+	return errors.Join(s.dropClean(b, namespace, v.Version), b.DeleteAux(auxOrigin, key), b.DeleteAux(auxReplacements, key))
 }
 
 // applyWriteBack applies the steps of op. It reports a conflict if op is from an earlier term.
@@ -194,35 +250,55 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 	}
 	origin := step.GetOrigin()
 	state := &kvdv1.OriginState{
-		Version: origin.GetVersion(), Size: origin.GetSize(), ModifiedUnixMs: origin.GetModifiedUnixMs(),
+		Version:              origin.GetVersion(),
+		Size:                 origin.GetSize(),
+		ModifiedUnixMs:       origin.GetModifiedUnixMs(),
 		UnsettledUntilUnixMs: known.GetUnsettledUntilUnixMs(),
 	}
 	switch step.GetAction() {
 	case kvdv1.WriteBackOp_ACTION_LEARN:
 		return putRecord(b, auxOrigin, c.Key, cmp.Or(known, state))
-	case kvdv1.WriteBackOp_ACTION_OVERWRITE:
-		return putRecord(b, auxOrigin, c.Key, state)
+	case kvdv1.WriteBackOp_ACTION_SEAL:
+		return s.seal(b, namespace, c)
 	case kvdv1.WriteBackOp_ACTION_FINISH:
-		state.Index = c.Index
+		state.Index = c.Version
 		if strayRequests(c, 1) {
 			state.UnsettledUntilUnixMs = op.GetSettledUnixMs()
 		}
 		return s.finish(b, namespace, c, state)
 	case kvdv1.WriteBackOp_ACTION_DISCARD:
+		if origin == nil && (known == nil || known.Seen != 0) {
+			return s.discardUnknown(b, index, namespace, c)
+		}
+		if origin == nil {
+			state = known
+		}
 		if strayRequests(c, 0) {
 			state.UnsettledUntilUnixMs = op.GetSettledUnixMs()
 		}
 		return s.discard(b, index, namespace, c, state)
+	case kvdv1.WriteBackOp_ACTION_OVERWRITE:
+		c.Condition = kvdv1.Change_CONDITION_NONE
 	case kvdv1.WriteBackOp_ACTION_STAGE:
 		c.UploadId = step.GetUploadId()
 	case kvdv1.WriteBackOp_ACTION_ATTEMPT:
 		c.Attempts++
-	case kvdv1.WriteBackOp_ACTION_REFUSED:
-		c.Attempts = max(c.Attempts, 1) - 1
+		c.ReplacesOutside = c.ReplacesOutside || step.GetReplacesOutside()
+		if known == nil || known.Seen != 0 || !bytes.Equal(known.Version, state.Version) {
+			if err := putRecord(b, auxOrigin, c.Key, state); err != nil {
+				return err
+			}
+		}
+	case kvdv1.WriteBackOp_ACTION_ANSWERED:
+		// After a request without an answer, this one must count: if the origin turns out to have the
+		// change, this one may have made it, and the other may still be on its way.
+		if c.Attempts == 1 {
+			c.Attempts = 0
+		}
 	default:
 		return fmt.Errorf("%w: unknown write-back action %v; upgrade kvd on this node", engine.ErrCorrupt, step.GetAction())
 	}
-	return putRecord(b, auxChange, changeKey(namespace, c.Index), c)
+	return s.saveChange(b, namespace, c)
 }
 
 // strayRequests reports whether the origin may yet apply a request for c, given how many it has applied.
@@ -236,13 +312,28 @@ func (s *Shard) finish(b *engine.Batch, namespace uint32, c *kvdv1.Change, state
 	if err := errors.Join(s.dequeue(b, namespace, c), putRecord(b, auxOrigin, c.Key, state)); err != nil {
 		return err
 	}
+	if c.ReplacesOutside {
+		if err := countReplacement(b, namespace, c.Key); err != nil {
+			return err
+		}
+	}
 	current, _, _, err := b.Stat(namespace, c.Key)
-	if err != nil || current.Version != c.Index || len(state.Version) == 0 {
+	if err != nil || current.Version != c.Version || len(state.Version) == 0 {
 		return err
 	}
-	clean := &kvdv1.Change{Index: c.Index, Key: c.Key, Size: c.Size}
+	clean := &kvdv1.Change{Index: c.Version, Key: c.Key, Size: c.Size}
 	s.usage.addChange(namespace, auxClean, clean, +1)
-	return putRecord(b, auxClean, changeKey(namespace, c.Index), clean)
+	return putRecord(b, auxClean, changeKey(namespace, clean.Index), clean)
+}
+
+func countReplacement(b *engine.Batch, namespace uint32, key []byte) error {
+	r, err := loadReplacements(b, namespace)
+	if err != nil {
+		return err
+	}
+	r.Objects++
+	r.LastKey = layout.WrittenName(key)
+	return putRecord(b, auxReplacements, layout.WatermarkKey(namespace), r)
 }
 
 // discard drops a change. If it is the key's latest, the key becomes what the origin has. Removing the
@@ -251,14 +342,22 @@ func (s *Shard) discard(b *engine.Batch, index uint64, namespace uint32, c *kvdv
 	if err := errors.Join(s.dequeue(b, namespace, c), putRecord(b, auxOrigin, c.Key, state)); err != nil {
 		return err
 	}
-	current, _, stored, err := b.Stat(namespace, c.Key) // a recovery can have lost the record
-	if err != nil || stored && current.Version != c.Index {
-		return err
+	if c.Next != 0 {
+		return nil
 	}
 	v := s.placeholder(namespace, c.Key, state)
 	v.Version = index
 	v.ModTime = state.ModifiedUnixMs
 	return s.replace(b, index, namespace, c.Key, v)
+}
+
+// discardUnknown is like discard for a key whose version in the origin is not known. No request has been
+// sent for it, so reads can go back to what they saw before it was written.
+func (s *Shard) discardUnknown(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change) error {
+	if err := s.dequeue(b, namespace, c); err != nil || c.Next != 0 {
+		return err
+	}
+	return s.remove(b, index, namespace, c.Key, 0, layout.StateDeleted)
 }
 
 // placeholder returns the stub or tombstone for a key's state in the origin.

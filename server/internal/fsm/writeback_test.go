@@ -73,7 +73,7 @@ func (r *fixture) manifestAt(name string) (layout.Object, layout.Manifest) {
 
 func TestQueueKeepsReplacedValues(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	r.putWritten("k", "one")
+	r.step(kvdv1.WriteBackOp_ACTION_SEAL, r.putWritten("k", "one").Version, "")
 	large := r.putLarge(1, "k", "second")
 	r.deleteWritten("k", 0)
 	require.True(t, r.survivesSweep(1, 1000) && r.survivesSweep(1, 2000), "queued")
@@ -87,7 +87,7 @@ func TestQueueKeepsReplacedValues(t *testing.T) {
 	data, err := restored.shard.Queue(1).Data(changes[0])
 	require.NoError(t, err)
 	require.Equal(t, "one", string(data))
-	require.Equal(t, changes[0].Index, changes[1].Previous)
+	require.Equal(t, changes[1].Index, changes[0].Next)
 	require.True(t, changes[2].Delete)
 
 	r.step(kvdv1.WriteBackOp_ACTION_FINISH, changes[0].Index, "v1")
@@ -127,7 +127,7 @@ func TestConditionsSeeTheOrigin(t *testing.T) {
 	require.True(t, m.IsTombstone())
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND, r.deleteWritten("k", 99).Outcome, "the record is newer")
 	require.NotZero(t, r.putWritten("k", "x", when(&kvdv1.Precondition{IfAbsent: true, UnwrittenVersion: 99})).Version)
-	require.Nil(t, r.originState("k"))
+	require.EqualValues(t, 99, r.originState("k").Seen)
 
 	r.putWritten("new", "x", when(&kvdv1.Precondition{IfAbsent: true}))
 	r.step(kvdv1.WriteBackOp_ACTION_LEARN, r.shard.AppliedIndex(), "theirs")
@@ -135,15 +135,15 @@ func TestConditionsSeeTheOrigin(t *testing.T) {
 }
 
 func TestStrayRequestsAreRemembered(t *testing.T) {
-	const attempt, refused = kvdv1.WriteBackOp_ACTION_ATTEMPT, kvdv1.WriteBackOp_ACTION_REFUSED
+	const attempt, answered = kvdv1.WriteBackOp_ACTION_ATTEMPT, kvdv1.WriteBackOp_ACTION_ANSWERED
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	for name, test := range map[string]struct {
 		actions []kvdv1.WriteBackOp_Action
 		want    int64
 	}{
-		"once":    {[]kvdv1.WriteBackOp_Action{attempt}, 0},
-		"refused": {[]kvdv1.WriteBackOp_Action{attempt, refused, attempt}, 0},
-		"unknown": {[]kvdv1.WriteBackOp_Action{attempt, attempt}, settled},
+		"once":     {[]kvdv1.WriteBackOp_Action{attempt}, 0},
+		"answered": {[]kvdv1.WriteBackOp_Action{attempt, answered, attempt}, 0},
+		"unknown":  {[]kvdv1.WriteBackOp_Action{attempt, attempt}, settled},
 	} {
 		index := r.putWritten(name, "x").Version
 		for _, action := range append(test.actions, kvdv1.WriteBackOp_ACTION_FINISH) {
@@ -197,7 +197,7 @@ func TestCopyNamesItsSourceOnlyIfEqual(t *testing.T) {
 func TestPurgeEmptiesTheQueue(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	r.step(kvdv1.WriteBackOp_ACTION_FINISH, r.putWritten("clean", "x").Version, "v")
-	r.putLarge(1, "dirty", "first")
+	r.step(kvdv1.WriteBackOp_ACTION_SEAL, r.putLarge(1, "dirty", "first"), "")
 	r.putWritten("dirty", "second")
 	r.applyOne(putCommand(0, put(2, "other", "value")))
 
@@ -214,7 +214,7 @@ func TestPurgeEmptiesTheQueue(t *testing.T) {
 	}
 	require.Zero(t, r.shard.Usage(1))
 	require.False(t, r.survivesSweep(1, 1000) && r.survivesSweep(1, 2000))
-	for _, kind := range []byte{auxChange, auxSuperseded, auxClean, auxOrigin} {
+	for _, kind := range []byte{auxChange, auxSuperseded, auxClean, auxOrigin, auxKeyChanges} {
 		require.NoError(t, r.shard.Store.ScanAux(kind, nil, nil, func(key, _ []byte) (bool, error) {
 			t.Errorf("record %c %q remains", kind, key)
 			return true, nil

@@ -105,6 +105,7 @@ func (s *Service) checkPut(
 	if layout.IsWrittenKey(op.GetKey()) {
 		op.Arrival = s.arrival(op.GetKey())
 		op.SourceKey = req.GetSourceKey()
+		op.Log = req.GetLog()
 		return ns, op, s.checkWrittenPut(ns, op)
 	}
 	return ns, op, nil

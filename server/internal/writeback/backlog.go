@@ -52,6 +52,9 @@ func (s *Service) backlog(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvd
 		})
 	}
 	if err == nil && req.GetWait() {
+		if l := s.leaderOf(ns.GetId()); l != nil {
+			l.uploader.hurry(through)
+		}
 		err = awaitWatermark(ctx, r.Shard, queue, through)
 	}
 	if err != nil {
@@ -100,6 +103,9 @@ func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kv
 
 // complete adds what the uploader knows to a backlog that was read from r with the given outcome.
 func (s *Service) complete(ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog, err error) (*kvdv1.Backlog, error) {
+	if err == nil {
+		b.Replacements, err = r.Queue(ns.GetId()).Replacements()
+	}
 	switch {
 	case err != nil:
 		return nil, rpcerr.FromEngine(err)

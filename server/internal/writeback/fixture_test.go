@@ -3,9 +3,10 @@ package writeback
 import (
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -39,7 +40,6 @@ const (
 // large value are its name, and each of its parts stands for all of them.
 type object struct {
 	contents, writeID string
-	modTime           time.Time
 }
 
 // A world is a real shard, for which the test plays Raft, and a fake origin. It runs in virtual time.
@@ -54,8 +54,9 @@ type world struct {
 	uploads map[string]bool // the open ones
 	created int
 	// strays are the requests of crashed leaders that have not arrived. Each is tried after every change.
-	strays    []stray
-	onChange  func(objects map[string]object)
+	strays []stray
+	// onChange is called, with mu, when the origin has a write. replaced is what the key had before.
+	onChange  func(write origin.Write, replaced object)
 	fault     func(op, key string) error // called without mu
 	partsSent int
 
@@ -108,16 +109,53 @@ func (w *world) apply(cmd *kvdv1.Command) fsm.WriteResult {
 
 func written(name string) []byte { return layout.WrittenKey(1, []byte(name)) }
 
-func (w *world) put(name, contents string, arrival ...*kvdv1.Arrival) {
-	op := &kvdv1.PutOp{NamespaceId: 1, Key: written(name), Value: []byte(contents)}
-	if len(arrival) > 0 {
-		op.Arrival = arrival[0]
+// An edit changes a put before it is applied.
+type edit func(*kvdv1.PutOp)
+
+// ifCurrent gives a put an explicit condition that holds in the cluster.
+func (w *world) ifCurrent(op *kvdv1.PutOp) {
+	v, stored, err := w.shard.Store.Get(1, op.Key)
+	require.NoError(w.t, err)
+	if !stored {
+		v.Version = w.seen(string(layout.WrittenName(op.Key)))
 	}
-	w.apply(&kvdv1.Command{Op: &kvdv1.Command_Put{Put: op}})
+	op.Precondition = &kvdv1.Precondition{IfVersion: v.Version, UnwrittenVersion: v.Version}
+	if v.Version == 0 || fsm.IsTombstone(v) {
+		op.Precondition = &kvdv1.Precondition{IfAbsent: true}
+	}
+}
+
+// appending makes a put what an append sends.
+func (w *world) appending(op *kvdv1.PutOp) {
+	w.ifCurrent(op)
+	op.Precondition.ClusterOnly = true
+	op.Log = true
+}
+
+// seen returns the version that a client finds for an object in the origin, or zero.
+func (w *world) seen(name string) uint64 {
+	contents, ok := w.contents()[name]
+	if !ok {
+		return 0
+	}
+	return layout.CacheScope{Seed: 1, Namespace: 1}.Manifest([]byte(name), contents, 0).ID.ObjectVersion()
+}
+
+func (w *world) applyPut(op *kvdv1.PutOp, edits []edit) (version uint64) {
+	for _, edit := range edits {
+		edit(op)
+	}
+	result := w.apply(&kvdv1.Command{Op: &kvdv1.Command_Put{Put: op}})
+	require.Equal(w.t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, result.Outcome)
+	return result.Version
+}
+
+func (w *world) put(name, contents string, edits ...edit) (version uint64) {
+	return w.applyPut(&kvdv1.PutOp{NamespaceId: 1, Key: written(name), Value: []byte(contents)}, edits)
 }
 
 // putLarge writes a large value, as a copy of source unless that is empty.
-func (w *world) putLarge(name, contents, source string) {
+func (w *world) putLarge(name, contents, source string, edits ...edit) (version uint64) {
 	m := layout.Manifest{Size: largeSize, ChunkSize: layout.ChunkSize, Digest: layout.Digest([]byte(contents))}
 	binary.BigEndian.PutUint64(m.ID[8:], w.shard.AppliedIndex())
 	w.mu.Lock()
@@ -126,13 +164,30 @@ func (w *world) putLarge(name, contents, source string) {
 	begin := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_BEGIN, Id: m.ID[:], NamespaceId: 1, Key: written(name)}
 	w.apply(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: begin}})
 	op := &kvdv1.PutOp{NamespaceId: 1, Key: written(name), Value: m.Encode(), Manifest: true, SourceKey: written(source)}
-	require.NotZero(w.t, w.apply(&kvdv1.Command{Op: &kvdv1.Command_Put{Put: op}}).Version)
+	return w.applyPut(op, edits)
 }
 
-func (w *world) delete(name string) {
-	seen := layout.CacheScope{Seed: 1, Namespace: 1}.Manifest([]byte(name), w.contents()[name], 0).ID.ObjectVersion()
-	op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written(name), Precondition: &kvdv1.Precondition{UnwrittenVersion: seen}}
-	require.NotZero(w.t, w.apply(&kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}}).Version)
+func (w *world) delete(name string) (version uint64) {
+	op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written(name), Precondition: &kvdv1.Precondition{UnwrittenVersion: w.seen(name)}}
+	version = w.apply(&kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}}).Version
+	require.NotZero(w.t, version)
+	return version
+}
+
+// overwrite resolves a key's conflict in favor of the cluster.
+func (w *world) overwrite(name string) error {
+	changes, err := w.uploader.queue.ChangesOf(written(name))
+	require.NoError(w.t, err)
+	return w.uploader.overwrite(w.t.Context(), changes[0].Index)
+}
+
+// flush does what a waiting client's request does.
+func (w *world) flush() { w.uploader.hurry(w.shard.AppliedIndex()) }
+
+func (w *world) replaced() int64 {
+	r, err := w.shard.Queue(1).Replacements()
+	require.NoError(w.t, err)
+	return r.Objects
 }
 
 // elect stops the uploader and starts one in a new term.
@@ -157,9 +212,11 @@ func (w *world) elect() {
 	}
 }
 
-// settle lets the uploader do all that it can.
-func (w *world) settle() {
-	time.Sleep(10 * lifetime)
+// settle lets the uploader do all that it can, in less time than makes a change stale.
+func (w *world) settle() { pass(3 * lifetime) }
+
+func pass(d time.Duration) {
+	time.Sleep(d)
 	synctest.Wait()
 }
 
@@ -180,11 +237,14 @@ func (w *world) contents() map[string]string {
 	return all
 }
 
-// outside changes the origin as another program would.
+// outside changes the origin as another program would. Empty contents delete.
 func (w *world) outside(key, contents string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.objects[key] = object{contents: contents, modTime: time.Now()}
+	w.objects[key] = object{contents: contents}
+	if contents == "" {
+		delete(w.objects, key)
+	}
 }
 
 func (w *world) setFault(f func(op, key string) error) {
@@ -195,15 +255,16 @@ func (w *world) setFault(f func(op, key string) error) {
 
 // change is a conditional request as the origin sees it. Empty contents delete. It requires mu.
 func (w *world) change(write origin.Write, contents string) error {
-	if current := w.objects[write.Key]; current.contents != write.Replaces {
-		return &origin.ConflictError{Current: origin.Object{Version: current.contents}}
+	current := w.objects[write.Key]
+	if current.contents != write.Replaces {
+		return origin.ErrUnavailable
 	}
-	w.objects[write.Key] = object{contents, write.ID, time.Now()}
+	w.objects[write.Key] = object{contents, write.ID}
 	if contents == "" {
 		delete(w.objects, write.Key)
 	}
 	if w.onChange != nil {
-		w.onChange(maps.Clone(w.objects))
+		w.onChange(write, current)
 	}
 	return nil
 }
@@ -216,7 +277,13 @@ type node struct {
 	crashed bool // guarded by mu
 }
 
-var errCrashed = fmt.Errorf("%w: %w: crashed", origin.ErrUncertain, origin.ErrUnavailable)
+var (
+	errCrashed = fmt.Errorf("%w: %w: crashed", origin.ErrUncertain, origin.ErrUnavailable)
+	// As faults, these let the request take effect: now, or whenever its condition holds again.
+	errLostResponse = fmt.Errorf("%w: %w: lost response", origin.ErrUncertain, origin.ErrUnavailable)
+	errLate         = fmt.Errorf("%w: %w: late", origin.ErrUncertain, origin.ErrUnavailable)
+	errInternal     = fmt.Errorf("%w: internal error after the write", origin.ErrUnavailable)
+)
 
 // point reports whether the node is dead, and whether it has died just now.
 func (n *node) point() (dead, now bool) {
@@ -245,17 +312,23 @@ func (n *node) request(op, key string, apply func() error) error {
 	if dead {
 		return errCrashed
 	}
+	var injected error
 	if fault != nil {
-		if err := fault(op, key); err != nil {
-			return err
-		}
+		injected = fault(op, key)
+	}
+	if injected == errLate {
+		n.mu.Lock()
+		n.strays = append(n.strays, stray{time.Now(), apply})
+		n.mu.Unlock()
+	}
+	if injected != nil && injected != errLostResponse && injected != errInternal {
+		return injected
 	}
 	n.mu.Lock()
-	err := apply()
-	for _, s := range n.strays {
-		if op == "change" && time.Since(s.sent) < lifetime {
-			_ = s.apply()
-		}
+	err := errors.Join(apply(), injected)
+	if op == "change" {
+		arrives := func(s stray) bool { return time.Since(s.sent) < lifetime && s.apply() == nil }
+		n.strays = slices.DeleteFunc(n.strays, arrives)
 	}
 	n.mu.Unlock()
 	if dead, _ := n.point(); dead {
@@ -279,7 +352,7 @@ func (n *node) Commit(_ context.Context, steps ...*kvdv1.WriteBackOp_Step) error
 func (n *node) Describe(_ context.Context, key string) (d layout.Description, err error) {
 	err = n.request("describe", key, func() error {
 		if o, ok := n.objects[key]; ok {
-			d = layout.Description{Version: o.contents, ModTime: o.modTime.UnixMilli()}
+			d = layout.Description{Version: o.contents}
 		}
 		return nil
 	})
@@ -303,26 +376,36 @@ func (n *node) Inspect(_ context.Context, key string) (obj origin.Object, writeI
 	return obj, writeID, err
 }
 
-// publish inspects the key before it sends a request, as origin.Origin does.
-func (n *node) publish(ctx context.Context, w origin.Write, contents string, apply func() error) (origin.Object, error) {
-	current, writeID, err := inspect(ctx, n, w.Key)
+// publish inspects the key before it sends a request, as origin.Origin does. sent is false if the origin
+// already had the write.
+func (n *node) publish(ctx context.Context, w origin.Write, contents string, apply func(origin.Write) error) (sent bool, err error) {
+	current, writeID, err := n.Inspect(ctx, w.Key)
+	gone := errors.Is(err, origin.ErrNotFound)
 	switch {
-	case err != nil:
-		return origin.Object{}, err
-	case contents == "" && len(current.Version) == 0, contents != "" && writeID == w.ID:
-		return origin.Object{Version: contents}, nil
+	case gone && contents == "":
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		return false, n.change(w, "") // which changes nothing, but tells onChange
+	case err != nil && !gone:
+		return false, err
+	case writeID == w.ID:
+		return false, nil
 	}
-	return origin.Object{Version: contents}, n.request("change", w.Key, apply)
+	if err := w.Approve(current, writeID); err != nil {
+		return false, err
+	}
+	w.Replaces = current.Version
+	return true, n.request("change", w.Key, func() error { return apply(w) })
 }
 
 func (n *node) Put(ctx context.Context, w origin.Write, data []byte) (origin.Object, error) {
 	contents := string(data)
-	return n.publish(ctx, w, contents, func() error { return n.change(w, contents) })
+	_, err := n.publish(ctx, w, contents, func(w origin.Write) error { return n.change(w, contents) })
+	return origin.Object{Version: contents}, err
 }
 
-func (n *node) Delete(ctx context.Context, key, version string) error {
-	w := origin.Write{Key: key, Replaces: version}
-	_, err := n.publish(ctx, w, "", func() error { return n.change(w, "") })
+func (n *node) Delete(ctx context.Context, w origin.Write) error {
+	_, err := n.publish(ctx, w, "", func(w origin.Write) error { return n.change(w, "") })
 	return err
 }
 
@@ -370,7 +453,7 @@ func (n *node) Complete(ctx context.Context, w origin.Write, u origin.Upload, pa
 	for _, p := range parts {
 		assert.NotEmpty(n.t, p.Tag)
 	}
-	return n.publish(ctx, w, parts[0].Tag, func() error {
+	sent, err := n.publish(ctx, w, parts[0].Tag, func(w origin.Write) error {
 		if !n.uploads[u.ID] {
 			return origin.ErrNoUpload
 		}
@@ -380,6 +463,10 @@ func (n *node) Complete(ctx context.Context, w origin.Write, u origin.Upload, pa
 		}
 		return err
 	})
+	if err == nil && !sent {
+		err = n.Abort(ctx, u)
+	}
+	return origin.Object{Version: parts[0].Tag}, err
 }
 
 func (n *node) Abort(_ context.Context, u origin.Upload) error {

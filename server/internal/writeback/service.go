@@ -1,18 +1,21 @@
 // Package writeback repeats the writes and deletes of writable namespaces in their origins.
 //
 // Package fsm queues a change in the log entry that commits it. The leader of that shard runs an
-// uploader (uploader.go), with a task for each of the oldest changes (task.go). Any node may send the
-// parts of a large value (parts.go). The leader also evicts clean values, and removes the records that
-// a revision has made obsolete (space.go). If it cannot write to the origin but another node can, it steps
-// down (handover.go).
+// uploader (uploader.go), with a task for each of the oldest changes (task.go). A task waits for its turn
+// (order.go), and replaces what the origin has unless that is a conflict (conflict.go, learn.go). Any node
+// may send the parts of a large value (parts.go). The leader also evicts clean values, and removes the
+// records that a revision has made obsolete (space.go). If it cannot write to the origin but another node
+// can, it steps down (handover.go).
 //
 // # Invariants
 //
-//  1. A task sends a request with a visible effect only after every change that was committed before its
-//     own arrived, and the previous change of its key, have left the queue.
-//  2. A change leaves the queue only once the origin has it, or when an operator discards it.
-//  3. Such a request is conditional on the logged state of the origin, and is logged before it is sent.
-//     Only the leader of the current term can log anything.
+//  1. A task sends a request with a visible effect only after the earlier changes of its key, and every
+//     change that was committed before its own arrived, have left the queue. Only deletes wait for the
+//     logs of other keys.
+//  2. A change leaves the queue only once the origin has it, when an earlier one takes its value, or when
+//     an operator discards it.
+//  3. Such a request is conditional on the version that the task has just found in the origin, and is
+//     logged before it is sent. Only the leader of the current term can log anything.
 //  4. If a request may still be on its way when its change leaves the queue, the key's next change waits
 //     for Config.RequestLifetime. Conditions alone would not stop it, because versions repeat.
 //  5. A multipart upload is logged before it gets parts, and has ended before its change leaves the queue.
@@ -127,7 +130,7 @@ func New(cfg Config) *Service {
 			Name: "kvd_writeback_uploaded_bytes_total", Help: "Size of the writes that reached the origin while this node led their queue.",
 		}, []string{"namespace"}),
 		conflicts: metrics.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_writeback_conflicts_total", Help: "Writes and deletes that found their key changed in the origin.",
+			Name: "kvd_writeback_conflicts_total", Help: "Writes and deletes that stopped because their key was changed in the origin.",
 		}, []string{"namespace"}),
 	}
 	s.accepting, s.stopAccepting = context.WithCancel(cfg.Life.Context())
@@ -316,13 +319,15 @@ func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv
 	key := layout.WrittenKey(ns.GetId(), req.GetKey())
 	resp := &kvdv1.ResolveResponse{}
 	return resp, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
-		t := l.uploader.blocked(key)
-		resp.Found = t != nil
+		changes, err := l.uploader.queue.ChangesOf(key)
+		resp.Found = len(changes) > 0
 		switch {
-		case t == nil:
+		case err != nil:
+			return rpcerr.FromEngine(err)
+		case !resp.Found:
 			return nil
 		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_OVERWRITE:
-			return l.uploader.overwrite(ctx, t)
+			return l.uploader.overwrite(ctx, changes[0].Index)
 		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_DISCARD:
 			return l.uploader.discard(ctx, key)
 		}

@@ -1,9 +1,7 @@
 package writeback
 
 import (
-	"bytes"
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"strings"
@@ -14,6 +12,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/fsm"
@@ -22,22 +21,15 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// maxClockLead is how far ahead of the cluster's clock an object's time can be and still be believed.
-const maxClockLead = time.Minute
-
 // A task repeats one change in the origin.
 type task struct {
 	*uploaderConfig
+	*turn
 	queue   fsm.Queue
 	staging *semaphore.Weighted
-	change  *kvdv1.Change // as it was when the task began
-
-	// The channels are closed when a change has left the queue.
-	done         chan struct{}
-	predecessors []<-chan struct{}
-	source       <-chan struct{} // nil unless the value is a copy of a queued one
 
 	// Only run uses these.
+	change     *kvdv1.Change // its value is final once it is sealed
 	upload     origin.Upload // has no ID until this task has logged one
 	parts      []origin.Part // those without a tag are missing
 	cannotCopy bool
@@ -54,31 +46,54 @@ type failure struct {
 	invalidKey bool
 }
 
-func (t *task) key() string { return string(layout.WrittenName(t.change.Key)) }
-
 // run reports whether the change has left the queue. It returns false only if ctx is done.
 func (t *task) run(ctx context.Context) bool {
-	// Directory markers stay in the cluster: listings of an origin omit them, and a file system has no
-	// place for them.
-	if strings.HasSuffix(t.key(), "/") {
-		return await(ctx, t.predecessors...) && t.retry(ctx, func(ctx context.Context) error { return t.finish(ctx, "") })
+	if !t.awaitKeys(ctx, t.change.SourceKey) || !t.retry(ctx, t.reload) {
+		return false
 	}
-	return await(ctx, t.source) && t.retry(ctx, t.prepare) && await(ctx, t.predecessors...) && t.retry(ctx, t.publish)
+	if t.change == nil {
+		return true // it was merged into an earlier change
+	}
+	if t.isLog && !t.awaitDue(ctx) {
+		return false
+	}
+	// The parts of a large value have no visible effect, so they go ahead. Any other change stays open to
+	// merges for as long as it waits.
+	ahead := t.multipart() && !t.isLog
+	if !ahead && !t.awaitEarlier(ctx, t.change) {
+		return false
+	}
+	if !t.retry(ctx, t.seal) {
+		return false
+	}
+	if t.change == nil {
+		return true // its namespace was dropped
+	}
+	if t.multipart() && !t.retry(ctx, t.prepare) {
+		return false
+	}
+	// A merge can have added changes to wait for.
+	return t.awaitEarlier(ctx, t.change) && t.retry(ctx, t.publish)
 }
 
-// await waits until the channels that are not nil are closed. It returns false if ctx is done first.
-func await(ctx context.Context, channels ...<-chan struct{}) bool {
-	for _, c := range channels {
-		if c == nil {
-			continue
-		}
-		select {
-		case <-c:
-		case <-ctx.Done():
-			return false
-		}
+// reload reads the change again. It sets it to nil if it has left the queue.
+func (t *task) reload(context.Context) error {
+	c, err := t.queue.Change(t.index)
+	if err == nil {
+		t.change = c
 	}
-	return true
+	return err
+}
+
+// seal makes the change's value final.
+func (t *task) seal(ctx context.Context) error {
+	if t.change.Sealed || t.change.Delete {
+		return nil
+	}
+	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_SEAL}); err != nil {
+		return err
+	}
+	return t.reload(ctx)
 }
 
 // retry calls try until it succeeds. It returns false if ctx is done first.
@@ -135,71 +150,17 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 	return item
 }
 
-// prepare does what has no visible effect, and therefore need not wait for earlier changes.
+// prepare stages a value, unless only the record of its completion is missing.
 func (t *task) prepare(ctx context.Context) error {
-	if t.change.Previous == 0 { // otherwise that change leaves the state
-		if _, err := t.expected(ctx); err != nil {
-			return err
-		}
-	}
-	// Do not upload the parts again if only the record of their completion is missing.
-	if version, err := t.landed(ctx, t.change); version != "" || err != nil {
+	if version, err := t.landed(ctx); version != "" || err != nil {
 		return err
 	}
 	return t.stage(ctx)
 }
 
-// expected returns the state in which the change must find the origin. For a key that has not been
-// written before, that is what its readers saw. It is logged, so that a refresh cannot end a conflict.
-func (t *task) expected(ctx context.Context) (*kvdv1.OriginState, error) {
-	if state, err := t.queue.OriginState(t.change.Key); state != nil || err != nil {
-		return state, err
-	}
-	d, err := t.cluster.Describe(ctx, t.key())
-	if err != nil {
-		return nil, err
-	}
-	state := &kvdv1.OriginState{Version: []byte(d.Version), Size: d.Size, ModifiedUnixMs: d.ModTime}
-	if !t.meansToReplace(d) {
-		state, err = t.earlierWrite(ctx)
-		if err != nil {
-			return nil, err
-		}
-	}
-	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_LEARN, Origin: state}); err != nil {
-		return nil, err
-	}
-	return t.queue.OriginState(t.change.Key)
-}
-
-// meansToReplace reports whether the writer can have known of an object. The cluster may have learned of
-// it only after the write.
-func (t *task) meansToReplace(d layout.Description) bool {
-	if seen := t.change.UnwrittenVersion; seen != 0 {
-		return seen == t.scope.Manifest([]byte(t.key()), d.Version, d.Size).ID.ObjectVersion()
-	}
-	return d.ModTime <= t.change.UnixMs || d.ModTime > t.clock.Now().Add(maxClockLead).UnixMilli()
-}
-
-// earlierWrite returns the key's state in the origin if an earlier change has made it, and this change can
-// have followed it. That change's record may have been pruned after the writer saw it, or its time may
-// look wrong to the writer's clock. Any other object gets the empty state, which makes it a conflict.
-func (t *task) earlierWrite(ctx context.Context) (*kvdv1.OriginState, error) {
-	current, writeID, err := inspect(ctx, t.origin, t.key())
-	if err != nil {
-		return nil, err
-	}
-	index, own := t.indexOf(writeID)
-	seen := t.change.UnwrittenVersion
-	if own && index < t.change.Index && (seen == 0 || seen == index) {
-		return current, nil
-	}
-	return &kvdv1.OriginState{}, nil
-}
-
-// landed returns the version that an earlier attempt at c has made in the origin, or "".
-func (t *task) landed(ctx context.Context, c *kvdv1.Change) (version string, err error) {
-	if c.Attempts == 0 || c.Delete {
+// landed returns the version that an earlier leader's multipart upload has made in the origin, or "".
+func (t *task) landed(ctx context.Context) (version string, err error) {
+	if t.change.UploadId == "" {
 		return "", nil
 	}
 	current, writeID, err := inspect(ctx, t.origin, t.key())
@@ -218,32 +179,18 @@ func inspect(ctx context.Context, o Origin, key string) (*kvdv1.OriginState, str
 	case err != nil:
 		return nil, "", err
 	}
-	return &kvdv1.OriginState{Version: []byte(obj.Version), Size: obj.Size, ModifiedUnixMs: cache.ModTime(obj)}, writeID, nil
+	return stateOf(obj), writeID, nil
+}
+
+func stateOf(obj origin.Object) *kvdv1.OriginState {
+	return &kvdv1.OriginState{Version: []byte(obj.Version), Size: obj.Size, ModifiedUnixMs: cache.ModTime(obj)}
 }
 
 // write describes the change to the origin, without a condition.
 func (t *task) write() origin.Write {
-	id := fmt.Sprintf(writeIDFormat, t.keyTag(), t.change.Index, t.change.UnixMs)
+	id := formatWriteID(t.scope, t.change)
 	attributes, _ := layout.DecodeAttributes(t.change.Attributes) // validated before they were stored
 	return origin.Write{Key: t.key(), ID: id, ContentType: attributes.ContentType, Metadata: attributes.Metadata}
-}
-
-// writeIDFormat joins a key's tag and a change's index and time. The time tells apart changes that get the
-// same index before and after a recovery from quorum loss.
-const writeIDFormat = "%x-%d-%d"
-
-// keyTag identifies the key, its namespace and the cluster. Hashing keeps the seed secret.
-func (t *task) keyTag() []byte {
-	sum := sha256.Sum256(fmt.Appendf(nil, "%d %d %s", t.scope.Seed, t.scope.Namespace, t.key()))
-	return sum[:16]
-}
-
-// indexOf returns the index of the change with a write ID, and whether that was a change of this key.
-func (t *task) indexOf(writeID string) (index uint64, own bool) {
-	var tag []byte
-	var unixMs int64
-	_, err := fmt.Sscanf(writeID, writeIDFormat, &tag, &index, &unixMs)
-	return index, err == nil && bytes.Equal(tag, t.keyTag())
 }
 
 func (t *task) multipart() bool {
@@ -302,7 +249,7 @@ func (t *task) createUpload(ctx context.Context) error {
 }
 
 func (t *task) abortLogged(ctx context.Context) error {
-	c, err := t.queue.Change(t.change.Index)
+	c, err := t.queue.Change(t.index)
 	if c.GetUploadId() == "" {
 		return err
 	}
@@ -373,77 +320,70 @@ func (t *task) manifest() (layout.Manifest, error) {
 
 // publish makes the change visible in the origin and removes it from the queue.
 func (t *task) publish(ctx context.Context) error {
-	c, err := t.queue.Change(t.change.Index)
+	c, err := t.queue.Change(t.index)
 	if c == nil {
 		return err // an earlier try has finished without learning so
 	}
-	// Looking before logging another attempt shows that a single one has left no stray request.
-	if c.Delete && c.Attempts > 0 {
-		current, _, err := inspect(ctx, t.origin, t.key())
-		if err != nil {
-			return err
-		}
-		if len(current.Version) == 0 {
-			return t.finish(ctx, "")
-		}
+	t.change = c // an operator may have removed its condition
+	// Directory markers stay in the cluster: listings of an origin omit them, and a file system has no
+	// place for them.
+	if strings.HasSuffix(t.key(), "/") {
+		return t.finish(ctx, "")
 	}
-	version, err := t.landed(ctx, c)
+	if err := t.checkSettled(); err != nil {
+		return err
+	}
+	var obj origin.Object
+	switch {
+	case c.Delete:
+		err = t.attempt(ctx, func(w origin.Write) error { return t.origin.Delete(ctx, w) })
+	case t.multipart():
+		obj, err = t.complete(ctx)
+	default:
+		obj, err = t.put(ctx)
+	}
 	if err != nil {
 		return err
 	}
-	if version == "" {
-		version, err = t.send(ctx)
-		if err != nil {
-			return err
-		}
-	}
-	if c.Attempts > 0 { // the object may have come from an earlier upload than the logged one
-		if err := t.abortLogged(ctx); err != nil {
-			return err
-		}
-	}
-	return t.finish(ctx, version)
+	return t.finish(ctx, obj.Version)
 }
 
-// send makes one attempt, and returns the key's new version in the origin.
-func (t *task) send(ctx context.Context) (version string, err error) {
-	expected, err := t.expected(ctx)
+// checkSettled fails while a request for an earlier change of the key may still arrive.
+func (t *task) checkSettled() error {
+	state, err := t.queue.OriginState(t.storedKey)
 	if err != nil {
-		return "", err
+		return err
 	}
-	if wait := time.UnixMilli(expected.GetUnsettledUntilUnixMs()).Sub(t.clock.Now()); wait > 0 {
-		return "", rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE,
-			"an earlier request for %q got no answer, and could still undo the next one; waiting another %v for it to expire",
-			t.key(), wait.Round(time.Second))
+	wait := time.UnixMilli(state.GetUnsettledUntilUnixMs()).Sub(t.clock.Now())
+	if wait <= 0 || chaos.Broken(chaos.LateRequestIgnored) {
+		return nil
 	}
-	w := t.write()
-	w.Replaces = string(expected.GetVersion())
-	var obj origin.Object
-	switch {
-	case t.change.Delete:
-		err = t.attempt(ctx, func() error { return t.origin.Delete(ctx, w.Key, w.Replaces) })
-	case t.multipart():
-		obj, err = t.complete(ctx, w)
-	default:
-		obj, err = t.put(ctx, w)
-	}
-	return obj.Version, err
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE,
+		"an earlier request for %q got no answer, and could still undo the next one; waiting another %v for it to expire",
+		t.key(), wait.Round(time.Second))
 }
 
-func (t *task) complete(ctx context.Context, w origin.Write) (obj origin.Object, err error) {
+func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 	if t.upload.ID == "" || t.sent.Load() < t.change.Size {
+		obj.Version, err = t.landed(ctx)
+		if err != nil {
+			return obj, err
+		}
+		if obj.Version != "" {
+			return obj, t.abortLogged(ctx) // the object may have come from an upload before the logged one
+		}
 		if err := t.stage(ctx); err != nil {
-			return origin.Object{}, err
+			return obj, err
 		}
 	}
-	err = t.attempt(ctx, func() (err error) {
+	err = t.attempt(ctx, func(w origin.Write) (err error) {
 		obj, err = t.origin.Complete(ctx, w, t.upload, t.parts)
 		return err
 	})
 	return obj, t.checkUpload(err)
 }
 
-func (t *task) put(ctx context.Context, w origin.Write) (obj origin.Object, err error) {
+func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 	release, err := t.origin.Reserve(ctx, int(t.change.Size))
 	if err != nil {
 		return origin.Object{}, err
@@ -453,7 +393,7 @@ func (t *task) put(ctx context.Context, w origin.Write) (obj origin.Object, err 
 	if err != nil {
 		return origin.Object{}, err
 	}
-	err = t.attempt(ctx, func() (err error) {
+	err = t.attempt(ctx, func(w origin.Write) (err error) {
 		obj, err = t.origin.Put(ctx, w, data)
 		return err
 	})
@@ -472,22 +412,47 @@ func (t *task) readValue(ctx context.Context) ([]byte, error) {
 	return t.cluster.Read(ctx, m)
 }
 
-// attempt logs a request that has a visible effect and then makes it. The entry proves that this node
-// still leads, and tells its successor that the request may be on its way.
-func (t *task) attempt(ctx context.Context, request func() error) error {
-	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ATTEMPT}); err != nil {
+// attempt makes a write that has a visible effect, and logs each of its requests first. The entry proves
+// that this node still leads, and tells its successor that the request may be on its way.
+func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error {
+	answered := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ANSWERED}
+	logged := false
+	w := t.write()
+	w.Approve = func(current origin.Object, writeID string) error {
+		known, err := t.queue.OriginState(t.storedKey)
+		if err != nil {
+			return err
+		}
+		f := finding{scope: t.scope, change: t.change, known: known, current: current, writeID: writeID}
+		if err := f.conflict(t.clock.Now()); err != nil {
+			return err
+		}
+		var steps []*kvdv1.WriteBackOp_Step
+		if logged { // an origin repeats only the requests that were answered
+			steps = append(steps, answered)
+		}
+		steps = append(steps, &kvdv1.WriteBackOp_Step{
+			Action:          kvdv1.WriteBackOp_ACTION_ATTEMPT,
+			Origin:          stateOf(current),
+			ReplacesOutside: f.isOutside(),
+		})
+		err = t.commit(ctx, steps...)
+		logged = err == nil
+		if logged && f.isOutside() {
+			t.log.Info("replacing another program's object in the origin", "key", t.key(), "delete", t.change.Delete)
+		}
 		return err
 	}
-	err := request()
-	if err != nil && !errors.Is(err, origin.ErrUncertain) {
+	err := send(w)
+	if logged && err != nil && !errors.Is(err, origin.ErrUncertain) {
 		// If this entry is lost, the key's next change only waits longer than it needs to.
-		_ = t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_REFUSED})
+		_ = t.commit(ctx, answered)
 	}
 	return err
 }
 
 func (t *task) finish(ctx context.Context, version string) error {
-	state := &kvdv1.OriginState{Version: []byte(version), Size: t.change.Size}
+	state := &kvdv1.OriginState{Version: []byte(version), Size: t.change.Size, ModifiedUnixMs: t.change.UnixMs}
 	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FINISH, Origin: state}); err != nil {
 		return err
 	}
@@ -495,7 +460,9 @@ func (t *task) finish(ctx context.Context, version string) error {
 	return nil
 }
 
-func (t *task) commit(ctx context.Context, step *kvdv1.WriteBackOp_Step) error {
-	step.Index = t.change.Index
-	return t.cluster.Commit(ctx, step)
+func (t *task) commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error {
+	for _, step := range steps {
+		step.Index = t.index
+	}
+	return t.cluster.Commit(ctx, steps...)
 }

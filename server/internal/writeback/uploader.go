@@ -1,7 +1,6 @@
 package writeback
 
 import (
-	"bytes"
 	"context"
 	"log/slog"
 	"slices"
@@ -21,13 +20,16 @@ import (
 )
 
 const (
-	// maxTasks is how far an uploader looks ahead in its queue.
+	// maxTasks is how far an uploader looks ahead in its queue. Logs do not count, because they wait.
 	maxTasks = 256
 	// maxStaging is the number of values whose parts are uploaded at the same time.
 	maxStaging = 16
 
 	minRetryDelay = 100 * time.Millisecond
 	maxRetryDelay = 2 * time.Second
+
+	// discardTimeout is how long a discard waits for the origin, which it can do without.
+	discardTimeout = 2 * time.Second
 )
 
 // Origin is the part of origin.Origin that an uploader uses.
@@ -35,7 +37,7 @@ type Origin interface {
 	Reserve(ctx context.Context, n int) (release func(), err error)
 	Inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error)
 	Put(ctx context.Context, w origin.Write, data []byte) (origin.Object, error)
-	Delete(ctx context.Context, key, version string) error
+	Delete(ctx context.Context, w origin.Write) error
 	CreateUpload(ctx context.Context, w origin.Write) (origin.Upload, error)
 	CopyParts(ctx context.Context, u origin.Upload, source origin.Object) ([]origin.Part, error)
 	Complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (origin.Object, error)
@@ -99,6 +101,7 @@ func (u *uploader) run(ctx context.Context) {
 		working, stop := context.WithCancel(ctx)
 		var wg sync.WaitGroup
 		wg.Go(func() { u.dispatch(working, &wg) })
+		wg.Go(func() { u.learn(working) })
 		var discard discardRequest
 		select {
 		case discard = <-u.discards:
@@ -119,6 +122,7 @@ func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
 	u.mu.Lock()
 	u.tasks = nil
 	u.mu.Unlock()
+	var turns order
 	slots := semaphore.NewWeighted(maxTasks)
 	for next := uint64(0); ctx.Err() == nil; {
 		applied := u.shard.AppliedIndex()
@@ -132,13 +136,17 @@ func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
 			_ = u.shard.WaitApplied(ctx, applied+1) // fails only if ctx is done
 		}
 		for _, c := range changes {
-			if slots.Acquire(ctx, 1) != nil {
+			weight := int64(1)
+			if c.Log {
+				weight = 0
+			}
+			if slots.Acquire(ctx, weight) != nil {
 				return
 			}
 			next = c.Index + 1
-			t := u.add(c)
+			t := u.add(c, turns.add(c))
 			wg.Go(func() {
-				defer slots.Release(1)
+				defer slots.Release(weight)
 				if t.run(ctx) {
 					u.remove(t)
 				}
@@ -158,19 +166,11 @@ func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 	return changes, err
 }
 
-// add creates the task of a change. Every earlier change that is still queued has one.
-func (u *uploader) add(c *kvdv1.Change) *task {
-	t := &task{uploaderConfig: &u.uploaderConfig, queue: u.queue, staging: u.staging, change: c, done: make(chan struct{})}
+// add creates the task of a change.
+func (u *uploader) add(c *kvdv1.Change, turn *turn) *task {
+	t := &task{uploaderConfig: &u.uploaderConfig, turn: turn, queue: u.queue, staging: u.staging, change: c}
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	for _, earlier := range u.tasks {
-		if earlier.change.Index <= c.After || earlier.change.Index == c.Previous {
-			t.predecessors = append(t.predecessors, earlier.done)
-		}
-		if earlier.change.Index == c.SourceIndex {
-			t.source = earlier.done
-		}
-	}
 	u.tasks = append(u.tasks, t)
 	return t
 }
@@ -179,7 +179,7 @@ func (u *uploader) remove(t *task) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.tasks = slices.DeleteFunc(u.tasks, func(other *task) bool { return other == t })
-	close(t.done)
+	t.end()
 }
 
 func (u *uploader) currentTasks() []*task {
@@ -191,7 +191,7 @@ func (u *uploader) currentTasks() []*task {
 // describe adds the progress and the first failure of the tasks in a backlog to it.
 func (u *uploader) describe(b *kvdv1.Backlog) {
 	for _, t := range u.currentTasks() {
-		if t.change.Index > b.Through {
+		if t.index > b.Through {
 			break
 		}
 		b.SentBytes = min(b.SentBytes+t.sent.Load(), b.Bytes)
@@ -203,28 +203,28 @@ func (u *uploader) describe(b *kvdv1.Backlog) {
 	}
 }
 
-// blocked returns the oldest task of a written key that is failing, or nil.
-func (u *uploader) blocked(key []byte) *task {
+// hurry ends the deferral of the logs up to an index. It affects only those that have a task, so a caller
+// that waits for them must repeat it.
+func (u *uploader) hurry(through uint64) {
 	for _, t := range u.currentTasks() {
-		if bytes.Equal(t.change.Key, key) && t.failure.Load() != nil {
-			return t
+		if t.index <= through {
+			t.wanted.Notify()
 		}
 	}
-	return nil
 }
 
-// overwrite lets a task replace what the origin has now.
-func (u *uploader) overwrite(ctx context.Context, t *task) error {
-	if f := t.failure.Load(); f != nil && f.invalidKey {
-		return rpcerr.Invalid("overwriting cannot help: %s", f.err.GetMessage())
+// overwrite lets a queued change replace whatever the origin has.
+func (u *uploader) overwrite(ctx context.Context, index uint64) error {
+	tasks := u.currentTasks()
+	i := slices.IndexFunc(tasks, func(t *task) bool { return t.index == index })
+	if i >= 0 {
+		if f := tasks[i].failure.Load(); f != nil && f.invalidKey {
+			return rpcerr.Invalid("overwriting cannot help: %s", f.err.GetMessage())
+		}
 	}
-	current, _, err := inspect(ctx, u.origin, t.key())
-	if err != nil {
-		return err
-	}
-	err = u.cluster.Commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_OVERWRITE, Index: t.change.Index, Origin: current})
-	if err == nil {
-		t.failure.Store(nil)
+	err := u.cluster.Commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_OVERWRITE, Index: index})
+	if err == nil && i >= 0 {
+		tasks[i].failure.Store(nil)
 	}
 	return err
 }
@@ -244,29 +244,22 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	u.mu.Lock()
 	u.tasks = nil
 	u.mu.Unlock()
-	var changes []*kvdv1.Change
-	err := u.queue.Scan(0, func(c *kvdv1.Change) bool {
-		if bytes.Equal(c.Key, key) {
-			changes = append(changes, c)
-		}
-		return true
-	})
-	if err != nil {
+	changes, err := u.queue.ChangesOf(key)
+	if err != nil || len(changes) == 0 {
 		return err
 	}
+	// An origin that is down, or that rejects the key, must not keep the queue blocked.
+	asking, cancel := context.WithTimeout(ctx, discardTimeout)
+	defer cancel()
 	name := string(layout.WrittenName(key))
-	for _, c := range changes {
-		if c.UploadId == "" {
-			continue
-		}
-		// Credentials that cannot abort an upload must not keep the queue blocked.
-		if err := u.origin.Abort(ctx, origin.Upload{Key: name, ID: c.UploadId}); err != nil {
+	if id := changes[0].UploadId; id != "" {
+		if err := u.origin.Abort(asking, origin.Upload{Key: name, ID: id}); err != nil {
 			u.log.Warn("failed to abort the upload of a discarded value; its parts remain in the origin", "err", err)
 		}
 	}
-	current, _, err := inspect(ctx, u.origin, name)
+	current, _, err := inspect(asking, u.origin, name)
 	if err != nil {
-		return err
+		u.log.Warn("failed to look up a discarded key; until a refresh, reads expect its last known version", "err", err)
 	}
 	var steps []*kvdv1.WriteBackOp_Step
 	for _, c := range changes {

@@ -17,6 +17,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/catalog"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -53,9 +55,9 @@ func TestCrashAtEveryPoint(t *testing.T) {
 				expect("lock", "")
 			}
 			var got []map[string]string
-			w.onChange = func(objects map[string]object) {
+			w.onChange = func(origin.Write, object) {
 				contents := map[string]string{}
-				for key, o := range objects {
+				for key, o := range w.objects {
 					contents[key] = o.contents
 				}
 				got = append(got, contents)
@@ -69,6 +71,7 @@ func TestCrashAtEveryPoint(t *testing.T) {
 			done = w.points < crashAt
 			w.elect()
 			w.settle()
+			got = slices.CompactFunc(got, maps.Equal) // a repeated delete changes nothing
 			require.Equal(w.t, want, got, "crash at point %d", crashAt)
 			require.Zero(w.t, w.backlog().Changes)
 			require.NotContains(w.t, slices.Collect(maps.Values(w.uploads)), true, "an upload with parts remains after point %d", crashAt)
@@ -92,7 +95,8 @@ func TestOnlyCompletionWaits(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.setFault(failing("change", "first", origin.ErrFull))
 		w.elect()
-		before := &kvdv1.Arrival{Term: w.term, Commit: w.shard.AppliedIndex()}
+		arrival := &kvdv1.Arrival{Term: w.term, Commit: w.shard.AppliedIndex()}
+		before := func(op *kvdv1.PutOp) { op.Arrival = arrival }
 		w.put("first", "1")
 		w.put("concurrent", "2", before)
 		w.put("first", "3", before)
@@ -155,111 +159,213 @@ func TestCopyOfAChangedSourceSendsTheBytes(t *testing.T) {
 	})
 }
 
-func TestConflict(t *testing.T) {
-	blocked := func(w *world) {
-		w.elect()
-		w.put("k", "first")
-		w.settle()
+func TestOutsideChanges(t *testing.T) {
+	changes := map[string]func(w *world){
+		"put":       func(w *world) { w.put("k", "ours") },
+		"large":     func(w *world) { w.putLarge("k", "ours", "") },
+		"delete":    func(w *world) { w.delete("k") },
+		"append":    func(w *world) { w.put("k", "ours", w.appending) },
+		"condition": func(w *world) { w.put("k", "ours", w.ifCurrent) },
+	}
+	// The ways in which the cluster comes to know the object that the change means to replace.
+	histories := map[string]func(w *world){
+		"written": func(w *world) { w.put("k", "first") },
+		"found":   func(w *world) { w.outside("k", "first") },
+	}
+	for name, change := range changes {
+		for how, history := range histories {
+			for _, theirs := range []string{"first", "theirs", ""} {
+				for _, wait := range []time.Duration{time.Minute, time.Hour} {
+					t.Run(fmt.Sprint(name, "/", how, "/", theirs, "/", wait), func(t *testing.T) {
+						inWorld(t, func(w *world) {
+							w.elect()
+							history(w)
+							w.settle()
+							w.setFault(failing("inspect", "k", origin.ErrUnavailable))
+							change(w)
+							pass(wait)
+							if theirs != "first" {
+								w.outside("k", theirs)
+							}
+							w.setFault(nil)
+							w.elect()
+							w.settle()
+
+							conditional := name == "append" || name == "condition" || wait > staleAfter
+							if (theirs == "theirs" && conditional) || (theirs == "" && name == "condition") {
+								require.Equal(w.t, theirs, w.contents()["k"])
+								require.Contains(w.t, w.backlog().Error.GetMessage(), `kvctl -n runs resolve "k"`)
+								require.NoError(w.t, w.overwrite("k"))
+								w.settle()
+							}
+							require.Zero(w.t, w.backlog().Changes)
+							require.Equal(w.t, name != "delete", w.contents()["k"] == "ours")
+							blind := how == "found" && theirs == "first" && (name == "put" || name == "large")
+							require.Equal(w.t, theirs == "theirs" || blind, w.replaced() == 1)
+						})
+					})
+				}
+			}
+		}
+	}
+}
+
+func TestStaleChangeKeepsAnObjectThatNobodyHasSeen(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.put("k", "ours")
+		time.Sleep(2 * staleAfter) // the cluster is down, and the job continues elsewhere
 		w.outside("k", "theirs")
-		w.putLarge("k", "second", "")
-		w.put("k", "third")
-		w.put("marker", "x")
-		w.settle()
 		w.elect()
 		w.settle()
 		require.Equal(w.t, map[string]string{"k": "theirs"}, w.contents())
-		require.Contains(w.t, w.backlog().Error.Message, `kvctl -n runs resolve "k"`)
-		require.Nil(w.t, w.uploader.blocked(written("marker")))
-	}
-	inWorld(t, func(w *world) {
-		blocked(w)
-		require.NoError(w.t, w.uploader.overwrite(w.t.Context(), w.uploader.blocked(written("k"))))
-		w.settle()
-		require.Equal(w.t, map[string]string{"k": "third", "marker": "x"}, w.contents())
-	})
-	inWorld(t, func(w *world) {
-		blocked(w)
-		require.NoError(w.t, w.uploader.discard(w.t.Context(), written("k")))
-		w.settle()
-		require.Equal(w.t, map[string]string{"k": "theirs", "marker": "x"}, w.contents())
-		require.Empty(w.t, w.uploads)
-		w.put("k", "fourth")
-		w.settle()
-		require.Equal(w.t, "fourth", w.contents()["k"])
-	})
-}
-
-func TestObjectsThatTheClusterHasNotSeen(t *testing.T) {
-	inWorld(t, func(w *world) {
-		w.outside("older", "theirs")
-		time.Sleep(time.Second)
-		w.put("older", "ours")
-		w.put("newer", "ours")
-		time.Sleep(time.Second)
-		w.outside("newer", "theirs")
-		w.elect()
-		w.settle()
-		require.Equal(w.t, map[string]string{"older": "ours", "newer": "theirs"}, w.contents())
 		require.Equal(w.t, kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, w.backlog().Error.Detail.Reason)
 	})
 }
 
-func TestDeleteRemovesOnlyTheVersionThatItSaw(t *testing.T) {
+func TestLongQueueOverwritesWhatWasThere(t *testing.T) {
 	inWorld(t, func(w *world) {
-		for _, key := range []string{"same", "changed"} {
-			w.outside(key, "seen")
-			w.delete(key)
+		w.setFault(failing("change", "0", origin.ErrUnavailable))
+		for i := range maxTasks + 10 {
+			w.outside(fmt.Sprint(i), "old")
+			w.put(fmt.Sprint(i), "new")
 		}
-		w.outside("changed", "theirs") // too soon for its time to tell
+		w.elect()
+		pass(2 * staleAfter)
+		w.setFault(nil)
+		w.settle()
+		require.Zero(w.t, w.backlog().Changes)
+	})
+}
+
+func TestRecoveredQueueKeepsLaterUploads(t *testing.T) {
+	inWorld(t, func(w *world) {
+		later := &kvdv1.Change{Key: written("k"), Version: w.put("k", "old") + 1, UnixMs: time.Now().UnixMilli() + 1}
+		w.objects["k"] = object{"new", formatWriteID(layout.CacheScope{Seed: 1, Namespace: 1}, later)}
 		w.elect()
 		w.settle()
-		require.Equal(w.t, map[string]string{"changed": "theirs"}, w.contents())
-		require.Equal(w.t, kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, w.backlog().Error.Detail.Reason)
+		require.Equal(w.t, map[string]string{"k": "new"}, w.contents())
 	})
+}
+
+func TestDiscard(t *testing.T) {
+	for _, originWorks := range []bool{true, false} {
+		inWorld(t, func(w *world) {
+			w.elect()
+			w.put("k", "first")
+			w.settle()
+			w.outside("k", "theirs")
+			w.putLarge("k", "second", "", w.ifCurrent)
+			w.settle()
+			w.put("k", "third")
+			w.put("unknown", "x")
+			w.put("marker", "x")
+			if !originWorks {
+				w.setFault(func(string, string) error { return origin.ErrUnavailable })
+			}
+			require.NoError(w.t, w.uploader.discard(w.t.Context(), written("unknown")))
+			require.NoError(w.t, w.uploader.discard(w.t.Context(), written("k")))
+			w.setFault(nil)
+			w.settle()
+			require.Equal(w.t, map[string]string{"k": "theirs", "marker": "x"}, w.contents())
+			require.Equal(w.t, originWorks, len(w.uploads) == 0)
+			v, stored, err := w.shard.Store.Get(1, written("unknown"))
+			require.NoError(w.t, err)
+			require.True(w.t, !stored || fsm.IsTombstone(v))
+			w.put("k", "fourth")
+			w.settle()
+			require.Equal(w.t, "fourth", w.contents()["k"])
+		})
+	}
 }
 
 func TestPrunedWriteIsNoOutsideChange(t *testing.T) {
-	deleteSeen := func(w *world, seen uint64) {
-		op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written("k"), Precondition: &kvdv1.Precondition{UnwrittenVersion: seen}}
-		w.apply(&kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}})
-	}
-	for name, c := range map[string]struct {
-		change   func(w *world, version uint64)
-		contents string
-		conflict bool
-	}{
-		"delete after a lookup that saw the record": {change: deleteSeen},
-		"put by a clock that is behind": {contents: "second", change: func(w *world, _ uint64) {
-			first := w.objects["k"]
-			first.modTime = time.Now().Add(10 * time.Second)
-			w.objects["k"] = first
-			w.put("k", "second")
-		}},
-		"delete of another version": {contents: "first", conflict: true, change: func(w *world, version uint64) {
-			deleteSeen(w, version-1)
-		}},
-		"delete after an outside change": {contents: "theirs", conflict: true, change: func(w *world, version uint64) {
-			w.outside("k", "theirs")
-			deleteSeen(w, version)
-		}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			inWorld(t, func(w *world) {
-				w.put("k", "first")
-				version := w.shard.AppliedIndex()
-				w.elect()
-				w.settle()
-				forget := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FORGET, Key: written("k"), Index: version}
-				require.NoError(w.t, w.uploader.cluster.Commit(w.t.Context(), forget))
-				w.stop()
-				c.change(w, version)
-				w.elect()
-				w.settle()
-				require.Equal(w.t, c.contents, w.contents()["k"])
-				require.Equal(w.t, c.conflict, w.backlog().Error != nil)
+	inWorld(t, func(w *world) {
+		version := w.put("k", "first")
+		w.elect()
+		w.settle()
+		forget := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FORGET, Key: written("k"), Index: version}
+		require.NoError(w.t, w.uploader.cluster.Commit(w.t.Context(), forget))
+		w.put("k", "second", func(op *kvdv1.PutOp) {
+			op.Precondition = &kvdv1.Precondition{IfVersion: version, UnwrittenVersion: version}
+		})
+		w.settle()
+		require.Equal(w.t, "second", w.contents()["k"])
+	})
+}
+
+func TestOnlyUnansweredRequestsDelay(t *testing.T) {
+	for fault, delays := range map[error]bool{origin.ErrUnavailable: false, errInternal: false, errLate: true} {
+		inWorld(t, func(w *world) {
+			var failed atomic.Bool
+			w.setFault(func(op, _ string) error {
+				if op == "change" && !failed.Swap(true) {
+					return fault
+				}
+				return nil
 			})
+			w.elect()
+			w.put("latest", "1")
+			w.put("other", "x")
+			pass(time.Second)
+			w.put("latest", "2")
+			pass(time.Second)
+			require.Equal(w.t, "x", w.contents()["other"])
+			require.Equal(w.t, delays, w.contents()["latest"] == "1", "%v", fault)
 		})
 	}
+}
+
+func TestLogsAreDeferredAndMerged(t *testing.T) {
+	inWorld(t, func(w *world) {
+		uploads := 0
+		w.onChange = func(write origin.Write, _ object) {
+			if write.Key == "log" {
+				uploads++
+			}
+		}
+		w.elect()
+		log := ""
+		appendLine := func() {
+			log += "line\n"
+			w.put("log", log, w.appending)
+		}
+		for i := range 700 {
+			appendLine()
+			w.put("step", fmt.Sprint(i))
+			pass(100 * time.Millisecond)
+			require.Equal(w.t, fmt.Sprint(i), w.contents()["step"], "puts do not wait for the log")
+		}
+		require.Equal(w.t, 2, uploads, "in 70 seconds")
+
+		for name, ask := range map[string]func(){
+			"flush":  w.flush,
+			"delete": func() { w.delete("step") },
+			"copy":   func() { w.putLarge("copy", "x", "log") },
+		} {
+			appendLine()
+			pass(time.Second)
+			require.NotEqual(w.t, log, w.contents()["log"])
+			if name == "copy" { // only large values name their source
+				log = "x"
+				w.putLarge("log", log, "", w.appending)
+			}
+			ask()
+			pass(time.Second)
+			require.Equal(w.t, log, w.contents()["log"], name)
+		}
+	})
+}
+
+func TestManyLogsDoNotHoldUpAPut(t *testing.T) {
+	inWorld(t, func(w *world) {
+		for i := range maxTasks + 10 {
+			w.put(fmt.Sprint(i), "line", w.appending)
+		}
+		w.put("checkpoint", "x")
+		w.elect()
+		pass(time.Second)
+		require.Equal(w.t, map[string]string{"checkpoint": "x"}, w.contents())
+	})
 }
 
 func TestLostValueCanBeDiscarded(t *testing.T) {
@@ -350,8 +456,7 @@ func TestOverwriteRefusesAKeyThatTheOriginCannotStore(t *testing.T) {
 		w.put("file/below", "x")
 		w.elect()
 		w.settle()
-		blocked := w.uploader.blocked(written("file/below"))
-		require.ErrorContains(w.t, w.uploader.overwrite(context.Background(), blocked), "--discard")
+		require.ErrorContains(w.t, w.overwrite("file/below"), "--discard")
 		require.NoError(w.t, w.uploader.discard(context.Background(), written("file/below")))
 		require.Zero(w.t, w.backlog().Changes)
 	})

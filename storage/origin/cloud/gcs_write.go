@@ -149,7 +149,7 @@ func (b *gcsBucket) complete(ctx context.Context, w origin.Write, u origin.Uploa
 		for group := range slices.Chunk(sources, maxComposeSources) {
 			name := fmt.Sprintf("%sgroup-%d-%d", u.ID, level, len(composed))
 			if _, err := b.compose(ctx, gcsResource{Name: name}, url.Values{}, group); err != nil {
-				return "", origin.Refused(uploadError(err))
+				return "", origin.Answered(uploadError(err))
 			}
 			composed = append(composed, gcsSource{Name: name})
 		}

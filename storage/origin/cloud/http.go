@@ -115,7 +115,7 @@ var (
 		origin.ErrMisconfigured)
 	errNoCredentials = fmt.Errorf("%w: failed to obtain credentials; configure them in the node's "+
 		"environment, or add ?anonymous=true to the URL of a public bucket", origin.ErrDenied)
-	errNoRenewal = origin.Refused(fmt.Errorf("%w: failed to renew the credentials; check their provider, such as the "+
+	errNoRenewal = origin.Answered(fmt.Errorf("%w: failed to renew the credentials; check their provider, such as the "+
 		"metadata service, or log in again on the node", origin.ErrUnavailable))
 	errBadRequest = fmt.Errorf("%w", origin.ErrMisconfigured)
 	errRange      = fmt.Errorf("%w", origin.ErrChanged)
@@ -128,7 +128,7 @@ func transportError(err error) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		converted := fmt.Errorf("%w: %v; %s", origin.ErrUnavailable, op, remedy)
 		if op.Op == "dial" {
-			return origin.Refused(converted)
+			return origin.Answered(converted)
 		}
 		return converted
 	}
@@ -161,9 +161,9 @@ func statusError(status int, code string) error {
 	case status == http.StatusInsufficientStorage, strings.HasSuffix(code, "QuotaExceeded"):
 		return fmt.Errorf("%w (%s): free some space in the store, or raise the bucket's quota", origin.ErrFull, response)
 	case code == "BadDigest", code == "XAmzContentChecksumMismatch", code == "IncompleteBody":
-		return origin.Refused(fmt.Errorf("%w (%s): the data was damaged on its way; check the network", origin.ErrUnavailable, response))
+		return origin.Answered(fmt.Errorf("%w (%s): the data was damaged on its way; check the network", origin.ErrUnavailable, response))
 	case code == "ConditionalRequestConflict", code == "OperationAborted":
-		return origin.Refused(fmt.Errorf("%w (%s); check whether another program writes the key", origin.ErrUnavailable, response))
+		return origin.Answered(fmt.Errorf("%w (%s); check whether another program writes the key", origin.ErrUnavailable, response))
 	case code == "KeyTooLongError", code == "XMinioInvalidObjectName", code == "XMinioObjectExistsAsDirectory",
 		code == "ExistingObjectIsDirectory", code == "ExistingObjectIsFile":
 		return fmt.Errorf("%w (%s): the store cannot hold an object with this name; use another", origin.ErrInvalidKey, response)
@@ -180,10 +180,13 @@ func statusError(status int, code string) error {
 		err := fmt.Errorf("%w (%s); check the store's status and its limit on requests", origin.ErrOverloaded, response)
 		// A proxy also answers 503 if it has lost the store's response.
 		if code == "SlowDown" || status == http.StatusTooManyRequests {
-			return origin.Refused(err)
+			return origin.Answered(err)
 		}
 		return err
-	case status >= http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout":
+	case status == http.StatusInternalServerError, code == "InternalError":
+		// Unlike the errors of gateways, this one comes from the server that handled the request.
+		return origin.Answered(fmt.Errorf("%w (%s); check the store's status", origin.ErrUnavailable, response))
+	case status > http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout":
 		return fmt.Errorf("%w (%s); check the store's status", origin.ErrUnavailable, response)
 	case status == http.StatusBadRequest:
 		return fmt.Errorf(misconfigured, errBadRequest, response)

@@ -22,6 +22,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -116,8 +117,8 @@ func testCopy(t *testing.T, url string) {
 	current, writeID, err := o.Inspect(ctx, "copy")
 	require.NoError(t, err)
 	assert.Equal(t, []string{copied.Version, w.ID}, []string{current.Version, writeID})
-	require.NoError(t, o.Delete(ctx, source.Key, source.Version))
-	require.NoError(t, o.Delete(ctx, copied.Key, copied.Version))
+	require.NoError(t, o.Delete(ctx, origin.Write{Key: source.Key, Replaces: source.Version}))
+	require.NoError(t, o.Delete(ctx, origin.Write{Key: copied.Key, Replaces: copied.Version}))
 }
 
 // testWrites checks what every store must do. It leaves the store empty.
@@ -174,10 +175,10 @@ func testWrites(t *testing.T, url string) {
 	require.NoError(t, err)
 	assert.Empty(t, readAll(t, o, "empty"))
 
-	require.ErrorIs(t, o.Delete(ctx, key, v1.Version), origin.ErrConflict)
-	require.NoError(t, o.Delete(ctx, key, v2.Version))
-	require.NoError(t, o.Delete(ctx, key, v2.Version))
-	require.NoError(t, o.Delete(ctx, "empty", empty.Version))
+	require.ErrorIs(t, o.Delete(ctx, origin.Write{Key: key, Replaces: v1.Version}), origin.ErrConflict)
+	require.NoError(t, o.Delete(ctx, origin.Write{Key: key, Replaces: v2.Version}))
+	require.NoError(t, o.Delete(ctx, origin.Write{Key: key, Replaces: v2.Version}))
+	require.NoError(t, o.Delete(ctx, origin.Write{Key: "empty", Replaces: empty.Version}))
 	_, err = o.Put(ctx, origin.Write{Key: key, ID: "sixth", Replaces: v2.Version}, nil)
 	require.ErrorIs(t, err, origin.ErrConflict)
 	keys, err = listKeys(ctx, o)
@@ -196,8 +197,7 @@ func TestWriteFaults(t *testing.T) {
 		"lost response": {s3test.Faults{Failure: s3test.LostResponse}, origin.ErrUncertain, true},
 		"late":          {s3test.Faults{Failure: s3test.Late}, origin.ErrUncertain, true},
 		// The first request inspects the key, and the second writes it.
-		"proxy's page":   {s3test.Faults{Failure: s3test.Malformed, Every: 2}, origin.ErrUncertain, false},
-		"internal error": {s3test.Faults{Failure: s3test.Internal, Every: 2}, origin.ErrUncertain, false},
+		"proxy's page": {s3test.Faults{Failure: s3test.Malformed, Every: 2}, origin.ErrUncertain, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, bucket := startWritableS3(t)
@@ -218,9 +218,33 @@ func TestWriteFaults(t *testing.T) {
 
 			if c.want != origin.ErrFull {
 				s.SetFaults(c.faults)
-				require.ErrorIs(t, o.Delete(t.Context(), "key", obj.Version), c.want)
+				require.ErrorIs(t, o.Delete(t.Context(), origin.Write{Key: "key", Replaces: obj.Version}), c.want)
 			}
 		})
+	}
+}
+
+// The store's own error ends a request, whether or not it took effect, so the next one need not wait.
+func TestWriteIsRepeatedAfterAnInternalError(t *testing.T) {
+	for _, applied := range []bool{false, true} {
+		s, _ := startWritableS3(t)
+		var failed atomic.Bool
+		failing := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.Method != http.MethodPut || failed.Swap(true) {
+				s.ServeHTTP(w, r)
+				return
+			}
+			if applied {
+				s.ServeHTTP(httptest.NewRecorder(), r)
+			}
+			w.WriteHeader(http.StatusInternalServerError)
+		}))
+		defer failing.Close()
+		o := openWritable(t, "s3://bucket?anonymous=true&endpoint="+failing.URL)
+		_, err := o.Put(t.Context(), origin.Write{Key: "key", ID: "id"}, []byte(content))
+		require.NoError(t, err)
+		assert.Equal(t, content, string(readAll(t, o, "key")))
+		assert.EqualValues(t, 1, s.Counts().Puts)
 	}
 }
 
@@ -242,7 +266,7 @@ func TestWriterBetweenInspectionAndWrite(t *testing.T) {
 func TestMissingBucketIsNotADeletion(t *testing.T) {
 	s, _ := startWritableS3(t)
 	o := openWritable(t, s.BucketURL("missing"))
-	require.ErrorIs(t, o.Delete(t.Context(), "key", "7"), origin.ErrMisconfigured)
+	require.ErrorIs(t, o.Delete(t.Context(), origin.Write{Key: "key", Replaces: "7"}), origin.ErrMisconfigured)
 }
 
 func TestCanceledWriteIsUncertain(t *testing.T) {

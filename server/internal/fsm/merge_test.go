@@ -1,0 +1,76 @@
+package fsm
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+func asLog(op *kvdv1.PutOp) { op.Log = true }
+
+// queuedData returns the data of the inline changes as "key=data", and "key=" for a delete.
+func (r *fixture) queuedData() (all []string) {
+	for _, c := range r.queued() {
+		var data []byte
+		if !c.Delete {
+			var err error
+			data, err = r.shard.Queue(1).Data(c)
+			require.NoError(r.t, err)
+		}
+		all = append(all, fmt.Sprintf("%s=%s", c.Key[len(written("")):], data))
+	}
+	return all
+}
+
+func TestOnlyAdjacentUnsentPutsMerge(t *testing.T) {
+	r := newFixture(t, defaultWriterLimits, 8<<20)
+	first := r.putWritten("k", "1").Version
+	r.putWritten("log", "a", asLog)
+	r.putWritten("k", "2")
+	r.putWritten("log", "ab", asLog)
+	require.Equal(t, []string{"k=2", "log=ab"}, r.queuedData())
+	require.Equal(t, first, r.queued()[0].Index, "a flush of the first write must still wait")
+
+	r.step(kvdv1.WriteBackOp_ACTION_SEAL, first, "")
+	r.putWritten("k", "3")
+	r.putWritten("other", "x")
+	r.putWritten("k", "4")
+	r.deleteWritten("k", 0)
+	require.Equal(t, []string{"k=2", "log=ab", "k=3", "other=x", "k=4", "k="}, r.queuedData())
+}
+
+func TestMergeReleasesALargeValue(t *testing.T) {
+	r := newFixture(t, defaultWriterLimits, 8<<20)
+	r.putLarge(1, "k", "first")
+	r.putLarge(2, "k", "second")
+	require.EqualValues(t, len("second"), r.shard.Usage(1).DirtyBytes)
+	require.False(t, r.survivesSweep(1, 1000) && r.survivesSweep(1, 2000))
+}
+
+func TestVersionsOfALogShareTheirBytes(t *testing.T) {
+	r := newFixture(t, defaultWriterLimits, 8<<20)
+	var steps []uint64
+	for i := 1; i <= 4; i++ {
+		r.putWritten("log", strings.Repeat("a", i), asLog)
+		steps = append(steps, r.putWritten(fmt.Sprint(i), "").Version)
+	}
+	r.putWritten("log", "aaaaa", asLog)
+	r.putWritten("log", "b", asLog) // it was truncated
+	want := []string{"log=a", "1=", "log=aa", "2=", "log=aaa", "3=", "log=aaaa", "4=", "log=aaaaa", "log=b"}
+	require.Equal(t, want, r.queuedData())
+	require.EqualValues(t, 6, r.shard.Usage(1).DirtyBytes)
+
+	// Sealing takes the newest version whose preceding changes have left.
+	r.step(kvdv1.WriteBackOp_ACTION_FINISH, steps[0], "v")
+	r.step(kvdv1.WriteBackOp_ACTION_FINISH, steps[1], "v")
+	r.step(kvdv1.WriteBackOp_ACTION_SEAL, r.queued()[0].Index, "")
+	require.Equal(t, want[4:], r.queuedData())
+
+	restored := newFixture(t, defaultWriterLimits, 8<<20)
+	r.send(restored)
+	require.Equal(t, r.shard.Usage(1), restored.shard.Usage(1))
+}

@@ -1,0 +1,99 @@
+package writeback
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	learnInterval      = time.Second
+	learnRetryInterval = 10 * time.Second
+	// learnConcurrency is the number of keys that are looked up at a time.
+	learnConcurrency = 16
+)
+
+// learn logs what the origin has under the keys that were written without being looked up, until ctx is
+// done. A change that becomes stale may replace only that version. No task waits for this, and it covers
+// the whole queue, however far the tasks are behind.
+func (u *uploader) learn(ctx context.Context) {
+	var from uint64 // no earlier change needs to be looked at again
+	for delay := learnInterval; syncutil.Sleep(ctx, delay); {
+		var complete bool
+		from, complete = u.learnFrom(ctx, from)
+		delay = learnInterval
+		if !complete {
+			delay = learnRetryInterval
+		}
+	}
+}
+
+// learnFrom makes one pass over the changes from an index on, and returns where the next must begin.
+func (u *uploader) learnFrom(ctx context.Context, from uint64) (resume uint64, complete bool) {
+	resume = from
+	complete = true
+	for ctx.Err() == nil {
+		changes, err := u.read(from)
+		if err != nil {
+			return resume, false
+		}
+		if len(changes) == 0 {
+			break
+		}
+		from = changes[len(changes)-1].Index + 1
+		// Go on after a failure: the cluster may know other keys without asking the origin.
+		if err := u.learnKeys(ctx, changes); err != nil {
+			complete = false
+		}
+		if complete {
+			resume = from
+		}
+	}
+	return resume, complete
+}
+
+// learnKeys logs the states that it can find, and returns an error if that is not all of them.
+func (u *uploader) learnKeys(ctx context.Context, changes []*kvdv1.Change) error {
+	steps := make([]*kvdv1.WriteBackOp_Step, len(changes))
+	var g errgroup.Group
+	g.SetLimit(learnConcurrency)
+	for i, c := range changes {
+		g.Go(func() (err error) {
+			steps[i], err = u.learnKey(ctx, c)
+			return err
+		})
+	}
+	lookupErr := g.Wait()
+	steps = slices.DeleteFunc(steps, func(step *kvdv1.WriteBackOp_Step) bool { return step == nil })
+	if len(steps) > 0 {
+		if err := u.cluster.Commit(ctx, steps...); err != nil {
+			return err
+		}
+	}
+	return lookupErr
+}
+
+// learnKey returns the step that logs the state of a change's key, or nil if there is nothing to log.
+func (u *uploader) learnKey(ctx context.Context, c *kvdv1.Change) (*kvdv1.WriteBackOp_Step, error) {
+	name := string(layout.WrittenName(c.Key))
+	// What the origin has by the time that a change is stale may be the very object that must not be lost.
+	if isStale(c, u.clock.Now()) || origin.CheckKey(name) != nil {
+		return nil, nil
+	}
+	if known, err := u.queue.OriginState(c.Key); known != nil || err != nil {
+		return nil, err
+	}
+	d, err := u.cluster.Describe(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	state := &kvdv1.OriginState{Version: []byte(d.Version), Size: d.Size, ModifiedUnixMs: d.ModTime}
+	return &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_LEARN, Index: c.Index, Origin: state}, nil
+}
