@@ -81,6 +81,12 @@ var controls = []control{
 	{variant: "bucket-sum-ignored", sim: true},
 	{variant: "unfenced", sim: true},
 	{variant: "reference-ignored", sim: true},
+	{variant: "upload-unordered", pkg: "server/internal/writeback", test: "TestModel"},
+	{variant: "key-unordered", pkg: "server/internal/writeback", test: "TestModel"},
+	{variant: "merged-across", pkg: "server/internal/writeback", test: "TestModel"},
+	{variant: "log-unordered", pkg: "server/internal/writeback", test: "TestModel"},
+	{variant: "delete-before-log", pkg: "server/internal/writeback", test: "TestModel"},
+	{variant: "late-request-ignored", pkg: "server/internal/writeback", test: "TestModel"},
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }
 
