@@ -2,6 +2,7 @@ package client
 
 import (
 	"github.com/kvd-io/kvd/client/internal/chunk"
+	"github.com/kvd-io/kvd/client/internal/lock"
 	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
@@ -20,6 +21,7 @@ type Client struct {
 	records *read.Reader
 	objects *object.Namespace
 	writes  *write.Sender
+	locks   *lock.Table
 	bulk    *writer.Window // shared by large Puts, PutMany and all Writers
 
 	uploadSlots upload.Slots // shared by all Writers
@@ -59,3 +61,6 @@ func (c *Client) Origin() string { return c.cluster.Namespace().Origin }
 
 // Writable reports whether the namespace accepts writes. The Client's token may still forbid them.
 func (c *Client) Writable() bool { return c.Origin() == "" || c.WritesBack() }
+
+// Immutable reports whether the namespace lets each key be written only once.
+func (c *Client) Immutable() bool { return c.cluster.Namespace().Immutable }

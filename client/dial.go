@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/kvd-io/kvd/client/internal/chunk"
+	"github.com/kvd-io/kvd/client/internal/lock"
 	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
@@ -40,6 +41,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	c.readAhead = chunk.NewBudget(cfg.ReadAheadBytes)
 	c.objects = object.NewNamespace(cluster, c.records, c.chunks)
 	c.writes = write.NewSender(cluster, c.bulk, c.records)
+	c.locks = lock.NewTable(cluster)
 	c.layerHolder = stack.Hold(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
 	return c, nil
 }

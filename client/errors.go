@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/lock"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/upload"
 )
@@ -34,6 +35,11 @@ var (
 	// ErrChanged means that the version being read was replaced or deleted and is no longer
 	// available. Open the key again to read its current value.
 	ErrChanged = conn.ErrChanged
+	// ErrLocked means that another Client holds a conflicting lock. See [Client.Lock].
+	ErrLocked = lock.ErrLocked
+	// ErrLockLost means that another Client has taken over a lock of this one. A write that fails with
+	// it had no effect.
+	ErrLockLost = lock.ErrLost
 	// ErrSameKey means that a rename's source and destination are equal. It wraps ErrInvalid.
 	ErrSameKey = fmt.Errorf("%w: the source and the destination are the same key", ErrInvalid)
 	// ErrSourceRemains means that a rename wrote its destination but may not have deleted its

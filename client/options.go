@@ -44,6 +44,7 @@ type WriteOption struct {
 	ifSourceVersion uint64
 	expires         time.Time // inherited from an existing value; replaces ttl
 	sourceKey       []byte    // the key that Copy or Rename read
+	lockLosses      *uint64   // LockState.Losses when a Writer was created
 }
 
 // IfAbsent makes a put fail with [ErrConflict] if the key exists. It is IfVersion(0).

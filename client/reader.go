@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/chunk"
@@ -125,6 +126,52 @@ func (r *Reader) readAt(ctx context.Context, p []byte, off int64) (int, error) {
 		return size, io.EOF
 	}
 	return size, nil
+}
+
+// HasPrefix reports whether r's value starts with all of prefix's, as it does if it was only appended
+// to since prefix was opened. It compares the bytes, except for those that both values share as chunks.
+func (r *Reader) HasPrefix(ctx context.Context, prefix *Reader) (bool, error) {
+	size := prefix.Size()
+	if size > r.Size() {
+		return false, nil
+	}
+	// Unrelated values nearly always differ at once, so the first read is small.
+	step := int64(4 << 10)
+	var ours, theirs []byte
+	for off := int64(0); off < size; {
+		if n := r.sharedAt(prefix, off); n > 0 {
+			off += n
+			continue
+		}
+		n := int(min(step, size-off))
+		ours = slices.Grow(ours[:0], n)[:n]
+		theirs = slices.Grow(theirs[:0], n)[:n]
+		if _, err := r.ReadAtContext(ctx, ours, off); err != nil {
+			return false, err
+		}
+		if _, err := prefix.ReadAtContext(ctx, theirs, off); err != nil {
+			return false, err
+		}
+		if !bytes.Equal(ours, theirs) {
+			return false, nil
+		}
+		off += int64(n)
+		step = layout.ChunkSize
+	}
+	return true, nil
+}
+
+// sharedAt returns a number of bytes at off for which both values refer to the same part of a chunk.
+func (r *Reader) sharedAt(other *Reader, off int64) int64 {
+	if r.manifest() == nil || other.manifest() == nil || r.space != other.space {
+		return 0
+	}
+	a := r.manifest().SpanAt(off)
+	b := other.manifest().SpanAt(off)
+	if a.ID != b.ID || a.Index != b.Index || a.Offset != b.Offset {
+		return 0
+	}
+	return int64(min(a.Length, b.Length))
 }
 
 // Read implements [io.Reader]. It fills p unless it fails or reaches the end of the value.

@@ -56,7 +56,10 @@ func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o Wr
 	if err != nil {
 		return 0, fmt.Errorf("put: %w", err)
 	}
-	resp, err := c.writes.Put(ctx, req, o.bulk)
+	resp, err := c.locks.Guard(ctx, o.lockLosses, func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
+		req.LockedAt = lockedAt
+		return c.writes.Put(ctx, req, o.bulk)
+	})
 	if err != nil {
 		return 0, err
 	}
@@ -86,7 +89,10 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}
-	resp, err := c.writes.Delete(ctx, req)
+	resp, err := c.locks.Guard(ctx, nil, func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
+		req.LockedAt = lockedAt
+		return c.writes.Delete(ctx, req)
+	})
 	if err != nil {
 		return 0, err
 	}

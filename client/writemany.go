@@ -33,8 +33,9 @@ func (c *Client) PutMany(ctx context.Context, entries []Entry, opts ...WriteOpti
 	for i, e := range entries {
 		batch.Entries[i] = write.Entry(e)
 	}
-	// Each Put reports an invalid option by itself, and knows how to write to a namespace with an origin.
-	if o, err := mergeWriteOptions(opts); err == nil && c.Origin() == "" {
+	// Each Put reports an invalid option by itself, and knows how to write under a lock or to a
+	// namespace with an origin.
+	if o, err := mergeWriteOptions(opts); err == nil && c.Origin() == "" && !c.locks.HoldsAny() {
 		batch.Request = func(e write.Entry) *kvdv1.PutRequest { return c.newPut(e.Key, e.Value, false, o) }
 		batch.Outcome = func(resp *kvdv1.WriteResponse) (uint64, error) { return c.outcome("put", resp, o) }
 	}

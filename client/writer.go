@@ -49,6 +49,7 @@ func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*
 		return nil, fmt.Errorf("put: %w", err)
 	}
 	o.bulk = true
+	o.lockLosses = new(c.locks.State().Losses)
 	return &Writer{c: c, ctx: ctx, key: bytes.Clone(key), opt: o}, nil
 }
 

@@ -139,6 +139,7 @@ func (n *Node) openDataServices() {
 		Spec: n.members.Spec(), BootID: n.bootID,
 		MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes, WriterTTL: n.cfg.WriterTTL,
 		UploadTTL: n.cfg.ChunkGrace,
+		LockTTL:   n.cfg.LockTTL,
 		CheckQuota: func(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 			return n.quotas.Check(ns, size, replaced)
 		},

@@ -170,6 +170,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Uploads_Begin_FullMethodName:    writers,
 	kvdv1.KV_Delete_FullMethodName:        writers,
 	kvdv1.KV_Write_FullMethodName:         writers,
+	kvdv1.KV_Lock_FullMethodName:          writers,
 	kvdv1.KV_OpenWriter_FullMethodName:    append([]string{whoOtherNamespace}, writers...),
 
 	kvdv1.Uploads_CommitPart_FullMethodName:     writers,
@@ -440,6 +441,8 @@ func callMethod(
 		if r.GetDetail() != nil {
 			err = rpcerr.Detailed(r.GetDetail(), "%s", r.GetMessage())
 		}
+	case kvdv1.KV_Lock_FullMethodName:
+		_, err = kv.Lock(ctx, &kvdv1.LockRequest{NamespaceId: namespace, Action: kvdv1.LockRequest_ACTION_OPEN})
 	case kvdv1.KV_OpenWriter_FullMethodName:
 		_, err = kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 1})
 	case kvdv1.Access_OpenSession_FullMethodName:

@@ -119,6 +119,9 @@ type Config struct {
 	// WriterTTL is how long the state that deduplicates a client's retried writes is kept after
 	// that client stops writing. The default is 1 hour.
 	WriterTTL time.Duration
+	// LockTTL is how long a client can be silent before others may take its locks. The default is 30
+	// seconds.
+	LockTTL time.Duration
 	// ChunkGrace is how long the chunks of a replaced value or of an abandoned upload are kept. The
 	// default is 1 minute.
 	ChunkGrace time.Duration
@@ -202,6 +205,7 @@ func (c Config) withDefaults() Config {
 	c.MinFreeDisk = cmp.Or(c.MinFreeDisk, 256<<20)
 	c.WriterTTL = cmp.Or(c.WriterTTL, time.Hour)
 	c.OriginRequestLifetime = cmp.Or(c.OriginRequestLifetime, time.Minute)
+	c.LockTTL = cmp.Or(c.LockTTL, 30*time.Second)
 	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)
 	c.TickInterval = cmp.Or(c.TickInterval, 100*time.Millisecond)
 	c.ElectionTicks = cmp.Or(c.ElectionTicks, 10)
@@ -295,6 +299,8 @@ func (c Config) validateLimits() error {
 		return fmt.Errorf("--replication %d must be 1, 3, 5 or 7", c.Replication)
 	case c.OriginRequestLifetime < 0:
 		return fmt.Errorf("origin request lifetime %v must not be negative", c.OriginRequestLifetime)
+	case c.LockTTL != 0 && c.LockTTL < time.Second:
+		return fmt.Errorf("--lock-ttl %v must be at least 1s", c.LockTTL)
 	case c.ChunkGrace != 0 && c.ChunkGrace < time.Millisecond:
 		return fmt.Errorf("chunk grace period %v must be at least 1ms", c.ChunkGrace)
 	case c.MaxInlineBytes < 0 || c.MaxInlineBytes > MaxInlineLimit:

@@ -43,11 +43,13 @@ func (n *Node) runMaintenance(ctx context.Context) {
 	})
 }
 
-// runExpiry deletes expired tokens and keys. It has its own goroutine because it waits for quorums.
+// runExpiry deletes expired tokens, keys and leases. It has its own goroutine because it waits for
+// quorums.
 func (n *Node) runExpiry(ctx context.Context) {
 	every(ctx, n.cfg.Clock, kv.ExpiryInterval, func() {
 		n.metaClient.ExpireTokens(ctx)
 		n.kv.Expire(ctx)
+		n.kv.ExpireLeases(ctx)
 	})
 }
 

@@ -112,6 +112,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"size above which a value is split into chunks; must be the same on all nodes")
 		fs.DurationVar(&s.ChunkGrace, "chunk-grace", time.Minute,
 			"how long to keep the chunks of a replaced value or an abandoned upload")
+		fs.DurationVar(&s.LockTTL, "lock-ttl", 30*time.Second,
+			"how long a mount can be unreachable before others may take its file locks; must be the same on all nodes")
 		fs.DurationVar(&s.WriterTTL, "writer-ttl", time.Hour, "how long to keep the state that deduplicates a client's retried writes after that client stops writing")
 		fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk",
 			"reject writes when free disk space falls below this size")

@@ -84,6 +84,8 @@ const (
 	WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED  WriteOutcome = 30 // The caller has no such open upload for this key.
 	// The manifest uses chunks to which its upload has no reference, such as those of a replaced part.
 	WriteOutcome_WRITE_OUTCOME_NOT_SHARED WriteOutcome = 40
+	// A lease has been revoked since locked_at. The response's version is the shard's fence.
+	WriteOutcome_WRITE_OUTCOME_FENCED WriteOutcome = 41
 )
 
 // Enum value maps for WriteOutcome.
@@ -96,6 +98,7 @@ var (
 		4:  "WRITE_OUTCOME_WRITER_EXPIRED",
 		30: "WRITE_OUTCOME_UPLOAD_CLOSED",
 		40: "WRITE_OUTCOME_NOT_SHARED",
+		41: "WRITE_OUTCOME_FENCED",
 	}
 	WriteOutcome_value = map[string]int32{
 		"WRITE_OUTCOME_UNSPECIFIED":    0,
@@ -105,6 +108,7 @@ var (
 		"WRITE_OUTCOME_WRITER_EXPIRED": 4,
 		"WRITE_OUTCOME_UPLOAD_CLOSED":  30,
 		"WRITE_OUTCOME_NOT_SHARED":     40,
+		"WRITE_OUTCOME_FENCED":         41,
 	}
 )
 
@@ -799,6 +803,9 @@ type PutRequest struct {
 	Log           bool   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                            // The value of a layout.WrittenKey was appended to. See Change.log.
 	Manifest      bool   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of the caller's open upload, which this commits.
 	ExpiresUnixMs int64  `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // If set, it replaces the TTL. A negative value means no expiry.
+	// Set by a client that holds locks: the LockResponse.applied of its latest update. The write is
+	// rejected if this is below the shard's fence.
+	LockedAt      uint64 `protobuf:"varint,41,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -917,12 +924,20 @@ func (x *PutRequest) GetExpiresUnixMs() int64 {
 	return 0
 }
 
+func (x *PutRequest) GetLockedAt() uint64 {
+	if x != nil {
+		return x.LockedAt
+	}
+	return 0
+}
+
 type DeleteRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Precondition  *Precondition          `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"` // if_absent is not allowed.
 	Writer        *WriterStamp           `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
+	LockedAt      uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"` // See PutRequest.locked_at.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -983,6 +998,13 @@ func (x *DeleteRequest) GetWriter() *WriterStamp {
 		return x.Writer
 	}
 	return nil
+}
+
+func (x *DeleteRequest) GetLockedAt() uint64 {
+	if x != nil {
+		return x.LockedAt
+	}
+	return 0
 }
 
 // WriteFrames carries 1 to 1,024 writes, which succeed or fail independently.
@@ -1814,7 +1836,7 @@ var File_kvd_v1_kv_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
-	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\"\xfd\x01\n" +
+	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\x1a\x11kvd/v1/lock.proto\"\xfd\x01\n" +
 	"\n" +
 	"GetRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1863,7 +1885,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
-	"ackedBelow\"\x94\x03\n" +
+	"ackedBelow\"\xb1\x03\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1880,12 +1902,14 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"source_key\x18\t \x01(\fR\tsourceKey\x12\x10\n" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12&\n" +
-	"\x0fexpires_unix_ms\x18( \x01(\x03R\rexpiresUnixMs\"\xab\x01\n" +
+	"\x0fexpires_unix_ms\x18( \x01(\x03R\rexpiresUnixMs\x12\x1b\n" +
+	"\tlocked_at\x18) \x01(\x04R\blockedAt\"\xc8\x01\n" +
 	"\rDeleteRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
 	"\fprecondition\x18\x03 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12+\n" +
-	"\x06writer\x18\x04 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\"9\n" +
+	"\x06writer\x18\x04 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1b\n" +
+	"\tlocked_at\x18( \x01(\x04R\blockedAt\"9\n" +
 	"\vWriteFrames\x12*\n" +
 	"\x06frames\x18\x01 \x03(\v2\x12.kvd.v1.WriteFrameR\x06frames\"=\n" +
 	"\fWriteResults\x12-\n" +
@@ -1995,7 +2019,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x17\n" +
 	"\x13CONSISTENCY_SESSION\x10\x02\x12\x15\n" +
-	"\x11CONSISTENCY_STALE\x10\x03*\xe2\x01\n" +
+	"\x11CONSISTENCY_STALE\x10\x03*\xfc\x01\n" +
 	"\fWriteOutcome\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15WRITE_OUTCOME_APPLIED\x10\x01\x12\x1a\n" +
@@ -2003,7 +2027,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x17WRITE_OUTCOME_NOT_FOUND\x10\x03\x12 \n" +
 	"\x1cWRITE_OUTCOME_WRITER_EXPIRED\x10\x04\x12\x1f\n" +
 	"\x1bWRITE_OUTCOME_UPLOAD_CLOSED\x10\x1e\x12\x1c\n" +
-	"\x18WRITE_OUTCOME_NOT_SHARED\x10(2\xce\x02\n" +
+	"\x18WRITE_OUTCOME_NOT_SHARED\x10(\x12\x18\n" +
+	"\x14WRITE_OUTCOME_FENCED\x10)2\x81\x03\n" +
 	"\x02KV\x12.\n" +
 	"\x03Get\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x120\n" +
 	"\x03Put\x12\x12.kvd.v1.PutRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +
@@ -2011,7 +2036,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05Write\x12\x13.kvd.v1.WriteFrames\x1a\x14.kvd.v1.WriteResults(\x010\x01\x121\n" +
 	"\x04List\x12\x13.kvd.v1.ListRequest\x1a\x14.kvd.v1.ListResponse\x12C\n" +
 	"\n" +
-	"OpenWriter\x12\x19.kvd.v1.OpenWriterRequest\x1a\x1a.kvd.v1.OpenWriterResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"OpenWriter\x12\x19.kvd.v1.OpenWriterRequest\x1a\x1a.kvd.v1.OpenWriterResponse\x121\n" +
+	"\x04Lock\x12\x13.kvd.v1.LockRequest\x1a\x14.kvd.v1.LockResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_kv_proto_rawDescOnce sync.Once
@@ -2053,6 +2079,8 @@ var file_kvd_v1_kv_proto_goTypes = []any{
 	(*ListResponse_Item)(nil),  // 22: kvd.v1.ListResponse.Item
 	nil,                        // 23: kvd.v1.ListResponse.AppliedEntry
 	nil,                        // 24: kvd.v1.ListResponse.ErrorsEntry
+	(*LockRequest)(nil),        // 25: kvd.v1.LockRequest
+	(*LockResponse)(nil),       // 26: kvd.v1.LockResponse
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
@@ -2083,14 +2111,16 @@ var file_kvd_v1_kv_proto_depIdxs = []int32{
 	11, // 25: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
 	16, // 26: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
 	19, // 27: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
-	5,  // 28: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	15, // 29: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
-	15, // 30: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
-	12, // 31: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
-	17, // 32: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
-	20, // 33: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
-	28, // [28:34] is the sub-list for method output_type
-	22, // [22:28] is the sub-list for method input_type
+	25, // 28: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
+	5,  // 29: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	15, // 30: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
+	15, // 31: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
+	12, // 32: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
+	17, // 33: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
+	20, // 34: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
+	26, // 35: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
+	29, // [29:36] is the sub-list for method output_type
+	22, // [22:29] is the sub-list for method input_type
 	22, // [22:22] is the sub-list for extension type_name
 	22, // [22:22] is the sub-list for extension extendee
 	0,  // [0:22] is the sub-list for field type_name
@@ -2101,6 +2131,7 @@ func file_kvd_v1_kv_proto_init() {
 	if File_kvd_v1_kv_proto != nil {
 		return
 	}
+	file_kvd_v1_lock_proto_init()
 	file_kvd_v1_kv_proto_msgTypes[10].OneofWrappers = []any{
 		(*WriteFrame_Put)(nil),
 		(*WriteFrame_Delete)(nil),

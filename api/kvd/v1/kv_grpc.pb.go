@@ -25,6 +25,7 @@ const (
 	KV_Write_FullMethodName      = "/kvd.v1.KV/Write"
 	KV_List_FullMethodName       = "/kvd.v1.KV/List"
 	KV_OpenWriter_FullMethodName = "/kvd.v1.KV/OpenWriter"
+	KV_Lock_FullMethodName       = "/kvd.v1.KV/Lock"
 )
 
 // KVClient is the client API for KV service.
@@ -47,6 +48,8 @@ type KVClient interface {
 	// OpenWriter registers a writer with a shard so that retried writes are deduplicated. The writer
 	// ID is the log index of the registration.
 	OpenWriter(ctx context.Context, in *OpenWriterRequest, opts ...grpc.CallOption) (*OpenWriterResponse, error)
+	// Lock takes, renews and releases advisory locks. It requires write rights.
+	Lock(ctx context.Context, in *LockRequest, opts ...grpc.CallOption) (*LockResponse, error)
 }
 
 type kVClient struct {
@@ -120,6 +123,16 @@ func (c *kVClient) OpenWriter(ctx context.Context, in *OpenWriterRequest, opts .
 	return out, nil
 }
 
+func (c *kVClient) Lock(ctx context.Context, in *LockRequest, opts ...grpc.CallOption) (*LockResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(LockResponse)
+	err := c.cc.Invoke(ctx, KV_Lock_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // KVServer is the server API for KV service.
 // All implementations must embed UnimplementedKVServer
 // for forward compatibility.
@@ -140,6 +153,8 @@ type KVServer interface {
 	// OpenWriter registers a writer with a shard so that retried writes are deduplicated. The writer
 	// ID is the log index of the registration.
 	OpenWriter(context.Context, *OpenWriterRequest) (*OpenWriterResponse, error)
+	// Lock takes, renews and releases advisory locks. It requires write rights.
+	Lock(context.Context, *LockRequest) (*LockResponse, error)
 	mustEmbedUnimplementedKVServer()
 }
 
@@ -167,6 +182,9 @@ func (UnimplementedKVServer) List(context.Context, *ListRequest) (*ListResponse,
 }
 func (UnimplementedKVServer) OpenWriter(context.Context, *OpenWriterRequest) (*OpenWriterResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method OpenWriter not implemented")
+}
+func (UnimplementedKVServer) Lock(context.Context, *LockRequest) (*LockResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Lock not implemented")
 }
 func (UnimplementedKVServer) mustEmbedUnimplementedKVServer() {}
 func (UnimplementedKVServer) testEmbeddedByValue()            {}
@@ -286,6 +304,24 @@ func _KV_OpenWriter_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KV_Lock_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LockRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KVServer).Lock(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KV_Lock_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KVServer).Lock(ctx, req.(*LockRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // KV_ServiceDesc is the grpc.ServiceDesc for KV service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -312,6 +348,10 @@ var KV_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "OpenWriter",
 			Handler:    _KV_OpenWriter_Handler,
+		},
+		{
+			MethodName: "Lock",
+			Handler:    _KV_Lock_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

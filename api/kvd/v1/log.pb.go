@@ -40,6 +40,8 @@ type Command struct {
 	//	*Command_Upload
 	//	*Command_Sweep
 	//	*Command_WriteBack
+	//	*Command_Lock
+	//	*Command_ExpireLeases
 	//	*Command_Namespace
 	//	*Command_Token
 	//	*Command_Node
@@ -181,6 +183,24 @@ func (x *Command) GetWriteBack() *WriteBackOp {
 	return nil
 }
 
+func (x *Command) GetLock() *LockOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_Lock); ok {
+			return x.Lock
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetExpireLeases() *ExpireLeasesOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_ExpireLeases); ok {
+			return x.ExpireLeases
+		}
+	}
+	return nil
+}
+
 func (x *Command) GetNamespace() *NamespaceOp {
 	if x != nil {
 		if x, ok := x.Op.(*Command_Namespace); ok {
@@ -257,6 +277,14 @@ type Command_WriteBack struct {
 	WriteBack *WriteBackOp `protobuf:"bytes,32,opt,name=write_back,json=writeBack,proto3,oneof"`
 }
 
+type Command_Lock struct {
+	Lock *LockOp `protobuf:"bytes,40,opt,name=lock,proto3,oneof"`
+}
+
+type Command_ExpireLeases struct {
+	ExpireLeases *ExpireLeasesOp `protobuf:"bytes,41,opt,name=expire_leases,json=expireLeases,proto3,oneof"`
+}
+
 type Command_Namespace struct {
 	Namespace *NamespaceOp `protobuf:"bytes,6,opt,name=namespace,proto3,oneof"` // Meta group only.
 }
@@ -291,6 +319,10 @@ func (*Command_Sweep) isCommand_Op() {}
 
 func (*Command_WriteBack) isCommand_Op() {}
 
+func (*Command_Lock) isCommand_Op() {}
+
+func (*Command_ExpireLeases) isCommand_Op() {}
+
 func (*Command_Namespace) isCommand_Op() {}
 
 func (*Command_Token) isCommand_Op() {}
@@ -315,6 +347,7 @@ type PutOp struct {
 	SourceKey      []byte                 `protobuf:"bytes,12,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`                   // See PutRequest.source_key.
 	Log            bool                   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                               // See PutRequest.log.
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
+	LockedAt       uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`                     // See PutRequest.locked_at.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -447,6 +480,13 @@ func (x *PutOp) GetManifest() bool {
 	return false
 }
 
+func (x *PutOp) GetLockedAt() uint64 {
+	if x != nil {
+		return x.LockedAt
+	}
+	return 0
+}
+
 type DeleteOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -454,8 +494,9 @@ type DeleteOp struct {
 	Precondition  *Precondition          `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"`
 	Writer        *WriterStamp           `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
 	Immutable     bool                   `protobuf:"varint,5,opt,name=immutable,proto3" json:"immutable,omitempty"`
-	Owner         string                 `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"`     // See PutOp.owner.
-	Arrival       *Arrival               `protobuf:"bytes,7,opt,name=arrival,proto3" json:"arrival,omitempty"` // Set for a layout.WrittenKey.
+	Owner         string                 `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"`                         // See PutOp.owner.
+	Arrival       *Arrival               `protobuf:"bytes,7,opt,name=arrival,proto3" json:"arrival,omitempty"`                     // Set for a layout.WrittenKey.
+	LockedAt      uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"` // See PutRequest.locked_at.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -537,6 +578,13 @@ func (x *DeleteOp) GetArrival() *Arrival {
 		return x.Arrival
 	}
 	return nil
+}
+
+func (x *DeleteOp) GetLockedAt() uint64 {
+	if x != nil {
+		return x.LockedAt
+	}
+	return 0
 }
 
 // CheckpointOp makes each replica retain a view of its state, so that replicas can be compared.
@@ -1388,7 +1436,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\xa0\x05\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x11kvd/v1/lock.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\x85\x06\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1405,12 +1453,14 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x06upload\x18\x1e \x01(\v2\x10.kvd.v1.UploadOpH\x00R\x06upload\x12'\n" +
 	"\x05sweep\x18\x1f \x01(\v2\x0f.kvd.v1.SweepOpH\x00R\x05sweep\x124\n" +
 	"\n" +
-	"write_back\x18  \x01(\v2\x13.kvd.v1.WriteBackOpH\x00R\twriteBack\x123\n" +
+	"write_back\x18  \x01(\v2\x13.kvd.v1.WriteBackOpH\x00R\twriteBack\x12$\n" +
+	"\x04lock\x18( \x01(\v2\x0e.kvd.v1.LockOpH\x00R\x04lock\x12=\n" +
+	"\rexpire_leases\x18) \x01(\v2\x16.kvd.v1.ExpireLeasesOpH\x00R\fexpireLeases\x123\n" +
 	"\tnamespace\x18\x06 \x01(\v2\x13.kvd.v1.NamespaceOpH\x00R\tnamespace\x12'\n" +
 	"\x05token\x18\a \x01(\v2\x0f.kvd.v1.TokenOpH\x00R\x05token\x12$\n" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shardB\x04\n" +
-	"\x02op\"\xd7\x03\n" +
+	"\x02op\"\xf4\x03\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1429,7 +1479,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
 	"source_key\x18\f \x01(\fR\tsourceKey\x12\x10\n" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
-	"\bmanifest\x18\x1e \x01(\bR\bmanifest\"\x85\x02\n" +
+	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12\x1b\n" +
+	"\tlocked_at\x18( \x01(\x04R\blockedAt\"\xa2\x02\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
@@ -1437,7 +1488,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x06writer\x18\x04 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1c\n" +
 	"\timmutable\x18\x05 \x01(\bR\timmutable\x12\x14\n" +
 	"\x05owner\x18\x06 \x01(\tR\x05owner\x12)\n" +
-	"\aarrival\x18\a \x01(\v2\x0f.kvd.v1.ArrivalR\aarrival\"\x0e\n" +
+	"\aarrival\x18\a \x01(\v2\x0f.kvd.v1.ArrivalR\aarrival\x12\x1b\n" +
+	"\tlocked_at\x18( \x01(\x04R\blockedAt\"\x0e\n" +
 	"\fCheckpointOp\"$\n" +
 	"\fOpenWriterOp\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\"\xf6\x01\n" +
@@ -1528,14 +1580,16 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*UploadOp)(nil),               // 18: kvd.v1.UploadOp
 	(*SweepOp)(nil),                // 19: kvd.v1.SweepOp
 	(*WriteBackOp)(nil),            // 20: kvd.v1.WriteBackOp
-	(*Precondition)(nil),           // 21: kvd.v1.Precondition
-	(*WriterStamp)(nil),            // 22: kvd.v1.WriterStamp
-	(*Arrival)(nil),                // 23: kvd.v1.Arrival
-	(*NamespaceInfo)(nil),          // 24: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 25: kvd.v1.UpdateNamespaceRequest
-	(*TokenInfo)(nil),              // 26: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 27: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 28: kvd.v1.NodeState
+	(*LockOp)(nil),                 // 21: kvd.v1.LockOp
+	(*ExpireLeasesOp)(nil),         // 22: kvd.v1.ExpireLeasesOp
+	(*Precondition)(nil),           // 23: kvd.v1.Precondition
+	(*WriterStamp)(nil),            // 24: kvd.v1.WriterStamp
+	(*Arrival)(nil),                // 25: kvd.v1.Arrival
+	(*NamespaceInfo)(nil),          // 26: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 27: kvd.v1.UpdateNamespaceRequest
+	(*TokenInfo)(nil),              // 28: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 29: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 30: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1547,35 +1601,37 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	18, // 6: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
 	19, // 7: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
 	20, // 8: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
-	6,  // 9: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
-	7,  // 10: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
-	10, // 11: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
-	12, // 12: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
-	21, // 13: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
-	22, // 14: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
-	23, // 15: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
-	21, // 16: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	22, // 17: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	23, // 18: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
-	16, // 19: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	24, // 20: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	25, // 21: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	8,  // 22: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	9,  // 23: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	26, // 24: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	27, // 25: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	27, // 26: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	11, // 27: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	28, // 28: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	13, // 29: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	14, // 30: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	13, // 31: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	14, // 32: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	33, // [33:33] is the sub-list for method output_type
-	33, // [33:33] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	21, // 9: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
+	22, // 10: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
+	6,  // 11: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
+	7,  // 12: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
+	10, // 13: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
+	12, // 14: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
+	23, // 15: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
+	24, // 16: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
+	25, // 17: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
+	23, // 18: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	24, // 19: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	25, // 20: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
+	16, // 21: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	26, // 22: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	27, // 23: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	8,  // 24: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	9,  // 25: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	28, // 26: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	29, // 27: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	29, // 28: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	11, // 29: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	30, // 30: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	13, // 31: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	14, // 32: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	13, // 33: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	14, // 34: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	35, // [35:35] is the sub-list for method output_type
+	35, // [35:35] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -1587,6 +1643,7 @@ func file_kvd_v1_log_proto_init() {
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_catalog_proto_init()
 	file_kvd_v1_cluster_proto_init()
+	file_kvd_v1_lock_proto_init()
 	file_kvd_v1_upload_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_log_proto_msgTypes[0].OneofWrappers = []any{
@@ -1599,6 +1656,8 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_Upload)(nil),
 		(*Command_Sweep)(nil),
 		(*Command_WriteBack)(nil),
+		(*Command_Lock)(nil),
+		(*Command_ExpireLeases)(nil),
 		(*Command_Namespace)(nil),
 		(*Command_Token)(nil),
 		(*Command_Node)(nil),

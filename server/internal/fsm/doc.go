@@ -34,4 +34,9 @@
 //
 // The entry that changes a key of a namespace with an origin also adds the change to an upload queue.
 // See writeback.go.
+//
+// # Locks
+//
+// Clients hold advisory locks under leases. The entry of a put or delete checks that its client has
+// not lost them. See locks.go.
 package fsm

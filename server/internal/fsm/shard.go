@@ -195,6 +195,8 @@ func (s *Shard) Validate(it engine.Item) error {
 		return checkUploadItem(it)
 	case auxChange, auxClean:
 		return checkQueueItem(it)
+	case auxLease, auxLock, auxLockState:
+		return checkLockItem(it)
 	}
 	return nil
 }
@@ -233,6 +235,10 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 		return nil, s.sweep(b, index, now, op.Sweep)
 	case *kvdv1.Command_WriteBack:
 		return s.applyWriteBack(b, index, op.WriteBack)
+	case *kvdv1.Command_Lock:
+		return applyLock(b, index, op.Lock)
+	case *kvdv1.Command_ExpireLeases:
+		return nil, expireLeases(b, index, op.ExpireLeases)
 	case *kvdv1.Command_OpenWriter:
 		return index, s.writers.open(b, index, now, op.OpenWriter.GetOwner())
 	case *kvdv1.Command_Expire:
@@ -244,21 +250,22 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 
 // sequencedWrite is a write that may carry a writer ID and sequence number.
 type sequencedWrite interface {
+	lockedWrite
 	GetWriter() *kvdv1.WriterStamp
 	GetOwner() string
 }
 
 // once deduplicates a write. If op is a retry, it returns the original result. Otherwise it calls
-// the write function.
+// the write function, unless op is fenced.
 func (s *Shard) once(b *engine.Batch, now int64, op sequencedWrite, write func() (WriteResult, error)) (any, error) {
 	w := op.GetWriter()
 	if w.GetWriterId() == 0 {
-		return write()
+		return unlessFenced(b, op, write)
 	}
 	if r, done := s.writers.lookup(w, op.GetOwner()); done {
 		return r, nil
 	}
-	r, err := write()
+	r, err := unlessFenced(b, op, write)
 	if err != nil {
 		return nil, err
 	}

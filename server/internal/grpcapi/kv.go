@@ -29,6 +29,10 @@ func (s kvService) Delete(ctx context.Context, req *kvdv1.DeleteRequest) (*kvdv1
 	return s.backend().KV.Delete(ctx, auth.FromContext(ctx), req)
 }
 
+func (s kvService) Lock(ctx context.Context, req *kvdv1.LockRequest) (*kvdv1.LockResponse, error) {
+	return s.backend().KV.Lock(ctx, auth.FromContext(ctx), req)
+}
+
 func (s kvService) OpenWriter(ctx context.Context, req *kvdv1.OpenWriterRequest) (*kvdv1.OpenWriterResponse, error) {
 	return s.backend().KV.OpenWriter(ctx, auth.FromContext(ctx), req)
 }

@@ -47,6 +47,7 @@ var rules = map[string]rule{
 	kvdv1.KV_Put_FullMethodName:        {audience: clients, selfAdmitting: true, sheddable: true},
 	kvdv1.KV_Delete_FullMethodName:     {audience: clients, selfAdmitting: true},
 	kvdv1.KV_OpenWriter_FullMethodName: {audience: clients, selfAdmitting: true},
+	kvdv1.KV_Lock_FullMethodName:       {audience: clients, selfAdmitting: true},
 	kvdv1.KV_Write_FullMethodName:      {audience: clients},
 
 	kvdv1.Uploads_Begin_FullMethodName:          {audience: clients, selfAdmitting: true},

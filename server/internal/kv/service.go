@@ -67,6 +67,8 @@ type Config struct {
 	// UploadTTL is how long an upload stays open, or a replaced value readable, without being
 	// renewed.
 	UploadTTL time.Duration
+	// LockTTL is how long a lease protects its locks without being renewed.
+	LockTTL time.Duration
 	// CheckQuota returns an error if a write would exceed the namespace's storage quota. Its
 	// arguments are the sizes in bytes of the new data and of the data that the write replaces.
 	CheckQuota func(ns *kvdv1.NamespaceInfo, size, replaced int64) error
@@ -91,6 +93,7 @@ type Service struct {
 	getBytes  *prometheus.CounterVec
 	putBytes  *prometheus.CounterVec
 	holds     holdTable
+	silences  silenceTable
 }
 
 // New returns a Service.

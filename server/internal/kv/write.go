@@ -96,6 +96,7 @@ func (s *Service) checkPut(
 		Precondition: req.GetPrecondition(), Writer: req.GetWriter(), Immutable: ns.GetImmutable(), Owner: p.ID(),
 		Attributes: req.GetAttributes(), ModifiedUnixMs: req.GetModifiedUnixMs(),
 	}
+	op.LockedAt = req.GetLockedAt()
 	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
 		op.ExpiresUnixMs = s.deadlineMs(int64(min(ttl, maxTTLMs)))
 	}
@@ -161,6 +162,7 @@ func (s *Service) Delete(
 		NamespaceId: ns.GetId(), Key: req.GetKey(),
 		Precondition: req.GetPrecondition(), Writer: req.GetWriter(), Immutable: ns.GetImmutable(), Owner: p.ID(),
 	}
+	op.LockedAt = req.GetLockedAt()
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}}
 	if layout.IsWrittenKey(op.GetKey()) {
 		op.Arrival = s.arrival(op.GetKey())

@@ -1,0 +1,354 @@
+// Package lock holds a client's advisory locks under one lease, and fences its writes with that lease.
+//
+// Requests state the mode that a key should have, and are numbered, so they can be repeated freely. A
+// key whose request had no certain outcome is unsettled: later requests restate its mode until one is
+// answered.
+package lock
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Package client re-exports and documents these errors.
+var (
+	ErrLocked = errors.New("another client holds the lock")
+	ErrLost   = errors.New("lock lost: this client was unreachable for longer than the cluster's --lock-ttl, " +
+		"and another took over")
+)
+
+const (
+	unlocked = kvdv1.LockMode_LOCK_MODE_UNSPECIFIED
+
+	// renewalsPerTTL leaves a renewal time to outlast a change of leaders.
+	renewalsPerTTL = 6
+	// parallelFences is the number of shards whose fences are raised at a time.
+	parallelFences = 16
+)
+
+// State counts the events that a holder of locks must react to. Package client documents the fields.
+type State struct {
+	Handovers, Losses uint64
+}
+
+// A Table holds the locks of one client. It is safe for concurrent use.
+type Table struct {
+	cluster *session.Cluster
+
+	// turn is full during an update. It guards sequence, commonFence and renewing.
+	turn        chan struct{}
+	sequence    uint64
+	commonFence uint64 // a fence that all shards have
+	renewing    bool
+
+	mu        sync.Mutex
+	lease     uint64 // zero if there is none
+	confirmed uint64 // a log index at which the lease existed
+	held      map[string]kvdv1.LockMode
+	unsettled map[string]bool // keys that the lease may hold in a higher mode than held has
+	lost      bool            // the lease under which the keys in held were locked has ended
+	state     State
+}
+
+// NewTable returns a Table without locks.
+func NewTable(cluster *session.Cluster) *Table {
+	return &Table{
+		cluster:   cluster,
+		turn:      make(chan struct{}, 1),
+		held:      map[string]kvdv1.LockMode{},
+		unsettled: map[string]bool{},
+	}
+}
+
+// State returns the current counts.
+func (t *Table) State() State {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.state
+}
+
+// HoldsAny reports whether any key is locked, or was until the lease ended.
+func (t *Table) HoldsAny() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.held) > 0
+}
+
+// Blocker returns the mode of another client's lock that conflicts with the given one, or zero.
+func (t *Table) Blocker(ctx context.Context, key []byte, mode kvdv1.LockMode) (kvdv1.LockMode, error) {
+	t.mu.Lock()
+	lease := t.lease
+	t.mu.Unlock()
+	resp, err := t.call(ctx, t.shard(), func() *kvdv1.LockRequest {
+		locks := []*kvdv1.LockRequest_Lock{{Key: key, Mode: mode}}
+		return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_TEST, Lease: lease, Locks: locks}
+	})
+	return resp.GetBlocker(), err
+}
+
+// Set changes the mode of a key. Lowering it takes effect even if Set fails: the cluster is told later.
+func (t *Table) Set(ctx context.Context, key []byte, mode kvdv1.LockMode) error {
+	t.mu.Lock()
+	held := t.held[string(key)]
+	lost := t.lost
+	t.mu.Unlock()
+	want := &kvdv1.LockRequest_Lock{Key: key, Mode: mode}
+	switch {
+	case mode < held:
+		return t.lower(ctx, want)
+	case lost:
+		return ErrLost
+	case mode == held:
+		return nil
+	}
+	// Clients that wait for a lock ask repeatedly, which should not fill the log.
+	blocker, err := t.Blocker(ctx, key, mode)
+	if err != nil {
+		return err
+	}
+	if blocker != unlocked {
+		return ErrLocked
+	}
+	return t.update(ctx, want)
+}
+
+func (t *Table) lower(ctx context.Context, want *kvdv1.LockRequest_Lock) error {
+	err := t.update(ctx, want)
+	if err == nil {
+		return nil
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.setLocked(want)
+	switch {
+	case !t.lost:
+		t.unsettled[string(want.Key)] = true
+	case len(t.held) == 0:
+		t.lost = false
+		t.state.Losses++
+	}
+	return err
+}
+
+func (t *Table) setLocked(l *kvdv1.LockRequest_Lock) {
+	if l.Mode == unlocked {
+		delete(t.held, string(l.Key))
+	} else {
+		t.held[string(l.Key)] = l.Mode
+	}
+}
+
+// Guard calls send with the value for a write's locked_at field, and again if the write was fenced
+// because of another client's lease. losses, unless it is nil, is State.Losses from when the write began.
+func (t *Table) Guard(
+	ctx context.Context, losses *uint64, send func(lockedAt uint64) (*kvdv1.WriteResponse, error),
+) (*kvdv1.WriteResponse, error) {
+	if losses == nil {
+		losses = new(t.State().Losses)
+	}
+	var fence uint64
+	for {
+		lockedAt, err := t.lockedAt(*losses)
+		if err != nil {
+			return nil, err
+		}
+		if lockedAt != 0 && lockedAt < fence {
+			return nil, fmt.Errorf("%w: a shard's fence, %d, is ahead of the log of the locks", conn.ErrCorrupt, fence)
+		}
+		resp, err := send(lockedAt)
+		if resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_FENCED {
+			return resp, err
+		}
+		fence = resp.GetVersion()
+		if err := t.update(ctx, nil); err != nil {
+			return nil, err
+		}
+	}
+}
+
+func (t *Table) lockedAt(losses uint64) (uint64, error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	switch {
+	case t.lost || t.state.Losses != losses:
+		return 0, ErrLost
+	case len(t.held) == 0:
+		return 0, nil
+	}
+	return t.confirmed, nil
+}
+
+// update renews the lease, settles all keys, and then sets the mode of one unless want is nil.
+func (t *Table) update(ctx context.Context, want *kvdv1.LockRequest_Lock) error {
+	ctx, cancel := t.cluster.WithDeadline(ctx)
+	defer cancel()
+	select {
+	case t.turn <- struct{}{}:
+		defer func() { <-t.turn }()
+	case <-ctx.Done():
+		return t.cluster.AbortError(ctx, "lock", "waiting for an earlier request", nil)
+	}
+	for {
+		t.mu.Lock()
+		lease := t.lease
+		lost := t.lost
+		t.mu.Unlock()
+		var err error
+		switch {
+		case lost:
+			return ErrLost
+		case lease == 0 && want == nil:
+			return nil
+		case lease == 0:
+			lease, err = t.open(ctx)
+		}
+		if err != nil {
+			return err
+		}
+		resp, err := t.send(ctx, lease, want)
+		if err != nil {
+			return err
+		}
+		switch resp.GetOutcome() {
+		case kvdv1.LockResponse_OUTCOME_GRANTED:
+			return nil
+		case kvdv1.LockResponse_OUTCOME_REFUSED:
+			return ErrLocked
+		case kvdv1.LockResponse_OUTCOME_NO_LEASE:
+		case kvdv1.LockResponse_OUTCOME_UNFENCED:
+			if err := t.raiseFences(ctx, resp.GetFence()); err != nil {
+				return err
+			}
+		default:
+			return fmt.Errorf("%w: unexpected outcome %v of a lock request", conn.ErrIncompatible, resp.GetOutcome())
+		}
+	}
+}
+
+// open starts a lease. The caller must have the turn.
+func (t *Table) open(ctx context.Context) (lease uint64, err error) {
+	resp, err := t.call(ctx, t.shard(), func() *kvdv1.LockRequest {
+		return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_OPEN}
+	})
+	if err != nil {
+		return 0, err
+	}
+	if !t.renewing {
+		t.renewing = true
+		t.cluster.Go(func() { t.renew(time.Duration(resp.GetTtlMs()) * time.Millisecond / renewalsPerTTL) })
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.lease = resp.GetApplied()
+	return t.lease, nil
+}
+
+// send makes one update and records its result. The caller must have the turn.
+func (t *Table) send(ctx context.Context, lease uint64, want *kvdv1.LockRequest_Lock) (*kvdv1.LockResponse, error) {
+	var locks []*kvdv1.LockRequest_Lock
+	t.mu.Lock()
+	for key := range t.unsettled {
+		locks = append(locks, &kvdv1.LockRequest_Lock{Key: []byte(key), Mode: t.held[key]})
+	}
+	clear(t.unsettled)
+	t.mu.Unlock()
+	if want != nil {
+		locks = append(locks, want)
+	}
+	resp, err := t.call(ctx, t.shard(), func() *kvdv1.LockRequest {
+		t.sequence++
+		return &kvdv1.LockRequest{
+			Action:   kvdv1.LockRequest_ACTION_UPDATE,
+			Lease:    lease,
+			Sequence: t.sequence,
+			Locks:    locks,
+			Fence:    t.commonFence,
+		}
+	})
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	switch {
+	case err != nil:
+		for _, l := range locks {
+			t.unsettled[string(l.Key)] = true
+		}
+	case resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_NO_LEASE:
+		t.lease = 0
+		t.lost = len(t.held) > 0
+		clear(t.unsettled)
+	default:
+		t.confirmed = resp.GetApplied()
+		t.state.Handovers = resp.GetHandovers()
+		if want != nil && resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_GRANTED {
+			t.setLocked(want)
+		}
+	}
+	return resp, err
+}
+
+// raiseFences makes all shards reject the writes of revoked leases. The caller must have the turn.
+func (t *Table) raiseFences(ctx context.Context, fence uint64) error {
+	var g errgroup.Group
+	g.SetLimit(parallelFences)
+	for i := range t.cluster.Namespace().Shards {
+		shard := t.cluster.Shard(i + 1)
+		g.Go(func() error {
+			_, err := t.call(ctx, shard, func() *kvdv1.LockRequest {
+				return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_FENCE, Shard: shard.ID, Fence: fence}
+			})
+			return err
+		})
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	t.commonFence = fence
+	return nil
+}
+
+// renew keeps the lease alive whenever it may hold locks, until the client is closed.
+func (t *Table) renew(interval time.Duration) {
+	ctx := t.cluster.Context()
+	for syncutil.Sleep(ctx, interval) {
+		t.mu.Lock()
+		needed := len(t.held) > 0 || len(t.unsettled) > 0
+		t.mu.Unlock()
+		if needed {
+			_ = t.update(ctx, nil) // the next round tries again, and writes report a loss
+		}
+	}
+}
+
+// shard returns the namespace's lock shard.
+func (t *Table) shard() *session.Shard {
+	_, shard := t.cluster.HashKey(layout.WatermarkKey(t.cluster.Namespace().ID))
+	return shard
+}
+
+// call sends a request to a shard's leader. It calls next for each attempt.
+func (t *Table) call(
+	ctx context.Context, shard *session.Shard, next func() *kvdv1.LockRequest,
+) (resp *kvdv1.LockResponse, err error) {
+	ctx, cancel := t.cluster.WithDeadline(ctx)
+	defer cancel()
+	call := session.LeaderCall{Cluster: t.cluster, Shard: shard, Op: "lock"}
+	err = call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) (err error) {
+		req := next()
+		req.NamespaceId = t.cluster.Namespace().ID
+		resp, err = r.KV.Lock(ctx, req)
+		return conn.Idempotent(conn.FromRPC(r.Addr, err))
+	})
+	return resp, err
+}

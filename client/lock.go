@@ -1,0 +1,70 @@
+package client
+
+import (
+	"context"
+	"fmt"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// A LockMode is how a Client holds the lock of a key. A greater mode excludes more.
+type LockMode int
+
+const (
+	// Unlocked means that the Client does not hold the lock.
+	Unlocked = LockMode(kvdv1.LockMode_LOCK_MODE_UNSPECIFIED)
+	// Shared excludes other Clients' exclusive locks.
+	Shared = LockMode(kvdv1.LockMode_LOCK_MODE_SHARED)
+	// Exclusive excludes all locks of other Clients.
+	Exclusive = LockMode(kvdv1.LockMode_LOCK_MODE_EXCLUSIVE)
+)
+
+// Lock sets the mode in which the Client holds the advisory lock of a key, which need not exist. It
+// does not wait for other Clients, but returns [ErrLocked]. If raising the mode fails, the Client keeps
+// the previous one. Lowering it always takes effect, although after an error others may see that late.
+// Calls for one key must not be concurrent.
+//
+// The Client renews its locks in the background. If it is closed or unreachable for the cluster's
+// --lock-ttl, another Client can take one of them, and this one then loses all. From that moment the
+// cluster rejects all of its writes and deletes, of any key, with [ErrLockLost]. That lasts until it has
+// unlocked every key, and for good for the Writers that are open by then. Time in which the cluster is
+// down does not count against a lock.
+func (c *Client) Lock(ctx context.Context, key []byte, mode LockMode) error {
+	if err := c.checkLock(key, mode); err != nil {
+		return err
+	}
+	return c.locks.Set(ctx, key, kvdv1.LockMode(mode))
+}
+
+// ConflictingLock returns the mode of another Client's lock because of which [Client.Lock] would return
+// [ErrLocked], or Unlocked if there is none.
+func (c *Client) ConflictingLock(ctx context.Context, key []byte, mode LockMode) (LockMode, error) {
+	if err := c.checkLock(key, mode); err != nil {
+		return Unlocked, err
+	}
+	blocker, err := c.locks.Blocker(ctx, key, kvdv1.LockMode(mode))
+	return LockMode(blocker), err
+}
+
+func (c *Client) checkLock(key []byte, mode LockMode) error {
+	if mode < Unlocked || mode > Exclusive {
+		return fmt.Errorf("lock: %w: unknown mode %d", ErrInvalid, mode)
+	}
+	if err := c.checkWritable(key); err != nil {
+		return fmt.Errorf("lock: %w", err)
+	}
+	return nil
+}
+
+// LockState is for a caller of [Client.Lock] that caches reads or buffers writes. Both fields only grow.
+type LockState struct {
+	// Handovers has changed after a call to Lock if another Client has held an exclusive lock since the
+	// previous one. What was read before may then be out of date.
+	Handovers uint64
+	// Losses changes when the Client unlocks the last of the keys that it has lost. What was buffered
+	// before must then not be written. Check it after creating the Writer.
+	Losses uint64
+}
+
+// LockState returns the Client's current LockState.
+func (c *Client) LockState() LockState { return LockState(c.locks.State()) }
