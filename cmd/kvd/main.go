@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/app/mount"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server"
 )
@@ -69,7 +70,10 @@ func (u usageError) Unwrap() error { return u.error }
 
 func exitCode(err error) int {
 	var usage usageError
+	var served *mount.ExitError
 	switch {
+	case errors.As(err, &served):
+		return served.Code
 	case errors.As(err, &usage), errors.Is(err, server.ErrConfig):
 		return exitUsage
 	case errors.Is(err, server.ErrRefused):

@@ -5,13 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"math"
 	"os"
 	"strings"
 	"time"
 
-	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
@@ -46,8 +44,11 @@ func newMount() *cobra.Command {
   URL                 s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or file:///DIR, cached on this host
                       by an embedded node
 
-A written file becomes visible and durable when it is closed or synced. On SIGTERM or SIGINT, kvd
-waits for the files that are being written, and unmounts.
+A written file becomes visible and durable when it is closed or synced. Calls wait through an
+outage, and while kvd replaces the process that serves them: after a crash, or on SIGHUP for an upgrade.
+
+On SIGTERM or SIGINT, kvd waits until programs have finished, and exits. DIRECTORY then fails all calls
+until you mount again or run umount, so that a job cannot write to the local disk by mistake.
 
 The mount of a URL is read-only without --writable. With it, a file reaches the origin some time after
 it was closed, and kvd exits only once all have. umount does not wait for that, so wait for the process.`,
@@ -65,11 +66,14 @@ it was closed, and kvd exits only once all have. umount does not wait for that, 
 			if err := s.validate(cmd.Flags(), args[0]); err != nil {
 				return err
 			}
+			if mount.IsServing() {
+				return s.serve(cmd.Context(), args[0], args[1])
+			}
 			parent := inheritedStarter()
 			if s.background && parent == nil {
 				return startInBackground(cmd.Context(), s.logFile, args[1], cmd.ErrOrStderr())
 			}
-			err := s.run(cmd.Context(), args[0], args[1], func() { parent.report(nil) })
+			err := hold(cmd.Context(), args[1], func() { parent.report(nil) })
 			parent.report(err)
 			return err
 		},
@@ -91,12 +95,13 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.fs.StagingDir, "staging-dir", "", "directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
 		fs.Var(newBytes(&s.stagingBytes, 16<<30), "staging-size", "maximum space to use in --staging-dir")
 		fs.IntVar(&s.fs.MaxInodes, "max-inodes", 1_000_000, "number of files and directories to keep in memory")
-		fs.DurationVar(&s.fs.Timeout, "timeout", time.Minute, "how long a call waits for the cluster or the origin before it fails")
+		fs.DurationVar(&s.fs.Timeout, "timeout", 0,
+			"fail a call that has waited this long for the cluster or the origin (default: wait indefinitely)")
 	})
 	cliflags.Group(fs, "Process", func() {
 		fs.BoolVar(&s.background, "background", false, "return once the mount is ready, and serve it from a new process")
 		fs.StringVar(&s.logFile, "log-file", "", "file to which --background appends the log (default: a file in ~/.cache/kvd/mount)")
-		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "how long to wait for files that are being written when stopping")
+		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "how long to wait for programs that use the mount when stopping")
 	})
 	cliflags.Group(fs, "Cluster", func() {
 		fs.StringSliceVar(&s.cluster.Endpoints, "endpoints", cliflags.Endpoints(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
@@ -152,10 +157,10 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 	return usageError{errors.New(problem)}
 }
 
-// run serves the mount until ctx is done or it is unmounted. It calls ready once programs can use it.
-func (s *mountSettings) run(ctx context.Context, source, dir string, ready func()) (err error) {
-	log := slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{ReplaceAttr: plainErrors}))
-	point, err := mount.Prepare(dir, log)
+// run connects to the source and serves it, until the mount ends or is left to another process.
+func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir string) (err error) {
+	log := p.log
+	point, err := p.session.Point(dir)
 	if err != nil {
 		return err
 	}
@@ -167,6 +172,8 @@ func (s *mountSettings) run(ctx context.Context, source, dir string, ready func(
 	cfg.StagingDir = cmp.Or(cfg.StagingDir, os.Getenv("TMPDIR"), "/var/tmp")
 	cfg.StagingBytes = int64(min(s.stagingBytes, math.MaxInt64))
 	cfg.Source, _, _ = strings.Cut(source, "?")
+	cfg.Snapshot = s.snapshot
+	cfg.Timeout = cmp.Or(cfg.Timeout, mount.NoTimeout)
 
 	var dial client.Config
 	var nodeFailed <-chan error
@@ -175,7 +182,12 @@ func (s *mountSettings) run(ctx context.Context, source, dir string, ready func(
 		if startErr != nil {
 			return startErr
 		}
-		defer func() { err = errors.Join(err, node.flush(ctx), node.stop(s.stopTimeout)) }()
+		defer func() {
+			if !p.left { // otherwise, the next process continues the uploads
+				err = errors.Join(err, node.flush(ctx))
+			}
+			err = errors.Join(err, node.stop(s.stopTimeout))
+		}()
 		dial = node.client
 		nodeFailed = node.Fatal()
 	} else {
@@ -188,6 +200,7 @@ func (s *mountSettings) run(ctx context.Context, source, dir string, ready func(
 	}
 	host, _ := os.Hostname() // the name is only a label
 	dial.ClientName = fmt.Sprintf("mount %s:%s", host, point)
+	cfg.Name = dial.ClientName
 	dial.CallTimeout = cfg.Timeout
 	dial.Logger = log
 	c, err := client.Dial(ctx, dial)
@@ -195,29 +208,15 @@ func (s *mountSettings) run(ctx context.Context, source, dir string, ready func(
 		return err
 	}
 	defer func() { _ = c.Close() }()
-	cfg.Client, err = s.view(ctx, c, cfg.Prefix, isURL(source))
+	if kept := p.keptRevision(point, cfg); kept != "" {
+		cfg.Client, err = p.reopenRevision(ctx, c, kept, point)
+	} else {
+		cfg.Client, err = s.view(ctx, c, cfg.Prefix, isURL(source))
+	}
 	if err != nil {
 		return err
 	}
-
-	m, err := mount.Start(point, cfg)
-	if err != nil {
-		return err
-	}
-	log.Info("mounted", "source", cfg.Source, "path", point, "revision", cfg.Client.Revision(), "pid", os.Getpid())
-	if _, err := daemon.SdNotify(false, daemon.SdNotifyReady); err != nil {
-		log.Warn("failed to report readiness to systemd", "err", err)
-	}
-	ready()
-	select {
-	case <-ctx.Done():
-	case <-m.Done():
-	case err = <-nodeFailed:
-	}
-	log.Info("unmounting", "path", point)
-	stop, cancel := context.WithTimeout(context.Background(), s.stopTimeout)
-	defer cancel()
-	return errors.Join(err, m.Stop(stop))
+	return p.serve(ctx, point, cfg, nodeFailed)
 }
 
 // nested reports whether one of two absolute paths lies in the other.
@@ -242,7 +241,7 @@ func (s *mountSettings) view(ctx context.Context, c *client.Client, prefix strin
 	case c.Origin() == "":
 		return nil, usageError{errors.New("--revision and --snapshot need a cache namespace; a replicated one has no revisions")}
 	case s.revision != "":
-		return c.At(ctx, s.revision)
+		return openRevision(ctx, c, s.revision)
 	case refresh:
 		if _, err := c.Refresh(ctx, []byte(prefix), client.RefreshOptions{Force: true}); err != nil {
 			return nil, err

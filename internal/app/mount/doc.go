@@ -10,6 +10,14 @@
 //   - A handle is one call to open. It decides which call to close commits the draft.
 //   - A fileSystem answers the kernel's requests, and a [Mount] attaches it to a directory.
 //
+// A mount outlives the process that serves it:
+//
+//   - A [Holder], in a process of its own, keeps /dev/fuse and the state file open, and starts one
+//     serving process after another.
+//   - The state file is shared memory with the unanswered requests and a record of each inode.
+//   - A [Session] is a serving process's turn. Its conn reads requests into the state file, and answers
+//     for callers that were killed. Everything else may therefore wait for as long as it takes.
+//
 // Locks are acquired in the order fileSystem.renaming, handle.mu, file.mu, and then those of the
 // tables, which are never held across a request to the cluster.
 //

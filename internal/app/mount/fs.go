@@ -34,7 +34,7 @@ type fileSystem struct {
 	cfg       Config
 	immutable bool          // the mount shows a revision
 	absentTTL time.Duration // how long the kernel may remember that a name does not exist
-	kernel    *fuse.Server
+	kernel    *conn
 	logBudget *rate.Limiter
 
 	files   fileTable
@@ -70,8 +70,6 @@ func newFileSystem(cfg Config) *fileSystem {
 	fs.files = fileTable{volume: fs.volume, open: map[*inode]*countedFile{}}
 	return fs
 }
-
-func (fs *fileSystem) Init(kernel *fuse.Server) { fs.kernel = kernel }
 
 // status converts the result of an operation on n. Since a program sees only a number, it logs the
 // cause of any error that a local file system would not have had.

@@ -63,15 +63,17 @@ func (h *handle) flush(by thread) error {
 	if !h.writable {
 		return nil
 	}
+	// A killed closer does not wait for the lock, and is then gone from /proc.
+	closer := by.process()
+	killed := by.killed()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	closer := by.process()
 	// The closer is not responsible for a descriptor that it only inherited.
 	responsible := h.modified && (closer == unknownProcess || slices.Contains(h.usersLocked(), closer))
 	switch {
 	case !responsible && !h.file.awaits(closer):
 		return nil
-	case closer == unknownProcess || !by.killed():
+	case closer == unknownProcess || !killed:
 		return h.closedLocked(closer)
 	case responsible:
 		return h.killedLocked(closer)
@@ -142,6 +144,21 @@ func (r *registry[T]) add(v *T) uint64 {
 	r.last++
 	r.values[r.last] = v
 	return r.last
+}
+
+// addMissing adds the result of create under a number that an earlier serving process has assigned,
+// unless the number is taken. It reports whether it did.
+func (r *registry[T]) addMissing(id uint64, create func() *T) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.values[id] != nil {
+		return false
+	}
+	if r.values == nil {
+		r.values = map[uint64]*T{}
+	}
+	r.values[id] = create()
+	return true
 }
 
 func (r *registry[T]) get(id uint64) *T {

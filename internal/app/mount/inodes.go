@@ -2,10 +2,12 @@ package mount
 
 import (
 	"cmp"
-	"hash/maphash"
+	"encoding/binary"
 	"math/rand/v2"
 	"sync"
 	"time"
+
+	"github.com/zeebo/xxh3"
 )
 
 // rootID is the node ID that FUSE assigns to the root directory.
@@ -33,6 +35,8 @@ type inode struct {
 	marked   bool   // this mount wrote the directory's marker
 	// timed is when a directory's time was last derived from its keys or changed through this mount.
 	timed time.Time
+
+	saved cellRef // its record
 }
 
 // An epoch orders local changes and the start of requests to the cluster. It reveals that a response
@@ -52,6 +56,8 @@ type inodeTable struct {
 	epoch  epoch
 	// changedAt is when the epoch began. It is zero before the first local change.
 	changedAt time.Time
+	// records passes the inodes on to the next serving process. It is nil until restore is called.
+	records *recordStore
 }
 
 func newInodeTable(prefix string) *inodeTable {
@@ -120,7 +126,7 @@ func (t *inodeTable) observe(l link, found *attr, started epoch) *inode {
 	case n != nil && (n.changed > started || t.dirty[n]):
 		// The local state is newer.
 	case found == nil && (n == nil || len(t.dirtyBelowLocked(n)) == 0):
-		delete(t.byLink, l)
+		t.vacateLocked(l)
 		return nil
 	case found == nil:
 		// The directory holds only files that are not committed yet.
@@ -130,6 +136,7 @@ func (t *inodeTable) observe(l link, found *attr, started epoch) *inode {
 		n.modTime = found.modTime
 	}
 	n.lookups++
+	t.saveLocked(n)
 	return n
 }
 
@@ -142,6 +149,7 @@ func (t *inodeTable) create(l link, isDir bool) *inode {
 	n.marked = isDir
 	t.touchLocked(n)
 	t.touchLocked(l.parent)
+	t.saveLocked(n)
 	return n
 }
 
@@ -152,17 +160,17 @@ func (t *inodeTable) createLink(l link, a attr) *inode {
 	defer t.mu.Unlock()
 	n.attr = a
 	l.parent.modTime = a.modTime
+	t.saveLocked(n)
 	return n
 }
 
 // numberOf derives an inode number from a position and from salt.
 func numberOf(l link, salt uint64) uint64 {
-	type identity struct {
-		parent, salt uint64
-		name         string
-	}
+	identity := make([]byte, 0, 16+maxName)
+	identity = binary.LittleEndian.AppendUint64(identity, l.parent.number)
+	identity = binary.LittleEndian.AppendUint64(identity, salt)
 	// Some programs keep inode numbers in signed integers.
-	return maphash.Comparable(hashSeed, identity{l.parent.number, salt, l.name}) >> 1
+	return xxh3.Hash(append(identity, l.name...)) >> 1
 }
 
 // numberAt returns the inode number that an entry of a directory has or will get.
@@ -186,6 +194,7 @@ func (t *inodeTable) addLocked(l link, a attr, salt uint64) *inode {
 	if a.isDir {
 		n.modTime = t.started
 	}
+	t.vacateLocked(l)
 	t.byID[n.id] = n
 	t.byLink[l] = n
 	return n
@@ -220,9 +229,22 @@ func (t *inodeTable) forget(id, lookups uint64) {
 		return
 	}
 	n.lookups -= lookups
-	if n.lookups == 0 {
-		delete(t.byID, id)
-		t.detachLocked(n)
+	if n.lookups > 0 {
+		t.saveLocked(n)
+		return
+	}
+	delete(t.byID, id)
+	t.detachLocked(n)
+	if n.saved != 0 {
+		t.records.remove(n.saved)
+	}
+}
+
+// vacateLocked takes its name from the inode at l, if there is one.
+func (t *inodeTable) vacateLocked(l link) {
+	if n := t.byLink[l]; n != nil {
+		delete(t.byLink, l)
+		t.saveLocked(n)
 	}
 }
 
@@ -238,8 +260,9 @@ func (t *inodeTable) modified(n *inode, size int64) {
 	defer t.mu.Unlock()
 	t.touchLocked(n)
 	n.size = size
-	if !n.unlinked {
+	if !n.unlinked && !t.dirty[n] {
 		t.dirty[n] = true
+		t.saveLocked(n)
 	}
 }
 
@@ -253,6 +276,7 @@ func (t *inodeTable) committed(n *inode, tag uint64) {
 	n.parent.modTime = max(n.parent.modTime, n.modTime)
 	n.tag = tag
 	delete(t.dirty, n)
+	t.saveLocked(n)
 }
 
 // discarded records that a file's changes were dropped. The kernel has cached them, so the inode is
@@ -263,6 +287,7 @@ func (t *inodeTable) discarded(n *inode) {
 	n.tag = 0
 	delete(t.dirty, n)
 	t.detachLocked(n)
+	t.saveLocked(n)
 }
 
 func (t *inodeTable) setModTime(n *inode, unixMS int64) {
@@ -270,6 +295,7 @@ func (t *inodeTable) setModTime(n *inode, unixMS int64) {
 	defer t.mu.Unlock()
 	t.touchLocked(n)
 	n.modTime = unixMS
+	t.saveLocked(n)
 }
 
 // observeDirTime records the result of a call to tree.dirTime that started at the given time.
@@ -296,6 +322,7 @@ func (t *inodeTable) setMarked(dir *inode, marked bool) bool {
 	defer t.mu.Unlock()
 	was := dir.marked
 	dir.marked = marked
+	t.saveLocked(dir)
 	return was
 }
 
@@ -311,7 +338,7 @@ func (t *inodeTable) unlinkLocked(l link) {
 	if n := t.byLink[l]; n != nil {
 		n.unlinked = true
 		delete(t.dirty, n)
-		delete(t.byLink, l)
+		t.vacateLocked(l)
 	}
 }
 
@@ -326,6 +353,7 @@ func (t *inodeTable) move(n *inode, to link) {
 	n.isAlias = false
 	n.changed = t.epoch
 	t.byLink[to] = n
+	t.saveLocked(n)
 }
 
 // dirtyBelow returns copies of the files with uncommitted changes in dir and its subdirectories.

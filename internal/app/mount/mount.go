@@ -6,12 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
 	"slices"
-	"strings"
 	"time"
-
-	"github.com/hanwen/go-fuse/v2/fuse"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -20,6 +16,15 @@ import (
 // settleTime is how long a mount that is stopping stays after the last change. The program has yet to get
 // the result of its close, and may go on to rename the file or to write the next one.
 const settleTime = time.Second
+
+// NoTimeout is a timeout that never expires. The SDK would replace zero with a default.
+const NoTimeout = 10 * forever
+
+// checkTimeout bounds the first request of a new mount, for which no program is waiting yet.
+const checkTimeout = time.Minute
+
+// commitTimeout bounds the last commits of a process.
+const commitTimeout = 10 * time.Second
 
 // Config configures a mount. All fields are required unless they say otherwise.
 type Config struct {
@@ -30,13 +35,17 @@ type Config struct {
 	Prefix string
 	// Source names the mount in the mount table.
 	Source string
+	// Snapshot makes the mount table name the revision too. See [Point.Snapshot].
+	Snapshot bool
+	// Name identifies the mount's readers on the status page.
+	Name string
 	// ReadOnly forbids writes. It is implied if the namespace does not accept them.
 	ReadOnly bool
 
 	// TTL is how long the kernel may answer stat without asking. Opening a file always asks. The
 	// default is a second for a namespace that accepts writes, and otherwise a minute.
 	TTL time.Duration
-	// Timeout bounds each request to the cluster.
+	// Timeout bounds each request to the cluster. Pass [NoTimeout] to wait through outages.
 	Timeout time.Duration
 	// MaxInodes is the number of files and directories above which the kernel is asked to forget some.
 	MaxInodes int
@@ -52,50 +61,69 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// A Mount is a mounted file system.
+// A Mount is a file system that this process serves.
 type Mount struct {
-	fs    *fileSystem
-	point Point
-	// device tells this mount from a later one on the same point. It is empty for an inherited descriptor.
-	device string
-	done   chan struct{}
+	fs         *fileSystem
+	conn       *conn
+	dispatcher *dispatcher
+	cancel     context.CancelFunc // ends the background work
 }
 
-// Start mounts a namespace and serves it in the background. The caller must call Stop, and only then
-// close the Client.
-func Start(point Point, cfg Config) (*Mount, error) {
+// Start serves a namespace in the background, and mounts it unless the session has been resumed. The
+// caller must call Stop or Leave, and only then close the Client.
+func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	if cfg.Client.Writable() {
 		cfg.TTL = cmp.Or(cfg.TTL, time.Second)
 	}
 	cfg.TTL = cmp.Or(cfg.TTL, time.Minute)
 	cfg.ReadOnly = cfg.ReadOnly || !cfg.Client.Writable() || cfg.Client.Revision() != ""
 	fs := newFileSystem(cfg)
-	if err := fs.check(point); err != nil {
+	if !session.resumed {
+		if err := fs.check(point); err != nil {
+			return nil, err
+		}
+	}
+	if err := fs.inherit(session); err != nil {
 		return nil, err
 	}
-	server, err := fuse.NewServer(fs, point.path, mountOptions(point, cfg))
-	if err != nil {
-		return nil, point.explain(err)
-	}
-	m := &Mount{fs: fs, point: point, done: make(chan struct{})}
-	m.device, _ = point.deviceNumber()
 	ctx, cancel := context.WithCancel(context.Background())
+	m := &Mount{fs: fs, conn: session.conn, dispatcher: newDispatcher(fs, session.conn.initRequest()), cancel: cancel}
+	if err := session.attach(point, cfg); err != nil {
+		cancel()
+		return nil, err
+	}
+	m.conn.serve(m.dispatcher)
 	go fs.limitInodes(ctx)
+	go reportUsage(ctx, m.conn, cfg.Client, cfg.Name)
 	if fs.immutable {
 		go fs.keepRevision(ctx)
 	}
-	go func() {
-		server.Serve()
-		cancel()
-		close(m.done)
-	}()
-	point.raiseReadAhead()
+	session.send(report{Ready: true}, nil)
 	return m, nil
+}
+
+// inherit takes over the inodes that earlier serving processes have shown to the kernel.
+func (fs *fileSystem) inherit(session *Session) error {
+	records, err := openRecords(session.state.file)
+	if err != nil {
+		return err
+	}
+	baseID := session.state.baseID()
+	fs.kernel = session.conn
+	fs.handles.last = baseID
+	fs.dirs.last = baseID
+	for _, n := range fs.inodes.restore(records, baseID) {
+		fs.cfg.Logger.Warn("lost the changes to a file that was being written", "key", fs.inodes.key(n))
+		fs.invalidate(n.link)
+	}
+	return nil
 }
 
 // check reports the problems that would otherwise appear only as an error number in some program.
 func (fs *fileSystem) check(point Point) error {
-	if _, err := fs.tree.list(fs.cfg.Prefix, "", 1); err != nil {
+	impatient := fs.tree
+	impatient.timeout = min(impatient.timeout, checkTimeout)
+	if _, err := impatient.list(fs.cfg.Prefix, "", 1); err != nil {
 		return fmt.Errorf("read %s: %w", fs.cfg.Source, err)
 	}
 	if fs.cfg.ReadOnly {
@@ -111,59 +139,117 @@ func (fs *fileSystem) check(point Point) error {
 	return f.Close()
 }
 
-func mountOptions(point Point, cfg Config) *fuse.MountOptions {
-	opts := &fuse.MountOptions{
-		Name: subtype, FsName: strings.ReplaceAll(cfg.Source, ",", "_"), AllowOther: cfg.AllowOther,
-		DirectMount: os.Geteuid() == 0 && !point.inherited(),
-		MaxWrite:    maxRequest, MaxBackground: 64,
-		DisableXAttrs: true, DisableSplice: true,
-		// The contents of an inode change only through this kernel, which need not check for that.
-		ExplicitDataCacheControl: true,
-		EnableSymlinkCaching:     cfg.Client.Revision() != "",
-		// Truncation is part of the open, so that it is not committed by itself.
-		ExtraCapabilities: fuse.CAP_ATOMIC_O_TRUNC,
-		Logger:            slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelWarn),
-	}
-	if cfg.ReadOnly {
-		opts.Options = append(opts.Options, "ro")
-	}
-	if cfg.AllowOther {
-		opts.Options = append(opts.Options, "default_permissions")
-	}
-	return opts
-}
-
-// Done returns a channel that is closed when the kernel has ended the mount, as it does after umount.
-func (m *Mount) Done() <-chan struct{} { return m.done }
-
-// Stop waits until programs have finished the files that they are writing or ctx is done, and then
-// unmounts. It commits the files that are being appended to, as if their writers had been killed. It
-// returns an error that names any other unfinished files, which keep their previous contents.
+// Stop waits until programs no longer use the mount or ctx is done, and then fails all calls. It commits
+// the files that are being appended to, as if their writers had been killed. It returns an error that
+// names any other unfinished files, which keep their previous contents.
 //
-// Files that are still open can be read until the Client is closed.
+// Stop does not unmount. A job that is still running would then write to the directory beneath.
 func (m *Mount) Stop(ctx context.Context) error {
+	defer m.cancel()
 	if unfinished := m.unfinished(); len(unfinished) > 0 {
 		m.fs.cfg.Logger.Info("waiting for programs to close files", "keys", unfinished)
 	}
-	for !m.fs.inodes.settled(settleTime) && syncutil.Sleep(ctx, 50*time.Millisecond) {
+	for !(m.fs.inodes.settled(settleTime) && m.unused()) && syncutil.Sleep(ctx, 50*time.Millisecond) {
 	}
 	var err error
-	select {
-	case <-m.done:
-	default:
-		if device, ok := m.point.deviceNumber(); ok && device == m.device {
-			err = m.point.detach()
-		}
+	if !m.unused() {
+		err = errors.New("stop: programs were still using the mount, and now get errors")
 	}
-	for _, h := range m.fs.handles.all() {
-		if h.appending {
-			err = errors.Join(err, h.file.commit())
-		}
-	}
+	m.conn.serve(disconnected{})
+	err = errors.Join(err, m.commitLogs())
 	if unfinished := m.unfinished(); len(unfinished) > 0 {
-		return errors.Join(err, fmt.Errorf("unmount: discarded the changes to files that were still open: %q", unfinished))
+		return errors.Join(err, fmt.Errorf("stop: discarded the changes to files that were still open: %q", unfinished))
 	}
 	return err
+}
+
+func (m *Mount) unused() bool {
+	select {
+	case <-m.conn.done:
+		return true
+	default:
+		return m.conn.idle(settleTime)
+	}
+}
+
+// commitLogs commits the files that are open for appending. It does not wait through an outage.
+func (m *Mount) commitLogs() error {
+	result := make(chan error, 1)
+	go func() {
+		var errs []error
+		for _, h := range m.fs.handles.all() {
+			if h.appending {
+				errs = append(errs, h.file.commit())
+			}
+		}
+		result <- errors.Join(errs...)
+	}()
+	select {
+	case err := <-result:
+		return err
+	case <-time.After(commitTimeout):
+		return fmt.Errorf("commit the files that are open for appending: no response within %v", commitTimeout)
+	}
+}
+
+// Quiesce waits for a moment at which another process can take over without any program noticing, and
+// holds back all requests from then on. It returns false, and serves on, if ctx is done first.
+func (m *Mount) Quiesce(ctx context.Context) bool {
+	if keys := m.beingWritten(); len(keys) > 0 {
+		m.fs.cfg.Logger.Info("postponing the restart until programs close files", "keys", keys)
+	}
+	for {
+		// Committing first keeps the pause short, and avoids it during an outage.
+		if m.save() {
+			m.conn.serve(nil)
+			if m.drain(ctx) && m.save() {
+				return true
+			}
+			m.conn.serve(m.dispatcher)
+		}
+		if !syncutil.Sleep(ctx, settleTime/4) {
+			return false
+		}
+	}
+}
+
+// save commits the logs, and reports whether a restart would now lose nothing.
+func (m *Mount) save() bool {
+	if len(m.beingWritten()) > 0 {
+		return false
+	}
+	_ = m.commitLogs() // a writer learns of a failure from its next call
+	return len(m.unfinished()) == 0
+}
+
+// drain reports whether the requests that change something have ended soon enough.
+func (m *Mount) drain(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, settleTime/4)
+	defer cancel()
+	for m.conn.changing() {
+		if !syncutil.Sleep(ctx, time.Millisecond) {
+			return false
+		}
+	}
+	return true
+}
+
+// beingWritten returns the keys of the files whose writers would fail after a restart.
+func (m *Mount) beingWritten() (keys []string) {
+	for _, h := range m.fs.handles.all() {
+		if h.writable && (!h.appending || m.fs.inodes.snapshot(h.file.node).unlinked) {
+			keys = append(keys, m.fs.inodes.key(h.file.node))
+		}
+	}
+	slices.Sort(keys)
+	return keys
+}
+
+// Leave leaves the mount to the next serving process. Unless Quiesce has succeeded, programs see the
+// same as after a crash.
+func (m *Mount) Leave() {
+	m.conn.leave()
+	m.cancel()
 }
 
 // unfinished returns the keys of the files that have uncommitted changes.

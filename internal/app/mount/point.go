@@ -4,10 +4,9 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"log/slog"
 	"os"
 	"os/exec"
-	"path/filepath"
+	"strconv"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -19,16 +18,27 @@ const (
 )
 
 // A Point is a place that is ready for a mount.
-type Point struct{ path string }
+type Point struct {
+	path string
+	// stopped is the source of the disconnected mount that an earlier kvd has left there, if any.
+	stopped string
+}
 
-// Prepare checks that a file system can be mounted on a directory, after removing the mount that a
-// killed process may have left there. The path may also be /dev/fd/N, for a descriptor of /dev/fuse that
-// a privileged parent has mounted.
-func Prepare(path string, log *slog.Logger) (Point, error) {
-	p := Point{path}
-	if p.inherited() {
-		return p, nil
+// InheritedDevice returns the descriptor that a path of the form /dev/fd/N names, and otherwise nil. It
+// is one of /dev/fuse that a privileged parent has mounted.
+func InheritedDevice(path string) *os.File {
+	number, ok := strings.CutPrefix(path, "/dev/fd/")
+	fd, err := strconv.Atoi(number)
+	if !ok || err != nil {
+		return nil
 	}
+	unix.CloseOnExec(fd)
+	return os.NewFile(uintptr(fd), device)
+}
+
+// Prepare checks that a file system can be mounted on a directory. The mount that an earlier kvd has
+// left there stays until the new one is ready, so that a job cannot write beneath it in the meantime.
+func Prepare(path string) (Point, error) {
 	if err := checkDevice(); err != nil {
 		return Point{}, err
 	}
@@ -36,24 +46,133 @@ func Prepare(path string, log *slog.Logger) (Point, error) {
 	if err != nil {
 		return Point{}, fmt.Errorf("use the mount point: %w; create the directory first", err)
 	}
-	if _, mounted := p.deviceNumber(); mounted {
+	if entry, mounted := p.entry(); mounted {
 		// Unlike stat, statfs is never answered from a cache.
-		if err := unix.Statfs(p.path, new(unix.Statfs_t)); !errors.Is(err, unix.ENOTCONN) {
+		err := unix.Statfs(p.path, new(unix.Statfs_t))
+		if !errors.Is(err, unix.ENOTCONN) && !errors.Is(err, unix.ECONNABORTED) {
 			return Point{}, fmt.Errorf("kvd is already mounted on %s; stop that process or unmount it first", p)
 		}
-		log.Info("removing a stale mount", "path", p.path)
+		p.stopped = entry.source
+		return p, nil
+	}
+	dir, err := p.open()
+	if err != nil {
+		return Point{}, err
+	}
+	defer func() { _ = dir.Close() }()
+	return p, p.checkEmpty(dir)
+}
+
+func (p Point) open() (*os.File, error) {
+	dir, err := os.OpenFile(p.path, os.O_RDONLY|unix.O_DIRECTORY, 0)
+	if err != nil {
+		return nil, fmt.Errorf("use the mount point: %w", err)
+	}
+	return dir, nil
+}
+
+// checkEmpty keeps a mount from hiding files, such as those that a job wrote while there was none.
+func (p Point) checkEmpty(dir *os.File) error {
+	if names, _ := dir.Readdirnames(1); len(names) > 0 {
+		return fmt.Errorf("use the mount point: %s is not empty, and a mount would hide %q; move its contents away", p, names[0])
+	}
+	return nil
+}
+
+// Snapshot returns the revision that a stopped or crashed mount on p has shown, if that was a snapshot
+// of source. The mount table is the right memory for that, because umount clears it.
+func (p Point) Snapshot(source string) string {
+	revision, ok := strings.CutPrefix(p.stopped, tableSource(source)+"@")
+	if !ok {
+		return ""
+	}
+	return revision
+}
+
+// tableSource replaces the characters that would be special among fusermount's options.
+func tableSource(source string) string {
+	return strings.NewReplacer(",", "_", `\`, "_").Replace(source)
+}
+
+// mount replaces any stopped mount with a new one, and returns its descriptor of /dev/fuse.
+func (p Point) mount(cfg Config) (int, error) {
+	if p.stopped != "" {
+		cfg.Logger.Info("replacing a stopped mount", "path", p.path)
 		if err := p.detach(); err != nil {
-			return Point{}, err
+			return -1, err
 		}
 	}
-	info, err := os.Stat(p.path)
+	beneath, err := p.open()
 	if err != nil {
-		return Point{}, fmt.Errorf("use the mount point: %w; create the directory first", err)
+		return -1, err
 	}
-	if !info.IsDir() {
-		return Point{}, fmt.Errorf("use the mount point: %s is not a directory", p)
+	defer func() { _ = beneath.Close() }()
+
+	source := tableSource(cfg.Source)
+	if cfg.Snapshot {
+		source += "@" + cfg.Client.Revision()
 	}
-	return p, nil
+	options := fmt.Sprint("max_read=", maxRequest)
+	if cfg.ReadOnly {
+		options += ",ro"
+	}
+	if cfg.AllowOther {
+		options += ",allow_other,default_permissions"
+	}
+	fd, err := p.mountDirectly(source, options)
+	if errors.Is(err, unix.EPERM) {
+		fd, err = p.mountWithHelper(source, options)
+	}
+	if err != nil {
+		return -1, fmt.Errorf("mount on %s: %w", p, err)
+	}
+	// Only now can no more files arrive beneath the mount.
+	if err := p.checkEmpty(beneath); err != nil {
+		_ = unix.Close(fd)
+		return -1, errors.Join(err, p.detach())
+	}
+	p.raiseReadAhead()
+	return fd, nil
+}
+
+func (p Point) mountDirectly(source, options string) (int, error) {
+	fd, err := unix.Open(device, unix.O_RDWR|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return -1, err
+	}
+	data := fmt.Sprintf("fd=%d,rootmode=%o,user_id=%d,group_id=%d,%s", fd, unix.S_IFDIR, os.Geteuid(), os.Getegid(), options)
+	if err := unix.Mount(source, p.path, "fuse."+subtype, unix.MS_NOSUID|unix.MS_NODEV, data); err != nil {
+		_ = unix.Close(fd)
+		return -1, err
+	}
+	return fd, nil
+}
+
+// mountWithHelper has fusermount mount, which sends the descriptor back over a socket.
+func (p Point) mountWithHelper(source, options string) (int, error) {
+	helper, err := fusermount()
+	if err != nil {
+		return -1, errors.New("without CAP_SYS_ADMIN, mounting needs fusermount3; install the fuse3 package")
+	}
+	ours, theirs, err := socketPair()
+	if err != nil {
+		return -1, err
+	}
+	defer func() { _ = ours.Close() }()
+	cmd := exec.Command(helper, "-o", fmt.Sprintf("fsname=%s,subtype=%s,%s", source, subtype, options), p.path)
+	cmd.Env = []string{"_FUSE_COMMFD=3"}
+	cmd.ExtraFiles = []*os.File{theirs}
+	output, err := cmd.CombinedOutput()
+	_ = theirs.Close()
+	if err != nil {
+		return -1, fmt.Errorf("%w: %s; you must own the directory, and --allow-other needs user_allow_other in /etc/fuse.conf",
+			err, bytes.TrimSpace(output))
+	}
+	_, fd, err := readMessage(ours, make([]byte, 1))
+	if fd < 0 {
+		return -1, errors.Join(fmt.Errorf("%s sent no descriptor", helper), err)
+	}
+	return fd, nil
 }
 
 // resolve returns a path as the mount table shows it. It does not look inside the last directory, which
@@ -65,7 +184,7 @@ func resolve(path string) (Point, error) {
 	}
 	defer func() { _ = unix.Close(fd) }()
 	resolved, err := os.Readlink(fmt.Sprintf("/proc/self/fd/%d", fd))
-	return Point{resolved}, err
+	return Point{path: resolved}, err
 }
 
 func checkDevice() error {
@@ -89,17 +208,6 @@ func (p Point) Covers(path string) bool {
 	return err == nil && strings.HasPrefix(resolved.path+"/", strings.TrimSuffix(p.path, "/")+"/")
 }
 
-func (p Point) inherited() bool { return filepath.Dir(p.path) == "/dev/fd" }
-
-// explain adds a remedy to a failure to mount.
-func (p Point) explain(err error) error {
-	cause := strings.TrimSpace(err.Error())
-	if _, err := fusermount(); err != nil && !p.inherited() {
-		return fmt.Errorf("mount on %s: without CAP_SYS_ADMIN, mounting needs fusermount3; install the fuse3 package", p)
-	}
-	return fmt.Errorf("mount on %s: %s; you must own the directory, and --allow-other needs user_allow_other in /etc/fuse.conf", p, cause)
-}
-
 func fusermount() (string, error) {
 	if path, err := exec.LookPath("fusermount3"); err == nil {
 		return path, nil
@@ -107,24 +215,32 @@ func fusermount() (string, error) {
 	return exec.LookPath("fusermount")
 }
 
-// deviceNumber returns the MAJOR:MINOR of the topmost mount on p, and whether that is one of kvd.
-func (p Point) deviceNumber() (number string, ok bool) {
-	escaped := strings.NewReplacer(" ", `\040`, "\t", `\011`, "\n", `\012`, `\`, `\134`).Replace(p.path)
+// A tableEntry is a line of the mount table.
+type tableEntry struct {
+	device string // MAJOR:MINOR
+	source string
+}
+
+// entry returns the topmost mount on p, and whether that is one of kvd.
+func (p Point) entry() (e tableEntry, ok bool) {
+	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`).Replace
 	table, _ := os.ReadFile("/proc/self/mountinfo") // see proc_pid_mountinfo(5)
 	for line := range strings.Lines(string(table)) {
-		if fields := strings.Split(line, " "); len(fields) > 4 && fields[4] == escaped {
-			number = fields[2]
-			ok = strings.Contains(line, " - fuse."+subtype+" ")
+		if fields := strings.Split(line, " "); len(fields) > 4 && unescape(fields[4]) == p.path {
+			var rest string
+			_, rest, ok = strings.Cut(line, " - fuse."+subtype+" ")
+			source, _, _ := strings.Cut(rest, " ")
+			e = tableEntry{device: fields[2], source: unescape(source)}
 		}
 	}
-	return number, ok
+	return e, ok
 }
 
 // raiseReadAhead lets the kernel read ahead by a whole request, which doubles the speed of reading a
 // mapped file. Only root may do that.
 func (p Point) raiseReadAhead() {
-	if number, ok := p.deviceNumber(); ok {
-		_ = os.WriteFile("/sys/class/bdi/"+number+"/read_ahead_kb", fmt.Append(nil, maxRequest>>10), 0)
+	if entry, ok := p.entry(); ok {
+		_ = os.WriteFile("/sys/class/bdi/"+entry.device+"/read_ahead_kb", fmt.Append(nil, maxRequest>>10), 0)
 	}
 }
 

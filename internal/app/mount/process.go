@@ -58,6 +58,23 @@ func (t thread) killed() bool {
 	return syscall.WaitStatus(code).Signaled()
 }
 
+// dying reports whether a signal has ended the thread, or will as soon as its system call returns.
+func (t thread) dying() bool {
+	if t.status("VmSize") == "" {
+		return t.killed()
+	}
+	mask := func(name string) uint64 {
+		bits, _ := strconv.ParseUint(t.status(name), 16, 64)
+		return bits
+	}
+	pending := mask("SigPnd") | mask("ShdPnd")
+	return pending != 0 && pending&^(mask("SigBlk")|mask("SigIgn")|mask("SigCgt")|harmlessSignals) != 0
+}
+
+// harmlessSignals is the mask of the signals that do not end a process by default. See signal(7).
+const harmlessSignals = (1<<syscall.SIGCHLD | 1<<syscall.SIGCONT | 1<<syscall.SIGURG | 1<<syscall.SIGWINCH |
+	1<<syscall.SIGSTOP | 1<<syscall.SIGTSTP | 1<<syscall.SIGTTIN | 1<<syscall.SIGTTOU) >> 1
+
 // hasWritable reports whether the process is known to have a descriptor for writing to the file with
 // the given name and inode number.
 func (p process) hasWritable(name string, number uint64) bool {

@@ -5,12 +5,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"hash/maphash"
 	"slices"
 	"strings"
 	"syscall"
 	"time"
 
+	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
@@ -33,8 +33,6 @@ const (
 	// aliasSuffix ends the second name of a directory, under which it is listed if a file has the first.
 	aliasSuffix = ".kvd-dir"
 )
-
-var hashSeed = maphash.MakeSeed()
 
 // attr describes a directory, or one version of a file or a symbolic link.
 type attr struct {
@@ -67,7 +65,7 @@ func (a attr) appendKey(key []byte, name string) []byte {
 }
 
 // tagOf hashes an ETag. Unlike a version, an ETag survives a rename and a change of the time.
-func tagOf(etag string) uint64 { return maphash.String(hashSeed, etag) | 1 }
+func tagOf(etag string) uint64 { return xxh3.HashString(etag) | 1 }
 
 func fileAttr(info client.Info) attr {
 	a := attr{tag: tagOf(info.ETag), size: info.Size}

@@ -65,12 +65,13 @@ func TestKilledMount(t *testing.T) {
 	_, err := f.WriteAt([]byte("staged"), 0)
 	require.NoError(t, err)
 	m.stop(syscall.SIGKILL)
-	require.ErrorIs(t, f.Close(), syscall.ENOTCONN)
+	requireDisconnected(t, f.Close())
 	require.Empty(t, shell(t, staging, "ls -A"))
 
 	again := start(t, m.dir, nil, ns.name, ns.endpoints())
 	require.Equal(t, "old", readFile(t, again.path("f")))
 	require.Zero(t, again.stop(syscall.SIGTERM))
+	require.NoError(t, syscall.Unmount(m.dir, 0))
 	require.False(t, isMounted(t, m.dir))
 }
 
@@ -206,7 +207,6 @@ func TestStop(t *testing.T) {
 	require.NoError(t, f.Close())
 	require.NoError(t, os.Rename(m.path("tmp"), m.path("f")))
 	require.Zero(t, m.stop(syscall.SIGTERM))
-	require.False(t, isMounted(t, m.dir))
 
 	m = ns.mount("--stop-timeout=100ms")
 	f = m.create("f", "unfinished")
@@ -218,7 +218,6 @@ func TestStop(t *testing.T) {
 	require.Equal(t, 1, m.stop(syscall.SIGTERM))
 	require.Equal(t, "line", ns.stored("log"))
 	require.Contains(t, m.log(), `still open: ["f"]`)
-	require.False(t, isMounted(t, m.dir))
 	require.Error(t, f.Close())
 	require.Equal(t, "finished", ns.stored("f"))
 }
@@ -245,6 +244,7 @@ func TestBackground(t *testing.T) {
 	refused(ns.name, dir+"/missing", "create the directory")
 	refused(ns.name, dir, "inside the mount point", "--staging-dir", dir)
 	refused("file://"+tempDir(t), dir, "inside the mount point", "--cache-dir", dir+"/cache")
+	require.NoError(t, os.RemoveAll(dir+"/cache"))
 	out, err := mount(ns.name, dir)
 	require.NoError(t, err, out)
 	require.Equal(t, "value", readFile(t, dir+"/f"))
@@ -272,7 +272,11 @@ func TestUnprivilegedUser(t *testing.T) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: user}
 	require.NoError(t, cmd.Run())
 	require.Equal(t, "mine\n", ns.stored("f"))
+	m.crash()
 	require.Zero(t, m.stop(syscall.SIGTERM))
+	cmd = exec.Command("fusermount3", "-u", dir)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: user}
+	require.NoError(t, cmd.Run())
 	require.False(t, isMounted(t, dir))
 }
 
@@ -282,6 +286,6 @@ func TestInheritedDescriptor(t *testing.T) {
 	dir := tempDir(t)
 	script := `exec 5<>/dev/fuse; mount -i -t fuse -o fd=5,rootmode=40000,user_id=0,group_id=0 kvd %[1]s
 		setpriv --reuid=65534 %[2]s mount %[3]s /dev/fd/5 %[4]s 2>/dev/null &
-		exec 5<&-; cat %[1]s/f; umount %[1]s; wait $!`
-	require.Equal(t, "value", shell(t, "/", fmt.Sprintf(script, dir, kvdBin, ns.name, ns.endpoints())))
+		exec 5<&-; cat %[1]s/f; kill -KILL $(cat /proc/$!/task/*/children); cat %[1]s/f; umount %[1]s; wait $!`
+	require.Equal(t, "valuevalue", shell(t, "/", fmt.Sprintf(script, dir, kvdBin, ns.name, ns.endpoints())))
 }

@@ -162,6 +162,7 @@ func TestRevision(t *testing.T) {
 
 	// The kernel serves what it has seen of a revision without the mount's process.
 	require.NoError(t, fixed.cmd.Process.Signal(syscall.SIGSTOP))
+	require.NoError(t, syscall.Kill(fixed.server(), syscall.SIGSTOP))
 	require.Equal(t, "old", shell(t, "/", "timeout -s KILL 30 dd status=none if="+fixed.path("d/cached")))
 }
 
@@ -219,7 +220,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	require.Equal(t, fmt.Sprintln(names), shell(t, m.dir, "find . -type f | wc -l"))
 
 	var peakKiB int
-	_, err = fmt.Sscan(shell(t, "/", fmt.Sprintf("awk '/VmHWM/ { print $2 }' /proc/%d/status", m.cmd.Process.Pid)), &peakKiB)
+	_, err = fmt.Sscan(shell(t, "/", fmt.Sprintf("awk '/VmHWM/ { print $2 }' /proc/%d/status", m.server())), &peakKiB)
 	require.NoError(t, err)
 	t.Logf("peak memory for %d names: %d MiB", names, peakKiB>>10)
 	// The peak includes the pages of the index that the mount has read from the node's shared memory,

@@ -1,0 +1,204 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/signal"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/coreos/go-systemd/v22/daemon"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/app/mount"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server"
+)
+
+// "kvd mount" is two processes. The one that the user starts holds the mount, and runs the same command
+// again to serve it.
+
+const (
+	// reconnectInterval is the time between a restarted process's attempts to reach its source.
+	reconnectInterval = time.Second
+	// revisionTimeout bounds an attempt to open a revision.
+	revisionTimeout = time.Minute
+)
+
+func mountLogger() *slog.Logger {
+	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{ReplaceAttr: plainErrors}))
+}
+
+// notifyHangup sends SIGHUP to c, and keeps it from canceling the command's context.
+func notifyHangup(c chan<- os.Signal) {
+	signal.Reset(syscall.SIGHUP)
+	signal.Notify(c, syscall.SIGHUP)
+}
+
+// hold keeps a mount on dir alive until it ends. It calls ready once programs can use it.
+func hold(ctx context.Context, dir string, ready func()) error {
+	self, err := os.Executable()
+	if err != nil {
+		return fmt.Errorf("locate the kvd executable: %w", err)
+	}
+	device := mount.InheritedDevice(dir)
+	state, err := mount.NewState()
+	if err != nil {
+		return err
+	}
+	signals := make(chan os.Signal, 4)
+	notifyHangup(signals)
+	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
+	log := mountLogger()
+	holder := mount.Holder{
+		Executable: self,
+		Args:       os.Args,
+		Device:     device,
+		State:      state,
+		Signals:    signals,
+		Logger:     log,
+		Ready: sync.OnceFunc(func() {
+			if _, err := daemon.SdNotify(false, daemon.SdNotifyReady); err != nil {
+				log.Warn("failed to report readiness to systemd", "err", err)
+			}
+			ready()
+		}),
+	}
+	return holder.Run(ctx)
+}
+
+// A servingProcess answers a mount's requests for a time.
+type servingProcess struct {
+	session     *mount.Session
+	log         *slog.Logger
+	stopTimeout time.Duration
+	hangup      chan os.Signal
+
+	started bool // it has begun to answer
+	left    bool // it has left the mount to the next process
+}
+
+// serve is the main function of a serving process. It reports errors through the holder.
+func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
+	p := &servingProcess{log: mountLogger(), stopTimeout: s.stopTimeout, hangup: make(chan os.Signal, 1)}
+	notifyHangup(p.hangup)
+	var err error
+	p.session, err = mount.InheritSession(p.log)
+	if err != nil {
+		return err
+	}
+	err = s.run(ctx, p, source, dir)
+	for attempt := 0; p.session.Resumed() && !p.started && !isPermanent(err); attempt++ {
+		if attempt%60 == 0 {
+			p.log.Warn("failed to resume the mount; calls wait while kvd keeps trying", "err", err)
+		}
+		if !p.pause(ctx) {
+			break
+		}
+		err = s.run(ctx, p, source, dir)
+	}
+	switch {
+	case p.left:
+		return err
+	case err != nil:
+		p.session.End(exitCode(err), err)
+	default:
+		p.session.End(0, nil)
+	}
+	return nil
+}
+
+// isPermanent reports whether waiting would not cure a failure to start.
+func isPermanent(err error) bool {
+	for _, class := range []error{
+		client.ErrDenied, client.ErrOriginDenied, client.ErrUnknownNamespace, client.ErrUnknownRevision,
+		client.ErrWrongCluster, client.ErrIncompatible,
+	} {
+		if errors.Is(err, class) {
+			return true
+		}
+	}
+	return exitCode(err) != exitFailed && !errors.Is(err, server.ErrLocked)
+}
+
+// pause waits for the next attempt to start. It returns false if the mount has ended or should.
+func (p *servingProcess) pause(ctx context.Context) bool {
+	select {
+	case <-p.session.Done():
+		return false
+	default:
+		return syncutil.Sleep(ctx, reconnectInterval)
+	}
+}
+
+// keptRevision returns the revision that programs may already have read from point, if any.
+func (p *servingProcess) keptRevision(point mount.Point, cfg mount.Config) string {
+	if !p.session.Resumed() && cfg.Snapshot {
+		return point.Snapshot(cfg.Source)
+	}
+	return p.session.Revision()
+}
+
+func (p *servingProcess) reopenRevision(ctx context.Context, c *client.Client, id string, point mount.Point) (*client.Client, error) {
+	view, err := openRevision(ctx, c, id)
+	if err != nil {
+		return nil, fmt.Errorf("keep the revision of the mount: %w; to start afresh, unmount %s", err, point)
+	}
+	if !p.session.Resumed() {
+		p.log.Info("keeping the revision of the stopped mount; unmount it for a new snapshot", "revision", id)
+	}
+	return view, nil
+}
+
+func openRevision(ctx context.Context, c *client.Client, name string) (*client.Client, error) {
+	ctx, cancel := context.WithTimeout(ctx, revisionTimeout)
+	defer cancel()
+	return c.At(ctx, name)
+}
+
+// serve answers requests until ctx is done, the mount is unmounted, or another process should take over.
+func (p *servingProcess) serve(ctx context.Context, point mount.Point, cfg mount.Config, nodeFailed <-chan error) error {
+	m, err := mount.Start(p.session, point, cfg)
+	if err != nil {
+		return err
+	}
+	p.started = true
+	event := "mounted"
+	if p.session.Resumed() {
+		event = "resumed"
+	}
+	p.log.Info(event, "source", cfg.Source, "path", point, "revision", cfg.Client.Revision(), "serving_pid", os.Getpid())
+
+	serving, stopServing := context.WithCancel(ctx)
+	defer stopServing()
+	quiesced := make(chan bool, 1)
+	go func() {
+		select {
+		case <-p.hangup:
+			quiesced <- m.Quiesce(serving)
+		case <-serving.Done():
+			quiesced <- false
+		}
+	}()
+	select {
+	case err = <-nodeFailed:
+		p.left = true
+	case p.left = <-quiesced:
+	case <-p.session.Done():
+	}
+	if p.left {
+		p.log.Info("restarting", "path", point)
+		m.Leave()
+		return err
+	}
+	if ctx.Err() != nil {
+		p.log.Info("stopping; calls will fail until you mount again or unmount", "path", point)
+	}
+	stop, cancel := context.WithTimeout(context.Background(), p.stopTimeout)
+	defer cancel()
+	return m.Stop(stop)
+}

@@ -1,0 +1,450 @@
+package mount
+
+import (
+	"errors"
+	"log/slog"
+	"runtime"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+	"unsafe"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/sys/unix"
+)
+
+// The opcodes of linux/fuse.h that a conn tells apart.
+const (
+	opLookup      = 1
+	opForget      = 2
+	opGetAttr     = 3
+	opReadLink    = 5
+	opOpen        = 14
+	opRead        = 15
+	opWrite       = 16
+	opStatFS      = 17
+	opRelease     = 18
+	opFsync       = 20
+	opGetXAttr    = 22
+	opListXAttr   = 23
+	opFlush       = 25
+	opInit        = 26
+	opOpenDir     = 27
+	opReleaseDir  = 29
+	opFsyncDir    = 30
+	opGetLock     = 31
+	opAccess      = 34
+	opCreate      = 35
+	opInterrupt   = 36
+	opPoll        = 40
+	opBatchForget = 42
+	opReadDirPlus = 44
+	opSeek        = 46
+	opStatx       = 52
+)
+
+// onlyReads reports whether a request changes nothing, so that a process may exit in the middle of it.
+func onlyReads(opcode uint32) bool {
+	switch opcode {
+	case opLookup, opGetAttr, opReadLink, opRead, opStatFS, opGetXAttr, opListXAttr, opOpenDir, opFsyncDir,
+		opGetLock, opAccess, opPoll, opReadDirPlus, opSeek, opStatx:
+		return true
+	}
+	return false
+}
+
+// repeatable reports whether a request that a killed process had started can be started again.
+func repeatable(opcode uint32) bool {
+	switch opcode {
+	case opInit, opOpen, opWrite, opFlush, opFsync, opRelease, opReleaseDir:
+		return true
+	}
+	return onlyReads(opcode)
+}
+
+// hasCaller reports whether a program waits for the answer to a request.
+func hasCaller(opcode uint32) bool {
+	switch opcode {
+	case opInit, opForget, opBatchForget, opInterrupt, opRelease, opReleaseDir:
+		return false
+	}
+	return true
+}
+
+const (
+	// patience is the age from which a request's caller is checked for a fatal signal.
+	patience = time.Second
+	// blindPatience is the age from which any signal ends the wait of a caller that is hidden in /proc.
+	blindPatience = 5 * time.Second
+
+	outHeaderSize = int(unsafe.Sizeof(fuse.OutHeader{}))
+)
+
+// A handler answers requests.
+type handler interface {
+	// handle writes the reply to a request into buf, and returns its length. Zero means no reply.
+	handle(request, buf []byte) int
+	// undo releases what a reply would have given to a kernel that no longer waits for it.
+	undo(opcode uint32, reply []byte)
+}
+
+// A call is this process's view of a slot. The conn's mutex guards its fields.
+type call struct {
+	slot        *slot
+	header      fuse.InHeader
+	arrived     time.Time
+	running     bool
+	interrupted bool // the caller has received a signal, which need not be fatal
+	abandoned   bool // the caller has been told not to wait
+}
+
+// A conn exchanges requests and replies with the kernel. It is safe for concurrent use.
+//
+// The kernel copies each request straight into a slot of the state file, where it stays until it has
+// been answered. A new process thus finds the requests that its predecessor left, on any kernel.
+type conn struct {
+	state      *state
+	log        *slog.Logger
+	maxReaders int
+	buffers    sync.Pool     // for replies
+	done       chan struct{} // closed when the kernel has ended the mount
+	closeDone  func()
+	muted      atomic.Bool // replies are left to the next process
+
+	mu      sync.Mutex
+	changed sync.Cond // a slot is free, or handler was set
+	device  int       // set once, before the first call
+	handler handler   // nil while requests are held back
+	free    []*call
+	active  map[*call]struct{}
+	readers int
+	lastUse time.Time // when a program's latest request ended
+	meter   meter
+}
+
+func newConn(s *state, log *slog.Logger) *conn {
+	c := &conn{
+		state:      s,
+		log:        log,
+		maxReaders: min(max(runtime.GOMAXPROCS(0), 2), 16),
+		done:       make(chan struct{}),
+		active:     map[*call]struct{}{},
+	}
+	c.buffers.New = func() any { return new([slotSize]byte) }
+	c.closeDone = sync.OnceFunc(func() { close(c.done) })
+	c.changed.L = &c.mu
+	return c
+}
+
+// attach starts to accept requests from a mounted descriptor of /dev/fuse.
+func (c *conn) attach(device int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.device = device
+	for i := range c.state.slots {
+		r := &call{slot: c.state.slot(i)}
+		if !r.slot.occupied() {
+			c.free = append(c.free, r)
+			continue
+		}
+		c.addLocked(r)
+		go c.answer(r)
+	}
+	c.readers++
+	go c.loop()
+}
+
+// initRequest returns a copy of the kernel's INIT request, or zeros if it has not arrived.
+func (c *conn) initRequest() []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Clone(c.state.init[:])
+}
+
+// serve passes requests to h from now on, or holds them back if h is nil.
+func (c *conn) serve(h handler) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.handler = h
+	c.changed.Broadcast()
+}
+
+// loop reads requests and answers them. It has been counted as a reader. Answering on the goroutine
+// that has read saves a context switch.
+func (c *conn) loop() {
+	for {
+		r := c.read()
+		if r == nil {
+			c.closeDone()
+			return
+		}
+		c.begin(r)
+		c.answer(r)
+		if !c.joinReaders() {
+			return
+		}
+	}
+}
+
+func (c *conn) joinReaders() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.readers > c.maxReaders {
+		return false
+	}
+	c.readers++
+	return true
+}
+
+// read returns the next request, or nil if the mount has ended.
+func (c *conn) read() *call {
+	r := c.takeFree()
+	for {
+		// This also makes the page resident. The kernel fails a request if it is killed while it faults.
+		*r.slot = slot{}
+		_, err := unix.Read(c.device, r.slot.buffer())
+		switch {
+		case err == nil:
+			return r
+		case errors.Is(err, unix.EINTR), errors.Is(err, unix.ENOENT):
+			continue
+		case !errors.Is(err, unix.ENODEV):
+			c.log.Error("failed to read a request from the kernel", "err", err)
+		}
+		return nil
+	}
+}
+
+func (c *conn) takeFree() *call {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for len(c.free) == 0 && c.state.slots == maxSlots {
+		c.changed.Wait()
+	}
+	if len(c.free) == 0 {
+		c.state.slots++
+		return &call{slot: c.state.slot(c.state.slots - 1)}
+	}
+	r := c.free[len(c.free)-1]
+	c.free = c.free[:len(c.free)-1]
+	return r
+}
+
+// begin records a request that was just read, and makes sure that the next one is read too.
+func (c *conn) begin(r *call) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.addLocked(r)
+	switch r.header.Opcode {
+	case opInit:
+		copy(c.state.init[:], r.slot.buffer()[:r.header.Length])
+	case opInterrupt:
+		target := view[fuse.InterruptIn](r.slot.buffer()).Unique
+		for other := range c.active {
+			other.interrupted = other.interrupted || other.header.Unique == target
+		}
+	}
+	c.readers--
+	if c.readers == 0 {
+		c.readers++
+		go c.loop()
+	}
+}
+
+func (c *conn) addLocked(r *call) {
+	*r = call{slot: r.slot, header: r.slot.header, arrived: time.Now()}
+	c.active[r] = struct{}{}
+	if metered(r.header.Opcode) {
+		startsFile := r.header.Opcode == opRead && view[fuse.ReadIn](r.slot.buffer()).Offset == 0
+		c.meter.begin(thread(r.header.Pid), r.arrived, startsFile)
+	}
+}
+
+// start waits until a request may run. It returns nil if nobody wants the answer any more.
+func (c *conn) start(r *call) handler {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for c.handler == nil && !r.abandoned {
+		c.changed.Wait()
+	}
+	if r.abandoned {
+		return nil
+	}
+	r.running = true
+	return c.handler
+}
+
+func (c *conn) answer(r *call) {
+	h := c.start(r)
+	if h == nil {
+		c.end(r)
+		return
+	}
+	if r.slot.started != 0 && !repeatable(r.header.Opcode) {
+		// The kernel looks the path up again, and repeats the call if it still makes sense.
+		c.fail(r.header.Unique, syscall.ESTALE)
+		c.end(r)
+		return
+	}
+	r.slot.started = 1
+	buf := c.buffers.Get().(*[slotSize]byte)
+	defer c.buffers.Put(buf)
+	reply := buf[:h.handle(r.slot.buffer()[:r.header.Length], buf[:])]
+	if c.muted.Load() {
+		return
+	}
+	if len(reply) > 0 && c.write(reply) != nil {
+		h.undo(r.header.Opcode, reply)
+	}
+	c.end(r)
+}
+
+func (c *conn) end(r *call) {
+	r.slot.header.Length = 0
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.active, r)
+	if !r.abandoned {
+		c.endWaitLocked(r)
+	}
+	c.free = append(c.free, r)
+	if len(c.free) == 1 {
+		c.changed.Broadcast()
+	}
+}
+
+func (c *conn) endWaitLocked(r *call) {
+	// Monitoring agents call statfs all the time.
+	if !hasCaller(r.header.Opcode) || r.header.Opcode == opStatFS {
+		return
+	}
+	c.lastUse = time.Now()
+	if metered(r.header.Opcode) {
+		c.meter.end(thread(r.header.Pid), c.lastUse)
+	}
+}
+
+func (c *conn) write(message []byte) error {
+	for {
+		if _, err := unix.Write(c.device, message); !errors.Is(err, unix.EINTR) {
+			return err
+		}
+	}
+}
+
+// errorReply returns the reply that fails a request.
+func errorReply(unique uint64, errno syscall.Errno) []byte {
+	return bytesOf(&fuse.OutHeader{Length: uint32(outHeaderSize), Status: -int32(errno), Unique: unique})
+}
+
+func (c *conn) fail(unique uint64, errno syscall.Errno) {
+	_ = c.write(errorReply(unique, errno)) // it may have been answered
+}
+
+// waiting returns copies of the calls that programs wait for.
+func (c *conn) waiting() (calls []call) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for r := range c.active {
+		if hasCaller(r.header.Opcode) && !r.abandoned {
+			calls = append(calls, *r)
+		}
+	}
+	return calls
+}
+
+// releaseDying ends the wait of callers that have received a fatal signal. Their requests run on, so
+// no code that waits for the cluster or for a lock needs to know.
+//
+// INTERRUPT requests cannot do this job. The kernel sends only one for a call, and does so for any
+// signal, but programs such as os.walk would take EINTR to mean that a file is missing.
+func (c *conn) releaseDying() {
+	for _, r := range c.waiting() {
+		age := time.Since(r.arrived)
+		if age < patience {
+			continue
+		}
+		caller := thread(r.header.Pid)
+		hidden := caller.process() == unknownProcess
+		if caller.dying() || (hidden && r.interrupted && age >= blindPatience) {
+			c.abandon(r.header.Unique)
+			c.fail(r.header.Unique, syscall.EINTR)
+		}
+	}
+}
+
+func (c *conn) abandon(unique uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for r := range c.active {
+		if r.header.Unique == unique {
+			r.abandoned = true
+			c.endWaitLocked(r)
+		}
+	}
+	c.changed.Broadcast()
+}
+
+// idle reports whether no program has used the mount for the given time.
+func (c *conn) idle(d time.Duration) bool {
+	if len(c.waiting()) > 0 {
+		return false
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return time.Since(c.lastUse) >= d
+}
+
+// changing reports whether a request is running that must not be cut off.
+func (c *conn) changing() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for r := range c.active {
+		if r.running && !onlyReads(r.header.Opcode) {
+			return true
+		}
+	}
+	return false
+}
+
+// leave leaves all requests that are not answered yet to the next process. Errors that this process
+// causes by shutting down then reach no program.
+func (c *conn) leave() {
+	c.serve(nil)
+	c.muted.Store(true)
+}
+
+func (c *conn) notify(code int32, parts ...[]byte) fuse.Status {
+	message := slices.Concat(make([]byte, outHeaderSize), slices.Concat(parts...))
+	// go-fuse defines the codes as negative numbers.
+	*view[fuse.OutHeader](message) = fuse.OutHeader{Length: uint32(len(message)), Status: -code}
+	err := c.write(message)
+	if errors.Is(err, unix.EINVAL) {
+		return fuse.ENOSYS
+	}
+	return fuse.ToStatus(err)
+}
+
+// EntryNotify makes the kernel look a name up again. It waits for the directory's lock.
+func (c *conn) EntryNotify(parent uint64, name string) fuse.Status {
+	out := fuse.NotifyInvalEntryOut{Parent: parent, NameLen: uint32(len(name))}
+	return c.notify(fuse.NOTIFY_INVAL_ENTRY, bytesOf(&out), []byte(name+"\x00"))
+}
+
+// InodeNotify drops the attributes of an inode from the kernel's cache. Unless off is negative, it
+// also drops length bytes at off, or with a length of zero all that follow.
+func (c *conn) InodeNotify(id uint64, off, length int64) fuse.Status {
+	return c.notify(fuse.NOTIFY_INVAL_INODE, bytesOf(&fuse.NotifyInvalInodeOut{Ino: id, Off: off, Length: length}))
+}
+
+// PruneNotify asks the kernel to forget those of the inodes that are not in use. It returns ENOSYS
+// before Linux 6.18.
+func (c *conn) PruneNotify(ids []uint64) fuse.Status {
+	parts := [][]byte{bytesOf(&fuse.NotifyPruneOut{Count: uint32(len(ids))})}
+	for i := range ids {
+		parts = append(parts, bytesOf(&ids[i]))
+	}
+	return c.notify(fuse.NOTIFY_PRUNE, parts...)
+}

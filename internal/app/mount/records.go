@@ -1,0 +1,240 @@
+package mount
+
+import (
+	"iter"
+	"os"
+	"sync/atomic"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+)
+
+const (
+	minRecordBytes = 1 << 20
+	// cellUnit divides the size of every cell.
+	cellUnit = 32
+)
+
+// A record is the copy of an inode in the state file. Its name follows it.
+type record struct {
+	parent, number, lookups, tag uint64
+	size, modTime                int64
+	flags                        recordFlags
+	nameLen                      uint16
+}
+
+type recordFlags uint16
+
+const (
+	recordDir recordFlags = 1 << iota
+	recordAlias
+	recordSymlink
+	recordLinked
+	recordUnlinked
+	recordMarked
+	recordDirty
+)
+
+func (r *record) attr() attr {
+	return attr{
+		isDir:   r.flags&recordDir != 0,
+		isAlias: r.flags&recordAlias != 0,
+		isLink:  r.flags&recordSymlink != 0,
+		tag:     r.tag,
+		size:    r.size,
+		modTime: r.modTime,
+	}
+}
+
+// A cell is the space for one record. It keeps its size when it is reused.
+type cell struct {
+	id       atomic.Uint64 // the node ID, which is set last; zero if the cell is free
+	capacity uint64        // in bytes; zero after the last cell
+	record
+}
+
+const cellHeaderSize = int(unsafe.Sizeof(cell{}))
+
+// A cellRef is the offset of a cell plus one, or zero for none.
+type cellRef int
+
+// A recordStore keeps records in the state file. It replaces a record by writing another, so that a
+// kill leaves the old one, the new one or both. It is not safe for concurrent use.
+type recordStore struct {
+	file *os.File
+	mem  []byte
+	end  int               // the offset after the last cell
+	free map[int][]cellRef // by size
+}
+
+func openRecords(file *os.File) (*recordStore, error) {
+	info, err := file.Stat()
+	if err != nil {
+		return nil, err
+	}
+	mem, err := mapShared(file, recordsOffset, int(info.Size()-recordsOffset))
+	if err != nil {
+		return nil, err
+	}
+	s := &recordStore{file: file, mem: mem, free: map[int][]cellRef{}}
+	for s.end+cellHeaderSize <= len(mem) {
+		ref := cellRef(s.end + 1)
+		c := s.cell(ref)
+		if c.capacity == 0 {
+			break
+		}
+		if c.id.Load() == 0 {
+			s.remove(ref)
+		}
+		s.end += int(c.capacity)
+	}
+	return s, nil
+}
+
+func (s *recordStore) cell(ref cellRef) *cell { return view[cell](s.mem[ref-1:]) }
+
+func (s *recordStore) name(ref cellRef) []byte {
+	return s.mem[int(ref)-1+cellHeaderSize:][:s.cell(ref).nameLen]
+}
+
+// all yields the cells that are in use.
+func (s *recordStore) all() iter.Seq2[cellRef, *cell] {
+	return func(yield func(cellRef, *cell) bool) {
+		for offset := 0; offset < s.end; {
+			ref := cellRef(offset + 1)
+			c := s.cell(ref)
+			offset += int(c.capacity)
+			if c.id.Load() != 0 && !yield(ref, c) {
+				return
+			}
+		}
+	}
+}
+
+// add stores a record. It returns zero if there is no memory, and the next process then answers ESTALE
+// for the inode.
+func (s *recordStore) add(id uint64, r record, name string) cellRef {
+	ref := s.allocate((cellHeaderSize + len(name) + cellUnit - 1) / cellUnit * cellUnit)
+	if ref == 0 {
+		return 0
+	}
+	c := s.cell(ref)
+	c.record = r
+	c.nameLen = uint16(len(name))
+	copy(s.name(ref), name)
+	c.id.Store(id)
+	return ref
+}
+
+func (s *recordStore) allocate(size int) cellRef {
+	if free := s.free[size]; len(free) > 0 {
+		s.free[size] = free[:len(free)-1]
+		return free[len(free)-1]
+	}
+	if s.end+size > len(s.mem) && s.grow() != nil {
+		return 0
+	}
+	ref := cellRef(s.end + 1)
+	s.cell(ref).capacity = uint64(size)
+	s.end += size
+	return ref
+}
+
+func (s *recordStore) grow() error {
+	size := 2 * len(s.mem)
+	if err := s.file.Truncate(recordsOffset + int64(size)); err != nil {
+		return err
+	}
+	mem, err := unix.Mremap(s.mem, size, unix.MREMAP_MAYMOVE)
+	if err == nil {
+		s.mem = mem
+	}
+	return err
+}
+
+func (s *recordStore) remove(ref cellRef) {
+	if ref == 0 {
+		return
+	}
+	c := s.cell(ref)
+	c.id.Store(0)
+	s.free[int(c.capacity)] = append(s.free[int(c.capacity)], ref)
+}
+
+// saveLocked copies n to the state file. Call it after changing n, and before answering the kernel.
+func (t *inodeTable) saveLocked(n *inode) {
+	if t.records == nil || t.byID[n.id] != n || n.id == rootID {
+		return
+	}
+	r := record{
+		parent:  n.parent.id,
+		number:  n.number,
+		lookups: n.lookups,
+		tag:     n.tag,
+		size:    n.size,
+		modTime: n.modTime,
+	}
+	set := func(flag recordFlags, on bool) {
+		if on {
+			r.flags |= flag
+		}
+	}
+	set(recordDir, n.isDir)
+	set(recordAlias, n.isAlias)
+	set(recordSymlink, n.isLink)
+	set(recordLinked, t.byLink[n.link] == n)
+	set(recordUnlinked, n.unlinked)
+	set(recordMarked, n.marked)
+	set(recordDirty, t.dirty[n])
+	old := n.saved
+	n.saved = t.records.add(n.id, r, n.name)
+	t.records.remove(old)
+}
+
+// restore fills a new table with the inodes of the previous process, and keeps records up to date
+// from then on. New inodes get IDs above baseID. It returns the files whose changes were lost.
+func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.records = records
+	t.lastID = baseID
+	for ref, c := range records.all() {
+		id := c.id.Load()
+		if t.byID[id] != nil {
+			records.remove(ref) // the kernel was not told of the change, so either record will do
+			continue
+		}
+		t.byID[id] = &inode{
+			id:       id,
+			number:   c.number,
+			link:     link{name: string(records.name(ref))},
+			attr:     c.attr(),
+			lookups:  c.lookups,
+			unlinked: c.flags&recordUnlinked != 0,
+			marked:   c.flags&recordMarked != 0,
+			saved:    ref,
+		}
+	}
+	for _, n := range t.byID {
+		if n.id != rootID {
+			n.parent = t.byID[records.cell(n.saved).parent]
+		}
+	}
+	root := t.byID[rootID]
+	for _, n := range t.byID {
+		switch {
+		case n == root:
+		case !n.withinLocked(root):
+			// The kernel has forgotten a directory above it. Its last FORGET was lost in a crash.
+			delete(t.byID, n.id)
+			records.remove(n.saved)
+		case records.cell(n.saved).flags&recordDirty != 0:
+			n.tag = 0
+			t.saveLocked(n)
+			lost = append(lost, n)
+		case records.cell(n.saved).flags&recordLinked != 0:
+			t.byLink[n.link] = n
+		}
+	}
+	return lost
+}

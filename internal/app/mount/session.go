@@ -1,0 +1,117 @@
+package mount
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// A Session is a serving process's turn at a mount. It lasts until the process exits.
+//
+// From the start, it accepts the kernel's requests and lets killed callers go, so the process can take
+// as long as it needs to reach the cluster.
+type Session struct {
+	control   *net.UnixConn
+	state     *state
+	conn      *conn
+	hasDevice bool
+	resumed   bool
+}
+
+// IsServing reports whether a [Holder] has started this process.
+func IsServing() bool { return os.Getenv(servingEnv) != "" }
+
+// InheritSession takes over what the Holder has passed to this process.
+func InheritSession(log *slog.Logger) (*Session, error) {
+	control, err := socketConn(controlFD)
+	if err != nil {
+		return nil, fmt.Errorf("connect to the holder: %w", err)
+	}
+	syscall.CloseOnExec(stateFD)
+	state, err := openState(os.NewFile(stateFD, "state"))
+	if err != nil {
+		return nil, err
+	}
+	s := &Session{
+		control:   control,
+		state:     state,
+		conn:      newConn(state, log),
+		hasDevice: os.Getenv(servingEnv) == withDevice,
+		resumed:   state.point[0] != 0,
+	}
+	if s.hasDevice {
+		syscall.CloseOnExec(deviceFD)
+		s.conn.attach(deviceFD)
+	}
+	go s.watch()
+	go logWaits(context.Background(), s.conn)
+	return s, nil
+}
+
+// watch lets killed callers go. It also sends the heartbeats, which thus stop if the conn is stuck.
+func (s *Session) watch() {
+	for range time.Tick(heartbeatInterval / 4) {
+		s.conn.releaseDying()
+		s.send(report{}, nil)
+	}
+}
+
+func (s *Session) send(r report, rights []byte) {
+	text, _ := json.Marshal(r)                          // cannot fail
+	_, _, _ = s.control.WriteMsgUnix(text, rights, nil) // this process dies with its holder
+}
+
+// Resumed reports whether an earlier process has served the mount.
+func (s *Session) Resumed() bool { return s.resumed }
+
+// Revision returns the ID of the revision that earlier processes have shown, if any.
+func (s *Session) Revision() string { return unix.ByteSliceToString(s.state.revision[:]) }
+
+// Point returns the place of the mount. For a new one, it checks path as [Prepare] does.
+func (s *Session) Point(path string) (Point, error) {
+	switch {
+	case s.resumed:
+		return Point{path: unix.ByteSliceToString(s.state.point[:])}, nil
+	case s.hasDevice:
+		return Point{path: path}, nil
+	}
+	return Prepare(path)
+}
+
+// Done returns a channel that is closed when the kernel has ended the mount, as it does after umount.
+func (s *Session) Done() <-chan struct{} { return s.conn.done }
+
+// attach mounts the file system, unless that has been done.
+func (s *Session) attach(point Point, cfg Config) error {
+	if s.resumed {
+		return nil
+	}
+	if !s.hasDevice {
+		fd, err := point.mount(cfg)
+		if err != nil {
+			return err
+		}
+		s.send(report{}, unix.UnixRights(fd))
+		s.conn.attach(fd)
+	}
+	copy(s.state.revision[:], cfg.Client.Revision())
+	copy(s.state.point[:], point.path)
+	return nil
+}
+
+// End tells the Holder to end the mount and to exit with the given status. If the process exits without
+// calling End, the Holder starts another.
+func (s *Session) End(code int, err error) {
+	exit := &ExitError{Code: code}
+	if err != nil {
+		exit.Message = fmt.Sprintf("%.8000s", err)
+	}
+	s.send(report{Exit: exit}, nil)
+}

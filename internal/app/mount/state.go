@@ -1,0 +1,111 @@
+package mount
+
+import (
+	"fmt"
+	"os"
+	"unsafe"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/sys/unix"
+)
+
+// The state file is shared memory that passes from one serving process to the next. It holds a
+// stateHeader, then the slots for requests, and then the records of inodes. A process can be killed
+// between any two instructions, so the file is valid at all times, and is never written on exit.
+const (
+	// stateFormat changes with the layout of the file, with the meaning of what it holds, and with
+	// the capabilities that are negotiated with the kernel.
+	stateFormat = 1
+
+	slotsOffset   = 64 << 10
+	slotSize      = maxRequest + 8<<10
+	maxSlots      = 2048
+	recordsOffset = slotsOffset + maxSlots*slotSize
+
+	// idBits is the size of the range of node and handle IDs that each serving process has to itself.
+	idBits = 40
+)
+
+type stateHeader struct {
+	format     uint64
+	generation uint64 // the number of serving processes so far
+	slots      uint64 // the number of slots that have ever been used
+
+	init     [256]byte // the kernel's INIT request, which it sends only once
+	revision [256]byte
+	point    [unix.PathMax]byte // empty until the file system is mounted
+}
+
+// A state is a mapping of the state file, without the records.
+type state struct {
+	*stateHeader
+	file *os.File
+	mem  []byte
+}
+
+// NewState returns an empty state file for a [Holder].
+func NewState() (*os.File, error) {
+	fd, err := unix.MemfdCreate("kvd-mount", unix.MFD_CLOEXEC)
+	if err != nil {
+		return nil, fmt.Errorf("create the mount's state: %w", err)
+	}
+	file := os.NewFile(uintptr(fd), "state")
+	// The file is sparse, so only the pages that are used take memory.
+	if err := file.Truncate(recordsOffset + minRecordBytes); err != nil {
+		_ = file.Close()
+		return nil, fmt.Errorf("create the mount's state: %w", err)
+	}
+	return file, nil
+}
+
+// openState begins a new generation. No earlier process may still use the file.
+func openState(file *os.File) (*state, error) {
+	mem, err := mapShared(file, 0, recordsOffset)
+	if err != nil {
+		return nil, err
+	}
+	s := &state{stateHeader: view[stateHeader](mem), file: file, mem: mem}
+	if s.format != 0 && s.format != stateFormat {
+		return nil, fmt.Errorf("take over the mount: its state has format %d, and this kvd needs %d; unmount it to upgrade",
+			s.format, stateFormat)
+	}
+	s.format = stateFormat
+	s.generation++
+	return s, nil
+}
+
+func mapShared(file *os.File, offset int64, size int) ([]byte, error) {
+	mem, err := unix.Mmap(int(file.Fd()), offset, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	if err != nil {
+		return nil, fmt.Errorf("map the mount's state: %w", err)
+	}
+	return mem, nil
+}
+
+// baseID returns a number above all node and handle IDs of earlier processes.
+func (s *state) baseID() uint64 { return s.generation << idBits }
+
+// A slot holds a request from the moment that the kernel hands it out until it has been answered.
+type slot struct {
+	started uint64 // nonzero once the request may have had an effect
+	header  fuse.InHeader
+}
+
+func (s *state) slot(i uint64) *slot { return view[slot](s.mem[slotsOffset+i*slotSize:]) }
+
+// buffer returns the memory into which the kernel writes a request.
+func (s *slot) buffer() []byte {
+	return unsafe.Slice((*byte)(unsafe.Pointer(&s.header)), slotSize-unsafe.Offsetof(s.header))
+}
+
+// occupied reports whether the slot has a request.
+func (s *slot) occupied() bool { return s.header.Length != 0 }
+
+// view interprets the start of b as a T, which must not contain pointers.
+func view[T any](b []byte) *T {
+	var zero T
+	return (*T)(unsafe.Pointer(unsafe.SliceData(b[:unsafe.Sizeof(zero)])))
+}
+
+// bytesOf is the inverse of view.
+func bytesOf[T any](v *T) []byte { return unsafe.Slice((*byte)(unsafe.Pointer(v)), unsafe.Sizeof(*v)) }
