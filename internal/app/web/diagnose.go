@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
@@ -125,15 +126,21 @@ func diagnoseJob(ns *namespaceView, job *jobView) finding {
 	name := "Job " + slowest.Job
 	times := fmt.Sprintf("The loader of rank %d spends %.0f%% of its time waiting for kvd and %.0f%% in the transform.",
 		slowest.Rank, 100*slowest.Wait, 100*slowest.Transform)
+	blocked := fmt.Sprintf("Rank %d has been waiting for one batch of namespace %s for at least %.0f s.",
+		slowest.Rank, ns.Name, slowest.Blocked)
+	fed := fmt.Sprintf(" is being fed at %s samples/s", humanize.Comma(int64(math.Ceil(job.samples))))
+	if strings.HasPrefix(slowest.Job, "mount ") { // it reports for programs whose ranks and samples it cannot see
+		name = "The job on " + slowest.Job
+		times = fmt.Sprintf("Its readers spend %.0f%% of their time waiting for the mount.", 100*slowest.Wait)
+		blocked = fmt.Sprintf("A call has been waiting for at least %.0f s.", slowest.Blocked)
+		fed = " is being fed"
+	}
 	source := describeSource(ns)
 	switch {
 	case slowest.Blocked >= blockedRead:
-		return newFinding(health.Degraded, "blocked", name+" is blocked on "+source.name,
-			fmt.Sprintf("Rank %d has been waiting for one batch of namespace %s for at least %.0f s.",
-				slowest.Rank, ns.Name, slowest.Blocked), source.advice)
+		return newFinding(health.Degraded, "blocked", name+" is blocked on "+source.name, blocked, source.advice)
 	case slowest.Wait+slowest.Transform < busyShare:
-		return newFinding(health.Healthy, "fed",
-			fmt.Sprintf("%s is being fed at %s samples/s", name, humanize.Comma(int64(math.Ceil(job.samples)))),
+		return newFinding(health.Healthy, "fed", name+fed,
 			times, "If the job is slow, the time goes to the model or to collating batches.")
 	case slowest.Transform > slowest.Wait:
 		return newFinding(health.Degraded, "transform_bound", name+" is limited by its own transform",
@@ -151,7 +158,7 @@ func describeTraffic(ns *namespaceView) finding {
 		return newFinding(health.Healthy, "writing", name+" is being written at "+formatRate(ns.Rates[flowWritten]))
 	case total > 0:
 		return newFinding(health.Healthy, "reading", name+" is being read at "+formatRate(total), describeSource(ns).advice,
-			"Its clients do not report how long they wait. The datasets of kvd.torch do.")
+			"Its clients do not report how long they wait. Mounts and the datasets of kvd.torch do.")
 	case ns.WarmDone < ns.WarmTotal:
 		return newFinding(health.Info, "warming", name+" is warming up")
 	}
