@@ -75,8 +75,8 @@ var (
 	ErrDirty = conn.ErrDirty
 	// ErrUnknownRevision means that no revision has the given ID or tag. It may have been collected.
 	ErrUnknownRevision = conn.ErrUnknownRevision
-	// ErrNotListed means that a key or prefix is outside the prefixes that a revision lists. It wraps
-	// ErrNotFound.
+	// ErrNotListed means that a key or prefix is outside the prefixes that a revision lists. It is not
+	// ErrNotFound, because the revision does not say whether the origin had such objects.
 	ErrNotListed = conn.ErrNotListed
 	// ErrInvalidTag means that a name cannot be used as a tag. It wraps ErrInvalid.
 	ErrInvalidTag = conn.ErrInvalidTag

@@ -20,8 +20,9 @@ import (
 // returns [ErrUnknownRevision] if there is no such revision.
 //
 // Gets, listings and readers of the view see the revision's keys and versions, whatever happens to
-// the origin. An object that is neither cached nor in the origin at that version is [ErrChanged],
-// and a key outside the listed prefixes is [ErrNotListed].
+// the origin. An object that is neither cached nor in the origin at that version is [ErrChanged].
+// A key outside the listed prefixes is [ErrNotListed], and so is a prefix of which the revision lists
+// only a part.
 //
 // The view shares c's connections and caches. It is valid until c is closed, and its own Close does
 // nothing. Using it keeps the revision from being collected. It needs no quorum, and neither does At

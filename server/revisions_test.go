@@ -138,8 +138,13 @@ func TestRevisionsAndTags(t *testing.T) {
 		require.ErrorIs(t, results[1].Err, client.ErrChanged)
 		require.ErrorIs(t, results[2].Err, client.ErrNotFound)
 		require.ErrorIs(t, results[3].Err, client.ErrNotListed)
-		_, err = namesIn(t, old, "v/")
-		require.ErrorIs(t, err, client.ErrNotListed)
+		require.NotErrorIs(t, results[3].Err, client.ErrNotFound, "a program would skip it")
+		_, err = old.Stat(c.ctx, []byte("t"))
+		require.ErrorIs(t, err, client.ErrNotFound, "the name of a listed directory")
+		for _, prefix := range []string{"v/", "t", ""} {
+			_, err = namesIn(t, old, prefix)
+			require.ErrorIs(t, err, client.ErrNotListed, prefix)
+		}
 		require.NoError(t, old.Close())
 
 		listing, err := old.Listing(c.ctx, []byte("t/"))

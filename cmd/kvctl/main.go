@@ -89,7 +89,8 @@ func exitCode(err error) int {
 		return exitDegraded
 	case errors.As(err, &usage), errors.Is(err, client.ErrInvalid), errors.Is(err, cliflags.ErrTLSRequired):
 		return exitUsage
-	case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrUnknownNamespace), errors.Is(err, client.ErrUnknownRevision):
+	case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrNotListed),
+		errors.Is(err, client.ErrUnknownNamespace), errors.Is(err, client.ErrUnknownRevision):
 		return exitNotFound
 	case errors.Is(err, client.ErrConflict), errors.Is(err, client.ErrAlreadyExists), errors.Is(err, client.ErrMassRemoval),
 		errors.Is(err, client.ErrOriginConflict), errors.Is(err, client.ErrDirty):

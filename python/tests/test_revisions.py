@@ -30,11 +30,13 @@ def test_read_at_a_revision(cache, key, versions):
         assert client.get(changed) == client.open(changed).read() == b"old"
         assert cache.get(changed) == b"newer"
         assert client.stat(changed).size == 3
-        assert client.get_many([changed, f"{key}/d/added", "other"], None) == [b"old", None, None]
+        assert client.get_many([changed, f"{key}/d/added"], None) == [b"old", None]
         with pytest.raises(kvd.ChangedError):
             client.get(f"{key}/cold")
         with pytest.raises(kvd.NotListedError):
-            client.get("other")
+            client.get_many([changed, "other"], None)
+        with pytest.raises(kvd.NotListedError):
+            list(client.list(""))
         with pytest.raises(kvd.InvalidError, match="not the current"):
             client.warm(key + "/")
         client.close()
@@ -147,6 +149,6 @@ def test_fsspec_does_not_take_an_unlisted_directory_for_empty(cache, key, write)
     root = f"cache@{cache.refresh(f'{key}/train/').revision}/{key}"
     fs = fsspec.filesystem("kvd")
     for call in fs.find, fs.du, lambda path: fs.glob(path + "/*"), lambda path: list(fs.walk(path)):
-        with pytest.raises(FileNotFoundError, match="not listed"):
+        with pytest.raises(kvd.NotListedError):
             call(f"{root}/val")
     assert fs.find(f"{root}/train/missing") == []

@@ -39,7 +39,7 @@ var (
 	ErrDirty             = errors.New("the origin lacks some writes")
 
 	ErrUnknownRevision = errors.New("unknown revision")
-	ErrNotListed       = fmt.Errorf("%w: not listed", ErrNotFound)
+	ErrNotListed       = errors.New("not listed")
 	ErrInvalidTag      = fmt.Errorf("%w tag", ErrInvalid)
 	ErrDamagedIndex    = fmt.Errorf("%w listing", ErrCorrupt)
 	ErrMassRemoval     = errors.New("most objects would be removed")

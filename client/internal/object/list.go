@@ -134,17 +134,18 @@ func (f *originFinder) listCurrent(ctx context.Context, q Query, yield func([]It
 	return f.browse(ctx, q, yield)
 }
 
-// listed returns the revision from which to list a prefix. Unless the revision is fixed, it first
-// lists the origin if necessary. The result does not cover a prefix that has no objects.
+// listed returns the revision from which to list a prefix, and first lists the origin if necessary.
+// The result does not cover a prefix that has no objects. A fixed revision must cover the prefix,
+// because the part that it lists would otherwise pass for a whole dataset.
 func (f *originFinder) listed(ctx context.Context, prefix []byte, consistency read.Consistency) (*revision.Snapshot, error) {
 	head, err := f.head(ctx, consistency)
 	switch {
 	case err != nil:
 		return nil, err
-	case f.fixed != nil && !head.View().Overlaps(string(prefix)):
-		return nil, notListed("list", prefix, f.fixed)
-	case f.fixed != nil || head.View().Covers(string(prefix)):
+	case head.View().Covers(string(prefix)):
 		return head.Snapshot, nil
+	case f.fixed != nil:
+		return nil, notListed("list all of", prefix, f.fixed)
 	}
 	job, err := f.revisions.RunJob(ctx, "list", &kvdv1.Job{Kind: kvdv1.Job_KIND_LIST, Prefix: prefix}, nil)
 	if err != nil {

@@ -83,6 +83,8 @@ func (f *originFinder) find(ctx context.Context, keys [][]byte, results []read.R
 			r.Err = conn.ErrNotFound
 		case covered:
 			r.Record = f.record(key, entries[i])
+		case f.fixed != nil && head.View().Covers(names[i]+"/"):
+			r.Err = conn.ErrNotFound // programs try a directory's name as a file before they list it
 		case f.fixed != nil:
 			r.Err = notListed("get", key, f.fixed)
 		default:
@@ -105,7 +107,8 @@ func (f *originFinder) find(ctx context.Context, keys [][]byte, results []read.R
 }
 
 func notListed(op string, name []byte, s *revision.Snapshot) error {
-	return fmt.Errorf("%s %q: %w in revision %s; kvctl revisions shows its prefixes", op, name, conn.ErrNotListed, s.ID)
+	return fmt.Errorf("%s %q: %w in revision %s; ask for a prefix that kvctl revisions shows for it, "+
+		"or list more with kvctl refresh and use the new revision", op, name, conn.ErrNotListed, s.ID)
 }
 
 func (f *originFinder) record(key []byte, e index.Entry) read.Record {

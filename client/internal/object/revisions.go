@@ -34,12 +34,8 @@ func (o Origin) At(snapshot *revision.Snapshot) *Namespace {
 }
 
 // Listed returns the revision that a listing of the prefix would read, listing the origin first if
-// necessary. A fixed revision must cover the prefix, because the part that it lists would otherwise
-// pass for a whole dataset.
+// necessary.
 func (o Origin) Listed(ctx context.Context, prefix []byte, consistency read.Consistency) (*revision.Snapshot, error) {
-	if fixed := o.finder.fixed; fixed != nil && !fixed.View().Covers(string(prefix)) {
-		return nil, notListed("list all of", prefix, fixed)
-	}
 	return o.finder.listed(ctx, prefix, consistency)
 }
 

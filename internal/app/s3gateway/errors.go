@@ -30,7 +30,7 @@ var s3Errors = []struct {
 	{client.ErrNoSuchUpload, s3err.GetAPIError(s3err.ErrNoSuchUpload)},
 	// Not NoSuchKey: some loaders skip missing objects, and would silently train on fewer.
 	{client.ErrChanged, apiError(http.StatusConflict, "OperationAborted", "")},
-	{client.ErrNotListed, apiError(http.StatusNotFound, "NoSuchKey", "")},
+	{client.ErrNotListed, apiError(http.StatusBadRequest, "InvalidRequest", "")},
 	{client.ErrNotFound, s3err.GetAPIError(s3err.ErrNoSuchKey)},
 	{client.ErrConflict, s3err.GetAPIError(s3err.ErrPreconditionFailed)},
 	{client.ErrDenied, apiError(http.StatusForbidden, "AccessDenied", "")},

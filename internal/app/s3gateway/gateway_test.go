@@ -285,6 +285,24 @@ func TestRevisionBuckets(t *testing.T) {
 	requireCode(t, "InvalidBucketName", err)
 }
 
+func TestPartlyListedRevisionIsRefused(t *testing.T) {
+	c := startCluster(t, true)
+	e := c.serve(t, Config{})
+	c.objects.Put("cats/1", []byte("1"))
+	c.objects.Put("dogs/1", []byte("1"))
+	job, err := c.dial(t, "cache").Refresh(t.Context(), []byte("cats/"), client.RefreshOptions{})
+	require.NoError(t, err)
+	name := "cache--at-" + job.Revision
+
+	require.Equal(t, []string{"cats/1"}, e.keys(&s3.ListObjectsV2Input{Bucket: &name, Prefix: new("cats/")}))
+	_, err = e.get(name, "cats")
+	requireCode(t, "NoSuchKey", err)
+	for _, path := range []string{"?list-type=2", "?list-type=2&delimiter=/", "?list-type=2&prefix=dogs/", "/dogs/1"} {
+		_, body := send(t, e.request(time.Now(), "GET", "/"+name+path, nil))
+		require.Contains(t, body, codeElement("InvalidRequest"), path)
+	}
+}
+
 func requireRetryable(t *testing.T, code string, err error) {
 	t.Helper()
 	requireCode(t, code, err)

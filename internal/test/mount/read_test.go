@@ -151,14 +151,16 @@ func TestRevision(t *testing.T) {
 	_, err = os.ReadFile(fixed.path("d/lost"))
 	require.ErrorIs(t, err, syscall.ESTALE)
 
-	// A prefix that the revision does not list is not an empty dataset.
+	// A prefix that the revision does not list, or only in part, is not a smaller dataset.
 	revision, err := ns.At(t.Context(), "")
 	require.NoError(t, err)
-	unlisted := exec.Command(kvdBin, "mount", ns.name+"/unlisted", tempDir(t), ns.endpoints(), "--revision", revision.Revision(), "--background")
-	unlisted.Env = append(os.Environ(), "XDG_CACHE_HOME="+tempDir(t))
-	out, err := unlisted.CombinedOutput()
-	require.Error(t, err)
-	require.Contains(t, string(out), "not listed")
+	for _, source := range []string{ns.name + "/unlisted", ns.name} {
+		unlisted := exec.Command(kvdBin, "mount", source, tempDir(t), ns.endpoints(), "--revision", revision.Revision(), "--background")
+		unlisted.Env = append(os.Environ(), "XDG_CACHE_HOME="+tempDir(t))
+		out, err := unlisted.CombinedOutput()
+		require.Error(t, err)
+		require.Contains(t, string(out), "not listed")
+	}
 
 	// The kernel serves what it has seen of a revision without the mount's process.
 	require.NoError(t, fixed.cmd.Process.Signal(syscall.SIGSTOP))

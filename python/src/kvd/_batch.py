@@ -127,10 +127,7 @@ class Fetcher:
         overflow: dict[int, int] = {}  # sizes of the values that did not fit, by key index
         for failure in failures:
             index = failure["index"]
-            if (
-                failure["class"] in ("NotFoundError", "NotListedError")
-                and self._default is not RAISE
-            ):
+            if failure["class"] == "NotFoundError" and self._default is not RAISE:
                 values[index] = self._default
             elif failure["class"] != "TooSmallError":
                 raise from_failure(failure, self._key(keys[index], values[index]))

@@ -519,8 +519,8 @@ class Client:
         """Return a client that reads one revision, given by its ID or tag, or the current one.
 
         It sees that revision's keys and versions whatever happens to the origin. An object that
-        is neither cached nor in the origin at that version raises `ChangedError`, and a key
-        outside the listed prefixes raises `NotListedError`.
+        is neither cached nor in the origin at that version raises `ChangedError`. A key outside
+        the listed prefixes, or a prefix that is listed only in part, raises `NotListedError`.
 
         The result shares this client's connections, so closing it does nothing.
 

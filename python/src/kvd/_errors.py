@@ -14,8 +14,8 @@ class NotFoundError(Error, KeyError):
         return Exception.__str__(self)  # KeyError would quote the message
 
 
-class NotListedError(NotFoundError):
-    """The key or prefix is outside the prefixes that the revision lists."""
+class NotListedError(Error):
+    """The revision does not list the key, or all of the prefix, so it may or may not exist."""
 
 
 class UnknownRevisionError(Error):

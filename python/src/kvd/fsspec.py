@@ -299,8 +299,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 found[root] = _directory(root)
             elif not prefix:
                 found[root] = self.info(root)
-        except FileNotFoundError as error:
-            _raise_unless_missing(error)
+        except FileNotFoundError:
             found = {}
         names = sorted(name for name in found if withdirs or found[name]["type"] == "file")
         return {name: found[name] for name in names} if detail else names
@@ -744,8 +743,7 @@ def _ancestors(path: str) -> Iterator[str]:
 
 
 def _raise_unless_missing(error: OSError) -> None:
-    # A directory that a revision does not list is unknown, rather than missing.
-    if not isinstance(error, FileNotFoundError) or isinstance(error.__cause__, NotListedError):
+    if not isinstance(error, FileNotFoundError):
         raise error
 
 
