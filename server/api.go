@@ -126,6 +126,7 @@ func (n *Node) openClusterServices() {
 func (n *Node) openDataServices() {
 	n.sessions = session.NewManager(session.Config{
 		BootID: n.bootID, HostID: n.cfg.HostID, MaxInlineBytes: n.cfg.MaxInlineBytes, ChunkGrace: n.cfg.ChunkGrace,
+		OriginTTL: n.cfg.OriginTTL,
 		OnReads: func(namespace uint32, keys []uint64, bytes uint64) bool {
 			return n.arena.OpenNamespace(namespace).RecordReads(keys, bytes)
 		},
@@ -157,7 +158,8 @@ func (n *Node) openDataServices() {
 		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Stores: n.cfg.Stores, OriginBytes: n.cfg.Memory.OriginReads(),
 		Namespaces: n.metaClient, Catalogs: catalogs, Replicas: n.kv, Arena: n.arena, Disk: n.diskCache,
 		Members: n.topology.Members, Dial: n.peers.ConnTo,
-		Limiter: n.limiter, Logger: n.log, Metrics: n.metrics.registry,
+		FollowsOrigins: n.cfg.OriginTTL > 0,
+		Limiter:        n.limiter, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.revisions = revision.New(revision.Config{
 		NodeID: n.members.NodeID(), HashSeed: n.members.Spec().GetHashSeed(), ScratchDir: n.cfg.DataDir,
@@ -168,7 +170,8 @@ func (n *Node) openDataServices() {
 		NodeID: n.members.NodeID(), HashSeed: n.members.Spec().GetHashSeed(), RequestLifetime: n.cfg.OriginRequestLifetime,
 		Namespaces: n.namespaces, Directory: n.metaClient, Shards: n.kv, Replica: n.replicas.Get, Catalogs: catalogs, Cache: n.cache,
 		Nodes: n.connectedNodes, Dial: n.peers.ConnTo, DiskAvailable: n.disk.Available,
-		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
+		FollowsOrigins: n.cfg.OriginTTL > 0,
+		Life:           n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.metrics.registry.MustRegister(n.writeBack)
 	cacheUsage := func(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {

@@ -194,6 +194,7 @@ var allowedCallers = map[string][]string{
 
 	kvdv1.WriteBack_GetBacklog_FullMethodName: append([]string{whoWrites}, readers...),
 	kvdv1.WriteBack_Prune_FullMethodName:      writers,
+	kvdv1.WriteBack_Reconcile_FullMethodName:  writers,
 	kvdv1.WriteBack_Resolve_FullMethodName:    {whoAdmin, whoOperates, whoRoot},
 	kvdv1.WriteBack_Evict_FullMethodName:      {whoNode},
 	kvdv1.WriteBack_Probe_FullMethodName:      {whoNode},
@@ -412,7 +413,7 @@ func callMethod(
 		kvdv1.Revisions_Tag_FullMethodName, kvdv1.Revisions_DeleteTag_FullMethodName, kvdv1.Revisions_Lease_FullMethodName,
 		kvdv1.Revisions_ReadRecord_FullMethodName, kvdv1.WriteBack_GetBacklog_FullMethodName, kvdv1.WriteBack_Prune_FullMethodName,
 		kvdv1.WriteBack_Resolve_FullMethodName, kvdv1.WriteBack_Evict_FullMethodName, kvdv1.WriteBack_Probe_FullMethodName,
-		kvdv1.WriteBack_SendPart_FullMethodName:
+		kvdv1.WriteBack_SendPart_FullMethodName, kvdv1.WriteBack_Reconcile_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
 		// ID in protobuf field 1.
 		err = conn.Invoke(ctx, method, &kvdv1.LeaseRequest{NamespaceId: namespace}, &kvdv1.LeaseResponse{})

@@ -128,6 +128,10 @@ type Config struct {
 	// OriginRequestLifetime is how long after a node has given up on a write an origin may still apply
 	// it. The key's next change waits that long. The default is one minute.
 	OriginRequestLifetime time.Duration
+	// OriginTTL, if set, makes clients follow the origins instead of the current revisions: a read sees
+	// every change in the origin that is older than this, unless the key has a dirty write. It is meant for
+	// the private node of a mount. All nodes of a cluster must agree on it.
+	OriginTTL time.Duration
 
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can be.
 	// All nodes must have the same names, and the same data under them.

@@ -216,6 +216,7 @@ type SessionOpened struct {
 	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`                                        // See NamespaceInfo.origin.
 	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                                   // See NamespaceInfo.writable.
 	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"`     // How long a replaced value stays readable without a hold.
+	OriginTtlMs    uint64                 `protobuf:"varint,50,opt,name=origin_ttl_ms,json=originTtlMs,proto3" json:"origin_ttl_ms,omitempty"`        // If not zero, reads follow the origin. See server.Config.OriginTTL.
 	ChunkTable     *IndexTable            `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`              // See FetchResponse.table.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -380,6 +381,13 @@ func (x *SessionOpened) GetWritable() bool {
 func (x *SessionOpened) GetChunkGraceMs() uint64 {
 	if x != nil {
 		return x.ChunkGraceMs
+	}
+	return 0
+}
+
+func (x *SessionOpened) GetOriginTtlMs() uint64 {
+	if x != nil {
+		return x.OriginTtlMs
 	}
 	return 0
 }
@@ -1663,7 +1671,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\xa2\x05\n" +
+	"\x05event\"\xc6\x05\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1688,7 +1696,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x0fmembers_version\x18\x10 \x01(\x04R\x0emembersVersion\x12\x16\n" +
 	"\x06origin\x18\x14 \x01(\tR\x06origin\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12$\n" +
-	"\x0echunk_grace_ms\x18( \x01(\x04R\fchunkGraceMs\x123\n" +
+	"\x0echunk_grace_ms\x18( \x01(\x04R\fchunkGraceMs\x12\"\n" +
+	"\rorigin_ttl_ms\x182 \x01(\x04R\voriginTtlMs\x123\n" +
 	"\vchunk_table\x18) \x01(\v2\x12.kvd.v1.IndexTableR\n" +
 	"chunkTable\"\x84\x01\n" +
 	"\bTopology\x12(\n" +

@@ -195,6 +195,8 @@ type DescribeRequest struct {
 	Keys          []*DescribeRequest_Key `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
 	Invalidations uint64                 `protobuf:"varint,3,opt,name=invalidations,proto3" json:"invalidations,omitempty"` // From the namespace's head.
 	Read          bool                   `protobuf:"varint,4,opt,name=read,proto3" json:"read,omitempty"`                   // The client will read the objects, so fetch their first chunks too.
+	// Ask the origin even if the answer is cached. Only nodes that follow their origins do.
+	Revalidate    bool `protobuf:"varint,10,opt,name=revalidate,proto3" json:"revalidate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -253,6 +255,13 @@ func (x *DescribeRequest) GetInvalidations() uint64 {
 func (x *DescribeRequest) GetRead() bool {
 	if x != nil {
 		return x.Read
+	}
+	return false
+}
+
+func (x *DescribeRequest) GetRevalidate() bool {
+	if x != nil {
+		return x.Revalidate
 	}
 	return false
 }
@@ -836,12 +845,16 @@ var File_kvd_v1_cache_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvd/v1/cache.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\"\xe3\x01\n" +
+	"\x12kvd/v1/cache.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\"\x83\x02\n" +
 	"\x0fDescribeRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12/\n" +
 	"\x04keys\x18\x02 \x03(\v2\x1b.kvd.v1.DescribeRequest.KeyR\x04keys\x12$\n" +
 	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\x12\x12\n" +
-	"\x04read\x18\x04 \x01(\bR\x04read\x1aB\n" +
+	"\x04read\x18\x04 \x01(\bR\x04read\x12\x1e\n" +
+	"\n" +
+	"revalidate\x18\n" +
+	" \x01(\bR\n" +
+	"revalidate\x1aB\n" +
 	"\x03Key\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12)\n" +
 	"\x10outdated_version\x18\x02 \x01(\fR\x0foutdatedVersion\"\x83\x02\n" +

@@ -120,7 +120,7 @@ func (x Change_Condition) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Change_Condition.Descriptor instead.
 func (Change_Condition) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14, 0}
 }
 
 type WriteBackOp_Action int32
@@ -193,7 +193,7 @@ func (x WriteBackOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteBackOp_Action.Descriptor instead.
 func (WriteBackOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18, 0}
 }
 
 type BacklogRequest struct {
@@ -586,6 +586,102 @@ func (*PruneResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{5}
 }
 
+type ReconcileRequest struct {
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	NamespaceId   uint32                  `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Keys          []*ReconcileRequest_Key `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReconcileRequest) Reset() {
+	*x = ReconcileRequest{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReconcileRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReconcileRequest) ProtoMessage() {}
+
+func (x *ReconcileRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReconcileRequest.ProtoReflect.Descriptor instead.
+func (*ReconcileRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *ReconcileRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *ReconcileRequest) GetKeys() []*ReconcileRequest_Key {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+type ReconcileResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Removed       []bool                 `protobuf:"varint,1,rep,packed,name=removed,proto3" json:"removed,omitempty"` // In the order of the keys.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReconcileResponse) Reset() {
+	*x = ReconcileResponse{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReconcileResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReconcileResponse) ProtoMessage() {}
+
+func (x *ReconcileResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReconcileResponse.ProtoReflect.Descriptor instead.
+func (*ReconcileResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ReconcileResponse) GetRemoved() []bool {
+	if x != nil {
+		return x.Removed
+	}
+	return nil
+}
+
 type EvictRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -596,7 +692,7 @@ type EvictRequest struct {
 
 func (x *EvictRequest) Reset() {
 	*x = EvictRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -608,7 +704,7 @@ func (x *EvictRequest) String() string {
 func (*EvictRequest) ProtoMessage() {}
 
 func (x *EvictRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -621,7 +717,7 @@ func (x *EvictRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictRequest.ProtoReflect.Descriptor instead.
 func (*EvictRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *EvictRequest) GetNamespaceId() uint32 {
@@ -646,7 +742,7 @@ type EvictResponse struct {
 
 func (x *EvictResponse) Reset() {
 	*x = EvictResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -658,7 +754,7 @@ func (x *EvictResponse) String() string {
 func (*EvictResponse) ProtoMessage() {}
 
 func (x *EvictResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -671,7 +767,7 @@ func (x *EvictResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictResponse.ProtoReflect.Descriptor instead.
 func (*EvictResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9}
 }
 
 type SendPartRequest struct {
@@ -688,7 +784,7 @@ type SendPartRequest struct {
 
 func (x *SendPartRequest) Reset() {
 	*x = SendPartRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -700,7 +796,7 @@ func (x *SendPartRequest) String() string {
 func (*SendPartRequest) ProtoMessage() {}
 
 func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -713,7 +809,7 @@ func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartRequest.ProtoReflect.Descriptor instead.
 func (*SendPartRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SendPartRequest) GetNamespaceId() uint32 {
@@ -767,7 +863,7 @@ type SendPartResponse struct {
 
 func (x *SendPartResponse) Reset() {
 	*x = SendPartResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -779,7 +875,7 @@ func (x *SendPartResponse) String() string {
 func (*SendPartResponse) ProtoMessage() {}
 
 func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -792,7 +888,7 @@ func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartResponse.ProtoReflect.Descriptor instead.
 func (*SendPartResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SendPartResponse) GetTag() string {
@@ -811,7 +907,7 @@ type ProbeOriginRequest struct {
 
 func (x *ProbeOriginRequest) Reset() {
 	*x = ProbeOriginRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -823,7 +919,7 @@ func (x *ProbeOriginRequest) String() string {
 func (*ProbeOriginRequest) ProtoMessage() {}
 
 func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -836,7 +932,7 @@ func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginRequest.ProtoReflect.Descriptor instead.
 func (*ProbeOriginRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ProbeOriginRequest) GetNamespaceId() uint32 {
@@ -854,7 +950,7 @@ type ProbeOriginResponse struct {
 
 func (x *ProbeOriginResponse) Reset() {
 	*x = ProbeOriginResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -866,7 +962,7 @@ func (x *ProbeOriginResponse) String() string {
 func (*ProbeOriginResponse) ProtoMessage() {}
 
 func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -879,7 +975,7 @@ func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginResponse.ProtoReflect.Descriptor instead.
 func (*ProbeOriginResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
 }
 
 // Change is a write or delete in an upload queue.
@@ -915,7 +1011,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -927,7 +1023,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -940,7 +1036,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Change) GetIndex() uint64 {
@@ -1094,7 +1190,7 @@ type KeyChanges struct {
 
 func (x *KeyChanges) Reset() {
 	*x = KeyChanges{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1106,7 +1202,7 @@ func (x *KeyChanges) String() string {
 func (*KeyChanges) ProtoMessage() {}
 
 func (x *KeyChanges) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1119,7 +1215,7 @@ func (x *KeyChanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChanges.ProtoReflect.Descriptor instead.
 func (*KeyChanges) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *KeyChanges) GetFirst() uint64 {
@@ -1147,7 +1243,7 @@ type Replacements struct {
 
 func (x *Replacements) Reset() {
 	*x = Replacements{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1159,7 +1255,7 @@ func (x *Replacements) String() string {
 func (*Replacements) ProtoMessage() {}
 
 func (x *Replacements) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1172,7 +1268,7 @@ func (x *Replacements) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replacements.ProtoReflect.Descriptor instead.
 func (*Replacements) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Replacements) GetObjects() int64 {
@@ -1205,7 +1301,7 @@ type OriginState struct {
 
 func (x *OriginState) Reset() {
 	*x = OriginState{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1217,7 +1313,7 @@ func (x *OriginState) String() string {
 func (*OriginState) ProtoMessage() {}
 
 func (x *OriginState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1230,7 +1326,7 @@ func (x *OriginState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginState.ProtoReflect.Descriptor instead.
 func (*OriginState) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *OriginState) GetVersion() []byte {
@@ -1289,7 +1385,7 @@ type WriteBackOp struct {
 
 func (x *WriteBackOp) Reset() {
 	*x = WriteBackOp{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1301,7 +1397,7 @@ func (x *WriteBackOp) String() string {
 func (*WriteBackOp) ProtoMessage() {}
 
 func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1314,7 +1410,7 @@ func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp.ProtoReflect.Descriptor instead.
 func (*WriteBackOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WriteBackOp) GetNamespaceId() uint32 {
@@ -1356,7 +1452,7 @@ type Arrival struct {
 
 func (x *Arrival) Reset() {
 	*x = Arrival{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1368,7 +1464,7 @@ func (x *Arrival) String() string {
 func (*Arrival) ProtoMessage() {}
 
 func (x *Arrival) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1381,7 +1477,7 @@ func (x *Arrival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arrival.ProtoReflect.Descriptor instead.
 func (*Arrival) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Arrival) GetTerm() uint64 {
@@ -1398,6 +1494,66 @@ func (x *Arrival) GetCommit() uint64 {
 	return 0
 }
 
+type ReconcileRequest_Key struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                 // Of the written key, which was clean before the client asked the origin.
+	OriginVersion []byte                 `protobuf:"bytes,3,opt,name=origin_version,json=originVersion,proto3" json:"origin_version,omitempty"` // The origin's answer. Empty if it has no such object.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReconcileRequest_Key) Reset() {
+	*x = ReconcileRequest_Key{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReconcileRequest_Key) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReconcileRequest_Key) ProtoMessage() {}
+
+func (x *ReconcileRequest_Key) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReconcileRequest_Key.ProtoReflect.Descriptor instead.
+func (*ReconcileRequest_Key) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6, 0}
+}
+
+func (x *ReconcileRequest_Key) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *ReconcileRequest_Key) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *ReconcileRequest_Key) GetOriginVersion() []byte {
+	if x != nil {
+		return x.OriginVersion
+	}
+	return nil
+}
+
 // Chunks names an upload whose chunks a value uses.
 type Change_Chunks struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1409,7 +1565,7 @@ type Change_Chunks struct {
 
 func (x *Change_Chunks) Reset() {
 	*x = Change_Chunks{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1421,7 +1577,7 @@ func (x *Change_Chunks) String() string {
 func (*Change_Chunks) ProtoMessage() {}
 
 func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1434,7 +1590,7 @@ func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change_Chunks.ProtoReflect.Descriptor instead.
 func (*Change_Chunks) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14, 0}
 }
 
 func (x *Change_Chunks) GetUploadId() []byte {
@@ -1466,7 +1622,7 @@ type WriteBackOp_Step struct {
 
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1478,7 +1634,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1491,7 +1647,7 @@ func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Step.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18, 0}
 }
 
 func (x *WriteBackOp_Step) GetAction() WriteBackOp_Action {
@@ -1579,7 +1735,16 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\fPruneRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\fR\x06prefix\"\x0f\n" +
-	"\rPruneResponse\"P\n" +
+	"\rPruneResponse\"\xc1\x01\n" +
+	"\x10ReconcileRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x120\n" +
+	"\x04keys\x18\x02 \x03(\v2\x1c.kvd.v1.ReconcileRequest.KeyR\x04keys\x1aX\n" +
+	"\x03Key\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\x12%\n" +
+	"\x0eorigin_version\x18\x03 \x01(\fR\roriginVersion\"-\n" +
+	"\x11ReconcileResponse\x12\x18\n" +
+	"\aremoved\x18\x01 \x03(\bR\aremoved\"P\n" +
 	"\fEvictRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1d\n" +
 	"\n" +
@@ -1671,12 +1836,13 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xeb\x02\n" +
+	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xad\x03\n" +
 	"\tWriteBack\x125\n" +
 	"\n" +
 	"GetBacklog\x12\x16.kvd.v1.BacklogRequest\x1a\x0f.kvd.v1.Backlog\x12:\n" +
 	"\aResolve\x12\x16.kvd.v1.ResolveRequest\x1a\x17.kvd.v1.ResolveResponse\x124\n" +
-	"\x05Prune\x12\x14.kvd.v1.PruneRequest\x1a\x15.kvd.v1.PruneResponse\x124\n" +
+	"\x05Prune\x12\x14.kvd.v1.PruneRequest\x1a\x15.kvd.v1.PruneResponse\x12@\n" +
+	"\tReconcile\x12\x18.kvd.v1.ReconcileRequest\x1a\x19.kvd.v1.ReconcileResponse\x124\n" +
 	"\x05Evict\x12\x14.kvd.v1.EvictRequest\x1a\x15.kvd.v1.EvictResponse\x12=\n" +
 	"\bSendPart\x12\x17.kvd.v1.SendPartRequest\x1a\x18.kvd.v1.SendPartResponse\x12@\n" +
 	"\x05Probe\x12\x1a.kvd.v1.ProbeOriginRequest\x1a\x1b.kvd.v1.ProbeOriginResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
@@ -1694,7 +1860,7 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_kvd_v1_writeback_proto_goTypes = []any{
 	(ResolveRequest_Resolution)(0), // 0: kvd.v1.ResolveRequest.Resolution
 	(Change_Condition)(0),          // 1: kvd.v1.Change.Condition
@@ -1705,48 +1871,54 @@ var file_kvd_v1_writeback_proto_goTypes = []any{
 	(*ResolveResponse)(nil),        // 6: kvd.v1.ResolveResponse
 	(*PruneRequest)(nil),           // 7: kvd.v1.PruneRequest
 	(*PruneResponse)(nil),          // 8: kvd.v1.PruneResponse
-	(*EvictRequest)(nil),           // 9: kvd.v1.EvictRequest
-	(*EvictResponse)(nil),          // 10: kvd.v1.EvictResponse
-	(*SendPartRequest)(nil),        // 11: kvd.v1.SendPartRequest
-	(*SendPartResponse)(nil),       // 12: kvd.v1.SendPartResponse
-	(*ProbeOriginRequest)(nil),     // 13: kvd.v1.ProbeOriginRequest
-	(*ProbeOriginResponse)(nil),    // 14: kvd.v1.ProbeOriginResponse
-	(*Change)(nil),                 // 15: kvd.v1.Change
-	(*KeyChanges)(nil),             // 16: kvd.v1.KeyChanges
-	(*Replacements)(nil),           // 17: kvd.v1.Replacements
-	(*OriginState)(nil),            // 18: kvd.v1.OriginState
-	(*WriteBackOp)(nil),            // 19: kvd.v1.WriteBackOp
-	(*Arrival)(nil),                // 20: kvd.v1.Arrival
-	(*Change_Chunks)(nil),          // 21: kvd.v1.Change.Chunks
-	(*WriteBackOp_Step)(nil),       // 22: kvd.v1.WriteBackOp.Step
-	(*ItemError)(nil),              // 23: kvd.v1.ItemError
+	(*ReconcileRequest)(nil),       // 9: kvd.v1.ReconcileRequest
+	(*ReconcileResponse)(nil),      // 10: kvd.v1.ReconcileResponse
+	(*EvictRequest)(nil),           // 11: kvd.v1.EvictRequest
+	(*EvictResponse)(nil),          // 12: kvd.v1.EvictResponse
+	(*SendPartRequest)(nil),        // 13: kvd.v1.SendPartRequest
+	(*SendPartResponse)(nil),       // 14: kvd.v1.SendPartResponse
+	(*ProbeOriginRequest)(nil),     // 15: kvd.v1.ProbeOriginRequest
+	(*ProbeOriginResponse)(nil),    // 16: kvd.v1.ProbeOriginResponse
+	(*Change)(nil),                 // 17: kvd.v1.Change
+	(*KeyChanges)(nil),             // 18: kvd.v1.KeyChanges
+	(*Replacements)(nil),           // 19: kvd.v1.Replacements
+	(*OriginState)(nil),            // 20: kvd.v1.OriginState
+	(*WriteBackOp)(nil),            // 21: kvd.v1.WriteBackOp
+	(*Arrival)(nil),                // 22: kvd.v1.Arrival
+	(*ReconcileRequest_Key)(nil),   // 23: kvd.v1.ReconcileRequest.Key
+	(*Change_Chunks)(nil),          // 24: kvd.v1.Change.Chunks
+	(*WriteBackOp_Step)(nil),       // 25: kvd.v1.WriteBackOp.Step
+	(*ItemError)(nil),              // 26: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	23, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
-	17, // 1: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
+	26, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	19, // 1: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
 	0,  // 2: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	1,  // 3: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
-	21, // 4: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	22, // 5: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	2,  // 6: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	18, // 7: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	3,  // 8: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	5,  // 9: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	7,  // 10: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
-	9,  // 11: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	11, // 12: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	13, // 13: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 14: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	6,  // 15: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	8,  // 16: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	10, // 17: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	12, // 18: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	14, // 19: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	14, // [14:20] is the sub-list for method output_type
-	8,  // [8:14] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	23, // 3: kvd.v1.ReconcileRequest.keys:type_name -> kvd.v1.ReconcileRequest.Key
+	1,  // 4: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
+	24, // 5: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	25, // 6: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	2,  // 7: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
+	20, // 8: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	3,  // 9: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	5,  // 10: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	7,  // 11: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
+	9,  // 12: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
+	11, // 13: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	13, // 14: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	15, // 15: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 16: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	6,  // 17: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	8,  // 18: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
+	10, // 19: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
+	12, // 20: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	14, // 21: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	16, // 22: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	16, // [16:23] is the sub-list for method output_type
+	9,  // [9:16] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }
@@ -1761,7 +1933,7 @@ func file_kvd_v1_writeback_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   20,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -22,6 +22,7 @@ const (
 	WriteBack_GetBacklog_FullMethodName = "/kvd.v1.WriteBack/GetBacklog"
 	WriteBack_Resolve_FullMethodName    = "/kvd.v1.WriteBack/Resolve"
 	WriteBack_Prune_FullMethodName      = "/kvd.v1.WriteBack/Prune"
+	WriteBack_Reconcile_FullMethodName  = "/kvd.v1.WriteBack/Reconcile"
 	WriteBack_Evict_FullMethodName      = "/kvd.v1.WriteBack/Evict"
 	WriteBack_SendPart_FullMethodName   = "/kvd.v1.WriteBack/SendPart"
 	WriteBack_Probe_FullMethodName      = "/kvd.v1.WriteBack/Probe"
@@ -41,6 +42,9 @@ type WriteBackClient interface {
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*ResolveResponse, error)
 	// Prune removes the written keys that the current revision has made obsolete.
 	Prune(ctx context.Context, in *PruneRequest, opts ...grpc.CallOption) (*PruneResponse, error)
+	// Reconcile removes the clean written keys that the origin contradicts. Only nodes that follow their
+	// origins accept it.
+	Reconcile(ctx context.Context, in *ReconcileRequest, opts ...grpc.CallOption) (*ReconcileResponse, error)
 	// Evict replaces the oldest clean values by stubs. Only nodes may call it.
 	Evict(ctx context.Context, in *EvictRequest, opts ...grpc.CallOption) (*EvictResponse, error)
 	// SendPart reads a range of a value and uploads it to the origin. Only nodes may call it.
@@ -81,6 +85,16 @@ func (c *writeBackClient) Prune(ctx context.Context, in *PruneRequest, opts ...g
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PruneResponse)
 	err := c.cc.Invoke(ctx, WriteBack_Prune_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *writeBackClient) Reconcile(ctx context.Context, in *ReconcileRequest, opts ...grpc.CallOption) (*ReconcileResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReconcileResponse)
+	err := c.cc.Invoke(ctx, WriteBack_Reconcile_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -131,6 +145,9 @@ type WriteBackServer interface {
 	Resolve(context.Context, *ResolveRequest) (*ResolveResponse, error)
 	// Prune removes the written keys that the current revision has made obsolete.
 	Prune(context.Context, *PruneRequest) (*PruneResponse, error)
+	// Reconcile removes the clean written keys that the origin contradicts. Only nodes that follow their
+	// origins accept it.
+	Reconcile(context.Context, *ReconcileRequest) (*ReconcileResponse, error)
 	// Evict replaces the oldest clean values by stubs. Only nodes may call it.
 	Evict(context.Context, *EvictRequest) (*EvictResponse, error)
 	// SendPart reads a range of a value and uploads it to the origin. Only nodes may call it.
@@ -155,6 +172,9 @@ func (UnimplementedWriteBackServer) Resolve(context.Context, *ResolveRequest) (*
 }
 func (UnimplementedWriteBackServer) Prune(context.Context, *PruneRequest) (*PruneResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Prune not implemented")
+}
+func (UnimplementedWriteBackServer) Reconcile(context.Context, *ReconcileRequest) (*ReconcileResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Reconcile not implemented")
 }
 func (UnimplementedWriteBackServer) Evict(context.Context, *EvictRequest) (*EvictResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Evict not implemented")
@@ -240,6 +260,24 @@ func _WriteBack_Prune_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _WriteBack_Reconcile_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReconcileRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WriteBackServer).Reconcile(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: WriteBack_Reconcile_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WriteBackServer).Reconcile(ctx, req.(*ReconcileRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _WriteBack_Evict_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(EvictRequest)
 	if err := dec(in); err != nil {
@@ -312,6 +350,10 @@ var WriteBack_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Prune",
 			Handler:    _WriteBack_Prune_Handler,
+		},
+		{
+			MethodName: "Reconcile",
+			Handler:    _WriteBack_Reconcile_Handler,
 		},
 		{
 			MethodName: "Evict",

@@ -24,6 +24,25 @@ type Unlisted struct {
 // Describe asks the owner of each key's first chunk, and sets the outcomes. invalidations comes from
 // the namespace's head. With willRead, a node that has to ask the origin also fetches that chunk.
 func (r *Reader) Describe(ctx context.Context, keys []Unlisted, invalidations uint64, willRead bool) {
+	r.describe(ctx, keys, invalidations, func(ctx context.Context, n *session.Node, parts []*part) {
+		req := &kvdv1.DescribeRequest{NamespaceId: r.Scope().Namespace, Invalidations: invalidations, Read: willRead}
+		r.requestDescriptions(ctx, n, req, r.readDescriptions(ctx, n, parts, keys), keys)
+	})
+}
+
+// Revalidate is like Describe, but has the owners ask the origin, whatever they have cached.
+func (r *Reader) Revalidate(ctx context.Context, keys []Unlisted, invalidations uint64, willRead bool) {
+	r.describe(ctx, keys, invalidations, func(ctx context.Context, n *session.Node, parts []*part) {
+		req := &kvdv1.DescribeRequest{NamespaceId: r.Scope().Namespace, Invalidations: invalidations, Read: willRead}
+		req.Revalidate = true
+		r.requestDescriptions(ctx, n, req, parts, keys)
+	})
+}
+
+// describe passes each owner and its share of the keys to ask.
+func (r *Reader) describe(
+	ctx context.Context, keys []Unlisted, invalidations uint64, ask func(context.Context, *session.Node, []*part),
+) {
 	scope := r.Scope()
 	parts := make([]part, len(keys))
 	for i := range keys {
@@ -31,8 +50,7 @@ func (r *Reader) Describe(ctx context.Context, keys []Unlisted, invalidations ui
 		parts[i] = part{Span: span, request: i, valueKey: keys[i].Key, dst: make([]byte, layout.DescriptionSize)}
 	}
 	r.callOwners(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, _ func()) {
-		req := &kvdv1.DescribeRequest{NamespaceId: scope.Namespace, Invalidations: invalidations, Read: willRead}
-		r.requestDescriptions(ctx, n, req, r.readDescriptions(ctx, n, parts, keys), keys)
+		ask(ctx, n, parts)
 	})
 	for i := range parts {
 		keys[i].Err = parts[i].err

@@ -67,6 +67,8 @@ type Item struct {
 	Handle          []byte // set for an origin object; see Batch.Add
 	Written         bool   // through a namespace that writes back
 	Dirty           bool   // see Namespace.Dirty
+
+	originVersion []byte // set by a listing of the origin itself
 }
 
 // Pages is a listing: a sequence of pages of items in key order, which ends after the first error.
@@ -109,7 +111,8 @@ func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRe
 }
 
 func (f *originFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
-	if f.fixed == nil && (len(q.Delimiter) > 0 || q.Limit > 0 && q.Limit < minRecordedLimit) {
+	short := len(q.Delimiter) > 0 || (q.Limit > 0 && q.Limit < minRecordedLimit)
+	if f.follower != nil || (f.fixed == nil && short) {
 		return f.listCurrent(ctx, q, yield)
 	}
 	snapshot, err := f.listed(ctx, q.Prefix, q.consistency())
@@ -128,7 +131,7 @@ func (f *originFinder) listCurrent(ctx context.Context, q Query, yield func([]It
 	if err != nil {
 		return err
 	}
-	if head.View().Covers(string(q.Prefix)) {
+	if f.reads(head, string(q.Prefix)) {
 		return f.listRevision(ctx, head.Snapshot, q, yield)
 	}
 	return f.browse(ctx, q, yield)
@@ -211,6 +214,7 @@ func (f *originFinder) browse(ctx context.Context, q Query, yield func([]Item) b
 		NamespaceId: f.cluster.Namespace().ID, Prefix: q.Prefix, StartAfter: q.StartAfter, Delimiter: q.Delimiter,
 	}
 	left := q.Limit
+	asked := f.cluster.Nanos()
 	return f.cluster.CallOwner(ctx, "list", q.Prefix, func(call *conn.CacheCall) error {
 		req.Limit = uint32(min(left, 1<<30))
 		return call.Browse(req, func(resp *kvdv1.BrowseResponse) bool {
@@ -228,6 +232,8 @@ func (f *originFinder) browse(ctx context.Context, q Query, yield func([]Item) b
 					Key: string(it.GetKey()), Size: int64(it.GetSize()), ModTime: it.GetModifiedUnixMs(), Version: string(it.GetOriginVersion()),
 				})
 				listed.Handle = nil // no revision has this version, so reads use the current one
+				listed.originVersion = it.GetOriginVersion()
+				f.follower.confirm(listed.Key, listed.Version, asked)
 				page = append(page, listed)
 			}
 			left = max(left-len(page), 0)

@@ -66,6 +66,9 @@ func NewNamespace(cluster *session.Cluster, records *read.Reader, chunks *chunk.
 		return &Namespace{finder: &replicatedFinder{cluster: cluster, records: records}, chunks: chunks}
 	}
 	origin := &originFinder{cluster: cluster, chunks: chunks, revisions: revision.NewStore(cluster, records)}
+	if ttl := cluster.Namespace().OriginTTL; ttl > 0 {
+		origin.follower = newFollower(cluster.Nanos, ttl)
+	}
 	if cluster.Namespace().WritesBack {
 		return &Namespace{finder: &writableFinder{cluster: cluster, records: records, origin: origin}, origin: origin, chunks: chunks}
 	}

@@ -19,6 +19,7 @@ type originFinder struct {
 	chunks    *chunk.Reader
 	revisions *revision.Store
 	fixed     *revision.Snapshot // nil to follow the head
+	follower  *follower          // nil unless reads follow the origin; see follow.go
 }
 
 // head returns the state in which to look up keys.
@@ -28,6 +29,11 @@ func (f *originFinder) head(ctx context.Context, consistency read.Consistency) (
 	}
 	f.fixed.Hold()
 	return &revision.Head{Snapshot: f.fixed}, nil
+}
+
+// reads reports whether a key or prefix is read from the head's revision.
+func (f *originFinder) reads(head *revision.Head, name string) bool {
+	return f.follower == nil && head.View().Covers(name)
 }
 
 func (f *originFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
@@ -72,7 +78,7 @@ func (f *originFinder) find(ctx context.Context, keys [][]byte, results []read.R
 	var unlisted []chunk.Unlisted
 	var positions []int
 	for i, key := range keys {
-		covered := head.View().Covers(names[i])
+		covered := f.reads(head, names[i])
 		r := &results[i]
 		*r = read.Result{Err: f.cluster.CheckKey(key)}
 		switch {
@@ -95,7 +101,11 @@ func (f *originFinder) find(ctx context.Context, keys [][]byte, results []read.R
 	if len(unlisted) == 0 {
 		return
 	}
-	f.chunks.Describe(ctx, unlisted, head.Invalidations, willRead)
+	if f.follower != nil {
+		f.describeRecent(ctx, unlisted, head.Invalidations, willRead)
+	} else {
+		f.chunks.Describe(ctx, unlisted, head.Invalidations, willRead)
+	}
 	for j, u := range unlisted {
 		r := &results[positions[j]]
 		r.Err = u.Err
@@ -120,7 +130,7 @@ func (f *originFinder) record(key []byte, e index.Entry) read.Record {
 // tries again. A listed key keeps its version, because reads never change a revision.
 func (f *originFinder) invalidate(ctx context.Context, o *Object) {
 	head, err := f.head(ctx, read.Linearizable)
-	if err == nil && !head.View().Covers(string(o.Key)) {
+	if err == nil && !f.reads(head, string(o.Key)) {
 		f.chunks.Describe(ctx, []chunk.Unlisted{{Key: o.Key, OutdatedVersion: o.Manifest.OriginVersion}}, head.Invalidations, false)
 	}
 }

@@ -30,6 +30,7 @@ func (o Origin) At(snapshot *revision.Snapshot) *Namespace {
 	snapshot.Hold()
 	f := *o.finder
 	f.fixed = snapshot
+	f.follower = nil
 	return &Namespace{finder: &f, origin: &f, chunks: f.chunks}
 }
 

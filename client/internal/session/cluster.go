@@ -97,6 +97,7 @@ type Namespace struct {
 	maxKey     int
 	MaxValue   int
 	ChunkGrace time.Duration // how long a replaced large value stays readable without a hold
+	OriginTTL  time.Duration // if set, reads follow the origin and lag it by at most this long
 	shardState []Shard       // indexed by shard ID; element 0 is unused
 }
 

@@ -162,6 +162,7 @@ func (c *Cluster) adoptCluster(o *kvdv1.SessionOpened) error {
 		Seed: o.GetHashSeed(), Shards: o.GetShards(), Origin: o.GetOrigin(), WritesBack: o.GetWritable(),
 		maxKey: int(o.GetMaxKeyBytes()), MaxValue: int(o.GetMaxInlineBytes()),
 		ChunkGrace: time.Duration(o.GetChunkGraceMs()) * time.Millisecond,
+		OriginTTL:  time.Duration(o.GetOriginTtlMs()) * time.Millisecond,
 		shardState: make([]Shard, o.GetShards()+1),
 	}
 	for i := range k.shardState {

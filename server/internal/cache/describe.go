@@ -38,12 +38,13 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 	for i := range positions {
 		positions[i] = i
 	}
+	opts := describeOptions{read: req.GetRead(), revalidate: req.GetRevalidate() && s.cfg.FollowsOrigins}
 	WithHeartbeats(stream, nil, func() {
 		if err = s.catchUp(ctx, st, req.GetInvalidations()); err != nil {
 			return
 		}
 		parallel(positions, maxOriginRequests, func(i int) {
-			d, err := st.describe(ctx, req.GetKeys()[i], req.GetRead())
+			d, err := st.describe(ctx, req.GetKeys()[i], opts)
 			result := &kvdv1.DescribeResponse_Result{Found: err == nil, Size: d.Size, Version: []byte(d.Version), ModifiedUnixMs: d.ModTime}
 			if err != nil && !errors.Is(err, origin.ErrNotFound) {
 				result.Error = ItemError(err)
@@ -75,15 +76,20 @@ func (s *Service) catchUp(ctx context.Context, st *store, claimed uint64) error 
 	}
 }
 
+type describeOptions struct {
+	read       bool // the caller will read the object
+	revalidate bool // ask the origin even if the answer is cached
+}
+
 // describe returns the description of a key. Concurrent callers share one request to the origin.
-func (st *store) describe(ctx context.Context, key *kvdv1.DescribeRequest_Key, read bool) (layout.Description, error) {
+func (st *store) describe(ctx context.Context, key *kvdv1.DescribeRequest_Key, opts describeOptions) (layout.Description, error) {
 	id := layout.MakeCacheKey(st.scope.DescriptionID(key.GetKey(), st.invalidations.Load()), 0)
 	for {
 		f, started := st.loads.join(id)
 		if started {
 			defer f.leave()
 			defer st.loads.end(id, f)
-			d, err := st.describeExclusively(ctx, id, key, read)
+			d, err := st.describeExclusively(ctx, id, key, opts)
 			f.publish(ctx, blocks{}, err)
 			return d, err
 		}
@@ -96,21 +102,30 @@ func (st *store) describe(ctx context.Context, key *kvdv1.DescribeRequest_Key, r
 }
 
 func (st *store) describeExclusively(
-	ctx context.Context, id layout.CacheKey, key *kvdv1.DescribeRequest_Key, read bool,
+	ctx context.Context, id layout.CacheKey, key *kvdv1.DescribeRequest_Key, opts describeOptions,
 ) (layout.Description, error) {
 	c := &chunk{key: id, object: origin.Object{Key: string(key.GetKey())}, size: layout.DescriptionSize, length: layout.DescriptionSize}
 	st.readCached(ctx, []*chunk{c}, &reply{})
 	if c.answered() {
 		d := layout.DecodeDescription((*[layout.DescriptionSize]byte)(*c.inline))
-		if d.Version == "" || d.Version != string(key.GetOutdatedVersion()) {
+		outdated := d.Version != "" && d.Version == string(key.GetOutdatedVersion())
+		if opts.revalidate {
+			// The first chunk is probably cached, so do not fetch it with this request.
+			current, err := st.source.stat(ctx, c.object.Key)
+			if err != nil && !errors.Is(err, origin.ErrNotFound) {
+				return layout.Description{}, err
+			}
+			outdated = current.Version != d.Version || ModTime(current) != d.ModTime
+		}
+		if !outdated {
 			return d, nil
 		}
 		st.drop(c)
 	}
-	if st.absent.contains(id) {
+	if !opts.revalidate && st.absent.contains(id) {
 		return layout.Description{}, origin.ErrNotFound
 	}
-	o, err := st.lookUp(ctx, c.object.Key, read)
+	o, err := st.lookUp(ctx, c.object.Key, opts.read)
 	if errors.Is(err, origin.ErrNotFound) {
 		st.absent.add(id)
 	}

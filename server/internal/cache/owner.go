@@ -31,7 +31,7 @@ func (s *Service) DescribeAtOwner(ctx context.Context, ns *kvdv1.NamespaceInfo, 
 	if err := s.catchUp(ctx, st, invalidations); err != nil {
 		return layout.Description{}, err
 	}
-	d, err := st.describe(ctx, wanted, false)
+	d, err := st.describe(ctx, wanted, describeOptions{})
 	if errors.Is(err, origin.ErrNotFound) {
 		return layout.Description{}, nil
 	}

@@ -73,8 +73,10 @@ type Config struct {
 	Limiter *admission.Limiter
 	// OriginBytes limits the data in flight from all origins.
 	OriginBytes uint64
-	Logger      *slog.Logger
-	Metrics     prometheus.Registerer
+	// FollowsOrigins lets clients have descriptions revalidated.
+	FollowsOrigins bool
+	Logger         *slog.Logger
+	Metrics        prometheus.Registerer
 }
 
 // Service implements kvdv1.CacheServer.

@@ -39,6 +39,7 @@ type Config struct {
 	HostID         string
 	MaxInlineBytes int
 	ChunkGrace     time.Duration
+	OriginTTL      time.Duration // likewise
 
 	// OnReads, if set, is called when a client reports its one-sided reads. It receives the keys'
 	// layout.KeyTag values and the total bytes read. It returns whether the namespace has spare
@@ -159,6 +160,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		Shards: spec.GetShards(), HashSeed: spec.GetHashSeed(), LayoutVersion: layout.Version,
 		MaxKeyBytes: layout.MaxKeySize, MaxInlineBytes: uint32(m.cfg.MaxInlineBytes),
 		ChunkGraceMs: uint64(m.cfg.ChunkGrace.Milliseconds()),
+		OriginTtlMs:  uint64((m.cfg.OriginTTL + time.Millisecond - time.Nanosecond).Milliseconds()), // rounded up
 		HostId:       m.cfg.HostID, Transports: m.transportsFor(s), Members: members, MembersVersion: version,
 	}
 	if m.cfg.ChunkTable != nil && opened.GetOneSided() {

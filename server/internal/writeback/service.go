@@ -79,6 +79,8 @@ type Config struct {
 	HashSeed uint64
 	// RequestLifetime is how long after its sender has given up an origin may still apply a request.
 	RequestLifetime time.Duration
+	// FollowsOrigins means that clients read what the origin has now instead of the current revision.
+	FollowsOrigins bool
 
 	Namespaces *meta.Namespaces
 	Directory  auth.Namespaces

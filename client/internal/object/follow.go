@@ -1,0 +1,252 @@
+package object
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/chunk"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A node can tell its clients to follow the origin. They then ignore the current revision, and treat
+// descriptions and clean records as a cache: each counts only if the origin has recently confirmed its
+// version, in a lookup or a listing. A key's absence is never taken on trust, because a program often
+// looks for a file just before another host writes it.
+
+// maxConfirmations limits each of a follower's two generations.
+const maxConfirmations = 1 << 18
+
+// A follower remembers which versions the origin has recently confirmed. It is safe for concurrent
+// use. A nil follower remembers nothing.
+type follower struct {
+	now func() int64 // in nanoseconds
+	ttl int64
+
+	mu           sync.Mutex
+	young, old   map[string]confirmation
+	youngExpires int64
+}
+
+type confirmation struct {
+	version uint64
+	asked   int64 // when the request to the origin began
+}
+
+func newFollower(now func() int64, ttl time.Duration) *follower {
+	return &follower{now: now, ttl: int64(ttl)}
+}
+
+// confirm records that a version of a key was current at some time after asked.
+func (f *follower) confirm(key []byte, version uint64, asked int64) {
+	if f == nil {
+		return
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if now := f.now(); f.young == nil || now >= f.youngExpires || len(f.young) == maxConfirmations {
+		f.old = f.young
+		f.young = map[string]confirmation{}
+		f.youngExpires = now + f.ttl
+	}
+	f.young[string(key)] = confirmation{version, asked}
+}
+
+// doubt withdraws a key's confirmation.
+func (f *follower) doubt(key []byte) { f.confirm(key, 0, 0) }
+
+// confirmed returns the version of a key that was current within the TTL, or zero.
+func (f *follower) confirmed(key []byte) uint64 {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	c, ok := f.young[string(key)]
+	if !ok {
+		c = f.old[string(key)]
+	}
+	if f.now()-c.asked >= f.ttl {
+		return 0
+	}
+	return c.version
+}
+
+// describeRecent is like chunk.Reader.Describe, but accepts only descriptions that are confirmed.
+func (f *originFinder) describeRecent(ctx context.Context, keys []chunk.Unlisted, invalidations uint64, willRead bool) {
+	for i := range keys {
+		u := keys[i : i+1]
+		if version := f.follower.confirmed(u[0].Key); version != 0 {
+			f.chunks.Describe(ctx, u, invalidations, willRead)
+			if u[0].Err == nil && f.versionOf(u[0]) == version {
+				continue
+			}
+		}
+		f.revalidate(ctx, u, invalidations, willRead)
+	}
+}
+
+// revalidate is like chunk.Reader.Revalidate, and records the origin's answers.
+func (f *originFinder) revalidate(ctx context.Context, keys []chunk.Unlisted, invalidations uint64, willRead bool) {
+	asked := f.cluster.Nanos()
+	f.chunks.Revalidate(ctx, keys, invalidations, willRead)
+	for _, u := range keys {
+		if u.Err == nil {
+			f.follower.confirm(u.Key, f.versionOf(u), asked)
+		} else {
+			f.follower.doubt(u.Key)
+		}
+	}
+}
+
+func (f *originFinder) versionOf(u chunk.Unlisted) uint64 {
+	return f.chunks.Scope().Manifest(u.Key, u.Version, u.Size).ID.ObjectVersion()
+}
+
+// revalidate removes the clean records of those keys that have changed in the origin. It does nothing
+// unless reads follow the origin.
+func (f *writableFinder) revalidate(ctx context.Context, keys ...[]byte) error {
+	if f.origin.follower == nil {
+		return nil
+	}
+	for _, key := range keys {
+		if f.cluster.CheckKey(key) != nil || !inOrigin(key) {
+			continue
+		}
+		if err := f.revalidateRecord(ctx, key); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// inOrigin reports whether the origin gets a written key. It does not get directory markers.
+func inOrigin(key []byte) bool { return !bytes.HasSuffix(key, []byte("/")) }
+
+func (f *writableFinder) revalidateRecord(ctx context.Context, key []byte) error {
+	follower := f.origin.follower
+	asked := f.cluster.Nanos()
+	opts := read.Options{Consistency: read.Linearizable, OmitValue: true}
+	record, err := f.records.Get(ctx, f.cluster.StoredKey(key), nil, opts)
+	if errors.Is(err, conn.ErrNotFound) {
+		return nil
+	}
+	if err != nil || record.Version == follower.confirmed(key) {
+		return err
+	}
+	watermark, err := f.watermark(ctx, read.Linearizable)
+	if err != nil {
+		return err
+	}
+	if record.Version <= watermark {
+		removed, err := f.compareWithOrigin(ctx, key, record.Version)
+		if err != nil || removed {
+			return err
+		}
+	}
+	if record.Manifest != nil && record.Manifest.IsTombstone() {
+		follower.doubt(key)
+	} else {
+		follower.confirm(key, record.Version, asked)
+	}
+	return nil
+}
+
+// compareWithOrigin removes a clean record if the origin contradicts it.
+func (f *writableFinder) compareWithOrigin(ctx context.Context, key []byte, version uint64) (removed bool, err error) {
+	head, err := f.origin.head(ctx, read.Linearizable)
+	if err != nil {
+		return false, err
+	}
+	current := []chunk.Unlisted{{Key: key}}
+	f.origin.revalidate(ctx, current, head.Invalidations, false)
+	if err := current[0].Err; err != nil && !errors.Is(err, conn.ErrNotFound) {
+		return false, err
+	}
+	results, err := f.reconcile(ctx, &kvdv1.ReconcileRequest_Key{Key: key, Version: version, OriginVersion: []byte(current[0].Version)})
+	if err != nil {
+		return false, err
+	}
+	return results[0], nil
+}
+
+// reconcile tells the leader of the written keys what the origin has, and reports which records it removed.
+func (f *writableFinder) reconcile(ctx context.Context, keys ...*kvdv1.ReconcileRequest_Key) (removed []bool, err error) {
+	if len(keys) == 0 {
+		return nil, nil
+	}
+	ctx, cancel := f.cluster.WithDeadline(ctx)
+	defer cancel()
+	req := &kvdv1.ReconcileRequest{NamespaceId: f.cluster.Namespace().ID, Keys: keys}
+	_, shard := f.cluster.HashKey(layout.WatermarkKey(req.NamespaceId))
+	call := session.LeaderCall{Cluster: f.cluster, Shard: shard, Op: "compare with the origin"}
+	err = call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error {
+		resp, err := r.WriteBack.Reconcile(ctx, req)
+		removed = resp.GetRemoved()
+		return conn.Idempotent(conn.FromRPC(r.Addr, err))
+	})
+	return removed, err
+}
+
+// An originPage is a part of a listing of the origin.
+type originPage struct {
+	items []Item
+	last  bool  // the origin has no further items
+	asked int64 // when the listing began
+}
+
+// reaches reports whether the listing has got as far as a key.
+func (p originPage) reaches(key []byte) bool {
+	return p.last || (len(p.items) > 0 && bytes.Compare(key, p.items[len(p.items)-1].Key) <= 0)
+}
+
+func (p originPage) find(key []byte) (Item, bool) {
+	i, found := slices.BinarySearchFunc(p.items, key, func(it Item, key []byte) int { return bytes.Compare(it.Key, key) })
+	if !found {
+		return Item{}, false
+	}
+	return p.items[i], true
+}
+
+// withoutOutdated removes the items of an overlay that the next page of the origin's listing
+// contradicts, along with their records. It does nothing unless reads follow the origin.
+func (f *writableFinder) withoutOutdated(ctx context.Context, q Query, written []overlayItem, page originPage) ([]overlayItem, error) {
+	if f.origin.follower == nil {
+		return written, nil
+	}
+	var clean []*kvdv1.ReconcileRequest_Key
+	for i := 0; i < len(written) && page.reaches(written[i].Key); i++ {
+		it := &written[i]
+		listed, found := page.find(it.Key)
+		var err error
+		switch {
+		case it.compared:
+		case it.IsPrefix && !it.deleted && !found:
+			it.deleted, err = f.isEmpty(ctx, q, it.Key) // which compares the keys below it
+		case !it.IsPrefix && !it.Dirty && inOrigin(it.Key):
+			clean = append(clean, &kvdv1.ReconcileRequest_Key{Key: it.Key, Version: it.Version, OriginVersion: listed.originVersion})
+		}
+		if err != nil {
+			return nil, err
+		}
+		it.compared = true
+	}
+	removed, err := f.reconcile(ctx, clean...)
+	if err != nil {
+		return nil, err
+	}
+	outdated := map[string]bool{}
+	for i, k := range clean {
+		switch {
+		case removed[i]:
+			outdated[string(k.Key)] = true
+		case len(k.OriginVersion) > 0:
+			f.origin.follower.confirm(k.Key, k.Version, page.asked)
+		}
+	}
+	return slices.DeleteFunc(written, func(it overlayItem) bool { return outdated[string(it.Key)] }), nil
+}
