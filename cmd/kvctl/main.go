@@ -21,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/app/mount/control"
 )
 
 // The Makefile sets these at link time.
@@ -46,13 +47,18 @@ const (
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal kills the process
-	err := execute(ctx, newRoot())
+	root := newRoot()
+	err := execute(ctx, root)
 	if ctx.Err() != nil && errors.Is(err, context.Canceled) {
 		err = fmt.Errorf("%w: %w", errInterrupted, err)
 	}
 	stop()
 	if err != nil {
-		fmt.Fprintln(os.Stderr, "kvctl:", err)
+		message := err.Error()
+		if dir := root.Flag("mount").Value.String(); dir != "" {
+			message = control.Readdress(message, dir)
+		}
+		fmt.Fprintln(os.Stderr, "kvctl:", message)
 		os.Exit(exitCode(err))
 	}
 }
@@ -114,6 +120,8 @@ var transports = []string{client.TransportAuto, "shm", "verbs", "tcp", client.Tr
 // settings holds the global flags.
 type settings struct {
 	endpoints      []string
+	mount          string
+	mountNode      *control.Address // set by findMount
 	namespace      string
 	clusterID      string
 	transport      string
@@ -161,6 +169,9 @@ Exit codes:
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
 			s.waits.out = cmd.ErrOrStderr()
 			s.waits.command = strings.TrimPrefix(cmd.CommandPath(), "kvctl ")
+			if err := s.findMount(cmd); err != nil {
+				return err
+			}
 			return s.check(cmd.ErrOrStderr())
 		},
 		Args: func(_ *cobra.Command, args []string) error {
@@ -177,6 +188,7 @@ Exit codes:
 	fs.SortFlags = false
 	root.Flags().SortFlags = false
 	fs.StringSliceVar(&s.endpoints, "endpoints", cliflags.Endpoints(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
+	fs.StringVar(&s.mount, "mount", "", "use the node inside the mount of a URL on this directory, instead of a cluster")
 	fs.StringVarP(&s.namespace, "namespace", "n", "default", "namespace to use")
 	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
@@ -234,7 +246,34 @@ func (s *settings) check(warn io.Writer) error {
 		return usagef("--connect-timeout %v: must be positive", s.connectTimeout)
 	}
 	s.warnings = newWarningLogger(warn)
+	if s.mountNode != nil {
+		return nil // it needs no credentials, and must not get those of a cluster
+	}
 	return s.credentials.Load(s.warnings)
+}
+
+// findMount applies --mount.
+func (s *settings) findMount(cmd *cobra.Command) error {
+	flags := cmd.Flags()
+	if !flags.Changed("mount") {
+		return nil
+	}
+	if flags.Changed("endpoints") {
+		return usagef("--mount and --endpoints are mutually exclusive")
+	}
+	address, err := control.Find(s.mount)
+	if errors.Is(err, os.ErrPermission) {
+		return fmt.Errorf("--mount %s: %w: %w", s.mount, client.ErrDenied, err)
+	}
+	if err != nil {
+		return usagef("--mount %s: %w", s.mount, err)
+	}
+	s.mountNode = &address
+	s.endpoints = []string{"mount:0"} // only a name
+	if !flags.Changed("namespace") {
+		s.namespace = address.Namespace
+	}
+	return nil
 }
 
 func (s *settings) config() client.Config {
@@ -242,7 +281,11 @@ func (s *settings) config() client.Config {
 		Endpoints: s.endpoints, Namespace: s.namespace, ClusterID: s.clusterID, Transport: s.transport, RequireRDMA: s.rdma,
 		DialTimeout: s.timeout, CallTimeout: s.timeout, ConnectTimeout: s.connectTimeout, Logger: s.warnings,
 	}
-	s.credentials.Apply(&cfg)
+	if s.mountNode != nil {
+		cfg.Dialer = s.mountNode.Dial
+	} else {
+		s.credentials.Apply(&cfg)
+	}
 	if s.verbose {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	}

@@ -1,10 +1,12 @@
 package main
 
 import (
+	"cmp"
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
+	"io"
+	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
@@ -12,11 +14,11 @@ import (
 	"time"
 
 	"github.com/spf13/pflag"
-	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/app/mount"
+	"github.com/kvd-io/kvd/internal/app/mount/control"
 	"github.com/kvd-io/kvd/internal/app/web"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -26,6 +28,14 @@ import (
 // embeddedOrigin is the name under which an embedded node knows its only origin.
 const embeddedOrigin = "source"
 
+// An embedded node has a namespace for each kind of mount. The writable ones differ in what a program
+// was told: a change that waits in the first has been acknowledged, and one in the second has not.
+const (
+	writeBackNamespace    = "write-back"
+	writeThroughNamespace = "write-through"
+	readOnlyNamespace     = "read-only"
+)
+
 // embeddedSettings configures the node that "kvd mount URL" runs in its own process.
 type embeddedSettings struct {
 	dir        string
@@ -33,28 +43,44 @@ type embeddedSettings struct {
 	memory     uint64
 	httpListen string
 	writable   bool
+	writeBack  bool
 }
 
 func (e *embeddedSettings) define(fs *pflag.FlagSet) {
-	fs.BoolVar(&e.writable, "writable", false, "accept writes, upload them in the background, and wait for the uploads before exiting")
-	fs.StringVar(&e.dir, "cache-dir", "", "directory that keeps the cache between mounts (default: one per URL in ~/.cache/kvd/mount, or with --writable in ~/.local/share/kvd/mount)")
+	fs.BoolVar(&e.writable, "writable", false, "accept writes; closing a file waits until the origin has it")
+	fs.BoolVar(&e.writeBack, "write-back", false, "like --writable, but upload in the background; for jobs on one host")
+	fs.StringVar(&e.dir, "cache-dir", "", "directory that keeps the cache between mounts (default: one per location in ~/.cache/kvd/mount, or with --writable in ~/.local/share/kvd/mount)")
 	fs.Var(newBytes(&e.diskBytes, 0), "cache-size", "maximum size of the cache on disk (default: half of its volume)")
 	fs.Var(newBytes(&e.memory, 0), "memory", "memory of the node (default: the cgroup limit, or a quarter of the host's memory)")
 	fs.StringVar(&e.httpListen, "http-listen", "", "HTTP address for the status page and metrics (default: none)")
 }
 
-// An embeddedNode is a cluster of one node that only this process can reach. A port would let every
-// user of the host read the origin with this user's credentials.
+func (e *embeddedSettings) acceptsWrites() bool { return e.writable || e.writeBack }
+
+func (e *embeddedSettings) namespace() string {
+	switch {
+	case e.writeBack:
+		return writeBackNamespace
+	case e.writable:
+		return writeThroughNamespace
+	}
+	return readOnlyNamespace
+}
+
+// An embeddedNode is a cluster of one node that only this user can reach. Its clients follow the origin.
 type embeddedNode struct {
 	*server.Node
 	client client.Config // connects to the namespace that caches the origin
 	dir    string
+	out    io.Writer   // for messages, whose remedies it addresses to the mount
 	web    *web.Server // may be nil
+
+	note     uploadNote
+	noteLock *os.File // nil unless the mount accepts writes
 }
 
-// start runs a node that caches the origin at url. listed selects the namespace for revisions, which is
-// separate so that a listing from an earlier mount cannot freeze a mount that follows the origin.
-func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Point, listed bool) (*embeddedNode, error) {
+// start runs a node that caches the origin at url, and adapts the configuration of the mount to it.
+func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Point, fs *mount.Config) (*embeddedNode, error) {
 	s, err := e.nodeSettings(url)
 	if err != nil {
 		return nil, err
@@ -62,11 +88,16 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 	if point.Covers(s.DataDir) {
 		return nil, usageError{fmt.Errorf("open the cache in %s: it is inside the mount point; choose another with --cache-dir", s.DataDir)}
 	}
-	log, err := s.logger()
-	if err != nil {
-		return nil, err
+	n := &embeddedNode{
+		dir:  s.DataDir,
+		out:  control.Readdressing(os.Stderr, point.String()),
+		note: uploadNote{location: locationOf(url), URL: url, WriteBack: e.writeBack},
 	}
-	cfg, err := s.config(log)
+	if earlier, left := readNote(n.dir); left && earlier.Path != n.note.Path {
+		return nil, fmt.Errorf("open the cache in %s: it may hold uploads for %s; choose another --cache-dir, or first run %s",
+			n.dir, earlier.Path, earlier.remedy(n.dir))
+	}
+	cfg, err := s.config(n.logger(slog.LevelWarn))
 	if err != nil {
 		return nil, err
 	}
@@ -74,27 +105,35 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 	if err != nil {
 		return nil, err
 	}
-	pipes := bufconn.Listen(1 << 20)
-	cfg.Listen = func(string, string) (net.Listener, error) { return pipes, nil }
-	cfg.Dial = func(ctx context.Context, _ string) (net.Conn, error) { return pipes.DialContext(ctx) }
+	// The kernel caches what the client has cached, so each gets half of the time.
+	ttl := cmp.Or(fs.TTL, mount.DefaultTTL(e.acceptsWrites()))
+	cfg.OriginTTL = max(ttl/2, time.Nanosecond)
+
+	// Each attempt to start closes its listener, so each needs a new one.
+	address := control.Address{Namespace: e.namespace()}
+	cfg.Listen = func(string, string) (net.Listener, error) {
+		l, err := control.Listen()
+		if err == nil {
+			address.Socket = l.Addr().String()
+		}
+		return l, err
+	}
+	cfg.Dial = func(ctx context.Context, name string) (net.Conn, error) { return address.Dial(ctx, name) }
 	heapLimit := cfg.Memory.LimitHeap()
-	node, err := startWhenUnlocked(ctx, cfg)
+	n.Node, err = startWhenUnlocked(ctx, cfg)
 	if errors.Is(err, server.ErrLocked) {
 		return nil, fmt.Errorf("open the cache in %s: %w; an earlier mount may still be uploading, and concurrent mounts each need their own --cache-dir", cfg.DataDir, server.ErrLocked)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("open the cache in %s: %w", cfg.DataDir, err)
 	}
-	memory.WatchHeap(ctx, heapLimit, node.ShedLoad)
+	memory.WatchHeap(ctx, heapLimit, n.ShedLoad)
 
-	n := &embeddedNode{Node: node, dir: cfg.DataDir, client: client.Config{Endpoints: []string{node.Address()}, Dialer: cfg.Dial, Namespace: "live"}}
-	if listed {
-		n.client.Namespace = "snapshots"
+	n.client = client.Config{Endpoints: []string{n.Address()}, Dialer: address.Dial, Namespace: address.Namespace}
+	err = n.createNamespace(ctx, url, e.acceptsWrites())
+	if err == nil && e.acceptsWrites() {
+		err = n.takeOver(ctx)
 	}
-	if e.writable {
-		n.client.Namespace = "writable"
-	}
-	err = n.createNamespace(ctx, url, e.writable)
 	if err == nil {
 		n.web, err = s.serveHTTP(cfg)
 	}
@@ -102,10 +141,75 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 		return nil, errors.Join(err, n.stop(s.stopTimeout))
 	}
 	if n.web != nil {
-		n.web.SetNode(node)
-		node.RecordActivity()
+		n.web.SetNode(n.Node)
+		n.RecordActivity()
 	}
+	fs.TTL = cfg.OriginTTL
+	fs.WriteThrough = address.Namespace == writeThroughNamespace
+	fs.Control = &address
+	fs.Logger = n.logger(slog.LevelInfo)
 	return n, nil
+}
+
+func (n *embeddedNode) logger(level slog.Level) *slog.Logger {
+	return slog.New(slog.NewTextHandler(n.out, &slog.HandlerOptions{Level: level, ReplaceAttr: plainErrors}))
+}
+
+// takeOver prepares the node for writes. It first finishes an earlier mount's uploads, which could
+// overtake its own. Only a write-back mount can leave those of its kind to the background.
+func (n *embeddedNode) takeOver(ctx context.Context) error {
+	log := n.logger(slog.LevelInfo)
+	err := n.ifExists(ctx, writeThroughNamespace, func(c *client.Client) error { return mount.FinishWriteThrough(ctx, c, log) })
+	if err == nil && !n.note.WriteBack {
+		err = n.ifExists(ctx, writeBackNamespace, func(c *client.Client) error { return n.finishWriteBack(ctx, c) })
+	}
+	if err != nil {
+		return err
+	}
+	n.noteLock, err = n.note.write(n.dir)
+	if err != nil {
+		return fmt.Errorf("open the cache in %s: %w", n.dir, err)
+	}
+	if err := publishDir(n.dir); err != nil && n.note.WriteBack {
+		log.Warn("only mounts with the same --cache-dir will find unfinished uploads", "err", err)
+	}
+	return nil
+}
+
+// ifExists calls f with a client of a namespace, unless no mount has created that.
+func (n *embeddedNode) ifExists(ctx context.Context, namespace string, f func(*client.Client) error) error {
+	cfg := n.client
+	cfg.Namespace = namespace
+	c, err := client.Dial(ctx, cfg)
+	if errors.Is(err, client.ErrUnknownNamespace) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer func() { _ = c.Close() }()
+	return f(c)
+}
+
+func (n *embeddedNode) finishWriteBack(ctx context.Context, c *client.Client) error {
+	left, err := c.Backlog(ctx)
+	if err != nil || left.Changes == 0 {
+		return err
+	}
+	cfg := n.client
+	cfg.Namespace = writeBackNamespace
+	if err := flushNamespace(ctx, cfg, left, n.out); err != nil {
+		return fmt.Errorf("finish the uploads of an earlier mount: %w", n.explainLeftovers(err, true))
+	}
+	return nil
+}
+
+// explainLeftovers adds a remedy to a failure to flush. Any kvctl command in it needs a running mount.
+func (n *embeddedNode) explainLeftovers(err error, writeBack bool) error {
+	note := n.note
+	note.WriteBack = writeBack
+	return fmt.Errorf("%s\nThe data is kept in %s. To continue the upload, or to use kvctl, run %s",
+		control.Readdress(err.Error(), "DIRECTORY"), n.dir, note.remedy(n.dir))
 }
 
 // startWhenUnlocked gives an earlier mount time to stop its node, which umount does not wait for.
@@ -123,14 +227,11 @@ func startWhenUnlocked(ctx context.Context, cfg server.Config) (*server.Node, er
 func (e *embeddedSettings) nodeSettings(url string) (*startSettings, error) {
 	s := &startSettings{}
 	s.define(pflag.NewFlagSet("", pflag.ContinueOnError))
-	s.DataDir = e.dir
-	if s.DataDir == "" {
-		dir, err := e.defaultDir(url)
-		if err != nil {
-			return nil, fmt.Errorf("create the cache directory: %w; choose one with --cache-dir", err)
-		}
-		s.DataDir = dir
+	dir, err := e.dataDir(url)
+	if err != nil {
+		return nil, fmt.Errorf("create the cache directory: %w; choose one with --cache-dir", err)
 	}
+	s.DataDir = dir
 	if err := os.MkdirAll(s.DataDir, 0o700); err != nil {
 		return nil, fmt.Errorf("create the cache directory: %w; choose another with --cache-dir", err)
 	}
@@ -141,23 +242,21 @@ func (e *embeddedSettings) nodeSettings(url string) (*startSettings, error) {
 	s.sizes.Total = e.memory
 	s.httpListen = e.httpListen
 	s.transports = []string{"shm"}
-	s.logLevel = "warn"
 	return s, nil
 }
 
-// defaultDir returns the node's directory for url. That of a writable mount holds the only copy of
-// what has not been uploaded, so it must not be where users and tools delete files to free space.
-func (e *embeddedSettings) defaultDir(url string) (string, error) {
-	userDir := os.UserCacheDir
-	if e.writable {
-		userDir = dataHome
+// dataDir returns the absolute path of the node's directory for url.
+func (e *embeddedSettings) dataDir(url string) (string, error) {
+	if e.dir != "" {
+		return filepath.Abs(e.dir)
 	}
-	home, err := userDir()
-	if err != nil {
-		return "", err
+	home := logHome
+	if e.acceptsWrites() {
+		home = writableHome
 	}
-	sum := sha256.Sum256([]byte(url))
-	return filepath.Join(home, "kvd", "mount", fmt.Sprintf("%x", sum[:8])), nil
+	parent, err := home()
+	l := locationOf(url)
+	return filepath.Join(parent, fileName(l.Endpoint+" "+l.Path)), err
 }
 
 func (n *embeddedNode) createNamespace(ctx context.Context, url string, writable bool) error {
@@ -187,15 +286,21 @@ func (n *embeddedNode) createNamespace(ctx context.Context, url string, writable
 // flush waits for the origin to have what this mount or an earlier one has written. Call it after the
 // mount has committed its last file.
 func (n *embeddedNode) flush(running context.Context) error {
-	if err := flushCluster(running, n.client, os.Stderr); err != nil {
-		return fmt.Errorf("%w\nThe data is kept in %s. To continue the upload, mount the same URL with that --cache-dir", err, n.dir)
+	if n.noteLock == nil {
+		return nil
 	}
-	return nil
+	if err := flushCluster(running, n.client, n.out); err != nil {
+		return n.explainLeftovers(err, n.note.WriteBack)
+	}
+	return os.Remove(filepath.Join(n.dir, noteName))
 }
 
 func (n *embeddedNode) stop(timeout time.Duration) error {
 	if n.web != nil {
 		_ = n.web.Close()
+	}
+	if n.noteLock != nil {
+		_ = n.noteLock.Close()
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()

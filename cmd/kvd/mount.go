@@ -50,8 +50,9 @@ outage, and while kvd replaces the process that serves them: after a crash, or o
 On SIGTERM or SIGINT, kvd waits until programs have finished, and exits. DIRECTORY then fails all calls
 until you mount again or run umount, so that a job cannot write to the local disk by mistake.
 
-The mount of a URL is read-only without --writable. With it, a file reaches the origin some time after
-it was closed, and kvd exits only once all have. umount does not wait for that, so wait for the process.`,
+The mount of a URL shows changes in the origin once --ttl has passed. With --writable, closing a file
+waits until the origin has it. With --write-back, files are uploaded in the background, and kvd exits only
+once all are. umount does not wait for that, so run kvctl --mount DIRECTORY flush first.`,
 		Example: `  kvd mount s3://bucket/prefix /mnt/data
   kvd mount s3://bucket/runs /mnt/runs --writable
   kvd mount imagenet /mnt/imagenet --revision run-42
@@ -68,6 +69,9 @@ it was closed, and kvd exits only once all have. umount does not wait for that, 
 			}
 			if mount.IsServing() {
 				return s.serve(cmd.Context(), args[0], args[1])
+			}
+			if isURL(args[0]) {
+				s.embedded.warnOfLeftovers(args[0], cmd.ErrOrStderr())
 			}
 			parent := inheritedStarter()
 			if s.background && parent == nil {
@@ -89,7 +93,7 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		fs.BoolVar(&s.snapshot, "snapshot", false, "like --revision with the current revision, listing the origin first if necessary")
 		fs.BoolVar(&s.fs.ReadOnly, "read-only", false, "reject writes")
 		fs.DurationVar(&s.fs.TTL, "ttl", 0,
-			"how long stat may miss a change made elsewhere (default: 1s, or 1m if the namespace is a read-only cache)")
+			"how long stat may miss a change made elsewhere (default: 1s, or 1m for a read-only cache or URL)")
 		fs.BoolVar(&s.fs.AllowOther, "allow-other", false, "let other users read the mount, and the user in --owner write to it")
 		fs.Var(&ownerFlag{cfg: &s.fs}, "owner", "owner of all files, as UID:GID (default: the current user)")
 		fs.StringVar(&s.fs.StagingDir, "staging-dir", "", "directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
@@ -141,16 +145,16 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 		problem = "--snapshot and --revision are mutually exclusive"
 	case fs.Changed("revision") && s.revision == "":
 		problem = "--revision is empty; use --snapshot for the current revision"
-	case s.embedded.writable && (s.fs.ReadOnly || s.snapshot || s.revision != ""):
-		problem = "--writable cannot be combined with --read-only, --snapshot or --revision"
+	case s.embedded.acceptsWrites() && (s.fs.ReadOnly || s.snapshot || s.revision != ""):
+		problem = "--writable and --write-back cannot be combined with --read-only, --snapshot or --revision"
 	case s.fs.TTL < 0 || s.fs.Timeout < 0 || s.fs.MaxInodes < 0:
 		problem = "--ttl, --timeout and --max-inodes must be positive"
 	case s.logFile != "" && !s.background:
 		problem = "--log-file requires --background"
 	case source == "" || strings.HasPrefix(source, "/") || strings.HasPrefix(source, "."):
 		problem = fmt.Sprintf("source %q must be NAMESPACE[/PREFIX] or a URL such as s3://bucket/prefix or file:///dir", source)
-	case !isURL(source) && changed(fs, "cache-", "memory", "http-listen", "writable"):
-		problem = "--writable, --cache-dir, --cache-size, --memory and --http-listen apply only if the source is a URL"
+	case !isURL(source) && changed(fs, "cache-", "memory", "http-listen", "writable", "write-back"):
+		problem = "--writable, --write-back, --cache-dir, --cache-size, --memory and --http-listen apply only if the source is a URL"
 	default:
 		return errors.Join(rejectZeros(fs), validateDurations(fs))
 	}
@@ -178,7 +182,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	var dial client.Config
 	var nodeFailed <-chan error
 	if isURL(source) {
-		node, startErr := s.embedded.start(ctx, source, point, s.snapshot || s.revision != "")
+		node, startErr := s.embedded.start(ctx, source, point, &cfg)
 		if startErr != nil {
 			return startErr
 		}

@@ -108,7 +108,7 @@ func (d *draft) begin(appending bool) error {
 		if err != nil {
 			return err
 		}
-		opts = append(opts, client.IfUnchanged(current.Version))
+		opts = append(opts, d.tree.ifUnchanged(current.Version))
 	}
 	var err error
 	d.writer, err = d.tree.create(d.key, appending, opts...)
@@ -119,6 +119,9 @@ func (d *draft) begin(appending bool) error {
 func (d *draft) explain(err error) error {
 	if d.condition == ifUnchanged && errors.Is(err, client.ErrConflict) {
 		return errOvertaken
+	}
+	if d.condition == ifAbsent && errors.Is(err, client.ErrOriginConflict) {
+		return fmt.Errorf("%w: another program has created the object in the origin", client.ErrConflict)
 	}
 	return err
 }
@@ -270,7 +273,7 @@ func (d *draft) finish(unixMS, shareFrom int64) error {
 		}
 	}
 	d.writer.SetModTime(storedTime(unixMS))
-	return d.writer.Close()
+	return d.tree.change(d.key, d.writer.Close)
 }
 
 func (d *draft) dropWriter() {

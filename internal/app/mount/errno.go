@@ -17,11 +17,11 @@ func errnoOf(err error) syscall.Errno {
 		return syscall.EACCES
 	case errors.Is(err, errLinkName), errors.Is(err, errIntoItself):
 		return syscall.EINVAL
-	case errors.Is(err, client.ErrChanged):
+	case errors.Is(err, client.ErrChanged), errors.Is(err, client.ErrOriginConflict):
 		return syscall.ESTALE
 	case errors.Is(err, client.ErrQuotaExceeded):
 		return syscall.EDQUOT
-	case errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrExhausted):
+	case errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrOriginFull):
 		return syscall.ENOSPC
 	case errors.Is(err, client.ErrTooManyExtents):
 		return syscall.EFBIG

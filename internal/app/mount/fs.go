@@ -11,6 +11,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/app/mount/control"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -66,6 +67,9 @@ func newFileSystem(cfg Config) *fileSystem {
 		staging: &stagingArea{dir: cfg.StagingDir, limit: cfg.StagingBytes},
 		// The kernel may hold the directory's lock until the current request is answered.
 		invalidate: func(l link) { go fs.kernel.EntryNotify(l.parent.id, l.name) },
+	}
+	if cfg.WriteThrough {
+		fs.tree.through = newWriteThrough(cfg.Client, cfg.Logger)
 	}
 	fs.files = fileTable{volume: fs.volume, open: map[*inode]*countedFile{}}
 	return fs
@@ -238,6 +242,16 @@ func (fs *fileSystem) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.Stat
 		Bsize: blockSize, Frsize: blockSize, Blocks: blocks, Bfree: blocks, Bavail: blocks,
 		Files: files, Ffree: files, NameLen: maxName,
 	}
+	return fuse.OK
+}
+
+// Ioctl reveals the address of the mount's private node.
+func (fs *fileSystem) Ioctl(_ <-chan struct{}, in *fuse.IoctlIn, _ []byte, _ *fuse.IoctlOut, result []byte) fuse.Status {
+	if in.Cmd != control.Ioctl || fs.cfg.Control == nil {
+		return fuse.Status(syscall.ENOTTY)
+	}
+	clear(result)
+	copy(result, fs.cfg.Control.Encode())
 	return fuse.OK
 }
 

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/app/mount/control"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -41,9 +42,14 @@ type Config struct {
 	Name string
 	// ReadOnly forbids writes. It is implied if the namespace does not accept them.
 	ReadOnly bool
+	// WriteThrough makes each change return only once the origin has it, and fail if the origin refuses it.
+	// No other mount or program may write to the namespace, because refused changes are discarded.
+	WriteThrough bool
+	// Control, if set, tells kvctl how to reach a node that only this mount uses.
+	Control *control.Address
 
 	// TTL is how long the kernel may answer stat without asking. Opening a file always asks. The
-	// default is a second for a namespace that accepts writes, and otherwise a minute.
+	// default is [DefaultTTL].
 	TTL time.Duration
 	// Timeout bounds each request to the cluster. Pass [NoTimeout] to wait through outages.
 	Timeout time.Duration
@@ -61,6 +67,14 @@ type Config struct {
 	Logger *slog.Logger
 }
 
+// DefaultTTL returns the default of Config.TTL for a namespace that accepts writes or does not.
+func DefaultTTL(writable bool) time.Duration {
+	if writable {
+		return time.Second
+	}
+	return time.Minute
+}
+
 // A Mount is a file system that this process serves.
 type Mount struct {
 	fs         *fileSystem
@@ -72,10 +86,7 @@ type Mount struct {
 // Start serves a namespace in the background, and mounts it unless the session has been resumed. The
 // caller must call Stop or Leave, and only then close the Client.
 func Start(session *Session, point Point, cfg Config) (*Mount, error) {
-	if cfg.Client.Writable() {
-		cfg.TTL = cmp.Or(cfg.TTL, time.Second)
-	}
-	cfg.TTL = cmp.Or(cfg.TTL, time.Minute)
+	cfg.TTL = cmp.Or(cfg.TTL, DefaultTTL(cfg.Client.Writable()))
 	cfg.ReadOnly = cfg.ReadOnly || !cfg.Client.Writable() || cfg.Client.Revision() != ""
 	fs := newFileSystem(cfg)
 	if !session.resumed {

@@ -105,6 +105,7 @@ type entry struct {
 type tree struct {
 	client  *client.Client
 	timeout time.Duration // for each request
+	through *writeThrough // nil unless changes wait for the origin
 }
 
 func (t tree) context() (context.Context, context.CancelFunc) {
@@ -234,7 +235,10 @@ func (t tree) mark(dir string) error {
 func (t tree) remove(key string) (found bool, err error) {
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err = t.client.Delete(ctx, []byte(key))
+	err = t.change(key, func() error {
+		_, err := t.client.Delete(ctx, []byte(key))
+		return err
+	})
 	if errors.Is(err, client.ErrNotFound) {
 		return false, nil
 	}
@@ -251,7 +255,7 @@ func (t tree) writeLink(key, target string) (attr, error) {
 	now := time.Now()
 	w.SetModTime(now)
 	_, _ = w.Write([]byte(target)) // Close returns any error
-	if err := w.Close(); err != nil {
+	if err := t.change(key, w.Close); err != nil {
 		return attr{}, err
 	}
 	return attr{isLink: true, tag: tagOf(w.Info().ETag), size: int64(len(target)), modTime: now.UnixMilli()}, nil
@@ -272,13 +276,18 @@ func (t tree) readLink(key string) ([]byte, error) {
 func (t tree) setModTime(key string, unixMS int64) error {
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err := t.client.Copy(ctx, []byte(key), []byte(key), client.ModTime(storedTime(unixMS)))
-	return err
+	return t.change(key, func() error {
+		_, err := t.client.Copy(ctx, []byte(key), []byte(key), client.ModTime(storedTime(unixMS)))
+		return err
+	})
 }
 
 func (t tree) rename(from, to string, opts ...client.WriteOption) error {
 	if len(to) > client.MaxKeySize {
 		return syscall.ENAMETOOLONG
+	}
+	if t.through != nil {
+		return t.renameThrough(from, to, opts...)
 	}
 	ctx, cancel := t.context()
 	defer cancel()
@@ -331,13 +340,16 @@ func (t tree) renameDirInOrder(from, to string) error {
 }
 
 // copyItem copies a listed key with its time, unless it has been deleted since.
-func (t tree) copyItem(item client.Item, to string) error {
+func (t tree) copyItem(item client.Item, to string, opts ...client.WriteOption) error {
 	if len(to) > client.MaxKeySize {
 		return syscall.ENAMETOOLONG
 	}
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err := t.client.Copy(ctx, item.Key, []byte(to), client.ModTime(item.ModTime))
+	err := t.change(to, func() error {
+		_, err := t.client.Copy(ctx, item.Key, []byte(to), append(opts, client.ModTime(item.ModTime))...)
+		return err
+	})
 	if errors.Is(err, client.ErrNotFound) {
 		return nil
 	}
@@ -348,7 +360,10 @@ func (t tree) copyItem(item client.Item, to string) error {
 func (t tree) removeItem(item client.Item) error {
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err := t.client.Delete(ctx, item.Key, client.IfUnchanged(item.Version))
+	err := t.change(string(item.Key), func() error {
+		_, err := t.client.Delete(ctx, item.Key, client.IfUnchanged(item.Version))
+		return err
+	})
 	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrConflict) {
 		return nil
 	}

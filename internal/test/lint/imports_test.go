@@ -69,7 +69,7 @@ var allowed = map[string][]string{
 	"internal/app/devcluster": {"internal/memory", "internal/ports"},
 	"internal/app/doctor":     {"client/...", "rdma/..."},
 	"internal/app/health":     {"api/...", "client/..."},
-	"internal/app/mount":      {"client"},
+	"internal/app/mount":      {"client", "internal/app/mount/control"},
 	"internal/memory":         nil,
 	"internal/ports":          nil,
 	"internal/app/s3gateway":  {"client", "client/admin", "client/clientprom"},

@@ -35,8 +35,9 @@ const (
 )
 
 var (
-	workDir = os.Getenv(isolatedEnv)
-	kvdBin  = filepath.Join(workDir, "kvd")
+	workDir  = os.Getenv(isolatedEnv)
+	kvdBin   = filepath.Join(workDir, "kvd")
+	kvctlBin = filepath.Join(workDir, "kvctl")
 	// creds secures every cluster.
 	creds *testcreds.Set
 )
@@ -78,13 +79,16 @@ func runIsolated() error {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	// Copy the binary to where an unprivileged user can run it.
-	binary, err := os.ReadFile(cmp.Or(os.Getenv("KVD_BIN"), "../../../bin/kvd"))
-	if err != nil {
-		return fmt.Errorf("%w; run make build", err)
-	}
-	if err := errors.Join(os.Chmod(dir, 0o755), os.WriteFile(filepath.Join(dir, "kvd"), binary, 0o755)); err != nil {
-		return err
+	// Copy the binaries to where an unprivileged user can run them.
+	kvd := cmp.Or(os.Getenv("KVD_BIN"), "../../../bin/kvd")
+	for name, path := range map[string]string{"kvd": kvd, "kvctl": filepath.Join(filepath.Dir(kvd), "kvctl")} {
+		binary, err := os.ReadFile(path)
+		if err != nil {
+			return fmt.Errorf("%w; run make build", err)
+		}
+		if err := errors.Join(os.Chmod(dir, 0o755), os.WriteFile(filepath.Join(dir, name), binary, 0o755)); err != nil {
+			return err
+		}
 	}
 	cmd := exec.Command("unshare", append([]string{"--mount", "--pid", "--kill-child", "--mount-proc"}, os.Args...)...)
 	cmd.Env = append(os.Environ(), isolatedEnv+"="+dir)

@@ -65,7 +65,7 @@ func TestEmbeddedNodeFlushesBeforeItExits(t *testing.T) {
 	t.Setenv("XDG_DATA_HOME", data)
 	mount := func() *mounted {
 		t.Setenv("XDG_CACHE_HOME", tempDir(t)) // as if the user had emptied ~/.cache
-		return start(t, tempDir(t), nil, origin.BucketURL("bucket"), "--writable", "--memory=1GiB")
+		return start(t, tempDir(t), nil, origin.BucketURL("bucket"), "--write-back", "--memory=1GiB")
 	}
 
 	m := mount()

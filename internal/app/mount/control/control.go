@@ -1,0 +1,166 @@
+// Package control lets kvctl reach the private node of a mount, given only the mount point.
+//
+// The node holds its user's credentials for the origin, so it has no port. It listens on a Unix socket
+// that accepts only that user and root. The socket is abstract, so that a crash leaves nothing behind,
+// and has a random name, which the mount reveals through an ioctl on any of its directories. A name
+// derived from the path could be taken by another user, or by a mount in another container.
+package control
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"regexp"
+	"strings"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+)
+
+const (
+	// maxAddress is the size of the ioctl's result, an Address in JSON that is padded with zeros.
+	maxAddress = 512
+	// Ioctl is _IOR('k', 1, char[maxAddress]).
+	Ioctl = 2<<30 | maxAddress<<16 | 'k'<<8 | 1
+
+	fuseMagic = 0x65735546 // FUSE_SUPER_MAGIC
+)
+
+// An Address locates the namespace that a mount shows.
+type Address struct {
+	Socket    string `json:"socket"`
+	Namespace string `json:"namespace"`
+}
+
+// Encode returns the result of the ioctl.
+func (a Address) Encode() []byte {
+	data, _ := json.Marshal(a) // strings cannot fail
+	return data
+}
+
+// Dial connects to the node. It is a client.Config.Dialer, and ignores the node's name.
+func (a Address) Dial(ctx context.Context, _ string) (net.Conn, error) {
+	return new(net.Dialer).DialContext(ctx, "unix", a.Socket)
+}
+
+var errNoNode = errors.New("not a mount of a URL; name a directory that kvd mount URL serves, or reach a cluster with --endpoints")
+
+// Find returns the address of the mount that contains dir.
+func Find(dir string) (Address, error) {
+	f, err := os.Open(dir)
+	if err != nil {
+		return Address{}, err
+	}
+	defer func() { _ = f.Close() }()
+	var fs unix.Statfs_t
+	if err := unix.Fstatfs(int(f.Fd()), &fs); err != nil {
+		return Address{}, &os.PathError{Op: "statfs", Path: dir, Err: err}
+	}
+	if fs.Type != fuseMagic { // a driver could give the ioctl's number another meaning
+		return Address{}, errNoNode
+	}
+	var result [maxAddress]byte
+	_, _, errno := unix.Syscall(unix.SYS_IOCTL, f.Fd(), Ioctl, uintptr(unsafe.Pointer(&result)))
+	var a Address
+	if errno != 0 || json.Unmarshal(bytes.TrimRight(result[:], "\x00"), &a) != nil {
+		return Address{}, errNoNode
+	}
+	return a, a.checkAccess()
+}
+
+// checkAccess explains why the node cannot be reached, which a client would only report as a broken
+// connection.
+func (a Address) checkAccess() error {
+	c, err := a.Dial(context.Background(), "")
+	if err != nil {
+		return fmt.Errorf("%w; run the command in the same container as the mount", err)
+	}
+	defer func() { _ = c.Close() }()
+	owner, err := peerUser(c.(*net.UnixConn))
+	if err == nil && !mayConnect(os.Geteuid(), owner) {
+		return fmt.Errorf("%w: the mount belongs to user %d; run the command as that user", os.ErrPermission, owner)
+	}
+	return err
+}
+
+func mayConnect(user, owner int) bool { return user == owner || user == 0 }
+
+// peerUser returns the effective user ID of the process at the other end of c.
+func peerUser(c *net.UnixConn) (int, error) {
+	raw, err := c.SyscallConn()
+	if err != nil {
+		return 0, err
+	}
+	var user int
+	controlErr := raw.Control(func(fd uintptr) { user, err = socketPeer(int(fd)) })
+	return user, errors.Join(controlErr, err)
+}
+
+// Listen returns a listener that accepts only this user and root. Its Addr is an Address's Socket.
+func Listen() (net.Listener, error) {
+	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: "@kvd-mount-" + rand.Text()})
+	if err != nil {
+		return nil, err
+	}
+	return privateListener{l}, nil
+}
+
+type privateListener struct{ *net.UnixListener }
+
+func (l privateListener) Accept() (net.Conn, error) {
+	for {
+		c, err := l.AcceptUnix()
+		if err != nil {
+			return nil, err
+		}
+		if user, err := peerUser(c); err == nil && mayConnect(user, os.Geteuid()) {
+			return c, nil
+		}
+		_ = c.Close()
+	}
+}
+
+// command matches the start of a kvctl command in a remedy, including any namespace.
+var command = regexp.MustCompile(`\bkvctl (-n \S+ |--mount )?`)
+
+// Readdress makes the kvctl commands in a message address the mount on dir. Nodes and the SDK write
+// their remedies for a cluster.
+func Readdress(message, dir string) string {
+	return command.ReplaceAllStringFunc(message, func(start string) string {
+		if strings.Contains(start, "--mount") {
+			return start
+		}
+		return "kvctl --mount " + Quote(dir) + " "
+	})
+}
+
+// Readdressing returns a writer that applies [Readdress] to each write.
+func Readdressing(w io.Writer, dir string) io.Writer { return readdresser{w, dir} }
+
+type readdresser struct {
+	w   io.Writer
+	dir string
+}
+
+func (r readdresser) Write(p []byte) (int, error) {
+	if _, err := io.WriteString(r.w, Readdress(string(p), r.dir)); err != nil {
+		return 0, err
+	}
+	return len(p), nil
+}
+
+var plainWord = regexp.MustCompile(`^[\w./:@+=-]+$`)
+
+// Quote returns s as one word of a shell command.
+func Quote(s string) string {
+	if plainWord.MatchString(s) {
+		return s
+	}
+	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
+}

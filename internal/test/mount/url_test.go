@@ -1,0 +1,246 @@
+//go:build e2e
+
+package mount
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"os/exec"
+	"regexp"
+	"runtime"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/app/mount/control"
+	"github.com/kvd-io/kvd/internal/test/s3test"
+)
+
+// shortTTL is the --ttl of mounts whose tests wait for it to pass.
+const shortTTL = 20 * time.Millisecond
+
+// outlastTTL waits for shortTTL, which the kernel rounds up to ticks of at most 10 ms.
+func outlastTTL() { time.Sleep(shortTTL + 20*time.Millisecond) }
+
+// A bucket is an S3 bucket that tests can read and change behind the back of a mount.
+type bucket struct {
+	*s3test.Memory
+	t      testing.TB
+	server *s3test.Server
+}
+
+func newBucket(t testing.TB) *bucket {
+	b := &bucket{Memory: &s3test.Memory{}, t: t}
+	b.server = s3test.Start(map[string]s3test.Bucket{"bucket": b.Memory})
+	t.Cleanup(b.server.Close)
+	t.Setenv("XDG_DATA_HOME", tempDir(t))
+	t.Setenv("XDG_CACHE_HOME", tempDir(t))
+	return b
+}
+
+// url returns the URL of a path that is empty or starts with a slash.
+func (b *bucket) url(path string) string {
+	return strings.Replace(b.server.BucketURL("bucket"), "?", path+"?", 1)
+}
+
+func (b *bucket) mount(path string, args ...string) *mounted {
+	args = append([]string{"--memory=512MiB", "--ttl", shortTTL.String()}, args...)
+	return start(b.t, tempDir(b.t), nil, b.url(path), args...)
+}
+
+// objects returns the contents by key, without kvd's own objects and directory markers.
+func (b *bucket) objects() map[string]string {
+	objects := map[string]string{}
+	for o := range b.List("") {
+		if !strings.Contains(o.Key, ".kvd-") && !strings.HasSuffix(o.Key, "/") {
+			objects[o.Key] = string(o.Bytes())
+		}
+	}
+	return objects
+}
+
+func (m *mounted) kvctl(args ...string) (output string, err error) {
+	out, err := exec.Command(kvctlBin, append([]string{"--mount", m.dir}, args...)...).CombinedOutput()
+	return string(out), err
+}
+
+func TestURLMountFollowsTheBucket(t *testing.T) {
+	b := newBucket(t)
+	for _, key := range []string{"same", "changed", "removed", "dir/removed"} {
+		b.Put(key, []byte("old"))
+	}
+	m := b.mount("")
+	require.Equal(t, "oldoldoldold", shell(t, m.dir, "cat same changed removed dir/removed; test ! -e added"))
+	out, err := m.kvctl("warm")
+	require.NoError(t, err, out) // its listing must not freeze the mount
+
+	b.Put("changed", []byte("new"))
+	b.Put("added", []byte("new"))
+	b.Delete("removed")
+	b.Delete("dir/removed")
+	outlastTTL()
+	require.Equal(t, "newnew", shell(t, m.dir, "cat changed added; test ! -e removed; test ! -e dir"))
+	require.Equal(t, "added\nchanged\nsame\n", shell(t, m.dir, "ls"))
+	require.Zero(t, m.stop(syscall.SIGTERM))
+
+	b.Put("changed", []byte("newer"))
+	m = b.mount("/", "--ttl=1h")
+	require.Equal(t, "newer", readFile(t, m.path("changed")))
+	gets := b.server.Counts().Gets
+	require.Equal(t, "old", readFile(t, m.path("same")))
+	require.Equal(t, gets, b.server.Counts().Gets, "an unchanged object stays cached")
+
+	// A listing overrides what the mount may still believe.
+	b.Put("changed", []byte("newest"))
+	require.Equal(t, "newest", shell(t, m.dir, "ls -l >/dev/null; cat changed"))
+}
+
+func TestURLMountsTakeTurns(t *testing.T) {
+	b := newBucket(t)
+	cache := "--cache-dir=" + tempDir(t)
+	first := b.mount("", "--writable", cache)
+	second := b.mount("", "--writable")
+	b.server.SetFaults(s3test.Faults{Latency: 20 * time.Millisecond}) // a close that did not wait would show
+	shell(t, first.dir, "mkdir step-1; echo 1 >step-1/model; echo 1 >tmp; mv tmp latest; echo 1 >>log")
+	require.Equal(t, map[string]string{"step-1/model": "1\n", "latest": "1\n", "log": "1\n"}, b.objects())
+	b.server.SetFaults(s3test.Faults{})
+
+	shell(t, second.dir, "mkdir step-2; echo 2 >step-2/model; echo 2 >latest; echo 2 >tmp; rm -r step-1; echo 2 >>log")
+	outlastTTL()
+	require.Equal(t, "latest log step-2 tmp\n2\n2\n1\n2\n", shell(t, first.dir, "echo *; cat latest tmp log"))
+
+	shell(t, first.dir, "echo 3 >latest")
+	require.Zero(t, first.stop(syscall.SIGTERM))
+	outlastTTL()
+	shell(t, second.dir, "echo 4 >latest")
+	first = b.mount("", "--writable", cache)
+	require.Equal(t, "4\n", shell(t, first.dir, "cat latest; echo 5 >latest"))
+	require.Equal(t, "5\n", b.objects()["latest"])
+}
+
+func TestURLMountReportsRefusals(t *testing.T) {
+	b := newBucket(t)
+	b.Put("dir/model", []byte("old"))
+	m := b.mount("", "--writable")
+
+	b.server.SetFaults(s3test.Faults{ReadOnly: true})
+	require.ErrorIs(t, os.WriteFile(m.path("dir/model"), []byte("new"), 0o644), syscall.EACCES)
+	require.ErrorIs(t, os.Remove(m.path("dir/model")), syscall.EACCES)
+	b.server.SetFaults(s3test.Faults{Full: true}) // which would let the source of a rename be deleted
+	require.ErrorIs(t, os.Rename(m.path("dir/model"), m.path("moved")), syscall.ENOSPC)
+	b.server.SetFaults(s3test.Faults{})
+
+	// Another host gets there while the file is open.
+	for name, c := range map[string]struct {
+		flags int
+		want  error
+	}{
+		"lock": {os.O_CREATE | os.O_EXCL, syscall.EEXIST},
+		"log":  {os.O_APPEND, syscall.ESTALE},
+		"part": {0, syscall.ESTALE},
+	} {
+		if c.flags&os.O_CREATE == 0 {
+			writeFile(t, m.path(name), "first")
+		}
+		f, err := os.OpenFile(m.path(name), os.O_WRONLY|c.flags, 0o644)
+		require.NoError(t, err)
+		_, err = f.WriteString("ours")
+		require.NoError(t, err)
+		b.Put(name, []byte("theirs"))
+		require.ErrorIs(t, f.Close(), c.want, name)
+	}
+
+	// The failed calls have no effect, and block nothing.
+	outlastTTL()
+	require.Equal(t, "oldtheirstheirs", shell(t, m.dir, "cat dir/model lock log; test ! -e moved; echo 1 >next"))
+	want := map[string]string{"dir/model": "old", "lock": "theirs", "log": "theirs", "part": "theirs", "next": "1\n"}
+	require.Equal(t, want, b.objects())
+}
+
+// strand leaves an acknowledged file in a write-back mount that has been killed.
+func (b *bucket) strand(path, name string) {
+	m := b.mount(path, "--write-back")
+	b.server.SetFaults(s3test.Faults{ReadOnly: true})
+	writeFile(b.t, m.path(name), "weights")
+	m.stop(syscall.SIGKILL)
+	b.server.SetFaults(s3test.Faults{})
+}
+
+func TestLeftoverUploadsAreFound(t *testing.T) {
+	b := newBucket(t)
+	b.strand("/runs", "model")
+
+	overlapping := b.mount("")
+	remedy := regexp.MustCompile(`warning: an earlier mount .* --write-back (--cache-dir \S+)`).FindStringSubmatch(overlapping.log())
+	require.NotNil(t, remedy, overlapping.log())
+	elsewhere := append([]string{"mount", b.url("/other"), tempDir(t), "--writable"}, strings.Fields(remedy[1])...)
+	out, err := exec.Command(kvdBin, elsewhere...).CombinedOutput()
+	require.Error(t, err)
+	require.Contains(t, string(out), "may hold uploads for s3://bucket/runs/")
+
+	respelled := b.mount("/runs/", "--writable")
+	require.Equal(t, map[string]string{"runs/model": "weights"}, b.objects())
+	require.Zero(t, respelled.stop(syscall.SIGTERM))
+	require.NotContains(t, b.mount("/runs").log(), "warning")
+}
+
+func TestKvctlReachesAURLMount(t *testing.T) {
+	b := newBucket(t)
+	m := b.mount("", "--write-back", "--allow-other", "--ttl=1h")
+	f, err := os.OpenFile(m.path("lock"), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
+	require.NoError(t, err)
+	b.server.SetFaults(s3test.Faults{ReadOnly: true})
+	require.NoError(t, f.Close())
+	b.Put("lock", []byte("theirs"))
+	b.server.SetFaults(s3test.Faults{})
+
+	// The mount's log and kvctl name the same command, and it works.
+	command := fmt.Sprintf(`kvctl --mount %s resolve `, m.dir)
+	m.awaitLog(command)
+	out, err := m.kvctl("flush")
+	require.Error(t, err)
+	require.Contains(t, out, command+`"lock"`)
+	shell(t, workDir, "./"+command+"lock --discard")
+	writeFile(t, m.path("model"), "weights")
+	out, err = m.kvctl("flush")
+	require.NoError(t, err, out)
+	require.Equal(t, map[string]string{"lock": "theirs", "model": "weights"}, b.objects())
+
+	// Other users can read this mount, but cannot use its node.
+	const nobody = 65534
+	stranger := exec.Command(kvctlBin, "--mount", m.dir, "ls")
+	stranger.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody}}
+	output, err := stranger.CombinedOutput()
+	require.Error(t, err)
+	require.Contains(t, string(output), "belongs to user 0")
+	address, err := control.Find(m.dir)
+	require.NoError(t, err)
+	conn := dialAs(t, nobody, address)
+	_, err = conn.Read(make([]byte, 1))
+	require.ErrorIs(t, err, io.EOF, "the node must hang up instead of greeting")
+}
+
+// dialAs connects from a thread that has the given effective user ID.
+func dialAs(t *testing.T, user uintptr, address control.Address) net.Conn {
+	var conn net.Conn
+	done := make(chan error)
+	go func() {
+		runtime.LockOSThread() // the thread ends with the goroutine
+		const unchanged = ^uintptr(0)
+		if _, _, errno := syscall.RawSyscall(syscall.SYS_SETRESUID, unchanged, user, unchanged); errno != 0 {
+			done <- errno
+			return
+		}
+		var err error
+		conn, err = address.Dial(t.Context(), "")
+		done <- err
+	}()
+	require.NoError(t, <-done)
+	t.Cleanup(func() { _ = conn.Close() })
+	return conn
+}
