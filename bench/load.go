@@ -25,7 +25,7 @@ const (
 	minSampleBytes, maxSampleBytes = 55 << 10, 165 << 10
 )
 
-var loadScenarios = []string{"samples", "floor", "large", "reclaim", "read", "rename", "memory", "checkpoint"}
+var loadScenarios = []string{"samples", "floor", "large", "reclaim", "read", "rename", "memory", "checkpoint", "logs"}
 
 // loadBench measures the bulk data path against the limits of the machine.
 type loadBench struct {
@@ -61,6 +61,8 @@ func newLoad() *cobra.Command {
   checkpoint
            save a file from Python, flush it to an origin like S3 and read it
            back in a new process; compare with boto3
+  logs     append to a file for a minute; count the bytes that the origin gets,
+           and compare checkpoints beside it with checkpoints alone
 
 The disk limit is three writers that append the same bytes and sync every 16 MiB.`,
 		Example: `  go run ./bench load
@@ -134,6 +136,9 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 	}
 	if o.selected("checkpoint") {
 		o.recordFailure("checkpoint", o.measureCheckpoint(ctx))
+	}
+	if o.selected("logs") {
+		o.measureLogs(ctx)
 	}
 	if o.selected("memory") {
 		f := o.nodeFlags
