@@ -64,7 +64,7 @@ var (
 	// ErrOrigin and ErrUnavailable.
 	ErrOriginUnavailable = conn.ErrOriginUnavailable
 	// ErrOriginConflict means that someone else has changed a key in the origin while the cluster had
-	// a dirty change of it. See [Client.Resolve]. It wraps ErrOrigin.
+	// a conditional change of it. See [Client.Resolve]. It wraps ErrOrigin.
 	ErrOriginConflict = conn.ErrOriginConflict
 	// ErrOriginFull means that the origin has no space for a write. It wraps ErrOrigin.
 	ErrOriginFull = conn.ErrOriginFull
