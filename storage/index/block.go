@@ -1,6 +1,7 @@
 package index
 
 import (
+	"bytes"
 	"encoding/binary"
 	"encoding/hex"
 	"fmt"
@@ -12,7 +13,7 @@ import (
 )
 
 const (
-	format = 2
+	format = 3
 
 	// A block ends with the record that takes it to blockSize.
 	blockSize    = 4 << 10
@@ -22,6 +23,9 @@ const (
 	maxFieldSize = 8 << 10
 	// restartInterval is the number of entries from one restart point to the next.
 	restartInterval = 16
+
+	// markersFlag is set in the level of a leaf that has markers.
+	markersFlag = 0x80
 
 	restartSize  = 2
 	trailerSize  = 2 // the number of restart offsets, and the level
@@ -69,6 +73,7 @@ type blockBuilder struct {
 	last     string
 	lastTime int64
 	summary  Summary
+	flags    byte
 }
 
 func (b *blockBuilder) addKey(key string) {
@@ -94,6 +99,9 @@ func (b *blockBuilder) addEntry(e Entry) {
 	b.buf = binary.AppendVarint(b.buf, e.ModTime-b.lastTime)
 	b.buf = appendVersion(b.buf, e.Version)
 	b.lastTime = e.ModTime
+	if e.IsMarker() {
+		b.flags |= markersFlag
+	}
 	b.summary = b.summary.Add(e.summary())
 }
 
@@ -111,7 +119,7 @@ func (b *blockBuilder) addChild(c child) {
 // finish returns the block without its checksum. The builder must be reset afterward.
 func (b *blockBuilder) finish(level int) []byte {
 	payload := append(b.buf, b.restarts...)
-	return append(payload, byte(len(b.restarts)/restartSize), byte(level))
+	return append(payload, byte(len(b.restarts)/restartSize), byte(level)|b.flags)
 }
 
 // full requires two records, so that each level is smaller than the one below.
@@ -237,13 +245,20 @@ func (c *leafCursor) seekKey(leaf *block, key string) bool {
 	return false
 }
 
-// seekPosition moves the cursor to the leaf's nth entry. It returns false if there is none.
+// seekPosition moves the cursor to the leaf's nth object. It returns false if there is none.
 func (c *leafCursor) seekPosition(leaf *block, n int64) bool {
 	if n < 0 || n/restartInterval > int64(leaf.lastRestart()) {
 		return false
 	}
-	c.seek(leaf, int(n/restartInterval))
+	if leaf.hasMarkers {
+		c.seek(leaf, 0) // the positions of the restart points are unknown
+	} else {
+		c.seek(leaf, int(n/restartInterval))
+	}
 	for c.next() {
+		if leaf.hasMarkers && bytes.HasSuffix(c.key, []byte("/")) {
+			n++
+		}
 		if c.position > n {
 			return true
 		}
@@ -283,7 +298,8 @@ type block struct {
 	// records holds the entries of a leaf. They stay encoded, because most lookups need only one.
 	records []byte
 	// restarts holds the offsets in records of the restart points after the first.
-	restarts []byte
+	restarts   []byte
+	hasMarkers bool
 	// children holds the records of an inner block, and before[i] summarizes children[:i].
 	children []child
 	before   []Summary
@@ -307,10 +323,11 @@ func decodeBlock(stored []byte, offset int64) (*block, error) {
 		return nil, malformed(offset)
 	}
 	end := trailer - int(payload[trailer])*restartSize
-	b := &block{offset: offset, level: int(payload[trailer+1]), memory: len(stored)}
+	b := &block{offset: offset, level: int(payload[trailer+1] &^ markersFlag), memory: len(stored)}
 	if b.level == 0 {
 		b.records = payload[:end]
 		b.restarts = payload[end:trailer]
+		b.hasMarkers = payload[trailer+1]&markersFlag != 0
 		return b, nil
 	}
 	var total Summary

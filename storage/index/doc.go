@@ -27,4 +27,6 @@
 //
 // Every 16th entry of a leaf is a restart point, as in LevelDB: it has its whole key and time, so a
 // lookup can start decoding there. The leaf ends with the offsets of those after the first.
+//
+// The highest bit of a leaf's level is set if it has markers (see [Entry.IsMarker]).
 package index

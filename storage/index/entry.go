@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/bits"
+	"strings"
 
 	"github.com/zeebo/xxh3"
 )
@@ -19,6 +20,10 @@ type Entry struct {
 	ModTime int64 // in Unix milliseconds, or zero if unknown
 	Version string
 }
+
+// IsMarker reports whether e is a directory marker: an object whose key ends in a slash, and that only
+// says that the directory exists. A marker has no position and does not count as an object.
+func (e Entry) IsMarker() bool { return strings.HasSuffix(e.Key, "/") }
 
 // SameObject reports whether e and other have the same key and contents. It ignores their times.
 func (e Entry) SameObject(other Entry) bool {
@@ -60,6 +65,9 @@ func (e Entry) summary() Summary {
 	b = append(b, e.Key...)
 	b = append(b, e.Version...)
 	h := xxh3.Hash128(b)
+	if e.IsMarker() {
+		return Summary{Hash: [2]uint64{h.Lo, h.Hi}}
+	}
 	return Summary{Objects: 1, Bytes: e.Size, Hash: [2]uint64{h.Lo, h.Hi}}
 }
 

@@ -111,10 +111,47 @@ func TestRoundTrip(t *testing.T) {
 	}
 	var tiny []Entry // as many restart points as a leaf can have
 	for i := range 2000 {
-		tiny = append(tiny, Entry{Key: string(rune(1 + i))})
+		tiny = append(tiny, Entry{Key: string(rune('0' + i))})
 	}
 	for _, entries := range [][]Entry{nil, versions, tiny, samples(20_000)} {
 		checkView(t, viewOf(sourceOf(encode(t, entries))), entries)
+	}
+}
+
+func TestMarkersHaveNoPositions(t *testing.T) {
+	objects := samples(3000)
+	all := slices.Clone(objects)
+	for i, e := range objects {
+		// A few markers among the objects, and a run that fills several leaves.
+		count := map[int]int{0: 1, 17: 2, 1500: 2000, len(objects) - 1: 1}[i]
+		for j := range count {
+			all = append(all, Entry{Key: fmt.Sprintf("%s.%d/", e.Key, j), Version: "v"})
+		}
+	}
+	all = append(all, Entry{Key: "empty/"})
+	slices.SortFunc(all, func(a, b Entry) int { return strings.Compare(a.Key, b.Key) })
+	v := viewOf(sourceOf(encode(t, all)))
+
+	array, err := v.Array(t.Context())
+	require.NoError(t, err)
+	require.EqualValues(t, len(objects), array.Summary.Objects)
+	require.NotEqual(t, summarize(objects).Hash, array.Summary.Hash, "a marker makes another revision")
+	var positions []int64
+	for i := range objects {
+		positions = append(positions, int64(i))
+	}
+	byPosition, err := array.At(t.Context(), positions)
+	require.NoError(t, err)
+	require.Equal(t, objects, byPosition)
+
+	listed, err := collect(v.All(t.Context()))
+	require.NoError(t, err)
+	require.Equal(t, objects, listed)
+	listed, err = collect(v.WithMarkers().After("a").All(t.Context()))
+	require.NoError(t, err)
+	require.Equal(t, all, listed)
+	for change, err := range Diff(t.Context(), viewOf(sourceOf(encode(t, objects))), v) {
+		t.Fatal(change, err)
 	}
 }
 

@@ -22,6 +22,7 @@ type Part struct {
 // concurrent use. An operation reads only the indexes that answer for the keys it concerns.
 type View struct {
 	segments []segment // disjoint and in key order
+	markers  bool
 }
 
 // segment is a range of keys, [start, end), for which one index answers.
@@ -45,7 +46,7 @@ func NewView(parts ...Part) View {
 
 // between returns the view of the keys in [start, end).
 func (v View) between(start, end string) View {
-	var clipped View
+	clipped := View{markers: v.markers}
 	for _, s := range v.segments {
 		s.start = max(s.start, start)
 		s.end = min(s.end, end)
@@ -55,6 +56,9 @@ func (v View) between(start, end string) View {
 	}
 	return clipped
 }
+
+// WithMarkers returns a view whose All and Directory also yield markers.
+func (v View) WithMarkers() View { return View{segments: v.segments, markers: true} }
 
 // Prefix returns the view of the keys with a prefix.
 func (v View) Prefix(prefix string) View { return v.between(prefix, End(prefix)) }
@@ -112,11 +116,14 @@ func findAll(ctx context.Context, searches []search) error {
 	return nil
 }
 
-// All yields the entries in key order. An error ends the sequence.
+// All yields the entries other than markers in key order. An error ends the sequence.
 func (v View) All(ctx context.Context) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		for _, s := range v.segments {
 			for e, err := range s.reader.scan(ctx, s.start, s.end) {
+				if e.IsMarker() && !v.markers {
+					continue
+				}
 				if !yield(e, err) || err != nil {
 					return
 				}

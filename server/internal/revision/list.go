@@ -96,11 +96,14 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 				})
 				continue
 			}
-			if err := sorter.Add(index.Entry{Key: o.Key, Size: o.Size, ModTime: cache.ModTime(o), Version: o.Version}); err != nil {
+			e := index.Entry{Key: o.Key, Size: o.Size, ModTime: cache.ModTime(o), Version: o.Version}
+			if err := sorter.Add(e); err != nil {
 				return scratchError(err)
 			}
-			listed.Objects++
-			listed.Bytes += o.Size
+			if !e.IsMarker() {
+				listed.Objects++
+				listed.Bytes += o.Size
+			}
 		}
 		r.note(func(p *kvdv1.JobProgress) {
 			p.Objects += listed.Objects
