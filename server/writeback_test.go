@@ -488,7 +488,7 @@ func TestRotationLeavesNoTombstones(t *testing.T) {
 		var entries []client.Entry
 		var keys [][]byte
 		for i := range 1000 {
-			keys = append(keys, fmt.Appendf(nil, "step-%d/", i)) // directory markers need no files
+			keys = append(keys, fmt.Appendf(nil, "step-%d/", i))
 			entries = append(entries, client.Entry{Key: keys[i]})
 		}
 		for _, r := range slices.Concat(w.runs.PutMany(w.ctx, entries), w.runs.DeleteMany(w.ctx, keys)) {

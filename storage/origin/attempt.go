@@ -37,7 +37,7 @@ type operation struct {
 
 // request makes a request about one object.
 func (o *Origin) request(ctx context.Context, key string, call func(context.Context) error) error {
-	if err := CheckKey(key); err != nil {
+	if err := checkKeyOrMarker(key); err != nil {
 		return err
 	}
 	probe := func(ctx context.Context) error {

@@ -151,6 +151,9 @@ func (d *dirDriver) open(key string) (fd int, err error) {
 }
 
 func (d *dirDriver) Stat(ctx context.Context, key string) (Object, error) {
+	if IsMarker(key) {
+		return d.statMarker(ctx, key)
+	}
 	return call(ctx, d, func() (Object, error) {
 		// Opening the file makes an NFS client revalidate its cached attributes.
 		fd, err := d.open(key)

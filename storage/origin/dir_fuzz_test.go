@@ -53,7 +53,7 @@ func FuzzDir(f *testing.F) {
 		requireInside := func(key string) error {
 			_, data, err := o.ReadFirst(t.Context(), key, 100, allocate)
 			require.False(t, IsFault(err), "read %q: %v", key, err)
-			if err == nil {
+			if err == nil && !IsMarker(key) {
 				require.Contains(t, []string{"inside", "mounted"}, string(data), key)
 			}
 			return err

@@ -123,6 +123,7 @@ func (w *walker) enter(ctx context.Context, dir string) error {
 		return nil // a cycle of symbolic links
 	}
 	var children []Object
+	empty := true
 	for {
 		if err := ctx.Err(); err != nil {
 			return err
@@ -134,10 +135,14 @@ func (w *walker) enter(ctx context.Context, dir string) error {
 		if err != nil {
 			return classifyFileError(err)
 		}
+		empty = false
 		if children, err = w.appendChildren(children, f, dir, names); err != nil {
 			return err
 		}
 		w.progress()
+	}
+	if empty && dir != "" && strings.HasPrefix(dir, w.query.Prefix) {
+		children = []Object{dirMarker(dir, info)}
 	}
 	slices.SortFunc(children, func(a, b Object) int { return strings.Compare(a.Key, b.Key) })
 	w.levels = append(w.levels, level{info, children})

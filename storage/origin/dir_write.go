@@ -118,6 +118,10 @@ func settle(root *os.Root, key string) error {
 }
 
 func (d *dirDriver) Inspect(ctx context.Context, key string) (Object, string, error) {
+	if IsMarker(key) {
+		obj, err := d.statMarker(ctx, key)
+		return obj, "", err
+	}
 	type inspection struct {
 		object  Object
 		writeID string
@@ -226,6 +230,9 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 }
 
 func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, error) {
+	if IsMarker(w.Key) {
+		return d.putMarker(ctx, w.Key)
+	}
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
 		id := rand.Text()
 		f, err := createStaged(root, id)
@@ -242,6 +249,9 @@ func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, er
 }
 
 func (d *dirDriver) Delete(ctx context.Context, key, version string) error {
+	if IsMarker(key) {
+		return d.deleteMarker(ctx, key)
+	}
 	_, err := inRoot(ctx, d, func(root *os.Root) (struct{}, error) {
 		if err := d.checkVersion(root, key, version); err != nil {
 			return struct{}{}, err
@@ -258,11 +268,11 @@ func (d *dirDriver) Delete(ctx context.Context, key, version string) error {
 	return err
 }
 
-// removeEmptyAncestors makes a directory disappear with its last object, as it does in a bucket.
+// removeEmptyAncestors makes a directory disappear with its last object or marker, as in a bucket.
 func removeEmptyAncestors(root *os.Root, key string) {
 	for dir := path.Dir(key); dir != "." && dir != StagingDir; dir = path.Dir(dir) {
 		info, err := root.Lstat(dir)
-		if err != nil || !info.IsDir() || root.Remove(dir) != nil {
+		if err != nil || !info.IsDir() || isMarked(root, dir) || root.Remove(dir) != nil {
 			return
 		}
 	}

@@ -108,7 +108,7 @@ func (o *Origin) Stat(ctx context.Context, key string) (Object, error) {
 		obj, err = o.driver.Stat(ctx, key)
 		return err
 	})
-	return obj, o.wrap("stat", key, err)
+	return obj.withoutMarkerData(), o.wrap("stat", key, err)
 }
 
 // ReadAt is like ReadRange with the buffer p.
@@ -139,6 +139,10 @@ func (o *Origin) ReadRange(ctx context.Context, obj Object, off int64, n int, al
 // if it is shorter. n must be positive. Unlike Stat followed by ReadAt, it takes one request. It calls
 // alloc at most once, for a buffer of the given size.
 func (o *Origin) ReadFirst(ctx context.Context, key string, n int, alloc func(size int) []byte) (Object, []byte, error) {
+	if IsMarker(key) {
+		obj, err := o.Stat(ctx, key)
+		return obj, nil, err
+	}
 	var t *transfer
 	var data []byte
 	err := o.request(ctx, key, func(ctx context.Context) error {
@@ -212,8 +216,8 @@ func (t *transfer) fill(ctx context.Context, body io.Reader) error {
 }
 
 // List yields the objects whose keys have the given prefix and are greater than after, in byte order
-// if the store keeps that order. It requests each page only when it is needed. It skips directory
-// markers, and sets Err for the other objects with invalid keys. An error ends the sequence.
+// if the store keeps that order. It requests each page only when it is needed. It includes
+// directory markers, and sets Err for the objects with invalid keys. An error ends the sequence.
 func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return o.list(ctx, Query{Prefix: prefix, After: after})
 }
@@ -258,16 +262,14 @@ func (o *Origin) checkEntry(obj Object) (Object, bool) {
 	if isHidden(obj.Key) {
 		return Object{}, false
 	}
-	if obj.IsDir {
-		obj.Err = CheckKey(strings.TrimSuffix(obj.Key, "/"))
-	} else if obj.Err == nil {
-		if strings.HasSuffix(obj.Key, "/") {
-			return Object{}, false
-		}
-		obj.Err = CheckKey(obj.Key)
+	if obj.Err == nil {
+		obj.Err = checkKeyOrMarker(obj.Key)
+	}
+	if obj.Err != nil && !obj.IsDir && IsMarker(obj.Key) {
+		return Object{}, false // no data is missed
 	}
 	obj.Err = o.wrap("list", obj.Key, obj.Err)
-	return obj, true
+	return obj.withoutMarkerData(), true
 }
 
 // Check verifies that the origin exists and can be listed, and that an object can be read if it
@@ -286,6 +288,7 @@ func (o *Origin) Check(ctx context.Context) error {
 			case err != nil || obj.Err != nil:
 			case obj.IsDir:
 				subdirectory = obj.Key
+			case IsMarker(obj.Key):
 			default:
 				_, _, readErr = o.ReadFirst(ctx, obj.Key, 1, func(size int) []byte { return make([]byte, size) })
 				if !errors.Is(readErr, ErrDenied) && IsFault(readErr) {

@@ -186,7 +186,7 @@ func (o *Origin) inspect(ctx context.Context, key string) (obj Object, writeID s
 // origin already has the result of w, it succeeds without writing, so it can be repeated after
 // [ErrUncertain] or a crash.
 func (o *Origin) Put(ctx context.Context, w Write, data []byte) (Object, error) {
-	if err := CheckWriteKey(w.Key); err != nil {
+	if err := CheckWriteKey(strings.TrimSuffix(w.Key, "/")); err != nil {
 		return Object{}, o.wrap("write", w.Key, err)
 	}
 	obj, err := o.put(ctx, w, data)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -325,10 +324,8 @@ func (t *task) publish(ctx context.Context) error {
 		return err // an earlier try has finished without learning so
 	}
 	t.change = c // an operator may have removed its condition
-	// Directory markers stay in the cluster: listings of an origin omit them, and a file system has no
-	// place for them.
-	if strings.HasSuffix(t.key(), "/") {
-		return t.finish(ctx, "")
+	if origin.IsMarker(t.key()) {
+		return t.publishMarker(ctx)
 	}
 	if err := t.checkSettled(); err != nil {
 		return err

@@ -1,0 +1,17 @@
+package origin
+
+import "strings"
+
+// IsMarker reports whether a key is that of a directory marker: an object that only says that the
+// directory exists. In a file system, an empty directory is its own marker.
+func IsMarker(key string) bool { return strings.HasSuffix(key, "/") }
+
+func checkKeyOrMarker(key string) error { return CheckKey(strings.TrimSuffix(key, "/")) }
+
+// withoutMarkerData hides the placeholder text that some tools store in markers.
+func (obj Object) withoutMarkerData() Object {
+	if IsMarker(obj.Key) {
+		obj.Size = 0
+	}
+	return obj
+}
