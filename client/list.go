@@ -38,6 +38,9 @@ const (
 //
 // If the namespace [Client.WritesBack], List shows its writes and deletes on top of the current revision,
 // or of the origin itself if the prefix is not listed. It then creates no revision and is no snapshot.
+//
+// An origin's directory markers, which are empty objects whose keys end in a slash, are listed only with
+// a Delimiter or if the namespace writes back, and never by a view from [Client.At].
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
 	o.consistency = cmp.Or(o.consistency, c.cfg.Consistency)
@@ -49,6 +52,19 @@ func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) it
 			yield(Item{}, err)
 		}
 	}
+}
+
+// CacheListings returns a view of a cache namespace that remembers what the origin had in the directories
+// that it has listed lately: the first 1000 items of each prefix that ends in a slash. It reuses a
+// listing for maxAge. While the origin is unavailable, it uses older ones instead of waiting, also to tell
+// whether a key exists.
+//
+// The view may thus miss changes that were made directly in the origin. It never misses a write to the
+// namespace or a refresh. It shares c's connections, so close only c.
+func (c *Client) CacheListings(maxAge time.Duration) *Client {
+	view := *c
+	view.objects = c.objects.CacheListings(maxAge)
+	return &view
 }
 
 // list passes items to yield until that returns false.

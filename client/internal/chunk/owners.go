@@ -50,6 +50,9 @@ func (r *Reader) callOwners(ctx context.Context, parts []part, maxBytes int, cal
 		var backOff error
 		pending = slices.DeleteFunc(pending, func(p *part) bool {
 			next := r.nextStep(p, min(len(nodes), maxOwners))
+			if next == retryLater && errors.Is(p.err, conn.ErrOriginUnavailable) && session.FailsFast(ctx) {
+				next = finish
+			}
 			if next == retryLater {
 				backOff = p.err
 			}

@@ -114,7 +114,7 @@ func (f *writableFinder) revalidate(ctx context.Context, keys ...[]byte) error {
 		return nil
 	}
 	for _, key := range keys {
-		if f.cluster.CheckKey(key) != nil || !inOrigin(key) {
+		if f.cluster.CheckKey(key) != nil {
 			continue
 		}
 		if err := f.revalidateRecord(ctx, key); err != nil {
@@ -123,9 +123,6 @@ func (f *writableFinder) revalidate(ctx context.Context, keys ...[]byte) error {
 	}
 	return nil
 }
-
-// inOrigin reports whether the origin gets a written key. It does not get directory markers.
-func inOrigin(key []byte) bool { return !bytes.HasSuffix(key, []byte("/")) }
 
 func (f *writableFinder) revalidateRecord(ctx context.Context, key []byte) error {
 	follower := f.origin.follower
@@ -163,8 +160,16 @@ func (f *writableFinder) compareWithOrigin(ctx context.Context, key []byte, vers
 		return false, err
 	}
 	current := []chunk.Unlisted{{Key: key}}
+	// Like a cached listing, the record stands in for the origin during an outage.
+	tolerant := f.origin.seen != nil
+	if tolerant {
+		ctx = session.FailFast(ctx)
+	}
 	f.origin.revalidate(ctx, current, head.Invalidations, false)
-	if err := current[0].Err; err != nil && !errors.Is(err, conn.ErrNotFound) {
+	switch err := current[0].Err; {
+	case tolerant && errors.Is(err, conn.ErrOriginUnavailable):
+		return false, nil
+	case err != nil && !errors.Is(err, conn.ErrNotFound):
 		return false, err
 	}
 	results, err := f.reconcile(ctx, &kvdv1.ReconcileRequest_Key{Key: key, Version: version, OriginVersion: []byte(current[0].Version)})
@@ -215,7 +220,7 @@ func (p originPage) find(key []byte) (Item, bool) {
 // withoutOutdated removes the items of an overlay that the next page of the origin's listing
 // contradicts, along with their records. It does nothing unless reads follow the origin.
 func (f *writableFinder) withoutOutdated(ctx context.Context, q Query, written []overlayItem, page originPage) ([]overlayItem, error) {
-	if f.origin.follower == nil {
+	if f.origin.follower == nil || *q.recalled {
 		return written, nil
 	}
 	var clean []*kvdv1.ReconcileRequest_Key
@@ -227,7 +232,7 @@ func (f *writableFinder) withoutOutdated(ctx context.Context, q Query, written [
 		case it.compared:
 		case it.IsPrefix && !it.deleted && !found:
 			it.deleted, err = f.isEmpty(ctx, q, it.Key) // which compares the keys below it
-		case !it.IsPrefix && !it.Dirty && inOrigin(it.Key):
+		case !it.IsPrefix && !it.Dirty:
 			clean = append(clean, &kvdv1.ReconcileRequest_Key{Key: it.Key, Version: it.Version, OriginVersion: listed.originVersion})
 		}
 		if err != nil {

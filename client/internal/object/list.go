@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -33,6 +34,10 @@ type Query struct {
 	Stale bool // any replica may answer
 	// Skipped, if not nil, is increased by the number of an origin's names that are not valid keys.
 	Skipped *int64
+
+	markers bool // include an origin's directory markers
+	// recalled, if not nil, is set before items are yielded that the origin could not confirm.
+	recalled *bool
 }
 
 func (q Query) pageSize() int { return min(cmp.Or(q.Limit, listPageSize), listPageSize) }
@@ -70,6 +75,9 @@ type Item struct {
 
 	originVersion []byte // set by a listing of the origin itself
 }
+
+// isMarker reports whether the item is a directory marker.
+func (it Item) isMarker() bool { return !it.IsPrefix && bytes.HasSuffix(it.Key, []byte("/")) }
 
 // Pages is a listing: a sequence of pages of items in key order, which ends after the first error.
 type Pages = iter.Seq2[[]Item, error]
@@ -111,6 +119,8 @@ func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRe
 }
 
 func (f *originFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
+	// Markers are for those who browse directories. They are not part of a dataset.
+	q.markers = f.fixed == nil && len(q.Delimiter) > 0
 	short := len(q.Delimiter) > 0 || (q.Limit > 0 && q.Limit < minRecordedLimit)
 	if f.follower != nil || (f.fixed == nil && short) {
 		return f.listCurrent(ctx, q, yield)
@@ -134,7 +144,7 @@ func (f *originFinder) listCurrent(ctx context.Context, q Query, yield func([]It
 	if f.reads(head, string(q.Prefix)) {
 		return f.listRevision(ctx, head.Snapshot, q, yield)
 	}
-	return f.browse(ctx, q, yield)
+	return f.listUnlisted(ctx, q, head.Invalidations, yield)
 }
 
 // listed returns the revision from which to list a prefix, and first lists the origin if necessary.
@@ -173,6 +183,9 @@ func (f *originFinder) listRevision(ctx context.Context, snapshot *revision.Snap
 	var page []Item
 	stopped := false
 	err := snapshot.Read(ctx, func(view index.View) error {
+		if q.markers {
+			view = view.WithMarkers()
+		}
 		for e, err := range view.After(last).Directory(ctx, prefix, string(q.Delimiter)) {
 			if err != nil {
 				return err
@@ -208,8 +221,40 @@ func (f *originFinder) item(e index.Entry) Item {
 	return Item{Key: key, Version: r.Version, Size: e.Size, ModTime: e.ModTime, ETag: r.Manifest.ETag(), Handle: r.Manifest.Encode()}
 }
 
-// browse streams the origin's own listing. If the node fails, another continues after the last key.
+// browse streams the origin's own listing.
 func (f *originFinder) browse(ctx context.Context, q Query, yield func([]Item) bool) error {
+	for {
+		listed := 0
+		omitted := 0
+		more := true
+		err := f.browseWithMarkers(ctx, q, func(page []Item) bool {
+			if len(page) > 0 {
+				q.StartAfter = bytes.Clone(page[len(page)-1].Key)
+			}
+			listed += len(page)
+			wanted := q.filter(page)
+			omitted += len(page) - len(wanted)
+			more = yield(wanted)
+			return more
+		})
+		// Markers count toward the node's limit.
+		if err != nil || !more || listed != q.Limit || omitted == 0 {
+			return err
+		}
+	}
+}
+
+// filter removes from a page the markers that q does not ask for.
+func (q Query) filter(page []Item) []Item {
+	if q.markers {
+		return page
+	}
+	return slices.DeleteFunc(page, Item.isMarker)
+}
+
+// browseWithMarkers asks a node for the origin's listing. If the node fails, another continues after the
+// last key.
+func (f *originFinder) browseWithMarkers(ctx context.Context, q Query, yield func([]Item) bool) error {
 	req := &kvdv1.ListRequest{
 		NamespaceId: f.cluster.Namespace().ID, Prefix: q.Prefix, StartAfter: q.StartAfter, Delimiter: q.Delimiter,
 	}

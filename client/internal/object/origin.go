@@ -20,6 +20,7 @@ type originFinder struct {
 	revisions *revision.Store
 	fixed     *revision.Snapshot // nil to follow the head
 	follower  *follower          // nil unless reads follow the origin; see follow.go
+	seen      *listingCache      // may be nil
 }
 
 // head returns the state in which to look up keys.
@@ -101,11 +102,7 @@ func (f *originFinder) find(ctx context.Context, keys [][]byte, results []read.R
 	if len(unlisted) == 0 {
 		return
 	}
-	if f.follower != nil {
-		f.describeRecent(ctx, unlisted, head.Invalidations, willRead)
-	} else {
-		f.chunks.Describe(ctx, unlisted, head.Invalidations, willRead)
-	}
+	f.describeUnlisted(ctx, unlisted, head.Invalidations, willRead)
 	for j, u := range unlisted {
 		r := &results[positions[j]]
 		r.Err = u.Err

@@ -34,8 +34,7 @@ func (f *writableFinder) consultOrigin(key []byte, r *read.Result) bool {
 		*r = read.Result{Err: conn.ErrNotFound}
 		return false
 	}
-	isDirectoryMarker := bytes.HasSuffix(key, []byte("/")) // these exist only in the cluster
-	return errors.Is(r.Err, conn.ErrNotFound) && !isDirectoryMarker
+	return errors.Is(r.Err, conn.ErrNotFound)
 }
 
 func (f *writableFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
@@ -198,7 +197,9 @@ func (f *writableFinder) merge(ctx context.Context, q Query, written overlay, yi
 		pending = pending[1:]
 	}
 	more = true
+	q.recalled = new(bool)
 	below := q
+	below.markers = true // as for written keys, so that a directory can be moved or removed entirely
 	if q.Limit > 0 && len(pending) > 0 {
 		below.Limit = 0 // written keys may hide any number of items
 	}

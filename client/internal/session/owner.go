@@ -83,6 +83,17 @@ func (n *Node) CallCache(ctx context.Context, f func(*conn.CacheCall) error) err
 	return err
 }
 
+type failFastKey struct{}
+
+// FailFast returns a context whose requests do not wait for the end of an outage of the origin. It is for
+// callers that have another answer.
+func FailFast(ctx context.Context) context.Context {
+	return context.WithValue(ctx, failFastKey{}, true)
+}
+
+// FailsFast reports whether ctx comes from FailFast.
+func FailsFast(ctx context.Context) bool { return ctx.Value(failFastKey{}) != nil }
+
 // maxOriginOwners is the number of nodes that CallOwner asks if they cannot use the origin.
 const maxOriginOwners = 3
 
@@ -112,6 +123,9 @@ func (c *Cluster) CallOwner(ctx context.Context, op string, name []byte, f func(
 			}
 			if !recoverable {
 				return fmt.Errorf("%s: %w", op, err)
+			}
+			if FailsFast(ctx) {
+				return fmt.Errorf("%s: %w", op, outage)
 			}
 		case !c.NodeFailed(err):
 			return fmt.Errorf("%s: %w", op, err)
