@@ -57,6 +57,24 @@ def test_fsspec_sees_writes_on_top_of_a_revision(runs, write, origin, key):
     assert sorted(path.name for path in (origin / key / "d").iterdir()) == ["kept", "new"]
 
 
+def test_fsspec_treats_markers_as_directories(runs, origin, key):
+    for name in "run/empty", "run/other", "run/sub/deep":
+        (origin / key / name).mkdir(parents=True)
+    runs.put("run/model", b"1")
+    fs = fsspec.filesystem("kvd")
+    root = runs.namespace
+    assert fs.isdir(f"{root}/run/empty")
+    assert fs.ls(f"{root}/run/empty") == []
+    assert fs.find(root) == [f"{root}/run/model"]
+
+    fs.rmdir(f"{root}/run/other")
+    fs.mv(f"{root}/run", f"{root}/moved", recursive=True)
+    assert [info.key for info in runs.list()] == ["moved/empty/", "moved/model", "moved/sub/deep/"]
+    fs.rm(f"{root}/moved", recursive=True)
+    runs.flush()
+    assert [path.name for path in (origin / key).iterdir() if not path.name.startswith(".kvd-")] == []
+
+
 def test_fsspec_keeps_the_order_of_writes(runs, monkeypatch):
     fs, root, calls = fsspec.filesystem("kvd"), runs.namespace, []
     for name in "b", "a", ".metadata":

@@ -143,7 +143,9 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         try:
             return _details(path, client.stat(key))
         except NotFoundError:
-            if path not in self._empty_directories and not any(client.list(key + "/", limit=1)):
+            if path in self._empty_directories:
+                return _directory(path)
+            if not any(client.list(key + "/", delimiter="/", limit=1)):
                 raise
         return _directory(path)
 
@@ -230,6 +232,9 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if self.ls(path):
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
         self._empty_directories.discard(self._strip_protocol(path))
+        with self._resolve(path) as (client, key):
+            if key and any(client.list(key + "/", delimiter="/", limit=1)):  # its marker
+                client.delete(key + "/")
 
     def _file_created(self, path: str) -> None:
         self._empty_directories.difference_update(_ancestors(path))
@@ -247,6 +252,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         for entry in entries:
             if entry["type"] == "file" or entry["name"] not in found:  # a file hides a directory
                 found[entry["name"]] = entry
+        found.pop(root, None)  # its marker
         return found
 
     def ls(self, path: str, detail: bool = False, **_: Any) -> list[Any]:
@@ -609,10 +615,12 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """Move files so that the origin never has a marker without the files written before it."""
         namespace = next(iter(targets)).partition("/")[0]
         with self._resolve(namespace) as (client, _):
-            files = _oldest_first(client, [source.partition("/")[2] for source in targets])
+            keys = [source.partition("/")[2] for source in targets]
+            files = _oldest_first(client, keys + [key + "/" for key in keys])
             for file in files:
-                target = targets[f"{namespace}/{file.key}"]
-                client.copy(file.key, self._key(target))
+                target = targets[f"{namespace}/{file.key.removesuffix('/')}"]
+                marker = "/" if file.key.endswith("/") else ""
+                client.copy(file.key, self._key(target) + marker)
                 self._file_created(target)
             for file in reversed(files):
                 with contextlib.suppress(ConflictError):  # keep a source that was overwritten
@@ -678,10 +686,12 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         paths = self.expand_path(path, recursive=recursive, maxdepth=maxdepth)
         if len(paths) == 1 and not recursive:
             return self.rm_file(paths[0])
-        self._delete(paths)
+        self._delete(paths, markers=recursive)
 
-    def _delete(self, paths: Collection[str]) -> None:
+    def _delete(self, paths: Collection[str], markers: bool = False) -> None:
         for namespace, keys in _by_namespace(paths):
+            if markers:  # of those paths that are directories
+                keys.extend([key + "/" for key in keys])
             with self._resolve(namespace) as (client, _):
                 if client._pool.writes_back and len(keys) > 1:
                     for file in reversed(_oldest_first(client, keys)):
@@ -750,7 +760,7 @@ def _raise_unless_missing(error: OSError) -> None:
 def _details(path: str, info: Info) -> Details:
     """Describe an entry of the namespace that `path` is in."""
     name = f"{path.partition('/')[0]}/{info.key}"
-    if info.is_prefix:
+    if info.is_prefix or (info.key.endswith("/") and not info.size):
         return _directory(name.rstrip("/"))
     details = {
         "name": name,
