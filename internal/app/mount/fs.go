@@ -105,12 +105,24 @@ func (fs *fileSystem) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, 
 	if err != nil {
 		return fs.status("look up a name", l.parent, err)
 	}
+	known := fs.inodes.at(l)
 	if n := fs.inodes.observe(l, found, started); n != nil {
+		if n != known {
+			fs.prepareForOutage(n)
+		}
 		fs.fillEntry(out, n)
 	} else {
 		out.SetEntryTimeout(fs.absentTTL) // a node ID of zero means that the name does not exist
 	}
 	return fuse.OK
+}
+
+// prepareForOutage fetches the attributes of a directory that a job may write to. The listings stay in
+// the client's cache, so that a later stat, as made by os.makedirs, need not wait for the origin.
+func (fs *fileSystem) prepareForOutage(n *inode) {
+	if fs.cfg.Client.WritesBack() && !fs.cfg.ReadOnly && !fs.cfg.WriteThrough {
+		_ = fs.refreshAttr(n) // a stat tries again
+	}
 }
 
 // find returns what the cluster has under a name, or nil.

@@ -27,6 +27,10 @@ const checkTimeout = time.Minute
 // commitTimeout bounds the last commits of a process.
 const commitTimeout = 10 * time.Second
 
+// listingTTL is how long a listing of the origin is reused. It lets the lookup of a directory, its time
+// and its entries share one request.
+const listingTTL = time.Second
+
 // Config configures a mount. All fields are required unless they say otherwise.
 type Config struct {
 	// Client selects the namespace. If it is a view of a revision, the mount never changes, and the
@@ -88,6 +92,9 @@ type Mount struct {
 func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	cfg.TTL = cmp.Or(cfg.TTL, DefaultTTL(cfg.Client.Writable()))
 	cfg.ReadOnly = cfg.ReadOnly || !cfg.Client.Writable() || cfg.Client.Revision() != ""
+	if !cfg.WriteThrough { // otherwise other hosts write directly to the origin
+		cfg.Client = cfg.Client.CacheListings(min(cfg.TTL, listingTTL))
+	}
 	fs := newFileSystem(cfg)
 	if !session.resumed {
 		if err := fs.check(point); err != nil {
@@ -140,6 +147,7 @@ func (fs *fileSystem) check(point Point) error {
 	if fs.cfg.ReadOnly {
 		return nil
 	}
+	fs.prepareForOutage(fs.inodes.get(rootID))
 	if point.Covers(fs.cfg.StagingDir) {
 		return fmt.Errorf("use the staging directory: %s is inside the mount point; choose another with --staging-dir", fs.cfg.StagingDir)
 	}

@@ -227,8 +227,10 @@ func (t tree) holdsOnly(dir, key string) (bool, error) {
 func (t tree) mark(dir string) error {
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err := t.client.Put(ctx, []byte(dir), nil, client.IfUnchanged(0))
-	return err
+	return t.change(dir, func() error {
+		_, err := t.client.Put(ctx, []byte(dir), nil, client.IfUnchanged(0))
+		return err
+	})
 }
 
 // remove deletes a key, and reports whether it existed.
@@ -247,7 +249,7 @@ func (t tree) remove(key string) (found bool, err error) {
 
 // writeLink stores a symbolic link. It returns client.ErrConflict if there is one already.
 func (t tree) writeLink(key, target string) (attr, error) {
-	w, err := t.create(key, false, client.IfAbsent())
+	w, err := t.create(key, false, client.IfUnchanged(0))
 	if err != nil {
 		return attr{}, err
 	}

@@ -5,6 +5,7 @@ package mount
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -160,4 +161,106 @@ func TestSymbolicLinks(t *testing.T) {
 
 	require.ErrorIs(t, os.WriteFile(m.path("x.rclonelink"), nil, 0o644), syscall.EINVAL)
 	require.ErrorIs(t, syscall.Rename(m.path("f"), m.path("x.rclonelink")), syscall.EINVAL)
+}
+
+func TestMarkersOfOtherTools(t *testing.T) {
+	for _, refreshed := range []bool{false, true} {
+		t.Run(fmt.Sprint("refreshed=", refreshed), func(t *testing.T) {
+			b := newBucketFixture(t, "keep", "old/", "old/empty/", "run/", "run/empty/", "run/model", "run/sub/deep/")
+			b.Put("old/", []byte("placeholder"))
+			ns := b.namespace()
+			refresh := func() {
+				if refreshed {
+					_, err := ns.Refresh(t.Context(), nil, client.RefreshOptions{})
+					require.NoError(t, err)
+				}
+			}
+			refresh()
+			const all = "keep f\nold d\nold/empty d\nrun d\nrun/empty d\nrun/model f\nrun/sub d\nrun/sub/deep d\n"
+			m := ns.mount("--ttl=1ns")
+			require.Equal(t, all, describeTree(t, m.dir))
+			readOnly := b.cluster.namespace(t, admin.NamespaceSpec{Origin: "s3"})
+			require.Equal(t, all, describeTree(t, readOnly.mount("--ttl=1ns").dir))
+			require.Equal(t, []string{"keep", "run/model"}, readOnly.keys(), "markers are not samples")
+
+			shell(t, m.dir, "rmdir run/empty; test ! -e run/empty; rm -rf run; mv old new; mkdir made")
+			require.Equal(t, []string{"keep", "made/", "new/", "new/empty/"}, b.flushed(ns))
+			refresh()
+			const rest = "keep f\nmade d\nnew d\nnew/empty d\n"
+			require.Equal(t, rest, describeTree(t, m.dir))
+			require.Equal(t, rest, describeTree(t, b.namespace().mount().dir))
+		})
+	}
+}
+
+func TestEmptyDirectoriesOfAFileSystem(t *testing.T) {
+	c := sharedCluster(t)
+	origin := filepath.Join(c.origin, "empty-directories")
+	shell(t, c.origin, "mkdir empty-directories; cd empty-directories; mkdir -p a/b/c d e f; touch e/file f/file")
+	ns := c.namespace(t, admin.NamespaceSpec{Origin: "files/empty-directories", Writable: true})
+	m := ns.mount()
+	require.Equal(t, "a d\na/b d\na/b/c d\nd d\ne d\ne/file f\nf d\nf/file f\n", describeTree(t, m.dir))
+
+	shell(t, m.dir, "rmdir a/b/c d; rm e/file; rm -r f; touch f; mkdir g")
+	require.NoError(t, ns.Flush(t.Context(), nil, nil))
+	shell(t, origin, "rm -r .kvd-*")
+	require.Equal(t, "a d\na/b d\ne d\nf f\ng d\n", describeTree(t, origin))
+}
+
+func TestSaveAndReadBackDuringAnOutage(t *testing.T) {
+	b := newBucketFixture(t, "ckpt/step-1/model", "data/sample")
+	ns := b.namespace()
+	m := ns.mount("--ttl=1ns", "--timeout=15s")
+	other := ns.mount("--ttl=1ns", "--timeout=15s")
+	shell(t, m.dir, "mkdir r; echo 1 >r/ck1; cat ckpt/step-1/model")
+	b.flushed(ns)
+
+	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+	require.Equal(t, "1\n", readFile(t, m.path("r/ck1")))
+	require.Equal(t, "1\n", readFile(t, other.path("r/ck1")))
+	require.Equal(t, "2\nstep-2\nlatest\n", shell(t, m.dir, `
+		test -d ckpt; mkdir -p ckpt/tmp/shards; (set -C; echo 2 >ckpt/tmp/model); mv ckpt/tmp ckpt/step-2
+		ln -s step-2 ckpt/latest; rm -r ckpt/step-1; cat ckpt/latest/model; ls -r ckpt`))
+
+	// What a mount has never seen is unknown, not missing, so the call waits.
+	found := make(chan error)
+	go func() {
+		_, err := os.Stat(m.path("data/sample"))
+		found <- err
+	}()
+	time.Sleep(500 * time.Millisecond)
+	b.server.SetFaults(s3test.Faults{})
+	require.NoError(t, <-found)
+	require.Equal(t, []string{
+		"ckpt/latest.rclonelink", "ckpt/step-2/model", "ckpt/step-2/shards/", "data/sample", "r/ck1",
+	}, b.flushed(ns))
+}
+
+func TestURLMountSavesDuringAnOutage(t *testing.T) {
+	b := newBucket(t)
+	b.Put("ckpt/step-1/model", []byte("1"))
+	m := b.mount("", "--writable", "--write-back", "--timeout=15s")
+	shell(t, m.dir, "mkdir ckpt/step-2; echo 2 >ckpt/step-2/model")
+	out, err := m.kvctl("flush")
+	require.NoError(t, err, out)
+
+	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+	outlastTTL()
+	require.Equal(t, "2\n3\nckpt/step-1 ckpt/step-2 ckpt/step-3\n",
+		shell(t, m.dir, "mkdir ckpt/step-3; echo 3 >ckpt/step-3/model; cat ckpt/step-{2,3}/model; echo ckpt/*"))
+	b.server.SetFaults(s3test.Faults{})
+}
+
+func TestWalkListsEachDirectoryOnce(t *testing.T) {
+	const directories = 20
+	var keys []string
+	for i := range directories {
+		keys = append(keys, fmt.Sprintf("%d/sample", i))
+	}
+	b := newBucketFixture(t, keys...)
+	m := b.cluster.namespace(t, admin.NamespaceSpec{Origin: "s3"}).mount()
+	before := b.server.Counts().Lists
+	shell(t, m.dir, "find . -printf '%T@'")
+	// Without sharing, the time of each directory would take a request of its own.
+	require.Less(t, int(b.server.Counts().Lists-before), 2*directories)
 }

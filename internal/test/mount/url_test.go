@@ -97,6 +97,7 @@ func TestURLMountFollowsTheBucket(t *testing.T) {
 
 	// A listing overrides what the mount may still believe.
 	b.Put("changed", []byte("newest"))
+	time.Sleep(time.Second) // for which a read-only mount reuses a listing
 	require.Equal(t, "newest", shell(t, m.dir, "ls -l >/dev/null; cat changed"))
 }
 
@@ -111,7 +112,9 @@ func TestURLMountsTakeTurns(t *testing.T) {
 	b.server.SetFaults(s3test.Faults{})
 
 	shell(t, second.dir, "mkdir step-2; echo 2 >step-2/model; echo 2 >latest; echo 2 >tmp; rm -r step-1; echo 2 >>log")
+	shell(t, second.dir, "mkdir empty; ln -s step-2 link")
 	outlastTTL()
+	require.Equal(t, "2\n", shell(t, first.dir, "cat link/model; rm link; rmdir empty"))
 	require.Equal(t, "latest log step-2 tmp\n2\n2\n1\n2\n", shell(t, first.dir, "echo *; cat latest tmp log"))
 
 	shell(t, first.dir, "echo 3 >latest")

@@ -47,7 +47,11 @@ func TestCheckpointDuringAnOutage(t *testing.T) {
 	require.NoError(t, err)
 	m := ns.mount("--timeout=10s")
 	var changed []string
-	bucket.Watch(func(key string) { changed = append(changed, key) })
+	bucket.Watch(func(key string) {
+		if key != "tmp/" { // the marker is uploaded only if it still exists by its turn
+			changed = append(changed, key)
+		}
+	})
 
 	origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
 	shell(t, m.dir, "mkdir tmp; echo 1 >tmp/shard; echo 2 >tmp/.done; mv tmp 1; ls 1")

@@ -6,6 +6,7 @@ is a generator that writes its files, receives the path under which to read them
 
 import os
 import sys
+import time
 import traceback
 from pathlib import Path
 
@@ -89,6 +90,24 @@ def trainer(out):
     yield names, [model.lm_head.weight.detach().numpy() for model in models]
 
 
+def resumed_trainer(out):
+    """The Trainer deletes the checkpoints whose directories have the oldest times."""
+    config = transformers.GPT2Config(n_layer=1, n_head=1, n_embd=8, vocab_size=32, n_positions=8)
+    samples = [{"input_ids": torch.arange(i, i + 8), "labels": torch.arange(i, i + 8)} for i in range(8)]
+
+    def train(directory, steps, resume):
+        arguments = transformers.TrainingArguments(
+            directory, max_steps=steps, save_steps=1, save_total_limit=3, use_cpu=True, report_to=[], disable_tqdm=True
+        )
+        transformers.Trainer(transformers.GPT2LMHeadModel(config), arguments, train_dataset=samples).train(resume)
+
+    train(out, 10, resume=False)  # by name, checkpoint-10 comes before checkpoint-8
+    time.sleep(1)  # the Trainer ignores times that are all within a second
+    path = yield
+    train(path, 11, resume=True)
+    yield sorted(os.listdir(path))
+
+
 class Regression(lightning.LightningModule):
     def __init__(self):
         super().__init__()
@@ -147,7 +166,8 @@ def run(program, write_root, read_root):
 def main():
     local, write, read = map(Path, sys.argv[1:])
     failed = []
-    for program in image_folder, numpy_files, hdf5, tensors, trainer, lightning_checkpoints, tables, lit_data:
+    programs = image_folder, numpy_files, hdf5, tensors, trainer, resumed_trainer, lightning_checkpoints, tables, lit_data
+    for program in programs:
         try:
             expected = run(program, local, local)
             np.testing.assert_equal(run(program, write, read), expected)
