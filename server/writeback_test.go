@@ -177,7 +177,7 @@ func TestWriteBack(t *testing.T) {
 	require.EqualValues(t, 2, w.parts.Load(), "the rename sent no bytes")
 	require.Equal(t, []string{"empty/", "latest", "step-1/model", "step-1/parts"}, w.names(""))
 
-	// Eviction changes where a value is read from, and nothing else.
+	// Eviction changes where a value is read from, and nothing else. A refresh changes nothing.
 	w.requireValue("latest", []byte("1"))
 	before := w.info("latest")
 	require.False(t, before.Dirty)
@@ -191,6 +191,8 @@ func TestWriteBack(t *testing.T) {
 		m, _ := w.record("latest")
 		return m.Cached()
 	})
+	_, err = w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+	require.NoError(t, err)
 	after := w.info("latest")
 	after.Digest = before.Digest
 	require.Equal(t, before, after)

@@ -26,6 +26,9 @@ const (
 	// minUnlistedTombstones is the number of tombstones whose removal is worth invalidating what the
 	// nodes have cached about unlisted keys.
 	minUnlistedTombstones = 1000
+	// keptStubs is the number of a namespace's newest stubs that stay although a listing has their
+	// objects. Without its stub, a value gets the version, ETag and time of the origin's object.
+	keptStubs = 100_000
 )
 
 // tidy evicts values and prunes records until ctx is done.
@@ -106,12 +109,13 @@ type record struct {
 }
 
 // obsolete reports whether a record must or may be removed. listed is the version that the catalog's
-// current revision has for it. Without a listing, the caller must have invalidated the descriptions.
-func (r record) obsolete(c catalog.Catalog, listed string) bool {
+// current revision has for it, and stubs from the version oldestKept on are wanted. Without a listing,
+// the caller must have invalidated the descriptions.
+func (r record) obsolete(c catalog.Catalog, listed string, oldestKept uint64) bool {
 	listing := catalog.Longest(c.Listings, r.name)
 	if listing.GetWatermark() >= r.version {
-		// The listing is the newer word. A value that it confirms stays, so that it is read fast.
-		return r.placeholder || listed != r.originVersion
+		// The listing is the newer word. A value that it confirms stays, so that it keeps its identity.
+		return r.tombstone || listed != r.originVersion || (r.placeholder && r.version < oldestKept)
 	}
 	// Jobs that rotate checkpoints leave many tombstones and may never list. One can go if nothing is
 	// below it, and no running job can have seen the deleted object.
@@ -132,10 +136,14 @@ func (l *leader) prune(ctx context.Context, prefix []byte) error {
 	}
 	isUnlisted := func(r record) bool { return catalog.Longest(c.Listings, r.name) == nil }
 	unlisted := 0
+	var stubs []uint64
 	err = l.scanClean(prefix, watermark, func(page []record) error {
 		for _, r := range page {
 			if r.tombstone && isUnlisted(r) {
 				unlisted++
+			}
+			if r.placeholder && !r.tombstone {
+				stubs = append(stubs, r.version)
 			}
 		}
 		return nil
@@ -143,6 +151,7 @@ func (l *leader) prune(ctx context.Context, prefix []byte) error {
 	if err != nil {
 		return err
 	}
+	oldestKept := oldestOfNewest(stubs, keptStubs)
 	invalidate := unlisted >= minUnlistedTombstones
 	if invalidate {
 		c, err = l.cfg.Catalogs.Update(ctx, l.ns.GetId(), func(c catalog.Catalog) error {
@@ -157,11 +166,20 @@ func (l *leader) prune(ctx context.Context, prefix []byte) error {
 		if !invalidate {
 			page = slices.DeleteFunc(page, isUnlisted)
 		}
-		return l.forgetObsolete(ctx, c, page)
+		return l.forgetObsolete(ctx, c, page, oldestKept)
 	})
 }
 
-func (l *leader) forgetObsolete(ctx context.Context, c catalog.Catalog, page []record) error {
+// oldestOfNewest returns the lowest of the n highest versions, or zero if there are fewer. It sorts them.
+func oldestOfNewest(versions []uint64, n int) uint64 {
+	if len(versions) < n {
+		return 0
+	}
+	slices.Sort(versions)
+	return versions[len(versions)-n]
+}
+
+func (l *leader) forgetObsolete(ctx context.Context, c catalog.Catalog, page []record, oldestKept uint64) error {
 	names := make([]string, len(page))
 	for i, r := range page {
 		names[i] = string(r.name)
@@ -172,7 +190,7 @@ func (l *leader) forgetObsolete(ctx context.Context, c catalog.Catalog, page []r
 	}
 	var steps []*kvdv1.WriteBackOp_Step
 	for i, r := range page {
-		if r.obsolete(c, entries[i].Version) {
+		if r.obsolete(c, entries[i].Version, oldestKept) {
 			key := layout.WrittenKey(l.ns.GetId(), r.name)
 			steps = append(steps, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FORGET, Key: key, Index: r.version})
 		}

@@ -390,6 +390,7 @@ func TestObsolete(t *testing.T) {
 	value := record{originVersion: "ours"}
 	stub := record{placeholder: true, originVersion: "ours"}
 	tombstone := record{placeholder: true, tombstone: true}
+	oldestKept := oldestOfNewest([]uint64{10, 7, 8}, 2)
 	for _, test := range []struct {
 		record  record
 		name    string
@@ -400,7 +401,10 @@ func TestObsolete(t *testing.T) {
 		{value, "listed/k", 10, "ours", false},
 		{value, "listed/k", 10, "theirs", true},
 		{value, "listed/k", 11, "older", false},
-		{stub, "listed/k", 10, "ours", true},
+		{stub, "listed/k", 10, "ours", false},
+		{stub, "listed/k", 10, "theirs", true},
+		{stub, "listed/k", 8, "ours", false},
+		{stub, "listed/k", 7, "ours", true},
 		{stub, "listed/k", 11, "older", false},
 		{stub, "unlisted/k", 5, "", false},
 		{tombstone, "listed/k", 10, "theirs", true},
@@ -412,7 +416,7 @@ func TestObsolete(t *testing.T) {
 		r := test.record
 		r.name = []byte(test.name)
 		r.version = test.version
-		assert.Equal(t, test.want, r.obsolete(c, test.listed), "%+v", test)
+		assert.Equal(t, test.want, r.obsolete(c, test.listed, oldestKept), "%+v", test)
 	}
 }
 
