@@ -21,7 +21,7 @@ func IfSourceVersion(version uint64) WriteOption { return WriteOption{ifSourceVe
 // A large value is not moved: both keys share its chunks, which count once against the storage
 // quota. Later writes to one key do not affect the other.
 //
-// The copy has the source's content type and metadata unless opts set them. All options but
+// The copy has the source's attributes unless opts set them. All options but
 // [IfSourceVersion] apply to dst. Copying a key onto itself changes its attributes atomically and
 // keeps its expiry time: if another write intervenes, Copy starts over instead of undoing that write.
 //
@@ -29,7 +29,7 @@ func IfSourceVersion(version uint64) WriteOption { return WriteOption{ifSourceVe
 // exist, and otherwise the same errors as [Client.Put].
 func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption) (Info, error) {
 	_, info, err := c.copy(ctx, src, dst, opts, func(from Info) WriteOption {
-		kept := WriteOption{contentType: from.ContentType, metadata: from.Metadata}
+		kept := AttributesOf(from)
 		if bytes.Equal(src, dst) {
 			kept.expires = keptExpiry(from)
 		}
@@ -57,7 +57,10 @@ func (c *Client) Rename(ctx context.Context, src, dst []byte, opts ...WriteOptio
 		return Info{}, fmt.Errorf("rename: %w: keys of an immutable namespace cannot be deleted; copy the value instead", ErrInvalid)
 	}
 	from, info, err := c.copy(ctx, src, dst, opts, func(from Info) WriteOption {
-		return WriteOption{contentType: from.ContentType, metadata: from.Metadata, modTime: from.ModTime, expires: keptExpiry(from)}
+		kept := AttributesOf(from)
+		kept.modTime = from.ModTime
+		kept.expires = keptExpiry(from)
+		return kept
 	})
 	if err != nil {
 		return Info{}, fmt.Errorf("rename: %w", err)
@@ -95,7 +98,10 @@ func (c *Client) copy(
 		if r.Info().Version == from.Version {
 			return fmt.Errorf("%w: the chunks of the source's current version (%d) are missing", ErrCorrupt, from.Version)
 		}
-		from = r.Info()
+		from, err = r.StatForWrite(ctx)
+		if err != nil {
+			return err
+		}
 		if version != 0 && from.Version != version {
 			return &ConflictError{Current: from.Version, Source: true}
 		}
@@ -155,7 +161,7 @@ func (c *Client) Append(ctx context.Context, key, data []byte, opts ...WriteOpti
 // It fails with [ErrConflict], at the latest in Close, if the key is written to in the meantime. The
 // value becomes a log; see [AsLog].
 //
-// The value keeps its content type, metadata and expiry time unless opts set them. The bytes of a
+// The value keeps its attributes and expiry time unless opts set them. The bytes of a
 // large value are not moved, except that a run of small appends is rewritten as one piece from time
 // to time, which moves at most 64 MiB.
 func (c *Client) OpenAppend(ctx context.Context, key []byte, opts ...WriteOption) (*Writer, error) {
@@ -181,14 +187,18 @@ func (c *Client) openAppend(ctx context.Context, key []byte, opts []WriteOption)
 		return nil, err
 	}
 	defer func() { _ = r.Close() }()
-	old := r.Info()
+	old, err := r.StatForWrite(ctx)
+	if err != nil {
+		return nil, err
+	}
 	if o.ifAbsent || o.ifVersion != 0 && o.ifVersion != old.Version {
 		return nil, &ConflictError{Current: old.Version}
 	}
 	if c.cluster.Namespace().Immutable {
 		return nil, fmt.Errorf("%w: values of an immutable namespace cannot change; write a new key", ErrInvalid)
 	}
-	kept := WriteOption{contentType: old.ContentType, metadata: old.Metadata, expires: keptExpiry(old)}
+	kept := AttributesOf(old)
+	kept.expires = keptExpiry(old)
 	w, err := c.Create(ctx, key, kept, AsLog(true), o, IfUnchanged(old.Version))
 	if err != nil {
 		return nil, err

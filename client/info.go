@@ -3,7 +3,9 @@ package client
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/object"
@@ -21,7 +23,7 @@ const (
 	MaxMetadataSize = layout.MaxMetadataSize
 )
 
-// Info describes one version of a value. The caller owns its map.
+// Info describes one version of a value. The caller owns its maps.
 type Info struct {
 	Size    int64 // in bytes
 	Version uint64
@@ -38,10 +40,13 @@ type Info struct {
 	// differences, not deliberate ones. It is zero if it is unknown, as in a cache namespace.
 	Digest [16]byte
 
-	// ContentType and Metadata are as set by [ContentType] and [Metadata]. They are empty for an
-	// object that was read from an origin.
+	// These are the value's attributes, as set by [ContentType], [Metadata] and [Headers]. For those of
+	// an origin object, use [WithAttributes] or [Reader.Stat].
 	ContentType string
 	Metadata    map[string]string
+	Headers     map[string]string
+	// AttributesUnknown means that those were asked for, but the origin failed to answer.
+	AttributesUnknown bool
 
 	// Dirty means that the origin does not have this value yet. See [Client.WritesBack].
 	Dirty bool
@@ -56,6 +61,31 @@ func ContentType(mediaType string) WriteOption { return WriteOption{contentType:
 //
 // A put replaces the key's metadata along with its value; it keeps none from the previous value.
 func Metadata(m map[string]string) WriteOption { return WriteOption{metadata: m} }
+
+// The names that [Headers] accepts. They and their values are those of S3, whatever the origin is.
+const (
+	HeaderCacheControl       = layout.CacheControl       // Cache-Control
+	HeaderContentDisposition = layout.ContentDisposition // Content-Disposition
+	HeaderContentEncoding    = layout.ContentEncoding    // Content-Encoding
+	HeaderContentLanguage    = layout.ContentLanguage    // Content-Language
+	HeaderExpires            = layout.Expires            // Expires
+	HeaderRedirect           = layout.Redirect           // X-Amz-Website-Redirect-Location
+	HeaderStorageClass       = layout.StorageClass       // X-Amz-Storage-Class
+	HeaderTagging            = layout.Tagging            // X-Amz-Tagging
+	HeaderEncryption         = layout.Encryption         // X-Amz-Server-Side-Encryption
+	HeaderEncryptionKey      = layout.EncryptionKey      // X-Amz-Server-Side-Encryption-Aws-Kms-Key-Id
+	HeaderEncryptionContext  = layout.EncryptionContext  // X-Amz-Server-Side-Encryption-Context
+	HeaderBucketKey          = layout.BucketKey          // X-Amz-Server-Side-Encryption-Bucket-Key-Enabled
+)
+
+// Headers stores what S3 calls system-defined metadata with the value. The cluster does not act on it, but
+// passes it to the origin of a namespace that [Client.WritesBack].
+func Headers(h map[string]string) WriteOption { return WriteOption{headers: h} }
+
+// AttributesOf stores the content type, metadata and headers of another value.
+func AttributesOf(info Info) WriteOption {
+	return WriteOption{contentType: info.ContentType, metadata: info.Metadata, headers: info.Headers}
+}
 
 // ModTime sets the value's modification time, truncated to a millisecond. The zero time and the Unix
 // epoch select the default, which is the time of the write.
@@ -73,7 +103,7 @@ func (o WriteOption) checkAttributes() error {
 }
 
 func (o WriteOption) attributes() layout.Attributes {
-	return layout.Attributes{ContentType: o.contentType, Metadata: o.metadata}
+	return layout.Attributes{ContentType: o.contentType, Metadata: o.metadata, Headers: o.headers}
 }
 
 // unixMillis converts a time to Unix milliseconds, mapping the zero time to zero.
@@ -94,7 +124,34 @@ func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (Info
 	if err != nil {
 		return Info{}, err
 	}
-	return c.describe(ctx, &o, options.Consistency)
+	info, err := c.describe(ctx, &o, options.Consistency)
+	if err != nil || !slices.ContainsFunc(opts, func(o ReadOption) bool { return o.attributes }) {
+		return info, err
+	}
+	return withOriginAttributes(ctx, c.objects, &o, info)
+}
+
+// withOriginAttributes completes the description of o. Cached data stays readable while the origin fails,
+// so that is no error.
+func withOriginAttributes(ctx context.Context, objects *object.Namespace, o *object.Object, info Info) (Info, error) {
+	if !o.LacksAttributes() {
+		return info, nil
+	}
+	encoded, _, err := objects.OriginAttributes(ctx, o, false)
+	if err != nil && !errors.Is(err, ErrOrigin) {
+		return Info{}, err
+	}
+	info.AttributesUnknown = err != nil
+	info.setAttributes(encoded)
+	return info, nil
+}
+
+func (info *Info) setAttributes(encoded string) {
+	attributes, _ := layout.DecodeAttributes([]byte(encoded)) // validated before they were stored
+	info.ETag = cmp.Or(attributes.ETag, info.ETag)
+	info.ContentType = attributes.ContentType
+	info.Metadata = attributes.Metadata
+	info.Headers = attributes.Headers
 }
 
 func (c *Client) describe(ctx context.Context, o *object.Object, consistency read.Consistency) (info Info, err error) {
@@ -116,9 +173,6 @@ func describe(o *object.Object) Info {
 		info.Digest = layout.Digest(o.Data)
 		info.ETag = layout.ETag(info.Digest)
 	}
-	attributes, _ := layout.DecodeAttributes([]byte(o.Attributes)) // validated before they were stored
-	info.ETag = cmp.Or(attributes.ETag, info.ETag)
-	info.ContentType = attributes.ContentType
-	info.Metadata = attributes.Metadata
+	info.setAttributes(o.Attributes)
 	return info
 }

@@ -186,7 +186,7 @@ func (m *Multipart) complete(ctx context.Context, parts []Part, opts []WriteOpti
 		return Info{}, err
 	}
 	attributes, _ := layout.DecodeAttributes(encoded) // validated before they were stored
-	created := WriteOption{contentType: attributes.ContentType, metadata: attributes.Metadata}
+	created := WriteOption{contentType: attributes.ContentType, metadata: attributes.Metadata, headers: attributes.Headers}
 	o, err := mergeWriteOptions(append([]WriteOption{created}, opts...))
 	if err != nil {
 		return Info{}, err

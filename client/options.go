@@ -23,7 +23,12 @@ type Result struct {
 // ReadOption configures a read. It is a struct rather than a function to avoid allocation.
 type ReadOption struct {
 	consistency Consistency
+	attributes  bool
 }
+
+// WithAttributes makes [Client.Stat] return the attributes of an origin object too. Listings do not have
+// them, so unless the cluster has recently read the object, the first call takes a request to the origin.
+func WithAttributes() ReadOption { return ReadOption{attributes: true} }
 
 // WithConsistency overrides Config.Consistency for one read.
 func WithConsistency(l Consistency) ReadOption { return ReadOption{consistency: l} }
@@ -39,6 +44,7 @@ type WriteOption struct {
 
 	contentType string
 	metadata    map[string]string
+	headers     map[string]string
 	modTime     time.Time
 
 	ifSourceVersion uint64

@@ -79,6 +79,35 @@ func (r *Reader) manifest() *layout.Manifest {
 // Info returns the metadata of the value being read.
 func (r *Reader) Info() Info { return r.info }
 
+// Stat is like Info, but includes the attributes of an origin object; see [WithAttributes]. Reading the
+// start of the object first saves a request to the origin.
+func (r *Reader) Stat(ctx context.Context) (Info, error) {
+	return withOriginAttributes(ctx, r.objects, &r.object, r.info)
+}
+
+// StatForWrite is like Stat, for a caller that passes the attributes on with [AttributesOf]. It prefers the
+// origin's word to the cache's, and fails instead of leaving them unknown.
+func (r *Reader) StatForWrite(ctx context.Context) (Info, error) {
+	if !r.object.LacksAttributes() {
+		return r.info, nil
+	}
+	info, _, err := r.askOrigin(ctx)
+	return info, err
+}
+
+// askOrigin describes a value that is read from the origin, and reports whether that still has it.
+func (r *Reader) askOrigin(ctx context.Context) (info Info, current bool, err error) {
+	encoded, current, err := r.objects.OriginAttributes(ctx, &r.object, true)
+	if err != nil {
+		return Info{}, false, err
+	}
+	info = r.info
+	if r.object.LacksAttributes() {
+		info.setAttributes(encoded)
+	}
+	return info, current, nil
+}
+
 // Size returns the length of the value in bytes.
 func (r *Reader) Size() int64 { return r.info.Size }
 

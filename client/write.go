@@ -76,8 +76,8 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 		err = fmt.Errorf("%w: IfAbsent cannot be used with Delete", ErrInvalid)
 	case o.ttl != 0:
 		err = fmt.Errorf("%w: TTL cannot be used with Delete", ErrInvalid)
-	case o.contentType != "" || o.metadata != nil || !o.modTime.IsZero():
-		err = fmt.Errorf("%w: ContentType, Metadata and ModTime cannot be used with Delete", ErrInvalid)
+	case o.contentType != "" || o.metadata != nil || o.headers != nil || !o.modTime.IsZero():
+		err = fmt.Errorf("%w: ContentType, Metadata, Headers and ModTime cannot be used with Delete", ErrInvalid)
 	default:
 		err = c.checkWritable(key)
 	}
@@ -120,6 +120,9 @@ func mergeWriteOptions(opts []WriteOption) (WriteOption, error) {
 		o.contentType = cmp.Or(p.contentType, o.contentType)
 		if p.metadata != nil {
 			o.metadata = maps.Clone(p.metadata) // a Writer uses it after the call has returned
+		}
+		if p.headers != nil {
+			o.headers = maps.Clone(p.headers)
 		}
 		if !p.modTime.IsZero() {
 			o.modTime = p.modTime

@@ -180,18 +180,19 @@ func (c copier) copiedVersion(ctx context.Context, sdk *client.Client, src, dst 
 	if c.modifies {
 		return 0, nil
 	}
-	to, err := sdk.Stat(ctx, dst)
+	to, err := sdk.Stat(ctx, dst, client.WithAttributes())
 	if errors.Is(err, client.ErrNotFound) {
 		return 0, nil
 	}
 	if err != nil {
 		return 0, err
 	}
-	from, err := sdk.Stat(ctx, src)
+	from, err := sdk.Stat(ctx, src, client.WithAttributes())
 	if err != nil {
 		return 0, err
 	}
-	same := to.ETag == from.ETag && to.ContentType == from.ContentType && maps.Equal(to.Metadata, from.Metadata)
+	same := to.ETag == from.ETag && to.ContentType == from.ContentType && maps.Equal(to.Metadata, from.Metadata) &&
+		maps.Equal(to.Headers, from.Headers)
 	// A rename keeps the modification time, which tells its result from an equal value that somebody
 	// else wrote and that might expire sooner.
 	if !same || c.rename && !to.ModTime.Equal(from.ModTime) {

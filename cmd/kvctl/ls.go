@@ -154,6 +154,7 @@ type listJSON struct {
 	Digest      string            `json:"digest,omitempty"`
 	ContentType string            `json:"content_type,omitempty"`
 	Metadata    map[string]string `json:"metadata,omitempty"`
+	Headers     map[string]string `json:"headers,omitempty"`
 }
 
 const rfc3339Milli = "2006-01-02T15:04:05.000Z07:00"

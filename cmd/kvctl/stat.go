@@ -29,7 +29,7 @@ has the value.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return s.withClient(cmd.Context(), atRevision(revision, client.DefaultConsistency, func(ctx context.Context, c *client.Client) error {
 				key := []byte(args[0])
-				info, err := c.Stat(ctx, key)
+				info, err := c.Stat(ctx, key, client.WithAttributes())
 				if err != nil {
 					return fmt.Errorf("stat %q: %w", key, err)
 				}
@@ -38,6 +38,10 @@ has the value.`,
 				}, c.WritesBack())
 				j.ContentType = info.ContentType
 				j.Metadata = info.Metadata
+				j.Headers = info.Headers
+				if info.AttributesUnknown {
+					fmt.Fprintln(cmd.ErrOrStderr(), "The attributes are unknown because the origin failed; see kvctl health.")
+				}
 				if hasDigest(info) {
 					j.Digest = hex.EncodeToString(info.Digest[:])
 				}
@@ -70,5 +74,8 @@ func printStat(w io.Writer, key []byte, j listJSON) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(j.Metadata)) {
 		line("metadata", name+"="+j.Metadata[name])
+	}
+	for _, name := range slices.Sorted(maps.Keys(j.Headers)) {
+		line("header", name+": "+j.Headers[name])
 	}
 }

@@ -18,9 +18,11 @@ const (
 	// MaxMetadataSize is the maximum total length of the names and values of user metadata in
 	// bytes. It is the same as in S3.
 	MaxMetadataSize = 2 << 10
+	// MaxHeadersSize is the maximum total length of the values of headers in bytes.
+	MaxHeadersSize = 6 << 10
 	// MaxAttributesSize bounds the encoding of valid Attributes. Each name has at least one byte,
 	// and each byte of metadata needs at most two more for lengths.
-	MaxAttributesSize = 3*MaxMetadataSize + 512
+	MaxAttributesSize = 3*MaxMetadataSize + MaxHeadersSize + 512
 
 	// MaxModTime is the largest magnitude of a modification time in Unix milliseconds, about 4,400
 	// years.
@@ -29,13 +31,38 @@ const (
 	maxETagSize = 64
 )
 
+// The names of the headers that a value can have. Names and values are those of S3, in any store.
+const (
+	CacheControl       = "Cache-Control"
+	ContentDisposition = "Content-Disposition"
+	ContentEncoding    = "Content-Encoding"
+	ContentLanguage    = "Content-Language"
+	Expires            = "Expires"
+	Redirect           = "X-Amz-Website-Redirect-Location"
+	StorageClass       = "X-Amz-Storage-Class"
+	Tagging            = "X-Amz-Tagging" // encoded like the query of a URL
+	Encryption         = "X-Amz-Server-Side-Encryption"
+	EncryptionKey      = "X-Amz-Server-Side-Encryption-Aws-Kms-Key-Id"
+	EncryptionContext  = "X-Amz-Server-Side-Encryption-Context"
+	BucketKey          = "X-Amz-Server-Side-Encryption-Bucket-Key-Enabled"
+)
+
+// HeaderNames lists all headers, the most important first. The encoding of Attributes has positions in
+// this list, so add new names at its end.
+var HeaderNames = []string{
+	Encryption, EncryptionKey, EncryptionContext, BucketKey, StorageClass, ContentEncoding,
+	ContentLanguage, CacheControl, Expires, ContentDisposition, Redirect, Tagging,
+}
+
 // Attributes are the optional properties of a value. Most values have none, and then the encoding
 // is empty.
 type Attributes struct {
 	ContentType string
 	Metadata    map[string]string
-	// ETag, if set, replaces the entity tag that would be derived from the value. Only a restore
-	// sets it, for a value that it stores in a different form than the original.
+	// Headers holds what S3 calls system-defined metadata. Its keys are in HeaderNames.
+	Headers map[string]string
+	// ETag, if set, replaces the entity tag that would be derived from the value. Only nodes set it,
+	// for a value that they store in a different form than the original.
 	ETag string
 }
 
@@ -64,19 +91,66 @@ func (a Attributes) Validate() error {
 	if size > MaxMetadataSize {
 		return fmt.Errorf("metadata of %d bytes exceeds the limit of %d for all names and values", size, MaxMetadataSize)
 	}
+	return validateHeaders(a.Headers)
+}
+
+func validateHeaders(headers map[string]string) error {
+	size := 0
+	for name, value := range headers {
+		size += len(value)
+		if !slices.Contains(HeaderNames, name) {
+			return fmt.Errorf("header %.64q cannot be stored; use one of %s", name, strings.Join(HeaderNames, ", "))
+		}
+		if value == "" || !isText(value) {
+			return fmt.Errorf("header %s must be UTF-8 without control characters, and not empty", name)
+		}
+	}
+	if size > MaxHeadersSize {
+		return fmt.Errorf("headers of %d bytes exceed the limit of %d for all values", size, MaxHeadersSize)
+	}
 	return nil
+}
+
+// Storable returns as much of a as is valid. It is for the attributes of origin objects, which stay
+// readable whatever those are.
+func (a Attributes) Storable() Attributes {
+	if a.Validate() == nil {
+		return a
+	}
+	kept := Attributes{ContentType: a.ContentType, Metadata: map[string]string{}, Headers: map[string]string{}}
+	if kept.Validate() != nil {
+		kept.ContentType = ""
+	}
+	keep := func(to, from map[string]string, names []string) {
+		for _, name := range names {
+			to[name] = from[name]
+			if kept.Validate() != nil {
+				delete(to, name)
+			}
+		}
+	}
+	keep(kept.Headers, a.Headers, HeaderNames)
+	keep(kept.Metadata, a.Metadata, slices.Sorted(maps.Keys(a.Metadata)))
+	return kept
 }
 
 func isText(s string) bool { return utf8.ValidString(s) && !strings.ContainsFunc(s, unicode.IsControl) }
 
-// Encode returns the stored form of a, which must be valid: the entity tag, the content type, and
-// the names and values of the metadata in order of name. Each is preceded by its length as a varint.
+// Encode returns the stored form of a, which must be valid: the entity tag, the content type, the
+// names and values of the headers, and those of the metadata in order of name. Each is preceded by its
+// length as a varint. A header's name is its position in HeaderNames, which is a control character.
 func (a Attributes) Encode() []byte {
-	if a.ETag == "" && a.ContentType == "" && len(a.Metadata) == 0 {
+	if a.ETag == "" && a.ContentType == "" && len(a.Metadata) == 0 && len(a.Headers) == 0 {
 		return nil
 	}
 	b := appendString(nil, a.ETag)
 	b = appendString(b, a.ContentType)
+	for i, name := range HeaderNames {
+		if value, ok := a.Headers[name]; ok {
+			b = appendString(b, string(rune(i)))
+			b = appendString(b, value)
+		}
+	}
 	for _, name := range slices.Sorted(maps.Keys(a.Metadata)) {
 		b = appendString(b, name)
 		b = appendString(b, a.Metadata[name])
@@ -114,15 +188,24 @@ func DecodeAttributes(b []byte) (Attributes, error) {
 	}
 	a := Attributes{ETag: fields[0], ContentType: fields[1]}
 	for pair := range slices.Chunk(fields[2:], 2) {
-		if a.Metadata == nil {
-			a.Metadata = map[string]string{}
+		if name := pair[0]; len(name) == 1 && int(name[0]) < len(HeaderNames) {
+			a.Headers = with(a.Headers, HeaderNames[name[0]], pair[1])
+		} else {
+			a.Metadata = with(a.Metadata, name, pair[1])
 		}
-		a.Metadata[pair[0]] = pair[1]
 	}
 	if err := a.Validate(); err != nil {
 		return Attributes{}, err
 	}
 	return a, nil
+}
+
+func with(m map[string]string, name, value string) map[string]string {
+	if m == nil {
+		m = map[string]string{}
+	}
+	m[name] = value
+	return m
 }
 
 // An entity tag (ETag) is a string that changes whenever a value's contents do: a strong validator

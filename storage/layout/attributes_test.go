@@ -18,6 +18,10 @@ func TestAttributes(t *testing.T) {
 			size += len(string(r))
 		}
 	}
+	largest.Headers = map[string]string{}
+	for _, name := range HeaderNames {
+		largest.Headers[name] = strings.Repeat("h", MaxHeadersSize/len(HeaderNames))
+	}
 	for _, a := range []Attributes{{}, {ContentType: "image/jpeg"}, {Metadata: map[string]string{"é": "", "b": "c"}}, largest} {
 		require.NoError(t, a.Validate())
 		got, err := DecodeAttributes(a.Encode())
@@ -28,6 +32,7 @@ func TestAttributes(t *testing.T) {
 	for name, a := range map[string]Attributes{
 		"long content type": {ContentType: strings.Repeat("t", MaxContentTypeSize+1)},
 		"header injection":  {ContentType: "a\r\nb: c"},
+		"long header":       {Headers: map[string]string{Tagging: strings.Repeat("t", MaxHeadersSize+1)}},
 		"empty name":        {Metadata: map[string]string{"": "v"}},
 		"not UTF-8":         {Metadata: map[string]string{"k": "\xff"}},
 		"too much":          {Metadata: map[string]string{"k": strings.Repeat("v", MaxMetadataSize)}},
@@ -35,7 +40,11 @@ func TestAttributes(t *testing.T) {
 		require.Error(t, a.Validate(), name)
 		_, err := DecodeAttributes(a.Encode())
 		require.Error(t, err, name)
+
+		a.Headers = with(a.Headers, Encryption, "aws:kms")
+		require.Equal(t, Attributes{Headers: map[string]string{Encryption: "aws:kms"}}.Encode(), a.Storable().Encode(), name)
 	}
+	require.Error(t, Attributes{Headers: map[string]string{"Authorization": "x"}}.Validate())
 }
 
 func FuzzDecodeAttributes(f *testing.F) {

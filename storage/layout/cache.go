@@ -78,6 +78,7 @@ type CacheScope struct {
 const (
 	objectName = iota
 	descriptionName
+	attributesName
 )
 
 func (s CacheScope) name(kind, number uint64, key []byte, version string) ValueID {
@@ -105,6 +106,12 @@ func (id ValueID) ObjectVersion() uint64 { return binary.LittleEndian.Uint64(id[
 // DescriptionID names the [Description] of an unlisted key after a number of invalidations.
 func (s CacheScope) DescriptionID(key []byte, invalidations uint64) ValueID {
 	return s.name(descriptionName, invalidations, key, "")
+}
+
+// AttributesID names the attributes of an origin object. In S3 they can be replaced without a new version,
+// which changes the modification time. That is in Unix milliseconds, but headers have whole seconds.
+func (s CacheScope) AttributesID(object ValueID, modTime int64) ValueID {
+	return s.name(attributesName, uint64(modTime/1000), object[:], "")
 }
 
 // Placement returns the hash that chooses the owner of a chunk's run. It does not depend on the object's
@@ -159,4 +166,23 @@ func DecodeDescription(b *[DescriptionSize]byte) Description {
 		ModTime: int64(binary.LittleEndian.Uint64(b[8:])),
 		Version: string(version[:min(int(b[16]), len(version))]),
 	}
+}
+
+// AttributesHeadSize is the length of chunk 0 of an AttributesID, which must not depend on the
+// attributes because a reader has to know it. It holds their encoding's length and as much of that
+// encoding as fits. If that is not all, chunk 1 is the whole encoding.
+const AttributesHeadSize = 256
+
+// EncodeAttributesHead returns chunk 0 for encoded attributes.
+func EncodeAttributesHead(attributes []byte) []byte {
+	head := make([]byte, AttributesHeadSize)
+	binary.LittleEndian.PutUint16(head, uint16(len(attributes)))
+	copy(head[2:], attributes)
+	return head
+}
+
+// DecodeAttributesHead returns the start of the encoded attributes, which aliases head, and their length.
+func DecodeAttributesHead(head []byte) (start []byte, length int) {
+	length = int(binary.LittleEndian.Uint16(head))
+	return head[2:min(2+length, len(head))], length
 }

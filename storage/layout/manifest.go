@@ -22,6 +22,7 @@ const (
 	manifestFormat = 1
 	cachedFormat   = 2
 	composedFormat = 3
+	borrowedFormat = 4
 	manifestSize   = 45
 	cachedSize     = 29 // size of an origin object's manifest, excluding its version string
 	// maxValueSize keeps offset arithmetic from overflowing.
@@ -52,6 +53,9 @@ type Manifest struct {
 	// These fields are set only for an origin object.
 	InOrigin      bool
 	OriginVersion string
+	// OriginKey is the object's key if that is not the value's own: the value is a copy that the origin
+	// has yet to make.
+	OriginKey string
 }
 
 // Cached reports whether m describes an origin object, whose chunks are not replicated.
@@ -71,6 +75,10 @@ func (m Manifest) Encode() []byte {
 	b = binary.LittleEndian.AppendUint64(b, uint64(m.Size))
 	b = binary.LittleEndian.AppendUint32(b, uint32(m.ChunkSize))
 	b = append(b, m.ID[:]...)
+	if m.OriginKey != "" {
+		b[0] = borrowedFormat
+		return append(appendString(b, m.OriginKey), m.OriginVersion...)
+	}
 	if m.Cached() {
 		b[0] = cachedFormat
 		return append(b, m.OriginVersion...)
@@ -85,6 +93,8 @@ func (m Manifest) Encode() []byte {
 	return b
 }
 
+var errManifest = errors.New("manifest is truncated or has an unsupported format")
+
 // DecodeManifest decodes and validates a manifest.
 func DecodeManifest(b []byte) (Manifest, error) {
 	var m Manifest
@@ -96,8 +106,17 @@ func DecodeManifest(b []byte) (Manifest, error) {
 	case len(b) >= cachedSize && b[0] == cachedFormat:
 		m.InOrigin = true
 		m.OriginVersion = string(b[cachedSize:])
+	case len(b) > cachedSize && b[0] == borrowedFormat:
+		length, n := binary.Uvarint(b[cachedSize:])
+		if n <= 0 || length == 0 || length > uint64(len(b)-cachedSize-n) || n != len(binary.AppendUvarint(nil, length)) {
+			return Manifest{}, errManifest
+		}
+		names := string(b[cachedSize+n:])
+		m.InOrigin = true
+		m.OriginKey = names[:length]
+		m.OriginVersion = names[length:]
 	default:
-		return Manifest{}, errors.New("manifest is truncated or has an unsupported format")
+		return Manifest{}, errManifest
 	}
 	size := binary.LittleEndian.Uint64(b[1:])
 	chunkSize := binary.LittleEndian.Uint32(b[9:])

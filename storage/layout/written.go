@@ -7,7 +7,7 @@ import "encoding/binary"
 // so that one log orders all writes to the namespace.
 //
 // The value of a written key is an ordinary one, a stub or a tombstone. A stub is the manifest of the
-// origin's copy of an evicted value. A tombstone is [Tombstone].
+// origin object that has the value's bytes. A tombstone is [Tombstone].
 const WrittenPrefix = "\x00written"
 
 const writtenHeaderSize = len(WrittenPrefix) + 4

@@ -47,6 +47,10 @@ type Object struct {
 	Size    int64  // in bytes
 	Version string // opaque; changes whenever the content does
 	ModTime time.Time
+	// Attributes is an encoded [layout.Attributes]. Listings leave it empty.
+	Attributes string
+	// Partial means that the object has or may have more attributes, which Stat returns.
+	Partial bool
 	// IsDir is set only by ListDir, for a subdirectory. Its key ends in a slash.
 	IsDir bool
 	// Err is set only in listings, for an entry that cannot be read. It wraps ErrInvalidKey.

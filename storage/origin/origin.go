@@ -113,7 +113,7 @@ func (o *Origin) Stat(ctx context.Context, key string) (Object, error) {
 
 // ReadAt is like ReadRange with the buffer p.
 func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) error {
-	return o.ReadRange(ctx, obj, off, len(p), func() []byte { return p })
+	return o.ReadRange(ctx, obj, off, len(p), func(Object) []byte { return p })
 }
 
 // ReadRange reads the n bytes of obj that start at offset off. It uses one request, and resumes it if
@@ -121,8 +121,9 @@ func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) er
 // current.
 //
 // It calls alloc at most once, for a buffer of n bytes, and only when the origin has answered. So a
-// request that waits holds no buffer. After an error, the buffer's contents are undefined.
-func (o *Origin) ReadRange(ctx context.Context, obj Object, off int64, n int, alloc func() []byte) error {
+// request that waits holds no buffer. alloc gets the object as that answer describes it. After an error,
+// the buffer's contents are undefined.
+func (o *Origin) ReadRange(ctx context.Context, obj Object, off int64, n int, alloc func(Object) []byte) error {
 	if off < 0 || off > obj.Size || int64(n) > obj.Size-off {
 		return o.wrap("read", obj.Key,
 			fmt.Errorf("%d bytes at offset %d exceed the object's size of %d: %w", n, off, obj.Size, fs.ErrInvalid))
@@ -172,7 +173,7 @@ type transfer struct {
 	offset  int64  // in the object, of the next byte
 	missing int    // bytes at the end of buf
 	buf     []byte // nil until alloc has been called
-	alloc   func() []byte
+	alloc   func(Object) []byte
 }
 
 // resume requests the bytes that are still missing.
@@ -190,7 +191,7 @@ func (t *transfer) resume(ctx context.Context, driver Driver) error {
 		return ErrChanged
 	}
 	if t.buf == nil {
-		t.buf = t.alloc()
+		t.buf = t.alloc(obj)
 	}
 	return t.fill(ctx, body)
 }

@@ -51,9 +51,10 @@ type Write struct {
 	// has, whose Version is empty if that is nothing, and the ID of the write that made it. If it returns
 	// nil, the request is conditional on that version. Otherwise the write fails with its error.
 	Approve func(current Object, writeID string) error
-	// ContentType and Metadata are stored as far as the store can represent them.
+	// These are as in [layout.Attributes], and are stored as far as the store can represent them.
 	ContentType string
 	Metadata    map[string]string
+	Headers     map[string]string
 }
 
 // An Upload collects the parts of an object, which stay invisible until it is completed. Any node can

@@ -131,7 +131,7 @@ func (x FetchRequest_Mode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FetchRequest_Mode.Descriptor instead.
 func (FetchRequest_Mode) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3, 0}
 }
 
 // Delivery says where the client finds the bytes of a chunk.
@@ -186,7 +186,7 @@ func (x FetchResponse_Delivery) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FetchResponse_Delivery.Descriptor instead.
 func (FetchResponse_Delivery) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4, 0}
 }
 
 type DescribeRequest struct {
@@ -266,6 +266,74 @@ func (x *DescribeRequest) GetRevalidate() bool {
 	return false
 }
 
+type AttributesQuery struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Version        []byte                 `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"`
+	Size           int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
+	ModifiedUnixMs int64                  `protobuf:"varint,3,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
+	Verify         bool                   `protobuf:"varint,4,opt,name=verify,proto3" json:"verify,omitempty"` // Ask the origin even if the attributes are cached.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *AttributesQuery) Reset() {
+	*x = AttributesQuery{}
+	mi := &file_kvd_v1_cache_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AttributesQuery) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AttributesQuery) ProtoMessage() {}
+
+func (x *AttributesQuery) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cache_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AttributesQuery.ProtoReflect.Descriptor instead.
+func (*AttributesQuery) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *AttributesQuery) GetVersion() []byte {
+	if x != nil {
+		return x.Version
+	}
+	return nil
+}
+
+func (x *AttributesQuery) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *AttributesQuery) GetModifiedUnixMs() int64 {
+	if x != nil {
+		return x.ModifiedUnixMs
+	}
+	return 0
+}
+
+func (x *AttributesQuery) GetVerify() bool {
+	if x != nil {
+		return x.Verify
+	}
+	return false
+}
+
 type DescribeResponse struct {
 	state         protoimpl.MessageState     `protogen:"open.v1"`
 	Done          bool                       `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
@@ -276,7 +344,7 @@ type DescribeResponse struct {
 
 func (x *DescribeResponse) Reset() {
 	*x = DescribeResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[1]
+	mi := &file_kvd_v1_cache_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -288,7 +356,7 @@ func (x *DescribeResponse) String() string {
 func (*DescribeResponse) ProtoMessage() {}
 
 func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[1]
+	mi := &file_kvd_v1_cache_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -301,7 +369,7 @@ func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
 func (*DescribeResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{1}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *DescribeResponse) GetDone() bool {
@@ -333,7 +401,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[2]
+	mi := &file_kvd_v1_cache_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -345,7 +413,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[2]
+	mi := &file_kvd_v1_cache_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -358,7 +426,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *FetchRequest) GetNamespaceId() uint32 {
@@ -410,7 +478,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[3]
+	mi := &file_kvd_v1_cache_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -422,7 +490,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[3]
+	mi := &file_kvd_v1_cache_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -435,7 +503,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *FetchResponse) GetDone() bool {
@@ -477,7 +545,7 @@ type BrowseResponse struct {
 
 func (x *BrowseResponse) Reset() {
 	*x = BrowseResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[4]
+	mi := &file_kvd_v1_cache_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -489,7 +557,7 @@ func (x *BrowseResponse) String() string {
 func (*BrowseResponse) ProtoMessage() {}
 
 func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[4]
+	mi := &file_kvd_v1_cache_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -502,7 +570,7 @@ func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseResponse.ProtoReflect.Descriptor instead.
 func (*BrowseResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *BrowseResponse) GetDone() bool {
@@ -531,13 +599,15 @@ type DescribeRequest_Key struct {
 	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// A version known to be outdated. If it is the cached one, the node asks the origin again.
 	OutdatedVersion []byte `protobuf:"bytes,2,opt,name=outdated_version,json=outdatedVersion,proto3" json:"outdated_version,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// If set, the result has only the attributes of this version. The key may be listed.
+	Attributes    *AttributesQuery `protobuf:"bytes,3,opt,name=attributes,proto3" json:"attributes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DescribeRequest_Key) Reset() {
 	*x = DescribeRequest_Key{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[5]
+	mi := &file_kvd_v1_cache_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -549,7 +619,7 @@ func (x *DescribeRequest_Key) String() string {
 func (*DescribeRequest_Key) ProtoMessage() {}
 
 func (x *DescribeRequest_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[5]
+	mi := &file_kvd_v1_cache_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -579,6 +649,13 @@ func (x *DescribeRequest_Key) GetOutdatedVersion() []byte {
 	return nil
 }
 
+func (x *DescribeRequest_Key) GetAttributes() *AttributesQuery {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
 type DescribeResponse_Result struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Found          bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
@@ -586,13 +663,15 @@ type DescribeResponse_Result struct {
 	Version        []byte                 `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
 	ModifiedUnixMs int64                  `protobuf:"varint,4,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
 	Error          *ItemError             `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
+	Attributes     []byte                 `protobuf:"bytes,7,opt,name=attributes,proto3" json:"attributes,omitempty"` // See layout.Attributes.
+	Verified       bool                   `protobuf:"varint,8,opt,name=verified,proto3" json:"verified,omitempty"`    // The origin has just confirmed the version of an AttributesQuery.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *DescribeResponse_Result) Reset() {
 	*x = DescribeResponse_Result{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[6]
+	mi := &file_kvd_v1_cache_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -604,7 +683,7 @@ func (x *DescribeResponse_Result) String() string {
 func (*DescribeResponse_Result) ProtoMessage() {}
 
 func (x *DescribeResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[6]
+	mi := &file_kvd_v1_cache_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -617,7 +696,7 @@ func (x *DescribeResponse_Result) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse_Result.ProtoReflect.Descriptor instead.
 func (*DescribeResponse_Result) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{1, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2, 0}
 }
 
 func (x *DescribeResponse_Result) GetFound() bool {
@@ -655,6 +734,20 @@ func (x *DescribeResponse_Result) GetError() *ItemError {
 	return nil
 }
 
+func (x *DescribeResponse_Result) GetAttributes() []byte {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+func (x *DescribeResponse_Result) GetVerified() bool {
+	if x != nil {
+		return x.Verified
+	}
+	return false
+}
+
 type FetchRequest_Chunk struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -668,7 +761,7 @@ type FetchRequest_Chunk struct {
 
 func (x *FetchRequest_Chunk) Reset() {
 	*x = FetchRequest_Chunk{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	mi := &file_kvd_v1_cache_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -680,7 +773,7 @@ func (x *FetchRequest_Chunk) String() string {
 func (*FetchRequest_Chunk) ProtoMessage() {}
 
 func (x *FetchRequest_Chunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	mi := &file_kvd_v1_cache_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -693,7 +786,7 @@ func (x *FetchRequest_Chunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest_Chunk.ProtoReflect.Descriptor instead.
 func (*FetchRequest_Chunk) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3, 0}
 }
 
 func (x *FetchRequest_Chunk) GetKey() []byte {
@@ -750,7 +843,7 @@ type FetchResponse_Result struct {
 
 func (x *FetchResponse_Result) Reset() {
 	*x = FetchResponse_Result{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[8]
+	mi := &file_kvd_v1_cache_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -762,7 +855,7 @@ func (x *FetchResponse_Result) String() string {
 func (*FetchResponse_Result) ProtoMessage() {}
 
 func (x *FetchResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[8]
+	mi := &file_kvd_v1_cache_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -775,7 +868,7 @@ func (x *FetchResponse_Result) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse_Result.ProtoReflect.Descriptor instead.
 func (*FetchResponse_Result) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{3, 0}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4, 0}
 }
 
 func (x *FetchResponse_Result) GetPosition() uint32 {
@@ -845,7 +938,7 @@ var File_kvd_v1_cache_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvd/v1/cache.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\"\x83\x02\n" +
+	"\x12kvd/v1/cache.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\"\xbc\x02\n" +
 	"\x0fDescribeRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12/\n" +
 	"\x04keys\x18\x02 \x03(\v2\x1b.kvd.v1.DescribeRequest.KeyR\x04keys\x12$\n" +
@@ -854,19 +947,31 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"revalidate\x18\n" +
 	" \x01(\bR\n" +
-	"revalidate\x1aB\n" +
+	"revalidate\x1a{\n" +
 	"\x03Key\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12)\n" +
-	"\x10outdated_version\x18\x02 \x01(\fR\x0foutdatedVersion\"\x83\x02\n" +
+	"\x10outdated_version\x18\x02 \x01(\fR\x0foutdatedVersion\x127\n" +
+	"\n" +
+	"attributes\x18\x03 \x01(\v2\x17.kvd.v1.AttributesQueryR\n" +
+	"attributes\"\x81\x01\n" +
+	"\x0fAttributesQuery\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\fR\aversion\x12\x12\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\x12(\n" +
+	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12\x16\n" +
+	"\x06verify\x18\x04 \x01(\bR\x06verify\"\xbf\x02\n" +
 	"\x10DescribeResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x129\n" +
-	"\aresults\x18\x02 \x03(\v2\x1f.kvd.v1.DescribeResponse.ResultR\aresults\x1a\x9f\x01\n" +
+	"\aresults\x18\x02 \x03(\v2\x1f.kvd.v1.DescribeResponse.ResultR\aresults\x1a\xdb\x01\n" +
 	"\x06Result\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\fR\aversion\x12(\n" +
 	"\x10modified_unix_ms\x18\x04 \x01(\x03R\x0emodifiedUnixMs\x12'\n" +
-	"\x05error\x18\x06 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\"\xcf\x03\n" +
+	"\x05error\x18\x06 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\x12\x1e\n" +
+	"\n" +
+	"attributes\x18\a \x01(\fR\n" +
+	"attributes\x12\x1a\n" +
+	"\bverified\x18\b \x01(\bR\bverified\"\xcf\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
@@ -936,52 +1041,54 @@ func file_kvd_v1_cache_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_kvd_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_kvd_v1_cache_proto_goTypes = []any{
 	(Tier)(0),                       // 0: kvd.v1.Tier
 	(FetchRequest_Mode)(0),          // 1: kvd.v1.FetchRequest.Mode
 	(FetchResponse_Delivery)(0),     // 2: kvd.v1.FetchResponse.Delivery
 	(*DescribeRequest)(nil),         // 3: kvd.v1.DescribeRequest
-	(*DescribeResponse)(nil),        // 4: kvd.v1.DescribeResponse
-	(*FetchRequest)(nil),            // 5: kvd.v1.FetchRequest
-	(*FetchResponse)(nil),           // 6: kvd.v1.FetchResponse
-	(*BrowseResponse)(nil),          // 7: kvd.v1.BrowseResponse
-	(*DescribeRequest_Key)(nil),     // 8: kvd.v1.DescribeRequest.Key
-	(*DescribeResponse_Result)(nil), // 9: kvd.v1.DescribeResponse.Result
-	(*FetchRequest_Chunk)(nil),      // 10: kvd.v1.FetchRequest.Chunk
-	(*FetchResponse_Result)(nil),    // 11: kvd.v1.FetchResponse.Result
-	(*IndexTable)(nil),              // 12: kvd.v1.IndexTable
-	(*ListResponse_Item)(nil),       // 13: kvd.v1.ListResponse.Item
-	(*ItemError)(nil),               // 14: kvd.v1.ItemError
-	(*ByteRange)(nil),               // 15: kvd.v1.ByteRange
-	(*ListRequest)(nil),             // 16: kvd.v1.ListRequest
+	(*AttributesQuery)(nil),         // 4: kvd.v1.AttributesQuery
+	(*DescribeResponse)(nil),        // 5: kvd.v1.DescribeResponse
+	(*FetchRequest)(nil),            // 6: kvd.v1.FetchRequest
+	(*FetchResponse)(nil),           // 7: kvd.v1.FetchResponse
+	(*BrowseResponse)(nil),          // 8: kvd.v1.BrowseResponse
+	(*DescribeRequest_Key)(nil),     // 9: kvd.v1.DescribeRequest.Key
+	(*DescribeResponse_Result)(nil), // 10: kvd.v1.DescribeResponse.Result
+	(*FetchRequest_Chunk)(nil),      // 11: kvd.v1.FetchRequest.Chunk
+	(*FetchResponse_Result)(nil),    // 12: kvd.v1.FetchResponse.Result
+	(*IndexTable)(nil),              // 13: kvd.v1.IndexTable
+	(*ListResponse_Item)(nil),       // 14: kvd.v1.ListResponse.Item
+	(*ItemError)(nil),               // 15: kvd.v1.ItemError
+	(*ByteRange)(nil),               // 16: kvd.v1.ByteRange
+	(*ListRequest)(nil),             // 17: kvd.v1.ListRequest
 }
 var file_kvd_v1_cache_proto_depIdxs = []int32{
-	8,  // 0: kvd.v1.DescribeRequest.keys:type_name -> kvd.v1.DescribeRequest.Key
-	9,  // 1: kvd.v1.DescribeResponse.results:type_name -> kvd.v1.DescribeResponse.Result
+	9,  // 0: kvd.v1.DescribeRequest.keys:type_name -> kvd.v1.DescribeRequest.Key
+	10, // 1: kvd.v1.DescribeResponse.results:type_name -> kvd.v1.DescribeResponse.Result
 	1,  // 2: kvd.v1.FetchRequest.mode:type_name -> kvd.v1.FetchRequest.Mode
-	10, // 3: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
-	12, // 4: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
-	11, // 5: kvd.v1.FetchResponse.results:type_name -> kvd.v1.FetchResponse.Result
-	13, // 6: kvd.v1.BrowseResponse.items:type_name -> kvd.v1.ListResponse.Item
-	14, // 7: kvd.v1.DescribeResponse.Result.error:type_name -> kvd.v1.ItemError
-	15, // 8: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
-	0,  // 9: kvd.v1.FetchResponse.Result.tier:type_name -> kvd.v1.Tier
-	14, // 10: kvd.v1.FetchResponse.Result.error:type_name -> kvd.v1.ItemError
-	2,  // 11: kvd.v1.FetchResponse.Result.delivery:type_name -> kvd.v1.FetchResponse.Delivery
-	3,  // 12: kvd.v1.Cache.Describe:input_type -> kvd.v1.DescribeRequest
-	5,  // 13: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
-	16, // 14: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
-	5,  // 15: kvd.v1.Cache.Maintain:input_type -> kvd.v1.FetchRequest
-	4,  // 16: kvd.v1.Cache.Describe:output_type -> kvd.v1.DescribeResponse
-	6,  // 17: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
-	7,  // 18: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
-	6,  // 19: kvd.v1.Cache.Maintain:output_type -> kvd.v1.FetchResponse
-	16, // [16:20] is the sub-list for method output_type
-	12, // [12:16] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	11, // 3: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
+	13, // 4: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
+	12, // 5: kvd.v1.FetchResponse.results:type_name -> kvd.v1.FetchResponse.Result
+	14, // 6: kvd.v1.BrowseResponse.items:type_name -> kvd.v1.ListResponse.Item
+	4,  // 7: kvd.v1.DescribeRequest.Key.attributes:type_name -> kvd.v1.AttributesQuery
+	15, // 8: kvd.v1.DescribeResponse.Result.error:type_name -> kvd.v1.ItemError
+	16, // 9: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
+	0,  // 10: kvd.v1.FetchResponse.Result.tier:type_name -> kvd.v1.Tier
+	15, // 11: kvd.v1.FetchResponse.Result.error:type_name -> kvd.v1.ItemError
+	2,  // 12: kvd.v1.FetchResponse.Result.delivery:type_name -> kvd.v1.FetchResponse.Delivery
+	3,  // 13: kvd.v1.Cache.Describe:input_type -> kvd.v1.DescribeRequest
+	6,  // 14: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
+	17, // 15: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
+	6,  // 16: kvd.v1.Cache.Maintain:input_type -> kvd.v1.FetchRequest
+	5,  // 17: kvd.v1.Cache.Describe:output_type -> kvd.v1.DescribeResponse
+	7,  // 18: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
+	8,  // 19: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
+	7,  // 20: kvd.v1.Cache.Maintain:output_type -> kvd.v1.FetchResponse
+	17, // [17:21] is the sub-list for method output_type
+	13, // [13:17] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cache_proto_init() }
@@ -991,14 +1098,14 @@ func file_kvd_v1_cache_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_kv_proto_init()
-	file_kvd_v1_cache_proto_msgTypes[8].OneofWrappers = []any{}
+	file_kvd_v1_cache_proto_msgTypes[9].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cache_proto_rawDesc), len(file_kvd_v1_cache_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   9,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

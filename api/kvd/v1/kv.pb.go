@@ -281,7 +281,7 @@ func (x ErrorDetail_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ErrorDetail_Reason.Descriptor instead.
 func (ErrorDetail_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19, 0}
 }
 
 type GetRequest struct {
@@ -805,7 +805,10 @@ type PutRequest struct {
 	ExpiresUnixMs int64  `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // If set, it replaces the TTL. A negative value means no expiry.
 	// Set by a client that holds locks: the LockResponse.applied of its latest update. The write is
 	// rejected if this is below the shard's fence.
-	LockedAt      uint64 `protobuf:"varint,41,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`
+	LockedAt uint64 `protobuf:"varint,41,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`
+	// If set, the put has no value, and stores that of source_key. If that is the key itself, only the
+	// modification time changes. Otherwise the source must be an origin object or a stub.
+	Source        *Source `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -931,6 +934,76 @@ func (x *PutRequest) GetLockedAt() uint64 {
 	return 0
 }
 
+func (x *PutRequest) GetSource() *Source {
+	if x != nil {
+		return x.Source
+	}
+	return nil
+}
+
+// Source is the version of a written key that a put takes its value from. If the key has another, the
+// outcome is WRITE_OUTCOME_NOT_SHARED.
+type Source struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Version uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	// These describe the origin's object, in case the key has no record.
+	OriginVersion []byte `protobuf:"bytes,2,opt,name=origin_version,json=originVersion,proto3" json:"origin_version,omitempty"`
+	Size          int64  `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Source) Reset() {
+	*x = Source{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Source) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Source) ProtoMessage() {}
+
+func (x *Source) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Source.ProtoReflect.Descriptor instead.
+func (*Source) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Source) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *Source) GetOriginVersion() []byte {
+	if x != nil {
+		return x.OriginVersion
+	}
+	return nil
+}
+
+func (x *Source) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
 type DeleteRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -944,7 +1017,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -956,7 +1029,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -969,7 +1042,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DeleteRequest) GetNamespaceId() uint32 {
@@ -1017,7 +1090,7 @@ type WriteFrames struct {
 
 func (x *WriteFrames) Reset() {
 	*x = WriteFrames{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1029,7 +1102,7 @@ func (x *WriteFrames) String() string {
 func (*WriteFrames) ProtoMessage() {}
 
 func (x *WriteFrames) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1042,7 +1115,7 @@ func (x *WriteFrames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrames.ProtoReflect.Descriptor instead.
 func (*WriteFrames) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *WriteFrames) GetFrames() []*WriteFrame {
@@ -1062,7 +1135,7 @@ type WriteResults struct {
 
 func (x *WriteResults) Reset() {
 	*x = WriteResults{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1074,7 +1147,7 @@ func (x *WriteResults) String() string {
 func (*WriteResults) ProtoMessage() {}
 
 func (x *WriteResults) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1087,7 +1160,7 @@ func (x *WriteResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResults.ProtoReflect.Descriptor instead.
 func (*WriteResults) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *WriteResults) GetResults() []*WriteResult {
@@ -1113,7 +1186,7 @@ type WriteFrame struct {
 
 func (x *WriteFrame) Reset() {
 	*x = WriteFrame{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1125,7 +1198,7 @@ func (x *WriteFrame) String() string {
 func (*WriteFrame) ProtoMessage() {}
 
 func (x *WriteFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1138,7 +1211,7 @@ func (x *WriteFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrame.ProtoReflect.Descriptor instead.
 func (*WriteFrame) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *WriteFrame) GetId() uint64 {
@@ -1211,7 +1284,7 @@ type WriteResult struct {
 
 func (x *WriteResult) Reset() {
 	*x = WriteResult{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1223,7 +1296,7 @@ func (x *WriteResult) String() string {
 func (*WriteResult) ProtoMessage() {}
 
 func (x *WriteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1236,7 +1309,7 @@ func (x *WriteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResult.ProtoReflect.Descriptor instead.
 func (*WriteResult) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *WriteResult) GetId() uint64 {
@@ -1286,7 +1359,7 @@ type WriteResponse struct {
 
 func (x *WriteResponse) Reset() {
 	*x = WriteResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1298,7 +1371,7 @@ func (x *WriteResponse) String() string {
 func (*WriteResponse) ProtoMessage() {}
 
 func (x *WriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1311,7 +1384,7 @@ func (x *WriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResponse.ProtoReflect.Descriptor instead.
 func (*WriteResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *WriteResponse) GetOutcome() WriteOutcome {
@@ -1358,7 +1431,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1370,7 +1443,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1383,7 +1456,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListRequest) GetNamespaceId() uint32 {
@@ -1450,7 +1523,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1462,7 +1535,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1475,7 +1548,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListResponse) GetItems() []*ListResponse_Item {
@@ -1524,7 +1597,7 @@ type ItemError struct {
 
 func (x *ItemError) Reset() {
 	*x = ItemError{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1536,7 +1609,7 @@ func (x *ItemError) String() string {
 func (*ItemError) ProtoMessage() {}
 
 func (x *ItemError) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1549,7 +1622,7 @@ func (x *ItemError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ItemError.ProtoReflect.Descriptor instead.
 func (*ItemError) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ItemError) GetDetail() *ErrorDetail {
@@ -1575,7 +1648,7 @@ type OpenWriterRequest struct {
 
 func (x *OpenWriterRequest) Reset() {
 	*x = OpenWriterRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1587,7 +1660,7 @@ func (x *OpenWriterRequest) String() string {
 func (*OpenWriterRequest) ProtoMessage() {}
 
 func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1600,7 +1673,7 @@ func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterRequest.ProtoReflect.Descriptor instead.
 func (*OpenWriterRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *OpenWriterRequest) GetShard() uint32 {
@@ -1620,7 +1693,7 @@ type OpenWriterResponse struct {
 
 func (x *OpenWriterResponse) Reset() {
 	*x = OpenWriterResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1632,7 +1705,7 @@ func (x *OpenWriterResponse) String() string {
 func (*OpenWriterResponse) ProtoMessage() {}
 
 func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1645,7 +1718,7 @@ func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterResponse.ProtoReflect.Descriptor instead.
 func (*OpenWriterResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *OpenWriterResponse) GetWriterId() uint64 {
@@ -1675,7 +1748,7 @@ type ErrorDetail struct {
 
 func (x *ErrorDetail) Reset() {
 	*x = ErrorDetail{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1687,7 +1760,7 @@ func (x *ErrorDetail) String() string {
 func (*ErrorDetail) ProtoMessage() {}
 
 func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1700,7 +1773,7 @@ func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErrorDetail.ProtoReflect.Descriptor instead.
 func (*ErrorDetail) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ErrorDetail) GetReason() ErrorDetail_Reason {
@@ -1741,7 +1814,7 @@ type ListResponse_Item struct {
 
 func (x *ListResponse_Item) Reset() {
 	*x = ListResponse_Item{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[19]
+	mi := &file_kvd_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1753,7 +1826,7 @@ func (x *ListResponse_Item) String() string {
 func (*ListResponse_Item) ProtoMessage() {}
 
 func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[19]
+	mi := &file_kvd_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1766,7 +1839,7 @@ func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse_Item.ProtoReflect.Descriptor instead.
 func (*ListResponse_Item) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15, 0}
 }
 
 func (x *ListResponse_Item) GetKey() []byte {
@@ -1885,7 +1958,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
-	"ackedBelow\"\xb1\x03\n" +
+	"ackedBelow\"\xd9\x03\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1903,7 +1976,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12&\n" +
 	"\x0fexpires_unix_ms\x18( \x01(\x03R\rexpiresUnixMs\x12\x1b\n" +
-	"\tlocked_at\x18) \x01(\x04R\blockedAt\"\xc8\x01\n" +
+	"\tlocked_at\x18) \x01(\x04R\blockedAt\x12&\n" +
+	"\x06source\x182 \x01(\v2\x0e.kvd.v1.SourceR\x06source\"]\n" +
+	"\x06Source\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x12%\n" +
+	"\x0eorigin_version\x18\x02 \x01(\fR\roriginVersion\x12\x12\n" +
+	"\x04size\x18\x03 \x01(\x03R\x04size\"\xc8\x01\n" +
 	"\rDeleteRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
@@ -2052,7 +2130,7 @@ func file_kvd_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_kvd_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),           // 0: kvd.v1.Consistency
 	(WriteOutcome)(0),          // 1: kvd.v1.WriteOutcome
@@ -2064,23 +2142,24 @@ var file_kvd_v1_kv_proto_goTypes = []any{
 	(*Precondition)(nil),       // 7: kvd.v1.Precondition
 	(*WriterStamp)(nil),        // 8: kvd.v1.WriterStamp
 	(*PutRequest)(nil),         // 9: kvd.v1.PutRequest
-	(*DeleteRequest)(nil),      // 10: kvd.v1.DeleteRequest
-	(*WriteFrames)(nil),        // 11: kvd.v1.WriteFrames
-	(*WriteResults)(nil),       // 12: kvd.v1.WriteResults
-	(*WriteFrame)(nil),         // 13: kvd.v1.WriteFrame
-	(*WriteResult)(nil),        // 14: kvd.v1.WriteResult
-	(*WriteResponse)(nil),      // 15: kvd.v1.WriteResponse
-	(*ListRequest)(nil),        // 16: kvd.v1.ListRequest
-	(*ListResponse)(nil),       // 17: kvd.v1.ListResponse
-	(*ItemError)(nil),          // 18: kvd.v1.ItemError
-	(*OpenWriterRequest)(nil),  // 19: kvd.v1.OpenWriterRequest
-	(*OpenWriterResponse)(nil), // 20: kvd.v1.OpenWriterResponse
-	(*ErrorDetail)(nil),        // 21: kvd.v1.ErrorDetail
-	(*ListResponse_Item)(nil),  // 22: kvd.v1.ListResponse.Item
-	nil,                        // 23: kvd.v1.ListResponse.AppliedEntry
-	nil,                        // 24: kvd.v1.ListResponse.ErrorsEntry
-	(*LockRequest)(nil),        // 25: kvd.v1.LockRequest
-	(*LockResponse)(nil),       // 26: kvd.v1.LockResponse
+	(*Source)(nil),             // 10: kvd.v1.Source
+	(*DeleteRequest)(nil),      // 11: kvd.v1.DeleteRequest
+	(*WriteFrames)(nil),        // 12: kvd.v1.WriteFrames
+	(*WriteResults)(nil),       // 13: kvd.v1.WriteResults
+	(*WriteFrame)(nil),         // 14: kvd.v1.WriteFrame
+	(*WriteResult)(nil),        // 15: kvd.v1.WriteResult
+	(*WriteResponse)(nil),      // 16: kvd.v1.WriteResponse
+	(*ListRequest)(nil),        // 17: kvd.v1.ListRequest
+	(*ListResponse)(nil),       // 18: kvd.v1.ListResponse
+	(*ItemError)(nil),          // 19: kvd.v1.ItemError
+	(*OpenWriterRequest)(nil),  // 20: kvd.v1.OpenWriterRequest
+	(*OpenWriterResponse)(nil), // 21: kvd.v1.OpenWriterResponse
+	(*ErrorDetail)(nil),        // 22: kvd.v1.ErrorDetail
+	(*ListResponse_Item)(nil),  // 23: kvd.v1.ListResponse.Item
+	nil,                        // 24: kvd.v1.ListResponse.AppliedEntry
+	nil,                        // 25: kvd.v1.ListResponse.ErrorsEntry
+	(*LockRequest)(nil),        // 26: kvd.v1.LockRequest
+	(*LockResponse)(nil),       // 27: kvd.v1.LockResponse
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
@@ -2088,42 +2167,43 @@ var file_kvd_v1_kv_proto_depIdxs = []int32{
 	6,  // 2: kvd.v1.GetResponse.location:type_name -> kvd.v1.Location
 	7,  // 3: kvd.v1.PutRequest.precondition:type_name -> kvd.v1.Precondition
 	8,  // 4: kvd.v1.PutRequest.writer:type_name -> kvd.v1.WriterStamp
-	7,  // 5: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
-	8,  // 6: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
-	13, // 7: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
-	14, // 8: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
-	9,  // 9: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
-	10, // 10: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
-	15, // 11: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
-	21, // 12: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
-	1,  // 13: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
-	6,  // 14: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
-	0,  // 15: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
-	22, // 16: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
-	23, // 17: kvd.v1.ListResponse.applied:type_name -> kvd.v1.ListResponse.AppliedEntry
-	24, // 18: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
-	21, // 19: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
-	2,  // 20: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
-	18, // 21: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
-	3,  // 22: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	9,  // 23: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	10, // 24: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	11, // 25: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
-	16, // 26: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
-	19, // 27: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
-	25, // 28: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
-	5,  // 29: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	15, // 30: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
-	15, // 31: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
-	12, // 32: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
-	17, // 33: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
-	20, // 34: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
-	26, // 35: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
-	29, // [29:36] is the sub-list for method output_type
-	22, // [22:29] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	10, // 5: kvd.v1.PutRequest.source:type_name -> kvd.v1.Source
+	7,  // 6: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
+	8,  // 7: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
+	14, // 8: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
+	15, // 9: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
+	9,  // 10: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
+	11, // 11: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
+	16, // 12: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
+	22, // 13: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
+	1,  // 14: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
+	6,  // 15: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
+	0,  // 16: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
+	23, // 17: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
+	24, // 18: kvd.v1.ListResponse.applied:type_name -> kvd.v1.ListResponse.AppliedEntry
+	25, // 19: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
+	22, // 20: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
+	2,  // 21: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
+	19, // 22: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
+	3,  // 23: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	9,  // 24: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	11, // 25: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	12, // 26: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
+	17, // 27: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
+	20, // 28: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
+	26, // 29: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
+	5,  // 30: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	16, // 31: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
+	16, // 32: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
+	13, // 33: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
+	18, // 34: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
+	21, // 35: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
+	27, // 36: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
+	30, // [30:37] is the sub-list for method output_type
+	23, // [23:30] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_kv_proto_init() }
@@ -2132,7 +2212,7 @@ func file_kvd_v1_kv_proto_init() {
 		return
 	}
 	file_kvd_v1_lock_proto_init()
-	file_kvd_v1_kv_proto_msgTypes[10].OneofWrappers = []any{
+	file_kvd_v1_kv_proto_msgTypes[11].OneofWrappers = []any{
 		(*WriteFrame_Put)(nil),
 		(*WriteFrame_Delete)(nil),
 	}
@@ -2142,7 +2222,7 @@ func file_kvd_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_kv_proto_rawDesc), len(file_kvd_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

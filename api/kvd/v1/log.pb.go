@@ -348,6 +348,7 @@ type PutOp struct {
 	Log            bool                   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                               // See PutRequest.log.
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
 	LockedAt       uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`                     // See PutRequest.locked_at.
+	Source         *Source                `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`                                          // See PutRequest.source.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -485,6 +486,13 @@ func (x *PutOp) GetLockedAt() uint64 {
 		return x.LockedAt
 	}
 	return 0
+}
+
+func (x *PutOp) GetSource() *Source {
+	if x != nil {
+		return x.Source
+	}
+	return nil
 }
 
 type DeleteOp struct {
@@ -1460,7 +1468,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05token\x18\a \x01(\v2\x0f.kvd.v1.TokenOpH\x00R\x05token\x12$\n" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shardB\x04\n" +
-	"\x02op\"\xf4\x03\n" +
+	"\x02op\"\x9c\x04\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1480,7 +1488,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"source_key\x18\f \x01(\fR\tsourceKey\x12\x10\n" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12\x1b\n" +
-	"\tlocked_at\x18( \x01(\x04R\blockedAt\"\xa2\x02\n" +
+	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12&\n" +
+	"\x06source\x182 \x01(\v2\x0e.kvd.v1.SourceR\x06source\"\xa2\x02\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
@@ -1585,11 +1594,12 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*Precondition)(nil),           // 23: kvd.v1.Precondition
 	(*WriterStamp)(nil),            // 24: kvd.v1.WriterStamp
 	(*Arrival)(nil),                // 25: kvd.v1.Arrival
-	(*NamespaceInfo)(nil),          // 26: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 27: kvd.v1.UpdateNamespaceRequest
-	(*TokenInfo)(nil),              // 28: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 29: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 30: kvd.v1.NodeState
+	(*Source)(nil),                 // 26: kvd.v1.Source
+	(*NamespaceInfo)(nil),          // 27: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 28: kvd.v1.UpdateNamespaceRequest
+	(*TokenInfo)(nil),              // 29: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 30: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 31: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1610,28 +1620,29 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	23, // 15: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
 	24, // 16: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
 	25, // 17: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
-	23, // 18: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	24, // 19: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	25, // 20: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
-	16, // 21: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	26, // 22: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	27, // 23: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	8,  // 24: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	9,  // 25: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	28, // 26: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	29, // 27: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	29, // 28: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	11, // 29: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	30, // 30: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	13, // 31: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	14, // 32: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	13, // 33: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	14, // 34: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	26, // 18: kvd.v1.PutOp.source:type_name -> kvd.v1.Source
+	23, // 19: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	24, // 20: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	25, // 21: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
+	16, // 22: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	27, // 23: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	28, // 24: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	8,  // 25: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	9,  // 26: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	29, // 27: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	30, // 28: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	30, // 29: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	11, // 30: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	31, // 31: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	13, // 32: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	14, // 33: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	13, // 34: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	14, // 35: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	36, // [36:36] is the sub-list for method output_type
+	36, // [36:36] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }

@@ -997,14 +997,18 @@ type Change struct {
 	// The value is inline, and is not stored because the next change's value begins with it.
 	IsPrefix bool `protobuf:"varint,19,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"`
 	// Another written key that had the same contents, and its version then.
-	SourceKey       []byte `protobuf:"bytes,10,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
-	SourceIndex     uint64 `protobuf:"varint,11,opt,name=source_index,json=sourceIndex,proto3" json:"source_index,omitempty"`
-	After           uint64 `protobuf:"varint,8,opt,name=after,proto3" json:"after,omitempty"`                                             // The changes up to this index were committed before it arrived.
-	Next            uint64 `protobuf:"varint,9,opt,name=next,proto3" json:"next,omitempty"`                                               // The index of the key's next change, if it has one.
-	Sealed          bool   `protobuf:"varint,14,opt,name=sealed,proto3" json:"sealed,omitempty"`                                          // Its upload has begun, so nothing more is merged into it.
-	UploadId        string `protobuf:"bytes,12,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`                       // The multipart upload that was last created for it in the origin.
-	Attempts        uint32 `protobuf:"varint,13,opt,name=attempts,proto3" json:"attempts,omitempty"`                                      // Requests to make it visible, from the first that got no error as its answer.
-	ReplacesOutside bool   `protobuf:"varint,20,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // One of them was to replace another program's object.
+	SourceKey   []byte `protobuf:"bytes,10,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
+	SourceIndex uint64 `protobuf:"varint,11,opt,name=source_index,json=sourceIndex,proto3" json:"source_index,omitempty"`
+	// If only the origin has the bytes, the manifest of the object that has them at present.
+	Stub []byte `protobuf:"bytes,30,opt,name=stub,proto3" json:"stub,omitempty"`
+	// The later changes whose stubs were copied from this one's.
+	Copies          []uint64 `protobuf:"varint,31,rep,packed,name=copies,proto3" json:"copies,omitempty"`
+	After           uint64   `protobuf:"varint,8,opt,name=after,proto3" json:"after,omitempty"`                                             // The changes up to this index were committed before it arrived.
+	Next            uint64   `protobuf:"varint,9,opt,name=next,proto3" json:"next,omitempty"`                                               // The index of the key's next change, if it has one.
+	Sealed          bool     `protobuf:"varint,14,opt,name=sealed,proto3" json:"sealed,omitempty"`                                          // Its upload has begun, so nothing more is merged into it.
+	UploadId        string   `protobuf:"bytes,12,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`                       // The multipart upload that was last created for it in the origin.
+	Attempts        uint32   `protobuf:"varint,13,opt,name=attempts,proto3" json:"attempts,omitempty"`                                      // Requests to make it visible, from the first that got no error as its answer.
+	ReplacesOutside bool     `protobuf:"varint,20,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // One of them was to replace another program's object.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1135,6 +1139,20 @@ func (x *Change) GetSourceIndex() uint64 {
 		return x.SourceIndex
 	}
 	return 0
+}
+
+func (x *Change) GetStub() []byte {
+	if x != nil {
+		return x.Stub
+	}
+	return nil
+}
+
+func (x *Change) GetCopies() []uint64 {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
 }
 
 func (x *Change) GetAfter() uint64 {
@@ -1761,7 +1779,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x03tag\x18\x01 \x01(\tR\x03tag\"7\n" +
 	"\x12ProbeOriginRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x15\n" +
-	"\x13ProbeOriginResponse\"\xf3\x05\n" +
+	"\x13ProbeOriginResponse\"\x9f\x06\n" +
 	"\x06Change\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x17\n" +
 	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x10\n" +
@@ -1780,7 +1798,9 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\n" +
 	"source_key\x18\n" +
 	" \x01(\fR\tsourceKey\x12!\n" +
-	"\fsource_index\x18\v \x01(\x04R\vsourceIndex\x12\x14\n" +
+	"\fsource_index\x18\v \x01(\x04R\vsourceIndex\x12\x12\n" +
+	"\x04stub\x18\x1e \x01(\fR\x04stub\x12\x16\n" +
+	"\x06copies\x18\x1f \x03(\x04R\x06copies\x12\x14\n" +
 	"\x05after\x18\b \x01(\x04R\x05after\x12\x12\n" +
 	"\x04next\x18\t \x01(\x04R\x04next\x12\x16\n" +
 	"\x06sealed\x18\x0e \x01(\bR\x06sealed\x12\x1b\n" +

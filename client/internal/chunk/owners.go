@@ -26,6 +26,9 @@ func (r *Reader) Scope() layout.CacheScope {
 
 // place sets the fields that say where a part of a cached chunk is.
 func (r *Reader) place(p *part) {
+	if p.manifest != nil && p.manifest.OriginKey != "" {
+		p.valueKey = []byte(p.manifest.OriginKey)
+	}
 	p.cacheKey = layout.MakeCacheKey(p.ID, p.Index)
 	p.key = p.cacheKey[:]
 	p.hash = layout.HashKey(r.cluster.Namespace().Seed, p.key)

@@ -34,6 +34,13 @@ func (o *Object) Size() int64 {
 	return int64(len(o.Data))
 }
 
+// InOrigin reports whether the value's bytes are read from an origin.
+func (o *Object) InOrigin() bool { return o.Manifest != nil && o.Manifest.Cached() }
+
+// LacksAttributes reports whether only the origin knows the value's attributes. The record of a written
+// value keeps them, with at least an ETag, when it loses its bytes.
+func (o *Object) LacksAttributes() bool { return o.InOrigin() && o.Attributes == "" }
+
 // A finder finds the records of one kind of namespace. Its lookups are like read.Reader.Get and
 // read.Reader.GetMany.
 type finder interface {
@@ -83,6 +90,12 @@ func (ns *Namespace) Lookup(ctx context.Context, key []byte, opts read.Options) 
 		return Object{}, err
 	}
 	return Object{Key: key, Record: record}, nil
+}
+
+// OriginAttributes is like chunk.Reader.Attributes for an object that is InOrigin.
+func (ns *Namespace) OriginAttributes(ctx context.Context, o *Object, verify bool) (string, bool, error) {
+	q := chunk.AttributesQuery{Key: o.Key, Manifest: o.Manifest, ModTime: o.ModTime, Verify: verify}
+	return ns.origin.chunks.Attributes(ctx, q)
 }
 
 // NoteReadError must be called with any error from reading the object's chunks directly. If they

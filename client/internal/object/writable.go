@@ -119,7 +119,7 @@ func (f *writableFinder) watermark(ctx context.Context, consistency read.Consist
 // Dirty reports whether an object was written to the namespace and has not reached its origin yet.
 func (ns *Namespace) Dirty(ctx context.Context, o *Object, consistency read.Consistency) (bool, error) {
 	f, ok := ns.finder.(*writableFinder)
-	if !ok || o.Manifest != nil && o.Manifest.Cached() {
+	if !ok || (o.InOrigin() && o.Manifest.OriginKey == "") {
 		return false, nil
 	}
 	watermark, err := f.watermark(ctx, consistency)

@@ -94,8 +94,16 @@ func (d *draft) write(p []byte, off int64) error {
 
 // begin creates the Writer, which starts with the original contents if appending is set.
 func (d *draft) begin(appending bool) error {
-	opts := []client.WriteOption{client.ContentType(d.original.ContentType), client.Metadata(d.original.Metadata)}
-	opts = append(opts, client.AsLog(d.log))
+	opts := []client.WriteOption{client.AsLog(d.log)}
+	if d.original.ETag != "" && !appending { // an append keeps the attributes by itself
+		ctx, cancel := d.tree.context()
+		defer cancel()
+		original, err := d.base.StatForWrite(ctx)
+		if err != nil {
+			return err
+		}
+		opts = append(opts, client.AttributesOf(original))
+	}
 	switch d.condition {
 	case ifAbsent:
 		opts = append(opts, client.IfAbsent())

@@ -1,41 +1,106 @@
 package s3gateway
 
 import (
+	"cmp"
 	"maps"
+	"net/url"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 	"github.com/gofiber/fiber/v3"
+	"github.com/versity/versitygw/backend"
+	"github.com/versity/versitygw/s3err"
+	"github.com/versity/versitygw/s3response"
 	"golang.org/x/net/http/httpguts"
 
 	"github.com/kvd-io/kvd/client"
 )
 
-const (
-	defaultContentType = "binary/octet-stream"
-	redirectHeader     = "X-Amz-Website-Redirect-Location"
-)
+const defaultContentType = "binary/octet-stream"
 
-// storedHeaders are kept in a value's metadata under these names. They cannot collide with S3's
-// user-defined names, which are in lower case.
-var storedHeaders = []string{"Cache-Control", "Content-Disposition", "Content-Encoding", "Content-Language", "Expires", redirectHeader}
+// requestHeaders are stored with an object if its request has them.
+var requestHeaders = []string{
+	client.HeaderCacheControl, client.HeaderContentDisposition, client.HeaderContentEncoding,
+	client.HeaderContentLanguage, client.HeaderExpires, client.HeaderRedirect, client.HeaderStorageClass,
+	client.HeaderTagging,
+}
 
-// attributesOf returns the options that store a request's headers and user-defined metadata.
-func attributesOf(c fiber.Ctx, user map[string]string) []client.WriteOption {
-	metadata := map[string]string{}
-	maps.Copy(metadata, user)
-	for _, name := range storedHeaders {
+// encryptionHeaders can come only from an origin, because checkSupported rejects them in requests.
+var encryptionHeaders = []string{
+	client.HeaderEncryption, client.HeaderEncryptionKey, client.HeaderEncryptionContext, client.HeaderBucketKey,
+}
+
+// attributesOf returns the attributes in a request, given its user-defined metadata.
+func attributesOf(c fiber.Ctx, user map[string]string) (client.Info, error) {
+	info := client.Info{ContentType: c.Get("Content-Type"), Metadata: map[string]string{}, Headers: map[string]string{}}
+	maps.Copy(info.Metadata, user)
+	for _, name := range requestHeaders {
 		value := c.Get(name)
-		if name == "Content-Encoding" {
+		if name == client.HeaderContentEncoding {
 			value = withoutChunkEncoding(value)
 		}
 		if value != "" {
-			metadata[name] = value
+			info.Headers[name] = value
 		}
 	}
-	return []client.WriteOption{client.ContentType(c.Get("Content-Type")), client.Metadata(metadata)}
+	tags, err := backend.ParseObjectTags(info.Headers[client.HeaderTagging])
+	if err == nil && len(tags) > maxTags {
+		err = s3err.GetAPIError(s3err.ErrObjectTaggingLimited)
+	}
+	return info, err
+}
+
+// maxTags is the number of tags that an object may have, as in S3.
+const maxTags = 10
+
+// attributesOfCopy combines the attributes of a copy's source and of its request, as the request's
+// directives say. Unlike in S3, a copy keeps its source's encryption, which a request cannot ask for, and
+// by default its storage class.
+func attributesOfCopy(source, request client.Info, in s3response.CopyObjectInput) client.Info {
+	result := source
+	if in.MetadataDirective == types.MetadataDirectiveReplace {
+		result = request
+		result.ContentType = cmp.Or(request.ContentType, defaultContentType)
+	}
+	headers := map[string]string{}
+	maps.Copy(headers, result.Headers)
+	for _, name := range encryptionHeaders {
+		headers[name] = source.Headers[name]
+	}
+	headers[client.HeaderStorageClass] = cmp.Or(
+		request.Headers[client.HeaderStorageClass], source.Headers[client.HeaderStorageClass])
+	headers[client.HeaderRedirect] = request.Headers[client.HeaderRedirect]
+	headers[client.HeaderTagging] = source.Headers[client.HeaderTagging]
+	if in.TaggingDirective == types.TaggingDirectiveReplace {
+		headers[client.HeaderTagging] = request.Headers[client.HeaderTagging]
+	}
+	maps.DeleteFunc(headers, func(_, value string) bool { return value == "" })
+	result.Headers = headers
+	return result
+}
+
+func tagsOf(info client.Info) map[string]string {
+	if info.Headers[client.HeaderTagging] == "" {
+		return nil
+	}
+	values, _ := url.ParseQuery(info.Headers[client.HeaderTagging]) // a client of the SDK can store anything
+	tags := map[string]string{}
+	for name := range values {
+		tags[name] = values.Get(name)
+	}
+	return tags
+}
+
+// setEncryptionHeaders adds the headers that versitygw does not take from an operation's output.
+func setEncryptionHeaders(c fiber.Ctx, info client.Info) {
+	for _, name := range encryptionHeaders {
+		if value := info.Headers[name]; value != "" {
+			c.Set(name, value)
+		}
+	}
 }
 
 // withoutChunkEncoding removes the encoding that describes the request rather than the object.
@@ -49,7 +114,7 @@ func withoutChunkEncoding(header string) string {
 func userMetadata(info client.Info) map[string]string {
 	var user map[string]string
 	for name, value := range info.Metadata {
-		if slices.Contains(storedHeaders, name) || !httpguts.ValidHeaderFieldName(name) {
+		if !httpguts.ValidHeaderFieldName(name) {
 			continue
 		}
 		if user == nil {

@@ -27,7 +27,11 @@ func (bucketBackend) CreateMultipartUpload(
 	if err != nil {
 		return out, err
 	}
-	m, err := c.CreateMultipart(r.ctx, []byte(*in.Key), attributesOf(r.http, in.Metadata)...)
+	attributes, err := attributesOf(r.http, in.Metadata)
+	if err != nil {
+		return out, err
+	}
+	m, err := c.CreateMultipart(r.ctx, []byte(*in.Key), client.AttributesOf(attributes))
 	if err != nil {
 		return out, err
 	}

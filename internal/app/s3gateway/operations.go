@@ -160,7 +160,7 @@ func checkSupported(c fiber.Ctx, op *operation) error {
 	for key, value := range c.Request().Header.All() {
 		name := strings.ToLower(string(key))
 		listed := slices.ContainsFunc(unsupportedHeaders, func(prefix string) bool { return strings.HasPrefix(name, prefix) })
-		if len(value) > 0 && (listed || name == "x-amz-tagging") {
+		if len(value) > 0 && listed {
 			return notImplemented("The header " + name)
 		}
 	}

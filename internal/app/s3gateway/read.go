@@ -35,7 +35,7 @@ func (r *request) stat(bucket, key string) (client.Info, error) {
 	if err != nil {
 		return client.Info{}, err
 	}
-	return c.Stat(r.ctx, []byte(key))
+	return c.Stat(r.ctx, []byte(key), client.WithAttributes())
 }
 
 // open returns a Reader that is closed with r.
@@ -98,19 +98,23 @@ func (bucketBackend) HeadObject(ctx context.Context, in *s3.HeadObjectInput) (*s
 	if err != nil {
 		return nil, err
 	}
+	setEncryptionHeaders(requestOf(ctx).http, info)
 	o := describe(info, s)
 	return &s3.HeadObjectOutput{
 		AcceptRanges: o.AcceptRanges, ContentLength: o.ContentLength, ContentRange: o.ContentRange,
 		ETag: o.ETag, LastModified: o.LastModified, StorageClass: o.StorageClass, ContentType: o.ContentType, Metadata: o.Metadata,
 		CacheControl: o.CacheControl, ContentDisposition: o.ContentDisposition, ContentEncoding: o.ContentEncoding,
 		ContentLanguage: o.ContentLanguage, ExpiresString: o.ExpiresString, WebsiteRedirectLocation: o.WebsiteRedirectLocation,
+		TagCount: o.TagCount,
 	}, nil
 }
 
-// GetObjectTagging reports that an object has no tags. The AWS CLI asks before it copies a large one.
 func (bucketBackend) GetObjectTagging(ctx context.Context, bucket, key, _ string) (map[string]string, error) {
-	_, err := requestOf(ctx).stat(bucket, key)
-	return nil, err
+	info, err := requestOf(ctx).stat(bucket, key)
+	if info.AttributesUnknown {
+		return nil, errStalled
+	}
+	return tagsOf(info), err
 }
 
 func (bucketBackend) GetObject(ctx context.Context, in *s3.GetObjectInput) (*s3.GetObjectOutput, error) {
@@ -129,29 +133,39 @@ func (bucketBackend) GetObject(ctx context.Context, in *s3.GetObjectInput) (*s3.
 	if _, err := reader.ReadAt(first, s.offset); err != nil {
 		return nil, err
 	}
-	out := describe(reader.Info(), s)
+	info, err := reader.Stat(r.ctx)
+	if err != nil {
+		return nil, err
+	}
+	setEncryptionHeaders(r.http, info)
+	out := describe(info, s)
 	out.Body = &download{request: r, reader: reader, selection: s, first: first}
 	return out, nil
 }
 
 func describe(info client.Info, s selection) *s3.GetObjectOutput {
-	header := func(name string) *string { return backend.GetPtrFromString(info.Metadata[name]) }
+	header := func(name string) *string { return backend.GetPtrFromString(info.Headers[name]) }
+	var tagCount *int32
+	if tags := tagsOf(info); len(tags) > 0 {
+		tagCount = new(int32(len(tags)))
+	}
 	return &s3.GetObjectOutput{
 		AcceptRanges:       aws.String("bytes"),
 		ContentLength:      &s.length,
 		ContentRange:       s.contentRange,
 		ETag:               quote(info.ETag),
 		LastModified:       aws.Time(httpTime(info.ModTime)),
-		StorageClass:       types.StorageClassStandard,
+		StorageClass:       cmp.Or(types.StorageClass(info.Headers[client.HeaderStorageClass]), types.StorageClassStandard),
+		TagCount:           tagCount,
 		ContentType:        aws.String(cmp.Or(info.ContentType, defaultContentType)),
 		Metadata:           userMetadata(info),
-		CacheControl:       header("Cache-Control"),
-		ContentDisposition: header("Content-Disposition"),
-		ContentEncoding:    header("Content-Encoding"),
-		ContentLanguage:    header("Content-Language"),
-		ExpiresString:      header("Expires"),
+		CacheControl:       header(client.HeaderCacheControl),
+		ContentDisposition: header(client.HeaderContentDisposition),
+		ContentEncoding:    header(client.HeaderContentEncoding),
+		ContentLanguage:    header(client.HeaderContentLanguage),
+		ExpiresString:      header(client.HeaderExpires),
 
-		WebsiteRedirectLocation: header(redirectHeader),
+		WebsiteRedirectLocation: header(client.HeaderRedirect),
 	}
 }
 

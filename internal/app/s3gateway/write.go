@@ -30,7 +30,11 @@ const (
 
 func (bucketBackend) PutObject(ctx context.Context, in s3response.PutObjectInput) (out s3response.PutObjectOutput, err error) {
 	r := requestOf(ctx)
-	w, err := r.create(*in.Bucket, *in.Key, attributesOf(r.http, in.Metadata))
+	attributes, err := attributesOf(r.http, in.Metadata)
+	if err != nil {
+		return out, err
+	}
+	w, err := r.create(*in.Bucket, *in.Key, []client.WriteOption{client.AttributesOf(attributes)})
 	if err != nil {
 		return out, err
 	}
@@ -186,11 +190,15 @@ func (bucketBackend) CopyObject(ctx context.Context, in s3response.CopyObjectInp
 		return out, err
 	}
 	replace := in.MetadataDirective == types.MetadataDirectiveReplace
-	delete(src.Info().Metadata, redirectHeader) // S3 does not copy it
-	opts := []client.WriteOption{client.ContentType(src.Info().ContentType), client.Metadata(src.Info().Metadata)}
-	if replace {
-		opts = attributesOf(r.http, in.Metadata)
+	requested, err := attributesOf(r.http, in.Metadata)
+	if err != nil {
+		return out, err
 	}
+	original, err := src.StatForWrite(r.ctx)
+	if err != nil {
+		return out, err
+	}
+	opts := []client.WriteOption{client.AttributesOf(attributesOfCopy(original, requested, in))}
 	if src.bucket == *in.Bucket && src.key == *in.Key {
 		if !replace {
 			return out, s3err.GetAPIError(s3err.ErrInvalidCopyDest)

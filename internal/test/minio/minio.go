@@ -37,6 +37,9 @@ type Server struct {
 	Stop func()
 }
 
+// KMSKey is the name of the key with which the server can encrypt objects.
+const KMSKey = "key"
+
 // Start runs the minio program from PATH with its data in dir, and waits until Bucket exists.
 func Start(ctx context.Context, dir string) (*Server, error) {
 	port, err := ports.Take("127.0.0.1", 1)
@@ -49,6 +52,7 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 	cmd.Stderr = &log
 	cmd.Env = []string{
 		"HOME=" + dir, "MINIO_ROOT_USER=" + AccessKey, "MINIO_ROOT_PASSWORD=" + SecretKey, "MINIO_BROWSER=off", "MINIO_UPDATE=off",
+		"MINIO_KMS_SECRET_KEY=" + KMSKey + ":" + strings.Repeat("A", 43) + "=",
 	}
 	if err := cmd.Start(); err != nil {
 		return nil, fmt.Errorf("start MinIO: %w; make test-s3 installs it", err)

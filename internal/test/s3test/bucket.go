@@ -40,7 +40,7 @@ type Object struct {
 	Size    int64
 	ETag    string // without quotes
 	ModTime time.Time
-	Header  http.Header // the content type and the metadata; may be nil
+	Header  http.Header // the attributes, as in the request that wrote it; may be nil
 	// WriteRange writes n bytes of this version, starting at offset off. Listings may leave it nil.
 	WriteRange func(w io.Writer, off, n int64) error
 }
@@ -75,8 +75,12 @@ func (m *Memory) Watch(f func(key string)) {
 }
 
 // Put creates or replaces an object. It keeps data. As in S3, the ETag depends only on the contents.
-func (m *Memory) Put(key string, data []byte) {
+func (m *Memory) Put(key string, data []byte) { m.PutWithHeader(key, data, nil) }
+
+// PutWithHeader is like Put for an object with attributes.
+func (m *Memory) PutWithHeader(key string, data []byte, header http.Header) {
 	obj := objectOf(key, data)
+	obj.Header = header
 	m.changing.Lock()
 	defer m.changing.Unlock()
 	m.store(obj)

@@ -30,6 +30,8 @@ type Faults struct {
 	ReadOnly, Full bool
 	// IgnoreConditions makes writes unconditional, as some S3-compatible stores do.
 	IgnoreConditions bool
+	// NoCopy rejects copies inside the bucket.
+	NoCopy bool
 
 	// Failure strikes one in Every requests, or all of them if Every is zero.
 	Failure Failure

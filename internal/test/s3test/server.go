@@ -1,9 +1,9 @@
 // Package s3test is an S3 server for tests and benchmarks that injects faults.
 //
-// It serves GetObject, HeadObject, HeadBucket and ListObjects (both versions) with path-style
-// addressing, and does not verify signatures. A [Memory] bucket also accepts conditional writes and
-// deletes, and multipart uploads. Faults and counts belong to a [Server], and several servers can share
-// a [Bucket]. To break the origin for one node only, give each node its own server.
+// It serves GetObject, HeadObject, GetObjectTagging, HeadBucket and ListObjects (both versions) with
+// path-style addressing, and does not verify signatures. A [Memory] bucket also accepts conditional
+// writes and deletes, and multipart uploads. Faults and counts belong to a [Server], and several servers
+// can share a [Bucket]. To break the origin for one node only, give each node its own server.
 //
 // Programs in other languages run internal/tools/s3test, and control it over HTTP: PUT /-/faults
 // takes [Faults] as JSON, and GET /-/counts returns [Counts].
@@ -11,10 +11,12 @@ package s3test
 
 import (
 	"encoding/json"
+	"encoding/xml"
 	"fmt"
 	"maps"
 	"net"
 	"net/http"
+	"net/url"
 	"strconv"
 	"strings"
 	"sync"
@@ -169,6 +171,8 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusNotFound, "NoSuchBucket")
 	case isWrite:
 		s.serveWrite(w, writeRequest{r.Method, name, key, r.URL.Query(), r.Header, body}, faults, failure)
+	case key != "" && r.URL.Query().Has("tagging"):
+		serveTags(w, bucket, key)
 	case key != "":
 		s.add(&s.counts.Bytes, serveObject(w, r, bucket, key))
 	case r.Method == http.MethodGet:
@@ -229,6 +233,10 @@ func serveObject(w http.ResponseWriter, r *http.Request, bucket Bucket, key stri
 	header.Set("ETag", `"`+obj.ETag+`"`)
 	header.Set("Last-Modified", obj.ModTime.UTC().Format(http.TimeFormat))
 	maps.Copy(header, obj.Header)
+	header.Del(taggingHeader)
+	if tags := obj.tags(); len(tags) > 0 {
+		header.Set("X-Amz-Tagging-Count", strconv.Itoa(len(tags)))
+	}
 	w.WriteHeader(status)
 	if r.Method == http.MethodHead {
 		return 0
@@ -237,6 +245,31 @@ func serveObject(w http.ResponseWriter, r *http.Request, bucket Bucket, key stri
 		panic(http.ErrAbortHandler)
 	}
 	return end - start
+}
+
+const taggingHeader = "X-Amz-Tagging"
+
+type tag struct{ Key, Value string }
+
+func (o Object) tags() (tags []tag) {
+	values, _ := url.ParseQuery(o.Header.Get(taggingHeader))
+	for key := range values {
+		tags = append(tags, tag{key, values.Get(key)})
+	}
+	return tags
+}
+
+// serveTags answers GetObjectTagging.
+func serveTags(w http.ResponseWriter, bucket Bucket, key string) {
+	obj, ok := bucket.Get(key)
+	if !ok {
+		noSuchKey.send(w)
+		return
+	}
+	type Tagging struct {
+		Tags []tag `xml:"TagSet>Tag"`
+	}
+	_ = xml.NewEncoder(w).Encode(Tagging{obj.tags()})
 }
 
 // parseRange returns the half-open interval that "first-last", "first-" or "-count" selects.

@@ -10,6 +10,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 )
@@ -72,6 +73,10 @@ func (s *Server) serveWrite(w http.ResponseWriter, req writeRequest, faults *inj
 		writeError(w, http.StatusForbidden, "AccessDenied")
 	case faults.Full && req.method == http.MethodPut:
 		writeError(w, http.StatusInsufficientStorage, "XMinioStorageFull")
+	case faults.NoCopy && req.header.Get("X-Amz-Copy-Source") != "":
+		notImplemented.send(w)
+	case !slices.Contains(storageClasses, req.header.Get("X-Amz-Storage-Class")):
+		writeError(w, http.StatusBadRequest, "InvalidStorageClass")
 	case !req.isIntact():
 		writeError(w, http.StatusBadRequest, "BadDigest")
 	case failure == Late:
@@ -93,11 +98,19 @@ func (r writeRequest) isIntact() bool {
 	return want == base64.StdEncoding.EncodeToString(binary.BigEndian.AppendUint32(nil, crc32.ChecksumIEEE(r.body)))
 }
 
+// storedHeaders are the prefixes of the headers that are stored with an object.
+var storedHeaders = []string{
+	"Cache-Control", "Content-Disposition", "Content-Encoding", "Content-Language", "Content-Type", "Expires",
+	"X-Amz-Meta-", "X-Amz-Server-Side-Encryption", "X-Amz-Storage-Class", "X-Amz-Website-", taggingHeader,
+}
+
+var storageClasses = []string{"", "STANDARD", "STANDARD_IA", "REDUCED_REDUNDANCY"}
+
 // attributes returns the headers that are stored with an object.
 func (r writeRequest) attributes() http.Header {
 	stored := http.Header{}
 	for name, values := range r.header {
-		if name == "Content-Type" || strings.HasPrefix(name, "X-Amz-Meta-") {
+		if slices.ContainsFunc(storedHeaders, func(prefix string) bool { return strings.HasPrefix(name, prefix) }) {
 			stored[name] = values
 		}
 	}

@@ -44,7 +44,12 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 			return
 		}
 		parallel(positions, maxOriginRequests, func(i int) {
-			d, err := st.describe(ctx, req.GetKeys()[i], opts)
+			key := req.GetKeys()[i]
+			if key.GetAttributes() != nil {
+				resp.Results[i] = st.attributes(ctx, key.GetKey(), key.GetAttributes())
+				return
+			}
+			d, err := st.describe(ctx, key, opts)
 			result := &kvdv1.DescribeResponse_Result{Found: err == nil, Size: d.Size, Version: []byte(d.Version), ModifiedUnixMs: d.ModTime}
 			if err != nil && !errors.Is(err, origin.ErrNotFound) {
 				result.Error = ItemError(err)
@@ -132,6 +137,7 @@ func (st *store) describeExclusively(
 	if err != nil {
 		return layout.Description{}, err
 	}
+	st.noteAttributes(o)
 	d := layout.Description{Size: o.Size, ModTime: ModTime(o), Version: o.Version}
 	if b, ok := d.Encode(); ok {
 		st.disk.Put(st.diskKey(c), b)

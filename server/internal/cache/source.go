@@ -50,7 +50,7 @@ func (s *source) stat(ctx context.Context, key string) (origin.Object, error) {
 	return obj, s.noteFailure(ctx, err)
 }
 
-func (s *source) readRange(ctx context.Context, obj origin.Object, off int64, n int, alloc func() []byte) error {
+func (s *source) readRange(ctx context.Context, obj origin.Object, off int64, n int, alloc func(origin.Object) []byte) error {
 	defer s.counts.pending.begin(s.counts.name)()
 	start := time.Now()
 	if err := s.origin.ReadRange(ctx, obj, off, n, alloc); err != nil {

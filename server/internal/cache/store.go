@@ -32,6 +32,7 @@ type store struct {
 
 	invalidations atomic.Uint64 // the highest count that this node has seen in the catalog
 	absent        absentKeys
+	noted         notedAttributes
 }
 
 // identify derives a chunk's key from a request, so that a client cannot make the node cache one
@@ -160,7 +161,10 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d demand, u
 	defer release()
 	// Slots are scarce, so an origin that is slow to answer must not hold any.
 	var buf *buffer
-	err = st.source.readRange(ctx, first.object, first.index*layout.ChunkSize, size, func() []byte {
+	err = st.source.readRange(ctx, first.object, first.index*layout.ChunkSize, size, func(o origin.Object) []byte {
+		if first.index == 0 {
+			st.noteAttributes(o)
+		}
 		buf = d.newBuffer(size)
 		return buf.data
 	})

@@ -43,5 +43,5 @@ func arenaItem(key []byte, v engine.Value) arena.Item {
 func sameAttributes(a, b []byte) bool {
 	x, _ := layout.DecodeAttributes(a) // validated before they were proposed
 	y, _ := layout.DecodeAttributes(b)
-	return x.ContentType == y.ContentType && maps.Equal(x.Metadata, y.Metadata)
+	return x.ContentType == y.ContentType && maps.Equal(x.Metadata, y.Metadata) && maps.Equal(x.Headers, y.Headers)
 }

@@ -189,7 +189,7 @@ func stateOf(obj origin.Object) *kvdv1.OriginState {
 func (t *task) write() origin.Write {
 	id := formatWriteID(t.scope, t.change)
 	attributes, _ := layout.DecodeAttributes(t.change.Attributes) // validated before they were stored
-	return origin.Write{Key: t.key(), ID: id, ContentType: attributes.ContentType, Metadata: attributes.Metadata}
+	return origin.Write{Key: t.key(), ID: id, ContentType: attributes.ContentType, Metadata: attributes.Metadata, Headers: attributes.Headers}
 }
 
 func (t *task) multipart() bool {

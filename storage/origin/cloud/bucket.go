@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/url"
 	"strings"
 
 	"github.com/kvd-io/kvd/storage/origin"
@@ -22,6 +23,7 @@ const (
 // origin errors, and leaves it to the bucket to check the responses. A size that a response lacks is -1.
 type api interface {
 	head(ctx context.Context, key string) (obj origin.Object, writeID string, err error)
+	tags(ctx context.Context, key string) (url.Values, error)
 	get(ctx context.Context, r origin.Range) (download, error)
 	// list returns a page and the token of the next, which is empty after the last.
 	list(ctx context.Context, q origin.Query, token string, limit int) (objects []origin.Object, next string, err error)
@@ -76,6 +78,9 @@ func checkObject(obj origin.Object) error {
 
 func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
 	obj, _, err := b.Inspect(ctx, key)
+	if err == nil && obj.Partial {
+		return b.withTags(ctx, obj)
+	}
 	return obj, err
 }
 

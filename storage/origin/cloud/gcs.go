@@ -130,7 +130,8 @@ type gcsObject struct {
 	Size       json.Number
 	Generation json.Number
 	Updated    string
-	Metadata   map[string]string
+	KMSKeyName string
+	gcsAttributes
 }
 
 func (o gcsObject) convert() origin.Object {
@@ -144,8 +145,10 @@ func (o gcsObject) convert() origin.Object {
 
 func (b *gcsBucket) head(ctx context.Context, key string) (origin.Object, string, error) {
 	var obj gcsObject
-	err := b.getJSON(ctx, key, url.Values{"fields": {gcsObjectFields + ",metadata"}}, &obj)
-	return obj.convert(), obj.Metadata[writeIDKey], err
+	err := b.getJSON(ctx, key, url.Values{"fields": {gcsObjectFields + "," + gcsAttributeFields}}, &obj)
+	described := obj.convert()
+	described.Attributes = obj.attributes()
+	return described, obj.Metadata[writeIDKey], err
 }
 
 func (b *gcsBucket) get(ctx context.Context, r origin.Range) (download, error) {
@@ -162,8 +165,9 @@ func (b *gcsBucket) get(ctx context.Context, r origin.Range) (download, error) {
 		return download{}, err
 	}
 	modTime, _ := http.ParseTime(resp.Header.Get("Last-Modified")) // it is optional
+	version := resp.Header.Get("X-Goog-Generation")
 	return download{
-		object:       origin.Object{Size: resp.ContentLength, Version: resp.Header.Get("X-Goog-Generation"), ModTime: modTime},
+		object:       origin.Object{Size: resp.ContentLength, Version: version, ModTime: modTime, Partial: true},
 		contentRange: resp.Header.Get("Content-Range"), body: resp.Body,
 	}, nil
 }

@@ -33,10 +33,10 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // gcsResource describes an object to be written.
 type gcsResource struct {
-	Name        string            `json:"name,omitempty"`
-	ContentType string            `json:"contentType,omitempty"`
-	Metadata    map[string]string `json:"metadata,omitempty"`
-	CRC32C      string            `json:"crc32c,omitempty"`
+	Name   string `json:"name,omitempty"`
+	CRC32C string `json:"crc32c,omitempty"`
+	gcsAttributes
+	kmsKey string
 }
 
 // gcsSource is an object to be composed. Without a generation, it is the current one.
@@ -86,7 +86,7 @@ func (b *gcsBucket) insert(ctx context.Context, obj gcsResource, query url.Value
 	tail := "\r\n--" + boundary + "--\r\n"
 	body := io.MultiReader(strings.NewReader(head), data.Open(), strings.NewReader(tail))
 	query.Set("uploadType", "multipart")
-	return b.post(ctx, b.uploads+"?"+query.Encode(), "multipart/related; boundary="+boundary, body, int64(len(head)+len(tail))+data.Size())
+	return b.post(ctx, b.uploads+"?"+obj.encode(query), "multipart/related; boundary="+boundary, body, int64(len(head)+len(tail))+data.Size())
 }
 
 // compose writes the concatenation of at most maxComposeSources objects.
@@ -95,11 +95,7 @@ func (b *gcsBucket) compose(ctx context.Context, obj gcsResource, query url.Valu
 	if err != nil {
 		return "", err
 	}
-	return b.post(ctx, b.address(obj.Name)+"/compose?"+query.Encode(), "application/json", bytes.NewReader(body), int64(len(body)))
-}
-
-func resourceOf(w origin.Write) gcsResource {
-	return gcsResource{Name: w.Key, ContentType: w.ContentType, Metadata: w.Metadata}
+	return b.post(ctx, b.address(obj.Name)+"/compose?"+obj.encode(query), "application/json", bytes.NewReader(body), int64(len(body)))
 }
 
 func (b *gcsBucket) put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {

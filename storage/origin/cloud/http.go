@@ -156,6 +156,8 @@ func statusError(status int, code string) error {
 	switch {
 	case code == "NoSuchBucket":
 		return errNoBucket
+	case code == "InvalidStorageClass":
+		return errStorageClass
 	case code == "NoSuchUpload", code == "InvalidPart":
 		return origin.ErrNoUpload
 	case status == http.StatusInsufficientStorage, strings.HasSuffix(code, "QuotaExceeded"):

@@ -20,6 +20,7 @@ func TestS3WritesToMinIO(t *testing.T) {
 	t.Setenv("AWS_SECRET_ACCESS_KEY", minio.SecretKey)
 	testWrites(t, "s3://"+minio.Bucket+"?endpoint="+s.Endpoint)
 	testCopy(t, "s3://"+minio.Bucket+"?endpoint="+s.Endpoint)
+	testAttributes(t, "s3://"+minio.Bucket+"?endpoint="+s.Endpoint, s3Headers)
 }
 
 // SeaweedFS 4.18 can compare the condition of a copy with another ETag than it reports, so copies are not

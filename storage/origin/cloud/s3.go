@@ -157,7 +157,7 @@ func (b *s3Bucket) head(ctx context.Context, key string) (origin.Object, string,
 		return origin.Object{}, "", err
 	}
 	obj := origin.Object{Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified)}
-	return obj, out.Metadata[writeIDKey], nil
+	return withS3Attributes(obj, responseHeader(out.ResultMetadata)), out.Metadata[writeIDKey], nil
 }
 
 func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {

@@ -40,9 +40,9 @@ func (b *s3Bucket) put(ctx context.Context, w origin.Write, data *origin.Payload
 	}
 	in.IfMatch, in.IfNoneMatch = conditions(w)
 	var out *s3.PutObjectOutput
-	err := b.do(func(c *s3.Client) (err error) {
+	err := b.create(w, func(c *s3.Client, headers func(*s3.Options)) (err error) {
 		in.Body = data.Open()
-		out, err = c.PutObject(ctx, &in, unsignedPayload)
+		out, err = c.PutObject(ctx, &in, unsignedPayload, headers)
 		return err
 	})
 	if err != nil {
@@ -70,10 +70,10 @@ func (b *s3Bucket) delete(ctx context.Context, key, version string) error {
 
 func (b *s3Bucket) createUpload(ctx context.Context, w origin.Write, _ string) (string, error) {
 	var out *s3.CreateMultipartUploadOutput
-	err := b.do(func(c *s3.Client) (err error) {
+	err := b.create(w, func(c *s3.Client, headers func(*s3.Options)) (err error) {
 		out, err = c.CreateMultipartUpload(ctx, &s3.CreateMultipartUploadInput{
 			Bucket: &b.name, Key: &w.Key, ContentType: &w.ContentType, Metadata: w.Metadata,
-		})
+		}, headers)
 		return err
 	})
 	if err != nil {

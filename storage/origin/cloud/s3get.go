@@ -79,8 +79,9 @@ func (g *s3Getter) get(ctx context.Context, in *s3.GetObjectInput) (download, er
 		return download{}, responseError(resp)
 	}
 	modified, _ := smithytime.ParseHTTPDate(resp.Header.Get("Last-Modified")) // it is optional
+	obj := origin.Object{Size: resp.ContentLength, Version: unquote(new(resp.Header.Get("Etag"))), ModTime: modified}
 	return download{
-		object:       origin.Object{Size: resp.ContentLength, Version: unquote(new(resp.Header.Get("Etag"))), ModTime: modified},
+		object:       withS3Attributes(obj, resp.Header),
 		contentRange: resp.Header.Get("Content-Range"), body: resp.Body,
 	}, nil
 }
@@ -119,8 +120,9 @@ func (g *s3Getter) getWithClient(ctx context.Context, in *s3.GetObjectInput) (do
 	if err != nil {
 		return download{}, err
 	}
+	obj := origin.Object{Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified)}
 	return download{
-		object:       origin.Object{Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified)},
+		object:       withS3Attributes(obj, responseHeader(out.ResultMetadata)),
 		contentRange: aws.ToString(out.ContentRange), body: out.Body,
 	}, nil
 }

@@ -341,11 +341,12 @@ type fakeGCS struct {
 }
 
 type fakeObject struct {
-	Name       string            `json:"name"`
-	Size       string            `json:"size"`
-	Generation string            `json:"generation"`
-	Metadata   map[string]string `json:"metadata"`
-	data       []byte
+	Name       string `json:"name"`
+	Size       string `json:"size"`
+	Generation string `json:"generation"`
+	KMSKeyName string `json:"kmsKeyName,omitempty"`
+	gcsAttributes
+	data []byte
 }
 
 func startGCS(t *testing.T) *fakeGCS {
@@ -404,7 +405,10 @@ func (g *fakeGCS) store(w http.ResponseWriter, r *http.Request, resource gcsReso
 		return
 	}
 	g.generation++
-	obj := fakeObject{resource.Name, strconv.Itoa(len(data)), strconv.Itoa(g.generation), resource.Metadata, data}
+	obj := fakeObject{resource.Name, strconv.Itoa(len(data)), strconv.Itoa(g.generation), "", resource.gcsAttributes, data}
+	if key := r.URL.Query().Get("kmsKeyName"); key != "" {
+		obj.KMSKeyName = key + "/cryptoKeyVersions/1"
+	}
 	g.objects[obj.Name] = obj
 	_ = json.NewEncoder(w).Encode(obj)
 }
