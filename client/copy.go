@@ -7,8 +7,12 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"time"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
@@ -24,6 +28,11 @@ func IfSourceVersion(version uint64) WriteOption { return WriteOption{ifSourceVe
 // The copy has the source's attributes unless opts set them. All options but
 // [IfSourceVersion] apply to dst. Copying a key onto itself changes its attributes atomically and
 // keeps its expiry time: if another write intervenes, Copy starts over instead of undoing that write.
+//
+// In a namespace that [Client.WritesBack], a value that only the origin has is copied inside the origin.
+// If another program changes src there before that, the copy is lost: reading it gives [ErrChanged], and
+// uploads stop until [Client.Resolve]. A copy onto itself that sets no attribute changes only the
+// modification time, and only in the cluster.
 //
 // Copy reads src and then writes dst, each atomically. It returns [ErrNotFound] if src does not
 // exist, and otherwise the same errors as [Client.Put].
@@ -89,21 +98,30 @@ func (c *Client) copy(
 	}
 	// A copy onto itself could otherwise replace a newer value with the one that it read.
 	guarded := bytes.Equal(src, dst) && !conditional && !c.cluster.Namespace().Immutable
+	touches := bytes.Equal(src, dst) && c.WritesBack() && !slices.ContainsFunc(opts, WriteOption.setsAttributes)
+	var previous object.Object // the source in the previous attempt
+	lost := false
 	copyOnce := func() error {
-		r, err := c.Open(ctx, src, WithConsistency(Linearizable))
+		r, err := c.openSource(ctx, src, !touches)
 		if err != nil {
 			return err
 		}
 		defer func() { _ = r.Close() }()
-		if r.Info().Version == from.Version {
-			return fmt.Errorf("%w: the chunks of the source's current version (%d) are missing", ErrCorrupt, from.Version)
+		if r.object.SameBytes(&previous) {
+			lost = true
+			return c.objects.Lost(&previous)
 		}
-		from, err = r.StatForWrite(ctx)
-		if err != nil {
-			return err
+		previous = r.object
+		if version != 0 && r.info.Version != version {
+			return &ConflictError{Current: r.info.Version, Source: true}
 		}
-		if version != 0 && from.Version != version {
-			return &ConflictError{Current: from.Version, Source: true}
+		bySource := touches
+		from = r.Info()
+		if !touches {
+			from, bySource, err = c.describeSource(ctx, r, dst)
+			if err != nil {
+				return err
+			}
 		}
 		all := []WriteOption{inherit(from), {sourceKey: src}}
 		for _, o := range opts {
@@ -112,6 +130,10 @@ func (c *Client) copy(
 		}
 		if guarded {
 			all = append(all, IfUnchanged(from.Version))
+		}
+		if bySource {
+			to, err = c.putFromSource(ctx, dst, r, all)
+			return err
 		}
 		w, err := c.Create(ctx, dst, all...)
 		if err != nil {
@@ -127,10 +149,64 @@ func (c *Client) copy(
 		var conflict *ConflictError
 		overtaken := guarded && errors.As(err, &conflict) && !conflict.Source
 		// ErrChanged means that the source was replaced and collected before it could be shared.
-		if !overtaken && !errors.Is(err, ErrChanged) {
+		if lost || (!overtaken && !errors.Is(err, ErrChanged)) {
 			return from, to, err
 		}
 	}
+}
+
+// openSource opens the source of a copy. It fetches nothing from an origin, which may make the copy by
+// itself. Unless the bytes are needed, the Reader may be unable to read them.
+func (c *Client) openSource(ctx context.Context, key []byte, needsBytes bool) (*Reader, error) {
+	if c.WritesBack() {
+		o, err := c.objects.Lookup(ctx, key, read.Options{Consistency: read.Linearizable, Attributes: true, OmitValue: true})
+		if err != nil {
+			return nil, err
+		}
+		if o.InOrigin() || !needsBytes {
+			info, err := c.describe(ctx, &o, read.Linearizable)
+			if err != nil {
+				return nil, err
+			}
+			return c.newReader(ctx, o, info), nil
+		}
+	}
+	return c.Open(ctx, key, WithConsistency(Linearizable))
+}
+
+// archives are the storage classes whose objects must be restored before they can be copied.
+var archives = []string{"GLACIER", "DEEP_ARCHIVE"}
+
+// describeSource describes the source of a copy, and reports whether the origin can make that copy. If in
+// doubt it says no: reading the bytes then fails the call, instead of blocking the uploads afterwards.
+func (c *Client) describeSource(ctx context.Context, r *Reader, dst []byte) (info Info, borrow bool, err error) {
+	if !r.object.InOrigin() {
+		return r.info, false, nil
+	}
+	info = r.info
+	current := true // a copy that the origin has yet to make was checked when it was written
+	if r.object.Manifest.OriginKey == "" {
+		info, current, err = r.askOrigin(ctx)
+	}
+	// A copy onto itself would replace the object that its readers need.
+	possible := info.Size > 0 && !bytes.Equal(r.object.Key, dst) && !slices.Contains(archives, info.Headers[HeaderStorageClass])
+	return info, current && possible, err
+}
+
+// putFromSource has the cluster store the value that r reads under dst, without its bytes.
+func (c *Client) putFromSource(ctx context.Context, dst []byte, r *Reader, opts []WriteOption) (Info, error) {
+	o, err := mergeWriteOptions(opts)
+	if err != nil {
+		return Info{}, err
+	}
+	o.source = &kvdv1.Source{Version: r.info.Version, Size: r.info.Size}
+	if r.object.InOrigin() {
+		o.source.OriginVersion = []byte(r.object.Manifest.OriginVersion)
+	}
+	dirty := r.info.Dirty || !bytes.Equal(r.object.Key, dst)
+	info := Info{Size: r.info.Size, ETag: r.info.ETag, Digest: r.info.Digest, Dirty: dirty}
+	info.Version, err = c.put(ctx, dst, nil, false, o)
+	return info, err
 }
 
 // Append adds data to the end of a key's value, or creates the key, and describes the result as

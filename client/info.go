@@ -102,6 +102,10 @@ func (o WriteOption) checkAttributes() error {
 	return nil
 }
 
+func (o WriteOption) setsAttributes() bool {
+	return o.contentType != "" || o.metadata != nil || o.headers != nil
+}
+
 func (o WriteOption) attributes() layout.Attributes {
 	return layout.Attributes{ContentType: o.contentType, Metadata: o.metadata, Headers: o.headers}
 }

@@ -1,6 +1,10 @@
 package client
 
-import "time"
+import (
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
 
 // Value is the result of a get.
 type Value struct {
@@ -48,9 +52,10 @@ type WriteOption struct {
 	modTime     time.Time
 
 	ifSourceVersion uint64
-	expires         time.Time // inherited from an existing value; replaces ttl
-	sourceKey       []byte    // the key that Copy or Rename read
-	lockLosses      *uint64   // LockState.Losses when a Writer was created
+	expires         time.Time     // inherited from an existing value; replaces ttl
+	sourceKey       []byte        // the key that Copy or Rename read
+	source          *kvdv1.Source // set if the cluster takes the value from there by itself
+	lockLosses      *uint64       // LockState.Losses when a Writer was created
 }
 
 // IfAbsent makes a put fail with [ErrConflict] if the key exists. It is IfVersion(0).

@@ -8,10 +8,12 @@ import (
 	"io"
 	"io/fs"
 	"slices"
+	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -31,13 +33,17 @@ import (
 type Reader struct {
 	space   space
 	objects *object.Namespace
-	ctx     context.Context
-	cancel  context.CancelCauseFunc
-	info    Info
-	pos     int64
+	// open returns a Reader of another form of the same value, which ends with this one.
+	open   func(object.Object) *Reader
+	ctx    context.Context
+	cancel context.CancelCauseFunc
+	info   Info
+	pos    int64
 
 	object object.Object
 	stream *chunk.Stream // nil if the value is not stored as chunks
+	// moved continues for a Reader of a copy that the origin has made since it was opened.
+	moved atomic.Pointer[Reader]
 }
 
 // Open returns a Reader for the key's current value. The caller must close it. ctx covers all
@@ -62,6 +68,7 @@ func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Rea
 func (c *Client) newReader(ctx context.Context, o object.Object, info Info) *Reader {
 	r := &Reader{space: c.space(), objects: c.objects, object: o, info: info}
 	r.ctx, r.cancel = context.WithCancelCause(ctx)
+	r.open = func(o object.Object) *Reader { return c.newReader(r.ctx, o, info) }
 	if o.Manifest != nil {
 		r.stream = chunk.NewStream(r.ctx, c.chunks, c.readAhead, o.Key, o.Manifest)
 	}
@@ -74,6 +81,22 @@ func (r *Reader) manifest() *layout.Manifest {
 		return nil
 	}
 	return r.object.Manifest
+}
+
+// follow reports whether a read that has failed with err can continue with r.moved. The object that a
+// copy borrows may be deleted as soon as the origin has made the copy.
+func (r *Reader) follow(ctx context.Context, err error) bool {
+	if !errors.Is(err, ErrChanged) || r.object.Manifest.OriginKey == "" {
+		return false
+	}
+	o, err := r.objects.Lookup(ctx, r.object.Key, read.Options{Consistency: read.Linearizable, OmitValue: true})
+	if err != nil || o.Version != r.object.Version || o.SameBytes(&r.object) {
+		return false
+	}
+	if moved := r.open(o); !r.moved.CompareAndSwap(nil, moved) {
+		_ = moved.Close()
+	}
+	return true
 }
 
 // Info returns the metadata of the value being read.
@@ -144,10 +167,16 @@ func (r *Reader) readAt(ctx context.Context, p []byte, off int64) (int, error) {
 	if err := r.check(off); err != nil {
 		return 0, err
 	}
+	if moved := r.moved.Load(); moved != nil {
+		return moved.readAt(ctx, p, off)
+	}
 	size := int(min(int64(len(p)), r.info.Size-off))
 	if r.stream == nil {
 		copy(p, r.object.Data[off:])
 	} else if n, err := r.stream.ReadAt(ctx, p[:size], off); err != nil {
+		if r.follow(ctx, err) {
+			return r.readAt(ctx, p, off)
+		}
 		r.objects.NoteReadError(ctx, &r.object, err)
 		return n, err
 	}
@@ -235,7 +264,14 @@ func (r *Reader) WriteRange(w io.Writer, off, n int64) (int64, error) {
 	if r.stream == nil {
 		return bytes.NewReader(r.object.Data[off:end]).WriteTo(w)
 	}
+	if moved := r.moved.Load(); moved != nil {
+		return moved.WriteRange(w, off, n)
+	}
 	written, err := r.stream.WriteRange(w, off, end)
+	if r.follow(r.ctx, err) {
+		rest, err := r.WriteRange(w, off+written, end-off-written)
+		return written + rest, err
+	}
 	r.objects.NoteReadError(r.ctx, &r.object, err)
 	return written, err
 }
@@ -263,6 +299,9 @@ func (r *Reader) Close() error {
 	r.cancel(fs.ErrClosed)
 	if r.stream != nil {
 		r.stream.Close()
+	}
+	if moved := r.moved.Load(); moved != nil {
+		return moved.Close()
 	}
 	return nil
 }

@@ -50,6 +50,7 @@ func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o Wr
 	req := c.newPut(key, value, manifest, o)
 	if c.WritesBack() && o.sourceKey != nil {
 		req.SourceKey = c.cluster.StoredKey(o.sourceKey)
+		req.Source = o.source
 	}
 	var err error
 	req.Precondition, err = c.precondition(ctx, key, o)
@@ -76,7 +77,7 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 		err = fmt.Errorf("%w: IfAbsent cannot be used with Delete", ErrInvalid)
 	case o.ttl != 0:
 		err = fmt.Errorf("%w: TTL cannot be used with Delete", ErrInvalid)
-	case o.contentType != "" || o.metadata != nil || o.headers != nil || !o.modTime.IsZero():
+	case o.setsAttributes() || !o.modTime.IsZero():
 		err = fmt.Errorf("%w: ContentType, Metadata, Headers and ModTime cannot be used with Delete", ErrInvalid)
 	default:
 		err = c.checkWritable(key)
@@ -165,6 +166,9 @@ func (c *Client) outcome(op string, resp *kvdv1.WriteResponse, o WriteOption) (u
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
 		return 0, fmt.Errorf("%s: %w", op, upload.ErrExpired)
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_SHARED:
+		if o.source != nil {
+			return 0, fmt.Errorf("%s: %w: the source was replaced", op, ErrChanged)
+		}
 		return 0, fmt.Errorf("%s: %w: it was replaced while the upload was being completed", op, upload.ErrInvalidPart)
 	default:
 		return 0, fmt.Errorf("%s: %w: unrecognized write outcome %v", op, ErrIncompatible, resp.GetOutcome())

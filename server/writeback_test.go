@@ -57,6 +57,13 @@ func (d refusingDriver) PutPart(ctx context.Context, u origin.Upload, p origin.P
 	return d.Driver.PutPart(ctx, u, p, data)
 }
 
+func (d refusingDriver) CopyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error) {
+	if err := d.refuse(); err != nil {
+		return nil, err
+	}
+	return d.Driver.CopyParts(ctx, u, source, progress)
+}
+
 // writableFixture adds the namespace "runs", which writes back to the directory of a cacheFixture.
 type writableFixture struct {
 	*cacheFixture

@@ -41,6 +41,15 @@ func (o *Object) InOrigin() bool { return o.Manifest != nil && o.Manifest.Cached
 // value keeps them, with at least an ETag, when it loses its bytes.
 func (o *Object) LacksAttributes() bool { return o.InOrigin() && o.Attributes == "" }
 
+// SameBytes reports whether two objects have the same version, and have their bytes in the same place. That
+// place changes if a value is evicted, or once an origin has copied it.
+func (o *Object) SameBytes(other *Object) bool {
+	if o.Manifest == nil || other.Manifest == nil {
+		return o.Version == other.Version && o.Manifest == other.Manifest
+	}
+	return o.Version == other.Version && o.Manifest.ID == other.Manifest.ID
+}
+
 // A finder finds the records of one kind of namespace. Its lookups are like read.Reader.Get and
 // read.Reader.GetMany.
 type finder interface {
@@ -148,11 +157,19 @@ func (ns *Namespace) successor(ctx context.Context, old *Object, dst []byte) (*O
 	if err != nil {
 		return nil, err
 	}
-	// Eviction keeps a value's version, but replaces its manifest.
-	if record.Version == old.Version && record.Manifest != nil && record.Manifest.ID == old.Manifest.ID {
+	current := &Object{Key: old.Key, Record: record}
+	if current.SameBytes(old) {
 		return nil, ns.finder.lost(old)
 	}
-	return &Object{Key: old.Key, Record: record}, nil
+	return current, nil
+}
+
+// Lost returns the error for an object whose bytes are gone although it is still current.
+func (ns *Namespace) Lost(o *Object) error {
+	if o.Manifest == nil {
+		return missingChunk(o)
+	}
+	return ns.finder.lost(o)
 }
 
 // resize returns a slice of the given size. It reuses dst if that is large enough.

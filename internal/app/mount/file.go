@@ -106,6 +106,21 @@ func (f *file) loadLocked() error {
 	return nil
 }
 
+// followLocked reopens a file that has been renamed and has no draft. It may be reading the origin's object
+// under its old name, which is about to be deleted.
+func (f *file) followLocked() {
+	old := f.base
+	if old == nil || !f.tree.client.WritesBack() {
+		return
+	}
+	f.base = nil
+	if f.loadLocked() != nil {
+		f.base = old
+		return
+	}
+	_ = old.Close()
+}
+
 // read reads into p and returns the part that it filled, which is short only at the end of the file.
 func (f *file) read(p []byte, off int64) ([]byte, error) {
 	f.mu.RLock()

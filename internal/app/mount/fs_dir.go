@@ -231,6 +231,7 @@ func (fs *fileSystem) renameFile(n *inode, from, to link, opts []client.WriteOpt
 	if err := f.commitLocked(); err != nil {
 		return err
 	}
+	defer f.followLocked()
 	return fs.move(n, from, to, func(oldKey, newKey string) error { return fs.tree.rename(oldKey, newKey, opts...) })
 }
 
@@ -247,6 +248,7 @@ func (fs *fileSystem) renameDir(n *inode, from, to link) error {
 		if err := f.commitLocked(); err != nil {
 			return err
 		}
+		defer f.followLocked()
 	}
 	return fs.move(n, from, to, fs.tree.renameDir)
 }

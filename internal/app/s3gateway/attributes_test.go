@@ -1,6 +1,7 @@
 package s3gateway
 
 import (
+	"fmt"
 	"net/http"
 	"strings"
 	"testing"
@@ -113,5 +114,38 @@ func TestAttributesReachTheOrigin(t *testing.T) {
 	obj, _ := c.objects.Get("put")
 	for i := 0; i < len(headers); i += 2 {
 		require.Equal(t, headers[i+1], obj.Header.Get(headers[i]))
+	}
+}
+
+func TestRenameCopiesInsideTheBucket(t *testing.T) {
+	ctx := t.Context()
+	c := startCluster(t, false)
+	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "origin", Writable: true})
+	e := c.serve(t, Config{})
+	sdk := c.dial(t, "runs")
+	for _, canCopy := range []bool{true, false} {
+		c.origin.SetFaults(s3test.Faults{NoCopy: !canCopy})
+		data := randomBytes(mib)
+		dir := fmt.Sprint(canCopy, "/")
+		c.objects.PutWithHeader(dir+"a", data, taggedAttributes())
+		before := c.origin.Counts()
+		_, err := e.CopyObject(ctx, &s3.CopyObjectInput{Bucket: new("runs"), Key: new(dir + "b"), CopySource: new("runs/" + dir + "a")})
+		require.NoError(t, err)
+		_, err = sdk.Rename(ctx, []byte(dir+"a"), []byte(dir+"c"))
+		require.NoError(t, err)
+		require.NoError(t, sdk.Flush(ctx, nil, nil))
+		if after := c.origin.Counts(); canCopy {
+			require.Equal(t, before.Bytes, after.Bytes)
+			require.Less(t, after.BytesIn-before.BytesIn, int64(4096))
+		}
+		for _, key := range []string{dir + "b", dir + "c"} {
+			obj, _ := c.objects.Get(key)
+			require.Subset(t, obj.Header, taggedAttributes(), key)
+			requireHeaders(t, e.request(time.Now(), "HEAD", "/runs/"+key, nil), taggedAttributes())
+			e.requireObject("runs", key, data)
+		}
+		_, exists := c.objects.Get(dir + "a")
+		require.False(t, exists)
+		require.Empty(t, c.objects.Uploads())
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -160,6 +161,10 @@ func (r *request) openSource(header string, conditions backend.PreConditions) (s
 	if err := checkVersion(version); err != nil {
 		return source{}, err
 	}
+	// Unlike opening it, this finds an object that no listing covers without downloading its start.
+	if _, err := r.stat(bucket, key); err != nil {
+		return source{}, err
+	}
 	reader, err := r.open(bucket, key)
 	if err != nil {
 		return source{}, err
@@ -178,6 +183,33 @@ func (r *request) copy(w *client.Writer, src source, offset, length int64) error
 		return err
 	}
 	return w.Close()
+}
+
+// copyObject stores all of src under a key.
+func (r *request) copyObject(src source, bucket, key string, opts []client.WriteOption) (client.Info, error) {
+	c, err := r.bucket(bucket)
+	if err != nil {
+		return client.Info{}, err
+	}
+	if bucket == src.bucket && c.WritesBack() { // only Copy lets the origin make the copy
+		condition, err := r.writeCondition(c, key)
+		if err != nil {
+			return client.Info{}, err
+		}
+		r.watchdog.Reset(copyTimeout)
+		all := append(slices.Clone(opts), condition, client.IfSourceVersion(src.Info().Version))
+		info, err := c.Copy(r.ctx, []byte(src.key), []byte(key), all...)
+		conflict, _ := errors.AsType[*client.ConflictError](err)
+		if replaced := errors.Is(err, client.ErrNotFound) || (conflict != nil && conflict.Source); !replaced {
+			return info, err
+		}
+	}
+	w, err := r.create(bucket, key, opts)
+	if err != nil {
+		return client.Info{}, err
+	}
+	err = r.copy(w, src, 0, src.Size())
+	return w.Info(), err
 }
 
 func (bucketBackend) CopyObject(ctx context.Context, in s3response.CopyObjectInput) (out s3response.CopyObjectOutput, err error) {
@@ -206,14 +238,11 @@ func (bucketBackend) CopyObject(ctx context.Context, in s3response.CopyObjectInp
 		// Changing the attributes must not bring back contents that were overwritten meanwhile.
 		opts = append(opts, client.IfUnchanged(src.Info().Version))
 	}
-	w, err := r.create(*in.Bucket, *in.Key, opts)
+	info, err := r.copyObject(src, *in.Bucket, *in.Key, opts)
 	if err != nil {
 		return out, err
 	}
-	if err := r.copy(w, src, 0, src.Size()); err != nil {
-		return out, err
-	}
-	out.CopyObjectResult = &s3response.CopyObjectResult{ETag: quote(w.Info().ETag), LastModified: aws.Time(httpTime(time.Now()))}
+	out.CopyObjectResult = &s3response.CopyObjectResult{ETag: quote(info.ETag), LastModified: aws.Time(httpTime(time.Now()))}
 	return out, nil
 }
 

@@ -42,7 +42,7 @@ func (s *Shard) follow(b *engine.Batch, namespace uint32, last, c *kvdv1.Change,
 	)
 }
 
-func isInline(c *kvdv1.Change) bool { return !c.Delete && len(c.ValueId) == 0 }
+func isInline(c *kvdv1.Change) bool { return !c.Delete && len(c.ValueId) == 0 && len(c.Stub) == 0 }
 
 // seal fixes the value of a key's first change. Before that, it merges the changes that were kept apart
 // from it only by others that have left the queue since.
@@ -72,8 +72,8 @@ func (s *Shard) seal(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 
 // canMerge reports whether c can take the value of next, its key's next change.
 func canMerge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) (bool, error) {
-	// A delete or a copy waits for changes that may lie between the two.
-	if c.Sealed || c.Delete || next.Delete || len(next.SourceKey) > 0 || c.Log != next.Log {
+	// A delete or a copy waits for changes that may lie between the two. Other keys can rely on a stub.
+	if c.Sealed || len(c.Stub) > 0 || c.Delete || next.Delete || len(next.SourceKey) > 0 || c.Log != next.Log {
 		return false, nil
 	}
 	adjacent := true

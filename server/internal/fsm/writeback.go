@@ -33,7 +33,11 @@ func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine
 		Size:       int64(len(v.Data)),
 		Attributes: v.Attributes,
 	}
-	if m, ok := manifestOf(v); ok {
+	m, isManifest := manifestOf(v)
+	if m.Cached() {
+		return s.enqueueBorrowed(b, op, c, m)
+	}
+	if isManifest {
 		c.Size = m.Size
 		c.ValueId = m.ID[:]
 		c.Chunks = chunksOf(m)
@@ -265,8 +269,11 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 		if strayRequests(c, 1) {
 			state.UnsettledUntilUnixMs = op.GetSettledUnixMs()
 		}
-		return s.finish(b, namespace, c, state)
+		return s.finish(b, index, namespace, c, state)
 	case kvdv1.WriteBackOp_ACTION_DISCARD:
+		if err := s.spareSource(b, namespace, c); err != nil {
+			return err
+		}
 		if origin == nil && (known == nil || known.Seen != 0) {
 			return s.discardUnknown(b, index, namespace, c)
 		}
@@ -308,7 +315,7 @@ func strayRequests(c *kvdv1.Change, applied uint32) bool {
 }
 
 // finish records that the origin has a change, even if the key has been changed again since.
-func (s *Shard) finish(b *engine.Batch, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState) error {
+func (s *Shard) finish(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState) error {
 	if err := errors.Join(s.dequeue(b, namespace, c), putRecord(b, auxOrigin, c.Key, state)); err != nil {
 		return err
 	}
@@ -316,6 +323,9 @@ func (s *Shard) finish(b *engine.Batch, namespace uint32, c *kvdv1.Change, state
 		if err := countReplacement(b, namespace, c.Key); err != nil {
 			return err
 		}
+	}
+	if len(c.Stub) > 0 {
+		return s.finishBorrowed(b, index, namespace, c, state)
 	}
 	current, _, _, err := b.Stat(namespace, c.Key)
 	if err != nil || current.Version != c.Version || len(state.Version) == 0 {

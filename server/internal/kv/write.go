@@ -103,6 +103,12 @@ func (s *Service) checkPut(
 	if req.GetExpiresUnixMs() != 0 {
 		op.ExpiresUnixMs = max(req.GetExpiresUnixMs(), 0)
 	}
+	if req.GetSource() != nil {
+		op.Source = req.GetSource()
+		if err := s.checkSource(ctx, p, ns, req); err != nil {
+			return nil, nil, err
+		}
+	}
 	if layout.IsWrittenKey(op.GetKey()) {
 		op.Arrival = s.arrival(op.GetKey())
 		op.SourceKey = req.GetSourceKey()

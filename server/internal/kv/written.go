@@ -9,6 +9,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
@@ -20,6 +21,12 @@ import (
 
 // dirtyRetryDelay is how long a client waits before it repeats a write that met the dirty limit.
 const dirtyRetryDelay = 100 * time.Millisecond
+
+// These exceed what any origin has.
+const (
+	maxSourceBytes        = 1 << 50
+	maxSourceVersionBytes = 1 << 10
+)
 
 // checkWrittenKey validates a layout.WrittenKey that a client wants to change.
 func checkWrittenKey(ns *kvdv1.NamespaceInfo, key []byte) error {
@@ -44,10 +51,32 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
 			"origin %s cannot store %.256q: a key that ends in a slash marks a directory, and must be empty",
 			ns.GetOrigin(), layout.WrittenName(op.GetKey()))
+	case op.GetSource() != nil:
+		return nil // it brings no bytes
 	case op.GetManifest():
 		return nil // its upload was admitted when it began, and its chunks already take their space
 	}
 	return s.checkDirtyLimit(ns, op.GetKey())
+}
+
+// checkSource authorizes and validates a put that takes its value from a source.
+func (s *Service) checkSource(ctx context.Context, p auth.Principal, ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) error {
+	if _, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, ns.GetId()); err != nil {
+		return err
+	}
+	written := layout.WrittenKey(ns.GetId(), nil)
+	source := req.GetSource()
+	switch {
+	case !layout.IsWrittenKey(req.GetKey()), !bytes.HasPrefix(req.GetSourceKey(), written):
+		return rpcerr.Invalid("only the keys of a namespace that writes to an origin can have a source")
+	case len(req.GetValue()) > 0, req.GetManifest():
+		return rpcerr.Invalid("a put cannot have both a value and a source")
+	case source.GetSize() < 0, source.GetSize() > maxSourceBytes, len(source.GetOriginVersion()) > maxSourceVersionBytes:
+		return rpcerr.Invalid("the source of a put has an invalid size or version")
+	case bytes.HasSuffix(req.GetKey(), []byte("/")) && !bytes.Equal(req.GetKey(), req.GetSourceKey()):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "a key that ends in a slash marks a directory, and must be empty")
+	}
+	return nil
 }
 
 // checkDirtyLimit delays a write to a written key while its namespace is at the dirty limit. Writes that

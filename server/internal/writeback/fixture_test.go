@@ -448,6 +448,10 @@ func (n *node) CopyParts(_ context.Context, u origin.Upload, source origin.Objec
 	})
 }
 
+func (n *node) RelayParts(ctx context.Context, u origin.Upload, source origin.Object) ([]origin.Part, error) {
+	return n.CopyParts(ctx, u, source)
+}
+
 func (n *node) Complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (origin.Object, error) {
 	assert.Len(n.t, parts, 3)
 	for _, p := range parts {

@@ -29,6 +29,7 @@ type turn struct {
 	index     uint64
 	storedKey []byte
 	isLog     bool
+	lender    []byte // the key whose object the change borrows, if any
 
 	wanted syncutil.Signal // ends the deferral of a log
 	done   chan struct{}   // closed when the change has left the queue
@@ -43,6 +44,9 @@ func (o *order) add(c *kvdv1.Change) *turn {
 		isLog:     c.Log,
 		wanted:    syncutil.NewSignal(),
 		done:      make(chan struct{}),
+	}
+	if len(c.Stub) > 0 {
+		t.lender = c.SourceKey
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -75,12 +79,16 @@ func (t *turn) earlier(match func(*turn) bool) (turns []*turn) {
 	return turns
 }
 
-// awaitKeys waits for the earlier changes of t's key, and of the key that it was copied from, if any. Like
-// the other methods that wait, it returns false if ctx is done first.
+// awaitKeys waits for the earlier changes of t's key, and of the key that it was copied from, if any. It also
+// waits for those that borrow the object which t replaces. Like the other methods that wait, it returns
+// false if ctx is done first.
 func (t *turn) awaitKeys(ctx context.Context, source []byte) bool {
 	turns := t.earlier(func(other *turn) bool {
 		if other.isLog && !t.isLog && chaos.Broken(chaos.KeyUnordered) {
 			return false
+		}
+		if bytes.Equal(other.lender, t.storedKey) {
+			return true
 		}
 		return bytes.Equal(other.storedKey, t.storedKey) || bytes.Equal(other.storedKey, source)
 	})

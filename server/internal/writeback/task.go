@@ -41,8 +41,8 @@ type task struct {
 type failure struct {
 	err   *kvdv1.ItemError
 	began time.Time
-	// invalidKey means that the origin cannot store the key, whatever version it has.
-	invalidKey bool
+	// impossible means that the change cannot be made, whatever version of its key the origin has.
+	impossible bool
 }
 
 // run reports whether the change has left the queue. It returns false only if ctx is done.
@@ -107,7 +107,7 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 		if ctx.Err() != nil {
 			return false
 		}
-		f := &failure{err: t.explain(err), began: began, invalidKey: isInvalidKey(err)}
+		f := &failure{err: t.explain(err), began: began, impossible: isInvalidKey(err) || errors.Is(err, errSourceLost)}
 		reason := f.err.GetDetail().GetReason()
 		if last := t.failure.Swap(f); last == nil || last.err.GetDetail().GetReason() != reason {
 			t.log.Warn("failed to write to the origin; will retry", "key", t.key(), "err", f.err.GetMessage())
@@ -136,6 +136,9 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 	case isInvalidKey(err):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
 			"%s; make room for the name in the origin, or run %s --discard", cache.ItemError(err).GetMessage(), resolve)
+	case errors.Is(err, errSourceLost):
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
+			"%v; restore that object, or run %s --discard to give up the copy", err, resolve)
 	case errors.Is(err, origin.ErrFull):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v, and the upload will resume", err)
 	case errors.Is(err, fsm.ErrValueLost):
@@ -189,7 +192,13 @@ func stateOf(obj origin.Object) *kvdv1.OriginState {
 func (t *task) write() origin.Write {
 	id := formatWriteID(t.scope, t.change)
 	attributes, _ := layout.DecodeAttributes(t.change.Attributes) // validated before they were stored
-	return origin.Write{Key: t.key(), ID: id, ContentType: attributes.ContentType, Metadata: attributes.Metadata, Headers: attributes.Headers}
+	return origin.Write{
+		Key:         t.key(),
+		ID:          id,
+		ContentType: attributes.ContentType,
+		Metadata:    attributes.Metadata,
+		Headers:     attributes.Headers,
+	}
 }
 
 func (t *task) multipart() bool {
@@ -209,6 +218,9 @@ func (t *task) stage(ctx context.Context) error {
 		if err := t.createUpload(ctx); err != nil {
 			return err
 		}
+	}
+	if len(t.change.Stub) > 0 {
+		return t.checkUpload(t.copyBorrowed(ctx))
 	}
 	source, err := t.queue.OriginState(t.change.SourceKey)
 	if err != nil {

@@ -40,6 +40,7 @@ type Origin interface {
 	Delete(ctx context.Context, w origin.Write) error
 	CreateUpload(ctx context.Context, w origin.Write) (origin.Upload, error)
 	CopyParts(ctx context.Context, u origin.Upload, source origin.Object) ([]origin.Part, error)
+	RelayParts(ctx context.Context, u origin.Upload, source origin.Object) ([]origin.Part, error)
 	Complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (origin.Object, error)
 	Abort(ctx context.Context, u origin.Upload) error
 }
@@ -218,7 +219,7 @@ func (u *uploader) overwrite(ctx context.Context, index uint64) error {
 	tasks := u.currentTasks()
 	i := slices.IndexFunc(tasks, func(t *task) bool { return t.index == index })
 	if i >= 0 {
-		if f := tasks[i].failure.Load(); f != nil && f.invalidKey {
+		if f := tasks[i].failure.Load(); f != nil && f.impossible {
 			return rpcerr.Invalid("overwriting cannot help: %s", f.err.GetMessage())
 		}
 	}
