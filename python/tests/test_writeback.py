@@ -75,6 +75,14 @@ def test_fsspec_treats_markers_as_directories(runs, origin, key):
     assert [path.name for path in (origin / key).iterdir() if not path.name.startswith(".kvd-")] == []
 
 
+def test_origin_objects_keep_their_attributes(remote, writable_s3, key):
+    writable_s3.put(f"{key}/a", b"1", {"Content-Type": "text/csv", "X-Amz-Meta-Owner": "vision"})
+    assert remote.stat("a", attributes=True).content_type == "text/csv"
+    fs, path = fsspec.filesystem("kvd"), f"{remote.namespace}/a"
+    fs.setxattr(path, stage="raw")
+    assert fs.metadata(path) == {"owner": "vision", "stage": "raw"}
+
+
 def test_fsspec_keeps_the_order_of_writes(runs, monkeypatch):
     fs, root, calls = fsspec.filesystem("kvd"), runs.namespace, []
     for name in "b", "a", ".metadata":

@@ -59,6 +59,11 @@ class S3:
         url, body = f"{self._endpoint}/-/faults", json.dumps(faults).encode()
         urllib.request.urlopen(urllib.request.Request(url, body, method="PUT")).close()
 
+    def put(self, key, data, headers):
+        """Write an object as another program would."""
+        url = f"{self._endpoint}/bucket/{key}"
+        urllib.request.urlopen(urllib.request.Request(url, data, headers, method="PUT")).close()
+
     def requests(self):
         """Return the number of requests so far."""
         with urllib.request.urlopen(f"{self._endpoint}/-/counts") as response:

@@ -143,7 +143,20 @@ func (r *response) appendWrites(results []client.WriteResult) {
 
 // stat responds with the metadata of one key.
 func (c *conn) stat(ctx context.Context) error {
-	info, err := c.client.Stat(ctx, c.req.field(0), client.WithConsistency(c.req.consistency))
+	var args struct{ Attributes bool }
+	if len(c.req.args) > 0 {
+		if err := c.req.decodeArgs(&args); err != nil {
+			return err
+		}
+	}
+	opts := []client.ReadOption{client.WithConsistency(c.req.consistency)}
+	if args.Attributes {
+		opts = append(opts, client.WithAttributes())
+	}
+	info, err := c.client.Stat(ctx, c.req.field(0), opts...)
+	if info.AttributesUnknown {
+		err = fmt.Errorf("get the attributes: %w; kvctl health shows why", client.ErrOrigin)
+	}
 	if err == nil {
 		c.resp.appendInfo(c.req.field(0), info)
 	}

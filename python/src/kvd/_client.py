@@ -381,9 +381,16 @@ class Client:
         batches = batched(encode_keys(keys), MAX_KEYS)
         return sum(self._delete(batch, write_options()) for batch in batches)
 
-    def stat(self, key: Key, *, consistency: Consistency | None = None) -> Info:
-        """Describe the value of `key`, or raise `NotFoundError`."""
-        return self._pool.run(describe, Op.STAT, encode_key(key), self._scope_for(consistency))
+    def stat(
+        self, key: Key, *, attributes: bool = False, consistency: Consistency | None = None
+    ) -> Info:
+        """Describe the value of `key`, or raise `NotFoundError`.
+
+        An object of an origin has its content type and metadata only with `attributes=True`, which
+        may take a request to the origin, and raises `OriginError` if that fails.
+        """
+        scope = self._scope_for(consistency)
+        return self._pool.run(describe, Op.STAT, encode_key(key), scope, {"attributes": attributes})
 
     def list(
         self,

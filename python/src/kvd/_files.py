@@ -28,9 +28,9 @@ _WRITE_BLOCK = 1 << 20
 _handles = itertools.count(1)
 
 
-def describe(connection: Connection, op: int, key: bytes, scope: Scope, handle: int = 0) -> Info:
-    """Run a STAT or OPEN request."""
-    body, trailer = connection.call(op, [key], handle, scope)
+def describe(connection: Connection, op: int, key: bytes, scope: Scope, args: object = 0) -> Info:
+    """Run a STAT request, or an OPEN request, whose argument is the handle."""
+    body, trailer = connection.call(op, [key], args, scope)
     if "failures" in trailer:
         raise from_failure(trailer["failures"][0], key)
     return next(decode_items(body))

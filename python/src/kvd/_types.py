@@ -47,9 +47,9 @@ class Info:
     etag: str = ""
     """An opaque tag that changes whenever the contents do. It survives a rename and a restore."""
     content_type: str | None = None
-    """As given when the value was written. Listings do not report it."""
+    """As given when the value was written. Listings do not report it; see `Client.stat`."""
     metadata: dict[str, str] | None = None
-    """As given when the value was written. Listings do not report it."""
+    """As given when the value was written. Listings do not report it; see `Client.stat`."""
     revision: str | None = field(default=None, compare=False)
     """The ID of the revision that `Client.list` read, if it is known."""
     dirty: bool = field(default=False, compare=False)

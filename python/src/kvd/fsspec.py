@@ -163,7 +163,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def metadata(self, path: str, **_: Any) -> dict[str, str]:
         """Return the user metadata of a file. Pass `Metadata` to `open` or `pipe` to set it."""
-        return self._stat(path).metadata or {}
+        return self._stat(path, attributes=True).metadata or {}
 
     def getxattr(self, path: str, attr_name: str, **_: Any) -> str | None:
         """Return one value of the file's `metadata`, or None."""
@@ -175,7 +175,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         As in s3fs, `copy_kwargs` may hold a new `ContentType`. The file keeps its expiry time. If
         another writer changes it meanwhile, the call raises `ConflictError`.
         """
-        info = self._stat(path)
+        info = self._stat(path, attributes=True)
         merged = {**(info.metadata or {}), **attributes}
         now = datetime.now(timezone.utc)
         with self._resolve(path) as (client, key):
@@ -188,11 +188,11 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 metadata={name: value for name, value in merged.items() if value is not None},
             )
 
-    def _stat(self, path: str) -> Info:
+    def _stat(self, path: str, attributes: bool = False) -> Info:
         try:
             with self._resolve(path) as (client, key):
                 if key:
-                    return client.stat(key)
+                    return client.stat(key, attributes=attributes)
         except FileNotFoundError:
             if not self.isdir(path):
                 raise
