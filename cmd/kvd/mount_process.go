@@ -96,6 +96,9 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 		if attempt%60 == 0 {
 			p.log.Warn("failed to resume the mount; calls wait while kvd keeps trying", "err", err)
 		}
+		if errors.Is(err, server.ErrLocked) {
+			p.session.Unblock()
+		}
 		if !p.pause(ctx) {
 			break
 		}

@@ -24,6 +24,10 @@ spec:
         exec: { command: [mountpoint, -q, /mnt/kvd/imagenet] }
         periodSeconds: 1
         failureThreshold: 120
+      # A stopped mount stays in place, which would keep the pod from being deleted. By now, the trainer has ended.
+      lifecycle:
+        preStop:
+          exec: { command: [umount, -l, /mnt/kvd/imagenet] }
       envFrom:
         - configMapRef: { name: kvd }
       env:

@@ -369,17 +369,18 @@ func (c *conn) releaseDying() {
 		caller := thread(r.header.Pid)
 		hidden := caller.process() == unknownProcess
 		if caller.dying() || (hidden && r.interrupted && age >= blindPatience) {
-			c.abandon(r.header.Unique)
-			c.fail(r.header.Unique, syscall.EINTR)
+			c.abandon(r.header.Unique, syscall.EINTR)
 		}
 	}
 }
 
-func (c *conn) abandon(unique uint64) {
+// abandon answers a request ahead of its handler.
+func (c *conn) abandon(unique uint64, errno syscall.Errno) {
+	defer c.fail(unique, errno)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for r := range c.active {
-		if r.header.Unique == unique {
+		if r.header.Unique == unique && !r.abandoned {
 			r.abandoned = true
 			c.endWaitLocked(r)
 		}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
+	"github.com/zeebo/xxh3"
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/client"
@@ -17,8 +18,8 @@ import (
 // errIntoItself is the kernel's own check, which does not know that a directory can have two names.
 var errIntoItself = errors.New("a directory cannot be moved into itself")
 
-// A dirHandle is an open directory. It holds one page of entries, however large the directory is. An
-// entry's offset is its position in the listing, so seeking back before the page lists again.
+// A dirHandle is an open directory. It holds one page of entries, however large the directory is, so
+// seeking back before the page lists again.
 type dirHandle struct {
 	node *inode
 
@@ -26,7 +27,7 @@ type dirHandle struct {
 	cursor *cursor         // nil before the first read
 	local  map[string]bool // the names of files that were being written when the listing began
 	page   []entry
-	first  uint64 // the offset of page[0]
+	first  uint64 // the position of page[0] in the listing
 	// listed and listedAt tell when the page was requested. They are zero for the first page, which
 	// does not come from the cluster.
 	listed   epoch
@@ -61,12 +62,41 @@ func (fs *fileSystem) restart(d *dirHandle) {
 	}
 }
 
-// seek returns the entries of the page from an offset on. It returns none at the end of the directory.
-func (fs *fileSystem) seek(d *dirHandle, offset uint64) ([]entry, error) {
-	if d.cursor == nil || offset == 0 || offset < d.first {
+// positionMask selects the position from an offset in a directory. The other bits identify the entry
+// before it, so that a listing can continue without its cursor even if the directory has changed.
+const positionMask = 1<<32 - 1
+
+func checkOf(name string) uint64 { return xxh3.HashString(name) >> 1 &^ positionMask }
+
+// findPosition returns the position at which a listing continues. If the entry before it has been removed,
+// that is the start, which suits a program that removes what it lists and omits nothing for others.
+func (fs *fileSystem) findPosition(d *dirHandle, offset uint64) (uint64, error) {
+	position := offset & positionMask
+	if position == 0 || (d.cursor != nil && position >= d.first) {
+		return position, nil
+	}
+	precedes := func(e entry) bool { return checkOf(e.name) == offset&^positionMask }
+	entries, err := fs.seek(d, position-1)
+	if err != nil || (len(entries) > 0 && precedes(entries[0])) {
+		return position, err
+	}
+	for position = 0; ; position += uint64(len(entries)) {
+		entries, err = fs.seek(d, position)
+		if len(entries) == 0 {
+			return 0, err
+		}
+		if i := slices.IndexFunc(entries, precedes); i >= 0 {
+			return position + uint64(i) + 1, nil
+		}
+	}
+}
+
+// seek returns the entries of the page from a position on. It returns none at the end of the directory.
+func (fs *fileSystem) seek(d *dirHandle, position uint64) ([]entry, error) {
+	if d.cursor == nil || position == 0 || position < d.first {
 		fs.restart(d)
 	}
-	for offset >= d.first+uint64(len(d.page)) {
+	for position >= d.first+uint64(len(d.page)) {
 		if d.cursor.done {
 			return nil, nil
 		}
@@ -85,7 +115,7 @@ func (fs *fileSystem) seek(d *dirHandle, offset uint64) ([]entry, error) {
 		d.listed = listed
 		d.listedAt = listedAt
 	}
-	return d.page[offset-d.first:], nil
+	return d.page[position-d.first:], nil
 }
 
 // ReadDirPlus lists a directory along with the attributes of its entries, which saves a lookup for each.
@@ -93,13 +123,24 @@ func (fs *fileSystem) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.
 	d := fs.dirs.get(in.Fh)
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	entries, err := fs.seek(d, in.Offset)
+	position, err := fs.findPosition(d, in.Offset)
+	if err != nil {
+		d.cursor = nil
+		return fs.status("list", d.node, err)
+	}
+	entries, err := fs.seek(d, position)
 	// Attributes from an outdated page could bring back a file that has been removed.
 	ttl := fs.cfg.TTL - time.Since(d.listedAt)
 	current := ttl > 0 && fs.inodes.snapshot(d.node).changed <= d.listed
 	for _, e := range entries {
 		l := link{d.node, e.name}
-		reply := out.AddDirLookupEntry(fuse.DirEntry{Name: e.name, Mode: modeOf(e.attr), Ino: fs.inodes.numberAt(l, e.attr)})
+		position++
+		reply := out.AddDirLookupEntry(fuse.DirEntry{
+			Name: e.name,
+			Mode: modeOf(e.attr),
+			Ino:  fs.inodes.numberAt(l, e.attr),
+			Off:  checkOf(e.name) | position,
+		})
 		if reply == nil {
 			break
 		}

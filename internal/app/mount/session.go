@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"sync"
 	"syscall"
 	"time"
 
@@ -23,6 +24,7 @@ type Session struct {
 	conn      *conn
 	hasDevice bool
 	resumed   bool
+	unblock   sync.Once
 }
 
 // IsServing reports whether a [Holder] has started this process.
@@ -87,6 +89,21 @@ func (s *Session) Point(path string) (Point, error) {
 
 // Done returns a channel that is closed when the kernel has ended the mount, as it does after umount.
 func (s *Session) Done() <-chan struct{} { return s.conn.done }
+
+// Unblock helps a killed predecessor to exit, so that it gives up its files. A thread that was invalidating
+// the kernel's cache cannot die while a waiting call holds a lock on that part of it.
+//
+// Unblock fails the waiting calls with ESTALE, on which the kernel releases its locks and repeats most
+// of them once. It spares listings, because programs would overlook their errors.
+func (s *Session) Unblock() {
+	s.unblock.Do(func() {
+		for _, r := range s.conn.waiting() {
+			if r.header.Opcode != opReadDirPlus {
+				s.conn.abandon(r.header.Unique, syscall.ESTALE)
+			}
+		}
+	})
+}
 
 // attach mounts the file system, unless that has been done.
 func (s *Session) attach(point Point, cfg Config) error {

@@ -251,6 +251,53 @@ func TestWalkSeesAllFiles(t *testing.T) {
 	})
 }
 
+func TestListingContinuesInChangedDirectory(t *testing.T) {
+	ns := newNamespace(t)
+	var want []string
+	for i := range 300 {
+		want = append(want, fmt.Sprintf("%0200d", i))
+		ns.put(want[i], "")
+	}
+	m := ns.mount()
+	dir, err := os.Open(m.dir)
+	require.NoError(t, err)
+	defer func() { _ = dir.Close() }()
+	first, err := dir.Readdirnames(10)
+	require.NoError(t, err)
+	for _, name := range first {
+		_, err := ns.Delete(t.Context(), []byte(name))
+		require.NoError(t, err)
+	}
+	m.crash()
+	rest, err := dir.Readdirnames(0)
+	require.NoError(t, err)
+	require.Equal(t, want, append(first, rest...))
+}
+
+// A killed process does not exit while one of its threads waits for a lock in the kernel.
+func TestCrashDuringInvalidation(t *testing.T) {
+	testutil.Slow(t)
+	origin := s3test.Start(map[string]s3test.Bucket{"b": &s3test.Memory{}})
+	defer origin.Close()
+	m := start(t, tempDir(t), nil, origin.BucketURL("b"), "--writable", "--memory=1GiB", "--cache-dir", tempDir(t))
+	writer := startJob(t, m.dir, "bash", "-c", `exec 3>f; echo partial >&3; echo; read _; kill -KILL $$`)
+	writer.awaitLines(1)
+	origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+	lookup := startJob(t, m.dir, "bash", "-c", `stat absent 2>&1 || true`)
+	m.outlast()
+	writer.resume()
+	testutil.Eventually(t, "the writer ends", writer.hasExited)
+	old := m.server()
+	testutil.Eventually(t, "a thread waits for the directory", func() bool {
+		return strings.Contains(shell(t, "/", fmt.Sprintf("cat /proc/%d/task/*/stat || true", old)), ") D ")
+	})
+
+	require.NoError(t, syscall.Kill(old, syscall.SIGKILL))
+	origin.SetFaults(s3test.Faults{})
+	m.awaitServerAfter(old)
+	require.Contains(t, lookup.finish(), "No such file")
+}
+
 func TestCallsWaitUnlessKilled(t *testing.T) {
 	c := ownCluster(t, 1)
 	ns := c.namespace(t, admin.NamespaceSpec{})

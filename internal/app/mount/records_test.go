@@ -1,0 +1,76 @@
+package mount
+
+import (
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// describe returns what a program could learn from an inode.
+func describe(t *inodeTable, n *inode) []any {
+	return []any{t.key(n), n.number, n.attr, n.lookups, n.unlinked, n.marked, t.at(n.link) == n}
+}
+
+func TestInodesSurviveRestarts(t *testing.T) {
+	file, err := NewState()
+	require.NoError(t, err)
+	defer func() { _ = file.Close() }()
+	restart := func() (*inodeTable, []*inode) {
+		state, err := openState(file)
+		require.NoError(t, err)
+		records, err := openRecords(file)
+		require.NoError(t, err)
+		table := newInodeTable("prefix/")
+		return table, table.restore(records, state.baseID())
+	}
+	rng := rand.New(rand.NewPCG(1, 2))
+	table, _ := restart()
+	var newest uint64
+	for range 5 {
+		dirs := []*inode{table.get(rootID)}
+		someLink := func() link {
+			name := strings.Repeat(string(rune('a'+rng.IntN(26))), 1+rng.IntN(maxName))
+			return link{dirs[rng.IntN(len(dirs))], name}
+		}
+		for range 5 {
+			dirs = append(dirs, table.observe(link{dirs[rng.IntN(len(dirs))], "D"}, &attr{isDir: true}, table.now()))
+		}
+		for range 4000 {
+			found := attr{isLink: rng.IntN(9) == 0, tag: 1 + rng.Uint64N(2), size: rng.Int64(), modTime: rng.Int64()}
+			n := table.observe(someLink(), &found, table.now())
+			switch rng.IntN(10) {
+			case 0:
+				table.forget(n.id, 1)
+			case 1:
+				table.unlink(n.link)
+			case 2:
+				table.move(n, someLink())
+			case 3:
+				table.modified(n, 1)
+				table.committed(n, 7)
+			case 4:
+				table.observe(n.link, nil, table.now())
+			}
+		}
+		unfinished := table.create(link{dirs[0], "Unfinished"}, false)
+		table.modified(unfinished, 1)
+		require.Greater(t, unfinished.id, newest, "an ID was reused")
+		newest = unfinished.id
+
+		next, lost := restart()
+		require.Equal(t, []*inode{next.get(unfinished.id)}, lost)
+		require.Nil(t, next.at(lost[0].link))
+		require.Equal(t, slices.Sorted(maps.Keys(table.byID)), slices.Sorted(maps.Keys(next.byID)))
+		for id, n := range table.byID {
+			if !n.isDir && n != unfinished {
+				require.Equal(t, describe(table, n), describe(next, next.get(id)))
+			}
+		}
+		table = next
+	}
+	require.Greater(t, len(table.records.mem), minRecordBytes, "the store has never grown")
+}
