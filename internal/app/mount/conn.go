@@ -20,7 +20,13 @@ const (
 	opLookup      = 1
 	opForget      = 2
 	opGetAttr     = 3
+	opSetAttr     = 4
 	opReadLink    = 5
+	opSymlink     = 6
+	opMkdir       = 9
+	opUnlink      = 10
+	opRmdir       = 11
+	opRename      = 12
 	opOpen        = 14
 	opRead        = 15
 	opWrite       = 16
@@ -35,12 +41,16 @@ const (
 	opReleaseDir  = 29
 	opFsyncDir    = 30
 	opGetLock     = 31
+	opSetLock     = 32
+	opSetLockWait = 33
 	opAccess      = 34
 	opCreate      = 35
 	opInterrupt   = 36
 	opPoll        = 40
 	opBatchForget = 42
+	opFallocate   = 43
 	opReadDirPlus = 44
+	opRename2     = 45
 	opSeek        = 46
 	opStatx       = 52
 )
@@ -55,10 +65,21 @@ func onlyReads(opcode uint32) bool {
 	return false
 }
 
+// changesFiles reports whether a request would change what the namespace holds.
+func changesFiles(request []byte) bool {
+	switch view[fuse.InHeader](request).Opcode {
+	case opSetAttr, opSymlink, opMkdir, opUnlink, opRmdir, opRename, opRename2, opWrite, opCreate, opFallocate:
+		return true
+	case opOpen:
+		return view[fuse.OpenIn](request).Flags&syscall.O_TRUNC != 0
+	}
+	return false
+}
+
 // repeatable reports whether a request that a killed process had started can be started again.
 func repeatable(opcode uint32) bool {
 	switch opcode {
-	case opInit, opOpen, opWrite, opFlush, opFsync, opRelease, opReleaseDir:
+	case opInit, opOpen, opWrite, opFlush, opFsync, opRelease, opReleaseDir, opSetLock, opSetLockWait:
 		return true
 	}
 	return onlyReads(opcode)

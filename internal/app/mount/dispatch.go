@@ -1,6 +1,7 @@
 package mount
 
 import (
+	"cmp"
 	"fmt"
 	"log/slog"
 	"syscall"
@@ -37,8 +38,9 @@ func protocolOptions(cfg Config) *fuse.MountOptions {
 		// The contents of an inode change only through this kernel, which need not check for that.
 		ExplicitDataCacheControl: true,
 		EnableSymlinkCaching:     cfg.Client.Revision() != "",
-		// Truncation is part of the open, so that it is not committed by itself.
-		ExtraCapabilities: fuse.CAP_ATOMIC_O_TRUNC,
+		EnableLocks:              sharesLocks(cfg),
+		// Truncation is part of the open, so that it is not committed by itself. Logs use direct I/O.
+		ExtraCapabilities: fuse.CAP_ATOMIC_O_TRUNC | fuse.CAP_DIRECT_IO_ALLOW_MMAP,
 		Logger:            slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelWarn),
 	}
 }
@@ -47,6 +49,10 @@ func (d *dispatcher) handle(request, buf []byte) int {
 	in := view[fuse.InHeader](request)
 	if hasCaller(in.Opcode) && in.NodeId != 0 && d.fs.inodes.get(in.NodeId) == nil {
 		return copy(buf, errorReply(in.Unique, syscall.ESTALE))
+	}
+	if d.fs.locks.holders.anyOrphaned() && changesFiles(request) {
+		status := d.fs.status("change a file", d.fs.inodes.get(in.NodeId), errLockOrphaned)
+		return copy(buf, errorReply(in.Unique, syscall.Errno(status)))
 	}
 	n, status := d.protocol.HandleRequest([][]byte{request}, [][]byte{buf})
 	if !status.Ok() {
@@ -134,7 +140,8 @@ func (fs heir) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.Att
 
 func (fs heir) Flush(cancel <-chan struct{}, in *fuse.FlushIn) fuse.Status {
 	if !fs.cfg.ReadOnly && fs.handles.get(in.Fh) == nil {
-		return fs.confirm("close", fs.inodes.get(in.NodeId))
+		n := fs.inodes.get(in.NodeId)
+		return cmp.Or(fs.status("unlock", n, fs.unlockAtClose(n, in)), fs.confirm("close", n))
 	}
 	return fs.fileSystem.Flush(cancel, in)
 }

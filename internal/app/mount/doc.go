@@ -7,7 +7,9 @@
 //     so the kernel's page cache cannot mix versions.
 //   - A file is an open inode. Its draft holds the changes that are not committed yet: sequential
 //     writes stream to the cluster, and others wait in a stagingFile.
+//     What is appended to a log waits in its tail instead, and is committed every few seconds.
 //   - A handle is one call to open. It decides which call to close commits the draft.
+//   - A lockTable holds the programs' file locks, and the cluster's locks that cover them.
 //   - A fileSystem answers the kernel's requests, and a [Mount] attaches it to a directory.
 //
 // A mount outlives the process that serves it:
@@ -18,8 +20,8 @@
 //   - A [Session] is a serving process's turn. Its conn reads requests into the state file, and answers
 //     for callers that were killed. Everything else may therefore wait for as long as it takes.
 //
-// Locks are acquired in the order fileSystem.renaming, handle.mu, file.mu, and then those of the
-// tables, which are never held across a request to the cluster.
+// Mutexes are acquired in the order fileSystem.renaming, handle.mu, file.moving, file.mu,
+// lockTable.turn, and then those of the tables, which are never held across a request to the cluster.
 //
 // docs/guides/semantics.md states the behavior that programs see.
 package mount

@@ -47,6 +47,7 @@ type draft struct {
 	condition condition
 	log       bool        // the file was written with O_APPEND
 	original  client.Info // of the version that was opened, unless it was truncated to nothing
+	losses    uint64      // client.LockState.Losses when the draft was begun
 
 	size    int64
 	staged  stagingFile
@@ -60,6 +61,7 @@ type draft struct {
 // stay open for as long as the draft is.
 func newDraft(t tree, area *stagingArea, key string, base *client.Reader, c condition) *draft {
 	d := &draft{tree: t, key: key, condition: c, base: base, staged: stagingFile{area: area}}
+	d.losses = t.client.LockState().Losses
 	if base != nil {
 		d.original = base.Info()
 		d.size = base.Size()
@@ -266,6 +268,9 @@ func (d *draft) finish(unixMS, shareFrom int64) error {
 		if err := d.begin(false); err != nil {
 			return err
 		}
+	}
+	if err := d.tree.checkLosses(d.losses); err != nil {
+		return err
 	}
 	rest := span{d.streamed(), d.size}
 	buf := make([]byte, min(rest.end-rest.start, copyBufferSize))

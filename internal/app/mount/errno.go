@@ -19,6 +19,8 @@ func errnoOf(err error) syscall.Errno {
 		return syscall.EINVAL
 	case errors.Is(err, client.ErrChanged), errors.Is(err, client.ErrOriginConflict):
 		return syscall.ESTALE
+	case errors.Is(err, client.ErrLocked):
+		return syscall.EBUSY
 	case errors.Is(err, client.ErrQuotaExceeded):
 		return syscall.EDQUOT
 	case errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrOriginFull):
@@ -35,7 +37,8 @@ func errnoOf(err error) syscall.Errno {
 	var errno syscall.Errno
 	errors.As(err, &errno)
 	switch errno {
-	case syscall.ENOSPC, syscall.EDQUOT, syscall.EFBIG, syscall.ESTALE, syscall.ENAMETOOLONG, syscall.ENOTEMPTY:
+	case syscall.ENOSPC, syscall.EDQUOT, syscall.EFBIG, syscall.ESTALE, syscall.ENAMETOOLONG, syscall.ENOTEMPTY,
+		syscall.ENOLCK:
 		return errno
 	}
 	return syscall.EIO

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 	"syscall"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 )
@@ -21,7 +22,15 @@ type volume struct {
 	staging *stagingArea
 	// invalidate makes the kernel look a name up again. It does not wait.
 	invalidate func(link)
+	// dropCache makes the kernel forget an inode's attributes, and its pages from an offset on. It waits
+	// for the reads of those pages, so the caller must not hold file.mu.
+	dropCache func(n *inode, from int64)
+	// report logs an error that no call can return. It ignores nil.
+	report func(op string, n *inode, err error)
 }
+
+// attributesOnly is the offset with which volume.dropCache keeps all pages.
+const attributesOnly = -1
 
 // unmark removes the marker that this mount wrote for a directory that is no longer empty, so that
 // other clients find only files.
@@ -52,14 +61,33 @@ type file struct {
 	// descriptor. It has its own lock, so that closing an inherited descriptor never waits for a write.
 	awaited sync.Map
 
-	mu      sync.RWMutex
-	base    *client.Reader // reads the committed contents; nil until it is needed
-	draft   *draft         // nil if there are no uncommitted changes
-	writers int            // handles that may write
+	// moving is held while the inode moves to another host's version. It guards the next two fields.
+	moving    sync.Mutex
+	followed  time.Time // when the cluster was last asked whether the file has grown
+	unrelated uint64    // the tag of a version that does not extend base
+
+	mu   sync.RWMutex
+	base *client.Reader // reads the committed contents; nil until it is needed
+	// At most one of these holds the uncommitted changes.
+	draft *draft
+	tail  *tail
+
+	writers       int           // handles that may write
+	appenders     int           // those of them that append to a log
+	logTimer      *time.Timer   // set while a commit of the log is scheduled
+	logCommitTime time.Duration // how long the last such commit took
+	communal      bool          // it was created as a log, to which other hosts may append too
+	locking       bool          // a program has asked for its lock
+	vanished      bool          // its key was gone when a program got the lock
 	// err is why a draft was discarded. All later calls return it, because a program that overlooks a
 	// failed write must not commit the rest.
 	err error
 }
+
+func (f *file) dirtyLocked() bool { return f.draft != nil || f.tail != nil }
+
+// isBlankLocked reports whether the file is new, and has neither contents nor a commit.
+func (f *file) isBlankLocked() bool { return f.draft != nil && f.base == nil && f.draft.size == 0 }
 
 // adopt reports whether the file is still current, given a Reader that was opened on its key after
 // the given epoch, or nil if the key was absent. If so, it takes ownership of r.
@@ -75,9 +103,9 @@ func (f *file) adopt(r *client.Reader, opened epoch) bool {
 			f.base = r
 			return true
 		}
-	case f.draft == nil && f.base == nil:
+	case !f.dirtyLocked() && f.base == nil:
 		return false // nothing holds the contents, so reads would fail
-	case f.draft == nil && !n.unlinked && n.changed <= opened:
+	case !f.dirtyLocked() && !n.unlinked && n.changed <= opened:
 		return false
 	}
 	if r != nil {
@@ -88,7 +116,7 @@ func (f *file) adopt(r *client.Reader, opened epoch) bool {
 
 // loadLocked opens f.base if necessary.
 func (f *file) loadLocked() error {
-	if f.err != nil || f.base != nil || f.draft != nil {
+	if f.err != nil || f.base != nil || f.dirtyLocked() {
 		return f.err
 	}
 	r, err := f.tree.open(f.inodes.key(f.node))
@@ -124,7 +152,8 @@ func (f *file) followLocked() {
 // read reads into p and returns the part that it filled, which is short only at the end of the file.
 func (f *file) read(p []byte, off int64) ([]byte, error) {
 	f.mu.RLock()
-	if f.base != nil && f.draft == nil && f.err == nil {
+	inBase := f.tail == nil || off+int64(len(p)) <= f.baseSizeLocked()
+	if f.base != nil && f.draft == nil && f.err == nil && inBase {
 		defer f.mu.RUnlock()
 		return f.readBaseLocked(p, off)
 	}
@@ -132,6 +161,9 @@ func (f *file) read(p []byte, off int64) ([]byte, error) {
 
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	if err := f.resolveTailLocked(); err != nil {
+		return nil, err
+	}
 	if err := f.loadLocked(); err != nil {
 		return nil, err
 	}
@@ -154,10 +186,18 @@ func (f *file) readBaseLocked(p []byte, off int64) ([]byte, error) {
 // clip shortens a buffer for the bytes at off to the end of a file.
 func clip(p []byte, off, size int64) []byte { return p[:max(0, min(int64(len(p)), size-off))] }
 
-// create starts the draft of a new file.
-func (f *file) create(c condition) {
+// create starts the draft of a new file, given the flags of its open.
+func (f *file) create(flags uint32) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	c := always
+	if flags&(syscall.O_EXCL|syscall.O_APPEND) != 0 {
+		c = ifAbsent
+	}
+	if f.isLog(flags) {
+		f.communal = flags&syscall.O_EXCL == 0
+		f.scheduleCommitLocked()
+	}
 	f.draft = newDraft(f.tree, f.staging, f.inodes.key(f.node), nil, c)
 	f.inodes.modified(f.node, 0)
 }
@@ -190,6 +230,9 @@ func (f *file) truncate(size int64) error {
 }
 
 func (f *file) resizeLocked(newSize func(current int64) int64) error {
+	if err := f.resolveTailLocked(); err != nil {
+		return err
+	}
 	current := f.inodes.snapshot(f.node).size
 	size := newSize(current)
 	if size == current {
@@ -201,6 +244,12 @@ func (f *file) resizeLocked(newSize func(current int64) int64) error {
 func (f *file) modifyLocked(appending bool, modify func(*draft) error) error {
 	if f.err != nil {
 		return f.err
+	}
+	if f.vanished {
+		return errReplaced // it may only have been renamed, so the change must not be dropped
+	}
+	if err := f.resolveTailLocked(); err != nil {
+		return err
 	}
 	if err := f.loadLocked(); err != nil {
 		return f.discardLocked(err)
@@ -229,7 +278,7 @@ func (f *file) setModTime(unixMS int64) error {
 	if f.err != nil {
 		return f.err
 	}
-	if f.draft == nil && !f.inodes.snapshot(f.node).unlinked {
+	if !f.dirtyLocked() && !f.inodes.snapshot(f.node).unlinked {
 		if err := f.tree.setModTime(f.inodes.key(f.node), unixMS); err != nil {
 			return err
 		}
@@ -247,10 +296,26 @@ func (f *file) commit() error {
 
 func (f *file) commitLocked() error {
 	n := f.inodes.snapshot(f.node)
-	if f.draft == nil || n.unlinked {
+	if !f.dirtyLocked() || n.unlinked {
 		return f.err
 	}
-	info, err := f.draft.commit(n.modTime)
+	// Hosts that create a log or a lock file together must neither fail nor empty each other's.
+	if f.isBlankLocked() && (f.communal || f.locking) {
+		f.beginTailLocked()
+	}
+	commit := f.commitDraftLocked
+	if f.tail != nil {
+		commit = f.commitTailLocked
+	}
+	if err := commit(n.modTime); err != nil {
+		return err
+	}
+	f.unmark(n.parent)
+	return nil
+}
+
+func (f *file) commitDraftLocked(unixMS int64) error {
+	info, err := f.draft.commit(unixMS)
 	if err != nil {
 		return f.discardLocked(err)
 	}
@@ -258,7 +323,6 @@ func (f *file) commitLocked() error {
 	f.inodes.committed(f.node, tagOf(info.ETag))
 	// Open the new version before it can be replaced. After a failure, the next use tries again.
 	_ = f.loadLocked()
-	f.unmark(n.parent)
 	return nil
 }
 
@@ -266,7 +330,7 @@ func (f *file) commitLocked() error {
 func (f *file) postponeCommit(p process) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.draft != nil {
+	if f.dirtyLocked() {
 		f.awaited.Store(p, nil)
 	}
 	return f.err
@@ -283,7 +347,7 @@ func (f *file) discard(reason error) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.draft == nil {
-		return f.err
+		return f.err // a tail holds only what was appended, which is kept
 	}
 	return f.discardLocked(reason)
 }
@@ -296,18 +360,24 @@ func (f *file) discardLocked(reason error) error {
 	return f.err
 }
 
-func (f *file) addWriter() {
+func (f *file) addWriter(log bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.writers++
+	if log {
+		f.appenders++
+	}
 }
 
 // removeWriter commits the changes that remain when the last writer is gone.
-func (f *file) removeWriter() error {
+func (f *file) removeWriter(log bool) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.writers--
-	if f.writers > 0 || f.draft == nil {
+	if log {
+		f.appenders--
+	}
+	if f.writers > 0 || !f.dirtyLocked() {
 		return nil
 	}
 	return f.commitLocked()
@@ -317,8 +387,9 @@ func (f *file) closeLocked() {
 	if f.draft != nil {
 		f.draft.close()
 		f.draft = nil
-		f.awaited.Clear()
 	}
+	f.tail = nil
+	f.awaited.Clear()
 	if f.base != nil {
 		_ = f.base.Close()
 		f.base = nil
@@ -348,8 +419,20 @@ func (t *fileTable) acquire(n *inode) *file {
 	defer t.mu.Unlock()
 	c := t.open[n]
 	if c == nil {
-		c = &countedFile{file: file{volume: t.volume, node: n}}
+		c = &countedFile{file: file{volume: t.volume, node: n, followed: time.Now()}}
 		t.open[n] = c
+	}
+	c.refs++
+	return &c.file
+}
+
+// acquireIfOpen is like acquire, but returns nil unless the file is in use.
+func (t *fileTable) acquireIfOpen(n *inode) *file {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	c := t.open[n]
+	if c == nil {
+		return nil
 	}
 	c.refs++
 	return &c.file
@@ -378,7 +461,9 @@ func (t *fileTable) release(f *file) {
 	}
 	t.mu.Unlock()
 	if last {
-		f.closeLocked() // nothing else refers to f
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.closeLocked()
 	}
 }
 

@@ -34,7 +34,9 @@ type fileSystem struct {
 
 	cfg       Config
 	immutable bool          // the mount shows a revision
+	follows   bool          // open files grow with what other hosts append
 	absentTTL time.Duration // how long the kernel may remember that a name does not exist
+	baseID    uint64        // inodes with lower IDs come from earlier serving processes
 	kernel    *conn
 	logBudget *rate.Limiter
 
@@ -42,6 +44,9 @@ type fileSystem struct {
 	handles registry[handle]
 	dirs    registry[dirHandle]
 	retries retryTable
+
+	locks     *lockTable
+	handovers handovers
 
 	// renaming is held exclusively while a directory is renamed, and shared by the requests that could
 	// add a key or a draft to it.
@@ -55,6 +60,7 @@ func newFileSystem(cfg Config) *fileSystem {
 		immutable:     cfg.Client.Revision() != "",
 		logBudget:     rate.NewLimiter(1, 100),
 	}
+	fs.follows = cfg.Client.Writable() && !fs.immutable
 	if fs.immutable {
 		fs.cfg.TTL = forever
 	}
@@ -67,11 +73,14 @@ func newFileSystem(cfg Config) *fileSystem {
 		staging: &stagingArea{dir: cfg.StagingDir, limit: cfg.StagingBytes},
 		// The kernel may hold the directory's lock until the current request is answered.
 		invalidate: func(l link) { go fs.kernel.EntryNotify(l.parent.id, l.name) },
+		dropCache:  func(n *inode, from int64) { fs.kernel.InodeNotify(n.id, from, 0) },
+		report:     func(op string, n *inode, err error) { fs.status(op, n, err) },
 	}
 	if cfg.WriteThrough {
 		fs.tree.through = newWriteThrough(cfg.Client, cfg.Logger)
 	}
 	fs.files = fileTable{volume: fs.volume, open: map[*inode]*countedFile{}}
+	fs.locks = newLockTable(fs.tree, fs.inodes)
 	return fs
 }
 
@@ -105,12 +114,16 @@ func (fs *fileSystem) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, 
 	if err != nil {
 		return fs.status("look up a name", l.parent, err)
 	}
+	fs.catchUp(l, found)
 	known := fs.inodes.at(l)
 	if n := fs.inodes.observe(l, found, started); n != nil {
 		if n != known {
 			fs.prepareForOutage(n)
 		}
 		fs.fillEntry(out, n)
+		if fs.inodes.isOutdated(started) {
+			out.SetEntryTimeout(0)
+		}
 	} else {
 		out.SetEntryTimeout(fs.absentTTL) // a node ID of zero means that the name does not exist
 	}
@@ -140,6 +153,7 @@ func (fs *fileSystem) find(caller thread, key string) (*attr, error) {
 func (fs *fileSystem) Forget(id, lookups uint64) { fs.inodes.forget(id, lookups) }
 
 func (fs *fileSystem) fillEntry(out *fuse.EntryOut, n *inode) {
+	fs.inodes.shown(n)
 	out.NodeId = n.id
 	out.SetEntryTimeout(fs.cfg.TTL)
 	out.SetAttrTimeout(fs.attrTTL(n))
@@ -150,14 +164,20 @@ func (fs *fileSystem) fillEntry(out *fuse.EntryOut, n *inode) {
 // so that only a program that asks for them pays for finding its time.
 func (fs *fileSystem) attrTTL(node *inode) time.Duration {
 	n := fs.inodes.snapshot(node)
-	if !n.isDir || n.unlinked {
+	switch {
+	case n.unlinked, !n.isDir && !fs.follows:
 		return forever // a change from elsewhere arrives with a lookup
+	case !n.isDir:
+		return fs.cfg.TTL // the kernel then asks before it reports the end of the file
 	}
 	return max(fs.cfg.TTL-time.Since(n.timed), 0)
 }
 
 // refreshAttr renews the attributes of an inode if they have expired.
 func (fs *fileSystem) refreshAttr(n *inode) error {
+	if fs.follows && !fs.inodes.snapshot(n).isDir {
+		return fs.follow(n, time.Now().Add(-fs.cfg.TTL/2))
+	}
 	if fs.attrTTL(n) > 0 {
 		return nil
 	}

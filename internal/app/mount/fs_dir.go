@@ -145,8 +145,12 @@ func (fs *fileSystem) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.
 			break
 		}
 		if current {
+			fs.catchUp(l, &e.attr)
 			fs.fillEntry(reply, fs.inodes.observe(l, &e.attr, d.listed))
 			reply.SetEntryTimeout(ttl)
+			if fs.inodes.isOutdated(d.listed) {
+				reply.SetEntryTimeout(0)
+			}
 		}
 	}
 	return fs.status("list", d.node, err)
@@ -307,7 +311,7 @@ func (fs *fileSystem) move(n *inode, from, to link, rename func(oldKey, newKey s
 		return errIntoItself
 	}
 	replacedKey := fs.keyAt(to, kind)
-	if err := rename(oldKey, newKey); err != nil {
+	if err := fs.locks.move(oldKey, newKey, func() error { return rename(oldKey, newKey) }); err != nil {
 		return err
 	}
 	// A link and a file have different keys. While both exist, the name is the file's, so it changes in

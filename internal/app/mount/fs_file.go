@@ -1,6 +1,7 @@
 package mount
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -58,7 +59,10 @@ func (fs *fileSystem) revalidate(f *file, caller thread) error {
 			return err
 		}
 	}
-	if f.adopt(r, started) {
+	if r != nil && tagOf(r.Info().ETag) != fs.inodes.snapshot(f.node).tag {
+		fs.report("commit a log", f.node, f.commitTail()) // this shows what other hosts have appended
+	}
+	if f.adopt(r, started) || (r != nil && fs.follows && f.grow(r)) {
 		return nil
 	}
 	if r != nil {
@@ -69,7 +73,11 @@ func (fs *fileSystem) revalidate(f *file, caller thread) error {
 
 func (fs *fileSystem) fillOpen(out *fuse.OpenOut, h *handle) {
 	out.Fh = fs.handles.add(h)
-	out.OpenFlags = fuse.FOPEN_KEEP_CACHE // an inode changes only through this kernel
+	out.OpenFlags = fuse.FOPEN_KEEP_CACHE // the mount tells the kernel when an inode changes
+	if h.log {
+		// The page cache would split a write, and put it where another host's bytes may end up.
+		out.OpenFlags |= fuse.FOPEN_DIRECT_IO
+	}
 	if !h.writable {
 		out.OpenFlags |= fuse.FOPEN_NOFLUSH
 	}
@@ -85,12 +93,8 @@ func (fs *fileSystem) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, 
 	if strings.HasSuffix(name, linkSuffix) {
 		return fs.status("create a file", l.parent, errLinkName)
 	}
-	c := always
-	if in.Flags&(syscall.O_EXCL|syscall.O_APPEND) != 0 {
-		c = ifAbsent
-	}
 	f := fs.files.acquire(fs.inodes.create(l, false))
-	f.create(c)
+	f.create(in.Flags)
 	h := newHandle(f, in.Flags|syscall.O_CREAT, thread(in.Pid))
 	h.noteChange(thread(in.Pid))
 	fs.fillEntry(&out.EntryOut, f.node)
@@ -100,6 +104,12 @@ func (fs *fileSystem) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, 
 
 func (fs *fileSystem) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
 	n := fs.inodes.get(in.NodeId)
+	// Only a direct read names an owner. The kernel does not ask for the size before one.
+	if fs.follows && in.ReadFlags&fuse.READ_LOCKOWNER != 0 {
+		if err := fs.refreshAttr(n); err != nil {
+			return nil, fs.status("read", n, err)
+		}
+	}
 	f := fs.files.acquire(n)
 	data, err := f.read(buf[:in.Size], int64(in.Offset))
 	if fs.immutable && int64(len(data)) < fs.inodes.snapshot(n).size {
@@ -119,10 +129,26 @@ func (fs *fileSystem) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (u
 	}
 	h := fs.handles.get(in.Fh)
 	h.noteChange(thread(in.Pid))
-	if err := h.file.write(data, int64(in.Offset), h.appending); err != nil {
+	if err := h.write(in, data); err != nil {
 		return 0, fs.status("write", h.file.node, err)
 	}
 	return uint32(len(data)), fuse.OK
+}
+
+func (h *handle) write(in *fuse.WriteIn, data []byte) error {
+	f := h.file
+	if in.WriteFlags&fuse.WRITE_CACHE != 0 || !h.log {
+		return f.write(data, int64(in.Offset), h.appending)
+	}
+	from := int64(in.Offset)
+	var err error
+	if in.Flags&syscall.O_APPEND != 0 { // fcntl can clear it
+		from, err = f.append(data)
+	} else {
+		err = f.write(data, from, false)
+	}
+	f.dropCache(f.node, from) // not all kernels do that for a direct write
+	return err
 }
 
 // Fallocate extends a file. It reserves no space.
@@ -147,7 +173,8 @@ func (fs *fileSystem) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
 		return fuse.ENOSYS // the kernel then stops asking
 	}
 	h := fs.handles.get(in.Fh)
-	return fs.status("close", h.file.node, h.flush(thread(in.Pid)))
+	err := h.flush(thread(in.Pid))
+	return fs.status("close", h.file.node, cmp.Or(err, fs.unlockAtClose(h.file.node, in)))
 }
 
 func (fs *fileSystem) Fsync(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
@@ -159,6 +186,10 @@ func (fs *fileSystem) Fsync(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 func (fs *fileSystem) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	if h := fs.handles.remove(in.Fh); h != nil {
 		fs.release(h)
+	}
+	if !fs.locks.holders.orphaned(in.Fh, true) {
+		n := fs.inodes.get(in.NodeId)
+		fs.report("unlock", n, fs.unlockAtRelease(n, in.Fh))
 	}
 }
 

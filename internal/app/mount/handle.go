@@ -20,6 +20,7 @@ type handle struct {
 	file      *file
 	writable  bool
 	appending bool
+	log       bool // see volume.isLog
 
 	mu       sync.Mutex
 	modified bool               // the file was changed through this handle
@@ -36,10 +37,11 @@ func wantsWrite(flags uint32) bool {
 
 func newHandle(f *file, flags uint32, opener thread) *handle {
 	h := &handle{file: f, writable: wantsWrite(flags), appending: flags&syscall.O_APPEND != 0}
+	h.log = f.isLog(flags)
 	if h.writable {
 		h.opener = opener.process()
 		h.users = map[thread]process{opener: h.opener}
-		f.addWriter()
+		f.addWriter(h.log)
 	}
 	return h
 }
@@ -124,7 +126,7 @@ func (h *handle) release() error {
 	if h.abandoned {
 		_ = h.file.discard(errKilled) // there is nobody to tell
 	}
-	return h.file.removeWriter()
+	return h.file.removeWriter(h.log)
 }
 
 // A registry assigns the numbers by which the kernel refers to handles. It never assigns zero. It is

@@ -20,7 +20,8 @@ type link struct {
 }
 
 // An inode is a directory or a version of a file that the kernel knows. A change made through this
-// mount modifies an inode, as in a local file system. A change made elsewhere replaces it.
+// mount modifies an inode, as in a local file system. A change made elsewhere replaces it, unless
+// it only appends to an open file, or a program takes the file's lock.
 //
 // The fields other than id and number are guarded by the table's mutex.
 type inode struct {
@@ -35,6 +36,9 @@ type inode struct {
 	marked   bool   // this mount wrote the directory's marker
 	// timed is when a directory's time was last derived from its keys or changed through this mount.
 	timed time.Time
+	// shown is when the kernel was last told that the name refers to the inode, in time since the table
+	// was created.
+	shown time.Duration
 
 	saved cellRef // its record
 }
@@ -56,6 +60,8 @@ type inodeTable struct {
 	epoch  epoch
 	// changedAt is when the epoch began. It is zero before the first local change.
 	changedAt time.Time
+	created   time.Time
+	outdated  epoch // the results of requests that started before it must not be cached
 	// records passes the inodes on to the next serving process. It is nil until restore is called.
 	records *recordStore
 }
@@ -64,7 +70,7 @@ func newInodeTable(prefix string) *inodeTable {
 	now := time.Now().UnixMilli()
 	root := &inode{id: rootID, number: rootID, attr: attr{isDir: true, modTime: now}}
 	return &inodeTable{
-		prefix: prefix, started: now, lastID: rootID,
+		prefix: prefix, started: now, lastID: rootID, created: time.Now(),
 		byID: map[uint64]*inode{rootID: root}, byLink: map[link]*inode{}, dirty: map[*inode]bool{},
 	}
 }
@@ -277,6 +283,61 @@ func (t *inodeTable) committed(n *inode, tag uint64) {
 	n.tag = tag
 	delete(t.dirty, n)
 	t.saveLocked(n)
+}
+
+// moved records that a file stands for another version in the cluster, and has no uncommitted changes.
+func (t *inodeTable) moved(n *inode, version attr) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.epoch++
+	if t.dirty[n] {
+		n.parent.changed = t.epoch
+		n.parent.modTime = max(n.parent.modTime, version.modTime)
+	}
+	n.changed = t.epoch
+	n.attr = version
+	delete(t.dirty, n)
+	t.saveLocked(n)
+}
+
+// removed records that another host has removed a file.
+func (t *inodeTable) removed(n *inode) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n.unlinked = true
+	t.detachLocked(n)
+	t.saveLocked(n)
+}
+
+// shown records that the kernel is about to cache an inode's name.
+func (t *inodeTable) shown(n *inode) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n.shown = time.Since(t.created)
+}
+
+// outdate makes all requests that have started outdated. It returns the inodes whose names were shown
+// within the given time.
+func (t *inodeTable) outdate(within time.Duration) (nodes []*inode) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.epoch++
+	t.outdated = t.epoch
+	since := time.Since(t.created) - within
+	for _, n := range t.byID {
+		if n.id != rootID && n.shown >= since && !n.unlinked {
+			nodes = append(nodes, n)
+		}
+	}
+	return nodes
+}
+
+// isOutdated reports whether a request that started at the given epoch was overtaken by outdate. Call it
+// after shown, so that outdate finds the inode otherwise.
+func (t *inodeTable) isOutdated(started epoch) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return started < t.outdated
 }
 
 // discarded records that a file's changes were dropped. The kernel has cached them, so the inode is

@@ -130,6 +130,11 @@ func (fs *fileSystem) inherit(session *Session) error {
 	fs.kernel = session.conn
 	fs.handles.last = baseID
 	fs.dirs.last = baseID
+	fs.baseID = baseID
+	fs.locks.holders = newHolderTable(session.state.lockHolders[:])
+	if fs.locks.holders.anyOrphaned() {
+		fs.cfg.Logger.Warn("lost the locks that programs held; changes fail until they release them")
+	}
 	for _, n := range fs.inodes.restore(records, baseID) {
 		fs.cfg.Logger.Warn("lost the changes to a file that was being written", "key", fs.inodes.key(n))
 		fs.invalidate(n.link)
@@ -253,15 +258,18 @@ func (m *Mount) drain(ctx context.Context) bool {
 	return true
 }
 
-// beingWritten returns the keys of the files whose writers would fail after a restart.
+// beingWritten returns the keys of the files whose writers or locks would fail after a restart.
 func (m *Mount) beingWritten() (keys []string) {
 	for _, h := range m.fs.handles.all() {
 		if h.writable && (!h.appending || m.fs.inodes.snapshot(h.file.node).unlinked) {
 			keys = append(keys, m.fs.inodes.key(h.file.node))
 		}
 	}
+	for _, l := range m.fs.locks.all() {
+		keys = append(keys, l.key)
+	}
 	slices.Sort(keys)
-	return keys
+	return slices.Compact(keys)
 }
 
 // Leave leaves the mount to the next serving process. Unless Quiesce has succeeded, programs see the

@@ -15,7 +15,7 @@ import (
 const (
 	// stateFormat changes with the layout of the file, with the meaning of what it holds, and with
 	// the capabilities that are negotiated with the kernel.
-	stateFormat = 1
+	stateFormat = 2
 
 	slotsOffset   = 64 << 10
 	slotSize      = maxRequest + 8<<10
@@ -34,6 +34,8 @@ type stateHeader struct {
 	init     [256]byte // the kernel's INIT request, which it sends only once
 	revision [256]byte
 	point    [unix.PathMax]byte // empty until the file system is mounted
+
+	lockHolders [maxLocks]uint64 // see holderTable
 }
 
 // A state is a mapping of the state file, without the records.

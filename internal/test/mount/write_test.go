@@ -211,8 +211,11 @@ func TestWritersOnTwoMounts(t *testing.T) {
 	}
 	require.ErrorIs(t, race("f", os.O_CREATE|os.O_EXCL), syscall.EEXIST)
 	require.Equal(t, "0", readFile(t, b.path("f")))
-	require.ErrorIs(t, race("f", os.O_APPEND), syscall.ESTALE)
-	require.Equal(t, "00", readFile(t, b.path("f")))
+	require.NoError(t, race("f", os.O_APPEND))
+	require.Equal(t, "001", readFile(t, b.path("f")))
+	writeFile(t, a.path("f"), "xx")
+	require.ErrorIs(t, race("f", 0), syscall.ESTALE)
+	require.Equal(t, "0x", readFile(t, b.path("f")))
 	require.NoError(t, race("f", os.O_TRUNC))
 	require.Equal(t, "1", readFile(t, a.path("f")))
 }

@@ -1,0 +1,388 @@
+package mount
+
+import (
+	"bytes"
+	"errors"
+	"math/rand/v2"
+	"syscall"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// A log is a file that is open for appending. Its commits only ever extend what the cluster has, so
+// several hosts can append to it, and an inode can move on to a later version without mixing bytes.
+
+const (
+	// logInterval is how long appended bytes wait for their commit.
+	logInterval = 2 * time.Second
+	// maxLogInterval bounds the longer wait of a log whose commits are slow. Writes wait for a commit, and
+	// a mount that writes through uploads the whole log each time.
+	maxLogInterval = 30 * time.Second
+	// maxTail is the number of appended bytes from which they are committed at once.
+	maxTail = 32 << 20
+	// maxAppendDelay bounds the pause after another host's commit has overtaken ours.
+	maxAppendDelay = 200 * time.Millisecond
+)
+
+// A tail holds the bytes that were appended to a log since its last commit. Their offset is known only
+// once they are committed, because another host may append first. They are therefore never read.
+type tail struct {
+	data   []byte
+	losses uint64 // client.LockState.Losses when the tail was begun
+}
+
+// isLog reports whether an open with the given flags makes a file a log. In an immutable namespace, the
+// first commit would be the last.
+func (v *volume) isLog(flags uint32) bool {
+	return flags&syscall.O_APPEND != 0 && flags&syscall.O_ACCMODE != syscall.O_RDONLY && !v.tree.client.Immutable()
+}
+
+// append adds p to the end of the file, and returns the size before that.
+func (f *file) append(p []byte) (oldSize int64, err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	n := f.inodes.snapshot(f.node)
+	f.scheduleCommitLocked()
+	if f.communal && f.isBlankLocked() && !n.unlinked {
+		f.beginTailLocked()
+	}
+	if f.draft != nil || n.unlinked {
+		return n.size, f.modifyLocked(true, func(d *draft) error { return d.write(p, d.size) })
+	}
+	if f.err != nil {
+		return n.size, f.err
+	}
+	if f.tail == nil {
+		if err := f.loadLocked(); err != nil {
+			return n.size, f.discardLocked(err)
+		}
+		f.beginTailLocked()
+	}
+	f.tail.data = append(f.tail.data, p...)
+	f.inodes.modified(f.node, f.baseSizeLocked()+int64(len(f.tail.data)))
+	if len(f.tail.data) >= maxTail {
+		return n.size, f.commitLocked()
+	}
+	return n.size, nil
+}
+
+// beginTailLocked starts an empty tail, which takes the place of any blank draft.
+func (f *file) beginTailLocked() {
+	f.tail = &tail{losses: f.tree.client.LockState().Losses}
+	if f.draft != nil {
+		f.tail.losses = f.draft.losses
+		f.draft.close()
+		f.draft = nil
+	}
+}
+
+func (f *file) baseSizeLocked() int64 {
+	if f.base == nil {
+		return 0
+	}
+	return f.base.Size()
+}
+
+func (f *file) scheduleCommitLocked() {
+	if f.logTimer != nil {
+		return
+	}
+	f.logTimer = time.AfterFunc(min(max(logInterval, 10*f.logCommitTime), maxLogInterval), func() {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.logTimer = nil
+		began := time.Now()
+		f.report("commit a log", f.node, f.commitLogLocked()) // the writer's next call gets the error too
+		f.logCommitTime = time.Since(began)
+		if f.dirtyLocked() && f.appenders > 0 && !f.inodes.snapshot(f.node).unlinked {
+			f.scheduleCommitLocked()
+		}
+	})
+}
+
+// commitTail commits the tail, if there is one.
+func (f *file) commitTail() error {
+	f.mu.Lock()
+	if f.tail == nil {
+		f.mu.Unlock()
+		return nil
+	}
+	err := f.commitLocked()
+	f.mu.Unlock()
+	f.dropCache(f.node, attributesOnly) // other hosts may have appended too
+	return err
+}
+
+// commitLog commits the changes to a log, unless some may be the unfinished work of another writer.
+func (f *file) commitLog() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.commitLogLocked()
+}
+
+func (f *file) commitLogLocked() error {
+	if f.tail != nil || (f.draft != nil && f.appenders == f.writers) {
+		return f.commitLocked()
+	}
+	return nil
+}
+
+// resolveTailLocked gives the bytes of any tail their offset, so that they can be read or changed.
+func (f *file) resolveTailLocked() error {
+	if f.tail == nil {
+		return nil
+	}
+	if !f.inodes.snapshot(f.node).unlinked {
+		return f.commitLocked()
+	}
+	data := f.tail.data
+	f.tail = nil
+	f.draft = newDraft(f.tree, f.staging, "", f.base, always)
+	if err := f.draft.write(data, f.draft.size); err != nil {
+		return f.discardLocked(err)
+	}
+	return nil
+}
+
+// commitTailLocked appends the tail to the key's current value, and moves the inode to the result.
+func (f *file) commitTailLocked(unixMS int64) error {
+	key := f.inodes.key(f.node)
+	var written client.Info
+	for delay := time.Millisecond; ; delay = min(2*delay, maxAppendDelay) {
+		var err error
+		written, err = f.tryTailLocked(key, unixMS)
+		if err == nil {
+			break
+		}
+		// A mount that writes through has discarded the change that the origin refused.
+		if !errors.Is(err, client.ErrConflict) && !errors.Is(err, client.ErrOriginConflict) {
+			return f.discardLocked(err)
+		}
+		time.Sleep(rand.N(delay))
+	}
+	// Another host may already have appended again.
+	next, _ := f.tree.open(key) // after a failure, the next use tries again
+	if next != nil && next.Info().ETag != written.ETag && !f.includesTailLocked(next) {
+		_ = next.Close()
+		next = nil
+	}
+	f.closeLocked()
+	f.base = next
+	if next != nil {
+		written = next.Info()
+	}
+	f.inodes.moved(f.node, attr{tag: tagOf(written.ETag), size: written.Size, modTime: unixMS})
+	return nil
+}
+
+// tryTailLocked brings f.base up to date and appends the tail to it. It returns client.ErrConflict if
+// the key changes in between.
+func (f *file) tryTailLocked(key string, unixMS int64) (client.Info, error) {
+	var current client.Info
+	r, err := f.tree.open(key)
+	switch {
+	case errors.Is(err, client.ErrNotFound) && f.baseSizeLocked() > 0:
+		return current, errOvertaken
+	case errors.Is(err, client.ErrNotFound):
+	case err != nil:
+		return current, err
+	default:
+		if err := f.rebaseLocked(r); err != nil {
+			return current, err
+		}
+		current = r.Info()
+		if len(f.tail.data) == 0 {
+			return current, nil
+		}
+	}
+	w, err := f.tree.create(key, true, f.tree.ifUnchanged(current.Version))
+	if err != nil {
+		return current, err
+	}
+	defer w.Abort()
+	if err := f.tree.checkLosses(f.tail.losses); err != nil {
+		return current, err
+	}
+	_, _ = w.Write(f.tail.data) // Close returns any error
+	w.SetModTime(storedTime(unixMS))
+	err = f.tree.change(key, w.Close)
+	return w.Info(), err
+}
+
+// rebaseLocked makes r the base, or closes it and returns errOvertaken unless it extends the base.
+func (f *file) rebaseLocked(r *client.Reader) error {
+	if f.base != nil {
+		ok, err := f.tree.extends(r, f.base)
+		if err == nil && !ok {
+			err = errOvertaken
+		}
+		if err != nil {
+			_ = r.Close()
+			return err
+		}
+		_ = f.base.Close()
+	}
+	f.base = r
+	return nil
+}
+
+// includesTailLocked reports whether r is known to start with the base and the tail.
+func (f *file) includesTailLocked(r *client.Reader) bool {
+	off := f.baseSizeLocked()
+	found := make([]byte, len(f.tail.data))
+	if r.Size() < off+int64(len(found)) || f.tree.read(r, found, off) != nil || !bytes.Equal(found, f.tail.data) {
+		return false
+	}
+	if f.base == nil {
+		return true
+	}
+	ok, _ := f.tree.extends(r, f.base)
+	return ok
+}
+
+// extends reports whether r starts with all the bytes of old.
+func (t tree) extends(r, old *client.Reader) (bool, error) {
+	if r.Info().ETag == old.Info().ETag {
+		return true, nil
+	}
+	ctx, cancel := t.context()
+	defer cancel()
+	return r.HasPrefix(ctx, old)
+}
+
+// follow moves the inode to the key's current version if that only adds bytes. It does not ask the
+// cluster if it has done so after the given time.
+func (f *file) follow(since time.Time) error {
+	f.moving.Lock()
+	defer f.moving.Unlock()
+	if f.followed.After(since) {
+		return nil
+	}
+	started := time.Now()
+	n := f.inodes.snapshot(f.node)
+	if n.unlinked || f.inodes.isDirty(f.node) {
+		return nil
+	}
+	key := f.inodes.key(f.node)
+	info, err := f.tree.stat(key)
+	if err == nil && info.Size > n.size && tagOf(info.ETag) != f.unrelated {
+		var r *client.Reader
+		if r, err = f.tree.open(key); err == nil {
+			var grown bool
+			if grown, err = f.growLocked(r); !grown {
+				_ = r.Close()
+			}
+		}
+	}
+	if err != nil && !errors.Is(err, client.ErrNotFound) {
+		return err
+	}
+	f.followed = started
+	return nil
+}
+
+// grow is like follow for a version that is already open. It reports whether it took ownership of r.
+func (f *file) grow(r *client.Reader) bool {
+	f.moving.Lock()
+	defer f.moving.Unlock()
+	grown, _ := f.growLocked(r) // the caller can use another inode instead
+	return grown
+}
+
+// growLocked needs f.moving, and not f.mu.
+func (f *file) growLocked(r *client.Reader) (bool, error) {
+	f.mu.RLock()
+	base := f.base
+	var ok bool
+	var err error
+	if base != nil && !f.dirtyLocked() && r.Size() > base.Size() {
+		ok, err = f.tree.extends(r, base)
+		if err == nil && !ok {
+			f.unrelated = tagOf(r.Info().ETag)
+		}
+	}
+	f.mu.RUnlock()
+	if !ok {
+		return false, err
+	}
+	return f.moveTo(r, base.Size(), func() bool { return f.base == base && !f.dirtyLocked() }), nil
+}
+
+// moveTo makes the inode stand for the version that r reads, which differs from the previous one only
+// from the given offset on. It takes ownership of r and returns true, unless allowed returns false. It
+// calls that with f.mu held. The caller must hold f.moving.
+func (f *file) moveTo(r *client.Reader, from int64, allowed func() bool) bool {
+	f.mu.Lock()
+	if !allowed() {
+		f.mu.Unlock()
+		return false
+	}
+	f.closeLocked()
+	f.base = r
+	f.mu.Unlock()
+
+	// The kernel pads the last page with zeros, so that must be gone before it learns the new size.
+	f.dropCache(f.node, from)
+
+	f.mu.Lock()
+	if f.base == r && !f.dirtyLocked() {
+		f.inodes.moved(f.node, fileAttr(r.Info()))
+	}
+	f.mu.Unlock()
+	f.dropCache(f.node, attributesOnly)
+	return true
+}
+
+// catchUp lets the file that is open at l grow into what a request has found there, if it can. Its inode
+// then keeps the name, so that programs such as tail do not take the file for a new one.
+func (fs *fileSystem) catchUp(l link, found *attr) {
+	node := fs.inodes.at(l)
+	if node == nil || found == nil || !fs.follows {
+		return
+	}
+	if n := fs.inodes.snapshot(node); n.tag != found.tag && n.size < found.size {
+		_ = fs.follow(node, time.Now()) // the name gets another inode instead
+	}
+}
+
+// follow calls file.follow if the inode is open.
+func (fs *fileSystem) follow(n *inode, since time.Time) error {
+	f := fs.files.acquireIfOpen(n)
+	switch {
+	case f != nil:
+		defer fs.files.release(f)
+		return f.follow(since)
+	case n.id < fs.baseID:
+		return fs.resumeFollowing(n)
+	}
+	return nil
+}
+
+// resumeFollowing opens a file that programs may have opened through an earlier serving process. If it
+// has grown since, there is nothing left to compare it with, and they must not wait for more in vain.
+func (fs *fileSystem) resumeFollowing(node *inode) error {
+	n := fs.inodes.snapshot(node)
+	if n.unlinked || n.isLink {
+		return nil
+	}
+	r, err := fs.tree.open(fs.inodes.key(node))
+	if errors.Is(err, client.ErrNotFound) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	size := r.Size()
+	f := fs.files.acquire(node)
+	if f.adopt(r, fs.inodes.now()) {
+		fs.files.releaseLater(f)
+		return nil
+	}
+	fs.files.release(f)
+	_ = r.Close()
+	if size > n.size {
+		return errRestarted
+	}
+	return nil
+}

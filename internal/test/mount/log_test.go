@@ -1,0 +1,182 @@
+//go:build e2e
+
+package mount
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+const appendFlags = os.O_WRONLY | os.O_CREATE | os.O_APPEND
+
+// readRest reads to the end of a file, without a call to stat.
+func readRest(t testing.TB, f *os.File) string {
+	t.Helper()
+	data, err := io.ReadAll(f)
+	require.NoError(t, err)
+	return string(data)
+}
+
+func writeString(t testing.TB, f *os.File, data string) {
+	t.Helper()
+	_, err := f.WriteString(data)
+	require.NoError(t, err)
+}
+
+// A follower reads a file as tail -f does.
+type follower struct {
+	*os.File
+	seen string
+}
+
+func (f *follower) await(t testing.TB, want string) {
+	t.Helper()
+	testutil.Eventually(t, "the reader gets what was appended", func() bool {
+		f.seen += readRest(t, f.File)
+		return len(f.seen) >= len(want)
+	})
+	requireSame(t, want, f.seen)
+}
+
+func TestOnlyLogsAreCommittedWhileOpen(t *testing.T) {
+	ns := newNamespace(t)
+	immutable := sharedCluster(t).namespace(t, admin.NamespaceSpec{Immutable: true})
+	m := ns.mount()
+	once := immutable.mount().open("log", appendFlags)
+	writeString(t, once, "1")
+	m.create("checkpoint", "half")
+	writeString(t, m.open("checkpoint", appendFlags), " and more")
+	m.open("empty", appendFlags)
+	writeString(t, m.open("log", appendFlags), "line")
+	testutil.Eventually(t, "the logs are committed", func() bool { return ns.stored("log")+ns.stored("empty") == "line" })
+	require.Equal(t, absent, ns.stored("checkpoint"))
+	writeString(t, once, "2")
+	require.NoError(t, once.Close())
+	require.Equal(t, "12", immutable.stored("log"))
+}
+
+func TestOpenFileFollowsAppends(t *testing.T) {
+	ns := newNamespace(t)
+	a, b := ns.mount(), ns.mount("--ttl=20ms")
+	log := a.open("log", appendFlags)
+	require.NoError(t, log.Sync())
+	readers := []*follower{
+		{File: a.open("log", os.O_RDONLY)},
+		{File: b.open("log", os.O_RDONLY)},
+		{File: b.open("log", os.O_RDWR|os.O_APPEND)},
+	}
+	var want string
+	for _, size := range []int{10, 20, 5000, 3 * mib, 7, 2 * mib, 9} {
+		want += random(size)
+		writeString(t, log, random(size))
+		readers[0].await(t, want)
+		require.NoError(t, log.Sync())
+		if size%2 == 0 {
+			requireSame(t, want, readFile(t, b.path("log")))
+		}
+		for _, r := range readers {
+			r.await(t, want)
+		}
+	}
+	opened, err := readers[1].Stat()
+	require.NoError(t, err)
+	named, err := os.Stat(b.path("log"))
+	require.NoError(t, err)
+	require.True(t, os.SameFile(opened, named))
+
+	// This is longer, and differs in only one byte.
+	unrelated := []byte(want + "more")
+	unrelated[4*mib]++
+	ns.put("log", string(unrelated))
+	requireSame(t, string(unrelated), readFile(t, b.path("log")))
+	for _, r := range readers {
+		require.Empty(t, readRest(t, r.File))
+	}
+	writeString(t, log, "lost")
+	require.ErrorIs(t, log.Close(), syscall.ESTALE)
+}
+
+func TestReaderOfALogAfterARestart(t *testing.T) {
+	ns := newNamespace(t)
+	ns.put("idle", "1")
+	ns.put("busy", "1")
+	m := ns.mount("--ttl=1ns")
+	idle := &follower{File: m.open("idle", os.O_RDONLY)}
+	busy := m.open("busy", os.O_RDONLY)
+	require.Equal(t, "1", readRest(t, busy))
+	m.crash()
+	idle.await(t, "1")
+	require.NoError(t, unix.Statx(int(idle.Fd()), "", unix.AT_EMPTY_PATH|unix.AT_STATX_FORCE_SYNC, unix.STATX_SIZE, &unix.Statx_t{}))
+	ns.put("idle", "12")
+	ns.put("busy", "12")
+	idle.await(t, "12")
+	testutil.Eventually(t, "the reader learns that it cannot follow", func() bool {
+		_, err := io.ReadAll(busy)
+		return errors.Is(err, syscall.ESTALE)
+	})
+}
+
+func TestHostsAppendToOneFile(t *testing.T) {
+	const lines = 300
+	ns := ownCluster(t, 1).namespace(t, kindsOfNamespace["cache"])
+	mounts := []*mounted{ns.mount("--ttl=20ms"), ns.mount(), ns.mount()}
+	line := func(host, i int) string { return fmt.Sprintf("%d %d %s\n", host, i, strings.Repeat("x", 10*i)) }
+	var logs []*os.File
+	for _, m := range mounts {
+		logs = append(logs, m.open("log", appendFlags))
+	}
+	local := &follower{File: mounts[0].open("log", os.O_RDONLY)}
+	var g errgroup.Group
+	for host, log := range logs {
+		g.Go(func() (err error) {
+			for i := 0; i < lines && err == nil; i++ {
+				_, err = log.WriteString(line(host, i))
+				if i%7 == host {
+					err = errors.Join(err, log.Sync())
+				}
+			}
+			return errors.Join(err, log.Close())
+		})
+	}
+	for range lines {
+		local.seen += readRest(t, local.File)
+	}
+	require.NoError(t, g.Wait())
+
+	stored := ns.stored("log")
+	next := make([]int, len(mounts))
+	for text := range strings.Lines(stored) {
+		host := int(text[0] - '0')
+		require.Equal(t, line(host, next[host]), text)
+		next[host]++
+	}
+	require.Equal(t, []int{lines, lines, lines}, next)
+	local.await(t, stored)
+	require.NoError(t, ns.Flush(t.Context(), nil, nil))
+	requireSame(t, stored, readFile(t, ns.cluster.origin+"/log"))
+}
+
+func TestTensorBoardFollowsARun(t *testing.T) { runOnTwoHosts(t, "tensorboard") }
+
+func TestURLMountAppendsAfterOtherHosts(t *testing.T) {
+	b := newBucket(t)
+	log := b.mount("", "--writable").open("log", appendFlags)
+	writeString(t, log, "1")
+	require.NoError(t, log.Sync())
+	writeString(t, log, "3")
+	b.Put("log", []byte("12"))
+	require.NoError(t, log.Close())
+	require.Equal(t, "123", b.objects()["log"])
+}
