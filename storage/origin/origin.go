@@ -22,7 +22,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"iter"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -42,6 +41,7 @@ type Origin struct {
 	mark          mark
 
 	listStalls atomic.Int64           // see maxListDoublings
+	order      atomic.Int32           // see orderUnknown
 	served     atomic.Pointer[string] // the key of the latest request that succeeded
 }
 
@@ -216,48 +216,6 @@ func (t *transfer) fill(ctx context.Context, body io.Reader) error {
 	return nil
 }
 
-// List yields the objects whose keys have the given prefix and are greater than after, in byte order
-// if the store keeps that order. It requests each page only when it is needed. It includes
-// directory markers, and sets Err for the objects with invalid keys. An error ends the sequence.
-func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return o.list(ctx, Query{Prefix: prefix, After: after})
-}
-
-// ListDir is like List, but in place of the keys that have a slash after the prefix it yields their
-// subdirectories. Its cost does not depend on what they contain.
-func (o *Origin) ListDir(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return o.list(ctx, Query{Prefix: prefix, After: after, Shallow: true})
-}
-
-func (o *Origin) list(ctx context.Context, q Query) iter.Seq2[Object, error] {
-	return func(yield func(Object, error) bool) {
-		if err := CheckPrefix(q.Prefix); err != nil {
-			yield(Object{}, o.wrap("list", q.Prefix, err))
-			return
-		}
-		next := func(ctx context.Context) (Page, error) {
-			page, err := o.driver.List(ctx, q)
-			if o.mayBeEmpty && errors.Is(err, ErrEmpty) {
-				return Page{}, nil
-			}
-			return page, err
-		}
-		for next != nil {
-			page, err := o.requestPage(ctx, next)
-			if err != nil {
-				yield(Object{}, o.wrap("list", q.Prefix, err))
-				return
-			}
-			for _, obj := range page.Objects {
-				if obj, ok := o.checkEntry(obj); ok && !yield(obj, nil) {
-					return
-				}
-			}
-			next = page.Next
-		}
-	}
-}
-
 // checkEntry sets the Err of a listed object, and reports whether it belongs in the listing.
 func (o *Origin) checkEntry(obj Object) (Object, bool) {
 	if isHidden(obj.Key) {
@@ -282,7 +240,7 @@ func (o *Origin) Check(ctx context.Context) error {
 	for depth := range maxDepth {
 		subdirectory := ""
 		entries := 0
-		for obj, err := range o.ListDir(ctx, prefix, "") {
+		for obj, err := range o.Scan(ctx, prefix, true) {
 			switch {
 			case err != nil && depth == 0 && !errors.Is(err, errEmptyDir):
 				return err

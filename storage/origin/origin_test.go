@@ -234,7 +234,7 @@ func TestDirLargeFileAndListing(t *testing.T) {
 	require.True(t, bytes.Equal(data[5:][:2<<20], got[:2<<20]))
 
 	// The file system disappears between two pages.
-	for obj, err = range o.List(t.Context(), "", "") {
+	for obj, err = range o.Scan(t.Context(), "", false) {
 		if obj.Key == keys[0] {
 			require.NoError(t, os.Rename(dir, dir+".away"))
 			require.NoError(t, os.Mkdir(dir, 0o700))

@@ -37,7 +37,8 @@ type Faults struct {
 	Failure Failure
 	Every   int
 
-	// Unordered lists keys in descending order. Each page then costs as much as the whole listing.
+	// Unordered lists keys in the order of a hash, as S3 Express does. Each page then costs as much as
+	// the whole listing.
 	Unordered bool
 	// Omit names the elements that listings lack, such as "LastModified", "ETag", "Size" or "Key".
 	Omit []string

@@ -2,8 +2,10 @@ package s3test
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/hex"
 	"encoding/xml"
+	"hash/crc32"
 	"iter"
 	"net/http"
 	"net/url"
@@ -58,12 +60,11 @@ func page(bucket Bucket, query url.Values, last string, limit int, unordered boo
 	var found []entry
 	if unordered {
 		for e := range entries(bucket, prefix, delimiter, after) {
-			if last != "" && e.Key >= last {
-				break
+			if last == "" || compareHashes(e.Key, last) > 0 {
+				found = append(found, e)
 			}
-			found = append(found, e)
 		}
-		slices.Reverse(found)
+		slices.SortFunc(found, func(a, b entry) int { return compareHashes(a.Key, b.Key) })
 	} else {
 		for e := range entries(bucket, prefix, delimiter, max(after, last)) {
 			found = append(found, e)
@@ -73,6 +74,10 @@ func page(bucket Bucket, query url.Values, last string, limit int, unordered boo
 		}
 	}
 	return found[:min(len(found), limit)], len(found) > limit
+}
+
+func compareHashes(a, b string) int {
+	return cmp.Or(cmp.Compare(crc32.ChecksumIEEE([]byte(a)), crc32.ChecksumIEEE([]byte(b))), strings.Compare(a, b))
 }
 
 // serveListing answers ListObjects or ListObjectsV2.

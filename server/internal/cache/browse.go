@@ -15,14 +15,13 @@ import (
 // browseBytes is the approximate size of one response of Browse.
 const browseBytes = 128 << 10
 
-// Lister lists an origin, as origin.Origin does.
-type Lister interface {
-	List(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error]
-	ListDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error]
+// Scanner lists an origin in any order, as origin.Origin does.
+type Scanner interface {
+	Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[origin.Object, error]
 }
 
 // Origin returns the origin of a cache namespace, or a status error. It performs no authorization.
-func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Lister, error) {
+func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Scanner, error) {
 	st, err := s.store(ns)
 	if err != nil {
 		return nil, err
@@ -61,13 +60,15 @@ func (s *sharedStream) Send(resp *kvdv1.BrowseResponse) error {
 	return s.Cache_BrowseServer.Send(resp)
 }
 
-func browse(ctx context.Context, source Lister, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error) error {
+// browse sends a listing in byte order, on which clients rely to resume it and to merge it with
+// written keys.
+func browse(ctx context.Context, source *source, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error) error {
 	prefix := string(req.GetPrefix())
 	delimiter := string(req.GetDelimiter())
 	last := string(req.GetStartAfter())
-	list := source.List
+	list := source.list
 	if delimiter == "/" {
-		list = source.ListDir
+		list = source.listDir
 	}
 	resp := &kvdv1.BrowseResponse{}
 	var items uint32

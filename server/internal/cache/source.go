@@ -71,13 +71,16 @@ func (s *source) readFirst(ctx context.Context, key string, n int, alloc func(si
 	return obj, data, nil
 }
 
-// List implements Lister.
-func (s *source) List(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+// Scan implements Scanner.
+func (s *source) Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[origin.Object, error] {
+	return s.observe(ctx, s.origin.Scan(ctx, prefix, shallow))
+}
+
+func (s *source) list(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
 	return s.observe(ctx, s.origin.List(ctx, prefix, after))
 }
 
-// ListDir implements Lister.
-func (s *source) ListDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+func (s *source) listDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
 	return s.observe(ctx, s.origin.ListDir(ctx, prefix, after))
 }
 

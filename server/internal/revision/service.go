@@ -46,7 +46,7 @@ const (
 
 // Cache gives access to origins and cached chunks. cache.Service implements it.
 type Cache interface {
-	Origin(ns *kvdv1.NamespaceInfo) (cache.Lister, error)
+	Origin(ns *kvdv1.NamespaceInfo) (cache.Scanner, error)
 	// MaintainAt sends a request that returns no data to any node's cache.
 	MaintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error)
 }

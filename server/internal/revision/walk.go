@@ -28,7 +28,7 @@ const (
 // walker lists a prefix in parallel by splitting it into subdirectories. Unlike ranges of keys,
 // prefixes divide the work correctly even if the store lists out of order.
 type walker struct {
-	origin cache.Lister
+	origin cache.Scanner
 	group  *errgroup.Group // nil if the walker does not split
 	stop   context.CancelFunc
 
@@ -43,7 +43,7 @@ type walker struct {
 //
 // If most subdirectories turn out to be tiny, it calls restart and lists the whole prefix again
 // sequentially, which takes fewer requests.
-func walk(ctx context.Context, o cache.Lister, prefix string, visit func([]origin.Object) error, restart func()) error {
+func walk(ctx context.Context, o cache.Scanner, prefix string, visit func([]origin.Object) error, restart func()) error {
 	parallelCtx, stop := context.WithCancel(ctx)
 	defer stop()
 	group, parallelCtx := errgroup.WithContext(parallelCtx)
@@ -90,7 +90,7 @@ func (w *walker) list(ctx context.Context, prefix string) error {
 	var page []origin.Object
 	maySplit := w.group != nil
 	split := false
-	for o, err := range w.origin.List(ctx, prefix, "") {
+	for o, err := range w.origin.Scan(ctx, prefix, false) {
 		if err != nil {
 			return err
 		}
@@ -126,7 +126,7 @@ func worthSplitting(prefix string, page []origin.Object) bool {
 
 // split lists each subdirectory on its own goroutine, or on this one if all walkers are busy.
 func (w *walker) split(ctx context.Context, prefix string) error {
-	for o, err := range w.origin.ListDir(ctx, prefix, "") {
+	for o, err := range w.origin.Scan(ctx, prefix, true) {
 		if err != nil {
 			return err
 		}

@@ -22,12 +22,11 @@ type sortedKeys struct {
 	listings atomic.Int64
 }
 
-func (s *sortedKeys) List(_ context.Context, prefix, _ string) iter.Seq2[origin.Object, error] {
+func (s *sortedKeys) Scan(_ context.Context, prefix string, shallow bool) iter.Seq2[origin.Object, error] {
+	if shallow {
+		return s.list(prefix, "/")
+	}
 	return s.list(prefix, "")
-}
-
-func (s *sortedKeys) ListDir(_ context.Context, prefix, _ string) iter.Seq2[origin.Object, error] {
-	return s.list(prefix, "/")
 }
 
 func (s *sortedKeys) list(prefix, delimiter string) iter.Seq2[origin.Object, error] {

@@ -353,7 +353,7 @@ func TestTransientFaults(t *testing.T) {
 		}
 		keys, err := listKeys(t.Context(), o)
 		require.NoError(t, err, failure)
-		slices.Sort(keys)
+		require.True(t, slices.IsSorted(keys), failure)
 		require.Len(t, keys, 2500, failure)
 		require.Len(t, slices.Compact(keys), 2500, failure)
 	}

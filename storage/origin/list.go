@@ -1,0 +1,218 @@
+package origin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"slices"
+	"strings"
+)
+
+// Most stores list in byte order, but some do not: S3 Express lists in the order of a hash. No API
+// tells which, so an Origin learns it from the first listing that has several pages. A driver may
+// sort within a page, so only the boundaries between pages are evidence.
+const (
+	orderUnknown int32 = iota
+	orderSorted
+	orderArbitrary
+)
+
+const (
+	// orderEvidence is the number of entries that must be on the right sides of page boundaries
+	// before a store counts as sorted. A random order passes with a probability below 1e-8.
+	orderEvidence = 16
+	// sortWindow is the number of entries that one scan of an unsorted store contributes to a
+	// listing. Twice as many are in memory, which is about 20 MB.
+	sortWindow = 50_000
+)
+
+// errOrderBroken is an ErrChanged so that no caller resumes the listing after its last key.
+var errOrderBroken = fmt.Errorf("%w: the store has stopped listing in order; start the listing again", ErrChanged)
+
+// Scan yields the objects whose keys have the given prefix, in any order. It requests each page only
+// when it is needed. It includes directory markers, and sets Err for the objects with invalid
+// keys. An error ends the sequence.
+//
+// If shallow is set, it yields subdirectories in place of the keys that have a slash after the
+// prefix, and its cost does not depend on what they contain.
+func (o *Origin) Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[Object, error] {
+	return o.entries(prefix, o.pages(ctx, Query{Prefix: prefix, Shallow: shallow}))
+}
+
+// List is like Scan, but yields only the keys that are greater than after, and in byte order. If the
+// store does not keep that order, each sortWindow entries cost a scan of the whole prefix.
+func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
+	return o.entries(prefix, o.sortedPages(ctx, Query{Prefix: prefix, After: after}))
+}
+
+// ListDir is like List, but shallow.
+func (o *Origin) ListDir(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
+	return o.entries(prefix, o.sortedPages(ctx, Query{Prefix: prefix, After: after, Shallow: true}))
+}
+
+// A pageSeq is a listing in parts that are sorted and not empty. An error ends it.
+type pageSeq = iter.Seq2[[]Object, error]
+
+// entries yields the entries of the pages that belong in a listing.
+func (o *Origin) entries(prefix string, pages pageSeq) iter.Seq2[Object, error] {
+	return func(yield func(Object, error) bool) {
+		if err := CheckPrefix(prefix); err != nil {
+			yield(Object{}, o.wrap("list", prefix, err))
+			return
+		}
+		for page, err := range pages {
+			if err != nil {
+				yield(Object{}, o.wrap("list", prefix, err))
+				return
+			}
+			for _, obj := range page {
+				if obj, ok := o.checkEntry(obj); ok && !yield(obj, nil) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// pages yields the pages in the store's order.
+func (o *Origin) pages(ctx context.Context, q Query) pageSeq {
+	return func(yield func([]Object, error) bool) {
+		next := func(ctx context.Context) (Page, error) {
+			page, err := o.driver.List(ctx, q)
+			if o.mayBeEmpty && errors.Is(err, ErrEmpty) {
+				return Page{}, nil
+			}
+			return page, err
+		}
+		for next != nil {
+			page, err := o.requestPage(ctx, next)
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			if len(page.Objects) > 0 && !yield(sortByKey(page.Objects), nil) {
+				return
+			}
+			next = page.Next
+		}
+	}
+}
+
+// sortedPages yields pages in byte order, whatever the store's order.
+func (o *Origin) sortedPages(ctx context.Context, q Query) pageSeq {
+	return func(yield func([]Object, error) bool) {
+		if o.order.Load() == orderUnknown {
+			all, complete, err := o.learnOrder(ctx, q)
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			if complete {
+				if rest := following(all, q.After); len(rest) > 0 {
+					yield(rest, nil)
+				}
+				return
+			}
+		}
+		if o.order.Load() == orderSorted {
+			o.verifiedPages(ctx, q)(yield)
+		} else {
+			o.windows(ctx, q, sortWindow)(yield)
+		}
+	}
+}
+
+// learnOrder lists until it can set o.order. If the listing ends first, it returns all of it, sorted.
+// It ignores q.After, which an unsorted store may reject or take for a position in its own order.
+func (o *Origin) learnOrder(ctx context.Context, q Query) (all []Object, complete bool, err error) {
+	q.After = ""
+	evidence := 0
+	for page, err := range o.pages(ctx, q) {
+		if err != nil {
+			return nil, false, err
+		}
+		if len(all) > 0 && page[0].Key < lastKey(all) {
+			o.order.Store(orderArbitrary)
+			return nil, false, nil
+		}
+		evidence += min(len(all), len(page))
+		if evidence >= orderEvidence {
+			o.order.CompareAndSwap(orderUnknown, orderSorted)
+			return nil, false, nil
+		}
+		all = append(all, page...)
+	}
+	return all, true, nil
+}
+
+// verifiedPages yields the pages of a store that has listed in order so far, and fails if it stops.
+func (o *Origin) verifiedPages(ctx context.Context, q Query) pageSeq {
+	return func(yield func([]Object, error) bool) {
+		last := ""
+		for page, err := range o.pages(ctx, q) {
+			if err == nil && page[0].Key < last {
+				o.order.Store(orderArbitrary)
+				err = errOrderBroken
+			}
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			if !yield(page, nil) {
+				return
+			}
+			last = lastKey(page)
+		}
+	}
+}
+
+// windows sorts a listing in bounded memory. Each page is the result of one scan, and has the
+// smallest keys that follow the previous page.
+func (o *Origin) windows(ctx context.Context, q Query, size int) pageSeq {
+	return func(yield func([]Object, error) bool) {
+		after := q.After
+		for {
+			var window []Object
+			more := false
+			trim := func() {
+				window = sortByKey(window)
+				more = more || len(window) > size
+				window = window[:min(len(window), size)]
+			}
+			for page, err := range o.pages(ctx, Query{Prefix: q.Prefix, Shallow: q.Shallow}) {
+				if err != nil {
+					yield(nil, err)
+					return
+				}
+				window = append(window, following(page, after)...)
+				if len(window) >= 2*size {
+					trim()
+				}
+			}
+			trim()
+			if len(window) == 0 || !yield(window, nil) || !more {
+				return
+			}
+			after = lastKey(window)
+		}
+	}
+}
+
+// sortByKey sorts objects in place and removes duplicates, such as a subdirectory that several pages
+// of an unsorted store have named.
+func sortByKey(objects []Object) []Object {
+	slices.SortFunc(objects, func(a, b Object) int { return strings.Compare(a.Key, b.Key) })
+	return slices.CompactFunc(objects, func(a, b Object) bool { return a.Key == b.Key })
+}
+
+// following returns the sorted objects whose keys are greater than after.
+func following(sorted []Object, after string) []Object {
+	first := slices.IndexFunc(sorted, func(obj Object) bool { return obj.Key > after })
+	if first < 0 {
+		return nil
+	}
+	return sorted[first:]
+}
+
+func lastKey(objects []Object) string { return objects[len(objects)-1].Key }
