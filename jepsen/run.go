@@ -432,6 +432,7 @@ func (r *run) startWorker(ctx context.Context, host string, clients []worker.Cli
 	cfg := worker.Config{
 		Name: host, Endpoints: r.env.Endpoints(), Clients: clients, Origin: r.origin(), WriteBack: r.f.writesBack(),
 		CallTimeout: r.f.opTimeout, DialTimeout: startTimeout,
+		CAFile: r.env.Credentials.CAFile(), RootToken: r.env.Credentials.RootToken,
 	}
 	if r.f.transport == verbs {
 		// Software RDMA on an emulated CPU is slow to connect and to read.

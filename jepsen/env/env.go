@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/test/testcreds"
 )
 
 // Config configures an Env.
@@ -56,12 +57,14 @@ type Host struct {
 
 // Env is the environment of one run.
 type Env struct {
-	cfg     Config
-	Nodes   []*Node
-	hosts   map[string]*Host
-	net     *network // nil on loopback
-	shared  *thread  // starts all processes when there are no network namespaces
-	cgroups []*cgroup
+	cfg   Config
+	Nodes []*Node
+	// Credentials turns on TLS and tokens on every node.
+	Credentials *testcreds.Set
+	hosts       map[string]*Host
+	net         *network // nil on loopback
+	shared      *thread  // starts all processes when there are no network namespaces
+	cgroups     []*cgroup
 	// NoCgroups is the reason why memory cgroups are unavailable, or nil.
 	NoCgroups error
 
@@ -136,6 +139,13 @@ func New(cfg Config) (e *Env, err error) {
 			}
 		}
 	}
+	var nodeAddrs []string
+	for _, h := range hosts[:cfg.slots()] {
+		nodeAddrs = append(nodeAddrs, h.Addr)
+	}
+	if e.Credentials, err = testcreds.Create(filepath.Join(cfg.DataDir, "credentials"), nodeAddrs...); err != nil {
+		return nil, err
+	}
 	return e, e.makeNodes(prefix)
 }
 
@@ -168,11 +178,11 @@ func (e *Env) makeNodes(prefix string) error {
 		at := func(k int) string { return net.JoinHostPort(h.Addr, strconv.Itoa(nodePorts[4*i+k])) }
 		n := &Node{ID: id, Host: h, Address: at(0), bin: cmp.Or(e.cfg.OldBinary, e.cfg.Binary), other: e.cfg.Binary, LogFile: filepath.Join(e.cfg.LogDir, fmt.Sprintf("node%d.log", id))}
 		n.DataDir = filepath.Join(e.cfg.DataDir, h.Name)
-		n.args = append([]string{
+		n.args = slices.Concat([]string{
 			"--data-dir", n.DataDir, "--listen", at(0), "--tcp-listen", at(1), "--gossip-listen", at(2), "--http-listen", at(3),
 			"--shards", strconv.Itoa(e.cfg.Shards),
 			"--shm-dir", filepath.Join(e.cfg.DataDir, "shm"),
-		}, e.cfg.Args...)
+		}, e.Credentials.NodeArgs(), e.cfg.Args)
 		n.join = []string{"--join", strings.Join(addrs[:e.cfg.Nodes], ","), "--bootstrap-expect", strconv.Itoa(e.cfg.Nodes)}
 		n.args = append(n.args, e.cfg.NodeArgs[id]...)
 		if i < e.cfg.Nodes {

@@ -13,6 +13,8 @@ import (
 type Config struct {
 	Name        string
 	Endpoints   []string
+	CAFile      string
+	RootToken   string // for administration; the clients get a token with fewer rights
 	Clients     []ClientConfig
 	Origin      Origin // if set, each client also connects to a cache namespace
 	WriteBack   bool   // likewise, for a writable one

@@ -4,6 +4,8 @@ import (
 	"bufio"
 	"cmp"
 	"context"
+	"crypto/rand"
+	"crypto/tls"
 	"encoding/gob"
 	"errors"
 	"fmt"
@@ -20,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/app/health"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -67,6 +70,8 @@ type server struct {
 	clients []*client.Client
 	caches  []*client.Client // one for each of the clients, if there is an origin
 	admin   *admin.Client
+	tls     *tls.Config
+	token   string // of the clients
 	log     *slog.Logger
 
 	rmu    sync.Mutex     // guards reader
@@ -83,7 +88,14 @@ func (s *server) respond(r response) error {
 }
 
 func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
-	if s.admin, err = admin.Dial(client.Config{Endpoints: s.cfg.Endpoints, CallTimeout: s.cfg.CallTimeout}); err != nil {
+	if s.tls, err = client.LoadTLS(client.TLSFiles{CA: s.cfg.CAFile}); err != nil {
+		return err
+	}
+	operator := client.Config{Endpoints: s.cfg.Endpoints, TLS: s.tls, Token: s.cfg.RootToken, CallTimeout: s.cfg.CallTimeout}
+	if s.admin, err = admin.Dial(operator); err != nil {
+		return err
+	}
+	if s.token, err = s.createToken(ctx); err != nil {
 		return err
 	}
 	for _, c := range s.cfg.Clients {
@@ -109,7 +121,29 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 	return nil
 }
 
-// dialOne retries until DialTimeout, because Dial fails fast if no node is listening yet.
+// createToken returns a token that may only read and write the workloads' namespaces. It retries
+// until DialTimeout, because the cluster may still be starting.
+func (s *server) createToken(ctx context.Context) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
+	defer cancel()
+	grants := []admin.Grant{
+		{Namespace: "default", Read: true, Write: true},
+		{Namespace: CacheName, Read: true, Write: true},
+	}
+	for {
+		// An attempt that failed may have taken its name.
+		token, _, err := s.admin.CreateToken(ctx, admin.TokenSpec{Name: "worker-" + rand.Text(), Grants: grants})
+		if err == nil {
+			return token, nil
+		}
+		if !syncutil.Sleep(ctx, 50*time.Millisecond) {
+			return "", fmt.Errorf("create the clients' token: %w", err)
+		}
+	}
+}
+
+// dialOne retries until DialTimeout, because Dial fails fast if no node is listening yet, or if a
+// node does not have the new token yet.
 func (s *server) dialOne(ctx context.Context, c ClientConfig, namespace string, log *slog.Logger) (*client.Client, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
 	defer cancel()
@@ -118,9 +152,11 @@ func (s *server) dialOne(ctx context.Context, c ClientConfig, namespace string, 
 	for {
 		cl, err := client.Dial(ctx, client.Config{
 			Endpoints: s.cfg.Endpoints, Transport: c.Transport, ClientName: c.Name, Namespace: namespace,
+			TLS: s.tls, Token: s.token,
 			CallTimeout: s.cfg.CallTimeout, ConnectTimeout: s.cfg.ConnectTimeout, HedgeMin: s.cfg.HedgeMin, Logger: log.With("client", c.Name),
 		})
-		if err == nil || !errors.Is(err, client.ErrUnavailable) || ctx.Err() != nil {
+		early := errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrDenied)
+		if !early || ctx.Err() != nil {
 			return cl, err
 		}
 		select {

@@ -25,19 +25,18 @@ import (
 func TestTokensAndTLS(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
-	s := startSecured(t, devcluster.Config{})
-	dir := s.dir
+	dir := tempDir(t)
+	s := newClusterWith(t, dir, newCredentials(t), devcluster.Config{})
 
-	s.kvctl(t, "--ca", s.ca.file, "get", "k").failed(t, 6, "token")
-	s.kvctl(t, "get", "k").failed(t, 6, "requires TLS")
-	other := newAuthority(t, dir, "others")
-	s.kvctl(t, "--ca", other.file, "--token-file", s.root, "get", "k").failed(t, 5, "unknown authority")
+	s.anonymous(t, "--ca", s.creds.CAFile(), "get", "k").failed(t, 6, "token")
+	s.anonymous(t, "get", "k").failed(t, 6, "requires TLS")
+	s.kvctl(t, "--ca", newCredentials(t).CAFile(), "get", "k").failed(t, 5, "unknown authority")
 	forged := filepath.Join(dir, "forged.token")
 	require.Zero(t, kvctl(t, nil, "token", "generate", "--file", forged).code)
 	s.as(t, forged, "get", "k").failed(t, 6, "invalid")
 
-	require.Zero(t, s.as(t, s.root, "namespace", "create", "secrets", "--require-tls").code)
-	ls := s.as(t, s.root, "namespace", "ls")
+	require.Zero(t, s.kvctl(t, "namespace", "create", "secrets", "--require-tls").code)
+	ls := s.kvctl(t, "namespace", "ls")
 	require.Contains(t, ls.stdout, "required")
 	reads, id := s.token(t, "reads", "secrets:read")
 	writes, _ := s.token(t, "writes", "secrets:write", "default:read,write")
@@ -47,12 +46,12 @@ func TestTokensAndTLS(t *testing.T) {
 	s.as(t, reads, "token", "ls").failed(t, 6, "all namespaces")
 	got := s.as(t, reads, "-n", "secrets", "get", "k", "--transport", "tcp")
 	require.Equal(t, "value", got.stdout, got.text())
-	all := s.as(t, s.root, "token", "ls")
+	all := s.kvctl(t, "token", "ls")
 	require.Contains(t, all.stdout, id)
 	require.NotContains(t, all.stdout, readFile(t, reads))
-	s.as(t, s.root, "token", "revoke", "0123456789abcdef").failed(t, 3, "0123456789abcdef")
-	s.as(t, s.root, "token", "create", "reads", "--grant", "a:read").failed(t, 4, "already")
-	s.as(t, s.root, "token", "create", "x", "--grant", "a:eat").failed(t, 2, "eat")
+	s.kvctl(t, "token", "revoke", "0123456789abcdef").failed(t, 3, "0123456789abcdef")
+	s.kvctl(t, "token", "create", "reads", "--grant", "a:read").failed(t, 4, "already")
+	s.kvctl(t, "token", "create", "x", "--grant", "a:eat").failed(t, 2, "eat")
 
 	// Tokens survive a crash of all nodes.
 	require.NoError(t, s.Kill())
@@ -67,7 +66,9 @@ func TestTokensAndTLS(t *testing.T) {
 	// Rotate the remote keys that grant memory access, and revoke the token, while a client is
 	// using one-sided reads.
 	c := s.dial(t, func(cfg *client.Config) {
-		cfg.TLS, cfg.Token, cfg.Namespace, cfg.Transport = s.ca.trust(), readFile(t, reads), "secrets", "tcp"
+		cfg.Token = readFile(t, reads)
+		cfg.Namespace = "secrets"
+		cfg.Transport = "tcp"
 	})
 	get := func() error {
 		ctx, cancel := withTimeout(5 * time.Second)
@@ -84,7 +85,7 @@ func TestTokensAndTLS(t *testing.T) {
 		}
 		return nil
 	})
-	rotated := s.as(t, s.root, "namespace", "rotate-keys", "secrets", "-o", "json")
+	rotated := s.kvctl(t, "namespace", "rotate-keys", "secrets", "-o", "json")
 	require.Zero(t, rotated.code, rotated.text())
 	require.Equal(t, 3, strings.Count(rotated.stdout, `"rotated": true`), rotated.stdout)
 	await(t, "READs with the new keys", func() error {
@@ -97,7 +98,7 @@ func TestTokensAndTLS(t *testing.T) {
 		}
 		return nil
 	})
-	require.Zero(t, s.as(t, s.root, "token", "revoke", id).code)
+	require.Zero(t, s.kvctl(t, "token", "revoke", id).code)
 	await(t, "the revoked client is denied", func() error {
 		if err := get(); !errors.Is(err, client.ErrDenied) {
 			return fmt.Errorf("got %v", err)
@@ -108,18 +109,17 @@ func TestTokensAndTLS(t *testing.T) {
 	s.as(t, reads, "-n", "secrets", "get", "k").failed(t, 6, "invalid")
 
 	// Running nodes pick up a renewed certificate.
-	s.ca.issue(s.certFile, s.keyFile)
-	require.Equal(t, "value", s.as(t, s.root, "-n", "secrets", "get", "k").stdout)
+	renewed, err := s.creds.Renew()
+	require.NoError(t, err)
+	require.Equal(t, "value", s.kvctl(t, "-n", "secrets", "get", "k").stdout)
 	for _, n := range s.Nodes() {
 		await(t, "the certificate is reloaded", func() error {
-			conn, err := (&tls.Dialer{Config: &tls.Config{RootCAs: s.ca.trust().RootCAs, NextProtos: []string{"h2"}}}).DialContext(context.Background(), "tcp", n.Address)
+			conn, err := (&tls.Dialer{Config: &tls.Config{RootCAs: s.creds.TLS().RootCAs, NextProtos: []string{"h2"}}}).DialContext(context.Background(), "tcp", n.Address)
 			if err != nil {
 				return err
 			}
 			defer func() { _ = conn.Close() }()
-			cert, err := tls.LoadX509KeyPair(s.certFile, s.keyFile)
-			require.NoError(t, err)
-			if seen := conn.(*tls.Conn).ConnectionState().PeerCertificates[0]; !seen.Equal(cert.Leaf) {
+			if seen := conn.(*tls.Conn).ConnectionState().PeerCertificates[0]; !seen.Equal(renewed) {
 				return errors.New("the node still presents the old certificate")
 			}
 			return nil
@@ -137,7 +137,7 @@ func TestTokensWithoutTLS(t *testing.T) {
 	require.Zero(t, kvctl(t, nil, "token", "generate", "--file", root).code)
 	require.NoError(t, os.WriteFile(secret, []byte(strings.Repeat("s", 40)), 0o600))
 	require.NoError(t, os.WriteFile(wrong, []byte(strings.Repeat("w", 40)), 0o600))
-	c := newClusterIn(t, dir, devcluster.Config{Args: []string{"--auth", "tokens", "--auth-root-token-file", root, "--auth-peer-secret-file", secret}})
+	c := newOpenCluster(t, devcluster.Config{Args: []string{"--auth", "tokens", "--auth-root-token-file", root, "--auth-peer-secret-file", secret}})
 	c.kvctl(t, "put", "k", "v").failed(t, 6, "token")
 	put := func(value string) {
 		await(t, "a put succeeds", func() error {

@@ -59,7 +59,9 @@ func TestDialWrongCluster(t *testing.T) {
 	c := sharedNodes(t)
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
-	_, err := client.Dial(ctx, client.Config{Endpoints: c.Endpoints(), ClusterID: strings.Repeat("0", 32)})
+	cfg := c.config(c.jobToken)
+	cfg.ClusterID = strings.Repeat("0", 32)
+	_, err := client.Dial(ctx, cfg)
 	require.ErrorIs(t, err, client.ErrWrongCluster)
 }
 

@@ -180,6 +180,7 @@ func TestBulkStalledPut(t *testing.T) {
 	require.Zero(t, c.kvctl(t, "put", "stalled", "old").code)
 	for _, signal := range []os.Signal{os.Interrupt, os.Kill, nil} {
 		cmd := exec.CommandContext(t.Context(), kvctlBin, "--endpoints", c.Node(1).Address, "--timeout", timeout.String(), "put", "stalled", "-")
+		cmd.Env = append(os.Environ(), c.env()...)
 		stdin, err := cmd.StdinPipe()
 		require.NoError(t, err)
 		require.NoError(t, cmd.Start())

@@ -27,6 +27,7 @@ func TestReadOnlyDirectory(t *testing.T) {
 	testutil.Slow(t)
 	one := newCluster(t, devcluster.Config{Nodes: 1})
 	require.NoError(t, one.Kill())
+	args := withoutFlag(one.Node(1).Args(), "--credentials") // which the unprivileged user cannot read
 	used := copyOf(t, one.Node(1).DataDir)
 	fresh := filepath.Join(tempDir(t), "fresh")
 	require.NoError(t, os.Mkdir(fresh, 0o755))
@@ -38,18 +39,18 @@ func TestReadOnlyDirectory(t *testing.T) {
 			return os.Chmod(path, 0o444|0o111*dirBit(info))
 		}))
 		t.Cleanup(func() { _ = os.Chmod(dir, 0o755) })
-		r := command{bin: kvdBin, user: unprivilegedUser(), args: withFlags(one.Node(1).Args(), "--data-dir", dir)}.run(t)
+		r := command{bin: kvdBin, user: unprivilegedUser(), args: withFlags(args, "--data-dir", dir)}.run(t)
 		r.startFailed(t, 4, dir, "permission denied")
 	}
 	t.Run("cannot be created", func(t *testing.T) {
 		dir := filepath.Join(fresh, "below")
-		r := command{bin: kvdBin, user: unprivilegedUser(), args: withFlags(one.Node(1).Args(), "--data-dir", dir)}.run(t)
+		r := command{bin: kvdBin, user: unprivilegedUser(), args: withFlags(args, "--data-dir", dir)}.run(t)
 		r.startFailed(t, 4, dir, "permission denied")
 	})
 	t.Run("is a file", func(t *testing.T) {
 		file := filepath.Join(tempDir(t), "file")
 		require.NoError(t, os.WriteFile(file, []byte("x"), 0o600))
-		r := command{bin: kvdBin, args: withFlags(one.Node(1).Args(), "--data-dir", file)}.run(t)
+		r := command{bin: kvdBin, args: withFlags(args, "--data-dir", file)}.run(t)
 		r.startFailed(t, 4, file)
 	})
 	t.Run("read-only file system", func(t *testing.T) {
@@ -57,7 +58,7 @@ func TestReadOnlyDirectory(t *testing.T) {
 		dir := tempDir(t)
 		mountTmpfs(t, dir, "8m")
 		require.NoError(t, syscall.Mount("", dir, "", syscall.MS_REMOUNT|syscall.MS_RDONLY, ""))
-		r := command{bin: kvdBin, args: withFlags(one.Node(1).Args(), "--data-dir", filepath.Join(dir, "data"))}.run(t)
+		r := command{bin: kvdBin, args: withFlags(args, "--data-dir", filepath.Join(dir, "data"))}.run(t)
 		r.startFailed(t, 4, dir, "read-only file system")
 	})
 }

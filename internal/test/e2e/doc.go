@@ -7,6 +7,9 @@
 //	make e2e        # all tests that need no RDMA device
 //	make test-rdma  # the rdmaguest-tagged tests, in QEMU
 //
+// Clusters use TLS and tokens, unless a test is about their absence or about kvd dev. SDK clients
+// hold a token that cannot administer the cluster, and kvctl holds the root token.
+//
 // Node logs are checked for stack traces and printed when a test fails. Set KVD_E2E_RACE=1 to build
 // the binaries with the race detector, or KVD_E2E_TIMEOUT_SCALE=N to multiply timeouts by N.
 package e2e

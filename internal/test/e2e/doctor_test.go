@@ -5,7 +5,6 @@ package e2e
 import (
 	"fmt"
 	"net"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -26,7 +25,7 @@ func TestDoctor(t *testing.T) {
 	require.NotEmpty(t, r.Host.Kernel)
 	require.NotEmpty(t, r.RDMA.Verdict)
 	require.Len(t, r.Cluster.Nodes, 3)
-	require.False(t, r.Cluster.TLS)
+	require.True(t, r.Cluster.TLS)
 	for i, n := range r.Cluster.Nodes {
 		require.Equal(t, uint64(i+1), n.ID)
 		require.True(t, n.SameHost)
@@ -45,6 +44,20 @@ func TestDoctor(t *testing.T) {
 	for _, words := range []string{"THIS HOST", "RDMA DEVICES", "CLUSTER at", "shm (chosen)", "READ P50"} {
 		require.Contains(t, text.stdout, words)
 	}
+}
+
+// TestOpenCluster checks that every transport works without TLS and tokens, and that doctor reports
+// their absence.
+func TestOpenCluster(t *testing.T) {
+	c := newOpenCluster(t, devcluster.Config{})
+	values := fill(t, c.dial(t, nil), "open", 10, 100)
+	for _, transport := range []string{"shm", "tcp"} {
+		warmUp(t, c.dial(t, overTransport(transport)), values)
+	}
+	checkValues(t, c.dial(t, overTransport("grpc")), values)
+	r := doctorReport(t, c.kvctl(t, "-o", "json", "doctor", "--reads", "10"))
+	require.False(t, r.Cluster.TLS)
+	require.False(t, r.Cluster.Token)
 }
 
 // TestDoctorWithoutCluster checks that doctor reports on the host even if no cluster is reachable.
@@ -94,8 +107,8 @@ func TestDoctorFindings(t *testing.T) {
 		require.Contains(t, c.logOf(t, id+1), "RDMA device", "kvd must log the result of device discovery")
 	}
 	if user := unprivilegedUser(); user != nil {
-		args := []string{"--endpoints", strings.Join(c.Endpoints(), ","), "-o", "json", "doctor"}
-		r := doctorReport(t, command{bin: kvctlBin, user: user, args: args}.run(t))
+		args := []string{"-o", "json", "doctor"}
+		r := doctorReport(t, command{bin: kvctlBin, user: user, args: args, env: c.env()}.run(t))
 		for _, n := range r.Cluster.Nodes {
 			require.Equal(t, "tcp", n.Transport)
 			require.False(t, pathBy(t, n, "shm").Usable)
@@ -121,7 +134,7 @@ func TestDoctorFindings(t *testing.T) {
 func TestDoctorSecured(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
-	s := startSecured(t, devcluster.Config{})
+	s := newCluster(t, devcluster.Config{})
 	reads, _ := s.token(t, "reads", "default:read")
 	doctor := []string{"-o", "json", "doctor", "--reads", "100"}
 	r := doctorReport(t, s.as(t, reads, doctor...))
@@ -145,13 +158,13 @@ func TestDoctorSecured(t *testing.T) {
 		what string
 		do   string
 	}{
-		"no token":      {[]string{"--ca", s.ca.file}, "token", "--token-file"},
-		"no permission": {[]string{"--ca", s.ca.file, "--token-file", reads, "-n", "elsewhere"}, "elsewhere", "--token-file"},
+		"no token":      {[]string{"--ca", s.creds.CAFile()}, "token", "--token-file"},
+		"no permission": {[]string{"--ca", s.creds.CAFile(), "--token-file", reads, "-n", "elsewhere"}, "elsewhere", "--token-file"},
 		"no TLS":        {nil, "TLS", "--ca"},
-		"wrong CA":      {[]string{"--ca", newAuthority(t, s.dir, "others").file, "--token-file", reads}, "unknown authority", "--ca"},
+		"wrong CA":      {[]string{"--ca", newCredentials(t).CAFile(), "--token-file", reads}, "unknown authority", "--ca"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := doctorReport(t, s.kvctl(t, append(tc.args, doctor...)...))
+			r := doctorReport(t, s.anonymous(t, append(tc.args, doctor...)...))
 			require.False(t, r.Healthy)
 			require.NotEmpty(t, r.Host.Kernel, "the host section is missing")
 			found := findingsIn(r, "cluster")

@@ -19,9 +19,9 @@ import (
 // exitDirty is the exit code of a node that stops although an origin may lack some writes.
 const exitDirty = 5
 
-// stoppingCluster has TLS, tokens and the writable namespace "runs".
+// stoppingCluster has the writable namespace "runs".
 type stoppingCluster struct {
-	*secured
+	*cluster
 	t      *testing.T
 	origin *s3test.Server
 	bucket *s3test.Memory
@@ -31,7 +31,7 @@ func newStoppingCluster(t *testing.T, nodes int, flushTimeout string) *stoppingC
 	c := &stoppingCluster{t: t, bucket: &s3test.Memory{}}
 	c.origin = s3test.Start(map[string]s3test.Bucket{"bucket": c.bucket})
 	t.Cleanup(c.origin.Close)
-	c.secured = startSecured(t, devcluster.Config{
+	c.cluster = newCluster(t, devcluster.Config{
 		Nodes: nodes,
 		Args:  []string{"--store=s3=" + c.origin.BucketURL("bucket"), "--flush-timeout=" + flushTimeout},
 	})
@@ -41,7 +41,7 @@ func newStoppingCluster(t *testing.T, nodes int, flushTimeout string) *stoppingC
 
 func (c *stoppingCluster) run(args ...string) {
 	c.t.Helper()
-	r := c.as(c.t, c.root, args...)
+	r := c.kvctl(c.t, args...)
 	require.Zero(c.t, r.code, r.text())
 }
 

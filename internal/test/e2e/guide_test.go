@@ -23,16 +23,14 @@ func guideBlock(t testing.TB, guide, name string) string {
 	return string(m[1])
 }
 
-// runExample runs a program with the PATH and KVD_ENDPOINTS that the guide assumes.
+// runExample runs a program with the PATH and the KVD_ variables that the guide assumes.
 func (c *cluster) runExample(t testing.TB, dir, name string, args ...string) result {
 	t.Helper()
 	path, err := exec.LookPath(name)
 	require.NoError(t, err)
-	r := command{bin: "/usr/bin/env", args: append([]string{"-C", dir, path}, args...), limit: 2 * waitTimeout, env: []string{
-		"PATH=" + filepath.Dir(kvctlBin) + string(os.PathListSeparator) + os.Getenv("PATH"),
-		"KVD_ENDPOINTS=" + strings.Join(c.Endpoints(), ","),
-	}}.run(t)
-	return r
+	env := append(c.env(), "PATH="+filepath.Dir(kvctlBin)+string(os.PathListSeparator)+os.Getenv("PATH"))
+	args = append([]string{"-C", dir, path}, args...)
+	return command{bin: "/usr/bin/env", args: args, limit: 2 * waitTimeout, env: env}.run(t)
 }
 
 // TestGuideKvctl runs the guide's kvctl example and checks each line's output against its

@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -23,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/app/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testcreds"
 )
 
 // These timeouts only detect hangs, so they allow for a heavily loaded machine.
@@ -59,8 +61,10 @@ const logLimit = 4 << 20
 // cluster is a set of kvd processes whose logs are checked when the test ends.
 type cluster struct {
 	*devcluster.Cluster
-	dir     string
-	secured *secured // nil without TLS and tokens
+	dir   string
+	creds *testcreds.Set // nil without TLS and tokens
+	// jobToken may read and write every namespace, but not administer the cluster.
+	jobToken string
 }
 
 func withTimeout(d time.Duration) (context.Context, context.CancelFunc) {
@@ -76,6 +80,7 @@ func tempDir(t testing.TB) string {
 	return dir
 }
 
+// newCluster starts a cluster with TLS and tokens.
 func newCluster(t testing.TB, cfg devcluster.Config) *cluster {
 	t.Helper()
 	return newClusterIn(t, tempDir(t), cfg)
@@ -83,7 +88,18 @@ func newCluster(t testing.TB, cfg devcluster.Config) *cluster {
 
 func newClusterIn(t testing.TB, dir string, cfg devcluster.Config) *cluster {
 	t.Helper()
-	c, err := startCluster(dir, cfg)
+	return newClusterWith(t, dir, creds, cfg)
+}
+
+// newOpenCluster starts a cluster without TLS and tokens, for a test that is about their absence.
+func newOpenCluster(t testing.TB, cfg devcluster.Config) *cluster {
+	t.Helper()
+	return newClusterWith(t, tempDir(t), nil, cfg)
+}
+
+func newClusterWith(t testing.TB, dir string, creds *testcreds.Set, cfg devcluster.Config) *cluster {
+	t.Helper()
+	c, err := startCluster(dir, creds, cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		if err := c.Kill(); err != nil {
@@ -99,7 +115,7 @@ func newClusterIn(t testing.TB, dir string, cfg devcluster.Config) *cluster {
 	return c
 }
 
-func startCluster(dir string, cfg devcluster.Config) (*cluster, error) {
+func startCluster(dir string, creds *testcreds.Set, cfg devcluster.Config) (*cluster, error) {
 	cfg.Binary, cfg.Dir = cmp.Or(cfg.Binary, kvdBin), dir
 	if cfg.Shards == 0 {
 		cfg.Shards = 4
@@ -109,14 +125,24 @@ func startCluster(dir string, cfg devcluster.Config) (*cluster, error) {
 		// Disable rebalancing in a fixed-size cluster so that tests can choose the leaders.
 		common = append(common, "--no-auto-balance")
 	}
+	if creds != nil {
+		cfg.TLS = creds.TLS()
+		common = append(common, creds.NodeArgs()...)
+	}
 	cfg.Args = append(common, cfg.Args...)
 	ctx, cancel := withTimeout(startTimeout)
 	defer cancel()
-	c, err := devcluster.Start(ctx, cfg)
+	nodes, err := devcluster.Start(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}
-	return &cluster{Cluster: c, dir: dir}, nil
+	c := &cluster{Cluster: nodes, dir: dir, creds: creds}
+	if creds != nil {
+		if c.jobToken, err = c.createJobToken(ctx); err != nil {
+			return nil, errors.Join(err, c.Kill())
+		}
+	}
+	return c, nil
 }
 
 // sharedNodes returns the cluster that tests share. Callers may add keys under their own prefix but
@@ -130,7 +156,7 @@ func startShared(t testing.TB, cfg devcluster.Config) *cluster {
 	t.Helper()
 	shared.once.Do(func() {
 		if shared.dir, shared.err = os.MkdirTemp("", "kvd-e2e-"); shared.err == nil {
-			shared.c, shared.err = startCluster(shared.dir, cfg)
+			shared.c, shared.err = startCluster(shared.dir, creds, cfg)
 		}
 	})
 	require.NoError(t, shared.err)
@@ -207,11 +233,13 @@ func (c *cluster) awaitServing(t testing.TB, id uint64) {
 	require.NoError(t, c.Node(id).AwaitServing(ctx))
 }
 
-// dial returns a client that is closed when the test ends. The optional callback edits the client's
-// configuration.
+// dial returns a client with the job's token that is closed when the test ends. The optional
+// callback edits the client's configuration.
 func (c *cluster) dial(t testing.TB, change func(*client.Config)) *client.Client {
 	t.Helper()
-	cfg := client.Config{Endpoints: c.Endpoints(), CallTimeout: 20 * time.Second, DialTimeout: waitTimeout}
+	cfg := c.config(c.jobToken)
+	cfg.CallTimeout = 20 * time.Second
+	cfg.DialTimeout = waitTimeout
 	if change != nil {
 		change(&cfg)
 	}
@@ -227,11 +255,7 @@ func overTransport(name string) func(*client.Config) {
 
 func (c *cluster) admin(t testing.TB) *admin.Client {
 	t.Helper()
-	cfg := client.Config{Endpoints: c.Endpoints()}
-	if s := c.secured; s != nil {
-		cfg.TLS, cfg.TokenFile = s.ca.trust(), s.root
-	}
-	a, err := admin.Dial(cfg)
+	a, err := admin.Dial(c.config(c.rootToken()))
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = a.Close() })
 	return a
@@ -404,6 +428,7 @@ func (r result) startFailed(t testing.TB, code int, words ...string) {
 	}
 }
 
+// kvctl runs kvctl as the operator.
 func (c *cluster) kvctl(t testing.TB, args ...string) result {
 	t.Helper()
 	return c.kvctlIn(t, nil, args...)
@@ -411,15 +436,20 @@ func (c *cluster) kvctl(t testing.TB, args ...string) result {
 
 func (c *cluster) kvctlIn(t testing.TB, stdin []byte, args ...string) result {
 	t.Helper()
-	return kvctl(t, stdin, append([]string{"--endpoints", strings.Join(c.Endpoints(), ",")}, args...)...)
+	return command{bin: kvctlBin, args: kvctlArgs(args), stdin: stdin, env: c.env()}.run(t)
 }
 
+// kvctl runs kvctl without endpoints or credentials.
 func kvctl(t testing.TB, stdin []byte, args ...string) result {
 	t.Helper()
+	return command{bin: kvctlBin, args: kvctlArgs(args), stdin: stdin}.run(t)
+}
+
+func kvctlArgs(args []string) []string {
 	if inGuest() {
-		args = append([]string{"--timeout", "60s", "--connect-timeout", "20s"}, args...)
+		return slices.Concat([]string{"--timeout", "60s", "--connect-timeout", "20s"}, args)
 	}
-	return command{bin: kvctlBin, args: args, stdin: stdin}.run(t)
+	return args
 }
 
 // failed asserts that kvctl exited with the given code, wrote nothing to stdout, and wrote a single

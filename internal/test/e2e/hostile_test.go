@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"bytes"
+	"crypto/tls"
 	"encoding/binary"
 	"fmt"
 	"io"
@@ -80,6 +81,9 @@ func TestHostileBytes(t *testing.T) {
 						return
 					}
 					_ = conn.SetDeadline(time.Now().Add(500 * time.Millisecond))
+					if target.network == "tcp" && rng.IntN(2) == 0 {
+						conn = insideTLS(conn)
+					}
 					_, _ = conn.Write(hostileBytes(rng)) // The node may close the connection.
 					if rng.IntN(3) == 0 {
 						_, _ = io.CopyN(io.Discard, conn, 64)
@@ -113,6 +117,14 @@ func TestHostileBytes(t *testing.T) {
 	t.Logf("%d concurrent gets succeeded", gets)
 }
 
+// insideTLS lets garbage reach the protocols behind the handshake, which anyone can complete.
+func insideTLS(conn net.Conn) net.Conn {
+	cfg := creds.TLS()
+	cfg.ServerName = "localhost"
+	cfg.NextProtos = []string{"h2", "http/1.1", "kvd-read"}
+	return tls.Client(conn, cfg)
+}
+
 type socket struct{ network, addr string }
 
 // sockets returns every address that n listens on.
@@ -121,7 +133,7 @@ func (c *cluster) sockets(t testing.TB, n *devcluster.Node) []socket {
 	unix, err := filepath.Glob(filepath.Join(c.dir, "shm", fmt.Sprintf("%x-*.sock", n.ID)))
 	require.NoError(t, err)
 	require.Len(t, unix, 1)
-	metrics := strings.TrimSuffix(strings.TrimPrefix(n.Metrics, "http://"), "/metrics")
+	metrics := strings.TrimSuffix(strings.TrimPrefix(n.Metrics, "https://"), "/metrics")
 	return []socket{{"tcp", n.Address}, {"tcp", n.TCP}, {"tcp", metrics}, {"unixpacket", unix[0]}}
 }
 
@@ -148,7 +160,8 @@ func testStreamFaults(t *testing.T, kinds ...fault) {
 		proxies = append(proxies, p)
 		args[id] = []string{"--tcp-advertise", p.addr()}
 	}
-	c := newCluster(t, devcluster.Config{NodeArgs: args})
+	// TLS would detect the faults before the checks of the client that this test is about.
+	c := newOpenCluster(t, devcluster.Config{NodeArgs: args})
 	for i, p := range proxies {
 		p.setTarget(c.Node(uint64(i + 1)).TCP)
 	}
@@ -200,7 +213,7 @@ func getDuringFaults(t testing.TB, cl *client.Client, values map[string]string) 
 func TestMetricsUnknownPath(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
-	resp, err := http.Get(strings.TrimSuffix(c.Node(1).Metrics, "metrics") + "nonsense")
+	resp, err := creds.HTTPClient().Get(strings.TrimSuffix(c.Node(1).Metrics, "metrics") + "nonsense")
 	require.NoError(t, err)
 	defer func() { _ = resp.Body.Close() }()
 	require.Equal(t, http.StatusNotFound, resp.StatusCode)

@@ -153,7 +153,7 @@ func TestKvctlBadInput(t *testing.T) {
 		{"no such file", nil, []string{"put", "x", "--file", "/nonexistent/x"}, 2, "no such file"},
 		{"output directory missing", nil, []string{"get", "x", "--file", "/nonexistent/x"}, 2, "/nonexistent"},
 		{"output file is a directory", nil, []string{"get", "x", "--file", "/tmp"}, 2, "is a directory"},
-		{"require-tls without TLS", nil, []string{"get", "x", "--require-tls"}, 2, "--ca"},
+		{"require-tls without TLS", nil, []string{"get", "x", "--ca=", "--require-tls"}, 2, "--ca"},
 		{"no such CA", nil, []string{"get", "x", "--ca", "/nonexistent/ca.pem"}, 2, "/nonexistent/ca.pem"},
 		{"certificate without a key", nil, []string{"get", "x", "--cert", "/tmp/x.pem"}, 2, "certificate and key"},
 		{"no such token file", nil, []string{"get", "x", "--token-file", "/nonexistent/token"}, 2, "/nonexistent/token"},
@@ -203,8 +203,6 @@ func TestKvctlWrongServer(t *testing.T) {
 		{"connection closed", rude, ""},
 		{"SSH", banner, "gRPC"},
 		{"another gRPC service", l.Addr().String(), "not a kvd node"},
-		{"TCP transport port", c.Node(1).TCP, ""},
-		{"metrics port", strings.TrimSuffix(strings.TrimPrefix(c.Node(1).Metrics, "http://"), "/metrics"), "gRPC"},
 		{"no such host", "kvd.invalid:7400", "kvd.invalid"},
 	} {
 		for _, args := range [][]string{{"get", "x"}, {"put", "x", "y"}, {"ls"}, {"namespace", "ls"}, {"status"}} {
@@ -215,8 +213,19 @@ func TestKvctlWrongServer(t *testing.T) {
 			})
 		}
 	}
+	for name, addr := range map[string]string{
+		"TCP transport port": c.Node(1).TCP,
+		"metrics port":       strings.TrimSuffix(strings.TrimPrefix(c.Node(1).Metrics, "https://"), "/metrics"),
+		"plain HTTP":         web.Listener.Addr().String(),
+		"silence":            silent,
+	} {
+		t.Run(name+" with TLS", func(t *testing.T) {
+			t.Parallel()
+			c.kvctl(t, "--endpoints", addr, "--timeout", timeout.String(), "get", "x").failed(t, 5, addr, "port")
+		})
+	}
 	t.Run("one valid endpoint among several", func(t *testing.T) {
-		r := kvctl(t, nil, "--endpoints", freeAddr(t)+","+silent+","+c.Node(2).Address, "put", "several", "x")
+		r := c.kvctl(t, "--endpoints", freeAddr(t)+","+silent+","+c.Node(2).Address, "put", "several", "x")
 		require.Zero(t, r.code, r.text())
 	})
 }

@@ -7,10 +7,13 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 
 	"go.uber.org/goleak"
+
+	"github.com/kvd-io/kvd/internal/test/testcreds"
 )
 
 const (
@@ -21,6 +24,9 @@ const (
 // kvdBin and kvctlBin are the paths of the binaries that TestMain builds.
 var kvdBin, kvctlBin string
 
+// creds secures every cluster, unless a test is about other credentials or none.
+var creds *testcreds.Set
+
 func TestMain(m *testing.M) { os.Exit(run(m)) }
 
 func run(m *testing.M) int {
@@ -28,6 +34,10 @@ func run(m *testing.M) int {
 	if err == nil {
 		defer func() { _ = os.RemoveAll(dir) }()
 		err = build(dir)
+	}
+	if err == nil {
+		guestHosts := strings.FieldsFunc(os.Getenv("KVD_GUEST_RXE_ADDRS"), func(r rune) bool { return r == ',' })
+		creds, err = testcreds.Create(filepath.Join(dir, "credentials"), guestHosts...)
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "e2e:", err)

@@ -95,9 +95,14 @@ func startPrometheus(t testing.TB, binary string, c *cluster) string {
 	rules, err := filepath.Abs(monitoringDir + "alerts.yml")
 	require.NoError(t, err)
 	config, err := json.Marshal(object{
-		"global":         object{"scrape_interval": "1s", "evaluation_interval": "1s"},
-		"rule_files":     []string{rules},
-		"scrape_configs": []object{{"job_name": "kvd", "static_configs": []object{{"targets": targets}}}},
+		"global":     object{"scrape_interval": "1s", "evaluation_interval": "1s"},
+		"rule_files": []string{rules},
+		"scrape_configs": []object{{
+			"job_name":       "kvd",
+			"scheme":         "https",
+			"tls_config":     object{"ca_file": c.creds.CAFile()},
+			"static_configs": []object{{"targets": targets}},
+		}},
 	})
 	require.NoError(t, err)
 	dir, addr := tempDir(t), freeAddr(t)

@@ -6,7 +6,6 @@ import (
 	"context"
 	"fmt"
 	"net"
-	"net/http"
 	"strings"
 	"syscall"
 	"testing"
@@ -50,14 +49,15 @@ func TestRelayCacheNamespace(t *testing.T) {
 	require.EqualValues(t, datasetSamples, warmed.Objects)
 }
 
-func TestRelayWithTLSAndTokens(t *testing.T) {
+func TestRelay(t *testing.T) {
 	testutil.Slow(t)
-	s := startSecured(t, devcluster.Config{})
+	s := newCluster(t, devcluster.Config{})
 	token, _ := s.token(t, "user", "default:read,write")
 	dial := func(transport string) *client.Client {
 		return s.dial(t, func(cfg *client.Config) {
 			s.onlyFirstNode(cfg)
-			cfg.TLS, cfg.TokenFile, cfg.Transport = s.ca.trust(), token, transport
+			cfg.Token = readFile(t, token)
+			cfg.Transport = transport
 		})
 	}
 	// This client can read the memory of node 1 only, so it cannot check the leader's term with a
@@ -95,7 +95,7 @@ func TestAddressFamilies(t *testing.T) {
 			require.NoError(t, n.Start(extra...))
 		}
 		await(t, "the cluster is healthy", func() error {
-			if r := kvctl(t, nil, "--endpoints", endpoints, "cluster", "health"); r.code != 0 {
+			if r := c.kvctl(t, "--endpoints", endpoints, "cluster", "health"); r.code != 0 {
 				return fmt.Errorf("%s", r.text())
 			}
 			return nil
@@ -111,7 +111,7 @@ func TestAddressFamilies(t *testing.T) {
 		})
 		checkValues(t, cl, values)
 		require.NoError(t, cl.Close())
-		resp, err := http.Get(public(c.Node(1).StatusPage()))
+		resp, err := creds.HTTPClient().Get(public(c.Node(1).StatusPage()))
 		require.NoError(t, err)
 		require.NoError(t, resp.Body.Close())
 	}

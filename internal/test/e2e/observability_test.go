@@ -8,23 +8,12 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	reflectpb "google.golang.org/grpc/reflection/grpc_reflection_v1"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
-
-// connect opens a plain gRPC connection to one node.
-func connect(t testing.TB, addr string) *grpc.ClientConn {
-	t.Helper()
-	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = conn.Close() })
-	return conn
-}
 
 func TestMetrics(t *testing.T) {
 	testutil.Slow(t)
@@ -34,7 +23,7 @@ func TestMetrics(t *testing.T) {
 	checkValues(t, c.dial(t, overTransport("tcp")), values)
 	all := ""
 	for _, n := range c.Nodes() {
-		resp, err := http.Get(n.Metrics)
+		resp, err := creds.HTTPClient().Get(n.Metrics)
 		require.NoError(t, err)
 		b, err := io.ReadAll(resp.Body)
 		require.NoError(t, err)

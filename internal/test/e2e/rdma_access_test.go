@@ -27,29 +27,31 @@ func TestRDMAAccess(t *testing.T) {
 	const budget = 4
 	cfg := rdmaConfig(t)
 	cfg.Args = append(cfg.Args, "--rdma-max-queue-pairs", strconv.Itoa(budget))
-	s := startSecured(t, cfg)
+	s := newCluster(t, cfg)
 	must := func(t *testing.T, args ...string) result {
 		t.Helper()
-		r := s.as(t, s.root, args...)
+		r := s.kvctl(t, args...)
 		require.Zero(t, r.code, r.text())
 		return r
 	}
 	must(t, "namespace", "create", "secrets", "--require-tls")
 	must(t, "namespace", "create", "trusted", "--require-tls", "--plaintext-reads")
-	reads, id := s.token(t, "reads", "secrets:read", "trusted:read")
+	readsFile, id := s.token(t, "reads", "secrets:read", "trusted:read")
+	reads := readFile(t, readsFile)
 	in := func(namespace, token string) func(*client.Config) {
 		return func(cfg *client.Config) {
 			overAuto(cfg)
-			cfg.TLS, cfg.Token, cfg.Namespace = s.ca.trust(), readFile(t, token), namespace
+			cfg.Token = token
+			cfg.Namespace = namespace
 		}
 	}
 	values := map[string]map[string]string{}
 	for _, ns := range []string{"secrets", "trusted"} {
-		writer := s.dial(t, func(cfg *client.Config) { in(ns, s.root)(cfg); cfg.Transport = "tcp" })
+		writer := s.dial(t, func(cfg *client.Config) { in(ns, s.jobToken)(cfg); cfg.Transport = "tcp" })
 		values[ns] = fill(t, writer, ns, 6, 700)
 		require.NoError(t, writer.Close())
 	}
-	awaitQueuePairs(t, s.cluster, 0)
+	awaitQueuePairs(t, s, 0)
 
 	t.Run("namespace requires TLS", func(t *testing.T) {
 		for _, transport := range []string{client.TransportAuto, "verbs"} {
@@ -62,17 +64,19 @@ func TestRDMAAccess(t *testing.T) {
 			}
 			require.NoError(t, c.Close())
 		}
-		cfg := client.Config{Endpoints: s.Endpoints(), DialTimeout: waitTimeout, RequireRDMA: true}
+		cfg := s.config(reads)
+		cfg.DialTimeout = waitTimeout
+		cfg.RequireRDMA = true
 		in("secrets", reads)(&cfg)
 		_, err := client.Dial(context.Background(), cfg)
 		require.ErrorIs(t, err, client.ErrNoRDMA)
 		t.Log(err)
-		raw := rawSession{namespace: "secrets", token: readFile(t, reads), tls: s.ca.trust()}.mustOpen(t, s.Node(1).Address)
+		raw := rawSession{namespace: "secrets", token: reads}.mustOpen(t, s.Node(1).Address)
 		require.NotContains(t, fmt.Sprint(raw.opened.GetTransports()), "verbs")
 		_, err = raw.connect()
 		require.Equal(t, codes.PermissionDenied, status.Code(err), "%v", err)
 		require.ErrorContains(t, err, "requires TLS")
-		awaitQueuePairs(t, s.cluster, 0)
+		awaitQueuePairs(t, s, 0)
 	})
 
 	trusted := s.dial(t, in("trusted", reads))
@@ -88,7 +92,7 @@ func TestRDMAAccess(t *testing.T) {
 		})
 	}
 	awaitVerbs(t)
-	session := rawSession{namespace: "trusted", token: readFile(t, reads), tls: s.ca.trust()}
+	session := rawSession{namespace: "trusted", token: reads}
 	var conns []rdma.Conn // one connection per node
 	var keys []byte       // remote keys of node 1's control region
 	connect := func(t *testing.T) {
@@ -101,7 +105,7 @@ func TestRDMAAccess(t *testing.T) {
 				keys = c.control().GetAttr()
 			}
 		}
-		awaitQueuePairs(t, s.cluster, 2) // One belongs to the SDK client, one to the raw client.
+		awaitQueuePairs(t, s, 2) // One belongs to the SDK client, one to the raw client.
 	}
 	ended := func(t *testing.T) {
 		t.Helper()
@@ -123,7 +127,7 @@ func TestRDMAAccess(t *testing.T) {
 			require.Error(t, readRecord(conn), "node %d is still readable after key rotation", i+1)
 		}
 		awaitVerbs(t)
-		awaitQueuePairs(t, s.cluster, 1)
+		awaitQueuePairs(t, s, 1)
 		// RDMA remote keys from before the rotation must not work on a new queue pair.
 		c := session.mustOpen(t, s.Node(1).Address)
 		fresh := c.control()
@@ -134,14 +138,14 @@ func TestRDMAAccess(t *testing.T) {
 		require.ErrorIs(t, readRecord(conn), rdma.ErrAccess)
 		require.NoError(t, readRecord(c.verifiedConn()))
 		require.NoError(t, c.in.Close())
-		awaitQueuePairs(t, s.cluster, 1)
+		awaitQueuePairs(t, s, 1)
 	})
 
 	t.Run("revoked token", func(t *testing.T) {
 		connect(t)
 		must(t, "token", "revoke", id)
 		ended(t)
-		awaitQueuePairs(t, s.cluster, 0)
+		awaitQueuePairs(t, s, 0)
 		await(t, "the client is denied", func() error {
 			ctx, cancel := withTimeout(waitTimeout)
 			defer cancel()
@@ -157,7 +161,7 @@ func TestRDMAAccess(t *testing.T) {
 	t.Run("more clients than queue pairs", func(t *testing.T) {
 		clients := make([]*client.Client, budget+1)
 		for i := range clients {
-			clients[i] = s.dial(t, in("trusted", s.root))
+			clients[i] = s.dial(t, in("trusted", s.jobToken))
 			checkValues(t, clients[i], values["trusted"])
 		}
 		// Poll, because a client does not immediately notice that a node evicted its queue pair.
@@ -174,7 +178,7 @@ func TestRDMAAccess(t *testing.T) {
 			}
 			return nil
 		})
-		for id, have := range queuePairs(t, s.cluster) {
+		for id, have := range queuePairs(t, s) {
 			require.LessOrEqual(t, have, budget, "node %d", id)
 		}
 		for _, n := range s.Nodes() {

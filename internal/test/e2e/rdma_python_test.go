@@ -3,7 +3,7 @@
 package e2e
 
 import (
-	"strings"
+	"slices"
 	"testing"
 )
 
@@ -11,6 +11,11 @@ import (
 // make python-rdma, which copies Python into the guest.
 func TestRDMAPython(t *testing.T) {
 	c := rdmaNodes(t)
-	t.Log(runTool(t, "env", "PYTHONPATH=/python", "KVD_ENDPOINTS="+strings.Join(c.Endpoints(), ","),
-		"python3", "testdata/read_over_verbs.py"))
+	t.Log(c.readFromPython(t))
+}
+
+// readFromPython runs the test's script with additional environment variables, and returns its output.
+func (c *cluster) readFromPython(t testing.TB, env ...string) string {
+	program := []string{"PYTHONPATH=/python", "python3", "testdata/read_over_verbs.py"}
+	return runTool(t, "env", slices.Concat(c.env(), env, program)...)
 }

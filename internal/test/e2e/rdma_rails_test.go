@@ -144,8 +144,8 @@ func railsConfig(t *testing.T) devcluster.Config {
 
 // requireRails checks that kvctl doctor connects over exactly the given cables.
 func requireRails(t *testing.T, c *cluster, cables []cable) doctor.Report {
-	args := []string{"--endpoints", c.Endpoints()[0], "--timeout", "100s", "--connect-timeout", "30s", "-o", "json", "doctor", "--reads", "10"}
-	r := doctorReport(t, command{bin: kvctlBin, args: args, limit: 2 * time.Minute}.run(t))
+	args := []string{"--timeout", "100s", "--connect-timeout", "30s", "-o", "json", "doctor", "--reads", "10"}
+	r := doctorReport(t, command{bin: kvctlBin, args: args, env: c.env(), limit: 2 * time.Minute}.run(t))
 	node := r.Cluster.Nodes[0]
 	require.Equal(t, "verbs", node.Transport, node.Reason)
 	path := pathBy(t, node, "verbs")
@@ -218,8 +218,7 @@ func TestRailsByPosition(t *testing.T) {
 	t.Run("Python on a chosen device", func(t *testing.T) {
 		const chosen, dataset = 2, 70_000
 		bytes := received(t, cables, func() {
-			runTool(t, "env", "PYTHONPATH=/python", "KVD_ENDPOINTS="+c.Endpoints()[0],
-				"KVD_RDMA_DEVICES="+cables[chosen].client.device, "python3", "testdata/read_over_verbs.py")
+			c.readFromPython(t, "KVD_RDMA_DEVICES="+cables[chosen].client.device)
 		})
 		for rail, n := range bytes {
 			require.Equal(t, rail == chosen, n > dataset, "bytes per rail: %v", bytes)

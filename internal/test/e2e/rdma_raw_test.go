@@ -3,8 +3,8 @@
 package e2e
 
 import (
+	"cmp"
 	"context"
-	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -16,10 +16,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/app/devcluster"
@@ -38,28 +34,19 @@ type rawClient struct {
 	in     rdma.Initiator
 }
 
-// rawSession configures a rawClient. The zero value uses the default namespace without TLS or a
-// token.
+// rawSession configures a rawClient. The zero value uses the default namespace and the root token.
 type rawSession struct {
 	namespace, token string
-	tls              *tls.Config
 	layout           uint32 // defaults to layout.Version
 }
 
 func (s rawSession) open(t testing.TB, addr string) (*rawClient, error) {
 	t.Helper()
-	creds := insecure.NewCredentials()
-	if s.tls != nil {
-		creds = credentials.NewTLS(s.tls)
-	}
-	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(creds))
+	conn, err := dialNode(creds, addr, cmp.Or(s.token, creds.RootToken))
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 	ctx, cancel := context.WithCancel(context.Background())
 	t.Cleanup(cancel)
-	if s.token != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+s.token)
-	}
 	if s.layout == 0 {
 		s.layout = layout.Version
 	}
@@ -95,9 +82,6 @@ func (c *rawClient) connect() (rdma.Conn, error) {
 	ctx, cancel := c.withTimeout()
 	defer cancel()
 	return rdma.Connect(ctx, c.in, rdma.Remote{Accept: func(ctx context.Context, offer []byte) ([]byte, error) {
-		// Rails are opened with the connection's own context, which lacks the token.
-		token, _ := metadata.FromOutgoingContext(c.ctx)
-		ctx = metadata.NewOutgoingContext(ctx, token)
 		r, err := c.access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: c.opened.GetSessionId(), Transport: "verbs", Offer: offer})
 		return r.GetAnswer(), err
 	}})

@@ -11,7 +11,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -145,8 +144,8 @@ func TestRDMATree(t *testing.T) {
 	t.Logf("%d files", len(files))
 
 	// kvctl can also read over verbs.
-	r := command{bin: kvctlBin, limit: waitTimeout, args: []string{
-		"--endpoints", strings.Join(c.Endpoints(), ","), "--transport", "verbs", "--require-rdma", "--timeout", "60s", "-v", "get", files[0],
+	r := command{bin: kvctlBin, limit: waitTimeout, env: c.env(), args: []string{
+		"--transport", "verbs", "--require-rdma", "--timeout", "60s", "-v", "get", files[0],
 	}}.run(t)
 	require.Zero(t, r.code, r.stderr)
 	require.Equal(t, want[files[0]], sha256.Sum256([]byte(r.stdout)))
@@ -287,10 +286,9 @@ func (c *cluster) readsServed(t testing.TB) map[string]float64 {
 
 func metrics(t testing.TB, url string, which *regexp.Regexp) map[string]float64 {
 	t.Helper()
-	resp, err := http.Get(url)
+	resp, err := creds.HTTPClient().Get(url)
 	require.NoError(t, err)
 	defer func() { _ = resp.Body.Close() }()
-	defer http.DefaultClient.CloseIdleConnections()
 	all, err := io.ReadAll(resp.Body)
 	require.NoError(t, err)
 	got := map[string]float64{}
@@ -508,7 +506,9 @@ func TestRDMAReconnects(t *testing.T) {
 	visit := func() error {
 		ctx, cancel := withTimeout(waitTimeout)
 		defer cancel()
-		cfg := client.Config{Endpoints: c.Endpoints(), CallTimeout: waitTimeout, DialTimeout: waitTimeout}
+		cfg := c.config(c.jobToken)
+		cfg.CallTimeout = waitTimeout
+		cfg.DialTimeout = waitTimeout
 		overVerbs(&cfg)
 		cfg.Providers = []rdma.Provider{verbs.Provider{Devices: []string{device}}}
 		cl, err := client.Dial(ctx, cfg)

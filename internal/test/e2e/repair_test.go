@@ -157,7 +157,7 @@ func TestRecoveryRunbook(t *testing.T) {
 	run := func(block int) result {
 		return command{
 			bin: "/bin/sh", args: []string{"-ec", strings.ReplaceAll(blocks[block][1], "/var/lib/kvd", r.Node(2).DataDir)},
-			env: []string{"PATH=" + filepath.Dir(kvdBin) + ":" + os.Getenv("PATH"), "KVD_ENDPOINTS=" + r.Node(2).Address},
+			env: append(r.env(), "PATH="+filepath.Dir(kvdBin)+":"+os.Getenv("PATH"), "KVD_ENDPOINTS="+r.Node(2).Address),
 		}.run(t)
 	}
 	// Replace node 1 first, so that the Raft logs of node 2, the only node that will keep its data,

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -50,10 +49,25 @@ func readDataset(t testing.TB, c *cluster, name, transport string, interval time
 	return cl
 }
 
+func (b *browser) signIn(token string) {
+	b.await("#sign-in", "")
+	require.Empty(b.t, b.text("main"))
+	b.eval(fmt.Sprintf(`document.querySelector("#token").value = %q; document.forms[0].requestSubmit()`, token))
+}
+
+func TestStatusPageWithoutTokens(t *testing.T) {
+	testutil.Slow(t)
+	b := newBrowser(t)
+	c := newOpenCluster(t, devcluster.Config{Nodes: 1})
+	b.open(c.Node(1).StatusPage())
+	b.await("#nodes", c.Node(1).Address)
+}
+
 func TestStatusPage(t *testing.T) {
 	b := newBrowser(t)
 	c := newDatasetCluster(t)
 	b.open(c.Node(1).StatusPage())
+	b.signIn(c.rootToken())
 	b.await("[data-code=no_clients]", "")
 
 	readDataset(t, c, "trainer", "shm", 2*time.Millisecond)
@@ -91,28 +105,23 @@ func TestStatusPage(t *testing.T) {
 func TestStatusPageTokens(t *testing.T) {
 	testutil.Slow(t)
 	b := newBrowser(t)
-	s := startSecured(t, devcluster.Config{})
+	s := newCluster(t, devcluster.Config{})
 	for _, name := range []string{"team-a", "team-b"} {
-		require.Zero(t, s.as(t, s.root, "namespace", "create", name).code)
+		require.Zero(t, s.kvctl(t, "namespace", "create", name).code)
 	}
 	token, id := s.token(t, "reader", "team-a:read")
-	signIn := func(token string) {
-		b.await("#sign-in", "")
-		require.Empty(t, b.text("main"))
-		b.eval(fmt.Sprintf(`document.querySelector("#token").value = %q; document.forms[0].requestSubmit()`, token))
-	}
-	b.open(strings.Replace(s.Node(1).StatusPage(), "http:", "https:", 1))
-	signIn("invalid")
+	b.open(s.Node(1).StatusPage())
+	b.signIn("invalid")
 	b.await("#error", "")
 	b.screenshot("sign-in")
 
-	signIn(readFile(t, token))
+	b.signIn(readFile(t, token))
 	b.await("#namespaces", "team-a")
 	require.NotContains(t, b.text("body"), "team-b")
 	require.Empty(t, b.text("#nodes"))
 
-	require.Zero(t, s.as(t, s.root, "token", "revoke", id).code)
-	signIn(readFile(t, s.root))
+	require.Zero(t, s.kvctl(t, "token", "revoke", id).code)
+	b.signIn(s.rootToken())
 	b.await("#namespaces", "team-b")
 	b.await("#health .healthy", "")
 	b.await("#nodes", s.Node(3).Address)

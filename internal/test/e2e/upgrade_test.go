@@ -170,7 +170,6 @@ func TestUpgrade(t *testing.T) {
 	testutil.Slow(t)
 	old := buildBaseline(t)
 	c := newCluster(t, devcluster.Config{Binary: old.kvd})
-	endpoints := strings.Join(c.Endpoints(), ",")
 	tools := map[string]string{"earlier": old.kvctl, "this": kvctlBin}
 	// Each version of kvctl reads all earlier writes and writes one more key.
 	written := map[string]string{}
@@ -178,13 +177,13 @@ func TestUpgrade(t *testing.T) {
 		t.Helper()
 		for name, tool := range tools {
 			for key, value := range written {
-				r := succeeded(t, command{bin: tool, args: []string{"--endpoints", endpoints, "get", key}}.run(t))
+				r := succeeded(t, command{bin: tool, args: []string{"get", key}, env: c.env()}.run(t))
 				require.Equal(t, value, r.stdout, "%s kvctl, %s: get %s", name, step, key)
 			}
 			key, value := "tool/"+name+"/"+step, "by "+name+" kvctl "+step
-			succeeded(t, command{bin: tool, args: []string{"--endpoints", endpoints, "put", key, value}}.run(t))
+			succeeded(t, command{bin: tool, args: []string{"put", key, value}, env: c.env()}.run(t))
 			written[key] = value
-			r := succeeded(t, command{bin: tool, args: []string{"--endpoints", endpoints, "status"}}.run(t))
+			r := succeeded(t, command{bin: tool, args: []string{"status"}, env: c.env()}.run(t))
 			require.Equal(t, 3, strings.Count(r.stdout, "serving"), r.stdout)
 		}
 	}
@@ -249,23 +248,23 @@ func TestUpgrade(t *testing.T) {
 	t.Logf("%d gets and %d puts, none failed", r.gets.Load(), l.acked.Load())
 }
 
-// TestUpgradeSecured performs a rolling upgrade with TLS and tokens. Existing tokens must keep
+// TestUpgradeTokens performs a rolling upgrade. Existing tokens must keep
 // working, and either version must be able to create and revoke tokens as the meta group leader.
-func TestUpgradeSecured(t *testing.T) {
+func TestUpgradeTokens(t *testing.T) {
 	testutil.Slow(t)
 	old := buildBaseline(t)
-	s := startSecured(t, devcluster.Config{Binary: old.kvd})
-	endpoints := strings.Join(s.Endpoints(), ",")
+	s := newCluster(t, devcluster.Config{Binary: old.kvd})
 	as := func(tool, token string, args ...string) result {
 		t.Helper()
-		return command{bin: tool, args: append([]string{"--endpoints", endpoints, "--ca", s.ca.file, "--token-file", token}, args...)}.run(t)
+		return command{bin: tool, args: append([]string{"--token-file", token}, args...), env: s.env()}.run(t)
 	}
 	reads, _ := s.token(t, "reads", "default:read")
+	writes, _ := s.token(t, "writes", "default:write")
 	works := func(step string) {
 		t.Helper()
 		for name, tool := range map[string]string{"earlier": old.kvctl, "this": kvctlBin} {
 			key := "key/" + name + "/" + step
-			succeeded(t, as(tool, s.root, "put", key, step))
+			succeeded(t, as(tool, writes, "put", key, step))
 			require.Equal(t, step, succeeded(t, as(tool, reads, "get", key)).stdout)
 			r := as(tool, reads, "put", key, "not allowed")
 			require.Equal(t, 6, r.code, r.text())
@@ -284,7 +283,7 @@ func TestUpgradeSecured(t *testing.T) {
 			}
 			return nil
 		})
-		succeeded(t, s.as(t, s.root, "token", "revoke", id))
+		succeeded(t, s.kvctl(t, "token", "revoke", id))
 		await(t, "the revoked token is refused", func() error {
 			if r := as(kvctlBin, file, "get", "key/this/before"); r.code != 6 {
 				return errors.New(r.text())

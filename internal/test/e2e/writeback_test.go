@@ -98,7 +98,7 @@ func TestKvctlWriteBack(t *testing.T) {
 	origin.SetFaults(s3test.Faults{ReadOnly: true})
 	run("del", "a")
 	run("namespace", "drop", "runs", "--yes", "--force")
-	require.Equal(t, "ours", stored("a"))
+	require.Equal(t, "unconditional", stored("a"))
 }
 
 func TestLoadAndDumpRefuseURLs(t *testing.T) {

@@ -81,7 +81,7 @@ var allowed = map[string][]string{
 	"cmd":    {"..."},
 	"bench":  {"api/...", "client/...", "rdma/...", "internal/app/devcluster", "internal/ports", "internal/test/s3test", "internal/test/seaweed"},
 	"demo":   {"client/...", "internal/app/devcluster", "internal/test/s3test"},
-	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/app/health", "internal/ports", "internal/test/corrupt", "internal/test/faults", "internal/test/s3test"},
+	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/app/health", "internal/ports", "internal/test/corrupt", "internal/test/faults", "internal/test/s3test", "internal/test/testcreds"},
 	"model":  nil,
 }
 

@@ -6,6 +6,8 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/tls"
+	"crypto/x509"
+	"errors"
 	"fmt"
 	"net/http"
 	"os"
@@ -25,6 +27,8 @@ type Set struct {
 	RootToken string
 
 	dir   string
+	ca    pki.KeyPair
+	hosts []string
 	trust *tls.Config
 }
 
@@ -35,30 +39,46 @@ func Create(dir string, hosts ...string) (*Set, error) {
 	if err != nil {
 		return nil, fmt.Errorf("create a CA: %w", err)
 	}
-	node, err := pki.Issue(ca, "node", lifetime, append([]string{"localhost", "127.0.0.1", "::1"}, hosts...)...)
-	if err != nil {
-		return nil, fmt.Errorf("issue the node certificate: %w", err)
+	s := &Set{
+		RootToken: admin.NewRootToken(),
+		dir:       dir,
+		ca:        ca,
+		hosts:     append([]string{"localhost", "127.0.0.1", "::1"}, hosts...),
 	}
-	s := &Set{RootToken: admin.NewRootToken(), dir: dir}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
 	}
-	for _, f := range []struct {
-		name string
-		data []byte
-		mode os.FileMode
-	}{
-		{pki.CAFile, ca.Cert, 0o644},
-		{pki.CertFile, node.Cert, 0o644},
-		{pki.KeyFile, node.Key, 0o600},
-		{pki.RootTokenFile, []byte(s.RootToken + "\n"), 0o600},
-	} {
-		if err := os.WriteFile(filepath.Join(dir, f.name), f.data, f.mode); err != nil {
-			return nil, err
-		}
+	err = errors.Join(s.write(pki.CAFile, ca.Cert, 0o644), s.write(pki.RootTokenFile, []byte(s.RootToken), 0o600))
+	if err != nil {
+		return nil, err
+	}
+	if _, err := s.Renew(); err != nil {
+		return nil, err
 	}
 	s.trust, err = client.LoadTLS(client.TLSFiles{CA: s.CAFile()})
 	return s, err
+}
+
+// Renew replaces the node certificate and its key, and returns the new certificate.
+func (s *Set) Renew() (*x509.Certificate, error) {
+	node, err := pki.Issue(s.ca, "node", lifetime, s.hosts...)
+	if err != nil {
+		return nil, fmt.Errorf("issue the node certificate: %w", err)
+	}
+	pair, err := tls.X509KeyPair(node.Cert, node.Key)
+	if err != nil {
+		return nil, err
+	}
+	return pair.Leaf, errors.Join(s.write(pki.KeyFile, node.Key, 0o600), s.write(pki.CertFile, node.Cert, 0o644))
+}
+
+// write replaces a file atomically, because a running node may reload it at any time.
+func (s *Set) write(name string, data []byte, mode os.FileMode) error {
+	path := filepath.Join(s.dir, name)
+	if err := os.WriteFile(path+".new", data, mode); err != nil {
+		return err
+	}
+	return os.Rename(path+".new", path)
 }
 
 // NodeArgs returns the arguments that make kvd start use the credentials.
