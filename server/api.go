@@ -63,11 +63,22 @@ func loadCredentials(cfg Config) (auth.Credentials, error) {
 	return creds, nil
 }
 
+// metaIsCurrent reports whether the meta group has a leader and this node has applied every entry
+// that it has received.
+func (n *Node) metaIsCurrent() bool {
+	group := n.host.Group(0)
+	if group == nil { // the node is stopping
+		return false
+	}
+	st := group.Status()
+	return st.Leader != 0 && n.meta.AppliedIndex() >= max(st.Commit, st.LastIndex)
+}
+
 func (n *Node) newAPI() *grpcapi.Server {
 	return grpcapi.New(grpcapi.Config{
 		Auth: &auth.Authenticator{
 			Config: n.cfg.Auth, Credentials: n.creds, Tokens: n.tokens, PeerHosts: n.members.Hosts,
-			Life: n.life, Clock: n.members.Clock(),
+			TokensCurrent: n.metaIsCurrent, Life: n.life, Clock: n.members.Clock(),
 		},
 		Backend: n.backend.Load, Limiter: n.limiter, Members: n.members, Gossip: n.gossip,
 		Disk: n.disk, Stalls: &n.stalls, Exporter: n.export, Activity: &n.metrics.activity,

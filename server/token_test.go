@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -26,6 +27,30 @@ type manualNow struct {
 }
 
 func (c manualNow) Now() time.Time { return c.now.Now() }
+
+// A node without a leader cannot tell a forged token from one that was created without it, so its
+// answer must let the client try another node.
+func TestCutOffNodeDoesNotDenyUnknownToken(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		g := startAuthCluster(t, 3, 1, func(c *Config) { c.Auth.AllowPlaintext = true })
+		known := g.token(0, "default:read")
+		unknown := tokenOf("00000000000000ff", "unknown")
+		answers := func(token string, want kvdv1.ErrorDetail_Reason) {
+			eventually(t, "the node answers "+want.String(), func() bool {
+				_, err := g.cluster(0).Status(as(testContext(t), token), &kvdv1.StatusRequest{})
+				return rpcerr.ReasonOf(err) == want
+			})
+		}
+		answers(unknown, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
+
+		g.stopNode(1)
+		g.stopNode(2)
+		answers(unknown, kvdv1.ErrorDetail_REASON_NOT_READY)
+		answers(tokenOf("root", "forged"), kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
+		_, err := g.cluster(0).Status(as(testContext(t), known), &kvdv1.StatusRequest{})
+		require.NoError(t, err)
+	})
+}
 
 // Revocation or expiry of a token closes its sessions, RDMA connections and write streams on every
 // node. Other tokens are unaffected.
@@ -95,6 +120,7 @@ func TestTokenInvalidation(t *testing.T) {
 				}
 				_, err = streams[i].Recv()
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
+				eventually(t, "the node has applied all changes", g.nodes[i].metaIsCurrent)
 				_, err = o.access.Connect(testContext(t), &kvdv1.ConnectRequest{
 					SessionId: o.opened.GetSessionId(), Transport: "tcp",
 				})

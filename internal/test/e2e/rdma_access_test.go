@@ -154,6 +154,7 @@ func TestRDMAAccess(t *testing.T) {
 			}
 			return nil
 		})
+		s.awaitConverged(t) // A lagging node would ask the client to retry.
 		_, err := session.open(t, s.Node(1).Address)
 		require.Equal(t, codes.Unauthenticated, status.Code(err), "%v", err)
 	})

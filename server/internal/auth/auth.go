@@ -17,6 +17,7 @@ import (
 	"log/slog"
 	"net"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
@@ -95,8 +96,11 @@ type Authenticator struct {
 	Tokens      *meta.Tokens
 	// PeerHosts returns the hosts of all known nodes. A peer's certificate must match one of them.
 	PeerHosts func() []string
-	Life      *lifecycle.State
-	Clock     clock.Clock
+	// TokensCurrent reports whether Tokens has every token, as far as this node can tell without
+	// waiting. It is called only once Life is ready.
+	TokensCurrent func() bool
+	Life          *lifecycle.State
+	Clock         clock.Clock
 }
 
 // Client authenticates a client by its token.
@@ -140,17 +144,33 @@ func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {
 	if id != meta.RootTokenID && !a.Life.Ready() {
 		return nil, rpcerr.ErrStarting
 	}
-	// Neither the error nor its timing may reveal whether the token ID exists.
-	token := cmp.Or(a.Tokens.Find(id), decoyToken)
-	if !token.HasSecret(secret) || !a.Tokens.Valid(token, a.Clock.Now()) {
+	token, known := a.findToken(id, secret)
+	if !known && id != meta.RootTokenID {
+		// Clients do not retry a denial, so a node that may have missed the token's creation must
+		// send them to another.
+		if !a.TokensCurrent() {
+			return nil, errTokenUnverified
+		}
+		token, known = a.findToken(id, secret) // it may have arrived since the first attempt
+	}
+	if !known || !a.Tokens.Valid(token, a.Clock.Now()) {
 		return nil, errInvalidToken
 	}
 	return token, nil
 }
 
+// findToken returns the token that has both the ID and the secret. Neither its result nor its timing
+// reveals whether the ID alone exists.
+func (a *Authenticator) findToken(id string, secret [32]byte) (token *meta.Token, known bool) {
+	token = cmp.Or(a.Tokens.Find(id), decoyToken)
+	return token, token.HasSecret(secret)
+}
+
 var (
-	decoyToken      = &meta.Token{Record: &kvdv1.TokenRecord{SecretSha256: make([]byte, sha256.Size)}}
-	errInvalidToken = unauthenticated("token is invalid, revoked or expired")
+	decoyToken         = &meta.Token{Record: &kvdv1.TokenRecord{SecretSha256: make([]byte, sha256.Size)}}
+	errInvalidToken    = unauthenticated("token is invalid, revoked or expired")
+	errTokenUnverified = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 50*time.Millisecond,
+		"node does not know the token, but may lack recent changes to the cluster; retry later or on another node")
 )
 
 // Peer authenticates a node of this cluster.
