@@ -99,6 +99,10 @@ func newCacheFixture(t *testing.T, nodes int, change ...func(*Config)) *cacheFix
 		c.leaderOf(shard + 1)
 	}
 	c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial}
+	if auth := c.cfgs[0].Auth; auth.Mode == AuthTokens {
+		c.cfg.TokenFile = auth.RootTokenFile
+		c.cfg.AllowPlaintextToken = true
+	}
 	if virtualNet != nil {
 		c.cfg.Transport = client.TransportGRPC
 	}

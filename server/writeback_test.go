@@ -65,6 +65,7 @@ func (d refusingDriver) CopyParts(ctx context.Context, u origin.Upload, source o
 }
 
 // writableFixture adds the namespace "runs", which writes back to the directory of a cacheFixture.
+// Its cluster requires tokens, so nodes must authenticate what they ask of each other.
 type writableFixture struct {
 	*cacheFixture
 	runs    *client.Client
@@ -73,9 +74,19 @@ type writableFixture struct {
 	broken  [3]atomic.Bool // by node
 }
 
+// writableRoot is the root token of a writableFixture, which its SDK clients hold.
+var writableRoot = tokenOf("root", "writable")
+
 func newWritableFixture(t *testing.T, nodes int, dirtyLimit uint64) *writableFixture {
 	w := &writableFixture{}
+	auth := AuthConfig{
+		Mode:           AuthTokens,
+		RootTokenFile:  secretFile(t, writableRoot),
+		PeerSecretFile: secretFile(t, peerSecret),
+		AllowPlaintext: true,
+	}
 	w.cacheFixture = newCacheFixture(t, nodes, func(cfg *Config) {
+		cfg.Auth = auth
 		broken := &w.broken[max(founderID(cfg), 1)-1]
 		cfg.Stores = append(cfg.Stores, origin.Store{Name: "writable", Open: func(string) (origin.Driver, error) {
 			dir, err := origin.DirStore("writable", w.dir).Open("")
@@ -526,9 +537,9 @@ func TestBackupOmitsWrittenKeys(t *testing.T) {
 		backup := kvdv1.NewBackupClient(w.conns[0])
 		var keys int
 		for shard := range uint32(cacheShards) {
-			export, err := backup.OpenExport(w.ctx, &kvdv1.OpenExportRequest{Shard: shard + 1})
+			export, err := backup.OpenExport(as(w.ctx, writableRoot), &kvdv1.OpenExportRequest{Shard: shard + 1})
 			require.NoError(t, err)
-			page, err := backup.ReadExport(w.ctx, &kvdv1.ReadExportRequest{ExportId: export.GetExportId()})
+			page, err := backup.ReadExport(as(w.ctx, writableRoot), &kvdv1.ReadExportRequest{ExportId: export.GetExportId()})
 			require.NoError(t, err)
 			require.Len(t, page.GetItems(), int(export.GetShard().GetKeys()))
 			keys += len(page.GetItems())
