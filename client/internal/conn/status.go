@@ -102,10 +102,12 @@ func fromCode(addr string, st *status.Status) error {
 		err.Ambiguous = true
 		return err
 	case codes.Unavailable:
-		if _, alert, ok := strings.Cut(msg, "remote error: tls: "); ok && failedDuringSetup(msg) {
+		failure := classifyConnFailure(msg)
+		_, alert, alerted := strings.Cut(msg, "remote error: tls: ")
+		if alerted && failedDuringSetup(msg) && failure != prefaceInvalid {
 			return fail(ErrDenied, "node at %s rejected the TLS connection: %s", addr, strings.Trim(alert, `"`))
 		}
-		switch classifyConnFailure(msg) {
+		switch failure {
 		case prefaceTimeout:
 			return fail(ErrUnavailable, "node at %s did not respond in time; check that this is a kvd gRPC port", addr)
 		case prefaceInvalid:
@@ -115,6 +117,9 @@ func fromCode(addr string, st *status.Status) error {
 				addr)
 		}
 		err := fail(ErrUnavailable, "node at %s cannot be reached: %s", addr, shortDialError(msg))
+		if strings.Contains(msg, "does not look like a TLS handshake") {
+			err.Message += "; check the port, and that the node was started with --credentials or --tls-cert"
+		}
 		err.Refused = strings.Contains(msg, "connection refused")
 		err.Misconfigured = err.Refused || containsAny(msg, "no such host", "handshake failed: tls:")
 		return err
@@ -170,6 +175,8 @@ func classifyConnFailure(msg string) connFailure {
 	switch {
 	case containsAny(msg, "Error while dialing"):
 		return otherFailure
+	case containsAny(msg, "tls: no application protocol"): // such as a node's other ports
+		return prefaceInvalid
 	case !containsAny(msg, prefaceMessages...):
 		if containsAny(msg, "broken pipe", "closed pipe", "connection reset by peer") {
 			return connReset

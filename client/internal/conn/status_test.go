@@ -32,6 +32,8 @@ func TestFromRPC(t *testing.T) {
 		{status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: read tcp 127.0.0.1:1->127.0.0.1:2: use of closed network connection"`), ErrUnavailable, false, "did not respond"},
 		{status.Error(codes.Unavailable, `connection error: desc = "transport: authentication handshake failed: tls: failed to verify certificate: x509: certificate signed by unknown authority"`), ErrUnavailable, false, "unknown authority"},
 		{status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: remote error: tls: certificate required"`), ErrDenied, false, "certificate required"},
+		{status.Error(codes.Unavailable, "authentication handshake failed: remote error: tls: no application protocol"), ErrIncompatible, false, "check the port"},
+		{status.Error(codes.Unavailable, "authentication handshake failed: tls: first record does not look like a TLS handshake"), ErrUnavailable, false, "--credentials"},
 		// A TLS alert on an established connection may arrive after a request was applied.
 		{status.Error(codes.Unavailable, "error reading from server: remote error: tls: bad record MAC"), ErrUnavailable, true, "bad record MAC"},
 		{status.Error(codes.Unauthenticated, "missing token"), ErrDenied, false, "missing token"},
