@@ -20,7 +20,6 @@ const (
 	logAppends  = 1000
 	logDuration = time.Minute
 
-	// The checkpoints are spread over logDuration.
 	logCheckpoints    = 7
 	logCheckpointSize = 48 * mib
 )
@@ -53,7 +52,7 @@ func (o *loadBench) measureLogs(ctx context.Context) {
 		if _, err := job.save(ctx, logKey, logSize); err != nil {
 			return err
 		}
-		alone, err := job.saveCheckpoints(ctx)
+		first, err := job.saveCheckpoints(ctx, logDuration/4)
 		if err != nil {
 			return err
 		}
@@ -63,17 +62,24 @@ func (o *loadBench) measureLogs(ctx context.Context) {
 		g.Go(func() error { return job.appendLines(appending) })
 		var beside []float64
 		g.Go(func() (err error) {
-			beside, err = job.saveCheckpoints(appending)
+			beside, err = job.saveCheckpoints(appending, logDuration)
 			return err
 		})
 		if err := g.Wait(); err != nil {
 			return err
 		}
 		logBytes := s3.Counts().BytesIn - before - logCheckpoints*logCheckpointSize
-		o.report.Notes = append(o.report.Notes,
-			fmt.Sprintf("logs: checkpoints reach the origin in %.2f s alone, and in %.2f s beside the log", alone, beside))
+		// New nodes are slower, so the comparison is with the better of a run before and one after.
+		last, err := job.saveCheckpoints(ctx, logDuration/4)
+		if err != nil {
+			return err
+		}
+		alone := min(median(first), median(last))
+		o.report.Notes = append(o.report.Notes, fmt.Sprintf(
+			"logs: checkpoints reach the origin in %.2f s before the appends, %.2f s beside them and %.2f s after them",
+			first, beside, last))
 		o.target(atMost("1,000 appends: bytes sent to the origin", float64(logBytes)/logSize, 5, "times the log's size"),
-			atMost("checkpoint beside a log: time to the origin", median(beside)/median(alone), 1.2, "times its time alone"))
+			atMost("checkpoint beside a log: time to the origin", median(beside)/alone, 1.2, "times its time alone"))
 		return nil
 	}, "--store=bench="+s3.BucketURL(originBucket))
 }
@@ -100,11 +106,12 @@ func (j *logJob) appendLines(ctx context.Context) error {
 	return nil
 }
 
-// saveCheckpoints returns the seconds that each checkpoint took to reach the origin.
-func (j *logJob) saveCheckpoints(ctx context.Context) (seconds []float64, err error) {
+// saveCheckpoints spreads checkpoints over a period, and returns the seconds that each took to reach the
+// origin.
+func (j *logJob) saveCheckpoints(ctx context.Context, period time.Duration) (seconds []float64, err error) {
 	start := time.Now()
 	for i := range logCheckpoints {
-		syncutil.Sleep(ctx, time.Until(start.Add(time.Duration(i+1)*logDuration/(logCheckpoints+1))))
+		syncutil.Sleep(ctx, time.Until(start.Add(time.Duration(i+1)*period/(logCheckpoints+1))))
 		j.saved++
 		key := fmt.Sprintf("step-%d/model.pt", j.saved)
 		took, err := j.save(ctx, key, logCheckpointSize)
