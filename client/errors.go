@@ -23,7 +23,8 @@ var (
 	ErrOutcomeUnknown = conn.ErrOutcomeUnknown
 	// ErrExhausted means that memory, disk or a queue is full. The request had no effect.
 	ErrExhausted = conn.ErrExhausted
-	// ErrQuotaExceeded means that a write was rejected because of the namespace's storage quota.
+	// ErrQuotaExceeded means that a write was rejected because of the namespace's storage quota,
+	// or because the unfinished writes to a namespace with an origin have reached their limit.
 	ErrQuotaExceeded = conn.ErrQuotaExceeded
 	// ErrDenied means that authentication failed or the caller lacks permission.
 	ErrDenied = conn.ErrDenied
@@ -73,6 +74,17 @@ var (
 	ErrDirtyLimit = conn.ErrDirtyLimit
 	// ErrDirty means that a namespace was not dropped, because its origin lacks some of its writes.
 	ErrDirty = conn.ErrDirty
+	// ErrPossibleLoss means that writes may have been lost before they reached the origin, as in a
+	// recovery from quorum loss. It lasts until an operator runs kvctl namespace acknowledge-loss.
+	ErrPossibleLoss = conn.ErrPossibleLoss
+	// ErrInvalidKey means that the namespace's origin cannot store a key. It wraps ErrInvalid.
+	ErrInvalidKey = conn.ErrInvalidKey
+	// ErrKeyTooLong means that a key, or a part of it between slashes, is too long. It wraps
+	// ErrInvalidKey.
+	ErrKeyTooLong = conn.ErrKeyTooLong
+	// ErrValueTooLarge means that a value is larger than the namespace's origin allows. It wraps
+	// ErrInvalid.
+	ErrValueTooLarge = conn.ErrValueTooLarge
 	// ErrUnknownRevision means that no revision has the given ID or tag. It may have been collected.
 	ErrUnknownRevision = conn.ErrUnknownRevision
 	// ErrNotListed means that a key or prefix is outside the prefixes that a revision lists. It is not

@@ -80,7 +80,7 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 	case o.setsAttributes() || !o.modTime.IsZero():
 		err = fmt.Errorf("%w: ContentType, Metadata, Headers and ModTime cannot be used with Delete", ErrInvalid)
 	default:
-		err = c.checkWritable(key)
+		err = c.checkDeletable(key)
 	}
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)

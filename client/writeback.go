@@ -22,6 +22,7 @@ import (
 // began, except for logs (see [AsLog]). It replaces whatever the origin has, unless it has a condition,
 // appends, or has waited for more than ten minutes. Keys must be relative paths, and values cannot
 // expire. At the namespace's dirty limit, writes wait for the origin and then fail with [ErrDirtyLimit].
+// The Client logs a warning once a minute while its writes wait, or while uploads are blocked.
 func (c *Client) WritesBack() bool { return c.cluster.Namespace().WritesBack && c.revision == "" }
 
 // Backlog describes writes and deletes that the origin does not have yet. Its fields are:
@@ -33,6 +34,7 @@ func (c *Client) WritesBack() bool { return c.cluster.Namespace().WritesBack && 
 //	Limit      int64         // the namespace's dirty limit, in bytes
 //	BlockedKey string        // the key of the oldest change that is failing
 //	Err        error         // why it fails, or nil
+//	Loss       error         // an [ErrPossibleLoss] that has not been acknowledged, or nil
 //
 // Two more describe the namespace's whole life:
 //
@@ -57,7 +59,8 @@ func (c *Client) Backlog(ctx context.Context) (Backlog, error) {
 //
 // Flush waits through an outage of the origin until ctx is done. It fails as soon as a change meets an
 // obstacle that needs an operator: [ErrOriginConflict], [ErrOriginDenied], [ErrOriginFull] or another
-// [ErrOrigin]. The changes stay queued in any case.
+// [ErrOrigin]. The changes stay queued in any case. If writes may have been lost, Flush waits for the
+// others and then returns [ErrPossibleLoss].
 func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog)) error {
 	if !c.WritesBack() {
 		return nil
@@ -78,13 +81,16 @@ func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog
 		if progress != nil {
 			progress(left)
 		}
+		if left.Changes == 0 && left.Loss != nil {
+			return fmt.Errorf("flush: %w", left.Loss)
+		}
 		if left.Changes == 0 {
 			return nil
 		}
 		// An error from before the call may have been remedied since.
 		current := req.Wait && b.GetErrorAgeMs() < elapsed.Milliseconds()
 		if left.Err != nil && current && !Retryable(left.Err) {
-			return fmt.Errorf("flush: %w", left.Err)
+			return fmt.Errorf("flush: %w", errors.Join(left.Err, left.Loss))
 		}
 		if !req.Wait {
 			began = time.Now()

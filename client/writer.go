@@ -53,8 +53,17 @@ func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*
 	return &Writer{c: c, ctx: ctx, key: bytes.Clone(key), opt: o}, nil
 }
 
-// checkWritable fails early for a write that a node would reject.
+// CheckKey returns the error with which a put of key would fail because of the key itself, such as
+// [ErrKeyTooLong] or [ErrInvalidKey], or because the namespace is read-only. It sends no request.
+func (c *Client) CheckKey(key []byte) error { return c.checkWritable(key) }
+
+// checkWritable fails early for a put that a node would reject.
 func (c *Client) checkWritable(key []byte) error {
+	return cmp.Or(c.checkDeletable(key), c.cluster.CheckNewName(key))
+}
+
+// checkDeletable fails early for a delete that a node would reject.
+func (c *Client) checkDeletable(key []byte) error {
 	if c.revision != "" {
 		return fmt.Errorf("%w: revision %s is read-only; write to the namespace without naming a revision", ErrInvalid, c.revision)
 	}

@@ -23,6 +23,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/sweeper"
 	"github.com/kvd-io/kvd/server/internal/writeback"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 type (
@@ -121,8 +122,14 @@ func (n *Node) openClusterServices() {
 	n.metaClient = &meta.Client{
 		Group: n.host.Group(0), Machine: n.meta, Namespaces: n.namespaces, Tokens: n.tokens,
 		CheckOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error { return n.cache.CheckOrigin(ctx, ns) },
-		MarkOrigin:  func(ctx context.Context, ns *kvdv1.NamespaceInfo) error { return n.cache.MarkOrigin(ctx, ns) },
-		Dial:        n.peers.ConnTo, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.members.Clock(), Logger: n.log,
+		MarkOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+			if err := n.cache.MarkOrigin(ctx, ns); err != nil {
+				return err
+			}
+			n.writeBack.AnnounceMark(ctx, ns)
+			return nil
+		},
+		Dial: n.peers.ConnTo, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.members.Clock(), Logger: n.log,
 	}
 	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
 	n.controller = controller.New(controller.Config{
@@ -135,14 +142,16 @@ func (n *Node) openClusterServices() {
 }
 
 func (n *Node) openDataServices() {
+	maxNameSize := func(ns *kvdv1.NamespaceInfo) int { return origin.Locate(n.cfg.Stores, ns.GetOrigin()).MaxNameSize() }
 	n.sessions = session.NewManager(session.Config{
 		BootID: n.bootID, HostID: n.cfg.HostID, MaxInlineBytes: n.cfg.MaxInlineBytes, ChunkGrace: n.cfg.ChunkGrace,
 		OriginTTL: n.cfg.OriginTTL,
 		OnReads: func(namespace uint32, keys []uint64, bytes uint64) bool {
 			return n.arena.OpenNamespace(namespace).RecordReads(keys, bytes)
 		},
-		ChunkTable: func(namespace uint32) *kvdv1.IndexTable { return n.cache.Table(namespace) },
-		Members:    n.members, Namespaces: n.metaClient, Exporter: n.export, Topology: n.topology,
+		ChunkTable:  func(namespace uint32) *kvdv1.IndexTable { return n.cache.Table(namespace) },
+		MaxNameSize: maxNameSize,
+		Members:     n.members, Namespaces: n.metaClient, Exporter: n.export, Topology: n.topology,
 		Life: n.life, Logger: n.log,
 	})
 	n.members.OnConflict(func() { n.sessions.EvictAll("another process has this node's identity") })
@@ -158,7 +167,9 @@ func (n *Node) openDataServices() {
 		CheckChunk: func(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
 			return n.quotas.CheckChunk(ns, uploadBytes)
 		},
-		Replicas: n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
+		MaxNameSize:    maxNameSize,
+		UploadsBlocked: func(namespace uint32) string { return n.writeBack.Obstacle(namespace) },
+		Replicas:       n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
 		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})
 	catalogs := &catalog.Store{
@@ -182,6 +193,8 @@ func (n *Node) openDataServices() {
 		Namespaces: n.namespaces, Directory: n.metaClient, Shards: n.kv, Replica: n.replicas.Get, Catalogs: catalogs, Cache: n.cache,
 		Nodes: n.connectedNodes, Dial: n.peers.ConnTo, DiskAvailable: n.disk.Available,
 		FollowsOrigins: n.cfg.OriginTTL > 0,
+		Latest:         n.metaClient.Latest,
+		Sightings:      writeback.OpenSightings(n.cfg.FS, n.cfg.DataDir, n.log),
 		Life:           n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.metrics.registry.MustRegister(n.writeBack)

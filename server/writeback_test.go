@@ -77,7 +77,7 @@ type writableFixture struct {
 // writableRoot is the root token of a writableFixture, which its SDK clients hold.
 var writableRoot = tokenOf("root", "writable")
 
-func newWritableFixture(t *testing.T, nodes int, dirtyLimit uint64) *writableFixture {
+func newWritableFixture(t *testing.T, nodes int, dirtyLimit uint64, change ...func(*origin.Store)) *writableFixture {
 	w := &writableFixture{}
 	auth := AuthConfig{
 		Mode:           AuthTokens,
@@ -92,6 +92,9 @@ func newWritableFixture(t *testing.T, nodes int, dirtyLimit uint64) *writableFix
 			dir, err := origin.DirStore("writable", w.dir).Open("")
 			return refusingDriver{dir, &w.refusal, &w.parts, broken}, err
 		}})
+		for _, f := range change {
+			f(&cfg.Stores[len(cfg.Stores)-1])
+		}
 	})
 	_, err := w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Name: "runs", Origin: "writable", Writable: true, DirtyLimit: dirtyLimit})
 	require.NoError(t, err)
@@ -494,6 +497,7 @@ func TestUploadsNeedTheMark(t *testing.T) {
 		require.NoError(t, err)
 		require.Len(t, marks, 1)
 		require.NoError(t, os.Remove(marks[0]))
+		time.Sleep(10 * time.Second) // the nodes have just seen it
 		w.store("k", []byte("value"))
 		require.ErrorContains(t, w.runs.Flush(w.ctx, nil, nil), filepath.Base(marks[0]))
 		w.requireOrigin(nil)

@@ -35,7 +35,7 @@ type NamespaceSpec struct {
 	// MemoryQuota limits the namespace's memory on each node, in bytes. Zero means no limit.
 	MemoryQuota uint64
 	// StorageQuota limits the total size of keys and values, in bytes and before replication. With
-	// an Origin, it limits the disk tier. Zero means no limit.
+	// an Origin, it limits the disk tier and, separately, the written values. Zero means no limit.
 	StorageQuota uint64
 	// Evict deletes rarely used keys when StorageQuota is reached, instead of rejecting writes.
 	Evict bool
@@ -59,6 +59,9 @@ type Namespace struct {
 	Evict                      bool
 	DefaultConsistency         client.Consistency
 	RequireTLS, PlaintextReads bool
+	// PossibleLoss names the event that may have lost writes before they reached the origin. It is
+	// empty if there was none, or after [Client.AcknowledgeLoss].
+	PossibleLoss string
 }
 
 // originCheckTime is how long the nodes may take to check the origin of a new namespace.
@@ -173,8 +176,6 @@ type NamespaceUpdate struct {
 
 // UpdateNamespace changes a namespace's settings and returns the result.
 func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUpdate) (Namespace, error) {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
 	req := &kvdv1.UpdateNamespaceRequest{MemoryQuotaBytes: u.MemoryQuota, StorageQuotaBytes: u.StorageQuota, DirtyLimitBytes: u.DirtyLimit}
 	if u.RefreshEvery != nil {
 		req.RefreshEveryMs = new(uint64(u.RefreshEvery.Milliseconds()))
@@ -186,6 +187,20 @@ func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUp
 		ms := uint64(u.DefaultTTL.Milliseconds())
 		req.DefaultTtlMs = &ms
 	}
+	return a.updateNamespace(ctx, name, req)
+}
+
+// AcknowledgeLoss ends the reports of [client.ErrPossibleLoss] for a namespace. It recovers nothing.
+func (a *Client) AcknowledgeLoss(ctx context.Context, name string) error {
+	_, err := a.updateNamespace(ctx, name, &kvdv1.UpdateNamespaceRequest{PossibleLoss: new("")})
+	return err
+}
+
+func (a *Client) updateNamespace(
+	ctx context.Context, name string, req *kvdv1.UpdateNamespaceRequest,
+) (Namespace, error) {
+	ctx, cancel := a.withDeadline(ctx)
+	defer cancel()
 	ns, err := a.Namespace(ctx, name)
 	if err != nil {
 		return Namespace{}, err
@@ -229,7 +244,7 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		ID: n.GetId(), Name: n.GetName(), Immutable: n.GetImmutable(), OneSided: n.GetOneSided(),
 		DefaultTTL: time.Duration(n.GetDefaultTtlMs()) * time.Millisecond, Origin: n.GetOrigin(),
 		MemoryQuota: n.GetMemoryQuotaBytes(), StorageQuota: n.GetStorageQuotaBytes(), Evict: n.GetEvict(),
-		Writable: n.GetWritable(), DirtyLimit: n.GetDirtyLimitBytes(),
+		Writable: n.GetWritable(), DirtyLimit: n.GetDirtyLimitBytes(), PossibleLoss: n.GetPossibleLoss(),
 		RefreshEvery: time.Duration(n.GetRefreshEveryMs()) * time.Millisecond,
 		RequireTLS:   n.GetRequireTls(), PlaintextReads: n.GetPlaintextReads(),
 	}

@@ -27,7 +27,8 @@ func newFlush(s *settings) *cobra.Command {
 upload them whether or not this command runs, so interrupting it loses nothing.
 
 The command waits through an outage of the origin. It fails if the origin has a conflicting change
-(exit code 4), denies access (6) or is full (8), and if --wait expires (5).`,
+(exit code 4), denies access (6) or is full (8), and if --wait expires (5). It also fails (1) if
+a recovery or restore may have lost writes, until you run kvctl namespace acknowledge-loss.`,
 		Example: `  kvctl -n runs flush
   kvctl -n runs flush run-42/ --wait 10m`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {

@@ -23,10 +23,11 @@ func newNamespace(s *settings) *cobra.Command {
 namespace cannot be overwritten, so a get needs only one READ.`,
 		Args: exactArgs(),
 		RunE: func(*cobra.Command, []string) error {
-			return usagef("expected a command: create, set, drop, ls or rotate-keys")
+			return usagef("expected a command: create, set, drop, ls, acknowledge-loss or rotate-keys")
 		},
 	}
 	cmd.AddCommand(newNamespaceCreate(s), newNamespaceSet(s), newNamespaceDrop(s), newNamespaceLs(s), newRotateKeys(s))
+	cmd.AddCommand(newAcknowledgeLoss(s))
 	return cmd
 }
 
@@ -125,6 +126,28 @@ the namespace was created with --evict.`,
 	}
 	addLimitFlags(cmd, &spec)
 	return cmd
+}
+
+func newAcknowledgeLoss(s *settings) *cobra.Command {
+	return &cobra.Command{
+		Use:   "acknowledge-loss NAME",
+		Short: "Stop reporting that a namespace may have lost writes",
+		Long: `kvd recover and kvctl restore can lose writes that had not reached the origin of a writable
+namespace. Until you run this command, kvctl cluster health reports that, and every flush fails.
+
+The command recovers nothing. First check that the origin has the files that you need.`,
+		Example: `  kvctl namespace acknowledge-loss runs`,
+		Args:    exactArgs("NAME"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				if err := a.AcknowledgeLoss(ctx, args[0]); err != nil {
+					return err
+				}
+				result := map[string]any{"name": args[0], "acknowledged": true}
+				return s.printResult(cmd, result, "namespace %s no longer reports a possible loss", args[0])
+			})
+		},
+	}
 }
 
 func newNamespaceDrop(s *settings) *cobra.Command {
@@ -249,6 +272,7 @@ type namespaceJSON struct {
 	Origin       string     `json:"origin,omitempty"`
 	Writable     bool       `json:"writable,omitempty"`
 	DirtyLimit   uint64     `json:"dirty_limit_bytes,omitempty"`
+	PossibleLoss string     `json:"possible_loss,omitempty"`
 	Immutable    bool       `json:"immutable"`
 	OneSided     bool       `json:"one_sided"`
 	DefaultTTL   string     `json:"default_ttl,omitempty"`
@@ -286,7 +310,7 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 				ID: n.ID, Name: n.Name, Origin: n.Origin, Immutable: n.Immutable, OneSided: n.OneSided,
 				DefaultTTL: ttlText(n.DefaultTTL), MemoryQuota: n.MemoryQuota, StorageQuota: n.StorageQuota,
 				Evict: n.Evict, RequireTLS: n.RequireTLS, PlainReads: n.PlaintextReads, RefreshEvery: ttlText(n.RefreshEvery),
-				Writable: n.Writable, DirtyLimit: n.DirtyLimit,
+				Writable: n.Writable, DirtyLimit: n.DirtyLimit, PossibleLoss: n.PossibleLoss,
 			}
 			if u, ok := usage[n.ID]; ok {
 				row.Usage = (*usageJSON)(&u)
@@ -325,6 +349,7 @@ func settingsText(n admin.Namespace) string {
 	add(n.Origin == "", "replicated")
 	add(n.Origin != "", "cache of "+n.Origin)
 	add(n.Writable, "writable")
+	add(n.PossibleLoss != "", "may have lost writes")
 	add(n.DirtyLimit > 0, "dirty limit "+humanize.IBytes(n.DirtyLimit))
 	add(n.RefreshEvery > 0, "refreshed every "+ttlText(n.RefreshEvery))
 	add(n.Immutable, "immutable")

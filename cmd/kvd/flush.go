@@ -39,13 +39,18 @@ var (
 	errNotUploaded = errors.New("keep the data directories; the uploads continue whenever a quorum is running")
 )
 
-// notUploaded returns an errNotUploaded that describes the backlogs, or nil if there are none.
+// notUploaded returns an errNotUploaded that describes the backlogs, or nil if there are none. A possible
+// loss is another error, because keeping the data does not remedy it.
 func notUploaded(left []*kvdv1.Backlog) error {
-	if len(left) == 0 {
-		return nil
-	}
+	var errs []error
 	var lines strings.Builder
 	for _, b := range left {
+		if loss := b.GetLoss(); loss != nil {
+			errs = append(errs, errors.New(loss.GetMessage()))
+			if b.GetChanges() == 0 && b.GetError() == nil {
+				continue
+			}
+		}
 		amount := "an unknown number of changes"
 		if b.GetChanges() > 0 {
 			amount = backlogText(client.Backlog{Changes: b.GetChanges(), Bytes: b.GetBytes()})
@@ -53,7 +58,10 @@ func notUploaded(left []*kvdv1.Backlog) error {
 		cause := cmp.Or(b.GetError().GetMessage(), "the upload takes longer than --flush-timeout")
 		fmt.Fprintf(&lines, "not uploaded: %s of namespace %s: %s\n", amount, b.GetNamespace(), cause)
 	}
-	return fmt.Errorf("%s%w", &lines, errNotUploaded)
+	if lines.Len() > 0 {
+		errs = append(errs, fmt.Errorf("%s%w", &lines, errNotUploaded))
+	}
+	return errors.Join(errs...)
 }
 
 // untilSecondSignal returns a context that ends if SIGINT or SIGTERM arrives after running has ended.
@@ -93,10 +101,12 @@ func flushCluster(running context.Context, cfg client.Config, out io.Writer) err
 	}
 	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(backlogs)) {
-		if backlogs[name].Changes > 0 {
-			cfg.Namespace = name
-			errs = append(errs, flushNamespace(ctx, cfg, backlogs[name], out))
+		if backlogs[name].Changes == 0 {
+			errs = append(errs, backlogs[name].Loss)
+			continue
 		}
+		cfg.Namespace = name
+		errs = append(errs, flushNamespace(ctx, cfg, backlogs[name], out))
 	}
 	return errors.Join(errs...)
 }
@@ -125,8 +135,8 @@ func flushNamespace(ctx context.Context, cfg client.Config, left client.Backlog,
 		defer func() { _ = c.Close() }()
 		err = c.Flush(ctx, nil, progress)
 	}
-	if err == nil {
-		return nil
+	if err == nil || left.Changes == 0 { // the error is a possible loss
+		return err
 	}
 	if ctx.Err() != nil {
 		err = errors.Join(context.Cause(ctx), left.Err)

@@ -63,6 +63,9 @@ func printRecovery(w io.Writer, r *server.RecoveryReport, into string) {
 			fmt.Fprintf(w, "%s: %s\n", health.FormatShards(row.shards), row.outcome)
 		}
 	}
+	if len(r.Incomplete()) > 0 {
+		fmt.Fprintln(w, "Writes that awaited upload may be lost too; kvctl cluster health will name their namespaces.")
+	}
 	if into == "" {
 		fmt.Fprintln(w, "\nDry run: no cluster was created.")
 		return

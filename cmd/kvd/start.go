@@ -291,8 +291,8 @@ func (s *startSettings) serve(ctx context.Context, node *server.Node, log *slog.
 	}
 	stop, cancel := context.WithTimeout(context.Background(), s.stopTimeout)
 	defer cancel()
-	if err == nil && len(left) == 0 {
-		left = node.Leave(stop)
+	if err == nil && !errors.Is(notUploaded(left), errNotUploaded) {
+		left = append(left, node.Leave(stop)...)
 	}
 	stopErr := node.Stop(stop)
 	switch {

@@ -60,6 +60,21 @@ groups:
           summary: "Namespace {{ $labels.namespace }} cannot write to its origin: {{ $labels.reason }}."
           description: kvctl cluster health shows the key and the remedy. Writes fail at the dirty limit.
 
+      - alert: KvdPossibleLoss
+        expr: max by (job, namespace) (kvd_writeback_possible_loss) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Namespace {{ $labels.namespace }} may have lost writes that its origin lacks."
+          description: Check the origin, and then run kvctl namespace acknowledge-loss.
+
+      - alert: KvdWritersWaiting
+        expr: max by (job, namespace) (kvd_writeback_writers_waiting) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writers of namespace {{ $labels.namespace }} are waiting at its dirty limit."
+          description: kvctl cluster health shows why. Writes that time out fail.
+
       - alert: KvdUploadsBehind
         expr: |
           max by (job, namespace) (kvd_writeback_oldest_age_seconds) > 900

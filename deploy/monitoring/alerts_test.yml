@@ -244,6 +244,28 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'kvd_writeback_possible_loss{job="kvd", instance="a", namespace="runs"}', values: 1+0x4 stale}
+      - {series: 'kvd_writeback_writers_waiting{job="kvd", instance="a", namespace="runs"}', values: 1+0x4 stale}
+    alert_rule_test:
+      - {alertname: KvdWritersWaiting, eval_time: 1m}
+      - {alertname: KvdPossibleLoss, eval_time: 6m}
+      - alertname: KvdPossibleLoss
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvd, namespace: runs}
+            exp_annotations:
+              summary: Namespace runs may have lost writes that its origin lacks.
+              description: Check the origin, and then run kvctl namespace acknowledge-loss.
+      - alertname: KvdWritersWaiting
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvd, namespace: runs}
+            exp_annotations:
+              summary: Writers of namespace runs are waiting at its dirty limit.
+              description: kvctl cluster health shows why. Writes that time out fail.
+
+  - interval: 1m
+    input_series:
       - {series: 'kvd_writeback_oldest_age_seconds{job="kvd", instance="a", namespace="old"}', values: 0+60x30}
       - {series: 'kvd_writeback_dirty_bytes{job="kvd", instance="a", namespace="large"}', values: 0+5x30}
       - {series: 'kvd_writeback_dirty_limit_bytes{job="kvd", instance="a", namespace="large"}', values: 100+0x30}

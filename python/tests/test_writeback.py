@@ -137,9 +137,10 @@ def test_failing_origin_loses_nothing(remote, writable_s3, faults, error):
     assert not remote.stat("model").dirty
 
 
-def test_dirty_limit(cluster, remote, writable_s3):
+def test_dirty_limit(cluster, remote, writable_s3, caplog):
     cluster.kvctl("namespace", "set", remote.namespace, "--dirty-limit=1MiB")
     writable_s3.set_faults(Full=True)
     with pytest.raises(kvd.DirtyLimitError):
         for i in range(100):
             remote.put(str(i), bytes(300_000))
+    assert "waiting at the dirty limit" in caplog.text

@@ -5,8 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
-	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/storage/layout"
@@ -64,7 +62,19 @@ type Store struct {
 	// Open returns a driver that is confined to a path in the store, which is empty or a valid key.
 	// It performs no I/O, so a node can serve cached data during an outage.
 	Open func(path string) (Driver, error)
+	// Locate is nil unless the store's origins are in buckets. It takes the same path as Open.
+	Locate func(path string) Location
 }
+
+// A Location is the place of an origin in a bucket. It is zero for a directory.
+type Location struct {
+	// Bucket differs between buckets, even if they have the same name. It is not meant to be shown.
+	Bucket string
+	Prefix string // empty or ends in a slash
+}
+
+// MaxNameSize returns the length in bytes of the longest key that can be written there.
+func (l Location) MaxNameSize() int { return layout.MaxNameSize - len(l.Prefix) }
 
 // A Driver makes single attempts at requests to one origin. It receives only valid keys, wraps this
 // package's errors, returns promptly when the context is done, and is safe for concurrent use.
@@ -101,19 +111,13 @@ type Page struct {
 	Next func(context.Context) (Page, error)
 }
 
-// CheckKey returns [ErrInvalidKey] unless key is a canonical relative path. File systems and HTTP
-// servers normalize other paths, which could then alias another key or escape the origin.
+// CheckKey returns [ErrInvalidKey] unless key is a canonical relative path; see [layout.CheckPath].
 func CheckKey(key string) error {
-	if key == "." || !fs.ValidPath(key) || strings.ContainsFunc(key, func(r rune) bool { return r < ' ' }) {
-		return fmt.Errorf(`%w: use a relative UTF-8 path without control characters `+
-			`and without empty, "." or ".." elements`, ErrInvalidKey)
+	if err := layout.CheckPath(key); err != nil {
+		return fmt.Errorf("%w: %w", ErrInvalidKey, err)
 	}
 	if len(key) > layout.MaxKeySize {
 		return fmt.Errorf("%w: use a path of at most %d bytes", ErrInvalidKey, layout.MaxKeySize)
-	}
-	// Some S3 servers treat a backslash as a separator.
-	if strings.Contains(key, `\`) {
-		return CheckKey(strings.ReplaceAll(key, `\`, "/"))
 	}
 	return nil
 }

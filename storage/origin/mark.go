@@ -2,10 +2,13 @@ package origin
 
 import (
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"sync/atomic"
 	"time"
+
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -13,45 +16,94 @@ const (
 	//
 	// A mark is an object whose name is unique to a namespace. Each node defines its own stores, so one
 	// name can lead to different places. The nodes that see the mark write to the same one.
-	MarkDir = ".kvd-namespaces"
+	//
+	// Lifecycle rules delete marks, so a node recreates one in a bucket where it has seen it. It never
+	// does in a directory, whose path leads elsewhere as soon as a file system is not mounted.
+	MarkDir = layout.MarkDir
 
 	// markInterval is how long a node goes on writing after it has last seen the mark.
 	markInterval = 5 * time.Second
 )
 
+// Sightings is a node's durable set of the marks that it has seen in buckets. An element stands for a
+// mark and its location. Implementations are safe for concurrent use.
+type Sightings interface {
+	Contains(sighting string) bool
+	Add(sighting string)
+}
+
 // A mark is the object that an Origin must see before it writes.
 type mark struct {
-	key  string // empty if none is required
-	seen atomic.Pointer[time.Time]
+	id        string // empty if none is required
+	sightings Sightings
+	seen      atomic.Pointer[time.Time]
 }
+
+func markKey(id string) string { return MarkDir + "/" + id }
 
 // Mark creates the mark with the given ID. It can be repeated.
 func (o *Origin) Mark(ctx context.Context, id string) error {
-	w := Write{Key: MarkDir + "/" + id, ID: id}
-	_, err := o.put(ctx, w, []byte("kvd uploads to this location only while this object exists.\n"))
-	return o.wrap("write", w.Key, err)
+	return o.wrap("write", markKey(id), o.putMark(ctx, id))
 }
 
-// RequireMark makes Inspect and all writes fail with [ErrMisconfigured] while the origin lacks the mark
-// with the given ID. Call it before any other method.
-func (o *Origin) RequireMark(id string) { o.mark.key = MarkDir + "/" + id }
+// putMark needs none of the precautions of other writes, because only the existence of a mark counts.
+func (o *Origin) putMark(ctx context.Context, id string) error {
+	put := func(ctx context.Context) error {
+		payload := newPayload(ctx, []byte("kvd recognizes this location by this object.\n"))
+		defer payload.revoke()
+		_, err := o.driver.Put(ctx, Write{Key: markKey(id), ID: id}, payload)
+		if errors.Is(err, ErrChanged) {
+			return nil // another node was faster
+		}
+		return err
+	}
+	attempt := func() error { return o.attemptWrite(ctx, operation{put, writeTimeout}) }
+	return repeat(ctx, attempt, o.monitor.inOutage)
+}
+
+// RequireMark makes Inspect and all writes call [Origin.CheckMark] for the mark with the given ID. Call
+// it before any other method.
+func (o *Origin) RequireMark(id string, sightings Sightings) {
+	o.mark.id = id
+	o.mark.sightings = sightings
+}
+
+// CheckMark returns [ErrMisconfigured] if the origin lacks the required mark, unless this node may
+// recreate it.
+func (o *Origin) CheckMark(ctx context.Context) error {
+	return o.wrap("stat", markKey(o.mark.id), o.checkMark(ctx))
+}
 
 func (o *Origin) checkMark(ctx context.Context) error {
 	seen := o.mark.seen.Load()
-	if o.mark.key == "" || seen != nil && time.Since(*seen) < markInterval {
+	if o.mark.id == "" || (seen != nil && time.Since(*seen) < markInterval) {
 		return nil
 	}
 	began := time.Now()
-	err := o.request(ctx, o.mark.key, func(ctx context.Context) error {
-		_, err := o.driver.Stat(ctx, o.mark.key)
+	key := markKey(o.mark.id)
+	err := o.request(ctx, key, func(ctx context.Context) error {
+		_, err := o.driver.Stat(ctx, key)
 		return err
 	})
-	if errors.Is(err, ErrNotFound) {
-		return fmt.Errorf("%w: this node does not see %s, which marks the namespace's origin; give every node the same "+
-			"directory or bucket, or, if no node sees it, create an empty file of that name in the origin", ErrMisconfigured, o.mark.key)
+	inBucket := o.location.Bucket != ""
+	switch {
+	case err == nil && inBucket:
+		o.mark.sightings.Add(o.sighting())
+	case errors.Is(err, ErrNotFound) && inBucket && o.mark.sightings.Contains(o.sighting()):
+		err = o.putMark(ctx, o.mark.id)
+	case errors.Is(err, ErrNotFound):
+		return fmt.Errorf("%w: this node does not see %s, which marks the namespace's origin; give every node the "+
+			"same directory or bucket, or, if no node sees it, create an empty file of that name in the origin",
+			ErrMisconfigured, key)
 	}
 	if err == nil {
 		o.mark.seen.Store(&began)
 	}
 	return err
+}
+
+// sighting identifies the required mark at the origin's location.
+func (o *Origin) sighting() string {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%q %q", o.location.Bucket, o.location.Prefix))
+	return fmt.Sprintf("%s %x", o.mark.id, sum[:16])
 }

@@ -20,7 +20,7 @@ func TestWritesRequireTheMark(t *testing.T) {
 	require.ErrorIs(t, CheckWriteKey(MarkDir+"/id"), ErrInvalidKey)
 
 	wrong, _ := tree(t, MarkDir+"/another")
-	wrong.RequireMark("id")
+	wrong.RequireMark("id", nil)
 	_, err := wrong.Put(ctx, Write{Key: "shard", ID: "1"}, nil)
 	require.ErrorIs(t, err, ErrMisconfigured)
 	require.ErrorContains(t, err, MarkDir+"/id")
@@ -32,7 +32,7 @@ func TestWritesRequireTheMark(t *testing.T) {
 	require.ErrorIs(t, wrong.ProbeWrite(ctx), ErrMisconfigured)
 
 	right := open(t, DirStore("test", dir), "test")
-	right.RequireMark("id")
+	right.RequireMark("id", nil)
 	require.NoError(t, right.ProbeWrite(ctx))
 	name := filepath.Join(dir, MarkDir, "id")
 	require.NoError(t, os.Remove(name))
@@ -40,4 +40,37 @@ func TestWritesRequireTheMark(t *testing.T) {
 	require.ErrorIs(t, right.ProbeWrite(ctx), ErrMisconfigured)
 	require.NoError(t, os.WriteFile(name, nil, 0o600))
 	require.NoError(t, right.ProbeWrite(ctx))
+}
+
+type sightingSet map[string]bool
+
+func (s sightingSet) Contains(sighting string) bool { return s[sighting] }
+func (s sightingSet) Add(sighting string)           { s[sighting] = true }
+
+func TestMarkIsRecreatedOnlyWhereItWasSeen(t *testing.T) {
+	ctx := t.Context()
+	creator, dir := tree(t, "old")
+	require.NoError(t, creator.Mark(ctx, "id"))
+	check := func(at Location, id string, seen Sightings) error {
+		store := DirStore("test", dir)
+		store.Locate = func(string) Location { return at }
+		o := open(t, store, "test")
+		o.RequireMark(id, seen)
+		return o.CheckMark(ctx)
+	}
+	seen := sightingSet{}
+	bucket := Location{Bucket: "a", Prefix: "runs/"}
+	require.NoError(t, check(bucket, "id", seen))
+	require.NoError(t, check(Location{}, "id", seen))
+	name := filepath.Join(dir, MarkDir, "id")
+	require.NoError(t, os.Remove(name))
+
+	for _, other := range []Location{{}, {Bucket: "b", Prefix: "runs/"}, {Bucket: "a"}} {
+		require.ErrorIs(t, check(other, "id", seen), ErrMisconfigured)
+	}
+	require.ErrorIs(t, check(bucket, "another", seen), ErrMisconfigured)
+	require.ErrorIs(t, check(bucket, "id", sightingSet{}), ErrMisconfigured)
+	require.NoFileExists(t, name)
+	require.NoError(t, check(bucket, "id", seen))
+	require.FileExists(t, name)
 }

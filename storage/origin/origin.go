@@ -31,6 +31,7 @@ import (
 // never use a caller's buffer after they have returned.
 type Origin struct {
 	name     string
+	location Location
 	driver   Driver
 	memory   *share
 	throttle *throttle
@@ -53,13 +54,29 @@ func Open(stores []Store, name string, memory *Memory) (*Origin, error) {
 		return nil, fmt.Errorf("origin %.256s: %w: %w", name, ErrMisconfigured, err)
 	}
 	return &Origin{
-		name: name, driver: driver, memory: newShare(memory),
+		name: name, location: Locate(stores, name), driver: driver, memory: newShare(memory),
 		throttle: newThrottle(), writeThrottle: newThrottle(), monitor: newMonitor(),
 	}, nil
 }
 
+// Locate returns the location of the origin with the given name, or zero if it is not in a bucket.
+func Locate(stores []Store, name string) Location {
+	storeName, path := splitName(name)
+	for _, s := range stores {
+		if s.Name == storeName && s.Locate != nil {
+			return s.Locate(path)
+		}
+	}
+	return Location{}
+}
+
+func splitName(name string) (store, path string) {
+	store, path, _ = strings.Cut(strings.TrimSuffix(name, "/"), "/")
+	return store, path
+}
+
 func openDriver(stores []Store, name string) (Driver, error) {
-	storeName, path, _ := strings.Cut(strings.TrimSuffix(name, "/"), "/")
+	storeName, path := splitName(name)
 	var defined []string
 	for _, s := range stores {
 		defined = append(defined, s.Name)

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"strings"
 	"time"
+
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // Errors from writes can also wrap one of these.
@@ -97,11 +99,10 @@ func Answered(err error) error { return answer{err} }
 const (
 	// StagingDir is the directory of an origin that holds unfinished uploads, in stores that have no
 	// other place for them. Listings omit it.
-	StagingDir = ".kvd-uploads"
+	StagingDir = layout.StagingDir
 
-	// The limits of S3, which are the lowest.
-	maxWriteKeyBytes = 1024
-	maxParts         = 10000
+	// The limit of S3, which is the lowest.
+	maxParts = 10000
 
 	// A write has stalled if it makes no progress in writeTimeout, which includes the time that the
 	// store takes to make the data durable. Completing an upload gets partTimeout more for each part.
@@ -117,13 +118,10 @@ func inDir(key, dir string) bool {
 
 // CheckWriteKey returns [ErrInvalidKey] unless an object can be written at key.
 func CheckWriteKey(key string) error {
-	switch {
-	case len(key) > maxWriteKeyBytes:
-		return fmt.Errorf("%w: use a path of at most %d bytes", ErrInvalidKey, maxWriteKeyBytes)
-	case isHidden(key + "/"):
-		return fmt.Errorf("%w: the names %s and %s are reserved; use another", ErrInvalidKey, StagingDir, MarkDir)
+	if err := layout.CheckNewName(key, layout.MaxNameSize); err != nil {
+		return fmt.Errorf("%w: %w", ErrInvalidKey, err)
 	}
-	return CheckKey(key)
+	return nil
 }
 
 // PartSize returns the size in bytes of all but the last part of an object. It is a multiple of 1 MiB.

@@ -215,6 +215,7 @@ type SessionOpened struct {
 	MembersVersion uint64                 `protobuf:"varint,16,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"` // See Topology.members.
 	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`                                        // See NamespaceInfo.origin.
 	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                                   // See NamespaceInfo.writable.
+	MaxNameBytes   uint32                 `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"`     // If writable, the length of the longest key that the origin accepts.
 	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"`     // How long a replaced value stays readable without a hold.
 	OriginTtlMs    uint64                 `protobuf:"varint,50,opt,name=origin_ttl_ms,json=originTtlMs,proto3" json:"origin_ttl_ms,omitempty"`        // If not zero, reads follow the origin. See server.Config.OriginTTL.
 	ChunkTable     *IndexTable            `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`              // See FetchResponse.table.
@@ -376,6 +377,13 @@ func (x *SessionOpened) GetWritable() bool {
 		return x.Writable
 	}
 	return false
+}
+
+func (x *SessionOpened) GetMaxNameBytes() uint32 {
+	if x != nil {
+		return x.MaxNameBytes
+	}
+	return 0
 }
 
 func (x *SessionOpened) GetChunkGraceMs() uint64 {
@@ -1515,8 +1523,11 @@ type NamespaceInfo struct {
 	RefreshEveryMs    uint64 `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"`    // How often a cache namespace lists its origin again; zero means never.
 	Writable          bool   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                                        // A namespace with an origin accepts writes, and repeats them in the origin.
 	DirtyLimitBytes   uint64 `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3" json:"dirty_limit_bytes,omitempty"` // Limit on the writes that the origin lacks; zero means the default.
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The event that may have lost writes that the origin lacked, such as "a restore from a backup".
+	// It is set until an operator acknowledges the loss.
+	PossibleLoss  string `protobuf:"bytes,30,opt,name=possible_loss,json=possibleLoss,proto3" json:"possible_loss,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NamespaceInfo) Reset() {
@@ -1654,6 +1665,13 @@ func (x *NamespaceInfo) GetDirtyLimitBytes() uint64 {
 	return 0
 }
 
+func (x *NamespaceInfo) GetPossibleLoss() string {
+	if x != nil {
+		return x.PossibleLoss
+	}
+	return ""
+}
+
 var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
@@ -1671,7 +1689,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\xc6\x05\n" +
+	"\x05event\"\xec\x05\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1696,6 +1714,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x0fmembers_version\x18\x10 \x01(\x04R\x0emembersVersion\x12\x16\n" +
 	"\x06origin\x18\x14 \x01(\tR\x06origin\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12$\n" +
+	"\x0emax_name_bytes\x18\x1e \x01(\rR\fmaxNameBytes\x12$\n" +
 	"\x0echunk_grace_ms\x18( \x01(\x04R\fchunkGraceMs\x12\"\n" +
 	"\rorigin_ttl_ms\x182 \x01(\x04R\voriginTtlMs\x123\n" +
 	"\vchunk_table\x18) \x01(\v2\x12.kvd.v1.IndexTableR\n" +
@@ -1785,7 +1804,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xa2\x04\n" +
+	"intervalMs\"\xc7\x04\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -1803,7 +1822,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x05evict\x18\f \x01(\bR\x05evict\x12(\n" +
 	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
-	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes2\xc4\x02\n" +
+	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12#\n" +
+	"\rpossible_loss\x18\x1e \x01(\tR\fpossibleLoss2\xc4\x02\n" +
 	"\x06Access\x12A\n" +
 	"\vOpenSession\x12\x1a.kvd.v1.OpenSessionRequest\x1a\x14.kvd.v1.SessionEvent0\x01\x12:\n" +
 	"\aConnect\x12\x16.kvd.v1.ConnectRequest\x1a\x17.kvd.v1.ConnectResponse\x12:\n" +

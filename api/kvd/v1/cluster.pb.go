@@ -1633,6 +1633,7 @@ type UpdateNamespaceRequest struct {
 	StorageQuotaBytes *uint64                `protobuf:"varint,4,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3,oneof" json:"storage_quota_bytes,omitempty"`
 	RefreshEveryMs    *uint64                `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3,oneof" json:"refresh_every_ms,omitempty"`
 	DirtyLimitBytes   *uint64                `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3,oneof" json:"dirty_limit_bytes,omitempty"`
+	PossibleLoss      *string                `protobuf:"bytes,30,opt,name=possible_loss,json=possibleLoss,proto3,oneof" json:"possible_loss,omitempty"` // Empty to acknowledge the loss.
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1707,6 +1708,13 @@ func (x *UpdateNamespaceRequest) GetDirtyLimitBytes() uint64 {
 		return *x.DirtyLimitBytes
 	}
 	return 0
+}
+
+func (x *UpdateNamespaceRequest) GetPossibleLoss() string {
+	if x != nil && x.PossibleLoss != nil {
+		return *x.PossibleLoss
+	}
+	return ""
 }
 
 type UpdateNamespaceResponse struct {
@@ -2965,19 +2973,21 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\"N\n" +
 	"\x17CreateNamespaceResponse\x123\n" +
-	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\x9b\x03\n" +
+	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xd7\x03\n" +
 	"\x16UpdateNamespaceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12)\n" +
 	"\x0edefault_ttl_ms\x18\x02 \x01(\x04H\x00R\fdefaultTtlMs\x88\x01\x01\x121\n" +
 	"\x12memory_quota_bytes\x18\x03 \x01(\x04H\x01R\x10memoryQuotaBytes\x88\x01\x01\x123\n" +
 	"\x13storage_quota_bytes\x18\x04 \x01(\x04H\x02R\x11storageQuotaBytes\x88\x01\x01\x12-\n" +
 	"\x10refresh_every_ms\x18\x14 \x01(\x04H\x03R\x0erefreshEveryMs\x88\x01\x01\x12/\n" +
-	"\x11dirty_limit_bytes\x18\x16 \x01(\x04H\x04R\x0fdirtyLimitBytes\x88\x01\x01B\x11\n" +
+	"\x11dirty_limit_bytes\x18\x16 \x01(\x04H\x04R\x0fdirtyLimitBytes\x88\x01\x01\x12(\n" +
+	"\rpossible_loss\x18\x1e \x01(\tH\x05R\fpossibleLoss\x88\x01\x01B\x11\n" +
 	"\x0f_default_ttl_msB\x15\n" +
 	"\x13_memory_quota_bytesB\x16\n" +
 	"\x14_storage_quota_bytesB\x13\n" +
 	"\x11_refresh_every_msB\x14\n" +
-	"\x12_dirty_limit_bytes\"N\n" +
+	"\x12_dirty_limit_bytesB\x10\n" +
+	"\x0e_possible_loss\"N\n" +
 	"\x17UpdateNamespaceResponse\x123\n" +
 	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"O\n" +
 	"\x14DropNamespaceRequest\x12!\n" +

@@ -177,6 +177,7 @@ const (
 	ErrorDetail_REASON_ORIGIN_FULL          ErrorDetail_Reason = 71
 	ErrorDetail_REASON_DIRTY_LIMIT          ErrorDetail_Reason = 72 // Too much is waiting for the origin; back off and retry.
 	ErrorDetail_REASON_DIRTY                ErrorDetail_Reason = 73 // The request would lose writes that the origin does not have.
+	ErrorDetail_REASON_POSSIBLE_LOSS        ErrorDetail_Reason = 79 // See NamespaceInfo.possible_loss.
 )
 
 // Enum value maps for ErrorDetail_Reason.
@@ -217,6 +218,7 @@ var (
 		71: "REASON_ORIGIN_FULL",
 		72: "REASON_DIRTY_LIMIT",
 		73: "REASON_DIRTY",
+		79: "REASON_POSSIBLE_LOSS",
 	}
 	ErrorDetail_Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":          0,
@@ -254,6 +256,7 @@ var (
 		"REASON_ORIGIN_FULL":          71,
 		"REASON_DIRTY_LIMIT":          72,
 		"REASON_DIRTY":                73,
+		"REASON_POSSIBLE_LOSS":        79,
 	}
 )
 
@@ -1348,13 +1351,14 @@ func (x *WriteResult) GetDetail() *ErrorDetail {
 }
 
 type WriteResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Outcome       WriteOutcome           `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
-	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`  // The new version or, on conflict, the current one (zero if absent).
-	Applied       uint64                 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`  // The shard's log index at which the outcome was determined.
-	Location      *Location              `protobuf:"bytes,4,opt,name=location,proto3" json:"location,omitempty"` // Set if the new object is resident in memory.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Outcome        WriteOutcome           `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
+	Version        uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                     // The new version or, on conflict, the current one (zero if absent).
+	Applied        uint64                 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`                                     // The shard's log index at which the outcome was determined.
+	Location       *Location              `protobuf:"bytes,4,opt,name=location,proto3" json:"location,omitempty"`                                    // Set if the new object is resident in memory.
+	UploadsBlocked string                 `protobuf:"bytes,30,opt,name=uploads_blocked,json=uploadsBlocked,proto3" json:"uploads_blocked,omitempty"` // Why the namespace's writes do not reach its origin, if they do not.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *WriteResponse) Reset() {
@@ -1413,6 +1417,13 @@ func (x *WriteResponse) GetLocation() *Location {
 		return x.Location
 	}
 	return nil
+}
+
+func (x *WriteResponse) GetUploadsBlocked() string {
+	if x != nil {
+		return x.UploadsBlocked
+	}
+	return ""
 }
 
 type ListRequest struct {
@@ -2005,12 +2016,13 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\bresponse\x18\x02 \x01(\v2\x15.kvd.v1.WriteResponseR\bresponse\x12\x12\n" +
 	"\x04code\x18\x03 \x01(\rR\x04code\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\tR\amessage\x12+\n" +
-	"\x06detail\x18\x05 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\"\xa1\x01\n" +
+	"\x06detail\x18\x05 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\"\xca\x01\n" +
 	"\rWriteResponse\x12.\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x14.kvd.v1.WriteOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x18\n" +
 	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12,\n" +
-	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\"\xec\x01\n" +
+	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\x12'\n" +
+	"\x0fuploads_blocked\x18\x1e \x01(\tR\x0euploadsBlocked\"\xec\x01\n" +
 	"\vListRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
 	"\x06shards\x18\x02 \x03(\rR\x06shards\x12\x16\n" +
@@ -2050,12 +2062,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"H\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\x8d\b\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xa7\b\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\x82\a\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\x9c\a\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -2092,7 +2104,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x16REASON_ORIGIN_CONFLICT\x10F\x12\x16\n" +
 	"\x12REASON_ORIGIN_FULL\x10G\x12\x16\n" +
 	"\x12REASON_DIRTY_LIMIT\x10H\x12\x10\n" +
-	"\fREASON_DIRTY\x10I*x\n" +
+	"\fREASON_DIRTY\x10I\x12\x18\n" +
+	"\x14REASON_POSSIBLE_LOSS\x10O*x\n" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x17\n" +

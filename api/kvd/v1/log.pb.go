@@ -753,6 +753,7 @@ type NamespaceOp struct {
 	Create        *NamespaceInfo          `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"` // The ID is assigned when the entry is applied.
 	Update        *UpdateNamespaceRequest `protobuf:"bytes,2,opt,name=update,proto3" json:"update,omitempty"`
 	Drop          uint32                  `protobuf:"varint,3,opt,name=drop,proto3" json:"drop,omitempty"` // Namespace ID.
+	ShardLoss     *ShardLoss              `protobuf:"bytes,4,opt,name=shard_loss,json=shardLoss,proto3" json:"shard_loss,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -808,6 +809,83 @@ func (x *NamespaceOp) GetDrop() uint32 {
 	return 0
 }
 
+func (x *NamespaceOp) GetShardLoss() *ShardLoss {
+	if x != nil {
+		return x.ShardLoss
+	}
+	return nil
+}
+
+// ShardLoss sets possible_loss in the writable namespaces whose upload queues are in some shards.
+type ShardLoss struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Shards []uint32               `protobuf:"varint,1,rep,packed,name=shards,proto3" json:"shards,omitempty"`
+	Cause  string                 `protobuf:"bytes,2,opt,name=cause,proto3" json:"cause,omitempty"`
+	// The parameters that map keys to shards.
+	HashSeed      uint64 `protobuf:"varint,3,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
+	ShardCount    uint32 `protobuf:"varint,4,opt,name=shard_count,json=shardCount,proto3" json:"shard_count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardLoss) Reset() {
+	*x = ShardLoss{}
+	mi := &file_kvd_v1_log_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardLoss) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardLoss) ProtoMessage() {}
+
+func (x *ShardLoss) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_log_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardLoss.ProtoReflect.Descriptor instead.
+func (*ShardLoss) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ShardLoss) GetShards() []uint32 {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+func (x *ShardLoss) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *ShardLoss) GetHashSeed() uint64 {
+	if x != nil {
+		return x.HashSeed
+	}
+	return 0
+}
+
+func (x *ShardLoss) GetShardCount() uint32 {
+	if x != nil {
+		return x.ShardCount
+	}
+	return 0
+}
+
 // TokenOp creates, revokes or expires tokens. Exactly one field is set.
 type TokenOp struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -821,7 +899,7 @@ type TokenOp struct {
 
 func (x *TokenOp) Reset() {
 	*x = TokenOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[7]
+	mi := &file_kvd_v1_log_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -833,7 +911,7 @@ func (x *TokenOp) String() string {
 func (*TokenOp) ProtoMessage() {}
 
 func (x *TokenOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[7]
+	mi := &file_kvd_v1_log_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -846,7 +924,7 @@ func (x *TokenOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenOp.ProtoReflect.Descriptor instead.
 func (*TokenOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TokenOp) GetCreate() *TokenRecord {
@@ -881,7 +959,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	mi := &file_kvd_v1_log_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -893,7 +971,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	mi := &file_kvd_v1_log_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -906,7 +984,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *TokenRecord) GetInfo() *TokenInfo {
@@ -932,7 +1010,7 @@ type TokenExpiry struct {
 
 func (x *TokenExpiry) Reset() {
 	*x = TokenExpiry{}
-	mi := &file_kvd_v1_log_proto_msgTypes[9]
+	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -944,7 +1022,7 @@ func (x *TokenExpiry) String() string {
 func (*TokenExpiry) ProtoMessage() {}
 
 func (x *TokenExpiry) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[9]
+	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -957,7 +1035,7 @@ func (x *TokenExpiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenExpiry.ProtoReflect.Descriptor instead.
 func (*TokenExpiry) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TokenExpiry) GetIds() []string {
@@ -982,7 +1060,7 @@ type NodeOp struct {
 
 func (x *NodeOp) Reset() {
 	*x = NodeOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[10]
+	mi := &file_kvd_v1_log_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -994,7 +1072,7 @@ func (x *NodeOp) String() string {
 func (*NodeOp) ProtoMessage() {}
 
 func (x *NodeOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[10]
+	mi := &file_kvd_v1_log_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1007,7 +1085,7 @@ func (x *NodeOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeOp.ProtoReflect.Descriptor instead.
 func (*NodeOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *NodeOp) GetChange() isNodeOp_Change {
@@ -1080,7 +1158,7 @@ type NodeStateChange struct {
 
 func (x *NodeStateChange) Reset() {
 	*x = NodeStateChange{}
-	mi := &file_kvd_v1_log_proto_msgTypes[11]
+	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1092,7 +1170,7 @@ func (x *NodeStateChange) String() string {
 func (*NodeStateChange) ProtoMessage() {}
 
 func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[11]
+	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1105,7 +1183,7 @@ func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStateChange.ProtoReflect.Descriptor instead.
 func (*NodeStateChange) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NodeStateChange) GetNodeId() uint64 {
@@ -1155,7 +1233,7 @@ type ShardOp struct {
 
 func (x *ShardOp) Reset() {
 	*x = ShardOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[12]
+	mi := &file_kvd_v1_log_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1167,7 +1245,7 @@ func (x *ShardOp) String() string {
 func (*ShardOp) ProtoMessage() {}
 
 func (x *ShardOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[12]
+	mi := &file_kvd_v1_log_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1180,7 +1258,7 @@ func (x *ShardOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardOp.ProtoReflect.Descriptor instead.
 func (*ShardOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ShardOp) GetPlacements() []*DesiredPlacement {
@@ -1208,7 +1286,7 @@ type DesiredPlacement struct {
 
 func (x *DesiredPlacement) Reset() {
 	*x = DesiredPlacement{}
-	mi := &file_kvd_v1_log_proto_msgTypes[13]
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1220,7 +1298,7 @@ func (x *DesiredPlacement) String() string {
 func (*DesiredPlacement) ProtoMessage() {}
 
 func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[13]
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1233,7 +1311,7 @@ func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DesiredPlacement.ProtoReflect.Descriptor instead.
 func (*DesiredPlacement) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DesiredPlacement) GetShard() uint32 {
@@ -1264,7 +1342,7 @@ type ShardReport struct {
 
 func (x *ShardReport) Reset() {
 	*x = ShardReport{}
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1276,7 +1354,7 @@ func (x *ShardReport) String() string {
 func (*ShardReport) ProtoMessage() {}
 
 func (x *ShardReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1289,7 +1367,7 @@ func (x *ShardReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardReport.ProtoReflect.Descriptor instead.
 func (*ShardReport) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ShardReport) GetShard() uint32 {
@@ -1338,7 +1416,7 @@ type ShardRecord struct {
 
 func (x *ShardRecord) Reset() {
 	*x = ShardRecord{}
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1350,7 +1428,7 @@ func (x *ShardRecord) String() string {
 func (*ShardRecord) ProtoMessage() {}
 
 func (x *ShardRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1363,7 +1441,7 @@ func (x *ShardRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRecord.ProtoReflect.Descriptor instead.
 func (*ShardRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ShardRecord) GetDesired() *DesiredPlacement {
@@ -1391,7 +1469,7 @@ type ExpireOp_Key struct {
 
 func (x *ExpireOp_Key) Reset() {
 	*x = ExpireOp_Key{}
-	mi := &file_kvd_v1_log_proto_msgTypes[16]
+	mi := &file_kvd_v1_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1403,7 +1481,7 @@ func (x *ExpireOp_Key) String() string {
 func (*ExpireOp_Key) ProtoMessage() {}
 
 func (x *ExpireOp_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[16]
+	mi := &file_kvd_v1_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1510,11 +1588,19 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x03Key\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x04R\aversion\"\x88\x01\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\"\xba\x01\n" +
 	"\vNamespaceOp\x12-\n" +
 	"\x06create\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\x06create\x126\n" +
 	"\x06update\x18\x02 \x01(\v2\x1e.kvd.v1.UpdateNamespaceRequestR\x06update\x12\x12\n" +
-	"\x04drop\x18\x03 \x01(\rR\x04drop\"{\n" +
+	"\x04drop\x18\x03 \x01(\rR\x04drop\x120\n" +
+	"\n" +
+	"shard_loss\x18\x04 \x01(\v2\x11.kvd.v1.ShardLossR\tshardLoss\"w\n" +
+	"\tShardLoss\x12\x16\n" +
+	"\x06shards\x18\x01 \x03(\rR\x06shards\x12\x14\n" +
+	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x1b\n" +
+	"\thash_seed\x18\x03 \x01(\x04R\bhashSeed\x12\x1f\n" +
+	"\vshard_count\x18\x04 \x01(\rR\n" +
+	"shardCount\"{\n" +
 	"\aTokenOp\x12+\n" +
 	"\x06create\x18\x01 \x01(\v2\x13.kvd.v1.TokenRecordR\x06create\x12\x16\n" +
 	"\x06revoke\x18\x02 \x01(\tR\x06revoke\x12+\n" +
@@ -1566,7 +1652,7 @@ func file_kvd_v1_log_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_log_proto_rawDescData
 }
 
-var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_kvd_v1_log_proto_goTypes = []any{
 	(*Command)(nil),                // 0: kvd.v1.Command
 	(*PutOp)(nil),                  // 1: kvd.v1.PutOp
@@ -1575,31 +1661,32 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*OpenWriterOp)(nil),           // 4: kvd.v1.OpenWriterOp
 	(*ExpireOp)(nil),               // 5: kvd.v1.ExpireOp
 	(*NamespaceOp)(nil),            // 6: kvd.v1.NamespaceOp
-	(*TokenOp)(nil),                // 7: kvd.v1.TokenOp
-	(*TokenRecord)(nil),            // 8: kvd.v1.TokenRecord
-	(*TokenExpiry)(nil),            // 9: kvd.v1.TokenExpiry
-	(*NodeOp)(nil),                 // 10: kvd.v1.NodeOp
-	(*NodeStateChange)(nil),        // 11: kvd.v1.NodeStateChange
-	(*ShardOp)(nil),                // 12: kvd.v1.ShardOp
-	(*DesiredPlacement)(nil),       // 13: kvd.v1.DesiredPlacement
-	(*ShardReport)(nil),            // 14: kvd.v1.ShardReport
-	(*ShardRecord)(nil),            // 15: kvd.v1.ShardRecord
-	(*ExpireOp_Key)(nil),           // 16: kvd.v1.ExpireOp.Key
-	(*CatalogOp)(nil),              // 17: kvd.v1.CatalogOp
-	(*UploadOp)(nil),               // 18: kvd.v1.UploadOp
-	(*SweepOp)(nil),                // 19: kvd.v1.SweepOp
-	(*WriteBackOp)(nil),            // 20: kvd.v1.WriteBackOp
-	(*LockOp)(nil),                 // 21: kvd.v1.LockOp
-	(*ExpireLeasesOp)(nil),         // 22: kvd.v1.ExpireLeasesOp
-	(*Precondition)(nil),           // 23: kvd.v1.Precondition
-	(*WriterStamp)(nil),            // 24: kvd.v1.WriterStamp
-	(*Arrival)(nil),                // 25: kvd.v1.Arrival
-	(*Source)(nil),                 // 26: kvd.v1.Source
-	(*NamespaceInfo)(nil),          // 27: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 28: kvd.v1.UpdateNamespaceRequest
-	(*TokenInfo)(nil),              // 29: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 30: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 31: kvd.v1.NodeState
+	(*ShardLoss)(nil),              // 7: kvd.v1.ShardLoss
+	(*TokenOp)(nil),                // 8: kvd.v1.TokenOp
+	(*TokenRecord)(nil),            // 9: kvd.v1.TokenRecord
+	(*TokenExpiry)(nil),            // 10: kvd.v1.TokenExpiry
+	(*NodeOp)(nil),                 // 11: kvd.v1.NodeOp
+	(*NodeStateChange)(nil),        // 12: kvd.v1.NodeStateChange
+	(*ShardOp)(nil),                // 13: kvd.v1.ShardOp
+	(*DesiredPlacement)(nil),       // 14: kvd.v1.DesiredPlacement
+	(*ShardReport)(nil),            // 15: kvd.v1.ShardReport
+	(*ShardRecord)(nil),            // 16: kvd.v1.ShardRecord
+	(*ExpireOp_Key)(nil),           // 17: kvd.v1.ExpireOp.Key
+	(*CatalogOp)(nil),              // 18: kvd.v1.CatalogOp
+	(*UploadOp)(nil),               // 19: kvd.v1.UploadOp
+	(*SweepOp)(nil),                // 20: kvd.v1.SweepOp
+	(*WriteBackOp)(nil),            // 21: kvd.v1.WriteBackOp
+	(*LockOp)(nil),                 // 22: kvd.v1.LockOp
+	(*ExpireLeasesOp)(nil),         // 23: kvd.v1.ExpireLeasesOp
+	(*Precondition)(nil),           // 24: kvd.v1.Precondition
+	(*WriterStamp)(nil),            // 25: kvd.v1.WriterStamp
+	(*Arrival)(nil),                // 26: kvd.v1.Arrival
+	(*Source)(nil),                 // 27: kvd.v1.Source
+	(*NamespaceInfo)(nil),          // 28: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 29: kvd.v1.UpdateNamespaceRequest
+	(*TokenInfo)(nil),              // 30: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 31: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 32: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1607,42 +1694,43 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	4,  // 2: kvd.v1.Command.open_writer:type_name -> kvd.v1.OpenWriterOp
 	5,  // 3: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
 	3,  // 4: kvd.v1.Command.checkpoint:type_name -> kvd.v1.CheckpointOp
-	17, // 5: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
-	18, // 6: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
-	19, // 7: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
-	20, // 8: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
-	21, // 9: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
-	22, // 10: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
+	18, // 5: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
+	19, // 6: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
+	20, // 7: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
+	21, // 8: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
+	22, // 9: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
+	23, // 10: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
 	6,  // 11: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
-	7,  // 12: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
-	10, // 13: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
-	12, // 14: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
-	23, // 15: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
-	24, // 16: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
-	25, // 17: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
-	26, // 18: kvd.v1.PutOp.source:type_name -> kvd.v1.Source
-	23, // 19: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	24, // 20: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	25, // 21: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
-	16, // 22: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	27, // 23: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	28, // 24: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	8,  // 25: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	9,  // 26: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	29, // 27: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	30, // 28: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	30, // 29: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	11, // 30: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	31, // 31: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	13, // 32: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	14, // 33: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	13, // 34: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	14, // 35: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	36, // [36:36] is the sub-list for method output_type
-	36, // [36:36] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	8,  // 12: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
+	11, // 13: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
+	13, // 14: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
+	24, // 15: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
+	25, // 16: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
+	26, // 17: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
+	27, // 18: kvd.v1.PutOp.source:type_name -> kvd.v1.Source
+	24, // 19: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	25, // 20: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	26, // 21: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
+	17, // 22: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	28, // 23: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	29, // 24: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	7,  // 25: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
+	9,  // 26: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	10, // 27: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	30, // 28: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	31, // 29: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	31, // 30: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	12, // 31: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	32, // 32: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	14, // 33: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	15, // 34: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	14, // 35: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	15, // 36: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	37, // [37:37] is the sub-list for method output_type
+	37, // [37:37] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -1674,7 +1762,7 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_Node)(nil),
 		(*Command_Shard)(nil),
 	}
-	file_kvd_v1_log_proto_msgTypes[10].OneofWrappers = []any{
+	file_kvd_v1_log_proto_msgTypes[11].OneofWrappers = []any{
 		(*NodeOp_Join)(nil),
 		(*NodeOp_Update)(nil),
 		(*NodeOp_StateChange)(nil),
@@ -1685,7 +1773,7 @@ func file_kvd_v1_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_log_proto_rawDesc), len(file_kvd_v1_log_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -402,10 +402,12 @@ func (x *ShareRequest) GetIds() [][]byte {
 }
 
 type UploadRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Id            []byte                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Id          []byte                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
+	// To renew: the total size of the chunks that the upload of a written key is about to have.
+	ReserveBytes  int64 `protobuf:"varint,20,opt,name=reserve_bytes,json=reserveBytes,proto3" json:"reserve_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -461,15 +463,24 @@ func (x *UploadRequest) GetId() []byte {
 	return nil
 }
 
+func (x *UploadRequest) GetReserveBytes() int64 {
+	if x != nil {
+		return x.ReserveBytes
+	}
+	return 0
+}
+
 type UploadResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// NOT_FOUND refers to another upload that the request names: a shared one, or a part's multipart
 	// upload.
-	Outcome       WriteOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
-	Version       uint64       `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // On conflict, the key's current version.
-	Id            []byte       `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
-	TtlMs         uint64       `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Time within which the upload or hold must be renewed.
-	Applied       uint64       `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`          // The shard's log index at which the outcome was determined.
+	Outcome WriteOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
+	Version uint64       `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // On conflict, the key's current version.
+	Id      []byte       `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
+	TtlMs   uint64       `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Time within which the upload or hold must be renewed.
+	Applied uint64       `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`          // The shard's log index at which the outcome was determined.
+	// The total size of the chunks that the upload of a written key may store without asking again.
+	ReservedBytes int64 `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -535,6 +546,13 @@ func (x *UploadResponse) GetTtlMs() uint64 {
 func (x *UploadResponse) GetApplied() uint64 {
 	if x != nil {
 		return x.Applied
+	}
+	return 0
+}
+
+func (x *UploadResponse) GetReservedBytes() int64 {
+	if x != nil {
+		return x.ReservedBytes
 	}
 	return 0
 }
@@ -1082,8 +1100,10 @@ type UploadRecord struct {
 	Multipart         *Multipart `protobuf:"bytes,10,opt,name=multipart,proto3" json:"multipart,omitempty"`                                             // Set while it is an open multipart upload.
 	PartManifestBytes int64      `protobuf:"varint,11,opt,name=part_manifest_bytes,json=partManifestBytes,proto3" json:"part_manifest_bytes,omitempty"` // The size of the manifests of its parts.
 	Queued            bool       `protobuf:"varint,12,opt,name=queued,proto3" json:"queued,omitempty"`                                                  // Its value is in an upload queue, so it does not retire.
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// While the upload of a written key is open, the room that its chunks or parts may take.
+	ReservedBytes int64 `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UploadRecord) Reset() {
@@ -1193,6 +1213,13 @@ func (x *UploadRecord) GetQueued() bool {
 	return false
 }
 
+func (x *UploadRecord) GetReservedBytes() int64 {
+	if x != nil {
+		return x.ReservedBytes
+	}
+	return 0
+}
+
 // Reference states that one upload uses the chunks of another.
 type Reference struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1262,6 +1289,7 @@ type UploadOp struct {
 	Part           *Part                  `protobuf:"bytes,10,opt,name=part,proto3" json:"part,omitempty"`
 	Shared         [][]byte               `protobuf:"bytes,11,rep,name=shared,proto3" json:"shared,omitempty"`
 	SharedBytes    []int64                `protobuf:"varint,12,rep,packed,name=shared_bytes,json=sharedBytes,proto3" json:"shared_bytes,omitempty"` // When restoring references, the own_bytes of each of shared.
+	ReservedBytes  int64                  `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`  // To begin or renew.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1378,6 +1406,13 @@ func (x *UploadOp) GetSharedBytes() []int64 {
 		return x.SharedBytes
 	}
 	return nil
+}
+
+func (x *UploadOp) GetReservedBytes() int64 {
+	if x != nil {
+		return x.ReservedBytes
+	}
+	return 0
 }
 
 // SweepOp is the log entry that collects uploads, references and chunks.
@@ -1537,17 +1572,19 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\fShareRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
 	"\x06holder\x18\x02 \x01(\fR\x06holder\x12\x10\n" +
-	"\x03ids\x18\x03 \x03(\fR\x03ids\"T\n" +
+	"\x03ids\x18\x03 \x03(\fR\x03ids\"y\n" +
 	"\rUploadRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x0e\n" +
-	"\x02id\x18\x03 \x01(\fR\x02id\"\x9b\x01\n" +
+	"\x02id\x18\x03 \x01(\fR\x02id\x12#\n" +
+	"\rreserve_bytes\x18\x14 \x01(\x03R\freserveBytes\"\xc2\x01\n" +
 	"\x0eUploadResponse\x12.\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x14.kvd.v1.WriteOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\fR\x02id\x12\x15\n" +
 	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\x12\x18\n" +
-	"\aapplied\x18\x05 \x01(\x04R\aapplied\"d\n" +
+	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12%\n" +
+	"\x0ereserved_bytes\x18\x14 \x01(\x03R\rreservedBytes\"d\n" +
 	"\x04Part\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x1a\n" +
 	"\bmanifest\x18\x02 \x01(\fR\bmanifest\x12(\n" +
@@ -1585,7 +1622,7 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\x03ids\x18\x02 \x03(\fR\x03ids\"E\n" +
 	"\x0fReleasedUploads\x12\x18\n" +
 	"\aretired\x18\x01 \x03(\fR\aretired\x12\x18\n" +
-	"\adeleted\x18\x02 \x03(\fR\adeleted\"\xd7\x03\n" +
+	"\adeleted\x18\x02 \x03(\fR\adeleted\"\xfe\x03\n" +
 	"\fUploadRecord\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1600,7 +1637,8 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\tmultipart\x18\n" +
 	" \x01(\v2\x11.kvd.v1.MultipartR\tmultipart\x12.\n" +
 	"\x13part_manifest_bytes\x18\v \x01(\x03R\x11partManifestBytes\x12\x16\n" +
-	"\x06queued\x18\f \x01(\bR\x06queued\"P\n" +
+	"\x06queued\x18\f \x01(\bR\x06queued\x12%\n" +
+	"\x0ereserved_bytes\x18\x14 \x01(\x03R\rreservedBytes\"P\n" +
 	"\x05State\x12\x0e\n" +
 	"\n" +
 	"STATE_OPEN\x10\x00\x12\x10\n" +
@@ -1609,7 +1647,7 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\rSTATE_RETIRED\x10\x03J\x04\b\x04\x10\x05\"3\n" +
 	"\tReference\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x16\n" +
-	"\x06holder\x18\x02 \x01(\fR\x06holder\"\xeb\x04\n" +
+	"\x06holder\x18\x02 \x01(\fR\x06holder\"\x92\x05\n" +
 	"\bUploadOp\x12/\n" +
 	"\x06action\x18\x01 \x01(\x0e2\x17.kvd.v1.UploadOp.ActionR\x06action\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12!\n" +
@@ -1623,7 +1661,8 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\x04part\x18\n" +
 	" \x01(\v2\f.kvd.v1.PartR\x04part\x12\x16\n" +
 	"\x06shared\x18\v \x03(\fR\x06shared\x12!\n" +
-	"\fshared_bytes\x18\f \x03(\x03R\vsharedBytes\"\xc7\x01\n" +
+	"\fshared_bytes\x18\f \x03(\x03R\vsharedBytes\x12%\n" +
+	"\x0ereserved_bytes\x18\x14 \x01(\x03R\rreservedBytes\"\xc7\x01\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_BEGIN\x10\x01\x12\x10\n" +

@@ -47,7 +47,7 @@ type UploadsClient interface {
 	// Share adds a reference to each of some committed uploads, or to none if one of them is gone.
 	// It requires both read and write rights.
 	Share(ctx context.Context, in *ShareRequest, opts ...grpc.CallOption) (*UploadResponse, error)
-	// Renew extends the deadline of an open upload.
+	// Renew extends the deadline of an open upload, and its reservation if the request asks for that.
 	Renew(ctx context.Context, in *UploadRequest, opts ...grpc.CallOption) (*UploadResponse, error)
 	// Abort discards an upload unless it has been committed.
 	Abort(ctx context.Context, in *UploadRequest, opts ...grpc.CallOption) (*UploadResponse, error)
@@ -202,7 +202,7 @@ type UploadsServer interface {
 	// Share adds a reference to each of some committed uploads, or to none if one of them is gone.
 	// It requires both read and write rights.
 	Share(context.Context, *ShareRequest) (*UploadResponse, error)
-	// Renew extends the deadline of an open upload.
+	// Renew extends the deadline of an open upload, and its reservation if the request asks for that.
 	Renew(context.Context, *UploadRequest) (*UploadResponse, error)
 	// Abort discards an upload unless it has been committed.
 	Abort(context.Context, *UploadRequest) (*UploadResponse, error)

@@ -279,12 +279,17 @@ type Backlog struct {
 	AgeMs      int64                  `protobuf:"varint,6,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`             // Of the oldest change.
 	LimitBytes int64                  `protobuf:"varint,7,opt,name=limit_bytes,json=limitBytes,proto3" json:"limit_bytes,omitempty"`
 	// The oldest change whose latest try failed, and how long ago that try began.
-	BlockedKey    []byte        `protobuf:"bytes,8,opt,name=blocked_key,json=blockedKey,proto3" json:"blocked_key,omitempty"`
-	Error         *ItemError    `protobuf:"bytes,9,opt,name=error,proto3" json:"error,omitempty"`
-	ErrorAgeMs    int64         `protobuf:"varint,10,opt,name=error_age_ms,json=errorAgeMs,proto3" json:"error_age_ms,omitempty"`
-	Replacements  *Replacements `protobuf:"bytes,11,opt,name=replacements,proto3" json:"replacements,omitempty"` // Of the whole namespace.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	BlockedKey   []byte        `protobuf:"bytes,8,opt,name=blocked_key,json=blockedKey,proto3" json:"blocked_key,omitempty"`
+	Error        *ItemError    `protobuf:"bytes,9,opt,name=error,proto3" json:"error,omitempty"`
+	ErrorAgeMs   int64         `protobuf:"varint,10,opt,name=error_age_ms,json=errorAgeMs,proto3" json:"error_age_ms,omitempty"`
+	Replacements *Replacements `protobuf:"bytes,11,opt,name=replacements,proto3" json:"replacements,omitempty"` // Of the whole namespace.
+	Blocked      bool          `protobuf:"varint,20,opt,name=blocked,proto3" json:"blocked,omitempty"`          // The error needs an operator, or has outlasted a few retries.
+	// The remaining fields describe the whole namespace.
+	WritersWaiting bool       `protobuf:"varint,21,opt,name=writers_waiting,json=writersWaiting,proto3" json:"writers_waiting,omitempty"` // A write has had to wait for room in the last few seconds.
+	OpenBytes      int64      `protobuf:"varint,22,opt,name=open_bytes,json=openBytes,proto3" json:"open_bytes,omitempty"`                // Reserved by uploads that have not been committed.
+	Loss           *ItemError `protobuf:"bytes,23,opt,name=loss,proto3" json:"loss,omitempty"`                                            // Set while the namespace has a possible_loss.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Backlog) Reset() {
@@ -390,6 +395,34 @@ func (x *Backlog) GetErrorAgeMs() int64 {
 func (x *Backlog) GetReplacements() *Replacements {
 	if x != nil {
 		return x.Replacements
+	}
+	return nil
+}
+
+func (x *Backlog) GetBlocked() bool {
+	if x != nil {
+		return x.Blocked
+	}
+	return false
+}
+
+func (x *Backlog) GetWritersWaiting() bool {
+	if x != nil {
+		return x.WritersWaiting
+	}
+	return false
+}
+
+func (x *Backlog) GetOpenBytes() int64 {
+	if x != nil {
+		return x.OpenBytes
+	}
+	return 0
+}
+
+func (x *Backlog) GetLoss() *ItemError {
+	if x != nil {
+		return x.Loss
 	}
 	return nil
 }
@@ -901,6 +934,7 @@ func (x *SendPartResponse) GetTag() string {
 type ProbeOriginRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	MarkOnly      bool                   `protobuf:"varint,2,opt,name=mark_only,json=markOnly,proto3" json:"mark_only,omitempty"` // Only look for the namespace's mark.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -940,6 +974,13 @@ func (x *ProbeOriginRequest) GetNamespaceId() uint32 {
 		return x.NamespaceId
 	}
 	return 0
+}
+
+func (x *ProbeOriginRequest) GetMarkOnly() bool {
+	if x != nil {
+		return x.MarkOnly
+	}
+	return false
 }
 
 type ProbeOriginResponse struct {
@@ -1719,7 +1760,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x12\n" +
-	"\x04wait\x18\x04 \x01(\bR\x04wait\"\xee\x02\n" +
+	"\x04wait\x18\x04 \x01(\bR\x04wait\"\xf7\x03\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -1736,7 +1777,12 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\ferror_age_ms\x18\n" +
 	" \x01(\x03R\n" +
 	"errorAgeMs\x128\n" +
-	"\freplacements\x18\v \x01(\v2\x14.kvd.v1.ReplacementsR\freplacements\"\xe4\x01\n" +
+	"\freplacements\x18\v \x01(\v2\x14.kvd.v1.ReplacementsR\freplacements\x12\x18\n" +
+	"\ablocked\x18\x14 \x01(\bR\ablocked\x12'\n" +
+	"\x0fwriters_waiting\x18\x15 \x01(\bR\x0ewritersWaiting\x12\x1d\n" +
+	"\n" +
+	"open_bytes\x18\x16 \x01(\x03R\topenBytes\x12%\n" +
+	"\x04loss\x18\x17 \x01(\v2\x11.kvd.v1.ItemErrorR\x04loss\"\xe4\x01\n" +
 	"\x0eResolveRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12A\n" +
@@ -1776,9 +1822,10 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06offset\x18\x05 \x01(\x03R\x06offset\x12\x1a\n" +
 	"\bmanifest\x18\x06 \x01(\fR\bmanifest\"$\n" +
 	"\x10SendPartResponse\x12\x10\n" +
-	"\x03tag\x18\x01 \x01(\tR\x03tag\"7\n" +
+	"\x03tag\x18\x01 \x01(\tR\x03tag\"T\n" +
 	"\x12ProbeOriginRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x15\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1b\n" +
+	"\tmark_only\x18\x02 \x01(\bR\bmarkOnly\"\x15\n" +
 	"\x13ProbeOriginResponse\"\x9f\x06\n" +
 	"\x06Change\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x17\n" +
@@ -1913,32 +1960,33 @@ var file_kvd_v1_writeback_proto_goTypes = []any{
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
 	26, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
 	19, // 1: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
-	0,  // 2: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	23, // 3: kvd.v1.ReconcileRequest.keys:type_name -> kvd.v1.ReconcileRequest.Key
-	1,  // 4: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
-	24, // 5: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	25, // 6: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	2,  // 7: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	20, // 8: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	3,  // 9: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	5,  // 10: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	7,  // 11: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
-	9,  // 12: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
-	11, // 13: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	13, // 14: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	15, // 15: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 16: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	6,  // 17: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	8,  // 18: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	10, // 19: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
-	12, // 20: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	14, // 21: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	16, // 22: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	16, // [16:23] is the sub-list for method output_type
-	9,  // [9:16] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	26, // 2: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
+	0,  // 3: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
+	23, // 4: kvd.v1.ReconcileRequest.keys:type_name -> kvd.v1.ReconcileRequest.Key
+	1,  // 5: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
+	24, // 6: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	25, // 7: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	2,  // 8: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
+	20, // 9: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	3,  // 10: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	5,  // 11: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	7,  // 12: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
+	9,  // 13: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
+	11, // 14: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	13, // 15: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	15, // 16: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 17: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	6,  // 18: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	8,  // 19: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
+	10, // 20: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
+	12, // 21: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	14, // 22: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	16, // 23: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	17, // [17:24] is the sub-list for method output_type
+	10, // [10:17] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }

@@ -16,6 +16,7 @@ type Backlog struct {
 	Limit      int64         `json:"limit_bytes"`
 	BlockedKey string        `json:"blocked_key,omitempty"`
 	Err        error         `json:"-"`
+	Loss       error         `json:"-"`
 
 	Replaced     int64  `json:"replaced_objects"`
 	LastReplaced string `json:"last_replaced_key,omitempty"`
@@ -30,6 +31,9 @@ func BacklogOf(b *kvdv1.Backlog) Backlog {
 	}
 	if e := b.GetError(); e != nil {
 		backlog.Err = &Error{Class: cmp.Or(classes[e.GetDetail().GetReason()], ErrUnavailable), Detail: e.GetDetail(), Message: e.GetMessage()}
+	}
+	if e := b.GetLoss(); e != nil {
+		backlog.Loss = &Error{Class: ErrPossibleLoss, Detail: e.GetDetail(), Message: e.GetMessage()}
 	}
 	return backlog
 }

@@ -37,6 +37,10 @@ var (
 	ErrOriginFull        = fmt.Errorf("%w: full", ErrOrigin)
 	ErrDirtyLimit        = fmt.Errorf("%w: dirty limit", ErrExhausted)
 	ErrDirty             = errors.New("the origin lacks some writes")
+	ErrPossibleLoss      = errors.New("writes may have been lost")
+	ErrInvalidKey        = fmt.Errorf("%w key", ErrInvalid)
+	ErrKeyTooLong        = fmt.Errorf("%w", ErrInvalidKey)
+	ErrValueTooLarge     = fmt.Errorf("%w: value too large", ErrInvalid)
 
 	ErrUnknownRevision = errors.New("unknown revision")
 	ErrNotListed       = errors.New("not listed")

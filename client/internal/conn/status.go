@@ -24,6 +24,7 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_ORIGIN_FULL:          ErrOriginFull,
 	kvdv1.ErrorDetail_REASON_DIRTY_LIMIT:          ErrDirtyLimit,
 	kvdv1.ErrorDetail_REASON_DIRTY:                ErrDirty,
+	kvdv1.ErrorDetail_REASON_POSSIBLE_LOSS:        ErrPossibleLoss,
 
 	kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION: ErrUnknownRevision,
 	kvdv1.ErrorDetail_REASON_INVALID_TAG:      ErrInvalidTag,
@@ -35,7 +36,7 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE: ErrUnknownNamespace,
 	kvdv1.ErrorDetail_REASON_WRONG_CLUSTER:     ErrWrongCluster,
 	kvdv1.ErrorDetail_REASON_INVALID_KEY:       ErrInvalid,
-	kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE:   ErrInvalid,
+	kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE:   ErrValueTooLarge,
 	kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN:   ErrOutcomeUnknown,
 	kvdv1.ErrorDetail_REASON_EXHAUSTED:         ErrExhausted,
 	kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED:    ErrQuotaExceeded,

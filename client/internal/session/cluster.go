@@ -73,6 +73,8 @@ type Cluster struct {
 	pathFallbacks   [MaxTransports][pathReasonCount]atomic.Uint64
 	topologyUpdates atomic.Uint64
 
+	waitWarning, blockedWarning warning
+
 	membersMu sync.Mutex // serializes membership updates
 	members   membership // guarded by membersMu
 
@@ -95,6 +97,7 @@ type Namespace struct {
 	Seed       uint64
 	Shards     uint32
 	maxKey     int
+	maxName    int // of a new object in the origin, if WritesBack
 	MaxValue   int
 	ChunkGrace time.Duration // how long a replaced large value stays readable without a hold
 	OriginTTL  time.Duration // if set, reads follow the origin and lag it by at most this long
@@ -149,7 +152,7 @@ func (c *Cluster) CheckKey(key []byte) error {
 	case len(key) == 0:
 		return fmt.Errorf("%w: empty key: keys must be 1 to %d bytes", conn.ErrInvalid, c.keyLimit())
 	case len(key) > layout.MaxKeySize || limit > 0 && len(key) > limit:
-		return fmt.Errorf("%w: key of %d bytes exceeds the limit of %d", conn.ErrInvalid, len(key), c.keyLimit())
+		return fmt.Errorf("%w: key of %d bytes exceeds the limit of %d", conn.ErrKeyTooLong, len(key), c.keyLimit())
 	case layout.IsChunkKey(key):
 		return fmt.Errorf("%w: keys that start with %d 0xff bytes are reserved", conn.ErrInvalid, len(layout.ChunkPrefix))
 	}

@@ -160,7 +160,7 @@ func (c *Cluster) adoptCluster(o *kvdv1.SessionOpened) error {
 	k := &Namespace{
 		ID: o.GetNamespaceId(), Immutable: o.GetImmutable(), OneSided: o.GetOneSided(),
 		Seed: o.GetHashSeed(), Shards: o.GetShards(), Origin: o.GetOrigin(), WritesBack: o.GetWritable(),
-		maxKey: int(o.GetMaxKeyBytes()), MaxValue: int(o.GetMaxInlineBytes()),
+		maxKey: int(o.GetMaxKeyBytes()), maxName: int(o.GetMaxNameBytes()), MaxValue: int(o.GetMaxInlineBytes()),
 		ChunkGrace: time.Duration(o.GetChunkGraceMs()) * time.Millisecond,
 		OriginTTL:  time.Duration(o.GetOriginTtlMs()) * time.Millisecond,
 		shardState: make([]Shard, o.GetShards()+1),

@@ -57,6 +57,9 @@ func (l *LeaderCall) Run(ctx context.Context, f RPC) error {
 			l.Shard.hint.CompareAndSwap(l.lastNode, 0) // the next call should try another node
 			continue
 		}
+		if errors.Is(err, conn.ErrDirtyLimit) {
+			l.Cluster.warnWaiting(err)
+		}
 		if conn.Overloaded(err) {
 			// The node is applying backpressure, so the route is still valid.
 			l.Cluster.Pause(ctx, conn.RetryAfter(err)+cmp.Or(l.Overload, backoff).Next())

@@ -7,12 +7,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"sync"
 	"time"
 
 	"github.com/zeebo/xxh3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -90,6 +92,9 @@ type Upload struct {
 	hash    *xxh3.Hasher    // of those chunks
 	pending []byte          // the chunk being filled; taken from the buffer pool
 
+	reserved int64 // how many bytes of chunks the upload may store
+	refusal  error // why it got no more
+
 	// The value is extents, followed by the written bytes that they do not cover yet.
 	extents    []layout.Extent
 	covered    int64 // written bytes in extents
@@ -116,6 +121,10 @@ func Begin(ctx context.Context, cluster Cluster, req *kvdv1.BeginUploadRequest, 
 		own:        layout.Manifest{ID: layout.ValueID(resp.GetId()), ChunkSize: min(maxChunk, layout.ChunkSize)},
 		hash:       xxh3.New(),
 		referenced: map[layout.ValueID]bool{},
+	}
+	u.reserved = math.MaxInt64
+	if layout.IsWrittenKey(req.GetKey()) {
+		u.reserved = resp.GetReservedBytes()
 	}
 	u.ctx, u.fail = context.WithCancelCause(ctx)
 	go u.renew()
@@ -163,7 +172,27 @@ func (u *Upload) renew() {
 	}
 }
 
-// Write implements io.Writer. It blocks while the maximum number of chunks is in flight.
+// reserve waits until the upload may store size bytes of chunks. The chunks of a written key count
+// toward its namespace's limits before they are committed.
+func (u *Upload) reserve(size int64) error {
+	if size <= u.reserved {
+		return nil
+	}
+	req := proto.CloneOf(u.target)
+	req.ReserveBytes = size
+	resp, err := call(u.ctx, u.cluster, u.own.ID.Shard(), kvdv1.UploadsClient.Renew, req)
+	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
+		return ErrExpired
+	}
+	if errors.Is(err, conn.ErrDirtyLimit) {
+		u.refusal = err
+	}
+	u.reserved = resp.GetReservedBytes()
+	return err
+}
+
+// Write implements io.Writer. It blocks while the maximum number of chunks is in flight, or while the
+// namespace has no room.
 func (u *Upload) Write(p []byte) (n int, err error) {
 	for n < len(p) && u.ctx.Err() == nil {
 		if u.pending == nil {
@@ -181,6 +210,9 @@ func (u *Upload) Write(p []byte) (n int, err error) {
 
 // err returns the reason why the upload has ended, or nil.
 func (u *Upload) err() error {
+	if u.refusal != nil { // it says more than the deadline that ended the wait
+		return u.refusal
+	}
 	err := context.Cause(u.ctx)
 	if errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, conn.ErrUnavailable) {
 		return fmt.Errorf("%w: %w", conn.ErrUnavailable, err)
@@ -193,6 +225,10 @@ func (u *Upload) flush() {
 	data, index := u.pending, u.own.Chunks()
 	u.pending = nil
 	u.own.Size += int64(len(data))
+	if err := u.reserve(u.own.Size); err != nil {
+		u.fail(err)
+		return
+	}
 	_, _ = u.hash.Write(data) // never fails
 	u.slots <- struct{}{}
 	select {

@@ -213,6 +213,9 @@ func (w *writeCall) finalError(err error) error {
 // finish records what a response shows about the shard and about the value's location.
 func (w *writeCall) finish(resp *kvdv1.WriteResponse, from *session.Node) {
 	w.sh.Observe(max(resp.GetApplied(), resp.GetVersion()))
+	if cause := resp.GetUploadsBlocked(); cause != "" {
+		w.cluster.WarnBlocked(cause)
+	}
 	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 		w.count.applied.Add(1)
 		w.locations.NoteLocation(w.sh, w.hash, from, resp.GetLocation(), resp.GetVersion())

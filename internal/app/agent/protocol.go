@@ -192,6 +192,7 @@ var exceptions = []struct {
 	{client.ErrOutcomeUnknown, "OutcomeUnknownError"},
 	{client.ErrSourceRemains, "OutcomeUnknownError"},
 	{client.ErrDirtyLimit, "DirtyLimitError"},
+	{client.ErrPossibleLoss, "PossibleLossError"},
 	{client.ErrOriginConflict, "OriginConflictError"},
 	{client.ErrOriginFull, "OriginFullError"},
 	{client.ErrOriginDenied, "OriginDeniedError"},

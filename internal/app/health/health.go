@@ -79,6 +79,8 @@ const (
 	UploadBlocked       Code = "upload_blocked"
 	UploadOverdue       Code = "upload_overdue"
 	DirtyLimitReached   Code = "dirty_limit_reached"
+	WritersWaiting      Code = "writers_waiting"
+	PossibleLoss        Code = "possible_loss"
 )
 
 // Reason describes one condition that contributes to the verdict.

@@ -488,13 +488,17 @@ func TestCheck(t *testing.T) {
 				{Namespace: "busy", Changes: 1, Bytes: 1, LimitBytes: 2, AgeMs: 60_000},
 				{Namespace: "hiccup", Changes: 1, LimitBytes: 2, AgeMs: 1000, Error: outage},
 				{Namespace: "contested", Changes: 1, LimitBytes: 2, Error: failure(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT)},
-				{Namespace: "down", Changes: 1, LimitBytes: 2, AgeMs: 60_000, Error: outage},
+				{Namespace: "down", Changes: 1, LimitBytes: 2, AgeMs: 60_000, Error: outage, Blocked: true},
 				{Namespace: "slow", Changes: 1, Bytes: 2, LimitBytes: 2, AgeMs: 7200_000},
+				{Namespace: "full", Changes: 1, Bytes: 2, LimitBytes: 2, WritersWaiting: true},
+				{Namespace: "recovered", LimitBytes: 2, Loss: failure(kvdv1.ErrorDetail_REASON_POSSIBLE_LOSS)},
 			}
 		}, Degraded, []want{
 			{Degraded, UploadConflict, nil, nil, []string{"contested", "the cause"}},
 			{Degraded, UploadBlocked, nil, nil, []string{"down", "the cause"}},
 			{Degraded, UploadOverdue, nil, nil, []string{"slow", "2h0m0s ago"}},
+			{Degraded, WritersWaiting, nil, nil, []string{"full are waiting", "not keeping up", "--dirty-limit"}},
+			{Degraded, PossibleLoss, nil, nil, []string{"the cause"}},
 			{Info, DirtyLimitReached, nil, nil, []string{"slow", "--dirty-limit"}},
 		}},
 		{"a node has lost a transport", func(s *fixture) { s.node(3).Status.Transports = []string{"tcp"} }, Healthy,

@@ -7,44 +7,76 @@ import (
 	"github.com/dustin/go-humanize"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
-const (
-	// An upload that fails for a reason that may pass is reported once the backlog is retriedAge old. One
-	// that does not fail is reported at overdueAge.
-	retriedAge = 10 * time.Second
-	overdueAge = time.Hour
-)
+// overdueAge is the age at which a backlog is reported although no upload fails.
+const overdueAge = time.Hour
 
 // checkBacklogs reports the writable namespaces whose writes are not reaching their origins.
 func (c *checker) checkBacklogs() {
+	for _, b := range Backlogs(c.cluster) {
+		c.report.Reasons = append(c.report.Reasons, CheckBacklog(b)...)
+	}
+}
+
+// Backlogs returns the backlog of each writable namespace whose queue has a reachable leader.
+func Backlogs(cluster admin.ClusterReport) (backlogs []*kvdv1.Backlog) {
 	seen := map[string]bool{} // two nodes report a namespace while its leader changes
-	for _, n := range c.cluster.Nodes {
+	for _, n := range cluster.Nodes {
 		for _, b := range n.Backlogs {
 			if !seen[b.GetNamespace()] {
-				c.checkBacklog(b)
+				backlogs = append(backlogs, b)
 			}
 			seen[b.GetNamespace()] = true
 		}
 	}
+	return backlogs
 }
 
-func (c *checker) checkBacklog(b *kvdv1.Backlog) {
+// CheckBacklog returns the reasons that concern one writable namespace, the most urgent first. They say
+// nothing that a client of the namespace could not find out.
+func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
+	add := func(level Verdict, code Code, format string, args ...any) {
+		reasons = append(reasons, Reason{Level: level, Code: code, Text: fmt.Sprintf(format, args...)})
+	}
+	name := b.GetNamespace()
 	age := time.Duration(b.GetAgeMs()) * time.Millisecond
 	state := fmt.Sprintf("the origin of namespace %s lacks %d changes (%s), the oldest from %s ago",
-		b.GetNamespace(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), formatDuration(age))
-	reason := b.GetError().GetDetail().GetReason()
-	mayPass := reason == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE || reason == kvdv1.ErrorDetail_REASON_NOT_READY
+		name, b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), formatDuration(age))
+	if b.GetWritersWaiting() {
+		add(Degraded, WritersWaiting, "writers of namespace %s are waiting, because %s: %s await upload and %s are "+
+			"being written, with a dirty limit of %s; to absorb more, run kvctl namespace set %[1]s --dirty-limit SIZE, "+
+			"and raise any lower --storage-quota",
+			name, WaitCause(b), humanize.IBytes(uint64(b.GetBytes())), humanize.IBytes(uint64(b.GetOpenBytes())),
+			humanize.IBytes(uint64(b.GetLimitBytes())))
+	}
 	switch {
-	case reason == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:
-		c.add(Degraded, UploadConflict, nil, state+": "+b.GetError().GetMessage())
-	case b.GetError() != nil && (!mayPass || age >= retriedAge):
-		c.add(Degraded, UploadBlocked, nil, state+": "+b.GetError().GetMessage())
-	case b.GetChanges() > 0 && b.GetBytes() >= b.GetLimitBytes():
-		c.add(Info, DirtyLimitReached, nil, fmt.Sprintf(
-			"%s, so writes wait for it; to absorb larger bursts, run kvctl namespace set %s --dirty-limit SIZE", state, b.GetNamespace()))
+	case b.GetError().GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:
+		add(Degraded, UploadConflict, "%s: %s", state, b.GetError().GetMessage())
+	case b.GetBlocked():
+		add(Degraded, UploadBlocked, "%s: %s", state, b.GetError().GetMessage())
+	case age >= overdueAge:
+		add(Degraded, UploadOverdue, "%s; kvctl -n %s flush shows the progress", state, name)
 	}
-	if b.GetError() == nil && age >= overdueAge {
-		c.add(Degraded, UploadOverdue, nil, fmt.Sprintf("%s; kvctl -n %s flush shows the progress", state, b.GetNamespace()))
+	if b.GetLoss() != nil {
+		add(Degraded, PossibleLoss, "%s", b.GetLoss().GetMessage())
 	}
+	atLimit := b.GetChanges() > 0 && b.GetBytes() >= b.GetLimitBytes()
+	if atLimit && !b.GetWritersWaiting() && !b.GetBlocked() {
+		add(Info, DirtyLimitReached, "%s, so new writes would wait; to absorb larger bursts, "+
+			"run kvctl namespace set %s --dirty-limit SIZE", state, name)
+	}
+	return reasons
+}
+
+// WaitCause says why the writers of a namespace wait, as a clause that can follow "because".
+func WaitCause(b *kvdv1.Backlog) string {
+	switch {
+	case b.GetBlocked():
+		return "uploads are blocked"
+	case b.GetChanges() == 0:
+		return "unfinished writes take all the room"
+	}
+	return "the origin is not keeping up"
 }

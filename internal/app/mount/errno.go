@@ -25,10 +25,14 @@ func errnoOf(err error) syscall.Errno {
 		return syscall.EDQUOT
 	case errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrOriginFull):
 		return syscall.ENOSPC
-	case errors.Is(err, client.ErrTooManyExtents):
+	case errors.Is(err, client.ErrTooManyExtents), errors.Is(err, client.ErrValueTooLarge):
 		return syscall.EFBIG
+	case errors.Is(err, client.ErrKeyTooLong):
+		return syscall.ENAMETOOLONG
+	case errors.Is(err, client.ErrInvalidKey):
+		return syscall.EINVAL
 	case errors.As(err, &conflict) && conflict.Immutable, errors.Is(err, client.ErrInvalid):
-		return syscall.EPERM // names are checked beforehand, so the namespace's rules forbid the call
+		return syscall.EPERM // the namespace's rules forbid the call
 	case errors.Is(err, client.ErrConflict):
 		return syscall.EEXIST
 	}

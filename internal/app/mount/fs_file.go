@@ -87,11 +87,15 @@ func (fs *fileSystem) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, 
 	fs.renaming.RLock()
 	defer fs.renaming.RUnlock()
 	l, key := fs.locate(in.NodeId, name)
-	if len(name) > maxName || len(key) > client.MaxKeySize {
+	if len(name) > maxName {
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
 	if strings.HasSuffix(name, linkSuffix) {
 		return fs.status("create a file", l.parent, errLinkName)
+	}
+	// Programs check the result of open far more often than that of close, which commits the file.
+	if err := fs.tree.client.CheckKey([]byte(key)); err != nil {
+		return fs.status("create a file", l.parent, err)
 	}
 	f := fs.files.acquire(fs.inodes.create(l, false))
 	f.create(in.Flags)

@@ -43,6 +43,8 @@ var s3Errors = []struct {
 	{context.DeadlineExceeded, apiError(http.StatusServiceUnavailable, "ServiceUnavailable", "")},
 	{client.ErrInvalidPart, s3err.GetAPIError(s3err.ErrInvalidPart)},
 	{client.ErrPartTooLarge, apiError(http.StatusBadRequest, "EntityTooLarge", "")},
+	{client.ErrValueTooLarge, apiError(http.StatusBadRequest, "EntityTooLarge", "")},
+	{client.ErrKeyTooLong, apiError(http.StatusBadRequest, "KeyTooLongError", "")},
 	{client.ErrInvalid, apiError(http.StatusBadRequest, "InvalidRequest", "")},
 }
 

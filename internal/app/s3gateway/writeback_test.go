@@ -2,6 +2,7 @@ package s3gateway
 
 import (
 	"bytes"
+	"strings"
 	"testing"
 
 	"github.com/aws/aws-sdk-go-v2/service/s3"
@@ -44,6 +45,7 @@ func TestWriteBack(t *testing.T) {
 	_, err = e.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: runs, Key: new("old")})
 	require.NoError(t, err)
 	require.NoError(t, e.put("runs", "latest", []byte("model")))
+	requireCode(t, "KeyTooLongError", e.put("runs", strings.Repeat("k", 256), nil))
 	want := map[string][]byte{"copy": old, "latest": []byte("model"), "model": append(first, old...)}
 	require.Equal(t, []string{"copy", "latest", "model"}, e.keys(&s3.ListObjectsV2Input{Bucket: runs}))
 

@@ -54,7 +54,9 @@ var displayOrder = []health.Verdict{health.Unavailable, health.Degraded, health.
 // diagnose returns at least one finding, the most urgent first.
 func diagnose(v *view) []finding {
 	all := diagnoseCluster(v.Health)
+	var writes []finding
 	for _, ns := range v.Namespaces {
+		writes = append(writes, diagnoseWrites(ns)...)
 		all = append(all, diagnoseNamespace(ns)...)
 		if ns.Fallbacks > 0 {
 			all = append(all, diagnoseFallbacks(ns, v.Clients))
@@ -65,14 +67,41 @@ func diagnose(v *view) []finding {
 	if v.Health.Verdict == health.Unavailable {
 		all = slices.DeleteFunc(all, func(f finding) bool { return f.Level == health.Healthy })
 	}
-	if len(all) == 0 {
+	if len(all)+len(writes) == 0 {
 		return []finding{newFinding(health.Info, "no_clients", "No job is reading",
 			"The cluster is healthy and no clients are connected. If a job is running, check its endpoints.")}
 	}
 	slices.SortStableFunc(all, func(a, b finding) int {
 		return cmp.Compare(slices.Index(displayOrder, a.Level), slices.Index(displayOrder, b.Level))
 	})
-	return all
+	// Checkpoints that are at risk yield only to an outage of the cluster itself.
+	if v.Health.Verdict == health.Unavailable {
+		return slices.Insert(all, 1, writes...)
+	}
+	return append(writes, all...)
+}
+
+// diagnoseWrites says what keeps a namespace's writes from its origin, with the reasons of its health.
+func diagnoseWrites(ns *namespaceView) []finding {
+	reasons := health.CheckBacklog(ns.backlog)
+	if len(reasons) == 0 || reasons[0].Level != health.Degraded {
+		return nil
+	}
+	f := newFinding(health.Degraded, string(reasons[0].Code), "")
+	switch reasons[0].Code {
+	case health.WritersWaiting:
+		f.Title = "Writers of namespace " + ns.Name + " are waiting, because " + health.WaitCause(ns.backlog)
+	case health.PossibleLoss:
+		f.Title = "Namespace " + ns.Name + " may have lost writes"
+	case health.UploadOverdue:
+		f.Title = "Uploads of namespace " + ns.Name + " to origin " + ns.Origin + " are far behind"
+	default:
+		f.Title = "Uploads of namespace " + ns.Name + " to origin " + ns.Origin + " are blocked"
+	}
+	for _, r := range reasons {
+		f.Details = append(f.Details, r.Text)
+	}
+	return []finding{f}
 }
 
 func diagnoseCluster(r health.Report) []finding {

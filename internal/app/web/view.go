@@ -92,6 +92,7 @@ type namespaceView struct {
 
 	originBlocked float64 // age of the oldest unanswered origin request, in seconds
 	jobs          []*jobView
+	backlog       *kvdv1.Backlog // nil unless the namespace is writable
 }
 
 func newNamespaceView(info *kvdv1.NamespaceInfo, nodes []*kvdv1.ActivityResponse) *namespaceView {
@@ -265,8 +266,14 @@ func newView(s *snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *vie
 	if !operator {
 		v.Nodes, v.Health.Reasons = nil, nil
 	}
+	backlogs := map[string]*kvdv1.Backlog{}
+	for _, b := range health.Backlogs(s.cluster) {
+		backlogs[b.GetNamespace()] = b
+	}
 	for _, info := range namespaces {
-		v.Namespaces = append(v.Namespaces, newNamespaceView(info, s.activity))
+		ns := newNamespaceView(info, s.activity)
+		ns.backlog = backlogs[ns.Name]
+		v.Namespaces = append(v.Namespaces, ns)
 		v.Clients = append(v.Clients, newClientViews(info.GetName(), s.activity)...)
 	}
 	slices.SortFunc(v.Namespaces, func(a, b *namespaceView) int {

@@ -55,6 +55,19 @@ func TestViewHidesWhatTokenCannotAccess(t *testing.T) {
 	require.NotContains(t, string(body), "secret")
 }
 
+func TestViewSaysWhyWritersWait(t *testing.T) {
+	s := twoNodes()
+	denied := &kvdv1.ItemError{Message: "access denied"}
+	s.cluster.Nodes[1].Backlogs = []*kvdv1.Backlog{
+		{Namespace: "secret", WritersWaiting: true},
+		{Namespace: "train", Changes: 1, WritersWaiting: true, Blocked: true, Error: denied},
+	}
+	v := newView(s, false, []*kvdv1.NamespaceInfo{{Name: "train"}})
+	require.Equal(t, "Writers of namespace train are waiting, because uploads are blocked", v.Findings[0].Title)
+	require.Contains(t, v.Findings[0].Details[1], "access denied")
+	require.Equal(t, "cluster", v.Findings[1].Code)
+}
+
 func TestViewJudgesJobBySlowestRank(t *testing.T) {
 	node := func(namespace, rank string, phases map[string]float32) *kvdv1.ActivityResponse {
 		activity := &kvdv1.ActivityResponse{}
@@ -98,6 +111,9 @@ func TestDiagnose(t *testing.T) {
 		"blocked":         {jobs: job(rankView{Wait: 0.1, Blocked: 4})},
 		"origin_blocked":  {Clients: 1, originBlocked: 4},
 		"origin_failing":  {OriginErrors: 1, Clients: 1, Fallbacks: 1},
+		"writers_waiting": {Rates: rates{flowRPC: 7}, OriginErrors: 1, backlog: &kvdv1.Backlog{WritersWaiting: true}},
+		"upload_blocked":  {Rates: rates{flowWritten: 1}, backlog: &kvdv1.Backlog{Blocked: true}},
+		"possible_loss":   {backlog: &kvdv1.Backlog{Loss: &kvdv1.ItemError{}}},
 		"fallback":        {Rates: rates{flowOneSided: 1}, Clients: 2, Fallbacks: 1},
 	} {
 		v := &view{Health: health.Report{Verdict: health.Healthy}, Namespaces: []*namespaceView{&ns}}

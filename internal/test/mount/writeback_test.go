@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -35,6 +36,29 @@ func TestWritesReachTheOrigin(t *testing.T) {
 	require.Equal(t, "oldone\ntwo\n", shell(t, origin, "cat first log"))
 	requireSame(t, model, readFile(t, filepath.Join(origin, "2/model")))
 	require.DirExists(t, m.path("empty"))
+}
+
+func TestNamesThatTheBucketRejects(t *testing.T) {
+	bucket := &s3test.Memory{}
+	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
+	defer origin.Close()
+	prefix := strings.Repeat(strings.Repeat("p", 199)+"/", 4) // leaves 224 bytes
+	c := ownCluster(t, 1, "--store=s3="+origin.BucketURL("bucket"))
+	ns := c.namespace(t, admin.NamespaceSpec{Origin: "s3/" + prefix, Writable: true})
+	m := ns.mount()
+	longest := strings.Repeat("f", 224)
+	writeFile(t, m.path(longest), "fits")
+
+	_, err := os.Create(m.path(longest + "f"))
+	require.ErrorIs(t, err, syscall.ENAMETOOLONG)
+	require.ErrorIs(t, os.Mkdir(m.path(longest+"d"), 0o777), syscall.ENAMETOOLONG)
+	require.ErrorIs(t, os.Rename(m.path(longest), m.path(longest+"f")), syscall.ENAMETOOLONG)
+	_, err = os.Create(m.path("new\nline"))
+	require.ErrorIs(t, err, syscall.EINVAL)
+
+	require.NoError(t, ns.Flush(t.Context(), nil, nil))
+	_, ok := bucket.Get(prefix + longest)
+	require.True(t, ok)
 }
 
 func TestCheckpointDuringAnOutage(t *testing.T) {

@@ -72,6 +72,10 @@ class DirtyLimitError(ExhaustedError):
     """A write timed out waiting for earlier ones to reach the origin. It had no effect."""
 
 
+class PossibleLossError(Error):
+    """Writes may have been lost before their upload. See `kvctl namespace acknowledge-loss`."""
+
+
 class DeniedError(Error, PermissionError):
     """Authentication failed, or the token lacks permission."""
 

@@ -81,6 +81,9 @@ func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, er
 		return WriteResult{}, err
 	}
 	parent.Size += m.Size - old.Size
+	if layout.IsWrittenKey(op.GetKey()) {
+		parent.ReservedBytes += m.OwnBytes() - old.OwnBytes()
+	}
 	parent.PartManifestBytes += int64(len(op.GetPart().GetManifest()) - len(oldPart.GetManifest()))
 	parent.DeadlineUnixMs = max(parent.DeadlineUnixMs, op.GetDeadlineUnixMs())
 	if err := s.saveUpload(b, op.GetPartOf(), parent); err != nil {

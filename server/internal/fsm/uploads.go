@@ -157,6 +157,7 @@ func (s *Shard) applyUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (Wri
 			return uploadClosed, err
 		}
 		rec.DeadlineUnixMs = max(rec.DeadlineUnixMs, op.GetDeadlineUnixMs())
+		rec.ReservedBytes = max(rec.ReservedBytes, op.GetReservedBytes())
 		return uploadApplied, s.saveUpload(b, op.GetId(), rec)
 	case kvdv1.UploadOp_ACTION_ABORT:
 		rec, err := openUpload(b, op.GetId(), op)
@@ -200,7 +201,7 @@ func (s *Shard) beginUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (Wri
 	}
 	return uploadApplied, s.saveUpload(b, op.GetId(), &kvdv1.UploadRecord{
 		NamespaceId: op.GetNamespaceId(), Key: op.GetKey(), Owner: op.GetOwner(),
-		DeadlineUnixMs: op.GetDeadlineUnixMs(), Multipart: op.GetMultipart(),
+		DeadlineUnixMs: op.GetDeadlineUnixMs(), Multipart: op.GetMultipart(), ReservedBytes: op.GetReservedBytes(),
 	})
 }
 

@@ -21,6 +21,8 @@ type Usage struct {
 	// ChunkBytes is their size, whether or not a value needs them. Unlike Bytes, it does not depend
 	// on what a client has put in a manifest.
 	ChunkBytes int64
+	// OpenBytes is the room that the open uploads of written keys have reserved.
+	OpenBytes int64
 
 	// The size of an upload queue, and of the values that have left it and can be evicted. Bytes that
 	// several queued changes share count once.
@@ -58,6 +60,9 @@ func (t *usageTable) addUpload(rec *kvdv1.UploadRecord, sign int64) {
 	}
 	if rec.State == stateOpen || rec.State == stateStored {
 		u.LogicalBytes = rec.Size
+	}
+	if rec.State == stateOpen {
+		u.OpenBytes = rec.ReservedBytes
 	}
 	if rec.Multipart != nil {
 		metadata := int64(len(rec.Key)+len(rec.Multipart.GetAttributes())) + rec.PartManifestBytes
@@ -139,6 +144,7 @@ func (t *usageTable) update(namespace uint32, change Usage, sign int64) {
 	u.LogicalBytes += sign * change.LogicalBytes
 	u.Chunks += sign * change.Chunks
 	u.ChunkBytes += sign * change.ChunkBytes
+	u.OpenBytes += sign * change.OpenBytes
 	u.DirtyChanges += sign * change.DirtyChanges
 	u.DirtyBytes += sign * change.DirtyBytes
 	u.CleanBytes += sign * change.CleanBytes

@@ -74,6 +74,10 @@ type Config struct {
 	CheckQuota func(ns *kvdv1.NamespaceInfo, size, replaced int64) error
 	// CheckChunk is like CheckQuota for a chunk that makes its upload at least uploadBytes long.
 	CheckChunk func(ns *kvdv1.NamespaceInfo, uploadBytes int64) error
+	// MaxNameSize returns the length in bytes of the longest name that a namespace's origin accepts.
+	MaxNameSize func(ns *kvdv1.NamespaceInfo) int
+	// UploadsBlocked says why a queue that this node leads is not moving, or returns "".
+	UploadsBlocked func(namespace uint32) string
 
 	Replicas   Replicas
 	Namespaces auth.Namespaces
@@ -94,12 +98,14 @@ type Service struct {
 	putBytes  *prometheus.CounterVec
 	holds     holdTable
 	silences  silenceTable
+	claims    claimTable
 }
 
 // New returns a Service.
 func New(cfg Config) *Service {
 	return &Service{
-		cfg: cfg,
+		cfg:    cfg,
+		claims: claimTable{pending: map[uint32]int64{}, waited: map[uint32]time.Time{}},
 		gets: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_gets_total",
 			Help: "Gets served by this node's CPU. One-sided gets are not included.",

@@ -36,8 +36,10 @@ func (s *Service) BeginUpload(
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkDirtyLimit(ns, req.GetKey()); err != nil {
-		return nil, err
+	if layout.IsWrittenKey(req.GetKey()) {
+		if err := s.checkNewObject(ns, req.GetKey(), req.GetMultipart().GetAttributes()); err != nil {
+			return nil, err
+		}
 	}
 	if req.GetMultipart() == nil {
 		return s.updateUpload(ctx, p, req, op, s.cfg.UploadTTL)
@@ -52,11 +54,11 @@ func (s *Service) BeginUpload(
 	return s.updateUpload(ctx, p, req, op, multipartTTL)
 }
 
-// RenewUpload extends the deadline of an open upload.
+// RenewUpload extends the deadline of an open upload, and its reservation if req asks for that.
 func (s *Service) RenewUpload(
 	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
 ) (*kvdv1.UploadResponse, error) {
-	op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_RENEW, Id: req.GetId()}
+	op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_RENEW, Id: req.GetId(), ReservedBytes: req.GetReserveBytes()}
 	return s.updateUpload(ctx, p, req, op, s.cfg.UploadTTL)
 }
 
@@ -67,6 +69,7 @@ func (s *Service) AbortUpload(
 	return s.updateUpload(ctx, p, req, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_ABORT, Id: req.GetId()}, 0)
 }
 
+// updateUpload checks and proposes op. It treats op.ReservedBytes as the least that the upload needs.
 func (s *Service) updateUpload(
 	ctx context.Context, p auth.Principal, req keyRequest, op *kvdv1.UploadOp, ttl time.Duration,
 ) (*kvdv1.UploadResponse, error) {
@@ -75,7 +78,8 @@ func (s *Service) updateUpload(
 		return nil, err
 	}
 	defer release()
-	if _, err := s.checkKey(ctx, p, meta.RightWrite, req); err != nil {
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
 		return nil, err
 	}
 	if err := s.checkUploadID(op.GetId()); err != nil {
@@ -84,6 +88,10 @@ func (s *Service) updateUpload(
 	op.NamespaceId = req.GetNamespaceId()
 	op.Key = req.GetKey()
 	op.Owner = p.ID()
+	needsRoom := op.GetAction() == kvdv1.UploadOp_ACTION_BEGIN || op.GetReservedBytes() > 0
+	if needsRoom && layout.IsWrittenKey(req.GetKey()) {
+		return s.proposeReservation(ctx, ns, op, op.GetReservedBytes(), ttl)
+	}
 	return s.proposeUpload(ctx, s.ShardOf(req.GetKey()), op, ttl)
 }
 
@@ -128,7 +136,7 @@ func (s *Service) proposeUpload(
 	}
 	return &kvdv1.UploadResponse{
 		Outcome: w.GetOutcome(), Version: w.GetVersion(), Applied: w.GetApplied(),
-		Id: op.GetId(), TtlMs: uint64(ttl.Milliseconds()),
+		Id: op.GetId(), TtlMs: uint64(ttl.Milliseconds()), ReservedBytes: op.GetReservedBytes(),
 	}, nil
 }
 
@@ -155,7 +163,7 @@ func (s *Service) PutChunk(
 	}
 	// Reject an upload that will exceed the quota now rather than when it is committed. Earlier
 	// chunks are at least as large as this one, which gives a lower bound on the upload's size.
-	if ns.GetStorageQuotaBytes() > 0 {
+	if ns.GetStorageQuotaBytes() > 0 || ns.GetWritable() {
 		if err := s.cfg.CheckChunk(ns, (req.GetIndex()+1)*int64(len(req.GetData()))); err != nil {
 			return nil, err
 		}

@@ -65,6 +65,7 @@ func (s *Service) StartPut(
 		release()
 		resp, err := s.writeResponse(shard, result, index, err)
 		s.countPut(ns, size, resp)
+		s.noteObstacle(ns, resp)
 		done(resp, err)
 	})
 }
@@ -135,6 +136,7 @@ func (s *Service) put(
 	size := len(op.GetValue())
 	resp, err := s.write(ctx, op.GetKey(), putCommand(op, nowMs))
 	s.countPut(ns, size, resp)
+	s.noteObstacle(ns, resp)
 	return resp, err
 }
 
@@ -174,7 +176,9 @@ func (s *Service) Delete(
 		op.Arrival = s.arrival(op.GetKey())
 		cmd.Format = fsm.WriteBackFormat
 	}
-	return s.write(ctx, req.GetKey(), cmd)
+	resp, err := s.write(ctx, req.GetKey(), cmd)
+	s.noteObstacle(ns, resp)
+	return resp, err
 }
 
 // OpenWriter allocates a writer ID, which lets a shard deduplicate the retried writes of principal

@@ -4,9 +4,6 @@ import (
 	"bytes"
 	"context"
 	"strings"
-	"time"
-
-	"github.com/dustin/go-humanize"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/auth"
@@ -16,11 +13,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/storage/origin"
 )
-
-// dirtyRetryDelay is how long a client waits before it repeats a write that met the dirty limit.
-const dirtyRetryDelay = 100 * time.Millisecond
 
 // These exceed what any origin has.
 const (
@@ -33,15 +26,50 @@ func checkWrittenKey(ns *kvdv1.NamespaceInfo, key []byte) error {
 	if !ns.GetWritable() || !bytes.HasPrefix(key, layout.WrittenKey(ns.GetId(), nil)) {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "keys that start with %q are reserved", layout.WrittenPrefix)
 	}
-	name := string(layout.WrittenName(key))
-	if err := origin.CheckWriteKey(strings.TrimSuffix(name, "/")); err != nil {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "origin %s cannot store %.256q: %v", ns.GetOrigin(), name, err)
+	if err := layout.CheckPath(objectName(key)); err != nil {
+		return errInvalidName(ns, key, err)
+	}
+	return nil
+}
+
+// objectName returns the name in a written key, without the slash that ends a directory marker.
+func objectName(key []byte) string { return strings.TrimSuffix(string(layout.WrittenName(key)), "/") }
+
+func errInvalidName(ns *kvdv1.NamespaceInfo, key []byte, cause error) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
+		"origin %s cannot store %.256q: %v", ns.GetOrigin(), layout.WrittenName(key), cause)
+}
+
+// checkNewObject refuses a name or encoded attributes that the origin would reject. Deletes are not
+// subject to it, because the origin has accepted whatever they delete.
+func (s *Service) checkNewObject(ns *kvdv1.NamespaceInfo, key, encoded []byte) error {
+	if err := layout.CheckNewName(objectName(key), s.cfg.MaxNameSize(ns)); err != nil {
+		return errInvalidName(ns, key, err)
+	}
+	attributes, err := layout.DecodeAttributes(encoded)
+	if err == nil {
+		err = attributes.CheckWritten()
+	}
+	if err != nil {
+		return rpcerr.Invalid("origin %s cannot store the attributes: %v", ns.GetOrigin(), err)
+	}
+	return nil
+}
+
+func checkWrittenSize(ns *kvdv1.NamespaceInfo, size int64) error {
+	if size > layout.MaxWrittenSize {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE,
+			"origin %s cannot store an object of more than %s; split it",
+			ns.GetOrigin(), formatBytes(layout.MaxWrittenSize))
 	}
 	return nil
 }
 
 // checkWrittenPut applies the rules for a namespace with an origin to a valid put of a written key.
 func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) error {
+	if err := s.checkNewObject(ns, op.GetKey(), op.GetAttributes()); err != nil {
+		return err
+	}
 	switch {
 	case op.GetExpiresUnixMs() != 0:
 		return rpcerr.Invalid("values in namespace %s cannot expire, because origin %s keeps them; omit the TTL", ns.GetName(), ns.GetOrigin())
@@ -54,9 +82,18 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 	case op.GetSource() != nil:
 		return nil // it brings no bytes
 	case op.GetManifest():
-		return nil // its upload was admitted when it began, and its chunks already take their space
+		// Its upload has reserved the room for its chunks.
+		m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
+		return checkWrittenSize(ns, m.Size)
 	}
-	return s.checkDirtyLimit(ns, op.GetKey())
+	r := s.cfg.Replicas.Get(s.ShardOf(op.GetKey()))
+	if r == nil || r.ServedTerm() == 0 {
+		return nil // the write is redirected
+	}
+	// Admission control bounds the inline values in flight, so their claims need not last.
+	bytes, err := s.claimRoom(ns, r, claim{bytes: int64(len(op.GetValue()))})
+	s.settleClaim(ns, bytes)
+	return err
 }
 
 // checkSource authorizes and validates a put that takes its value from a source.
@@ -77,26 +114,6 @@ func (s *Service) checkSource(ctx context.Context, p auth.Principal, ns *kvdv1.N
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "a key that ends in a slash marks a directory, and must be empty")
 	}
 	return nil
-}
-
-// checkDirtyLimit delays a write to a written key while its namespace is at the dirty limit. Writes that
-// have been admitted can exceed the limit, so a value of any size can be written.
-func (s *Service) checkDirtyLimit(ns *kvdv1.NamespaceInfo, key []byte) error {
-	if !layout.IsWrittenKey(key) {
-		return nil
-	}
-	r := s.cfg.Replicas.Get(s.ShardOf(key))
-	if r == nil || r.ServedTerm() == 0 {
-		return nil // the write is redirected
-	}
-	dirty := r.Usage(ns.GetId()).DirtyBytes
-	if dirty < meta.DirtyLimit(ns) {
-		return nil
-	}
-	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_DIRTY_LIMIT, dirtyRetryDelay,
-		"namespace %s has %s that origin %s does not have yet, and its dirty limit is %s; kvctl -n %[1]s flush shows what they "+
-			"wait for, and kvctl namespace set %[1]s --dirty-limit SIZE raises the limit",
-		ns.GetName(), humanize.IBytes(uint64(dirty)), ns.GetOrigin(), humanize.IBytes(uint64(meta.DirtyLimit(ns))))
 }
 
 // arrival returns the position of the log in which a change of a written key will be queued. It is nil

@@ -95,6 +95,7 @@ func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	ns.StorageQuotaBytes = 0
 	ns.RefreshEveryMs = 0
 	ns.DirtyLimitBytes = 0
+	ns.PossibleLoss = ""
 	return ns
 }
 
@@ -150,6 +151,9 @@ func (c *Client) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRe
 }
 
 func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	if ns.GetWritable() { // backups omit upload queues
+		ns = withUpdate(ns, &kvdv1.UpdateNamespaceRequest{PossibleLoss: new("a restore from a backup")})
+	}
 	r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
 	if err == nil && !sameNamespace(r.Info, ns) {
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,

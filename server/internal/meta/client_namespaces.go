@@ -2,6 +2,8 @@ package meta
 
 import (
 	"context"
+	"slices"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -176,6 +178,18 @@ func (c *Client) ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, er
 			return &kvdv1.ListNamespacesResponse{Namespaces: c.Namespaces.List()}, err
 		})
 	return resp.GetNamespaces(), err
+}
+
+// Latest returns the leader's record of a namespace. It returns ns if there is no prompt answer.
+func (c *Client) Latest(ctx context.Context, ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	all, err := c.ListNamespaces(ctx)
+	i := slices.IndexFunc(all, func(other *kvdv1.NamespaceInfo) bool { return other.GetId() == ns.GetId() })
+	if err != nil || i < 0 {
+		return ns
+	}
+	return all[i]
 }
 
 // NamespaceByName returns a namespace. If only the leader has it so far, NamespaceByName waits for

@@ -12,6 +12,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // DefaultNamespace is the name of the namespace that is created at bootstrap.
@@ -27,12 +28,41 @@ const (
 	minQuotaBytes = 1 << 20
 )
 
-// defaultDirtyLimit holds a few checkpoints of a mid-sized model.
-const defaultDirtyLimit = 64 << 30
+const (
+	// defaultDirtyLimit holds a few checkpoints of a mid-sized model.
+	defaultDirtyLimit = 64 << 30
+	// maxLimitBytes keeps sums and small multiples of limits from overflowing.
+	maxLimitBytes = 1 << 56
 
-// DirtyLimit returns the size in bytes of a writable namespace's upload queue at which writes wait.
-func DirtyLimit(ns *kvdv1.NamespaceInfo) int64 {
-	return int64(min(cmp.Or(ns.GetDirtyLimitBytes(), defaultDirtyLimit), 1<<60))
+	// The hard limit is hardLimitFactor times the dirty limit, and at least minHardLimit.
+	hardLimitFactor = 4
+	minHardLimit    = 1 << 30
+)
+
+// DirtyLimit returns the size in bytes of a writable namespace's upload queue at which new writes wait.
+func DirtyLimit(ns *kvdv1.NamespaceInfo) int64 { return withinQuota(ns, configuredDirtyLimit(ns)) }
+
+// HardLimit returns the size in bytes that a writable namespace's upload queue and open uploads do not
+// exceed together. It is above the dirty limit, so that the writes that have begun can finish.
+func HardLimit(ns *kvdv1.NamespaceInfo) int64 {
+	return withinQuota(ns, max(hardLimitFactor*configuredDirtyLimit(ns), minHardLimit))
+}
+
+// RaiseCommand returns the command that raises a namespace's limit of the given size in bytes.
+func RaiseCommand(ns *kvdv1.NamespaceInfo, limit int64) string {
+	flag := "dirty-limit"
+	if uint64(limit) == ns.GetStorageQuotaBytes() {
+		flag = "storage-quota"
+	}
+	return fmt.Sprintf("kvctl namespace set %s --%s SIZE", ns.GetName(), flag)
+}
+
+func configuredDirtyLimit(ns *kvdv1.NamespaceInfo) uint64 {
+	return min(cmp.Or(ns.GetDirtyLimitBytes(), defaultDirtyLimit), maxLimitBytes)
+}
+
+func withinQuota(ns *kvdv1.NamespaceInfo, bytes uint64) int64 {
+	return int64(min(bytes, cmp.Or(ns.GetStorageQuotaBytes(), bytes)))
 }
 
 // MaxNamespaceName is the maximum length of a namespace name, in bytes.
@@ -122,6 +152,8 @@ func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) 
 		return n.update(b, op.GetUpdate())
 	case op.GetDrop() != 0:
 		return n.drop(b, op.GetDrop())
+	case op.GetShardLoss() != nil:
+		return NamespaceResult{}, n.recordLoss(b, op.GetShardLoss())
 	}
 	return nil, errUnsupported(op)
 }
@@ -152,7 +184,23 @@ func withUpdate(ns *kvdv1.NamespaceInfo, req *kvdv1.UpdateNamespaceRequest) *kvd
 	ns.RefreshEveryMs = *cmp.Or(req.RefreshEveryMs, &ns.RefreshEveryMs)
 	ns.DirtyLimitBytes = *cmp.Or(req.DirtyLimitBytes, &ns.DirtyLimitBytes)
 	ns.StorageQuotaBytes = *cmp.Or(req.StorageQuotaBytes, &ns.StorageQuotaBytes)
+	ns.PossibleLoss = *cmp.Or(req.PossibleLoss, &ns.PossibleLoss)
 	return ns
+}
+
+// recordLoss sets the possible loss of the namespaces whose upload queues were in the given shards. The
+// chunks of a queued value need no such record, because its upload fails if one is missing.
+func (n *Namespaces) recordLoss(b *engine.Batch, loss *kvdv1.ShardLoss) error {
+	for _, ns := range n.List() {
+		shard := layout.HashKey(loss.GetHashSeed(), layout.WatermarkKey(ns.GetId())).Shard(loss.GetShardCount())
+		if !ns.GetWritable() || !slices.Contains(loss.GetShards(), shard) {
+			continue
+		}
+		if err := n.store(b, withUpdate(ns, &kvdv1.UpdateNamespaceRequest{PossibleLoss: &loss.Cause})); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (n *Namespaces) store(b *engine.Batch, info *kvdv1.NamespaceInfo) error {

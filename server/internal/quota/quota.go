@@ -75,12 +75,20 @@ func New(cfg Config) *Manager {
 }
 
 // limit returns the storage quota that this package enforces for ns, or 0 if there is none. It
-// returns 0 for a cache namespace, whose quota is enforced by the disk cache instead.
+// returns 0 for a namespace with an origin, whose quota the disk cache and package kv enforce.
 func limit(ns *kvdv1.NamespaceInfo) int64 {
 	if ns.GetOrigin() != "" {
 		return 0
 	}
 	return int64(min(ns.GetStorageQuotaBytes(), 1<<60))
+}
+
+// neededChunkBytes returns how many bytes of chunks the values of ns can need, or 0 if there is no limit.
+func neededChunkBytes(ns *kvdv1.NamespaceInfo) int64 {
+	if ns.GetWritable() {
+		return meta.HardLimit(ns)
+	}
+	return limit(ns)
 }
 
 func usageIn(replicas []*replica.Replica, namespace uint32) (sum fsm.Usage) {
@@ -138,7 +146,7 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 // client can fill the disks with chunks that it never commits or understates, the chunks that are
 // really stored have a limit too. It leaves room for uploads in progress and for garbage.
 func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
-	quota := limit(ns)
+	quota := neededChunkBytes(ns)
 	if err := m.Check(ns, uploadBytes, 0); err != nil || quota == 0 {
 		return err
 	}
@@ -148,9 +156,9 @@ func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
 		return nil
 	}
 	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval,
-		"namespace %s stores %s including unfinished uploads and deleted values, far above its %s storage quota; "+
-			"retry later or run kvctl namespace set %[1]s --storage-quota SIZE",
-		ns.GetName(), humanize.IBytes(uint64(stored)), humanize.IBytes(uint64(quota)))
+		"namespace %s stores %s including unfinished uploads and deleted values, far above its limit of %s; "+
+			"retry later or run %s",
+		ns.GetName(), humanize.IBytes(uint64(stored)), humanize.IBytes(uint64(quota)), meta.RaiseCommand(ns, quota))
 }
 
 // Usage returns this node's share of a namespace's usage.
@@ -174,7 +182,9 @@ func (m *Manager) Usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
 // Reconcile refreshes the usage, evicts keys from namespaces that exceed their quotas, and deletes
 // the data of dropped namespaces. A later call continues any unfinished work.
 func (m *Manager) Reconcile(ctx context.Context) (err error) {
-	limited := slices.DeleteFunc(m.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return limit(ns) == 0 })
+	limited := slices.DeleteFunc(m.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
+		return neededChunkBytes(ns) == 0
+	})
 	v := &view{local: m.cfg.Replicas()}
 	if len(limited) > 0 {
 		v.remote = m.exchange(ctx, limited, v.local)

@@ -35,6 +35,9 @@ type Report struct {
 	Lost      []uint32 // shards left empty because no replica survived
 }
 
+// Incomplete returns the shards that may lack acknowledged writes.
+func (r *Report) Incomplete() []uint32 { return slices.Concat(r.Uncertain, r.Partial, r.Lost) }
+
 func (r *Report) note(format string, args ...any) {
 	r.Notes = append(r.Notes, fmt.Sprintf(format, args...))
 }
@@ -72,12 +75,28 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 	if err != nil {
 		return nil, err
 	}
+	if incomplete := report.Incomplete(); len(incomplete) > 0 {
+		repairs[0] = append(repairs[0], lossCommand(old, incomplete))
+	}
 	spec := successor(old)
 	if err := write(ctx, into, spec, chosen, repairs); err != nil {
 		return nil, fmt.Errorf("write the recovered data to %s: %w; empty that directory before trying again", into, err)
 	}
 	report.ClusterID = spec.GetClusterId()
 	return report, nil
+}
+
+// lossCommand returns the meta group's command that records the loss of upload queues, which would
+// otherwise look as if they had been uploaded. As a log entry, it also covers the namespaces that the
+// entries before it create.
+func lossCommand(spec *kvdv1.ClusterSpec, shards []uint32) *kvdv1.Command {
+	loss := &kvdv1.ShardLoss{
+		Shards:     shards,
+		Cause:      "a recovery from quorum loss",
+		HashSeed:   spec.GetHashSeed(),
+		ShardCount: spec.GetShards(),
+	}
+	return &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{ShardLoss: loss}}}
 }
 
 // choose returns the replica to recover a group from, or nil, and adds the outcome to the report.

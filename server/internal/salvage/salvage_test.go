@@ -111,7 +111,7 @@ func TestRun(t *testing.T) {
 	require.EqualValues(t, 7, id.Spec.GetHashSeed(), "keys must stay in their shards")
 	e = openEngine(t, vfs.Default, into)
 	defer func() { require.NoError(t, e.Close()) }()
-	for group, commit := range []uint64{3, 3, 1} {
+	for group, commit := range []uint64{4, 3, 1} { // the meta group also records the loss
 		state, err := e.Group(uint64(group)).Meta()
 		require.NoError(t, err)
 		require.Equal(t, []uint64{id.NodeID}, state.Conf.GetVoters())

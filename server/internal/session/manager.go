@@ -47,6 +47,8 @@ type Config struct {
 	OnReads func(namespace uint32, keys []uint64, bytes uint64) (spare bool)
 	// ChunkTable, if set, returns the index of the chunks that the node caches for a namespace, or nil.
 	ChunkTable func(namespace uint32) *kvdv1.IndexTable
+	// MaxNameSize returns the length in bytes of the longest name that a writable namespace's origin accepts.
+	MaxNameSize func(ns *kvdv1.NamespaceInfo) int
 
 	Members    Membership
 	Namespaces auth.Namespaces
@@ -162,6 +164,9 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		ChunkGraceMs: uint64(m.cfg.ChunkGrace.Milliseconds()),
 		OriginTtlMs:  uint64((m.cfg.OriginTTL + time.Millisecond - time.Nanosecond).Milliseconds()), // rounded up
 		HostId:       m.cfg.HostID, Transports: m.transportsFor(s), Members: members, MembersVersion: version,
+	}
+	if ns.GetWritable() {
+		opened.MaxNameBytes = uint32(m.cfg.MaxNameSize(ns))
 	}
 	if m.cfg.ChunkTable != nil && opened.GetOneSided() {
 		opened.ChunkTable = m.cfg.ChunkTable(ns.GetId())

@@ -21,6 +21,8 @@ const (
 	maxWait = 200 * time.Millisecond
 	// leaderTimeout is how long a node looks for the leader of a queue.
 	leaderTimeout = 3 * time.Second
+	// blockedAge is the age from which a backlog counts as blocked by an error that may pass.
+	blockedAge = 10 * time.Second
 )
 
 // GetBacklog implements kvdv1.WriteBackServer.
@@ -29,10 +31,16 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 	if err != nil {
 		return nil, err
 	}
+	if ns.GetPossibleLoss() != "" {
+		ns = s.cfg.Latest(ctx, ns) // so that a flush that follows the acknowledgment succeeds
+	}
 	return s.backlog(ctx, ns, req)
 }
 
 func (s *Service) backlog(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
+	if s.obstacles.Load() == nil { // a recovered node may not have applied the record of a loss yet
+		return nil, rpcerr.ErrStarting
+	}
 	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns))
 	if err != nil {
 		return nil, err
@@ -113,7 +121,11 @@ func (s *Service) complete(ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1
 		return nil, rpcerr.NoReplica(r.Number)
 	case s.cfg.Namespaces.Dropped(ns.GetId()): // and so would a dropped namespace
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "namespace %s was dropped", ns.GetName())
-	case b.Changes == 0:
+	}
+	b.OpenBytes = r.Usage(ns.GetId()).OpenBytes
+	b.WritersWaiting = s.cfg.Shards.WritersWaiting(ns.GetId())
+	b.Loss = lossOf(ns)
+	if b.Changes == 0 {
 		return b, nil
 	}
 	if _, err := s.origin(ns); err != nil {
@@ -121,7 +133,41 @@ func (s *Service) complete(ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1
 	} else if l := s.leaderOf(ns.GetId()); l != nil {
 		l.uploader.describe(b)
 	}
+	b.Blocked = needsOperator(b.Error) || (b.Error != nil && b.AgeMs >= blockedAge.Milliseconds())
 	return b, nil
+}
+
+// lossOf describes a namespace's possible loss, or returns nil.
+func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
+	if ns.GetPossibleLoss() == "" {
+		return nil
+	}
+	return rpcerr.Item(rpcerr.New(kvdv1.ErrorDetail_REASON_POSSIBLE_LOSS,
+		"namespace %s may have lost writes that origin %s did not have yet, in %s; check that the origin has the "+
+			"files that you need, and then run kvctl namespace acknowledge-loss %[1]s",
+		ns.GetName(), ns.GetOrigin(), ns.GetPossibleLoss()))
+}
+
+// Obstacle says why the uploads of a namespace whose queue this node leads were blocked a moment ago. It
+// returns "" if they were not. It is cheap enough for every write.
+func (s *Service) Obstacle(namespace uint32) string {
+	if obstacles := s.obstacles.Load(); obstacles != nil {
+		return (*obstacles)[namespace]
+	}
+	return ""
+}
+
+func (s *Service) noteObstacles() {
+	obstacles := map[uint32]string{}
+	for _, ns := range s.cfg.Namespaces.List() {
+		if r := s.localReplica(ns); r == nil || r.Usage(ns.GetId()).DirtyChanges == 0 {
+			continue
+		}
+		if b := s.LedBacklog(ns); b.GetBlocked() {
+			obstacles[ns.GetId()] = b.GetError().GetMessage()
+		}
+	}
+	s.obstacles.Store(&obstacles)
 }
 
 func (s *Service) ageMs(c *kvdv1.Change) int64 { return max(s.cfg.Clock.Now().UnixMilli()-c.UnixMs, 0) }

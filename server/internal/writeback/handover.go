@@ -29,8 +29,9 @@ func (s *Service) handOver(ctx context.Context) {
 		if r == nil || s.probe(ctx, ns) == nil {
 			continue
 		}
+		req := &kvdv1.ProbeOriginRequest{NamespaceId: ns.GetId()}
 		for _, voter := range r.Raft.Status().Conf.GetVoters() {
-			if voter == s.cfg.NodeID || s.probeAt(ctx, voter, ns) != nil {
+			if voter == s.cfg.NodeID || s.probeAt(ctx, voter, req) != nil {
 				continue
 			}
 			if err := r.Raft.TransferLeader(ctx, raft.NodeID(voter)); err == nil {
@@ -42,14 +43,14 @@ func (s *Service) handOver(ctx context.Context) {
 	}
 }
 
-func (s *Service) probeAt(ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo) error {
+func (s *Service) probeAt(ctx context.Context, node uint64, req *kvdv1.ProbeOriginRequest) error {
 	conn, err := s.cfg.Dial(raft.NodeID(node))
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	_, err = kvdv1.NewWriteBackClient(conn).Probe(ctx, &kvdv1.ProbeOriginRequest{NamespaceId: ns.GetId()})
+	_, err = kvdv1.NewWriteBackClient(conn).Probe(ctx, req)
 	return err
 }
 
@@ -58,6 +59,9 @@ func (s *Service) Probe(ctx context.Context, req *kvdv1.ProbeOriginRequest) (*kv
 	ns, err := s.cfg.Directory.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
+	}
+	if req.GetMarkOnly() {
+		return &kvdv1.ProbeOriginResponse{}, cache.ToStatus(s.checkMark(ctx, ns))
 	}
 	return &kvdv1.ProbeOriginResponse{}, cache.ToStatus(s.probe(ctx, ns))
 }

@@ -14,6 +14,10 @@ var (
 	replaced     = newDesc("kvd_writeback_replaced_objects_total", "Objects of other programs that were overwritten or deleted in the origin.")
 	blocked      = newDesc("kvd_writeback_blocked",
 		"1 while a write or delete fails in the origin, by reason: conflict, denied, full, unavailable or other.", "reason")
+
+	openBytes      = newDesc("kvd_writeback_open_bytes", "Room reserved by unfinished writes and multipart uploads.")
+	writersWaiting = newDesc("kvd_writeback_writers_waiting", "1 while writes wait at the dirty limit.")
+	possibleLoss   = newDesc("kvd_writeback_possible_loss", "1 until an operator acknowledges a possible loss.")
 )
 
 // Describe implements prometheus.Collector.
@@ -21,6 +25,9 @@ func (s *Service) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{dirtyBytes, dirtyChanges, dirtyLimit, oldestAge, replaced, blocked} {
 		ch <- d
 	}
+	ch <- openBytes
+	ch <- writersWaiting
+	ch <- possibleLoss
 }
 
 // Collect implements prometheus.Collector.
@@ -43,6 +50,13 @@ func (s *Service) Collect(ch chan<- prometheus.Metric) {
 		gauge(dirtyLimit, float64(b.LimitBytes))
 		gauge(oldestAge, float64(b.AgeMs)/1000)
 		ch <- prometheus.MustNewConstMetric(replaced, prometheus.CounterValue, float64(b.Replacements.GetObjects()), ns.GetName())
+		gauge(openBytes, float64(b.OpenBytes))
+		if b.WritersWaiting {
+			gauge(writersWaiting, 1)
+		}
+		if b.Loss != nil {
+			gauge(possibleLoss, 1)
+		}
 		if b.Error != nil {
 			gauge(blocked, 1, blockedReason(b.Error))
 		}

@@ -20,7 +20,8 @@
 //     for Config.RequestLifetime. Conditions alone would not stop it, because versions repeat.
 //  5. A multipart upload is logged before it gets parts, and has ended before its change leaves the queue.
 //  6. A record is removed only if reads that do not find it see the same state of the origin or a newer one.
-//  7. A node inspects and changes an origin only if it has just seen the namespace's mark there.
+//  7. A node inspects and changes an origin only if it has just seen the namespace's mark there, or has
+//     recreated it in a bucket where it saw it before (marks.go).
 package writeback
 
 import (
@@ -28,6 +29,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -64,6 +66,8 @@ type Shards interface {
 	ShardOf(key []byte) uint32
 	// Barrier returns the replica of a shard that this node leads, once it has every acknowledged write.
 	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
+	// WritersWaiting reports whether this node has just told a write to a namespace to wait for room.
+	WritersWaiting(namespace uint32) bool
 }
 
 // Cache gives access to origins. cache.Service implements it.
@@ -84,7 +88,9 @@ type Config struct {
 
 	Namespaces *meta.Namespaces
 	Directory  auth.Namespaces
-	Shards     Shards
+	// Latest returns the current record of a namespace, or the given one if the meta group is unavailable.
+	Latest func(context.Context, *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo
+	Shards Shards
 	// Replica returns this node's replica of a shard, or nil.
 	Replica  func(shard uint32) *replica.Replica
 	Catalogs *catalog.Store
@@ -94,6 +100,7 @@ type Config struct {
 	Dial  func(raft.NodeID) (grpc.ClientConnInterface, error)
 	// DiskAvailable returns how many more bytes this node can store.
 	DiskAvailable func() uint64
+	Sightings     origin.Sightings
 
 	Life    *lifecycle.State
 	Clock   clock.Clock
@@ -116,6 +123,9 @@ type Service struct {
 		leaders map[uint32]*leader
 		origins map[uint32]*origin.Origin
 	}
+	// obstacles has the result of Obstacle by namespace ID. It is nil until Run is called.
+	obstacles atomic.Pointer[map[uint32]string]
+
 	running sync.WaitGroup
 	// accepting is done once this node takes no more parts from others.
 	accepting     context.Context
@@ -144,6 +154,8 @@ func New(cfg Config) *Service {
 // Run works off the queues that this node leads until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	defer s.running.Wait()
+	s.noteObstacles()
+	s.running.Go(func() { s.watchMarks(ctx) })
 	s.running.Go(func() {
 		for syncutil.Sleep(ctx, diskInterval) {
 			s.makeRoom(ctx)
@@ -156,6 +168,8 @@ func (s *Service) Run(ctx context.Context) {
 	})
 	for syncutil.Sleep(ctx, electInterval) {
 		s.retireLeaders()
+		s.noteObstacles()
+		s.hurryForWriters()
 		for _, ns := range s.cfg.Namespaces.List() {
 			if r := s.localReplica(ns); r != nil && s.leaderOf(ns.GetId()) == nil {
 				s.lead(ctx, ns, r)
@@ -190,6 +204,15 @@ func (s *Service) retireLeaders() {
 		if s.cfg.Namespaces.Dropped(id) && s.mu.leaders[id] == nil {
 			o.Close()
 			delete(s.mu.origins, id)
+		}
+	}
+}
+
+// hurryForWriters uploads the deferred logs of the namespaces in which writers wait for room.
+func (s *Service) hurryForWriters() {
+	for _, ns := range s.cfg.Namespaces.List() {
+		if l := s.leaderOf(ns.GetId()); l != nil && s.cfg.Shards.WritersWaiting(ns.GetId()) {
+			l.uploader.hurry(l.replica.AppliedIndex())
 		}
 	}
 }
@@ -245,7 +268,7 @@ func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	if err != nil {
 		return nil, err
 	}
-	o.RequireMark(s.cfg.Cache.MarkID(ns))
+	o.RequireMark(s.cfg.Cache.MarkID(ns), s.cfg.Sightings)
 	s.mu.origins[ns.GetId()] = o
 	return o, nil
 }

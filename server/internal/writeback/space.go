@@ -40,7 +40,8 @@ func (l *leader) tidy(ctx context.Context) {
 		if ns == nil {
 			return
 		}
-		err := l.evict(ctx, meta.DirtyLimit(ns)-l.replica.Usage(ns.GetId()).DirtyBytes)
+		usage := l.replica.Usage(ns.GetId())
+		err := l.evict(ctx, meta.DirtyLimit(ns)-usage.DirtyBytes-usage.OpenBytes)
 		if err == nil && time.Since(pruned) >= pruneInterval {
 			pruned = time.Now()
 			last, err = l.pruneIfChanged(ctx, last)

@@ -20,6 +20,7 @@ const linger = time.Second
 // Flush waits until the origins have all writes that were acknowledged before the call, and passes
 // what it still waits for to progress, one call at a time. It returns the backlogs that are left
 // because ctx is done or because they need an operator. A backlog of unknown size has only an error.
+// It also returns an empty backlog for each other namespace with a possible loss.
 func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
 	var reporting sync.Mutex
 	report := func(b *kvdv1.Backlog) {
@@ -29,6 +30,9 @@ func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (lef
 	}
 	return s.collectBacklogs(func(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 		b := s.flush(ctx, ns, report)
+		if loss := lossOf(ns); loss != nil && b == nil {
+			b = &kvdv1.Backlog{Namespace: ns.GetName(), Loss: loss}
+		}
 		if len(s.cfg.Nodes()) > 1 {
 			syncutil.Sleep(ctx, linger)
 		}

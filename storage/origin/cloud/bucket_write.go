@@ -7,11 +7,12 @@ import (
 	"errors"
 	"strings"
 
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // writeIDKey is the name of the metadata entry that holds origin.Write.ID.
-const writeIDKey = "kvd-write"
+const writeIDKey = layout.WriteIDName
 
 // maxMetadataBytes is the limit of S3, less the entry for the write's ID.
 const maxMetadataBytes = 2048 - len(writeIDKey) - 128

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"net/url"
+	"os"
 	"path"
 	"regexp"
 	"slices"
@@ -37,17 +38,35 @@ func NewStore(name, rawURL string) (origin.Store, error) {
 	if err != nil {
 		return origin.Store{}, fmt.Errorf("store %s: %w", name, err)
 	}
-	return origin.Store{Name: name, Open: func(inside string) (origin.Driver, error) {
-		bucketName, prefix, _ := strings.Cut(path.Join(root, inside), "/")
-		if !validBucket.MatchString(bucketName) {
-			return nil, fmt.Errorf("the store has many buckets; name one, as in %s/BUCKET or %[1]s/BUCKET/PREFIX", name)
-		}
+	split := func(inside string) (bucketName, prefix string) {
+		bucketName, prefix, _ = strings.Cut(path.Join(root, inside), "/")
 		if prefix != "" {
 			prefix += "/"
 		}
-		return &bucket{api: open(bucketName), prefix: prefix}, nil
-	}}, nil
+		return bucketName, prefix
+	}
+	service := rawURL
+	for _, variable := range endpointVariables {
+		service += " " + os.Getenv(variable)
+	}
+	return origin.Store{
+		Name: name,
+		Open: func(inside string) (origin.Driver, error) {
+			bucketName, prefix := split(inside)
+			if !validBucket.MatchString(bucketName) {
+				return nil, fmt.Errorf("the store has many buckets; name one, as in %s/BUCKET or %[1]s/BUCKET/PREFIX", name)
+			}
+			return &bucket{api: open(bucketName), prefix: prefix}, nil
+		},
+		Locate: func(inside string) origin.Location {
+			bucketName, prefix := split(inside)
+			return origin.Location{Bucket: service + " " + bucketName, Prefix: prefix}
+		},
+	}, nil
 }
+
+// endpointVariables are the environment variables that can lead the same URL to another server.
+var endpointVariables = []string{"AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_PROFILE", "STORAGE_EMULATOR_HOST"}
 
 // validBucket excludes ARNs and anything else that could make a request go to another endpoint.
 var validBucket = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,254}$`)

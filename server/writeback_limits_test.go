@@ -1,0 +1,275 @@
+package server
+
+import (
+	"bytes"
+	"context"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/app/health"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// asBucket makes a store pass for a bucket with a prefix of 24 bytes.
+func asBucket(s *origin.Store) {
+	s.Locate = func(string) origin.Location {
+		return origin.Location{Bucket: "bucket", Prefix: strings.Repeat("p", 23) + "/"}
+	}
+}
+
+func (w *writableFixture) queueUsage() fsm.Usage {
+	shard := w.runs.ShardOf([]byte("k"))
+	node := w.nodes[w.leaderOf(shard)]
+	return node.replicas.Get(shard).Usage(node.namespaces.ByName("runs").GetId())
+}
+
+func (w *writableFixture) healthCodes() (codes []health.Code) {
+	report, err := w.admin.Report(w.ctx)
+	require.NoError(w.t, err)
+	for _, r := range health.Check(report, health.DefaultLimits).Reasons {
+		if r.Level == health.Degraded {
+			codes = append(codes, r.Code)
+		}
+	}
+	return codes
+}
+
+func TestWritesThatTheOriginWouldRejectAreRefused(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		w := newWritableFixture(t, 1, 0, asBucket)
+		id := w.nodes[0].namespaces.ByName("runs").GetId()
+		root := as(w.ctx, writableRoot)
+		uploads := kvdv1.NewUploadsClient(w.conns[0])
+		longest := strings.Repeat(strings.Repeat("d", 99)+"/", 9) + strings.Repeat("f", 100)
+		for _, key := range []string{strings.Repeat("k", 256), longest + "f"} {
+			_, err := w.runs.Create(w.ctx, []byte(key))
+			require.ErrorIs(t, err, client.ErrKeyTooLong)
+			// The nodes do not rely on the SDK.
+			stored := layout.WrittenKey(id, []byte(key))
+			_, err = kvdv1.NewKVClient(w.conns[0]).Put(root, &kvdv1.PutRequest{NamespaceId: id, Key: stored})
+			require.Equal(t, kvdv1.ErrorDetail_REASON_INVALID_KEY, rpcerr.ReasonOf(err))
+			_, err = uploads.Begin(root, &kvdv1.BeginUploadRequest{NamespaceId: id, Key: stored})
+			require.Equal(t, kvdv1.ErrorDetail_REASON_INVALID_KEY, rpcerr.ReasonOf(err))
+		}
+
+		unsendable := client.Metadata(map[string]string{"two words": "x"})
+		_, err := w.runs.Put(w.ctx, []byte("k"), nil, unsendable)
+		require.ErrorIs(t, err, client.ErrInvalid)
+		_, err = w.runs.CreateMultipart(w.ctx, []byte("k"), unsendable)
+		require.ErrorIs(t, err, client.ErrInvalid)
+
+		key := layout.WrittenKey(id, []byte("k"))
+		begun, err := uploads.Begin(root, &kvdv1.BeginUploadRequest{NamespaceId: id, Key: key})
+		require.NoError(t, err)
+		huge := layout.Manifest{
+			ID:        layout.ValueID(begun.GetId()),
+			ChunkSize: layout.ChunkSize,
+			Size:      layout.MaxWrittenSize + 1,
+		}
+		commit := &kvdv1.PutRequest{NamespaceId: id, Key: key, Value: huge.Encode(), Manifest: true}
+		_, err = kvdv1.NewKVClient(w.conns[0]).Put(root, commit)
+		require.Equal(t, kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE, rpcerr.ReasonOf(err))
+
+		// An object that the origin has can be deleted, even if kvd would not create its name.
+		w.remove(string(w.write(longest+"f", 1)))
+		w.store(longest, nil)
+		w.flush()
+		w.requireOrigin(map[string][]byte{longest: nil})
+	})
+}
+
+func TestDeletedMarkIsRecreatedInABucket(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		w := newWritableFixture(t, 3, 0, asBucket)
+		marks := filepath.Join(w.dir, origin.MarkDir)
+		// No node has uploaded anything, and none keeps its memory.
+		require.NoError(t, os.RemoveAll(marks))
+		for i := range w.nodes {
+			w.stopNode(i)
+		}
+		for i := range w.nodes {
+			require.NoError(t, w.start(i))
+		}
+		w.store("a", nil)
+		w.flush()
+
+		w.stopNode(w.leaderOf(w.runs.ShardOf([]byte("a"))))
+		require.NoError(t, os.RemoveAll(marks))
+		time.Sleep(10 * time.Second) // the nodes have just seen it
+		w.store("b", nil)
+		w.flush()
+		w.requireOrigin(map[string][]byte{"a": nil, "b": nil})
+		require.DirExists(t, marks)
+	})
+}
+
+func TestOpenUploadsAreBounded(t *testing.T) {
+	withWritable(t, 1, 1<<20, func(t *testing.T, w *writableFixture) {
+		const quota = 12 << 20
+		_, err := w.admin.UpdateNamespace(w.ctx, "runs", admin.NamespaceUpdate{StorageQuota: new(uint64(quota))})
+		require.NoError(t, err)
+		chunk := randomValue(layout.ChunkSize)
+		create := func(key string) *client.Writer {
+			writer, err := w.runs.Create(w.ctx, []byte(key))
+			require.NoError(t, err)
+			t.Cleanup(writer.Abort)
+			return writer
+		}
+
+		// Ranks that close only after a barrier get past the dirty limit together.
+		ranks := []*client.Writer{create("0"), create("1"), create("2")}
+		for range 3 {
+			for _, rank := range ranks {
+				_, err := rank.Write(chunk)
+				require.NoError(t, err)
+			}
+		}
+		require.GreaterOrEqual(t, w.queueUsage().OpenBytes, int64(6<<20))
+		for _, rank := range ranks {
+			require.NoError(t, rank.Close())
+		}
+		w.flush()
+
+		// Parts count until their upload ends.
+		multipart, err := w.runs.CreateMultipart(w.ctx, []byte("parts"))
+		require.NoError(t, err)
+		for _, number := range []int{1, 2, 2} {
+			_, err := multipart.PutPart(w.ctx, number, chunk)
+			require.NoError(t, err)
+		}
+		require.EqualValues(t, 2*len(chunk), w.queueUsage().OpenBytes)
+		require.NoError(t, multipart.Abort(w.ctx))
+		require.Zero(t, w.queueUsage().OpenBytes)
+
+		// Endless files fail, one after the other.
+		w.refusal.Store(&origin.ErrUnavailable)
+		errs := make([]error, 6)
+		var wg sync.WaitGroup
+		for i := range errs {
+			writer := create("endless")
+			wg.Go(func() {
+				for errs[i] == nil && writer.Size() <= quota {
+					_, errs[i] = writer.Write(chunk)
+					if open := w.queueUsage().OpenBytes; open > quota {
+						t.Errorf("open uploads have %d bytes", open)
+					}
+				}
+			})
+		}
+		wg.Wait()
+		for _, err := range errs {
+			require.ErrorIs(t, err, client.ErrQuotaExceeded)
+			require.ErrorContains(t, err, "--storage-quota")
+		}
+		require.Zero(t, w.queueUsage().OpenBytes)
+	})
+}
+
+func TestWritersDoNotWaitForDeferredLogs(t *testing.T) {
+	withWritable(t, 1, 1<<20, func(t *testing.T, w *writableFixture) {
+		w.store("log", []byte("first"), client.AsLog(true))
+		w.flush()
+		w.store("log", randomValue(2<<20), client.AsLog(true))
+		time.Sleep(time.Second)
+		require.True(t, w.info("log").Dirty)
+		brief, cancel := context.WithTimeout(w.ctx, 5*time.Second)
+		defer cancel()
+		_, err := w.runs.Put(brief, []byte("checkpoint"), nil)
+		require.NoError(t, err)
+	})
+}
+
+func TestBlockedWritersAreTold(t *testing.T) {
+	withWritable(t, 1, 1<<20, func(t *testing.T, w *writableFixture) {
+		var log bytes.Buffer
+		w.cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+		w.runs = w.dial("runs")
+		w.refusal.Store(&origin.ErrDenied)
+		w.store("a", nil)
+		require.Empty(t, log.String())
+		time.Sleep(time.Second)
+		w.store("b", nil)
+		w.store("c", randomValue(1<<20))
+		require.Equal(t, 1, strings.Count(log.String(), "not reaching the origin"))
+		require.Contains(t, log.String(), "access denied")
+		require.NotContains(t, w.healthCodes(), health.WritersWaiting)
+
+		_, err := w.runs.Put(w.ctx, []byte("d"), nil)
+		require.ErrorIs(t, err, client.ErrDirtyLimit)
+		require.ErrorContains(t, err, "access denied")
+		require.Equal(t, 1, strings.Count(log.String(), "waiting at the dirty limit"))
+		require.Equal(t, []health.Code{health.WritersWaiting, health.UploadBlocked}, w.healthCodes())
+
+		w.refusal.Store(nil)
+		time.Sleep(2 * time.Minute)
+		log.Reset()
+		w.store("d", nil)
+		require.Empty(t, log.String())
+		require.Empty(t, w.healthCodes())
+	})
+}
+
+func TestPossibleLossIsReportedUntilAcknowledged(t *testing.T) {
+	for _, nodes := range []int{1, 3} {
+		withWritable(t, nodes, 0, func(t *testing.T, w *writableFixture) {
+			w.refusal.Store(&origin.ErrUnavailable)
+			w.store("k", []byte("value"))
+			w.stop()
+			w.refusal.Store(nil)
+			survivor := w.cfgs[0].DataDir
+			w.cfgs[0].DataDir = t.TempDir()
+			_, err := Recover(w.ctx, []string{survivor}, w.cfgs[0].DataDir)
+			require.NoError(t, err)
+			w.mustStart(0)
+			w.cfg.Endpoints = []string{w.nodes[0].Address()}
+			w.runs = w.dial("runs")
+			require.NoError(t, w.admin.Close())
+			w.admin, err = admin.Dial(w.cfg) // the fixture closes it
+			require.NoError(t, err)
+			if nodes == 1 { // the only replica has everything
+				w.flush()
+				return
+			}
+
+			err = w.runs.Flush(w.ctx, nil, nil)
+			require.ErrorIs(t, err, client.ErrPossibleLoss)
+			require.ErrorContains(t, err, "kvctl namespace acknowledge-loss runs")
+			require.ErrorIs(t, w.runs.Flush(w.ctx, []byte("other/"), nil), client.ErrPossibleLoss)
+			require.Contains(t, w.healthCodes(), health.PossibleLoss)
+			left := w.nodes[0].Flush(w.ctx, func(*kvdv1.Backlog) {})
+			require.NotNil(t, left[0].GetLoss())
+			require.Empty(t, w.nodes[0].namespaces.ByName("data").GetPossibleLoss())
+
+			require.NoError(t, w.admin.AcknowledgeLoss(w.ctx, "runs"))
+			w.flush()
+			require.NotContains(t, w.healthCodes(), health.PossibleLoss)
+		})
+	}
+}
+
+func TestRestoreReportsAPossibleLoss(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		backup := &kvdv1.ImportClusterRequest{
+			Namespaces: []*kvdv1.NamespaceInfo{{Name: "restored", Origin: "writable", Writable: true}},
+		}
+		for range 2 { // a restore can be repeated
+			_, err := w.nodes[0].metaClient.Import(w.ctx, backup)
+			require.NoError(t, err)
+		}
+		require.ErrorIs(t, w.dial("restored").Flush(w.ctx, nil, nil), client.ErrPossibleLoss)
+		w.flush()
+	})
+}
