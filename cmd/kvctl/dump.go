@@ -64,6 +64,9 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 				return j.forEachKey(prefix, func(it client.Item) error {
 					found = true
 					name := string(it.Key[strings.LastIndex(prefix, "/")+1:])
+					if it.Size == 0 && strings.HasSuffix(string(it.Key), "/") {
+						return j.start(string(it.Key), 0, func() error { return d.makeDir(name) })
+					}
 					return j.start(string(it.Key), it.Size, func() error { return d.dump(it.Key, name) })
 				})
 			})
@@ -105,6 +108,14 @@ func dumpSource(ctx context.Context, c *client.Client, revision, prefix string) 
 type dumper struct {
 	*job
 	root *os.Root
+}
+
+// makeDir creates the directory that a marker stands for. The name is empty for the prefix's own marker.
+func (d *dumper) makeDir(name string) error {
+	if name != "" && !isSafePath(name) {
+		return errUnsafePath
+	}
+	return d.root.MkdirAll(path.Clean(name), 0o777)
 }
 
 func (d *dumper) dump(key []byte, name string) error {

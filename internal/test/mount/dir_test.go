@@ -5,6 +5,7 @@ package mount
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -16,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // describeTree returns the path and type of everything in dir, and the targets of links.
@@ -203,7 +205,11 @@ func TestEmptyDirectoriesOfAFileSystem(t *testing.T) {
 
 	shell(t, m.dir, "rmdir a/b/c d; rm e/file; rm -r f; touch f; mkdir g")
 	require.NoError(t, ns.Flush(t.Context(), nil, nil))
+	dumped := tempDir(t)
+	out, err := exec.Command(kvctlBin, ns.endpoints(), "-n", ns.name, "dump", "", dumped).CombinedOutput()
+	require.NoError(t, err, "%s", out)
 	shell(t, origin, "rm -r .kvd-*")
+	require.Equal(t, describeTree(t, origin), describeTree(t, dumped))
 	require.Equal(t, "a d\na/b d\ne d\nf f\ng d\n", describeTree(t, origin))
 }
 
@@ -237,6 +243,7 @@ func TestSaveAndReadBackDuringAnOutage(t *testing.T) {
 }
 
 func TestURLMountSavesDuringAnOutage(t *testing.T) {
+	testutil.Slow(t)
 	b := newBucket(t)
 	b.Put("ckpt/step-1/model", []byte("1"))
 	m := b.mount("", "--writable", "--write-back", "--timeout=15s")
