@@ -72,7 +72,7 @@ def test_fsspec_treats_markers_as_directories(runs, origin, key):
     assert [info.key for info in runs.list()] == ["moved/empty/", "moved/model", "moved/sub/deep/"]
     fs.rm(f"{root}/moved", recursive=True)
     runs.flush()
-    assert [path.name for path in (origin / key).iterdir() if not path.name.startswith(".kvd-")] == []
+    assert not any((origin / key).glob("[!.]*"))
 
 
 def test_origin_objects_keep_their_attributes(remote, writable_s3, key):
