@@ -259,7 +259,7 @@ RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION
 IMAGE  ?= kvd:$(VERSION)
 DOCKER ?= docker
 
-.PHONY: release image test-deploy
+.PHONY: release image test-deploy test-slurm
 release: | $(VENV)/uv ## build an archive, a .deb, a wheel and checksums in artifacts/release (needs the verbs headers)
 	@GO='$(GO)' rdma/verbs/ibv/probe.sh
 	@goreleaser=$$(internal/tools/conda-bin.sh goreleaser goreleaser=2) && \
@@ -273,3 +273,6 @@ image: ## build the container image and tag it IMAGE
 
 test-deploy: release ## run the package, image, chart and examples in containers (needs Debian and root)
 	@$(GOTEST) -tags deploy -count=1 -exec $(CURDIR)/internal/test/deploy/run.sh $(TEST_FLAGS) ./internal/test/deploy
+
+test-slurm: python-env-test ## run kvd.sbatch under real Slurm daemons, with preemptions (needs root, Slurm and munge)
+	@KVD_TEST_PYTHON=$(VENV)/python $(GOTEST) -tags slurm -count=1 $(TEST_FLAGS) ./internal/test/slurm

@@ -47,7 +47,7 @@ func startInBackground(ctx context.Context, logFile, dir string, out io.Writer) 
 	if err != nil {
 		return fmt.Errorf("start the background process: %w", err)
 	}
-	defer context.AfterFunc(ctx, func() { _ = cmd.Process.Signal(syscall.SIGTERM) })()
+	defer context.AfterFunc(ctx, func() { _ = cmd.Process.Signal(os.Interrupt) })()
 	report, _ := io.ReadAll(r) // a failure counts as no report
 	if string(report) == readyReport {
 		fmt.Fprintf(out, "mounted %s; process %d logs to %s\n", dir, cmd.Process.Pid, log.Name())

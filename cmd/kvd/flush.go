@@ -7,11 +7,9 @@ import (
 	"fmt"
 	"io"
 	"maps"
-	"os"
 	"os/signal"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -71,7 +69,7 @@ func untilSecondSignal(running context.Context) (context.Context, context.Cancel
 		if !syncutil.Sleep(ctx, echoTime) {
 			return
 		}
-		signaled, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
+		signaled, stop := signal.NotifyContext(ctx, stopSignals()...)
 		defer stop()
 		<-signaled.Done()
 		cancel(errInterrupted)

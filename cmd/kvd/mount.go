@@ -27,6 +27,7 @@ type mountSettings struct {
 	background   bool
 	logFile      string
 	stopTimeout  time.Duration
+	ignoreTerm   ignoreSIGTERM
 
 	cluster     client.Config
 	credentials cliflags.Credentials
@@ -67,6 +68,7 @@ once all are. umount does not wait for that, so run kvctl --mount DIRECTORY flus
 			if err := s.validate(cmd.Flags(), args[0]); err != nil {
 				return err
 			}
+			s.ignoreTerm.apply()
 			if mount.IsServing() {
 				return s.serve(cmd.Context(), args[0], args[1])
 			}
@@ -106,6 +108,7 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		fs.BoolVar(&s.background, "background", false, "return once the mount is ready, and serve it from a new process")
 		fs.StringVar(&s.logFile, "log-file", "", "file to which --background appends the log (default: a file in ~/.cache/kvd/mount)")
 		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "how long to wait for programs that use the mount when stopping")
+		s.ignoreTerm.define(fs)
 	})
 	cliflags.Group(fs, "Cluster", func() {
 		fs.StringSliceVar(&s.cluster.Endpoints, "endpoints", cliflags.Endpoints(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")

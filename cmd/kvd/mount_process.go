@@ -52,7 +52,7 @@ func hold(ctx context.Context, dir string, ready func()) error {
 	}
 	signals := make(chan os.Signal, 4)
 	notifyHangup(signals)
-	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
+	signal.Notify(signals, stopSignals()...)
 	log := mountLogger()
 	holder := mount.Holder{
 		Executable: self,

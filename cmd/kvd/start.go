@@ -59,6 +59,7 @@ type startSettings struct {
 	logFormat    string
 	stopTimeout  time.Duration
 	flushTimeout time.Duration
+	ignoreTerm   ignoreSIGTERM
 	chaos        chaosSettings
 }
 
@@ -70,6 +71,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.AdvertiseAddr, "advertise", "",
 			"HOST[:PORT] advertised to peers and clients (default: --listen)")
 		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "graceful shutdown timeout")
+		s.ignoreTerm.define(fs)
 	})
 	cliflags.Group(fs, "Cluster", func() {
 		fs.StringSliceVar(&s.Join, "join", nil,
@@ -210,6 +212,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if err != nil {
 		return err
 	}
+	s.ignoreTerm.apply()
 	log, err := s.logger()
 	if err != nil {
 		return err

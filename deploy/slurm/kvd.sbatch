@@ -1,108 +1,321 @@
 #!/bin/bash
-# Runs a command on every node of a job, with a private kvd cluster that caches a dataset:
+# Runs a command on every host of a job, with a private kvd cluster that caches a dataset:
 #
 #   sbatch --nodes 4 kvd.sbatch s3://my-bucket/imagenet python train.py
 #
 # The command finds the cluster through its environment and the dataset in the namespace "dataset".
-# With MOUNT=1, it also finds the dataset as files in $DATASET_DIR, which needs FUSE on the nodes.
-# With CHECKPOINTS=s3://my-bucket/runs, what it writes to the namespace "checkpoints" goes to that
-# origin, and the job ends only once it is there.
-# kvd and kvctl must be on PATH, and all nodes must share the working directory.
+# kvd and kvctl must be on PATH, and all hosts must share the working directory. The environment
+# may set:
+#
+#   CHECKPOINTS   a URL, to which the cluster uploads what is written to the namespace "checkpoints"
+#   FLUSH_WAIT    how long the job waits for those uploads after the command has ended (30m)
+#   MOUNT         1 to mount the namespaces on $DATASET_DIR and $CHECKPOINT_DIR, which needs FUSE
+#   CACHE_MEMORY  kvd's memory on each host (16GiB)
+#   CACHE_DIR     a directory on each host's own disk (/tmp)
+#   RESUME_JOB    the ID of a job that ended before its uploads, to take over its cluster
 #
 #SBATCH --job-name=kvd
 #SBATCH --ntasks-per-node=1
 #SBATCH --exclusive
+#SBATCH --open-mode=append
 set -euo pipefail
 
 if [ $# -lt 2 ]; then
 	echo "usage: sbatch kvd.sbatch ORIGIN_URL COMMAND..." >&2
 	exit 2
 fi
-origin=$1
+stores=(--store "dataset=$1")
 shift
-stores=(--store "dataset=$origin")
 if [ -n "${CHECKPOINTS:-}" ]; then
 	stores+=(--store "checkpoints=$CHECKPOINTS")
 fi
 
-# Set a memory budget, or kvd would size itself to the memory limit of the whole job.
-memory=${CACHE_MEMORY:-16GiB}
-# Use a local disk: it holds the part of the dataset that does not fit in memory.
-scratch=${CACHE_DIR:-/tmp}/kvd-$SLURM_JOB_ID
-
 mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
-seeds=("${hosts[@]:0:3}")
-endpoints=$(IFS=, && echo "${seeds[*]/%/:7400}")
+restarts=${SLURM_RESTART_COUNT:-0}
+owner=${RESUME_JOB:-$SLURM_JOB_ID}
+# Each host keeps its node's data and its mount points here.
+scratch=${CACHE_DIR:-/tmp}/kvd-$owner
+# Other users can reach the nodes, so each cluster has its own CA and token, which are kept here.
+state=$PWD/.kvd-$owner
+# This file exists while a cluster may have checkpoints that their origin lacks. It lists the
+# cluster's name, and then its hosts. A cluster that it does not name is never started again, so
+# old data cannot be uploaded over the checkpoints of a later run.
+record=$state/cluster
 
-# Other users can reach the nodes, so each job gets its own CA and token.
-certs=$(mktemp -d "$PWD/.kvd-$SLURM_JOB_ID.XXXXXX")
-trap 'rm -rf "$certs"' EXIT
-kvctl cert node --dir "$certs" "${hosts[@]}" >/dev/null
+say() { echo "kvd.sbatch: $*" >&2; }
+die() { say "$@" && exit 1; }
+commas() { (IFS=, && echo "$*"); }
 
-# --overlap shares the CPUs with the command. --propagate=NONE keeps the login node's memlock limit
-# from replacing that of the compute nodes.
-on_each_node=(srun --overlap --gres=none --propagate=NONE --ntasks="${#hosts[@]}" --ntasks-per-node=1)
-"${on_each_node[@]}" mkdir -m 700 "$scratch"
-"${on_each_node[@]}" --output='kvd-%j-%N.log' sh -c 'exec kvd start --advertise "$SLURMD_NODENAME" "$@"' sh \
-	--listen :7400 --join "$endpoints" --bootstrap-expect "${#seeds[@]}" --credentials "$certs/node" \
-	--data-dir "$scratch/data" --shm-dir "$scratch/shm" --memory "$memory" "${stores[@]}" &
-cluster=$!
+# These functions, up to $remote, run on each host.
 
-mounts=
-writable=
-cleanup() {
-	flushed=1
-	if [ -n "$mounts" ]; then
-		"${on_each_node[@]}" fusermount3 -u -z "$DATASET_DIR" || kill "$mounts" || true
-		wait "$mounts" || true
-	fi
-	# This also runs if the command has failed, when its last checkpoint matters most.
-	if [ -n "$writable" ] && ! kvctl -n checkpoints flush --wait "${FLUSH_WAIT:-30m}"; then
-		flushed=
-	fi
-	kill "$cluster" 2>/dev/null || true
-	wait "$cluster" || true
-	if [ -z "$flushed" ]; then
-		echo "some checkpoints did not reach their origin; the nodes' data is kept in $scratch on ${hosts[*]}, and their certificates in $certs" >&2
-		exit 1
-	fi
-	rm -rf "$certs"
-	"${on_each_node[@]}" rm -rf "$scratch"
+# serve runs kvd until it reads a line, which it leaves in $order. Slurm ends a job by sending SIGTERM
+# to all steps at once, but kvd must outlast the command. By then no further step can start, so the
+# order has to come through standard input.
+serve() {
+	trap '' TERM USR1 USR2
+	(trap - INT && exec kvd "$@" --ignore-sigterm </dev/null) &
+	local pid=$!
+	while kill -0 "$pid" 2>/dev/null; do
+		read -r -t 1 order
+		# A higher status means that the read timed out.
+		if (($? <= 128)); then
+			kill -INT "$pid"
+			break
+		fi
+	done
+	wait "$pid"
 }
-trap cleanup EXIT
 
-export KVD_ENDPOINTS=$endpoints KVD_CA=$certs/ca.crt KVD_TOKEN_FILE=$certs/root.token
-until kvctl namespace ls >/dev/null 2>&1; do
-	if ! kill -0 "$cluster" 2>/dev/null || ((SECONDS > 300)); then
-		echo "kvd failed to start; see kvd-$SLURM_JOB_ID-*.log" >&2
-		exit 1
+run_node() {
+	serve start --advertise "$SLURMD_NODENAME" "$@"
+	local status=$?
+	if [ -n "$order" ]; then
+		remove_mount_points
 	fi
-	sleep 1
-done
-kvctl namespace create dataset --origin dataset
-if [ -n "${CHECKPOINTS:-}" ]; then
-	kvctl namespace create checkpoints --origin checkpoints --writable
-	writable=1
-fi
+	if [ "$order" = delete ]; then
+		rm -rf "$scratch"/data-* "$scratch/shm"
+		rmdir "$scratch"
+	fi
+	return "$status"
+}
 
-if [ "${MOUNT:-0}" = 1 ]; then
-	export DATASET_DIR=$scratch/dataset
-	"${on_each_node[@]}" mkdir "$DATASET_DIR"
-	# Nothing refreshes this cluster, so all nodes get the same snapshot.
-	"${on_each_node[@]}" --kill-on-bad-exit --output='kvd-%j-%N-mount.log' kvd mount dataset "$DATASET_DIR" --snapshot &
-	mounts=$!
-	until "${on_each_node[@]}" mountpoint -q "$DATASET_DIR" 2>/dev/null; do
-		if ! kill -0 "$mounts" 2>/dev/null; then
-			echo "kvd failed to mount; see kvd-$SLURM_JOB_ID-*-mount.log" >&2
-			exit 1
+prepare_host() {
+	mkdir -p -m 700 "$scratch" || return
+	if [ ! -O "$scratch" ] || [ -L "$scratch" ]; then
+		echo "$scratch on $SLURMD_NODENAME belongs to another user; set CACHE_DIR" >&2
+		return 1
+	fi
+	remove_mount_points
+}
+
+# A recursive removal could reach the checkpoints through a mount, so this uses rmdir.
+remove_mount_points() {
+	for name in dataset checkpoints; do
+		fusermount3 -u -z "$scratch/$name"
+		rmdir "$scratch/$name" || true
+	done 2>/dev/null
+}
+
+remote="$(declare -p scratch && declare -f serve run_node prepare_host remove_mount_points)"$'\n"$@"'
+
+# on_members [SRUN_OPTION...] -- COMMAND... runs a program, or one of the functions above, on the hosts
+# of the cluster. --overlap shares the CPUs with the job's command. --propagate=NONE keeps the login
+# host's memlock limit from replacing that of the compute hosts.
+on_members() {
+	local options=()
+	while [ "$1" != -- ]; do
+		options+=("$1")
+		shift
+	done
+	shift
+	srun --overlap --gres=none --propagate=NONE --kill-on-bad-exit=0 --wait=0 \
+		--nodelist="$(commas "${members[@]}")" --nodes="${#members[@]}" --ntasks="${#members[@]}" \
+		--ntasks-per-node=1 "${options[@]}" bash -c "$remote" bash "$@"
+}
+
+# The process and the standard input of each step that runs in the background, by name.
+declare -A pids=() inputs=()
+
+# start_step NAME ARGUMENT... runs on_members in the background.
+start_step() {
+	local name=$1 input
+	shift
+	mkfifo "$state/input.$$"
+	exec {input}<>"$state/input.$$"
+	rm "$state/input.$$"
+	(
+		trap '' TERM USR1 USR2
+		on_members --job-name="kvd-$name" --output="kvd-%j-%N-$name.log" --open-mode=append "$@"
+	) <&"$input" &
+	pids[$name]=$!
+	inputs[$name]=$input
+}
+
+# stop_step NAME ORDER ends a step, if it was started.
+stop_step() {
+	if [ -n "${pids[$1]:-}" ]; then
+		echo "$2" >&"${inputs[$1]}"
+		despite_signals wait "${pids[$1]}" || true
+		unset "pids[$1]"
+	fi
+}
+
+# await_step NAME COMMAND... waits until the command succeeds.
+await_step() {
+	local name=$1 deadline=$((SECONDS + 300))
+	shift
+	until "$@" >/dev/null 2>&1; do
+		exit_if_signaled
+		if ! kill -0 "${pids[$name]}" 2>/dev/null || ((SECONDS > deadline)); then
+			die "kvd failed to start; see kvd-$SLURM_JOB_ID-*-$name.log"
 		fi
 		sleep 1
 	done
+}
+
+signals=0
+
+# forward passes a signal that was sent only to this script, as by sbatch --signal=B:USR1, to the job's
+# steps. Those of kvd ignore it. If the job is ending, the steps have already got their SIGTERM.
+forward() {
+	signals=$((signals + 1))
+	last_signal=$1
+	if [ "$(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%T)" = RUNNING ]; then
+		scancel --signal="$1" "$SLURM_JOB_ID" || true
+	fi
+}
+
+exit_if_signaled() {
+	if ((signals > 0)); then
+		exit $((128 + $(kill -l "$last_signal")))
+	fi
+}
+
+# despite_signals runs a command again if a signal has interrupted it.
+despite_signals() {
+	local before status
+	while true; do
+		before=$signals
+		status=0
+		"$@" || status=$?
+		if ((status == 0 || signals == before)); then
+			return "$status"
+		fi
+	done
+}
+
+# start_nodes [KVD_OPTION...] starts a node on each member.
+start_nodes() {
+	local seeds=("${members[@]:0:3}")
+	KVD_ENDPOINTS=$(commas "${seeds[@]/%/:7400}")
+	export KVD_ENDPOINTS KVD_CA=$state/$cluster/ca.crt KVD_TOKEN_FILE=$state/$cluster/root.token
+	# Without a memory budget, kvd would size itself to the memory limit of the whole job.
+	start_step node -- run_node --listen :7400 --join "$KVD_ENDPOINTS" --credentials "$state/$cluster/node" \
+		--data-dir "$scratch/data-$cluster" --shm-dir "$scratch/shm" --memory "${CACHE_MEMORY:-16GiB}" \
+		"${stores[@]}" "$@"
+	await_step node kvctl namespace ls
+}
+
+# flush waits for the uploads. Once they are done, the cluster is no longer needed.
+flush() {
+	say "waiting for the checkpoints to reach their origin"
+	despite_signals kvctl -n checkpoints flush --wait "${FLUSH_WAIT:-30m}" && rm "$record"
+}
+
+create_cluster() {
+	members=("${hosts[@]}")
+	cluster=$SLURM_JOB_ID.$restarts
+	[ -d "$state" ] || mkdir -m 700 "$state"
+	kvctl cert node --dir "$state/$cluster" "${members[@]}" >/dev/null
+	on_members -- prepare_host
+	start_nodes --bootstrap-expect $((${#members[@]} < 3 ? ${#members[@]} : 3))
+	kvctl namespace create dataset --origin dataset
+	if [ -n "${CHECKPOINTS:-}" ]; then
+		kvctl namespace create checkpoints --origin checkpoints --writable
+		# With a listing of the origin, the job can create and delete files while the origin is down.
+		local output
+		output=$(kvctl -n checkpoints refresh 2>&1) || die "$output"
+		printf '%s\n' "$cluster" "${members[@]}" >"$record.new"
+		mv "$record.new" "$record"
+	fi
+	# An earlier cluster is given up only now that the job can go on without it.
+	on_members -- find "$scratch" -mindepth 1 -maxdepth 1 -name 'data-*' ! -name "data-$cluster" -exec rm -rf {} +
+}
+
+# take_over deals with the cluster that an earlier run has left. It leaves it running if all of its
+# hosts, and no others, are in this job.
+take_over() {
+	local lines kept
+	mapfile -t lines <"$record"
+	cluster=${lines[0]}
+	local data=$scratch/data-$cluster
+	local earlier=("${lines[@]:1}")
+	members=("${hosts[@]}")
+	# shellcheck disable=SC2016 # expanded on each host
+	kept=$(on_members -- sh -c '[ ! -d "$0" ] || echo "$SLURMD_NODENAME"' "$data" | sort)
+	mapfile -t members < <(printf %s "$kept")
+	local missing=$((${#earlier[@]} - ${#members[@]}))
+
+	# Each value has three replicas, so the cluster is sure of a quorum only if it lacks at most one.
+	if ((missing > 1 || (missing == 1 && ${#members[@]} < 2))); then
+		local problem="the earlier run's data is in $data on ${earlier[*]}, but this job has ${#members[@]} of them"
+		if [ -n "${RESUME_JOB:-}" ] && ((restarts == 0)); then
+			die "$problem; submit it with --nodelist=$(commas "${earlier[@]}")"
+		fi
+		say "$problem; resuming from $CHECKPOINTS, which may lack the last checkpoints"
+		return
+	fi
+	on_members -- prepare_host
+	start_nodes
+	if ((missing == 0 && ${#members[@]} == ${#hosts[@]})); then
+		say "resuming with the earlier run's data"
+		return
+	fi
+	say "the hosts have changed; uploading the earlier run's data from ${members[*]}"
+	flush || exit 1
+	stop_step node keep
+}
+
+# mount_namespace NAME [KVD_OPTION...] mounts a namespace on all hosts.
+mount_namespace() {
+	on_members -- mkdir "$scratch/$1"
+	start_step "$1" --kill-on-bad-exit=1 -- serve mount "$1" "$scratch/$1" "${@:2}"
+	await_step "$1" on_members -- mountpoint -q "$scratch/$1"
+}
+
+# finish also runs if the command has failed or the job is ending, when its last checkpoint matters
+# most. Slurm kills everything after KillWait, so each step must leave what the next run needs.
+finish() {
+	local status=$?
+	stop_step checkpoints keep
+	if [ -n "${serving:-}" ] && [ -e "$record" ]; then
+		flush || true
+	fi
+	stop_step dataset keep
+	if [ ! -e "$record" ]; then
+		stop_step node delete
+		rm -rf "$state"
+		exit "$status"
+	fi
+	local lines
+	mapfile -t lines <"$record"
+	say "some checkpoints may not have reached their origin, so the data is kept in $scratch; to upload them," \
+		"submit this script again with RESUME_JOB=$owner and --nodelist=$(commas "${lines[@]:1}")"
+	stop_step node keep
+	exit $((status == 0 ? 1 : status))
+}
+
+if ((restarts == 0)) && [ -z "${RESUME_JOB:-}" ]; then
+	rm -rf "$state" # job IDs repeat eventually
+elif ((restarts == 0)) && [ ! -e "$record" ]; then
+	die "job $owner has left no data to resume: $record does not exist"
+fi
+if [ -e "$record" ] && [ -z "${CHECKPOINTS:-}" ]; then
+	die "set CHECKPOINTS as it was for job $owner"
+fi
+trap finish EXIT
+trap 'forward TERM' TERM
+trap 'forward USR1' USR1
+trap 'forward USR2' USR2
+
+if [ -e "$record" ]; then
+	take_over
+fi
+if [ -z "${pids[node]:-}" ]; then
+	create_cluster
+fi
+serving=1
+
+if [ "${MOUNT:-0}" = 1 ]; then
+	# Nothing refreshes the dataset, so all hosts get the same snapshot.
+	mount_namespace dataset --snapshot
+	export DATASET_DIR=$scratch/dataset
+	if [ -n "${CHECKPOINTS:-}" ]; then
+		mount_namespace checkpoints
+		export CHECKPOINT_DIR=$scratch/checkpoints
+	fi
 fi
 
-# At the time limit Slurm stops the nodes too. To flush first, submit with --signal=B:USR1@600, which
-# ends the command ten minutes earlier.
+exit_if_signaled
 srun --overlap --propagate=NONE "$@" &
-job=$!
-trap 'kill "$job"; wait "$job"' USR1
-wait "$job"
+despite_signals wait $!

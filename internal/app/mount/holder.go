@@ -154,7 +154,7 @@ func (h *Holder) supervise(ctx context.Context, executable string) (o outcome) {
 			silence++
 		case <-canceled:
 			canceled = nil
-			h.forward(cmd.Process, syscall.SIGTERM)
+			h.forward(cmd.Process, os.Interrupt) // it may ignore SIGTERM
 		case s := <-h.Signals:
 			if s != syscall.SIGHUP || o.ready { // a process that is starting is new enough
 				h.forward(cmd.Process, s)

@@ -3,7 +3,6 @@
 package deploy
 
 import (
-	"crypto/rand"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -13,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// rootCapabilities are what systemd and Slurm need to run services and jobs as other users.
+// rootCapabilities are what systemd needs to run services as other users.
 var rootCapabilities = strings.Fields(`CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_KILL CAP_SETGID CAP_SETPCAP
 	CAP_SETUID CAP_SYS_ADMIN CAP_SYS_CHROOT`)
 
@@ -80,32 +79,4 @@ func TestTutorial(t *testing.T) {
 		python /src/python/tools/tutorial.py --no-fuse`)
 	out, err := exec.Command(command[0], command[1:]...).CombinedOutput()
 	require.NoError(t, err, "%s", out)
-}
-
-func TestSlurm(t *testing.T) {
-	net, home, sample := newNetwork(t), t.TempDir(), rand.Text()
-	writeFile(t, home+"/dataset/sample", sample)
-	run(t, "mkdir", home+"/runs")
-	run(t, "cp", repo+"/deploy/slurm/kvd.sbatch", "testdata/slurm.conf", home)
-	run(t, "chown", "-R", "1000", home)
-	var hosts []*container
-	for _, name := range []string{"gpu1", "gpu2", "gpu3"} {
-		hosts = append(hosts, net.start(container{
-			image: "host", dnsName: name, entrypoint: []string{"sh", "-c", "slurmd -D & wait"},
-			env: []string{"SLURM_CONF=/home/slurm.conf"}, capabilities: rootCapabilities,
-			mounts: []mount{bind(home, "/home", false)},
-		}))
-	}
-	background(t, hosts[0].sh("slurmctld -D")...)
-	await(t, hosts[0].sh(`test "$(sinfo -h -r -t idle -o %D)" = 3`)...)
-
-	_, err := try(hosts[0].sh(`cd /home; CACHE_MEMORY=1GiB CHECKPOINTS=file:///home/runs setpriv --reuid=1000 --regid=1000 --clear-groups \
-		sbatch --wait --nodes 3 --output job.log kvd.sbatch file:///home/dataset \
-		sh -c 'kvctl -n dataset get sample && kvctl -n checkpoints put saved --file dataset/sample'`)...)
-	require.NoError(t, err, run(t, "sh", "-c", `tail "$0"/*.log || true`, home))
-	require.Equal(t, 3, strings.Count(run(t, "cat", home+"/job.log"), sample))
-	require.Equal(t, sample, run(t, "cat", home+"/runs/saved"))
-	for _, h := range hosts {
-		require.Empty(t, run(t, h.sh("find /home /tmp -type d -name '*kvd-*' -not -path '/home/runs/*'")...), "the job must clean up")
-	}
 }

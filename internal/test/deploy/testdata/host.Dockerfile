@@ -1,6 +1,6 @@
-# A Debian machine with systemd, Slurm and the kvd package.
+# A Debian machine with systemd and the kvd package.
 FROM localhost/base
-RUN apt-get update && apt-get install -y --no-install-recommends systemd slurmctld slurmd slurm-client \
+RUN apt-get update && apt-get install -y --no-install-recommends systemd \
     && useradd --uid 1000 trainer
 COPY *.deb /opt/kvd.deb
 RUN dpkg -i /opt/kvd.deb

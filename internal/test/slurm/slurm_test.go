@@ -1,0 +1,182 @@
+//go:build slurm
+
+package slurm
+
+import (
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/s3test"
+)
+
+// awaitRun waits until all ranks of testdata/job.sh have started a run, and checks what they read.
+func (j job) awaitRun(run int, checkpoint string) {
+	j.t.Helper()
+	for rank := range ranks {
+		j.awaitFile(fmt.Sprintf("started.%d.%d", run, rank))
+		require.Equal(j.t, checkpoint, j.read(fmt.Sprintf("resumed.%d.%d", run, rank)))
+	}
+}
+
+func (u *user) requireUploaded(checkpoint string) {
+	u.t.Helper()
+	for rank := range ranks {
+		require.Equal(u.t, checkpoint, u.uploaded(fmt.Sprint("rank-", rank)))
+	}
+}
+
+func TestJob(t *testing.T) {
+	u := newUser(t, nobody)
+	u.env = append(u.env, "MOUNT=1")
+	j := u.submit("gpu[1-3]", "sh", "-ec", `
+		cp "$DATASET_DIR/sample" "$CHECKPOINT_DIR/rank-$SLURM_PROCID"
+		kvctl -n dataset get sample
+		env -u KVD_TOKEN_FILE kvctl -n dataset get sample 2>&1 | grep -q "token is required"`)
+	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
+	require.Equal(t, ranks, strings.Count(j.output(), sample))
+	require.NotContains(t, j.output(), "error")
+	j.requireUploaded(sample)
+	require.Empty(t, j.leftovers())
+}
+
+func TestEndOfJob(t *testing.T) {
+	for name, test := range map[string]struct{ command, want string }{
+		"warning":    {"scancel --batch --signal=USR1 %s", "FAILED 7:0"},
+		"grace time": {"scancel --signal=TERM %s", "COMPLETED 0:0"},
+		"cancel":     {"scancel %s", "CANCELLED"},
+		"time limit": {"scontrol update job=%s EndTime=now+1", "TIMEOUT"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			j := newUser(t, nobody).submit("gpu[1-3]", "/run/job.sh")
+			j.awaitRun(0, "")
+			j.admin(strings.Fields(fmt.Sprintf(test.command, j.id))...)
+			require.Contains(t, j.awaitEnd(), test.want)
+			j.requireUploaded("run 0")
+			require.Empty(t, j.leftovers())
+		})
+	}
+}
+
+// preemptDuringOutage requeues a job whose checkpoint then cannot be uploaded within KillWait.
+func (j job) preemptDuringOutage() {
+	j.origin.SetFaults(paused)
+	j.requeue()
+}
+
+func TestRequeueOnTheSameHosts(t *testing.T) {
+	j := newUser(t, nobody).submit("gpu[1-3]", "/run/job.sh")
+	j.awaitRun(0, "")
+	j.preemptDuringOutage()
+	j.release("gpu[1-3]")
+	j.awaitRun(1, "run 0")
+	j.requireUploaded("")
+
+	j.origin.SetFaults(s3test.Faults{})
+	j.run("touch", "finish.1")
+	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
+	j.requireUploaded("run 0")
+	require.Empty(t, j.leftovers())
+}
+
+func TestRequeueWithOneNewHost(t *testing.T) {
+	j := newUser(t, nobody).submit("gpu[2-4]", "/run/job.sh")
+	j.awaitRun(0, "")
+	j.preemptDuringOutage()
+	j.origin.SetFaults(s3test.Faults{})
+	j.release("gpu[1-3]")
+	j.awaitRun(1, "run 0")
+	j.requireUploaded("run 0")
+
+	j.run("touch", "finish.1")
+	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
+	require.Equal(t, []string{"gpu4"}, j.leftovers())
+}
+
+// The job goes on from the bucket. Back on its first hosts, it must not revive their old checkpoint.
+func TestRequeueOnOtherHostsAndBack(t *testing.T) {
+	u := newUser(t, nobody)
+	for rank := range ranks {
+		u.checkpoints.Put(fmt.Sprint("rank-", rank), []byte("earlier"))
+	}
+	j := u.submit("gpu[1-3]", "/run/job.sh")
+	j.awaitRun(0, "earlier")
+	j.preemptDuringOutage()
+	j.origin.SetFaults(s3test.Faults{})
+	j.release("gpu[3-5]")
+	j.awaitRun(1, "earlier")
+	require.Contains(t, j.output(), "may lack the last checkpoints")
+
+	j.requeue()
+	j.requireUploaded("run 1")
+	j.release("gpu[1-3]")
+	j.awaitRun(2, "run 1")
+	j.run("touch", "finish.2")
+	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
+	j.requireUploaded("run 1")
+	require.Empty(t, j.leftovers())
+}
+
+func TestResumeJobThatFailedToUpload(t *testing.T) {
+	u := newUser(t, nobody)
+	u.env = append(u.env, "FLUSH_WAIT=1s", "KVD_FLUSH_TIMEOUT=1s")
+	failed := u.submit("gpu[1-3]", "/run/job.sh")
+	failed.awaitRun(0, "")
+	u.origin.SetFaults(paused)
+	u.run("scancel", "--batch", "--signal=TERM", failed.id)
+	require.Equal(t, "FAILED 1:0", failed.awaitEnd())
+	require.Contains(t, failed.output(), "RESUME_JOB="+failed.id+" and --nodelist=gpu1,gpu2,gpu3")
+
+	// A run on other hosts that cannot reach the bucket must not give up the data.
+	u.origin.SetFaults(s3test.Faults{Failure: s3test.Denied})
+	failed.requeue()
+	failed.release("gpu[3-5]")
+	require.Contains(t, failed.awaitEnd(), "FAILED")
+	require.Contains(t, failed.output(), "may lack the last checkpoints")
+
+	u.origin.SetFaults(s3test.Faults{})
+	u.env = append(u.env, "FLUSH_WAIT=2m", "RESUME_JOB="+failed.id)
+	require.Equal(t, "FAILED 1:0", u.submit("gpu[3-5]", "true").awaitEnd())
+	require.Equal(t, "COMPLETED 0:0", u.submit("gpu[1-3]", "true").awaitEnd())
+	u.requireUploaded("run 0")
+	require.Equal(t, []string{"gpu4", "gpu5"}, failed.leftovers())
+}
+
+// TestTrainer runs the Hugging Face Trainer with TensorBoard logging on a mount. The bucket stops
+// answering during the first run, and is still down when the second has resumed.
+func TestTrainer(t *testing.T) {
+	python := os.Getenv("KVD_TEST_PYTHON")
+	require.NotEmpty(t, python, "set KVD_TEST_PYTHON to a Python with transformers, or run make test-slurm")
+	u := newUser(t, 0) // other users may be unable to reach that Python
+	u.env = append(u.env, "MOUNT=1", "HF_HUB_OFFLINE=1", "OMP_NUM_THREADS=1", "KVD_ORIGIN_REQUEST_LIFETIME=10s")
+	j := u.submit("gpu[1-3]", python, "/run/trainer.py", "train")
+	j.awaitFile("step-4")
+	u.await("the first checkpoint", func() bool { return u.uploaded("run/checkpoint-3/trainer_state.json") != "" })
+	u.origin.SetFaults(s3test.Faults{Failure: s3test.Stall})
+	u.run("touch", "continue")
+	j.awaitFile("step-10")
+	j.requeue()
+
+	j.release("gpu[1-3]")
+	j.awaitFile("resumed.1")
+	u.await("the report", func() bool { return u.read("resumed.1") != "" })
+	require.Equal(t, "10", u.read("resumed.1"))
+	require.Empty(t, u.uploaded("run/checkpoint-10/trainer_state.json"))
+	u.origin.SetFaults(s3test.Faults{})
+	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
+	require.Empty(t, j.leftovers())
+
+	var checkpoints []string
+	for obj := range u.checkpoints.List("") {
+		if rest, ok := strings.CutPrefix(obj.Key, "run/checkpoint-"); ok {
+			step, _, _ := strings.Cut(rest, "/")
+			checkpoints = append(checkpoints, step)
+		}
+	}
+	require.Equal(t, []string{"12", "15"}, slices.Compact(checkpoints))
+	require.Equal(t, "COMPLETED 0:0", u.submit("gpu[3-5]", python, "/run/trainer.py", "verify").awaitEnd())
+}
