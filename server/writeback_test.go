@@ -459,6 +459,23 @@ func TestOrdinaryOutsideChangesNeedNoOperator(t *testing.T) {
 	})
 }
 
+func TestRefreshListsAnEmptyOrigin(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		_, err := w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		w.write("outside", 10)
+		_, err = w.runs.Stat(w.ctx, []byte("outside"))
+		require.ErrorIs(t, err, client.ErrNotFound, "the listing must answer, so that the origin may be down")
+
+		w.store("ours", nil)
+		w.flush()
+		require.Equal(t, []string{"ours"}, w.names(""))
+		_, err = w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		require.Equal(t, []string{"ours", "outside"}, w.names(""))
+	})
+}
+
 func TestSharedBytesAreDirtyOnce(t *testing.T) {
 	const size = 3 << 20
 	withWritable(t, 1, 2*size, func(t *testing.T, w *writableFixture) {

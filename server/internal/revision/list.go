@@ -146,7 +146,9 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 		return nil, nil, err
 	}
 	current := c.PartsOf(c.Current())
-	if listed.Objects == 0 && !p.indexes.view(current).Overlaps(string(job.Prefix)) {
+	// A writable origin usually starts empty, and knowing that lets clients work while it is down.
+	keepEmpty := job.Kind == kvdv1.Job_KIND_REFRESH && p.run.ns.GetWritable()
+	if listed.Objects == 0 && !keepEmpty && !p.indexes.view(current).Overlaps(string(job.Prefix)) {
 		return nil, nil, nil // the dataset may not have been uploaded yet
 	}
 	finished := &kvdv1.Listing{
