@@ -15,7 +15,7 @@ import (
 const (
 	// IdentityFile is the name of the file that stores the Identity.
 	IdentityFile   = "cluster.json"
-	identityFormat = 5
+	identityFormat = 6
 
 	// SpecFormat is the cluster spec format that this version supports.
 	SpecFormat = 1
