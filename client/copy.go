@@ -188,9 +188,10 @@ func (c *Client) describeSource(ctx context.Context, r *Reader, dst []byte) (inf
 	if r.object.Manifest.OriginKey == "" {
 		info, current, err = r.askOrigin(ctx)
 	}
-	// A copy onto itself would replace the object that its readers need.
-	possible := info.Size > 0 && !bytes.Equal(r.object.Key, dst) && !slices.Contains(archives, info.Headers[HeaderStorageClass])
-	return info, current && possible, err
+	ontoItself := bytes.Equal(r.object.Key, dst) // would replace the object that its readers need
+	isMarker := bytes.HasSuffix(dst, []byte("/"))
+	archived := slices.Contains(archives, info.Headers[HeaderStorageClass])
+	return info, current && !ontoItself && !isMarker && !archived, err
 }
 
 // putFromSource has the cluster store the value that r reads under dst, without its bytes.

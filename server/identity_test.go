@@ -97,6 +97,17 @@ func TestReaderFollowsARenamedObject(t *testing.T) {
 	})
 }
 
+func TestEmptyObjectKeepsItsETag(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		w.write("a", 0)
+		etag := w.info("a").ETag
+		w.rename("a", "b")
+		w.flush()
+		w.requireOrigin(map[string][]byte{"b": nil})
+		require.Equal(t, etag, w.info("b").ETag)
+	})
+}
+
 func TestSourceChangesBeforeTheCopy(t *testing.T) {
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
 		w.write("a", 10)
@@ -133,7 +144,7 @@ func TestCopiesInTheOriginMatchAModel(t *testing.T) {
 		const keys = 6
 		model := map[string][]byte{}
 		for i := range keys {
-			model[string(w.write(fmt.Sprint(i), 10+i))] = randomValue(10 + i)
+			model[string(w.write(fmt.Sprint(i), i))] = randomValue(i)
 		}
 		for step := range 150 {
 			from := fmt.Sprint(random.IntN(keys))

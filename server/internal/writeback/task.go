@@ -410,6 +410,9 @@ func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 }
 
 func (t *task) readValue(ctx context.Context) ([]byte, error) {
+	if t.change.Size == 0 { // the only size with which a stub is not copied
+		return nil, nil
+	}
 	if len(t.change.ValueId) == 0 {
 		data, err := t.queue.Data(t.change)
 		return data, err
