@@ -136,7 +136,7 @@ const (
 	LockResponse_OUTCOME_UNSPECIFIED LockResponse_Outcome = 0
 	LockResponse_OUTCOME_GRANTED     LockResponse_Outcome = 1
 	LockResponse_OUTCOME_REFUSED     LockResponse_Outcome = 2 // Another lease holds a key in the mode given by blocker.
-	LockResponse_OUTCOME_NO_LEASE    LockResponse_Outcome = 3 // The lease has ended, or belongs to another token.
+	LockResponse_OUTCOME_NO_LEASE    LockResponse_Outcome = 3 // The lease has ended.
 	LockResponse_OUTCOME_UNFENCED    LockResponse_Outcome = 4 // The client must first raise all shards' fences to the one given.
 	LockResponse_OUTCOME_SUPERSEDED  LockResponse_Outcome = 5 // An update with a higher sequence number has been applied.
 )
@@ -373,8 +373,7 @@ func (x *LockResponse) GetTtlMs() uint64 {
 type LockOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Request       *LockRequest           `protobuf:"bytes,1,opt,name=request,proto3" json:"request,omitempty"`
-	Owner         string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`                        // The caller's token ID.
-	OneShard      bool                   `protobuf:"varint,3,opt,name=one_shard,json=oneShard,proto3" json:"one_shard,omitempty"` // All writes to the namespace go to the lock shard.
+	OneShard      bool                   `protobuf:"varint,2,opt,name=one_shard,json=oneShard,proto3" json:"one_shard,omitempty"` // All writes to the namespace go to the lock shard.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -414,13 +413,6 @@ func (x *LockOp) GetRequest() *LockRequest {
 		return x.Request
 	}
 	return nil
-}
-
-func (x *LockOp) GetOwner() string {
-	if x != nil {
-		return x.Owner
-	}
-	return ""
 }
 
 func (x *LockOp) GetOneShard() bool {
@@ -475,16 +467,16 @@ func (x *ExpireLeasesOp) GetLeases() []*ExpireLeasesOp_Lease {
 	return nil
 }
 
-// LeaseRecord is the replicated state of a lease.
+// LeaseRecord is the replicated state of a lease. It is not tied to a token, which a client may
+// replace while it holds locks.
 type LeaseRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Owner         string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
-	Sequence      uint64                 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"` // Of the latest update.
-	Changed       uint64                 `protobuf:"varint,4,opt,name=changed,proto3" json:"changed,omitempty"`   // The index of the latest entry that opened, renewed or expired it.
-	Expired       bool                   `protobuf:"varint,5,opt,name=expired,proto3" json:"expired,omitempty"`
-	Locks         uint64                 `protobuf:"varint,6,opt,name=locks,proto3" json:"locks,omitempty"`       // The number of keys that it holds.
-	Releases      uint64                 `protobuf:"varint,7,opt,name=releases,proto3" json:"releases,omitempty"` // The number of its exclusive locks that have ended.
+	Sequence      uint64                 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"` // Of the latest update.
+	Changed       uint64                 `protobuf:"varint,3,opt,name=changed,proto3" json:"changed,omitempty"`   // The index of the latest entry that opened, renewed or expired it.
+	Expired       bool                   `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`
+	Locks         uint64                 `protobuf:"varint,5,opt,name=locks,proto3" json:"locks,omitempty"`       // The number of keys that it holds.
+	Releases      uint64                 `protobuf:"varint,6,opt,name=releases,proto3" json:"releases,omitempty"` // The number of its exclusive locks that have ended.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -524,13 +516,6 @@ func (x *LeaseRecord) GetNamespaceId() uint32 {
 		return x.NamespaceId
 	}
 	return 0
-}
-
-func (x *LeaseRecord) GetOwner() string {
-	if x != nil {
-		return x.Owner
-	}
-	return ""
 }
 
 func (x *LeaseRecord) GetSequence() uint64 {
@@ -770,24 +755,22 @@ const file_kvd_v1_lock_proto_rawDesc = "" +
 	"\x0fOUTCOME_REFUSED\x10\x02\x12\x14\n" +
 	"\x10OUTCOME_NO_LEASE\x10\x03\x12\x14\n" +
 	"\x10OUTCOME_UNFENCED\x10\x04\x12\x16\n" +
-	"\x12OUTCOME_SUPERSEDED\x10\x05\"j\n" +
+	"\x12OUTCOME_SUPERSEDED\x10\x05\"T\n" +
 	"\x06LockOp\x12-\n" +
-	"\arequest\x18\x01 \x01(\v2\x13.kvd.v1.LockRequestR\arequest\x12\x14\n" +
-	"\x05owner\x18\x02 \x01(\tR\x05owner\x12\x1b\n" +
-	"\tone_shard\x18\x03 \x01(\bR\boneShard\"y\n" +
+	"\arequest\x18\x01 \x01(\v2\x13.kvd.v1.LockRequestR\arequest\x12\x1b\n" +
+	"\tone_shard\x18\x02 \x01(\bR\boneShard\"y\n" +
 	"\x0eExpireLeasesOp\x124\n" +
 	"\x06leases\x18\x01 \x03(\v2\x1c.kvd.v1.ExpireLeasesOp.LeaseR\x06leases\x1a1\n" +
 	"\x05Lease\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
-	"\achanged\x18\x02 \x01(\x04R\achanged\"\xc8\x01\n" +
+	"\achanged\x18\x02 \x01(\x04R\achanged\"\xb2\x01\n" +
 	"\vLeaseRecord\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
-	"\x05owner\x18\x02 \x01(\tR\x05owner\x12\x1a\n" +
-	"\bsequence\x18\x03 \x01(\x04R\bsequence\x12\x18\n" +
-	"\achanged\x18\x04 \x01(\x04R\achanged\x12\x18\n" +
-	"\aexpired\x18\x05 \x01(\bR\aexpired\x12\x14\n" +
-	"\x05locks\x18\x06 \x01(\x04R\x05locks\x12\x1a\n" +
-	"\breleases\x18\a \x01(\x04R\breleases\"f\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1a\n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x18\n" +
+	"\achanged\x18\x03 \x01(\x04R\achanged\x12\x18\n" +
+	"\aexpired\x18\x04 \x01(\bR\aexpired\x12\x14\n" +
+	"\x05locks\x18\x05 \x01(\x04R\x05locks\x12\x1a\n" +
+	"\breleases\x18\x06 \x01(\x04R\breleases\"f\n" +
 	"\x0fLockStateRecord\x12\x14\n" +
 	"\x05fence\x18\x01 \x01(\x04R\x05fence\x12!\n" +
 	"\fcommon_fence\x18\x02 \x01(\x04R\vcommonFence\x12\x1a\n" +

@@ -206,7 +206,7 @@ func applyLock(b *engine.Batch, index uint64, op *kvdv1.LockOp) (*kvdv1.LockResp
 	return resp, editLocks(b, index, req.GetNamespaceId(), func(e *lockEditor) error {
 		switch req.GetAction() {
 		case kvdv1.LockRequest_ACTION_OPEN:
-			lease := &kvdv1.LeaseRecord{NamespaceId: e.namespace, Owner: op.GetOwner(), Changed: index}
+			lease := &kvdv1.LeaseRecord{NamespaceId: e.namespace, Changed: index}
 			return putRecord(b, auxLease, leaseKey(index), lease)
 		case kvdv1.LockRequest_ACTION_UPDATE:
 			return e.update(op, resp)
@@ -225,7 +225,7 @@ func (e *lockEditor) update(op *kvdv1.LockOp, resp *kvdv1.LockResponse) error {
 	switch {
 	case err != nil:
 		return err
-	case lease == nil || lease.NamespaceId != e.namespace || lease.Owner != op.GetOwner():
+	case lease == nil || lease.NamespaceId != e.namespace:
 		resp.Outcome = kvdv1.LockResponse_OUTCOME_NO_LEASE
 		return nil
 	case req.GetSequence() <= lease.Sequence:

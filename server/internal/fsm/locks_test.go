@@ -101,7 +101,7 @@ func TestLockUpdateIsIgnoredIfDelayedOrForeign(t *testing.T) {
 	a.op.Request.Sequence = 0
 	require.Equal(t, superseded, a.set("k", unlocked))
 	a.op.Request.Sequence = 2
-	a.op.Owner = "another token"
+	a.op.Request.NamespaceId = 2
 	require.Equal(t, noLease, a.set("k", unlocked))
 	require.Equal(t, refused, r.newLocker().set("k", shared))
 }

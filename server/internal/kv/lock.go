@@ -48,7 +48,7 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 	if req.GetAction() == kvdv1.LockRequest_ACTION_TEST {
 		return testLock(ctx, r, req)
 	}
-	op := &kvdv1.LockOp{Request: req, Owner: p.ID(), OneShard: ns.GetOrigin() != ""}
+	op := &kvdv1.LockOp{Request: req, OneShard: ns.GetOrigin() != ""}
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.LockFormat, Op: &kvdv1.Command_Lock{Lock: op}}
 	// Leases expire however little disk space is left, so they must be renewable too.
 	result, _, err := proposal.Submit(ctx, s.cfg.Life, shard, r.Raft, cmd)
