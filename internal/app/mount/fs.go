@@ -140,6 +140,12 @@ func (fs *fileSystem) prepareForOutage(n *inode) {
 
 // find returns what the cluster has under a name, or nil.
 func (fs *fileSystem) find(caller thread, key string) (*attr, error) {
+	if fs.retries.takeAbsent(caller, key) {
+		// A lock file may be created and removed all the time.
+		if r, err := fs.tree.open(key); err == nil {
+			fs.retries.put(caller, key, r)
+		}
+	}
 	if info, ok := fs.retries.peek(caller, key); ok {
 		return new(fileAttr(info)), nil
 	}

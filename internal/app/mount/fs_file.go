@@ -65,9 +65,7 @@ func (fs *fileSystem) revalidate(f *file, caller thread) error {
 	if f.adopt(r, started) || (r != nil && fs.follows && f.grow(r)) {
 		return nil
 	}
-	if r != nil {
-		fs.retries.put(caller, key, r)
-	}
+	fs.retries.put(caller, key, r)
 	return errLookUpAgain
 }
 
@@ -207,7 +205,8 @@ const retryTimeout = time.Second
 
 // A retryTable holds the version that an open found in place of the one that it asked for. The kernel
 // repeats the lookup and the open only once, so both must see that version, even if the key is being
-// overwritten continuously. It is safe for concurrent use.
+// overwritten continuously. If the open found nothing, the lookup chooses the version. It is safe for
+// concurrent use.
 type retryTable struct {
 	mu      sync.Mutex
 	readers map[retry]*client.Reader
@@ -218,7 +217,7 @@ type retry struct {
 	key    string
 }
 
-// put takes ownership of r.
+// put takes ownership of r, which is nil if the key was absent.
 func (t *retryTable) put(caller thread, key string, r *client.Reader) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -233,11 +232,26 @@ func (t *retryTable) put(caller thread, key string, r *client.Reader) {
 	time.AfterFunc(retryTimeout, func() {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		if t.readers[id] == r {
-			delete(t.readers, id)
+		if t.readers[id] != r {
+			return
+		}
+		delete(t.readers, id)
+		if r != nil {
 			_ = r.Close()
 		}
 	})
+}
+
+// takeAbsent removes a retry whose open found nothing, and reports whether there was one.
+func (t *retryTable) takeAbsent(caller thread, key string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	id := retry{caller, key}
+	if r, ok := t.readers[id]; !ok || r != nil {
+		return false
+	}
+	delete(t.readers, id)
+	return true
 }
 
 func (t *retryTable) peek(caller thread, key string) (client.Info, bool) {

@@ -61,7 +61,11 @@ func (fs *fileSystem) GetLk(_ <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) f
 		found.end = lastByte
 		found.mode, err = fs.tree.client.ConflictingLock(ctx, []byte(want.key), want.mode)
 	}
-	types := [...]uint32{client.Unlocked: syscall.F_UNLCK, client.Shared: syscall.F_RDLCK, client.Exclusive: syscall.F_WRLCK}
+	types := [...]uint32{
+		client.Unlocked:  syscall.F_UNLCK,
+		client.Shared:    syscall.F_RDLCK,
+		client.Exclusive: syscall.F_WRLCK,
+	}
 	out.Lk = fuse.FileLock{Start: found.start, End: found.end, Typ: types[found.mode], Pid: found.pid}
 	return fs.status("test a lock", want.node, err)
 }

@@ -153,6 +153,53 @@ func increment(f *os.File) error {
 	return err
 }
 
+// TestLockFilesThatAreRemoved uses the protocol of some versions of Python's filelock.
+func TestLockFilesThatAreRemoved(t *testing.T) {
+	const rounds = 25
+	ns := ownCluster(t, 1).namespace(t, kindsOfNamespace["cache"])
+	ns.put("counter", "0")
+	a, b := ns.mount(), ns.mount()
+	try := func(m *mounted) (got bool, err error) {
+		f, err := os.OpenFile(m.path("lock"), os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o644)
+		if err != nil {
+			return false, err
+		}
+		defer func() { err = errors.Join(err, f.Close()) }()
+		if err := flock(f, unix.LOCK_EX|unix.LOCK_NB); errors.Is(err, unix.EAGAIN) {
+			return false, nil
+		} else if err != nil {
+			return false, err
+		}
+		var stat unix.Stat_t
+		if err := unix.Fstat(int(f.Fd()), &stat); err != nil || stat.Nlink == 0 {
+			return false, err
+		}
+		counter, err := os.OpenFile(m.path("counter"), os.O_RDWR, 0)
+		if err != nil {
+			return false, err
+		}
+		return true, errors.Join(increment(counter), counter.Close(), os.Remove(f.Name()), flock(f, unix.LOCK_UN))
+	}
+	var g errgroup.Group
+	for _, m := range []*mounted{a, a, b, b} {
+		g.Go(func() error {
+			for done := 0; done < rounds; {
+				got, err := try(m)
+				if err != nil {
+					return err
+				}
+				if got {
+					done++
+				}
+			}
+			return nil
+		})
+	}
+	require.NoError(t, g.Wait())
+	require.Equal(t, fmt.Sprint(4*rounds), ns.stored("counter"))
+	require.NoError(t, ns.Flush(t.Context(), nil, nil))
+}
+
 func TestLockShowsWhatThePreviousHolderWrote(t *testing.T) {
 	ns := newNamespace(t)
 	a, b := ns.mount("--ttl=1h"), ns.mount("--ttl=1h")
@@ -302,7 +349,8 @@ func runOnTwoHosts(t *testing.T, program string) {
 	testutil.Slow(t)
 	ns := ownCluster(t, 1).namespace(t, kindsOfNamespace["cache"])
 	python := cmp.Or(os.Getenv("KVD_PYTHON"), "../../../python/.venv/bin/python")
-	out, err := exec.Command(python, "testdata/hosts.py", program, tempDir(t), ns.mount().dir, ns.mount().dir).CombinedOutput()
+	cmd := exec.Command(python, "testdata/hosts.py", program, tempDir(t), ns.mount().dir, ns.mount().dir)
+	out, err := cmd.CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	require.NoError(t, ns.Flush(t.Context(), nil, nil))
 }

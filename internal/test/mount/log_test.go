@@ -118,7 +118,8 @@ func TestReaderOfALogAfterARestart(t *testing.T) {
 	require.Equal(t, "1", readRest(t, busy))
 	m.crash()
 	idle.await(t, "1")
-	require.NoError(t, unix.Statx(int(idle.Fd()), "", unix.AT_EMPTY_PATH|unix.AT_STATX_FORCE_SYNC, unix.STATX_SIZE, &unix.Statx_t{}))
+	const uncached = unix.AT_EMPTY_PATH | unix.AT_STATX_FORCE_SYNC
+	require.NoError(t, unix.Statx(int(idle.Fd()), "", uncached, unix.STATX_SIZE, &unix.Statx_t{}))
 	ns.put("idle", "12")
 	ns.put("busy", "12")
 	idle.await(t, "12")
