@@ -131,6 +131,7 @@ func (fs *fileSystem) inherit(session *Session) error {
 	fs.handles.last = baseID
 	fs.dirs.last = baseID
 	fs.baseID = baseID
+	fs.inodes.get(rootID).number = session.state.rootNumber
 	fs.locks.holders = newHolderTable(session.state.lockHolders[:])
 	if fs.locks.holders.anyOrphaned() {
 		fs.cfg.Logger.Warn("lost the locks that programs held; changes fail until they release them")

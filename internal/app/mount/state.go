@@ -2,6 +2,7 @@ package mount
 
 import (
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"unsafe"
 
@@ -30,6 +31,9 @@ type stateHeader struct {
 	format     uint64
 	generation uint64 // the number of serving processes so far
 	slots      uint64 // the number of slots that have ever been used
+	// rootNumber is random, and all inode numbers derive from it. Equal files on two mounts thus have
+	// different numbers, which process.hasWritable relies on.
+	rootNumber uint64
 
 	init     [256]byte // the kernel's INIT request, which it sends only once
 	revision [256]byte
@@ -72,6 +76,9 @@ func openState(file *os.File) (*state, error) {
 			s.format, stateFormat)
 	}
 	s.format = stateFormat
+	if s.generation == 0 {
+		s.rootNumber = rand.Uint64() >> 1
+	}
 	s.generation++
 	return s, nil
 }

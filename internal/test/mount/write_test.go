@@ -7,6 +7,7 @@ import (
 	"io"
 	"math/rand/v2"
 	"os"
+	"os/exec"
 	"strings"
 	"syscall"
 	"testing"
@@ -67,6 +68,21 @@ func TestCommitsAtCloseOfAnotherHandle(t *testing.T) {
 	unused := write()
 	ns.put("f", "replaced")
 	require.ErrorIs(t, unused.Close(), syscall.ESTALE)
+}
+
+func TestCommitsWhileAnEqualFileIsOpenOnAnotherMount(t *testing.T) {
+	ours, theirs := newNamespace(t), newNamespace(t)
+	ours.put("f", "old")
+	theirs.put("f", "old")
+	theirs.mount().create("f", "unfinished")
+	f := ours.mount().create("f", "new")
+	// This keeps the release, which would commit too, from following the close.
+	child := exec.Command("sleep", "infinity")
+	child.ExtraFiles = []*os.File{f}
+	require.NoError(t, child.Start())
+	defer func() { _ = child.Process.Kill() }()
+	require.NoError(t, f.Close())
+	require.Equal(t, "new", ours.stored("f"))
 }
 
 func TestTruncateByPath(t *testing.T) {
