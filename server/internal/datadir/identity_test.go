@@ -55,7 +55,7 @@ func TestLoadIdentityRejectsBadFile(t *testing.T) {
 		"truncated":      {string(good[:len(good)/2]), path, true},
 		"edited spec":    {edit(`"shards": 2`, `"shards": 3`), path, true},
 		"edited flag":    {edit(`"opened": false`, `"opened": true`), path, true},
-		"damaged format": {edit(`"format": 5`, `"format": 6`), path, true},
+		"damaged format": {edit(`"format": 6`, `"format": 7`), path, true},
 		"older format":   {`{"format": 2}`, "format 2", false},
 		"newer format":   {`{"format": 6, "node_id": "one", "spec": []}`, "format 6", false},
 	} {
