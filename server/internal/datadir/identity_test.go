@@ -57,7 +57,7 @@ func TestLoadIdentityRejectsBadFile(t *testing.T) {
 		"edited flag":    {edit(`"opened": false`, `"opened": true`), path, true},
 		"damaged format": {edit(`"format": 6`, `"format": 7`), path, true},
 		"older format":   {`{"format": 2}`, "format 2", false},
-		"newer format":   {`{"format": 6, "node_id": "one", "spec": []}`, "format 6", false},
+		"newer format":   {`{"format": 7, "node_id": "one", "spec": []}`, "format 7", false},
 	} {
 		require.NoError(t, os.WriteFile(path, []byte(tc.content), 0o600))
 		_, err := d.LoadIdentity()
