@@ -312,7 +312,11 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	// If the key is in the arena, that copy is current and is much cheaper to look up than the one
 	// in the engine. Skip this shortcut when tests inject the EngineAhead bug, which leaves the
 	// arena stale and is meant to affect only readers.
-	if sp := s.Space(op.GetNamespaceId()); sp != nil && !chaos.Broken(chaos.EngineAhead) {
+	//
+	// If the put conflicts, later entries of the batch see the assumed value, which lacks the time and
+	// the digest. Those of a written key are stored again when it is evicted.
+	mayAssume := !layout.IsWrittenKey(op.GetKey()) && !chaos.Broken(chaos.EngineAhead)
+	if sp := s.Space(op.GetNamespaceId()); sp != nil && mayAssume {
 		if h, ok := sp.Header(op.GetKey()); ok && h.AttributesLen == 0 {
 			b.Assume(op.GetNamespaceId(), op.GetKey(), engine.Value{Version: h.Version, Expiry: h.Expiry, Flags: h.Flags}, h.ValueLen)
 		}

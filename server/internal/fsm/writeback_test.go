@@ -184,6 +184,27 @@ func TestOnlyCleanValuesAreEvictedOrForgotten(t *testing.T) {
 	require.Nil(t, r.originState("k"))
 }
 
+// Each replica chooses by itself which entries to apply in one batch.
+func TestEvictionDoesNotDependOnBatches(t *testing.T) {
+	apart := newFixture(t, defaultWriterLimits, 8<<20)
+	together := newFixture(t, defaultWriterLimits, 8<<20)
+	var version uint64
+	for _, r := range []*fixture{apart, together} {
+		version = r.putWritten("k", "abc", func(op *kvdv1.PutOp) { op.ModifiedUnixMs = 5 }).Version
+		r.step(kvdv1.WriteBackOp_ACTION_FINISH, version, "v1")
+	}
+	create := &kvdv1.PutOp{NamespaceId: 1, Key: written("k"), Precondition: &kvdv1.Precondition{IfAbsent: true}}
+	step := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_EVICT, Index: version}
+	op := &kvdv1.WriteBackOp{NamespaceId: 1, Term: 1, Steps: []*kvdv1.WriteBackOp_Step{step}}
+	conflict := command(t, version+2, putCommand(0, create))
+	evict := command(t, version+3, &kvdv1.Command{Op: &kvdv1.Command_WriteBack{WriteBack: op}})
+
+	apart.apply(conflict)
+	apart.apply(evict)
+	together.apply(conflict, evict)
+	require.Equal(t, apart.items(), together.items())
+}
+
 func TestCopyNamesItsSourceOnlyIfEqual(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	from := func(op *kvdv1.PutOp) { op.SourceKey = written("tmp") }
