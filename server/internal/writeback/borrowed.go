@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -49,4 +51,50 @@ func (t *task) relay(ctx context.Context, source origin.Object, copyErr error) (
 		return nil, err
 	}
 	return t.origin.RelayParts(ctx, t.upload, source)
+}
+
+// checkCopies returns a status error if discarding c would lose the value of another key. A copy of c
+// borrows the same object, and only c keeps the queued changes of its source from replacing that.
+func (u *uploader) checkCopies(ctx context.Context, c *kvdv1.Change) error {
+	dependent, err := u.dependentCopy(c)
+	if dependent == nil {
+		return err
+	}
+	sourceChanges, err := u.queue.ChangesOf(c.SourceKey)
+	if len(sourceChanges) == 0 {
+		return err
+	}
+	m, err := layout.DecodeManifest(c.Stub)
+	if err != nil {
+		return err
+	}
+	current, _, err := inspect(ctx, u.origin, m.OriginKey)
+	if err == nil && string(current.Version) != m.OriginVersion {
+		return nil // the copy is lost already
+	}
+	return rpcerr.Invalid("discarding %q would also lose %q, a copy of it that the origin has yet to make; "+
+		"download that if you need it, and first run kvctl -n %s resolve %[2]q --discard",
+		layout.WrittenName(c.Key), layout.WrittenName(dependent.Key), u.name)
+}
+
+// dependentCopy returns a queued copy of c, or nil. It ignores the keys that have a change before c, so
+// that two keys never wait for each other to be discarded.
+func (u *uploader) dependentCopy(c *kvdv1.Change) (*kvdv1.Change, error) {
+	for _, index := range c.Copies {
+		other, err := u.queue.Change(index)
+		if err != nil {
+			return nil, err
+		}
+		if other == nil {
+			continue
+		}
+		changes, err := u.queue.ChangesOf(other.Key)
+		if err != nil {
+			return nil, err
+		}
+		if len(changes) > 0 && changes[0].Index > c.Index {
+			return other, nil
+		}
+	}
+	return nil, nil
 }

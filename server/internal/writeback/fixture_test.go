@@ -167,6 +167,19 @@ func (w *world) putLarge(name, contents, source string, edits ...edit) (version 
 	return w.applyPut(op, edits)
 }
 
+// renameInOrigin renames a value that only the origin has.
+func (w *world) renameInOrigin(from, to string) {
+	v, stored, err := w.shard.Store.Get(1, written(from))
+	require.NoError(w.t, err)
+	source := &kvdv1.Source{Version: v.Version, OriginVersion: []byte(w.contents()[from]), Size: largeSize}
+	if !stored {
+		m := layout.CacheScope{Seed: 1, Namespace: 1}.Manifest([]byte(from), w.contents()[from], largeSize)
+		source.Version = m.ID.ObjectVersion()
+	}
+	w.applyPut(&kvdv1.PutOp{NamespaceId: 1, Key: written(to), SourceKey: written(from), Source: source}, nil)
+	w.delete(from)
+}
+
 func (w *world) delete(name string) (version uint64) {
 	op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written(name), Precondition: &kvdv1.Precondition{UnwrittenVersion: w.seen(name)}}
 	version = w.apply(&kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}}).Version

@@ -252,6 +252,11 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	// An origin that is down, or that rejects the key, must not keep the queue blocked.
 	asking, cancel := context.WithTimeout(ctx, discardTimeout)
 	defer cancel()
+	for _, c := range changes {
+		if err := u.checkCopies(asking, c); err != nil {
+			return err
+		}
+	}
 	name := string(layout.WrittenName(key))
 	if id := changes[0].UploadId; id != "" {
 		if err := u.origin.Abort(asking, origin.Upload{Key: name, ID: id}); err != nil {

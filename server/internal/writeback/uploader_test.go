@@ -278,6 +278,46 @@ func TestDiscard(t *testing.T) {
 	}
 }
 
+func TestDiscardLosesNoOtherKey(t *testing.T) {
+	for name, test := range map[string]struct {
+		chain       []string // each is renamed to the next
+		replaced    bool     // another program replaces the first meanwhile
+		discardable []bool   // for each try, in the order b, c, b
+	}{
+		"chain":       {chain: []string{"a", "b", "c"}, discardable: []bool{false, true, true}},
+		"cycle":       {chain: []string{"a", "b", "c", "b"}, discardable: []bool{false, true, true}},
+		"source lost": {chain: []string{"a", "b", "c"}, replaced: true, discardable: []bool{true, true, true}},
+	} {
+		inWorld(t, func(w *world) {
+			w.outside("a", "data")
+			w.setFault(func(op, key string) error {
+				if op == "change" && key == "b" {
+					return origin.ErrInvalidKey
+				}
+				return nil
+			})
+			for i, to := range test.chain[1:] {
+				w.renameInOrigin(test.chain[i], to)
+			}
+			if test.replaced {
+				w.outside("a", "theirs")
+			}
+			w.elect()
+			w.settle()
+			for i, key := range []string{"b", "c", "b"} {
+				err := w.uploader.discard(w.t.Context(), written(key))
+				if test.discardable[i] {
+					require.NoError(w.t, err, name)
+					continue
+				}
+				require.ErrorContains(w.t, err, `resolve "c" --discard`, name)
+				w.settle()
+				require.Equal(w.t, map[string]string{"a": "data"}, w.contents(), name)
+			}
+		})
+	}
+}
+
 func TestPrunedWriteIsNoOutsideChange(t *testing.T) {
 	inWorld(t, func(w *world) {
 		version := w.put("k", "first")
