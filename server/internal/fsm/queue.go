@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -168,11 +169,19 @@ func (q Queue) Change(index uint64) (*kvdv1.Change, error) {
 	return loadChange(q.shard.Store, auxChange, q.namespace, index)
 }
 
-// ChangesOf returns the queued changes of a written key, oldest first.
-func (q Queue) ChangesOf(key []byte) ([]*kvdv1.Change, error) {
-	return changesOf(q.shard.Store, q.namespace, key)
+// ChangesOf returns the queued changes of a written key, oldest first. It reads the whole queue, so that
+// an operator can also reach those whose links a recovery has lost.
+func (q Queue) ChangesOf(key []byte) (changes []*kvdv1.Change, err error) {
+	err = q.Scan(0, func(c *kvdv1.Change) bool {
+		if bytes.Equal(c.Key, key) {
+			changes = append(changes, c)
+		}
+		return true
+	})
+	return changes, err
 }
 
+// changesOf is like Queue.ChangesOf, but follows the links.
 func changesOf(r stateReader, namespace uint32, key []byte) (changes []*kvdv1.Change, err error) {
 	ends, err := loadKeyChanges(r, key)
 	if err != nil {

@@ -215,6 +215,22 @@ func TestCopyNamesItsSourceOnlyIfEqual(t *testing.T) {
 	require.Zero(t, r.queued()[2].SourceIndex)
 }
 
+func TestChangesWithoutLinksCanBeDiscarded(t *testing.T) {
+	r := newFixture(t, defaultWriterLimits, 8<<20)
+	r.putWritten("k", "x")
+	r.deleteWritten("k", 0)
+	b := r.shard.Store.NewBatch()
+	require.NoError(t, b.DeleteAux(auxKeyChanges, written("k")))
+	require.NoError(t, b.Commit())
+
+	changes, err := r.shard.Queue(1).ChangesOf(written("k"))
+	require.NoError(t, err)
+	for _, c := range changes {
+		r.step(kvdv1.WriteBackOp_ACTION_DISCARD, c.Index, "theirs")
+	}
+	require.Empty(t, r.queued())
+}
+
 func TestPurgeEmptiesTheQueue(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	r.step(kvdv1.WriteBackOp_ACTION_FINISH, r.putWritten("clean", "x").Version, "v")
