@@ -202,7 +202,8 @@ func (t *task) write() origin.Write {
 }
 
 func (t *task) multipart() bool {
-	return t.change.Size > origin.PartSize(t.change.Size) || t.change.SourceIndex != 0 && t.change.Size > 0
+	isCopy := t.change.SourceIndex != 0 && t.change.Size > 0
+	return isCopy || t.change.Size > origin.PartSize(t.change.Size)
 }
 
 // stage gives the origin all parts of a value that needs a multipart upload.
