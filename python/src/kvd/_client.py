@@ -511,6 +511,7 @@ class Client:
 
         Raises:
             OriginConflictError, OriginDeniedError, OriginFullError: An operator has to act.
+            PossibleLossError: A recovery or restore may have lost writes.
         """
         args = {} if timeout is None else {"wait": encode_duration("timeout", timeout)}
         for _, trailer in self._pool.stream(Op.FLUSH, [encode_key(prefix)], args, Scope()):
