@@ -118,6 +118,9 @@ func (fs heir) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uin
 
 func (fs heir) reopen(n *inode, in *fuse.WriteIn) {
 	h := newHandle(fs.files.acquire(n), in.Flags, thread(in.Pid))
+	if h.log {
+		h.file.resumeLog()
+	}
 	if !fs.handles.addMissing(in.Fh, func() *handle { return h }) {
 		fs.release(h)
 	}

@@ -67,6 +67,27 @@ func (f *file) append(p []byte) (oldSize int64, err error) {
 	return n.size, nil
 }
 
+// resumeLog moves the inode past what other hosts have appended, for a writer that has opened it
+// through an earlier serving process. The version to compare with is gone, so any that is not
+// shorter counts as a continuation. After a failure, append returns the error.
+func (f *file) resumeLog() {
+	f.moving.Lock()
+	defer f.moving.Unlock()
+	r, err := f.tree.open(f.inodes.key(f.node))
+	if err != nil {
+		return
+	}
+	allowed := func() bool {
+		n := f.inodes.snapshot(f.node)
+		untouched := f.err == nil && f.base == nil && !f.dirtyLocked()
+		continued := tagOf(r.Info().ETag) != n.tag && r.Size() >= n.size
+		return untouched && continued && !n.unlinked
+	}
+	if !f.moveTo(r, 0, allowed) {
+		_ = r.Close()
+	}
+}
+
 // beginTailLocked starts an empty tail, which takes the place of any blank draft.
 func (f *file) beginTailLocked() {
 	f.tail = &tail{losses: f.tree.client.LockState().Losses}

@@ -129,6 +129,24 @@ func TestReaderOfALogAfterARestart(t *testing.T) {
 	})
 }
 
+func TestWriterOfASharedLogAfterARestart(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	shared := m.open("shared", appendFlags)
+	truncated := m.open("truncated", appendFlags)
+	writeString(t, shared, "1")
+	writeString(t, truncated, "1")
+	m.reload()
+	ns.put("shared", "12")
+	ns.put("truncated", "")
+	writeString(t, shared, "3")
+	require.NoError(t, shared.Close())
+	require.Equal(t, "123", ns.stored("shared"))
+	require.Equal(t, "123", readFile(t, m.path("shared")))
+	_, err := truncated.WriteString("2")
+	require.ErrorIs(t, err, syscall.ESTALE)
+}
+
 func TestHostsAppendToOneFile(t *testing.T) {
 	const lines = 300
 	ns := ownCluster(t, 1).namespace(t, kindsOfNamespace["cache"])
