@@ -170,6 +170,7 @@ func (f *file) resolveTailLocked() error {
 func (f *file) commitTailLocked(unixMS int64) error {
 	key := f.inodes.key(f.node)
 	var written client.Info
+	var refusedAsNew bool
 	for delay := time.Millisecond; ; delay = min(2*delay, maxAppendDelay) {
 		var err error
 		written, err = f.tryTailLocked(key, unixMS)
@@ -177,9 +178,13 @@ func (f *file) commitTailLocked(unixMS int64) error {
 			break
 		}
 		// A mount that writes through has discarded the change that the origin refused.
-		if !errors.Is(err, client.ErrConflict) && !errors.Is(err, client.ErrOriginConflict) {
+		refused := errors.Is(err, client.ErrOriginConflict)
+		// If no rival's object turns up, the origin objects to the name itself.
+		hopeless := refused && refusedAsNew && f.base == nil
+		if hopeless || (!refused && !errors.Is(err, client.ErrConflict)) {
 			return f.discardLocked(err)
 		}
+		refusedAsNew = refused && f.base == nil
 		time.Sleep(rand.N(delay))
 	}
 	// Another host may already have appended again.

@@ -199,3 +199,12 @@ func TestURLMountAppendsAfterOtherHosts(t *testing.T) {
 	require.NoError(t, log.Close())
 	require.Equal(t, "123", b.objects()["log"])
 }
+
+func TestURLMountFailsALogWhoseNameIsRefused(t *testing.T) {
+	origin := tempDir(t)
+	m := start(t, tempDir(t), nil, "file://"+origin, "--writable", "--memory=512MiB", "--cache-dir", tempDir(t))
+	log := m.open("log", appendFlags)
+	writeFile(t, origin+"/log/taken", "")
+	_, err := log.WriteString("line")
+	require.ErrorIs(t, errors.Join(err, log.Close()), syscall.ESTALE)
+}
