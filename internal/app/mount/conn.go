@@ -431,6 +431,11 @@ func (c *conn) changing() bool {
 	return false
 }
 
+// awaitsLock reports whether a program is waiting for a file lock.
+func (c *conn) awaitsLock() bool {
+	return slices.ContainsFunc(c.waiting(), func(r call) bool { return r.header.Opcode == opSetLockWait })
+}
+
 // leave leaves all requests that are not answered yet to the next process. Errors that this process
 // causes by shutting down then reach no program.
 func (c *conn) leave() {

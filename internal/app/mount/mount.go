@@ -240,7 +240,8 @@ func (m *Mount) Quiesce(ctx context.Context) bool {
 
 // save commits the logs, and reports whether a restart would now lose nothing.
 func (m *Mount) save() bool {
-	if len(m.beingWritten()) > 0 {
+	// A call that waits for a lock may never drain, and each attempt holds back all others.
+	if len(m.beingWritten()) > 0 || m.conn.awaitsLock() {
 		return false
 	}
 	_ = m.commitLogs() // a writer learns of a failure from its next call
@@ -262,7 +263,7 @@ func (m *Mount) drain(ctx context.Context) bool {
 // beingWritten returns the keys of the files whose writers or locks would fail after a restart.
 func (m *Mount) beingWritten() (keys []string) {
 	for _, h := range m.fs.handles.all() {
-		if h.writable && (!h.appending || m.fs.inodes.snapshot(h.file.node).unlinked) {
+		if h.writable && (!h.log || m.fs.inodes.snapshot(h.file.node).unlinked) {
 			keys = append(keys, m.fs.inodes.key(h.file.node))
 		}
 	}

@@ -147,6 +147,20 @@ func TestWriterOfASharedLogAfterARestart(t *testing.T) {
 	require.ErrorIs(t, err, syscall.ESTALE)
 }
 
+func TestRestartDoesNotCommitAnImmutableLog(t *testing.T) {
+	ns := sharedCluster(t).namespace(t, admin.NamespaceSpec{Immutable: true})
+	m := ns.mount()
+	log := m.open("log", appendFlags)
+	writeString(t, log, "1")
+	old := m.server()
+	require.NoError(t, m.cmd.Process.Signal(syscall.SIGHUP))
+	m.awaitLog("postponing the restart")
+	writeString(t, log, "2")
+	require.NoError(t, log.Close())
+	m.awaitServerAfter(old)
+	require.Equal(t, "12", ns.stored("log"))
+}
+
 func TestHostsAppendToOneFile(t *testing.T) {
 	const lines = 300
 	ns := ownCluster(t, 1).namespace(t, kindsOfNamespace["cache"])
