@@ -77,10 +77,13 @@ func changesFiles(request []byte) bool {
 }
 
 // repeatable reports whether a request that a killed process had started can be started again.
-func repeatable(opcode uint32) bool {
+func repeatable(request []byte) bool {
+	opcode := view[fuse.InHeader](request).Opcode
 	switch opcode {
-	case opInit, opOpen, opWrite, opFlush, opFsync, opRelease, opReleaseDir, opSetLock, opSetLockWait:
+	case opInit, opOpen, opFlush, opFsync, opRelease, opReleaseDir, opSetLock, opSetLockWait:
 		return true
+	case opWrite:
+		return view[fuse.WriteIn](request).Flags&syscall.O_APPEND == 0 // a log may have the bytes already
 	}
 	return onlyReads(opcode)
 }
@@ -303,7 +306,7 @@ func (c *conn) answer(r *call) {
 		c.end(r)
 		return
 	}
-	if r.slot.started != 0 && !repeatable(r.header.Opcode) {
+	if r.slot.started != 0 && !repeatable(r.slot.buffer()) {
 		// The kernel looks the path up again, and repeats the call if it still makes sense.
 		c.fail(r.header.Unique, syscall.ESTALE)
 		c.end(r)
