@@ -127,7 +127,6 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 	if err != nil {
 		return nil, fmt.Errorf("open the cache in %s: %w", cfg.DataDir, err)
 	}
-	memory.WatchHeap(ctx, heapLimit, n.ShedLoad)
 
 	n.client = client.Config{Endpoints: []string{n.Address()}, Dialer: address.Dial, Namespace: address.Namespace}
 	err = n.createNamespace(ctx, url, e.acceptsWrites())
@@ -140,6 +139,8 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 	if err != nil {
 		return nil, errors.Join(err, n.stop(s.stopTimeout))
 	}
+	// This retains the node, so it must follow the steps that a restarted process may repeat.
+	memory.WatchHeap(ctx, heapLimit, n.ShedLoad)
 	if n.web != nil {
 		n.web.SetNode(n.Node)
 		n.RecordActivity()
