@@ -203,14 +203,14 @@ func TestEmptyDirectoriesOfAFileSystem(t *testing.T) {
 	m := ns.mount()
 	require.Equal(t, "a d\na/b d\na/b/c d\nd d\ne d\ne/file f\nf d\nf/file f\n", describeTree(t, m.dir))
 
-	shell(t, m.dir, "rmdir a/b/c d; rm e/file; rm -r f; touch f; mkdir g")
+	shell(t, m.dir, "rmdir a/b/c; mv d moved; rm e/file; rm -r f; touch f; mkdir g")
 	require.NoError(t, ns.Flush(t.Context(), nil, nil))
 	dumped := tempDir(t)
 	out, err := exec.Command(kvctlBin, ns.endpoints(), "-n", ns.name, "dump", "", dumped).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	shell(t, origin, "rm -r .kvd-*")
 	require.Equal(t, describeTree(t, origin), describeTree(t, dumped))
-	require.Equal(t, "a d\na/b d\ne d\nf f\ng d\n", describeTree(t, origin))
+	require.Equal(t, "a d\na/b d\ne d\nf f\ng d\nmoved d\n", describeTree(t, origin))
 }
 
 func TestSaveAndReadBackDuringAnOutage(t *testing.T) {
