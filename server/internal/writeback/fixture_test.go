@@ -169,6 +169,11 @@ func (w *world) putLarge(name, contents, source string, edits ...edit) (version 
 
 // renameInOrigin renames a value that only the origin has.
 func (w *world) renameInOrigin(from, to string) {
+	w.copyInOrigin(from, to)
+	w.delete(from)
+}
+
+func (w *world) copyInOrigin(from, to string) (version uint64) {
 	v, stored, err := w.shard.Store.Get(1, written(from))
 	require.NoError(w.t, err)
 	source := &kvdv1.Source{Version: v.Version, OriginVersion: []byte(w.contents()[from]), Size: largeSize}
@@ -176,8 +181,7 @@ func (w *world) renameInOrigin(from, to string) {
 		m := layout.CacheScope{Seed: 1, Namespace: 1}.Manifest([]byte(from), w.contents()[from], largeSize)
 		source.Version = m.ID.ObjectVersion()
 	}
-	w.applyPut(&kvdv1.PutOp{NamespaceId: 1, Key: written(to), SourceKey: written(from), Source: source}, nil)
-	w.delete(from)
+	return w.applyPut(&kvdv1.PutOp{NamespaceId: 1, Key: written(to), SourceKey: written(from), Source: source}, nil)
 }
 
 func (w *world) delete(name string) (version uint64) {

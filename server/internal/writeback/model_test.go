@@ -14,13 +14,14 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // TestModel runs a job that rotates checkpoints beside its logs, while the origin fails, other programs
 // change it, and leaders crash. The origin must get what one slow direct writer would send.
 func TestModel(t *testing.T) {
-	runs := 300
+	runs := 200
 	if testing.Short() {
 		runs = 20
 	}
@@ -79,8 +80,10 @@ func (m *model) run() {
 		switch n := m.random.IntN(100); {
 		case n < 15:
 			m.checkpoint()
-		case n < 70:
+		case n < 50:
 			m.other()
+		case n < 70:
+			m.rearrange()
 		case n < 78:
 			m.interfere()
 		case n < 82:
@@ -219,6 +222,41 @@ func (m *model) other() {
 	default:
 		m.rename(key, pick("a", "b", "c"))
 	}
+}
+
+// rearrange copies and renames large files, which are evicted as soon as they are clean. A copy of one
+// then depends on its source in the origin.
+func (m *model) rearrange() {
+	keys := []string{"p", "q", "r"}
+	for range 3 {
+		m.random.Shuffle(len(keys), func(i, j int) { keys[i], keys[j] = keys[j], keys[i] })
+		from := keys[0]
+		to := keys[1]
+		if m.files[from] == "" || m.random.IntN(8) == 0 {
+			m.set(from, fmt.Sprint("large ", m.random.IntN(3)))
+			continue
+		}
+		if m.evict(from) {
+			m.record(commit{key: to, contents: m.files[from]}, func() uint64 { return m.copyInOrigin(from, to) })
+		} else {
+			m.write(commit{key: to, contents: m.files[from]}, from)
+		}
+		if m.random.IntN(2) == 0 {
+			m.remove(from)
+		}
+	}
+}
+
+// evict evicts a key's value if it is clean, and reports whether only the origin has it now.
+func (m *model) evict(key string) bool {
+	v, _, err := m.shard.Store.Get(1, written(key))
+	require.NoError(m.t, err)
+	step := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_EVICT, Index: v.Version}
+	op := &kvdv1.WriteBackOp{NamespaceId: 1, Term: m.term, Steps: []*kvdv1.WriteBackOp_Step{step}}
+	m.apply(&kvdv1.Command{Op: &kvdv1.Command_WriteBack{WriteBack: op}})
+	v, _, err = m.shard.Store.Get(1, written(key))
+	require.NoError(m.t, err)
+	return fsm.IsPlaceholder(v)
 }
 
 // interfere has another program replace or delete an object that the cluster has written.
