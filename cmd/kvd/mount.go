@@ -180,7 +180,6 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	cfg.StagingBytes = int64(min(s.stagingBytes, math.MaxInt64))
 	cfg.Source, _, _ = strings.Cut(source, "?")
 	cfg.Snapshot = s.snapshot
-	cfg.Timeout = cmp.Or(cfg.Timeout, mount.NoTimeout)
 
 	var dial client.Config
 	var nodeFailed <-chan error

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,8 +20,8 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-// "kvd mount" is two processes. The one that the user starts holds the mount, and runs the same command
-// again to serve it.
+// "kvd mount" is two processes. The one that the user starts holds the mount, and runs the same
+// command again to serve it.
 
 const (
 	// reconnectInterval is the time between a restarted process's attempts to reach its source.
@@ -86,8 +87,9 @@ type servingProcess struct {
 func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 	p := &servingProcess{log: mountLogger(), stopTimeout: s.stopTimeout, hangup: make(chan os.Signal, 1)}
 	notifyHangup(p.hangup)
+	s.fs.Timeout = cmp.Or(s.fs.Timeout, mount.NoTimeout)
 	var err error
-	p.session, err = mount.InheritSession(p.log)
+	p.session, err = mount.InheritSession(s.fs.Timeout, p.log)
 	if err != nil {
 		return err
 	}
@@ -146,7 +148,9 @@ func (p *servingProcess) keptRevision(point mount.Point, cfg mount.Config) strin
 	return p.session.Revision()
 }
 
-func (p *servingProcess) reopenRevision(ctx context.Context, c *client.Client, id string, point mount.Point) (*client.Client, error) {
+func (p *servingProcess) reopenRevision(
+	ctx context.Context, c *client.Client, id string, point mount.Point,
+) (*client.Client, error) {
 	view, err := openRevision(ctx, c, id)
 	if err != nil {
 		return nil, fmt.Errorf("keep the revision of the mount: %w; to start afresh, unmount %s", err, point)
@@ -163,8 +167,11 @@ func openRevision(ctx context.Context, c *client.Client, name string) (*client.C
 	return c.At(ctx, name)
 }
 
-// serve answers requests until ctx is done, the mount is unmounted, or another process should take over.
-func (p *servingProcess) serve(ctx context.Context, point mount.Point, cfg mount.Config, nodeFailed <-chan error) error {
+// serve answers requests until ctx is done, the mount is unmounted, or another process should take
+// over.
+func (p *servingProcess) serve(
+	ctx context.Context, point mount.Point, cfg mount.Config, nodeFailed <-chan error,
+) error {
 	m, err := mount.Start(p.session, point, cfg)
 	if err != nil {
 		return err
@@ -174,7 +181,8 @@ func (p *servingProcess) serve(ctx context.Context, point mount.Point, cfg mount
 	if p.session.Resumed() {
 		event = "resumed"
 	}
-	p.log.Info(event, "source", cfg.Source, "path", point, "revision", cfg.Client.Revision(), "serving_pid", os.Getpid())
+	p.log.Info(event, "source", cfg.Source, "path", point, "revision", cfg.Client.Revision(),
+		"serving_pid", os.Getpid())
 
 	serving, stopServing := context.WithCancel(ctx)
 	defer stopServing()

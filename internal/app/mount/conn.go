@@ -55,7 +55,8 @@ const (
 	opStatx       = 52
 )
 
-// onlyReads reports whether a request changes nothing, so that a process may exit in the middle of it.
+// onlyReads reports whether a request changes nothing, so that a process may exit in the middle of
+// it.
 func onlyReads(opcode uint32) bool {
 	switch opcode {
 	case opLookup, opGetAttr, opReadLink, opRead, opStatFS, opGetXAttr, opListXAttr, opOpenDir, opFsyncDir,
@@ -100,7 +101,8 @@ func hasCaller(opcode uint32) bool {
 const (
 	// patience is the age from which a request's caller is checked for a fatal signal.
 	patience = time.Second
-	// blindPatience is the age from which any signal ends the wait of a caller that is hidden in /proc.
+	// blindPatience is the age from which any signal ends the wait of a caller that is hidden in
+	// /proc.
 	blindPatience = 5 * time.Second
 
 	outHeaderSize = int(unsafe.Sizeof(fuse.OutHeader{}))
@@ -126,8 +128,9 @@ type call struct {
 
 // A conn exchanges requests and replies with the kernel. It is safe for concurrent use.
 //
-// The kernel copies each request straight into a slot of the state file, where it stays until it has
-// been answered. A new process thus finds the requests that its predecessor left, on any kernel.
+// The kernel copies each request straight into a slot of the state file, where it stays until it
+// has been answered. A new process thus finds the requests that its predecessor left, on any
+// kernel.
 type conn struct {
 	state      *state
 	log        *slog.Logger
@@ -226,7 +229,8 @@ func (c *conn) joinReaders() bool {
 func (c *conn) read() *call {
 	r := c.takeFree()
 	for {
-		// This also makes the page resident. The kernel fails a request if it is killed while it faults.
+		// This also makes the page resident. The kernel fails a request if it is killed while it
+		// faults.
 		*r.slot = slot{}
 		_, err := unix.Read(c.device, r.slot.buffer())
 		switch {
@@ -379,12 +383,13 @@ func (c *conn) waiting() (calls []call) {
 	return calls
 }
 
-// releaseDying ends the wait of callers that have received a fatal signal. Their requests run on, so
-// no code that waits for the cluster or for a lock needs to know.
+// endWaits ends the wait of callers that have received a fatal signal. Their requests run on, so no
+// code that waits for the cluster or for a lock needs to know. It also fails the requests that have
+// been held back for longer than timeout.
 //
 // INTERRUPT requests cannot do this job. The kernel sends only one for a call, and does so for any
 // signal, but programs such as os.walk would take EINTR to mean that a file is missing.
-func (c *conn) releaseDying() {
+func (c *conn) endWaits(timeout time.Duration) {
 	for _, r := range c.waiting() {
 		age := time.Since(r.arrived)
 		if age < patience {
@@ -392,8 +397,11 @@ func (c *conn) releaseDying() {
 		}
 		caller := thread(r.header.Pid)
 		hidden := caller.process() == unknownProcess
-		if caller.dying() || (hidden && r.interrupted && age >= blindPatience) {
+		switch {
+		case caller.dying(), hidden && r.interrupted && age >= blindPatience:
 			c.abandon(r.header.Unique, syscall.EINTR)
+		case !r.running && age >= timeout:
+			c.abandon(r.header.Unique, syscall.EIO)
 		}
 	}
 }

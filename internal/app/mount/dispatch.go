@@ -39,7 +39,8 @@ func protocolOptions(cfg Config) *fuse.MountOptions {
 		ExplicitDataCacheControl: true,
 		EnableSymlinkCaching:     cfg.Client.Revision() != "",
 		EnableLocks:              sharesLocks(cfg),
-		// Truncation is part of the open, so that it is not committed by itself. Logs use direct I/O.
+		// Truncation is part of the open, so that it is not committed by itself. Logs use direct
+		// I/O.
 		ExtraCapabilities: fuse.CAP_ATOMIC_O_TRUNC | fuse.CAP_DIRECT_IO_ALLOW_MMAP,
 		Logger:            slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelWarn),
 	}

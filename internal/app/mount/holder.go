@@ -29,11 +29,12 @@ const (
 	deviceFD  = 5
 
 	heartbeatInterval = time.Second
-	// maxSilence is the number of missed heartbeats after which a serving process is replaced. Counting
-	// them, instead of reading a clock, spares one that was suspended together with its holder.
+	// maxSilence is the number of missed heartbeats after which a serving process is replaced.
+	// Counting them, instead of reading a clock, spares one that was suspended together with its
+	// holder.
 	maxSilence = 10
-	// exitTimeout bounds the wait for a killed process. One of its threads may be stuck in the kernel
-	// until its successor answers a request.
+	// exitTimeout bounds the wait for a killed process. One of its threads may be stuck in the
+	// kernel until its successor answers a request.
 	exitTimeout = 5 * time.Second
 
 	// ownExecutable is the running program, even if its file has been replaced.
@@ -59,10 +60,12 @@ func (e *ExitError) Error() string { return e.Message }
 
 // A Holder keeps a mount alive while the process that serves it is replaced.
 //
-// A mount consists of two files, Device and State, whose contents a Holder never reads. It lasts as long
-// as any process has both open, so another program can take a Holder's place, or pass them to a new one.
+// A mount consists of two files, Device and State, whose contents a Holder never reads. It lasts as
+// long as any process has both open, so another program can take a Holder's place, or pass them to
+// a new one.
 type Holder struct {
-	// Executable is run with Args, which start with the program's name. It must call [InheritSession].
+	// Executable is run with Args, which start with the program's name. It must call
+	// [InheritSession].
 	Executable string
 	Args       []string
 	// Device is a mounted descriptor of /dev/fuse. If it is nil, the first serving process mounts.
@@ -96,7 +99,8 @@ func (h *Holder) Run(ctx context.Context) error {
 		mayRestart := !h.stopping && (o.ready || !first)
 		switch {
 		case mayRestart && !o.ready && executable != ownExecutable:
-			h.Logger.Warn("the serving process failed to start; trying the version that made the mount", "err", o.cause())
+			h.Logger.Warn("the serving process failed to start; trying the version that made the mount",
+				"err", o.cause())
 			executable = ownExecutable
 			continue
 		case o.exit != nil && o.exit.Code == 0:
@@ -225,7 +229,8 @@ func (h *Holder) start(executable string) (*exec.Cmd, *net.UnixConn, error) {
 	return cmd, ours, nil
 }
 
-// socketPair returns the two ends of a connection that keeps messages apart. The second is for a child.
+// socketPair returns the two ends of a connection that keeps messages apart. The second is for a
+// child.
 func socketPair() (*net.UnixConn, *os.File, error) {
 	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_SEQPACKET|unix.SOCK_CLOEXEC, 0)
 	if err != nil {

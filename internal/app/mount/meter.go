@@ -16,7 +16,11 @@ const (
 
 // metered reports whether a request is one of those by which a job reads its data.
 func metered(opcode uint32) bool {
-	return opcode == opLookup || opcode == opOpen || opcode == opRead || opcode == opReadDirPlus
+	switch opcode {
+	case opLookup, opGetAttr, opOpen, opRead, opReadDirPlus:
+		return true
+	}
+	return false
 }
 
 // A meter measures how long the threads that read from a mount wait for it. The zero value is ready
@@ -56,9 +60,9 @@ func (m *meter) end(t thread, now time.Time) {
 	}
 }
 
-// take returns the usage in the interval that ends now. A mount cannot see how many workers a job has,
-// so it counts the most that waited at once. Counting every thread would overlook a job that starts
-// one for each file.
+// take returns the usage in the interval that ends now. A mount cannot see how many workers a job
+// has, so it counts the most that waited at once. Counting every thread would overlook a job that
+// starts one for each file.
 func (m *meter) take(now time.Time, interval time.Duration) client.LoaderUsage {
 	m.advance(now)
 	usage := client.LoaderUsage{Samples: m.files, Wait: m.wait, Elapsed: interval * time.Duration(m.peak)}
@@ -111,7 +115,8 @@ func logWaits(ctx context.Context, c *conn) {
 		}
 		switch {
 		case late > 0 && !reported:
-			c.log.Warn("calls are waiting for the cluster, the origin or a lock; see kvctl status", "calls", late)
+			c.log.Warn("calls are waiting for the cluster, the origin or a lock; run kvctl cluster health",
+				"calls", late)
 		case late == 0 && reported:
 			c.log.Info("calls are no longer waiting")
 		}

@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// settleTime is how long a mount that is stopping stays after the last change. The program has yet to get
-// the result of its close, and may go on to rename the file or to write the next one.
+// settleTime is how long a mount that is stopping stays after the last change. The program has yet
+// to get the result of its close, and may go on to rename the file or to write the next one.
 const settleTime = time.Second
 
 // NoTimeout is a timeout that never expires. The SDK would replace zero with a default.
@@ -27,8 +27,8 @@ const checkTimeout = time.Minute
 // commitTimeout bounds the last commits of a process.
 const commitTimeout = 10 * time.Second
 
-// listingTTL is how long a listing of the origin is reused. It lets the lookup of a directory, its time
-// and its entries share one request.
+// listingTTL is how long a listing of the origin is reused. It lets the lookup of a directory, its
+// time and its entries share one request.
 const listingTTL = time.Second
 
 // Config configures a mount. All fields are required unless they say otherwise.
@@ -46,8 +46,9 @@ type Config struct {
 	Name string
 	// ReadOnly forbids writes. It is implied if the namespace does not accept them.
 	ReadOnly bool
-	// WriteThrough makes each change return only once the origin has it, and fail if the origin refuses it.
-	// No other mount or program may write to the namespace, because refused changes are discarded.
+	// WriteThrough makes each change return only once the origin has it, and fail if the origin
+	// refuses it. No other mount or program may write to the namespace, because refused changes are
+	// discarded.
 	WriteThrough bool
 	// Control, if set, tells kvctl how to reach a node that only this mount uses.
 	Control *control.Address
@@ -57,14 +58,16 @@ type Config struct {
 	TTL time.Duration
 	// Timeout bounds each request to the cluster. Pass [NoTimeout] to wait through outages.
 	Timeout time.Duration
-	// MaxInodes is the number of files and directories above which the kernel is asked to forget some.
+	// MaxInodes is the number of files and directories above which the kernel is asked to forget
+	// some.
 	MaxInodes int
 
 	// StagingDir holds up to StagingBytes of writes that are not sequential.
 	StagingDir   string
 	StagingBytes int64
 
-	// UID and GID own all files. Users other than the one who mounts have access only with AllowOther.
+	// UID and GID own all files. Users other than the one who mounts have access only with
+	// AllowOther.
 	UID, GID   uint32
 	AllowOther bool
 
@@ -87,8 +90,8 @@ type Mount struct {
 	cancel     context.CancelFunc // ends the background work
 }
 
-// Start serves a namespace in the background, and mounts it unless the session has been resumed. The
-// caller must call Stop or Leave, and only then close the Client.
+// Start serves a namespace in the background, and mounts it unless the session has been resumed.
+// The caller must call Stop or Leave, and only then close the Client.
 func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	cfg.TTL = cmp.Or(cfg.TTL, DefaultTTL(cfg.Client.Writable()))
 	cfg.ReadOnly = cfg.ReadOnly || !cfg.Client.Writable() || cfg.Client.Revision() != ""
@@ -164,9 +167,9 @@ func (fs *fileSystem) check(point Point) error {
 	return f.Close()
 }
 
-// Stop waits until programs no longer use the mount or ctx is done, and then fails all calls. It commits
-// the files that are being appended to, as if their writers had been killed. It returns an error that
-// names any other unfinished files, which keep their previous contents.
+// Stop waits until programs no longer use the mount or ctx is done, and then fails all calls. It
+// commits the files that are being appended to, as if their writers had been killed. It returns an
+// error that names any other unfinished files, which keep their previous contents.
 //
 // Stop does not unmount. A job that is still running would then write to the directory beneath.
 func (m *Mount) Stop(ctx context.Context) error {
@@ -217,8 +220,8 @@ func (m *Mount) commitLogs() error {
 	}
 }
 
-// Quiesce waits for a moment at which another process can take over without any program noticing, and
-// holds back all requests from then on. It returns false, and serves on, if ctx is done first.
+// Quiesce waits for a moment at which another process can take over without any program noticing,
+// and holds back all requests from then on. It returns false, and serves on, if ctx is done first.
 func (m *Mount) Quiesce(ctx context.Context) bool {
 	if keys := m.beingWritten(); len(keys) > 0 {
 		m.fs.cfg.Logger.Info("postponing the restart until programs close files", "keys", keys)
@@ -274,8 +277,8 @@ func (m *Mount) beingWritten() (keys []string) {
 	return slices.Compact(keys)
 }
 
-// Leave leaves the mount to the next serving process. Unless Quiesce has succeeded, programs see the
-// same as after a crash.
+// Leave leaves the mount to the next serving process. Unless Quiesce has succeeded, programs see
+// the same as after a crash.
 func (m *Mount) Leave() {
 	m.conn.leave()
 	m.cancel()

@@ -24,8 +24,8 @@ type Point struct {
 	stopped string
 }
 
-// InheritedDevice returns the descriptor that a path of the form /dev/fd/N names, and otherwise nil. It
-// is one of /dev/fuse that a privileged parent has mounted.
+// InheritedDevice returns the descriptor that a path of the form /dev/fd/N names, and otherwise
+// nil. It is one of /dev/fuse that a privileged parent has mounted.
 func InheritedDevice(path string) *os.File {
 	number, ok := strings.CutPrefix(path, "/dev/fd/")
 	fd, err := strconv.Atoi(number)
@@ -36,8 +36,9 @@ func InheritedDevice(path string) *os.File {
 	return os.NewFile(uintptr(fd), device)
 }
 
-// Prepare checks that a file system can be mounted on a directory. The mount that an earlier kvd has
-// left there stays until the new one is ready, so that a job cannot write beneath it in the meantime.
+// Prepare checks that a file system can be mounted on a directory. The mount that an earlier kvd
+// has left there stays until the new one is ready, so that a job cannot write beneath it in the
+// meantime.
 func Prepare(path string) (Point, error) {
 	if err := checkDevice(); err != nil {
 		return Point{}, err
@@ -74,13 +75,14 @@ func (p Point) open() (*os.File, error) {
 // checkEmpty keeps a mount from hiding files, such as those that a job wrote while there was none.
 func (p Point) checkEmpty(dir *os.File) error {
 	if names, _ := dir.Readdirnames(1); len(names) > 0 {
-		return fmt.Errorf("use the mount point: %s is not empty, and a mount would hide %q; move its contents away", p, names[0])
+		return fmt.Errorf("use the mount point: %s is not empty, and a mount would hide %q; move its contents away",
+			p, names[0])
 	}
 	return nil
 }
 
-// Snapshot returns the revision that a stopped or crashed mount on p has shown, if that was a snapshot
-// of source. The mount table is the right memory for that, because umount clears it.
+// Snapshot returns the revision that a stopped or crashed mount on p has shown, if that was a
+// snapshot of source. The mount table is the right memory for that, because umount clears it.
 func (p Point) Snapshot(source string) string {
 	revision, ok := strings.CutPrefix(p.stopped, tableSource(source)+"@")
 	if !ok {
@@ -140,7 +142,8 @@ func (p Point) mountDirectly(source, options string) (int, error) {
 	if err != nil {
 		return -1, err
 	}
-	data := fmt.Sprintf("fd=%d,rootmode=%o,user_id=%d,group_id=%d,%s", fd, unix.S_IFDIR, os.Geteuid(), os.Getegid(), options)
+	data := fmt.Sprintf("fd=%d,rootmode=%o,user_id=%d,group_id=%d,%s",
+		fd, unix.S_IFDIR, os.Geteuid(), os.Getegid(), options)
 	if err := unix.Mount(source, p.path, "fuse."+subtype, unix.MS_NOSUID|unix.MS_NODEV, data); err != nil {
 		_ = unix.Close(fd)
 		return -1, err
@@ -165,7 +168,8 @@ func (p Point) mountWithHelper(source, options string) (int, error) {
 	output, err := cmd.CombinedOutput()
 	_ = theirs.Close()
 	if err != nil {
-		return -1, fmt.Errorf("%w: %s; you must own the directory, and --allow-other needs user_allow_other in /etc/fuse.conf",
+		return -1, fmt.Errorf("%w: %s; you must own the directory, "+
+			"and --allow-other needs user_allow_other in /etc/fuse.conf",
 			err, bytes.TrimSpace(output))
 	}
 	_, fd, err := readMessage(ours, make([]byte, 1))
@@ -175,8 +179,8 @@ func (p Point) mountWithHelper(source, options string) (int, error) {
 	return fd, nil
 }
 
-// resolve returns a path as the mount table shows it. It does not look inside the last directory, which
-// fails for a stale mount.
+// resolve returns a path as the mount table shows it. It does not look inside the last directory,
+// which fails for a stale mount.
 func resolve(path string) (Point, error) {
 	fd, err := unix.Open(path, unix.O_PATH|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -201,8 +205,8 @@ func checkDevice() error {
 // String returns the absolute path.
 func (p Point) String() string { return p.path }
 
-// Covers reports whether a mount on p would hide an existing path. A process that used such a path would
-// wait for itself, and could not even be killed.
+// Covers reports whether a mount on p would hide an existing path. A process that used such a path
+// would wait for itself, and could not even be killed.
 func (p Point) Covers(path string) bool {
 	resolved, err := resolve(path)
 	return err == nil && strings.HasPrefix(resolved.path+"/", strings.TrimSuffix(p.path, "/")+"/")
@@ -236,8 +240,8 @@ func (p Point) entry() (e tableEntry, ok bool) {
 	return e, ok
 }
 
-// raiseReadAhead lets the kernel read ahead by a whole request, which doubles the speed of reading a
-// mapped file. Only root may do that.
+// raiseReadAhead lets the kernel read ahead by a whole request, which doubles the speed of reading
+// a mapped file. Only root may do that.
 func (p Point) raiseReadAhead() {
 	if entry, ok := p.entry(); ok {
 		_ = os.WriteFile("/sys/class/bdi/"+entry.device+"/read_ahead_kb", fmt.Append(nil, maxRequest>>10), 0)

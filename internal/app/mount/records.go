@@ -111,8 +111,8 @@ func (s *recordStore) all() iter.Seq2[cellRef, *cell] {
 	}
 }
 
-// add stores a record. It returns zero if there is no memory, and the next process then answers ESTALE
-// for the inode.
+// add stores a record. It returns zero if there is no memory, and the next process then answers
+// ESTALE for the inode.
 func (s *recordStore) add(id uint64, r record, name string) cellRef {
 	ref := s.allocate((cellHeaderSize + len(name) + cellUnit - 1) / cellUnit * cellUnit)
 	if ref == 0 {

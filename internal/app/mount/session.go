@@ -16,8 +16,8 @@ import (
 
 // A Session is a serving process's turn at a mount. It lasts until the process exits.
 //
-// From the start, it accepts the kernel's requests and lets killed callers go, so the process can take
-// as long as it needs to reach the cluster.
+// From the start, it accepts the kernel's requests and lets killed callers go, so the process can
+// take as long as it needs to reach the cluster.
 type Session struct {
 	control   *net.UnixConn
 	state     *state
@@ -30,8 +30,9 @@ type Session struct {
 // IsServing reports whether a [Holder] has started this process.
 func IsServing() bool { return os.Getenv(servingEnv) != "" }
 
-// InheritSession takes over what the Holder has passed to this process.
-func InheritSession(log *slog.Logger) (*Session, error) {
+// InheritSession takes over what the Holder has passed to this process. Calls fail if the process
+// has not begun to answer them within the timeout.
+func InheritSession(timeout time.Duration, log *slog.Logger) (*Session, error) {
 	control, err := socketConn(controlFD)
 	if err != nil {
 		return nil, fmt.Errorf("connect to the holder: %w", err)
@@ -52,15 +53,15 @@ func InheritSession(log *slog.Logger) (*Session, error) {
 		syscall.CloseOnExec(deviceFD)
 		s.conn.attach(deviceFD)
 	}
-	go s.watch()
+	go s.watch(timeout)
 	go logWaits(context.Background(), s.conn)
 	return s, nil
 }
 
 // watch lets killed callers go. It also sends the heartbeats, which thus stop if the conn is stuck.
-func (s *Session) watch() {
+func (s *Session) watch(timeout time.Duration) {
 	for range time.Tick(heartbeatInterval / 4) {
-		s.conn.releaseDying()
+		s.conn.endWaits(timeout)
 		s.send(report{}, nil)
 	}
 }
@@ -87,14 +88,15 @@ func (s *Session) Point(path string) (Point, error) {
 	return Prepare(path)
 }
 
-// Done returns a channel that is closed when the kernel has ended the mount, as it does after umount.
+// Done returns a channel that is closed when the kernel has ended the mount, as it does after
+// umount.
 func (s *Session) Done() <-chan struct{} { return s.conn.done }
 
-// Unblock helps a killed predecessor to exit, so that it gives up its files. A thread that was invalidating
-// the kernel's cache cannot die while a waiting call holds a lock on that part of it.
+// Unblock helps a killed predecessor to exit, so that it gives up its files. A thread that was
+// invalidating the kernel's cache cannot die while a waiting call holds a lock on that part of it.
 //
-// Unblock fails the waiting calls with ESTALE, on which the kernel releases its locks and repeats most
-// of them once. It spares listings, because programs would overlook their errors.
+// Unblock fails the waiting calls with ESTALE, on which the kernel releases its locks and repeats
+// most of them once. It spares listings, because programs would overlook their errors.
 func (s *Session) Unblock() {
 	s.unblock.Do(func() {
 		for _, r := range s.conn.waiting() {
@@ -123,8 +125,8 @@ func (s *Session) attach(point Point, cfg Config) error {
 	return nil
 }
 
-// End tells the Holder to end the mount and to exit with the given status. If the process exits without
-// calling End, the Holder starts another.
+// End tells the Holder to end the mount and to exit with the given status. If the process exits
+// without calling End, the Holder starts another.
 func (s *Session) End(code int, err error) {
 	exit := &ExitError{Code: code}
 	if err != nil {

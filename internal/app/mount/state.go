@@ -23,7 +23,8 @@ const (
 	maxSlots      = 2048
 	recordsOffset = slotsOffset + maxSlots*slotSize
 
-	// idBits is the size of the range of node and handle IDs that each serving process has to itself.
+	// idBits is the size of the range of node and handle IDs that each serving process has to
+	// itself.
 	idBits = 40
 )
 
@@ -31,8 +32,8 @@ type stateHeader struct {
 	format     uint64
 	generation uint64 // the number of serving processes so far
 	slots      uint64 // the number of slots that have ever been used
-	// rootNumber is random, and all inode numbers derive from it. Equal files on two mounts thus have
-	// different numbers, which process.hasWritable relies on.
+	// rootNumber is random, and all inode numbers derive from it. Equal files on two mounts thus
+	// have different numbers, which process.hasWritable relies on.
 	rootNumber uint64
 
 	init     [256]byte // the kernel's INIT request, which it sends only once
@@ -72,7 +73,8 @@ func openState(file *os.File) (*state, error) {
 	}
 	s := &state{stateHeader: view[stateHeader](mem), file: file, mem: mem}
 	if s.format != 0 && s.format != stateFormat {
-		return nil, fmt.Errorf("take over the mount: its state has format %d, and this kvd needs %d; unmount it to upgrade",
+		return nil, fmt.Errorf("take over the mount: its state has format %d, and this kvd needs %d; "+
+			"unmount it to upgrade",
 			s.format, stateFormat)
 	}
 	s.format = stateFormat

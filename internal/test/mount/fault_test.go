@@ -135,6 +135,9 @@ func TestLostCluster(t *testing.T) {
 	require.ErrorIs(t, err, syscall.EIO)
 	_, err = os.ReadDir(m.dir)
 	require.ErrorIs(t, err, syscall.EIO)
+	require.NoError(t, syscall.Kill(m.server(), syscall.SIGKILL))
+	_, err = os.ReadDir(m.dir)
+	require.ErrorIs(t, err, syscall.EIO, "the timeout applies while no process can serve")
 
 	require.NoError(t, c.Node(1).Start())
 	for _, name := range []string{"small", "large"} {

@@ -214,6 +214,7 @@ func TestWalkSeesAllFiles(t *testing.T) {
 		require.Equal(t, allWalked, walk.finish())
 	})
 	t.Run("stop", func(t *testing.T) {
+		testutil.Slow(t)
 		m := ns.mount("--stop-timeout=1m")
 		walk := startWalk(t, m)
 		// The mount stays for as long as calls arrive, and here one is waiting.
@@ -339,6 +340,26 @@ func TestCallsWaitUnlessKilled(t *testing.T) {
 	require.Equal(t, "new", ns.stored("a"))
 	require.Zero(t, m.stop(syscall.SIGTERM))
 	require.Equal(t, "old", ns.stored("b"))
+}
+
+func TestKilledCallerInAnotherContainer(t *testing.T) {
+	testutil.Slow(t)
+	c := ownCluster(t, 1)
+	ns := c.namespace(t, admin.NamespaceSpec{})
+	dir := tempDir(t)
+	// Only the PID namespace differs, so the mount appears here but cannot see this process's children.
+	container := startJob(t, "/", "unshare", "--pid", "--kill-child", kvdBin, "mount", ns.name, dir, ns.endpoints())
+	defer func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) }()
+	testutil.Eventually(t, "the mount appears", func() bool {
+		container.requireRunning()
+		return isMounted(t, dir)
+	})
+	require.NoError(t, c.Node(1).Kill())
+	reader := startJob(t, "/", "cat", dir+"/f")
+	time.Sleep(time.Second)
+	reader.requireRunning()
+	require.NoError(t, reader.cmd.Process.Kill())
+	testutil.Eventually(t, "the killed job ends", reader.hasExited)
 }
 
 func TestHungServerIsReplaced(t *testing.T) {
@@ -569,7 +590,8 @@ func TestStatusPageShowsWaitingJob(t *testing.T) {
 		})
 	}
 	origin.SetFaults(s3test.Faults{Latency: 100 * time.Millisecond})
-	reader := startJob(t, m.dir, "bash", "-c", `for f in $(find . -type f); do read <$f; sleep ${PAUSE:-0}; read -t 0 && PAUSE=1; done`)
+	reader := startJob(t, m.dir, "bash", "-c",
+		`for f in $(find . -type f); do read <$f; sleep ${PAUSE:-0}; read -t 0 && PAUSE=1; done`)
 	awaitFinding(`The job on mount [^"]* is waiting for`)
 	reader.resume()
 	awaitFinding(`The job on mount [^"]* is being fed`)
