@@ -89,6 +89,15 @@ func repeatable(request []byte) bool {
 	return onlyReads(opcode)
 }
 
+// interruptionOf returns the error with which a signal ends the wait for a request that runs on.
+// After EINTR, programs repeat a call, and take a close to have succeeded.
+func interruptionOf(request []byte) syscall.Errno {
+	if repeatable(request) && view[fuse.InHeader](request).Opcode != opFlush {
+		return syscall.EINTR
+	}
+	return syscall.EIO
+}
+
 // hasCaller reports whether a program waits for the answer to a request.
 func hasCaller(opcode uint32) bool {
 	switch opcode {
@@ -124,6 +133,8 @@ type call struct {
 	running     bool
 	interrupted bool // the caller has received a signal, which need not be fatal
 	abandoned   bool // the caller has been told not to wait
+
+	interruption syscall.Errno // see interruptionOf
 }
 
 // A conn exchanges requests and replies with the kernel. It is safe for concurrent use.
@@ -283,6 +294,7 @@ func (c *conn) begin(r *call) {
 
 func (c *conn) addLocked(r *call) {
 	*r = call{slot: r.slot, header: r.slot.header, arrived: time.Now()}
+	r.interruption = interruptionOf(r.slot.buffer())
 	c.active[r] = struct{}{}
 	if metered(r.header.Opcode) {
 		startsFile := r.header.Opcode == opRead && view[fuse.ReadIn](r.slot.buffer()).Offset == 0
@@ -399,7 +411,7 @@ func (c *conn) endWaits(timeout time.Duration) {
 		hidden := caller.process() == unknownProcess
 		switch {
 		case caller.dying(), hidden && r.interrupted && age >= blindPatience:
-			c.abandon(r.header.Unique, syscall.EINTR)
+			c.abandon(r.header.Unique, r.interruption)
 		case !r.running && age >= timeout:
 			c.abandon(r.header.Unique, syscall.EIO)
 		}

@@ -362,6 +362,36 @@ func TestKilledCallerInAnotherContainer(t *testing.T) {
 	testutil.Eventually(t, "the killed job ends", reader.hasExited)
 }
 
+func TestInterruptedAppendInAnotherContainer(t *testing.T) {
+	testutil.Slow(t)
+	c := ownCluster(t, 1)
+	ns := c.namespace(t, admin.NamespaceSpec{})
+	dir := tempDir(t)
+	container := startJob(t, "/", "unshare", "--pid", "--kill-child", kvdBin, "mount", ns.name, dir, ns.endpoints())
+	defer func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) }()
+	testutil.Eventually(t, "the mount appears", func() bool {
+		container.requireRunning()
+		return isMounted(t, dir)
+	})
+	// A write soon waits for a commit. Python would repeat it after EINTR.
+	writer := startJob(t, dir, "python3", "-c", `if True:
+		import errno, os, signal, sys
+		log = os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+		print(flush=True)
+		sys.stdin.read()
+		signal.signal(signal.SIGALRM, lambda *_: None)
+		signal.setitimer(signal.ITIMER_REAL, 0.1, 0.1)
+		try:
+			while True:
+				os.write(log, bytes(256 << 10))
+		except OSError as e:
+			print(errno.errorcode[e.errno], flush=True)`)
+	writer.awaitLines(1)
+	require.NoError(t, c.Node(1).Kill())
+	writer.resume()
+	testutil.Eventually(t, "the write fails", func() bool { return writer.last.Load() == "EIO" })
+}
+
 func TestHungServerIsReplaced(t *testing.T) {
 	testutil.Slow(t)
 	ns := newNamespace(t)
