@@ -18,6 +18,7 @@ var durationLimits = map[string]struct{ min, max time.Duration }{
 	"bootstrap-timeout":  {time.Millisecond, week},
 	"memory-reuse-delay": {100 * time.Millisecond, time.Hour},
 	"writer-ttl":         {time.Second, year},
+	"lock-ttl":           {time.Second, week},
 	"chunk-grace":        {100 * time.Millisecond, week},
 	"tick":               {time.Millisecond, 10 * time.Second},
 	"fence-delay":        {time.Nanosecond, 10 * time.Minute},
