@@ -66,6 +66,7 @@ func (a *answer) find(name string) *answer {
 // using one hides only what others have changed directly in the origin. It is safe for concurrent use.
 type listingCache struct {
 	maxAge time.Duration // of an answer that is used although the origin could be asked
+	strict bool          // older answers are not used even during an outage
 
 	mu sync.Mutex
 	// Using an answer copies it to the current generation. When that is full, the previous one is dropped.
@@ -74,13 +75,15 @@ type listingCache struct {
 }
 
 // CacheListings returns a Namespace that reuses the origin's listings for maxAge, and during an outage
-// for any time.
+// for any time. A read-only namespace that follows its origin waits instead, since it promises a bound on
+// staleness and has no writes to keep going.
 func (ns *Namespace) CacheListings(maxAge time.Duration) *Namespace {
 	if ns.origin == nil {
 		return ns
 	}
 	origin := *ns.origin
 	origin.seen = &listingCache{maxAge: maxAge, current: map[question]*answer{}}
+	origin.seen.strict = origin.follower != nil && !origin.cluster.Namespace().WritesBack
 	cached := &Namespace{finder: &origin, origin: &origin, chunks: ns.chunks}
 	if f, ok := ns.finder.(*writableFinder); ok {
 		if origin.follower != nil {
@@ -129,8 +132,16 @@ func (c *listingCache) getLocked(q question) *answer {
 }
 
 // get returns the latest answer to q, or one that follows from a later listing of a directory above it.
-// It returns nil if there is none.
+// It returns nil if there is none that may be used.
 func (c *listingCache) get(q question) *answer {
+	a := c.latest(q)
+	if c.strict && !c.isFresh(a) {
+		return nil
+	}
+	return a
+}
+
+func (c *listingCache) latest(q question) *answer {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	own := c.getLocked(q)

@@ -101,6 +101,18 @@ func TestURLMountFollowsTheBucket(t *testing.T) {
 	require.Equal(t, "newest", shell(t, m.dir, "ls -l >/dev/null; cat changed"))
 }
 
+func TestURLMountDoesNotGuessDuringAnOutage(t *testing.T) {
+	b := newBucket(t)
+	b.Put("latest", []byte("1"))
+	m := b.mount("", "--timeout=500ms")
+	require.Equal(t, "latest\n1", shell(t, m.dir, "ls; cat latest"))
+	b.Put("latest", []byte("2"))
+	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+	outlastTTL()
+	_, err := os.ReadFile(m.path("latest"))
+	require.ErrorIs(t, err, syscall.EIO)
+}
+
 func TestURLMountsTakeTurns(t *testing.T) {
 	b := newBucket(t)
 	cache := "--cache-dir=" + tempDir(t)
@@ -111,7 +123,8 @@ func TestURLMountsTakeTurns(t *testing.T) {
 	require.Equal(t, map[string]string{"step-1/model": "1\n", "latest": "1\n", "log": "1\n"}, b.objects())
 	b.server.SetFaults(s3test.Faults{})
 
-	shell(t, second.dir, "mkdir step-2; echo 2 >step-2/model; echo 2 >latest; echo 2 >tmp; rm -r step-1; echo 2 >>log")
+	shell(t, first.dir, "mkdir step-2")
+	shell(t, second.dir, "echo 2 >step-2/model; echo 2 >latest; echo 2 >tmp; rm -r step-1; echo 2 >>log")
 	shell(t, second.dir, "mkdir empty; ln -s step-2 link")
 	outlastTTL()
 	require.Equal(t, "2\n", shell(t, first.dir, "cat link/model; rm link; rmdir empty"))
