@@ -38,7 +38,7 @@ func protocolOptions(cfg Config) *fuse.MountOptions {
 		// The contents of an inode change only through this kernel, which need not check for that.
 		ExplicitDataCacheControl: true,
 		EnableSymlinkCaching:     cfg.Client.Revision() != "",
-		EnableLocks:              sharesLocks(cfg),
+		EnableLocks:              keepsLocks(cfg),
 		// Truncation is part of the open, so that it is not committed by itself. Logs use direct
 		// I/O.
 		ExtraCapabilities: fuse.CAP_ATOMIC_O_TRUNC | fuse.CAP_DIRECT_IO_ALLOW_MMAP,

@@ -80,7 +80,11 @@ func newFileSystem(cfg Config) *fileSystem {
 		fs.tree.through = newWriteThrough(cfg.Client, cfg.Logger)
 	}
 	fs.files = fileTable{volume: fs.volume, open: map[*inode]*countedFile{}}
-	fs.locks = newLockTable(fs.tree, fs.inodes)
+	var rivals arbiter = soleHost{}
+	if sharesLocks(cfg) {
+		rivals = cfg.Client
+	}
+	fs.locks = newLockTable(fs.tree, rivals, fs.inodes)
 	return fs
 }
 

@@ -27,7 +27,12 @@ const (
 	lastByte = math.MaxInt64
 )
 
-// sharesLocks reports whether a mount's locks must exclude other hosts. If not, the kernel keeps them.
+// keepsLocks reports whether a mount keeps its programs' locks. If not, the kernel does, for each
+// inode: they guard no write, and thousands of them neither postpone a restart nor end in a crash.
+func keepsLocks(cfg Config) bool { return !cfg.ReadOnly }
+
+// sharesLocks reports whether a mount's locks exclude other hosts. Only then do they pass files from
+// one holder to the next, which takes requests that may wait for the origin.
 func sharesLocks(cfg Config) bool { return !cfg.ReadOnly && cfg.Control == nil }
 
 // lockOf returns the lock that a request describes.
@@ -59,7 +64,7 @@ func (fs *fileSystem) GetLk(_ <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) f
 		ctx, cancel := fs.tree.context()
 		defer cancel()
 		found.end = lastByte
-		found.mode, err = fs.tree.client.ConflictingLock(ctx, []byte(want.key), want.mode)
+		found.mode, err = fs.locks.arbiter.ConflictingLock(ctx, []byte(want.key), want.mode)
 	}
 	types := [...]uint32{
 		client.Unlocked:  syscall.F_UNLCK,
@@ -101,7 +106,9 @@ func (fs *fileSystem) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan 
 	if want.mode == client.Unlocked {
 		return fs.status("unlock", f.node, fs.unlock(want))
 	}
-	f.expectRivals()
+	if sharesLocks(fs.cfg) {
+		f.expectRivals()
+	}
 	var err error
 	switch held := fs.locks.superseded(want); {
 	case held > want.mode:
@@ -121,7 +128,9 @@ func (fs *fileSystem) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan 
 	case err != nil:
 		return fs.status("lock", f.node, err)
 	}
-	err = errors.Join(f.refresh(), fs.refreshNames(f.node))
+	if sharesLocks(fs.cfg) {
+		err = errors.Join(f.refresh(), fs.refreshNames(f.node))
+	}
 	// If the caller was killed, its handle may have been released in the meantime.
 	if err != nil || fs.handles.get(in.Fh) != h {
 		want.mode = client.Unlocked
@@ -167,7 +176,7 @@ func (fs *fileSystem) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 		return nil
 	}
 	whole := lock{owner: owner{id: in.LockOwner}, node: n, key: fs.inodes.key(n), end: lastByte}
-	if fs.locks.superseded(whole) == client.Exclusive && thread(in.Pid).killed() {
+	if sharesLocks(fs.cfg) && fs.locks.superseded(whole) == client.Exclusive && thread(in.Pid).killed() {
 		f := fs.files.acquire(n)
 		defer fs.files.release(f)
 		_ = f.discard(errKilled) // it may have been writing through another descriptor
@@ -193,7 +202,7 @@ func (fs *fileSystem) unlockAtRelease(n *inode, handle uint64) error {
 // commitBeforeUnlock commits what the next holder expects to see: the file itself, and all logs. Other
 // files that are still open may be half written.
 func (fs *fileSystem) commitBeforeUnlock(n *inode, held client.LockMode) error {
-	if held != client.Exclusive {
+	if held != client.Exclusive || !sharesLocks(fs.cfg) {
 		return nil
 	}
 	f := fs.files.acquire(n)

@@ -64,6 +64,21 @@ func strongest(locks []lock, key string) (mode client.LockMode) {
 	return mode
 }
 
+// An arbiter decides which hosts hold the lock of a key. [client.Client] documents the methods.
+type arbiter interface {
+	Lock(ctx context.Context, key []byte, mode client.LockMode) error
+	ConflictingLock(ctx context.Context, key []byte, mode client.LockMode) (client.LockMode, error)
+}
+
+// soleHost is the arbiter of a mount that knows of no other.
+type soleHost struct{}
+
+func (soleHost) Lock(context.Context, []byte, client.LockMode) error { return nil }
+
+func (soleHost) ConflictingLock(context.Context, []byte, client.LockMode) (client.LockMode, error) {
+	return client.Unlocked, nil
+}
+
 // A lockTable holds the locks of this host's programs, and arbitrates among them as the kernel would.
 // In the cluster, it holds each key as a whole, in the strongest mode that any of them has. It is safe
 // for concurrent use.
@@ -71,6 +86,7 @@ func strongest(locks []lock, key string) (mode client.LockMode) {
 // A lock belongs to a key, because each host and each version of a file have different inodes.
 type lockTable struct {
 	tree    tree
+	arbiter arbiter
 	inodes  *inodeTable
 	holders *holderTable
 	// released is notified after the locks have changed.
@@ -83,8 +99,8 @@ type lockTable struct {
 	locks []lock // never modified in place
 }
 
-func newLockTable(t tree, inodes *inodeTable) *lockTable {
-	return &lockTable{tree: t, inodes: inodes, turn: make(chan struct{}, 1)}
+func newLockTable(t tree, a arbiter, inodes *inodeTable) *lockTable {
+	return &lockTable{tree: t, arbiter: a, inodes: inodes, turn: make(chan struct{}, 1)}
 }
 
 func (t *lockTable) all() []lock {
@@ -169,7 +185,7 @@ func (t *lockTable) set(ctx context.Context, want lock) error {
 		next = append(next, want)
 	}
 	if mode := strongest(next, want.key); want.mode != client.Unlocked && mode >= strongest(old, want.key) {
-		if err := t.tree.client.Lock(ctx, []byte(want.key), mode); err != nil {
+		if err := t.arbiter.Lock(ctx, []byte(want.key), mode); err != nil {
 			return err
 		}
 	}
@@ -203,7 +219,7 @@ func (t *lockTable) shrink(held, next []lock) (err error) {
 		}
 		ctx, cancel := t.tree.context()
 		// After any other error, the SDK tells the cluster later.
-		if lost := t.tree.client.Lock(ctx, []byte(key), mode); errors.Is(lost, client.ErrLockLost) {
+		if lost := t.arbiter.Lock(ctx, []byte(key), mode); errors.Is(lost, client.ErrLockLost) {
 			err = lost
 		}
 		cancel()
@@ -235,7 +251,7 @@ func (t *lockTable) move(from, to string, rename func() error) error {
 		next[i].key = to + next[i].key[len(from):]
 		held = append(held, next[i])
 		ctx, cancel := t.tree.context()
-		err = t.tree.client.Lock(ctx, []byte(next[i].key), strongest(held, next[i].key))
+		err = t.arbiter.Lock(ctx, []byte(next[i].key), strongest(held, next[i].key))
 		cancel()
 	}
 	if err == nil {

@@ -178,6 +178,30 @@ func TestURLMountReportsRefusals(t *testing.T) {
 	require.Equal(t, want, b.objects())
 }
 
+func TestURLMountLocksNames(t *testing.T) {
+	for _, mode := range []string{"--writable", "--write-back"} {
+		t.Run(mode, func(t *testing.T) {
+			b := newBucket(t)
+			b.Put("lock", []byte("old"))
+			m := b.mount("", mode)
+			holder := m.locked("lock")
+			b.Put("lock", []byte("replaced"))
+			outlastTTL()
+			rival := m.open("lock", os.O_RDWR)
+			require.Equal(t, "replaced", readRest(t, rival))
+			_, err := holder.WriteString("unfinished")
+			require.NoError(t, err)
+
+			b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+			defer b.server.SetFaults(s3test.Faults{})
+			outlastTTL()
+			require.ErrorIs(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB), syscall.EAGAIN)
+			require.NoError(t, flock(holder, syscall.LOCK_UN))
+			require.NoError(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB))
+		})
+	}
+}
+
 // strand leaves an acknowledged file in a write-back mount that has been killed.
 func (b *bucket) strand(path, name string) {
 	m := b.mount(path, "--write-back")
