@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -46,11 +47,13 @@ type State struct {
 type Table struct {
 	cluster *session.Cluster
 
-	// turn is full during an update. It guards sequence, commonFence and renewing.
-	turn        chan struct{}
-	sequence    uint64
-	commonFence uint64 // a fence that all shards have
-	renewing    bool
+	// turn is full during an update. It guards sequence and renewing. Renewals need it, so its holder
+	// must wait for no shard but the lock shard.
+	turn     chan struct{}
+	sequence uint64
+	renewing bool
+
+	commonFence atomic.Uint64 // a fence that all shards have
 
 	mu        sync.Mutex
 	lease     uint64 // zero if there is none
@@ -193,31 +196,9 @@ func (t *Table) lockedAt(losses uint64) (uint64, error) {
 func (t *Table) update(ctx context.Context, want *kvdv1.LockRequest_Lock) error {
 	ctx, cancel := t.cluster.WithDeadline(ctx)
 	defer cancel()
-	select {
-	case t.turn <- struct{}{}:
-		defer func() { <-t.turn }()
-	case <-ctx.Done():
-		return t.cluster.AbortError(ctx, "lock", "waiting for an earlier request", nil)
-	}
 	for {
-		t.mu.Lock()
-		lease := t.lease
-		lost := t.lost
-		t.mu.Unlock()
-		var err error
-		switch {
-		case lost:
-			return ErrLost
-		case lease == 0 && want == nil:
-			return nil
-		case lease == 0:
-			lease, err = t.open(ctx)
-		}
-		if err != nil {
-			return err
-		}
-		resp, err := t.send(ctx, lease, want)
-		if err != nil {
+		resp, err := t.tryUpdate(ctx, want)
+		if resp == nil || err != nil {
 			return err
 		}
 		switch resp.GetOutcome() {
@@ -234,6 +215,33 @@ func (t *Table) update(ctx context.Context, want *kvdv1.LockRequest_Lock) error 
 			return fmt.Errorf("%w: unexpected outcome %v of a lock request", conn.ErrIncompatible, resp.GetOutcome())
 		}
 	}
+}
+
+// tryUpdate takes the turn and sends one update. The response is nil if there is nothing to send.
+func (t *Table) tryUpdate(ctx context.Context, want *kvdv1.LockRequest_Lock) (*kvdv1.LockResponse, error) {
+	select {
+	case t.turn <- struct{}{}:
+		defer func() { <-t.turn }()
+	case <-ctx.Done():
+		return nil, t.cluster.AbortError(ctx, "lock", "waiting for an earlier request", nil)
+	}
+	t.mu.Lock()
+	lease := t.lease
+	lost := t.lost
+	t.mu.Unlock()
+	var err error
+	switch {
+	case lost:
+		return nil, ErrLost
+	case lease == 0 && want == nil:
+		return nil, nil
+	case lease == 0:
+		lease, err = t.open(ctx)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return t.send(ctx, lease, want)
 }
 
 // open starts a lease. The caller must have the turn.
@@ -273,7 +281,7 @@ func (t *Table) send(ctx context.Context, lease uint64, want *kvdv1.LockRequest_
 			Lease:    lease,
 			Sequence: t.sequence,
 			Locks:    locks,
-			Fence:    t.commonFence,
+			Fence:    t.commonFence.Load(),
 		}
 	})
 
@@ -298,7 +306,7 @@ func (t *Table) send(ctx context.Context, lease uint64, want *kvdv1.LockRequest_
 	return resp, err
 }
 
-// raiseFences makes all shards reject the writes of revoked leases. The caller must have the turn.
+// raiseFences makes all shards reject the writes of revoked leases. The caller must not have the turn.
 func (t *Table) raiseFences(ctx context.Context, fence uint64) error {
 	var g errgroup.Group
 	g.SetLimit(parallelFences)
@@ -314,7 +322,7 @@ func (t *Table) raiseFences(ctx context.Context, fence uint64) error {
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	t.commonFence = fence
+	t.commonFence.Store(fence) // if that lowers it, the next update raises it again
 	return nil
 }
 
