@@ -46,6 +46,7 @@ type fileSystem struct {
 	retries retryTable
 
 	locks     *lockTable
+	lockCalls registry[lockCall]
 	handovers handovers
 
 	// renaming is held exclusively while a directory is renamed, and shared by the requests that could

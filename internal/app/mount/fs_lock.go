@@ -6,6 +6,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -93,6 +94,12 @@ func (fs *fileSystem) SetLkw(interrupted <-chan struct{}, in *fuse.LkIn) fuse.St
 	return fs.setLock(ctx, in, nil)
 }
 
+// A lockCall is a call to setLock that is running. It outlives its handle if the caller is killed.
+type lockCall struct {
+	handle   uint64
+	released atomic.Bool
+}
+
 // setLock waits for other owners until giveUp is ready.
 func (fs *fileSystem) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Time) fuse.Status {
 	want := fs.lockOf(in)
@@ -100,7 +107,8 @@ func (fs *fileSystem) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan 
 	if fs.locks.holders.orphaned(in.Fh, unlocksAll) {
 		return fs.status("use a lock", want.node, errLockOrphaned)
 	}
-	h := fs.handles.get(in.Fh) // nil if an earlier serving process has opened it
+	call := &lockCall{handle: in.Fh}
+	defer fs.lockCalls.remove(fs.lockCalls.add(call))
 	f := fs.files.acquire(want.node)
 	defer fs.files.release(f)
 	if want.mode == client.Unlocked {
@@ -131,8 +139,10 @@ func (fs *fileSystem) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan 
 	if sharesLocks(fs.cfg) {
 		err = errors.Join(f.refresh(), fs.refreshNames(f.node))
 	}
-	// If the caller was killed, its handle may have been released in the meantime.
-	if err != nil || fs.handles.get(in.Fh) != h {
+	switch {
+	case call.released.Load():
+		err = fs.locks.drop(in.Fh)
+	case err != nil:
 		want.mode = client.Unlocked
 		err = errors.Join(err, fs.locks.set(context.Background(), want))
 	}
@@ -184,8 +194,13 @@ func (fs *fileSystem) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 	return fs.unlock(whole)
 }
 
-// unlockAtRelease releases the locks that were taken through a handle.
+// unlockAtRelease releases the locks that were taken through a handle, or are being taken.
 func (fs *fileSystem) unlockAtRelease(n *inode, handle uint64) error {
+	for _, call := range fs.lockCalls.all() {
+		if call.handle == handle {
+			call.released.Store(true)
+		}
+	}
 	var held client.LockMode
 	for _, l := range fs.locks.all() {
 		if l.handle == handle {

@@ -308,6 +308,28 @@ func TestCrashOfTheMountFailsTheHoldersOfLocks(t *testing.T) {
 	require.NoError(t, flock(waiter, unix.LOCK_SH))
 }
 
+func TestCallerKilledInAnOutageGetsNoLock(t *testing.T) {
+	testutil.Slow(t)
+	c := ownCluster(t, 1)
+	ns := c.namespace(t, admin.NamespaceSpec{})
+	ns.put("lock", "")
+	m := ns.mount()
+	killed := startJob(t, m.dir, "bash", "-c", "exec 3<lock; echo; read _; exec flock --nonblock 3")
+	killed.awaitLines(1)
+	m.crash()
+	require.NoError(t, c.Node(1).Kill())
+	killed.resume()
+	time.Sleep(time.Second)
+	killed.requireRunning()
+	require.NoError(t, killed.cmd.Process.Kill())
+	testutil.Eventually(t, "the killed job ends", killed.hasExited)
+
+	require.NoError(t, c.Node(1).Start())
+	m.locked("other") // which waits for the killed call
+	waiter := m.open("lock", os.O_RDONLY)
+	testutil.Eventually(t, "the lock is free", func() bool { return flock(waiter, unix.LOCK_EX|unix.LOCK_NB) == nil })
+}
+
 func TestOutageExpiresNoLock(t *testing.T) {
 	testutil.Slow(t)
 	const ttl = 3 * lockTTL // an election must fit in
