@@ -120,7 +120,7 @@ func (fs heir) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uin
 func (fs heir) reopen(n *inode, in *fuse.WriteIn) {
 	h := newHandle(fs.files.acquire(n), in.Flags, thread(in.Pid))
 	if h.log {
-		h.file.resumeLog()
+		_ = h.file.resume() // append returns the error
 	}
 	if !fs.handles.addMissing(in.Fh, func() *handle { return h }) {
 		fs.release(h)

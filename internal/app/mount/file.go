@@ -114,7 +114,8 @@ func (f *file) adopt(r *client.Reader, opened epoch) bool {
 	return true
 }
 
-// loadLocked opens f.base if necessary.
+// loadLocked opens f.base if necessary. After a restart, that may be a later version of a log, to which
+// follow then moves the inode.
 func (f *file) loadLocked() error {
 	if f.err != nil || f.base != nil || f.dirtyLocked() {
 		return f.err
@@ -126,9 +127,9 @@ func (f *file) loadLocked() error {
 	if err != nil {
 		return err
 	}
-	if tagOf(r.Info().ETag) != f.inodes.snapshot(f.node).tag {
+	if err := f.tree.checkHolds(r, f.inodes.snapshot(f.node)); err != nil {
 		_ = r.Close()
-		return errReplaced
+		return err
 	}
 	f.base = r
 	return nil

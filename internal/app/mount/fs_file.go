@@ -114,9 +114,12 @@ func (fs *fileSystem) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse
 	}
 	f := fs.files.acquire(n)
 	data, err := f.read(buf[:in.Size], int64(in.Offset))
-	if fs.immutable && int64(len(data)) < fs.inodes.snapshot(n).size {
+	switch current := fs.inodes.snapshot(n); {
+	case fs.immutable && int64(len(data)) < current.size:
 		fs.files.releaseLater(f) // further reads are likely, and should continue the read-ahead
-	} else {
+	case err == nil && current.hasDigest():
+		fs.files.releaseLater(f) // no handle keeps it open, and opening it may mean hashing it
+	default:
 		fs.files.release(f)
 	}
 	if err != nil {

@@ -40,8 +40,17 @@ type inode struct {
 	// was created.
 	shown time.Duration
 
+	// digest stands in for the contents after a planned restart, when the cluster may no longer have them.
+	digest digest
+
 	saved cellRef // its record
 }
+
+// A digest is the hash of all bytes of the version with a given tag.
+type digest struct{ tag, sum uint64 }
+
+// hasDigest reports whether n.digest describes the inode's present version.
+func (n inode) hasDigest() bool { return n.tag != 0 && n.digest.tag == n.tag }
 
 // An epoch orders local changes and the start of requests to the cluster. It reveals that a response
 // may be older than what the table already holds.
@@ -356,6 +365,13 @@ func (t *inodeTable) setModTime(n *inode, unixMS int64) {
 	defer t.mu.Unlock()
 	t.touchLocked(n)
 	n.modTime = unixMS
+	t.saveLocked(n)
+}
+
+func (t *inodeTable) setDigest(n *inode, d digest) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n.digest = d
 	t.saveLocked(n)
 }
 

@@ -7,6 +7,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/zeebo/xxh3"
+
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -67,25 +69,59 @@ func (f *file) append(p []byte) (oldSize int64, err error) {
 	return n.size, nil
 }
 
-// resumeLog moves the inode past what other hosts have appended, for a writer that has opened it
-// through an earlier serving process. The version to compare with is gone, so any that is not
-// shorter counts as a continuation. After a failure, append returns the error.
-func (f *file) resumeLog() {
-	f.moving.Lock()
-	defer f.moving.Unlock()
-	r, err := f.tree.open(f.inodes.key(f.node))
+// resume opens a file that programs have opened through an earlier serving process, and moves the
+// inode past what other hosts have appended since.
+func (f *file) resume() error {
+	f.mu.Lock()
+	err := f.loadLocked()
+	f.mu.Unlock()
 	if err != nil {
+		return err
+	}
+	return f.follow(time.Now())
+}
+
+// saveDigest lets the next serving process recognize the versions that extend the file.
+func (f *file) saveDigest() {
+	f.mu.RLock()
+	defer f.mu.RUnlock()
+	n := f.inodes.snapshot(f.node)
+	if f.base == nil || f.dirtyLocked() || n.unlinked || n.hasDigest() || tagOf(f.base.Info().ETag) != n.tag {
 		return
 	}
-	allowed := func() bool {
-		n := f.inodes.snapshot(f.node)
-		untouched := f.err == nil && f.base == nil && !f.dirtyLocked()
-		continued := tagOf(r.Info().ETag) != n.tag && r.Size() >= n.size
-		return untouched && continued && !n.unlinked
+	if sum, err := f.tree.sum(f.base, n.size); err == nil {
+		f.inodes.setDigest(f.node, digest{tag: n.tag, sum: sum})
 	}
-	if !f.moveTo(r, 0, allowed) {
-		_ = r.Close()
+}
+
+// checkHolds returns errReplaced unless r reads the version that n stands for, or one that n's digest
+// shows to extend it.
+func (t tree) checkHolds(r *client.Reader, n inode) error {
+	if tagOf(r.Info().ETag) == n.tag {
+		return nil
 	}
+	if !n.hasDigest() || r.Size() <= n.size {
+		return errReplaced
+	}
+	sum, err := t.sum(r, n.size)
+	if err == nil && sum != n.digest.sum {
+		return errReplaced
+	}
+	return err
+}
+
+// sum hashes the first size bytes of r.
+func (t tree) sum(r *client.Reader, size int64) (uint64, error) {
+	hash := xxh3.New()
+	buf := make([]byte, min(size, maxRequest))
+	for off := int64(0); off < size; off += maxRequest {
+		part := clip(buf, off, size)
+		if err := t.read(r, part, off); err != nil {
+			return 0, err
+		}
+		_, _ = hash.Write(part) // cannot fail
+	}
+	return hash.Sum64(), nil
 }
 
 // beginTailLocked starts an empty tail, which takes the place of any blank draft.
@@ -320,9 +356,10 @@ func (f *file) grow(r *client.Reader) bool {
 func (f *file) growLocked(r *client.Reader) (bool, error) {
 	f.mu.RLock()
 	base := f.base
+	size := f.inodes.snapshot(f.node).size // after a restart, base may be longer
 	var ok bool
 	var err error
-	if base != nil && !f.dirtyLocked() && r.Size() > base.Size() {
+	if base != nil && !f.dirtyLocked() && r.Size() > size {
 		ok, err = f.tree.extends(r, base)
 		if err == nil && !ok {
 			f.unrelated = tagOf(r.Info().ETag)
@@ -332,7 +369,7 @@ func (f *file) growLocked(r *client.Reader) (bool, error) {
 	if !ok {
 		return false, err
 	}
-	return f.moveTo(r, base.Size(), func() bool { return f.base == base && !f.dirtyLocked() }), nil
+	return f.moveTo(r, size, func() bool { return f.base == base && !f.dirtyLocked() }), nil
 }
 
 // moveTo makes the inode stand for the version that r reads, which differs from the previous one only
@@ -386,7 +423,7 @@ func (fs *fileSystem) follow(n *inode, since time.Time) error {
 }
 
 // resumeFollowing opens a file that programs may have opened through an earlier serving process. If it
-// has grown since, there is nothing left to compare it with, and they must not wait for more in vain.
+// is longer now but cannot be shown to extend what they have, they must not wait for more in vain.
 func (fs *fileSystem) resumeFollowing(node *inode) error {
 	n := fs.inodes.snapshot(node)
 	if n.unlinked || n.isLink {
@@ -405,10 +442,15 @@ func (fs *fileSystem) resumeFollowing(node *inode) error {
 		fs.files.releaseLater(f)
 		return nil
 	}
-	fs.files.release(f)
 	_ = r.Close()
-	if size > n.size {
-		return errRestarted
+	if size <= n.size {
+		fs.files.release(f)
+		return nil
 	}
+	if err := f.resume(); err != nil {
+		fs.files.release(f)
+		return err
+	}
+	fs.files.releaseLater(f)
 	return nil
 }

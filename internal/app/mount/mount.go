@@ -27,6 +27,12 @@ const checkTimeout = time.Minute
 // commitTimeout bounds the last commits of a process.
 const commitTimeout = 10 * time.Second
 
+// digestTimeout bounds the time for which calls wait while a planned restart hashes open files.
+const digestTimeout = 5 * time.Second
+
+// maxDigested is the size in bytes of the largest file that a planned restart hashes for its readers.
+const maxDigested = 64 << 20
+
 // listingTTL is how long a listing of the origin is reused. It lets the lookup of a directory, its
 // time and its entries share one request.
 const listingTTL = time.Second
@@ -231,6 +237,7 @@ func (m *Mount) Quiesce(ctx context.Context) bool {
 		if m.save() {
 			m.conn.serve(nil)
 			if m.drain(ctx) && m.save() {
+				m.saveDigests()
 				return true
 			}
 			m.conn.serve(m.dispatcher)
@@ -249,6 +256,33 @@ func (m *Mount) save() bool {
 	}
 	_ = m.commitLogs() // a writer learns of a failure from its next call
 	return len(m.unfinished()) == 0
+}
+
+// saveDigests hashes the open files that other hosts may append to during a restart: the logs that are
+// written here, and then the small files. One that is left out gets ESTALE if it does grow.
+func (m *Mount) saveDigests() {
+	if !m.fs.follows {
+		return
+	}
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		for _, h := range m.fs.handles.all() {
+			if h.log {
+				h.file.saveDigest()
+			}
+		}
+		for _, f := range m.fs.files.acquireBelow(m.fs.inodes.get(rootID)) {
+			if m.fs.inodes.snapshot(f.node).size <= maxDigested {
+				f.saveDigest()
+			}
+			m.fs.files.release(f)
+		}
+	}()
+	select {
+	case <-done:
+	case <-time.After(digestTimeout):
+	}
 }
 
 // drain reports whether the requests that change something have ended soon enough.

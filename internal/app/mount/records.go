@@ -19,6 +19,7 @@ const (
 type record struct {
 	parent, number, lookups, tag uint64
 	size, modTime                int64
+	digest                       digest
 	flags                        recordFlags
 	nameLen                      uint16
 }
@@ -173,6 +174,7 @@ func (t *inodeTable) saveLocked(n *inode) {
 		tag:     n.tag,
 		size:    n.size,
 		modTime: n.modTime,
+		digest:  n.digest,
 	}
 	set := func(flag recordFlags, on bool) {
 		if on {
@@ -209,6 +211,7 @@ func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode
 			number:   c.number,
 			link:     link{name: string(records.name(ref))},
 			attr:     c.attr(),
+			digest:   c.digest,
 			lookups:  c.lookups,
 			unlinked: c.flags&recordUnlinked != 0,
 			marked:   c.flags&recordMarked != 0,

@@ -16,7 +16,7 @@ import (
 const (
 	// stateFormat changes with the layout of the file, with the meaning of what it holds, and with
 	// the capabilities that are negotiated with the kernel.
-	stateFormat = 3
+	stateFormat = 4
 
 	slotsOffset   = 64 << 10
 	slotSize      = maxRequest + 8<<10

@@ -136,15 +136,65 @@ func TestWriterOfASharedLogAfterARestart(t *testing.T) {
 	truncated := m.open("truncated", appendFlags)
 	writeString(t, shared, "1")
 	writeString(t, truncated, "1")
+	replaced := m.open("replaced", appendFlags)
+	writeString(t, replaced, "1")
 	m.reload()
+	ns.put("replaced", "longer")
 	ns.put("shared", "12")
 	ns.put("truncated", "")
 	writeString(t, shared, "3")
 	require.NoError(t, shared.Close())
 	require.Equal(t, "123", ns.stored("shared"))
 	require.Equal(t, "123", readFile(t, m.path("shared")))
-	_, err := truncated.WriteString("2")
-	require.ErrorIs(t, err, syscall.ESTALE)
+	for _, f := range []*os.File{truncated, replaced} {
+		_, err := f.WriteString("2")
+		require.ErrorIs(t, err, syscall.ESTALE, f.Name())
+	}
+	require.Equal(t, "longer", ns.stored("replaced"))
+}
+
+func TestLogsGrowDuringAPlannedRestart(t *testing.T) {
+	for kind, spec := range kindsOfNamespace {
+		t.Run(kind, func(t *testing.T) {
+			ns := ownCluster(t, 1).namespace(t, spec)
+			old := random(2*mib + 100)
+			names := []string{"followed", "unread", "written"}
+			for _, name := range append(names, "replaced") {
+				ns.put(name, old)
+			}
+			m := ns.mount("--ttl=1h")
+			followed := &follower{File: m.open("followed", os.O_RDONLY)}
+			followed.await(t, old)
+			unread := m.open("unread", os.O_RDONLY)
+			written := m.open("written", appendFlags)
+			replaced := m.open("replaced", os.O_RDONLY)
+			m.reload()
+			m.reload()
+			for _, name := range names {
+				ns.put(name, old+"more")
+			}
+			unrelated := []byte(old + "more")
+			unrelated[mib+1]++
+			ns.put("replaced", string(unrelated))
+
+			const uncached = unix.AT_EMPTY_PATH | unix.AT_STATX_FORCE_SYNC
+			stat := func(f *os.File) error {
+				return unix.Statx(int(f.Fd()), "", uncached, unix.STATX_SIZE, &unix.Statx_t{})
+			}
+			require.NoError(t, stat(followed.File))
+			followed.await(t, old+"more")
+			requireSame(t, old, readRest(t, unread))
+			requireSame(t, old+"more", readFile(t, m.path("unread")))
+			require.Equal(t, "more", readRest(t, unread))
+			require.NoError(t, stat(written))
+			writeString(t, written, "ours")
+			require.NoError(t, written.Close())
+			requireSame(t, old+"moreours", ns.stored("written"))
+			require.ErrorIs(t, stat(replaced), syscall.ESTALE)
+			_, err := io.ReadAll(replaced)
+			require.ErrorIs(t, err, syscall.ESTALE)
+		})
+	}
 }
 
 func TestRestartDoesNotCommitAnImmutableLog(t *testing.T) {
