@@ -47,8 +47,8 @@ type State struct {
 type Table struct {
 	cluster *session.Cluster
 
-	// turn is full during an update. It guards sequence and renewing. Renewals need it, so its holder
-	// must wait for no shard but the lock shard.
+	// turn is full during an update. It guards sequence and renewing. Renewals need it, so its
+	// holder must wait for no shard but the lock shard.
 	turn     chan struct{}
 	sequence uint64
 	renewing bool
@@ -306,7 +306,8 @@ func (t *Table) send(ctx context.Context, lease uint64, want *kvdv1.LockRequest_
 	return resp, err
 }
 
-// raiseFences makes all shards reject the writes of revoked leases. The caller must not have the turn.
+// raiseFences makes all shards reject the writes of revoked leases. The caller must not have the
+// turn.
 func (t *Table) raiseFences(ctx context.Context, fence uint64) error {
 	var g errgroup.Group
 	g.SetLimit(parallelFences)

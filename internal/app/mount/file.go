@@ -114,8 +114,8 @@ func (f *file) adopt(r *client.Reader, opened epoch) bool {
 	return true
 }
 
-// loadLocked opens f.base if necessary. After a restart, that may be a later version of a log, to which
-// follow then moves the inode.
+// loadLocked opens f.base if necessary. After a restart, that may be a later version of a log, to
+// which follow then moves the inode.
 func (f *file) loadLocked() error {
 	if f.err != nil || f.base != nil || f.dirtyLocked() {
 		return f.err

@@ -32,8 +32,8 @@ const (
 // inode: they guard no write, and thousands of them neither postpone a restart nor end in a crash.
 func keepsLocks(cfg Config) bool { return !cfg.ReadOnly }
 
-// sharesLocks reports whether a mount's locks exclude other hosts. Only then do they pass files from
-// one holder to the next, which takes requests that may wait for the origin.
+// sharesLocks reports whether a mount's locks exclude other hosts. Only then do they pass files
+// from one holder to the next, which takes requests that may wait for the origin.
 func sharesLocks(cfg Config) bool { return !cfg.ReadOnly && cfg.Control == nil }
 
 // lockOf returns the lock that a request describes.

@@ -40,7 +40,8 @@ type inode struct {
 	// was created.
 	shown time.Duration
 
-	// digest stands in for the contents after a planned restart, when the cluster may no longer have them.
+	// digest stands in for the contents after a planned restart, when the cluster may no longer
+	// have them.
 	digest digest
 
 	saved cellRef // its record

@@ -94,8 +94,8 @@ func (f *file) saveDigest() {
 	}
 }
 
-// checkHolds returns errReplaced unless r reads the version that n stands for, or one that n's digest
-// shows to extend it.
+// checkHolds returns errReplaced unless r reads the version that n stands for, or one that n's
+// digest shows to extend it.
 func (t tree) checkHolds(r *client.Reader, n inode) error {
 	if tagOf(r.Info().ETag) == n.tag {
 		return nil

@@ -30,7 +30,8 @@ const commitTimeout = 10 * time.Second
 // digestTimeout bounds the time for which calls wait while a planned restart hashes open files.
 const digestTimeout = 5 * time.Second
 
-// maxDigested is the size in bytes of the largest file that a planned restart hashes for its readers.
+// maxDigested is the size in bytes of the largest file that a planned restart hashes for its
+// readers.
 const maxDigested = 64 << 20
 
 // listingTTL is how long a listing of the origin is reused. It lets the lookup of a directory, its
@@ -258,8 +259,8 @@ func (m *Mount) save() bool {
 	return len(m.unfinished()) == 0
 }
 
-// saveDigests hashes the open files that other hosts may append to during a restart: the logs that are
-// written here, and then the small files. One that is left out gets ESTALE if it does grow.
+// saveDigests hashes the open files that other hosts may append to during a restart: the logs that
+// are written here, and then the small files. One that is left out gets ESTALE if it does grow.
 func (m *Mount) saveDigests() {
 	if !m.fs.follows {
 		return
