@@ -294,6 +294,40 @@ func TestWritesOverlayTheOrigin(t *testing.T) {
 	}
 }
 
+// hidingDriver omits the keys under "p/" from listings, as MinIO does if p is an object.
+type hidingDriver struct{ origin.Driver }
+
+func (d hidingDriver) List(ctx context.Context, q origin.Query) (origin.Page, error) {
+	page, err := d.Driver.List(ctx, q)
+	page.Objects = slices.DeleteFunc(page.Objects, func(o origin.Object) bool { return strings.HasPrefix(o.Key, "p/") })
+	return page, err
+}
+
+func TestRefreshKeepsAWriteThatTheListingHides(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		w := newWritableFixture(t, 1, 0, func(s *origin.Store) {
+			open := s.Open
+			s.Open = func(path string) (origin.Driver, error) {
+				d, err := open(path)
+				return hidingDriver{d}, err
+			}
+		})
+		for _, key := range []string{"kept", "p/deleted", "p/hidden"} {
+			w.store(key, []byte(key))
+		}
+		w.flush()
+		require.NoError(t, os.Remove(filepath.Join(w.dir, "p/deleted")))
+		job, err := w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		view, err := w.runs.At(w.ctx, job.Revision)
+		require.NoError(t, err)
+		_, err = view.Get(w.ctx, []byte("p/hidden"))
+		require.ErrorIs(t, err, client.ErrNotFound, "a revision has only what the origin lists")
+		w.requireValue("p/hidden", []byte("p/hidden"))
+		require.Equal(t, []string{"kept", "p/hidden"}, w.names(""))
+	})
+}
+
 func TestManyWrittenKeys(t *testing.T) {
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
 		w.refusal.Store(&origin.ErrDenied)

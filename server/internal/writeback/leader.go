@@ -33,6 +33,7 @@ type leader struct {
 	ns       *kvdv1.NamespaceInfo // its limits may be outdated
 	replica  *replica.Replica
 	term     uint64
+	stat     statFunc
 	senders  *senders
 	uploader *uploader
 

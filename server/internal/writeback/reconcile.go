@@ -3,7 +3,6 @@ package writeback
 import (
 	"bytes"
 	"context"
-	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/meta"
@@ -31,25 +30,29 @@ func (s *Service) Reconcile(ctx context.Context, req *kvdv1.ReconcileRequest) (*
 // reconcile removes the records that the origin contradicts, and reports which those are. A key that
 // has been written again since the client saw it keeps its new record.
 func (l *leader) reconcile(ctx context.Context, keys []*kvdv1.ReconcileRequest_Key) (removed []bool, err error) {
-	var steps []*kvdv1.WriteBackOp_Step
+	var outdated []obsoleteRecord
 	for _, k := range keys {
-		key := layout.WrittenKey(l.ns.GetId(), k.GetKey())
-		state, err := l.uploader.queue.OriginState(key)
+		state, err := l.uploader.queue.OriginState(layout.WrittenKey(l.ns.GetId(), k.GetKey()))
 		if err != nil {
 			return nil, rpcerr.FromEngine(err)
 		}
 		// The cluster must remember a key until its stray requests have expired.
 		settled := state.GetUnsettledUntilUnixMs() <= l.cfg.Clock.Now().UnixMilli()
-		outdated := settled && (state == nil || !bytes.Equal(state.GetVersion(), k.GetOriginVersion()))
-		removed = append(removed, outdated)
-		if outdated {
-			steps = append(steps, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FORGET, Key: key, Index: k.GetVersion()})
+		if settled && (state == nil || !bytes.Equal(state.GetVersion(), k.GetOriginVersion())) {
+			outdated = append(outdated, obsoleteRecord{
+				name:     string(k.GetKey()),
+				version:  k.GetVersion(),
+				uploaded: string(state.GetVersion()),
+				listed:   string(k.GetOriginVersion()),
+			})
 		}
 	}
-	for batch := range slices.Chunk(steps, maxSteps) {
-		if err := l.Commit(ctx, batch...); err != nil {
-			return nil, err
-		}
+	forgotten, err := l.forget(ctx, outdated)
+	if err != nil {
+		return nil, err
+	}
+	for _, k := range keys {
+		removed = append(removed, forgotten[string(k.GetKey())])
 	}
 	return removed, nil
 }

@@ -4,8 +4,8 @@
 // uploader (uploader.go), with a task for each of the oldest changes (task.go). A task waits for its turn
 // (order.go), and replaces what the origin has unless that is a conflict (conflict.go, learn.go). Any node
 // may send the parts of a large value (parts.go). The leader also evicts clean values, and removes the
-// records that a revision has made obsolete (space.go). If it cannot write to the origin but another node
-// can, it steps down (handover.go).
+// records that a revision has made obsolete (space.go, hidden.go). If it cannot write to the origin but
+// another node can, it steps down (handover.go).
 //
 // # Invariants
 //
@@ -227,7 +227,15 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	if err != nil {
 		return // backlogs report it
 	}
-	l := &leader{cfg: &s.cfg, node: s, ns: ns, replica: r, term: term, senders: newSenders(s.cfg.NodeID, s.cfg.Nodes)}
+	l := &leader{
+		cfg:     &s.cfg,
+		node:    s,
+		ns:      ns,
+		replica: r,
+		term:    term,
+		stat:    o.Stat,
+		senders: newSenders(s.cfg.NodeID, s.cfg.Nodes),
+	}
 	l.ctx, l.stop = context.WithCancel(ctx)
 	l.uploader = newUploader(uploaderConfig{
 		scope: layout.CacheScope{Seed: s.cfg.HashSeed, Namespace: ns.GetId()}, name: ns.GetName(),

@@ -189,17 +189,46 @@ func (l *leader) forgetObsolete(ctx context.Context, c catalog.Catalog, page []r
 	if err != nil {
 		return indexError(err)
 	}
-	var steps []*kvdv1.WriteBackOp_Step
+	var obsolete []obsoleteRecord
 	for i, r := range page {
-		if r.obsolete(c, entries[i].Version, oldestKept) {
-			key := layout.WrittenKey(l.ns.GetId(), r.name)
-			steps = append(steps, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FORGET, Key: key, Index: r.version})
+		if listed := entries[i].Version; r.obsolete(c, listed, oldestKept) {
+			obsolete = append(obsolete, obsoleteRecord{
+				name:     names[i],
+				version:  r.version,
+				uploaded: r.originVersion,
+				listed:   listed,
+			})
 		}
 	}
-	if len(steps) == 0 {
-		return nil
+	_, err = l.forget(ctx, obsolete)
+	return err
+}
+
+// forget removes the records that are not merely hidden from the listing, and returns their names.
+func (l *leader) forget(ctx context.Context, records []obsoleteRecord) (removed map[string]bool, err error) {
+	hidden, err := findHidden(ctx, l.stat, l.uploader.log, records)
+	if err != nil {
+		return nil, err
 	}
-	return l.Commit(ctx, steps...)
+	removed = map[string]bool{}
+	var steps []*kvdv1.WriteBackOp_Step
+	for i, r := range records {
+		if hidden[i] {
+			continue
+		}
+		removed[r.name] = true
+		steps = append(steps, &kvdv1.WriteBackOp_Step{
+			Action: kvdv1.WriteBackOp_ACTION_FORGET,
+			Key:    layout.WrittenKey(l.ns.GetId(), []byte(r.name)),
+			Index:  r.version,
+		})
+	}
+	for batch := range slices.Chunk(steps, maxSteps) {
+		if err := l.Commit(ctx, batch...); err != nil {
+			return nil, err
+		}
+	}
+	return removed, nil
 }
 
 // scanClean passes pages of the records under a prefix that are at or below a watermark to f. It omits

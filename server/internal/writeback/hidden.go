@@ -1,0 +1,58 @@
+package writeback
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"strings"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// statConcurrency is the number of records that are looked up at a time.
+const statConcurrency = 64
+
+// An obsoleteRecord is one that a listing has made unnecessary or wrong. An empty origin version means
+// that there is no object.
+type obsoleteRecord struct {
+	name     string
+	version  uint64 // of the record
+	uploaded string // the version that the cluster has left in the origin
+	listed   string
+}
+
+// A statFunc looks up an object, like origin.Origin.Stat.
+type statFunc func(ctx context.Context, key string) (origin.Object, error)
+
+// findHidden reports which of the records the origin still has, although the listing omits them. MinIO,
+// for example, does not list the keys below a name that is an object. Such a record must stay, or an
+// acknowledged write would vanish.
+func findHidden(ctx context.Context, stat statFunc, log *slog.Logger, records []obsoleteRecord) ([]bool, error) {
+	hidden := make([]bool, len(records))
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(statConcurrency)
+	for i, r := range records {
+		isMarker := strings.HasSuffix(r.name, "/") // revisions omit these on purpose
+		if r.listed != "" || r.uploaded == "" || isMarker {
+			continue
+		}
+		g.Go(func() error {
+			obj, err := stat(ctx, r.name)
+			if errors.Is(err, origin.ErrNotFound) || errors.Is(err, origin.ErrInvalidKey) {
+				return nil
+			}
+			if err != nil {
+				return err
+			}
+			hidden[i] = obj.Version == r.uploaded
+			if hidden[i] {
+				log.Warn("the origin has an uploaded object but does not list it, so revisions and other clusters "+
+					"miss it; if a parent directory of the key is also an object, rename that object", "key", r.name)
+			}
+			return nil
+		})
+	}
+	return hidden, g.Wait()
+}
