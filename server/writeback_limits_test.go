@@ -210,7 +210,7 @@ func TestBlockedWritersAreTold(t *testing.T) {
 		_, err := w.runs.Put(w.ctx, []byte("d"), nil)
 		require.ErrorIs(t, err, client.ErrDirtyLimit)
 		require.ErrorContains(t, err, "access denied")
-		require.Equal(t, 1, strings.Count(log.String(), "waiting at the dirty limit"))
+		require.Equal(t, 1, strings.Count(log.String(), "waiting for room"))
 		require.Equal(t, []health.Code{health.WritersWaiting, health.UploadBlocked}, w.healthCodes())
 
 		w.refusal.Store(nil)

@@ -72,7 +72,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Writers of namespace {{ $labels.namespace }} are waiting at its dirty limit."
+          summary: "Writers of namespace {{ $labels.namespace }} are waiting for room."
           description: kvctl cluster health shows why. Writes that time out fail.
 
       - alert: KvdUploadsBehind

@@ -261,7 +261,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: kvd, namespace: runs}
             exp_annotations:
-              summary: Writers of namespace runs are waiting at its dirty limit.
+              summary: Writers of namespace runs are waiting for room.
               description: kvctl cluster health shows why. Writes that time out fail.
 
   - interval: 1m

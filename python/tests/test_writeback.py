@@ -143,4 +143,4 @@ def test_dirty_limit(cluster, remote, writable_s3, caplog):
     with pytest.raises(kvd.DirtyLimitError):
         for i in range(100):
             remote.put(str(i), bytes(300_000))
-    assert "waiting at the dirty limit" in caplog.text
+    assert "waiting for room" in caplog.text

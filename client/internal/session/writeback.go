@@ -58,6 +58,6 @@ func (c *Cluster) WarnBlocked(cause string) {
 
 func (c *Cluster) warnWaiting(cause error) {
 	if c.waitWarning.due() {
-		c.cfg.Logger.Warn("writes are waiting at the dirty limit", "namespace", c.cfg.Namespace, "cause", cause.Error())
+		c.cfg.Logger.Warn("writes are waiting for room", "namespace", c.cfg.Namespace, "cause", cause.Error())
 	}
 }

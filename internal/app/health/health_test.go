@@ -491,6 +491,7 @@ func TestCheck(t *testing.T) {
 				{Namespace: "down", Changes: 1, LimitBytes: 2, AgeMs: 60_000, Error: outage, Blocked: true},
 				{Namespace: "slow", Changes: 1, Bytes: 2, LimitBytes: 2, AgeMs: 7200_000},
 				{Namespace: "full", Changes: 1, Bytes: 2, LimitBytes: 2, WritersWaiting: true},
+				{Namespace: "open", OpenBytes: 8, LimitBytes: 2, WritersWaiting: true},
 				{Namespace: "recovered", LimitBytes: 2, Loss: failure(kvdv1.ErrorDetail_REASON_POSSIBLE_LOSS)},
 			}
 		}, Degraded, []want{
@@ -498,6 +499,7 @@ func TestCheck(t *testing.T) {
 			{Degraded, UploadBlocked, nil, nil, []string{"down", "the cause"}},
 			{Degraded, UploadOverdue, nil, nil, []string{"slow", "2h0m0s ago"}},
 			{Degraded, WritersWaiting, nil, nil, []string{"full are waiting", "not keeping up", "--dirty-limit"}},
+			{Degraded, WritersWaiting, nil, nil, []string{"open are waiting", "abort", "set open --storage-quota"}},
 			{Degraded, PossibleLoss, nil, nil, []string{"the cause"}},
 			{Info, DirtyLimitReached, nil, nil, []string{"slow", "--dirty-limit"}},
 		}},

@@ -45,11 +45,8 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 	state := fmt.Sprintf("the origin of namespace %s lacks %d changes (%s), the oldest from %s ago",
 		name, b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), formatDuration(age))
 	if b.GetWritersWaiting() {
-		add(Degraded, WritersWaiting, "writers of namespace %s are waiting, because %s: %s await upload and %s are "+
-			"being written, with a dirty limit of %s; to absorb more, run kvctl namespace set %[1]s --dirty-limit SIZE, "+
-			"and raise any lower --storage-quota",
-			name, WaitCause(b), humanize.IBytes(uint64(b.GetBytes())), humanize.IBytes(uint64(b.GetOpenBytes())),
-			humanize.IBytes(uint64(b.GetLimitBytes())))
+		add(Degraded, WritersWaiting, "writers of namespace %s are waiting, because %s: %s",
+			name, WaitCause(b), waitAdvice(b))
 	}
 	switch {
 	case b.GetError().GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:
@@ -73,10 +70,29 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 // WaitCause says why the writers of a namespace wait, as a clause that can follow "because".
 func WaitCause(b *kvdv1.Backlog) string {
 	switch {
+	case filledByOpenUploads(b):
+		return "unfinished writes take all the room"
 	case b.GetBlocked():
 		return "uploads are blocked"
-	case b.GetChanges() == 0:
-		return "unfinished writes take all the room"
 	}
 	return "the origin is not keeping up"
+}
+
+// waitAdvice says what takes the room that writers wait for, and how to make more.
+func waitAdvice(b *kvdv1.Backlog) string {
+	open := humanize.IBytes(uint64(b.GetOpenBytes()))
+	if filledByOpenUploads(b) {
+		return fmt.Sprintf("open files and multipart uploads hold %s; finish or abort them, or run "+
+			"kvctl namespace set %s --storage-quota SIZE (--dirty-limit SIZE if they have not reached a quota)",
+			open, b.GetNamespace())
+	}
+	return fmt.Sprintf("%s await upload and %s are being written, with a dirty limit of %s; to absorb more, "+
+		"run kvctl namespace set %s --dirty-limit SIZE, and raise any lower --storage-quota",
+		humanize.IBytes(uint64(b.GetBytes())), open, humanize.IBytes(uint64(b.GetLimitBytes())), b.GetNamespace())
+}
+
+// filledByOpenUploads reports whether waiting writers have reached the hard limit, mostly because of open
+// uploads. Those count for at most half of the dirty limit, so a shorter queue cannot have reached that.
+func filledByOpenUploads(b *kvdv1.Backlog) bool {
+	return b.GetBytes() < b.GetLimitBytes()/2 && b.GetOpenBytes() > b.GetBytes()
 }

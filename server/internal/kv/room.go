@@ -59,11 +59,14 @@ const (
 	refused // waiting could last forever
 )
 
+// free returns the bytes that are left below the hard limit.
+func (r room) free() int64 { return r.hardLimit - r.dirty - r.open - r.pending }
+
 // decide answers a claim, and returns the bytes that it grants.
 func (r room) decide(c claim) (verdict, int64) {
 	// Open uploads fill at most half of the dirty limit, since they may be waiting for this write.
 	atDirtyLimit := r.dirty+min(r.open, r.dirtyLimit/2) >= r.dirtyLimit
-	free := r.hardLimit - r.dirty - r.open - r.pending
+	free := r.free()
 	switch {
 	case c.bytes > r.hardLimit, c.begun && c.bytes > r.hardLimit-r.open:
 		return refused, 0
@@ -109,7 +112,7 @@ func (s *Service) claimRoom(ns *kvdv1.NamespaceInfo, queue *replica.Replica, c c
 		return 0, errHardLimit(ns, r.open+c.bytes)
 	case mustWait:
 		s.claims.waited[ns.GetId()] = time.Now()
-		return 0, errDirtyLimit(ns, r, obstacle)
+		return 0, errNoRoom(ns, r, c, obstacle)
 	}
 	s.claims.pending[ns.GetId()] += bytes
 	return bytes, nil
@@ -178,16 +181,30 @@ func errHardLimit(ns *kvdv1.NamespaceInfo, needed int64) error {
 		ns.GetName(), formatBytes(needed), formatBytes(limit), meta.RaiseCommand(ns, limit))
 }
 
-func errDirtyLimit(ns *kvdv1.NamespaceInfo, r room, obstacle string) error {
-	cause := fmt.Sprintf("kvctl -n %s flush shows the uploads' progress", ns.GetName())
-	if obstacle != "" {
-		cause = "its uploads are blocked: " + obstacle
+// errNoRoom tells a claim that must wait which limit it has reached, and what takes the room.
+func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c claim, obstacle string) error {
+	limit := r.dirtyLimit
+	limitName := "dirty limit"
+	if c.bytes > r.free() {
+		limit = r.hardLimit
+		limitName = "hard limit, which follows from the dirty limit,"
+	}
+	if uint64(limit) == ns.GetStorageQuotaBytes() {
+		limitName = "storage quota"
+	}
+	usage := fmt.Sprintf("%s that origin %s does not have yet and %s of unfinished writes",
+		formatBytes(r.dirty), ns.GetOrigin(), formatBytes(r.open))
+	advice := fmt.Sprintf("kvctl -n %s flush shows the uploads' progress", ns.GetName())
+	switch {
+	case c.bytes > r.hardLimit-r.open: // an empty queue would not help
+		usage = formatBytes(r.open) + " of unfinished writes and multipart uploads"
+		advice = "finish or abort them (an S3 client can list the multipart uploads)"
+	case obstacle != "":
+		advice = "its uploads are blocked: " + obstacle
 	}
 	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_DIRTY_LIMIT, dirtyRetryDelay,
-		"namespace %s has %s that origin %s does not have yet and %s of unfinished writes, "+
-			"and its dirty limit is %s; %s; to raise the limit, run %s",
-		ns.GetName(), formatBytes(r.dirty), ns.GetOrigin(), formatBytes(r.open),
-		formatBytes(r.dirtyLimit), cause, meta.RaiseCommand(ns, r.dirtyLimit))
+		"namespace %s has %s, and its %s is %s; %s; to raise the limit, run %s",
+		ns.GetName(), usage, limitName, formatBytes(limit), advice, meta.RaiseCommand(ns, limit))
 }
 
 // noteObstacle tells a writer if its write will not reach the origin for now. resp may be nil.

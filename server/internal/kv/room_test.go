@@ -5,6 +5,9 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 // TestRoom runs writers that commit only when all of them have finished, like the ranks of a checkpoint
@@ -81,4 +84,27 @@ func TestOpenUploadsCountTowardTheDirtyLimit(t *testing.T) {
 	require.Equal(t, mustWait, decide(claim{bytes: 1, begun: true}))
 	r.open--
 	require.Equal(t, granted, decide(claim{bytes: 1}))
+}
+
+func TestWaitingWriteIsToldTheCause(t *testing.T) {
+	const mib = 1 << 20
+	for _, test := range []struct {
+		dirtyLimit, quota uint64
+		dirty, open       int64
+		want              string
+	}{
+		{mib, 8 * mib, 0, 8 * mib, "storage quota is 8.0 MiB; finish or abort.*--storage-quota"},
+		{64 * mib, 8 * mib, 0, 8 * mib, "storage quota is 8.0 MiB; finish or abort.*--storage-quota"},
+		{mib, 0, 0, 1024 * mib, "hard limit.* is 1.0 GiB; finish or abort.*--dirty-limit"},
+		{4 * mib, 8 * mib, mib, 7 * mib, "storage quota is 8.0 MiB; kvctl -n runs flush.*--storage-quota"},
+		{64 * mib, 8 * mib, 7 * mib, mib, "storage quota is 8.0 MiB; kvctl -n runs flush.*--storage-quota"},
+		{mib, 8 * mib, mib, 0, "dirty limit is 1.0 MiB; kvctl -n runs flush.*--dirty-limit"},
+	} {
+		ns := &kvdv1.NamespaceInfo{Name: "runs", DirtyLimitBytes: test.dirtyLimit, StorageQuotaBytes: test.quota}
+		r := room{dirtyLimit: meta.DirtyLimit(ns), hardLimit: meta.HardLimit(ns), dirty: test.dirty, open: test.open}
+		c := claim{bytes: 1}
+		answer, _ := r.decide(c)
+		require.Equal(t, mustWait, answer, "%+v", test)
+		require.Regexp(t, test.want, errNoRoom(ns, r, c, "").Error())
+	}
 }
