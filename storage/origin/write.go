@@ -57,6 +57,9 @@ type Write struct {
 	ContentType string
 	Metadata    map[string]string
 	Headers     map[string]string
+	// ClassDropped, if set, is called when a bucket gets the object without its storage class, because it
+	// does not have that class.
+	ClassDropped func(class string)
 }
 
 // An Upload collects the parts of an object, which stay invisible until it is completed. Any node can

@@ -3,6 +3,7 @@ package s3gateway
 import (
 	"cmp"
 	"maps"
+	"net/http"
 	"net/url"
 	"slices"
 	"strings"
@@ -33,6 +34,9 @@ var encryptionHeaders = []string{
 	client.HeaderEncryption, client.HeaderEncryptionKey, client.HeaderEncryptionContext, client.HeaderBucketKey,
 }
 
+// storageClasses are those of S3 and Google Cloud Storage.
+var storageClasses = append(types.StorageClass("").Values(), "NEARLINE", "COLDLINE", "ARCHIVE")
+
 // attributesOf returns the attributes in a request, given its user-defined metadata.
 func attributesOf(c fiber.Ctx, user map[string]string) (client.Info, error) {
 	info := client.Info{ContentType: c.Get("Content-Type"), Metadata: map[string]string{}, Headers: map[string]string{}}
@@ -45,6 +49,11 @@ func attributesOf(c fiber.Ctx, user map[string]string) (client.Info, error) {
 		if value != "" {
 			info.Headers[name] = value
 		}
+	}
+	class := types.StorageClass(info.Headers[client.HeaderStorageClass])
+	if class != "" && !slices.Contains(storageClasses, class) {
+		return client.Info{}, apiError(http.StatusBadRequest, "InvalidStorageClass",
+			"The storage class is not one of S3 or Google Cloud Storage. Use one such as STANDARD, or none.")
 	}
 	tags, err := backend.ParseObjectTags(info.Headers[client.HeaderTagging])
 	if err == nil && len(tags) > maxTags {

@@ -117,6 +117,32 @@ func TestAttributesReachTheOrigin(t *testing.T) {
 	}
 }
 
+func TestUnknownStorageClassIsRefused(t *testing.T) {
+	ctx := t.Context()
+	c := startCluster(t, false)
+	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "origin", Writable: true})
+	e := c.serve(t, Config{})
+	bucket := new("runs")
+	key := new("k")
+	_, err := e.PutObject(ctx, &s3.PutObjectInput{Bucket: bucket, Key: new("source"), StorageClass: "GLACIER"})
+	require.NoError(t, err)
+
+	_, err = e.PutObject(ctx, &s3.PutObjectInput{Bucket: bucket, Key: key, StorageClass: "BOGUS"})
+	require.ErrorContains(t, err, "InvalidStorageClass")
+	multipart := &s3.CreateMultipartUploadInput{Bucket: bucket, Key: key, StorageClass: "BOGUS"}
+	_, err = e.CreateMultipartUpload(ctx, multipart)
+	require.ErrorContains(t, err, "InvalidStorageClass")
+	_, err = e.CopyObject(ctx, &s3.CopyObjectInput{
+		Bucket:       bucket,
+		Key:          key,
+		CopySource:   new("runs/source"),
+		StorageClass: "BOGUS",
+	})
+	require.ErrorContains(t, err, "InvalidStorageClass")
+	status, _ := send(t, e.request(time.Now(), "HEAD", "/runs/k", nil))
+	require.Equal(t, http.StatusNotFound, status)
+}
+
 func TestRenameCopiesInsideTheBucket(t *testing.T) {
 	ctx := t.Context()
 	c := startCluster(t, false)

@@ -198,6 +198,10 @@ func (t *task) write() origin.Write {
 		ContentType: attributes.ContentType,
 		Metadata:    attributes.Metadata,
 		Headers:     attributes.Headers,
+		ClassDropped: func(class string) {
+			t.log.Warn("the origin does not have the storage class, so the object gets the bucket's default",
+				"key", t.key(), "class", class)
+		},
 	}
 }
 

@@ -98,9 +98,17 @@ func (b *s3Bucket) create(w origin.Write, request func(c *s3.Client, headers fun
 	err := b.do(send)
 	if errors.Is(err, errStorageClass) {
 		delete(headers, layout.StorageClass)
-		err = b.do(send)
+		if err = b.do(send); err == nil {
+			reportDroppedClass(w)
+		}
 	}
 	return err
+}
+
+func reportDroppedClass(w origin.Write) {
+	if class := w.Headers[layout.StorageClass]; class != "" && w.ClassDropped != nil {
+		w.ClassDropped(class)
+	}
 }
 
 // gcsAttributes are the fields of an object's resource that hold its attributes.
@@ -149,6 +157,8 @@ func resourceOf(w origin.Write) gcsResource {
 	}
 	if class := w.Headers[layout.StorageClass]; slices.Contains(gcsStorageClasses, class) {
 		a.StorageClass = class
+	} else {
+		reportDroppedClass(w)
 	}
 	return gcsResource{Name: w.Key, gcsAttributes: a, kmsKey: w.Headers[layout.EncryptionKey]}
 }

@@ -57,6 +57,8 @@ func testAttributes(t *testing.T, url string, headers map[string]string) {
 		return obj
 	}
 	w := origin.Write{Key: "source", ID: "1", ContentType: want.ContentType, Metadata: want.Metadata, Headers: want.Headers}
+	var dropped []string
+	w.ClassDropped = func(class string) { dropped = append(dropped, class) }
 	_, err := o.Put(ctx, w, []byte(content))
 	require.NoError(t, err)
 	source := check(w.Key)
@@ -69,7 +71,11 @@ func testAttributes(t *testing.T, url string, headers map[string]string) {
 	_, err = o.Complete(ctx, w, upload, parts)
 	require.NoError(t, err)
 	check(w.Key)
+	require.Empty(t, dropped)
 
-	_, err = o.Put(ctx, origin.Write{Key: "odd", ID: "2", Headers: map[string]string{layout.StorageClass: "TAPE"}}, nil)
+	w.Key = "odd"
+	w.Headers = map[string]string{layout.StorageClass: "TAPE"}
+	_, err = o.Put(ctx, w, nil)
 	require.NoError(t, err, "an unknown storage class must not block uploads")
+	require.Equal(t, []string{"TAPE"}, dropped)
 }
