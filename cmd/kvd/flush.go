@@ -35,16 +35,17 @@ const (
 var (
 	errInterrupted = errors.New("interrupted")
 	errNotUploaded = errors.New("keep the data directories; the uploads continue whenever a quorum is running")
+	errLossPending = errors.New("nodes stop with status 5 until the loss is acknowledged")
 )
 
 // notUploaded returns an errNotUploaded that describes the backlogs, or nil if there are none. A possible
-// loss is another error, because keeping the data does not remedy it.
+// loss is an errLossPending, because keeping the data does not remedy it.
 func notUploaded(left []*kvdv1.Backlog) error {
 	var errs []error
 	var lines strings.Builder
 	for _, b := range left {
 		if loss := b.GetLoss(); loss != nil {
-			errs = append(errs, errors.New(loss.GetMessage()))
+			errs = append(errs, fmt.Errorf("%s; %w", loss.GetMessage(), errLossPending))
 			if b.GetChanges() == 0 && b.GetError() == nil {
 				continue
 			}

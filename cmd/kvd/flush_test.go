@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
 func TestSecondSignalEndsTheFlush(t *testing.T) {
@@ -24,4 +26,19 @@ func TestSecondSignalEndsTheFlush(t *testing.T) {
 		time.Sleep(echoTime)
 	}
 	require.ErrorIs(t, context.Cause(ctx), errInterrupted)
+}
+
+func TestStatusAfterAPossibleLoss(t *testing.T) {
+	require.NoError(t, notUploaded(nil))
+	b := &kvdv1.Backlog{Namespace: "runs", Loss: &kvdv1.ItemError{Message: "run acknowledge-loss"}}
+	err := notUploaded([]*kvdv1.Backlog{b})
+	require.Equal(t, exitDirty, exitCode(err))
+	require.ErrorContains(t, err, "acknowledge-loss")
+	require.NotErrorIs(t, err, errNotUploaded, "no upload is left")
+
+	b.Changes = 1
+	err = notUploaded([]*kvdv1.Backlog{b})
+	require.Equal(t, exitDirty, exitCode(err))
+	require.ErrorContains(t, err, "acknowledge-loss")
+	require.ErrorIs(t, err, errNotUploaded)
 }

@@ -80,7 +80,7 @@ func exitCode(err error) int {
 		return exitRefused
 	case errors.Is(err, server.ErrLocked), errors.Is(err, server.ErrDataDir), isEngineError(err), errors.Is(err, raft.ErrLogLost):
 		return exitData
-	case errors.Is(err, errNotUploaded):
+	case errors.Is(err, errNotUploaded), errors.Is(err, errLossPending):
 		return exitDirty
 	}
 	return exitFailed
