@@ -63,3 +63,15 @@ func TestCert(t *testing.T) {
 	require.NoError(t, os.Remove("certs/ca.key"))
 	require.Equal(t, exitUsage, exitCode(run("node b --name b")))
 }
+
+func TestCertCreatesTheFilesThatTheEnvironmentNames(t *testing.T) {
+	t.Chdir(t.TempDir())
+	t.Setenv("KVD_CA", "certs/ca.crt")
+	t.Setenv("KVD_TOKEN_FILE", "certs/root.token")
+	node := &fakeNode{addr: "unused:1"}
+	_, _, err := node.run(t, nil, "get", "k")
+	require.ErrorContains(t, err, "no such file")
+	_, _, err = node.run(t, nil, "cert", "node", "a.example")
+	require.NoError(t, err)
+	require.FileExists(t, "certs/ca.crt")
+}

@@ -172,7 +172,10 @@ Exit codes:
 			if err := s.findMount(cmd); err != nil {
 				return err
 			}
-			return s.check(cmd.ErrOrStderr())
+			if err := s.check(cmd.ErrOrStderr()); err != nil {
+				return err
+			}
+			return s.loadCredentials(cmd)
 		},
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 0 {
@@ -246,6 +249,20 @@ func (s *settings) check(warn io.Writer) error {
 		return usagef("--connect-timeout %v: must be positive", s.connectTimeout)
 	}
 	s.warnings = newWarningLogger(warn)
+	return nil
+}
+
+// offlineCommands are the top-level commands that contact no node.
+var offlineCommands = []string{"cert", "completion", "help"}
+
+// loadCredentials reads the credentials if cmd needs them.
+func (s *settings) loadCredentials(cmd *cobra.Command) error {
+	for cmd.HasParent() && cmd.Parent().HasParent() {
+		cmd = cmd.Parent()
+	}
+	if slices.Contains(offlineCommands, cmd.Name()) {
+		return nil // the files may not exist yet
+	}
 	if s.mountNode != nil {
 		return nil // it needs no credentials, and must not get those of a cluster
 	}
