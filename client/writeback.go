@@ -139,6 +139,10 @@ const (
 	Overwrite = Resolution(kvdv1.ResolveRequest_RESOLUTION_OVERWRITE)
 	// Discard drops all dirty changes of the key, which then has the origin's value. It also works
 	// for a key that is blocked for another reason, such as a name that the origin rejects.
+	//
+	// If the key's oldest changes have lost their data, as a copy does whose source has left the origin,
+	// Discard drops only those, and the later ones are uploaded. While the origin is down, it assumes
+	// that of a first change that is such a copy.
 	Discard = Resolution(kvdv1.ResolveRequest_RESOLUTION_DISCARD)
 )
 

@@ -130,8 +130,12 @@ if it has a condition, appends to the object, or has waited for more than ten mi
 wait too, and kvctl flush and kvctl cluster health name the key. This command ends that, even while the
 origin is down. --discard also drops a write that the origin rejects for another reason.
 
-One of the two versions is lost. To keep both, first copy the one that you give up. The later changes
-then go ahead, even a marker whose shard you have discarded, and the deletion of older checkpoints.
+--discard drops ALL queued changes of the key, including those made after the conflict. The exception is
+a change that has lost its data, such as a rename whose source has vanished from the origin: --discard
+drops only that, and later writes of the key are uploaded. --overwrite cannot settle such a change.
+
+One of the two versions is lost. To keep both, first copy the one that you give up. The changes of other
+keys then go ahead, even a marker whose shard you have discarded, and the deletion of older checkpoints.
 Requires admin permission on the namespace.`,
 		Example: `  kvctl -n runs resolve run-42/latest --overwrite
 
@@ -142,25 +146,69 @@ Requires admin permission on the namespace.`,
 			if overwrite == discard {
 				return usagef("choose --overwrite to keep the cluster's version, or --discard to keep the origin's")
 			}
-			resolution := client.Overwrite
-			kept := "cluster"
-			if discard {
-				resolution = client.Discard
-				kept = "origin"
-			}
 			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				if !c.WritesBack() {
 					return usagef("resolve: namespace %s does not write to an origin; select one with -n", s.namespace)
 				}
 				key := []byte(args[0])
-				if err := c.Resolve(ctx, key, resolution); err != nil {
+				resolve := overwriteKey
+				if discard {
+					resolve = discardKey
+				}
+				r, err := resolve(ctx, c, key)
+				if err != nil {
 					return err
 				}
-				return s.printResult(cmd, map[string]any{"key": keyJSON(args[0]), "kept": kept}, "kept the %s's version of %s", kept, printableKey(key))
+				return s.printResult(cmd, map[string]any{"key": keyJSON(args[0]), "kept": r.kept}, r.format, printableKey(key))
 			})
 		},
 	}
 	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "keep the cluster's version, and replace the origin's")
-	cmd.Flags().BoolVar(&discard, "discard", false, "keep the origin's version, and drop the cluster's")
+	cmd.Flags().BoolVar(&discard, "discard", false, "drop the key's queued changes, or only those that have lost their data")
 	return cmd
+}
+
+// A resolved says what a key has after kvctl resolve.
+type resolved struct {
+	kept   string // whose version
+	format string // of the message, with a verb for the key
+}
+
+func overwriteKey(ctx context.Context, c *client.Client, key []byte) (resolved, error) {
+	return resolved{"cluster", "kept the cluster's version of %s"}, c.Resolve(ctx, key, client.Overwrite)
+}
+
+func discardKey(ctx context.Context, c *client.Client, key []byte) (resolved, error) {
+	before := peek(ctx, c, key)
+	if err := c.Resolve(ctx, key, client.Discard); err != nil {
+		return resolved{}, err
+	}
+	return describeDiscard(before, peek(ctx, c, key)), nil
+}
+
+// A keyState is the result of peek.
+type keyState struct {
+	known   bool
+	version uint64 // zero if the key does not exist
+}
+
+// peek looks a key up without waiting for an origin that is down.
+func peek(ctx context.Context, c *client.Client, key []byte) keyState {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	info, err := c.Stat(ctx, key, client.WithConsistency(client.Linearizable))
+	return keyState{known: err == nil || errors.Is(err, client.ErrNotFound), version: info.Version}
+}
+
+// describeDiscard relies on a key getting a new version when its last change is discarded.
+func describeDiscard(before, after keyState) resolved {
+	switch {
+	case after.known && after.version == 0:
+		return resolved{"none", "discarded changes of %s, which now does not exist"}
+	case !before.known || !after.known:
+		return resolved{"unknown", "discarded changes of %s; run kvctl stat to see what it has now"}
+	case before.version == after.version:
+		return resolved{"cluster", "discarded only the changes of %s that had lost their data, and kept its latest write"}
+	}
+	return resolved{"origin", "discarded all queued changes of %s, and kept the origin's version"}
 }

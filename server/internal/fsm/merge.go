@@ -19,7 +19,8 @@ func (s *Shard) follow(b *engine.Batch, namespace uint32, last, c *kvdv1.Change,
 	if err != nil {
 		return err
 	}
-	extends := c.Log && isInline(c) && isInline(last) && bytes.HasPrefix(data, old.Data)
+	hasLast := old.Version == last.Version // unless a recovery has lost that value
+	extends := hasLast && c.Log && isInline(c) && isInline(last) && bytes.HasPrefix(data, old.Data)
 	merge, err := canMerge(b, namespace, last, c)
 	if err != nil {
 		return err
@@ -30,7 +31,7 @@ func (s *Shard) follow(b *engine.Batch, namespace uint32, last, c *kvdv1.Change,
 	}
 	last.Next = c.Index
 	last.IsPrefix = extends
-	if !last.Delete && !extends {
+	if hasLast && !last.Delete && !extends {
 		if err := b.PutAux(auxSuperseded, changeKey(namespace, last.Version), old.Data); err != nil {
 			return err
 		}

@@ -210,7 +210,7 @@ func (q Queue) OriginState(key []byte) (*kvdv1.OriginState, error) {
 // ErrValueLost means that a queued write has no data, because a recovery could not read it.
 var ErrValueLost = errors.New("the value was lost")
 
-// Data returns the inline value or the manifest of a sealed write.
+// Data returns the inline value or the manifest of a write. Unless that is sealed, a merge can replace it.
 func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 	for holder := c; ; {
 		index := holder.Next
@@ -219,6 +219,8 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 			switch {
 			case err != nil:
 				return nil, err
+			case ok && isInline(c) && int64(len(data)) < c.Size:
+				return nil, ErrValueLost
 			case ok && isInline(c):
 				return data[:c.Size], nil
 			case ok:

@@ -53,6 +53,19 @@ func (t *task) relay(ctx context.Context, source origin.Object, copyErr error) (
 	return t.origin.RelayParts(ctx, t.upload, source)
 }
 
+// isSourceLost reports whether the origin no longer has the object that c borrows.
+func (u *uploader) isSourceLost(ctx context.Context, c *kvdv1.Change) (bool, error) {
+	m, err := layout.DecodeManifest(c.Stub)
+	if err != nil {
+		return false, err
+	}
+	current, _, err := inspect(ctx, u.origin, m.OriginKey)
+	if err != nil {
+		return false, err
+	}
+	return string(current.Version) != m.OriginVersion, nil
+}
+
 // checkCopies returns a status error if discarding c would lose the value of another key. A copy of c
 // borrows the same object, and only c keeps the queued changes of its source from replacing that.
 func (u *uploader) checkCopies(ctx context.Context, c *kvdv1.Change) error {
@@ -64,13 +77,8 @@ func (u *uploader) checkCopies(ctx context.Context, c *kvdv1.Change) error {
 	if len(sourceChanges) == 0 {
 		return err
 	}
-	m, err := layout.DecodeManifest(c.Stub)
-	if err != nil {
-		return err
-	}
-	current, _, err := inspect(ctx, u.origin, m.OriginKey)
-	if err == nil && string(current.Version) != m.OriginVersion {
-		return nil // the copy is lost already
+	if lost, _ := u.isSourceLost(ctx, c); lost { // in doubt, it is not
+		return nil
 	}
 	return rpcerr.Invalid("discarding %q would also lose %q, a copy of it that the origin has yet to make; "+
 		"download that if you need it, and first run kvctl -n %s resolve %[2]q --discard",

@@ -45,6 +45,10 @@ type failure struct {
 	impossible bool
 }
 
+func (f *failure) isCorrupt() bool {
+	return f.err.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_CORRUPT
+}
+
 // run reports whether the change has left the queue. It returns false only if ctx is done.
 func (t *task) run(ctx context.Context) bool {
 	if !t.awaitKeys(ctx, t.change.SourceKey) || !t.retry(ctx, t.reload) {
@@ -107,7 +111,8 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 		if ctx.Err() != nil {
 			return false
 		}
-		f := &failure{err: t.explain(err), began: began, impossible: isInvalidKey(err) || errors.Is(err, errSourceLost)}
+		lost := errors.Is(err, errSourceLost) || errors.Is(err, fsm.ErrValueLost)
+		f := &failure{err: t.explain(err), began: began, impossible: lost || isInvalidKey(err)}
 		reason := f.err.GetDetail().GetReason()
 		if last := t.failure.Swap(f); last == nil || last.err.GetDetail().GetReason() != reason {
 			t.log.Warn("failed to write to the origin; will retry", "key", t.key(), "err", f.err.GetMessage())
@@ -132,13 +137,15 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 	switch {
 	case errors.Is(err, origin.ErrConflict):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
-			"%v; run %s with --overwrite to replace the origin's version, or with --discard to keep it", err, resolve)
+			"%v; run %s with --overwrite to replace the origin's version, "+
+				"or with --discard to keep it and drop all queued changes of the key", err, resolve)
 	case isInvalidKey(err):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
 			"%s; make room for the name in the origin, or run %s --discard", cache.ItemError(err).GetMessage(), resolve)
 	case errors.Is(err, errSourceLost):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
-			"%v; restore that object, or run %s --discard to give up the copy", err, resolve)
+			"%v; restore that object, or run %s --discard, which gives up the copy and keeps later writes of the key",
+			err, resolve)
 	case errors.Is(err, origin.ErrFull):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v, and the upload will resume", err)
 	case errors.Is(err, fsm.ErrValueLost):

@@ -2,6 +2,7 @@ package writeback
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"slices"
 	"sync"
@@ -230,7 +231,8 @@ func (u *uploader) overwrite(ctx context.Context, index uint64) error {
 	return err
 }
 
-// discard drops the queued changes of a written key. ctx must be done once run has returned.
+// discard drops the queued changes of a written key: the first ones if they have lost their data, and
+// otherwise all. ctx must be done once run has returned.
 func (u *uploader) discard(ctx context.Context, key []byte) error {
 	result := make(chan error, 1)
 	select {
@@ -243,15 +245,17 @@ func (u *uploader) discard(ctx context.Context, key []byte) error {
 
 func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	u.mu.Lock()
+	stopped := u.tasks
 	u.tasks = nil
 	u.mu.Unlock()
-	changes, err := u.queue.ChangesOf(key)
-	if err != nil || len(changes) == 0 {
+	queued, err := u.queue.ChangesOf(key)
+	if err != nil || len(queued) == 0 {
 		return err
 	}
 	// An origin that is down, or that rejects the key, must not keep the queue blocked.
 	asking, cancel := context.WithTimeout(ctx, discardTimeout)
 	defer cancel()
+	changes := u.discardable(asking, queued, stopped)
 	for _, c := range changes {
 		if err := u.checkCopies(asking, c); err != nil {
 			return err
@@ -263,15 +267,59 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 			u.log.Warn("failed to abort the upload of a discarded value; its parts remain in the origin", "err", err)
 		}
 	}
-	current, _, err := inspect(asking, u.origin, name)
-	if err != nil {
-		u.log.Warn("failed to look up a discarded key; until a refresh, reads expect its last known version", "err", err)
+	// The changes that remain must not take what the origin has now for the version that their writers saw.
+	var current *kvdv1.OriginState
+	if len(changes) == len(queued) {
+		current, _, err = inspect(asking, u.origin, name)
+		if err != nil {
+			u.log.Warn("failed to look up a discarded key; until a refresh, reads expect its last known version", "err", err)
+		}
 	}
 	var steps []*kvdv1.WriteBackOp_Step
 	for _, c := range changes {
 		steps = append(steps, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: c.Index, Origin: current})
 	}
 	return u.cluster.Commit(ctx, steps...)
+}
+
+// discardable returns those of a key's changes that a discard drops. Giving up a change without data is no
+// decision for the origin's version, so the later ones stay. Each has its whole value, and only the first
+// ones can leave the queue.
+func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change, stopped []*task) []*kvdv1.Change {
+	for i, c := range changes {
+		lost, err := u.isLost(ctx, c, stopped)
+		switch {
+		case lost:
+		case i > 0:
+			return changes[:i]
+		case err != nil: // in doubt, drop less: the operator can discard again
+			return changes[:1]
+		default:
+			return changes
+		}
+	}
+	return changes
+}
+
+// isLost reports whether neither the cluster nor the origin has the data of a change.
+func (u *uploader) isLost(ctx context.Context, c *kvdv1.Change, stopped []*task) (bool, error) {
+	if c.Delete {
+		return false, nil
+	}
+	if len(c.Stub) > 0 {
+		return u.isSourceLost(ctx, c)
+	}
+	// Only an upload finds out that chunks are missing.
+	for _, t := range stopped {
+		if f := t.failure.Load(); t.index == c.Index && f != nil && f.isCorrupt() {
+			return true, nil
+		}
+	}
+	_, err := u.queue.Data(c)
+	if errors.Is(err, fsm.ErrValueLost) {
+		return true, nil
+	}
+	return false, err
 }
 
 // abandon aborts the uploads that the tasks had open when run returned. Call it if no successor will.

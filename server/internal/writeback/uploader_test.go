@@ -423,6 +423,80 @@ func TestLostValueCanBeDiscarded(t *testing.T) {
 	})
 }
 
+func TestDiscardKeepsWritesThatFollowLostData(t *testing.T) {
+	loseValue := func(w *world) {
+		b := w.shard.Store.NewBatch()
+		require.NoError(w.t, errors.Join(b.Delete(1, written("k")), b.Commit()))
+	}
+	losses := map[string]func(w *world){
+		"source": func(w *world) {
+			w.outside("source", "data")
+			w.renameInOrigin("source", "k")
+			w.outside("source", "")
+		},
+		"two sources": func(w *world) {
+			w.outside("source", "data")
+			w.copyInOrigin("source", "k")
+			w.renameInOrigin("source", "k")
+			w.outside("source", "")
+		},
+		"value": func(w *world) {
+			w.put("k", "x")
+			loseValue(w)
+		},
+		"log": func(w *world) {
+			w.put("k", "x", w.appending)
+			w.put("between", "x")
+			w.delete("between")
+			w.put("k", "xy", w.appending)
+			loseValue(w)
+		},
+	}
+	saves := map[string]func(w *world){
+		"put":   func(w *world) { w.put("k", "saved") },
+		"large": func(w *world) { w.putLarge("k", "saved", "") },
+		"appends": func(w *world) {
+			w.put("k", "sav", w.appending)
+			w.put("between", "x")
+			w.delete("between")
+			w.put("k", "saved", w.appending)
+		},
+		"copy": func(w *world) {
+			w.outside("other", "saved")
+			w.renameInOrigin("other", "k")
+		},
+	}
+	for lost, lose := range losses {
+		for how, save := range saves {
+			for _, originWorks := range []bool{true, false} {
+				t.Run(fmt.Sprint(lost, "/", how, "/", originWorks), func(t *testing.T) {
+					inWorld(t, func(w *world) {
+						lose(w)
+						w.elect()
+						w.settle()
+						save(w)
+						w.settle()
+						require.ErrorContains(w.t, w.overwrite("k"), "--discard")
+						if !originWorks {
+							w.setFault(func(string, string) error { return origin.ErrUnavailable })
+						}
+						require.NoError(w.t, w.uploader.discard(w.t.Context(), written("k")))
+						w.setFault(nil)
+						w.settle()
+						if lost == "two sources" && !originWorks {
+							require.NoError(w.t, w.uploader.discard(w.t.Context(), written("k")))
+							w.settle()
+						}
+						require.Equal(w.t, map[string]string{"k": "saved"}, w.contents())
+						require.Zero(w.t, w.backlog().Changes)
+						require.Zero(w.t, w.backlog().Bytes)
+					})
+				})
+			}
+		}
+	}
+}
+
 func TestObsolete(t *testing.T) {
 	c := catalog.New()
 	c.Listings = []*kvdv1.Listing{{Prefix: []byte("listed/"), Watermark: 10}}
