@@ -136,6 +136,43 @@ func TestSourceChangesBeforeTheCopy(t *testing.T) {
 	})
 }
 
+func TestRenameOfAnEvictedValueAsksTheOrigin(t *testing.T) {
+	const size = 2 << 20
+	for name, test := range map[string]struct{ cached, replaced bool }{
+		"deleted":          {},
+		"replaced":         {replaced: true},
+		"deleted, cached":  {cached: true},
+		"replaced, cached": {cached: true, replaced: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withWritable(t, 1, 1<<20, func(t *testing.T, w *writableFixture) {
+				w.store("a", randomValue(size))
+				w.flush()
+				within(t, 20*time.Second, "eviction", func() bool {
+					m, _ := w.record("a")
+					return m.Cached()
+				})
+				if test.cached {
+					w.requireValue("a", randomValue(size))
+				}
+				require.NoError(t, os.Remove(filepath.Join(w.dir, "a")))
+				if test.replaced {
+					w.write("a", 20)
+				}
+				_, err := w.runs.Rename(w.ctx, []byte("a"), []byte("b"))
+				w.flush()
+				if test.cached {
+					require.NoError(t, err)
+					w.requireOrigin(map[string][]byte{"b": randomValue(size)})
+				} else {
+					require.ErrorIs(t, err, client.ErrChanged)
+					require.ErrorContains(t, err, "no longer has")
+				}
+			})
+		})
+	}
+}
+
 // Values must be readable at every stage of their uploads, so the test makes its changes while those
 // stop and go.
 func TestCopiesInTheOriginMatchAModel(t *testing.T) {
