@@ -1350,7 +1350,7 @@ type OriginState struct {
 	Version        []byte                 `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"` // Empty if there was no object, or if it is known only as "seen".
 	Size           int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
 	ModifiedUnixMs int64                  `protobuf:"varint,3,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
-	Index          uint64                 `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"` // The Change.version that made this version, or zero if someone else did.
+	Index          uint64                 `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"` // The version of the written key that has stood for this one, or zero if none has.
 	// Until this time, the origin may still apply a request that was sent for an earlier change.
 	UnsettledUntilUnixMs int64  `protobuf:"varint,5,opt,name=unsettled_until_unix_ms,json=unsettledUntilUnixMs,proto3" json:"unsettled_until_unix_ms,omitempty"`
 	Seen                 uint64 `protobuf:"varint,6,opt,name=seen,proto3" json:"seen,omitempty"` // The Precondition.unwritten_version of the key's first change.

@@ -90,7 +90,9 @@ func (s *Shard) addStub(b *engine.Batch, op *kvdv1.PutOp, stub engine.Value) err
 	if _, err := s.store(b, stub.Version, op.GetNamespaceId(), op.GetKey(), stub); err != nil {
 		return err
 	}
-	if err := putRecord(b, auxOrigin, op.GetKey(), originStateOf(op.GetSource())); err != nil {
+	state := originStateOf(op.GetSource())
+	state.Index = stub.Version
+	if err := putRecord(b, auxOrigin, op.GetKey(), state); err != nil {
 		return err
 	}
 	return s.advanceWatermark(b, stub.Version, op.GetNamespaceId())
@@ -166,6 +168,6 @@ func (s *Shard) spareSource(b *engine.Batch, namespace uint32, c *kvdv1.Change) 
 	if !first.Delete || first.Condition != kvdv1.Change_CONDITION_UNTIL_STALE {
 		return nil
 	}
-	first.Condition = kvdv1.Change_CONDITION_KNOWN
+	first.Condition = kvdv1.Change_CONDITION_KNOWN_OR_GONE
 	return s.saveChange(b, namespace, first)
 }

@@ -349,6 +349,9 @@ func countReplacement(b *engine.Batch, namespace uint32, key []byte) error {
 // discard drops a change. If it is the key's latest, the key becomes what the origin has. Removing the
 // record instead would bring back whatever older version the revision lists.
 func (s *Shard) discard(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState) error {
+	if c.Next == 0 {
+		state.Index = cmp.Or(state.Index, index)
+	}
 	if err := errors.Join(s.dequeue(b, namespace, c), putRecord(b, auxOrigin, c.Key, state)); err != nil {
 		return err
 	}

@@ -44,6 +44,8 @@ func (f finding) conflict(now time.Time) error {
 		because = "this change has a condition"
 	case f.current.Version == "":
 		return nil
+	case condition == kvdv1.Change_CONDITION_KNOWN_OR_GONE && f.change.Delete:
+		because = "this delete follows a rename or copy of the earlier version, which was discarded"
 	case condition == kvdv1.Change_CONDITION_KNOWN_OR_GONE:
 		because = "this change appends to the earlier version"
 	case isStale(f.change, now):
@@ -75,7 +77,7 @@ func (f finding) isOutside() bool {
 	if _, _, own := f.ownWrite(); own || f.current.Version == "" {
 		return false
 	}
-	// A file system may have no place for a write's ID.
+	// A file system may have no place for a write's ID. A touch or a discard gives the object an index too.
 	writtenOrSeen := f.known.GetIndex() != 0 || f.known.GetSeen() != 0
 	return !writtenOrSeen || !f.isKnown()
 }

@@ -497,6 +497,49 @@ func TestDiscardKeepsWritesThatFollowLostData(t *testing.T) {
 	}
 }
 
+func TestKnownObjectsAreNotCounted(t *testing.T) {
+	for name, meet := range map[string]func(w *world){
+		"touch": func(w *world) { w.copyInOrigin("k", "k") },
+		"discard": func(w *world) {
+			w.put("k", "ours", w.ifCurrent)
+			w.outside("k", "theirs")
+			w.elect()
+			w.settle()
+			require.NoError(w.t, w.uploader.discard(w.t.Context(), written("k")))
+		},
+	} {
+		for how, change := range map[string]func(w *world){
+			"delete": func(w *world) { w.delete("k") }, // as a rename does
+			"append": func(w *world) { w.put("k", "more", w.appending) },
+		} {
+			t.Run(name+"/"+how, func(t *testing.T) {
+				inWorld(t, func(w *world) {
+					w.outside("k", "first")
+					meet(w)
+					change(w)
+					w.elect()
+					w.settle()
+					require.Zero(w.t, w.backlog().Changes)
+					require.Zero(w.t, w.replaced())
+				})
+			})
+		}
+	}
+}
+
+func TestDeleteOfADiscardedRenameSaysWhyItStops(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.outside("a", "data")
+		w.renameInOrigin("a", "b")
+		w.outside("a", "theirs")
+		w.elect()
+		require.NoError(w.t, w.uploader.discard(w.t.Context(), written("b")))
+		w.settle()
+		require.Equal(w.t, map[string]string{"a": "theirs"}, w.contents())
+		require.Contains(w.t, w.backlog().Error.GetMessage(), "this delete follows a rename")
+	})
+}
+
 func TestObsolete(t *testing.T) {
 	c := catalog.New()
 	c.Listings = []*kvdv1.Listing{{Prefix: []byte("listed/"), Watermark: 10}}
