@@ -25,6 +25,7 @@ linters:
             - github.com/kvd-io/kvd
             - github.com/zeebo/xxh3
             - go.etcd.io/raft/v3
+            - golang.org/x/sync
             - golang.org/x/sys
             - google.golang.org/protobuf
         gateway: # Only kvd-s3 links versitygw and its dependencies.
