@@ -33,10 +33,8 @@ func (s *Shard) putFromSource(b *engine.Batch, index uint64, now int64, op *kvdv
 		source.Version = m.ID.ObjectVersion()
 	}
 	onItself := bytes.Equal(op.GetKey(), op.GetSourceKey())
-	// An origin copies an object in parts, and an empty one has none.
-	canBorrow := IsPlaceholder(source) && ValueSize(source, 0) > 0
 	switch {
-	case source.Version != op.GetSource().GetVersion(), IsTombstone(source), !onItself && !canBorrow:
+	case source.Version != op.GetSource().GetVersion(), IsTombstone(source), !onItself && !IsPlaceholder(source):
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_SHARED}, nil
 	case !onItself:
 		return s.put(b, index, now, borrowing(op, source))
