@@ -51,6 +51,10 @@ func (d *dispatcher) handle(request, buf []byte) int {
 	if hasCaller(in.Opcode) && in.NodeId != 0 && d.fs.inodes.get(in.NodeId) == nil {
 		return copy(buf, errorReply(in.Unique, syscall.ESTALE))
 	}
+	// The kernel does not know that a mount is read-only if another program has made it.
+	if d.fs.cfg.ReadOnly && changesFiles(request) {
+		return copy(buf, errorReply(in.Unique, syscall.EROFS))
+	}
 	if d.fs.locks.holders.anyOrphaned() && changesFiles(request) {
 		status := d.fs.status("change a file", d.fs.inodes.get(in.NodeId), errLockOrphaned)
 		return copy(buf, errorReply(in.Unique, syscall.Errno(status)))

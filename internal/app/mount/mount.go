@@ -51,7 +51,7 @@ type Config struct {
 	Snapshot bool
 	// Name identifies the mount's readers on the status page.
 	Name string
-	// ReadOnly forbids writes. It is implied if the namespace does not accept them.
+	// ReadOnly forbids writes. It is implied if the namespace or the token does not allow them.
 	ReadOnly bool
 	// WriteThrough makes each change return only once the origin has it, and fail if the origin
 	// refuses it. No other mount or program may write to the namespace, because refused changes are
@@ -101,7 +101,11 @@ type Mount struct {
 // The caller must call Stop or Leave, and only then close the Client.
 func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	cfg.TTL = cmp.Or(cfg.TTL, DefaultTTL(cfg.Client.Writable()))
-	cfg.ReadOnly = cfg.ReadOnly || !cfg.Client.Writable() || cfg.Client.Revision() != ""
+	readOnly, err := isReadOnly(session, cfg)
+	if err != nil {
+		return nil, err
+	}
+	cfg.ReadOnly = readOnly
 	if !cfg.WriteThrough { // otherwise other hosts write directly to the origin
 		cfg.Client = cfg.Client.CacheListings(min(cfg.TTL, listingTTL))
 	}
@@ -128,6 +132,29 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	}
 	session.send(report{Ready: true}, nil)
 	return m, nil
+}
+
+// isReadOnly reports whether a mount must refuse writes. Without permission they would fail only at
+// close, whose result many programs ignore. The kernel is told once, so a later token changes nothing.
+func isReadOnly(session *Session, cfg Config) (bool, error) {
+	switch {
+	case cfg.ReadOnly, !cfg.Client.Writable(), cfg.Client.Revision() != "":
+		return true, nil
+	case session.resumed:
+		return session.state.readOnly, nil
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), min(cfg.Timeout, checkTimeout))
+	defer cancel()
+	// Testing the lock of any key needs write permission, and changes nothing.
+	_, err := cfg.Client.ConflictingLock(ctx, []byte("any"), client.Shared)
+	if errors.Is(err, client.ErrDenied) {
+		cfg.Logger.Warn("mounting read-only; to write, mount with a token that has write permission", "err", err)
+		return true, nil
+	}
+	if err != nil {
+		return false, fmt.Errorf("check the permission to write to %s: %w", cfg.Source, err)
+	}
+	return false, nil
 }
 
 // inherit takes over the inodes that earlier serving processes have shown to the kernel.

@@ -120,6 +120,7 @@ func (s *Session) attach(point Point, cfg Config) error {
 		s.send(report{}, unix.UnixRights(fd))
 		s.conn.attach(fd)
 	}
+	s.state.readOnly = cfg.ReadOnly
 	copy(s.state.revision[:], cfg.Client.Revision())
 	copy(s.state.point[:], point.path)
 	return nil

@@ -16,7 +16,7 @@ import (
 const (
 	// stateFormat changes with the layout of the file, with the meaning of what it holds, and with
 	// the capabilities that are negotiated with the kernel.
-	stateFormat = 4
+	stateFormat = 5
 
 	slotsOffset   = 64 << 10
 	slotSize      = maxRequest + 8<<10
@@ -38,6 +38,7 @@ type stateHeader struct {
 
 	init     [256]byte // the kernel's INIT request, which it sends only once
 	revision [256]byte
+	readOnly bool
 	point    [unix.PathMax]byte // empty until the file system is mounted
 
 	lockHolders [maxLocks]uint64 // see holderTable

@@ -95,6 +95,28 @@ func TestFullStaging(t *testing.T) {
 	}
 }
 
+func TestTokenWithoutWritePermission(t *testing.T) {
+	c := sharedCluster(t)
+	ns := c.namespace(t, admin.NamespaceSpec{})
+	ns.put("f", "old")
+	text, _, err := c.admin(t).CreateToken(t.Context(), admin.TokenSpec{
+		Name:   ns.name,
+		Grants: []admin.Grant{{Namespace: ns.name, Read: true}},
+	})
+	require.NoError(t, err)
+	m := ns.mount("--token-file", tokenFile(t, text))
+	require.Contains(t, m.log(), "mounting read-only")
+	check := func() {
+		_, err := os.Create(m.path("new"))
+		require.ErrorIs(t, err, syscall.EROFS)
+		require.Equal(t, "old", shell(t, m.dir, "exec 3<f; flock --shared 3; cat f"))
+	}
+	check()
+	require.NoError(t, syscall.Kill(m.server(), syscall.SIGKILL))
+	m.awaitLog("msg=resumed")
+	check()
+}
+
 func TestRevokedToken(t *testing.T) {
 	c := sharedCluster(t)
 	ns := c.namespace(t, admin.NamespaceSpec{})
