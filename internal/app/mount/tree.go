@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -30,14 +31,14 @@ const (
 	linkSuffix = ".rclonelink"
 	// maxTarget is the length in bytes of the longest target that Linux accepts.
 	maxTarget = 4095
-	// aliasSuffix ends the second name of a directory, under which it is listed if a file has the first.
+	// aliasSuffix marks an alias of a directory, under which it is listed if a file has its name.
 	aliasSuffix = ".kvd-dir"
 )
 
 // attr describes a directory, or one version of a file or a symbolic link.
 type attr struct {
 	isDir   bool
-	isAlias bool // the directory is known by its second name
+	isAlias bool // the directory is known by an alias
 	isLink  bool
 	tag     uint64 // identifies a file's contents; zero if they are not in the cluster
 	size    int64
@@ -52,7 +53,7 @@ func (a attr) sameKind(b attr) bool {
 // appendKey appends the part of a key or prefix that stands for a name with these attributes.
 func (a attr) appendKey(key []byte, name string) []byte {
 	if a.isAlias {
-		name = strings.TrimSuffix(name, aliasSuffix)
+		name, _ = cutAlias(name)
 	}
 	key = append(key, name...)
 	switch {
@@ -62,6 +63,20 @@ func (a attr) appendKey(key []byte, name string) []byte {
 		return append(key, linkSuffix...)
 	}
 	return key
+}
+
+// aliasOf returns the nth alias of a directory: a.kvd-dir, a.kvd-dir2, a.kvd-dir3 and so on.
+func aliasOf(name string, n int) string {
+	if n == 1 {
+		return name + aliasSuffix
+	}
+	return name + aliasSuffix + strconv.Itoa(n)
+}
+
+// cutAlias returns the name of the directory that an alias stands for, and whether it is an alias.
+func cutAlias(alias string) (name string, ok bool) {
+	name, ok = strings.CutSuffix(strings.TrimRight(alias, "0123456789"), aliasSuffix)
+	return name, ok && validName(name)
 }
 
 // tagOf hashes an ETag. Unlike a version, an ETag survives a rename and a change of the time.
@@ -100,8 +115,8 @@ type entry struct {
 // A symbolic link is a key that ends in linkSuffix, so that a listing reveals it.
 //
 // Several keys can claim one name. It goes to the file, or else to the directory, so that finding a file
-// takes no listing. The others stay visible: a directory under its alias, and a link as a regular file
-// that is named like its key.
+// takes no listing. The others stay visible: a directory under the first alias that no key claims,
+// and a link as a regular file that is named like its key.
 type tree struct {
 	client  *client.Client
 	timeout time.Duration // for each request
@@ -126,18 +141,21 @@ func (t tree) lookup(path string) (attr, error) {
 		return attr{isDir: true}, err
 	}
 	name := path[strings.LastIndexByte(path, '/')+1:]
-	if first, ok := strings.CutSuffix(name, aliasSuffix); ok && validName(first) {
-		if found, err := t.hasDir(strings.TrimSuffix(path, aliasSuffix) + "/"); found || err != nil {
+	info, err = t.stat(path + linkSuffix)
+	if err == nil && validLink(name, info.Size) {
+		link := fileAttr(info)
+		link.isLink = true
+		return link, nil
+	}
+	if err != nil && !errors.Is(err, client.ErrNotFound) && !errors.Is(err, client.ErrInvalid) {
+		return attr{}, err
+	}
+	if first, ok := cutAlias(name); ok {
+		if found, err := t.hasDir(strings.TrimSuffix(path, name) + first + "/"); found || err != nil {
 			return attr{isDir: true, isAlias: true}, err
 		}
 	}
-	info, err = t.stat(path + linkSuffix)
-	if err == nil && !validLink(name, info.Size) {
-		return attr{}, client.ErrNotFound
-	}
-	link := fileAttr(info)
-	link.isLink = true
-	return link, err
+	return attr{}, client.ErrNotFound
 }
 
 func (t tree) hasDir(dir string) (bool, error) {
@@ -440,17 +458,25 @@ func (c *cursor) entryOf(item client.Item, rest []client.Item) (entry, error) {
 
 func (c *cursor) dirEntry(path string) (entry, error) {
 	name := path[len(c.dir):]
-	if !slices.Contains(c.files, path) {
+	if !slices.Contains(c.files, path) || !validName(name) {
 		return entry{name, attr{isDir: true}}, nil
 	}
-	found, err := c.tree.lookup(path + aliasSuffix)
-	switch {
-	case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrInvalid):
-		return entry{}, nil
-	case err != nil || !found.isAlias:
-		return entry{}, err
+	for n := 1; ; n++ {
+		alias := aliasOf(name, n)
+		if len(alias) > maxName || len(c.dir+alias) > client.MaxKeySize {
+			return entry{}, fmt.Errorf("%q is both a file and a directory, and too long to show the directory "+
+				"with the suffix %s; rename the file with kvctl mv", path, aliasSuffix)
+		}
+		found, err := c.tree.lookup(c.dir + alias)
+		switch {
+		case errors.Is(err, client.ErrNotFound):
+			return entry{}, nil // the directory has been removed
+		case err != nil:
+			return entry{}, err
+		case found.isAlias:
+			return entry{alias, found}, nil
+		}
 	}
-	return entry{name + aliasSuffix, found}, nil
 }
 
 // dirFollows reports whether the rest of the listing has a directory. It makes a request only if the
