@@ -159,24 +159,26 @@ func (f *writableFinder) compareWithOrigin(ctx context.Context, key []byte, vers
 	if err != nil {
 		return false, err
 	}
-	current := []chunk.Unlisted{{Key: key}}
+	key = bytes.Clone(key)
+	compare := func(ctx context.Context) (bool, error) {
+		current := []chunk.Unlisted{{Key: key}}
+		f.origin.revalidate(ctx, current, head.Invalidations, false)
+		if err := current[0].Err; err != nil && !errors.Is(err, conn.ErrNotFound) {
+			return false, err
+		}
+		found := &kvdv1.ReconcileRequest_Key{Key: key, Version: version, OriginVersion: []byte(current[0].Version)}
+		results, err := f.reconcile(ctx, found)
+		return err == nil && results[0], err
+	}
+	if f.origin.seen == nil {
+		return compare(ctx)
+	}
 	// Like a cached listing, the record stands in for the origin during an outage.
-	tolerant := f.origin.seen != nil
-	if tolerant {
-		ctx = session.FailFast(ctx)
-	}
-	f.origin.revalidate(ctx, current, head.Invalidations, false)
-	switch err := current[0].Err; {
-	case tolerant && errors.Is(err, conn.ErrOriginUnavailable):
+	removed, err = askBriefly(ctx, f.origin, compare)
+	if errors.Is(err, conn.ErrOriginUnavailable) {
 		return false, nil
-	case err != nil && !errors.Is(err, conn.ErrNotFound):
-		return false, err
 	}
-	results, err := f.reconcile(ctx, &kvdv1.ReconcileRequest_Key{Key: key, Version: version, OriginVersion: []byte(current[0].Version)})
-	if err != nil {
-		return false, err
-	}
-	return results[0], nil
+	return removed, err
 }
 
 // reconcile tells the leader of the written keys what the origin has, and reports which records it removed.

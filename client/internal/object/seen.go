@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -67,6 +66,7 @@ func (a *answer) find(name string) *answer {
 type listingCache struct {
 	maxAge time.Duration // of an answer that is used although the origin could be asked
 	strict bool          // older answers are not used even during an outage
+	stalls stallDetector
 
 	mu sync.Mutex
 	// Using an answer copies it to the current generation. When that is full, the previous one is dropped.
@@ -111,6 +111,9 @@ func (c *listingCache) add(q question, a *answer) {
 
 func (c *listingCache) addLocked(q question, a *answer) {
 	if old := c.current[q]; old != nil {
+		if old.asked.After(a.asked) {
+			return // a slow request was overtaken
+		}
 		c.items -= 1 + len(old.items)
 	}
 	if c.items >= generationItems {
@@ -191,19 +194,30 @@ func (f *originFinder) describeUnlisted(ctx context.Context, keys []chunk.Unlist
 		u.Err = conn.ErrNotFound
 		return
 	}
-	if last != nil {
-		ctx = session.FailFast(ctx)
+	request := *u
+	request.Key = bytes.Clone(u.Key)
+	ask := func(ctx context.Context) (layout.Description, error) {
+		asked := time.Now()
+		results := []chunk.Unlisted{request}
+		describe(ctx, results, invalidations, willRead)
+		r := results[0]
+		switch {
+		case r.Err == nil && last != nil && !last.has(r.Version):
+			// Only corrections are cached, so that reading a dataset does not push out the listings.
+			it := Item{Size: r.Size, ModTime: r.ModTime, originVersion: []byte(r.Version)}
+			f.seen.add(q, &answer{items: []Item{it}, complete: true, asked: asked})
+		case errors.Is(r.Err, conn.ErrNotFound):
+			f.seen.add(q, &answer{complete: true, asked: asked})
+		}
+		return r.Description, r.Err
 	}
-	asked := time.Now()
-	describe(ctx, keys, invalidations, willRead)
+	if last == nil {
+		u.Description, u.Err = ask(ctx)
+		return
+	}
+	u.Description, u.Err = askBriefly(ctx, f, ask)
 	switch {
-	case u.Err == nil && last != nil && !last.has(u.Version):
-		// Only corrections are cached, so that reading a dataset does not push out the listings.
-		it := Item{Size: u.Size, ModTime: u.ModTime, originVersion: []byte(u.Version)}
-		f.seen.add(q, &answer{items: []Item{it}, complete: true, asked: asked})
-	case errors.Is(u.Err, conn.ErrNotFound):
-		f.seen.add(q, &answer{complete: true, asked: asked})
-	case last == nil || !errors.Is(u.Err, conn.ErrOriginUnavailable):
+	case !errors.Is(u.Err, conn.ErrOriginUnavailable):
 	case len(last.items) == 0:
 		u.Err = conn.ErrNotFound
 	default:
@@ -264,25 +278,37 @@ func (f *originFinder) firstPage(ctx context.Context, q Query, asked question, l
 	if f.seen.isFresh(last) {
 		return last, nil
 	}
-	if last != nil {
-		ctx = session.FailFast(ctx)
+	ask := func(ctx context.Context) (*answer, error) { return f.fetchFirstPage(ctx, asked) }
+	if last == nil {
+		return ask(ctx)
 	}
+	first, err := askBriefly(ctx, f, ask)
+	if !errors.Is(err, conn.ErrOriginUnavailable) {
+		return first, err
+	}
+	if q.recalled != nil {
+		*q.recalled = true
+	}
+	return last, nil
+}
+
+// fetchFirstPage asks the origin for the start of a listing, and caches it.
+func (f *originFinder) fetchFirstPage(ctx context.Context, asked question) (*answer, error) {
 	// A whole page costs the origin no more than one key.
+	q := Query{Prefix: []byte(asked.name), Limit: listPageSize}
+	if asked.kind == aboutDirectory {
+		q.Delimiter = []byte("/")
+	}
 	first := &answer{asked: time.Now()}
-	err := f.browseWithMarkers(ctx, Query{Prefix: q.Prefix, Delimiter: q.Delimiter, Limit: listPageSize}, func(page []Item) bool {
+	err := f.browseWithMarkers(ctx, q, func(page []Item) bool {
 		first.items = append(first.items, page...)
 		return len(first.items) < listPageSize
 	})
-	switch {
-	case last != nil && errors.Is(err, conn.ErrOriginUnavailable):
-		if q.recalled != nil {
-			*q.recalled = true
-		}
-		return last, nil
-	case err != nil:
+	if err != nil {
 		return nil, err
 	}
 	first.complete = len(first.items) < listPageSize
 	f.seen.add(asked, first)
+	f.seen.stalls.answered()
 	return first, nil
 }

@@ -283,6 +283,32 @@ func TestURLMountSavesDuringAnOutage(t *testing.T) {
 	b.server.SetFaults(s3test.Faults{})
 }
 
+// A call that waited for the bucket would exceed the mount's timeout and fail.
+func TestSaveWhileTheBucketHangs(t *testing.T) {
+	testutil.Slow(t)
+	check := func(t *testing.T, m *mounted, server *s3test.Server, flush func()) {
+		shell(t, m.dir, "mkdir r; echo a >r/a; ls . r")
+		flush()
+		server.SetFaults(s3test.Faults{Latency: time.Minute})
+		defer server.SetFaults(s3test.Faults{})
+		require.Equal(t, "a\nc\na\nck\n", shell(t, m.dir, "echo c >r/tmp; mv r/tmp r/ck; sleep 1.5; cat r/a r/ck; ls r"))
+	}
+	t.Run("namespace", func(t *testing.T) {
+		b := newBucketFixture(t, "old")
+		ns := b.namespace()
+		check(t, ns.mount("--timeout=4s"), b.server, func() { b.flushed(ns) })
+	})
+	t.Run("URL", func(t *testing.T) {
+		b := newBucket(t)
+		b.Put("old", nil)
+		m := b.mount("", "--write-back", "--timeout=4s")
+		check(t, m, b.server, func() {
+			out, err := m.kvctl("flush")
+			require.NoError(t, err, out)
+		})
+	})
+}
+
 func TestWalkListsEachDirectoryOnce(t *testing.T) {
 	const directories = 20
 	var keys []string

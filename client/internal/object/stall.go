@@ -1,0 +1,101 @@
+package object
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
+)
+
+const (
+	// originPatience is how long a caller that has an older answer waits for the origin.
+	originPatience = time.Second
+	// stalledPatience replaces it during a stall, because one call to a file system asks many
+	// questions. It leaves a node the time to answer from its cache.
+	stalledPatience = 50 * time.Millisecond
+	// maxOverdue is the number of overdue requests from which no more are sent.
+	maxOverdue = 64
+)
+
+var errStalled = fmt.Errorf("%w: no response within %v", conn.ErrOriginUnavailable, originPatience)
+
+// A stallDetector tells whether the origin hangs. A stall lasts while requests are overdue, that is,
+// run on without their callers, or until the origin answers a listing. It is safe for concurrent use.
+type stallDetector struct {
+	mu      sync.Mutex
+	overdue int
+	stalled bool
+}
+
+// patience returns how long to wait for a new request, or zero if none should be sent.
+func (d *stallDetector) patience() time.Duration {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	switch {
+	case !d.stalled:
+		return originPatience
+	case d.overdue < maxOverdue:
+		return stalledPatience
+	}
+	return 0
+}
+
+// abandon counts a request as overdue until done is closed. Its caller has waited for the given time.
+func (d *stallDetector) abandon(done <-chan struct{}, waited time.Duration) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.overdue++
+	d.stalled = d.stalled || waited == originPatience
+	go func() {
+		<-done
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.overdue--
+		d.stalled = d.stalled && d.overdue > 0
+	}()
+}
+
+// answered ends a stall.
+func (d *stallDetector) answered() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.stalled = false
+}
+
+// askBriefly calls ask for a caller that has an older answer. It returns conn.ErrOriginUnavailable
+// instead of waiting through an outage.
+//
+// A namespace that writes back must keep a job's saves going, so there an origin that is slow counts as
+// unavailable too. ask then runs on to update the older answer, and so must not use the caller's memory.
+func askBriefly[T any](ctx context.Context, f *originFinder, ask func(context.Context) (T, error)) (T, error) {
+	ctx = session.FailFast(ctx)
+	if !f.cluster.Namespace().WritesBack {
+		return ask(ctx)
+	}
+	var none T
+	patience := f.seen.stalls.patience()
+	if patience == 0 {
+		return none, errStalled
+	}
+	var result T
+	var err error
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		detached, cancel := f.cluster.WithDeadline(context.WithoutCancel(ctx))
+		defer cancel()
+		result, err = ask(detached)
+	}()
+	select {
+	case <-done:
+		return result, err
+	case <-time.After(patience):
+		f.seen.stalls.abandon(done, patience)
+		return none, errStalled
+	case <-ctx.Done():
+		return none, f.cluster.AbortError(ctx, "ask the origin", "no response", nil)
+	}
+}
