@@ -486,6 +486,26 @@ func TestUpgrade(t *testing.T) {
 	require.Equal(t, "one\ntwo\n", ns.stored("log"))
 }
 
+func TestReopenLogAfterCrash(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	shell(t, m.dir, "echo committed >>log")
+	log, err := os.OpenFile(m.path("log"), os.O_WRONLY|os.O_APPEND, 0)
+	require.NoError(t, err)
+	defer func() { _ = log.Close() }()
+	_, err = log.WriteString("pending\n")
+	require.NoError(t, err)
+	require.NoError(t, syscall.Kill(m.server(), syscall.SIGKILL))
+	m.awaitLog("msg=resumed")
+	before := ns.stored("log") // on a slow machine, it has the pending line
+	if before == "committed\n" {
+		_, err = log.WriteString("refused\n")
+		require.ErrorIs(t, err, syscall.ESTALE)
+	}
+	shell(t, m.dir, "echo reopened >>log")
+	require.Equal(t, before+"reopened\n", ns.stored("log"))
+}
+
 func TestPermanentFailureEndsTheMount(t *testing.T) {
 	c := sharedCluster(t)
 	ns := c.namespace(t, admin.NamespaceSpec{})
