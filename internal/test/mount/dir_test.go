@@ -283,7 +283,6 @@ func TestURLMountSavesDuringAnOutage(t *testing.T) {
 	b.server.SetFaults(s3test.Faults{})
 }
 
-// A call that waited for the bucket would exceed the mount's timeout and fail.
 func TestSaveWhileTheBucketHangs(t *testing.T) {
 	testutil.Slow(t)
 	check := func(t *testing.T, m *mounted, server *s3test.Server, flush func()) {
@@ -307,6 +306,17 @@ func TestSaveWhileTheBucketHangs(t *testing.T) {
 			require.NoError(t, err, out)
 		})
 	})
+}
+
+func TestSlowListingArrivesInTheBackground(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucketFixture(t, "old")
+	m := b.namespace().mount("--ttl=1ns")
+	require.Equal(t, "old\n", shell(t, m.dir, "ls"))
+	b.server.SetFaults(s3test.Faults{Latency: 3 * time.Second})
+	b.Put("new", nil)
+	require.Equal(t, "old\n", shell(t, m.dir, "echo *"))
+	testutil.Eventually(t, "the new file is listed", func() bool { return shell(t, m.dir, "echo *") == "new old\n" })
 }
 
 func TestWalkListsEachDirectoryOnce(t *testing.T) {
