@@ -249,6 +249,8 @@ func TestSaveAndReadBackDuringAnOutage(t *testing.T) {
 	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
 	require.Equal(t, "1\n", readFile(t, m.path("r/ck1")))
 	require.Equal(t, "1\n", readFile(t, other.path("r/ck1")))
+	// Once the node knows of the outage, it does not slow down its later uploads because of the refusals.
+	time.Sleep(1500 * time.Millisecond)
 	require.Equal(t, "2\nstep-2\nlatest\n", shell(t, m.dir, `
 		test -d ckpt; mkdir -p ckpt/tmp/shards; (set -C; echo 2 >ckpt/tmp/model); mv ckpt/tmp ckpt/step-2
 		ln -s step-2 ckpt/latest; rm -r ckpt/step-1; cat ckpt/latest/model; ls -r ckpt`))
