@@ -76,11 +76,29 @@ func (f *follower) confirmed(key []byte) uint64 {
 	return c.version
 }
 
+// Revalidating returns a Namespace whose lookups ignore earlier confirmations. ns learns what they find.
+func (ns *Namespace) Revalidating() *Namespace {
+	if ns.origin == nil || ns.origin.follower == nil {
+		return ns
+	}
+	origin := *ns.origin
+	origin.revalidates = true
+	return ns.withOrigin(&origin)
+}
+
+// confirmed returns the version of a key that a lookup may use without asking the origin, or zero.
+func (f *originFinder) confirmed(key []byte) uint64 {
+	if f.revalidates {
+		return 0
+	}
+	return f.follower.confirmed(key)
+}
+
 // describeRecent is like chunk.Reader.Describe, but accepts only descriptions that are confirmed.
 func (f *originFinder) describeRecent(ctx context.Context, keys []chunk.Unlisted, invalidations uint64, willRead bool) {
 	for i := range keys {
 		u := keys[i : i+1]
-		if version := f.follower.confirmed(u[0].Key); version != 0 {
+		if version := f.confirmed(u[0].Key); version != 0 {
 			f.chunks.Describe(ctx, u, invalidations, willRead)
 			if u[0].Err == nil && f.versionOf(u[0]) == version {
 				continue
@@ -132,7 +150,7 @@ func (f *writableFinder) revalidateRecord(ctx context.Context, key []byte) error
 	if errors.Is(err, conn.ErrNotFound) {
 		return nil
 	}
-	if err != nil || record.Version == follower.confirmed(key) {
+	if err != nil || record.Version == f.origin.confirmed(key) {
 		return err
 	}
 	watermark, err := f.watermark(ctx, read.Linearizable)

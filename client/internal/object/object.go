@@ -91,6 +91,17 @@ func NewNamespace(cluster *session.Cluster, records *read.Reader, chunks *chunk.
 	return &Namespace{finder: origin, origin: origin, chunks: chunks}
 }
 
+// withOrigin returns a copy of a cache namespace that consults the origin through another finder.
+func (ns *Namespace) withOrigin(origin *originFinder) *Namespace {
+	view := &Namespace{finder: origin, origin: origin, chunks: ns.chunks}
+	if f, ok := ns.finder.(*writableFinder); ok {
+		writable := *f
+		writable.origin = origin
+		view.finder = &writable
+	}
+	return view
+}
+
 // Lookup returns the key's current object without reading any chunks, or conn.ErrNotFound. The
 // object refers to key.
 func (ns *Namespace) Lookup(ctx context.Context, key []byte, opts read.Options) (Object, error) {

@@ -21,6 +21,8 @@ type originFinder struct {
 	fixed     *revision.Snapshot // nil to follow the head
 	follower  *follower          // nil unless reads follow the origin; see follow.go
 	seen      *listingCache      // may be nil
+	// revalidates makes every lookup ask the origin. It matters only with a follower.
+	revalidates bool
 }
 
 // head returns the state in which to look up keys.

@@ -84,16 +84,10 @@ func (ns *Namespace) CacheListings(maxAge time.Duration) *Namespace {
 	origin := *ns.origin
 	origin.seen = &listingCache{maxAge: maxAge, current: map[question]*answer{}}
 	origin.seen.strict = origin.follower != nil && !origin.cluster.Namespace().WritesBack
-	cached := &Namespace{finder: &origin, origin: &origin, chunks: ns.chunks}
-	if f, ok := ns.finder.(*writableFinder); ok {
-		if origin.follower != nil {
-			origin.seen.maxAge = 0 // written keys are compared with listings, which must be newer
-		}
-		writable := *f
-		writable.origin = &origin
-		cached.finder = &writable
+	if origin.follower != nil && origin.cluster.Namespace().WritesBack {
+		origin.seen.maxAge = 0 // written keys are compared with listings, which must be newer
 	}
-	return cached
+	return ns.withOrigin(&origin)
 }
 
 func (c *listingCache) isFresh(a *answer) bool { return a != nil && time.Since(a.asked) < c.maxAge }
