@@ -195,6 +195,7 @@ func (n *Node) openDataServices() {
 		FollowsOrigins: n.cfg.OriginTTL > 0,
 		Latest:         n.metaClient.Latest,
 		Sightings:      writeback.OpenSightings(n.cfg.FS, n.cfg.DataDir, n.log),
+		WriteThrough:   n.cfg.WriteThroughNamespace,
 		Life:           n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.metrics.registry.MustRegister(n.writeBack)

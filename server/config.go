@@ -132,6 +132,9 @@ type Config struct {
 	// every change in the origin that is older than this, unless the key has a dirty write. It is meant for
 	// the private node of a mount. All nodes of a cluster must agree on it.
 	OriginTTL time.Duration
+	// WriteThroughNamespace, if set, names a namespace whose client awaits each upload, and itself discards
+	// and reports the changes that the origin refuses. The node does not call for an operator about those.
+	WriteThroughNamespace string
 
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can be.
 	// All nodes must have the same names, and the same data under them.

@@ -108,6 +108,7 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 	// The kernel caches what the client has cached, so each gets half of the time.
 	ttl := cmp.Or(fs.TTL, mount.DefaultTTL(e.acceptsWrites()))
 	cfg.OriginTTL = max(ttl/2, time.Nanosecond)
+	cfg.WriteThroughNamespace = writeThroughNamespace
 
 	// Each attempt to start closes its listener, so each needs a new one.
 	address := control.Address{Namespace: e.namespace()}

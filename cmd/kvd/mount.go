@@ -51,9 +51,10 @@ outage, and while kvd replaces the process that serves them: after a crash, or o
 On SIGTERM or SIGINT, kvd waits until programs have finished, and exits. DIRECTORY then fails all calls
 until you mount again or run umount, so that a job cannot write to the local disk by mistake.
 
-The mount of a URL shows changes in the origin once --ttl has passed. With --writable, closing a file
-waits until the origin has it. With --write-back, files are uploaded in the background, and kvd exits only
-once all are. umount does not wait for that, so run kvctl --mount DIRECTORY flush first.`,
+The mount of a URL shows changes in the origin once --ttl has passed. With --writable, opening a file
+always asks the origin, and closing one waits until the origin has it. With --write-back, files are uploaded
+in the background, and kvd exits only once all are. umount does not wait for that, so
+run kvctl --mount DIRECTORY flush first.`,
 		Example: `  kvd mount s3://bucket/prefix /mnt/data
   kvd mount s3://bucket/runs /mnt/runs --writable
   kvd mount imagenet /mnt/imagenet --revision run-42
@@ -194,6 +195,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 			}
 			err = errors.Join(err, node.stop(s.stopTimeout))
 		}()
+		log = cfg.Logger // which addresses remedies to the mount
 		dial = node.client
 		nodeFailed = node.Fatal()
 	} else {

@@ -111,7 +111,7 @@ func (d *draft) begin(appending bool) error {
 		opts = append(opts, client.IfAbsent())
 	case ifUnchanged:
 		// A rename or a new modification time changes the version but not the contents.
-		current, err := d.tree.stat(d.key)
+		current, err := d.tree.revalidating().stat(d.key)
 		if errors.Is(err, client.ErrNotFound) || err == nil && current.ETag != d.original.ETag {
 			return errOvertaken
 		}

@@ -78,7 +78,8 @@ func newFileSystem(cfg Config) *fileSystem {
 		report:     func(op string, n *inode, err error) { fs.status(op, n, err) },
 	}
 	if cfg.WriteThrough {
-		fs.tree.through = newWriteThrough(cfg.Client, cfg.Logger)
+		fs.tree.through = newWriteThrough(cfg.Client)
+		fs.tree = fs.tree.revalidating() // an open must see what another host has closed
 	}
 	fs.files = fileTable{volume: fs.volume, open: map[*inode]*countedFile{}}
 	var rivals arbiter = soleHost{}
@@ -259,7 +260,7 @@ func (fs *fileSystem) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
 	defer fs.renaming.RUnlock()
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
-	if err := fs.revalidate(f, thread(in.Pid)); err != nil {
+	if err := fs.revalidate(fs.tree.revalidating(), f, thread(in.Pid)); err != nil {
 		return err
 	}
 	return f.truncate(size)

@@ -31,7 +31,11 @@ func (fs *fileSystem) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut
 	}
 	caller := thread(in.Pid)
 	f := fs.files.acquire(fs.inodes.get(in.NodeId))
-	if err := fs.revalidate(f, caller); err != nil {
+	source := fs.tree
+	if wantsWrite(in.Flags) && in.Flags&syscall.O_TRUNC == 0 {
+		source = source.revalidating()
+	}
+	if err := fs.revalidate(source, f, caller); err != nil {
 		fs.files.release(f)
 		return fs.status("open", f.node, err)
 	}
@@ -47,14 +51,14 @@ func (fs *fileSystem) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut
 	return fuse.OK
 }
 
-// revalidate returns errLookUpAgain unless f is the current version of its key.
-func (fs *fileSystem) revalidate(f *file, caller thread) error {
+// revalidate returns errLookUpAgain unless f is the current version of its key in source.
+func (fs *fileSystem) revalidate(source tree, f *file, caller thread) error {
 	key := fs.inodes.key(f.node)
 	started := fs.inodes.now()
 	r := fs.retries.take(caller, key)
 	if r == nil {
 		var err error
-		r, err = fs.tree.open(key)
+		r, err = source.open(key)
 		if err != nil && !errors.Is(err, client.ErrNotFound) {
 			return err
 		}

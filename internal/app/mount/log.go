@@ -242,7 +242,7 @@ func (f *file) commitTailLocked(unixMS int64) error {
 // the key changes in between.
 func (f *file) tryTailLocked(key string, unixMS int64) (client.Info, error) {
 	var current client.Info
-	r, err := f.tree.open(key)
+	r, err := f.tree.revalidating().open(key)
 	switch {
 	case errors.Is(err, client.ErrNotFound) && f.baseSizeLocked() > 0:
 		return current, errOvertaken

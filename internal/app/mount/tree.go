@@ -121,6 +121,23 @@ type tree struct {
 	client  *client.Client
 	timeout time.Duration // for each request
 	through *writeThrough // nil unless changes wait for the origin
+	// revalidates makes stat, open and readLink ask the origin of a URL mount, whatever the TTL.
+	revalidates bool
+}
+
+// revalidating returns the tree in which to read the version that a change derives from. An outdated one
+// would undo another host's write.
+func (t tree) revalidating() tree {
+	t.revalidates = true
+	return t
+}
+
+// reader returns the client that looks up keys.
+func (t tree) reader() *client.Client {
+	if t.revalidates {
+		return t.client.Revalidating()
+	}
+	return t.client
 }
 
 func (t tree) context() (context.Context, context.CancelFunc) {
@@ -184,7 +201,7 @@ func (t tree) dirTime(dir string) (int64, error) {
 func (t tree) stat(key string) (client.Info, error) {
 	ctx, cancel := t.context()
 	defer cancel()
-	return t.client.Stat(ctx, []byte(key))
+	return t.reader().Stat(ctx, []byte(key))
 }
 
 // open returns a Reader of the key's current value.
@@ -192,7 +209,7 @@ func (t tree) open(key string) (*client.Reader, error) {
 	// The context also covers the Reader's later calls, so it cannot have a deadline.
 	ctx, cancel := context.WithCancel(context.Background())
 	timer := time.AfterFunc(t.timeout, cancel)
-	r, err := t.client.Open(ctx, []byte(key))
+	r, err := t.reader().Open(ctx, []byte(key))
 	if timer.Stop() {
 		return r, err
 	}
@@ -267,7 +284,7 @@ func (t tree) remove(key string) (found bool, err error) {
 
 // writeLink stores a symbolic link. It returns client.ErrConflict if there is one already.
 func (t tree) writeLink(key, target string) (attr, error) {
-	w, err := t.create(key, false, client.IfUnchanged(0))
+	w, err := t.create(key, false, t.ifUnchanged(0))
 	if err != nil {
 		return attr{}, err
 	}
@@ -285,7 +302,7 @@ func (t tree) writeLink(key, target string) (attr, error) {
 func (t tree) readLink(key string) ([]byte, error) {
 	ctx, cancel := t.context()
 	defer cancel()
-	v, err := t.client.Get(ctx, []byte(key))
+	v, err := t.reader().Get(ctx, []byte(key))
 	if err == nil && !validTarget(int64(len(v.Data))) {
 		return nil, client.ErrNotFound // the key is a regular file now
 	}
@@ -311,7 +328,7 @@ func (t tree) rename(from, to string, opts ...client.WriteOption) error {
 	}
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err := t.client.Rename(ctx, []byte(from), []byte(to), opts...)
+	_, err := t.client.Revalidating().Rename(ctx, []byte(from), []byte(to), opts...)
 	return err
 }
 
@@ -346,8 +363,12 @@ func (t tree) renameDirInOrder(from, to string) error {
 	if err != nil {
 		return err
 	}
+	if len(items) == 0 {
+		return client.ErrNotFound // another host has removed or renamed the directory
+	}
 	for _, item := range items {
-		if err := t.copyItem(item, to+string(item.Key[len(from):])); err != nil {
+		err := t.copyItem(item, to+string(item.Key[len(from):]))
+		if err != nil && !errors.Is(err, client.ErrNotFound) { // or deleted since it was listed
 			return err
 		}
 	}
@@ -359,21 +380,17 @@ func (t tree) renameDirInOrder(from, to string) error {
 	return nil
 }
 
-// copyItem copies a listed key with its time, unless it has been deleted since.
+// copyItem copies a listed key with its time.
 func (t tree) copyItem(item client.Item, to string, opts ...client.WriteOption) error {
 	if len(to) > client.MaxKeySize {
 		return syscall.ENAMETOOLONG
 	}
 	ctx, cancel := t.context()
 	defer cancel()
-	err := t.change(to, func() error {
+	return t.change(to, func() error {
 		_, err := t.client.Copy(ctx, item.Key, []byte(to), append(opts, client.ModTime(item.ModTime))...)
 		return err
 	})
-	if errors.Is(err, client.ErrNotFound) {
-		return nil
-	}
-	return err
 }
 
 // removeItem deletes a listed key, unless it has changed since.
@@ -381,10 +398,11 @@ func (t tree) removeItem(item client.Item) error {
 	ctx, cancel := t.context()
 	defer cancel()
 	err := t.change(string(item.Key), func() error {
-		_, err := t.client.Delete(ctx, item.Key, client.IfUnchanged(item.Version))
+		_, err := t.client.Delete(ctx, item.Key, t.ifUnchanged(item.Version))
 		return err
 	})
-	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrConflict) {
+	changed := errors.Is(err, client.ErrConflict) || errors.Is(err, client.ErrOriginConflict)
+	if changed || errors.Is(err, client.ErrNotFound) {
 		return nil
 	}
 	return err

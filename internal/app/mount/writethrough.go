@@ -18,7 +18,6 @@ import (
 // none depends on an earlier one. All changes in the namespace must therefore be awaited one by one.
 type writeThrough struct {
 	client *client.Client
-	log    *slog.Logger
 
 	// mu is held while a change is discarded, so that whoever finds it gone also finds out why.
 	mu      sync.Mutex
@@ -30,8 +29,8 @@ type refusal struct {
 	at  time.Time
 }
 
-func newWriteThrough(c *client.Client, log *slog.Logger) *writeThrough {
-	return &writeThrough{client: c, log: log, refused: map[string]refusal{}}
+func newWriteThrough(c *client.Client) *writeThrough {
+	return &writeThrough{client: c, refused: map[string]refusal{}}
 }
 
 // FinishWriteThrough uploads the changes that a mount with [Config.WriteThrough] was waiting for when it
@@ -40,7 +39,11 @@ func FinishWriteThrough(ctx context.Context, c *client.Client, log *slog.Logger)
 	left, err := c.Backlog(ctx)
 	if err == nil && left.Changes > 0 {
 		log.Info("finishing the uploads of an earlier mount", "changes", left.Changes, "bytes", left.Bytes)
-		err = newWriteThrough(c, log).drain(ctx, "", func() {})
+		w := newWriteThrough(c)
+		err = w.drain(ctx, "", func() {})
+		for key, r := range w.refused {
+			log.Warn("discarded an earlier mount's change that the origin refused", "key", key, "err", r.err)
+		}
 	}
 	if err != nil {
 		return fmt.Errorf("finish the uploads of an earlier mount: %w", err)
@@ -86,6 +89,7 @@ func (w *writeThrough) drain(ctx context.Context, prefix string, advanced func()
 func isRefused(b client.Backlog) bool { return b.Err != nil && !client.Retryable(b.Err) }
 
 // discardRefused discards the change that blocks the uploads, unless another caller already has.
+// Whoever awaits the change reports the refusal, or recovers from it.
 func (w *writeThrough) discardRefused(ctx context.Context) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -104,7 +108,6 @@ func (w *writeThrough) discardRefused(ctx context.Context) error {
 		return errors.Join(b.Err, err)
 	}
 	w.refused[b.BlockedKey] = refusal{b.Err, time.Now()}
-	w.log.Warn("discarded a change that the origin refused; other uploads continue", "key", b.BlockedKey)
 	return nil
 }
 
@@ -139,14 +142,19 @@ func (t tree) ifUnchanged(version uint64) client.WriteOption {
 	return client.IfUnchanged(version)
 }
 
-// renameThrough renames a file in two steps, so that it stays if the origin refuses its new name.
+// renameThrough renames a file in two steps, so that it stays if the origin refuses its new name. If
+// another host writes the file between the steps, that counts as a write after the rename, and is kept.
 func (t tree) renameThrough(from, to string, opts ...client.WriteOption) error {
 	info, err := t.stat(from)
 	if err != nil {
 		return err
 	}
 	item := client.Item{Key: []byte(from), Version: info.Version, ModTime: info.ModTime}
-	if err := t.copyItem(item, to, opts...); err != nil {
+	err = t.copyItem(item, to, append(opts, client.IfSourceVersion(info.Version))...)
+	if conflict, ok := errors.AsType[*client.ConflictError](err); ok && conflict.Source {
+		return errLookUpAgain
+	}
+	if err != nil {
 		return err
 	}
 	return t.removeItem(item)

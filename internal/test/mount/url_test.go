@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/internal/app/mount/control"
 	"github.com/kvd-io/kvd/internal/test/s3test"
@@ -176,6 +177,113 @@ func TestURLMountReportsRefusals(t *testing.T) {
 	require.Equal(t, "oldtheirstheirs", shell(t, m.dir, "cat dir/model lock log; test ! -e moved; echo 1 >next"))
 	want := map[string]string{"dir/model": "old", "lock": "theirs", "log": "theirs", "part": "theirs", "next": "1\n"}
 	require.Equal(t, want, b.objects())
+	require.NotContains(t, m.log(), "kvctl", "a discarded change needs no remedy")
+}
+
+// A change must not derive from a cached version that another host has replaced or removed.
+func TestURLMountChangesTheCurrentVersion(t *testing.T) {
+	for _, mode := range []string{"--writable", "--write-back"} {
+		t.Run(mode, func(t *testing.T) {
+			b := newBucket(t)
+			m := b.mount("", mode, "--ttl=1h")
+			flush := func() {
+				out, err := m.kvctl("flush")
+				require.NoError(t, err, out)
+			}
+			want := map[string]string{}
+			// The mount knows a file either because it has written it, or because it has read it.
+			for _, dir := range []string{"written", "read"} {
+				key := func(name string) string { return dir + "/" + name }
+				path := func(name string) string { return m.path(key(name)) }
+				names := []string{"file", "removed", "dir/file", "gone/file", "link.rclonelink", "cut", "log"}
+				if dir == "written" {
+					shell(t, m.dir, "mkdir -p written/dir written/gone; cd written; ln -s old link; "+
+						"for f in file removed dir/file gone/file cut log; do printf old >$f; done")
+					flush()
+				} else {
+					for _, name := range names {
+						b.Put(key(name), []byte("old"))
+					}
+				}
+				shell(t, path(""), "cat file removed dir/file gone/file cut log; readlink link")
+				for _, name := range names {
+					b.Put(key(name), []byte("newer"))
+				}
+				b.Put(key("log"), []byte("old,theirs"))
+				b.Delete(key("removed"))
+				b.Delete(key("gone/file"))
+				b.Delete(key("gone/"))
+
+				for _, name := range []string{"file", "dir", "link"} {
+					require.NoError(t, syscall.Rename(path(name), path(name+"2")), key(name))
+				}
+				for _, name := range []string{"removed", "gone"} {
+					require.ErrorIs(t, syscall.Rename(path(name), path(name+"2")), syscall.ENOENT, key(name))
+				}
+				require.NoError(t, os.Truncate(path("cut"), 2), key("cut"))
+				shell(t, path(""), "printf ,ours >>log")
+				want[key("file2")] = "newer"
+				want[key("dir2/file")] = "newer"
+				want[key("link2.rclonelink")] = "newer"
+				want[key("cut")] = "ne"
+				want[key("log")] = "old,theirs,ours"
+				flush()
+				require.Equal(t, want, b.objects())
+			}
+		})
+	}
+}
+
+func TestRenameKeepsAConcurrentWrite(t *testing.T) {
+	b := newBucket(t)
+	m := b.mount("", "--writable", "--ttl=1h")
+	shell(t, m.dir, "mkdir dir; printf old >dir/file; printf old >file")
+	b.server.SetFaults(s3test.Faults{Latency: 50 * time.Millisecond}) // separates the copy from the delete
+	for name, rest := range map[string]string{"file": "", "dir": "/file"} {
+		renamed := make(chan error, 1)
+		go func() { renamed <- syscall.Rename(m.path(name), m.path(name+"2")) }()
+		require.Eventually(t, func() bool { return b.objects()[name+"2"+rest] != "" }, time.Minute, time.Millisecond)
+		b.Put(name+rest, []byte("newer"))
+		require.NoError(t, <-renamed)
+	}
+	want := map[string]string{"file": "newer", "file2": "old", "dir/file": "newer", "dir2/file": "old"}
+	require.Equal(t, want, b.objects())
+	require.NotContains(t, m.log(), "WARN")
+}
+
+func TestURLMountsAreConsistentFromCloseToOpen(t *testing.T) {
+	b := newBucket(t)
+	var hosts [2]*mounted
+	for i := range hosts {
+		hosts[i] = b.mount("", "--writable", "--ttl=1h", "--cache-dir="+tempDir(t))
+	}
+	var log string
+	for step := range 4 {
+		saver := hosts[step%2]
+		loader := hosts[(step+1)%2]
+		name := fmt.Sprint("step-", step)
+		require.NoFileExists(t, loader.path(name))
+		shell(t, saver.dir, "s="+name+"; printf $s >$s; printf $s >latest; ln -sfn $s link; printf $s >>log")
+		log += name
+		require.Equal(t, name+name+name+log, shell(t, loader.dir, "cat "+name+" latest link log"))
+
+		shell(t, saver.dir, "set -C; : >lock")
+		require.FileExists(t, loader.path("lock"))
+		require.NoError(t, os.Remove(saver.path("lock")))
+		_, err := os.ReadFile(loader.path("lock"))
+		require.ErrorIs(t, err, syscall.ENOENT)
+	}
+
+	// Appends that collide are repeated, which is no cause for alarm.
+	var appends errgroup.Group
+	for _, m := range hosts {
+		appends.Go(func() error {
+			return exec.Command("sh", "-ec", "for i in 1 2 3; do printf x >>"+m.path("log")+"; done").Run()
+		})
+	}
+	require.NoError(t, appends.Wait())
+	require.Equal(t, log+"xxxxxx", b.objects()["log"])
+	require.NotContains(t, hosts[0].log()+hosts[1].log(), "WARN")
 }
 
 func TestURLMountLocksNames(t *testing.T) {
@@ -245,6 +353,7 @@ func TestKvctlReachesAURLMount(t *testing.T) {
 	out, err := m.kvctl("flush")
 	require.Error(t, err)
 	require.Contains(t, out, command+`"lock"`)
+	require.NotContains(t, m.log(), "kvctl -n")
 	shell(t, workDir, "./"+command+"lock --discard")
 	writeFile(t, m.path("model"), "weights")
 	out, err = m.kvctl("flush")

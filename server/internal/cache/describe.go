@@ -100,7 +100,9 @@ func (st *store) describe(ctx context.Context, key *kvdv1.DescribeRequest_Key, o
 		}
 		_, err := f.wait(ctx)
 		f.leave()
-		if err != nil {
+		// The other request may have begun before the key was written.
+		askAgain := opts.revalidate && errors.Is(err, origin.ErrNotFound)
+		if err != nil && !askAgain {
 			return layout.Description{}, err
 		}
 	}

@@ -163,7 +163,9 @@ func (s *Service) noteObstacles() {
 		if r := s.localReplica(ns); r == nil || r.Usage(ns.GetId()).DirtyChanges == 0 {
 			continue
 		}
-		if b := s.LedBacklog(ns); b.GetBlocked() {
+		b := s.LedBacklog(ns)
+		aboutToBeDiscarded := ns.GetName() == s.cfg.WriteThrough && needsOperator(b.GetError())
+		if b.GetBlocked() && !aboutToBeDiscarded {
 			obstacles[ns.GetId()] = b.GetError().GetMessage()
 		}
 	}

@@ -85,6 +85,8 @@ type Config struct {
 	RequestLifetime time.Duration
 	// FollowsOrigins means that clients read what the origin has now instead of the current revision.
 	FollowsOrigins bool
+	// WriteThrough names a namespace whose client deals with the changes that the origin refuses, if any.
+	WriteThrough string
 
 	Namespaces *meta.Namespaces
 	Directory  auth.Namespaces
@@ -241,6 +243,7 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 		scope: layout.CacheScope{Seed: s.cfg.HashSeed, Namespace: ns.GetId()}, name: ns.GetName(),
 		shard: r.Shard, origin: o, cluster: l, clock: s.cfg.Clock, log: s.cfg.Logger.With("namespace", ns.GetName()),
 		uploadedBytes: s.uploadedBytes.WithLabelValues(ns.GetName()), conflicts: s.conflicts.WithLabelValues(ns.GetName()),
+		writeThrough: ns.GetName() == s.cfg.WriteThrough,
 	})
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -115,7 +115,9 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 		f := &failure{err: t.explain(err), began: began, impossible: lost || isInvalidKey(err)}
 		reason := f.err.GetDetail().GetReason()
 		if last := t.failure.Swap(f); last == nil || last.err.GetDetail().GetReason() != reason {
-			t.log.Warn("failed to write to the origin; will retry", "key", t.key(), "err", f.err.GetMessage())
+			if !t.writeThrough || !needsOperator(f.err) {
+				t.log.Warn("failed to write to the origin; will retry", "key", t.key(), "err", f.err.GetMessage())
+			}
 			if reason == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT {
 				t.conflicts.Inc()
 			}
@@ -134,23 +136,31 @@ func isInvalidKey(err error) bool {
 // by which clients and health checks know to wait.
 func (t *task) explain(err error) *kvdv1.ItemError {
 	resolve := fmt.Sprintf("kvctl -n %s resolve %q", t.name, t.key())
+	refuse := func(reason kvdv1.ErrorDetail_Reason, cause, remedy string) error {
+		if t.writeThrough { // the change will be gone before anyone can act
+			return rpcerr.New(reason, "%s", cause)
+		}
+		return rpcerr.New(reason, "%s; %s", cause, remedy)
+	}
 	switch {
 	case errors.Is(err, origin.ErrConflict):
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
-			"%v; run %s with --overwrite to replace the origin's version, "+
-				"or with --discard to keep it and drop all queued changes of the key", err, resolve)
+		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, err.Error(),
+			"run "+resolve+" with --overwrite to replace the origin's version, "+
+				"or with --discard to keep it and drop all queued changes of the key")
 	case isInvalidKey(err):
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
-			"%s; make room for the name in the origin, or run %s --discard", cache.ItemError(err).GetMessage(), resolve)
+		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, cache.ItemError(err).GetMessage(),
+			"make room for the name in the origin, or run "+resolve+" --discard")
 	case errors.Is(err, errSourceLost):
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
-			"%v; restore that object, or run %s --discard, which gives up the copy and keeps later writes of the key",
-			err, resolve)
+		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, err.Error(),
+			"restore that object, or run "+resolve+" --discard, which gives up the copy and keeps later writes of the key")
+	case errors.Is(err, origin.ErrFull) && t.writeThrough:
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v", err)
 	case errors.Is(err, origin.ErrFull):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v, and the upload will resume", err)
 	case errors.Is(err, fsm.ErrValueLost):
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT, "upload %q: %v; run %s --discard, but first copy whatever the "+
-			"later changes delete or replace in the origin, because they will then proceed without it", t.key(), err, resolve)
+		err = refuse(kvdv1.ErrorDetail_REASON_CORRUPT, fmt.Sprintf("upload %q: %v", t.key(), err),
+			"run "+resolve+" --discard, but first copy whatever the later changes delete or replace in the origin, "+
+				"because they will then proceed without it")
 	}
 	item := cache.ItemError(err)
 	if !needsOperator(item) && item.GetDetail().GetReason() != kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE {

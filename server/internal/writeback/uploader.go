@@ -68,6 +68,8 @@ type uploaderConfig struct {
 	cluster Cluster
 	clock   clock.Clock
 	log     *slog.Logger
+	// writeThrough means that the client discards and reports a refused change, so no operator is needed.
+	writeThrough bool
 
 	uploadedBytes, conflicts prometheus.Counter
 }
