@@ -30,7 +30,7 @@ linters:
             - google.golang.org/protobuf
         gateway: # Only kvd-s3 links versitygw and its dependencies.
           list-mode: lax
-          files: ["$all", "!**/internal/app/s3gateway/**"]
+          files: ["$all", "!**/app/s3gateway/**"]
           deny:
             - { pkg: github.com/versity/versitygw, desc: for the S3 gateway only }
             - { pkg: github.com/gofiber, desc: for the S3 gateway only }

@@ -13,8 +13,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
 // idleCPU is the CPU budget of an idle node, in percent of one core.

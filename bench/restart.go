@@ -11,8 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
 // startWithin is the target startup time of a node that stores many keys.

@@ -11,8 +11,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/app/health"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/internal/app/bench"
+	"github.com/kvd-io/kvd/app/bench"
 )
 
 func newBench(s *settings) *cobra.Command {

@@ -13,9 +13,9 @@ import (
 	"github.com/spf13/cobra"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/app/health"
 )
 
 func newDrain(s *settings) *cobra.Command {

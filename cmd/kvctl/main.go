@@ -18,10 +18,10 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
-	"github.com/kvd-io/kvd/internal/app/mount/control"
 )
 
 // The Makefile sets these at link time.

@@ -21,8 +21,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/app/backup"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/app/backup"
 )
 
 // fakeNode is a gRPC server that acts as the leader of every shard and injects failures.

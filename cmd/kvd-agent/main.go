@@ -18,7 +18,7 @@ import (
 	"runtime"
 	"syscall"
 
-	"github.com/kvd-io/kvd/internal/app/agent"
+	"github.com/kvd-io/kvd/app/agent"
 )
 
 func main() {

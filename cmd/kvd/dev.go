@@ -16,10 +16,10 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
-	"github.com/kvd-io/kvd/internal/app/devcluster"
 )
 
 // defaultDevPort is the port of the endpoint that clients use if they are given none.

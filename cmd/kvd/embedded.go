@@ -15,11 +15,11 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/kvd-io/kvd/app/mount"
+	"github.com/kvd-io/kvd/app/mount/control"
+	"github.com/kvd-io/kvd/app/web"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/app/mount"
-	"github.com/kvd-io/kvd/internal/app/mount/control"
-	"github.com/kvd-io/kvd/internal/app/web"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server"

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"net"
 
-	"github.com/kvd-io/kvd/internal/app/web"
+	"github.com/kvd-io/kvd/app/web"
 	"github.com/kvd-io/kvd/server"
 )
 

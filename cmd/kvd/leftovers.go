@@ -16,7 +16,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/kvd-io/kvd/internal/app/mount/control"
+	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/internal/fsutil"
 )
 

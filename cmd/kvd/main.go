@@ -12,8 +12,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
-	"github.com/kvd-io/kvd/internal/app/mount"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server"
 )

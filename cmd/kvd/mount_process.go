@@ -14,8 +14,8 @@ import (
 
 	"github.com/coreos/go-systemd/v22/daemon"
 
+	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/app/mount"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server"
 )

@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/app/bench"
+	"github.com/kvd-io/kvd/app/bench"
 )
 
 // runBench runs kvctl bench and returns its output and report. It checks that no key remains.

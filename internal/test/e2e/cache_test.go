@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/app/devcluster"
+	"github.com/kvd-io/kvd/app/devcluster"
 )
 
 func TestCacheDirectory(t *testing.T) {

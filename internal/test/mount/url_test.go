@@ -18,7 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/internal/app/mount/control"
+	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 

@@ -6,7 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/app/doctor"
+	"github.com/kvd-io/kvd/app/doctor"
 	"github.com/kvd-io/kvd/rdma"
 )
 

@@ -9,7 +9,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/app/doctor"
+	"github.com/kvd-io/kvd/app/doctor"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )

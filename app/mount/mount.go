@@ -9,8 +9,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/app/mount/control"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 

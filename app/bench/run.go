@@ -10,9 +10,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/app/doctor"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/internal/app/doctor"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )

@@ -10,7 +10,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/kvd-io/kvd/internal/app/health"
+	"github.com/kvd-io/kvd/app/health"
 )
 
 // A finding is one message at the top of the status page. It says whether clients are getting their

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/kvd-io/kvd/internal/app/doctor"
+	"github.com/kvd-io/kvd/app/doctor"
 )
 
 const (

@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/app/health"
 )
 
 // twoNodes returns a snapshot in which both reachable nodes serve the namespaces train and secret.

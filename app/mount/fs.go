@@ -10,8 +10,8 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/time/rate"
 
+	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/app/mount/control"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 

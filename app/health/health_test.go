@@ -170,7 +170,7 @@ func TestCheck(t *testing.T) {
 			observe(s, p[0], p[1], kvdv1.LivenessState_LIVENESS_STATE_ALIVE, time.Hour)
 		}
 	}
-	documented, err := os.ReadFile("../../../docs/reference/health.md")
+	documented, err := os.ReadFile("../../docs/reference/health.md")
 	require.NoError(t, err)
 	for _, c := range []struct {
 		name    string
