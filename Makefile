@@ -19,6 +19,10 @@ endif
 # golangci-lint is not a tool in go.mod because it would add hundreds of modules to the SDK's graph.
 GOLANGCI_LINT ?= $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 
+# cgo's output names its sources by absolute path, even with -trimpath, and linters open them. A flag
+# that depends on the directory keeps lint from using what another checkout left in the build cache.
+CGO_PER_CHECKOUT = $(foreach p,internal/memory rdma/verbs/ibv,-gcflags=github.com/kvd-io/kvd/$p=-D=$(firstword $(shell pwd | cksum)))
+
 # Each test target records results and per-test durations in artifacts/tests. lint covers vet.
 GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg --hide-summary skipped \
 	--jsonfile artifacts/tests/$@.json -- -vet=off -timeout 25m
@@ -28,9 +32,9 @@ PKGS        ?= ./...
 RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/internal/... ./storage/...
 # All tests of package server take over five minutes under the race detector, so race runs only these.
 RACE_SERVER ?= ^Test(ThreeNodes|Cache|Stag|Revision)
-NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/app/doctor
+NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./app/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
-RDMA_PKGS   ?= ./rdma/verbs/... ./internal/app/doctor ./internal/test/e2e
+RDMA_PKGS   ?= ./rdma/verbs/... ./app/doctor ./internal/test/e2e
 FUZZ_TIME   ?= 3s
 # The duration of each run. With setup and checking, the runs take one hour.
 JEPSEN_TIME ?= 108s
@@ -65,7 +69,7 @@ check-full: ## tier 3: every check; installs missing Debian packages
 
 .PHONY: lint generate clean
 lint: ## run static checks
-	$(GOLANGCI_LINT) run
+	GOFLAGS='$(GOFLAGS) $(CGO_PER_CHECKOUT)' $(GOLANGCI_LINT) run
 	$(GO) mod tidy -diff
 
 generate: ## regenerate the protobuf code and docs/reference
@@ -107,7 +111,7 @@ test-s3: build ## test cache namespaces against SeaweedFS and MinIO, installing 
 
 .PHONY: test-s3-protocol test-s3-clients
 test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
-	@$(GOTEST) -tags conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./internal/app/s3gateway
+	@$(GOTEST) -tags conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./app/s3gateway
 
 # MosaicML Streaming requires older versions of packages that the other tests use, but works without them.
 test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3
