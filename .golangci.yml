@@ -28,12 +28,6 @@ linters:
             - golang.org/x/sync
             - golang.org/x/sys
             - google.golang.org/protobuf
-        gateway: # Only kvd-s3 links versitygw and its dependencies.
-          list-mode: lax
-          files: ["$all", "!**/app/s3gateway/**"]
-          deny:
-            - { pkg: github.com/versity/versitygw, desc: for the S3 gateway only }
-            - { pkg: github.com/gofiber, desc: for the S3 gateway only }
         production:
           list-mode: lax
           files: ["!$test", "!**/*test/**"]

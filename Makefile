@@ -16,6 +16,9 @@ ifeq ($(shell command -v "$$($(GO) env CC 2>/dev/null | cut -d' ' -f1)" 2>/dev/n
 export CGO_ENABLED := 0
 endif
 
+# The directories of the modules in go.work.
+MODULES = $(shell $(GO) list -m -f '{{.Dir}}')
+
 # golangci-lint is not a tool in go.mod because it would add hundreds of modules to the SDK's graph.
 GOLANGCI_LINT ?= $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 
@@ -28,7 +31,7 @@ GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg --hide-summary skipped \
 	--jsonfile artifacts/tests/$@.json -- -vet=off -timeout 25m
 
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
-PKGS        ?= ./...
+PKGS        ?= work
 RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/internal/... ./storage/...
 # All tests of package server take over five minutes under the race detector, so race runs only these.
 RACE_SERVER ?= ^Test(ThreeNodes|Cache|Stag|Revision)
@@ -67,10 +70,13 @@ check: ## tier 2: what CI runs; installs missing Debian packages
 check-full: ## tier 3: every check; installs missing Debian packages
 	@.ci/run full
 
-.PHONY: lint generate clean
+.PHONY: lint tidy generate clean
 lint: ## run static checks
-	GOFLAGS='$(GOFLAGS) $(CGO_PER_CHECKOUT)' $(GOLANGCI_LINT) run
-	$(GO) mod tidy -diff
+	GOFLAGS='$(GOFLAGS) $(CGO_PER_CHECKOUT)' $(GOLANGCI_LINT) run $(MODULES:%=%/...)
+	@set -e; for module in $(MODULES); do $(GO) -C $$module mod tidy -diff; done
+
+tidy: ## update every module's go.mod and go.sum
+	@set -e; for module in $(MODULES); do $(GO) -C $$module mod tidy; done
 
 generate: ## regenerate the protobuf code and docs/reference
 	$(GO) run ./internal/tools/genproto
@@ -91,7 +97,7 @@ race-full: ## run fast and slow tests under the race detector
 	@CGO_ENABLED=1 $(GOTEST) -race $(TEST_FLAGS) $(PKGS)
 
 nocgo: ## build and test without cgo
-	CGO_ENABLED=0 $(GO) build ./...
+	CGO_ENABLED=0 $(GO) build work
 	@CGO_ENABLED=0 $(GOTEST) $(TEST_FLAGS) $(NOCGO_PKGS)
 
 fuzz-smoke: ## run every fuzz test for FUZZ_TIME

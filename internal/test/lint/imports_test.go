@@ -177,3 +177,12 @@ func TestCheckImportRejects(t *testing.T) {
 		assert.Error(t, checkImport(c.file, c.to), "%s imports %s", c.file, c.to)
 	}
 }
+
+// TestModuleGraph checks that the users of the SDK do not inherit what only the nested modules need.
+func TestModuleGraph(t *testing.T) {
+	requirements, err := os.ReadFile("../../../go.mod")
+	require.NoError(t, err)
+	for _, module := range []string{modulePrefix, "versitygw", "gofiber", "porcupine", "go-redis", "go.etcd.io/etcd"} {
+		assert.NotContains(t, string(requirements), module)
+	}
+}
