@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -218,7 +217,8 @@ func (c *Client) Append(ctx context.Context, key, data []byte, opts ...WriteOpti
 	if err != nil {
 		return Info{}, fmt.Errorf("append: %w", err)
 	}
-	for limit := time.Millisecond; ; limit = min(2*limit, c.cluster.Config().RetryMax) {
+	delay := c.cluster.NewBackoff(0)
+	for {
 		w, err := c.OpenAppend(ctx, key, o)
 		if err == nil {
 			_, _ = w.Write(data) // Close returns any error
@@ -230,7 +230,7 @@ func (c *Client) Append(ctx context.Context, key, data []byte, opts ...WriteOpti
 		if !errors.Is(err, ErrConflict) || o.precondition() != nil {
 			return Info{}, err
 		}
-		syncutil.Sleep(ctx, rand.N(limit)) // if ctx is done, the next attempt says so
+		syncutil.Sleep(ctx, delay.Next()) // if ctx is done, the next attempt says so
 	}
 }
 

@@ -14,14 +14,15 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/backoff"
 )
 
 const (
 	// releaseGrace is how long a call that must not block still waits for a lock. The kernel reports the
 	// close that ends a lock only after it has returned, so the holder may think that it has let go.
 	releaseGrace = 250 * time.Millisecond
-	// maxLockPoll bounds the time between two requests for a lock that another host holds.
-	maxLockPoll = 200 * time.Millisecond
+	// maxLockPoll bounds the mean time between two requests for a lock that another host holds.
+	maxLockPoll = 150 * time.Millisecond
 	// parallelChecks is the number of cached names that are checked at a time.
 	parallelChecks = 32
 	// lastByte ends a lock that reaches to the end of any file.
@@ -150,7 +151,8 @@ func (fs *fileSystem) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan 
 }
 
 func (fs *fileSystem) awaitLock(ctx context.Context, want lock, giveUp <-chan time.Time) error {
-	for delay := 2 * time.Millisecond; ; delay = min(2*delay, maxLockPoll) {
+	delay := backoff.Backoff{Min: 2 * time.Millisecond, Max: maxLockPoll, Jitter: rand.Float64}
+	for {
 		released := fs.locks.released.Changed()
 		attempt, cancel := context.WithTimeout(ctx, fs.tree.timeout)
 		err := fs.locks.set(attempt, want)
@@ -160,7 +162,7 @@ func (fs *fileSystem) awaitLock(ctx context.Context, want lock, giveUp <-chan ti
 		}
 		select {
 		case <-released:
-		case <-time.After(delay/2 + rand.N(delay/2)):
+		case <-time.After(delay.Next()):
 		case <-giveUp:
 			return err
 		case <-ctx.Done():

@@ -10,6 +10,7 @@ import (
 	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/backoff"
 )
 
 // A log is a file that is open for appending. Its commits only ever extend what the cluster has, so
@@ -23,8 +24,8 @@ const (
 	maxLogInterval = 30 * time.Second
 	// maxTail is the number of appended bytes from which they are committed at once.
 	maxTail = 32 << 20
-	// maxAppendDelay bounds the pause after another host's commit has overtaken ours.
-	maxAppendDelay = 200 * time.Millisecond
+	// maxAppendDelay bounds the mean pause after another host's commit has overtaken ours.
+	maxAppendDelay = 100 * time.Millisecond
 )
 
 // A tail holds the bytes that were appended to a log since its last commit. Their offset is known only
@@ -207,7 +208,8 @@ func (f *file) commitTailLocked(unixMS int64) error {
 	key := f.inodes.key(f.node)
 	var written client.Info
 	var refusedAsNew bool
-	for delay := time.Millisecond; ; delay = min(2*delay, maxAppendDelay) {
+	delay := backoff.Backoff{Min: 500 * time.Microsecond, Max: maxAppendDelay, Jitter: rand.Float64}
+	for {
 		var err error
 		written, err = f.tryTailLocked(key, unixMS)
 		if err == nil {
@@ -221,7 +223,7 @@ func (f *file) commitTailLocked(unixMS int64) error {
 			return f.discardLocked(err)
 		}
 		refusedAsNew = refused && f.base == nil
-		time.Sleep(rand.N(delay))
+		time.Sleep(delay.Next())
 	}
 	// Another host may already have appended again.
 	next, _ := f.tree.open(key) // after a failure, the next use tries again

@@ -11,6 +11,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -40,7 +41,7 @@ func (a *Client) callMeta(ctx context.Context, op string, f rpcFunc) error {
 // succeeds, fails permanently or ctx is done. Each attempt is bounded by the time limit. It does not
 // retry an ErrOutcomeUnknown.
 func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, limit time.Duration, f rpcFunc) error {
-	pause := a.cfg.RetryMin
+	pause := a.newBackoff(uint64(shard))
 	began := time.Now()
 	// last holds each address's latest error. An error caused by ctx does not replace an earlier
 	// one.
@@ -82,10 +83,9 @@ func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, limit
 				break
 			}
 		}
-		if ctx.Err() != nil || allIncompatible(failures) || !syncutil.Sleep(ctx, pause) {
+		if ctx.Err() != nil || allIncompatible(failures) || !syncutil.Sleep(ctx, pause.Next()) {
 			return fmt.Errorf("%s: %w", op, retriesExhausted(ctx, sortFailures(a.addresses(), last)))
 		}
-		pause = min(2*pause, a.cfg.RetryMax)
 	}
 }
 
@@ -263,8 +263,8 @@ func (l *shardLeaders) set(shard uint32, addr string) {
 	l.addr[shard] = addr
 }
 
-func (a *Client) newBackoff(id uint64) *conn.Backoff {
-	return &conn.Backoff{Min: a.cfg.RetryMin, Max: a.cfg.RetryMax, Spread: 0.5, Jitter: a.cfg.Jitter, ID: id}
+func (a *Client) newBackoff(id uint64) *backoff.Backoff {
+	return &backoff.Backoff{Min: a.cfg.RetryMin, Max: a.cfg.RetryMax, Jitter: func() float64 { return a.cfg.Jitter(id) }}
 }
 
 // callAndDiagnose calls f at addr and returns ErrNoLeader if the node is responsive but the shard's

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -138,20 +139,21 @@ func (d *railDialer) run(ctx context.Context) {
 		d.c.in.log.Warn("verbs: failed to open a rail; continuing with the others",
 			"node", d.c.node, "rails", d.working(), "err", err)
 	}
-	delay := minRedial
+	delay := backoff.Backoff{Min: minRedial, Max: maxRedial, Jitter: rand.Float64}
+	redials := 0
 	for ctx.Err() == nil {
 		var redial <-chan time.Time
 		if d.working() < d.goal {
-			redial = time.After(delay/2 + rand.N(delay/2))
+			redial = time.After(delay.Delay(redials))
 		}
 		select {
 		case <-ctx.Done():
 		case <-d.c.railLost:
 			if d.reap() > maxRedial { // a flapping link does not reset the delay
-				delay = minRedial
+				redials = 0
 			}
 		case <-redial:
-			delay = min(2*delay, maxRedial)
+			redials++
 			d.redial(ctx)
 		}
 	}

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kvd-io/kvd/internal/backoff"
 )
 
 // The methods in this file run on the drive's writer goroutine.
@@ -31,13 +33,13 @@ func (d *drive) runWriter() {
 	defer close(d.closed)
 	err := d.open()
 	close(d.opened)
-	delay := minProbeDelay
+	delay := backoff.Backoff{Min: minProbeDelay, Max: maxProbeDelay}
 	for {
 		if err == nil {
 			start := time.Now()
 			err = d.serve()
 			if time.Since(start) > maxProbeDelay {
-				delay = minProbeDelay
+				delay.Reset()
 			}
 		}
 		d.takeOutOfUse(err)
@@ -45,9 +47,8 @@ func (d *drive) runWriter() {
 		select {
 		case <-d.cache.stop:
 			return
-		case <-time.After(delay):
+		case <-time.After(delay.Next()):
 		}
-		delay = min(2*delay, maxProbeDelay)
 		err = d.reopen()
 	}
 }

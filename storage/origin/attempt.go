@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -22,9 +23,9 @@ const (
 	maxListDoublings = 3
 
 	// A request fails once it has had minAttempts and been failing for outageAfter.
-	minAttempts    = 4
-	initialBackoff = 50 * time.Millisecond
-	maxBackoff     = time.Second
+	minAttempts = 4
+	minBackoff  = 40 * time.Millisecond
+	maxBackoff  = 750 * time.Millisecond
 )
 
 var errStalled = fmt.Errorf("%w: no response; check the network or mount between the node and the origin", ErrUnavailable)
@@ -107,7 +108,7 @@ func (o *Origin) retry(ctx context.Context, op, probe operation) error {
 // ErrUnavailable and no outage has begun. It never repeats a write whose outcome is unknown.
 func repeat(ctx context.Context, attempt func() error, inOutage func() bool) error {
 	var firstFailure time.Time
-	backoff := initialBackoff
+	delay := backoff.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: rand.Float64}
 	for attempts := 1; ; attempts++ {
 		err := attempt()
 		if !errors.Is(err, ErrUnavailable) || errors.Is(err, ErrUncertain) {
@@ -123,10 +124,9 @@ func repeat(ctx context.Context, attempt func() error, inOutage func() bool) err
 				return err
 			}
 		}
-		if !syncutil.Sleep(ctx, backoff/2+rand.N(backoff/2)) {
+		if !syncutil.Sleep(ctx, delay.Next()) {
 			return fmt.Errorf("%w (%w)", err, ctx.Err())
 		}
-		backoff = min(2*backoff, maxBackoff)
 	}
 }
 

@@ -75,7 +75,7 @@ func TestOutage(t *testing.T) {
 		require.Nil(t, o.Fault())
 
 		d.fail(ErrOverloaded)
-		require.InDelta(t, outageAfter, timeRead(t, o, "a", ErrUnavailable), float64(maxBackoff))
+		require.InDelta(t, outageAfter, timeRead(t, o, "a", ErrUnavailable), 1.5*float64(maxBackoff))
 		require.ErrorIs(t, o.Fault().Err, ErrOverloaded)
 		before := d.requests.Load()
 		require.Zero(t, timeRead(t, o, "b", ErrUnavailable))

@@ -11,6 +11,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/backoff"
 )
 
 // maxRedirects is the number of retries that follow a node's hint about the leader without backing
@@ -21,7 +22,7 @@ const maxRedirects = 2
 type router struct {
 	cluster  *session.Cluster
 	stale    bool // any replica may answer
-	backoff  *conn.Backoff
+	backoff  *backoff.Backoff
 	nodes    map[uint64]*session.Node // those that Route has returned
 	retries  int
 	timeouts atomic.Int32 // number of requests that timed out

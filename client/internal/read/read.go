@@ -9,6 +9,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/loccache"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -46,7 +47,7 @@ type readCall struct {
 	spins        int
 	routeRetries int
 	tables       int // number of index table refreshes
-	backoff      *conn.Backoff
+	backoff      *backoff.Backoff
 }
 
 // verdict is the outcome of a read attempt.
@@ -187,7 +188,8 @@ func (r *readCall) spin() bool {
 		return true
 	default:
 		r.ensureDeadline()
-		return syncutil.Sleep(r.ctx, min(20*time.Microsecond<<(r.spins-4), 2*time.Millisecond))
+		delay := backoff.Backoff{Min: 20 * time.Microsecond, Max: 2 * time.Millisecond}
+		return syncutil.Sleep(r.ctx, delay.Delay(r.spins-4))
 	}
 }
 

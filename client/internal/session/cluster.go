@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/rdma"
@@ -46,8 +47,8 @@ type Config struct {
 }
 
 // NewBackoff returns an exponential backoff from first to limit, with jitter keyed by id.
-func (c *Config) NewBackoff(id uint64, first, limit time.Duration, spread float64) *conn.Backoff {
-	return &conn.Backoff{Min: first, Max: limit, Spread: spread, Jitter: c.Jitter, ID: id}
+func (c *Config) NewBackoff(id uint64, first, limit time.Duration) *backoff.Backoff {
+	return &backoff.Backoff{Min: first, Max: limit, Jitter: func() float64 { return c.Jitter(id) }}
 }
 
 // A Cluster is a client's view of one namespace of a cluster: its nodes, the session with each, and

@@ -58,7 +58,7 @@ func (c *Cluster) dialFirst(ctx context.Context) error {
 		}
 		return conn.Retryable(err) || errors.Is(err, conn.ErrUnknownNamespace) && time.Now().Before(graceEnds)
 	}
-	backoff := c.cfg.NewBackoff(0, reopenMin, c.cfg.RetryMax, 0.5)
+	backoff := c.cfg.NewBackoff(0, reopenMin, c.cfg.RetryMax)
 	var last error
 	for round := 0; ; round++ {
 		s, failures := c.dialRound(ctx, c.RPCTimeout(round))

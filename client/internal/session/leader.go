@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/backoff"
 )
 
 // handoverTimeout is how long a call waits for a leader with a full disk to be replaced.
@@ -23,7 +24,7 @@ type LeaderCall struct {
 	Shard   *Shard
 	Op      string // operation name for error messages
 
-	Overload *conn.Backoff // if set, replaces the default backoff when the node is overloaded
+	Overload *backoff.Backoff // if set, replaces the default backoff when the node is overloaded
 
 	tries    int
 	Timeouts int // number of attempts that timed out
@@ -229,8 +230,8 @@ func (c *Cluster) Leader(sh *Shard, tries int) *Node {
 }
 
 // NewBackoff returns the default backoff for retrying a request to a shard.
-func (c *Cluster) NewBackoff(shard uint32) *conn.Backoff {
-	return c.cfg.NewBackoff(uint64(shard), c.cfg.RetryMin, c.cfg.RetryMax, 0.5)
+func (c *Cluster) NewBackoff(shard uint32) *backoff.Backoff {
+	return c.cfg.NewBackoff(uint64(shard), c.cfg.RetryMin, c.cfg.RetryMax)
 }
 
 // Replicas returns the nodes that hold the shard. If leaderFirst is set, the list starts at the

@@ -73,7 +73,7 @@ func (n *Node) Remote() (*conn.Remote, error) { return n.c.pool.Get(n.Addr()) }
 // a session that is already open and in use.
 func (n *Node) run(lifetime context.Context, first *Session) {
 	defer n.markTried() // in case the node is removed before the first attempt
-	pause := n.c.cfg.NewBackoff(n.ID, reopenMin, reopenMax, 0.5)
+	pause := n.c.cfg.NewBackoff(n.ID, reopenMin, reopenMax)
 	timeouts := 0
 	for s := first; lifetime.Err() == nil; s = nil {
 		var err error

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -156,7 +157,7 @@ type CacheRetry struct {
 	Cluster  *Cluster
 	Attempts int
 	pending  int // items still unfinished after the last attempt
-	backoff  *conn.Backoff
+	backoff  *backoff.Backoff
 	failing  time.Time // start of the current run of failures
 }
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -91,9 +92,9 @@ type nodeBoot struct {
 type path struct {
 	why         pathReason // latest failure, or pathUsable
 	text        string
-	retryAt     time.Time     // earliest time to retry
-	backoff     *conn.Backoff // nil until the first failure
-	connectedAt time.Time     // zero while disconnected
+	retryAt     time.Time        // earliest time to retry
+	backoff     *backoff.Backoff // nil until the first failure
+	connectedAt time.Time        // zero while disconnected
 }
 
 const (
@@ -143,7 +144,7 @@ func (b *nodeBoot) failed(i int, why pathReason, text string) (before path) {
 	before = *p
 	now := time.Now()
 	if p.backoff == nil || !p.connectedAt.IsZero() && now.Sub(p.connectedAt) >= stableAfter {
-		p.backoff = b.cfg.NewBackoff(b.id+uint64(i), retryPathMin, retryPathMax, 0.3)
+		p.backoff = b.cfg.NewBackoff(b.id+uint64(i), retryPathMin, retryPathMax)
 	}
 	p.why = why
 	p.text = text

@@ -120,7 +120,7 @@ func TestPathBackoff(t *testing.T) {
 			b.connected(0)
 			b.failed(0, pathRevoked, "")
 			last = time.Until(p.retryAt)
-			require.LessOrEqual(t, last, retryPathMax*13/10)
+			require.LessOrEqual(t, last, retryPathMax*3/2)
 		}
 		require.Greater(t, last, retryPathMax/2)
 		why, _ := b.blocked(0, time.Now())

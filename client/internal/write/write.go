@@ -166,7 +166,7 @@ func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, fro
 		// Use a longer timeout and backoff for large values. A node must receive the whole value
 		// before it can reject it, so early retries would make an overload worse.
 		call.Timeouts = 1
-		call.Overload = w.cluster.Config().NewBackoff(uint64(w.sh.ID), w.cluster.Config().RetryMax, 8*w.cluster.Config().RetryMax, 0.5)
+		call.Overload = w.cluster.Config().NewBackoff(uint64(w.sh.ID), w.cluster.Config().RetryMax, 8*w.cluster.Config().RetryMax)
 	}
 	err = call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) error {
 		*w.stamp = w.sequencers[w.sh.ID].Stamp(w.ticket)

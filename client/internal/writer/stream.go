@@ -16,6 +16,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
@@ -43,8 +44,8 @@ const (
 type Streams struct {
 	ctx    context.Context
 	tasks  *syncutil.Group
-	jitter func(id uint64) float64 // see conn.Backoff
-	calls  sync.Pool               // of *streamCall
+	jitter func(id uint64) float64
+	calls  sync.Pool // of *streamCall
 
 	mu      sync.Mutex
 	targets map[*conn.Remote]*target
@@ -53,7 +54,7 @@ type Streams struct {
 // target is the state of the stream to one node.
 type target struct {
 	current *stream // nil if no stream is open
-	backoff conn.Backoff
+	backoff backoff.Backoff
 	retryAt time.Time // earliest time to reopen the stream
 	err     error     // why the last stream ended
 }
@@ -93,7 +94,8 @@ func (w *Streams) open(r *conn.Remote) (*stream, error) {
 	t := w.targets[r]
 	switch {
 	case t == nil:
-		t = &target{backoff: conn.Backoff{Min: writeReopenMin, Max: writeReopenMax, Spread: 0.5, Jitter: w.jitter}}
+		jitter := func() float64 { return w.jitter(0) }
+		t = &target{backoff: backoff.Backoff{Min: writeReopenMin, Max: writeReopenMax, Jitter: jitter}}
 		w.targets[r] = t
 	case t.current != nil:
 		return t.current, nil

@@ -3,6 +3,8 @@ package testutil
 import (
 	"testing"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/backoff"
 )
 
 // WaitTimeout bounds a wait for something that must happen. It only detects hangs, so it is long
@@ -14,10 +16,11 @@ const WaitTimeout = time.Minute
 func Eventually(t testing.TB, what string, cond func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(WaitTimeout)
-	for delay := time.Millisecond; !cond(); delay = min(2*delay, 20*time.Millisecond) {
+	delay := backoff.Backoff{Min: time.Millisecond, Max: 20 * time.Millisecond}
+	for !cond() {
 		if time.Now().After(deadline) {
 			t.Fatalf("timed out after %v waiting for: %s", WaitTimeout, what)
 		}
-		time.Sleep(delay)
+		time.Sleep(delay.Next())
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/gossip"
@@ -165,12 +166,14 @@ func (g *Gossip) nextBootSeq() (state gossipState, err error) {
 // joinPeers connects to the other nodes' gossip agents. It retries quickly, because all nodes may
 // be starting together. After it returns, the gossip agent retries on its own schedule.
 func (g *Gossip) joinPeers(ctx context.Context, seeds func(context.Context) []string) {
-	for delay := 250 * time.Millisecond; delay < 10*time.Second; delay *= 2 {
+	const attempts = 6
+	delay := backoff.Backoff{Min: 250 * time.Millisecond, Max: 8 * time.Second}
+	for range attempts {
 		joined, err := g.agent.Load().Join(ctx, seeds(ctx)...)
 		if joined == 0 && errors.Is(err, gossip.ErrForeign) {
 			g.log.Warn("a peer rejected this node's gossip", "err", err)
 		}
-		if joined > 0 || errors.Is(err, gossip.ErrClosed) || !sleep(ctx, delay) {
+		if joined > 0 || errors.Is(err, gossip.ErrClosed) || !sleep(ctx, delay.Next()) {
 			return
 		}
 	}

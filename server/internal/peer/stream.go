@@ -15,21 +15,22 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
 )
 
 const (
-	minBackoff     = 50 * time.Millisecond
-	initialBackoff = 200 * time.Millisecond
-	maxBackoff     = time.Second
+	minBackoff = 50 * time.Millisecond
+	maxBackoff = time.Second
 	// stableAfter is how long a stream must last to reset the reconnection delay to minBackoff.
 	stableAfter = 5 * time.Second
 )
 
 // run keeps a stream to the peer open until ctx is canceled or the peer leaves the cluster.
 func (t *Transport) run(ctx context.Context, l *link) {
-	delay, lastLogged := initialBackoff, ""
+	delay := backoff.Backoff{Min: minBackoff, Max: maxBackoff}
+	var lastLogged string
 	for ctx.Err() == nil && t.cfg.Record(uint64(l.to)).GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 		opened := time.Now()
 		err := t.stream(ctx, l)
@@ -44,12 +45,11 @@ func (t *Transport) run(ctx context.Context, l *link) {
 			lastLogged = msg
 		}
 		if time.Since(opened) > stableAfter {
-			delay, lastLogged = minBackoff, ""
+			delay.Reset()
+			lastLogged = ""
 		}
-		if l.backOff(ctx, delay) {
-			delay = initialBackoff
-		} else {
-			delay = min(2*delay, maxBackoff)
+		if l.backOff(ctx, delay.Next()) {
+			delay.Reset()
 		}
 	}
 }

@@ -80,7 +80,7 @@ func TestReportUpResetsBackoff(t *testing.T) {
 		for range 3 { // must not block
 			tr.ReportUp(2)
 		}
-		time.Sleep(initialBackoff)
+		time.Sleep(minBackoff)
 		synctest.Wait()
 		tr.Send(2, []raft.GroupMessage{{Group: 7, Message: &raftpb.Message{From: new(uint64(1)), To: new(uint64(2))}}})
 		synctest.Wait()

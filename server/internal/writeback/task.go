@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cache"
@@ -101,7 +102,8 @@ func (t *task) seal(ctx context.Context) error {
 
 // retry calls try until it succeeds. It returns false if ctx is done first.
 func (t *task) retry(ctx context.Context, try func(context.Context) error) bool {
-	for delay := minRetryDelay; ; delay = min(2*delay, maxRetryDelay) {
+	delay := backoff.Backoff{Min: minRetryDelay, Max: maxRetryDelay}
+	for {
 		began := time.Now()
 		err := syncutil.Catch(func() error { return try(ctx) })
 		if err == nil {
@@ -122,7 +124,7 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 				t.conflicts.Inc()
 			}
 		}
-		if !syncutil.Sleep(ctx, delay) {
+		if !syncutil.Sleep(ctx, delay.Next()) {
 			return false
 		}
 	}
