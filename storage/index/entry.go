@@ -8,6 +8,8 @@ import (
 	"strings"
 
 	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // ErrDamaged means that an index is truncated, fails a checksum or contradicts itself.
@@ -27,11 +29,12 @@ func (e Entry) IsMarker() bool { return strings.HasSuffix(e.Key, "/") }
 
 // SameObject reports whether e and other have the same key and contents. It ignores their times.
 func (e Entry) SameObject(other Entry) bool {
-	return e.Key == other.Key && e.Size == other.Size && e.Version == other.Version
+	sameContent := layout.ContentVersion(e.Version) == layout.ContentVersion(other.Version)
+	return e.Key == other.Key && e.Size == other.Size && sameContent
 }
 
-// Summary describes a set of entries. It depends only on their keys, sizes and versions, so equal
-// sets have equal summaries however they are stored.
+// Summary describes a set of entries. It depends only on their keys, sizes and content versions,
+// so equal sets have equal summaries however they are stored.
 //
 // The hash is the sum of the entries' 128-bit hashes (AdHash; Bellare and Micciancio, 1997). It
 // detects accidental differences, not ones that a writer of the origin has constructed.
@@ -63,7 +66,7 @@ func (e Entry) summary() Summary {
 	b = binary.AppendUvarint(b, uint64(e.Size))
 	b = binary.AppendUvarint(b, uint64(len(e.Key)))
 	b = append(b, e.Key...)
-	b = append(b, e.Version...)
+	b = append(b, layout.ContentVersion(e.Version)...)
 	h := xxh3.Hash128(b)
 	if e.IsMarker() {
 		return Summary{Hash: [2]uint64{h.Lo, h.Hi}}

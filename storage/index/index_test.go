@@ -14,6 +14,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // samples returns sorted entries that resemble ImageNet in S3.
@@ -219,10 +221,13 @@ func TestDiff(t *testing.T) {
 	before := samples(40_000)
 	after := slices.Clone(before)
 	after[10].ModTime++
+	after[11].Version = layout.JoinVersion(after[11].Version, "commit")
+	after[30_000].Version = layout.JoinVersion(after[30_000].Version, "commit")
 	after[20_000].Version = "new"
 	added := Entry{Key: "val/1"}
 	after = append(after[1:], added)
 	source := sourceOf(encode(t, after))
+	require.Equal(t, summarize(before[1:100]), summarize(after[:99]))
 	var got []Change
 	for c, err := range Diff(t.Context(), viewOf(sourceOf(encode(t, before))), viewOf(source)) {
 		require.NoError(t, err)

@@ -226,7 +226,7 @@ func ETag(digest [16]byte) string { return formatETag(digest, etagOfContents) }
 // OriginETag returns the entity tag of an origin object. It is the same in every cluster.
 func OriginETag(version string, size int64) string {
 	b := binary.LittleEndian.AppendUint64(nil, uint64(size))
-	return formatETag(Digest(append(b, version...)), etagOfOrigin)
+	return formatETag(Digest(append(b, ContentVersion(version)...)), etagOfOrigin)
 }
 
 // ETag returns the entity tag of the value that m describes.

@@ -92,10 +92,29 @@ func (s CacheScope) name(kind, number uint64, key []byte, version string) ValueI
 	return ValueID(sum[:])
 }
 
+// placeSeparator has spaces, which an entity tag cannot.
+const placeSeparator = " at "
+
+// JoinVersion returns the version of an origin object in a store that needs more than the identity of
+// the content to find it, such as a commit. Versions that differ only in place stand for the same bytes.
+func JoinVersion(content, place string) string { return content + placeSeparator + place }
+
+// SplitVersion is the inverse of JoinVersion. Any other version is all content.
+func SplitVersion(version string) (content, place string) {
+	content, place, _ = strings.Cut(version, placeSeparator)
+	return content, place
+}
+
+// ContentVersion returns the part of an origin object's version that identifies its bytes.
+func ContentVersion(version string) string {
+	content, _ := SplitVersion(version)
+	return content
+}
+
 // Manifest returns the manifest of one version of an origin object. It does not depend on any
 // revision, so an unchanged object stays cached across refreshes.
 func (s CacheScope) Manifest(key []byte, version string, size int64) Manifest {
-	id := s.name(objectName, uint64(size), key, version)
+	id := s.name(objectName, uint64(size), key, ContentVersion(version))
 	return Manifest{Size: size, ChunkSize: ChunkSize, ID: id, InOrigin: true, OriginVersion: version}
 }
 

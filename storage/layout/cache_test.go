@@ -40,3 +40,18 @@ func TestDescription(t *testing.T) {
 	_, ok = d.Encode()
 	require.False(t, ok)
 }
+
+func TestPlaceOfVersionNamesNothing(t *testing.T) {
+	scope := CacheScope{Seed: 1, Namespace: 1}
+	manifest := func(content, place string) Manifest {
+		return scope.Manifest([]byte("key"), JoinVersion(content, place), 1)
+	}
+	first := manifest("hash", "first")
+	require.Equal(t, first.ID, manifest("hash", "second").ID)
+	require.Equal(t, first.ETag(), manifest("hash", "second").ETag())
+	require.NotEqual(t, first.ID, manifest("other", "first").ID)
+
+	content, place := SplitVersion(first.OriginVersion)
+	require.Equal(t, "hash", content)
+	require.Equal(t, "first", place)
+}

@@ -51,6 +51,7 @@ var allowed = map[string][]string{
 	"storage/vlog":   {},
 
 	"storage/diskcache": {"storage/layout"},
+	"storage/index":     {"storage/layout"},
 	"storage/origin":    {"storage/layout", "storage/origin"},
 
 	"raft":              {"api/..."},

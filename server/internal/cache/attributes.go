@@ -75,7 +75,8 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 	outdated := false
 	if !known || q.GetVerify() {
 		current, err := st.source.stat(ctx, record.key)
-		verified = err == nil && current.Version == m.OriginVersion && current.Size == m.Size
+		sameContent := layout.ContentVersion(current.Version) == layout.ContentVersion(m.OriginVersion)
+		verified = err == nil && sameContent && current.Size == m.Size
 		switch {
 		case verified:
 			outdated = attributes != current.Attributes

@@ -123,6 +123,8 @@ func (st *store) describeExclusively(
 				return layout.Description{}, err
 			}
 			outdated = current.Version != d.Version || ModTime(current) != d.ModTime
+			sameContent := layout.ContentVersion(current.Version) == layout.ContentVersion(d.Version)
+			opts.read = opts.read && !sameContent
 		}
 		if !outdated {
 			return d, nil
