@@ -1,0 +1,235 @@
+// Package failover sends requests that several nodes can serve, each to the best node that works.
+//
+// Nodes are ranked by health, and then by a score that the caller supplies: the rendezvous hash for
+// a cached chunk, whose best node is its owner. Clients and nodes share this package, so they agree
+// on which node is asked next, and on which error counts if all fail.
+package failover
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/kvd-io/kvd/internal/nodehealth"
+)
+
+// maxOwners is the number of nodes that are asked before the origin gets the blame. One node may
+// have a stale mount or no route to the origin, or may have just joined while the next still has
+// the chunk.
+const maxOwners = 3
+
+// ErrNoNode is the error of a request that no node is a candidate for.
+var ErrNoNode = errors.New("no node is reachable")
+
+// A Class says what an error means for the next attempt. From OriginRefused on, a later class
+// outranks an earlier one when the nodes disagree.
+type Class int
+
+const (
+	// Final is an error that any node would return.
+	Final Class = iota
+	// Busy is backpressure. The same node is asked again later, because another would fetch the
+	// same bytes from the origin.
+	Busy
+	// OriginRefused means that the node is denied access to the origin, or lacks its mount.
+	OriginRefused
+	// NodeFailed means that the node did not answer or cannot serve the request now.
+	NodeFailed
+	// OriginUnavailable means that the node may reach the origin later.
+	OriginUnavailable
+	// Changed means that the node has found that the requested version is gone.
+	Changed
+)
+
+// A Node is a candidate for requests.
+type Node interface {
+	comparable
+	Health() nodehealth.State
+}
+
+// Best returns the healthiest node with a positive score, and among those the one with the highest.
+// It returns the zero N if there is none.
+func Best[N Node](nodes []N, score func(N) float64) (best N) {
+	bestHealth := nodehealth.Failed
+	bestScore := 0.0
+	for _, n := range nodes {
+		health := n.Health()
+		if health > bestHealth {
+			continue
+		}
+		if s := score(n); s > bestScore || (s > 0 && health < bestHealth) {
+			best = n
+			bestHealth = health
+			bestScore = s
+		}
+	}
+	return best
+}
+
+// State is the progress of one request. A request type embeds it. The zero value is a new request.
+type State[N Node] struct {
+	// Node is the node to ask. After Run, it is the one that was asked last.
+	Node N
+	// Err is the outcome of the latest attempt. After Run, it is the outcome of the request.
+	Err error
+
+	// A pass asks each candidate at most once.
+	asked   []N   // in this pass
+	answers int   // the number of those that reported on the origin
+	verdict error // the highest-ranking error of this pass
+	class   Class // of verdict
+	outage  error // the latest error of class OriginUnavailable
+}
+
+func (s *State[N]) state() *State[N] { return s }
+
+// A Request is a pointer to a type that embeds State.
+type Request[N Node] interface{ state() *State[N] }
+
+// A Call describes how to send one kind of request.
+type Call[N Node, R Request[N]] struct {
+	// Nodes returns the current members. Run does not modify the result.
+	Nodes func(ctx context.Context) []N
+	// Score ranks a node for a request. It is zero if the node cannot serve it.
+	Score func(r R, n N) float64
+	// Send makes one attempt at each request on its Node, and sets its Err. It also records the
+	// health of those nodes. It must not modify the slice.
+	Send func(ctx context.Context, requests []R)
+	// Classify returns the class of a non-nil error that Send has set.
+	Classify func(err error) Class
+	// Wait backs off before the given number of requests is sent again, one of which failed with
+	// cause. It returns an error to give up on them, and must do so if ctx is done.
+	Wait func(ctx context.Context, pending int, cause error) error
+	// FailFast ends a request if the origin is unavailable to its owners, instead of waiting.
+	FailFast bool
+}
+
+// Run sends the requests until each has its outcome in Err. If a node fails or gets an error from
+// the origin, the next best is asked. An outage of the origin is waited out. If Wait gives up, its
+// error is returned, and is the outcome of the unfinished requests. Run overwrites the slice.
+func (c Call[N, R]) Run(ctx context.Context, requests []R) error {
+	for len(requests) > 0 {
+		nodes := c.Nodes(ctx)
+		c.send(ctx, nodes, requests)
+		var cause error
+		requests = slices.DeleteFunc(requests, func(r R) bool {
+			next := c.nextStep(nodes, r)
+			if next == waitAndRetry || (next == askNext && ctx.Err() != nil) {
+				cause = r.state().Err
+			}
+			return next == finish
+		})
+		if cause == nil {
+			continue
+		}
+		if err := c.Wait(ctx, len(requests), cause); err != nil {
+			for _, r := range requests {
+				r.state().giveUp(err)
+			}
+			return err
+		}
+	}
+	return nil
+}
+
+// send makes one attempt at the requests that have a candidate.
+func (c Call[N, R]) send(ctx context.Context, nodes []N, requests []R) {
+	var none N
+	complete := true
+	for _, r := range requests {
+		s := r.state()
+		s.Err = nil
+		s.Node = c.choose(nodes, r)
+		if s.Node == none {
+			s.Err = ErrNoNode
+			complete = false
+		}
+	}
+	if !complete {
+		requests = slices.DeleteFunc(slices.Clone(requests), func(r R) bool { return r.state().Node == none })
+	}
+	if len(requests) > 0 {
+		c.Send(ctx, requests)
+	}
+}
+
+// choose returns the best node that has not been asked in this pass.
+func (c Call[N, R]) choose(nodes []N, r R) N {
+	asked := r.state().asked
+	return Best(nodes, func(n N) float64 {
+		if slices.Contains(asked, n) {
+			return 0
+		}
+		return c.Score(r, n)
+	})
+}
+
+type step int
+
+const (
+	finish step = iota
+	askNext
+	waitAndRetry
+)
+
+// nextStep decides what follows an attempt.
+func (c Call[N, R]) nextStep(nodes []N, r R) step {
+	var none N
+	s := r.state()
+	if s.Err == nil {
+		return finish
+	}
+	class := NodeFailed
+	if s.Node != none {
+		class = c.Classify(s.Err)
+	}
+	switch class {
+	case Final:
+		return finish
+	case Busy:
+		return waitAndRetry
+	}
+	s.note(class)
+
+	next := c.choose(nodes, r)
+	switch {
+	case next == none, s.answers == maxOwners:
+	case s.class != NodeFailed && next.Health() != nodehealth.Healthy:
+		// A second opinion on the origin is not worth waiting for a bad node.
+	case class == NodeFailed:
+		return waitAndRetry
+	default:
+		return askNext
+	}
+
+	s.Err = s.verdict
+	if s.class == NodeFailed || (s.class == OriginUnavailable && !c.FailFast) {
+		*s = State[N]{Node: s.Node, Err: s.Err, outage: s.outage}
+		return waitAndRetry
+	}
+	return finish
+}
+
+// note adds the latest attempt, whose error has the given class, to the pass.
+func (s *State[N]) note(class Class) {
+	s.asked = append(s.asked, s.Node)
+	if class != NodeFailed {
+		s.answers++
+	}
+	if class == OriginUnavailable {
+		s.outage = s.Err
+	}
+	if class > s.class {
+		s.class = class
+		s.verdict = s.Err
+	}
+}
+
+// giveUp ends the request. If time ran out during an outage, that is the cause to report.
+func (s *State[N]) giveUp(reason error) {
+	s.Err = reason
+	if s.outage != nil && errors.Is(reason, context.DeadlineExceeded) {
+		s.Err = fmt.Errorf("%w (%w)", s.outage, context.DeadlineExceeded)
+	}
+}
