@@ -4,9 +4,9 @@ package admin
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -15,12 +15,11 @@ import (
 // Client administers one cluster. It needs no namespace or session, so it can inspect a cluster
 // that is unable to serve data. It is safe for concurrent use.
 type Client struct {
-	cfg             client.Config
-	pool            *conn.Pool
-	leaders         shardLeaders
-	onWait          func(WaitInfo) // may be nil
-	readOnlyTimeout time.Duration  // defaultReadOnlyTimeout, except in tests
-	mu              struct {
+	cfg     client.Config
+	pool    *conn.Pool
+	leaders shardLeaders
+	onWait  func(WaitInfo) // may be nil
+	mu      struct {
 		sync.Mutex
 		members map[uint64]string // addresses by node ID
 	}
@@ -45,7 +44,7 @@ func Dial(cfg client.Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	a := &Client{cfg: cfg, pool: p, readOnlyTimeout: defaultReadOnlyTimeout}
+	a := &Client{cfg: cfg, pool: p}
 	a.mu.members = make(map[uint64]string)
 	return a, nil
 }
@@ -67,8 +66,8 @@ func (a *Client) withDeadline(ctx context.Context) (context.Context, context.Can
 func (a *Client) addresses() []string {
 	list := slices.Clone(a.cfg.Endpoints)
 	a.mu.Lock()
-	for _, addr := range a.mu.members {
-		list = append(list, addr)
+	for _, id := range slices.Sorted(maps.Keys(a.mu.members)) {
+		list = append(list, a.mu.members[id])
 	}
 	a.mu.Unlock()
 	seen := make(map[string]bool)

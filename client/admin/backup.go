@@ -21,9 +21,6 @@ const (
 	// RPCs.
 	pageTimeout = 15 * time.Second
 	rpcTimeout  = 5 * time.Second
-	// defaultReadOnlyTimeout is how long to retry a leader whose disk is full. It is enough time
-	// for the cluster to move leadership to a node with free space.
-	defaultReadOnlyTimeout = 10 * time.Second
 	// exportLostTimeout is how long an export's node may be unreachable before Export.Next gives
 	// up.
 	exportLostTimeout = 10 * time.Second

@@ -85,7 +85,7 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 	if deadline, _ := ctx.Deadline(); spec.Writable { // the first write to a store can take long
 		limit = max(limit, time.Until(deadline))
 	}
-	err := a.callAnyNode(ctx, "create namespace", 0, limit, func(ctx context.Context, r *conn.Remote) error {
+	err := a.callOnce(ctx, "create namespace", 0, limit, func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{
 			Name: spec.Name, Immutable: spec.Immutable, TwoSidedOnly: spec.TwoSidedOnly,
 			DefaultTtlMs: uint64(spec.DefaultTTL / time.Millisecond), Origin: spec.Origin,

@@ -11,6 +11,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/leader"
 	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
@@ -32,78 +33,122 @@ type WaitInfo struct {
 // be called concurrently and several times per second, and must not block.
 func (a *Client) OnWait(f func(WaitInfo)) { a.onWait = f }
 
-// callMeta calls callAnyNode for a request served by the meta group leader.
+// callMeta calls callOnce for a request served by the meta group leader.
 func (a *Client) callMeta(ctx context.Context, op string, f rpcFunc) error {
-	return a.callAnyNode(ctx, op, 0, a.cfg.ConnectTimeout, f)
+	return a.callOnce(ctx, op, 0, a.cfg.ConnectTimeout, f)
 }
 
-// callAnyNode tries f on each node in turn, following hints to the shard's leader, until it
-// succeeds, fails permanently or ctx is done. Each attempt is bounded by the time limit. It does not
-// retry an ErrOutcomeUnknown.
-func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, limit time.Duration, f rpcFunc) error {
-	pause := a.newBackoff(uint64(shard))
-	began := time.Now()
-	// last holds each address's latest error. An error caused by ctx does not replace an earlier
-	// one.
-	last := make(map[string]error)
-	var hinted string
-	for {
-		var failures []error
-		addrs := a.addresses()
-		if hinted != "" {
-			addrs = append([]string{hinted}, addrs...)
-			hinted = ""
-		}
-		for _, addr := range addrs {
-			err := a.callAndDiagnose(ctx, addr, shard, limit, f)
-			if err == nil {
-				return nil
-			}
-			failures = append(failures, err)
-			if ctx.Err() == nil || last[addr] == nil {
-				last[addr] = err
-			}
-			if id := conn.LeaderHint(err); id != 0 {
-				hinted = a.addressOf(ctx, id, addr)
-			}
-			if a.permanent(addr, err) || errors.Is(err, client.ErrOutcomeUnknown) ||
-				errors.Is(err, client.ErrExhausted) {
-				return fmt.Errorf("%s: %w", op, err)
-			}
-			if ctx.Err() != nil {
-				break
-			}
-			if a.onWait != nil && errors.Is(err, client.ErrNoLeader) {
-				end, _ := ctx.Deadline()
-				a.onWait(WaitInfo{
-					Op: op, Shard: shard, Elapsed: time.Since(began), Remaining: time.Until(end), Err: err,
-				})
-			}
-			if hinted != "" {
-				break
-			}
-		}
-		if ctx.Err() != nil || allIncompatible(failures) || !syncutil.Sleep(ctx, pause.Next()) {
-			return fmt.Errorf("%s: %w", op, retriesExhausted(ctx, sortFailures(a.addresses(), last)))
-		}
-	}
+// callOnce delivers f to the shard's leader, or to a node that forwards it. It does not retry an
+// ErrOutcomeUnknown. Each attempt is bounded by the time limit.
+func (a *Client) callOnce(ctx context.Context, op string, shard uint32, limit time.Duration, f rpcFunc) error {
+	r := &route{a: a, op: op, shard: shard, limit: limit, rpc: f}
+	return r.run(ctx)
 }
 
-// permanent reports whether an error from addr makes trying other nodes pointless. If a configured
-// endpoint belongs to another cluster, the configuration is wrong and the error is permanent. If
-// another cluster has taken over a member's old address, only that member is unavailable.
-func (a *Client) permanent(addr string, err error) bool {
-	if errors.Is(err, client.ErrWrongCluster) {
-		return slices.Contains(a.cfg.Endpoints, addr)
+// callLeader is like callOnce for an idempotent step of a long operation. It retries the step even if
+// its outcome is unknown, and reports every wait.
+func (a *Client) callLeader(ctx context.Context, op string, shard uint32, limit time.Duration, f rpcFunc) error {
+	r := &route{a: a, op: op, shard: shard, limit: limit, isStep: true}
+	r.rpc = func(ctx context.Context, remote *conn.Remote) error { return conn.Idempotent(f(ctx, remote)) }
+	return r.run(ctx)
+}
+
+// A route implements leader.Route without sessions: it tries the node that last served the shard, and
+// then each known address in turn.
+type route struct {
+	a      *Client
+	op     string
+	shard  uint32
+	limit  time.Duration
+	rpc    rpcFunc
+	isStep bool
+
+	began    time.Time
+	addr     string           // the node to try, or "" for the next in turn
+	turns    int              // the number of nodes that were tried in turn
+	failures map[string]error // each address's latest error
+}
+
+func (r *route) run(ctx context.Context) error {
+	ctx, cancel := r.a.withDeadline(ctx)
+	defer cancel()
+	r.began = time.Now()
+	r.addr = r.a.leaders.get(r.shard)
+	r.failures = map[string]error{}
+	call := leader.Call{Op: r.op, Backoff: r.a.newBackoff(uint64(r.shard))}
+	return call.Run(ctx, r)
+}
+
+func (r *route) Try(ctx context.Context) error {
+	if r.addr == "" {
+		addrs := r.a.addresses()
+		r.addr = addrs[r.turns%len(addrs)]
+		r.turns++
 	}
-	if errors.Is(err, client.ErrOrigin) {
+	err := r.a.callAndDiagnose(ctx, r.addr, r.shard, r.limit, r.rpc)
+	if err == nil {
+		r.a.leaders.set(r.shard, r.addr)
+		return nil
+	}
+	if ctx.Err() == nil || r.failures[r.addr] == nil { // an error caused by ctx says the least
+		r.failures[r.addr] = err
+	}
+	return err
+}
+
+func (r *route) Redirect(ctx context.Context, node uint64) bool {
+	addr := r.a.addressOf(ctx, node, r.addr)
+	if addr == "" || addr == r.addr {
+		return false
+	}
+	r.addr = addr
+	return true
+}
+
+func (r *route) Reroute(context.Context) { r.addr = "" }
+
+func (r *route) Wait(ctx context.Context, d time.Duration, cause error) {
+	if r.a.onWait != nil && (r.isStep || errors.Is(cause, client.ErrNoLeader)) {
+		end, _ := ctx.Deadline()
+		r.a.onWait(WaitInfo{
+			Op:        r.op,
+			Shard:     r.shard,
+			Elapsed:   time.Since(r.began),
+			Remaining: time.Until(end),
+			Err:       cause,
+		})
+	}
+	syncutil.Sleep(ctx, d)
+}
+
+func (r *route) Abandon(ctx context.Context, last error) error {
+	r.a.leaders.set(r.shard, "") // the node may hang for longer than the next call's deadline too
+	refused := errors.Is(last, client.ErrReadOnly) || errors.Is(last, client.ErrExhausted)
+	switch {
+	case errors.Is(ctx.Err(), context.Canceled):
+		return fmt.Errorf("%s: %w", r.op, context.Canceled)
+	case last == nil:
+		return fmt.Errorf("%s: %w: %w", r.op, client.ErrUnavailable, ctx.Err())
+	case refused: // report the cause rather than the timeout
+		return fmt.Errorf("%s: %w", r.op, last)
+	}
+	return fmt.Errorf("%s: %w", r.op, conn.Join(sortFailures(r.a.addresses(), r.failures)))
+}
+
+// Permanent implements leader.Route. If a configured endpoint belongs to another cluster, the
+// configuration is wrong. If another cluster or program has taken over a member's old address, only
+// that member is unavailable.
+func (r *route) Permanent(err error) bool {
+	switch {
+	case errors.Is(err, client.ErrWrongCluster):
+		return slices.Contains(r.a.cfg.Endpoints, r.addr)
+	case errors.Is(err, client.ErrIncompatible):
+		mayBeKVD := func(addr string) bool { return !errors.Is(r.failures[addr], client.ErrIncompatible) }
+		return !slices.ContainsFunc(r.a.addresses(), mayBeKVD)
+	case errors.Is(err, client.ErrOrigin):
 		return !errors.Is(err, client.ErrUnavailable)
 	}
-	return conn.Permanent(err) && !errors.Is(err, client.ErrIncompatible)
-}
-
-func allIncompatible(errs []error) bool {
-	return !slices.ContainsFunc(errs, func(err error) bool { return !errors.Is(err, client.ErrIncompatible) })
+	return conn.Permanent(err)
 }
 
 // sortFailures returns the errors in address order, except that ErrNoLeader errors come first
@@ -169,77 +214,6 @@ func (a *Client) addressOf(ctx context.Context, id uint64, via string) string {
 		}
 	}
 	return ""
-}
-
-// callLeader retries f on the shard's leader until it succeeds, fails permanently or ctx is done.
-// Each attempt is bounded by the given time limit. f must be idempotent because it is retried even
-// if its outcome is unknown.
-func (a *Client) callLeader(ctx context.Context, op string, shard uint32, limit time.Duration, f rpcFunc) error {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
-	backoff := a.newBackoff(uint64(shard))
-	next := a.leaders.get(shard)
-	began := time.Now()
-	var readOnlyErr error
-	var readOnlySince time.Time // start of the current run of ErrReadOnly responses
-	var last []error
-	for tries := 0; ; tries++ {
-		addrs := a.addresses()
-		addr := next
-		if addr == "" {
-			addr = addrs[tries%len(addrs)]
-		}
-		err := a.callWithTimeout(ctx, addr, limit, f)
-		if err == nil {
-			a.leaders.set(shard, addr)
-			return nil
-		}
-		if ctx.Err() == nil || last == nil {
-			last = append(last, err)
-			last = last[max(0, len(last)-len(addrs)):]
-		}
-		if a.permanent(addr, err) {
-			return fmt.Errorf("%s: %w", op, err)
-		}
-		next = ""
-		if id := conn.LeaderHint(err); id != 0 && tries%3 != 2 {
-			if hinted := a.addressOf(ctx, id, addr); hinted != "" && hinted != addr {
-				next = hinted
-				readOnlySince = (time.Time{})
-				if ctx.Err() == nil {
-					continue
-				}
-			}
-		}
-		if errors.Is(err, client.ErrExhausted) || errors.Is(err, client.ErrReadOnly) {
-			next = addr // only the leader returns these errors
-		}
-		switch {
-		case ctx.Err() != nil: // an interrupted attempt does not show whether the leader is still read-only
-		case !errors.Is(err, client.ErrReadOnly):
-			readOnlySince, readOnlyErr = time.Time{}, nil
-		case readOnlySince.IsZero():
-			readOnlySince = time.Now()
-			readOnlyErr = err
-		case time.Since(readOnlySince) >= a.readOnlyTimeout:
-			return fmt.Errorf("%s: %w", op, err)
-		}
-		if a.onWait != nil && ctx.Err() == nil {
-			end, _ := ctx.Deadline()
-			if giveUpAt := readOnlySince.Add(a.readOnlyTimeout); !readOnlySince.IsZero() && giveUpAt.Before(end) {
-				end = giveUpAt
-			}
-			a.onWait(WaitInfo{Op: op, Shard: shard, Elapsed: time.Since(began), Remaining: time.Until(end), Err: err})
-		}
-		noKVD := len(last) >= len(addrs) && allIncompatible(last)
-		if ctx.Err() != nil || noKVD || !syncutil.Sleep(ctx, max(backoff.Next(), conn.RetryAfter(err))) {
-			if readOnlyErr != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-				// Report the full disk rather than the timeout that it caused.
-				return fmt.Errorf("%s: %w", op, readOnlyErr)
-			}
-			return fmt.Errorf("%s: %w", op, retriesExhausted(ctx, last))
-		}
-	}
 }
 
 // shardLeaders caches the address of each shard's last known leader.

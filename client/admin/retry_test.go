@@ -13,6 +13,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/leader"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -78,27 +79,25 @@ func TestNoLeaderFinalError(t *testing.T) {
 	})
 }
 
-// If the leader's disk is full, callLeader stops retrying after readOnlyTimeout, before ctx
+// If the leader's disk is full, callLeader stops retrying after HandoverTimeout, before ctx
 // expires.
 func TestCallLeaderDiskFull(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		st, err := status.New(codes.ResourceExhausted, "disk full").WithDetails(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY})
+		st, err := status.New(codes.ResourceExhausted, "disk full").WithDetails(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY, RetryAfterMs: 1000})
 		require.NoError(t, err)
 		n := &fakeNode{hanging: &gauge{}, status: &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1}}
 		a := startNodes(t, time.Second, n)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
 		full := func(_ context.Context, r *conn.Remote) error { return conn.FromRPC(r.Addr, st.Err()) }
-		a.readOnlyTimeout = 50 * time.Millisecond
 		var left time.Duration
 		a.OnWait(func(w WaitInfo) { left = w.Remaining })
 		err = a.callLeader(ctx, "restore", 1, time.Second, full)
 		require.ErrorIs(t, err, client.ErrReadOnly)
 		require.ErrorContains(t, err, "disk full")
 		require.NotZero(t, left)
-		require.LessOrEqual(t, left, a.readOnlyTimeout)
+		require.LessOrEqual(t, left, leader.HandoverTimeout)
 
-		a.readOnlyTimeout = time.Hour
 		tries := 0
 		require.NoError(t, a.callLeader(ctx, "restore", 1, time.Second, func(ctx context.Context, r *conn.Remote) error {
 			if tries++; tries < 3 {

@@ -55,6 +55,7 @@ type Cluster struct {
 	gets     int
 	Fallback string // fallback reason of the last Get
 	Routes   int    // Routes calls received
+	Lists    int    // List calls received
 	Version  uint64 // version of the member list
 	Removed  map[uint64]bool
 	// listeners holds each node's topology subscriptions.

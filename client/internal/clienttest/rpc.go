@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -324,16 +325,20 @@ const listPageSize = 3
 func (n *Node) List(_ context.Context, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
 	n.Cluster.Mu.Lock()
 	defer n.Cluster.Mu.Unlock()
-	resp := &kvdv1.ListResponse{Applied: map[uint32]uint64{}}
+	resp := &kvdv1.ListResponse{Applied: map[uint32]uint64{}, Errors: map[uint32]*kvdv1.ItemError{}}
+	assert.True(n.Cluster.T, slices.IsSorted(req.GetShards()))
+	n.Cluster.Lists++
 	for _, shard := range req.GetShards() {
 		if err := n.leadsLocked(shard); err != nil && req.GetConsistency() != kvdv1.Consistency_CONSISTENCY_STALE {
-			return nil, err
+			detail := status.Convert(err).Details()[0].(*kvdv1.ErrorDetail)
+			resp.Errors[shard] = &kvdv1.ItemError{Detail: detail, Message: err.Error()}
+			continue
 		}
 		resp.Applied[shard] = n.Cluster.Index[shard]
 	}
 	var keys []string
 	for key := range n.Cluster.Data {
-		requested := slices.Contains(req.GetShards(), n.Cluster.shardOf(key))
+		_, requested := resp.Applied[n.Cluster.shardOf(key)]
 		if requested && bytes.HasPrefix([]byte(key), req.GetPrefix()) && key > string(req.GetStartAfter()) {
 			keys = append(keys, key)
 		}

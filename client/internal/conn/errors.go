@@ -1,6 +1,7 @@
 package conn
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
@@ -102,6 +103,13 @@ func RetryAfter(err error) time.Duration {
 
 // Overloaded reports whether a node rejected a request temporarily to apply backpressure.
 func Overloaded(err error) bool { return errors.Is(err, ErrExhausted) && RetryAfter(err) > 0 }
+
+// DeadlineReached reports whether a call ended at or just before ctx's deadline. The margin allows
+// for the server timing out first.
+func DeadlineReached(ctx context.Context, took time.Duration) bool {
+	end, ok := ctx.Deadline()
+	return ok && time.Until(end) <= took/10 && !errors.Is(ctx.Err(), context.Canceled)
+}
 
 // MayHaveApplied reports whether the failed request may have taken effect.
 func MayHaveApplied(err error) bool {

@@ -8,80 +8,105 @@ package listing
 import (
 	"bytes"
 	"context"
-	"maps"
 	"slices"
-	"sync"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
 )
 
-// Router sends the requests for one page. It is used by one call of [ReadPage].
-type Router interface {
-	// Shards returns the number of shards, which are numbered from 1.
-	Shards() uint32
-	// Route returns the ID of the node that should be asked for a shard.
-	Route(shard uint32) uint64
-	// List makes one attempt to send req to a node. It is called concurrently for different nodes.
-	// The page covers the requested shards other than those in failed, and is nil if all failed.
-	List(ctx context.Context, node uint64, req *kvdv1.ListRequest) (page *kvdv1.ListResponse, failed map[uint32]error)
-	// PrepareRetry updates the routes of the shards that failed and waits until they may be tried
-	// again. It returns an error if the listing must end instead.
-	PrepareRetry(ctx context.Context, failed map[uint32]error) error
-}
-
 // ReadPage returns the next page of req.Shards, or of all shards if that is empty. It may have more than
-// req.Limit items, since each node sends that many. Shards that fail are requested again, grouped by
-// their new routes.
-func ReadPage(ctx context.Context, r Router, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
+// req.Limit items, since each node sends that many. ctx must have a deadline.
+func ReadPage(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
 	pending := req.GetShards()
 	if len(pending) == 0 {
-		for i := range r.Shards() {
+		for i := range cluster.Namespace().Shards {
 			pending = append(pending, i+1)
 		}
 	}
-	var all []*kvdv1.ListResponse
-	for {
-		pages, failed := readShards(ctx, r, req, pending)
-		all = append(all, pages...)
-		if len(failed) == 0 {
-			return merge(all), nil
+	var pages []*kvdv1.ListResponse
+	// Each round reads at least the first shard of every group. The others are grouped anew.
+	for len(pending) > 0 {
+		groups := groupByNode(cluster, req, pending)
+		round, ctx := errgroup.WithContext(ctx)
+		for _, g := range groups {
+			round.Go(func() error { return g.call.Run(ctx, g.read) })
 		}
-		if err := r.PrepareRetry(ctx, failed); err != nil {
+		if err := round.Wait(); err != nil {
 			return nil, err
 		}
-		pending = slices.Sorted(maps.Keys(failed))
+		pending = nil
+		for _, g := range groups {
+			pages = append(pages, g.pages...)
+			pending = append(pending, g.unread...)
+		}
+		slices.Sort(pending) // as nodes require
 	}
+	return merge(pages), nil
 }
 
-// readShards sends one request to each node that any of the shards is routed to.
-func readShards(
-	ctx context.Context, r Router, req *kvdv1.ListRequest, shards []uint32,
-) (pages []*kvdv1.ListResponse, failed map[uint32]error) {
-	byNode := map[uint64][]uint32{}
+// A group is a set of shards that are routed to one node. Its request follows the leader of the first
+// shard, and asks every node on the way for all shards that are still unread.
+type group struct {
+	call   session.LeaderCall
+	req    *kvdv1.ListRequest
+	unread []uint32
+	pages  []*kvdv1.ListResponse
+}
+
+func groupByNode(cluster *session.Cluster, req *kvdv1.ListRequest, shards []uint32) []*group {
+	var groups []*group
+	byNode := map[*session.Node]*group{}
 	for _, shard := range shards {
-		node := r.Route(shard)
-		byNode[node] = append(byNode[node], shard)
+		call := session.LeaderCall{
+			Cluster:    cluster,
+			Shard:      cluster.Shard(shard),
+			Op:         "list",
+			AnyReplica: req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_STALE,
+		}
+		node := call.Node(0)
+		g := byNode[node]
+		if g == nil {
+			g = &group{call: call, req: req}
+			byNode[node] = g
+			groups = append(groups, g)
+		}
+		g.unread = append(g.unread, shard)
 	}
-	failed = map[uint32]error{}
-	var mu sync.Mutex // guards the results
-	var wg sync.WaitGroup
-	for node, shards := range byNode {
-		nodeReq := proto.CloneOf(req)
-		nodeReq.Shards = shards
-		wg.Go(func() {
-			page, errs := r.List(ctx, node, nodeReq)
-			mu.Lock()
-			defer mu.Unlock()
-			if page != nil {
-				pages = append(pages, page)
+	return groups
+}
+
+// read asks one node for the unread shards, and returns the error of the first.
+func (g *group) read(ctx context.Context, _ *session.Node, r *conn.Remote) error {
+	req := proto.CloneOf(g.req)
+	req.Shards = g.unread
+	page, err := r.KV.List(ctx, req)
+	if err != nil {
+		return conn.FromRPC(r.Addr, err)
+	}
+	g.pages = append(g.pages, page)
+	g.unread = nil
+	var first error
+	for _, id := range req.Shards {
+		shard := g.call.Cluster.Shard(id)
+		failure := page.GetErrors()[id]
+		if failure == nil {
+			if !g.call.AnyReplica {
+				shard.Observe(page.GetApplied()[id])
 			}
-			maps.Copy(failed, errs)
-		})
+			continue
+		}
+		g.unread = append(g.unread, id)
+		err := conn.FromDetail(r.Addr, failure.GetDetail(), failure.GetMessage())
+		shard.SetHint(conn.LeaderHint(err))
+		if shard == g.call.Shard {
+			first = err
+		}
 	}
-	wg.Wait()
-	return pages, failed
+	return first
 }
 
 // merge combines pages of disjoint sets of shards that start at the same key.

@@ -2,16 +2,19 @@ package listing
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
-	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/sessiontest"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 const (
@@ -19,110 +22,67 @@ const (
 	testNodes  = 3
 )
 
-var errNotLeader = errors.New("not the leader")
-
-// fakeCluster is a Router over sorted keys. Its routes learn of a new leader only from a failure.
-type fakeCluster struct {
-	keys    []string
-	shardOf map[string]uint32
-	leaders [testShards + 1]uint64
-	routes  [testShards + 1]uint64
-	giveUp  bool
-
-	mu    sync.Mutex
-	calls [testNodes]int
-}
-
-func newFakeCluster(rng *rand.Rand, keys int) *fakeCluster {
-	c := &fakeCluster{shardOf: map[string]uint32{}}
+func start(t *testing.T, keys int) (*clienttest.Cluster, *session.Cluster, []string) {
+	fake := clienttest.NewCluster(t, clienttest.Options{Nodes: testNodes, Shards: testShards})
+	cluster := sessiontest.Dial(t, sessiontest.Config(fake, &clienttest.Net{Cluster: fake, Transport: "fake"}))
+	sessiontest.AwaitSessions(t, cluster, fake)
+	var names []string
 	for i := range keys {
-		key := fmt.Sprintf("%05d", i)
-		c.keys = append(c.keys, key)
-		c.shardOf[key] = 1 + rng.Uint32N(testShards)
+		names = append(names, fmt.Sprintf("%05d", i))
+		fake.Put(names[i], "x")
 	}
-	for shard := range c.leaders {
-		c.leaders[shard] = uint64(shard % testNodes)
-	}
-	c.routes = c.leaders
-	return c
+	return fake, cluster, names
 }
 
-func (c *fakeCluster) Shards() uint32            { return testShards }
-func (c *fakeCluster) Route(shard uint32) uint64 { return c.routes[shard] }
-
-func (c *fakeCluster) List(_ context.Context, node uint64, req *kvdv1.ListRequest) (*kvdv1.ListResponse, map[uint32]error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.calls[node]++
-	failed := map[uint32]error{}
-	for _, shard := range req.GetShards() {
-		if c.leaders[shard] != node {
-			failed[shard] = errNotLeader
-		}
-	}
-	page := &kvdv1.ListResponse{}
-	for _, key := range c.keys {
-		shard := c.shardOf[key]
-		if key <= string(req.GetStartAfter()) || failed[shard] != nil || !slices.Contains(req.GetShards(), shard) {
-			continue
-		}
-		if len(page.Items) == int(req.GetLimit()) {
-			page.More = true
-			break
-		}
-		page.Items = append(page.Items, &kvdv1.ListResponse_Item{Key: []byte(key)})
-		page.LastKey = []byte(key)
-	}
-	return page, failed
-}
-
-func (c *fakeCluster) PrepareRetry(_ context.Context, failed map[uint32]error) error {
-	for shard, err := range failed {
-		if c.giveUp {
-			return err
-		}
-		c.routes[shard] = c.leaders[shard]
-	}
-	return nil
-}
-
-func TestReadPage(t *testing.T) {
-	for _, limit := range []uint32{1, 7, 100, 5000} {
-		rng := rand.New(rand.NewPCG(1, uint64(limit)))
-		c := newFakeCluster(rng, 1000)
-		req := &kvdv1.ListRequest{Limit: limit}
-		var got []string
-		for n := 0; ; n++ {
-			maxCalls := 1
-			if n%3 == 1 {
-				for range 5 {
-					c.leaders[1+rng.IntN(testShards)] = rng.Uint64N(testNodes)
+func TestReadPageWhileLeadersMove(t *testing.T) {
+	for _, limit := range []uint32{1, 3} {
+		testutil.Bubble(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			rng := rand.New(rand.NewPCG(1, uint64(limit)))
+			fake, cluster, keys := start(t, 100)
+			req := &kvdv1.ListRequest{Limit: limit}
+			var got []string
+			for n := 0; ; n++ {
+				moves := n%3 == 1
+				fake.Locked(func() {
+					fake.Lists = 0
+					for i := 0; moves && i < 5; i++ {
+						shard := 1 + rng.Uint32N(testShards)
+						fake.Elect(shard, 1+rng.Uint64N(testNodes), fake.Term[shard]+1)
+					}
+				})
+				page, err := ReadPage(ctx, cluster, req)
+				require.NoError(t, err)
+				maxCalls := testNodes
+				if moves {
+					maxCalls *= 3 // only the page that meets the change pays for it
 				}
-				maxCalls = 2 // only the page that meets the change pays for it
+				fake.Locked(func() { require.LessOrEqual(t, fake.Lists, maxCalls) })
+				for _, it := range page.GetItems() {
+					got = append(got, string(it.GetKey()))
+				}
+				if !page.GetMore() {
+					break
+				}
+				require.GreaterOrEqual(t, len(page.GetItems()), int(limit))
+				req.StartAfter = page.GetLastKey()
 			}
-			c.calls = [testNodes]int{}
-			page, err := ReadPage(t.Context(), c, req)
-			require.NoError(t, err)
-			require.LessOrEqual(t, slices.Max(c.calls[:]), maxCalls)
-			for _, it := range page.GetItems() {
-				got = append(got, string(it.GetKey()))
-			}
-			if !page.GetMore() {
-				break
-			}
-			require.GreaterOrEqual(t, len(page.GetItems()), int(limit))
-			req.StartAfter = page.GetLastKey()
-		}
-		require.Equal(t, c.keys, got)
+			require.Equal(t, keys, got)
+		})
 	}
 }
 
 func TestReadPageNeedsEveryShard(t *testing.T) {
-	c := newFakeCluster(rand.New(rand.NewPCG(1, 1)), 100)
-	c.leaders[1] = 2
-	c.giveUp = true
-	_, err := ReadPage(t.Context(), c, &kvdv1.ListRequest{Limit: 10})
-	require.ErrorIs(t, err, errNotLeader)
+	testutil.Bubble(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		fake, cluster, _ := start(t, 100)
+		fake.Locked(func() { fake.Elect(7, 2, 9) })
+		fake.Nodes[1].Kill()
+		_, err := ReadPage(ctx, cluster, &kvdv1.ListRequest{Limit: 10})
+		require.ErrorIs(t, err, conn.ErrUnavailable)
+	})
 }
 
 func TestMerge(t *testing.T) {

@@ -350,14 +350,11 @@ func (t *Table) shard() *session.Shard {
 func (t *Table) call(
 	ctx context.Context, shard *session.Shard, next func() *kvdv1.LockRequest,
 ) (resp *kvdv1.LockResponse, err error) {
-	ctx, cancel := t.cluster.WithDeadline(ctx)
-	defer cancel()
-	call := session.LeaderCall{Cluster: t.cluster, Shard: shard, Op: "lock"}
-	err = call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) (err error) {
+	err = t.cluster.CallLeader(ctx, "lock", shard, func(ctx context.Context, r *conn.Remote) (err error) {
 		req := next()
 		req.NamespaceId = t.cluster.Namespace().ID
 		resp, err = r.KV.Lock(ctx, req)
-		return conn.Idempotent(conn.FromRPC(r.Addr, err))
+		return err
 	})
 	return resp, err
 }

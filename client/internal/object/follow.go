@@ -12,7 +12,6 @@ import (
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
-	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -204,15 +203,12 @@ func (f *writableFinder) reconcile(ctx context.Context, keys ...*kvdv1.Reconcile
 	if len(keys) == 0 {
 		return nil, nil
 	}
-	ctx, cancel := f.cluster.WithDeadline(ctx)
-	defer cancel()
 	req := &kvdv1.ReconcileRequest{NamespaceId: f.cluster.Namespace().ID, Keys: keys}
 	_, shard := f.cluster.HashKey(layout.WatermarkKey(req.NamespaceId))
-	call := session.LeaderCall{Cluster: f.cluster, Shard: shard, Op: "compare with the origin"}
-	err = call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error {
+	err = f.cluster.CallLeader(ctx, "compare with the origin", shard, func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.WriteBack.Reconcile(ctx, req)
 		removed = resp.GetRemoved()
-		return conn.Idempotent(conn.FromRPC(r.Addr, err))
+		return err
 	})
 	return removed, err
 }

@@ -115,7 +115,7 @@ func (f *replicatedFinder) list(ctx context.Context, q Query, yield func([]Item)
 func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
 	ctx, cancel := cluster.WithDeadline(ctx)
 	defer cancel()
-	return listing.ReadPage(ctx, listing.NewRouter(cluster, req.GetConsistency()), req)
+	return listing.ReadPage(ctx, cluster, req)
 }
 
 func (f *originFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {

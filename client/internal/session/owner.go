@@ -78,7 +78,7 @@ func (n *Node) CallCache(ctx context.Context, f func(*conn.CacheCall) error) err
 		n.markResponsive()
 	case ctx.Err() != nil:
 		return n.c.AbortError(ctx, fmt.Sprint("read from node ", n.ID), "waiting for origin "+n.c.Namespace().Origin, nil)
-	case n.c.NodeFailed(err) && !conn.Overloaded(err) && !deadlineReached(ctx, AttemptTimeout):
+	case n.c.NodeFailed(err) && !conn.Overloaded(err) && !conn.DeadlineReached(ctx, AttemptTimeout):
 		n.avoidUntil.Store(n.c.steady.Nanos() + int64(ownerPenalty))
 	}
 	return err

@@ -202,7 +202,7 @@ func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []Re
 	}
 	err = cmp.Or(err, ctx.Err(), s.cluster.Context().Err())
 	if err == nil {
-		err = (&session.LeaderCall{Cluster: s.cluster, Shard: r.sh}).Try(ctx, attempt)
+		err = session.LeaderCall{Cluster: s.cluster, Shard: r.sh}.Try(ctx, attempt)
 	}
 	if conn.Overloaded(err) {
 		s.cluster.Pause(ctx, conn.RetryAfter(err))

@@ -255,18 +255,17 @@ func (s *Sender) nextTicket(ctx context.Context, sh *session.Shard, op string) (
 // share this one RPC, so it does not use any single caller's deadline. Retrying is harmless because
 // an unused writer ID expires.
 func (s *Sender) openWriter(sh *session.Shard, op string) error {
-	ctx, cancel := context.WithTimeout(s.cluster.Context(), s.cluster.Config().CallTimeout)
-	defer cancel()
-	call := session.LeaderCall{Cluster: s.cluster, Shard: sh, Op: op}
-	return call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error {
-		resp, err := r.KV.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: sh.ID})
-		if err != nil {
-			return conn.Idempotent(conn.FromRPC(r.Addr, err))
-		}
-		if resp.GetWriterId() == 0 {
-			return fmt.Errorf("%w: node at %s returned no writer ID", conn.ErrIncompatible, r.Addr)
-		}
-		s.sequencers[sh.ID].Register(resp.GetWriterId())
-		return nil
+	var resp *kvdv1.OpenWriterResponse
+	err := s.cluster.CallLeader(s.cluster.Context(), op, sh, func(ctx context.Context, r *conn.Remote) (err error) {
+		resp, err = r.KV.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: sh.ID})
+		return err
 	})
+	if err != nil {
+		return err
+	}
+	if resp.GetWriterId() == 0 {
+		return fmt.Errorf("%s: %w: the leader of shard %d returned no writer ID", op, conn.ErrIncompatible, sh.ID)
+	}
+	s.sequencers[sh.ID].Register(resp.GetWriterId())
+	return nil
 }

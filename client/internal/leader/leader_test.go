@@ -1,0 +1,82 @@
+package leader
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+// script is a Route that fails with the given errors, then succeeds, and records the other steps.
+type script struct {
+	errs  []error
+	steps []string
+}
+
+func (s *script) Try(context.Context) (err error) {
+	if len(s.errs) > 0 {
+		err = s.errs[0]
+		s.errs = s.errs[1:]
+	}
+	return err
+}
+
+func (s *script) Redirect(_ context.Context, node uint64) bool {
+	s.steps = append(s.steps, fmt.Sprint("to ", node))
+	return true
+}
+
+func (s *script) Reroute(context.Context) { s.steps = append(s.steps, "reroute") }
+
+func (*script) Permanent(err error) bool { return conn.Permanent(err) }
+
+func (s *script) Wait(ctx context.Context, d time.Duration, _ error) {
+	s.steps = append(s.steps, d.String())
+	syncutil.Sleep(ctx, d)
+}
+
+func (*script) Abandon(_ context.Context, last error) error { return last }
+
+func TestRun(t *testing.T) {
+	refusal := func(reason kvdv1.ErrorDetail_Reason, retryAfterMs uint32) error {
+		return conn.FromDetail("a", &kvdv1.ErrorDetail{Reason: reason, RetryAfterMs: retryAfterMs, LeaderNode: 2}, "")
+	}
+	moved := refusal(kvdv1.ErrorDetail_REASON_NOT_LEADER, 0)
+	busy := refusal(kvdv1.ErrorDetail_REASON_EXHAUSTED, 20)
+	starting := refusal(kvdv1.ErrorDetail_REASON_NOT_READY, 40_000)
+	full := refusal(kvdv1.ErrorDetail_REASON_READ_ONLY, 6000)
+	for name, c := range map[string]struct {
+		errs  []error
+		steps string
+		want  error
+	}{
+		"node down":       {[]error{conn.ErrUnavailable, conn.ErrUnavailable}, "reroute, 1ms, reroute, 2ms", nil},
+		"election":        {[]error{moved, moved, moved, moved}, "to 2, to 2, reroute, 1ms, to 2", nil},
+		"overload":        {[]error{busy, busy}, "21ms, 22ms", nil},
+		"handover":        {[]error{full, moved}, "6s, to 2", nil},
+		"no handover":     {[]error{full, full, full}, "6s, 6s", conn.ErrReadOnly},
+		"only replica":    {[]error{conn.ErrReadOnly}, "", conn.ErrReadOnly},
+		"out of room":     {[]error{conn.ErrExhausted}, "", conn.ErrExhausted},
+		"outcome unknown": {[]error{conn.ErrOutcomeUnknown}, "", conn.ErrOutcomeUnknown},
+		"denied":          {[]error{conn.ErrDenied}, "", conn.ErrDenied},
+		"deadline":        {[]error{starting, starting}, "reroute, 40s, reroute, 40s", conn.ErrUnavailable},
+	} {
+		testutil.Bubble(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			route := &script{errs: c.errs}
+			call := Call{Backoff: &backoff.Backoff{Min: time.Millisecond, Max: time.Second}}
+			require.ErrorIs(t, call.Run(ctx, route), c.want, name)
+			require.Equal(t, c.steps, strings.Join(route.steps, ", "), name)
+		})
+	}
+}
