@@ -227,8 +227,8 @@ test-rails: guest ## test pairing, striping and failover on four isolated Soft-R
 bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./internal/test/e2e
 
-# bench ignores the status of each section, so that a missed target or a failure does not lose the
-# other results. report.py fails if the results are incomplete.
+# bench ignores the status of each section, so that a failure does not lose the other results.
+# report.py fails if the results are incomplete.
 BENCH_SECTIONS ?= ops load epoch s3 mount python
 BENCH_TIMEOUT  ?= 30m
 BENCH_RUN       = timeout --foreground --signal INT $(BENCH_TIMEOUT)
@@ -242,7 +242,7 @@ bench_s3        = $(call BENCH_GO,s3,$(S3_ARGS))
 bench_mount     = $(BENCH_UNSHARE) $(call BENCH_GO,mount,$(MOUNT_ARGS))
 bench_python    = $(BENCH_RUN) $(VENV)/python python/tools/bench.py --json docs/performance/python.json $(PYTHON_ARGS)
 
-.PHONY: bench bench-report bench-smoke bench-life
+.PHONY: bench bench-report bench-smoke
 bench: python-env-bench ## run the benchmarks and regenerate docs/performance.md (see bench/README.md)
 	$(GO) build -buildvcs=false -o bin/ ./bench
 	mkdir -p docs/performance && rm -f $(BENCH_SECTIONS:%=docs/performance/%.json)
@@ -253,16 +253,9 @@ bench-report: | $(VENV)/uv ## regenerate docs/performance.md from the saved resu
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group report
 	$(VENV)/python python/tools/report.py
 
-BENCH_SMOKE = $(GO) run ./bench --kvd-bin bin/kvd --processes 2 --keys 500 --seconds 0.5 --rounds 1
-
 bench-smoke: build ## check that every benchmarked system can be started, written and read
-	$(BENCH_SMOKE) --op ycsb-a --clients 2
-	$(BENCH_SMOKE) --op get-many --systems kvd,valkey
-
-bench-life: ## check latency bounds during failover, rolling restart and join
-	$(GO) run ./bench failover --kills 50 --clients 64 $(BENCH_ARGS)
-	$(GO) run ./bench rolling --clients 64 $(BENCH_ARGS)
-	$(GO) run ./bench join --bytes 2GiB --clients 64 $(BENCH_ARGS)
+	$(GO) build -buildvcs=false -o bin/ ./bench
+	bin/bench ops --kvd-bin bin/kvd --scenarios shm-get,tcp-batch,ycsb-a --keys 500 --seconds 0.5 --rounds 1
 
 # A Debian version must start with a digit, which a commit hash may not.
 RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION))

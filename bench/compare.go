@@ -1,9 +1,11 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"time"
@@ -20,10 +22,10 @@ type comparison struct {
 
 // ratioSpec compares the throughput of one workload with the fastest of its baseline workloads.
 type ratioSpec struct {
-	name, unit string
-	subject    int // index into comparison.workloads
-	baselines  []int
-	required   float64 // minimum ratio needed to pass, or zero for none
+	name      string
+	baseline  string // the name of the baselines
+	subject   int    // index into comparison.workloads
+	baselines []int
 }
 
 // testbed starts each system when it is first needed and reuses it for later comparisons.
@@ -70,7 +72,7 @@ func (t *testbed) deploy(ctx context.Context, w workload) (*deployment, error) {
 		t.report.Settings[w.System] = d.description
 	}
 	keyspace := w.System
-	if w.Consistency == immutableNamespace {
+	if w.Immutable {
 		keyspace += "/" + immutableNamespace
 	}
 	if t.loaded[keyspace] || w.System == "floor" {
@@ -109,7 +111,7 @@ func (t *testbed) compare(ctx context.Context, c comparison) (err error) {
 		s.report(t.report)
 	}
 	for _, spec := range c.ratios {
-		t.target(spec.evaluate(subjects))
+		t.add(spec.evaluate(subjects))
 	}
 	return nil
 }
@@ -149,25 +151,24 @@ func (t *testbed) awaitIdle() {
 type subject struct {
 	workload
 	servers              *deployment
-	clients              clientGroup
+	clients              workers
 	samples              []sample // one per round
 	serverCPU, clientCPU time.Duration
 }
 
 func (s *subject) connect(ctx context.Context) error {
 	s.Addresses = s.servers.addresses
-	if err := s.clients.spawn(ctx, s.Processes, "load-client", s.workload); err != nil {
+	if err := s.clients.spawn(ctx, s.Processes, (*exec.Cmd).Start); err != nil {
 		return err
 	}
-	_, err := callClients[sample](s.clients, func(int) any { return round{} })
-	return err
+	return s.clients.doAll(prepareLoad{s.workload})
 }
 
 func (s *subject) measure() error {
 	serverBefore, _ := cpuTime(s.servers.pids())
 	clientBefore, _ := cpuTime(s.clients.pids())
 	begin := time.Now()
-	samples, err := callClients[sample](s.clients, func(i int) any {
+	samples, err := callAll[sample](s.clients, func(i int) task {
 		return round{Begin: begin, Seed: s.Seed + uint64(len(s.samples)*s.Processes+i)}
 	})
 	if err != nil {
@@ -184,16 +185,20 @@ func (s *subject) measure() error {
 	return nil
 }
 
-// report adds a row with the median throughput and the latencies of all rounds.
-func (s *subject) report(r *runReport) {
-	var rates []float64
+// rates returns the keys per second of each round.
+func (s *subject) rates() (rates []float64) {
 	for _, x := range s.samples {
 		rates = append(rates, x.perSecond())
 	}
+	return rates
+}
+
+// report adds a row with the median throughput and the latencies of all rounds.
+func (s *subject) report(r *runReport) {
 	all := merge(s.samples)
 	h := hdrhistogram.Import(all.Latency)
 	perKey := func(d time.Duration) float64 { return float64(d.Microseconds()) / float64(all.AllKeys) }
-	r.row(s.String(), fmt.Sprintf("%d × %d", s.Processes, s.Clients), int(median(rates)),
+	r.row(s.String(), fmt.Sprintf("%d × %d", s.Processes, s.Clients), int(median(s.rates())),
 		percentileMicros(h, 50), percentileMicros(h, 99), percentileMicros(h, 99.9), perKey(s.serverCPU), perKey(s.clientCPU))
 	if all.Note != "" {
 		r.Notes = append(r.Notes, fmt.Sprintf("%s, %d × %d: %s", s, s.Processes, s.Clients, all.Note))
@@ -202,52 +207,13 @@ func (s *subject) report(r *runReport) {
 
 // evaluate computes the throughput ratio of the subject to its baseline. It does so separately for
 // each round, so that slow changes in machine speed cancel out.
-func (spec ratioSpec) evaluate(subjects []*subject) bound {
-	var lowest *ratio
+func (spec ratioSpec) evaluate(subjects []*subject) result {
+	var results []result
 	for _, baseline := range spec.baselines {
-		var ratios []float64
-		for i, s := range subjects[spec.subject].samples {
-			ratios = append(ratios, s.perSecond()/subjects[baseline].samples[i].perSecond())
-		}
-		if r := ratioOf(ratios); lowest == nil || r.Median < lowest.Median {
-			lowest = r
-		}
+		ratios := divide(subjects[spec.subject].rates(), subjects[baseline].rates())
+		results = append(results, medianRatio(spec.name, ratios, spec.baseline))
 	}
-	b := measured(spec.name, lowest.Median, spec.unit)
-	if spec.required > 0 {
-		b = atLeast(spec.name, lowest.Median, spec.required, spec.unit)
-	}
-	b.Range = []float64{lowest.Min, lowest.Max}
-	return b
-}
-
-// ratio summarizes repeated measurements of a ratio.
-type ratio struct{ Median, Min, Max float64 }
-
-// String formats r as "1.23 (1.20 to 1.31)".
-func (r *ratio) String() string {
-	decimals := 2
-	switch {
-	case r.Median < 0.1:
-		decimals = 4
-	case r.Median >= 10:
-		decimals = 1
-	}
-	return fmt.Sprintf("%.*f (%.*f to %.*f)", decimals, r.Median, decimals, r.Min, decimals, r.Max)
-}
-
-// median returns the median of xs, or 0 if xs is empty. It does not modify xs.
-func median(xs []float64) float64 {
-	if len(xs) == 0 {
-		return 0
-	}
-	s := slices.Clone(xs)
-	slices.Sort(s)
-	mid := len(s) / 2
-	if len(s)%2 == 1 {
-		return s[mid]
-	}
-	return (s[mid-1] + s[mid]) / 2
+	return slices.MinFunc(results, func(a, b result) int { return cmp.Compare(a.Value, b.Value) })
 }
 
 func percentileMicros(h *hdrhistogram.Histogram, p float64) float64 {

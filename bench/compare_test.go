@@ -27,9 +27,9 @@ func TestRatioUsesFastestBaselineOfSameRound(t *testing.T) {
 	}
 	// The machine slows down threefold each round, which must not affect the ratio.
 	subjects := []*subject{rates(900, 300, 100), rates(90, 30, 10), rates(450, 150, 100)}
-	require.Equal(t, bound{Want: ">= 3", Seen: 2, Range: []float64{1, 2}},
-		ratioSpec{baselines: []int{1, 2}, required: 3}.evaluate(subjects))
-	require.Equal(t, bound{Seen: 10, Met: true, Range: []float64{10, 10}}, ratioSpec{baselines: []int{1}}.evaluate(subjects))
+	require.Equal(t, result{Value: 2, Unit: "of x", Range: []float64{1, 2}},
+		ratioSpec{baseline: "x", baselines: []int{1, 2}}.evaluate(subjects))
+	require.Equal(t, 10.0, ratioSpec{baselines: []int{1}}.evaluate(subjects).Value)
 	require.Equal(t, 2.5, median([]float64{4, 1, 3, 2}))
 }
 
@@ -43,7 +43,7 @@ func TestFailedComparisonKeepsOtherResults(t *testing.T) {
 		{name: "bad", workloads: []workload{unsupported}},
 		{name: "good", workloads: []workload{w}},
 	}))
-	require.Len(t, r.report.missed(), 1)
+	require.Len(t, r.report.Failures, 1)
 	require.Contains(t, r.report.Failures[0], "bad: fake get-loop")
 	require.Len(t, r.report.Rows, 1)
 	require.Equal(t, []any{"fake get", "2 × 4"}, r.report.Rows[0][:2])
@@ -55,7 +55,7 @@ func TestFailedRunPrintsPartialResults(t *testing.T) {
 	cmd.SetOut(&out)
 	require.Error(t, f.run(cmd, nil, func(_ context.Context, r *benchRun) error {
 		r.report.row(1, math.NaN())
-		r.target(measured("ratio", math.Inf(1), ""))
+		r.add(measured("ratio", math.Inf(1), ""))
 		return context.Canceled
 	}))
 	var r runReport
@@ -69,12 +69,9 @@ func TestFlagsAreChecked(t *testing.T) {
 		args []string
 		want string
 	}{
-		{[]string{"--op", "scan"}, "--op"},
-		{[]string{"--clients", "0"}, "--clients"},
-		{[]string{"--size", "4"}, "--size 4"},
-		{[]string{"--seconds", "0"}, "--seconds"},
-		{[]string{"-o", "xml"}, "--output"},
-		{[]string{"--systems", "kvd,sqlite"}, `"sqlite"`},
+		{[]string{"ops", "--size", "4"}, "--size 4"},
+		{[]string{"ops", "--seconds", "0"}, "--seconds"},
+		{[]string{"ops", "-o", "xml"}, "--output"},
 		{[]string{"ops", "--scenarios", "scan"}, `"scan"`},
 		{[]string{"ops", "--keys", "999"}, "batch size"},
 	} {

@@ -1,6 +1,5 @@
-// Command bench runs the same workload against kvd and other stores on one machine and compares the
-// results. Subcommands measure bulk writes, training epochs, failures and membership changes.
-// See README.md for the method and its limits.
+// Command bench runs the same workloads against kvd and other systems on one machine and compares
+// the results. See README.md for the method and its limits.
 //
-//	go run ./bench --systems kvd,memcached --op get --clients 64 --size 1024
+//	go run ./bench epoch --scenarios direct --size 512MiB
 package main

@@ -126,12 +126,7 @@ type epochCluster struct {
 	namespaces int // added by newNamespace
 }
 
-func (c *epochCluster) pids() (pids []int) {
-	for _, n := range c.Nodes() {
-		pids = append(pids, n.PID())
-	}
-	return pids
-}
+func (c *epochCluster) pids() []int { return clusterPIDs(c.Cluster) }
 
 // startCluster starts nodes that cache the given origin URL.
 func (o *epochBench) startCluster(ctx context.Context, d *dataset, origin string, args ...string) (*epochCluster, error) {

@@ -79,7 +79,7 @@ func (o *epochBench) direct(ctx context.Context) error {
 		}
 	}
 	for _, name := range append([]string{first}, names[1:]...) {
-		o.target(results.ratio("direct", name, baseline, 0))
+		o.add(results.ratio("direct", name, baseline))
 	}
 	return nil
 }

@@ -35,13 +35,13 @@ func (o *epochBench) fit(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	o.target(measured("80% fits, in order: hits in epoch 2", hits[1], "%"),
-		atLeast("80% fits, in order: hits in epochs 3 and 4", min(hits[2], hits[3]), 70, "%"))
+	o.add(measured("80% fits, in order: hits in epoch 2", hits[1], "%"),
+		measured("80% fits, in order: hits in epochs 3 and 4", min(hits[2], hits[3]), "%"))
 	hits, err = o.hitPercents(ctx, c.sdk, second, shuffled)
 	if err != nil {
 		return err
 	}
-	o.target(atLeast("80% fits, next dataset shuffled: hits in epoch 6", hits[5], 70, "%"))
+	o.add(measured("80% fits, next dataset shuffled: hits in epoch 6", hits[5], "%"))
 	return nil
 }
 

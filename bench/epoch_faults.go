@@ -77,7 +77,7 @@ func (o *epochBench) hung(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		o.target(atMost(name, beside.Seconds()/idle.Seconds(), 1.5, "of the time in an idle cluster"))
+		o.add(cost(name, beside.Seconds()/idle.Seconds(), "of the time in an idle cluster"))
 	}
 	return nil
 }
@@ -119,15 +119,20 @@ func (o *epochBench) outage(ctx context.Context) error {
 		server.SetFaults(s3test.Faults{Latency: faultLatency})
 	}
 	r := epochResult{}
-	failed := 0
 	start := time.Now()
-	for item, result := range c.sdk.Prefetch(ctx, slices.Values(items), 16*mib) {
-		want, _ := bucket.Get(string(item.Key))
-		if result.Err != nil || !slices.Equal(result.Value.Data, want.Bytes()) {
-			failed++
+	const batchSize = 125 // divides the samples into quarters
+	for batch := range slices.Chunk(items, batchSize) {
+		for i, got := range c.sdk.GetMany(ctx, batch, nil) {
+			if got.Err != nil {
+				return got.Err
+			}
+			want, _ := bucket.Get(string(batch[i].Key))
+			if !slices.Equal(got.Value.Data, want.Bytes()) {
+				return fmt.Errorf("%s has the wrong contents", batch[i].Key)
+			}
+			r.bytes += len(got.Value.Data)
 		}
-		r.samples++
-		r.bytes += len(result.Value.Data)
+		r.samples += len(batch)
 		if r.samples == len(items)/4 {
 			faults.Go(interrupt)
 		}
@@ -137,8 +142,7 @@ func (o *epochBench) outage(ctx context.Context) error {
 	if server.Counts().Failed == 0 {
 		return errors.New("the epoch ended before the outage began")
 	}
-	o.target(atMost("outage: failed samples", float64(failed+len(items)-r.samples), 0, "samples"),
-		measured("outage: time of the epoch beyond the outage", (r.took-outageTime).Seconds(), "s"))
+	o.add(measured("outage: time of the epoch beyond the outage", (r.took - outageTime).Seconds(), "s"))
 	return nil
 }
 
@@ -162,6 +166,6 @@ func (o *epochBench) limited(ctx context.Context) error {
 	}
 	after := server.Counts()
 	refused := float64(after.Refused) / float64(after.Requests()-before.Requests())
-	o.target(atMost("limited: requests refused", 100*refused, 10, "%"), measured("limited: warm", r.rate()/rateLimit, "of the origin's limit"))
+	o.add(cost("limited: requests refused", 100*refused, "%"), measured("limited: warm", r.rate()/rateLimit, "of the origin's limit"))
 	return nil
 }

@@ -53,8 +53,8 @@ func (o *epochBench) serveValues(c net.Conn, values map[string][]byte, fromFiles
 			}
 			response = append(response, v)
 		}
-		files := reader{readerConfig: readerConfig{Source: "files", Addresses: []string{o.root + "/"}}, keys: keys, values: response}
-		if fromFiles && files.readStreams(context.Background()) != nil {
+		files := directory(o.root)
+		if fromFiles && files.readBatch(context.Background(), keys, response) != nil {
 			return
 		}
 		if _, err := response.WriteTo(c); err != nil {
@@ -63,15 +63,22 @@ func (o *epochBench) serveValues(c net.Conn, values map[string][]byte, fromFiles
 	}
 }
 
-func (r *reader) connectFloor() (read func(context.Context) error, err error) {
-	c, err := net.Dial("tcp", r.Addresses[0])
-	in := bufio.NewReaderSize(c, 32<<10) // large values bypass the buffer
-	return func(context.Context) error {
-		_, err := c.Write(append(bytes.Join(r.keys, []byte(" ")), '\n'))
-		for n := 0; n < len(r.keys) && err == nil; n++ {
-			_, err = io.ReadFull(in, r.values[n])
-			_ = xxh3.Hash(r.values[n]) // simulate the CPU cost of verifying a checksum
-		}
-		return err
-	}, err
+// floorClient is the source that reads from startFloor's server.
+type floorClient struct {
+	conn net.Conn
+	in   *bufio.Reader
+}
+
+func dialFloorSource(address string) (source, error) {
+	c, err := net.Dial("tcp", address)
+	return floorClient{c, bufio.NewReaderSize(c, 32<<10)}, err // large values bypass the buffer
+}
+
+func (c floorClient) readBatch(_ context.Context, keys, values [][]byte) error {
+	_, err := c.conn.Write(append(bytes.Join(keys, []byte(" ")), '\n'))
+	for n := 0; n < len(keys) && err == nil; n++ {
+		_, err = io.ReadFull(c.in, values[n])
+		_ = xxh3.Hash(values[n]) // simulate the CPU cost of verifying a checksum
+	}
+	return err
 }

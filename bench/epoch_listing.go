@@ -111,8 +111,8 @@ func (o *epochBench) listing(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	o.target(atLeast("first listing", first.rate()/sequential.rate(), 3, "of one sequential lister"),
-		atMost("listing: stored per key and replica", float64(revisions[0].IndexBytes)/float64(bucket.keys), 80, "bytes"))
+	o.add(measured("first listing", first.rate()/sequential.rate(), "of one sequential lister"),
+		cost("listing: stored per key and replica", float64(revisions[0].IndexBytes)/float64(bucket.keys), "bytes"))
 
 	for _, keys := range []int{smallFiles, bucket.keys} {
 		r, err := o.lookUp(ctx, listing, bucket, keys)

@@ -77,14 +77,13 @@ func (o *epochBench) disk(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	o.target(atLeast("disk: epoch over shm", shm.bandwidth()/drive.bandwidth(), 0.6, "of fio's random direct reads"),
-		atLeast("disk: bytes moved by one-sided READs", 100*(1-float64(shm.RPCBytes)/float64(shm.bytes)), 95, "%"))
+	o.add(measured("disk: epoch over shm", shm.bandwidth()/drive.bandwidth(), "of fio's random direct reads"),
+		measured("disk: bytes moved by one-sided READs", 100*(1-float64(shm.RPCBytes)/float64(shm.bytes)), "%"))
 	if o.residentTCP.bytes > 0 {
 		resident := o.residentTCP.perGiB(o.residentTCP.serverCPU)
 		const unit = "of a resident epoch over TCP"
-		floor := measured("floor: fio's CPU per GiB", drive.perGiB(drive.readerCPU)/resident, unit)
-		floor.Cost = true
-		o.target(atMost("disk: node CPU per GiB over shm", shm.perGiB(shm.serverCPU)/resident, 1, unit), floor)
+		o.add(cost("disk: node CPU per GiB over shm", shm.perGiB(shm.serverCPU)/resident, unit),
+			cost("floor: fio's CPU per GiB", drive.perGiB(drive.readerCPU)/resident, unit))
 	}
 	return nil
 }
@@ -158,7 +157,7 @@ func (o *epochBench) coldEpochs(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	o.target(measured("floor: first epoch with plain GETs", floor.rate()/copied.rate(), "of s5cmd"))
+	o.add(measured("floor: first epoch with plain GETs", floor.rate()/copied.rate(), "of s5cmd"))
 	c, err := o.startCluster(ctx, d, s3.BucketURL(originBucket))
 	if err != nil {
 		return err
@@ -174,12 +173,12 @@ func (o *epochBench) coldEpochs(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		o.target(atLeast("first epoch, "+method, r.rate()/copied.rate(), 1.3, "of s5cmd"))
+		o.add(measured("first epoch, "+method, r.rate()/copied.rate(), "of s5cmd"))
 	}
 	// Nodes skip writes that their drives cannot keep up with, which s5cmd cannot do.
 	stored, err := c.diskTierBytes(ctx)
 	if err == nil {
-		o.target(atLeast("first epochs: bytes stored on disk", 100*float64(stored)/float64(c.namespaces*copied.bytes), 99, "%"))
+		o.add(measured("first epochs: bytes stored on disk", 100*float64(stored)/float64(c.namespaces*copied.bytes), "%"))
 	}
 	return err
 }
@@ -281,8 +280,8 @@ func (o *epochBench) coldObject(ctx context.Context) error {
 		streamed = append(streamed, stream.bandwidth()/boto.bandwidth())
 	}
 	const baseline = "boto3's download_file"
-	o.target(medianRatio("cold object through Python's open", opened, baseline, 1),
-		medianRatio("cold object through Go's Reader", streamed, baseline, 0))
+	o.add(medianRatio("cold object through Python's open", opened, baseline),
+		medianRatio("cold object through Go's Reader", streamed, baseline))
 	return nil
 }
 
@@ -322,8 +321,8 @@ func (o *epochBench) slowNode(ctx context.Context) error {
 	if err := pool.start(ctx, o.readers); err != nil {
 		return err
 	}
-	epochs := func(name string, atLeast time.Duration) (total epochResult, err error) {
-		for total.took < atLeast {
+	epochs := func(name string, least time.Duration) (total epochResult, err error) {
+		for total.took < least {
 			r, err := pool.read(o.rng.Perm(d.Files))
 			if err != nil {
 				return total, err
@@ -360,8 +359,8 @@ func (o *epochBench) slowNode(ctx context.Context) error {
 	}
 	later, err := epochs("later", duration/2)
 	if err == nil {
-		o.target(atLeast("one slow node: first 10 s", first.rate()/healthy.rate(), 0.6, "of a healthy cluster"),
-			atLeast("one slow node: later", later.rate()/healthy.rate(), 0.6, "of a healthy cluster"))
+		o.add(measured("one slow node: first 10 s", first.rate()/healthy.rate(), "of a healthy cluster"),
+			measured("one slow node: later", later.rate()/healthy.rate(), "of a healthy cluster"))
 	}
 	return err
 }

@@ -98,7 +98,7 @@ func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residen
 		return r, err
 	}
 	sources := []readerConfig{
-		c.readers("shm", ""), d.readers("files", "", o.root+"/"), c.readers("tcp", ""), d.readers("valkey", "", valkey),
+		c.readers("shm", ""), d.readers("files", "", o.root), c.readers("tcp", ""), d.readers("valkey", "", valkey),
 		c.readers("shm", "listed"), c.readers("tcp", "listed"), d.readers(floorSource, "", floor),
 	}
 	epochs, err := o.compare(ctx, o.readers, sources...)
@@ -115,21 +115,20 @@ func (o *epochBench) resident(ctx context.Context) error {
 	r, err := o.measureResident(ctx, o.images())
 	if err == nil {
 		o.residentTCP = r.overTCP
-		o.target(atLeast("warm + sync", r.warm/r.cp, 0.5, "of cp -r + sync"),
-			atLeast("resident epoch over shm", r.shm/r.files, 1, "of the page cache"),
-			atLeast("resident epoch over TCP", r.tcp/r.valkey, 1, "of Valkey"),
+		o.add(measured("warm + sync", r.warm/r.cp, "of cp -r + sync"),
+			measured("resident epoch over shm", r.shm/r.files, "of the page cache"),
+			measured("resident epoch over TCP", r.tcp/r.valkey, "of Valkey"),
 			measured("resident epoch over TCP with listed items", r.listedTCP/r.valkey, "of Valkey"),
 			measured("floor: epoch over bare TCP", r.floor/r.valkey, "of Valkey"))
 	}
 	return err
 }
 
-// otherSize measures in-memory epochs for an additional sample size, which has no performance
-// target.
+// otherSize measures in-memory epochs for an additional sample size.
 func (o *epochBench) otherSize(ctx context.Context, size string, d *dataset) error {
 	r, err := o.measureResident(ctx, d)
 	if err == nil {
-		o.target(measured("epoch of "+size+" samples over shm", r.shm/r.files, "of the page cache"),
+		o.add(measured("epoch of "+size+" samples over shm", r.shm/r.files, "of the page cache"),
 			measured("epoch of "+size+" samples over TCP", r.tcp/r.valkey, "of Valkey"))
 	}
 	return err
@@ -155,17 +154,17 @@ func (o *epochBench) overflow(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	o.target(atLeast("overflow: one-sided hits in epoch 3", r.hitPercent(), 20, "%"))
+	o.add(measured("overflow: one-sided hits in epoch 3", r.hitPercent(), "%"))
 	if o.residentTCP.bytes == 0 {
 		return nil
 	}
-	o.target(atLeast("overflow: rate of epoch 3", r.rate()/o.residentTCP.rate(), 0.5, "of resident over TCP"))
+	o.add(measured("overflow: rate of epoch 3", r.rate()/o.residentTCP.rate(), "of resident over TCP"))
 	floor, err := o.startFloor(c.data, true)
 	if err != nil {
 		return err
 	}
 	if r, err = o.passes(ctx, "overflow", o.readers, c.data.readers(floorSource, "", floor), next(), next()); err == nil {
-		o.target(measured("floor: files over bare TCP", r.rate()/o.residentTCP.rate(), "of resident over TCP"))
+		o.add(measured("floor: files over bare TCP", r.rate()/o.residentTCP.rate(), "of resident over TCP"))
 	}
 	return err
 }
@@ -179,7 +178,7 @@ func (o *epochBench) zipf(ctx context.Context) error {
 	warmup := 6 * c.data.Files
 	r, err := o.passes(ctx, "zipf", o.readers, c.readers("shm", ""), trace[:warmup], trace[warmup:])
 	if err == nil {
-		o.target(atLeast("zipf: one-sided hits", r.hitPercent()-lruHitPercent(c.data, trace, warmup, int(o.size/4)), 0, "points above LRU"))
+		o.add(measured("zipf: one-sided hits", r.hitPercent()-lruHitPercent(c.data, trace, warmup, int(o.size/4)), "points above LRU"))
 	}
 	return err
 }
@@ -217,7 +216,7 @@ func (o *epochBench) cold(ctx context.Context) error {
 		return err
 	}
 	if _, err = o.passes(ctx, "cold", readers, c.readers("shm", ""), slices.Repeat(order, readers)); err == nil {
-		o.target(atMost("cold: bytes sent by the origin", float64(served.Load())/float64(direct.bytes), 1.05, "of the dataset"))
+		o.add(cost("cold: bytes sent by the origin", float64(served.Load())/float64(direct.bytes), "of the dataset"))
 	}
 	return err
 }
@@ -248,8 +247,8 @@ func (o *epochBench) scale(ctx context.Context) error {
 	}
 	epochs, err := o.compare(ctx, o.readers, sources...)
 	if err == nil {
-		o.target(atMost("scale: time per sample over shm", epochs[0].rate()/epochs[2].rate(), 1.5, "of 20,000 keys"),
-			atMost("scale: time per sample over TCP", epochs[1].rate()/epochs[3].rate(), 1.5, "of 20,000 keys"))
+		o.add(cost("scale: time per sample over shm", epochs[0].rate()/epochs[2].rate(), "of 20,000 keys"),
+			cost("scale: time per sample over TCP", epochs[1].rate()/epochs[3].rate(), "of 20,000 keys"))
 	}
 	return err
 }

@@ -91,12 +91,10 @@ type kvdConn struct {
 	before client.Stats // counters at the start of the measurements
 }
 
-func dialKVD(ctx context.Context, w workload) (_ conn, err error) {
+func dialKVD(ctx context.Context, w workload) (conn, error) {
 	cfg := client.Config{Endpoints: w.Addresses, Transport: w.Transport}
-	if w.Consistency == immutableNamespace {
+	if w.Immutable {
 		cfg.Namespace = immutableNamespace
-	} else if cfg.Consistency, err = client.ParseConsistency(w.Consistency); err != nil {
-		return nil, err
 	}
 	if w.Uncached {
 		cfg.MaxLocations = -1
@@ -172,4 +170,21 @@ func (c *kvdConn) note() string {
 		note += fmt.Sprintf(", %.1f%% over %s", 100*per(g.Count), g.Transport)
 	}
 	return note
+}
+
+// touchShards writes enough keys to reach nearly every shard.
+func touchShards(ctx context.Context, c *devcluster.Cluster, shards int) error {
+	cl, err := client.Dial(ctx, client.Config{Endpoints: c.Endpoints()})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = cl.Close() }()
+	if err := waitReady(ctx, "kvd", nil, func(ctx context.Context) error { return kvdReady(ctx, cl) }); err != nil {
+		return err
+	}
+	entries := make([]client.Entry, 4*shards)
+	for i := range entries {
+		entries[i] = client.Entry{Key: fmt.Appendf(nil, "touch-%d", i), Value: []byte("value")}
+	}
+	return firstWriteError(cl.PutMany(ctx, entries))
 }

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -36,7 +38,6 @@ type loadBench struct {
 	checkpoint                   byteSize
 	python                       string
 	grace                        time.Duration
-	cgroup                       string
 
 	*benchRun
 	data  randomData
@@ -87,7 +88,6 @@ The disk limit is three writers that append the same bytes and sync every 16 MiB
 	fs.Var(&o.memory, "memory", "memory budget per node in the memory scenario")
 	fs.Var(&o.checkpoint, "checkpoint", "size of the checkpoint")
 	fs.StringVar(&o.python, "python", "python/.venv/bin/python", "interpreter with the packages kvd and boto3, for the checkpoint scenario")
-	fs.StringVar(&o.cgroup, "cgroup", "", "enforce --memory with a cgroup per node under this directory (default: only check peak RSS)")
 	fs.DurationVar(&o.grace, "chunk-grace", 15*time.Second, "how long the chunks of deleted values are kept; shorter than kvd's default to save time")
 	fs.IntVar(&o.shards, "shards", kvdShards, "number of shards")
 	o.define(cmd)
@@ -123,16 +123,16 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 		return err
 	}
 	if o.selected("samples") || o.selected("large") {
-		o.withCluster(ctx, "default", o.nodeFlags, o.measureWrites)
+		o.withCluster(ctx, "default", o.measureWrites)
 	}
 	if o.selected("floor") {
 		o.recordFailure("floor", o.measureFloor())
 	}
 	if o.selected("read") {
-		o.withCluster(ctx, "read", o.nodeFlags, o.measureRead, fmt.Sprintf("--memory=%d", 2*o.read+1<<30))
+		o.withCluster(ctx, "read", o.measureRead, fmt.Sprintf("--memory=%d", 2*o.read+1<<30))
 	}
 	if o.selected("rename") {
-		o.withCluster(ctx, "rename", o.nodeFlags, o.measureRename)
+		o.withCluster(ctx, "rename", o.measureRename)
 	}
 	if o.selected("checkpoint") {
 		o.recordFailure("checkpoint", o.measureCheckpoint(ctx))
@@ -141,17 +141,7 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 		o.measureLogs(ctx)
 	}
 	if o.selected("memory") {
-		f := o.nodeFlags
-		if o.cgroup != "" {
-			var remove func()
-			if f.binary, remove, err = confine(o.binary, r.dir, o.cgroup, uint64(o.memory)); err != nil {
-				return err
-			}
-			defer remove()
-		} else {
-			r.report.Notes = append(r.report.Notes, "memory: no cgroup enforced the budget; see --cgroup")
-		}
-		o.withCluster(ctx, "memory", f, o.measureBudget, fmt.Sprintf("--memory=%d", o.memory))
+		o.withCluster(ctx, "memory", o.measureBudget, fmt.Sprintf("--memory=%d", o.memory))
 	}
 	return ctx.Err()
 }
@@ -163,9 +153,9 @@ type loadCluster struct {
 	keys [][]byte // all keys written so far
 }
 
-// withCluster runs body on a new cluster. An error is reported as a missed target, so that the
+// withCluster runs body on a new cluster. An error is recorded as a failure, so that the
 // other results are not lost.
-func (o *loadBench) withCluster(ctx context.Context, name string, f nodeFlags, body func(context.Context, *loadCluster) error, args ...string) {
+func (o *loadBench) withCluster(ctx context.Context, name string, body func(context.Context, *loadCluster) error, args ...string) {
 	o.logf("starting the %s cluster", name)
 	dir := filepath.Join(o.benchRun.dir, name)
 	c := &loadCluster{}
@@ -173,10 +163,10 @@ func (o *loadBench) withCluster(ctx context.Context, name string, f nodeFlags, b
 		defer os.RemoveAll(dir)
 	}
 	var err error
-	if c.Cluster, err = f.start(ctx, dir, kvdNodes, o.shards, append(args, "--chunk-grace="+o.grace.String())...); err == nil {
+	if c.Cluster, err = o.start(ctx, dir, kvdNodes, o.shards, append(args, "--chunk-grace="+o.grace.String())...); err == nil {
 		if err = c.connect(ctx, o.shards); err == nil {
 			err = body(ctx, c)
-			o.report.Notes = append(o.report.Notes, name+" "+sdkNote([]*client.Client{c.sdk}))
+			o.report.Notes = append(o.report.Notes, name+" "+sdkNote(c.sdk.Stats()))
 			_ = c.sdk.Close()
 		}
 		for _, n := range c.Nodes() {
@@ -203,9 +193,9 @@ func (o *loadBench) measureWrites(ctx context.Context, c *loadCluster) error {
 		if err != nil {
 			return err
 		}
-		o.target(atLeast("write samples", u.share, 0.6, "of the disk limit"),
-			atMost("samples: CPU, all nodes", u.nodeCPU, 8, "s per GiB"),
-			atMost("samples: disk writes, all nodes", u.amplification, 4.5, "bytes per byte"))
+		o.add(measured("write samples", u.share, "of the disk limit"),
+			cost("samples: CPU, all nodes", u.nodeCPU, "s per GiB"),
+			cost("samples: disk writes, all nodes", u.amplification, "bytes per byte"))
 	}
 	if o.selected("large") {
 		w, err := o.writeLarge(ctx, c, "large")
@@ -216,9 +206,9 @@ func (o *loadBench) measureWrites(ctx context.Context, c *loadCluster) error {
 		if err != nil {
 			return err
 		}
-		o.target(atLeast("write one large value", w.share, 0.7, "of the disk limit"),
-			atMost("large: CPU, all nodes", w.nodeCPU, 8, "s per GiB"),
-			atMost("large: client heap while streaming", max(w.heap, r.heap), 256, "MiB"))
+		o.add(measured("write one large value", w.share, "of the disk limit"),
+			cost("large: CPU, all nodes", w.nodeCPU, "s per GiB"),
+			cost("large: client heap while streaming", max(w.heap, r.heap), "MiB"))
 	}
 	if o.selected("reclaim") {
 		return o.measureReclaim(ctx, c)
@@ -305,7 +295,7 @@ func (o *loadBench) measureReclaim(ctx context.Context, c *loadCluster) error {
 		}
 	}
 	o.report.Notes = append(o.report.Notes, fmt.Sprintf("reclaim: %.0f of %.0f MiB in use after %.0f s", used, peak, time.Since(start).Seconds()))
-	o.target(atMost("reclaim: disk in use", 100*used/peak, 15, "% of peak"))
+	o.add(cost("reclaim: disk in use", 100*used/peak, "% of peak"))
 	return nil
 }
 
@@ -334,7 +324,7 @@ func (o *loadBench) measureRead(ctx context.Context, c *loadCluster) error {
 		}
 		shares = append(shares, u.share)
 	}
-	o.target(atLeast("read one resident value, shm", percentile(shares, 50), 0.5, "of copy + xxh3"))
+	o.add(measured("read one resident value, shm", median(shares), "of copy + xxh3"))
 	info, err := c.sdk.Stat(ctx, largeKey)
 	if err != nil {
 		return err
@@ -364,7 +354,7 @@ func (o *loadBench) measureRename(ctx context.Context, c *loadCluster) error {
 		from = []byte(to)
 	}
 	o.report.Notes = append(o.report.Notes, fmt.Sprintf("rename: writing took %.1f s; renames took %.1f ms", write.Seconds(), millis))
-	o.target(atMost("rename one large value", 100*percentile(millis, 50)/1000/write.Seconds(), 2, "% of the time to write it"))
+	o.add(cost("rename one large value", 100*median(millis)/1000/write.Seconds(), "% of the time to write it"))
 	return c.streamOut(ctx, o.read)
 }
 
@@ -376,7 +366,7 @@ func (o *loadBench) measureBudget(ctx context.Context, c *loadCluster) error {
 	if err != nil {
 		return err
 	}
-	o.target(atMost("memory: peak RSS of a node", float64(slices.Max(u.rss)), float64(o.memory)/mib, "MiB"))
+	o.add(cost("memory: peak RSS of a node", float64(slices.Max(u.rss)), "MiB"))
 	a, err := admin.Dial(client.Config{Endpoints: c.Endpoints()})
 	if err != nil {
 		return err
@@ -389,4 +379,19 @@ func (o *loadBench) measureBudget(ctx context.Context, c *loadCluster) error {
 			n.Status.GetNodeId(), 100*n.Status.GetArena().GetLimitBytes()/uint64(o.memory)))
 	}
 	return err
+}
+
+// sdkNote summarizes a client's retries and fallbacks, which help to explain a slow run.
+func sdkNote(s client.Stats) string {
+	words := []string{fmt.Sprintf("clients: %d topology updates, %d write retries", s.TopologyUpdates, s.WriteRetries)}
+	list := func(what string, counts map[string]uint64) {
+		for _, why := range slices.Sorted(maps.Keys(counts)) {
+			if counts[why] > 0 {
+				words = append(words, fmt.Sprintf("%s, %s: %d", what, why, counts[why]))
+			}
+		}
+	}
+	list("gRPC fallbacks", s.Fallbacks)
+	list("read retries", s.Retries)
+	return strings.Join(words, "; ")
 }

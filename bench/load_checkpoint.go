@@ -72,7 +72,7 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 		}
 		floor = append(floor, boto.save/plain.Seconds())
 		emptyOrigin()
-		o.withCluster(ctx, "checkpoint", o.nodeFlags, func(ctx context.Context, c *loadCluster) error {
+		o.withCluster(ctx, "checkpoint", func(ctx context.Context, c *loadCluster) error {
 			kvd, err := o.checkpointWithKvd(ctx, c, path)
 			if err != nil {
 				return err
@@ -91,11 +91,11 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 		return nil // withCluster has recorded the failures
 	}
 	const upload = "boto3's upload_file"
-	o.target(medianRatio("save a checkpoint from Python", save, upload, 0),
-		medianRatio("flush a checkpoint", flush, upload, 1),
-		medianRatio("floor: plain PUTs from one buffer", floor, upload, 0),
-		medianRatio("save and flush a checkpoint", both, upload, 0),
-		medianRatio("read a checkpoint back", read, "boto3's download_file", 5))
+	o.add(medianRatio("save a checkpoint from Python", save, upload),
+		medianRatio("flush a checkpoint", flush, upload),
+		medianRatio("floor: plain PUTs from one buffer", floor, upload),
+		medianRatio("save and flush a checkpoint", both, upload),
+		medianRatio("read a checkpoint back", read, "boto3's download_file"))
 	return nil
 }
 

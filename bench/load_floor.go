@@ -31,7 +31,7 @@ func (o *loadBench) measureFloor() error {
 	}
 	after, _ := cpuTime(self)
 	const name = "floor: bytes over TCP to three files"
-	o.target(measured(name, o.limit[o.samples].Seconds()/took.Seconds(), "of the disk limit"),
+	o.add(measured(name, o.limit[o.samples].Seconds()/took.Seconds(), "of the disk limit"),
 		measured(name+", CPU with the senders", (after-before).Seconds()/o.samples.gib(), "s per GiB"))
 	return nil
 }

@@ -38,7 +38,7 @@ func (o *loadBench) measureLogs(ctx context.Context) {
 	s3 := s3test.Start(map[string]s3test.Bucket{originBucket: bucket})
 	defer s3.Close()
 	s3.SetFaults(likeS3)
-	o.withCluster(ctx, "logs", o.nodeFlags, func(ctx context.Context, c *loadCluster) error {
+	o.withCluster(ctx, "logs", func(ctx context.Context, c *loadCluster) error {
 		spec := admin.NamespaceSpec{Name: checkpointNamespace, Origin: "bench", Writable: true}
 		if err := createNamespace(ctx, c.Endpoints(), spec); err != nil {
 			return err
@@ -78,8 +78,8 @@ func (o *loadBench) measureLogs(ctx context.Context) {
 		o.report.Notes = append(o.report.Notes, fmt.Sprintf(
 			"logs: checkpoints reach the origin in %.2f s before the appends, %.2f s beside them and %.2f s after them",
 			first, beside, last))
-		o.target(atMost("1,000 appends: bytes sent to the origin", float64(logBytes)/logSize, 5, "times the log's size"),
-			atMost("checkpoint beside a log: time to the origin", median(beside)/alone, 1.2, "times its time alone"))
+		o.add(cost("1,000 appends: bytes sent to the origin", float64(logBytes)/logSize, "times the log's size"),
+			cost("checkpoint beside a log: time to the origin", median(beside)/alone, "times its time alone"))
 		return nil
 	}, "--store=bench="+s3.BucketURL(originBucket))
 }

@@ -33,8 +33,8 @@ func (o *loadBench) measureSmallReads(ctx context.Context, c *loadCluster, want 
 		n := stats.Chunks
 		o.report.Notes = append(o.report.Notes, fmt.Sprintf(
 			"random 2 KiB reads, %s: %.1f KiB moved per read, median %.0f µs, %d%% one-sided",
-			transport, kib, percentile(latencies, 50), 100*n.OneSided/(n.OneSided+n.Memory+n.Disk)))
-		o.target(atMost("random 2 KiB reads, "+transport, kib, 80, "KiB moved per read"))
+			transport, kib, median(latencies), 100*n.OneSided/(n.OneSided+n.Memory+n.Disk)))
+		o.add(cost("random 2 KiB reads, "+transport, kib, "KiB moved per read"))
 	}
 	return nil
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
 )
 
 // randomData is a pool of random bytes. Values are slices of it, so generating them costs nothing.
@@ -204,26 +205,27 @@ func (c *loadCluster) diskUsage() float64 {
 	return float64(blocks) * 512 / mib
 }
 
-// confine writes a script to dir that runs binary in a new memory cgroup (v1 or v2) under parent.
-// Moving a running process instead would leave its earlier allocations uncharged. The caller must
-// call remove after the processes have exited.
-func confine(binary, dir, parent string, limit uint64) (script string, remove func(), err error) {
-	script = filepath.Join(dir, "confined-kvd")
-	prefix := filepath.Join(parent, filepath.Base(dir)) + "-"
-	remove = func() {
-		groups, _ := filepath.Glob(prefix + "*")
-		for _, g := range groups {
-			_ = os.Remove(g)
+// bytesWritten returns the total bytes that the processes have written to storage. See proc(5).
+func bytesWritten(pids []int) (all uint64, err error) {
+	for _, pid := range pids {
+		n, err := procField(fmt.Sprintf("/proc/%d/io", pid), "write_bytes")
+		if err != nil {
+			return 0, err
 		}
+		all += n
 	}
-	return script, remove, os.WriteFile(script, fmt.Appendf(nil, `#!/bin/sh -e
-group=%q$$
-mkdir "$group"
-limit=$group/memory.max
-[ -e "$limit" ] || limit=$group/memory.limit_in_bytes
-[ -e "$limit" ] || { echo "$group is not a memory cgroup"; exit 1; }
-echo %d >"$limit"
-echo $$ >"$group/cgroup.procs"
-exec %q "$@"
-`, prefix, limit, binary), 0o700)
+	return all, nil
+}
+
+// syncDisk syncs the file system that contains dir.
+func syncDisk(dir string) error {
+	d, err := os.Open(dir)
+	if err != nil {
+		return err
+	}
+	defer d.Close()
+	if err := unix.Syncfs(int(d.Fd())); err != nil {
+		return fmt.Errorf("syncfs %s: %w", dir, err)
+	}
+	return nil
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/binary"
-	"encoding/gob"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -31,9 +30,8 @@ const (
 )
 
 var (
-	batchOps   = []operation{opGetMany, opGetPacked, opGetLoop, opPutMany}
-	ycsbOps    = []operation{opYCSBA, opYCSBB, opYCSBC} // these draw keys from a Zipf distribution
-	operations = slices.Concat([]operation{opGet, opPut}, batchOps, ycsbOps)
+	batchOps = []operation{opGetMany, opGetPacked, opGetLoop, opPutMany}
+	ycsbOps  = []operation{opYCSBA, opYCSBB, opYCSBC} // these draw keys from a Zipf distribution
 )
 
 // writeShare returns the fraction of calls that write.
@@ -42,7 +40,7 @@ func (op operation) writeShare() float64 {
 }
 
 // Latencies are recorded in nanoseconds with two significant digits, up to one minute. A third
-// digit would make the histograms of many workers costly enough to affect a short round.
+// digit would make the histograms of many callers costly enough to affect a short round.
 const (
 	maxLatency = time.Minute
 	digits     = 2
@@ -56,13 +54,13 @@ const minValueBytes = 16
 // that a store cannot compress a block of values.
 const valuePoolBytes = 4 << 20
 
-// workload describes the load on one system. It is the configuration of a client process.
+// workload describes the load on one system.
 type workload struct {
 	System    string
 	Addresses []string
 	Op        operation
 	Processes int
-	Clients   int // workers per process, each with one call in flight
+	Clients   int // callers per process, each with one call in flight
 	Batch     int // keys per call of a batch operation
 	Size      int // value size in bytes
 	Keys      int
@@ -71,9 +69,9 @@ type workload struct {
 	Duration  time.Duration
 
 	// These apply only to kvd.
-	Transport   string
-	Consistency string // a consistency level, or immutableNamespace
-	Uncached    bool   // disables the location cache
+	Transport string
+	Immutable bool // selects immutableNamespace, whose reads need no quorum
+	Uncached  bool // disables the location cache
 }
 
 func (w workload) String() string {
@@ -82,7 +80,11 @@ func (w workload) String() string {
 		s += fmt.Sprint(" of ", w.Batch)
 	}
 	if w.System == "kvd" && w.Op.writeShare() < 1 {
-		s += ", " + w.Transport + ", " + w.Consistency
+		mode := "linearizable"
+		if w.Immutable {
+			mode = "immutable"
+		}
+		s += ", " + w.Transport + ", " + mode
 	}
 	if w.Uncached {
 		s += ", no location cache"
@@ -126,7 +128,7 @@ func checkValue(got []byte, size int, k key) error {
 	return nil
 }
 
-// sample is the result of one round for a worker, a process or a whole workload.
+// sample is the result of one round for a caller, a process or a whole workload.
 type sample struct {
 	Keys    float64                // keys read or written
 	AllKeys int                    // keys read or written, including during the warm-up
@@ -155,41 +157,36 @@ func newHistogram() *hdrhistogram.Histogram {
 	return hdrhistogram.New(1, maxLatency.Nanoseconds(), digits)
 }
 
-// A round is a request for a client process to take one measurement. A zero round measures nothing;
-// the process answers it as soon as it has connected to the servers.
+// prepareLoad is a task that connects to a workload's system. For opPreload, it also writes the keys.
+type prepareLoad struct{ Workload workload }
+
+func (t prepareLoad) run(ctx context.Context, s *workerState) (any, error) {
+	c, err := systems[t.Workload.System].dial(ctx, t.Workload)
+	if err != nil {
+		return nil, err
+	}
+	s.generator = newGenerator(t.Workload, c)
+	if t.Workload.Op == opPreload {
+		return nil, s.generator.preload(ctx)
+	}
+	return nil, nil
+}
+
+// A round is a task that measures the prepared workload once and returns a sample.
 type round struct {
 	Begin time.Time // the same for all processes, so that their measurements overlap
 	Seed  uint64
 }
 
-func runLoadClient(ctx context.Context, in *gob.Decoder, out *gob.Encoder) error {
-	var w workload
-	if err := in.Decode(&w); err != nil {
-		return err
+func (r round) run(ctx context.Context, s *workerState) (any, error) {
+	measurement, err := s.generator.measure(ctx, r)
+	if c, ok := s.generator.conn.(*kvdConn); ok {
+		measurement.Note = c.note()
 	}
-	c, err := systems[w.System].dial(ctx, w)
-	if err != nil {
-		return err
-	}
-	g := newGenerator(w, c)
-	return serveRequests(in, out, func(r round) (s sample, err error) {
-		if w.Op == opPreload {
-			return s, g.preload(ctx)
-		}
-		if r.Begin.IsZero() {
-			return s, nil
-		}
-		if s, err = g.measure(ctx, r); err != nil {
-			return s, fmt.Errorf("%s: %w", w, err)
-		}
-		if c, ok := c.(*kvdConn); ok {
-			s.Note = c.note()
-		}
-		return s, nil
-	})
+	return measurement, err
 }
 
-// generator runs the workers of one process.
+// generator runs the callers of one process.
 type generator struct {
 	workload
 	conn       conn
@@ -221,8 +218,8 @@ func (g *generator) fill(buf []byte, k key) []byte {
 	return buf
 }
 
-// eachWorker calls f concurrently for every worker and returns the first error.
-func (g *generator) eachWorker(f func(i int) error) error {
+// eachCaller calls f concurrently for every caller and returns the first error.
+func (g *generator) eachCaller(f func(i int) error) error {
 	errs := make([]error, g.Clients)
 	var wg sync.WaitGroup
 	for i := range errs {
@@ -234,7 +231,7 @@ func (g *generator) eachWorker(f func(i int) error) error {
 
 // preload puts every key once, so that gets find them and puts overwrite.
 func (g *generator) preload(ctx context.Context) error {
-	return g.eachWorker(func(i int) (err error) {
+	return g.eachCaller(func(i int) (err error) {
 		buf := make([]byte, g.Size)
 		for ; i < len(g.keys) && err == nil; i += g.Clients {
 			err = g.conn.put(ctx, g.keys[i], g.fill(buf, g.keys[i]))
@@ -243,14 +240,14 @@ func (g *generator) preload(ctx context.Context) error {
 	})
 }
 
-// measure runs a closed loop: each worker sends a request as soon as its previous one completes. A
-// stalled worker sends nothing, so tail latencies are underestimated (coordinated omission).
+// measure runs a closed loop: each caller sends a request as soon as its previous one completes. A
+// stalled caller sends nothing, so tail latencies are underestimated (coordinated omission).
 func (g *generator) measure(ctx context.Context, r round) (sample, error) {
 	now := time.Now()
 	begin := now.Add(r.Begin.Sub(now)) // adds a monotonic clock reading
 	samples := make([]sample, g.Clients)
 	latencies := make([]*hdrhistogram.Histogram, g.Clients)
-	err := g.eachWorker(func(i int) (err error) {
+	err := g.eachCaller(func(i int) (err error) {
 		newCall := g.singleCall
 		if slices.Contains(batchOps, g.Op) {
 			newCall = g.batchCall
@@ -268,7 +265,7 @@ func (g *generator) measure(ctx context.Context, r round) (sample, error) {
 // repeat makes calls until the round ends. The end time of one call is the start time of the next,
 // so each latency includes the loop's overhead.
 func (g *generator) repeat(call func() error, begin time.Time, latency *hdrhistogram.Histogram) (s sample, err error) {
-	// Record at least one call: on a busy machine a worker can miss the whole window.
+	// Record at least one call: on a busy machine a caller can miss the whole window.
 	for start := time.Since(begin); start < g.Warmup+g.Duration || s.Keys == 0; {
 		if err := call(); err != nil {
 			return s, err

@@ -26,7 +26,7 @@ func TestMain(m *testing.M) {
 			return f, newGenerator(smallLoad(opPreload), f).preload(ctx)
 		},
 	}
-	if slices.Contains(os.Args, "load-client") {
+	if slices.Contains(os.Args, workerCommand) {
 		main()
 		return
 	}

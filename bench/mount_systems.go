@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// The names of the systems that have targets.
+// The names of the systems that the results compare.
 const (
 	localFiles   = "local files"
 	kvdRevision  = "kvd at a revision"

@@ -13,7 +13,6 @@ import (
 
 const (
 	readyTimeout  = 30 * time.Second
-	stopTimeout   = 10 * time.Second
 	probeInterval = 20 * time.Millisecond
 )
 

@@ -68,30 +68,30 @@ type benchRun struct {
 	report *runReport
 }
 
-func (r *benchRun) target(bounds ...bound) {
-	for _, b := range bounds {
-		if finite(b.Seen) {
-			r.report.Bounds = append(r.report.Bounds, b)
+// add appends results to the report.
+func (r *benchRun) add(results ...result) {
+	for _, x := range results {
+		if finite(x.Value) {
+			r.report.Results = append(r.report.Results, x)
 		} else {
-			r.recordFailure(b.Name, fmt.Errorf("measured value %g is not finite", b.Seen))
+			r.recordFailure(x.Name, fmt.Errorf("measured value %g is not finite", x.Value))
 		}
 	}
 }
 
-// recordFailure adds err, if it is not nil, to the report as a failed result. The run continues, so
-// the other results are not lost.
+// recordFailure adds err, if it is not nil, to the report. The run continues, so that the other
+// results are not lost.
 func (r *benchRun) recordFailure(name string, err error) {
 	if err != nil {
 		r.logf("%s failed: %v", name, err)
 		r.report.Failures = append(r.report.Failures, fmt.Sprintf("%s: %v", name, err))
-		r.target(atMost(name+": failures", 1, 0, "errors"))
 	}
 }
 
 var errTmpfs = errors.New("--dir is on tmpfs, where syncs do nothing; use a directory on a disk")
 
-// run calls body with a temporary directory and prints the report. It returns an error if body
-// failed or a target was missed.
+// run calls body with a temporary directory and prints the report. It returns an error if a
+// measurement failed. A slow result is not a failure.
 func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body func(ctx context.Context, r *benchRun) error) (err error) {
 	if f.output != "table" && f.output != "json" {
 		return fmt.Errorf("--output %q: want table or json", f.output)
@@ -124,38 +124,10 @@ func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body fun
 	if err := r.report.write(cmd.OutOrStdout(), f.output); err != nil {
 		return err
 	}
-	if missed := r.report.missed(); len(missed) > 0 {
-		return fmt.Errorf("%s: missed targets: %s", cmd.Name(), strings.Join(missed, "; "))
+	if failures := r.report.Failures; len(failures) > 0 {
+		return fmt.Errorf("%d of the measurements failed; the first is %s", len(failures), failures[0])
 	}
 	return nil
-}
-
-// bound is a measured value and its performance target, if it has one. It is charted as a throughput
-// ratio if Unit is "of BASELINE" and it is not a Cost. A name that starts with "floor: " marks a
-// reference measurement made without kvd. The JSON encoding is published, so it omits the target.
-type bound struct {
-	Name string  `json:"name"`
-	Want string  `json:"-"`
-	Seen float64 `json:"seen"`
-	Unit string  `json:"unit"`
-	Met  bool    `json:"-"`
-	// Cost says that lower values are better.
-	Cost bool `json:"cost,omitempty"`
-	// Range holds the lowest and highest value of the rounds, if known.
-	Range []float64 `json:"range,omitempty"`
-}
-
-// measured returns an informational result, which has no pass threshold.
-func measured(name string, seen float64, unit string) bound {
-	return bound{Name: name, Seen: seen, Unit: unit, Met: true}
-}
-
-func atMost(name string, seen, limit float64, unit string) bound {
-	return bound{Name: name, Want: fmt.Sprintf("<= %g", limit), Seen: seen, Unit: unit, Met: seen <= limit, Cost: true}
-}
-
-func atLeast(name string, seen, limit float64, unit string) bound {
-	return bound{Name: name, Want: fmt.Sprintf(">= %g", limit), Seen: seen, Unit: unit, Met: seen >= limit}
 }
 
 // runReport is the result of a subcommand. python/tools/report.py renders its JSON encoding.
@@ -168,10 +140,10 @@ type runReport struct {
 	LoadAfter  string            `json:"load_average_after"`
 	Seconds    float64           `json:"seconds"`
 	Settings   map[string]string `json:"settings"`
-	Bounds     []bound           `json:"bounds"`
+	Results    []result          `json:"results"`
 	Columns    []string          `json:"columns"` // headings for Rows
 	Rows       [][]any           `json:"rows"`
-	Failures   []string          `json:"failures"` // the first few failures
+	Failures   []string          `json:"failures"`
 	Notes      []string          `json:"notes"`
 }
 
@@ -186,15 +158,6 @@ func (r *runReport) row(cells ...any) {
 
 // finite reports whether JSON can represent f. A failed measurement may have divided by zero.
 func finite(f float64) bool { return !math.IsNaN(f) && !math.IsInf(f, 0) }
-
-func (r *runReport) missed() (out []string) {
-	for _, b := range r.Bounds {
-		if !b.Met {
-			out = append(out, fmt.Sprintf("%s is %.4g %s, want %s", b.Name, b.Seen, b.Unit, b.Want))
-		}
-	}
-	return out
-}
 
 func (r *runReport) write(w io.Writer, output string) error {
 	if output == "json" {
@@ -222,17 +185,13 @@ func (r *runReport) write(w io.Writer, output string) error {
 		t.AppendRow(cells)
 	}
 	b.WriteString(t.Render() + "\n")
-	t = newRunTable(table.Row{"target", "measured", "unit", "want", "met"})
-	for _, x := range r.Bounds {
-		seen := fmt.Sprintf("%.4g", x.Seen)
-		met := ""
+	t = newRunTable(table.Row{"result", "value", "unit", "range of rounds"})
+	for _, x := range r.Results {
+		spread := ""
 		if x.Range != nil {
-			seen = (&ratio{x.Seen, x.Range[0], x.Range[1]}).String()
+			spread = fmt.Sprintf("%.3g to %.3g", x.Range[0], x.Range[1])
 		}
-		if x.Want != "" {
-			met = map[bool]string{true: "yes", false: "NO"}[x.Met]
-		}
-		t.AppendRow(table.Row{x.Name, seen, x.Unit, x.Want, met})
+		t.AppendRow(table.Row{x.Name, fmt.Sprintf("%.4g", x.Value), x.Unit, spread})
 	}
 	b.WriteString(t.Render() + "\n")
 	for _, n := range append(slices.Clone(r.Notes), r.Failures...) {

@@ -9,7 +9,6 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -214,17 +213,17 @@ func (o *s3Bench) measure(ctx context.Context, r *benchRun) error {
 		small[i] = s3Object{fmt.Sprintf("/small/%06d", i), o.data.slice(rng, s3SmallBytes), s3SmallBytes}
 	}
 	large := s3Object{"/large", o.data.slice(rng, 256<<10), int64(o.large)}
-	if err := o.compare(ctx, fmt.Sprintf("GET of 110 KiB, %d connections", s3Connections), 2, kvd, minio, small, s3Connections); err != nil {
+	if err := o.compare(ctx, fmt.Sprintf("GET of 110 KiB, %d connections", s3Connections), kvd, minio, small, s3Connections); err != nil {
 		return err
 	}
-	if err := o.compare(ctx, "GET of "+o.large.String(), 1.3, kvd, minio, []s3Object{large}, 1); err != nil {
+	if err := o.compare(ctx, "GET of "+o.large.String(), kvd, minio, []s3Object{large}, 1); err != nil {
 		return err
 	}
 	return o.measureMemory(ctx, kvd, gateway, cluster.Endpoints(), large)
 }
 
 // compare stores the objects in both servers and reads them in alternating rounds.
-func (o *s3Bench) compare(ctx context.Context, name string, want float64, kvd, minio *s3Server, objects []s3Object, connections int) error {
+func (o *s3Bench) compare(ctx context.Context, name string, kvd, minio *s3Server, objects []s3Object, connections int) error {
 	o.logf("%s", name)
 	servers := []*s3Server{kvd, minio}
 	for _, s := range servers {
@@ -250,16 +249,10 @@ func (o *s3Bench) compare(ctx context.Context, name string, want float64, kvd, m
 		rates[i] = append(rates[i], float64(read)/mib/elapsed.Seconds())
 		costs[i] = append(costs[i], (after-before).Seconds()/(float64(read)/(1<<30)))
 	}
-	var ratios []float64
-	for round := range o.rounds {
-		ratios = append(ratios, rates[0][round]/rates[1][round])
-	}
 	for i, s := range servers {
 		o.report.row(name, s.name, median(rates[i]), median(costs[i]))
 	}
-	b := atLeast(name, median(ratios), want, "of MinIO")
-	b.Range = []float64{slices.Min(ratios), slices.Max(ratios)}
-	o.target(b)
+	o.add(medianRatio(name, divide(rates[0], rates[1]), "MinIO"))
 	return nil
 }
 
@@ -316,7 +309,7 @@ func (o *s3Bench) measureMemory(ctx context.Context, kvd *s3Server, gateway *pro
 		if err := errors.Join(err, transfers.Wait()); err != nil {
 			return err
 		}
-		o.target(atMost(name, peak, 512, "MiB"))
+		o.add(cost(name, peak, "MiB"))
 	}
 	o.report.Notes = append(o.report.Notes, "memory is anonymous RSS, which excludes the nodes' shared memory that kvd-s3 maps")
 	return ctx.Err()

@@ -1,14 +1,15 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"io"
+	"math/rand/v2"
 	"net/http"
-	"os"
+	"os/exec"
 	"path/filepath"
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -16,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // The dataset is small because the benchmark measures per-client overhead rather than data
@@ -24,15 +26,20 @@ const (
 	scaleNamespace   = "dataset"
 	scaleSamples     = 512
 	scaleSampleBytes = 110 << 10
+	// connectAllTimeout is how long the clients may take to connect to every node.
+	connectAllTimeout = 5 * time.Minute
 )
-
-func scaleKey(i int) []byte { return fmt.Appendf(nil, "%04d", i) }
 
 // scale measures what many client processes cost a cluster. docs/guides/sizing.md is based on it.
 type scale struct {
 	nodeFlags
 	nodes, shards, clients, wave int
-	reader                       scaleReader
+	interval, duration           time.Duration
+	reader                       readerConfig
+
+	*benchRun
+	cluster *devcluster.Cluster
+	workers workers
 }
 
 func newScale() *cobra.Command {
@@ -51,24 +58,28 @@ waves. Measures the nodes without clients, with idle clients, and while each cli
 	fs.IntVar(&o.shards, "shards", kvdShards, "number of shards")
 	fs.IntVar(&o.clients, "clients", 1000, "number of client processes")
 	fs.IntVar(&o.wave, "wave", 8, "number of clients that connect at the same moment")
-	fs.StringVar(&o.reader.Transport, "transport", "tcp", "read transport: shm, verbs or tcp")
-	fs.DurationVar(&o.reader.Interval, "interval", 2*time.Second, "time between a client's reads")
-	fs.DurationVar(&o.reader.Duration, "duration", 10*time.Second, "duration of each measurement")
+	fs.StringVar(&o.reader.Source, "transport", "tcp", "read transport: shm, verbs or tcp")
+	fs.DurationVar(&o.interval, "interval", 2*time.Second, "time between a client's reads")
+	fs.DurationVar(&o.duration, "duration", 10*time.Second, "duration of each measurement")
 	o.define(cmd)
 	return cmd
 }
 
 func (o *scale) run(cmd *cobra.Command) error {
-	if min(o.nodes, o.shards, o.clients, o.wave) < 1 || min(o.reader.Interval, o.reader.Duration) <= 0 {
+	if min(o.nodes, o.shards, o.clients, o.wave) < 1 || min(o.interval, o.duration) <= 0 {
 		return errors.New("--nodes, --shards, --clients, --wave, --interval and --duration must be positive")
 	}
 	settings := map[string]string{
 		"nodes": fmt.Sprint(o.nodes), "shards": fmt.Sprint(o.shards), "clients": fmt.Sprint(o.clients),
-		"wave": fmt.Sprint(o.wave), "transport": o.reader.Transport, "read interval": o.reader.Interval.String(),
+		"wave": fmt.Sprint(o.wave), "transport": o.reader.Source, "read interval": o.interval.String(),
 	}
 	return o.nodeFlags.run(cmd, settings, func(ctx context.Context, r *benchRun) (err error) {
 		origin := filepath.Join(r.dir, "origin")
-		if err := writeScaleDataset(origin); err != nil {
+		o.benchRun = r
+		o.reader.Namespace = scaleNamespace
+		o.reader.Batch = 1
+		o.reader.Data = &dataset{Name: "samples", Files: scaleSamples, MinSize: scaleSampleBytes, MaxSize: scaleSampleBytes}
+		if err := o.reader.Data.init().write(origin); err != nil {
 			return err
 		}
 		c, err := o.start(ctx, r.dir, o.nodes, o.shards, "--memory", "4GiB", "--store", "local=file://"+origin)
@@ -76,26 +87,18 @@ func (o *scale) run(cmd *cobra.Command) error {
 			return err
 		}
 		defer func() { err = errors.Join(err, c.Kill()) }()
-		o.reader.Endpoints = c.Endpoints()[:min(3, o.nodes)]
+		o.reader.Addresses = c.Endpoints()[:min(3, o.nodes)]
 		if err := waitReady(ctx, "the cache", nil, o.warm); err != nil {
 			return err
 		}
-		return o.measure(ctx, r, c)
+		o.cluster = c
+		return o.measure(ctx)
 	})
-}
-
-func writeScaleDataset(dir string) error {
-	err := os.Mkdir(dir, 0o700)
-	for i := 0; i < scaleSamples && err == nil; i++ {
-		key := scaleKey(i)
-		err = os.WriteFile(filepath.Join(dir, string(key)), bytes.Repeat(key, scaleSampleBytes/len(key)), 0o600)
-	}
-	return err
 }
 
 // warm creates the cache namespace and loads the dataset into memory.
 func (o *scale) warm(ctx context.Context) error {
-	cfg := client.Config{Endpoints: o.reader.Endpoints, Namespace: scaleNamespace}
+	cfg := client.Config{Endpoints: o.reader.Addresses, Namespace: scaleNamespace}
 	err := createNamespace(ctx, cfg.Endpoints, admin.NamespaceSpec{Name: scaleNamespace, Origin: "local"})
 	if err != nil && !errors.Is(err, client.ErrAlreadyExists) {
 		return err
@@ -109,86 +112,172 @@ func (o *scale) warm(ctx context.Context) error {
 	return err
 }
 
-func (o *scale) measure(ctx context.Context, r *benchRun, c *devcluster.Cluster) error {
-	var readers clientGroup
-	defer readers.stop()
-	var dialed, connected, read stepResult
-	wait := func() error { return sleepFor(ctx, o.reader.Duration) }
-	for _, phase := range []struct {
-		name string
-		run  func() error
-	}{
-		{"starting processes", func() error { return o.reader.start(ctx, &readers, o.clients) }},
-		{"no clients", wait},
-		{"connecting", func() error { return connectInWaves(&readers, o.wave, &dialed, &connected) }},
-		{"idle clients", wait},
-		{"reading", func() error { return stepRead.run(readers, &read) }},
-	} {
-		r.logf("%s", phase.name)
-		if err := r.report.scalePhase(ctx, phase.name, c, &readers, phase.run); err != nil {
-			return fmt.Errorf("%s: %w", phase.name, err)
-		}
-		r.logf("%d clients, %d connected: %.4v", len(readers), len(connected.Millis), r.report.Rows[len(r.report.Rows)-1][1:])
-	}
-	r.target(atLeast("connected", float64(len(connected.Millis)), float64(o.clients), "clients"))
-	r.report.scaleStep("dials", dialed)
-	r.report.scaleStep("connections to all nodes", connected)
-	r.report.scaleStep("reads", read)
-	return r.report.timeStatusPage(c.Node(1))
-}
-
-// scalePhase runs f and adds a row with the mean usage of a node and of a client.
-func (r *runReport) scalePhase(
-	ctx context.Context, name string, c *devcluster.Cluster, readers *clientGroup, f func() error,
-) error {
-	before, err := readNodes(ctx, c)
-	if err != nil {
-		return err
-	}
-	clientBefore, _ := cpuTime(readers.pids())
-	if err := f(); err != nil {
-		return err
-	}
-	after, err := readNodes(ctx, c)
-	if err != nil {
-		return err
-	}
-	clientAfter, _ := cpuTime(readers.pids())
-	var nodeCPU time.Duration
-	var files, elections float64
-	for i, a := range after {
-		nodeCPU += a.cpu - before[i].cpu
-		files += a.metrics["process_open_fds"]
-		elections += a.metrics["kvd_leader_changes_total"] - before[i].metrics["kvd_leader_changes_total"]
-	}
-	elapsed := after[0].at.Sub(before[0].at).Seconds()
-	nodes := float64(len(after))
-	r.Columns = []string{
+func (o *scale) measure(ctx context.Context) error {
+	defer o.workers.stop()
+	o.report.Columns = []string{
 		"phase", "seconds", "node MiB", "node files", "node CPU %", "client MiB", "client CPU %", "leader changes",
 	}
-	r.row(name, elapsed, meanPrivateMiB(clusterPIDs(c)), files/nodes, 100*nodeCPU.Seconds()/elapsed/nodes,
-		meanPrivateMiB(readers.pids()), 100*(clientAfter-clientBefore).Seconds()/elapsed/float64(len(*readers)), elections)
+	wait := func(ctx context.Context) error {
+		syncutil.Sleep(ctx, o.duration)
+		return ctx.Err()
+	}
+	for _, phase := range []struct {
+		name string
+		run  func(context.Context) error
+	}{
+		{"starting processes", o.startClients},
+		{"no clients", wait},
+		{"connecting", o.connect},
+		{"idle clients", wait},
+		{"reading", o.read},
+	} {
+		o.logf("%s", phase.name)
+		if err := o.measurePhase(ctx, phase.name, phase.run); err != nil {
+			return fmt.Errorf("%s: %w", phase.name, err)
+		}
+	}
 	return nil
 }
 
-func (r *runReport) scaleStep(name string, s stepResult) {
-	r.Bounds = append(r.Bounds, atMost("failed "+name, float64(len(s.Errors)), 0, ""))
-	r.Failures = append(r.Failures, s.Errors[:min(3, len(s.Errors))]...)
-	r.Notes = append(r.Notes, fmt.Sprintf("%d %s: median %.1f ms, p99 %.1f ms, maximum %.1f ms",
-		len(s.Millis), name, percentile(s.Millis, 50), percentile(s.Millis, 99), percentile(s.Millis, 100)))
-}
-
-func (r *runReport) timeStatusPage(n *devcluster.Node) error {
-	start := time.Now()
-	resp, err := http.Get(n.StatusPage() + "api/status")
+// startClients runs the clients at low priority, because in production they would not compete with
+// the nodes for CPU.
+func (o *scale) startClients(ctx context.Context) error {
+	nice, err := exec.LookPath("nice")
 	if err != nil {
 		return err
 	}
-	defer resp.Body.Close()
-	size, err := io.Copy(io.Discard, resp.Body)
-	r.Notes = append(r.Notes, fmt.Sprintf("status page: %s, %d bytes in %d ms",
-		resp.Status, size, time.Since(start).Milliseconds()))
-	return err
+	return o.workers.spawn(ctx, o.clients, func(cmd *exec.Cmd) error {
+		cmd.Path = nice
+		cmd.Args = append([]string{nice, "-n", "19"}, cmd.Args...)
+		return cmd.Start()
+	})
+}
+
+// connect connects the clients in waves. If that takes too long or memory runs low, it stops the
+// remaining clients, so that the connected ones can still be measured.
+func (o *scale) connect(context.Context) error {
+	var connections timings
+	start := time.Now()
+	done := 0
+	for wave := range slices.Chunk(o.workers, o.wave) {
+		if time.Since(start) > connectAllTimeout || lowOnMemory() {
+			break
+		}
+		var g sync.WaitGroup
+		for _, w := range wave {
+			g.Go(func() { connections.time(w, o.reader, awaitNodes{}) })
+		}
+		g.Wait()
+		done += len(wave)
+	}
+	rest := o.workers[done:]
+	rest.stop()
+	o.workers = o.workers[:done]
+	connections.report(o.benchRun, "connections to all nodes")
+	return nil
+}
+
+func lowOnMemory() bool {
+	const reserveKiB = 3 << 20
+	kib, err := procField("/proc/meminfo", "MemAvailable")
+	return err == nil && kib < reserveKiB
+}
+
+// read makes each client read a random sample once per interval.
+func (o *scale) read(ctx context.Context) error {
+	var reads timings
+	var g sync.WaitGroup
+	start := time.Now()
+	for _, w := range o.workers {
+		g.Go(func() {
+			for at := rand.N(o.interval); max(at, time.Since(start)) < o.duration; at += o.interval {
+				syncutil.Sleep(ctx, at-time.Since(start))
+				reads.time(w, readSamples{[]int{rand.N(scaleSamples)}})
+			}
+		})
+	}
+	g.Wait()
+	reads.report(o.benchRun, "reads")
+	return ctx.Err()
+}
+
+// timings collects the latencies of operations that succeeded and the errors of the others.
+type timings struct {
+	mu     sync.Mutex
+	millis []float64
+	errs   []error
+}
+
+// time measures an operation that consists of the given tasks.
+func (t *timings) time(w worker, tasks ...task) {
+	start := time.Now()
+	var err error
+	for i := 0; i < len(tasks) && err == nil; i++ {
+		_, err = w.call(tasks[i])
+	}
+	took := time.Since(start)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if err != nil {
+		t.errs = append(t.errs, err)
+	} else {
+		t.millis = append(t.millis, 1000*took.Seconds())
+	}
+}
+
+func (t *timings) report(r *benchRun, name string) {
+	if len(t.errs) > 0 {
+		r.recordFailure(name, fmt.Errorf("%d failed, the first with: %w", len(t.errs), t.errs[0]))
+	}
+	r.add(measured(name, float64(len(t.millis)), "succeeded"),
+		cost(name+": median", median(t.millis), "ms"),
+		cost(name+": 99th percentile", percentile(t.millis, 99), "ms"))
+}
+
+// scaleUsage holds the totals of all nodes and clients.
+type scaleUsage struct {
+	at                   time.Time
+	nodeCPU, clientCPU   time.Duration
+	files, leaderChanges float64
+}
+
+func (o *scale) usage(ctx context.Context) (u scaleUsage, err error) {
+	for _, n := range o.cluster.Nodes() {
+		metrics, err := readMetrics(ctx, http.DefaultClient, n.Metrics)
+		if err != nil {
+			return u, fmt.Errorf("read the metrics of node %d: %w", n.ID, err)
+		}
+		u.files += metrics["process_open_fds"]
+		u.leaderChanges += metrics[leaderChanges]
+	}
+	u.at = time.Now()
+	u.nodeCPU, _ = cpuTime(clusterPIDs(o.cluster))
+	u.clientCPU, _ = cpuTime(o.workers.pids())
+	return u, nil
+}
+
+// measurePhase runs f and adds a row with the mean usage of a node and of a client.
+func (o *scale) measurePhase(ctx context.Context, name string, f func(context.Context) error) error {
+	before, err := o.usage(ctx)
+	if err != nil {
+		return err
+	}
+	if err := f(ctx); err != nil {
+		return err
+	}
+	after, err := o.usage(ctx)
+	if err != nil {
+		return err
+	}
+	elapsed := after.at.Sub(before.at).Seconds()
+	meanPercent := func(cpu time.Duration, processes int) float64 {
+		return 100 * cpu.Seconds() / elapsed / float64(processes)
+	}
+	o.report.row(name, elapsed,
+		meanPrivateMiB(clusterPIDs(o.cluster)), after.files/float64(o.nodes), meanPercent(after.nodeCPU-before.nodeCPU, o.nodes),
+		meanPrivateMiB(o.workers.pids()), meanPercent(after.clientCPU-before.clientCPU, len(o.workers)),
+		after.leaderChanges-before.leaderChanges)
+	return nil
 }
 
 // meanPrivateMiB returns the mean anonymous memory of processes, which excludes the executable and

@@ -14,7 +14,7 @@ type key struct {
 	bytes []byte
 }
 
-// conn is a client of a benchmarked store, such as kvd or etcd. All workers of a process share one.
+// conn is a client of a benchmarked store, such as kvd or etcd. All callers of a process share one.
 type conn interface {
 	// get returns k's value. It reuses buf if the client library supports that.
 	get(ctx context.Context, k key, buf []byte) ([]byte, error)

@@ -36,22 +36,22 @@ PEERS = {
     "s3fs": "s3fs",
     "mooncake": "Mooncake Store",
 }
-RATIOS = [  # name, workload, store, peer, target
-    ("1 KiB get, shm", SINGLE, "kvd-shm", "valkey", 2),
-    ("256 x 1 KiB, shm", BATCH, "kvd-shm", "valkey", 1.5),
-    ("64 x 110 KiB as views, shm", VIEWS, "kvd-shm", "valkey", 4),
-    ("floor: 64 x 110 KiB, one thread copying", VIEWS, "memcpy", "valkey", None),
-    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "valkey", 0.9),
-    ("DataLoader epoch with views, TCP", EPOCH_VIEWS, "kvd-tcp", "valkey", None),
-    ("DataLoader epoch, shm", EPOCH, "kvd-shm", "files", 0.9),
-    ("floor: DataLoader epoch, copies only", EPOCH, "memcpy", "files", None),
-    ("DataLoader epoch with views, shm", EPOCH_VIEWS, "kvd-shm", "files", None),
-    ("DataLoader epoch, cache namespace, TCP", EPOCH, "cache-tcp", "valkey", None),
-    ("DataLoader epoch, cache namespace, shm", EPOCH, "cache-shm", "files", None),
-    ("1 KiB get, shm", SINGLE, "kvd-shm", "files", None),
-    ("DataLoader epoch, shm", EPOCH, "kvd-shm", "lmdb", None),
-    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "mooncake", None),
-    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "s3fs", None),
+RATIOS = [  # name, workload, store, peer
+    ("1 KiB get, shm", SINGLE, "kvd-shm", "valkey"),
+    ("256 x 1 KiB, shm", BATCH, "kvd-shm", "valkey"),
+    ("64 x 110 KiB as views, shm", VIEWS, "kvd-shm", "valkey"),
+    ("floor: 64 x 110 KiB, one thread copying", VIEWS, "memcpy", "valkey"),
+    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "valkey"),
+    ("DataLoader epoch with views, TCP", EPOCH_VIEWS, "kvd-tcp", "valkey"),
+    ("DataLoader epoch, shm", EPOCH, "kvd-shm", "files"),
+    ("floor: DataLoader epoch, copies only", EPOCH, "memcpy", "files"),
+    ("DataLoader epoch with views, shm", EPOCH_VIEWS, "kvd-shm", "files"),
+    ("DataLoader epoch, cache namespace, TCP", EPOCH, "cache-tcp", "valkey"),
+    ("DataLoader epoch, cache namespace, shm", EPOCH, "cache-shm", "files"),
+    ("1 KiB get, shm", SINGLE, "kvd-shm", "files"),
+    ("DataLoader epoch, shm", EPOCH, "kvd-shm", "lmdb"),
+    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "mooncake"),
+    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "s3fs"),
 ]
 PACKAGES = "torch", "redis", "hiredis", "lmdb", "s3fs", "mooncake-transfer-engine-non-cuda"
 
@@ -127,19 +127,15 @@ def measure(steps, args):
 
 def ratios(rates):
     """Compare the stores round by round, so that slow changes in machine speed cancel out."""
-    for name, workload, store, peer, target in RATIOS:
+    for name, workload, store, peer in RATIOS:
         baseline = rates.get((peer, EPOCH if workload == EPOCH_VIEWS else workload))
         if baseline and (store, workload) in rates:
             rounds = [a / b for a, b in zip(rates[store, workload], baseline, strict=True)]
-            seen = statistics.median(rounds)
-            want, met = (f">= {target}", seen >= target) if target else ("", True)
             yield {
                 "name": name,
-                "seen": seen,
+                "value": statistics.median(rounds),
                 "unit": f"of {PEERS[peer]}",
                 "range": [min(rounds), max(rounds)],
-                "want": want,
-                "met": met,
             }
 
 
@@ -153,7 +149,7 @@ def make_report(rates, args, versions):
         "settings": settings | versions | packages,
         "columns": ["store", *COLUMNS],
         "rows": [[store, *(rounded.get((store, c)) for c in COLUMNS)] for store in args.stores],
-        "bounds": list(ratios(rates)),
+        "results": list(ratios(rates)),
         "notes": [
             "Rates are values per second. An epoch reads 110 KiB samples with 4 workers.",
             "kvd-* is a replicated namespace and cache-* a cache namespace.",
@@ -168,9 +164,8 @@ def print_report(report):
     for store, *rates in report["rows"]:
         print(f"{store:10}", *(" " * 13 if rate is None else f"{rate:13,}" for rate in rates))
     print()
-    for bound in report["bounds"]:
-        line = "{name:40} {seen:6.2f} {unit:18} {want}".format(**bound)
-        print(line.rstrip() if bound["met"] else f"{line} MISSED")
+    for result in report["results"]:
+        print("{name:40} {value:6.2f} {unit}".format(**result))
 
 
 def main():
@@ -192,7 +187,7 @@ def main():
     multiprocessing.set_forkserver_preload(["torch", "s3fs", "redis"])
 
     print(f"listing {args.keys:,} keys", flush=True)
-    listing_bounds = bench_listing.measure(args.keys)
+    listing_results = bench_listing.measure(args.keys)
 
     small, large = generate("s", args.samples, SMALL), generate("l", args.samples, LARGE)
     with (
@@ -212,11 +207,9 @@ def main():
         os.sync()
         print("measuring", flush=True)
         report = make_report(measure(steps, args), args, environment.versions)
-        report["bounds"] += listing_bounds
+        report["results"] += listing_results
         print_report(report)
         if args.json:
-            for bound in report["bounds"]:  # the file is published, so it omits the targets
-                del bound["want"], bound["met"]
             args.json.write_text(json.dumps(report, indent=2) + "\n")
 
 

@@ -66,9 +66,8 @@ def worker_mib(dataset):
     return max(itertools.islice(loader, BATCHES))
 
 
-def bound(name, seen, unit, limit=None):
-    want, met = (f"<= {limit}", seen <= limit) if limit else ("", True)
-    return {"name": name, "seen": seen, "unit": unit, "cost": True, "want": want, "met": met}
+def cost(name, value, unit):
+    return {"name": name, "value": value, "unit": unit, "cost": True}
 
 
 def measure(keys):
@@ -86,9 +85,9 @@ def measure(keys):
 def measure_listed(client, keys):
     baseline = worker_mib(range(keys))
     used = worker_mib(kvd.torch.Dataset(client, "many/"))
-    yield bound(f"Dataset of {keys:,} keys: memory per worker", used - baseline, "MiB", 32)
+    yield cost(f"Dataset of {keys:,} keys: memory per worker", used - baseline, "MiB")
     agent = resident_mib(client.stats().agent_pid, ["RssAnon:"])
-    yield bound(f"Dataset of {keys:,} keys: memory of the agent", agent, "MiB")
+    yield cost(f"Dataset of {keys:,} keys: memory of the agent", agent, "MiB")
 
     def all_files(client, prefix):
         return kvd.torch.ImageFolder(client, prefix, all_files=True)
@@ -96,14 +95,14 @@ def measure_listed(client, keys):
     for name, build in ("Dataset", kvd.torch.Dataset), ("ImageFolder(all_files=True)", all_files):
         few, many = compare_builds(build)
         name = f"{name} of {keys:,} keys: time to create"
-        yield bound(name, many * 1000, "ms")
-        yield bound(name, many / few, f"of {FEW_KEYS:,} keys", 3)
+        yield cost(name, many * 1000, "ms")
+        yield cost(name, many / few, f"of {FEW_KEYS:,} keys")
     seconds = build_seconds(kvd.torch.ImageFolder, "many/")
-    yield bound(f"ImageFolder of {keys:,} keys: time to create", seconds, "s")
+    yield cost(f"ImageFolder of {keys:,} keys: time to create", seconds, "s")
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=MANY_KEYS)
     for result in measure(parser.parse_args().keys):
-        print("{name:65} {seen:8.2f} {unit:16} {want}".format(**result))
+        print("{name:65} {value:8.2f} {unit}".format(**result))

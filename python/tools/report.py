@@ -52,18 +52,18 @@ def load(section):
         return {}
 
 
-def is_speed_ratio(bound):
-    return bound["unit"].startswith("of ") and not bound.get("cost")
+def is_speed_ratio(result):
+    return result["unit"].startswith("of ") and not result.get("cost")
 
 
 def speed_ratios(report):
-    return list(filter(is_speed_ratio, report.get("bounds") or []))
+    return list(filter(is_speed_ratio, report.get("results") or []))
 
 
-def category(bound):
-    if bound["name"].startswith("floor: "):
+def category(result):
+    if result["name"].startswith("floor: "):
         return FLOOR
-    return FASTER if bound["seen"] >= 1 else SLOWER
+    return FASTER if result["value"] >= 1 else SLOWER
 
 
 def cell(value):
@@ -74,14 +74,14 @@ def cell(value):
     return value or ""
 
 
-def result(bound):
-    if bound["unit"].startswith("of "):
-        return f"{cell(bound['seen'])}{TIMES} {bound['unit'].removeprefix('of ')}"
-    return f"{cell(bound['seen'])} {bound['unit']}".replace(" %", "%")
+def describe(result):
+    if result["unit"].startswith("of "):
+        return f"{cell(result['value'])}{TIMES} {result['unit'].removeprefix('of ')}"
+    return f"{cell(result['value'])} {result['unit']}".replace(" %", "%")
 
 
-def spread(bound):
-    return " to ".join(map(cell, bound.get("range", [])))
+def spread(result):
+    return " to ".join(map(cell, result.get("range", [])))
 
 
 def table(columns, rows):
@@ -93,24 +93,24 @@ def bullets(lines):
     return "\n".join(f"- {' '.join(line.split())}" for line in lines)
 
 
-def chart(bounds):
+def chart(results):
     """Return a bar chart whose bars start at 1, on a logarithmic scale."""
-    figure = Figure(figsize=(10, 1.2 + 0.29 * len(bounds)), layout="constrained")
+    figure = Figure(figsize=(10, 1.2 + 0.29 * len(results)), layout="constrained")
     axes = figure.subplots()
     axes.set_xscale("log")
     legend, extent = {}, [0.5, 2]
-    for y, bound in enumerate(bounds):
-        kind = category(bound)
-        legend[kind] = axes.barh(y, bound["seen"] - 1, left=1, height=0.6, color=COLORS[kind])
-        extent.append(bound["seen"])
-        if ends := bound.get("range"):
+    for y, result in enumerate(results):
+        kind = category(result)
+        legend[kind] = axes.barh(y, result["value"] - 1, left=1, height=0.6, color=COLORS[kind])
+        extent.append(result["value"])
+        if ends := result.get("range"):
             legend["range of rounds"] = axes.hlines(y, *ends, color="black", linewidth=1)
             extent += ends
     axes.axvline(1, color="black", linewidth=0.8, zorder=1)
-    axes.set(xlim=(min(extent) / 1.2, max(extent) * 1.2), ylim=(len(bounds) - 0.5, -0.5))
+    axes.set(xlim=(min(extent) / 1.2, max(extent) * 1.2), ylim=(len(results) - 0.5, -0.5))
     axes.set(xlabel="Throughput relative to the baseline", axisbelow=True)
-    axes.set_yticks(range(len(bounds)), [bound["name"] for bound in bounds])
-    axes.secondary_yaxis("right").set_ticks(range(len(bounds)), list(map(result, bounds)))
+    axes.set_yticks(range(len(results)), [result["name"] for result in results])
+    axes.secondary_yaxis("right").set_ticks(range(len(results)), list(map(describe, results)))
     axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     axes.xaxis.set_minor_locator(NullLocator())
     axes.xaxis.set_major_formatter("{x:g}")
@@ -134,7 +134,7 @@ def render_section(section, report):
     yield bullets(f"**Failed:** {failure}" for failure in report["failures"])
     yield "Settings: " + "; ".join(f"{k} `{v}`" for k, v in report["settings"].items()) + "."
     yield "<details><summary>All measurements</summary>"
-    rows = [(b["name"], result(b), spread(b)) for b in report["bounds"] or []]
+    rows = [(r["name"], describe(r), spread(r)) for r in report["results"] or []]
     yield table(["Measurement", "Result", "Range of rounds"], rows)
     if report["rows"]:
         yield table(report["columns"], report["rows"])
@@ -151,10 +151,10 @@ def render_runs(reports):
 
 def render_losses(reports):
     rows = [
-        (SECTIONS[section], bound["name"], result(bound), spread(bound))
+        (SECTIONS[section], result["name"], describe(result), spread(result))
         for section, report in reports.items()
-        for bound in speed_ratios(report)
-        if category(bound) == SLOWER
+        for result in speed_ratios(report)
+        if category(result) == SLOWER
     ]
     return table(["Section", "Measurement", "Result", "Range of rounds"], rows)
 
@@ -162,20 +162,20 @@ def render_losses(reports):
 def summarize(reports):
     """Return the results in SUMMARY that exist, by label."""
     ratios = {
-        (section, bound["name"], bound["unit"].removeprefix("of ")): bound
+        (section, result["name"], result["unit"].removeprefix("of ")): result
         for section, report in reports.items()
-        for bound in speed_ratios(report)
+        for result in speed_ratios(report)
     }
     return {label: ratios[key] for label, key in SUMMARY.items() if key in ratios}
 
 
 def render_summary(summary):
     """Write the summary chart and return its paragraphs."""
-    labeled = [bound | {"name": label} for label, bound in summary.items()]
+    labeled = [result | {"name": label} for label, result in summary.items()]
     chart(labeled).savefig(RESULTS / "summary.svg", metadata={"Date": None})
     rows = [
-        (label, result(bound), spread(bound)) if bound else (label, "not measured", "")
-        for label, bound in zip(SUMMARY, map(summary.get, SUMMARY), strict=True)
+        (label, describe(result), spread(result)) if result else (label, "not measured", "")
+        for label, result in zip(SUMMARY, map(summary.get, SUMMARY), strict=True)
     ]
     image = "![Throughput of kvd relative to the alternatives](performance/summary.svg)"
     return f"{image}\n\n{table(['Task', 'Throughput', 'Range of rounds'], rows)}"
