@@ -1,7 +1,7 @@
 version: "2"
 
 run:
-  build-tags: [conformance, deploy, e2e, rdmaguest, s3, slurm, spin]
+  build-tags: [conformance, deploy, e2e, rdmaguest, servers, slurm, spin]
 
 formatters:
   enable: [gofmt]

@@ -109,11 +109,18 @@ e2e: build ## test real processes: crashes, restarts, upgrades, bad input
 e2e-smoke: build ## run the fast subset of e2e
 	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/e2e
 
-.PHONY: test-s3
-test-s3: build ## test cache namespaces against SeaweedFS and MinIO, installing them from conda-forge if needed
+# fake-gcs-server is not a tool in go.mod for the same reason as golangci-lint.
+FAKE_GCS     = github.com/fsouza/fake-gcs-server@v1.56.1
+FAKE_GCS_BIN = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/go/$(notdir $(FAKE_GCS))
+
+$(FAKE_GCS_BIN)/fake-gcs-server:
+	GOBIN=$(@D) $(GO) install $(FAKE_GCS)
+
+.PHONY: test-stores
+test-stores: build $(FAKE_GCS_BIN)/fake-gcs-server ## test drivers and cache namespaces against object stores, which it installs
 	@weed=$$(internal/tools/conda-bin.sh weed seaweedfs) && minio=$$(internal/tools/conda-bin.sh minio minio-server) && \
-		PATH="$$PATH:$${weed%/*}:$${minio%/*}" \
-		$(GOTEST) -tags e2e,s3 -count=1 -p 1 -run '^TestS3' $(TEST_FLAGS) ./storage/origin/cloud ./internal/test/e2e
+		PATH="$$PATH:$${weed%/*}:$${minio%/*}:$(FAKE_GCS_BIN)" \
+		$(GOTEST) -tags e2e,servers -count=1 -p 1 -run '^Test(Server|S3)' $(TEST_FLAGS) ./storage/origin/cloud ./internal/test/e2e
 
 .PHONY: test-s3-protocol test-s3-clients
 test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint

@@ -17,6 +17,8 @@ var (
 	ErrNotFound = errors.New("object not found")
 	// ErrChanged means that the requested version of an object was replaced or deleted.
 	ErrChanged = errors.New("object changed")
+	// ErrArchived means that the object is in a storage class from which it must first be restored.
+	ErrArchived = errors.New("object archived")
 	// ErrInvalidKey means that a key is not canonical or leads outside the origin.
 	ErrInvalidKey = errors.New("invalid key")
 	// ErrDenied means that the node's credentials are missing, wrong, expired or insufficient.
@@ -45,6 +47,8 @@ type Object struct {
 	Size    int64  // in bytes
 	Version string // opaque; changes whenever the content does
 	ModTime time.Time
+	// VersionID, if set, lets Version be read when it is no longer current. See [Origin.FindVersion].
+	VersionID string
 	// Attributes is an encoded [layout.Attributes]. Listings leave it empty.
 	Attributes string
 	// Partial means that the object has or may have more attributes, which Stat returns.
@@ -78,6 +82,8 @@ func (l Location) MaxNameSize() int { return layout.MaxNameSize - len(l.Prefix) 
 
 // A Driver makes single attempts at requests to one origin. It receives only valid keys, wraps this
 // package's errors, returns promptly when the context is done, and is safe for concurrent use.
+//
+// A driver that cannot write embeds [ReadOnly]. One whose store can keep versions implements [History].
 type Driver interface {
 	Stat(ctx context.Context, key string) (Object, error)
 	// Read describes an object and returns its bytes from r.Offset to the end of the range or of the
@@ -93,6 +99,7 @@ type Driver interface {
 type Range struct {
 	Key            string
 	Version        string // if not empty, the read fails with ErrChanged for any other version
+	VersionID      string // from [History.FindVersion]; empty for the current version
 	Offset, Length int64
 }
 

@@ -22,6 +22,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"iter"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -135,7 +136,7 @@ func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) er
 
 // ReadRange reads the n bytes of obj that start at offset off. It uses one request, and resumes it if
 // it breaks. The range must lie within obj.Size. It returns [ErrChanged] if obj.Version is no longer
-// current.
+// current or, if obj has a VersionID, no longer kept.
 //
 // It calls alloc at most once, for a buffer of n bytes, and only when the origin has answered. So a
 // request that waits holds no buffer. alloc gets the object as that answer describes it. After an error,
@@ -195,7 +196,13 @@ type transfer struct {
 
 // resume requests the bytes that are still missing.
 func (t *transfer) resume(ctx context.Context, driver Driver) error {
-	obj, body, err := driver.Read(ctx, Range{Key: t.object.Key, Version: t.object.Version, Offset: t.offset, Length: int64(t.missing)})
+	obj, body, err := driver.Read(ctx, Range{
+		Key:       t.object.Key,
+		Version:   t.object.Version,
+		VersionID: t.object.VersionID,
+		Offset:    t.offset,
+		Length:    int64(t.missing),
+	})
 	if errors.Is(err, ErrNotFound) {
 		return fmt.Errorf("%w: the object was deleted", ErrChanged)
 	}
@@ -251,40 +258,53 @@ func (o *Origin) checkEntry(obj Object) (Object, bool) {
 // Check verifies that the origin exists and can be listed, and that an object can be read if it
 // finds one near the top in time. It accepts an empty directory, which may be filled later.
 func (o *Origin) Check(ctx context.Context) error {
-	const maxDepth, maxEntries = 8, 16
 	var readErr error
-	prefix := ""
-	for depth := range maxDepth {
-		subdirectory := ""
-		entries := 0
-		for obj, err := range o.Scan(ctx, prefix, true) {
-			switch {
-			case err != nil && depth == 0 && !errors.Is(err, errEmptyDir):
-				return err
-			case err != nil || obj.Err != nil:
-			case obj.IsDir:
-				subdirectory = obj.Key
-			case IsMarker(obj.Key):
-			default:
-				_, _, readErr = o.ReadFirst(ctx, obj.Key, 1, func(size int) []byte { return make([]byte, size) })
-				if !errors.Is(readErr, ErrDenied) && IsFault(readErr) {
-					return readErr
-				}
-				if !IsFault(readErr) {
-					return nil
-				}
-			}
-			entries++
-			if entries == maxEntries {
-				break
-			}
+	for obj, err := range o.samples(ctx) {
+		if err != nil {
+			return err
 		}
-		if subdirectory == "" {
-			break
+		_, _, readErr = o.ReadFirst(ctx, obj.Key, 1, func(size int) []byte { return make([]byte, size) })
+		if !IsFault(readErr) {
+			return nil
 		}
-		prefix = subdirectory
+		if !errors.Is(readErr, ErrDenied) {
+			return readErr
+		}
 	}
 	return readErr
+}
+
+// samples yields a few objects near the top of the origin, or an error if that cannot be listed.
+func (o *Origin) samples(ctx context.Context) iter.Seq2[Object, error] {
+	const maxDepth, maxEntries = 8, 16
+	return func(yield func(Object, error) bool) {
+		prefix := ""
+		for depth := range maxDepth {
+			subdirectory := ""
+			entries := 0
+			for obj, err := range o.Scan(ctx, prefix, true) {
+				switch {
+				case err != nil && depth == 0 && !errors.Is(err, errEmptyDir):
+					yield(Object{}, err)
+					return
+				case err != nil || obj.Err != nil:
+				case obj.IsDir:
+					subdirectory = obj.Key
+				case IsMarker(obj.Key):
+				case !yield(obj, nil):
+					return
+				}
+				entries++
+				if entries == maxEntries {
+					break
+				}
+			}
+			if subdirectory == "" {
+				return
+			}
+			prefix = subdirectory
+		}
+	}
 }
 
 // wrap adds the origin's name, the operation and the key to err.

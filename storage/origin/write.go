@@ -60,6 +60,9 @@ type Write struct {
 	// ClassDropped, if set, is called when a bucket gets the object without its storage class, because it
 	// does not have that class.
 	ClassDropped func(class string)
+	// ConditionDropped, if set, is called when a bucket gets the object without a condition, because it
+	// rejects those. A change that another program made just before is then overwritten.
+	ConditionDropped func()
 }
 
 // An Upload collects the parts of an object, which stay invisible until it is completed. Any node can

@@ -1,4 +1,4 @@
-//go:build e2e && s3
+//go:build e2e && servers
 
 package e2e
 

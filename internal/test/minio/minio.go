@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
+	"encoding/xml"
 	"fmt"
 	"io"
 	"net/http"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
+	"github.com/aws/smithy-go/encoding/httpbinding"
 
 	"github.com/kvd-io/kvd/internal/ports"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -55,7 +57,7 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 		"MINIO_KMS_SECRET_KEY=" + KMSKey + ":" + strings.Repeat("A", 43) + "=",
 	}
 	if err := cmd.Start(); err != nil {
-		return nil, fmt.Errorf("start MinIO: %w; make test-s3 installs it", err)
+		return nil, fmt.Errorf("start MinIO: %w; make test-stores installs it", err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
@@ -84,25 +86,77 @@ func (s *Server) SetQuota(ctx context.Context, size int64) error {
 	return s.put(ctx, "/minio/admin/v3/set-bucket-quota?bucket="+Bucket, fmt.Sprintf(`{"size": %d, "quota": %[1]d, "quotatype": "hard"}`, size))
 }
 
-func (s *Server) put(ctx context.Context, path, body string) error {
-	req, err := http.NewRequestWithContext(ctx, http.MethodPut, s.Endpoint+path, strings.NewReader(body))
+// KeepVersions turns on versioning in the bucket.
+func (s *Server) KeepVersions(ctx context.Context) error {
+	return s.put(ctx, "/"+Bucket+"?versioning", "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>")
+}
+
+func objectPath(key string) string { return httpbinding.EscapePath("/"+Bucket+"/"+key, false) }
+
+// Put creates or replaces an object.
+func (s *Server) Put(ctx context.Context, key string, data []byte) error {
+	return s.put(ctx, objectPath(key), string(data))
+}
+
+// Delete deletes an object.
+func (s *Server) Delete(ctx context.Context, key string) error {
+	_, err := s.do(ctx, http.MethodDelete, objectPath(key), "")
+	return err
+}
+
+// Expire removes the noncurrent versions of an object, as a lifecycle rule does.
+func (s *Server) Expire(ctx context.Context, key string) error {
+	body, err := s.do(ctx, http.MethodGet, "/"+Bucket+"?versions&prefix="+httpbinding.EscapePath(key, true), "")
 	if err != nil {
 		return err
+	}
+	var listing struct {
+		Version []struct {
+			Key      string
+			ID       string `xml:"VersionId"`
+			IsLatest bool
+		}
+	}
+	if err := xml.Unmarshal(body, &listing); err != nil {
+		return err
+	}
+	for _, v := range listing.Version {
+		if v.Key != key || v.IsLatest {
+			continue
+		}
+		if _, err := s.do(ctx, http.MethodDelete, objectPath(key)+"?versionId="+v.ID, ""); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *Server) put(ctx context.Context, path, body string) error {
+	_, err := s.do(ctx, http.MethodPut, path, body)
+	return err
+}
+
+// do sends a signed request to an escaped path, and returns the body of the response.
+func (s *Server) do(ctx context.Context, method, path, body string) ([]byte, error) {
+	req, err := http.NewRequestWithContext(ctx, method, s.Endpoint+path, strings.NewReader(body))
+	if err != nil {
+		return nil, err
 	}
 	sum := fmt.Sprintf("%x", sha256.Sum256([]byte(body)))
 	req.Header.Set("X-Amz-Content-Sha256", sum)
 	credentials := aws.Credentials{AccessKeyID: AccessKey, SecretAccessKey: SecretKey}
-	if err := v4.NewSigner().SignHTTP(ctx, credentials, req, sum, "s3", "us-east-1", time.Now()); err != nil {
-		return err
+	signer := v4.NewSigner(func(o *v4.SignerOptions) { o.DisableURIPathEscaping = true })
+	if err := signer.SignHTTP(ctx, credentials, req, sum, "s3", "us-east-1", time.Now()); err != nil {
+		return nil, err
 	}
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	defer resp.Body.Close()
 	message, err := io.ReadAll(resp.Body)
 	if resp.StatusCode >= http.StatusMultipleChoices {
-		return fmt.Errorf("put %s: %s: %s", path, resp.Status, message)
+		return nil, fmt.Errorf("%s %s: %s: %s", method, path, resp.Status, message)
 	}
-	return err
+	return message, err
 }

@@ -36,11 +36,12 @@ type Removable interface {
 
 // Object is one version of an object.
 type Object struct {
-	Key     string
-	Size    int64
-	ETag    string // without quotes
-	ModTime time.Time
-	Header  http.Header // the attributes, as in the request that wrote it; may be nil
+	Key       string
+	Size      int64
+	ETag      string // without quotes
+	ModTime   time.Time
+	VersionID string      // set by a Memory
+	Header    http.Header // the attributes, as in the request that wrote it; may be nil
 	// WriteRange writes n bytes of this version, starting at offset off. Listings may leave it nil.
 	WriteRange func(w io.Writer, off, n int64) error
 }
@@ -59,8 +60,10 @@ type Memory struct {
 	uploads  map[string]*upload
 	watcher  func(key string)
 
-	mu      sync.Mutex
-	objects []Object // sorted by key
+	mu         sync.Mutex
+	objects    []Object            // sorted by key
+	stored     int                 // the number of versions so far
+	noncurrent map[string][]Object // by key, oldest first; nil unless the bucket keeps versions
 }
 
 func (m *Memory) searchLocked(key string) (int, bool) {
@@ -108,7 +111,10 @@ func objectOf(key string, data []byte) Object {
 // store and remove require m.changing.
 func (m *Memory) store(obj Object) {
 	m.mu.Lock()
+	m.stored++
+	obj.VersionID = fmt.Sprint("v+", m.stored)
 	if i, ok := m.searchLocked(obj.Key); ok {
+		m.retireLocked(m.objects[i])
 		m.objects[i] = obj
 	} else {
 		m.objects = slices.Insert(m.objects, i, obj)
@@ -123,6 +129,7 @@ func (m *Memory) remove(key string) {
 	m.mu.Lock()
 	i, found := m.searchLocked(key)
 	if found {
+		m.retireLocked(m.objects[i])
 		m.objects = slices.Delete(m.objects, i, i+1)
 	}
 	m.mu.Unlock()

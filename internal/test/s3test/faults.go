@@ -26,10 +26,19 @@ type Faults struct {
 	// AccessKey denies the requests that are not signed with that access key ID.
 	AccessKey string
 
+	// RequesterPays denies the requests that do not accept charges.
+	RequesterPays bool
+	// Encryption denies the requests that create an object without asking for this algorithm.
+	Encryption string
+	// DenyParameter denies the requests that have this query parameter, such as "versions".
+	DenyParameter string
+
 	// ReadOnly denies all writes, and Full those that bring data.
 	ReadOnly, Full bool
 	// IgnoreConditions makes writes unconditional, as some S3-compatible stores do.
 	IgnoreConditions bool
+	// RejectConditions answers conditional writes with 501 NotImplemented, as others do.
+	RejectConditions bool
 	// NoCopy rejects copies inside the bucket.
 	NoCopy bool
 
@@ -147,6 +156,10 @@ func (in *injector) inject(failure Failure, w http.ResponseWriter, r *http.Reque
 	if in.AccessKey != "" && !strings.Contains(r.Header.Get("Authorization"), "Credential="+in.AccessKey+"/") {
 		writeError(w, http.StatusForbidden, "InvalidAccessKeyId")
 		return nil, false
+	}
+	unpaid := in.RequesterPays && r.Header.Get("X-Amz-Request-Payer") != "requester"
+	if unpaid || (in.DenyParameter != "" && r.URL.Query().Has(in.DenyParameter)) {
+		failure = Denied
 	}
 	switch failure {
 	case Unavailable:

@@ -2,8 +2,9 @@
 //
 // It serves GetObject, HeadObject, GetObjectTagging, HeadBucket and ListObjects (both versions) with
 // path-style addressing, and does not verify signatures. A [Memory] bucket also accepts conditional
-// writes and deletes, and multipart uploads. Faults and counts belong to a [Server], and several servers
-// can share a [Bucket]. To break the origin for one node only, give each node its own server.
+// writes and deletes, and multipart uploads, and can keep versions. Objects in the storage class GLACIER
+// cannot be read. Faults and counts belong to a [Server], and several servers can share a [Bucket]. To
+// break the origin for one node only, give each node its own server.
 //
 // Programs in other languages run internal/tools/s3test, and control it over HTTP: PUT /-/faults
 // takes [Faults] as JSON, and GET /-/counts returns [Counts].
@@ -172,9 +173,13 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case isWrite:
 		s.serveWrite(w, writeRequest{r.Method, name, key, r.URL.Query(), r.Header, body}, faults, failure)
 	case key != "" && r.URL.Query().Has("tagging"):
-		serveTags(w, bucket, key)
+		serveTags(w, r, bucket, key)
 	case key != "":
 		s.add(&s.counts.Bytes, serveObject(w, r, bucket, key))
+	case r.URL.Query().Has("versioning"):
+		serveVersioning(w, bucket)
+	case r.URL.Query().Has("versions"):
+		serveVersions(w, r.URL.Query(), bucket)
 	case r.Method == http.MethodGet:
 		serveListing(w, r.URL.Query(), name, bucket, faults.Faults)
 	}
@@ -206,13 +211,17 @@ func writeError(w http.ResponseWriter, status int, code string) {
 
 // serveObject answers GetObject or HeadObject, and returns the bytes of data that it sent.
 func serveObject(w http.ResponseWriter, r *http.Request, bucket Bucket, key string) int64 {
-	obj, ok := bucket.Get(key)
+	obj, ok := getVersion(bucket, key, r.URL.Query().Get("versionId"))
 	if !ok {
 		writeError(w, http.StatusNotFound, "NoSuchKey")
 		return 0
 	}
 	if want := r.Header.Get("If-Match"); want != "" && strings.Trim(want, `"`) != obj.ETag {
 		writeError(w, http.StatusPreconditionFailed, "PreconditionFailed")
+		return 0
+	}
+	if r.Method == http.MethodGet && obj.Header.Get("X-Amz-Storage-Class") == "GLACIER" {
+		writeError(w, http.StatusForbidden, "InvalidObjectState")
 		return 0
 	}
 	header := w.Header()
@@ -260,8 +269,8 @@ func (o Object) tags() (tags []tag) {
 }
 
 // serveTags answers GetObjectTagging.
-func serveTags(w http.ResponseWriter, bucket Bucket, key string) {
-	obj, ok := bucket.Get(key)
+func serveTags(w http.ResponseWriter, r *http.Request, bucket Bucket, key string) {
+	obj, ok := getVersion(bucket, key, r.URL.Query().Get("versionId"))
 	if !ok {
 		noSuchKey.send(w)
 		return

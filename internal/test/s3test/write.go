@@ -68,8 +68,12 @@ func (s *Server) serveWrite(w http.ResponseWriter, req writeRequest, faults *inj
 		req.header.Del("If-None-Match")
 		req.header.Del("X-Amz-Copy-Source-If-Match")
 	}
+	creates := req.method != http.MethodDelete && !req.query.Has("uploadId")
+	unencrypted := faults.Encryption != "" && req.header.Get("X-Amz-Server-Side-Encryption") != faults.Encryption
 	switch {
-	case !writable, faults.ReadOnly:
+	case faults.RejectConditions && req.header.Get("If-Match")+req.header.Get("If-None-Match") != "":
+		notImplemented.send(w)
+	case !writable, faults.ReadOnly, creates && unencrypted:
 		writeError(w, http.StatusForbidden, "AccessDenied")
 	case faults.Full && req.method == http.MethodPut:
 		writeError(w, http.StatusInsufficientStorage, "XMinioStorageFull")

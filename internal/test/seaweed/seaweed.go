@@ -67,7 +67,7 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 	cmd.Stderr = &log
 	cmd.Env = []string{"HOME=" + dir}
 	if err := cmd.Start(); err != nil {
-		return nil, fmt.Errorf("start SeaweedFS: %w; make test-s3 installs it", err)
+		return nil, fmt.Errorf("start SeaweedFS: %w; make test-stores installs it", err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()

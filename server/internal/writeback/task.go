@@ -221,6 +221,10 @@ func (t *task) write() origin.Write {
 			t.log.Warn("the origin does not have the storage class, so the object gets the bucket's default",
 				"key", t.key(), "class", class)
 		},
+		ConditionDropped: func() {
+			t.log.Warn("the origin rejects conditional writes, so kvd may overwrite a change that another program " +
+				"makes to an object at the same moment; let only kvd write to the origin")
+		},
 	}
 }
 

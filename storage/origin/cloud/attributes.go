@@ -50,10 +50,10 @@ func responseHeader(result smithymiddleware.Metadata) http.Header {
 	return nil
 }
 
-func (b *s3Bucket) tags(ctx context.Context, key string) (url.Values, error) {
+func (b *s3Bucket) tags(ctx context.Context, key, versionID string) (url.Values, error) {
 	var out *s3.GetObjectTaggingOutput
 	err := b.do(func(c *s3.Client) (err error) {
-		out, err = c.GetObjectTagging(ctx, &s3.GetObjectTaggingInput{Bucket: &b.name, Key: &key})
+		out, err = c.GetObjectTagging(ctx, &s3.GetObjectTaggingInput{Bucket: &b.name, Key: &key, VersionId: optional(versionID)})
 		return err
 	})
 	if err != nil {
@@ -66,10 +66,19 @@ func (b *s3Bucket) tags(ctx context.Context, key string) (url.Values, error) {
 	return tags, nil
 }
 
-// withTags completes the attributes of an object that Inspect has returned. Credentials that may not read
+// A tagAPI is an api whose head sets Partial for an object that has tags.
+type tagAPI interface {
+	tags(ctx context.Context, key, versionID string) (url.Values, error)
+}
+
+// withTags completes the attributes of an object that head has returned. Credentials that may not read
 // tags find none, as in S3, which does not even tell them the count.
 func (b *bucket) withTags(ctx context.Context, obj origin.Object) (origin.Object, error) {
-	tags, err := b.api.tags(ctx, b.prefix+obj.Key)
+	tagged, ok := b.api.(tagAPI)
+	if !ok || !obj.Partial {
+		return obj, nil
+	}
+	tags, err := tagged.tags(ctx, b.prefix+obj.Key, obj.VersionID)
 	if err != nil && !errors.Is(err, origin.ErrDenied) {
 		return origin.Object{}, err
 	}
@@ -87,7 +96,7 @@ var errStorageClass = fmt.Errorf("%w: the store does not have the storage class"
 // create is like do for a request that creates an object with the headers of w. It leaves out a storage
 // class that the store does not have, which would keep the object out of the origin forever.
 func (b *s3Bucket) create(w origin.Write, request func(c *s3.Client, headers func(*s3.Options)) error) error {
-	headers := maps.Clone(w.Headers)
+	headers := b.options.encrypted(w.Headers)
 	send := func(c *s3.Client) error {
 		return request(c, func(o *s3.Options) {
 			for name, value := range headers {
@@ -101,6 +110,9 @@ func (b *s3Bucket) create(w origin.Write, request func(c *s3.Client, headers fun
 		if err = b.do(send); err == nil {
 			reportDroppedClass(w)
 		}
+	}
+	if errors.Is(err, errNotPermitted) && b.options.encryption == "" {
+		return fmt.Errorf("%w; if the bucket's policy requires encryption, add sse=AES256 or sse=aws:kms to the URL", err)
 	}
 	return err
 }
@@ -126,8 +138,6 @@ const gcsAttributeFields = "contentType,metadata,cacheControl,contentDisposition
 	"storageClass,kmsKeyName"
 
 var gcsStorageClasses = []string{"STANDARD", "NEARLINE", "COLDLINE", "ARCHIVE"}
-
-func (*gcsBucket) tags(context.Context, string) (url.Values, error) { return nil, nil }
 
 func (o gcsObject) attributes() string {
 	// An object names a version of its key, but a request must name the key.

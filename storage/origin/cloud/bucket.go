@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"net/url"
 	"strings"
 
 	"github.com/kvd-io/kvd/storage/origin"
@@ -23,11 +22,9 @@ const (
 // origin errors, and leaves it to the bucket to check the responses. A size that a response lacks is -1.
 type api interface {
 	head(ctx context.Context, key string) (obj origin.Object, writeID string, err error)
-	tags(ctx context.Context, key string) (url.Values, error)
 	get(ctx context.Context, r origin.Range) (download, error)
 	// list returns a page and the token of the next, which is empty after the last.
 	list(ctx context.Context, q origin.Query, token string, limit int) (objects []origin.Object, next string, err error)
-	writeAPI
 	// reloadCredentials is called when the store has rejected them.
 	reloadCredentials()
 	close()
@@ -40,7 +37,21 @@ type download struct {
 	body         io.ReadCloser
 }
 
-// bucket is the origin.Driver for object stores. It trusts nothing in their responses.
+// newBucket returns the driver for the keys that have a prefix, which is empty or ends in a slash.
+func newBucket(a api, prefix string) origin.Driver {
+	b := &bucket{api: a, prefix: prefix}
+	if writer, ok := a.(writeAPI); ok {
+		return writableBucket{b, writer}
+	}
+	return readOnlyBucket{bucket: b}
+}
+
+type readOnlyBucket struct {
+	*bucket
+	origin.ReadOnly
+}
+
+// bucket is the reading half of a driver. It trusts nothing in the store's responses.
 type bucket struct {
 	api    api
 	prefix string // empty or ends in a slash
@@ -77,23 +88,16 @@ func checkObject(obj origin.Object) error {
 }
 
 func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
-	obj, _, err := b.Inspect(ctx, key)
-	if err == nil && obj.Partial {
-		return b.withTags(ctx, obj)
+	obj, _, err := b.inspect(ctx, key)
+	if err != nil {
+		return origin.Object{}, err
 	}
-	return obj, err
+	return b.withTags(ctx, obj)
 }
 
-func (b *bucket) Inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error) {
+func (b *bucket) inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error) {
 	err = b.authorized(func() (err error) {
 		obj, writeID, err = b.api.head(ctx, b.prefix+key)
-		if errors.Is(err, errBadRequest) {
-			// The response to a HEAD request has no error code, which tells an expired token from
-			// other bad requests.
-			if _, _, listErr := b.api.list(ctx, origin.Query{Prefix: b.prefix + key}, "", 1); listErr != nil {
-				return listErr
-			}
-		}
 		return err
 	})
 	if err != nil {

@@ -17,7 +17,7 @@ const writeIDKey = layout.WriteIDName
 // maxMetadataBytes is the limit of S3, less the entry for the write's ID.
 const maxMetadataBytes = 2048 - len(writeIDKey) - 128
 
-// A writeAPI is the half of an api that changes a bucket. Its methods are those of origin.Writer.
+// A writeAPI is an api that can change its bucket. Its methods are those of origin.Writer.
 type writeAPI interface {
 	put(ctx context.Context, w origin.Write, data *origin.Payload) (version string, err error)
 	delete(ctx context.Context, key, version string) error
@@ -29,11 +29,20 @@ type writeAPI interface {
 	abort(ctx context.Context, u origin.Upload) error
 }
 
-func (*bucket) Prepare(context.Context) error { return nil }
+type writableBucket struct {
+	*bucket
+	writer writeAPI
+}
+
+func (writableBucket) Prepare(context.Context) error { return nil }
+
+func (b writableBucket) Inspect(ctx context.Context, key string) (origin.Object, string, error) {
+	return b.inspect(ctx, key)
+}
 
 // absolute returns w as the api sends it. It drops the attributes that a store would reject, since
 // they would keep the object out of the origin forever.
-func (b *bucket) absolute(w origin.Write) origin.Write {
+func (b writableBucket) absolute(w origin.Write) origin.Write {
 	w.Key = b.prefix + w.Key
 	if w.ContentType == "" || !isPrintable(w.ContentType) {
 		w.ContentType = "application/octet-stream"
@@ -58,12 +67,12 @@ func isPrintable(s string) bool {
 	return !strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' })
 }
 
-func (b *bucket) absoluteUpload(u origin.Upload) origin.Upload {
+func (b writableBucket) absoluteUpload(u origin.Upload) origin.Upload {
 	return origin.Upload{Key: b.prefix + u.Key, ID: u.ID}
 }
 
 // receipt runs a request that returns a version, an upload's ID or a part's tag.
-func (b *bucket) receipt(request func() (string, error)) (string, error) {
+func (b writableBucket) receipt(request func() (string, error)) (string, error) {
 	var receipt string
 	err := b.authorized(func() (err error) {
 		receipt, err = request()
@@ -75,39 +84,41 @@ func (b *bucket) receipt(request func() (string, error)) (string, error) {
 	return receipt, err
 }
 
-func (b *bucket) Put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
-	return b.receipt(func() (string, error) { return b.api.put(ctx, b.absolute(w), data) })
+func (b writableBucket) Put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
+	return b.receipt(func() (string, error) { return b.writer.put(ctx, b.absolute(w), data) })
 }
 
-func (b *bucket) Delete(ctx context.Context, key, version string) error {
-	return b.authorized(func() error { return b.api.delete(ctx, b.prefix+key, version) })
+func (b writableBucket) Delete(ctx context.Context, key, version string) error {
+	return b.authorized(func() error { return b.writer.delete(ctx, b.prefix+key, version) })
 }
 
-func (b *bucket) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
-	return b.receipt(func() (string, error) { return b.api.createUpload(ctx, b.absolute(w), b.prefix+origin.StagingDir+"/") })
+func (b writableBucket) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
+	return b.receipt(func() (string, error) {
+		return b.writer.createUpload(ctx, b.absolute(w), b.prefix+origin.StagingDir+"/")
+	})
 }
 
-func (b *bucket) PutPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (string, error) {
-	tag, err := b.receipt(func() (string, error) { return b.api.putPart(ctx, b.absoluteUpload(u), p, data) })
+func (b writableBucket) PutPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (string, error) {
+	tag, err := b.receipt(func() (string, error) { return b.writer.putPart(ctx, b.absoluteUpload(u), p, data) })
 	return tag, uploadError(err)
 }
 
-func (b *bucket) CopyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error) {
+func (b writableBucket) CopyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error) {
 	source.Key = b.prefix + source.Key
 	var parts []origin.Part
 	err := b.authorized(func() (err error) {
-		parts, err = b.api.copyParts(ctx, b.absoluteUpload(u), source, progress)
+		parts, err = b.writer.copyParts(ctx, b.absoluteUpload(u), source, progress)
 		return err
 	})
 	return parts, err
 }
 
-func (b *bucket) Complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (string, error) {
-	return b.receipt(func() (string, error) { return b.api.complete(ctx, b.absolute(w), b.absoluteUpload(u), parts) })
+func (b writableBucket) Complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (string, error) {
+	return b.receipt(func() (string, error) { return b.writer.complete(ctx, b.absolute(w), b.absoluteUpload(u), parts) })
 }
 
-func (b *bucket) Abort(ctx context.Context, u origin.Upload) error {
-	return uploadError(b.authorized(func() error { return b.api.abort(ctx, b.absoluteUpload(u)) }))
+func (b writableBucket) Abort(ctx context.Context, u origin.Upload) error {
+	return uploadError(b.authorized(func() error { return b.writer.abort(ctx, b.absoluteUpload(u)) }))
 }
 
 // uploadError converts the error of a request in which only the upload can be missing.

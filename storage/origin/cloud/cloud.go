@@ -1,5 +1,10 @@
-// Package cloud defines stores by URL, and has the drivers for Amazon S3, S3-compatible stores and
-// Google Cloud Storage. The AWS SDK is large, so only the kvd command imports this package.
+// Package cloud defines stores by URL, and has the drivers for object stores. Their SDKs are large, so
+// only the kvd command imports this package.
+//
+// A driver is a file with a type that implements api, and an entry in schemes. The type makes single
+// requests and converts their errors, usually with statusError and transportError. It may also implement
+// writeAPI, historyAPI and tagAPI. newBucket checks its responses, and package origin adds timeouts,
+// retries and limits. A driver is done when it passes conform, in conformance_test.go.
 package cloud
 
 import (
@@ -17,12 +22,21 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
+// A scheme returns the store at a URL, which has no password, fragment or invalid query.
+type scheme = func(name string, u *url.URL) (origin.Store, error)
+
+var schemes = map[string]scheme{
+	"gs": bucketStore(newGCS),
+	"s3": bucketStore(newS3),
+}
+
 // NewStore returns the store at rawURL. It does not contact the store, so a node can start and serve
 // cached data during an outage. The URL has one of these forms:
 //
 //	file:///directory?strict=true, or an absolute path
 //	s3://bucket/prefix?region=REGION&endpoint=URL&profile=NAME&anonymous=true&use_path_style=false
-//	gs://bucket/prefix?anonymous=true
+//	s3://bucket/prefix?requester_pays=true&sse=ALGORITHM&sse_kms_key_id=KEY
+//	gs://bucket/prefix?anonymous=true&user_project=PROJECT
 //
 // The bucket, the prefix and all parameters are optional. Without a bucket, the store covers all that
 // its credentials can read, and the path of an origin starts with one. Credentials come from the
@@ -34,35 +48,71 @@ func NewStore(name, rawURL string) (origin.Store, error) {
 		}
 		return origin.DirStore(name, dir), nil
 	}
-	root, open, err := parseURL(rawURL)
+	store, err := newRemoteStore(name, rawURL)
 	if err != nil {
 		return origin.Store{}, fmt.Errorf("store %s: %w", name, err)
 	}
-	split := func(inside string) (bucketName, prefix string) {
-		bucketName, prefix, _ = strings.Cut(path.Join(root, inside), "/")
-		if prefix != "" {
-			prefix += "/"
+	return store, nil
+}
+
+func newRemoteStore(name, rawURL string) (origin.Store, error) {
+	u, err := url.Parse(rawURL)
+	if err != nil || u.Opaque != "" || u.Fragment != "" {
+		return origin.Store{}, errURL
+	}
+	if _, hasPassword := u.User.Password(); hasPassword {
+		return origin.Store{}, errCredentials
+	}
+	newStore := schemes[u.Scheme]
+	if _, err := url.ParseQuery(u.RawQuery); err != nil || newStore == nil {
+		return origin.Store{}, errURL
+	}
+	return newStore(name, u)
+}
+
+// bucketStore returns the scheme of URLs whose host is a bucket. configure takes a URL's parameters, and
+// returns a function that connects to a bucket.
+func bucketStore(configure func(url.Values) (func(bucket string) api, error)) scheme {
+	return func(name string, u *url.URL) (origin.Store, error) {
+		if u.User != nil {
+			return origin.Store{}, errCredentials
 		}
-		return bucketName, prefix
+		root := strings.TrimSuffix(u.Host+u.Path, "/")
+		if root != "" && (!validBucket.MatchString(u.Host) || origin.CheckKey(root) != nil) {
+			return origin.Store{}, errURL
+		}
+		connect, err := configure(u.Query())
+		if err != nil {
+			return origin.Store{}, err
+		}
+		service := u.String()
+		for _, variable := range endpointVariables {
+			service += " " + os.Getenv(variable)
+		}
+		return origin.Store{
+			Name: name,
+			Open: func(inside string) (origin.Driver, error) {
+				bucketName, prefix := splitBucket(path.Join(root, inside))
+				if !validBucket.MatchString(bucketName) {
+					return nil, fmt.Errorf("the store has many buckets; name one, as in %s/BUCKET or %[1]s/BUCKET/PREFIX", name)
+				}
+				return newBucket(connect(bucketName), prefix), nil
+			},
+			Locate: func(inside string) origin.Location {
+				bucketName, prefix := splitBucket(path.Join(root, inside))
+				return origin.Location{Bucket: service + " " + bucketName, Prefix: prefix}
+			},
+		}, nil
 	}
-	service := rawURL
-	for _, variable := range endpointVariables {
-		service += " " + os.Getenv(variable)
+}
+
+// splitBucket returns the first element of a path, and the rest as a prefix.
+func splitBucket(path string) (bucketName, prefix string) {
+	bucketName, prefix, _ = strings.Cut(path, "/")
+	if prefix != "" {
+		prefix += "/"
 	}
-	return origin.Store{
-		Name: name,
-		Open: func(inside string) (origin.Driver, error) {
-			bucketName, prefix := split(inside)
-			if !validBucket.MatchString(bucketName) {
-				return nil, fmt.Errorf("the store has many buckets; name one, as in %s/BUCKET or %[1]s/BUCKET/PREFIX", name)
-			}
-			return &bucket{api: open(bucketName), prefix: prefix}, nil
-		},
-		Locate: func(inside string) origin.Location {
-			bucketName, prefix := split(inside)
-			return origin.Location{Bucket: service + " " + bucketName, Prefix: prefix}
-		},
-	}, nil
+	return bucketName, prefix
 }
 
 // endpointVariables are the environment variables that can lead the same URL to another server.
@@ -75,31 +125,6 @@ var (
 	errURL         = errors.New("invalid URL; use s3://, s3://bucket/prefix, gs://bucket/prefix or file:///absolute/path")
 	errCredentials = errors.New("the URL contains credentials; pass them in the node's environment instead")
 )
-
-// parseURL returns the bucket and prefix of an object store's URL, and a function that connects to a bucket.
-func parseURL(rawURL string) (root string, open func(bucket string) api, err error) {
-	u, err := url.Parse(rawURL)
-	if err != nil || u.Opaque != "" || u.Fragment != "" {
-		return "", nil, errURL
-	}
-	if u.User != nil {
-		return "", nil, errCredentials
-	}
-	query, err := url.ParseQuery(u.RawQuery)
-	root = strings.TrimSuffix(u.Host+u.Path, "/")
-	if err != nil || root != "" && (!validBucket.MatchString(u.Host) || origin.CheckKey(root) != nil) {
-		return "", nil, errURL
-	}
-	switch u.Scheme {
-	case "s3":
-		open, err = newS3(query)
-	case "gs":
-		open, err = newGCS(query)
-	default:
-		err = errURL
-	}
-	return root, open, err
-}
 
 func checkParameters(query url.Values, known ...string) error {
 	for name := range maps.Keys(query) {

@@ -24,7 +24,7 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// These tests use scripted responses and package s3test. To test against a real S3 server, run "make test-s3".
+// These tests cover responses that a working store does not give. conformance_test.go has the others.
 
 const (
 	secret  = "hunter2"
@@ -171,62 +171,6 @@ func TestRetriedErrors(t *testing.T) {
 	}
 }
 
-func TestReadFirst(t *testing.T) {
-	forEachProvider(t, "found", func(w http.ResponseWriter, r *http.Request) {
-		assert.Equal(t, http.MethodGet, r.Method)
-		w.Header().Set("ETag", `"7"`)
-		w.Header().Set("X-Goog-Generation", "7")
-		http.ServeContent(w, r, "", time.Unix(1, 0), strings.NewReader(content))
-	}, func(t *testing.T, b *origin.Origin) {
-		for _, n := range []int{4, 100} {
-			obj, data, err := b.ReadFirst(t.Context(), "key", n, allocate)
-			require.NoError(t, err)
-			require.Equal(t, object, origin.Object{Key: obj.Key, Size: obj.Size, Version: obj.Version})
-			require.Equal(t, content[:min(n, len(content))], string(data))
-		}
-	})
-	forEachProvider(t, "missing", reject(404, "NoSuchKey"), func(t *testing.T, b *origin.Origin) {
-		_, _, err := b.ReadFirst(t.Context(), "key", 4, allocate)
-		require.ErrorIs(t, err, origin.ErrNotFound)
-	})
-}
-
-func TestStatAndList(t *testing.T) {
-	const gcsObject = `{"name": "prefix/key", "size": "10", "generation": "7"}`
-	forEachProvider(t, "present", func(w http.ResponseWriter, r *http.Request) {
-		switch r.URL.Path {
-		case "/bucket/prefix/key":
-			w.Header().Set("ETag", `"7"`)
-			w.Header().Set("Content-Length", "10")
-		case "/bucket":
-			fmt.Fprint(w, `<ListBucketResult><IsTruncated>false</IsTruncated><Contents><Key>prefix/key</Key><Size>10</Size><ETag>"7"</ETag>`+
-				`<LastModified>2020-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>`)
-		case "/storage/v1/b/bucket/o/prefix/key":
-			fmt.Fprint(w, gcsObject)
-		case "/storage/v1/b/bucket/o":
-			fmt.Fprintf(w, `{"kind": "storage#objects", "items": [%s]}`, gcsObject)
-		default:
-			http.NotFound(w, r)
-		}
-	}, func(t *testing.T, b *origin.Origin) {
-		var got []origin.Object
-		collect := func(obj origin.Object, err error) bool {
-			obj.ModTime = time.Time{}
-			got = append(got, obj)
-			return assert.NoError(t, err)
-		}
-		collect(b.Stat(t.Context(), "key"))
-		b.List(t.Context(), "", "")(collect)
-		b.List(t.Context(), "", "key")(collect)
-		require.Equal(t, []origin.Object{object, object}, got)
-		_, err := b.Stat(t.Context(), "other")
-		require.ErrorIs(t, err, origin.ErrNotFound)
-	})
-	forEachProvider(t, "no bucket", reject(404, "NoSuchBucket"), func(t *testing.T, b *origin.Origin) {
-		require.ErrorIs(t, b.Check(t.Context()), origin.ErrMisconfigured)
-	})
-}
-
 // A misconfigured proxy can answer any request with status 200.
 func TestListRejectsOtherResponses(t *testing.T) {
 	for name, body := range map[string]string{"empty": "", "HTML": "<html><body>Login</body></html>"} {
@@ -243,7 +187,8 @@ func TestNewStore(t *testing.T) {
 	for _, u := range []string{
 		"", "relative", "file://relative", "http://host/", "s3:x", "s3:///b", "s3://b:1", "s3://b/a/../c", "s3://id:hunter2@b",
 		"s3://id:hunter2/x@b", "s3://b?secret=hunter2", "gs://b?key=hunter2", "s3://b?endpoint=http://id:hunter2@host",
-		"s3://b?endpoint=host:9000", "s3://b?profile=missing",
+		"s3://b?endpoint=host:9000", "s3://b?profile=missing", "s3://hunter2@b", "s3://b?sse=hunter2",
+		"s3://b?sse=AES256&sse_kms_key_id=hunter2", "s3://b?requester_pays=true&anonymous=true",
 	} {
 		_, err := NewStore("test", u)
 		require.Error(t, err, u)
@@ -301,43 +246,6 @@ func TestStoreOfManyBuckets(t *testing.T) {
 		_, err := origin.Open([]origin.Store{store}, name, origin.NewMemory(0))
 		require.ErrorIs(t, err, origin.ErrMisconfigured, name)
 	}
-}
-
-var awkwardKeys = []string{" a b ", "%2F%2e%2e", "a+b&c=d?e#f", "a..b/..c", `a\b`, "a__0x2f__b", "ü<>\"'\x7f\uFFFE"}
-
-func TestKeysAreUnchanged(t *testing.T) {
-	var stored []string
-	for _, key := range awkwardKeys {
-		stored = append(stored, "p/"+key)
-	}
-	o := open(t, startS3(t, stored...).BucketURL("bucket/p"), "test")
-	keys, err := listKeys(t.Context(), o)
-	require.NoError(t, err)
-	require.ElementsMatch(t, awkwardKeys, keys)
-	for _, key := range awkwardKeys {
-		_, data, err := o.ReadFirst(t.Context(), key, 100, allocate)
-		require.NoError(t, err)
-		require.Equal(t, "p/"+key, string(data))
-	}
-
-	var path string
-	forEachProvider(t, "path", func(w http.ResponseWriter, r *http.Request) {
-		path = r.URL.Path
-		http.NotFound(w, r)
-	}, func(t *testing.T, o *origin.Origin) {
-		for _, key := range awkwardKeys {
-			_, _, err := o.ReadFirst(t.Context(), key, 1, allocate)
-			require.ErrorIs(t, err, origin.ErrNotFound)
-			require.True(t, strings.HasSuffix(path, "/prefix/"+key), path)
-		}
-	})
-}
-
-func TestEmptyObject(t *testing.T) {
-	obj, data, err := open(t, startS3(t).BucketURL("bucket"), "test").ReadFirst(t.Context(), "empty/file", 10, allocate)
-	require.NoError(t, err)
-	require.Zero(t, obj.Size)
-	require.Empty(t, data)
 }
 
 func TestTransientFaults(t *testing.T) {

@@ -1,8 +1,12 @@
 package cloud
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
 	"net/http"
 	"net/url"
 	"os"
@@ -20,7 +24,7 @@ import (
 const gcsScope = "https://www.googleapis.com/auth/devstorage.read_write"
 
 func newGCS(query url.Values) (func(bucket string) api, error) {
-	if err := checkParameters(query, "anonymous"); err != nil {
+	if err := checkParameters(query, "anonymous", "user_project"); err != nil {
 		return nil, err
 	}
 	endpoint := "https://storage.googleapis.com"
@@ -42,8 +46,12 @@ func newGCS(query url.Values) (func(bucket string) api, error) {
 	}}
 	return func(bucket string) api {
 		return &gcsBucket{
-			objects: endpoint + "/storage/v1/b/" + bucket + "/o", uploads: endpoint + "/upload/storage/v1/b/" + bucket + "/o",
-			anonymous: anonymous, tokens: tokens, http: newHTTPClient(http.DefaultTransport.(*http.Transport).Clone()),
+			bucket:    endpoint + "/storage/v1/b/" + bucket,
+			uploads:   endpoint + "/upload/storage/v1/b/" + bucket + "/o",
+			anonymous: anonymous,
+			project:   query.Get("user_project"),
+			tokens:    tokens,
+			http:      newHTTPClient(http.DefaultTransport.(*http.Transport).Clone()),
 		}
 	}, nil
 }
@@ -51,9 +59,10 @@ func newGCS(query url.Values) (func(bucket string) api, error) {
 // gcsBucket uses the JSON API, https://cloud.google.com/storage/docs/json_api/v1/objects. Versions
 // are generation numbers.
 type gcsBucket struct {
-	objects   string // the URL of the bucket's objects
+	bucket    string // the URL of the bucket
 	uploads   string // the URL to which objects are sent
 	anonymous bool
+	project   string // the one that pays for requests, if not the bucket's
 	tokens    *reloadable[oauth2.TokenSource]
 	http      httpClient
 }
@@ -80,14 +89,14 @@ func (b *gcsBucket) authorize(req *http.Request) error {
 // address returns the URL of the object at key or, if key is empty, of the listing.
 func (b *gcsBucket) address(key string) string {
 	if key == "" {
-		return b.objects
+		return b.bucket + "/o"
 	}
-	return b.objects + "/" + strings.ReplaceAll(url.QueryEscape(key), "+", "%20")
+	return b.bucket + "/o/" + strings.ReplaceAll(url.QueryEscape(key), "+", "%20")
 }
 
-// do requests the object at key or, if key is empty, the listing. The caller closes the body.
-func (b *gcsBucket) do(ctx context.Context, key string, query url.Values, header http.Header) (*http.Response, error) {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, b.address(key)+"?"+query.Encode(), nil)
+// do sends a GET request. The caller closes the body.
+func (b *gcsBucket) do(ctx context.Context, address string, query url.Values, header http.Header) (*http.Response, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address+"?"+query.Encode(), nil)
 	if err != nil {
 		return nil, transportError(err)
 	}
@@ -100,19 +109,44 @@ func (b *gcsBucket) send(req *http.Request) (*http.Response, error) {
 	if err := b.authorize(req); err != nil {
 		return nil, err
 	}
+	if b.project != "" {
+		query := req.URL.Query()
+		query.Set("userProject", b.project)
+		req.URL.RawQuery = query.Encode()
+	}
 	resp, err := b.http.Do(req)
 	if err != nil {
 		return nil, transportError(err)
 	}
 	if resp.StatusCode >= http.StatusMultipleChoices {
-		discard(resp.Body)
-		return nil, statusError(resp.StatusCode, "")
+		defer resp.Body.Close()
+		return nil, gcsError(resp)
 	}
 	return resp, nil
 }
 
-func (b *gcsBucket) getJSON(ctx context.Context, key string, query url.Values, result any) error {
-	resp, err := b.do(ctx, key, query, http.Header{})
+// gcsError converts a response. It searches the body for causes that have no status of their own.
+func gcsError(resp *http.Response) error {
+	body, _ := io.ReadAll(resp.Body) // the status is enough
+	mentions := func(text string) bool { return bytes.Contains(bytes.ToLower(body), []byte(text)) }
+	explain := func(class error, cause string) error {
+		return fmt.Errorf("%w (%s): %s", class, describeStatus(resp.StatusCode, ""), cause)
+	}
+	rejected := resp.StatusCode == http.StatusBadRequest || resp.StatusCode == http.StatusForbidden
+	switch {
+	case rejected && mentions("requester pays"):
+		return explain(origin.ErrMisconfigured, "the bucket charges its requesters; add user_project=PROJECT to the URL")
+	case rejected && mentions("cloud kms"):
+		return explain(origin.ErrDenied, "check that the KMS key is enabled, and that the bucket's service agent may use it")
+	case rejected && mentions("customer-supplied"):
+		return explain(origin.ErrMisconfigured, "the object is encrypted with a customer-supplied key, "+
+			"which kvd does not support; rewrite it with a KMS key")
+	}
+	return statusError(resp.StatusCode, "")
+}
+
+func (b *gcsBucket) getJSON(ctx context.Context, address string, query url.Values, result any) error {
+	resp, err := b.do(ctx, address, query, http.Header{})
 	if err != nil {
 		return err
 	}
@@ -144,11 +178,35 @@ func (o gcsObject) convert() origin.Object {
 }
 
 func (b *gcsBucket) head(ctx context.Context, key string) (origin.Object, string, error) {
+	return b.describe(ctx, key, url.Values{})
+}
+
+func (b *gcsBucket) headVersion(ctx context.Context, key, id string) (origin.Object, error) {
+	obj, _, err := b.describe(ctx, key, url.Values{"generation": {id}})
+	return obj, err
+}
+
+func (b *gcsBucket) describe(ctx context.Context, key string, query url.Values) (origin.Object, string, error) {
+	query.Set("fields", gcsObjectFields+","+gcsAttributeFields)
 	var obj gcsObject
-	err := b.getJSON(ctx, key, url.Values{"fields": {gcsObjectFields + "," + gcsAttributeFields}}, &obj)
+	err := b.getJSON(ctx, b.address(key), query, &obj)
 	described := obj.convert()
 	described.Attributes = obj.attributes()
 	return described, obj.Metadata[writeIDKey], err
+}
+
+func (b *gcsBucket) keepsVersions(ctx context.Context) (bool, error) {
+	var bucket struct{ Versioning struct{ Enabled bool } }
+	err := b.getJSON(ctx, b.bucket, url.Values{"fields": {"versioning"}}, &bucket)
+	if errors.Is(err, origin.ErrDenied) {
+		return false, fmt.Errorf("%w: grant the node storage.buckets.get", origin.ErrDenied)
+	}
+	return bucket.Versioning.Enabled, err
+}
+
+// findVersion needs no request, because a generation is also the ID of its version.
+func (*gcsBucket) findVersion(_ context.Context, obj origin.Object) (string, error) {
+	return obj.Version, nil
 }
 
 func (b *gcsBucket) get(ctx context.Context, r origin.Range) (download, error) {
@@ -157,10 +215,14 @@ func (b *gcsBucket) get(ctx context.Context, r origin.Range) (download, error) {
 		if _, err := strconv.ParseInt(r.Version, 10, 64); err != nil {
 			return download{}, origin.ErrChanged // the requested version is not a generation number
 		}
+	}
+	if r.VersionID != "" {
+		query.Set("generation", r.VersionID)
+	} else if r.Version != "" {
 		query.Set("ifGenerationMatch", r.Version)
 	}
 	// Keep GCS from decompressing gzip-encoded objects, because sizes and ranges refer to the stored bytes.
-	resp, err := b.do(ctx, r.Key, query, http.Header{"Range": {rangeHeader(r)}, "Accept-Encoding": {"gzip"}})
+	resp, err := b.do(ctx, b.address(r.Key), query, http.Header{"Range": {rangeHeader(r)}, "Accept-Encoding": {"gzip"}})
 	if err != nil {
 		return download{}, err
 	}
@@ -191,7 +253,7 @@ func (b *gcsBucket) list(ctx context.Context, q origin.Query, token string, limi
 		Prefixes            []string
 		Items               []gcsObject
 	}
-	if err := b.getJSON(ctx, "", query, &page); err != nil {
+	if err := b.getJSON(ctx, b.address(""), query, &page); err != nil {
 		return nil, "", err
 	}
 	if page.Kind != "storage#objects" {

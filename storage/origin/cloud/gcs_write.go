@@ -112,7 +112,9 @@ func (b *gcsBucket) delete(ctx context.Context, key, version string) error {
 		return err
 	}
 	discard(resp.Body)
-	if resp.StatusCode != http.StatusNoContent && resp.ContentLength != 0 {
+	// A proxy's page is not JSON, which emulators send.
+	isJSON := strings.HasPrefix(resp.Header.Get("Content-Type"), "application/json")
+	if resp.StatusCode != http.StatusNoContent && resp.ContentLength != 0 && !isJSON {
 		return malformed("the response does not confirm the deletion")
 	}
 	return nil

@@ -117,8 +117,8 @@ var (
 		"environment, or add ?anonymous=true to the URL of a public bucket", origin.ErrDenied)
 	errNoRenewal = origin.Answered(fmt.Errorf("%w: failed to renew the credentials; check their provider, such as the "+
 		"metadata service, or log in again on the node", origin.ErrUnavailable))
-	errBadRequest = fmt.Errorf("%w", origin.ErrMisconfigured)
-	errRange      = fmt.Errorf("%w", origin.ErrChanged)
+	errNotImplemented = fmt.Errorf("%w", origin.ErrMisconfigured)
+	errRange          = fmt.Errorf("%w", origin.ErrChanged)
 )
 
 // transportError converts an error that has no HTTP status. It drops a library's own message, because
@@ -142,17 +142,21 @@ func transportError(err error) error {
 }
 
 var (
-	validCode         = regexp.MustCompile(`^[A-Za-z]{1,40}$`)
+	validCode         = regexp.MustCompile(`^[A-Za-z.:]{1,40}$`)
 	validMetadataName = regexp.MustCompile(`^[A-Za-z0-9._-]+$`)
 )
 
+// describeStatus returns as much of a response as an error may quote.
+func describeStatus(status int, code string) string {
+	if validCode.MatchString(code) {
+		return fmt.Sprintf("HTTP %d %s", status, code)
+	}
+	return fmt.Sprint("HTTP ", status)
+}
+
 // statusError converts an HTTP status and the provider's error code, which may be empty.
 func statusError(status int, code string) error {
-	response := fmt.Sprint("HTTP ", status)
-	if validCode.MatchString(code) {
-		response += " " + code
-	}
-	const misconfigured = "%w (%s): check the region and endpoint parameters of the node's --store flag"
+	response := describeStatus(status, code)
 	switch {
 	case code == "NoSuchBucket":
 		return errNoBucket
@@ -169,6 +173,8 @@ func statusError(status int, code string) error {
 	case code == "KeyTooLongError", code == "XMinioInvalidObjectName", code == "XMinioObjectExistsAsDirectory",
 		code == "ExistingObjectIsDirectory", code == "ExistingObjectIsFile":
 		return fmt.Errorf("%w (%s): the store cannot hold an object with this name; use another", origin.ErrInvalidKey, response)
+	case status == http.StatusNotImplemented, code == "NotImplemented":
+		return fmt.Errorf("%w (%s): the store does not implement this request; use one that does", errNotImplemented, response)
 	case status == http.StatusNotFound:
 		return origin.ErrNotFound
 	case status == http.StatusPreconditionFailed:
@@ -190,10 +196,9 @@ func statusError(status int, code string) error {
 		return origin.Answered(fmt.Errorf("%w (%s); check the store's status", origin.ErrUnavailable, response))
 	case status > http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout":
 		return fmt.Errorf("%w (%s); check the store's status", origin.ErrUnavailable, response)
-	case status == http.StatusBadRequest:
-		return fmt.Errorf(misconfigured, errBadRequest, response)
 	}
-	return fmt.Errorf(misconfigured, origin.ErrMisconfigured, response)
+	return fmt.Errorf("%w (%s): check the region and endpoint parameters of the node's --store flag",
+		origin.ErrMisconfigured, response)
 }
 
 // discard reads the rest of a body before closing it, so that the connection can be reused.

@@ -17,33 +17,20 @@ import (
 	"github.com/aws/aws-sdk-go-v2/config"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
-	"github.com/aws/smithy-go"
 	"github.com/aws/smithy-go/logging"
+	smithyhttp "github.com/aws/smithy-go/transport/http"
 
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
 func newS3(query url.Values) (func(bucket string) api, error) {
-	if err := checkParameters(query, "anonymous", "endpoint", "profile", "region", "use_path_style"); err != nil {
-		return nil, err
-	}
-	endpoint := query.Get("endpoint")
-	if u, err := url.Parse(endpoint); err != nil || endpoint != "" && u.Scheme != "http" && u.Scheme != "https" {
-		return nil, errors.New("the endpoint must be an http:// or https:// URL")
-	} else if u.User != nil {
-		return nil, errCredentials
-	}
-	pathStyle, err := boolParameter(query, "use_path_style", true)
-	if err != nil {
-		return nil, err
-	}
-	anonymous, err := boolParameter(query, "anonymous", false)
+	options, err := parseS3Options(query)
 	if err != nil {
 		return nil, err
 	}
 	configs := &reloadable[aws.Config]{load: func() (aws.Config, error) {
 		return config.LoadDefaultConfig(context.Background(), config.WithLogger(logging.Nop{}),
-			config.WithRegion(query.Get("region")), config.WithSharedConfigProfile(query.Get("profile")))
+			config.WithRegion(options.region), config.WithSharedConfigProfile(options.profile))
 	}}
 	cfg, err := configs.get()
 	if err != nil {
@@ -54,21 +41,24 @@ func newS3(query url.Values) (func(bucket string) api, error) {
 		base = awshttp.NewBuildableClient()
 	}
 	return func(bucket string) api {
-		b := &s3Bucket{name: bucket, configs: configs, http: newHTTPClient(base.GetTransport())}
+		b := &s3Bucket{name: bucket, options: options, configs: configs, http: newHTTPClient(base.GetTransport())}
 		b.client.Store(s3.NewFromConfig(cfg, func(o *s3.Options) {
-			if endpoint != "" {
-				o.BaseEndpoint = &endpoint
+			if options.endpoint != "" {
+				o.BaseEndpoint = &options.endpoint
 			}
 			// Self-hosted stores rarely have a DNS name for each bucket.
-			o.UsePathStyle = pathStyle && o.BaseEndpoint != nil
+			o.UsePathStyle = options.pathStyle && o.BaseEndpoint != nil
 			o.Region = cmp.Or(o.Region, "us-east-1")
 			o.HTTPClient = b.http
 			o.Retryer = aws.NopRetryer{} // origin.Origin does the retrying
 			o.RequestChecksumCalculation = aws.RequestChecksumCalculationWhenRequired
 			o.ResponseChecksumValidation = aws.ResponseChecksumValidationWhenRequired
 			o.Credentials = aws.CredentialsProviderFunc(b.credentials)
-			if anonymous {
+			if options.anonymous {
 				o.Credentials = aws.AnonymousCredentials{}
+			}
+			if options.requesterPays {
+				o.APIOptions = append(o.APIOptions, smithyhttp.SetHeaderValue(payerHeader, string(types.RequestPayerRequester)))
 			}
 		}))
 		return b
@@ -78,10 +68,13 @@ func newS3(query url.Values) (func(bucket string) api, error) {
 // s3Bucket uses ETags as versions, without the quotes, which some stores omit in listings.
 type s3Bucket struct {
 	name    string
+	options s3Options
 	configs *reloadable[aws.Config]
 	http    httpClient
 	client  atomic.Pointer[s3.Client]
 	getter  atomic.Pointer[s3Getter] // of the latest client that was used to read
+
+	unconditional [writeKinds]atomic.Bool // the store rejects conditions in requests of this kind
 }
 
 func (b *s3Bucket) close()             { b.http.close() }
@@ -115,27 +108,15 @@ func (b *s3Bucket) do(request func(*s3.Client) error) error {
 			err = request(client)
 		}
 	}
-	return s3Error(err)
+	return b.options.convertError(err)
 }
 
-func s3Error(err error) error {
-	if err == nil {
+// optional returns nil for an empty string, so that the SDK leaves it out of a request.
+func optional(s string) *string {
+	if s == "" {
 		return nil
 	}
-	for _, own := range []error{errNoCredentials, errNoRenewal} {
-		if errors.Is(err, own) {
-			return own
-		}
-	}
-	response, ok := errors.AsType[*awshttp.ResponseError](err)
-	if !ok || response.HTTPStatusCode() < http.StatusMultipleChoices {
-		return transportError(err)
-	}
-	code := ""
-	if e, ok := errors.AsType[smithy.APIError](err); ok {
-		code = e.ErrorCode()
-	}
-	return statusError(response.HTTPStatusCode(), code)
+	return &s
 }
 
 func unquote(etag *string) string { return strings.Trim(aws.ToString(etag), `"`) }
@@ -148,11 +129,24 @@ func sizeOf(size *int64) int64 {
 }
 
 func (b *s3Bucket) head(ctx context.Context, key string) (origin.Object, string, error) {
+	return b.headObject(ctx, key, "")
+}
+
+func (b *s3Bucket) headObject(ctx context.Context, key, versionID string) (origin.Object, string, error) {
 	var out *s3.HeadObjectOutput
 	err := b.do(func(c *s3.Client) (err error) {
-		out, err = c.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &b.name, Key: &key})
+		out, err = c.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &b.name, Key: &key, VersionId: optional(versionID)})
 		return err
 	})
+	if isRefusal(err) {
+		// The response to a HEAD request has no body, which would give the cause.
+		d, getErr := b.get(ctx, origin.Range{Key: key, VersionID: versionID, Length: 1})
+		if getErr == nil {
+			d.body.Close()
+		} else if origin.IsFault(getErr) {
+			err = getErr
+		}
+	}
 	if err != nil {
 		return origin.Object{}, "", err
 	}
@@ -161,7 +155,10 @@ func (b *s3Bucket) head(ctx context.Context, key string) (origin.Object, string,
 }
 
 func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {
-	in := &s3.GetObjectInput{Bucket: &b.name, Key: &r.Key, Range: new(rangeHeader(r))}
+	in := &s3.GetObjectInput{Bucket: &b.name, Key: &r.Key, VersionId: optional(r.VersionID), Range: new(rangeHeader(r))}
+	if b.options.requesterPays {
+		in.RequestPayer = types.RequestPayerRequester
+	}
 	if strings.ContainsFunc(r.Version, func(c rune) bool { return c < ' ' || c == 0x7f }) {
 		return download{}, origin.ErrChanged // no object has this version, and a header cannot carry it
 	}
@@ -178,6 +175,9 @@ func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {
 		d, err = g.get(ctx, in)
 		return err
 	})
+	if r.VersionID != "" {
+		err = needs("s3:GetObjectVersion", err)
+	}
 	return d, err
 }
 

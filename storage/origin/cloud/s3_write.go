@@ -2,6 +2,7 @@ package cloud
 
 import (
 	"context"
+	"errors"
 	"hash/crc32"
 	"net/http"
 
@@ -25,12 +26,40 @@ var unsignedPayload = s3.WithAPIOptions(v4.SwapComputePayloadSHA256ForUnsignedPa
 
 func quote(etag string) *string { return new(`"` + etag + `"`) }
 
-// conditions returns the If-Match and If-None-Match headers of a write.
-func conditions(w origin.Write) (ifMatch, ifNoneMatch *string) {
-	if w.Replaces == "" {
-		return nil, new("*")
+// A writeKind is a kind of request with a condition. A store may implement only some of them.
+type writeKind int
+
+const (
+	putIfAbsent writeKind = iota
+	putIfMatch
+	completeIfAbsent
+	completeIfMatch
+	deleteIfMatch
+	writeKinds
+)
+
+// conditionally sends a request with the condition of w, or without one if the store rejects that. The
+// store is then like one that ignores conditions: only origin.Origin's inspection protects other writers.
+func (b *s3Bucket) conditionally(kind writeKind, w origin.Write, request func(ifMatch, ifNoneMatch *string) error) error {
+	if !b.unconditional[kind].Load() {
+		var err error
+		if w.Replaces == "" {
+			err = request(nil, new("*"))
+		} else {
+			err = request(quote(w.Replaces), nil)
+		}
+		if !errors.Is(err, errNotImplemented) {
+			return err
+		}
 	}
-	return quote(w.Replaces), nil
+	if err := request(nil, nil); err != nil {
+		return err // the store may have rejected something else
+	}
+	b.unconditional[kind].Store(true)
+	if w.ConditionDropped != nil {
+		w.ConditionDropped()
+	}
+	return nil
 }
 
 func (b *s3Bucket) put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
@@ -38,12 +67,19 @@ func (b *s3Bucket) put(ctx context.Context, w origin.Write, data *origin.Payload
 		Bucket: &b.name, Key: &w.Key, ContentType: &w.ContentType, Metadata: w.Metadata,
 		ContentLength: new(data.Size()), ChecksumCRC32: new(encodeChecksum(data.Checksum(crc32.IEEETable))),
 	}
-	in.IfMatch, in.IfNoneMatch = conditions(w)
+	kind := putIfMatch
+	if w.Replaces == "" {
+		kind = putIfAbsent
+	}
 	var out *s3.PutObjectOutput
-	err := b.create(w, func(c *s3.Client, headers func(*s3.Options)) (err error) {
-		in.Body = data.Open()
-		out, err = c.PutObject(ctx, &in, unsignedPayload, headers)
-		return err
+	err := b.conditionally(kind, w, func(ifMatch, ifNoneMatch *string) error {
+		in.IfMatch = ifMatch
+		in.IfNoneMatch = ifNoneMatch
+		return b.create(w, func(c *s3.Client, headers func(*s3.Options)) (err error) {
+			in.Body = data.Open()
+			out, err = c.PutObject(ctx, &in, unsignedPayload, headers)
+			return err
+		})
 	})
 	if err != nil {
 		return "", err
@@ -53,9 +89,11 @@ func (b *s3Bucket) put(ctx context.Context, w origin.Write, data *origin.Payload
 
 func (b *s3Bucket) delete(ctx context.Context, key, version string) error {
 	var out *s3.DeleteObjectOutput
-	err := b.do(func(c *s3.Client) (err error) {
-		out, err = c.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &b.name, Key: &key, IfMatch: quote(version)})
-		return err
+	err := b.conditionally(deleteIfMatch, origin.Write{Replaces: version}, func(ifMatch, _ *string) error {
+		return b.do(func(c *s3.Client) (err error) {
+			out, err = c.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &b.name, Key: &key, IfMatch: ifMatch})
+			return err
+		})
 	})
 	if err != nil {
 		return err
@@ -147,11 +185,18 @@ func (b *s3Bucket) complete(ctx context.Context, w origin.Write, u origin.Upload
 	in := s3.CompleteMultipartUploadInput{
 		Bucket: &b.name, Key: &u.Key, UploadId: &u.ID, MultipartUpload: &types.CompletedMultipartUpload{Parts: completed},
 	}
-	in.IfMatch, in.IfNoneMatch = conditions(w)
+	kind := completeIfMatch
+	if w.Replaces == "" {
+		kind = completeIfAbsent
+	}
 	var out *s3.CompleteMultipartUploadOutput
-	err := b.do(func(c *s3.Client) (err error) {
-		out, err = c.CompleteMultipartUpload(ctx, &in)
-		return err
+	err := b.conditionally(kind, w, func(ifMatch, ifNoneMatch *string) error {
+		in.IfMatch = ifMatch
+		in.IfNoneMatch = ifNoneMatch
+		return b.do(func(c *s3.Client) (err error) {
+			out, err = c.CompleteMultipartUpload(ctx, &in)
+			return err
+		})
 	})
 	if err != nil {
 		return "", err

@@ -61,7 +61,8 @@ func newS3Getter(ctx context.Context, client *s3.Client, bucket string) *s3Gette
 	return g
 }
 
-// get is like s3.Client.GetObject, and returns the same errors. It supports only a range and If-Match.
+// get is like s3.Client.GetObject, and returns the same errors. It supports only the fields that
+// s3Bucket.get sets.
 func (g *s3Getter) get(ctx context.Context, in *s3.GetObjectInput) (download, error) {
 	if g.endpoint == nil {
 		return g.getWithClient(ctx, in)
@@ -94,6 +95,12 @@ func (g *s3Getter) newRequest(ctx context.Context, in *s3.GetObjectInput) (*http
 	if in.IfMatch != nil {
 		header.Set("If-Match", *in.IfMatch)
 	}
+	if in.RequestPayer != "" {
+		header.Set(payerHeader, string(in.RequestPayer))
+	}
+	if in.VersionId != nil {
+		u.RawQuery = "versionId=" + httpbinding.EscapePath(*in.VersionId, true)
+	}
 	req := (&http.Request{Method: http.MethodGet, URL: &u, Header: header}).WithContext(ctx)
 	if g.credentials == nil {
 		return req, nil
@@ -107,11 +114,12 @@ func (g *s3Getter) newRequest(ctx context.Context, in *s3.GetObjectInput) (*http
 }
 
 func responseError(resp *http.Response) error {
-	var document struct{ Code string }
+	var document struct{ Code, Message string }
 	body, _ := io.ReadAll(resp.Body) // the status is enough
 	_ = xml.Unmarshal(body, &document)
 	return &awshttp.ResponseError{ResponseError: &smithyhttp.ResponseError{
-		Response: &smithyhttp.Response{Response: resp}, Err: &smithy.GenericAPIError{Code: document.Code},
+		Response: &smithyhttp.Response{Response: resp},
+		Err:      &smithy.GenericAPIError{Code: document.Code, Message: document.Message},
 	}}
 }
 

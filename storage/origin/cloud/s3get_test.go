@@ -43,15 +43,17 @@ func TestGetterAgreesWithTheSDK(t *testing.T) {
 			require.NotNil(t, g.endpoint)
 			for _, key := range awkwardKeys {
 				in := &s3.GetObjectInput{Bucket: &bucket, Key: &key, Range: new("bytes=1-2"), IfMatch: new(`"7"`)}
+				in.VersionId = new("a+b/c=")
+				in.RequestPayer = "requester"
 				_, err := g.getWithClient(t.Context(), in)
 				require.NoError(t, err)
 				want := sent.request
 				_, err = g.get(t.Context(), in)
 				require.NoError(t, err)
 				got := sent.request
-				require.Equal(t, strings.TrimSuffix(want.URL.String(), "?x-id=GetObject"), got.URL.String())
+				require.Equal(t, strings.Replace(want.URL.String(), "&x-id=GetObject", "", 1), got.URL.String())
 				require.Equal(t, want.Host, got.Host)
-				for _, name := range []string{"Range", "If-Match", "Accept-Encoding", "X-Amz-Security-Token"} {
+				for _, name := range []string{"Range", "If-Match", payerHeader, "Accept-Encoding", "X-Amz-Security-Token"} {
 					require.Equal(t, want.Header.Get(name), got.Header.Get(name), name)
 				}
 

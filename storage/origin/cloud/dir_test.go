@@ -1,0 +1,41 @@
+package cloud
+
+import (
+	"os"
+	"path/filepath"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func TestDirectory(t *testing.T) {
+	for name, parameters := range map[string]string{"default": "", "strict": "?strict=true"} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			var clock atomic.Int64 // the file system's own is too coarse to tell quick writes apart
+			conform(t, subject{
+				url: dir + parameters,
+				put: func(key string, data []byte, _ layout.Attributes) error {
+					name := filepath.Join(dir, key)
+					if err := os.MkdirAll(filepath.Dir(name), 0o700); err != nil {
+						return err
+					}
+					if err := os.WriteFile(name, data, 0o600); err != nil {
+						return err
+					}
+					return os.Chtimes(name, time.Time{}, time.Unix(clock.Add(1), 0))
+				},
+				remove:     func(key string) error { return os.Remove(filepath.Join(dir, key)) },
+				missingURL: filepath.Join(dir, "none"),
+			})
+			staged, err := filepath.Glob(filepath.Join(dir, "*", origin.StagingDir, "*"))
+			require.NoError(t, err)
+			require.Empty(t, staged)
+		})
+	}
+}

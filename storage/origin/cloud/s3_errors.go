@@ -1,0 +1,83 @@
+package cloud
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+
+	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
+	"github.com/aws/smithy-go"
+
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// errNotPermitted is the case of origin.ErrDenied in which nothing is wrong with the credentials.
+var errNotPermitted = fmt.Errorf("%w", origin.ErrDenied)
+
+// convertError converts an error of the SDK, which may be nil.
+func (o s3Options) convertError(err error) error {
+	if err == nil {
+		return nil
+	}
+	for _, own := range []error{errNoCredentials, errNoRenewal} {
+		if errors.Is(err, own) {
+			return own
+		}
+	}
+	response, ok := errors.AsType[*awshttp.ResponseError](err)
+	if !ok || response.HTTPStatusCode() < http.StatusMultipleChoices {
+		return transportError(err)
+	}
+	if e, ok := errors.AsType[smithy.APIError](err); ok {
+		return o.statusError(response.HTTPStatusCode(), e.ErrorCode(), e.ErrorMessage())
+	}
+	return statusError(response.HTTPStatusCode(), "")
+}
+
+// statusError adds the causes that S3 reports with a misleading status. It searches the message but
+// never quotes it, because stores echo secrets there.
+func (o s3Options) statusError(status int, code, message string) error {
+	explain := func(class error, cause string) error {
+		return fmt.Errorf("%w (%s): %s", class, describeStatus(status, code), cause)
+	}
+	mentions := func(text string) bool { return strings.Contains(strings.ToLower(message), text) }
+	fromKMS := strings.HasPrefix(code, "KMS.") || strings.HasPrefix(code, "kms:")
+	switch {
+	case code == "InvalidObjectState":
+		return explain(origin.ErrArchived, "restore it first, for example with aws s3api restore-object")
+	case code == "RequestTimeTooSkewed":
+		return explain(origin.ErrMisconfigured, "the node's clock differs from the store's; synchronize it")
+	case strings.HasSuffix(code, "ThrottlingException"):
+		return origin.Answered(explain(origin.ErrOverloaded, "raise the KMS request quota, or enable S3 Bucket Keys"))
+	case status >= http.StatusInternalServerError && status != http.StatusNotImplemented:
+	case status == http.StatusForbidden && (fromKMS || mentions("kms:")):
+		return explain(origin.ErrDenied, "the node may not use the KMS key; grant it kms:Decrypt and kms:GenerateDataKey")
+	case fromKMS:
+		return explain(origin.ErrMisconfigured, "the KMS key is missing or disabled; check it, and sse_kms_key_id in the URL")
+	case status == http.StatusNotImplemented && mentions("encryption"):
+		return explain(origin.ErrMisconfigured, "the store cannot encrypt this way; configure its KMS, or do not ask for it")
+	case code == "InvalidRequest" && mentions("stored using a form of"):
+		return explain(origin.ErrMisconfigured, "the object is encrypted with a customer-provided key (SSE-C), "+
+			"which kvd does not support; copy it with SSE-KMS")
+	case code == "AccessDenied" && o.anonymous:
+		return explain(errNotPermitted, "anonymous users may not do this; remove anonymous=true from the URL")
+	case code == "AccessDenied" && o.requesterPays:
+		return explain(errNotPermitted, "check the node's permissions and the bucket's policy")
+	case code == "AccessDenied":
+		return explain(errNotPermitted, "check the node's permissions and the bucket's policy; "+
+			"if the bucket charges its requesters, add requester_pays=true to the URL")
+	}
+	return statusError(status, code)
+}
+
+// isRefusal reports whether the store has answered a request with a fault that retries do not cure.
+func isRefusal(err error) bool { return origin.IsFault(err) && !errors.Is(err, origin.ErrUnavailable) }
+
+// needs names the permission that a request lacks, if err says that it lacks one.
+func needs(permission string, err error) error {
+	if errors.Is(err, errNotPermitted) {
+		return fmt.Errorf("%w: grant the node %s", origin.ErrDenied, permission)
+	}
+	return err
+}
