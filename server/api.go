@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/catalog"
+	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kv"
@@ -20,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/quota"
 	"github.com/kvd-io/kvd/server/internal/revision"
+	"github.com/kvd-io/kvd/server/internal/router"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/sweeper"
 	"github.com/kvd-io/kvd/server/internal/writeback"
@@ -119,6 +121,11 @@ func (n *Node) openServices() {
 }
 
 func (n *Node) openClusterServices() {
+	n.router = &router.Router{
+		NodeID: n.members.NodeID(),
+		Voters: func(shard uint32) []uint64 { return n.shardMap.Observed(shard).GetVoters() },
+		Dial:   n.peers.ConnTo,
+	}
 	n.metaClient = &meta.Client{
 		Group: n.host.Group(0), Machine: n.meta, Namespaces: n.namespaces, Tokens: n.tokens,
 		CheckOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error { return n.cache.CheckOrigin(ctx, ns) },
@@ -129,7 +136,7 @@ func (n *Node) openClusterServices() {
 			n.writeBack.AnnounceMark(ctx, ns)
 			return nil
 		},
-		Dial: n.peers.ConnTo, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.members.Clock(), Logger: n.log,
+		Router: n.router, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.members.Clock(), Logger: n.log,
 	}
 	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
 	n.controller = controller.New(controller.Config{
@@ -172,9 +179,13 @@ func (n *Node) openDataServices() {
 		Replicas:       n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
 		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})
+	n.chunks = chunks.NewReader(chunks.Config{Replicas: n.kv, Router: n.router})
 	catalogs := &catalog.Store{
-		NodeID: n.members.NodeID(), ClusterID: n.members.Spec().GetClusterId(),
-		Local: n.kv, ShardMap: n.shardMap, Dial: n.peers.ConnTo, UploadTTL: n.cfg.ChunkGrace,
+		ClusterID: n.members.Spec().GetClusterId(),
+		Local:     n.kv,
+		Router:    n.router,
+		Chunks:    n.chunks,
+		UploadTTL: n.cfg.ChunkGrace,
 	}
 	n.cache = cache.New(cache.Config{
 		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Stores: n.cfg.Stores, OriginBytes: n.cfg.Memory.OriginReads(),
@@ -193,6 +204,8 @@ func (n *Node) openDataServices() {
 		Namespaces: n.namespaces, Directory: n.metaClient, Shards: n.kv, Replica: n.replicas.Get, Catalogs: catalogs, Cache: n.cache,
 		Nodes: n.connectedNodes, Dial: n.peers.ConnTo, DiskAvailable: n.disk.Available,
 		FollowsOrigins: n.cfg.OriginTTL > 0,
+		Chunks:         n.chunks,
+		Router:         n.router,
 		Latest:         n.metaClient.Latest,
 		Sightings:      writeback.OpenSightings(n.cfg.FS, n.cfg.DataDir, n.log),
 		WriteThrough:   n.cfg.WriteThroughNamespace,
@@ -213,8 +226,11 @@ func (n *Node) openDataServices() {
 	})
 	n.metrics.registry.MustRegister(n.quotas)
 	n.sweeper = sweeper.New(sweeper.RaftCluster{
-		Self: n.members.NodeID(), Replicas: n.replicas, KV: n.kv, Shards: n.shardMap, Dial: n.peers.ConnTo,
-		Life: n.life, Clock: n.members.Clock(),
+		Replicas: n.replicas,
+		KV:       n.kv,
+		Router:   n.router,
+		Life:     n.life,
+		Clock:    n.members.Clock(),
 	}, n.members.Clock(), n.cfg.ChunkGrace)
 }
 

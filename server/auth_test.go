@@ -184,13 +184,11 @@ var allowedCallers = map[string][]string{
 	kvdv1.Cache_Browse_FullMethodName:   readers,
 	kvdv1.Cache_Maintain_FullMethodName: {whoNode},
 
-	kvdv1.Revisions_RunJob_FullMethodName:      writers,
-	kvdv1.Revisions_CancelJob_FullMethodName:   writers,
-	kvdv1.Revisions_Tag_FullMethodName:         writers,
-	kvdv1.Revisions_DeleteTag_FullMethodName:   writers,
-	kvdv1.Revisions_Lease_FullMethodName:       readers,
-	kvdv1.Revisions_ReadRecord_FullMethodName:  {whoNode},
-	kvdv1.Revisions_WriteRecord_FullMethodName: {whoNode},
+	kvdv1.Revisions_RunJob_FullMethodName:    writers,
+	kvdv1.Revisions_CancelJob_FullMethodName: writers,
+	kvdv1.Revisions_Tag_FullMethodName:       writers,
+	kvdv1.Revisions_DeleteTag_FullMethodName: writers,
+	kvdv1.Revisions_Lease_FullMethodName:     readers,
 
 	kvdv1.WriteBack_GetBacklog_FullMethodName: append([]string{whoWrites}, readers...),
 	kvdv1.WriteBack_Prune_FullMethodName:      writers,
@@ -251,6 +249,8 @@ var allowedCallers = map[string][]string{
 	kvdv1.Peer_Announce_FullMethodName:         {whoNode},
 	kvdv1.Peer_Replica_FullMethodName:          {whoNode},
 	kvdv1.Peer_GetReplicaStats_FullMethodName:  {whoNode},
+	kvdv1.Peer_ReadRecord_FullMethodName:       {whoNode},
+	kvdv1.Peer_WriteRecord_FullMethodName:      {whoNode},
 	kvdv1.Peer_ExchangeUsage_FullMethodName:    {whoNode},
 	kvdv1.Peer_Configuration_FullMethodName:    {whoNode},
 	kvdv1.Uploads_FindReleased_FullMethodName:  {whoNode},
@@ -411,14 +411,14 @@ func callMethod(
 	case kvdv1.Cache_Describe_FullMethodName, kvdv1.Cache_Fetch_FullMethodName, kvdv1.Cache_Browse_FullMethodName,
 		kvdv1.Cache_Maintain_FullMethodName, kvdv1.Revisions_RunJob_FullMethodName, kvdv1.Revisions_CancelJob_FullMethodName,
 		kvdv1.Revisions_Tag_FullMethodName, kvdv1.Revisions_DeleteTag_FullMethodName, kvdv1.Revisions_Lease_FullMethodName,
-		kvdv1.Revisions_ReadRecord_FullMethodName, kvdv1.WriteBack_GetBacklog_FullMethodName, kvdv1.WriteBack_Prune_FullMethodName,
+		kvdv1.Peer_ReadRecord_FullMethodName, kvdv1.WriteBack_GetBacklog_FullMethodName, kvdv1.WriteBack_Prune_FullMethodName,
 		kvdv1.WriteBack_Resolve_FullMethodName, kvdv1.WriteBack_Evict_FullMethodName, kvdv1.WriteBack_Probe_FullMethodName,
 		kvdv1.WriteBack_SendPart_FullMethodName, kvdv1.WriteBack_Reconcile_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
 		// ID in protobuf field 1.
 		err = conn.Invoke(ctx, method, &kvdv1.LeaseRequest{NamespaceId: namespace}, &kvdv1.LeaseResponse{})
-	case kvdv1.Revisions_WriteRecord_FullMethodName:
-		_, err = kvdv1.NewRevisionsClient(conn).WriteRecord(ctx, &kvdv1.WriteRecordRequest{})
+	case kvdv1.Peer_WriteRecord_FullMethodName:
+		_, err = nodes.WriteRecord(ctx, &kvdv1.WriteRecordRequest{})
 	case kvdv1.KV_Get_FullMethodName:
 		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: k})
 	case kvdv1.KV_List_FullMethodName:

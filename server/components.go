@@ -77,7 +77,7 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 		Transport: peer.Config{
 			// Only the Raft host's messages can fail to reach a peer, so the host exists by then.
 			OnUnreachable: func(id raft.NodeID) { n.host.ReportUnreachable(id) },
-			Credentials:   creds.DialOptions,
+			Credentials:   creds,
 			QueueBytes:    int(cfg.Memory.PeerQueues()),
 			Dial:          cfg.Dial, DialNode: dialNode, Logger: n.log, Metrics: n.metrics.registry,
 		},

@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
+	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
@@ -30,6 +31,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/quota"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/revision"
+	"github.com/kvd-io/kvd/server/internal/router"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/snapshot"
 	"github.com/kvd-io/kvd/server/internal/sweeper"
@@ -81,11 +83,13 @@ type Node struct {
 	integrity  *integrity.Monitor
 
 	// Services.
+	router     *router.Router
 	metaClient *meta.Client
 	registrar  *membership.Registrar
 	controller *controller.Controller
 	sessions   *session.Manager
 	kv         *kv.Service
+	chunks     *chunks.Reader
 	cache      *cache.Service
 	revisions  *revision.Service
 	writeBack  *writeback.Service

@@ -241,7 +241,7 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	c := sizeCore(t, 1, src, sizeIndex, bytes, func(cfg *CoreConfig) {
 		cfg.Dial = func(raft.NodeID) (grpc.ClientConnInterface, error) { return conn.Load(), nil }
 	})
-	cc, err := grpc.NewClient("passthrough:///"+readLine("at"), peer.DialOptions()...)
+	cc, err := peer.New(peer.Config{}).NewConn(readLine("at"))
 	require.NoError(t, err)
 	conn.Store(cc)
 	end := watchPeaks(src)

@@ -1525,7 +1525,10 @@ type NamespaceInfo struct {
 	DirtyLimitBytes   uint64 `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3" json:"dirty_limit_bytes,omitempty"` // Limit on the writes that the origin lacks; zero means the default.
 	// The event that may have lost writes that the origin lacked, such as "a restore from a backup".
 	// It is set until an operator acknowledges the loss.
-	PossibleLoss  string `protobuf:"bytes,30,opt,name=possible_loss,json=possibleLoss,proto3" json:"possible_loss,omitempty"`
+	PossibleLoss string `protobuf:"bytes,30,opt,name=possible_loss,json=possibleLoss,proto3" json:"possible_loss,omitempty"`
+	// When a namespace with an origin was created. Only a node that joined later owns chunks that
+	// another node may have cached before.
+	CreatedUnixMs int64 `protobuf:"varint,40,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1672,6 +1675,13 @@ func (x *NamespaceInfo) GetPossibleLoss() string {
 	return ""
 }
 
+func (x *NamespaceInfo) GetCreatedUnixMs() int64 {
+	if x != nil {
+		return x.CreatedUnixMs
+	}
+	return 0
+}
+
 var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
@@ -1804,7 +1814,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xc7\x04\n" +
+	"intervalMs\"\xef\x04\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -1823,7 +1833,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12#\n" +
-	"\rpossible_loss\x18\x1e \x01(\tR\fpossibleLoss2\xc4\x02\n" +
+	"\rpossible_loss\x18\x1e \x01(\tR\fpossibleLoss\x12&\n" +
+	"\x0fcreated_unix_ms\x18( \x01(\x03R\rcreatedUnixMs2\xc4\x02\n" +
 	"\x06Access\x12A\n" +
 	"\vOpenSession\x12\x1a.kvd.v1.OpenSessionRequest\x1a\x14.kvd.v1.SessionEvent0\x01\x12:\n" +
 	"\aConnect\x12\x16.kvd.v1.ConnectRequest\x1a\x17.kvd.v1.ConnectResponse\x12:\n" +

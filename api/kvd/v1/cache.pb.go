@@ -29,6 +29,7 @@ const (
 	Tier_TIER_MEMORY      Tier = 1
 	Tier_TIER_DISK        Tier = 2
 	Tier_TIER_ORIGIN      Tier = 3
+	Tier_TIER_PEER        Tier = 4 // In the memory or on the disks of another node.
 )
 
 // Enum value maps for Tier.
@@ -38,12 +39,14 @@ var (
 		1: "TIER_MEMORY",
 		2: "TIER_DISK",
 		3: "TIER_ORIGIN",
+		4: "TIER_PEER",
 	}
 	Tier_value = map[string]int32{
 		"TIER_UNSPECIFIED": 0,
 		"TIER_MEMORY":      1,
 		"TIER_DISK":        2,
 		"TIER_ORIGIN":      3,
+		"TIER_PEER":        4,
 	}
 )
 
@@ -85,6 +88,11 @@ const (
 	// Return replicated chunks from the node's replicas, in any namespace. A chunk's key is its
 	// layout.ChunkKey and its size is its own.
 	FetchRequest_MODE_READ_REPLICATED FetchRequest_Mode = 6
+	// Like MODE_READ, but the node gets the chunks that it does not own from their owners, and keeps
+	// them for the other clients on its host. It asks the owners with MODE_READ.
+	FetchRequest_MODE_READ_THROUGH FetchRequest_Mode = 7
+	// Return only the chunks that the node has. The others get TIER_ORIGIN and no delivery.
+	FetchRequest_MODE_READ_CACHED FetchRequest_Mode = 8
 )
 
 // Enum value maps for FetchRequest_Mode.
@@ -96,6 +104,8 @@ var (
 		4: "MODE_LOCATE",
 		5: "MODE_DROP",
 		6: "MODE_READ_REPLICATED",
+		7: "MODE_READ_THROUGH",
+		8: "MODE_READ_CACHED",
 	}
 	FetchRequest_Mode_value = map[string]int32{
 		"MODE_UNSPECIFIED":     0,
@@ -104,6 +114,8 @@ var (
 		"MODE_LOCATE":          4,
 		"MODE_DROP":            5,
 		"MODE_READ_REPLICATED": 6,
+		"MODE_READ_THROUGH":    7,
+		"MODE_READ_CACHED":     8,
 	}
 )
 
@@ -971,7 +983,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12\x1a\n" +
-	"\bverified\x18\b \x01(\bR\bverified\"\xcf\x03\n" +
+	"\bverified\x18\b \x01(\bR\bverified\"\xfd\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
@@ -984,14 +996,16 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\aversion\x18\x02 \x01(\fR\aversion\x12\x12\n" +
 	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x03R\x05index\x12'\n" +
-	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\"t\n" +
+	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\"\xa1\x01\n" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tMODE_READ\x10\x01\x12\r\n" +
 	"\tMODE_WARM\x10\x03\x12\x0f\n" +
 	"\vMODE_LOCATE\x10\x04\x12\r\n" +
 	"\tMODE_DROP\x10\x05\x12\x18\n" +
-	"\x14MODE_READ_REPLICATED\x10\x06\"\xc1\x04\n" +
+	"\x14MODE_READ_REPLICATED\x10\x06\x12\x15\n" +
+	"\x11MODE_READ_THROUGH\x10\a\x12\x14\n" +
+	"\x10MODE_READ_CACHED\x10\b\"\xc1\x04\n" +
 	"\rFetchResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12(\n" +
 	"\x05table\x18\x02 \x01(\v2\x12.kvd.v1.IndexTableR\x05table\x126\n" +
@@ -1016,12 +1030,13 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x0eBrowseResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12/\n" +
 	"\x05items\x18\x02 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x18\n" +
-	"\askipped\x18\x03 \x01(\x03R\askipped*M\n" +
+	"\askipped\x18\x03 \x01(\x03R\askipped*\\\n" +
 	"\x04Tier\x12\x14\n" +
 	"\x10TIER_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vTIER_MEMORY\x10\x01\x12\r\n" +
 	"\tTIER_DISK\x10\x02\x12\x0f\n" +
-	"\vTIER_ORIGIN\x10\x032\xf6\x01\n" +
+	"\vTIER_ORIGIN\x10\x03\x12\r\n" +
+	"\tTIER_PEER\x10\x042\xf6\x01\n" +
 	"\x05Cache\x12?\n" +
 	"\bDescribe\x12\x17.kvd.v1.DescribeRequest\x1a\x18.kvd.v1.DescribeResponse0\x01\x128\n" +
 	"\x05Fetch\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse(\x010\x01\x127\n" +

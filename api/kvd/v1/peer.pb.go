@@ -21,6 +21,58 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type WriteRecordRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Command       *Command               `protobuf:"bytes,2,opt,name=command,proto3" json:"command,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WriteRecordRequest) Reset() {
+	*x = WriteRecordRequest{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WriteRecordRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WriteRecordRequest) ProtoMessage() {}
+
+func (x *WriteRecordRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WriteRecordRequest.ProtoReflect.Descriptor instead.
+func (*WriteRecordRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *WriteRecordRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *WriteRecordRequest) GetCommand() *Command {
+	if x != nil {
+		return x.Command
+	}
+	return nil
+}
+
 // Identity identifies a node process to its peers.
 type Identity struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
@@ -38,7 +90,7 @@ type Identity struct {
 
 func (x *Identity) Reset() {
 	*x = Identity{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[0]
+	mi := &file_kvd_v1_peer_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -50,7 +102,7 @@ func (x *Identity) String() string {
 func (*Identity) ProtoMessage() {}
 
 func (x *Identity) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[0]
+	mi := &file_kvd_v1_peer_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -63,7 +115,7 @@ func (x *Identity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Identity.ProtoReflect.Descriptor instead.
 func (*Identity) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{0}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *Identity) GetClusterId() string {
@@ -130,7 +182,7 @@ type BootHistory struct {
 
 func (x *BootHistory) Reset() {
 	*x = BootHistory{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[1]
+	mi := &file_kvd_v1_peer_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -142,7 +194,7 @@ func (x *BootHistory) String() string {
 func (*BootHistory) ProtoMessage() {}
 
 func (x *BootHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[1]
+	mi := &file_kvd_v1_peer_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -155,7 +207,7 @@ func (x *BootHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BootHistory.ProtoReflect.Descriptor instead.
 func (*BootHistory) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{1}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *BootHistory) GetCount() uint64 {
@@ -191,7 +243,7 @@ type Sighting struct {
 
 func (x *Sighting) Reset() {
 	*x = Sighting{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[2]
+	mi := &file_kvd_v1_peer_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -203,7 +255,7 @@ func (x *Sighting) String() string {
 func (*Sighting) ProtoMessage() {}
 
 func (x *Sighting) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[2]
+	mi := &file_kvd_v1_peer_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -216,7 +268,7 @@ func (x *Sighting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sighting.ProtoReflect.Descriptor instead.
 func (*Sighting) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Sighting) GetBootCount() uint64 {
@@ -250,7 +302,7 @@ type Sightings struct {
 
 func (x *Sightings) Reset() {
 	*x = Sightings{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[3]
+	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -262,7 +314,7 @@ func (x *Sightings) String() string {
 func (*Sightings) ProtoMessage() {}
 
 func (x *Sightings) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[3]
+	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -275,7 +327,7 @@ func (x *Sightings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sightings.ProtoReflect.Descriptor instead.
 func (*Sightings) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Sightings) GetByNode() map[uint64]*Sighting {
@@ -296,7 +348,7 @@ type HelloRequest struct {
 
 func (x *HelloRequest) Reset() {
 	*x = HelloRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[4]
+	mi := &file_kvd_v1_peer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -308,7 +360,7 @@ func (x *HelloRequest) String() string {
 func (*HelloRequest) ProtoMessage() {}
 
 func (x *HelloRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[4]
+	mi := &file_kvd_v1_peer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -321,7 +373,7 @@ func (x *HelloRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloRequest.ProtoReflect.Descriptor instead.
 func (*HelloRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *HelloRequest) GetFrom() *Identity {
@@ -356,7 +408,7 @@ type HelloResponse struct {
 
 func (x *HelloResponse) Reset() {
 	*x = HelloResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[5]
+	mi := &file_kvd_v1_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -368,7 +420,7 @@ func (x *HelloResponse) String() string {
 func (*HelloResponse) ProtoMessage() {}
 
 func (x *HelloResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[5]
+	mi := &file_kvd_v1_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -381,7 +433,7 @@ func (x *HelloResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloResponse.ProtoReflect.Descriptor instead.
 func (*HelloResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *HelloResponse) GetSelf() *Identity {
@@ -455,7 +507,7 @@ type ClusterSpec struct {
 
 func (x *ClusterSpec) Reset() {
 	*x = ClusterSpec{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[6]
+	mi := &file_kvd_v1_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -467,7 +519,7 @@ func (x *ClusterSpec) String() string {
 func (*ClusterSpec) ProtoMessage() {}
 
 func (x *ClusterSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[6]
+	mi := &file_kvd_v1_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -480,7 +532,7 @@ func (x *ClusterSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterSpec.ProtoReflect.Descriptor instead.
 func (*ClusterSpec) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ClusterSpec) GetFormat() uint32 {
@@ -566,7 +618,7 @@ type RaftBatch struct {
 
 func (x *RaftBatch) Reset() {
 	*x = RaftBatch{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[7]
+	mi := &file_kvd_v1_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -578,7 +630,7 @@ func (x *RaftBatch) String() string {
 func (*RaftBatch) ProtoMessage() {}
 
 func (x *RaftBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[7]
+	mi := &file_kvd_v1_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -591,7 +643,7 @@ func (x *RaftBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaftBatch.ProtoReflect.Descriptor instead.
 func (*RaftBatch) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RaftBatch) GetFrom() *Identity {
@@ -642,7 +694,7 @@ type Stamp struct {
 
 func (x *Stamp) Reset() {
 	*x = Stamp{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	mi := &file_kvd_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -654,7 +706,7 @@ func (x *Stamp) String() string {
 func (*Stamp) ProtoMessage() {}
 
 func (x *Stamp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	mi := &file_kvd_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -667,7 +719,7 @@ func (x *Stamp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stamp.ProtoReflect.Descriptor instead.
 func (*Stamp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Stamp) GetProgress() uint64 {
@@ -695,7 +747,7 @@ type NodeHeartbeat struct {
 
 func (x *NodeHeartbeat) Reset() {
 	*x = NodeHeartbeat{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[9]
+	mi := &file_kvd_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -707,7 +759,7 @@ func (x *NodeHeartbeat) String() string {
 func (*NodeHeartbeat) ProtoMessage() {}
 
 func (x *NodeHeartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[9]
+	mi := &file_kvd_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -720,7 +772,7 @@ func (x *NodeHeartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHeartbeat.ProtoReflect.Descriptor instead.
 func (*NodeHeartbeat) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *NodeHeartbeat) GetBoot() uint64 {
@@ -743,7 +795,7 @@ type GroupMessage struct {
 
 func (x *GroupMessage) Reset() {
 	*x = GroupMessage{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[10]
+	mi := &file_kvd_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -755,7 +807,7 @@ func (x *GroupMessage) String() string {
 func (*GroupMessage) ProtoMessage() {}
 
 func (x *GroupMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[10]
+	mi := &file_kvd_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -768,7 +820,7 @@ func (x *GroupMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMessage.ProtoReflect.Descriptor instead.
 func (*GroupMessage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GroupMessage) GetGroup() uint64 {
@@ -800,7 +852,7 @@ type RaftAck struct {
 
 func (x *RaftAck) Reset() {
 	*x = RaftAck{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[11]
+	mi := &file_kvd_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -812,7 +864,7 @@ func (x *RaftAck) String() string {
 func (*RaftAck) ProtoMessage() {}
 
 func (x *RaftAck) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[11]
+	mi := &file_kvd_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -825,7 +877,7 @@ func (x *RaftAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaftAck.ProtoReflect.Descriptor instead.
 func (*RaftAck) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 type SnapshotChunk struct {
@@ -839,7 +891,7 @@ type SnapshotChunk struct {
 
 func (x *SnapshotChunk) Reset() {
 	*x = SnapshotChunk{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[12]
+	mi := &file_kvd_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -851,7 +903,7 @@ func (x *SnapshotChunk) String() string {
 func (*SnapshotChunk) ProtoMessage() {}
 
 func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[12]
+	mi := &file_kvd_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -864,7 +916,7 @@ func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotChunk.ProtoReflect.Descriptor instead.
 func (*SnapshotChunk) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SnapshotChunk) GetHeader() *SnapshotHeader {
@@ -910,7 +962,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[13]
+	mi := &file_kvd_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -922,7 +974,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[13]
+	mi := &file_kvd_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -935,7 +987,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SnapshotHeader) GetFrom() *Identity {
@@ -1011,7 +1063,7 @@ type EntryID struct {
 
 func (x *EntryID) Reset() {
 	*x = EntryID{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	mi := &file_kvd_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1023,7 +1075,7 @@ func (x *EntryID) String() string {
 func (*EntryID) ProtoMessage() {}
 
 func (x *EntryID) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	mi := &file_kvd_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1036,7 +1088,7 @@ func (x *EntryID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EntryID.ProtoReflect.Descriptor instead.
 func (*EntryID) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *EntryID) GetIndex() uint64 {
@@ -1063,7 +1115,7 @@ type SnapshotItem struct {
 
 func (x *SnapshotItem) Reset() {
 	*x = SnapshotItem{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[15]
+	mi := &file_kvd_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1075,7 +1127,7 @@ func (x *SnapshotItem) String() string {
 func (*SnapshotItem) ProtoMessage() {}
 
 func (x *SnapshotItem) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[15]
+	mi := &file_kvd_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1088,7 +1140,7 @@ func (x *SnapshotItem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotItem.ProtoReflect.Descriptor instead.
 func (*SnapshotItem) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SnapshotItem) GetKey() []byte {
@@ -1116,7 +1168,7 @@ type SnapshotTrailer struct {
 
 func (x *SnapshotTrailer) Reset() {
 	*x = SnapshotTrailer{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[16]
+	mi := &file_kvd_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1128,7 +1180,7 @@ func (x *SnapshotTrailer) String() string {
 func (*SnapshotTrailer) ProtoMessage() {}
 
 func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[16]
+	mi := &file_kvd_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1141,7 +1193,7 @@ func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotTrailer.ProtoReflect.Descriptor instead.
 func (*SnapshotTrailer) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SnapshotTrailer) GetItems() uint64 {
@@ -1168,7 +1220,7 @@ type SnapshotAck struct {
 
 func (x *SnapshotAck) Reset() {
 	*x = SnapshotAck{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	mi := &file_kvd_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1180,7 +1232,7 @@ func (x *SnapshotAck) String() string {
 func (*SnapshotAck) ProtoMessage() {}
 
 func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	mi := &file_kvd_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1193,7 +1245,7 @@ func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotAck.ProtoReflect.Descriptor instead.
 func (*SnapshotAck) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SnapshotAck) GetInstalled() bool {
@@ -1222,7 +1274,7 @@ type SnapshotProgressRequest struct {
 
 func (x *SnapshotProgressRequest) Reset() {
 	*x = SnapshotProgressRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[18]
+	mi := &file_kvd_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1234,7 +1286,7 @@ func (x *SnapshotProgressRequest) String() string {
 func (*SnapshotProgressRequest) ProtoMessage() {}
 
 func (x *SnapshotProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[18]
+	mi := &file_kvd_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1247,7 +1299,7 @@ func (x *SnapshotProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgressRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotProgressRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SnapshotProgressRequest) GetFrom() *Identity {
@@ -1289,7 +1341,7 @@ type SnapshotProgressResponse struct {
 
 func (x *SnapshotProgressResponse) Reset() {
 	*x = SnapshotProgressResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[19]
+	mi := &file_kvd_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1301,7 +1353,7 @@ func (x *SnapshotProgressResponse) String() string {
 func (*SnapshotProgressResponse) ProtoMessage() {}
 
 func (x *SnapshotProgressResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[19]
+	mi := &file_kvd_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1314,7 +1366,7 @@ func (x *SnapshotProgressResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgressResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotProgressResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SnapshotProgressResponse) GetItems() uint64 {
@@ -1352,7 +1404,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[20]
+	mi := &file_kvd_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1364,7 +1416,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[20]
+	mi := &file_kvd_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1377,7 +1429,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *JoinRequest) GetNode() *NodeRecord {
@@ -1428,7 +1480,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[21]
+	mi := &file_kvd_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1440,7 +1492,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[21]
+	mi := &file_kvd_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1453,7 +1505,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *JoinResponse) GetSpec() *ClusterSpec {
@@ -1505,7 +1557,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[22]
+	mi := &file_kvd_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1517,7 +1569,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[22]
+	mi := &file_kvd_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1530,7 +1582,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Candidate) GetNode() *NodeRecord {
@@ -1563,7 +1615,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[23]
+	mi := &file_kvd_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1575,7 +1627,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[23]
+	mi := &file_kvd_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1588,7 +1640,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeRecord {
@@ -1606,7 +1658,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[24]
+	mi := &file_kvd_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1618,7 +1670,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[24]
+	mi := &file_kvd_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1631,7 +1683,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 type ReplicaRequest struct {
@@ -1650,7 +1702,7 @@ type ReplicaRequest struct {
 
 func (x *ReplicaRequest) Reset() {
 	*x = ReplicaRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[25]
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1662,7 +1714,7 @@ func (x *ReplicaRequest) String() string {
 func (*ReplicaRequest) ProtoMessage() {}
 
 func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[25]
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1675,7 +1727,7 @@ func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaRequest.ProtoReflect.Descriptor instead.
 func (*ReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReplicaRequest) GetFrom() *Identity {
@@ -1731,7 +1783,7 @@ type ReplicaResponse struct {
 
 func (x *ReplicaResponse) Reset() {
 	*x = ReplicaResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1743,7 +1795,7 @@ func (x *ReplicaResponse) String() string {
 func (*ReplicaResponse) ProtoMessage() {}
 
 func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1756,7 +1808,7 @@ func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaResponse.ProtoReflect.Descriptor instead.
 func (*ReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReplicaResponse) GetExists() bool {
@@ -1790,7 +1842,7 @@ type GetReplicaStatsRequest struct {
 
 func (x *GetReplicaStatsRequest) Reset() {
 	*x = GetReplicaStatsRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	mi := &file_kvd_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1802,7 +1854,7 @@ func (x *GetReplicaStatsRequest) String() string {
 func (*GetReplicaStatsRequest) ProtoMessage() {}
 
 func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	mi := &file_kvd_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1815,7 +1867,7 @@ func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetReplicaStatsRequest) GetFrom() *Identity {
@@ -1847,7 +1899,7 @@ type GetReplicaStatsResponse struct {
 
 func (x *GetReplicaStatsResponse) Reset() {
 	*x = GetReplicaStatsResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[28]
+	mi := &file_kvd_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1859,7 +1911,7 @@ func (x *GetReplicaStatsResponse) String() string {
 func (*GetReplicaStatsResponse) ProtoMessage() {}
 
 func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[28]
+	mi := &file_kvd_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1872,7 +1924,7 @@ func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetReplicaStatsResponse) GetReplicas() []*ReplicaStats {
@@ -1921,7 +1973,7 @@ type ConfigurationRequest struct {
 
 func (x *ConfigurationRequest) Reset() {
 	*x = ConfigurationRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[29]
+	mi := &file_kvd_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1933,7 +1985,7 @@ func (x *ConfigurationRequest) String() string {
 func (*ConfigurationRequest) ProtoMessage() {}
 
 func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[29]
+	mi := &file_kvd_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1946,7 +1998,7 @@ func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationRequest.ProtoReflect.Descriptor instead.
 func (*ConfigurationRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ConfigurationRequest) GetFrom() *Identity {
@@ -1981,7 +2033,7 @@ type ConfigurationResponse struct {
 
 func (x *ConfigurationResponse) Reset() {
 	*x = ConfigurationResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[30]
+	mi := &file_kvd_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1993,7 +2045,7 @@ func (x *ConfigurationResponse) String() string {
 func (*ConfigurationResponse) ProtoMessage() {}
 
 func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[30]
+	mi := &file_kvd_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2058,7 @@ func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationResponse.ProtoReflect.Descriptor instead.
 func (*ConfigurationResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ConfigurationResponse) GetSelf() *Identity {
@@ -2034,7 +2086,7 @@ type ReplicaStats struct {
 
 func (x *ReplicaStats) Reset() {
 	*x = ReplicaStats{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[31]
+	mi := &file_kvd_v1_peer_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2046,7 +2098,7 @@ func (x *ReplicaStats) String() string {
 func (*ReplicaStats) ProtoMessage() {}
 
 func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[31]
+	mi := &file_kvd_v1_peer_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2059,7 +2111,7 @@ func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStats.ProtoReflect.Descriptor instead.
 func (*ReplicaStats) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReplicaStats) GetReport() *ShardReport {
@@ -2093,7 +2145,7 @@ type ExchangeUsageRequest struct {
 
 func (x *ExchangeUsageRequest) Reset() {
 	*x = ExchangeUsageRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[32]
+	mi := &file_kvd_v1_peer_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2105,7 +2157,7 @@ func (x *ExchangeUsageRequest) String() string {
 func (*ExchangeUsageRequest) ProtoMessage() {}
 
 func (x *ExchangeUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[32]
+	mi := &file_kvd_v1_peer_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2118,7 +2170,7 @@ func (x *ExchangeUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeUsageRequest.ProtoReflect.Descriptor instead.
 func (*ExchangeUsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ExchangeUsageRequest) GetLeading() map[uint32]*StoredBytes {
@@ -2144,7 +2196,7 @@ type ExchangeUsageResponse struct {
 
 func (x *ExchangeUsageResponse) Reset() {
 	*x = ExchangeUsageResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[33]
+	mi := &file_kvd_v1_peer_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2156,7 +2208,7 @@ func (x *ExchangeUsageResponse) String() string {
 func (*ExchangeUsageResponse) ProtoMessage() {}
 
 func (x *ExchangeUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[33]
+	mi := &file_kvd_v1_peer_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2169,7 +2221,7 @@ func (x *ExchangeUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeUsageResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeUsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ExchangeUsageResponse) GetOthers() *StoredBytes {
@@ -2191,7 +2243,7 @@ type StoredBytes struct {
 
 func (x *StoredBytes) Reset() {
 	*x = StoredBytes{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[34]
+	mi := &file_kvd_v1_peer_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2203,7 +2255,7 @@ func (x *StoredBytes) String() string {
 func (*StoredBytes) ProtoMessage() {}
 
 func (x *StoredBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[34]
+	mi := &file_kvd_v1_peer_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2216,7 +2268,7 @@ func (x *StoredBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredBytes.ProtoReflect.Descriptor instead.
 func (*StoredBytes) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *StoredBytes) GetPhysical() map[uint32]int64 {
@@ -2244,7 +2296,10 @@ var File_kvd_v1_peer_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x11kvd/v1/peer.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x10kvd/v1/log.proto\"\xe7\x01\n" +
+	"\x11kvd/v1/peer.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x10kvd/v1/log.proto\"U\n" +
+	"\x12WriteRecordRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12)\n" +
+	"\acommand\x18\x02 \x01(\v2\x0f.kvd.v1.CommandR\acommand\"\xe7\x01\n" +
 	"\bIdentity\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2422,7 +2477,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a9\n" +
 	"\vChunksEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x012\x99\x05\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x012\x92\x06\n" +
 	"\x04Peer\x124\n" +
 	"\x05Hello\x12\x14.kvd.v1.HelloRequest\x1a\x15.kvd.v1.HelloResponse\x12,\n" +
 	"\x04Raft\x12\x11.kvd.v1.RaftBatch\x1a\x0f.kvd.v1.RaftAck(\x01\x128\n" +
@@ -2433,7 +2488,10 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\aReplica\x12\x16.kvd.v1.ReplicaRequest\x1a\x17.kvd.v1.ReplicaResponse\x12R\n" +
 	"\x0fGetReplicaStats\x12\x1e.kvd.v1.GetReplicaStatsRequest\x1a\x1f.kvd.v1.GetReplicaStatsResponse\x12L\n" +
 	"\rConfiguration\x12\x1c.kvd.v1.ConfigurationRequest\x1a\x1d.kvd.v1.ConfigurationResponse\x12L\n" +
-	"\rExchangeUsage\x12\x1c.kvd.v1.ExchangeUsageRequest\x1a\x1d.kvd.v1.ExchangeUsageResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\rExchangeUsage\x12\x1c.kvd.v1.ExchangeUsageRequest\x1a\x1d.kvd.v1.ExchangeUsageResponse\x125\n" +
+	"\n" +
+	"ReadRecord\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x12@\n" +
+	"\vWriteRecord\x12\x1a.kvd.v1.WriteRecordRequest\x1a\x15.kvd.v1.WriteResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_peer_proto_rawDescOnce sync.Once
@@ -2447,118 +2505,128 @@ func file_kvd_v1_peer_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_peer_proto_rawDescData
 }
 
-var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_kvd_v1_peer_proto_goTypes = []any{
-	(*Identity)(nil),                 // 0: kvd.v1.Identity
-	(*BootHistory)(nil),              // 1: kvd.v1.BootHistory
-	(*Sighting)(nil),                 // 2: kvd.v1.Sighting
-	(*Sightings)(nil),                // 3: kvd.v1.Sightings
-	(*HelloRequest)(nil),             // 4: kvd.v1.HelloRequest
-	(*HelloResponse)(nil),            // 5: kvd.v1.HelloResponse
-	(*ClusterSpec)(nil),              // 6: kvd.v1.ClusterSpec
-	(*RaftBatch)(nil),                // 7: kvd.v1.RaftBatch
-	(*Stamp)(nil),                    // 8: kvd.v1.Stamp
-	(*NodeHeartbeat)(nil),            // 9: kvd.v1.NodeHeartbeat
-	(*GroupMessage)(nil),             // 10: kvd.v1.GroupMessage
-	(*RaftAck)(nil),                  // 11: kvd.v1.RaftAck
-	(*SnapshotChunk)(nil),            // 12: kvd.v1.SnapshotChunk
-	(*SnapshotHeader)(nil),           // 13: kvd.v1.SnapshotHeader
-	(*EntryID)(nil),                  // 14: kvd.v1.EntryID
-	(*SnapshotItem)(nil),             // 15: kvd.v1.SnapshotItem
-	(*SnapshotTrailer)(nil),          // 16: kvd.v1.SnapshotTrailer
-	(*SnapshotAck)(nil),              // 17: kvd.v1.SnapshotAck
-	(*SnapshotProgressRequest)(nil),  // 18: kvd.v1.SnapshotProgressRequest
-	(*SnapshotProgressResponse)(nil), // 19: kvd.v1.SnapshotProgressResponse
-	(*JoinRequest)(nil),              // 20: kvd.v1.JoinRequest
-	(*JoinResponse)(nil),             // 21: kvd.v1.JoinResponse
-	(*Candidate)(nil),                // 22: kvd.v1.Candidate
-	(*AnnounceRequest)(nil),          // 23: kvd.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),         // 24: kvd.v1.AnnounceResponse
-	(*ReplicaRequest)(nil),           // 25: kvd.v1.ReplicaRequest
-	(*ReplicaResponse)(nil),          // 26: kvd.v1.ReplicaResponse
-	(*GetReplicaStatsRequest)(nil),   // 27: kvd.v1.GetReplicaStatsRequest
-	(*GetReplicaStatsResponse)(nil),  // 28: kvd.v1.GetReplicaStatsResponse
-	(*ConfigurationRequest)(nil),     // 29: kvd.v1.ConfigurationRequest
-	(*ConfigurationResponse)(nil),    // 30: kvd.v1.ConfigurationResponse
-	(*ReplicaStats)(nil),             // 31: kvd.v1.ReplicaStats
-	(*ExchangeUsageRequest)(nil),     // 32: kvd.v1.ExchangeUsageRequest
-	(*ExchangeUsageResponse)(nil),    // 33: kvd.v1.ExchangeUsageResponse
-	(*StoredBytes)(nil),              // 34: kvd.v1.StoredBytes
-	nil,                              // 35: kvd.v1.Sightings.ByNodeEntry
-	nil,                              // 36: kvd.v1.ExchangeUsageRequest.LeadingEntry
-	nil,                              // 37: kvd.v1.StoredBytes.PhysicalEntry
-	nil,                              // 38: kvd.v1.StoredBytes.LogicalEntry
-	nil,                              // 39: kvd.v1.StoredBytes.ChunksEntry
-	(*NodeRecord)(nil),               // 40: kvd.v1.NodeRecord
-	(*ShardReport)(nil),              // 41: kvd.v1.ShardReport
+	(*WriteRecordRequest)(nil),       // 0: kvd.v1.WriteRecordRequest
+	(*Identity)(nil),                 // 1: kvd.v1.Identity
+	(*BootHistory)(nil),              // 2: kvd.v1.BootHistory
+	(*Sighting)(nil),                 // 3: kvd.v1.Sighting
+	(*Sightings)(nil),                // 4: kvd.v1.Sightings
+	(*HelloRequest)(nil),             // 5: kvd.v1.HelloRequest
+	(*HelloResponse)(nil),            // 6: kvd.v1.HelloResponse
+	(*ClusterSpec)(nil),              // 7: kvd.v1.ClusterSpec
+	(*RaftBatch)(nil),                // 8: kvd.v1.RaftBatch
+	(*Stamp)(nil),                    // 9: kvd.v1.Stamp
+	(*NodeHeartbeat)(nil),            // 10: kvd.v1.NodeHeartbeat
+	(*GroupMessage)(nil),             // 11: kvd.v1.GroupMessage
+	(*RaftAck)(nil),                  // 12: kvd.v1.RaftAck
+	(*SnapshotChunk)(nil),            // 13: kvd.v1.SnapshotChunk
+	(*SnapshotHeader)(nil),           // 14: kvd.v1.SnapshotHeader
+	(*EntryID)(nil),                  // 15: kvd.v1.EntryID
+	(*SnapshotItem)(nil),             // 16: kvd.v1.SnapshotItem
+	(*SnapshotTrailer)(nil),          // 17: kvd.v1.SnapshotTrailer
+	(*SnapshotAck)(nil),              // 18: kvd.v1.SnapshotAck
+	(*SnapshotProgressRequest)(nil),  // 19: kvd.v1.SnapshotProgressRequest
+	(*SnapshotProgressResponse)(nil), // 20: kvd.v1.SnapshotProgressResponse
+	(*JoinRequest)(nil),              // 21: kvd.v1.JoinRequest
+	(*JoinResponse)(nil),             // 22: kvd.v1.JoinResponse
+	(*Candidate)(nil),                // 23: kvd.v1.Candidate
+	(*AnnounceRequest)(nil),          // 24: kvd.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),         // 25: kvd.v1.AnnounceResponse
+	(*ReplicaRequest)(nil),           // 26: kvd.v1.ReplicaRequest
+	(*ReplicaResponse)(nil),          // 27: kvd.v1.ReplicaResponse
+	(*GetReplicaStatsRequest)(nil),   // 28: kvd.v1.GetReplicaStatsRequest
+	(*GetReplicaStatsResponse)(nil),  // 29: kvd.v1.GetReplicaStatsResponse
+	(*ConfigurationRequest)(nil),     // 30: kvd.v1.ConfigurationRequest
+	(*ConfigurationResponse)(nil),    // 31: kvd.v1.ConfigurationResponse
+	(*ReplicaStats)(nil),             // 32: kvd.v1.ReplicaStats
+	(*ExchangeUsageRequest)(nil),     // 33: kvd.v1.ExchangeUsageRequest
+	(*ExchangeUsageResponse)(nil),    // 34: kvd.v1.ExchangeUsageResponse
+	(*StoredBytes)(nil),              // 35: kvd.v1.StoredBytes
+	nil,                              // 36: kvd.v1.Sightings.ByNodeEntry
+	nil,                              // 37: kvd.v1.ExchangeUsageRequest.LeadingEntry
+	nil,                              // 38: kvd.v1.StoredBytes.PhysicalEntry
+	nil,                              // 39: kvd.v1.StoredBytes.LogicalEntry
+	nil,                              // 40: kvd.v1.StoredBytes.ChunksEntry
+	(*Command)(nil),                  // 41: kvd.v1.Command
+	(*NodeRecord)(nil),               // 42: kvd.v1.NodeRecord
+	(*ShardReport)(nil),              // 43: kvd.v1.ShardReport
+	(*GetRequest)(nil),               // 44: kvd.v1.GetRequest
+	(*GetResponse)(nil),              // 45: kvd.v1.GetResponse
+	(*WriteResponse)(nil),            // 46: kvd.v1.WriteResponse
 }
 var file_kvd_v1_peer_proto_depIdxs = []int32{
-	1,  // 0: kvd.v1.Identity.boots:type_name -> kvd.v1.BootHistory
-	35, // 1: kvd.v1.Sightings.by_node:type_name -> kvd.v1.Sightings.ByNodeEntry
-	0,  // 2: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
-	40, // 3: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
-	0,  // 4: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
-	2,  // 5: kvd.v1.HelloResponse.last_seen:type_name -> kvd.v1.Sighting
-	40, // 6: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
-	40, // 7: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
-	40, // 8: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
-	0,  // 9: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
-	10, // 10: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
-	9,  // 11: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
-	8,  // 12: kvd.v1.RaftBatch.stamp:type_name -> kvd.v1.Stamp
-	13, // 13: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
-	15, // 14: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
-	16, // 15: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
-	0,  // 16: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
-	14, // 17: kvd.v1.SnapshotHeader.term_ends:type_name -> kvd.v1.EntryID
-	0,  // 18: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
-	40, // 19: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
-	0,  // 20: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
-	6,  // 21: kvd.v1.JoinResponse.spec:type_name -> kvd.v1.ClusterSpec
-	40, // 22: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
-	22, // 23: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
-	40, // 24: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
-	40, // 25: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
-	0,  // 26: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
-	0,  // 27: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
-	31, // 28: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
-	0,  // 29: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
-	0,  // 30: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
-	0,  // 31: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
-	41, // 32: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	41, // 33: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
-	36, // 34: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
-	34, // 35: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
-	37, // 36: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
-	38, // 37: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
-	39, // 38: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
-	2,  // 39: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
-	34, // 40: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
-	4,  // 41: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
-	7,  // 42: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
-	12, // 43: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
-	18, // 44: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
-	20, // 45: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
-	23, // 46: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
-	25, // 47: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	27, // 48: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
-	29, // 49: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
-	32, // 50: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
-	5,  // 51: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
-	11, // 52: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
-	17, // 53: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
-	19, // 54: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
-	21, // 55: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
-	24, // 56: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
-	26, // 57: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	28, // 58: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
-	30, // 59: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
-	33, // 60: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
-	51, // [51:61] is the sub-list for method output_type
-	41, // [41:51] is the sub-list for method input_type
-	41, // [41:41] is the sub-list for extension type_name
-	41, // [41:41] is the sub-list for extension extendee
-	0,  // [0:41] is the sub-list for field type_name
+	41, // 0: kvd.v1.WriteRecordRequest.command:type_name -> kvd.v1.Command
+	2,  // 1: kvd.v1.Identity.boots:type_name -> kvd.v1.BootHistory
+	36, // 2: kvd.v1.Sightings.by_node:type_name -> kvd.v1.Sightings.ByNodeEntry
+	1,  // 3: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
+	42, // 4: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
+	1,  // 5: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
+	3,  // 6: kvd.v1.HelloResponse.last_seen:type_name -> kvd.v1.Sighting
+	42, // 7: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
+	42, // 8: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
+	42, // 9: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
+	1,  // 10: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
+	11, // 11: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
+	10, // 12: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
+	9,  // 13: kvd.v1.RaftBatch.stamp:type_name -> kvd.v1.Stamp
+	14, // 14: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
+	16, // 15: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
+	17, // 16: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
+	1,  // 17: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
+	15, // 18: kvd.v1.SnapshotHeader.term_ends:type_name -> kvd.v1.EntryID
+	1,  // 19: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
+	42, // 20: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
+	1,  // 21: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
+	7,  // 22: kvd.v1.JoinResponse.spec:type_name -> kvd.v1.ClusterSpec
+	42, // 23: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
+	23, // 24: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
+	42, // 25: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
+	42, // 26: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
+	1,  // 27: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
+	1,  // 28: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
+	32, // 29: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
+	1,  // 30: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
+	1,  // 31: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
+	1,  // 32: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
+	43, // 33: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
+	43, // 34: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
+	37, // 35: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
+	35, // 36: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
+	38, // 37: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
+	39, // 38: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
+	40, // 39: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
+	3,  // 40: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
+	35, // 41: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
+	5,  // 42: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
+	8,  // 43: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
+	13, // 44: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
+	19, // 45: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
+	21, // 46: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
+	24, // 47: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
+	26, // 48: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
+	28, // 49: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
+	30, // 50: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
+	33, // 51: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
+	44, // 52: kvd.v1.Peer.ReadRecord:input_type -> kvd.v1.GetRequest
+	0,  // 53: kvd.v1.Peer.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
+	6,  // 54: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
+	12, // 55: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
+	18, // 56: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
+	20, // 57: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
+	22, // 58: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
+	25, // 59: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
+	27, // 60: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
+	29, // 61: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
+	31, // 62: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
+	34, // 63: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
+	45, // 64: kvd.v1.Peer.ReadRecord:output_type -> kvd.v1.GetResponse
+	46, // 65: kvd.v1.Peer.WriteRecord:output_type -> kvd.v1.WriteResponse
+	54, // [54:66] is the sub-list for method output_type
+	42, // [42:54] is the sub-list for method input_type
+	42, // [42:42] is the sub-list for extension type_name
+	42, // [42:42] is the sub-list for extension extendee
+	0,  // [0:42] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_peer_proto_init() }
@@ -2568,15 +2636,16 @@ func file_kvd_v1_peer_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_cluster_proto_init()
+	file_kvd_v1_kv_proto_init()
 	file_kvd_v1_log_proto_init()
-	file_kvd_v1_peer_proto_msgTypes[28].OneofWrappers = []any{}
+	file_kvd_v1_peer_proto_msgTypes[29].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_peer_proto_rawDesc), len(file_kvd_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   40,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -29,6 +29,8 @@ const (
 	Peer_GetReplicaStats_FullMethodName  = "/kvd.v1.Peer/GetReplicaStats"
 	Peer_Configuration_FullMethodName    = "/kvd.v1.Peer/Configuration"
 	Peer_ExchangeUsage_FullMethodName    = "/kvd.v1.Peer/ExchangeUsage"
+	Peer_ReadRecord_FullMethodName       = "/kvd.v1.Peer/ReadRecord"
+	Peer_WriteRecord_FullMethodName      = "/kvd.v1.Peer/WriteRecord"
 )
 
 // PeerClient is the client API for Peer service.
@@ -64,6 +66,11 @@ type PeerClient interface {
 	// ExchangeUsage reports the usage of the shards that the caller leads and returns that of the
 	// other shards. Nodes call it on the meta group leader while a storage quota is set.
 	ExchangeUsage(ctx context.Context, in *ExchangeUsageRequest, opts ...grpc.CallOption) (*ExchangeUsageResponse, error)
+	// ReadRecord reads a stored value, such as a catalog or a replicated chunk. Unlike KV.Get, it
+	// neither loads the value into memory nor counts as a client's read.
+	ReadRecord(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
+	// WriteRecord commits an entry that changes a catalog or an index.
+	WriteRecord(ctx context.Context, in *WriteRecordRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 }
 
 type peerClient struct {
@@ -180,6 +187,26 @@ func (c *peerClient) ExchangeUsage(ctx context.Context, in *ExchangeUsageRequest
 	return out, nil
 }
 
+func (c *peerClient) ReadRecord(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetResponse)
+	err := c.cc.Invoke(ctx, Peer_ReadRecord_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *peerClient) WriteRecord(ctx context.Context, in *WriteRecordRequest, opts ...grpc.CallOption) (*WriteResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(WriteResponse)
+	err := c.cc.Invoke(ctx, Peer_WriteRecord_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // PeerServer is the server API for Peer service.
 // All implementations must embed UnimplementedPeerServer
 // for forward compatibility.
@@ -213,6 +240,11 @@ type PeerServer interface {
 	// ExchangeUsage reports the usage of the shards that the caller leads and returns that of the
 	// other shards. Nodes call it on the meta group leader while a storage quota is set.
 	ExchangeUsage(context.Context, *ExchangeUsageRequest) (*ExchangeUsageResponse, error)
+	// ReadRecord reads a stored value, such as a catalog or a replicated chunk. Unlike KV.Get, it
+	// neither loads the value into memory nor counts as a client's read.
+	ReadRecord(context.Context, *GetRequest) (*GetResponse, error)
+	// WriteRecord commits an entry that changes a catalog or an index.
+	WriteRecord(context.Context, *WriteRecordRequest) (*WriteResponse, error)
 	mustEmbedUnimplementedPeerServer()
 }
 
@@ -252,6 +284,12 @@ func (UnimplementedPeerServer) Configuration(context.Context, *ConfigurationRequ
 }
 func (UnimplementedPeerServer) ExchangeUsage(context.Context, *ExchangeUsageRequest) (*ExchangeUsageResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ExchangeUsage not implemented")
+}
+func (UnimplementedPeerServer) ReadRecord(context.Context, *GetRequest) (*GetResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReadRecord not implemented")
+}
+func (UnimplementedPeerServer) WriteRecord(context.Context, *WriteRecordRequest) (*WriteResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method WriteRecord not implemented")
 }
 func (UnimplementedPeerServer) mustEmbedUnimplementedPeerServer() {}
 func (UnimplementedPeerServer) testEmbeddedByValue()              {}
@@ -432,6 +470,42 @@ func _Peer_ExchangeUsage_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Peer_ReadRecord_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).ReadRecord(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_ReadRecord_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).ReadRecord(ctx, req.(*GetRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Peer_WriteRecord_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(WriteRecordRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).WriteRecord(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_WriteRecord_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).WriteRecord(ctx, req.(*WriteRecordRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Peer_ServiceDesc is the grpc.ServiceDesc for Peer service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -470,6 +544,14 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ExchangeUsage",
 			Handler:    _Peer_ExchangeUsage_Handler,
+		},
+		{
+			MethodName: "ReadRecord",
+			Handler:    _Peer_ReadRecord_Handler,
+		},
+		{
+			MethodName: "WriteRecord",
+			Handler:    _Peer_WriteRecord_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -405,63 +405,11 @@ func (*LeaseResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{7}
 }
 
-type WriteRecordRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	Command       *Command               `protobuf:"bytes,2,opt,name=command,proto3" json:"command,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *WriteRecordRequest) Reset() {
-	*x = WriteRecordRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *WriteRecordRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*WriteRecordRequest) ProtoMessage() {}
-
-func (x *WriteRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use WriteRecordRequest.ProtoReflect.Descriptor instead.
-func (*WriteRecordRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{8}
-}
-
-func (x *WriteRecordRequest) GetShard() uint32 {
-	if x != nil {
-		return x.Shard
-	}
-	return 0
-}
-
-func (x *WriteRecordRequest) GetCommand() *Command {
-	if x != nil {
-		return x.Command
-	}
-	return nil
-}
-
 var File_kvd_v1_revisions_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/revisions.proto\x12\x06kvd.v1\x1a\x14kvd/v1/catalog.proto\x1a\x0fkvd/v1/kv.proto\x1a\x10kvd/v1/log.proto\"Q\n" +
+	"\x16kvd/v1/revisions.proto\x12\x06kvd.v1\x1a\x14kvd/v1/catalog.proto\"Q\n" +
 	"\rRunJobRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1d\n" +
 	"\x03job\x18\x02 \x01(\v2\v.kvd.v1.JobR\x03job\"C\n" +
@@ -482,19 +430,13 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\fLeaseRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\tR\brevision\"\x0f\n" +
-	"\rLeaseResponse\"U\n" +
-	"\x12WriteRecordRequest\x12\x14\n" +
-	"\x05shard\x18\x01 \x01(\rR\x05shard\x12)\n" +
-	"\acommand\x18\x02 \x01(\v2\x0f.kvd.v1.CommandR\acommand2\x9d\x03\n" +
+	"\rLeaseResponse2\xa4\x02\n" +
 	"\tRevisions\x129\n" +
 	"\x06RunJob\x12\x15.kvd.v1.RunJobRequest\x1a\x16.kvd.v1.RunJobResponse0\x01\x12@\n" +
 	"\tCancelJob\x12\x18.kvd.v1.CancelJobRequest\x1a\x19.kvd.v1.CancelJobResponse\x12.\n" +
 	"\x03Tag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x124\n" +
 	"\tDeleteTag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x124\n" +
-	"\x05Lease\x12\x14.kvd.v1.LeaseRequest\x1a\x15.kvd.v1.LeaseResponse\x125\n" +
-	"\n" +
-	"ReadRecord\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x12@\n" +
-	"\vWriteRecord\x12\x1a.kvd.v1.WriteRecordRequest\x1a\x15.kvd.v1.WriteResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\x05Lease\x12\x14.kvd.v1.LeaseRequest\x1a\x15.kvd.v1.LeaseResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_revisions_proto_rawDescOnce sync.Once
@@ -508,46 +450,36 @@ func file_kvd_v1_revisions_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_revisions_proto_rawDescData
 }
 
-var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_kvd_v1_revisions_proto_goTypes = []any{
-	(*RunJobRequest)(nil),      // 0: kvd.v1.RunJobRequest
-	(*RunJobResponse)(nil),     // 1: kvd.v1.RunJobResponse
-	(*CancelJobRequest)(nil),   // 2: kvd.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),  // 3: kvd.v1.CancelJobResponse
-	(*TagRequest)(nil),         // 4: kvd.v1.TagRequest
-	(*TagResponse)(nil),        // 5: kvd.v1.TagResponse
-	(*LeaseRequest)(nil),       // 6: kvd.v1.LeaseRequest
-	(*LeaseResponse)(nil),      // 7: kvd.v1.LeaseResponse
-	(*WriteRecordRequest)(nil), // 8: kvd.v1.WriteRecordRequest
-	(*Job)(nil),                // 9: kvd.v1.Job
-	(*Command)(nil),            // 10: kvd.v1.Command
-	(*GetRequest)(nil),         // 11: kvd.v1.GetRequest
-	(*GetResponse)(nil),        // 12: kvd.v1.GetResponse
-	(*WriteResponse)(nil),      // 13: kvd.v1.WriteResponse
+	(*RunJobRequest)(nil),     // 0: kvd.v1.RunJobRequest
+	(*RunJobResponse)(nil),    // 1: kvd.v1.RunJobResponse
+	(*CancelJobRequest)(nil),  // 2: kvd.v1.CancelJobRequest
+	(*CancelJobResponse)(nil), // 3: kvd.v1.CancelJobResponse
+	(*TagRequest)(nil),        // 4: kvd.v1.TagRequest
+	(*TagResponse)(nil),       // 5: kvd.v1.TagResponse
+	(*LeaseRequest)(nil),      // 6: kvd.v1.LeaseRequest
+	(*LeaseResponse)(nil),     // 7: kvd.v1.LeaseResponse
+	(*Job)(nil),               // 8: kvd.v1.Job
 }
 var file_kvd_v1_revisions_proto_depIdxs = []int32{
-	9,  // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
-	9,  // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
-	10, // 2: kvd.v1.WriteRecordRequest.command:type_name -> kvd.v1.Command
-	0,  // 3: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
-	2,  // 4: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
-	4,  // 5: kvd.v1.Revisions.Tag:input_type -> kvd.v1.TagRequest
-	4,  // 6: kvd.v1.Revisions.DeleteTag:input_type -> kvd.v1.TagRequest
-	6,  // 7: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
-	11, // 8: kvd.v1.Revisions.ReadRecord:input_type -> kvd.v1.GetRequest
-	8,  // 9: kvd.v1.Revisions.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
-	1,  // 10: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
-	3,  // 11: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
-	5,  // 12: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
-	5,  // 13: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
-	7,  // 14: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
-	12, // 15: kvd.v1.Revisions.ReadRecord:output_type -> kvd.v1.GetResponse
-	13, // 16: kvd.v1.Revisions.WriteRecord:output_type -> kvd.v1.WriteResponse
-	10, // [10:17] is the sub-list for method output_type
-	3,  // [3:10] is the sub-list for method input_type
-	3,  // [3:3] is the sub-list for extension type_name
-	3,  // [3:3] is the sub-list for extension extendee
-	0,  // [0:3] is the sub-list for field type_name
+	8, // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
+	8, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
+	0, // 2: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
+	2, // 3: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
+	4, // 4: kvd.v1.Revisions.Tag:input_type -> kvd.v1.TagRequest
+	4, // 5: kvd.v1.Revisions.DeleteTag:input_type -> kvd.v1.TagRequest
+	6, // 6: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
+	1, // 7: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
+	3, // 8: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
+	5, // 9: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
+	5, // 10: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
+	7, // 11: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
+	7, // [7:12] is the sub-list for method output_type
+	2, // [2:7] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_revisions_proto_init() }
@@ -556,15 +488,13 @@ func file_kvd_v1_revisions_proto_init() {
 		return
 	}
 	file_kvd_v1_catalog_proto_init()
-	file_kvd_v1_kv_proto_init()
-	file_kvd_v1_log_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_revisions_proto_rawDesc), len(file_kvd_v1_revisions_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

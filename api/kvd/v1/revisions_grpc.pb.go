@@ -19,13 +19,11 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Revisions_RunJob_FullMethodName      = "/kvd.v1.Revisions/RunJob"
-	Revisions_CancelJob_FullMethodName   = "/kvd.v1.Revisions/CancelJob"
-	Revisions_Tag_FullMethodName         = "/kvd.v1.Revisions/Tag"
-	Revisions_DeleteTag_FullMethodName   = "/kvd.v1.Revisions/DeleteTag"
-	Revisions_Lease_FullMethodName       = "/kvd.v1.Revisions/Lease"
-	Revisions_ReadRecord_FullMethodName  = "/kvd.v1.Revisions/ReadRecord"
-	Revisions_WriteRecord_FullMethodName = "/kvd.v1.Revisions/WriteRecord"
+	Revisions_RunJob_FullMethodName    = "/kvd.v1.Revisions/RunJob"
+	Revisions_CancelJob_FullMethodName = "/kvd.v1.Revisions/CancelJob"
+	Revisions_Tag_FullMethodName       = "/kvd.v1.Revisions/Tag"
+	Revisions_DeleteTag_FullMethodName = "/kvd.v1.Revisions/DeleteTag"
+	Revisions_Lease_FullMethodName     = "/kvd.v1.Revisions/Lease"
 )
 
 // RevisionsClient is the client API for Revisions service.
@@ -46,10 +44,6 @@ type RevisionsClient interface {
 	DeleteTag(ctx context.Context, in *TagRequest, opts ...grpc.CallOption) (*TagResponse, error)
 	// Lease keeps a revision for some hours.
 	Lease(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
-	// ReadRecord reads a catalog, an index's manifest or one of its chunks. Only nodes may call it.
-	ReadRecord(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
-	// WriteRecord commits an entry that changes one of those. Only nodes may call it.
-	WriteRecord(ctx context.Context, in *WriteRecordRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 }
 
 type revisionsClient struct {
@@ -119,26 +113,6 @@ func (c *revisionsClient) Lease(ctx context.Context, in *LeaseRequest, opts ...g
 	return out, nil
 }
 
-func (c *revisionsClient) ReadRecord(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(GetResponse)
-	err := c.cc.Invoke(ctx, Revisions_ReadRecord_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *revisionsClient) WriteRecord(ctx context.Context, in *WriteRecordRequest, opts ...grpc.CallOption) (*WriteResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(WriteResponse)
-	err := c.cc.Invoke(ctx, Revisions_WriteRecord_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // RevisionsServer is the server API for Revisions service.
 // All implementations must embed UnimplementedRevisionsServer
 // for forward compatibility.
@@ -157,10 +131,6 @@ type RevisionsServer interface {
 	DeleteTag(context.Context, *TagRequest) (*TagResponse, error)
 	// Lease keeps a revision for some hours.
 	Lease(context.Context, *LeaseRequest) (*LeaseResponse, error)
-	// ReadRecord reads a catalog, an index's manifest or one of its chunks. Only nodes may call it.
-	ReadRecord(context.Context, *GetRequest) (*GetResponse, error)
-	// WriteRecord commits an entry that changes one of those. Only nodes may call it.
-	WriteRecord(context.Context, *WriteRecordRequest) (*WriteResponse, error)
 	mustEmbedUnimplementedRevisionsServer()
 }
 
@@ -185,12 +155,6 @@ func (UnimplementedRevisionsServer) DeleteTag(context.Context, *TagRequest) (*Ta
 }
 func (UnimplementedRevisionsServer) Lease(context.Context, *LeaseRequest) (*LeaseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Lease not implemented")
-}
-func (UnimplementedRevisionsServer) ReadRecord(context.Context, *GetRequest) (*GetResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ReadRecord not implemented")
-}
-func (UnimplementedRevisionsServer) WriteRecord(context.Context, *WriteRecordRequest) (*WriteResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method WriteRecord not implemented")
 }
 func (UnimplementedRevisionsServer) mustEmbedUnimplementedRevisionsServer() {}
 func (UnimplementedRevisionsServer) testEmbeddedByValue()                   {}
@@ -296,42 +260,6 @@ func _Revisions_Lease_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Revisions_ReadRecord_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(GetRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(RevisionsServer).ReadRecord(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Revisions_ReadRecord_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(RevisionsServer).ReadRecord(ctx, req.(*GetRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Revisions_WriteRecord_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(WriteRecordRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(RevisionsServer).WriteRecord(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Revisions_WriteRecord_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(RevisionsServer).WriteRecord(ctx, req.(*WriteRecordRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // Revisions_ServiceDesc is the grpc.ServiceDesc for Revisions service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -354,14 +282,6 @@ var Revisions_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Lease",
 			Handler:    _Revisions_Lease_Handler,
-		},
-		{
-			MethodName: "ReadRecord",
-			Handler:    _Revisions_ReadRecord_Handler,
-		},
-		{
-			MethodName: "WriteRecord",
-			Handler:    _Revisions_WriteRecord_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

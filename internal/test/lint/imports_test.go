@@ -22,9 +22,9 @@ const modulePrefix = "github.com/kvd-io/kvd/"
 var layers = map[string][]string{
 	"server": {
 		"activity", "gossip", "placement",
-		"rpcerr", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
+		"rpcerr", "router", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
 		"repair", "salvage",
-		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "catalog", "cache", "revision", "writeback",
+		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "chunks", "catalog", "cache", "revision", "writeback",
 		"sweeper", "quota", "controller", "grpcapi",
 	},
 	"client": {"conn", "leader", "loccache", "writer", "session", "lock", "read", "write", "chunk", "listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},

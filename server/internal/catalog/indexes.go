@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -90,12 +91,12 @@ func applied(outcome kvdv1.WriteOutcome, err error) error {
 // OpenIndex returns the source of a stored index. If the index or one of its chunks is missing or
 // corrupt, the source's errors wrap index.ErrDamaged.
 func (s *Store) OpenIndex(namespace uint32, id uint64) index.Source {
-	return &source{store: s, namespace: namespace, id: id}
+	return &source{chunks: s.Chunks, namespace: namespace, id: id}
 }
 
 // source reads whole chunks, since a node mostly scans indexes.
 type source struct {
-	store     *Store
+	chunks    *chunks.Reader
 	namespace uint32
 	id        uint64
 
@@ -163,7 +164,7 @@ func (s *source) chunk(ctx context.Context, key []byte) ([]byte, error) {
 }
 
 func (s *source) get(ctx context.Context, key []byte) (*kvdv1.GetResponse, error) {
-	resp, err := s.store.getImmutable(ctx, s.namespace, key)
+	resp, err := s.chunks.ReadImmutable(ctx, s.namespace, key)
 	switch {
 	case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_CORRUPT:
 		return nil, fmt.Errorf("%w: %s", index.ErrDamaged, rpcerr.Item(err).GetMessage())

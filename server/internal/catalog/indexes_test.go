@@ -7,12 +7,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/chunks"
+	"github.com/kvd-io/kvd/server/internal/router"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/index"
 )
 
-type corruptRecords struct{ Records }
+type corruptRecords struct{ chunks.Replicas }
 
 func (corruptRecords) ShardOf([]byte) uint32 { return 1 }
 
@@ -22,8 +23,8 @@ func (corruptRecords) ReadRecord(context.Context, *kvdv1.GetRequest) (*kvdv1.Get
 
 // A refresh replaces a damaged index, but would wait forever for one that seems to be unavailable.
 func TestCorruptIndexIsDamaged(t *testing.T) {
-	spec := &kvdv1.ClusterSpec{Replication: 1, Nodes: []*kvdv1.NodeRecord{{NodeId: 1}}}
-	s := &Store{NodeID: 1, Local: corruptRecords{}, ShardMap: meta.NewShardMap(spec, func() {})}
+	alone := &router.Router{NodeID: 1, Voters: func(uint32) []uint64 { return []uint64{1} }}
+	s := &Store{Chunks: chunks.NewReader(chunks.Config{Replicas: corruptRecords{}, Router: alone})}
 	_, err := s.OpenIndex(1, 1).Size(t.Context())
 	require.ErrorIs(t, err, index.ErrDamaged)
 }

@@ -71,6 +71,14 @@ func (s peerService) ExchangeUsage(
 	return s.backend().Quotas.ExchangeUsage(ctx, req)
 }
 
+func (s peerService) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+	return s.backend().KV.ReadRecord(ctx, req)
+}
+
+func (s peerService) WriteRecord(ctx context.Context, req *kvdv1.WriteRecordRequest) (*kvdv1.WriteResponse, error) {
+	return s.backend().KV.WriteRecord(ctx, req)
+}
+
 // gossipService implements kvdv1.GossipServer.
 type gossipService struct {
 	kvdv1.UnimplementedGossipServer

@@ -67,13 +67,11 @@ var rules = map[string]rule{
 	kvdv1.Cache_Browse_FullMethodName:   {audience: clients},
 	kvdv1.Cache_Maintain_FullMethodName: {audience: peers},
 
-	kvdv1.Revisions_RunJob_FullMethodName:      {audience: clients, audited: true},
-	kvdv1.Revisions_CancelJob_FullMethodName:   {audience: clients, audited: true},
-	kvdv1.Revisions_Tag_FullMethodName:         {audience: clients, audited: true},
-	kvdv1.Revisions_DeleteTag_FullMethodName:   {audience: clients, audited: true},
-	kvdv1.Revisions_Lease_FullMethodName:       {audience: clients},
-	kvdv1.Revisions_ReadRecord_FullMethodName:  {audience: peers},
-	kvdv1.Revisions_WriteRecord_FullMethodName: {audience: peers},
+	kvdv1.Revisions_RunJob_FullMethodName:    {audience: clients, audited: true},
+	kvdv1.Revisions_CancelJob_FullMethodName: {audience: clients, audited: true},
+	kvdv1.Revisions_Tag_FullMethodName:       {audience: clients, audited: true},
+	kvdv1.Revisions_DeleteTag_FullMethodName: {audience: clients, audited: true},
+	kvdv1.Revisions_Lease_FullMethodName:     {audience: clients},
 
 	kvdv1.WriteBack_GetBacklog_FullMethodName: {audience: clients},
 	kvdv1.WriteBack_Resolve_FullMethodName:    {audience: clients, audited: true},
@@ -131,6 +129,8 @@ var rules = map[string]rule{
 	kvdv1.Peer_GetReplicaStats_FullMethodName:  {audience: peers},
 	kvdv1.Peer_Configuration_FullMethodName:    {audience: peers},
 	kvdv1.Peer_ExchangeUsage_FullMethodName:    {audience: peers},
+	kvdv1.Peer_ReadRecord_FullMethodName:       {audience: peers},
+	kvdv1.Peer_WriteRecord_FullMethodName:      {audience: peers},
 	kvdv1.Peer_Join_FullMethodName:             {audience: joiners, duringStartup: true, audited: true},
 
 	kvdv1.Monitor_Activity_FullMethodName: {audience: operators},

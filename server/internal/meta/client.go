@@ -6,16 +6,14 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/proposal"
+	"github.com/kvd-io/kvd/server/internal/router"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -25,8 +23,6 @@ const (
 	// ForwardedKey is the metadata key that marks a forwarded request. Such a request is never
 	// forwarded again, which could loop between two nodes that each consider the other the leader.
 	ForwardedKey = "kvd-forwarded"
-
-	leaderRetryDelay = 50 * time.Millisecond
 )
 
 // IsForwarded reports whether the incoming request claims to have been forwarded by a peer.
@@ -50,8 +46,7 @@ type Client struct {
 	Machine    *fsm.StateMachine
 	Namespaces *Namespaces
 	Tokens     *Tokens
-	// Dial returns a connection to another node.
-	Dial func(raft.NodeID) (grpc.ClientConnInterface, error)
+	Router     *router.Router
 	// TLSEnabled reports whether this node can serve namespaces that require TLS.
 	TLSEnabled bool
 	// CheckOrigin, which is optional, returns a status error unless a namespace's origin is usable.
@@ -94,34 +89,21 @@ func (c *Client) AtLeader(
 	ctx context.Context, local func(context.Context) error,
 	remote func(context.Context, grpc.ClientConnInterface) error,
 ) error {
-	if IsForwarded(ctx) && !c.Group.Status().Leading {
-		return rpcerr.NotLeader(0, c.Group)
+	ifLeading := func(ctx context.Context) error {
+		if !c.Group.Status().Leading {
+			return rpcerr.NotLeader(0, c.Group)
+		}
+		return local(ctx)
 	}
-	ctx, cancel := context.WithTimeout(ctx, Timeout)
-	defer cancel()
-	for {
-		var err error
-		switch st := c.Group.Status(); {
-		case st.Leading:
-			err = local(ctx)
-		case st.Leader != 0:
-			conn, dialErr := c.Dial(st.Leader)
-			if dialErr != nil {
-				return dialErr
-			}
-			err = remote(metadata.AppendToOutgoingContext(ctx, ForwardedKey, "1"), conn)
-		default:
-			err = rpcerr.NotLeader(0, c.Group)
-		}
-		if status.Code(err) != codes.Unavailable {
-			return err
-		}
-		select {
-		case <-time.After(leaderRetryDelay):
-		case <-ctx.Done():
-			return err
-		}
+	if IsForwarded(ctx) { // the node that has forwarded it retries
+		ctx, cancel := context.WithTimeout(ctx, Timeout)
+		defer cancel()
+		return ifLeading(ctx)
 	}
+	forward := func(ctx context.Context, conn grpc.ClientConnInterface) error {
+		return remote(metadata.AppendToOutgoingContext(ctx, ForwardedKey, "1"), conn)
+	}
+	return c.Router.Do(ctx, router.Route{Timeout: Timeout, Unrepeatable: true}, ifLeading, forward)
 }
 
 // Serve handles a unary RPC that must run on the meta group's leader. If this node is the leader,

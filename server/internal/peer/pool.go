@@ -9,7 +9,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/kvd-io/kvd/raft"
@@ -29,12 +28,11 @@ const (
 // ends, so gRPC would otherwise retain the first 256 KiB of messages for the stream's lifetime.
 var NoRetryBuffer = grpc.MaxRetryRPCBufferSize(0)
 
-// DialOptions returns the options for a plaintext connection between nodes.
-func DialOptions() []grpc.DialOption {
+// dialOptions returns the options for a connection between nodes, except for its credentials.
+func dialOptions() []grpc.DialOption {
 	return []grpc.DialOption{
 		// Hosts often set https_proxy for internet access. Cluster traffic must ignore it.
 		grpc.WithNoProxy(),
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessageBytes), grpc.MaxCallSendMsgSize(MaxMessageBytes)),
 		grpc.WithWriteBufferSize(writeBufferBytes),
 		grpc.WithInitialWindowSize(WindowBytes),
@@ -70,12 +68,10 @@ func (t *Transport) Conn(addr string) (*grpc.ClientConn, error) {
 	return c, nil
 }
 
-// NewConn returns an unshared connection to addr, which the caller must close.
+// NewConn returns an unshared connection to addr, which the caller must close. Every gRPC connection
+// to another node is made here, so every RPC carries this node's credentials.
 func (t *Transport) NewConn(addr string, extra ...grpc.DialOption) (*grpc.ClientConn, error) {
-	opts := DialOptions()
-	if t.cfg.Credentials != nil {
-		opts = append(opts, t.cfg.Credentials()...)
-	}
+	opts := append(dialOptions(), t.cfg.Credentials.DialOptions()...)
 	if t.cfg.Dial != nil {
 		opts = append(opts, grpc.WithContextDialer(t.cfg.Dial))
 	}

@@ -216,16 +216,6 @@ func (s *Service) Lease(ctx context.Context, req *kvdv1.LeaseRequest) (*kvdv1.Le
 	})
 }
 
-// ReadRecord implements kvdv1.RevisionsServer.
-func (s *Service) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
-	return s.cfg.Catalogs.Local.ReadRecord(ctx, req)
-}
-
-// WriteRecord implements kvdv1.RevisionsServer.
-func (s *Service) WriteRecord(ctx context.Context, req *kvdv1.WriteRecordRequest) (*kvdv1.WriteResponse, error) {
-	return s.cfg.Catalogs.Local.WriteRecord(ctx, req)
-}
-
 // FillUsage sets the keys and bytes in a cache namespace's usage to those of its current revision,
 // and adds the status of its listings. Only the leader of the catalog's shard reports them, so that
 // the nodes' shares add up.

@@ -6,12 +6,12 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
-	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/router"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -186,18 +186,14 @@ func (s *Service) LedBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 }
 
 // askLeader returns a backlog from whichever node leads its queue.
-func (s *Service) askLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest) (b *kvdv1.Backlog, err error) {
-	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
-	defer cancel()
-	err = s.cfg.Catalogs.AtLeader(ctx, s.shardOf(ns), func(ctx context.Context, peer grpc.ClientConnInterface) (err error) {
-		if peer == nil {
-			b, err = s.backlog(ctx, ns, req)
-		} else {
-			b, err = kvdv1.NewWriteBackClient(peer).GetBacklog(ctx, req)
-		}
-		return err
-	})
-	return b, err
+func (s *Service) askLeader(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
+) (*kvdv1.Backlog, error) {
+	local := func(ctx context.Context, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
+		return s.backlog(ctx, ns, req)
+	}
+	route := router.Route{Shard: s.shardOf(ns), Timeout: leaderTimeout}
+	return router.Call(ctx, s.cfg.Router, route, kvdv1.WriteBack_GetBacklog_FullMethodName, req, local)
 }
 
 // CheckClean returns a status error unless the origin has all writes to a namespace. It does not stop

@@ -2,17 +2,17 @@ package writeback
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cache"
+	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -24,8 +24,6 @@ const (
 	// those of one value in the whole cluster.
 	partsPerNode = 8
 	maxParts     = 256
-	// chunkReads is the number of chunks of one part that a node reads at a time.
-	chunkReads = 4
 
 	// A node gets partTimeout and a second per MiB to upload a part. If it fails, it is left out for
 	// failurePenalty.
@@ -161,21 +159,11 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 	return part.Tag, err
 }
 
-// read fills dst with a large value, from this node's replicas where it has them.
+// read fills dst with a large value.
 func (s *Service) read(ctx context.Context, namespace uint32, m layout.Manifest, dst []byte) error {
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(chunkReads)
-	rest := dst
-	for span := range m.Spans(0, m.Size) {
-		piece := rest[:span.Length]
-		rest = rest[span.Length:]
-		g.Go(func() error {
-			found, err := s.cfg.Catalogs.ReadSpan(ctx, namespace, span, piece)
-			if err == nil && !found {
-				return fmt.Errorf("%w: chunk %d is missing", fsm.ErrValueLost, span.Index)
-			}
-			return err
-		})
+	err := s.cfg.Chunks.ReadValue(ctx, namespace, m, 0, dst)
+	if errors.Is(err, chunks.ErrMissing) {
+		return fmt.Errorf("%w: %w", fsm.ErrValueLost, err)
 	}
-	return g.Wait()
+	return err
 }

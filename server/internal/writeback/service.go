@@ -44,9 +44,11 @@ import (
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/catalog"
+	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/router"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -97,6 +99,8 @@ type Config struct {
 	Replica  func(shard uint32) *replica.Replica
 	Catalogs *catalog.Store
 	Cache    Cache
+	Chunks   *chunks.Reader
+	Router   *router.Router
 	// Nodes returns the IDs of this node and of those that it is connected to.
 	Nodes func() []uint64
 	Dial  func(raft.NodeID) (grpc.ClientConnInterface, error)
@@ -305,14 +309,8 @@ func (s *Service) makeRoom(ctx context.Context) {
 			continue
 		}
 		req := &kvdv1.EvictRequest{NamespaceId: ns.GetId(), KeepBytes: int64(available)}
-		err := s.cfg.Catalogs.AtLeader(ctx, s.shardOf(ns), func(ctx context.Context, peer grpc.ClientConnInterface) (err error) {
-			if peer == nil {
-				_, err = s.Evict(ctx, req)
-			} else {
-				_, err = kvdv1.NewWriteBackClient(peer).Evict(ctx, req)
-			}
-			return err
-		})
+		route := router.Route{Shard: s.shardOf(ns)}
+		_, err := router.Call(ctx, s.cfg.Router, route, kvdv1.WriteBack_Evict_FullMethodName, req, s.Evict)
 		if err != nil && ctx.Err() == nil {
 			s.cfg.Logger.Info("failed to evict uploaded values; will retry", "namespace", ns.GetName(), "err", err)
 		}

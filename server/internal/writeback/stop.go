@@ -6,10 +6,9 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/router"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -81,21 +80,17 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 // it once this node answers no more requests. Of several nodes that stop, the last then gets no
 // answer, so that writes that were acknowledged during their flushes do not go unreported.
 func (s *Service) Stranded(ctx context.Context) []*kvdv1.Backlog {
-	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
-	defer cancel()
+	stopped := func(context.Context, *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
+		return nil, rpcerr.ErrShuttingDown
+	}
 	return s.collectBacklogs(func(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 		local := s.localBacklog(ns)
 		if local.GetChanges() == 0 {
 			return nil
 		}
-		shard := s.shardOf(ns)
-		err := s.cfg.Catalogs.AtLeader(ctx, shard, func(ctx context.Context, peer grpc.ClientConnInterface) error {
-			if peer == nil {
-				return rpcerr.ErrShuttingDown
-			}
-			_, err := kvdv1.NewWriteBackClient(peer).GetBacklog(ctx, &kvdv1.BacklogRequest{NamespaceId: ns.GetId()})
-			return err
-		})
+		route := router.Route{Shard: s.shardOf(ns), Timeout: leaderTimeout}
+		req := &kvdv1.BacklogRequest{NamespaceId: ns.GetId()}
+		_, err := router.Call(ctx, s.cfg.Router, route, kvdv1.WriteBack_GetBacklog_FullMethodName, req, stopped)
 		if err == nil {
 			return nil
 		}
