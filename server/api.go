@@ -141,7 +141,7 @@ func (n *Node) openClusterServices() {
 	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
 	n.controller = controller.New(controller.Config{
 		ReplaceAfter: n.cfg.ReplaceAfter, DisableBalancing: n.cfg.DisableBalancing,
-		Members: n.members, Meta: n.metaClient, Registry: n.registry, ShardMap: n.shardMap,
+		Members: n.members, Dial: n.peers.ConnTo, Meta: n.metaClient, Registry: n.registry, ShardMap: n.shardMap,
 		Host: n.host, Arena: n.arena, Disk: n.disk, Replicas: n.replicas.All,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
 	})
@@ -179,7 +179,19 @@ func (n *Node) openDataServices() {
 		Replicas:       n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
 		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})
-	n.chunks = chunks.NewReader(chunks.Config{Replicas: n.kv, Router: n.router})
+	n.chunks = chunks.NewReader(chunks.Config{
+		NodeID:   n.members.NodeID(),
+		HashSeed: n.members.Spec().GetHashSeed(),
+		Replicas: n.kv,
+		Router:   n.router,
+		Maintain: func(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+			return n.cache.MaintainHere(ctx, req)
+		},
+		Members:       n.topology.Members,
+		Dial:          n.peers.ConnTo,
+		SinceLastSeen: n.members.SinceLastSeen,
+		Health:        &n.health,
+	})
 	catalogs := &catalog.Store{
 		ClusterID: n.members.Spec().GetClusterId(),
 		Local:     n.kv,
@@ -190,13 +202,13 @@ func (n *Node) openDataServices() {
 	n.cache = cache.New(cache.Config{
 		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Stores: n.cfg.Stores, OriginBytes: n.cfg.Memory.OriginReads(),
 		Namespaces: n.metaClient, Catalogs: catalogs, Replicas: n.kv, Arena: n.arena, Disk: n.diskCache,
-		Members: n.topology.Members, Dial: n.peers.ConnTo,
+		Members: n.topology.Members, Chunks: n.chunks,
 		FollowsOrigins: n.cfg.OriginTTL > 0,
 		Limiter:        n.limiter, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.revisions = revision.New(revision.Config{
-		NodeID: n.members.NodeID(), HashSeed: n.members.Spec().GetHashSeed(), ScratchDir: n.cfg.DataDir,
-		Namespaces: n.namespaces, Directory: n.metaClient, Catalogs: catalogs, Cache: n.cache, Members: n.topology.Members,
+		NodeID: n.members.NodeID(), ScratchDir: n.cfg.DataDir,
+		Namespaces: n.namespaces, Directory: n.metaClient, Catalogs: catalogs, Cache: n.cache, Chunks: n.chunks,
 		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.writeBack = writeback.New(writeback.Config{
@@ -206,6 +218,7 @@ func (n *Node) openDataServices() {
 		FollowsOrigins: n.cfg.OriginTTL > 0,
 		Chunks:         n.chunks,
 		Router:         n.router,
+		Health:         &n.health,
 		Latest:         n.metaClient.Latest,
 		Sightings:      writeback.OpenSightings(n.cfg.FS, n.cfg.DataDir, n.log),
 		WriteThrough:   n.cfg.WriteThroughNamespace,

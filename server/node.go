@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
@@ -61,6 +62,7 @@ type Node struct {
 	members    *membership.Manager
 	gossip     *membership.Gossip
 	peers      *peer.Transport
+	health     nodehealth.Table // of the other nodes
 	export     *session.Exporter
 	api        *grpcapi.Server
 

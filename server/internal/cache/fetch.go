@@ -10,7 +10,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -245,14 +244,15 @@ func (s *Service) inspect(ctx context.Context, st *store, req *kvdv1.FetchReques
 func (s *Service) Maintain(req *kvdv1.FetchRequest, stream kvdv1.Cache_MaintainServer) error {
 	var resp *kvdv1.FetchResponse
 	var err error
-	WithHeartbeats(stream, nil, func() { resp, err = s.maintain(stream.Context(), req) })
+	WithHeartbeats(stream, nil, func() { resp, err = s.MaintainHere(stream.Context(), req) })
 	if err != nil {
 		return err
 	}
 	return stream.Send(resp)
 }
 
-func (s *Service) maintain(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+// MaintainHere is Maintain for callers on this node.
+func (s *Service) MaintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 	ns, err := s.cfg.Namespaces.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
@@ -262,33 +262,4 @@ func (s *Service) maintain(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1
 		return nil, err
 	}
 	return s.inspect(ctx, st, req)
-}
-
-// maxSilence is how long MaintainAt waits for a heartbeat.
-const maxSilence = 5 * time.Second
-
-// MaintainAt calls Maintain on any node, including this one.
-func (s *Service) MaintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
-	if node == s.cfg.NodeID {
-		return s.maintain(ctx, req)
-	}
-	cc, err := s.cfg.Dial(raft.NodeID(node))
-	if err != nil {
-		return nil, err
-	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	watchdog := time.AfterFunc(maxSilence, cancel)
-	defer watchdog.Stop()
-	stream, err := kvdv1.NewCacheClient(cc).Maintain(ctx, req)
-	if err != nil {
-		return nil, err
-	}
-	for {
-		resp, err := stream.Recv()
-		if err != nil || resp.GetDone() {
-			return resp, err
-		}
-		watchdog.Reset(maxSilence)
-	}
 }

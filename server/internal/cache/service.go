@@ -35,14 +35,13 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/logutil"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/catalog"
+	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/arena"
@@ -67,10 +66,9 @@ type Config struct {
 	Replicas   Replicas
 	Arena      *arena.Arena
 	Disk       *diskcache.Cache // may be nil if the node has no stores
-	// Members lists the cluster's nodes, and Dial connects to one.
-	Members func() ([]*kvdv1.Member, uint64)
-	Dial    func(raft.NodeID) (grpc.ClientConnInterface, error)
-	Limiter *admission.Limiter
+	Chunks     *chunks.Reader
+	Members    func() ([]*kvdv1.Member, uint64)
+	Limiter    *admission.Limiter
 	// OriginBytes limits the data in flight from all origins.
 	OriginBytes uint64
 	// FollowsOrigins lets clients have descriptions revalidated.

@@ -17,6 +17,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -50,6 +52,7 @@ type Config struct {
 	DisableBalancing bool
 
 	Members  Members
+	Dial     func(raft.NodeID) (grpc.ClientConnInterface, error)
 	Meta     *meta.Client
 	Registry *meta.Registry
 	ShardMap *meta.ShardMap

@@ -57,7 +57,7 @@ func (c *Controller) fetchStats(ctx context.Context, node *kvdv1.NodeRecord) *kv
 	if id == c.cfg.Members.NodeID() {
 		return c.localStats()
 	}
-	conn, err := c.cfg.Members.Transport().ConnTo(raft.NodeID(id))
+	conn, err := c.cfg.Dial(raft.NodeID(id))
 	if err != nil {
 		return nil
 	}

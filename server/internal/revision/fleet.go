@@ -1,31 +1,20 @@
 package revision
 
 import (
-	"cmp"
 	"context"
 	"iter"
-	"slices"
-	"sync"
 	"sync/atomic"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/syncutil"
-	"github.com/kvd-io/kvd/server/internal/cache"
-	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
-const (
-	requestsPerNode = 4
-	// maxOwners is the number of nodes that are asked for a chunk if they cannot use the origin.
-	maxOwners = 3
-	// failurePenalty is how long the chunks of a node that has failed go to the next best node.
-	failurePenalty = 10 * time.Second
-)
+const requestsPerNode = 4
 
 // object is a listed object whose chunks are being processed.
 type object struct {
@@ -36,54 +25,33 @@ type object struct {
 
 // chunk is one chunk of an object, and the outcome of the latest request for it.
 type chunk struct {
+	chunks.Chunk
 	object *object
-	index  int64
 	size   int64
-
-	tier kvdv1.Tier
-	err  error
 }
 
-// fleet sends requests about the chunks of one namespace to the nodes. It is safe for concurrent
-// use.
+// requests returns the requests for some chunks.
+func requests(batch []*chunk) []*chunks.Chunk {
+	all := make([]*chunks.Chunk, len(batch))
+	for i, c := range batch {
+		all[i] = &c.Chunk
+	}
+	return all
+}
+
+// fleet divides the chunks of a job into requests to the nodes. It is safe for concurrent use.
 type fleet struct {
-	cache   Cache
-	scope   layout.CacheScope
-	members func() ([]*kvdv1.Member, uint64)
+	reader    *chunks.Reader
+	namespace uint32
 
 	fetches atomic.Int64 // chunks read from the origin
-
-	mu     sync.Mutex
-	failed map[uint64]time.Time // by node
 }
 
 func (s *Service) newFleet(ns *kvdv1.NamespaceInfo) *fleet {
-	return &fleet{
-		cache: s.cfg.Cache, scope: layout.CacheScope{Seed: s.cfg.HashSeed, Namespace: ns.GetId()},
-		members: s.cfg.Members, failed: map[uint64]time.Time{},
-	}
+	return &fleet{reader: s.cfg.Chunks, namespace: ns.GetId()}
 }
 
-// live returns the nodes that have not failed recently.
-func (f *fleet) live() []*kvdv1.Member {
-	members, _ := f.members()
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	var nodes []*kvdv1.Member
-	for _, m := range members {
-		if at, failed := f.failed[m.GetNodeId()]; !failed || time.Since(at) > failurePenalty {
-			nodes = append(nodes, m)
-		}
-	}
-	return nodes
-}
-
-func (f *fleet) parallelism() int { return requestsPerNode * max(len(f.live()), 1) }
-
-// owner returns the node that clients ask for a chunk, or zero if there are no nodes.
-func (f *fleet) owner(nodes []*kvdv1.Member, c *chunk) uint64 {
-	return cache.Owner(nodes, f.scope.Placement([]byte(c.object.Key), c.index))
-}
+func (f *fleet) parallelism() int { return requestsPerNode * max(len(f.reader.Nodes()), 1) }
 
 func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {
 	return func(yield func(*chunk, error) bool) {
@@ -97,8 +65,14 @@ func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {
 			}
 			m := layout.Manifest{Size: e.Size, ChunkSize: layout.ChunkSize}
 			o := &object{Entry: e, pending: m.Chunks()}
+			source := origin.Object{Key: e.Key, Size: e.Size, Version: e.Version}
 			for i := range m.Chunks() {
-				if !yield(&chunk{object: o, index: i, size: int64(m.ChunkLen(i))}, nil) {
+				c := &chunk{
+					Chunk:  chunks.Chunk{Object: source, Index: i},
+					object: o,
+					size:   int64(m.ChunkLen(i)),
+				}
+				if !yield(c, nil) {
 					return
 				}
 			}
@@ -143,14 +117,14 @@ func (f *fleet) sendToOwners(
 			return done(ctx, chunks)
 		})
 	}
-	nodes := f.live()
+	nodes := f.reader.Nodes()
 	open := map[uint64]*batch{}
 	for c, err := range chunksOf(ctx, view) {
 		if err != nil {
 			group.Go(func() error { return err })
 			break
 		}
-		node := f.owner(nodes, c)
+		node := f.reader.Owner(nodes, f.namespace, c.Object.Key, c.Index)
 		if open[node] == nil {
 			open[node] = &batch{}
 		}
@@ -165,96 +139,11 @@ func (f *fleet) sendToOwners(
 	return group.Wait()
 }
 
-// send sets the outcomes of the chunks. Those of a node that fails, or that cannot use the origin, go
-// to their next owners.
-func (f *fleet) send(ctx context.Context, mode kvdv1.FetchRequest_Mode, pending []*chunk) error {
-	asked := map[*chunk][]uint64{}
-	outages := map[*chunk]error{} // a node that may recover outweighs one that has been denied
-	for len(pending) > 0 {
-		if err := ctx.Err(); err != nil {
-			return err
-		}
-		nodes := f.live()
-		if len(nodes) == 0 {
-			syncutil.Sleep(ctx, time.Second)
-			continue
-		}
-		byOwner := map[uint64][]*chunk{}
-		for _, c := range pending {
-			untried := slices.DeleteFunc(slices.Clone(nodes), func(m *kvdv1.Member) bool { return slices.Contains(asked[c], m.GetNodeId()) })
-			if len(untried) == 0 || len(asked[c]) == maxOwners {
-				c.err = cmp.Or(outages[c], c.err)
-				continue
-			}
-			node := f.owner(untried, c)
-			byOwner[node] = append(byOwner[node], c)
-		}
-		pending = nil
-		for node, owned := range byOwner {
-			if !f.request(ctx, node, mode, owned) {
-				pending = append(pending, owned...)
-				continue
-			}
-			for _, c := range owned {
-				if originUnavailable(c) {
-					outages[c] = c.err
-				}
-				if originFailed(c) {
-					asked[c] = append(asked[c], node)
-					pending = append(pending, c)
-				} else if c.err == nil && c.tier == kvdv1.Tier_TIER_ORIGIN {
-					f.fetches.Add(1)
-				}
-			}
-		}
-	}
-	return nil
-}
-
-// request makes one attempt and reports whether the node answered.
-func (f *fleet) request(ctx context.Context, node uint64, mode kvdv1.FetchRequest_Mode, chunks []*chunk) bool {
-	req := &kvdv1.FetchRequest{NamespaceId: f.scope.Namespace, Mode: mode}
-	for _, c := range chunks {
-		req.Chunks = append(req.Chunks, &kvdv1.FetchRequest_Chunk{
-			Key: []byte(c.object.Key), Version: []byte(c.object.Version), Size: c.object.Size, Index: c.index,
-		})
-	}
-	resp, err := f.cache.MaintainAt(ctx, node, req)
-	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_EXHAUSTED {
-		syncutil.Sleep(ctx, 100*time.Millisecond)
-		return false
-	}
-	if err != nil || len(resp.GetResults()) != len(chunks) {
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		f.failed[node] = time.Now()
-		return false
-	}
-	for i, c := range chunks {
-		result := resp.GetResults()[i]
-		c.err = nil
-		c.tier = result.GetTier()
-		if failure := result.GetError(); failure != nil {
-			c.err = statusOf(failure)
-		}
-	}
-	return true
-}
-
-// dropEverywhere removes the view's chunks from all nodes, since any node may have cached one. It
-// skips nodes that fail, where newer data eventually replaces them.
+// dropEverywhere removes the view's chunks from all nodes.
 func (f *fleet) dropEverywhere(ctx context.Context, view index.View) error {
 	var b batch
 	flush := func() {
-		var wg sync.WaitGroup
-		for _, node := range f.live() {
-			copies := make([]*chunk, len(b.chunks)) // each node has its own outcomes
-			for i, c := range b.chunks {
-				copies[i] = new(*c)
-			}
-			wg.Go(func() { f.request(ctx, node.GetNodeId(), kvdv1.FetchRequest_MODE_DROP, copies) })
-		}
-		wg.Wait()
+		f.reader.Drop(ctx, f.namespace, requests(b.chunks))
 		b = batch{}
 	}
 	for c, err := range chunksOf(ctx, view) {

@@ -18,22 +18,21 @@ const (
 )
 
 func originUnavailable(c *chunk) bool {
-	return rpcerr.ReasonOf(c.err) == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE
+	return rpcerr.ReasonOf(c.Err) == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE
 }
 
-// originFailed reports whether the chunk's node could not use the origin, in which case another may.
-func originFailed(c *chunk) bool {
-	reason := rpcerr.ReasonOf(c.err)
-	return originUnavailable(c) || reason == kvdv1.ErrorDetail_REASON_ORIGIN_DENIED || reason == kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED
-}
-
-// deliver is like send, but waits out an outage of the origin. It fails if that lasts too long.
+// deliver sets the chunks' outcomes. It waits out an outage of the origin, unless that lasts too long.
 func (f *fleet) deliver(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) error {
 	lastFetch := time.Now()
 	fetches := f.fetches.Load()
 	for rounds := 0; rounds < maxRounds; {
-		if err := f.send(ctx, mode, chunks); err != nil {
+		if err := f.reader.Maintain(ctx, f.namespace, mode, requests(chunks)); err != nil {
 			return err
+		}
+		for _, c := range chunks {
+			if c.Err == nil && c.Tier == kvdv1.Tier_TIER_ORIGIN {
+				f.fetches.Add(1)
+			}
 		}
 		chunks = slices.DeleteFunc(slices.Clone(chunks), func(c *chunk) bool { return !originUnavailable(c) })
 		if len(chunks) == 0 {
@@ -44,7 +43,7 @@ func (f *fleet) deliver(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunk
 			lastFetch = time.Now()
 			rounds++
 		} else if time.Since(lastFetch) > maxOutage {
-			return chunks[0].err
+			return chunks[0].Err
 		}
 		syncutil.Sleep(ctx, min(time.Second+time.Since(lastFetch)/10, 10*time.Second))
 	}

@@ -31,6 +31,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/catalog"
+	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -44,17 +45,14 @@ const (
 	reportInterval = 250 * time.Millisecond
 )
 
-// Cache gives access to origins and cached chunks. cache.Service implements it.
+// Cache gives access to origins. cache.Service implements it.
 type Cache interface {
 	Origin(ns *kvdv1.NamespaceInfo) (cache.Scanner, error)
-	// MaintainAt sends a request that returns no data to any node's cache.
-	MaintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error)
 }
 
 // Config configures a Service. All fields except Metrics are required.
 type Config struct {
-	NodeID   uint64
-	HashSeed uint64
+	NodeID uint64
 	// ScratchDir holds the unnamed files in which listings are sorted.
 	ScratchDir string
 
@@ -62,7 +60,7 @@ type Config struct {
 	Directory  auth.Namespaces
 	Catalogs   *catalog.Store
 	Cache      Cache
-	Members    func() ([]*kvdv1.Member, uint64)
+	Chunks     *chunks.Reader
 	Life       *lifecycle.State
 	Clock      clock.Clock
 	Logger     *slog.Logger

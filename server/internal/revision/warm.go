@@ -30,7 +30,7 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 		return err
 	}
 	if listing.Error != nil {
-		return statusOf(listing.Error)
+		return rpcerr.FromItem(listing.Error)
 	}
 	view, err := s.openPrefix(ctx, r)
 	if err != nil {
@@ -53,8 +53,6 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 	r.note(func(p *kvdv1.JobProgress) { p.Objects = p.TotalObjects - p.Failed })
 	return s.finish(ctx, r, w.firstFailure, nil)
 }
-
-func statusOf(e *kvdv1.ItemError) error { return rpcerr.Detailed(e.GetDetail(), "%s", e.GetMessage()) }
 
 // openPrefix returns the current revision's entries with the job's prefix, and notes their totals.
 func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
@@ -91,7 +89,7 @@ func (w *warmer) fetched(ctx context.Context, chunks []*chunk) error {
 		for _, c := range chunks {
 			w.count(p, c)
 			if w.failureRun >= maxFailureRun {
-				fatal = c.err
+				fatal = c.Err
 			}
 		}
 		pause = w.charge(p.FetchedBytes - before)
@@ -107,10 +105,10 @@ func (w *warmer) fetched(ctx context.Context, chunks []*chunk) error {
 
 func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
 	c.object.pending--
-	if c.err == nil {
+	if c.Err == nil {
 		w.failureRun = 0
 		p.Bytes += c.size
-		if c.tier == kvdv1.Tier_TIER_ORIGIN {
+		if c.Tier == kvdv1.Tier_TIER_ORIGIN {
 			p.FetchedBytes += c.size
 		}
 		if c.object.pending == 0 && !c.object.failed {
@@ -118,11 +116,11 @@ func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
 		}
 		return
 	}
-	if rpcerr.ReasonOf(c.err) != kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED {
+	if rpcerr.ReasonOf(c.Err) != kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED {
 		w.failureRun++
 	}
 	if w.firstFailure == nil {
-		w.firstFailure = c.err
+		w.firstFailure = c.Err
 	}
 	if !c.object.failed {
 		c.object.failed = true
@@ -146,7 +144,7 @@ func (w *warmer) charge(bytes int64) time.Duration {
 func (w *warmer) located(_ context.Context, chunks []*chunk) error {
 	w.run.note(func(p *kvdv1.JobProgress) {
 		for _, c := range chunks {
-			if c.err == nil && c.tier != kvdv1.Tier_TIER_ORIGIN {
+			if c.Err == nil && c.Tier != kvdv1.Tier_TIER_ORIGIN {
 				p.CachedBytes += c.size
 			}
 		}

@@ -99,6 +99,17 @@ func Item(err error) *kvdv1.ItemError {
 	return &kvdv1.ItemError{Detail: DetailOf(err), Message: strings.ToValidUTF8(status.Convert(err).Message(), "?")}
 }
 
+// FromItem is the inverse of Item. It returns nil if e is nil.
+func FromItem(e *kvdv1.ItemError) error {
+	if e == nil {
+		return nil
+	}
+	if e.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_UNSPECIFIED { // its code would be OK
+		return status.Error(codes.Unknown, e.GetMessage())
+	}
+	return Detailed(e.GetDetail(), "%s", e.GetMessage())
+}
+
 // DetailOf returns the detail that err carries, or nil.
 func DetailOf(err error) *kvdv1.ErrorDetail {
 	for _, d := range status.Convert(err).Details() {

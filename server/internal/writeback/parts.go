@@ -8,6 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
@@ -25,27 +26,25 @@ const (
 	partsPerNode = 8
 	maxParts     = 256
 
-	// A node gets partTimeout and a second per MiB to upload a part. If it fails, it is left out for
-	// failurePenalty.
-	partTimeout    = 15 * time.Second
-	failurePenalty = 10 * time.Second
+	// A node gets partTimeout and a second per MiB to upload a part.
+	partTimeout = 15 * time.Second
 )
 
 // senders shares the parts of a namespace among the nodes, so that the upload is not limited by one
 // node's network link. Consecutive chunks are in different shards, so in a large cluster no node holds
 // much more of a part than any other.
 type senders struct {
-	self  uint64
-	nodes func() []uint64 // those that are connected, and this one
+	self   uint64
+	nodes  func() []uint64 // those that are connected, and this one
+	health *nodehealth.Table
 
-	freed  syncutil.Notifier
-	mu     sync.Mutex
-	busy   map[uint64]int
-	failed map[uint64]time.Time
+	freed syncutil.Notifier
+	mu    sync.Mutex
+	busy  map[uint64]int
 }
 
-func newSenders(self uint64, nodes func() []uint64) *senders {
-	return &senders{self: self, nodes: nodes, busy: map[uint64]int{}, failed: map[uint64]time.Time{}}
+func newSenders(self uint64, nodes func() []uint64, health *nodehealth.Table) *senders {
+	return &senders{self: self, nodes: nodes, health: health, busy: map[uint64]int{}}
 }
 
 // do calls send for the least busy node, once one has room. If another node fails, this one tries too,
@@ -60,8 +59,11 @@ func (s *senders) do(ctx context.Context, send func(node uint64) error) error {
 	if err == nil || node == s.self || ctx.Err() != nil {
 		return err
 	}
-	s.penalize(node)
-	return send(s.self)
+	if err := send(s.self); err != nil {
+		return err // the origin or the value is at fault, and the node may still serve reads
+	}
+	s.health.Of(node).Fail()
+	return nil
 }
 
 func (s *senders) acquire(ctx context.Context) (node uint64, err error) {
@@ -83,7 +85,7 @@ func (s *senders) tryAcquire() (best uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, node := range nodes {
-		usable := s.busy[node] < partsPerNode && time.Since(s.failed[node]) > failurePenalty
+		usable := s.busy[node] < partsPerNode && s.health.Of(node).State() == nodehealth.Healthy
 		if usable && (best == 0 || s.busy[node] < s.busy[best]) {
 			best = node
 		}
@@ -99,12 +101,6 @@ func (s *senders) release(node uint64) {
 	s.busy[node]--
 	s.mu.Unlock()
 	s.freed.Notify()
-}
-
-func (s *senders) penalize(node uint64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.failed[node] = time.Now()
 }
 
 // sendPartFrom has a node upload a part, and returns the part's tag.

@@ -39,6 +39,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/auth"
@@ -102,8 +103,9 @@ type Config struct {
 	Chunks   *chunks.Reader
 	Router   *router.Router
 	// Nodes returns the IDs of this node and of those that it is connected to.
-	Nodes func() []uint64
-	Dial  func(raft.NodeID) (grpc.ClientConnInterface, error)
+	Nodes  func() []uint64
+	Health *nodehealth.Table
+	Dial   func(raft.NodeID) (grpc.ClientConnInterface, error)
 	// DiskAvailable returns how many more bytes this node can store.
 	DiskAvailable func() uint64
 	Sightings     origin.Sightings
@@ -240,7 +242,7 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 		replica: r,
 		term:    term,
 		stat:    o.Stat,
-		senders: newSenders(s.cfg.NodeID, s.cfg.Nodes),
+		senders: newSenders(s.cfg.NodeID, s.cfg.Nodes, s.cfg.Health),
 	}
 	l.ctx, l.stop = context.WithCancel(ctx)
 	l.uploader = newUploader(uploaderConfig{

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/server/internal/fsm"
@@ -579,7 +580,7 @@ func TestObsolete(t *testing.T) {
 
 func TestSendersShareThePartsAndAvoidAFailedNode(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		s := newSenders(1, func() []uint64 { return []uint64{1, 2, 3} })
+		s := newSenders(1, func() []uint64 { return []uint64{1, 2, 3} }, &nodehealth.Table{})
 		var sent [4]atomic.Int64
 		send := func(parts int, broken uint64) {
 			for range parts {
@@ -600,7 +601,7 @@ func TestSendersShareThePartsAndAvoidAFailedNode(t *testing.T) {
 		for node := 1; node <= 3; node++ {
 			require.EqualValues(t, partsPerNode, sent[node].Load())
 		}
-		time.Sleep(failurePenalty)
+		time.Sleep(10 * time.Second)
 		require.EqualValues(t, partsPerNode, sent[3].Load())
 		require.EqualValues(t, 100, sent[1].Load()+sent[2].Load())
 	})

@@ -1,0 +1,208 @@
+package chunks
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/failover"
+	"github.com/kvd-io/kvd/internal/nodehealth"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	minRetryDelay = 10 * time.Millisecond
+	maxRetryDelay = time.Second
+)
+
+// A Node is a member that can own cached chunks.
+type Node struct {
+	ID      uint64
+	cacheID uint64
+	weight  uint64
+	health  *nodehealth.Record
+}
+
+// Health implements failover.Node.
+func (n Node) Health() nodehealth.State { return n.health.State() }
+
+func (n Node) score(placement layout.KeyHash) float64 { return placement.Score(n.cacheID, n.weight) }
+
+// Nodes returns the current members.
+func (r *Reader) Nodes() []Node {
+	members, _ := r.cfg.Members()
+	nodes := make([]Node, len(members))
+	for i, m := range members {
+		nodes[i] = Node{
+			ID:      m.GetNodeId(),
+			cacheID: m.GetCacheId(),
+			weight:  m.GetCacheWeight(),
+			health:  r.cfg.Health.Of(m.GetNodeId()),
+		}
+	}
+	return nodes
+}
+
+// A Chunk is a request about one chunk of an origin object. Its outcome is in Err and Tier.
+type Chunk struct {
+	failover.State[Node]
+	Object origin.Object
+	Index  int64
+	// Tier is where the chunk was found.
+	Tier kvdv1.Tier
+}
+
+func (r *Reader) placement(namespace uint32, key string, index int64) layout.KeyHash {
+	return layout.CacheScope{Seed: r.cfg.HashSeed, Namespace: namespace}.Placement([]byte(key), index)
+}
+
+// Owner returns the ID of the node to ask for a chunk, or zero if there are no nodes.
+func (r *Reader) Owner(nodes []Node, namespace uint32, key string, index int64) uint64 {
+	placement := r.placement(namespace, key, index)
+	return failover.Best(nodes, func(n Node) float64 { return n.score(placement) }).ID
+}
+
+// callOwners sets the outcomes of some chunks, by passing them to attempt together with their owners
+// or, if those fail, the next best nodes. It does not wait out an outage of the origin. It returns an
+// error only if ctx is done.
+func (r *Reader) callOwners(
+	ctx context.Context, namespace uint32, chunks []*Chunk, attempt func(node uint64, owned []*Chunk) error,
+) error {
+	placements := make(map[*Chunk]layout.KeyHash, len(chunks))
+	for _, c := range chunks {
+		c.State = failover.State[Node]{}
+		placements[c] = r.placement(namespace, c.Object.Key, c.Index)
+	}
+	delays := backoff.Backoff{Min: minRetryDelay, Max: maxRetryDelay}
+	call := failover.Call[Node, *Chunk]{
+		Nodes:    func(context.Context) []Node { return r.Nodes() },
+		Score:    func(c *Chunk, n Node) float64 { return n.score(placements[c]) },
+		Send:     func(_ context.Context, chunks []*Chunk) { byNode(chunks, attempt) },
+		Classify: classify,
+		Wait: func(ctx context.Context, _ int, _ error) error {
+			syncutil.Sleep(ctx, delays.Next())
+			return ctx.Err()
+		},
+		FailFast: true,
+	}
+	return call.Run(ctx, slices.Clone(chunks))
+}
+
+// byNode calls attempt for the chunks of each Node, concurrently. Its error is that of all those
+// chunks.
+func byNode(chunks []*Chunk, attempt func(node uint64, owned []*Chunk) error) {
+	batches := map[uint64][]*Chunk{}
+	for _, c := range chunks {
+		batches[c.Node.ID] = append(batches[c.Node.ID], c)
+	}
+	var wg sync.WaitGroup
+	for node, batch := range batches {
+		wg.Go(func() {
+			if err := attempt(node, batch); err != nil {
+				for _, c := range batch {
+					c.Err = err
+				}
+			}
+		})
+	}
+	wg.Wait()
+}
+
+func newRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk) *kvdv1.FetchRequest {
+	req := &kvdv1.FetchRequest{NamespaceId: namespace, Mode: mode}
+	for _, c := range chunks {
+		req.Chunks = append(req.Chunks, &kvdv1.FetchRequest_Chunk{
+			Key:     []byte(c.Object.Key),
+			Version: []byte(c.Object.Version),
+			Size:    c.Object.Size,
+			Index:   c.Index,
+		})
+	}
+	return req
+}
+
+// Maintain has the owners warm or locate a batch of chunks, and sets their outcomes. It returns an
+// error only if ctx is done.
+func (r *Reader) Maintain(ctx context.Context, namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk) error {
+	return r.callOwners(ctx, namespace, chunks, func(node uint64, owned []*Chunk) error {
+		resp, err := r.maintainAt(ctx, node, newRequest(namespace, mode, owned))
+		if err != nil {
+			return err
+		}
+		if len(resp.GetResults()) != len(owned) {
+			return fmt.Errorf("node %d answered for %d of %d chunks", node, len(resp.GetResults()), len(owned))
+		}
+		for i, result := range resp.GetResults() {
+			owned[i].Tier = result.GetTier()
+			owned[i].Err = rpcerr.FromItem(result.GetError())
+		}
+		return nil
+	})
+}
+
+// Drop removes a batch of chunks from all nodes, since any may have cached one. It skips nodes that
+// fail, where newer data eventually replaces them.
+func (r *Reader) Drop(ctx context.Context, namespace uint32, chunks []*Chunk) {
+	req := newRequest(namespace, kvdv1.FetchRequest_MODE_DROP, chunks)
+	var wg sync.WaitGroup
+	for _, n := range r.Nodes() {
+		if n.Health() != nodehealth.Failed {
+			wg.Go(func() { _, _ = r.maintainAt(ctx, n.ID, req) })
+		}
+	}
+	wg.Wait()
+}
+
+func (r *Reader) maintainAt(
+	ctx context.Context, node uint64, req *kvdv1.FetchRequest,
+) (resp *kvdv1.FetchResponse, err error) {
+	if node == r.cfg.NodeID {
+		return r.cfg.Maintain(ctx, req)
+	}
+	err = r.call(ctx, node, func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) error {
+		stream, err := kvdv1.NewCacheClient(conn).Maintain(ctx, req)
+		if err == nil {
+			resp, err = lastResponse(stream.Recv, progress)
+		}
+		return err
+	})
+	return resp, err
+}
+
+// Describe asks the owner of an unlisted key's first chunk for its description. It returns false if
+// this node is the owner, or if the owner fails.
+func (r *Reader) Describe(
+	ctx context.Context, namespace uint32, key string, invalidations uint64,
+) (layout.Description, bool) {
+	owner := r.Owner(r.Nodes(), namespace, key, 0)
+	if owner == r.cfg.NodeID {
+		return layout.Description{}, false
+	}
+	req := &kvdv1.DescribeRequest{
+		NamespaceId:   namespace,
+		Keys:          []*kvdv1.DescribeRequest_Key{{Key: []byte(key)}},
+		Invalidations: invalidations,
+	}
+	var resp *kvdv1.DescribeResponse
+	err := r.call(ctx, owner, func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) error {
+		stream, err := kvdv1.NewCacheClient(conn).Describe(ctx, req)
+		if err == nil {
+			resp, err = lastResponse(stream.Recv, progress)
+		}
+		return err
+	})
+	if err != nil || len(resp.GetResults()) != 1 || resp.GetResults()[0].GetError() != nil {
+		return layout.Description{}, false
+	}
+	d := resp.GetResults()[0]
+	return layout.Description{Size: d.GetSize(), ModTime: d.GetModifiedUnixMs(), Version: string(d.GetVersion())}, true
+}
