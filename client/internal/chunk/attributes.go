@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -29,25 +28,25 @@ func (r *Reader) Attributes(ctx context.Context, q AttributesQuery) (attributes 
 	const size = layout.AttributesHeadSize
 	span := layout.Span{ID: scope.AttributesID(q.Manifest.ID, q.ModTime), ChunkLen: size, Length: size}
 	parts := []part{{Span: span, valueKey: q.Key, dst: make([]byte, size)}}
-	r.callOwners(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, _ func()) {
+	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, _ func()) {
 		p := parts[0]
 		if s := n.Live(); !q.Verify && readable(s) && ctx.Err() == nil {
 			uncounted := Reader{cluster: r.cluster} // attributes are not data
-			uncounted.readCachedResident(ctx, s, s.ChunkTable.Load(), slices.Clone(parts))
+			uncounted.readResident(ctx, s, parts)
 		}
 		if start, length := layout.DecodeAttributesHead(p.dst); p.succeeded() && len(start) == length {
 			attributes = string(start)
 			return
 		}
 		var result *kvdv1.DescribeResponse_Result
-		result, p.err = requestAttributes(ctx, n, scope.Namespace, q)
+		result, p.Err = requestAttributes(ctx, n, scope.Namespace, q)
 		attributes = string(result.GetAttributes())
 		verified = result.GetVerified()
-		if !q.Verify && errors.Is(p.err, conn.ErrOriginUnavailable) {
-			p.err = fmt.Errorf("%w: %v", conn.ErrOrigin, p.err)
+		if !q.Verify && errors.Is(p.Err, conn.ErrOriginUnavailable) {
+			p.Err = fmt.Errorf("%w: %v", conn.ErrOrigin, p.Err)
 		}
 	})
-	return attributes, verified, parts[0].err
+	return attributes, verified, parts[0].Err
 }
 
 func requestAttributes(

@@ -49,11 +49,11 @@ func (r *Reader) describe(
 		span := layout.Span{ID: scope.DescriptionID(keys[i].Key, invalidations), ChunkLen: layout.DescriptionSize, Length: layout.DescriptionSize}
 		parts[i] = part{Span: span, request: i, valueKey: keys[i].Key, dst: make([]byte, layout.DescriptionSize)}
 	}
-	r.callOwners(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, _ func()) {
+	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, _ func()) {
 		ask(ctx, n, parts)
 	})
 	for i := range parts {
-		keys[i].Err = parts[i].err
+		keys[i].Err = parts[i].Err
 	}
 }
 
@@ -65,7 +65,7 @@ func (r *Reader) readDescriptions(ctx context.Context, n *session.Node, parts []
 	}
 	if s := n.Live(); readable(s) {
 		uncounted := Reader{cluster: r.cluster} // descriptions are not data
-		uncounted.readCachedResident(ctx, s, s.ChunkTable.Load(), slices.Clone(parts))
+		uncounted.readResident(ctx, s, parts)
 	}
 	return slices.DeleteFunc(parts, func(p *part) bool {
 		u := &keys[p.request]
@@ -90,15 +90,15 @@ func (r *Reader) requestDescriptions(ctx context.Context, n *session.Node, req *
 		return err
 	})
 	for i, p := range parts {
-		p.err = err
+		p.Err = err
 		if err != nil {
 			continue
 		}
 		result := resp.GetResults()[i]
 		if failure := result.GetError(); failure != nil {
-			p.err = conn.FromDetail(n.Addr(), failure.GetDetail(), failure.GetMessage())
+			p.Err = conn.FromDetail(n.Addr(), failure.GetDetail(), failure.GetMessage())
 		} else if !result.GetFound() {
-			p.err = conn.ErrNotFound
+			p.Err = conn.ErrNotFound
 		}
 		keys[p.request].Description = layout.Description{Size: result.GetSize(), ModTime: result.GetModifiedUnixMs(), Version: string(result.GetVersion())}
 	}

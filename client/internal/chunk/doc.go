@@ -1,11 +1,12 @@
 // Package chunk moves the bytes of chunked values from the nodes into the caller's memory.
 //
-// A [Reader] reads ranges of values whose manifests the caller has already looked up. It first tries
-// one-sided READs of the nodes' memory (resident.go). It asks the nodes to stage what is left, which
-// it reads in the same way (fetch.go), and only as a last resort receives data over gRPC. The two
-// kinds of chunk differ only in which node has them: a replicated chunk is in the memory of its shard's leader and on the
-// disks of all its replicas (replicated.go), and a cached chunk is on the node that owns its key
-// (cached.go, owners.go).
+// A [Reader] reads ranges of values whose manifests the caller has already looked up. It sends each
+// chunk to its best node, and to the next if that fails (nodes.go). The two kinds of chunk differ in
+// which nodes those are: the replicas of a replicated chunk's shard, or the owners of a cached one.
+//
+// On a node, it first tries one-sided READs of the memory (index.go, resident.go). It asks the node
+// to stage what is left, which it reads in the same way, and only as a last resort receives data
+// over gRPC (fetch.go).
 //
 // Chunks are immutable and are stored with their full keys. Any copy that passes its checksums is
 // therefore correct, and no read needs a quorum.

@@ -2,6 +2,7 @@ package chunk
 
 import (
 	"context"
+	"fmt"
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -27,9 +28,9 @@ func (r *Reader) fetch(
 	req.Chunks = make([]*kvdv1.FetchRequest_Chunk, len(parts))
 	dsts := make([][]byte, len(parts))
 	for i, p := range parts {
-		req.Chunks[i] = p.wanted(mode)
+		req.Chunks[i] = p.wanted()
 		dsts[i] = p.dst
-		p.err = nil
+		p.Err = nil
 	}
 	live := n.Live()
 	sent := r.cluster.Nanos()
@@ -54,9 +55,9 @@ func (r *Reader) fetch(
 	})
 	for _, p := range parts {
 		switch {
-		case p.succeeded() || p.err != nil:
+		case p.succeeded() || p.Err != nil:
 		case err != nil:
-			p.err = err
+			p.Err = err
 		default:
 			unread = append(unread, p)
 		}
@@ -64,28 +65,36 @@ func (r *Reader) fetch(
 	return unread
 }
 
-func (p *part) wanted(mode kvdv1.FetchRequest_Mode) *kvdv1.FetchRequest_Chunk {
+// fetchInline is like fetch without one-sided READs, and leaves no part without an outcome.
+func (r *Reader) fetchInline(
+	ctx context.Context, n *session.Node, mode kvdv1.FetchRequest_Mode, parts []*part, waiting func(),
+) {
+	if len(parts) == 0 {
+		return
+	}
+	for _, p := range r.fetch(ctx, n, nil, mode, parts, waiting) {
+		p.Err = fmt.Errorf("%w: node %d returned no data for a chunk", conn.ErrUnavailable, n.ID)
+	}
+}
+
+func (p *part) wanted() *kvdv1.FetchRequest_Chunk {
 	c := &kvdv1.FetchRequest_Chunk{Key: p.key, Size: int64(p.ChunkLen)}
-	if mode != kvdv1.FetchRequest_MODE_READ_REPLICATED {
+	if p.cached() {
 		c.Key = p.valueKey
 		c.Version = []byte(p.manifest.OriginVersion)
 		c.Size = p.manifest.Size
 		c.Index = p.Index
 	}
 	if p.Length < p.ChunkLen && p.dst != nil {
-		c.Range = p.byteRange()
+		c.Range = &kvdv1.ByteRange{Offset: uint32(p.Offset), Length: uint32(p.Length)}
 	}
 	return c
-}
-
-func (p *part) byteRange() *kvdv1.ByteRange {
-	return &kvdv1.ByteRange{Offset: uint32(p.Offset), Length: uint32(p.Length)}
 }
 
 // applyResult records a node's answer for a part, and reports whether it is an address to read.
 func (r *Reader) applyResult(n *session.Node, p *part, result *kvdv1.FetchResponse_Result) bool {
 	if failure := result.GetError(); failure != nil {
-		p.err = conn.FromDetail(n.Addr(), failure.GetDetail(), failure.GetMessage())
+		p.Err = conn.FromDetail(n.Addr(), failure.GetDetail(), failure.GetMessage())
 		return false
 	}
 	switch delivery := result.GetDelivery(); {

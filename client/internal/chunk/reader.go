@@ -2,10 +2,12 @@ package chunk
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/owner"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -18,6 +20,10 @@ const (
 	waitingFactor = 8
 	// batchBytes limits the total size of the chunks in one request to a node, unless they are one run.
 	batchBytes = layout.MaxFetchBytes / 2
+	// maxFutileLookups is the number of consecutive batches of cached chunks that must need more than
+	// a node's memory before the client stops searching the index itself. The node then does it for
+	// the same request.
+	maxFutileLookups = 8
 )
 
 // Range is a request for len(Dst) bytes of a value, starting at Offset. They must all be within
@@ -52,8 +58,7 @@ type Reader struct {
 func NewReader(cluster *session.Cluster) *Reader { return &Reader{cluster: cluster} }
 
 // Read fills the ranges in parallel and sets their outcomes. It transfers only the blocks that they
-// overlap, and writes nothing to their destinations after it returns. Either all or none of
-// the ranges must be of origin objects.
+// overlap, and writes nothing to their destinations after it returns.
 func (r *Reader) Read(ctx context.Context, ranges []Range) {
 	pooled := partPool.Get(len(ranges))
 	defer partPool.Put(pooled)
@@ -71,20 +76,45 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 		rg.Cold = false
 	}
 	*pooled = parts
-	if len(ranges) > 0 && ranges[0].Manifest.Cached() {
-		r.callOwners(ctx, parts, batchBytes, r.readFromOwner)
-	} else {
-		r.readReplicated(ctx, parts)
-	}
+	r.callNodes(ctx, parts, batchBytes, r.readFrom)
 	for i := range parts {
 		p := &parts[i]
 		rg := &ranges[p.request]
 		if rg.Err == nil {
-			rg.Err = p.err
+			rg.Err = p.Err
 		}
 		rg.Resident = rg.Resident && p.resident
 		rg.Local = rg.Local && p.local
 		rg.Cold = rg.Cold || p.tier == kvdv1.Tier_TIER_ORIGIN
+	}
+}
+
+// readFrom is a nodeCall. It reads what it finds in the node's memory, and asks for the addresses of
+// the rest. Whatever goes wrong with those, it asks once more, for the data itself.
+func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
+	mode := kvdv1.FetchRequest_MODE_READ_REPLICATED
+	futile := false
+	if parts[0].cached() {
+		mode = kvdv1.FetchRequest_MODE_READ
+		futile = r.futileLookups.Load() >= maxFutileLookups
+	}
+	s := n.Live()
+	if readable(s) && ctx.Err() == nil && (s.Sync || !futile) {
+		outdated := r.readResident(ctx, s, parts)
+		r.readResident(ctx, s, outdated)
+		parts = slices.DeleteFunc(parts, (*part).succeeded)
+	}
+	unread := parts
+	if worthStaging(s, parts) {
+		unread = r.fetch(ctx, n, s, mode, parts, waiting)
+		r.count.stagingFailures.Add(uint64(len(unread)))
+	}
+	r.fetchInline(ctx, n, mode, unread, waiting)
+
+	if slices.ContainsFunc(parts, func(p *part) bool { return p.cached() && p.tier != kvdv1.Tier_TIER_MEMORY }) {
+		r.futileLookups.Add(1)
+	} else if r.futileLookups.Load() != 0 { // most calls change nothing and must not contend for the cache line
+		r.futileLookups.Store(0)
 	}
 }
 
@@ -107,64 +137,19 @@ type part struct {
 	key       []byte // of the chunk
 	cacheKey  layout.CacheKey
 	hash      layout.KeyHash
-	placement layout.KeyHash // chooses the owner of a cached chunk
-	shard     uint32         // whose index holds the key
+	placement layout.KeyHash // ranks the nodes
+	shard     uint32         // whose index holds the key; layout.LocalShard if the chunk is cached
 	lookup
 
 	tier     kvdv1.Tier // where the chunk was found; unspecified until the read succeeds
 	resident bool       // one-sided READs found the chunk in memory
 	local    bool       // see Range.Local
-	err      error
-
-	node      *session.Node   // the owner that was asked last
-	asked     []*session.Node // owners that have returned an error from the origin
-	originErr error           // the most telling of those errors
+	owner.State
 }
 
 func (p *part) succeeded() bool { return p.tier != kvdv1.Tier_TIER_UNSPECIFIED }
 
-// A batch holds parts that are read from one node with one request.
-type batch[Node any] struct {
-	node  Node
-	parts []*part
-	bytes int
-}
-
-// makeBatches groups parts by the node that nodeOf returns. The chunks of a batch add up to at most
-// maxBytes, unless there is only one or they form a run, which is never divided.
-func makeBatches[Node comparable](parts []*part, maxBytes int, nodeOf func(run []*part) Node) []*batch[Node] {
-	var batches []*batch[Node]
-	open := map[Node]*batch[Node]{}
-	for len(parts) > 0 {
-		run, bytes := firstRun(parts)
-		parts = parts[len(run):]
-		node := nodeOf(run)
-		b := open[node]
-		if b == nil || len(b.parts)+len(run) > layout.MaxCacheBatch || bytes > maxBytes-b.bytes {
-			b = &batch[Node]{node: node}
-			open[node] = b
-			batches = append(batches, b)
-		}
-		b.parts = append(b.parts, run...)
-		b.bytes += bytes
-	}
-	return batches
-}
-
-// firstRun returns the leading parts that one request to the origin can fetch, and the size of their
-// chunks. A part of a replicated chunk is a run by itself.
-func firstRun(parts []*part) (run []*part, bytes int) {
-	n := 1
-	bytes = parts[0].ChunkLen
-	for ; n < len(parts); n++ {
-		p := parts[n]
-		if p.shard != layout.LocalShard || p.ID != parts[0].ID || p.Index != parts[n-1].Index+1 || p.Index%layout.RunChunks == 0 {
-			break
-		}
-		bytes += p.ChunkLen
-	}
-	return parts[:n], bytes
-}
+func (p *part) cached() bool { return p.shard == layout.LocalShard }
 
 // inParallel calls f for every item, r.Parallelism at a time. A call that reports that it is waiting
 // for the origin lets another start, so the number in flight grows with the origin's latency. It must

@@ -8,6 +8,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -63,7 +64,7 @@ type attempt struct {
 
 // readable reports whether one-sided READs over s are likely to complete. s may be nil.
 func readable(s *session.Session) bool {
-	return s != nil && s.Conn != nil && !s.Ended() && !s.Stalled()
+	return s != nil && s.Conn != nil && !s.Ended() && s.Health.State() != nodehealth.Failed
 }
 
 // newAttempt starts an attempt, which the caller must release.
@@ -79,12 +80,12 @@ func (a attempt) run(ctx context.Context) bool {
 	return a.Wait(ctx, layout.MaxFetchBytes)
 }
 
-// locate looks up all parts together, each in its index table. It returns those for which it found
+// locate looks up all parts together, each in its index table, if any. It returns those for which it found
 // a slot with a matching fingerprint.
 func (a attempt) locate(ctx context.Context, parts []*part) []*part {
 	walking := make([]*part, 0, len(parts))
 	for _, p := range parts {
-		if a.Readable(ctx, p.table.Place) >= p.table.Size() {
+		if p.table != nil && a.Readable(ctx, p.table.Place) >= p.table.Size() {
 			p.bucket = p.hash.HomeBucket(p.table.Buckets)
 			walking = append(walking, p)
 		}
@@ -246,7 +247,7 @@ func (a attempt) accept(p *part) {
 			copy(p.dst[from-p.Offset:], pc.data[from-pc.offset:])
 		}
 	}
-	p.err = nil
+	p.Err = nil
 	if tier := p.answer.GetTier(); tier == kvdv1.Tier_TIER_DISK || tier == kvdv1.Tier_TIER_ORIGIN {
 		p.tier = tier
 		a.reader.count.addTier(tier)

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -82,7 +83,7 @@ type Node struct {
 	Next        uint64 // offset of the first free byte in the data region
 	Tables      map[uint32]*Table
 	Partitioned bool             // writes and elections do not reach the node
-	Hung        bool             // Get and Routes block
+	Hung        bool             // Get, Fetch, Routes and health checks block
 	Refuse      int              // number of handshakes to reject
 	Refusal     map[string]error // handshake errors by transport
 	GRPCOnly    bool             // serves no one-sided transport
@@ -187,6 +188,8 @@ func (n *Node) listen(t testing.TB, opts ...grpc.ServerOption) {
 	kvdv1.RegisterAccessServer(n.server, n)
 	kvdv1.RegisterKVServer(n.server, n)
 	kvdv1.RegisterClusterServer(n.server, n)
+	kvdv1.RegisterCacheServer(n.server, cacheServer{node: n})
+	healthpb.RegisterHealthServer(n.server, healthServer{node: n})
 	served := make(chan struct{})
 	go func() {
 		defer close(served)

@@ -127,16 +127,6 @@ func (n *Node) leadsLocked(s uint32) error {
 }
 
 func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
-	resp, err := n.getWhole(ctx, req)
-	if part := req.GetRange(); part != nil && resp.GetFound() {
-		size := uint32(len(resp.Value))
-		resp.ChunkLength = size
-		resp.Value = resp.Value[min(part.GetOffset(), size):min(part.GetOffset()+part.GetLength(), size)]
-	}
-	return resp, err
-}
-
-func (n *Node) getWhole(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
 	if n.hangs() {
 		<-ctx.Done()
 		return nil, ctx.Err()

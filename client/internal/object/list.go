@@ -11,6 +11,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/listing"
+	"github.com/kvd-io/kvd/client/internal/owner"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
@@ -260,7 +261,7 @@ func (f *originFinder) browseWithMarkers(ctx context.Context, q Query, yield fun
 	}
 	left := q.Limit
 	asked := f.cluster.Nanos()
-	return f.cluster.CallOwner(ctx, "list", q.Prefix, func(call *conn.CacheCall) error {
+	return owner.Call(ctx, f.cluster, "list", q.Prefix, func(call *conn.CacheCall) error {
 		req.Limit = uint32(min(left, 1<<30))
 		return call.Browse(req, func(resp *kvdv1.BrowseResponse) bool {
 			if q.Skipped != nil {

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/owner"
 )
 
 const (
@@ -71,7 +71,7 @@ func (d *stallDetector) answered() {
 // A namespace that writes back must keep a job's saves going, so there an origin that is slow counts as
 // unavailable too. ask then runs on to update the older answer, and so must not use the caller's memory.
 func askBriefly[T any](ctx context.Context, f *originFinder, ask func(context.Context) (T, error)) (T, error) {
-	ctx = session.FailFast(ctx)
+	ctx = owner.FailFast(ctx)
 	if !f.cluster.Namespace().WritesBack {
 		return ask(ctx)
 	}

@@ -129,7 +129,7 @@ func (req *readRequest) readNow() {
 	req.err = b.Err()
 	if req.err == nil {
 		req.rec.Decode(&req.raw)
-		s.SetSlow(false)
+		s.Health.Answered()
 	} else {
 		s.ReadFailed(req.err)
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -130,7 +131,7 @@ func TestHedge(t *testing.T) {
 		f.want(t, theKey, "1")
 		h.Set(2, false)
 		// Make node 2 the nearest voter so that it is tried first.
-		f.c.cluster.Session(2).SetSlow(false)
+		f.c.cluster.Session(2).Health.Answered()
 		f.c.cluster.Session(2).RecordLatency(100 * time.Microsecond)
 		f.c.cluster.Session(3).RecordLatency(500 * time.Microsecond)
 		s := f.during(func() {
@@ -148,7 +149,7 @@ func TestHedge(t *testing.T) {
 		require.Less(t, s.Hedges, uint64(5), "the slow voter must be avoided")
 		require.EqualValues(t, 20, s.Confirmed)
 		h.Release()
-		testutil.Eventually(t, "the voter's slow flag to clear", func() bool { return !f.c.cluster.Session(2).Slow() })
+		testutil.Eventually(t, "the voter's slow flag to clear", func() bool { return f.c.cluster.Session(2).Health.State() == nodehealth.Healthy })
 		f.Nodes[1].Kill()
 		s = f.during(func() {
 			for range 20 {
@@ -298,7 +299,7 @@ func TestStalledConnection(t *testing.T) {
 			drop.set(1)
 			old := f.c.cluster.Session(1)
 			require.NoError(t, c.read(f))
-			testutil.Eventually(t, "the connection to be marked stalled", func() bool { return old.Stalled() })
+			testutil.Eventually(t, "the connection to be marked stalled", func() bool { return old.Health.State() == nodehealth.Failed })
 			began := time.Now()
 			for range 5 {
 				require.NoError(t, c.read(f))
@@ -306,7 +307,7 @@ func TestStalledConnection(t *testing.T) {
 			require.Less(t, time.Since(began), 4*session.AttemptTimeout, "gets must avoid a stalled connection")
 			testutil.Eventually(t, "a new connection", func() bool { s := f.c.cluster.Session(1); return s != nil && s != old })
 			drop.set()
-			testutil.Eventually(t, "the stalled batches to complete", func() bool { return !old.Stalled() })
+			testutil.Eventually(t, "the stalled batches to complete", func() bool { return old.Health.State() != nodehealth.Failed })
 			testutil.Eventually(t, "one-sided reads", func() bool {
 				s := f.during(func() { require.NoError(t, c.read(f)) })
 				return s.gets(Linearizable, "fake")+s.gets(Stale, "fake") == 1
@@ -330,7 +331,7 @@ func TestStalledVoters(t *testing.T) {
 		drop.set(2, 3)
 		f.want(t, theKey, "1")
 		testutil.Eventually(t, "both voters to be marked stalled", func() bool {
-			return f.c.cluster.Session(2).Stalled() && f.c.cluster.Session(3).Stalled()
+			return f.c.cluster.Session(2).Health.State() == nodehealth.Failed && f.c.cluster.Session(3).Health.State() == nodehealth.Failed
 		})
 		began := time.Now()
 		f.want(t, theKey, "1")

@@ -5,6 +5,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -193,7 +194,7 @@ func (rd *Reader) bestVoter(shard uint32, rt *session.Route, tried uint8) (bit u
 			continue
 		}
 		s := rd.cluster.Session(id)
-		if s == nil || s.Stalled() {
+		if s == nil || s.Health.State() == nodehealth.Failed {
 			continue
 		}
 		if at, ok := s.SlotOn(shard); ok && (best == nil || s.Distance() < best.Distance()) {
@@ -221,7 +222,7 @@ func (g *getState) markLate() {
 			continue
 		}
 		req.late = true
-		req.s.SetSlow(true)
+		req.s.Health.Late()
 	}
 }
 

@@ -210,7 +210,7 @@ func (g *getState) awaitDirect(ctx context.Context, s *session.Session, limit ti
 	}
 	err := g.direct.Err()
 	if err == nil {
-		s.SetSlow(false)
+		s.Health.Answered()
 		return reasonNone
 	}
 	s.ReadFailed(err)

@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/loccache"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -135,7 +136,7 @@ func (r *readCall) prepareRetry(rt *session.Route) bool {
 		return r.retryWithTable(rt)
 	}
 	r.ensureDeadline()
-	if r.why == reasonSlow && rt.Leader.Stalled() {
+	if r.why == reasonSlow && rt.Leader.Health.State() == nodehealth.Failed {
 		// The leader's connection is stalled, so retry only if the route has changed.
 		sh := r.g.sh
 		return sh.Route() != rt || !r.cluster.RefreshedRecently(sh) && r.cluster.RefreshRoute(r.ctx, sh, rt) != nil
@@ -227,7 +228,7 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 		return r.fail(reasonNoTransport)
 	case len(rt.Voters) == 0:
 		return r.fail(reasonQuorumSize)
-	case s.Stalled():
+	case s.Health.State() == nodehealth.Failed:
 		return r.fail(reasonSlow)
 	}
 	loc, ok := r.locations.Get(g.hash, s.Epoch)

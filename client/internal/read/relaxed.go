@@ -6,6 +6,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -17,9 +18,9 @@ import (
 func (r *readCall) relaxed() (ok bool, err error) {
 	replicas := r.nearest()
 	need := minApplied(r.g.sh, r.Consistency)
-	for _, slow := range [2]bool{false, true} { // try slow replicas last
+	for _, health := range [...]nodehealth.State{nodehealth.Healthy, nodehealth.Slow} {
 		for _, s := range replicas {
-			if s.Ended() || s.Stalled() || s.Slow() != slow {
+			if s.Ended() || s.Health.State() != health {
 				continue
 			}
 			switch r.attemptAt(s, need) {
@@ -260,7 +261,7 @@ func (r *readCall) readRecord(s *session.Session) reason {
 // change, so a value that is found needs no quorum check. ok is true only if the key was found.
 func (r *readCall) immutable() (ok bool, err error) {
 	for _, s := range r.nearest() {
-		if s.Ended() || s.Slow() || s.Stalled() {
+		if s.Ended() || s.Health.State() != nodehealth.Healthy {
 			continue
 		}
 		if r.attemptAt(s, 0) == present && r.object.Flags&layout.FlagImmutable != 0 {

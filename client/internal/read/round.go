@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/loccache"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -207,7 +208,7 @@ func (r *round) add(index int) {
 func (r *round) useReplica(sh *roundShard, s *session.Session) bool {
 	p := s.Replica(sh.ID)
 	slot, ok := s.SlotOn(sh.ID)
-	if !ok || s.Stalled() || p.Applied() < sh.need {
+	if !ok || s.Health.State() == nodehealth.Failed || p.Applied() < sh.need {
 		return false
 	}
 	sh.node = r.node(s)
@@ -219,7 +220,7 @@ func (r *round) useReplica(sh *roundShard, s *session.Session) bool {
 
 func (r *round) useNearest(sh *roundShard) bool {
 	near := r.cluster.Nearest(sh.Shard, r.began)
-	return len(near) > 0 && !near[0].Slow() && r.useReplica(sh, near[0])
+	return len(near) > 0 && near[0].Health.State() == nodehealth.Healthy && r.useReplica(sh, near[0])
 }
 
 // useLeader selects the leader and enough other voters for the quorum check.

@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/owner"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/storage/index"
 )
@@ -70,7 +71,7 @@ func (s *Snapshot) Hold() {
 
 // Call sends a request that changes the catalog, with retries.
 func (s *Store) Call(ctx context.Context, op string, rpc func(context.Context, kvdv1.RevisionsClient) error) error {
-	return s.cluster.CallOwner(ctx, op, nil, func(call *conn.CacheCall) error { return call.Revisions(rpc) })
+	return owner.Call(ctx, s.cluster, op, nil, func(call *conn.CacheCall) error { return call.Revisions(rpc) })
 }
 
 // RunJob starts a job and waits for it to finish. It passes the job's states to progress, which may
@@ -81,7 +82,7 @@ func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress
 	var latest *kvdv1.Job
 	for {
 		heartbeats := latest.GetHeartbeats()
-		err := s.cluster.CallOwner(ctx, op, want.Prefix, func(call *conn.CacheCall) error {
+		err := owner.Call(ctx, s.cluster, op, want.Prefix, func(call *conn.CacheCall) error {
 			err := call.RunJob(req, func(j *kvdv1.Job) {
 				latest = j
 				if progress != nil {
@@ -98,7 +99,7 @@ func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress
 		if err == nil {
 			break
 		}
-		// The time that CallOwner allows for failures includes the time for which the job ran.
+		// The time that owner.Call allows for failures includes the time for which the job ran.
 		if ctx.Err() != nil || !s.cluster.NodeFailed(err) || latest.GetHeartbeats() == heartbeats {
 			return latest, err
 		}

@@ -133,7 +133,7 @@ func (ch *Chain) Wait(ctx context.Context, ahead int) bool {
 	ch.bytes, ch.direct = 0, false
 	if !b.Wait(ctx, TimeoutFor(n+ahead)) {
 		if ctx.Err() == nil {
-			s.slow.Store(true)
+			s.Health.Late()
 		}
 		if !direct {
 			ch.failed = true
@@ -146,7 +146,7 @@ func (ch *Chain) Wait(ctx context.Context, ahead int) bool {
 		ch.failed = true
 		s.ReadFailed(err)
 	} else {
-		s.SetSlow(false)
+		s.Health.Answered()
 	}
 	clear(b.Reads)
 	b.Reads = b.Reads[:0]
@@ -158,8 +158,7 @@ func (ch *Chain) Wait(ctx context.Context, ahead int) bool {
 // the batch gets a grace period even after ctx is done.
 func (s *Session) forceCompletion(ctx context.Context, b *rdma.Batch) {
 	if ctx.Err() == nil {
-		s.stalled.Add(1)
-		defer s.stalled.Add(-1)
+		s.Health.Fail()
 	}
 	if !b.Wait(ctx, s.c.cfg.StallTimeout) && !b.Wait(context.Background(), AttemptTimeout) {
 		s.Fail(fmt.Errorf("%w: READ from node %d did not complete", errStalled, s.NodeID))
@@ -199,20 +198,18 @@ const stallAfter = AttemptTimeout * 4 / 5
 var errStalled = fmt.Errorf("connection stalled: %w", conn.ErrUnavailable)
 
 // DrainAbandonedBatch waits for an n-byte batch that no get is waiting for. While the batch is
-// overdue, the session is marked stalled so that gets avoid it. A lost response would block the
+// overdue, the connection's health is Failed, so that gets avoid it. A lost response would block the
 // read queue forever, so after Config.StallTimeout the session is failed; closing its connection
 // then completes the batch.
 func (s *Session) DrainAbandonedBatch(b *rdma.Batch, n int) {
 	ctx := context.Background()
 	transfer := time.Duration(n) * time.Second / minBandwidth
-	if b.Wait(ctx, stallAfter+transfer) {
-		return
+	if !b.Wait(ctx, stallAfter+transfer) {
+		s.Health.Fail()
 	}
-	s.stalled.Add(1)
-	defer s.stalled.Add(-1)
-	limit := s.c.cfg.StallTimeout
-	if !b.Wait(ctx, limit+transfer) {
+	if limit := s.c.cfg.StallTimeout; !b.Wait(ctx, limit+transfer) {
 		s.Fail(fmt.Errorf("%w: READ from node %d did not complete within %v", errStalled, s.NodeID, limit))
 		b.Wait(ctx, 0)
 	}
+	s.Health.Answered()
 }

@@ -105,6 +105,14 @@ type Namespace struct {
 	shardState []Shard       // indexed by shard ID; element 0 is unused
 }
 
+// Source says where the namespace's chunks come from, for the message of a timeout.
+func (ns *Namespace) Source() string {
+	if ns.Origin == "" {
+		return "reading chunks"
+	}
+	return "cache of origin " + ns.Origin
+}
+
 // Namespace returns the parameters of the namespace. The caller must not modify them.
 func (c *Cluster) Namespace() *Namespace { return c.info.Load() }
 

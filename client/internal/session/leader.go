@@ -47,51 +47,29 @@ func (n *Node) TryWithTimeout(ctx context.Context, limit time.Duration, f RPC) e
 	took := time.Since(began)
 	switch {
 	case err == nil:
-		n.markResponsive()
+		n.health.Answered()
 	case took >= limit*9/10:
 		// Treat a failure just before the limit as a timeout, because the server enforces the same
 		// deadline and may reach it first.
-		n.unresponsive.Store(true)
+		n.fail()
 	case conn.DeadlineReached(ctx, took) && took >= AttemptTimeout:
-		// The caller's own deadline expired. A slow disk can cause that once, so mark the node
-		// unresponsive only if calls keep timing out for unresponsiveAfter.
-		now := n.c.steady.Nanos()
-		n.silentSince.CompareAndSwap(0, now-int64(took))
-		if since := n.silentSince.Load(); since != 0 && now-since >= int64(unresponsiveAfter) {
-			n.unresponsive.Store(true)
-		}
+		// The caller's own deadline expired, which a slow disk can cause too.
+		n.suspect()
 	case ctx.Err() == nil && !conn.DeadlineReached(ctx, took):
-		n.markResponsive() // an error response also shows that the node is alive
+		n.health.Answered() // an error response also shows that the node is alive
 	}
 	return err
-}
-
-// unresponsiveAfter is how long calls with short deadlines must keep timing out before the node is
-// marked unresponsive.
-const unresponsiveAfter = 3 * AttemptTimeout
-
-func (n *Node) markResponsive() {
-	n.unresponsive.Store(false)
-	n.silentSince.Store(0)
-}
-
-// penalty is a sort key that places unresponsive nodes last.
-func (n *Node) penalty() int {
-	if n.unresponsive.Load() {
-		return 1
-	}
-	return 0
 }
 
 // Leader returns the shard's most likely leader. The tries parameter counts earlier attempts;
 // after repeated failures, the other nodes are returned in turn.
 func (c *Cluster) Leader(sh *Shard, tries int) *Node {
 	nodes := *c.nodes.Load()
-	if n := nodes[sh.hint.Load()]; n != nil && !n.unresponsive.Load() {
+	if n := nodes[sh.hint.Load()]; n != nil && !n.silent() {
 		return n
 	}
 	if r := sh.route.Load(); r != nil && !r.Leader.ended.Load() && tries%3 != 2 {
-		if n := nodes[r.Leader.NodeID]; n != nil && !n.unresponsive.Load() {
+		if n := nodes[r.Leader.NodeID]; n != nil && !n.silent() {
 			return n
 		}
 	}
@@ -103,7 +81,7 @@ func (c *Cluster) Leader(sh *Shard, tries int) *Node {
 				continue
 			}
 			// n is nil if the node was added after the nodes map was loaded.
-			if n := nodes[info.leader]; n != nil && !n.unresponsive.Load() {
+			if n := nodes[info.leader]; n != nil && !n.silent() {
 				return n
 			}
 		}
@@ -112,7 +90,7 @@ func (c *Cluster) Leader(sh *Shard, tries int) *Node {
 	// responsive nodes to avoid waiting for a timeout.
 	all := c.Nodes()
 	for i := range all {
-		if n := all[(tries+i)%len(all)]; n.Live() != nil && !n.unresponsive.Load() {
+		if n := all[(tries+i)%len(all)]; n.Live() != nil && !n.silent() {
 			return n
 		}
 	}
@@ -133,7 +111,7 @@ func (c *Cluster) NewBackoff(shard uint32) *backoff.Backoff {
 }
 
 // Replicas returns the nodes that hold the shard. If leaderFirst is set, the list starts at the
-// leader. Otherwise the spread parameter selects the first node, which balances load. Unresponsive
+// leader. Otherwise the spread parameter selects the first node, which balances load. Unhealthy
 // nodes come last.
 func (c *Cluster) Replicas(sh *Shard, spread uint64, leaderFirst bool) []*Node {
 	var leader uint64
@@ -167,6 +145,6 @@ func (c *Cluster) Replicas(sh *Shard, spread uint64, leaderFirst bool) []*Node {
 		first = i
 	}
 	list = slices.Concat(list[first:], list[:first])
-	slices.SortStableFunc(list, func(a, b *Node) int { return cmp.Compare(a.penalty(), b.penalty()) })
+	slices.SortStableFunc(list, func(a, b *Node) int { return cmp.Compare(a.health.State(), b.health.State()) })
 	return list
 }

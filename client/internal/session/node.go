@@ -11,22 +11,21 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // Node maintains the session with one cluster member.
 type Node struct {
-	c            *Cluster
-	ID           uint64
-	ctx          context.Context // canceled when the node is removed or the Cluster closes
-	cancel       context.CancelFunc
-	sess         atomic.Pointer[Session]      // nil while disconnected
-	member       atomic.Pointer[kvdv1.Member] // from the newest member list
-	unresponsive atomic.Bool                  // recent calls timed out
-	silentSince  atomic.Int64                 // time of the first of consecutive timeouts, or zero
-	avoidUntil   atomic.Int64                 // until this time, chunks are requested from other nodes
-	pace         pace
-	mu           struct {
+	c      *Cluster
+	ID     uint64
+	ctx    context.Context // canceled when the node is removed or the Cluster closes
+	cancel context.CancelFunc
+	sess   atomic.Pointer[Session]      // nil while disconnected
+	member atomic.Pointer[kvdv1.Member] // from the newest member list
+	health nodehealth.Record
+	probes probes
+	mu     struct {
 		sync.Mutex
 		addr        string // last working or advertised address
 		sessions    uint64 // total sessions opened
@@ -56,6 +55,9 @@ func (n *Node) Addr() string {
 	defer n.mu.Unlock()
 	return n.mu.addr
 }
+
+// Member returns the node's entry in the newest member list.
+func (n *Node) Member() *kvdv1.Member { return n.member.Load() }
 
 // Live returns the node's usable session, or nil. An ended session stays in n.sess until Node.run
 // removes it; ignoring it here keeps routing independent of goroutine scheduling.
@@ -149,7 +151,7 @@ func (n *Node) publish(s, before *Session) {
 		before.ended.Store(true)
 		n.c.reroute(before)
 	} else {
-		n.markResponsive()
+		n.health.Answered()
 		n.c.applyMembers(s.stream.opened.GetMembers(), s.stream.opened.GetMembersVersion())
 		n.c.applyPendingMembers(s.stream)
 	}

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -360,7 +361,7 @@ func (s *Session) Distance() int64 {
 	if s.Sync {
 		return -1
 	}
-	if s.slow.Load() {
+	if s.Health.State() != nodehealth.Healthy {
 		return 1 << 62
 	}
 	return s.latency.Load() / int64(100*time.Microsecond)

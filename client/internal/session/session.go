@@ -15,6 +15,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -52,8 +53,9 @@ type Session struct {
 
 	chains  sync.Pool    // of *Chain
 	latency atomic.Int64 // moving average of batch latency, in nanoseconds
-	slow    atomic.Bool  // a READ was late and none has completed since
-	stalled atomic.Int32 // number of stalled batches; see DrainAbandonedBatch
+	// Health is that of the one-sided connection, which can hang while the node answers RPCs. It is
+	// Slow if a READ was late, and Failed if one is so overdue that others would probably hang too.
+	Health nodehealth.Record
 
 	published atomic.Bool // set by Node.publish
 
@@ -65,17 +67,13 @@ type Session struct {
 // Ended reports whether new reads must not use the session.
 func (s *Session) Ended() bool { return s.ended.Load() }
 
-// Stalled reports whether a READ is long overdue, so that further READs would probably hang too.
-func (s *Session) Stalled() bool { return s.stalled.Load() > 0 }
+// Node returns the session's node, or nil if it has left the cluster.
+func (s *Session) Node() *Node { return (*s.c.nodes.Load())[s.NodeID] }
 
-// Slow reports whether a READ was late and none has completed since.
-func (s *Session) Slow() bool { return s.slow.Load() }
-
-// SetSlow records that a READ was late, or that one has completed.
-func (s *Session) SetSlow(slow bool) {
-	if s.slow.Load() != slow { // most calls change nothing and must not contend for the cache line
-		s.slow.Store(slow)
-	}
+// LacksReplica reports whether the node is known to have no replica of the shard.
+func (s *Session) LacksReplica(shard uint32) bool {
+	info := s.replicas[shard].info.Load()
+	return info != nil && !info.local
 }
 
 // Latency returns the moving average of the durations passed to RecordLatency.
@@ -419,7 +417,7 @@ func (s *Session) FetchRoutes(ctx context.Context, shards []uint32) error {
 		return err
 	}
 	if n := (*s.c.nodes.Load())[s.NodeID]; n != nil {
-		n.markResponsive()
+		n.health.Answered()
 	}
 	for _, r := range resp.GetRoutes() {
 		s.applyRoute(r, began)
@@ -484,7 +482,7 @@ func DecodeTable(t *kvdv1.IndexTable) layout.Table {
 	}
 }
 
-// RecordLatency updates the latency estimate and clears the slow flag.
+// RecordLatency updates the latency estimate with a batch that has completed.
 func (s *Session) RecordLatency(took time.Duration) {
 	old := s.latency.Load()
 	if old == 0 {
@@ -492,7 +490,7 @@ func (s *Session) RecordLatency(took time.Duration) {
 	} else {
 		s.latency.Store(old + (int64(took)-old)/8)
 	}
-	s.SetSlow(false)
+	s.Health.Answered()
 }
 
 // end marks the session unusable and immediately wakes calls that are waiting to retry.

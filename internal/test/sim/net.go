@@ -17,6 +17,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -174,9 +175,9 @@ func (w wire) Invoke(ctx context.Context, method string, args, reply any, _ ...g
 	if err := ctx.Err(); err != nil {
 		return status.FromContextError(err).Err()
 	}
-	if method == kvdv1.Access_ReportReads_FullMethodName {
-		// Drop the read statistics that clients report. They are sent by timers that fire
-		// simultaneously, so their order would not be deterministic.
+	if method == kvdv1.Access_ReportReads_FullMethodName || method == healthpb.Health_Check_FullMethodName {
+		// Drop the read statistics that clients report, and answer their probes. They are sent by
+		// timers that fire simultaneously, so their order would not be deterministic.
 		return nil
 	}
 	c := w.newCall(ctx, method)

@@ -64,20 +64,41 @@ func (s *Service) stageReplicated(ctx context.Context, ns *kvdv1.NamespaceInfo, 
 }
 
 // readReplicated reads and verifies a chunk of the node's replica, however stale, because chunks
-// never change.
+// never change. Only the leader can confirm that one is missing.
 func (s *Service) readReplicated(ctx context.Context, namespace uint32, key []byte, c *chunk, r *reply) error {
-	req := &kvdv1.GetRequest{NamespaceId: namespace, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE, Fallback: "chunk"}
+	req := &kvdv1.GetRequest{
+		NamespaceId: namespace,
+		Key:         key,
+		Consistency: kvdv1.Consistency_CONSISTENCY_STALE,
+		Fallback:    "chunk",
+	}
+	if !r.oneSided {
+		req.Range = &kvdv1.ByteRange{Offset: uint32(c.skip), Length: uint32(c.length)}
+	}
 	resp, err := s.cfg.Replicas.Get(ctx, auth.FromContext(ctx), req)
+	if err == nil && !resp.GetFound() {
+		req.Consistency = kvdv1.Consistency_CONSISTENCY_LINEARIZABLE
+		resp, err = s.cfg.Replicas.Get(ctx, auth.FromContext(ctx), req)
+	}
 	if err != nil {
 		return err
 	}
-	if len(resp.GetValue()) != c.size {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "this replica has no such chunk of %d bytes; ask the leader", c.size)
+	if !resp.GetFound() {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, "a chunk of the value no longer exists")
+	}
+	if size := max(int(resp.GetChunkLength()), len(resp.GetValue())); size != c.size {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT, "a chunk of the value has %d bytes, want %d", size, c.size)
 	}
 	c.result.Tier = kvdv1.Tier_TIER_DISK
-	if at := resp.GetLocation(); at != nil && r.oneSided {
+	if resp.GetChunkInMemory() {
+		c.result.Tier = kvdv1.Tier_TIER_MEMORY
+	}
+	switch at := resp.GetLocation(); {
+	case !r.oneSided:
+		r.deliverInline(c, func(dst []byte) bool { return copy(dst, resp.GetValue()) == len(dst) })
+	case at != nil:
 		r.deliverObject(c, layout.Place{Region: at.GetRegion(), Offset: at.GetOffset()})
-	} else {
+	default:
 		r.deliver(c, hashChunk(newBuffer(resp.GetValue()), 0, c.size))
 	}
 	return nil

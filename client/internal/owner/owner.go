@@ -1,0 +1,120 @@
+// Package owner applies the rules of package failover to a client's requests.
+package owner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/failover"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// State is embedded in a request. It holds the node to ask and the outcome.
+type State = failover.State[*session.Node]
+
+// Score ranks a node as the owner of the cached data with the given placement. If clients disagree
+// about the nodes, a chunk may be fetched from the origin twice, but results remain correct.
+func Score(n *session.Node, placement layout.KeyHash) float64 {
+	m := n.Member()
+	return placement.Score(cmp.Or(m.GetCacheId(), n.ID), m.GetCacheWeight())
+}
+
+// AwaitAll waits until each node has been dialed once. A new client would otherwise take the node
+// that it dialed first for the owner of everything.
+func AwaitAll(ctx context.Context, cluster *session.Cluster) {
+	for _, n := range cluster.Nodes() {
+		n.AwaitFirstAttempt(ctx)
+	}
+}
+
+// Run is failover.Call.Run for the nodes of a cluster. If ctx has no deadline, it gives up after
+// CallTimeout without progress. op names the operation in that error.
+func Run[R failover.Request[*session.Node]](
+	ctx context.Context, cluster *session.Cluster, op string, requests []R,
+	score func(R, *session.Node) float64, send func(context.Context, []R),
+) error {
+	policy := policy{cluster: cluster, op: op}
+	call := failover.Call[*session.Node, R]{
+		Nodes:    func(context.Context) []*session.Node { return cluster.Nodes() },
+		Score:    score,
+		Send:     send,
+		Classify: policy.classify,
+		Wait:     policy.wait,
+		FailFast: ctx.Value(failFastKey{}) != nil,
+	}
+	return call.Run(ctx, requests)
+}
+
+// Call sends one request to the owner of name, so that all clients use the same node for it.
+func Call(ctx context.Context, cluster *session.Cluster, op string, name []byte, f func(*conn.CacheCall) error) error {
+	AwaitAll(ctx, cluster)
+	placement := layout.HashKey(cluster.Namespace().Seed, name)
+	score := func(_ *State, n *session.Node) float64 { return Score(n, placement) }
+	var request State
+	send := func(ctx context.Context, _ []*State) { request.Err = request.Node.CallCache(ctx, f) }
+	gaveUp := Run(ctx, cluster, op, []*State{&request}, score, send)
+	if errors.Is(request.Err, gaveUp) { // both are nil, or the error already names op
+		return request.Err
+	}
+	return fmt.Errorf("%s: %w", op, request.Err)
+}
+
+type failFastKey struct{}
+
+// FailFast returns a context whose requests do not wait for the end of an outage of the origin. It
+// is for callers that have another answer.
+func FailFast(ctx context.Context) context.Context {
+	return context.WithValue(ctx, failFastKey{}, true)
+}
+
+// policy holds the client's part of one failover.Call.
+type policy struct {
+	cluster *session.Cluster
+	op      string
+
+	backoff *backoff.Backoff // nil before the first wait
+	pending int              // requests that were unfinished at the last wait
+	failing time.Time        // when that number last changed
+}
+
+func (p *policy) classify(err error) failover.Class {
+	switch {
+	case errors.Is(err, conn.ErrChanged):
+		return failover.Changed
+	case errors.Is(err, conn.ErrOriginUnavailable):
+		return failover.OriginUnavailable
+	case errors.Is(err, conn.ErrOrigin):
+		return failover.OriginRefused
+	case !p.cluster.NodeFailed(err):
+		return failover.Final
+	case errors.Is(err, conn.ErrExhausted):
+		return failover.Busy
+	}
+	return failover.NodeFailed
+}
+
+// wait backs off. An overload response counts as progress.
+func (p *policy) wait(ctx context.Context, pending int, cause error) error {
+	if p.backoff == nil {
+		p.backoff = p.cluster.NewBackoff(0)
+	}
+	if pending != p.pending || conn.Overloaded(cause) {
+		p.pending = pending
+		p.failing = time.Now()
+	}
+	if errors.Is(cause, context.DeadlineExceeded) {
+		return fmt.Errorf("%s: %w", p.op, cause)
+	}
+	_, hasDeadline := ctx.Deadline()
+	expired := !hasDeadline && time.Since(p.failing) > p.cluster.Config().CallTimeout
+	if expired || ctx.Err() != nil || !p.cluster.Pause(ctx, conn.RetryAfter(cause)+p.backoff.Next()) {
+		return p.cluster.AbortError(ctx, p.op, p.cluster.Namespace().Source(), cause)
+	}
+	return nil
+}
