@@ -103,6 +103,25 @@ func TestOpenGatewayAcceptsAnyCredentials(t *testing.T) {
 	e.requireObject("store", "key", []byte("value"))
 }
 
+func TestOpenGatewayRefusesWebPages(t *testing.T) {
+	e := startCluster(t, false).serve(t, Config{AllowedHosts: []string{"s3.example"}})
+	status := func(method, host, origin string) int {
+		req, err := http.NewRequestWithContext(t.Context(), method, "http://"+e.addr+"/store/key", nil)
+		require.NoError(t, err)
+		req.Host = host
+		req.Header.Set("Origin", origin)
+		req.Header.Set("X-Forwarded-Host", "localhost")
+		status, _ := send(t, req)
+		return status
+	}
+	for _, method := range []string{"PUT", "GET"} {
+		require.Equal(t, http.StatusForbidden, status(method, "evil.example", ""))
+		require.Equal(t, http.StatusForbidden, status(method, e.addr, "http://evil.example"))
+		require.Equal(t, http.StatusOK, status(method, "s3.example:7480", ""))
+		require.Equal(t, http.StatusOK, status(method, "kvd-s3.ml.svc", ""))
+	}
+}
+
 // A gateway without a token has no rights of its own to lend.
 func TestOpenGatewayOfSecuredCluster(t *testing.T) {
 	_, err := startCluster(t, true).serve(t, Config{Keyring: keyring(t, "", "")}).get("store", "key")

@@ -15,6 +15,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/http"
 	"strings"
 	"time"
 
@@ -26,6 +27,7 @@ import (
 	"github.com/versity/versitygw/s3err"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/hostcheck"
 	"github.com/kvd-io/kvd/internal/logutil"
 )
 
@@ -60,6 +62,8 @@ type Config struct {
 	Client client.Config
 	// Keyring identifies callers.
 	Keyring *Keyring
+	// AllowedHosts are public DNS names under which a gateway with an open Keyring is used.
+	AllowedHosts []string
 	// MaxRequests is the number of requests in progress beyond which the gateway answers SlowDown.
 	MaxRequests int
 	// StallTimeout is how long a request may wait for the cluster or an origin without progress.
@@ -75,6 +79,7 @@ type Gateway struct {
 	log        *slog.Logger
 	app        *fiber.App
 	controller controllers.S3ApiController
+	hosts      *hostcheck.Policy
 	clients    *pool
 	metrics    *metrics
 	slots      chan struct{} // one element per request in progress
@@ -90,6 +95,7 @@ func New(cfg Config) *Gateway {
 		cfg:        cfg,
 		log:        logutil.RateLimited(cfg.Logger),
 		controller: controllers.New(bucketBackend{}, nil, nil, nil, nil, readOnly, disableACL, "", client.MaxParts),
+		hosts:      hostcheck.New(cfg.AllowedHosts...),
 		clients:    newPool(cfg.Client, cfg.Registry),
 		metrics:    newMetrics(cfg.Registry),
 		slots:      make(chan struct{}, cmp.Or(cfg.MaxRequests, DefaultMaxRequests)),
@@ -153,6 +159,9 @@ func (g *Gateway) run(r *request, op *operation) (*controllers.Response, error) 
 	if err := checkFraming(c, op); err != nil {
 		return nil, err
 	}
+	if err := g.checkHost(c); err != nil {
+		return nil, err
+	}
 	token, err := g.cfg.Keyring.authenticate(c, op)
 	if err != nil {
 		return nil, err
@@ -167,6 +176,17 @@ func (g *Gateway) run(r *request, op *operation) (*controllers.Response, error) 
 		}
 	}
 	return op.handle(g.controller, c)
+}
+
+// checkHost keeps web pages out of a gateway that needs no credentials.
+func (g *Gateway) checkHost(c fiber.Ctx) error {
+	if !g.cfg.Keyring.Open() {
+		return nil
+	}
+	if err := g.hosts.Check(context.Background(), string(c.Request().Header.Host()), c.Get("Origin")); err != nil {
+		return apiError(http.StatusForbidden, "AccessDenied", err.Error())
+	}
+	return nil
 }
 
 // checkFraming bounds the bodies that versitygw reads into memory.

@@ -19,6 +19,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/connlimit"
+	"github.com/kvd-io/kvd/internal/hostcheck"
 )
 
 // Limits on the resources that unauthenticated callers can hold.
@@ -42,8 +43,11 @@ type Node interface {
 
 // Config configures a Server.
 type Config struct {
-	TLS    *tls.Config // nil serves plain HTTP
-	Pprof  bool        // serve /debug/pprof
+	TLS   *tls.Config // nil serves plain HTTP
+	Pprof bool        // serve /debug/pprof
+	// Hosts, if set, limits the names under which the status page and the profiles are served. Probes
+	// and metrics are public even with tokens, and their callers may use any name.
+	Hosts  *hostcheck.Policy
 	Logger *slog.Logger
 }
 
@@ -59,7 +63,7 @@ type Server struct {
 func Serve(l net.Listener, cfg Config) *Server {
 	s := &Server{}
 	s.http = &http.Server{
-		Handler: s.routes(cfg.Pprof), MaxHeaderBytes: maxHeaderBytes,
+		Handler: s.routes(cfg), MaxHeaderBytes: maxHeaderBytes,
 		ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
 		// Log net/http's errors at debug level, because anyone can cause them, for example with a
 		// failed TLS handshake.
@@ -83,13 +87,32 @@ func (s *Server) SetNode(n Node) { s.node.Store(&n) }
 // Close closes the listener and aborts all requests.
 func (s *Server) Close() error { return s.http.Close() }
 
-func (s *Server) routes(profiles bool) http.Handler {
+func (s *Server) routes(cfg Config) http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
 	mux.HandleFunc("GET /readyz", s.withNode(serveReady))
 	mux.HandleFunc("GET /metrics", s.withNode(func(w http.ResponseWriter, r *http.Request, n Node) {
 		n.MetricsHandler().ServeHTTP(w, r)
 	}))
+	mux.Handle("GET /", checkHost(cfg.Hosts, s.privateRoutes(cfg.Pprof)))
+	return mux
+}
+
+func checkHost(hosts *hostcheck.Policy, next http.Handler) http.Handler {
+	if hosts == nil {
+		return next
+	}
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if err := hosts.Check(r.Context(), r.Host, r.Header.Get("Origin")); err != nil {
+			http.Error(w, err.Error(), http.StatusForbidden)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+func (s *Server) privateRoutes(profiles bool) http.Handler {
+	mux := http.NewServeMux()
 	mux.HandleFunc("GET /api/status", s.withNode(s.serveStatus))
 	mux.HandleFunc("GET /", serveStatic)
 	if profiles {

@@ -41,6 +41,7 @@ type settings struct {
 	tlsCert, tlsKey       string
 	exportFile            string
 	allowAnonymous        bool
+	allowedHosts          []string
 	maxRequests           int
 	gatewayKeyFile        string
 	credentials           cliflags.Credentials
@@ -58,6 +59,8 @@ func (s *settings) addFlags(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "Access", func() {
 		fs.StringVar(&s.gatewayKeyFile, "gateway-key-file", "", "file containing the key with which a shared gateway accepts credentials for any token")
 		fs.BoolVar(&s.allowAnonymous, "allow-anonymous", false, "listen beyond loopback although there is neither a token nor a gateway key")
+		fs.StringSliceVar(&s.allowedHosts, "allowed-hosts", nil,
+			`further DNS names under which to serve requests without authentication, or "*"`)
 	})
 	cliflags.Group(fs, "Cluster", func() {
 		fs.StringSliceVar(&s.client.Endpoints, "endpoints", cliflags.Endpoints(), "addresses of one or more nodes (KVD_ENDPOINTS)")
@@ -125,6 +128,7 @@ func (s *settings) serve(ctx context.Context, stdout io.Writer) error {
 
 func (s *settings) config(log *slog.Logger, registry *prometheus.Registry) (s3gateway.Config, error) {
 	cfg := s3gateway.Config{Client: s.client, MaxRequests: s.maxRequests, Logger: log, Registry: registry}
+	cfg.AllowedHosts = append([]string{s.listen}, s.allowedHosts...)
 	if s.maxRequests < 1 {
 		return cfg, errors.New("--max-requests must be positive")
 	}

@@ -6,6 +6,7 @@ import (
 	"net"
 
 	"github.com/kvd-io/kvd/app/web"
+	"github.com/kvd-io/kvd/internal/hostcheck"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -26,6 +27,10 @@ func (s *startSettings) serveHTTP(node server.Config) (*web.Server, error) {
 	if secure != nil {
 		scheme = "https"
 		cfg.TLS = secure.HTTPConfig()
+	}
+	if secure == nil && node.Auth.Mode != server.AuthTokens { // either stops DNS rebinding
+		ownNames := []string{node.AdvertiseAddr, node.ListenAddr, s.httpListen}
+		cfg.Hosts = hostcheck.New(append(ownNames, s.allowedHosts...)...)
 	}
 	l, err := net.Listen("tcp", s.httpListen)
 	if err != nil {

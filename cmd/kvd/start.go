@@ -48,6 +48,7 @@ type startSettings struct {
 	sizes        memory.Settings
 	snapshotRate uint64
 	httpListen   string
+	allowedHosts []string
 	pprof        bool
 	transports   []string
 	shmDir       string
@@ -173,6 +174,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "Logging and metrics", func() {
 		fs.StringVar(&s.httpListen, "http-listen", "",
 			`HTTP address for the status page, metrics and probes, or "off" (default: --listen, port + 3)`)
+		fs.StringSliceVar(&s.allowedHosts, "allowed-hosts", nil,
+			`further DNS names under which to serve the status page without TLS or tokens, or "*"`)
 		fs.BoolVar(&s.pprof, "pprof", false, "serve /debug/pprof on --http-listen to operators")
 		fs.StringVar(&s.logLevel, "log-level", "info", "log level: debug, info, warn or error")
 		fs.StringVar(&s.logFormat, "log-format", "text", "log format: text or json")
