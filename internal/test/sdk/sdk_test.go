@@ -1,0 +1,263 @@
+package sdk
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+const (
+	kib = 1 << 10
+	mib = 1 << 20
+	// maxSize limits values. It is enough for an origin object to have two owners.
+	maxSize = 5 * mib
+)
+
+// kinds are the namespaces under test. The small limits make the cluster evict values.
+var kinds = []admin.NamespaceSpec{
+	{Name: "replicated"},
+	{Name: "on-disk", MemoryQuota: 4 * mib},
+	{Name: "immutable", Immutable: true},
+	{Name: "evicting", Evict: true, StorageQuota: 8 * mib},
+	{Name: "cache", Origin: storeName},
+	{Name: "cache-on-disk", Origin: storeName, MemoryQuota: 4 * mib},
+	{Name: "writable", Origin: storeName, Writable: true},
+	{Name: "writable-evicted", Origin: storeName, Writable: true, DirtyLimit: 4 * mib},
+}
+
+// keys are few and sorted, so that operations meet and the model can enumerate them.
+var keys = []string{
+	"a/0", "a/1", "a/10", "a/2", "a/x/0", "a/x/1", "a/y/0", "ab", "b/0", "b/1", "b/2", "b/x/0", "c/0", "c/1", "top",
+}
+
+var prefixes = []string{"", "a", "a/", "a/", "a/1", "a/x/", "b/", "b/", "b/x/", "c/", "none/"}
+
+func keysUnder(prefix string) []string {
+	return slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return !strings.HasPrefix(key, prefix) })
+}
+
+type operation struct {
+	weight  int
+	applies func(*model) bool
+	run     func(*world)
+}
+
+func always(*model) bool       { return true }
+func writable(m *model) bool   { return !m.readOnly() }
+func replicated(m *model) bool { return !m.hasOrigin() }
+
+var operations = []operation{
+	{6, always, (*world).get},
+	{8, always, (*world).getMany},
+	{3, always, (*world).stat},
+	{5, always, (*world).open},
+	{8, always, (*world).list},
+	{6, always, (*world).resume},
+	{1, always, (*world).refusedWrite},
+
+	{5, writable, (*world).put},
+	{2, writable, (*world).putMany},
+	{4, writable, (*world).compose},
+	{2, writable, (*world).multipart},
+	{3, writable, (*world).copy},
+	{2, writable, (*world).rename},
+	{3, writable, (*world).append},
+	{2, writable, (*world).delete},
+	{1, writable, (*world).deleteMany},
+	{1, replicated, (*world).expire},
+
+	{5, (*model).hasOrigin, (*world).changeOrigin},
+	{2, (*model).hasOrigin, (*world).refresh},
+	{3, (*model).hasOrigin, (*world).evict},
+	{1, (*model).hasOrigin, (*world).warm},
+	{1, (*model).hasOrigin, (*world).openRevision},
+	{1, (*model).readOnly, (*world).listing},
+}
+
+func TestModel(t *testing.T) {
+	seed := testutil.Seed(t)
+	episodes := 5
+	if testing.Short() {
+		episodes = 1
+	}
+	c := startCluster(t)
+	// The episodes mostly wait, so more of them run at once than -parallel would allow.
+	var wg sync.WaitGroup
+	for i, kind := range kinds {
+		wg.Go(func() {
+			for episode := range episodes {
+				spec := kind
+				spec.Name = fmt.Sprintf("%s-%d", kind.Name, episode)
+				random := rand.New(rand.NewPCG(seed, uint64(episode*len(kinds)+i)))
+				t.Run(spec.Name, func(t *testing.T) { newWorld(t, c, spec, random).runEpisode() })
+			}
+		})
+	}
+	wg.Wait()
+}
+
+// A world is one episode: a namespace, its model, and the calls that are in progress. Its random
+// choices depend only on the model, so that a seed repeats them.
+type world struct {
+	t      *testing.T
+	ctx    context.Context
+	random *rand.Rand
+	model  *model
+	origin string // the directory, if the namespace has one
+
+	writers []caller // whose tokens may read and write
+	reader  caller   // whose token may only read
+	views   []view   // of revisions
+
+	retired   map[string]version // a version that each key used to have
+	suspended []func()           // the second halves of operations
+	lastID    int
+	history   []string
+}
+
+// A caller is a client with a name for the history.
+type caller struct {
+	*client.Client
+	name string
+}
+
+func newWorld(t *testing.T, c *cluster, spec admin.NamespaceSpec, random *rand.Rand) *world {
+	w := &world{t: t, ctx: t.Context(), random: random, retired: map[string]version{}}
+	if spec.Origin != "" {
+		spec.Origin += "/" + spec.Name
+		w.origin = filepath.Join(c.store, spec.Name)
+		require.NoError(t, os.Mkdir(w.origin, 0o700))
+	}
+	w.model = newModel(spec)
+	_, err := c.admin.CreateNamespace(w.ctx, spec)
+	require.NoError(t, err)
+
+	grant := admin.Grant{Namespace: spec.Name, Read: true}
+	w.reader = caller{c.dial(t, grant, client.TransportAuto), "reader"}
+	grant.Write = true
+	for _, transport := range []string{"shm", "tcp", client.TransportGRPC} {
+		w.writers = append(w.writers, caller{c.dial(t, grant, transport), transport})
+	}
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("history:\n%s", strings.Join(w.history, "\n"))
+		}
+	})
+	return w
+}
+
+func (w *world) runEpisode() {
+	var choices []operation
+	for _, op := range operations {
+		if op.applies(w.model) {
+			choices = append(choices, slices.Repeat([]operation{op}, op.weight)...)
+		}
+	}
+	if w.model.hasOrigin() {
+		w.fillOrigin()
+	}
+	const rounds, steps = 2, 75
+	for round := range rounds {
+		if round > 0 {
+			w.flush()
+			w.logf("pause") // nodes evict once a second
+			time.Sleep(1100 * time.Millisecond)
+		}
+		for range steps {
+			pick(w, choices).run(w)
+		}
+	}
+	for len(w.suspended) > 0 {
+		w.resume()
+	}
+	w.flush()
+	w.readBatch(w.currentView(), w.currentView().requests(keys))
+}
+
+// suspend leaves the rest of an operation for later, so that others run in between.
+func (w *world) suspend(rest func()) { w.suspended = append(w.suspended, rest) }
+
+func (w *world) resume() {
+	if len(w.suspended) == 0 {
+		return
+	}
+	i := w.random.IntN(len(w.suspended))
+	rest := w.suspended[i]
+	w.suspended = slices.Delete(w.suspended, i, i+1)
+	rest()
+}
+
+func (w *world) logf(format string, args ...any) {
+	w.history = append(w.history, fmt.Sprintf("%4d ", len(w.history))+fmt.Sprintf(format, args...))
+}
+
+// requireError fails unless err matches one of the wanted errors, which may include nil.
+func (w *world) requireError(err error, wanted ...error) {
+	w.t.Helper()
+	if !slices.ContainsFunc(wanted, func(want error) bool { return errors.Is(err, want) }) {
+		w.t.Fatalf("got error %v, want one of %v", err, wanted)
+	}
+}
+
+func pick[T any](w *world, choices []T) T { return choices[w.random.IntN(len(choices))] }
+
+// pickSome returns one to limit choices, which may repeat.
+func pickSome[T any](w *world, choices []T, limit int) []T {
+	some := make([]T, 1+w.random.IntN(limit))
+	for i := range some {
+		some[i] = pick(w, choices)
+	}
+	return some
+}
+
+func (w *world) oneIn(n int) bool { return w.random.IntN(n) == 0 }
+
+// pickRange returns a range of a value, which often begins or ends at a boundary.
+func (w *world) pickRange(size int) (offset, length int) {
+	point := func() int {
+		anywhere := w.random.IntN(size + 1)
+		return pick(w, []int{0, size, anywhere, anywhere, anywhere / (32 * kib) * (32 * kib), anywhere / mib * mib})
+	}
+	a := point()
+	b := point()
+	return min(a, b), max(a, b) - min(a, b)
+}
+
+// noise is the source of all contents.
+var noise = sync.OnceValue(func() []byte {
+	data := make([]byte, 2*maxSize)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data) // never fails
+	return data
+})
+
+// pickData returns contents that are often just below or above the size of a block or a chunk.
+func (w *world) pickData() []byte {
+	small := 1 + w.random.IntN(200)
+	medium := w.random.IntN(200 * kib)
+	large := mib + w.random.IntN(mib)
+	near := w.random.IntN(3) - 1
+	size := pick(w, []int{0, small, small, small, 32*kib + near, medium, medium, mib + near, large, large})
+	if w.oneIn(30) {
+		size = 4*mib + small
+	}
+	return noise()[w.random.IntN(maxSize):][:size:size]
+}
+
+func (w *world) newValue(data []byte, a attributes) *value {
+	w.lastID++
+	return &value{id: w.lastID, data: data, attributes: a}
+}
